@@ -41,7 +41,7 @@ def _end_celery_results(*, job_ids: Any, using: str, killed: bool, **_: Any) -> 
 def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any = None, **_: Any) -> None:
     from django_backwave.store.migrate import missing_tables
     from django_backwave.store.migrate.order import put_backwave_migrations_first
-    from django_backwave.store.migrate.plan import adapt_migrations
+    from django_backwave.store.migrate.plan import add_lock_retries_to_migrations
 
     def report(line: str) -> None:
         if verbosity and stdout:
@@ -50,11 +50,11 @@ def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any =
             stdout.flush()
 
     put_backwave_migrations_first(plan)
-    adapt_migrations(plan, using=using, report=report)
-    missing_tables.start_explaining(migrated=using)
+    add_lock_retries_to_migrations(plan, using=using, report=report)
+    missing_tables.start_explaining_errors(migrated=using)
 
 
 def _after_migrate(*, using: str, **_: Any) -> None:
     from django_backwave.store.migrate import missing_tables
 
-    missing_tables.stop_explaining(migrated=using)
+    missing_tables.stop_explaining_errors(migrated=using)

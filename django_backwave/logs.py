@@ -45,7 +45,7 @@ _NEVER_QUOTED_TYPES = frozenset({UUID, int})
 def get_logger(part: str) -> logging.Logger:
     """Return the logger ``django_backwave.<part>``."""
     logger = logging.getLogger(f"django_backwave.{part}")
-    logger.addFilter(_add_attributes)  # runs first, so that the attributes get the unquoted values
+    logger.addFilter(_copy_fields_to_record)  # runs first, so that the attributes get the unquoted values
     logger.addFilter(_quote_fields)
     return logger
 
@@ -56,7 +56,7 @@ def warn_once(logger: logging.Logger, template: str, *args: str) -> None:
     logger.warning(template, *args)
 
 
-def as_extra(**attributes: object) -> dict[str, object]:
+def build_log_extra(**attributes: object) -> dict[str, object]:
     """Return the ``extra`` argument for a log call, which sets these attributes on the log record.
 
     The attributes are nested under one key, and unpacked by the logger's filter. Passed directly, they would
@@ -75,8 +75,8 @@ def quote_if_needed(value: object) -> object:
     return json.dumps(text, ensure_ascii=not text.isprintable())
 
 
-def _add_attributes(record: logging.LogRecord) -> bool:
-    action, positions = _parse_template(str(record.msg))
+def _copy_fields_to_record(record: logging.LogRecord) -> bool:
+    action, positions = _parse_log_template(str(record.msg))
     values = {"action": action, **vars(record).pop(_EXTRA_ATTRIBUTE, {})}
     if isinstance(record.args, tuple):
         values |= {positions[index]: each for index, each in enumerate(record.args) if index in positions}
@@ -87,7 +87,7 @@ def _add_attributes(record: logging.LogRecord) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _parse_template(template: str) -> tuple[Any, dict[int, str]]:
+def _parse_log_template(template: str) -> tuple[Any, dict[int, str]]:
     """Return a log template's constant ``action=`` value, and the record attribute for each argument."""
     fields = _PLACEHOLDER_FIELD_NAME.findall(template)
     names = {"action": "action"} | (_JOB_ATTRIBUTES if "job" in fields else {})

@@ -41,7 +41,7 @@ from django_backwave.features.schedules.definition import (
     validate_schedule,
 )
 from django_backwave.logs import get_logger, warn_once
-from django_backwave.monitoring.reads.why import reasons_of
+from django_backwave.monitoring.reads.why import explain_job_state
 from django_backwave.reasons import ScheduleAnswer
 from django_backwave.store.database.transactions import take_sqlite_write_lock
 
@@ -108,13 +108,13 @@ def put(
                 catch_up=catch_up,
             )
         )
-    using = placement.database_for_name(
+    using = placement.database_for_lookup(
         "schedules.put()", shard_choice.shard_of_instances(sharded_model_arguments(definition))
     )
     with name_schedule_in_errors(name):
         check_shard(definition, using)
     take_sqlite_write_lock(using)
-    _warn_of_doubtful_times(definition.name, definition.rule)
+    _log_crontab_warnings(definition.name, definition.rule)
     changed = store.put(definition.to_row(clock.read(using)), actor=actor, using=using)
     if changed and (warning := repeated_key_warning(definition)):
         _logger.warning("action=schedule_key_repeats schedule=%s: %s", definition.id, warning)
@@ -137,7 +137,7 @@ def remove(name: str, *, actor: str = "") -> bool:
     with name_schedule_in_errors(name):
         name = check_schedule_name(as_plain_string(name).removeprefix(STORED_PREFIX))
     return store.remove(
-        STORED_PREFIX + name, actor=actor, using=placement.database_for_name("schedules.remove()")
+        STORED_PREFIX + name, actor=actor, using=placement.database_for_lookup("schedules.remove()")
     )
 
 
@@ -176,13 +176,13 @@ def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None
     """
     from django_backwave.features.schedules.store import operate as store
 
-    status, using = _find_for_write(name)
+    status, using = _find_schedule_for_write(name)
     row = status.row
     with name_schedule_in_errors(name):
         if tz is None and isinstance(when, str) and isinstance(own := parse_stored_rule(row.rule), CronRule):
             tz = own.zone
         rule = parse_rule(when, tz, name=row.name)
-    _warn_of_doubtful_times(row.name, rule)
+    _log_crontab_warnings(row.name, rule)
     return store.override(row, rule, actor=actor, using=using)
 
 
@@ -200,7 +200,7 @@ def take_back(name: str, *, actor: str = "") -> bool:
     """
     from django_backwave.features.schedules.store import operate as store
 
-    status, using = _find_for_write(name)
+    status, using = _find_schedule_for_write(name)
     return store.override(status.row, None, actor=actor, using=using)
 
 
@@ -217,7 +217,7 @@ def pause(name: str, *, actor: str = "") -> bool:
     """
     from django_backwave.features.schedules.store import operate as store
 
-    status, using = _find_for_write(name)
+    status, using = _find_schedule_for_write(name)
     return store.set_paused(status.row, True, actor=actor, using=using)
 
 
@@ -235,7 +235,7 @@ def resume(name: str, *, actor: str = "") -> bool:
     """
     from django_backwave.features.schedules.store import operate as store
 
-    status, using = _find_for_write(name)
+    status, using = _find_schedule_for_write(name)
     return store.set_paused(status.row, False, actor=actor, using=using)
 
 
@@ -256,7 +256,7 @@ def run_now(name: str, *, actor: str = "") -> JobResult:
     from django_backwave.client.key_results import build_results
     from django_backwave.features.schedules.store import operate as store
 
-    status, using = _find_for_write(name)
+    status, using = _find_schedule_for_write(name)
     row = status.row
     with shards.in_database(using):
         schedule = Schedule.from_row(row) if row.is_stored else find_declared_schedule(row.id)
@@ -286,24 +286,24 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
         'schedule-paused'
     """
     from django_backwave.features.schedules.reads import StatusReader
-    from django_backwave.monitoring.reads.why import adapt_for_sqlite, collect_reasons
+    from django_backwave.monitoring.reads.why import adjust_reasons_for_sqlite, collect_reasons
 
     using = using or shard_of_schedule(name) or conf.jobs_database()
     reader = StatusReader(declared_rules(using), using=using)
     with collect_reasons(using) as found:
         try:
-            found += reader.reasons(find_schedule(name, reader), reasons_of)
+            found += reader.reasons(find_schedule(name, reader), explain_job_state)
         except ScheduleNotFound:
             wording = "no-schedule/shards" if conf.shards() else "no-schedule"
             found.append(build_reason(wording, name=name, database=using))
         else:
-            found[:] = adapt_for_sqlite(found, reader.at, using=using)
+            found[:] = adjust_reasons_for_sqlite(found, reader.at, using=using)
     # Remove duplicates: the schedule and its unfinished last job may have the same reason, like "no worker".
     reasons = {each.text: each for each in found}
     return ScheduleAnswer(name=name, database=using, at=reader.at, reasons=tuple(reasons.values()))
 
 
-def _find_for_write(name: str) -> tuple[Status, str]:
+def _find_schedule_for_write(name: str) -> tuple[Status, str]:
     """Find a schedule and its database, for a write. Raises ScheduleNotFound or ForeignTransaction."""
     from django_backwave.store.operate import cross_shard
 
@@ -315,7 +315,7 @@ def _find_for_write(name: str) -> tuple[Status, str]:
         return find_schedule(name), using
 
 
-def _warn_of_doubtful_times(name: str, rule: ScheduleRule) -> None:
+def _log_crontab_warnings(name: str, rule: ScheduleRule) -> None:
     for warning in rule_warnings(rule):
         warn_once(_logger, "action=doubtful_time schedule=%s: %s %s", name, warning.text, warning.advice)
 

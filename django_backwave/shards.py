@@ -20,7 +20,7 @@ def current_shard() -> str | None:
         >>> ShardRouter().db_for_write(None)
         'default'
     """
-    alias = conf.named_database()
+    alias = conf.block_or_worker_database()
     return alias if alias is not None and alias in conf.shards() else None
 
 
@@ -64,7 +64,7 @@ def check_alias(alias: object, what: str) -> str:
     if isinstance(alias, str) and (alias in conf.shards() or alias == conf.usual_database()):
         return alias
     raise InvalidShard(
-        f"{what} takes one of {', '.join(map(repr, conf.job_databases()))}, got {alias!r:.100}. "
+        f"{what} takes one of {', '.join(map(repr, conf.all_job_databases()))}, got {alias!r:.100}. "
         'A shard must be listed in BACKWAVE["SHARDS"].'
     )
 

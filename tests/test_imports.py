@@ -82,7 +82,9 @@ def test_each_stand_in_loads_the_module_that_type_checkers_see() -> None:
 
     assert loaded
     assert loaded == seen
-    assert jobs.display.relative_above_timestamp is import_module("django_backwave.admin.common.display").when
+    assert (
+        jobs.display.relative_time_and_timestamp is import_module("django_backwave.admin.common.display").when
+    )
 
 
 def test_each_operation_has_an_address() -> None:

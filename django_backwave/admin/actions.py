@@ -33,21 +33,21 @@ class ActionAdmin(ListOnlyAdmin):
     search_help_text = _("Paste job ids, full or short, or a log line.")
     search_column = "job_id"
 
-    def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
+    def annotate_rows(self, request: HttpRequest, rows: Sequence[Any]) -> None:
         """Set ``may_link_job`` on each row: whether it has a job that this user may view."""
-        super().prepare(request, rows)
+        super().annotate_rows(request, rows)
         may_view_jobs = request.user.has_perm("django_backwave.view_job")
         for row in rows:
             row.may_link_job = may_view_jobs and row.job_id is not None
 
-    def leads_to(self, object_id: str) -> str:
+    def detail_redirect_url(self, object_id: str) -> str:
         """Return the URL of the action list, because an action has no detail page."""
         return admin_url("action_changelist", site=self.admin_site.name)
 
     @admin.display(description=_("at"))
     def when(self, action: Any) -> SafeString:
         """The time of the action."""
-        return display.relative_above_timestamp(action.at, action.read_at)
+        return display.relative_time_and_timestamp(action.at, action.read_at)
 
     @admin.display(description=_("actor"))
     def who(self, action: Action) -> str:

@@ -55,7 +55,7 @@ else:
 MAX_TABLE_ROWS = 20
 
 #: The column headings for the current state of a limit or tenant.
-_GATE_HEADINGS = (_("Running"), _("Rate"), _("Closed until"), _("Waiting"))
+_LIMIT_STATUS_HEADINGS = (_("Running"), _("Rate"), _("Closed until"), _("Waiting"))
 
 
 class LimitOverrideForm(forms.Form):
@@ -69,7 +69,7 @@ class LimitOverrideForm(forms.Form):
         """Validate the concurrency and start rate in the same way as ``operations.set_limit``."""
         at_once, starts, per = map(self.cleaned_data.get, core_limits.LimitNumbers._fields)
         try:
-            self.numbers = client_limits.check_numbers(at_once, starts, per, "This limit", fewest=0)
+            self.numbers = client_limits.check_limit_numbers(at_once, starts, per, "This limit", fewest=0)
         except InvalidJob as error:
             raise ValidationError(str(error).replace("of This", "of this")) from None
 
@@ -84,25 +84,30 @@ class LimitAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         using = jobs_database()
         at, rules = clock.read(using), {rule.key: rule for rule in limit_reads.limit_rows(using=using)}
-        lanes = limit_reads.waiting_by_limit(at, using=using)
+        lanes = limit_reads.waiting_lanes_by_limit(at, using=using)
         waiting = Counter({name: sum(count for *_names, count in rows) for name, rows in lanes.items()})
-        gates = limit_reads.gates_by_lane(rules, at, using=using)
+        gates = limit_reads.limit_state_by_lane(rules, at, using=using)
         running = Counter(
-            map(core_limits.limit_of, limit_reads.held_places(using=using).values_list("gate", flat=True))
+            map(
+                core_limits.limit_of,
+                limit_reads.places_of_running_jobs(using=using).values_list("gate", flat=True),
+            )
         )
         rows: list[Any] = [
             (
                 self._limit_link(name),
-                *_gate_cells(gate, running[name]),
+                *_limit_status_cells(gate, running[name]),
                 f"{waiting[name]:,}",
-                _describe_source(rules[name]),
+                _describe_who_set_limit(rules[name]),
             )
             for name, gate in gates.items()
         ]
         unknown = display.badge(_("seen by no worker"), "warn")
         rows += [(name, unknown, "", "", f"{waiting[name]:,}", "") for name in waiting if name not in rules]
         table = Table(
-            _("Limits"), dict.fromkeys((_("Limit"), *_GATE_HEADINGS, _("Settings")), TEXT_COLUMN), rows
+            _("Limits"),
+            dict.fromkeys((_("Limit"), *_LIMIT_STATUS_HEADINGS, _("Settings")), TEXT_COLUMN),
+            rows,
         )
         return self.render(request, "limits", _("Limits"), table=table)
 
@@ -123,19 +128,23 @@ class LimitAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         key, using = unquote(object_id), jobs_database()
         usable = "\0" not in key and len(key.partition("/")[2]) <= TENANT_LENGTH
-        gate = limit_reads.gates_by_lane([key], clock.read(using), using=using).get(key) if usable else None
+        gate = (
+            limit_reads.limit_state_by_lane([key], clock.read(using), using=using).get(key)
+            if usable
+            else None
+        )
         if gate is None:
             return self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
         if clean_input(tenant := request.GET.get("tenant", "")):
             return HttpResponseRedirect(
-                self._limit_url(_resolve_tenant_key(request, core_limits.limit_of(key), tenant) or key)
+                self._limit_url(_limit_pk_for_tenant(request, core_limits.limit_of(key), tenant) or key)
             )
         initial = {name: getattr(gate.row, f"set_{name}") for name in core_limits.LimitNumbers._fields}
         form = LimitOverrideForm(request.POST if posted else None, initial=initial)
-        if posted and (changed := _apply_button(request, gate.row.key, form)) is not None:
+        if posted and (changed := _apply_submitted_action(request, gate.row.key, form)) is not None:
             if changed:
                 text = _("The limit is changed. Running jobs continue.")
-                messages.success(request, databases.add_database_note(self.admin_site, text))
+                messages.success(request, databases.append_database_to_message(self.admin_site, text))
             else:
                 messages.warning(request, _("Nothing was changed."))
             return HttpResponseRedirect(request.path)
@@ -147,22 +156,22 @@ class LimitAdmin(ReadOnlyAdmin):
         key, using = gate.row.key, jobs_database()
         rows = Limit.objects.using(using).in_bulk([key, core_limits.limit_of(key)])
         rule = rows[core_limits.limit_of(key)]
-        lanes = limit_reads.waiting_by_limit(gate.at, using=using).get(rule.key, [])
+        lanes = limit_reads.waiting_lanes_by_limit(gate.at, using=using).get(rule.key, [])
         lanes = [
             each
             for each in lanes
             if key in (rule.key, core_limits.lane_of(rule.key, core_limits.tenant_of(each[0])))
         ]
-        running = limit_reads.held_places(using=using).filter(
-            limit_gates.names_limit_or_lane(key, "gate") if key == rule.key else Q(gate=key)
+        running = limit_reads.places_of_running_jobs(using=using).filter(
+            limit_gates.matches_limit_or_its_lanes(key, "gate") if key == rule.key else Q(gate=key)
         )
-        values = (*_gate_cells(gate, running.count()), f"{sum(count for *_names, count in lanes):,}")
+        values = (*_limit_status_cells(gate, running.count()), f"{sum(count for *_names, count in lanes):,}")
         facts = [
-            *zip(_GATE_HEADINGS, values, strict=True),
-            (_("Settings"), _describe_source(rows.get(key), rule)),
+            *zip(_LIMIT_STATUS_HEADINGS, values, strict=True),
+            (_("Settings"), _describe_who_set_limit(rows.get(key), rule)),
             (
                 _("In the code"),
-                _describe_numbers(core_limits.LimitNumbers(rule.at_once, rule.starts, rule.per)),
+                _describe_concurrency_and_rate(core_limits.LimitNumbers(rule.at_once, rule.starts, rule.per)),
             ),
         ]
         facts += self._other_limits_row(gate)
@@ -197,13 +206,13 @@ class LimitAdmin(ReadOnlyAdmin):
         A job must pass all of its limits, so one of the others may be the reason why it waits.
         """
         using, name = jobs_database(), core_limits.limit_of(gate.row.key)
-        limit_sets = limit_reads.limits_of_jobs(using=using).values()
+        limit_sets = limit_reads.limits_by_job_name(using=using).values()
         names = {each for limits in limit_sets if name in limits for each in limits}
-        others = limit_reads.gates_by_lane(sorted(names - {name}), gate.at, using=using)
+        others = limit_reads.limit_state_by_lane(sorted(names - {name}), gate.at, using=using)
         shown = (
             (
                 self._limit_link(key),
-                "" if other.row.each or other.room(1) else display.badge(_("blocked now"), "warn"),
+                "" if other.row.each or other.allowed_starts(1) else display.badge(_("blocked now"), "warn"),
             )
             for key, other in others.items()
         )
@@ -221,7 +230,7 @@ class LimitAdmin(ReadOnlyAdmin):
         special = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False) | Q(closed_until__gt=gate.at)
         special_tenants = (
             Limit.objects.using(using)
-            .filter(limit_gates.names_limit_or_lane(gate.row.key, "key"), special)
+            .filter(limit_gates.matches_limit_or_its_lanes(gate.row.key, "key"), special)
             .exclude(pk=gate.row.key)
         )
         keys = [
@@ -229,10 +238,14 @@ class LimitAdmin(ReadOnlyAdmin):
             *special_tenants.order_by("pk").values_list("pk", flat=True)[: 10 * MAX_TABLE_ROWS],
         ]
         rows = [
-            (self._limit_link(lane), *_gate_cells(tenant_gate, tenant_gate.held), f"{waiting[lane]:,}")
-            for lane, tenant_gate in limit_reads.gates_by_lane(keys, gate.at, using=using).items()
+            (
+                self._limit_link(lane),
+                *_limit_status_cells(tenant_gate, tenant_gate.held),
+                f"{waiting[lane]:,}",
+            )
+            for lane, tenant_gate in limit_reads.limit_state_by_lane(keys, gate.at, using=using).items()
         ]
-        return Table(_("Tenants"), dict.fromkeys((_("Lane"), *_GATE_HEADINGS), TEXT_COLUMN), rows)
+        return Table(_("Tenants"), dict.fromkeys((_("Lane"), *_LIMIT_STATUS_HEADINGS), TEXT_COLUMN), rows)
 
     def _jobs_table(self, request: HttpRequest, title: Any, ids: list[Any], at: datetime) -> Table:
         site = self.admin_site
@@ -243,9 +256,9 @@ class LimitAdmin(ReadOnlyAdmin):
         rows = [
             (
                 job_link(job.pk, site.name),
-                display.name_and_queue(job),
+                display.render_name_and_queue(job),
                 (job.lane or "").removesuffix("/"),
-                display.two_lines(
+                display.render_two_lines(
                     display.relative_time((job.worker and job.started_at) or job.due_at, at), job.worker
                 ),
             )
@@ -260,21 +273,21 @@ class LimitAdmin(ReadOnlyAdmin):
         return link_or_text(self._limit_url(key), display.wrappable_name(key))
 
 
-def _resolve_tenant_key(request: HttpRequest, limit: str, tenant: str) -> str | None:
+def _limit_pk_for_tenant(request: HttpRequest, limit: str, tenant: str) -> str | None:
     """Return the Limit row's primary key for a tenant name that the user typed, or None if it is invalid.
 
     Errors and warnings about the name are shown to the user as admin messages.
     """
     try:
         key = limit_names.resolve_limit_key(limit, tenant, jobs_database())
-        _show_key_warnings(request, key)
+        _show_override_warnings(request, key)
     except InvalidJob as error:
         messages.error(request, str(error))
         return None
     return key
 
 
-def _show_key_warnings(request: HttpRequest, key: str) -> None:
+def _show_override_warnings(request: HttpRequest, key: str) -> None:
     """Tell the user why an override of this limit or tenant may have no effect.
 
     Raises InvalidJob if the tenant's name doesn't fit the limit's ``each`` format, so no job can have it.
@@ -286,7 +299,7 @@ def _show_key_warnings(request: HttpRequest, key: str) -> None:
         messages.warning(request, text)
 
 
-def _apply_button(request: HttpRequest, key: str, form: LimitOverrideForm) -> bool | None:
+def _apply_submitted_action(request: HttpRequest, key: str, form: LimitOverrideForm) -> bool | None:
     """Reopen, reset or override the limit, depending on which button submitted the form.
 
     Return whether anything changed, or None if the form has errors.
@@ -295,24 +308,26 @@ def _apply_button(request: HttpRequest, key: str, form: LimitOverrideForm) -> bo
     if "_open" in request.POST:
         return limit_store.reopen(key, actor=actor, using=using)
     if "_reset" in request.POST:
-        return limit_store.set_numbers(key, core_limits.LimitNumbers(), keep=False, actor=actor, using=using)
+        return limit_store.override_limit(
+            key, core_limits.LimitNumbers(), keep=False, actor=actor, using=using
+        )
     if not form.is_valid():
         return None
     try:
         if form.numbers != core_limits.LimitNumbers():
-            _show_key_warnings(request, key)
+            _show_override_warnings(request, key)
     except InvalidJob as error:
         form.add_error(None, str(error))
         return None
-    return limit_store.set_numbers(key, form.numbers, keep=False, actor=actor, using=using)
+    return limit_store.override_limit(key, form.numbers, keep=False, actor=actor, using=using)
 
 
-def _gate_cells(gate: core_limits.Gate, running: int) -> tuple[Any, Any, Any]:
+def _limit_status_cells(gate: core_limits.Gate, running: int) -> tuple[Any, Any, Any]:
     at_once, until = gate.numbers.at_once, gate.row.closed_until
     text = _("%(running)s; each may run %(most)s") if gate.row.each else _("%(running)s of %(most)s")
     places: Any = NO_VALUE if at_once is None else text % {"running": running, "most": at_once}
     closed = (
-        display.timestamp_and_relative(to_project_datetime(until), gate.at)
+        display.timestamp_with_relative_time(to_project_datetime(until), gate.at)
         if until and gate.closed_for > 0
         else NO_VALUE
     )
@@ -331,12 +346,12 @@ def _format_start_rate(numbers: core_limits.LimitNumbers) -> str:
     )
 
 
-def _describe_numbers(numbers: core_limits.LimitNumbers) -> Any:
+def _describe_concurrency_and_rate(numbers: core_limits.LimitNumbers) -> Any:
     at_once = _("%(most)s at a time") % {"most": numbers.at_once} if numbers.at_once else ""
     return ", ".join(filter(None, [at_once, _format_start_rate(numbers)])) or _("unlimited")
 
 
-def _describe_source(*rows: Limit | None) -> Any:
+def _describe_who_set_limit(*rows: Limit | None) -> Any:
     if rows[-1] and rows[-1].jobs == []:
         return display.badge(_("no longer in the code"), "quiet")
     for row in rows:

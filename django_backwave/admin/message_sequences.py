@@ -14,9 +14,9 @@ from django.utils.text import Truncator
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.common.base import VIEW_PAYLOAD, ListOnlyAdmin
-from django_backwave.admin.common.filters import TypedFilter
+from django_backwave.admin.common.filters import InputFilter
 from django_backwave.admin.common.links import admin_url
-from django_backwave.admin.common.paging import IndexWalk
+from django_backwave.admin.common.paging import PaginationPlan
 from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.base.durations import NO_VALUE
 from django_backwave.conf import jobs_database
@@ -38,7 +38,7 @@ else:
 BODY_PREVIEW_LENGTH = 200
 
 
-class SequenceFilter(TypedFilter):
+class SequenceFilter(InputFilter):
     """Filters the list to the messages of one sequence."""
 
     title = _("sequence")
@@ -60,20 +60,20 @@ class OutgoingAdmin(ListOnlyAdmin):
         rows = super().get_queryset(request)
         return rows if request.user.has_perm(VIEW_PAYLOAD) else rows.defer("message")
 
-    def get_walk(self, filter_values: dict[str, str | None]) -> IndexWalk:
+    def get_pagination_plan(self, filter_values: dict[str, str | None]) -> PaginationPlan:
         """Page through the messages in the order in which they will be sent."""
-        return IndexWalk(
+        return PaginationPlan(
             descending=False,
-            tracks=(Q(sequence=filter_values["sequence"]) if filter_values["sequence"] else Q(),),
+            index_ranges=(Q(sequence=filter_values["sequence"]) if filter_values["sequence"] else Q(),),
         )
 
-    def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
+    def annotate_rows(self, request: HttpRequest, rows: Sequence[Any]) -> None:
         """Set ``readable`` on each row: whether this user may see the message's contents."""
-        super().prepare(request, rows)
+        super().annotate_rows(request, rows)
         for row in rows:
             row.readable = request.user.has_perm(VIEW_PAYLOAD)
 
-    def leads_to(self, object_id: str) -> str:
+    def detail_redirect_url(self, object_id: str) -> str:
         """Return the URL of the message list, because a message has no detail page."""
         return admin_url("outgoing_changelist", site=self.admin_site.name)
 
@@ -100,12 +100,12 @@ class OutgoingAdmin(ListOnlyAdmin):
     @admin.display(description=_("sequence"))
     def sequence_column(self, row: Outgoing) -> SafeString:
         """The sequence, and the message's number."""
-        return display.two_lines(row.sequence, f"#{row.pk}")
+        return display.render_two_lines(row.sequence, f"#{row.pk}")
 
     @admin.display(description=_("published"))
     def published(self, row: Any) -> SafeString:
         """When the application published the message."""
-        return display.relative_above_timestamp(row.created_at, row.read_at)
+        return display.relative_time_and_timestamp(row.created_at, row.read_at)
 
     @admin.display(description=_("message"))
     def message_column(self, row: Any) -> SafeString:
@@ -115,7 +115,7 @@ class OutgoingAdmin(ListOnlyAdmin):
         fields = row.message if isinstance(row.message, dict) else {}
         prefix = "base64: " if fields.get("base64") else ""
         body = Truncator(prefix + str(fields.get("body", row.message))).chars(BODY_PREVIEW_LENGTH)
-        return display.two_lines(
+        return display.render_two_lines(
             f"{fields.get('exchange') or '(default)'} → {fields.get('routing_key')}", body
         )
 
@@ -125,4 +125,4 @@ class OutgoingAdmin(ListOnlyAdmin):
         if not row.refusal:
             return NO_VALUE
         error_text = row.refusal.partition(": ")[2] if row.readable else ""
-        return display.two_lines(display.badge(row.error, "bad"), error_text)
+        return display.render_two_lines(display.badge(row.error, "bad"), error_text)

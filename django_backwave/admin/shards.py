@@ -45,14 +45,16 @@ class DatabaseSite(admin.AdminSite):
     """An admin site that shows BackWave's pages for one database. It uses the main admin site's login."""
 
     def __init__(self, main: admin.AdminSite, alias: str) -> None:
-        super().__init__(databases.site_name(main, alias))
+        super().__init__(databases.database_site_name(main, alias))
         self.backwave_main, self.alias = main, alias
         self.app_index_template = main.app_index_template
         self.empty_value_display = main.empty_value_display
         for name in ("_actions", "_global_actions"):  # actions that the project disabled stay disabled
             setattr(self, name, getattr(main, name))
         for model, model_admin in main._registry.items():
-            if model._meta.app_label == _APP_LABEL and databases.has_page(alias, str(model._meta.model_name)):
+            if model._meta.app_label == _APP_LABEL and databases.database_has_admin_page(
+                alias, str(model._meta.model_name)
+            ):
                 self._registry[model] = copy(model_admin)
                 self._registry[model].admin_site = self
 

@@ -11,7 +11,7 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave.admin.common.base import ReadOnlyAdmin
 from django_backwave.admin.common.links import admin_url, link_or_text
-from django_backwave.admin.common.paging import IndexWalk
+from django_backwave.admin.common.paging import PaginationPlan
 from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.base.durations import seconds_between
 from django_backwave.core.user_input import without_comma_lists
@@ -49,11 +49,11 @@ class WorkerAdmin(ReadOnlyAdmin):
         """Make every field read-only."""
         return self.fields
 
-    def get_walk(self, filter_values: dict[str, str | None]) -> IndexWalk:
+    def get_pagination_plan(self, filter_values: dict[str, str | None]) -> PaginationPlan:
         """Page along the index on ``seen_at``."""
-        return IndexWalk(key="seen_at")
+        return PaginationPlan(key="seen_at")
 
-    def walk_labels(self, plan: IndexWalk) -> tuple[str, str]:
+    def page_link_labels(self, plan: PaginationPlan) -> tuple[str, str]:
         """Return the labels of the previous-page and next-page links, for a list sorted by last seen time."""
         return _("Seen later"), _("Seen earlier")
 
@@ -61,7 +61,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         """Return the worker, with the database's current time in ``read_at`` for showing relative times."""
         worker = super().get_object(request, object_id, from_field)
         if worker is not None:
-            self.prepare(request, [worker])
+            self.annotate_rows(request, [worker])
         return worker
 
     @admin.display(description=gettext_lazy("name"))
@@ -74,7 +74,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         """Whether the worker has been seen recently ("alive") or not ("silent"), and when it was."""
         alive = seconds_between(worker.seen_at, worker.read_at) < lookups.MAX_SILENCE_SECONDS
         state = display.badge(_("alive"), "good") if alive else display.badge(_("silent"), "bad")
-        return display.two_lines(state, display.relative_time(worker.seen_at, worker.read_at))
+        return display.render_two_lines(state, display.relative_time(worker.seen_at, worker.read_at))
 
     @admin.display(description=gettext_lazy("queues"))
     def serves(self, worker: Worker) -> SafeString | str:
@@ -95,7 +95,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("job names served"))
     def names_list(self, worker: Worker) -> SafeString | str:
         """The job names that the worker serves."""
-        return display.name_list(worker.names, most=1000)
+        return display.render_name_list(worker.names, most=1000)
 
     @admin.display(description=gettext_lazy("concurrency"))
     def concurrency_column(self, worker: Worker) -> int:
@@ -105,7 +105,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("started"))
     def started(self, worker: Any) -> SafeString:
         """When the process started."""
-        return display.relative_above_timestamp(worker.started_at, worker.read_at)
+        return display.relative_time_and_timestamp(worker.started_at, worker.read_at)
 
     @admin.display(description=gettext_lazy("leases"))
     def leases_link(self, worker: Worker) -> SafeString:
@@ -116,10 +116,10 @@ class WorkerAdmin(ReadOnlyAdmin):
 
 def _format_served_queues(worker: Worker, *, most: int) -> SafeString | str:
     if worker.excluded_queues:
-        excluded = display.name_list(without_comma_lists(worker.excluded_queues), most=most)
+        excluded = display.render_name_list(without_comma_lists(worker.excluded_queues), most=most)
         return format_html(_("all except {queues}"), queues=excluded)
     return (
         _("all")
         if worker.queues is None
-        else display.name_list(without_comma_lists(worker.queues), most=most)
+        else display.render_name_list(without_comma_lists(worker.queues), most=most)
     )

@@ -49,7 +49,7 @@ class FindingCollector:
                 self._add_finding(Concern(_("The database does not answer, or not in time."), ""), using)
         for key, finding in self.seen.items():
             # While a database is down, undelivered outbox jobs are only a symptom, and trigger no alert.
-            if self.unread.databases and decide.parse_key(key)[0] == "undelivered":
+            if self.unread.databases and decide.parse_finding_key(key)[0] == "undelivered":
                 self.seen[key] = finding._replace(is_echo=True)
 
     def _check_database(self, metrics: Metrics) -> None:
@@ -57,7 +57,7 @@ class FindingCollector:
         deaths: dict[object, float] = {}
         with guard("given-up"):
             deaths = _latest_dead_letter_times(metrics)
-            if metrics.has_more_dead:
+            if metrics.has_more_dead_letters:
                 self.unread.dead_letters.add(using)
         for concern in needs_attention.overview_concerns(metrics, guard):
             if not (self._after_drain and concern.rule == "no-worker"):
@@ -93,9 +93,9 @@ class FindingCollector:
     ) -> None:
         """Record a problem unless it is known. ``last_death``: when its newest dead letter ended."""
         identity = (using, concern.rule, concern.queue, concern.subject)
-        if (key := decide.key_of(*identity)) in self.seen:
+        if (key := decide.finding_key(*identity)) in self.seen:
             return
-        self.current_keys[decide.former_key_of(*identity)] = key
+        self.current_keys[decide.legacy_finding_key(*identity)] = key
         self.seen[key] = Finding(
             database=using,
             text=_finding_text(concern, using),

@@ -37,12 +37,12 @@ class Finding(NamedTuple):
 type Findings = Mapping[str, Finding]
 
 
-def key_of(database: str, rule: str, queue: str | None, subject: object) -> str:
+def finding_key(database: str, rule: str, queue: str | None, subject: object) -> str:
     """Return the string that identifies a problem across polls. ``parse_finding_key`` reverses this."""
     return repr(_as_literal((database, rule, queue, subject)))
 
 
-def former_key_of(database: str, rule: str, queue: str | None, subject: object) -> str:
+def legacy_finding_key(database: str, rule: str, queue: str | None, subject: object) -> str:
     """Return the key under which releases 0.4 and 0.5 store a problem.
 
     It differs from today's key if a queue or job name is the member of an enum.
@@ -59,7 +59,7 @@ def _as_literal(value: object) -> object:
     return value if value is None else str(value)
 
 
-def parse_key(key: str) -> tuple[str, str | None, Any]:
+def parse_finding_key(key: str) -> tuple[str, str | None, Any]:
     """Return the rule, the queue and the subject in a key."""
     try:
         _, rule, queue, subject = literal_eval(key)
@@ -69,7 +69,7 @@ def parse_key(key: str) -> tuple[str, str | None, Any]:
     return rule or "database-away", queue, subject
 
 
-def with_current_keys(stored: Findings, current_keys: Mapping[str, str]) -> Findings:
+def upgrade_legacy_keys(stored: Findings, current_keys: Mapping[str, str]) -> Findings:
     """Re-key the findings that older releases stored, so that they don't seem resolved and then new again."""
     renamed: dict[str, Finding] = {}
     for stored_key, finding in stored.items():
@@ -90,10 +90,10 @@ class UnreadSources(NamedTuple):
     dead_letters: set[str]
     rules: set[tuple[str, str]]
 
-    def may_hide(self, key: str, finding: Finding) -> bool:
+    def could_not_check(self, key: str, finding: Finding) -> bool:
         """Whether the poll could not check this finding, so that its absence proves nothing."""
         where = finding.database
-        if (where, parse_key(key)[0]) in self.rules:
+        if (where, parse_finding_key(key)[0]) in self.rules:
             return True
         return where in self.databases or (bool(finding.last_death) and where in self.dead_letters)
 
@@ -106,7 +106,9 @@ def merge_findings(
     Most new problems are reported only once a later poll confirms them, unless ``at_once`` is true.
     """
     found = {
-        key: each._replace(last_seen=now) if unread.may_hide(key, each) else each._replace(was_gone=True)
+        key: each._replace(last_seen=now)
+        if unread.could_not_check(key, each)
+        else each._replace(was_gone=True)
         for key, each in stored.items()
         if each.is_news or each.reported_at is not None
     }
@@ -157,7 +159,7 @@ def mark_reported(findings: Findings, now: float, queues_used: Sequence[str]) ->
 def queues_with_stuck_digests(findings: Findings) -> list[str]:
     """Return the queues in which the ALERT function enqueued a digest, but whose jobs don't run now."""
     used = {queue for each in findings.values() for queue in each.queues_used}
-    stuck = [parse_key(key) for key, each in findings.items() if not each.was_gone]
+    stuck = [parse_finding_key(key) for key, each in findings.items() if not each.was_gone]
     if any(rule == "no-worker" for rule, _, _ in stuck):
         return sorted(used)
     return sorted(

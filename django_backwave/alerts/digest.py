@@ -7,14 +7,14 @@ from typing import Literal
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.alerts.decide import Finding, Findings, is_resolved, parse_key
+from django_backwave.alerts.decide import Finding, Findings, is_resolved, parse_finding_key
 
 #: The most findings that each section of a digest lists.
 MOST_LISTED = 10
 
 
 #: The rules whose subject is a job name, or a job name and an error.
-_OF_A_NAME = {
+_RULES_WITH_JOB_NAME = {
     "given-up",
     "failing",
     "behind-key",
@@ -63,7 +63,7 @@ class Digest:
     problems: tuple[Problem, ...] = ()
 
 
-def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
+def build_digest(findings: Findings, now: float, *, overview: str) -> Digest:
     """Build a digest of the new, open and resolved findings. ``overview``: the overview page's URL."""
     resolved = [each._replace(url="") for each in findings.values() if is_resolved(each, now)]
     others = [each for each in findings.values() if not is_resolved(each, now)]
@@ -80,22 +80,22 @@ def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
     else:
         subject = _("All is well again")
     parts = [
-        _part(_("New:"), [each for each in new if each.reported_at is None]),
-        _part(_("Now in total:"), [each for each in new if each.reported_at is not None]),
-        _part(_("Still open:"), still),
-        _part(_("Resolved:"), resolved),
+        _format_section(_("New:"), [each for each in new if each.reported_at is None]),
+        _format_section(_("Now in total:"), [each for each in new if each.reported_at is not None]),
+        _format_section(_("Still open:"), still),
+        _format_section(_("Resolved:"), resolved),
     ]
     parts.append(overview and _("Overview: %(url)s") % {"url": overview})
     text = "\n\n".join(filter(None, parts))
     known = (item for item in findings.items() if item[1].is_news or item[1].reported_at is not None)
-    problems = tuple(_problem(key, each, now) for key, each in known)
+    problems = tuple(_problem_from_finding(key, each, now) for key, each in known)
     return Digest(
         subject=f"BackWave: {subject}", text=text, is_all_clear=not (new or still), problems=problems
     )
 
 
-def _problem(key: str, finding: Finding, now: float) -> Problem:
-    rule, queue, subject = parse_key(key)
+def _problem_from_finding(key: str, finding: Finding, now: float) -> Problem:
+    rule, queue, subject = parse_finding_key(key)
     name = subject[0] if isinstance(subject, tuple) else subject
     return Problem(
         key=key,
@@ -103,7 +103,7 @@ def _problem(key: str, finding: Finding, now: float) -> Problem:
         rule=rule,
         database=finding.database,
         queue=queue,
-        job_name=name if rule in _OF_A_NAME else None,
+        job_name=name if rule in _RULES_WITH_JOB_NAME else None,
         count=finding.number,
         text=finding.text,
         link=finding.url,
@@ -111,7 +111,7 @@ def _problem(key: str, finding: Finding, now: float) -> Problem:
     )
 
 
-def _part(heading: str, findings: list[Finding]) -> str:
+def _format_section(heading: str, findings: list[Finding]) -> str:
     lines = [f"- {each.text}\n  {each.url}".rstrip() for each in findings[:MOST_LISTED]]
     if rest := findings[MOST_LISTED:]:
         lines.append("- " + _("and %(count)d more") % {"count": len(rest)})

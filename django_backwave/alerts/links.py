@@ -36,13 +36,16 @@ def _admin_path(using: str, concern: Concern | None) -> str:
     # Import here, because a project may have no admin.
     from django.contrib.admin.sites import all_sites
 
-    from django_backwave.admin.common.databases import main_site_of, site_name
+    from django_backwave.admin.common.databases import database_site_name, main_site_of
 
     mounted = get_resolver().app_dict["admin"]
     sites = (site for site in all_sites if site.name in mounted and site.is_registered(Job))
     main = min((main_site_of(site) for site in sites), key=lambda site: (site.name != "admin", site.name))
     if concern and concern.model:
-        for site in [site_name(main, using), *([main.name] if using == conf.usual_database() else [])]:
+        for site in [
+            database_site_name(main, using),
+            *([main.name] if using == conf.usual_database() else []),
+        ]:
             with suppress(NoReverseMatch):
                 return reverse(f"{site}:django_backwave_{concern.model}_changelist", query=concern.query)
     return reverse(f"{main.name}:app_list", args=["django_backwave"])

@@ -16,7 +16,7 @@ from django_backwave import conf, shards
 from django_backwave.alerts import decide, store
 from django_backwave.alerts.collect import FindingCollector
 from django_backwave.alerts.decide import Findings
-from django_backwave.alerts.digest import digest_of
+from django_backwave.alerts.digest import build_digest
 from django_backwave.alerts.links import admin_url
 from django_backwave.client import hooks
 from django_backwave.logs import get_logger
@@ -27,7 +27,7 @@ from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.database.errors import is_database_error
 from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.worker.database import leaked_connections
-from django_backwave.worker.database.sessions import configure_worker_connection, route_of
+from django_backwave.worker.database.sessions import configure_worker_connection, get_pooler_info
 from django_backwave.worker.database.shared_connection import SharedConnection
 from django_backwave.worker.suppress_tracing import untraced_thread
 
@@ -58,7 +58,9 @@ def poll_alerts(
     that a worker's threads share.
     """
     try:
-        _call_with_timeout(store.TURN_SECONDS, "alert-look", partial(_poll_once, rest, after_drain, shared))
+        _call_with_timeout(
+            store.POLL_LOCK_SECONDS, "alert-look", partial(_poll_once, rest, after_drain, shared)
+        )
     except (Exception, SystemExit, CancelledError) as error:
         # Use WARNING for errors that repeat every minute during an outage, as Django may mail each ERROR.
         level = (
@@ -88,7 +90,9 @@ def _call_with_timeout(seconds: float, name: str, function: Callable[[], object]
     (thread := untraced_thread(name, run)).start()
     thread.join(seconds)
     if not ended.done():
-        leaked_connections.cut_connections_of(thread)  # otherwise each timed-out call would leak a connection
+        leaked_connections.shut_down_thread_connections(
+            thread
+        )  # otherwise each timed-out call would leak a connection
         raise TimeoutError(f"The thread {name} has not ended within {seconds:g} seconds.")
     if error := ended.result():
         raise error
@@ -98,8 +102,8 @@ def _poll_once(min_interval: float, after_drain: bool, shared: SharedConnection 
     rows: dict[str, Alert] = {}
     findings: Findings | None = None
     try:
-        with _hold_connections(shared):
-            errors = _take_turn(rows, min_interval, shared)
+        with _temporary_connections(shared):
+            errors = _acquire_poll_locks(rows, min_interval, shared)
             if errors is None:
                 return
             newest = max(rows.values(), key=lambda row: row.version)
@@ -109,7 +113,7 @@ def _poll_once(min_interval: float, after_drain: bool, shared: SharedConnection 
         is_unwatched = (
             newest.looked_at is None or abs(now - newest.looked_at.timestamp()) > UNWATCHED_AFTER_SECONDS
         )
-        stored = decide.with_current_keys(store.findings_of(newest), collector.current_keys)
+        stored = decide.upgrade_legacy_keys(store.findings_of(newest), collector.current_keys)
         findings = decide.merge_findings(
             stored, collector.seen, now, unread=collector.unread, at_once=is_unwatched and not min_interval
         )
@@ -124,12 +128,12 @@ def _poll_once(min_interval: float, after_drain: bool, shared: SharedConnection 
             )
     finally:
         if rows:
-            with _hold_connections(shared):
-                _end_turn(rows, findings)
+            with _temporary_connections(shared):
+                _save_findings_and_unlock(rows, findings)
 
 
 @contextmanager
-def _hold_connections(shared: SharedConnection | None) -> Iterator[None]:
+def _temporary_connections(shared: SharedConnection | None) -> Iterator[None]:
     """Use database connections within the block, and give them up at its end.
 
     No connection is kept while the project's ALERT function runs, which may take long and need one itself.
@@ -141,7 +145,7 @@ def _hold_connections(shared: SharedConnection | None) -> Iterator[None]:
         connections.close_all()
 
 
-def _take_turn(
+def _acquire_poll_locks(
     rows: dict[str, Alert], min_interval: float, shared: SharedConnection | None
 ) -> dict[str, Exception] | None:
     """Take the lock for polling in each database, and put each database's alert row into ``rows``, by alias.
@@ -154,9 +158,9 @@ def _take_turn(
         try:
             with fail_if_unresponsive(using):
                 if shared is None or using != shared.using:
-                    route_of(using)
+                    get_pooler_info(using)
                     configure_worker_connection(using, lease=2 * ALERT_STATEMENT_TIMEOUT_SECONDS)
-                row = store.take_turn(using=using, rest=0.0 if rows else min_interval)
+                row = store.acquire_poll_lock(using=using, rest=0.0 if rows else min_interval)
         except (DatabaseError, InterfaceError) as error:
             errors[using] = error
             continue
@@ -168,19 +172,19 @@ def _take_turn(
     return errors
 
 
-def _end_turn(rows: dict[str, Alert], findings: Findings | None) -> None:
+def _save_findings_and_unlock(rows: dict[str, Alert], findings: Findings | None) -> None:
     version = max(row.version for row in rows.values()) + 1
     for using, row in rows.items():
         # Ignore errors: the lock expires by itself, and unsaved findings at worst cause a repeated digest.
         with suppress(DatabaseError, InterfaceError):
             if findings is not None:
                 store.save_findings(row, findings, version=version, using=using)
-            store.release_turn(row, using=using)
+            store.release_poll_lock(row, using=using)
 
 
 def _deliver_digest(findings: Findings, now: float) -> list[str]:
     """Call the project's ALERT function with a digest; return the queues in which it has enqueued jobs."""
-    digest = digest_of(findings, now, overview=admin_url(conf.usual_database()))
+    digest = build_digest(findings, now, overview=admin_url(conf.usual_database()))
     function = import_string(conf.value("ALERT"))
     call = async_to_sync(function) if iscoroutinefunction(function) else function
     used = set[str]()

@@ -21,10 +21,10 @@ _JOB_END_ACTIONS = (
 def install_filters() -> None:
     """Add a filter to the loggers that report the ends of jobs."""
     for name in (tasks_logger.name, *_CELERY_LOGGERS, *_BACKWAVE_LOGGERS):
-        logging.getLogger(name).addFilter(_mark_unmailed)
+        logging.getLogger(name).addFilter(_suppress_job_error_mail)
 
 
-def _mark_unmailed(record: logging.LogRecord) -> bool:
+def _suppress_job_error_mail(record: logging.LogRecord) -> bool:
     """Mark a record about a job's end, and make every ``AdminEmailHandler`` skip marked records.
 
     The handlers are looked up on each call, because a project may add one after startup, as Celery apps do.

@@ -19,7 +19,7 @@ from django_backwave.worker.runtime import Runtime
 DRAIN_CONNECT_TIMEOUT_SECONDS = 10.0
 
 #: How often a worker looks for message sequences that have unsent messages but no job to send them.
-REVIVE_INTERVAL_SECONDS = 60.0
+MISSING_FLUSH_CHECK_SECONDS = 60.0
 
 
 class MessagesAddOn(AddOn):
@@ -30,7 +30,7 @@ class MessagesAddOn(AddOn):
         self._link = link_from_settings(runtime.heartbeat_timer.beat_now)
         self._keep_received = conf.seconds_or_none("KEEP_RECEIVED")
         self._revive_cursor = ""  # the sequence name after which the next search for unsent messages begins
-        self._revive_at = clock.monotonic() + REVIVE_INTERVAL_SECONDS * clock.random()
+        self._revive_at = clock.monotonic() + MISSING_FLUSH_CHECK_SECONDS * clock.random()
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -46,7 +46,7 @@ class MessagesAddOn(AddOn):
     def sweep(self) -> SweepResult:
         """Periodically enqueue a sending job for each message sequence that has messages but no such job."""
         if clock.monotonic() >= self._revive_at:
-            self._revive_at = clock.monotonic() + REVIVE_INTERVAL_SECONDS
+            self._revive_at = clock.monotonic() + MISSING_FLUSH_CHECK_SECONDS
             self._revive_cursor = sequences.enqueue_missing_flushes(
                 after=self._revive_cursor, using=self.runtime.using
             )
@@ -58,11 +58,11 @@ class MessagesAddOn(AddOn):
 
     def closed_queues(self) -> set[str]:
         """Stop claiming from the queue ``messages`` while RabbitMQ is down: its jobs would waste slots."""
-        return {MESSAGES} if self._link.away_since else set()
+        return {MESSAGES} if self._link.unavailable_since else set()
 
     def announced(self) -> dict[str, Any]:
         """Return for how many seconds RabbitMQ has been unavailable, if it is, for the worker's row."""
-        since = self._link.away_since
+        since = self._link.unavailable_since
         return {"link_away_for": clock.monotonic() - since} if since else {}
 
 

@@ -27,7 +27,7 @@ class Link:
 
     def __init__(self, changed: Callable[[], None] = lambda: None) -> None:
         self._changed = changed
-        self.away_since: float | None = None  # the monotonic time at which RabbitMQ became unavailable
+        self.unavailable_since: float | None = None  # the monotonic time at which RabbitMQ became unavailable
 
     def open(self, *, wait: float = 0.0) -> None:
         """Begin to connect, and wait up to ``wait`` seconds for the result of the first try."""
@@ -41,20 +41,20 @@ class Link:
         ``waits`` is called regularly during the wait, and may raise to end it.
         """
         error = BrokerUnavailable("BACKWAVE['RABBITMQ'] is not set in this worker")
-        if self.away_since is None:
+        if self.unavailable_since is None:
             self._mark_unavailable(error)
         return [error] * len(messages)
 
     def _mark_unavailable(self, error: BaseException) -> None:
         logger.warning("action=link_away error=%s: messages wait, and other jobs continue", error)
-        self.away_since = self.away_since or clock.monotonic()
+        self.unavailable_since = self.unavailable_since or clock.monotonic()
         self._changed()
 
 
 _link: Link | None = None
 
 
-def current() -> Link:
+def get_link() -> Link:
     """Return the link through which this process sends to RabbitMQ."""
     return _link or Link()
 

@@ -20,11 +20,13 @@ class Duplicate(NamedTuple):
     digest: int
 
 
-def record(queue: str, duplicates: Sequence[Duplicate], *, using: str) -> None:
+def record_duplicates(queue: str, duplicates: Sequence[Duplicate], *, using: str) -> None:
     """Compare duplicates with their originals, count them, and log each."""
     first = _digests_of_originals({each.row for each in duplicates}, using)
     differs = [first.get(each.row, each.digest) != each.digest for each in duplicates]
-    tally.count_broker_copies(queue, same=differs.count(False), different=differs.count(True), using=using)
+    tally.count_duplicate_messages(
+        queue, same=differs.count(False), different=differs.count(True), using=using
+    )
     for copy, is_different in zip(duplicates, differs, strict=True):
         if is_different:
             logger.warning(
@@ -40,8 +42,8 @@ def record(queue: str, duplicates: Sequence[Duplicate], *, using: str) -> None:
 
 def _digests_of_originals(rows: Collection[UUID], using: str) -> dict[UUID, int]:
     """Return the digests of the original messages, whether those were applied or are still in their jobs."""
-    found = inbox.digests(rows, using=using)
-    for row, job in inbox.handed_over_jobs({*rows} - found.keys(), using=using).items():
+    found = inbox.read_digests(rows, using=using)
+    for row, job in inbox.jobs_of_messages({*rows} - found.keys(), using=using).items():
         with suppress(LookupError, TypeError, ValueError, AttributeError):  # skip a job with corrupted data
             properties = (job.headers or {}).get(PROPERTIES, {})
             found[row] = Message.from_stored(job.payload["args"][0], properties).digest()

@@ -9,7 +9,7 @@ from django_backwave.client.name_checks import check_short_string
 from django_backwave.client.options import check_database_alias
 from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import NAME_LENGTH
-from django_backwave.core.bridge import received_id
+from django_backwave.core.bridge import received_message_id
 from django_backwave.exceptions import InvalidMessage, NotAtomic
 from django_backwave.store.database.open_transactions import caller_has_transaction
 
@@ -39,14 +39,14 @@ def first_time(source: str, message_id: str | int | UUID, *, using: str | None =
     from django_backwave.amqp.store import inbox  # this module may load before the models
 
     check_short_string(source, "The source in first_time()", NAME_LENGTH, 'For example: "stripe".')
-    id = received_id(source, id_as_text(message_id, "The message id in first_time()"))
+    id = received_message_id(source, id_as_text(message_id, "The message id in first_time()"))
     using = check_database_alias(using, "using of first_time()") or placement.database_for_write()
     if not caller_has_transaction(connections[using]):
         raise NotAtomic(
             f"first_time() needs a transaction on {using!r}, or a failure after it would lose the message. "
             f"Call it inside transaction.atomic(using={using!r}), together with the message's effect."
         )
-    return bool(inbox.remember({id: None}, using=using))
+    return bool(inbox.record_received({id: None}, using=using))
 
 
 def id_as_text(value: object, what: str) -> str:

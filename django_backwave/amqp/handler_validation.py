@@ -82,7 +82,7 @@ def _closure_values(function: Any) -> Iterator[Any]:
             yield cell.cell_contents
 
 
-def reject_lazy_result(returned: Any, handler: Any) -> None:
+def reject_coroutine_or_generator(returned: Any, handler: Any) -> None:
     """Raise InvalidOutput if a handler has returned a coroutine or a generator, even inside a container."""
     if returned is None:
         return

@@ -97,9 +97,9 @@ class Message:
                 return values | {"text": self.raw.decode()}
         return values | {"base64": b64encode(self.raw).decode()}
 
-    def stored_apart(self) -> dict[str, str]:
+    def header_properties(self) -> dict[str, str]:
         """Return the non-empty properties that are stored in a job's header, and not in its argument."""
-        return {name: as_json(value) for name in _HEADER_FIELDS if (value := getattr(self, name))}
+        return {name: to_json_value(value) for name in _HEADER_FIELDS if (value := getattr(self, name))}
 
     @classmethod
     def from_stored(cls, stored: Mapping[str, Any], properties: Mapping[str, Any]) -> Self:
@@ -122,17 +122,17 @@ def parse_amqp_timestamp(timestamp: int | None) -> datetime | None:
     return datetime.fromtimestamp(timestamp / per_second, UTC)
 
 
-def as_json(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Convert an AMQP value to one that a job can store. Types that JSON lacks become strings."""
     match value:
         case bytes():
-            return as_json(value.decode(errors="backslashreplace"))
+            return to_json_value(value.decode(errors="backslashreplace"))
         case str():
             return value.replace("\0", r"\x00")
         case dict():
-            return {as_json(name): as_json(each) for name, each in value.items()}
+            return {to_json_value(name): to_json_value(each) for name, each in value.items()}
         case list():
-            return [as_json(each) for each in value]
+            return [to_json_value(each) for each in value]
         case datetime():
             return value.isoformat()
     is_plain = isinstance(value, int | None) or (isinstance(value, float) and math.isfinite(value))

@@ -80,12 +80,12 @@ def publish(
         if sequence is not None:
             check_short_string(sequence, "A message's sequence", SEQUENCE_LENGTH, 'For example: "order-17".')
         message = outgoing_validation.validate_message(str(id), exchange, routing_key, body, shared)
-        _check_size(message, conf.size_in_bytes("MAX_PAYLOAD"))
+        _checked_message_size(message, conf.size_in_bytes("MAX_PAYLOAD"))
         job_headers = hooks.headers_for(send if sequence is None else sequences.flush)
         if sequence is None:
             job = builtin_jobs.new_job(send, [message.stored()], id=id, headers=job_headers)
             builtin_jobs.insert([job], enqueuing, using=using)
-            enqueuing.receipt(id)
+            enqueuing.record_write(id)
         else:
             # One job sends a sequence's messages from many requests, so store the trace headers per message.
             stored = with_trace_headers(message, decode_json(job_headers or "{}")).stored()
@@ -134,7 +134,7 @@ def publish_many(
             job_headers = hooks.headers_for(send, len(groups))
             jobs = [builtin_jobs.new_job(send, group, id=id, headers=job_headers) for id, group in groups]
             builtin_jobs.insert(jobs, enqueuing, using=using)
-            enqueuing.receipt(jobs[0].id)
+            enqueuing.record_write(jobs[0].id)
     return [message["id"] for _, group in groups for message in group]
 
 
@@ -148,8 +148,8 @@ def _split_into_jobs(messages: Iterable[Any], shared: dict[str, Any]) -> Iterato
     max_bytes, size = conf.size_in_bytes("MAX_PAYLOAD"), _PAYLOAD_OVERHEAD_BYTES
     for number, given in enumerate(messages):
         try:
-            message = _validate_tuple(given, shared)
-            needed = _check_size(message, max_bytes)
+            message = _validate_message_tuple(given, shared)
+            needed = _checked_message_size(message, max_bytes)
         except InvalidMessage as error:
             error.add_note(f"It is number {number} of the messages, counted from 0.")
             raise
@@ -162,7 +162,7 @@ def _split_into_jobs(messages: Iterable[Any], shared: dict[str, Any]) -> Iterato
         yield group
 
 
-def _validate_tuple(given: Any, shared: dict[str, Any]) -> Outbound:
+def _validate_message_tuple(given: Any, shared: dict[str, Any]) -> Outbound:
     match given:
         case (exchange, routing_key, body):
             return outgoing_validation.validate_message("", exchange, routing_key, body, shared)
@@ -176,7 +176,7 @@ def _assign_message_ids(group: Sequence[Outbound], id: UUID) -> tuple[UUID, list
     return id, [message.stored() | {"id": f"{text}:{number}"} for number, message in enumerate(group)]
 
 
-def _check_size(message: Outbound, max_bytes: int) -> int:
+def _checked_message_size(message: Outbound, max_bytes: int) -> int:
     """Return the bytes that a message takes in a job's payload. Raises InvalidMessage if it is too large."""
     size = len(encode_json(message.stored()).encode()) - len(message.id) + _MESSAGE_ID_BYTES
     if size + _PAYLOAD_OVERHEAD_BYTES > max_bytes:

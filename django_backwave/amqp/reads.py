@@ -18,7 +18,7 @@ from django_backwave.reasons import Reason
 from django_backwave.store.common.pending_jobs import ready_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.reads import generations, tally
-from django_backwave.store.reads.failures import last_error_path
+from django_backwave.store.reads.failures import last_error_class_subquery
 from django_backwave.store.reads.queues import MAX_COUNT, count_up_to
 
 MAX_ROWS_PER_READ = 1_000
@@ -80,7 +80,7 @@ def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: st
     )
 
 
-def oldest_job(queue: str, name: str, at: datetime, *, using: str) -> OldestUnsent | None:
+def oldest_ready_job(queue: str, name: str, at: datetime, *, using: str) -> OldestUnsent | None:
     """Return the oldest ready job with this name, which must be that of a built-in job.
 
     In a long queue, both the first and the last jobs by due time are read: an old job that was postponed is
@@ -103,7 +103,7 @@ def oldest_job(queue: str, name: str, at: datetime, *, using: str) -> OldestUnse
 
 def oldest_unsent(at: datetime, *, using: str) -> OldestUnsent | None:
     """Return the oldest unsent message."""
-    found = oldest_job(MESSAGES, PUBLISH, at, using=using)
+    found = oldest_ready_job(MESSAGES, PUBLISH, at, using=using)
     for row in _oldest_outgoing_rows(using, 1):
         if _age_in_seconds(row.created_at, at) > (found.age if found else -1):
             flush = generations.newest_unfinished(MESSAGES, SEQUENCE + row.sequence, using=using)
@@ -124,19 +124,19 @@ def why_unsent(job: Job, workers: Sequence[Worker], at: datetime, *, using: str)
     if job.name == FLUSH:
         row = outgoing.first_message((job.key or "").removeprefix(SEQUENCE), using=using)
         if row is not None and row.refusal:
-            yield stuck_reason(_to_stuck_sequence(row, at))
+            yield stuck_sequence_reason(_to_stuck_sequence(row, at))
 
 
 def _to_stuck_sequence(row: Outgoing, at: datetime) -> StuckSequence:
     return StuckSequence(sequence=row.sequence, age=_age_in_seconds(row.created_at, at), error=row.error)
 
 
-def stuck_reason(stuck: StuckSequence) -> Reason:
+def stuck_sequence_reason(stuck: StuckSequence) -> Reason:
     """Return the ``Reason`` that explains a stuck sequence."""
     return build_reason("sequence-stuck", sequence=stuck.sequence, error=stuck.error, seconds=stuck.age)
 
 
-def without_flush(older_than: float, *, after: str, using: str) -> tuple[list[str], str]:
+def find_sequences_without_job(older_than: float, *, after: str, using: str) -> tuple[list[str], str]:
     """Return the names of the sequences that have old messages but no unfinished job to send them.
 
     The search starts after the sequence named ``after``. The second result is where to start the next search.
@@ -168,7 +168,7 @@ def _count_dead_letters(using: str) -> dict[str, dict[str, int]]:
     """Count the built-in message and delivery jobs among the newest dead letters, by name and error."""
     dead = Job.objects.using(using).filter(state=JobState.DEAD_LETTERED.value).order_by("-finished_at")
     found: dict[str, Counter[str]] = {}
-    for name, path in dead.values_list("name", last_error_path())[:MAX_ROWS_PER_READ]:
+    for name, path in dead.values_list("name", last_error_class_subquery())[:MAX_ROWS_PER_READ]:
         if name.startswith((PUBLISH, RECEIVE, DELIVER)):
             found.setdefault(name, Counter())[short_class_name(path or "")] += 1
     return {name: dict(errors.most_common()) for name, errors in sorted(found.items())}

@@ -25,7 +25,7 @@ from django_backwave.core.bridge import (
     INBOX,
     PROPERTIES,
     RECEIVE,
-    received_id,
+    received_message_id,
     trace_headers_in,
 )
 from django_backwave.core.jsontext import decode_json, encode_json
@@ -71,11 +71,11 @@ class Receiver:
 
     def received_id(self, id: str) -> UUID:
         """Return the id of the ``Received`` row that records a message."""
-        return received_id(self.queue, id)
+        return received_message_id(self.queue, id)
 
     def handle(self, message: Message, id: str) -> None:
         """Call the handler. Raises InvalidOutput if it returns a coroutine or a generator."""
-        handler_validation.reject_lazy_result(
+        handler_validation.reject_coroutine_or_generator(
             self.handler(replace(_copy_message(message), id=id)), self.handler
         )
 
@@ -105,7 +105,7 @@ def job_headers_for(message: Message) -> dict[str, Any]:
 
     The sender's other headers are not copied, because hooks trust what they find in a job's headers.
     """
-    properties = message.stored_apart()
+    properties = message.header_properties()
     return {**trace_headers_in(message.headers), **({PROPERTIES: properties} if properties else {})}
 
 
@@ -198,8 +198,10 @@ def _make_receive_job(queue: str) -> Callable[[JobContext, dict[str, Any]], str]
         del stored
         id = receiver.id_of(message)
         row, digest = receiver.received_id(id), message.digest()
-        if not inbox.remember({row: digest}, using=context.database):
-            duplicates.record(queue, [duplicates.Duplicate(id, row, digest)], using=context.database)
+        if not inbox.record_received({row: digest}, using=context.database):
+            duplicates.record_duplicates(
+                queue, [duplicates.Duplicate(id, row, digest)], using=context.database
+            )
             return "a copy"
         receiver.handle(message, id)
         return "applied"

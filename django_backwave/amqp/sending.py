@@ -34,7 +34,7 @@ def with_trace_headers(message: Outbound, job_headers: Mapping[str, Any]) -> Out
 def send(context: JobContext, messages: list[dict[str, Any]]) -> None:
     """Send messages to RabbitMQ. If only some succeed, enqueue new jobs for the rest, with the same ids."""
     outbound = [with_trace_headers(Outbound(**each), context.headers) for each in messages]
-    answers = current_link.current().send(
+    answers = current_link.get_link().send(
         outbound, within=CONFIRM_TIMEOUT_SECONDS, waits=context.raise_if_stopped
     )
     failpoint("publish: confirmed")

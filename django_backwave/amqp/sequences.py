@@ -35,7 +35,7 @@ MAX_RETRY_SECONDS = 300.0
 MAX_MESSAGES_PER_FLUSH = 1_000
 
 #: If the job that sends a sequence was cancelled, a new one is enqueued once a message has waited this long.
-REVIVE_AFTER_SECONDS = 600.0
+REPLACE_FLUSH_AFTER_SECONDS = 600.0
 
 
 def new_flush_job(sequence: str, **fields: Any) -> NewJob:
@@ -56,13 +56,13 @@ def flush(context: JobContext, sequence: str) -> None:
         if outcome is not SendOutcome.GONE:
             due = _next_try_at(row, outcome, clock.read(using))
             break
-    outgoing.ensure_flushes(
+    outgoing.enqueue_flush_jobs(
         [new_flush_job(sequence, run_after=due, headers=context._claimed.headers)], using=using
     )
 
 
 def _send_and_describe_error(row: Outgoing, context: JobContext) -> str | None:
-    link = current_link.current()
+    link = current_link.get_link()
     [error] = link.send(
         [Outbound(**row.message)], within=CONFIRM_TIMEOUT_SECONDS, waits=context.raise_if_stopped
     )
@@ -89,6 +89,6 @@ def enqueue_missing_flushes(*, after: str, using: str) -> str:
 
     The search starts after the sequence named ``after``. Return where to start the next search.
     """
-    found, after = messages.without_flush(REVIVE_AFTER_SECONDS, after=after, using=using)
-    outgoing.ensure_flushes_without_waiting([new_flush_job(each) for each in found], using=using)
+    found, after = messages.find_sequences_without_job(REPLACE_FLUSH_AFTER_SECONDS, after=after, using=using)
+    outgoing.enqueue_flush_jobs_skip_locked([new_flush_job(each) for each in found], using=using)
     return after

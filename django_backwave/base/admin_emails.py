@@ -18,10 +18,10 @@ def admin_addresses() -> list[str]:
         raise ImproperlyConfigured("ADMINS is empty")
     if isinstance(admins, str | Promise) or not isinstance(admins, Iterable):
         raise ImproperlyConfigured("ADMINS is not a list")
-    return [_address(entry) for entry in admins]
+    return [_parse_admin_entry(entry) for entry in admins]
 
 
-def _address(entry: object) -> str:
+def _parse_admin_entry(entry: object) -> str:
     match entry:
         case (str() | Promise()) as address:
             return str(address)

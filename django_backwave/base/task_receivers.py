@@ -23,12 +23,12 @@ def schema_sends_task_signals(schema: str | None) -> bool:
 
 def has_enqueue_receivers() -> bool:
     """Whether ``task_enqueued`` has a receiver, or Django's log line for it is written."""
-    return has_listeners(task_enqueued) or _would_be_logged(logging.DEBUG)
+    return has_project_receivers(task_enqueued) or _would_be_logged(logging.DEBUG)
 
 
 def has_start_receivers() -> bool:
     """Whether ``task_started`` has a receiver, or Django's log line for it is written."""
-    return has_listeners(task_started) or _would_be_logged(logging.INFO)
+    return has_project_receivers(task_started) or _would_be_logged(logging.INFO)
 
 
 def has_success_receivers() -> bool:
@@ -39,7 +39,7 @@ def has_success_receivers() -> bool:
 def has_finish_receivers(state: JobState) -> bool:
     """Whether ``task_finished`` has a receiver, or Django's log line for this state is written."""
     level = logging.INFO if state is JobState.SUCCEEDED else logging.ERROR
-    return has_listeners(task_finished) or _would_be_logged(level)
+    return has_project_receivers(task_finished) or _would_be_logged(level)
 
 
 def _would_be_logged(level: int) -> bool:
@@ -67,7 +67,7 @@ def _passes_debug_filters(handler: logging.Handler) -> bool:
 _NO_RECORD = logging.makeLogRecord({})
 
 
-def has_listeners(signal: Signal) -> bool:
+def has_project_receivers(signal: Signal) -> bool:
     """Whether a signal has a receiver other than Django's logging and this package's ``TASKS`` warning."""
     return any(entry[0][0] not in _IGNORED_RECEIVER_IDS for entry in signal.receivers)
 

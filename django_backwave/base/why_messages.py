@@ -17,7 +17,7 @@ def build_reason(template_key: str, /, *, until: datetime | None = None, **value
 
     The ``values`` fill the template's placeholders. ``%(time)s`` shows the value ``seconds`` as a duration.
     """
-    text, remedy, act, operation = WORDINGS.get(template_key) or SUMMARIES[template_key]
+    text, remedy, act, operation = REASON_TEMPLATES.get(template_key) or SUMMARY_TEMPLATES[template_key]
     until, seconds = until and to_utc(until), values.get("seconds")
     shown = {name: _format_value(value) for name, value in values.items()}
     shown["time"] = _("an unknown time") if seconds is None else format_duration(seconds)
@@ -96,11 +96,11 @@ _PENDING_CANCEL = _("A cancel is pending, so the job ends with its lease and doe
 _WHY_NO_ROW = _(
     "It was pruned, its transaction was rolled back or is still open, or it is in another database."
 )
-_DEPLOY = _(
+_DEPLOY_REMEDY = _(
     "Deploy the code that defines it, or keep the former name in aliases=. If it has process=True, look for "
     "action=runner_not_started in the workers' logs."
 )
-_FREE_STRANDED = _(
+_STRANDED_REMEDY = _(
     "If several database nodes take writes, use only one: workers free such a job within minutes. "
     "Otherwise an older release has pruned the parent, or somebody has deleted rows. Use Run now, or "
     "cancel."
@@ -132,7 +132,7 @@ _CELERY_REMEDIES = {
 }
 
 #: The templates by reason code. A suffix after "/" marks a variant of the same code.
-WORDINGS = {
+REASON_TEMPLATES = {
     # Reasons for a job whose row is missing or can't be read.
     "no-row": ReasonTemplate(_("The database %(database)s has no job with this id."), _WHY_NO_ROW, act=True),
     "no-row/dated": ReasonTemplate(
@@ -497,9 +497,11 @@ WORDINGS = {
         _("Start a worker with --queue for it, or one that serves all queues."),
         act=True,
     ),
-    "name-unknown": ReasonTemplate(_("No live worker knows the job name %(name)s."), _DEPLOY, act=True),
+    "name-unknown": ReasonTemplate(
+        _("No live worker knows the job name %(name)s."), _DEPLOY_REMEDY, act=True
+    ),
     "name-unknown/here": ReasonTemplate(
-        _("No live worker of the queue %(queue)s knows the job name %(name)s."), _DEPLOY, act=True
+        _("No live worker of the queue %(queue)s knows the job name %(name)s."), _DEPLOY_REMEDY, act=True
     ),
     "handed-back": ReasonTemplate(
         _("It has been due for %(time)s, but workers hand it back because the database is full or busy."),
@@ -649,7 +651,7 @@ WORDINGS = {
     ),
     "schedule-unserved/stored": ReasonTemplate(
         _("No live worker that runs schedules knows %(job_name)s, the job of the schedule %(name)s."),
-        _DEPLOY,
+        _DEPLOY_REMEDY,
         act=True,
     ),
     "schedule-failing": ReasonTemplate(
@@ -684,14 +686,14 @@ WORDINGS = {
 }
 
 #: Templates that only monitoring and the admin use. ``why()`` never returns these.
-SUMMARIES = {
+SUMMARY_TEMPLATES = {
     "stranded": ReasonTemplate(
         ngettext_lazy(
             "%(count)s job waits for nothing, or for a job that is gone: %(job)s.",
             "%(count)s jobs wait for nothing, or for a job that is gone. The first is %(job)s.",
             "count",
         ),
-        _FREE_STRANDED,
+        _STRANDED_REMEDY,
     ),
     "stranded/many": ReasonTemplate(
         ngettext_lazy(
@@ -699,11 +701,11 @@ SUMMARIES = {
             "At least %(count)s jobs wait for nothing, or for a job that is gone. One is %(job)s.",
             "count",
         ),
-        _FREE_STRANDED,
+        _STRANDED_REMEDY,
     ),
     "untold": ReasonTemplate(
         _("The job %(job)s still waits for one that ended %(time)s ago."),
-        WORDINGS["after-untold/late"].remedy,
+        REASON_TEMPLATES["after-untold/late"].remedy,
     ),
     "unroutable": ReasonTemplate(
         _("Workers of the queue %(queue)s keep handing back the job %(job)s of %(name)s, due for %(time)s."),

@@ -8,7 +8,7 @@ from typing import Any
 
 #: Celery 3's names for the settings. An app without a namespace reads these names from Django's settings, or
 #: from an old-style configuration module.
-_OLD_NAMES = {
+_CELERY_3_NAMES = {
     "broker_transport": "BROKER_TRANSPORT",
     "broker_url": "BROKER_URL",
     "broker_write_url": "BROKER_WRITE_URL",
@@ -20,7 +20,7 @@ _OLD_NAMES = {
 
 def broker_hint(app: Any) -> str:
     """Return a hint that tells the user how to make a Celery app send its tasks to ``backwave://``."""
-    steps = [_how_to_set(app, "broker_url", '"backwave://"', argument="broker")]
+    steps = [_setting_instructions(app, "broker_url", '"backwave://"', argument="broker")]
     for setting in ("broker_write_url", "broker_transport"):
         if app.conf.get(setting):
             steps.append(f"Remove {describe_setting(app, setting)}.")
@@ -31,7 +31,9 @@ def broker_hint(app: Any) -> str:
 def result_backend_hint(app: Any) -> str:
     """Return a hint that tells the user how to configure a working result backend for a Celery app."""
     steps = [
-        _how_to_set(app, "result_backend", 'the URL of your Redis or "django-db"', argument="backend"),
+        _setting_instructions(
+            app, "result_backend", 'the URL of your Redis or "django-db"', argument="backend"
+        ),
         *_environment_removal_hints("CELERY_RESULT_BACKEND"),
         "Don't derive it from the broker's URL.",
         'For "django-db", install django-celery-results, add "django_celery_results" to INSTALLED_APPS, and '
@@ -46,8 +48,8 @@ def describe_setting(app: Any, setting: str) -> str:
     return f"the setting {name}" if name == setting else f"the setting {name} ({setting} in app.conf)"
 
 
-def _how_to_set(app: Any, setting: str, value: str, *, argument: str) -> str:
-    if not _configured_names(app):
+def _setting_instructions(app: Any, setting: str, value: str, *, argument: str) -> str:
+    if not _loaded_setting_names(app):
         return (
             f"Your app doesn't read Django's settings, so set {argument}= of Celery() to {value}. "
             f"Remove any {setting} that your code puts into app.conf."
@@ -67,15 +69,15 @@ def _name_in_configuration(app: Any, setting: str) -> str:
     if app.namespace:
         name = f"{app.namespace.rstrip('_')}_{setting}"
         return name.upper() if app.namespace.isupper() else name.lower()
-    has_old_names = any(key.startswith(("BROKER_", "CELERY")) for key in _configured_names(app))
-    return _OLD_NAMES[setting] if has_old_names or _reads_django_settings(app) else setting
+    has_old_names = any(key.startswith(("BROKER_", "CELERY")) for key in _loaded_setting_names(app))
+    return _CELERY_3_NAMES[setting] if has_old_names or _reads_django_settings(app) else setting
 
 
-def _configured_names(app: Any) -> list[str]:
+def _loaded_setting_names(app: Any) -> list[str]:
     """Return the setting names that the app has loaded, for example with ``config_from_object()``."""
     loaded = app.loader.conf
     return [] if loaded is None else list(loaded)
 
 
 def _reads_django_settings(app: Any) -> bool:
-    return "INSTALLED_APPS" in _configured_names(app)
+    return "INSTALLED_APPS" in _loaded_setting_names(app)

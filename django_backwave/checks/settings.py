@@ -14,7 +14,7 @@ from django.utils.module_loading import import_string
 
 from django_backwave import conf
 from django_backwave.client.backend import BackWaveBackend
-from django_backwave.client.options import alias_defaults
+from django_backwave.client.options import check_backend_options
 from django_backwave.compat import InvalidTaskBackend, Task, task_backends
 from django_backwave.core.policy import seconds_in_range
 from django_backwave.store.common import reactions
@@ -59,7 +59,7 @@ def check_options(**_: Any) -> list[CheckMessage]:
 def _option_errors(alias: str, options: Any) -> Iterator[str]:
     for one in [{name: value} for name, value in options.items()] if isinstance(options, dict) else [options]:
         try:
-            alias_defaults(alias, one)
+            check_backend_options(alias, one)
         except InvalidTaskBackend as error:
             yield str(error)
 
@@ -149,10 +149,10 @@ def is_name_list(value: Any) -> bool:
 
 def is_callable_path_list(value: Any) -> bool:
     """Whether a value is a list of dotted paths to importable callables."""
-    return is_name_list(value) and all(_is_callable(path) for path in value)
+    return is_name_list(value) and all(_is_callable_path(path) for path in value)
 
 
-def _is_callable(path: str) -> bool:
+def _is_callable_path(path: str) -> bool:
     try:
         return callable(found := import_string(path)) and not isinstance(found, Task)
     except Exception:  # importing the user's module may raise anything
@@ -166,7 +166,7 @@ def _is_alert_function(path: Any) -> bool:
         return False
 
 
-def _is_reaction(_: Any) -> bool:
+def _is_valid_on_dead_letter(_: Any) -> bool:
     try:
         reactions.project_wide_reaction()
     except ImproperlyConfigured:
@@ -184,7 +184,7 @@ def _is_threshold(value: Any) -> bool:
     )
 
 
-def _is_size(value: Any) -> bool:
+def _is_positive_int(value: Any) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and value > 0
 
 
@@ -195,7 +195,7 @@ _DURATION_OR_NONE = (
 )
 _HOOKS = (is_callable_path_list, "a list of dotted paths of callables that can be imported")
 _FLAG = (lambda value: isinstance(value, bool), "True or False")
-_SIZE = (_is_size, "a positive number of bytes")
+_SIZE = (_is_positive_int, "a positive number of bytes")
 
 #: For each key of BACKWAVE: a validator, and a description of the valid values for the error message.
 RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
@@ -213,7 +213,10 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "MODULES": (is_name_list, "a list of module names"),
     "ON_ENQUEUE": _HOOKS,
     "AROUND": _HOOKS,
-    "ON_DEAD_LETTER": (_is_reaction, "the dotted path of a job without a key that takes a job's id, or None"),
+    "ON_DEAD_LETTER": (
+        _is_valid_on_dead_letter,
+        "the dotted path of a job without a key that takes a job's id, or None",
+    ),
     "ALLOW_SEPARATE_TRANSACTION": _FLAG,
     "MAX_PAYLOAD": _SIZE,
     "MAX_OUTPUT": _SIZE,

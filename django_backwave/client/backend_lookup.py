@@ -29,7 +29,7 @@ def is_backwave_backend(backend: object) -> TypeGuard[BackWaveBackend]:
 
 def default_backend() -> BackWaveBackend:
     """Return the first BackWave backend in TASKS, or else a fallback backend that allows every queue."""
-    return next(_backwave_backends(), None) or _implicit_backend()
+    return next(_backwave_backends(), None) or _fallback_backend()
 
 
 def backend_for(task: AnyTask, queue: str | None = None) -> BackWaveBackend:
@@ -56,11 +56,11 @@ def backend_by_alias(alias: str) -> BackWaveBackend:
 
 def _backwave_backends() -> Iterator[BackWaveBackend]:
     for alias in task_backends:
-        if _is_backwave_path(task_backends.settings[alias].get("BACKEND", "")):
+        if _is_backwave_backend_path(task_backends.settings[alias].get("BACKEND", "")):
             yield cast("BackWaveBackend", task_backends[alias])
 
 
-def _is_backwave_path(path: str) -> bool:
+def _is_backwave_backend_path(path: str) -> bool:
     if path in ("django_backwave.BackWaveBackend", "django_backwave.backend.BackWaveBackend"):
         return True
     try:
@@ -71,7 +71,7 @@ def _is_backwave_path(path: str) -> bool:
 
 
 @cache
-def _implicit_backend() -> BackWaveBackend:
+def _fallback_backend() -> BackWaveBackend:
     # Imported by its dotted path, in the same way as Django loads the backends in TASKS.
     return cast(
         "BackWaveBackend", import_string("django_backwave.BackWaveBackend")(DEFAULT_BACKEND, {"QUEUES": []})

@@ -11,7 +11,7 @@ from django_backwave.base.ids import new_id
 from django_backwave.client import hooks, registry
 from django_backwave.client.backend_lookup import DEFAULT_BACKEND
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.prepared import wrap_plain_enqueue
+from django_backwave.client.prepared import to_prepared_enqueue
 from django_backwave.client.receipts import EnqueueTracker
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.work import NewJob
@@ -50,16 +50,16 @@ def new_job(task: BackWaveTask, argument: Any, **fields: Any) -> NewJob:
     return NewJob(**{"id": new_id(), "payload": payload, **task.shared_fields(), **fields})
 
 
-def record_pending_write(jobs: Sequence[NewJob], tracker: EnqueueTracker, *, using: str) -> None:
+def track_pending_insert(jobs: Sequence[NewJob], tracker: EnqueueTracker, *, using: str) -> None:
     """Tell the tracker which jobs are about to be inserted, so it can report them if the connection drops."""
     tracker.before_send(
-        using, lambda: [wrap_plain_enqueue(job, DEFAULT_BACKEND, database=using) for job in jobs]
+        using, lambda: [to_prepared_enqueue(job, DEFAULT_BACKEND, database=using) for job in jobs]
     )
 
 
 def insert(jobs: Sequence[NewJob], tracker: EnqueueTracker, *, using: str) -> datetime:
     """Insert jobs in the caller's transaction on a database, and return the time of the enqueue."""
-    record_pending_write(jobs, tracker, using=using)
+    track_pending_insert(jobs, tracker, using=using)
     if len(jobs) == 1:
         return enqueue.insert_one(jobs[0], using=using)
     return enqueue.insert_many(jobs, using=using)

@@ -17,7 +17,7 @@ from django_backwave.core.policy import seconds_in_range
 from django_backwave.exceptions import InvalidJob, InvalidStep
 
 
-def end_of_wait(length: Any, now: datetime, what: str) -> datetime:
+def step_wait_deadline(length: Any, now: datetime, what: str) -> datetime:
     """Return when a ``context.sleep()`` or ``context.receive()`` ends, in UTC. Raises InvalidStep.
 
     ``length`` is a datetime, or a duration that counts from ``now``.
@@ -41,7 +41,7 @@ def run_after_in_utc(run_after: datetime | None, where: str) -> datetime | None:
     With USE_TZ=False it must be naive, in TIME_ZONE. With USE_TZ=True it must be aware, which Django's own
     task validation checks.
     """
-    return None if run_after is None else _in_utc(run_after, f"run_after of {where}")
+    return None if run_after is None else _to_utc_or_raise(run_after, f"run_after of {where}")
 
 
 def normalize_expiry(
@@ -54,7 +54,7 @@ def normalize_expiry(
     """
     if not isinstance(expires, datetime):
         return expires
-    at = _in_utc(expires, f"expires of {where}")
+    at = _to_utc_or_raise(expires, f"expires of {where}")
     if run_after is not None and at <= run_after:
         raise InvalidJob(
             f"expires of {where} must be later than run_after, or the job never runs; "
@@ -79,7 +79,7 @@ def check_expires(value: datetime, what: str) -> datetime:
             f"{what} must be an aware datetime, because USE_TZ is True; got {short_repr(value)}. "
             "Start from django.utils.timezone.now(), or give seconds or a timedelta."
         )
-    _in_utc(value, what)
+    _to_utc_or_raise(value, what)
     return value
 
 
@@ -97,7 +97,7 @@ def check_datetime(value: object, what: str) -> datetime:
         raise ValueError(f"{what} must be a datetime that exists in UTC, got {short_repr(value)}.") from None
 
 
-def _in_utc(value: datetime, what: str) -> datetime:
+def _to_utc_or_raise(value: datetime, what: str) -> datetime:
     if not settings.USE_TZ and timezone.is_aware(value):
         raise InvalidJob(
             f"{what} must be a naive datetime in TIME_ZONE, because USE_TZ is False; "

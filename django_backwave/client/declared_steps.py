@@ -3,7 +3,7 @@
 from datetime import timedelta
 from typing import Any, Self
 
-from django_backwave.client.name_checks import check_step_word
+from django_backwave.client.name_checks import check_declared_step_name
 from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import MAX_FAILURES, MAX_SECONDS, MIN_SECONDS
 from django_backwave.core.policy import seconds_in_range
@@ -35,7 +35,7 @@ class Step(str):
         cls, word: str, *, timeout: float | timedelta | None = None, max_attempts: int | None = None
     ) -> Self:
         """Create the step. Raises InvalidJob if its name or one of its options is invalid."""
-        step = super().__new__(cls, check_step_word(word, "The word of a Step"))
+        step = super().__new__(cls, check_declared_step_name(word, "The word of a Step"))
         step.timeout = (
             None if timeout is None else seconds_in_range(timeout, least=MIN_SECONDS, below=MAX_SECONDS)
         )
@@ -63,7 +63,7 @@ def parse_steps(value: Any, what: str) -> tuple[str, ...]:
     words: dict[str, str] = {}
     for each in value:
         has_options = isinstance(each, Step) and (each.timeout or each.max_attempts)
-        word = each if has_options else check_step_word(each, f"A name in {what}")
+        word = each if has_options else check_declared_step_name(each, f"A name in {what}")
         if word in words and (has_options or isinstance(words[word], Step)):
             raise InvalidJob(f"{what} has {str(word)!r} twice, and so two sets of options. Name it once.")
         words[word] = word

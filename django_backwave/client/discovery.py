@@ -46,7 +46,7 @@ def discover(*, builtin: bool = True) -> list[str]:
     one fails while it is imported, or if one of ``BACKWAVE["MODULES"]`` does not exist.
     ``builtin=False`` leaves out the package's own jobs, which import most of the store.
     """
-    names = module_names()
+    names = job_module_names()
     for name in (*BUILTIN_JOB_MODULES, *names) if builtin else names:
         _import_job_module(name)
     return names
@@ -56,13 +56,13 @@ def discover_once() -> None:
     """Run discovery, unless this process has already done so for the same list of modules."""
     global _discovered_modules
     with _lock:
-        names = module_names()
+        names = job_module_names()
         if names != _discovered_modules:
             discover()
             _discovered_modules = names
 
 
-def discover_if_possible() -> None:
+def discover_ignoring_errors() -> None:
     """Run discovery once, ignoring an import error. The system checks report such errors."""
     with suppress(ImportError):
         discover_once()
@@ -71,7 +71,7 @@ def discover_if_possible() -> None:
 def name_and_aliases(name: str) -> frozenset[str]:
     """Return a job's name and all its aliases, given any one of them. Runs discovery for an unknown name."""
     if registry.resolve(name) is None:
-        discover_if_possible()
+        discover_ignoring_errors()
     return registry.names_of(name)
 
 
@@ -84,7 +84,7 @@ def celery_queues() -> set[str]:
     return set()
 
 
-def module_names() -> list[str]:
+def job_module_names() -> list[str]:
     """Return the modules that discovery imports."""
     extra_modules = conf.value("MODULES")
     if isinstance(extra_modules, str):
@@ -114,7 +114,7 @@ def _import_job_module(name: str) -> None:
         if name == CELERY_DISCOVERY_MODULE:
             # Register the Celery tasks again each time, because newly imported modules may have added some.
             module.register()
-        _register_plain_tasks(module)
+        _register_other_backend_tasks(module)
     except Exception as error:
         what = f"The module {name!r}, which may define jobs,"
         if name == CELERY_DISCOVERY_MODULE:
@@ -130,7 +130,7 @@ def files_in_traceback(error: BaseException) -> list[str]:
     return [*files, error.filename] if isinstance(error, SyntaxError) and error.filename else files
 
 
-def _register_plain_tasks(module: ModuleType) -> None:
+def _register_other_backend_tasks(module: ModuleType) -> None:
     """Register tasks defined for other backends, because ``using(backend=...)`` can turn them into jobs."""
     for value in list(vars(module).values()):
         if isinstance(value, Task) and not isinstance(value, BackWaveTask):

@@ -59,7 +59,7 @@ def _other_tenant_warning(job: NewJob, existing_job: JobResult) -> str:
     Otherwise return an empty string.
     """
     if job.headers and (schema := getattr(connection, "schema_name", None)):
-        rows = Job.objects.using(existing_job.handle._using()).filter(pk=existing_job.id)
+        rows = Job.objects.using(existing_job.handle._database_alias()).filter(pk=existing_job.id)
         existing = rows.values_list("headers", flat=True).first() or {}
         if any(own == schema != existing.get(name, own) for name, own in decode_json(job.headers).items()):
             return (

@@ -13,7 +13,7 @@ from django.core.signing import BadSignature, Signer
 from django_backwave.client import placement
 from django_backwave.client.backend_lookup import backend_for
 from django_backwave.client.discovery import task_for_name
-from django_backwave.client.keys import expect_schema_by_name
+from django_backwave.client.keys import check_schema_accepted_by_name
 from django_backwave.client.payload import short_repr
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import InvalidHandle, SchemaMismatch
@@ -99,11 +99,11 @@ class JobHandle:
             ) from None
         return cls(**_validate_fields(values))
 
-    def _using(self) -> str:
+    def _database_alias(self) -> str:
         """Return the alias of the job's database, or of the jobs' database if no shard has the job."""
         return placement.find_job_database(UUID(self.id), self.database) or jobs_database()
 
-    def _resolve_after_delivery(self) -> JobHandle:
+    def _follow_outbox_delivery(self) -> JobHandle:
         """Return the handle of the job that does the work, which is usually this handle.
 
         For an enqueue through an outbox, the unique key is checked only at the delivery. If the key then
@@ -113,7 +113,7 @@ class JobHandle:
             return self
         from django_backwave.store.reads.outbox import resulting_job_id
 
-        return replace(self, id=str(resulting_job_id(UUID(self.id), using=self._using())))
+        return replace(self, id=str(resulting_job_id(UUID(self.id), using=self._database_alias())))
 
     def get_result(self) -> JobResult:
         """Return the job's current result.
@@ -122,7 +122,7 @@ class JobHandle:
         ``on_conflict="replace"`` has given it another schema than the handle's, or if this process defines
         the job and does not accept its schema.
         """
-        job_id = placement.id_with_database(self._resolve_after_delivery().id, self.database)
+        job_id = placement.id_with_database(self._follow_outbox_delivery().id, self.database)
         result = backend_for(task_for_name(self.name), self.queue).get_result(job_id)
         if result.schema != self.schema:
             raise SchemaMismatch(
@@ -132,7 +132,7 @@ class JobHandle:
                 result.schema,
                 (self.schema,),
             )
-        expect_schema_by_name(self.name, self.id, result.schema)
+        check_schema_accepted_by_name(self.name, self.id, result.schema)
         return result
 
     def wait(self, timeout: float | timedelta | None = None) -> Any:

@@ -69,7 +69,9 @@ def build_results(
                 results.Enqueued(task, [own], outcome.enqueued_at, backend=backend.alias, using=using)[0]
             )
         else:
-            if outcome.settled_as is None and pruned_outcomes.find_succeeded([outcome.job_id], using=using):
+            if outcome.settled_as is None and pruned_outcomes.find_pruned_successes(
+                [outcome.job_id], using=using
+            ):
                 outcome = outcome._replace(settled_as=JobState.SUCCEEDED)
             found.append(results.from_pruned_job(job, outcome, backend=backend.alias, using=using))
         results.attach_receipt(found[-1], receipt)

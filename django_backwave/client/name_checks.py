@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from django_backwave.client.payload import check_string, logger, short_repr
+from django_backwave.client.payload import check_storable_string, logger, short_repr
 from django_backwave.core.bounds import (
     KEY_LENGTH,
     MARK_LENGTH,
@@ -12,19 +12,19 @@ from django_backwave.core.bounds import (
     SCHEMA_LENGTH,
 )
 from django_backwave.core.steps import STEP_LENGTH
-from django_backwave.core.user_input import as_plain_string, is_plain_queue
+from django_backwave.core.user_input import as_plain_string, is_simple_queue_name
 from django_backwave.exceptions import InvalidJob, InvalidStep
 from django_backwave.logs import warn_once
 
 
-def check_name(name: Any, where: str) -> str:
+def check_job_name(name: Any, where: str) -> str:
     """Validate and return a job name. Raises InvalidJob."""
     return check_short_string(
         name, f"The job name of {where}", NAME_LENGTH, "Choose one with @job(name=...)."
     )
 
 
-def check_done(done: object) -> bool | None:
+def check_discard_done_flag(done: object) -> bool | None:
     """Validate the ``done`` argument of ``discard()``, which must be a bool or None. Raises InvalidJob.
 
     A true value lets the jobs that wait for the discarded job run, so a string such as "no" must not pass.
@@ -34,7 +34,7 @@ def check_done(done: object) -> bool | None:
     raise InvalidJob(f"done must be True, False or None, got {short_repr(done)}. Put any text into note.")
 
 
-def check_note(note: Any) -> str:
+def check_operator_note(note: Any) -> str:
     """Validate and return an operator's note. Raises InvalidJob."""
     remedy = "Write a sentence, or name a ticket."
     return "" if note is None or note == "" else check_short_string(note, "The note", NOTE_LENGTH, remedy)
@@ -47,7 +47,7 @@ def check_mark_name(name: Any) -> str:
     )
 
 
-def check_step_word(word: Any, what: str) -> str:
+def check_declared_step_name(word: Any, what: str) -> str:
     """Validate and return an entry of ``@job(steps=...)``. Raises InvalidJob."""
     text = check_short_string(word, what, STEP_LENGTH, 'For example: "approved".')
     if ":" in text or "/" in text:
@@ -88,7 +88,7 @@ def check_queue(name: Any, where: str) -> str:
 def check_queue_and_warn(name: Any, where: str) -> str:
     """Validate and return a queue name. Warn if a worker's ``--queue`` option would split or trim it."""
     queue = check_queue(name, where)
-    if not is_plain_queue(queue):
+    if not is_simple_queue_name(queue):
         warn_once(
             logger,
             "action=awkward_queue queue=%s: the name has a comma, a line break or outer spaces. It works, "
@@ -108,6 +108,6 @@ def check_short_string(value: Any, what: str, longest: int, remedy: str) -> str:
             f"{what} must have 1 to {longest} characters, got {len(value)}: {short_repr(value)}. {remedy}"
         )
     try:
-        return check_string(as_plain_string(value))
+        return check_storable_string(as_plain_string(value))
     except ValueError as error:
         raise InvalidJob(f"{what} must be plain text, got: {error}. {remedy}") from None

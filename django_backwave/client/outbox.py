@@ -18,10 +18,10 @@ from django_backwave.client import results
 from django_backwave.client.backend_lookup import DEFAULT_BACKEND
 from django_backwave.client.builtin_jobs import builtin_job, insert, new_job
 from django_backwave.client.context import JobContext
-from django_backwave.client.prepared import PreparedEnqueue, wrap_plain_enqueue
+from django_backwave.client.prepared import PreparedEnqueue, to_prepared_enqueue
 from django_backwave.client.receipts import EnqueueTracker
 from django_backwave.compat import AnyTask
-from django_backwave.conf import job_databases, usual_database
+from django_backwave.conf import all_job_databases, usual_database
 from django_backwave.core.bridge import DELIVER, OUTBOX, snooze_seconds
 from django_backwave.core.keys import OnConflict, OutboxCall
 from django_backwave.core.latches import Parent, ParentInShard
@@ -70,7 +70,7 @@ def enqueue(
             f"{task.module_path} can't have both outbox and on_conflict={intent.on_conflict.value!r}: the "
             "key is checked after your call has returned. Use on_conflict='return'."
         )
-    if using not in (*conf.value("OTHER_DATABASES"), *job_databases()):
+    if using not in (*conf.value("OTHER_DATABASES"), *all_job_databases()):
         mistakes.warn(
             "unwatched_outbox",
             jobs[0].name,
@@ -89,12 +89,12 @@ def enqueue(
     deliveries = [_build_delivery(job, at, backend, after, shards.alias_if_sharded(to)) for job in jobs]
     if intent or after:
         tracker.before_send(
-            using, lambda: [wrap_plain_enqueue(each, DEFAULT_BACKEND, database=using) for each in deliveries]
+            using, lambda: [to_prepared_enqueue(each, DEFAULT_BACKEND, database=using) for each in deliveries]
         )
         written_at = store.insert_deliveries(deliveries, jobs, using=using)
     else:
         written_at = insert(deliveries, tracker, using=using)
-    receipt = tracker.receipt(jobs[0].id)
+    receipt = tracker.record_write(jobs[0].id)
     return results.Enqueued(task, jobs, written_at, backend=backend, receipt=receipt, using=to)
 
 
@@ -117,13 +117,13 @@ def deliver(context: JobContext, text: str) -> str:
     prepared = PreparedEnqueue.loads(text)
     target = prepared.database or usual_database()
     if (
-        target not in job_databases()
+        target not in all_job_databases()
     ):  # LookupError is retried, because a deploy in progress may add the shard
         raise LookupError(
             f'The job is for {target!r}, which is not in BACKWAVE["SHARDS"], so no worker would run it. List '
             "that shard again, or cancel this delivery and enqueue the job in another."
         )
-    _wait_for_parents(prepared, context.database)
+    _snooze_until_parents_delivered(prepared, context.database)
     try:
         # Fail fast if the target database hangs. Otherwise deliveries could fill all of this worker's slots.
         with fail_if_unresponsive(target):
@@ -144,7 +144,7 @@ def deliver(context: JobContext, text: str) -> str:
     return result.id
 
 
-def _wait_for_parents(prepared: PreparedEnqueue, using: str) -> None:
+def _snooze_until_parents_delivered(prepared: PreparedEnqueue, using: str) -> None:
     """Raise Snooze while any of the job's parents has not yet been delivered from the outbox.
 
     Normally a delivery doesn't start before its parents' deliveries, because it was enqueued with ``after``.

@@ -73,7 +73,7 @@ def parse_if_failed(value: Any, what: str) -> IfFailed:
         ) from None
 
 
-def check_latch_count(children: int, parents: int) -> None:
+def check_dependency_count(children: int, parents: int) -> None:
     """Raise InvalidJob if one call would write too many ``Latch`` rows, one for each child and parent pair.
 
     With a single parent there is no limit.

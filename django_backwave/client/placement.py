@@ -56,11 +56,11 @@ def database_for_enqueue(task: object) -> str:
 def database_for_write() -> str:
     """Return the shard of the caller's ``on_shard()`` block or transaction, or else the jobs' database."""
     if not conf.shards():
-        return conf.named_database() or conf.usual_database()
-    return implied_shard() or _fallback_database()
+        return conf.block_or_worker_database() or conf.usual_database()
+    return shard_from_context() or _fallback_database()
 
 
-def database_for_name(what: str, otherwise: str | None = None) -> str:
+def database_for_lookup(what: str, otherwise: str | None = None) -> str:
     """Return the database in which to look up a schedule's name or a unique key.
 
     Names and keys can repeat across shards. So if neither the caller's context nor ``otherwise`` gives a
@@ -68,8 +68,8 @@ def database_for_name(what: str, otherwise: str | None = None) -> str:
     """
     if not conf.shards():
         return conf.jobs_database()
-    chosen = implied_shard() or (
-        _fallback_database() if conf.worker_shard or conf.routed_shard() else otherwise
+    chosen = shard_from_context() or (
+        _fallback_database() if conf.worker_shard or conf.shard_from_routers() else otherwise
     )
     return chosen or _raise_shard_required(what)
 
@@ -80,7 +80,7 @@ def database_for_operation(using: str | None, what: str) -> str:
     With shards, raises InvalidShard unless the caller has named one. On SQLite this also takes the write lock
     in the caller's transaction, because the operation reads before it writes.
     """
-    if using is None and conf.shards() and not conf.named_database():
+    if using is None and conf.shards() and not conf.block_or_worker_database():
         _raise_shard_required(what)
     using = using or conf.jobs_database()
     take_sqlite_write_lock(using)
@@ -90,17 +90,17 @@ def database_for_operation(using: str | None, what: str) -> str:
 def _raise_shard_required(what: str) -> NoReturn:
     raise InvalidShard(
         f"{what} works in one shard, and none is named. Call it inside `with on_shard(alias):`, for one or "
-        f"each of {', '.join(map(repr, conf.job_databases()))}."
+        f"each of {', '.join(map(repr, conf.all_job_databases()))}."
     )
 
 
 def _fallback_database() -> str:
-    if not conf.named_database() and (routed := conf.routed_shard()):
+    if not conf.block_or_worker_database() and (routed := conf.shard_from_routers()):
         return shards.check_alias(routed, "A router that sends jobs somewhere")
     return conf.jobs_database()
 
 
-def implied_shard() -> str | None:
+def shard_from_context() -> str | None:
     """Return the shard implied by ``on_shard()``, the open transaction, or a running ``on_commit`` hook."""
     if chosen := conf.block_database.get():
         return chosen
@@ -110,7 +110,7 @@ def implied_shard() -> str | None:
     candidates = list(dict.fromkeys([*in_transaction, *filter(None, [committed])]))
     if len(candidates) < 2:
         return next(iter(candidates), None)
-    if committed is None and (own := conf.worker_shard or conf.routed_shard()) in in_transaction:
+    if committed is None and (own := conf.worker_shard or conf.shard_from_routers()) in in_transaction:
         return own
     if conf.value("ALLOW_SEPARATE_TRANSACTION"):
         return committed
@@ -121,7 +121,7 @@ def implied_shard() -> str | None:
     )
 
 
-def refuse_foreign_rows(rows: Iterable[Model], using: str) -> None:
+def refuse_cross_shard_instances(rows: Iterable[Model], using: str) -> None:
     """Raise InvalidShard if a model instance comes from another shard than the handler would save it to.
 
     The handler's ``save()`` would overwrite an unrelated row that has the same primary key.
@@ -131,7 +131,7 @@ def refuse_foreign_rows(rows: Iterable[Model], using: str) -> None:
 
     # Check only instances that were loaded from the default database or one that holds jobs. An instance from
     # any other database may come from a read replica, and then saving it to the primary is correct.
-    writable = {*conf.job_databases(), DEFAULT_DB_ALIAS} - {using}
+    writable = {*conf.all_job_databases(), DEFAULT_DB_ALIAS} - {using}
     for row in rows:
         if (own := row._state.db) is None or own not in writable:
             continue
@@ -147,7 +147,7 @@ def refuse_foreign_rows(rows: Iterable[Model], using: str) -> None:
 def databases_to_search() -> list[str]:
     """Return the databases in which a job may be, the likeliest first."""
     home = conf.jobs_database()
-    return list(dict.fromkeys([home, *conf.job_databases()])) if conf.shards() else [home]
+    return list(dict.fromkeys([home, *conf.all_job_databases()])) if conf.shards() else [home]
 
 
 def databases_for_tests() -> list[str]:
@@ -163,10 +163,10 @@ def find_job_database(job_id: UUID, known_database: object = None) -> str | None
     if not conf.shards():
         return conf.jobs_database()
     known = shards.alias_if_sharded(known_database) if isinstance(known_database, str) else None
-    return known or next(iter(group_by_database([job_id])), None) or _find_delivery_target(job_id)
+    return known or next(iter(group_by_database([job_id])), None) or _find_outbox_destination(job_id)
 
 
-def _find_delivery_target(job_id: UUID) -> str | None:
+def _find_outbox_destination(job_id: UUID) -> str | None:
     """Return the database to which an outbox will deliver this job, or None if no outbox has the job."""
     # Imported here, because this module may be imported before Django has loaded the models.
     from django_backwave.store.latches import find_shard

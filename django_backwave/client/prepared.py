@@ -111,7 +111,7 @@ class PreparedEnqueue:
         rest = {"backend": self.backend, "deadline": self.until.isoformat(), "plain": self.plain}
         rest |= {"database": self.database} if self.database else {}
         rest |= {"of_block": True} if self.of_block else {}
-        rest |= _intent_extras(self.job.intent) if self.job.intent else {}
+        rest |= _key_options_outside_digest(self.job.intent) if self.job.intent else {}
         return encode_json(
             {"version": VERSION, "id": self.id, "digest": self.digest, **rest, "job": to_json(self.job)}
         )
@@ -124,7 +124,7 @@ class PreparedEnqueue:
             version, digest = document["version"], document["digest"]
             job = from_json(UUID(document["id"]), document["job"])
             prepared = cls(
-                job=job._replace(intent=job.intent and _restore_intent_extras(job.intent, document)),
+                job=job._replace(intent=job.intent and _restore_key_options(job.intent, document)),
                 backend=str(document["backend"]),
                 until=datetime.fromisoformat(document["deadline"]),
                 plain=bool(document["plain"]),
@@ -158,7 +158,7 @@ class PreparedEnqueue:
         return EnqueueCommand(self.job, self.digest, self.until, known_until, self.plain)
 
 
-def wrap_plain_enqueue(job: NewJob, backend: str, database: str | None = None) -> PreparedEnqueue:
+def to_prepared_enqueue(job: NewJob, backend: str, database: str | None = None) -> PreparedEnqueue:
     """Build a ``PreparedEnqueue`` for an ordinary enqueue, so that it can be resolved or safely repeated.
 
     This is needed when the connection was lost, so the database's clock can't be read. The deadline therefore
@@ -173,7 +173,7 @@ def wrap_plain_enqueue(job: NewJob, backend: str, database: str | None = None) -
     return PreparedEnqueue(job=job, backend=backend, until=until, plain=True, database=database)
 
 
-def _intent_extras(intent: Intent) -> dict[str, Any]:
+def _key_options_outside_digest(intent: Intent) -> dict[str, Any]:
     """Return the unique key's options that ``dumps`` stores beside the job, and not inside it.
 
     Older releases don't know these options. Inside the job, they would change its digest, and those releases
@@ -187,7 +187,7 @@ def _intent_extras(intent: Intent) -> dict[str, Any]:
     return {name: value for name, value in extras.items() if value}
 
 
-def _restore_intent_extras(intent: Intent, document: dict[str, Any]) -> Intent:
+def _restore_key_options(intent: Intent, document: dict[str, Any]) -> Intent:
     """Return ``intent`` with the options that ``_key_options_outside_digest`` wrote into the document."""
     return intent._replace(
         owner=document.get("owner"),

@@ -21,9 +21,9 @@ from django_backwave.store.database.open_transactions import caller_has_transact
 from django_backwave.store.database.transactions import (
     PreparedFactory,
     TrackedEnqueue,
+    are_commits_durable,
     atomic_tracking_enqueues,
     close_if_lost,
-    is_durable,
     outcome_unknown_error,
     set_disposition,
     track_enqueue,
@@ -64,7 +64,7 @@ class Receipt:
         if self._is_pending and not self._check_for_commit():
             return Confirmed.IN_TRANSACTION
         if self._confirmed is None:
-            durable = is_durable(self._using)
+            durable = are_commits_durable(self._using)
             self._confirmed = Confirmed.COMMITTED_DURABLE if durable else Confirmed.COMMITTED
         return self._confirmed
 
@@ -115,7 +115,7 @@ class EnqueueTracker:
         # Note now whether a transaction is open, because a lost connection would no longer show that.
         self._pending = needs_commit(self._connection)
 
-    def receipt(self, written: UUID) -> Receipt:
+    def record_write(self, written: UUID) -> Receipt:
         """Record that the insert has succeeded, and return a ``Receipt`` for it.
 
         ``written`` is the id of one inserted job. The receipt can look it up to see whether it was committed.
@@ -136,14 +136,14 @@ class EnqueueTracker:
             return
         if self._connection is not None:
             close_if_lost(error, self._connection)
-        if not self._is_in_doubt(error):
+        if not self._is_outcome_unknown(error):
             set_disposition(error, Disposition.KNOWN_NOT_APPLIED)
         elif self._connection is not None and is_database_error(error) and not self._pending:
             raise outcome_unknown_error(self._prepared(), self._connection.alias) from error
         else:
             set_disposition(error, Disposition.UNKNOWN)
 
-    def _is_in_doubt(self, error: BaseException) -> bool:
+    def _is_outcome_unknown(self, error: BaseException) -> bool:
         if self._pending and is_database_error(error) and may_have_been_applied(error):
             return False  # a transaction whose connection is lost is never committed
         if self._pending and isinstance(error, TransactionManagementError):
@@ -151,7 +151,7 @@ class EnqueueTracker:
         return self._written or getattr(error, "disposition", None) is Disposition.UNKNOWN
 
 
-class _AsyncCall:
+class _CancellableEnqueue:
     """The state that a coroutine shares with the thread that runs its enqueue.
 
     If the coroutine is cancelled, a lock ensures that the thread either has already recorded the jobs that it
@@ -178,7 +178,7 @@ class _AsyncCall:
         error.disposition = Disposition.UNKNOWN if error.prepared else Disposition.KNOWN_NOT_APPLIED
 
 
-_async_call: ContextVar[_AsyncCall | None] = ContextVar("backwave_async_call", default=None)
+_async_call: ContextVar[_CancellableEnqueue | None] = ContextVar("backwave_async_call", default=None)
 
 
 async def enqueue_in_thread[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
@@ -187,7 +187,7 @@ async def enqueue_in_thread[**P, R](function: Callable[P, R], *args: P.args, **k
     If the coroutine is cancelled, the CancelledError gets an attribute ``prepared``, which lists the enqueues
     that were already sent to the database.
     """
-    call = _AsyncCall()
+    call = _CancellableEnqueue()
 
     def enqueue() -> R:
         token = _async_call.set(call)

@@ -107,11 +107,11 @@ def _cached_binding_error(
     try:
         _cached_signature(func).bind(*args, **kwargs)
     except TypeError as error:
-        return None if _fits_wrapper(func, args, kwargs) else str(error)
+        return None if _decorator_accepts_call(func, args, kwargs) else str(error)
     return None
 
 
-def _fits_wrapper(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+def _decorator_accepts_call(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
     """Whether a call fits the wrapper of a ``functools.wraps`` decorator, which may supply more arguments."""
     if not hasattr(func, "__wrapped__"):
         return False

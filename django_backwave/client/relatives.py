@@ -11,7 +11,7 @@ from uuid import UUID
 
 from asgiref.sync import sync_to_async
 
-from django_backwave.core.latches import Side
+from django_backwave.core.latches import ParentsOrChildren
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import ParentPruned
 
@@ -32,7 +32,7 @@ class Relatives(Sequence["JobResult"]):
     def __init__(
         self,
         job_id: UUID,
-        side: Side,
+        side: ParentsOrChildren,
         build: Callable[[JobRecord], JobResult],
         *,
         as_given: bool = False,
@@ -88,7 +88,7 @@ class Relatives(Sequence["JobResult"]):
         from django_backwave.store.reads import lookups
 
         rows = lookups.find_records(ids, using=self._using)
-        if self._side is Side.PARENTS and len(rows) < len(ids):
+        if self._side is ParentsOrChildren.PARENTS and len(rows) < len(ids):
             # Raise instead of skipping the pruned parent: a sum of the parents' outputs would be wrong.
             raise ParentPruned(
                 f"The job {min(set(ids) - rows.keys())}, a parent of {self._job_id}, has been pruned with "

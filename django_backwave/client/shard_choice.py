@@ -36,14 +36,14 @@ def choose_database(task: AnyTask, job: NewJob, parents_shard: str | None = None
     parents_shard = find_parents_shard(job_task) if parents_shard is None else parents_shard
     instances = instances_in_call(job_task, parse_payload(job.payload)) if may_have_instances(job) else []
     shard = shard_of_instances(instances)
-    if shard and parents_shard in (shard, "") and _may_go_to(shard, job_task):
+    if shard and parents_shard in (shard, "") and _may_use_shard(shard, job_task):
         using = shard
     else:
         using = placement.database_for_enqueue(task)
         if (
             parents_shard not in (using, "")
             and not _shards_of_instances(instances)
-            and _should_follow_parents(job_task, parents_shard, using)
+            and _should_use_parents_shard(job_task, parents_shard, using)
         ):
             using = parents_shard
     for parent in job_task.after:
@@ -100,9 +100,9 @@ def shard_of_instances(instances: Sequence[Model]) -> str | None:
 
 def check_instance_shards(task: BackWaveTask, instances: Sequence[Model], using: str) -> None:
     """Raise InvalidShard or warn if a job's model instances come from another shard than the job goes to."""
-    placement.refuse_foreign_rows(instances, using)
+    placement.refuse_cross_shard_instances(instances, using)
     if not task.database and (others := sorted(_shards_of_instances(instances) - {using})):
-        _warn_or_refuse(
+        _warn_or_raise_invalid_shard(
             "other_shards_row",
             task.job_name,
             f"{task.job_name} has an instance from the shard {others[0]!r}, but goes to {using!r}, where its "
@@ -119,9 +119,9 @@ def check_shard_was_chosen(name: str, using: str) -> None:
     """
     if (
         using != conf.usual_database()
-        or conf.named_database()
-        or conf.routed_shard()
-        or placement.implied_shard()
+        or conf.block_or_worker_database()
+        or conf.shard_from_routers()
+        or placement.shard_from_context()
     ):
         return
     # An open transaction on that fallback database doesn't count as choosing it: a plain
@@ -129,7 +129,7 @@ def check_shard_was_chosen(name: str, using: str) -> None:
     if conf.value("REQUIRE_SHARD") or _has_sharded_tables(
         using, tuple(conf.shards()), *map(type, router.routers)
     ):
-        _warn_or_refuse(
+        _warn_or_raise_invalid_shard(
             "no_shard",
             name,
             f"Nothing has chosen a shard for {name}, so it goes to {using!r}, whichever tenant it is for. "
@@ -138,7 +138,7 @@ def check_shard_was_chosen(name: str, using: str) -> None:
         )
 
 
-def _should_follow_parents(task: BackWaveTask, shard: str, using: str) -> bool:
+def _should_use_parents_shard(task: BackWaveTask, shard: str, using: str) -> bool:
     """Whether a job for which no shard was chosen should go to its parents' shard.
 
     The parents may be in that shard only because of a model instance in their arguments. Release 0.3 kept
@@ -146,11 +146,11 @@ def _should_follow_parents(task: BackWaveTask, shard: str, using: str) -> bool:
     a warning, or raises InvalidShard with ``REQUIRE_SHARD``.
     """
     is_chosen = using in conf.shards() and (
-        conf.worker_shard or conf.routed_shard() or placement.implied_shard()
+        conf.worker_shard or conf.shard_from_routers() or placement.shard_from_context()
     )
-    if using != conf.usual_database() or is_chosen or not _may_go_to(shard, task):
+    if using != conf.usual_database() or is_chosen or not _may_use_shard(shard, task):
         return False
-    _warn_or_refuse(
+    _warn_or_raise_invalid_shard(
         "parents_shard",
         task.job_name,
         f"Nothing has named a shard for {task.job_name}, so it follows its after= to {shard!r}, and its "
@@ -159,13 +159,13 @@ def _should_follow_parents(task: BackWaveTask, shard: str, using: str) -> bool:
     return True
 
 
-def _warn_or_refuse(kind: str, name: str, text: str) -> None:
+def _warn_or_raise_invalid_shard(kind: str, name: str, text: str) -> None:
     if conf.value("REQUIRE_SHARD"):
         raise InvalidShard(f'BACKWAVE["REQUIRE_SHARD"] refuses this enqueue. {text}')
     mistakes.warn(kind, name, text)
 
 
-def _may_go_to(shard: str, task: BackWaveTask) -> bool:
+def _may_use_shard(shard: str, task: BackWaveTask) -> bool:
     """Whether a job may be written to this shard.
 
     It may not if the caller has named a database, or has an open transaction only on other databases.
@@ -196,15 +196,17 @@ def _shards_of_instances(instances: Sequence[Model]) -> set[str]:
 
 def _shard_of_model(model: type[Model], alias: str) -> str | None:
     """Return the shard of an instance that was read from ``alias``; None if all shards share the model."""
-    known = conf.job_databases()
+    known = conf.all_job_databases()
     if alias not in known:
         primaries = [each for each in known if is_alias_or_replica_of(alias, each)]
-        primaries = primaries or [each for each in known if _ask_router(model, each, "db_for_read") == alias]
+        primaries = primaries or [
+            each for each in known if _routed_database_for(model, each, "db_for_read") == alias
+        ]
         if len(primaries) != 1:
             return None
         [alias] = primaries
     others = [each for each in conf.shards() if each != alias]
-    return None if others and all(_ask_router(model, each) == alias for each in others) else alias
+    return None if others and all(_routed_database_for(model, each) == alias for each in others) else alias
 
 
 # Cached, because this asks the routers about every model. The ``routers`` argument is only a cache key.
@@ -216,14 +218,15 @@ def _has_sharded_tables(fallback_database: str, aliases: Collection[str], *route
     queries would use.
     """
     return any(
-        any(_ask_router(model, each) == each for each in aliases if each != found)
+        any(_routed_database_for(model, each) == each for each in aliases if each != found)
         and router.allow_migrate_model(found, model)
         for model in apps.get_models()
-        if model._meta.app_label != "django_backwave" and (found := _ask_router(model, fallback_database))
+        if model._meta.app_label != "django_backwave"
+        and (found := _routed_database_for(model, fallback_database))
     )
 
 
-def _ask_router(model: type[Model], shard: str, router_method: str = "db_for_write") -> str | None:
+def _routed_database_for(model: type[Model], shard: str, router_method: str = "db_for_write") -> str | None:
     """Return the database to which the routers send a model's queries in a handler on this shard."""
     with shards.in_database(shard):
         try:

@@ -86,7 +86,7 @@ class TaskMisuseMixin:
             )
 
 
-def allow_patches(task_class: Any) -> None:
+def allow_mocking_enqueue(task_class: Any) -> None:
     """Let tests assign mocks to ``enqueue`` and ``aenqueue`` on instances of a frozen dataclass.
 
     A frozen dataclass can't define ``__setattr__`` in its body, so this sets the method afterwards.

@@ -53,7 +53,7 @@ class WaitClock(NamedTuple):
 
 def wait(handle: JobHandle, timeout: float | timedelta | None, *, shell: WaitClock | None = None) -> Any:
     """Implement ``JobHandle.wait``."""
-    with _Waiter(handle, _timeout_seconds(timeout), shell or WaitClock()) as waiter:
+    with _JobResultWaiter(handle, _timeout_seconds(timeout), shell or WaitClock()) as waiter:
         waiter.begin()
         while (result := waiter.poll()) is None:
             if waiter.should_listen():
@@ -65,7 +65,7 @@ def wait(handle: JobHandle, timeout: float | timedelta | None, *, shell: WaitClo
 
 async def await_(handle: JobHandle, timeout: Any, *, shell: WaitClock | None = None) -> Any:
     """Implement ``JobHandle.await_``. Queries run through ``sync_to_async``, and pauses in the event loop."""
-    with _Waiter(handle, _timeout_seconds(timeout), shell or WaitClock()) as waiter:
+    with _JobResultWaiter(handle, _timeout_seconds(timeout), shell or WaitClock()) as waiter:
         begin, poll, listen = (sync_to_async(step) for step in (waiter.begin, waiter.poll, waiter.listen))
         await begin()
         while (result := await poll()) is None:
@@ -88,14 +88,14 @@ def _timeout_seconds(timeout: Any) -> float | None:
     return seconds
 
 
-class _Waiter:
+class _JobResultWaiter:
     """The state of one wait for a job, including its notification listener."""
 
     def __init__(self, handle: JobHandle, timeout: float | None, wait_clock: WaitClock) -> None:
         self._handle, self._timeout, self._wait_clock = handle, timeout, wait_clock
         self._id = UUID(handle.id)
         self._state = JobState.READY
-        self._listener: result_waits.EndListener | None = None
+        self._listener: result_waits.JobEndListener | None = None
         self._listening = False
         self._finished = False
         # Guards ``_listener``: a thread may still be opening one when an async wait is cancelled.
@@ -113,7 +113,7 @@ class _Waiter:
     def begin(self) -> None:
         """Find the job's database and set up the polling. Raises CannotWait if the wait could never end."""
         # This may query the database, so it can't be in __init__, which an async wait runs in the event loop.
-        self._using = self._handle._using()
+        self._using = self._handle._database_alias()
         if caller_has_transaction(connections[self._using]):
             raise CannotWait(
                 f"A transaction is open on {self._using!r}: a job that it has enqueued cannot start before "
@@ -126,7 +126,7 @@ class _Waiter:
                 "none is left for those jobs, and the worker hangs. Use after=, or wait(timeout=...)."
             )
             mistakes.warn("waiting_handler", name, text)
-        hidden = result_waits.is_hidden_from_workers(self._using)
+        hidden = result_waits.is_in_atomic_block(self._using)
         if hidden and self._timeout is None and self.poll() is None:
             raise CannotWait(
                 f"Job {self._handle} is {self._state.label} inside of a test's transaction, where no worker "
@@ -149,7 +149,7 @@ class _Waiter:
         found = outbox.find_undelivered(self._id, to=self._using)
         if found and not found[1].job_state.is_terminal:
             return JobState.READY
-        self._id = UUID(self._handle._resolve_after_delivery().id)
+        self._id = UUID(self._handle._follow_outbox_delivery().id)
         if (state := result_waits.read_state(self._id, using=self._using)) is None:
             raise self._undelivered_error(*found) if found else self._pruned_error()
         return state
@@ -178,7 +178,7 @@ class _Waiter:
 
     def _pruned_error(self) -> JobPruned:
         latest, settled_as = _latest_generation(self._handle, self._using)
-        if settled_as is None and pruned_outcomes.find_succeeded(
+        if settled_as is None and pruned_outcomes.find_pruned_successes(
             [self._id], deliveries=False, using=self._using
         ):
             settled_as = JobState.SUCCEEDED
@@ -209,14 +209,16 @@ class _Waiter:
         """
         try:
             if self._listener is None:
-                self._keep_listener(result_waits.EndListener.try_open(self._alias or self._using))
+                self._store_or_close_listener(
+                    result_waits.JobEndListener.try_open(self._alias or self._using)
+                )
             self._listening = self._listener is not None and result_waits.mark_awaited(
                 self._id, using=self._using
             )
         except Exception:
             self._fall_back_to_polling()
 
-    def _keep_listener(self, listener: result_waits.EndListener | None) -> None:
+    def _store_or_close_listener(self, listener: result_waits.JobEndListener | None) -> None:
         with self._lock:
             if listener is not None and self._finished:
                 listener.close()
@@ -225,7 +227,7 @@ class _Waiter:
 
     def pause(self) -> None:
         """Sleep until the next poll, or until a notification arrives."""
-        seconds = self._next_pause()
+        seconds = self._next_pause_seconds()
         if self._listener is None or not self._listening:
             self._wait_clock.sleep(seconds)
             return
@@ -236,7 +238,7 @@ class _Waiter:
 
     async def apause(self) -> None:
         """The async version of ``pause``."""
-        seconds, listener = self._next_pause(), self._listener
+        seconds, listener = self._next_pause_seconds(), self._listener
         if listener is None or not self._listening:
             await self._wait_clock.asleep(seconds)
             return
@@ -255,7 +257,7 @@ class _Waiter:
                 loop.remove_reader(listener)
 
     def _on_readable(
-        self, listener: result_waits.EndListener, loop: asyncio.AbstractEventLoop, woken: asyncio.Event
+        self, listener: result_waits.JobEndListener, loop: asyncio.AbstractEventLoop, woken: asyncio.Event
     ) -> None:
         """Read pending notifications, and set ``woken`` if the job has ended or the connection has failed."""
         try:
@@ -267,7 +269,7 @@ class _Waiter:
             self._fall_back_to_polling()
             woken.set()
 
-    def _next_pause(self) -> float:
+    def _next_pause_seconds(self) -> float:
         now, chance = self._wait_clock.monotonic(), self._wait_clock.chance()
         return self._poll_schedule.next_pause_seconds(now, listening=self._listening, chance=chance)
 

@@ -37,10 +37,13 @@ def around(context: JobContext) -> Iterator[None]:
         yield
 
 
-def _start_attempt_span(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
+def _start_attempt_span(context: JobContext, stack: ExitStack) -> tracing.MarkSpanFailed:
     enqueue = _propagator.extract(trace_headers_in(context.headers))
     origin = trace.get_current_span(enqueue).get_span_context()
-    joins = tracing.joins_enqueue_trace(context) and not trace.get_current_span().get_span_context().is_valid
+    joins = (
+        tracing.should_join_enqueue_trace(context)
+        and not trace.get_current_span().get_span_context().is_valid
+    )
     name, attributes = tracing.describe_attempt_span(context)
     span = stack.enter_context(
         _tracer.start_as_current_span(

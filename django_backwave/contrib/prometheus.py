@@ -109,14 +109,14 @@ class BackWaveCollector(Collector):
     def _read_samples(self, using: str) -> dict[Series, float]:
         was_closed = connections[using].connection is None
         metrics = metrics_with_cached_dead_counts(using)
-        found = metrics.read(lambda: dict(_gauge_samples(metrics)) | self._monotonic_totals(metrics))
+        found = metrics.read(lambda: dict(_gauge_samples(metrics)) | self._non_decreasing_counters(metrics))
         # Close a connection that this scrape opened. prometheus_client's server uses a new thread for each
         # scrape, and Django wouldn't close that thread's connection.
         if was_closed:
             connections[using].close()
         return {} if metrics.lacks_tables else (found or {}) | {("up", ""): found is not None}
 
-    def _monotonic_totals(self, metrics: Metrics) -> dict[Series, float]:
+    def _non_decreasing_counters(self, metrics: Metrics) -> dict[Series, float]:
         """Return each counter's total, but never less than this process has reported before.
 
         A database failover can lose counts, and Prometheus would treat any decrease as a reset to 0.
@@ -133,7 +133,7 @@ class BackWaveCollector(Collector):
 
 
 def _declared_queues_and_names(metrics: Metrics) -> set[tuple[str, str]]:
-    discovery.discover_if_possible()
+    discovery.discover_ignoring_errors()
     return {(task.queue_name, task.job_name) for task in registry.tasks() if metrics.is_main}
 
 

@@ -75,7 +75,7 @@ def _uses_span_streaming() -> bool:
     return is_enabled is not None and bool(is_enabled(sentry_sdk.get_client().options))
 
 
-def _start_attempt_trace(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
+def _start_attempt_trace(context: JobContext, stack: ExitStack) -> tracing.MarkSpanFailed:
     job, scope = context._claimed, stack.enter_context(sentry_sdk.isolation_scope())
     scope.set_tag("backwave.job.name", job.name)
     scope.set_tag("backwave.job.id", str(job.job_id))
@@ -95,9 +95,9 @@ def _parse_enqueue_trace(context: JobContext) -> re.Match[str] | None:
     return _TRACE_HEADER_PATTERN.fullmatch(str(context.headers.get(_HEADER)))
 
 
-def _headers_to_continue(context: JobContext) -> dict[str, str]:
+def _parent_trace_headers(context: JobContext) -> dict[str, str]:
     """Return the headers of the trace to continue. With none, the SDK starts a new one."""
-    if (origin := _parse_enqueue_trace(context)) is None or not tracing.joins_enqueue_trace(context):
+    if (origin := _parse_enqueue_trace(context)) is None or not tracing.should_join_enqueue_trace(context):
         return {}
     if context._claimed.name.startswith(RECEIVE):
         return trace_headers_in(context.headers)  # include the sender's baggage, which the SDK checks first
@@ -112,10 +112,10 @@ def _span_name_and_attributes(context: JobContext) -> tuple[str, dict[str, Any]]
     return name, attributes
 
 
-def _start_span(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
+def _start_span(context: JobContext, stack: ExitStack) -> tracing.MarkSpanFailed:
     (name, attributes), origin = _span_name_and_attributes(context), _parse_enqueue_trace(context)
     links = {"links": [{"trace_id": origin[1], "span_id": origin[2]}]} if origin and not _IS_SDK_2 else {}
-    _sdk.traces.continue_trace(_headers_to_continue(context))
+    _sdk.traces.continue_trace(_parent_trace_headers(context))
     span = _sdk.traces.start_span(name=name, attributes=attributes | {"sentry.op": _OPERATION}, **links)
     stack.enter_context(span)
 
@@ -126,11 +126,11 @@ def _start_span(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
     return mark_failed
 
 
-def _start_transaction(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
+def _start_transaction(context: JobContext, stack: ExitStack) -> tracing.MarkSpanFailed:
     name, attributes = _span_name_and_attributes(context)
     # Start a new propagation context, because early 2.x versions would reuse the thread's previous one.
     _sdk.Scope.get_isolation_scope().set_new_propagation_context()
-    unstarted = _sdk.continue_trace(_headers_to_continue(context), op=_OPERATION, name=name, source="task")
+    unstarted = _sdk.continue_trace(_parent_trace_headers(context), op=_OPERATION, name=name, source="task")
     transaction = stack.enter_context(_sdk.start_transaction(unstarted))
     transaction.set_status("ok")
     for key, value in attributes.items():

@@ -19,7 +19,7 @@ TRACE_OPEN_SECONDS = 600.0
 _BATCH_HEADER = "trace-batch"
 
 #: A function that marks an attempt's span as failed with the given exception.
-type FailureMarker = Callable[[BaseException], None]
+type MarkSpanFailed = Callable[[BaseException], None]
 
 
 @contextmanager
@@ -33,7 +33,7 @@ def suppress_and_log(consequence: str) -> Iterator[None]:
 
 @contextmanager
 def trace_attempt(
-    context: JobContext, start_span: Callable[[JobContext, ExitStack], FailureMarker]
+    context: JobContext, start_span: Callable[[JobContext, ExitStack], MarkSpanFailed]
 ) -> Iterator[None]:
     """Run the block inside a span that ``start_span`` starts by entering its contexts on the given stack.
 
@@ -68,7 +68,7 @@ def trace_headers(name: str, parent: str | None) -> dict[str, Any]:
     return {name: parent, _BATCH_HEADER: True} if batch_size.get() > 1 else {name: parent}
 
 
-def joins_enqueue_trace(context: JobContext) -> bool:
+def should_join_enqueue_trace(context: JobContext) -> bool:
     """Whether an attempt joins the trace of its enqueue. If not, it starts a new trace with a link."""
     job = context._claimed
     soon = (job.claimed_at - job.enqueued_at).total_seconds() < TRACE_OPEN_SECONDS

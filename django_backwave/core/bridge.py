@@ -73,16 +73,18 @@ def trace_headers_in(headers: Mapping[str, Any]) -> dict[str, str]:
     return {name: value for name, value in found if isinstance(value, str) and len(value) <= 8192}
 
 
-def received_id(source: str, message_id: str) -> UUID:
+def received_message_id(source: str, message_id: str) -> UUID:
     """Return the id of the row that records a received message, as a hash of its source and message id."""
     # NUL is a safe separator, because no source contains it.
     digest = blake2b(f"{source}\0{message_id}".encode(errors="surrogatepass"), digest_size=16).digest()
     return UUID(bytes=digest, version=5)  # MariaDB refuses a UUID without a version
 
 
-def tried_marker_id(received: UUID) -> UUID:
+def redelivery_marker_id(received: UUID) -> UUID:
     """Return the id of the row that records that a consumer has tried a redelivered message."""
-    return received_id("", received.hex)  # no real source is empty, so this id can't collide with a message's
+    return received_message_id(
+        "", received.hex
+    )  # no real source is empty, so this id can't collide with a message's
 
 
 def snooze_seconds(attempt: int, *, longest: float, jitter: float) -> float:

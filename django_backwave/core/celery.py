@@ -25,7 +25,7 @@ def retry_message(text: str, path: str) -> str:
     return f"[{path}] {text}"
 
 
-def error_path(class_path: str, message: str) -> str:
+def displayed_error_class(class_path: str, message: str) -> str:
     """Return an attempt's error class for display: for a Celery retry, the class that caused the retry.
 
     ``store/reads/failures.py`` has the same rule in SQL.

@@ -48,7 +48,7 @@ class Turn(NamedTuple):
     turn_until: int | None = None
 
 
-class TurnTaker:
+class SharedLimitTurns:
     """Decides when one worker's queue takes or requests the turn at a limit that other queues also use."""
 
     def __init__(self, name: str, *, asks_for_turns: bool) -> None:
@@ -65,7 +65,7 @@ class TurnTaker:
                 gate.row.turn != self._name and 0 < _reserved_seconds_left(gate) <= MAX_RESERVED_SECONDS
             )
 
-    def turns_taken(self, starts: Counter[Gate]) -> Iterator[tuple[Gate, Turn]]:
+    def turns_to_record(self, starts: Counter[Gate]) -> Iterator[tuple[Gate, Turn]]:
         """Yield the gates at which the planned ``starts`` take the turn, with the values to write there.
 
         A queue takes the turn by using the start that was reserved for it, or by filling a shared gate. If
@@ -75,7 +75,7 @@ class TurnTaker:
             if gate.row.turn == self._name:
                 changes = gate.row.turn_until is not None
             else:
-                fills = gate.shared and gate.room(count + 1) == count
+                fills = gate.shared and gate.allowed_starts(count + 1) == count
                 changes = fills and not gate.kept and _seconds_since_turn(gate) >= ASK_AFTER_SECONDS
             if changes:
                 yield gate, Turn(self._name, fencing_number_at(gate.at))
@@ -86,7 +86,7 @@ class TurnTaker:
         This also sets ``again_in``, the seconds until this queue should claim again.
         """
         contested = self._contested_gates(routes) if self._asks_for_turns else []
-        shut = [gate for gate in contested if not gate.room(1)]
+        shut = [gate for gate in contested if not gate.allowed_starts(1)]
         planned_at, self._planned_at = self._planned_at, None
         if not shut:
             # No other queue blocks this one now. But if a turn has just changed, another worker may win the
@@ -130,7 +130,7 @@ class TurnTaker:
     def _contested_gates(self, routes: Iterable[Sequence[Gate]]) -> list[Gate]:
         """Find the first lane that only other queues hold up; return the gates that it shares with them."""
         for gates in routes:
-            shut = [gate for gate in gates if not gate.room(1)]
+            shut = [gate for gate in gates if not gate.allowed_starts(1)]
             if shut and all(map(self._is_contested, shut)):
                 return list(filter(self._is_contested, gates))
         return []

@@ -122,7 +122,7 @@ def decide_admission(intent: Intent, current: CurrentGeneration | None) -> Admis
     """Return what to do with an enqueue. ``current`` is None if the key has no generation yet."""
     if current is not None and current.overtaken and current.name in intent.names:
         return Admission.RETURN
-    if current is None or is_window_over(intent, current):
+    if current is None or has_uniqueness_ended(intent, current):
         return Admission.NEW
     if current.name not in intent.names:
         return Admission.TAKEN
@@ -138,7 +138,7 @@ def decide_admission(intent: Intent, current: CurrentGeneration | None) -> Admis
     return Admission.BUSY if current.is_unfinished else Admission.DUPLICATE
 
 
-def is_window_over(intent: Intent, current: CurrentGeneration) -> bool:
+def has_uniqueness_ended(intent: Intent, current: CurrentGeneration) -> bool:
     """Whether the key's ``unique_for`` time has ended, so that this enqueue may create a new job."""
     match window := intent.window:
         case Window.FOREVER:
@@ -151,11 +151,11 @@ def is_window_over(intent: Intent, current: CurrentGeneration) -> bool:
             return current.newest is not GenerationStage.PENDING
     # For a schedule, compare the planned times of the two runs, because either may be enqueued late.
     if intent.occurrence and current.occurrence:
-        return _is_window_apart(current.occurrence, intent.occurrence, timedelta(seconds=window))
+        return _are_at_least_apart(current.occurrence, intent.occurrence, timedelta(seconds=window))
     return current.age >= window
 
 
-def rewound_window_start(enqueued_at: datetime, window: float, now: datetime) -> datetime:
+def uniqueness_start_after_rewind(enqueued_at: datetime, window: float, now: datetime) -> datetime:
     """Return when a key's ``unique_for`` time starts, if the clock has gone back since ``enqueued_at``.
 
     The job's true age is unknown, so that time restarts now, and no duplicate gets through. But if the clock
@@ -166,7 +166,7 @@ def rewound_window_start(enqueued_at: datetime, window: float, now: datetime) ->
     return now - LARGE_CLOCK_REWIND - timedelta(seconds=window) if is_far else now
 
 
-def _is_window_apart(earlier: datetime, later: datetime, window: timedelta) -> bool:
+def _are_at_least_apart(earlier: datetime, later: datetime, window: timedelta) -> bool:
     """Whether two occurrences of a schedule are at least ``window`` apart.
 
     If ``window`` is a day or longer, an hour that daylight saving time has skipped counts as elapsed.

@@ -34,31 +34,31 @@ class LaneRotation:
     ) -> None:
         """Start empty. With ``long_rests``, a blocked lane may be skipped for longer than one round."""
         self._random, self._monotonic, self._long_rests = random, monotonic, long_rests
-        self._awake = OrderedDict[str, None]()
-        self._resting = set[str]()
-        self._for_the_round = list[str]()
-        self._for_longer = list[tuple[float, str]]()  # a heap of (time until which to skip the lane, lane)
+        self._active = OrderedDict[str, None]()
+        self._skipped = set[str]()
+        self._skipped_this_round = list[str]()
+        self._skipped_until = list[tuple[float, str]]()  # a heap of (time until which to skip the lane, lane)
         self._opens_at = math.inf  # the earliest time at which a lane skipped in this round may start a job
         self.in_round = False
 
     def __len__(self) -> int:
-        return len(self._awake) + len(self._resting)
+        return len(self._active) + len(self._skipped)
 
     @property
-    def awake_count(self) -> int:
+    def active_count(self) -> int:
         """The number of lanes that claims currently read, which excludes those skipped as blocked."""
-        return len(self._awake)
+        return len(self._active)
 
     @property
     def opens_in(self) -> float:
         """Seconds until the first lane that is skipped as blocked should be read again."""
-        at = min([self._opens_at, *(end for end, _ in self._for_longer[:1])])
+        at = min([self._opens_at, *(end for end, _ in self._skipped_until[:1])])
         return max(0.0, at - self._monotonic())
 
     def add(self, found: Iterable[str]) -> None:
         """Add the lanes that are new, in random order, so that workers rarely compete for the same one."""
-        new = sorted({lane for lane in found if lane not in self._awake and lane not in self._resting})
-        self._awake.update(dict.fromkeys(sorted(new, key=lambda _: self._random())))
+        new = sorted({lane for lane in found if lane not in self._active and lane not in self._skipped})
+        self._active.update(dict.fromkeys(sorted(new, key=lambda _: self._random())))
 
     def next_lanes(self, slots: int) -> list[str]:
         """Return the lanes that the next claim reads.
@@ -67,44 +67,44 @@ class LaneRotation:
         claims read up to ``MAX_LANES_PER_CLAIM``.
         """
         if self.in_round:
-            return list(islice(self._awake, MAX_LANES_PER_CLAIM))
-        self._wake_rested_lanes()
-        return list(islice(self._awake, min(MAX_LANES_PER_CLAIM, 2 * slots)))
+            return list(islice(self._active, MAX_LANES_PER_CLAIM))
+        self._restore_skipped_lanes()
+        return list(islice(self._active, min(MAX_LANES_PER_CLAIM, 2 * slots)))
 
-    def _wake_rested_lanes(self) -> None:
-        woken, now = self._for_the_round, self._monotonic()
-        while self._for_longer and self._for_longer[0][0] <= now:
-            woken.append(heapq.heappop(self._for_longer)[1])
-        self._resting.difference_update(woken)
-        self._awake.update(dict.fromkeys(woken))
-        self._for_the_round, self._opens_at = [], math.inf
+    def _restore_skipped_lanes(self) -> None:
+        woken, now = self._skipped_this_round, self._monotonic()
+        while self._skipped_until and self._skipped_until[0][0] <= now:
+            woken.append(heapq.heappop(self._skipped_until)[1])
+        self._skipped.difference_update(woken)
+        self._active.update(dict.fromkeys(woken))
+        self._skipped_this_round, self._opens_at = [], math.inf
 
     def mark_served(self, lane: str) -> None:
         """Move a lane to the end of the rotation."""
-        self._awake.move_to_end(lane)
+        self._active.move_to_end(lane)
 
-    def rest(self, lane: str, opens_in: float = 0.0) -> None:
+    def skip_lane(self, lane: str, opens_in: float = 0.0) -> None:
         """Skip a blocked lane in the remaining claims for the currently free slots.
 
         If there are very many lanes, the lane is skipped for longer, up to ``opens_in`` seconds.
         """
-        if lane not in self._awake:
+        if lane not in self._active:
             return
-        del self._awake[lane]
-        self._resting.add(lane)
+        del self._active[lane]
+        self._skipped.add(lane)
         now = self._monotonic()
         if opens_in and self._long_rests and len(self) > REREADS_PER_SECOND:
-            heapq.heappush(self._for_longer, (now + min(opens_in, len(self) / REREADS_PER_SECOND), lane))
+            heapq.heappush(self._skipped_until, (now + min(opens_in, len(self) / REREADS_PER_SECOND), lane))
         else:
-            self._for_the_round.append(lane)
+            self._skipped_this_round.append(lane)
             self._opens_at = min(self._opens_at, now + (opens_in or math.inf))
 
     def forget(self, lane: str) -> None:
         """Drop an empty lane."""
-        del self._awake[lane]
+        del self._active[lane]
 
 
-class LaneHints:
+class LanePositions:
     """Remembers where to continue reading in slow lanes. ``core/driver/watermarks.py`` explains the need."""
 
     def __init__(self) -> None:

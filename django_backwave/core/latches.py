@@ -38,7 +38,7 @@ AFTER_CAUSE = "after "
 BY_HAND = -1
 
 
-class Side(StrEnum):
+class ParentsOrChildren(StrEnum):
     """Selects a job's parents or its children. The value is the latch column that holds their ids."""
 
     PARENTS = "parent_id"
@@ -97,6 +97,6 @@ def cancels_child(if_failed: str, state: int) -> bool:
     return if_failed == IfFailed.WAIT and state == CANCELLED
 
 
-def policies_triggered_by(state: int) -> list[str]:
+def if_failed_values_affected_by(state: int) -> list[str]:
     """Return the values of ``if_failed`` for which a parent in this state frees or cancels its child."""
     return [str(each) for each in (*IfFailed, HOLD) if opens_latch(each, state) or cancels_child(each, state)]

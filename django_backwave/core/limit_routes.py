@@ -62,12 +62,12 @@ class LimitRoutes:
         limits, lane = self._by_job.get(job.name), job.lane or ""
         return self.route_for_name(job.name, limits.lane(job.payload) if limits and limits.each else lane)
 
-    def own_lane(self, name: str, payload: str, lane: str | None) -> str:
+    def lane_for_job(self, name: str, payload: str, lane: str | None) -> str:
         """Return the lane in which this code puts a job. A job without a limit keeps its current lane."""
         limits = self._by_job.get(name)
         return limits.lane(payload) if limits else lane or ""
 
-    def has_other_tenants(self, name: str, lane: str) -> bool:
+    def lane_may_mix_tenants(self, name: str, lane: str) -> bool:
         """Whether a lane may hold jobs of several tenants, as this job's ``each`` can't yield its name."""
         limits = self._by_job.get(name)
         return bool(limits and limits.each and not can_format_tenant(limits.each, tenant_of(lane)))

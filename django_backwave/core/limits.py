@@ -94,7 +94,7 @@ class LimitRow(NamedTuple):
     turn_until: int | None = None
 
     @property
-    def next_takes(self) -> int:
+    def next_version(self) -> int:
         """The next value of ``takes``, a version number that detects concurrent writes of ``spent``."""
         return self.takes % MAX_COUNTER + 1
 
@@ -165,7 +165,7 @@ class Gate:
         rate = self.rate
         return max(0.0, self.closed_for, (self.level + 1 - self.numbers.burst) / rate if rate else 0.0)
 
-    def room(self, most: int) -> int:
+    def allowed_starts(self, most: int) -> int:
         """Return how many jobs may start now, up to ``most``."""
         if self.numbers.at_once is not None:
             most = min(most, self.numbers.at_once - self.held - self.kept)
@@ -228,7 +228,7 @@ def allot_slots(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Contai
 
     The lanes in ``once`` get at most one slot.
     """
-    starts_left = {gate: gate.room(slots) for lane_gates in gates.values() for gate in lane_gates}
+    starts_left = {gate: gate.allowed_starts(slots) for lane_gates in gates.values() for gate in lane_gates}
     waiting, turns = deque(gates), list[str]()
     while waiting and len(turns) < slots:
         lane = waiting.popleft()
@@ -241,7 +241,7 @@ def allot_slots(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Contai
     return turns
 
 
-class Grant(NamedTuple):
+class StartPermit(NamedTuple):
     """Permission to start one job of a lane, valid only while the rows that it was based on are unchanged."""
 
     lane: str
@@ -251,7 +251,7 @@ class Grant(NamedTuple):
     fencing_number: int | None  # for the job and its place rows; None if no limit has ``at_once``
 
     @classmethod
-    def for_places(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "Grant":
+    def for_places(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "StartPermit":
         """Return a permit that takes these places, with a fencing number higher than any they had before."""
         above = [place.fence + 1 for place in places if place.fence < MAX_COUNTER]
         fence = max([gates[0].least_fence, *above]) if places else None

@@ -52,7 +52,7 @@ class Backoff:
                 raise ValueError(f"Backoff {name} must be between {least} and {most}, got {value!r}.")
 
     @classmethod
-    def of_row(cls, base: float, cap: float, jitter: float) -> Backoff:
+    def from_columns(cls, base: float, cap: float, jitter: float) -> Backoff:
         """Build a backoff from a job's columns. Invalid numbers are clamped, so they can't stop a worker."""
         return cls(
             base=_clamped(base, MAX_SECONDS), cap=_clamped(cap, MAX_SECONDS), jitter=_clamped(jitter, 1)
@@ -95,7 +95,7 @@ def _clamped(value: float, most: float) -> float:
     return min(max(value, 0.0), most) if value == value else 0.0  # NaN is not equal to itself
 
 
-def routing_delay(unroutable_for: float, *, jitter: float) -> float:
+def unroutable_retry_delay(unroutable_for: float, *, jitter: float) -> float:
     """Return the seconds until a job that no worker could route is offered again."""
     full = min(MAX_UNROUTABLE_DELAY, max(MIN_UNROUTABLE_DELAY, unroutable_for))
     return full * (1.0 - 0.2 * jitter)

@@ -24,7 +24,7 @@ _DEFAULT = _Default()
 _UNUSED_NAME = "another name"
 
 
-def as_text(signature: Signature) -> str:
+def signature_to_text(signature: Signature) -> str:
     """Return a signature as Python writes it, without annotations, each default as ``...``."""
     plain = [
         parameter.replace(
@@ -35,8 +35,8 @@ def as_text(signature: Signature) -> str:
     return str(Signature(plain))
 
 
-def from_text(text: str) -> Signature:
-    """Parse the output of ``as_text``, without executing any of it. Raises ValueError."""
+def signature_from_text(text: str) -> Signature:
+    """Parse the output of ``signature_to_text``, without executing any of it. Raises ValueError."""
     try:
         tree = ast.parse(f"def _ {text}: ...")
     except SyntaxError:
@@ -119,12 +119,14 @@ def _binding_error(signature: Signature, positional_count: int, keywords: set[st
 
 def _has_moved_positional(before: Signature, after: Signature) -> bool:
     """Whether a positional argument now goes to a different parameter. A renamed parameter doesn't count."""
-    pairs = zip(_positional_targets(before, after), _positional_targets(after, before), strict=False)
+    pairs = zip(
+        _positional_parameter_names(before, after), _positional_parameter_names(after, before), strict=False
+    )
     olds, news = _parameter_names(before), _parameter_names(after)
     return any(old != new and (old in news or new in olds) for old, new in pairs)
 
 
-def _positional_targets(signature: Signature, other: Signature) -> list[str]:
+def _positional_parameter_names(signature: Signature, other: Signature) -> list[str]:
     """Return the name of the parameter that takes each positional argument; ``*`` stands for ``*args``."""
     plain = _positional_names(signature)
     further = len(_positional_names(other)) + 1 - len(plain)

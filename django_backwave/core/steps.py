@@ -23,7 +23,7 @@ PREFIX = "/"
 STEP_LENGTH = MARK_LENGTH - len(PREFIX)
 
 
-class Kind(StrEnum):
+class StepKind(StrEnum):
     """The method of the job's context that created a step."""
 
     STEP = "step"
@@ -74,7 +74,7 @@ class StepRecord(NamedTuple):
     @property
     def event(self) -> str | None:
         """The name of the event that a receive step has received."""
-        has_one = self.kind == Kind.RECEIVE and self.done and self.error is None
+        has_one = self.kind == StepKind.RECEIVE and self.done and self.error is None
         return self.detail.get("event", base_name_of(self.name)) if has_one else None
 
 
@@ -107,7 +107,7 @@ def kind_from_stored(stored: str) -> str:
     return stored.removesuffix(NEWER_FORMAT_SUFFIX)
 
 
-def name_of_class(cls: type) -> str:
+def stored_class_name(cls: type) -> str:
     """Return the name under which a step stores an exception class: "top_level_package.ClassName".
 
     Submodules are left out, so that the name stays valid if the class moves within its package.
@@ -121,13 +121,13 @@ def error_class_names(error: BaseException) -> list[str]:
     while left and len(seen) < 100:
         if id(each := left.pop()) not in seen:
             seen.add(id(each))
-            names |= dict.fromkeys(map(name_of_class, type(each).__mro__[:-1]))
+            names |= dict.fromkeys(map(stored_class_name, type(each).__mro__[:-1]))
             left += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
             left += [] if each.__cause__ is None else [each.__cause__]
     return list(names)
 
 
-def without_suffix(name: str) -> str:
+def mask_step_suffix(name: str) -> str:
     """Replace the part of a step's name after the colon with "…", for users who may not see payloads.
 
     That part often holds private data, such as an email address or an id.

@@ -7,7 +7,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from django_backwave.core.bounds import NAME_LENGTH
-from django_backwave.core.celery import error_path
+from django_backwave.core.celery import displayed_error_class
 from django_backwave.core.outcome import Decision, short_class_name
 from django_backwave.core.states import AttemptOutcome
 
@@ -86,11 +86,11 @@ def limit_cardinality(sums: Sums, known: Iterable[tuple[str, str, str]]) -> Sums
     errors: defaultdict[str, set[str]] = defaultdict(lambda: {OTHER})
 
     def admit(name: str, queue: str, error: str) -> tuple[str, str, str]:
-        name = _admit_or_other(name, names, MAX_NAMES)
+        name = _value_or_other_if_full(name, names, MAX_NAMES)
         return (
             name,
-            _admit_or_other(queue, queues, MAX_QUEUES),
-            error and _admit_or_other(error, errors[name], MAX_ERRORS),
+            _value_or_other_if_full(queue, queues, MAX_QUEUES),
+            error and _value_or_other_if_full(error, errors[name], MAX_ERRORS),
         )
 
     def renamed(key: TallyKey) -> TallyKey:
@@ -102,7 +102,7 @@ def limit_cardinality(sums: Sums, known: Iterable[tuple[str, str, str]]) -> Sums
     return sum_by_key((renamed(key), numbers) for key, numbers in sums.items())
 
 
-def _admit_or_other(value: str, admitted: set[str], most: int) -> str:
+def _value_or_other_if_full(value: str, admitted: set[str], most: int) -> str:
     if len(admitted) <= most:
         admitted.add(value)
     return value if value in admitted else OTHER
@@ -113,7 +113,11 @@ def error_class_of(decision: Decision) -> str:
     if decision.outcome is AttemptOutcome.ABANDONED:
         return ABANDONED
     error = decision.error
-    return short_class_name(error_path(error.class_path, error.message))[:NAME_LENGTH] if error else ""
+    return (
+        short_class_name(displayed_error_class(error.class_path, error.message))[:NAME_LENGTH]
+        if error
+        else ""
+    )
 
 
 def minute_of(at: datetime) -> int:

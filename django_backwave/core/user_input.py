@@ -40,7 +40,7 @@ def as_plain_string(value: object) -> str:
     return str.__str__(value) if issubclass(type(value), str) else str(value)
 
 
-def read_name(typed: str, known: Collection[str]) -> TypedName:
+def look_up_typed_name(typed: str, known: Collection[str]) -> TypedName:
     """Look up a name that a user typed. Unless it matches exactly, strip quotes and spaces first."""
     return look_up_exact_name(typed if typed in known else clean_input(typed), known)
 
@@ -77,7 +77,7 @@ def is_valid_queue_name(text: str) -> bool:
     return 0 < len(text) <= QUEUE_LENGTH and "\0" not in text
 
 
-def is_plain_queue(name: str) -> bool:
+def is_simple_queue_name(name: str) -> bool:
     """Whether a queue's name has no commas, line breaks or outer spaces."""
     return name == name.strip() and "," not in name and len(name.splitlines()) <= 1
 
@@ -104,7 +104,7 @@ def thousands_separator_advice(text: str) -> str | None:
     return f"Write {number.replace('.', '')} if the point separates thousands, or else {fraction}."
 
 
-def misread_warning(text: str, unit: str) -> str | None:
+def ambiguous_number_warning(text: str, unit: str) -> str | None:
     """Return a warning that says how a number such as ``3.600`` was read; None for any other text."""
     advice = thousands_separator_advice(text)
     if advice is None:

@@ -10,7 +10,12 @@ from django.core.management.base import CommandError
 from django_backwave.client.name_checks import check_queue_and_warn
 from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import QUEUE_LENGTH
-from django_backwave.core.user_input import is_valid_queue_name, misread_warning, read_name, split_queues
+from django_backwave.core.user_input import (
+    ambiguous_number_warning,
+    is_valid_queue_name,
+    look_up_typed_name,
+    split_queues,
+)
 from django_backwave.logs import get_logger
 from django_backwave.operations.names import known_queues, warn_if_unknown
 
@@ -55,7 +60,7 @@ def float_parser(minimum: float, maximum: float, unit: str) -> Callable[[str], f
             raise argparse.ArgumentTypeError(
                 f"must be a number of {unit} between {minimum:,g} and {maximum:,}, got {text!r}."
             )
-        if warning := misread_warning(text, unit):
+        if warning := ambiguous_number_warning(text, unit):
             sys.stderr.write(f"Warning: {warning}\n")  # not logged, as the log may not reach the terminal
         return value
 
@@ -83,7 +88,7 @@ def resolve_queue_names(values: Sequence[str], using: str) -> tuple[str, ...]:
     known = known_queues(using) if values else ()
     found: list[str] = []
     for text in values:
-        parts = [read_name(part, known) for part in split_queues(text)]
+        parts = [look_up_typed_name(part, known) for part in split_queues(text)]
         if text in known:
             check_queue_and_warn(text, "the command")
         else:

@@ -53,7 +53,7 @@ class TerminalFormatter(logging.Formatter):
         if _is_package_record(record) and (line := _LINE_PATTERN.fullmatch(record.message)):
             fields = dict(_FIELD_PATTERN.findall(line[2]))
             colour = self._colours.SUCCESS if fields.get("outcome") == "succeeded" else str
-            text = _describe_action(line[1], fields) + line[3]
+            text = _format_action_line(line[1], fields) + line[3]
         if record.levelno >= logging.WARNING:
             colour = self._colours.ERROR if record.levelno >= logging.ERROR else self._colours.WARNING
         job = f"{fields['name']} …{str(fields['job'])[-SHORT_ID_LENGTH:]} " if _has_job_fields(fields) else ""
@@ -64,7 +64,7 @@ def _has_job_fields(fields: dict[str, object]) -> bool:
     return bool(fields.get("job") and fields.get("name"))
 
 
-def _describe_action(action: str, fields: dict[str, object]) -> str:
+def _format_action_line(action: str, fields: dict[str, object]) -> str:
     left_out = {"worker", *(("job", "name") if _has_job_fields(fields) else ())}
     text = action.replace("_", " ")
     if action == "attempt_ended":
@@ -98,7 +98,7 @@ def log_to_console(
         _PACKAGE_LOGGER.addHandler(handler := logging.StreamHandler())
         handler.setFormatter(formatter)
         for each in celery_handlers:
-            each.addFilter(_is_foreign_record)
+            each.addFilter(_is_from_other_package)
     if (last := logging.lastResort) is not None and last.formatter is None:
         last.setFormatter(formatter)
         last.setLevel(logging.INFO)
@@ -132,7 +132,7 @@ def _reformat_default_handler(formatter: logging.Formatter) -> None:
             record
         ):
             handler.setFormatter(formatter)
-            handler.addFilter(_is_foreign_record)
+            handler.addFilter(_is_from_other_package)
 
 
 def _format_as_basic_config(record: logging.LogRecord) -> str:
@@ -143,7 +143,7 @@ def _is_package_record(record: logging.LogRecord) -> bool:
     return record.name.startswith("django_backwave.")
 
 
-def _is_foreign_record(record: logging.LogRecord) -> bool:
+def _is_from_other_package(record: logging.LogRecord) -> bool:
     """Filter out the package's records, so that a second handler doesn't print them on the same console."""
     return not _is_package_record(record)
 

@@ -24,7 +24,7 @@ from django_backwave.worker.database.connections import drop_connection
 from django_backwave.worker.database.sessions import (
     MAX_STATEMENT_SECONDS,
     configure_worker_connection,
-    detect_route,
+    detect_pooler_info,
 )
 
 logger = get_logger("worker")
@@ -95,7 +95,7 @@ def require_worker_database(alias: str | None) -> str:
     # Check in a new thread, because the worker's threads open new connections too. This thread's connection
     # may have been switched to another schema, for example by django-tenants.
     with _unreachable_as_command_error(using), ThreadPoolExecutor(1) as thread:
-        lacking = thread.submit(_missing_schema_for_worker, using).result()
+        lacking = thread.submit(_find_missing_schema_as_worker, using).result()
     if lacking:
         raise CommandError(
             f"The worker's own connections to database {using!r} find no {join_first_names(lacking)}, though "
@@ -105,8 +105,8 @@ def require_worker_database(alias: str | None) -> str:
     return using
 
 
-def _missing_schema_for_worker(using: str) -> list[str]:
-    detect_route(using)
+def _find_missing_schema_as_worker(using: str) -> list[str]:
+    detect_pooler_info(using)
     configure_worker_connection(using, lease=2 * MAX_STATEMENT_SECONDS)
     try:
         return find_missing_schema(using=using)

@@ -11,23 +11,23 @@ from typing import Any
 
 from django_backwave.client import keys, registry
 from django_backwave.client.arguments.declared_classes import DeclaredClasses
-from django_backwave.client.arguments.type_hints import Hint, hints_of
+from django_backwave.client.arguments.type_hints import Hint, type_hints_of
 from django_backwave.client.jobs import BackWaveTask
 
 #: Maps a member's name, such as ``Colour.RED``, to its value as a string.
-type MemberValues = dict[str, str]
+type EnumMemberValues = dict[str, str]
 
 
-def key_enum_members(task: BackWaveTask) -> MemberValues:
+def enum_members_in_key(task: BackWaveTask) -> EnumMemberValues:
     """Return the names and values of the enum members that can appear in a job's unique key."""
     values: dict[str, set[str]] = {}  # several values per name, as two enum classes may have the same name
-    for kind in _key_enum_classes(task):
+    for kind in _enum_classes_in_key(task):
         for name, member in kind.__members__.items():
             values.setdefault(f"{kind.__qualname__}.{name}", set()).add(_stable_repr(member))
     return {name: " or ".join(sorted(texts)) for name, texts in values.items()}
 
 
-def _key_enum_classes(task: BackWaveTask) -> list[type[Enum]]:
+def _enum_classes_in_key(task: BackWaveTask) -> list[type[Enum]]:
     """Return the enum classes whose members can reach a job's key.
 
     A key function can use every argument, however deeply nested. A key that is a format string can only use
@@ -37,13 +37,13 @@ def _key_enum_classes(task: BackWaveTask) -> list[type[Enum]]:
         case keys.KeyFunction():
             names, types = list(registry.signature(task).parameters), list(task.types)
         case keys.KeyFormat() as key:
-            names, types = key.names("key"), [kind for kind in task.types if issubclass(kind, Enum)]
+            names, types = key.argument_names("key"), [kind for kind in task.types if issubclass(kind, Enum)]
         case _:
             return []
     parameters = registry.signature(task).parameters
     defaults = [parameters[name].default for name in names if name in parameters]
     types += _enum_classes_in(defaults)
-    found, hints = DeclaredClasses(), hints_of(unwrap(task.func))
+    found, hints = DeclaredClasses(), type_hints_of(unwrap(task.func))
     # Pass ``exact`` so that Django's Choices enums are collected too, because their values also enter keys.
     found.add([*map(Hint, types), *(hints[name] for name in names if name in hints)], exact=True)
     return [kind for kinds in found.classes.values() for kind in kinds if issubclass(kind, Enum)]
@@ -77,7 +77,7 @@ def _stable_repr(value: Any) -> str:
     return f"<{type(value).__qualname__}>"
 
 
-def member_breakages(before: MemberValues, after: MemberValues) -> Iterator[str]:
+def find_enum_breaking_changes(before: EnumMemberValues, after: EnumMemberValues) -> Iterator[str]:
     """Yield a message per enum member whose value has changed, or that is gone and not clearly renamed."""
     known, kept = Counter(map(_class_name_of, before)), set(map(_class_name_of, after))
     for name, old in sorted(before.items()):

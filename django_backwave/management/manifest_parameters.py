@@ -12,7 +12,7 @@ type ParameterTypes = dict[str, list[str]]
 _JSON = "JSON"
 
 #: The prefix that marks a type name as a Django model, as in "row of shop.Order".
-_ROW_PREFIX = "row of "
+_MODEL_PREFIX = "row of "
 
 #: Added to a parameter's type names if the handler has a decorator. For such a handler, a stored primary key
 #: is not loaded as a model instance.
@@ -21,29 +21,34 @@ _DECORATED = "(decorated)"
 
 def parameter_types_of(task: BackWaveTask) -> ParameterTypes:
     """Return the types that a job's stored calls can contain, according to its annotations."""
-    shapes = {} if task.json_only else coercion.parameter_shapes(task)
+    shapes = {} if task.json_only else coercion.parse_parameter_annotations(task)
     kinds = {
-        name: {_type_name(task, each) for each in shapes[name].all_kinds(with_keys=False)} for name in shapes
+        name: {_type_name(task, each) for each in shapes[name].all_classes(with_keys=False)}
+        for name in shapes
     }
-    more = [] if coercion.may_load_instances(task) else [_DECORATED]
+    more = [] if coercion.may_convert_pks_to_instances(task) else [_DECORATED]
     return {name: [*sorted(names), *more] for name, names in kinds.items() if names - {_JSON}}
 
 
 def _type_name(task: BackWaveTask, kind: Any) -> str:
     if coercion.is_concrete_model(kind):
-        return f"{_ROW_PREFIX}{kind._meta.label}"
-    is_tagged = objects.is_declarable(kind) or scalars.scalar_of(kind)
+        return f"{_MODEL_PREFIX}{kind._meta.label}"
+    is_tagged = objects.is_enum_or_data_class(kind) or scalars.codec_for_class(kind)
     return (
-        kind.__qualname__ if is_tagged and (kind in task.types or not objects.passes_as_json(kind)) else _JSON
+        kind.__qualname__
+        if is_tagged and (kind in task.types or not objects.is_json_compatible_class(kind))
+        else _JSON
     )
 
 
-def parameter_breakages(before: ParameterTypes, after: ParameterTypes, names: set[str]) -> Iterator[str]:
+def find_parameter_breaking_changes(
+    before: ParameterTypes, after: ParameterTypes, names: set[str]
+) -> Iterator[str]:
     """Yield a message per parameter in ``names`` whose stored values the handler may no longer accept."""
     for name in sorted(names):
         old_types, new_types = before.get(name, [_JSON]), after.get(name, [_JSON])
         # A parameter that takes only a model also accepts a JSON value, which is loaded as a primary key.
-        reads_row = len(new_types) == 1 and new_types[0].startswith(_ROW_PREFIX)
+        reads_row = len(new_types) == 1 and new_types[0].startswith(_MODEL_PREFIX)
         old_types, new_types = (
             [each for each in kinds if each != _DECORATED] for kinds in (old_types, new_types)
         )

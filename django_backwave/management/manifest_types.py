@@ -40,7 +40,7 @@ def _member_or_field_names(kind: type) -> list[str]:
     ]
 
 
-def type_breakages(before: DeclaredTypes, after: DeclaredTypes) -> Iterator[str]:
+def find_type_breaking_changes(before: DeclaredTypes, after: DeclaredTypes) -> Iterator[str]:
     """Yield a message for each change to a class that could make stored arguments unreadable."""
     for name, old_members in sorted(before.items()):
         if name not in after:
@@ -49,10 +49,10 @@ def type_breakages(before: DeclaredTypes, after: DeclaredTypes) -> Iterator[str]
                 "Keep it in types until none is left."
             )
         else:
-            yield from _class_breakages(name, old_members, after[name])
+            yield from _find_class_breaking_changes(name, old_members, after[name])
 
 
-def _class_breakages(name: str, old_members: list[str], new_members: list[str]) -> Iterator[str]:
+def _find_class_breaking_changes(name: str, old_members: list[str], new_members: list[str]) -> Iterator[str]:
     kept = {part.removesuffix(_OPTIONAL_SUFFIX) for part in new_members}
     if _FLAG_MARKER in old_members and _FLAG_MARKER not in new_members:
         yield (

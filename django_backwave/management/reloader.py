@@ -80,7 +80,7 @@ def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> Non
         try:
             run()
         except Exception as error:
-            _restart_after_fix(error, started)
+            _report_error_and_await_change(error, started)
 
     def end(*_: object) -> None:
         """Exit only once. Otherwise the parent's SIGTERM after Ctrl-C would interrupt ``stop``."""
@@ -144,7 +144,7 @@ def _stop_children(process: subprocess.Popen[bytes], companions: Companions, *, 
 
     Waits until they have exited, so that none of their output appears after the shell's prompt.
     """
-    system.forward_stop(process, was_signalled=asked)
+    system.ask_child_to_stop(process, was_signalled=asked)
     companions.stop(asked=asked)
     while companions.are_running:
         time.sleep(POLL_SECONDS)
@@ -154,7 +154,7 @@ def _stop_children(process: subprocess.Popen[bytes], companions: Companions, *, 
     process.kill()
 
 
-def _restart_after_fix(error: Exception, started: float) -> NoReturn:
+def _report_error_and_await_change(error: Exception, started: float) -> NoReturn:
     """Print an error, wait for a code change, and exit for a restart.
 
     This waits for a change in any module of the project. Django would only watch the modules that were

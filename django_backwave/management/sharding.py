@@ -31,7 +31,7 @@ def resolve_shard_aliases(values: Sequence[str] | str | None, *, returncode: int
     if not values:
         return []
     try:
-        known = conf.job_databases() if conf.shards() else []
+        known = conf.all_job_databases() if conf.shards() else []
     except ImproperlyConfigured as error:
         raise CommandError(str(error), returncode=returncode) from None
     if not known:
@@ -57,7 +57,7 @@ def databases_for_checks() -> list[str] | None:
     return None
 
 
-class ShardSafeCommand(EscapingCommand):
+class ShardOutageTolerantCommand(EscapingCommand):
     """A command that starts even if a shard is unreachable."""
 
     def check(self, *args: Any, **kwargs: Any) -> None:
@@ -66,7 +66,7 @@ class ShardSafeCommand(EscapingCommand):
         super().check(*args, **kwargs)
 
 
-class ShardedCommand(ShardSafeCommand):
+class ShardedCommand(ShardOutageTolerantCommand):
     """Runs on one database, or on each shard in ``--shard``, and then exits with the highest exit code."""
 
     #: The exit code if a database can't be used.

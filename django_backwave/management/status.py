@@ -25,7 +25,7 @@ def collect_status(metrics: Metrics) -> dict[str, Any]:
     queues = [_queue_status(queue, metrics) for queue in sorted(metrics.queues(()))]
     dead_counted = not any(counts.more for counts in metrics.dead.values())
     any_dead = any(metrics.dead_count(queue, state) for queue in bridge.QUEUES for state in GIVEN_UP)
-    lanes = limits.waiting_lanes(using=using)[:MAX_LANES] if metrics.limited_queues else []
+    lanes = limits.waiting_lanes(using=using)[:MAX_LANES] if metrics.queues_with_lanes else []
     return {
         "at": at,
         "queues": [each for each in queues if _has_jobs(each)],

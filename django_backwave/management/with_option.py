@@ -17,7 +17,7 @@ _QUOTED_PATTERN = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
 _SHELL_SYNTAX_PATTERN = re.compile(r"[|&;<>`]+|\$\w*")
 
 
-def parse_companion(text: str, *, pythonpath: str | None, reloads: bool) -> Companion:
+def parse_with_option(text: str, *, pythonpath: str | None, reloads: bool) -> Companion:
     """Return the program that ``text`` names: a management command or an executable. Raises CommandError."""
     name, *arguments = words = _split_command(text)
     if "runserver" in words and "--noreload" not in words and not reloads:

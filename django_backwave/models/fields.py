@@ -32,7 +32,7 @@ else:
     _DateTimeField = models.DateTimeField
 
 
-def _exact_collation(connection: BaseDatabaseWrapper) -> str | None:
+def _binary_collation(connection: BaseDatabaseWrapper) -> str | None:
     """Return the collation that compares byte for byte, trailing spaces included."""
     if connection.vendor == "mysql":
         is_mariadb = getattr(connection, "mysql_is_mariadb", False)
@@ -46,7 +46,7 @@ class _ExactCollationMixin(_Field):
 
     def db_parameters(self, connection: BaseDatabaseWrapper) -> Any:
         """Add the vendor's byte-wise collation to the column's type."""
-        return {**super().db_parameters(connection), "collation": _exact_collation(connection)}
+        return {**super().db_parameters(connection), "collation": _binary_collation(connection)}
 
 
 #: Marks a value in ``dumpdata`` output as JSON-encoded, to distinguish it from a plain string.

@@ -38,7 +38,9 @@ def skipping_unreadable(on: bool = True) -> Iterator[None]:
         _skip_unreadable.reset(token)
 
 
-def read_optimistically[Found](read: Callable[[], Found], on_failure: Callable[[], object] = object) -> Found:
+def read_unfiltered_first[Found](
+    read: Callable[[], Found], on_failure: Callable[[], object] = object
+) -> Found:
     """Call ``read`` without the slow filter that skips corrupt rows. If it fails on one, retry with it.
 
     Call this inside ``skipping_unreadable()``, which provides the filter for the second try.
@@ -64,7 +66,7 @@ class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
             and connections[rows.db].vendor != "postgresql"
             and not rows.query.is_sliced
         ):
-            return rows.exclude(_SelectsUnreadable())
+            return rows.exclude(_SelectsUnreadableValue())
         return rows
 
     def readable(self) -> Self:
@@ -75,7 +77,7 @@ class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
         mask: dict[Any, Any] = self.query.get_select_mask()
         loaded = [field for field in self.model._meta.concrete_fields if not mask or field in mask]
         names = [field.attname for field in corruptible_fields(loaded, self.db)]
-        return self.exclude(Unreadable(*names)) if names else self
+        return self.exclude(HasUnreadableValue(*names)) if names else self
 
 
 def corruptible_fields(fields: Iterable[Any], using: str) -> list[Any]:
@@ -88,7 +90,7 @@ def corruptible_fields(fields: Iterable[Any], using: str) -> list[Any]:
     ]
 
 
-class Unreadable(models.Func):
+class HasUnreadableValue(models.Func):
     """An SQL condition that is true if one of the given columns holds a value of the wrong type."""
 
     output_field = models.BooleanField()
@@ -106,12 +108,12 @@ class Unreadable(models.Func):
         return self.get_source_expressions()
 
 
-class _SelectsUnreadable(Unreadable):
+class _SelectsUnreadableValue(HasUnreadableValue):
     """The same condition as the base class's, for all of this package's columns that the query selects."""
 
     def _columns(self, compiler: Any) -> list[Any]:
         selected = (compiler.select or ()) if _skip_unreadable.get() else ()
-        parts = _columns_in(expression for expression, *_ in selected)
+        parts = _backwave_columns_in(expression for expression, *_ in selected)
         if not (
             columns := [
                 each for each in parts if corruptible_fields([each.target], compiler.connection.alias)
@@ -121,17 +123,17 @@ class _SelectsUnreadable(Unreadable):
         return columns
 
 
-def _columns_in(expressions: Iterable[Any]) -> Iterator[Col]:
+def _backwave_columns_in(expressions: Iterable[Any]) -> Iterator[Col]:
     """Yield this package's columns in the expressions, except those selected conditionally in a ``When``."""
     for each in expressions:
         if isinstance(each, Col) and each.target.model._meta.app_label == "django_backwave":
             yield each
         elif isinstance(each, models.Expression) and not isinstance(each, models.When):
-            yield from _columns_in(each.get_source_expressions())
+            yield from _backwave_columns_in(each.get_source_expressions())
 
 
 def register_sqlite_function(connection: Any) -> None:
-    """Register the SQL function with which ``Unreadable`` validates UTF-8 on an SQLite connection."""
+    """Register the SQL function with which ``HasUnreadableValue`` validates UTF-8 on an SQLite connection."""
     if connection.vendor == "sqlite":
         connection.ensure_connection()
         if getattr(connection, "backwave_checks_text", None) is not connection.connection:
@@ -167,12 +169,13 @@ def has_valid_types(row: models.Model) -> bool:
     deferred = row.get_deferred_fields()
     fields = (field for field in row._meta.concrete_fields if field.attname not in deferred)
     return all(
-        isinstance(field, JSONTextField) or isinstance(getattr(row, field.attname), stored_type(field))
+        isinstance(field, JSONTextField)
+        or isinstance(getattr(row, field.attname), python_type_of_field(field))
         for field in fields
     )
 
 
-def stored_type(field: Any) -> Any:
+def python_type_of_field(field: Any) -> Any:
     """Return the type that a column's values have, unless somebody has edited them by hand."""
     target = field.target_field if isinstance(field, models.ForeignKey) else field
     kind = next((kind for fields, kind in _TYPE_BY_FIELD_CLASS.items() if isinstance(target, fields)), object)

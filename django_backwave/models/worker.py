@@ -23,7 +23,7 @@ def _is_string_list(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(name, str) for name in value)
 
 
-class UnleasedHandler(NamedTuple):
+class HandlerWithoutLease(NamedTuple):
     """A handler that still occupies a slot after its attempt has ended, and for how many seconds."""
 
     job: str
@@ -86,13 +86,13 @@ class Worker(models.Model):
         return rule if isinstance(rule, str) else None
 
     @property
-    def unleased_handlers(self) -> list[UnleasedHandler]:
+    def unleased_handlers(self) -> list[HandlerWithoutLease]:
         """The handlers that occupy a slot without a lease. Invalid entries are skipped."""
         found = []
         for each in self.unleased if isinstance(self.unleased, list) else ():
             match each:
                 case [str(job), str(name), int(seconds) | float(seconds)] if 0 <= seconds < MAX_SECONDS:
-                    found.append(UnleasedHandler(job, name, seconds))
+                    found.append(HandlerWithoutLease(job, name, seconds))
         return found
 
     @property

@@ -19,13 +19,13 @@ from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.database.timeouts import time_limit
 
 
-def run_bridge_checks(limits: CheckLimits) -> Iterator[CheckResult]:
+def check_rabbitmq_and_outboxes(limits: CheckLimits) -> Iterator[CheckResult]:
     """Yield the results of the checks ``rabbitmq``, ``broker-queues`` and ``bridge-workers``."""
     has_broker = conf.value("RABBITMQ") is not None
     if has_broker:
         yield from _check_broker()
     if has_broker or len(aliases_with_jobs()) > 1:
-        yield _check_bridge_workers(limits, has_broker=has_broker)
+        yield _check_message_queues_served(limits, has_broker=has_broker)
 
 
 def _check_broker() -> Iterator[CheckResult]:
@@ -55,7 +55,7 @@ def _check_broker() -> Iterator[CheckResult]:
         yield _make_result("broker-queues", Severity.OK, " ".join(summaries))
 
 
-def _check_bridge_workers(limits: CheckLimits, *, has_broker: bool) -> CheckResult:
+def _check_message_queues_served(limits: CheckLimits, *, has_broker: bool) -> CheckResult:
     needed = {using: set[str]() for using in aliases_with_jobs()}
     if has_broker:
         needed[conf.jobs_database()].add(MESSAGES)

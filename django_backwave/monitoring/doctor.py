@@ -15,11 +15,11 @@ from django_backwave.monitoring.doctor_checks.results import Unavailable
 from django_backwave.monitoring.doctor_checks.run_checks import CheckGroup, all_check_groups, run_check_group
 from django_backwave.monitoring.findings import Concern, why_command_hint
 from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
-from django_backwave.store.reads.pauses import MAX_NAMED
+from django_backwave.store.reads.pauses import MAX_ITEMS_LISTED
 from django_backwave.store.reads.queues import MAX_COUNT
 
 #: The checks whose findings are errors instead of warnings, because this package never writes such rows.
-ERROR_CHECKS = {"stranded-children"}
+ERROR_SEVERITY_CHECKS = {"stranded-children"}
 
 RULE_CHECKS = tuple(dict.fromkeys(rule.check for rule in rules.RULES.values() if rule.check))
 
@@ -53,10 +53,10 @@ def run_all_checks(
     if other_metrics:
         all_groups.append(CheckGroup(("other-databases",), partial(_check_other_databases, other_metrics)))
     results = [result for group in all_groups for result in run_check_group(group, limits, using)]
-    return _prioritize_write_lock(results)
+    return _advise_fixing_write_lock_first(results)
 
 
-def _prioritize_write_lock(results: list[CheckResult]) -> list[CheckResult]:
+def _advise_fixing_write_lock_first(results: list[CheckResult]) -> list[CheckResult]:
     """If SQLite's write lock blocks the workers, advise fixing it first, because it causes other warnings."""
     locked = build_reason("database-locked").text
     lock = next((each for each in results if each.text == locked), None)
@@ -119,11 +119,11 @@ def _check_rules(
         found += [each._replace(text=f"{other.using}: {each.text}") for each in other_concerns]
         if other_concerns:
             why_hints.append(other.read(partial(why_command_hint, other_concerns, other.using)) or "")
-    if named := found[:MAX_NAMED]:
+    if named := found[:MAX_ITEMS_LISTED]:
         more = " backwave_status lists the others." if named != found else ""
         yield CheckResult(
             check=check,
-            severity=Severity.ERROR if check in ERROR_CHECKS else Severity.WARNING,
+            severity=Severity.ERROR if check in ERROR_SEVERITY_CHECKS else Severity.WARNING,
             text=" ".join(dict.fromkeys(each.text for each in named)) + more,
             remedy=" ".join(filter(None, [*dict.fromkeys(each.remedy for each in named), *why_hints])),
         )

@@ -30,11 +30,11 @@ from django_backwave.reasons import Reason
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.failures import failed_with, is_class_name
-from django_backwave.store.reads.pauses import MAX_NAMED, all_pause_reasons
+from django_backwave.store.reads.pauses import MAX_ITEMS_LISTED, all_pause_reasons
 from django_backwave.store.reads.queues import MAX_COUNT, BoundedCount
 
 #: Counting the jobs that wait behind a failed job is costly, so it is done for at most this many concerns.
-MAX_DESCENDANT_COUNTS = 10
+MAX_DESCENDANT_QUERIES = 10
 
 #: A job name is reported as failing only after this many errors of the same class within an hour.
 FAILING_MIN_ERRORS = 10
@@ -92,7 +92,7 @@ def why_command_hint(concerns: Iterable[Concern], database: str | None = None) -
     the database that ``backwave_why`` uses by default.
     """
     command = f"backwave_why --database {database}" if database else "backwave_why"
-    jobs = dict.fromkeys(str(job) for each in islice(concerns, MAX_NAMED) if (job := each.example()))
+    jobs = dict.fromkeys(str(job) for each in islice(concerns, MAX_ITEMS_LISTED) if (job := each.example()))
     text = _("Ask %(command)s about %(jobs)s.")
     return text % {"command": command, "jobs": ", ".join(jobs)} if jobs else ""
 
@@ -101,7 +101,7 @@ def _concern_from_reason(reason: Reason, value: float = math.inf, model: str = "
     return Concern(reason.text, reason.remedy, value, model, **others)
 
 
-def _fixed_example(job_id: UUID | None) -> Callable[[], UUID | None]:
+def _constant_job_id_getter(job_id: UUID | None) -> Callable[[], UUID | None]:
     return lambda: job_id
 
 
@@ -121,24 +121,26 @@ def find_dead_letters(metrics: Metrics) -> Iterator[Concern]:
         yield Concern(text, remedy, count, example=partial(metrics.newest_dead_id, queue), queue=queue)
 
 
-def find_held_by_failed_parent(metrics: Metrics) -> Iterator[Concern]:
+def find_jobs_behind_failed_parent(metrics: Metrics) -> Iterator[Concern]:
     """Yield the number of jobs per queue that wait for a failed parent."""
-    queues = sorted(metrics.held_by_failures.by_queue)
+    queues = sorted(metrics.behind_failed_parents.by_queue)
     by_cancelled = (
-        stuck_children.count_held_jobs(most=MAX_ROWS_READ, using=metrics.using, by=[CANCELLED]).by_queue
+        stuck_children.count_jobs_behind_failures(
+            most=MAX_ROWS_READ, using=metrics.using, by=[CANCELLED]
+        ).by_queue
         if queues
         else {}
     )
-    counted = [queue for queue in queues if queue in by_cancelled][:MAX_DESCENDANT_COUNTS]
+    counted = [queue for queue in queues if queue in by_cancelled][:MAX_DESCENDANT_QUERIES]
     for queue in queues:
-        count = metrics.held_by_failures.for_queue(queue)
+        count = metrics.behind_failed_parents.for_queue(queue)
         text = ngettext(
             "%(count)s job of the queue %(queue)s waits for a failed job.",
             "%(count)s jobs of the queue %(queue)s wait for a failed job.",
             count.value,
         )
         text %= {"queue": quote_if_unprintable(queue), "count": count}
-        if queue in counted and (further := _count_held_descendants(metrics, queue)).value:
+        if queue in counted and (further := _count_blocked_descendants(metrics, queue)).value:
             text += " " + _("Further jobs that wait behind them: %(count)s.") % {"count": further}
         yield Concern(
             text,
@@ -146,19 +148,21 @@ def find_held_by_failed_parent(metrics: Metrics) -> Iterator[Concern]:
             math.inf if count.more else count.value,
             "job",
             {"waits": "held", "queue": queue},
-            partial(stuck_children.example_held_job, queue, using=metrics.using),
+            partial(stuck_children.example_job_behind_failure, queue, using=metrics.using),
             queue,
             is_echo=queue not in by_cancelled,
             number=count,
         )
 
 
-def _count_held_descendants(metrics: Metrics, queue: str) -> BoundedCount:
+def _count_blocked_descendants(metrics: Metrics, queue: str) -> BoundedCount:
     """Count the jobs that wait, directly or not, behind a queue's jobs that wait for a failed parent.
 
     If too many jobs wait for a failed parent, nothing is counted, and the result only has ``more`` set.
     """
-    held_ids = stuck_children.first_held_ids(queue, most=MAX_ROWS_READ + 1, using=metrics.using)
+    held_ids = stuck_children.job_ids_behind_failed_parents(
+        queue, most=MAX_ROWS_READ + 1, using=metrics.using
+    )
     if len(held_ids) > MAX_ROWS_READ:
         return BoundedCount(more=True)
     return stuck_children.count_descendants(
@@ -168,30 +172,30 @@ def _count_held_descendants(metrics: Metrics, queue: str) -> BoundedCount:
 
 def find_stranded_children(metrics: Metrics) -> Iterator[Concern]:
     """Report jobs that would wait forever, because their parent is gone or they have no pending parent."""
-    if ids := metrics.forgotten_children.stranded:
+    if ids := metrics.stuck_child_jobs.stranded:
         reason = build_reason(
-            "stranded/many" if metrics.forgotten_children.more else "stranded",
+            "stranded/many" if metrics.stuck_child_jobs.more else "stranded",
             count=len(ids),
             job=str(ids[0]),
         )
         yield _concern_from_reason(
-            reason, math.inf, "job", query={"state": "waiting"}, example=_fixed_example(ids[0])
+            reason, math.inf, "job", query={"state": "waiting"}, example=_constant_job_id_getter(ids[0])
         )
 
 
-def find_unnotified_children(metrics: Metrics) -> Iterator[Concern]:
+def find_children_of_ended_parents(metrics: Metrics) -> Iterator[Concern]:
     """Report the child that has waited longest for a worker to process the end of its parent."""
-    if waits := metrics.forgotten_children.unnotified:
+    if waits := metrics.stuck_child_jobs.unnotified:
         seconds, job_id = max((seconds, job_id) for job_id, seconds in waits.items())
         reason = build_reason("untold", job=str(job_id), seconds=seconds)
         yield _concern_from_reason(
-            reason, seconds, "job", query={"state": "waiting"}, example=_fixed_example(job_id)
+            reason, seconds, "job", query={"state": "waiting"}, example=_constant_job_id_getter(job_id)
         )
 
 
-def find_key_waits(metrics: Metrics) -> Iterator[Concern]:
+def find_waits_behind_same_key(metrics: Metrics) -> Iterator[Concern]:
     """Yield the longest wait of a job for an older job with the same unique key, per queue and job name."""
-    for concern in _longest_waits(metrics, [(wait, wait.older_id) for wait in metrics.key_waits]):
+    for concern in _longest_wait_concerns(metrics, [(wait, wait.older_id) for wait in metrics.key_waits]):
         paused = metrics.paused
         yield concern._replace(excused=concern.queue in paused.queues or concern.subject in paused.names)
 
@@ -199,10 +203,10 @@ def find_key_waits(metrics: Metrics) -> Iterator[Concern]:
 def find_sequence_waits(metrics: Metrics) -> Iterator[Concern]:
     """Yield the longest wait for an earlier job of a sequence, per queue and name."""
     unexcused = (wait for wait in metrics.sequence_waits if not wait.is_excused(metrics.at, metrics.paused))
-    return _longest_waits(metrics, [(wait, wait.head.job_id) for wait in unexcused])
+    return _longest_wait_concerns(metrics, [(wait, wait.head.job_id) for wait in unexcused])
 
 
-def _longest_waits(
+def _longest_wait_concerns(
     metrics: Metrics, waits: Iterable[tuple[KeyWait | SequenceWait, UUID]]
 ) -> Iterator[Concern]:
     """Return a concern for the longest wait per queue and job name.
@@ -213,14 +217,14 @@ def _longest_waits(
     for wait, blocker in sorted(waits, key=lambda pair: -pair[0].age):
         # Group also by whether the blocking job makes progress. Otherwise a long wait behind a healthy job
         # would hide a shorter wait behind a job that hangs.
-        is_progressing = metrics.movement.is_blocker_moving(blocker, wait.queue, wait.age)
+        is_progressing = metrics.stall_detector.is_blocking_job_progressing(blocker, wait.queue, wait.age)
         if (wait.queue, wait.name, is_progressing) not in longest:
             longest[wait.queue, wait.name, is_progressing] = _concern_from_reason(
                 wait.reason(),
                 wait.age,
                 "job",
                 query={"state": "waiting", "queue": wait.queue, "job": wait.name},
-                example=_fixed_example(wait.job_id),
+                example=_constant_job_id_getter(wait.job_id),
                 queue=wait.queue,
                 subject=wait.name,
                 is_progressing=is_progressing,
@@ -258,7 +262,7 @@ def _example_failed_job(metrics: Metrics, name: str, error: str) -> UUID | None:
     if not queues or not is_class_name(error):
         return None
     # Read the queue from its end, because jobs that wait for a retry are due later than the other jobs.
-    last = metrics.first_jobs(queues[0], most=100, backwards=True)
+    last = metrics.first_ready_jobs(queues[0], most=100, backwards=True)
     retries = [job.id for job in last if job.name == name and job.failures][-100:]
     jobs = Job.objects.using(metrics.using).filter(failed_with(error), pk__in=retries)
     return next(iter(jobs.values_list("pk", flat=True)), None)
@@ -274,16 +278,20 @@ def find_late_jobs(metrics: Metrics) -> Iterator[Concern]:
     """
     for queue, age in sorted(metrics.due_ages.items(), key=lambda item: -item[1]):
         in_lane = [each.job_id for each in metrics.lane_waits if (each.queue, each.age) == (queue, age)]
-        postponed = [each.job_id for each in metrics.postponed_jobs if (each.queue, each.age) == (queue, age)]
+        postponed = [
+            each.job_id for each in metrics.released_routable_jobs if (each.queue, each.age) == (queue, age)
+        ]
         known = in_lane or postponed
         found = _late_job_concern(metrics, queue, age)._replace(
             query={"state": "waiting" if in_lane else "ready", "queue": queue},
-            example=_fixed_example(known[0]) if known else partial(_example_waiting_job, metrics, queue),
-            is_progressing=metrics.movement.is_queue_moving(queue, age)
-            and not _has_hand_back_cause(metrics, postponed),
+            example=_constant_job_id_getter(known[0])
+            if known
+            else partial(_example_waiting_job, metrics, queue),
+            is_progressing=metrics.stall_detector.is_queue_progressing(queue, age)
+            and not _was_released_for_error(metrics, postponed),
         )
         serving = [] if found.is_progressing else [each for each in metrics.workers if each.serves(queue)]
-        stalled = metrics.movement.stalled if serving else set()
+        stalled = metrics.stall_detector.stalled_job_ids if serving else set()
         if serving and (
             busy := wait_verdicts.busy_slots_reason(serving, metrics.lease_rows, metrics.at, stalled=stalled)
         ):
@@ -294,7 +302,7 @@ def find_late_jobs(metrics: Metrics) -> Iterator[Concern]:
             yield _late_job_concern(metrics, queue, age)._replace(excused=True)
 
 
-def _has_hand_back_cause(metrics: Metrics, handed_back: list[UUID]) -> bool:
+def _was_released_for_error(metrics: Metrics, handed_back: list[UUID]) -> bool:
     """Whether a worker has returned one of these jobs to the queue because of a problem.
 
     A worker records a cause only then, and not when it returns a job that it had prefetched, or at a deploy.
@@ -316,17 +324,17 @@ def _late_job_concern(metrics: Metrics, queue: str, age: float) -> Concern:
 
 def find_large_backlogs(metrics: Metrics) -> Iterator[Concern]:
     """Yield the number of due jobs per queue."""
-    for queue in sorted(metrics.queue_heads):
+    for queue in sorted(metrics.ready_queues):
         due = metrics.backlog(queue).due
         yield Concern(f"Queue {quote_if_unprintable(queue)}: jobs due: {due}.", "", due.value, queue=queue)
 
 
 def _example_waiting_job(metrics: Metrics, queue: str | None, name: str | None = None) -> UUID | None:
     """Find a waiting job by queue or name. Without a name, find the oldest job whose name isn't paused."""
-    queue = queue or next((where for where, each in sorted(metrics.waiting_names) if each == name), "")
+    queue = queue or next((where for where, each in sorted(metrics.waiting_job_names) if each == name), "")
     most = MAX_ROWS_READ if name or metrics.paused.names else 1
-    limited = metrics.limited_jobs.filter(queue=queue).values_list("id", "name", named=True)[:most]
-    jobs = chain(metrics.first_jobs(queue, most=most), limited)
+    limited = metrics.jobs_waiting_in_lanes.filter(queue=queue).values_list("id", "name", named=True)[:most]
+    jobs = chain(metrics.first_ready_jobs(queue, most=most), limited)
     return next(
         (job.id for job in jobs if (job.name == name if name else job.name not in metrics.paused.names)), None
     )
@@ -337,7 +345,7 @@ def find_sqlite_write_lock(metrics: Metrics) -> Iterator[Concern]:
 
     Nothing is reported while a worker is alive, because then an atomic job probably holds the lock.
     """
-    if not metrics.workers and (metrics.is_main or metrics.queue_heads) and metrics.is_locked:
+    if not metrics.workers and (metrics.is_main or metrics.ready_queues) and metrics.is_locked:
         reason = build_reason("database-locked", seconds=locks.MIN_LOCK_SECONDS)
         # Put the remedy into the text, because backwave_status and the health check show only the text.
         yield Concern(f"{reason.text} {reason.remedy}", "")
@@ -352,14 +360,14 @@ def find_missing_worker(metrics: Metrics) -> Iterator[Concern]:
 def find_unserved_queues(metrics: Metrics) -> Iterator[Concern]:
     """Yield the queues that have ready or running jobs, but no worker."""
     for queue in metrics.queues_without_workers(
-        {*metrics.queue_heads, *metrics.running} - metrics.limited_queues
+        {*metrics.ready_queues, *metrics.running} - metrics.queues_with_lanes
     ):
         yield _unserved_queue_concern(metrics, queue, metrics.due_ages.get(queue))
 
 
 def find_unserved_lanes(metrics: Metrics) -> Iterator[Concern]:
     """Yield the queues that have jobs waiting under a limit, but no worker."""
-    for queue in metrics.queues_without_workers(metrics.limited_queues):
+    for queue in metrics.queues_without_workers(metrics.queues_with_lanes):
         ages = [each.age for each in metrics.lane_waits if each.queue == queue]
         yield _unserved_queue_concern(
             metrics,
@@ -374,7 +382,7 @@ def _unserved_queue_concern(metrics: Metrics, queue: str, age: float | None) -> 
         partial(_example_waiting_job, metrics, queue),
     )
     # Only paused jobs were read, so an unpaused job of any age may be behind them. Assume the worst.
-    if queue in metrics.queues_filled_with_paused:
+    if queue in metrics.queues_full_of_paused_jobs:
         age = math.inf
     return _concern_from_reason(
         reason, age or 0.0, "worker", example=example, queue=queue, excused=age is None
@@ -383,7 +391,7 @@ def _unserved_queue_concern(metrics: Metrics, queue: str, age: float | None) -> 
 
 def find_unserved_names(metrics: Metrics) -> Iterator[Concern]:
     """Yield the names of waiting jobs that no worker of their queue knows."""
-    for queue, name in sorted(metrics.waiting_names):
+    for queue, name in sorted(metrics.waiting_job_names):
         reason = wait_verdicts.unserved_reason(metrics.workers, queue, name)
         excused = queue in metrics.paused.queues or name in metrics.paused.names
         # Another rule reports queues without workers, so here only add whether no worker knows the name.
@@ -404,7 +412,7 @@ def find_unroutable_jobs(metrics: Metrics) -> Iterator[Concern]:
     The rule for late jobs would miss such a job, because its due time is reset each time that a worker
     returns it to the queue.
     """
-    for queue, name, age, job_id, is_unroutable in metrics.handed_back:
+    for queue, name, age, job_id, is_unroutable in metrics.oldest_released_jobs:
         if not is_unroutable:
             continue
         yield _concern_from_reason(
@@ -412,7 +420,7 @@ def find_unroutable_jobs(metrics: Metrics) -> Iterator[Concern]:
             age,
             "job",
             query={"job": name, "queue": queue},
-            example=_fixed_example(job_id),
+            example=_constant_job_id_getter(job_id),
             queue=queue,
             subject=name,
             excused=queue in metrics.paused.queues or name in metrics.paused.names,
@@ -427,7 +435,7 @@ def find_expired_leases(metrics: Metrics) -> Iterator[Concern]:
                 build_reason("lapsed", job=str(job_id), seconds=seconds),
                 seconds,
                 "lease",
-                example=_fixed_example(job_id),
+                example=_constant_job_id_getter(job_id),
             )
 
 
@@ -447,7 +455,11 @@ def find_jobs_without_progress(metrics: Metrics) -> Iterator[Concern]:
     longest: dict[tuple[str, str], Concern] = {}
     for job, reason in wait_verdicts.no_progress_reasons(metrics.leases, metrics.at):
         found = _concern_from_reason(
-            reason, reason.values["seconds"], "lease", example=_fixed_example(job.pk), blocker=str(job.pk)
+            reason,
+            reason.values["seconds"],
+            "lease",
+            example=_constant_job_id_getter(job.pk),
+            blocker=str(job.pk),
         )
         if found.value >= longest.get(key := (job.queue, job.name), found).value:
             longest[key] = found._replace(queue=job.queue, subject=job.name)
@@ -463,11 +475,11 @@ def find_overrunning_handlers(metrics: Metrics) -> Iterator[Concern]:
 # Limits and pauses.
 
 
-def find_full_limit_waits(metrics: Metrics) -> Iterator[Concern]:
+def find_jobs_behind_full_limits(metrics: Metrics) -> Iterator[Concern]:
     """Yield the longest waits of jobs whose limit already has as many running jobs as it allows."""
     for each in metrics.lane_waits:
         if each.cause is WaitCause.FULL:
-            yield _lane_concern(each.full_limit_reason(), each.age, each)._replace(
+            yield _limit_wait_concern(each.full_limit_reason(), each.age, each)._replace(
                 is_progressing=not each.stands_still
             )
 
@@ -480,10 +492,10 @@ def find_stopped_limits(metrics: Metrics) -> Iterator[Concern]:
     """
     for wait in metrics.lane_waits:
         if wait.cause is WaitCause.STOPPED:
-            yield _lane_concern(build_reason("limit-stopped", limit=wait.gate), wait.age, wait)
+            yield _limit_wait_concern(build_reason("limit-stopped", limit=wait.gate), wait.age, wait)
         elif wait.cause is WaitCause.CLOSED and wait.closed_until:
             seconds = seconds_between(metrics.at, wait.closed_until)
-            yield _lane_concern(
+            yield _limit_wait_concern(
                 build_reason("limit-closed", until=wait.closed_until, limit=wait.gate), seconds, wait
             )
 
@@ -495,15 +507,15 @@ def find_undeclared_limits(metrics: Metrics) -> Iterator[Concern]:
     declared = set(rows.values_list("pk", flat=True))
     for wait in waits:
         if wait.limit not in declared and not metrics.queues_without_workers([wait.queue]):
-            yield _lane_concern(build_reason("limit-unknown", limit=wait.limit), wait.age, wait)
+            yield _limit_wait_concern(build_reason("limit-unknown", limit=wait.limit), wait.age, wait)
 
 
-def _lane_concern(reason: Reason, value: float, wait: LaneWait) -> Concern:
+def _limit_wait_concern(reason: Reason, value: float, wait: LaneWait) -> Concern:
     return _concern_from_reason(
         reason,
         value,
         "limit",
-        example=_fixed_example(wait.job_id),
+        example=_constant_job_id_getter(wait.job_id),
         queue=wait.queue,
         subject=wait.limit,
         gate=wait.gate,
@@ -521,8 +533,8 @@ def find_pauses(metrics: Metrics) -> Iterator[Concern]:
         yield _concern_from_reason(
             pause, pause.values["seconds"], "pause", example=example, queue=queue, subject=name
         )
-    for queue in metrics.queues_filled_with_paused:
-        first = (job.id for job in metrics.first_jobs(queue, most=1))
+    for queue in metrics.queues_full_of_paused_jobs:
+        first = (job.id for job in metrics.first_ready_jobs(queue, most=1))
         reason = build_reason("buried", queue=queue, count=f"{MAX_COUNT:,}")
         yield _concern_from_reason(reason, math.inf, "pause", example=partial(min, first, default=None))
 
@@ -560,18 +572,22 @@ def _postponed_job_concern(
         age,
         "job",
         query=query,
-        example=_fixed_example(job_id),
+        example=_constant_job_id_getter(job_id),
         queue=queue,
     )
-    return found._replace(is_progressing=metrics.movement.is_queue_moving(queue, age, only_successes=True))
+    return found._replace(
+        is_progressing=metrics.stall_detector.is_queue_progressing(queue, age, only_successes=True)
+    )
 
 
 def count_consumers_by_queue(metrics: Metrics) -> dict[str, int]:
     """Count the live consumers of each broker queue whose handler writes to this database."""
     if conf.value("RABBITMQ") is None:
         return {}
-    discovery.discover_if_possible()
-    queues = [queue for queue, each in receivers.declared().items() if metrics.is_database(each.database)]
+    discovery.discover_ignoring_errors()
+    queues = [
+        queue for queue, each in receivers.declared().items() if metrics.is_same_database(each.database)
+    ]
     return {queue: sum(queue in each.broker_queues for each in metrics.consumers) for queue in queues}
 
 
@@ -625,12 +641,13 @@ def find_blocked_schedules(metrics: Metrics) -> Iterator[Concern]:
         if each.blocked_for and (job := each.last_job):
             excused = job.queue in metrics.paused.queues or job.name in metrics.paused.names
             yield _schedule_concern(each, each.blocked_reason(), each.blocked_for)._replace(
-                example=_fixed_example(job.pk),
+                example=_constant_job_id_getter(job.pk),
                 excused=excused,
                 queue=job.queue,
                 blocker=str(job.pk),
                 # If the job is only waiting, the rules for its queue decide whether it is stuck.
-                is_progressing=job.state != RUNNING or metrics.movement.is_job_moving(job.pk, job.queue),
+                is_progressing=job.state != RUNNING
+                or metrics.stall_detector.is_job_progressing(job.pk, job.queue),
             )
 
 
@@ -653,7 +670,7 @@ def find_paused_schedules(metrics: Metrics) -> Iterator[Concern]:
             yield _schedule_concern(each, reason, reason.values["seconds"])
 
 
-def find_disputed_schedules(metrics: Metrics) -> Iterator[Concern]:
+def find_conflicting_schedules(metrics: Metrics) -> Iterator[Concern]:
     """Yield the schedules for which live workers declare different times."""
     return (
         _schedule_concern(each, each.disputed_reason(), math.inf)

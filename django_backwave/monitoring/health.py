@@ -103,4 +103,4 @@ def _database_problems(using: str, thresholds: rules.Thresholds) -> Iterator[str
         return
     if "max_dead" in thresholds:
         found = [*rules.find_concerns(metrics_with_cached_dead_counts(using), ["given-up"]), *found]
-    yield from (each.problem for each in rules.exceeding_thresholds(found, thresholds))
+    yield from (each.problem for each in rules.concerns_above_threshold(found, thresholds))

@@ -12,7 +12,7 @@ from django_backwave import conf
 from django_backwave.base.why_messages import quote_if_unprintable
 from django_backwave.core.states import JobState
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.findings import MAX_DESCENDANT_COUNTS, Concern
+from django_backwave.monitoring.findings import MAX_DESCENDANT_QUERIES, Concern
 from django_backwave.monitoring.reads import stuck_children
 from django_backwave.monitoring.reads.metrics import MAX_ROWS_READ, Metrics
 from django_backwave.store.reads.failures import is_class_name
@@ -65,7 +65,7 @@ _RULES_NEEDING_A_WORKER = {
 
 #: Returns the context manager in which the named rule runs. That context manager may suppress the rule's
 #: error, so that the other rules still run.
-type RuleGuard = Callable[[str], AbstractContextManager[object]]
+type RuleErrorHandler = Callable[[str], AbstractContextManager[object]]
 
 
 def badge_colour(badge: str) -> str:
@@ -73,7 +73,7 @@ def badge_colour(badge: str) -> str:
     return "warn" if badge in ("silent", "disputed", "paused") else "bad"
 
 
-def overview_concerns(metrics: Metrics, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
+def overview_concerns(metrics: Metrics, guard: RuleErrorHandler = nullcontext) -> Iterator[Concern]:
     """Yield every concern that needs attention. If a query raises, first yield the concerns found so far."""
     groups, found = list[Concern](), list[Concern]()
     with guard("given-up"):
@@ -86,12 +86,14 @@ def overview_concerns(metrics: Metrics, guard: RuleGuard = nullcontext) -> Itera
         yield from root_causes_only(each for each in found if each.subject not in subjects)
 
 
-def concerns_except_dead_letters(metrics: Metrics, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
+def concerns_except_dead_letters(
+    metrics: Metrics, guard: RuleErrorHandler = nullcontext
+) -> Iterator[Concern]:
     """Yield the concerns that need attention, except dead letters, without reducing them to root causes."""
     for name in rules.MONITORED_RULES:
         if name != "given-up":
             with guard(name):
-                yield from rules.find_needing_attention(metrics, [name])
+                yield from rules.find_reportable_concerns(metrics, [name])
 
 
 def root_causes_only(concerns: Iterable[Concern]) -> list[Concern]:
@@ -99,19 +101,21 @@ def root_causes_only(concerns: Iterable[Concern]) -> list[Concern]:
     found = [each for each in concerns if not each.is_echo]
     if any(each.rule == "no-worker" for each in found):
         found = [each for each in found if each.rule not in _RULES_NEEDING_A_WORKER]
-    about = {(each.rule, topic) for each in found for topic in _explained_topics(each)}
+    about = {(each.rule, topic) for each in found for topic in _match_keys_as_root_cause(each)}
     unknown = {(each.queue, each.subject) for each in found if each.rule == "unserved-name"}
     return [
         each
-        for each in _merge_same_slot_waits(found)
+        for each in _merge_queues_with_same_blocker(found)
         if not (each.rule == "unroutable" and (each.queue, each.subject) in unknown)
         and not any(
-            (rule, topic) in about for rule in _ROOT_CAUSE_RULES.get(each.rule, ()) for topic in _topics(each)
+            (rule, topic) in about
+            for rule in _ROOT_CAUSE_RULES.get(each.rule, ())
+            for topic in _root_cause_match_keys(each)
         )
     ]
 
 
-def _merge_same_slot_waits(concerns: list[Concern]) -> Iterator[Concern]:
+def _merge_queues_with_same_blocker(concerns: list[Concern]) -> Iterator[Concern]:
     """Merge the concerns of late queues whose workers' slots are all taken by the same jobs.
 
     A queue that has its own ``THRESHOLDS`` keeps a separate concern, because somebody may be alerted by it.
@@ -131,16 +135,16 @@ def _merge_same_slot_waits(concerns: list[Concern]) -> Iterator[Concern]:
             yield each
 
 
-def _topics(concern: Concern) -> Iterator[object]:
+def _root_cause_match_keys(concern: Concern) -> Iterator[object]:
     return filter(None, (concern.queue or concern.subject, concern.blocker))
 
 
-def _explained_topics(concern: Concern) -> Iterable[object]:
+def _match_keys_as_root_cause(concern: Concern) -> Iterable[object]:
     """Return the queues, schedules or blocking jobs for which this concern can be the root cause.
 
     A wait behind one job of a key or sequence explains only concerns about that job, and not about its queue.
     """
-    return [concern.blocker] if concern.rule in _BEHIND_A_JOB_RULES else _topics(concern)
+    return [concern.blocker] if concern.rule in _BEHIND_A_JOB_RULES else _root_cause_match_keys(concern)
 
 
 def queue_badges(metrics: Metrics) -> dict[str, list[str]]:
@@ -183,9 +187,9 @@ def _dead_letter_concerns(metrics: Metrics) -> Iterator[Concern]:
                 "%(number)s jobs of %(name)s were quarantined.",
                 len(ids),
             )
-        number = BoundedCount(value=len(ids), more=metrics.has_more_dead)
+        number = BoundedCount(value=len(ids), more=metrics.has_more_dead_letters)
         text %= {"number": number, "name": name, "error": error_label(error)}
-        if rank < MAX_DESCENDANT_COUNTS and metrics.held_by_failures.by_queue:
+        if rank < MAX_DESCENDANT_QUERIES and metrics.behind_failed_parents.by_queue:
             held = stuck_children.count_descendants(
                 ids, have_failed=True, most=MAX_ROWS_READ, using=metrics.using
             )

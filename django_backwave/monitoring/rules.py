@@ -35,18 +35,18 @@ class Rule(NamedTuple):
 RULES = {
     "database-locked": Rule("locked", "no_worker", None, findings.find_sqlite_write_lock),
     "given-up": Rule("given-up", "max_dead", "dead-letters", findings.find_dead_letters),
-    "held": Rule("held", "max_dead", "held-children", findings.find_held_by_failed_parent),
+    "held": Rule("held", "max_dead", "held-children", findings.find_jobs_behind_failed_parent),
     "failing": Rule("failing", "notice", None, findings.find_failing_jobs),
     "late": Rule("late", "max_due_age", "late-jobs", findings.find_late_jobs),
     "many-due": Rule("late", "max_due", None, findings.find_large_backlogs),
-    "behind-limit": Rule("behind", "max_due_age", "behind-limits", findings.find_full_limit_waits),
-    "behind-key": Rule("behind", "max_due_age", "late-jobs", findings.find_key_waits),
+    "behind-limit": Rule("behind", "max_due_age", "behind-limits", findings.find_jobs_behind_full_limits),
+    "behind-key": Rule("behind", "max_due_age", "late-jobs", findings.find_waits_behind_same_key),
     "behind-sequence": Rule("behind", "max_due_age", "late-jobs", findings.find_sequence_waits),
     "unsent": Rule("late", "max_due_age", "late-messages", findings.find_unsent_messages),
     "undelivered": Rule("late", "max_due_age", "late-deliveries", findings.find_undelivered_jobs),
     "lapsed": Rule("late", "max_due_age", "lapsed-leases", findings.find_expired_leases),
     "stranded": Rule("held", "max_due_age", "stranded-children", findings.find_stranded_children),
-    "untold": Rule("late", "max_due_age", "untold-children", findings.find_unnotified_children),
+    "untold": Rule("late", "max_due_age", "untold-children", findings.find_children_of_ended_parents),
     "no-worker": Rule("unserved", "no_worker", None, findings.find_missing_worker),
     "unserved": Rule("unserved", "require_served", "unserved-queues", findings.find_unserved_queues),
     "unserved-lane": Rule("unserved", "require_served", "unserved-lanes", findings.find_unserved_lanes),
@@ -65,7 +65,7 @@ RULES = {
     "schedule-blocked": Rule("blocked", "max_due_age", "schedules", findings.find_blocked_schedules),
     "schedule-unserved": Rule("unserved", "require_served", "schedules", findings.find_unserved_schedules),
     "schedule-paused": Rule("paused", "max_paused", "pauses", findings.find_paused_schedules),
-    "schedule-disputed": Rule("disputed", "notice", "schedules", findings.find_disputed_schedules),
+    "schedule-disputed": Rule("disputed", "notice", "schedules", findings.find_conflicting_schedules),
 }
 
 #: The rules that the overview, alerts and the metrics use.
@@ -96,7 +96,7 @@ def find_concerns(metrics: Metrics, rules: Iterable[str]) -> Iterator[Concern]:
         yield from (each._replace(rule=name, word=RULES[name].word) for each in RULES[name].find(metrics))
 
 
-def exceeding_thresholds(
+def concerns_above_threshold(
     concerns: Iterable[Concern], thresholds: Thresholds, *, excuse: bool = True
 ) -> Iterator[Concern]:
     """Yield the concerns whose value is above their threshold.
@@ -122,6 +122,6 @@ def needs_attention(concern: Concern, given: Thresholds | None = None) -> bool:
     return name not in ("max_paused", "max_running") or value > conf.threshold(name, concern.queue)
 
 
-def find_needing_attention(metrics: Metrics, rules: Iterable[str]) -> Iterator[Concern]:
+def find_reportable_concerns(metrics: Metrics, rules: Iterable[str]) -> Iterator[Concern]:
     """Yield the concerns of these rules that need attention, without reducing them to their root causes."""
     return filter(needs_attention, find_concerns(metrics, rules))

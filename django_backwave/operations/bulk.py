@@ -12,8 +12,8 @@ from uuid import UUID
 
 from django_backwave.client import placement
 from django_backwave.client.name_checks import (
-    check_done,
-    check_note,
+    check_discard_done_flag,
+    check_operator_note,
 )
 from django_backwave.client.notes import Tag
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, TERMINAL, JobState
@@ -61,12 +61,12 @@ def cancel_matching(
     """
     from django_backwave.store.operate import bulk
 
-    where = conditions.build_condition(queue, name, state, enqueued_before, tag, lane, or_laneless=True)
+    where = conditions.build_job_filter(queue, name, state, enqueued_before, tag, lane, or_laneless=True)
     using = placement.database_for_operation(using, "cancel_matching()")
     only: bulk.IdFilter = partial(conditions.filter_ids_by_lane, lane, using=using) if lane else list
-    run_batch = partial(bulk.cancel_step, where, only=only, actor=actor, using=using)
+    run_batch = partial(bulk.cancel_batch, where, only=only, actor=actor, using=using)
     for each in conditions.parse_states(state) & TERMINAL:
-        _warn_about_state(
+        _warn_about_inapplicable_state(
             each, "a job that has ended can't be cancelled; discard_matching() closes dead ones"
         )
     return _warn_if_misspelt(_run_batches(run_batch, before, slices), using, queue, name)
@@ -116,19 +116,21 @@ def requeue_matching(
     """
     from django_backwave.store.operate import bulk
 
-    where = conditions.build_condition(queue, name, state, enqueued_before, tag, lane, error)
+    where = conditions.build_job_filter(queue, name, state, enqueued_before, tag, lane, error)
     using = placement.database_for_operation(using, "requeue_matching()")
     run_batch = partial(
-        bulk.requeue_step,
+        bulk.requeue_batch,
         where,
-        state=_single_state(state),
+        state=_single_state_or_none(state),
         reset_failures=reset_failures,
         warn_of_cancelled=state is None,
         actor=actor,
         using=using,
     )
     for each in conditions.parse_states(state) - REQUEUEABLE:
-        _warn_about_state(each, "only dead-lettered, quarantined and cancelled jobs can be requeued")
+        _warn_about_inapplicable_state(
+            each, "only dead-lettered, quarantined and cancelled jobs can be requeued"
+        )
     return _warn_if_misspelt(_run_batches(run_batch, before, slices), using, queue, name)
 
 
@@ -175,16 +177,22 @@ def discard_matching(
     """
     from django_backwave.store.operate import bulk
 
-    where = conditions.build_condition(queue, name, state, enqueued_before, tag, lane, error)
+    where = conditions.build_job_filter(queue, name, state, enqueued_before, tag, lane, error)
     if others := conditions.parse_states(state) - GIVEN_UP:
         raise ValueError(
             f"state must be DEAD_LETTERED or QUARANTINED, because no other job can be discarded; got "
             f"{min(others).name}. To stop unfinished jobs, use cancel_matching()."
         )
     using = placement.database_for_operation(using, "discard_matching()")
-    note, done = check_note(note), check_done(done)
+    note, done = check_operator_note(note), check_discard_done_flag(done)
     run_batch = partial(
-        bulk.discard_step, where, state=_single_state(state), note=note, done=done, actor=actor, using=using
+        bulk.discard_batch,
+        where,
+        state=_single_state_or_none(state),
+        note=note,
+        done=done,
+        actor=actor,
+        using=using,
     )
     return _warn_if_misspelt(_run_batches(run_batch, before, slices), using, queue, name)
 
@@ -205,7 +213,7 @@ def _run_batches(run_batch: Callable[..., BatchResult], before: UUID | None, sli
     return Matched(counts=counts, before=before)
 
 
-def _single_state(state: object) -> JobState | None:
+def _single_state_or_none(state: object) -> JobState | None:
     """Return the state if the filter is a single JobState, so that only jobs in that state are searched."""
     return state if isinstance(state, JobState) else None
 
@@ -219,7 +227,7 @@ def _warn_if_misspelt(matched: Matched, using: str, queue: str | None, name: str
     return matched
 
 
-def _warn_about_state(state: JobState, advice: str) -> None:
+def _warn_about_inapplicable_state(state: JobState, advice: str) -> None:
     """Log a warning that the operation never applies to jobs in this state.
 
     Unlike the warning about a misspelt queue, it suggests no similar name: a caller who followed such a

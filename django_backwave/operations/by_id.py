@@ -12,8 +12,8 @@ from django_backwave import conf
 from django_backwave.client import discovery, placement
 from django_backwave.client.datetime_checks import check_datetime
 from django_backwave.client.name_checks import (
-    check_done,
-    check_note,
+    check_discard_done_flag,
+    check_operator_note,
     check_queue_and_warn,
 )
 from django_backwave.client.payload import short_repr
@@ -104,7 +104,9 @@ def discard(
     """
     from django_backwave.store.operate import discard as store
 
-    operation = partial(store.discard, note=check_note(note), done=check_done(done), actor=actor)
+    operation = partial(
+        store.discard, note=check_operator_note(note), done=check_discard_done_flag(done), actor=actor
+    )
     return _run_in_each_shard(operation, job_ids, using)
 
 

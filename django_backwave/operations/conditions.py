@@ -8,7 +8,7 @@ from django.db.models import Q
 
 from django_backwave.client import discovery, lanes, registry
 from django_backwave.client.datetime_checks import check_datetime
-from django_backwave.client.name_checks import check_name, check_queue, check_short_string
+from django_backwave.client.name_checks import check_job_name, check_queue, check_short_string
 from django_backwave.client.notes import Tag, parse_tags
 from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import LANE_LENGTH
@@ -28,7 +28,7 @@ def parse_states(given: JobState | Collection[JobState] | None) -> frozenset[Job
     return frozenset(several)
 
 
-def build_condition(
+def build_job_filter(
     queue: str | None,
     name: str | None,
     state: JobState | Collection[JobState] | None,
@@ -47,7 +47,7 @@ def build_condition(
     earlier = None if enqueued_before is None else check_datetime(enqueued_before, "enqueued_before")
     numbers = sorted(each.value for each in parse_states(state)) or None
     queue = None if queue is None else check_queue(queue, "the condition")
-    names = None if name is None else discovery.name_and_aliases(check_name(name, "the condition"))
+    names = None if name is None else discovery.name_and_aliases(check_job_name(name, "the condition"))
     values = {"queue": queue, "name__in": names, "state__in": numbers, "enqueued_at__lt": earlier}
     given: dict[str, object] = {key: value for key, value in values.items() if value is not None}
     if tag is not None:
@@ -57,8 +57,8 @@ def build_condition(
         inside = lane_condition(
             check_short_string(lane, "The lane", LANE_LENGTH, 'For example: "mail/acme".')
         )
-        discovery.discover_if_possible()
-        limited = filter(lanes.build_routes(registry.tasks()).__contains__, registry.names())
+        discovery.discover_ignoring_errors()
+        limited = filter(lanes.limits_by_job_name(registry.tasks()).__contains__, registry.names())
         where &= inside | Q(lane=None, name__in=list(limited)) if or_laneless else inside
     if not where:
         raise ValueError("Give at least one condition: queue, name, state, enqueued_before, tag or lane.")
@@ -74,11 +74,11 @@ def filter_ids_by_lane(lane: str, ids: list[UUID], *, using: str) -> list[UUID]:
     from django_backwave.models import Job
 
     routes, laneless = (
-        lanes.build_routes(registry.tasks()),
+        lanes.limits_by_job_name(registry.tasks()),
         Job.objects.using(using).filter(pk__in=ids, lane=None),
     )
     rows = laneless.values_list("pk", "name", Job.as_stored("payload"))
-    own = {pk: routes.own_lane(name, payload, None) for pk, name, payload in rows.iterator()}
+    own = {pk: routes.lane_for_job(name, payload, None) for pk, name, payload in rows.iterator()}
     return [
         pk for pk in ids if pk not in own or as_plain_string(lane) in (own[pk], own[pk].partition("/")[0])
     ]

@@ -9,7 +9,7 @@ from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.limit_routes import can_format_tenant
 from django_backwave.core.limits import LimitNumbers, LimitRule, lane_of, limit_of, tenant_of
-from django_backwave.core.user_input import as_plain_string, clean_input, read_name
+from django_backwave.core.user_input import as_plain_string, clean_input, look_up_typed_name
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
 from django_backwave.monitoring.reads import limits as reads
@@ -33,14 +33,14 @@ def resolve_limit_key(typed: str, each: str | None, using: str) -> str:
     Either argument may be a whole lane name, "limit/tenant", as copied from the admin. If no worker has
     stored the limit yet, its row is created. Raises InvalidJob for an unknown limit or an invalid tenant.
     """
-    discovery.discover_if_possible()
+    discovery.discover_ignoring_errors()
     code, stored = (
         lanes.collect_limit_rules(registry.tasks()),
         dict(reads.limit_rows(using=using).values_list("pk", "each")),
     )
     if each is None and tenant_of(clean_input(as_plain_string(typed))):
         typed, each = limit_of(clean_input(typed)), clean_input(typed)
-    name, known, nearest = read_name(as_plain_string(typed), {*code, *stored})
+    name, known, nearest = look_up_typed_name(as_plain_string(typed), {*code, *stored})
     if not known and any(limit_of(lane) == name for lane, _, _ in reads.waiting_lanes(using=using)):
         # Jobs wait under this limit, but it was removed from the code before any worker stored its row.
         # Accept the name anyway, with an empty rule, so that an operator can still override the limit.
@@ -54,7 +54,7 @@ def resolve_limit_key(typed: str, each: str | None, using: str) -> str:
         raise InvalidJob(f"The limit {name!r} counts for all tenants together. Leave out each.")
     if name not in stored:
         declarations.declare_limits({name: code[name]}, set(), using=using)
-    return name if each is None else lane_of(name, _clean_tenant(name, each, {*code, *stored}, using))
+    return name if each is None else lane_of(name, _clean_tenant_name(name, each, {*code, *stored}, using))
 
 
 def _unknown_limit_advice(name: str, nearest: str | None, known: Collection[str]) -> str:
@@ -72,7 +72,7 @@ def _quote_names(names: Iterable[str]) -> str:
     return ", ".join(map(repr, sorted(names)))
 
 
-def _clean_tenant(name: str, typed: str, names: Collection[str], using: str) -> str:
+def _clean_tenant_name(name: str, typed: str, names: Collection[str], using: str) -> str:
     """Remove pasted quotes, spaces and a leading "limit/" from a tenant's name.
 
     The name is left as it was typed if jobs exist for a tenant with exactly that spelling.
@@ -86,7 +86,7 @@ def _clean_tenant(name: str, typed: str, names: Collection[str], using: str) -> 
     return limits.check_tenant(text, "each")
 
 
-class OverrideNotice(NamedTuple):
+class LimitOverrideWarning(NamedTuple):
     """A warning that an override of a limit may affect no job.
 
     ``action`` is the warning's code, which is logged as ``action=...``.
@@ -96,48 +96,48 @@ class OverrideNotice(NamedTuple):
     text: str
 
 
-def log_warnings(key: str, notices: Iterable[OverrideNotice]) -> None:
+def log_warnings(key: str, notices: Iterable[LimitOverrideWarning]) -> None:
     """Log each warning about the limit or tenant that ``key`` names."""
     for notice in notices:
         logger.warning("action=%s limit=%s: %s", notice.action, key, notice.text)
 
 
-def override_warnings(key: str, using: str) -> Iterator[OverrideNotice]:
+def override_warnings(key: str, using: str) -> Iterator[LimitOverrideWarning]:
     """Yield the reasons why an override for this limit or tenant may have no effect."""
     name, tenant = limit_of(key), tenant_of(key)
     yield from unused_limit_warnings(key, using)
     if tenant and not tenants.is_known_tenant(name, tenant, using=using):
         yield _unknown_tenant_warning(name, tenant, using)
     if tenant and reads.limit_rows(using=using).filter(pk=name, set_at_once=0).exists():
-        yield OverrideNotice(
+        yield LimitOverrideWarning(
             "stopped_limit", f"The whole limit {name!r} is stopped, so no tenant starts jobs."
         )
 
 
-def unused_limit_warnings(key: str, using: str) -> Iterator[OverrideNotice]:
+def unused_limit_warnings(key: str, using: str) -> Iterator[LimitOverrideWarning]:
     """Yield a warning if this limit no longer applies to any job.
 
     That can be so even while jobs wait in lanes named after the limit, if other limits now control them.
     """
-    discovery.discover_if_possible()
+    discovery.discover_ignoring_errors()
     name, code, by_job = (
         limit_of(key),
         lanes.collect_limit_rules(registry.tasks()),
-        reads.limits_of_jobs(using=using),
+        reads.limits_by_job_name(using=using),
     )
     jobs = code[name].jobs if name in code else ()
     if any(name in job_limits for job_limits in by_job.values()) or any(job not in by_job for job in jobs):
         return  # workers use the limit, or will use it once they run this code
     old = [each for each in reads.waiting_lanes(using=using) if limit_of(each[0]) == name][:MAX_CHECKED_LANES]
-    lane_gates = reads.gates_of_lanes(old, clock.read(using), using=using)
+    lane_gates = reads.limit_states_for_lanes(old, clock.read(using), using=using)
     passed = {each for gates in lane_gates for each in gates}
     if name not in passed:
         successors = {*passed, *(each for job in (name, *jobs) for each in by_job.get(job, ()))}
         advice = f" Its jobs now have: {_quote_names(successors)}." if successors else ""
-        yield OverrideNotice("unused_limit", f"No job passes the limit {name!r} any more.{advice}")
+        yield LimitOverrideWarning("unused_limit", f"No job passes the limit {name!r} any more.{advice}")
 
 
-def _unknown_tenant_warning(name: str, tenant: str, using: str) -> OverrideNotice:
+def _unknown_tenant_warning(name: str, tenant: str, using: str) -> LimitOverrideWarning:
     """Return the warning for a tenant that has no jobs: either its name is impossible, or it is just idle."""
     formats = sorted(
         {
@@ -148,9 +148,11 @@ def _unknown_tenant_warning(name: str, tenant: str, using: str) -> OverrideNotic
         }
     )
     if formats and not any(can_format_tenant(each, tenant) for each in formats):
-        return OverrideNotice(
+        return LimitOverrideWarning(
             IMPOSSIBLE_TENANT,
             f"The tenants of the limit {name!r} are written as {formats[0]!r}, with the job's arguments "
             f"filled in, got {short_repr(tenant)}.",
         )
-    return OverrideNotice("unknown_tenant", f"No job of {lane_of(name, tenant)!r} waits or has run lately.")
+    return LimitOverrideWarning(
+        "unknown_tenant", f"No job of {lane_of(name, tenant)!r} waits or has run lately."
+    )

@@ -43,13 +43,13 @@ def set_limit(
     from django_backwave.operations import limit_names
     from django_backwave.store.operate import limits as store
 
-    numbers = limits.check_numbers(at_once, starts, per, f"set_limit({short_repr(name)})", fewest=0)
+    numbers = limits.check_limit_numbers(at_once, starts, per, f"set_limit({short_repr(name)})", fewest=0)
     if numbers == LimitNumbers():
         raise InvalidJob("set_limit() needs at_once, or starts and per. reset_limit() removes an override.")
     using = placement.database_for_operation(using, "set_limit()")
     key = limit_names.resolve_limit_key(name, each, using)
     limit_names.log_warnings(key, limit_names.override_warnings(key, using))
-    return store.set_numbers(key, numbers, keep=True, actor=actor, using=using)
+    return store.override_limit(key, numbers, keep=True, actor=actor, using=using)
 
 
 def reset_limit(name: str, *, each: str | None = None, actor: str = "", using: str | None = None) -> bool:
@@ -75,7 +75,7 @@ def reset_limit(name: str, *, each: str | None = None, actor: str = "", using: s
     using = placement.database_for_operation(using, "reset_limit()")
     key = limit_names.resolve_limit_key(name, each, using)
     limit_names.log_warnings(key, limit_names.unused_limit_warnings(key, using))
-    return store.set_numbers(key, LimitNumbers(), keep=False, actor=actor, using=using)
+    return store.override_limit(key, LimitNumbers(), keep=False, actor=actor, using=using)
 
 
 def open_limit(name: str, *, each: str | None = None, actor: str = "", using: str | None = None) -> bool:

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from django_backwave.core.user_input import TypedName, as_plain_string, read_name
+from django_backwave.core.user_input import TypedName, as_plain_string, look_up_typed_name
 
 
 def clean_and_check_name(
-    kind: str, typed: str, using: str, read: Callable[..., TypedName] = read_name
+    kind: str, typed: str, using: str, read: Callable[..., TypedName] = look_up_typed_name
 ) -> str:
     """Remove pasted quotes and spaces from a queue or job name, and log a warning if it is unknown."""
     from django_backwave.operations import names

@@ -26,7 +26,7 @@ def known_queues(using: str) -> set[str]:
 
 def declared_queues() -> set[str]:
     """Return the queues that code or settings name."""
-    discovery.discover_if_possible()
+    discovery.discover_ignoring_errors()
     return {
         *bridge.QUEUES,
         *(task.queue_name for task in registry.tasks()),
@@ -37,7 +37,7 @@ def declared_queues() -> set[str]:
 
 def known_names(using: str) -> set[str]:
     """Return the job names that this code or a live worker defines."""
-    discovery.discover_if_possible()
+    discovery.discover_ignoring_errors()
     workers = lookups.live_workers(using=using)
     return {*registry.served_names(), *(name for worker in workers for name in worker.names)}
 

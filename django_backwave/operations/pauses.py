@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from django_backwave.client import discovery, placement
 from django_backwave.client.name_checks import (
-    check_name,
+    check_job_name,
     check_queue,
 )
 from django_backwave.core.actions import (
@@ -75,4 +75,4 @@ def _parse_pause_target(queue: str | None, name: str | None) -> tuple[Pause.Kind
         raise ValueError("Give a queue or a name, and not both.")
     if queue is not None:
         return Pause.Kind.QUEUE, check_queue(queue, "the pause")
-    return Pause.Kind.NAME, check_name(name, "the pause")
+    return Pause.Kind.NAME, check_job_name(name, "the pause")

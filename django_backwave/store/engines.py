@@ -6,10 +6,10 @@ from typing import Protocol
 from uuid import UUID
 
 from django_backwave.core.latches import NewLatch
-from django_backwave.core.limits import Grant, LaneHead, LimitSnapshot
+from django_backwave.core.limits import LaneHead, LimitSnapshot, StartPermit
 from django_backwave.core.protocol import QueuePosition, SettleVerdict
 from django_backwave.core.work import AttemptKey, NewJob
-from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, ScanResult, StartedGrants
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, GrantsWithJobs, ScanResult
 from django_backwave.store.common.settlements import CompletionResult, Settlement
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.portable import engine as portable
@@ -79,7 +79,7 @@ class Engine(Protocol):
     def settle_and_claim(self) -> SettleAndClaim | None:
         """The function that settles and claims in one statement, or None if the database can't do that."""
 
-    def complete(
+    def write_atomic_success(
         self, settlement: Settlement, *, worker: str, using: str, now: datetime | None
     ) -> CompletionResult:
         """Write an atomic job's success through the fence, in the handler's transaction."""
@@ -87,7 +87,7 @@ class Engine(Protocol):
     def list_lanes(self, queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
         """Return a page of a queue's lane names in descending order, and whether there may be more."""
 
-    def read_heads(
+    def read_lane_heads(
         self,
         queue: str,
         lanes: Sequence[str],
@@ -101,16 +101,16 @@ class Engine(Protocol):
     def read_gates(self, keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
         """Read the state of these limits, without a lock: their ``Limit`` rows and their ``Place`` rows."""
 
-    def start(
+    def lease_from_lanes(
         self,
         request: ClaimRequest,
-        grants: Sequence[Grant],
+        grants: Sequence[StartPermit],
         start_after: Mapping[str, QueuePosition],
         *,
         worker: str,
         using: str,
         now: datetime | None,
-    ) -> StartedGrants:
+    ) -> GrantsWithJobs:
         """Lease a job from a lane for each grant (a limit's permission to start one job) that still holds."""
 
 

@@ -50,7 +50,7 @@ def single_job_guard_sql(now_sql: str) -> str:
     return GUARD.format(instant=now_sql).replace("v.id", "%(id)s").replace("v.attempt", "%(attempt)s")
 
 
-def find_still_held(
+def find_attempts_with_lease(
     keys: Collection[AttemptKey], worker: str, *, using: str, now: datetime | None = None
 ) -> set[AttemptKey]:
     """Return the attempts that still hold an unexpired lease. Reads committed rows, and takes no locks.

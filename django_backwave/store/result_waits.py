@@ -33,7 +33,7 @@ class LatestGeneration(NamedTuple):
     settled_as: JobState | None
 
 
-def is_hidden_from_workers(using: str) -> bool:
+def is_in_atomic_block(using: str) -> bool:
     """Whether this connection is inside a transaction, such as a test's, whose writes no worker can see."""
     return connections[using].in_atomic_block
 
@@ -83,19 +83,19 @@ def mark_awaited(job_id: UUID, *, using: str) -> bool:
     return False
 
 
-_free_listeners = threading.BoundedSemaphore(MAX_LISTENERS)
+_listener_semaphore = threading.BoundedSemaphore(MAX_LISTENERS)
 
 
-class EndListener:
+class JobEndListener:
     """Listens on a dedicated connection for notifications that awaited jobs have ended."""
 
     @classmethod
-    def try_open(cls, alias: str) -> EndListener | None:
+    def try_open(cls, alias: str) -> JobEndListener | None:
         """Open a listener, or return None if the process already has ``MAX_LISTENERS`` of them.
 
         Connection errors propagate.
         """
-        if not _free_listeners.acquire(blocking=False):
+        if not _listener_semaphore.acquire(blocking=False):
             return None
         connection = _dedicated_connection(alias)
         try:
@@ -108,7 +108,7 @@ class EndListener:
             )
         except BaseException:
             connection.close()
-            _free_listeners.release()
+            _listener_semaphore.release()
             raise
 
     def __init__(self, connection: BaseDatabaseWrapper, subscription: notify.Subscription) -> None:
@@ -140,7 +140,7 @@ class EndListener:
         if self._closing.acquire(blocking=False):
             with contextlib.suppress(Exception):
                 self._raw.close()
-            _free_listeners.release()
+            _listener_semaphore.release()
 
 
 def _dedicated_connection(alias: str) -> BaseDatabaseWrapper:

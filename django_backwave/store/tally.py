@@ -26,7 +26,7 @@ from django_backwave.models import Tally
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import limit_lock_wait, skip_locked, write_transaction
 
-LOCK_ROW = UUID(int=1)
+LOCK_ROW_ID = UUID(int=1)
 
 #: How long to wait for a row that another transaction has locked.
 LOCK_WAIT_SECONDS = 0.5
@@ -53,7 +53,7 @@ def add_counts(sums: Sums, *, using: str) -> None:
         )
 
 
-def count_broker_copies(queue: str, *, same: int, different: int, using: str) -> None:
+def count_duplicate_messages(queue: str, *, same: int, different: int, using: str) -> None:
     """Count a broker queue's duplicate messages, separately for the same and for different content.
 
     This needs no writer lock, because ``roll_up()`` never touches these rows.
@@ -94,9 +94,9 @@ def roll_up(*, using: str) -> None:
 
 @contextmanager
 def _hold_writer_lock(using: str) -> Iterator[None]:
-    lock_row = Tally.objects.using(using).filter(pk=LOCK_ROW)
+    lock_row = Tally.objects.using(using).filter(pk=LOCK_ROW_ID)
     if not lock_row.exists():
-        lock_row.bulk_create([Tally(id=LOCK_ROW, span=Span.LOCK)], ignore_conflicts=True)
+        lock_row.bulk_create([Tally(id=LOCK_ROW_ID, span=Span.LOCK)], ignore_conflicts=True)
     with write_transaction(using), limit_lock_wait(LOCK_WAIT_SECONDS, using):
         if not skip_locked(lock_row, using=using).values_list("pk"):
             raise TallyLocked

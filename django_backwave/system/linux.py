@@ -70,7 +70,7 @@ def has_signal_handler(number: int) -> bool:
     return False
 
 
-def keep_alive(sock: socket.socket, *, every: int, probes: int) -> bool:
+def set_tcp_keepalives(sock: socket.socket, *, every: int, probes: int) -> bool:
     """Set TCP keepalive options, and return whether they were set.
 
     A socket is left unchanged if its keepalives are turned off, or already have custom settings.
@@ -87,7 +87,7 @@ def keep_alive(sock: socket.socket, *, every: int, probes: int) -> bool:
     return False
 
 
-def is_unacknowledged(sock: socket.socket, *, seconds: float) -> bool:
+def has_unacknowledged_data(sock: socket.socket, *, seconds: float) -> bool:
     """Whether a socket keeps resending data to a peer that has acknowledged nothing for ``seconds``.
 
     A peer that merely stops reading doesn't count, because it is sent probes instead of data. The result is

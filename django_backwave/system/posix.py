@@ -22,8 +22,8 @@ from typing import IO, Any
 from django_backwave.system.linux import (
     ProcessStat,
     has_signal_handler,
-    is_unacknowledged,
-    keep_alive,
+    has_unacknowledged_data,
+    set_tcp_keepalives,
     signal_on_pipe_close,
 )
 from django_backwave.system.posix_subprocesses import STACK_SIGNAL, UNWIND_SIGNAL, RunnerSubprocesses
@@ -38,30 +38,30 @@ __all__ = [
     "RunnerSubprocesses",
     "SocketPair",
     "anonymous_file",
+    "ask_child_to_stop",
     "at_fork",
-    "become_runner",
     "block_signals",
     "can_fork",
-    "catch_without_effect",
     "children_of",
     "describe_exit",
-    "descriptor_of",
+    "descriptor_from_handle",
     "duplicate_socket",
     "environment_at_start",
-    "forward_stop",
-    "handle_of",
+    "handle_from_descriptor",
     "has_default_action",
+    "has_unacknowledged_data",
     "inherited_socket",
+    "install_noop_signal_handler",
     "interrupt_after",
     "is_orphan",
     "is_running",
-    "is_unacknowledged",
-    "keep_alive",
     "kill",
     "kill_self_and_subprocesses",
     "listen_for_stop",
     "make_non_inheritable",
+    "make_socket_wait_function",
     "pending_signals",
+    "prepare_runner_process",
     "private_bytes_of",
     "read_at",
     "read_socket",
@@ -69,12 +69,12 @@ __all__ = [
     "resident_bytes",
     "resident_bytes_of",
     "set_signal_mask",
+    "set_tcp_keepalives",
     "shell_command",
     "shell_quote",
-    "socket_waiter",
     "split_command",
+    "start_dependent_process",
     "start_process",
-    "start_tied_process",
     "stop_timers",
     "strftime",
     "terminate",
@@ -163,7 +163,7 @@ def start_process(
     return subprocess.Popen(command, env=environment, pass_fds=handles, start_new_session=apart, **options)  # noqa: S603
 
 
-def start_tied_process(command: Sequence[str]) -> subprocess.Popen[bytes]:
+def start_dependent_process(command: Sequence[str]) -> subprocess.Popen[bytes]:
     """Start a subprocess that is terminated if this process dies (except on macOS). Raises OSError."""
     tether, _ = os.pipe()  # the write end stays open until this process exits
     try:
@@ -174,7 +174,7 @@ def start_tied_process(command: Sequence[str]) -> subprocess.Popen[bytes]:
     return process
 
 
-def become_runner() -> None:
+def prepare_runner_process() -> None:
     """Make Linux kill this runner, and not its worker, when the system runs out of memory."""
     with suppress(OSError):  # when out of memory, Linux should kill this process and not the worker
         Path("/proc/self/oom_score_adj").write_text("1000")
@@ -202,7 +202,7 @@ def children_of(pid: int) -> set[int]:
     return set()
 
 
-def forward_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
+def ask_child_to_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
     """Ask a child to stop with SIGTERM. Only the Windows version uses ``was_signalled``."""
     process.terminate()
 
@@ -252,7 +252,7 @@ class SocketPair:
         near, far = socket.socketpair()
         self.near, self.handle = parent_files.enter_context(near), child_files.enter_context(far).fileno()
 
-    def hand_over(self, pid: int) -> None:
+    def share_with_child(self, pid: int) -> None:
         """Pass the child its end of the pair. On POSIX this does nothing, as the child has inherited it."""
 
 
@@ -274,12 +274,12 @@ def anonymous_file() -> IO[bytes]:
     return tempfile.TemporaryFile(buffering=0)
 
 
-def handle_of(descriptor: int) -> int:
+def handle_from_descriptor(descriptor: int) -> int:
     """Return the number under which a child inherits a file."""
     return descriptor
 
 
-def descriptor_of(handle: int) -> int:
+def descriptor_from_handle(handle: int) -> int:
     """In the child: return the file descriptor for a number from ``handle_from_descriptor``."""
     return handle
 
@@ -294,7 +294,7 @@ def read_at(descriptor: int, max_bytes: int, position: int) -> bytes:
     return os.pread(descriptor, max_bytes, position)
 
 
-def socket_waiter(sock: socket.socket) -> Callable[[float | None], object]:
+def make_socket_wait_function(sock: socket.socket) -> Callable[[float | None], object]:
     """Return a function that waits for the socket with a timeout, and returns whether it is readable."""
     readable = select.poll()  # select() fails for a descriptor above 1,023
     readable.register(sock, select.POLLIN)
@@ -325,7 +325,7 @@ def has_default_action(number: int) -> bool:
     return signal.getsignal(number) is signal.SIG_DFL and not has_signal_handler(number)
 
 
-def catch_without_effect(number: int) -> None:
+def install_noop_signal_handler(number: int) -> None:
     """Give a signal a handler that does nothing. Interrupted system calls are restarted where possible."""
     signal.signal(number, lambda *_: None)
     signal.siginterrupt(number, False)

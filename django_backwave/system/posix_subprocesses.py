@@ -43,7 +43,7 @@ class RunnerSubprocesses:
         """Return the subprocesses' ids, including descendants that have left the session."""
         return _with_descendants(_session_pids(self._runner)) - {self._runner}
 
-    def any_started(self, *, since: float) -> bool:
+    def any_started_after(self, *, since: float) -> bool:
         """Whether a running subprocess was started after ``since``, a value of ``time.monotonic``."""
         for pid in _session_pids(self._runner) - {self._runner}:
             with suppress(OSError):
@@ -59,7 +59,7 @@ class RunnerSubprocesses:
     def kill(self) -> None:
         """Kill the subprocesses, but not the runner."""
         frozen = _suspend_session(self._runner)
-        for group in _groups_before_their_parents(frozen):
+        for group in _process_groups_children_first(frozen):
             if group != self._runner:
                 _signal_group(group, signal.SIGKILL)
         _signal_each(signal.SIGKILL, frozen)
@@ -86,7 +86,7 @@ class RunnerSubprocesses:
         if number == STACK_SIGNAL:
             # If all subprocesses are in the runner's own process group, suspending them is enough, because
             # they stay suspended when it dies. Other groups would resume, so they are killed below.
-            groups = _groups_before_their_parents(_suspend_session(self._runner))
+            groups = _process_groups_children_first(_suspend_session(self._runner))
             if all(group == self._runner for group in groups):
                 send(number)
                 return
@@ -114,7 +114,7 @@ def _suspend_session(runner: int) -> set[int]:
     return frozen
 
 
-def _groups_before_their_parents(pids: set[int]) -> list[int]:
+def _process_groups_children_first(pids: set[int]) -> list[int]:
     groups: set[int] = set()
     started_by: dict[int, int] = {}
     for pid in pids:

@@ -40,30 +40,30 @@ __all__ = [
     "RunnerSubprocesses",
     "SocketPair",
     "anonymous_file",
+    "ask_child_to_stop",
     "at_fork",
-    "become_runner",
     "block_signals",
     "can_fork",
-    "catch_without_effect",
     "children_of",
     "describe_exit",
-    "descriptor_of",
+    "descriptor_from_handle",
     "duplicate_socket",
     "environment_at_start",
-    "forward_stop",
-    "handle_of",
+    "handle_from_descriptor",
     "has_default_action",
+    "has_unacknowledged_data",
     "inherited_socket",
+    "install_noop_signal_handler",
     "interrupt_after",
     "is_orphan",
     "is_running",
-    "is_unacknowledged",
-    "keep_alive",
     "kill",
     "kill_self_and_subprocesses",
     "listen_for_stop",
     "make_non_inheritable",
+    "make_socket_wait_function",
     "pending_signals",
+    "prepare_runner_process",
     "private_bytes_of",
     "read_at",
     "read_socket",
@@ -71,12 +71,12 @@ __all__ = [
     "resident_bytes",
     "resident_bytes_of",
     "set_signal_mask",
+    "set_tcp_keepalives",
     "shell_command",
     "shell_quote",
-    "socket_waiter",
     "split_command",
+    "start_dependent_process",
     "start_process",
-    "start_tied_process",
     "stop_timers",
     "strftime",
     "terminate",
@@ -189,7 +189,7 @@ def start_process(
             make_non_inheritable(handle)
 
 
-def start_tied_process(command: Sequence[str]) -> subprocess.Popen[bytes]:
+def start_dependent_process(command: Sequence[str]) -> subprocess.Popen[bytes]:
     """Start a subprocess in a job object, which kills it and its descendants when this process exits."""
     process = start_process(command, os.environ)
     with suppress(OSError):  # the subprocess has already exited
@@ -197,7 +197,7 @@ def start_tied_process(command: Sequence[str]) -> subprocess.Popen[bytes]:
     return process
 
 
-def become_runner() -> None:
+def prepare_runner_process() -> None:
     """Make this process's exit kill its subprocesses, and suppress the dialog that would follow a crash."""
     RunnerSubprocesses(os.getpid())
     msvcrt.SetErrorMode(msvcrt.SEM_FAILCRITICALERRORS | msvcrt.SEM_NOGPFAULTERRORBOX)
@@ -227,7 +227,7 @@ def children_of(pid: int) -> set[int]:
     return _job_objects[pid].pids() if pid in _job_objects else set()
 
 
-def forward_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
+def ask_child_to_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
     """Ask a child to stop by setting its stop event, which exists if it has called ``listen_for_stop``.
 
     A child without that event is killed, unless ``was_signalled`` is true. Ctrl-C has then already reached
@@ -280,16 +280,16 @@ class SocketPair:
         reading, self._writing = os.pipe()
         child_files.callback(os.close, reading)
         child_files.callback(os.close, self._writing)
-        self.handle = handle_of(reading)
+        self.handle = handle_from_descriptor(reading)
 
-    def hand_over(self, pid: int) -> None:
+    def share_with_child(self, pid: int) -> None:
         """Write the ``socket.share`` data for the child to the pipe."""
         os.write(self._writing, self._far.share(pid))
 
 
 def inherited_socket(handle: int) -> socket.socket:
     """Rebuild the socket from the data that ``SocketPair.share_with_child`` has written to the pipe."""
-    with open(descriptor_of(handle), "rb") as pipe:
+    with open(descriptor_from_handle(handle), "rb") as pipe:
         sock = socket.fromshare(pipe.read())
     sock.set_inheritable(False)
     return sock
@@ -300,12 +300,12 @@ def duplicate_socket(handle: int) -> socket.socket:
     return socket.socket(fileno=socket.dup(handle))
 
 
-def keep_alive(sock: socket.socket, *, every: int, probes: int) -> bool:
+def set_tcp_keepalives(sock: socket.socket, *, every: int, probes: int) -> bool:
     """Return False: on Windows, the system's default keepalive settings are left unchanged."""
     return False
 
 
-def is_unacknowledged(sock: socket.socket, *, seconds: float) -> bool:
+def has_unacknowledged_data(sock: socket.socket, *, seconds: float) -> bool:
     """Return False: Windows isn't asked for this, and drops such a connection after its own retry limit."""
     return False
 
@@ -315,12 +315,12 @@ def anonymous_file() -> IO[bytes]:
     return tempfile.TemporaryFile(buffering=0)
 
 
-def handle_of(descriptor: int) -> int:
+def handle_from_descriptor(descriptor: int) -> int:
     """Return a descriptor's Windows handle. A child inherits handles, not descriptors."""
     return msvcrt.get_osfhandle(descriptor)
 
 
-def descriptor_of(handle: int) -> int:
+def descriptor_from_handle(handle: int) -> int:
     """In the child: return a file descriptor for an inherited Windows handle."""
     return msvcrt.open_osfhandle(handle, os.O_RDWR | os.O_NOINHERIT)
 
@@ -339,7 +339,7 @@ def read_at(descriptor: int, max_bytes: int, position: int) -> bytes:
     return os.read(descriptor, max_bytes)
 
 
-def socket_waiter(sock: socket.socket) -> Callable[[float | None], object]:
+def make_socket_wait_function(sock: socket.socket) -> Callable[[float | None], object]:
     """Wait with ``select``. Windows has no ``poll``, and its ``select`` accepts any socket number."""
     return lambda seconds: select.select([sock], [], [], seconds)[0]
 
@@ -362,7 +362,7 @@ def has_default_action(number: int) -> bool:
     return signal.getsignal(number) is signal.SIG_DFL
 
 
-def catch_without_effect(number: int) -> None:
+def install_noop_signal_handler(number: int) -> None:
     """Give a signal a handler that does nothing."""
     signal.signal(number, lambda *_: None)
 

@@ -138,7 +138,7 @@ class RunnerSubprocesses:
             _kernel.QueryInformationJobObject(self._job, _PROCESS_IDS, ctypes.byref(found), size, None)
         return set(found.pids[: found.listed]) - {self._runner}
 
-    def any_started(self, *, since: float) -> bool:
+    def any_started_after(self, *, since: float) -> bool:
         """Whether a subprocess was started after ``since``, a value of ``time.monotonic``."""
         now, born, other = c_uint64(), c_uint64(), c_uint64()
         _kernel.GetSystemTimeAsFileTime(ctypes.byref(now))

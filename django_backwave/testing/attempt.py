@@ -19,7 +19,12 @@ from django_backwave.store.running.heartbeat import renew
 from django_backwave.testing import clock
 from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import AttemptSteps, Deadline, ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import (
+    AttemptSteps,
+    Deadline,
+    ResolvedHandler,
+    SharedAttemptSettings,
+)
 
 #: When a handler advances the virtual clock, a heartbeat is simulated each time this fraction of the lease's
 #: duration has passed.
@@ -38,7 +43,7 @@ class InlineAttempt(Execution):
         # Give the StopSwitch a clock that stands still, so that it never reports the lease as expired. In a
         # test, only the simulated heartbeats can find that the lease is lost.
         switch = StopSwitch(lease_ends=1.0, clock=lambda: 0.0)
-        host = WorkerHost(worker, using, around=hooks.around_hooks())
+        host = SharedAttemptSettings(worker, using, around=hooks.around_hooks())
         super().__init__(
             job, ResolvedHandler.for_name(job.name), host, switch, worker_clock.monotonic(), began
         )
@@ -49,10 +54,10 @@ class InlineAttempt(Execution):
 
     def watch_virtual_clock(self) -> AbstractContextManager[None]:
         """Return a context in which each move of the virtual clock, if any, triggers heartbeats."""
-        virtual = clock.current()
+        virtual = clock.current_virtual_clock()
         return nullcontext() if virtual is None else virtual.watched(self._simulate_heartbeats)
 
-    def final_report(self, report: Report) -> Report:
+    def finalize_report(self, report: Report) -> Report:
         """Return the handler's report, or a timeout report if the handler ran too long by the virtual clock.
 
         Call this after rolling back any transaction that the handler left open.
@@ -70,13 +75,13 @@ class InlineAttempt(Execution):
     @property
     def started_after(self) -> float | None:
         """Seconds from the claim to the handler's start. Always zero under a virtual clock."""
-        if self.started_at is None or clock.current() is None:
+        if self.started_at is None or clock.current_virtual_clock() is None:
             return super().started_after
         return 0.0
 
     def now(self) -> datetime:
         """Return the current time. A virtual clock is read without a query, so async code can call this."""
-        return super().now() if clock.current() is None else store_clock.read(self.using)
+        return super().now() if clock.current_virtual_clock() is None else store_clock.read(self.using)
 
     def set_step_timeout(self, seconds: float | None) -> None:
         """Set the current step's deadline, ``seconds`` from now on the virtual clock. None removes it."""
@@ -84,7 +89,7 @@ class InlineAttempt(Execution):
             now = (self.started_at or 0.0) + self._elapsed_seconds()
             self.step_deadline = None if seconds is None else Deadline(seconds, now + seconds)
 
-    def before_mark(self) -> None:
+    def before_step_is_recorded(self) -> None:
         """Raise Stopped before recording a step, if a worker would already have timed the handler out."""
         if self._is_past_deadline(TIMEOUT_GRACE):
             raise Stopped(StopReason.TIMEOUT)
@@ -97,8 +102,8 @@ class InlineAttempt(Execution):
         # Without jitter the backoff is always the longest, so a test knows how far to advance the clock.
         return super()._build_report(outcome, settled=settled)._replace(jitter=0.0)
 
-    def _new_steps(self, task: BackWaveTask) -> AttemptSteps:
-        if isinstance(steps := super()._new_steps(task), StepRunner):
+    def _create_step_runner(self, task: BackWaveTask) -> AttemptSteps:
+        if isinstance(steps := super()._create_step_runner(task), StepRunner):
             steps.ends_after_each_step = self._replays
         return steps
 
@@ -107,7 +112,7 @@ class InlineAttempt(Execution):
         return super()._end_attempt(outcome)
 
     def _mark_started(self) -> None:
-        virtual = clock.current()
+        virtual = clock.current_virtual_clock()
         self._began_at = None if virtual is None else virtual.utc_now(self.using)
         super()._mark_started()
 
@@ -134,7 +139,7 @@ class InlineAttempt(Execution):
             self.request_stop(StopReason.TIMEOUT)
 
     def _elapsed_seconds(self) -> float:
-        virtual = clock.current()
+        virtual = clock.current_virtual_clock()
         if virtual is None or self._began_at is None:
             return 0.0
         return (virtual.utc_now(self.using) - self._began_at).total_seconds()

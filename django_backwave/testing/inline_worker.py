@@ -20,7 +20,7 @@ from django_backwave.client.backend_lookup import backend_for
 from django_backwave.client.discovery import task_for_name
 from django_backwave.client.results import JobResult
 from django_backwave.compat import task_backends
-from django_backwave.core.driver.dispatch import queue_of
+from django_backwave.core.driver.dispatch import strip_lanes_prefix
 from django_backwave.core.outcome import Outcome, decide
 from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.core.states import AttemptOutcome
@@ -41,12 +41,12 @@ from django_backwave.testing import clock
 from django_backwave.testing.attempt import InlineAttempt
 from django_backwave.testing.autocommit import roll_back_open_transactions
 from django_backwave.testing.messages import MessageRecorder
-from django_backwave.testing.runs import Run, RunError, raise_unexpected_errors, reraise_test_abort
+from django_backwave.testing.runs import Run, RunError, raise_unexpected_errors, reraise_if_test_must_stop
 from django_backwave.worker.django_signals import SignalSender
 from django_backwave.worker.lanes import Lanes
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.coroutines import unfinished_tasks_warning
-from django_backwave.worker.running.threads import open_usable_aliases
+from django_backwave.worker.running.threads import open_configured_backends
 from django_backwave.worker.runtime import new_name
 from django_backwave.worker.startup_context import StartupContext
 
@@ -111,34 +111,37 @@ class RunJobsLoop:
         """Run jobs until none is due, the attempt limit is reached, or the clock reaches the end time."""
         self._sweep()
         while self._limit is None or len(self._runs) < self._limit:
-            if not (self._run_one() or self._advance_to_next_due()):
+            if not (self._run_next_job() or self._advance_clock_to_next_job()):
                 break
         return self._runs
 
-    def _run_one(self) -> bool:
+    def _run_next_job(self) -> bool:
         for _ in range(len(self._workers)):
             worker = self._workers[0]
             self._workers.rotate(-1)
-            with worker.serving():
-                if (job := worker.next_job()) is None:
+            with worker.use_own_shard():
+                if (job := worker.claim_next_job()) is None:
                     continue
                 run, reported, caught = worker.attempt(job)
             self._runs.append(run)
-            reraise_test_abort(run)
+            reraise_if_test_must_stop(run)
             if self._raise_errors:
                 raise_unexpected_errors(run, reported, caught)
             return True
         return False
 
-    def _advance_to_next_due(self) -> bool:
+    def _advance_clock_to_next_job(self) -> bool:
         """Advance the virtual clock to when the next job is due, but not past ``run_jobs(until=...)``.
 
         Return False if there is no ``until``, or if the clock has already reached it.
         """
-        virtual = clock.current()
+        virtual = clock.current_virtual_clock()
         if self._end is None or virtual is None:
             return False
-        now, seconds = virtual.utc_now(self._workers[0].using), min(each.due_in for each in self._workers)
+        now, seconds = (
+            virtual.utc_now(self._workers[0].using),
+            min(each.seconds_until_next_job for each in self._workers),
+        )
         if now >= self._end:
             return False
         step = self._end if seconds == math.inf else min(self._end, now + timedelta(seconds=seconds))
@@ -151,7 +154,7 @@ class RunJobsLoop:
 
     def _sweep(self) -> None:
         for worker in self._workers:
-            with worker.serving():
+            with worker.use_own_shard():
                 worker.sweep()
 
 
@@ -178,9 +181,9 @@ class _InlineWorker:
         self._lease = conf.seconds("LEASE")
         self._grace = conf.seconds("UNROUTABLE_GRACE")
         self._reporter = _InlineReporter()
-        self._base = _base_context()
+        self._base = _new_handler_context()
         self._startup = StartupContext.capture(owns_process=False)
-        self._sweepers = LatchSweeper(), events.EventSweeper(), sequences.Sweeper(thorough=True)
+        self._sweepers = LatchSweeper(), events.EventSweeper(), sequences.SequenceSweeper(thorough=True)
         self._lanes = Lanes(
             registry.tasks(),
             worker=self._name,
@@ -190,25 +193,25 @@ class _InlineWorker:
             random=float,
             monotonic=float,
         )
-        self.due_in = math.inf  # seconds until the next job that is not due yet can start
-        self._opens_in = math.inf  # seconds until a limit lets its next waiting job start
+        self.seconds_until_next_job = math.inf  # seconds until the next job that is not due yet can start
+        self._seconds_until_lane_opens = math.inf  # seconds until a limit lets its next waiting job start
         # For each queue, how many attempts had run when a job was last claimed from its lanes. The queue
         # with the lowest number goes next, so that the queues take turns.
         self._last_lane_turn: dict[str, int] = {}
 
-    def serving(self) -> AbstractContextManager[None]:
+    def use_own_shard(self) -> AbstractContextManager[None]:
         """Make this worker's shard the current one, as in a real worker process."""
         return shards.serving_shard(shards.alias_if_sharded(self.using))
 
     @property
     def _now(self) -> datetime | None:
         """The virtual time to pass to the store, or None for the database's clock."""
-        virtual = clock.current()
+        virtual = clock.current_virtual_clock()
         return None if virtual is None else virtual.utc_now(self.using)
 
     # Choosing the next job.
 
-    def next_job(self) -> Claimed | None:
+    def claim_next_job(self) -> Claimed | None:
         """Claim and return a job that is due, or return None if there is none."""
         while True:
             paused = read_pauses(names_of=discovery.name_and_aliases, using=self.using)
@@ -216,7 +219,9 @@ class _InlineWorker:
             ready = (self._claim(queue, paused) for queue, seconds in due if seconds <= 0)
             job = next(filter(None, ready), None) or self._claim_from_lanes(paused)
             if job is not None or not self._unblock_waiting_jobs():
-                self.due_in = min([self._opens_in, *(seconds for _, seconds in due if seconds > 0)])
+                self.seconds_until_next_job = min(
+                    [self._seconds_until_lane_opens, *(seconds for _, seconds in due if seconds > 0)]
+                )
                 return job
 
     def _scan_due_queues(self, paused: Pauses) -> list[tuple[str, float]]:
@@ -242,8 +247,8 @@ class _InlineWorker:
             request = request._replace(start_after=claimed.start_after)
 
     def _claim_from_lanes(self, paused: Pauses) -> Claimed | None:
-        self._opens_in = math.inf
-        queues = set(map(queue_of, self._lanes.scan(self._queues))) - paused.queues
+        self._seconds_until_lane_opens = math.inf
+        queues = set(map(strip_lanes_prefix, self._lanes.scan(self._queues))) - paused.queues
         for queue in sorted(queues, key=lambda each: (self._last_lane_turn.get(each, -1), each)):
             request = ClaimRequest(queue, 1, 1, self._lease, skip_names=tuple(sorted(paused.names)))
             more = True
@@ -255,7 +260,10 @@ class _InlineWorker:
                     self._last_lane_turn[queue] = len(self._runs)
                     return claimed.jobs[0]
                 # Add a microsecond, so that rounding can't stop the clock just before the job may start.
-                self._opens_in, more = min(self._opens_in, claimed.again_in + 1e-6), claimed.more
+                self._seconds_until_lane_opens, more = (
+                    min(self._seconds_until_lane_opens, claimed.again_in + 1e-6),
+                    claimed.more,
+                )
         return None
 
     def _attempt_limit_message(self) -> str:
@@ -298,9 +306,11 @@ class _InlineWorker:
         log = attempt.log = AttemptLog(job, lambda *_: None, keeps_all=conf.log_storage_mode() == "all")
         context = self._startup.copy_for_job(self._base)
         with attempt.watch_virtual_clock(), current_link.use_link(self._link):
-            report = context.run(partial(_run_async, attempt) if attempt.handler.is_async else attempt.run)
+            report = context.run(
+                partial(_run_async_handler, attempt) if attempt.handler.is_async else attempt.run
+            )
         roll_back_open_transactions()
-        report = attempt.final_report(report)
+        report = attempt.finalize_report(report)
         verdict = SettleVerdict.APPLIED if report.settled else self._settle(report)
         error = attempt.error  # keep a reference, because reporting the attempt below clears this attribute
         attempt.end_log(verdict)
@@ -343,7 +353,7 @@ class _InlineWorker:
         return decision.outcome.value
 
 
-def _base_context() -> contextvars.Context:
+def _new_handler_context() -> contextvars.Context:
     """Return the contextvars context that handlers start from.
 
     As in a worker, handlers don't inherit the test's context variables. They share only its open caches and
@@ -355,13 +365,15 @@ def _base_context() -> contextvars.Context:
             handler[alias] = shared
 
     handlers: tuple[Any, ...] = (caches, task_backends)
-    held = [(handler, *opened) for handler in handlers for opened in open_usable_aliases(handler).items()]
+    held = [
+        (handler, *opened) for handler in handlers for opened in open_configured_backends(handler).items()
+    ]
     context = contextvars.Context()
     context.run(share)
     return context
 
 
-def _run_async(attempt: InlineAttempt) -> Report:
+def _run_async_handler(attempt: InlineAttempt) -> Report:
     """Run an async handler to completion. Its ``sync_to_async`` calls run in the current thread."""
     own, warning = contextvars.ContextVar("backwave_own_task", default=False), None
 

@@ -95,7 +95,7 @@ def receive(
         if new:
             call_handler(receiver, message, id, hooks.around_hooks())
         else:
-            duplicates.record(receiver.queue, [duplicates.Duplicate(id, row, digest)], using=using)
+            duplicates.record_duplicates(receiver.queue, [duplicates.Duplicate(id, row, digest)], using=using)
     return bool(new)
 
 

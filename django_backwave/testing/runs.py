@@ -41,7 +41,7 @@ class Run:
         return self.result.task.module_path
 
 
-def reraise_test_abort(run: Run) -> None:
+def reraise_if_test_must_stop(run: Run) -> None:
     """Re-raise exceptions that are meant to end the test, such as KeyboardInterrupt or ``pytest.skip()``."""
     if run.error is not None and not isinstance(run.error, _HANDLER_FAILURES):
         raise run.error

@@ -12,9 +12,9 @@ from django_backwave.conf import jobs_database
 from django_backwave.core.keys import Admission
 from django_backwave.features.schedules.declared import declared_schedules, find_schedule, shard_of_schedule
 from django_backwave.features.schedules.definition import Schedule
-from django_backwave.features.schedules.due_schedules import PollResult, Timetable
+from django_backwave.features.schedules.due_schedules import PollResult, SchedulePoller
 from django_backwave.testing import clock
-from django_backwave.testing.running import resolve_until, run_jobs
+from django_backwave.testing.running import run_jobs, until_to_datetime
 
 
 def run_schedules(
@@ -49,13 +49,13 @@ def run_schedules(
     results = list[JobResult]()
     with ExitStack() as stack:
         stack.enter_context(shards.serving_shard(shards.alias_if_sharded(using)))
-        virtual = clock.current() or stack.enter_context(clock.virtual_clock())
-        end = resolve_until(until, virtual.utc_now(using))
+        virtual = clock.current_virtual_clock() or stack.enter_context(clock.virtual_clock())
+        end = until_to_datetime(until, virtual.utc_now(using))
         ids = [find_schedule(name).row.id for name in names]
-        timetable = Timetable(declared_schedules(), only=ids, random=lambda: 0.0, using=using)
+        timetable = SchedulePoller(declared_schedules(), only=ids, random=lambda: 0.0, using=using)
         while True:
             poll_result, now = timetable.poll(), virtual.utc_now(using)
-            results += _signal_new_jobs(poll_result)
+            results += _load_new_jobs_and_send_signals(poll_result)
             if poll_result.next_due_in == 0:
                 continue
             step = max(
@@ -75,7 +75,7 @@ def run_schedules(
     return results
 
 
-def _signal_new_jobs(poll_result: PollResult) -> Iterator[JobResult]:
+def _load_new_jobs_and_send_signals(poll_result: PollResult) -> Iterator[JobResult]:
     for error in poll_result.failures.values():
         raise error
     for _, _, job, enqueued in poll_result.occurrences:

@@ -11,7 +11,7 @@ from django.utils.crypto import constant_time_compare
 
 from django_backwave import conf
 from django_backwave.client.payload import short_repr
-from django_backwave.core.user_input import misread_warning
+from django_backwave.core.user_input import ambiguous_number_warning
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.monitoring.health import find_problems
 from django_backwave.monitoring.rules import thresholds_from_options
@@ -20,7 +20,7 @@ from django_backwave.views.common import read_only_endpoint
 logger = get_logger("monitoring")
 
 
-class _FlagField(forms.CharField):
+class _BooleanParameterField(forms.CharField):
     def clean(self, value: Any) -> bool:
         word = "no" if value is None else value.strip().lower()
         if word not in ("", "1", "true", "yes", "0", "false", "no"):
@@ -33,7 +33,7 @@ class _ThresholdsForm(forms.Form):
     max_dead = forms.IntegerField(min_value=0, required=False)
     max_paused = forms.FloatField(min_value=0, required=False)
     max_running = forms.FloatField(min_value=0, required=False)
-    require_served = _FlagField(required=False)
+    require_served = _BooleanParameterField(required=False)
 
 
 @read_only_endpoint
@@ -86,7 +86,7 @@ def health(request: HttpRequest) -> HttpResponse:
         )
     for name in ("max_due_age", "max_paused", "max_running", "max_dead"):
         unit = "jobs" if name == "max_dead" else "seconds"
-        if warning := misread_warning(str(given.get(name)), unit):
+        if warning := ambiguous_number_warning(str(given.get(name)), unit):
             warn_once(logger, "action=doubtful_number parameter=%s: %s", name, warning)
     if found := find_problems(thresholds_from_options(form.cleaned_data)):
         return _text_response(503, "trouble", *(found if trusted else ()))
@@ -110,9 +110,9 @@ def _has_hidden_jobs(request: HttpRequest) -> bool:
     """Whether the admin hides some jobs from this user. The metrics would include the hidden jobs."""
     if not apps.is_installed("django.contrib.admin"):
         return False
-    from django_backwave.admin.jobs.hidden_jobs import hides_jobs
+    from django_backwave.admin.jobs.hidden_jobs import admin_hides_jobs_from_user
 
-    return hides_jobs(request)
+    return admin_hides_jobs_from_user(request)
 
 
 def _unauthorized_response() -> HttpResponse:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from django_backwave.store.maintenance.sweep_precheck import Finder
+from django_backwave.store.maintenance.sweep_precheck import SweepQueryBuilder
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
@@ -28,7 +28,7 @@ class AddOn:
         self.threads: list[Watched] = []
         #: An optional query. If set, ``sweep`` is called only when the query finds a row. The worker combines
         #: the queries of all add-ons into one statement.
-        self.sweeps_for: Finder | None = None
+        self.sweeps_for: SweepQueryBuilder | None = None
 
     # Called in the main thread.
 

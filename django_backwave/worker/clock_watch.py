@@ -9,7 +9,7 @@ import logging
 import math
 from datetime import datetime
 
-from django_backwave.store.maintenance.clock_rewind import Rewinder
+from django_backwave.store.maintenance.clock_rewind import TimestampCorrector
 from django_backwave.worker import clock
 from django_backwave.worker.runtime import Runtime
 
@@ -31,7 +31,7 @@ class ClockWatch:
     """Decides when to scan jobs for timestamps that were written while the database's clock was ahead."""
 
     def __init__(self, runtime: Runtime) -> None:
-        self._runtime, self._rewinder = runtime, Rewinder(runtime.options.lease)
+        self._runtime, self._rewinder = runtime, TimestampCorrector(runtime.options.lease)
         self._last: datetime | None = None  # the database's time at the last sweep
         self._seen_at = self._next_at = self._repeats_until = -math.inf
         self._needs_scan = False

@@ -17,7 +17,7 @@ from django_backwave.base.internal_signals import jobs_cut_short
 from django_backwave.base.task_receivers import (
     has_enqueue_receivers,
     has_finish_receivers,
-    has_listeners,
+    has_project_receivers,
     schema_sends_task_signals,
 )
 from django_backwave.client import registry, results
@@ -41,13 +41,13 @@ from django_backwave.worker import clock
 from django_backwave.worker.database import connect_timeout, safeguards
 from django_backwave.worker.running.cleanup import ThreadCleanup
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.threads import open_usable_aliases
+from django_backwave.worker.running.threads import open_configured_backends
 
 logger = get_logger("worker")
 
 #: On a full database server, the reporter gets a connection before any waiting handler. Its single thread
 #: sends the signals of all slots, so it would fall behind if it had to queue with them.
-_AHEAD_OF_HANDLERS = connect_timeout.ConnectWait(
+_PRIORITY_CONNECT_WAIT = connect_timeout.ConnectWait(
     connect_timeout.MAX_SECONDS, head_start=connect_timeout.MAX_SECONDS
 )
 
@@ -60,7 +60,7 @@ class SignalSender:
     """
 
     def __init__(self) -> None:
-        self._caches = open_usable_aliases(caches)
+        self._caches = open_configured_backends(caches)
         self._cleanup = ThreadCleanup(lend=False)
         self._slot = connect_timeout.SlotIdentity()
 
@@ -84,9 +84,9 @@ class SignalSender:
     ) -> None:
         """Send the signals for an attempt's end, chosen by whether and how its outcome was written."""
         job, state = execution.job, decision.state
-        if _was_cut_short(report, verdict, decision):
+        if _ended_without_handler_report(report, verdict, decision):
             killed = execution.started_at is not None and report.outcome == Cancelled()
-            self._send_cut_short(job.job_id, execution.using, killed=killed)
+            self._send_jobs_cut_short_signal(job.job_id, execution.using, killed=killed)
         if verdict is SettleVerdict.STALE:
             self._send_attempt_signal(job_stale, execution, outcome=decision.outcome.value)
         elif verdict is SettleVerdict.CANCELLED:
@@ -109,8 +109,8 @@ class SignalSender:
         """Send ``job_abandoned`` for an expired lease, and ``task_finished`` if the job has ended too."""
         backend = _backend_of(lease.name, lease.queue)
         if lease.state.is_terminal:
-            self._send_cut_short(lease.key.job_id, jobs_database(), killed=False)
-        if has_listeners(job_abandoned):
+            self._send_jobs_cut_short_signal(lease.key.job_id, jobs_database(), killed=False)
+        if has_project_receivers(job_abandoned):
             self._send(
                 job_abandoned,
                 backend,
@@ -127,18 +127,18 @@ class SignalSender:
             if result is not None and result.is_finished and schema_sends_task_signals(result.schema):
                 self._send(task_finished, backend, task_result=result)
 
-    def call(self, function: Callable[[], None]) -> None:
+    def call_with_connection_cleanup(self, function: Callable[[], None]) -> None:
         """Call an add-on's function, and reset the thread's database connections before and after it."""
         self._call_with_cleanup(function)
 
-    def _send_cut_short(self, job_id: UUID, using: str, *, killed: bool) -> None:
+    def _send_jobs_cut_short_signal(self, job_id: UUID, using: str, *, killed: bool) -> None:
         if jobs_cut_short.receivers:
             self._call_with_cleanup(
                 partial(jobs_cut_short.send_robust, None, job_ids=[job_id], using=using, killed=killed)
             )
 
     def _send_attempt_signal(self, signal: Signal, execution: Execution, **more: Any) -> None:
-        if has_listeners(signal):
+        if has_project_receivers(signal):
             job = execution.job
             self._send(
                 signal,
@@ -157,7 +157,7 @@ class SignalSender:
         # Django's own receiver would log a discarded job as an error, and mail that to ADMINS. So for a
         # discarded job, send the signal only if the project has a receiver of its own.
         is_discarded = state is JobState.CANCELLED and decision.cause.startswith(DISCARD_CAUSE)
-        has_receivers = has_listeners(task_finished) if is_discarded else has_finish_receivers(state)
+        has_receivers = has_project_receivers(task_finished) if is_discarded else has_finish_receivers(state)
         if not (has_receivers and execution.sends_task_signals):
             return
         job = execution.job
@@ -184,7 +184,7 @@ class SignalSender:
 
     def _earlier_attempts(self, signal: Signal, execution: Execution) -> list[Attempt]:
         """Return a job's earlier attempts, if the signal has a receiver."""
-        if execution.job.attempt == 1 or not has_listeners(signal):
+        if execution.job.attempt == 1 or not has_project_receivers(signal):
             return []
         return self._call_with_cleanup(execution.earlier_attempts)
 
@@ -211,7 +211,7 @@ class SignalSender:
         # Clear the attempt that this context has inherited from the handler. Otherwise a receiver's session
         # would be named after that attempt, and a sweep could terminate it.
         safeguards.current_attempt.set(("", None))
-        with self._cleanup, connect_timeout.override(_AHEAD_OF_HANDLERS):
+        with self._cleanup, connect_timeout.override(_PRIORITY_CONNECT_WAIT):
             return function()
 
     def lend_connections(self) -> None:
@@ -219,7 +219,7 @@ class SignalSender:
         self._cleanup.connection_reset.lend()
 
 
-def _was_cut_short(report: Report, verdict: SettleVerdict, decision: Decision) -> bool:
+def _ended_without_handler_report(report: Report, verdict: SettleVerdict, decision: Decision) -> bool:
     """Whether the job was cancelled or given up, without its handler having logged that failure itself."""
     ended = verdict in (SettleVerdict.APPLIED, SettleVerdict.REFUSED) and decision.state in REQUEUEABLE
     return (ended or verdict is SettleVerdict.CANCELLED) and not report.was_logged

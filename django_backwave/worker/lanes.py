@@ -11,7 +11,7 @@ from itertools import groupby
 
 from django_backwave.client import lanes as code
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.core.driver.dispatch import lanes_name_for
+from django_backwave.core.driver.dispatch import add_lanes_prefix
 from django_backwave.core.limits import limit_of
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
@@ -62,7 +62,7 @@ class Lanes:
         self._using, self._thorough, self._monotonic = using, thorough, monotonic
         self._setup = ClaimerSetup(
             worker,
-            code.build_routes(tasks),
+            code.limits_by_job_name(tasks),
             random,
             monotonic,
             paced,
@@ -81,25 +81,25 @@ class Lanes:
     def scan(self, queues: Sequence[str] | None, *, may_have_lanes: bool = True) -> dict[str, float]:
         """List the lanes that have jobs, and return the seconds until the driver should claim from them.
 
-        The result goes into ``Scanned.due``. All lanes of a queue share the key ``lanes_name_for(queue)``.
+        The result goes into ``Scanned.due``. All lanes of a queue share the key ``add_lanes_prefix(queue)``.
         """
         # Without declared limits, skip this query. ``claim()`` makes it if a lane ever turns up.
         if self.declared:
             self._declare_limits()
         too_soon = self._monotonic() < self._list_at and not self._thorough
         if not too_soon and (may_have_lanes or self._listing):
-            self._list_lanes(queues)
-        due = {lanes_name_for(queue): 0.0 for queue, claimers in self._claimers.items() if claimers}
+            self._discover_lanes(queues)
+        due = {add_lanes_prefix(queue): 0.0 for queue, claimers in self._claimers.items() if claimers}
         if self._listing or (too_soon and self.declared):
             # Add an entry for a queue that can't exist, only to make the driver scan again at ``_list_at``.
-            due[lanes_name_for("")] = max(0.001, self._list_at - self._monotonic())
+            due[add_lanes_prefix("")] = max(0.001, self._list_at - self._monotonic())
         return due
 
     def _declare_limits(self) -> None:
         if not self._is_declared:
             self._is_declared = declarations.declare_limits(self.declared, self._names, using=self._using)
 
-    def _list_lanes(self, queues: Sequence[str] | None) -> None:
+    def _discover_lanes(self, queues: Sequence[str] | None) -> None:
         began, listing = self._monotonic(), self._listing or lanes.iter_queue_lanes(queues, using=self._using)
         self._listing, count = None, 0
         for step, (queue, page) in enumerate(listing, 1):
@@ -164,7 +164,7 @@ class Lanes:
             claimers[limit] = claimers.pop(limit)
         return result
 
-    def refund_starts(self, attempts: Collection[AttemptKey]) -> None:
+    def refund_rate_limits(self, attempts: Collection[AttemptKey]) -> None:
         """Give back the rate-limit capacity used by jobs of the last claim that were released unstarted."""
         gates.refund_starts((job for job in self._last_claimed if job.key in attempts), using=self._using)
 
@@ -178,7 +178,7 @@ class Lanes:
         """
         routes, using = self._setup.routes, self._using
         if self.declared and (limited := [job for job in result.jobs if job.name in routes]):
-            own_lanes = [(job, routes.own_lane(job.name, job.payload, job.lane)) for job in limited]
+            own_lanes = [(job, routes.lane_for_job(job.name, job.payload, job.lane)) for job in limited]
             were_moved = lanes.move_to_lanes(own_lanes, worker=self._setup.worker, using=using, now=now)
             result = result._replace(
                 jobs=[job for job in result.jobs if job.name not in routes],

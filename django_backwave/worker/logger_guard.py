@@ -20,7 +20,7 @@ class LoggerGuard:
         self._enabled = [each for each in map(logging.getLogger, names) if not each.disabled]
         self._warn_once = threading.Lock()
 
-    def restore(self, suspects: Callable[[], Iterable[str]]) -> None:
+    def reenable_loggers(self, suspects: Callable[[], Iterable[str]]) -> None:
         """Re-enable any disabled loggers. Thread-safe.
 
         The first time, log a warning with the names of the jobs that may be to blame, from ``suspects()``.

@@ -45,12 +45,12 @@ class Maintenance:
         """``feed`` passes an event directly to the driver, bypassing the poller's queue."""
         self._runtime, self._feed, self._poller = runtime, feed, poller
         self._latches, self._add_ons = LatchSweeper(), add_ons
-        self._sequences = sequences.Sweeper(thorough=runtime.options.drain)
+        self._sequences = sequences.SequenceSweeper(thorough=runtime.options.drain)
         self._stranded_scan, self._next_stranded_scan_at = stranded_children.StrandedChildScan(), -math.inf
         self._clock_watch = ClockWatch(runtime)
         self._multi_writer_check = MultiWriterCheck(runtime.using, log=runtime.reporter.log)
         self._pruner = Pruner(runtime, poller)
-        self._finders: list[sweep_precheck.Finder] = [
+        self._finders: list[sweep_precheck.SweepQueryBuilder] = [
             expire.lapsed_lease_queries,
             expire.expired_job_queries,
             sweep_queries,

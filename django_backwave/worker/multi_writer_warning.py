@@ -53,9 +53,9 @@ class MultiWriterCheck:
                     f"{MULTI_WRITER_RISK}. {SINGLE_PRIMARY_ADVICE}",
                 )
             case Cluster.GALERA:
-                self._compare_galera_commits(cluster.read_remote_commits(self._using))
+                self._warn_if_other_nodes_commit(cluster.read_remote_commits(self._using))
 
-    def _compare_galera_commits(self, after: cluster.RemoteCommitBounds | None) -> None:
+    def _warn_if_other_nodes_commit(self, after: cluster.RemoteCommitBounds | None) -> None:
         before, self._previous_commits = self._previous_commits, after
         if count := cluster.count_remote_commits(before, after):
             self._log(

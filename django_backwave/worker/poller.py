@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave.client import registry
-from django_backwave.core.driver.dispatch import is_lanes_name
+from django_backwave.core.driver.dispatch import has_lanes_prefix
 from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import (
     Claim,
@@ -32,7 +32,7 @@ from django_backwave.store.claim.release import has_unknown_leases, release_unkn
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database.errors import one_line_message
 from django_backwave.store.engines import get_engine
-from django_backwave.store.reads.drain_failures import find_undone_job
+from django_backwave.store.reads.drain_failures import find_job_left_by_worker_fault
 from django_backwave.store.settle.settle import settle, settle_and_claim
 from django_backwave.worker import clock
 from django_backwave.worker.add_on import AddOn
@@ -53,7 +53,7 @@ MAX_WAIT_SECONDS = 1.25
 
 #: The poller may sleep briefly so that more reports arrive for one settle. It skips sleeps shorter than this,
 #: which would gain nothing.
-MIN_GATHER_SECONDS = 0.002
+MIN_BATCHING_SLEEP_SECONDS = 0.002
 
 
 class Poller(Watched):
@@ -103,10 +103,10 @@ class Poller(Watched):
         """
         runtime, names = self._runtime, registry.served_names()
         try:
-            left = find_undone_job(
+            left = find_job_left_by_worker_fault(
                 runtime.options.serves,
                 names=names,
-                unable=set(names) - set(self._attempts.served_names()),
+                unable=set(names) - set(self._attempts.runnable_job_names()),
                 closed={queue for each in self._add_ons for queue in each.closed_queues()},
                 using=runtime.using,
             )
@@ -134,16 +134,17 @@ class Poller(Watched):
         # thread once per job would cost more than all its other work for that job.
         if (
             not commands
-            and (seconds := self._attempts.query_driver(Driver.event_batching_seconds)) >= MIN_GATHER_SECONDS
+            and (seconds := self._attempts.query_driver(Driver.event_batching_seconds))
+            >= MIN_BATCHING_SLEEP_SECONDS
         ):
             runtime.exited.wait(seconds)
-        for event in self._poller_queue.take_events(0.0 if commands else self._idle_seconds()):
+        for event in self._poller_queue.take_events(0.0 if commands else self._seconds_until_next_wakeup()):
             match event:
                 case Woken(_, str(queue), lane) if lane and runtime.options.serves(queue):
                     self._lanes.add_notified_lane(queue, lane)
             self._attempts.feed(event)
         self.connection = connections[runtime.using]  # the watchdog cuts this connection if it hangs
-        runtime.confirmations.confirm_if_asked(runtime.using)
+        runtime.confirmations.confirm_connection_if_asked(runtime.using)
         refresh_connection(runtime.using)
         if commands and not runtime.exited.is_set():
             self.connection = connections[runtime.using]  # the connection may just have been replaced
@@ -158,18 +159,18 @@ class Poller(Watched):
             runtime.exited.wait(self._throttle.pause_seconds())
         self.round_at = clock.monotonic()
 
-    def _idle_seconds(self) -> float:
-        wake_at = self._attempts.query_driver(lambda driver: driver.wake_at(clock.monotonic()))
+    def _seconds_until_next_wakeup(self) -> float:
+        wake_at = self._attempts.query_driver(lambda driver: driver.next_wake_time(clock.monotonic()))
         return min(MAX_WAIT_SECONDS, wake_at - clock.monotonic())
 
     def _execute_with_recovery(self, command: StoreCommand) -> list[Event]:
         """Execute a command, and return the resulting events. An error becomes ``CommandFailed`` events."""
-        combined = self._pop_claim_to_combine() if isinstance(command, Settle) else None
+        combined = self._pop_claim_to_send_with_settle() if isinstance(command, Settle) else None
         sent = [command] if combined is None else [command, combined]
         sent_at = clock.monotonic()  # the driver measures leases and a scan's duration from this time
         try:
             # Connect if necessary. After a reconnect, check whether a failover has lost recent commits.
-            self._failover.connect_and_check(connections[self._runtime.using])
+            self._failover.connect_and_detect_failover(connections[self._runtime.using])
             if isinstance(command, Settle) and combined is not None:
                 events = self._settle_and_claim(command, combined, sent_at)
             else:
@@ -187,11 +188,11 @@ class Poller(Watched):
             self._runtime.reporter.log(logging.INFO, "action=database_back worker=%s", self._runtime.name)
         return events
 
-    def _pop_claim_to_combine(self) -> Claim | None:
+    def _pop_claim_to_send_with_settle(self) -> Claim | None:
         """Remove and return the next command, if it is a claim that can share a statement with a settle."""
         commands = self._poller_queue.commands
         following = commands[0] if self._can_combine and commands else None
-        if not isinstance(following, Claim) or is_lanes_name(following.queue):
+        if not isinstance(following, Claim) or has_lanes_prefix(following.queue):
             return None
         commands.popleft()
         return following
@@ -222,7 +223,7 @@ class Poller(Watched):
                 return Scanned(clock.monotonic(), due, sent_at)
             case Claim():
                 request = ClaimRequest.from_command(command, lease=runtime.options.lease)
-                if is_lanes_name(command.queue):
+                if has_lanes_prefix(command.queue):
                     return self._lanes.claim(request).as_event(
                         command, sent_at=sent_at, now=clock.monotonic()
                     )
@@ -237,7 +238,7 @@ class Poller(Watched):
                 # Return to the queue the jobs that are leased to this worker but unknown to the driver. Such
                 # leases exist if a claim committed, but its reply was lost.
                 released = release_unknown_leases(known, worker=worker, using=using)
-                self._lanes.refund_starts(released)
+                self._lanes.refund_rate_limits(released)
                 more = has_unknown_leases(known, worker=worker, using=using)  # locked rows were skipped
                 if released:
                     runtime.reporter.log(logging.WARNING, "action=released_unknown count=%s", len(released))

@@ -32,7 +32,7 @@ MEMORY_CHECK_SECONDS = 1.0
 WRITE_LOCK_GRACE_SECONDS = 15.0
 
 #: A connection counts as unresponsive after two statement timeouts plus this margin.
-SILENCE_MARGIN_SECONDS = 10.0
+UNRESPONSIVE_MARGIN_SECONDS = 10.0
 
 
 class Watchdog:
@@ -73,7 +73,7 @@ class Watchdog:
             return False
         self._touch_heartbeat_file()
         self._cut_unresponsive_connections()
-        keepalives.cut_unacknowledged()
+        keepalives.shut_down_unresponsive_sockets()
         self._runtime.reporter.log_if_hanging()
         self._check_memory()
         return True
@@ -105,9 +105,9 @@ class Watchdog:
         """Cut each connection whose thread has been waiting longer than the statement timeouts allow."""
         now, longest = (
             clock.monotonic(),
-            2 * statement_timeout_for(self._runtime.options.lease) + SILENCE_MARGIN_SECONDS,
+            2 * statement_timeout_for(self._runtime.options.lease) + UNRESPONSIVE_MARGIN_SECONDS,
         )
-        if now - self._checked_at > SILENCE_MARGIN_SECONDS:
+        if now - self._checked_at > UNRESPONSIVE_MARGIN_SECONDS:
             # This check is itself late, so the whole process was frozen. The threads' delay is then no sign
             # of a dead server, so restart their timers.
             self._silence_counts_from = dict.fromkeys(self._threads, now)

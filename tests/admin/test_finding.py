@@ -103,8 +103,8 @@ def test_requeue_all_finds_its_jobs_below_any_number_of_newer_ones(superuser, mo
     wanted, other = dead("shop.Timeout"), dead("shop.Declined")
     for _ in range(10):
         ready()
-    monkeypatch.setattr(bulk, "WINDOW_SIZE", 3)
-    monkeypatch.setattr(bulk, "MAX_WINDOWS", 1)
+    monkeypatch.setattr(bulk, "PAGE_SIZE", 3)
+    monkeypatch.setattr(bulk, "MAX_PAGES", 1)
     monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_SCANS", 1)
     address = url("job", "matching_requeue") + "?state=dead_lettered&error=Timeout"
 

@@ -148,7 +148,7 @@ def test_no_count_is_full_and_each_page_is_as_dear(superuser):
 
 
 def test_a_bound_is_told(superuser, monkeypatch):
-    monkeypatch.setattr(filters, "MAX_KEYED_JOBS", 2)
+    monkeypatch.setattr(filters, "MAX_KEY_FILTER_RESULTS", 2)
     _, second, third = (generation() for _ in range(3))
 
     response, found = listed(superuser, key="receipt:7", queue="default")

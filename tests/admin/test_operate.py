@@ -518,8 +518,8 @@ def test_slices_are_transactions_of_their_own_also_with_atomic_requests(monkeypa
             raise ZeroDivisionError
         return cancel_step(*args, **options)
 
-    cancel_step = bulk.cancel_step
-    monkeypatch.setattr(bulk, "cancel_step", second_fails)
+    cancel_step = bulk.cancel_batch
+    monkeypatch.setattr(bulk, "cancel_batch", second_fails)
     settings = connections["default"].settings_dict
     try:
         settings["ATOMIC_REQUESTS"] = True

@@ -199,7 +199,7 @@ def test_one_tenant_s_flood_is_cancelled(superuser):
 def test_cancel_all_takes_every_job_with_a_tag_but_only_for_who_may_see_tags(
     superuser, canceller, monkeypatch
 ):
-    monkeypatch.setattr("django_backwave.admin.common.filters.MAX_TAGGED_JOBS", 1)
+    monkeypatch.setattr("django_backwave.admin.common.filters.MAX_TAG_FILTER_RESULTS", 1)
     jobs = [one(tags=[("customer", number)]) for number in ("7", "7", "8")]
     address = url("job", "matching_cancel") + "?tag=customer%3D7"
 

@@ -121,7 +121,7 @@ def test_a_tag_goes_with_the_other_filters(superuser, tagged):
 
 def test_a_common_tag_lists_the_newest_and_says_so(superuser, tagged, monkeypatch):
     """Whatever the number of jobs with it, so many are read."""
-    monkeypatch.setattr(filters, "MAX_TAGGED_JOBS", 1)
+    monkeypatch.setattr(filters, "MAX_TAG_FILTER_RESULTS", 1)
 
     response = superuser.get(url("job", "changelist"), {"tag": "vip"})
     assert [row.pk for row in response.context["cl"].result_list] == [tagged[2]]

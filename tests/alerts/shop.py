@@ -131,7 +131,7 @@ class Worker:
         for each in self.running:
             if each.name in {migration.job_name} - self.blocked:
                 step = StepRecord(f"rows:{now.timestamp():.0f}", "step", now, done=True, result="null")
-                assert marks.put(step, each.key, worker=self.name, using=self.using, now=now)
+                assert marks.write_step_mark(step, each.key, worker=self.name, using=self.using, now=now)
 
     def announce(self):
         serve(
@@ -148,7 +148,7 @@ class Worker:
     def _next_job(self):
         for queues in [[queue] for queue in self.queues] if self.strict else [self.queues]:
             self.loop._queues = queues
-            if claimed := self.loop.next_job():
+            if claimed := self.loop.claim_next_job():
                 return claimed
         return None
 

@@ -326,10 +326,10 @@ def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
     assert "action=alert_failed" in caplog.text
 
 
-@pytest.mark.parametrize("jump", [store.TURN_SECONDS, -86_400])
+@pytest.mark.parametrize("jump", [store.POLL_LOCK_SECONDS, -86_400])
 def test_the_turn_of_a_killed_worker_ends(inbox, clock, jump):
     dead()
-    row = store.take_turn(using="default", rest=0)
+    row = store.acquire_poll_lock(using="default", rest=0)
     assert inbox.minutes() == []
     Alert.objects.update(taken_at=row.taken_at - timedelta(seconds=jump))
 

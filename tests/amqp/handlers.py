@@ -51,7 +51,7 @@ def link_in_a_fork():
     """Return whether the worker has a real link, and whether a child of it has."""
 
     def is_real():
-        return type(current_link.current()) is not current_link.Link
+        return type(current_link.get_link()) is not current_link.Link
 
     if (child := os.fork()) == 0:
         os._exit(is_real())

@@ -13,7 +13,7 @@ from django_backwave.amqp import current_link
 from django_backwave.amqp.add_on import link_from_settings
 from django_backwave.amqp.broker_settings import configured_broker
 from django_backwave.amqp.rabbit import sender
-from django_backwave.amqp.rabbit.intake import Intake
+from django_backwave.amqp.rabbit.intake import QueueReader
 from django_backwave.amqp.rabbit.queue_inspection import inspect_queues
 from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable
@@ -108,7 +108,7 @@ def test_a_request_has_its_properties_on_both_sides(opened, rabbit, caplog):
             (body, options | {"correlation_id": b"\x80"}),
         ],
     )
-    intake = Intake(configured_broker(), ["good"], prefetch=2, declare=False)
+    intake = QueueReader(configured_broker(), ["good"], prefetch=2, declare=False)
     intake.start()
     try:
         _, [(message, *_)] = intake.take({"good": 1}, wait=PATIENCE)
@@ -139,7 +139,7 @@ def test_a_message_that_breaks_off_others_fails_alone_and_does_so_once(opened, r
         assert first == [None] * 5 + ["MessageRefused"] + [None] * 4
         assert {got.message_id for got, _ in rabbit.taken("good")} == set("012346789")
 
-        wait_until(lambda: link.away_since is None)
+        wait_until(lambda: link.unavailable_since is None)
         connection = link.sender._pika
         assert kinds(link, *messages) == first
         assert (len(rabbit.taken("good")), link.sender._pika) == (9, connection)
@@ -166,11 +166,11 @@ def test_a_lost_connection_answers_everybody_and_comes_back(opened, rabbit, monk
                 "error in the thread": lambda: link.sender.call(lambda: 1 / 0),
             }[trouble]()
             assert waiting.result(PATIENCE / 2) == ["BrokerUnavailable"]
-            wait_until(lambda: link.away_since)
+            wait_until(lambda: link.unavailable_since)
         assert kinds(link, to()) == ["BrokerUnavailable"]
 
         proxy.restore()
-        wait_until(lambda: link.away_since is None)
+        wait_until(lambda: link.unavailable_since is None)
         assert send(link, to()) == [None]
 
 
@@ -180,7 +180,7 @@ def test_an_exchange_that_fell_silent_holds_one_slot_until_it_confirms(opened, r
         with monkeypatch.context() as patch:
             patch.setattr(sender, "CONFIRM_SILENCE_SECONDS", 0.1), proxy.freeze()
             assert kinds(link, to()) == ["BrokerUnavailable"]
-        wait_until(lambda: link.sender._pika is not first and link.away_since is None)
+        wait_until(lambda: link.sender._pika is not first and link.unavailable_since is None)
         proxy.swallow(b"probe", after=b"", forward=True)
         probe = thread.submit(send, link, to(id="probe"))
         assert proxy.swallowed.wait(PATIENCE)
@@ -194,8 +194,12 @@ def test_an_alarm_makes_the_link_away_until_it_ends(opened, rabbit):
     with opened() as link:
         with rabbit.alarm():
             error = wait_until(lambda: send(link, to())[0])
-            assert (type(error), "alarm" in str(error), bool(link.away_since)) == (BrokerUnavailable, 1, 1)
-        wait_until(lambda: link.away_since is None)
+            assert (type(error), "alarm" in str(error), bool(link.unavailable_since)) == (
+                BrokerUnavailable,
+                1,
+                1,
+            )
+        wait_until(lambda: link.unavailable_since is None)
         assert send(link, to()) == [None]
 
 

@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from django_backwave import first_time, operations
 from django_backwave.amqp import Message, on_message
-from django_backwave.amqp.incoming import as_json, parse_amqp_timestamp
+from django_backwave.amqp.incoming import parse_amqp_timestamp, to_json_value
 from django_backwave.amqp.store import inbox
 from django_backwave.client.payload import to_plain_json
-from django_backwave.core.bridge import received_id
+from django_backwave.core.bridge import received_message_id
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import DuplicateJobName, InvalidJob, NotAtomic
@@ -148,7 +148,7 @@ def test_redelivered_messages_keep_their_place(payments):
 
 @committing
 def test_a_message_that_was_tried_before_is_handed_over_untried(payments):
-    inbox.record_first_try(received_id("payments", "m1"), using="default")
+    inbox.record_first_try(received_message_id("payments", "m1"), using="default")
     payments.apply(delivery(1, redelivered=True), delivery(2, redelivered=True))
 
     assert (payments.calls, handed_over()) == ([2], ["m1"])
@@ -220,7 +220,7 @@ def test_a_commit_without_an_answer_is_decided_by_the_rows(payments, id, applied
 @committing
 def test_a_message_that_cannot_be_stored_stays_unacked(payments, monkeypatch):
     payments.fail(1)
-    monkeypatch.setattr(inbox, "hand_over_to_job", mock.Mock(side_effect=DataError("too large")))
+    monkeypatch.setattr(inbox, "commit_message_job", mock.Mock(side_effect=DataError("too large")))
     payments.apply(delivery(1), delivery(2))
 
     assert (payments.acked, payments.left) == ([delivery(2)], ["m1 (DataError: too large)"])
@@ -254,16 +254,19 @@ def test_batches_grow_until_they_take_fifty_milliseconds(payments, monkeypatch):
 def test_rows_are_found_where_an_insert_returns_none(monkeypatch):
     never = property(lambda _: False)  # unlike a plain value, it also hides one that is cached
     monkeypatch.setattr(type(connection.features), "can_return_rows_from_bulk_insert", never)
-    a, b, c = (received_id("source", name) for name in "abc")
+    a, b, c = (received_message_id("source", name) for name in "abc")
 
-    assert [inbox.remember(dict.fromkeys(ids), using="default") for ids in ([a, b], [b, c])] == [{a, b}, {c}]
+    assert [inbox.record_received(dict.fromkeys(ids), using="default") for ids in ([a, b], [b, c])] == [
+        {a, b},
+        {c},
+    ]
 
 
 @pytest.mark.django_db
 def test_old_rows_go_in_slices(clock, monkeypatch, settings):
     monkeypatch.setattr(inbox, "PRUNE_BATCH_SIZE", 2)
     for name in "abcdef":
-        inbox.remember({received_id("source", name): None}, using="default")
+        inbox.record_received({received_message_id("source", name): None}, using="default")
         clock.advance(timedelta(days=1))
 
     assert [inbox.prune(keep=keep, using="default") for keep in (None, 1)] == [0, 2]
@@ -341,9 +344,13 @@ amqp_values = st.recursive(
 @given(raw=st.binary() | st.text().map(str.encode), header=amqp_values, sent=st.integers(0, 2**64 - 1))
 def test_a_job_gets_the_very_message(raw, header, sent):
     message = Message(
-        id="a", raw=raw, headers=as_json({"h": header}), app_id="b", timestamp=parse_amqp_timestamp(sent)
+        id="a",
+        raw=raw,
+        headers=to_json_value({"h": header}),
+        app_id="b",
+        timestamp=parse_amqp_timestamp(sent),
     )
-    stored = decode_json(encode_json(to_plain_json([message.stored(), message.stored_apart()])))
+    stored = decode_json(encode_json(to_plain_json([message.stored(), message.header_properties()])))
 
     assert Message.from_stored(*stored) == message
 
@@ -351,4 +358,4 @@ def test_a_job_gets_the_very_message(raw, header, sent):
 def test_what_json_lacks_becomes_text():
     given = [b"caf\xe9", Decimal("1.5"), datetime(2026, 1, 2, tzinfo=UTC), True]
 
-    assert as_json(given) == [r"caf\xe9", "1.5", "2026-01-02T00:00:00+00:00", True]
+    assert to_json_value(given) == [r"caf\xe9", "1.5", "2026-01-02T00:00:00+00:00", True]

@@ -8,7 +8,7 @@ import pytest
 from django.db import OperationalError, connections
 
 from django_backwave import PreparedEnqueue, enqueue_many, job, send_event
-from django_backwave.client.arguments.model_references import Reference
+from django_backwave.client.arguments.model_references import ModelReference
 from django_backwave.models import Event, Job, Key
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
@@ -68,7 +68,7 @@ def as_tenant(alias):
 
 
 def row_in(alias, model=Entry):
-    return Reference(model, 1, alias).deferred_instance()
+    return ModelReference(model, 1, alias).deferred_instance()
 
 
 def enqueue(alias, *, read_from=None, task=bill):

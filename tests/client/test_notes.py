@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from django_backwave.client.notes import Notes, Progress, Word
+from django_backwave.client.notes import AttemptAnnotations, Progress, Word
 from django_backwave.core.bounds import MAX_TAGS
 from django_backwave.core.jsontext import decode_json
 from tests.client.test_context import context
@@ -15,7 +15,7 @@ NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
 def test_labels_and_tags_are_kept_once_and_in_order():
-    notes = Notes()
+    notes = AttemptAnnotations()
     told = context(notes=notes)
 
     for given in (("vip",), ("customer", "7"), ("vip",), ("customer", "8"), ("customer", "7")):
@@ -46,7 +46,7 @@ def test_labels_and_tags_are_kept_once_and_in_order():
     ],
 )
 def test_what_is_no_tag_is_refused_where_it_is_said(given, error, message):
-    notes = Notes()
+    notes = AttemptAnnotations()
 
     with pytest.raises(error, match="^" + message):
         context(notes=notes).tag(*given)
@@ -54,13 +54,13 @@ def test_what_is_no_tag_is_refused_where_it_is_said(given, error, message):
 
 
 def test_a_tag_of_the_longest_kind():
-    notes = Notes()
+    notes = AttemptAnnotations()
     context(notes=notes).tag("ä" * 50, "=" + "💥" * 99)
     assert notes.tags == (Word("ä" * 50, "=" + "💥" * 99),)
 
 
 def test_an_attempt_gives_so_many_tags_and_may_repeat_them():
-    notes = Notes()
+    notes = AttemptAnnotations()
     told = context(notes=notes)
     for number in range(MAX_TAGS):
         told.tag("n", str(number))
@@ -78,7 +78,7 @@ def test_a_tag_reads_as_it_is_typed(word):
 
 def test_the_newest_progress_wins_and_is_news_until_it_was_written():
     hints = []
-    notes = Notes(on_progress=lambda: hints.append(notes.unwritten_progress.done))
+    notes = AttemptAnnotations(on_progress=lambda: hints.append(notes.unwritten_progress.done))
     told = context(notes=notes)
 
     told.progress(1, 10)
@@ -113,7 +113,7 @@ def test_the_newest_progress_wins_and_is_news_until_it_was_written():
     ],
 )
 def test_what_is_no_progress_is_refused_where_it_is_said(given, error, message):
-    notes = Notes()
+    notes = AttemptAnnotations()
 
     with pytest.raises(error, match=message):
         context(notes=notes).progress(*given)

@@ -36,7 +36,7 @@ from django_backwave.exceptions import (
 )
 from django_backwave.models import Job
 from django_backwave.store.database.errors import may_have_been_applied
-from django_backwave.store.database.transactions import is_durable
+from django_backwave.store.database.transactions import are_commits_durable
 from django_backwave.store.enqueue import enqueue as door
 from django_backwave.testing import run_jobs
 from tests.api import handlers
@@ -151,7 +151,7 @@ def test_sqlite_in_memory_is_not_durable():
     memory.settings_dict["OPTIONS"] = {"init_command": "PRAGMA synchronous = 2"}
     connections["memory"] = memory
     try:
-        assert is_durable("memory") is False
+        assert are_commits_durable("memory") is False
     finally:
         memory.connection.close()  # Django itself keeps one in memory open
         del connections["memory"]
@@ -164,21 +164,21 @@ def test_postgres_is_durable_when_it_syncs():
         connection.settings_dict |= parse_url(server.url("postgres"))
         connections["synced"] = connection
         try:
-            assert is_durable("synced") is True
+            assert are_commits_durable("synced") is True
             with connection.cursor() as cursor:
                 cursor.execute("SET synchronous_commit = off")
-            assert is_durable("synced") is False
+            assert are_commits_durable("synced") is False
         finally:
             connection.close()
             del connections["synced"]
-    assert is_durable("default") is False, "the tests' own server does not sync"
+    assert are_commits_durable("default") is False, "the tests' own server does not sync"
 
 
 @pytest.mark.only_on("mysql")
 def test_mysql_is_durable_when_it_flushes():
     with connection.cursor() as cursor:
         cursor.execute("SELECT @@innodb_flush_log_at_trx_commit")
-        assert is_durable("default") is (cursor.fetchone()[0] == 1)
+        assert are_commits_durable("default") is (cursor.fetchone()[0] == 1)
 
 
 def test_a_result_that_no_enqueue_returned_has_none():

@@ -453,7 +453,7 @@ def test_an_end_while_it_begins_to_listen_is_not_missed(monkeypatch, place, when
     """Whether it comes before the connection, the mark, or the next look: nobody waits for the next one."""
     monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * PATIENCE)
     job = handlers.send_receipt.enqueue(7)
-    owner = awaited.EndListener if place == "try_open" else awaited
+    owner = awaited.JobEndListener if place == "try_open" else awaited
     real = getattr(owner, place)
 
     def cancelling(*args: Any, **kwargs: Any) -> Any:

@@ -9,7 +9,7 @@ from django_backwave.core.latches import Parent
 from django_backwave.core.protocol import Renewal, SettleVerdict
 from django_backwave.models import Job, Latch
 from django_backwave.store.common.claim_types import ClaimRequest
-from django_backwave.store.enqueue.enqueue import insert_children
+from django_backwave.store.enqueue.enqueue import insert_child_jobs
 from django_backwave.store.latches import add, unblock
 from django_backwave.store.running.heartbeat import renew
 from django_backwave.store.settle.settle import settle_and_claim
@@ -146,7 +146,7 @@ def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claime
         monkeypatch.setattr(add, "_read_parents", lambda *_: ({job.job_id: JobState.READY}, {}))
 
     with second_connection() as view, transaction.atomic(using=view):
-        insert_children([child], using=view)
+        insert_child_jobs([child], using=view)
         assert renew({job.key: None}, worker=WORKER, lease=60, using="default", now=NOW) == {
             job.key: Renewal.RENEWED
         }

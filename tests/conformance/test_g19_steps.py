@@ -38,7 +38,7 @@ RECEIVES = Snoozed(999, receives=True)
 
 
 def put(job, step=DONE, *, worker=WORKER, now=NOW):
-    return steps.put(step, job.key, worker=worker, using="default", now=now)
+    return steps.write_step_mark(step, job.key, worker=worker, using="default", now=now)
 
 
 def test_only_the_attempt_with_the_live_lease_writes_a_mark():
@@ -152,7 +152,7 @@ def test_an_event_stays_if_its_step_is_not_recorded(plain, monkeypatch):  # noqa
     plain.start(lambda context: context.receive("approved", timeout=DAY))
     send_event(plain.result, "approved", "ana")
     with monkeypatch.context() as patch:
-        patch.setattr(steps, "put", lambda *_, **__: False)
+        patch.setattr(steps, "write_step_mark", lambda *_, **__: False)
         plain.run(limit=1)
     assert Event.objects.count() == 1
 

@@ -25,7 +25,7 @@ from django_backwave.store.settle.settle import settle
 from django_backwave.worker import clock
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.contract import handlers
 from tests.factories import claim
 
@@ -105,7 +105,7 @@ def run_due(*queues: str) -> None:
                 execution = Execution(
                     job,
                     ResolvedHandler.for_name(job.name),
-                    WorkerHost(WORKER, "default"),
+                    SharedAttemptSettings(WORKER, "default"),
                     switch,
                     at,
                     on_started=reporter.report_started,

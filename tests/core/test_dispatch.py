@@ -31,30 +31,30 @@ def test_it_is_false_as_long_as_no_queue_is_due():
 def test_queues_take_turns():
     turns = rotation("mail", "reports", "thumbnails")
 
-    assert [turns.next() for _ in range(4)] == ["mail", "reports", "thumbnails", "mail"]
+    assert [turns.next_queue() for _ in range(4)] == ["mail", "reports", "thumbnails", "mail"]
 
 
 def test_a_queue_named_again_keeps_its_turn():
     turns = rotation("mail", "reports")
-    turns.next()
+    turns.next_queue()
     turns.add(["mail", "reports", "mail"])
 
-    assert [turns.next() for _ in range(3)] == ["reports", "mail", "reports"]
+    assert [turns.next_queue() for _ in range(3)] == ["reports", "mail", "reports"]
 
 
 def test_a_new_queue_comes_after_those_that_wait_already():
     turns = rotation("mail", "reports")
-    turns.next()
+    turns.next_queue()
     turns.add(["thumbnails"])
 
-    assert [turns.next() for _ in range(3)] == ["reports", "mail", "thumbnails"]
+    assert [turns.next_queue() for _ in range(3)] == ["reports", "mail", "thumbnails"]
 
 
 def test_dropping_an_unknown_queue_changes_nothing():
     turns = rotation("mail")
     turns.drop("reports")
 
-    assert turns.next() == "mail"
+    assert turns.next_queue() == "mail"
 
 
 @settings(max_examples=30, deadline=None)
@@ -64,7 +64,7 @@ def test_every_queue_gets_as_many_turns_as_any_other(names, rounds, data):
     turns = rotation(*sorted(names))
     served = Counter()
     for _ in range(rounds * len(names)):
-        served[turns.next()] += 1
+        served[turns.next_queue()] += 1
         turns.add(data.draw(st.lists(st.sampled_from(sorted(names)), max_size=3)))
 
     assert set(served.values()) == {rounds}
@@ -73,18 +73,18 @@ def test_every_queue_gets_as_many_turns_as_any_other(names, rounds, data):
 
 def test_a_queue_may_have_its_turn_back():
     turns = rotation("mail", "reports", "thumbnails")
-    turns.next()
+    turns.next_queue()
 
     turns.move_to_front("mail")
     turns.move_to_front("gone")
 
-    assert [turns.next() for _ in range(4)] == ["mail", "reports", "thumbnails", "mail"]
+    assert [turns.next_queue() for _ in range(4)] == ["mail", "reports", "thumbnails", "mail"]
 
 
 def test_who_was_served_along_with_another_goes_to_the_end_of_the_round():
     turns = rotation("mail", "reports", "thumbnails", "backups")
-    turns.next()
+    turns.next_queue()
 
     turns.mark_served(["reports", "thumbnails", "gone"])
 
-    assert [turns.next() for _ in range(5)] == ["backups", "mail", "reports", "thumbnails", "backups"]
+    assert [turns.next_queue() for _ in range(5)] == ["backups", "mail", "reports", "thumbnails", "backups"]

@@ -137,7 +137,7 @@ def test_a_queue_that_a_scan_has_found_comes_before_those_in_the_round():
     rotation.add(["flood", "other"])
     rotation.add_first(["other", "new", "newer"])
 
-    assert [rotation.next() for _ in range(5)] == ["new", "newer", "flood", "other", "new"]
+    assert [rotation.next_queue() for _ in range(5)] == ["new", "newer", "flood", "other", "new"]
 
 
 def test_a_job_that_comes_due_before_the_next_poll_is_looked_for_then():
@@ -802,9 +802,9 @@ def test_nothing_follows_the_exit():
 
 def spins(bench):
     """Say whether a Tick at the time that the driver asks for changes nothing."""
-    wake = max(bench.now, bench.driver.wake_at(bench.now))
+    wake = max(bench.now, bench.driver.next_wake_time(bench.now))
     bench.now = wake
-    return not bench.tick() and bench.driver.wake_at(bench.now) <= wake
+    return not bench.tick() and bench.driver.next_wake_time(bench.now) <= wake
 
 
 def test_a_worker_rests_while_every_command_is_under_way():

@@ -27,7 +27,7 @@ from django_backwave.core.driver.driver import (
     WorkerOptions,
 )
 from django_backwave.core.driver.held_attempts import TIMEOUT_GRACE
-from django_backwave.core.driver.prefetch import HAND_BACK_SECONDS, MAX_PREFETCHED, PrefetchEstimator
+from django_backwave.core.driver.prefetch import MAX_PREFETCH_WAIT_SECONDS, MAX_PREFETCHED, PrefetchEstimator
 from django_backwave.core.driver.watermarks import MIN_HINT_SECONDS
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
@@ -144,7 +144,7 @@ class World(RuleBasedStateMachine):
         before = None
         for _ in range(2000):
             self.the_inbox_is_read()  # no time passes between what happens and the driver's hearing of it
-            wake = max(self.now, self.driver.wake_at(self.now))
+            wake = max(self.now, self.driver.next_wake_time(self.now))
             if wake > end or self.exited:
                 break
             assert wake != before, "a Tick when it was asked for changed nothing: the worker spins"
@@ -505,7 +505,7 @@ class World(RuleBasedStateMachine):
         elif self.stopped_at is None:
             self.ahead.record_overestimate()
             oldest = min((self.waits_since[key] for key in self.waiting), default=self.now)
-            assert self.inbox or oldest + HAND_BACK_SECONDS <= self.now + GRAIN
+            assert self.inbox or oldest + MAX_PREFETCH_WAIT_SECONDS <= self.now + GRAIN
         back = [self.waiting.pop(key) for key in list(self.waiting) if key in keys]
         reports = [report(job, Released())._replace(started_after=None) for job in back]
         self.inbox.append(Withdrawn(self.now, reports))
@@ -530,7 +530,7 @@ class World(RuleBasedStateMachine):
         assert frozenset(command.skip_names) == self.paused_names
         free = self.concurrency - self.busy
         assert command.slots == min(command.limit, max(0, free)), "for these nobody has to wait"
-        assert 1 <= command.limit <= min(BATCH_SIZE, free + (0 if self.wary else self.ahead.room))
+        assert 1 <= command.limit <= min(BATCH_SIZE, free + (0 if self.wary else self.ahead.prefetch_limit))
         assert self.max_jobs is None or self.started + command.limit <= self.max_jobs
         if self.unwritten:
             assert not self.ended.keys() - self.lost - self.suspects, "what is held stays bounded"
@@ -611,7 +611,9 @@ class World(RuleBasedStateMachine):
             silent = self.timed_out.keys() & self.running.keys() - self.overdue - self.completed
             assert not [key for key in silent if self.timed_out[key] + TIMEOUT_GRACE < self.now - GRAIN]
             assert not [
-                key for key in self.waiting if self.waits_since[key] + HAND_BACK_SECONDS < self.now - GRAIN
+                key
+                for key in self.waiting
+                if self.waits_since[key] + MAX_PREFETCH_WAIT_SECONDS < self.now - GRAIN
             ]
         well = self.now - self.last_trouble > MAX_ERROR_BACKOFF
         if well and not self.exited and not self.of(Settle):

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_backwave.core.driver.dispatch import lanes_name_for
+from django_backwave.core.driver.dispatch import add_lanes_prefix
 from django_backwave.core.limits import Gate, LimitNumbers, LimitRow
 from django_backwave.core.protocol import Claim
 from django_backwave.core.retry_after import MAX_WAIT_SECONDS, read_retry_after
@@ -27,7 +27,7 @@ def test_no_period_has_more_starts_than_allowed(starts, gaps, slots):
     for millis in accumulate(gaps):
         at = EPOCH + timedelta(milliseconds=millis)
         gate = Gate(row, LimitNumbers(None, starts, 1.0), [], at)
-        if count := gate.room(slots):
+        if count := gate.allowed_starts(slots):
             row = row._replace(spent=gate.level + count, spent_at=at)
             begun += [millis] * count
 
@@ -41,7 +41,7 @@ def test_one_job_tries_first_after_a_closing():
         Gate(row, LimitNumbers(None, 100, 60), [], EPOCH + timedelta(seconds=each)) for each in (8, 9, 99)
     ]
 
-    assert [gate.room(50) for gate in gates] == [0, 1, 10]
+    assert [gate.allowed_starts(50) for gate in gates] == [0, 1, 10]
 
 
 @seeded
@@ -127,8 +127,8 @@ def test_a_strict_worker_serves_queues_in_their_order(strict, queues):
 def test_the_worker_that_frees_a_place_fills_it():
     bench, job = Bench(concurrency=2, poll=60), claimed(lane="crm/")
     bench.tick()
-    bench.scanned(**{lanes_name_for("mail"): 0.0})
+    bench.scanned(**{add_lanes_prefix("mail"): 0.0})
     assert not of_kind(bench.claimed([job]), Claim)
     commands = bench.finished(job) + bench.tick(0.1) + bench.settled()
 
-    assert [(each.queue, each.limit) for each in of_kind(commands, Claim)] == [(lanes_name_for("mail"), 2)]
+    assert [(each.queue, each.limit) for each in of_kind(commands, Claim)] == [(add_lanes_prefix("mail"), 2)]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_backwave.core.driver.dispatch import lanes_name_for
+from django_backwave.core.driver.dispatch import add_lanes_prefix
 from django_backwave.core.driver.scan_timer import FIRST_WAIT_SECONDS
 from django_backwave.core.outcome import Snoozed
 from django_backwave.core.protocol import Claim, Scan, Start
@@ -72,7 +72,7 @@ def test_one_queues_calm_does_not_hide_anothers_burst(worker):
 def test_a_limited_job_is_claimed_from_its_lane_at_once(worker):
     [claim] = worker.bench.woken("mail", "smtp/", more=False)
 
-    assert (claim.queue, claim.more_queues) == (lanes_name_for("mail"), ())
+    assert (claim.queue, claim.more_queues) == (add_lanes_prefix("mail"), ())
 
 
 def test_a_paused_queues_lanes_are_left_alone(worker):

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_backwave.core.policy import Backoff, routing_delay
+from django_backwave.core.policy import Backoff, unroutable_retry_delay
 
 shares = st.floats(0, 1, exclude_max=True)
 
@@ -82,5 +82,5 @@ def test_numbers_that_give_no_sensible_delay_are_refused(name, value, most):
 
 @pytest.mark.parametrize(("waited", "delay"), [(0, 5), (4, 5), (20, 20), (59, 59), (60, 60), (10**6, 60)])
 def test_an_unroutable_job_is_offered_again_more_and_more_rarely(waited, delay):
-    assert routing_delay(waited, jitter=0.0) == delay
-    assert 0.8 * delay <= routing_delay(waited, jitter=0.999) < delay
+    assert unroutable_retry_delay(waited, jitter=0.0) == delay
+    assert 0.8 * delay <= unroutable_retry_delay(waited, jitter=0.999) < delay

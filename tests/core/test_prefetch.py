@@ -9,7 +9,7 @@ from django_backwave.core.driver.driver import LINGER_SECONDS
 from django_backwave.core.driver.held_attempts import HeldAttempt, HeldAttempts
 from django_backwave.core.driver.maintenance_timer import SWEEP
 from django_backwave.core.driver.prefetch import (
-    HAND_BACK_SECONDS,
+    MAX_PREFETCH_WAIT_SECONDS,
     MAX_PREFETCHED,
     START_WITHIN_SECONDS,
     PrefetchEstimator,
@@ -18,7 +18,7 @@ from django_backwave.core.driver.watermarks import (
     HINT_LIFETIME_FACTOR,
     MAX_HINT_SECONDS,
     MIN_HINT_SECONDS,
-    Watermarks,
+    ClaimPositions,
 )
 from django_backwave.core.outcome import Released, Succeeded
 from django_backwave.core.protocol import (
@@ -54,7 +54,7 @@ def ahead(concurrency, *seconds):
 
 
 def test_there_is_no_room_before_anything_has_run():
-    assert ahead(10).room == 0
+    assert ahead(10).prefetch_limit == 0
 
 
 @pytest.mark.parametrize(
@@ -62,33 +62,33 @@ def test_there_is_no_room_before_anything_has_run():
     [(1, 0.001, 100), (4, 0.01, 40), (10, 0.01, 100), (10, 0.3, 3), (10, 1.0, 1), (10, 1.01, 0), (1, 60, 0)],
 )
 def test_the_room_is_what_starts_within_a_moment(concurrency, seconds, room):
-    assert ahead(concurrency, seconds).room == room
+    assert ahead(concurrency, seconds).prefetch_limit == room
     assert room * seconds <= concurrency * START_WITHIN_SECONDS + 1e-9
 
 
 @pytest.mark.parametrize("seconds", [1e-5, 0.0])
 def test_the_room_has_a_bound_however_quick_the_jobs_are(seconds):
-    assert ahead(1000, seconds).room == MAX_PREFETCHED
+    assert ahead(1000, seconds).prefetch_limit == MAX_PREFETCHED
 
 
 def test_slow_jobs_take_the_room_away_at_once():
     """A single one that takes seconds is enough, whatever went before."""
     quick = ahead(10, *[QUICK] * 10_000)
-    assert quick.room == MAX_PREFETCHED
+    assert quick.prefetch_limit == MAX_PREFETCHED
 
     quick.record_run_time(SLOW)
 
-    assert quick.room == 0
+    assert quick.prefetch_limit == 0
 
 
 def test_the_first_run_of_each_slot_is_forgotten_at_once():
     """It pays for imports and connections, and would keep a worker from its speed for a while."""
     starting = ahead(10, *[SLOW] * 10)
-    assert starting.room == 0
+    assert starting.prefetch_limit == 0
 
     starting.record_run_time(QUICK)
 
-    assert starting.room == MAX_PREFETCHED
+    assert starting.prefetch_limit == MAX_PREFETCHED
 
 
 def test_quick_jobs_bring_it_back_by_and_by():
@@ -96,7 +96,7 @@ def test_quick_jobs_bring_it_back_by_and_by():
     rooms = []
     for _ in range(200):
         slow.record_run_time(QUICK)
-        rooms.append(slow.room)
+        rooms.append(slow.prefetch_limit)
 
     assert rooms == sorted(rooms)
     assert rooms[10] == 0
@@ -106,25 +106,25 @@ def test_quick_jobs_bring_it_back_by_and_by():
 def test_a_wrong_guess_leaves_no_room_until_something_has_run_again():
     wrong = ahead(10, QUICK)
     wrong.record_overestimate()
-    assert wrong.room == 0
+    assert wrong.prefetch_limit == 0
 
     wrong.record_run_time(0.5)
-    assert wrong.room == 1, "half of what the run time says"
+    assert wrong.prefetch_limit == 1, "half of what the run time says"
 
 
 def test_room_follows_the_slots_that_take_part():
     """Long jobs hold the others: run times say nothing of that, and wrong guesses do."""
     rare = ahead(10, *[0.005] * 9)
-    before = rare.room
+    before = rare.prefetch_limit
     for _ in range(9):
         rare.record_overestimate()
         for _ in range(20):
             rare.record_run_time(0.005)
-    assert rare.room < before / 8
+    assert rare.prefetch_limit < before / 8
 
     for _ in range(1000):
         rare.record_run_time(0.005)
-    assert rare.room == before
+    assert rare.prefetch_limit == before
 
 
 # The watermarks.
@@ -134,7 +134,7 @@ class Claims:
     """Claims of queues, answered one after the other."""
 
     def __init__(self):
-        self.watermarks = Watermarks()
+        self.watermarks = ClaimPositions()
         self.now = START
         self.numbers = 0
 
@@ -247,7 +247,7 @@ def quick_worker(concurrency=2, room=8, **options):
     bench.claimed([job])
     bench.feed(Finished(bench.now, [report(job)._replace(took=took)]))
     bench.settled()
-    assert bench.driver._prefetch.room == room
+    assert bench.driver._prefetch.prefetch_limit == room
     return bench
 
 
@@ -290,7 +290,7 @@ def test_completed_jobs_whose_ends_nobody_has_heard_of_are_more_than_there_are_s
     for job in completed:
         bench.feed(AtomicCommitted(bench.now, job.key))
 
-    assert bench.driver.wake_at(bench.now) > bench.now
+    assert bench.driver.next_wake_time(bench.now) > bench.now
     assert bench.driver.attempts_to_renew() == [last.key]
     bench.feed(Finished(bench.now, [report(job)._replace(settled=True) for job in completed]))
     assert only(bench.finished(last), Settle).reports == (report(last),)
@@ -332,7 +332,7 @@ def test_reports_without_a_run_time_make_no_room():
     jobs = bench.running(2)
     bench.finished(*jobs)
 
-    assert bench.driver._prefetch.room == 0
+    assert bench.driver._prefetch.prefetch_limit == 0
 
 
 def test_jobs_that_may_not_wait_start_first():
@@ -418,13 +418,13 @@ def test_what_waits_too_long_is_handed_back_and_claimed_ahead_no_more():
     bench, jobs = ahead_of_the_slots()
     began = bench.now
 
-    command = bench.until(Withdraw, within=HAND_BACK_SECONDS + 1e-6)
+    command = bench.until(Withdraw, within=MAX_PREFETCH_WAIT_SECONDS + 1e-6)
 
-    assert bench.now == pytest.approx(began + HAND_BACK_SECONDS)
+    assert bench.now == pytest.approx(began + MAX_PREFETCH_WAIT_SECONDS)
     assert command.keys == {job.key for job in jobs}
     settle = only(withdrawn(bench, *jobs[2:]), Settle)
     assert [each.job for each in settle.reports] == jobs[2:]
-    assert bench.driver._prefetch.room == 0
+    assert bench.driver._prefetch.prefetch_limit == 0
 
 
 def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
@@ -433,8 +433,8 @@ def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
     began, came = bench.now, 0
     commands = []
     while not of_kind(commands, Withdraw):
-        assert bench.now < began + HAND_BACK_SECONDS + 1e-6
-        commands = bench.tick(HAND_BACK_SECONDS / 5) + bench.woken("mail")
+        assert bench.now < began + MAX_PREFETCH_WAIT_SECONDS + 1e-6
+        commands = bench.tick(MAX_PREFETCH_WAIT_SECONDS / 5) + bench.woken("mail")
         if Scan in bench.kinds():
             commands += bench.scanned(mail=0)
         if Claim in bench.kinds():
@@ -448,14 +448,14 @@ def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
 def test_an_empty_claim_gives_no_more_patience():
     bench, _ = ahead_of_the_slots(count=4)
     began = bench.now
-    bench.until(Scan, within=HAND_BACK_SECONDS / 2)
+    bench.until(Scan, within=MAX_PREFETCH_WAIT_SECONDS / 2)
     bench.scanned(mail=0)
     bench.claimed(0)
     assert bench.now > began
 
     bench.until(Withdraw, within=1.0)
 
-    assert bench.now <= began + HAND_BACK_SECONDS + 1e-6
+    assert bench.now <= began + MAX_PREFETCH_WAIT_SECONDS + 1e-6
 
 
 def test_a_stop_hands_back_at_once_what_waits_and_starts_nothing_more():
@@ -491,7 +491,7 @@ def test_a_pause_hands_back_what_waits_of_its_queue():
 
     assert command.keys == {job.key for job in jobs[5:]}
     assert of_kind(withdrawn(bench, *jobs[5:]), Withdraw) == []
-    assert bench.driver._prefetch.room == 8, "nothing was wrong about the guess"
+    assert bench.driver._prefetch.prefetch_limit == 8, "nothing was wrong about the guess"
 
 
 def test_a_pause_hands_back_what_waits_of_its_name():
@@ -530,7 +530,7 @@ def test_nothing_is_handed_back_while_there_is_a_slot_for_everything():
     bench, jobs = ahead_of_the_slots(count=2)
 
     assert of_kind(bench.paused("mail"), Withdraw) == []
-    assert of_kind(bench.tick(HAND_BACK_SECONDS * 2), Withdraw) == []
+    assert of_kind(bench.tick(MAX_PREFETCH_WAIT_SECONDS * 2), Withdraw) == []
     assert of_kind(bench.stop(), Withdraw) == []
     assert set(bench.driver.attempts_to_renew()) == {job.key for job in jobs}
 
@@ -557,7 +557,9 @@ def test_there_is_one_withdrawal_at_a_time():
     bench, jobs = ahead_of_the_slots()
     assert bench.until(Withdraw, within=1.0).keys == {job.key for job in jobs}
 
-    assert of_kind(bench.paused("mail") + bench.tick(HAND_BACK_SECONDS) + bench.stop(), Withdraw) == []
+    assert (
+        of_kind(bench.paused("mail") + bench.tick(MAX_PREFETCH_WAIT_SECONDS) + bench.stop(), Withdraw) == []
+    )
 
 
 def test_a_withdrawal_begins_at_every_queues_head_again():
@@ -593,16 +595,16 @@ def test_a_job_that_its_slot_hands_back_unbegun_does_not_count_for_max_jobs():
     commands = bench.feed(Finished(bench.now, [report(job, Released())._replace(started_after=None)]))
 
     assert of_kind(commands + bench.settled(), Exit) == []
-    assert not bench.driver.limit_reached()
+    assert not bench.driver.has_reached_max_jobs()
 
 
 def test_jobs_handed_back_unbegun_do_not_count_for_max_jobs():
     bench, jobs = ahead_of_the_slots(max_jobs=11)
-    assert bench.driver.limit_reached(), "ten here, and one before"
+    assert bench.driver.has_reached_max_jobs(), "ten here, and one before"
     bench.until(Withdraw, within=1.0)
 
     withdrawn(bench, *jobs[2:])
-    assert not bench.driver.limit_reached()
+    assert not bench.driver.has_reached_max_jobs()
     bench.settled()
     commands = bench.finished(*jobs[:2])
 
@@ -626,7 +628,7 @@ def test_what_waits_is_known_to_a_release_of_what_is_not():
     bench.woken("mail")
     bench.failed(Claim)
 
-    assert bench.until(ReleaseUnknown, within=HAND_BACK_SECONDS).known == {job.key for job in jobs}
+    assert bench.until(ReleaseUnknown, within=MAX_PREFETCH_WAIT_SECONDS).known == {job.key for job in jobs}
 
 
 # What is held.
@@ -669,7 +671,7 @@ def test_what_trails_has_a_slot_and_is_held_no_more():
     one = held(holding)
     key = one.job.key
 
-    holding.mark_trailing(key)
+    holding.mark_committed(key)
 
     assert (holding.busy_count, holding.is_idle, holding.keys(), key in holding) == (1, False, [], True)
     assert holding.get(key) is None
@@ -680,13 +682,13 @@ def test_nothing_but_what_was_given_up_on_leaves_a_worker_idle():
     holding = HeldAttempts()
     assert holding.is_idle
     one = held(holding)
-    holding.set_alarm(one.job.key, 5.0, START)
+    holding.start_timeout(one.job.key, 5.0, START)
 
     [told] = holding.enforce_timeouts(START + 5, stopping=False, random=float)
     assert told == StopHandler(one.job.key, StopReason.TIMEOUT)
     assert holding.enforce_timeouts(START + 6, stopping=False, random=float) == []
     overdue, lost = holding.enforce_timeouts(
-        holding.next_alarm_at(stopping=True), stopping=True, random=float
+        holding.next_timeout_at(stopping=True), stopping=True, random=float
     )
 
     assert (overdue.report.job, lost) == (one.job, StopHandler(one.job.key, StopReason.LEASE_LOST))
@@ -700,34 +702,34 @@ def test_a_lease_that_is_over_is_told_once_and_first_of_those_that_end_first():
     holding = HeldAttempts()
     first, second = held(holding, 1), held(holding, 2)
     holding.extend_lease(first, START + 1)
-    assert holding.next_lapse_at() == START + 1
+    assert holding.next_lease_expiry() == START + 1
     assert holding.stop_lapsed_handlers(START) == []
 
     assert holding.stop_lapsed_handlers(START + 1) == [StopHandler(first.job.key, StopReason.LEASE_LOST)]
     assert holding.stop_lapsed_handlers(START + 2) == []
-    assert holding.next_lapse_at() == START + 60
+    assert holding.next_lease_expiry() == START + 60
     second.lost = True
     assert holding.stop_lapsed_handlers(START + 60) == []
-    assert holding.next_lapse_at() == float("inf")
+    assert holding.next_lease_expiry() == float("inf")
 
 
 def test_leases_that_are_renewed_are_looked_at_again_when_the_earlier_end_has_come():
     holding = HeldAttempts()
     one = held(holding)
     holding.extend_lease(one, START + 80)
-    assert holding.next_lapse_at() == START + 60  # nobody has looked since
+    assert holding.next_lease_expiry() == START + 60  # nobody has looked since
 
     assert holding.stop_lapsed_handlers(START + 60) == []
-    assert holding.next_lapse_at() == START + 80
+    assert holding.next_lease_expiry() == START + 80
     assert holding.stop_lapsed_handlers(START + 80) == [StopHandler(one.job.key, StopReason.LEASE_LOST)]
 
 
 def test_an_attempt_that_has_ended_alarms_nobody():
     holding = HeldAttempts()
     one = held(holding)
-    holding.set_alarm(one.job.key, 5.0, START)
-    assert holding.next_alarm_at(stopping=False) == START + 5
+    holding.start_timeout(one.job.key, 5.0, START)
+    assert holding.next_timeout_at(stopping=False) == START + 5
 
     assert holding.remove_running(one.job.key) is one
-    assert holding.next_alarm_at(stopping=False) == float("inf")
+    assert holding.next_timeout_at(stopping=False) == float("inf")
     assert holding.enforce_timeouts(START + 5, stopping=False, random=float) == []

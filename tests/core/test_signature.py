@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_backwave.core.signature import as_text, find_incompatibility, from_text
+from django_backwave.core.signature import find_incompatibility, signature_from_text, signature_to_text
 
 pytestmark = pytest.mark.rest
 
@@ -47,13 +47,13 @@ def signatures(draw: st.DrawFn) -> Signature:
 
 @given(signatures())
 def test_text_reads_back_as_the_same_signature(made: Signature) -> None:
-    text = as_text(made)
+    text = signature_to_text(made)
 
-    assert as_text(from_text(text)) == text
-    assert [(each.name, each.kind) for each in from_text(text).parameters.values()] == [
+    assert signature_to_text(signature_from_text(text)) == text
+    assert [(each.name, each.kind) for each in signature_from_text(text).parameters.values()] == [
         (each.name, each.kind) for each in made.parameters.values()
     ]
-    assert find_incompatibility(made, from_text(text)) is None
+    assert find_incompatibility(made, signature_from_text(text)) is None
 
 
 @given(signatures(), signatures(), st.integers(0, 6), st.sets(st.sampled_from("abcdef")))
@@ -91,7 +91,11 @@ def test_neither_annotations_nor_defaults_count() -> None:
     def before(order_id: int, copies: int = 1, *, loud: bool = False) -> int: ...
     def after(order_id: str, copies: str = "many", *, loud: Any = None) -> None: ...
 
-    assert as_text(signature(before)) == as_text(signature(after)) == "(order_id, copies=..., *, loud=...)"
+    assert (
+        signature_to_text(signature(before))
+        == signature_to_text(signature(after))
+        == "(order_id, copies=..., *, loud=...)"
+    )
 
 
 @pytest.mark.parametrize(
@@ -109,7 +113,7 @@ def test_neither_annotations_nor_defaults_count() -> None:
     ],
 )
 def test_what_every_stored_call_survives(before: str, after: str) -> None:
-    assert find_incompatibility(from_text(before), from_text(after)) is None
+    assert find_incompatibility(signature_from_text(before), signature_from_text(after)) is None
 
 
 @pytest.mark.parametrize(
@@ -132,7 +136,7 @@ def test_what_every_stored_call_survives(before: str, after: str) -> None:
     ],
 )
 def test_what_some_stored_call_does_not(before: str, after: str, reason: str) -> None:
-    told = find_incompatibility(from_text(before), from_text(after))
+    told = find_incompatibility(signature_from_text(before), signature_from_text(after))
 
     assert told is not None
     assert any(each in told for each in reason.split("|"))
@@ -141,4 +145,4 @@ def test_what_some_stored_call_does_not(before: str, after: str, reason: str) ->
 @pytest.mark.parametrize("text", ["", "(", "a", "(a", "f()", "(a): pass\ndef f()", "(a a)", "(a=...)(b)"])
 def test_other_text_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="is not a signature such as"):
-        from_text(text)
+        signature_from_text(text)

@@ -42,7 +42,7 @@ class Arrivals:
             if bench.open:
                 self._answer()
             else:
-                until = min(end, bench.driver.wake_at(bench.now), *self._coming[:1])
+                until = min(end, bench.driver.next_wake_time(bench.now), *self._coming[:1])
                 bench.tick(max(1e-6, until - bench.now))
 
     def _answer(self) -> None:
@@ -66,7 +66,7 @@ class Arrivals:
 def test_a_stream_begins_where_notifications_are_left_out():
     assert (streams.MIN_STREAM_JOBS, streams.STREAK_END_SECONDS) == (
         notify.BURST_SIZE,
-        2 * notify.SPACING_SECONDS,
+        2 * notify.THROTTLE_INTERVAL_SECONDS,
     )
 
 

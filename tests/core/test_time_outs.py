@@ -47,7 +47,7 @@ def claiming(bench):
         if Scan in bench.kinds():
             bench.scanned(mail=0)
         else:
-            bench.tick(max(0.0, bench.driver.wake_at(bench.now) - bench.now))
+            bench.tick(max(0.0, bench.driver.next_wake_time(bench.now) - bench.now))
     raise AssertionError(f"nothing is claimed: {bench.open}")
 
 
@@ -87,7 +87,7 @@ def test_a_database_in_trouble_keeps_no_time_out_waiting():
     bench.tick(0.03)
     bench.failed(Claim)
 
-    assert bench.driver.wake_at(bench.now) < bench.driver._backoff_until
+    assert bench.driver.next_wake_time(bench.now) < bench.driver._backoff_until
     assert bench.until(StopHandler, within=0.2).key == job.key
 
 

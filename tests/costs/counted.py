@@ -90,7 +90,7 @@ def round_after_the_handlers(poller, one_round=Poller._run_round):
 
 # The size of a batch would depend on the machine's speed. Now each is full, and ends before the next.
 Poller._run_round = round_after_the_handlers
-prefetch.START_WITHIN_SECONDS = driver.HAND_BACK_SECONDS = NEVER
+prefetch.START_WITHIN_SECONDS = driver.MAX_PREFETCH_WAIT_SECONDS = NEVER
 
 # So would the share of all that happens by the clock.
 worker.WATCH_INTERVAL_SECONDS = driver.MAX_HEARTBEAT_SECONDS = NEVER

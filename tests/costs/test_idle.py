@@ -26,9 +26,9 @@ USUAL = {
     "store.operate.pause.read_pauses": 12,
     # Before 6.0, Django wraps each `bulk_create` in a transaction.
     "store.running.heartbeat.register_worker": 6 if django.VERSION >= (6, 0) else 18,
-    "store.latches.stranded_children._stranded_among": 1,
+    "store.latches.stranded_children._find_stranded_children": 1,
     "store.latches.stranded_children._end_of_batch": 1,
-    "amqp.reads.without_flush": 1,
+    "amqp.reads.find_sequences_without_job": 1,
     # The prune.
     "store.maintenance.retention.prune": 1,
     "store.maintenance.retention.prune_operations": 0.8,
@@ -67,7 +67,7 @@ class Idling:
         end = self.now + 60 * minutes - 0.001
         while self.now < end:
             self._heartbeat._beat()
-            self._timer.wait(self._heartbeat._interval)
+            self._timer.wait(self._heartbeat._beat_interval)
 
     def wait(self, timeout):
         """The poller works while the heartbeat waits."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from django_backwave.base.why_messages import WORDINGS
+from django_backwave.base.why_messages import REASON_TEMPLATES
 from django_backwave.monitoring.doctor_checks import CheckLimits
 from django_backwave.monitoring.doctor_checks.run_checks import all_check_groups
 from django_backwave.monitoring.rules import RULES
@@ -51,7 +51,7 @@ def test_every_rule_has_its_row_with_the_doctors_name_and_its_threshold() -> Non
 
 
 def test_every_code_of_why_has_its_entry() -> None:
-    assert entries("Why a job waits") == sorted({key.partition("/")[0] for key in WORDINGS})
+    assert entries("Why a job waits") == sorted({key.partition("/")[0] for key in REASON_TEMPLATES})
 
 
 def test_every_system_check_has_its_entry() -> None:
@@ -74,7 +74,7 @@ def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
 def test_every_log_line_has_its_entry() -> None:
     actions = (
         in_code(r'"action=(\w+)')
-        | in_code(r'OverrideNotice\(\s*"(\w+)"', "operations/*.py")
+        | in_code(r'LimitOverrideWarning\(\s*"(\w+)"', "operations/*.py")
         | {IMPOSSIBLE_TENANT}
     )
 
@@ -88,6 +88,6 @@ def test_every_note_of_a_log_line_is_explained() -> None:
 
 
 def test_every_likely_mistake_has_its_entry() -> None:
-    kinds = in_code(r'\b(?:mistakes\.warn|mistakes\.log|_warn_or_refuse)\(\s*"(\w+)"')
+    kinds = in_code(r'\b(?:mistakes\.warn|mistakes\.log|_warn_or_raise_invalid_shard)\(\s*"(\w+)"')
 
     assert entries("Likely mistakes") == sorted(f"kind={kind}" for kind in kinds)

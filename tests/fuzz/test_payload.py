@@ -7,7 +7,7 @@ import json
 import pytest
 from hypothesis import given
 
-from django_backwave.client.payload import encode_output, encode_result
+from django_backwave.client.payload import encode_mark_result, encode_output
 from django_backwave.core.jsontext import decode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 from tests.client.arguments.support import encode_arguments
@@ -29,7 +29,7 @@ def test_anything_else_is_refused_with_our_error_and_says_where(value):
         lambda: encode_arguments("shop.send", [value], {}),
         lambda: encode_arguments("shop.send", [], {"key": value}),
         lambda: encode_output("shop.send", value),
-        lambda: encode_result("shop.send", value),
+        lambda: encode_mark_result("shop.send", value),
     ):
         try:
             text = encode()

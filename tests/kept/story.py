@@ -46,7 +46,7 @@ def declare():
     """Declare the story's schedule, as the application's code does at each start."""
     from django_backwave.features.schedules import declared as declarations
 
-    origin = declarations.Origin(__name__, object(), at_startup=True)
+    origin = declarations.DeclarationOrigin(__name__, object(), at_startup=True)
     with mock.patch.object(declarations, "_find_origin", return_value=origin):
         django_backwave.schedule(step, "0 * * * *", name="kept-hourly", args=["hourly"])
 

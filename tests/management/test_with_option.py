@@ -6,7 +6,7 @@ import sys
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_backwave.management.with_option import parse_companion
+from django_backwave.management.with_option import parse_with_option
 
 
 @pytest.fixture(autouse=True)
@@ -16,7 +16,7 @@ def command_line(monkeypatch):
 
 
 def command(text, pythonpath=None):
-    return parse_companion(text, pythonpath=pythonpath, reloads=True).command
+    return parse_with_option(text, pythonpath=pythonpath, reloads=True).command
 
 
 @pytest.mark.parametrize("text", ["runserver 8001", "backwave_worker --queue reports"])

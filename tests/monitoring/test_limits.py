@@ -218,8 +218,10 @@ def test_a_first_job_that_starts_during_the_read_still_counts(monkeypatch):
     many(single, "aaa")
     start(queue="other")
     six_hours_old()
-    read = limits.gates_of_jobs
-    monkeypatch.setattr(limits, "gates_of_jobs", lambda *args, **kwargs: start() and read(*args, **kwargs))
+    read = limits.limit_states_for_jobs
+    monkeypatch.setattr(
+        limits, "limit_states_for_jobs", lambda *args, **kwargs: start() and read(*args, **kwargs)
+    )
 
     assert scrape()[series("single", "full")] == HOURS
 

@@ -11,7 +11,7 @@ from django_backwave.core.steps import StepRecord
 from django_backwave.core.work import AttemptKey
 from django_backwave.features.steps.store import marks
 from django_backwave.models import Job, Mark, Worker
-from django_backwave.models.worker import UnleasedHandler
+from django_backwave.models.worker import HandlerWithoutLease
 from django_backwave.monitoring import needs_attention, rules
 from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store.database import clock as database_clock
@@ -49,7 +49,7 @@ def report_progress(jobs):
 def put_step(job_id, name, *, done):
     worker = Job.objects.get(pk=job_id).worker
     step = StepRecord(name, "step", now(), done=done)
-    assert marks.put(step, AttemptKey(job_id, 1), worker=worker, using="default", now=now())
+    assert marks.write_step_mark(step, AttemptKey(job_id, 1), worker=worker, using="default", now=now())
 
 
 def announce(worker=WORKER, **options):
@@ -289,7 +289,7 @@ def test_a_low_queue_keeps_its_max_due_age(low, settings):
     [
         {"queues": ["high", "low"]},
         {"queues": ["low", "high"], "strict": True},
-        STRICT | {"concurrency": 1, "unleased": [UnleasedHandler(str(UUID(int=1)), "step", 20)]},
+        STRICT | {"concurrency": 1, "unleased": [HandlerWithoutLease(str(UUID(int=1)), "step", 20)]},
     ],
     ids=["not strict", "low comes first", "its slot is kept"],
 )

@@ -6,7 +6,7 @@ import pytest
 from django.db import OperationalError, connection, transaction
 
 from django_backwave import operations
-from django_backwave.client.notes import Notes
+from django_backwave.client.notes import AttemptAnnotations
 from django_backwave.core import tally as core
 from django_backwave.core.outcome import Released, Snoozed, Unroutable, timeout_outcome
 from django_backwave.core.tally import OTHER, Span, TallyKey, minute_of
@@ -95,7 +95,7 @@ def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row,
         job=job,
         report=ended,
         overdue=None,
-        notes=Notes(),
+        notes=AttemptAnnotations(),
         seconds=0.1,
         started_at=1,
         ended_at=1.1,
@@ -147,7 +147,10 @@ def test_neighbours_in_a_batch_are_told_apart(keeper):
             "claimed_at": worker_clock.monotonic(),
         }
         ends.append(
-            (Mock(job=job, report=report(job), overdue=None, notes=Notes(), **times), *send(report(job)))
+            (
+                Mock(job=job, report=report(job), overdue=None, notes=AttemptAnnotations(), **times),
+                *send(report(job)),
+            )
         )
     keeper.count_settled(ends, grace=GRACE)
     keeper.write()

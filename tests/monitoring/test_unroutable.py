@@ -28,7 +28,7 @@ def job(due_in, since=None, **columns):
 
 
 def found():
-    return [each[:4] for each in Metrics("default").handed_back]
+    return [each[:4] for each in Metrics("default").oldest_released_jobs]
 
 
 def test_each_queue_and_name_has_its_oldest_job(monkeypatch):
@@ -74,10 +74,10 @@ def test_many_queues_take_one_statement(django_assert_num_queries):
     for number in range(30):
         job(5, 100, queue=f"queue{number}")
     figures = Metrics("default")
-    assert (len(figures.queue_heads), figures.limited_queues) == (30, set())
+    assert (len(figures.ready_queues), figures.queues_with_lanes) == (30, set())
 
     with django_assert_num_queries(1):
-        assert len(figures.handed_back) == 30
+        assert len(figures.oldest_released_jobs) == 30
 
 
 def test_the_alarm_names_the_job_and_not_its_cause(superuser):

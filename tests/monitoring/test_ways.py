@@ -17,7 +17,7 @@ from django.test import Client
 
 from django_backwave import enqueue_many, operations, schedules, send_event, why
 from django_backwave.amqp import publish, receivers
-from django_backwave.base.why_messages import WORDINGS
+from django_backwave.base.why_messages import REASON_TEMPLATES
 from django_backwave.client import registry
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import DELIVER
@@ -36,7 +36,7 @@ from django_backwave.features.schedules import declared as declarations
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job, Latch, Schedule
-from django_backwave.models.worker import UnleasedHandler
+from django_backwave.models.worker import HandlerWithoutLease
 from django_backwave.monitoring.rules import RULES
 from django_backwave.store import tally
 from django_backwave.store.database import clock as time
@@ -122,7 +122,7 @@ PAUSED = "overview status doctor why max_paused"
 STOPPED = "overview doctor why max_paused"
 HUNG = "overview doctor why max_running"
 SLOT_KEPT = "overview doctor"
-KEPT = [UnleasedHandler("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
+KEPT = [HandlerWithoutLease("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
 
 
 def ended(outcome, **options):
@@ -136,7 +136,7 @@ def ended(outcome, **options):
 def in_a_step(kind, *, event=False):
     def make(scene):
         running, now = scene.running(job := waiter.enqueue()), time.read("default")
-        steps.put(
+        steps.write_step_mark(
             StepRecord("pause", kind, now, until=now + LATER), running.key, worker=WORKER, using="default"
         )
         end(running, Snoozed(LATER.total_seconds()))
@@ -259,7 +259,7 @@ def with_steps(finished_after):
         key = scene.running(job := waiter.enqueue()).key
         Job.objects.update(started_at=time.read("default"), timeout_seconds=None)
         at = time.add_seconds(time.read("default"), finished_after)
-        assert steps.put(
+        assert steps.write_step_mark(
             StepRecord("charge", "step", at, done=True), key, worker=WORKER, using="default", now=at
         )
         return scene.wait(job)
@@ -415,7 +415,7 @@ def consumer(**doing):
         monkeypatch = scene.fixture("monkeypatch")
         monkeypatch.setattr(receivers, "_receivers", {"payments": mock.Mock(database="default")})
         monkeypatch.setattr(
-            "django_backwave.management.commands.backwave_doctor.run_bridge_checks", lambda _: []
+            "django_backwave.management.commands.backwave_doctor.check_rabbitmq_and_outboxes", lambda _: []
         )
         scene.wait()
         if doing:
@@ -783,4 +783,4 @@ def test_every_rule_has_a_row():
 def test_every_cause_has_a_row():
     tried = {code for way in WAYS.values() for code in way.codes.split()}
 
-    assert {wording.partition("/")[0] for wording in WORDINGS} - NO_WAIT - ALSO_LATE == tried
+    assert {wording.partition("/")[0] for wording in REASON_TEMPLATES} - NO_WAIT - ALSO_LATE == tried

@@ -17,7 +17,7 @@ from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Lease, Tally
 from django_backwave.store.enqueue.enqueue import insert_many
-from django_backwave.store.reads.failures import error_path
+from django_backwave.store.reads.failures import error_class_expression
 from tests.factories import lapsed, new_job, second_connection
 from tests.monitoring import handlers
 from tests.monitoring.support import sums
@@ -44,7 +44,7 @@ MODULES = {"BACKWAVE_TEST_MODULES": "tests.monitoring.hurried tests.monitoring.h
 
 
 def history():
-    ends = Attempt.objects.values_list("outcome", error_path())
+    ends = Attempt.objects.values_list("outcome", error_class_expression())
     return Counter((outcome, short_class_name(path)) for outcome, path in ends)
 
 

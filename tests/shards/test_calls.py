@@ -427,7 +427,9 @@ def test_the_assertions_see_a_job_in_a_shards_outbox():
 def declare(task, name, occurrence="at", **options):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
-            declarations, "_find_origin", lambda: declarations.Origin("tests", name, at_startup=True)
+            declarations,
+            "_find_origin",
+            lambda: declarations.DeclarationOrigin("tests", name, at_startup=True),
         )
         return schedule(task, timedelta(hours=1), occurrence=occurrence, name=name, **options)
 

@@ -34,7 +34,7 @@ def test_nothing_of_production_runs_or_can_be_requeued_by_a_filter(settings, mon
     settings.BACKWAVE |= {"ON_DEAD_LETTER": "tests.store.latches.handlers.alert", "RABBITMQ": {}}
     monkeypatch.setattr(declared, "_declared", {})
     monkeypatch.setattr(
-        declared, "_find_origin", lambda: declared.Origin("shop.jobs", None, at_startup=False)
+        declared, "_find_origin", lambda: declared.DeclarationOrigin("shop.jobs", None, at_startup=False)
     )
     declared.schedule(where.using(database="eu"), "0 3 * * *")  # which no worker has seen yet
     with on_shard("eu"):

@@ -88,7 +88,7 @@ class Client(Person):
                 lane = job.lane or ""
                 try:
                     if job.after or job.sequence:
-                        insert = enqueue.insert_in_sequences if job.sequence else enqueue.insert_children
+                        insert = enqueue.insert_in_sequences if job.sequence else enqueue.insert_child_jobs
                         insert([job], using=ALIAS)
                     else:
                         enqueue.insert_one(job, using=ALIAS)

@@ -27,7 +27,7 @@ from django_backwave.store.enqueue import enqueue
 from django_backwave.store.maintenance import expire, retention
 from django_backwave.store.operate import actions
 from django_backwave.store.portable import settle as portable
-from django_backwave.store.postgres.complete import _complete_sql
+from django_backwave.store.postgres.complete import _atomic_success_sql
 from django_backwave.store.postgres.renew import _renew_sql
 from django_backwave.store.postgres.settle import _settle_sql
 from django_backwave.store.settle import atomic, settle
@@ -54,7 +54,7 @@ def _replaced(target: Any, name: str, new: Any) -> Broken:
 @contextmanager
 def _guard_without(*conditions: str) -> Iterator[None]:
     """Break the guard of PostgreSQL's own statements."""
-    caches, guard = (_complete_sql, _settle_sql, _renew_sql), fence.GUARD
+    caches, guard = (_atomic_success_sql, _settle_sql, _renew_sql), fence.GUARD
     for condition in conditions:
         assert condition in guard
         guard = guard.replace(condition, "")
@@ -159,7 +159,7 @@ def _commits_anyway() -> Iterator[None]:
         mock.patch.object(
             atomic, "_complete_or_raise_busy", _completes_anyway(atomic._complete_or_raise_busy)
         ),
-        mock.patch.object(atomic, "_passes_sqlite_fence", return_value=True),
+        mock.patch.object(atomic, "_holds_lease_if_sqlite", return_value=True),
     ):
         yield
 
@@ -229,7 +229,9 @@ SABOTAGES = [
         _replaced(
             portable,
             "fence",
-            SimpleNamespace(held_leases=_held_by_anybody, find_still_held=fence.find_still_held),
+            SimpleNamespace(
+                held_leases=_held_by_anybody, find_attempts_with_lease=fence.find_attempts_with_lease
+            ),
         ),
         ("sqlite",),
         first=(6, 0),
@@ -329,7 +331,7 @@ SABOTAGES = [
     Sabotage(
         "a worker never rests",
         ("runaway",),
-        _replaced(driver.Driver, "wake_at", lambda _, now: now),
+        _replaced(driver.Driver, "next_wake_time", lambda _, now: now),
         first=(7, 7),
     ),
     Sabotage("a scan fails", ("error",), _replaced(claim, "scan", _raises)),

@@ -12,7 +12,7 @@ from functools import partial
 
 from django_backwave.features.schedules.crontab import parse_rule
 from django_backwave.features.schedules.definition import Schedule
-from django_backwave.features.schedules.due_schedules import Timetable
+from django_backwave.features.schedules.due_schedules import SchedulePoller
 from django_backwave.features.schedules.store import enqueue as store
 from django_backwave.features.schedules.store import operate
 from tests.features.schedules.handlers import tick
@@ -57,7 +57,7 @@ class Keeper:
         self.draw = world.streams.of("keeper", *self.place)
         old = world.faults.happens("old-code", *self.place) is not None
         world.oracles.known.setdefault(OLD if old else EVERY["moved"], world.clock.seconds)
-        self.timetable = Timetable(code(old=old), using=ALIAS, random=self.draw.unit)
+        self.timetable = SchedulePoller(code(old=old), using=ALIAS, random=self.draw.unit)
         if old or world.faults.happens("kill", *self.place):
             world.at(self.draw.between(0, HORIZON - world.clock.seconds), partial(self.die, "killed"))
         if world.faults.happens("freeze", *self.place):

@@ -13,7 +13,7 @@ from unittest import mock
 
 from django.db import connections, transaction
 
-from django_backwave.client.notes import Notes
+from django_backwave.client.notes import AttemptAnnotations
 from django_backwave.core.outcome import (
     BUSY_CAUSE,
     NO_CONNECTION_CAUSE,
@@ -31,7 +31,7 @@ from django_backwave.models import Job, Mark
 from django_backwave.store.postgres import plan_cache
 from django_backwave.store.settle import atomic
 from django_backwave.worker.database import outages
-from django_backwave.worker.running.state import WorkerHost
+from django_backwave.worker.running.state import SharedAttemptSettings
 from tests.app.models import Entry
 from tests.simulation.database import ALIAS, STEP_LINE
 from tests.simulation.workload import HORIZON
@@ -109,7 +109,11 @@ class Handler:
     def __init__(self, process, execution, *, call, end, stopped):
         """``call`` makes a store call, ``end`` takes the outcome, ``stopped`` returns that of a stop."""
         self.process, self.execution, self.world = process, execution, process.world
-        self.host, self.switch, self.notes = WorkerHost(process.name, ALIAS), execution.switch, Notes()
+        self.host, self.switch, self.notes = (
+            SharedAttemptSettings(process.name, ALIAS),
+            execution.switch,
+            AttemptAnnotations(),
+        )
         self._call, self._end, self._stopped = call, end, stopped
         self._oracles = self.world.step_oracles
         self._lines = script(execution.spec, self.world.streams)
@@ -135,7 +139,7 @@ class Handler:
         counts = self.job.key, failures, max_attempts
         self.world.at(0.0, lambda: process.feed(FailuresRecounted(process.now(), *counts)), process)
 
-    def before_mark(self): ...
+    def before_step_is_recorded(self): ...
 
     def stop_if_requested(self):
         self._advanced = True

@@ -27,7 +27,7 @@ def free_all(ids, at, using):
     queries.jobs_by_id(ids, using).filter(state=WAITING).update(state=READY)
 
 
-def flag_nobody(ids, latches, *, using, real=add._flag_and_insert):
+def flag_nobody(ids, latches, *, using, real=add._mark_blocking_and_insert):
     real([], latches, using=using)
 
 
@@ -39,8 +39,8 @@ def flag_nobody(ids, latches, *, using, real=add._flag_and_insert):
         ("latch", "django_backwave.store.latches.unblock.free_children", free_all),
         ("latch", "django_backwave.store.latches.add.relatch_requeued_jobs", lambda *_, **__: None),
         ("latch", "django_backwave.store.latches.add.reblock_children", lambda *_, **__: None),
-        ("liveness", "django_backwave.store.latches.add._flag_and_insert", flag_nobody),
-        ("liveness", "django_backwave.store.latches.sweep._set_latching", lambda *_: None),
+        ("liveness", "django_backwave.store.latches.add._mark_blocking_and_insert", flag_nobody),
+        ("liveness", "django_backwave.store.latches.sweep._update_parent_flags", lambda *_: None),
         ("cancel", "django_backwave.store.latches.unblock.opens_latch", lambda *_: False),
     ],
 )

@@ -37,10 +37,10 @@ def first_violation(database, seeds):
 @pytest.mark.extra
 @pytest.mark.only_on("postgres")  # on SQLite nobody comes between the statements of a claim
 def test_the_oracle_notices_a_place_without_its_guard(database, monkeypatch):
-    guarded = postgres._start_sql
+    guarded = postgres._lease_from_lanes_sql
     monkeypatch.setattr(
         postgres,
-        "_start_sql",
+        "_lease_from_lanes_sql",
         lambda *args, **kwargs: guarded(*args, **kwargs).replace("AND p.fence = g.seen", ""),
     )
 

@@ -27,7 +27,9 @@ def test_no_job_overtakes_and_none_is_forgotten(database):
 @pytest.mark.extra
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
-    ("function", "oracle"), [("rejoin", "sequence"), ("_free_heads", "liveness")], ids=["overtaking", "stall"]
+    ("function", "oracle"),
+    [("rejoin_after_requeue", "sequence"), ("_unblock_first_jobs", "liveness")],
+    ids=["overtaking", "stall"],
 )
 def test_the_oracles_notice_a_fault(database, monkeypatch, function, oracle):
     monkeypatch.setattr(sequences, function, lambda *_, **__: 0)

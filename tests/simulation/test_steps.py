@@ -96,7 +96,7 @@ SABOTAGES = {
     "marks are not read": ("done", "django_backwave.features.steps.store.marks.load", lambda *_, **__: [], 0),
     "a requeue opens all steps": (
         "done",
-        "django_backwave.features.steps.store.marks.reopen_failed",
+        "django_backwave.features.steps.store.marks.reopen_failed_steps",
         reopen_all,
         11,
     ),

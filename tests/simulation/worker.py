@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django_backwave.client.context import StopSwitch
-from django_backwave.core.driver.dispatch import is_lanes_name
+from django_backwave.core.driver.dispatch import has_lanes_prefix
 from django_backwave.core.driver.driver import Driver, WorkerOptions
 from django_backwave.core.outcome import (
     BUSY_CAUSE,
@@ -226,7 +226,7 @@ class Process:
     def _plan_tick(self) -> None:
         self._ticks += 1
         number = self._ticks
-        wait = self.host.clock.until(self.driver.wake_at(self.now()))
+        wait = self.host.clock.until(self.driver.next_wake_time(self.now()))
         self.world.at(max(0.0, min(wait, 60.0)) + 1e-6, lambda: self._tick(number), self)
 
     def _tick(self, number: int) -> None:
@@ -244,7 +244,7 @@ class Process:
             case ExtendLease(key, lease_ends):
                 execution = self.executions.get(key)
                 if execution is not None:
-                    execution.switch.extend(lease_ends)
+                    execution.switch.extend_lease(lease_ends)
                     execution.lease_ends = lease_ends
                     self._check_belief(execution)
             case ReportOverdue():
@@ -507,7 +507,7 @@ class Process:
         if (
             isinstance(command, Settle)
             and isinstance(following, Claim)
-            and not is_lanes_name(following.queue)
+            and not has_lanes_prefix(following.queue)
         ):
             command, paused = self._commands.popleft()
             commands.append(command)
@@ -558,7 +558,7 @@ class Process:
     def _claim(self, command: Claim, call: Call) -> ClaimResult:
         self.world.limits.claiming.call = call
         request = ClaimRequest.from_command(command, lease=self.options.lease)
-        if is_lanes_name(command.queue):
+        if has_lanes_prefix(command.queue):
             # A real worker that has given a claim up runs no more of its code, and meanwhile makes others.
             lanes = self._new_lanes() if call.given_up else self._lanes
             if call.given_up:
@@ -578,7 +578,7 @@ class Process:
         while self.world.plan.graphs and self._latches.sweep(using=ALIAS).more:
             pass
         if self.world.plan.sequences:
-            sequences.Sweeper(thorough=True).sweep(using=ALIAS)
+            sequences.SequenceSweeper(thorough=True).sweep(using=ALIAS)
         if self.world.plan.steps and self._sent.sweep(using=ALIAS)[0]:
             self.world.saw("woken for an event by the sweep")
             self.world.at(0.0, partial(self.host.wake, None), self)

@@ -17,7 +17,7 @@ from django.db import connection
 
 from django_backwave.amqp import publish
 from django_backwave.amqp.store import inbox
-from django_backwave.core.bridge import received_id
+from django_backwave.core.bridge import received_message_id
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import Succeeded
@@ -31,7 +31,7 @@ from django_backwave.models import Attempt, Job, Pause
 from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import prepared_enqueues
-from django_backwave.store.enqueue.enqueue import insert_children, insert_many, insert_one
+from django_backwave.store.enqueue.enqueue import insert_child_jobs, insert_many, insert_one
 from django_backwave.store.enqueue.unique import keys
 from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.maintenance import retention
@@ -80,7 +80,7 @@ def one_occurrence():
 
 
 def child_of(job_id):
-    insert_children([new_job(after=(Parent(job_id),))], using="default", now=NOW)
+    insert_child_jobs([new_job(after=(Parent(job_id),))], using="default", now=NOW)
 
 
 def a_running_parent():
@@ -128,7 +128,7 @@ def transactions() -> dict[str, Transaction]:
 
     def ended():
         job = claimed(now=after(-9))
-        marks.begin_effect(job.key, "charge", worker=WORKER, using="default", now=after(-9))
+        marks.mark_effect_begun(job.key, "charge", worker=WORKER, using="default", now=after(-9))
         send(report(job), now=after(-9))
         return []
 
@@ -214,13 +214,13 @@ def transactions() -> dict[str, Transaction]:
             ended, lambda _: prune(keep_done=1.0, keep_dead=1.0, using="default", now=NOW)
         ),
         "operation: recorded": Transaction(
-            command, lambda given: prepared_enqueues.execute_command(given, using="default", now=NOW)
+            command, lambda given: prepared_enqueues.execute_prepared_enqueue(given, using="default", now=NOW)
         ),
         "resolve: tombstone written": Transaction(
             command, lambda given: prepared_enqueues.resolve(given, timeout=9.0, using="default", now=NOW)
         ),
         "prune: operations deleted": Transaction(
-            lambda: prepared_enqueues.execute_command(command(), using="default", now=NOW) and None,
+            lambda: prepared_enqueues.execute_prepared_enqueue(command(), using="default", now=NOW) and None,
             lambda _: retention.prune_operations(using="default", now=after(99_999)),
         ),
         "enqueue: latches written": Transaction(lambda: ready().pk, child_of),
@@ -236,7 +236,7 @@ def transactions() -> dict[str, Transaction]:
         "outgoing: row written": Transaction(
             lambda: None, lambda _: publish("orders", "paid", 1, sequence="a")
         ),
-        "receive: row written": Transaction(lambda: received_id("payments", "m1"), receive),
+        "receive: row written": Transaction(lambda: received_message_id("payments", "m1"), receive),
         "schedule: jobs written": Transaction(
             one_occurrence, lambda move: schedules.apply_updates([move], using="default")
         ),

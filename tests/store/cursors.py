@@ -10,7 +10,7 @@ from django.db.backends.utils import CursorWrapper
 from django_backwave.client.context import StopSwitch
 from django_backwave.core.outcome import Succeeded
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.factories import WORKER, claim
 
 
@@ -37,6 +37,6 @@ def execute(queue):
     for job in claim(queue, 10, worker=WORKER, lease=600, using="default"):
         switch = StopSwitch(lease_ends=math.inf, clock=float)
         report = Execution(
-            job, ResolvedHandler.for_name(job.name), WorkerHost(WORKER, "default"), switch, 0.0
+            job, ResolvedHandler.for_name(job.name), SharedAttemptSettings(WORKER, "default"), switch, 0.0
         ).run()
         assert isinstance(report.outcome, Succeeded), report.outcome

@@ -14,7 +14,7 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.states import WAITING
 from django_backwave.store.database import clock
-from django_backwave.store.reads.drain_failures import find_undone_job
+from django_backwave.store.reads.drain_failures import find_job_left_by_worker_fault
 from tests.factories import FAILED, claimed, ready, report, send
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
@@ -24,7 +24,7 @@ NAME = "shop.send_receipt"
 
 def left(serves=bool, **changes):
     values = {"names": [NAME], "unable": (), "closed": ()} | changes
-    return find_undone_job(serves, **values, using="default")
+    return find_job_left_by_worker_fault(serves, **values, using="default")
 
 
 def ended(outcome):

@@ -15,7 +15,7 @@ from django_backwave.models import Job, Lease
 from django_backwave.models.lease import LeaseManager, LeaseQuerySet
 from django_backwave.store import engines, fence
 from django_backwave.store.claim.release import release_unknown_leases
-from django_backwave.store.postgres.complete import _complete_sql
+from django_backwave.store.postgres.complete import _atomic_success_sql
 from django_backwave.store.postgres.renew import _renew_sql
 from django_backwave.store.postgres.settle import _settle_sql
 from django_backwave.store.running import heartbeat
@@ -53,7 +53,7 @@ def may_write(job: Claimed, worker: str) -> bool:
 
 
 def seems_held(job: Claimed, worker: str) -> bool:
-    return job.key in fence.find_still_held([job.key], worker, using="default", now=NOW)
+    return job.key in fence.find_attempts_with_lease([job.key], worker, using="default", now=NOW)
 
 
 Write = Callable[[Claimed, str], bool]
@@ -157,7 +157,7 @@ def test_each_condition_of_the_batch_guard_counts(monkeypatch, condition, write,
 @contextmanager
 def fresh_sql() -> Iterator[None]:
     """Build the batches' statements anew, and again afterwards."""
-    caches = (_complete_sql, _settle_sql, _renew_sql)
+    caches = (_atomic_success_sql, _settle_sql, _renew_sql)
     for cached in caches:
         cached.cache_clear()
     try:

@@ -10,7 +10,7 @@ from django.db import connection
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Key
-from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand, execute_command
+from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand, execute_prepared_enqueue
 from django_backwave.store.enqueue.unique import existing_jobs
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune
@@ -106,8 +106,8 @@ class TestPostgres:
 
     def test_a_prepared_enqueue_that_was_carried_out_asks_its_key_alone(self):
         command = EnqueueCommand(keyed("prepared"), "the work", after(300), after(600))
-        execute_command(command, using="default", now=NOW)
-        assert_quick(lambda: execute_command(command, using="default", now=NOW), KEY)
+        execute_prepared_enqueue(command, using="default", now=NOW)
+        assert_quick(lambda: execute_prepared_enqueue(command, using="default", now=NOW), KEY)
 
     def test_an_enqueue_reads_none_of_the_generations_that_have_ended(self):
         """One per minute, kept for a week."""

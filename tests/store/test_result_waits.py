@@ -20,7 +20,7 @@ from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.database.notify import JOB_ENDED_CHANNEL, Subscription
 from django_backwave.store.maintenance.expire import expire, expire_dead_worker, expire_waiting
 from django_backwave.store.operate import actions
-from django_backwave.store.result_waits import MAX_LISTENERS, EndListener, mark_awaited
+from django_backwave.store.result_waits import MAX_LISTENERS, JobEndListener, mark_awaited
 from django_backwave.store.settle.atomic import CompletionState, atomic_job_transaction
 from django_backwave.store.settle.settle import settle_and_claim
 from tests.factories import (
@@ -258,7 +258,7 @@ class TestMark:
 @contextmanager
 def ears():
     """Give a list, and close what is in it at the end."""
-    held: list[EndListener] = []
+    held: list[JobEndListener] = []
     try:
         yield held
     finally:
@@ -279,7 +279,7 @@ def connections_that_listen():
 class TestEars:
     def test_it_hears_of_its_job_and_of_no_other(self):
         with ears() as held:
-            held.append(ear := EndListener.try_open("default"))
+            held.append(ear := JobEndListener.try_open("default"))
             mine, other = wanted(claimed()), wanted(claimed())
             send(report(other))
             wait_until(lambda: not ear.has_received_end(mine.job_id))
@@ -289,7 +289,7 @@ class TestEars:
     def test_another_jobs_end_does_not_wake_it(self):
         """It waits for as long as it was told, and is not woken by what others wait for."""
         with ears() as held:
-            held.append(ear := EndListener.try_open("default"))
+            held.append(ear := JobEndListener.try_open("default"))
             other = wanted(claimed())
             send(report(other))
             began = threading.Event()
@@ -300,13 +300,13 @@ class TestEars:
     def test_there_are_so_many_and_no_more(self):
         """The others look from time to time; what is closed makes room."""
         with ears() as held:
-            held += [EndListener.try_open("default") for _ in range(MAX_LISTENERS)]
-            assert EndListener.try_open("default") is None
+            held += [JobEndListener.try_open("default") for _ in range(MAX_LISTENERS)]
+            assert JobEndListener.try_open("default") is None
             held[0].close()
             held[0].close()  # as often as you like
-            held.append(EndListener.try_open("default"))
+            held.append(JobEndListener.try_open("default"))
             assert held[-1] is not None
-            assert EndListener.try_open("default") is None
+            assert JobEndListener.try_open("default") is None
         wait_until(lambda: connections_that_listen() == 0)
 
     def test_one_that_cannot_connect_takes_no_room(self, monkeypatch):
@@ -316,16 +316,16 @@ class TestEars:
         monkeypatch.setattr(result_waits.notify, "Subscription", refuse)
         for _ in range(MAX_LISTENERS + 1):
             with pytest.raises(OSError, match="no route"):
-                EndListener.try_open("default")
+                JobEndListener.try_open("default")
         monkeypatch.undo()
         with ears() as held:
-            held.append(EndListener.try_open("default"))
+            held.append(JobEndListener.try_open("default"))
             assert held[0] is not None
 
     def test_it_is_no_connection_of_this_thread(self):
         """The thread's own can be closed, and a pool is left alone."""
         with ears() as held:
-            held.append(ear := EndListener.try_open("default"))
+            held.append(ear := JobEndListener.try_open("default"))
             job = wanted(claimed())
             connection.close()
             send(report(job))

@@ -226,7 +226,7 @@ def thread() -> str:
 @job(takes_context=True, timeout=30, lease=5)
 def slow(context: JobContext, seconds: float, then: str = "return") -> str:
     """Take long."""
-    moving = clock.current()
+    moving = clock.current_virtual_clock()
     assert moving is not None
     moving.advance(seconds=seconds)
     if then == "look":
@@ -239,7 +239,7 @@ def slow(context: JobContext, seconds: float, then: str = "return") -> str:
 @job(takes_context=True, atomic=True, lease=5)
 def slow_and_atomic(context: JobContext, fails: bool) -> None:
     """Take long within a transaction."""
-    moving = clock.current()
+    moving = clock.current_virtual_clock()
     assert moving is not None
     moving.advance(minutes=10)
     Entry.objects.create(key="slow", value="")
@@ -251,7 +251,7 @@ def slow_and_atomic(context: JobContext, fails: bool) -> None:
 def cancelled_meanwhile(context: JobContext) -> None:
     """Be cancelled while it runs, and learn of it."""
     context.task_result.cancel()
-    moving = clock.current()
+    moving = clock.current_virtual_clock()
     assert moving is not None
     moving.advance(seconds=1)
     context.raise_if_stopped()
@@ -261,7 +261,7 @@ def cancelled_meanwhile(context: JobContext) -> None:
 async def cancelled_in_a_coroutine(context: JobContext) -> None:
     """Be cancelled while it runs: the task is cancelled at its next await."""
     await context.task_result.acancel()
-    moving = clock.current()
+    moving = clock.current_virtual_clock()
     assert moving is not None
     await sync_to_async(moving.advance)(seconds=1)
     for _ in range(3):

@@ -6,4 +6,4 @@ That is a handler that keeps the database to itself, and a server that does not 
 from django_backwave.worker import watchdog
 
 watchdog.WRITE_LOCK_GRACE_SECONDS = 1.5
-watchdog.SILENCE_MARGIN_SECONDS = 2.0
+watchdog.UNRESPONSIVE_MARGIN_SECONDS = 2.0

@@ -9,4 +9,4 @@ from django_backwave.core.driver import driver, prefetch
 from tests.worker.settings import *  # noqa: F403
 
 prefetch.START_WITHIN_SECONDS = 10.0
-driver.HAND_BACK_SECONDS = float(os.environ.get("BACKWAVE_TEST_PATIENCE", "300"))
+driver.MAX_PREFETCH_WAIT_SECONDS = float(os.environ.get("BACKWAVE_TEST_PATIENCE", "300"))

@@ -16,7 +16,7 @@ from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import Cancelled, Failed, Succeeded
 from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.client import hooks
 from tests.core.bench import claimed
 
@@ -37,7 +37,7 @@ def attempt(monkeypatch, settings):
         execution = Execution(
             job,
             ResolvedHandler.for_name(job.name),
-            WorkerHost("host:1:a", "default", around=around_hooks()),
+            SharedAttemptSettings("host:1:a", "default", around=around_hooks()),
             switch,
             claimed_at=0.0,
         )

@@ -86,7 +86,7 @@ def _nobody_is_left():
         return {name for name in names if not name.startswith("asyncio")}
 
     wait_until(lambda: not left(), what=left)
-    assert awaited._free_listeners._value == awaited.MAX_LISTENERS
+    assert awaited._listener_semaphore._value == awaited.MAX_LISTENERS
 
 
 class TestOnEveryDatabase:
@@ -254,7 +254,7 @@ class TestWithoutNotification:
         assert Job.objects.get().awaited is None
 
     def test_who_finds_no_room_to_listen_looks(self, tmp_path, monkeypatch):
-        monkeypatch.setattr(awaited.EndListener, "try_open", lambda _: None)
+        monkeypatch.setattr(awaited.JobEndListener, "try_open", lambda _: None)
         with worker():
             held = started(tmp_path / "held")
             with waiters(held.job) as [answer]:

@@ -24,7 +24,7 @@ from django_backwave.worker.database import outages, reset, session_changes
 from django_backwave.worker.database.sessions import configure_worker_connection
 from django_backwave.worker.running.coroutines import _TrackingExecutor
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from django_backwave.worker.running.threads import HandlerThreads
 from tests.app.models import Entry
 from tests.core.bench import claimed
@@ -53,7 +53,7 @@ class Thread:
         """Run a handler and return its outcome, once the thread is done with the cleaning up."""
         self._tasks["handler"] = BackWaveTask.unchecked(func=handler, job_name="handler", **options)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        job, host = claimed(name="handler"), WorkerHost("host:1:a", "default")
+        job, host = claimed(name="handler"), SharedAttemptSettings("host:1:a", "default")
         self._threads.submit(Execution(job, ResolvedHandler.for_name(job.name), host, switch, claimed_at=0.0))
         return self._reports.get(timeout=PATIENCE).outcome
 
@@ -261,7 +261,7 @@ def test_handlers_follow_the_poller_to_a_new_connection(thread):
     for reconnects in (False, False, True):
         if reconnects:
             poller.close()
-        failover.connect_and_check(poller)
+        failover.connect_and_detect_failover(poller)
         thread.run(remember(seen, raw_connection))
 
     assert seen[0] is seen[1] is not seen[2]
@@ -291,7 +291,7 @@ def test_a_connection_without_a_successor_stays_if_it_takes_writes(thread, monke
 
     with monkeypatch.context() as patch:
         patch.setitem(connections.settings["default"], "PORT", free_port())
-        module.mark_suspect_before(time.monotonic())
+        module.expire_connections_opened_before(time.monotonic())
         thread.run(remember(seen, lambda: connection.connection))
 
     assert seen[1] is (None if read_only else seen[0])

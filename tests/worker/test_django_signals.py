@@ -30,7 +30,7 @@ from django_backwave.worker import clock, django_signals
 from django_backwave.worker import reporter as reporter_module
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry
 from tests.core.bench import claimed
 from tests.factories import NOW, WORKER, lapsed, row
@@ -86,7 +86,7 @@ def run(monkeypatch, reporter):
         execution = Execution(
             job,
             ResolvedHandler.for_name(job.name),
-            WorkerHost("host:1:a", "default"),
+            SharedAttemptSettings("host:1:a", "default"),
             switch,
             claimed_at=0.0,
             on_started=reporter.report_started,
@@ -212,7 +212,7 @@ def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(
     execution = Execution(
         job,
         ResolvedHandler.for_name(job.name),
-        WorkerHost("host:1:a", "default"),
+        SharedAttemptSettings("host:1:a", "default"),
         switch,
         claimed_at=now - 20,
     )
@@ -419,7 +419,7 @@ def test_who_hears_of_starts_is_asked_once_for_each_claim(run, reporter, only_ha
         starts.append(given)
 
     only_handler(logging.ERROR)
-    reporter.check_receivers()
+    reporter.refresh_start_receivers_flag()
     task_started.connect(receive)
     request.addfinalizer(lambda: task_started.disconnect(receive))
     execution = run(fine)
@@ -427,7 +427,7 @@ def test_who_hears_of_starts_is_asked_once_for_each_claim(run, reporter, only_ha
 
     second = Reporter()
     second.start()
-    second.check_receivers()
+    second.refresh_start_receivers_flag()
     second.report_started(execution)
     second.stop(5.0)
 
@@ -515,7 +515,11 @@ def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, reporter, caplog
         job = claimed(name=NAME, attempt=1, max_attempts=1)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         execution = Execution(
-            job, ResolvedHandler.for_name(job.name), WorkerHost("host:1:a", "default"), switch, claimed_at=0.0
+            job,
+            ResolvedHandler.for_name(job.name),
+            SharedAttemptSettings("host:1:a", "default"),
+            switch,
+            claimed_at=0.0,
         )
         execution.run()
         reporter.report_settled([(execution, SettleVerdict.APPLIED)], grace=0.0)

@@ -25,7 +25,7 @@ from django_backwave.core.outcome import (
 from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.errors import MAX_MESSAGE_LENGTH, MAX_TRACEBACK_LENGTH
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.core.bench import claimed
 
 NAME = "shop.send_receipt"
@@ -46,7 +46,11 @@ def attempt(monkeypatch):
         name = options.get("job_name", NAME)
         job = claimed(name=name, payload=payload, timeout_seconds=timeout_seconds)
         return Execution(
-            job, ResolvedHandler.for_name(job.name), WorkerHost("host:1:a", "default"), switch, claimed_at=0.0
+            job,
+            ResolvedHandler.for_name(job.name),
+            SharedAttemptSettings("host:1:a", "default"),
+            switch,
+            claimed_at=0.0,
         ).run()
 
     return run
@@ -90,7 +94,7 @@ def test_a_reason_that_comes_while_an_async_handler_is_being_placed_cancels_it()
 
     switch = Placed(lease_ends=60.0, clock=lambda: 0.0)
     attempt = Execution(
-        claimed(), ResolvedHandler(None), WorkerHost("host:1:a", "default"), switch, claimed_at=0.0
+        claimed(), ResolvedHandler(None), SharedAttemptSettings("host:1:a", "default"), switch, claimed_at=0.0
     )
     attempt.request_stop(StopReason.CANCEL)
 
@@ -375,7 +379,11 @@ def test_an_unknown_name_is_no_failure(attempt, monkeypatch):
     job = claimed(name="shop.gone")
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     report = Execution(
-        job, ResolvedHandler.for_name(job.name), WorkerHost("host:1:a", "default"), switch, claimed_at=0.0
+        job,
+        ResolvedHandler.for_name(job.name),
+        SharedAttemptSettings("host:1:a", "default"),
+        switch,
+        claimed_at=0.0,
     ).run()
 
     assert report.outcome == Unroutable("no handler here is named 'shop.gone'")

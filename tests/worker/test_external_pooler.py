@@ -10,7 +10,7 @@ from django.db import OperationalError, connections, transaction
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Worker
 from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.store.result_waits import EndListener
+from django_backwave.store.result_waits import JobEndListener
 from django_backwave.worker.database import sessions
 from tests.app.models import Entry
 from tests.features.runners import support as runners
@@ -36,7 +36,7 @@ def server():
 @pytest.fixture
 def pooler(server, monkeypatch):
     """Give a pooler before a server, which has the aliases "direct" and, by the pooler, "pooled"."""
-    monkeypatch.setattr(sessions, "_routes", {})
+    monkeypatch.setattr(sessions, "_pooler_infos", {})
     with Proxy(server.port) as proxy, alias_on(server, "direct"), alias_on(server, "pooled"):
         proxy.refuse(b"\0options\0", answer=b"E" + struct.pack("!I", len(FIELDS) + 4) + FIELDS)
         connections["pooled"].close()
@@ -46,8 +46,8 @@ def pooler(server, monkeypatch):
 
 @pytest.mark.usefixtures("pooler")
 def test_its_refusal_is_found_out_by_trial():
-    assert not sessions.detect_route("direct").pooled
-    assert sessions.detect_route("pooled").pooled
+    assert not sessions.detect_pooler_info("direct").pooled
+    assert sessions.detect_pooler_info("pooled").pooled
 
 
 @pytest.mark.usefixtures("pooler")
@@ -55,7 +55,7 @@ def test_a_server_that_is_out_of_reach_says_nothing_of_a_pooler():
     connections["pooled"].settings_dict["PORT"] = 1
 
     with pytest.raises(OperationalError):
-        sessions.detect_route("pooled")
+        sessions.detect_pooler_info("pooled")
 
 
 def test_the_worker_works_without(server, pooler):
@@ -79,7 +79,7 @@ def test_nobody_listens_through_pgbouncer(server, tmp_path, ignored):
             process.wait_for("action=notify_unavailable", "error=pooler", 'BACKWAVE["NOTIFY"]')
             wait_for_state(enqueue("write", "/dev/null", "polled", using="pooled"), JobState.SUCCEEDED)
             with pytest.raises(OperationalError, match="behind a pooler"):
-                EndListener.try_open("pooled")
+                JobEndListener.try_open("pooled")
 
             assert ask("pooled", "SELECT pg_listening_channels()") == []
             assert process.said("action=pooler_found")

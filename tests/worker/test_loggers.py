@@ -47,6 +47,6 @@ def test_a_module_that_does_it_at_its_import(tmp_path):
 def test_a_logger_that_was_disabled_from_the_start_stays_so(monkeypatch):
     monkeypatch.setattr(logging.getLogger("django.tasks"), "disabled", True)
 
-    LoggerGuard().restore(list)
+    LoggerGuard().reenable_loggers(list)
 
     assert logging.getLogger("django.tasks").disabled

@@ -84,7 +84,9 @@ class TestBacklog:
 
         monkeypatch.setattr(retention, "prune", two)
         monkeypatch.setattr(retention, "BATCH_SIZE", 2)
-        monkeypatch.setattr(SharedConnection, "_take_turn", lambda _: False)  # no worker would close it
+        monkeypatch.setattr(
+            SharedConnection, "_acquire_connection", lambda _: False
+        )  # no worker would close it
         return threads
 
     def in_other_threads(self, monkeypatch, do):

@@ -22,7 +22,7 @@ from django_backwave.worker import heartbeat, poller
 from django_backwave.worker.processes import dead_workers
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry
 from tests.factories import STRANGER, WORKER, claimed, row, send
 from tests.processes import PATIENCE
@@ -43,7 +43,9 @@ def execution_of(monkeypatch):
         task = BackWaveTask.unchecked(func=handler, job_name=job.name, takes_context=True)
         monkeypatch.setattr(registry, "resolve", {job.name: task}.get)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        return Execution(job, ResolvedHandler.for_name(job.name), WorkerHost(WORKER, "default"), switch, 0.0)
+        return Execution(
+            job, ResolvedHandler.for_name(job.name), SharedAttemptSettings(WORKER, "default"), switch, 0.0
+        )
 
     return make
 
@@ -157,7 +159,7 @@ class TestReporter:
 
 
 def test_a_drain_that_cannot_be_checked_does_not_count_as_complete(monkeypatch, caplog):
-    monkeypatch.setattr(poller, "find_undone_job", Mock(side_effect=OUTAGE))
+    monkeypatch.setattr(poller, "find_job_left_by_worker_fault", Mock(side_effect=OUTAGE))
     with idle_worker(drain=True) as worker:
         reporter = worker._runtime.reporter
         reporter.start()

@@ -330,11 +330,11 @@ def test_behind_a_pooler_the_next_client_of_the_session_is_not_hit(tmp_path):
 def test_a_transaction_of_the_workers_own_ends_by_itself_without_start_up_parameters():
     if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
         sql, expected = "SELECT @@wait_timeout", sessions.MAX_STATEMENT_SECONDS
-        with session(own=sessions.ConnectionRoute()) as own:
+        with session(own=sessions.PoolerInfo()) as own:
             assert query(own, sql=sql) == expected
         return
     job = ready()
-    with session(own=sessions.ConnectionRoute(pooled=True)) as own:
+    with session(own=sessions.PoolerInfo(pooled=True)) as own:
         own.set_autocommit(False)
         query(own, sql=f"SELECT state FROM {Job._meta.db_table} FOR UPDATE")  # noqa: S608
 
@@ -384,7 +384,7 @@ class TestKeepalives:
                         client.send(bytes(65536))
 
                 def is_probing():
-                    assert not system.is_unacknowledged(client, seconds=0)
+                    assert not system.has_unacknowledged_data(client, seconds=0)
                     backoff = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[4]
                     return backoff >= 3
 

@@ -16,7 +16,7 @@ from django_backwave.core.outcome import Succeeded, Unroutable
 from django_backwave.core.states import JobState
 from django_backwave.store.operate.actions import requeue
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.core.bench import claimed
 from tests.factories import ready
 from tests.processes import journal
@@ -51,7 +51,11 @@ def attempt(monkeypatch):
         job = claimed(name=NAME, payload=payload, schema=of_job)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         execution = Execution(
-            job, ResolvedHandler.for_name(job.name), WorkerHost("host:1:a", "default"), switch, claimed_at=0.0
+            job,
+            ResolvedHandler.for_name(job.name),
+            SharedAttemptSettings("host:1:a", "default"),
+            switch,
+            claimed_at=0.0,
         )
         return asyncio.run(execution.arun()) if inspect.iscoroutinefunction(function) else execution.run()
 

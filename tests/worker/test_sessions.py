@@ -21,7 +21,7 @@ TENANT = "-c search_path=tenant"
 @pytest.fixture
 def tenant(monkeypatch):
     """Make a second schema with our tables."""
-    monkeypatch.setattr(sessions, "_routes", {})
+    monkeypatch.setattr(sessions, "_pooler_infos", {})
     ask("default", "CREATE SCHEMA tenant")
     for table in (model._meta.db_table for model in MODELS):
         ask("default", f"CREATE TABLE tenant.{table} (LIKE {table} INCLUDING ALL)")
@@ -50,7 +50,7 @@ def test_our_parameters_go_behind_those_of_a_service_file(tenant, tmp_path, monk
     monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
     monkeypatch.setitem(connection.settings_dict["OPTIONS"], "service", "shop")
 
-    sessions.detect_route("default")
+    sessions.detect_pooler_info("default")
 
     with sessions.second_connection("default", lease=60.0) as ours:
         assert ask(ours, "SHOW search_path") + ask(ours, "SHOW statement_timeout") == ["tenant", "30s"]

@@ -171,7 +171,7 @@ def stop_cleanly(process):
 
 
 def test_the_default_stop_is_planned_to_end_before_a_hosts_kill_at_the_thirtieth_second():
-    assert max_stop_seconds(WorkerOptions().shutdown_timeout) + supervisor.MIN_HAND_BACK_SECONDS < 30
+    assert max_stop_seconds(WorkerOptions().shutdown_timeout) + supervisor.MIN_JOB_RELEASE_SECONDS < 30
 
 
 @alone_or_supervised
@@ -225,7 +225,7 @@ from django.db.backends.signals import connection_created
 
 from django_backwave.worker.processes import supervisor
 
-supervisor.MAX_HAND_BACK_SECONDS = 600
+supervisor.MAX_JOB_RELEASE_SECONDS = 600
 
 
 def log_in_slowly(**_):
@@ -253,7 +253,7 @@ def test_a_stop_does_not_wait_for_a_database_that_is_out_of_reach(tmp_path, serv
     endless_waits = """
 from django_backwave.worker.processes import dead_workers, supervisor
 
-supervisor.MAX_HAND_BACK_SECONDS = dead_workers.UNRESPONSIVE_SECONDS = 600
+supervisor.MAX_JOB_RELEASE_SECONDS = dead_workers.UNRESPONSIVE_SECONDS = 600
 """
     (project := Project(tmp_path)).write("shop/models.py", endless_waits)
     options = {"BACKWAVE_TEST_OPTIONS": json.dumps({"connect_timeout": 600, "tcp_user_timeout": 600_000})}

@@ -175,7 +175,10 @@ def test_a_second_signal_kills_the_program_with_its_children(project):
 @on_linux
 @pytest.mark.extra
 def test_a_program_that_ignores_sigterm_is_killed_in_the_end(project):
-    hurry = "from django_backwave.worker.processes import companion_programs\ncompanions.KILL_AFTER_SECONDS = 0.2\n"
+    hurry = (
+        "from django_backwave.worker.processes import companion_programs\n"
+        "companion_programs.KILL_AFTER_SECONDS = 0.2\n"
+    )
     project.write("config/settings.py", FILES["config/settings.py"] + hurry)
     with project.manage("backwave_worker", "--reload", "--with", DEAF) as process:
         pid = program(process)

@@ -2,4 +2,4 @@
 
 from django_backwave.worker import watchdog
 
-watchdog.SILENCE_MARGIN_SECONDS = 3600.0
+watchdog.UNRESPONSIVE_MARGIN_SECONDS = 3600.0

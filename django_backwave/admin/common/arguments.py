@@ -27,10 +27,14 @@ from django_backwave.admin.common.number_fields import (
 )
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
-from django_backwave.client.arguments.coercion import Shape, is_concrete_model, parameter_shapes
-from django_backwave.client.arguments.declared_classes import classes_named
+from django_backwave.client.arguments.coercion import (
+    AnnotationShape,
+    is_concrete_model,
+    parse_parameter_annotations,
+)
+from django_backwave.client.arguments.declared_classes import declared_classes_named
 from django_backwave.client.arguments.decode import TagDecoder
-from django_backwave.client.arguments.scalars import scalar_of
+from django_backwave.client.arguments.scalars import codec_for_class
 from django_backwave.client.arguments.type_hints import Hint
 from django_backwave.client.arguments.type_tags import OBJECT, Call, escape_tags, has_tags, unescape_tags
 from django_backwave.client.jobs import BackWaveTask
@@ -118,7 +122,7 @@ class ArgumentField(forms.CharField):
     returns that value without parsing the text, so that no precision or type is lost.
     """
 
-    def __init__(self, task: BackWaveTask, parameter: Parameter, shape: Shape, stored: Any) -> None:
+    def __init__(self, task: BackWaveTask, parameter: Parameter, shape: AnnotationShape, stored: Any) -> None:
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         has_default = parameter.default is not parameter.empty
         super().__init__(label=str(parameter.replace(default=parameter.empty)).split(":")[0], required=False)
@@ -126,9 +130,9 @@ class ArgumentField(forms.CharField):
         self._is_optional = bool(is_optional) and not is_variadic
         takes_none = self._is_optional and not has_default
         if parameter.annotation is parameter.empty and has_default:
-            shape = _shape_of_default(task, parameter.default, stored)
+            shape = _infer_type_from_default(task, parameter.default, stored)
         shape.takes_none |= self._is_optional
-        self.is_typed = bool(kinds := shape.all_kinds()) and not kinds & {object, Any, list, dict}
+        self.is_typed = bool(kinds := shape.all_classes()) and not kinds & {object, Any, list, dict}
         self._stored, self._value_if_blank = stored, None if takes_none else _OMITTED
         is_decorated = hasattr(task.func, "__wrapped__")  # its decorator may supply a missing argument
         self._is_required = not (is_variadic or has_default or takes_none or is_decorated)
@@ -137,8 +141,8 @@ class ArgumentField(forms.CharField):
             self._placeholder = json.dumps(stored)
         self.initial = ""
         self._parse: Callable[[str], Any] = str
-        self._literals = shape.literals if shape.kinds == set(map(type, shape.literals)) else []
-        if (kind := None if is_variadic else _simple_field_type(task, shape)) is None:
+        self._literals = shape.literals if shape.classes == set(map(type, shape.literals)) else []
+        if (kind := None if is_variadic else _type_with_dedicated_field(task, shape)) is None:
             self._set_up_as_json(task, parameter, shape)
         else:
             self._set_up_for_type(task, kind)
@@ -154,7 +158,9 @@ class ArgumentField(forms.CharField):
         if kind is bool:
             self._set_up_as_choice({"True": True, "False": False}, value)
         elif issubclass(kind, Enum):
-            is_storable = objects.passes_as_json(kind) or kind in classes_named(task, kind.__qualname__)
+            is_storable = objects.is_json_compatible_class(kind) or kind in declared_classes_named(
+                task, kind.__qualname__
+            )
             self._set_up_as_choice({each.name: each for each in kind if is_storable}, value)
             if not is_storable:
                 text = _("To choose another value here, annotate this parameter with %(name)s.")
@@ -187,18 +193,18 @@ class ArgumentField(forms.CharField):
             clean_input(text)
         )
 
-    def _set_up_as_json(self, task: BackWaveTask, parameter: Parameter, shape: Shape) -> None:
+    def _set_up_as_json(self, task: BackWaveTask, parameter: Parameter, shape: AnnotationShape) -> None:
         examples: dict[Any, Any] = {parameter.VAR_POSITIONAL: [3, "pdf"], parameter.VAR_KEYWORD: {"size": 3}}
         field = JSONField("", examples.get(parameter.kind, "pdf"))
-        kinds = shape.all_kinds(with_keys=False)
+        kinds = shape.all_classes(with_keys=False)
         needs_tags = bool(kinds) and not task.json_only and all(map(_needs_type_tag, kinds))
         self.widget, self.help_text = field.widget, field.help_text
         if needs_tags or has_tags(self._stored):
             self.help_text = TYPE_TAGS_HELP
-        for kind in filter(is_dataclass, shape.kinds if needs_tags else ()):
+        for kind in filter(is_dataclass, shape.classes if needs_tags else ()):
             example = {OBJECT: [kind.__qualname__, dict.fromkeys(objects.field_names(kind), "…")]}
             self.help_text = _("JSON, such as {}").format(json.dumps(example, ensure_ascii=False))
-        if shape.inside and not (shape.kinds or needs_tags):
+        if shape.nested and not (shape.classes or needs_tags):
             self.help_text = _("JSON, such as {}").format("[…]" if shape.is_list else '{"…": …}')
         if self._stored is not _OMITTED:
             shown = self._stored if task.json_only else escape_tags(self._stored)
@@ -222,12 +228,16 @@ class ArgumentField(forms.CharField):
         if self._stored is not _OMITTED and not self.has_changed(self.initial, value):
             return self._stored
         if text := _normalize_newlines(super().clean(value)):
-            return None if text == "None" and self._is_optional else self._check_literal(self._parse(text))
+            return (
+                None
+                if text == "None" and self._is_optional
+                else self._validate_literal_choice(self._parse(text))
+            )
         if self._is_required:
             raise ValidationError(self.error_messages["required"])
         return self._value_if_blank
 
-    def _check_literal(self, value: Any) -> Any:
+    def _validate_literal_choice(self, value: Any) -> Any:
         if self._literals and value not in (*self._literals, None):
             words = ", ".join(map(str, self._literals))
             raise ValidationError(_("Choose one of: %(words)s."), params={"words": words})
@@ -243,7 +253,7 @@ class HandlerArgumentsForm(forms.Form):
 
     def __init__(self, data: Any, task: BackWaveTask, original_call: Call | None, **options: Any) -> None:
         super().__init__(data, **options)
-        signature, shapes, stored = registry.signature(task), parameter_shapes(task), {}
+        signature, shapes, stored = registry.signature(task), parse_parameter_annotations(task), {}
         if original_call is not None:
             try:
                 stored = signature.bind(*original_call.args, **original_call.kwargs).arguments
@@ -253,14 +263,16 @@ class HandlerArgumentsForm(forms.Form):
         for name, each in self._parameters.items():
             value = stored.get(name, _OMITTED)
             value = list(value) if isinstance(value, tuple) else value
-            self.fields[f"arg_{name}"] = ArgumentField(task, each, shapes.get(name, Shape()), value)
+            self.fields[f"arg_{name}"] = ArgumentField(task, each, shapes.get(name, AnnotationShape()), value)
 
     def clean(self) -> None:
         """Set ``self.call`` to the entered arguments, or to the copied job's if no field was edited."""
         if not self.errors:
             is_edited = any(name != "token" for name in self.changed_data)
             self.call = (
-                self._call_from_fields() if self._original_call is None or is_edited else self._original_call
+                self._build_call_from_fields()
+                if self._original_call is None or is_edited
+                else self._original_call
             )
 
     @property
@@ -269,7 +281,7 @@ class HandlerArgumentsForm(forms.Form):
         edited = (self.fields[name] for name in self.changed_data)
         return any(isinstance(field, ArgumentField) and not field.is_typed for field in edited)
 
-    def _call_from_fields(self) -> Call:
+    def _build_call_from_fields(self) -> Call:
         """Build the handler's args and kwargs from the cleaned fields.
 
         An argument is passed by keyword, unless it or a later argument can only be passed by position.
@@ -290,26 +302,26 @@ class HandlerArgumentsForm(forms.Form):
         return Call(args, kwargs)
 
 
-def _shape_of_default(task: BackWaveTask, default: Any, stored: Any) -> Shape:
+def _infer_type_from_default(task: BackWaveTask, default: Any, stored: Any) -> AnnotationShape:
     """Guess the type of an unannotated parameter from its default value.
 
     Return an empty Shape, which accepts any JSON, if that type has no dedicated form field, or if the
     argument of the job that is being copied has a different type.
     """
-    shape = Shape().add(Hint(type(default)))
-    kind = _simple_field_type(task, shape)
+    shape = AnnotationShape().add(Hint(type(default)))
+    kind = _type_with_dedicated_field(task, shape)
     is_other = type(stored) in _JSON_TYPES and kind in _JSON_TYPES and type(stored) is not kind
-    return Shape() if kind is None or is_other else shape
+    return AnnotationShape() if kind is None or is_other else shape
 
 
-def _simple_field_type(task: BackWaveTask, shape: Shape) -> type | None:
+def _type_with_dedicated_field(task: BackWaveTask, shape: AnnotationShape) -> type | None:
     """Return the parameter's type if it allows only one type, and that type has a dedicated form field.
 
     Otherwise return None, and the argument is entered as JSON.
     """
-    if len(shape.kinds) != 1 or shape.inside:
+    if len(shape.classes) != 1 or shape.nested:
         return None
-    kind: Any = next(iter(shape.kinds))
+    kind: Any = next(iter(shape.classes))
     if task.json_only and not issubclass(kind, str | int | float):
         return None
     is_row = is_concrete_model(kind) and not kind._meta.is_composite_pk
@@ -317,7 +329,13 @@ def _simple_field_type(task: BackWaveTask, shape: Shape) -> type | None:
 
 
 def _parse_json_argument(
-    field: JSONField, shape: Shape, text: str, *, reads_tags: bool, needs_tags: bool, is_variadic: bool
+    field: JSONField,
+    shape: AnnotationShape,
+    text: str,
+    *,
+    reads_tags: bool,
+    needs_tags: bool,
+    is_variadic: bool,
 ) -> Any:
     if advice := thousands_separator_advice(text):
         raise ValidationError(f"{text} can be read in two ways. {advice}")
@@ -325,7 +343,7 @@ def _parse_json_argument(
     value = unescape_tags(value) if reads_tags else value
     if needs_tags and value and not has_tags(value):
         raise ValidationError(_("Plain JSON doesn't fit this parameter's annotation. Use a tag."))
-    if shape.inside and not shape.kinds and not isinstance(value, list | dict | None):
+    if shape.nested and not shape.classes and not isinstance(value, list | dict | None):
         raise ValidationError(_("This parameter takes several values. Put them in brackets."))
     items: Any = [value]
     if is_variadic:
@@ -335,23 +353,25 @@ def _parse_json_argument(
     return value
 
 
-def _matches_annotation(value: Any, shape: Shape) -> bool:
+def _matches_annotation(value: Any, shape: AnnotationShape) -> bool:
     """Whether a JSON value can match an annotation. Annotations with non-JSON types are assumed to match."""
     kind = type(value)
     if value is None:
-        is_open = not (shape.kinds or shape.inside) or bool(shape.kinds & {object, Any})
+        is_open = not (shape.classes or shape.nested) or bool(shape.classes & {object, Any})
         return is_open or shape.takes_none or None in shape.literals
-    if kind not in _JSON_TYPES or kind in shape.kinds or shape.kinds - _JSON_TYPES:
+    if kind not in _JSON_TYPES or kind in shape.classes or shape.classes - _JSON_TYPES:
         return True
     if kind is list and shape.is_list:
-        return all(_matches_annotation(each, shape.item) for each in value)
+        return all(_matches_annotation(each, shape.list_item_shape) for each in value)
     if kind is dict and shape.is_dict:
-        return all(_matches_annotation(each, shape.value_of(key)) for key, each in value.items())
-    return not (shape.kinds or shape.inside) or (kind is int and float in shape.kinds)
+        return all(_matches_annotation(each, shape.dict_value_shape(key)) for key, each in value.items())
+    return not (shape.classes or shape.nested) or (kind is int and float in shape.classes)
 
 
 def _needs_type_tag(kind: type) -> bool:
-    return bool(scalar_of(kind)) or (objects.is_declarable(kind) and not objects.passes_as_json(kind))
+    return bool(codec_for_class(kind)) or (
+        objects.is_enum_or_data_class(kind) and not objects.is_json_compatible_class(kind)
+    )
 
 
 def _normalize_newlines(text: str) -> str:

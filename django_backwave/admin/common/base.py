@@ -20,14 +20,14 @@ from django.urls import URLPattern
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import unavailable
-from django_backwave.admin.common.paging import FirstPagePaginator, IndexWalk
+from django_backwave.admin.common.paging import FirstPagePaginator, PaginationPlan
 from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.conf import jobs_database
 from django_backwave.core.user_input import find_job_ids
 from django_backwave.models.readable import (
     has_valid_types,
-    read_optimistically,
+    read_unfiltered_first,
     require_readable,
     skipping_unreadable,
 )
@@ -121,7 +121,7 @@ class ReadOnlyAdmin(ModelAdmin):
         The page can still be opened by its URL.
         """
         perms = super().get_model_perms(request)
-        is_unused = any(perms.values()) and used_features.is_unused(
+        is_unused = any(perms.values()) and used_features.is_feature_unused(
             request, self.model, site=self.admin_site.name
         )
         return {} if is_unused else perms
@@ -135,18 +135,18 @@ class ReadOnlyAdmin(ModelAdmin):
         with skipping_unreadable():
             return super().get_changelist_instance(request)
 
-    def get_walk(self, filter_values: dict[str, str | None]) -> IndexWalk:
+    def get_pagination_plan(self, filter_values: dict[str, str | None]) -> PaginationPlan:
         """Return the sort order and the index ranges with which the list is paginated.
 
         ``filter_values`` maps each filter's query parameter to its current value.
         """
-        return IndexWalk()
+        return PaginationPlan()
 
-    def walk_labels(self, plan: IndexWalk) -> tuple[str, str]:
+    def page_link_labels(self, plan: PaginationPlan) -> tuple[str, str]:
         """Return the labels of the links to the previous and next pages."""
         return (_("Newer"), _("Older")) if plan.descending else (_("Earlier"), _("Later"))
 
-    def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
+    def annotate_rows(self, request: HttpRequest, rows: Sequence[Any]) -> None:
         """Set the extra attributes that the list's columns read on each row of a page.
 
         This base method sets ``read_at``, the database's current time, for showing relative times.
@@ -158,11 +158,11 @@ class ReadOnlyAdmin(ModelAdmin):
     def render(self, request: HttpRequest, template: str, title: Any, **context: Any) -> HttpResponse:
         """Render a template of this app with the admin site's context."""
         request.current_app = self.admin_site.name
-        context = {"title": title, "opts": self.opts} | self.database_context() | context
+        context = {"title": title, "opts": self.opts} | self.database_bar_context() | context
         context = self.admin_site.each_context(request) | context
         return TemplateResponse(request, f"admin/django_backwave/{template}.html", context)
 
-    def database_context(self) -> dict[str, Any]:
+    def database_bar_context(self) -> dict[str, Any]:
         """Return the template context for the navigation bar that shows which database the page is for."""
         return {
             "backwave_databases": databases.render_database_bar(self.admin_site, str(self.opts.model_name))
@@ -170,17 +170,17 @@ class ReadOnlyAdmin(ModelAdmin):
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Show the changelist, with the navigation bar for switching databases."""
-        return super().changelist_view(request, self.database_context() | (extra_context or {}))
+        return super().changelist_view(request, self.database_bar_context() | (extra_context or {}))
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> Any:
         """Show the history page, with the navigation bar for switching databases."""
-        return super().history_view(request, object_id, self.database_context() | (extra_context or {}))
+        return super().history_view(request, object_id, self.database_bar_context() | (extra_context or {}))
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **options: Any
     ) -> Any:
         """Render the detail page, with the navigation bar for switching databases."""
-        return super().render_change_form(request, context | self.database_context(), *args, **options)
+        return super().render_change_form(request, context | self.database_bar_context(), *args, **options)
 
     def now(self) -> datetime:
         """Return the current time of the jobs' database, aware or naive like the models' datetimes."""
@@ -221,9 +221,9 @@ class ReadOnlyAdmin(ModelAdmin):
             require_readable(row is None or has_valid_types(row))
             return row
 
-        return read_optimistically(read, partial(self.tell_unreadable, request))
+        return read_unfiltered_first(read, partial(self.warn_about_unreadable_rows, request))
 
-    def tell_unreadable(self, request: HttpRequest) -> None:
+    def warn_about_unreadable_rows(self, request: HttpRequest) -> None:
         """Show an error message that unreadable rows were skipped."""
         text = _(
             "Some rows contain invalid values and can't be shown. Run manage.py backwave_doctor for details."
@@ -248,7 +248,7 @@ class ReadOnlyAdmin(ModelAdmin):
             text = _("The search takes up to %(most)d ids at a time, and this text has %(count)d.")
             messages.warning(request, text % {"most": self.list_per_page, "count": len(full) + len(short)})
         # Don't warn for Django's autocomplete, which sends a request on every keystroke.
-        elif SEARCH_VAR in request.GET and not self.text_search(request, search_term):
+        elif SEARCH_VAR in request.GET and not self.text_search_condition(request, search_term):
             messages.warning(request, _("The search takes job ids, and this text has none."))
         return queryset.none(), False
 
@@ -256,11 +256,11 @@ class ReadOnlyAdmin(ModelAdmin):
         """Return the search box's help text for this user."""
         return self.search_help_text
 
-    def text_search(self, request: HttpRequest, search_term: str) -> Q:
+    def text_search_condition(self, request: HttpRequest, search_term: str) -> Q:
         """Return the condition for a free-text search, or an empty Q if this page only searches by id."""
         return Q()
 
-    def slow_search(self, search_term: str) -> Q | None:
+    def short_id_search_condition(self, search_term: str) -> Q | None:
         """Return the search condition if the text contains short job ids, and otherwise None.
 
         A short id is the end of a full id, so matching it can't use an index.
@@ -277,7 +277,7 @@ class ReadOnlyAdmin(ModelAdmin):
 class ListOnlyAdmin(ReadOnlyAdmin):
     """A ModelAdmin without detail pages. A row's URL redirects to ``detail_redirect_url()``."""
 
-    def leads_to(self, object_id: str) -> str:
+    def detail_redirect_url(self, object_id: str) -> str:
         """Return the URL to redirect to in place of a row's detail page."""
         raise NotImplementedError
 
@@ -293,4 +293,4 @@ class ListOnlyAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         if not self.has_view_permission(request):
             raise PermissionDenied
-        return HttpResponseRedirect(self.leads_to(unquote(object_id)))
+        return HttpResponseRedirect(self.detail_redirect_url(unquote(object_id)))

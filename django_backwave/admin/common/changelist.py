@@ -14,10 +14,10 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin.common.filters import PHASES, TypedFilter
-from django_backwave.admin.common.paging import MAX_SCANNED_ROWS, IndexWalk, Page, Position, read_page
+from django_backwave.admin.common.filters import PHASES, InputFilter
+from django_backwave.admin.common.paging import MAX_SCANNED_ROWS, Page, PaginationPlan, RowPosition, read_page
 from django_backwave.core.user_input import find_job_ids
-from django_backwave.models.readable import has_valid_types, read_optimistically, require_readable
+from django_backwave.models.readable import has_valid_types, read_unfiltered_first, require_readable
 from django_backwave.monitoring.reads.disable_jit import without_jit
 
 BEFORE_VAR, AFTER_VAR = "before", "after"
@@ -51,7 +51,7 @@ class KeysetChangeList(ChangeList):
     def get_results(self, request: HttpRequest) -> None:
         """Read the rows of the requested page, and set the attributes that Django's templates expect."""
         page = self._read_results(request)
-        self.model_admin.prepare(request, page.rows)
+        self.model_admin.annotate_rows(request, page.rows)
         self.result_list = page.rows
         # Report the page's size as both counts, so Django's templates show neither a total nor "select all".
         self.result_count = self.full_result_count = len(page.rows)
@@ -68,32 +68,32 @@ class KeysetChangeList(ChangeList):
     @property
     def other_params(self) -> dict[str, Any]:
         """The query parameters that the filter form keeps in hidden inputs: the search and custom filters."""
-        fields = {spec.parameter_name for spec in self._typed_filters}
+        fields = {spec.parameter_name for spec in self._input_filters}
         return {name: value for name, value in self.params.items() if name not in fields}
 
     @property
-    def _typed_filters(self) -> list[TypedFilter]:
-        return [spec for spec in self.filter_specs if isinstance(spec, TypedFilter)]
+    def _input_filters(self) -> list[InputFilter]:
+        return [spec for spec in self.filter_specs if isinstance(spec, InputFilter)]
 
     def _read_results(self, request: HttpRequest) -> Page:
-        if problems := [spec.problem for spec in self._typed_filters if spec.problem]:
+        if problems := [spec.problem for spec in self._input_filters if spec.problem]:
             messages.error(request, " ".join(problems))
             return Page()
-        search = self.model_admin.slow_search(self.query) if self.query.strip() else Q()
-        text_search = self.model_admin.text_search(request, self.query)
+        search = self.model_admin.short_id_search_condition(self.query) if self.query.strip() else Q()
+        text_search = self.model_admin.text_search_condition(request, self.query)
         if search is None:
             rows = list(self.queryset.defer(*self.model_admin.list_defer)[: self.list_per_page])
             if rows or not text_search:  # a UUID that is not a job's id may still match an argument
                 return Page(rows=rows)
         page = self._read_keyset_page(request, (search or Q()) | text_search)
         if text_search:
-            page = self._drop_forbidden_matches(request, page)
-        for spec in () if page.rows else self._typed_filters:
+            page = self._drop_unviewable_search_results(request, page)
+        for spec in () if page.rows else self._input_filters:
             if (typed := spec.value()) and (hint := spec.no_results_hint(typed, self.root_queryset)):
                 messages.warning(request, hint)
         return page
 
-    def _drop_forbidden_matches(self, request: HttpRequest, page: Page) -> Page:
+    def _drop_unviewable_search_results(self, request: HttpRequest, page: Page) -> Page:
         """Remove the search results that the user may not open, unless they were found by their id.
 
         That a job matches a search text would reveal something about its arguments.
@@ -111,20 +111,20 @@ class KeysetChangeList(ChangeList):
     def _read_keyset_page(self, request: HttpRequest, search: Q) -> Page:
         values = {str(spec.parameter_name): spec.value() for spec in self.filter_specs}  # type: ignore[attr-defined]
         if values.get("state") in PHASES and "state" not in {
-            spec.parameter_name for spec in self._typed_filters
+            spec.parameter_name for spec in self._input_filters
         }:
             # A project has replaced the state filter, and its "retrying" or "due" may mean something else
             # than BackWave's. So don't choose an index by that value.
             del values["state"]
-        plan = self.model_admin.get_walk(values)
+        plan = self.model_admin.get_pagination_plan(values)
         plan = replace(plan, unindexed=plan.unindexed & search)
-        if plan.cut_at is not None:
+        if plan.truncated_at is not None:
             text = _("Only %(most)s of these jobs are shown. Choose a queue or a lane to see others.")
-            messages.info(request, text % {"most": f"{plan.cut_at:,}"})
+            messages.info(request, text % {"most": f"{plan.truncated_at:,}"})
         forward = BEFORE_VAR not in self._positions
         rows = self._apply_custom_filters(request)
         try:
-            start = self._start_position(plan)
+            start = self._parse_page_position(plan)
         except ValueError:  # a malformed page link; Django's own error handling would drop all filters
             messages.warning(request, _("The URL names no page of this list. This is the first page."))
             start, forward = None, True
@@ -135,7 +135,7 @@ class KeysetChangeList(ChangeList):
             require_readable(all(map(has_valid_types, page.rows)))
             return page
 
-        page = read_optimistically(read, partial(self.model_admin.tell_unreadable, request))
+        page = read_unfiltered_first(read, partial(self.model_admin.warn_about_unreadable_rows, request))
         self._set_page_links(page, plan)
         return page
 
@@ -146,27 +146,27 @@ class KeysetChangeList(ChangeList):
         """
         rows = self.root_queryset.defer(*self.model_admin.list_defer)
         for spec in self.filter_specs:
-            if not isinstance(spec, TypedFilter):
+            if not isinstance(spec, InputFilter):
                 kept = spec.queryset(request, rows)
                 rows = rows if kept is None else kept
         return rows
 
-    def _start_position(self, plan: IndexWalk) -> Position | None:
+    def _parse_page_position(self, plan: PaginationPlan) -> RowPosition | None:
         for token in self._positions.values():
-            return Position.parse(token, self.model, timed=plan.key is not None)
+            return RowPosition.parse(token, self.model, timed=plan.key is not None)
         return None
 
-    def _set_page_links(self, page: Page, plan: IndexWalk) -> None:
-        self.before_label, self.after_label = self.model_admin.walk_labels(plan)
+    def _set_page_links(self, page: Page, plan: PaginationPlan) -> None:
+        self.before_label, self.after_label = self.model_admin.page_link_labels(plan)
         if page.before is not None:
-            self.before_url = self.get_query_string({BEFORE_VAR: page.before.to_token()})
+            self.before_url = self.get_query_string({BEFORE_VAR: page.before.to_url_token()})
         if page.after is not None:
-            self.after_url = self.get_query_string({AFTER_VAR: page.after.to_token()})
+            self.after_url = self.get_query_string({AFTER_VAR: page.after.to_url_token()})
         if page.searched_to is not None:
             self.searched = _partial_search_message(page.rows, page.searched_to)
 
 
-def _partial_search_message(rows: Sequence[Any], end: Position) -> str:
+def _partial_search_message(rows: Sequence[Any], end: RowPosition) -> str:
     found = ngettext("%(count)d found", "%(count)d found", len(rows)) % {"count": len(rows)}
     text = _("Searched %(window)s jobs, %(found)s. You can search further.")
     return text % {"window": f"{MAX_SCANNED_ROWS:,}", "found": found}

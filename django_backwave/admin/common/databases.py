@@ -26,7 +26,7 @@ def alias_slug(alias: str) -> str:
     return quote(alias, safe="").replace("%", "~")
 
 
-def site_name(main: AdminSite, alias: str) -> str:
+def database_site_name(main: AdminSite, alias: str) -> str:
     """Return the name of a database's admin site."""
     return f"{main.name}-backwave-{alias_slug(alias)}"
 
@@ -58,8 +58,8 @@ def site_names_by_alias(site: AdminSite) -> dict[str, str]:
         # Test whether the site is in the URLconf. Reversing "admin:index" with current_app would not tell,
         # because Django then falls back to another admin site.
         with suppress(NoReverseMatch):
-            reverse(f"{site_name(main, alias)}:index")
-            found[alias] = site_name(main, alias)
+            reverse(f"{database_site_name(main, alias)}:index")
+            found[alias] = database_site_name(main, alias)
     return found
 
 
@@ -68,7 +68,7 @@ def has_several_databases(site: AdminSite) -> bool:
     return bool(conf.shards()) or len(site_names_by_alias(site)) > 1
 
 
-def add_database_note(site: AdminSite, text: object) -> str:
+def append_database_to_message(site: AdminSite, text: object) -> str:
     """Append "This applies only to the database X" to a message, if the project has several databases."""
     if not has_several_databases(site):
         return str(text)
@@ -90,7 +90,11 @@ def render_database_bar(site: AdminSite, model: str = "overview") -> str:
         label = _("%(database)s (main admin)") % {"database": conf.jobs_database()}
     links = [(label, _changelist_url(main.name, model), site is main)]
     links += [
-        (alias, _changelist_url(name, model if has_page(alias, model) else "overview"), name == site.name)
+        (
+            alias,
+            _changelist_url(name, model if database_has_admin_page(alias, model) else "overview"),
+            name == site.name,
+        )
         for alias, name in site_names_by_alias(site).items()
         if name != main.name
     ]
@@ -104,9 +108,9 @@ def render_database_bar(site: AdminSite, model: str = "overview") -> str:
     return render_to_string("admin/django_backwave/databases.html", context)
 
 
-def has_page(alias: str, model: str) -> bool:
+def database_has_admin_page(alias: str, model: str) -> bool:
     """Whether a database's site has a page for a model. Only databases that hold jobs have schedules."""
-    return model != "schedule" or alias in conf.job_databases()
+    return model != "schedule" or alias in conf.all_job_databases()
 
 
 def _changelist_url(site: str, model: str) -> str:
@@ -124,13 +128,13 @@ def metrics_readers(aliases: list[str]) -> list[Metrics]:
     shard_aliases = [alias for alias in aliases if alias in conf.shards()]
     if len(shard_aliases) > 1:
         with ThreadPoolExecutor(len(shard_aliases)) as pool:
-            list(pool.map(_probe_shard, shard_aliases))
+            list(pool.map(_check_shard_responds, shard_aliases))
     # Ignore which database this site has selected. On the site of an outbox's database, the readers would
     # otherwise treat that database as the jobs' database.
     with original_routing():
         return [Metrics(alias) for alias in aliases]
 
 
-def _probe_shard(alias: str) -> None:
+def _check_shard_responds(alias: str) -> None:
     with suppress(OperationalError), fail_if_unresponsive(alias):
         pass

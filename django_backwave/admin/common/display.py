@@ -16,7 +16,7 @@ from django.utils.translation import ngettext
 from django_backwave.base.durations import NO_VALUE, format_duration, seconds_between
 from django_backwave.base.timestamps import to_project_datetime, to_utc
 from django_backwave.client.arguments.display import format_call
-from django_backwave.client.arguments.type_tags import unescape_call
+from django_backwave.client.arguments.type_tags import unescape_payload
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core import celery
 from django_backwave.core.states import JobState, ReadyPhase
@@ -27,7 +27,7 @@ from django_backwave.monitoring.reads.metrics import STATEMENT_TIMEOUT_SECONDS, 
 
 # The colour of each state's badge, as the suffix of a CSS class. Badges also show the state's name, so that
 # users don't have to tell the colours apart.
-_STATE_TONES = {
+_STATE_COLOURS = {
     JobState.WAITING: "quiet",
     JobState.READY: "info",
     JobState.RUNNING: "active",
@@ -36,7 +36,7 @@ _STATE_TONES = {
     JobState.DEAD_LETTERED: "bad",
     JobState.QUARANTINED: "warn",
 }
-_PHASE_TONES = {ReadyPhase.DUE: "info", ReadyPhase.RETRYING: "warn", ReadyPhase.SCHEDULED: "quiet"}
+_PHASE_COLOURS = {ReadyPhase.DUE: "info", ReadyPhase.RETRYING: "warn", ReadyPhase.SCHEDULED: "quiet"}
 
 
 def badge(text: Any, tone: str) -> SafeString:
@@ -51,7 +51,7 @@ def state_of(job: Job) -> JobState | None:
 
 def phase_badge(phase: ReadyPhase) -> SafeString:
     """Render a badge that says whether a ready job is due, retrying or scheduled."""
-    return badge(PHASE_LABELS[phase], _PHASE_TONES[phase])
+    return badge(PHASE_LABELS[phase], _PHASE_COLOURS[phase])
 
 
 def state_badge(job: Job, phase: ReadyPhase | None = None, *, bar: bool = False) -> SafeString:
@@ -64,19 +64,19 @@ def state_badge(job: Job, phase: ReadyPhase | None = None, *, bar: bool = False)
     known = state_of(job)
     if known is None:
         return badge(_("unknown state %(number)s") % {"number": job.state}, "bad")
-    state = badge(STATE_LABELS[known], _STATE_TONES[known])
+    state = badge(STATE_LABELS[known], _STATE_COLOURS[known])
     if known is not JobState.RUNNING:
         return state
     if job.cancel_requested_at is not None:
-        state = two_lines(state, badge(_("asked to stop"), "warn"))
+        state = render_two_lines(state, badge(_("asked to stop"), "warn"))
     progress = Progress.read(job.progress) if bar else None
-    return state if progress is None else two_lines(state, progress_bar(progress))
+    return state if progress is None else render_two_lines(state, progress_bar(progress))
 
 
 def stored_state_badge(state: int | None) -> SafeString | str:
     """Render a stored state number as a badge, such as the final state of a pruned job."""
     known = JobState(state) if state in STATE_LABELS else None
-    return NO_VALUE if known is None else badge(STATE_LABELS[known], _STATE_TONES[known])
+    return NO_VALUE if known is None else badge(STATE_LABELS[known], _STATE_COLOURS[known])
 
 
 def progress_bar(progress: Progress) -> SafeString:
@@ -112,7 +112,7 @@ def truncate(text: str, length: int) -> str:
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
-def two_lines(first: Any, second: Any) -> SafeString:
+def render_two_lines(first: Any, second: Any) -> SafeString:
     """Render a line with a second, muted line below it."""
     return format_html('{}<span class="bw-below">{}</span>', first, second)
 
@@ -126,7 +126,7 @@ def render_job_name(name: str) -> SafeString:
     """Render the function's name with its module below. Long names wrap at word boundaries."""
     module, _dot, function = name.rpartition(".")
     return format_html(
-        '<span class="bw-name">{}</span>', two_lines(wrappable_name(function), wrappable_name(module))
+        '<span class="bw-name">{}</span>', render_two_lines(wrappable_name(function), wrappable_name(module))
     )
 
 
@@ -178,14 +178,14 @@ def relative_time(value: datetime, now: datetime) -> str:
     return _("%(duration)s ago") % {"duration": format_duration(-seconds)}
 
 
-def timestamp_and_relative(value: datetime | None, now: datetime) -> SafeString | str:
+def timestamp_with_relative_time(value: datetime | None, now: datetime) -> SafeString | str:
     """Render a timestamp followed by its relative time."""
     if value is None:
         return NO_VALUE
     return format_html('{} <span class="bw-quiet">{}</span>', timestamp(value), relative_time(value, now))
 
 
-def relative_with_tooltip(value: datetime, now: datetime) -> SafeString:
+def relative_time_with_tooltip(value: datetime, now: datetime) -> SafeString:
     """Render a relative time, with the timestamp as its tooltip."""
     at = to_utc(value).isoformat(timespec="milliseconds")
     shown = f"{_to_local_time(value):%Y-%m-%d %H:%M:%S}"
@@ -204,9 +204,9 @@ def localize_timestamps(text: str) -> str:
     return re.sub(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC", localize, text)
 
 
-def relative_above_timestamp(value: datetime, now: datetime) -> SafeString:
+def relative_time_and_timestamp(value: datetime, now: datetime) -> SafeString:
     """Render a relative time, with the timestamp below it."""
-    return two_lines(relative_time(value, now), timestamp(value))
+    return render_two_lines(relative_time(value, now), timestamp(value))
 
 
 def format_failures(job: Job) -> str:
@@ -235,22 +235,22 @@ def describe_backoff(job: Job) -> str:
 
 def json_block(value: Any) -> SafeString:
     """Render a value as indented JSON."""
-    return _encodable_text_block(json.dumps(value, indent=2, ensure_ascii=False))
+    return _utf8_safe_text_block(json.dumps(value, indent=2, ensure_ascii=False))
 
 
 def render_call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:
     """Render a payload as a call of its handler, with the stored JSON in a collapsed section."""
     function, folded = name.rpartition(".")[2], "{}<details><summary>JSON</summary>{}</details>"
     with suppress(RecursionError):
-        match unescape_call(stored):
+        match unescape_payload(stored):
             case {"kwargs": {"args": str(args), "kwargs": str(kwargs)} as task} if is_celery:
-                text = _encodable_text_block(f"{function}({join_celery_reprs(args, kwargs)})")
+                text = _utf8_safe_text_block(f"{function}({join_celery_reprs(args, kwargs)})")
                 if _has_no_masked_arguments(task.get("message"), args, kwargs):
                     return format_html(folded, text, json_block(stored))
                 return text
             case {"args": list(args), "kwargs": dict(kwargs)}:
                 return format_html(
-                    folded, _encodable_text_block(format_call(function, args, kwargs)), json_block(stored)
+                    folded, _utf8_safe_text_block(format_call(function, args, kwargs)), json_block(stored)
                 )
     return json_block(stored)
 
@@ -275,7 +275,7 @@ def join_celery_reprs(args: str, kwargs: str) -> str:
     return ", ".join(filter(None, [args, "" if kwargs == "{}" else f"**{kwargs}"]))
 
 
-def _encodable_text_block(text: str) -> SafeString:
+def _utf8_safe_text_block(text: str) -> SafeString:
     return text_block(text.encode(errors="backslashreplace").decode())  # UTF-8 can't encode a lone surrogate
 
 
@@ -290,17 +290,17 @@ def hidden_placeholder(permission: str) -> SafeString:
     return format_html('<span class="bw-hidden">{}</span>', text)
 
 
-def name_list(values: Iterable[str], *, most: int = 5) -> SafeString | str:
+def render_name_list(values: Iterable[str], *, most: int = 5) -> SafeString | str:
     """Render the first ``most`` names, followed by "and N more"."""
     names = list(values)
     shown = format_html_join(", ", "<code>{}</code>", ((name,) for name in names[:most]))
     rest = len(names) - most
     if rest <= 0:
         return shown or NO_VALUE
-    return format_html("{} {}", shown, and_more(rest))
+    return format_html("{} {}", shown, and_n_more_text(rest))
 
 
-def and_more(count: int) -> str:
+def and_n_more_text(count: int) -> str:
     """Return "and N more", or an empty string if the count is not positive."""
     return ngettext("and %(count)d more", "and %(count)d more", count) % {"count": count} if count > 0 else ""
 
@@ -313,9 +313,9 @@ def unknown_name_warning(name: TypedName) -> str:
     return text % {"name": name.text, "nearest": name.nearest}
 
 
-def name_and_queue(job: Job) -> SafeString:
+def render_name_and_queue(job: Job) -> SafeString:
     """Render a job's name with its queue below, so that lists need no separate column for the queue."""
-    return two_lines(render_job_name(job.name), _("queue %(queue)s") % {"queue": job.queue})
+    return render_two_lines(render_job_name(job.name), _("queue %(queue)s") % {"queue": job.queue})
 
 
 def missing_metrics_message(metrics: Metrics) -> str:

@@ -26,7 +26,7 @@ def error_hint(typed: str, visible: QuerySet[Job]) -> str:
 
 def tag_hint(typed: str, visible: QuerySet[Job]) -> str:
     """Return a hint for a tag filter that found no jobs, or "" if some job does have that tag."""
-    if job_list.has_tag(visible, *Word.parse(typed)):
+    if job_list.has_job_with_tag(visible, *Word.parse(typed)):
         return ""
     text = _("No job has the tag “%(tag)s”. Type a whole label, such as vip, or key=value, such as order=7.")
     return text % {"tag": typed}

@@ -19,9 +19,9 @@ from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.conf import jobs_database
 from django_backwave.core import bridge
 from django_backwave.core.bounds import NAME_LENGTH, TAG_KEY_LENGTH, TAG_VALUE_LENGTH
-from django_backwave.core.latches import Side
+from django_backwave.core.latches import ParentsOrChildren
 from django_backwave.core.states import JobState, ReadyPhase
-from django_backwave.core.user_input import clean_input, find_job_ids, read_name
+from django_backwave.core.user_input import clean_input, find_job_ids, look_up_typed_name
 from django_backwave.models import Key, Latch, Tag
 from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
 from django_backwave.store.database import clock
@@ -59,10 +59,10 @@ MAX_SUGGESTIONS = 200
 MAX_QUEUE_LINKS = 15
 
 #: The maximum number of jobs that the tag filter lists.
-MAX_TAGGED_JOBS = 1_000
+MAX_TAG_FILTER_RESULTS = 1_000
 
 #: The maximum number of jobs that the key filter lists.
-MAX_KEYED_JOBS = 1_000
+MAX_KEY_FILTER_RESULTS = 1_000
 
 PHASES = {phase.value: phase for phase in ReadyPhase}
 
@@ -70,14 +70,14 @@ PHASES = {phase.value: phase for phase in ReadyPhase}
 STATES = {state.label: state for state in JobState} | dict.fromkeys(PHASES, JobState.READY)
 
 
-def _state_options() -> Iterator[tuple[str, Any]]:
+def _state_filter_choices() -> Iterator[tuple[str, Any]]:
     for state, label in STATE_LABELS.items():
         yield state.label, label
         if state is JobState.READY:
             yield from ((phase.value, phase_label) for phase, phase_label in PHASE_LABELS.items())
 
 
-class TypedFilter(admin.SimpleListFilter):
+class InputFilter(admin.SimpleListFilter):
     """A list filter that is shown as an input field. All such filters of a page share one form.
 
     If the input is invalid, the filter matches no rows, and ``problem`` has the error message.
@@ -97,7 +97,7 @@ class TypedFilter(admin.SimpleListFilter):
         Return none if the project doesn't use the filter's feature, and the URL doesn't name the filter.
         """
         site = model_admin.admin_site.name
-        is_unused = self.feature_model is not None and used_features.is_unused(
+        is_unused = self.feature_model is not None and used_features.is_feature_unused(
             request, self.feature_model, site=site
         )
         return [] if is_unused and self.parameter_name not in request.GET else [("", "")]
@@ -109,7 +109,7 @@ class TypedFilter(admin.SimpleListFilter):
 
     def clean(self, typed: str) -> str:
         """Remove the quotes and spaces that often surround a pasted value."""
-        return typed if typed == clean_input(typed) else read_name(typed, self.known_values).text
+        return typed if typed == clean_input(typed) else look_up_typed_name(typed, self.known_values).text
 
     @property
     def problem(self) -> str:
@@ -140,7 +140,7 @@ class TypedFilter(admin.SimpleListFilter):
         """Return a spelling hint for a value that matched no rows, or "" if there is no likely typo."""
         if self.lookup == "contains" and any(value in each for each in self.known_values):
             return ""
-        name = read_name(value, self.known_values)
+        name = look_up_typed_name(value, self.known_values)
         return display.unknown_name_warning(name) if name.nearest else ""
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
@@ -149,7 +149,7 @@ class TypedFilter(admin.SimpleListFilter):
         Admin themes render the filters one by one, and some have no template block around all of them. So
         the first filter's template has to render the entire form.
         """
-        filters = [spec for spec in changelist.filter_specs if isinstance(spec, TypedFilter)]
+        filters = [spec for spec in changelist.filter_specs if isinstance(spec, InputFilter)]
         if self is filters[0]:
             common = [spec for spec in filters if spec.is_common or spec.value()] or filters
             yield {
@@ -178,13 +178,13 @@ class TypedFilter(admin.SimpleListFilter):
         return ()
 
 
-class StateFilter(TypedFilter):
+class StateFilter(InputFilter):
     """Filters jobs by state, or ready jobs by whether they are due, retrying or scheduled."""
 
     title = _("state")
     parameter_name = "state"
     is_common = True
-    options = list(_state_options())
+    options = list(_state_filter_choices())
 
     def clean(self, typed: str) -> str:
         """Normalize the state's spelling, so that "DEAD_LETTERED" and "dead lettered" are accepted too."""
@@ -204,7 +204,7 @@ class StateFilter(TypedFilter):
         return in_state
 
 
-class ErrorFilter(TypedFilter):
+class ErrorFilter(InputFilter):
     """Filters jobs by the exception class with which their last attempt failed."""
 
     title = _("error")
@@ -228,7 +228,7 @@ class ErrorFilter(TypedFilter):
         return empty_list_hints.error_hint(value, visible)
 
 
-class QueueFilter(TypedFilter):
+class QueueFilter(InputFilter):
     """Filters jobs by queue."""
 
     title = _("queue")
@@ -251,7 +251,7 @@ class QueueFilter(TypedFilter):
         return [(queue, changelist.get_query_string({"queue": queue})) for queue in queues]
 
 
-class NameFilter(TypedFilter):
+class NameFilter(InputFilter):
     """Filters jobs by a substring of their name."""
 
     title = _("name")
@@ -269,7 +269,7 @@ class NameFilter(TypedFilter):
         return name_contains(value)
 
 
-class ExactNameFilter(TypedFilter):
+class ExactNameFilter(InputFilter):
     """Filters jobs by their exact name or its aliases. It is hidden unless a link has set its value."""
 
     title = _("exact name")
@@ -291,12 +291,12 @@ def name_equals(name: str) -> Q:
 
 def name_contains(text: str) -> Q:
     """Return the condition that a job's stored name, or one of its aliases, contains ``text``."""
-    discovery.discover_if_possible()
+    discovery.discover_ignoring_errors()
     names = {each for name in registry.names() if text in name for each in registry.names_of(name)}
     return Q(name__contains=text) | Q(name__in={name for name in names if text not in name})
 
 
-class TagFilter(TypedFilter):
+class TagFilter(InputFilter):
     """Filters jobs by a tag, which is a label or ``key=value``. Only the newest matches are listed."""
 
     title = _("tag")
@@ -322,18 +322,20 @@ class TagFilter(TypedFilter):
         if value is None or self.problem:
             return super().queryset(request, queryset)
         jobs = job_ids_with_tag(value)
-        if len(jobs) == MAX_TAGGED_JOBS:
+        if len(jobs) == MAX_TAG_FILTER_RESULTS:
             text = _("Only the newest %(most)s jobs with this tag are shown.")
-            messages.info(request, text % {"most": f"{MAX_TAGGED_JOBS:,}"})
+            messages.info(request, text % {"most": f"{MAX_TAG_FILTER_RESULTS:,}"})
         return queryset.filter(pk__in=jobs)
 
 
 def job_ids_with_tag(text: str) -> list[UUID]:
     """Return the ids of the newest jobs with a tag such as ``vip`` or ``customer=7``."""
-    return tag_store.find_jobs_by_tag(*notes.Word.parse(text), limit=MAX_TAGGED_JOBS, using=jobs_database())
+    return tag_store.find_jobs_by_tag(
+        *notes.Word.parse(text), limit=MAX_TAG_FILTER_RESULTS, using=jobs_database()
+    )
 
 
-class KeyFilter(TypedFilter):
+class KeyFilter(InputFilter):
     """Filters jobs by their unique key, in the selected queue or in all queues."""
 
     title = _("key")
@@ -348,9 +350,13 @@ class KeyFilter(TypedFilter):
         """Select the jobs with this key, and tell the user if the list is capped."""
         value = self.value()
         queue = clean_input(request.GET.get("queue", "")).replace("\0", "")
-        if value is not None and not self.problem and len(job_ids_with_key(value, queue)) == MAX_KEYED_JOBS:
+        if (
+            value is not None
+            and not self.problem
+            and len(job_ids_with_key(value, queue)) == MAX_KEY_FILTER_RESULTS
+        ):
             text = _("Only %(most)s jobs with this key are shown. Choose a queue to see its newest ones.")
-            messages.info(request, text % {"most": f"{MAX_KEYED_JOBS:,}"})
+            messages.info(request, text % {"most": f"{MAX_KEY_FILTER_RESULTS:,}"})
         return super().queryset(request, queryset)
 
 
@@ -359,16 +365,18 @@ def job_ids_with_key(key: str, queue: str | None) -> list[UUID]:
 
     If a queue is given, they are that queue's newest such jobs. Otherwise they may not be the newest.
     """
-    return generations.job_ids_with_key(key, queue or None, limit=MAX_KEYED_JOBS, using=jobs_database())
+    return generations.job_ids_with_key(
+        key, queue or None, limit=MAX_KEY_FILTER_RESULTS, using=jobs_database()
+    )
 
 
-class ParentFilter(TypedFilter):
+class ParentFilter(InputFilter):
     """Filters jobs by their parent's id. The value "failed" selects all that wait for a failed parent."""
 
     title = _("parent")
     parameter_name = "parent"
     feature_model = Latch
-    side = Side.CHILDREN
+    side = ParentsOrChildren.CHILDREN
 
     def validation_error(self, value: str) -> str:
         """Accept only one full job id, or the keyword "failed"."""
@@ -378,11 +386,11 @@ class ParentFilter(TypedFilter):
     @cached_property
     def known_values(self) -> Collection[str]:
         """The keywords that the filter accepts in place of an id."""
-        return ("failed",) if self.side is Side.CHILDREN else ()
+        return ("failed",) if self.side is ParentsOrChildren.CHILDREN else ()
 
     def condition(self, value: str) -> Q:
         """Select the children of the given job. The subclass ChildFilter selects its parents instead."""
-        return relatives_condition(value, self.side)
+        return parents_or_children_condition(value, self.side)
 
 
 class ChildFilter(ParentFilter):
@@ -390,14 +398,14 @@ class ChildFilter(ParentFilter):
 
     title = _("child")
     parameter_name = "child"
-    side = Side.PARENTS
+    side = ParentsOrChildren.PARENTS
 
     def has_output(self) -> bool:
         """Show this filter only while it has a value."""
         return self.value() is not None
 
 
-def relatives_condition(value: str, side: Side) -> Q:
+def parents_or_children_condition(value: str, side: ParentsOrChildren) -> Q:
     """Return the condition that selects the parents or the children of the job whose id is in ``value``.
 
     If ``value`` has no id, it is the keyword "failed", which selects the jobs that wait for a failed parent.
@@ -406,10 +414,10 @@ def relatives_condition(value: str, side: Side) -> Q:
         return Q(
             pk__in=relatives.latches_to_relatives(job_id, side, using=jobs_database()).values(side.value)
         )
-    return Q(pk__in=latch_reads.jobs_held_by_failures(using=jobs_database()).values("pk"))
+    return Q(pk__in=latch_reads.jobs_behind_failed_parents(using=jobs_database()).values("pk"))
 
 
-class WorkerFilter(TypedFilter):
+class WorkerFilter(InputFilter):
     """Filters leases by the worker that holds them."""
 
     title = _("worker")

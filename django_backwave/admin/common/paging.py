@@ -21,7 +21,7 @@ MAX_SCANNED_ROWS = 50_000
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class RowPosition:
     """A row's place in the sort order: its timestamp (if the order has one) and its primary key.
 
     A page that starts at an ``inclusive`` position contains that row. Otherwise it starts after the row.
@@ -29,28 +29,28 @@ class Position:
 
     at: datetime | None
     pk: Any
-    closed: bool = False
+    inclusive: bool = False
 
-    def to_token(self) -> str:
+    def to_url_token(self) -> str:
         """Encode the position for a page's URL."""
         at = "" if self.at is None else to_utc(self.at).isoformat().replace("+00:00", "Z")
-        return f"{'=' if self.closed else ''}{at}~{self.pk}"
+        return f"{'=' if self.inclusive else ''}{at}~{self.pk}"
 
     @classmethod
-    def parse(cls, token: str, model: type[Model], *, timed: bool) -> Position:
+    def parse(cls, token: str, model: type[Model], *, timed: bool) -> RowPosition:
         """Decode a token. Raises ValueError if it is malformed, or was made for another sort order."""
         at, separator, pk = token.removeprefix("=").partition("~")
         if not separator or bool(at) is not timed or "\0" in pk:
             raise ValueError(f"no position: {token!r}")
         try:
             timestamp = to_utc(datetime.fromisoformat(at)) if at else None
-            return cls(timestamp, model._meta.pk.to_python(pk), closed=token.startswith("="))
+            return cls(timestamp, model._meta.pk.to_python(pk), inclusive=token.startswith("="))
         except (OverflowError, ValidationError) as error:
             raise ValueError(f"no position: {token!r}") from error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class IndexWalk:
+class PaginationPlan:
     """Describes how to page through rows in the order of an index.
 
     Attributes:
@@ -64,17 +64,17 @@ class IndexWalk:
 
     key: str | None = None
     descending: bool = True
-    tracks: tuple[Q, ...] = field(default_factory=lambda: (Q(),))
+    index_ranges: tuple[Q, ...] = field(default_factory=lambda: (Q(),))
     unindexed: Q = field(default_factory=Q)
-    cut_at: int | None = None
+    truncated_at: int | None = None
 
-    def ordering(self, *, forward: bool) -> list[Any]:
+    def order_by_arguments(self, *, forward: bool) -> list[Any]:
         """Return the arguments for ``order_by()``, for paging forward or backward."""
         descending = self.descending is forward
         pk = "-pk" if descending else "pk"
         return [timestamp_order(self.key, descending=descending), pk] if self.key else [pk]
 
-    def keyset_condition(self, position: Position, *, beyond: bool, forward: bool) -> Q:
+    def keyset_condition(self, position: RowPosition, *, beyond: bool, forward: bool) -> Q:
         """Return the condition that compares a row's sort key with ``position``.
 
         If ``beyond`` is true, it selects the rows after the position, in the direction of paging. Otherwise
@@ -82,7 +82,7 @@ class IndexWalk:
         """
         falling = (self.descending is forward) is beyond
         strict = "lt" if falling else "gt"
-        is_exclusive = beyond and not position.closed
+        is_exclusive = beyond and not position.inclusive
         by_key = Q(**{f"pk__{strict}" if is_exclusive else f"pk__{strict}e": position.pk})
         if self.key is None:
             return by_key
@@ -92,11 +92,11 @@ class IndexWalk:
             Q(**{f"{self.key}__{strict}": position.at}) | by_key
         )
 
-    def position_of(self, row: Model) -> Position:
+    def position_of(self, row: Model) -> RowPosition:
         """Return a row's place in the sort order: its timestamp, if sorted by one, and its primary key."""
-        return Position(getattr(row, self.key) if self.key else None, row.pk)
+        return RowPosition(getattr(row, self.key) if self.key else None, row.pk)
 
-    def sort_key(self, position: Position) -> tuple[Any, Any]:
+    def sort_key(self, position: RowPosition) -> tuple[Any, Any]:
         """Return a (timestamp, primary key) tuple, for sorting rows from several index ranges in Python."""
         return (None if position.at is None else to_utc(position.at), position.pk)
 
@@ -110,16 +110,21 @@ class Page:
     """
 
     rows: Sequence[Any] = ()
-    before: Position | None = None
-    after: Position | None = None
-    searched_to: Position | None = None
+    before: RowPosition | None = None
+    after: RowPosition | None = None
+    searched_to: RowPosition | None = None
 
 
 def read_page(
-    rows: QuerySet[Any], plan: IndexWalk, *, size: int, start: Position | None = None, forward: bool = True
+    rows: QuerySet[Any],
+    plan: PaginationPlan,
+    *,
+    size: int,
+    start: RowPosition | None = None,
+    forward: bool = True,
 ) -> Page:
     """Return the page of rows that follow ``start``, or that precede it if ``forward`` is false."""
-    found, stop = _read_rows(rows, plan, size=size, start=start, forward=forward)
+    found, stop = _read_page_rows(rows, plan, size=size, start=start, forward=forward)
     if not forward and len(found) < size and stop is None:
         # Paging backward has reached the top of the list with too few rows for a page. Show the real first
         # page instead, unless filling it would mean examining more than MAX_SCANNED_ROWS.
@@ -130,44 +135,48 @@ def read_page(
     searched_to = stop if len(found) <= size else None
     # An empty page has no row for its link back. Use this page's start position instead, and flip whether
     # that row is included, so that paging back neither skips nor repeats it.
-    back = plan.position_of(found[0]) if found else start and replace(start, closed=not start.closed)
+    back = plan.position_of(found[0]) if found else start and replace(start, inclusive=not start.inclusive)
     if forward:
         return Page(rows=found[:size], before=start and back, after=more, searched_to=searched_to)
     return Page(rows=found[:size][::-1], before=more, after=back, searched_to=searched_to)
 
 
-def _read_rows(
-    rows: QuerySet[Any], plan: IndexWalk, *, size: int, start: Position | None, forward: bool
-) -> tuple[list[Any], Position | None]:
+def _read_page_rows(
+    rows: QuerySet[Any], plan: PaginationPlan, *, size: int, start: RowPosition | None, forward: bool
+) -> tuple[list[Any], RowPosition | None]:
     """Return up to ``size + 1`` rows, where the extra row shows that there is another page.
 
     Also return the position at which ``MAX_SCANNED_ROWS`` stopped the search, or None if it didn't.
     """
-    querysets = [rows.filter(each).order_by(*plan.ordering(forward=forward)) for each in plan.tracks]
+    querysets = [
+        rows.filter(each).order_by(*plan.order_by_arguments(forward=forward)) for each in plan.index_ranges
+    ]
     if start is not None:
         querysets = [
             each.filter(plan.keyset_condition(start, beyond=True, forward=forward)) for each in querysets
         ]
     stop = None
     if plan.unindexed:
-        stop = _find_scan_end(querysets, plan, forward=forward)
+        stop = _find_last_row_to_scan(querysets, plan, forward=forward)
         if stop is not None:
             querysets = [
                 each.filter(plan.keyset_condition(stop, beyond=False, forward=forward)) for each in querysets
             ]
         querysets = [each.filter(plan.unindexed) for each in querysets]
-    found = _merge_tracks(rows, querysets, plan, size=size + 1, forward=forward) if querysets else []
+    found = (
+        _merge_sorted_querysets(rows, querysets, plan, size=size + 1, forward=forward) if querysets else []
+    )
     return found, stop
 
 
-def _merge_tracks(
-    rows: QuerySet[Any], querysets: Sequence[QuerySet[Any]], plan: IndexWalk, *, size: int, forward: bool
+def _merge_sorted_querysets(
+    rows: QuerySet[Any], querysets: Sequence[QuerySet[Any]], plan: PaginationPlan, *, size: int, forward: bool
 ) -> list[Any]:
     """Merge several querysets that have the same sort order, and return the first ``size`` rows."""
     if len(querysets) == 1:
         return list(querysets[0][:size])
     # Read only the sort keys from each queryset first, and then load the full rows that will be shown.
-    positions = _read_positions([queryset[:size] for queryset in querysets], plan)
+    positions = _read_row_positions([queryset[:size] for queryset in querysets], plan)
     positions.sort(key=plan.sort_key, reverse=plan.descending is forward)
     found = {row.pk: row for row in rows.filter(pk__in=[each.pk for each in positions[:size]])}
     shown = [(found[each.pk], each) for each in positions[:size] if each.pk in found]
@@ -178,7 +187,9 @@ def _merge_tracks(
     return [row for row, _ in shown]
 
 
-def _find_scan_end(querysets: Sequence[QuerySet[Any]], plan: IndexWalk, *, forward: bool) -> Position | None:
+def _find_last_row_to_scan(
+    querysets: Sequence[QuerySet[Any]], plan: PaginationPlan, *, forward: bool
+) -> RowPosition | None:
     """Return the position of the last row that this page may examine, or None if it may examine all rows.
 
     Each queryset may contribute an equal share of ``MAX_SCANNED_ROWS``. The result is the first position, in
@@ -187,17 +198,17 @@ def _find_scan_end(querysets: Sequence[QuerySet[Any]], plan: IndexWalk, *, forwa
     if not querysets:
         return None
     last = max(1, MAX_SCANNED_ROWS // len(querysets)) - 1
-    ends = _read_positions([queryset[last : last + 1] for queryset in querysets], plan)
+    ends = _read_row_positions([queryset[last : last + 1] for queryset in querysets], plan)
     nearest = max if plan.descending is forward else min
     return nearest(ends, key=plan.sort_key) if ends else None
 
 
-def _read_positions(slices: Sequence[QuerySet[Any]], plan: IndexWalk) -> list[Position]:
+def _read_row_positions(slices: Sequence[QuerySet[Any]], plan: PaginationPlan) -> list[RowPosition]:
     """Return the sort key of each row in the sliced querysets, with one UNION query if the database can."""
     keys = [rows.values_list(*filter(None, (plan.key, "pk"))) for rows in slices]
     if connections[keys[0].db].features.supports_slicing_ordering_in_compound and len(keys) > 1:
         keys = [keys[0].union(*keys[1:], all=True)]
-    return [Position(values[0] if plan.key else None, values[-1]) for each in keys for values in each]
+    return [RowPosition(values[0] if plan.key else None, values[-1]) for each in keys for values in each]
 
 
 class FirstPagePaginator(Paginator):  # type: ignore[type-arg] # not generic at run time
@@ -206,7 +217,7 @@ class FirstPagePaginator(Paginator):  # type: ignore[type-arg] # not generic at 
     @property
     def count(self) -> int:
         """Return the number of rows on the first page."""
-        return len(self._rows)
+        return len(self._first_page_rows)
 
     @property
     def num_pages(self) -> int:
@@ -215,10 +226,10 @@ class FirstPagePaginator(Paginator):  # type: ignore[type-arg] # not generic at 
 
     def page(self, number: Any) -> Any:
         """Return the first page, whatever number is requested."""
-        return DjangoPage(self._rows, 1, self)
+        return DjangoPage(self._first_page_rows, 1, self)
 
     @property
-    def _rows(self) -> list[Any]:
+    def _first_page_rows(self) -> list[Any]:
         if "rows" not in vars(self):
             self.rows = list(self.object_list[: self.per_page])
         return self.rows

@@ -30,9 +30,9 @@ class QueueTableBuilder:
     """
 
     def __init__(self, metrics: Metrics, jobs_url: Callable[[Mapping[str, str]], str]) -> None:
-        self._figures, self._jobs_url = metrics, jobs_url
+        self._metrics, self._jobs_url = metrics, jobs_url
         self._last_hour = metrics.recent_range(60, Span.MINUTE)
-        self._work_by_queue = tally.stats_by_queue(self._last_hour, using=metrics.using)
+        self._run_stats_by_queue = tally.stats_by_queue(self._last_hour, using=metrics.using)
         self._badges_by_queue = queue_badges(metrics)
 
     def queues(self, others: Iterable[str] = ()) -> list[str]:
@@ -40,7 +40,7 @@ class QueueTableBuilder:
 
         Queues with a warning badge, such as "paused", come first.
         """
-        latest_first = self._figures.queues({*self._work_by_queue.keys() - {OTHER}, *others})
+        latest_first = self._metrics.queues({*self._run_stats_by_queue.keys() - {OTHER}, *others})
         return sorted(latest_first, key=lambda queue: queue not in self._badges_by_queue)
 
     def build(self, backlogs: Mapping[str, Backlog]) -> Table:
@@ -64,8 +64,12 @@ class QueueTableBuilder:
         )
 
     def _queue_row(self, queue: str, backlog: Backlog) -> list[Any]:
-        metrics, run_stats, link = self._figures, self._work_by_queue[queue], partial(self._count_link, queue)
-        due_for = [metrics.queue_heads[queue][0]] if backlog.due.value else []
+        metrics, run_stats, link = (
+            self._metrics,
+            self._run_stats_by_queue[queue],
+            partial(self._job_count_link, queue),
+        )
+        due_for = [metrics.ready_queues[queue][0]] if backlog.due.value else []
         limited_for = [each.age for each in metrics.lane_waits if each.queue == queue]
         more_running = metrics.running.total() >= ReadBounds().waiting
         since = start_of_minute(self._last_hour.start).isoformat(timespec="minutes")
@@ -73,9 +77,9 @@ class QueueTableBuilder:
             name_with_badges(
                 link_or_text(self._jobs_url({"queue": queue}), queue), self._badges_by_queue.get(queue, ())
             ),
-            _add_notes_below(link(backlog.due, waits="due"), _oldest_age_notes(due_for)),
+            _add_captions_below(link(backlog.due, waits="due"), _oldest_age_captions(due_for)),
             link(backlog.later, waits="later"),
-            _add_notes_below(link(backlog.limited, waits="limited"), _oldest_age_notes(limited_for)),
+            _add_captions_below(link(backlog.limited, waits="limited"), _oldest_age_captions(limited_for)),
             link(backlog.after, waits="after"),
             link(backlog.held, waits="held"),
             link(BoundedCount(value=metrics.running[queue], more=more_running), state=JobState.RUNNING.label),
@@ -83,13 +87,13 @@ class QueueTableBuilder:
                 link(metrics.dead_count(queue, state), state=state.label)
                 for state in (JobState.DEAD_LETTERED, JobState.QUARANTINED)
             ),
-            _add_notes_below(
+            _add_captions_below(
                 link(BoundedCount(value=run_stats.done), state=JobState.SUCCEEDED.label, since=since),
-                _run_time_notes(run_stats),
+                _run_time_captions(run_stats),
             ),
         ]
 
-    def _count_link(self, queue: str, number: BoundedCount, **filters: str) -> str:
+    def _job_count_link(self, queue: str, number: BoundedCount, **filters: str) -> str:
         link = link_or_text(self._jobs_url({**filters, "queue": queue}), number)
         return format_html('<span class="bw-zero">{}</span>', link) if number == BoundedCount() else link
 
@@ -99,20 +103,20 @@ def name_with_badges(queue: str, badge_names: Iterable[str]) -> str:
     badges = format_html_join(
         " ", "{}", ((display.badge(BADGE_LABELS[name], badge_colour(name)),) for name in badge_names)
     )
-    return _add_notes_below(queue, [badges])
+    return _add_captions_below(queue, [badges])
 
 
-def _add_notes_below(first: str, notes: Iterable[str]) -> str:
+def _add_captions_below(first: str, notes: Iterable[str]) -> str:
     for note in filter(None, notes):
-        first = display.two_lines(first, note)
+        first = display.render_two_lines(first, note)
     return first
 
 
-def _oldest_age_notes(ages: list[float]) -> list[str]:
+def _oldest_age_captions(ages: list[float]) -> list[str]:
     return [_("oldest %(time)s") % {"time": format_duration(max(0, *ages))}] if ages else []
 
 
-def _run_time_notes(run_stats: tally.RunStats) -> list[str]:
+def _run_time_captions(run_stats: tally.RunStats) -> list[str]:
     if not run_stats.buckets.total():
         return []
     return [

@@ -20,7 +20,9 @@ _AUTH_APPS = {"admin", "auth", "contenttypes", "sessions", "sites"}
 
 #: The database alias that was selected before ``using_database`` began, for ``original_routing`` to restore.
 #: The alias may be None, so it is wrapped in a 1-tuple. A plain None means "not inside ``using_database``".
-_original_choice: ContextVar[tuple[str | None] | None] = ContextVar("backwave_admin_before", default=None)
+_previous_database_alias: ContextVar[tuple[str | None] | None] = ContextVar(
+    "backwave_admin_before", default=None
+)
 
 
 class _AdminRouter:
@@ -38,7 +40,7 @@ class _AdminRouter:
         return self._route(router.db_for_write, model, hints)
 
     def _route(self, choose_database: Any, model: type[Model], hints: dict[str, Any]) -> str | None:
-        if _original_choice.get() is None:
+        if _previous_database_alias.get() is None:
             return None
         if model._meta.app_label == "django_backwave":
             return conf.block_database.get() or None
@@ -60,21 +62,21 @@ def using_database(alias: str) -> Iterator[None]:
     """Use an alias as the jobs' database within a block."""
     if _ROUTER not in router.routers:
         router.routers = [_ROUTER, *router.routers]
-    token = _original_choice.set(_original_choice.get() or (conf.block_database.get(),))
+    token = _previous_database_alias.set(_previous_database_alias.get() or (conf.block_database.get(),))
     try:
         with shards.in_database(alias):
             yield
     finally:
-        _original_choice.reset(token)
+        _previous_database_alias.reset(token)
 
 
 @contextmanager
 def original_routing() -> Iterator[None]:
     """Suspend ``using_database`` within a block, which restores the request's original routing."""
-    (alias,) = _original_choice.get() or (conf.block_database.get(),)
-    chosen, before = conf.block_database.set(alias), _original_choice.set(None)
+    (alias,) = _previous_database_alias.get() or (conf.block_database.get(),)
+    chosen, before = conf.block_database.set(alias), _previous_database_alias.set(None)
     try:
         yield
     finally:
-        _original_choice.reset(before)
+        _previous_database_alias.reset(before)
         conf.block_database.reset(chosen)

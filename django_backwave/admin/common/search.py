@@ -50,13 +50,13 @@ def search_condition(typed: str, *, secrets: bool) -> Q:
             else _contains_word("name", word)
         )
 
-    found = [contains_word(each) for each in _stored_spellings(text)]
+    found = [contains_word(each) for each in _search_text_variants(text)]
     if 1 < len(words := text.split()) <= MAX_SEARCH_WORDS:
         found.append(reduce(and_, (contains_word(word.removeprefix("#") or word) for word in words)))
     return reduce(or_, found)
 
 
-def _stored_spellings(text: str) -> list[str]:
+def _search_text_variants(text: str) -> list[str]:
     """Return the text and, if it is a UUID or a phone number, the other formats in which it may be stored."""
     spellings = [text]
     with suppress(ValueError):
@@ -89,16 +89,16 @@ def _contains_word(column: Any, text: str) -> Q:
     lowered = Lower(column, output_field=TextField())
     # LIKE is much faster than a regex, so first narrow the rows with a LIKE on the longest alphanumeric run.
     part = max(re.findall("[0-9A-Za-z]*", text), key=len).lower()
-    return Q(Contains(lowered, part)) & Q(Regex(lowered, _word_pattern(text)))
+    return Q(Contains(lowered, part)) & Q(Regex(lowered, _whole_word_regex(text)))
 
 
-def _word_pattern(text: str) -> str:
+def _whole_word_regex(text: str) -> str:
     """Return a regex that matches ``text`` as a whole word in a lowercased column.
 
     Some databases lowercase only ASCII letters, so the regex accepts other letters in either case.
     """
     first = re.split("[^0-9A-Za-z]", text)[0].lower()
-    rest = "".join(map(_character_pattern, text[len(first) :]))
+    rest = "".join(map(_regex_for_search_character, text[len(first) :]))
     after = _WORD_END if text[-1].isascii() and text[-1].isalnum() else ""
     # MySQL aborts a regex that backtracks too much, so the pattern starts with the word's first letters, and
     # only then checks for a word boundary before them, with a lookbehind. Databases limit the length of a
@@ -106,7 +106,7 @@ def _word_pattern(text: str) -> str:
     return (first[:100] + _WORD_START.format(first[:100]) + first[100:] if first else "") + rest + after
 
 
-def _character_pattern(character: str) -> str:
+def _regex_for_search_character(character: str) -> str:
     if character == "=":  # the list shows order_id=4711, but the stored JSON has "order_id":4711
         return '(?:=|":"?)'
     cases = {character.lower()} if character.isascii() else {character, character.lower(), character.upper()}

@@ -22,7 +22,7 @@ _TIMEOUT_SECONDS = 0.5
 _unused_by_database: dict[str, set[type[Model]]] = {}
 
 
-def is_unused(request: HttpRequest, model: type[Model], *, site: str) -> bool:
+def is_feature_unused(request: HttpRequest, model: type[Model], *, site: str) -> bool:
     """Whether the optional feature that this model belongs to is known to be unused (its table is empty)."""
     using, state = jobs_database(), vars(request)
     # Use only a connection that is already open, so the admin index never waits for an unreachable database.

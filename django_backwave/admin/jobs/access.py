@@ -35,7 +35,7 @@ class BaseJobAdmin(ReadOnlyAdmin):
         jobs = super().get_queryset(request)
         return jobs if request.user.has_perm(VIEW_PAYLOAD) else jobs.defer(*_SECRET_FIELDS)
 
-    def details(self, request: HttpRequest, jobs: Sequence[Job]) -> dict[UUID, job_rows.RowDetails]:
+    def load_row_details(self, request: HttpRequest, jobs: Sequence[Job]) -> dict[UUID, job_rows.RowDetails]:
         """Load each job's arguments, last error and reason for waiting, for its row in a list.
 
         Arguments and error messages need ``view_payload``, and the permission to open that job's page.
@@ -48,7 +48,7 @@ class BaseJobAdmin(ReadOnlyAdmin):
             site=self.admin_site.name,
         )
 
-    def filters_by_phase(self, request: HttpRequest) -> bool:
+    def has_builtin_state_filter(self, request: HttpRequest) -> bool:
         """Whether ``?state=`` also accepts the phases of ready jobs: due, retrying and scheduled.
 
         It does unless the project has replaced StateFilter with a custom filter.

@@ -27,7 +27,7 @@ FAST_POLL_SECONDS = 2
 #: How often the browser refreshes a job's latest attempt while the job is waiting.
 SLOW_POLL_SECONDS = 10
 
-_LOG_LEVEL_TONES = {"WARNING": "warn", "ERROR": "bad", "CRITICAL": "bad"}
+_LOG_LEVEL_COLOURS = {"WARNING": "warn", "ERROR": "bad", "CRITICAL": "bad"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +77,7 @@ def load_attempts(
         else {}
     )
     shown = [
-        replace(parts[number], log=log_block(logs[number])) if number in logs else parts[number]
+        replace(parts[number], log=render_log(logs[number])) if number in logs else parts[number]
         for number in sorted(parts, reverse=True)
     ]
     if shown and not shown[0].log:
@@ -85,16 +85,16 @@ def load_attempts(
         shown[0] = replace(shown[0], no_log=_explain_missing_log(ended, secrets=secrets))
     stage = f"{job.state} {job.attempt}"
     return AttemptsSection(
-        latest=next(iter(shown), None), earlier=shown[1:], stage=stage, every=_poll_interval(job, now)
+        latest=next(iter(shown), None), earlier=shown[1:], stage=stage, every=_page_refresh_seconds(job, now)
     )
 
 
-def log_block(log: str) -> SafeString:
+def render_log(log: str) -> SafeString:
     """Render a log in a box, with its times in the current time zone."""
 
     def format_prefix(found: Any) -> str:
         at = display.time_of_day(to_project_datetime(datetime.fromisoformat(found[1])))
-        return f'{at} <span class="bw-level bw-{_LOG_LEVEL_TONES.get(found[2], "plain")}">{found[2]}</span>'
+        return f'{at} <span class="bw-level bw-{_LOG_LEVEL_COLOURS.get(found[2], "plain")}">{found[2]}</span>'
 
     marked = mark_safe(text.RECORD_START.sub(format_prefix, escape(log)))  # noqa: S308 - the log is escaped first
     return format_html('<pre class="bw-pre bw-log" tabindex="0">{}</pre>', marked)
@@ -116,7 +116,7 @@ def _explain_missing_log(ended: Attempt | None, *, secrets: bool) -> Any:
     return _("No log lines. Those below the level of your loggers are not stored, and nor is print().")
 
 
-def _poll_interval(job: Job, now: datetime) -> int | None:
+def _page_refresh_seconds(job: Job, now: datetime) -> int | None:
     if conf.log_storage_mode() == "off":
         return None
     # Keep refreshing for a few seconds after the job ends, because its last log lines are written after that.
@@ -131,7 +131,9 @@ def _poll_interval(job: Job, now: datetime) -> int | None:
 
 
 def _display_running_attempt(job: Job, now: datetime) -> AttemptDisplay:
-    facts = [(_("Started"), display.timestamp_and_relative(job.started_at, now))] if job.started_at else []
+    facts = (
+        [(_("Started"), display.timestamp_with_relative_time(job.started_at, now))] if job.started_at else []
+    )
     return AttemptDisplay(number=job.start_number, badge=display.state_badge(job), facts=facts)
 
 
@@ -142,7 +144,7 @@ def _display_ended_attempt(attempt: Attempt, now: datetime, *, secrets: bool) ->
         tone = "good"
     facts: list[tuple[str, Any]] = [
         (_("Started"), display.timestamp(attempt.started_at)),
-        (_("Ended"), display.timestamp_and_relative(attempt.finished_at, now)),
+        (_("Ended"), display.timestamp_with_relative_time(attempt.finished_at, now)),
     ]
     if attempt.started_at:
         ran = seconds_between(attempt.started_at, attempt.finished_at)
@@ -154,12 +156,12 @@ def _display_ended_attempt(attempt: Attempt, now: datetime, *, secrets: bool) ->
         badge=display.badge(attempt.get_outcome_display(), tone),
         facts=facts,
         error_class=attempt.error_class and vars(attempt)["error_path"],
-        message=_render_message(attempt, secrets=secrets),
+        message=_render_error_message(attempt, secrets=secrets),
         traceback=traceback and display.text_block(traceback),
     )
 
 
-def _render_message(attempt: Attempt, *, secrets: bool) -> Any:
+def _render_error_message(attempt: Attempt, *, secrets: bool) -> Any:
     if secrets and not attempt.error_class and attempt.message in SHUTDOWN_MESSAGES:
         return _("A shutdown of its worker interrupted this attempt.")
     if not attempt.error_class and attempt.outcome != AttemptOutcome.UNROUTABLE:

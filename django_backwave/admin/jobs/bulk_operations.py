@@ -42,10 +42,10 @@ from django_backwave.admin.jobs.operations import (
     REQUEUE,
     Operation,
     actor_of,
-    describe_counts,
+    describe_result_counts,
     parse_discard_form,
     parse_requeue_form,
-    report_counts,
+    show_counts_message,
     write_admin_log,
 )
 from django_backwave.admin.jobs.time_filters import SinceFilter, UntilFilter, parse_timestamp
@@ -119,7 +119,7 @@ def operation_links(model_admin: BaseJobAdmin, request: HttpRequest) -> list[tup
     query = request.GET.copy()
     for name in ("before", "after", "_changelist_filters", "e", *(name for name in query if not query[name])):
         query.pop(name, None)
-    if (selection := _parse_selection(query, request, model_admin)) is None:
+    if (selection := _parse_list_filters(query, request, model_admin)) is None:
         return []
     state = JobState.WAITING if query.get("waits") else selection.state
     offers = (
@@ -140,7 +140,7 @@ def bulk_operation_view(
     """Ask for confirmation on GET. On POST, run a few batches, and offer to continue if jobs remain."""
     if not (model_admin.has_view_permission(request) and model_admin.allows(request, operation)):
         raise PermissionDenied
-    if (selection := _parse_selection(request.GET, request, model_admin)) is None:
+    if (selection := _parse_list_filters(request.GET, request, model_admin)) is None:
         raise BadRequest(
             f"Only valid filters by {', '.join(SUPPORTED_FILTERS)} can select all matching jobs."
         )
@@ -148,11 +148,11 @@ def bulk_operation_view(
         if operation is CANCEL and _has_uuid_order_bug(connections[jobs_database()]):
             text = _("This MariaDB release will miss some jobs. Upgrade it, or use cancel_matching().")
             messages.warning(request, text)
-        start, total = _start_id_and_count(operation, selection)
+        start, total = _find_start_id_and_count_matches(operation, selection)
         return _render_page(request, model_admin, operation, selection, total=total, before=start)
-    counts, before = _read_progress(request.POST, operation)
+    counts, before = _read_progress_from_form(request.POST, operation)
     try:
-        run_batch = _batch_function(request, operation, selection)
+        run_batch = _make_batch_runner(request, operation, selection)
     except ValidationError as error:
         messages.error(request, " ".join(error.messages))
         return _render_page(
@@ -160,7 +160,7 @@ def bulk_operation_view(
             model_admin,
             operation,
             selection,
-            total=_start_id_and_count(operation, selection)[1],
+            total=_find_start_id_and_count_matches(operation, selection)[1],
             before=before,
         )
     results, before = _run_batches(request, operation, run_batch, before)
@@ -168,8 +168,11 @@ def bulk_operation_view(
     if before is not None:
         return _render_page(request, model_admin, operation, selection, counts=counts, before=before)
     spared = [_("cancelled and expired jobs left out")] if "spare_cancelled" in request.POST else []
-    report_counts(
-        request, operation, counts, describe_counts(operation, counts) + spared or [_("Nothing matched.")]
+    show_counts_message(
+        request,
+        operation,
+        counts,
+        describe_result_counts(operation, counts) + spared or [_("Nothing matched.")],
     )
     return HttpResponseRedirect(
         admin_url("job_changelist", site=model_admin.admin_site.name, query=request.GET)
@@ -185,19 +188,19 @@ def _has_uuid_order_bug(connection: Any) -> bool:
     return (10, 7) <= version < (10, 11, 5) or (11,) <= version < (11, 0, 3)
 
 
-def _batch_function(
-    request: HttpRequest, operation: Operation, selection: _Selection
+def _make_batch_runner(
+    request: HttpRequest, operation: Operation, selection: _JobSelection
 ) -> Callable[..., store.BatchResult]:
     """Return a function that runs the operation on one batch. Raises ValidationError for an invalid form."""
     options: dict[str, Any] = {"actor": actor_of(request), "using": jobs_database()}
     if operation is CANCEL:
-        return partial(store.cancel_step, selection.where, **options)
+        return partial(store.cancel_batch, selection.where, **options)
     options["state"] = selection.state
     if operation is DISCARD:
-        return partial(store.discard_step, selection.where, **parse_discard_form(request.POST), **options)
+        return partial(store.discard_batch, selection.where, **parse_discard_form(request.POST), **options)
     spared = Q(state=JobState.CANCELLED.value) if "spare_cancelled" in request.POST else Q()
     return partial(
-        store.requeue_step, selection.where & ~spared, **parse_requeue_form(request.POST), **options
+        store.requeue_batch, selection.where & ~spared, **parse_requeue_form(request.POST), **options
     )
 
 
@@ -230,7 +233,7 @@ def _render_page(
     request: HttpRequest,
     model_admin: BaseJobAdmin,
     operation: Operation,
-    selection: _Selection,
+    selection: _JobSelection,
     *,
     total: store.MatchCount | None = None,
     counts: Counter[Enum] | None = None,
@@ -244,14 +247,14 @@ def _render_page(
         "button": button,
         "opts": model_admin.opts,
         "media": model_admin.media,
-        **model_admin.database_context(),
+        **model_admin.database_bar_context(),
         "filters": selection.filter_labels,
-        "total": total and _describe_count(total),
+        "total": total and _describe_match_count(total),
         "verb": operation.verb,
-        "jobs": confirm.job_rows(request, model_admin, total.examples) if total else [],
+        "jobs": confirm.job_table_rows(request, model_admin, total.examples) if total else [],
         "old": outdated_generations.outdated_jobs_table(request, model_admin, total.keyed) if total else None,
         "shows_all": total and total.exact and total.number == len(total.examples),
-        "counts": _(", ").join(describe_counts(operation, counts)) if counts else "",
+        "counts": _(", ").join(describe_result_counts(operation, counts)) if counts else "",
         "hidden": {result.name: counts[result] for result in operation.result_messages if counts[result]}
         if counts
         else {},
@@ -268,7 +271,7 @@ def _render_page(
     return TemplateResponse(request, "admin/django_backwave/matching.html", context)
 
 
-def _read_progress(form: QueryDict, operation: Operation) -> tuple[Counter[Enum], UUID | None]:
+def _read_progress_from_form(form: QueryDict, operation: Operation) -> tuple[Counter[Enum], UUID | None]:
     """Return the result counts so far and the id to continue from, from the form's hidden fields."""
     try:
         counts = Counter({result: int(form.get(result.name) or 0) for result in operation.result_messages})
@@ -278,7 +281,7 @@ def _read_progress(form: QueryDict, operation: Operation) -> tuple[Counter[Enum]
     return counts, before
 
 
-class _Selection(NamedTuple):
+class _JobSelection(NamedTuple):
     """The jobs that match the list's filters and that the user may see."""
 
     where: Q
@@ -286,7 +289,9 @@ class _Selection(NamedTuple):
     filter_labels: list[tuple[Any, Any]]
 
 
-def _parse_selection(query: QueryDict, request: HttpRequest, model_admin: BaseJobAdmin) -> _Selection | None:
+def _parse_list_filters(
+    query: QueryDict, request: HttpRequest, model_admin: BaseJobAdmin
+) -> _JobSelection | None:
     """Parse the list's filters. Return None if one is invalid, unsupported or not allowed for this user."""
     if not set(query) <= set(SUPPORTED_FILTERS):
         return None
@@ -299,12 +304,12 @@ def _parse_selection(query: QueryDict, request: HttpRequest, model_admin: BaseJo
             return None
         if (value := spec.value()) is not None:
             where, values[name] = where & spec.condition(value), value
-    if values.get("state") in PHASES and not model_admin.filters_by_phase(request):
+    if values.get("state") in PHASES and not model_admin.has_builtin_state_filter(request):
         return None
     labels = [
         (SUPPORTED_FILTERS[name][1], _describe_filter_value(name, value)) for name, value in values.items()
     ]
-    return _Selection(where, STATES.get(values.get("state", "")), labels)
+    return _JobSelection(where, STATES.get(values.get("state", "")), labels)
 
 
 def _describe_filter_value(name: str, value: str) -> Any:
@@ -320,7 +325,9 @@ def _describe_filter_value(name: str, value: str) -> Any:
     return value
 
 
-def _start_id_and_count(operation: Operation, selection: _Selection) -> tuple[UUID, store.MatchCount]:
+def _find_start_id_and_count_matches(
+    operation: Operation, selection: _JobSelection
+) -> tuple[UUID, store.MatchCount]:
     """Return the id at which the operation starts, and the number of jobs that match now.
 
     The start id excludes jobs that are enqueued (for a cancel) or that end (otherwise) after this moment.
@@ -329,19 +336,19 @@ def _start_id_and_count(operation: Operation, selection: _Selection) -> tuple[UU
     using = jobs_database()
     if operation is CANCEL:
         return new_id(), store.count(selection.where & store.CANCELLABLE, using=using)
-    start = store.initial_requeue_bookmark(using=using)
+    start = store.initial_requeue_cursor(using=using)
     count = store.count_requeueable if operation is REQUEUE else store.count_discardable
     return start, count(selection.where, state=selection.state, using=using)
 
 
-def _describe_cancelled_count(selection: _Selection) -> str:
+def _describe_cancelled_count(selection: _JobSelection) -> str:
     """Describe how many of the selected jobs were cancelled or expired, or return "" if there are none."""
-    where = selection.where & store.STOPPED
+    where = selection.where & store.CANCELLED_DIRECTLY
     found = store.count_requeueable(where, state=JobState.CANCELLED, using=jobs_database())
-    return _describe_count(found) if found.number or not found.exact else ""
+    return _describe_match_count(found) if found.number or not found.exact else ""
 
 
-def _describe_count(total: store.MatchCount) -> str:
+def _describe_match_count(total: store.MatchCount) -> str:
     number = f"{total.number:,}"
     if total.exact:
         return ngettext("%(number)s job", "%(number)s jobs", total.number) % {"number": number}

@@ -58,7 +58,7 @@ def confirmation_page(
             "A dead-lettered or quarantined job is closed without running. It keeps its history, no longer "
             "counts as a dead letter, and Requeue all leaves it alone."
         )
-        warning, button = _children_warning(job_ids), _("Discard")
+        warning, button = _cancelled_children_warning(job_ids), _("Discard")
     elif operation is REQUEUE:
         title = ngettext("Requeue %(count)d job?", "Requeue %(count)d jobs?", count)
         effect = _(
@@ -82,7 +82,7 @@ def confirmation_page(
             "Everything that it did is done again, also its finished steps: a customer who was charged is "
             "charged once more."
         )
-        if inherited_values.skips_a_parent(job_ids, using=jobs_database()):
+        if inherited_values.copy_would_skip_parent(job_ids, using=jobs_database()):
             warning += " " + _(
                 "A parent has not succeeded. Its child runs without its work, unless the parent is run "
                 "again too."
@@ -95,7 +95,7 @@ def confirmation_page(
         effect=effect,
         warning=warning,
         button=button,
-        jobs=job_rows(request, model_admin, job_ids),
+        jobs=job_table_rows(request, model_admin, job_ids),
         longest_note=NOTE_LENGTH if operation is DISCARD else None,
         old=old,
         verb=operation.verb,
@@ -104,8 +104,8 @@ def confirmation_page(
     )
 
 
-def _children_warning(job_ids: Collection[UUID]) -> str:
-    count = latches.count_held_children(job_ids, most=MAX_PARENTS, using=jobs_database())
+def _cancelled_children_warning(job_ids: Collection[UUID]) -> str:
+    count = latches.count_children_of_dead_letters(job_ids, most=MAX_PARENTS, using=jobs_database())
     if not count:
         return ""
     text = ngettext(
@@ -119,13 +119,13 @@ def _children_warning(job_ids: Collection[UUID]) -> str:
     return text % {"count": f"{count:,}{suffix}"}
 
 
-def job_rows(
+def job_table_rows(
     request: HttpRequest, model_admin: BaseJobAdmin, job_ids: Collection[UUID]
 ) -> list[tuple[Any, ...]]:
     """Return the id, name and state cells of each given job that the user may see."""
     visible: Any = model_admin.get_queryset(request)
     jobs = list(visible.filter(pk__in=job_ids).defer(*model_admin.list_defer).order_by("-pk"))
-    details, site = model_admin.details(request, jobs), model_admin.admin_site.name
+    details, site = model_admin.load_row_details(request, jobs), model_admin.admin_site.name
     return [
         (
             job_link(job.pk, site),

@@ -73,7 +73,7 @@ def build_job_page(
     """
     state = display.state_of(job)
     reasons = redact_reasons(explain_job(job.pk, using=using, now=now).reasons, may_operate=may["operate"])
-    reasons = [_redact_hidden_job(each, visible, using) for each in reasons]
+    reasons = [_redact_reason_about_hidden_job(each, visible, using) for each in reasons]
     is_discarded = reasons[0].code == "discarded"
     waits_for_jobs = state is JobState.WAITING and job.lane is None
     can_start_sooner = not job.sequence if waits_for_jobs else job.due_at > now
@@ -105,7 +105,7 @@ def build_job_page(
         output=_render_output(job, secrets=secrets),
         cause=_render_cause(job, history.latest) if secrets else "",
         attempts=history,
-        actions=[_action_row(action) for action in lookups.actions_on(job.pk, using=using)],
+        actions=[_operator_action_row(action) for action in lookups.actions_on(job.pk, using=using)],
     )
 
 
@@ -127,7 +127,7 @@ def redact_reasons(found: Iterable[Reason], *, may_operate: bool) -> list[Reason
     return [build_reason("locked") if each.code == "locked" and not may_operate else each for each in found]
 
 
-def _redact_hidden_job(original: Reason, visible: Q, using: str) -> Reason:
+def _redact_reason_about_hidden_job(original: Reason, visible: Q, using: str) -> Reason:
     """Return a generic explanation in place of one that names a job which this user may not see."""
     ids = [original.values[name] for name in ("job", "child") if name in original.values]
     if visible and ids and Job.objects.using(using).filter(~visible, pk__in=ids).exists():
@@ -142,8 +142,8 @@ def _summary_rows(job: Job, now: datetime) -> LabelledValues:
         (_("Priority"), job.priority),
         (_("Attempt"), job.start_number),
         (_("Failures"), display.format_failures(job)),
-        (_("Enqueued"), display.timestamp_and_relative(job.enqueued_at, now)),
-        (_("Due"), display.timestamp_and_relative(job.due_at, now)),
+        (_("Enqueued"), display.timestamp_with_relative_time(job.enqueued_at, now)),
+        (_("Due"), display.timestamp_with_relative_time(job.due_at, now)),
     ]
     moments = (
         (_("Expires"), job.expires_at),
@@ -153,7 +153,9 @@ def _summary_rows(job: Job, now: datetime) -> LabelledValues:
         (_("First due"), job.first_due_at),
         (_("Unroutable since"), job.unroutable_since),
     )
-    facts += [(label, display.timestamp_and_relative(at, now)) for label, at in moments if at is not None]
+    facts += [
+        (label, display.timestamp_with_relative_time(at, now)) for label, at in moments if at is not None
+    ]
     if job.started_at and job.finished_at:
         facts.append((_("Ran for"), format_duration(seconds_between(job.started_at, job.finished_at))))
     if job.schema is not None:
@@ -201,7 +203,7 @@ def _progress_rows(job: Job, now: datetime, *, secrets: bool) -> LabelledValues:
         facts.append(
             (_("Message"), progress.message if secrets else display.hidden_placeholder(VIEW_PAYLOAD))
         )
-    return [*facts, (_("Updated"), display.timestamp_and_relative(progress.at, now))]
+    return [*facts, (_("Updated"), display.timestamp_with_relative_time(progress.at, now))]
 
 
 def _load_tags(job_id: UUID, using: str) -> list[Word]:
@@ -213,7 +215,7 @@ def _lease_rows(job: Job, now: datetime, using: str) -> LabelledValues:
     return [
         (_("Worker"), job.worker),
         (_("Worker seen"), worker_last_seen(worker, now)),
-        (_("Held until"), display.timestamp_and_relative(job.lease_expires_at, now)),
+        (_("Held until"), display.timestamp_with_relative_time(job.lease_expires_at, now)),
     ]
 
 
@@ -221,7 +223,7 @@ def worker_last_seen(worker: Worker | None, now: datetime) -> SafeString | str:
     """Render when a worker was last seen."""
     if worker is None:
         return display.badge(_("unknown"), "quiet")
-    return display.timestamp_and_relative(worker.seen_at, now)
+    return display.timestamp_with_relative_time(worker.seen_at, now)
 
 
 def _render_cause(job: Job, latest: attempts.AttemptDisplay | None) -> Any:
@@ -237,7 +239,7 @@ def _render_output(job: Job, *, secrets: bool) -> Any:
     return display.json_block(job.output) if secrets else display.hidden_placeholder(VIEW_PAYLOAD)
 
 
-def _action_row(action: Action) -> tuple[Any, ...]:
+def _operator_action_row(action: Action) -> tuple[Any, ...]:
     return (display.timestamp(action.at), action.actor, action_label(action), action_result_label(action))
 
 

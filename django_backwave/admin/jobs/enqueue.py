@@ -45,13 +45,13 @@ def enqueue_view(
     job_admin: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None
 ) -> HttpResponse:
     """Show the enqueue form, either empty or prefilled from an existing job, and enqueue on a valid POST."""
-    source = _get_source_job(job_admin, request, object_id)
+    source = _get_job_to_copy(job_admin, request, object_id)
     context: dict[str, Any] = {"names": schedulable_job_names()}
     if name := source.name if source else request.GET.get("job"):
         try:
             task = _resolve_task(name, source)
             before = parse_payload(encode_json(source.payload)) if source else None
-            inherited = _inherited_fields(source) if source else {}
+            inherited = _fields_inherited_by_copy(source) if source else {}
         except ValueError as error:  # InvalidJob, or a damaged payload
             messages.error(request, str(error))
         else:
@@ -59,7 +59,7 @@ def enqueue_view(
             call = None
             try:
                 if form.is_valid():
-                    command = _build_command(task, form, inherited)
+                    command = _build_enqueue_command(task, form, inherited)
                     if not form.has_untyped_input or request.POST.get("seen") == command.digest:
                         return _enqueue_and_redirect(job_admin, request, task, command, source)
                     text = display.render_call(name, decode_json(command.job.payload))
@@ -76,7 +76,7 @@ def enqueue_view(
     return job_admin.render(request, "enqueue", _("Enqueue a job"), **context)
 
 
-def _get_source_job(job_admin: ReadOnlyAdmin, request: HttpRequest, object_id: str | None) -> Job | None:
+def _get_job_to_copy(job_admin: ReadOnlyAdmin, request: HttpRequest, object_id: str | None) -> Job | None:
     """Return the job to copy, if any. Raises PermissionDenied or Http404."""
     source: Job | None = None if object_id is None else job_admin.get_object(request, unquote(object_id))
     needed = [ENQUEUE_PERMISSION] if object_id is None else [ENQUEUE_PERMISSION, VIEW_PAYLOAD]
@@ -106,7 +106,7 @@ def _resolve_task(name: str, source: Job | None) -> BackWaveTask:
     return task.with_checked(backend=backend_for(task, source.queue).alias, schema=source.schema, **options)
 
 
-def _inherited_fields(source: Job) -> dict[str, Any]:
+def _fields_inherited_by_copy(source: Job) -> dict[str, Any]:
     """Return the fields that a copy inherits from its source: ``run_after`` and the parents."""
     using = jobs_database()
     return inherited_values.fields_for_copies([source.pk], clock.read(using), using=using)[source.pk]
@@ -123,11 +123,11 @@ def _enqueue_warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
         yield text % {"key": source.key}
     if source.state in UNFINISHED:
         yield _("That job has not ended, so the work may be done twice.")
-    if inherited_values.skips_a_parent([source.pk], using=jobs_database()):
+    if inherited_values.copy_would_skip_parent([source.pk], using=jobs_database()):
         yield _("A job that it came after has not succeeded. The copy runs without that job's work.")
 
 
-def _build_command(
+def _build_enqueue_command(
     task: BackWaveTask, form: HandlerArgumentsForm, inherited: dict[str, Any]
 ) -> EnqueueCommand:
     """Build the enqueue command.

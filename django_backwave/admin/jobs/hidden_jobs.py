@@ -12,7 +12,7 @@ from django_backwave.admin.jobs.access import BaseJobAdmin
 from django_backwave.models import Job
 
 
-def hides_jobs(request: HttpRequest) -> bool:
+def admin_hides_jobs_from_user(request: HttpRequest) -> bool:
     """Whether an overridden ``get_queryset`` hides jobs from this user, on any admin site they can use."""
     mains = {main_site_of(site) for site in all_sites}  # shard sites are copies of a main site
     sites = [site for site in mains if site.is_registered(Job) and site.has_permission(request)]

@@ -14,11 +14,11 @@ from django_backwave.admin.common.filters import (
     job_ids_with_tag,
     name_contains,
     name_equals,
-    relatives_condition,
+    parents_or_children_condition,
 )
-from django_backwave.admin.common.paging import IndexWalk
+from django_backwave.admin.common.paging import PaginationPlan
 from django_backwave.admin.jobs.time_filters import SinceFilter, UntilFilter
-from django_backwave.admin.jobs.wait_filters import wait_condition
+from django_backwave.admin.jobs.wait_filters import wait_reason_condition
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import JobState
 from django_backwave.monitoring.reads import job_list, ready_phases
@@ -42,7 +42,7 @@ _STATE_BY_WAIT_KIND = {
 }
 
 
-def choose_index(values: FilterValues) -> IndexWalk:
+def choose_pagination_plan(values: FilterValues) -> PaginationPlan:
     """Return a plan for paging through the filtered jobs in an order that an index provides.
 
     Filters that have no index are tested on a limited number of rows per page. The orders are:
@@ -55,36 +55,45 @@ def choose_index(values: FilterValues) -> IndexWalk:
     chosen, waits = STATES.get(values.get("state") or ""), values.get("waits")
     state = _STATE_BY_WAIT_KIND[waits] if waits else chosen
     if chosen not in (None, state):
-        return IndexWalk(tracks=())
+        return PaginationPlan(index_ranges=())
     unindexed = _unindexed_conditions(values)
     queue = Q(queue=values["queue"]) if values.get("queue") else Q()
     lane = job_list.lane_condition(values["lane"] or "") if values.get("lane") else Q()
     in_state = Q() if state is None else Q(state=state.value)
-    state_condition = wait_condition(waits) if waits else in_state
-    state_condition &= _phase_due_condition(values)
-    all_conditions = state_condition & queue & lane & unindexed & _time_conditions(values)
-    if selective := _indexed_id_conditions(values):
-        return IndexWalk(tracks=(selective & all_conditions,))
+    state_condition = wait_reason_condition(waits) if waits else in_state
+    state_condition &= _due_time_condition_for_phase(values)
+    all_conditions = state_condition & queue & lane & unindexed & _since_until_conditions(values)
+    if selective := _tag_key_and_relative_conditions(values):
+        return PaginationPlan(index_ranges=(selective & all_conditions,))
     # These jobs wait for a failed parent. The condition finds them through an index on the parents, so there
     # is no need to limit the number of rows examined.
     if waits == "held":
-        return IndexWalk(tracks=(all_conditions,))
+        return PaginationPlan(index_ranges=(all_conditions,))
     if state is JobState.WAITING:
         # Only a list filtered by wait reason or lane may be cut off at MAX_WAITING_IDS. A search must be able
         # to find any job, and the unfiltered list of waiting jobs is complete in earlier releases too.
-        may_truncate = bool(waits or lane) and not (unindexed or _time_conditions(values))
-        return _choose_index_for_waiting(
+        may_truncate = bool(waits or lane) and not (unindexed or _since_until_conditions(values))
+        return _pagination_plan_for_waiting_jobs(
             state_condition & queue & lane, all_conditions, may_truncate=may_truncate
         )
-    if state is JobState.READY and (index_ranges := _ready_index_ranges(values, state_condition)) is not None:
-        return IndexWalk(key="due_at", descending=False, tracks=index_ranges, unindexed=lane & unindexed)
+    if (
+        state is JobState.READY
+        and (index_ranges := _ready_conditions_per_queue_and_priority(values, state_condition)) is not None
+    ):
+        return PaginationPlan(
+            key="due_at", descending=False, index_ranges=index_ranges, unindexed=lane & unindexed
+        )
     if state is JobState.RUNNING:
-        rest = queue & lane & unindexed & _time_conditions(values)
-        return IndexWalk(key="lease_expires_at", descending=False, tracks=(state_condition,), unindexed=rest)
+        rest = queue & lane & unindexed & _since_until_conditions(values)
+        return PaginationPlan(
+            key="lease_expires_at", descending=False, index_ranges=(state_condition,), unindexed=rest
+        )
     if state is not None and state.is_terminal:
-        ended = state_condition & Q(finished_at__isnull=False) & _time_conditions(values, "finished_at")
-        return IndexWalk(key="finished_at", tracks=(ended,), unindexed=queue & lane & unindexed)
-    return IndexWalk(unindexed=all_conditions)
+        ended = (
+            state_condition & Q(finished_at__isnull=False) & _since_until_conditions(values, "finished_at")
+        )
+        return PaginationPlan(key="finished_at", index_ranges=(ended,), unindexed=queue & lane & unindexed)
+    return PaginationPlan(unindexed=all_conditions)
 
 
 def _unindexed_conditions(values: FilterValues) -> Q:
@@ -98,13 +107,13 @@ def _unindexed_conditions(values: FilterValues) -> Q:
     return found & failed_with(error) if error else found
 
 
-def _phase_due_condition(values: FilterValues) -> Q:
+def _due_time_condition_for_phase(values: FilterValues) -> Q:
     """Return the condition on ``due_at`` if the state filter is "due", "retrying" or "scheduled"."""
     phase = PHASES.get(values.get("state") or "")
     return ready_phases.due_condition(phase, clock.read(jobs_database())) if phase else Q()
 
 
-def _time_conditions(values: FilterValues, column: str | None = None) -> Q:
+def _since_until_conditions(values: FilterValues, column: str | None = None) -> Q:
     """Return the conditions of the "since" and "until" filters.
 
     They apply to ``column`` if it is given. Otherwise they apply to the finish time of finished jobs, and to
@@ -113,11 +122,11 @@ def _time_conditions(values: FilterValues, column: str | None = None) -> Q:
     found = Q()
     for each in (SinceFilter, UntilFilter):
         if value := values.get(str(each.parameter_name)):
-            found &= each.column_condition(column, value) if column else each.any_state_condition(value)
+            found &= each.column_condition(column, value) if column else each.finished_or_due_condition(value)
     return found
 
 
-def _indexed_id_conditions(values: FilterValues) -> Q:
+def _tag_key_and_relative_conditions(values: FilterValues) -> Q:
     """Return the conditions of the tag, key, parent and child filters, which look up job ids in an index."""
     condition = Q()
     if tag := values.get("tag"):
@@ -126,11 +135,13 @@ def _indexed_id_conditions(values: FilterValues) -> Q:
         condition &= Q(pk__in=job_ids_with_key(key, values.get("queue")))
     for each in (ParentFilter, ChildFilter):
         if relative := values.get(str(each.parameter_name)):
-            condition &= relatives_condition(relative, each.side)
+            condition &= parents_or_children_condition(relative, each.side)
     return condition
 
 
-def _ready_index_ranges(values: FilterValues, state_condition: Q) -> tuple[Q, ...] | None:
+def _ready_conditions_per_queue_and_priority(
+    values: FilterValues, state_condition: Q
+) -> tuple[Q, ...] | None:
     """Return a condition for each (queue, priority) pair with ready jobs, or None if there are too many.
 
     The index of ready jobs is sorted by due time only within such a pair.
@@ -140,18 +151,22 @@ def _ready_index_ranges(values: FilterValues, state_condition: Q) -> tuple[Q, ..
     )
     if len(pairs) > MAX_QUEUE_PRIORITY_PAIRS:
         return None
-    due = state_condition & _time_conditions(values, "due_at")
+    due = state_condition & _since_until_conditions(values, "due_at")
     return tuple(due & Q(queue=queue, priority=priority) for queue, priority in pairs)
 
 
-def _choose_index_for_waiting(indexed: Q, all_conditions: Q, *, may_truncate: bool) -> IndexWalk:
+def _pagination_plan_for_waiting_jobs(indexed: Q, all_conditions: Q, *, may_truncate: bool) -> PaginationPlan:
     """Return a plan that lists waiting jobs by first reading their ids from the index of waiting jobs.
 
     Scanning all jobs from the newest could find nothing, if millions of newer jobs precede the waiting ones.
     If there are more than ``MAX_WAITING_IDS``, either truncate the list or fall back to that scan.
     """
     ids = job_list.first_waiting_ids(indexed, most=MAX_WAITING_IDS + 1, using=jobs_database())
-    plan = IndexWalk(tracks=(Q(pk__in=ids[:MAX_WAITING_IDS]) & all_conditions,))
+    plan = PaginationPlan(index_ranges=(Q(pk__in=ids[:MAX_WAITING_IDS]) & all_conditions,))
     if len(ids) <= MAX_WAITING_IDS:
         return plan
-    return replace(plan, cut_at=MAX_WAITING_IDS) if may_truncate else IndexWalk(unindexed=all_conditions)
+    return (
+        replace(plan, truncated_at=MAX_WAITING_IDS)
+        if may_truncate
+        else PaginationPlan(unindexed=all_conditions)
+    )

@@ -73,7 +73,7 @@ def build_key_panel(job: Job, *, now: datetime, may_run: bool, site: str, using:
         (_("Remembered"), _("no longer") if row is None else render_key_expiry(row, now)),
     ]
     if row is not None:
-        facts.append((_("Last used"), display.timestamp_and_relative(row.used_at, now)))
+        facts.append((_("Last used"), display.timestamp_with_relative_time(row.used_at, now)))
     return KeyPanel(
         facts=facts,
         rows=[]
@@ -82,11 +82,11 @@ def build_key_panel(job: Job, *, now: datetime, may_run: bool, site: str, using:
             _generation_row(each, phases.get(each.pk), job, now, site) for each in listed[:MAX_GENERATIONS]
         ],
         all_url=list_url if len(listed) > MAX_GENERATIONS else "",
-        busy=_key_busy_message(job, unfinished),
+        busy=_unfinished_generation_message(job, unfinished),
         has_newer=newer is not None,
         runs_after_newer=newer is not None
         and job.state not in _TERMINAL_STATES
-        and _has_ended(newer, listed),
+        and _has_job_ended(newer, listed),
         may_run_again=may_run and unfinished is None and job.state in _TERMINAL_STATES,
     )
 
@@ -125,15 +125,15 @@ def render_key_expiry(key: Key, now: datetime) -> Any:
         return _("forever")
     if seconds_between(now, key.forget_at) <= 0:
         return _("as long as one of its jobs exists")
-    return display.timestamp_and_relative(key.forget_at, now)
+    return display.timestamp_with_relative_time(key.forget_at, now)
 
 
-def _has_ended(job_id: UUID, listed: Sequence[Job]) -> bool:
+def _has_job_ended(job_id: UUID, listed: Sequence[Job]) -> bool:
     """Whether the job with this id has ended. A job missing from ``listed`` was pruned, so it has ended."""
     return all(each.state in _TERMINAL_STATES for each in listed if each.pk == job_id)
 
 
-def _key_busy_message(job: Job, unfinished: Job | None) -> str:
+def _unfinished_generation_message(job: Job, unfinished: Job | None) -> str:
     if unfinished is None or unfinished.pk == job.pk or job.state not in _TERMINAL_STATES:
         return ""
     text = _("Generation %(number)s of its key is unfinished: until it ends, this job cannot run again.")
@@ -149,10 +149,10 @@ def _generation_row(
         cells=(
             row_job.generation if here else _generation_link(row_job, site),
             display.state_badge(row_job, phase),
-            display.relative_above_timestamp(row_job.enqueued_at, now),
+            display.relative_time_and_timestamp(row_job.enqueued_at, now),
             NO_VALUE
             if row_job.finished_at is None
-            else display.relative_above_timestamp(row_job.finished_at, now),
+            else display.relative_time_and_timestamp(row_job.finished_at, now),
             row_job.start_number,
             display.format_failures(row_job),
         ),
@@ -177,6 +177,6 @@ def prepared_enqueue_rows(job: Job, *, now: datetime, using: str) -> LabelledVal
     never = _("no job: it was resolved as not applied")
     return [
         (_("Result"), never if operation.job_id is None else _("this job")),
-        (_("Recorded"), display.timestamp_and_relative(operation.recorded_at, now)),
-        (_("Deadline"), display.timestamp_and_relative(operation.deadline, now)),
+        (_("Recorded"), display.timestamp_with_relative_time(operation.recorded_at, now)),
+        (_("Deadline"), display.timestamp_with_relative_time(operation.deadline, now)),
     ]

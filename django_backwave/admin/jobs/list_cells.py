@@ -18,7 +18,7 @@ from django_backwave.admin.common import display
 from django_backwave.admin.common.links import admin_url, link_or_text
 from django_backwave.client import discovery
 from django_backwave.client.arguments.display import format_value
-from django_backwave.client.arguments.type_tags import TYPED, unescape_call
+from django_backwave.client.arguments.type_tags import TYPED, unescape_payload
 from django_backwave.core import celery
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.states import (
@@ -32,7 +32,7 @@ from django_backwave.core.states import (
     JobState,
     ReadyPhase,
 )
-from django_backwave.core.steps import Kind, without_suffix
+from django_backwave.core.steps import StepKind, mask_step_suffix
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
@@ -81,7 +81,7 @@ def load_row_details(
     readable = [job for job in jobs if may_read(job)]
     payloads = text_excerpts.payload_excerpts(readable, using=using)
     messages = text_excerpts.message_excerpts([job for job in failed if job in readable], using=using)
-    parents = _parent_notes_by_child(
+    parents = _describe_blocking_parents(
         [job.pk for job in jobs if job.state == WAITING and job.lane is None], visible, site
     )
     may_wait = any(job.state in PENDING for job in jobs)
@@ -96,13 +96,13 @@ def load_row_details(
             error=errors.get(job.pk, ""),
             message=_to_single_line(messages.get(job.pk, "")),
             waits_for=[
-                *_parent_or_lane_notes(job, parents, site),
-                *_step_wait_notes(in_steps.get(job.pk), secrets=job in readable),
-                *_pause_notes(job, paused),
+                *_describe_parent_or_lane_wait(job, parents, site),
+                *_describe_step_wait(in_steps.get(job.pk), secrets=job in readable),
+                *_describe_pauses(job, paused),
             ],
             is_discarded=job.pk in discarded_ids,
             phase=phases.get(job.pk),
-            pause=_self_wait_label(ends[job.pk], in_steps.get(job.pk)) if job.pk in ends else "",
+            pause=_sleep_or_snooze_label(ends[job.pk], in_steps.get(job.pk)) if job.pk in ends else "",
         )
         for job in jobs
     }
@@ -116,7 +116,7 @@ def id_cell(job: Job) -> SafeString:
     below = display.format_failures_short(job)
     if not below and job.generation not in (None, 1):
         below = _("generation %(number)s") % {"number": job.generation}
-    return display.two_lines(display.short_id(job.pk), below) if below else display.short_id(job.pk)
+    return display.render_two_lines(display.short_id(job.pk), below) if below else display.short_id(job.pk)
 
 
 def name_cell(job: Job, details: RowDetails) -> SafeString:
@@ -160,15 +160,15 @@ def format_arguments(payload: str, *, is_celery: bool = False) -> str:
         if is_celery:
             reprs = decode_json(payload.partition(',"message":')[0] + "}}")["kwargs"]
             return _to_single_line(display.join_celery_reprs(reprs["args"], reprs["kwargs"]))
-        call = unescape_call(decode_json(payload))
-        named = (f"{name}={_format_value(value)}" for name, value in call["kwargs"].items())
-        return _to_single_line(", ".join([*map(_format_value, call["args"]), *named]))
+        call = unescape_payload(decode_json(payload))
+        named = (f"{name}={_format_truncated_argument(value)}" for name, value in call["kwargs"].items())
+        return _to_single_line(", ".join([*map(_format_truncated_argument, call["args"]), *named]))
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         text = payload.removeprefix('{"args":[').removeprefix('],"kwargs":{')
         return _to_single_line(text.removeprefix(f'],"kwargs":["{TYPED}",{{'))
 
 
-def _format_value(value: Any) -> str:
+def _format_truncated_argument(value: Any) -> str:
     text = format_value(value)
     # Truncate in the middle, because paths and URLs usually differ at the end.
     return (
@@ -184,7 +184,9 @@ def _to_single_line(text: str) -> str:
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in line)
 
 
-def _parent_or_lane_notes(job: Job, parents: dict[UUID, SafeString], site: str) -> Iterator[SafeString]:
+def _describe_parent_or_lane_wait(
+    job: Job, parents: dict[UUID, SafeString], site: str
+) -> Iterator[SafeString]:
     if job.pk in parents:
         yield parents[job.pk]
     elif job.state == WAITING and job.lane:
@@ -192,21 +194,23 @@ def _parent_or_lane_notes(job: Job, parents: dict[UUID, SafeString], site: str) 
         yield format_html(_("in the lane {lane}"), lane=link_or_text(url, job.lane.removesuffix("/")))
 
 
-def _self_wait_label(outcome: str, wait: steps.Wait | None) -> str:
+def _sleep_or_snooze_label(outcome: str, wait: steps.Wait | None) -> str:
     if wait is not None:
-        return _("sleeping") if wait.kind == Kind.SLEEP else _("awaiting event")
+        return _("sleeping") if wait.kind == StepKind.SLEEP else _("awaiting event")
     return _("snoozed") if outcome == AttemptOutcome.SNOOZED else ""
 
 
-def _step_wait_notes(wait: steps.Wait | None, *, secrets: bool) -> Iterator[str]:
+def _describe_step_wait(wait: steps.Wait | None, *, secrets: bool) -> Iterator[str]:
     if wait is not None:
         text = (
-            _("sleeps in the step %(step)s") if wait.kind == Kind.SLEEP else _("waits in the step %(step)s")
+            _("sleeps in the step %(step)s")
+            if wait.kind == StepKind.SLEEP
+            else _("waits in the step %(step)s")
         )
-        yield text % {"step": wait.name if secrets else without_suffix(wait.name)}
+        yield text % {"step": wait.name if secrets else mask_step_suffix(wait.name)}
 
 
-def _pause_notes(job: Job, paused: Pauses | None) -> Iterator[str]:
+def _describe_pauses(job: Job, paused: Pauses | None) -> Iterator[str]:
     if paused is not None and job.state in PENDING:
         if job.queue in paused.queues:
             yield _("its queue is paused")
@@ -214,7 +218,7 @@ def _pause_notes(job: Job, paused: Pauses | None) -> Iterator[str]:
             yield _("its name is paused")
 
 
-def _parent_notes_by_child(child_ids: list[UUID], visible: Any, site: str) -> dict[UUID, SafeString]:
+def _describe_blocking_parents(child_ids: list[UUID], visible: Any, site: str) -> dict[UUID, SafeString]:
     """Return, for each child, a line that names one of the parents that it waits for."""
     holders = latches.blocking_parents(child_ids, using=visible.db)
     shown = visible.filter(pk__in=[each.parent_id for each in holders.values()])

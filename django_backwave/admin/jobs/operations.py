@@ -26,7 +26,11 @@ from django_backwave.admin.common.number_fields import StrictIntegerField
 from django_backwave.base.durations import NO_VALUE
 from django_backwave.base.timestamps import to_utc
 from django_backwave.client.datetime_checks import check_datetime
-from django_backwave.client.name_checks import check_note, check_queue_and_warn, check_step_word
+from django_backwave.client.name_checks import (
+    check_declared_step_name,
+    check_operator_note,
+    check_queue_and_warn,
+)
 from django_backwave.client.payload import encode_event, short_repr
 from django_backwave.conf import jobs_database
 from django_backwave.core.actions import (
@@ -89,7 +93,7 @@ def _parse_single_requeue_form(form: QueryDict, _job: Job) -> dict[str, Any]:
 def parse_discard_form(form: QueryDict) -> dict[str, Any]:
     """Parse the discard form's options. Raises ValidationError."""
     try:
-        return {"note": check_note(form.get("note", "").strip()), "done": "done" in form}
+        return {"note": check_operator_note(form.get("note", "").strip()), "done": "done" in form}
     except InvalidJob as error:
         raise ValidationError(str(error)) from error
 
@@ -132,7 +136,7 @@ def _parse_reschedule_form(form: QueryDict, job: Job) -> dict[str, Any]:
     return {"due_at": due_at}
 
 
-def _parse_move_form(form: QueryDict, job: Job) -> dict[str, Any]:
+def _parse_priority_and_queue_form(form: QueryDict, job: Job) -> dict[str, Any]:
     # Write only the fields that the user edited: somebody else may have changed the others.
     before = {
         "priority": form.get("shown_priority", str(job.priority)),
@@ -168,7 +172,7 @@ def _clean_queue_name(typed: str) -> str:
 def _parse_event_form(form: QueryDict, _job: Job) -> dict[str, Any]:
     typed = form.get("value", "").strip()
     try:
-        name = check_step_word(form.get("name"), "The event's name")
+        name = check_declared_step_name(form.get("name"), "The event's name")
         return {"name": name, "value": encode_event(decode_json(typed or "null"))}
     except InvalidJob as error:
         raise ValidationError(str(error)) from error
@@ -282,7 +286,7 @@ MOVE = Operation(
         ChangeResult.ALREADY_FINISHED: _FINISHED_MESSAGE,
         ChangeResult.KEYED: gettext_lazy("Nothing was changed: a job with a key can't change its queue."),
     },
-    options=_parse_move_form,
+    options=_parse_priority_and_queue_form,
 )
 
 RUN_AGAIN = Operation(
@@ -331,25 +335,25 @@ def run_operation(
 ) -> Mapping[UUID, OperationResult]:
     """Run an operation on jobs, and write Django's admin log. Return the result for each existing job."""
     if operation is CANCEL:
-        _warn_about_children(request, job_ids)
+        _warn_that_children_are_cancelled(request, job_ids)
     outcomes = operation.run(job_ids, actor=actor_of(request), using=jobs_database(), **options)
     write_admin_log(
-        request, operation, {job_id: _result_code(outcome) for job_id, outcome in outcomes.items()}
+        request, operation, {job_id: _result_enum_of(outcome) for job_id, outcome in outcomes.items()}
     )
-    _report_descendants(request, [outcomes[id] for id in outcomes.keys() - set(job_ids)])
+    _report_requeued_descendants(request, [outcomes[id] for id in outcomes.keys() - set(job_ids)])
     return {id: outcomes[id] for id in job_ids if id in outcomes}
 
 
-def _report_descendants(request: HttpRequest, outcomes: list[OperationResult]) -> None:
+def _report_requeued_descendants(request: HttpRequest, outcomes: list[OperationResult]) -> None:
     if outcomes:
-        counts = _(", ").join(describe_counts(REQUEUE, Counter(map(_result_code, outcomes))))
+        counts = _(", ").join(describe_result_counts(REQUEUE, Counter(map(_result_enum_of, outcomes))))
         messages.info(
             request,
             _("Jobs that had been cancelled because of an earlier one: %(counts)s.") % {"counts": counts},
         )
 
 
-def _warn_about_children(request: HttpRequest, job_ids: Sequence[UUID]) -> None:
+def _warn_that_children_are_cancelled(request: HttpRequest, job_ids: Sequence[UUID]) -> None:
     if count := latches.count_waiting_children(list(job_ids), most=MAX_PARENTS, using=jobs_database()):
         text = ngettext(
             "The cancel also reaches %(count)s job that comes next, and so on. A requeue undoes that.",
@@ -360,7 +364,7 @@ def _warn_about_children(request: HttpRequest, job_ids: Sequence[UUID]) -> None:
         messages.warning(request, text % {"count": f"{count:,}{suffix}"})
 
 
-def _result_code(outcome: OperationResult) -> Enum:
+def _result_enum_of(outcome: OperationResult) -> Enum:
     return outcome.result if isinstance(outcome, RunAgain) else outcome
 
 
@@ -379,14 +383,14 @@ def actor_of(request: HttpRequest) -> str:
     return f"{request.user.get_username()} (id {request.user.pk})"
 
 
-def report_result(
+def show_result_message(
     request: HttpRequest, operation: Operation, outcome: OperationResult | None, *, site: str
 ) -> None:
     """Show the result for one job, with links into this admin site."""
     if outcome is None:
         messages.warning(request, JOB_GONE_MESSAGE)
         return
-    result = _result_code(outcome)
+    result = _result_enum_of(outcome)
     level = messages.SUCCESS if result in operation.log_messages else messages.WARNING
     text = operation.result_messages[result]
     text = _format_run_again_message(text, outcome, site) if isinstance(outcome, RunAgain) else text
@@ -401,19 +405,19 @@ def _format_run_again_message(text: Any, outcome: RunAgain, site: str) -> str:
     return format_html(str(text), generation=outcome.generation, job=job)
 
 
-def report_results(
+def show_results_summary(
     request: HttpRequest, operation: Operation, outcomes: Iterable[OperationResult], *, selected: int
 ) -> None:
     """Show how many jobs had each result, such as "3 cancelled, 1 asked to stop, 2 already finished"."""
-    counts = Counter(map(_result_code, outcomes))
+    counts = Counter(map(_result_enum_of, outcomes))
     missing = selected - counts.total()
-    parts = describe_counts(operation, counts)
+    parts = describe_result_counts(operation, counts)
     if missing:
         parts.append(ngettext("%(count)d not found", "%(count)d not found", missing) % {"count": missing})
-    report_counts(request, operation, counts, parts)
+    show_counts_message(request, operation, counts, parts)
 
 
-def report_counts(
+def show_counts_message(
     request: HttpRequest, operation: Operation, counts: Counter[Enum], parts: Sequence[str]
 ) -> None:
     """Show the counts as a success message, or as a warning if nothing was changed."""
@@ -422,12 +426,16 @@ def report_counts(
     messages.add_message(request, level, _(", ").join(parts))
 
 
-def describe_counts(operation: Operation, counts: Counter[Enum]) -> list[str]:
+def describe_result_counts(operation: Operation, counts: Counter[Enum]) -> list[str]:
     """Return a phrase such as "3 cancelled" for each result that occurred."""
-    return [_describe_count(result, counts[result]) for result in operation.result_messages if counts[result]]
+    return [
+        _describe_result_count(result, counts[result])
+        for result in operation.result_messages
+        if counts[result]
+    ]
 
 
-def _describe_count(result: Enum, count: int) -> str:
+def _describe_result_count(result: Enum, count: int) -> str:
     busy = ngettext(
         "%(count)d skipped because its key has an unfinished generation",
         "%(count)d skipped because their keys have an unfinished generation",

@@ -36,7 +36,7 @@ from django_backwave.store.reads import generations
 MAX_ROWS = 10
 
 
-def table_for_operation(
+def outdated_jobs_table_for_operation(
     request: HttpRequest, model_admin: BaseJobAdmin, operation: Operation, job_ids: Collection[UUID]
 ) -> Table | None:
     """Return a table of the jobs that the operation would rerun although a newer job has the same key."""
@@ -62,7 +62,7 @@ def outdated_jobs_table(
     visible: Any = model_admin.get_queryset(request)
     shown = visible.filter(pk__in=nlargest(MAX_ROWS, newest)).defer(*model_admin.list_defer)
     jobs = list(shown.order_by("-pk"))
-    details = model_admin.details(request, jobs)
+    details = model_admin.load_row_details(request, jobs)
     newer_ids = visible.filter(pk__in=[newest[job.pk] for job in jobs]).values_list("pk", flat=True)
     newer_jobs = generations.jobs_by_id(newer_ids, using=using)
     phases = phases_of(newer_jobs.values(), using=using)
@@ -82,7 +82,7 @@ def outdated_jobs_table(
             (
                 job_link(job.pk, site),
                 list_cells.name_cell(job, details[job.pk]),
-                newer.get(newest[job.pk]) or _render_pruned_newest(job),
+                newer.get(newest[job.pk]) or _render_pruned_newest_generation(job),
             )
             for job in jobs
         ],
@@ -90,7 +90,7 @@ def outdated_jobs_table(
     )
 
 
-def _render_pruned_newest(job: Job) -> str:
+def _render_pruned_newest_generation(job: Job) -> str:
     """Render the final state of the newest job with this job's key, if that job was pruned.
 
     Return a dash if it still exists, which means that it is hidden from this user.

@@ -14,7 +14,7 @@ from django_backwave.monitoring.reads import job_list, ready_phases
 from django_backwave.store.reads.queues import BoundedCount
 
 
-class StateCount(NamedTuple):
+class StateTab(NamedTuple):
     """The tab for one state. ``is_shown`` is true if the current page is that state's list."""
 
     label: str
@@ -23,7 +23,7 @@ class StateCount(NamedTuple):
     is_shown: bool
 
 
-def state_tabs(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_phase: bool) -> list[StateCount]:
+def state_tabs(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_phase: bool) -> list[StateTab]:
     """Return a tab for each state, with its number of jobs. If ``limited_to`` is given, count only those.
 
     The counts ignore the list's current filters. So that a tab's list matches its count, its link drops the
@@ -31,14 +31,14 @@ def state_tabs(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_pha
     """
     chosen = {name: value for name, value in request.GET.items() if value and name not in ("before", "after")}
     return [
-        StateCount(
+        StateTab(
             label=str(label), number=str(number), url=f"?state={value}", is_shown=chosen == {"state": value}
         )
-        for value, label, number in _count_tabs(limited_to, by_phase=by_phase, using=jobs_database())
+        for value, label, number in _count_jobs_per_tab(limited_to, by_phase=by_phase, using=jobs_database())
     ]
 
 
-def _count_tabs(
+def _count_jobs_per_tab(
     limited_to: QuerySet[Job] | None, *, by_phase: bool, using: str
 ) -> Iterator[tuple[str, Any, BoundedCount]]:
     """Yield each tab's value for ``?state=``, its label and its number of jobs.

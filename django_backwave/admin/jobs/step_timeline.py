@@ -12,10 +12,10 @@ from django_backwave.admin.common.table import COUNT_COLUMN, TEXT_COLUMN, Table
 from django_backwave.base.durations import NO_VALUE, format_duration, seconds_between
 from django_backwave.client.arguments.display import format_value
 from django_backwave.core.states import UNFINISHED
-from django_backwave.core.steps import PREFIX, Kind, kind_from_stored, without_suffix
+from django_backwave.core.steps import PREFIX, StepKind, kind_from_stored, mask_step_suffix
 from django_backwave.features.steps import reads as steps
-from django_backwave.features.steps.states import state_of
-from django_backwave.features.steps.values import decode_keeping_tags, is_typed
+from django_backwave.features.steps.states import step_state
+from django_backwave.features.steps.values import decode_keeping_tags, has_type_tags
 from django_backwave.models import Job
 from django_backwave.store.reads import lookups
 
@@ -26,20 +26,24 @@ def timeline_table(job: Job, *, now: datetime, secrets: bool, using: str) -> Tab
     Unless ``secrets`` is true (the user may see payloads), the table leaves out what may be private: the
     steps' results and errors, the events' values, and the suffixes of the steps' names.
     """
-    marks, events = steps.timeline(job.pk, secrets=secrets, using=using)
+    marks, events = steps.read_steps_and_events(job.pk, secrets=secrets, using=using)
     if not marks and not events:
         return None
-    kinds: dict[str, str] = {Kind.STEP: _("step"), Kind.SLEEP: _("sleep"), Kind.RECEIVE: _("receive")}
+    kinds: dict[str, str] = {
+        StepKind.STEP: _("step"),
+        StepKind.SLEEP: _("sleep"),
+        StepKind.RECEIVE: _("receive"),
+    }
     numbers = _displayed_attempt_numbers(job, using)
     rows = [
         (
-            (str if secrets else without_suffix)(each.name.removeprefix(PREFIX)),
+            (str if secrets else mask_step_suffix)(each.name.removeprefix(PREFIX)),
             kinds.get(kind_from_stored(each.kind), each.kind),
             _step_badge(each, goes_on=job.state in UNFINISHED),
             numbers.get(each.attempt, NO_VALUE) if numbers else each.attempt,
-            display.relative_above_timestamp(each.begun_at, now),
+            display.relative_time_and_timestamp(each.begun_at, now),
             _duration_or_deadline(each, now),
-            _render_value(each.text),
+            _render_json_excerpt(each.text),
         )
         for each in marks
     ]
@@ -50,9 +54,9 @@ def timeline_table(job: Job, *, now: datetime, secrets: bool, using: str) -> Tab
             _("event"),
             unreceived,
             NO_VALUE,
-            display.relative_above_timestamp(each.sent_at, now),
+            display.relative_time_and_timestamp(each.sent_at, now),
             NO_VALUE,
-            _render_value(each.text),
+            _render_json_excerpt(each.text),
         )
         for each in events
     ]
@@ -86,18 +90,18 @@ def _step_badge(mark: Any, *, goes_on: bool) -> str:
         "waiting": (_("waiting"), "active"),
         "unfinished": (_("unfinished"), "quiet"),
     }
-    return display.badge(*badges[state_of(mark, failed=mark.failed, goes_on=goes_on)])
+    return display.badge(*badges[step_state(mark, failed=mark.failed, goes_on=goes_on)])
 
 
 def _duration_or_deadline(mark: Any, now: datetime) -> str:
     if mark.done_at is not None:
         return format_duration(max(0.0, seconds_between(mark.begun_at, mark.done_at)))
-    return NO_VALUE if mark.until is None else display.relative_above_timestamp(mark.until, now)
+    return NO_VALUE if mark.until is None else display.relative_time_and_timestamp(mark.until, now)
 
 
-def _render_value(text: str) -> str:
+def _render_json_excerpt(text: str) -> str:
     with suppress(ValueError):  # truncated JSON can't be parsed, and is shown as it is
-        text = format_value(decode_keeping_tags(text)) if is_typed(text) else text
+        text = format_value(decode_keeping_tags(text)) if has_type_tags(text) else text
     return (
         format_html('<code dir="auto">{}</code>', display.truncate(text, steps.EXCERPT_LENGTH))
         if text

@@ -8,14 +8,14 @@ from django.forms.utils import from_current_timezone
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.common.filters import TypedFilter
+from django_backwave.admin.common.filters import InputFilter
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.user_input import clean_input
 
 EXAMPLE_TIME = "2026-03-01 14:30"
 
 
-class SinceFilter(TypedFilter):
+class SinceFilter(InputFilter):
     """Filters jobs to those that finished, or are due, at or after a given time."""
 
     title = _("due or finished since")
@@ -37,10 +37,10 @@ class SinceFilter(TypedFilter):
 
     def condition(self, value: str) -> Q:
         """Select the jobs at or after the given time. The subclass UntilFilter selects those before it."""
-        return self.any_state_condition(value)
+        return self.finished_or_due_condition(value)
 
     @classmethod
-    def any_state_condition(cls, value: str) -> Q:
+    def finished_or_due_condition(cls, value: str) -> Q:
         """Return the condition for jobs in any state, on ``finished_at`` if set and else on ``due_at``."""
         return cls.column_condition("finished_at", value) | (
             Q(finished_at=None) & cls.column_condition("due_at", value)

@@ -34,13 +34,13 @@ from django_backwave.admin.common.filters import (
     TagFilter,
 )
 from django_backwave.admin.common.links import admin_url
-from django_backwave.admin.common.paging import IndexWalk
+from django_backwave.admin.common.paging import PaginationPlan
 from django_backwave.admin.jobs.access import BaseJobAdmin
 from django_backwave.admin.jobs.time_filters import SinceFilter, UntilFilter
 from django_backwave.admin.jobs.wait_filters import LaneFilter, SequenceFilter, WaitsFilter
 from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.conf import jobs_database
-from django_backwave.core.user_input import find_job_ids, read_name
+from django_backwave.core.user_input import find_job_ids, look_up_typed_name
 from django_backwave.models import Job, Pause
 from django_backwave.store.database.transactions import non_atomic_view
 
@@ -85,10 +85,10 @@ else:
     index_choice = lazy_module("admin.jobs.index_choice")
 
 #: The operations that can be applied to all jobs that match the list's filters.
-_BULK_VERBS = ("cancel", "requeue", "discard")
+_BULK_OPERATION_NAMES = ("cancel", "requeue", "discard")
 
 #: The names of all operations that can be applied to a single job. Each name gets a URL.
-VERBS = (*_BULK_VERBS, "reschedule", "run_now", "move", "run_again", "send_event")
+VERBS = (*_BULK_OPERATION_NAMES, "reschedule", "run_now", "move", "run_again", "send_event")
 
 
 @admin.action(permissions=["cancel"], description=_("Cancel selected jobs"))
@@ -102,7 +102,7 @@ def requeue_selected(
     model_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Job]
 ) -> HttpResponse | None:
     """Requeue the selected jobs. Ask for confirmation first if a newer job has the key of one of them."""
-    return model_admin.ask_about_selected(request, operations.REQUEUE)
+    return model_admin.confirm_and_operate_on_selected(request, operations.REQUEUE)
 
 
 @admin.action(permissions=["discard"], description=_("Discard selected jobs"))
@@ -110,7 +110,7 @@ def discard_selected(
     model_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Job]
 ) -> HttpResponse | None:
     """Discard the selected jobs, after confirmation."""
-    return model_admin.ask_about_selected(request, operations.DISCARD)
+    return model_admin.confirm_and_operate_on_selected(request, operations.DISCARD)
 
 
 @admin.action(permissions=["requeue"], description=_("Run selected jobs again as new generations"))
@@ -118,7 +118,7 @@ def run_again_selected(
     model_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Job]
 ) -> HttpResponse | None:
     """Run the selected jobs again, after confirmation."""
-    return model_admin.ask_about_selected(request, operations.RUN_AGAIN)
+    return model_admin.confirm_and_operate_on_selected(request, operations.RUN_AGAIN)
 
 
 @admin.register(Job)
@@ -164,18 +164,18 @@ class JobAdmin(BaseJobAdmin):
             return _("Paste job ids or a log line, or type a name, an argument, a key or a tag.")
         return self.search_help_text
 
-    def text_search(self, request: HttpRequest, search_term: str) -> Q:
+    def text_search_condition(self, request: HttpRequest, search_term: str) -> Q:
         """Return the condition that searches names and, with ``view_payload``, arguments, keys and tags."""
         return search.search_condition(search_term, secrets=request.user.has_perm(VIEW_PAYLOAD))
 
-    def get_walk(self, filter_values: dict[str, str | None]) -> IndexWalk:
+    def get_pagination_plan(self, filter_values: dict[str, str | None]) -> PaginationPlan:
         """Choose a sort order that has an index, for the active filters."""
-        return index_choice.choose_index(filter_values)
+        return index_choice.choose_pagination_plan(filter_values)
 
-    def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
+    def annotate_rows(self, request: HttpRequest, rows: Sequence[Any]) -> None:
         """Set ``details`` (a RowDetails) on each job, and ``error_url``, which lists jobs with its error."""
-        super().prepare(request, rows)
-        found = self.details(request, rows)
+        super().annotate_rows(request, rows)
+        found = self.load_row_details(request, rows)
         dropped = (changelist.BEFORE_VAR, changelist.AFTER_VAR, SEARCH_VAR)
         kept = {name: value for name, value in request.GET.items() if name not in dropped}
         for row in rows:
@@ -202,13 +202,13 @@ class JobAdmin(BaseJobAdmin):
     def when(self, job: Any) -> SafeString:
         """The finish time or else the due time, with the run time or age below."""
         took = detail_page.describe_run_time(job, job.read_at, is_discarded=job.details.is_discarded)
-        return display.two_lines(
-            display.relative_with_tooltip(job.finished_at or job.due_at, job.read_at), took
+        return display.render_two_lines(
+            display.relative_time_with_tooltip(job.finished_at or job.due_at, job.read_at), took
         )
 
     # Operations on jobs, such as cancel and requeue.
 
-    def ask_about_selected(
+    def confirm_and_operate_on_selected(
         self, request: HttpRequest, operation: operations.Operation
     ) -> HttpResponse | None:
         """Return the confirmation page for the selected jobs, or run the operation once it is confirmed."""
@@ -217,7 +217,7 @@ class JobAdmin(BaseJobAdmin):
             hidden = [("action", f"{operation.verb}_selected"), (confirm.CONFIRMED_FIELD, "yes")]
             hidden += [(ACTION_CHECKBOX_NAME, str(job_id)) for job_id in selected]
             back = request.get_full_path()
-            old = outdated_generations.table_for_operation(request, self, operation, selected)
+            old = outdated_generations.outdated_jobs_table_for_operation(request, self, operation, selected)
             # A requeue needs confirmation only if a newer job has the same key as a selected one.
             if old or operation is not operations.REQUEUE:
                 return confirm.confirmation_page(
@@ -242,7 +242,7 @@ class JobAdmin(BaseJobAdmin):
         selected = _selected_ids(request)
         visible = self.get_queryset(request).filter(pk__in=selected).values_list("pk", flat=True)
         results = operations.run_operation(request, operation, sorted(visible.order_by()), **options)
-        operations.report_results(request, operation, results.values(), selected=len(selected))
+        operations.show_results_summary(request, operation, results.values(), selected=len(selected))
 
     def response_action(
         self, request: HttpRequest, queryset: QuerySet[Job], *args: Any, **options: Any
@@ -264,15 +264,15 @@ class JobAdmin(BaseJobAdmin):
         guarded = self.admin_site.admin_view
         bulk_views = {
             verb: non_atomic_view(guarded(partial(self._bulk_operation_view, verb=verb)))
-            for verb in _BULK_VERBS
+            for verb in _BULK_OPERATION_NAMES
         }
-        buttons = {verb: guarded(partial(self._button_view, verb=verb)) for verb in VERBS}
+        buttons = {verb: guarded(partial(self._single_job_operation_view, verb=verb)) for verb in VERBS}
         return [
             *(job_path(f"matching/{verb}/", f"matching_{verb}", view) for verb, view in bulk_views.items()),
             job_path("enqueue/", "enqueue", guarded(self._enqueue_view)),
             job_path("<path:object_id>/enqueue/", "enqueue", guarded(self._enqueue_view)),
             *(job_path(f"<path:object_id>/{verb}/", verb, view) for verb, view in buttons.items()),
-            job_path("<path:object_id>/latest/", "latest", guarded(self.latest_view)),
+            job_path("<path:object_id>/latest/", "latest", guarded(self.latest_attempt_view)),
             *super().get_urls(),
         ]
 
@@ -282,7 +282,7 @@ class JobAdmin(BaseJobAdmin):
     def _enqueue_view(self, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
         return enqueue.enqueue_view(self, request, object_id)
 
-    def _button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
+    def _single_job_operation_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
         return self.operation_view(request, object_id=object_id, operation=operations.BY_VERB[verb])
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
@@ -295,7 +295,7 @@ class JobAdmin(BaseJobAdmin):
             "matching_links": bulk_operations.operation_links(self, request),
             # The template calls this lazily, so a denied request or an action runs no count queries.
             "state_counts": partial(
-                state_counts.state_tabs, request, limited_to, by_phase=self.filters_by_phase(request)
+                state_counts.state_tabs, request, limited_to, by_phase=self.has_builtin_state_filter(request)
             ),
         }
         response = super().changelist_view(request, context | (extra_context or {}))
@@ -348,7 +348,7 @@ class JobAdmin(BaseJobAdmin):
         if request.method == "POST":
             self._operate_on_job(request, operation, job)
         elif confirm.needs_confirmation(operation, job):
-            old = outdated_generations.table_for_operation(request, self, operation, [job.pk])
+            old = outdated_generations.outdated_jobs_table_for_operation(request, self, operation, [job.pk])
             return confirm.confirmation_page(request, self, operation, [job.pk], back=back, old=old)
         return HttpResponseRedirect(back)
 
@@ -359,12 +359,12 @@ class JobAdmin(BaseJobAdmin):
             self.message_user(request, " ".join(error.messages), messages.ERROR)
             return
         queue = (
-            read_name(options["queue"], name_reads.known_queues(jobs_database()))
+            look_up_typed_name(options["queue"], name_reads.known_queues(jobs_database()))
             if "queue" in options
             else None
         )
         results = operations.run_operation(request, operation, [job.pk], **options)
-        operations.report_result(request, operation, results.get(job.pk), site=self.admin_site.name)
+        operations.show_result_message(request, operation, results.get(job.pk), site=self.admin_site.name)
         if queue is not None and not queue.known:
             messages.warning(request, display.unknown_name_warning(queue))
 
@@ -390,7 +390,7 @@ class JobAdmin(BaseJobAdmin):
             return self._get_obj_does_not_exist_redirect(request, self.opts, object_id)
         context = {
             **self.admin_site.each_context(request),
-            **self.database_context(),
+            **self.database_bar_context(),
             **self._page_context(request, job),
             "is_popup": IS_POPUP_VAR in request.GET,
             "opts": self.opts,
@@ -406,7 +406,7 @@ class JobAdmin(BaseJobAdmin):
         request.current_app = self.admin_site.name
         return TemplateResponse(request, str(self.change_form_template), context)
 
-    def latest_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
+    def latest_attempt_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         """Return the HTML of the job's latest attempt, which the detail page fetches to refresh itself."""
         job = self.get_object(request, unquote(object_id))
         if not self.has_view_permission(request, job):
@@ -433,16 +433,16 @@ class JobAdmin(BaseJobAdmin):
             "page": detail_page.build_job_page(
                 job, now=now, secrets=secrets, may=may, visible=self.visible(request), site=site, using=using
             ),
-            "may_resume": self._may_resume(request),
+            "may_resume": self._may_resume_paused_queues(request),
             "key": key_panel.build_key_panel(job, now=now, may_run=may["requeue"], site=site, using=using),
             "workflow": workflow_diagram.WorkflowDiagram(
-                job.pk, self.get_queryset(request), site=site, by_phase=self.filters_by_phase(request)
+                job.pk, self.get_queryset(request), site=site, by_phase=self.has_builtin_state_filter(request)
             ),
             "steps": step_timeline.timeline_table(job, now=now, secrets=secrets, using=using),
             "prepared": key_panel.prepared_enqueue_rows(job, now=now, using=using),
         }
 
-    def _may_resume(self, request: HttpRequest) -> bool:
+    def _may_resume_paused_queues(self, request: HttpRequest) -> bool:
         """Whether this site has the Queues page, and the user may resume pauses there."""
         pauses = self.admin_site.is_registered(Pause) and self.admin_site.get_model_admin(Pause)
         return isinstance(pauses, ReadOnlyAdmin) and pauses.may_operate(request)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import Q, QuerySet
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.common.filters import MAX_SUGGESTIONS, TypedFilter
+from django_backwave.admin.common.filters import MAX_SUGGESTIONS, InputFilter
 from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import KEY_LENGTH, LANE_LENGTH
@@ -38,7 +38,7 @@ WAIT_LABELS = {
 }
 
 
-class WaitsFilter(TypedFilter):
+class WaitsFilter(InputFilter):
     """Filters jobs by what they wait for: a worker, their due time, a limit, other jobs or a failed job."""
 
     title = _("what it waits for")
@@ -57,10 +57,10 @@ class WaitsFilter(TypedFilter):
 
     def condition(self, value: str) -> Q:
         """Select the jobs that wait for this reason."""
-        return wait_condition(value)
+        return wait_reason_condition(value)
 
 
-def wait_condition(waits: str) -> Q:
+def wait_reason_condition(waits: str) -> Q:
     """Return the condition that selects the jobs waiting for one reason, a key of ``WAIT_LABELS``."""
     using = jobs_database()
     match waits:
@@ -72,10 +72,10 @@ def wait_condition(waits: str) -> Q:
             return Q(state=WAITING, lane__isnull=False)
         case "after":
             return latch_rows.WAITS_FOR_OTHER_JOBS
-    return Q(pk__in=latch_reads.jobs_held_by_failures(using=using).values("pk"))
+    return Q(pk__in=latch_reads.jobs_behind_failed_parents(using=using).values("pk"))
 
 
-class SequenceFilter(TypedFilter):
+class SequenceFilter(InputFilter):
     """Filters jobs by the name of their sequence."""
 
     title = _("sequence")
@@ -88,7 +88,7 @@ class SequenceFilter(TypedFilter):
         return typed
 
 
-class LaneFilter(TypedFilter):
+class LaneFilter(InputFilter):
     """Filters jobs by lane ("limit/tenant"), or by a limit's name, which selects all of its lanes."""
 
     title = _("lane")

@@ -44,7 +44,7 @@ _STATE_ORDER = (
 )
 
 
-class Node(NamedTuple):
+class JobNode(NamedTuple):
     """A job of the workflow. ``rank`` is the index of its state in ``_STATE_ORDER``."""
 
     rank: int
@@ -53,7 +53,7 @@ class Node(NamedTuple):
     phase: ReadyPhase | None
 
 
-class Box(NamedTuple):
+class JobNameBox(NamedTuple):
     """A box in the diagram, which stands for all jobs with the same name in one column.
 
     ``after`` lists the names of their parents. It is empty if these are exactly the previous column's names.
@@ -66,14 +66,14 @@ class Box(NamedTuple):
     is_here: bool
 
 
-class Column(NamedTuple):
+class DepthColumn(NamedTuple):
     """A column of the diagram, with the jobs at one depth of the workflow, or at a range of depths.
 
     ``more`` is the text "and N more" if some boxes are left out.
     """
 
     depths: str
-    boxes: list[Box]
+    boxes: list[JobNameBox]
     more: str
 
 
@@ -86,13 +86,13 @@ class WorkflowDiagram:
     def __init__(self, job_id: UUID, visible: QuerySet[Job], *, site: str, by_phase: bool) -> None:
         self._current_id, self._site = job_id.int, site
         self._workflow = workflow = Workflow(job_id, using=visible.db)
-        self.columns: list[Column] = []
+        self.columns: list[DepthColumn] = []
         if not workflow.parents:
             return
         depths = workflow.depths()
         self._nodes = _load_nodes(depths, visible, by_phase=by_phase)
         self.is_cut, self.has_gaps = workflow.is_cut, len(self._nodes) < len(depths)
-        self.if_failed = _describe_if_failed(job_id, visible.db)
+        self.if_failed = _describe_parent_failure_policy(job_id, visible.db)
         by_depth = defaultdict(list)
         for node in self._nodes.values():
             by_depth[depths[node.pk]].append(node)
@@ -102,7 +102,9 @@ class WorkflowDiagram:
                 self.columns.append(self._build_column(depth_range, nodes, previous_names))
                 previous_names = {node.name for node in nodes}
 
-    def _build_column(self, depth_range: range, nodes: list[Node], previous_names: set[str]) -> Column:
+    def _build_column(
+        self, depth_range: range, nodes: list[JobNode], previous_names: set[str]
+    ) -> DepthColumn:
         by_name = defaultdict(list)
         for node in sorted(nodes):
             by_name[node.name].append(node)
@@ -117,9 +119,11 @@ class WorkflowDiagram:
             if len(depth_range) == 1
             else f"{depth_range[0]:,}\N{EN DASH}{depth_range[-1]:,}"
         )
-        return Column(depths, boxes, display.and_more(len(by_name) - len(boxes)))
+        return DepthColumn(depths, boxes, display.and_n_more_text(len(by_name) - len(boxes)))
 
-    def _build_box(self, jobs: list[Node], previous_names: set[str] | None, *, is_here: bool) -> Box:
+    def _build_box(
+        self, jobs: list[JobNode], previous_names: set[str] | None, *, is_here: bool
+    ) -> JobNameBox:
         by_state = defaultdict(list)
         for job in sorted(jobs, key=lambda job: (job.rank, job.phase or "")):
             by_state[job.phase or _STATE_ORDER[job.rank]].append(job.pk)
@@ -127,26 +131,26 @@ class WorkflowDiagram:
         after = {self._nodes[pk].name for pk in parents & self._nodes.keys()}
         parents_are_implied = previous_names is None or not after or after == previous_names
         short_names = sorted({each.split(".")[-1] for each in after})
-        return Box(
+        return JobNameBox(
             name=display.render_job_name(jobs[0].name),
-            counts=[self._count_link(jobs[0].name, state, ids) for state, ids in by_state.items()],
-            after="" if parents_are_implied else display.name_list(short_names, most=3),
+            counts=[self._state_count_link(jobs[0].name, state, ids) for state, ids in by_state.items()],
+            after="" if parents_are_implied else display.render_name_list(short_names, most=3),
             has_failed=not GIVEN_UP.isdisjoint(by_state),
             is_here=is_here,
         )
 
-    def _count_link(self, name: str, state: JobState | ReadyPhase, ids: list[IntJobId]) -> str:
+    def _state_count_link(self, name: str, state: JobState | ReadyPhase, ids: list[IntJobId]) -> str:
         url = (
             admin_url("job_change", UUID(int=ids[0]), site=self._site)
             if len(ids) == 1
-            else admin_url("job_changelist", site=self._site, query=self._list_filters(name, state, ids))
+            else admin_url("job_changelist", site=self._site, query=self._job_list_query(name, state, ids))
         )
         badge = (
             display.phase_badge(state) if isinstance(state, ReadyPhase) else display.stored_state_badge(state)
         )
         return link_or_text(url, format_html("{} {}", f"{len(ids):,}", badge))
 
-    def _list_filters(self, name: str, state: JobState | ReadyPhase, ids: list[IntJobId]) -> dict[str, Any]:
+    def _job_list_query(self, name: str, state: JobState | ReadyPhase, ids: list[IntJobId]) -> dict[str, Any]:
         """Return the query parameters that make the job list show these jobs.
 
         Normally this is a search for their ids. If they are too many but share a parent or a child, filter by
@@ -160,7 +164,7 @@ class WorkflowDiagram:
         return {"q": " ".join(str(UUID(int=pk)) for pk in ids[:MAX_SEARCH_IDS])}
 
 
-def _load_nodes(ids: Iterable[IntJobId], visible: Any, *, by_phase: bool) -> dict[IntJobId, Node]:
+def _load_nodes(ids: Iterable[IntJobId], visible: Any, *, by_phase: bool) -> dict[IntJobId, JobNode]:
     jobs = visible.order_by().filter(state__in=_STATE_ORDER).values_list("pk", "name", "state")
     found = [job for batch in batched(ids, queries.BATCH_SIZE) for job in jobs.filter(pk__in=batch)]
     ready = [pk for pk, _name, state in found if state == READY] if by_phase else []
@@ -168,11 +172,11 @@ def _load_nodes(ids: Iterable[IntJobId], visible: Any, *, by_phase: bool) -> dic
     for batch in batched(ready, queries.BATCH_SIZE):
         phases |= phases_by_id(batch, using=visible.db)
     return {
-        pk.int: Node(_STATE_ORDER.index(state), name, pk.int, phases.get(pk)) for pk, name, state in found
+        pk.int: JobNode(_STATE_ORDER.index(state), name, pk.int, phases.get(pk)) for pk, name, state in found
     }
 
 
-def _column_depth_ranges(by_depth: dict[int, list[Node]], *, here: int) -> list[range]:
+def _column_depth_ranges(by_depth: dict[int, list[JobNode]], *, here: int) -> list[range]:
     """Return, for each column of the diagram, the range of workflow depths that it shows.
 
     Normally each depth has a column. In a deep workflow, most depths are merged. Only the current job's
@@ -188,7 +192,7 @@ def _column_depth_ranges(by_depth: dict[int, list[Node]], *, here: int) -> list[
     return [range(*pair) for pair in pairwise(sorted(edges))]
 
 
-def _describe_if_failed(job_id: UUID, using: str) -> str:
+def _describe_parent_failure_policy(job_id: UUID, using: str) -> str:
     """Describe what a parent's failure does to this job, or return "" if the job would just keep waiting."""
     latches = queries.shut_latches(using).filter(child_id=job_id).only("if_failed")
     texts: dict[str | None, str] = {

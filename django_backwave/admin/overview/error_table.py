@@ -38,7 +38,7 @@ SLOWER_FACTOR = 2
 SLOWER_SECONDS = 0.1
 
 
-def build_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
+def build_error_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
     """Build the table of errors per job name, with the most urgent rows first.
 
     Jobs that have dead letters or have become slower come first, then other failing jobs, then the rest.
@@ -59,7 +59,10 @@ def build_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
 
     def urgency(group: Any) -> tuple[Any, ...]:
         dead, attempts = len(metrics.dead_by_error.get(group, ())), current[group[0]]
-        is_slower, failed = _is_slower(attempts.work, previous[group[0]].work), attempts.errors[group[1]]
+        is_slower, failed = (
+            _has_run_time_increased(attempts.work, previous[group[0]].work),
+            attempts.errors[group[1]],
+        )
         return (
             dead > 0 or is_slower,
             failed,
@@ -81,7 +84,7 @@ def build_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
             rows.append(
                 [
                     title,
-                    *(["", ""] if index else _attempt_and_time_cells(current[name], previous[name])),
+                    *(["", ""] if index else _attempts_and_run_time_cells(current[name], previous[name])),
                     *cells,
                 ]
             )
@@ -104,30 +107,32 @@ def build_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
     )
 
 
-def _is_slower(current: tally.RunStats, previous: tally.RunStats) -> bool:
+def _has_run_time_increased(current: tally.RunStats, previous: tally.RunStats) -> bool:
     if not (current.done and previous.done):
         return False
     usual = previous.seconds / previous.done
     return current.seconds / current.done >= max(usual * SLOWER_FACTOR, usual + SLOWER_SECONDS)
 
 
-def _attempt_and_time_cells(current: tally.AttemptStats, previous: tally.AttemptStats) -> list[str]:
+def _attempts_and_run_time_cells(current: tally.AttemptStats, previous: tally.AttemptStats) -> list[str]:
     """Return a job name's attempt and run time cells, each compared with the preceding 24 hours."""
     attempts, time, work, earlier = f"{current.count:,}", NO_VALUE, current.work, _("before: %(value)s")
     if current.count and (current.errors or previous.errors):
-        attempts = display.two_lines(attempts, _("%(share)s failed") % {"share": _failure_percent(current)})
+        attempts = display.render_two_lines(
+            attempts, _("%(share)s failed") % {"share": _failure_percent(current)}
+        )
         if previous.count:
-            attempts = display.two_lines(attempts, earlier % {"value": _failure_percent(previous)})
+            attempts = display.render_two_lines(attempts, earlier % {"value": _failure_percent(previous)})
     if work.done:
         time = format_duration(work.seconds / work.done)
-        if _is_slower(work, previous.work):
+        if _has_run_time_increased(work, previous.work):
             time = format_html("{} {}", display.badge(_("slower"), "warn"), time)
         if previous.work.done:
             usual = format_duration(previous.work.seconds / previous.work.done)
-            time = display.two_lines(time, earlier % {"value": usual})
+            time = display.render_two_lines(time, earlier % {"value": usual})
         if UNTIMED not in work.buckets:  # hourly tallies have no histogram of run times
             p95 = format_duration(percentile(work.buckets, 0.95))
-            time = display.two_lines(time, _("95 %% under %(time)s") % {"time": p95})
+            time = display.render_two_lines(time, _("95 %% under %(time)s") % {"time": p95})
     return [attempts, time]
 
 
@@ -148,7 +153,9 @@ def _error_cells(
     hours, first_failure_minute = (
         tally.failure_history((name, error), minute, using=metrics.using) if error else ([], None)
     )
-    dead = BoundedCount(value=len(metrics.dead_by_error.get((name, error), ())), more=metrics.has_more_dead)
+    dead = BoundedCount(
+        value=len(metrics.dead_by_error.get((name, error), ())), more=metrics.has_more_dead_letters
+    )
     return [
         format_html('{}<span class="bw-below bw-error">{}</span>', title, error_label(error)),
         f"{count:,}",
@@ -157,7 +164,7 @@ def _error_cells(
         else NO_VALUE,
         _failing_since_cell(first_failure_minute, minute),
         link_or_text(url if is_dead else "", dead),
-        _bulk_buttons(name, error, viewer) if is_dead or dead.more else "",
+        _requeue_and_discard_buttons(name, error, viewer) if is_dead or dead.more else "",
     ]
 
 
@@ -166,13 +173,13 @@ def _failing_since_cell(first_failure_minute: int | None, current_minute: int) -
         return NO_VALUE
     if current_minute - first_failure_minute >= RETENTION_MINUTES[Span.HOUR] - 60:
         return _("over 30 days")
-    return display.two_lines(
+    return display.render_two_lines(
         format_duration(60 * max(1, current_minute - first_failure_minute)),
         display.timestamp(start_of_minute(first_failure_minute)),
     )
 
 
-def _bulk_buttons(name: str, error: str | None, viewer: OverviewViewer) -> str:
+def _requeue_and_discard_buttons(name: str, error: str | None, viewer: OverviewViewer) -> str:
     """Return the requeue and discard buttons, if list filters can select exactly this job name and error."""
     if name == OTHER or not (error is None or is_class_name(error)):
         return ""

@@ -29,10 +29,10 @@ from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.reads import tally
 
 #: The number of "needs attention" lines shown until the user expands the list.
-COLLAPSED_LINES = 5
+PROBLEMS_SHOWN_COLLAPSED = 5
 
 
-class AttentionLine(NamedTuple):
+class ProblemListItem(NamedTuple):
     """One line of the "needs attention" list, ready for the template."""
 
     word: str
@@ -54,7 +54,7 @@ def render_overview(request: HttpRequest, *, nonce: Any = None) -> str:
     # Ignore which database this site has selected. The site of an outbox's database would otherwise treat
     # that database as the jobs' database, and report different problems than the main overview does.
     with original_routing():
-        context = _attention_context(readers, viewer, sites)
+        context = _problem_list_context(readers, viewer, sites)
     site_metrics.failed |= site_metrics.lacks_tables
     if not site_metrics.failed:
         site_metrics.read(partial(_add_metrics_context, context, site_metrics, viewer))
@@ -71,21 +71,21 @@ def render_overview(request: HttpRequest, *, nonce: Any = None) -> str:
     return render_to_string("admin/django_backwave/overview.html", context)
 
 
-def _attention_context(
+def _problem_list_context(
     readers: list[Metrics], viewer: OverviewViewer, sites: dict[str, str]
 ) -> dict[str, Any]:
     concerns: list[tuple[Concern, Metrics]] = []
     for metrics in readers:
         metrics.read(partial(concerns.extend, ((each, metrics) for each in overview_concerns(metrics))))
-    section = ExpandableSection(viewer.request, "attention", COLLAPSED_LINES)
+    section = ExpandableSection(viewer.request, "attention", PROBLEMS_SHOWN_COLLAPSED)
     unnamed = (
         None if len(readers) > 1 and databases.has_several_databases(viewer.jobs.admin_site) else readers[0]
     )
     lines = [
-        _attention_line(
+        _build_problem_list_item(
             concern, metrics, viewer, sites.get(metrics.using), show_database=metrics is not unnamed
         )
-        for concern, metrics in _pick_concerns(concerns, section.row_limit)
+        for concern, metrics in _select_problems_to_show(concerns, section.row_limit)
     ]
     text = ngettext("%(count)d thing needs attention", "%(count)d things need attention", len(concerns))
     return {
@@ -97,7 +97,9 @@ def _attention_context(
     }
 
 
-def _pick_concerns(concerns: Iterable[tuple[Concern, Metrics]], most: int) -> list[tuple[Concern, Metrics]]:
+def _select_problems_to_show(
+    concerns: Iterable[tuple[Concern, Metrics]], most: int
+) -> list[tuple[Concern, Metrics]]:
     """Choose up to ``most`` problems to show, taking one of each kind in turn.
 
     Taking turns keeps many problems of one kind, such as dead letters, from hiding a stuck queue.
@@ -110,12 +112,12 @@ def _pick_concerns(concerns: Iterable[tuple[Concern, Metrics]], most: int) -> li
     return [ranked[rank] for rank in sorted(sorted(ranked)[:most], key=lambda rank: rank[1])]
 
 
-def _attention_line(
+def _build_problem_list_item(
     concern: Concern, metrics: Metrics, viewer: OverviewViewer, site: str | None, *, show_database: bool
-) -> AttentionLine:
+) -> ProblemListItem:
     job_id = None if metrics.failed else metrics.read(concern.example)
     line = partial(
-        AttentionLine, concern.word, display.badge(BADGE_LABELS[concern.word], badge_colour(concern.word))
+        ProblemListItem, concern.word, display.badge(BADGE_LABELS[concern.word], badge_colour(concern.word))
     )
     text = display.localize_timestamps(concern.text)
     if show_database:
@@ -149,7 +151,7 @@ def _add_metrics_context(context: dict[str, Any], metrics: Metrics, viewer: Over
     queues, section = table.queues(), ExpandableSection(viewer.request, "queues", tables.COLLAPSED_ROWS)
     backlogs = metrics.backlogs(queues[: section.row_limit])
     context["queues"] = table.build(backlogs)._replace(more=section.render_footer(len(queues)))
-    context["failures"] = error_table.build_table(metrics, viewer)
+    context["failures"] = error_table.build_error_table(metrics, viewer)
     last_hour = tally.counts_over_time(metrics.recent_range(60, Span.MINUTE), using=metrics.using)
     context["tiles"] = throughput.summary_tiles(metrics, last_hour, backlogs, context["rules"])
     context["work"] = throughput.charts_context(metrics, last_hour, viewer.request)

@@ -41,7 +41,7 @@ class ExpandableSection(NamedTuple):
         """Return the line below the rows: the number of hidden rows, and a link to expand or collapse."""
         if total <= self.collapsed_rows:
             return ""
-        more = display.and_more(total - self.row_limit)
+        more = display.and_n_more_text(total - self.row_limit)
         if not self.is_expanded:
             return link_or_text(self._toggle_url(), more)
         fewer = link_or_text(self._toggle_url(), _("Show fewer"))

@@ -34,9 +34,9 @@ def longest_running_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
         name = link_or_text(viewer.url("job", "change", job.pk), display.wrappable_name(job.name))
         rows.append(
             [
-                display.two_lines(name, _("attempt %(number)s") % {"number": job.start_number}),
+                display.render_two_lines(name, _("attempt %(number)s") % {"number": job.start_number}),
                 format_duration(seconds_between(job.started_at, metrics.at)),
-                display.two_lines(display.progress_bar(progress), message) if progress else NO_VALUE,
+                display.render_two_lines(display.progress_bar(progress), message) if progress else NO_VALUE,
             ]
         )
     return Table(
@@ -60,18 +60,22 @@ def workers_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
 
 def _worker_row(worker: Worker, metrics: Metrics, viewer: OverviewViewer) -> list[Any]:
     served = (
-        _("all queues") if worker.queues is None else display.name_list(without_comma_lists(worker.queues))
+        _("all queues")
+        if worker.queues is None
+        else display.render_name_list(without_comma_lists(worker.queues))
     )
     if worker.excluded_queues:
-        excluded = display.name_list(without_comma_lists(worker.excluded_queues))
+        excluded = display.render_name_list(without_comma_lists(worker.excluded_queues))
         served = format_html(_("all queues except {queues}"), queues=excluded)
     seen = _("%(duration)s ago") % {
         "duration": format_duration(max(1, seconds_between(worker.seen_at, metrics.at)))
     }
     return [
-        display.two_lines(link_or_text(viewer.url("worker", "change", worker.name), worker.name), served),
+        display.render_two_lines(
+            link_or_text(viewer.url("worker", "change", worker.name), worker.name), served
+        ),
         display.progress_bar(Progress(metrics.busy_slots(worker), worker.concurrency, "")),
-        display.two_lines(display.badge(BADGE_LABELS["silent"], badge_colour("silent")), seen)
+        display.render_two_lines(display.badge(BADGE_LABELS["silent"], badge_colour("silent")), seen)
         if worker in metrics.silent_workers
         else seen,
     ]

@@ -19,7 +19,7 @@ from django_backwave.store.reads import tally
 from django_backwave.store.reads.queues import BoundedCount
 
 #: The counts of succeeded and of failed attempts, per minute or hour.
-type AttemptSeries = tuple[list[int], list[int]]
+type SuccessAndFailureCounts = tuple[list[int], list[int]]
 
 
 class ChartPeriod(NamedTuple):
@@ -69,7 +69,7 @@ def selected_period(metrics: Metrics, request: HttpRequest) -> ChartPeriod:
     return available_periods(metrics).get(request.GET.get("span", "").strip().lower(), PERIODS["hour"])
 
 
-class Tile(NamedTuple):
+class SummaryTile(NamedTuple):
     """A summary tile: one large number, with a title and a caption."""
 
     name: str
@@ -79,8 +79,11 @@ class Tile(NamedTuple):
 
 
 def summary_tiles(
-    metrics: Metrics, last_hour: AttemptSeries, backlogs: Mapping[str, Backlog], violated_rules: set[str]
-) -> list[Tile]:
+    metrics: Metrics,
+    last_hour: SuccessAndFailureCounts,
+    backlogs: Mapping[str, Backlog],
+    violated_rules: set[str],
+) -> list[SummaryTile]:
     """Return the five large numbers at the top of the overview.
 
     ``violated_rules`` has the ids of violated monitoring rules. Each turns the related tile red.
@@ -89,32 +92,32 @@ def summary_tiles(
     share = failed / max(1, done + failed)
     age, queue = max(((age, queue) for queue, age in metrics.due_ages.items()), default=(0.0, ""))
     (busy, slots), workers = metrics.slots, len(metrics.workers)
-    rest = BoundedCount(more=not metrics.queue_heads.keys() <= backlogs.keys())
+    rest = BoundedCount(more=not metrics.ready_queues.keys() <= backlogs.keys())
     return [
-        Tile(
+        SummaryTile(
             _("Jobs per minute"),
             format_rate(sum(last_hour[0][-5:]) / (4 + metrics.at.second / 60)),
             _("over the last 5 minutes"),
         ),
-        Tile(
+        SummaryTile(
             _("Failed attempts, last hour"),
             f"{failed:,}",
             _("%(share)s of all attempts") % {"share": format_percent(share)},
             "failing" in violated_rules,
         ),
-        Tile(
+        SummaryTile(
             _("Oldest due job"),
             format_duration(age) if queue else NO_VALUE,
             queue,
             bool(queue and violated_rules & {"late", "no-worker", "unserved", "unserved-lane"}),
         ),
-        Tile(
+        SummaryTile(
             _("Slots in use"),
             _("%(busy)d of %(slots)d") % {"busy": busy, "slots": slots},
             ngettext("%(count)d live worker", "%(count)d live workers", workers) % {"count": workers},
             not workers,
         ),
-        Tile(
+        SummaryTile(
             _("Due in the next hour"),
             str(sum((each.soon for each in backlogs.values()), rest)),
             _("due now: %(count)s") % {"count": sum((each.due for each in backlogs.values()), rest)},
@@ -132,7 +135,9 @@ def format_percent(share: float) -> str:
     return "< 0.1 %" if 0 < share < 0.001 else f"{format_rate(round(share * 100, 1))} %"
 
 
-def charts_context(metrics: Metrics, last_hour: AttemptSeries, request: HttpRequest) -> dict[str, Any]:
+def charts_context(
+    metrics: Metrics, last_hour: SuccessAndFailureCounts, request: HttpRequest
+) -> dict[str, Any]:
     """Return the template context for the charts of succeeded and of failed attempts.
 
     The two are separate charts, because on a shared scale a few failures would be too small to see.

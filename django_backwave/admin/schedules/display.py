@@ -97,7 +97,7 @@ class ScheduleDisplay:
         if self.status.condition is Condition.ON_TIME and self.is_retrying:
             badge = display.badge(_("last job is retrying"), "warn")
         by = self.row.paused_by
-        return display.two_lines(badge, _("by %(actor)s") % {"actor": by}) if by else badge
+        return display.render_two_lines(badge, _("by %(actor)s") % {"actor": by}) if by else badge
 
     def source(self) -> Any:
         """Describe where the schedule is defined (in code or stored), and whether its time is overridden."""
@@ -112,7 +112,7 @@ class ScheduleDisplay:
         code = format_html("<code>{}</code>", rule.when if rule else self.row.effective_rule)
         if rule is None:
             return code
-        return display.two_lines(
+        return display.render_two_lines(
             code, rule.explain() + ("" if isinstance(rule, IntervalRule) else f", {rule.zone}")
         )
 
@@ -136,11 +136,11 @@ class ScheduleDisplay:
         if job is None:
             return ago or NO_VALUE
         url = admin_url("job_change", job.pk, site=self.site) if self.may_view_jobs else ""
-        working = self.status.working_job
-        is_sender = working is not None and only_sent_celery_task(working)
+        working = self.status.outcome_job
+        is_sender = working is not None and is_succeeded_beat_job(working)
         state = task_sent_badge() if is_sender else display.state_badge(job, self.last_phase)
-        cell = display.two_lines(link_or_text(url, state), ago)
-        return display.two_lines(cell, display.format_failures_short(job)) if job.failures else cell
+        cell = display.render_two_lines(link_or_text(url, state), ago)
+        return display.render_two_lines(cell, display.format_failures_short(job)) if job.failures else cell
 
     def facts(self) -> list[tuple[Any, Any]]:
         """Return the (label, value) rows of the schedule's detail page."""
@@ -172,7 +172,7 @@ class ScheduleDisplay:
         return facts
 
 
-def only_sent_celery_task(job: Job | LastJob) -> bool:
+def is_succeeded_beat_job(job: Job | LastJob) -> bool:
     """Whether this is a succeeded job of a Celery beat schedule.
 
     Such a job only sends the Celery task, so its success says nothing about the task's outcome.

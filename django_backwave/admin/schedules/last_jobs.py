@@ -8,12 +8,12 @@ from django.utils.translation import gettext as _
 from django_backwave.admin.common import display
 from django_backwave.admin.common.filters import name_equals
 from django_backwave.admin.common.links import admin_url, job_link, link_or_text
-from django_backwave.admin.common.paging import IndexWalk, read_page
+from django_backwave.admin.common.paging import PaginationPlan, read_page
 from django_backwave.admin.common.table import TEXT_COLUMN, Table
 from django_backwave.admin.jobs import detail_page
 from django_backwave.admin.jobs.list_cells import state_cell
 from django_backwave.admin.jobs.views import JobAdmin
-from django_backwave.admin.schedules.display import ScheduleDisplay, only_sent_celery_task, task_sent_badge
+from django_backwave.admin.schedules.display import ScheduleDisplay, is_succeeded_beat_job, task_sent_badge
 from django_backwave.features.schedules.beat_tasks import tasks_sent_by
 from django_backwave.features.schedules.decide import overlap_key
 from django_backwave.models import Job
@@ -41,7 +41,7 @@ def last_jobs_table(request: HttpRequest, schedule: ScheduleDisplay, site: Admin
         )
     else:
         title, query = _("Last jobs of this name"), {"job": schedule.job_name}
-        plan = IndexWalk(unindexed=name_equals(schedule.job_name))
+        plan = PaginationPlan(unindexed=name_equals(schedule.job_name))
         ids = [job.pk for job in read_page(visible, plan, size=MAX_JOBS).rows]
     ids += filter(None, [schedule.row.job_id])
     tasks = tasks_sent_by(ids, using=visible.db)
@@ -51,15 +51,15 @@ def last_jobs_table(request: HttpRequest, schedule: ScheduleDisplay, site: Admin
     found = list(visible.filter(pk__in=ids).order_by("-enqueued_at", "-pk"))
     if not found:
         return None
-    details = job_admin.details(request, found)
+    details = job_admin.load_row_details(request, found)
     return Table(
         title,
         dict.fromkeys((_("Job"), _("State"), _("Enqueued"), capfirst(_("run time or age"))), TEXT_COLUMN),
         [
             [
                 job_link(job.pk, schedule.site),
-                task_sent_badge() if only_sent_celery_task(job) else state_cell(job, details[job.pk]),
-                display.relative_above_timestamp(job.enqueued_at, now),
+                task_sent_badge() if is_succeeded_beat_job(job) else state_cell(job, details[job.pk]),
+                display.relative_time_and_timestamp(job.enqueued_at, now),
                 detail_page.describe_run_time(job, now, is_discarded=details[job.pk].is_discarded),
             ]
             for job in found

@@ -64,7 +64,7 @@ STORE_PERMISSION = "django_backwave.store_schedule"
 
 #: For each button on a schedule's page: the function that it calls, the message if that changed something,
 #: and the message if it didn't.
-_BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
+_SCHEDULE_ACTIONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
     "pause": (
         lambda name, actor: schedules.pause(name, actor=actor),
         _("The schedule %(name)s is paused. Its existing jobs are not affected."),
@@ -111,12 +111,15 @@ class ScheduleAdmin(ReadOnlyAdmin):
             "edit": (self._edit_view, [STORE_PERMISSION, VIEW_PAYLOAD]),
             "delete": (self._delete_view, [STORE_PERMISSION]),
             "time": (self._change_time_view, [OPERATE_PERMISSION]),
-            **{verb: (partial(self._button_view, verb=verb), [OPERATE_PERMISSION]) for verb in _BUTTONS},
+            **{
+                verb: (partial(self._schedule_action_view, verb=verb), [OPERATE_PERMISSION])
+                for verb in _SCHEDULE_ACTIONS
+            },
         }
         return [
             path(
                 {"changelist": "", "add": "add/"}.get(name, f"<path:object_id>/{name}/"),
-                self.admin_site.admin_view(partial(self._dispatch, view=view, needs=needs)),
+                self.admin_site.admin_view(partial(self._authorize_and_call_view, view=view, needs=needs)),
                 name=f"django_backwave_schedule_{name}",
             )
             for name, (view, needs) in pages.items()
@@ -126,7 +129,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Whether the user may store schedules."""
         return self.has_view_permission(request) and request.user.has_perm(STORE_PERMISSION)
 
-    def _dispatch(
+    def _authorize_and_call_view(
         self, request: HttpRequest, view: Callable[..., HttpResponse], needs: list[str], object_id: str = ""
     ) -> HttpResponse:
         if not (self.has_view_permission(request) and request.user.has_perms(needs)):
@@ -152,15 +155,15 @@ class ScheduleAdmin(ReadOnlyAdmin):
         size = self.list_per_page
         found = reader.page(after=after, search=clean_input(typed), size=size + 1)
         more = found[size - 1].row.id if len(found) > size else ""
-        shown = self._build_displays(request, found[:size])
+        shown = self._build_schedule_displays(request, found[:size])
         return self.render(request, "schedules", _("Schedules"), schedules=shown, q=typed, more=more)
 
     def _detail_view(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
-        [shown], row = self._build_displays(request, [status]), status.row
+        [shown], row = self._build_schedule_displays(request, [status]), status.row
         arguments: Any = display.hidden_placeholder(VIEW_PAYLOAD)
         if request.user.has_perm(VIEW_PAYLOAD):
             known = shown.definition
-            arguments = known and display.render_call(known.task.job_name, known.call.stored())
+            arguments = known and display.render_call(known.task.job_name, known.call.to_payload())
         return self.render(
             request,
             "schedule",
@@ -223,7 +226,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             )
         elif saving:
             try:
-                schedule_id = form.write(operations.actor_of(request))
+                schedule_id = form.save(operations.actor_of(request))
             except ValidationError as error:
                 form.add_error(None, error)
             else:
@@ -231,7 +234,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
                 for warning in form.warnings():
                     messages.warning(request, warning)
                 return HttpResponseRedirect(self._schedule_url(schedule_id))
-        shown = self._build_displays(request, [status])[0] if status else None
+        shown = self._build_schedule_displays(request, [status])[0] if status else None
         return self.render(
             request,
             "schedule_form",
@@ -252,13 +255,15 @@ class ScheduleAdmin(ReadOnlyAdmin):
         messages.success(request, _("The schedule %(name)s is deleted.") % {"name": row.name})
         return HttpResponseRedirect(self._schedule_url())
 
-    def _button_view(self, request: HttpRequest, status: schedule_reads.Status, verb: str) -> HttpResponse:
+    def _schedule_action_view(
+        self, request: HttpRequest, status: schedule_reads.Status, verb: str
+    ) -> HttpResponse:
         """On POST, pause, resume or run the schedule, or remove its override. Then redirect back.
 
         A GET (after a login, for example) only redirects.
         """
         if request.method == "POST":
-            act, changed, unchanged = _BUTTONS[verb]
+            act, changed, unchanged = _SCHEDULE_ACTIONS[verb]
             # With shards, select this page's database explicitly, so that the change is made in that shard.
             with shards.in_database(shards.alias_if_sharded(jobs_database())):
                 has_changed = act(status.row.id, actor=operations.actor_of(request))
@@ -268,11 +273,11 @@ class ScheduleAdmin(ReadOnlyAdmin):
                 messages.warning(request, unchanged % {"name": status.row.name})
         return HttpResponseRedirect(next_url_or(request, self._schedule_url(status.row.id)))
 
-    def _build_displays(
+    def _build_schedule_displays(
         self, request: HttpRequest, statuses: list[schedule_reads.Status]
     ) -> list[schedule_display.ScheduleDisplay]:
         using = jobs_database()
-        job_ids = {each.row.id: each.working_job.pk for each in statuses if each.working_job}
+        job_ids = {each.row.id: each.outcome_job.pk for each in statuses if each.outcome_job}
         jobs: Any = generations.jobs_by_id(job_ids.values(), using=using)
         phases: Any = phase_reads.phases_of(jobs.values(), using=using)
         code, may_view_jobs = (

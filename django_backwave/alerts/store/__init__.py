@@ -14,10 +14,10 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import insert_new
 
 #: The lock for polling expires after this long, in case its process has died or hangs.
-TURN_SECONDS = 300.0
+POLL_LOCK_SECONDS = 300.0
 
 
-def take_turn(*, using: str, rest: float) -> Alert | None:
+def acquire_poll_lock(*, using: str, rest: float) -> Alert | None:
     """Take the lock for polling, and return the alert row.
 
     Return None if another process has the lock, or has polled within ``rest`` seconds.
@@ -25,7 +25,10 @@ def take_turn(*, using: str, rest: float) -> Alert | None:
     row, now = Alert.objects.using(using).filter(pk=1), clock.read(using)
     # Compare with ranges, so that a timestamp from a clock that was ahead can't block alerts indefinitely.
     free = row.exclude(
-        taken_at__range=(clock.add_seconds(now, -TURN_SECONDS), clock.add_seconds(now, TURN_SECONDS))
+        taken_at__range=(
+            clock.add_seconds(now, -POLL_LOCK_SECONDS),
+            clock.add_seconds(now, POLL_LOCK_SECONDS),
+        )
     )
     if rest:
         free = free.exclude(looked_at__range=(clock.add_seconds(now, -rest), clock.add_seconds(now, rest)))
@@ -40,15 +43,15 @@ def findings_of(row: Alert) -> Findings:
 
 def save_findings(row: Alert, findings: Findings, *, version: int, using: str) -> None:
     """Store the findings, unless the lock for polling has expired and another process has taken it."""
-    _row_while_turn_held(row, using).update(
+    _row_if_lock_still_held(row, using).update(
         findings=json.dumps(findings), version=version, looked_at=row.taken_at
     )
 
 
-def release_turn(row: Alert, *, using: str) -> None:
+def release_poll_lock(row: Alert, *, using: str) -> None:
     """Release the lock for polling, unless another process has taken it meanwhile."""
-    _row_while_turn_held(row, using).update(taken_at=None)
+    _row_if_lock_still_held(row, using).update(taken_at=None)
 
 
-def _row_while_turn_held(row: Alert, using: str) -> QuerySet[Alert]:
+def _row_if_lock_still_held(row: Alert, using: str) -> QuerySet[Alert]:
     return Alert.objects.using(using).filter(pk=1, taken_at=row.taken_at)

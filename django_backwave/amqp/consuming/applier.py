@@ -28,14 +28,14 @@ from django_backwave.store.database.errors import (
     one_line_message,
 )
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.transactions import isolate_callbacks
+from django_backwave.store.database.transactions import catch_on_commit_errors
 from django_backwave.store.settle.atomic import DatabaseBusy, unwrap_busy_error
 from django_backwave.worker import clock, startup_context
 from django_backwave.worker.database.reconnect import drop_if_unusable_after
 from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.cleanup import ThreadCleanup
 from django_backwave.worker.running.errors import describe_error, unwrap_group
-from django_backwave.worker.running.threads import base_context
+from django_backwave.worker.running.threads import create_slot_context
 
 #: Batches are sized so that their handlers take about this long in total, since they hold locks meanwhile.
 BATCH_SECONDS = 0.05
@@ -87,7 +87,7 @@ class MessageApplier[Delivery: Delivered]:
     def __init__(self, receiver: Receiver, *, most: int, pause: Callable[[float], object]) -> None:
         self._receiver, self._using = receiver, receiver.database
         self._max_batch_size, self._pause = most, pause
-        self._clean_up, self._context = ThreadCleanup(), base_context()
+        self._clean_up, self._context = ThreadCleanup(), create_slot_context()
         self._around = hooks.around_hooks()
         self._calls, self._seconds = 0, 0.0
         # The Snooze, Retry or GiveUp that a handler has raised in this batch, by message. If the batch is
@@ -111,7 +111,7 @@ class MessageApplier[Delivery: Delivered]:
         description is passed to ``leave``.
         """
         self._ack, self._leave, self._deliberate_errors = ack, leave, {}
-        identified = [known for delivery in batch if (known := self._identify(delivery))]
+        identified = [known for delivery in batch if (known := self._identify_delivery(delivery))]
         for redelivered, group in groupby(identified, key=lambda known: known.delivery.redelivered):
             if redelivered:
                 self._apply_redelivered(list(group))
@@ -150,7 +150,7 @@ class MessageApplier[Delivery: Delivered]:
             clock.monotonic() - since,
         )
 
-    def hand_over_for_overdue(self, grace: float) -> Callable[[], object] | None:
+    def job_creator_if_timed_out(self, grace: float) -> Callable[[], object] | None:
         """If the handler is ``grace`` seconds past its timeout, return a function that queues its message.
 
         That function stores the message as a job. If the handler commits after all, the job skips the message
@@ -170,11 +170,11 @@ class MessageApplier[Delivery: Delivered]:
             lambda operation: operation(),
         )
 
-    def _identify(self, delivery: Delivery) -> _IdentifiedDelivery[Delivery] | None:
+    def _identify_delivery(self, delivery: Delivery) -> _IdentifiedDelivery[Delivery] | None:
         try:
             id = self._receiver.id_of(delivery.message)
         except Exception as error:
-            self._hand_over_to_job(delivery, None, error)
+            self._store_as_job_and_ack(delivery, None, error)
             return None
         return _IdentifiedDelivery(
             delivery, delivery.message, id, self._receiver.received_id(id), delivery.message.digest()
@@ -197,7 +197,7 @@ class MessageApplier[Delivery: Delivered]:
             if self._retry_during_outage(partial(inbox.record_first_try, row, using=self._using)):
                 self._apply_with_fallbacks(same)
             else:
-                self._hand_over_failed(same, "a consumer ended while it tried this message")
+                self._convert_failed_to_job(same, "a consumer ended while it tried this message")
 
     def _apply_with_fallbacks(self, deliveries: Sequence[_IdentifiedDelivery[Delivery]]) -> None:
         is_one = all(each.row == deliveries[0].row for each in deliveries)
@@ -222,12 +222,12 @@ class MessageApplier[Delivery: Delivered]:
                     continue
                 results = [(deliveries[0], error)]
             failpoint("receive: committed")
-            self._ack_or_hand_over(deliveries, results)
+            self._ack_or_convert_to_jobs(deliveries, results)
             return
         for each in deliveries:
             self._apply_with_fallbacks([each])
 
-    def _ack_or_hand_over(
+    def _ack_or_convert_to_jobs(
         self, deliveries: Sequence[_IdentifiedDelivery[Delivery]], results: _HandlerResults[Delivery]
     ) -> None:
         self._ack([each.delivery for each, error in results if error is None])
@@ -237,24 +237,24 @@ class MessageApplier[Delivery: Delivered]:
             [each for each in deliveries if id(each) not in firsts and each.row not in failed]
         )
         for row, error in failed.items():
-            self._hand_over_failed([each for each in deliveries if each.row == row], error)
+            self._convert_failed_to_job([each for each in deliveries if each.row == row], error)
 
     def _apply_in_one_transaction(
         self, deliveries: Sequence[_IdentifiedDelivery[Delivery]]
     ) -> _HandlerResults[Delivery]:
-        firsts = _first_per_id(deliveries)
+        firsts = _first_delivery_per_id(deliveries)
         with inbox.receiving_transaction(
             {each.row: each.digest for each in firsts}, using=self._using
         ) as new:
             for each in (each for each in firsts if each.row in new):
                 self._call_handler(each)
-            isolate_callbacks(self._using, self._log_on_commit_error)
+            catch_on_commit_errors(self._using, self._log_on_commit_error)
         return [(each, None) for each in firsts if each.row in new]
 
     def _apply_with_savepoints(
         self, deliveries: Sequence[_IdentifiedDelivery[Delivery]]
     ) -> _HandlerResults[Delivery]:
-        firsts = _first_per_id(deliveries)
+        firsts = _first_delivery_per_id(deliveries)
         with inbox.receiving_transaction(
             {each.row: each.digest for each in firsts}, using=self._using
         ) as new:
@@ -268,7 +268,7 @@ class MessageApplier[Delivery: Delivered]:
                 for each in firsts
                 if each.row in new
             ]
-            isolate_callbacks(self._using, self._log_on_commit_error)
+            catch_on_commit_errors(self._using, self._log_on_commit_error)
         return results
 
     def _call_handler(self, delivery: _IdentifiedDelivery[Delivery]) -> None:
@@ -297,7 +297,7 @@ class MessageApplier[Delivery: Delivered]:
         queue = self._receiver.queue
         found = [duplicates.Duplicate(each.id, each.row, each.digest) for each in skipped]
         try:
-            self._retry_during_outage(partial(duplicates.record, queue, found, using=self._using))
+            self._retry_during_outage(partial(duplicates.record_duplicates, queue, found, using=self._using))
         except Exception as error:
             line = "action=copies_uncounted queue=%s messages=%s error=%s: %s"
             logger.warning(
@@ -309,19 +309,19 @@ class MessageApplier[Delivery: Delivered]:
             )
         self._ack([each.delivery for each in skipped])
 
-    def _hand_over_failed(
+    def _convert_failed_to_job(
         self, deliveries: Sequence[_IdentifiedDelivery[Delivery]], cause: BaseException | str
     ) -> None:
         """Store a failed message as a job. Any further ``deliveries`` are duplicates of the first."""
         first = deliveries[0]
-        is_new = self._hand_over_to_job(first.delivery, first.id, cause)
+        is_new = self._store_as_job_and_ack(first.delivery, first.id, cause)
         if is_new is None:
             for each in deliveries[1:]:
                 self._leave(f"{each.id} (a copy of that)")
         else:
             self._skip_duplicates(deliveries[1:] if is_new else deliveries)
 
-    def _hand_over_to_job(
+    def _store_as_job_and_ack(
         self, delivery: Delivery, id: str | None, cause: BaseException | str
     ) -> bool | None:
         """Turn a message into a job, and ack it if that job is new.
@@ -351,7 +351,9 @@ class MessageApplier[Delivery: Delivered]:
         reason = cause if isinstance(cause, str) else unwrap_group(cause)
         gave_up = describe_error(reason) if id is not None and isinstance(reason, GiveUp) else None
         job = self._receiver.build_job(message, id, gave_up)
-        is_new = run(partial(inbox.hand_over_to_job, job, delay=_requested_delay(reason), using=self._using))
+        is_new = run(
+            partial(inbox.commit_message_job, job, delay=_requested_delay(reason), using=self._using)
+        )
         if is_new:
             why = (
                 reason
@@ -399,7 +401,7 @@ class MessageApplier[Delivery: Delivered]:
             pause = min(2 * pause, MAX_PAUSE_SECONDS)
 
 
-def _first_per_id[Delivery](
+def _first_delivery_per_id[Delivery](
     deliveries: Sequence[_IdentifiedDelivery[Delivery]],
 ) -> list[_IdentifiedDelivery[Delivery]]:
     """Return the first delivery of each id."""

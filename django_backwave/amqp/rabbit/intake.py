@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from django_backwave.amqp.broker_settings import Broker
 from django_backwave.amqp.current_link import logger
-from django_backwave.amqp.incoming import Message, as_json, parse_amqp_timestamp
+from django_backwave.amqp.incoming import Message, parse_amqp_timestamp, to_json_value
 from django_backwave.amqp.rabbit.connection import NOT_FOUND, Connection, describe_pika_error
 from django_backwave.amqp.rabbit.queue_inspection import QUEUE_ARGUMENTS
 from django_backwave.exceptions import BrokerUnavailable
@@ -111,18 +111,18 @@ class Subscription:
 
     def _on_message(self, _: object, method: Any, properties: Any, body: bytes) -> None:
         message = Message(
-            id=as_json(properties.message_id or ""),
+            id=to_json_value(properties.message_id or ""),
             raw=body,
-            exchange=as_json(method.exchange),
-            routing_key=as_json(method.routing_key),
-            type=as_json(properties.type or ""),
-            content_type=as_json(properties.content_type or ""),
-            content_encoding=as_json(properties.content_encoding or ""),
-            correlation_id=as_json(properties.correlation_id or ""),
-            reply_to=as_json(properties.reply_to or ""),
-            app_id=as_json(properties.app_id or ""),
+            exchange=to_json_value(method.exchange),
+            routing_key=to_json_value(method.routing_key),
+            type=to_json_value(properties.type or ""),
+            content_type=to_json_value(properties.content_type or ""),
+            content_encoding=to_json_value(properties.content_encoding or ""),
+            correlation_id=to_json_value(properties.correlation_id or ""),
+            reply_to=to_json_value(properties.reply_to or ""),
+            app_id=to_json_value(properties.app_id or ""),
             timestamp=parse_amqp_timestamp(properties.timestamp),
-            headers=as_json(properties.headers or {}),
+            headers=to_json_value(properties.headers or {}),
         )
         if message.reply_to and message.correlation_id != (properties.correlation_id or ""):
             line = (
@@ -142,7 +142,7 @@ class Subscription:
             logger.error("action=consume_failed queue=%s error=%s", self.queue, describe_pika_error(reason))
 
 
-class Intake(Connection):
+class QueueReader(Connection):
     """Subscribes to several RabbitMQ queues, and hands out their messages in batches, queue by queue.
 
     With ``declare``, a queue that has been deleted is created again.
@@ -161,7 +161,7 @@ class Intake(Connection):
         ``most`` maps each queue's name to its batch size.
         """
         with self._arrival_condition:
-            found = self._arrival_condition.wait_for(self._next_with_messages, wait)
+            found = self._arrival_condition.wait_for(self._next_nonempty_subscription, wait)
             if found is None:
                 return None
             return found, [found.arrived.popleft() for _ in range(min(most[found.queue], len(found.arrived)))]
@@ -181,7 +181,7 @@ class Intake(Connection):
         with self._arrival_condition:
             return list(self._subscriptions.values())
 
-    def _next_with_messages(self) -> Subscription | None:
+    def _next_nonempty_subscription(self) -> Subscription | None:
         for _ in range(len(self._queue_rotation)):
             self._queue_rotation.rotate(-1)
             found = self._subscriptions.get(self._queue_rotation[-1])

@@ -24,7 +24,7 @@ class RabbitLink(Link):
 
     def __init__(self, broker: Broker, changed: Callable[[], None]) -> None:
         super().__init__(changed)
-        self.away_since = clock.monotonic()
+        self.unavailable_since = clock.monotonic()
         self._broker = broker
         self.sender = Sender(broker, "link", self._on_availability_change)
         self._lock = threading.Lock()
@@ -95,6 +95,6 @@ class RabbitLink(Link):
         if error is not None:
             self._mark_unavailable(error)
             return
-        self.away_since = None
+        self.unavailable_since = None
         logger.info("action=link_open broker=%s", self._broker)
         self._changed()

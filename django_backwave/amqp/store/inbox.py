@@ -8,7 +8,7 @@ from uuid import UUID
 from django.db import OperationalError, connections, transaction
 from django.db.models import Q
 
-from django_backwave.core.bridge import INBOX, tried_marker_id
+from django_backwave.core.bridge import INBOX, redelivery_marker_id
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import NotAtomic
@@ -33,7 +33,7 @@ from django_backwave.store.settle.atomic import DatabaseBusy, handler_transactio
 PRUNE_BATCH_SIZE = 10_000
 
 
-def remember(messages: Mapping[UUID, int | None], *, using: str) -> set[UUID]:
+def record_received(messages: Mapping[UUID, int | None], *, using: str) -> set[UUID]:
     """Record messages as received in the open transaction, and return the ids that were not recorded yet.
 
     ``messages`` maps each id to its content's digest. The call waits if another open transaction has inserted
@@ -54,8 +54,10 @@ def receiving_transaction(messages: Mapping[UUID, int], *, using: str) -> Iterat
     """
     with handler_transaction(using):
         with _outage_as_database_busy():
-            with_job = _handed_over_ids(messages, using)
-            new = remember({id: digest for id, digest in messages.items() if id not in with_job}, using=using)
+            with_job = _ids_stored_as_jobs(messages, using)
+            new = record_received(
+                {id: digest for id, digest in messages.items() if id not in with_job}, using=using
+            )
         failpoint("receive: row written")
         with require_transaction_intact(using):
             yield new
@@ -86,16 +88,16 @@ def already_received(ids: Collection[UUID], *, using: str) -> set[UUID]:
     """Return the ids of the messages that were already handled or stored as jobs. Raises DatabaseBusy."""
     with _outage_as_database_busy():
         applied = Received.objects.using(using).filter(pk__in=ids).values_list("pk", flat=True)
-        return {*applied, *_handed_over_ids(ids, using)}
+        return {*applied, *_ids_stored_as_jobs(ids, using)}
 
 
-def digests(ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
+def read_digests(ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
     """Return the content hash of each handled message by id. Release 0.2.0 stored no such hashes."""
     rows = Received.objects.using(using).filter(pk__in=ids, digest__isnull=False)
     return dict(rows.values_list("pk", "digest"))  # type: ignore[arg-type] # the filter excludes nulls
 
 
-def handed_over_jobs(ids: Collection[UUID], *, using: str) -> dict[UUID, Job]:
+def jobs_of_messages(ids: Collection[UUID], *, using: str) -> dict[UUID, Job]:
     """Return the job of each message that was stored as a job, by message id. Pruned jobs are left out."""
     rows = Key.objects.using(using).filter(pk__in=[Key.id_of(INBOX, id.hex) for id in ids])
     jobs = Job.objects.using(using).filter(pk__in=list(rows.values_list("job_id", flat=True)))
@@ -108,10 +110,10 @@ def record_first_try(id: UUID, *, using: str) -> bool:
     Raises DatabaseBusy.
     """
     with _outage_as_database_busy(), handler_transaction(using):
-        return bool(remember({tried_marker_id(id): None}, using=using))
+        return bool(record_received({redelivery_marker_id(id): None}, using=using))
 
 
-def hand_over_to_job(job: NewJob, *, delay: float | None, using: str) -> bool:
+def commit_message_job(job: NewJob, *, delay: float | None, using: str) -> bool:
     """Commit a message's job, due after ``delay`` seconds. Return False if an unfinished job has its key.
 
     An outage raises DatabaseBusy, which callers retry without limit. A lost connection is re-raised as it is,
@@ -135,7 +137,7 @@ def hand_over_to_job(job: NewJob, *, delay: float | None, using: str) -> bool:
         raise
 
 
-def _handed_over_ids(ids: Collection[UUID], using: str) -> set[UUID]:
+def _ids_stored_as_jobs(ids: Collection[UUID], using: str) -> set[UUID]:
     """Return the ids of the messages that were stored as jobs, even if the job was cancelled.
 
     A message whose dead-lettered job has been pruned is left out, so that it can be handled again.

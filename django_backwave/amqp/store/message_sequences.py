@@ -40,18 +40,18 @@ def append(sequence: str, message: dict[str, Any], flush: NewJob, *, using: str)
         if enqueued.admission is Admission.RETURN and first_message(sequence, using=using) is None:
             # A job exists, but the sequence is empty. The job may be delayed for a retry of a message that
             # was deleted since, so make it due now.
-            flush_now([flush], using=using)
+            make_flush_jobs_due([flush], using=using)
         Outgoing.objects.using(using).create(sequence=sequence, message=message, created_at=clock.read(using))
         failpoint("outgoing: row written")
 
 
-def ensure_flushes(flushes: Iterable[NewJob], *, using: str) -> None:
+def enqueue_flush_jobs(flushes: Iterable[NewJob], *, using: str) -> None:
     """Enqueue the jobs that send sequences, except where a sequence already has one waiting to start."""
     for flush in flushes:
         keys.enqueue([flush], skip_refused=True, using=using)
 
 
-def ensure_flushes_without_waiting(flushes: Collection[NewJob], *, using: str) -> None:
+def enqueue_flush_jobs_skip_locked(flushes: Collection[NewJob], *, using: str) -> None:
     """Enqueue the jobs that send sequences, but skip any job whose key another transaction has locked.
 
     That transaction is enqueueing the same job anyway.
@@ -60,17 +60,17 @@ def ensure_flushes_without_waiting(flushes: Collection[NewJob], *, using: str) -
         try:
             with write_transaction(using):
                 if not key_locks.find_locked_by_others([flush], using=using):
-                    ensure_flushes([flush], using=using)
+                    enqueue_flush_jobs([flush], using=using)
         except Exception as error:
             if not is_unreadable_error(error):  # one unreadable key must not stop the other sequences
                 raise
 
 
-def flush_now(flushes: Iterable[NewJob], *, using: str) -> None:
+def make_flush_jobs_due(flushes: Iterable[NewJob], *, using: str) -> None:
     """Enqueue the jobs that send sequences. If such a job already exists, make it due now."""
     for flush in flushes:
         intent = flush.intent and flush.intent._replace(on_conflict=OnConflict.REPLACE)
-        ensure_flushes([flush._replace(intent=intent)], using=using)
+        enqueue_flush_jobs([flush._replace(intent=intent)], using=using)
 
 
 def first_message(sequence: str, *, using: str) -> Outgoing | None:
@@ -106,7 +106,7 @@ def discard(row_ids: Collection[int], flush_of: Callable[[str], NewJob], *, acto
     """Delete messages without sending them, record who did it, and let their sequences continue now."""
     rows = Outgoing.objects.using(using).filter(pk__in=row_ids)
     with write_transaction(using):
-        flush_now(map(flush_of, sorted(set(rows.values_list("sequence", flat=True)))), using=using)
+        make_flush_jobs_due(map(flush_of, sorted(set(rows.values_list("sequence", flat=True)))), using=using)
         # Lock the rows first. Otherwise a message that is being sent right now would be logged as deleted.
         found = list(lock_rows(rows.order_by("pk"), using=using).values_list("pk", "sequence"))
         rows._raw_delete(using)

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
-from django_backwave.client.arguments.scalars import scalar_of
-from django_backwave.client.arguments.type_hints import Hint, UnresolvedName, hints_of, split_hint
+from django_backwave.client.arguments.scalars import codec_for_class
+from django_backwave.client.arguments.type_hints import Hint, UnresolvedName, split_hint, type_hints_of
 from django_backwave.client.payload import short_repr
 from django_backwave.exceptions import InvalidJob
 
@@ -40,21 +40,21 @@ class DeclaredClasses:
         for hint in hints:
             if isinstance(hint, UnresolvedName):
                 self.unresolved.add(hint)
-            elif (key := (_hint_key(hint), exact)) not in self._seen:
+            elif (key := (_deduplication_key(hint), exact)) not in self._seen:
                 self._seen[key] = hint
                 self.add(split_hint(hint), exact=exact)
                 self._add_class(hint.value, exact=exact)
 
     def _add_class(self, cls: Any, *, exact: bool) -> None:
-        if objects.is_declarable(cls):
-            if exact := exact or not objects.passes_as_json(cls):
+        if objects.is_enum_or_data_class(cls):
+            if exact := exact or not objects.is_json_compatible_class(cls):
                 self.classes.setdefault(cls.__qualname__, set()).add(cls)
             self.add(_field_hints(cls), exact=exact)
         elif typing.is_typeddict(cls):
-            self.add(hints_of(cls).values(), exact=exact)
+            self.add(type_hints_of(cls).values(), exact=exact)
 
 
-def _hint_key(hint: Hint) -> Any:
+def _deduplication_key(hint: Hint) -> Any:
     """Return a key that identifies an annotation, so that each one is visited only once.
 
     A string annotation is keyed by its text, because a recursive alias yields it in a new object each time.
@@ -68,13 +68,13 @@ def _field_hints(cls: Any) -> list[Hint]:
         return []
     if objects.is_pydantic(cls):
         return [Hint(field.annotation, cls) for field in cls.model_fields.values()]
-    hints = {name: hint for base in reversed(cls.__mro__) for name, hint in hints_of(base).items()}
+    hints = {name: hint for base in reversed(cls.__mro__) for name, hint in type_hints_of(base).items()}
     return [hints[name] for name in objects.field_names(cls) if name in hints]
 
 
 def find_declared_classes(task: BackWaveTask) -> DeclaredClasses:
     """Return the classes in a job's ``types``, in its handler's annotations, and in their fields."""
-    found, hints = DeclaredClasses(), hints_of(inspect.unwrap(task.func))
+    found, hints = DeclaredClasses(), type_hints_of(inspect.unwrap(task.func))
     found.add(map(Hint, task.types), exact=True)
     found.add((hints[name] for name in registry.signature(task).parameters if name in hints), exact=False)
     return found
@@ -83,7 +83,7 @@ def find_declared_classes(task: BackWaveTask) -> DeclaredClasses:
 _declared_cache: dict[tuple[Any, ...], DeclaredClasses] = {}
 
 
-def classes_named(task: BackWaveTask, name: str) -> set[type]:
+def declared_classes_named(task: BackWaveTask, name: str) -> set[type]:
     """Return the classes of this name that a job declares."""
     # Key by the unwrapped handler, because an error tracker may wrap it anew for each enqueue.
     key = (inspect.unwrap(task.func), task.types)
@@ -94,9 +94,9 @@ def classes_named(task: BackWaveTask, name: str) -> set[type]:
     return found.classes.get(name, set())
 
 
-def argument_types(task: BackWaveTask) -> tuple[type, ...]:
+def declared_argument_types(task: BackWaveTask) -> tuple[type, ...]:
     """Return the entries of a job's ``types`` that apply to its arguments, and not only to step results."""
-    return tuple(cls for cls in task.types if cls is bytes or objects.is_declarable(cls))
+    return tuple(cls for cls in task.types if cls is bytes or objects.is_enum_or_data_class(cls))
 
 
 def parse_types(value: Any, what: str) -> tuple[type, ...]:
@@ -106,8 +106,8 @@ def parse_types(value: Any, what: str) -> tuple[type, ...]:
             f"{what} must be a list of classes, got {short_repr(value)}. For example: [Address]."
         )
     for cls in value:
-        is_built_in = isinstance(cls, type) and (cls in (dict, int, tuple) or scalar_of(cls))
-        if not is_built_in and not objects.is_declarable(cls):
+        is_built_in = isinstance(cls, type) and (cls in (dict, int, tuple) or codec_for_class(cls))
+        if not is_built_in and not objects.is_enum_or_data_class(cls):
             raise InvalidJob(
                 f"{what} takes enums, dataclasses, named tuples, pydantic models and bytes, and for the "
                 f"results of steps also UUID, Decimal, dates, times, tuple and dict, got {short_repr(cls)}. "

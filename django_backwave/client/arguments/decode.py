@@ -7,8 +7,8 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 from django_backwave.client.arguments import model_references, objects, scalars
-from django_backwave.client.arguments.declared_classes import classes_named
-from django_backwave.client.arguments.model_references import Reference
+from django_backwave.client.arguments.declared_classes import declared_classes_named
+from django_backwave.client.arguments.model_references import ModelReference
 from django_backwave.client.arguments.type_tags import COLLECTIONS, ENUM, OBJECT, ROW, Call, Tagged
 from django_backwave.client.payload import short_repr
 from django_backwave.exceptions import InvalidArguments
@@ -22,7 +22,9 @@ _COLLECTIONS = {tag: kind for kind, tag in COLLECTIONS.items()}
 
 
 def decode_call(
-    task: BackWaveTask, call: Call, instance_for: Callable[[Reference], Any] = Reference.deferred_instance
+    task: BackWaveTask,
+    call: Call,
+    instance_for: Callable[[ModelReference], Any] = ModelReference.deferred_instance,
 ) -> Call:
     """Return a call with its type tags decoded, without a query. Raises InvalidArguments."""
     if not call.typed:
@@ -33,21 +35,21 @@ def decode_call(
 
 def instances_in_call(task: BackWaveTask, call: Call) -> list[Model]:
     """Return the instances in a call, without a query. Raises InvalidArguments."""
-    return [each.deferred_instance() for each in Arguments(task, call).references]
+    return [each.deferred_instance() for each in AttemptArguments(task, call).references]
 
 
-class Arguments:
+class AttemptArguments:
     """The arguments of an attempt. They are validated immediately; model instances are fetched later."""
 
     def __init__(self, task: BackWaveTask, call: Call) -> None:
         """Decode the call without fetching model instances. Raises InvalidArguments if that fails."""
         self._task, self._call = task, call
         # Whether an instance may be missing without an error, because an earlier step may have deleted it.
-        self.may_be_gone: Callable[[Reference], bool] = lambda _: False
-        self.references: dict[Reference, None] = {}  # used as an ordered set
-        self.unread = decode_call(task, call, self._collect_reference)
+        self.may_be_gone: Callable[[ModelReference], bool] = lambda _: False
+        self.references: dict[ModelReference, None] = {}  # used as an ordered set
+        self.deferred_call = decode_call(task, call, self._collect_reference)
 
-    def _collect_reference(self, reference: Reference) -> Any:
+    def _collect_reference(self, reference: ModelReference) -> Any:
         self.references[reference] = None
         return reference.deferred_instance()
 
@@ -63,7 +65,7 @@ class TagDecoder:
     ``instance_for`` is a function that returns the model instance for a stored reference.
     """
 
-    def __init__(self, task: BackWaveTask, instance_for: Callable[[Reference], Any]) -> None:
+    def __init__(self, task: BackWaveTask, instance_for: Callable[[ModelReference], Any]) -> None:
         self._task, self._instance_for = task, instance_for
 
     def value(self, stored: Any) -> Any:
@@ -73,7 +75,7 @@ class TagDecoder:
             return [self.value(each) for each in stored]
         if kind is dict:
             return {key: self.value(each) for key, each in stored.items()}
-        if kind is Reference:
+        if kind is ModelReference:
             return self._instance_for(stored)
         if kind is not Tagged:
             return stored
@@ -95,9 +97,9 @@ class TagDecoder:
             case list() if tag in _COLLECTIONS:
                 return _COLLECTIONS[tag](self.value(content))
             case [str(), _] | [str(), _, str()] if tag == ROW:
-                return self._instance_for(Reference.from_tag(*self.value(content)))
+                return self._instance_for(ModelReference.from_tag(*self.value(content)))
             case [str(name), str(member)] if tag == ENUM:
-                return objects.decode_member(self._find_class(name, is_enum=True), member)
+                return objects.decode_enum_member(self._find_class(name, is_enum=True), member)
             case [str(name), fields, *more] if tag == OBJECT and type(fields) is dict:
                 return objects.build_object(
                     self._find_class(name, is_enum=False), self.value(fields), *self.value(more)
@@ -105,7 +107,7 @@ class TagDecoder:
         raise ValueError("this version knows no such tag, or its content is damaged")
 
     def _find_class(self, name: str, *, is_enum: bool) -> Any:
-        found = classes_named(self._task, name)
+        found = declared_classes_named(self._task, name)
         if len(found) != 1:
             how_many = "several classes" if found else "no class"
             raise LookupError(f"{self._task.module_path} declares {how_many} named {short_repr(name)}")

@@ -17,9 +17,9 @@ from django.utils.functional import Promise
 from django_backwave import conf
 from django_backwave.client import payload
 from django_backwave.client.arguments import objects
-from django_backwave.client.arguments.declared_classes import argument_types, classes_named
-from django_backwave.client.arguments.model_references import Reference
-from django_backwave.client.arguments.scalars import scalar_of
+from django_backwave.client.arguments.declared_classes import declared_argument_types, declared_classes_named
+from django_backwave.client.arguments.model_references import ModelReference
+from django_backwave.client.arguments.scalars import codec_for_class
 from django_backwave.client.arguments.type_tags import COLLECTIONS, ENUM, OBJECT, ROW, Call, Tagged
 from django_backwave.client.payload import short_repr
 from django_backwave.core.jsontext import encode_json
@@ -70,11 +70,14 @@ def encode_call(
     """
     most = conf.size_in_bytes("MAX_PAYLOAD") if most is None else most
     encoder = TagEncoder(task, most)
-    by_position = [encoder.argument(at, value) for at, value in enumerate(args)]
-    by_name = {encoder.argument(None, name): encoder.argument(name, value) for name, value in kwargs.items()}
+    by_position = [encoder.encode_argument(at, value) for at, value in enumerate(args)]
+    by_name = {
+        encoder.encode_argument(None, name): encoder.encode_argument(name, value)
+        for name, value in kwargs.items()
+    }
     call = Call(by_position, by_name, encoder.typed)
     text = payload.encode_within_limit(
-        call.stored(), f"The payload of {task.module_path}", "MAX_PAYLOAD", InvalidJob, most
+        call.to_payload(), f"The payload of {task.module_path}", "MAX_PAYLOAD", InvalidJob, most
     )
     return EncodedCall(text, call, encoder.had_tags)
 
@@ -90,17 +93,17 @@ class TagEncoder:
 
     def __init__(self, task: BackWaveTask, max_bytes: int) -> None:
         self._task, self._max_bytes, self._budget_left = task, max_bytes, max_bytes * _BUDGET_FACTOR
-        self._exact_types = task.types and argument_types(task)
+        self._exact_types = task.types and declared_argument_types(task)
         self.typed = self.had_tags = False
 
     def value(self, value: Any) -> Any:
         """Return any value as JSON with tags. Raises TypeError, ValueError, OverflowError or TooLarge."""
-        return self._encode_loosely(value, 0)
+        return self._encode_preferring_json(value, 0)
 
-    def argument(self, position: int | str | None, value: Any) -> Any:
+    def encode_argument(self, position: int | str | None, value: Any) -> Any:
         """Encode one argument. ``position`` is its index or keyword, or None to encode a keyword itself."""
         try:
-            return self._encode_key(value) if position is None else self._encode_loosely(value, 0)
+            return self._encode_key(value) if position is None else self._encode_preferring_json(value, 0)
         except (TooLarge, OverflowError):  # len() of a huge range overflows
             raise InvalidJob(
                 f"The payload of {self._task.module_path} is far more than {self._max_bytes:,} bytes of "
@@ -112,13 +115,13 @@ class TagEncoder:
             remedy = _JSON_REMEDY if self._task.json_only else _REMEDY
             raise InvalidArguments(f"{error} in {label} of {self._task.module_path}. {remedy}") from None
 
-    def _encode_loosely(self, value: Any, depth: int) -> Any:
+    def _encode_preferring_json(self, value: Any, depth: int) -> Any:
         """Encode a value as plain JSON where possible, even if that changes its type, as tuple to list."""
         kind = type(value)
         if kind in _JSON_SCALAR_TYPES:
             return self._encode_scalar(value)
         if kind is list or kind is dict:
-            return self._encode_container(value, depth, self._encode_loosely)
+            return self._encode_container(value, depth, self._encode_preferring_json)
         return self._encode_non_json(value, depth)
 
     def _encode_non_json(self, value: Any, depth: int) -> Any:
@@ -127,18 +130,18 @@ class TagEncoder:
         if kind is Tagged:
             return self._copy_tag(value, depth)
         if issubclass(kind, self._exact_types):
-            return self._encode_exactly(value, depth)
+            return self._encode_keeping_type(value, depth)
         if issubclass(kind, str | int | float):
             return self._encode_scalar(value)
         if issubclass(kind, bytes):
             return self._encode_bytes(value)
         if isinstance(value, Mapping | Sequence) and not isinstance(value, str | bytes):
-            return self._encode_container(value, depth, self._encode_loosely)
+            return self._encode_container(value, depth, self._encode_preferring_json)
         if self._task.json_only or kind in COLLECTIONS:
             raise TypeError(f"Unsupported type {kind.__qualname__} ({_repr_without_query(value)})")
-        return self._encode_exactly(value, depth)
+        return self._encode_keeping_type(value, depth)
 
-    def _encode_exactly(self, value: Any, depth: int) -> Any:
+    def _encode_keeping_type(self, value: Any, depth: int) -> Any:
         """Encode a value so that decoding restores its exact type."""
         kind = type(value)
         if kind in _JSON_SCALAR_TYPES:
@@ -146,31 +149,33 @@ class TagEncoder:
         if kind is dict and (odd := [key for key in value if type(key) is not str]):
             raise TypeError(f"Dict key that is not a plain string ({short_repr(odd[0])})")
         if kind is list or kind is dict:
-            return self._encode_container(value, depth, self._encode_exactly)
+            return self._encode_container(value, depth, self._encode_keeping_type)
         payload.check_depth(depth)  # a type tag adds a level of nesting too
         self.typed = True
         return Tagged([self._encode_as_tag(value, depth + 1)])
 
     def _encode_as_tag(self, value: Any, depth: int) -> tuple[str, Any]:
         kind = type(value)
-        if scalar := scalar_of(kind):
-            return scalar.tag, self._encode_exactly(scalar.write(value), depth)
+        if scalar := codec_for_class(kind):
+            return scalar.tag, self._encode_keeping_type(scalar.write(value), depth)
         if kind in COLLECTIONS:
-            items = self._encode_container(list(value), depth, self._encode_exactly)
+            items = self._encode_container(list(value), depth, self._encode_keeping_type)
             # Sort a set's items, so that equal sets give the same JSON whatever the process's hash seed is.
             return COLLECTIONS[kind], items if kind is tuple else sorted(items, key=encode_json)
         if isinstance(value, Model):
-            return ROW, self._encode_exactly(Reference.for_instance(value).tag_content(), depth)
-        self._expect_declared(value)
+            return ROW, self._encode_keeping_type(ModelReference.for_instance(value).tag_content(), depth)
+        self._require_declared_class(value)
         if isinstance(value, Enum):
-            return ENUM, self._encode_exactly([kind.__qualname__, objects.encode_member(value)], depth)
-        return OBJECT, self._encode_exactly([kind.__qualname__, *objects.get_object_state(value)], depth)
+            return ENUM, self._encode_keeping_type(
+                [kind.__qualname__, objects.encode_enum_member(value)], depth
+            )
+        return OBJECT, self._encode_keeping_type([kind.__qualname__, *objects.get_object_state(value)], depth)
 
-    def _expect_declared(self, value: Any) -> None:
+    def _require_declared_class(self, value: Any) -> None:
         kind, name = type(value), type(value).__qualname__
-        if not objects.is_declarable(kind):
+        if not objects.is_enum_or_data_class(kind):
             raise TypeError(f"Unsupported type {name} ({_describe_unsupported(value)})")
-        found = classes_named(self._task, name)
+        found = declared_classes_named(self._task, name)
         if kind not in found:
             raise TypeError(
                 f"Undeclared class {name} (write @job(types=[{name}]), or name it in an annotation and "
@@ -188,7 +193,7 @@ class TagEncoder:
         if self._task.json_only:
             raise TypeError(f"Value of a job that is not plain JSON ({short_repr(value)})")
         self.typed = self.had_tags = True
-        return Tagged(self._encode_container(value, depth, self._encode_loosely))
+        return Tagged(self._encode_container(value, depth, self._encode_preferring_json))
 
     def _encode_bytes(self, value: bytes) -> Any:
         try:
@@ -219,7 +224,7 @@ class TagEncoder:
     def _encode_container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
         kind = type(value)
         if kind is not list and kind is not dict:
-            payload.check_container(value)
+            payload.check_container_conversion(value)
         payload.check_depth(depth)
         self._budget_left -= _COST_PER_VALUE * len(value)
         if self._budget_left < 0:
@@ -227,7 +232,7 @@ class TagEncoder:
         if kind is list or (kind is not dict and not isinstance(value, Mapping)):
             return [write(item, depth + 1) for item in value]
         plain = {self._encode_key(key): write(item, depth + 1) for key, item in value.items()}
-        payload.check_keys_differ(plain, value)
+        payload.check_no_key_collision(plain, value)
         return plain
 
 
@@ -240,13 +245,13 @@ def _describe_unsupported(value: Any) -> str:
     """Describe an unsupported argument for an error message, with advice on what to pass instead."""
     if isinstance(value, QuerySet | Manager):
         return f"{_repr_without_query(value)}; pass list() of its rows, or their primary keys"
-    base = next((each for each in type(value).__mro__ if scalar_of(each)), None)
+    base = next((each for each in type(value).__mro__ if codec_for_class(each)), None)
     if getattr(value.__class__, "__name__", "") == "AnonymousUser":
         return "an anonymous user has no row: pass None"
     if base is not None:
         return f"{short_repr(value)}; a subclass may hold more: convert it to a plain {base.__name__}"
     if isinstance(value, Promise):
         return f"{short_repr(value)}; pass str() of it"
-    if objects.passes_as_json(type(value)):
+    if objects.is_json_compatible_class(type(value)):
         return f"{short_repr(value)}; inside a declared class, use a plain str, number, list or dict"
     return short_repr(value)

@@ -16,13 +16,13 @@ from django.db.models import Model
 from django.db.models.base import ModelState
 
 from django_backwave import conf
-from django_backwave.client.arguments.scalars import scalar_of
+from django_backwave.client.arguments.scalars import codec_for_class
 from django_backwave.client.payload import short_repr, to_base_type
 from django_backwave.exceptions import RowGone
 from django_backwave.store.database.aliases import is_alias_or_replica_of
 
 
-class Reference(NamedTuple):
+class ModelReference(NamedTuple):
     """Identifies a model instance. A composite ``pk`` is a tuple. If ``alias`` is empty, routers choose."""
 
     model: type[Model]
@@ -30,17 +30,17 @@ class Reference(NamedTuple):
     alias: str
 
     @classmethod
-    def for_instance(cls, row: Model) -> Reference:
+    def for_instance(cls, row: Model) -> ModelReference:
         """Return the reference to an instance, without a query. Raises ValueError."""
         model, label = row.__class__, row._meta.label  # not type(): request.user is a lazy object
         if row._state.adding or None in _pk_parts(model, row.pk):
             raise ValueError(f"Instance of {label} that is not saved, or was deleted (save it first)")
         if row._meta.apps is not apps:
             raise ValueError(f"Instance of a migration's own {label} (pass its primary key)")
-        return cls(model, _normalized_pk(row), database_to_fetch_from(row))
+        return cls(model, _normalized_pk_of_instance(row), database_to_fetch_from(row))
 
     @classmethod
-    def from_tag(cls, label: str, pk: Any, alias: str = DEFAULT_DB_ALIAS) -> Reference:
+    def from_tag(cls, label: str, pk: Any, alias: str = DEFAULT_DB_ALIAS) -> ModelReference:
         """Build a reference from the content of a ``$row`` tag. Raises LookupError or ValueError."""
         try:
             model = apps.get_model(label)
@@ -54,7 +54,7 @@ class Reference(NamedTuple):
         return cls(model, pk, alias)
 
     @classmethod
-    def by_primary_key(cls, model: type[Model], pk: Any) -> Reference:
+    def by_primary_key(cls, model: type[Model], pk: Any) -> ModelReference:
         """Build a reference from a bare primary key. Raises ValueError."""
         if isinstance(pk, float):  # the ORM would truncate it to an integer
             raise ValueError(pk)
@@ -79,20 +79,20 @@ class Reference(NamedTuple):
 
 
 def fetch_instances(
-    references: Iterable[Reference], *, may_be_gone: Callable[[Reference], bool] = lambda _: False
-) -> dict[Reference, Model]:
+    references: Iterable[ModelReference], *, may_be_gone: Callable[[ModelReference], bool] = lambda _: False
+) -> dict[ModelReference, Model]:
     """Fetch the referenced model instances, with one query for each model and database.
 
     Raises RowGone or DoesNotExist for a missing row, unless ``may_be_gone(reference)`` is true. Such a row
     gets a placeholder instance with only its primary key, on which reading any other field raises RowGone.
     """
-    found: dict[Reference, Model] = {}
+    found: dict[ModelReference, Model] = {}
     for model, alias, group in _group_by_model(references):
         rows = model._base_manager.using(alias).in_bulk([each.deferred_instance().pk for each in group])
-        by_key = {_normalized_pk(row): row for row in rows.values()}
+        by_key = {_normalized_pk_of_instance(row): row for row in rows.values()}
         for each in group:
             try:
-                found[each] = by_key[each.pk] if each.pk in by_key else _fetch_one(each, alias)
+                found[each] = by_key[each.pk] if each.pk in by_key else _fetch_instance_or_raise(each, alias)
             except (RowGone, ObjectDoesNotExist):
                 if not may_be_gone(each):
                     raise
@@ -100,7 +100,7 @@ def fetch_instances(
     return found
 
 
-def find_missing(references: Iterable[Reference]) -> list[Reference]:
+def find_deleted_instances(references: Iterable[ModelReference]) -> list[ModelReference]:
     """Return the references whose rows no longer exist. Normally one query per model and database."""
     gone = []
     for model, alias, group in _group_by_model(references):
@@ -110,14 +110,16 @@ def find_missing(references: Iterable[Reference]) -> list[Reference]:
     return gone
 
 
-def _group_by_model(references: Iterable[Reference]) -> list[tuple[type[Model], str, list[Reference]]]:
-    wanted = defaultdict[tuple[type[Model], str], list[Reference]](list)
+def _group_by_model(
+    references: Iterable[ModelReference],
+) -> list[tuple[type[Model], str, list[ModelReference]]]:
+    wanted = defaultdict[tuple[type[Model], str], list[ModelReference]](list)
     for reference in references:
         wanted[reference.model, reference.alias].append(reference)
     return [(model, alias or router.db_for_write(model), group) for (model, alias), group in wanted.items()]
 
 
-def _deleted_placeholder(reference: Reference, alias: str) -> Model:
+def _deleted_placeholder(reference: ModelReference, alias: str) -> Model:
     def refresh_from_db(*_: Any, **__: Any) -> NoReturn:
         raise RowGone(
             f"{row._meta.label} with the primary key {short_repr(reference.pk)} was deleted after the job "
@@ -130,7 +132,7 @@ def _deleted_placeholder(reference: Reference, alias: str) -> Model:
     return row
 
 
-def _fetch_one(reference: Reference, alias: str) -> Model:
+def _fetch_instance_or_raise(reference: ModelReference, alias: str) -> Model:
     """Fetch an instance that the bulk query missed. Raises RowGone or DoesNotExist if it has no row.
 
     The database may match a key that Python doesn't, as MySQL matches "abc" with "Abc".
@@ -145,10 +147,10 @@ def _fetch_one(reference: Reference, alias: str) -> Model:
     raise RowGone(f"{text} If a missing row is normal for this job, write @job(discard_on=RowGone).")
 
 
-def model_and_database(row: Model) -> str:
+def model_and_database_label(row: Model) -> str:
     """Return an instance's model and database, as in ``shop.Order@eu``; "" if its primary key is a UUID."""
     model: Any = row._meta.concrete_model
-    if isinstance(_normalized_pk(row), UUID):
+    if isinstance(_normalized_pk_of_instance(row), UUID):
         return ""
     # With multi-table inheritance, a child instance counts as the same row as its parent.
     while getattr(model._meta.pk.remote_field, "parent_link", False):
@@ -157,16 +159,16 @@ def model_and_database(row: Model) -> str:
     return str(model._meta.label) + ("" if alias == DEFAULT_DB_ALIAS else f"@{alias}")
 
 
-def write_alias_of(row: Model) -> str | None:
+def instance_write_database(row: Model) -> str | None:
     """Return the database to which the routers write an instance, or None if that is uncertain."""
-    own, for_writes = database_to_fetch_from(row), _ask_routers("db_for_write", row)
+    own, for_writes = database_to_fetch_from(row), _first_router_answer("db_for_write", row)
     # No router has an opinion. Only the default database is then certain: any other could be a replica.
     if for_writes is None:
         return own if own == DEFAULT_DB_ALIAS else None
     if own == for_writes:
         return own
     try:
-        for_reads = _ask_routers("db_for_read", row)
+        for_reads = _first_router_answer("db_for_read", row)
     except Exception:
         # A router's db_for_read() may contact its replicas and fail. That must not make the enqueue fail.
         return None
@@ -178,7 +180,7 @@ def write_alias_of(row: Model) -> str | None:
     return None if is_unexplained or involves_shard else for_writes
 
 
-def _ask_routers(method: str, row: Model) -> str | None:
+def _first_router_answer(method: str, row: Model) -> str | None:
     """Return the database that the first router with an opinion names for an instance, or None.
 
     Django's own ``router.db_for_*`` never returns None, because it falls back on the instance's database.
@@ -192,7 +194,7 @@ def pk_for_job_key(row: Model) -> Any:
 
     The value is derived from the stored form of the primary key, because a worker has only that form.
     """
-    stored = _normalized_pk(row)
+    stored = _normalized_pk_of_instance(row)
     if row._meta.is_composite_pk:
         return stored
     pk = row._meta.pk.to_python(stored)
@@ -200,7 +202,7 @@ def pk_for_job_key(row: Model) -> Any:
     return str(pk) if _is_custom_pk_type(pk) and has_text else stored
 
 
-def _normalized_pk(row: Model) -> Any:
+def _normalized_pk_of_instance(row: Model) -> Any:
     """Return an instance's primary key in its field's own type: ``create(pk="7")`` leaves it a string."""
     return _normalize_pk(row.__class__, row.pk)
 
@@ -224,7 +226,7 @@ def _normalize_pk(model: type[Model], pk: Any) -> Any:
 
 def _is_custom_pk_type(part: Any) -> bool:
     """Whether a primary key value is of a custom class, and not a string, number, UUID, date or the like."""
-    return not isinstance(part, str | int | float) and scalar_of(type(part)) is None
+    return not isinstance(part, str | int | float) and codec_for_class(type(part)) is None
 
 
 def _normalize_pk_part(field: Any, part: Any) -> Any:

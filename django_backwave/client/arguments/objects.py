@@ -31,7 +31,7 @@ def is_named_tuple(cls: type) -> bool:
     return issubclass(cls, tuple) and hasattr(cls, "_field_defaults")
 
 
-def is_declarable(cls: Any) -> bool:
+def is_enum_or_data_class(cls: Any) -> bool:
     """Whether this is an enum, dataclass, named tuple or pydantic model class, which jobs may take."""
     if not isinstance(cls, type):
         return False
@@ -39,12 +39,12 @@ def is_declarable(cls: Any) -> bool:
     return has_fields or issubclass(cls, Enum)
 
 
-def passes_as_json(cls: type) -> bool:
+def is_json_compatible_class(cls: type) -> bool:
     """Whether Django's tasks framework accepts instances of this class as a string, number, list or dict."""
     return issubclass(cls, str | int | float | bytes | Mapping | Sequence)
 
 
-def encode_member(member: Enum) -> str:
+def encode_enum_member(member: Enum) -> str:
     """Return an enum member's name. Combined flags give their names joined, as in ``READ|WRITE``.
 
     Names are stored instead of values, because adding a member can change the values that ``auto()`` gives.
@@ -71,7 +71,7 @@ def _flag_names(flags: Flag) -> str:
     return "|".join(sorted(names))
 
 
-def decode_member(cls: type[Enum], content: str) -> Enum:
+def decode_enum_member(cls: type[Enum], content: str) -> Enum:
     """Return the enum member or flags with a stored name. Raises LookupError."""
     if issubclass(cls, Flag):
         return reduce(or_, (_member_by_name(cls, name) for name in content.split("|") if content), cls(0))
@@ -161,7 +161,7 @@ def _read_fields(value: Any) -> dict[str, Any]:
         # Refuse a field whose value a descriptor converts, or stores under another name: it could not be
         # restored. A field that is not set on the instance and has no descriptor just reads a class default.
         if raw[name] is not each if name in raw else attributes.has_descriptor(cls, name):
-            raise _converted_field_error(cls, name)
+            raise _descriptor_field_error(cls, name)
     if more := [name for name in raw if name not in fields and not attributes.is_cached_or_dunder(cls, name)]:
         raise TypeError(
             f"{cls.__qualname__} with attributes that are no fields ({', '.join(sorted(more))}; make them "
@@ -170,7 +170,7 @@ def _read_fields(value: Any) -> dict[str, Any]:
     return fields
 
 
-def _converted_field_error(cls: type, name: str) -> TypeError:
+def _descriptor_field_error(cls: type, name: str) -> TypeError:
     return TypeError(
         f"{cls.__qualname__} whose field {name!r} is converted when read, or kept elsewhere (make it a "
         "plain field, and give the property or descriptor another name)"
@@ -194,14 +194,14 @@ def build_object(cls: Any, fields: dict[str, Any], *more: Any) -> Any:
     values = _fill_defaults(cls, fields)
     if is_pydantic(cls):
         value = _build_pydantic_model(cls, values, *more)
-        _expect_no_field_in_extra(cls, value.model_extra or {}, values.keys() - fields.keys())
+        _refuse_fields_stored_as_extra(cls, value.model_extra or {}, values.keys() - fields.keys())
     elif is_named_tuple(cls):
         value = tuple.__new__(cls, values.values())
     else:
         value = _build_dataclass(cls, values, stored=fields)
     for name, each in fields.items():
         if getattr(value, name, dataclasses.MISSING) is not each:
-            raise _converted_field_error(cls, name)
+            raise _descriptor_field_error(cls, name)
     return value
 
 
@@ -209,10 +209,10 @@ def _fill_defaults(cls: type, fields: dict[str, Any]) -> dict[str, Any]:
     names = field_names(cls)
     if gone := fields.keys() - names:
         raise TypeError(f"{cls.__qualname__} has no field {short_repr(min(gone))}")
-    return {name: fields[name] if name in fields else _default_of(cls, name) for name in names}
+    return {name: fields[name] if name in fields else _default_for_missing_field(cls, name) for name in names}
 
 
-def _default_of(cls: type, name: str) -> Any:
+def _default_for_missing_field(cls: type, name: str) -> Any:
     if (default := field_defaults(cls)[name]) is None:
         raise TypeError(
             f"the field {name!r} of {cls.__qualname__} is not stored, and has no default, or one that "
@@ -253,7 +253,7 @@ def _build_pydantic_model(cls: Any, values: dict[str, Any], given: Any, private:
     return value
 
 
-def _expect_no_field_in_extra(cls: Any, extra: dict[str, Any], new: set[str]) -> None:
+def _refuse_fields_stored_as_extra(cls: Any, extra: dict[str, Any], new: set[str]) -> None:
     """Raise TypeError if a value that pydantic stored as an "extra" has since become a declared field.
 
     The new field would get its default, and hide the stored value.

@@ -19,7 +19,7 @@ _DECIMAL_CONTEXT = Context(capitals=1)
 _zone_names = cache(available_timezones)
 
 
-class Scalar(NamedTuple):
+class ScalarCodec(NamedTuple):
     """The type tag of one scalar class, with the functions that encode and parse its values."""
 
     tag: str
@@ -84,36 +84,36 @@ def _parse_datetime_or_time(cls: type[datetime | time], content: Any) -> datetim
     return value.replace(tzinfo=ZoneInfo(name))
 
 
-_DATE = Scalar("$date", lambda value: value.isoformat(), date.fromisoformat)
-_DATETIME = Scalar(
+_DATE = ScalarCodec("$date", lambda value: value.isoformat(), date.fromisoformat)
+_DATETIME = ScalarCodec(
     "$datetime", _encode_datetime_or_time, lambda content: _parse_datetime_or_time(datetime, content)
 )
 
 #: The codec for each class, by dotted path. The classes themselves can't be the keys, because in tests
 #: freezegun replaces ``date`` and ``datetime`` in every module.
 _BY_PATH = {
-    "builtins.bytes": Scalar("$bytes", lambda value: b64encode(value).decode(), b64decode),
+    "builtins.bytes": ScalarCodec("$bytes", lambda value: b64encode(value).decode(), b64decode),
     "datetime.date": _DATE,
     "datetime.datetime": _DATETIME,
-    "datetime.time": Scalar(
+    "datetime.time": ScalarCodec(
         "$time", _encode_datetime_or_time, lambda content: _parse_datetime_or_time(time, content)
     ),
-    "datetime.timedelta": Scalar(
+    "datetime.timedelta": ScalarCodec(
         "$timedelta",
         lambda value: [value.days, value.seconds, value.microseconds],
         lambda content: timedelta(*content),
     ),
-    "decimal.Decimal": Scalar(
+    "decimal.Decimal": ScalarCodec(
         "$decimal", _DECIMAL_CONTEXT.to_sci_string, lambda text: Decimal(text, _DECIMAL_CONTEXT)
     ),
     "freezegun.api.FakeDate": _DATE,
     "freezegun.api.FakeDatetime": _DATETIME,
-    "uuid.UUID": Scalar("$uuid", str, UUID),
+    "uuid.UUID": ScalarCodec("$uuid", str, UUID),
 }
 
 BY_TAG = {scalar.tag: scalar for scalar in _BY_PATH.values()}
 
 
-def scalar_of(cls: type) -> Scalar | None:
+def codec_for_class(cls: type) -> ScalarCodec | None:
     """Return the codec for exactly this class, or None. A subclass has none, as it may hold extra state."""
     return _BY_PATH.get(f"{cls.__module__}.{cls.__qualname__}")

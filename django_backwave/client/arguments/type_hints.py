@@ -29,7 +29,7 @@ class UnresolvedName(NamedTuple):
     name: str
 
 
-def hints_of(owner: Any) -> dict[str, Hint]:
+def type_hints_of(owner: Any) -> dict[str, Hint]:
     """Return the annotations of a function, or those in the body of a class."""
     return {name: Hint(value, owner) for name, value in _annotations(owner).items()}
 
@@ -82,18 +82,18 @@ def _evaluate_node(node: ast.expr, hint: Hint) -> Iterator[Hint | UnresolvedName
     ``Seq`` is imported only under TYPE_CHECKING.
     """
     try:
-        value = eval(ast.unparse(node), namespace_of(hint))  # noqa: S307 - source code, never stored data
+        value = eval(ast.unparse(node), eval_namespace(hint))  # noqa: S307 - source code, never stored data
     except Exception:
         if isinstance(node, ast.Name | ast.Attribute):
             yield UnresolvedName(hint.module, ast.unparse(node))
         else:
-            for part in _operands(node):
+            for part in _type_subexpressions(node):
                 yield from _evaluate_node(part, hint)
     else:
         yield Hint(value, hint.owner)
 
 
-def _operands(node: ast.expr) -> list[ast.expr]:
+def _type_subexpressions(node: ast.expr) -> list[ast.expr]:
     parts = [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
     if isinstance(node, ast.Subscript):
         head = ast.unparse(node.value).rpartition(".")[2]
@@ -105,7 +105,7 @@ def _operands(node: ast.expr) -> list[ast.expr]:
     return parts
 
 
-def namespace_of(hint: Hint) -> dict[str, Any]:
+def eval_namespace(hint: Hint) -> dict[str, Any]:
     """Return the namespace in which a string annotation is evaluated."""
     owner = hint.owner
     body = vars(owner) if isinstance(owner, type) else {}

@@ -39,7 +39,7 @@ class Call(NamedTuple):
     kwargs: dict[str, Any]
     typed: bool = False
 
-    def stored(self) -> dict[str, Any]:
+    def to_payload(self) -> dict[str, Any]:
         """Return the call as the JSON of a payload."""
         if self.typed:
             return {"args": escape_tags(self.args), "kwargs": [TYPED, escape_tags(self.kwargs)]}
@@ -50,22 +50,22 @@ def parse_payload(payload: str) -> Call:
     """Parse a payload's JSON into a call. Raises ValueError or RecursionError if it is malformed."""
     stored = decode_json(payload)
     if type(stored) is dict:
-        read = unescape_call(stored) if (typed := is_typed(stored)) else stored
+        read = unescape_payload(stored) if (typed := payload_has_type_tags(stored)) else stored
         args, kwargs = read.get("args"), read.get("kwargs")
         if type(args) is list and type(kwargs) is dict:
             return Call(args, kwargs, typed)
     raise ValueError('it is not {"args": [...], "kwargs": {...}}')
 
 
-def is_typed(stored: Any) -> bool:
+def payload_has_type_tags(stored: Any) -> bool:
     """Whether a payload's JSON has the marker which says that its arguments contain type tags."""
     kwargs = stored.get("kwargs") if type(stored) is dict else None
     return type(kwargs) is list and len(kwargs) == 2 and kwargs[0] == TYPED
 
 
-def unescape_call(stored: Any) -> Any:
+def unescape_payload(stored: Any) -> Any:
     """Remove the "typed/1" marker from a payload's JSON, and turn its type tags into ``Tagged`` dicts."""
-    if not is_typed(stored):
+    if not payload_has_type_tags(stored):
         return stored
     try:
         return stored | {
@@ -98,7 +98,7 @@ def escape_tags(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     plain = {key: escape_tags(each) for key, each in value.items()}
-    return {DICT: plain} if type(value) is not Tagged and _looks_tagged(value) else plain
+    return {DICT: plain} if type(value) is not Tagged and _looks_like_type_tag(value) else plain
 
 
 def unescape_tags(value: Any) -> Any:
@@ -109,9 +109,9 @@ def unescape_tags(value: Any) -> Any:
         return value
     wraps = len(value) == 1 and type(value.get(DICT)) is dict
     items = {key: unescape_tags(each) for key, each in (value[DICT] if wraps else value).items()}
-    return Tagged(items) if not wraps and _looks_tagged(value) else items
+    return Tagged(items) if not wraps and _looks_like_type_tag(value) else items
 
 
-def _looks_tagged(value: dict[str, Any]) -> bool:
+def _looks_like_type_tag(value: dict[str, Any]) -> bool:
     # Check every key, so that a tag with an extra key is reported as damaged and not passed on as a dict.
     return any(key.startswith("$") for key in value)

@@ -67,7 +67,7 @@ def _declare_schedules() -> None:
             when = _to_cron_or_interval(entry.schedule)
             zone = str(project.app().timezone) if isinstance(when, str) else None
             # Run the schedule's job in the task's queue, because some worker must serve that queue anyway.
-            queue = project.routed_queue_of(entry.task, entry.args, entry.kwargs, entry.options)
+            queue = project.route_task_to_queue(entry.task, entry.args, entry.kwargs, entry.options)
             job = send.with_checked(queue_name=queue)
             schedule(job, when, tz=zone, args=[name], name=str(name)[:SCHEDULE_NAME_LENGTH].strip())
         except InvalidJob as error:

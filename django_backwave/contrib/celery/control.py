@@ -133,7 +133,7 @@ def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_:
         unknown = _call_on_each_shard(partial(_revoke_in_shard, task_ids, terminate=terminate))
         for each in task_ids:
             if all(each in unknown_in_shard for unknown_in_shard in unknown):
-                _revoke_without_job(each)
+                _revoke_in_result_backend(each)
 
 
 def _revoke_in_shard(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
@@ -150,13 +150,13 @@ def _revoke_in_shard(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     while ids := set(jobs.values_list("pk", flat=True)) - seen:
         cancel(list(ids), actor="celery revoke", using=jobs_database())
         seen |= ids
-    silent_workers.store_revoked(seen, using=jobs_database())
+    silent_workers.store_revoked_results(seen, using=jobs_database())
     # A task that has replaced itself with a chain has passed its id to the chain's last task, which has no
     # job to cancel yet. Record the revoke of such an id in the result backend instead.
     passed_on = (states.RETRY, states.IGNORED)
     reached = {tag for tag, output in jobs.values_list("tags__value", "output") if output not in passed_on}
     for task_id in known - reached:
-        _revoke_without_job(task_id, was_replaced=True)
+        _revoke_in_result_backend(task_id, was_replaced=True)
     return [each for each in others if each not in by_job]
 
 
@@ -181,7 +181,7 @@ def _task_ids_by_job_id(typed_ids: list[Any]) -> dict[Any, str]:
     }
 
 
-def _revoke_without_job(task_id: str, *, was_replaced: bool = False) -> None:
+def _revoke_in_result_backend(task_id: str, *, was_replaced: bool = False) -> None:
     """Store REVOKED in the result backend for a task that has no job to cancel.
 
     A task that has already started, for example on another broker's worker, keeps its state, as in Celery.
@@ -194,7 +194,7 @@ def _revoke_without_job(task_id: str, *, was_replaced: bool = False) -> None:
         backend.mark_as_revoked(task_id, "revoked")
 
 
-class _ReplyContext(NamedTuple):
+class _WorkerReplyContext(NamedTuple):
     """The context for one live worker's reply to a remote command."""
 
     worker: Worker
@@ -204,14 +204,14 @@ class _ReplyContext(NamedTuple):
 
 
 def _jobs_with_request_info(
-    jobs: QuerySet[Job], context: _ReplyContext
+    jobs: QuerySet[Job], context: _WorkerReplyContext
 ) -> Iterator[tuple[Job, dict[str, Any]]]:
     safe = bool(context.arguments.get("safe"))
     for job in jobs.filter(name__in=list(project.app().tasks)).iterator():
         yield job, Message.from_job(job).request().info(safe=safe) | {"hostname": context.worker.name}
 
 
-def _claimed_tasks(context: _ReplyContext) -> list[tuple[str, dict[str, Any]]]:
+def _claimed_tasks(context: _WorkerReplyContext) -> list[tuple[str, dict[str, Any]]]:
     """Return the tasks that a worker holds, each with Celery's state: "active" or "reserved"."""
     jobs = context.jobs.filter(state=JobState.RUNNING.value, worker=context.worker.name)
     ids = list(jobs.values_list("pk", flat=True))
@@ -236,7 +236,7 @@ def _claimed_tasks(context: _ReplyContext) -> list[tuple[str, dict[str, Any]]]:
     ]
 
 
-def _reply_scheduled(context: _ReplyContext) -> list[dict[str, Any]]:
+def _build_scheduled_reply(context: _WorkerReplyContext) -> list[dict[str, Any]]:
     """Return the reply to ``inspect scheduled``: the tasks that are due later.
 
     No worker has claimed such tasks. To list each task once, only the first worker of its queue reports it.
@@ -253,21 +253,21 @@ def _reply_scheduled(context: _ReplyContext) -> list[dict[str, Any]]:
     ]
 
 
-def _reply_query_task(context: _ReplyContext) -> dict[str, Any]:
+def _build_query_task_reply(context: _WorkerReplyContext) -> dict[str, Any]:
     found = [
         *_claimed_tasks(context),
-        *(("scheduled", each["request"]) for each in _reply_scheduled(context)),
+        *(("scheduled", each["request"]) for each in _build_scheduled_reply(context)),
     ]
     return {info["id"]: [state, info] for state, info in found}
 
 
-def _reply_active_queues(context: _ReplyContext) -> list[dict[str, Any]]:
+def _build_active_queues_reply(context: _WorkerReplyContext) -> list[dict[str, Any]]:
     worker, known = context.worker, project.app().amqp.queues
     names = filter(worker.serves, worker.queues or known)
     return [(known.get(name) or known.new_missing(name)).as_dict(recurse=True) for name in names]
 
 
-def _reply_registered(context: _ReplyContext) -> list[str]:
+def _build_registered_reply(context: _WorkerReplyContext) -> list[str]:
     """Return a worker's task names, with options such as ``[rate_limit=1/m]`` for tasks in this process."""
     lines = registered(SimpleNamespace(app=project.app()), **context.arguments)
     known = {line.partition(" [")[0]: line for line in lines}
@@ -275,7 +275,7 @@ def _reply_registered(context: _ReplyContext) -> list[str]:
     return [known.get(name, name) for name in sorted(names | {n for n in known if n.startswith("celery.")})]
 
 
-def _reply_stats(context: _ReplyContext) -> dict[str, Any]:
+def _build_stats_reply(context: _WorkerReplyContext) -> dict[str, Any]:
     """Return the reply to ``inspect stats``.
 
     Values that are unknown here get empty placeholders, because dashboards expect all of Celery's keys.
@@ -301,16 +301,16 @@ def _reply_stats(context: _ReplyContext) -> dict[str, Any]:
     }
 
 
-_REPLY_BUILDERS: dict[str, Callable[[_ReplyContext], Any]] = {
+_REPLY_BUILDERS: dict[str, Callable[[_WorkerReplyContext], Any]] = {
     "active": lambda context: [info for state, info in _claimed_tasks(context) if state == "active"],
-    "active_queues": _reply_active_queues,
+    "active_queues": _build_active_queues_reply,
     "ping": lambda _: {"ok": "pong"},
-    "query_task": _reply_query_task,
-    "registered": _reply_registered,
+    "query_task": _build_query_task_reply,
+    "registered": _build_registered_reply,
     "reserved": lambda context: [info for state, info in _claimed_tasks(context) if state == "reserved"],
     "revoke": lambda _: {"ok": "revoked"},
-    "scheduled": _reply_scheduled,
-    "stats": _reply_stats,
+    "scheduled": _build_scheduled_reply,
+    "stats": _build_stats_reply,
 }
 
 
@@ -330,13 +330,15 @@ def execute_remote_command(command: dict[str, Any]) -> list[dict[str, Any]]:
     if not command.get("reply_to"):
         return []
     if method in ("active", "query_task", "registered", "reserved", "scheduled"):
-        discovery.discover_if_possible()
+        discovery.discover_ignoring_errors()
     return [
-        reply for replies in _call_on_each_shard(partial(_replies_in_shard, command)) for reply in replies
+        reply
+        for replies in _call_on_each_shard(partial(_collect_worker_replies, command))
+        for reply in replies
     ]
 
 
-def _replies_in_shard(command: dict[str, Any]) -> list[dict[str, Any]]:
+def _collect_worker_replies(command: dict[str, Any]) -> list[dict[str, Any]]:
     method, arguments = command["method"], command["arguments"]
     workers = live_workers(using=jobs_database())
     named = {each.name: each for each in workers}
@@ -347,6 +349,6 @@ def _replies_in_shard(command: dict[str, Any]) -> list[dict[str, Any]]:
         named = {name: worker for name, worker in found.items() if worker is not None}
     jobs = _jobs_of_tasks(maybe_list(arguments["ids"])) if method == "query_task" else _celery_jobs()
     return [
-        {name: _REPLY_BUILDERS[method](_ReplyContext(each, workers, jobs, arguments))}
+        {name: _REPLY_BUILDERS[method](_WorkerReplyContext(each, workers, jobs, arguments))}
         for name, each in named.items()
     ]

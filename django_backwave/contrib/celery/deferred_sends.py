@@ -19,7 +19,7 @@ from django_backwave.store.running import celery_marks as store
 from django_backwave.store.settle.atomic import lock_job
 
 
-class HeldFollowUps:
+class DeferredTasks:
     """Collects the retries, replacements and chained tasks that a running task sends, until the task ends."""
 
     def __init__(self, context: JobContext, request: Any) -> None:
@@ -39,7 +39,7 @@ class HeldFollowUps:
         return bool((given.get("chain") or given.get("callbacks")) and not given.get("chord"))
 
     @property
-    def continues_the_task(self) -> bool:
+    def has_retry_or_replacement(self) -> bool:
         """Whether one of the deferred jobs retries or replaces the running task."""
         return any(sending.is_retry_or_replacement(each.message, self._request) for each in self.jobs)
 
@@ -56,9 +56,9 @@ class HeldFollowUps:
     def write(self) -> None:
         """Write the deferred jobs in the caller's open transaction."""
         for outgoing in self.jobs:
-            self._inherit_key(outgoing).write(joins=True)
+            self._with_inherited_unique_key(outgoing).write(joins=True)
 
-    def _inherit_key(self, outgoing: OutgoingTask) -> OutgoingTask:
+    def _with_inherited_unique_key(self, outgoing: OutgoingTask) -> OutgoingTask:
         """Return the outgoing job with the running job's unique key, if it continues the same work.
 
         That applies to a retry, and to a replacement with the same job name, queue and key.
@@ -89,7 +89,7 @@ class HeldFollowUps:
 
     def drop_retries_if_cancelled(self) -> bool:
         """Drop a cancelled or revoked task's retries and replacements. Return True if it had any."""
-        if not self.continues_the_task:
+        if not self.has_retry_or_replacement:
             return False
         lock_job(self._context.job_id, using=self._context.database)
         if not store.is_cancelled_or_revoked(self._context._claimed.key, using=self._context.database):

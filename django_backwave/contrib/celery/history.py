@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from django_backwave.client.context import JobContext
 from django_backwave.core.celery import RETRY
-from django_backwave.core.outcome import TIMED_OUT_CLASS, path_of_class
+from django_backwave.core.outcome import TIMED_OUT_CLASS, dotted_class_path
 from django_backwave.core.states import FAILURES, AttemptOutcome
 from django_backwave.core.work import AttemptKey
 from django_backwave.exceptions import Retry
@@ -21,7 +21,7 @@ class TaskRejected(Retry):
     """The task has asked for its message to be delivered again."""
 
 
-_REJECTED_CLASS_PATH = path_of_class(TaskRejected)
+_REJECTED_CLASS_PATH = dotted_class_path(TaskRejected)
 
 
 class TaskHistory(NamedTuple):

@@ -71,7 +71,7 @@ class Message(NamedTuple):
         """The task's name."""
         return str(self.headers["task"])
 
-    def timestamp_header(self, header: str) -> datetime | None:
+    def parse_datetime_header(self, header: str) -> datetime | None:
         """Parse the header ``eta`` or ``expires`` as a datetime in UTC. Return None if it isn't set."""
         if not (given := self.headers.get(header)):
             return None

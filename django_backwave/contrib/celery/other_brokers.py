@@ -34,11 +34,11 @@ def record_sent_task(task_id: object) -> None:
     _thread_state.sent_task_ids.appendleft(task_id)
 
 
-def _warn_if_sent_elsewhere(sender: str, headers: dict[str, Any], **_: Any) -> None:
+def _warn_if_sent_to_other_broker(sender: str, headers: dict[str, Any], **_: Any) -> None:
     if headers.get("id") in _thread_state.sent_task_ids or sender.startswith("celery."):
         return
     # Don't warn about the broker memory://, because tests often use it.
-    if _uses_old_broker_on_purpose() or project.broker_schemes(project.app()) == {"memory://"}:
+    if _is_other_broker_intended() or project.broker_schemes(project.app()) == {"memory://"}:
         return
     if _is_project_task(sender):
         warn_once(
@@ -55,7 +55,7 @@ def _check_beat_on_start(sender: Any, **_: Any) -> None:
         raise SystemExit(
             'Workers run beat_schedule, so celery beat would send each task twice. Unset "CELERY_BEAT".'
         )
-    if _uses_old_broker_on_purpose() or not project.uses_other_broker(sender.app):
+    if _is_other_broker_intended() or not project.uses_other_broker(sender.app):
         return
     # Stop only a beat that sends this project's tasks. A second app's beat may serve another service.
     if sender.app == project.app() or any(
@@ -70,7 +70,7 @@ def _check_beat_on_start(sender: Any, **_: Any) -> None:
         )
 
 
-def _uses_old_broker_on_purpose() -> bool:
+def _is_other_broker_intended() -> bool:
     """Whether another broker is intended: ``CELERY_APP`` is unset, or the check for brokers is silenced."""
     return not conf.has_celery() or "django_backwave.E012" in settings.SILENCED_SYSTEM_CHECKS
 
@@ -78,9 +78,9 @@ def _uses_old_broker_on_purpose() -> bool:
 def _is_project_task(name: str) -> bool:
     from django_backwave.client import discovery  # imported late, because it needs the models
 
-    discovery.discover_if_possible()  # send_task() works without importing the task's module
+    discovery.discover_ignoring_errors()  # send_task() works without importing the task's module
     return name in project.app().tasks and not name.startswith("celery.")
 
 
-signals.after_task_publish.connect(_warn_if_sent_elsewhere)
+signals.after_task_publish.connect(_warn_if_sent_to_other_broker)
 signals.beat_init.connect(_check_beat_on_start)

@@ -23,7 +23,7 @@ def preserve_current_app() -> Iterator[None]:
             _state._set_current_app(before)
 
 
-def apps_that_may_be_current() -> list[Any]:
+def current_app_candidates() -> list[Any]:
     """Return the apps of this process through which a shared task may be sent."""
     return [
         each for each in list(_state._get_active_apps()) if each is _state.default_app or each.set_as_current
@@ -50,7 +50,7 @@ def forbid_waiting_for_results() -> None:
     _state._set_task_join_will_block(True)
 
 
-def tracer_of(task: Any, *, hostname: str, reuse: bool) -> Any:
+def get_task_tracer(task: Any, *, hostname: str, reuse: bool) -> Any:
     """Return Celery's tracer for a task: the function that runs the task and stores its result.
 
     Unlike Celery's ``trace_task``, the tracer raises if it can't store a failure. With ``reuse``, a tracer
@@ -74,7 +74,7 @@ def send_worker_init(worker: Any) -> None:
     others.send(worker)
 
 
-def context_of(request: Any) -> Any:
+def get_request_context(request: Any) -> Any:
     """Return a request's context, which is the form that result backends accept."""
     return request._context
 
@@ -92,7 +92,7 @@ def receivers_of(signal: Any) -> list[Any]:
 
 
 @contextmanager
-def without_receivers() -> Iterator[None]:
+def mute_celery_signals() -> Iterator[None]:
     """Disconnect the receivers of all of Celery's signals during the block, for every thread."""
     kept = {each: each.receivers for each in vars(signals).values() if isinstance(each, Signal)}
     try:
@@ -115,4 +115,4 @@ def verify_setup_api(app: Any) -> None:
     if not receivers_of(signal) == signal._live_receivers(app) == [receiver]:
         raise LookupError("a signal does not list its receivers")
     with preserve_current_app():
-        apps_that_may_be_current()
+        current_app_candidates()

@@ -18,6 +18,6 @@ def revoke(job_ids: Sequence[UUID], *, actor: str, using: str) -> None:
         spared = {
             id: attempt for id, attempt in running.values_list("pk", "attempt") if started[id] == attempt
         }
-        celery_marks.write_marks(spared, celery_marks.REVOKED, using=using)
+        celery_marks.upsert_marks(spared, celery_marks.REVOKED, using=using)
         ids = [id for id, state in states.items() if state in UNFINISHED and id not in spared]
         actions.cancel(ids, actor=actor, using=using)

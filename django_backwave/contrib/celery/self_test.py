@@ -39,7 +39,7 @@ class _RecordingBackend(DisabledBackend):  # type: ignore[misc]
         self.state = state
 
 
-class _TrialDelivery:
+class _DummyTaskChecks:
     """Delivers the dummy task once. Each ``check_*`` method tests how Celery handles one kind of outcome."""
 
     def __init__(self, app: Any) -> None:
@@ -70,50 +70,52 @@ class _TrialDelivery:
     def _run_tracer(self, error: Exception | None = None) -> tuple[Any, ...]:
         request, self._task.error = self._request, error
         request.on_accepted(os.getpid(), clock.monotonic())
-        tracer = private_api.tracer_of(self._task, hostname=request.hostname, reuse=False)
+        tracer = private_api.get_task_tracer(self._task, hostname=request.hostname, reuse=False)
         result, info, seconds, text = tracer(request.id, request.args, request.kwargs, request.request_dict)
         Request.on_success(request, (1, result, seconds) if info else (0, text, seconds))
         return (info.state, info.retval) if info else (result, text)
 
     def check_success(self) -> None:
         result = self._request.id, 1, 2
-        _expect((self._run_tracer(), self._backend.state), ((result, repr(result)), states.SUCCESS))
+        _assert_equal((self._run_tracer(), self._backend.state), ((result, repr(result)), states.SUCCESS))
 
     def check_failure(self) -> None:
         error = LookupError()
-        _expect((self._run_tracer(error), self._backend.state), ((states.FAILURE, error), states.FAILURE))
+        _assert_equal(
+            (self._run_tracer(error), self._backend.state), ((states.FAILURE, error), states.FAILURE)
+        )
 
     def check_reject(self) -> None:
         error = Reject(requeue=True)
-        _expect((self._run_tracer(error), self._requeued), ((states.REJECTED, error), True))
+        _assert_equal((self._run_tracer(error), self._requeued), ((states.REJECTED, error), True))
 
     def check_timeout(self) -> None:
         _, soft = self._request.time_limits
         self._request.on_timeout(True, soft)
         untraced_outcomes.report_timeout(self._request, TimeLimitExceeded(1))
-        _expect(self._backend.state, states.FAILURE)
+        _assert_equal(self._backend.state, states.FAILURE)
 
     def check_worker_lost(self) -> None:
         self._request.on_failure(untraced_outcomes.to_exception_info(WorkerLostError()))
-        _expect(self._backend.state, states.FAILURE)
+        _assert_equal(self._backend.state, states.FAILURE)
 
     def check_revoke(self) -> None:
-        _expect(private_api.context_of(self._request).id, self._request.id)
+        _assert_equal(private_api.get_request_context(self._request).id, self._request.id)
         private_api.announce_revoked(self._request, "revoked")
-        _expect(self._backend.state, states.REVOKED)
+        _assert_equal(self._backend.state, states.REVOKED)
 
 
-_CHECKS_BY_PART: dict[str, Callable[[_TrialDelivery], None]] = {
-    "tracer, for a task that succeeds": _TrialDelivery.check_success,
-    "tracer, for a task that fails": _TrialDelivery.check_failure,
-    "tracer, for a task that is rejected": _TrialDelivery.check_reject,
-    "Request.on_timeout": _TrialDelivery.check_timeout,
-    "Request.on_failure": _TrialDelivery.check_worker_lost,
-    "Request, for a task that is revoked": _TrialDelivery.check_revoke,
+_CHECKS_BY_CELERY_API: dict[str, Callable[[_DummyTaskChecks], None]] = {
+    "tracer, for a task that succeeds": _DummyTaskChecks.check_success,
+    "tracer, for a task that fails": _DummyTaskChecks.check_failure,
+    "tracer, for a task that is rejected": _DummyTaskChecks.check_reject,
+    "Request.on_timeout": _DummyTaskChecks.check_timeout,
+    "Request.on_failure": _DummyTaskChecks.check_worker_lost,
+    "Request, for a task that is revoked": _DummyTaskChecks.check_revoke,
 }
 
 
-def _expect(found: object, expected: object) -> None:
+def _assert_equal(found: object, expected: object) -> None:
     if found != expected:
         raise ValueError(f"expected {expected!r}, got {found!r}")
 
@@ -123,24 +125,24 @@ def run() -> None:
     # The self-test disconnects all of Celery's signal receivers while it runs. With the lock it runs only
     # once, so a second worker in this process can't do that while the first is already running tasks.
     with _self_test_lock:
-        _run_once()
+        _run_self_test_once()
 
 
 @cache
-def _run_once() -> None:
+def _run_self_test_once() -> None:
     api, level = "signals", logging.root.manager.disable
     logging.disable()
     try:
-        with private_api.without_receivers():
+        with private_api.mute_celery_signals():
             api = "setup of a worker"
             # Use none of the project's settings, nor its loader or Django's fixup.
             app = celery.Celery(
                 "default", loader="app", config_source={"timezone": "UTC"}, fixups=[], set_as_current=False
             )
             private_api.verify_setup_api(app)
-            for name, check in _CHECKS_BY_PART.items():
+            for name, check in _CHECKS_BY_CELERY_API.items():
                 api = "Request"
-                trial = _TrialDelivery(app)
+                trial = _DummyTaskChecks(app)
                 api = name
                 check(trial)
     except Exception as error:

@@ -31,16 +31,16 @@ from django_backwave.worker.runtime import Runtime
 logger = get_logger("celery")
 
 
-def store_revoked(job_ids: Collection[UUID], *, using: str) -> None:
+def store_revoked_results(job_ids: Collection[UUID], *, using: str) -> None:
     """Store the result REVOKED for these jobs, if they have a cancel request and an unresponsive worker."""
     if jobs := list(_cancelled_jobs_of_silent_workers(using).filter(pk__in=job_ids).readable()):
-        discovery.discover_if_possible()  # a task may have a result backend of its own
+        discovery.discover_ignoring_errors()  # a task may have a result backend of its own
     for job in jobs:
         try:
             with shards.in_database(shards.alias_if_sharded(using)):
                 _store_revoked_result(Message.from_job(job).request())
         except Exception:  # the result is stored again when the job's lease expires
-            logger.exception(untraced_outcomes.NOT_STORED_MESSAGE, job.pk)
+            logger.exception(untraced_outcomes.RESULT_NOT_STORED_LOG, job.pk)
 
 
 def _cancelled_jobs_of_silent_workers(using: str) -> Any:
@@ -55,14 +55,16 @@ def _store_revoked_result(request: Any) -> None:
     if request.store_errors and project.result_state(backend, request.id) not in states.READY_STATES:
         # Avoid mark_as_revoked(): it counts the task as done in its chord, which the job's end does again.
         error = TaskRevokedError("revoked")
-        backend.store_result(request.id, error, states.REVOKED, request=private_api.context_of(request))
+        backend.store_result(
+            request.id, error, states.REVOKED, request=private_api.get_request_context(request)
+        )
 
 
 def _find_cancel_requests(_: Expression, using: str) -> list[QuerySet[Job]]:
-    return [store.leases_with_cancel_request(using=using)]
+    return [store.running_tasks_with_cancel_request(using=using)]
 
 
-class SilentWorkerSweep(AddOn):
+class RevokedResultSweep(AddOn):
     """Regularly stores REVOKED for cancelled tasks whose workers have stopped sending heartbeats.
 
     Celery's revoke does that itself, but not if the worker had only just died. A cancel in the admin doesn't.
@@ -80,7 +82,7 @@ class SilentWorkerSweep(AddOn):
             AttemptKey(*row) for row in _cancelled_jobs_of_silent_workers(using).values_list("pk", "attempt")
         }
         if job_ids := [key.job_id for key in found - self._reported]:
-            report = partial(store_revoked, job_ids, using=using)
-            self.runtime.reporter.put(lambda signaller: signaller.call(report))
+            report = partial(store_revoked_results, job_ids, using=using)
+            self.runtime.reporter.put(lambda signaller: signaller.call_with_connection_cleanup(report))
         self._reported = found
         return SweepResult()

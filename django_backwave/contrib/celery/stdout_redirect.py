@@ -24,7 +24,7 @@ class _ThreadState(threading.local):
 _thread_state = _ThreadState()
 
 
-class _CopyingStream:
+class _LoggingTeeStream:
     """Wraps a text stream, and also writes everything that is printed to it to the log files."""
 
     def __init__(self, stream: TextIO, level: int) -> None:
@@ -59,10 +59,10 @@ class _CopyingStream:
         record = logger.makeRecord(logger.name, self._level, "", 0, text, (), None)
         # Look up the handlers on each write: if the log file's name contains %I, each runner replaces them.
         for handler in logging.root.handlers:
-            if self._is_other_file(handler) and self._level >= handler.level:
+            if self._handler_writes_to_other_file(handler) and self._level >= handler.level:
                 handler.handle(record)
 
-    def _is_other_file(self, handler: logging.Handler) -> bool:
+    def _handler_writes_to_other_file(self, handler: logging.Handler) -> bool:
         if not isinstance(handler, logging.FileHandler):
             return False
         with suppress(OSError):  # the file may just have been rotated
@@ -74,6 +74,6 @@ def copy_to_log_files(level: int) -> None:
     """Wrap ``sys.stdout`` and ``sys.stderr``, so that their output is also logged at ``level``."""
     # Test the real type, because an already wrapped stream passes isinstance() and would be wrapped again.
     if issubclass(type(sys.stdout), io.TextIOWrapper):
-        sys.stdout = _CopyingStream(sys.stdout, level)
+        sys.stdout = _LoggingTeeStream(sys.stdout, level)
     if issubclass(type(sys.stderr), io.TextIOWrapper):
-        sys.stderr = _CopyingStream(sys.stderr, level)
+        sys.stderr = _LoggingTeeStream(sys.stderr, level)

@@ -34,14 +34,14 @@ from django_backwave.contrib.celery import (
     start_marks,
     untraced_outcomes,
 )
-from django_backwave.contrib.celery.deferred_sends import HeldFollowUps
+from django_backwave.contrib.celery.deferred_sends import DeferredTasks
 from django_backwave.contrib.celery.definitions import CHORD_UNLOCK_TASK
 from django_backwave.contrib.celery.history import TaskHistory, TaskRejected, TaskRetry
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.soft_limit import soft_limit
 from django_backwave.core.bounds import MAX_SECONDS
 from django_backwave.core.celery import retry_message
-from django_backwave.core.outcome import EXPIRED_CAUSE, path_of_class
+from django_backwave.core.outcome import EXPIRED_CAUSE, dotted_class_path
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_database_error, may_have_been_applied, one_line_message
@@ -60,7 +60,7 @@ _current_attempt: ContextVar["_TaskAttempt | None"] = ContextVar("backwave_celer
 _prepare_lock = threading.Lock()
 
 
-class _Through(BaseException):
+class _BypassCeleryTracer(BaseException):
     """Wraps an exception that must reach the worker without being handled as a failure of the Celery task.
 
     It is a BaseException, so that neither Celery's tracer nor ``_TaskAttempt.run`` catches it.
@@ -76,7 +76,7 @@ def run(context: JobContext, name: str, stored_message: str) -> str | None:
         return _TaskAttempt(
             context, Message.loads(stored_message, name=name, queue=context._claimed.queue)
         ).run()
-    except _Through as carried:
+    except _BypassCeleryTracer as carried:
         error = carried.error
     raise error
 
@@ -142,7 +142,7 @@ class _TaskAttempt:
     """Runs one attempt of a task's job, in the way that Celery's worker handles one delivered message."""
 
     request: Any
-    _follow_ups: HeldFollowUps
+    _follow_ups: DeferredTasks
     _rejection: _RejectRecorder
 
     def __init__(self, context: JobContext, message: Message) -> None:
@@ -175,12 +175,14 @@ class _TaskAttempt:
         try:
             with self._transaction_stack:
                 return (
-                    self._handle_lost_task(earlier) if self._is_lost(earlier) else self._run_through_tracer()
+                    self._handle_lost_task(earlier)
+                    if self._must_not_restart(earlier)
+                    else self._run_through_tracer()
                 )
         except Exception as error:
             if self._completion is None or isinstance(error, DatabaseBusy) or _may_have_committed(error):
                 raise
-            self._store_failure_and_give_up(error)  # an atomic task's commit was refused
+            self._fail_task_and_job(error)  # an atomic task's commit was refused
         finally:
             _current_attempt.reset(tokens[0])
             sending.send_interceptor.reset(tokens[1])
@@ -201,12 +203,12 @@ class _TaskAttempt:
         except Exception as error:  # for example a body that accept_content refuses
             logger.exception("action=message_refused name=%s task=%s", message.name, message.id)
             self._task.backend.mark_as_failure(message.id, error)
-            self._raise_reported(error)
-        self._follow_ups = HeldFollowUps(self._context, self.request)
+            self._raise_as_final_failure(error)
+        self._follow_ups = DeferredTasks(self._context, self.request)
 
     # Handling an earlier attempt that was cut off.
 
-    def _is_lost(self, earlier: TaskHistory) -> bool:
+    def _must_not_restart(self, earlier: TaskHistory) -> bool:
         """Whether an earlier attempt was cut off after the task had started, and the task may not run twice.
 
         This also reports an earlier timeout to Celery. It dead-letters the job, by raising, after a timeout
@@ -217,11 +219,11 @@ class _TaskAttempt:
             with _hide_from_error_trackers():
                 untraced_outcomes.report_timeout(self.request, error)
             if not self._rejection.requeue_requested:
-                self._give_up(error)
+                self._dead_letter_job(error)
             # The old request has recorded the timeout, so build a new one for the next delivery.
             self._build_request(TaskHistory(cut_off=True, requeued=earlier.requeued))
         if earlier.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
-            self._store_failure_and_give_up(
+            self._fail_task_and_job(
                 WorkerLostError(f"The task was lost or rejected {earlier.failures} times.")
             )
         return earlier.cut_off and self._definition.job.starts_once
@@ -231,14 +233,14 @@ class _TaskAttempt:
         succeeded = earlier.abandoned and store.has_succeeded(earlier.abandoned, using=self._context.database)
         if succeeded or project.result_state(self._task.backend, self.request.id) == states.SUCCESS:
             if self._follow_ups.has_next_steps:  # fail, because the chain's next tasks were never written
-                self._store_failure_and_give_up(error)
+                self._fail_task_and_job(error)
             return str(states.SUCCESS)
         with _hide_from_error_trackers(), untraced_outcomes.tolerate_hook_errors(self.request):
             self.request.on_failure(untraced_outcomes.to_exception_info(error))
         # Dead-letter the job, unless ``on_failure`` has just sent a retry (option ``retry_on_worker_lost``).
         if not any(each.message.id == self.request.id for each in self._follow_ups.jobs):
-            self._give_up(error)
-        return self._complete(states.RETRY)
+            self._dead_letter_job(error)
+        return self._finish_with_success(states.RETRY)
 
     # Running the task.
 
@@ -253,53 +255,55 @@ class _TaskAttempt:
         request.on_accepted(os.getpid(), clock.monotonic())
         soft = request.time_limits[1] or self._definition.soft_limit
         soft = soft if soft and project.has_time_limits() else None
-        tracer = private_api.tracer_of(task, hostname=request.hostname, reuse=project.is_worker)
+        tracer = private_api.get_task_tracer(task, hostname=request.hostname, reuse=project.is_worker)
         try:
             with soft_limit(soft, partial(request.on_timeout, True, soft)):
                 result, info, seconds, text = tracer(*_tracer_arguments(request))
         except Exception as error:  # the tracer could not store the outcome, or a hook has raised Reject
             self._roll_back(error)
             drop_broken_connections()
-            if self._follow_ups.continues_the_task:
-                return self._complete(states.RETRY)
+            if self._follow_ups.has_retry_or_replacement:
+                return self._finish_with_success(states.RETRY)
             try:
-                self._store_failure_and_give_up(error)
+                self._fail_task_and_job(error)
             except Exception:  # dead-letter anyway: another attempt would rerun the task or report it as lost
-                logger.exception(untraced_outcomes.NOT_STORED_MESSAGE, self._context.job_id)
-                self._give_up(error)
+                logger.exception(untraced_outcomes.RESULT_NOT_STORED_LOG, self._context.job_id)
+                self._dead_letter_job(error)
         # An atomic task has returned, but Celery failed afterwards, for example when storing the result.
         # Roll back the task's writes, and fail the job.
         if info and info.state != states.IGNORED and self._completion is not None:
             self._roll_back(info.retval)
-            self._store_failure_and_give_up(info.retval)
+            self._fail_task_and_job(info.retval)
         # Celery re-raises a MemoryError to end its worker, although the failure is already stored.
         with suppress(MemoryError):
             # Call the base class's method, because Celery's worker also ignores overrides of on_success.
             Request.on_success(request, (1, result, seconds) if info else (0, text, seconds))
         if info is None:
-            return self._complete(None if result is None else to_storable_text(text)[:1024])
+            return self._finish_with_success(None if result is None else to_storable_text(text)[:1024])
         return self._handle_task_state(info.state, info.retval)
 
     def run_body(self, body: Callable[[], Any]) -> Any:
         """Run the task's body. If the body of an atomic task returns, its transaction stays open."""
         self.body_started = True
         # Limit the reuse of connections, as Celery's Django fixup does.
-        body = partial(session_changes.call_with_session_limit, body, most=_max_connection_reuses(self._app))
+        body = partial(
+            session_changes.call_limiting_session_reuse, body, most=_max_connection_reuses(self._app)
+        )
         try:
             value = self._run_in_transaction(body) if self._definition.atomic else body()
         except Ignore:
             self._follow_ups.body_has_returned = True
             raise
         except Exception as error:
-            may_repeat = not (self._definition.job.starts_once or self._follow_ups.continues_the_task)
+            may_repeat = not (self._definition.job.starts_once or self._follow_ups.has_retry_or_replacement)
             if may_repeat and is_caused_by_stop_signal(error, self._context._switch):
                 # The shutdown returns the job to the queue, so keep Celery from storing a failure.
-                raise _Through(error) from None
+                raise _BypassCeleryTracer(error) from None
             raise
         finally:
             self._context._switch.die_if_kill_pending()  # a task that is being killed must store no result
             drop_broken_connections()  # the tracer's results and errbacks may need the database
-        if self._follow_ups.continues_the_task:
+        if self._follow_ups.has_retry_or_replacement:
             self._write_retry_early()
         self._follow_ups.body_has_returned = True
         return value
@@ -311,12 +315,12 @@ class _TaskAttempt:
         # would send a second retry, so its retry is committed together with its success instead.
         if self._task.acks_late or connections[using].in_atomic_block:
             if store.is_cancelled_or_revoked(self._context._claimed.key, using=using):
-                raise _Through(EndAsCancelled("revoked"))
+                raise _BypassCeleryTracer(EndAsCancelled("revoked"))
             return
         with suppress(DatabaseBusy):  # the retry then stays deferred, and is written with the job's success
             with handler_transaction(using):
                 if self._follow_ups.drop_retries_if_cancelled():
-                    raise _Through(EndAsCancelled("revoked"))
+                    raise _BypassCeleryTracer(EndAsCancelled("revoked"))
                 self._follow_ups.write()
             self._follow_ups.jobs = []
 
@@ -326,7 +330,7 @@ class _TaskAttempt:
             try:
                 completion = block.enter_context(self._context.atomic())
             except DatabaseBusy as error:
-                raise _Through(error) from None
+                raise _BypassCeleryTracer(error) from None
             try:
                 value = body()
             except Ignore:  # Celery's Ignore counts as a success of the job, so the task's writes must commit
@@ -352,16 +356,16 @@ class _TaskAttempt:
             raise TaskRejected(1, reason=f"rejected: {one_line_message(error)}")
         if state in (states.FAILURE, states.REJECTED):
             self._context._notes.expected = isinstance(error, tuple(self._task.throws))
-            self._give_up(error)
-        if state == states.IGNORED and self._follow_ups.continues_the_task:
+            self._dead_letter_job(error)
+        if state == states.IGNORED and self._follow_ups.has_retry_or_replacement:
             untraced_outcomes.clear_revoked_state(self.request)
         if state == states.RETRY and not held:
-            self._store_failure_and_give_up(
+            self._fail_task_and_job(
                 GiveUp(f"The task raised {error!r} and sent no retry. Write raise self.retry().")
             )
         if state == states.RETRY and len(held) == 1 and held[0].message.is_same_work_as(self._message):
             self._retry_in_this_job(held[0].message, error)
-        return self._complete(state)
+        return self._finish_with_success(state)
 
     def _retry_in_this_job(self, retry: Message, error: Any) -> None:
         """Raise an exception that makes the worker retry this same job. Return if a new job is needed.
@@ -369,7 +373,7 @@ class _TaskAttempt:
         For example, a new job is needed when this job is close to its ``max_attempts``, because only Celery's
         ``max_retries`` may limit the number of a task's retries.
         """
-        eta = retry.timestamp_header("eta")
+        eta = retry.parse_datetime_header("eta")
         wait = max((eta - self._app.now()).total_seconds() if eta else 0.0, 1.0)
         if self._task.name == CHORD_UNLOCK_TASK and self.request.kwargs.get("max_retries") is None:
             raise Snooze(wait)  # the task only polls for the chord's end, so don't count a failure
@@ -381,10 +385,12 @@ class _TaskAttempt:
         ):
             cause = error.exc if isinstance(error.exc, BaseException) else None
             caught = error.__context__ if cause is None else cause  # retry() without exc= in an except block
-            reason = str(error) if caught is None else retry_message(str(error), path_of_class(type(caught)))
+            reason = (
+                str(error) if caught is None else retry_message(str(error), dotted_class_path(type(caught)))
+            )
             raise TaskRetry(wait, reason=reason) from cause
 
-    def _complete(self, output: str | None) -> str | None:
+    def _finish_with_success(self, output: str | None) -> str | None:
         """Finish the job successfully, and write its deferred jobs in the same transaction as the success."""
         if self._completion is None and not self._follow_ups.jobs:
             start_marks.remember_success(self._context)
@@ -399,30 +405,30 @@ class _TaskAttempt:
                 drop_if_unusable_after(unwrap_busy_error(error), self._context.database)
                 time.sleep(0.2)
         if self._follow_ups.drop_retries_if_cancelled() and output in (states.RETRY, states.IGNORED):
-            raise _Through(EndAsCancelled("revoked"))
+            raise _BypassCeleryTracer(EndAsCancelled("revoked"))
         self._follow_ups.write()
         self._completion.output = output
         return None
 
-    def _store_failure_and_give_up(self, error: BaseException) -> NoReturn:
+    def _fail_task_and_job(self, error: BaseException) -> NoReturn:
         """Store a failure that Celery's tracer has not stored, and dead-letter the job."""
         logger.error("action=task_failed name=%s task=%s", self.request.name, self.request.id, exc_info=error)
         self._follow_ups.jobs = []
         untraced_outcomes.store_failure(self.request, error)
-        self._give_up(error)
+        self._dead_letter_job(error)
 
-    def _give_up(self, error: BaseException) -> NoReturn:
+    def _dead_letter_job(self, error: BaseException) -> NoReturn:
         self._follow_ups.drop_retries_if_cancelled()
         for outgoing in self._follow_ups.jobs:
             outgoing.write()
         # Replace the exceptions that would make the worker run the job again instead of dead-lettering it.
         if isinstance(error, DatabaseBusy | Retry | Snooze):
             error = GiveUp(f"The task raised {error!r}, which only a @job may. Use self.retry().")
-        self._raise_reported(error)
+        self._raise_as_final_failure(error)
 
-    def _raise_reported(self, error: BaseException) -> NoReturn:
+    def _raise_as_final_failure(self, error: BaseException) -> NoReturn:
         self._context._notes.reported = True
-        raise _Through(error)
+        raise _BypassCeleryTracer(error)
 
 
 def _tracer_arguments(request: Any) -> tuple[Any, ...]:

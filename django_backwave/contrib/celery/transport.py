@@ -20,7 +20,7 @@ def _lazy_module(module: str) -> Any:
     return import_module(f"django_backwave.contrib.celery.{module}")
 
 
-def _call_control(function_name: str, argument: Any) -> Any:
+def _call_control_function(function_name: str, argument: Any) -> Any:
     return _lazy_module("connection").call_outside_event_loop(
         partial(getattr(_lazy_module("control"), function_name), argument)
     )
@@ -44,7 +44,7 @@ class _LazyDeclareResult:
 
     @cached_property
     def message_count(self) -> int:
-        return int(_call_control("count_due_tasks", self.queue))
+        return int(_call_control_function("count_due_tasks", self.queue))
 
     def __getitem__(self, index: int | slice) -> Any:
         if index == 0:  # kombu reads this to learn the generated name of an unnamed queue
@@ -62,7 +62,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
         headers, kind = message["headers"], (message["content-type"], message["content-encoding"])
         if "task" in headers and "id" in headers:
             properties = {key: each for key, each in message["properties"].items() if key != "delivery_info"}
-            for queue in self._queues_of(exchange, routing_key):
+            for queue in self._route_to_queues(exchange, routing_key):
                 _lazy_module("sending").send(
                     _lazy_module("messages").Message(queue, message["body"], *kind, headers, properties)
                 )
@@ -74,7 +74,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
                 "backwave:// takes only Celery's tasks of protocol 2. Leave out task_protocol."
             )
 
-    def _queues_of(self, exchange: str, routing_key: str) -> list[str]:
+    def _route_to_queues(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
             return [routing_key]
         # kombu's in-memory bindings exist only in this process, and Celery declares just the queue that it
@@ -94,7 +94,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
         return sorted(queues)
 
     def _handle_remote_command(self, command: dict[str, Any]) -> None:
-        for reply in _call_control("execute_remote_command", command):
+        for reply in _call_control_function("execute_remote_command", command):
             to = command["reply_to"]["exchange"], command["reply_to"]["routing_key"]
             kind, encoding, body = serialization.dumps(
                 reply, _lazy_module("project").app().control.mailbox.serializer
@@ -109,7 +109,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
         """
         declared = super().queue_declare(queue, **options)
         if passive:
-            return declared._replace(message_count=_call_control("count_due_tasks", queue))
+            return declared._replace(message_count=_call_control_function("count_due_tasks", queue))
         return _LazyDeclareResult(declared.queue)
 
     def queue_purge(self, queue: str, **options: Any) -> Any:
@@ -117,7 +117,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
         return (
             super().queue_purge(queue, **options)
             if queue.endswith(_REMOTE_CONTROL_SUFFIX)
-            else _call_control("purge", queue)
+            else _call_control_function("purge", queue)
         )
 
     def basic_consume(self, queue: str, *args: Any, **options: Any) -> Any:
@@ -136,8 +136,8 @@ class Channel(memory.Channel):  # type: ignore[misc]
     def client(self) -> SimpleNamespace:
         """Imitates the Redis client, from which projects read a queue's length and its messages."""
         return SimpleNamespace(
-            llen=partial(_call_control, "count_due_tasks"),
-            lrange=lambda queue, first, last: _call_control("list_due_messages", queue)[
+            llen=partial(_call_control_function, "count_due_tasks"),
+            lrange=lambda queue, first, last: _call_control_function("list_due_messages", queue)[
                 first : last + 1 or None
             ],
         )

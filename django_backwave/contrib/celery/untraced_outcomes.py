@@ -28,7 +28,7 @@ from django_backwave.store.running import celery_marks as store
 
 logger = get_logger("celery")
 
-NOT_STORED_MESSAGE = "action=result_not_stored job=%s: its result stays as it was"
+RESULT_NOT_STORED_LOG = "action=result_not_stored job=%s: its result stays as it was"
 _HOOK_FAILED_MESSAGE = "action=failure_hook_failed name=%s task=%s"
 
 
@@ -59,7 +59,7 @@ def tolerate_hook_errors(request: Any) -> Iterator[None]:
 def store_failure(request: Any, error: BaseException) -> None:
     """Make the result FAILURE, which also calls errbacks and fails a chord, and send ``task_failure``."""
     info = to_exception_info(error)
-    stored = {"request": private_api.context_of(request), "store_result": request.store_errors}
+    stored = {"request": private_api.get_request_context(request), "store_result": request.store_errors}
     with tolerate_hook_errors(request):
         request.task.backend.mark_as_failure(request.id, error, info.traceback, **stored)
     _send_failure_signal(request, error, info)
@@ -102,7 +102,9 @@ def clear_revoked_state(request: Any) -> None:
     Otherwise the replacement task, which inherits this task's id, would be dropped as revoked.
     """
     if project.result_state(backend := request.task.backend, request.id) == states.REVOKED:
-        backend.store_result(request.id, None, states.STARTED, request=private_api.context_of(request))
+        backend.store_result(
+            request.id, None, states.STARTED, request=private_api.get_request_context(request)
+        )
 
 
 def store_final_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
@@ -115,7 +117,7 @@ def store_final_results(job_ids: Sequence[UUID], *, using: str, killed: bool) ->
     ended = [each.value for each in REQUEUEABLE]
     jobs = Job.objects.using(using).filter(pk__in=job_ids, schema=celery.SCHEMA, state__in=ended)
     if found := list(jobs.readable()):
-        discovery.discover_if_possible()
+        discovery.discover_ignoring_errors()
     requeued = store.read_marked_attempts(store.REQUEUED, [job.pk for job in found], using=using)
     for job in found:
         try:
@@ -123,7 +125,7 @@ def store_final_results(job_ids: Sequence[UUID], *, using: str, killed: bool) ->
             with shards.in_database(shards.alias_if_sharded(using)):
                 _store_final_result(job, killed=killed, requeued=job.pk in requeued)
         except Exception:  # an unreachable result backend must not keep an operator from cancelling
-            logger.exception(NOT_STORED_MESSAGE, job.pk)
+            logger.exception(RESULT_NOT_STORED_LOG, job.pk)
 
 
 def _store_final_result(job: Job, *, killed: bool, requeued: bool) -> None:

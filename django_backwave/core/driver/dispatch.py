@@ -9,17 +9,17 @@ from itertools import islice, takewhile
 _LANES_PREFIX = "\0"
 
 
-def lanes_name_for(queue: str) -> str:
+def add_lanes_prefix(queue: str) -> str:
     """Return the rotation entry that stands for a queue's lanes, where its limited jobs wait."""
     return _LANES_PREFIX + queue
 
 
-def is_lanes_name(name: str) -> bool:
+def has_lanes_prefix(name: str) -> bool:
     """Whether a rotation entry stands for a queue's lanes, and not for the queue's ordinary jobs."""
     return name.startswith(_LANES_PREFIX)
 
 
-def queue_of(name: str) -> str:
+def strip_lanes_prefix(name: str) -> str:
     """Return the name of the queue that a rotation entry refers to."""
     return name.removeprefix(_LANES_PREFIX)
 
@@ -50,19 +50,19 @@ class QueueRotation:
             self._turns[name] = None
             self._turns.move_to_end(name, last=False)
 
-    def _in_order(self) -> Iterator[str]:
+    def _queues_in_order(self) -> Iterator[str]:
         if not self._ranks:
             return iter(self._turns)
-        return iter(sorted(self._turns, key=lambda name: self._ranks[queue_of(name)]))
+        return iter(sorted(self._turns, key=lambda name: self._ranks[strip_lanes_prefix(name)]))
 
     @property
-    def lanes_are_next(self) -> bool:
+    def next_claim_uses_lanes(self) -> bool:
         """Whether the next claim takes limited jobs from a queue's lanes, instead of ordinary jobs."""
-        return is_lanes_name(next(self._in_order(), ""))
+        return has_lanes_prefix(next(self._queues_in_order(), ""))
 
-    def next(self) -> str:
+    def next_queue(self) -> str:
         """Return the queue whose turn it is, and move that queue to the end of the rotation."""
-        name = next(self._in_order())
+        name = next(self._queues_in_order())
         self._turns.move_to_end(name)
         return name
 
@@ -72,8 +72,8 @@ class QueueRotation:
         The list ends before the first entry for lanes, because lanes need a claim of their own.
         """
         last = next(reversed(self._turns))
-        names = (name for name in self._in_order() if name != last)
-        return tuple(islice(takewhile(lambda name: not is_lanes_name(name), names), count))
+        names = (name for name in self._queues_in_order() if name != last)
+        return tuple(islice(takewhile(lambda name: not has_lanes_prefix(name), names), count))
 
     def mark_served(self, names: Iterable[str]) -> None:
         """Move these queues to the end of the rotation, after they have helped to fill up a claim."""

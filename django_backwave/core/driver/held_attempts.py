@@ -104,7 +104,7 @@ class HeldAttempts:
         held.report, held.write_at = report, write_at
         self.buffered[held.key] = self.remove_running(held.key)
 
-    def mark_trailing(self, key: AttemptKey) -> None:
+    def mark_committed(self, key: AttemptKey) -> None:
         """Stop tracking the lease of an attempt whose success is committed, while its handler still runs."""
         self.trailing[key] = self.remove_running(key).job
 
@@ -140,30 +140,32 @@ class HeldAttempts:
         if now < self._none_lapses_before:
             return []  # the usual case, kept cheap: a busy worker makes thousands of steps per second
         over = [
-            held for held in self.running.values() if held.lease_ends <= now and self._relies_on_lease(held)
+            held
+            for held in self.running.values()
+            if held.lease_ends <= now and self._must_stop_at_lease_end(held)
         ]
         for held in over:
             held.stopped_for_lease = True
-        ends = (held.lease_ends for held in self.running.values() if self._relies_on_lease(held))
+        ends = (held.lease_ends for held in self.running.values() if self._must_stop_at_lease_end(held))
         self._none_lapses_before = min(ends, default=NEVER)
         return [StopHandler(held.key, StopReason.LEASE_LOST) for held in over]
 
-    def next_lapse_at(self) -> float:
+    def next_lease_expiry(self) -> float:
         """Return the earliest time at which ``stop_lapsed_handlers()`` may have a handler to stop."""
         return self._none_lapses_before if self.running else NEVER
 
     @staticmethod
-    def _relies_on_lease(held: HeldAttempt) -> bool:
+    def _must_stop_at_lease_end(held: HeldAttempt) -> bool:
         return not (held.lost or held.stopped_for_lease)
 
     # Timeouts.
 
-    def set_alarm(self, key: AttemptKey, timeout: float, now: float) -> None:
+    def start_timeout(self, key: AttemptKey, timeout: float, now: float) -> None:
         """Start the clock for a handler that may run for ``timeout`` seconds from ``now``."""
         held = self._timed[key] = self.running[key]
         held.timeout, held.began_at, held.alarm_at = timeout, now, now + timeout
 
-    def move_alarm(self, key: AttemptKey, began_at: float, timeout: float, ends_at: float) -> None:
+    def change_timeout(self, key: AttemptKey, began_at: float, timeout: float, ends_at: float) -> None:
         """Change a running handler's deadline to ``ends_at``, unless the handler has already timed out."""
         if (held := self.running.get(key)) is not None and not held.stopped_for_timeout:
             self._timed[key] = held
@@ -181,26 +183,28 @@ class HeldAttempts:
         handler times out (G11).
         """
         commands: list[Command] = []
-        due = [held for held in self._with_active_alarm(stopping=stopping) if held.alarm_at <= now]
+        due = [held for held in self._attempts_with_timeout(stopping=stopping) if held.alarm_at <= now]
         for held in due:
             if held.stopped_for_timeout:
-                commands += self._report_overdue(held, now, random)
+                commands += self._report_ignored_timeout(held, now, random)
             else:
                 held.stopped_for_timeout = True
                 held.alarm_at = now + TIMEOUT_GRACE
                 commands.append(StopHandler(held.key, StopReason.TIMEOUT))
         return commands
 
-    def next_alarm_at(self, *, stopping: bool) -> float:
+    def next_timeout_at(self, *, stopping: bool) -> float:
         """Return when ``enforce_timeouts()`` next has something to do."""
-        return min((held.alarm_at for held in self._with_active_alarm(stopping=stopping)), default=NEVER)
+        return min((held.alarm_at for held in self._attempts_with_timeout(stopping=stopping)), default=NEVER)
 
-    def _with_active_alarm(self, *, stopping: bool) -> Iterator[HeldAttempt]:
+    def _attempts_with_timeout(self, *, stopping: bool) -> Iterator[HeldAttempt]:
         for held in self._timed.values():
             if held.stopped_for_timeout or not stopping:
                 yield held
 
-    def _report_overdue(self, held: HeldAttempt, now: float, random: Callable[[], float]) -> list[Command]:
+    def _report_ignored_timeout(
+        self, held: HeldAttempt, now: float, random: Callable[[], float]
+    ) -> list[Command]:
         key = held.key
         stack = self._stack_of(key) if self._stack_of else ""
         report = Report(

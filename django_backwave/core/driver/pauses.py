@@ -9,7 +9,7 @@ Names that the worker is unable to run count as paused, for this worker alone.
 
 from collections.abc import Iterable
 
-from django_backwave.core.driver.dispatch import is_lanes_name
+from django_backwave.core.driver.dispatch import has_lanes_prefix
 from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, QueuePosition, UnableToRun
 from django_backwave.core.work import AttemptKey, Claimed
 
@@ -73,7 +73,7 @@ class PauseTracker:
         ``start_after`` and ``more_queues`` are used only while no name is paused. Otherwise the claim covers
         this queue alone, and continues where its last search stopped.
         """
-        if is_lanes_name(queue):
+        if has_lanes_prefix(queue):
             return Claim(queue, limit, slots, self._names, unable=self._unable)
         if not self._names:
             return Claim(queue, limit, slots, start_after=start_after, more_queues=more_queues)

@@ -12,7 +12,7 @@ START_WITHIN_SECONDS = 0.1
 MAX_PREFETCHED = 490
 
 #: Seconds after which prefetched jobs that have not started are returned to their queues.
-HAND_BACK_SECONDS = 0.25
+MAX_PREFETCH_WAIT_SECONDS = 0.25
 
 #: The weight of a new run time in the moving average. A run slower than the average weighs more than a
 #: quicker one, so that prefetching falls quickly and rises slowly.
@@ -58,7 +58,7 @@ class PrefetchEstimator:
         return jobs * (self._mean or 0.0) / self._concurrency
 
     @property
-    def room(self) -> int:
+    def prefetch_limit(self) -> int:
         """How many jobs may be prefetched, in addition to those that have a slot."""
         if self._mean is None:
             return 0

@@ -88,9 +88,9 @@ class ScanTimer:
 
     def scan_soon(self, now: float) -> None:
         """Schedule the next scan after a short wait."""
-        self.scan_no_later_than(now + self._short_wait(now))
+        self.scan_no_later_than(now + self._min_scan_delay(now))
 
-    def _short_wait(self, now: float) -> float:
+    def _min_scan_delay(self, now: float) -> float:
         return (
             STREAM_WAIT_SECONDS if now - self._stream_claimed_at < FIRST_WAIT_SECONDS else FIRST_WAIT_SECONDS
         )
@@ -112,7 +112,7 @@ class ScanTimer:
         """Record a notification for a queue in which further jobs may arrive without a notification."""
         self._notified.add(queue)
 
-    def record_short_claim(self, queue: str, now: float, *, busy: bool) -> None:
+    def record_queue_emptied(self, queue: str, now: float, *, busy: bool) -> None:
         """Record that a queue returned fewer jobs than a claim asked for.
 
         If the queue's notifications may have been skipped since ``record_notification()``, scan again soon.
@@ -127,6 +127,6 @@ class ScanTimer:
                 + (
                     self._poll
                     if self._no_work_since_scan or self.trusts_notifications
-                    else self._short_wait(now)
+                    else self._min_scan_delay(now)
                 )
             )

@@ -26,7 +26,7 @@ MAX_CLAIM_INTERVAL = 0.02
 
 
 @dataclass(slots=True)
-class _Streak:
+class _JobArrivals:
     """Jobs that arrived in quick succession. Times are monotonic seconds."""
 
     last_at: float
@@ -38,7 +38,7 @@ class StreamTimer:
     """Detects queues in which jobs arrive in quick succession, and decides when to claim from them next."""
 
     def __init__(self) -> None:
-        self._streaks: dict[str, _Streak] = {}
+        self._streaks: dict[str, _JobArrivals] = {}
 
     def record_notification(self, queue: str, now: float) -> None:
         """Start watching how quickly jobs arrive in a notified queue. Forget queues that have gone quiet."""
@@ -47,9 +47,9 @@ class StreamTimer:
             for name, streak in self._streaks.items()
             if now - streak.last_at < STREAK_END_SECONDS
         }
-        self._streaks.setdefault(queue, _Streak(now))
+        self._streaks.setdefault(queue, _JobArrivals(now))
 
-    def record_short_claim(self, event: ClaimAnswered) -> None:
+    def record_queue_emptied(self, event: ClaimAnswered) -> None:
         """Record a claim that emptied its queues. If jobs arrive steadily, schedule a claim for the next."""
         claimed = Counter(job.queue for job in event.jobs)
         for queue in self._streaks.keys() & {event.command.queue, *event.command.more_queues}:

@@ -15,7 +15,7 @@ MIN_HINT_SECONDS = 1.0
 MAX_HINT_SECONDS = 15.0
 
 
-class Watermarks:
+class ClaimPositions:
     """The positions of the jobs claimed last, by queue and priority."""
 
     def __init__(self) -> None:

@@ -92,7 +92,7 @@ def _patch_call_handlers() -> None:
         if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _CAPTURE_ONLY_LEVEL:
             # Call the project's handlers before storing the record, because their filters may remove secrets.
             original(self, record)
-        if log is not None and record.levelno >= logging.INFO and not _is_about_attempt(record):
+        if log is not None and record.levelno >= logging.INFO and not _is_attempt_lifecycle_record(record):
             log.add(text.format_record(_apply_handler_filters(self, record)))
 
     logging.Logger.callHandlers = call_handlers  # type: ignore[method-assign]
@@ -118,5 +118,5 @@ def _apply_handler_filters(logger: logging.Logger, record: logging.LogRecord) ->
     return record
 
 
-def _is_about_attempt(record: logging.LogRecord) -> bool:
+def _is_attempt_lifecycle_record(record: logging.LogRecord) -> bool:
     return reporting_attempt.get() or record.name.startswith(_IGNORED_LOGGERS)

@@ -6,7 +6,7 @@ from typing import Any
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.features.runners import batches
 from django_backwave.features.runners.parent_execution import ParentExecution
-from django_backwave.features.runners.pool import RunnerLifetime, RunnerPool
+from django_backwave.features.runners.pool import RunnerPool, RunnerRecycleLimits
 from django_backwave.worker.add_on import AddOn
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
@@ -21,7 +21,7 @@ class RunnersAddOn(AddOn):
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
-        self._pool: RunnerPool = runtime.given.get("runners") or RunnerPool(None, RunnerLifetime())
+        self._pool: RunnerPool = runtime.given.get("runners") or RunnerPool(None, RunnerRecycleLimits())
         self._pool.slots = runtime.options.concurrency
         self._run_batch = partial(batches.run_batch, attempts.slots)
         self._is_paused = attempts.is_paused

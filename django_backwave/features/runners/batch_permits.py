@@ -14,7 +14,7 @@ from contextlib import suppress
 _MAX_READ_BYTES = 4096
 
 
-class Permits:
+class JobStartPermits:
     """The worker's side of the socket that holds one byte (a permit) per job that the runner may start.
 
     The runner inherits ``descriptor``, and reads the permits from it.
@@ -33,12 +33,12 @@ class Permits:
     def give(self, count: int) -> None:
         """Allow the runner to start ``count`` jobs after the batch's first. Call this before sending it."""
         # Discard the byte with which the runner signalled the end of the previous batch.
-        _read_and_count(self._worker_end.fileno(), _MAX_READ_BYTES)
+        _count_bytes_read(self._worker_end.fileno(), _MAX_READ_BYTES)
         self._worker_end.send(bytes(count))
 
     def take_back(self) -> int:
         """Stop the runner from starting more jobs of its batch, and return how many it has not started."""
-        return _read_and_count(self.descriptor, _MAX_READ_BYTES)
+        return _count_bytes_read(self.descriptor, _MAX_READ_BYTES)
 
     def wait(self, seconds: float) -> None:
         """Wait at most ``seconds`` for the runner to signal the end of its batch, or to die."""
@@ -50,9 +50,9 @@ class Permits:
         self._runner_end.close()
 
 
-def take_permit(descriptor: int) -> bool:
+def take_start_permit(descriptor: int) -> bool:
     """In the runner: return whether the batch's next job may start, by reading one byte from the socket."""
-    return bool(_read_and_count(descriptor, 1))
+    return bool(_count_bytes_read(descriptor, 1))
 
 
 def signal_batch_end(descriptor: int) -> None:
@@ -64,7 +64,7 @@ def signal_batch_end(descriptor: int) -> None:
         os.write(descriptor, b"\0")
 
 
-def _read_and_count(descriptor: int, max_bytes: int) -> int:
+def _count_bytes_read(descriptor: int, max_bytes: int) -> int:
     try:
         return len(os.read(descriptor, max_bytes))
     except OSError:  # the socket is empty, or a handler has closed it

@@ -19,7 +19,7 @@ RESERVATION_SECONDS = 0.05
 
 #: A job with a longer payload is not added to a batch. If the worker took it back from the batch, the payload
 #: would have to be sent to a runner twice.
-MAX_FOLLOWER_PAYLOAD_LENGTH = 10_000
+MAX_BATCHED_PAYLOAD_LENGTH = 10_000
 
 
 def run_batch(slots: Slots, first: ParentExecution, runner: Runner, max_extra: float) -> Report:
@@ -36,11 +36,11 @@ def run_batch(slots: Slots, first: ParentExecution, runner: Runner, max_extra: f
         permits.wait(0.0 if death else RESERVATION_SECONDS)
         extra_attempts = slots.end_reservation(permits)
     current = first
-    while extra_attempts and not (death := death or current.read_until_ended(runner)):
+    while extra_attempts and not (death := death or current.read_attempt_messages(runner)):
         slots.finished(current.build_final_report())
         earlier, current = current, extra_attempts.pop(0)
-        current.mark_started_after(earlier, runner)
-    report = current.watch_until_end(runner, death)
+        current.mark_next_in_batch(earlier, runner)
+    report = current.wait_for_report(runner, death)
     # The runner was allowed to start the remaining attempts, but died before their reports were read.
     for attempt in extra_attempts:
         slots.finished(attempt.report_possibly_started())
@@ -55,5 +55,5 @@ def _can_join_batch(first: Execution, runner: Runner, other: Execution) -> bool:
         and other.switch.reason is None
         # The runner watches only the first job's lease, so no other lease in the batch may end sooner.
         and other.switch.lease_ends >= first.switch.lease_ends
-        and len(other.job.payload) <= MAX_FOLLOWER_PAYLOAD_LENGTH
+        and len(other.job.payload) <= MAX_BATCHED_PAYLOAD_LENGTH
     )

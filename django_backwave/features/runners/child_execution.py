@@ -11,22 +11,22 @@ from django.db import connections
 
 from django_backwave.base.internal_signals import job_given_up
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.notes import Notes
+from django_backwave.client.notes import AttemptAnnotations
 from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, Unroutable, decide
 from django_backwave.core.protocol import Report, SettleVerdict, StopReason
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.features.runners import messages
-from django_backwave.features.runners.shared_memory import MirroredSwitch, SharedPage
+from django_backwave.features.runners.shared_memory import SharedMemoryStopSwitch, SharedPage
 from django_backwave.store.database.transactions import on_commit_first
-from django_backwave.worker.reporter import as_given_up
+from django_backwave.worker.reporter import build_given_up_job
 from django_backwave.worker.running import forked_children
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.frame_locals import clear_package_frames
-from django_backwave.worker.running.state import EMPTY_NOTES, ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import EMPTY_NOTES, ResolvedHandler, SharedAttemptSettings
 
 
-class LogToWorker:
+class LogForwarder:
     """Sends each log line to the worker immediately, so that none is lost if the runner is killed."""
 
     def __init__(self, key: AttemptKey, channel: messages.Channel) -> None:
@@ -57,20 +57,22 @@ class ChildExecution(Execution):
     Each change, such as a commit, is sent to the worker immediately, in case the runner then dies.
     """
 
-    switch: MirroredSwitch
+    switch: SharedMemoryStopSwitch
 
     def __init__(
         self,
         job: Claimed,
         claimed_at: float,
-        host: WorkerHost,
+        host: SharedAttemptSettings,
         *,
         channel: messages.Channel,
         page: SharedPage,
         stop_timers: Callable[[], None],
     ) -> None:
         handler = ResolvedHandler.for_name(job.name)
-        super().__init__(job, handler, host, MirroredSwitch(page), claimed_at, self._share_start_time)
+        super().__init__(
+            job, handler, host, SharedMemoryStopSwitch(page), claimed_at, self._send_start_time_to_worker
+        )
         self._channel = channel
         self._page = page
         self._stop_timers = stop_timers
@@ -88,7 +90,7 @@ class ChildExecution(Execution):
         if decision.state not in GIVEN_UP or self.switch.reason in (StopReason.LEASE_LOST, StopReason.CANCEL):
             return False
         clear_package_frames(self.error)
-        return bool(job_given_up.send_robust(None, job=as_given_up(self, decision)))
+        return bool(job_given_up.send_robust(None, job=build_given_up_job(self, decision)))
 
     @property
     def must_end_batch(self) -> bool:
@@ -128,7 +130,7 @@ class ChildExecution(Execution):
         super().set_step_timeout(seconds)
         self._send(messages.StepTimeoutChanged(seconds))
 
-    def before_mark(self) -> None:
+    def before_step_is_recorded(self) -> None:
         """Exit instead of recording a step, if the handler forked this process or a kill is pending."""
         forked_children.exit_if_forked(self._pid)
         self.switch.die_if_kill_pending()
@@ -136,8 +138,8 @@ class ChildExecution(Execution):
     def _notify_committed(self) -> None:
         self._send(messages.Completed())
 
-    def _new_notes(self) -> Notes:
-        return Notes(on_progress=self._share_progress)
+    def _new_notes(self) -> AttemptAnnotations:
+        return AttemptAnnotations(on_progress=self._send_progress_to_worker)
 
     def _prepare_call(self, task: BackWaveTask, *, on_loop: bool) -> Callable[[], Any] | Outcome:
         # The worker found the handler to be synchronous, but the runner may have loaded newer code.
@@ -178,13 +180,13 @@ class ChildExecution(Execution):
                 self._send(messages.RolledBack())
 
     def _on_committed(self) -> None:
-        self.switch.complete()
+        self.switch.mark_completed()
         self._send(messages.Committed())
 
-    def _share_start_time(self, _: Execution) -> None:
+    def _send_start_time_to_worker(self, _: Execution) -> None:
         self._page.started_at = self.started_at or 0.0
 
-    def _share_progress(self) -> None:
+    def _send_progress_to_worker(self) -> None:
         if (progress := self.notes.unwritten_progress) is not None and self.ended_at is None:
             self._page.write_progress(self.job, progress)
 

@@ -18,7 +18,7 @@ from django_backwave import system
 from django_backwave.core.outcome import RETURNED_NONE, Outcome, Succeeded
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.worker.database.connection_shortage import Refusal
-from django_backwave.worker.database.sessions import ConnectionRoute
+from django_backwave.worker.database.sessions import PoolerInfo
 
 
 class RunAttempts(NamedTuple):
@@ -34,7 +34,7 @@ class RunAttempts(NamedTuple):
     marks_using: str
     doubted_at: float  # connections opened before this time may lead to a server that has been replaced
     keeps_logs: bool
-    route: ConnectionRoute  # how the worker connects to the database alias ``marks_using``
+    route: PoolerInfo  # how the worker connects to the database alias ``marks_using``
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class Channel:
 
     def __init__(self, end: socket.socket) -> None:
         self.end = end
-        self._wait_readable = system.socket_waiter(end)
+        self._wait_readable = system.make_socket_wait_function(end)
         self._received = bytearray()
         self._send_lock = threading.RLock()  # reentrant, because a signal handler may log during a send
         self.closed = False  # the other side will send nothing more
@@ -203,7 +203,7 @@ def _unpack_message(packed: Any) -> Message:
     if type(packed) is list:
         jobs, *rest, route = packed
         return RunAttempts._make(
-            ([(_unpack_job(job), at) for job, at in jobs], *rest, ConnectionRoute._make(route))
+            ([(_unpack_job(job), at) for job, at in jobs], *rest, PoolerInfo._make(route))
         )
     return AttemptEnded(*packed) if type(packed) is tuple else packed
 

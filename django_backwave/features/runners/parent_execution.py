@@ -46,12 +46,12 @@ logger = get_logger("worker")
 #: A rate-limited job that waits too long for a runner would start too close to the next job. So it is
 #: returned to the queue if the wait exceeds both this share of the interval between two starts, and this many
 #: seconds. Shorter delays are tolerated, because a returned job has still used up one start of the limit.
-MAX_DELAY_SHARE = 0.1
+MAX_RATE_INTERVAL_SHARE = 0.1
 TOLERATED_DELAY_SECONDS = 0.1
 
 #: How often a rate-limited job may be returned to the queue for having waited too long for a runner. After
 #: that it runs anyway. Otherwise it could starve, if other jobs always take the runner started for it.
-MAX_PACE_HAND_BACKS = 5
+MAX_RATE_LIMIT_RELEASES = 5
 
 #: If a runner takes longer than this to start, the delay is recorded in the waiting job's ``cause``.
 SLOW_START_SECONDS = 3.0
@@ -92,19 +92,19 @@ class ParentExecution(Execution):
         self._waiting_since: float | None = None  # set while the attempt waits for a runner
         self._runner_wait_seconds = 0.0  # set when that wait is over
         self._sent_at: float | None = None
-        self._turn = ExitStack()
+        self._sqlite_lock_stack = ExitStack()
         self._meter = SubprocessMemoryMeter() if task.count_programs else None
         self.may_use_fork = pool.may_use_fork(task)
 
     @property
-    def new_cause(self) -> str | None:
+    def cause_to_write(self) -> str | None:
         """The text to store in the job's ``cause`` while its runner is slow to start; "" to clear it."""
         now, sent_at, started_at = clock.monotonic(), self._sent_at, self.started_at
         if (since := self._waiting_since) is not None and now - since >= SLOW_START_SECONDS:
             return SLOW_RUNNER_CAUSE
         if sent_at is not None and (started_at or now) - sent_at >= SLOW_START_SECONDS:
             return SLOW_RUNNER_CAUSE if started_at is None else ""
-        return "" if self._runner_wait_seconds >= SLOW_START_SECONDS else super().new_cause
+        return "" if self._runner_wait_seconds >= SLOW_START_SECONDS else super().cause_to_write
 
     def notify_shutdown(self) -> None:
         """Note the worker's shutdown. If this attempt is still waiting for a runner, stop it now.
@@ -127,7 +127,7 @@ class ParentExecution(Execution):
             return self._end_attempt(Unroutable(to_storable_text(str(error)), workers_fault=True))
         if runner is None:
             return (
-                self._hand_back_unstarted()
+                self._release_unstarted_job()
                 if self._should_still_run()
                 else self._end_attempt(outcomes.from_stop_request(self))
             )
@@ -139,14 +139,14 @@ class ParentExecution(Execution):
             )
         elif not runner.jobs and self._is_claim_outdated():
             self._pool.give_back(runner)
-            return self._hand_back_unstarted()
+            return self._release_unstarted_job()
         else:
             if self.job.spacing is not None:
-                self._pool.pace_hand_backs.forget(self.job.job_id)
+                self._pool.rate_limit_releases.forget(self.job.job_id)
             try:
-                with self._turn:
-                    self._wait_for_atomic_turn()
-                    return self._run_batch(self, runner, self._pool.max_followers(runner))
+                with self._sqlite_lock_stack:
+                    self._acquire_sqlite_writer_lock()
+                    return self._run_batch(self, runner, self._pool.max_extra_batch_jobs(runner))
             except NotItsTurn:
                 outcome = Released()
             except Stopped:
@@ -174,27 +174,27 @@ class ParentExecution(Execution):
         job = self.job
         if job.expires_in is not None and clock.monotonic() - self.claimed_at >= job.expires_in:
             return True
-        return self._is_paused(job) or self._must_hand_back_for_pace()
+        return self._is_paused(job) or self._is_too_late_for_rate_limit()
 
-    def _must_hand_back_for_pace(self) -> bool:
+    def _is_too_late_for_rate_limit(self) -> bool:
         """Whether a rate-limited job has waited so long for a runner that it must return to the queue."""
         job = self.job
         if job.spacing is None or self._runner_wait_seconds <= max(
-            TOLERATED_DELAY_SECONDS, MAX_DELAY_SHARE * job.spacing
+            TOLERATED_DELAY_SECONDS, MAX_RATE_INTERVAL_SHARE * job.spacing
         ):
             return False
-        if self._pool.pace_hand_backs.increment(job.job_id) <= MAX_PACE_HAND_BACKS:
+        if self._pool.rate_limit_releases.increment(job.job_id) <= MAX_RATE_LIMIT_RELEASES:
             return True
         line = "action=out_of_pace job=%s name=%s seconds=%.3f: it keeps getting new runners"
         logger.warning(line, job.job_id, job.name, self._runner_wait_seconds)
         return False
 
-    def _hand_back_unstarted(self) -> Report:
+    def _release_unstarted_job(self) -> Report:
         """Return the job to the queue as one that was claimed but never started."""
         self.slot_taken_at = None
         return self.report_never_started()
 
-    def _wait_for_atomic_turn(self) -> None:
+    def _acquire_sqlite_writer_lock(self) -> None:
         """On SQLite, make an atomic job wait until the worker's other atomic jobs release the write lock.
 
         Taking turns leaves gaps in which the heartbeat can write.
@@ -202,7 +202,9 @@ class ParentExecution(Execution):
         # Restart the clock, so that the runner's startup is not counted in this wait or the job's duration.
         self.slot_taken_at = clock.monotonic()
         if self._task.atomic:
-            self._turn.enter_context(sqlite_writer_lock(self.using, self._check_while_waiting))
+            self._sqlite_lock_stack.enter_context(
+                sqlite_writer_lock(self.using, self._raise_if_wait_should_end)
+            )
 
     @property
     def can_batch(self) -> bool:
@@ -222,16 +224,16 @@ class ParentExecution(Execution):
                     worker=self.host.worker,
                     using=self.using,
                     marks_using=marks_using,
-                    doubted_at=connections.suspect_cutoff(),
+                    doubted_at=connections.last_outage_at(),
                     keeps_logs=self.log is not None,
-                    route=sessions.route_of(marks_using),
+                    route=sessions.get_pooler_info(marks_using),
                 )
             )
         except Exception as error:
             return _death_from_socket_error(runner, error)
         return None
 
-    def mark_started_after(self, earlier: "ParentExecution", runner: Runner) -> None:
+    def mark_next_in_batch(self, earlier: "ParentExecution", runner: Runner) -> None:
         """Record that the runner has finished ``earlier`` and moved on to this attempt."""
         self.slot_taken_at = self._sent_at = earlier.ended_at
         self._earlier_start = earlier.started_at or earlier._earlier_start
@@ -245,7 +247,7 @@ class ParentExecution(Execution):
         self.slot_taken_at = self.started_at = clock.monotonic()
         return self._end_attempt(Released())
 
-    def read_until_ended(self, runner: Runner) -> RunnerDeath | None:
+    def read_attempt_messages(self, runner: Runner) -> RunnerDeath | None:
         """Read the messages of a finished attempt. On failure, return why the runner must be killed."""
         before: list[messages.Message] = []
         since = clock.monotonic()
@@ -266,13 +268,13 @@ class ParentExecution(Execution):
                 self._handle_message(each)
         return None
 
-    def watch_until_end(self, runner: Runner, death: RunnerDeath | None) -> Report:
+    def wait_for_report(self, runner: Runner, death: RunnerDeath | None) -> Report:
         """Wait for a batch's last attempt to end, and return its report.
 
         The runner goes back to the pool, or is ended. If ``death`` is given, it is killed without waiting.
         """
         try:
-            death = death or self._watch(runner)
+            death = death or self._monitor_runner(runner)
         except Exception as error:
             death = _death_from_socket_error(runner, error)
         if death is not None:
@@ -300,9 +302,9 @@ class ParentExecution(Execution):
             or not isinstance(self._ended_message.outcome, Failed)
         ):
             return False
-        return runner.subprocesses.any_started(since=self._sent_at or 0.0)
+        return runner.subprocesses.any_started_after(since=self._sent_at or 0.0)
 
-    def _watch(self, runner: Runner) -> RunnerDeath | None:
+    def _monitor_runner(self, runner: Runner) -> RunnerDeath | None:
         """Poll the runner. Return None when the attempt ends, or else why the runner must be killed."""
         while True:
             message = runner.receive()
@@ -328,7 +330,7 @@ class ParentExecution(Execution):
                 self.recorded = None
             case messages.Committed():
                 self.is_committed = True
-                self._turn.close()
+                self._sqlite_lock_stack.close()
             case messages.Completed():
                 self._notify_committed()
             case messages.FailureCountChanged(failures, max_attempts):
@@ -362,7 +364,7 @@ class ParentExecution(Execution):
         # The commit of an atomic job ends its lease, which each later heartbeat reports as lost. So mark the
         # job as complete again at every poll.
         if self.is_committed:
-            self.switch.complete()
+            self.switch.mark_completed()
             # Enforce the timeout here. The worker's driver stops tracking it after the commit, so the handler
             # could otherwise keep its slot forever.
             if (timeout := self.job.timeout_seconds) is not None and self.seconds >= timeout:
@@ -420,7 +422,7 @@ class ParentExecution(Execution):
     def _outcome_after_death(self, death: RunnerDeath, stack: str) -> Outcome:
         if self.started_at is None and death.reason is None:
             return Unroutable(to_storable_text(NOT_BEGUN_CAUSE + death.how))
-        error = _with_stack(describe_error(ProcessDied(f"its runner {death.how}")), stack)
+        error = _prepend_stack_dump(describe_error(ProcessDied(f"its runner {death.how}")), stack)
         if death.reason is StopReason.TIMEOUT:
             error = timeout_outcome(self.deadline.timeout, traceback=error.traceback).error
         if self.recorded is not None and not self.is_committed:
@@ -459,7 +461,7 @@ def _death_from_socket_error(runner: Runner, error: Exception) -> RunnerDeath:
     )
 
 
-def _with_stack(error: ErrorInfo, stack: str) -> ErrorInfo:
+def _prepend_stack_dump(error: ErrorInfo, stack: str) -> ErrorInfo:
     return replace(error, traceback=stack + error.traceback)
 
 

@@ -51,6 +51,6 @@ class ParentWatchdog:
                 stopped, since = switch, now
             elif now - since >= KILL_AFTER_SECONDS + KILL_MARGIN_SECONDS:
                 break
-            keepalives.cut_unacknowledged()
+            keepalives.shut_down_unresponsive_sockets()
             time.sleep(CHECK_INTERVAL_SECONDS)
         system.kill_self_and_subprocesses()

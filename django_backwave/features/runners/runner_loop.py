@@ -18,7 +18,7 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.core.protocol import StopReason
 from django_backwave.exceptions import Stopped
 from django_backwave.features.runners import batch_permits, messages
-from django_backwave.features.runners.child_execution import ChildExecution, LogToWorker
+from django_backwave.features.runners.child_execution import ChildExecution, LogForwarder
 from django_backwave.features.runners.parent_watchdog import ParentWatchdog
 from django_backwave.features.runners.runner import InheritedResources
 from django_backwave.features.runners.shared_memory import SharedPage
@@ -37,10 +37,10 @@ from django_backwave.worker.database import (
 )
 from django_backwave.worker.database.connections import (
     IDLE_TIMEOUT_SECONDS,
+    expire_connections_opened_before,
     install_fork_hooks,
-    mark_suspect_before,
+    last_outage_at,
     open_in_this_thread,
-    suspect_cutoff,
 )
 from django_backwave.worker.database.reset import close_all
 from django_backwave.worker.logger_guard import LoggerGuard
@@ -48,8 +48,8 @@ from django_backwave.worker.processes import memory, signals
 from django_backwave.worker.processes.termination import end_process
 from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.cleanup import ThreadCleanup
-from django_backwave.worker.running.state import WorkerHost
-from django_backwave.worker.running.threads import base_context
+from django_backwave.worker.running.state import SharedAttemptSettings
+from django_backwave.worker.running.threads import create_slot_context
 
 
 def connect_to_worker(inherited: InheritedResources) -> messages.Channel:
@@ -65,11 +65,11 @@ def connect_to_worker(inherited: InheritedResources) -> messages.Channel:
     end.setblocking(True)  # override any timeout that was set with socket.setdefaulttimeout()
     channel = messages.Channel(end)
     connect_retry.forward_refusals_to(channel.send)
-    reserved.current = _RemoteConfirmations(channel, SharedPage(inherited.page))
+    reserved.current = _WorkerConnectionCheck(channel, SharedPage(inherited.page))
     return channel
 
 
-class _RemoteConfirmations(reserved.ConnectionConfirmations):
+class _WorkerConnectionCheck(reserved.ConnectionConfirmations):
     """Asks the worker to confirm that its poller and heartbeat still have their database connections.
 
     The question is sent as a message, and the answer is read from shared memory.
@@ -95,7 +95,7 @@ def serve(
     # A service manager may signal all processes, but only the worker decides when a runner stops. The signals
     # are caught and not ignored, because a handler's subprocesses would inherit SIG_IGN.
     with signals.handling_stop_signals(lambda *_: None):
-        system.become_runner()
+        system.prepare_runner_process()
         watchdog = ParentWatchdog(inherited, is_fork=is_fork)
         watchdog.start()
         # Import the hooks now, so that a wrong path in the settings fails the runner's start and not a job.
@@ -105,7 +105,7 @@ def serve(
         startup_context.capture_current(owns_process=True)
         memory.freeze_startup_objects()
         _RunnerLoop(inherited, channel, watchdog, loggers, around_hooks).run()
-        slot_connections.take_back_lent()
+        slot_connections.reclaim_lent_connections()
         runner_stopping.send_robust(BackWaveBackend)
         connections.close_all()
         channel.close()
@@ -138,12 +138,12 @@ class _RunnerLoop:
         self._execution: ChildExecution | None = None
         self._is_unwinding = False
         if system.UNWIND_SIGNAL is not None:
-            signal.signal(system.UNWIND_SIGNAL, self._handle_unwind_signal)
+            signal.signal(system.UNWIND_SIGNAL, self._raise_stopped_in_handler)
         self._signals = SignalState(inherited.stack)
         self._permits = inherited.permits
-        self._clean_up = ThreadCleanup(self._restore_process)
+        self._clean_up = ThreadCleanup(self._restore_signals_and_cwd)
         self._around = around_hooks
-        self._context = base_context()
+        self._context = create_slot_context()
         self._directory: str | None = None
         with suppress(OSError):  # a deploy has deleted the directory
             self._directory = os.getcwd()
@@ -156,9 +156,9 @@ class _RunnerLoop:
                 close_all()
                 continue
             connect_retry.retried_aliases.add(command.using)
-            sessions.set_route(command.marks_using, command.route)
-            if command.doubted_at > suspect_cutoff():
-                mark_suspect_before(command.doubted_at)
+            sessions.set_pooler_info(command.marks_using, command.route)
+            if command.doubted_at > last_outage_at():
+                expire_connections_opened_before(command.doubted_at)
             self._run_batch(command)
 
     def _wait_for_command(self) -> messages.Message | None:
@@ -170,7 +170,7 @@ class _RunnerLoop:
 
     def _run_batch(self, command: messages.RunAttempts) -> None:
         last = len(command.jobs) - 1
-        host = WorkerHost(command.worker, command.using, command.marks_using, self._around)
+        host = SharedAttemptSettings(command.worker, command.using, command.marks_using, self._around)
         for number, (job, claimed_at) in enumerate(command.jobs):
             # Wake the worker before the batch's last job, so that it reads the earlier reports meanwhile.
             if 0 < number == last:
@@ -184,12 +184,12 @@ class _RunnerLoop:
                 stop_timers=self._signals.stop_timers,
             )
             if command.keeps_logs:
-                execution.log = LogToWorker(job.key, self._channel)
+                execution.log = LogForwarder(job.key, self._channel)
             end = self._run_attempt(execution)
             # Get the permit to start the next job before sending this job's report. Once it has the report,
             # the worker may begin a new batch, and this loop could take one of that batch's permits.
             may_go_on = number < last and not (end.must_replace_runner or execution.must_end_batch)
-            goes_on = may_go_on and batch_permits.take_permit(self._permits)
+            goes_on = may_go_on and batch_permits.take_start_permit(self._permits)
             if number < last and not goes_on:
                 batch_permits.signal_batch_end(self._permits)
             execution.close()
@@ -198,7 +198,7 @@ class _RunnerLoop:
             if not goes_on:
                 return
 
-    def _handle_unwind_signal(self, *_: object) -> None:
+    def _raise_stopped_in_handler(self, *_: object) -> None:
         """Raise Stopped inside the handler, so that its ``finally`` blocks run before the runner dies."""
         if self._is_unwinding:
             return
@@ -210,7 +210,7 @@ class _RunnerLoop:
         faulthandler.dump_traceback(self._stack, all_threads=False)
         raise Stopped(execution.switch.reason or StopReason.TIMEOUT)
 
-    def _restore_process(self) -> None:
+    def _restore_signals_and_cwd(self) -> None:
         self._signals.restore()
         if self._directory is not None:
             with suppress(OSError):
@@ -223,7 +223,7 @@ class _RunnerLoop:
         # Delay lending this thread's connections to other threads until the error has been reported, because
         # log handlers and error trackers may run queries on them.
         report = self._clean_up.run_attempt(execution, context, lend=False)
-        self._loggers.restore(lambda: [name])
+        self._loggers.reenable_loggers(lambda: [name])
         error_tracked = context.run(execution.report_to_error_trackers, report)
         self._clean_up.connection_reset.lend()
         self._watchdog.switch = None

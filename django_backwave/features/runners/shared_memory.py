@@ -24,13 +24,13 @@ PAGE_BYTES = 4096
 
 # Offsets of the fields that the worker writes.
 _LEASE_ENDS = slice(0, 8)
-_REASONS = slice(8, 8 + len(StopReason))  # one byte per reason to stop
-_LEAVING = 22  # nonzero while the worker is shutting down
+_STOP_REASONS = slice(8, 8 + len(StopReason))  # one byte per reason to stop
+_SHUTTING_DOWN = 22  # nonzero while the worker is shutting down
 _KILL_PENDING = 23
 _CONFIRMED_AT = slice(24, 32)
 
 # Offsets of the fields that the runner writes.
-_SAFE = 32
+_HOLDS_WRITE_LOCK = 32
 _STARTED_AT = slice(40, 48)
 _PROGRESS = 48
 
@@ -57,16 +57,16 @@ class SharedPage:
     def write_stop_switch(self, switch: StopSwitch) -> None:
         """Write the lease's end, the stop requests and the shutdown flag for the runner to read."""
         self._memory[_LEASE_ENDS] = _TIMESTAMP.pack(switch.lease_ends)
-        self._memory[_REASONS] = (
+        self._memory[_STOP_REASONS] = (
             bytes(map(switch.was_requested, _ALL_REASONS)) if switch.any_requested else _NO_REASONS
         )
-        self._memory[_LEAVING] = switch.shutting_down
+        self._memory[_SHUTTING_DOWN] = switch.shutting_down
 
     def read_stop_switch(self, switch: StopSwitch) -> None:
         """Update ``switch`` with the lease's end, the stop requests and the shutdown flag of the worker."""
-        switch.extend(_TIMESTAMP.unpack(self._memory[_LEASE_ENDS])[0])
-        switch.shutting_down = bool(self._memory[_LEAVING])
-        if (requested := self._memory[_REASONS]) != _NO_REASONS:
+        switch.extend_lease(_TIMESTAMP.unpack(self._memory[_LEASE_ENDS])[0])
+        switch.shutting_down = bool(self._memory[_SHUTTING_DOWN])
+        if (requested := self._memory[_STOP_REASONS]) != _NO_REASONS:
             for reason in compress(_ALL_REASONS, requested):
                 switch.request_stop(reason)
 
@@ -91,11 +91,11 @@ class SharedPage:
     @property
     def holds_write_lock(self) -> bool:
         """Whether the runner's handler holds SQLite's write lock."""
-        return bool(self._memory[_SAFE])
+        return bool(self._memory[_HOLDS_WRITE_LOCK])
 
     @holds_write_lock.setter
     def holds_write_lock(self, value: bool) -> None:
-        self._memory[_SAFE] = value
+        self._memory[_HOLDS_WRITE_LOCK] = value
 
     @property
     def started_at(self) -> float:
@@ -124,7 +124,7 @@ def _checksum(job: Claimed, text: bytes) -> int:
     return zlib.crc32(job.job_id.bytes + text, job.attempt)
 
 
-class MirroredSwitch(StopSwitch):
+class SharedMemoryStopSwitch(StopSwitch):
     """Tells a handler in a runner whether to stop. Each check reads the worker's state from shared memory."""
 
     def __init__(self, page: SharedPage) -> None:
@@ -139,7 +139,7 @@ class MirroredSwitch(StopSwitch):
         """
         self._page = None
 
-    def complete(self) -> None:
+    def mark_completed(self) -> None:
         """Note that the job's success is committed. From now on a lost lease doesn't count."""
         self._completed = True
 

@@ -18,12 +18,14 @@ from django_backwave.worker.worker import CLOSE_TIMEOUT_SECONDS, Worker
 def run(worker: Worker, *, leave: Callable[[int], object]) -> int:
     """Run a worker and return its exit code. ``leave`` must exit the process if a handler doesn't return."""
     runner_started.send(BackWaveBackend, index=0)
-    code = worker.run(partial(_serve, worker, leave))
+    code = worker.run(partial(_run_jobs_in_main_thread, worker, leave))
     runner_stopping.send_robust(BackWaveBackend)
     return code
 
 
-def _serve(worker: Worker, leave: Callable[[int], object], slots: Slots, watch: Callable[[], int]) -> int:
+def _run_jobs_in_main_thread(
+    worker: Worker, leave: Callable[[int], object], slots: Slots, watch: Callable[[], int]
+) -> int:
     code, has_returned = 1, threading.Event()
 
     def watch_and_end() -> None:

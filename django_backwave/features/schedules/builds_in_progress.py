@@ -20,7 +20,7 @@ BUILD_TIMEOUT_SECONDS = 30.0
 MAX_BUILDS_PER_NAME = 4
 
 #: Once this many jobs are being built in total, the limit per job name drops to one.
-STRICT_LIMIT_THRESHOLD = 16
+ONE_BUILD_PER_NAME_THRESHOLD = 16
 
 #: While this many jobs are being built in total, the scheduler starts building no other job.
 MAX_BUILDS = 50
@@ -34,21 +34,21 @@ class KeyOrHookHangs(Exception):
     """A key function or an ``ON_ENQUEUE`` hook has not returned."""
 
 
-class _Build(NamedTuple):
+class _JobBuild(NamedTuple):
     job_name: str
     began: float
     thread: int
 
 
-class BuildTracker:
+class JobBuildTracker:
     """Tracks which thread of a worker is building which schedule's job, and since when. Thread-safe."""
 
     def __init__(self, monotonic: Callable[[], float] = float) -> None:
         """The default clock always returns 0, so that tests don't depend on the machine's speed."""
         self.monotonic = monotonic
-        self._running: dict[str, _Build] = {}
+        self._running: dict[str, _JobBuild] = {}
 
-    def _builds_with_name(self, job_name: str) -> list[_Build]:
+    def _builds_with_name(self, job_name: str) -> list[_JobBuild]:
         return [each for each in list(self._running.values()) if each.job_name == job_name]
 
     def seconds_in_build(self, thread: threading.Thread) -> float:
@@ -70,16 +70,16 @@ class BuildTracker:
         )
         competing = running if len(running) >= MAX_BUILDS else self._builds_with_name(job_name)
         if existing or len(competing) >= (
-            MAX_BUILDS_PER_NAME if len(running) < STRICT_LIMIT_THRESHOLD else 1
+            MAX_BUILDS_PER_NAME if len(running) < ONE_BUILD_PER_NAME_THRESHOLD else 1
         ):
             raise self._error_for_blocking_build(existing or max(competing, key=lambda each: each.began))
-        self._running[schedule_id] = _Build(job_name, began, threading.get_ident())
+        self._running[schedule_id] = _JobBuild(job_name, began, threading.get_ident())
         try:
             yield
         finally:
             self._running.pop(schedule_id, None)
 
-    def _error_for_blocking_build(self, build: _Build) -> Exception:
+    def _error_for_blocking_build(self, build: _JobBuild) -> Exception:
         seconds, frame = self.monotonic() - build.began, sys._current_frames().get(build.thread)
         if seconds < BUILD_TIMEOUT_SECONDS:
             return StillBuilding()

@@ -15,7 +15,7 @@ LATE_AFTER = timedelta(minutes=1)
 
 #: If an occurrence of the stored rule is this overdue, the workers that declared the rule are assumed to be
 #: gone, and a worker that declares a different rule may replace it.
-ABANDONED_AFTER = LATE_AFTER / 2
+RULE_ABANDONED_AFTER = LATE_AFTER / 2
 
 #: How long a deploy is assumed to take. During this time, workers that declare different rules for a schedule
 #: each follow the rule in their own code. Afterwards, all follow the rule that is stored in the row.
@@ -67,7 +67,7 @@ class ScheduleRule(ABC):
         """Return the next occurrences, in the rule's zone."""
         return [(timestamp := self.after(timestamp)).astimezone(self.zone) for _ in range(count)]
 
-    def owed_occurrences(self, start: datetime, at: datetime, catch_up: int) -> list[datetime]:
+    def due_occurrences(self, start: datetime, at: datetime, catch_up: int) -> list[datetime]:
         """Return the occurrences after ``start`` and up to ``at``, oldest first.
 
         If the oldest is overdue by ``LATE_AFTER``, there was an outage. Then only the latest ``catch_up``
@@ -181,7 +181,7 @@ class DeclaredRule(NamedTuple):
     seen_at: datetime | None
     live: frozenset[str | None] = frozenset()
 
-    def has_lost_dispute(self, row: ScheduleRow, at: datetime) -> bool:
+    def must_follow_stored_rule(self, row: ScheduleRow, at: datetime) -> bool:
         """Whether this worker must follow the row's rule instead of the one that it declares.
 
         That is so if the rules have differed for longer than a deploy, and a live worker may still declare
@@ -204,11 +204,11 @@ def advance_schedule(
     if row.is_retired:
         # Don't catch up on the occurrences that passed while the schedule was retired.
         row = row._replace(done_until=max(row.done_until, at))
-    if row.override or declared.has_lost_dispute(row, at):
+    if row.override or declared.must_follow_stored_rule(row, at):
         start = row.done_until if row.override else max(row.done_until, row.since)
         due, after = _advance_by_rule(row, row_rule, start, catch_up, at)
     else:
-        due, after = _advance_by_own_rule(row, row_rule, declared, catch_up, at)
+        due, after = _advance_by_declared_rule(row, row_rule, declared, catch_up, at)
     if _should_replace_rule(row, declared, at):
         after = after._replace(rule=declared.rule.text, since=at)
     if not row.override and after.rule == declared.rule.text:
@@ -222,11 +222,11 @@ def advance_schedule(
 def _advance_by_rule(
     row: ScheduleRow, rule: ScheduleRule, start: datetime, catch_up: int, at: datetime
 ) -> tuple[list[datetime], ScheduleRow]:
-    due, row = _collect_owed(row, rule, start, catch_up, at)
+    due, row = _take_due_occurrences(row, rule, start, catch_up, at)
     return due, _with_next_due_time(row, rule, at)
 
 
-def _advance_by_own_rule(
+def _advance_by_declared_rule(
     row: ScheduleRow, stored: ScheduleRule, declared: DeclaredRule, catch_up: int, at: datetime
 ) -> tuple[list[datetime], ScheduleRow]:
     """Return the due occurrences of the rule that this worker declares, and the updated row.
@@ -236,11 +236,11 @@ def _advance_by_own_rule(
     if declared.seen_at is None or row.is_disputed(at):
         # Check the stored rule first, even if this worker declares a different one. Otherwise a deploy that
         # moves a daily job from 09:00 to 08:00 could skip that day's job.
-        due, after = _collect_owed(row, stored, max(row.done_until, row.since), catch_up, at)
+        due, after = _take_due_occurrences(row, stored, max(row.done_until, row.since), catch_up, at)
         if due or declared.seen_at is None:
             return due, after
     known = min(row.since, declared.seen_at) if declared.rule.text == row.rule else declared.seen_at
-    return _collect_owed(row, declared.rule, max(row.done_until, known), catch_up, at)
+    return _take_due_occurrences(row, declared.rule, max(row.done_until, known), catch_up, at)
 
 
 def _should_replace_rule(row: ScheduleRow, declared: DeclaredRule, at: datetime) -> bool:
@@ -248,18 +248,18 @@ def _should_replace_rule(row: ScheduleRow, declared: DeclaredRule, at: datetime)
 
     It should if this worker has just started, or if the workers that declared the stored rule are gone.
     """
-    if declared.rule.text == row.rule or declared.has_lost_dispute(row, at):
+    if declared.rule.text == row.rule or declared.must_follow_stored_rule(row, at):
         return False
-    return declared.seen_at is None or at - row.next_at >= ABANDONED_AFTER or row.is_disputed(at)
+    return declared.seen_at is None or at - row.next_at >= RULE_ABANDONED_AFTER or row.is_disputed(at)
 
 
-def _collect_owed(
+def _take_due_occurrences(
     row: ScheduleRow, rule: ScheduleRule, start: datetime, catch_up: int, at: datetime
 ) -> tuple[list[datetime], ScheduleRow]:
     if row.rewound_from and row.rewound_from <= at:
         # The clock had jumped back, and has caught up again. Skip the occurrences processed before the jump.
         start = max(start, row.rewound_from)
-    due = [] if row.paused_at else rule.owed_occurrences(start, at, catch_up)
+    due = [] if row.paused_at else rule.due_occurrences(start, at, catch_up)
     if due:
         row = row._replace(done_until=due[-1], last_at=due[-1], failed_at=None, error=None)
     return due, row

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from django_backwave.features.schedules.reads import Status, StatusReader
 
 
-class Origin(NamedTuple):
+class DeclarationOrigin(NamedTuple):
     """Records which module declared a schedule.
 
     ``run`` identifies that one import of the module (or Django's startup), so that a reloaded module is not
@@ -45,7 +45,7 @@ class Origin(NamedTuple):
     at_startup: bool
 
 
-_declared: dict[str, tuple[Schedule, Origin]] = {}
+_declared: dict[str, tuple[Schedule, DeclarationOrigin]] = {}
 
 
 def schedule(
@@ -113,30 +113,32 @@ def schedule(
     return declared
 
 
-def _find_origin() -> Origin:
+def _find_origin() -> DeclarationOrigin:
     frames = [frame for frame, _ in walk_stack(sys._getframe(2))]
     imported = (frame.f_globals for frame in frames if frame.f_code.co_name == "<module>")
     if not apps.ready:
-        return Origin(frames[0].f_globals.get("__name__", ""), apps.app_configs, at_startup=True)
+        return DeclarationOrigin(frames[0].f_globals.get("__name__", ""), apps.app_configs, at_startup=True)
     if any(frame.f_code.co_name == "exec_module" for frame in frames):
         module = next(imported)
-        return Origin(module.get("__name__", ""), module.get("__spec__"), at_startup=False)
+        return DeclarationOrigin(module.get("__name__", ""), module.get("__spec__"), at_startup=False)
     raise InvalidSchedule(
         "schedule() declares at import, and no worker would know of this call. Move it to the top level of "
         "an app's jobs.py. At run time use schedules.put()."
     )
 
 
-def all_declared() -> dict[str, Schedule]:
+def all_declared_schedules() -> dict[str, Schedule]:
     """Import the apps' job modules, and return all declared schedules by id."""
-    discovery.discover_if_possible()
+    discovery.discover_ignoring_errors()
     return {id: declared for id, (declared, _) in list(_declared.items())}
 
 
 def declared_schedules(using: str | None = None) -> dict[str, Schedule]:
     """Return the declared schedules that belong to the shard ``using``. Without shards, return them all."""
     alias = shards.alias_if_sharded(using) or jobs_database()
-    return {id: declared for id, declared in all_declared().items() if declared.shard in (None, alias)}
+    return {
+        id: declared for id, declared in all_declared_schedules().items() if declared.shard in (None, alias)
+    }
 
 
 def declared_rules(using: str | None = None) -> dict[str, ScheduleRule]:
@@ -148,7 +150,7 @@ def shard_of_schedule(name: object) -> str | None:
     """Return the shard of the declared schedule with this name or id; None inside ``on_shard()``."""
     if conf.block_database.get() or not conf.shards() or not isinstance(name, str):
         return None
-    declared = all_declared().get(
+    declared = all_declared_schedules().get(
         CODE_PREFIX + clean_input(name[: 2 * SCHEDULE_ID_LENGTH]).removeprefix(CODE_PREFIX)
     )
     return declared.shard if declared else None
@@ -182,7 +184,7 @@ def find_schedule(name: str, reader: StatusReader | None = None) -> Status:
                 f"Two schedules have this name. Write {CODE_PREFIX + text!r} or {STORED_PREFIX + text!r}."
             )
         if found:
-            return _status_under_active_name(found[0], reader)
+            return _status_following_rename(found[0], reader)
     meant = nearest_name(typed, [each.name for each in declared_schedules().values()])
     advice = f"Did you mean {meant!r}?" if meant else "manage.py backwave_status lists schedules."
     if conf.shards():
@@ -190,7 +192,7 @@ def find_schedule(name: str, reader: StatusReader | None = None) -> Status:
     raise ScheduleNotFound(f"No schedule is declared or stored as {short_repr(name)}. {advice}")
 
 
-def _status_under_active_name(status: Status, reader: StatusReader) -> Status:
+def _status_following_rename(status: Status, reader: StatusReader) -> Status:
     """If a job was renamed, return the status of its schedule under the name that workers actually use."""
     from django_backwave.features.schedules.reads import Condition
 

@@ -18,7 +18,7 @@ from django_backwave.base.ids import new_id
 from django_backwave.client import discovery, hooks, keys, lanes, registry, shard_choice
 from django_backwave.client.arguments.decode import decode_call, instances_in_call
 from django_backwave.client.arguments.encode import encode_call
-from django_backwave.client.arguments.type_tags import Call, has_tags, parse_payload, unescape_call
+from django_backwave.client.arguments.type_tags import Call, has_tags, parse_payload, unescape_payload
 from django_backwave.client.jobs import BackWaveTask, as_backwave_task
 from django_backwave.client.name_checks import check_short_string
 from django_backwave.client.payload import short_repr
@@ -44,7 +44,7 @@ from django_backwave.features.schedules.occurrence import convert_to_annotated_t
 _SAMPLE_OCCURRENCE = datetime(2000, 1, 1, tzinfo=UTC)
 
 #: The next date after ``_SAMPLE_OCCURRENCE`` with the same month, day, weekday and week number.
-_SAME_CALENDAR = _SAMPLE_OCCURRENCE.replace(year=2028)
+_SAMPLE_IN_IDENTICAL_YEAR = _SAMPLE_OCCURRENCE.replace(year=2028)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,7 +114,7 @@ class Schedule:
                 # way, arguments that can't be decoded any more fail only the job, and not the schedule.
                 needs_values = self.task.key or task.limit or task.turns or task.sequence
                 args, kwargs = self._decoded_arguments(occurrence) if needs_values else ([], {})
-                intent = keys.build_intent(task, args, kwargs)
+                intent = keys.build_key_intent(task, args, kwargs)
                 jobs[occurrence] = NewJob(
                     id=new_id(),
                     payload=encode_call(task, self.args, self._handler_kwargs(occurrence)).text,
@@ -122,7 +122,7 @@ class Schedule:
                     headers=hooks.headers_for(task),
                     sequence=keys.build_sequence_name(task, args, kwargs),
                     **task.shared_fields(),
-                    **lanes.lane_fields(task, args, kwargs),
+                    **lanes.initial_lane_and_state(task, args, kwargs),
                 )._replace(expires=expires)
         return jobs
 
@@ -168,7 +168,7 @@ class Schedule:
 
     def to_row(self, at: datetime) -> ScheduleRow:
         """Return the row that stores this schedule."""
-        call = self.call.stored() | {"occurrence": self.occurrence}
+        call = self.call.to_payload() | {"occurrence": self.occurrence}
         return ScheduleRow.new(self.id, self.rule, at)._replace(
             job_name=self.task.job_name,
             call=encode_json(call | {"schema": self.task.schema}),
@@ -198,7 +198,7 @@ class Schedule:
 def decode_stored_call(row: ScheduleRow) -> dict[str, Any]:
     """Return the decoded call of a stored schedule. Raises InvalidSchedule if it was damaged by hand."""
     try:
-        call: dict[str, Any] = unescape_call(decode_json(row.call or ""))
+        call: dict[str, Any] = unescape_payload(decode_json(row.call or ""))
     except (ValueError, RecursionError):
         call = {}
     match call:
@@ -209,7 +209,7 @@ def decode_stored_call(row: ScheduleRow) -> dict[str, Any]:
 
 def schedulable_job_names() -> list[str]:
     """Return the job names that a stored schedule may run: all registered ones, except built-in jobs."""
-    discovery.discover_if_possible()
+    discovery.discover_ignoring_errors()
     tasks = registry.tasks()
     return [task.job_name for task in tasks if not task.module_path.startswith("django_backwave.")]
 
@@ -228,7 +228,7 @@ def next_occurrences(rule: ScheduleRule, count: int) -> list[datetime]:
     """Return the next occurrences of a rule, by the database's clock."""
     from django_backwave.store.database import clock  # this module may load before the models
 
-    _check_count(count, "count")
+    _check_occurrence_count(count, "count")
     return rule.upcoming(clock.read(jobs_database()), count)
 
 
@@ -270,7 +270,7 @@ def validate_schedule(schedule: Schedule) -> Schedule:
         raise InvalidSchedule(f'{task.database!r} is no shard. List it in BACKWAVE["SHARDS"].')
     if isinstance(task.expires, datetime):
         raise InvalidSchedule("expires counts from each occurrence. Give seconds or a timedelta.")
-    _check_occurrence(schedule)
+    _check_occurrence_option(schedule)
     _check_overlap(schedule)
     task.shared_fields()
     if misfit := registry.binding_error(task, args, schedule._occurrence_kwargs(_SAMPLE_OCCURRENCE)):
@@ -279,8 +279,8 @@ def validate_schedule(schedule: Schedule) -> Schedule:
     encode_call(task, args, schedule._occurrence_kwargs(_SAMPLE_OCCURRENCE))
     stored = parse_payload(encode_call(task, args, kwargs).text)
     schedule = replace(schedule, args=stored.args, kwargs=stored.kwargs)
-    _check_key(schedule)
-    lanes.lane_fields(task, *schedule._decoded_arguments(_SAMPLE_OCCURRENCE))
+    _reject_constant_key(schedule)
+    lanes.initial_lane_and_state(task, *schedule._decoded_arguments(_SAMPLE_OCCURRENCE))
     keys.build_sequence_name(task, *schedule._decoded_arguments(_SAMPLE_OCCURRENCE))
     return schedule
 
@@ -296,7 +296,7 @@ def check_shard(schedule: Schedule, using: str | None) -> None:
         shard_choice.check_instance_shards(schedule.task, rows, using)
 
 
-def _check_count(value: object, what: str) -> None:
+def _check_occurrence_count(value: object, what: str) -> None:
     if type(value) is not int or not 1 <= value <= MAX_OCCURRENCES:
         advice = " To drop late occurrences, give the job using(expires=60)." if what == "catch_up" else ""
         raise InvalidSchedule(
@@ -304,7 +304,7 @@ def _check_count(value: object, what: str) -> None:
         )
 
 
-def _check_occurrence(schedule: Schedule) -> None:
+def _check_occurrence_option(schedule: Schedule) -> None:
     given: object = schedule.occurrence
     if given is None:
         return
@@ -328,7 +328,7 @@ def _check_occurrence(schedule: Schedule) -> None:
 def _check_overlap(schedule: Schedule) -> None:
     if not isinstance(schedule.overlap, bool):
         raise InvalidSchedule(f"overlap must be True or False, got {short_repr(schedule.overlap)}.")
-    _check_count(schedule.catch_up, "catch_up")
+    _check_occurrence_count(schedule.catch_up, "catch_up")
     if schedule.catch_up > 1 and schedule.one_at_a_time:
         raise InvalidSchedule(
             f"catch_up must be 1 if jobs run one at a time, got {schedule.catch_up}. Allow overlap, or give "
@@ -336,13 +336,13 @@ def _check_overlap(schedule: Schedule) -> None:
         )
 
 
-def _check_key(schedule: Schedule) -> None:
+def _reject_constant_key(schedule: Schedule) -> None:
     """Raise InvalidSchedule if all occurrences get the same permanent key, so only the first would run."""
     task = schedule.task
     if schedule.one_at_a_time or isinstance(task.key, keys.KeyFunction):
         return
     samples = (_SAMPLE_OCCURRENCE, datetime(2111, 11, 11, 13, 11, 11, tzinfo=UTC))
-    first, second = (keys.build_intent(task, *schedule._decoded_arguments(each)) for each in samples)
+    first, second = (keys.build_key_intent(task, *schedule._decoded_arguments(each)) for each in samples)
     only_once = task.unique_for in PERMANENT_WINDOWS and task.on_conflict is not OnConflict.NEW_GENERATION
     if first and first == second and only_once:
         raise InvalidSchedule(
@@ -359,7 +359,7 @@ def repeated_key_warning(schedule: Schedule) -> str | None:
     if task.on_conflict is OnConflict.NEW_GENERATION or window in (Window.UNFINISHED, Window.PENDING):
         return None
     seen, last = dict[str, datetime](), None
-    for at in _sample_times(schedule.rule):
+    for at in _sample_occurrences(schedule.rule):
         key = task.key(task, *schedule._decoded_arguments(at))
         first = seen.setdefault(key, at)
         if (
@@ -375,16 +375,16 @@ def repeated_key_warning(schedule: Schedule) -> str | None:
     return None
 
 
-def _sample_times(rule: ScheduleRule) -> Iterator[datetime]:
+def _sample_occurrences(rule: ScheduleRule) -> Iterator[datetime]:
     """Yield a rule's first occurrences, followed by ones that are hours, days, months and years apart."""
     steps = [timedelta()] * 100
     steps += [timedelta(hours=1)] * 30
     steps += [timedelta(days=1)] * 35
     steps += [timedelta(days=29)] * 14
     at = _SAMPLE_OCCURRENCE
-    for step in takewhile(lambda _: at < _SAME_CALENDAR - timedelta(days=400), steps):
+    for step in takewhile(lambda _: at < _SAMPLE_IN_IDENTICAL_YEAR - timedelta(days=400), steps):
         yield (at := rule.after(at + step))
-    yield rule.after(_SAME_CALENDAR)
+    yield rule.after(_SAMPLE_IN_IDENTICAL_YEAR)
 
 
 def check_schedule_name(name: Any) -> str:

@@ -13,7 +13,7 @@ from typing import Self
 
 from django_backwave.client import registry
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.builds_in_progress import BuildTracker, StillBuilding
+from django_backwave.features.schedules.builds_in_progress import JobBuildTracker, StillBuilding
 from django_backwave.features.schedules.crontab import parse_stored_rule
 from django_backwave.features.schedules.decide import (
     MAX_CLOCK_JUMP,
@@ -65,7 +65,7 @@ class PollResult:
     lost_disputes: dict[str, str] = field(default_factory=dict)
 
 
-class Timetable:
+class SchedulePoller:
     """Finds the due schedules and enqueues their jobs, one batch per call of ``poll``.
 
     The next due time of each declared schedule is cached, so an idle poll evaluates no rule.
@@ -79,7 +79,7 @@ class Timetable:
         only: Collection[str] | None = None,
         random: Callable[[], float] = clock.random_fraction,
         writing: Callable[[], AbstractContextManager[object]] = nullcontext,
-        builds: BuildTracker | None = None,
+        builds: JobBuildTracker | None = None,
     ) -> None:
         """Poll the ``declared`` schedules, and the stored schedules whose jobs this process knows.
 
@@ -92,10 +92,10 @@ class Timetable:
         self._seen: dict[str, datetime] = {}  # when each declared schedule was last fully caught up
         self._postponed_until: dict[str, datetime] = {}
         # When each schedule was last part of a failed transaction. Such schedules are retried one at a time.
-        self._suspects: dict[str, datetime] = {}
+        self._in_failed_batch_at: dict[str, datetime] = {}
         self._lost_disputes: dict[str, str] = {}  # schedule id -> the rule followed in place of the code's
         self._workers: list[Worker] | None = None  # the live workers, if this poll has read them
-        self._builds = builds or BuildTracker()
+        self._builds = builds or JobBuildTracker()
 
     def copy_for_new_thread(self) -> Self:
         """Return a copy that continues in another thread. The original must not poll again."""
@@ -105,7 +105,7 @@ class Timetable:
             dict(self._seen),
             dict(self._postponed_until),
         )
-        other._suspects = dict(self._suspects)
+        other._in_failed_batch_at = dict(self._in_failed_batch_at)
         return other
 
     def retire(self, *, is_new: bool = False) -> list[str]:
@@ -118,7 +118,7 @@ class Timetable:
         overdue = [
             id for id in schedule_moves.overdue_declared_ids(using=self._using) if id not in self._declared
         ]
-        if not (gone := [id for id in overdue if not self._live_rules(id)]):
+        if not (gone := [id for id in overdue if not self._rules_of_live_workers(id)]):
             return []
         if is_new and not schedule_moves.workers_ran_recently(using=self._using):
             return []
@@ -137,7 +137,7 @@ class Timetable:
             return PollResult(next_due_in=None)
         first, at = found or (NEVER, clock.read(self._using))
         if self._at - at > MAX_CLOCK_JUMP:
-            return self._reset(at)
+            return self._reset_for_clock_change(at)
         self._at = at
         due = self._due | self._postponed_until
         ready = {id for id, when in due.items() if when <= at}
@@ -148,7 +148,7 @@ class Timetable:
             return PollResult(next_due_in=max(0.0, (min([first, *due.values()]) - at).total_seconds()))
         return self._process_batch(self._choose_batch(ready))
 
-    def _reset(self, at: datetime) -> PollResult:
+    def _reset_for_clock_change(self, at: datetime) -> PollResult:
         """Reset all cached state: at the first poll, and after the clock has gone far back."""
         rewound = store.reset_after_clock_jump(at, using=self._using)
         self._at, self._seen, self._postponed_until = at, {}, {}
@@ -158,8 +158,8 @@ class Timetable:
     def _choose_batch(self, ready: set[str]) -> list[str]:
         """Choose a batch at random, so that workers share the work. Declared schedules come first."""
         ids = sorted(sorted(ready), key=lambda id: (id not in self._declared, self._random()))
-        unsuspected = [id for id in ids if id not in self._suspects]
-        return unsuspected[:BATCH_SIZE] or [min(ids, key=self._suspects.__getitem__)]
+        unsuspected = [id for id in ids if id not in self._in_failed_batch_at]
+        return unsuspected[:BATCH_SIZE] or [min(ids, key=self._in_failed_batch_at.__getitem__)]
 
     def _process_batch(self, ids: list[str]) -> PollResult:
         result, updates = PollResult(), list[ScheduleUpdate]()
@@ -184,15 +184,15 @@ class Timetable:
             ):
                 break
         try:
-            self._commit(updates, result)
+            self._commit_updates(updates, result)
         except Exception as error:
-            self._isolate_failure(updates, error, result)
+            self._handle_failed_commit(updates, error, result)
         return result
 
     def _read_or_insert_rows(self, ids: list[str]) -> list[ScheduleRow]:
         """Return the rows of these schedules. Insert a row for each declared schedule that has none."""
         found = {row.id: row for row in store.read_rows(store.by_ids(ids, using=self._using))}
-        ids = [id for id in ids if not self._handle_rename(id, found.get(id))]
+        ids = [id for id in ids if not self._take_over_former_name(id, found.get(id))]
         rows = [found[id] for id in ids if id in found]
         if new := (self._declared.keys() & ids) - found.keys():
             with self._writing():
@@ -204,14 +204,14 @@ class Timetable:
             self._due |= dict.fromkeys(unreadable, self._at + MAX_RETRY_DELAY)
         return rows
 
-    def _live_rules(self, schedule_id: str) -> frozenset[str | None]:
+    def _rules_of_live_workers(self, schedule_id: str) -> frozenset[str | None]:
         """Return the texts of the rules that live workers declare for a schedule."""
         if self._workers is None:
             self._workers = lookups.live_workers(using=self._using)
         declaring = (each for each in self._workers if schedule_id in (each.schedules or ()))
         return frozenset(each.rule_of(schedule_id) for each in declaring)
 
-    def _handle_rename(self, schedule_id: str, row: ScheduleRow | None) -> bool:
+    def _take_over_former_name(self, schedule_id: str, row: ScheduleRow | None) -> bool:
         """Take over the row of a schedule's former name, if any. Return whether to skip it in this poll.
 
         While live workers still declare the former name, the row is left to them, and this worker enqueues
@@ -220,12 +220,12 @@ class Timetable:
         if schedule_id not in self._declared:
             return False
         former = [id for id in self._declared[schedule_id].former_ids if id not in self._declared]
-        other = schedule_moves.find_predecessor(row, former, using=self._using)
+        other = schedule_moves.find_row_of_former_name(row, former, using=self._using)
         if other is None or other.id in self._declared:
             return False
-        if not self._live_rules(other.id):
+        if not self._rules_of_live_workers(other.id):
             with self._writing():
-                if schedule_moves.take_over_from_predecessor(other, schedule_id, self._at, using=self._using):
+                if schedule_moves.take_over_former_row(other, schedule_id, self._at, using=self._using):
                     return True
         self._postponed_until[schedule_id] = self._at + RENAMED_RECHECK_DELAY
         return True
@@ -236,9 +236,9 @@ class Timetable:
             return None
         declared = DeclaredRule(self._declared[row.id].rule, self._seen.get(row.id))
         if row.disputed_since or declared.rule.text != row.rule:
-            declared = declared._replace(live=self._live_rules(row.id))
+            declared = declared._replace(live=self._rules_of_live_workers(row.id))
         if (
-            declared.has_lost_dispute(row, self._at)
+            declared.must_follow_stored_rule(row, self._at)
             and not row.override
             and self._lost_disputes.get(row.id) != row.rule
         ):
@@ -255,7 +255,7 @@ class Timetable:
         due, after = advance_schedule(row, row_rule, declared, catch_up=schedule.catch_up, at=self._at)
         if not due:
             return ScheduleUpdate(row, after, {})
-        follows_row = declared is None or row.override or declared.has_lost_dispute(row, self._at)
+        follows_row = declared is None or row.override or declared.must_follow_stored_rule(row, self._at)
         with self._builds.track(row.id, schedule.task.job_name):
             effective = replace(schedule, rule=row_rule) if follows_row else schedule
             return ScheduleUpdate(row, after, effective.build_jobs(due, self._at))
@@ -266,7 +266,7 @@ class Timetable:
         result.failures[row.id] = error
         return ScheduleUpdate(row, row.with_failure(type(error.__cause__ or error).__name__, self._at), {})
 
-    def _commit(self, updates: list[ScheduleUpdate], result: PollResult) -> None:
+    def _commit_updates(self, updates: list[ScheduleUpdate], result: PollResult) -> None:
         applied: dict[str, list[OccurrenceResult]] = {
             update.before.id: [] for update in updates if update.after == update.before
         }
@@ -282,7 +282,7 @@ class Timetable:
 
     def _cache_next_due(self, row: ScheduleRow, *, failed: bool) -> None:
         if not failed:
-            self._suspects.pop(row.id, None)
+            self._in_failed_batch_at.pop(row.id, None)
         if row.id in self._declared and failed:
             self._due[row.id] = row.next_at
         elif row.id in self._declared:
@@ -290,7 +290,9 @@ class Timetable:
             if row.disputed_since:
                 self._due[row.id] = min(self._due[row.id], self._at + DISPUTED_RECHECK_DELAY)
 
-    def _isolate_failure(self, updates: list[ScheduleUpdate], error: Exception, result: PollResult) -> None:
+    def _handle_failed_commit(
+        self, updates: list[ScheduleUpdate], error: Exception, result: PollResult
+    ) -> None:
         """Handle a failed transaction: retry its schedules one at a time, to find the one that fails.
 
         If the transaction had only one schedule, record the failure on it, or postpone it after a lock error.
@@ -301,14 +303,14 @@ class Timetable:
         in_doubt = errors.may_have_been_applied(error) and not is_unreadable_error(error)
         if in_doubt or errors.is_read_only(error) or errors.is_notify_queue_full(error):
             raise error
-        self._suspects |= {update.before.id: self._at for update in updates}
+        self._in_failed_batch_at |= {update.before.id: self._at for update in updates}
         if len(updates) > 1:
             return
         row = updates[0].before
         if locked:
             self._postponed_until[row.id] = self._at + LOCKED_RECHECK_DELAY
         else:
-            self._commit([self._plan_failure_update(row, error, result)], result)
+            self._commit_updates([self._plan_failure_update(row, error, result)], result)
 
 
 def _effective_rule(row: ScheduleRow, schedule: Schedule) -> ScheduleRule:

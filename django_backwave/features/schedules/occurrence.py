@@ -5,7 +5,10 @@ from datetime import date, datetime
 from django.conf import settings
 
 from django_backwave.base.timestamps import to_project_datetime
-from django_backwave.client.arguments.coercion import may_load_instances, parameter_shapes
+from django_backwave.client.arguments.coercion import (
+    may_convert_pks_to_instances,
+    parse_parameter_annotations,
+)
 from django_backwave.client.jobs import BackWaveTask
 
 
@@ -16,13 +19,17 @@ def convert_to_annotated_type(task: BackWaveTask, parameter: str, text: str, loc
     ``text`` is returned unchanged for Django's ``@task``, which takes only JSON, and for a decorated handler,
     whose decorator may parse the string.
     """
-    shape = None if task.json_only or not may_load_instances(task) else parameter_shapes(task).get(parameter)
-    if shape is None or shape.kinds not in ({date}, {datetime}):
+    shape = (
+        None
+        if task.json_only or not may_convert_pks_to_instances(task)
+        else parse_parameter_annotations(task).get(parameter)
+    )
+    if shape is None or shape.classes not in ({date}, {datetime}):
         return text
     moment = _parse_formatted_time(text, local)
     if moment.tzinfo is not None:
         moment = moment.astimezone(local.tzinfo)
-    if shape.kinds == {date}:
+    if shape.classes == {date}:
         return moment.date()
     if moment.tzinfo is not None:
         return moment if settings.USE_TZ else to_project_datetime(moment)

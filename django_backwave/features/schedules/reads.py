@@ -40,7 +40,7 @@ from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.reasons import Reason
 from django_backwave.store.database import clock
 from django_backwave.store.reads import lookups
-from django_backwave.store.reads.pauses import MAX_NAMED
+from django_backwave.store.reads.pauses import MAX_ITEMS_LISTED
 
 #: The most stored schedules that a status report lists per category (next due, failing, paused and so on).
 MAX_LISTED_SCHEDULES = 100
@@ -49,7 +49,7 @@ MAX_LISTED_SCHEDULES = 100
 #: blocked by an unfinished job.
 MAX_SEARCHED_SCHEDULES = 10_000
 
-type ReasonsOfJob = Callable[..., Iterable[Reason]]
+type JobExplainer = Callable[..., Iterable[Reason]]
 
 
 class Condition(StrEnum):
@@ -92,7 +92,7 @@ class Status:
     sent_task: LastJob | None = None  # the Celery task that the last job has sent, with CELERY_BEAT
 
     @property
-    def working_job(self) -> LastJob | None:
+    def outcome_job(self) -> LastJob | None:
         """The job whose state shows whether the last occurrence succeeded.
 
         This is the schedule's last job, unless that job has succeeded in sending a Celery task.
@@ -198,16 +198,16 @@ class StatusReader:
         ids = [id for id in self._declared if id > after and text in id.lower()]
         return self._build_statuses(read_rows(rows.filter(pk__gt=after)[:size]), ids)[:size]
 
-    def most_urgent(self) -> list[Status]:
+    def most_urgent_statuses(self) -> list[Status]:
         """Return all declared schedules, the stored ones that are due first, and those with problems."""
         stored = self._rows.filter(job_name__isnull=False).order_by(timestamp_order("next_at"))
         rows = read_rows(stored[:MAX_LISTED_SCHEDULES])
-        for query in self._problem_queries(stored) if len(rows) == MAX_LISTED_SCHEDULES else ():
+        for query in self._problem_schedule_queries(stored) if len(rows) == MAX_LISTED_SCHEDULES else ():
             rows += read_rows(query[:MAX_LISTED_SCHEDULES])
         rows += read_rows(self._rows.filter(pk__gte=CODE_PREFIX, pk__lt=STORED_PREFIX))
         return self._build_statuses(list({row.id: row for row in rows}.values()), list(self._declared))
 
-    def _problem_queries(self, stored: QuerySet[Schedule]) -> Iterator[QuerySet[Schedule]]:
+    def _problem_schedule_queries(self, stored: QuerySet[Schedule]) -> Iterator[QuerySet[Schedule]]:
         """Yield queries for failing and paused schedules, and for those with an unknown or blocking job."""
         yield stored.filter(failed_at__isnull=False).order_by(timestamp_order("failed_at"))
         yield stored.filter(next_at__gte=NEVER).order_by("paused_at")
@@ -219,7 +219,7 @@ class StatusReader:
         jobs = Job.objects.filter(blocking, pk=OuterRef("job_id")).values("state")
         yield first.alias(blocker=Subquery(jobs)).filter(blocker__isnull=False)
 
-    def reasons(self, status: Status, explain_job: ReasonsOfJob) -> Iterator[Reason]:
+    def reasons(self, status: Status, explain_job: JobExplainer) -> Iterator[Reason]:
         """Yield the reasons why a schedule enqueues no job right now.
 
         ``explain_job`` returns the reasons for a job, and is called for the job that blocks the schedule.
@@ -241,8 +241,8 @@ class StatusReader:
                 "schedule-next", until=occurrence, seconds=seconds_between(self.at, occurrence)
             )
 
-    def _last_job_reasons(self, status: Status, explain_job: ReasonsOfJob) -> Iterator[Reason]:
-        row, working = status.row, status.working_job
+    def _last_job_reasons(self, status: Status, explain_job: JobExplainer) -> Iterator[Reason]:
+        row, working = status.row, status.outcome_job
         jobs = Job.objects.using(self._using).filter(
             pk__in=[working.pk] if working else [], state__in=STATE_LABELS
         )
@@ -324,11 +324,11 @@ class StatusReader:
             Condition.LATE: self.at - due_at >= LATE_AFTER,
             Condition.BLOCKED: status.blocked_for > LATE_AFTER.total_seconds(),
             Condition.DISPUTED: status.conflicting_rules,
-            Condition.GIVEN_UP: status.working_job and status.working_job.state in GIVEN_UP,
+            Condition.GIVEN_UP: status.outcome_job and status.outcome_job.state in GIVEN_UP,
         }
         return replace(status, condition=next((each for each in applies if applies[each]), Condition.ON_TIME))
 
     def _conflicting_rules(self, row: ScheduleRow) -> tuple[str, ...]:
         workers = self._live_workers if row.is_disputed(self.at) and not row.override else []
         hosts = {rule: each.host for each in workers if (rule := each.rule_of(row.id)) and rule != row.rule}
-        return tuple(f"{rule} on {hosts[rule]}" for rule in sorted(hosts)[:MAX_NAMED])
+        return tuple(f"{rule} on {hosts[rule]}" for rule in sorted(hosts)[:MAX_ITEMS_LISTED])

@@ -96,9 +96,11 @@ class SharedStepState:
         raise Suspended from None
 
 
-def with_result(step: StepRecord, text: str) -> StepRecord:
+def step_with_result(step: StepRecord, text: str) -> StepRecord:
     """Return a step marked as done, with an encoded result."""
-    return (step.with_detail(typed=True) if values.is_typed(text) else step)._replace(done=True, result=text)
+    return (step.with_detail(typed=True) if values.has_type_tags(text) else step)._replace(
+        done=True, result=text
+    )
 
 
 def add_error_note(error: BaseException, text: str) -> None:

@@ -34,7 +34,7 @@ _ROW_PREFIX = "r"
 _VALUE_PREFIX = "v"
 
 
-def fingerprint(
+def hash_step_arguments(
     job_id: UUID, function: Any, args: Sequence[Any], kwargs: Mapping[str, Any], *, deep: bool
 ) -> list[str]:
     """Return short hashes of a step's arguments. Values that may differ between attempts are left out."""
@@ -64,7 +64,7 @@ def _captured_values(function: Callable[..., Any]) -> Iterator[Any]:
 
 
 def _hash_value(job_id: UUID, value: Any, deep: bool) -> str:
-    if not (parts := sorted(islice(_stable_parts(value, 0, deep), _MAX_HASH_PARTS))):
+    if not (parts := sorted(islice(_stable_value_strings(value, 0, deep), _MAX_HASH_PARTS))):
         return ""
     rows = [each for each in parts if each.startswith(_ROW_PREFIX)]
     text = "\0".join(rows or parts).encode("utf-8", "surrogatepass")
@@ -73,19 +73,19 @@ def _hash_value(job_id: UUID, value: Any, deep: bool) -> str:
     ).hexdigest()
 
 
-def _stable_parts(value: Any, depth: int, deep: bool) -> Iterator[str]:
+def _stable_value_strings(value: Any, depth: int, deep: bool) -> Iterator[str]:
     kind = type(value)  # use type(), because isinstance() would force a lazy object to load
     if issubclass(kind, Model):
         if value.pk is not None and not value._state.adding:
             yield f"{_ROW_PREFIX}{value._meta.concrete_model._meta.label}:{value.pk}"
     elif issubclass(kind, Enum):
-        yield from _stable_parts(value.value, depth + 1, deep)
+        yield from _stable_value_strings(value.value, depth + 1, deep)
     elif issubclass(kind, str | int | UUID | Decimal | date) and not issubclass(kind, bool | datetime):
         with suppress(ValueError):  # an integer with too many digits
             yield f"{_VALUE_PREFIX}{value.normalize() if kind is Decimal and value.is_finite() else value}"
     elif depth < _MAX_DEPTH:
         for each in _nested_values(value, deep):
-            yield from _stable_parts(each, depth + 1, deep)
+            yield from _stable_value_strings(each, depth + 1, deep)
 
 
 def _nested_values(value: Any, deep: bool) -> Iterable[Any]:
@@ -98,7 +98,7 @@ def _nested_values(value: Any, deep: bool) -> Iterable[Any]:
     return list(vars(value).values()) if is_data and kind.__dictoffset__ else ()
 
 
-class MovedItemDetector:
+class LoopReorderDetector:
     """Detects that an item of a loop is passed to a different numbered step than in an earlier attempt.
 
     Changed arguments alone don't prove that: the numbers may count rounds, as in polling, whose arguments
@@ -114,24 +114,24 @@ class MovedItemDetector:
 
     def check_step(self, step: StepRecord, hashes: Sequence[str]) -> str | None:
         """Note a step's argument hashes. If a finished step now has another step's item, return its name."""
-        item = self._current_items[step.name] = _item_hashes(hashes)
+        item = self._current_items[step.name] = _prefer_model_hashes(hashes)
         if (taker := self._taken_by.pop(step.name, None)) and self._current_items[taker] != item:
             return taker
-        if not (step.done and item and _recorded_item_hashes(step) not in ([], item)):
+        if not (step.done and item and _recorded_argument_hashes(step) not in ([], item)):
             return None
         # Step numbers that start at 1 may be primary keys, and two rows may legitimately swap a value. So for
         # such steps, only model instances count as evidence that an item has moved.
         if not (item[0].startswith(_ROW_PREFIX) or has_counter_suffix(step.name, self._known, first=0)):
             return None
         loop = (each for each in self._known.values() if base_name_of(each.name) == base_name_of(step.name))
-        match [each.name for each in loop if _recorded_item_hashes(each) == item]:
+        match [each.name for each in loop if _recorded_argument_hashes(each) == item]:
             case [former] if former not in self._current_items:
                 self._taken_by[former] = step.name
             case [former] if self._current_items[former] != item:
                 return step.name
         return None
 
-    def find_step_hiding_item(self) -> str | None:
+    def find_step_skipping_item(self) -> str | None:
         """Return the name of a finished step that now gets the item of an unfinished step, if there is one.
 
         The finished step would only be replayed, so that item would never be processed.
@@ -139,9 +139,9 @@ class MovedItemDetector:
         return next((taker for name, taker in self._taken_by.items() if not self._known[name].done), None)
 
 
-def _item_hashes(hashes: Sequence[str]) -> list[str]:
+def _prefer_model_hashes(hashes: Sequence[str]) -> list[str]:
     return [each for each in hashes if each.startswith(_ROW_PREFIX)] or list(hashes)
 
 
-def _recorded_item_hashes(step: StepRecord) -> list[str]:
-    return _item_hashes(step.detail.get("call", ()))
+def _recorded_argument_hashes(step: StepRecord) -> list[str]:
+    return _prefer_model_hashes(step.detail.get("call", ()))

@@ -1,8 +1,8 @@
 """Reconstructs a step's last error, and reports caught errors to the log, the trace and error trackers."""
 
 from django_backwave.base.internal_signals import GivenUpJob, job_given_up, reporting_attempt
-from django_backwave.client.notes import Notes
-from django_backwave.core.outcome import path_of_class
+from django_backwave.client.notes import AttemptAnnotations
+from django_backwave.core.outcome import dotted_class_path
 from django_backwave.core.states import FAILURES
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import AttemptAbandoned, BackWaveError, GiveUp, ProcessDied, TimedOut
@@ -15,7 +15,7 @@ logger = get_logger("worker")
 _LOG_FORMAT = "action=step_failed job=%s name=%s step=%s: the handler has caught StepFailed"
 
 
-def last_failure(attempt: AttemptState) -> Exception:
+def rebuild_last_error(attempt: AttemptState) -> Exception:
     """Rebuild the exception of the job's last failed attempt from its history.
 
     This is needed when a step's last try ended in a crash or a timeout, so the step recorded no error.
@@ -24,12 +24,14 @@ def last_failure(attempt: AttemptState) -> Exception:
     if last is None or not last.error_class:
         return AttemptAbandoned("its worker died or froze, and the lease ran out")
     for kind in (TimedOut, ProcessDied, AttemptAbandoned):
-        if last.error_class == path_of_class(kind):
+        if last.error_class == dotted_class_path(kind):
             return kind(last.message)
     return BackWaveError(f"{last.error_class}: {last.message}")
 
 
-def report_caught_step(job: Claimed, notes: Notes, step: str, error: BaseException) -> None:
+def report_caught_step_failure(
+    job: Claimed, notes: AttemptAnnotations, step: str, error: BaseException
+) -> None:
     """Log a step's failure that the handler has caught, and send it to error trackers.
 
     A ``GiveUp`` is deliberate, so it is only logged as a warning. Call this in a copy of the handler's

@@ -6,7 +6,7 @@ from itertools import zip_longest
 from django_backwave.core.steps import StepRecord, base_name_of
 
 
-def find_branch_conflict(name: str, known: Mapping[str, StepRecord], reached: Collection[str]) -> str | None:
+def find_skipped_failure(name: str, known: Mapping[str, StepRecord], reached: Collection[str]) -> str | None:
     """Return why the step ``name`` must not run, if the handler now skips a step that failed earlier.
 
     The job may already have undone its work because of that failure, and must not continue the work too.

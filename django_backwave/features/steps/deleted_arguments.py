@@ -6,8 +6,8 @@ If something else has deleted the row, for example during a sleep, the job ends 
 from collections.abc import Collection
 
 from django_backwave.client.arguments import model_references
-from django_backwave.client.arguments.model_references import Reference
-from django_backwave.core.outcome import SHUTDOWN_MESSAGES, path_of_class
+from django_backwave.client.arguments.model_references import ModelReference
+from django_backwave.core.outcome import SHUTDOWN_MESSAGES, dotted_class_path
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.exceptions import ProcessDied, Retry
 from django_backwave.worker.running.state import AttemptState
@@ -16,7 +16,7 @@ from django_backwave.worker.running.state import AttemptState
 #: all after each step would be too slow.
 MAX_WATCHED_ROWS = 100
 
-_INTERRUPTING_ERRORS = {path_of_class(kind) for kind in (ProcessDied, Retry)}
+_INTERRUPTING_ERRORS = {dotted_class_path(kind) for kind in (ProcessDied, Retry)}
 
 
 class DeletedRowTracker:
@@ -24,10 +24,10 @@ class DeletedRowTracker:
 
     def __init__(self, attempt: AttemptState) -> None:
         self._attempt = attempt
-        self._watched: list[Reference] = []
+        self._watched: list[ModelReference] = []
         self.positions: set[int] = set()  # the indexes in ``_watched`` of the rows that steps have deleted
 
-    def watch(self, references: Collection[Reference]) -> None:
+    def watch(self, references: Collection[ModelReference]) -> None:
         """Start tracking the rows among the job's arguments."""
         self._watched = list(references) if len(references) <= MAX_WATCHED_ROWS else []
 
@@ -37,11 +37,11 @@ class DeletedRowTracker:
         Call this after a step's function has run.
         """
         left = {each: at for at, each in enumerate(self._watched) if at not in self.positions}
-        gone = {left[each] for each in model_references.find_missing(left)}
+        gone = {left[each] for each in model_references.find_deleted_instances(left)}
         self.positions |= gone
         return bool(gone)
 
-    def may_be_missing(self, reference: Reference) -> bool:
+    def may_be_missing(self, reference: ModelReference) -> bool:
         """Whether a missing row was deleted by a step, or may have been deleted by an interrupted step."""
         if reference not in self._watched:
             return False

@@ -40,7 +40,9 @@ def key_of_call(task: BackWaveTask, call: Any) -> TargetKey:
         return TargetKey(check_key(task.key(task, (), call), f"The key of {task.module_path}"))
     whole = task.key.fill_missing_arguments(task, call)
     return TargetKey(
-        task.key(task, *whole), task.key.owner(task, *whole), task.key.write_aliases(task, *whole)
+        task.key(task, *whole),
+        task.key.describe_instances(task, *whole),
+        task.key.write_aliases(task, *whole),
     )
 
 
@@ -57,7 +59,7 @@ def find_job_by_key(task: Any, target: TargetKey, using: str) -> Job | None:
             if (
                 job
                 and job.name in registry.names_of(task.job_name)
-                and not _belongs_to_other_owner(job, target, using)
+                and not _is_key_of_other_rows(job, target, using)
             ):
                 found.append(job)
     return max(
@@ -67,7 +69,7 @@ def find_job_by_key(task: Any, target: TargetKey, using: str) -> Job | None:
     )
 
 
-def _belongs_to_other_owner(job: Job, target: TargetKey, using: str) -> bool:
+def _is_key_of_other_rows(job: Job, target: TargetKey, using: str) -> bool:
     """Whether the job's key was made for rows of another model or database with the same primary keys."""
     if not (row := target.owner and generations.key_row(job.queue, target.key, using=using)):
         return False

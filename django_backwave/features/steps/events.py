@@ -14,7 +14,7 @@ from django.db.models import Model
 from django_backwave import conf
 from django_backwave.client import discovery, placement, registry, shard_choice
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.name_checks import check_key, check_step_word
+from django_backwave.client.name_checks import check_declared_step_name, check_key
 from django_backwave.client.options import AnyJob, check_database_alias
 from django_backwave.client.payload import encode_event, short_repr
 from django_backwave.core.states import UNFINISHED
@@ -72,7 +72,7 @@ def send_event(
     from django_backwave.store.database.locking import write_transaction
 
     try:
-        name = check_step_word(name, "The name in send_event()")
+        name = check_declared_step_name(name, "The name in send_event()")
         using, target_key = (
             check_database_alias(using, "using of send_event()"),
             _resolve_target_key(job, name, key, for_call),
@@ -103,7 +103,9 @@ def send_event(
     with write_transaction(using) if unless_late else nullcontext():
         if unless_late and (
             row.state not in UNFINISHED
-            or events.is_late(row.pk, name, partial(competing_events.find_competing, task, name), using=using)
+            or events.is_event_too_late(
+                row.pk, name, partial(competing_events.find_competing_events, task, name), using=using
+            )
         ):
             return False
         events.send(row.pk, name, text, using=using)
@@ -137,7 +139,7 @@ def _resolve_target_key(task: object, name: str, key: Any, for_call: Any) -> Tar
         raise InvalidEvent(
             f"With {how}=, send_event() takes the function that has @job, got {short_repr(task)}."
         )
-    _check_declared(task, name)
+    _check_event_is_declared(task, name)
     if key is None:
         return event_targets.key_of_call(task, for_call)
     return event_targets.TargetKey(check_key(key, "key of send_event()"))
@@ -182,7 +184,7 @@ def _database_of_key(task: object, for_call: Mapping[str, Any] | None) -> str:
     rows = [each for each in (for_call or {}).values() if isinstance(each, Model)]
     # As in an enqueue, the shard of a model instance takes precedence over the caller's shard.
     shard = shard_choice.shard_of_instances(rows) if conf.shards() and not conf.block_database.get() else None
-    return shard or placement.database_for_name("send_event() with a key")
+    return shard or placement.database_for_lookup("send_event() with a key")
 
 
 def _parse_job_id(job: object) -> UUID:
@@ -198,13 +200,13 @@ def _parse_job_id(job: object) -> UUID:
 def _find_receiving_task(row: Job | None, name: str) -> BackWaveTask | None:
     if row is None:
         return None
-    discovery.discover_if_possible()
+    discovery.discover_ignoring_errors()
     if (task := registry.resolve(row.name)) is not None:
-        _check_declared(task, name)
+        _check_event_is_declared(task, name)
     return task
 
 
-def _check_declared(task: BackWaveTask, name: str) -> None:
+def _check_event_is_declared(task: BackWaveTask, name: str) -> None:
     if name not in task.steps:
         raise InvalidEvent(
             f"{task.module_path} would never receive {name!r}: it has steps={list(task.steps)}. Send one of "

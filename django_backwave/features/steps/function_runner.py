@@ -37,9 +37,9 @@ from django_backwave.features.steps.attempt_state import (
     AttemptEnding,
     SharedStepState,
     add_error_note,
-    with_result,
+    step_with_result,
 )
-from django_backwave.features.steps.caught_errors import last_failure, report_caught_step
+from django_backwave.features.steps.caught_errors import rebuild_last_error, report_caught_step_failure
 from django_backwave.store.database.errors import is_outage, is_stale_snapshot
 from django_backwave.store.settle.atomic import DatabaseBusy, LeaseGone
 from django_backwave.worker.running import outcomes, system_exit
@@ -49,7 +49,7 @@ from django_backwave.worker.running.write_guard import Execute, is_write
 _NO_EVENT_LOOP_ERROR = re.compile("no (current|running) event loop")
 
 
-class Failure(NamedTuple):
+class FinalStepFailure(NamedTuple):
     """A step's final error, and the job's number of failures before it."""
 
     error: BaseException
@@ -57,7 +57,7 @@ class Failure(NamedTuple):
     failures: int
 
 
-class FunctionRunner:
+class StepFunctionRunner:
     """Runs the functions that a handler passes to ``context.step()``, and records their results or errors."""
 
     def __init__(self, state: SharedStepState) -> None:
@@ -68,7 +68,7 @@ class FunctionRunner:
         self._unreported: dict[str, BaseException] = {}
         self._outer_transactions: set[str] = set()  # the aliases that had a transaction when the step began
         self.options = {str(each): each for each in state.task.steps if isinstance(each, Step)}
-        self.failures: dict[str, Failure] = {}
+        self.failures: dict[str, FinalStepFailure] = {}
         self.follows_failure = False  # true from a step's failure until the next step has run
 
     def run(self, function: Callable[[], Any], atomic: bool, step: StepRecord) -> StepRecord:
@@ -84,7 +84,7 @@ class FunctionRunner:
                     step.with_detail(max_attempts=marks.max_attempts), max_attempts=max_attempts + 1
                 )
             elif attempt.job.failures >= max_attempts:
-                error = last_failure(attempt)
+                error = rebuild_last_error(attempt)
                 return self._record_final_failure(step, error, Failed(describe_error(error)))
         # This step follows a failed one, so write its mark before it runs. A requeue retries a failed step if
         # that has the last mark, which must not happen once the handler has begun to react to the failure.
@@ -120,9 +120,9 @@ class FunctionRunner:
                     )
                 )
             marks.deleted.detect_deletions()
-            return with_result(step, stored[0])
+            return step_with_result(step, stored[0])
 
-        self._outer_transactions = marks.other_transactions
+        self._outer_transactions = marks.aliases_in_transaction
         try:
             with self._recording_deletions_at_shutdown(step):
                 done = marks.write_with(work) if atomic else work()
@@ -165,7 +165,7 @@ class FunctionRunner:
         try:
             return function()
         except SystemExit as error:
-            if os.getpid() != pid or not system_exit.counts_as_return(error, self._attempt.switch):
+            if os.getpid() != pid or not system_exit.is_successful_exit(error, self._attempt.switch):
                 raise
             return None
         except RuntimeError as error:
@@ -189,7 +189,7 @@ class FunctionRunner:
             try:
                 return await value
             except SystemExit as error:
-                if not system_exit.counts_as_return(error, self._attempt.switch):
+                if not system_exit.is_successful_exit(error, self._attempt.switch):
                     raise
                 return None
 
@@ -198,7 +198,7 @@ class FunctionRunner:
     def _encode_result(self, step: StepRecord, value: Any) -> str:
         if self._state.ending is not None:  # the function has caught Suspended
             raise Suspended
-        self._attempt.before_mark()
+        self._attempt.before_step_is_recorded()
         try:
             return values.encode(self._task, value, max(MAX_RESULT_BYTES, conf.size_in_bytes("MAX_OUTPUT")))
         except Exception as error:  # a lazy value runs code that may raise anything
@@ -235,7 +235,10 @@ class FunctionRunner:
             refuse()
 
     def _refuse_open_transaction(self) -> None:
-        if not self._marks.commits_immediately or self._marks.other_transactions - self._outer_transactions:
+        if (
+            not self._marks.commits_immediately
+            or self._marks.aliases_in_transaction - self._outer_transactions
+        ):
             self._state.reject_misuse(
                 f"The step {self._state.current_step!r} has left a transaction open. Use atomic() in a with "
                 "statement."
@@ -270,7 +273,7 @@ class FunctionRunner:
         failures = self._attempt.job.failures
         step = step.with_detail(causes=error_class_names(error), words=list(self._task.steps))
         failed = self._marks.write(step._replace(done=True, error=cause_from_error(outcome.error)))
-        self.failures[step.name] = Failure(error, outcome, failures)
+        self.failures[step.name] = FinalStepFailure(error, outcome, failures)
         self._unreported[step.name] = error
         return failed
 
@@ -282,7 +285,7 @@ class FunctionRunner:
         # every step that is running.
         if isinstance(outcome, Failed) and is_outage(unwrap_group(error)):
             outcome = replace(outcome, final=isinstance(unwrap_group(error), task.give_up_on))
-        outcome = outcomes.with_backoff(attempt, outcome, task)
+        outcome = outcomes.with_custom_backoff(attempt, outcome, task)
         attempt.error = None  # this is not the attempt's error yet: the handler may catch the step's failure
         return outcome
 
@@ -294,7 +297,9 @@ class FunctionRunner:
         """
         while self._unreported:
             name, error = self._unreported.popitem()
-            copy_context().run(report_caught_step, self._attempt.job, self._attempt.notes, name, error)
+            copy_context().run(
+                report_caught_step_failure, self._attempt.job, self._attempt.notes, name, error
+            )
 
     def handle_uncaught_failure(self, error: StepFailed) -> None:
         """End the attempt with the step's original exception, so that filters and alerts can find it."""

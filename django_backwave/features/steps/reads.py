@@ -8,7 +8,7 @@ from uuid import UUID
 from django.db.models import Q, TextField, Value
 from django.db.models.functions import Coalesce, Left
 
-from django_backwave.core.steps import MAX_PENDING_EVENTS, MAX_STEPS, Kind
+from django_backwave.core.steps import MAX_PENDING_EVENTS, MAX_STEPS, StepKind
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models.fields import select_raw_text
@@ -34,15 +34,15 @@ def current_waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
     found = steps.order_by_last_write(steps.step_marks(job_ids, using).filter(done_at=None).defer("result"))
     records = {mark.job_id: steps.to_step_record(mark) for mark in found}
     last = {pk: Wait(each.name, each.kind, each.until, each.events) for pk, each in records.items()}
-    return {job_id: wait for job_id, wait in last.items() if wait.kind in (Kind.SLEEP, Kind.RECEIVE)}
+    return {job_id: wait for job_id, wait in last.items() if wait.kind in (StepKind.SLEEP, StepKind.RECEIVE)}
 
 
-def was_woken(job_id: UUID, names: Collection[str], *, using: str) -> bool:
+def was_woken_by_event(job_id: UUID, names: Collection[str], *, using: str) -> bool:
     """Whether a job has an event with one of these names that has already made it due."""
     return events.pending_events(job_id, using).filter(name__in=names, fresh=None).exists()
 
 
-def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], list[Any]]:
+def read_steps_and_events(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], list[Any]]:
     """Return a job's steps, and the events that it has not received.
 
     Each has the attribute ``text``: the start of its result, error or value. That may be sensitive, so it is

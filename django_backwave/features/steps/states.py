@@ -5,7 +5,7 @@ from uuid import UUID
 
 from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.core.states import UNFINISHED
-from django_backwave.core.steps import PREFIX, Kind, StepInfo, kind_from_stored
+from django_backwave.core.steps import PREFIX, StepInfo, StepKind, kind_from_stored
 from django_backwave.features.steps import values
 from django_backwave.features.steps.store import marks as store
 from django_backwave.models import Job
@@ -22,7 +22,7 @@ def steps_of(job_id: UUID, *, using: str) -> list[StepInfo]:
         StepInfo(
             name=mark.name.removeprefix(PREFIX),
             kind=kind_from_stored(mark.kind or ""),
-            state=state_of(mark, failed=mark.error is not None, goes_on=is_unfinished),
+            state=step_state(mark, failed=mark.error is not None, goes_on=is_unfinished),
             begun_at=to_project_datetime(mark.begun_at),
             done_at=mark.done_at and to_project_datetime(mark.done_at),
             until=mark.until and to_project_datetime(mark.until),
@@ -34,10 +34,10 @@ def steps_of(job_id: UUID, *, using: str) -> list[StepInfo]:
     ]
 
 
-def state_of(mark: Any, *, failed: bool, goes_on: bool) -> Any:
+def step_state(mark: Any, *, failed: bool, goes_on: bool) -> Any:
     """Return a step's state as shown to users. ``goes_on`` says whether the step's job is unfinished."""
     if failed:
-        return "timed_out" if mark.kind == Kind.RECEIVE else "failed"
+        return "timed_out" if mark.kind == StepKind.RECEIVE else "failed"
     if mark.done_at is not None:
         return "done"
     return "waiting" if goes_on and mark.until else "unfinished"

@@ -12,7 +12,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.db import DatabaseError, InterfaceError
 
-from django_backwave.client.arguments.model_references import Reference
+from django_backwave.client.arguments.model_references import ModelReference
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.name_checks import check_step_name
 from django_backwave.client.payload import short_repr
@@ -26,7 +26,7 @@ from django_backwave.core.outcome import (
     Unroutable,
     short_class_name,
 )
-from django_backwave.core.steps import MAX_RESULT_BYTES, MAX_STEPS, PREFIX, Kind, StepRecord, base_name_of
+from django_backwave.core.steps import MAX_RESULT_BYTES, MAX_STEPS, PREFIX, StepKind, StepRecord, base_name_of
 from django_backwave.exceptions import (
     InvalidArguments,
     InvalidStep,
@@ -37,7 +37,7 @@ from django_backwave.exceptions import (
 )
 from django_backwave.features.steps import call_fingerprints, compensation, values, waits
 from django_backwave.features.steps.attempt_state import SharedStepState, add_error_note
-from django_backwave.features.steps.function_runner import FunctionRunner
+from django_backwave.features.steps.function_runner import StepFunctionRunner
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_outage
 from django_backwave.worker.database import outages
@@ -54,8 +54,8 @@ class StepRunner(SharedStepState):
         super().__init__(attempt, task)
         self.ends_after_each_step = False  # set by the test helpers, to exercise replays
         self.is_loaded = attempt.job.attempt == 1
-        self._functions = FunctionRunner(self)
-        self._moved_items = call_fingerprints.MovedItemDetector(self.marks.known)
+        self._functions = StepFunctionRunner(self)
+        self._moved_items = call_fingerprints.LoopReorderDetector(self.marks.known)
         self._outer_exception = sys.exception()  # a test may run jobs in an ``except`` block
         self._reached: set[str] = set()
         self._unawaited: list[str] = []  # the steps whose coroutines were created but not awaited yet
@@ -93,7 +93,9 @@ class StepRunner(SharedStepState):
                 )
         return None
 
-    def expect_rows(self, references: Collection[Reference]) -> Callable[[Reference], bool]:
+    def expect_model_references(
+        self, references: Collection[ModelReference]
+    ) -> Callable[[ModelReference], bool]:
         """Start tracking which model instances among the job's arguments are deleted by its steps.
 
         Return a function that says whether a missing instance is acceptable, because a step deleted it.
@@ -147,9 +149,9 @@ class StepRunner(SharedStepState):
     def _check_handler_return(self) -> None:
         if self.ending is not None:
             raise self.ending.error
-        if problem := self._await_problem():
+        if problem := self._describe_await_misuse():
             raise InvalidStep(f"{self.task.module_path} has returned, but {problem}")
-        self._raise_if_item_moved(self._moved_items.find_step_hiding_item())
+        self._raise_if_loop_reordered(self._moved_items.find_step_skipping_item())
         for step in self.marks.known.values():
             if step.error is not None and step.name not in self._reached:
                 line = (
@@ -158,14 +160,14 @@ class StepRunner(SharedStepState):
                 )
                 logger.warning(line, self.attempt.job.job_id, self.attempt.job.name, step.name)
 
-    def refuse_completion(self) -> None:
+    def reject_atomic_block(self) -> None:
         """End the attempt if ``context.atomic()`` must not complete the job now."""
         if self.ending is not None:
             raise Suspended
-        if problem := self._await_problem():
+        if problem := self._describe_await_misuse():
             self.reject_misuse(f"context.atomic(): {problem}")
         try:
-            self._raise_if_item_moved(self._moved_items.find_step_hiding_item())
+            self._raise_if_loop_reordered(self._moved_items.find_step_skipping_item())
         except InvalidStep as error:
             self.end_attempt(error)
         if self.current_step is not None:
@@ -201,13 +203,15 @@ class StepRunner(SharedStepState):
         known, call = self.marks.known, list[str]()
         deep = isinstance(name, str) and call_fingerprints.has_counter_suffix(name, known, first=0)
         if deep or (isinstance(name, str) and call_fingerprints.has_counter_suffix(name, known, first=1)):
-            call = call_fingerprints.fingerprint(self.attempt.job.job_id, function, args, kwargs, deep=deep)
+            call = call_fingerprints.hash_step_arguments(
+                self.attempt.job.job_id, function, args, kwargs, deep=deep
+            )
         work = partial(self._functions.run, partial(function, *args, **kwargs), atomic)
-        return self._run_or_replay_step(Kind.STEP, name, work, call=call)[1]
+        return self._run_or_replay_step(StepKind.STEP, name, work, call=call)[1]
 
     def sleep(self, name: str, length: Any) -> None:
         """End the attempt, and let the job resume when the sleep is over."""
-        self._run_or_replay_step(Kind.SLEEP, name, partial(waits.sleep, self, length))
+        self._run_or_replay_step(StepKind.SLEEP, name, partial(waits.sleep, self, length))
 
     def receive(self, names: Sequence[Any], timeout: Any) -> tuple[str, Any]:
         """Take the oldest event of these names, or end the attempt until there is one."""
@@ -219,9 +223,9 @@ class StepRunner(SharedStepState):
             )
         event_names = list(dict.fromkeys(base_name_of(str(each)) for each in names))
         if len(event_names) > 1 and isinstance(name, str):
-            name = self._recorded_wait_name(name, event_names)
+            name = self._recorded_receive_name(name, event_names)
         step, value = self._run_or_replay_step(
-            Kind.RECEIVE, name, partial(waits.receive, self, event_names, timeout)
+            StepKind.RECEIVE, name, partial(waits.receive, self, event_names, timeout)
         )
         if step.event not in event_names:
             self.end_as_unroutable(
@@ -229,7 +233,7 @@ class StepRunner(SharedStepState):
             )
         return step.event or "", value
 
-    def _recorded_wait_name(self, name: str, event_names: list[str]) -> str:
+    def _recorded_receive_name(self, name: str, event_names: list[str]) -> str:
         """Return the step name under which a ``receive_any()`` was recorded, or ``name`` if it is new.
 
         The step is named after its first event, so the names differ if a deploy has reordered the events.
@@ -237,9 +241,9 @@ class StepRunner(SharedStepState):
         others = (base_name + name.removeprefix(base_name_of(name)) for base_name in event_names)
         known = self.marks.known
         begun = (each for each in others if each in known and each not in self._reached)
-        return next((each for each in begun if known[each].kind == Kind.RECEIVE), name)
+        return next((each for each in begun if known[each].kind == StepKind.RECEIVE), name)
 
-    def in_thread(self, name: str, call: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
+    def run_in_thread(self, name: str, call: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
         """Return a coroutine that runs a call of ``step``, ``sleep`` or ``receive`` in a thread.
 
         The name is remembered until then, to detect a missing ``await``. Without that check, the mistake
@@ -270,7 +274,7 @@ class StepRunner(SharedStepState):
     # The methods below serve ``step``, ``sleep`` and ``receive`` alike.
 
     def _run_or_replay_step(
-        self, kind: Kind, name: str, advance: Callable[[StepRecord], StepRecord], call: Sequence[str] = ()
+        self, kind: StepKind, name: str, advance: Callable[[StepRecord], StepRecord], call: Sequence[str] = ()
     ) -> tuple[StepRecord, Any]:
         """Run a step unless it is done. Then return it with its result, or raise its failure."""
         if self.ending is not None:
@@ -280,20 +284,20 @@ class StepRunner(SharedStepState):
             # Report earlier steps' caught failures first, because a crash in this step would lose them.
             self._functions.report_caught_failures()
             step = self._validate_step(kind, name)
-            self._raise_if_item_moved(self._moved_items.check_step(step, call))
+            self._raise_if_loop_reordered(self._moved_items.check_step(step, call))
             if not step.done:
-                self._raise_if_item_moved(self._moved_items.find_step_hiding_item())
+                self._raise_if_loop_reordered(self._moved_items.find_step_skipping_item())
                 step = self._run_step(step.with_detail(call=call) if call else step, advance, handled)
             result = self._decode_result(step)
         except BaseException as error:
             self.end_attempt(error)
         if step.error is not None:
             self._functions.follows_failure = True
-            failure = StepTimeout if kind is Kind.RECEIVE else StepFailed
+            failure = StepTimeout if kind is StepKind.RECEIVE else StepFailed
             raise failure(step.name, step.error, step.detail.get("causes", ()))
         return step, result
 
-    def _raise_if_item_moved(self, name: str | None) -> None:
+    def _raise_if_loop_reordered(self, name: str | None) -> None:
         if name is not None:
             raise InvalidStep(
                 f"The step {name!r} of {self.task.job_name} has finished for another item, and now has the "
@@ -321,7 +325,7 @@ class StepRunner(SharedStepState):
         if handled is not None and handled is not self._outer_exception and _may_be_transient(handled):
             step = self._allow_step_during_error(step, handled)
         elif self.marks.has_failure and (
-            why := compensation.find_branch_conflict(step.name, self.marks.known, self._reached)
+            why := compensation.find_skipped_failure(step.name, self.marks.known, self._reached)
         ):
             self.end_as_unroutable(why)
         if attempt.switch.shutting_down:
@@ -355,11 +359,11 @@ class StepRunner(SharedStepState):
         self._functions.follows_failure = True
         return step.with_detail(after_error=True)
 
-    def _validate_step(self, kind: Kind, name: str) -> StepRecord:
+    def _validate_step(self, kind: StepKind, name: str) -> StepRecord:
         """Validate the step that the handler has reached, and return its record."""
         what = f"context.{kind}({short_repr(name)}) in {self.task.module_path}"
         name = check_step_name(name, what)
-        if problem := self._placement_problem(kind) or self._name_problem(name):
+        if problem := self._describe_call_site_misuse(kind) or self._describe_invalid_name(name):
             raise InvalidStep(f"{what}: {problem}")
         self._reached.add(name)
         step = self.marks.known.get(name) or StepRecord(name, kind.value, self.attempt.now())
@@ -367,16 +371,16 @@ class StepRunner(SharedStepState):
             self.end_as_unroutable(
                 f"{name!r} as a {step.kind}, but now it is a {kind}. Give the new one another name"
             )
-        if kind is not Kind.STEP and base_name_of(name) in self._functions.options:
+        if kind is not StepKind.STEP and base_name_of(name) in self._functions.options:
             raise InvalidStep(f"{what}: the options of a Step are for a function. Declare only the name.")
         return step
 
-    def _placement_problem(self, kind: Kind) -> str | None:
+    def _describe_call_site_misuse(self, kind: StepKind) -> str | None:
         if asyncio._get_running_loop() is not None:
             return f"in a coroutine, write `await context.a{kind}(…)`."
         if self.current_step is not None:
             return f"the step {self.current_step!r} is still running. Steps run one after the other."
-        if problem := self._await_problem():
+        if problem := self._describe_await_misuse():
             return problem
         if self.attempt.is_committed:
             return "context.atomic() has completed the job. Put that block last."
@@ -386,7 +390,7 @@ class StepRunner(SharedStepState):
             )
         return None
 
-    def _name_problem(self, name: str) -> str | None:
+    def _describe_invalid_name(self, name: str) -> str | None:
         if base_name_of(name) not in self.task.steps:
             return f"add {base_name_of(name)!r} to @job(steps=…)."
         if name in self._reached:
@@ -402,7 +406,7 @@ class StepRunner(SharedStepState):
             )
         return None
 
-    def _await_problem(self) -> str | None:
+    def _describe_await_misuse(self) -> str | None:
         if self._unawaited:
             return (
                 f"the step {short_repr(self._unawaited[0])} was not awaited. Steps run one after the other: "

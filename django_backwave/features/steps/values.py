@@ -20,7 +20,7 @@ from django_backwave.client import payload, results
 from django_backwave.client.arguments import model_references
 from django_backwave.client.arguments.decode import TagDecoder
 from django_backwave.client.arguments.encode import TagEncoder, TooLarge
-from django_backwave.client.arguments.scalars import scalar_of
+from django_backwave.client.arguments.scalars import codec_for_class
 from django_backwave.client.arguments.type_tags import TYPED, Tagged, escape_tags, unescape_tags
 from django_backwave.core.jsontext import decode_json, encode_json
 
@@ -41,11 +41,11 @@ _TYPED_PREFIX = encode_json([TYPED]).removesuffix("]")
 
 def encode(task: BackWaveTask, value: Any, max_bytes: int) -> str:
     """Encode a value for storage, in at most ``max_bytes``. Raises TypeError or ValueError."""
-    writer, text = _ValueWriter(task, max_bytes), None
+    writer, text = _StepValueEncoder(task, max_bytes), None
     with suppress(TooLarge, OverflowError):
         plain = writer.value(value)
         text = encode_json(plain)
-        if writer.typed or is_typed(text):
+        if writer.typed or has_type_tags(text):
             text = encode_json([TYPED, escape_tags(plain)])
     if text is None or len(text.encode()) > max_bytes:
         raise ValueError(
@@ -54,7 +54,7 @@ def encode(task: BackWaveTask, value: Any, max_bytes: int) -> str:
     return text
 
 
-def is_typed(text: str) -> bool:
+def has_type_tags(text: str) -> bool:
     """Whether a stored value has type tags."""
     return text.startswith(_TYPED_PREFIX)
 
@@ -62,24 +62,24 @@ def is_typed(text: str) -> bool:
 def decode_keeping_tags(text: str) -> Any:
     """Parse a stored value as JSON, leaving its type tags in place instead of restoring the Python types."""
     stored = decode_json(text)
-    return unescape_tags(stored[1]) if is_typed(text) and len(stored) == 2 else stored
+    return unescape_tags(stored[1]) if has_type_tags(text) and len(stored) == 2 else stored
 
 
 def decode(task: BackWaveTask, text: str) -> Any:
     """Decode a stored value, and fetch the current rows of its model instances. Raises InvalidArguments."""
-    if not is_typed(text):
+    if not has_type_tags(text):
         return decode_json(text)
-    stored, references = decode_keeping_tags(text), dict[model_references.Reference, Model]()
-    value = _ValueReader(task, lambda each: references.setdefault(each, each.deferred_instance())).value(
+    stored, references = decode_keeping_tags(text), dict[model_references.ModelReference, Model]()
+    value = _StepValueDecoder(task, lambda each: references.setdefault(each, each.deferred_instance())).value(
         stored
     )
     if not references:
         return value
     rows = model_references.fetch_instances(references, may_be_gone=lambda _: True)
-    return _ValueReader(task, rows.__getitem__).value(stored)
+    return _StepValueDecoder(task, rows.__getitem__).value(stored)
 
 
-class _ValueWriter(TagEncoder):
+class _StepValueEncoder(TagEncoder):
     def _encode_non_json(self, value: Any, depth: int) -> Any:
         kind = type(value)
         if (
@@ -87,13 +87,13 @@ class _ValueWriter(TagEncoder):
             or kind in (set, frozenset)
             or self._is_declared_type(kind)
         ):
-            return self._encode_exactly(value, depth)
+            return self._encode_keeping_type(value, depth)
         if issubclass(kind, LazyObject):
             # The isinstance() call above has already made the lazy object load ``_wrapped``.
-            return self._encode_loosely(value._wrapped, depth)
+            return self._encode_preferring_json(value._wrapped, depth)
         if kind is Tagged or isinstance(value, QuerySet):
             return self._encode_container(
-                dict(value) if kind is Tagged else list(value), depth, self._encode_loosely
+                dict(value) if kind is Tagged else list(value), depth, self._encode_preferring_json
             )
         if isinstance(value, (*_STRING_ENCODED_TYPES, Promise)):
             return self._encode_scalar(payload.to_plain_json(value, convert=True))
@@ -101,17 +101,19 @@ class _ValueWriter(TagEncoder):
 
     def _is_declared_type(self, kind: type) -> bool:
         # Compare by scalar type too, because freezegun replaces ``date`` and ``datetime`` with fakes.
-        scalar = scalar_of(kind)
-        return kind in self._task.types or (scalar is not None and scalar in map(scalar_of, self._task.types))
+        scalar = codec_for_class(kind)
+        return kind in self._task.types or (
+            scalar is not None and scalar in map(codec_for_class, self._task.types)
+        )
 
-    def _encode_exactly(self, value: Any, depth: int) -> Any:
+    def _encode_keeping_type(self, value: Any, depth: int) -> Any:
         if type(value) is dict and any(type(key) is not str for key in value):
-            return self._write_as_pairs(value, depth, self._encode_exactly)
-        return super()._encode_exactly(value, depth)
+            return self._write_as_pairs(value, depth, self._encode_keeping_type)
+        return super()._encode_keeping_type(value, depth)
 
     def _encode_as_tag(self, value: Any, depth: int) -> tuple[str, Any]:
         if isinstance(value, results.JobResult):
-            return _JOB_TAG, self._encode_exactly(results.to_snapshot(value), depth)
+            return _JOB_TAG, self._encode_keeping_type(results.to_snapshot(value), depth)
         return super()._encode_as_tag(value, depth)
 
     def _encode_container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
@@ -128,7 +130,7 @@ class _ValueWriter(TagEncoder):
         if not as_text or dict in self._task.types or all(map(self._is_declared_type, special_key_types)):
             return self._write_as_pairs(value, depth, write)
         plain = {payload.stringify_key(key): each for key, each in value.items()}
-        payload.check_keys_differ(plain, value)
+        payload.check_no_key_collision(plain, value)
         return super()._encode_container(plain, depth, write)
 
     def _write_as_pairs(
@@ -139,12 +141,14 @@ class _ValueWriter(TagEncoder):
         return Tagged({_PAIRS_TAG: [keys, self._encode_container(list(value.values()), depth + 1, write)]})
 
     def _write_pair_key(self, key: Any, depth: int) -> Any:
-        return (self._encode_loosely if isinstance(key, str | int | Promise) else self._encode_exactly)(
-            key, depth
-        )
+        return (
+            self._encode_preferring_json
+            if isinstance(key, str | int | Promise)
+            else self._encode_keeping_type
+        )(key, depth)
 
 
-class _ValueReader(TagDecoder):
+class _StepValueDecoder(TagDecoder):
     def _decode_tag(self, stored: Tagged) -> Any:
         if _PAIRS_TAG in stored:
             return dict(zip(*self.value(stored[_PAIRS_TAG]), strict=True))

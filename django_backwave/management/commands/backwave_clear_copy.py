@@ -68,12 +68,12 @@ class Command(EscapingCommand):
                 "BACKWAVE['RABBITMQ'] is set. If it names production's broker, workers here would send to "
                 "it, and a consumer would take production's messages. Change it before you start either."
             )
-        _refuse_if_in_use(aliases)
+        _refuse_if_workers_alive(aliases)
         if interactive:
             self._confirm()
-            _refuse_if_in_use(aliases)
+            _refuse_if_workers_alive(aliases)
         for using in aliases:
-            _clear_database(using)
+            _discard_pending_work(using)
             self.stdout.write(f"Cleared {_describe_database(using)}.")
 
     def _confirm(self) -> None:
@@ -90,7 +90,7 @@ def _databases_with_tables() -> list[str]:
 
     Every alias is tried, because a database can have an outbox without being listed in any setting.
     """
-    found = {database_identity(alias): alias for alias in conf.job_databases()}
+    found = {database_identity(alias): alias for alias in conf.all_job_databases()}
     for alias in dict.fromkeys([*aliases_with_jobs(), *connections]):
         connection = connections[alias]
         if connection.vendor in VENDORS and router.allow_migrate_model(alias, Job):
@@ -110,7 +110,7 @@ def _describe_database(using: str) -> str:
     return f"{using!r} (database {name} on {host or 'this host'}{f', port {port}' if port else ''})"
 
 
-def _refuse_if_in_use(aliases: list[str]) -> None:
+def _refuse_if_workers_alive(aliases: list[str]) -> None:
     for using in aliases:
         workers = [each.name for each in lookups.live_workers(using=using)]
         if live := workers + [each.name for each in lookups.live_consumers(clock.read(using), using=using)]:
@@ -137,7 +137,7 @@ def _active_schedules(using: str) -> Iterator[ScheduleRow]:
         last = page[-1].row.id
 
 
-def _clear_database(using: str) -> None:
+def _discard_pending_work(using: str) -> None:
     """Pause the schedules, delete the unsent messages, and cancel and discard the jobs of one database.
 
     The order matters. Messages go before jobs, because deleting a message enqueues a job. Cancelling goes

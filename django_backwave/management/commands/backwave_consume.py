@@ -29,7 +29,7 @@ from django_backwave.management.reloader import (
     reloader_pid,
     run_with_reload,
 )
-from django_backwave.management.sharding import ShardSafeCommand
+from django_backwave.management.sharding import ShardOutageTolerantCommand
 from django_backwave.worker import startup_context
 from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.termination import end_process
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from django_backwave.amqp.consuming.consumer import Consumer
 
 
-class Command(ShardSafeCommand):
+class Command(ShardOutageTolerantCommand):
     """Runs the handlers of ``@on_message`` until SIGTERM or SIGINT."""
 
     help = "Apply messages from RabbitMQ. SIGTERM or SIGINT shuts the consumer down cleanly."
@@ -135,7 +135,7 @@ class Command(ShardSafeCommand):
                 wait_for_database(using)
             connections[require_usable_database(using)].close()
         check_heartbeat_file(options["heartbeat_file"])
-        _require_queues(broker, list(receivers), declare=options["declare"])
+        _require_broker_queues(broker, list(receivers), declare=options["declare"])
         from django_backwave.amqp.consuming.consumer import Consumer  # imported late, because it needs pika
 
         names = ("prefetch", "batch", "shutdown_timeout", "declare", "heartbeat_file")
@@ -177,7 +177,7 @@ def _select_receivers(queue_options: list[str] | None) -> dict[str, Receiver]:
     return {name: receivers[name] for name in names} or receivers
 
 
-def _require_queues(broker: Broker, queues: list[str], *, declare: bool) -> None:
+def _require_broker_queues(broker: Broker, queues: list[str], *, declare: bool) -> None:
     from django_backwave.amqp.rabbit.queue_inspection import STREAM_PROBLEM, STREAM_REMEDY, inspect_queues
 
     try:

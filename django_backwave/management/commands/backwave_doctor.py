@@ -10,7 +10,7 @@ from django_backwave.management.arguments import float_parser, int_parser, secon
 from django_backwave.management.database_check import other_databases, require_usable_database
 from django_backwave.management.exit_codes import ExitCodeCommand
 from django_backwave.management.sharding import ShardedCommand, resolve_shard_aliases
-from django_backwave.monitoring.bridge_checks import run_bridge_checks
+from django_backwave.monitoring.bridge_checks import check_rabbitmq_and_outboxes
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, CheckResult, Severity
 
@@ -99,7 +99,7 @@ class Command(ExitCodeCommand, ShardedCommand):
         results = run_all_checks(known=_known_job_names(), limits=limits, using=using, others=others)
         # Run the RabbitMQ and outbox checks only for the first shard, because they cover all databases.
         if not options["shards"] or using == resolve_shard_aliases(options["shards"])[0]:
-            results += run_bridge_checks(limits)
+            results += check_rabbitmq_and_outboxes(limits)
         code = max(EXIT_CODES.get(result.severity, 0) for result in results)
         if not options["json"]:
             self._print_results(results, options["verbosity"])

@@ -68,7 +68,7 @@ class Command(ShardedCommand):
         keep_dead = _retention_seconds(options["dead_days"], "KEEP_DEAD")
         days = options["keys_idle_for"]
         idle_for = None if days is None else days * SECONDS_PER_DAY
-        discovery.discover_if_possible()
+        discovery.discover_ignoring_errors()
         keeps = registry.keep_seconds_by_name()
         ages: dict[str, Any] = {"keep_done": keep_done, "keep_dead": keep_dead, "spared": list(keeps)}
         if options["dry_run"]:

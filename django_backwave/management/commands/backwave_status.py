@@ -9,7 +9,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_backwave import conf
 from django_backwave.alerts.poll import poll_alerts
-from django_backwave.amqp.reads import StuckSequence, stuck_reason
+from django_backwave.amqp.reads import StuckSequence, stuck_sequence_reason
 from django_backwave.base.durations import format_duration
 from django_backwave.base.why_messages import build_reason, quote_if_unprintable
 from django_backwave.core.tally import DIFFERENT
@@ -24,7 +24,7 @@ from django_backwave.models.readable import skipping_unreadable
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern, why_command_hint
 from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
-from django_backwave.store.reads.pauses import MAX_NAMED
+from django_backwave.store.reads.pauses import MAX_ITEMS_LISTED
 from django_backwave.store.reads.queues import MAX_COUNT
 
 #: A row limit so high that counting never stops early.
@@ -104,12 +104,12 @@ class Command(ExitCodeCommand, ShardedCommand):
     @skipping_unreadable()
     def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
         """Read one database's status, and compare it with the thresholds."""
-        thresholds, bounds = rules.thresholds_from_options(options), _bounds_from_options(options)
+        thresholds, bounds = rules.thresholds_from_options(options), _row_limits_from_options(options)
         metrics = Metrics(require_usable_database(options["database"]), bounds, is_main=True)
         found, (exceeded, others) = collect_status(metrics), _find_problems_and_warnings(metrics, thresholds)
         problems, warnings = _concern_texts(exceeded, others)
         # Dead letters cause no warning, so the ``backwave_why`` hint adds an example of them separately.
-        why_hints = [(metrics, partial(_why_hint_with_dead_letters, metrics, [*exceeded, *others]))]
+        why_hints = [(metrics, partial(_format_why_command_hint, metrics, [*exceeded, *others]))]
         for using in other_databases(options["database"]):
             other, unreachable = Metrics(using, bounds), ["The database does not answer."]
             verdicts = other.read(partial(_find_problems_and_warnings, other, thresholds))
@@ -155,10 +155,10 @@ class Command(ExitCodeCommand, ShardedCommand):
             _format_table(["worker", "queues", "concurrency", "seen"], rows, build_reason("no-worker").text)
         )
         parts = (
-            _consumer_table(status["consumers"]),
-            _lane_table(status["lanes"]),
-            "\n".join(_message_lines(status["messages"])),
-            _schedule_table(status["schedules"]),
+            _format_consumer_table(status["consumers"]),
+            _format_lane_table(status["lanes"]),
+            "\n".join(_format_message_status(status["messages"])),
+            _format_schedule_table(status["schedules"]),
         )
         for part in filter(None, parts):
             self.stdout.write(f"\n{part}")
@@ -168,7 +168,7 @@ class Command(ExitCodeCommand, ShardedCommand):
             self.stderr.write(self.style.ERROR(problem))
 
 
-def _bounds_from_options(options: dict[str, Any]) -> ReadBounds:
+def _row_limits_from_options(options: dict[str, Any]) -> ReadBounds:
     """Return the maximum number of rows that each count may read.
 
     A limit is raised or removed where stopping early could hide an exceeded threshold. For ``--json``, dead
@@ -192,17 +192,17 @@ def _find_problems_and_warnings(
             metrics, dict.fromkeys([*rules.rules_with_threshold(thresholds), *_WARNING_RULES])
         )
     )
-    problems = list(rules.exceeding_thresholds(found, thresholds, excuse=False))
+    problems = list(rules.concerns_above_threshold(found, thresholds, excuse=False))
     problem_ids = {id(each) for each in problems}
     others = [each for each in found if id(each) not in problem_ids and _is_warning(each)]
-    return _keep_oldest_late_job(problems), others
+    return _one_late_concern_per_queue(problems), others
 
 
-def _why_hint_with_dead_letters(metrics: Metrics, shown: list[Concern]) -> str:
+def _format_why_command_hint(metrics: Metrics, shown: list[Concern]) -> str:
     """Return the ``backwave_why`` hint, preceded by a line for each queue's dead letters not yet shown."""
     texts = {each.text for each in shown}
     unexplained = (each for each in rules.find_concerns(metrics, ["given-up"]) if each.text not in texts)
-    dead = list(islice(unexplained, max(0, MAX_NAMED - len(shown))))
+    dead = list(islice(unexplained, max(0, MAX_ITEMS_LISTED - len(shown))))
     return "\n".join([*(each.text for each in dead), why_command_hint([*shown, *dead])])
 
 
@@ -217,7 +217,7 @@ def _is_warning(concern: Concern) -> bool:
     )
 
 
-def _keep_oldest_late_job(concerns: list[Concern]) -> list[Concern]:
+def _one_late_concern_per_queue(concerns: list[Concern]) -> list[Concern]:
     """Keep one "late" concern per queue: the one about its oldest job, even if that job is paused."""
     older = {each.queue for each in concerns if each.rule == "late" and each.excused}
     return [each for each in concerns if each.rule != "late" or each.excused or each.queue not in older]
@@ -227,14 +227,14 @@ def _deduplicate(texts: Iterator[str]) -> list[str]:
     return list(dict.fromkeys(texts))
 
 
-def _message_lines(messages: dict[str, Any]) -> Iterator[str]:
+def _format_message_status(messages: dict[str, Any]) -> Iterator[str]:
     if messages["oldest_age"] is not None:
         yield f"The oldest unsent message has waited for {format_duration(messages['oldest_age'])}."
     if count := messages["in_sequences"]:
         yield f"Messages in sequences: {count:,}{'+' * (count >= MAX_COUNT)}."
     if messages["link_away_for"] is not None:
         yield build_reason("link-away", seconds=messages["link_away_for"]).text
-    yield from (stuck_reason(StuckSequence(**each)).text for each in messages["stuck"])
+    yield from (stuck_sequence_reason(StuckSequence(**each)).text for each in messages["stuck"])
     for name, errors in messages["dead_lettered"].items():
         counts = ", ".join(f"{count:,} {quote_if_unprintable(error)}" for error, count in errors.items())
         yield f"Dead-lettered of {quote_if_unprintable(name)}: {counts}."
@@ -246,7 +246,7 @@ def _message_lines(messages: dict[str, Any]) -> Iterator[str]:
         )
 
 
-def _consumer_table(consumers: list[dict[str, Any]]) -> str:
+def _format_consumer_table(consumers: list[dict[str, Any]]) -> str:
     rows = [
         [
             quote_if_unprintable(each["name"]),
@@ -258,7 +258,7 @@ def _consumer_table(consumers: list[dict[str, Any]]) -> str:
     return _format_table(["consumer", "broker queues", "seen"], rows, "")
 
 
-def _schedule_table(schedules: list[dict[str, Any]]) -> str:
+def _format_schedule_table(schedules: list[dict[str, Any]]) -> str:
     rows = [
         [
             quote_if_unprintable(each["name"]),
@@ -277,7 +277,7 @@ def _schedule_table(schedules: list[dict[str, Any]]) -> str:
     return table
 
 
-def _lane_table(lanes: list[dict[str, Any]]) -> str:
+def _format_lane_table(lanes: list[dict[str, Any]]) -> str:
     rows = [
         [
             quote_if_unprintable(each["lane"].removesuffix("/")),

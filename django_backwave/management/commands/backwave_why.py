@@ -44,19 +44,19 @@ class Command(ExitCodeCommand):
             # because it would block on a locked table.
             require_usable_database(using)
             raise
-        self.stdout.write(_json(answer) if options["json"] else _text(answer))
+        self.stdout.write(_format_as_json(answer) if options["json"] else _format_as_text(answer))
         if answer.act:
             raise SystemExit(1)
 
 
-def _json(answer: Answer | ScheduleAnswer) -> str:
+def _format_as_json(answer: Answer | ScheduleAnswer) -> str:
     values = asdict(answer) | {"act": answer.act}
     if isinstance(answer, Answer) and answer.state is not None:
         values["state"] = answer.state.name.lower()
     return json.dumps(values, cls=DjangoJSONEncoder, indent=2)
 
 
-def _text(answer: Answer | ScheduleAnswer) -> str:
+def _format_as_text(answer: Answer | ScheduleAnswer) -> str:
     lines = []
     if isinstance(answer, Answer) and answer.state is not None:
         lines.append(f"{quote_if_unprintable(answer.name or '')}: {answer.state.label}")

@@ -9,13 +9,13 @@ from django_backwave.monitoring.reads import limits as reads
 from django_backwave.store.database import clock
 
 
-def check_lanes(limits: CheckLimits, *, using: str, now: datetime | None) -> Iterator[CheckResult]:
+def check_exceeded_limits(limits: CheckLimits, *, using: str, now: datetime | None) -> Iterator[CheckResult]:
     """Report the limits that have more running jobs than they now allow.
 
     Only the limits of the lanes with the most waiting jobs are checked.
     """
     lanes = reads.waiting_lanes(using=using)[: limits.rows]
-    found = reads.gates_of_lanes(lanes, clock.read(using, now), using=using)
+    found = reads.limit_states_for_lanes(lanes, clock.read(using, now), using=using)
     gates = [gate for lane_gates in found for gate in lane_gates.values() if gate]
     if full := sorted({gate.row.key for gate in gates if gate.held > (gate.numbers.at_once or gate.held)}):
         text = (

@@ -109,7 +109,7 @@ def _read_rows(jobs: QuerySet[Job] | QuerySet[Lease]) -> list[JobRow]:
 
 def check_readable(limits: CheckLimits, *, using: str) -> Iterator[CheckResult]:
     """Report unfinished jobs whose rows no worker can read."""
-    found = quarantine.find_unreadable(Q(state__in=UNFINISHED), limits.rows + 1, using=using)
+    found = quarantine.find_unreadable_jobs(Q(state__in=UNFINISHED), limits.rows + 1, using=using)
     if found:
         number = format_count(len(found), "job", most=limits.rows)
         columns = sorted({field.name for row in found for field in row.texts})
@@ -204,11 +204,11 @@ def _state_contradicts_history(state: JobState, history: AttemptSummary) -> bool
     return history.succeeded > 0
 
 
-def check_history(rows: list[JobRow], *, using: str) -> Iterator[CheckResult]:
+def check_attempt_history(rows: list[JobRow], *, using: str) -> Iterator[CheckResult]:
     """Check that each row is consistent with its attempts."""
     broken: dict[str, list[JobRow]] = {check: [] for check, *_ in _HISTORY_RULES}
     for batch in batched(rows, BATCH_SIZE):
-        suspects = _find_suspect_rows(batch, using)
+        suspects = _find_inconsistent_rows(batch, using)
         unchanged = _find_unchanged_ids({row for found in suspects.values() for row in found}, using)
         for check, found in suspects.items():
             broken[check] += [row for row in found if row.pk in unchanged]
@@ -216,7 +216,7 @@ def check_history(rows: list[JobRow], *, using: str) -> Iterator[CheckResult]:
         yield from _report_violations(check, description, remedy, broken[check])
 
 
-def _find_suspect_rows(rows: tuple[JobRow, ...], using: str) -> dict[str, list[JobRow]]:
+def _find_inconsistent_rows(rows: tuple[JobRow, ...], using: str) -> dict[str, list[JobRow]]:
     histories = _summarize_attempts([row.pk for row in rows], using)
     known = [(row, histories.get(row.pk, AttemptSummary())) for row in rows]
     return {

@@ -19,7 +19,7 @@ from django_backwave.monitoring.doctor_checks import (
     server,
     workers,
 )
-from django_backwave.monitoring.doctor_checks.limits import check_lanes
+from django_backwave.monitoring.doctor_checks.limits import check_exceeded_limits
 from django_backwave.monitoring.doctor_checks.results import CheckLimits, CheckResult, Severity, Unavailable
 from django_backwave.store.database.errors import lacks_privilege
 from django_backwave.store.database.timeouts import time_limit
@@ -69,12 +69,12 @@ def all_check_groups(
     yield CheckGroup(("schema",), partial(schema.check_schema, using=using))
     yield CheckGroup(("unreadable-rows",), partial(rows.check_readable, limits, using=using))
     yield CheckGroup(rows.ROW_CHECKS, lambda: rows.check_rows(sample()))
-    yield CheckGroup(rows.HISTORY_CHECKS, lambda: rows.check_history(sample(), using=using))
+    yield CheckGroup(rows.HISTORY_CHECKS, lambda: rows.check_attempt_history(sample(), using=using))
     yield from rule_groups
     yield CheckGroup(
         ("orphaned-events", "orphaned-logs"), partial(orphans.check_orphans, limits, using=using)
     )
-    yield CheckGroup(("full-lanes",), partial(check_lanes, limits, using=using, now=now))
+    yield CheckGroup(("full-lanes",), partial(check_exceeded_limits, limits, using=using, now=now))
     yield CheckGroup(
         ("unknown-names",),
         lambda: workers.check_unknown_names(running() + ready(), known_names, using=using, now=now),
@@ -98,7 +98,9 @@ def run_check_group(group: CheckGroup, limits: CheckLimits, using: str) -> Itera
             found = {result.check: result for result in group.run()}
     except Unavailable as reason:
         text, remedy = str(reason), reason.remedy
-        found = {check: _not_run_result(check, Severity.UNAVAILABLE, text, remedy) for check in group.checks}
+        found = {
+            check: _skipped_check_result(check, Severity.UNAVAILABLE, text, remedy) for check in group.checks
+        }
     except Exception as error:
         if is_unreadable_error(error):
             found = {check: _unreadable_rows_result(check) for check in group.checks}
@@ -110,13 +112,13 @@ def run_check_group(group: CheckGroup, limits: CheckLimits, using: str) -> Itera
         yield found.get(check) or CheckResult(check=check, severity=Severity.OK, text="nothing found")
 
 
-def _not_run_result(check: str, severity: Severity, text: str, remedy: str = "") -> CheckResult:
+def _skipped_check_result(check: str, severity: Severity, text: str, remedy: str = "") -> CheckResult:
     line = text.strip().splitlines()[0].rstrip(".")
     return CheckResult(check=check, severity=severity, text=f"{line}.", remedy=remedy)
 
 
 def _unreadable_rows_result(check: str) -> CheckResult:
-    return _not_run_result(
+    return _skipped_check_result(
         check,
         Severity.WARNING,
         "could not be made: rows that it reads hold values that do not fit their columns",
@@ -127,8 +129,8 @@ def _unreadable_rows_result(check: str) -> CheckResult:
 def _database_error_result(check: str, error: DatabaseError) -> CheckResult:
     if lacks_privilege(error):  # the server's message names the privilege or the table
         text = f"this user may not read it: {error}"
-        return _not_run_result(check, Severity.UNAVAILABLE, text, "The check needs that privilege.")
-    return _not_run_result(
+        return _skipped_check_result(check, Severity.UNAVAILABLE, text, "The check needs that privilege.")
+    return _skipped_check_result(
         check,
         Severity.WARNING,
         f"could not be made: {error}",

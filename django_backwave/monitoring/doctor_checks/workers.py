@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from datetime import datetime
 
-from django_backwave.base.why_messages import WORDINGS, join_first_names
+from django_backwave.base.why_messages import REASON_TEMPLATES, join_first_names
 from django_backwave.models import Worker
 from django_backwave.monitoring.doctor_checks.results import (
     CheckLimits,
@@ -39,7 +39,7 @@ def check_unknown_names(
             text=f"{format_count(len(unknown), 'job name')} that neither this code nor a live worker "
             f"defines, in {unknown.total():,} of {format_count(len(rows), 'job')} checked: "
             f"{join_first_names(names)}.",
-            remedy=str(WORDINGS["name-unknown"].remedy),
+            remedy=str(REASON_TEMPLATES["name-unknown"].remedy),
         )
 
 

@@ -14,7 +14,7 @@ from django_backwave.base.durations import seconds_between
 from django_backwave.core.states import READY
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField
-from django_backwave.models.readable import Readable, read_optimistically, require_readable
+from django_backwave.models.readable import Readable, read_unfiltered_first, require_readable
 from django_backwave.store.common.pending_jobs import ready_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import is_postgres
@@ -55,11 +55,11 @@ class QueueCounts(NamedTuple):
 
 def count_by_queue(jobs: Readable[Job], most: int) -> QueueCounts:
     """Return the number of jobs in each queue, counting only the first ``most`` of ``jobs``."""
-    counts = Counter[str](dict(_count_grouped(jobs, ["queue"], most + 1)))
+    counts = Counter[str](dict(_count_jobs_by_columns(jobs, ["queue"], most + 1)))
     return QueueCounts(counts, counts.total() > most)
 
 
-def _count_grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
+def _count_jobs_by_columns(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
     """Group the first ``most`` jobs by ``columns``. Return each group's values and count, sorted by queue."""
     first, listed = jobs.values(*columns)[:most], ", ".join(columns)
     sql, params = first.query.get_compiler(jobs.db).as_sql()
@@ -70,13 +70,13 @@ def _count_grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[A
         return list(cursor.fetchall())
 
 
-def read_queue_heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
+def read_queue_due_ages(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
     """Return, for each queue with ready jobs, the seconds since its oldest job came due, and its priorities.
 
     The seconds are negative if no job of the queue is due yet.
     """
     if not is_postgres(using):
-        return read_optimistically(partial(_read_heads_by_group, ready_jobs(using), at))
+        return read_unfiltered_first(partial(_read_due_ages_with_group_by, ready_jobs(using), at))
     priorities: defaultdict[str, list[int]] = defaultdict(list)
     for queue, priority in lookups.ready_queue_priorities(limit=MAX_COUNT, using=using):
         priorities[queue].append(priority)
@@ -84,7 +84,7 @@ def read_queue_heads(at: datetime, *, using: str) -> dict[str, tuple[float, list
     return {queue: (-due_in, priorities[queue]) for queue, due_in in waits.items() if priorities[queue]}
 
 
-def _read_heads_by_group(jobs: QuerySet[Job], at: datetime) -> dict[str, tuple[float, list[int]]]:
+def _read_due_ages_with_group_by(jobs: QuerySet[Job], at: datetime) -> dict[str, tuple[float, list[int]]]:
     """Return each queue's oldest due age and its priorities, using one GROUP BY.
 
     This is fast on MySQL, which uses a loose index scan, and on SQLite, which reads only the index.
@@ -125,11 +125,11 @@ def count_ready_jobs(
     return Backlog(*(BoundedCount(value=min(number, most), more=number > most) for number, most in found))
 
 
-def sample_names(jobs: Readable[Job], size: int) -> Iterator[tuple[str, str]]:
+def sample_job_names(jobs: Readable[Job], size: int) -> Iterator[tuple[str, str]]:
     """Yield (queue, job name) for the first ``size`` jobs of each queue. ``jobs`` must be sorted by queue."""
     rest = jobs
     for _ in range(MAX_SAMPLE_STATEMENTS):
-        rows = _count_grouped(rest, ["queue", "name"], size)
+        rows = _count_jobs_by_columns(rest, ["queue", "name"], size)
         yield from ((queue, name) for queue, name, _ in rows)
         if sum(count for *_, count in rows) < size:
             return

@@ -11,7 +11,7 @@ from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import timestamp_order
 from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.common.tags import find_jobs_by_tag
-from django_backwave.store.reads.failures import error_path
+from django_backwave.store.reads.failures import error_class_expression
 from django_backwave.store.reads.queues import BoundedCount
 
 #: The maximum number of jobs that are counted per state.
@@ -71,9 +71,9 @@ def recent_errors(visible: QuerySet[Job]) -> set[str]:
     ids |= {pk for pk, error in attempts.values_list("job_id", "error_class")[:RECENT_ROWS] if error}
     own = list(visible.filter(pk__in=ids).order_by().values_list("pk", flat=True))
     last = Attempt.objects.using(visible.db).filter(job_id__in=own, number=F("job__attempt"))
-    return set(last.values_list(error_path(), flat=True)) - {""}
+    return set(last.values_list(error_class_expression(), flat=True)) - {""}
 
 
-def has_tag(visible: QuerySet[Job], key: str, value: str) -> bool:
+def has_job_with_tag(visible: QuerySet[Job], key: str, value: str) -> bool:
     """Whether ``visible`` contains one of the newest jobs that have this tag."""
     return visible.filter(pk__in=find_jobs_by_tag(key, value, limit=RECENT_ROWS, using=visible.db)).exists()

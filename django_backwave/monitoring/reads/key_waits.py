@@ -47,16 +47,18 @@ def find_waits(running: Iterable[UUID], at: datetime, *, most_parents: int, usin
     return [
         wait
         for batch in batched(older_ids, queries.BATCH_SIZE)
-        for wait in _waits_from_latches(_order_latches(using).filter(parent_id__in=batch), at, using)
+        for wait in _waits_from_latches(
+            _same_key_ordering_latches(using).filter(parent_id__in=batch), at, using
+        )
     ]
 
 
 def waits_of_job(job_id: UUID, at: datetime, *, using: str) -> list[KeyWait]:
     """Return this job's waits for older jobs with the same key."""
-    return _waits_from_latches(_order_latches(using).filter(child_id=job_id), at, using)
+    return _waits_from_latches(_same_key_ordering_latches(using).filter(child_id=job_id), at, using)
 
 
-def _order_latches(using: str) -> QuerySet[Latch]:
+def _same_key_ordering_latches(using: str) -> QuerySet[Latch]:
     """Return the latches that make a job wait for an older job with the same key.
 
     ``store/latches/generation_order.py`` writes these latches.
@@ -68,15 +70,15 @@ def _waits_from_latches(latches: QuerySet[Latch], at: datetime, using: str) -> l
     shut = queries.shut_latches(using).filter(child_id=OuterRef("child_id"), parent_id=OuterRef("parent_id"))
     holding: Any = latches.alias(
         shut=Subquery(shut.values("pk")[:1]),
-        older_state=queries.job_column("parent_id"),
-        state=queries.job_column("child_id"),
+        older_state=queries.related_job_column("parent_id"),
+        state=queries.related_job_column("child_id"),
     ).filter(shut__isnull=False, older_state__in=UNFINISHED, state__in=UNFINISHED)
-    holding = holding.annotate(older_start=queries.job_column("parent_id", "started_at"))
+    holding = holding.annotate(older_start=queries.related_job_column("parent_id", "started_at"))
     pairs = list(holding.values_list("child_id", "parent_id", "older_start")[: queries.BATCH_SIZE])
     if not pairs:
         return []
-    jobs = _due_replacements([job_id for job_id, _, _ in pairs], at, using)
-    undelayed = _enqueued_without_delay(jobs.values(), using)
+    jobs = _load_due_unexpired_jobs([job_id for job_id, _, _ in pairs], at, using)
+    undelayed = _ids_enqueued_without_delay(jobs.values(), using)
     waits = []
     for job_id, older_id, older_start in pairs:
         if job := jobs.get(job_id):
@@ -89,7 +91,7 @@ def _waits_from_latches(latches: QuerySet[Latch], at: datetime, using: str) -> l
     return waits
 
 
-def _due_replacements(job_ids: Sequence[UUID], at: datetime, using: str) -> dict[UUID, Job]:
+def _load_due_unexpired_jobs(job_ids: Sequence[UUID], at: datetime, using: str) -> dict[UUID, Job]:
     # Filter in Python: in the query, these conditions could make the planner scan all waiting jobs.
     jobs = queries.jobs_by_id(job_ids, using).only(
         "queue", "name", "key", "enqueued_at", "due_at", "expires_at"
@@ -101,7 +103,7 @@ def _due_replacements(job_ids: Sequence[UUID], at: datetime, using: str) -> dict
     }
 
 
-def _enqueued_without_delay(jobs: Iterable[Job], using: str) -> set[UUID]:
+def _ids_enqueued_without_delay(jobs: Iterable[Job], using: str) -> set[UUID]:
     """Return the jobs whose latest enqueue had no ``run_after`` in the future."""
     by_key = {Key.id_of(job.queue, job.key or ""): job for job in jobs}
     written = Key.objects.using(using).filter(pk__in=by_key).values_list("pk", "written_at")

@@ -31,7 +31,7 @@ MAX_PAGES_PER_LIMIT = 10
 MAX_PAGES_PER_QUEUE = 50
 
 #: How many of a lane's first jobs are searched to find one whose job name isn't paused.
-MAX_JOBS_PAST_PAUSED = 200
+MAX_PAUSED_JOBS_SKIPPED = 200
 
 #: If there are too many lanes to list, the lanes of this many longest-running jobs are added to the sample.
 LONGEST_RUNNING_SAMPLE = 20
@@ -78,21 +78,23 @@ class LaneWait:
 
 def find_longest_waits(at: datetime, paused: Pauses, *, using: str) -> list[LaneWait]:
     """Return the longest wait per queue, limit and cause, the longest first. Paused jobs are ignored."""
-    stopped = cache(partial(_stopped_lanes, using))
+    stopped = cache(partial(_lanes_with_zero_concurrency, using))
     heads = [
         (queue, head)
         for queue in queues_with_waiting_jobs(using)
         if queue not in paused.queues
-        for head in limits.read_lane_heads(queue, _sample_lanes(queue, stopped, using), at, using=using)
+        for head in limits.read_first_job_per_lane(
+            queue, _sample_lanes(queue, stopped, using), at, using=using
+        )
     ]
     if held := [(queue, head) for queue, head in heads if head.name in paused.names]:
-        by_job = limits.limits_of_jobs(using=using)
+        by_job = limits.limits_by_job_name(using=using)
         shared = {limit for name, used in by_job.items() if name not in paused.names for limit in used}
         heads = [(queue, head) for queue, head in heads if head.name not in paused.names]
         for queue, head in held:
             if limit_of(head.lane) in shared:
                 heads += ((queue, each) for each in _first_unpaused_job(queue, head, paused, at, using))
-    return _longest_waits_of_heads(heads, at, using)
+    return _longest_waits_of_first_jobs(heads, at, using)
 
 
 def _first_unpaused_job(
@@ -101,7 +103,7 @@ def _first_unpaused_job(
     """Return the lane's first job whose name isn't paused, if it is due and near the front of the lane."""
     jobs = jobs_in_lane(queue, head.lane, using)
     first = jobs.values_list("pk", "name", "due_at")
-    found = (each for each in first[:MAX_JOBS_PAST_PAUSED] if each[1] not in paused.names)
+    found = (each for each in first[:MAX_PAUSED_JOBS_SKIPPED] if each[1] not in paused.names)
     return [
         LaneHead(head.lane, pk, name, to_utc(due_at))
         for pk, name, due_at in islice(found, 1)
@@ -111,16 +113,18 @@ def _first_unpaused_job(
 
 def wait_of_lane(queue: str, lane: str, at: datetime, *, using: str) -> list[LaneWait]:
     """Return the wait of one lane's first job, if it has one."""
-    return _longest_waits_of_heads(
-        [(queue, head) for head in limits.read_lane_heads(queue, [lane], at, using=using)], at, using
+    return _longest_waits_of_first_jobs(
+        [(queue, head) for head in limits.read_first_job_per_lane(queue, [lane], at, using=using)], at, using
     )
 
 
-def _longest_waits_of_heads(heads: list[tuple[str, LaneHead]], at: datetime, using: str) -> list[LaneWait]:
+def _longest_waits_of_first_jobs(
+    heads: list[tuple[str, LaneHead]], at: datetime, using: str
+) -> list[LaneWait]:
     if not heads:
         return []
-    gates = limits.gates_of_jobs([(head.lane, head.name) for _, head in heads], at, using=using)
-    free_places = _free_places_by_limit(
+    gates = limits.limit_states_for_jobs([(head.lane, head.name) for _, head in heads], at, using=using)
+    free_places = _spare_concurrency_by_limit(
         gate for by_limit in gates.values() for gate in by_limit.values() if gate
     )
     free_slots = _free_slots({queue for queue, _ in heads}, at, using)
@@ -128,7 +132,7 @@ def _longest_waits_of_heads(heads: list[tuple[str, LaneHead]], at: datetime, usi
     for queue, head in sorted(heads, key=lambda each: each[1].due_at):
         job_gates = [gate for gate in gates[head.lane, head.name].values() if gate]
         cause, gate = next(
-            _possible_causes(job_gates, free_places, free_slots.get(queue)), (WaitCause.WORKERS, None)
+            _possible_wait_causes(job_gates, free_places, free_slots.get(queue)), (WaitCause.WORKERS, None)
         )
         name = gate.name if gate else head.lane.removesuffix("/")
         age = seconds_between(head.due_at, at)
@@ -142,13 +146,13 @@ def _longest_waits_of_heads(heads: list[tuple[str, LaneHead]], at: datetime, usi
             closed_until=gate.row.closed_until if gate and gate.closed_for > 0 else None,
             stands_still=gate is not None
             and cause is WaitCause.FULL
-            and not stalls.is_gate_moving(gate, queue, age),
+            and not stalls.is_limit_progressing(gate, queue, age),
         )
         longest.setdefault((queue, wait.limit, cause, wait.stands_still), wait)
     return list(longest.values())
 
 
-def add_lane_ages(ages: dict[str, float], waits: Iterable[LaneWait]) -> dict[str, float]:
+def merge_lane_waits_into_due_ages(ages: dict[str, float], waits: Iterable[LaneWait]) -> dict[str, float]:
     """Return each queue's oldest due age, including the lane waits that only lack a worker."""
     ages = dict(ages)
     for wait in waits:
@@ -182,12 +186,12 @@ def _sample_lanes(queue: str, read_stopped_lanes: Callable[[], list[str]], using
     return list(dict.fromkeys(found))
 
 
-def _stopped_lanes(using: str) -> list[str]:
+def _lanes_with_zero_concurrency(using: str) -> list[str]:
     rows = Limit.objects.using(using).filter(set_at_once=0, pk__contains="/")
     return list(rows.values_list("pk", flat=True)[:PAGE_SIZE])
 
 
-def _free_places_by_limit(gates: Iterable[Gate]) -> Counter[str]:
+def _spare_concurrency_by_limit(gates: Iterable[Gate]) -> Counter[str]:
     """Return how many more jobs each limit would let run, summed over the tenants that have waiting jobs."""
     free_places = Counter[str]()
     for gate in {gate.row.key: gate for gate in gates}.values():
@@ -206,7 +210,7 @@ def _free_slots(queues: set[str], at: datetime, using: str) -> dict[str, int]:
     }
 
 
-def _possible_causes(
+def _possible_wait_causes(
     gates: list[Gate], free_places: Counter[str], free_slots: int | None
 ) -> Iterator[tuple[WaitCause, Gate]]:
     """Yield each limit that may cause a job's wait, with the kind of cause, the most certain first.
@@ -226,19 +230,19 @@ def _possible_causes(
     # can't be the cause, so blame a limit that was recently closed, out of starts or full.
     if free_slots:
         yield from ((WaitCause.CLOSED, gate) for gate in gates if gate.closed_for > -GATE_MARGIN_SECONDS)
-        yield from ((WaitCause.PACE, gate) for gate in gates if _was_out_of_starts(gate))
-        in_use = (gate for gate in gates if _has_places_in_use(gate))
+        yield from ((WaitCause.PACE, gate) for gate in gates if _was_rate_recently_exhausted(gate))
+        in_use = (gate for gate in gates if _has_running_or_recent_jobs(gate))
         yield from (
             (WaitCause.FULL, gate) for gate in in_use if free_places[limit_of(gate.row.key)] <= free_slots
         )
 
 
-def _was_out_of_starts(gate: Gate) -> bool:
+def _was_rate_recently_exhausted(gate: Gate) -> bool:
     """Whether a rate limit allowed no further start until recently, because its last start used it up."""
     rate, idle = gate.numbers.rate, seconds_between(gate.row.spent_at, gate.at)
     return bool(rate) and gate.row.spent > gate.numbers.burst - 1 + max(0.0, idle - RECENT_USE_SECONDS) * rate
 
 
-def _has_places_in_use(gate: Gate) -> bool:
+def _has_running_or_recent_jobs(gate: Gate) -> bool:
     since = gate.at.timestamp() - RECENT_USE_SECONDS
     return bool(gate.numbers.at_once) and any(each.held or each.fence / 1e6 > since for each in gate.places)

@@ -25,7 +25,7 @@ MAX_COUNTED_AHEAD = 1000
 
 #: The current state of each limit that a job must pass, by the limit's name. The value is None if no worker
 #: has declared the limit.
-type Gates = dict[str, Gate | None]
+type LimitStates = dict[str, Gate | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +58,7 @@ def waiting_lanes(*, using: str) -> list[tuple[str, str, int]]:
     return sorted(((lane, queue, count) for queue, lane, count in rows), key=lambda row: (-row[2], row))
 
 
-def gates_by_lane(lanes: Collection[str], at: datetime, *, using: str) -> dict[str, Gate]:
+def limit_state_by_lane(lanes: Collection[str], at: datetime, *, using: str) -> dict[str, Gate]:
     """Return the current state of each lane's limit, by lane. Lanes of undeclared limits are left out."""
     found: dict[str, Gate] = {}
     for batch in batched(lanes, 500):
@@ -66,7 +66,7 @@ def gates_by_lane(lanes: Collection[str], at: datetime, *, using: str) -> dict[s
     return found
 
 
-def limits_of_jobs(*, using: str) -> dict[str, list[str]]:
+def limits_by_job_name(*, using: str) -> dict[str, list[str]]:
     """Return the limits of each job name, as declared by the most recently started workers."""
     found = defaultdict[str, list[str]](list)
     for row in Limit.objects.using(using).filter(jobs__isnull=False).only("jobs").readable().order_by("pk"):
@@ -75,18 +75,18 @@ def limits_of_jobs(*, using: str) -> dict[str, list[str]]:
     return dict(found)
 
 
-def gates_of_jobs(
+def limit_states_for_jobs(
     jobs: Collection[tuple[str, str]], at: datetime, *, using: str
-) -> dict[tuple[str, str], Gates]:
+) -> dict[tuple[str, str], LimitStates]:
     """Return the current state of the limits that jobs must pass, for each (lane, job name) pair.
 
     If no worker has declared limits for a job name, only the limit that the lane belongs to is returned.
     """
-    declared, lanes_by_job = limits_of_jobs(using=using), {}
+    declared, lanes_by_job = limits_by_job_name(using=using), {}
     for lane, name in jobs:
         names = sorted(declared.get(name, [limit_of(lane)]), key=lambda each: each != limit_of(lane))
         lanes_by_job[lane, name] = [lane_of(each, tenant_of(lane)) for each in names]
-    found = gates_by_lane(
+    found = limit_state_by_lane(
         {each for job_lanes in lanes_by_job.values() for each in job_lanes}, at, using=using
     )
     return {
@@ -95,7 +95,9 @@ def gates_of_jobs(
     }
 
 
-def gates_of_lanes(lanes: Sequence[tuple[str, str, int]], at: datetime, *, using: str) -> list[Gates]:
+def limit_states_for_lanes(
+    lanes: Sequence[tuple[str, str, int]], at: datetime, *, using: str
+) -> list[LimitStates]:
     """Return the state of the limits that each lane's first job must pass, for ``waiting_lanes`` results."""
     by_queue = defaultdict[str, list[str]](list)
     for lane, queue, _ in lanes:
@@ -103,14 +105,14 @@ def gates_of_lanes(lanes: Sequence[tuple[str, str, int]], at: datetime, *, using
     names = {
         (head.lane, queue): head.name
         for queue, queue_lanes in by_queue.items()
-        for head in read_lane_heads(queue, queue_lanes, at, using=using)
+        for head in read_first_job_per_lane(queue, queue_lanes, at, using=using)
     }
     jobs = [(lane, names.get((lane, queue), "")) for lane, queue, _ in lanes]
-    found = gates_of_jobs(jobs, at, using=using) if jobs else {}
+    found = limit_states_for_jobs(jobs, at, using=using) if jobs else {}
     return [found[job] for job in jobs]
 
 
-def waiting_by_limit(at: datetime, *, using: str) -> dict[str, list[tuple[str, str, int]]]:
+def waiting_lanes_by_limit(at: datetime, *, using: str) -> dict[str, list[tuple[str, str, int]]]:
     """Return the result of ``waiting_lanes``, grouped by each limit that the jobs must pass.
 
     To save queries, the jobs in all of a limit's lanes in one queue are assumed to pass the same limits as
@@ -118,34 +120,36 @@ def waiting_by_limit(at: datetime, *, using: str) -> dict[str, list[tuple[str, s
     """
     lanes, found = waiting_lanes(using=using), defaultdict[str, list[tuple[str, str, int]]](list)
     longest = {(limit_of(lane), queue): (lane, queue, count) for lane, queue, count in reversed(lanes)}
-    passed = dict(zip(longest, gates_of_lanes(list(longest.values()), at, using=using), strict=True))
+    passed = dict(zip(longest, limit_states_for_lanes(list(longest.values()), at, using=using), strict=True))
     for lane, queue, count in lanes:
         for limit in passed[limit_of(lane), queue]:
             found[limit].append((lane, queue, count))
     return dict(found)
 
 
-def read_lane_heads(queue: str, lanes: Sequence[str], at: datetime, *, using: str) -> list[LaneHead]:
+def read_first_job_per_lane(queue: str, lanes: Sequence[str], at: datetime, *, using: str) -> list[LaneHead]:
     """Return the next job of each lane that has one."""
     try:
-        return get_engine(using).read_heads(queue, lanes, {}, using=using, now=at) if lanes else []
+        return get_engine(using).read_lane_heads(queue, lanes, {}, using=using, now=at) if lanes else []
     except Exception as error:  # this is raw SQL, so unreadable rows aren't skipped automatically
         if not is_unreadable_error(error):
             raise
         return []
 
 
-def tightest_gate(gates: Iterable[Gate | None]) -> Gate | None:
+def pick_blocking_limit(gates: Iterable[Gate | None]) -> Gate | None:
     """Return the first gate that would not let a job start now, or else simply the first gate."""
-    return min(filter(None, gates), key=lambda gate: gate.room(1), default=None)
+    return min(filter(None, gates), key=lambda gate: gate.allowed_starts(1), default=None)
 
 
 def lane_statuses(lanes: list[tuple[str, str, int]], at: datetime, *, using: str) -> list[LaneStatus]:
     """Return a ``LaneStatus`` for each of these results of ``waiting_lanes``."""
     result = []
-    for (lane, queue, count), lane_gates in zip(lanes, gates_of_lanes(lanes, at, using=using), strict=True):
+    for (lane, queue, count), lane_gates in zip(
+        lanes, limit_states_for_lanes(lanes, at, using=using), strict=True
+    ):
         values: dict[str, Any] = {}
-        if gate := tightest_gate(lane_gates.values()):
+        if gate := pick_blocking_limit(lane_gates.values()):
             values = gate.numbers._asdict() | {"limit": limit_of(gate.row.key)}
             values["running"] = None if gate.numbers.at_once is None else gate.held
             values["closed_until"] = gate.row.closed_until if gate.closed_for > 0 else None
@@ -153,13 +157,13 @@ def lane_statuses(lanes: list[tuple[str, str, int]], at: datetime, *, using: str
     return result
 
 
-def held_places(*, using: str) -> QuerySet[Place]:
+def places_of_running_jobs(*, using: str) -> QuerySet[Place]:
     """Return the ``Place`` rows by which running jobs count against their limits, the oldest first."""
     places = Place.objects.using(using).alias(state=Place.holder_state())
     return places.filter(state=RUNNING).order_by("fence")
 
 
-def why_gate_is_shut(limit: str, gate: Gate | None) -> Iterator[Reason]:
+def explain_closed_limit(limit: str, gate: Gate | None) -> Iterator[Reason]:
     """Yield a reason if a limit is undeclared, stopped, closed, or has used up its rate."""
     if gate is None:
         yield build_reason("limit-unknown", limit=limit)
@@ -171,13 +175,13 @@ def why_gate_is_shut(limit: str, gate: Gate | None) -> Iterator[Reason]:
         yield build_reason(wording, until=until, limit=gate.row.key, slowed=slowed, seconds=gate.opens_in)
 
 
-def why_in_lane(job: Job, at: datetime, *, using: str) -> Iterator[Reason]:
+def explain_wait_under_limits(job: Job, at: datetime, *, using: str) -> Iterator[Reason]:
     """Yield the reasons that name the limits blocking a job, and the number of jobs ahead in its lane."""
     lane = job.lane or ""
-    for limit, gate in gates_of_jobs([(lane, job.name)], at, using=using)[lane, job.name].items():
-        yield from why_gate_is_shut(limit, gate)
+    for limit, gate in limit_states_for_jobs([(lane, job.name)], at, using=using)[lane, job.name].items():
+        yield from explain_closed_limit(limit, gate)
         if gate and gate.numbers.at_once and gate.held >= gate.numbers.at_once:
-            for place in held_places(using=using).filter(gate=gate.row.key)[:1]:
+            for place in places_of_running_jobs(using=using).filter(gate=gate.row.key)[:1]:
                 seconds = max(0.0, at.timestamp() - place.fence / 1e6)
                 yield build_reason(
                     "limit-full", limit=gate.row.key, count=gate.held, job=str(place.job_id), seconds=seconds

@@ -55,7 +55,7 @@ from django_backwave.store.latches.queries import WAITS_FOR_OTHER_JOBS
 from django_backwave.store.limits.lanes import queues_with_waiting_jobs
 from django_backwave.store.operate.pause import Pauses, read_pauses
 from django_backwave.store.reads import lookups, tally
-from django_backwave.store.reads.failures import last_error_path
+from django_backwave.store.reads.failures import last_error_class_subquery
 from django_backwave.store.reads.queues import MAX_COUNT, BoundedCount, count_up_to
 
 logger = get_logger("monitoring")
@@ -127,7 +127,7 @@ class Metrics:
         """The database's time."""
         return clock.read(self.using, self._now)
 
-    def is_database(self, alias: str) -> bool:
+    def is_same_database(self, alias: str) -> bool:
         """Whether an alias names this database."""
         return alias in connections and database_identity(alias) == database_identity(self.using)
 
@@ -209,7 +209,7 @@ class Metrics:
         return list(started.only("name", "worker", "attempt", "unstarted", "started_at", "progress")[:most])
 
     @cached_property
-    def movement(self) -> StallDetector:
+    def stall_detector(self) -> StallDetector:
         """The detector that tells whether queues and running jobs are making progress."""
         return StallDetector(self.at, self.using)
 
@@ -221,15 +221,15 @@ class Metrics:
         return read_pauses(names_of=discovery.name_and_aliases, using=self.using)
 
     @cached_property
-    def queue_heads(self) -> dict[str, tuple[float, list[int]]]:
+    def ready_queues(self) -> dict[str, tuple[float, list[int]]]:
         """For each queue with ready jobs: the seconds since its oldest job came due, and its priorities."""
-        return backlog.read_queue_heads(self.at, using=self.using)
+        return backlog.read_queue_due_ages(self.at, using=self.using)
 
     @cached_property
-    def _unpaused_ready_ages(self) -> dict[str, float | None]:
+    def _unpaused_due_ages(self) -> dict[str, float | None]:
         due = {
             queue: age
-            for queue, (age, _) in self.queue_heads.items()
+            for queue, (age, _) in self.ready_queues.items()
             if age >= 0 and queue not in self.paused.queues
         }
         return {
@@ -244,7 +244,7 @@ class Metrics:
         read, and all that were read are paused.
         """
         found, is_all = [-1.0], True
-        for priority in self.queue_heads[queue][1]:
+        for priority in self.ready_queues[queue][1]:
             jobs = ready_jobs(self.using).filter(queue=queue, priority=priority, due_at__lte=self.at)
             dues = jobs.order_by(timestamp_order("due_at")).values_list("due_at", flat=True)
             end = next(iter(dues[MAX_COUNT : MAX_COUNT + 1]), None)
@@ -256,50 +256,54 @@ class Metrics:
     @cached_property
     def due_ages(self) -> dict[str, float]:
         """The seconds that each queue's oldest due job has waited, ignoring jobs behind a pause or limit."""
-        ages = {
-            queue: age for queue, age in self._unpaused_ready_ages.items() if age is not None and age >= 0
-        }
+        ages = {queue: age for queue, age in self._unpaused_due_ages.items() if age is not None and age >= 0}
         paused = self.paused
         free = (
             each
-            for each in self.postponed_jobs
+            for each in self.released_routable_jobs
             if each.queue not in paused.queues and each.name not in paused.names
         )
-        return lane_waits.add_lane_ages(_add_postponed_ages(ages, free), self.lane_waits)
+        return lane_waits.merge_lane_waits_into_due_ages(
+            _merge_released_job_ages(ages, free), self.lane_waits
+        )
 
     @cached_property
     def due_ages_with_paused(self) -> dict[str, float]:
         """The seconds that each queue's oldest due job has waited, including jobs that are paused."""
-        ages = {queue: age for queue, (age, _) in self.queue_heads.items() if age >= 0}
-        return lane_waits.add_lane_ages(_add_postponed_ages(ages, self.postponed_jobs), self.lane_waits)
+        ages = {queue: age for queue, (age, _) in self.ready_queues.items() if age >= 0}
+        return lane_waits.merge_lane_waits_into_due_ages(
+            _merge_released_job_ages(ages, self.released_routable_jobs), self.lane_waits
+        )
 
     @cached_property
     def lane_waits(self) -> list[LaneWait]:
         """The longest waits in lanes, for each queue, limit and cause."""
         return (
             lane_waits.find_longest_waits(self.at, self.paused, using=self.using)
-            if self.limited_queues
+            if self.queues_with_lanes
             else []
         )
 
     @cached_property
-    def handed_back(self) -> list[unroutable.HandedBackJob]:
+    def oldest_released_jobs(self) -> list[unroutable.ReleasedJob]:
         """For each queue and job name, the job that workers have kept returning to the queue for longest."""
-        return unroutable.find_oldest_handed_back(
-            self.queue_heads, self.limited_queues, self.at, using=self.using
+        return unroutable.find_oldest_released_jobs(
+            self.ready_queues, self.queues_with_lanes, self.at, using=self.using
         )
 
     @property
-    def postponed_jobs(self) -> list[unroutable.HandedBackJob]:
+    def released_routable_jobs(self) -> list[unroutable.ReleasedJob]:
         """The jobs that workers keep returning to the queue, except unroutable ones. They count as late."""
-        return [each for each in self.handed_back if not each.is_unroutable]
+        return [each for each in self.oldest_released_jobs if not each.is_unroutable]
 
     @property
-    def queues_filled_with_paused(self) -> list[str]:
+    def queues_full_of_paused_jobs(self) -> list[str]:
         """The queues with so many paused jobs at their front that no unpaused job was found."""
-        return [queue for queue, age in self._unpaused_ready_ages.items() if age is None]
+        return [queue for queue, age in self._unpaused_due_ages.items() if age is None]
 
-    def first_jobs(self, queue: str, *, most: int = MAX_ROWS_READ, backwards: bool = False) -> list[Any]:
+    def first_ready_jobs(
+        self, queue: str, *, most: int = MAX_ROWS_READ, backwards: bool = False
+    ) -> list[Any]:
         """Return the first ``most`` ready jobs of each priority in a queue, sorted by due time.
 
         With ``backwards``, take the last jobs of each priority instead.
@@ -307,29 +311,29 @@ class Metrics:
         ready = ready_jobs(self.using).filter(queue=queue)
         ready = ready.order_by(timestamp_order("due_at", descending=backwards))
         rows = ready.values_list("id", "name", "due_at", "failures", named=True)
-        _, priorities = self.queue_heads.get(queue, (0, []))
+        _, priorities = self.ready_queues.get(queue, (0, []))
         by_priority = (rows.filter(priority=each)[:most] for each in priorities)
         return sorted(chain.from_iterable(by_priority), key=lambda job: job.due_at)
 
     @cached_property
-    def limited_jobs(self) -> Readable[Job]:
+    def jobs_waiting_in_lanes(self) -> Readable[Job]:
         """The jobs that wait under a limit, sorted by queue and lane so that queries use their index."""
         return waiting_jobs(self.using).filter(lane__gt="").order_by("queue", "lane")
 
     @cached_property
-    def _limited_names(self) -> set[tuple[str, str]]:
-        return set(backlog.sample_names(self.limited_jobs, self._bounds.names))
+    def _job_names_waiting_in_lanes(self) -> set[tuple[str, str]]:
+        return set(backlog.sample_job_names(self.jobs_waiting_in_lanes, self._bounds.names))
 
     @cached_property
-    def limited_queues(self) -> set[str]:
+    def queues_with_lanes(self) -> set[str]:
         """The queues that have jobs waiting under a limit."""
-        return {queue for queue, _ in self._limited_names}
+        return {queue for queue, _ in self._job_names_waiting_in_lanes}
 
     @cached_property
-    def waiting_names(self) -> set[tuple[str, str]]:
+    def waiting_job_names(self) -> set[tuple[str, str]]:
         """The (queue, job name) pairs in a sample of each queue's ready jobs and jobs behind a limit."""
         ready = ready_jobs(self.using).order_by("queue", "priority", "due_at")
-        return {*backlog.sample_names(ready, self._bounds.names), *self._limited_names}
+        return {*backlog.sample_job_names(ready, self._bounds.names), *self._job_names_waiting_in_lanes}
 
     @cached_property
     def _waiting_queues(self) -> set[str]:
@@ -343,7 +347,7 @@ class Metrics:
         """
         dead = {queue for counts in self.dead.values() for queue in counts.by_queue}
         known = {
-            *self.queue_heads,
+            *self.ready_queues,
             *self._waiting_queues,
             *self.running,
             *self.paused.queues,
@@ -372,8 +376,8 @@ class Metrics:
 
     def _count_backlog(self, queue: str, most_due: int) -> Backlog:
         found, bounds = Backlog(), self._bounds
-        if queue in self.queue_heads:
-            priorities = self.queue_heads[queue][1]
+        if queue in self.ready_queues:
+            priorities = self.ready_queues[queue][1]
             found = backlog.count_ready_jobs(
                 queue, priorities, self.at, most_due=most_due, most_later=bounds.later, using=self.using
             )
@@ -381,29 +385,29 @@ class Metrics:
             after = count_up_to(
                 waiting_jobs(self.using).filter(WAITS_FOR_OTHER_JOBS, queue=queue), bounds.waiting
             )
-            limited = count_up_to(self.limited_jobs.filter(queue=queue), bounds.waiting)
+            limited = count_up_to(self.jobs_waiting_in_lanes.filter(queue=queue), bounds.waiting)
             found = found._replace(
                 limited=limited,
                 after=after,
-                held=self.held_by_failures.for_queue(queue) if after else BoundedCount(),
+                held=self.behind_failed_parents.for_queue(queue) if after else BoundedCount(),
             )
         return found
 
     # Jobs that wait for other jobs.
 
     @cached_property
-    def held_by_failures(self) -> QueueCounts:
+    def behind_failed_parents(self) -> QueueCounts:
         """The number of jobs per queue that wait for a failed parent."""
         if not self._waiting_queues:
             return QueueCounts(Counter())
-        return stuck_children.count_held_jobs(most=self._bounds.waiting, using=self.using)
+        return stuck_children.count_jobs_behind_failures(most=self._bounds.waiting, using=self.using)
 
     @cached_property
-    def forgotten_children(self) -> stuck_children.ForgottenChildren:
+    def stuck_child_jobs(self) -> stuck_children.StuckChildJobs:
         """The jobs that still wait, although their parents have ended or are gone."""
         if not self._waiting_queues:
-            return stuck_children.ForgottenChildren([], {})
-        return stuck_children.find_forgotten_children(self.at, most=self._bounds.children, using=self.using)
+            return stuck_children.StuckChildJobs([], {})
+        return stuck_children.find_stuck_child_jobs(self.at, most=self._bounds.children, using=self.using)
 
     @cached_property
     def key_waits(self) -> list[KeyWait]:
@@ -427,7 +431,7 @@ class Metrics:
     def schedules(self, declared: Callable[[], Mapping[str, ScheduleRule]]) -> list[Status]:
         """Return the most urgent schedules. ``declared`` returns the rules that this code declares."""
         if self._schedules is None:
-            self._schedules = StatusReader(declared(), using=self.using, now=self.at).most_urgent()
+            self._schedules = StatusReader(declared(), using=self.using, now=self.at).most_urgent_statuses()
         return self._schedules
 
     @cached_property
@@ -439,16 +443,18 @@ class Metrics:
     def undelivered(self) -> messages.OldestUnsent | None:
         """The oldest job that this database's outbox has not delivered, unless delivery is paused."""
         is_delivering = (
-            OUTBOX in self.queue_heads
+            OUTBOX in self.ready_queues
             and OUTBOX not in self.paused.queues
             and DELIVER not in self.paused.names
         )
-        return messages.oldest_job(OUTBOX, DELIVER, self.at, using=self.using) if is_delivering else None
+        return (
+            messages.oldest_ready_job(OUTBOX, DELIVER, self.at, using=self.using) if is_delivering else None
+        )
 
     @cached_property
     def unsent(self) -> messages.OldestUnsent | None:
         """The oldest message that RabbitMQ has not taken, unless messages are paused."""
-        may_have_messages = MESSAGES in self.queue_heads or conf.value("RABBITMQ") is not None
+        may_have_messages = MESSAGES in self.ready_queues or conf.value("RABBITMQ") is not None
         is_paused = MESSAGES in self.paused.queues
         return (
             messages.oldest_unsent(self.at, using=self.using) if may_have_messages and not is_paused else None
@@ -467,14 +473,16 @@ class Metrics:
         found = defaultdict(list)
         for state in sorted(GIVEN_UP):
             jobs = self._newest_jobs_in_state(state)
-            for job_id, name, path in jobs.values_list("pk", "name", last_error_path())[:MAX_ROWS_READ]:
+            for job_id, name, path in jobs.values_list("pk", "name", last_error_class_subquery())[
+                :MAX_ROWS_READ
+            ]:
                 found[name, None if state is JobState.QUARANTINED else short_class_name(path or "")].append(
                     job_id
                 )
         return dict(found)
 
     @cached_property
-    def has_more_dead(self) -> bool:
+    def has_more_dead_letters(self) -> bool:
         """Whether ``dead_by_error`` may be incomplete."""
         return sum(map(len, self.dead_by_error.values())) >= MAX_ROWS_READ
 
@@ -507,7 +515,9 @@ class Metrics:
         return Job.objects.using(self.using).filter(state=state.value).order_by("-finished_at")
 
 
-def _add_postponed_ages(ages: dict[str, float], jobs: Iterable[unroutable.HandedBackJob]) -> dict[str, float]:
+def _merge_released_job_ages(
+    ages: dict[str, float], jobs: Iterable[unroutable.ReleasedJob]
+) -> dict[str, float]:
     for job in jobs:
         ages[job.queue] = max(job.age, ages.get(job.queue, 0.0))
     return ages

@@ -25,7 +25,7 @@ from django_backwave.store.reads import lookups
 from django_backwave.store.reads.queues import BoundedCount
 
 
-class _IndexRange(NamedTuple):
+class _ReadyJobSample(NamedTuple):
     """A sorted queryset of ready jobs, the number of them to examine, and the phases that they can be in."""
 
     jobs: QuerySet[Job]
@@ -40,10 +40,10 @@ def due_condition(phase: ReadyPhase, now: datetime) -> Q:
 
 def retry_condition(phase: ReadyPhase) -> Q:
     """Return the filter that separates retrying jobs from scheduled ones. No index supports it."""
-    return Q() if phase is ReadyPhase.DUE else Q(Exact(_later_phase_expression(), phase.value))
+    return Q() if phase is ReadyPhase.DUE else Q(Exact(_retrying_or_scheduled_case(), phase.value))
 
 
-def _later_phase_expression() -> Case:
+def _retrying_or_scheduled_case() -> Case:
     """Return the SQL expression for the phase of a ready job that is not due."""
     last_attempt = Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt"))
     outcome = Coalesce(Subquery(last_attempt.values("outcome")), Value(""), output_field=CharField())
@@ -58,7 +58,9 @@ def _later_phase_expression() -> Case:
 
 
 def _phase_expression(now: datetime) -> Case:
-    return Case(When(due_at__lte=now, then=Value(ReadyPhase.DUE.value)), default=_later_phase_expression())
+    return Case(
+        When(due_at__lte=now, then=Value(ReadyPhase.DUE.value)), default=_retrying_or_scheduled_case()
+    )
 
 
 def phases_of(jobs: Collection[Job], *, using: str, now: datetime | None = None) -> dict[UUID, ReadyPhase]:
@@ -81,7 +83,7 @@ def count_phases(limited_to: QuerySet[Job] | None, *, using: str) -> dict[ReadyP
     now = clock.read(using)
     ranges = _build_ready_job_samples(now, is_limited=limited_to is not None, using=using)
     examined, counts = Counter[int](), Counter[str]()
-    for position, phase, count in _count_ranges(ranges, now, limited_to, using=using):
+    for position, phase, count in _count_phases_in_samples(ranges, now, limited_to, using=using):
         examined[position] += count
         counts[phase] += count
     cut_off = [each for position, each in enumerate(ranges) if examined[position] > each.limit]
@@ -94,28 +96,28 @@ def count_phases(limited_to: QuerySet[Job] | None, *, using: str) -> dict[ReadyP
     }
 
 
-def _build_ready_job_samples(now: datetime, *, is_limited: bool, using: str) -> list[_IndexRange]:
+def _build_ready_job_samples(now: datetime, *, is_limited: bool, using: str) -> list[_ReadyJobSample]:
     """Return two samples per queue and priority: its due jobs, and its later jobs.
 
     Each sample has its own row limit, so that one large backlog doesn't keep other jobs from being counted.
     """
     pairs = lookups.ready_queue_priorities(limit=job_list.MAX_QUEUE_PRIORITY_PAIRS + 1, using=using)
     if len(pairs) > job_list.MAX_QUEUE_PRIORITY_PAIRS:
-        return [_IndexRange(ready_jobs(using).order_by("queue"), job_list.MAX_SCANNED, tuple(ReadyPhase))]
+        return [_ReadyJobSample(ready_jobs(using).order_by("queue"), job_list.MAX_SCANNED, tuple(ReadyPhase))]
     ranges = []
     for queue, priority in pairs:
         jobs = ready_jobs(using).filter(queue=queue, priority=priority).order_by("due_at")
         share = max(job_list.MAX_COUNTED, job_list.MAX_SCANNED // len(pairs))
         most_due = share if is_limited else job_list.MAX_COUNTED
         ranges += [
-            _IndexRange(jobs.filter(due_at__lte=now), most_due, (ReadyPhase.DUE,)),
-            _IndexRange(jobs.filter(due_at__gt=now), share, (ReadyPhase.RETRYING, ReadyPhase.SCHEDULED)),
+            _ReadyJobSample(jobs.filter(due_at__lte=now), most_due, (ReadyPhase.DUE,)),
+            _ReadyJobSample(jobs.filter(due_at__gt=now), share, (ReadyPhase.RETRYING, ReadyPhase.SCHEDULED)),
         ]
     return ranges
 
 
-def _count_ranges(
-    ranges: Sequence[_IndexRange], now: datetime, limited_to: QuerySet[Job] | None, *, using: str
+def _count_phases_in_samples(
+    ranges: Sequence[_ReadyJobSample], now: datetime, limited_to: QuerySet[Job] | None, *, using: str
 ) -> list[tuple[int, str, int]]:
     """Return (index in ``ranges``, phase, count) rows. Jobs outside ``limited_to`` get the phase ""."""
     if not ranges:

@@ -37,7 +37,7 @@ class StallDetector:
         self._at, self._using = at, using
         self._work_by_threshold: dict[float, dict[str, tally.RunStats]] = {}
 
-    def is_queue_moving(self, queue: str, waited: float, *, only_successes: bool = False) -> bool:
+    def is_queue_progressing(self, queue: str, waited: float, *, only_successes: bool = False) -> bool:
         """Whether a queue makes progress, or only waits because ``--strict`` workers prefer another queue.
 
         With ``only_successes``, only jobs that succeed count as progress. Use it for queues whose jobs keep
@@ -45,32 +45,32 @@ class StallDetector:
         """
         if waited <= conf.threshold("max_standstill", queue):
             return True
-        if work := self._recent_work(queue):
+        if work := self._recent_attempt_stats(queue):
             return bool(work.done) or not only_successes
-        return (not only_successes and self._are_slots_moving(queue)) or self.queue_preferred_to(
-            queue
-        ) is not None
+        return (
+            not only_successes and self._are_running_jobs_progressing(queue)
+        ) or self.find_preferred_queue(queue) is not None
 
-    def is_gate_moving(self, gate: Gate, queue: str, waited: float) -> bool:
+    def is_limit_progressing(self, gate: Gate, queue: str, waited: float) -> bool:
         """Whether a job has recently started under a limit, or the limit's running jobs make progress."""
         most = conf.threshold("max_standstill", queue)
         if waited <= most or any(self._at.timestamp() - each.fence / 1e6 <= most for each in gate.places):
             return True
         holders = [job_id for job_id in self._job_ids_by_gate[gate.row.key] if job_id in self._running]
-        return self._are_most_moving(holders, queue)
+        return self._are_most_jobs_progressing(holders, queue)
 
-    def is_job_moving(self, job_id: UUID, queue: str) -> bool:
+    def is_job_progressing(self, job_id: UUID, queue: str) -> bool:
         """Whether a job is running and not stalled."""
-        return job_id in self._running and self._are_most_moving([job_id], queue)
+        return job_id in self._running and self._are_most_jobs_progressing([job_id], queue)
 
-    def is_blocker_moving(self, job_id: UUID, queue: str, waited: float) -> bool:
+    def is_blocking_job_progressing(self, job_id: UUID, queue: str, waited: float) -> bool:
         """Whether a wait behind an earlier job of the same key or sequence is short, or that job isn't hung.
 
         An earlier job that isn't running counts as making progress, because other rules report late jobs.
         """
         return waited <= conf.threshold("max_standstill", queue) or job_id not in self._hung_job_ids
 
-    def queue_preferred_to(self, queue: str) -> str | None:
+    def find_preferred_queue(self, queue: str) -> str | None:
         """Return a busy queue that this queue's workers serve first because of ``--strict``, or None.
 
         The result is None unless all workers of this queue are strict and put some other queue first.
@@ -78,20 +78,20 @@ class StallDetector:
         serving = [worker for worker in self._workers if worker.serves(queue)]
         if not serving or not all(worker.queues_before(queue) for worker in serving):
             return None
-        preferred = (self._queue_preferred_by(worker, queue) for worker in serving)
+        preferred = (self._find_busy_earlier_queue(worker, queue) for worker in serving)
         return None if self._are_workers_blocked(serving, queue) else next(filter(None, preferred), None)
 
     @cached_property
-    def stalled(self) -> set[UUID]:
+    def stalled_job_ids(self) -> set[UUID]:
         """The ids of the running jobs that have shown no progress for their queue's ``max_standstill``."""
         return {job.pk for job in self._running.values() if self._is_stalled(job.pk, job.queue)}
 
     @cached_property
     def _hung_job_ids(self) -> set[UUID]:
         """The ids of the stalled jobs that have no timeout, and so may never end."""
-        return {job_id for job_id in self.stalled if not self._running[job_id].timeout_seconds}
+        return {job_id for job_id in self.stalled_job_ids if not self._running[job_id].timeout_seconds}
 
-    def _recent_work(self, queue: str) -> tally.RunStats | None:
+    def _recent_attempt_stats(self, queue: str) -> tally.RunStats | None:
         """Return statistics of the queue's attempts that ended within its ``max_standstill``, or None."""
         if (most := conf.threshold("max_standstill", queue)) not in self._work_by_threshold:
             first_minute = int(max(0.0, self._at.timestamp() - most) // 60)
@@ -100,22 +100,24 @@ class StallDetector:
             )
         return self._work_by_threshold[most].get(queue)
 
-    def _are_slots_moving(self, queue: str) -> bool:
+    def _are_running_jobs_progressing(self, queue: str) -> bool:
         """Whether a queue has a running job that isn't stalled, and hung jobs fill at most half its slots."""
         own = {job.pk for job in self._running.values() if job.queue == queue}
-        if own <= self.stalled:
+        if own <= self.stalled_job_ids:
             return False
         serving = (worker for worker in self._workers if worker.serves(queue))
         holders = own | {job.pk for worker in serving for job in self._running_by_worker[worker.name]}
         return _is_at_most_half(len(holders & self._hung_job_ids), len(holders))
 
-    def _queue_preferred_by(self, worker: Worker, queue: str) -> str | None:
+    def _find_busy_earlier_queue(self, worker: Worker, queue: str) -> str | None:
         """Return a queue that this strict worker serves before ``queue``, and that keeps the worker busy."""
         held = self._running_by_worker[worker.name]
         is_full = not worker.free_slots(len(held))
         for earlier in worker.queues_before(queue):
             fills_slots = is_full and any(job.queue == earlier for job in held)
-            is_progressing = self._recent_work(earlier) or self._are_slots_moving(earlier)
+            is_progressing = self._recent_attempt_stats(earlier) or self._are_running_jobs_progressing(
+                earlier
+            )
             if is_progressing and (fills_slots or self._has_backlog(earlier)):
                 return earlier
         return None
@@ -128,7 +130,7 @@ class StallDetector:
         """
         blocked = of_earlier_queues = 0
         for worker in workers:
-            stalled = [job for job in self._running_by_worker[worker.name] if job.pk in self.stalled]
+            stalled = [job for job in self._running_by_worker[worker.name] if job.pk in self.stalled_job_ids]
             blocked += len(stalled) + len(worker.unleased_handlers)
             of_earlier_queues += sum(job.queue in worker.queues_before(queue) for job in stalled)
         slots = sum(worker.concurrency for worker in workers)
@@ -144,7 +146,7 @@ class StallDetector:
             return True
         return waiting_jobs(self._using).filter(queue=queue, lane__gt="").exists()
 
-    def _are_most_moving(self, job_ids: Collection[UUID], queue: str) -> bool:
+    def _are_most_jobs_progressing(self, job_ids: Collection[UUID], queue: str) -> bool:
         stalled = [job_id for job_id in job_ids if self._is_stalled(job_id, queue)]
         hung = [job_id for job_id in stalled if not self._running[job_id].timeout_seconds]
         return len(stalled) < len(job_ids) and _is_at_most_half(len(hung), len(job_ids))
@@ -189,7 +191,7 @@ class StallDetector:
     @cached_property
     def _job_ids_by_gate(self) -> defaultdict[str, list[UUID]]:
         found = defaultdict(list)
-        for gate, job_id in limits.held_places(using=self._using).values_list("gate", "job_id")[
+        for gate, job_id in limits.places_of_running_jobs(using=self._using).values_list("gate", "job_id")[
             :MAX_RUNNING_JOBS
         ]:
             if job_id is not None:

@@ -10,7 +10,7 @@ from django.db import connections
 from django.db.models import OuterRef, Q, Subquery
 
 from django_backwave.base.durations import seconds_between
-from django_backwave.core.latches import BLOCKING, HOLD, IfFailed, policies_triggered_by
+from django_backwave.core.latches import BLOCKING, HOLD, IfFailed, if_failed_values_affected_by
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, TERMINAL, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import sequences
@@ -22,7 +22,7 @@ from django_backwave.store.reads.queues import BoundedCount
 MAX_WORKFLOW_LEVELS = 20
 
 
-class ForgottenChildren(NamedTuple):
+class StuckChildJobs(NamedTuple):
     """The jobs that still wait, although no unfinished parent blocks them.
 
     ``stranded`` jobs have no pending parent, or a parent that was deleted. ``unnotified`` maps each job whose
@@ -34,19 +34,19 @@ class ForgottenChildren(NamedTuple):
     more: bool = False
 
 
-def find_forgotten_children(at: datetime, *, most: int, using: str) -> ForgottenChildren:
+def find_stuck_child_jobs(at: datetime, *, most: int, using: str) -> StuckChildJobs:
     """Check the first ``most`` jobs that wait for others, and return those that nothing blocks any more."""
     waiting = Job.objects.using(using).filter(queries.WAITS_FOR_OTHER_JOBS)
     first = list(waiting.order_by("queue").values_list("pk", "sequence")[: most + 1])
     first, more = first[:most], len(first) > most
-    unnotified = sequences.unfreed_heads({name for _, name in first if name}, at, using=using)
+    unnotified = sequences.next_jobs_still_waiting({name for _, name in first if name}, at, using=using)
     ids = [pk for pk, name in first if not name]
     if not ids:
-        return ForgottenChildren([], unnotified)
-    shut = queries.shut_latches(using).alias(state=queries.job_column("parent_id"))
+        return StuckChildJobs([], unnotified)
+    shut = queries.shut_latches(using).alias(state=queries.related_job_column("parent_id"))
     due = Q()
     for state in sorted(TERMINAL):
-        due |= Q(state=state.value, if_failed__in=policies_triggered_by(state))
+        due |= Q(state=state.value, if_failed__in=if_failed_values_affected_by(state))
     # Read the latches and the job's state in one statement. With two, a job that a worker makes ready in
     # between would look stranded.
     sample: Any = waiting.filter(pk__in=ids).alias(
@@ -55,19 +55,19 @@ def find_forgotten_children(at: datetime, *, most: int, using: str) -> Forgotten
     )
     stranded = sample.filter(Q(shut=None) | Q(lost__isnull=False)).values_list("pk", flat=True)
     ends = shut.filter(due, child_id__in=ids).annotate(
-        end=queries.job_column("parent_id", "finished_at"),
-        child_due_at=queries.job_column("child_id", "due_at"),
-        child_state=queries.job_column("child_id"),
+        end=queries.related_job_column("parent_id", "finished_at"),
+        child_due_at=queries.related_job_column("child_id", "due_at"),
+        child_state=queries.related_job_column("child_id"),
     )
     rows = ends.filter(child_state=WAITING).values_list("child_id", "end", "child_due_at")
     for child, end, due_at in rows[:most]:
         # A child that was enqueued or requeued after its parent's end has waited only since then.
         seconds = min(seconds_between(end or due_at, at), seconds_between(due_at, at))
         unnotified[child] = max(seconds, unnotified.get(child, seconds))
-    return ForgottenChildren(sorted(stranded), unnotified, more)
+    return StuckChildJobs(sorted(stranded), unnotified, more)
 
 
-def count_held_jobs(*, most: int, using: str, by: Collection[int] = REQUEUEABLE) -> QueueCounts:
+def count_jobs_behind_failures(*, most: int, using: str, by: Collection[int] = REQUEUEABLE) -> QueueCounts:
     """Count, per queue, the jobs that wait for a parent or an earlier job of their sequence that has failed.
 
     ``by`` lists the states that count as failed.
@@ -91,16 +91,16 @@ def count_held_jobs(*, most: int, using: str, by: Collection[int] = REQUEUEABLE)
     return QueueCounts(counts, rows_read > most)
 
 
-def first_held_ids(queue: str, *, most: int, using: str) -> list[UUID]:
+def job_ids_behind_failed_parents(queue: str, *, most: int, using: str) -> list[UUID]:
     """Return some jobs of a queue that wait for a failed parent. A job is listed once per such parent."""
     return list(
         _latches_of_failed_parents(using).filter(queue=queue).values_list("child_id", flat=True)[:most]
     )
 
 
-def example_held_job(queue: str, *, using: str) -> UUID | None:
+def example_job_behind_failure(queue: str, *, using: str) -> UUID | None:
     """Return a job of a queue that waits for a failed parent, or behind a dead letter in its sequence."""
-    found = first_held_ids(queue, most=1, using=using)
+    found = job_ids_behind_failed_parents(queue, most=1, using=using)
     found = (
         found
         or sequences.entries_behind_dead_letters(using=using)
@@ -115,7 +115,9 @@ def count_descendants(job_ids: Collection[UUID], *, have_failed: bool, most: int
 
     ``have_failed`` means that these jobs have failed, and so block only the children that require a success.
     """
-    holding = queries.shut_latches(using).alias(state=queries.job_column("child_id")).filter(state=WAITING)
+    holding = (
+        queries.shut_latches(using).alias(state=queries.related_job_column("child_id")).filter(state=WAITING)
+    )
     latches = holding.filter(if_failed__in=(IfFailed.WAIT, HOLD)) if have_failed else holding
     level, found, unread = set(job_ids), set[UUID](), most
     if have_failed:

@@ -40,7 +40,7 @@ MAX_PAGES = 5
 PAGE_SIZE = 500
 
 
-class HandedBackJob(NamedTuple):
+class ReleasedJob(NamedTuple):
     """A job that workers keep returning to the queue. ``age`` is the seconds since it was first due."""
 
     queue: str
@@ -63,14 +63,14 @@ class _IndexRange(NamedTuple):
     most: int | None = None
 
 
-class _TimeWindow(NamedTuple):
+class _DueTimeBounds(NamedTuple):
     """Three timestamps in the database's format: shortly before now, now, and the end of the lookahead."""
 
     lately: Any
     at: Any
     end: Any
 
-    def ranges(self, index: str, where: str, *params: Any) -> Iterator[_IndexRange]:
+    def index_ranges_around_now(self, index: str, where: str, *params: Any) -> Iterator[_IndexRange]:
         """Yield two index ranges: the jobs that will be due soon, and the jobs that most recently came due.
 
         Jobs that have been due for longer needn't be read, because the rule for late jobs reports them.
@@ -81,9 +81,9 @@ class _TimeWindow(NamedTuple):
         yield _IndexRange(index, f"{where} AND due_at <= %s", [*params, self.at], "due_at DESC")
 
 
-def find_oldest_handed_back(
+def find_oldest_released_jobs(
     heads: Mapping[str, tuple[float, list[int]]], limited_queues: Iterable[str], at: datetime, *, using: str
-) -> list[HandedBackJob]:
+) -> list[ReleasedJob]:
     """Return the jobs that workers have kept returning to the queue for longest, the oldest first.
 
     Per queue and job name, the result has the oldest unroutable job and the oldest job that was returned for
@@ -94,30 +94,36 @@ def find_oldest_handed_back(
         at,
         clock.add_seconds(at, LOOKAHEAD_SECONDS),
     )
-    times = _TimeWindow(*(InstantField().get_db_prep_value(each, connections[using]) for each in timestamps))
+    times = _DueTimeBounds(
+        *(InstantField().get_db_prep_value(each, connections[using]) for each in timestamps)
+    )
     running = _IndexRange("backwave_lease", f"state = {RUNNING}", [], "lease_expires_at", MAX_ROWS_PER_RANGE)
-    in_lanes = (each for queue in sorted(limited_queues) for each in _lane_ranges(queue, times, using))
-    ranges = list(islice(chain([running], _ready_ranges(heads, times), in_lanes), MAX_RANGES))
+    in_lanes = (
+        each for queue in sorted(limited_queues) for each in _lane_job_index_ranges(queue, times, using)
+    )
+    ranges = list(islice(chain([running], _ready_job_index_ranges(heads, times), in_lanes), MAX_RANGES))
     rows_per_range = min(MAX_ROWS_PER_RANGE, MAX_ROWS // len(ranges))
     found = [
-        HandedBackJob(queue, name, max(0.0, seconds_between(due or since, at)), job_id, since is not None)
+        ReleasedJob(queue, name, max(0.0, seconds_between(due or since, at)), job_id, since is not None)
         for batch in batched(ranges, MAX_RANGES_PER_STATEMENT)
-        for queue, name, due, since, job_id in _read_ranges(batch, rows_per_range, times, using)
+        for queue, name, due, since, job_id in _query_released_jobs(batch, rows_per_range, times, using)
     ]
-    oldest = dict[tuple[str, str, bool], HandedBackJob]()
+    oldest = dict[tuple[str, str, bool], ReleasedJob]()
     for each in sorted(found, key=lambda each: (-each.age, each.queue, each.name)):
         oldest.setdefault((each.queue, each.name, each.is_unroutable), each)
     return list(oldest.values())
 
 
-def _ready_ranges(heads: Mapping[str, tuple[float, list[int]]], times: _TimeWindow) -> Iterator[_IndexRange]:
+def _ready_job_index_ranges(
+    heads: Mapping[str, tuple[float, list[int]]], times: _DueTimeBounds
+) -> Iterator[_IndexRange]:
     where = f"state = {READY} AND queue = %s AND priority = %s"
     for queue, (age, priorities) in heads.items():
         for priority in priorities if age >= -LOOKAHEAD_SECONDS else ():
-            yield from times.ranges("backwave_claim", where, queue, priority)
+            yield from times.index_ranges_around_now("backwave_claim", where, queue, priority)
 
 
-def _lane_ranges(queue: str, times: _TimeWindow, using: str) -> Iterator[_IndexRange]:
+def _lane_job_index_ranges(queue: str, times: _DueTimeBounds, using: str) -> Iterator[_IndexRange]:
     """Yield index ranges that page through the jobs of a queue that wait under a limit.
 
     If a lane continues past the end of a page, only its jobs that are due around now are read.
@@ -135,11 +141,13 @@ def _lane_ranges(queue: str, times: _TimeWindow, using: str) -> Iterator[_IndexR
         if last is None:
             return
         after, priority = last
-        yield from times.ranges(index, f"{of_queue} AND lane = %s AND priority = %s", queue, after, priority)
+        yield from times.index_ranges_around_now(
+            index, f"{of_queue} AND lane = %s AND priority = %s", queue, after, priority
+        )
 
 
-def _read_ranges(
-    ranges: Sequence[_IndexRange], rows_per_range: int, times: _TimeWindow, using: str
+def _query_released_jobs(
+    ranges: Sequence[_IndexRange], rows_per_range: int, times: _DueTimeBounds, using: str
 ) -> Iterable[Any]:
     """Return the oldest returned jobs in these index ranges, per queue and job name.
 

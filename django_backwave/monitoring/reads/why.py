@@ -30,7 +30,7 @@ from django_backwave.client import discovery
 from django_backwave.core import celery
 from django_backwave.core.bounds import HEAD_RECHECK_SECONDS, LAST_ATTEMPT
 from django_backwave.core.bridge import MESSAGES
-from django_backwave.core.latches import Side
+from django_backwave.core.latches import ParentsOrChildren
 from django_backwave.core.outcome import (
     BUSY_CAUSE,
     CUT_OFF_MESSAGE,
@@ -43,7 +43,7 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.policy import MAX_UNROUTABLE_DELAY
 from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, UNFINISHED, AttemptOutcome, JobState
-from django_backwave.core.steps import Kind, without_suffix
+from django_backwave.core.steps import StepKind, mask_step_suffix
 from django_backwave.core.tally import ABANDONED
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
@@ -70,7 +70,7 @@ from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.operate.pause import read_pauses
 from django_backwave.store.reads import generations, lookups, outbox, queues, relatives
 from django_backwave.store.reads.failures import last_errors
-from django_backwave.store.reads.pauses import MAX_NAMED, pause_reason, seconds_since
+from django_backwave.store.reads.pauses import MAX_ITEMS_LISTED, pause_reason, seconds_since
 
 #: Seconds that one statement may take.
 STATEMENT_TIMEOUT_SECONDS = 2.0
@@ -89,9 +89,9 @@ def explain_job(job_id: UUID, *, using: str, now: datetime | None = None) -> Ans
         rows = Job.objects.using(using).filter(pk=job_id)
         job = rows.defer("cause", *JSON_COLUMNS).first()
         if job is not None and job.state in STATE_LABELS:
-            found += reasons_of(job, at, using=using)
+            found += explain_job_state(job, at, using=using)
             if job.state in UNFINISHED:
-                found[:] = adapt_for_sqlite(found, at, using=using)
+                found[:] = adjust_reasons_for_sqlite(found, at, using=using)
         else:
             job = None
             found += (
@@ -114,12 +114,12 @@ def collect_reasons(using: str) -> Iterator[list[Reason]]:
         found.append(build_reason("no-answer", seconds=STATEMENT_TIMEOUT_SECONDS))
 
 
-def reasons_of(job: Job, at: datetime, *, using: str) -> Iterable[Reason]:
+def explain_job_state(job: Job, at: datetime, *, using: str) -> Iterable[Reason]:
     """Return the reasons why this job is in its current state at the time ``at``."""
     return _JobExplainer(job, at, using).reasons()
 
 
-def adapt_for_sqlite(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
+def adjust_reasons_for_sqlite(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
     """On SQLite, add a reason for a long-held write lock, and correct the advice to add workers."""
     if has_row_locks(using):
         return found
@@ -154,7 +154,7 @@ def _explain_missing_job(job_id: UUID, at: datetime, using: str) -> Iterator[Rea
         "no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds
     )
     yield with_celery_remedy(explanation) if conf.has_celery() else explanation
-    for each in lookups.actions_on(job_id, limit=MAX_NAMED, using=using):
+    for each in lookups.actions_on(job_id, limit=MAX_ITEMS_LISTED, using=using):
         wording, actor = ("operated", each.actor) if each.actor else ("operated/anonymous", None)
         yield build_reason(
             wording, actor=actor, verb=each.verb, result=each.result, seconds=seconds_since(each.at, at)
@@ -189,7 +189,7 @@ class _JobExplainer:
                 )
             case JobState.SUCCEEDED:
                 return [build_reason("succeeded", seconds=self._seconds_since(job.finished_at))]
-        return self._explain_ended()
+        return self._explain_unsuccessful_end()
 
     def _with_long_wait_reason(self, reasons: Iterable[Reason]) -> Iterator[Reason]:
         """Yield ``reasons``. If none of them calls for action, add one if the job has waited too long."""
@@ -202,7 +202,7 @@ class _JobExplainer:
 
     def _explain_long_wait(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.job.due_at, self.at)
-        queue_progresses = partial(self._movement.is_queue_moving, job.queue)
+        queue_progresses = partial(self._stall_detector.is_queue_progressing, job.queue)
         is_long = partial(wait_verdicts.is_wait_too_long, job.queue)
         since = seconds_between(job.enqueued_at, self.at)
         if job.name in wait_verdicts.POSTPONED_JOB_CODES and is_long(
@@ -228,7 +228,7 @@ class _JobExplainer:
         return timestamp is not None and to_utc(timestamp) <= self.at
 
     @cached_property
-    def _movement(self) -> StallDetector:
+    def _stall_detector(self) -> StallDetector:
         return StallDetector(self.at, self.using)
 
     @cached_property
@@ -248,7 +248,7 @@ class _JobExplainer:
         return last_errors([self.job], using=self.using).get(self.job.pk, "")
 
     @cached_property
-    def _builtin_cause(self) -> str | None:
+    def _known_cause_prefix(self) -> str | None:
         """The standard message of this package with which the job's ``cause`` begins, or None.
 
         The match is made in SQL, so that the rest of the cause, which may be sensitive, is never fetched.
@@ -268,7 +268,7 @@ class _JobExplainer:
 
     # Jobs that were cancelled, dead-lettered or quarantined.
 
-    def _explain_ended(self) -> Iterator[Reason]:
+    def _explain_unsuccessful_end(self) -> Iterator[Reason]:
         job = self.job
         is_discarded = job.state == JobState.CANCELLED and discarded.discarded_ids([job.pk], using=self.using)
         if job.attempt >= LAST_ATTEMPT and not is_discarded:
@@ -278,7 +278,7 @@ class _JobExplainer:
         if (
             job.key is not None
             and job.state == JobState.CANCELLED
-            and self._builtin_cause == SUPERSEDED_CAUSE
+            and self._known_cause_prefix == SUPERSEDED_CAUSE
         ):
             yield build_reason(
                 "cancelled/superseded", actor=None, seconds=self._seconds_since(job.finished_at)
@@ -293,9 +293,9 @@ class _JobExplainer:
             if other is not None and other.pk != job.pk:  # this job itself may just have been requeued
                 yield build_reason("key-busy", job=str(other.pk))
             elif (key := generations.key_row(job.queue, job.key, using=self.using)) and key.job_id != job.pk:
-                yield self._newer_generation_reason(key)
+                yield self._newer_job_with_key_reason(key)
 
-    def _newer_generation_reason(self, key: Key) -> Reason:
+    def _newer_job_with_key_reason(self, key: Key) -> Reason:
         other = generations.jobs_by_id([key.job_id], using=self.using).get(key.job_id)
         state = other.state if other else key.settled_as
         label = JobState(state).label if state is not None and state in STATE_LABELS else None
@@ -314,7 +314,7 @@ class _JobExplainer:
         job, requested_at = self.job, self.job.cancel_requested_at
         expired = job.expires_at and to_utc(job.expires_at) <= to_utc(job.finished_at or self.at)
         # An expired Celery task has no ``expires_at``, as the expiry is in its message. So check the cause.
-        if requested_at is None and job.expires_at is None and self._builtin_cause == EXPIRED_CAUSE:
+        if requested_at is None and job.expires_at is None and self._known_cause_prefix == EXPIRED_CAUSE:
             return build_reason("expired", seconds=self._seconds_since(job.finished_at))
         if requested_at is None and not expired and (found := latches.why_cancelled(job, using=self.using)):
             return found
@@ -339,7 +339,7 @@ class _JobExplainer:
             unreadable = job.unroutable_since is None
             if unreadable:
                 kind = "/unreadable"
-            elif self._builtin_cause == HELD_BACK_CAUSE:
+            elif self._known_cause_prefix == HELD_BACK_CAUSE:
                 kind = "/step"
             else:
                 kind = ""
@@ -347,7 +347,7 @@ class _JobExplainer:
         keep = conf.seconds_or_none("KEEP_DEAD")
         until = None if keep is None or seconds is None else clock.add_seconds(self.at, keep - seconds)
         wording, error = "given-up/kept" if until else "given-up", self._last_error() or None
-        if error == ABANDONED and self._builtin_cause == CUT_OFF_MESSAGE:
+        if error == ABANDONED and self._known_cause_prefix == CUT_OFF_MESSAGE:
             wording = "given-up/shutdown"
         return build_reason(wording, until=until, failures=job.failures, error=error, seconds=seconds)
 
@@ -355,13 +355,13 @@ class _JobExplainer:
         yield from chain(
             self._explain_not_due(),
             self._explain_pauses(),
-            self._explain_routing(),
+            self._explain_no_capable_worker(),
             self._explain_exhausted_attempts(),
             self._explain_row_lock(),
         )
         if self._capable_workers and all(each.limits is None for each in self._capable_workers):
             yield build_reason("old-workers")
-        yield from limits.why_in_lane(self.job, self.at, using=self.using)
+        yield from limits.explain_wait_under_limits(self.job, self.at, using=self.using)
 
     def _explain_waiting(self) -> Iterable[Reason]:
         if found := latches.why_waiting(self.job, self.at, using=self.using):
@@ -371,7 +371,7 @@ class _JobExplainer:
         if moved.exists():
             return [build_reason("after-untold", seconds=0.0)]
         if relatives.latches_to_relatives(
-            self.job.pk, Side.PARENTS, with_order=True, using=self.using
+            self.job.pk, ParentsOrChildren.PARENTS, with_order=True, using=self.using
         ).exists():
             return [build_reason("after-untold/stranded", seconds=0.0)]
         return [build_reason("waiting")]
@@ -380,7 +380,9 @@ class _JobExplainer:
         """Yield a reason if the job has waited too long for an earlier job of its sequence."""
         own = Job.objects.using(self.using).filter(pk=self.job.pk)
         for wait in sequences.find_waits(own, self.at, most=1, using=self.using) if self.job.sequence else ():
-            is_progressing = self._movement.is_blocker_moving(wait.head.job_id, wait.queue, wait.age)
+            is_progressing = self._stall_detector.is_blocking_job_progressing(
+                wait.head.job_id, wait.queue, wait.age
+            )
             is_excused = wait.is_excused(
                 self.at, read_pauses(names_of=discovery.name_and_aliases, using=self.using)
             )
@@ -397,7 +399,9 @@ class _JobExplainer:
         if not waits or any(self._explain_pauses()):
             return
         for wait in waits:
-            is_progressing = self._movement.is_blocker_moving(wait.older_id, wait.queue, wait.age)
+            is_progressing = self._stall_detector.is_blocking_job_progressing(
+                wait.older_id, wait.queue, wait.age
+            )
             if wait_verdicts.is_wait_too_long(wait.queue, wait.age, is_progressing=is_progressing):
                 yield wait.reason()
 
@@ -415,7 +419,7 @@ class _JobExplainer:
         explanation = self._running_reason()
         # A job that is claimed but not started may be one that workers keep claiming and returning.
         if explanation.code in ("claimed", "runner-starting"):
-            yield from self._explain_hand_back()
+            yield from self._explain_released_job()
         yield self._with_pending_cancel(explanation) if explanation.code == "worker-silent" else explanation
         most = conf.threshold("max_running", self.job.queue)
         if (self._seconds_since(self.job.started_at) or 0.0) > most:
@@ -443,7 +447,7 @@ class _JobExplainer:
                 "stopping", worker=job.worker, seconds=self._seconds_since(job.cancel_requested_at)
             )
         if job.started_at is None:
-            code = "runner-starting" if self._builtin_cause == SLOW_RUNNER_CAUSE else "claimed"
+            code = "runner-starting" if self._known_cause_prefix == SLOW_RUNNER_CAUSE else "claimed"
             return build_reason(code, worker=job.worker)
         return build_reason("running", worker=job.worker, seconds=self._seconds_since(job.started_at))
 
@@ -454,7 +458,7 @@ class _JobExplainer:
         for obstacle in chain(
             self._explain_not_due(),
             self._explain_pauses(),
-            self._explain_routing(),
+            self._explain_no_capable_worker(),
             self._explain_exhausted_attempts(),
             self._explain_row_lock(),
         ):
@@ -475,14 +479,14 @@ class _JobExplainer:
             wording, most = ("retry/celery", None) if self._is_celery else ("retry", job.max_attempts)
             yield due(wording, failures=job.failures, most=most, error=self._last_error())
         elif job.attempt and (wait := steps.current_waits([job.pk], using=self.using).get(job.pk)):
-            if wait.kind == Kind.SLEEP:
-                yield due("sleeping", step=without_suffix(wait.name))
-            elif steps.was_woken(job.pk, wait.events, using=self.using):
+            if wait.kind == StepKind.SLEEP:
+                yield due("sleeping", step=mask_step_suffix(wait.name))
+            elif steps.was_woken_by_event(job.pk, wait.events, using=self.using):
                 yield due("later")  # the event has arrived, but an operator has postponed the job since
             else:
                 until = wait.until or job.due_at  # an operator may have made the job due before that
                 left = max(0.0, seconds_between(self.at, until))
-                step, event = without_suffix(wait.name), ", ".join(wait.events)
+                step, event = mask_step_suffix(wait.name), ", ".join(wait.events)
                 yield due("receiving", step=step, event=event, until=until, seconds=left)
         else:
             yield due("snoozed" if last.outcome == AttemptOutcome.SNOOZED else "later")
@@ -496,7 +500,7 @@ class _JobExplainer:
             if pause.kind == Pause.Kind.QUEUE or self.job.name in discovery.name_and_aliases(pause.target):
                 yield pause_reason(pause, self.at)
 
-    def _explain_routing(self) -> Iterator[Reason]:
+    def _explain_no_capable_worker(self) -> Iterator[Reason]:
         job, workers = self.job, self._workers
         if not workers:
             yield build_reason("no-worker")
@@ -504,21 +508,21 @@ class _JobExplainer:
             yield with_celery_remedy(explanation) if self._is_celery else explanation
         if job.queue == MESSAGES:
             yield from messages.why_unsent(job, self._capable_workers, self.at, using=self.using)
-        yield from self._explain_hand_back()
+        yield from self._explain_released_job()
 
-    def _explain_hand_back(self) -> Iterator[Reason]:
+    def _explain_released_job(self) -> Iterator[Reason]:
         overdue = seconds_between(self.job.due_at, self.at)
         if self.job.lane is not None and overdue >= wait_verdicts.UNROUTABLE_IN_LANE_SECONDS:
             return
         if (seconds := self._seconds_since(self.job.unroutable_since)) is None:
             late = self._seconds_since(self.job.first_due_at)
-            if late is not None and self._builtin_cause in (NO_CONNECTION_CAUSE, BUSY_CAUSE):
+            if late is not None and self._known_cause_prefix in (NO_CONNECTION_CAUSE, BUSY_CAUSE):
                 yield build_reason("handed-back", seconds=late)
-        elif self._builtin_cause in (NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE):
+        elif self._known_cause_prefix in (NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE):
             yield build_reason("no-route/runner", seconds=seconds)
         else:
             until = clock.add_seconds(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
-            wording = "no-route/step" if self._builtin_cause == HELD_BACK_CAUSE else "no-route"
+            wording = "no-route/step" if self._known_cause_prefix == HELD_BACK_CAUSE else "no-route"
             yield build_reason(wording, until=until, seconds=seconds)
 
     def _explain_exhausted_attempts(self) -> Iterator[Reason]:
@@ -534,10 +538,14 @@ class _JobExplainer:
         columns = ("id", "worker", "name", "started_at")
         leases = list(live.values_list(*columns, named=True)[:MAX_COUNTED])
         seconds = seconds_between(self.job.due_at, self.at)
-        stalled = () if self._movement.is_queue_moving(self.job.queue, seconds) else self._movement.stalled
+        stalled = (
+            ()
+            if self._stall_detector.is_queue_progressing(self.job.queue, seconds)
+            else self._stall_detector.stalled_job_ids
+        )
         if busy := wait_verdicts.busy_slots_reason(self._capable_workers, leases, self.at, stalled=stalled):
             yield busy
-            yield from wait_verdicts.overrunning_handler_reasons(self._capable_workers)[:MAX_NAMED]
+            yield from wait_verdicts.overrunning_handler_reasons(self._capable_workers)[:MAX_ITEMS_LISTED]
         targets = (each.target for each in self._pause_rows if each.kind == Pause.Kind.NAME)
         skipped = {name for target in targets for name in discovery.name_and_aliases(target)}
         ahead = queues.count_jobs_ahead(self.job, skipped, most=MAX_COUNTED, at=self.at, using=self.using)
@@ -548,10 +556,10 @@ class _JobExplainer:
         is_explained = bool(busy or ahead.value)
         # Test for --strict workers first, because ``find_preferred_queue`` runs several queries.
         is_strict = any(each.queues_before(self.job.queue) for each in self._capable_workers)
-        if is_strict and (preferred := self._movement.queue_preferred_to(self.job.queue)):
+        if is_strict and (preferred := self._stall_detector.find_preferred_queue(self.job.queue)):
             yield build_reason("strict-order", queue=preferred)
         elif not is_explained and seconds < HEAD_RECHECK_SECONDS and not ahead.more:
             yield build_reason("any-moment")
         elif not is_explained:
             names = sorted(each.name for each in self._capable_workers)
-            yield build_reason("not-known", workers=names[:MAX_NAMED], seconds=seconds)
+            yield build_reason("not-known", workers=names[:MAX_ITEMS_LISTED], seconds=seconds)

@@ -43,7 +43,7 @@ def add_search_windows(request: ClaimRequest, *, using: str, now: datetime | Non
     if not request.skip_names:
         return request
     jobs = ready_jobs(using).filter(queue=request.queue)
-    windows = paused_names.find_windows(
+    windows = paused_names.find_search_windows(
         jobs,
         ready_priorities(request.queue, using),
         request.skip_names,
@@ -63,11 +63,11 @@ def sort_claim_result(request: ClaimRequest, result: ClaimResult) -> ClaimResult
     """
     rank = {queue: number for number, queue in enumerate(request.queues)}
     result.jobs.sort(key=lambda job: (rank[job.queue], -job.priority, job.due_at, job.job_id.int))
-    found = len(result.jobs) + result.not_run
+    found = len(result.jobs) + result.unleased_count
     may_have_more = found == request.limit or result.skipped > 0
     if request.windows is None or may_have_more:
         return result._replace(start_after=request.start_after)
-    return result._replace(start_after=request.windows.ends())
+    return result._replace(start_after=request.windows.end_positions())
 
 
 @quarantining_unreadable

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from django_backwave.core.driver.dispatch import queue_of
-from django_backwave.core.limits import Grant
+from django_backwave.core.driver.dispatch import strip_lanes_prefix
+from django_backwave.core.limits import StartPermit
 from django_backwave.core.protocol import Claim, ClaimAnswered, QueuePosition
 from django_backwave.core.work import Claimed
 from django_backwave.store.common.end_columns import ExpiredJob
-from django_backwave.store.common.paused_names import Windows
+from django_backwave.store.common.paused_names import SearchWindows
 
 
 class ScanResult(NamedTuple):
@@ -30,7 +30,7 @@ class ClaimRequest(NamedTuple):
     skip_names: tuple[str, ...] = ()  # the paused job names, plus the names in ``unable``
     start_after: tuple[QueuePosition, ...] = ()  # where earlier claims stopped, at most one per priority
     # While job names are paused: the range of jobs to search in each priority. See ``add_search_windows()``.
-    windows: Windows | None = None
+    windows: SearchWindows | None = None
     more_queues: tuple[str, ...] = ()  # further queues to claim from, in order, if ``queue`` has too few jobs
     unable: frozenset[str] = frozenset()  # in a claim from lanes: the job names that only this worker skips
 
@@ -38,7 +38,7 @@ class ClaimRequest(NamedTuple):
     def from_command(cls, command: Claim, *, lease: float) -> ClaimRequest:
         """Return the request for the driver's command. ``lease`` is the worker's default."""
         return cls(
-            queue_of(command.queue),
+            strip_lanes_prefix(command.queue),
             command.limit,
             command.slots,
             lease,
@@ -67,7 +67,7 @@ class ClaimResult(NamedTuple):
     again_in: float = math.inf  # in a claim from lanes: seconds until a limit may let a job start
 
     @property
-    def not_run(self) -> int:
+    def unleased_count(self) -> int:
         """How many jobs the claim took out of the queue without leasing them: expired, or moved to a lane."""
         return len(self.expired) + len(self.moved_to_lanes)
 
@@ -78,7 +78,7 @@ class ClaimResult(NamedTuple):
             command,
             self.jobs,
             sent_at,
-            not_run=self.not_run,
+            not_run=self.unleased_count,
             skipped=self.skipped,
             start_after=self.start_after,
             queues_with_lanes=frozenset(queue for queue, _ in self.moved_to_lanes),
@@ -90,4 +90,4 @@ class ClaimResult(NamedTuple):
 
 #: Each grant (a limit's permission to start one job) that was still valid, with the job that was started.
 #: The job is None if the grant's lane was empty.
-type StartedGrants = list[tuple[Grant, Claimed | None]]
+type GrantsWithJobs = list[tuple[StartPermit, Claimed | None]]

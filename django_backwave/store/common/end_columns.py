@@ -29,39 +29,39 @@ from django_backwave.store.database.locking import is_postgres
 DISCARDED = Q(state=CANCELLED, cause__startswith=DISCARD_CAUSE)
 
 
-def dependent_columns(using: str, where: Q | None = None) -> dict[str, Any]:
+def end_signal_columns(using: str, where: Q | None = None) -> dict[str, Any]:
     """Return the UPDATE values that notify callers of ``wait()``, and flag a parent's children to be freed.
 
     With ``where``, the values change only the rows that match it.
     """
-    values: dict[str, Any] = {"latching": RawSQL(_latching_flag_sql("", "true"), [], SmallIntegerField())}  # noqa: S611
+    values: dict[str, Any] = {"latching": RawSQL(_flag_parent_ended_sql("", "true"), [], SmallIntegerField())}  # noqa: S611
     if is_postgres(using) and notify.is_enabled():
         values["awaited"] = RawSQL(  # noqa: S611
-            _notify_waiters_sql("%s", "", "true"), [notify.JOB_ENDED_CHANNEL], BooleanField()
+            _notify_job_ended_sql("%s", "", "true"), [notify.JOB_ENDED_CHANNEL], BooleanField()
         )
     if where is None:
         return values
     return {name: Case(When(where, then=value), default=F(name)) for name, value in values.items()}
 
 
-def dependent_columns_sql(has_ended: str, *, notifies: bool) -> str:
+def end_signal_columns_sql(has_ended: str, *, notifies: bool) -> str:
     """Return SET assignments that notify callers of ``wait()``, and flag a parent's children to be freed.
 
     They apply to the job rows ``j`` for which the SQL condition ``has_ended`` holds. The statement must also
     bind ``END_SIGNAL_PARAMS``.
     """
-    awaited = _notify_waiters_sql("%(ended)s", "j.", has_ended) if notifies else "j.awaited"
-    return f"awaited = {awaited}, latching = {_latching_flag_sql('j.', has_ended)}"
+    awaited = _notify_job_ended_sql("%(ended)s", "j.", has_ended) if notifies else "j.awaited"
+    return f"awaited = {awaited}, latching = {_flag_parent_ended_sql('j.', has_ended)}"
 
 
-PARAMETERS = {"ended": notify.JOB_ENDED_CHANNEL}
+END_SIGNAL_PARAMS = {"ended": notify.JOB_ENDED_CHANNEL}
 
 
-def _latching_flag_sql(row: str, has_ended: str) -> str:
+def _flag_parent_ended_sql(row: str, has_ended: str) -> str:
     return f"CASE WHEN {row}latching IS NOT NULL AND ({has_ended}) THEN {MUST_UNBLOCK} ELSE {row}latching END"
 
 
-def _notify_waiters_sql(channel: str, row: str, has_ended: str) -> str:
+def _notify_job_ended_sql(channel: str, row: str, has_ended: str) -> str:
     # pg_notify never returns NULL, so this one expression sends the notification and clears ``awaited``.
     sent = f"pg_notify({channel}, CAST({row}id AS text)) IS NULL"
     return f"CASE WHEN {row}awaited AND ({has_ended}) THEN {sent} ELSE {row}awaited END"
@@ -80,12 +80,12 @@ def columns_for_decision(decision: Decision, at: datetime, using: str) -> dict[s
     }
     if decision.due_in is not None:
         values["due_at"] = clock.add_seconds(at, decision.due_in)
-    return values | dependent_columns(using) if has_ended else values
+    return values | end_signal_columns(using) if has_ended else values
 
 
 def columns_for_end(state: JobState, cause: str, at: datetime | Expression, using: str) -> dict[str, Any]:
     """Return the UPDATE values that end a job without running it, as an expiry or a quarantine does."""
-    return {"state": state.value, "finished_at": at, "cause": cause, **dependent_columns(using)}
+    return {"state": state.value, "finished_at": at, "cause": cause, **end_signal_columns(using)}
 
 
 def columns_for_cancel(where: Q, at: Any, *, using: str) -> dict[str, Any]:
@@ -99,7 +99,7 @@ def columns_for_cancel(where: Q, at: Any, *, using: str) -> dict[str, Any]:
         "cause": Case(
             When(where, then=Value(CANCEL_CAUSE)), default=F("cause"), output_field=ExactTextField()
         ),
-        **dependent_columns(using, where),
+        **end_signal_columns(using, where),
         "state": Case(
             When(where, then=Value(CANCELLED)), default=F("state"), output_field=SmallIntegerField()
         ),
@@ -113,7 +113,7 @@ def columns_for_discard(at: Any, using: str, *, done: bool) -> dict[str, Any]:
         "finished_at": at,
         "started_at": None,  # otherwise the time until the discard would count as run time
         "cause": Concat(Value(DONE_CAUSE if done else DISCARD_CAUSE), "cause", output_field=ExactTextField()),
-        **dependent_columns(using),
+        **end_signal_columns(using),
     }
 
 

@@ -27,7 +27,7 @@ type IndexRange = dict[str, datetime | UUID]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Window:
+class SearchWindow:
     """A range of one priority's due jobs: beyond ``after``, up to and including ``end``. None is no bound."""
 
     after: QueuePosition | None
@@ -35,23 +35,23 @@ class Window:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Windows:
+class SearchWindows:
     """The paused job names that a claim skips, and the range of jobs that it searches in each priority."""
 
     names: tuple[str, ...]
-    by_priority: dict[int, Window]
+    by_priority: dict[int, SearchWindow]
 
     def index_ranges(self, priority: int) -> Iterator[IndexRange]:
         """Yield the filters that together select the jobs to search in this priority, in queue order."""
         window = self.by_priority[priority]
         return _index_ranges(window.after, window.end)
 
-    def ends(self) -> tuple[QueuePosition, ...]:
+    def end_positions(self) -> tuple[QueuePosition, ...]:
         """Return the last queue position searched in each priority. The next claim continues from there."""
         return tuple(filter(None, (window.end or window.after for window in self.by_priority.values())))
 
 
-def find_windows(
+def find_search_windows(
     queue: QuerySet[Job],
     priorities: Iterable[int],
     names: Sequence[str],
@@ -59,15 +59,15 @@ def find_windows(
     *,
     using: str,
     now: datetime | None,
-) -> Windows:
+) -> SearchWindows:
     """Return the range of jobs to search in each priority: the next ``WINDOW_SIZE`` after ``start_after``."""
     start_positions = {position.priority: position for position in start_after}
     windows = {}
     for priority in priorities:
         due = queue.filter(priority=priority, due_at__lte=clock.statement_time(using, now))
         after = start_positions.get(priority)
-        windows[priority] = Window(after=after, end=_find_window_end(due, priority, after))
-    return Windows(names=tuple(names), by_priority=windows)
+        windows[priority] = SearchWindow(after=after, end=_find_window_end(due, priority, after))
+    return SearchWindows(names=tuple(names), by_priority=windows)
 
 
 def _find_window_end(due: QuerySet[Job], priority: int, after: QueuePosition | None) -> QueuePosition | None:

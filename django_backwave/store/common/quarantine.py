@@ -19,7 +19,7 @@ from django_backwave.core.states import PENDING, RUNNING, JobState
 from django_backwave.logs import get_logger
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import EncodedJSON, InstantField, JSONTextField
-from django_backwave.models.readable import Unreadable, corruptible_fields, is_unreadable_error
+from django_backwave.models.readable import HasUnreadableValue, corruptible_fields, is_unreadable_error
 from django_backwave.store.common import end_columns
 from django_backwave.store.common.reactions import enqueue_reactions
 from django_backwave.store.database import clock
@@ -65,15 +65,15 @@ class UnreadableJob(NamedTuple):
     texts: dict[Any, str]
 
 
-def find_unreadable(where: Q, limit: int, *, using: str) -> list[UnreadableJob]:
+def find_unreadable_jobs(where: Q, limit: int, *, using: str) -> list[UnreadableJob]:
     """Return up to ``limit`` unreadable jobs that match a condition."""
     fields = corruptible_fields(Job._meta.concrete_fields, using)
     if not fields:
         return []
     kind = "BLOB" if connections[using].vendor == "sqlite" else "CHAR"
     raw = partial(Func, template=f"CAST(%(expressions)s AS {kind})", output_field=Field())
-    bad = [Case(When(Unreadable(field.name), then=raw(field.name))) for field in fields]
-    jobs = _jobs_with_locator(using).filter(where, Unreadable(*(field.name for field in fields)))
+    bad = [Case(When(HasUnreadableValue(field.name), then=raw(field.name))) for field in fields]
+    jobs = _jobs_with_row_address(using).filter(where, HasUnreadableValue(*(field.name for field in fields)))
     return [
         UnreadableJob(
             address,
@@ -84,7 +84,7 @@ def find_unreadable(where: Q, limit: int, *, using: str) -> list[UnreadableJob]:
     ]
 
 
-def _jobs_with_locator(using: str) -> Any:
+def _jobs_with_row_address(using: str) -> Any:
     address = RawSQL("rowid", ()) if connections[using].vendor == "sqlite" else F("pk")
     return Job.objects.using(using).annotate(address=address)
 
@@ -102,10 +102,10 @@ def quarantine_unreadable_jobs(*, dead: str | None = None, using: str, now: date
     lease_is_lost = Q(lease_expires_at__lte=at) | (Q(worker=dead) if dead else Q())
     eligible = Q(state__in=PENDING) | Q(lease_is_lost, state=RUNNING)
     if corruptible_fields([Job._meta.pk], using):
-        eligible |= Q(Unreadable("id"))
+        eligible |= Q(HasUnreadableValue("id"))
     return sum(
         _quarantine_row(row, eligible, at, using)
-        for row in find_unreadable(eligible, BATCH_SIZE, using=using)
+        for row in find_unreadable_jobs(eligible, BATCH_SIZE, using=using)
     )
 
 
@@ -117,7 +117,7 @@ def _quarantine_row(row: UnreadableJob, eligible: Q, at: datetime, using: str) -
         JobState.QUARANTINED, f"Could not be read, and was replaced: {old}.", at, using
     )
     with write_transaction(using):
-        count: int = _jobs_with_locator(using).filter(eligible, address=row.address).update(**values)
+        count: int = _jobs_with_row_address(using).filter(eligible, address=row.address).update(**values)
         if count:
             enqueue_reactions([values.get("id") or UUID(row.id)], using=using, now=at)
     if count:

@@ -17,7 +17,7 @@ from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.work import IS_REACTION, NewJob, from_json
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
-from django_backwave.models.readable import Unreadable, corruptible_fields
+from django_backwave.models.readable import HasUnreadableValue, corruptible_fields
 from django_backwave.store.common.tags import insert_tags
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
@@ -33,7 +33,7 @@ def enqueue_reactions(job_ids: Collection[UUID], *, using: str, now: datetime | 
     # Read a corrupt ``reaction`` or ``headers`` column as NULL. An error here would roll back the job's
     # outcome, and also prevent the project-wide reaction.
     own_reaction, headers = (
-        Case(When(Unreadable(name), then=None), default=Job.as_stored(name), output_field=TextField())
+        Case(When(HasUnreadableValue(name), then=None), default=Job.as_stored(name), output_field=TextField())
         if corruptible_fields([Job._meta.get_field(name)], using)
         else Job.as_stored(name)
         for name in ("reaction", "headers")

@@ -21,7 +21,7 @@ from django_backwave.store.common import end_columns
 from django_backwave.store.common.tags import insert_tags, trim_tags
 from django_backwave.store.database import clock
 from django_backwave.store.database.bulk_insert import insert_columns
-from django_backwave.store.database.expressions import ValueByKey
+from django_backwave.store.database.expressions import ValueByJobId
 from django_backwave.store.database.failpoint import failpoint
 
 
@@ -53,7 +53,7 @@ class Settlement(NamedTuple):
         after = self.report.started_after
         return None if after is None else clock.add_seconds(self.report.job.claimed_at, after)
 
-    def without_extras(self) -> Settlement:
+    def without_history_and_progress(self) -> Settlement:
         """Return a copy without the attempt row, tags and progress, for when the database rejects them."""
         return self._replace(recorded=False, tags=(), progress=None)
 
@@ -132,9 +132,9 @@ def job_update_values(group: list[Settlement], at: datetime, using: str) -> dict
         values["unstarted"] = Job.one_more_unstarted()
     starts = {each.job_id: started for each in group if (started := each.started_at) is not None}
     if starts:
-        values["started_at"] = ValueByKey("started_at", starts)
+        values["started_at"] = ValueByJobId("started_at", starts)
     if any(each.decision.output != decision.output for each in group):
-        values["output"] = ValueByKey("output", {each.job_id: _encoded_output(each) for each in group})
+        values["output"] = ValueByJobId("output", {each.job_id: _encoded_output(each) for each in group})
     if group[0].progress is not None:
         values["progress"] = EncodedJSON(group[0].progress)
     return values

@@ -14,7 +14,7 @@ def aliases_with_jobs() -> list[str]:
 
     found: dict[str, str] = {}
     others = (each for each in conf.value("OTHER_DATABASES") if router.allow_migrate_model(each, Job))
-    for alias in (conf.jobs_database(), *others, *(conf.job_databases() if conf.shards() else ())):
+    for alias in (conf.jobs_database(), *others, *(conf.all_job_databases() if conf.shards() else ())):
         if connections[alias].vendor in VENDORS:
             found.setdefault(database_identity(alias), alias)
     return list(found.values())

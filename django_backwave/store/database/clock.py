@@ -82,19 +82,19 @@ def now_for_insert(using: str, now: datetime | None = None) -> TimeOrOffset:
 
 def current_time(using: str, now: datetime | None = None) -> Expression:
     """Return an expression for the exact current time: for the fence, lease expiries and history rows."""
-    return _real_or_virtual(_CURRENT_TIME, using, now)
+    return _real_or_virtual_time(_CURRENT_TIME, using, now)
 
 
 def statement_time(using: str, now: datetime | None = None) -> Expression:
     """Return an expression for the statement's start time, which an index can use in range conditions."""
-    return _real_or_virtual(STATEMENT_TIME, using, now)
+    return _real_or_virtual_time(STATEMENT_TIME, using, now)
 
 
 _CURRENT_TIME = _CurrentTimestamp()
 STATEMENT_TIME = _StatementTimestamp()
 
 
-def _real_or_virtual(real: Expression, using: str, now: datetime | None) -> Expression:
+def _real_or_virtual_time(real: Expression, using: str, now: datetime | None) -> Expression:
     if now is None and _virtual_now is not None:
         now = _virtual_now(using)
     if now is None and connections[using].vendor != "sqlite":
@@ -107,7 +107,7 @@ def current_time_sql(now: datetime | None) -> str:
     return "clock_timestamp()" if now is None else "%(now)s::timestamptz"
 
 
-def shared_time_sql(now: datetime | None) -> str:
+def time_evaluated_once_sql(now: datetime | None) -> str:
     """Return PostgreSQL's SQL for the current time, evaluated once for all rows of a statement.
 
     Use this in statements that never wait for a lock, so that all their rows get the same timestamp.
@@ -124,14 +124,14 @@ def read(using: str, now: datetime | None = None) -> datetime:
     """Return the database's time as an aware datetime in UTC."""
     if now is None and _virtual_now is not None:
         return _virtual_now(using)
-    if now is not None or (sql := time_column_sql(using)) is None:
+    if now is not None or (sql := select_now_sql(using)) is None:
         return _host_now() if now is None else to_utc(now)
     with connections[using].cursor() as cursor:
         cursor.execute(f"SELECT {sql}")
-        return parse_time_column(cursor.fetchone()[0])
+        return parse_selected_now(cursor.fetchone()[0])
 
 
-def time_column_sql(using: str) -> str | None:
+def select_now_sql(using: str) -> str | None:
     """Return SQL that selects the database's current time, or None for SQLite and for a virtual clock."""
     vendor = connections[using].vendor
     if vendor == "sqlite" or _virtual_now is not None:
@@ -139,7 +139,7 @@ def time_column_sql(using: str) -> str | None:
     return "extract(epoch FROM clock_timestamp())" if vendor == "postgresql" else "UTC_TIMESTAMP(6)"
 
 
-def parse_time_column(value: Any) -> datetime:
+def parse_selected_now(value: Any) -> datetime:
     """Convert the value that ``select_now_sql()`` has selected to an aware datetime."""
     if isinstance(value, datetime):
         return value.replace(tzinfo=UTC)

@@ -89,7 +89,7 @@ def read_remote_commits(using: str) -> RemoteCommitBounds | None:
         sent, running, committed, sent_after = (
             int(each[name]) for name, each in zip(names, answers, strict=True)
         )
-        epoch, *others = {_epoch(each) for each in answers}
+        epoch, *others = {_counter_epoch(each) for each in answers}
     except KeyError:
         return None
     return (
@@ -106,7 +106,7 @@ def count_remote_commits(before: RemoteCommitBounds | None, after: RemoteCommitB
     return max(0, after.least - before.most)
 
 
-def _epoch(status: dict[str, str]) -> tuple[str, str, int]:
+def _counter_epoch(status: dict[str, str]) -> tuple[str, str, int]:
     node, members, uptime, since_flush = (status[name] for name in _EPOCH_STATUS_NAMES)
     return node, members, int(uptime) - int(since_flush)
 

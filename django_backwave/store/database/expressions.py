@@ -9,7 +9,7 @@ from django.db.models import Expression
 from django_backwave.models import Job
 
 
-class ValueByKey(Expression):
+class ValueByJobId(Expression):
     """A different value per job in one UPDATE, by primary key. Other rows keep their current value.
 
     ``Case`` with one ``When`` per row is equivalent, but takes longer to compile than the UPDATE to run.

@@ -23,7 +23,7 @@ MAX_TRACKED_KEYS = 100_000
 _keys_by_connection: WeakKeyDictionary[Any, tuple[object, set[UUID]]] = WeakKeyDictionary()
 
 
-def record_locked(key_ids: Iterable[UUID], *, using: str) -> None:
+def record_locked_keys(key_ids: Iterable[UUID], *, using: str) -> None:
     """Record keys that the open transaction has just locked."""
     if _in_application_transaction(connections[using]):
         held = _keys_held_by(connections[using])
@@ -32,7 +32,7 @@ def record_locked(key_ids: Iterable[UUID], *, using: str) -> None:
         held.update(key_ids)
 
 
-def filter_lockable(key_ids: Collection[UUID], *, using: str) -> Collection[UUID]:
+def keys_safe_to_lock(key_ids: Collection[UUID], *, using: str) -> Collection[UUID]:
     """Return those of the keys that can be locked without risking a deadlock.
 
     In the application's transaction, these are only the keys that it has already locked. In a transaction of

@@ -60,7 +60,7 @@ def _scalar_type(value_type: type) -> type | None:
     return next((kind for kind in (*_FIELDS, NoneType) if issubclass(value_type, kind)), None)
 
 
-def extract_shape(argument: Any, values: list[Any]) -> Hashable:
+def separate_types_and_values(argument: Any, values: list[Any]) -> Hashable:
     """Append an argument's values to ``values``, and return its types and structure as a cache key."""
     kind: type = type(argument)
     if _scalar_type(kind):
@@ -71,23 +71,27 @@ def extract_shape(argument: Any, values: list[Any]) -> Hashable:
         if all(map(_scalar_type, shapes)):  # fast path for a flat row, which saves thirty calls per enqueue
             values += argument.values()
         else:
-            shapes = tuple([extract_shape(each, values) for each in argument.values()])
+            shapes = tuple([separate_types_and_values(each, values) for each in argument.values()])
         return "dict", tuple(argument), shapes
     if isinstance(argument, models.Expression):
-        return extract_shape(argument.value, values) if isinstance(argument, models.Value) else argument
+        return (
+            separate_types_and_values(argument.value, values)
+            if isinstance(argument, models.Value)
+            else argument
+        )
     if not isinstance(argument, Collection) or isinstance(argument, bytes):
         raise TypeError(f"a compiled statement takes no value of the type {type(argument).__name__}")
     first = next(iter(argument), None)
     if not argument or isinstance(first, dict):
-        return "list", tuple([extract_shape(each, values) for each in argument])
+        return "list", tuple([separate_types_and_values(each, values) for each in argument])
     values.append(argument)
-    return "many", extract_shape(first, [])
+    return "many", separate_types_and_values(first, [])
 
 
-def build_arguments(shapes: Iterable[Hashable]) -> list[Any]:
+def build_placeholder_arguments(shapes: Iterable[Hashable]) -> list[Any]:
     """Return stand-in arguments with the given types and structure, and a placeholder for each value."""
     numbers = count()
-    return [_build_argument(each, numbers) for each in shapes]
+    return [_build_placeholder_argument(each, numbers) for each in shapes]
 
 
 def bind_values(
@@ -121,7 +125,7 @@ def _scalar_placeholder(number: int, kind: type) -> models.Expression | None:
     )
 
 
-def _build_argument(shape: Any, numbers: Iterator[int]) -> Any:
+def _build_placeholder_argument(shape: Any, numbers: Iterator[int]) -> Any:
     """Return one stand-in argument with the given type and structure, and a placeholder for each value."""
     match shape:
         case type():
@@ -129,7 +133,10 @@ def _build_argument(shape: Any, numbers: Iterator[int]) -> Any:
         case ("many", kind):
             return _Placeholder(next(numbers), kind, many=True)
         case ("dict", names, shapes):
-            return {name: _build_argument(each, numbers) for name, each in zip(names, shapes, strict=True)}
+            return {
+                name: _build_placeholder_argument(each, numbers)
+                for name, each in zip(names, shapes, strict=True)
+            }
         case ("list", shapes):
-            return [_build_argument(each, numbers) for each in shapes]
+            return [_build_placeholder_argument(each, numbers) for each in shapes]
     return shape

@@ -77,7 +77,7 @@ def set_disposition(error: BaseException, disposition: Disposition) -> None:
         error.disposition = disposition  # type: ignore[attr-defined]
 
 
-def set_statement_disposition(error: BaseException, using: str) -> None:
+def mark_error_if_commit_unknown(error: BaseException, using: str) -> None:
     """Mark the error of a single-statement enqueue as UNKNOWN if the statement may have committed."""
     connection = connections[using]
     # The outcome is only in doubt in autocommit mode. Without a connection nothing was sent, and inside a
@@ -117,12 +117,16 @@ def take_sqlite_write_lock(using: str) -> None:
     SQLite waits for that lock only if the transaction has read nothing yet. Otherwise it fails immediately.
     """
     connection = connections[using]
-    if connection.vendor == "sqlite" and needs_commit(connection) and not _needs_no_lock(connection):
+    if (
+        connection.vendor == "sqlite"
+        and needs_commit(connection)
+        and not _can_skip_sqlite_write_lock(connection)
+    ):
         with connection.cursor() as cursor:
             cursor.execute(_TAKE_WRITE_LOCK)
 
 
-def _needs_no_lock(connection: BaseDatabaseWrapper) -> bool:
+def _can_skip_sqlite_write_lock(connection: BaseDatabaseWrapper) -> bool:
     """Whether taking SQLite's write lock can be skipped.
 
     It can if BEGIN has already taken the lock, or inside a TestCase, where an extra query would upset
@@ -204,7 +208,7 @@ def _can_commit(connection: BaseDatabaseWrapper) -> bool:
     return connection.in_atomic_block and not (connection.needs_rollback or connection.closed_in_transaction)
 
 
-def isolate_callbacks(using: str, failed: Callable[[BaseException], None]) -> None:
+def catch_on_commit_errors(using: str, failed: Callable[[BaseException], None]) -> None:
     """Let each ``on_commit`` callback run even if an earlier one raises. Errors are passed to ``failed``."""
 
     def run(callback: Callable[[], object]) -> None:
@@ -326,7 +330,7 @@ def outcome_unknown_error(prepared: list[PreparedEnqueue], using: str) -> Enqueu
     )
 
 
-def is_durable(using: str) -> bool:
+def are_commits_durable(using: str) -> bool:
     """Whether a commit on this connection is on disk when it returns, by the database's settings.
 
     Disks, replicas and file systems are not checked.
@@ -343,11 +347,14 @@ def is_durable(using: str) -> bool:
                 return bool(ask("SHOW fsync") == "on" and ask("SHOW synchronous_commit") != "off")
             case "sqlite":
                 journal = ask("PRAGMA journal_mode")
-                return journal not in ("memory", "off") and int(ask("PRAGMA synchronous")) >= _SQLITE_FULL
+                return (
+                    journal not in ("memory", "off")
+                    and int(ask("PRAGMA synchronous")) >= _SQLITE_SYNCHRONOUS_FULL
+                )
         return int(ask("SELECT @@innodb_flush_log_at_trx_commit")) == 1
 
 
-_SQLITE_FULL = 2
+_SQLITE_SYNCHRONOUS_FULL = 2
 
 
 def non_atomic_view[View: Callable[..., Any]](view: View) -> View:

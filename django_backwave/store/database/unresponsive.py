@@ -35,7 +35,7 @@ def _now() -> float:
     return clock.monotonic()
 
 
-class _Probe:
+class _ShardProbe:
     """Queries one shard in a background thread, which may hang. A process has one such thread per shard."""
 
     def __init__(self, alias: str) -> None:
@@ -83,7 +83,7 @@ class _Probe:
 
 
 #: The shard probes, by process id and alias. A forked child needs new probes, as it inherits no threads.
-_probes: dict[tuple[int, str], _Probe] = {}
+_probes: dict[tuple[int, str], _ShardProbe] = {}
 
 
 @contextlib.contextmanager
@@ -93,7 +93,7 @@ def fail_if_unresponsive(using: str) -> Iterator[None]:
     if using not in conf.shards() or connection.vendor == "sqlite":
         yield
         return
-    probe, block_ended = _probes.setdefault((os.getpid(), using), _Probe(using)), threading.Event()
+    probe, block_ended = _probes.setdefault((os.getpid(), using), _ShardProbe(using)), threading.Event()
     if not probe.is_responsive():
         raise OperationalError(f"The shard {using!r} has not answered for {PROBE_TIMEOUT_SECONDS:g} seconds.")
 

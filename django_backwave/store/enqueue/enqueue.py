@@ -24,7 +24,7 @@ from django_backwave.store.database.open_transactions import caller_has_transact
 from django_backwave.store.database.transactions import (
     aliases_running_callbacks,
     atomic_write,
-    set_statement_disposition,
+    mark_error_if_commit_unknown,
 )
 from django_backwave.store.engines import get_engine
 from django_backwave.store.latches import add
@@ -70,7 +70,7 @@ def _run_single_insert[Result](
         try:
             return writer(job, at, wakes=now is None, using=using)
         except BaseException as error:
-            set_statement_disposition(error, using)
+            mark_error_if_commit_unknown(error, using)
             raise
 
 
@@ -88,12 +88,12 @@ def insert_in_sequences(jobs: Sequence[NewJob], *, using: str, now: datetime | N
     with write_transaction(using):
         # Lock the sequences before reading the clock, so that ``enqueued_at`` follows the jobs' order in
         # their sequences. A requeue of several jobs restores that order by sorting on ``enqueued_at``.
-        if _needs_clock_first(jobs):
-            sequences.lock((job.sequence for job in jobs), using=using)
+        if _needs_time_before_insert(jobs):
+            sequences.lock_sequences((job.sequence for job in jobs), using=using)
         return write_jobs(jobs, _get_enqueue_time(jobs, using, now), wakes=True, using=using)
 
 
-def insert_children(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> InsertedJobs:
+def insert_child_jobs(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> InsertedJobs:
     """Insert jobs that have the same parents, all or none.
 
     Raises InvalidJob for a parent that does not exist. The caller's transaction stays usable in any case.
@@ -113,14 +113,14 @@ def _get_enqueue_time(jobs: Sequence[NewJob], using: str, now: datetime | None) 
 
     Several jobs share one clock reading, so that they become due in the given order.
     """
-    if not _needs_clock_first(jobs):
+    if not _needs_time_before_insert(jobs):
         return clock.now_for_insert(using, now)
     at = clock.read(using, now)
     refuse_expiry_before_due(jobs, at)
     return at
 
 
-def _needs_clock_first(jobs: Sequence[NewJob]) -> bool:
+def _needs_time_before_insert(jobs: Sequence[NewJob]) -> bool:
     """Whether the clock must be read before the INSERT: for several jobs, or to check a relative expiry."""
     return len(jobs) != 1 or bool(jobs[0].run_after and isinstance(jobs[0].expires, float | int))
 
@@ -136,7 +136,7 @@ def write_jobs(
     if jobs and jobs[0].after and add.latch_new_jobs(jobs, savepoint=savepoint, using=using):
         jobs = [job._replace(state=WAITING, lane=None) for job in jobs]
     if any(job.sequence for job in jobs):
-        jobs = sequences.append(jobs, using=using)
+        jobs = sequences.append_to_sequences(jobs, using=using)
     if len(jobs) == 1 or not isinstance(at, datetime):
         [job] = jobs
         return InsertedJobs(jobs, _write_one_returning_time(job, at, wakes=wakes, using=using))
@@ -145,7 +145,7 @@ def write_jobs(
     failpoint("enqueue: row written")
     insert_tags({job.id: job.tags for job in jobs if job.tags}, using=using)
     if wakes:
-        wake_for_due_jobs(jobs, using=using)
+        wake_workers_for_due_jobs(jobs, using=using)
     return InsertedJobs(jobs, at)
 
 
@@ -164,7 +164,7 @@ def _execute_insert(
     tags = [{"job_id": job.id, "key": key, "value": value} for key, value in job.tags]
     payloads: tuple[str | None, str | None] = (None, None)
     if wakes and _is_due(job):
-        payloads = notify.payloads_for(job.queue, job.lane, using=using)
+        payloads = notify.due_job_payloads(job.queue, job.lane, using=using)
     returned = _insert_job_with_tags(Job.values_of(job, at), tags, *payloads, returns=returns, using=using)
     failpoint("enqueue: row written")
     return returned
@@ -200,7 +200,7 @@ def _split_into_batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
         yield jobs[first:]
 
 
-def wake_for_due_jobs(jobs: Iterable[NewJob], *, using: str) -> None:
+def wake_workers_for_due_jobs(jobs: Iterable[NewJob], *, using: str) -> None:
     """Wake idle workers for the jobs that are due immediately."""
     notify.wake_workers({job.queue for job in jobs if _is_due(job)}, using=using)
 
@@ -209,7 +209,7 @@ def _is_due(job: NewJob) -> bool:
     return job.run_after is None and (job.state == READY or bool(job.lane))
 
 
-def work_columns(job: NewJob, at: datetime) -> dict[str, Any]:
+def non_identity_columns(job: NewJob, at: datetime) -> dict[str, Any]:
     """Return the column values that say what a job does, when and how. Omits ``IDENTITY_COLUMNS``."""
     return {
         name: value for name, value in Job.values_of(job, at).items() if name not in work.IDENTITY_COLUMNS

@@ -39,9 +39,9 @@ from django_backwave.store.database.open_transactions import caller_has_transact
 from django_backwave.store.database.transactions import atomic_write
 from django_backwave.store.database.upsert import insert_new
 from django_backwave.store.enqueue.enqueue import (
+    non_identity_columns,
     refuse_expiry_before_due,
     refuse_foreign_transaction,
-    work_columns,
     write_jobs,
 )
 from django_backwave.store.enqueue.unique import keys, result
@@ -64,14 +64,16 @@ class EnqueueCommand(NamedTuple):
     plain: bool = False
 
 
-class CommandResult(NamedTuple):
+class PreparedEnqueueResult(NamedTuple):
     """The result of a prepared enqueue. ``now`` is False if an earlier call had already executed it."""
 
     result: EnqueueResult
     now: bool = False
 
 
-def execute_command(command: EnqueueCommand, *, using: str, now: datetime | None = None) -> CommandResult:
+def execute_prepared_enqueue(
+    command: EnqueueCommand, *, using: str, now: datetime | None = None
+) -> PreparedEnqueueResult:
     """Enqueue a prepared job unless an earlier call has done so, and return the result.
 
     Joins the caller's transaction, which stays usable after any error. Waits for an uncommitted insert with
@@ -84,11 +86,11 @@ def execute_command(command: EnqueueCommand, *, using: str, now: datetime | None
             at = clock.read(using, now)
             if at > command.deadline:
                 until = f"{command.deadline:%Y-%m-%d %H:%M:%S}"
-                return _existing_job_or_expired(
+                return _find_job_or_raise_expired(
                     command, f"had the deadline {until} UTC, by the database's clock", using
                 )
-            if _may_be_pruned(command, using):
-                return _existing_job_or_expired(
+            if _may_job_be_pruned(command, using):
+                return _find_job_or_raise_expired(
                     command, "may have made a job that backwave_prune has deleted", using
                 )
             refuse_expiry_before_due([command.job], at)
@@ -96,9 +98,9 @@ def execute_command(command: EnqueueCommand, *, using: str, now: datetime | None
                 enqueued = _enqueue_unless_exists(command, at, using, now)
                 _record_result(command, enqueued, using)
                 failpoint("operation: recorded")
-                return CommandResult(enqueued, now=True)
+                return PreparedEnqueueResult(enqueued, now=True)
             row = _read_conflicting_operation(command, using)
-        return CommandResult(_recorded_result(command, _verify_digest(command, row), using))
+        return PreparedEnqueueResult(_recorded_result(command, _verify_digest(command, row), using))
 
 
 def enqueue_by_key(
@@ -128,7 +130,7 @@ def enqueue_by_key(
     return results
 
 
-def _may_be_pruned(command: EnqueueCommand, using: str) -> bool:
+def _may_job_be_pruned(command: EnqueueCommand, using: str) -> bool:
     """Whether ``backwave_prune`` may have deleted the job's row, the only record of an ordinary enqueue."""
     if not command.plain:
         return False
@@ -139,10 +141,10 @@ def _may_be_pruned(command: EnqueueCommand, using: str) -> bool:
     ).exists()
 
 
-def _existing_job_or_expired(command: EnqueueCommand, why: str, using: str) -> CommandResult:
+def _find_job_or_raise_expired(command: EnqueueCommand, why: str, using: str) -> PreparedEnqueueResult:
     """For an enqueue that is too old to execute, return its existing job, or raise OperationExpired."""
     if (job := _find_job(command.job, using)) is not None:
-        return CommandResult(_result_from_job(job))
+        return PreparedEnqueueResult(_result_from_job(job))
     raise OperationExpired(
         f"Operation {command.job.id} {why}, and there is no record of it. This call has enqueued nothing; "
         "resolve() says whether an earlier one did. To enqueue the work now, prepare it again.",
@@ -255,7 +257,7 @@ def _read_final_state(job_id: UUID, queue: str, key: str, using: str) -> JobStat
 def _find_job(job: NewJob, using: str) -> Job | None:
     """Return the job's row, if it was enqueued."""
     row = Job.objects.using(using).filter(pk=job.id).first()
-    return None if row is None or _is_barrier(row) else row
+    return None if row is None or _is_placeholder_job(row) else row
 
 
 def _result_from_job(job: Job) -> EnqueueResult:
@@ -282,7 +284,7 @@ def resolve(
     if at > command.known_until:
         return _resolve_from_existing_rows(command, using)
     try:
-        with _with_lock_timeout(timeout, using):
+        with _transaction_with_lock_timeout(timeout, using):
             return _resolve_with_tombstone(command, at, using)
     except OperationalError as error:
         if is_lock_timeout(error) or is_statement_timeout(error):
@@ -311,12 +313,12 @@ def _resolve_from_existing_rows(command: EnqueueCommand, using: str) -> Resoluti
 
 def _resolve_with_tombstone(command: EnqueueCommand, at: datetime, using: str) -> Resolution:
     """Return whether an enqueue was applied. If it wasn't, insert rows that make any late attempt fail."""
-    if _may_be_pruned(command, using):
+    if _may_job_be_pruned(command, using):
         return _resolve_from_existing_rows(command, using)
     if not insert_new([_build_operation(command, at)], using):
         return _resolution_from_row(_verify_digest(command, _read_conflicting_operation(command, using)))
     failpoint("resolve: tombstone written")
-    if command.plain and not insert_new([_build_barrier_job(command.job, at)], using):
+    if command.plain and not insert_new([_build_placeholder_job(command.job, at)], using):
         _record_result(command, _result_from_job(Job.objects.using(using).get(pk=command.job.id)), using)
         return Resolution.APPLIED
     return Resolution.NOT_APPLIED
@@ -326,7 +328,7 @@ def _resolution_from_row(row: Operation) -> Resolution:
     return Resolution.NOT_APPLIED if row.job_id is None else Resolution.APPLIED
 
 
-def _build_barrier_job(job: NewJob, at: datetime) -> Job:
+def _build_placeholder_job(job: NewJob, at: datetime) -> Job:
     """Return a placeholder job whose id makes a late insert of the real job fail.
 
     The placeholder is cancelled and has the highest attempt number, so it can't run even after a requeue.
@@ -339,16 +341,16 @@ def _build_barrier_job(job: NewJob, at: datetime) -> Job:
         enqueued_at=at,
         finished_at=at,
         cause=RESOLVED_CAUSE,
-        **work_columns(job, at),
+        **non_identity_columns(job, at),
     )
 
 
-def _is_barrier(job: Job) -> bool:
+def _is_placeholder_job(job: Job) -> bool:
     return job.attempt == LAST_ATTEMPT and job.cause == RESOLVED_CAUSE
 
 
 @contextmanager
-def _with_lock_timeout(seconds: float, using: str) -> Iterator[None]:
+def _transaction_with_lock_timeout(seconds: float, using: str) -> Iterator[None]:
     """Open a transaction in which lock waits are limited to ``seconds``."""
     if is_postgres(using):  # set the timeout on the transaction, because a pooler may share the session
         with atomic_write(using), limit_lock_wait(seconds, using):

@@ -33,7 +33,7 @@ from django_backwave.store.database.locking import (
     Moved,
     is_postgres,
     lock_rows,
-    rollback_if_moved,
+    rollback_if_job_claimed,
     skip_locked,
 )
 from django_backwave.store.engines import get_engine
@@ -68,9 +68,9 @@ def latch_new_jobs(children: Sequence[NewJob], *, savepoint: bool, using: str) -
         latches = [
             {"parent_id": id, "child_id": child, "if_failed": str(first.if_failed)} for id, child in pairs
         ]
-        _flag_and_insert(list(locked), latches, using=using)
+        _mark_blocking_and_insert(list(locked), latches, using=using)
     else:
-        _flag_blocking(locked, using)
+        _mark_as_blocking(locked, using)
         get_engine(using).insert_latches(
             [(id, None, None) for id in states], child_ids, str(first.if_failed), using
         )
@@ -85,7 +85,7 @@ def _latch_to_unlocked_parents(
 
     Such parents are running, have ended, or are locked by another transaction.
     """
-    _flag_blocking(locked, using)
+    _mark_as_blocking(locked, using)
     if first.if_failed == IfFailed.RUN_ANYWAY:
         states |= _lock_failed_parents([id for id, state in states.items() if state in REQUEUEABLE], using)
     opened = {id: state for id, state in states.items() if opens_latch(first.if_failed, state)}
@@ -95,7 +95,7 @@ def _latch_to_unlocked_parents(
         (id, opened[id], None) if id in opened else (id, None, id not in locked or None) for id in given
     ]
     get_engine(using).insert_latches(parents, child_ids, str(first.if_failed), using)
-    pin_parents.pin(given.keys() - locked, using=using)
+    pin_parents.protect_from_prune(given.keys() - locked, using=using)
     failpoint("enqueue: latches written")
     # ``protect_from_prune`` comes too late for a parent that has just succeeded and is already locked by the
     # pruner. So read the parents again, and wait for the pruner to finish with those that have ended.
@@ -165,18 +165,20 @@ def _pruned_parent_states(gone: Sequence[Parent], child: str, using: str) -> dic
         keys = Key.objects.using(using).filter(pk__in=key_ids, job_id__in=[each.id for each in batch])
         states |= {id: state for id, state in keys.values_list("job_id", "settled_as") if state is not None}
         if unknown := [each.id for each in batch if each.id not in states]:
-            found = pruned_outcomes.find_succeeded(unknown, deliveries=child == DELIVER, using=using)
+            found = pruned_outcomes.find_pruned_successes(unknown, deliveries=child == DELIVER, using=using)
             states |= dict.fromkeys(found, SUCCEEDED)
     return states
 
 
-def _flag_blocking(ids: Collection[UUID], using: str) -> None:
+def _mark_as_blocking(ids: Collection[UUID], using: str) -> None:
     for batch in batched(ids, queries.BATCH_SIZE):
-        _flag_and_insert(batch, [], using=using)
+        _mark_blocking_and_insert(batch, [], using=using)
 
 
 @compiled.cached_statement
-def _flag_and_insert(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str) -> Statement:
+def _mark_blocking_and_insert(
+    ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str
+) -> Statement:
     """Mark locked jobs as having waiting children (BLOCKING), and insert ``latches`` in one round trip."""
     flag = compile_update(queries.jobs_by_id(ids, using).filter(latching=None), latching=BLOCKING)
     return flag.combine_with(compile_insert([Latch(**each) for each in latches], using=using), using=using)
@@ -202,7 +204,7 @@ def _lock_available_parents(
     """
     locked: dict[UUID, int] = {}
     for batch in batched(sorted(ids), queries.BATCH_SIZE):
-        allowed = locked_keys.filter_lockable([key_ids[id] for id in batch if id in key_ids], using=using)
+        allowed = locked_keys.keys_safe_to_lock([key_ids[id] for id in batch if id in key_ids], using=using)
         free = {key_id for (key_id,) in _lock_available_keys(allowed, using=using)}
         wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
         locked |= _lock_in_states(wanted, among, skip_locked, using, savepoint=savepoint)
@@ -219,7 +221,7 @@ def _lock_available_keys(key_ids: Collection[UUID], *, using: str) -> Statement:
 def _lock_in_states(
     ids: Collection[UUID],
     among: Collection[int],
-    lock_query: queries.Locking,
+    lock_query: queries.LockFunction,
     using: str,
     *,
     savepoint: bool = True,
@@ -232,7 +234,7 @@ def _lock_in_states(
     if ids and not is_postgres(using):
         return dict(queries.read_states([*ids, UNUSED_ID], among=tuple(among), how=lock_query, using=using))
     while ids:
-        with rollback_if_moved(using, savepoint=savepoint):
+        with rollback_if_job_claimed(using, savepoint=savepoint):
             states = dict(queries.read_states(ids, how=lock_query, using=using))
             ids = [id for id, state in states.items() if state in among]
             if len(ids) < len(states):
@@ -277,7 +279,7 @@ def relatch_requeued_jobs(job_ids: Collection[UUID], *, using: str) -> None:
     candidates = latches.filter(child_id__in=job_ids).exclude(ended_as__in=(SUCCEEDED, BY_HAND))
     changes, held = defaultdict[tuple[int | None, str], list[int]](list), set[UUID]()
     found = candidates.values_list(
-        "pk", "child_id", "parent_id", "if_failed", queries.job_column("parent_id")
+        "pk", "child_id", "parent_id", "if_failed", queries.related_job_column("parent_id")
     )
     failed = {
         parent
@@ -306,7 +308,9 @@ def relatch_requeued_jobs(job_ids: Collection[UUID], *, using: str) -> None:
 
 def children_freed_by_failure(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
     """Return the pending children that stopped waiting because one of these parents failed."""
-    latches = _opened_by_failure(parent_ids, using).alias(state=queries.job_column("child_id"))
+    latches = _latches_opened_by_failure(parent_ids, using).alias(
+        state=queries.related_job_column("child_id")
+    )
     return sorted(set(latches.filter(state__in=PENDING).values_list("child_id", flat=True)))
 
 
@@ -316,18 +320,18 @@ def reblock_children(parent_ids: Collection[UUID], child_ids: Collection[UUID], 
     A child that a worker claims first has already started, and keeps running.
     """
     locked = _lock_in_states(child_ids, PENDING, lock_rows, using)
-    latches = _opened_by_failure(parent_ids, using).filter(child_id__in=locked)
+    latches = _latches_opened_by_failure(parent_ids, using).filter(child_id__in=locked)
     pairs = list(latches.values_list("parent_id", "child_id"))
     set_ended_as(latches, using, ended_as=None)
-    _flag_blocking({parent for parent, _ in pairs}, using)
+    _mark_as_blocking({parent for parent, _ in pairs}, using)
     queries.jobs_by_id({child for _, child in pairs}, using).update(state=WAITING, lane=None)
 
 
-def _opened_by_failure(parent_ids: Collection[UUID], using: str) -> QuerySet[Latch]:
+def _latches_opened_by_failure(parent_ids: Collection[UUID], using: str) -> QuerySet[Latch]:
     return Latch.objects.using(using).filter(parent_id__in=parent_ids, ended_as__in=REQUEUEABLE)
 
 
-def convert_holds_to_waits(parent_ids: Collection[UUID], *, using: str) -> None:
+def make_children_cancellable(parent_ids: Collection[UUID], *, using: str) -> None:
     """Let the discard of these locked parents cancel their requeued children, by changing HOLD to WAIT.
 
     A locked latch is skipped: it belongs to a child that is being requeued, and that child may keep waiting.
@@ -338,7 +342,7 @@ def convert_holds_to_waits(parent_ids: Collection[UUID], *, using: str) -> None:
         Latch.objects.using(using).filter(pk__in=locked).update(if_failed=IfFailed.WAIT)
 
 
-def open_by_hand(job_ids: Collection[UUID], *, using: str) -> None:
+def stop_waiting_for_parents(job_ids: Collection[UUID], *, using: str) -> None:
     """Let locked jobs run without waiting for their parents, as "run now" does.
 
     A job that replaces an older job of its key still waits for that job.

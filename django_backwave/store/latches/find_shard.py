@@ -23,7 +23,9 @@ def refuse_parents_in_other_shards(name: str, parent_ids: Collection[UUID], *, u
 
     Unreachable shards are skipped.
     """
-    others = [each for each in conf.job_databases() if each != using] if parent_ids and conf.shards() else []
+    others = (
+        [each for each in conf.all_job_databases() if each != using] if parent_ids and conf.shards() else []
+    )
     for id, there in locate_jobs(parent_ids, others):
         if there != using:
             raise InvalidJob(other_shard_message(name, id, there, using))

@@ -40,17 +40,17 @@ def latch_to_older_generations(job: NewJob, older: Sequence[UUID], *, using: str
     return job._replace(state=WAITING, lane=None) if waits else job
 
 
-def make_way_for_replacements(job_ids: Collection[UUID], *, using: str, now: datetime | None) -> bool:
+def unblock_replacements(job_ids: Collection[UUID], *, using: str, now: datetime | None) -> bool:
     """Unblock the replacements of these jobs, which wait for a retry or to resume; return whether any was.
 
     A job with steps continues alongside its replacement. Any other job is cancelled once its replacement is
     due, unless it has children, which would be cancelled too. Locked jobs are left to the next sweep.
     """
     at = clock.current_time(using, now)
-    if not job_ids or not (found := _jobs_to_make_way(job_ids, at, using)):
+    if not job_ids or not (found := _jobs_blocking_replacements(job_ids, at, using)):
         return False
     with write_transaction(using):
-        locked = _jobs_to_make_way(queries.lock_skipping_locked(found, using), at, using)
+        locked = _jobs_blocking_replacements(queries.lock_skipping_locked(found, using), at, using)
         with_steps = _jobs_with_steps(locked, using)
         latches = queries.shut_latches(using).filter(queries.is_ordering_latch(), parent_id__in=with_steps)
         children = queries.lock_skipping_locked(list(latches.values_list("child_id", flat=True)), using)
@@ -75,13 +75,15 @@ def next_replacement_due(after: datetime, *, using: str) -> datetime | None:
     return min(map(to_utc, latches.values_list("child__due_at", flat=True)), default=None)
 
 
-def _jobs_to_make_way(job_ids: Collection[UUID], at: Expression, using: str) -> set[UUID]:
+def _jobs_blocking_replacements(job_ids: Collection[UUID], at: Expression, using: str) -> set[UUID]:
     """Return the jobs that have started, are pending again, and should no longer block their replacement."""
     markers = Latch.objects.using(using).filter(parent_id__in=job_ids, ended_as=BY_HAND, if_failed=ORDER)
     if not (older := set(markers.values_list("parent_id", flat=True))):
         return set()
     started = queries.jobs_by_id(older, using).filter(state__in=PENDING, attempt__gt=Coalesce("unstarted", 0))
-    holding = queries.shut_latches(using).alias(state=queries.job_column("child_id")).filter(state=WAITING)
+    holding = (
+        queries.shut_latches(using).alias(state=queries.related_job_column("child_id")).filter(state=WAITING)
+    )
     holding = holding.filter(parent_id=OuterRef("pk"))
     replacements, children = (
         holding.filter(queries.is_ordering_latch()),
@@ -95,8 +97,8 @@ def _jobs_to_make_way(job_ids: Collection[UUID], at: Expression, using: str) -> 
 def _due_and_unexpired(latches: QuerySet[Latch], at: Expression) -> QuerySet[Latch]:
     """Return the latches whose child could start now if the latch were open."""
     timed = latches.alias(
-        due_at=queries.job_column("child_id", "due_at"),
-        expires_at=queries.job_column("child_id", "expires_at"),
+        due_at=queries.related_job_column("child_id", "due_at"),
+        expires_at=queries.related_job_column("child_id", "expires_at"),
     )
     return timed.filter(Q(expires_at__isnull=True) | Q(expires_at__gt=at), due_at__lte=at)
 

@@ -19,7 +19,7 @@ from django_backwave.store.database.locking import UNUSED_ID, is_postgres
 from django_backwave.store.latches import queries
 
 
-def pin(parent_ids: Collection[UUID], *, wait: bool = False, using: str) -> None:
+def protect_from_prune(parent_ids: Collection[UUID], *, wait: bool = False, using: str) -> None:
     """Keep the pruner from deleting these parents until the open transaction ends.
 
     Only PostgreSQL needs a lock for that. On other databases, the uncommitted latches have the same effect.
@@ -40,7 +40,7 @@ def wait_for_pruner(states: Mapping[UUID, int], *, using: str) -> None:
     """
     connection = connections[using]
     if is_postgres(using):
-        pin(states, wait=True, using=using)
+        protect_from_prune(states, wait=True, using=using)
     elif connection.vendor == "mysql":
         table = connection.ops.quote_name(Job._meta.db_table)
         for batch in batched(_prunable_parents(states, using), queries.BATCH_SIZE):
@@ -70,7 +70,7 @@ def _prunable_parents(states: Mapping[UUID, int], using: str) -> list[UUID]:
     return found
 
 
-def refuse_pinned(job_ids: Collection[UUID], *, using: str) -> None:
+def raise_if_protected_parent(job_ids: Collection[UUID], *, using: str) -> None:
     """Raise a lock timeout if an uncommitted enqueue has made one of these jobs a parent.
 
     The pruner calls this before it deletes. If it waited for that enqueue instead, it would not see the new

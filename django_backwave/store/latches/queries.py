@@ -19,7 +19,7 @@ from django_backwave.store.database.locking import skip_locked
 #: Matches jobs that wait for other jobs. A WAITING job with a lane waits for a limit instead.
 WAITS_FOR_OTHER_JOBS = Q(state=WAITING, lane=None)
 
-type Locking = Callable[..., QuerySet[Job]]
+type LockFunction = Callable[..., QuerySet[Job]]
 
 #: Ids per statement.
 BATCH_SIZE = 1000
@@ -58,7 +58,7 @@ def state_for_children() -> Case:
 def with_waiting_children(parents: Any) -> Any:
     """Filter ``parents`` to those with a child that waits for their success, even after a failure."""
     needing_success = shut_latches(parents.db).filter(if_failed__in=(IfFailed.WAIT, HOLD))
-    holding = needing_success.alias(state=job_column("child_id")).filter(state=WAITING)
+    holding = needing_success.alias(state=related_job_column("child_id")).filter(state=WAITING)
     return parents.alias(latch=any_latch_id(holding, "parent_id")).filter(latch__isnull=False)
 
 
@@ -69,7 +69,7 @@ def lock_skipping_locked(ids: Collection[UUID], using: str) -> dict[UUID, int]:
 
 @compiled.cached_statement
 def read_states(
-    ids: Collection[UUID], *, among: tuple[int, ...] = (), how: Locking | None = None, using: str
+    ids: Collection[UUID], *, among: tuple[int, ...] = (), how: LockFunction | None = None, using: str
 ) -> Statement:
     """Read the id and state of jobs. ``among``, if given, filters by state, and ``how`` locks the rows."""
     found = jobs_by_id(ids, using).filter(state__in=among) if among else jobs_by_id(ids, using)
@@ -86,7 +86,7 @@ def any_latch_id(latches: QuerySet[Latch], id_column: str) -> Any:
     return Subquery(own.values("pk")[:1])
 
 
-def job_column(id_column: str, column: str = "state") -> Any:
+def related_job_column(id_column: str, column: str = "state") -> Any:
     """Return a subquery for a query of latches: a column of the parent or child, or NULL if it is gone.
 
     ``id_column`` is "parent_id" or "child_id".

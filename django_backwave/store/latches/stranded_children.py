@@ -64,15 +64,15 @@ class StrandedChildScan:
         """In the next batch, free or cancel the jobs whose parents have all ended; return their ids."""
         found, last = list[UUID](), None
         with force_index("backwave_waiting", using):
-            for jobs in _ranges_after(self._last, using):
-                found += _stranded_among(jobs, using)
+            for jobs in _waiting_jobs_after(self._last, using):
+                found += _find_stranded_children(jobs, using)
                 if last := _end_of_batch(jobs, using):
                     break
         self._last = last
         return [pk for ids in batched(found, unblock.BATCH_SIZE) for pk in _free_or_cancel(ids, using, now)]
 
 
-def _ranges_after(last: IndexPosition | None, using: str) -> list[QuerySet[Job]]:
+def _waiting_jobs_after(last: IndexPosition | None, using: str) -> list[QuerySet[Job]]:
     """Return querysets that together cover the waiting jobs after ``last``, in the order of their index.
 
     A single query with OR would read the index from its start.
@@ -104,7 +104,7 @@ def _ranges_after(last: IndexPosition | None, using: str) -> list[QuerySet[Job]]
     ]
 
 
-def _stranded_among(jobs: QuerySet[Job], using: str) -> list[UUID]:
+def _find_stranded_children(jobs: QuerySet[Job], using: str) -> list[UUID]:
     connection = connections[using]
     sql, params = jobs.values("id", "lane")[:BATCH_SIZE].query.get_compiler(using).as_sql()
     with connection.cursor() as cursor:

@@ -74,15 +74,17 @@ class LatchSweeper:
         jobs, unblocked = Job.objects.using(using), unblock.UnblockResult()
         if self._to_unblock.last_id is None:
             fresh = _fresh_latches(using).only("parent_id").readable()
-            unblocked = flag_fresh_parents(self._fresh.next(fresh, "parent_id"), using=using, now=now)
+            unblocked = flag_parents_of_new_latches(
+                self._fresh.next(fresh, "parent_id"), using=using, now=now
+            )
             self._needs_another_pass |= bool(unblocked.latches)
             if self._fresh.last_id is not None:
                 return SweepResult(unblocked=bool(unblocked.latches), more=True)
         made_way = False
         if not self._has_backlog:
             blocking = self._blocking.next(jobs.filter(latching=BLOCKING), "state")
-            _flag_unmarked_parents(blocking, using)
-            made_way = generation_order.make_way_for_replacements(
+            _flag_ended_parents(blocking, using)
+            made_way = generation_order.unblock_replacements(
                 [pk for pk in blocking if blocking[pk] in PENDING], using=using, now=now
             )
         done = unblock_batch(
@@ -96,7 +98,7 @@ class LatchSweeper:
         )
 
 
-def flag_fresh_parents(
+def flag_parents_of_new_latches(
     fresh: dict[int, UUID], *, using: str, now: datetime | None = None
 ) -> unblock.UnblockResult:
     """Set ``Job.latching`` on parents that an enqueue could not lock. ``fresh`` maps latch ids to parent ids.
@@ -112,7 +114,7 @@ def flag_fresh_parents(
         latch_ids = list(skip_locked(of_locked, using=using).values_list("pk", flat=True))
         latches.filter(pk__in=latch_ids).update(fresh=None)
         failpoint("announce: latches written")
-        _set_latching(locked, using)
+        _update_parent_flags(locked, using)
         others = parents - locked.keys()
         gone = dict.fromkeys(others - queries.states_by_id(others, using).keys(), CANCELLED)
         return unblock.open_latches(gone, gone=True, using=using, now=now)
@@ -128,18 +130,20 @@ def unblock_batch(
         return unblock.unblock_children(queries.lock_skipping_locked(job_ids, using), using=using, now=now)
 
 
-def _flag_unmarked_parents(blocking: dict[UUID, int], using: str) -> None:
+def _flag_ended_parents(blocking: dict[UUID, int], using: str) -> None:
     """Set MUST_UNBLOCK on parents that have ended but are still BLOCKING.
 
     Workers of a release without latches leave parents like that, because they don't know the flag.
     """
-    flags = unblock.correct_flags({pk: state for pk, state in blocking.items() if state in TERMINAL}, using)
+    flags = unblock.expected_parent_flags(
+        {pk: state for pk, state in blocking.items() if state in TERMINAL}, using
+    )
     if unmarked := [pk for pk, flag in flags.items() if flag != BLOCKING]:
         with write_transaction(using):
-            _set_latching(queries.lock_skipping_locked(unmarked, using), using)
+            _update_parent_flags(queries.lock_skipping_locked(unmarked, using), using)
 
 
-def _set_latching(states: dict[UUID, int], using: str) -> None:
+def _update_parent_flags(states: dict[UUID, int], using: str) -> None:
     for has_ended, ids in unblock.group_by_key(
         (pk, state in TERMINAL) for pk, state in states.items()
     ).items():
@@ -159,4 +163,4 @@ def cancel_waiting_children(old: QuerySet[Job], *, using: str) -> None:
         )
         pks = list(skip_locked(waiting[: 10 * queries.BATCH_SIZE], using=using).values_list("pk", flat=True))
         Latch.objects.using(using).filter(pk__in=pks).update(if_failed=IfFailed.CANCEL)
-        _set_latching(locked, using)
+        _update_parent_flags(locked, using)

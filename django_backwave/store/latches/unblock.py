@@ -18,8 +18,8 @@ from django_backwave.core.latches import (
     AFTER_CAUSE,
     BLOCKING,
     MUST_UNBLOCK,
+    if_failed_values_affected_by,
     opens_latch,
-    policies_triggered_by,
 )
 from django_backwave.core.states import READY, SUCCEEDED, WAITING, JobState
 from django_backwave.models import Latch
@@ -57,9 +57,9 @@ def unblock_children(
         return UnblockResult()
     unblocked = open_latches(states, using=using, now=now)
     unfinished = {id: state for id, state in states.items() if not (unblocked.is_all and state == SUCCEEDED)}
-    for flag, ids in group_by_key(correct_flags(unfinished, using).items()).items():
+    for flag, ids in group_by_key(expected_parent_flags(unfinished, using).items()).items():
         if flag != MUST_UNBLOCK:
-            _lower_flags(ids, flag=flag, using=using)
+            _downgrade_parent_flags(ids, flag=flag, using=using)
     return unblocked
 
 
@@ -70,15 +70,15 @@ def _select_to_unblock(ids: Collection[UUID], *, using: str) -> Statement:
 
 
 @compiled.cached_statement
-def _lower_flags(ids: Collection[UUID], *, flag: int | None, using: str) -> Statement:
-    return _lower_flags_statement(ids, flag, using)
+def _downgrade_parent_flags(ids: Collection[UUID], *, flag: int | None, using: str) -> Statement:
+    return _downgrade_flags_statement(ids, flag, using)
 
 
-def _lower_flags_statement(ids: Collection[UUID], flag: int | None, using: str) -> Statement:
+def _downgrade_flags_statement(ids: Collection[UUID], flag: int | None, using: str) -> Statement:
     return compile_update(queries.jobs_by_id(ids, using).filter(latching=MUST_UNBLOCK), latching=flag)
 
 
-def correct_flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
+def expected_parent_flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
     """Return the value that ``Job.latching`` should have for each of these ended parents.
 
     A failed parent stays BLOCKING while children wait for it, so its requeue need not set the flag again.
@@ -86,12 +86,14 @@ def correct_flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | No
     return {
         pk: MUST_UNBLOCK if has_due else BLOCKING if has_shut else None
         for state, ids in group_by_key(states.items()).items()
-        for pk, has_due, has_shut in _select_shut_status(ids, policies_triggered_by(state), using=using)
+        for pk, has_due, has_shut in _select_has_shut_latches(
+            ids, if_failed_values_affected_by(state), using=using
+        )
     }
 
 
 @compiled.cached_statement
-def _select_shut_status(ids: Collection[UUID], if_failed: Collection[str], *, using: str) -> Statement:
+def _select_has_shut_latches(ids: Collection[UUID], if_failed: Collection[str], *, using: str) -> Statement:
     shut = queries.shut_latches(using)
     due = queries.any_latch_id(shut.filter(if_failed__in=if_failed), "parent_id")
     return compile_select(
@@ -109,11 +111,16 @@ def open_latches(
     safe: a latch that is written later has ``fresh`` set, which makes the sweep set ``latching`` again.
     """
     groups = group_by_key(states.items()).items()
-    due = [{"ids": ids, "if_failed": None if gone else policies_triggered_by(state)} for state, ids in groups]
+    due = [
+        {"ids": ids, "if_failed": None if gone else if_failed_values_affected_by(state)}
+        for state, ids in groups
+    ]
     latches, is_all = _lock_children_of_latches(due, using)
     if any(states[each.parent_id] != SUCCEEDED for each in latches):
         # Read the latches again: a requeue or "run now" may have changed one before its child was locked.
-        latches &= set(map(_DueLatch._make, _select_still_shut([each.pk for each in latches], using=using)))
+        latches &= set(
+            map(_LatchToOpen._make, _select_still_shut([each.pk for each in latches], using=using))
+        )
     ordered = sorted(latches)
     by_state = group_by_key((each.pk, states[each.parent_id]) for each in ordered)
     finished = [id for id, state in states.items() if state == SUCCEEDED and is_all]
@@ -135,21 +142,23 @@ def open_latches(
     return UnblockResult(opened, cancelled, is_all)
 
 
-class _DueLatch(NamedTuple):
+class _LatchToOpen(NamedTuple):
     pk: int
     parent_id: UUID
     child_id: UUID
     if_failed: str
 
 
-def _lock_children_of_latches(due: list[dict[str, Any]], using: str) -> tuple[set[_DueLatch], bool]:
+def _lock_children_of_latches(due: list[dict[str, Any]], using: str) -> tuple[set[_LatchToOpen], bool]:
     """Lock the children of a batch of latches to open; return those latches, and whether that is all of them.
 
     Children that no longer wait are included. Otherwise their latches would stay shut, and fill every batch.
     """
-    mine: set[_DueLatch] = set()  # the latches whose children this transaction has locked
+    mine: set[_LatchToOpen] = set()  # the latches whose children this transaction has locked
     for start in range(0, MAX_SKIPPED_BATCHES * BATCH_SIZE, BATCH_SIZE):
-        page = list(map(_DueLatch._make, _select_due_page(due, start=start, size=BATCH_SIZE, using=using)))
+        page = list(
+            map(_LatchToOpen._make, _select_latches_to_open(due, start=start, size=BATCH_SIZE, using=using))
+        )
         children = {each.child_id for each in page}
         # A child that can't be locked is held by another transaction, or was pruned by a release without
         # latches. Skip only the children that still exist.
@@ -161,18 +170,18 @@ def _lock_children_of_latches(due: list[dict[str, Any]], using: str) -> tuple[se
 
 
 @compiled.cached_statement
-def _select_due_page(due: list[dict[str, Any]], *, start: int, size: int, using: str) -> Statement:
+def _select_latches_to_open(due: list[dict[str, Any]], *, start: int, size: int, using: str) -> Statement:
     either = Q(pk__in=())
     for each in due:
         policies = Q() if each["if_failed"] is None else Q(if_failed__in=each["if_failed"])
         either |= Q(policies, parent_id__in=each["ids"], ended_as=None)
-    latches = Latch.objects.using(using).filter(either).only(*_DueLatch._fields[1:]).readable()
-    return compile_select(latches.values_list(*_DueLatch._fields)[start : start + size])
+    latches = Latch.objects.using(using).filter(either).only(*_LatchToOpen._fields[1:]).readable()
+    return compile_select(latches.values_list(*_LatchToOpen._fields)[start : start + size])
 
 
 @compiled.cached_statement
 def _select_still_shut(pks: Collection[int], *, using: str) -> Statement:
-    return compile_select(queries.shut_latches(using).filter(pk__in=pks).values_list(*_DueLatch._fields))
+    return compile_select(queries.shut_latches(using).filter(pk__in=pks).values_list(*_LatchToOpen._fields))
 
 
 @compiled.cached_statement
@@ -180,7 +189,7 @@ def _open_and_clear_flags(
     pks: Collection[int], state: int, finished: Collection[UUID], *, using: str
 ) -> Statement:
     opening = compile_update(queries.shut_latches(using).filter(pk__in=pks), ended_as=state, fresh=None)
-    return opening.combine_with(_lower_flags_statement(finished, None, using), using=using)
+    return opening.combine_with(_downgrade_flags_statement(finished, None, using), using=using)
 
 
 def cancel_children(
@@ -201,7 +210,7 @@ def free_children(child_ids: Collection[UUID], at: Expression, using: str) -> No
     if ready:
         queues = set(ready.values())
         queue = queues.pop() if len(queues) == 1 else notify.ANY_QUEUE
-        _make_ready(list(ready), at, *notify.payloads_for(queue, using=using), using=using)
+        _make_ready(list(ready), at, *notify.due_job_payloads(queue, using=using), using=using)
 
 
 @compiled.cached_statement

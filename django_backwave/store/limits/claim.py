@@ -14,12 +14,12 @@ from datetime import datetime
 from itertools import chain
 from typing import NamedTuple
 
-from django_backwave.core.gate_rotation import TurnTaker
-from django_backwave.core.lane_rotation import LaneHints, LaneRotation
+from django_backwave.core.gate_rotation import SharedLimitTurns
+from django_backwave.core.lane_rotation import LanePositions, LaneRotation
 from django_backwave.core.limit_routes import LimitRoutes, Route
-from django_backwave.core.limits import Gate, Grant, PlaceRow, allot_slots, limit_of, tenant_of
+from django_backwave.core.limits import Gate, PlaceRow, StartPermit, allot_slots, limit_of, tenant_of
 from django_backwave.core.work import Claimed
-from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, StartedGrants
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, GrantsWithJobs
 from django_backwave.store.common.pending_jobs import jobs_in_lane
 from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.engines import get_engine
@@ -33,7 +33,7 @@ MAX_LOST_RACES = 3
 RACE_BACKOFF_SECONDS = 0.025
 
 #: Maps each lane to the gates that its next job must pass, one for each of the job's limits.
-type Gates = Mapping[str, Sequence[Gate]]
+type GatesByLane = Mapping[str, Sequence[Gate]]
 
 
 class ClaimerSetup(NamedTuple):
@@ -63,8 +63,8 @@ class LimitClaimer:
     def __init__(self, queue: str, limit: str, setup: ClaimerSetup) -> None:
         self._setup = setup
         self.rotation = LaneRotation(setup.random, setup.monotonic, long_rests=setup.long_rests)
-        self._hints = LaneHints()
-        self._turns = TurnTaker(f"{limit}/{queue}", asks_for_turns=setup.asks_for_turns)
+        self._hints = LanePositions()
+        self._turns = SharedLimitTurns(f"{limit}/{queue}", asks_for_turns=setup.asks_for_turns)
         # True if the last claim started jobs, met no full limit, and every job had its lane's usual limits.
         self._expect_usual = True
         self._lost_races = 0  # consecutive claims in which another worker took a limit's capacity first
@@ -78,22 +78,22 @@ class LimitClaimer:
         usual_routes = {
             lane: self._setup.routes.usual_route(lane) for lane in self.rotation.next_lanes(request.limit)
         }
-        routes, gates_by_lane = self._routes_and_gates(usual_routes, context)
+        routes, gates_by_lane = self._find_limits_for_lanes(usual_routes, context)
         unusual = {lane for lane in gates_by_lane if routes[lane] != usual_routes[lane]}
-        was_open = _are_all_open(gates_by_lane)
+        was_open = _all_gates_allow_start(gates_by_lane)
 
-        permits = self._make_grants(
+        permits = self._build_start_permits(
             self._allot_starts(gates_by_lane, unusual, context), gates_by_lane, context
         )
-        self._write_turns(permits, gates_by_lane, context)
+        self._write_queue_turns(permits, gates_by_lane, context)
         started = self._start_jobs(permits, context)
         jobs, misrouted = self._verify_routes(started, routes)
-        all_moved = self._return_misrouted(misrouted, context)
+        all_moved = self._move_to_correct_lanes(misrouted, context)
 
         self._rotate_lanes(permits, started)
-        self._rest_shut_lanes(gates_by_lane)
+        self._skip_blocked_lanes(gates_by_lane)
         self._expect_usual = was_open and bool(jobs) and not unusual and not misrouted
-        self.rotation.in_round = len(jobs) < request.limit and self._may_find_more(gates_by_lane)
+        self.rotation.in_round = len(jobs) < request.limit and self._should_claim_again(gates_by_lane)
         moved_to_lanes = tuple((request.queue, lane) for lane in context.moved)
         more, again_in = self.rotation.in_round, self._seconds_until_next_claim(gates_by_lane)
         return ClaimResult(
@@ -102,9 +102,9 @@ class LimitClaimer:
 
     # Finding the gates.
 
-    def _routes_and_gates(
+    def _find_limits_for_lanes(
         self, usual_routes: Mapping[str, Route | None], context: _ClaimContext
-    ) -> tuple[dict[str, Route], Gates]:
+    ) -> tuple[dict[str, Route], GatesByLane]:
         """Return the limits that each lane's next job must pass: by name (routes), and as ``Gate`` objects.
 
         If the last claim met nothing unusual and no limit is full, each lane is assumed to have its
@@ -116,23 +116,23 @@ class LimitClaimer:
         )
         if self._expect_usual and len(routes) == len(lane_names):
             gates_by_lane = self._read_gates(routes, context)
-            if len(gates_by_lane) == len(lane_names) and _are_all_open(gates_by_lane):
+            if len(gates_by_lane) == len(lane_names) and _all_gates_allow_start(gates_by_lane):
                 return routes, gates_by_lane
-        routes = self._read_routes(lane_names, context)
+        routes = self._read_first_jobs_limits(lane_names, context)
         gates_by_lane = self._read_gates(routes, context)
         for lane in routes:
             if lane not in gates_by_lane:
-                self.rotation.rest(lane)
+                self.rotation.skip_lane(lane)
         return routes, gates_by_lane
 
-    def _read_routes(self, lane_names: list[str], context: _ClaimContext) -> dict[str, Route]:
+    def _read_first_jobs_limits(self, lane_names: list[str], context: _ClaimContext) -> dict[str, Route]:
         """Read each lane's first job, and return the limits that it must pass.
 
         Empty lanes are dropped from the rotation, and lanes that hold several tenants' jobs are split.
         """
         if not lane_names:
             return {}
-        heads = get_engine(context.using).read_heads(
+        heads = get_engine(context.using).read_lane_heads(
             context.request.queue,
             lane_names,
             self._hints.positions_for(lane_names),
@@ -143,11 +143,13 @@ class LimitClaimer:
         for lane in lane_names:
             if lane not in names:
                 self._handle_empty_lane(lane)
-            elif not (declared.has_other_tenants(names[lane], lane) and self._split_lane(lane, context)):
+            elif not (
+                declared.lane_may_mix_tenants(names[lane], lane) and self._split_lane_by_tenant(lane, context)
+            ):
                 routes[lane] = declared.route_for_name(names[lane], lane)
         return routes
 
-    def _read_gates(self, routes: Mapping[str, Route], context: _ClaimContext) -> Gates:
+    def _read_gates(self, routes: Mapping[str, Route], context: _ClaimContext) -> GatesByLane:
         """Read the current state of each lane's limits. Leave out lanes with a limit that has no row yet."""
         if not routes:
             return {}
@@ -165,17 +167,19 @@ class LimitClaimer:
 
     # Deciding which lanes may start a job.
 
-    def _allot_starts(self, gates_by_lane: Gates, unusual: set[str], context: _ClaimContext) -> list[str]:
+    def _allot_starts(
+        self, gates_by_lane: GatesByLane, unusual: set[str], context: _ClaimContext
+    ) -> list[str]:
         """Share the free slots among the lanes, as far as their limits allow; return one lane per start."""
         # A lane gets only one start if other lanes have not been read yet. The same goes for a lane whose
         # first job has unusual limits, because its second job may have different ones.
-        once = gates_by_lane if len(gates_by_lane) < self.rotation.awake_count else unusual
+        once = gates_by_lane if len(gates_by_lane) < self.rotation.active_count else unusual
         planned_lanes = allot_slots(gates_by_lane, context.request.limit, once=once)
         if not context.request.skip_names:
             return planned_lanes
         for lane in dict.fromkeys(planned_lanes):
-            if lanes.is_for_other_workers(context.request, lane, using=context.using):
-                self.rotation.rest(lane)
+            if lanes.has_only_unrunnable_jobs(context.request, lane, using=context.using):
+                self.rotation.skip_lane(lane)
             elif lanes.evict_paused(context.request, lane, using=context.using):
                 self.rotation.mark_served(lane)
             else:
@@ -183,9 +187,9 @@ class LimitClaimer:
             planned_lanes = [each for each in planned_lanes if each != lane]
         return planned_lanes
 
-    def _make_grants(
-        self, planned_lanes: list[str], gates_by_lane: Gates, context: _ClaimContext
-    ) -> list[Grant]:
+    def _build_start_permits(
+        self, planned_lanes: list[str], gates_by_lane: GatesByLane, context: _ClaimContext
+    ) -> list[StartPermit]:
         """Return a permit for each planned start, and insert the limit and place rows that are missing."""
         places, new_places = dict[Gate, list[PlaceRow]](), list[PlaceRow]()
         for gate, wanted in Counter(gate for lane in planned_lanes for gate in gates_by_lane[lane]).items():
@@ -195,7 +199,7 @@ class LimitClaimer:
         new_limit_rows = [gate.row for gate in places if gate.rate and not gate.has_row]
         gates.insert_missing_rows(new_limit_rows, new_places, using=context.using)
         return [
-            Grant.for_places(
+            StartPermit.for_places(
                 lane,
                 gates_by_lane[lane],
                 [places[gate].pop() for gate in gates_by_lane[lane] if gate.numbers.at_once],
@@ -203,25 +207,27 @@ class LimitClaimer:
             for lane in planned_lanes
         ]
 
-    def _write_turns(self, permits: list[Grant], gates_by_lane: Gates, context: _ClaimContext) -> None:
+    def _write_queue_turns(
+        self, permits: list[StartPermit], gates_by_lane: GatesByLane, context: _ClaimContext
+    ) -> None:
         """Write which queue has the turn at limits that several queues share.
 
         This happens before the jobs are claimed, so that no claimed job has to wait for these writes.
         """
         starts = Counter(gate for permit in permits for gate in permit.gates)
         for gate, turn in [
-            *self._turns.turns_taken(starts),
+            *self._turns.turns_to_record(starts),
             *self._turns.turns_to_request(gates_by_lane.values()),
         ]:
             gates.write_turn(gate.row, turn, using=context.using)
 
     # Starting jobs, and checking that they have passed the right limits.
 
-    def _start_jobs(self, permits: list[Grant], context: _ClaimContext) -> StartedGrants:
+    def _start_jobs(self, permits: list[StartPermit], context: _ClaimContext) -> GrantsWithJobs:
         if not permits:
             return []
         start_after, began = self._hints.positions_for(each.lane for each in permits), self._setup.monotonic()
-        started = get_engine(context.using).start(
+        started = get_engine(context.using).lease_from_lanes(
             context.request,
             permits,
             start_after,
@@ -238,14 +244,14 @@ class LimitClaimer:
         return started
 
     def _verify_routes(
-        self, started: StartedGrants, routes: Mapping[str, Route]
+        self, started: GrantsWithJobs, routes: Mapping[str, Route]
     ) -> tuple[list[Claimed], list[Claimed]]:
         """Split the claimed jobs into those that passed the limits that their code declares, and the rest."""
         jobs, misrouted, declared = list[Claimed](), list[Claimed](), self._setup.routes
         for permit, job in started:
             if job is None:
                 continue
-            paces = tuple((gate.row.key, gate.row.next_takes) for gate in permit.paces)
+            paces = tuple((gate.row.key, gate.row.next_version) for gate in permit.paces)
             spacing = min((1 / gate.rate for gate in permit.paces), default=None)
             closes = permit.gates[0].row.key if declared.may_close_limit(job.name) else None
             target = jobs if declared.route_for_job(job) == routes[permit.lane] else misrouted
@@ -260,12 +266,12 @@ class LimitClaimer:
             )
         return jobs, misrouted
 
-    def _return_misrouted(self, misrouted: list[Claimed], context: _ClaimContext) -> bool:
+    def _move_to_correct_lanes(self, misrouted: list[Claimed], context: _ClaimContext) -> bool:
         """Move jobs claimed under the wrong limits to their correct lanes; return whether all moved."""
         if not misrouted:
             return True
         declared = self._setup.routes
-        correct_lanes = [(job, declared.own_lane(job.name, job.payload, job.lane)) for job in misrouted]
+        correct_lanes = [(job, declared.lane_for_job(job.name, job.payload, job.lane)) for job in misrouted]
         context.moved.extend(lane for _, lane in correct_lanes)
         all_moved = lanes.move_to_lanes(
             correct_lanes, worker=self._setup.worker, using=context.using, now=context.now
@@ -277,10 +283,10 @@ class LimitClaimer:
             if job.lane and tenant_of(declared.route_for_job(job)[0]) != tenant_of(job.lane)
         }
         for lane in sorted(mixed):
-            self._split_lane(lane, context)
+            self._split_lane_by_tenant(lane, context)
         return all_moved
 
-    def _split_lane(self, lane: str, context: _ClaimContext) -> bool:
+    def _split_lane_by_tenant(self, lane: str, context: _ClaimContext) -> bool:
         """Move a lane's first jobs to the lanes of their tenants, and return whether any were moved."""
         moved = lanes.sort_into_lanes(
             jobs_in_lane(context.request.queue, lane, context.using), self._setup.routes, using=context.using
@@ -291,7 +297,7 @@ class LimitClaimer:
 
     # Updating the rotation for the next claim.
 
-    def _rotate_lanes(self, permits: list[Grant], started: StartedGrants) -> None:
+    def _rotate_lanes(self, permits: list[StartPermit], started: GrantsWithJobs) -> None:
         """Move the lanes that have been served to the end of the rotation, and drop the empty ones."""
         self._lost_races = self._lost_races + 1 if len(started) < len(permits) else 0
         # If another worker was faster, the lane keeps its position and is tried again. But repeated losses
@@ -306,33 +312,33 @@ class LimitClaimer:
         if not self._hints.drop(lane):
             self.rotation.forget(lane)
 
-    def _rest_shut_lanes(self, gates_by_lane: Gates) -> None:
+    def _skip_blocked_lanes(self, gates_by_lane: GatesByLane) -> None:
         """Skip for a while the lanes whose own tenant has reached a limit.
 
         Lanes that wait for a limit shared by all tenants are not skipped, so they keep their order.
         """
         for lane, lane_gates in gates_by_lane.items():
-            if shut := [gate for gate in lane_gates if not gate.shared and not gate.room(1)]:
-                self.rotation.rest(lane, max(gate.opens_in for gate in shut))
+            if shut := [gate for gate in lane_gates if not gate.shared and not gate.allowed_starts(1)]:
+                self.rotation.skip_lane(lane, max(gate.opens_in for gate in shut))
 
-    def _may_find_more(self, gates_by_lane: Gates) -> bool:
+    def _should_claim_again(self, gates_by_lane: GatesByLane) -> bool:
         """Whether another claim should follow immediately, because other lanes may be able to start a job.
 
         This can't repeat forever: each claim serves, skips or drops the lanes that it reads.
         """
-        all_wait = any(gate.shared and not gate.room(1) for gate in _all_gates(gates_by_lane))
-        return bool(self.rotation.awake_count) and not all_wait and self._lost_races <= MAX_LOST_RACES
+        all_wait = any(gate.shared and not gate.allowed_starts(1) for gate in _all_gates(gates_by_lane))
+        return bool(self.rotation.active_count) and not all_wait and self._lost_races <= MAX_LOST_RACES
 
-    def _seconds_until_next_claim(self, gates_by_lane: Gates) -> float:
+    def _seconds_until_next_claim(self, gates_by_lane: GatesByLane) -> float:
         """Return the seconds after which a claim may find something, even if no job ends."""
         opens_in = (max(gate.opens_in for gate in lane_gates) for lane_gates in gates_by_lane.values())
         waits = (*opens_in, RACE_BACKOFF_SECONDS * self._lost_races, self._turns.again_in)
         return min(self.rotation.opens_in, *(seconds or math.inf for seconds in waits))
 
 
-def _all_gates(gates_by_lane: Gates) -> set[Gate]:
+def _all_gates(gates_by_lane: GatesByLane) -> set[Gate]:
     return set(chain.from_iterable(gates_by_lane.values()))
 
 
-def _are_all_open(gates_by_lane: Gates) -> bool:
-    return all(gate.room(1) for gate in _all_gates(gates_by_lane))
+def _all_gates_allow_start(gates_by_lane: GatesByLane) -> bool:
+    return all(gate.allowed_starts(1) for gate in _all_gates(gates_by_lane))

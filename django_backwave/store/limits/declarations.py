@@ -11,7 +11,7 @@ from django_backwave.logs import get_logger
 from django_backwave.models import Limit
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.limits.gates import names_limit_or_lane, write_unless_locked
+from django_backwave.store.limits.gates import matches_limit_or_its_lanes, write_unless_locked
 
 logger = get_logger("store")
 
@@ -77,7 +77,11 @@ def _inherit_from_former_name(name: str, former_names: tuple[str, ...], using: s
     former = [row for row in limits.filter(pk__in=former_names) if row.jobs != []]
     if former:
         old = max(former, key=lambda row: (row.jobs is not None, row.spent_at)).key
-        rows = limits.filter(names_limit_or_lane(old, "key")).order_by("pk").values("pk", *_INHERITED_COLUMNS)
+        rows = (
+            limits.filter(matches_limit_or_its_lanes(old, "key"))
+            .order_by("pk")
+            .values("pk", *_INHERITED_COLUMNS)
+        )
         copies = [Limit(name + row.pop("pk").removeprefix(old), **row) for row in rows]
         upsert(Limit, copies, _INHERITED_COLUMNS, using=using)
 

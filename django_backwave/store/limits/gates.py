@@ -29,7 +29,7 @@ UNUSED_PLACE_SECONDS = 24 * 3600.0
 PRUNE_BATCH_SIZE = 500
 
 
-def names_limit_or_lane(name: str, column: str) -> Q:
+def matches_limit_or_its_lanes(name: str, column: str) -> Q:
     """Return the condition that a column names a limit or one of its lanes."""
     return Q(**{column: name}) | Q(**{f"{column}__gte": lane_of(name), f"{column}__lt": f"{name}0"})
 

@@ -84,7 +84,7 @@ def move_to_lanes(
     return count == len(jobs)
 
 
-def is_for_other_workers(request: ClaimRequest, lane: str, *, using: str) -> bool:
+def has_only_unrunnable_jobs(request: ClaimRequest, lane: str, *, using: str) -> bool:
     """Whether all jobs at a lane's head have names that this worker can't run now.
 
     Unlike paused jobs, these must stay in the lane, because other workers can run them.
@@ -145,7 +145,7 @@ def sort_into_lanes(
         for pk, state, lane, name, payload in rows.values_list(
             "pk", "state", "lane", "name", Job.as_stored("payload")
         ):
-            correct_lane = routes.own_lane(name, payload, lane)
+            correct_lane = routes.lane_for_job(name, payload, lane)
             require_readable(isinstance(correct_lane, str))
             if correct_lane and (state, lane) != (WAITING, correct_lane):
                 groups[correct_lane].append(pk)

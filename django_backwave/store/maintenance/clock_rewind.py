@@ -46,7 +46,7 @@ def latest_plausible_time(using: str, now: datetime | None) -> datetime:
     return clock.add_seconds(clock.read(using, now), CLOCK_TOLERANCE_SECONDS)
 
 
-class Rewinder:
+class TimestampCorrector:
     """Corrects rows that were written while the database's clock was ahead, one batch per ``step()``."""
 
     def __init__(self, lease: float) -> None:
@@ -67,7 +67,7 @@ class Rewinder:
             count += _rewind_limits(future_from, using, now) + _rewind_leases(
                 self._lease, future_from, using, now
             )
-            self._ranges = _initial_ranges(using)
+            self._ranges = _index_ranges_to_scan(using)
         while self._ranges:
             suspects, remaining = self._ranges[-1].scan_batch(future_from, using)
             self._ranges[-1:] = remaining
@@ -207,7 +207,7 @@ def _may_be_replaced(job: Job, last: Attempt) -> bool:
 
 # Selects the jobs that are due in the future, and whose enqueue or an attempt's end lies in the future too.
 # The query avoids EXISTS, which the planner might turn into a join that reads all attempts.
-_SUSPECTS = """
+_FUTURE_JOBS_SQL = """
     WITH job (id, due_at, enqueued_at) AS ({jobs})
     SELECT id FROM job
      WHERE CASE WHEN due_at <= %s THEN 0
@@ -232,7 +232,7 @@ class _IndexRange(NamedTuple):
         jobs = self.whole.filter(self.equal, self.beyond).order_by(*order)
         first = jobs.values_list("id", "due_at", "enqueued_at")[:SCAN_BATCH_SIZE]
         sql, params = first.query.get_compiler(using).as_sql()
-        sql = _SUSPECTS.format(jobs=sql, attempts=connection.ops.quote_name(Attempt._meta.db_table))
+        sql = _FUTURE_JOBS_SQL.format(jobs=sql, attempts=connection.ops.quote_name(Attempt._meta.db_table))
         with force_index(self.index_name, using), connection.cursor() as cursor:
             cursor.execute(sql, [*params, *[InstantField().get_db_prep_value(future_from, connection)] * 3])
             suspects = [UUID(str(pk)) for (pk,) in cursor.fetchall()]
@@ -259,7 +259,7 @@ class _IndexRange(NamedTuple):
             equal &= Q((column, value))
 
 
-def _initial_ranges(using: str) -> list[_IndexRange]:
+def _index_ranges_to_scan(using: str) -> list[_IndexRange]:
     """Return the index ranges that a pass checks: the jobs in lanes, and the ready jobs.
 
     A job that waits for a parent is corrected once it is ready.

@@ -55,7 +55,9 @@ class KeepOptionPruner:
         self._with_backlog: set[float] = set()
         self._began_at: datetime | None = None
 
-    def step(self, keep_by_name: Mapping[str, float], *, keep_done: float | None, using: str) -> bool:
+    def prune_next_batch(
+        self, keep_by_name: Mapping[str, float], *, keep_done: float | None, using: str
+    ) -> bool:
         """Delete a batch, and return whether there may be more. ``keep_by_name`` is in seconds."""
         if not keep_by_name:
             return False
@@ -68,7 +70,7 @@ class KeepOptionPruner:
                 names,
                 keep,
                 keep_done=keep_done,
-                max_pages=retention.MAX_WINDOWS,
+                max_pages=retention.MAX_PAGES,
                 at=at,
                 using=using,
             )
@@ -154,7 +156,7 @@ def _prune_batch(
         _record_pruned_successes, at=at, keys_until=clock.add_seconds(at, keys_for), using=using
     )
     end, condition = clock.add_seconds(at, -keep), _prunable_condition(names, queues, using)
-    count = retention.prune_state(
+    count = retention.prune_jobs_in_state(
         JobState.SUCCEEDED,
         end,
         condition,

@@ -30,8 +30,8 @@ from django_backwave.store.database.locking import (
 )
 from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.enqueue.unique.existing_jobs import record_final_states
-from django_backwave.store.latches.pin_parents import refuse_pinned
-from django_backwave.store.latches.queries import any_latch_id, job_column
+from django_backwave.store.latches.pin_parents import raise_if_protected_parent
+from django_backwave.store.latches.queries import any_latch_id, related_job_column
 from django_backwave.store.latches.sweep import cancel_waiting_children
 
 #: The most rows that one batch of a prune deletes.
@@ -48,8 +48,8 @@ MAX_SKIPPED_BATCHES = 10
 
 #: A worker's prune searches at most ``MAX_PAGES`` pages of ``PAGE_SIZE`` old jobs per state. The search is
 #: bounded because jobs that other apps' foreign keys protect are never deleted, and there may be millions.
-WINDOW_SIZE = 2000
-MAX_WINDOWS = 20
+PAGE_SIZE = 2000
+MAX_PAGES = 20
 
 #: If deleting a whole batch fails, its jobs are retried in groups of this size.
 RETRY_BATCH_SIZE = 25
@@ -132,12 +132,12 @@ def prune(
         if state is not JobState.SUCCEEDED:
             cancel_waiting_children(old.filter(in_queues(queues)), using=using)
         if count < limit and not failures.should_stop:
-            condition = deletable & _has_no_own_retention(state, keep_dead, spared, at)
-            count += prune_state(state, end, condition, limit - count, past, looks, failures, using)
+            condition = deletable & _has_no_special_retention(state, keep_dead, spared, at)
+            count += prune_jobs_in_state(state, end, condition, limit - count, past, looks, failures, using)
     return count
 
 
-def prune_state(
+def prune_jobs_in_state(
     state: JobState,
     cutoff: datetime,
     condition: Q,
@@ -155,7 +155,7 @@ def prune_state(
         old = Q(state=state.value, finished_at__lt=cutoff)
         if state in cursors:
             old &= Q(finished_at__gt=cursors[state])
-        page_end = _window_end(old, using)
+        page_end = _last_finish_time_of_page(old, using)
         page = old if page_end is None else old & Q(finished_at__lte=page_end)
         count += _delete_batch(
             page & condition, limit - count, tried_ids, failures, before_delete, using=using
@@ -175,10 +175,10 @@ def prune_state(
     return count
 
 
-def _window_end(old: Q, using: str) -> datetime | None:
+def _last_finish_time_of_page(old: Q, using: str) -> datetime | None:
     """Return the finish time of the ``PAGE_SIZE``-th oldest matching job, or None if there are fewer."""
     ends = Job.objects.using(using).filter(old).order_by(timestamp_order("finished_at"))
-    last = ends.values_list("finished_at", flat=True)[WINDOW_SIZE - 1 : WINDOW_SIZE]
+    last = ends.values_list("finished_at", flat=True)[PAGE_SIZE - 1 : PAGE_SIZE]
     return next((to_utc(at) for at in last if at is not None), None)
 
 
@@ -211,11 +211,11 @@ def _prunable_conditions(
         yield (
             Q(state=state.value, finished_at__lt=end)
             & free
-            & _has_no_own_retention(state, keep_dead, spared, at)
+            & _has_no_special_retention(state, keep_dead, spared, at)
         )
 
 
-def _has_no_own_retention(
+def _has_no_special_retention(
     state: JobState, keep_dead: float | None, spared: Collection[str], at: datetime
 ) -> Q:
     """Return the condition that a job has no special retention time that still protects it.
@@ -254,7 +254,7 @@ def is_unreferenced(using: str) -> Q:
     # A child that has not succeeded may still run, or be requeued.
     needed = (
         Latch.objects.using(using)
-        .alias(state=job_column("child_id"))
+        .alias(state=related_job_column("child_id"))
         .filter(state__in=UNFINISHED | REQUEUEABLE)
     )
     # "No such latch exists" is written with CASE. PostgreSQL would estimate that a plain IS NULL rarely
@@ -338,7 +338,7 @@ def _lock_and_delete(
 
 
 def _delete_locked_jobs(old: Q, ids: list[UUID], using: str) -> int:
-    refuse_pinned(ids, using=using)
+    raise_if_protected_parent(ids, using=using)
     # Check state and age again: on a database without row locks, a job may have been requeued meanwhile.
     jobs = Job.objects.using(using).filter(old, pk__in=ids).only("pk")
     count = jobs.delete()[1].get(Job._meta.label, 0)  # Django deletes the dependent rows first

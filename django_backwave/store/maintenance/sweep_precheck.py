@@ -11,28 +11,30 @@ from django_backwave.store.database.compiled import Statement, compile_select
 
 #: Takes the database's time and an alias, and returns queries that have rows if one task of the sweep has
 #: work. The queries are compiled once, so they must depend on nothing else.
-type Finder = Callable[[Expression, str], Sequence[QuerySet[Any]]]
+type SweepQueryBuilder = Callable[[Expression, str], Sequence[QuerySet[Any]]]
 
 
 class PrecheckResult(NamedTuple):
     """The sweep's tasks that have work, identified by their query functions, and the database's time."""
 
-    due: set[Finder]
+    due: set[SweepQueryBuilder]
     at: datetime
 
 
-def find_pending_work(finders: Sequence[Finder], *, using: str) -> PrecheckResult:
+def find_pending_work(finders: Sequence[SweepQueryBuilder], *, using: str) -> PrecheckResult:
     """Run the queries of all ``finders`` in one statement; return the finders whose queries have rows."""
-    time = clock.time_column_sql(using) or "NULL"
+    time = clock.select_now_sql(using) or "NULL"
     [(at, *found)] = _select_has_work(
         clock.statement_time(using), finders=tuple(finders), time=time, using=using
     )
     due = {finder for finder, has_row in zip(finders, found, strict=True) if has_row}
-    return PrecheckResult(due, clock.read(using) if at is None else clock.parse_time_column(at))
+    return PrecheckResult(due, clock.read(using) if at is None else clock.parse_selected_now(at))
 
 
 @compiled.cached_statement
-def _select_has_work(at: Expression, *, finders: tuple[Finder, ...], time: str, using: str) -> Statement:
+def _select_has_work(
+    at: Expression, *, finders: tuple[SweepQueryBuilder, ...], time: str, using: str
+) -> Statement:
     # Select each query's first row. EXISTS would drop the ORDER BY that makes the query use its index.
     firsts = [
         [compile_select(rows.values_list("pk")[:1]) for rows in finder(at, using)] for finder in finders

@@ -10,9 +10,9 @@ from django_backwave import migrations
 from django_backwave.store.database.errors import is_missing_from_schema
 
 
-def start_explaining(*, migrated: str) -> None:
+def start_explaining_errors(*, migrated: str) -> None:
     """Add a note on how to fix it to each error about a missing BackWave table or column, from now on."""
-    stop_explaining(migrated=migrated)  # an earlier run that failed has left its wrappers in place
+    stop_explaining_errors(migrated=migrated)  # an earlier run that failed has left its wrappers in place
     for connection in _connections_to_wrap(migrated):
         # Insert at the front, because Django removes the last wrapper when an ``execute_wrapper()`` ends.
         connection.execute_wrappers.insert(
@@ -20,8 +20,8 @@ def start_explaining(*, migrated: str) -> None:
         )
 
 
-def stop_explaining(*, migrated: str) -> None:
-    """Remove the wrappers that ``start_explaining`` has added to this thread's connections."""
+def stop_explaining_errors(*, migrated: str) -> None:
+    """Remove the wrappers that ``start_explaining_errors`` has added to this thread's connections."""
     for connection in _connections_to_wrap(migrated):
         wrappers = connection.execute_wrappers
         wrappers[:] = [each for each in wrappers if not isinstance(each, _MissingTableExplainer)]

@@ -17,7 +17,7 @@ from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.migrate.statements import StatementSender
 
 
-def adapt_migrations(
+def add_lock_retries_to_migrations(
     plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callable[[str], None]
 ) -> None:
     """Make BackWave's migrations in ``plan`` wait only briefly for locks, and retry. ``report`` logs delays.

@@ -101,7 +101,7 @@ class StatementSender:
                     raise
                 left -= wait
                 if left <= 0:
-                    raise self._give_up(table, index=False) from error
+                    raise self._lock_timeout_error(table, index=False) from error
             session = find_blocker(table, index=False, using=self._using)
             if (session_id := session and session.id) not in named:
                 named.add(session_id)
@@ -131,10 +131,10 @@ class StatementSender:
                     "run migrate again with settings that bypass the pooler."
                 ) from error
             if _was_blocked(error):
-                raise self._give_up(table, index=True) from error
+                raise self._lock_timeout_error(table, index=True) from error
             raise
 
-    def _give_up(self, table: str, *, index: bool) -> CommandError:
+    def _lock_timeout_error(self, table: str, *, index: bool) -> CommandError:
         session = find_blocker(table, index=index, using=self._using)
         self._report("Giving up.\n")
         what = f"an index of {table} waits for" if index else f"table {table} is in use by"

@@ -35,11 +35,11 @@ from django_backwave.store.operate.discard import discard
 BATCH_SIZE = 1000
 
 #: The most rows that one step reads.
-WINDOW_SIZE = 20_000
+PAGE_SIZE = 20_000
 
 #: A count stops after this many matching jobs, or after reading this many pages of ``PAGE_SIZE`` rows.
 MAX_COUNTED = 10_000
-MAX_WINDOWS = 25
+MAX_PAGES = 25
 
 #: The most job ids that a count returns as examples.
 MAX_EXAMPLES = 10
@@ -65,7 +65,7 @@ class MatchCount:
     keyed: tuple[UUID, ...] = field(default=(), compare=False)  # the matching jobs with a key, if requested
 
 
-def cancel_step(
+def cancel_batch(
     matching: Q, *, before: UUID | None = None, only: IdFilter = list, actor: str = "", using: str
 ) -> BatchResult:
     """Cancel a batch of matching unfinished jobs with an id below ``before``. ``only`` filters the ids."""
@@ -75,7 +75,7 @@ def cancel_step(
     )
 
 
-def requeue_step(
+def requeue_batch(
     matching: Q,
     *,
     state: JobState | None = None,
@@ -93,12 +93,12 @@ def requeue_step(
     if before is not None and before.version is not None:
         return _run_batch_by_id(requeue, matching & REQUEUEABLES, before, actor=actor, using=using)
     ids, end = _next_ended_batch(matching, _selected_states(state, REQUEUEABLE), before, using)
-    remaining = _yet_to_requeue(matching, state, _from_bookmark(before), using)
+    remaining = _jobs_left_to_requeue(matching, state, _cursor_to_time(before), using)
     ids = list(dict.fromkeys([*_ancestors_to_requeue(ids, remaining), *ids]))
     ids = list(dict.fromkeys([*_cancelled_in_sequences(ids, remaining), *ids]))
     results: dict[UUID, Enum] = {}
     cancelled_directly = _matching_ids(
-        Job.objects.using(using).filter(STOPPED), ids if warn_of_cancelled else ()
+        Job.objects.using(using).filter(CANCELLED_DIRECTLY), ids if warn_of_cancelled else ()
     )
     for batch in batched(ids, BATCH_SIZE):
         results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
@@ -106,7 +106,7 @@ def requeue_step(
     return BatchResult(results=results, before=end)
 
 
-def discard_step(
+def discard_batch(
     matching: Q,
     *,
     state: JobState | None = None,
@@ -132,13 +132,13 @@ def _next_ended_batch(
     matching: Q, states: list[JobState], before: UUID | None, using: str
 ) -> tuple[list[UUID], UUID | None]:
     """Return a batch of the matching jobs that ended before the cursor ``before``, and the next cursor."""
-    querysets, end = next(_ended_windows(states, _from_bookmark(before), using))
+    querysets, end = next(_job_pages_by_finish_time(states, _cursor_to_time(before), using))
     querysets = [queryset.filter(matching) for queryset in querysets]
     # Keep jobs with the same finish time in one batch, because the cursor is only a finish time.
-    if (full := _nth_latest_end(querysets, BATCH_SIZE)) is not None:
+    if (full := _nth_latest_finish_time(querysets, BATCH_SIZE)) is not None:
         querysets, end = [queryset.filter(finished_at__gte=full) for queryset in querysets], full
     ids = sorted((pk for queryset in querysets for pk in queryset.values_list("pk", flat=True)), reverse=True)
-    return ids, None if end is None else _to_bookmark(end)
+    return ids, None if end is None else _time_to_cursor(end)
 
 
 def _warn_of_cancelled(job_ids: list[UUID], using: str) -> None:
@@ -167,7 +167,7 @@ def _matching_ids(jobs: QuerySet[Job], ids: Iterable[UUID]) -> list[UUID]:
     ]
 
 
-def _yet_to_requeue(
+def _jobs_left_to_requeue(
     matching: Q, state: JobState | None, before: datetime | None, using: str
 ) -> QuerySet[Job]:
     jobs = Job.objects.using(using).filter(matching & REQUEUEABLES)
@@ -200,41 +200,43 @@ def _ancestors_to_requeue(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
     return sorted(found)
 
 
-def initial_requeue_bookmark(*, using: str) -> UUID:
+def initial_requeue_cursor(*, using: str) -> UUID:
     """Return a ``before`` cursor that limits a bulk requeue to the jobs that have ended by now."""
-    last = _nth_latest_end(_ended_jobs_by_state(sorted(REQUEUEABLE), using), 1) or clock.read(using)
-    return _to_bookmark(last + _MICROSECOND)
+    last = _nth_latest_finish_time(_ended_jobs_by_state(sorted(REQUEUEABLE), using), 1) or clock.read(using)
+    return _time_to_cursor(last + _MICROSECOND)
 
 
 CANCELLABLE = Q(state__in=sorted(UNFINISHED))
 REQUEUEABLES = Q(state__in=sorted(state.value for state in REQUEUEABLE))
 
 #: Matches jobs that were cancelled directly, or have expired. A parent's requeue doesn't restore them.
-STOPPED = Q(state=CANCELLED) & ~CANCELLED_BY_PARENT
+CANCELLED_DIRECTLY = Q(state=CANCELLED) & ~CANCELLED_BY_PARENT
 
 
 def count(matching: Q, *, using: str) -> MatchCount:
     """Count the matching jobs, newest first, up to ``MAX_COUNTED``."""
-    return _count_in_windows(
-        matching, (([page.order_by("-pk")], end) for page, end in _id_windows(None, using))
+    return _count_page_by_page(
+        matching, (([page.order_by("-pk")], end) for page, end in _job_pages_by_id(None, using))
     )
 
 
 def count_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> MatchCount:
     """Count the matching jobs that may be requeued, up to ``MAX_COUNTED``."""
-    return _count_in_windows(
+    return _count_page_by_page(
         matching & ~DISCARDED,
-        _ended_windows(_selected_states(state, REQUEUEABLE), None, using),
+        _job_pages_by_finish_time(_selected_states(state, REQUEUEABLE), None, using),
         with_keyed=True,
     )
 
 
 def count_discardable(matching: Q, *, state: JobState | None = None, using: str) -> MatchCount:
     """Count the matching dead letters, up to ``MAX_COUNTED``."""
-    return _count_in_windows(matching, _ended_windows(_selected_states(state, GIVEN_UP), None, using))
+    return _count_page_by_page(
+        matching, _job_pages_by_finish_time(_selected_states(state, GIVEN_UP), None, using)
+    )
 
 
-def _count_in_windows(
+def _count_page_by_page(
     matching: Q, pages: Iterator[tuple[list[QuerySet[Job]], object]], *, with_keyed: bool = False
 ) -> MatchCount:
     number, examples, keyed = 0, list[UUID](), list[UUID]()
@@ -253,7 +255,7 @@ def _count_in_windows(
             number += found
             if number > MAX_COUNTED:
                 return so_far(exact=False)
-        if seen == MAX_WINDOWS and end is not None:
+        if seen == MAX_PAGES and end is not None:
             return so_far(exact=False)
     return so_far(exact=True)
 
@@ -261,18 +263,18 @@ def _count_in_windows(
 def _run_batch_by_id(
     operation: Callable[..., Mapping[UUID, Enum]], matching: Q, before: UUID | None, *, actor: str, using: str
 ) -> BatchResult:
-    page, end = next(_id_windows(before, using))
+    page, end = next(_job_pages_by_id(before, using))
     ids = list(page.filter(matching).order_by("-pk").values_list("pk", flat=True)[:BATCH_SIZE])
     results = operation(ids, matching=matching, actor=actor, using=using) if ids else {}
     return BatchResult(results=results, before=ids[-1] if len(ids) == BATCH_SIZE else end)
 
 
-def _id_windows(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job], UUID | None]]:
+def _job_pages_by_id(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job], UUID | None]]:
     """Yield pages of the jobs with ids below ``before``, each with its lowest id (None for the last)."""
     while True:
         jobs = Job.objects.using(using)
         rest = jobs.all() if before is None else jobs.filter(pk__lt=before)
-        ends = rest.order_by("-pk").values_list("pk", flat=True)[WINDOW_SIZE - 1 : WINDOW_SIZE]
+        ends = rest.order_by("-pk").values_list("pk", flat=True)[PAGE_SIZE - 1 : PAGE_SIZE]
         end = next(iter(ends), None)
         yield (rest if end is None else rest.filter(pk__gte=end)), end
         if end is None:
@@ -286,7 +288,7 @@ def _ended_jobs_by_state(states: list[JobState], using: str) -> list[QuerySet[Jo
     return [jobs.filter(state=each.value) for each in states]
 
 
-def _ended_windows(
+def _job_pages_by_finish_time(
     states: list[JobState], before: datetime | None, using: str
 ) -> Iterator[tuple[list[QuerySet[Job]], datetime | None]]:
     """Yield pages of the jobs that ended before a time, latest first.
@@ -297,7 +299,7 @@ def _ended_windows(
     while True:
         earlier = Q(finished_at__isnull=False) if before is None else Q(finished_at__lt=before)
         rest = [jobs.filter(earlier) for jobs in ended]
-        ends = [jobs.values_list("finished_at", flat=True)[WINDOW_SIZE - 1 : WINDOW_SIZE] for jobs in rest]
+        ends = [jobs.values_list("finished_at", flat=True)[PAGE_SIZE - 1 : PAGE_SIZE] for jobs in rest]
         before = max((to_utc(at) for each in ends for at in each if at), default=None)
         if before is None:
             # The last page also has the jobs without a finish time, whose rows were edited by hand.
@@ -306,7 +308,7 @@ def _ended_windows(
         yield [jobs.filter(finished_at__gte=before) for jobs in rest], before
 
 
-def _nth_latest_end(querysets: list[QuerySet[Job]], nth: int) -> datetime | None:
+def _nth_latest_finish_time(querysets: list[QuerySet[Job]], nth: int) -> datetime | None:
     """Return the nth latest finish time in all these querysets together, or None if there are fewer jobs."""
     ends = [to_utc(at) for jobs in querysets for at in jobs.values_list("finished_at", flat=True)[:nth] if at]
     return sorted(ends)[-nth] if len(ends) >= nth else None
@@ -316,7 +318,7 @@ _FIRST, _LAST = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UT
 _MICROSECOND = timedelta(microseconds=1)
 
 
-def _to_bookmark(at: datetime) -> UUID:
+def _time_to_cursor(at: datetime) -> UUID:
     """Encode a finish time as a cursor for ``before``, which callers expect to be a UUID.
 
     Unlike a job's id, the UUID has no version, which is how the two are told apart.
@@ -324,5 +326,5 @@ def _to_bookmark(at: datetime) -> UUID:
     return UUID(int=(at - _FIRST) // _MICROSECOND)
 
 
-def _from_bookmark(cursor: UUID | None) -> datetime | None:
-    return None if cursor is None else _FIRST + min(cursor, _to_bookmark(_LAST)).int * _MICROSECOND
+def _cursor_to_time(cursor: UUID | None) -> datetime | None:
+    return None if cursor is None else _FIRST + min(cursor, _time_to_cursor(_LAST)).int * _MICROSECOND

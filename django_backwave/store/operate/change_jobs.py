@@ -53,7 +53,9 @@ def run_now(
         ids = [job_id for job_id in ids if job_id not in behind]
         values = {"due_at": clock.current_time(using, now), "first_due_at": None}
         states = _update_pending_jobs("run_now", ids, values, "due now", actor=actor, using=using, now=now)
-        add.open_by_hand([job_id for job_id, state in states.items() if state == WAITING], using=using)
+        add.stop_waiting_for_parents(
+            [job_id for job_id, state in states.items() if state == WAITING], using=using
+        )
     results = {
         job_id: _result_for_state(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()
     }
@@ -117,7 +119,7 @@ def _update_pending_jobs(
     failpoint("adjust: rows written")
     done = {job_id: result_text for job_id, state in states.items() if state in PENDING}
     if "due_at" in values:
-        add_ons.call("rescheduled", list(done), values["due_at"], using=using)
+        add_ons.call_hook("rescheduled", list(done), values["due_at"], using=using)
     if done:
         notify.wake_workers({notify.ANY_QUEUE}, using=using)
     record_actions(verb, done, queue=queue, actor=actor, at=clock.current_time(using, now), using=using)

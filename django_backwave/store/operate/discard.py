@@ -58,7 +58,7 @@ def discard(
         if done:
             requeue_descendants(to_discard, actor=actor, using=using, now=now)
         else:
-            add.convert_holds_to_waits(to_discard, using=using)
+            add.make_children_cancellable(to_discard, using=using)
         sequences.advance_if_read_committed(sequence_names.values(), using=using, now=now)
         failpoint("discard: rows written")
         result = "done by hand" if done else DiscardResult.DISCARDED.value

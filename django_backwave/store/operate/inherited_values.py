@@ -47,7 +47,7 @@ def fields_for_copies(
     return kept
 
 
-def skips_a_parent(job_ids: Collection[UUID], *, using: str) -> bool:
+def copy_would_skip_parent(job_ids: Collection[UUID], *, using: str) -> bool:
     """Whether the copy of one of these jobs would run without the success of a parent that it needed."""
     kept = fields_for_copies(job_ids, clock.read(using), using=using)
     return any(end == BY_HAND for fields in kept.values() for _, end in fields["ended_parents"])

@@ -11,10 +11,10 @@ from django_backwave.models import Action, Limit
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import lock_rows, write_transaction
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.limits.gates import names_limit_or_lane
+from django_backwave.store.limits.gates import matches_limit_or_its_lanes
 
 
-def set_numbers(key: str, numbers: LimitNumbers, *, keep: bool, actor: str, using: str) -> bool:
+def override_limit(key: str, numbers: LimitNumbers, *, keep: bool, actor: str, using: str) -> bool:
     """Override ``at_once``, ``starts`` or ``per`` of a limit or a lane, and return whether any changed.
 
     A number that is None keeps its override if ``keep`` is true, and otherwise reverts to the code's value.
@@ -51,7 +51,7 @@ def reopen(key: str, *, actor: str, using: str) -> bool:
 def closed_rows(key: str, at: datetime, *, using: str) -> QuerySet[Limit]:
     """Return the closed rows that ``reopen`` would open."""
     return Limit.objects.using(using).filter(
-        Q(pk=key) if "/" in key else names_limit_or_lane(key, "key"), closed_until__gt=at
+        Q(pk=key) if "/" in key else matches_limit_or_its_lanes(key, "key"), closed_until__gt=at
     )
 
 

@@ -59,7 +59,7 @@ def lock_without_deadlock(
                 return
             transaction.set_rollback(True, using=using)
     with write_transaction(using):
-        sequences.lock(sequence_names, using=using)
+        sequences.lock_sequences(sequence_names, using=using)
         yield
 
 
@@ -71,7 +71,7 @@ def _lock_until_blocked(
     if (held := _lock_ids_until_blocked(JobSequence.objects.using(using), sequence_ids)) is not None:
         return held
     # Also lock the sequences that had no row to lock above, because all their jobs have ended.
-    sequences.lock(sequence_names, using=using)
+    sequences.lock_sequences(sequence_names, using=using)
     if (held := _lock_ids_until_blocked(Key.objects.using(using), key_ids)) is not None:
         return held
     return _lock_ids_until_blocked(Job.objects.using(using), job_ids)

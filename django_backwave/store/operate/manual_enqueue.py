@@ -4,15 +4,19 @@ from django_backwave.core.keys import OnConflict
 from django_backwave.core.work import NewJob
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import write_transaction
-from django_backwave.store.enqueue.prepared_enqueues import CommandResult, EnqueueCommand, execute_command
+from django_backwave.store.enqueue.prepared_enqueues import (
+    EnqueueCommand,
+    PreparedEnqueueResult,
+    execute_prepared_enqueue,
+)
 from django_backwave.store.enqueue.unique.result import EnqueueResult
 from django_backwave.store.operate.actions import record_actions
 
 
-def enqueue(command: EnqueueCommand, *, actor: str, using: str) -> CommandResult:
+def enqueue(command: EnqueueCommand, *, actor: str, using: str) -> PreparedEnqueueResult:
     """Run a prepared enqueue, and record it as an operator's Action unless it had already been applied."""
     with write_transaction(using):
-        executed = execute_command(command, using=using)
+        executed = execute_prepared_enqueue(command, using=using)
         if executed.now:
             done = {executed.result.job_id: describe_result(command.job, executed.result)}
             record_actions("enqueue", done, actor=actor, at=clock.current_time(using, None), using=using)

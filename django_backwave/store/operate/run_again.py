@@ -173,10 +173,12 @@ def _group_by_parents(copies: dict[UUID, NewJob]) -> list[dict[UUID, NewJob]]:
 def _intent_for_copy(original: Job, row: Key | None) -> Intent:
     """Return the key options for a copy: always a new generation, with the key's previous ``unique_for``."""
     names = {original.name} if row is None else {original.name, row.name}
-    return Intent(original.key or "", OnConflict.NEW_GENERATION, _window_from_key_row(row), frozenset(names))
+    return Intent(
+        original.key or "", OnConflict.NEW_GENERATION, _unique_for_from_key_row(row), frozenset(names)
+    )
 
 
-def _window_from_key_row(row: Key | None) -> Window | float:
+def _unique_for_from_key_row(row: Key | None) -> Window | float:
     """Reconstruct a key's ``unique_for`` from its row, which stores only the time at which that ends."""
     if row is None or row.forget_at is None:
         return Window.FOREVER

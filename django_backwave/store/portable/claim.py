@@ -18,7 +18,7 @@ from django_backwave.core.work import CLAIMED_COLUMNS, Claimed
 from django_backwave.models import Job, Lease
 from django_backwave.models.fields import timestamp_order
 from django_backwave.models.job import JSON_COLUMNS
-from django_backwave.models.readable import require_readable, stored_type
+from django_backwave.models.readable import python_type_of_field, require_readable
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.common.end_columns import cancel_expired
 from django_backwave.store.common.paused_names import IndexRange
@@ -89,7 +89,7 @@ def may_prefetch(failures: int, max_attempts: int, expires_at: datetime | None) 
 def _lock_candidates(request: ClaimRequest, at: datetime, using: str) -> list[Candidate]:
     picked: dict[UUID, Candidate] = {}
     skip_names = request.windows.names if request.windows else ()
-    for queue, priority, index_range in _search_ranges(request, using):
+    for queue, priority, index_range in _iter_claim_filters(request, using):
         room = request.limit - len(picked)
         rows = _lock_due_jobs(queue, priority, at, index_range, skip_names, room=room, using=using)
         picked |= {pick.job.job_id: pick for pick in (Candidate.from_row(row, at) for row in rows)}
@@ -98,7 +98,7 @@ def _lock_candidates(request: ClaimRequest, at: datetime, using: str) -> list[Ca
     return list(picked.values())
 
 
-def _search_ranges(request: ClaimRequest, using: str) -> Iterator[tuple[str, int, IndexRange]]:
+def _iter_claim_filters(request: ClaimRequest, using: str) -> Iterator[tuple[str, int, IndexRange]]:
     """Yield the queue, the priority and the extra filter of each query that a claim runs, in order.
 
     The filter is empty unless job names are paused. Then it bounds how many jobs the query reads.
@@ -175,4 +175,4 @@ SELECTED_COLUMNS = [Job.as_stored(name) if name in JSON_COLUMNS else name for na
 @cache
 def _has_expected_types(*types: type) -> bool:
     """Whether a row's values have the types of ``_COLUMNS``. Cached, because almost all rows are alike."""
-    return all(map(issubclass, types, (stored_type(Job._meta.get_field(name)) for name in _COLUMNS)))
+    return all(map(issubclass, types, (python_type_of_field(Job._meta.get_field(name)) for name in _COLUMNS)))

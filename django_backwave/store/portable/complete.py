@@ -18,9 +18,11 @@ from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import force_primary_key, lock_rows
 
 
-def complete(settlement: Settlement, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
+def write_atomic_success(
+    settlement: Settlement, *, worker: str, using: str, now: datetime | None
+) -> CompletionResult:
     """Wait for the job's row, and write a success if the fence lets it through."""
-    leases, at = _lock_fenced_lease(settlement, worker, using, now), clock.read(using, now)
+    leases, at = _lock_held_lease(settlement, worker, using, now), clock.read(using, now)
     values, completion = job_update_values([settlement], at, using), CompletionResult.DONE
     with force_primary_key(using):
         if not leases.filter(latching=None).update(**values):  # a job without children needs only this UPDATE
@@ -32,9 +34,7 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
     return completion
 
 
-def _lock_fenced_lease(
-    settlement: Settlement, worker: str, using: str, now: datetime | None
-) -> LeaseQuerySet:
+def _lock_held_lease(settlement: Settlement, worker: str, using: str, now: datetime | None) -> LeaseQuerySet:
     leases: LeaseQuerySet = Lease.objects.using(using).of([settlement.job_id])
     if connections[using].vendor == "sqlite":
         # Don't check the lease's expiry. This transaction checked it at its start, and has held SQLite's only

@@ -12,14 +12,14 @@ from django.db.models import Q
 
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
-from django_backwave.core.limits import Grant, LaneHead, LimitRow, LimitSnapshot, PlaceRow
+from django_backwave.core.limits import LaneHead, LimitRow, LimitSnapshot, PlaceRow, StartPermit
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import require_readable
-from django_backwave.store.common.claim_types import ClaimRequest, StartedGrants
+from django_backwave.store.common.claim_types import ClaimRequest, GrantsWithJobs
 from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, compile_select
@@ -43,7 +43,7 @@ def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[li
     return list(dict.fromkeys(filter(None, lanes))), len(lanes) == size
 
 
-def read_heads(
+def read_lane_heads(
     queue: str,
     lanes: Sequence[str],
     start_after: Mapping[str, QueuePosition],
@@ -53,7 +53,9 @@ def read_heads(
 ) -> list[LaneHead]:
     """Return the next job of each lane that has one."""
     counts, at = dict.fromkeys(lanes, 1), clock.read(using, now)
-    return list(starmap(_parse_head, _read_first_jobs("lane, id, name, due_at", queue, counts, at, using)))
+    return list(
+        starmap(_parse_lane_head, _read_first_jobs("lane, id, name, due_at", queue, counts, at, using))
+    )
 
 
 def _read_first_jobs(
@@ -74,7 +76,7 @@ def _read_first_jobs(
             yield from cursor.fetchall()
 
 
-def _parse_head(lane: str, job_id: object, name: str, due_at: object) -> LaneHead:
+def _parse_lane_head(lane: str, job_id: object, name: str, due_at: object) -> LaneHead:
     require_readable(isinstance(name, str))
     return LaneHead(lane, UUID(str(job_id)), name, datetime.fromisoformat(str(due_at)).replace(tzinfo=UTC))
 
@@ -105,21 +107,21 @@ def _select_places(gates: Collection[str], *, using: str) -> Statement:
     return compile_select(places.values_list("gate", "number", "fence", Place.holder_state()))
 
 
-def start(
+def lease_from_lanes(
     request: ClaimRequest,
-    grants: Sequence[Grant],
+    grants: Sequence[StartPermit],
     start_after: Mapping[str, QueuePosition],
     *,
     worker: str,
     using: str,
     now: datetime | None,
-) -> StartedGrants:
+) -> GrantsWithJobs:
     """Lease a job from a lane for each grant (a limit's permission to start one job) that still holds.
 
     ``start_after`` is ignored, because only PostgreSQL needs that hint.
     """
     with write_transaction(using):
-        valid = _lock_valid_grants(grants, using)
+        valid = _lock_unchanged_limit_rows(grants, using)
         at = clock.read(using, now)
         heads = _lock_first_jobs(request, Counter(each.lane for each in valid), at, using)
         picked = [heads[grant.lane].pop(0) if heads[grant.lane] else None for grant in valid]
@@ -132,11 +134,11 @@ def start(
             (grant, jobs.get(pick.job.job_id) if pick else None)
             for grant, pick in zip(valid, picked, strict=True)
         ]
-        _consume_grants([(grant, job) for grant, job in started if job], at, using)
+        _count_starts_against_limits([(grant, job) for grant, job in started if job], at, using)
     return started
 
 
-def _lock_valid_grants(grants: Sequence[Grant], using: str) -> list[Grant]:
+def _lock_unchanged_limit_rows(grants: Sequence[StartPermit], using: str) -> list[StartPermit]:
     """Lock the limit rows that each planned job start (grant) depends on, and return the still valid grants.
 
     A grant is dropped if another worker has locked or changed one of its rows since they were read.
@@ -170,14 +172,16 @@ def _lock_first_jobs(
     lock every row that it reads.
     """
     first, locked = (
-        _read_first_ids(request.queue, counts, at, using),
+        _read_first_job_ids(request.queue, counts, at, using),
         {lane: list[Candidate]() for lane in counts},
     )
 
     def in_order(lane: str) -> Iterator[UUID]:
         yield from first[lane]
         if len(first[lane]) == counts[lane]:  # some could not be locked, and the lane may have more
-            further = _read_first_ids(request.queue, {lane: counts[lane] + MAX_LOCKED_SKIPS}, at, using)[lane]
+            further = _read_first_job_ids(request.queue, {lane: counts[lane] + MAX_LOCKED_SKIPS}, at, using)[
+                lane
+            ]
             yield from (job_id for job_id in further if job_id not in first[lane])
 
     untried = {lane: in_order(lane) for lane in counts}
@@ -192,7 +196,9 @@ def _lock_first_jobs(
     return locked
 
 
-def _read_first_ids(queue: str, counts: Mapping[str, int], at: datetime, using: str) -> dict[str, list[UUID]]:
+def _read_first_job_ids(
+    queue: str, counts: Mapping[str, int], at: datetime, using: str
+) -> dict[str, list[UUID]]:
     """Return the ids of each lane's first jobs, in order."""
     ids = {lane: list[UUID]() for lane in counts}
     for lane, job_id in _read_first_jobs("lane, id", queue, counts, at, using):
@@ -209,7 +215,9 @@ def _lock_jobs(
     return compile_select(skip_locked(jobs, using=using).values_list(*SELECTED_COLUMNS))
 
 
-def _consume_grants(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -> None:
+def _count_starts_against_limits(
+    started: Sequence[tuple[StartPermit, Claimed]], at: datetime, using: str
+) -> None:
     """Record started jobs against their limits: each takes a ``Place`` row, and counts towards the rate."""
     places = [
         Place(place.id, place.gate, place.number, job.job_id, job.attempt, grant.fencing_number or 0)
@@ -220,4 +228,4 @@ def _consume_grants(started: Sequence[tuple[Grant, Claimed]], at: datetime, usin
     for gate, count in Counter(gate for grant, _ in started for gate in grant.paces).items():
         level = max(0.0, gate.level - (at - gate.at).total_seconds() * gate.rate)
         rows = Limit.objects.using(using).filter(pk=gate.row.key)
-        rows.update(spent=level + count, spent_at=at, takes=gate.row.next_takes)
+        rows.update(spent=level + count, spent_at=at, takes=gate.row.next_version)

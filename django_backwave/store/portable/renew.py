@@ -13,7 +13,7 @@ from django_backwave.models import Lease
 from django_backwave.models.fields import EncodedJSON
 from django_backwave.store import fence
 from django_backwave.store.database import clock
-from django_backwave.store.database.expressions import ValueByKey
+from django_backwave.store.database.expressions import ValueByJobId
 from django_backwave.store.database.locking import skip_locked, write_transaction
 
 
@@ -70,7 +70,7 @@ def _renew_rows(
     values: dict[str, Any] = {"lease_expires_at": ends}
     starts = {key.job_id: at for key in keys if (at := held[key]) is not None}
     if starts:
-        values["started_at"] = Coalesce("started_at", ValueByKey("started_at", starts))
+        values["started_at"] = Coalesce("started_at", ValueByJobId("started_at", starts))
     if progress is not None:
         values["progress"] = EncodedJSON(progress)
     if cause is not None:

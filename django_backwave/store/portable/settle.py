@@ -34,11 +34,11 @@ def settle(
     Skips locked rows. Also skips jobs that have children, unless ``with_parents`` is set.
     """
     write = partial(
-        _write_groups, settlements, with_parents=with_parents, worker=worker, using=using, now=now
+        _write_grouped_updates, settlements, with_parents=with_parents, worker=worker, using=using, now=now
     )
     try:
         matched = write(group_key=_update_group_key)
-    except _TornGroup:
+    except _PartialUpdateError:
         # The first try was rolled back. Retry with one UPDATE per job, to learn which jobs pass the fence.
         matched = write(group_key=lambda each: each.key)
     cancelled = JobState.CANCELLED
@@ -48,11 +48,11 @@ def settle(
     }
 
 
-class _TornGroup(Exception):
+class _PartialUpdateError(Exception):
     """An UPDATE for several rows matched only some of them, and the row count doesn't show which."""
 
 
-def _write_groups(
+def _write_grouped_updates(
     settlements: Sequence[Settlement],
     *,
     group_key: Callable[[Settlement], Hashable],
@@ -72,7 +72,7 @@ def _write_groups(
             leases = fence.held_leases([each.job_id for each in group], attempt, worker, using=using, now=now)
             count = leases.update(**job_update_values(group, at, using))
             if 0 < count < len(group):
-                raise _TornGroup
+                raise _PartialUpdateError
             matched += group if count else []
         failpoint("settle: rows written")
         write_history(matched, worker, at, stage="settle", using=using)

@@ -15,8 +15,8 @@ from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.common.end_columns import ExpiredJob
 from django_backwave.store.common.settlements import Settlement, trim_history
 from django_backwave.store.postgres import plan_cache
-from django_backwave.store.postgres.claim import AwareDatetimeCache, claim_part, parse_claimed_row
-from django_backwave.store.postgres.settle import settle_part
+from django_backwave.store.postgres.claim import AwareDatetimeCache, build_claim_fragment, parse_claimed_row
+from django_backwave.store.postgres.settle import build_settle_fragment
 from django_backwave.store.postgres.statement_parts import SUMMARY_NUMBER_INDEX, SUMMARY_TEXT_INDEX
 
 
@@ -30,8 +30,8 @@ def settle_and_claim(
     now: datetime | None,
 ) -> tuple[dict[AttemptKey, SettleVerdict], ClaimResult]:
     """Write the settlements that pass the fence, and claim the requested jobs, in one statement."""
-    parts = [settle_part(settlements, using, now, with_parents=with_parents)] if settlements else []
-    parts += [claim_part(request, using, now)] if request else []
+    parts = [build_settle_fragment(settlements, using, now, with_parents=with_parents)] if settlements else []
+    parts += [build_claim_fragment(request, using, now)] if request else []
     sql = "WITH RECURSIVE " + ", ".join(part.tables for part in parts)
     sql += " UNION ALL ".join(part.select for part in parts)
     values: dict[str, Any] = {"worker": worker, "now": now}

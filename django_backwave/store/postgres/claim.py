@@ -13,13 +13,13 @@ from django_backwave.core.work import CLAIMED_COLUMNS, Claimed
 from django_backwave.models import Job, fields
 from django_backwave.store.common import end_columns
 from django_backwave.store.common.claim_types import ClaimRequest
-from django_backwave.store.common.paused_names import Windows
+from django_backwave.store.common.paused_names import SearchWindows
 from django_backwave.store.database import clock, notify
 from django_backwave.store.postgres import arrays
-from django_backwave.store.postgres.statement_parts import StatementPart, summary_row_sql
+from django_backwave.store.postgres.statement_parts import SQLFragment, summary_row_sql
 
 
-def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> StatementPart:
+def build_claim_fragment(request: ClaimRequest, using: str, now: datetime | None) -> SQLFragment:
     """Return the SQL and the parameters that claim the requested jobs, ready to be combined with a settle."""
     values: dict[str, Any] = {
         "queue": request.queue,
@@ -28,10 +28,10 @@ def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> State
         "lease": request.lease,
         "slots": request.slots,
         "expired": EXPIRED_CAUSE,
-        **end_columns.PARAMETERS,
+        **end_columns.END_SIGNAL_PARAMS,
     }
     if request.windows is not None:
-        values |= _window_values(request.windows)
+        values |= _search_window_params(request.windows)
     elif request.start_after:
         values |= {
             "past_priorities": arrays.numbers(position.priority for position in request.start_after),
@@ -43,7 +43,7 @@ def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> State
     prefetches = request.limit > request.slots
     tables = _claim_sql(
         connections[using].ops.quote_name(Job._meta.db_table),
-        clock.shared_time_sql(now),
+        clock.time_evaluated_once_sql(now),
         clock.statement_time_sql(now),
         windowed=request.windows is not None,
         hinted=request.windows is None and bool(request.start_after),
@@ -55,7 +55,7 @@ def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> State
     if prefetches:
         skipped = "((SELECT count(*) FROM pick) - (SELECT count(*) FROM chosen))::int"
         select += " UNION ALL" + summary_row_sql(using, number=skipped)
-    return StatementPart("claim", tables, select, values)
+    return SQLFragment("claim", tables, select, values)
 
 
 #: The distinct priorities of a queue's ready jobs, highest first, with one index lookup each.
@@ -97,7 +97,7 @@ _JOIN_START_AFTER = """ LEFT JOIN unnest(%(past_priorities)s::smallint[], %(past
                     ON past.priority = level.priority{and_queue}"""
 
 
-_AFTER_HINT = """
+_AFTER_START_POSITION = """
                    AND (j.due_at, j.id) > (COALESCE(past.due_at, '-infinity'),
                                            COALESCE(past.id, '00000000-0000-0000-0000-000000000000'))"""
 
@@ -127,7 +127,7 @@ def _claim_sql(
     # Without MATERIALIZED, the planner may run the LIMIT again and claim too many jobs. There is no sort
     # above the LATERAL, because a sort would lock `limit` rows per priority and hide them from other workers.
     levels = (
-        _WINDOWS
+        _SEARCH_WINDOWS
         if windowed
         else (_PRIORITIES_OF_QUEUES if many else _PRIORITIES_OF_QUEUE).format(table=table)
     )
@@ -135,8 +135,8 @@ def _claim_sql(
     hint_join = (
         _JOIN_START_AFTER.format(and_queue=" AND level.queue = %(queue)s" if many else "") if hinted else ""
     )
-    after_hint = _AFTER_HINT if hinted else ""
-    condition = _IN_WINDOW if windowed else after_hint
+    after_hint = _AFTER_START_POSITION if hinted else ""
+    condition = _IN_SEARCH_WINDOW if windowed else after_hint
     has_expired = f"COALESCE(j.expires_at <= {statement}, false)"
     return f"""{levels}, pick AS MATERIALIZED (
             SELECT due.id, due.late, due.late OR due.lined AS unrun, due.may_wait
@@ -162,7 +162,7 @@ def _claim_sql(
                    {now_sql} + make_interval(secs => {clock.LEASE_SECONDS_SQL}) END,
                finished_at = CASE WHEN pick.late THEN {now_sql} ELSE j.finished_at END,
                cause = CASE WHEN pick.late THEN %(expired)s ELSE j.cause END,
-               {end_columns.dependent_columns_sql("pick.late", notifies=notifies)}
+               {end_columns.end_signal_columns_sql("pick.late", notifies=notifies)}
           FROM {"chosen" if prefetches else "pick"} pick
          WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if prefetches else "pick"}))
         RETURNING pick.late, {returning_columns_sql(now_sql)})"""
@@ -220,7 +220,7 @@ _LIMIT_TO_FREE_SLOTS = """, chosen AS (
 
 #: Replaces ``_PRIORITIES_OF_QUEUE`` while job names are paused. It lists each priority with the first and the
 #: last queue position to search, so that a claim reads only a bounded number of paused jobs.
-_WINDOWS = """level(priority, after_at, after_id, end_at, end_id) AS (
+_SEARCH_WINDOWS = """level(priority, after_at, after_id, end_at, end_id) AS (
             SELECT * FROM unnest(%(priorities)s::smallint[],
                                  %(after_at)s::timestamptz[], %(after_id)s::uuid[],
                                  %(end_at)s::timestamptz[], %(end_id)s::uuid[])
@@ -229,7 +229,7 @@ _WINDOWS = """level(priority, after_at, after_id, end_at, end_id) AS (
 
 #: While job names are paused, this condition excludes them, and keeps the search between two queue positions.
 #: PostgreSQL answers both row comparisons from the index on ready jobs.
-_IN_WINDOW = """
+_IN_SEARCH_WINDOW = """
     AND (j.due_at, j.id) > (COALESCE(level.after_at, '-infinity'),
                             COALESCE(level.after_id, '00000000-0000-0000-0000-000000000000'))
     AND (j.due_at, j.id) <= (COALESCE(level.end_at, 'infinity'),
@@ -237,7 +237,7 @@ _IN_WINDOW = """
     AND j.name <> ALL(%(without)s::varchar[])"""
 
 
-def _window_values(windows: Windows) -> dict[str, Any]:
+def _search_window_params(windows: SearchWindows) -> dict[str, Any]:
     """Return the SQL parameters for a claim that skips paused job names: the names, and where to search."""
     after = [window.after for window in windows.by_priority.values()]
     end = [window.end for window in windows.by_priority.values()]

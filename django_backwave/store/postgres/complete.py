@@ -19,13 +19,15 @@ from django_backwave.store.postgres import plan_cache
 LOCK_WAIT_MILLISECONDS = 10_000
 
 
-def complete(settlement: Settlement, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
+def write_atomic_success(
+    settlement: Settlement, *, worker: str, using: str, now: datetime | None
+) -> CompletionResult:
     """Check deferred constraints, wait for the job's row, and write the success if it passes the fence."""
     if clock.is_virtual():  # under ``run_jobs()`` no ``now`` is passed in, so read the virtual clock
         now = clock.read(using, now)
     quote = connections[using].ops.quote_name
     tables = quote(Job._meta.db_table), quote(Attempt._meta.db_table)
-    sql = _complete_sql(*tables, clock.current_time_sql(now), notifies=notify.is_enabled())
+    sql = _atomic_success_sql(*tables, clock.current_time_sql(now), notifies=notify.is_enabled())
     # Check deferred constraints now, so that a violation counts as the handler's failure. If COMMIT raised
     # the error instead, the worker would have to treat the job's outcome as unknown.
     checks = ["SET CONSTRAINTS ALL IMMEDIATE", f"SET LOCAL lock_timeout = {LOCK_WAIT_MILLISECONDS:d}"]
@@ -40,7 +42,7 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
         "outcome": settlement.decision.outcome.value,
         "progress": settlement.progress,
         "started_at": settlement.started_at,
-        **end_columns.PARAMETERS,
+        **end_columns.END_SIGNAL_PARAMS,
     }
     row = plan_cache.fetch_row_after_commands("complete", checks, sql, values, using=using)
     if row is None:
@@ -54,7 +56,7 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
 
 
 @cache
-def _complete_sql(jobs: str, attempts: str, instant: str, *, notifies: bool) -> str:
+def _atomic_success_sql(jobs: str, attempts: str, instant: str, *, notifies: bool) -> str:
     return f"""
         WITH done AS (
             UPDATE {jobs} j
@@ -62,7 +64,7 @@ def _complete_sql(jobs: str, attempts: str, instant: str, *, notifies: bool) -> 
                    worker = '', lease_expires_at = NULL, unroutable_since = NULL, finished_at = {instant},
                    started_at = COALESCE(%(started_at)s, j.started_at),
                    progress = COALESCE(%(progress)s, j.progress),
-                   {end_columns.dependent_columns_sql("true", notifies=notifies)}
+                   {end_columns.end_signal_columns_sql("true", notifies=notifies)}
               FROM (SELECT %(id)s::uuid AS id, %(attempt)s::int AS attempt) v
              WHERE {fence.GUARD.format(instant=instant)}
             RETURNING j.id, j.attempt, j.unstarted, j.finished_at, j.latching

@@ -5,19 +5,19 @@ from datetime import UTC, datetime
 from functools import cache
 
 from django_backwave.core.bounds import LAST_ATTEMPT, MAX_COUNTER
-from django_backwave.core.limits import Grant, LaneHead, LimitRow, LimitSnapshot, PlaceRow
+from django_backwave.core.limits import LaneHead, LimitRow, LimitSnapshot, PlaceRow, StartPermit
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import safe_timestamp_sql
-from django_backwave.store.common.claim_types import ClaimRequest, StartedGrants
+from django_backwave.store.common.claim_types import ClaimRequest, GrantsWithJobs
 from django_backwave.store.database import clock
 from django_backwave.store.postgres import arrays, plan_cache
 from django_backwave.store.postgres.claim import AwareDatetimeCache, parse_claimed_row, returning_columns_sql
 
 _JOBS, _LIMITS, _PLACES = (f'"{model._meta.db_table}"' for model in (Job, Limit, Place))
 
-_WAITING = f"{_JOBS} j WHERE j.state = {WAITING} AND j.queue = %(queue)s"
+_WAITING_JOBS = f"{_JOBS} j WHERE j.state = {WAITING} AND j.queue = %(queue)s"
 
 
 def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
@@ -26,7 +26,7 @@ def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[li
     The index is read backwards. While a long transaction is open, each lane's range of the index begins with
     the entries of jobs that have already started, and a forward scan would have to skip them all.
     """
-    step = f"SELECT j.lane FROM {_WAITING} AND j.lane {{}} ORDER BY j.lane DESC LIMIT 1"
+    step = f"SELECT j.lane FROM {_WAITING_JOBS} AND j.lane {{}} ORDER BY j.lane DESC LIMIT 1"
     sql = f"""
         WITH RECURSIVE found(lane) AS (
             ({step.format("< %(below)s" if below else "IS NOT NULL")})
@@ -39,7 +39,7 @@ def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[li
     return lanes, len(lanes) == size
 
 
-def read_heads(
+def read_lane_heads(
     queue: str,
     lanes: Sequence[str],
     start_after: Mapping[str, QueuePosition],
@@ -53,22 +53,24 @@ def read_heads(
     hints = _JOIN_START_AFTER if start_after else ""
     sql = f"""SELECT turn.lane, head.* FROM unnest(%(lanes)s::varchar[]) AS turn(lane) {hints}
                CROSS JOIN LATERAL ({first}) head"""
-    values = {"queue": queue, "lanes": arrays.strings(lanes), "now": now, **_hint_values(start_after)}
+    values = {"queue": queue, "lanes": arrays.strings(lanes), "now": now, **_start_after_params(start_after)}
     rows = plan_cache.fetch("heads", sql, values, using=using)
     return [LaneHead(lane, job_id, name, due_at.replace(tzinfo=UTC)) for lane, job_id, name, due_at in rows]
 
 
 def _first_jobs_sql(columns: str, condition: str, limit: str, statement_time: str, *, hinted: bool) -> str:
     """Return a SELECT for the first jobs that may start in the lane ``turn.lane``."""
-    first = f"""SELECT {columns} FROM {_WAITING} AND j.lane = turn.lane AND j.due_at <= {statement_time}
+    first = f"""SELECT {columns} FROM {_WAITING_JOBS} AND j.lane = turn.lane AND j.due_at <= {statement_time}
                    AND j.attempt < {LAST_ATTEMPT} AND (j.expires_at <= {statement_time}) IS NOT TRUE
                    {condition} {{}}
                  ORDER BY j.priority DESC, j.due_at, j.id LIMIT {limit}"""
-    either = (f"SELECT * FROM ({first.format(each)}) j" for each in (_WITHOUT_HINT, _AFTER_HINT))
+    either = (
+        f"SELECT * FROM ({first.format(each)}) j" for each in (_WITHOUT_START_POSITION, _AFTER_START_POSITION)
+    )
     return " UNION ALL ".join(either) if hinted else first.format("")
 
 
-def _hint_values(start_after: Mapping[str, QueuePosition]) -> dict[str, str]:
+def _start_after_params(start_after: Mapping[str, QueuePosition]) -> dict[str, str]:
     return {
         "past_lanes": arrays.strings(start_after),
         "past_priorities": arrays.numbers(each.priority for each in start_after.values()),
@@ -81,7 +83,7 @@ def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Limit
     """Read the ``Limit`` rows with these keys, and their ``Place`` rows. ``keys`` must not be empty."""
     found = plan_cache.fetch(
         "gates",
-        _gates_sql(clock.shared_time_sql(now)),
+        _read_gates_sql(clock.time_evaluated_once_sql(now)),
         {"keys": arrays.strings(keys), "now": now},
         using=using,
     )
@@ -96,7 +98,7 @@ def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Limit
 
 
 @cache
-def _gates_sql(now_sql: str) -> str:
+def _read_gates_sql(now_sql: str) -> str:
     state = f"SELECT j.state FROM {_JOBS} j WHERE j.id = p.job_id AND j.attempt = p.attempt"
     timestamps = [f"({safe_timestamp_sql(name)}) AT TIME ZONE 'UTC'" for name in LimitRow._fields[1:3]]
     columns = ", ".join([*timestamps, *(f'"{name}"' for name in LimitRow._fields[3:])])
@@ -108,15 +110,15 @@ def _gates_sql(now_sql: str) -> str:
           LEFT JOIN LATERAL (SELECT {columns} FROM {_LIMITS} l WHERE l.key = given.key LIMIT 1) own ON true"""
 
 
-def start(
+def lease_from_lanes(
     request: ClaimRequest,
-    grants: Sequence[Grant],
+    grants: Sequence[StartPermit],
     start_after: Mapping[str, QueuePosition],
     *,
     worker: str,
     using: str,
     now: datetime | None,
-) -> StartedGrants:
+) -> GrantsWithJobs:
     """Lease a job from a lane for each grant (a limit's permission to start one job) that still holds.
 
     A lane that has a position in ``start_after`` is searched from that position.
@@ -144,9 +146,9 @@ def start(
         "levels": arrays.numbers(gate.level for gate in paced),
         "rates": arrays.numbers(gate.rate for gate in paced),
         "seen_at": grants[0].gates[0].at,
-        **_hint_values(start_after),
+        **_start_after_params(start_after),
     }
-    sql = _start_sql(
+    sql = _lease_from_lanes_sql(
         clock.current_time_sql(now),
         clock.statement_time_sql(now),
         paced=bool(paced),
@@ -157,7 +159,7 @@ def start(
 
 
 @cache
-def _start_sql(now_sql: str, statement_time: str, *, paced: bool, hinted: bool) -> str:
+def _lease_from_lanes_sql(now_sql: str, statement_time: str, *, paced: bool, hinted: bool) -> str:
     # Names in the SQL:
     #   lost       the grants whose rows have changed or are locked
     #   won        the other grants
@@ -171,7 +173,7 @@ def _start_sql(now_sql: str, statement_time: str, *, paced: bool, hinted: bool) 
     limit = "cardinality(turn.grants) FOR NO KEY UPDATE SKIP LOCKED"
     first = _first_jobs_sql("j.id", unpaused, limit, statement_time, hinted=hinted)
     lock_rate_limits = _LOCK_RATE_LIMITS if paced else ""
-    lease_end = f"{_MOMENT} + make_interval(secs => {clock.LEASE_SECONDS_SQL})"
+    lease_end = f"{_SHARED_NOW} + make_interval(secs => {clock.LEASE_SECONDS_SQL})"
     return f"""
         WITH moment AS MATERIALIZED (SELECT {now_sql} AS at){lock_rate_limits}, lost AS MATERIALIZED (
             SELECT g.nth FROM {_GRANT_PLACES}
@@ -193,7 +195,7 @@ def _start_sql(now_sql: str, statement_time: str, *, paced: bool, hinted: bool) 
                    counted_attempt = j.attempt + 1,
                    progress = NULL, lease_expires_at = {lease_end}
               FROM pick WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM pick))
-            RETURNING pick.nth, {returning_columns_sql(_MOMENT)}
+            RETURNING pick.nth, {returning_columns_sql(_SHARED_NOW)}
         ), filled AS (
             INSERT INTO {_PLACES} (id, gate, number, job_id, attempt, fence)
             SELECT g.place, g.gate, g.number, claimed.id, claimed.attempt, (%(fences)s::bigint[])[nth]
@@ -204,7 +206,7 @@ def _start_sql(now_sql: str, statement_time: str, *, paced: bool, hinted: bool) 
         SELECT won.nth, claimed.* FROM won LEFT JOIN claimed USING (nth)"""
 
 
-_MOMENT = "(SELECT at FROM moment)"
+_SHARED_NOW = "(SELECT at FROM moment)"
 
 #: Two tables that list, by grant number, the ``Place`` rows and the rate limits that a job needs to start.
 #: The job starts only if it gets all of them.
@@ -224,9 +226,9 @@ _LOCK_RATE_LIMITS = f""", pace AS MATERIALIZED (
         )"""
 
 _CONSUME_RATE_LIMITS = f""", spent AS (
-            UPDATE {_LIMITS} l SET takes = mod(l.takes, {MAX_COUNTER}) + 1, spent_at = {_MOMENT},
+            UPDATE {_LIMITS} l SET takes = mod(l.takes, {MAX_COUNTER}) + 1, spent_at = {_SHARED_NOW},
                 spent = used.starts + GREATEST(
-                   0, pace.level - pace.rate * extract(epoch FROM {_MOMENT} - %(seen_at)s::timestamptz))
+                   0, pace.level - pace.rate * extract(epoch FROM {_SHARED_NOW} - %(seen_at)s::timestamptz))
               FROM pace JOIN (SELECT g.key, count(*) AS starts FROM {_CLAIMED_RATE_LIMITS}
                                GROUP BY 1) used USING (key)
              WHERE l.key = pace.key AND l.key = ANY(%(gates)s::varchar[])
@@ -235,5 +237,5 @@ _CONSUME_RATE_LIMITS = f""", spent AS (
 #: Joins each lane to the position after which its search starts (``start_after``, called ``past`` here).
 _JOIN_START_AFTER = """LEFT JOIN unnest(%(past_lanes)s::varchar[], %(past_priorities)s::smallint[],
            %(past_at)s::timestamptz[], %(past_ids)s::uuid[]) AS past(lane, priority, at, id) USING (lane)"""
-_WITHOUT_HINT = "AND past.id IS NULL"
-_AFTER_HINT = "AND j.priority = past.priority AND (j.due_at, j.id) > (past.at, past.id)"
+_WITHOUT_START_POSITION = "AND past.id IS NULL"
+_AFTER_START_POSITION = "AND j.priority = past.priority AND (j.due_at, j.id) > (past.at, past.id)"

@@ -174,7 +174,7 @@ def _get_prepared_names(connection: Any, keeps_plans: Callable[[Any], bool]) -> 
     return _prepared_names[raw]
 
 
-def accepted_startup_settings(connection: Any) -> bool:
+def received_planner_settings(connection: Any) -> bool:
     """Whether the server received ``PLANNER_SETTINGS`` at connection startup. A pooler drops them."""
     with connection.cursor() as cursor:
         cursor.execute(

@@ -15,12 +15,12 @@ from django_backwave.store.common import end_columns
 from django_backwave.store.common.settlements import Settlement
 from django_backwave.store.database import clock, notify
 from django_backwave.store.postgres import arrays
-from django_backwave.store.postgres.statement_parts import StatementPart, summary_row_sql
+from django_backwave.store.postgres.statement_parts import SQLFragment, summary_row_sql
 
 
-def settle_part(
+def build_settle_fragment(
     settlements: Sequence[Settlement], using: str, now: datetime | None, *, with_parents: bool
-) -> StatementPart:
+) -> SQLFragment:
     """Return the SQL and the parameters that write these outcomes, ready to be combined with a claim.
 
     The SQL skips jobs that have children, unless ``with_parents`` is set.
@@ -32,7 +32,7 @@ def settle_part(
         quote(Attempt._meta.db_table),
         quote(Tag._meta.db_table) if tagged else None,
         clock.current_time_sql(now),
-        clock.shared_time_sql(now),
+        clock.time_evaluated_once_sql(now),
         notifies=notify.is_enabled(),
         with_parents=with_parents,
     )
@@ -41,15 +41,15 @@ def settle_part(
         **_tag_arrays(tagged),
         "cancel_cause": CANCEL_CAUSE,
         "cancelled": AttemptOutcome.CANCELLED.value,
-        **end_columns.PARAMETERS,
+        **end_columns.END_SIGNAL_PARAMS,
     }
     position = f"CASE WHEN cancelled OR state = {CANCELLED} THEN -place ELSE place END"
     positions = f"string_agg(CAST({position} AS text), ' ')"
     select = summary_row_sql(using, text=positions) + " FROM mine"
-    return StatementPart("settle", tables, select, values)
+    return SQLFragment("settle", tables, select, values)
 
 
-def _variant_value(column: str, sql_type: str, row: str = "m") -> str:
+def _array_element(column: str, sql_type: str, row: str = "m") -> str:
     """Return SQL that reads a job's value from the array parameter ``column``.
 
     Jobs with identical outcomes share one array element, whose index is the job's ``variant``.
@@ -84,13 +84,13 @@ def _settle_sql(
               JOIN mine m ON m.id = t.id AND m.attempt = t.attempt
             ON CONFLICT DO NOTHING
         )"""
-    failures = _variant_value("failures", "int")
-    due_in = _variant_value("due_ins", "float8")
+    failures = _array_element("failures", "int")
+    due_in = _array_element("due_ins", "float8")
     return f"""mine AS MATERIALIZED (
-            SELECT v.id, v.attempt, v.variant, v.place, {_variant_value("states", "smallint", "v")} AS state,
+            SELECT v.id, v.attempt, v.variant, v.place, {_array_element("states", "smallint", "v")} AS state,
                    held.unstarted,
-                   held.asked AND {_variant_value("states", "smallint", "v")} <> {SUCCEEDED} AS cancelled,
-                   {_variant_value("claims", "timestamptz", "v")}
+                   held.asked AND {_array_element("states", "smallint", "v")} <> {SUCCEEDED} AS cancelled,
+                   {_array_element("claims", "timestamptz", "v")}
                    + make_interval(secs => v.started_after) AS started_at
               FROM unnest(%(ids)s::uuid[], %(numbers)s::int[], %(variants)s::int[],
                    %(started_afters)s::float8[])
@@ -109,32 +109,32 @@ def _settle_sql(
                             ELSE {shared_now_sql}
                                  + make_interval(secs => LEAST({due_in}, {MAX_SECONDS:f}))
                             END,
-                   unstarted = CASE WHEN {_variant_value("unstarteds", "bool")} THEN m.unstarted + 1
+                   unstarted = CASE WHEN {_array_element("unstarteds", "bool")} THEN m.unstarted + 1
                                ELSE j.unstarted END,
                    worker = '', lease_expires_at = NULL,
                    started_at = COALESCE(m.started_at, j.started_at),
                    finished_at = CASE WHEN {_HAS_ENDED} THEN {shared_now_sql} END,
                    cause = CASE WHEN m.cancelled THEN %(cancel_cause)s
-                           ELSE COALESCE({_variant_value("causes", "text")}, j.cause) END,
-                   output = {_variant_value("outputs", "text")},
-                   progress = COALESCE({_variant_value("progresses", "text")}, j.progress),
-                   first_due_at = CASE WHEN {_variant_value("lates", "bool")} AND NOT m.cancelled
+                           ELSE COALESCE({_array_element("causes", "text")}, j.cause) END,
+                   output = {_array_element("outputs", "text")},
+                   progress = COALESCE({_array_element("progresses", "text")}, j.progress),
+                   first_due_at = CASE WHEN {_array_element("lates", "bool")} AND NOT m.cancelled
                                   THEN COALESCE(j.first_due_at, CASE WHEN j.lane IS NULL THEN j.due_at END,
                                                 {shared_now_sql}) END,
-                   unroutable_since = CASE WHEN {_variant_value("unroutables", "bool")}
+                   unroutable_since = CASE WHEN {_array_element("unroutables", "bool")}
                                       THEN COALESCE(j.unroutable_since, {shared_now_sql}) END,
-                   {end_columns.dependent_columns_sql(_HAS_ENDED, notifies=notifies)}
+                   {end_columns.end_signal_columns_sql(_HAS_ENDED, notifies=notifies)}
               FROM mine m WHERE j.id = m.id AND j.id = ANY(ARRAY(SELECT id FROM mine))
         ), history AS (
             INSERT INTO {attempts} (job_id, number, start_number, worker, started_at, finished_at, outcome,
                    error_class, message, traceback)
             SELECT m.id, m.attempt,
-                   CASE WHEN {_variant_value("unstarteds", "bool")} THEN 0 ELSE m.attempt - m.unstarted END,
+                   CASE WHEN {_array_element("unstarteds", "bool")} THEN 0 ELSE m.attempt - m.unstarted END,
                    %(worker)s, m.started_at, {shared_now_sql},
-                   CASE WHEN m.cancelled THEN %(cancelled)s ELSE {_variant_value("outcomes", "varchar")} END,
-                   {_variant_value("classes", "text")}, {_variant_value("messages", "text")},
-                   {_variant_value("tracebacks", "text")}
-              FROM mine m WHERE {_variant_value("recordeds", "bool")}
+                   CASE WHEN m.cancelled THEN %(cancelled)s ELSE {_array_element("outcomes", "varchar")} END,
+                   {_array_element("classes", "text")}, {_array_element("messages", "text")},
+                   {_array_element("tracebacks", "text")}
+              FROM mine m WHERE {_array_element("recordeds", "bool")}
         ){tagged if tags else ""}"""
 
 

@@ -12,7 +12,7 @@ from django_backwave.store.postgres import arrays
 
 
 @dataclass(frozen=True, slots=True)
-class StatementPart:
+class SQLFragment:
     """The SQL of a claim or of a settle, in pieces from which one statement for both can be assembled.
 
     ``tables`` holds the common table expressions, ``select`` the final SELECT, and ``values`` the parameters.

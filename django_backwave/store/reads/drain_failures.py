@@ -24,7 +24,7 @@ _HANDED_BACK = Q(first_due_at__isnull=False) & (
 )
 
 
-def find_undone_job(
+def find_job_left_by_worker_fault(
     serves: Callable[[str], bool],
     *,
     names: Collection[str],

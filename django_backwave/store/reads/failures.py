@@ -21,7 +21,9 @@ from django_backwave.models.readable import Readable
 def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     """Return the short error class of each job's last attempt; empty if that had no error."""
     attempts = last_attempts(jobs, using=using)
-    return {pk: short_class_name(path) for pk, path in attempts.values_list("job_id", error_path())}
+    return {
+        pk: short_class_name(path) for pk, path in attempts.values_list("job_id", error_class_expression())
+    }
 
 
 def last_outcomes(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
@@ -50,10 +52,10 @@ def failed_with(error: str) -> Q:
     """
     if not is_class_name(error):
         raise ValueError(f"error must be a class name such as 'Order.DoesNotExist', got {error!r:.80}.")
-    return Q(Regex(last_error_path(), rf"(^|(^|\.)[^A-Z.][^.]*\.){re.escape(error)}$"))
+    return Q(Regex(last_error_class_subquery(), rf"(^|(^|\.)[^A-Z.][^.]*\.){re.escape(error)}$"))
 
 
-def error_path() -> Case:
+def error_class_expression() -> Case:
     """Return an expression for an attempt's dotted error class; for a Celery retry, the task's exception."""
     names_one = Q(error_class=RETRY, message__startswith="[", message__contains="]")
     return Case(
@@ -64,9 +66,11 @@ def error_path() -> Case:
     )
 
 
-def last_error_path() -> Subquery:
+def last_error_class_subquery() -> Subquery:
     """Return a subquery for the dotted error class of a job's last attempt."""
     # Callers compare this value instead of using EXISTS, for which PostgreSQL may read all attempts.
     return Subquery(
-        Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt")).values(path=error_path())
+        Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt")).values(
+            path=error_class_expression()
+        )
     )

@@ -18,7 +18,7 @@ from django_backwave.models import Action, Attempt, Consumer, Job, Pause, Tag, W
 from django_backwave.store.common.tags import any_tag_subquery
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, compile_instance_select
-from django_backwave.store.reads.failures import error_path
+from django_backwave.store.reads.failures import error_class_expression
 
 #: The most live workers that are read. Queues that only further workers serve count as unserved.
 MAX_WORKERS = 5_000
@@ -88,7 +88,7 @@ def attempt_history(job_id: UUID, *, secrets: bool, most: int = KEPT_ATTEMPTS, u
     attempts = Attempt.objects.using(using).filter(job_id=job_id).order_by("-number")
     if not secrets:
         attempts = attempts.defer("message", "traceback")
-    return list(attempts.annotate(error_path=error_path())[:most])
+    return list(attempts.annotate(error_path=error_class_expression())[:most])
 
 
 def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:
@@ -162,10 +162,10 @@ def ready_queue_priorities(*, queue: str | None = None, limit: int, using: str) 
     sql = _queue_priorities_sql(connection.ops.quote_name(Job._meta.db_table), column, one=queue is not None)
     with connection.cursor() as cursor:
         cursor.execute(sql, {"queue": queue, "limit": limit})
-        return list(_readable_pairs(cursor.fetchall()))
+        return list(_valid_queue_priorities(cursor.fetchall()))
 
 
-def _readable_pairs(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
+def _valid_queue_priorities(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
     """Yield the pairs of queue and priority, leaving out invalid values that were written by hand."""
     for name, priority in rows:
         with suppress(UnicodeDecodeError):

@@ -9,7 +9,7 @@ from django_backwave.reasons import Reason
 from django_backwave.store.database import clock
 
 #: The most pauses, workers or actions that one message lists.
-MAX_NAMED = 5
+MAX_ITEMS_LISTED = 5
 
 
 def pause_reason(pause: Pause, at: datetime) -> Reason:

@@ -6,7 +6,7 @@ from uuid import UUID
 
 from django.db.models import QuerySet
 
-from django_backwave.core.latches import Side
+from django_backwave.core.latches import ParentsOrChildren
 from django_backwave.core.states import (
     CANCELLED,
     TERMINAL,
@@ -16,20 +16,22 @@ from django_backwave.models import Latch
 from django_backwave.store.latches import queries
 
 
-def latches_to_relatives(job_id: UUID, side: Side, *, with_order: bool = False, using: str) -> QuerySet[Any]:
+def latches_to_relatives(
+    job_id: UUID, side: ParentsOrChildren, *, with_order: bool = False, using: str
+) -> QuerySet[Any]:
     """Return the latches to a job's parents or children, each with the ``state`` of that relative.
 
     A pruned parent has the state None. ``with_order``: also include the latches that only make a key's newer
     job wait for its older job.
     """
-    latches = Latch.objects.using(using).readable().annotate(state=queries.job_column(side.value))
+    latches = Latch.objects.using(using).readable().annotate(state=queries.related_job_column(side.value))
     latches = latches if with_order else latches.exclude(queries.is_ordering_latch())
-    if side is Side.PARENTS:
+    if side is ParentsOrChildren.PARENTS:
         return latches.filter(child_id=job_id)
     return latches.filter(parent_id=job_id, state__isnull=False)
 
 
-def count_by_state(job_id: UUID, side: Side, *, using: str) -> Counter[JobState]:
+def count_by_state(job_id: UUID, side: ParentsOrChildren, *, using: str) -> Counter[JobState]:
     """Count a job's parents or children by state. A pruned parent counts under its final state."""
     found = Counter[JobState]()
     for (state, ended_as), number in Counter(

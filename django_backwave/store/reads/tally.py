@@ -131,17 +131,17 @@ def failure_history(group: FailureGroup, minute: int, *, using: str) -> tuple[li
             hours[hour_of(start)] += count
         if span in (Span.FRESH, Span.HOUR if start < exact_from else Span.MINUTE):
             intervals.append((start, start + max(1, span)))
-    began = _start_of_last_streak(intervals)
+    began = _start_of_latest_failures(intervals)
     if began is None or began < day.start + 60:  # the failures may have begun before the last 24 hours
         # Filter by span in Python. With that condition in SQL, SQLite would read the hourly rows of all jobs.
         older, spans = rows.filter(minute__lt=day.start).distinct(), (Span.FRESH, Span.HOUR)
         found = older.values_list("minute", "span")
         intervals += ((start, start + max(1, span)) for start, span in found if span in spans)
-        began = _start_of_last_streak(intervals)
+        began = _start_of_latest_failures(intervals)
     return [hours[hour] for hour in day], began
 
 
-def _start_of_last_streak(intervals: Iterable[tuple[int, int]]) -> int | None:
+def _start_of_latest_failures(intervals: Iterable[tuple[int, int]]) -> int | None:
     began, last_end = None, 0
     for start, end in sorted(intervals):
         if start - last_end >= 60:

@@ -48,7 +48,7 @@ def is_cancelled_or_revoked(key: AttemptKey, *, using: str) -> bool:
     return cancelled.exists() or read_marks(key.job_id, using=using).get(REVOKED) == key.attempt
 
 
-def leases_with_cancel_request(*, using: str) -> LeaseQuerySet:
+def running_tasks_with_cancel_request(*, using: str) -> LeaseQuerySet:
     """Return the running tasks whose cancel was requested."""
     leases: LeaseQuerySet = Lease.objects.using(using)
     # The ordering makes PostgreSQL use the index on leases. Otherwise it may scan the whole job table.
@@ -60,7 +60,7 @@ def leases_with_cancel_request(*, using: str) -> LeaseQuerySet:
 def cancel_requests_on_silent_workers(*, since: datetime, using: str) -> LeaseQuerySet:
     """Return the running tasks whose cancel was requested, and whose worker was not seen after ``since``."""
     alive = Worker.objects.using(using).filter(seen_at__gt=since)
-    return leases_with_cancel_request(using=using).exclude(worker__in=alive.values("name"))
+    return running_tasks_with_cancel_request(using=using).exclude(worker__in=alive.values("name"))
 
 
 def has_succeeded(key: AttemptKey, *, using: str) -> bool:
@@ -81,7 +81,7 @@ def _attempt_label(key: AttemptKey) -> str:
     return f"{key.job_hex}/{key.attempt}"
 
 
-def write_marks(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
+def upsert_marks(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
     """Insert or update the mark ``name`` of each job, with its attempt number. Lock the jobs' rows first."""
     if not attempts:
         return
@@ -99,7 +99,7 @@ def write_marks(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
 def mark_requeued(job_ids: Collection[UUID], *, using: str) -> None:
     """Mark the Celery tasks among these jobs as requeued, so they may start again. Lock their rows first."""
     tasks = Job.objects.using(using).filter(pk__in=job_ids, schema=SCHEMA)
-    write_marks(dict(tasks.values_list("pk", "attempt")), REQUEUED, using=using)
+    upsert_marks(dict(tasks.values_list("pk", "attempt")), REQUEUED, using=using)
 
 
 def read_marks(job_id: UUID, *, using: str) -> dict[str, int]:

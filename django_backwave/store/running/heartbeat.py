@@ -7,7 +7,7 @@ from typing import Any
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Consumer, Worker
-from django_backwave.models.worker import POOLED_KEY, STRICT_KEY, UnleasedHandler
+from django_backwave.models.worker import POOLED_KEY, STRICT_KEY, HandlerWithoutLease
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import upsert
@@ -38,7 +38,7 @@ def renew(
     renewals = {key: Renewal.CANCEL_REQUESTED if asked else Renewal.RENEWED for key, asked in renewed.items()}
     rest = held.keys() - renewals.keys()
     if rest:
-        still_held = fence.find_still_held(rest, worker, using=using, now=now)
+        still_held = fence.find_attempts_with_lease(rest, worker, using=using, now=now)
         renewals |= {key: Renewal.UNKNOWN if key in still_held else Renewal.LOST for key in rest}
     return renewals
 
@@ -58,7 +58,7 @@ def register_worker(
     rules: dict[str, str] | None = None,
     limits: Sequence[str] = (),
     link_away_for: float | None = None,
-    unleased: Sequence[UnleasedHandler] = (),
+    unleased: Sequence[HandlerWithoutLease] = (),
     concurrency: int,
     version: str,
     using: str,

@@ -30,7 +30,7 @@ class PriorMarkState:
     result: Any = None
 
 
-def begin_effect(
+def mark_effect_begun(
     key: AttemptKey, name: str, *, worker: str, using: str, now: datetime | None = None
 ) -> PriorMarkState | None:
     """Record that a ``once()`` effect has begun, and return what earlier attempts have recorded about it.
@@ -41,7 +41,7 @@ def begin_effect(
         return PriorMarkState(first=True)
     # Avoid ``first()``. It adds an ORDER BY, which would scan all marks on a connection that disables sorts.
     mark = next(iter(Mark.objects.using(using).filter(job_id=key.job_id, name=name)), None)
-    if mark is None or not fence.find_still_held([key], worker, using=using, now=now):
+    if mark is None or not fence.find_attempts_with_lease([key], worker, using=using, now=now):
         return None
     return PriorMarkState(first=False, done=mark.done_at is not None, result=mark.result)
 

@@ -39,7 +39,7 @@ WAIT_CALLBACK_SECONDS = 0.1
 
 #: The longest pause between two atomic jobs on SQLite, in which other connections can get the write lock.
 #: It is slightly longer than the longest time that SQLite sleeps between two tries for that lock.
-MAX_GAP_SECONDS = 0.12
+MAX_PAUSE_SECONDS = 0.12
 
 #: Limits how long a handler's transaction waits for a lock on the job's row. Also makes the server end the
 #: transaction if the worker freezes, so that the row doesn't stay locked.
@@ -53,7 +53,7 @@ class _SQLiteWriterLock:
     """Makes the atomic jobs of a process run one at a time, because SQLite allows only one writer.
 
     Waiting at BEGIN instead would end in "database is locked". After each job, the database is left unlocked
-    for as long as that job held it, up to ``MAX_GAP_SECONDS``. Heartbeats and web requests only poll for
+    for as long as that job held it, up to ``MAX_PAUSE_SECONDS``. Heartbeats and web requests only poll for
     SQLite's lock, and would never get it without this pause.
     """
 
@@ -67,13 +67,13 @@ class _SQLiteWriterLock:
             waits()
         try:
             # Cap the sleep, because a test may have frozen the clock at a time far in the future.
-            time.sleep(min(MAX_GAP_SECONDS, max(0.0, self._free_until - clock.monotonic())))
+            time.sleep(min(MAX_PAUSE_SECONDS, max(0.0, self._free_until - clock.monotonic())))
             begun = clock.monotonic()
             try:
                 yield
             finally:
                 ended = clock.monotonic()
-                self._free_until = ended + min(ended - begun, MAX_GAP_SECONDS)
+                self._free_until = ended + min(ended - begun, MAX_PAUSE_SECONDS)
         finally:
             self._lock.release()
 
@@ -133,7 +133,7 @@ def atomic_job_transaction(
     shows whether COMMIT succeeded.
     """
     with _raise_busy_if_commit_refused(completion), handler_transaction(using, waits, of=job.key):
-        if not _passes_sqlite_fence(job, worker, using, now):
+        if not _holds_lease_if_sqlite(job, worker, using, now):
             raise LeaseGone
         with require_transaction_intact(using):
             yield
@@ -160,7 +160,7 @@ def atomic_step_transaction(
         # On SQLite, check the lease against the time at which the step began. The transaction blocks the
         # heartbeat, so the lease may expire meanwhile. That is safe, as it also blocks every other claim.
         began = clock.read(using) if connections[using].vendor == "sqlite" else None
-        if not _passes_sqlite_fence(job, worker, using, began):
+        if not _holds_lease_if_sqlite(job, worker, using, began):
             raise LeaseGone
         with require_transaction_intact(using):
             yield
@@ -273,7 +273,7 @@ def _set_read_committed(using: str) -> None:
         cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
 
 
-def _passes_sqlite_fence(job: Claimed, worker: str, using: str, now: datetime | None) -> bool:
+def _holds_lease_if_sqlite(job: Claimed, worker: str, using: str, now: datetime | None) -> bool:
     """Whether the attempt holds its lease at the start of a SQLite transaction. True on other databases.
 
     SQLite can't check at the end, because the transaction blocks heartbeats, and so the lease may expire.

@@ -20,7 +20,7 @@ from django_backwave.core.outcome import (
     Released,
     Snoozed,
     Unroutable,
-    path_of_class,
+    dotted_class_path,
 )
 from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
@@ -58,7 +58,7 @@ def settle(
 
     ``unroutable_grace``: the seconds after which a job that no worker has a handler for is QUARANTINED.
     """
-    _update_gates(reports, using, now)
+    _apply_slowdowns_and_refunds(reports, using, now)
     ordered = _sort_in_lock_order(reports)
     verdicts = _resolve_uncertain_commits(ordered, worker=worker, using=using)
     settlements = [
@@ -68,7 +68,7 @@ def settle(
     ]
     if not settlements:
         return verdicts
-    verdicts |= _write_or_split(settlements, worker=worker, using=using, now=now)
+    verdicts |= _write_batch_or_one_by_one(settlements, worker=worker, using=using, now=now)
     _notify_released_jobs(settlements, verdicts, using=using)
     verdicts = _add_unwritten_verdicts(verdicts, settlements, worker=worker, using=using, now=now)
     # The engine's fast path skips jobs that have children. A job that gained its first child after the claim
@@ -79,7 +79,7 @@ def settle(
         for each in settlements
         if verdicts[each.key] is SettleVerdict.LOCKED
     ]
-    if to_retry and not _may_need_follow_up(settlements):
+    if to_retry and not _may_affect_other_jobs(settlements):
         verdicts |= settle(to_retry, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts
 
@@ -106,8 +106,8 @@ def settle_and_claim(
     settlements = [
         build_settlement(report, unroutable_grace=unroutable_grace) for report in _sort_in_lock_order(reports)
     ]
-    if in_one_statement is not None and not in_doubt and not _may_need_follow_up(settlements):
-        _update_gates(reports, using, now)
+    if in_one_statement is not None and not in_doubt and not _may_affect_other_jobs(settlements):
+        _apply_slowdowns_and_refunds(reports, using, now)
         windowed = add_search_windows(request, using=using, now=now)
         try:
             verdicts, result = in_one_statement(settlements, windowed, worker=worker, using=using, now=now)
@@ -131,17 +131,17 @@ def complete_atomic_job(report: Report, *, worker: str, using: str, now: datetim
     the transaction, because the lease's expiry is not checked here.
     """
     settlement = build_settlement(report, unroutable_grace=0.0)
-    completion = get_engine(using).complete(settlement, worker=worker, using=using, now=now)
+    completion = get_engine(using).write_atomic_success(settlement, worker=worker, using=using, now=now)
     if completion is CompletionResult.HAS_CHILDREN:
         with force_primary_key(using):  # otherwise MySQL may choose an index that locks other jobs
             unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
     if report.job.sequence and completion is not CompletionResult.STALE:
         with force_primary_key(using):
-            sequences.advance([report.job.sequence], using=using, now=now)
+            sequences.advance_sequences([report.job.sequence], using=using, now=now)
     return completion is not CompletionResult.STALE
 
 
-def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
+def _apply_slowdowns_and_refunds(reports: Sequence[Report], using: str, now: datetime | None) -> None:
     """Update the gates of jobs that ran under a limit. A gate is the row that decides when such jobs start.
 
     A handler that raised ``SlowDown`` (a snooze with ``closes``) closes its gate for some seconds. The gate
@@ -168,7 +168,7 @@ def _never_reached_handler(report: Report) -> bool:
     return isinstance(outcome, Unroutable) or (report.started_after is None and isinstance(outcome, Released))
 
 
-def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
+def _may_affect_other_jobs(settlements: Sequence[Settlement]) -> bool:
     """Whether more than the outcomes may have to be written in the same transaction.
 
     That is the case if any of the jobs:
@@ -189,7 +189,7 @@ def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
     )
 
 
-def _write_with_follow_up(
+def _write_outcomes_and_effects(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, SettleVerdict]:
     """Write the outcomes with what they trigger, and return verdicts for the written ones only.
@@ -198,7 +198,7 @@ def _write_with_follow_up(
     trigger nothing, and need no outer transaction. The engine then skips jobs with children, because the
     children would stay blocked. ``with_parents`` makes the engine write those jobs too.
     """
-    if not _may_need_follow_up(settlements):
+    if not _may_affect_other_jobs(settlements):
         return get_engine(using).settle(settlements, worker=worker, using=using, now=now)
     with write_transaction(using):
         verdicts = get_engine(using).settle(
@@ -213,10 +213,10 @@ def _write_with_follow_up(
             now=now,
         )
         if names := [each.report.job.sequence for each in written if each.report.job.sequence]:
-            sequences.advance(names, using=using, now=now)
+            sequences.advance_sequences(names, using=using, now=now)
         applied = [each for each in settlements if verdicts.get(each.key) is SettleVerdict.APPLIED]
         if receiving := [each.job_id for each in applied if each.receives]:
-            add_ons.call("receiving", receiving, using=using, now=now)
+            add_ons.call_hook("receiving", receiving, using=using, now=now)
         enqueue_reactions(
             [each.job_id for each in applied if each.decision.state in GIVEN_UP], using=using, now=now
         )
@@ -254,26 +254,30 @@ def _resolve_uncertain_commits(
     return {key: verdict for key, verdict in verdicts.items() if verdict is not SettleVerdict.STALE}
 
 
-def _write_or_split(
+def _write_batch_or_one_by_one(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, SettleVerdict]:
     """Write a batch. If its data is rejected, write one by one, and record rejected outcomes as failures."""
     try:
-        return _write_with_follow_up(settlements, worker=worker, using=using, now=now)
+        return _write_outcomes_and_effects(settlements, worker=worker, using=using, now=now)
     except Exception as error:
         if not is_data_rejected(error):
             raise
         if len(settlements) > 1:
-            one_by_one = [_write_or_split([s], worker=worker, using=using, now=now) for s in settlements]
+            one_by_one = [
+                _write_batch_or_one_by_one([s], worker=worker, using=using, now=now) for s in settlements
+            ]
             return {key: verdict for each in one_by_one for key, verdict in each.items()}
-        written = _write_failure(_as_failure(settlements[0], error), worker=worker, using=using, now=now)
+        written = _write_replacement_failure(
+            _settlement_for_rejected_data(settlements[0], error), worker=worker, using=using, now=now
+        )
         return {
             key: SettleVerdict.REFUSED if verdict is SettleVerdict.APPLIED else verdict
             for key, verdict in written.items()
         }
 
 
-def _write_failure(
+def _write_replacement_failure(
     settlement: Settlement, *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, SettleVerdict]:
     """Write the failure that replaces a rejected outcome. If that is rejected too, write only the job's row.
@@ -282,20 +286,22 @@ def _write_failure(
     keep the job RUNNING forever.
     """
     try:
-        return _write_with_follow_up([settlement], worker=worker, using=using, now=now)
+        return _write_outcomes_and_effects([settlement], worker=worker, using=using, now=now)
     except Exception as error:
         if not is_data_rejected(error):
             raise
-        return _write_with_follow_up([settlement.without_extras()], worker=worker, using=using, now=now)
+        return _write_outcomes_and_effects(
+            [settlement.without_history_and_progress()], worker=worker, using=using, now=now
+        )
 
 
-def _as_failure(settlement: Settlement, error: Exception) -> Settlement:
+def _settlement_for_rejected_data(settlement: Settlement, error: Exception) -> Settlement:
     """Turn an outcome that the database refuses into a failure that it can store."""
     kind = type(error)
     text = ascii(str(error))[1:-1][:1000]  # escaped, because the message may quote the refused data
     info = replace(
         DATA_REFUSED.error,
-        class_path=path_of_class(kind),
+        class_path=dotted_class_path(kind),
         message=f"{DATA_REFUSED.error.message}: {text}",
     )
     return build_settlement(
@@ -326,7 +332,7 @@ def _verdicts_for_unwritten(
     A report with ``sent_before`` may only appear stale, because an earlier write ended the lease and its
     reply was lost. For such a report, the job's history decides.
     """
-    held = fence.find_still_held([s.key for s in settlements], worker, using=using, now=now)
+    held = fence.find_attempts_with_lease([s.key for s in settlements], worker, using=using, now=now)
     verdicts = {s.key: SettleVerdict.LOCKED if s.key in held else SettleVerdict.STALE for s in settlements}
     resent = [s.key for s in settlements if s.report.sent_before and verdicts[s.key] is SettleVerdict.STALE]
     if resent:

@@ -31,7 +31,7 @@ from django_backwave.worker.database.sessions import is_worker_connection
 
 #: After waiting this long for a connection, a slot asks that an idle one be closed, so that the full server
 #: accepts a new one.
-ASK_FOR_ROOM_AFTER_SECONDS = 2.0
+REQUEST_CLOSE_AFTER_SECONDS = 2.0
 
 #: A handler's connect is retried only for these aliases. If a less important database is full, the connect
 #: fails immediately, so that it can't block all slots.
@@ -61,11 +61,11 @@ def forward_refusals_to(forward: Callable[[Refusal], None] | None) -> None:
     _forward_refusal = forward
 
 
-def handle_refusal(refusal: Refusal, waiter: slot_connections.ConnectionWaiter | None = None) -> None:
+def handle_refused_connect(refusal: Refusal, waiter: slot_connections.ConnectionWaiter | None = None) -> None:
     """In the worker, log a refused connect. If the refused thread requests it, close an idle connection."""
     connection_shortage.log_first_refusal(refusal)
     if refusal.room_since is not None:
-        slot_connections.ask_for_room(refusal.room_since, waiter)
+        slot_connections.request_idle_connection_close(refusal.room_since, waiter)
 
 
 def _with_connect_retry(backend: type[Any], connect: Callable[..., Any]) -> Callable[..., Any]:
@@ -94,10 +94,12 @@ def _connect_with_retry(connection: Any, params: dict[str, Any], opener: Connect
         connect_timeout.BRIEF_SECONDS if comes_first else connect_timeout.LONG_SECONDS
     )
     if not wait.seconds:
-        return _keep_unless_reserved(opener.open(), alias)
+        return _keep_connection_unless_reserved(opener.open(), alias)
     waiter = slot_connections.ConnectionWaiter(alias, params, began - wait.head_start)
     while True:
-        if (raw := slot_connections.take_idle(waiter)) is not None and _is_raw_usable(raw, connection):
+        if (raw := slot_connections.take_idle_connection(waiter)) is not None and _is_raw_connection_usable(
+            raw, connection
+        ):
             return raw
         is_last = _should_give_up(wait, connection, clock.monotonic() - began)
         may_try = is_last or comes_first or opener.is_waiting_at_pooler or _may_try_connect(alias)
@@ -106,9 +108,9 @@ def _connect_with_retry(connection: Any, params: dict[str, Any], opener: Connect
             and (raw := _try_connect(opener, waiter, is_last=is_last, comes_first=comes_first)) is not None
         ):
             return raw
-        if (raw := slot_connections.wait_for_hand_over(waiter)) is not None and _is_raw_usable(
-            raw, connection
-        ):
+        if (
+            raw := slot_connections.wait_for_lent_connection(waiter)
+        ) is not None and _is_raw_connection_usable(raw, connection):
             return raw
         wait.stop_if_requested()
 
@@ -118,13 +120,13 @@ def _try_connect(
 ) -> Any:
     """Return a new connection, or None if the server is full and this was not the last try."""
     try:
-        return _keep_unless_reserved(opener.open(), waiter.alias)
+        return _keep_connection_unless_reserved(opener.open(), waiter.alias)
     except Exception as error:
         if not (is_server_full(error) or may_be_server_full(error)):
             raise
         if is_last:
             raise NoRoom(*error.args) from error
-        _record_refusal(waiter, one_line_message(error), comes_first=comes_first)
+        _record_refused_connect(waiter, one_line_message(error), comes_first=comes_first)
     return None
 
 
@@ -134,7 +136,7 @@ def _should_give_up(wait: ConnectWait, connection: Any, waited: float) -> bool:
     A slot that already holds another connection gives up sooner, because it may be waiting for itself.
     """
     return waited >= wait.seconds or (
-        waited >= connect_timeout.LONG_SECONDS and slot_connections.slot_holds_another(connection)
+        waited >= connect_timeout.LONG_SECONDS and slot_connections.slot_has_other_connection(connection)
     )
 
 
@@ -142,7 +144,7 @@ def _may_try_connect(alias: str) -> bool:
     return not reserved.current.is_confirmation_overdue() and connection_shortage.take_turn_to_connect(alias)
 
 
-def _keep_unless_reserved(raw: Any, alias: str) -> Any:
+def _keep_connection_unless_reserved(raw: Any, alias: str) -> Any:
     """Return the new connection, unless the poller or the heartbeat may need the server's last free one.
 
     In that case, close the connection and raise NoRoom.
@@ -150,7 +152,7 @@ def _keep_unless_reserved(raw: Any, alias: str) -> Any:
     if (
         connection_shortage.was_refused_recently()
         and not reserved.current.is_poller_or_heartbeat()
-        and not reserved.current.confirm()
+        and not reserved.current.wait_for_confirmations()
     ):
         raw.close()
         raise NoRoom("too many connections: the worker keeps the last ones for its own threads")
@@ -158,7 +160,9 @@ def _keep_unless_reserved(raw: Any, alias: str) -> Any:
     return raw
 
 
-def _record_refusal(waiter: slot_connections.ConnectionWaiter, error: str, *, comes_first: bool) -> None:
+def _record_refused_connect(
+    waiter: slot_connections.ConnectionWaiter, error: str, *, comes_first: bool
+) -> None:
     """Record a refused connect. After a long enough wait, request that an idle connection be closed.
 
     The worker's own threads (``comes_first``) request that immediately, because while they have no
@@ -167,15 +171,15 @@ def _record_refusal(waiter: slot_connections.ConnectionWaiter, error: str, *, co
     connection_shortage.record_refusal(waiter.alias, comes_first=comes_first)
     since = -math.inf if comes_first else slot_connections.oldest_wait_started_at(waiter)
     refusal = Refusal(
-        waiter.alias, error, since if clock.monotonic() - since >= ASK_FOR_ROOM_AFTER_SECONDS else None
+        waiter.alias, error, since if clock.monotonic() - since >= REQUEST_CLOSE_AFTER_SECONDS else None
     )
     if _forward_refusal is None:
-        handle_refusal(refusal, waiter)
+        handle_refused_connect(refusal, waiter)
     else:
         _forward_refusal(refusal)
 
 
-def _is_raw_usable(raw: Any, connection: Any) -> bool:
+def _is_raw_connection_usable(raw: Any, connection: Any) -> bool:
     """Test a raw connection taken over from another slot, which may have died while idle. Close it if so."""
     connection.connection = raw
     try:

@@ -61,17 +61,19 @@ current: ContextVar[ConnectWait | None] = ContextVar("backwave_patience", defaul
 #: The current slot. All threads that work for one slot see the same object.
 slot: ContextVar[SlotIdentity | None] = ContextVar("backwave_slot", default=None)
 
-_FIRST_TRY = ConnectWait(BRIEF_SECONDS)
+_FIRST_TRY_WAIT = ConnectWait(BRIEF_SECONDS)
 
 
-def for_unstarted_job(job: Claimed) -> ConnectWait:
+def wait_for_unstarted_job(job: Claimed) -> ConnectWait:
     """Return how long a job that has not started yet may wait for a connection, and with what priority.
 
     Each time that the job was released before raises its priority. Otherwise running handlers, which wait
     longer, would get every free connection, and the job would never start.
     """
     releases = job.attempt - 1 - job.failures
-    return ConnectWait(BRIEF_SECONDS, head_start=releases * BRIEF_SECONDS) if releases > 0 else _FIRST_TRY
+    return (
+        ConnectWait(BRIEF_SECONDS, head_start=releases * BRIEF_SECONDS) if releases > 0 else _FIRST_TRY_WAIT
+    )
 
 
 @contextmanager

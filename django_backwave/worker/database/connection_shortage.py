@@ -52,7 +52,7 @@ def was_refused_recently() -> bool:
     return clock.monotonic() - _state.refused_at < RECENT_REFUSAL_SECONDS
 
 
-def was_logged() -> bool:
+def is_shortage_logged() -> bool:
     """Whether a connection shortage is in progress. The worker has then already logged a warning about it."""
     return clock.monotonic() - _state.refused_at < SHORTAGE_OVER_SECONDS
 

@@ -58,14 +58,14 @@ def enable(connection: Any) -> None:
     if (duplicate := duplicate_socket(raw)) is None:
         return
     with duplicate:
-        if not system.keep_alive(duplicate, every=KEEPALIVE_SECONDS, probes=_PROBE_COUNT):
+        if not system.set_tcp_keepalives(duplicate, every=KEEPALIVE_SECONDS, probes=_PROBE_COUNT):
             return
         _watched_sockets.add(_Socket(raw.fileno(), os.fstat(duplicate.fileno()).st_ino))
     if connection.vendor == "postgresql" and connection.autocommit:
         enable_server_keepalives(connection, every=KEEPALIVE_SECONDS, probes=_PROBE_COUNT)
 
 
-def cut_unacknowledged() -> None:
+def shut_down_unresponsive_sockets() -> None:
     """Shut down sockets whose data the server doesn't acknowledge. Call this often, outside any handler."""
     global _checked_at
     if clock.monotonic() - _checked_at < _CHECK_INTERVAL_SECONDS:
@@ -76,7 +76,7 @@ def cut_unacknowledged() -> None:
             _watched_sockets.discard(each)
             continue
         with suppress(OSError), system.duplicate_socket(each.descriptor) as duplicate:
-            if system.is_unacknowledged(duplicate, seconds=DEAD_PEER_SECONDS) and each.is_open():
+            if system.has_unacknowledged_data(duplicate, seconds=DEAD_PEER_SECONDS) and each.is_open():
                 duplicate.shutdown(socket.SHUT_RDWR)
 
 

@@ -35,7 +35,7 @@ def record_opening_thread(connection: Any) -> None:
     if slot is not None and slot.thread not in (None, thread) and connection not in _using_slots:
         _using_slots[connection] = {slot: slot.ended}
         # Insert at the front, because ``execute_wrapper()`` removes the last item when its block ends.
-        connection.execute_wrappers.insert(0, _record_using_slot)
+        connection.execute_wrappers.insert(0, _record_slot_using_connection)
 
 
 def close_unused() -> None:
@@ -56,7 +56,7 @@ def close_unused() -> None:
             _closing = SyncToAsync.single_thread_executor.submit(_close_unused_in_this_thread)
 
 
-def cut_connections_of(thread: threading.Thread) -> None:
+def shut_down_thread_connections(thread: threading.Thread) -> None:
     """Shut down the connections of a hung thread that has been abandoned."""
     for connection in connections_of_all_threads():
         if _opening_threads.get(connection) is thread:
@@ -68,7 +68,7 @@ def reset_after_fork() -> None:
     _opening_threads.clear()
 
 
-def _record_using_slot(
+def _record_slot_using_connection(
     run: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
 ) -> Any:
     if (slot := connect_timeout.slot.get()) is not None:

@@ -36,7 +36,7 @@ _handler_has_forked = False
 
 
 def record_transaction(connection: Any, key: AttemptKey) -> None:
-    """Record which attempt runs a transaction. Call this before ``attempt_sessions.name_session``."""
+    """Record which attempt runs a transaction. Call this before ``label_session_with_attempt``."""
     if (opened := _opened.get(connection)) is not None:
         _last_transaction[connection] = key, opened
 
@@ -55,7 +55,7 @@ def end_previous_session(connection: Any) -> None:
     if connection not in _last_transaction or not connection.autocommit:
         return
     key, previous = _last_transaction.pop(connection)
-    if _may_be_lost(previous.raw, connection.vendor):
+    if _may_be_disconnected(previous.raw, connection.vendor):
         # Ignore a database error here. If the problem lasts, the caller's next statement raises it too.
         with suppress(DatabaseError):
             _end_lost_session(key, previous.session, connection)
@@ -63,7 +63,7 @@ def end_previous_session(connection: Any) -> None:
         _last_transaction.pop(connection, None)
 
 
-def _may_be_lost(raw: Any, vendor: str) -> bool:
+def _may_be_disconnected(raw: Any, vendor: str) -> bool:
     """Whether a connection may have been lost. Only psycopg 3 distinguishes lost from closed."""
     if vendor == "postgresql":
         return bool(getattr(raw, "broken", raw.closed))
@@ -75,7 +75,7 @@ def _end_lost_session(key: AttemptKey, lost: int, connection: Any) -> None:
     # Behind a pooler, the stored session id is not the server's. So if exactly one session has the attempt's
     # name, and no other connection uses that name, it must be the lost one. Other connections are checked
     # after the query above, so that the check sees every transaction that the query has seen.
-    if lost not in named and len(named) == 1 and not _is_name_shared(key):
+    if lost not in named and len(named) == 1 and not _is_session_name_shared(key):
         [lost] = named
     if lost in named and attempt_sessions.terminate_sessions([key], using=connection.alias, only=lost):
         logger.info(
@@ -87,7 +87,7 @@ def _end_lost_session(key: AttemptKey, lost: int, connection: Any) -> None:
         )
 
 
-def _is_name_shared(key: AttemptKey) -> bool:
+def _is_session_name_shared(key: AttemptKey) -> bool:
     """Whether another connection may have a transaction whose session is named after this attempt."""
     # Iterate over a copy of the keys, because other threads may add entries meanwhile.
     others = (reference() for reference in _last_transaction.keyrefs())

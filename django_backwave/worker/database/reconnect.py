@@ -42,12 +42,12 @@ def replace_connection(using: str) -> None:
         drop_connection(using)  # SQLite never refuses a connection, and a pool opens the replacement itself
         return
     old, born = connection.connection, opened_at(connection)
-    _detach_raw(connection)
+    _detach_raw_connection(connection)
     try:
         with connect_timeout.override(connect_timeout.NO_WAIT):
             connection.connect()
     except Exception:  # a receiver of ``connection_created`` may raise anything
-        _close_quietly(_detach_raw(connection))
+        _close_quietly(_detach_raw_connection(connection))
         connection.connection = old
         postpone_replacement(connection, born=born)
         if not _is_usable_and_writable(connection):
@@ -56,7 +56,7 @@ def replace_connection(using: str) -> None:
         _close_quietly(old)
 
 
-def _detach_raw(connection: Any) -> Any:
+def _detach_raw_connection(connection: Any) -> Any:
     """Remove the raw connection from Django's wrapper, and return it."""
     raw, connection.connection = connection.connection, None
     connection.close()  # lets a backend such as django-tenants reset its cached session state

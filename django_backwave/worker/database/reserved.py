@@ -32,7 +32,7 @@ class ConnectionConfirmations:
         self._asked_at = self._missed_at = -math.inf
         self._answers: dict[int, float] = {}  # the time of the last confirmation, by thread id
 
-    def confirm(self) -> bool:
+    def wait_for_confirmations(self) -> bool:
         """Ask the poller and the heartbeat to test their connections. Return whether both succeed in time."""
         since = self._asked_at = clock.monotonic()
         self._wake()
@@ -55,7 +55,7 @@ class ConnectionConfirmations:
         """Whether the current thread is the poller or the heartbeat."""
         return threading.get_ident() in self._answers
 
-    def confirm_if_asked(self, using: str) -> None:
+    def confirm_connection_if_asked(self, using: str) -> None:
         """If a confirmation was requested, test this thread's connection, reconnect if needed, and confirm.
 
         The poller and the heartbeat call this in each iteration of their loops.

@@ -35,7 +35,7 @@ class ConnectionReset:
 
     def __init__(self) -> None:
         self._used_at = self._queried_at = clock.monotonic()
-        self._seen_suspect_cutoff = known.suspect_cutoff()
+        self._seen_suspect_cutoff = known.last_outage_at()
         self._refused_alias: str | None = None  # the jobs' database, if the last job got no connection to it
 
     def before_job(self, needed: str | None = None, job: Claimed | None = None) -> bool:
@@ -45,10 +45,10 @@ class ConnectionReset:
         for lack of a connection, that alias must be connected first for any job. Otherwise this slot would
         fail job after job, faster than the other slots can run them.
         """
-        slot_connections.take_back_lent()
+        slot_connections.reclaim_lent_connections()
         if clock.monotonic() - self._used_at >= known.HEALTH_CHECK_AFTER_SECONDS:
             _drop_connections_unless(known.is_usable)
-        if self._seen_suspect_cutoff != (outage_at := known.suspect_cutoff()):
+        if self._seen_suspect_cutoff != (outage_at := known.last_outage_at()):
             self._seen_suspect_cutoff = outage_at
             for connection in known.open_in_this_thread():
                 # Always replace a connection from Django's pool, because its real age is unknown.
@@ -76,7 +76,7 @@ class ConnectionReset:
         kept = [
             each
             for each in open_connections
-            if self._keep_or_recycle(each, each in unreusable, failed=failed)
+            if self._keep_or_replace_connection(each, each in unreusable, failed=failed)
         ]
         if failed_on is not None:
             connection = connections[failed_on]
@@ -85,12 +85,12 @@ class ConnectionReset:
         if lend and open_connections:
             slot_connections.lend(kept if kept == open_connections else known.open_in_this_thread())
 
-    def _keep_or_recycle(self, connection: Any, is_unreusable: bool, *, failed: bool) -> bool:
+    def _keep_or_replace_connection(self, connection: Any, is_unreusable: bool, *, failed: bool) -> bool:
         """Close or replace a connection that the next job should not get. Return True if it was kept."""
         # After a failure with a database error, replace the connection even if it still responds. It may lead
         # to a demoted, read-only primary, on which every later job would fail too.
         is_suspect = failed and connection.errors_occurred
-        if not _passes_check(_is_clean, connection) or is_unreusable:
+        if not _passes_check(_is_ready_for_next_job, connection) or is_unreusable:
             known.drop_connection(connection.alias)
         elif not is_suspect and self._should_close(connection):
             connection.close()
@@ -118,7 +118,7 @@ class ConnectionReset:
 
 def close_all() -> None:
     """Close the connections of a slot's thread."""
-    slot_connections.take_back_lent()
+    slot_connections.reclaim_lent_connections()
     slot_connections.close_idle(spares=True)
     connections.close_all()
 
@@ -139,7 +139,7 @@ def _passes_check(check: Callable[[Any], bool], connection: Any) -> bool:
 def _try_connect(alias: str, job: Claimed | None) -> bool:
     try:
         with connect_timeout.override(
-            connect_timeout.for_unstarted_job(job)
+            connect_timeout.wait_for_unstarted_job(job)
             if job
             else connect_timeout.ConnectWait(connect_timeout.BRIEF_SECONDS)
         ):
@@ -149,7 +149,7 @@ def _try_connect(alias: str, job: Claimed | None) -> bool:
     return True
 
 
-def _is_clean(connection: Any) -> bool:
+def _is_ready_for_next_job(connection: Any) -> bool:
     """Return whether the next job can reuse a connection: it works, and has no transaction left open."""
     if is_connection_lost(connection):
         return False

@@ -90,7 +90,7 @@ def untracked() -> Iterator[None]:
         _thread.is_untracked = before
 
 
-def call_with_session_limit[T](function: Callable[[], T], *, most: int | None) -> T:
+def call_limiting_session_reuse[T](function: Callable[[], T], *, most: int | None) -> T:
     """Call a function. Mark each connection that ``most`` such calls have used, to be closed after the job.
 
     If ``most`` is None, the limit is one call where CONN_MAX_AGE is 0, and there is no limit otherwise.
@@ -112,7 +112,7 @@ def _install_tracking(connection: Any, **_: Any) -> None:
     if not _thread.is_slot and (slot := connect_timeout.slot.get()) is not None and slot.thread is None:
         # An async slot gets its thread only in the middle of an attempt, so tracking has to begin here.
         begin_tracking()
-        _record_use(connection)
+        _record_connection_use(connection)
     if not _thread.is_slot or connection not in open_in_this_thread():
         return
     _thread.counts.pop(connection, None)
@@ -123,10 +123,10 @@ def _install_tracking(connection: Any, **_: Any) -> None:
         # Django calls ``ensure_connection`` before each cursor and transaction. An execute wrapper would run
         # too late to replace a dead connection.
         connection.ensure_connection = partial(_ensure_live_connection, connection)
-        _record_use(connection)
+        _record_connection_use(connection)
 
 
-def _record_use(connection: Any) -> bool:
+def _record_connection_use(connection: Any) -> bool:
     """Record a use of the connection, and return whether it is the application's first in this attempt."""
     thread = _thread
     if thread.is_untracked or not thread.is_tracking:
@@ -142,7 +142,7 @@ def _ensure_live_connection(connection: Any) -> None:
     # If the attempt's first query comes late, the server may have closed the idle connection, so test it.
     # Never reconnect at a later query, because the new session would lack any locks that the handler holds.
     if (
-        _record_use(connection)
+        _record_connection_use(connection)
         and clock.monotonic() - _thread.began_at >= LATE_FIRST_USE_SECONDS
         and not needs_commit(connection)
     ):
@@ -175,7 +175,7 @@ def _changes_session(sql: str, params: Any, connection: Any) -> bool:
     """
     text = sql.lower()
     locks_session = "pg_advisory_lock" in text or "pg_try_advisory_lock" in text or "get_lock(" in text
-    if locks_session or ("set_config" in text and not _sets_locally(text, params)):
+    if locks_session or ("set_config" in text and not _is_set_config_local(text, params)):
         return True
     has_temp = text.count("temp") > text.count("attempt")  # most of the store's statements say "attempt"
     if (has_temp or "@" in text) and _SESSION_CHANGING_CLAUSE.search(text):
@@ -186,7 +186,7 @@ def _changes_session(sql: str, params: Any, connection: Any) -> bool:
     return found is not None and not (found["path"] and hasattr(connection, "set_schema"))
 
 
-def _sets_locally(text: str, params: Any) -> bool:
+def _is_set_config_local(text: str, params: Any) -> bool:
     placeholders = _LOCAL_SET_CONFIG.findall(text)
     given = list(params.values()) if isinstance(params, dict) else params
     values = given if isinstance(given, list | tuple) else ()  # don't consume an iterator

@@ -47,7 +47,7 @@ class SharedConnection:
 
         If the work is ``urgent`` and the server is full, a slot must give up a connection.
         """
-        using, has_turn = self.using, self._take_turn()
+        using, has_turn = self.using, self._acquire_connection()
         try:
             if has_turn and self._connection is not None:
                 connections[using] = self._connection
@@ -68,12 +68,12 @@ class SharedConnection:
                 # Clear this, or the watchdog might shut down the connection while another thread uses it.
                 watched.connection = None
             if has_turn:
-                self._end_turn(urgent=urgent)
+                self._release_connection(urgent=urgent)
             else:
                 drop_connection(using)
             del connections[using]
 
-    def _take_turn(self) -> bool:
+    def _acquire_connection(self) -> bool:
         """Try to get exclusive use of the connection, and return whether that succeeded.
 
         If another thread has held the connection for long, it may be hung, so don't wait for it.
@@ -83,7 +83,7 @@ class SharedConnection:
             self._taken_at = clock.monotonic()
         return has_turn
 
-    def _end_turn(self, *, urgent: bool) -> None:
+    def _release_connection(self, *, urgent: bool) -> None:
         try:
             if connections[self.using].errors_occurred and connections[self.using].connection is not None:
                 replace_connection(self.using)
@@ -113,7 +113,7 @@ class SharedConnection:
             if (
                 not if_idle
                 or now - self._used_at >= IDLE_TIMEOUT_SECONDS
-                or slot_connections.take_room_request()
+                or slot_connections.accept_close_request()
             ):
                 with suppress(Exception):
                     self._connection.close()

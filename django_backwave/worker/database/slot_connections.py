@@ -22,8 +22,8 @@ from django_backwave.worker.database import connect_timeout, connection_shortage
 from django_backwave.worker.database.connections import (
     IDLE_TIMEOUT_SECONDS,
     connections_of_all_threads,
-    is_suspect_connection,
-    suspect_cutoff,
+    last_outage_at,
+    predates_last_outage,
 )
 
 
@@ -38,7 +38,11 @@ class _SpareConnection:
     """Stands in for Django's wrapper, holding a raw connection that belongs to no thread."""
 
     def __init__(self, connection: Any) -> None:
-        self.alias, self.connection, self.since = connection.alias, _detach_raw(connection), clock.monotonic()
+        self.alias, self.connection, self.since = (
+            connection.alias,
+            _detach_raw_connection(connection),
+            clock.monotonic(),
+        )
         _opened[self] = _ConnectInfo(_opened[connection].params, None)
 
 
@@ -55,14 +59,14 @@ class ConnectionWaiter:
     def can_use(self, other: Any) -> bool:
         """Whether this thread can take over a connection: same alias and parameters, and no outage since."""
         is_old = (
-            other.since < suspect_cutoff()
+            other.since < last_outage_at()
             if isinstance(other, _SpareConnection)
-            else is_suspect_connection(other)
+            else predates_last_outage(other)
         )
         return other.alias == self.alias and _opened[other].params == self.params and not is_old
 
 
-class _State:
+class _IdleConnectionsState:
     """The process's idle connections, waiting threads and pending close request. Guarded by ``lock``."""
 
     def __init__(self, parents: object = None) -> None:
@@ -85,7 +89,7 @@ class _LentConnections(threading.local):
 #: How each connection was opened. Pooled and SQLite connections are not listed.
 _opened: WeakKeyDictionary[Any, _ConnectInfo] = WeakKeyDictionary()
 
-_state, _lent = _State(), _LentConnections()
+_state, _lent = _IdleConnectionsState(), _LentConnections()
 
 
 # Called by the slots.
@@ -104,12 +108,12 @@ def lend(connections: list[Any]) -> None:
     with _state.lock:
         for connection in lent:
             if connection_shortage.was_refused_recently():
-                _hand_over_or_keep_spare(connection)
+                _redistribute_connection(connection)
             else:
                 _state.idle[connection] = clock.monotonic()
 
 
-def take_back_lent() -> None:
+def reclaim_lent_connections() -> None:
     """Reclaim the connections that this thread has lent, unless they were taken or closed meanwhile."""
     if not (lent := _lent.connections):
         return
@@ -126,7 +130,7 @@ def give_up_during_shortage(connection: Any) -> None:
     """During a shortage, give up a connection that has no open transaction. The next query reconnects."""
     if connection_shortage.was_refused_recently() and connection.connection is not None:
         lend([connection])
-        take_back_lent()
+        reclaim_lent_connections()
 
 
 def close_idle(*, spares: bool = False) -> None:
@@ -142,22 +146,22 @@ def close_idle(*, spares: bool = False) -> None:
                 _close(each)
 
 
-def take_room_request() -> bool:
+def accept_close_request() -> bool:
     """Return whether a refused thread wants an idle connection closed. On True, the caller must close one."""
     with _state.lock:
-        return _take_room_request(before=math.inf)
+        return _accept_close_request(before=math.inf)
 
 
 def reset_after_fork() -> None:
     """Reset the state in a forked child, because the slots' connections belong to the parent."""
     global _state
-    _state, _lent.connections = _State(parents=_state), ()
+    _state, _lent.connections = _IdleConnectionsState(parents=_state), ()
 
 
 # Called by the threads that wait for a connection.
 
 
-def take_idle(waiter: ConnectionWaiter) -> Any:
+def take_idle_connection(waiter: ConnectionWaiter) -> Any:
     """Take an idle raw connection that the waiting thread can use, or return None.
 
     A connection that still belongs to another slot is taken only during a connection shortage.
@@ -169,10 +173,10 @@ def take_idle(waiter: ConnectionWaiter) -> Any:
             if isinstance(each, _SpareConnection) or connection_shortage.was_refused_recently()
         )
         found = next(filter(waiter.can_use, free), None)
-        return None if found is None else _detach_raw(found)
+        return None if found is None else _detach_raw_connection(found)
 
 
-def wait_for_hand_over(waiter: ConnectionWaiter) -> Any:
+def wait_for_lent_connection(waiter: ConnectionWaiter) -> Any:
     """Wait briefly for a slot to hand over a connection, and return it, or None."""
     with _state.lock:
         if any(map(waiter.can_use, _state.idle)):
@@ -194,7 +198,7 @@ def oldest_wait_started_at(waiter: ConnectionWaiter) -> float:
         return min(each.since for each in (waiter, *_state.sleeping))
 
 
-def ask_for_room(since: float, waiter: ConnectionWaiter | None) -> None:
+def request_idle_connection_close(since: float, waiter: ConnectionWaiter | None) -> None:
     """Close an idle connection, so that the full server accepts a new one from a waiting thread.
 
     If none is idle, request that the next one to become idle be closed. Do nothing if ``waiter`` can take
@@ -204,7 +208,7 @@ def ask_for_room(since: float, waiter: ConnectionWaiter | None) -> None:
         if waiter is not None and any(map(waiter.can_use, _state.idle)):
             return
         if _state.idle:
-            _make_room(next(iter(_state.idle)))
+            _close_and_pause_connects(next(iter(_state.idle)))
             return
         now = clock.monotonic()
         if since <= _state.close_requested_since or now >= _state.close_request_expires_at:
@@ -213,7 +217,7 @@ def ask_for_room(since: float, waiter: ConnectionWaiter | None) -> None:
         leaked_connections.close_unused()
 
 
-def slot_holds_another(connection: Any) -> bool:
+def slot_has_other_connection(connection: Any) -> bool:
     """Whether the slot that is opening this connection is already using another one."""
     slot = _opened[connection].slot
     others = (
@@ -227,7 +231,7 @@ def slot_holds_another(connection: Any) -> bool:
 # Called with the lock held.
 
 
-def _hand_over_or_keep_spare(connection: Any) -> None:
+def _redistribute_connection(connection: Any) -> None:
     """During a shortage, use an idle connection for the thread that has waited longest.
 
     If that thread can use the connection, give it to the thread. Otherwise close it, so that the thread can
@@ -236,11 +240,11 @@ def _hand_over_or_keep_spare(connection: Any) -> None:
     candidates = (each for each in _state.sleeping if each.raw is None and each.can_use(connection))
     first = min(candidates, key=lambda each: each.since, default=None)
     requester_can_use = _state.close_requester is not None and _state.close_requester.can_use(connection)
-    if not requester_can_use and _take_room_request(before=math.inf if first is None else first.since):
-        _make_room(connection)
+    if not requester_can_use and _accept_close_request(before=math.inf if first is None else first.since):
+        _close_and_pause_connects(connection)
     elif first is not None:
         # Clear the pending close request too. Any thread that still needs it repeats it at its next refusal.
-        first.raw, _state.close_requested_since = _detach_raw(connection), math.inf
+        first.raw, _state.close_requested_since = _detach_raw_connection(connection), math.inf
         first.served.set()
     else:
         _state.idle[_SpareConnection(connection) if _opened[connection].params else connection] = (
@@ -248,24 +252,24 @@ def _hand_over_or_keep_spare(connection: Any) -> None:
         )
 
 
-def _take_room_request(*, before: float) -> bool:
+def _accept_close_request(*, before: float) -> bool:
     if _state.close_requested_since >= before or clock.monotonic() >= _state.close_request_expires_at:
         return False
     _state.close_requested_since = math.inf
     return True
 
 
-def _make_room(connection: Any) -> None:
+def _close_and_pause_connects(connection: Any) -> None:
     connection_shortage.pause_connects([connection.alias])
     _close(connection)
 
 
 def _close(connection: Any) -> None:
     with suppress(Exception):
-        _detach_raw(connection).close()
+        _detach_raw_connection(connection).close()
 
 
-def _detach_raw(connection: Any) -> Any:
+def _detach_raw_connection(connection: Any) -> Any:
     _state.idle.pop(connection, None)
     raw, connection.connection = connection.connection, None
     return raw

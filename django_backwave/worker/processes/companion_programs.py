@@ -45,7 +45,7 @@ class Companions:
         """Start all companions. Raises CommandError."""
         for name, command in self._companions:
             try:
-                process = system.start_tied_process(command)
+                process = system.start_dependent_process(command)
             except OSError as error:
                 self.kill()
                 raise CommandError(f"--with can't start {name!r}: {error.strerror}.") from error
@@ -89,7 +89,7 @@ class Companions:
                     "action=companion_ended program=%s %s: all stops", name, format_exit_code(code)
                 )
                 self.code = self.code or (code if 0 < code < 256 else 1)
-            system.forward_stop(process, was_signalled=asked)
+            system.ask_child_to_stop(process, was_signalled=asked)
 
     def kill(self) -> None:
         """Kill the companions and their descendants. Safe in a signal handler."""

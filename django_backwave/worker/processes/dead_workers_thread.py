@@ -54,12 +54,12 @@ class DeadWorkersThread:
         database is slow but responding.
         """
         self._thread.join(max(0.0, until - clock.monotonic()))
-        while self._is_settling_slowly() and clock.monotonic() < if_database_answers:
+        while self._is_still_ending_leases() and clock.monotonic() < if_database_answers:
             self._thread.join(CHECK_INTERVAL_SECONDS)
         return sorted(self._unsettled)
 
-    def _is_settling_slowly(self) -> bool:
-        return bool(self._unsettled) and self._thread.is_alive() and self._dead_workers.database_answers
+    def _is_still_ending_leases(self) -> bool:
+        return bool(self._unsettled) and self._thread.is_alive() and self._dead_workers.is_database_responding
 
     def _check_leases(self, name: str) -> None:
         self._holds_no_lease[name] = self._dead_workers.holds_no_lease(name)
@@ -68,8 +68,8 @@ class DeadWorkersThread:
         with shards.in_database(self._shard):  # signal receivers expect the current shard to be set
             while (call := self._next_call()) is not None:
                 call()
-                self._unsettled.difference_update(self._dead_workers.settle(clock.monotonic()))
-            self._unsettled.difference_update(self._dead_workers.settle_all(clock.monotonic()))
+                self._unsettled.difference_update(self._dead_workers.end_due_leases(clock.monotonic()))
+            self._unsettled.difference_update(self._dead_workers.end_all_leases(clock.monotonic()))
 
     def _next_call(self) -> Callable[[], object] | None:
         try:

@@ -82,7 +82,7 @@ def ignore_user_signals() -> list[signal.Signals]:
         return []
     unused = list(filter(system.has_default_action, system.USER_SIGNALS))
     for number in unused:
-        system.catch_without_effect(number)
+        system.install_noop_signal_handler(number)
     return unused
 
 
@@ -126,7 +126,9 @@ def _install_fork_hooks() -> None:
     # Python drops signals that reach a child right after the fork, and a parent that sent SIGTERM would wait
     # forever. So block them until the child is ready.
     system.at_fork(
-        before=_block_before_fork, after_in_parent=_unblock_after_fork, after_in_child=_reset_in_child
+        before=_block_before_fork,
+        after_in_parent=_unblock_after_fork,
+        after_in_child=_restore_signals_in_child,
     )
 
 
@@ -138,6 +140,6 @@ def _unblock_after_fork() -> None:
     system.set_signal_mask(_forking.mask)
 
 
-def _reset_in_child() -> None:
+def _restore_signals_in_child() -> None:
     _restore_handlers()
     _unblock_after_fork()

@@ -55,15 +55,15 @@ FROZEN_GRACE_SECONDS = 60.0
 KILL_GRACE_SECONDS = 10.0
 
 #: How long an exiting supervisor waits for the database, to return its children's jobs to the queue.
-MAX_HAND_BACK_SECONDS = 10.0
+MAX_JOB_RELEASE_SECONDS = 10.0
 
 #: If the database doesn't respond, the supervisor tries to release its children's jobs only until the stop
 #: deadline, so that the stop isn't prolonged. It tries for at least this long, even past the deadline.
-MIN_HAND_BACK_SECONDS = 0.2
+MIN_JOB_RELEASE_SECONDS = 0.2
 
 
 @dataclass(slots=True)
-class _WorkerSeat:
+class _ChildRestartState:
     """One of the supervisor's ``--processes``: its current child, if any, and when to start the next one."""
 
     shard: str | None = None
@@ -115,7 +115,7 @@ class Supervisor:
         self._companions = companions or Companions()
         self._jitter = jitter
         served: list[str | None] = [*shards] or [None]
-        self._seats = [_WorkerSeat(shard) for _ in range(processes) for shard in served]
+        self._seats = [_ChildRestartState(shard) for _ in range(processes) for shard in served]
         self._dead_workers = {
             shard: DeadWorkersThread(
                 DeadWorkers(using=shard if shard and shards[1:] else using, lease=lease, jitter=jitter), shard
@@ -128,7 +128,7 @@ class Supervisor:
         self._left_jobs: dict[str | None, bool] = {}  # by shard: whether the last drain left due jobs undone
         self._any_child_started = False
         self._is_stop_requested = False
-        self._signals = signals.StopSignals(self._kill_all, would_lose_job=self._has_last_attempt)
+        self._signals = signals.StopSignals(self._kill_all, would_lose_job=self._has_job_on_last_attempt)
         self._probe_at = math.inf  # when the children tell their handlers to stop
         self._stop_deadline = math.inf  # when the children should have exited
         self._kill_at: float | None = None  # None until a stop begins
@@ -145,9 +145,9 @@ class Supervisor:
                 self._companions.start()
                 logger.info("action=supervisor_started pid=%s processes=%s", os.getpid(), len(self._seats))
                 while not self._is_finished():
-                    self._run_round(clock.monotonic())
+                    self._supervise_once(clock.monotonic())
                     self.exited.wait(WATCH_INTERVAL_SECONDS)
-                self._hand_back_remaining_jobs(clock.monotonic())
+                self._release_remaining_jobs(clock.monotonic())
                 self._code = self._companions.code or self._code or int(any(self._left_jobs.values()))
         finally:
             self.exited.set()
@@ -168,15 +168,15 @@ class Supervisor:
             child.kill()
         self._companions.kill()
 
-    def _has_last_attempt(self) -> bool:
+    def _has_job_on_last_attempt(self) -> bool:
         return any(child.has_last_attempt for child in self._children())
 
-    def _hand_back_remaining_jobs(self, now: float) -> None:
-        end = min(now + MAX_HAND_BACK_SECONDS, max(self._stop_deadline, now + MIN_HAND_BACK_SECONDS))
+    def _release_remaining_jobs(self, now: float) -> None:
+        end = min(now + MAX_JOB_RELEASE_SECONDS, max(self._stop_deadline, now + MIN_JOB_RELEASE_SECONDS))
         for each in self._dead_workers.values():
             each.finish()
         for each in self._dead_workers.values():
-            for name in each.wait(until=end, if_database_answers=now + MAX_HAND_BACK_SECONDS):
+            for name in each.wait(until=end, if_database_answers=now + MAX_JOB_RELEASE_SECONDS):
                 logger.warning(
                     "action=hand_back_failed worker=%s: the database did not answer in time, so any jobs "
                     "that this worker has left wait until their leases run out",
@@ -199,7 +199,7 @@ class Supervisor:
         ending = self._kill_at is not None or all(seat.closed for seat in self._seats)
         return ending and not self._children() and not self._companions.are_running
 
-    def _run_round(self, now: float) -> None:
+    def _supervise_once(self, now: float) -> None:
         has_ended = self._companions.poll()
         if (
             has_ended or self._signals.first or self._is_stop_requested or self.orphaned
@@ -236,7 +236,7 @@ class Supervisor:
             if not (self._any_child_started or (self._has_several_shards and self._loaded)):
                 break
 
-    def _check_child(self, seat: _WorkerSeat, child: ChildProcess, now: float) -> None:
+    def _check_child(self, seat: _ChildRestartState, child: ChildProcess, now: float) -> None:
         """Read a child's messages, and handle its exit if it has exited."""
         code = child.poll()
         self._any_child_started = self._any_child_started or child.name is not None
@@ -268,7 +268,7 @@ class Supervisor:
                 seat.deaths = 0
             self._handle_child_death(seat, format_exit_code(code), now, child=child, code=code)
 
-    def _kill_if_frozen(self, seat: _WorkerSeat, child: ChildProcess, now: float) -> None:
+    def _kill_if_frozen(self, seat: _ChildRestartState, child: ChildProcess, now: float) -> None:
         """Kill a child that makes no progress, unless one of its jobs still has a valid, longer lease."""
         if child.name is None or child.beat_at is None or now - child.beat_at <= self._frozen_after:
             return
@@ -281,7 +281,13 @@ class Supervisor:
         logger.error("action=child_frozen worker=%s: it made no progress, and was killed", child.name)
 
     def _handle_child_death(
-        self, seat: _WorkerSeat, cause: str, now: float, *, child: ChildProcess | None = None, code: int = 1
+        self,
+        seat: _ChildRestartState,
+        cause: str,
+        now: float,
+        *,
+        child: ChildProcess | None = None,
+        code: int = 1,
     ) -> None:
         """Record a child's unexpected exit, and decide whether and when to restart it."""
         seat.deaths += 1
@@ -353,7 +359,7 @@ class Supervisor:
             self._heartbeat_file.touch()
             self._touched_at = now
 
-    def _is_healthy(self, seat: _WorkerSeat, now: float) -> bool:
+    def _is_healthy(self, seat: _ChildRestartState, now: float) -> bool:
         if seat.child is None:
             return seat.closed or self._kill_at is not None
         return seat.child.beat_at is not None and now - seat.child.beat_at <= HUNG_AFTER_SECONDS

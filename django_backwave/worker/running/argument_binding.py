@@ -7,14 +7,14 @@ from asgiref.sync import sync_to_async
 
 from django_backwave.client import registry
 from django_backwave.client.arguments.coercion import coerce_call, rename_id_arguments
-from django_backwave.client.arguments.decode import Arguments
+from django_backwave.client.arguments.decode import AttemptArguments
 from django_backwave.client.arguments.type_tags import Call, parse_payload
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.exceptions import InvalidArguments
 from django_backwave.worker.running.frame_locals import BoundHandler
 
 
-def load_arguments(task: BackWaveTask, payload: str) -> Call | Arguments | str:
+def load_arguments(task: BackWaveTask, payload: str) -> Call | AttemptArguments | str:
     """Return a job's arguments, or a message saying why they don't fit its handler. Makes no query."""
     try:
         call = parse_payload(payload)
@@ -32,13 +32,13 @@ def load_arguments(task: BackWaveTask, payload: str) -> Call | Arguments | str:
     return f"the arguments do not fit {task.module_path}: {mismatch}"
 
 
-def _decode_typed_arguments(task: BackWaveTask, call: Call) -> Call | Arguments:
-    arguments = Arguments(task, call)
-    return arguments if arguments.references else arguments.unread
+def _decode_typed_arguments(task: BackWaveTask, call: Call) -> Call | AttemptArguments:
+    arguments = AttemptArguments(task, call)
+    return arguments if arguments.references else arguments.deferred_call
 
 
 def bind_handler(
-    task: BackWaveTask, leading_args: tuple[Any, ...], arguments: Call | Arguments, *, on_loop: bool
+    task: BackWaveTask, leading_args: tuple[Any, ...], arguments: Call | AttemptArguments, *, on_loop: bool
 ) -> Callable[[], Any]:
     """Return a function that calls the handler with ``leading_args``, followed by the job's arguments.
 
@@ -48,19 +48,19 @@ def bind_handler(
     if isinstance(arguments, Call):
         return BoundHandler(task.func, *leading_args, *arguments.args, **arguments.kwargs)
     return BoundHandler(
-        _aread_rows_and_call if on_loop else _read_rows_and_call, task.func, leading_args, arguments
+        _aload_models_and_call if on_loop else _load_models_and_call, task.func, leading_args, arguments
     )
 
 
-def _read_rows_and_call(
-    handler: Callable[..., Any], leading_args: tuple[Any, ...], arguments: Arguments
+def _load_models_and_call(
+    handler: Callable[..., Any], leading_args: tuple[Any, ...], arguments: AttemptArguments
 ) -> Any:
     call = arguments.read()
     return handler(*leading_args, *call.args, **call.kwargs)
 
 
-async def _aread_rows_and_call(
-    handler: Callable[..., Any], leading_args: tuple[Any, ...], arguments: Arguments
+async def _aload_models_and_call(
+    handler: Callable[..., Any], leading_args: tuple[Any, ...], arguments: AttemptArguments
 ) -> Any:
     call = await sync_to_async(arguments.read)()
     return await handler(*leading_args, *call.args, **call.kwargs)

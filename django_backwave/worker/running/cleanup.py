@@ -35,7 +35,7 @@ class ThreadCleanup:
     def __exit__(self, *_: object) -> None:
         self.connection_reset.after_job(lend=self._lends)
 
-    def call[T](self, name: str, function: Callable[[], T]) -> T:
+    def call_and_clean_up[T](self, name: str, function: Callable[[], T]) -> T:
         """Call a function for the job called ``name``, then reset connections and clear any leftover loop."""
         with self:
             try:

@@ -12,7 +12,7 @@ from django_backwave.worker.running.state import AttemptState
 def check_atomic_allowed(attempt: AttemptState, task: BackWaveTask) -> None:
     """Raise NotAtomic if the handler may not enter ``context.atomic()`` now."""
     if attempt.steps is not None:
-        attempt.steps.refuse_completion()
+        attempt.steps.reject_atomic_block()
     if task.atomic:
         raise NotAtomic(f"{task.module_path} is atomic as a whole: remove context.atomic().")
     if registry.is_async(task):

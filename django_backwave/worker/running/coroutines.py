@@ -61,7 +61,7 @@ _spawned_work: contextvars.ContextVar[_SpawnedWork | None] = contextvars.Context
 
 
 @contextmanager
-def _outside_any_handler() -> Iterator[None]:
+def _without_task_tracking() -> Iterator[None]:
     """Don't track asyncio tasks created in the block, so that they aren't cancelled when a handler ends."""
     token = _spawned_work.set(None)
     try:
@@ -82,7 +82,7 @@ _per_thread = _PerThreadCleanup()
 
 def _call_with_cleanup[T](name: str, function: Callable[[], T]) -> T:
     """Call a function with working connections, and then clear any open transaction or stray event loop."""
-    return _per_thread.cleanup.call(name, function)
+    return _per_thread.cleanup.call_and_clean_up(name, function)
 
 
 class _TrackingExecutor(ThreadPoolExecutor):
@@ -264,7 +264,7 @@ class AsyncSlots:
         if isinstance(work, asyncio.Task):
             task = work
         else:
-            with _outside_any_handler():
+            with _without_task_tracking():
                 task = self._loop.create_task(work)
         while not task.done():
             try:

@@ -13,7 +13,7 @@ from django_backwave import system
 from django_backwave.client.context import StopSwitch
 from django_backwave.core.outcome import (
     ErrorInfo,
-    path_of_class,
+    dotted_class_path,
 )
 from django_backwave.exceptions import Stopped
 from django_backwave.store.database.errors import safe_message
@@ -54,7 +54,7 @@ def is_stop_exception(error: BaseException) -> bool:
 
 def is_caused_by_stop_signal(error: BaseException, switch: StopSwitch) -> bool:
     """Whether a handler has raised because the worker's stop signal has also ended its subprocess."""
-    if not _reports_signalled_subprocess(error):
+    if not _is_killed_subprocess_error(error):
         return False
     end = clock.monotonic() + STOP_NOTICE_SECONDS
     # In a runner, reading ``switch.reason`` also refreshes ``switch.shutting_down``.
@@ -63,7 +63,7 @@ def is_caused_by_stop_signal(error: BaseException, switch: StopSwitch) -> bool:
     return switch.shutting_down
 
 
-def _reports_signalled_subprocess(error: BaseException | None) -> bool:
+def _is_killed_subprocess_error(error: BaseException | None) -> bool:
     """Whether an error or one of its causes reports a subprocess that a stop signal may have ended."""
     for _ in range(10):  # bounded, because the causes may form a cycle
         if error is None:
@@ -98,7 +98,7 @@ def describe_error(error: BaseException) -> ErrorInfo:
     except BaseException as broken:
         text = f"<formatting the traceback raised {type(broken).__name__}>"
     return ErrorInfo(
-        class_path=to_storable_text(path_of_class(kind)),
+        class_path=to_storable_text(dotted_class_path(kind)),
         message=to_storable_text(message)[:MAX_MESSAGE_LENGTH],
         traceback=to_storable_text(text)[-MAX_TRACEBACK_LENGTH:],
     )

@@ -13,7 +13,7 @@ from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave.client.context import Once, StopSwitch
 from django_backwave.client.name_checks import check_mark_name
-from django_backwave.client.payload import encode_result
+from django_backwave.client.payload import encode_mark_result
 from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotOnce, Stopped
@@ -86,9 +86,11 @@ class OnceBlock:
     @session_changes.untracked()
     def __enter__(self) -> Once:
         """Mark the effect as begun."""
-        _refuse_event_loop(self._name)
+        _raise_if_in_event_loop(self._name)
         self._refuse()
-        marked = self._write(partial(marks.begin_effect, self._job.key, self._name, worker=self._worker))
+        marked = self._write_mark(
+            partial(marks.mark_effect_begun, self._job.key, self._name, worker=self._worker)
+        )
         if marked is None:
             self._raise_lease_lost()
         self._once = Once(first=marked.first, done=marked.done, result=marked.result)
@@ -102,12 +104,12 @@ class OnceBlock:
         once = self._once
         if kind is not None or once is None or once.done:
             return
-        result = encode_result(f"context.once({self._name!r})", once.result)
+        result = encode_mark_result(f"context.once({self._name!r})", once.result)
         self._refuse()
         finish = partial(
             marks.write_mark, self._job.key, self._name, done=True, result=result, worker=self._worker
         )
-        if not self._write(finish):
+        if not self._write_mark(finish):
             self._raise_lease_lost()
 
     async def __aenter__(self) -> Once:
@@ -134,7 +136,7 @@ class OnceBlock:
         """Run ``__exit__`` in the slot's thread."""
         await sync_to_async(self.__exit__)(kind, error, trace)
 
-    def _write[T](self, write: Callable[..., T]) -> T:
+    def _write_mark[T](self, write: Callable[..., T]) -> T:
         # Don't connect in a thread that the handler has started, because nothing would close that connection.
         with self._recording():
             return self._writer.write(write, may_connect=self._thread in (None, threading.get_ident()))
@@ -144,7 +146,7 @@ class OnceBlock:
         raise Stopped(StopReason.LEASE_LOST)
 
 
-def _refuse_event_loop(name: str) -> None:
+def _raise_if_in_event_loop(name: str) -> None:
     try:
         asyncio.get_running_loop()
     except RuntimeError:

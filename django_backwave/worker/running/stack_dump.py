@@ -13,7 +13,7 @@ def stack_of_thread(thread: int) -> str:
     if (innermost := sys._current_frames().get(thread)) is None:
         return ""
     frames = list(traceback.walk_stack(innermost))[::-1]
-    handlers_frames = list(dropwhile(lambda each: _leads_to_handler(each[0]), frames))
+    handlers_frames = list(dropwhile(lambda each: _is_worker_frame(each[0]), frames))
     lines = traceback.StackSummary.extract(handlers_frames or frames).format()
     return to_storable_text("".join(lines))[-MAX_TRACEBACK_LENGTH:]
 
@@ -23,6 +23,6 @@ def as_log_suffix(stack: str) -> str:
     return f". Its stack (most recent call last):\n{stack.rstrip()}" if stack else ""
 
 
-def _leads_to_handler(frame: FrameType) -> bool:
+def _is_worker_frame(frame: FrameType) -> bool:
     module = str(frame.f_globals.get("__name__"))
     return module == "threading" or module.startswith("django_backwave.")

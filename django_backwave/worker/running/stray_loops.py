@@ -26,7 +26,7 @@ def clear_running_loop(name: str) -> None:
     """Clear any loop that the job called ``name`` has left running. Call this as soon as its handler ends."""
     # With DJANGO_ALLOW_ASYNC_UNSAFE, Django works despite a running loop, so a handler may keep one.
     if asyncio._get_running_loop() is not None and not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
-        _clear_and_warn(name)
+        _clear_loop_and_warn(name)
 
 
 @contextmanager
@@ -41,13 +41,13 @@ def restoring_running_loop(name: str) -> Iterator[None]:
         yield
     finally:
         if before is None and asyncio._get_running_loop() is not None:
-            _clear_and_warn(name)
+            _clear_loop_and_warn(name)
         elif asyncio._get_running_loop() is not before:  # the handler has stopped a loop that ran before
             asyncio._set_running_loop(before)
             _thread.needs_replacing = True
 
 
-def _clear_and_warn(name: str) -> None:
+def _clear_loop_and_warn(name: str) -> None:
     asyncio._set_running_loop(None)
     _thread.needs_replacing = True
     logger.warning(

@@ -8,7 +8,7 @@ from types import FrameType
 from django_backwave.client.context import StopSwitch
 
 
-def counts_as_return(error: BaseException, switch: StopSwitch) -> bool:
+def is_successful_exit(error: BaseException, switch: StopSwitch) -> bool:
     """Whether an exception is an exit with status 0 that no stop request or signal has caused."""
     if not isinstance(error, SystemExit) or switch.reason is not None:
         return False
@@ -26,10 +26,12 @@ def _comes_from_signal_handler(error: BaseException) -> bool:
     that has its caller's frame as an argument.
     """
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
-    return any(argument is caller for caller, called in pairwise(frames) for argument in _arguments(called))
+    return any(
+        argument is caller for caller, called in pairwise(frames) for argument in _frame_arguments(called)
+    )
 
 
-def _arguments(frame: FrameType) -> list[object]:
+def _frame_arguments(frame: FrameType) -> list[object]:
     names, star_name, _, variables = inspect.getargvalues(frame)
     starred = variables.get(star_name) if star_name else None
     return [*map(variables.get, names), *(starred if isinstance(starred, tuple) else ())]

@@ -46,12 +46,12 @@ def is_write(sql: Any) -> bool:
     return bool(_WRITE_STATEMENT.match(str(sql)))
 
 
-def _is_celery_result(sql: Any) -> bool:
+def _is_celery_result_query(sql: Any) -> bool:
     """Whether a statement uses Celery's result tables, which the guard lets tasks write at any time."""
     return "django_celery_results_" in str(sql)
 
 
-class _Transaction:
+class _GuardedTransaction:
     """The state with which the guard checks the statements of one atomic handler.
 
     Copies of the handler's context may outlive the transaction, so ``is_open`` says whether to still check.
@@ -66,13 +66,13 @@ class _Transaction:
         self.refused: list[NotAtomic] = []
 
     def is_forbidden_alias(self, alias: str, sql: Any) -> bool:
-        return alias != self.using and alias in self.shard_aliases and not _is_celery_result(sql)
+        return alias != self.using and alias in self.shard_aliases and not _is_celery_result_query(sql)
 
     def refuse(self, text: str) -> NoReturn:
         self.refused.append(NotAtomic(text))
         raise self.refused[-1]
 
-    def warn_if_ended_by(self, sql: str) -> None:
+    def warn_if_sql_ends_transaction(self, sql: str) -> None:
         if _ENDS_TRANSACTION.match(sql) or (
             self.connection.vendor == "mysql" and _ENDS_TRANSACTION_ON_MYSQL.match(sql)
         ):
@@ -83,9 +83,9 @@ class _Transaction:
                 "be repeated or lost. Leave that statement out, or move it to a job that isn't atomic.",
             )
 
-    def warn_if_outside(self, sql: str) -> None:
+    def warn_if_write_to_default(self, sql: str) -> None:
         """Warn about a write to "default" if the job's transaction is on a separate database for jobs."""
-        if self.using != DEFAULT_DB_ALIAS and is_write(sql) and not _is_celery_result(sql):
+        if self.using != DEFAULT_DB_ALIAS and is_write(sql) and not _is_celery_result_query(sql):
             mistakes.warn(
                 "outside_transaction",
                 self.name,
@@ -93,7 +93,7 @@ class _Transaction:
                 f"{self.using!r}, so that write can be repeated. Make it safe to repeat, without atomic.",
             )
 
-    def guard_other_alias(
+    def refuse_write_to_other_database(
         self, run: Execute, sql: Any, params: Any, many: bool, context: dict[str, Any]
     ) -> Any:
         if is_write(sql):
@@ -110,7 +110,7 @@ class _Transaction:
 
 
 #: The running handler's transaction. asyncio and asgiref pass it on to the threads that work for a handler.
-_current: ContextVar[_Transaction | None] = ContextVar("backwave_transaction", default=None)
+_current: ContextVar[_GuardedTransaction | None] = ContextVar("backwave_transaction", default=None)
 
 
 @contextmanager
@@ -122,12 +122,14 @@ def writing_only_to(using: str, name: str) -> Iterator[None]:
     database with ``.using()`` works with any router.
     """
     _guard_all_connections()
-    home, transaction = jobs_database(), _Transaction(using, name)
+    home, transaction = jobs_database(), _GuardedTransaction(using, name)
     token = _current.set(transaction)
     try:
         with ExitStack() as stack:
             for alias in () if home == using else {home, DEFAULT_DB_ALIAS} - {using}:
-                stack.enter_context(connections[alias].execute_wrapper(transaction.guard_other_alias))
+                stack.enter_context(
+                    connections[alias].execute_wrapper(transaction.refuse_write_to_other_database)
+                )
             yield
     finally:
         transaction.is_open = False
@@ -149,17 +151,19 @@ def _guard_all_connections() -> None:
 
 
 def _install_guard(connection: Any, **_: Any) -> None:
-    if _guard_other_connection not in connection.execute_wrappers:
+    if _check_statement_in_atomic_job not in connection.execute_wrappers:
         # Insert at the front, because ``execute_wrapper()`` removes the last item when its block ends.
-        connection.execute_wrappers.insert(0, _guard_other_connection)
+        connection.execute_wrappers.insert(0, _check_statement_in_atomic_job)
 
 
-def _guard_other_connection(run: Execute, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+def _check_statement_in_atomic_job(
+    run: Execute, sql: Any, params: Any, many: bool, context: dict[str, Any]
+) -> Any:
     transaction, connection = _current.get(), context["connection"]
     if transaction is None or not transaction.is_open:
         return run(sql, params, many, context)
     if connection is transaction.connection:
-        transaction.warn_if_ended_by(str(sql))
+        transaction.warn_if_sql_ends_transaction(str(sql))
     elif connection.alias == transaction.using and (is_write(sql) or sql in _SQLITE_LOCK_STATEMENTS):
         transaction.refuse(
             f"This handler writes to {transaction.using!r} by a second connection, which would commit "
@@ -167,9 +171,9 @@ def _guard_other_connection(run: Execute, sql: Any, params: Any, many: bool, con
             "For a write that should commit by itself, use another alias."
         )
     elif transaction.is_forbidden_alias(connection.alias, sql):
-        return transaction.guard_other_alias(run, sql, params, many, context)
+        return transaction.refuse_write_to_other_database(run, sql, params, many, context)
     elif connection.alias == DEFAULT_DB_ALIAS:
-        transaction.warn_if_outside(str(sql))
+        transaction.warn_if_write_to_default(str(sql))
     return run(sql, params, many, context)
 
 

@@ -107,6 +107,6 @@ shop.gateway = SimpleNamespace(
 shop.carrier = SimpleNamespace(ship=partial(troubled, carrier.ship), recall=partial(troubled, carrier.recall))
 
 if settings.SABOTAGE:
-    events.is_late = lambda *_, **__: False
+    events.is_event_too_late = lambda *_, **__: False
     shop.carrier.recall = lambda order: None
     manual["book"] = lambda order, parcel: None

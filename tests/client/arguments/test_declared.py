@@ -12,7 +12,7 @@ import pytest
 
 from django_backwave import job
 from django_backwave.client import registry
-from django_backwave.client.arguments.declared_classes import classes_named, find_declared_classes
+from django_backwave.client.arguments.declared_classes import declared_classes_named, find_declared_classes
 from django_backwave.client.arguments.encode import encode_call
 from django_backwave.exceptions import InvalidJob
 from django_backwave.management import manifest
@@ -104,11 +104,11 @@ def test_a_dataclass_that_is_a_mapping_passes_as_json(define):
 
 def test_a_class_that_is_defined_after_the_first_look_is_found(define):
     task = define("Later")
-    assert not classes_named(task, "Address")
+    assert not declared_classes_named(task, "Address")
 
     sys.modules["annotated_job"].Later = Address
 
-    assert classes_named(task, "Address") == {Address}
+    assert declared_classes_named(task, "Address") == {Address}
 
 
 @pytest.mark.parametrize("types", [Address, [object], ["Address"]])

@@ -22,7 +22,7 @@ from django.utils.html import escape
 from django_backwave import PreparedEnqueue, enqueue_many, schedules
 from django_backwave.client import lanes
 from django_backwave.client.arguments.encode import encode_call
-from django_backwave.client.arguments.model_references import Reference
+from django_backwave.client.arguments.model_references import ModelReference
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import InvalidArguments
 from django_backwave.models import Job, Schedule
@@ -142,7 +142,7 @@ def test_keys_in_a_repeated_hour_are_two_rows(entry, key_field):
     references = set()
     for fold in (0, 1):
         entry.pk = datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN, fold=fold)
-        references.add(Reference.for_instance(entry))
+        references.add(ModelReference.for_instance(entry))
 
     assert len(references) == 2
 

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.rest  # without a database, so that any query fails
 @pytest.fixture(autouse=True)
 def not_yet_run(monkeypatch):
     monkeypatch.setattr(project, "flags", {})
-    self_test._run_once.cache_clear()
+    self_test._run_self_test_once.cache_clear()
 
 
 def reshaped(change):
@@ -79,7 +79,7 @@ def test_the_project_notices_nothing(tasks, monkeypatch, caplog):
     for name in ("RESULT_BACKEND", "BROKER_URL", "CONFIG_MODULE", "LOADER"):
         monkeypatch.setenv(f"CELERY_{name}", "fails_if_used")
     monkeypatch.setattr(project, "app", None)
-    heard, apps = [], set(private_api.apps_that_may_be_current())
+    heard, apps = [], set(private_api.current_app_candidates())
     watched = [each for each in vars(signals).values() if isinstance(each, Signal)]
 
     def hear(signal, **_):
@@ -90,7 +90,7 @@ def test_the_project_notices_nothing(tasks, monkeypatch, caplog):
     try:
         self_test.run()
         assert (heard, caplog.messages) == ([], [])
-        assert (_state.get_current_app(), set(private_api.apps_that_may_be_current())) == (tasks.app, apps)
+        assert (_state.get_current_app(), set(private_api.current_app_candidates())) == (tasks.app, apps)
 
         signals.task_prerun.send(None)
         assert heard == ["task_prerun"]

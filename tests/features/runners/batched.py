@@ -20,11 +20,11 @@ from tests.processes import append, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
 
-prefetch.START_WITHIN_SECONDS = driver.HAND_BACK_SECONDS = 10_000.0
-slots.RESERVE_ONE_IN = 1
+prefetch.START_WITHIN_SECONDS = driver.MAX_PREFETCH_WAIT_SECONDS = 10_000.0
+slots.RESERVATION_DIVISOR = 1
 batches.RESERVATION_SECONDS = float(os.environ.get("BACKWAVE_TEST_BATCH_WITHIN", "600"))
 
-_send, _take, _submit = ParentExecution.send, batch_permits.take_permit, slots.Slots.submit
+_send, _take, _submit = ParentExecution.send, batch_permits.take_start_permit, slots.Slots.submit
 _may_follow = batches._can_join_batch
 
 
@@ -76,7 +76,7 @@ def does(context, name, what=""):  # noqa: C901 - a flat table
         case "die":
             os._exit(3)
         case "die with the next permit":
-            batch_permits.take_permit = _take_and_die
+            batch_permits.take_start_permit = _take_and_die
         case "nothing":
             return None
     return name

@@ -44,7 +44,7 @@ pool.RUNNER_IDLE_SECONDS = float(os.environ.get("BACKWAVE_TEST_IDLE_FOR", "300")
 pool.START_TIMEOUT_SECONDS = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
 fork_server.FORK_TIMEOUT_SECONDS = float(os.environ.get("BACKWAVE_TEST_FORK_WITHIN", "60"))
 runner.UNWIND_TIMEOUT_SECONDS = float(os.environ.get("BACKWAVE_TEST_UNWIND_WITHIN", "0.5"))
-heartbeat.ANNOUNCE_INTERVAL_SECONDS = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
+heartbeat.WORKER_ROW_WRITE_SECONDS = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
 heartbeat.LATE_HANDLER_SECONDS = float(os.environ.get("BACKWAVE_TEST_LATE", "60"))
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 

@@ -197,12 +197,13 @@ def test_followers_are_handed_back(tmp_path, why):
 
 @once
 def test_each_permit_is_either_taken_or_taken_back():
-    with socket.socket() as channel, closing(batch_permits.Permits(channel)) as given:
+    with socket.socket() as channel, closing(batch_permits.JobStartPermits(channel)) as given:
         for _ in range(200):
             taken = []
             given.give(50)
             runner = threading.Thread(
-                target=taken.extend, args=[iter(lambda: batch_permits.take_permit(given.descriptor), False)]
+                target=taken.extend,
+                args=[iter(lambda: batch_permits.take_start_permit(given.descriptor), False)],
             )
             runner.start()
             back = given.take_back()

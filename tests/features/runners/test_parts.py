@@ -65,11 +65,14 @@ def test_a_progress_counts_only_for_its_attempt(page):
 
 
 def test_a_runners_switch_follows_the_workers_until_it_is_detached(page):
-    theirs, ours = StopSwitch(lease_ends=0.0, clock=clock.monotonic), shared_memory.MirroredSwitch(page)
+    theirs, ours = (
+        StopSwitch(lease_ends=0.0, clock=clock.monotonic),
+        shared_memory.SharedMemoryStopSwitch(page),
+    )
     page.write_stop_switch(theirs)
     assert ours.reason is StopReason.LEASE_LOST
 
-    theirs.extend(clock.monotonic() + 3600)
+    theirs.extend_lease(clock.monotonic() + 3600)
     theirs.request_stop(StopReason.TIMEOUT)
     page.write_stop_switch(theirs)
     assert ours.reason is StopReason.TIMEOUT

@@ -31,9 +31,9 @@ def test_a_slow_look_finds_the_programs_of_this_attempt_and_none_of_an_earlier_o
         try:
             wait_until(lambda: len(session(runner.pid)) == 2)
             its_programs = programs.RunnerSubprocesses(runner.pid, tether=runner.stdin.fileno())
-            assert its_programs.any_started(since=sent_at)
+            assert its_programs.any_started_after(since=sent_at)
 
             pause()
-            assert not its_programs.any_started(since=clock.monotonic())
+            assert not its_programs.any_started_after(since=clock.monotonic())
         finally:
             os.killpg(runner.pid, signal.SIGKILL)

@@ -14,11 +14,11 @@ from django_backwave.core.outcome import RETURNED_NONE, SLOW_RUNNER_CAUSE, Relea
 from django_backwave.core.states import JobState
 from django_backwave.features.runners import batches, messages, pool
 from django_backwave.features.runners.parent_execution import ParentExecution
-from django_backwave.features.runners.pool import RunnerLifetime, RunnerPool
+from django_backwave.features.runners.pool import RunnerPool, RunnerRecycleLimits
 from django_backwave.features.runners.runner import LaunchConfig
 from django_backwave.worker import clock
 from django_backwave.worker.database import sessions
-from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.core.bench import claimed
 from tests.processes import wait_until
 
@@ -93,18 +93,24 @@ def machine(monkeypatch):
     machine = Machine()
     monkeypatch.setattr(clock, "monotonic", lambda: machine.now)
     monkeypatch.setattr(pool, "Runner", lambda _launch: StandIn(machine))
-    monkeypatch.setattr(sessions, "route_of", lambda _using: None)  # it would ask PostgreSQL
+    monkeypatch.setattr(sessions, "get_pooler_info", lambda _using: None)  # it would ask PostgreSQL
     return machine
 
 
 def new_pool(**lifetime):
-    return RunnerPool(LaunchConfig([], {}, None), RunnerLifetime(**lifetime))
+    return RunnerPool(LaunchConfig([], {}, None), RunnerRecycleLimits(**lifetime))
 
 
 def new_execution(runners, *, paused=False, **changes):
     switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
     job = claimed(name=apart.job_name, **changes)
-    arguments = job, ResolvedHandler(apart), WorkerHost("worker", "default"), switch, clock.monotonic()
+    arguments = (
+        job,
+        ResolvedHandler(apart),
+        SharedAttemptSettings("worker", "default"),
+        switch,
+        clock.monotonic(),
+    )
     alone = partial(batches.run_batch, Mock(reserve=Mock(return_value=[])))
     return ParentExecution(runners, alone, lambda _: paused, *arguments)
 
@@ -156,11 +162,11 @@ def test_any_other_job_runs_after_the_start(changes):
 )
 def test_the_cause_follows_the_start(machine, start_takes, unroutable_for, causes):
     execution, seen = new_execution(new_pool(), unroutable_for=unroutable_for), []
-    machine.start_takes, machine.during_start = start_takes, lambda: seen.append(execution.new_cause)
+    machine.start_takes, machine.during_start = start_takes, lambda: seen.append(execution.cause_to_write)
 
     execution.run()
 
-    assert [*seen, execution.new_cause] == causes
+    assert [*seen, execution.cause_to_write] == causes
 
 
 def test_a_used_runner_that_hangs_is_named_and_soon_killed(machine):
@@ -170,7 +176,7 @@ def test_a_used_runner_that_hangs_is_named_and_soon_killed(machine):
     runner._hangs, runner.send, runner.request_stack_dump = True, print, lambda: None
 
     def a_second_passes():
-        seen.append(execution.new_cause)
+        seen.append(execution.cause_to_write)
         machine.now += 1
 
     machine.during_start = a_second_passes

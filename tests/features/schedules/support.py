@@ -5,7 +5,7 @@ from unittest import mock
 
 from django_backwave import schedule
 from django_backwave.features.schedules import declared as declarations
-from django_backwave.features.schedules.due_schedules import Timetable
+from django_backwave.features.schedules.due_schedules import SchedulePoller
 from django_backwave.models import Job
 from tests.features.schedules.handlers import tick
 
@@ -14,7 +14,7 @@ SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)
 
 def declare(task, when, **options):
     """Declare a schedule as a fresh import would."""
-    origin = declarations.Origin(__name__, object(), at_startup=True)
+    origin = declarations.DeclarationOrigin(__name__, object(), at_startup=True)
     with mock.patch.object(declarations, "_find_origin", return_value=origin):
         return schedule(task, when, **options)
 
@@ -36,7 +36,7 @@ def look(timetable):
 
 def keeper(**options):
     """Start a worker with the schedules that are declared now."""
-    timetable = Timetable(declarations.declared_schedules(), **{"using": "default"} | options)
+    timetable = SchedulePoller(declarations.declared_schedules(), **{"using": "default"} | options)
     look(timetable)
     return timetable
 

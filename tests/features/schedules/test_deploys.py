@@ -7,7 +7,7 @@ import pytest
 
 from django_backwave import JobState, schedules
 from django_backwave.features.schedules import declared as declarations
-from django_backwave.features.schedules.due_schedules import Timetable
+from django_backwave.features.schedules.due_schedules import SchedulePoller
 from django_backwave.models import Job, Schedule, Worker
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.testing import run_jobs
@@ -32,7 +32,7 @@ class Host:
 
     def __init__(self, name, *, tells=True):
         self.name, self.tells, self.declared, self.told = name, tells, declarations.declared_schedules(), []
-        self.timetable = Timetable(self.declared, using="default")
+        self.timetable = SchedulePoller(self.declared, using="default")
         self.announce()
         self.look()
 

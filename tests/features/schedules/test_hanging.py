@@ -11,7 +11,11 @@ import pytest
 from django_backwave import schedules
 from django_backwave.client import hooks
 from django_backwave.features.schedules import builds_in_progress
-from django_backwave.features.schedules.builds_in_progress import BuildTracker, KeyOrHookHangs, StillBuilding
+from django_backwave.features.schedules.builds_in_progress import (
+    JobBuildTracker,
+    KeyOrHookHangs,
+    StillBuilding,
+)
 from django_backwave.models import Job, Schedule
 from tests.features.schedules.handlers import daily, tick
 from tests.features.schedules.support import HOUR, SECOND, keeper, live, look, made, ticking
@@ -35,7 +39,7 @@ def slow_key(at, who):
 def test_a_build_that_ends_after_its_schedule_was_found_failing_still_counts(clock):
     ticking(task=tick.using(key=slow_key), name="slow")
     ticking()
-    first, seen = keeper(random=lambda: 0.0, builds=BuildTracker(lambda: clock.now.timestamp())), []
+    first, seen = keeper(random=lambda: 0.0, builds=JobBuildTracker(lambda: clock.now.timestamp())), []
 
     def others_go_on():
         second = first.copy_for_new_thread()
@@ -54,7 +58,7 @@ def test_a_build_that_ends_after_its_schedule_was_found_failing_still_counts(clo
 
 def test_the_error_says_where_it_hangs_and_one_job_takes_few_threads():
     now = [0.0]
-    under_way = BuildTracker(lambda: now[0])
+    under_way = JobBuildTracker(lambda: now[0])
     with ExitStack() as stack:
         for number in range(builds_in_progress.MAX_BUILDS_PER_NAME):
             stack.enter_context(under_way.track(f"s{number}", "digest"))
@@ -68,7 +72,7 @@ def test_the_error_says_where_it_hangs_and_one_job_takes_few_threads():
 
 
 def test_hanging_jobs_of_many_names_take_a_bounded_number_of_threads():
-    under_way, admitted = BuildTracker(), Counter()
+    under_way, admitted = JobBuildTracker(), Counter()
     with ExitStack() as stack:
         for name, number in product(range(100), range(9)):
             with suppress(StillBuilding):
@@ -90,7 +94,7 @@ def test_slow_builds_are_committed_one_by_one_after_the_others(clock, monkeypatc
     for number in range(30):
         schedules.put(f"s{number}", daily, "@hourly", occurrence=f"day:{number}-%H")
     ticking(2 * SECOND, occurrence="at:%M:%S")
-    worker = keeper(builds=BuildTracker(lambda: clock.now.timestamp()))
+    worker = keeper(builds=JobBuildTracker(lambda: clock.now.timestamp()))
     clock.advance(HOUR)
     monkeypatch.setattr(hooks, "headers_for", slowly)
     looks = look(worker)
@@ -109,7 +113,7 @@ def test_a_build_that_was_slow_once_gets_its_turn_beside_one_that_is_always_due(
 
     ticking(SECOND, occurrence="at:%M:%S")
     ticking(3 * SECOND, task=daily, name="rarer", kwargs={}, occurrence="day:%M:%S")
-    worker = keeper(builds=BuildTracker(lambda: clock.now.timestamp()))
+    worker = keeper(builds=JobBuildTracker(lambda: clock.now.timestamp()))
     monkeypatch.setattr(hooks, "headers_for", slowly)
     for _ in range(10):
         clock.advance(3 * SECOND)

@@ -180,7 +180,7 @@ def test_a_raw_transaction_that_a_step_leaves_open_is_refused(plain, _):
 
 
 def test_an_outage_under_once_is_no_failure_of_its_step(scene, monkeypatch):
-    begin = marks.begin_effect
+    begin = marks.mark_effect_begun
 
     def away_at_first(*args, **kwargs):
         scene.calls["begin"] += 1
@@ -192,7 +192,7 @@ def test_an_outage_under_once_is_no_failure_of_its_step(scene, monkeypatch):
         with context.once("ship") as once:
             return once.first
 
-    monkeypatch.setattr(marks, "begin_effect", away_at_first)
+    monkeypatch.setattr(marks, "mark_effect_begun", away_at_first)
     scene.deploy(retry_on=(OSError,))
     runs = scene.start(lambda context: context.step("ship", ship, context), until=HOUR)
 

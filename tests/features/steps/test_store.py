@@ -35,17 +35,17 @@ def marks(job):
 def test_a_mark_takes_the_live_lease():
     job = claimed()
 
-    assert [steps.put(DONE, key, **given) for key, given in stale(job)] == [False] * 3
+    assert [steps.write_step_mark(DONE, key, **given) for key, given in stale(job)] == [False] * 3
     assert marks(job) == []
-    assert steps.put(DONE, job.key, **HOLDER)
+    assert steps.write_step_mark(DONE, job.key, **HOLDER)
 
 
 def test_a_done_mark_is_not_overwritten():
     job = claimed()
-    steps.put(DONE, job.key, **HOLDER)
+    steps.write_step_mark(DONE, job.key, **HOLDER)
 
     for other in (DONE._replace(result="2"), DONE._replace(error="no"), DONE._replace(done=False)):
-        steps.put(other, job.key, **HOLDER)
+        steps.write_step_mark(other, job.key, **HOLDER)
         assert marks(job) == [DONE]
 
 
@@ -54,7 +54,7 @@ def test_an_atomic_step_whose_mark_is_refused_commits_nothing(clock):
     job, ran = claimed(now=clock.now), []
 
     def write(now):
-        return steps.put(DONE, job.key, worker=STRANGER, using="default", now=now)
+        return steps.write_step_mark(DONE, job.key, worker=STRANGER, using="default", now=now)
 
     with (
         pytest.raises(LeaseGone),
@@ -111,7 +111,7 @@ def test_an_event_is_deleted_only_with_its_mark(plain, monkeypatch):  # noqa: F8
     plain.start(lambda context: context.receive("approved", timeout=DAY))
     send_event(plain.result, "approved", "ana")
     refused = []
-    monkeypatch.setattr(steps, "put", lambda step, *_, **__: refused.append(step.result))
+    monkeypatch.setattr(steps, "write_step_mark", lambda step, *_, **__: refused.append(step.result))
 
     plain.run(limit=1)
 
@@ -121,7 +121,7 @@ def test_an_event_is_deleted_only_with_its_mark(plain, monkeypatch):  # noqa: F8
 def overtaken():
     """Return a running job whose event has come just after it looked for one."""
     job = claimed()
-    steps.put(StepRecord("approved", "receive", NOW, until=after(999)), job.key, **HOLDER)
+    steps.write_step_mark(StepRecord("approved", "receive", NOW, until=after(999)), job.key, **HOLDER)
     events.send(job.job_id, "approved", "1", using="default", now=NOW)
     return job
 

@@ -39,7 +39,7 @@ def close(context, account: Account, error=None):
         if error and context.attempt == 1:
             if error == "raises":
                 raise OSError
-            virtual.current().advance(seconds=100)
+            virtual.current_virtual_clock().advance(seconds=100)
 
     context.step("book", delete)
     context.sleep("pause", 60)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from django_backwave import operations, why
 from django_backwave.base.ids import timestamp_of_id
-from django_backwave.base.why_messages import WORDINGS
+from django_backwave.base.why_messages import REASON_TEMPLATES
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import (
@@ -28,7 +28,7 @@ from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job, Key
 from django_backwave.monitoring.reads import why as reading
 from django_backwave.store.database import clock
-from django_backwave.store.enqueue.enqueue import insert_children
+from django_backwave.store.enqueue.enqueue import insert_child_jobs
 from django_backwave.store.maintenance import expire
 from django_backwave.store.running.heartbeat import unregister_worker
 from tests.admin.conftest import but_for_retries
@@ -95,7 +95,7 @@ def paused(**target):
 
 def cancelled_by_its_parent():
     parent = ready(queue="first")
-    [child], _ = insert_children([new_job(after=(Parent(parent.pk),))], using="default")
+    [child], _ = insert_child_jobs([new_job(after=(Parent(parent.pk),))], using="default")
     operations.cancel([parent.pk])
     sweep()
     Job.objects.filter(pk=parent.pk).update(state=JobState.SUCCEEDED)  # after a requeue by 0.3.0
@@ -110,7 +110,9 @@ def discarded():
 
 def asleep():
     job = claimed()
-    steps.put(StepRecord("pause", "sleep", NOW, until=after(600)), job.key, worker=WORKER, using="default")
+    steps.write_step_mark(
+        StepRecord("pause", "sleep", NOW, until=after(600)), job.key, worker=WORKER, using="default"
+    )
     send(report(job, Snoozed(600)))
     return row(job)
 
@@ -159,7 +161,7 @@ def test_every_code_is_tested():
         here.parent / "test_movement.py",
     )
     tests = "".join(path.read_text() for path in (*here.glob("test_*.py"), *others))
-    by_code = {key.partition("/")[0]: wording for key, wording in WORDINGS.items()}
+    by_code = {key.partition("/")[0]: wording for key, wording in REASON_TEMPLATES.items()}
 
     assert [code for code in by_code if not re.search(f'"{code}[" ]', tests)] == []
     assert {code for code, wording in by_code.items() if wording.operation} == set(OPERABLE)

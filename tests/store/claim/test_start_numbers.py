@@ -102,7 +102,7 @@ def test_a_claim_from_a_lane_counts_likewise(older_claims, number):
 def test_the_result_and_the_page_begin_with_the_first_start(admin_client):
     hand_back(job := claimed_twice(), Unroutable("unknown"))
     job = again(job)
-    marks.put(StepRecord("pause", "sleep", NOW, until=NOW), job.key, worker=WORKER, **HERE)
+    marks.write_step_mark(StepRecord("pause", "sleep", NOW, until=NOW), job.key, worker=WORKER, **HERE)
     send(report(job, FAILED))
     send(report(again(job)))
 

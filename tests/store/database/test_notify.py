@@ -19,7 +19,7 @@ from django_backwave.store.database.notify import (
     BURST_SIZE,
     CHANNEL,
     MAX_TRACKED_QUEUES,
-    SPACING_SECONDS,
+    THROTTLE_INTERVAL_SECONDS,
     Subscription,
     Throttle,
 )
@@ -280,7 +280,7 @@ def test_the_throttle_lets_a_burst_through_and_then_one_in_a_while():
     throttle = Throttle(time)
 
     at_once = [throttle.permits("default", "mail") for _ in range(BURST_SIZE + 5)]
-    time.now += SPACING_SECONDS * 1.01
+    time.now += THROTTLE_INTERVAL_SECONDS * 1.01
     later = [throttle.permits("default", "mail") for _ in range(3)]
     time.now += 60
     after_a_pause = [throttle.permits("default", "mail") for _ in range(BURST_SIZE + 5)]
@@ -311,7 +311,7 @@ def test_the_throttle_sends_no_more_than_its_rate():
         sent += throttle.permits("default", "mail")
         time.now += 0.001
 
-    assert sent <= 10 / SPACING_SECONDS + BURST_SIZE
+    assert sent <= 10 / THROTTLE_INTERVAL_SECONDS + BURST_SIZE
 
 
 def test_the_throttle_does_not_grow_for_ever():

@@ -23,7 +23,7 @@ from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.store.enqueue import prepared_enqueues
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
-from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand, execute_command, resolve
+from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand, execute_prepared_enqueue, resolve
 from django_backwave.store.enqueue.unique import keys, result
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune_operations
@@ -48,7 +48,7 @@ def keyed(on_conflict=OnConflict.RETURN, key="k", **changes):
 
 
 def carried(given, *, using="default", now=NOW):
-    return execute_command(given, using=using, now=now)
+    return execute_prepared_enqueue(given, using=using, now=now)
 
 
 def resolved(given, *, timeout=PATIENCE, using="default", now=NOW):

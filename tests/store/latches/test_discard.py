@@ -10,7 +10,7 @@ from django_backwave.exceptions import InvalidJob, JobCancelled
 from django_backwave.models import Action, Attempt, Job
 from django_backwave.monitoring.doctor_checks import rows as doctor
 from django_backwave.monitoring.doctor_checks.results import CheckLimits
-from django_backwave.monitoring.reads.latches import jobs_held_by_failures
+from django_backwave.monitoring.reads.latches import jobs_behind_failed_parents
 from django_backwave.operations import DiscardResult, RequeueResult
 from django_backwave.store.maintenance import retention
 from django_backwave.store.operate import bulk
@@ -51,7 +51,7 @@ def test_the_history_stays_and_an_action_says_who_and_why(clock):
     with pytest.raises(JobCancelled, match="discarded"):
         job.wait(0)
     ended = doctor.sample_finished_rows(JobState.CANCELLED, CheckLimits(), using="default")
-    assert [*doctor.check_rows(ended), *doctor.check_history(ended, using="default")] == []
+    assert [*doctor.check_rows(ended), *doctor.check_attempt_history(ended, using="default")] == []
 
 
 def test_only_what_was_given_up_is_discarded_and_only_once():
@@ -99,7 +99,7 @@ def test_children_fare_as_after_a_cancel():
     requeued.requeue()
     operations.run_now([freed.id])
     sweep()
-    assert jobs_held_by_failures(using="default").count() == 2
+    assert jobs_behind_failed_parents(using="default").count() == 2
 
     parent.discard(done=False)
     sweep()

@@ -10,7 +10,7 @@ from django_backwave.core.latches import BLOCKING, IfFailed, Parent
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Latch
 from django_backwave.store.database import failpoint
-from django_backwave.store.enqueue.enqueue import insert_children
+from django_backwave.store.enqueue.enqueue import insert_child_jobs
 from django_backwave.store.enqueue.unique.existing_jobs import lock_keys_of_pending_jobs
 from django_backwave.store.maintenance import retention
 from tests import factories
@@ -33,7 +33,7 @@ def keyed():
 
 def child_of(parent, using, if_failed=IfFailed.WAIT):
     child = new_job(after=(Parent(Job.objects.get(pk=parent.id).pk),), if_failed=if_failed)
-    insert_children([child], using=using)
+    insert_child_jobs([child], using=using)
     return child
 
 

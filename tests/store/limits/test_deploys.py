@@ -240,7 +240,9 @@ def test_a_take_that_is_handed_back_at_a_stop_gives_its_starts_back():
     many(daily, "aabb")
     hand = Hand([daily])
     running, late = hand.start(2)
-    hand.lanes.refund_starts(release_unknown_leases({running.key}, worker=WORKER, using="default", now=now()))
+    hand.lanes.refund_rate_limits(
+        release_unknown_leases({running.key}, worker=WORKER, using="default", now=now())
+    )
 
     assert tenants(hand.start()) == tenants([late])
 

@@ -3,8 +3,8 @@
 from django_backwave.store.portable import lanes as portable
 from django_backwave.store.postgres import lanes as postgres
 
-guarded = postgres._start_sql
-postgres._start_sql = lambda *args, **kwargs: guarded(*args, **kwargs).replace(
+guarded = postgres._lease_from_lanes_sql
+postgres._lease_from_lanes_sql = lambda *args, **kwargs: guarded(*args, **kwargs).replace(
     "SELECT nth FROM lost", "SELECT 0"
 )
-portable._lock_valid_grants = lambda grants, using: list(grants)
+portable._lock_unchanged_limit_rows = lambda grants, using: list(grants)

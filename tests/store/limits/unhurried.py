@@ -2,4 +2,4 @@
 
 from django_backwave.core.driver.prefetch import PrefetchEstimator
 
-PrefetchEstimator.room = property(lambda self: 0, lambda self, value: None)
+PrefetchEstimator.prefetch_limit = property(lambda self: 0, lambda self, value: None)

@@ -52,7 +52,7 @@ NEW, RETURN, REPLACE = Admission.NEW, Admission.RETURN, Admission.REPLACE
 
 
 def heal(now=NOW):
-    walk = clock_rewind.Rewinder(lease=20.0)
+    walk = clock_rewind.TimestampCorrector(lease=20.0)
     count = walk.step(using="default", now=now)
     while walk.is_under_way:
         count += walk.step(using="default", now=now)
@@ -127,7 +127,7 @@ def test_the_walk_reaches_every_job_in_slices(monkeypatch):
                 for now in (NOW, NOW, NOW, AHEAD, AHEAD, AHEAD, after(3 * DAY)):
                     ready(now=now, queue=queue, priority=priority, **place)
 
-    assert clock_rewind.Rewinder(lease=20.0).step(using="default", now=NOW) == 0
+    assert clock_rewind.TimestampCorrector(lease=20.0).step(using="default", now=NOW) == 0
     assert heal() == 48
     assert {each.due_at for each in Job.objects.all()} == {NOW}
 
@@ -283,7 +283,7 @@ def test_the_doctor_notes_rows_from_the_future():
 def test_a_worker_walks_at_its_start_and_then_only_after_a_sign(monkeypatch, event, walks):
     seconds, ahead, walked = 0.0, 0.0, []
     monkeypatch.setattr("django_backwave.worker.clock.monotonic", lambda: seconds)
-    monkeypatch.setattr(clock_rewind.Rewinder, "step", lambda _, using: walked.append(seconds) or 0)
+    monkeypatch.setattr(clock_rewind.TimestampCorrector, "step", lambda _, using: walked.append(seconds) or 0)
     watch = clock_watch.ClockWatch(runtime())
 
     for sweep in range(900):  # an hour

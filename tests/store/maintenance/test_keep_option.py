@@ -15,7 +15,7 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave import JobState, Resolution, job, operations
 from django_backwave.base import ids
 from django_backwave.client import discovery, registry
-from django_backwave.client.prepared import wrap_plain_enqueue
+from django_backwave.client.prepared import to_prepared_enqueue
 from django_backwave.core.work import AttemptKey
 from django_backwave.exceptions import GiveUp, InvalidJob, JobPruned
 from django_backwave.models import Job, Key, Log, Operation
@@ -196,7 +196,7 @@ def test_a_prepared_enqueue_makes_no_second_job(clock):
 def test_an_enqueue_whose_answer_was_lost_is_known_as_applied(clock):
     new = mail().prepare(SECRET)
     insert_one(new.job, using="default")
-    lost = wrap_plain_enqueue(new.job, new.backend)
+    lost = to_prepared_enqueue(new.job, new.backend)
     run_jobs()
     prune(clock, minutes=2)
 
@@ -210,7 +210,7 @@ def test_a_worker_does_not_take_it_for_a_lost_commit(clock):
     failover = FailoverDetector(worker="w", using="default", keep_done=None, keep_dead=None, log=log)
 
     for job_id, lines in ((UUID(sent.id), 0), (ids.new_id(), 1)):
-        failover.recorded = AttemptKey(job_id, 1), float("inf")
+        failover.last_settled = AttemptKey(job_id, 1), float("inf")
         failover._check_for_lost_commits()
         assert log.call_count == lines
 
@@ -251,8 +251,8 @@ def test_an_earlier_enqueue_from_an_outbox_brings_back_no_old_work(clock, settin
 
 
 def test_recent_jobs_go_at_once_from_a_long_history_and_older_ones_in_turn(clock, monkeypatch):
-    monkeypatch.setattr(retention, "WINDOW_SIZE", 2)
-    monkeypatch.setattr(retention, "MAX_WINDOWS", 1)
+    monkeypatch.setattr(retention, "PAGE_SIZE", 2)
+    monkeypatch.setattr(retention, "MAX_PAGES", 1)
     made, history = pruner(), []
     for task, minutes in [(other(), 1)] * 4 + [(mail(), 60)] + [(other(), 1)] * 4 + [(mail(), 1)]:
         history.append(task.enqueue(SECRET).id)
@@ -284,18 +284,18 @@ def test_a_project_without_it_sends_no_statement_for_it(django_assert_num_querie
     other()
 
     with django_assert_num_queries(0):
-        assert not keep_option.KeepOptionPruner().step(
+        assert not keep_option.KeepOptionPruner().prune_next_batch(
             registry.keep_seconds_by_name(), keep_done=None, using="default"
         )
 
 
 def test_a_backlog_of_other_rows_does_not_repeat_the_search(clock):
     search, keeps = keep_option.KeepOptionPruner(), {"mail": 0.0}
-    search.step(keeps, keep_done=None, using="default")
+    search.prune_next_batch(keeps, keep_done=None, using="default")
     clock.advance(seconds=1)
 
     with CaptureQueriesContext(connection) as queries:
-        search.step(keeps, keep_done=None, using="default")
+        search.prune_next_batch(keeps, keep_done=None, using="default")
 
     assert not [each for each in queries if Job._meta.db_table in each["sql"]]
 

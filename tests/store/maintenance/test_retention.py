@@ -236,7 +236,7 @@ def test_protected_jobs_are_not_even_looked_at(django_assert_max_num_queries):
 
 def test_a_worker_goes_through_protected_jobs_bit_by_bit(monkeypatch):
     """There may be millions, and it claims nothing meanwhile; the next prune goes on from there."""
-    monkeypatch.setattr(retention, "WINDOW_SIZE", 3)
+    monkeypatch.setattr(retention, "PAGE_SIZE", 3)
     oldest, *_ = protecting = [
         Invoice.objects.create(job_id=ended(JobState.SUCCEEDED, 150 - number // 4).pk) for number in range(12)
     ]
@@ -356,7 +356,7 @@ def test_a_worker_goes_bit_by_bit_through_jobs_that_such_a_key_holds(monkeypatch
 
 def test_what_one_job_in_the_way_leaves_of_a_slice_goes_as_well(monkeypatch, heard):
     """The next prune looks behind this window, and comes back to it after all others."""
-    monkeypatch.setattr(retention, "WINDOW_SIZE", 6)
+    monkeypatch.setattr(retention, "PAGE_SIZE", 6)
     jobs = [ended(JobState.SUCCEEDED, 120 - number) for number in range(8)]
     kept = jobs[1]
 

@@ -69,7 +69,7 @@ def migrate_with(tmp_path, monkeypatch, settings):
         call_command("migrate", "app", database=OLD, verbosity=0, skip_checks=True, **options)
 
     yield migrate
-    missing_tables.stop_explaining(migrated="default")
+    missing_tables.stop_explaining_errors(migrated="default")
 
 
 def printed(raised):
@@ -92,12 +92,12 @@ def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
 
 
 def test_a_migration_of_another_database_is_told_to_migrate_the_jobs_database_first():
-    missing_tables.start_explaining(migrated="other")
+    missing_tables.start_explaining_errors(migrated="other")
     try:
         with pytest.raises(DatabaseError) as raised, connections["default"].cursor() as cursor:
             cursor.execute("SELECT 1 FROM django_backwave_missing")
     finally:
-        missing_tables.stop_explaining(migrated="other")
+        missing_tables.stop_explaining_errors(migrated="other")
 
     assert "manage.py migrate django_backwave --database default" in printed(raised)
 

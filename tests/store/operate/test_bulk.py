@@ -24,7 +24,7 @@ CANCELLED, ASKED, _ = CancelResult
 def small(monkeypatch):
     """Let a step change two jobs at most, and look at five."""
     monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
-    monkeypatch.setattr(bulk, "WINDOW_SIZE", 5)
+    monkeypatch.setattr(bulk, "PAGE_SIZE", 5)
 
 
 def steps(step, where, **options):
@@ -53,7 +53,7 @@ def test_every_job_that_matches_is_cancelled_from_the_newest_on_and_no_other():
     Job.objects.filter(pk=running.job_id).update(queue="mail")
     done = ready(queue="mail", state=JobState.SUCCEEDED)
 
-    made = steps(bulk.cancel_step, MAIL, actor="7 anna")
+    made = steps(bulk.cancel_batch, MAIL, actor="7 anna")
 
     assert [job_id for results in made for job_id in results] == [
         running.job_id, *(sorted(pending[2:])), *sorted(pending[:2])
@@ -71,32 +71,32 @@ def test_requeue_sends_back_what_may_be_and_meets_each_job_once():
     dead = [ready(queue="mail", state=JobState.DEAD_LETTERED, failures=3).pk for _ in range(5)]
     ready(queue="mail", state=JobState.SUCCEEDED)
 
-    made = steps(bulk.requeue_step, MAIL, reset_failures=False)
+    made = steps(bulk.requeue_batch, MAIL, reset_failures=False)
 
     assert [result for results in made for result in results.values()] == [RequeueResult.REQUEUED] * 5
     assert set(Job.objects.filter(pk__in=dead).values_list("state", "failures")) == {(JobState.READY, 3)}
-    steps(bulk.cancel_step, MAIL)
-    steps(bulk.requeue_step, MAIL)
+    steps(bulk.cancel_batch, MAIL)
+    steps(bulk.requeue_batch, MAIL)
     assert set(Job.objects.filter(pk__in=dead).values_list("state", "failures")) == {(JobState.READY, 0)}
 
 
 def test_a_slice_is_a_thousand_jobs_in_one_transaction():
     fill(2300, queue="mail")
 
-    first = bulk.cancel_step(MAIL, using="default", actor="7 anna")
+    first = bulk.cancel_batch(MAIL, using="default", actor="7 anna")
     assert len(first.results) == 1000
     assert Job.objects.filter(state=JobState.CANCELLED).count() == Action.objects.count() == 1000
-    assert [len(results) for results in steps(bulk.cancel_step, MAIL)] == [1000, 300]
+    assert [len(results) for results in steps(bulk.cancel_batch, MAIL)] == [1000, 300]
     assert not Job.objects.filter(state=JobState.READY).exists()
 
 
 @pytest.mark.usefixtures("small")
 def test_what_is_enqueued_meanwhile_is_left_alone():
     fill(3, queue="mail")
-    first = bulk.cancel_step(MAIL, using="default")
+    first = bulk.cancel_batch(MAIL, using="default")
     late = fill(3, queue="mail")
 
-    second = bulk.cancel_step(MAIL, before=first.before, using="default")
+    second = bulk.cancel_batch(MAIL, before=first.before, using="default")
 
     assert (len(first.results), len(second.results), second.before) == (2, 1, None)
     assert Job.objects.filter(pk__in=late, state=JobState.READY).count() == 3
@@ -105,9 +105,9 @@ def test_what_is_enqueued_meanwhile_is_left_alone():
 @pytest.mark.usefixtures("small")
 def test_whoever_is_interrupted_begins_anew():
     fill(7, queue="mail")
-    bulk.cancel_step(MAIL, using="default")
+    bulk.cancel_batch(MAIL, using="default")
 
-    steps(bulk.cancel_step, MAIL)
+    steps(bulk.cancel_batch, MAIL)
 
     assert Job.objects.filter(state=JobState.CANCELLED).count() == 7
 
@@ -123,7 +123,7 @@ def test_the_filter_is_checked_again_under_the_locks(monkeypatch):
 
     monkeypatch.setattr(actions, "cancel", late)
 
-    step = bulk.cancel_step(MAIL, using="default")
+    step = bulk.cancel_batch(MAIL, using="default")
 
     assert step.results == {stays: CANCELLED}
     assert Job.objects.get(pk=moved).state == JobState.READY
@@ -140,7 +140,7 @@ def test_a_state_is_checked_again_too(monkeypatch):
 
     monkeypatch.setattr(actions, "cancel", late)
 
-    step = bulk.cancel_step(MAIL & Q(state=JobState.READY.value), using="default")
+    step = bulk.cancel_batch(MAIL & Q(state=JobState.READY.value), using="default")
 
     assert step.results == {}
     assert Job.objects.get(pk=job_id).cancel_requested_at is None
@@ -159,7 +159,7 @@ def test_a_slice_that_fails_has_done_nothing():
     failpoint.arm("cancel: rows written", fail)
     try:
         with pytest.raises(ZeroDivisionError):
-            bulk.cancel_step(MAIL, actor="7 anna", using="default")
+            bulk.cancel_batch(MAIL, actor="7 anna", using="default")
     finally:
         failpoint.disarm()
 
@@ -176,28 +176,28 @@ def test_counting_ends_at_its_bounds(monkeypatch):
         return counted.number, counted.exact
 
     assert count(MAIL) == (12, True)
-    monkeypatch.setattr(bulk, "WINDOW_SIZE", 5)
+    monkeypatch.setattr(bulk, "PAGE_SIZE", 5)
     assert count(MAIL) == (12, True)
     monkeypatch.setattr(bulk, "MAX_COUNTED", 12)
     assert count(MAIL) == (12, True)
     monkeypatch.setattr(bulk, "MAX_COUNTED", 11)
     assert count(MAIL) == (11, False)
-    monkeypatch.setattr(bulk, "MAX_WINDOWS", 2)
+    monkeypatch.setattr(bulk, "MAX_PAGES", 2)
     assert count(MAIL) == (7, False)
 
 
 @pytest.mark.usefixtures("small")
 def test_nothing_matches():
-    assert steps(bulk.cancel_step, MAIL) == [{}]
+    assert steps(bulk.cancel_batch, MAIL) == [{}]
     fill(12, queue="other")
-    assert steps(bulk.cancel_step, MAIL) == [{}, {}, {}]
+    assert steps(bulk.cancel_batch, MAIL) == [{}, {}, {}]
 
 
 @committing
 def test_each_step_is_one_transaction_also_for_who_has_none():
     fill(3, queue="mail")
     with transaction.atomic():
-        bulk.cancel_step(MAIL, using="default")
+        bulk.cancel_batch(MAIL, using="default")
         transaction.set_rollback(True)
 
     assert Job.objects.filter(state=JobState.READY).count() == 3
@@ -211,10 +211,10 @@ def test_a_requeue_goes_by_the_end_and_meets_no_job_again_that_fails_meanwhile()
         ready(queue="other" if 9 < n < 30 else "mail", state=states[n % 3], finished_at=after(-(n // 3)))
         for n in range(40)
     ]
-    met, before = [], bulk.initial_requeue_bookmark(using="default")
+    met, before = [], bulk.initial_requeue_cursor(using="default")
 
     while before is not None:
-        step = bulk.requeue_step(MAIL, before=before, using="default")
+        step = bulk.requeue_batch(MAIL, before=before, using="default")
         assert len(step.results) <= 4, "a slice, and the jobs that ended together with its last one"
         Job.objects.filter(pk__in=step.results).update(state=JobState.DEAD_LETTERED, finished_at=after(1))
         met, before = [*met, *step.results], step.before
@@ -225,4 +225,4 @@ def test_a_requeue_goes_by_the_end_and_meets_no_job_again_that_fails_meanwhile()
 def test_a_requeue_goes_on_from_a_job_id_that_an_earlier_release_returned():
     older, newer = (ready(queue="mail", state=JobState.DEAD_LETTERED, finished_at=NOW) for _ in range(2))
 
-    assert list(bulk.requeue_step(MAIL, before=newer.pk, using="default").results) == [older.pk]
+    assert list(bulk.requeue_batch(MAIL, before=newer.pk, using="default").results) == [older.pk]

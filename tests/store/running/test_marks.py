@@ -30,7 +30,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def begin(job, name="charge", *, worker=WORKER, now=NOW):
-    return marks.begin_effect(job.key, name, worker=worker, using="default", now=now)
+    return marks.mark_effect_begun(job.key, name, worker=worker, using="default", now=now)
 
 
 def finish(job, name="charge", result='"R-1"', *, worker=WORKER, now=NOW):

@@ -30,7 +30,7 @@ from django_backwave.store.postgres import plan_cache
 from django_backwave.store.running.heartbeat import renew
 from django_backwave.store.settle import atomic
 from django_backwave.store.settle.atomic import (
-    MAX_GAP_SECONDS,
+    MAX_PAUSE_SECONDS,
     CompletionState,
     DatabaseBusy,
     LeaseGone,
@@ -441,9 +441,9 @@ def test_a_lease_that_ran_out_within_is_still_ours():
     ("took", "later", "pause"),
     [
         (0.01, 0.0, 0.01),
-        (9.0, 0.0, MAX_GAP_SECONDS),
-        (9.0, 0.05, MAX_GAP_SECONDS - 0.05),
-        (0.0, -90.0, MAX_GAP_SECONDS),
+        (9.0, 0.0, MAX_PAUSE_SECONDS),
+        (9.0, 0.05, MAX_PAUSE_SECONDS - 0.05),
+        (0.0, -90.0, MAX_PAUSE_SECONDS),
     ],
 )
 def test_between_two_atomic_jobs_the_database_is_free_for_a_while(monkeypatch, took, later, pause):

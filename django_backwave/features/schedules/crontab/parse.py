@@ -63,7 +63,7 @@ def normalize_crontab(typed: str, name: str | None) -> str:
     """
     plain = []
     for position, (field, text) in enumerate(zip(_FIELDS, _split_fields(typed), strict=True)):
-        plain.append(",".join(_expand_term(term, field, name) for term in text.split(",")))
+        plain.append(",".join(_expand_hash_or_wrapping_range(term, field, name) for term in text.split(",")))
         if not _has_occurrence(["*"] * position + [plain[position]] + ["*"] * (4 - position)):
             raise InvalidSchedule(
                 f"The {field.name} in {typed!r} is {text!r}, and must be {field.allowed}. You can also write "
@@ -179,7 +179,7 @@ def _reject_zone_or_command(typed: str, words: list[str]) -> None:
     )
 
 
-def _expand_term(term: str, field: _Field, name: str | None) -> str:
+def _expand_hash_or_wrapping_range(term: str, field: _Field, name: str | None) -> str:
     """Rewrite a hashed term (``H``) or a wrapping range (``22-2``) in standard crontab syntax.
 
     Any other term is returned unchanged, even an invalid one.
@@ -188,7 +188,7 @@ def _expand_term(term: str, field: _Field, name: str | None) -> str:
         return term
     step, values = int(found["step"] or 1), list(_DAYS_IN_EVERY_MONTH if field is _DAY else field.values)
     if found["first"]:
-        first, last = _parse_value(found["first"], field), _parse_value(found["last"], field)
+        first, last = _parse_field_value(found["first"], field), _parse_field_value(found["last"], field)
         if first is None or last is None or (found.re is _RANGE and first <= last):
             return term
         values = _values_in_range(first, last, field)
@@ -205,7 +205,7 @@ def _expand_term(term: str, field: _Field, name: str | None) -> str:
     return _format_as_ranges([values[_hash_schedule_name(name, field) % len(values)]], step, field)
 
 
-def _parse_value(text: str, field: _Field) -> int | None:
+def _parse_field_value(text: str, field: _Field) -> int | None:
     numbers = {word[:3].lower(): value for value, word in zip(field.values, field.words, strict=False)}
     number = int(text) if text.isdigit() else numbers.get(text)
     return number if number in field.values or (field is _WEEKDAY and number == 7) else None

@@ -43,7 +43,7 @@ def retire(ids: Collection[str], *, using: str) -> list[str]:
     return locked
 
 
-def find_predecessor(
+def find_row_of_former_name(
     current: ScheduleRow | None, former_ids: Collection[str], *, using: str
 ) -> ScheduleRow | None:
     """Return the row under which a renamed schedule last ran; None if it last ran under its current name.
@@ -62,7 +62,7 @@ def find_predecessor(
     return max(left, key=lambda row: (not row.has_moved, row.done_until), default=None)
 
 
-def take_over_from_predecessor(former: ScheduleRow, schedule_id: str, at: datetime, *, using: str) -> bool:
+def take_over_former_row(former: ScheduleRow, schedule_id: str, at: datetime, *, using: str) -> bool:
     """Continue a renamed schedule from its former row, and retire that row. Return whether that worked.
 
     The retired row's ``moved_to`` points to the new row, so that the old code can find it after a rollback.
@@ -76,7 +76,7 @@ def take_over_from_predecessor(former: ScheduleRow, schedule_id: str, at: dateti
             id=schedule_id, moved_to=None
         )
         retired_at = max(at, former.last_change)
-        schedules.overwrite(
+        schedules.overwrite_rows(
             [successor, former._replace(retired_at=retired_at, moved_to=schedule_id)], using=using
         )
     return True

@@ -101,7 +101,7 @@ def insert(rows: Iterable[ScheduleRow], *, using: str) -> None:
     upsert(Schedule, [Schedule(**row._asdict()) for row in new.values()], ["error"], using=using)
 
 
-def overwrite(rows: Iterable[ScheduleRow], *, using: str) -> None:
+def overwrite_rows(rows: Iterable[ScheduleRow], *, using: str) -> None:
     """Write rows that the caller has locked."""
     upsert(Schedule, [Schedule(**row._asdict()) for row in rows], ScheduleRow._fields[1:], using=using)
 
@@ -122,7 +122,7 @@ def apply_updates(updates: Sequence[ScheduleUpdate], *, using: str) -> dict[str,
             if move.before in mine or (move.jobs and move.before.without_failure() in mine)
         ]
         jobs = [job for move in updates for job in move.jobs.values()]
-        held = sequences.find_locked_by_others(jobs, using=using) | key_locks.find_locked_by_others(
+        held = sequences.find_jobs_in_locked_sequences(jobs, using=using) | key_locks.find_locked_by_others(
             jobs, using=using
         )
         updates = [move for move in updates if held.isdisjoint(job.id for job in move.jobs.values())]
@@ -134,7 +134,9 @@ def apply_updates(updates: Sequence[ScheduleUpdate], *, using: str) -> dict[str,
             ]
             for move in updates
         }
-        overwrite((_with_last_job_id(move.after, applied[move.before.id]) for move in updates), using=using)
+        overwrite_rows(
+            (_with_last_job_id(move.after, applied[move.before.id]) for move in updates), using=using
+        )
     return applied
 
 
@@ -147,14 +149,14 @@ def enqueue_jobs(jobs: Sequence[NewJob], *, using: str) -> list[EnqueueResult]:
     if not jobs:
         return []
     at = clock.read(using)
-    blocked = _blockers_in_other_queues(jobs, using)
+    blocked = _unfinished_in_other_queues(jobs, using)
     plain, keyed = (
         [job for job in jobs if not job.intent],
         [job for job in jobs if job.intent and job.id not in blocked],
     )
     enqueue.write_jobs(plain, at, wakes=True, using=using)
     by_key = keys.enqueue(keyed, skip_refused=True, using=using) if keyed else []
-    _make_blockers_due(by_key, at, using)
+    _make_blocking_jobs_due(by_key, at, using)
     rest = iter(by_key)
     return [
         blocked.get(job.id)
@@ -163,7 +165,7 @@ def enqueue_jobs(jobs: Sequence[NewJob], *, using: str) -> list[EnqueueResult]:
     ]
 
 
-def _blockers_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, EnqueueResult]:
+def _unfinished_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, EnqueueResult]:
     """Find the new jobs whose schedule still has an unfinished job in another queue, as after a deploy.
 
     Map each such job's id to a result that names the unfinished job. This check is needed because a key is
@@ -181,7 +183,7 @@ def _blockers_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, 
     }
 
 
-def _make_blockers_due(results: Sequence[EnqueueResult], at: datetime, using: str) -> None:
+def _make_blocking_jobs_due(results: Sequence[EnqueueResult], at: datetime, using: str) -> None:
     """Make the unfinished jobs that blocked these enqueues due now, so that they run for this occurrence.
 
     This applies to jobs that wait for a retry, or were enqueued while the clock was set too far ahead.

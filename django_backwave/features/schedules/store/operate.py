@@ -17,13 +17,13 @@ from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
 from django_backwave.store.enqueue.unique.result import EnqueueResult
 
 #: A check that runs before a change. It gets the locked row (None for a new schedule), and raises to refuse.
-type Guard = Callable[[ScheduleRow | None], None]
+type ChangeCheck = Callable[[ScheduleRow | None], None]
 
 #: The columns that define a stored schedule.
 _DEFINITION_COLUMNS = ("rule", "job_name", "call", "overlap", "catch_up")
 
 
-def put(new: ScheduleRow, *, guard: Guard | None = None, actor: str, using: str) -> bool:
+def put(new: ScheduleRow, *, guard: ChangeCheck | None = None, actor: str, using: str) -> bool:
     """Create or update a stored schedule, and return whether anything changed.
 
     If the definition is unchanged and there is no ``guard``, no lock is taken.
@@ -63,7 +63,12 @@ def remove(schedule_id: str, *, actor: str, using: str) -> bool:
 
 
 def override(
-    read_row: ScheduleRow, rule: ScheduleRule | None, *, guard: Guard | None = None, actor: str, using: str
+    read_row: ScheduleRow,
+    rule: ScheduleRule | None,
+    *,
+    guard: ChangeCheck | None = None,
+    actor: str,
+    using: str,
 ) -> bool:
     """Override a schedule's rule, or remove the override if ``rule`` is None. Return whether it changed."""
     with write_transaction(using):
@@ -107,7 +112,7 @@ def run_now(read_row: ScheduleRow, job: NewJob, *, actor: str, using: str) -> En
     with write_transaction(using):
         row = _lock_row(read_row, using)
         [enqueued] = schedules.enqueue_jobs([job], using=using)
-        schedules.overwrite([row._replace(job_id=enqueued.job_id)], using=using)
+        schedules.overwrite_rows([row._replace(job_id=enqueued.job_id)], using=using)
         result = "enqueued" if enqueued.job_id == job.id else "job exists"
         _record_action(row.id, "run_now", result, str(enqueued.job_id), actor=actor, using=using)
     return enqueued
@@ -137,7 +142,7 @@ def _write_change(before: ScheduleRow, after: ScheduleRow, at: datetime, using: 
         after = after._replace(next_at=NEVER, failed_at=None, error=None)
     elif before.paused_at or before.effective_rule != after.effective_rule:
         after = after.restarted(parse_stored_rule(after.effective_rule), at)
-    schedules.overwrite([after], using=using)
+    schedules.overwrite_rows([after], using=using)
     failpoint("schedule: row changed")
 
 

@@ -20,7 +20,7 @@ from django.db import DatabaseError, InterfaceError, transaction
 from django.db.models import Exists, Expression, OuterRef, QuerySet
 
 from django_backwave.core.states import READY, RUNNING
-from django_backwave.core.steps import Kind
+from django_backwave.core.steps import StepKind
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job
 from django_backwave.models.fields import EncodedJSON, select_raw_text
@@ -53,21 +53,23 @@ def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
         wake_waiting_jobs([job_id], using=using, now=now)
 
 
-def is_late(job_id: UUID, name: str, competing: Callable[[set[str]], set[str]], *, using: str) -> bool:
+def is_event_too_late(
+    job_id: UUID, name: str, competing: Callable[[set[str]], set[str]], *, using: str
+) -> bool:
     """Whether an event comes too late: the job's wait for it is over, or another event will end that wait.
 
     This locks the job's current wait, so that it can't time out before the caller's transaction ends.
     ``competing`` filters a set of event names down to those that may end the same wait.
     """
-    steps.serialize_senders(job_id, using=using)
-    steps.lock_waits(job_id, using=using)
+    steps.take_event_sender_lock(job_id, using=using)
+    steps.lock_open_receives(job_id, using=using)
     # Read the pending events before the steps. If the job receives an event between the two reads, that event
     # then appears in the steps, and is not missed.
     sent = set(pending_events(job_id, using).values_list("name", flat=True))
     found = [
         steps.to_step_record(each) for each in steps.step_marks([job_id], using).defer("result").readable()
     ]
-    receives = [each for each in found if each.kind == Kind.RECEIVE]
+    receives = [each for each in found if each.kind == StepKind.RECEIVE]
     if waits := [each for each in receives if each.may_await(name)]:
         return all(each.done or any(map(each.may_await, sent)) for each in waits)
     early = sent.difference(*(each.events for each in receives))
@@ -122,10 +124,10 @@ def wake_waiting_jobs(job_ids: Collection[UUID], *, using: str, now: datetime | 
 
 def sweep_queries(at: Expression, using: str) -> list[QuerySet[Any]]:
     """Return a query for the events whose jobs may need waking. The sweep is skipped if it finds no row."""
-    return [_fresh_events(using).order_by("pk")]
+    return [_events_awaiting_wakeup(using).order_by("pk")]
 
 
-def _fresh_events(using: str) -> Readable[Event]:
+def _events_awaiting_wakeup(using: str) -> Readable[Event]:
     # Filter with ``__in``, because the SQL for ``fresh=True`` would not use the index on that column.
     return Event.objects.using(using).filter(fresh__in=[True])
 
@@ -138,7 +140,7 @@ class EventSweeper:
 
     def sweep(self, *, using: str, now: datetime | None = None) -> tuple[bool, bool]:
         """Wake the jobs of one batch of new events. Return whether any job woke, and whether more remain."""
-        found = self._fresh.next(_fresh_events(using).only("job_id").readable(), "job_id")
+        found = self._fresh.next(_events_awaiting_wakeup(using).only("job_id").readable(), "job_id")
         states = queries.states_by_id(set(found.values()), using)
         for event_id, job_id in found.items():
             if job_id not in states:  # the job was pruned before the sender's commit

@@ -10,7 +10,7 @@ from django.db import connections
 from django.db.models import F, FilteredRelation, Q
 
 from django_backwave.core.jsontext import decode_json, encode_json
-from django_backwave.core.steps import NEWER_FORMAT_SUFFIX, PREFIX, Kind, StepRecord, kind_from_stored
+from django_backwave.core.steps import NEWER_FORMAT_SUFFIX, PREFIX, StepKind, StepRecord, kind_from_stored
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Mark
 from django_backwave.models.fields import select_raw_text
@@ -79,7 +79,9 @@ def _select_steps(job_ids: Collection[UUID], attempt: int, *, using: str) -> Sta
     return compile_select(joined.values_list(*columns))
 
 
-def put(step: StepRecord, key: AttemptKey, *, worker: str, using: str, now: datetime | None = None) -> bool:
+def write_step_mark(
+    step: StepRecord, key: AttemptKey, *, worker: str, using: str, now: datetime | None = None
+) -> bool:
     """Write a step's mark in one statement, and return whether the fence allowed it (G19)."""
     values: dict[str, Any] = step._asdict() | {
         "detail": encode_json(dict(step.detail)) if step.detail else None
@@ -105,10 +107,10 @@ def reset_attempts(
 
 def open_receive_marks(job_ids: Collection[UUID], using: str) -> list[Mark]:
     """Return the marks of these jobs' ``receive()`` steps that are still waiting for an event."""
-    return list(step_marks(job_ids, using).filter(kind=Kind.RECEIVE, done_at=None).readable())
+    return list(step_marks(job_ids, using).filter(kind=StepKind.RECEIVE, done_at=None).readable())
 
 
-def serialize_senders(job_id: UUID, *, using: str) -> None:
+def take_event_sender_lock(job_id: UUID, *, using: str) -> None:
     """Take a lock per job that serializes the senders of events until their transactions end.
 
     Locking the job's row would block its worker, and there may be no other row to lock. So this inserts a
@@ -128,7 +130,7 @@ def serialize_senders(job_id: UUID, *, using: str) -> None:
     rows.filter(pk=dummy.pk or rows.get(job_id=UNUSED_ID, name=dummy.name).pk).delete()
 
 
-def lock_waits(job_id: UUID, *, using: str) -> None:
+def lock_open_receives(job_id: UUID, *, using: str) -> None:
     """Lock a job's waiting ``receive()`` steps, so that none can time out during the caller's transaction."""
     if ids := [mark.pk for mark in open_receive_marks([job_id], using)]:
         rows = Mark.objects.using(using).filter(pk__in=ids).order_by("pk")
@@ -138,7 +140,7 @@ def lock_waits(job_id: UUID, *, using: str) -> None:
 # The functions below are called by requeue and reschedule, which have already locked the jobs.
 
 
-def reopen_failed(job_ids: Collection[UUID], *, using: str) -> None:
+def reopen_failed_steps(job_ids: Collection[UUID], *, using: str) -> None:
     """Reset each job's last step if it failed, so that it runs again. Earlier failed steps stay failed."""
     failed = set(step_marks(job_ids, using).filter(error__isnull=False).values_list("job_id", flat=True))
     last = dict(order_by_last_write(step_marks(failed, using)).values_list("job_id", "pk"))
@@ -148,6 +150,6 @@ def reopen_failed(job_ids: Collection[UUID], *, using: str) -> None:
 
 def reschedule_waits(job_ids: Collection[UUID], until: Any, *, using: str) -> None:
     """Make these jobs' sleeps end at ``until``, and their waits for events end no sooner than that."""
-    moving = Q(kind=Kind.SLEEP) | Q(kind=Kind.RECEIVE, until__lt=until)
+    moving = Q(kind=StepKind.SLEEP) | Q(kind=StepKind.RECEIVE, until__lt=until)
     waits = list(step_marks(job_ids, using).filter(moving, done_at=None).values_list("pk", flat=True))
     Mark.objects.using(using).filter(pk__in=waits).update(until=until)

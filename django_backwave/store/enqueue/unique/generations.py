@@ -23,7 +23,13 @@ from django_backwave.store.common.tags import any_tag_subquery
 from django_backwave.store.database import compiled
 from django_backwave.store.database.cluster import is_cluster_node
 from django_backwave.store.database.compiled import Statement, compile_instance_select, compile_select
-from django_backwave.store.database.locking import UNUSED_ID, Moved, lock_rows, rollback_if_moved, skip_locked
+from django_backwave.store.database.locking import (
+    UNUSED_ID,
+    Moved,
+    lock_rows,
+    rollback_if_job_claimed,
+    skip_locked,
+)
 
 #: Keys or jobs per statement.
 BATCH_SIZE = 400
@@ -156,7 +162,7 @@ def _lock_pending_batch(job_ids: Sequence[UUID], using: str, savepoint: bool) ->
         if (held := _lock_by_polling(job_ids, using)) and is_cluster_node(using):
             _touch_for_cluster_conflict(job_ids, using)
         return held
-    with rollback_if_moved(using, savepoint=savepoint):
+    with rollback_if_job_claimed(using, savepoint=savepoint):
         if len(_select_pending_for_update(job_ids, how=lock_rows, using=using)) < len(job_ids):
             raise Moved
         return True

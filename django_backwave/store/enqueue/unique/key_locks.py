@@ -54,7 +54,7 @@ def _lock_key_rows(jobs: Sequence[NewJob], using: str, now: datetime | None) -> 
                 ),
             )
         )
-        locked_keys.record_locked(firsts, using=using)
+        locked_keys.record_locked_keys(firsts, using=using)
         at = to_utc(rows[0].used_at)
     else:
         at = clock.read(using, now)
@@ -86,7 +86,7 @@ def insert_or_lock(rows: Iterable[Key], using: str) -> None:
     """
     rows = sorted(rows, key=lambda row: lock_order(row.pk, using))
     upsert(Key, rows, ["used_at"], using=using)
-    locked_keys.record_locked((row.pk for row in rows), using=using)
+    locked_keys.record_locked_keys((row.pk for row in rows), using=using)
 
 
 def lock_order(key_id: UUID, using: str) -> bytes:

@@ -18,7 +18,7 @@ from django_backwave.core.bounds import CLOCK_TOLERANCE_SECONDS
 from django_backwave.core.keys import (
     Admission,
     Window,
-    rewound_window_start,
+    uniqueness_start_after_rewind,
 )
 from django_backwave.core.work import NewJob
 from django_backwave.models import Key
@@ -65,7 +65,7 @@ def enqueue(
     asked = jobs
     while True:
         with suppress(Moved), write_transaction(using):
-            sequences.lock((job.sequence for job in asked), using=using)
+            sequences.lock_sequences((job.sequence for job in asked), using=using)
             jobs, rows, at = lock_final_keys(asked, using, now)
             refuse_expiry_before_due(jobs, at)
             twins = lock_legacy_rows(jobs, rows, at, using)
@@ -121,7 +121,10 @@ def _rewind_future_windows(
     for job in jobs:
         window, row = require_intent(job).window, ahead.get((job.queue, require_intent(job).key))
         if row and _is_enqueued_in_future(row, at) and not isinstance(window, Window):
-            row.enqueued_at, row.occurrence = rewound_window_start(to_utc(row.enqueued_at), window, at), None
+            row.enqueued_at, row.occurrence = (
+                uniqueness_start_after_rewind(to_utc(row.enqueued_at), window, at),
+                None,
+            )
             update_key(row.pk, {"enqueued_at": row.enqueued_at, "occurrence": None}, using=using)
 
 

@@ -17,7 +17,7 @@ from django_backwave.core.keys import (
     OutboxCall,
     Window,
     decide_admission,
-    is_window_over,
+    has_uniqueness_ended,
 )
 from django_backwave.core.states import PENDING, TERMINAL, JobState
 from django_backwave.core.work import NewJob
@@ -27,8 +27,8 @@ from django_backwave.store.common.tags import insert_tags
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.enqueue.enqueue import (
-    wake_for_due_jobs,
-    work_columns,
+    non_identity_columns,
+    wake_workers_for_due_jobs,
     write_jobs,
 )
 from django_backwave.store.enqueue.unique import generations, key_owners
@@ -209,7 +209,7 @@ class EnqueuePlan:
         The direct enqueue didn't wait for the outbox's transaction, so its job may have started before that
         commit. Another run is safe, because it restores no outdated arguments, and it sees the commit.
         """
-        if row.written_by is not None or not is_window_over(require_intent(job), current):
+        if row.written_by is not None or not has_uniqueness_ended(require_intent(job), current):
             return False
         last = Job.objects.using(self._using).filter(pk=row.job_id)
         return job.payload in last.values_list(Job.as_stored("payload"), flat=True)
@@ -269,7 +269,11 @@ class EnqueuePlan:
             )
         for job_id, job in self.replaced.items():
             # The new work may be routable even if the old was not.
-            work = work_columns(job, at) | {"unroutable_since": None, "first_due_at": None, "cause": ""}
+            work = non_identity_columns(job, at) | {
+                "unroutable_since": None,
+                "first_due_at": None,
+                "cause": "",
+            }
             pending = Job.objects.using(using).filter(pk=job_id, state__in=PENDING)
             # A job without a lane gets none here, because it may wait for other jobs.
             if not pending.filter(lane=None).update(**work):
@@ -278,7 +282,7 @@ class EnqueuePlan:
             failpoint("replace: row written")
         insert_tags({job_id: job.tags for job_id, job in self.replaced.items() if job.tags}, using=using)
         if wakes:
-            wake_for_due_jobs(self.replaced.values(), using=using)
+            wake_workers_for_due_jobs(self.replaced.values(), using=using)
 
     def _order_after_older_generations(self, job: NewJob) -> NewJob:
         older = self._older_generations.get(job.id)
