@@ -83,7 +83,8 @@ def test_each_stand_in_loads_the_module_that_type_checkers_see() -> None:
     assert loaded
     assert loaded == seen
     assert (
-        jobs.display.relative_time_and_timestamp is import_module("django_backwave.admin.common.display").when
+        jobs.display.relative_time_and_timestamp
+        is import_module("django_backwave.admin.common.display").relative_time_and_timestamp
     )
 
 

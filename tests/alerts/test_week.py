@@ -178,7 +178,7 @@ def shard_away(shop, request):
 
 #: By their rows in docs/alerts.md: what happens, its rule, and a part of the digest's text.
 INCIDENTS = {
-    "A job fails for good": (dead_parent, "given-up", "GiveUp. Jobs that wait because of it: 1."),
+    "A job fails permanently": (dead_parent, "given-up", "GiveUp. Jobs that wait because of it: 1."),
     "All workers are dead": (all_dead, "no-worker", "No worker is alive"),
     "No worker serves a queue": (unserved, "unserved", "serves the queue newsletter"),
     "All slots are blocked": (slots_blocked, "late", "(week.order) has run longest"),

@@ -226,7 +226,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             )
         elif saving:
             try:
-                schedule_id = form.save(operations.actor_of(request))
+                schedule_id = form.store_schedule(operations.actor_of(request))
             except ValidationError as error:
                 form.add_error(None, error)
             else:
