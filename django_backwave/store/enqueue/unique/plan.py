@@ -113,7 +113,7 @@ class _KeyState:
         return EnqueueResult(Admission.NEW, job.id, number, job.name, at)
 
     def is_overtaken(self, call: OutboxCall | None, at: datetime) -> bool:
-        """Whether a later enqueue has already written the key's work, before this one left its outbox.
+        """Whether a newer enqueue has stored its arguments for the key while ``call`` waited in an outbox.
 
         A write that is dated far in the future is ignored, because its clock was wrong.
         """
