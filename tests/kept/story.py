@@ -144,7 +144,7 @@ def _children(clock):
     parent = step.using(run_after=later).enqueue("parent")
     doomed = handlers.refuse_loudly.using(run_after=later).enqueue("doomed parent")
     child = handlers.call.using(after=parent).enqueue("child", 1)
-    step.using(after=[child, doomed], if_failed="run_anyway").enqueue("cleanup")
+    step.using(after=[child, doomed], if_failed="run_anyway").enqueue("clean-up")
     step.using(after=doomed, if_failed="cancel").enqueue("doomed child")
 
 

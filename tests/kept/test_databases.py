@@ -161,7 +161,7 @@ def newer_steps_go_on():
 
 def newer_work_went_on(runs, clock):
     order = [run.result.args[0] for run in runs]
-    assert order.index("parent") < order.index("child") < order.index("cleanup")
+    assert order.index("parent") < order.index("child") < order.index("clean-up")
     assert str(labelled()["doomed parent"].pk) in order  # its alarm
     starts = {label: job.attempts.get().started_at for label, job in labelled().items() if " of 1" in label}
     assert starts["second of 1"] - starts["first of 1"] >= timedelta(seconds=60)
@@ -192,6 +192,6 @@ def test_the_sql_for_a_roll_back_makes_waiting_jobs_ready(clock):
 
     in_lanes, children = (block.code for block in blocks(DOCS / "upgrading.md") if block.language == "sql")
     assert made_ready_by(in_lanes) == {"second of 1", "second of 2"}
-    assert made_ready_by(children) == {"held child", "child", "cleanup", "doomed child", "newest"}
+    assert made_ready_by(children) == {"held child", "child", "clean-up", "doomed child", "newest"}
     assert not Job.objects.filter(state=JobState.WAITING).exists()
     assert errors() == []
