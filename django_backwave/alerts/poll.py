@@ -90,9 +90,8 @@ def _call_with_timeout(seconds: float, name: str, function: Callable[[], object]
     (thread := untraced_thread(name, run)).start()
     thread.join(seconds)
     if not ended.done():
-        leaked_connections.shut_down_thread_connections(
-            thread
-        )  # otherwise each timed-out call would leak a connection
+        # Without this, each timed-out call would leak a connection.
+        leaked_connections.shut_down_thread_connections(thread)
         raise TimeoutError(f"The thread {name} has not ended within {seconds:g} seconds.")
     if error := ended.result():
         raise error

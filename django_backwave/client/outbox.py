@@ -116,9 +116,8 @@ def deliver(context: JobContext, text: str) -> str:
     """Enqueue the job in the jobs' database, and return its id there."""
     prepared = PreparedEnqueue.loads(text)
     target = prepared.database or usual_database()
-    if (
-        target not in all_job_databases()
-    ):  # LookupError is retried, because a deploy in progress may add the shard
+    if target not in all_job_databases():
+        # LookupError is retried, because a deploy in progress may add the shard.
         raise LookupError(
             f'The job is for {target!r}, which is not in BACKWAVE["SHARDS"], so no worker would run it. List '
             "that shard again, or cancel this delivery and enqueue the job in another."

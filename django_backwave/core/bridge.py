@@ -82,9 +82,8 @@ def received_message_id(source: str, message_id: str) -> UUID:
 
 def redelivery_marker_id(received: UUID) -> UUID:
     """Return the id of the row that records that a consumer has tried a redelivered message."""
-    return received_message_id(
-        "", received.hex
-    )  # no real source is empty, so this id can't collide with a message's
+    # No real source is empty, so this id can't collide with a message's id.
+    return received_message_id("", received.hex)
 
 
 def snooze_seconds(attempt: int, *, longest: float, jitter: float) -> float:

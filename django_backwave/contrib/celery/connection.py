@@ -98,9 +98,8 @@ def write_job(insert: InsertFunction, *, using: str, detached: bool = False) -> 
     needs_sender = (
         (detached or _is_transaction_broken(connection)) if in_transaction else connection.connection is None
     )
-    if (
-        needs_sender and connection.vendor != "sqlite"
-    ):  # on SQLite, a second connection would wait for the caller
+    # On SQLite, a second connection would wait for the caller.
+    if needs_sender and connection.vendor != "sqlite":
         return call_in_sender_thread(insert_now)
     return _insert_in_this_thread(insert, using) if in_transaction else insert_now()
 

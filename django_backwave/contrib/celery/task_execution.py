@@ -119,10 +119,8 @@ def _wrap_task_body(task: Any) -> None:
         return attempt.run_body(partial(body, *args, **kwargs))
 
     vars(wrapped_body)["_backwave_watches"] = task
-    task.run, task.__trace__ = (
-        wrapped_body,
-        None,
-    )  # reset the tracer, which has captured the unwrapped function
+    # Reset the tracer too, because it has captured the unwrapped function.
+    task.run, task.__trace__ = wrapped_body, None
 
 
 class _RejectRecorder:

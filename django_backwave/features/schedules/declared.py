@@ -105,9 +105,8 @@ def schedule(
         if first.module != origin.module or first.run is origin.run:
             modules = " and ".join(dict.fromkeys([first.module, origin.module]))
             raise InvalidSchedule(f"Schedule {name!r} is declared twice, in {modules}. Give one a name=.")
-    if (
-        registry.resolve(job_task.job_name) is None
-    ):  # tasks of other ``django.tasks`` backends are not registered
+    # A task of another ``django.tasks`` backend doesn't register itself.
+    if registry.resolve(job_task.job_name) is None:
         registry.register(job_task)
     _declared[declared.id] = declared, origin
     return declared

@@ -1,7 +1,7 @@
 """Cleans up a thread around application code, so that one call leaves nothing behind for the next.
 
 The order matters. A stray event loop is cleared first, because Django hides the thread's connections while a
-loop runs. The connections are lent last, because another thread may take them from then on.
+loop runs. The connections are lent (offered to other threads) last, because this thread may then lose them.
 """
 
 import os
