@@ -109,7 +109,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             "add": (self._edit_view, [STORE_PERMISSION]),
             "change": (self._detail_view, []),
             "edit": (self._edit_view, [STORE_PERMISSION, VIEW_PAYLOAD]),
-            "delete": (self._delete_view, [STORE_PERMISSION]),
+            "delete": (self._delete_schedule_view, [STORE_PERMISSION]),
             "time": (self._change_time_view, [OPERATE_PERMISSION]),
             **{
                 verb: (partial(self._schedule_action_view, verb=verb), [OPERATE_PERMISSION])
@@ -246,7 +246,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             zones=crontab.zone_names(),
         )
 
-    def _delete_view(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
+    def _delete_schedule_view(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
         row = status.row
         if request.method != "POST":
             title = _("Delete %(name)s?") % {"name": row.name}
