@@ -25,7 +25,10 @@ def register() -> None:
                 f"{name!r} names both a Celery task and the job {known.module_path}. Give the job another "
                 "name: @job(name=...)."
             )
-        job = definitions.definition_by_name(name).job.with_checked(func=_make_handler(name))
+        job = definitions.definition_by_name(name).job
+        if known is not None and known == job.with_checked(func=known.func):
+            continue  # discovery runs several times, and each replacement copies the whole registry
+        job = job.with_checked(func=_make_handler(name))
         # Celery's own tasks, such as celery.chord_unlock, don't belong in lists of the project's jobs.
         if name.startswith("celery.") and not job.limit:
             registry.register_builtin(job)
