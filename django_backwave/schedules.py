@@ -20,7 +20,7 @@ from django_backwave.client.options import PER_ENQUEUE_OPTIONS
 from django_backwave.compat import AnyTask
 from django_backwave.core.user_input import as_plain_string
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
-from django_backwave.features.schedules.crontab import CronRule, parse_rule, parse_stored_rule, rule_warnings
+from django_backwave.features.schedules.crontab import Cron, parse_rule, parse_stored_rule, rule_warnings
 from django_backwave.features.schedules.decide import STORED_PREFIX, ScheduleRule
 from django_backwave.features.schedules.declared import (
     declared_rules,
@@ -28,7 +28,7 @@ from django_backwave.features.schedules.declared import (
     find_schedule,
     shard_of_schedule,
 )
-from django_backwave.features.schedules.definition import (
+from django_backwave.features.schedules.schedule import (
     Schedule,
     as_schedulable_task,
     check_schedule_name,
@@ -179,7 +179,7 @@ def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None
     status, using = _find_schedule_for_write(name)
     row = status.row
     with name_schedule_in_errors(name):
-        if tz is None and isinstance(when, str) and isinstance(own := parse_stored_rule(row.rule), CronRule):
+        if tz is None and isinstance(when, str) and isinstance(own := parse_stored_rule(row.rule), Cron):
             tz = own.zone
         rule = parse_rule(when, tz, name=row.name)
     _log_crontab_warnings(row.name, rule)

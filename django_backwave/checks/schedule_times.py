@@ -6,7 +6,7 @@ from django.core.checks import CheckMessage, Warning
 
 from django_backwave.features.schedules.crontab import rule_warnings
 from django_backwave.features.schedules.declared import all_declared_schedules
-from django_backwave.features.schedules.definition import repeated_key_warning
+from django_backwave.features.schedules.schedule import repeated_key_warning
 
 
 def check_schedule_times() -> Iterator[CheckMessage]:

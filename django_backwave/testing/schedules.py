@@ -11,8 +11,8 @@ from django_backwave.client.results import JobResult
 from django_backwave.conf import jobs_database
 from django_backwave.core.keys import Admission
 from django_backwave.features.schedules.declared import declared_schedules, find_schedule, shard_of_schedule
-from django_backwave.features.schedules.definition import Schedule
 from django_backwave.features.schedules.due_schedules import PollResult, SchedulePoller
+from django_backwave.features.schedules.schedule import Schedule
 from django_backwave.testing import clock
 from django_backwave.testing.running import run_jobs, until_to_datetime
 

@@ -30,7 +30,7 @@ from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import OPTIONS
 from django_backwave.exceptions import InvalidJob, KeyConflict
-from django_backwave.features.schedules.definition import find_schedulable_task, schedulable_job_names
+from django_backwave.features.schedules.schedule import find_schedulable_task, schedulable_job_names
 from django_backwave.models import Job
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand

@@ -19,10 +19,10 @@ from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.core.celery import BEAT_JOB
 from django_backwave.core.states import SUCCEEDED, UNFINISHED, ReadyPhase
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.crontab.rules import IntervalRule
+from django_backwave.features.schedules.crontab.times import Every
 from django_backwave.features.schedules.decide import ScheduleRow
-from django_backwave.features.schedules.definition import Schedule
 from django_backwave.features.schedules.reads import Condition, LastJob, Status
+from django_backwave.features.schedules.schedule import Schedule
 from django_backwave.models import Job
 
 _CONDITION_BADGES = {
@@ -113,7 +113,7 @@ class ScheduleDisplay:
         if rule is None:
             return code
         return display.render_two_lines(
-            code, rule.explain() + ("" if isinstance(rule, IntervalRule) else f", {rule.zone}")
+            code, rule.explain() + ("" if isinstance(rule, Every) else f", {rule.zone}")
         )
 
     def upcoming(self) -> Any:
@@ -122,7 +122,7 @@ class ScheduleDisplay:
         Cron rules are shown in their own time zone, and interval rules in the user's current time zone.
         """
         upcoming = self.status.upcoming(3)
-        if isinstance(self.status.rule, IntervalRule):
+        if isinstance(self.status.rule, Every):
             with suppress(OverflowError):
                 upcoming = [each.astimezone(timezone.get_current_timezone()) for each in upcoming]
         times = ((utc, day, local) for day, local, _offset, utc in map(occurrence_cells, upcoming))

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from django_backwave.admin.schedules import last_jobs
     from django_backwave.features.schedules import crontab
     from django_backwave.features.schedules import declared as declarations
-    from django_backwave.features.schedules import definition as scheduling
     from django_backwave.features.schedules import reads as schedule_reads
+    from django_backwave.features.schedules import schedule as scheduling
     from django_backwave.features.schedules.store import operate as schedule_store
     from django_backwave.monitoring.reads import ready_phases as phase_reads
     from django_backwave.store.reads import generations, lookups
@@ -56,7 +56,7 @@ else:
     schedule_reads = lazy_module("features.schedules.reads")
     schedule_store = lazy_module("features.schedules.store.operate")
     schedules = lazy_module("schedules")
-    scheduling = lazy_module("features.schedules.definition")
+    scheduling = lazy_module("features.schedules.schedule")
 
 #: The permission to add, edit and delete stored schedules. Such a schedule can run any job with any
 #: arguments, so no other permission includes this one.

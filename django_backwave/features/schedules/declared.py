@@ -20,7 +20,7 @@ from django_backwave.core.user_input import clean_input, nearest_name
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.features.schedules.crontab import parse_rule
 from django_backwave.features.schedules.decide import CODE_PREFIX, STORED_PREFIX, ScheduleRule
-from django_backwave.features.schedules.definition import (
+from django_backwave.features.schedules.schedule import (
     Schedule,
     as_schedulable_task,
     check_schedule_name,

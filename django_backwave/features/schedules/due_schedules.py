@@ -24,7 +24,7 @@ from django_backwave.features.schedules.decide import (
     ScheduleRule,
     advance_schedule,
 )
-from django_backwave.features.schedules.definition import Schedule
+from django_backwave.features.schedules.schedule import Schedule
 from django_backwave.features.schedules.store import deploys as schedule_moves
 from django_backwave.features.schedules.store import enqueue as store
 from django_backwave.features.schedules.store.enqueue import OccurrenceResult, ScheduleUpdate

@@ -13,13 +13,13 @@ from django_backwave.core.bounds import MAX_SECONDS, RULE_LENGTH
 from django_backwave.core.user_input import clean_input
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab.parse import find_oversized_steps, normalize_crontab
-from django_backwave.features.schedules.crontab.rules import UNIT_SECONDS, CronRule, IntervalRule
+from django_backwave.features.schedules.crontab.times import UNIT_SECONDS, Cron, Every
 from django_backwave.features.schedules.crontab.zones import find_zone, zone_names
 from django_backwave.features.schedules.decide import ScheduleRule
 
 __all__ = [
-    "CronRule",
-    "IntervalRule",
+    "Cron",
+    "Every",
     "RuleWarning",
     "find_zone",
     "parse_form_rule",
@@ -96,17 +96,15 @@ def parse_stored_rule(text: str) -> ScheduleRule:
 
 def rule_warnings(rule: ScheduleRule) -> list[RuleWarning]:
     """Return the warnings for a rule. They can't be errors, because earlier releases accepted such rules."""
-    return (
-        [RuleWarning(*each) for each in find_oversized_steps(rule.when)] if isinstance(rule, CronRule) else []
-    )
+    return [RuleWarning(*each) for each in find_oversized_steps(rule.when)] if isinstance(rule, Cron) else []
 
 
-def _make_interval_rule(seconds: float) -> IntervalRule:
+def _make_interval_rule(seconds: float) -> Every:
     if not 1 <= seconds <= MAX_SECONDS:
         raise InvalidSchedule(f"An interval must be 1 to {MAX_SECONDS:,} seconds, got {seconds:g}.")
-    return IntervalRule(timedelta(seconds=seconds))
+    return Every(timedelta(seconds=seconds))
 
 
 @lru_cache(maxsize=4096)
-def _make_cron_rule(expression: str, zone: ZoneInfo, name: str | None) -> CronRule:
-    return CronRule(normalize_crontab(expression, name), zone)
+def _make_cron_rule(expression: str, zone: ZoneInfo, name: str | None) -> Cron:
+    return Cron(normalize_crontab(expression, name), zone)

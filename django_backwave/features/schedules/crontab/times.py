@@ -2,6 +2,8 @@
 
 cronsim only finds the matching wall-clock times. It is never given a time zone, because its behaviour at
 daylight saving changes depends on how a rule is written.
+
+A pickled ``Schedule`` names ``Every`` or ``Cron``, so both must keep their names and their module.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -20,7 +22,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DAY = timedelta(days=1)
 
 
-class IntervalRule(ScheduleRule):
+class Every(ScheduleRule):
     """Fires at the multiples of an interval since 1970, so that all workers agree on the times."""
 
     def __init__(self, interval: timedelta) -> None:
@@ -46,7 +48,7 @@ class IntervalRule(ScheduleRule):
         )
 
 
-class CronRule(ScheduleRule):
+class Cron(ScheduleRule):
     """A rule that fires at the times which five crontab fields match in a given time zone."""
 
     def __init__(self, fields: str, zone: ZoneInfo) -> None:
