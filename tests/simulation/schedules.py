@@ -11,8 +11,8 @@ from datetime import datetime, timedelta
 from functools import partial
 
 from django_backwave.features.schedules.crontab import parse_rule
-from django_backwave.features.schedules.definition import Schedule
 from django_backwave.features.schedules.due_schedules import SchedulePoller
+from django_backwave.features.schedules.schedule import Schedule
 from django_backwave.features.schedules.store import enqueue as store
 from django_backwave.features.schedules.store import operate
 from tests.features.schedules.handlers import tick

@@ -11,7 +11,7 @@ from django.db import DataError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import Backoff, schedules
-from django_backwave.features.schedules.crontab import CronRule
+from django_backwave.features.schedules.crontab import Cron
 from django_backwave.models import Job, Schedule
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import enqueue
@@ -238,7 +238,7 @@ def test_an_idle_look_is_one_statement_and_asks_no_rule(django_assert_num_querie
         worker = keeper()
         if paused:
             schedules.pause("tick")
-        with django_assert_num_queries(1), mock.patch.object(CronRule, "after", side_effect=AssertionError):
+        with django_assert_num_queries(1), mock.patch.object(Cron, "after", side_effect=AssertionError):
             assert worker.poll().next_due_in > 0
 
 

@@ -53,7 +53,7 @@ def test_a_schedule_is_tried_again_and_has_not_failed(conflict, clock):
     clock.advance(HOUR)
 
     with refusing_one_commit(conflict):
-        assert not worker.look().failures
+        assert not worker.poll().failures
     assert made() == []
 
     clock.advance(5 * SECOND)

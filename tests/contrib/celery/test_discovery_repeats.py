@@ -2,14 +2,11 @@
 
 import pytest
 
-pytest.importorskip("celery")
-
 from django_backwave.client import discovery, registry
-from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
 
 
 @pytest.mark.usefixtures("tasks")
-def test_a_second_discovery_keeps_the_registered_job() -> None:
+def test_a_second_discovery_keeps_the_registered_job():
     before = registry.resolve("note")
 
     discovery.discover()
