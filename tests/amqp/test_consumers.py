@@ -44,7 +44,7 @@ def stop(process, rabbit):
 
 
 def test_messages_sent_twice_have_one_effect_through_kills(rabbit):
-    count, kills = (1500, 12) if FULL else (200, 2)
+    count, kills = (1500, 12) if FULL else (200, 1)
     with consumer("--declare"):  # RabbitMQ 4 would drop messages of a plain quorum queue at the 21st kill
         pass
     rabbit.put("payments", [payment(number) for number in range(count) for _ in range(2)])
@@ -309,7 +309,11 @@ def test_the_server_probes_a_consumer_so_that_a_vanished_one_loses_its_locks(rab
 
 
 @pytest.mark.only_on("postgres")
-@pytest.mark.parametrize("options", [{}, {"options": "-c lock_timeout=100"}], ids=["waits", "retries"])
+@pytest.mark.parametrize(
+    "options",
+    [{}, pytest.param({"options": "-c lock_timeout=100"}, marks=pytest.mark.extra)],
+    ids=["waits", "retries"],
+)
 def test_a_consumer_that_another_blocks_is_reported_and_the_slow_one_finishes(rabbit, tmp_path, options):
     rabbit.declare("payments", **QUORUM)
     rabbit.put("payments", [payment(0, hold=str(tmp_path))])

@@ -38,6 +38,7 @@ def kill_at(point, times, *arguments):
 
 
 @pytest.mark.only_on("postgres")
+@pytest.mark.extra
 def test_killed_workers_send_every_committed_message_and_no_other(rabbit):
     rabbit.declare("orders")
     committed, kills = {}, 10 if FULL else 2
@@ -108,6 +109,7 @@ def test_an_unbound_key_and_a_missing_exchange_are_reported_and_no_others(rabbit
 
 
 @pytest.mark.only_on("postgres")
+@pytest.mark.extra
 def test_while_the_broker_is_stopped_requests_and_other_jobs_go_on(rabbit, tmp_path):
     rabbit.declare("orders", **{"x-queue-type": "quorum"})
     ids = []

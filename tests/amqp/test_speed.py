@@ -14,7 +14,7 @@ from tests.amqp.support import FULL, WITH_BROKER, consumer, payment, run
 from tests.app.models import Entry
 from tests.processes import wait_until
 
-pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres")]
+pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres"), pytest.mark.extra]
 
 ROUNDS = 5 if FULL else 1
 BODY = {"order": 123_456, "item": "lamp", "quantity": 2, "email": "ada@example.com"}

@@ -18,7 +18,7 @@ from django_backwave.testing import run_jobs
 from tests.admin.conftest import staff, url
 from tests.features.schedules.support import HOUR, declare, keeper, live
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
 
 @pytest.fixture

@@ -84,6 +84,7 @@ def test_a_result_backend_that_is_away_does_not_fail_the_revoke(tasks, caplog):
 @pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
+@pytest.mark.extra_on("sqlite", "mysql")
 def test_another_worker_reports_a_revoke_that_came_right_after_the_kill(tasks):
     with worker("-c", "1") as process:
         sent = tasks.sleeps.delay("once")

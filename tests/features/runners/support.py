@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
+
+import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt
@@ -16,6 +19,14 @@ APART = "tests.features.runners.handlers"
 
 #: How the runners of the present test start; `conftest.py` sets it.
 START = {}
+
+
+def mostly(way: str) -> pytest.MarkDecorator:
+    """Mark a test that depends little on how runners start: the other way is left to `make test-extra`."""
+    other = pytest.param("fresh" if way == "fork" else "fork", marks=pytest.mark.extra)
+    return pytest.mark.parametrize(
+        "start", [way, other] if sys.platform == "linux" else ["fresh"], indirect=True
+    )
 
 
 def environment(folder: Path, **more: str) -> dict[str, str]:

@@ -18,7 +18,7 @@ from django_backwave.features.runners import batch_permits
 from django_backwave.models import Tag
 from tests.app.models import Entry
 from tests.factories import ready
-from tests.features.runners.support import APART, attempt, output, worker
+from tests.features.runners.support import APART, attempt, mostly, output, worker
 from tests.processes import journal, wait_until
 from tests.worker.support import outcomes, read, wait_for_state
 
@@ -111,6 +111,7 @@ def test_each_job_of_a_batch_has_its_own_outcome(tmp_path):
 
 
 @once
+@mostly("fork")
 def test_a_batch_ends_before_a_job_that_needs_the_worker(tmp_path):
     with bench(tmp_path) as given:
         jobs = given.batch(a="", b="", c={"handler": "in_thread"}, d="", e="x" * 20_000, f="", g="")
@@ -120,6 +121,7 @@ def test_a_batch_ends_before_a_job_that_needs_the_worker(tmp_path):
 
 
 @once
+@mostly("fork")
 def test_a_death_fails_only_the_job_that_runs(tmp_path):
     with bench(tmp_path) as given:
         a, b, c = given.batch(a="", b="die", c="")
@@ -132,6 +134,7 @@ def test_a_death_fails_only_the_job_that_runs(tmp_path):
 
 
 @once
+@mostly("fork")
 def test_a_follower_whose_permit_died_with_the_runner_is_handed_back(tmp_path):
     with bench(tmp_path) as given:
         a, b, c = given.batch(a="die with the next permit", b="", c="")
@@ -144,6 +147,7 @@ def test_a_follower_whose_permit_died_with_the_runner_is_handed_back(tmp_path):
 
 
 @once
+@mostly("fork")
 def test_a_time_out_and_a_cancel_hit_only_their_own_job(tmp_path):
     with bench(tmp_path, BACKWAVE_TEST_BATCH_WITHIN="0.2", BACKWAVE_TEST_KILL_AFTER="0.3") as given:
         a, b, c, d, e, f = given.batch(
@@ -162,6 +166,7 @@ def test_a_time_out_and_a_cancel_hit_only_their_own_job(tmp_path):
 
 
 @once
+@mostly("fork")
 def test_a_slot_with_nothing_to_do_takes_the_followers_of_a_slow_job(tmp_path):
     with bench(tmp_path, slots=2) as given:
         given.hold("one")
@@ -178,6 +183,7 @@ def test_a_slot_with_nothing_to_do_takes_the_followers_of_a_slow_job(tmp_path):
 
 @once
 @pytest.mark.parametrize("why", ["stop", "pause"])
+@mostly("fork")
 def test_followers_are_handed_back(tmp_path, why):
     with bench(tmp_path, BACKWAVE_TEST_ANNOUNCE_EVERY="0.2") as given:
         a, b, *followers = given.batch(a="", b="wait", c="", d="")
@@ -196,6 +202,7 @@ def test_followers_are_handed_back(tmp_path, why):
 
 
 @once
+@pytest.mark.parametrize("start", ["fresh"], indirect=True)  # it starts no runner
 def test_each_permit_is_either_taken_or_taken_back():
     with socket.socket() as channel, closing(batch_permits.JobStartPermits(channel)) as given:
         for _ in range(200):

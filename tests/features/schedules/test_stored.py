@@ -91,11 +91,13 @@ def test_racing_puts_store_one():
         (tick.using(priority=3), "changed priority"),
     ],
 )
+@pytest.mark.extra_on("postgres", "mysql")
 def test_only_registered_jobs_can_be_stored(task, said):
     with pytest.raises(InvalidSchedule, match=said):
         put(task=task)
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_the_packages_own_jobs_cannot_be_stored():
     with mock.patch.object(tick.func, "__module__", "django_backwave.x"), pytest.raises(InvalidSchedule):
         put()
@@ -123,6 +125,7 @@ def test_arguments_that_no_longer_fit_make_an_unroutable_job(clock):
 
 
 @pytest.mark.parametrize("define", [ticking, put])
+@pytest.mark.extra_on("mysql")
 def test_an_override_outlasts_a_deploy_and_nothing_is_made_up_across_it(clock, define):
     define("0 * * * *", catch_up=9)
     old = keeper()
@@ -181,6 +184,7 @@ def test_upcoming_gives_local_times():
         schedules.upcoming("@daily", count=10**9)
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_run_schedules_runs_only_the_named_ones(clock):
     declare(daily, "0 12 * * *", occurrence="day:%F")
     ticking()
@@ -192,6 +196,7 @@ def test_run_schedules_runs_only_the_named_ones(clock):
     assert (Job.objects.count(), clock.now) == (3, NOW + 3 * DAY)
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_run_schedules_can_run_the_jobs_on_the_way():
     put(overlap=False)
 
@@ -202,6 +207,7 @@ def test_run_schedules_can_run_the_jobs_on_the_way():
     assert len(run_schedules("tick", until=5 * HOUR)) == 1
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_run_schedules_raises_what_a_worker_would_log():
     with pytest.raises(InvalidArguments, match="LookupError"):
         run_schedules(declare(unkeyable, "@hourly"), until=DAY)

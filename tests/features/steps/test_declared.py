@@ -20,7 +20,7 @@ from tests.features.steps.support import DAY, WORDS, book, booked, flow
 from tests.processes import wait_until
 from tests.store.races import somebody_waits
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 class Declined(ValueError):

@@ -36,6 +36,7 @@ def approval(context):
     ],
     ids=["result", "handle", "pasted", "id", "row"],
 )
+@pytest.mark.extra_on("mysql")
 def test_an_event_goes_to_a_result_a_handle_or_an_id(plain, target):
     plain.start(approval)
 
@@ -45,6 +46,7 @@ def test_an_event_goes_to_a_result_a_handle_or_an_id(plain, target):
     assert plain.end == ("succeeded", {"by": 7})
 
 
+@pytest.mark.extra_on("mysql")
 def test_a_coroutine_sends_one_too(plain):
     plain.start(approval, key="order:7")
 
@@ -54,6 +56,7 @@ def test_a_coroutine_sends_one_too(plain):
     assert plain.end == ("succeeded", None)
 
 
+@pytest.mark.extra_on("mysql")
 def test_events_are_received_once_and_oldest_first(scene):
     def code(context):
         context.sleep("pause", 60)
@@ -73,6 +76,7 @@ def test_events_are_received_once_and_oldest_first(scene):
     assert list(Event.objects.values_list("name", flat=True)) == ["ship", "ship"]
 
 
+@pytest.mark.extra_on("mysql")
 def test_a_time_out_is_recorded_so_that_a_late_event_changes_nothing(scene):
     def code(context):
         try:
@@ -97,6 +101,7 @@ def test_a_late_event_wins_if_no_worker_has_looked(scene, clock):
     assert scene.end == ("succeeded", "late")
 
 
+@pytest.mark.extra_on("mysql")
 def test_an_ended_job_keeps_its_event_for_a_requeue(scene):
     scene.start(approval, until=DAY)
     assert scene.end == ("dead-lettered", "StepTimeout: no event 'approved' came in time (step 'approved')")
@@ -114,6 +119,7 @@ def other(context):
     pass
 
 
+@pytest.mark.extra_on("mysql")
 def test_a_missing_job_is_no_error_but_is_logged(plain, caplog):
     plain.start(approval, key="order:7")
 
@@ -139,6 +145,7 @@ def test_a_key_reaches_the_generation_that_is_unfinished(plain):
     assert list(Job.objects.order_by("generation").values_list("output", flat=True)) == [1, 2]
 
 
+@pytest.mark.extra_on("mysql")
 def test_a_job_that_this_process_does_not_define_takes_any_word():
     assert send_event(ready(name="elsewhere.fulfil"), "anything")
 

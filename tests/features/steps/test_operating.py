@@ -41,6 +41,7 @@ def test_a_requeue_tries_the_failed_step_again_and_no_earlier_one(scene):
 
 
 @pytest.mark.parametrize("refund", [None, Snooze(60), SystemExit(1)], ids=["done", "polling", "cut off"])
+@pytest.mark.extra_on("postgres", "mysql")
 def test_a_requeue_keeps_a_failure_that_a_step_has_followed(scene, refund):
     def code(context):
         try:
@@ -57,6 +58,7 @@ def test_a_requeue_keeps_a_failure_that_a_step_has_followed(scene, refund):
     assert (scene.calls["ship"], scene.marks()[0]) == (1, ("/ship", "failed"))
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_a_requeue_gives_a_receive_its_time_again_also_after_a_step_was_added_before_it(scene):
     scene.start(receiver)
     scene.deploy(lambda context: [context.step("mail", int), receiver(context)])
@@ -70,6 +72,7 @@ def test_a_requeue_gives_a_receive_its_time_again_also_after_a_step_was_added_be
     assert (scene.end[0], scene.row.due_at) == ("ready", NOW + 2 * DAY)
 
 
+@pytest.mark.extra_on("mysql")
 def test_a_cancel_stops_a_waiting_job_at_once_and_a_requeue_goes_on_from_there(scene):
     def code(context):
         context.step("charge", scene.does("charge"))
@@ -88,6 +91,7 @@ def test_a_cancel_stops_a_waiting_job_at_once_and_a_requeue_goes_on_from_there(s
 
 
 @pytest.mark.parametrize(("stop", "outcome"), [("cancel", "cancelled"), ("timeout", "timed_out")])
+@pytest.mark.extra_on("postgres", "mysql")
 def test_no_step_starts_after_a_request_to_stop(plain, clock, stop, outcome):
     def slow():
         if stop == "cancel":
@@ -124,6 +128,7 @@ def test_a_reschedule_puts_a_time_out_off_and_never_brings_it_forward(scene):
     assert scene.marks() == [("/approved", "open")]
 
 
+@pytest.mark.extra_on("mysql")
 def test_run_now_wakes_many_sleepers(plain):
     plain.deploy(sleeper)
     ids = [each.id for each in enqueue_many(flow, [((), {})] * 30)]
@@ -134,6 +139,7 @@ def test_run_now_wakes_many_sleepers(plain):
     assert [each.outcome for each in plain.run()] == ["succeeded"] * 30
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_run_again_starts_afresh_with_new_keys(scene):
     keys = []
     scene.start(
@@ -146,6 +152,7 @@ def test_run_again_starts_afresh_with_new_keys(scene):
     assert len(set(keys)) == 2
 
 
+@pytest.mark.extra_on("mysql")
 def test_a_waiting_job_keeps_its_key_and_its_children(scene):
     scene.start(sleeper, key="k", unique_for="unfinished")
     child = flow.using(after=scene.result).enqueue()
@@ -184,6 +191,7 @@ def test_a_waiting_job_frees_its_place_and_is_woken_in_its_lane(clock):
         ),
     ],
 )
+@pytest.mark.extra_on("postgres", "mysql")
 def test_why_names_the_wait(plain, code, said, values):
     plain.start(code)
 
@@ -193,6 +201,7 @@ def test_why_names_the_wait(plain, code, said, values):
     assert reason.values == values | {"seconds": 86400}
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_why_asks_for_no_event_that_has_come(plain, django_capture_on_commit_callbacks):
     plain.start(receiver)
     with django_capture_on_commit_callbacks(execute=True):
@@ -219,6 +228,7 @@ def story(scene):
     send_event(scene.result, "mail", "secret mail" + "x" * 300)
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_the_page_shows_a_timeline_and_its_results_only_to_who_may_see_them(plain, superuser):
     story(plain)
 
@@ -237,6 +247,7 @@ def test_the_page_shows_a_timeline_and_its_results_only_to_who_may_see_them(plai
     assert "waits in the step approved" in superuser.get(reverse("admin:django_backwave_job_changelist")).text
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_the_suffix_of_a_wait_is_shown_only_to_who_may_see_payloads(plain, superuser):
     plain.start(lambda context: context.sleep("pause:ana@example.com", DAY))
     pages = reverse("admin:django_backwave_job_changelist"), address("change", plain)
@@ -252,6 +263,7 @@ def send(browser, scene, **form):
     return [str(each) for each in get_messages(response.wsgi_request)][-1]
 
 
+@pytest.mark.extra_on("mysql")
 def test_an_operator_sends_the_event_once(plain, superuser):
     story(plain)
     assert "Send event" in superuser.get(address("change", plain)).text
@@ -267,6 +279,7 @@ def test_an_operator_sends_the_event_once(plain, superuser):
     assert list(Action.objects.values_list("verb", "result")) == [("send_event", "approved")]
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_sending_needs_the_permission_to_operate(plain):
     plain.start(receiver)
 

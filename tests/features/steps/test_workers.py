@@ -37,7 +37,7 @@ pytestmark = [
 KINDS = ["ledger_in_thread", "ledger_in_coroutine", "ledger_in_process"]
 
 
-@pytest.mark.parametrize("handler", KINDS[1:])
+@pytest.mark.parametrize("handler", [pytest.param(KINDS[1], marks=pytest.mark.extra), KINDS[2]])
 def test_four_crashes_repeat_no_finished_step_and_no_atomic_write(tmp_path, handler):
     crash_at_each_place(tmp_path, handler)
 
@@ -48,8 +48,8 @@ def test_four_crashes_repeat_no_finished_step_and_no_atomic_write(tmp_path, hand
     [
         "charge",
         pytest.param("in-atomic", marks=pytest.mark.only_on("postgres", "mysql")),
-        "after-commit",
-        "between",
+        pytest.param("after-commit", marks=pytest.mark.extra),
+        pytest.param("between", marks=pytest.mark.extra),
     ],
 )
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_at_sigterm_a_handler_finishes_its_step_and_leaves_before_the_next(tmp_p
         pytest.param(close_in_thread, False, [], "abandoned", id="alone"),
         pytest.param(close_in_thread, True, [], "released", id="obedient"),
         pytest.param(close_in_process, False, [], "released", id="killed runner"),
-        pytest.param(close_in_process, True, [], "released", id="obedient runner"),
+        pytest.param(close_in_process, True, [], "released", id="obedient runner", marks=pytest.mark.extra),
         pytest.param(close_in_coroutine, True, [], "released", id="cancelled coroutine"),
     ],
 )
@@ -155,7 +155,7 @@ def test_an_event_is_received_whenever_it_comes(tmp_path, when):
     assert (Event.objects.count(), read(job).attempt) == (0, 1 if when == "before" else 2)
 
 
-@pytest.mark.parametrize("count", [60, pytest.param(500, marks=pytest.mark.extra)])
+@pytest.mark.parametrize("count", [30, pytest.param(500, marks=pytest.mark.extra)])
 def test_events_race_the_start_of_a_wait_and_its_deadline(count):
     random, sent = Random(count), {}
     with worker(), worker():
@@ -257,7 +257,11 @@ def test_in_repeatable_read_a_write_to_the_jobs_row_does_not_repeat_a_step(tmp_p
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(
     "options",
-    [{"server_side_binding": True}, {"cursor_factory": "psycopg.Cursor"}, {"pool": True}],
+    [
+        {"server_side_binding": True},
+        pytest.param({"cursor_factory": "psycopg.Cursor"}, marks=pytest.mark.extra),
+        {"pool": True},
+    ],
     ids=["binding", "cursor", "pool"],
 )
 def test_steps_work_with_other_options_of_the_connection(tmp_path, options):
