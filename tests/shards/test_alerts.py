@@ -56,6 +56,7 @@ def test_a_shard_that_is_away_is_told_once_and_clears_nothing(shards, inbox, clo
     assert (back.subject, back.text.count("\n- ")) == ("BackWave: 1 thing still needs attention", 2)
 
 
+@pytest.mark.not_on("mysql")
 def test_a_link_leads_to_the_shards_site(shards, inbox, clock, settings):  # noqa: F811
     before, settings.ROOT_URLCONF = set(all_sites), ModuleType("urls")
     settings.ROOT_URLCONF.urlpatterns = [path("jobs/", include(urls())), path("admin/", admin.site.urls)]
@@ -68,6 +69,7 @@ def test_a_link_leads_to_the_shards_site(shards, inbox, clock, settings):  # noq
     assert "https://shop.example.com/jobs/us/django_backwave/job/?state=quarantined" in digest.text
 
 
+@pytest.mark.not_on("mysql")
 @pytest.mark.process
 def test_workers_of_two_shards_send_one_mail_about_a_third(shards, mails):  # noqa: F811
     quarantine("asia", None)

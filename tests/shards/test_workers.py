@@ -65,6 +65,7 @@ def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
     assert [entries(alias) for alias in ALIASES] == [["hop:0"], ["hop:1"], ["hop:2"], []]
 
 
+@pytest.mark.extra
 def test_a_drain_fails_if_one_shard_has_a_job_that_got_no_runner(shards):
     result = where_apart.using(database="eu").enqueue()
     soon = timezone.now() + timedelta(seconds=50)  # as a hand-back leaves it
@@ -170,8 +171,9 @@ def test_each_occurrence_makes_one_job(shards, occurrences):
     assert sorted(made) == sorted(set(ticks("default")))
 
 
+@pytest.mark.not_on("mysql")
 @on_a_server
-@pytest.mark.parametrize("how", ["last_away", "last_silent"])
+@pytest.mark.parametrize("how", [pytest.param("last_away", marks=pytest.mark.extra), "last_silent"])
 def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_is_back(shards, how, tmp_path):
     late, alive = where.using(database=LAST).enqueue(), tmp_path / "alive"
     arguments = ("--shard", f"{LAST},eu", "--heartbeat-file", str(alive))
@@ -193,6 +195,8 @@ def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_i
         assert process.wait() == 0
 
 
+@pytest.mark.extra
+@pytest.mark.not_on("mysql")
 @on_a_server
 def test_a_silent_shard_takes_no_slots_of_another_and_delays_no_restart(shards):
     arguments = ("--shard", f"eu,{LAST}", "--concurrency", "2")

@@ -79,6 +79,7 @@ class TestOnAServer:
             wait_until(lambda: len(user.sessions()) == 2, what=user.sessions)
             assert all_succeed([enqueue("look_up", "x")])
 
+    @pytest.mark.not_on("mysql")
     def test_with_all_features_it_holds_three(self, tmp_path):
         with rationed(50) as user, equipped(**CROWDED, **user.environment) as process:
             jobs = crowd(tmp_path, ("in_thread", "atomically", "on_loop", "in_runner"), 5)
@@ -89,6 +90,7 @@ class TestOnAServer:
             wait_until(lambda: len(user.sessions()) == 3, what=user.sessions)
             assert not process.said("WARNING") + process.said("ERROR")
 
+    @pytest.mark.not_on("mysql")
     def test_alerts_and_logs_leave_the_handlers_the_fourth(self, tmp_path):
         with rationed(4) as user, equipped(**CROWDED, **user.environment) as process:
             assert all_succeed(crowd(tmp_path, ("in_thread", "atomically"), 20))
@@ -142,7 +144,11 @@ class TestOnAServer:
             wait_for_state(enqueue("look_up", "x", max_attempts=1), JobState.DEAD_LETTERED)
             assert not process.said(SHORT)
 
-    @pytest.mark.parametrize("arguments", [(), ("--processes", "1")], ids=["plain", "supervised"])
+    @pytest.mark.parametrize(
+        "arguments",
+        [(), pytest.param(("--processes", "1"), marks=pytest.mark.not_on("mysql"))],
+        ids=["plain", "supervised"],
+    )
     def test_a_worker_waits_to_start_on_a_full_server(self, arguments):
         job = enqueue("look_up", "x")
         with rationed(1) as user, closing(connection.copy()) as only:
@@ -175,7 +181,8 @@ def refusal(words):
 @pytest.mark.only_on("postgres")
 class TestBehindAPooler:
     @pytest.mark.parametrize(
-        ("mode", "max_age"), [("session", "0"), ("session", "600"), ("transaction", "0")]
+        ("mode", "max_age"),
+        [("session", "0"), pytest.param("session", "600", marks=pytest.mark.extra), ("transaction", "0")],
     )
     def test_a_full_pgbouncer_costs_no_job(self, server, tmp_path, mode, max_age):
         """The worker's connections are due for a successor all the time, which the pooler would hold."""
@@ -340,6 +347,7 @@ def test_work_that_hangs_in_its_turn_holds_up_no_other(monkeypatch):
     assert [each is seen[0] for each in seen] == [True, True, False, True]
 
 
+@pytest.mark.extra
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres")

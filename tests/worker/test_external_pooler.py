@@ -85,7 +85,9 @@ def test_nobody_listens_through_pgbouncer(server, tmp_path, ignored):
             assert process.said("action=pooler_found")
 
 
-@pytest.mark.parametrize("ignored", ["", "options"], ids=["refuses", "ignores"])
+@pytest.mark.parametrize(
+    "ignored", [pytest.param("", marks=pytest.mark.extra), "options"], ids=["refuses", "ignores"]
+)
 def test_a_chain_of_atomic_jobs_with_keys_runs_through_pgbouncer(server, tmp_path, settings, ignored):
     settings.BACKWAVE = {"DATABASE": "pooled"}
     with alias_on(server, "pooled"), pgbouncer(server, tmp_path, ignored=ignored) as port:

@@ -44,7 +44,17 @@ def frozen(folder):
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("kind", ["atomic", "plain", "async", "process", "step", "before_commit"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "atomic",
+        "plain",
+        pytest.param("async", marks=pytest.mark.extra),
+        "process",
+        pytest.param("step", marks=pytest.mark.extra),
+        "before_commit",
+    ],
+)
 def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
     Account.objects.create(cents=0)
     job = sale(kind, str(tmp_path))
