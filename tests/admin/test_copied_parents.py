@@ -12,7 +12,7 @@ from django_backwave.testing import run_jobs
 from tests.admin.conftest import url
 from tests.admin.test_enqueue import send
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
 declined = []
 
@@ -106,10 +106,18 @@ class TestAPrunedParent:
 
 
 @pytest.mark.parametrize(
-    ("end", "if_failed"),
-    [("cancel", "wait"), ("discard", "wait"), ("dead letter", "cancel"), ("cancel", "run_anyway")],
+    ("end", "if_failed", "is_pruned"),
+    [
+        ("cancel", "wait", False),
+        ("cancel", "wait", True),
+        ("discard", "wait", False),
+        ("dead letter", "cancel", False),
+        ("cancel", "run_anyway", True),
+        pytest.param("discard", "wait", True, marks=pytest.mark.extra),
+        pytest.param("dead letter", "cancel", True, marks=pytest.mark.extra),
+        pytest.param("cancel", "run_anyway", False, marks=pytest.mark.extra),
+    ],
 )
-@pytest.mark.parametrize("is_pruned", [False, True])
 def test_a_parent_that_has_not_succeeded_does_not_cancel_the_copy(copy, end, if_failed, is_pruned):
     declined.append(1)
     parent = charge.enqueue(1)

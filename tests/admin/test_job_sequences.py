@@ -10,7 +10,7 @@ from tests.admin.conftest import url
 from tests.monitoring.support import PAGE
 from tests.store.sequences.support import fates, plain, states
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def link(page, text):

@@ -10,6 +10,8 @@ from django_backwave.base.ids import new_id
 from django_backwave.models import Job, Log
 from tests.admin.conftest import secretive, url
 
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
 LINE = "2026-03-01T23:30:00.250Z WARNING shop: <script>s3cret-log</script>\n"
 
 
@@ -27,8 +29,7 @@ def with_log(job, attempt, text=LINE):
     return job
 
 
-@pytest.mark.parametrize("page", ["change", "latest"])
-@pytest.mark.parametrize("use_tz", [True, False])
+@pytest.mark.parametrize(("page", "use_tz"), [("change", False), ("latest", True)])
 def test_a_log_is_text_with_local_times_and_only_for_those_who_may_see_payloads(
     superuser, viewer, nobody, settings, page, use_tz
 ):

@@ -102,9 +102,19 @@ QUERIES = {
 }
 
 
-@pytest.mark.parametrize("query", QUERIES)
+#: The plain run walks each list once: these with a window that ends pages early, the others with a wide one.
+NARROW = {"?state=ready&name=receipt", "?state=cancelled&queue=mail", "?name=job_1"}
+
+
 @pytest.mark.parametrize(
-    "window", [50_000, pytest.param(8, marks=pytest.mark.slow), pytest.param(5, marks=pytest.mark.extra)]
+    ("query", "window"),
+    [
+        pytest.param(
+            query, window, marks=() if window == (8 if query in NARROW else 50_000) else pytest.mark.extra
+        )
+        for query in QUERIES
+        for window in (50_000, 8, 5)
+    ],
 )
 def test_every_row_once_there_and_back(superuser, crowd, monkeypatch, query, window):
     """Whether or not the window ends a page early, no row is missed, and none comes twice."""
@@ -134,7 +144,14 @@ class Urgent(SimpleListFilter):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("query", ["", "&state=ready", "&queue=mail", "&state=ready&name=send"])
+@pytest.mark.parametrize(
+    "query",
+    [
+        "&queue=mail",
+        "&state=ready&name=send",
+        *(pytest.param(each, marks=pytest.mark.extra) for each in ("", "&state=ready")),
+    ],
+)
 def test_a_filter_of_the_project_s_own(superuser, crowd, monkeypatch, query):
     monkeypatch.setattr(JobAdmin, "list_filter", (*JobAdmin.list_filter, Urgent))
 

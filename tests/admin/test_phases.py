@@ -14,7 +14,12 @@ from django_backwave.monitoring.reads import job_list
 from tests.admin.conftest import url
 from tests.factories import after, claimed, ready, report, row, send
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 JOBS = url("job", "changelist")
 FAILED = Failed(ErrorInfo(class_path="shop.OutOfStock", message="", traceback=""))

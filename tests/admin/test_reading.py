@@ -4,6 +4,7 @@ import re
 import traceback
 from datetime import timedelta
 
+import pytest
 from django.db import OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
@@ -15,6 +16,8 @@ from django_backwave.admin.jobs.tracebacks import shorten_traceback
 from django_backwave.models import Job, Key
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import url
+
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
 
 @job(max_attempts=1)
@@ -111,6 +114,7 @@ def test_the_menu_begins_with_the_overview_and_has_only_the_features_in_use(supe
     assert "By key" in filters()
 
 
+@pytest.mark.extra_on("mysql")
 def test_the_menu_is_whole_if_the_tables_cannot_be_read(superuser, monkeypatch):
     def locked(*_):
         raise OperationalError("database is locked")

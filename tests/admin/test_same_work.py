@@ -16,7 +16,7 @@ from tests.admin.test_enqueue import send
 from tests.store.latches.handlers import doomed, joined, step
 from tests.store.latches.support import many
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
 WAYS = {
     "requeue": lambda client, job_id: operations.requeue([job_id]),

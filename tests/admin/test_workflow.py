@@ -15,7 +15,12 @@ from tests.admin.conftest import url
 from tests.monitoring.support import text_of
 from tests.store.latches.support import many, one
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 
 @pytest.fixture(autouse=True)

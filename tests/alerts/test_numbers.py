@@ -16,7 +16,7 @@ from tests.monitoring.support import counted, dead
 from tests.monitoring.why.support import serve
 from tests.store.latches.support import FATAL, finish, many, one, sweep
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
 
 
 def chain(parent, length):

@@ -36,7 +36,9 @@ def many(task, count):
     enqueue_many(task, [((), {})] * count)
 
 
-def test_a_healthy_week_sends_nothing(shop, admin_client):
+# The reminder comes back on the fourth day. The later days repeat the second.
+@pytest.mark.parametrize("days", [4, pytest.param(7, marks=pytest.mark.extra)])
+def test_a_healthy_week_sends_nothing(shop, admin_client, days):
     def look(real=shop.look):
         real()
         # A look stores all that the overview would show, also what is too brief for a digest.
@@ -44,7 +46,7 @@ def test_a_healthy_week_sends_nothing(shop, admin_client):
 
     shop.look, live = look, shop.live
     jobs.reminder.enqueue()
-    for day in range(7):
+    for day in range(days):
         # To save time, a step stands for several jobs of the batch.
         step = 20 if day else 2
         many(jobs.letter, 120 // step), many(jobs.call, 10)
@@ -70,7 +72,7 @@ def test_a_healthy_week_sends_nothing(shop, admin_client):
     assert set(Job.objects.exclude(name=jobs.sync.job_name).values_list("state", flat=True)) == {
         JobState.SUCCEEDED
     }
-    assert (shop.minute, Job.objects.filter(attempt=2).count()) == (7 * 24 * 60, 7 * 12 + 1)
+    assert (shop.minute, Job.objects.filter(attempt=2).count()) == (days * 24 * 60, days * 12 + 1)
 
 
 @contextmanager

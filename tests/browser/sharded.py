@@ -1,4 +1,4 @@
-"""The shop's settings with shards, in the theme that SHOP_THEME names, if any."""
+"""The shop's settings with SHOP_SHARDS shards, in the theme that SHOP_THEME names, if any."""
 
 import os
 
@@ -9,7 +9,9 @@ if os.environ.get("SHOP_THEME"):
     from tests.browser.themed import *  # noqa: F403
 
 # The pages can't tell that these are one database. The last has no tables.
-DATABASES |= {f"shard{number}": dict(DATABASES["default"]) for number in range(1, 50)}
+DATABASES |= {
+    f"shard{number}": dict(DATABASES["default"]) for number in range(1, int(os.environ["SHOP_SHARDS"]))
+}
 DATABASES["empty"] = DATABASES["default"] | {"NAME": ":memory:"}
 BACKWAVE |= {"SHARDS": [alias for alias in DATABASES if alias != "default"]}
 SILENCED_SYSTEM_CHECKS = ["django_backwave.E015"]  # which notices just that

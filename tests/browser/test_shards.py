@@ -1,7 +1,8 @@
-"""An operator's way between the sites of 50 shards."""
+"""An operator's way between the sites of the shards."""
 
 import pytest
 
+from django_backwave.admin.common.databases import MAX_EXPANDED_LINKS
 from tests.browser import contrast
 from tests.browser.test_shop import open_in_admin
 
@@ -9,11 +10,19 @@ pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
 @pytest.mark.parametrize(
-    "theme", ["", *(pytest.param(each, marks=pytest.mark.extra) for each in ("unfold", "jazzmin"))]
+    ("theme", "shards"),
+    [
+        ("", MAX_EXPANDED_LINKS),  # with the main admin, the fewest whose links are folded away
+        pytest.param("unfold", MAX_EXPANDED_LINKS, marks=pytest.mark.extra),
+        pytest.param("jazzmin", MAX_EXPANDED_LINKS, marks=pytest.mark.extra),
+        pytest.param("", 50, marks=pytest.mark.extra),
+    ],
 )
-def test_from_the_main_admin_to_a_shard_and_out_again(browser, shop, theme):
+def test_from_the_main_admin_to_a_shard_and_out_again(browser, shop, theme, shards):
     open_in_admin(browser, shop, "")  # the login holds for every port
-    with shop.second_server(DJANGO_SETTINGS_MODULE="tests.browser.sharded", SHOP_THEME=theme) as url:
+    with shop.second_server(
+        DJANGO_SETTINGS_MODULE="tests.browser.sharded", SHOP_THEME=theme, SHOP_SHARDS=str(shards)
+    ) as url:
         browser.open(f"{url}admin/django_backwave/")
         browser.shoot(f"shards-{theme}-overview")
         browser.open(f"{url}admin/django_backwave/job/")

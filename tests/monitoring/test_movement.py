@@ -23,7 +23,12 @@ from tests.store.latches.support import end, one, sweep
 from tests.store.limits import handlers as limited
 from tests.store.limits import support as lanes
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 NAMES = ["step", "single", "push"]
 REPLACING = {"queue_name": "mail", "key": "s3cret", "on_conflict": "replace", "unique_for": "pending"}

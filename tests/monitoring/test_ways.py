@@ -704,7 +704,19 @@ def alarms(browser, about, **thresholds):
     return {tool for tool, is_red in zip(TOOLS, raised, strict=True) if is_red}, metrics, codes
 
 
-@pytest.mark.parametrize("name", WAYS)
+#: Left to `extra`: other rows have their rules and causes, and test_movement.py has what sets them apart.
+VARIANTS = {
+    "most slots hang",
+    "hung after some progress",
+    "running, with steps",
+    "hung after a step",
+    "replacement, due later",
+}
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.extra) if name in VARIANTS else name for name in WAYS]
+)
 def test_every_tool_says_what_it_should(name, superuser, clock, request):
     way, scene = WAYS[name], Scene(clock, request)
     about = way.make(scene)
