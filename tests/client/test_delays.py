@@ -45,6 +45,7 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("handler", [remind, remind_under_a_limit], ids=["plain", "limit"])
+@pytest.mark.extra_on("mysql")
 def test_it_counts_from_the_enqueue_and_not_from_using(clock, handler, way):
     later = handler.using(run_after=MINUTES)
     clock.advance(hours=1)

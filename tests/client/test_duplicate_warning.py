@@ -19,7 +19,11 @@ from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry, GiftVoucher, Voucher
 
-pytestmark = [pytest.mark.django_db(databases="__all__"), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db(databases="__all__"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 @job(key="sync:{shop_id}")

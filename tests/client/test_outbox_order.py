@@ -71,7 +71,15 @@ def ran(**options):
 # Keys.
 
 
-@pytest.mark.parametrize("window", ["pending", "unfinished", "forever", 3600])
+@pytest.mark.parametrize(
+    "window",
+    [
+        "pending",
+        pytest.param("unfinished", marks=pytest.mark.extra_on("postgres", "mysql")),
+        pytest.param("forever", marks=pytest.mark.extra_on("postgres", "mysql")),
+        pytest.param(3600, marks=pytest.mark.extra_on("postgres", "mysql")),
+    ],
+)
 def test_the_last_replacement_wins_in_any_order_of_arrival(window):
     for order in permutations(range(3)):
         results = [price.using(key=str(order), unique_for=window).enqueue(value) for value in range(3)]
@@ -83,7 +91,15 @@ def test_the_last_replacement_wins_in_any_order_of_arrival(window):
 
 
 @pytest.mark.parametrize("on_conflict", ["replace", "return"])
-@pytest.mark.parametrize("window", ["pending", "unfinished", "forever", 60])
+@pytest.mark.parametrize(
+    "window",
+    [
+        pytest.param("pending", marks=pytest.mark.extra_on("postgres", "mysql")),
+        "unfinished",
+        pytest.param("forever", marks=pytest.mark.extra_on("postgres", "mysql")),
+        60,
+    ],
+)
 def test_a_dead_delivery_that_is_requeued_does_not_run_after_a_later_one(clock, window, on_conflict):
     task = price.using(unique_for=window, on_conflict=on_conflict)
     first, _ = task.enqueue(1), task.enqueue(2)

@@ -109,6 +109,8 @@ def test_whatever_dies_and_when_every_job_comes_to_its_end(seed):
         sweep(now)
         for job in claim("default", 20, worker=WORKER, lease=LEASE, using="default", now=now):
             send(report(job, SUCCEEDED), now=now)
+        if not Job.objects.exclude(state__in=TERMINAL).exists():
+            break
 
     assert Job.objects.count() == len(jobs)
     assert {JobState(state) for state in Job.objects.values_list("state", flat=True)} <= TERMINAL

@@ -6,6 +6,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.store.claim.claim import scan
@@ -22,24 +23,35 @@ def take(limit=1):
     return claim("default", limit, worker=WORKER, lease=LEASE, using="default", now=NOW)
 
 
+def insert_copies(row, column, values):
+    """Have the database copy a row for each value of a column, which is much quicker than `bulk_create()`."""
+    fields = [field for field in row._meta.concrete_fields if not field.db_returning]
+    same = ", ".join(connection.ops.quote_name(field.column) for field in fields if field.column != column)
+    table, original = row._meta.db_table, row._meta.pk.get_db_prep_save(row.pk, connection)
+    with connection.cursor() as cursor:
+        for start in range(0, len(values), 500):  # SQLite's limit for a UNION
+            some = values[start : start + 500]
+            copies = " UNION ALL ".join(["SELECT %s AS fresh"] * len(some))
+            cursor.execute(
+                f"INSERT INTO {table} ({column}, {same})"  # noqa: S608
+                f" SELECT fresh, {same} FROM {table}, ({copies}) copies WHERE id = %s",
+                [*some, original],
+            )
+
+
 def crowd():
     """Fill the table with jobs that have ended, one attempt each."""
-    jobs = [
-        Job(
-            id=job.id, name=job.name, queue="default", payload={}, state=JobState.SUCCEEDED.value,
-            enqueued_at=after(-9), due_at=after(-9), finished_at=NOW, max_attempts=3, backoff_base=1,
-            backoff_cap=1, backoff_jitter=0, attempt=1,
-        )
-        for job in (new_job() for _ in range(HISTORY))
-    ]  # fmt: skip
-    Job.objects.bulk_create(jobs, batch_size=500)
-    Attempt.objects.bulk_create(
-        (
-            Attempt(job_id=job.pk, number=1, worker=WORKER, finished_at=NOW, outcome="succeeded")
-            for job in jobs
-        ),
-        batch_size=500,
-    )
+    like = new_job()
+    job = Job.objects.create(
+        id=like.id, name=like.name, queue="default", payload={}, state=JobState.SUCCEEDED.value,
+        enqueued_at=after(-9), due_at=after(-9), finished_at=NOW, max_attempts=3, backoff_base=1,
+        backoff_cap=1, backoff_jitter=0, attempt=1,
+    )  # fmt: skip
+    ids = [Job._meta.pk.get_db_prep_save(new_id(), connection) for _ in range(HISTORY - 1)]
+    attempt = Attempt.objects.create(job=job, number=1, worker=WORKER, finished_at=NOW, outcome="succeeded")
+    insert_copies(job, "id", ids)
+    insert_copies(attempt, "job_id", ids)
+    assert Job.objects.filter(state=JobState.SUCCEEDED, attempts__number=1).count() >= HISTORY
     gather_statistics()
 
 

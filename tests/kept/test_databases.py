@@ -30,6 +30,9 @@ STOPPED = {
     "0.5.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
 }
 
+#: SQLite takes every release. The servers leave these to `extra`, because their neighbours cover them.
+EXTRA_ON = {"0.2.0": ("postgres", "mysql"), "0.4.0": ("postgres", "mysql"), "0.5.0": ("mysql",)}
+
 #: The jobs that do not succeed in the end, by label.
 OTHER_ENDS = {
     "dead": JobState.DEAD_LETTERED,
@@ -67,7 +70,9 @@ def upgrade(release, file="database.jsonl"):
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("clock")
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    "release", [pytest.param(each, marks=pytest.mark.extra_on(*EXTRA_ON.get(each, ()))) for each in RELEASES]
+)
 def test_a_released_database_is_migrated_and_its_work_goes_on(release):
     upgrade(release)
 

@@ -55,6 +55,7 @@ def test_what_was_found_once_is_found_no_more(database: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.only_on("sqlite", "postgres")
+@pytest.mark.extra_on("postgres")
 def test_a_seed_replays_exactly(database: Any) -> None:
     """Two runs of one seed take the same steps at the same instants."""
     first, again = (run(Plan(5, database.name), database) for _ in range(2))

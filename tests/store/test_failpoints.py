@@ -18,6 +18,14 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 #: On PostgreSQL these are one statement each.
 PORTABLE = ("claim:", "settle:", "lane:")
 
+#: A death takes a process, and the database treats all deaths alike. The other points are `extra`.
+DEATHS = (
+    "complete: history written",
+    "key: generation noted",
+    "expire: rows written",
+    "unblock: children freed",
+)
+
 
 class Crash(Exception):
     pass
@@ -69,7 +77,13 @@ def test_an_exception_between_two_writes_takes_all_back(point):
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.extra_on("sqlite", "mysql")  # the quick tests break the same transactions on every database
-@pytest.mark.parametrize("point", failpoint.IN_TRANSACTION_POINTS)
+@pytest.mark.parametrize(
+    "point",
+    [
+        point if point in DEATHS else pytest.param(point, marks=pytest.mark.extra)
+        for point in failpoint.IN_TRANSACTION_POINTS
+    ],
+)
 def test_a_death_between_two_writes_takes_all_back(point):
     """G2, G5: as the kernel's memory killer brings it; the database is left to clean up by itself."""
     transaction, given = prepared(point)

@@ -82,6 +82,7 @@ def test_a_result_discards_its_job_and_no_reaction_follows():
 
 
 @pytest.mark.parametrize("note", ["x" * 501, "a\0", "\ud800", 7])
+@pytest.mark.extra_on("postgres", "mysql")
 def test_a_bad_note_changes_nothing(note):
     job = dead()
 
@@ -113,7 +114,14 @@ def test_children_fare_as_after_a_cancel():
         assert (found.code, "Requeue" in found.remedy) == ("after-dead", False)
 
 
-@pytest.mark.parametrize("where", [{"tag": TAG}, {"state": JobState.CANCELLED}, {"name": "step"}])
+@pytest.mark.parametrize(
+    "where",
+    [
+        {"tag": TAG},
+        pytest.param({"state": JobState.CANCELLED}, marks=pytest.mark.extra_on("postgres", "mysql")),
+        pytest.param({"name": "step"}, marks=pytest.mark.extra_on("postgres", "mysql")),
+    ],
+)
 def test_only_a_requeue_by_id_runs_it_again(where):
     """It is the child of one job that is requeued, and the parent of another."""
     first = dead(tags=[TAG])

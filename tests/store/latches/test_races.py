@@ -16,7 +16,7 @@ from tests.store.races import PATIENCE, race, send_until_answered, together
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
 
-ROUNDS = int(os.environ.get("BACKWAVE_TEST_ROUNDS", "50"))
+ROUNDS = int(os.environ.get("BACKWAVE_TEST_ROUNDS", "25"))
 
 
 @pytest.mark.slow

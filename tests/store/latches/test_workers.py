@@ -76,6 +76,7 @@ def test_many_children_of_one_parent():
 
 @pytest.mark.process
 @pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.extra
 def test_six_workers_end_many_parents_of_one_child():
     with ExitStack() as stack:
         for _ in range(6):

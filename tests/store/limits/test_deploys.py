@@ -17,7 +17,12 @@ from tests.store.latches.support import end, now
 from tests.store.limits.handlers import export, free, pull, push, resize, single
 from tests.store.limits.support import Hand, changed, many, start, tenants
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 
 def moved(task, name="moved"):

@@ -14,7 +14,12 @@ from tests.store.latches.support import end
 from tests.store.limits.handlers import both, export, free, push
 from tests.store.limits.support import many, start, tenants
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 
 @pytest.fixture

@@ -116,6 +116,7 @@ def test_three_places_stay_three_while_workers_are_killed_and_frozen():
 
 
 @servers
+@pytest.mark.extra
 def test_the_same_look_notices_workers_without_the_guard():
     def too_many():
         many(push, "abc")

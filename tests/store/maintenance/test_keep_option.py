@@ -131,11 +131,13 @@ def test_its_time_counts_in_place_of_the_setting(clock, settings, days, keep_don
 
 
 @pytest.mark.parametrize("value", [-1, True, "0", float("nan"), timedelta(days=-1), 1e30])
+@pytest.mark.not_on("postgres", "mysql")
 def test_a_wrong_time_is_refused(value):
     with pytest.raises(InvalidJob, match=r"keep of .*send must be from 0 to"):
         mail(keep=value)
 
 
+@pytest.mark.extra_on("mysql")
 def test_a_job_under_a_former_name_goes_too(clock):
     sent = mail(aliases=["kept_under_its_former_name"]).enqueue(SECRET)
     run_jobs()
@@ -215,6 +217,7 @@ def test_a_worker_does_not_take_it_for_a_lost_commit(clock):
         assert log.call_count == lines
 
 
+@pytest.mark.extra_on("mysql")
 def test_its_delivery_goes_from_the_outbox(clock, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
     task = mail()
@@ -234,6 +237,7 @@ def test_its_delivery_goes_from_the_outbox(clock, settings):
     assert (left("other"), tables_with(SECRET, "other")) == ({stays.id}, set())
 
 
+@pytest.mark.extra_on("mysql")
 def test_an_earlier_enqueue_from_an_outbox_brings_back_no_old_work(clock, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
     price = mail().using(key="price", on_conflict="replace", unique_for="pending")
@@ -267,6 +271,7 @@ def test_recent_jobs_go_at_once_from_a_long_history_and_older_ones_in_turn(clock
     assert left() == set(history[:-1]) - {history[4]}
 
 
+@pytest.mark.extra_on("mysql")
 def test_a_backlog_goes_slice_by_slice(clock, monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     for later in (60, 1):
@@ -289,6 +294,7 @@ def test_a_project_without_it_sends_no_statement_for_it(django_assert_num_querie
         )
 
 
+@pytest.mark.extra_on("mysql")
 def test_a_backlog_of_other_rows_does_not_repeat_the_search(clock):
     search, keeps = keep_option.KeepOptionPruner(), {"mail": 0.0}
     search.prune_next_batch(keeps, keep_done=None, using="default")
@@ -300,6 +306,7 @@ def test_a_backlog_of_other_rows_does_not_repeat_the_search(clock):
     assert not [each for each in queries if Job._meta.db_table in each["sql"]]
 
 
+@pytest.mark.extra_on("mysql")
 def test_the_command_counts_and_deletes_them(clock):
     def said(*arguments):
         call_command("backwave_prune", *arguments, stdout=(out := StringIO()))

@@ -104,14 +104,16 @@ def test_it_names_the_reader_gives_up_and_goes_on_later(settings):
         assert timeouts(OLD) == before
 
 
-def test_it_can_be_interrupted_after_any_statement():
+@pytest.mark.parametrize("every", [7, pytest.param(1, marks=pytest.mark.extra)])
+def test_it_can_be_interrupted_after_any_statement(every):
     sent = []
 
     def interrupt(execute, sql, *others):
         result = execute(sql, *others)
         if sql.startswith(("CREATE", "ALTER")) and sql not in sent:
             sent.append(sql)
-            raise KeyboardInterrupt
+            if len(sent) % every == 0:
+                raise KeyboardInterrupt
         return result
 
     def ends():

@@ -136,6 +136,7 @@ def test_it_finds_them_after_an_interrupted_upgrade(migrate_with):
         assert Job.objects.using(OLD).count() == 1
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_a_migration_that_must_run_before_ours_still_does(migrate_with):
     with database_at("zero"):
         migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5], earlier=BEFORE_OURS)
@@ -143,6 +144,7 @@ def test_a_migration_that_must_run_before_ours_still_does(migrate_with):
         assert Job.objects.using(OLD).count() == 1
 
 
+@pytest.mark.extra_on("postgres", "mysql")
 def test_faking_a_data_migration_neither_applies_nor_fakes_a_later_one_of_ours(migrate_with):
     with database_at("zero"):
         migrate_with(ENQUEUE, [LAST_OF_0_5], fake=True)

@@ -140,8 +140,15 @@ def test_sqlmigrate_shows_the_indexes(name):
 
 
 @pytest.mark.only_on("sqlite")
-@pytest.mark.parametrize("start", ["zero", "0016"])
-@pytest.mark.parametrize("dependency", ["__first__", "0009_unfinished_key_index"])
+@pytest.mark.parametrize(
+    ("dependency", "start"),
+    [
+        ("0009_unfinished_key_index", "zero"),
+        ("__first__", "0016"),
+        pytest.param("__first__", "zero", marks=pytest.mark.extra),
+        pytest.param("0009_unfinished_key_index", "0016", marks=pytest.mark.extra),
+    ],
+)
 def test_a_projects_migration_may_depend_on_an_old_name(project, dependency, start):
     project(dependency)
     with database_at(start):
@@ -191,7 +198,15 @@ def interrupted(after):
     return True
 
 
-@pytest.mark.parametrize("statement", ["CREATE TABLE .*_tag", "INDEX .backwave_key. ", "INSERT.*0004_"])
+@pytest.mark.parametrize(
+    "statement",
+    [
+        # Only MySQL keeps the tables of a migration that is interrupted.
+        pytest.param("CREATE TABLE .*_tag", marks=pytest.mark.extra_on("sqlite", "postgres")),
+        pytest.param("INDEX .backwave_key. ", marks=pytest.mark.extra_on("sqlite", "postgres")),
+        "INSERT.*0004_",
+    ],
+)
 def test_an_interrupted_installation_goes_on(statement):
     with database_at(NAMES[-1]):
         whole = schema()

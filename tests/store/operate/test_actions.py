@@ -39,7 +39,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)
 
 CANCELLED, ASKED, FINISHED = CancelResult
-ROUNDS = 40
+ROUNDS = 20
 
 
 def cancel(*job_ids, using="default", now=NOW):

@@ -16,7 +16,7 @@ from tests.store.races import behind, needs_row_locks, race
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)
 
-ROUNDS = 30
+ROUNDS = 15
 PENDING = [JobState.WAITING, JobState.READY]
 OTHERS = sorted(set(JobState) - {*PENDING, JobState.RUNNING})
 

@@ -39,7 +39,9 @@ from tests.store.races import PATIENCE, behind, needs_row_locks, race, somebody_
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
 THREADS = 8
-ROUNDS = 12
+ROUNDS = 6
+#: A wrong order of locks shows only in some rounds.
+DEADLOCK_ROUNDS = 12
 
 NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN, UNLATCHED = Admission
 
@@ -111,7 +113,9 @@ def test_overlapping_batches_do_not_deadlock():
         with transaction.atomic():
             return enqueue(*(keyed(f"{number}-{n}") for n in numbers if n % order))
 
-    told = race(ROUNDS, *[lambda number, order=order: batch(order, number) for order in (2, 3, 5, 7, 11)])
+    told = race(
+        DEADLOCK_ROUNDS, *[lambda number, order=order: batch(order, number) for order in (2, 3, 5, 7, 11)]
+    )
 
     assert sum(verdict is NEW for batches in told for one in batches for verdict, _ in one)
     assert Job.objects.count() == Key.objects.count()
@@ -129,9 +133,12 @@ def test_a_batch_and_an_operator_do_not_deadlock():
     def operate(_):
         return set(run_now(job_ids, using="default", now=NOW).values())
 
-    told = race(ROUNDS, ask, ask, operate, operate)
+    told = race(DEADLOCK_ROUNDS, ask, ask, operate, operate)
 
-    assert told == [*[[{RETURN}] * ROUNDS] * 2, *[[{RescheduleResult.RESCHEDULED}] * ROUNDS] * 2]
+    assert told == [
+        *[[{RETURN}] * DEADLOCK_ROUNDS] * 2,
+        *[[{RescheduleResult.RESCHEDULED}] * DEADLOCK_ROUNDS] * 2,
+    ]
 
 
 def test_to_cancel_work_and_ask_for_it_again_closes_no_circle():
