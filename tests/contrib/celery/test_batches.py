@@ -79,13 +79,14 @@ def test_a_killed_worker_loses_one_task_of_a_slot_and_starts_none_twice(tasks, t
     assert starts(tasks) == {f"task {name}": 1 for name in "abcdef"}
 
 
+@pytest.mark.extra
 def test_a_task_that_kills_its_runner_spares_the_next(tasks, tmp_path):
     with batch(tasks, tmp_path, tasks.dies.s("task a"), tasks.note.s("task b")) as (_, [first, second]):
         assert result(second) == "task b"
         assert isinstance(result(first), WorkerLostError)
 
 
-@pytest.mark.parametrize("is_revoked", [False, True])
+@pytest.mark.parametrize("is_revoked", [False, pytest.param(True, marks=pytest.mark.extra)])
 def test_the_task_behind_a_slow_one_is_handed_back_as_not_started(tasks, tmp_path, is_revoked):
     with batch(tasks, tmp_path, tasks.sleeps.s("task a"), tasks.note.s("task b")) as (process, [_, second]):
         wait_until(lambda: starts(tasks)["task a"])
