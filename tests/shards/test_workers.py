@@ -171,7 +171,6 @@ def test_each_occurrence_makes_one_job(shards, occurrences):
     assert sorted(made) == sorted(set(ticks("default")))
 
 
-@pytest.mark.not_on("mysql")
 @on_a_server
 @pytest.mark.parametrize("how", [pytest.param("last_away", marks=pytest.mark.extra), "last_silent"])
 def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_is_back(shards, how, tmp_path):
@@ -196,7 +195,6 @@ def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_i
 
 
 @pytest.mark.extra
-@pytest.mark.not_on("mysql")
 @on_a_server
 def test_a_silent_shard_takes_no_slots_of_another_and_delays_no_restart(shards):
     arguments = ("--shard", f"eu,{LAST}", "--concurrency", "2")

@@ -104,7 +104,7 @@ class StepError(Exception):
 class Handler:
     """One attempt of a job with steps, and what `StepRunner` needs of an `Execution`."""
 
-    using, landed = ALIAS, False
+    using, is_committed = ALIAS, False
 
     def __init__(self, process, execution, *, call, end, stopped):
         """``call`` makes a store call, ``end`` takes the outcome, ``stopped`` returns that of a stop."""

@@ -43,7 +43,7 @@ class Machine:
 class StandIn:
     """A runner without a process. Its handlers succeed at once."""
 
-    pid, size, fresh_size, jobs, holds_write_lock, started_at = 1, 100, 0, 0, False, 0.0
+    pid, size, initial_size, jobs, holds_write_lock, started_at = 1, 100, 0, 0, False, 0.0
     is_fork = is_closed = False
 
     def __init__(self, machine):
