@@ -1,5 +1,6 @@
 """A connection that one slot hands over to another may have died while it was idle."""
 
+import inspect
 from contextlib import closing
 from unittest.mock import Mock
 
@@ -51,7 +52,8 @@ def spare(monkeypatch):
     """Connect as a worker does. Give the raw connection that a slot has given up, and its session's id."""
     connection.ensure_connection()
     backend = type(connections["default"])
-    connect = connect_retry._with_connect_retry(backend, backend.get_new_connection)
+    # An earlier test's worker may have wrapped the method already.
+    connect = connect_retry._with_connect_retry(backend, inspect.unwrap(backend.get_new_connection))
     monkeypatch.setattr(backend, "get_new_connection", connect)
     monkeypatch.setattr(slot_connections, "_state", slot_connections._IdleConnectionsState())
     with closing(connection.copy()) as lender, monkeypatch.context() as patch:
@@ -73,7 +75,7 @@ def test_a_live_connection_is_taken_over(spare):
 def test_a_dead_connection_is_closed_and_a_new_one_is_opened(spare, monkeypatch, during_the_wait):
     raw, session = spare
     end_session(session)
-    monkeypatch.setattr(raw, "close", Mock(wraps=raw.close))
+    raw.close = Mock(wraps=raw.close)  # not by monkeypatch: mysqlclient can't delete an attribute
     if during_the_wait:  # the first round finds nothing idle, and it is not this slot's turn to connect
         monkeypatch.setattr(
             slot_connections, "wait_for_lent_connection", slot_connections.take_idle_connection
