@@ -36,7 +36,7 @@ class Process:
         self._pid = pid
 
     @property
-    def is_over(self) -> bool:
+    def has_exited(self) -> bool:
         return not alive(self._pid)
 
     def kill(self) -> None:

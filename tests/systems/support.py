@@ -83,12 +83,12 @@ class Command:
         return self._output.read_text("ascii", errors="backslashreplace")
 
     @property
-    def is_over(self) -> bool:
+    def has_exited(self) -> bool:
         return self.console.first.poll() is not None
 
     def wait_for(self, text: str, *, times: int = 1) -> None:
         """Wait until it has written a text so often."""
-        wait_until(lambda: self.output.count(text) >= times or self.is_over, what=text)
+        wait_until(lambda: self.output.count(text) >= times or self.has_exited, what=text)
         assert self.output.count(text) >= times, f"It has ended without {text}."
 
     def process(self) -> Process:
@@ -98,7 +98,7 @@ class Command:
 
     def exit_code(self) -> int:
         """Wait for its end."""
-        wait_until(lambda: self.is_over, what="the command's end")
+        wait_until(lambda: self.has_exited, what="the command's end")
         return self.console.first.returncode
 
     def stop(self) -> None:
@@ -120,4 +120,4 @@ def error_of(result) -> str:
 
 
 def wait_for_end(*processes: Process) -> None:
-    wait_until(lambda: all(each.is_over for each in processes), what="the end of the processes")
+    wait_until(lambda: all(each.has_exited for each in processes), what="the end of the processes")

@@ -44,13 +44,13 @@ def test_a_crash_is_told_with_its_stack(project):
 def test_a_failed_attempts_program_ends_before_the_outcome_is_recorded(project):
     result, worker = jobs.fail_beside_a_program.enqueue(), project.worker()
     program, runner = project.process("program"), project.process("runner")
-    assert not program.is_over
+    assert not program.has_exited
 
     project.release("runner")
 
     assert "ValueError" in error_of(result)
-    assert program.is_over
-    assert not runner.is_over
+    assert program.has_exited
+    assert not runner.has_exited
     worker.stop()
 
 
@@ -61,7 +61,7 @@ def test_max_memory_counts_the_runner_and_if_asked_its_programs(project):
 
     for result in results:
         assert "more than max_memory=300" in error_of(result)
-    assert program.is_over
+    assert program.has_exited
     worker.stop()
 
 
@@ -86,4 +86,4 @@ def test_celerys_tasks_run_with_both_time_limits(project):
     assert worker.exit_code() == 0
     assert (project.note("sum"), project.note("soft")) == ("4", "interrupted")
     assert "reached its time limit" in worker.output
-    assert runner.is_over
+    assert runner.has_exited

@@ -43,8 +43,8 @@ def test_ctrl_c_ends_the_server_and_the_worker(project, options):
 
     command.stop()
 
-    assert server.is_over
-    assert worker.is_over
+    assert server.has_exited
+    assert worker.has_exited
     assert "action=worker_stopped" in command.output
     assert "action=companion" not in command.output
     assert "Traceback" not in command.output
@@ -70,7 +70,7 @@ def test_a_program_that_ends_stops_the_worker(project, options):
     project.release("watcher")
 
     assert command.exit_code() == 7
-    assert worker.is_over
+    assert worker.has_exited
     assert "action=companion_ended" in command.output
     assert "action=worker_stopped" in command.output
 

@@ -69,7 +69,7 @@ def test_a_key_lets_the_handlers_finish(project, key, processes):
 
     assert worker.exit_code() == 0
     assert [(ended(each).return_value, each.attempts) for each in results] == [(1, 1)] * 3
-    assert all(each.is_over for each in running)
+    assert all(each.has_exited for each in running)
     assert "Traceback" not in worker.output
     assert "child_died" not in worker.output
 
@@ -80,7 +80,7 @@ def test_a_second_ctrl_c_ends_the_worker_at_once(project):
     project.note("thread")
 
     # Two within a second count as one.
-    wait_until(lambda: worker.is_over or worker.console.press("Ctrl-C"))
+    wait_until(lambda: worker.has_exited or worker.console.press("Ctrl-C"))
 
     assert worker.exit_code() == 130
 
@@ -124,7 +124,7 @@ def test_reload_runs_the_changed_code(project):
     assert ended(jobs.wait.enqueue("thread")).return_value == 2
     child = project.process("thread")
     worker.stop()
-    assert child.is_over
+    assert child.has_exited
     assert worker.output.count("action=worker_stopped") == 2
     assert "Traceback" not in worker.output
 
