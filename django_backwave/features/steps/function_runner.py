@@ -165,7 +165,7 @@ class StepFunctionRunner:
         try:
             return function()
         except SystemExit as error:
-            if os.getpid() != pid or not system_exit.is_successful_exit(error, self._attempt.switch):
+            if os.getpid() != pid or not self._is_successful_exit(error):
                 raise
             return None
         except RuntimeError as error:
@@ -175,6 +175,9 @@ class StepFunctionRunner:
                 f"The function of the step {self._state.current_step!r} is called in a thread, without an "
                 "event loop. Put gather(), shield() and create_task() into an `async def`, and pass that."
             ) from error
+
+    def _is_successful_exit(self, error: SystemExit) -> bool:
+        return system_exit.is_successful_exit(error, self._task, self._attempt.switch)
 
     def _await_if_needed(self, value: Any, *, atomic: bool) -> Any:
         if not inspect.isawaitable(value):
@@ -189,7 +192,7 @@ class StepFunctionRunner:
             try:
                 return await value
             except SystemExit as error:
-                if not system_exit.is_successful_exit(error, self._attempt.switch):
+                if not self._is_successful_exit(error):
                     raise
                 return None
 

@@ -6,14 +6,27 @@ from traceback import walk_tb
 from types import FrameType
 
 from django_backwave.client.context import StopSwitch
+from django_backwave.client.jobs import BackWaveTask
 
 
-def is_successful_exit(error: BaseException, switch: StopSwitch) -> bool:
+def is_successful_exit(error: BaseException, task: BackWaveTask, switch: StopSwitch) -> bool:
     """Whether an exception is an exit with status 0 that no stop request or signal has caused."""
-    if not isinstance(error, SystemExit) or switch.reason is not None:
+    if not isinstance(error, SystemExit) or switch.reason is not None or _has_own_rule_for_exits(task):
         return False
     is_success = error.code is None or (isinstance(error.code, int) and error.code == 0)
     return is_success and not _comes_from_signal_handler(error)
+
+
+def _has_own_rule_for_exits(task: BackWaveTask) -> bool:
+    """Whether Celery or an option of the job says what an exit means.
+
+    ``retry_on`` must name SystemExit itself, because its default covers every exception.
+    """
+    return (
+        task.is_celery
+        or SystemExit in task.retry_on
+        or issubclass(SystemExit, task.give_up_on + task.discard_on)
+    )
 
 
 def _comes_from_signal_handler(error: BaseException) -> bool:
