@@ -31,6 +31,13 @@ def atomic():
     command()
 
 
+@job(takes_context=True)
+def in_atomic_block(context):
+    with context.atomic():
+        command()
+    command("after the exit")
+
+
 @job
 async def on_loop():
     await async_command()
@@ -50,7 +57,8 @@ def in_steps(context):
 
 
 @pytest.mark.parametrize(
-    ("task", "rows"), [(plain, 1), (atomic, 1), (on_loop, 1), (after_a_step, 1), (in_steps, 3)]
+    ("task", "rows"),
+    [(plain, 1), (atomic, 1), (in_atomic_block, 1), (on_loop, 1), (after_a_step, 1), (in_steps, 3)],
 )
 def test_it_runs_once_and_its_writes_stay(task, rows):
     result = task.enqueue()
@@ -59,3 +67,48 @@ def test_it_runs_once_and_its_writes_stay(task, rows):
 
     result.refresh()
     assert (result.state, result.output, Entry.objects.count()) == (JobState.SUCCEEDED, None, rows)
+
+
+@job(atomic=True, discard_on=SystemExit)
+def discarding():
+    command()
+
+
+@job(atomic=True, give_up_on=SystemExit)
+def giving_up():
+    command()
+
+
+@job(atomic=True, retry_on=(OSError, SystemExit))
+def retrying():
+    command()
+
+
+@job(discard_on=SystemExit)
+async def discarding_on_loop():
+    await sync_to_async(sys.exit)()
+
+
+@job(takes_context=True, steps=["check", "charge"], give_up_on=SystemExit)
+def giving_up_in_a_step(context):
+    context.step("check", sys.exit)
+    context.step("charge", command)
+
+
+@pytest.mark.parametrize(
+    ("task", "state"),
+    [
+        (discarding, JobState.CANCELLED),
+        (giving_up, JobState.DEAD_LETTERED),
+        (retrying, JobState.READY),
+        (discarding_on_loop, JobState.CANCELLED),
+        (giving_up_in_a_step, JobState.DEAD_LETTERED),
+    ],
+)
+def test_an_option_that_lists_the_exception_still_decides(task, state):
+    result = task.enqueue()
+
+    run_jobs(raise_errors=False)
+
+    result.refresh()
+    assert (result.state, Entry.objects.count()) == (state, 0)
