@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import decimal
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
@@ -100,6 +101,17 @@ def test_the_fence_asks_for_the_instant_of_the_write_and_not_of_the_transaction(
         clock.read("default")
         _wait_for(row(job).lease_expires_at)
         assert send(report(job), now=None) == [SettleVerdict.STALE]
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("rounding", [decimal.ROUND_DOWN, decimal.ROUND_UP])
+def test_the_projects_decimal_context_does_not_round_the_time(rounding):
+    """A worker's own threads have the context of the project's startup, and the time arrives as a Decimal."""
+    before = clock.read("default")
+    with decimal.localcontext(prec=6, rounding=rounding):
+        read = clock.read("default")
+
+    assert before <= read <= clock.read("default")
 
 
 def _wait_for(instant):

@@ -143,7 +143,8 @@ def parse_selected_now(value: Any) -> datetime:
     """Convert the value that ``select_now_sql()`` has selected to an aware datetime."""
     if isinstance(value, datetime):
         return value.replace(tzinfo=UTC)
-    return EPOCH + timedelta(microseconds=round(value * 1_000_000))
+    # Don't multiply the Decimal, because the project's decimal context may round to a few digits.
+    return EPOCH + timedelta(microseconds=round(float(value) * 1_000_000))
 
 
 @contextmanager
