@@ -1,4 +1,7 @@
-"""The Django admin pages. Importing this package registers their ModelAdmins."""
+"""The Django admin pages. Importing this package registers their ModelAdmins.
+
+A page of several files has a folder, and ``common/`` has what several pages use.
+"""
 
 from django_backwave.admin.actions import ActionAdmin
 from django_backwave.admin.jobs.views import JobAdmin

@@ -1,6 +1,6 @@
 """System checks of settings, handlers and databases.
 
-Each check has an id, a hint, and an entry in docs/problems.md.
+Each check has an id, a hint, a line in this file, and an entry in docs/problems.md.
 A check's module is imported when the check first runs, so web processes never import it.
 """
 

@@ -1,4 +1,10 @@
-"""Chooses the engine (PostgreSQL or portable) that runs a worker's most frequent queries."""
+"""Chooses the engine (PostgreSQL or portable) that runs a worker's most frequent queries.
+
+Each engine has its own folder, and the two folders use the same file names. Read ``store/portable/`` first,
+because it uses the ORM. ``store/postgres/`` does the same work with one SQL statement per batch. On
+PostgreSQL, ``store/settle/settle.py: settle_and_claim()`` even settles one batch and claims the next batch in
+a single statement. ``store/database/compiled.py`` builds the SQL of frequent ORM queries only once.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime

@@ -1,4 +1,50 @@
-"""The base class for an add-on's hooks in a worker. ``django_backwave/add_ons.py`` lists the subclasses."""
+"""The base class for an add-on's hooks in a worker. ``django_backwave/add_ons.py`` lists the subclasses.
+
+An add-on can add threads and maintenance tasks to each worker. A maintenance task is a short ``sweep()`` or
+``prune()`` method, which the poller calls between claims.
+
+This add-on logs from a thread of its own, and counts the dead letters at each prune::
+
+    # features/clock/add_on.py
+    import logging
+
+    from django_backwave.core.states import JobState
+    from django_backwave.models import Job
+    from django_backwave.worker import clock
+    from django_backwave.worker.add_on import AddOn
+    from django_backwave.worker.attempts import Attempts
+    from django_backwave.worker.runtime import Runtime
+    from django_backwave.worker.watched import Watched
+
+
+    class Ticker(Watched):
+        def __init__(self, runtime: Runtime) -> None:
+            super().__init__("ticker")
+            self._runtime = runtime
+
+        def run(self) -> None:
+            while not self._runtime.exited.wait(1.0):
+                self.round_at = clock.monotonic()  # tells the watchdog that the thread doesn't hang
+                self._runtime.reporter.log(logging.INFO, "%s is alive", self._runtime.name)
+
+
+    class Clock(AddOn):
+        def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
+            super().__init__(runtime, attempts)
+            self.threads = [Ticker(runtime)]
+
+        def prune(self) -> bool:
+            dead = Job.objects.using(self.runtime.using).filter(state=JobState.DEAD_LETTERED.value)
+            self.runtime.reporter.log(logging.INFO, "%s dead letters", dead.count())
+            return False
+
+Add the class's dotted path to the hook ``"worker"`` in ``add_ons.py``, and each worker runs the add-on.
+
+- A thread that uses the database must do so inside ``with runtime.shared.turn(self):``, which lends it a
+  connection with timeouts. ``features/logs/add_on.py`` shows how.
+- A thread that calls the application's code must do so inside a ``ThreadCleanup`` of its own, from
+  ``worker/running/cleanup.py``.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

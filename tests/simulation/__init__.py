@@ -3,7 +3,17 @@
 One 64-bit seed fixes a run: the workload, the workers, the faults, and the order of everything. Time is
 virtual, and so is the database's clock. Half of the seeds run on SQLite in memory, where each store call is
 one step; half on PostgreSQL, where each statement is one, on connections that really wait for locks.
-After each commit oracles compare what the database holds with what it held before.
+Handlers, threads and the network are simulated. MariaDB and MySQL are not: their locking is tested with real
+transactions that race each other.
+
+The faults are lost replies, outages, locked rows, frozen and killed workers, jumping clocks and misbehaving
+handlers. After each commit, checks called *oracles* compare the whole database with its previous contents.
+They check, for example, that only the holder of a live lease records an outcome. Schedules, `after=`, limits,
+steps and sequences have oracles of their own. `make test-extra` breaks the system on purpose, to show that
+the oracles notice.
+
+A failed run prints its seed and the shortest list of faults that still causes the failure. `--keep` saves
+that list in `plans/`, where the tests replay it.
 
     streams     random numbers addressed by what they are for
     clock       virtual time

@@ -3,6 +3,7 @@
 python -m tests.simulation --seeds 300             seeds 0 to 299, each on its database
 python -m tests.simulation --seed 17 --verbose     one run, with its trace
 python -m tests.simulation --minutes 10            seeds that nobody has tried, for ten minutes
+python -m tests.simulation --minutes 0 --keep      new seeds until Ctrl-C, and keep the plan of a failure
 python -m tests.simulation --plan FILE             a plan that was kept
 """
 
