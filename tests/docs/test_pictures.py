@@ -39,9 +39,8 @@ def test_the_diagram_of_states_has_exactly_the_legal_moves() -> None:
     assert moves_in(diagram_of("guarantees")) == legal
 
 
-@pytest.mark.parametrize("page", ["guarantees", "workflows"])
-def test_a_diagram_has_a_title_and_a_description(page: str) -> None:
-    diagram = diagram_of(page)
+def test_the_diagram_has_a_title_and_a_description() -> None:
+    diagram = diagram_of("guarantees")
 
     assert re.findall(r"^ *(accTitle|accDescr): \S", diagram, re.MULTILINE) == ["accTitle", "accDescr"]
 

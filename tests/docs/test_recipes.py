@@ -30,6 +30,10 @@ PAGE = DOCS / "recipes.md"
 IMPORTS, *CODE = (block.code for block in blocks(PAGE) if block.language == "python")
 RECIPES = dict(zip(re.findall(r"^## (.*)", PAGE.read_text(), re.MULTILINE), CODE, strict=True))
 
+#: The page links to this example, which is in the guide to workflows.
+[BATCH] = (block.code for block in blocks(DOCS / "workflows.md") if "def count_book" in block.code)
+LINKED = {"A batch with a callback": BATCH}
+
 
 class CardDeclined(Exception):
     pass
@@ -54,7 +58,7 @@ def recipe(empty_registries):
     def exec_module(title, **given):  # by this name `schedule()` knows an import
         names = {"__name__": "shop.jobs", "transaction": transaction, "timezone": timezone, **given}
         names |= {each.__name__: each for each in GIVEN} | {name: Mock() for name in CLIENTS + HELPERS}
-        exec(IMPORTS + RECIPES[title], names)  # noqa: S102
+        exec(IMPORTS + (RECIPES | LINKED)[title], names)  # noqa: S102
         return SimpleNamespace(**names)
 
     return exec_module
