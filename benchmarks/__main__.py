@@ -22,12 +22,12 @@ from benchmarks.measures import (
     connections,
     drain,
     enqueue,
+    failures,
     flat,
     floors,
     forks,
     memory,
     pickup,
-    recovery,
     request,
     runners,
     sequences,
@@ -41,6 +41,11 @@ from benchmarks.processes import SOURCE
 from benchmarks.site import Site
 
 type Measure = Callable[[Site, Sequence[Contestant], argparse.Namespace], list[dict[str, Any]]]
+
+
+def of_failures(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure the chosen contestants that have a setup for failures."""
+    return failures.measure(site, chosen, watch=given.watch, failures_each=given.failures_each)
 
 
 def of_arrivals(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
@@ -176,12 +181,8 @@ def of_connections(
     return connections.measure(site, chosen, jobs=given.burst)
 
 
-def of_recovery(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
-    """Measure django_backwave."""
-    return recovery.measure(site, lease=float(given.lease))
-
-
 MEASURES: Mapping[str, Measure] = {
+    "failures": of_failures,
     "arrivals": of_arrivals,
     "startup": of_startup,
     "drain": of_drain,
@@ -202,10 +203,10 @@ MEASURES: Mapping[str, Measure] = {
     "sqlite": of_sqlite,
     "memory": of_memory,
     "connections": of_connections,
-    "recovery": of_recovery,
 }
 #: Who can take part in the measures that compare contestants; the others are about django_backwave alone.
 FIELDS: Mapping[str, Sequence[Contestant]] = {
+    "failures": failures.CONTESTANTS,
     "arrivals": arrivals.CONTESTANTS,
     "connections": arrivals.CONTESTANTS,
     "drain": ALL,

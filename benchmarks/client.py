@@ -14,7 +14,9 @@ randomly FIRST RATE SECONDS FROM TO SHIFT
                         the rounds FROM to TO; prints, for each, the instant after the call
 again N                 enqueue job 0 so many times
 clean                   remove what a broker keeps
-sleepers N SECONDS      enqueue N jobs that sleep
+one NUMBER              enqueue the job of that number
+rolled_back N           enqueue N jobs in a transaction that rolls back, and then job N for good
+states                  prints the state of each job that the queue knows, by its number
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ import json
 import random
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -89,9 +91,18 @@ class Client:
         await self.each(WARM_UP)
         return await self.each(count)
 
-    async def sleepers(self, count: float, seconds: float) -> None:
-        """Enqueue jobs that sleep."""
-        await self._call("sleepers", int(count), seconds)
+    async def one(self, number: float) -> None:
+        """Enqueue the job of that number."""
+        await self._call("enqueue", int(number))
+
+    async def rolled_back(self, count: float) -> None:
+        """Enqueue jobs in a transaction that rolls back, and then the next job for good."""
+        await self._call("enqueue_and_roll_back", list(range(int(count))))
+        await self.one(count)
+
+    async def states(self) -> dict[int, str]:
+        """Return the state of each job that the queue knows."""
+        return await self._call("states")
 
     async def bulk(self, count: float) -> float | None:
         """Enqueue jobs in bulk; None if the contestant cannot."""
@@ -155,11 +166,10 @@ class Client:
         pause = random.uniform(least, most)
         await asyncio.sleep(pause) if self.is_async else time.sleep(pause)
 
-    async def _call(self, name: str, *arguments: Any) -> None:
-        function: Callable[..., Awaitable[None] | None] | None = getattr(self._app, name, None)
+    async def _call(self, name: str, *arguments: Any) -> Any:
+        function: Callable[..., Any] | None = getattr(self._app, name, None)
         result = function(*arguments) if function else None
-        if inspect.isawaitable(result):
-            await result
+        return await result if inspect.isawaitable(result) else result
 
 
 def finish(coroutine: Coroutine[Any, Any, Any], *, is_async: bool) -> Any:

@@ -27,6 +27,14 @@ def seconds(pid: int) -> float:
             return total
 
 
+def machine_ticks() -> tuple[int, int]:
+    """Return the clock ticks for which the machine's CPUs have been busy so far, and all their ticks."""
+    fields = Path("/proc/stat").read_text().split()[1:9]
+    user, nice, system, idle, iowait, irq, softirq, steal = map(int, fields)
+    busy = user + nice + system + irq + softirq + steal
+    return busy, busy + idle + iowait
+
+
 def parent(pid: int) -> int:
     """Return the process that has started this one."""
     return int(_stat(pid)[1])

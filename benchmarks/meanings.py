@@ -1,6 +1,11 @@
 """What each measure means for a user. These sentences have no figures, so they hold after any run."""
 
 MEANINGS = {
+    "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do.\n"
+    "With our defaults, an outage that outlasts `LEASE` repeats every running job, while a longer lease "
+    "delays recovery from a crash.\n"
+    "[Atomic jobs](failures.md#atomic-jobs) write once, but a database restart repeats the running ones, "
+    "and only their database writes are protected.",
     "arrivals": "If you have a few jobs per second or fewer, this is the load that the queue puts on your "
     "database.",
     "startup": "Each start of a web process, command or test run takes this extra time, even if it enqueues "
@@ -38,6 +43,4 @@ MEANINGS = {
     "memory": "The worker's own memory doesn't grow with the number of jobs that it has run.",
     "connections": "A handler that queries needs a connection while it runs, and an idle worker gives "
     "those back.",
-    "recovery": "After a crash, a job runs again a little more than one lease later, and a long job of a "
-    "healthy worker is not started twice.",
 }

@@ -10,6 +10,7 @@ from benchmarks import contestants
 
 #: Each measure, and what its flag says.
 MEASURES = {
+    "failures": "what becomes of running jobs when a worker or the database fails",
     "arrivals": "what workers cost when jobs come one by one or not at all, with a network delay of 1 ms to "
     "PostgreSQL",
     "startup": "what the app costs a project that has merely installed it",
@@ -42,7 +43,6 @@ MEASURES = {
     "alone)",
     "memory": "how much memory a worker needs at most, and whether that amount grows (django_backwave alone)",
     "connections": "how many connections to PostgreSQL a worker holds during a burst of jobs, and after it",
-    "recovery": "what becomes of a killed worker's jobs (django_backwave alone)",
 }
 #: How much of everything, as a rule and with --quick.
 SIZES = {
@@ -89,10 +89,12 @@ SIZES = {
     "sqlite-jobs": (5_000, 500, "jobs of a drain on SQLite"),
     "memory-jobs": (1_000_000, 5_000, "jobs over which memory is watched"),
     "burst": (2_000, 200, "jobs of the burst, for --connections"),
-    "lease": (10, 3, "seconds of the lease for --recovery"),
+    "watch": (360, 105, "seconds for which --failures watches a job that doesn't succeed; at least 105"),
+    "failures-each": (6, 1, "how many of the six failures each setup meets, for --failures"),
 }
 #: The sizes that each measure depends on.
 SIZES_OF = {
+    "failures": ("watch", "failures-each"),
     "arrivals": ("concurrency", "round-seconds", "starts", "prunable", "rounds"),
     "startup": ("startup-rounds",),
     "drain": ("concurrency", "jobs", "rounds", "paired-rounds"),
@@ -113,7 +115,6 @@ SIZES_OF = {
     "sqlite": ("concurrency", "sqlite-jobs", "rounds"),
     "memory": ("concurrency", "memory-jobs"),
     "connections": ("concurrency", "burst"),
-    "recovery": ("concurrency", "lease"),
 }
 RABBITMQ = "amqp://guest:guest@127.0.0.1:5672"
 REDIS = "redis://127.0.0.1:6379/0"

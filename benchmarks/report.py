@@ -22,12 +22,12 @@ from benchmarks.measures import (
     connections,
     drain,
     enqueue,
+    failures,
     flat,
     floors,
     forks,
     memory,
     pickup,
-    recovery,
     request,
     runners,
     sequences,
@@ -42,6 +42,7 @@ from benchmarks.paths import BUILD, RESULTS, ROOT
 from benchmarks.pictures import ALTERNATIVES
 
 MODULES: dict[str, ModuleType] = {
+    "failures": failures,
     "arrivals": arrivals,
     "startup": startup,
     "drain": drain,
@@ -62,7 +63,6 @@ MODULES: dict[str, ModuleType] = {
     "sqlite": sqlite,
     "memory": memory,
     "connections": connections,
-    "recovery": recovery,
 }
 LOCK = BUILD / "bench.lock"
 RAW, REPORT = RESULTS / "results.json", RESULTS / "report.md"
@@ -81,7 +81,18 @@ TITLES = {name: name.capitalize() for name in MEASURES} | {
 }
 
 #: The measures on which the manual's short answers rest.
-FOR_USERS = {"arrivals", "startup", "drain", "enqueue", "pickup", "request", "celery", "flat", "connections"}
+FOR_USERS = {
+    "failures",
+    "arrivals",
+    "startup",
+    "drain",
+    "enqueue",
+    "pickup",
+    "request",
+    "celery",
+    "flat",
+    "connections",
+}
 
 #: The titles of the measures that each page has.
 PAGES = {

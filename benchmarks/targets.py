@@ -19,7 +19,6 @@ from benchmarks.measures import (
     floors,
     forks,
     pickup,
-    recovery,
     runners,
     sequences,
     sqlite,
@@ -264,20 +263,6 @@ def of_memory(results: Results) -> Iterator[Target]:
         yield Target.at_most(f"growth over {result['jobs']:,} jobs", GROWTH, result["growth"], percent)
 
 
-def of_recovery(results: Results) -> Iterator[Target]:
-    """Jobs of killed workers, and long jobs."""
-    for result in results:
-        if result["case"] == "killed":
-            limit = result["lease"] + recovery.WANTED
-            value = None if result["lost"] else result["slowest"]
-            figure = f"a killed worker's jobs run again, lease {result['lease']:.0f} s"
-            # A job that never came back is no unknown: it is a failure.
-            target = Target.at_most(figure, limit, value, seconds)
-            yield Target(figure, target.wanted, target.measured, bool(target.reached))
-        else:
-            yield Target.at_most("jobs longer than the lease, taken away", 0, result["taken"], whole)
-
-
 def section(found: Sequence[Target]) -> str:
     """Return the table."""
     words = {True: "yes", False: "**no**", None: "not measured"}
@@ -293,11 +278,6 @@ def milliseconds(value: float | None) -> str:
 def megabytes(value: float | None) -> str:
     """Write megabytes."""
     return number(value, " MB")
-
-
-def seconds(value: float | None) -> str:
-    """Write seconds."""
-    return number(value, " s")
 
 
 def percent(value: float | None) -> str:
@@ -332,5 +312,4 @@ FIGURES = {
     "flat": of_flat,
     "sqlite": of_sqlite,
     "memory": of_memory,
-    "recovery": of_recovery,
 }

@@ -34,11 +34,15 @@ from benchmarks import (
 )
 from benchmarks.__main__ import MEASURES
 from benchmarks.client import Client, finish
+from benchmarks.failures.scenarios import SCENARIOS
+from benchmarks.failures.setups import SETUPS
+from benchmarks.failures.verdict import verdict
 from benchmarks.measures import (
     arrival,
     arrivals,
     drain,
     enqueue,
+    failures,
     flat,
     floors,
     memory,
@@ -61,6 +65,7 @@ pytestmark = pytest.mark.rest
 if TYPE_CHECKING:
     from benchmarks.processes import Workers
     from benchmarks.server import Databases
+    from tests.postgres import PostgresServer
 
 
 def drained(contestant: str, processes: int, rate: float) -> dict[str, object]:
@@ -318,10 +323,60 @@ def test_a_revision_is_the_last_commit_of_the_package(tmp_path: Path) -> None:
     assert environment.revision(tmp_path, python=sys.executable) == f"7.1 ({commit}-dirty)"
 
 
-def test_a_job_that_never_came_back_misses_the_target() -> None:
-    results = [{"case": "killed", "lease": 10.0, "slowest": 3.0, "lost": 1}]
+def observed_job(
+    state: str | None = "succeeded", rows: int = 1, *, repeat: float | None = None, end: float = 5.0
+) -> dict[str, object]:
+    return {"state": state, "rows": rows, "starts": [-3.0, *([repeat] if repeat else [])], "ends": [end]}
 
-    assert [target.reached for target in targets.targets({"recovery": results})] == [False]
+
+NEVER_RAN = {"state": None, "rows": 0, "starts": [], "ends": []}
+
+
+@pytest.mark.parametrize(
+    ("jobs", "more", "cell"),
+    [
+        ([observed_job(), observed_job("SUCCESSFUL")], {}, "written once"),
+        ([observed_job(repeat=61.2), observed_job(repeat=15.0)], {}, "written once, 61 s"),
+        ([observed_job(rows=2, repeat=78.0), observed_job()], {}, "1 written twice, 78 s"),
+        ([observed_job(rows=3), observed_job(rows=2)], {}, "1 written twice, 1 written 3 times"),
+        ([observed_job(None), observed_job(rows=0)], {}, "2 lost"),
+        ([observed_job("doing"), observed_job("FAILURE", 0, repeat=9.0)], {}, "1 stuck, 1 failed"),
+        ([observed_job("RUNNING", 2)], {"timer": 300}, "1 stuck (its timer is 300 s), 1 written twice"),
+        ([observed_job("READY", 0)], {"takes_new_jobs": False}, "1 stuck, took no new job"),
+        ([observed_job(end=360.2), observed_job()], {"thawed": 360.0}, "1 waited, written once"),
+        ([NEVER_RAN, NEVER_RAN], {"rolled_back": True}, "none ran"),
+        ([NEVER_RAN, observed_job()], {"rolled_back": True}, "1 ran anyway"),
+    ],
+)
+def test_a_failures_cell_follows_from_the_observations(
+    jobs: list[dict[str, object]], more: dict[str, object], cell: str
+) -> None:
+    assert verdict({"jobs": jobs, "timer": None, **more}) == cell
+
+
+def test_a_trial_that_cannot_be_set_up_is_noted_and_not_held_against_the_queue(tmp_path: Path) -> None:
+    site = Resort(tmp_path, {})  # it has no place for anybody
+    runner = failures.TrialRunner(cast("Site", site), cast("PostgresServer", None), watch=200)
+    broken = runner.run(SETUPS[0], SCENARIOS[1], delay=0)
+    measured = {"setup": SETUPS[0].name, "failure": "deploy", "timer": 60, "jobs": [observed_job()]}
+
+    section = failures.section([broken, measured])
+
+    assert site.notes[0].startswith("django_backwave, `kill -9`, could not be measured")
+    assert section.splitlines()[2:4] == [
+        "| django_backwave | – | not measured | written once | – | – | – |",
+        "",
+    ]
+    assert "200 s, and *stuck* and *lost* jobs were watched for as long" in section
+
+
+def test_each_setup_meets_each_failure_and_a_quick_run_has_all_of_both() -> None:
+    full, quick = (failures.plan(failures.CONTESTANTS, each) for each in (6, 1))
+
+    assert len({(setup.name, scenario.name) for setup, scenario in full}) == len(SETUPS) * len(SCENARIOS)
+    assert sorted(setup.name for setup, _ in quick) == sorted(setup.name for setup in SETUPS)
+    assert {scenario for _, scenario in quick} == set(SCENARIOS)
+    assert {setup.queue for setup, _ in failures.plan(contestants.chosen(["pgqueuer"]), 6)} == {"pgqueuer"}
 
 
 def test_a_figure_that_could_not_be_taken_is_no_success() -> None:
@@ -440,7 +495,7 @@ def imported_by(path: Path) -> set[str]:
     }
 
 
-HARNESS = [*HERE.glob("*.py"), *(HERE / "measures").glob("*.py")]
+HARNESS = [*HERE.glob("*.py"), *(HERE / "measures").glob("*.py"), *(HERE / "failures").glob("*.py")]
 
 
 def test_the_harness_needs_none_of_the_rivals() -> None:
@@ -509,10 +564,10 @@ def test_a_measure_tells_who_was_left_out_of_it_also_after_others_were_added(
     site = Site(databases=cast("Databases", None), brokers={}, folder=tmp_path, concurrency=10)
 
     benchmarks.run(site, options.parse(["--drain", "--only", "oban,celery-redis"]))
-    benchmarks.run(site, options.parse(["--recovery", "--add"]))
+    benchmarks.run(site, options.parse(["--failures", "--add", "--only", "oban"]))
 
     text = report.REPORT.read_text()
-    assert "## Recovery" in text
+    assert "## Failures" in text
     assert text.count("Noted: left out, for no broker answered: celery-redis") == 1
 
 
@@ -800,14 +855,14 @@ def test_start_up_takes_the_app_from_the_source_and_keeps_its_pyc_files(
 
 def test_each_published_measure_ends_with_what_it_means() -> None:
     assert {
-        name: parts(page.read_text())[1][title].splitlines()[-1]
+        name: parts(page.read_text())[1][title].split("\n\n")[-1]
         for page, titles in report.PAGES.items()
         for name, title in titles.items()
     } == report.MEANINGS
 
 
-def test_the_page_begins_with_jobs_one_by_one_and_start_up() -> None:
-    assert list(parts(next(iter(report.PAGES)).read_text())[1])[:2] == ["Jobs one by one", "Startup"]
+def test_the_page_begins_with_failures_and_jobs_one_by_one() -> None:
+    assert list(parts(next(iter(report.PAGES)).read_text())[1])[:2] == ["Failures", "Jobs one by one"]
 
 
 BURNER = """
@@ -941,23 +996,23 @@ def reported(version: str, **results: list[dict[str, object]]) -> str:
 
 def test_publishing_keeps_the_other_measures_with_their_facts_and_leaves_our_targets_out() -> None:
     ours = drained("django_backwave", 2, 9.0)
-    taken = [{"case": "long", "lease": 3.0, "taken": 0}]
-    first = reported("1", drain=[ours, drained("oban", 2, 1.0)], recovery=taken)
+    peak = [memory.summary([(5000, 60.0, 60.0)]) | {"jobs": 5000}]
+    first = reported("1", drain=[ours, drained("oban", 2, 1.0)], memory=peak)
     second = reported("2", drain=[ours, drained("pgqueuer", 2, 1.0)], work=[])
 
     both = merged(merged("", first, report.TITLES), second, report.TITLES)
 
     sections = parts(both)[1]
     assert "Reach" in parts(second)[1]
-    assert list(sections) == ["Drain", "Work", "Recovery", "Runs"]
-    assert (sections["Drain"], sections["Recovery"]) == (
+    assert list(sections) == ["Drain", "Work", "Memory", "Runs"]
+    assert (sections["Drain"], sections["Memory"]) == (
         parts(second)[1]["Drain"],
-        parts(first)[1]["Recovery"],
+        parts(first)[1]["Memory"],
     )
     facts = sections["Runs"].splitlines()
     assert [line for line in facts if line.startswith(("| sections", "| versions"))] == [
         *("| sections | Drain, Work |", "| versions | ours 2 |"),
-        *("| sections | Recovery |", "| versions | ours 1 |"),
+        *("| sections | Memory |", "| versions | ours 1 |"),
     ]
     assert merged(both, second, report.TITLES) == both
-    assert "ours 1" not in merged(both, reported("3", recovery=taken), report.TITLES)
+    assert "ours 1" not in merged(both, reported("3", memory=peak), report.TITLES)

@@ -34,6 +34,11 @@ def concurrency() -> int:
     return int(os.environ.get("BENCH_CONCURRENCY", "10"))
 
 
+def is_reliable() -> bool:
+    """Say whether `--failures` wants the queue's reliable setup, and not its defaults."""
+    return bool(os.environ.get("BENCH_RELIABLE"))
+
+
 def sequence_length() -> int:
     """Return how many jobs with consecutive numbers must run in order; 0 if none must."""
     return int(os.environ.get("BENCH_SEQUENCE_LENGTH", "0"))

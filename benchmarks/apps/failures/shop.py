@@ -1,0 +1,49 @@
+"""What the queues for Django share: the handler, which is deliberately not safe to repeat, and the setup."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import django
+from django.apps import apps
+from django.core.management import call_command
+from django.db import connection, transaction
+
+from benchmarks.apps.failures.timing import journal, pauses
+from benchmarks.failures.journal import END, WRITES_FIRST
+
+if not apps.loading:  # a worker imports the jobs during its own setup, or after it
+    django.setup()
+
+
+def work(number: int, stop_if_asked: Callable[[], None] = lambda: None) -> None:
+    """Add the job's row to the ledger, before or after its wait."""
+    if number == WRITES_FIRST:
+        add_row(number)
+    for seconds in pauses(number):
+        stop_if_asked()
+        time.sleep(seconds)
+    if number != WRITES_FIRST:
+        add_row(number)
+    journal.record(END, number)
+
+
+def add_row(number: int) -> None:
+    """Write to the application's table."""
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO ledger VALUES (%s)", [number])
+
+
+def prepare() -> None:
+    """Create the queue's tables."""
+    call_command("migrate", verbosity=0)
+
+
+@contextmanager
+def rolled_back() -> Iterator[None]:
+    """Run the block in a transaction that rolls back."""
+    with transaction.atomic():
+        yield
+        transaction.set_rollback(True)
