@@ -1,7 +1,7 @@
 """Schedules: jobs that are enqueued at the times of a rule (G13). docs/schedules.md is the manual.
 
 - ``declared.py`` has ``schedule()``. ``schedule.py`` validates a schedule and builds the job for an
-  occurrence, and ``occurrence.py`` converts the occurrence's time to the type that the handler asks for.
+  occurrence, and ``occurrence.py`` builds the argument that tells the handler the occurrence's time.
 - ``crontab/`` parses rules. ``decide.py``, which is pure, computes which occurrences need a job.
 - ``add_on.py`` gives a worker the thread of ``scheduler.py``, which polls through ``due_schedules.py``.
   ``builds_in_progress.py`` detects a key function or a hook that hangs in that thread.

@@ -71,8 +71,9 @@ def schedule(
         args: The job's positional arguments.
         kwargs: The job's keyword arguments.
         name: The schedule's name. Default: the job name, so a job's second schedule needs one.
-        occurrence: The parameter that gets the scheduled time: "at" for ISO 8601 text, or "day:%Y-%m-%d"
-            for a ``strftime`` format. Default: none.
+        occurrence: The parameter that gets the scheduled time: "at" for a string in ISO 8601,
+            "day:%Y-%m-%d" for a string in a ``strftime`` format, and "day as date" or "at as datetime" for
+            an object of that type. Default: none.
         overlap: Whether to enqueue a job while the last one is unfinished.
         catch_up: How many of the occurrences missed in an outage get a job, up to 1,000. More than 1 needs
             ``overlap``, or a job with a key.

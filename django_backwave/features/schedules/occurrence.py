@@ -1,49 +1,40 @@
-"""Gives a handler its occurrence as a ``date`` or a ``datetime``, if its parameter is annotated as one."""
+"""Parses a schedule's option ``occurrence``, and builds the argument that tells a handler its time.
 
+Only the option decides the argument's type. The handler's annotation must not, because a handler that is
+annotated with ``date`` may rely on getting the formatted string.
+"""
+
+import re
 from datetime import date, datetime
+from typing import NamedTuple, Self
 
 from django.conf import settings
 
+from django_backwave import system
 from django_backwave.base.timestamps import to_project_datetime
-from django_backwave.client.arguments.coercion import (
-    may_convert_pks_to_instances,
-    parse_parameter_annotations,
-)
-from django_backwave.client.jobs import BackWaveTask
+
+#: A type follows "as", and not a colon, because earlier releases would pass the word "date" as a format.
+SYNTAX = re.compile(r"\w+(:.*%.*| as date| as datetime)?")
 
 
-def convert_to_annotated_type(task: BackWaveTask, parameter: str, text: str, local: datetime) -> str | date:
-    """Convert an occurrence to the ``date`` or ``datetime`` with which the handler's parameter is annotated.
+class OccurrenceOption(NamedTuple):
+    """The parameter that gets the occurrence, and either a ``strftime`` pattern, a type's name or neither."""
 
-    ``text`` is the formatted occurrence, and ``local`` is the occurrence in the schedule's time zone.
-    ``text`` is returned unchanged for Django's ``@task``, which takes only JSON, and for a decorated handler,
-    whose decorator may parse the string.
-    """
-    shape = (
-        None
-        if task.json_only or not may_convert_pks_to_instances(task)
-        else parse_parameter_annotations(task).get(parameter)
-    )
-    if shape is None or shape.classes not in ({date}, {datetime}):
-        return text
-    moment = _parse_formatted_time(text, local)
-    if moment.tzinfo is not None:
-        moment = moment.astimezone(local.tzinfo)
-    if shape.classes == {date}:
-        return moment.date()
-    if moment.tzinfo is not None:
-        return moment if settings.USE_TZ else to_project_datetime(moment)
-    return moment.replace(tzinfo=local.tzinfo if settings.USE_TZ else None, fold=local.fold)
+    parameter: str
+    pattern: str
+    type_name: str
 
+    @classmethod
+    def parse(cls, option: str) -> Self:
+        """Split an option such as "at", "day:%Y-%m-%d" or "day as date"."""
+        before_pattern, _, pattern = option.partition(":")
+        parameter, _, type_name = before_pattern.partition(" as ")
+        return cls(parameter, pattern, type_name)
 
-def _parse_formatted_time(text: str, local: datetime) -> datetime:
-    """Parse a formatted occurrence as ISO 8601, and return ``local`` if that fails.
-
-    The result can differ from ``local``. For example, the format ``%Y-%m-01`` gives the first of the month.
-    """
-    try:
-        parsed = datetime.fromisoformat(text)
-    except ValueError:
-        return local
-    # Ignore an implausible year: another format may parse as ISO 8601 by accident, as ``%y%m%d%H`` does.
-    return parsed if abs(parsed.year - local.year) <= 1 else local
+    def argument_for(self, local: datetime) -> str | date:
+        """Return the handler's argument. ``local`` is the occurrence in the schedule's time zone."""
+        if self.type_name == "date":
+            return local.date()
+        if self.type_name == "datetime":
+            return local if settings.USE_TZ else to_project_datetime(local)
+        return system.strftime(local, self.pattern) if self.pattern else local.isoformat()
