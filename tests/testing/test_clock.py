@@ -103,7 +103,7 @@ class TestTheClock:
             clock.move_to(START - timedelta(hours=1))
 
     def test_what_is_no_instant(self, clock: Clock) -> None:
-        with pytest.raises(TypeError, match=r"the datetime must be a datetime, got 5\."):
+        with pytest.raises(TypeError, match=r"the clock's new time must be a datetime, got 5\."):
             clock.move_to(5)  # type: ignore[arg-type]
         with pytest.raises(ValueError, match="start must be an aware datetime, because USE_TZ is True"):
             Clock(datetime(2031, 5, 1))
