@@ -9,10 +9,12 @@ from django.db import DatabaseError
 from django_backwave.core.driver.maintenance_timer import PRUNE, SWEEP
 from django_backwave.core.protocol import Event, MaintenanceTask, Woken
 from django_backwave.core.work import AttemptKey
+from django_backwave.models import JobSequence
 from django_backwave.store import sequences
 from django_backwave.store.database import attempt_sessions
 from django_backwave.store.database.errors import one_line_message
 from django_backwave.store.database.locking import has_row_locks
+from django_backwave.store.database.privileges import is_read_denied
 from django_backwave.store.latches import stranded_children
 from django_backwave.store.latches.sweep import LatchSweeper, SweepResult, sweep_queries
 from django_backwave.store.maintenance import expire, sweep_precheck
@@ -54,9 +56,6 @@ class Maintenance:
             expire.lapsed_lease_queries,
             expire.expired_job_queries,
             sweep_queries,
-        ]
-        self._finders += [
-            sequences.sweep_querysets,
             *(each.sweeps_for for each in add_ons if each.sweeps_for),
         ]
         self._not_ended: list[AttemptKey] = []  # the attempts whose sessions the server last refused to end
@@ -74,6 +73,7 @@ class Maintenance:
     def _sweep(self) -> bool:
         """End expired leases, cancel expired jobs, unblock children, and let each add-on sweep."""
         runtime = self._runtime
+        self._include_sequences_once_permitted()
         due, at = sweep_precheck.find_pending_work(self._finders, using=runtime.using)
         due = set(self._finders) if self._was_cut_short else due
         self._clock_watch.record_database_time(at)
@@ -107,6 +107,12 @@ class Maintenance:
         self._multi_writer_check.check_if_due()
         more = self._was_cut_short or (runtime.options.drain and self._clock_watch.is_under_way)
         return more or expire.BATCH_SIZE in (len(leases), len(expired))
+
+    def _include_sequences_once_permitted(self) -> None:
+        """Add the sequences to the sweep, unless the user lacks the privilege, which would fail all of it."""
+        is_included = sequences.sweep_querysets in self._finders
+        if not is_included and not is_read_denied(JobSequence, using=self._runtime.using):
+            self._finders.append(sequences.sweep_querysets)
 
     def _expire_leases(self) -> list[expire.ExpiredLease]:
         """End the attempts whose leases have expired, and return those leases.

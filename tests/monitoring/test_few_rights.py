@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from contextlib import closing, contextmanager
+from datetime import timedelta
 from io import StringIO
 
 import pytest
@@ -12,10 +13,11 @@ from django.contrib import admin
 from django.core.management import call_command
 from django.db import OperationalError, connection
 from django.urls import reverse
+from django.utils import timezone
 
 import django_backwave
-from django_backwave import schedules
-from django_backwave.models import Job
+from django_backwave import operations, schedules
+from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.monitoring.doctor_checks import Severity, server
 from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.migrate import blockers
@@ -30,18 +32,26 @@ PRIVILEGE = {"postgresql": "pg_read_all_stats", "mysql": "PROCESS"}
 
 
 @pytest.fixture(autouse=True)
-def administrator():
-    """Connect `default` as a new user with few rights, and give a connection of the usual one."""
+def administrator(request):
+    """Connect `default` as a new user with few rights, and give a connection of the usual one.
+
+    With a parameter, the rights are granted per table, and those models are left out.
+    """
     user, database = f"backwave_few_{os.getpid()}", connection.settings_dict["NAME"]
+    left_out = {model._meta.db_table for model in getattr(request, "param", ())}
+    tables = map(connection.ops.quote_name, set(connection.introspection.table_names()) - left_out)
     if connection.vendor == "postgresql":
         create = [
             f"CREATE ROLE {user} LOGIN PASSWORD '{PASSWORD}'",
-            f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {user}",
+            f"GRANT ALL ON {', '.join(tables)} TO {user}",
             f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {user}",
         ]
         drop = [f"DROP OWNED BY {user}", f"DROP ROLE {user}"]
     else:
-        create = [f"CREATE USER {user} IDENTIFIED BY '{PASSWORD}'", f"GRANT ALL ON `{database}`.* TO {user}"]
+        create = [
+            f"CREATE USER {user} IDENTIFIED BY '{PASSWORD}'",
+            *(f"GRANT ALL ON `{database}`.{table} TO {user}" for table in (tables if left_out else ["*"])),
+        ]
         drop = [f"DROP USER {user}"]
     with closing(connection.copy()) as usual, usual.cursor() as cursor:
         for sql in create:
@@ -143,6 +153,33 @@ def test_all_pages_answer(result, caplog):
         assert response.status_code == 200, page
 
     assert caplog.text == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("administrator", [(JobSequence, SequenceEntry)], indirect=True)
+def test_a_project_without_sequences_needs_no_rights_on_their_tables(caplog):
+    """It has granted its rights per table, before a migration added those of sequences."""
+    parent = add.using(key="parent", max_attempts=1).enqueue("no number")
+    child = add.using(after=parent).enqueue(2)
+    expired = add.using(expires=timezone.now() - timedelta(hours=1)).enqueue(3)  # only a sweep cancels it
+    call_command("backwave_worker", "--drain")
+
+    answer = json.loads(doctor("--json", "--timeout=60", "--max-dead=0")[0])
+    checks = {each["check"]: each for each in answer["checks"]}
+    assert "waits for a failed job" in checks["held-children"]["text"]
+    assert [name for name, each in checks.items() if "sequence" in each["text"]] == []
+    client = staff("root", superuser=True)
+    assert url("limit", "changelist") not in client.get(reverse("admin:index")).text  # it is unused
+    assert child.id in client.get(url("job", "changelist"), {"waits": "held"}).text
+
+    operations.discard([parent.id], done=True)
+    call_command("backwave_worker", "--drain")
+    states = [add.get_result(each.id).state.label for each in (parent, child, expired)]
+    assert states == ["cancelled", "succeeded", "cancelled"]
+
+    call_command("backwave_prune", "--done-days=0", stdout=StringIO())
+    assert not Job.objects.filter(pk=child.id).exists()
+    assert "denied" not in caplog.text
 
 
 def test_a_migration_says_which_privilege_would_describe_its_blocker(result, administrator):

@@ -9,6 +9,7 @@ from django.http import HttpRequest
 from django_backwave.conf import jobs_database
 from django_backwave.models import JobSequence, Key, Latch, Limit, Outgoing, Schedule, Tag
 from django_backwave.monitoring.reads import empty_tables
+from django_backwave.store.database.privileges import is_read_denied
 from django_backwave.store.database.timeouts import time_limit
 
 #: The models of the optional features. A feature counts as used if its model's table has any row.
@@ -43,5 +44,7 @@ def _is_index_or_backwave_page(request: HttpRequest, site: str) -> bool:
 
 def _find_unused_models(using: str) -> set[type[Model]]:
     with suppress(DatabaseError, InterfaceError), time_limit(_TIMEOUT_SECONDS, using):
-        return empty_tables.find_empty_models(_FEATURE_MODELS, using=using)
+        denied: set[type[Model]] = {JobSequence} if is_read_denied(JobSequence, using=using) else set()
+        readable = [model for model in _FEATURE_MODELS if model not in denied]
+        return denied | empty_tables.find_empty_models(readable, using=using)
     return set()
