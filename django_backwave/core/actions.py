@@ -42,7 +42,7 @@ class RunAgainResult(Enum):
     NO_KEY = "no key"  # the job has no key, and therefore no generations: nothing was changed
     KEY_BUSY = "key busy"  # a generation of its key is unfinished: nothing was changed
     KEY_TAKEN = "key taken"  # its key now belongs to jobs of another name: nothing was changed
-    PARENT_GONE = "parent gone"  # never returned now; kept because code and pickles from 0.5 may name it
+    PARENT_GONE = "parent gone"  # a parent that it needs has ended without a success: nothing was changed
 
 
 class RunAgain(NamedTuple):

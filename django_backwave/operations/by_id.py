@@ -119,8 +119,9 @@ def run_again(
     A copy keeps the job's parents, and a ``run_after`` that is still to come, but not its expiry or its
     steps. The key's ``unique_for`` period starts again, and ``task_enqueued`` is not sent.
 
-    If a parent and its child are both given, the child's copy waits for the parent's copy. A pruned or
-    cancelled parent doesn't block a copy, but reading a pruned parent raises ParentPruned.
+    If a parent and its child are both given, the child's copy waits for the parent's copy. A job whose
+    parent's failure would cancel the copy is refused. A parent that was pruned after its success doesn't
+    block a copy, but reading that parent raises ParentPruned.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.

@@ -1,4 +1,4 @@
-"""A copy waits for the parents that can still succeed, and is never cancelled for an end that came before."""
+"""A copy waits for the parents that can still succeed. Only the admin's form skips one that has failed."""
 
 from dataclasses import replace
 from uuid import UUID
@@ -105,23 +105,11 @@ class TestAPrunedParent:
         assert succeeded() == [slow.id, new.id]
 
 
-@pytest.mark.parametrize(
-    ("end", "if_failed", "is_pruned"),
-    [
-        ("cancel", "wait", False),
-        ("cancel", "wait", True),
-        ("discard", "wait", False),
-        ("dead letter", "cancel", False),
-        ("cancel", "run_anyway", True),
-        pytest.param("discard", "wait", True, marks=pytest.mark.extra),
-        pytest.param("dead letter", "cancel", True, marks=pytest.mark.extra),
-        pytest.param("cancel", "run_anyway", False, marks=pytest.mark.extra),
-    ],
-)
-def test_a_parent_that_has_not_succeeded_does_not_cancel_the_copy(copy, end, if_failed, is_pruned):
+def child_of_a_failure(end, if_failed, *, is_pruned):
+    """Return a receipt that has ended after its charge has failed in the given way."""
     declined.append(1)
     parent = charge.enqueue(1)
-    old = receipt.using(after=parent, if_failed=if_failed).enqueue(1)
+    child = receipt.using(after=parent, if_failed=if_failed).enqueue(1)
     if end == "cancel":
         parent.cancel()
     run_jobs()
@@ -130,10 +118,67 @@ def test_a_parent_that_has_not_succeeded_does_not_cancel_the_copy(copy, end, if_
         run_jobs()
     if is_pruned:
         prune(parent)
+    return child
 
-    new = copy(old)
 
-    assert succeeded() == [new.id]
+@pytest.mark.parametrize("is_pruned", [False, True])
+class TestAParentThatHasNotSucceeded:
+    cancelling = pytest.mark.parametrize(
+        ("end", "if_failed"), [("cancel", "wait"), ("discard", "wait"), ("dead letter", "cancel")]
+    )
+
+    @cancelling
+    def test_keeps_run_again_from_starting_the_child_that_it_has_cancelled(self, end, if_failed, is_pruned):
+        """A script that repeats yesterday's receipts must send none for a declined charge."""
+        unpaid = child_of_a_failure(end, if_failed, is_pruned=is_pruned)
+        paid = receipt.using(after=charge.enqueue(2)).enqueue(2)
+        run_jobs()
+
+        answers = operations.run_again([unpaid.id, paid.id])
+
+        assert succeeded() == [str(answers[paid.id].job_id)]
+        assert answers[unpaid.id].result is operations.RunAgainResult.PARENT_GONE
+
+    @cancelling
+    def test_does_not_cancel_the_admins_copy(self, superuser, end, if_failed, is_pruned):
+        old = child_of_a_failure(end, if_failed, is_pruned=is_pruned)
+
+        send(superuser, url("job", "enqueue", old.id))
+
+        assert succeeded() == [str(Job.objects.get(key=old.key, generation=2).pk)]
+
+    def test_does_not_matter_to_a_child_that_runs_anyway(self, copy, is_pruned):
+        new = copy(child_of_a_failure("cancel", "run_anyway", is_pruned=is_pruned))
+
+        assert succeeded() == [new.id]
+
+    def test_does_not_matter_to_a_child_that_an_operator_has_let_run_without_it(self, copy, is_pruned):
+        parent = charge.using(queue_name="slow").enqueue(1)
+        old = receipt.using(after=parent).enqueue(1)
+        operations.run_now([old.id])
+        parent.cancel()
+        run_jobs()
+        if is_pruned:
+            prune(parent)
+
+        new = copy(old)
+
+        assert succeeded() == [new.id]
+
+
+def test_the_children_of_a_refused_job_are_refused_too(superuser):
+    parent = charge.enqueue(1)
+    child = receipt.using(after=parent).enqueue(1)
+    grandchild = receipt.using(after=child).enqueue(2)
+    parent.cancel()
+    run_jobs()
+
+    answers = operations.run_again([child.id, grandchild.id])
+    page = superuser.post(url("job", "run_again", child.id), {"confirmed": "1"}, follow=True)
+
+    assert [each.result.name for each in answers.values()] == ["PARENT_GONE"] * 2
+    assert "Nothing was changed: a job that it came after has not succeeded" in page.text
+    assert run_jobs() == []
 
 
 def test_a_copy_waits_for_the_requeue_of_a_dead_letter(copy):
@@ -151,16 +196,15 @@ def test_a_copy_waits_for_the_requeue_of_a_dead_letter(copy):
     assert succeeded() == [parent.id, new.id]
 
 
-@pytest.mark.parametrize("page", ["run_again", "enqueue"])
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_the_admin_warns_of_a_run_without_a_parents_work(superuser, page, is_cancelled):
+def test_the_admin_warns_of_a_run_without_a_parents_work(superuser, is_cancelled):
     parent = charge.enqueue(1)
     old = receipt.using(after=parent).enqueue(1)
     if is_cancelled:
         parent.cancel()
     run_jobs()
 
-    assert ("has not succeeded" in superuser.get(url("job", page, old.id)).text) is is_cancelled
+    assert ("has not succeeded" in superuser.get(url("job", "enqueue", old.id)).text) is is_cancelled
 
 
 class TestAWorkflowThatIsRunAgain:

@@ -21,7 +21,6 @@ from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import latches
 from django_backwave.store.latches import add
-from django_backwave.store.operate import inherited_values
 
 #: The hidden form field that tells a list action that the user has confirmed.
 CONFIRMED_FIELD = "confirmed"
@@ -82,11 +81,6 @@ def confirmation_page(
             "Everything that it did is done again, also its finished steps: a customer who was charged is "
             "charged once more."
         )
-        if inherited_values.copy_would_skip_parent(job_ids, using=jobs_database()):
-            warning += " " + _(
-                "A parent has not succeeded. Its child runs without its work, unless the parent is run "
-                "again too."
-            )
         button = _("Run again")
     return model_admin.render(
         request,

@@ -307,6 +307,10 @@ RUN_AGAIN = Operation(
         RunAgainResult.KEY_TAKEN: gettext_lazy(
             "Nothing was changed: the job's key now belongs to jobs with another name: {job}"
         ),
+        RunAgainResult.PARENT_GONE: gettext_lazy(
+            "Nothing was changed: a job that it came after has not succeeded. Run both again, or enqueue a "
+            "copy, which runs without that job's work."
+        ),
     },
 )
 
@@ -486,6 +490,9 @@ def _describe_result_count(result: Enum, count: int) -> str:
             "%(count)d whose key now belongs to jobs with another name",
             "%(count)d whose keys now belong to jobs with other names",
             count,
+        ),
+        RunAgainResult.PARENT_GONE: ngettext(
+            "%(count)d whose parent has not succeeded", "%(count)d whose parents have not succeeded", count
         ),
     }
     return texts[result] % {"count": count}

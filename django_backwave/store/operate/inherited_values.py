@@ -36,7 +36,7 @@ def fields_for_copies(
     kept: dict[UUID, dict[str, Any]] = {pk: {"run_after": due.get(pk)} for pk in job_ids}
     parents: dict[UUID, dict[UUID, int | None]] = {pk: {} for pk in job_ids}
     for child, parent, option, ended_as, state in _parent_latches(job_ids, using):
-        if_failed = kept[child]["if_failed"] = IfFailed.WAIT if option == HOLD else IfFailed(option)
+        if_failed = kept[child]["if_failed"] = _if_failed_for_copy(option)
         if copy_ids and parent in copy_ids:
             parents[child][copy_ids[parent]] = None
         else:
@@ -51,6 +51,28 @@ def copy_would_skip_parent(job_ids: Collection[UUID], *, using: str) -> bool:
     """Whether the copy of one of these jobs would run without the success of a parent that it needed."""
     kept = fields_for_copies(job_ids, clock.read(using), using=using)
     return any(end == BY_HAND for fields in kept.values() for _, end in fields["ended_parents"])
+
+
+def find_blocked_by_failed_parent(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
+    """Return the jobs whose copies would skip a parent that the original was never allowed to skip.
+
+    A parent that is among ``job_ids`` doesn't count, because its copy takes its place, unless it is blocked.
+    """
+    skipped = [
+        (child, parent)
+        for child, parent, option, ended_as, state in _parent_latches(job_ids, using)
+        if option != IfFailed.RUN_ANYWAY
+        and ended_as != BY_HAND
+        and _ended_as_for_copy(_if_failed_for_copy(option), ended_as, state) == BY_HAND
+    ]
+    copied = set(job_ids)
+    while blocked := {child for child, parent in skipped if child in copied and parent not in copied}:
+        copied -= blocked
+    return set(job_ids) - copied
+
+
+def _if_failed_for_copy(option: str) -> IfFailed:
+    return IfFailed.WAIT if option == HOLD else IfFailed(option)
 
 
 def _parent_latches(job_ids: Collection[UUID], using: str) -> QuerySet[Latch, Any]:

@@ -61,6 +61,9 @@ def run_again(
             original.pk: _decide_result(original, rows.get(_queue_and_key(original)), busy, names)
             for original in originals
         }
+        free = [pk for pk, result in results.items() if result is RunAgainResult.ENQUEUED]
+        blocked = inherited_values.find_blocked_by_failed_parent(free, using=using)
+        results |= dict.fromkeys(blocked, RunAgainResult.PARENT_GONE)
         allowed = [original for original in originals if results[original.pk] is RunAgainResult.ENQUEUED]
         new_runs: dict[UUID, RunAgain] = {}
         for copies in _group_by_parents(_build_copies(allowed, rows, clock.read(using, now), using)):
