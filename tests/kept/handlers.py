@@ -63,6 +63,11 @@ def quote(context, label):
     return [repr(price), answer, by]
 
 
+@job(queue_name="reports", key="report:{day}")
+def report(label, day):
+    return repr(day)
+
+
 # The story gives it `keep=0`. Here that would change the prunes of all other tests.
 @job(queue_name="search", key="reset:{user}")
 def reset(label, user):

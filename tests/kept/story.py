@@ -116,6 +116,12 @@ def _sequences(clock):
         in_order = step.using(sequence=name, queue_name="webhooks")
         in_order.using(run_after=clock.now + HOUR / 2).enqueue(f"first of {name}")
         in_order.enqueue(f"second of {name}")
+    blocked = {"sequence": "customer:9", "queue_name": "webhooks"}
+    step.using(**blocked).enqueue("before a dead head")
+    refuse.using(**blocked).enqueue("dead head")
+    operations.cancel([step.using(**blocked).enqueue("left its sequence").id])
+    step.using(**blocked).enqueue("behind a dead head")
+    run_jobs(queue="webhooks", raise_errors=False)
 
 
 def _schedules(clock):
@@ -123,6 +129,9 @@ def _schedules(clock):
 
     declare()
     schedules.put("kept-report", step, "10 * * * *", tz="Europe/Berlin", args=["report"], actor="7 anna")
+    schedules.put(
+        "kept-daily", handlers.report, "0 0 * * *", tz="UTC", args=["daily"], occurrence="day as date"
+    )
     schedules.put("kept-paused", step, HOUR, args=["never"])
     schedules.pause("kept-paused", actor="7 anna")
     testing.run_schedules("kept-hourly", "kept-report", until=clock.now + HOUR, run=True)

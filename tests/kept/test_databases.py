@@ -28,6 +28,7 @@ STOPPED = {
     "0.3.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
     "0.4.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
     "0.5.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
+    "0.6.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
 }
 
 #: SQLite takes every release. The servers leave these to `extra`, because their neighbours cover them.
@@ -45,6 +46,9 @@ OTHER_ENDS = {
     "replaced": JobState.DEAD_LETTERED,
     "done by hand": JobState.CANCELLED,
     "outdated": JobState.CANCELLED,
+    "dead head": JobState.DEAD_LETTERED,
+    "left its sequence": JobState.CANCELLED,
+    "behind a dead head": JobState.WAITING,
 }
 
 
@@ -114,6 +118,10 @@ def test_a_released_database_is_migrated_and_its_work_goes_on(release):
             assert Mark.objects.get(job=jobs["waits"], name="/charge").attempt == 1
         if release != "0.1.0":
             newer_work_went_on(runs, clock)
+        if release not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"):
+            sequences_keep_their_order(runs)
+            [daily] = run_schedules("kept-daily", until=story.HOUR * 24, run=True)
+            assert (daily.key, daily.output) == ("report:2026-03-02", "datetime.date(2026, 3, 2)")
 
 
 def read_whole(release):
@@ -178,6 +186,23 @@ def newer_work_went_on(runs, clock):
     story.declare()
     made = run_schedules("kept-hourly", "kept-report", "kept-paused", until=story.HOUR / 2, run=True)
     assert [(result.output, result.generation) for result in made] == [("hourly", 2), ("report", 2)]
+
+
+def sequences_keep_their_order(runs):
+    order = [run.result.args[0] for run in runs]
+    for name in ("customer:7", "customer:8"):
+        assert order.index(f"first of {name}") < order.index(f"second of {name}")
+
+    jobs = labelled()
+    operations.requeue([jobs["left its sequence"].pk])
+    step.using(sequence="customer:9", queue_name="webhooks").enqueue("new in its sequence")
+    assert run_jobs(queue="webhooks") == []
+    operations.discard([jobs["dead head"].pk])
+    assert [run.result.args[0] for run in run_jobs(queue="webhooks")] == [
+        "behind a dead head",
+        "left its sequence",
+        "new in its sequence",
+    ]
 
 
 @pytest.mark.django_db

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
 
 import django
 import pytest
@@ -42,6 +43,11 @@ def test_a_documented_path_stays(module: str) -> None:
     here = import_module(module)
 
     assert [name for name in KNOWN["paths"][module] if not hasattr(here, name)] == []
+
+
+def test_a_path_that_only_a_guide_names_stays() -> None:
+    for path in KNOWN["paths_in_guides"]:
+        assert resolve_name(path)
 
 
 def test_documents_import_no_other_path() -> None:
@@ -92,6 +98,13 @@ def test_earlier_texts_load_and_are_written_as_before(release: str) -> None:
 
         assert plain(type(value).loads(text)) == plain(value)
         assert texts()[name] == text
+
+
+def test_each_name_that_pickles_may_have_stays_in_its_module() -> None:
+    for name in KNOWN["loadable"]:
+        found = resolve_name(name)
+
+        assert f"{found.__module__}:{found.__qualname__}" == name
 
 
 @pytest.mark.parametrize("name", VALUES)
