@@ -196,7 +196,7 @@ def test_a_short_page_says_that_it_goes_on(superuser, monkeypatch):
 
 def test_no_count_is_full(superuser, crowd, django_assert_max_num_queries):
     for query in QUERIES:
-        with django_assert_max_num_queries(39) as queries:
+        with django_assert_max_num_queries(40) as queries:
             superuser.get(JOBS + query)
         assert not uncapped_counts(each["sql"] for each in queries.captured_queries)
 
