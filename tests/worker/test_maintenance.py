@@ -81,12 +81,13 @@ class TestBacklog:
             ready(state=JobState.SUCCEEDED.value, finished_at=NOW.replace(year=2001))
         threads, prune = [], retention.prune
 
-        def two(**options):
+        def record_thread(**options):
             threads.append(threading.current_thread())
-            return prune(limit=2, **options)
+            return prune(**options)
 
-        monkeypatch.setattr(retention, "prune", two)
+        monkeypatch.setattr(retention, "prune", record_thread)
         monkeypatch.setattr(retention, "BATCH_SIZE", 2)
+        monkeypatch.setattr(retention, "JOBS_PER_TRANSACTION", 2)
         monkeypatch.setattr(
             SharedConnection, "_acquire_connection", lambda _: False
         )  # no worker would close it
@@ -110,6 +111,17 @@ class TestBacklog:
         assert not Job.objects.exists()
         mine = [each is threading.current_thread() for each in slices]
         assert mine == ([True] * 4 if connection.vendor == "sqlite" else [True, False, False, False, True])
+
+    @pytest.mark.parametrize("has_thread", [True, False])
+    @pytest.mark.only_on("postgres", "mysql")
+    def test_the_poller_deletes_a_full_batch_only_without_a_thread(self, slices, monkeypatch, has_thread):
+        monkeypatch.setattr(retention, "BATCH_SIZE", 4)
+        worker = pruner.Pruner(runtime(), Watched("poller"))
+        worker._has_failed = not has_thread
+
+        assert worker.prune()
+
+        assert Job.objects.count() == (5 if has_thread else 3)
 
     @pytest.mark.only_on("postgres", "mysql")
     def test_add_ons_prune_beside_the_poller_until_their_own_backlog_is_gone(self, slices):
