@@ -106,10 +106,7 @@ class AddOn:
         return SweepResult()
 
     def prune(self) -> bool:
-        """Delete old rows, every few minutes. Return whether there may be more.
-
-        While there is a backlog of old rows, this may be called in the pruner's thread instead.
-        """
+        """Delete old rows, every few minutes. Return whether there may be more."""
         return False
 
     # Called in the heartbeat's thread.

@@ -51,7 +51,7 @@ class Maintenance:
         self._stranded_scan, self._next_stranded_scan_at = stranded_children.StrandedChildScan(), -math.inf
         self._clock_watch = ClockWatch(runtime)
         self._multi_writer_check = MultiWriterCheck(runtime.using, log=runtime.reporter.log)
-        self._pruner = Pruner(runtime, poller, add_ons)
+        self._pruner = Pruner(runtime, poller)
         self._finders: list[sweep_precheck.SweepQueryBuilder] = [
             expire.lapsed_lease_queries,
             expire.expired_job_queries,
@@ -63,7 +63,7 @@ class Maintenance:
 
     def run_batch(self, task: MaintenanceTask) -> bool:
         """Run one batch of a maintenance task, and return whether there may be more to do."""
-        return {SWEEP: self._sweep, PRUNE: self._pruner.prune}[task]()
+        return {SWEEP: self._sweep, PRUNE: self._prune}[task]()
 
     def sweep_if_draining(self) -> None:
         """Sweep before each scan of ``--drain``, which must not exit while a sweep would make jobs due."""
@@ -176,6 +176,11 @@ class Maintenance:
                     *(len(freed), freed[0]),
                 )
         return any_freed
+
+    def _prune(self) -> bool:
+        """Delete the kernel's old rows, and then let each add-on delete its own."""
+        more = [self._pruner.prune(), *(each.prune() for each in self._add_ons)]
+        return any(more)
 
     def close(self) -> None:
         """Wait briefly for a prune that is running in the background."""

@@ -30,11 +30,12 @@ USUAL = {
     "store.latches.stranded_children._end_of_batch": 1,
     "amqp.reads.find_sequences_without_job": 1,
     # The prune.
-    "worker.pruner.Pruner._prune_batch": 0.2,
-    "store.maintenance.retention.prune": 0.8,
-    "store.maintenance.retention.prune_operations": 0.2,
-    "store.maintenance.retention.prune_workers": 0.4,
+    "store.maintenance.retention.prune": 1,
+    "store.maintenance.retention.prune_operations": 0.8,
+    "store.maintenance.retention.prune_workers": 1.4,
+    "store.maintenance.retention.prune_keys": 0.2,
     "store.maintenance.retention._prune_key_batch": 0.8,
+    "store.limits.gates.prune": 0.2,
     "store.limits.gates._delete_batch": 0.4,
     "amqp.store.inbox.prune": 0.4,
 }

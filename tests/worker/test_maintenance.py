@@ -2,12 +2,11 @@
 
 import threading
 from functools import partial
-from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError, connection
 
-from django_backwave.core.driver.maintenance_timer import PRUNE, SWEEP
+from django_backwave.core.driver.maintenance_timer import SWEEP
 from django_backwave.core.latches import BLOCKING, MUST_UNBLOCK
 from django_backwave.core.states import JobState
 from django_backwave.features.steps.store import events
@@ -15,9 +14,7 @@ from django_backwave.models import Event, Job, Latch
 from django_backwave.store.latches import sweep
 from django_backwave.store.maintenance import expire, retention, sweep_precheck
 from django_backwave.worker import pruner
-from django_backwave.worker.add_on import AddOn
 from django_backwave.worker.database.shared_connection import SharedConnection
-from django_backwave.worker.maintenance import Maintenance
 from django_backwave.worker.watched import Watched
 from tests.factories import NOW, claimed, lapsed, ready, row
 from tests.processes import PATIENCE, wait_until
@@ -81,13 +78,12 @@ class TestBacklog:
             ready(state=JobState.SUCCEEDED.value, finished_at=NOW.replace(year=2001))
         threads, prune = [], retention.prune
 
-        def record_thread(**options):
+        def two(**options):
             threads.append(threading.current_thread())
-            return prune(**options)
+            return prune(limit=2, **options)
 
-        monkeypatch.setattr(retention, "prune", record_thread)
+        monkeypatch.setattr(retention, "prune", two)
         monkeypatch.setattr(retention, "BATCH_SIZE", 2)
-        monkeypatch.setattr(retention, "JOBS_PER_TRANSACTION", 2)
         monkeypatch.setattr(
             SharedConnection, "_acquire_connection", lambda _: False
         )  # no worker would close it
@@ -111,32 +107,6 @@ class TestBacklog:
         assert not Job.objects.exists()
         mine = [each is threading.current_thread() for each in slices]
         assert mine == ([True] * 4 if connection.vendor == "sqlite" else [True, False, False, False, True])
-
-    @pytest.mark.parametrize("has_thread", [True, False])
-    @pytest.mark.only_on("postgres", "mysql")
-    def test_the_poller_deletes_a_full_batch_only_without_a_thread(self, slices, monkeypatch, has_thread):
-        monkeypatch.setattr(retention, "BATCH_SIZE", 4)
-        worker = pruner.Pruner(runtime(), Watched("poller"))
-        worker._has_failed = not has_thread
-
-        assert worker.prune()
-
-        assert Job.objects.count() == (5 if has_thread else 3)
-
-    @pytest.mark.only_on("postgres", "mysql")
-    def test_add_ons_prune_beside_the_poller_until_their_own_backlog_is_gone(self, slices):
-        shared, threads = runtime(), []
-
-        class WithBacklog(AddOn):
-            def prune(self):
-                threads.append(threading.current_thread())
-                return len(threads) < 6
-
-        worker = Maintenance(shared, [WithBacklog(shared, Mock())], feed=Mock(), poller=Watched("poller"))
-
-        wait_until(lambda: not worker.run_batch(PRUNE))
-
-        assert [each is threading.current_thread() for each in threads] == [True, *[False] * 5, True]
 
     @pytest.mark.only_on("postgres", "mysql")
     def test_without_a_further_connection_the_poller_does_it(self, slices, monkeypatch):

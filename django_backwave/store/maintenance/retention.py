@@ -1,6 +1,5 @@
 """Deletes old jobs, operations, keys and workers, in bounded batches."""
 
-import math
 from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -37,10 +36,6 @@ from django_backwave.store.latches.sweep import cancel_waiting_children
 
 #: The most rows that one batch of a prune deletes.
 BATCH_SIZE = 500
-
-#: The most jobs that one transaction deletes. Django holds the GIL while it prepares their delete, for a time
-#: that grows with their number, and a new job's start waits for that. Fewer would need more statements.
-JOBS_PER_TRANSACTION = 250
 
 #: Seconds of silence after which a worker's row is dropped.
 WORKER_RETENTION_SECONDS = 24 * 3600.0
@@ -286,17 +281,16 @@ def _delete_batch(
     Only a failed delete shows that a job is protected. Tried jobs are added to ``tried_ids``, to be skipped.
     """
     count = 0
-    for _ in range(MAX_SKIPPED_BATCHES * math.ceil(limit / JOBS_PER_TRANSACTION)):
-        wanted = min(limit - count, JOBS_PER_TRANSACTION)
+    for _ in range(MAX_SKIPPED_BATCHES):
+        wanted = limit - count
         ended = (
             Job.objects.using(using).filter(old).exclude(pk__in=tried_ids).order_by("finished_at")[:wanted]
         )
         ids, deleted = _lock_and_delete(ended, old, failures, before_delete, using)
         count += deleted
-        if count == limit or len(ids) < wanted:
+        if deleted == wanted or len(ids) < wanted:
             break
-        if deleted < wanted:
-            tried_ids += ids
+        tried_ids += ids
     return count
 
 
@@ -369,18 +363,16 @@ def record_early_prune(keep: float, *, queues: Collection[str], using: str, now:
 def prune_workers(*, using: str, now: datetime | None = None) -> int:
     """Delete the rows of workers and consumers that have been silent for a day; return how many."""
     silent = clock.add_seconds(clock.read(using, now), -WORKER_RETENTION_SECONDS)
-    old = [rows.using(using).filter(seen_at__lt=silent) for rows in (Worker.objects, Consumer.objects)]
-    return sum(rows.delete()[0] for rows in old if rows.exists())  # each delete is a transaction
+    tables = (Worker.objects, Consumer.objects)
+    return sum(rows.using(using).filter(seen_at__lt=silent).delete()[0] for rows in tables)
 
 
 def prune_operations(*, limit: int = BATCH_SIZE, using: str, now: datetime | None = None) -> int:
     """Delete up to ``limit`` records of prepared enqueues whose deadline is a day old; return how many."""
     end = clock.add_seconds(clock.read(using, now), -REMEMBER_SECONDS)
-    old = Operation.objects.using(using).filter(deadline__lte=end).only("pk").readable().order_by("deadline")
-    if not old.values_list("pk")[:1]:  # the usual case, which needs no transaction
-        return 0
+    old = Operation.objects.using(using).filter(deadline__lte=end).only("pk").readable()
     with write_transaction(using):
-        ids = list(skip_locked(old[:limit], using=using).values_list("pk", flat=True))
+        ids = list(skip_locked(old.order_by("deadline")[:limit], using=using).values_list("pk", flat=True))
         count = Operation.objects.using(using).filter(pk__in=ids).delete()[0] if ids else 0
         failpoint("prune: operations deleted")
     return count

@@ -119,23 +119,6 @@ def test_bounded_oldest_first():
     assert prune(limit=2) == 0
 
 
-def test_a_batch_is_deleted_in_several_transactions(monkeypatch):
-    """A large delete would hold the GIL for long. A job that stays doesn't make the batch smaller."""
-    monkeypatch.setattr(retention, "JOBS_PER_TRANSACTION", 3)
-    jobs = [ended(JobState.SUCCEEDED, 120 - number) for number in range(10)]
-    sizes = []
-
-    def keep_the_fifth(ids, using):
-        sizes.append(len(ids))
-        return {jobs[4].pk}
-
-    monkeypatch.setattr(retention, "record_final_states", keep_the_fifth)
-
-    assert prune(limit=7) == 7
-    assert sizes == [3, 3, 2]
-    assert left() == {jobs[4].pk, jobs[8].pk, jobs[9].pk}
-
-
 def test_attempts_go_with_exactly_their_jobs():
     """A job's history goes with it, and nobody else's."""
     old, young = ended(JobState.SUCCEEDED, 101), ended(JobState.SUCCEEDED, 99)
