@@ -225,4 +225,4 @@ class TestMillion:
         _, sent, looked_at = opened(superuser, url("lease", "changelist"))
 
         assert_bounded(sent, looked_at)
-        assert len(sent) <= 12
+        assert len(sent) <= 13

@@ -169,7 +169,8 @@ def test_a_project_without_sequences_needs_no_rights_on_their_tables(caplog):
     assert "waits for a failed job" in checks["held-children"]["text"]
     assert [name for name, each in checks.items() if "sequence" in each["text"]] == []
     client = staff("root", superuser=True)
-    assert url("limit", "changelist") not in client.get(reverse("admin:index")).text  # it is unused
+    # The menu still hides unused features. Limits are no example, because a worker stores the declared ones.
+    assert url("outgoing", "changelist") not in client.get(reverse("admin:index")).text
     assert child.id in client.get(url("job", "changelist"), {"waits": "held"}).text
 
     operations.discard([parent.id], done=True)
