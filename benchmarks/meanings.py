@@ -2,8 +2,8 @@
 
 MEANINGS = {
     "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do.\n"
-    "Reliable Celery and procrastinate resume sooner after a deploy, and reliable Celery, whose Redis stays "
-    "up, writes once in both outages.\n"
+    "In their reliable setups, Celery and procrastinate resume sooner after a deploy, and Celery, whose "
+    "Redis stays up, writes once in both outages.\n"
     "With our defaults, an outage that outlasts `LEASE` repeats every running job, while a longer lease "
     "delays recovery from a crash.\n"
     "[Atomic jobs](failures.md#atomic-jobs) write once, but a database restart repeats the running ones, "

@@ -160,16 +160,18 @@ def section(results: Sequence[Result]) -> str:
     head = ("three jobs", *(scenario.name for scenario in SCENARIOS))
     watch = results[0]["watch"]
     legend = (
-        "Each job adds one database row.\n"
+        "Each cell is one trial, in which each job adds one database row.\n"
         f"A freeze lasts {watch} s, and *stuck* and *lost* jobs were watched for as long.\n"
-        "Times run from the failure's start to the last repeat's start."
+        "Times run from the start of the failure to that of the last repeat."
     )
     timers = (
-        "Bare names are defaults.\n"
+        "A bare name has the queue's defaults, and *atomic* also uses `raise_if_stopped()` and "
+        "`--processes 1`.\n"
         "*Reliable* follows each queue's docs, with shortened timers: "
-        f"django-ox's lease is {LONG_LEASE} s (default: 300), "
-        "and procrastinate rescues stalled jobs every minute (its docs: ten).\n"
+        f"django-ox's lease is {LONG_LEASE} s (default: 300).\n"
+        "procrastinate rescues stalled jobs every minute (its docs: every ten), "
+        "and aborts jobs 25 s into a deploy (default: never).\n"
         f"Celery redelivers after {VISIBILITY_TIMEOUT} s (default: an hour), "
-        "checks every 10 s (100), and retries within 60 s (600)."
+        "checks every 10 s (default: 100), and retries within 60 s (default: 600)."
     )
     return "\n\n".join([table(head, rows).replace("---:", "---"), legend, timers])
