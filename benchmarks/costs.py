@@ -16,11 +16,6 @@ type Result = Mapping[str, Any]
 type Figure = Callable[[Result], float | None]
 
 HEAD = ("client, µs", "server, µs", "statements")
-#: What stands under a table with a spread.
-SPREAD = (
-    "A ratio is the median of the ratios within each round.\n"
-    "In brackets is its 95% confidence interval, if there were six rounds or more."
-)
 
 
 def processor(result: Result) -> float | None:
@@ -81,7 +76,7 @@ def rate_beside(rival: str, columns: Mapping[str, Sequence[float | None]]) -> st
     if not any(map(any, columns.values())):
         return ""
     row = (f"{BACKWAVE.name}, of {rival}'s rate", *map(times_and_spread, columns.values()))
-    return f"\n\n{table(('ratio', *columns), [row])}\n\n{SPREAD}"
+    return f"\n\n{table(('ratio', *columns), [row])}"
 
 
 def cells(results: Sequence[Result], case: str) -> tuple[str, str, str]:

@@ -17,8 +17,7 @@ MEANINGS = {
     "enqueue": "To enqueue thousands of jobs, use `enqueue_many()`, which is many times faster than a loop.",
     "pickup": "With PostgreSQL's notifications a job starts within milliseconds, and without them it waits "
     "for the worker's next poll.",
-    "request": "A plain enqueue slows your view about as much as saving one more row, and an enqueue with a "
-    "key or `after=` as much as saving a few rows.",
+    "request": "An enqueue with a key or `after=` slows your view about as much as saving a few rows.",
     "work": "The queue adds less than a millisecond of CPU time to a handler's queries, and an atomic "
     "job costs more because it needs a commit of its own.",
     "features": "Workers can't take the jobs of a limit or a chain in large batches, but you notice the "

@@ -16,7 +16,7 @@ MEASURES = {
     "startup": "what the app costs a project that has merely installed it",
     "drain": "how fast jobs that were enqueued beforehand are finished, with one and two workers",
     "enqueue": "how fast jobs are enqueued, one by one and in bulk",
-    "pickup": "how long a new job waits until an idle worker starts it",
+    "pickup": "how long a new job waits in an empty table until an idle worker starts it",
     "request": "what one enqueue costs in an open transaction, compared with an ORM insert and Celery's "
     "delay()",
     "work": "what a plain or atomic job with one read and one write costs, compared with the same queries "

@@ -195,7 +195,7 @@ def facts(known: Mapping[str, Any], measures: Mapping[str, Any]) -> str:
 def body(name: str, measure: Mapping[str, Any]) -> str:
     """Return a measure's sizes, its table and charts, what was noted while it was taken, and its meaning."""
     sizes = " ".join(f"--{size} {value}" for size, value in measure["sizes"].items())
-    parts = [f"Measured with the options `{sizes}`.", MODULES[name].section(measure["results"])]
+    parts = [f"Measured with `{sizes}`.", MODULES[name].section(measure["results"])]
     if name == "flat":
         shown = [(file, text) for file, text in ALTERNATIVES.items() if (CHARTS / file).exists()]
         parts += [f"![{text}](pictures/{file})" for file, text in shown]

@@ -277,7 +277,7 @@ def test_pickup_gives_all_that_rest_a_few_jobs_in_turn_and_those_that_poll_after
     assert all(site.waits[name] <= found[name]["p50"] < site.waits[name] + 1 for name in ("pgqueuer", "oban"))
     assert found["chancy"]["error"] == "failed: RuntimeError"
     assert site.notes == ["chancy, pick-up, empty table, failed: it fell over"]
-    assert "| chancy, empty table | – | – | failed: RuntimeError |" in pickup.section(results)
+    assert "| chancy | – | – | failed: RuntimeError |" in pickup.section(results)
 
 
 def test_a_second_run_beside_the_first_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -547,7 +547,7 @@ def test_a_report_says_when_where_and_with_what() -> None:
 
     assert "| measured on | 2026-11-30 |" in text
     assert "| versions | pgqueuer 1.6.0 |" in text
-    assert "Measured with the options `--jobs 10000`." in text
+    assert "Measured with `--jobs 10000`." in text
     assert "Noted: a word" in text
     assert "## Drain" in text
 

@@ -129,4 +129,4 @@ def section(results: Sequence[costs.Result]) -> str:
         for case, floor in {result["case"]: result["floor"] for result in results}.items()
     ]
     head = ("one worker", "jobs/s", *costs.HEAD, "floor", "of its speed, by CPU time", "by the clock")
-    return f"{table(head, rows)}\n\n{costs.SPREAD}" if rows else ""
+    return table(head, rows) if rows else ""

@@ -154,7 +154,7 @@ def section(results: Sequence[Mapping[str, Any]]) -> str:
     """Return the table."""
     rows = [
         (
-            f"{result['contestant']}, {result['case']}",
+            result["contestant"] if result["case"] == EMPTY else f"{result['contestant']}, {result['case']}",
             number(result.get("p50"), digits=1),
             number(result.get("p99"), digits=1),
             str(result.get("jobs", result.get("error"))),

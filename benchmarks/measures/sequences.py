@@ -60,4 +60,4 @@ def section(results: Sequence[costs.Result]) -> str:
         for case in (SHORT, LONG, MANY)
     ]
     head = ("one worker", "jobs", "jobs/s", *costs.HEAD[:2], f"{RIVAL.name}, jobs/s", "of its rate")
-    return f"{table(head, rows)}\n\n{costs.SPREAD}"
+    return table(head, rows)
