@@ -18,7 +18,7 @@ class Entry(models.Model):
 
 
 class Account(models.Model):
-    """A balance, for the recipe of an atomic job."""
+    """A balance."""
 
     cents = models.IntegerField()
 

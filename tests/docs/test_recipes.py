@@ -10,8 +10,6 @@ from types import SimpleNamespace
 from unittest.mock import Mock, call
 
 import pytest
-from django.contrib.auth.models import User
-from django.core.mail import send_mail
 from django.db import OperationalError, connection, models, transaction
 from django.db.models import F
 from django.http import HttpResponse
@@ -20,9 +18,9 @@ from django.test.utils import isolate_apps
 from django.utils import timezone
 from django.views.decorators.csrf import csrf_exempt
 
-from django_backwave import Backoff, JobState, operations, schedules
+from django_backwave import Backoff, JobState, operations, schedule, schedules
 from django_backwave.testing import enqueued_jobs, run_jobs, run_schedules, virtual_clock
-from tests.app.models import Account, Entry
+from tests.app.models import Account
 from tests.docs.blocks import DOCS, ROOT, blocks
 from tests.docs.test_quickstart import environment, run
 
@@ -30,25 +28,37 @@ PAGE = DOCS / "recipes.md"
 IMPORTS, *CODE = (block.code for block in blocks(PAGE) if block.language == "python")
 RECIPES = dict(zip(re.findall(r"^## (.*)", PAGE.read_text(), re.MULTILINE), CODE, strict=True))
 
-#: The page links to this example, which is in the guide to workflows.
-[BATCH] = (block.code for block in blocks(DOCS / "workflows.md") if "def count_book" in block.code)
-LINKED = {"A batch with a callback": BATCH}
+
+def example(page, text):
+    """Return the one block of a guide that has this text."""
+    [code] = (block.code for block in blocks(DOCS / page) if text in block.code)
+    return code
+
+
+#: The recipes for which the page links to an example in a guide.
+LINKED = {
+    "Write to the database exactly once": example("failures.md", "def take_from_stock"),
+    "A nightly report": example("schedules.md", "def build_report"),
+    "A batch with a callback": example("workflows.md", "def count_book"),
+    "Debounce": example("unique.md", "def reindex"),
+    "A progress bar": example("progress.md", "def pack_parcel"),
+    "Webhooks in order": example("sequences.md", "def deliver_webhook"),
+    "Fair turns for tenants": example("limits.md", "def sync_contact"),
+}
 
 
 class CardDeclined(Exception):
     pass
 
 
-#: What the page leaves out: Django's names, and the project's own.
-GIVEN = (User, Account, CardDeclined, Entry, F, HttpResponse, csrf_exempt, csv, date, send_mail, timedelta)
-CLIENTS = ("exports", "gateway", "payments", "reports", "requests", "search", "verified_event")
+#: The names that the examples don't import.
+GIVEN = (CardDeclined, F, HttpResponse, csrf_exempt, csv, date, schedule, timedelta)
+CLIENTS = ("gateway", "payments", "reports", "requests", "search", "verified_event")
 HELPERS = ("read_rows", "save_rows", "send_reminder")
 
-# The test project runs on Djangos with and without the setting MAILERS.
 pytestmark = [
     pytest.mark.rest,
     pytest.mark.django_db(transaction=True),
-    pytest.mark.filterwarnings("ignore:.*MAILERS"),
     pytest.mark.not_on("postgres", "mysql"),
 ]
 
@@ -64,19 +74,21 @@ def recipe(empty_registries):
     return exec_module
 
 
+def name_of_test(title):
+    return f"test_{re.sub(r'\W+', '_', title.lower())}"
+
+
 @pytest.mark.parametrize("title", RECIPES)
 def test_a_recipe_is_short_and_has_a_test(title):
     assert len(RECIPES[title].splitlines()) <= 15
-    assert f"test_{re.sub(r'\W+', '_', title.lower())}" in globals()
+    assert name_of_test(title) in globals()
 
 
-def test_mail_after_a_sign_up(recipe, mailoutbox):
-    recipe("Mail after a sign-up").sign_up("ada", "ada@example.com")
-    assert mailoutbox == []
+def test_each_linked_recipe_has_a_test():
+    titles = re.findall(r"^- \[(.*)\]\(", PAGE.read_text(), re.MULTILINE)
 
-    run_jobs()
-
-    assert [(mail.to, mail.body) for mail in mailoutbox] == [(["ada@example.com"], "Hello ada!")]
+    assert titles == list(LINKED)
+    assert [title for title in titles if name_of_test(title) not in globals()] == []
 
 
 def test_charge_an_order_once(recipe):
@@ -101,13 +113,31 @@ def test_a_declined_payment_is_not_repeated_and_the_next_one_is_charged(recipe):
     assert (declined != paid, result.wait(0)) == (True, "ch_2")
 
 
-def test_credit_an_account_exactly_once(recipe):
-    account = Account.objects.create(cents=100)
-    recipe("Credit an account exactly once").credit.enqueue(account.pk, 50)
+@pytest.fixture
+def stock_model():
+    with isolate_apps("tests.app"):
+
+        class Stock(models.Model):  # noqa: DJ008
+            item = models.CharField(max_length=20)
+            pieces = models.IntegerField()
+
+            class Meta:
+                app_label = Account._meta.app_label
+
+    with connection.schema_editor() as editor:
+        editor.create_model(Stock)
+    yield Stock
+    with connection.schema_editor() as editor:
+        editor.delete_model(Stock)
+
+
+def test_write_to_the_database_exactly_once(recipe, stock_model):
+    stock_model.objects.create(item="tea", pieces=100)
+    recipe("Write to the database exactly once", Stock=stock_model).take_from_stock.enqueue("tea", 30)
 
     run_jobs()
 
-    assert Account.objects.get().cents == 150
+    assert stock_model.objects.get().pieces == 70
 
 
 def test_a_nightly_report(recipe):
@@ -187,20 +217,26 @@ def test_debounce_cancels_a_job_that_waits_for_a_retry(recipe):
     assert [each.outcome for each in run_jobs(until=timedelta(hours=1))] == ["succeeded"]
 
 
-def test_a_progress_bar(recipe):
-    shop = recipe("A progress bar")
-    [template] = (block.code for block in blocks(PAGE) if block.language == "django")
-    result = shop.import_rows.enqueue([["a", "1"], ["b", "2"]])
+@pytest.fixture
+def packer(recipe, monkeypatch):
+    warehouse = SimpleNamespace(items_of=lambda order_id: ["tea", "cup", "pot"], pack=Mock())
+    monkeypatch.setitem(sys.modules, "shop.warehouse", warehouse)
+    return recipe("A progress bar")
+
+
+def test_a_progress_bar(packer):
+    template = Template(example("progress.md", "{% backwave_progress"))
+    result = packer.pack_parcel.enqueue(7)
 
     def shown():
-        return Template(template).render(Context({"result": result}))
+        return template.render(Context({"order": SimpleNamespace(parcel_job=result.id)}))
 
     assert 'data-state="waiting"' in shown()
     run_jobs()
     result.refresh()
     assert 'data-state="succeeded"' in shown()
-    assert dict(Entry.objects.values_list("key", "value")) == {"a": "1", "b": "2"}
-    assert (result.progress.done, result.progress.total) == (2, 2)
+    assert packer.pack.call_args_list == [call("tea"), call("cup"), call("pot")]
+    assert (result.progress.done, result.progress.total) == (3, 3)
 
 
 @pytest.fixture
@@ -209,7 +245,7 @@ def after_third_row():
     then, saved = Mock(), count(1)
 
     def receiver(sender, **_):
-        if sender in (Account, Entry) and next(saved) == 3:
+        if sender is Account and next(saved) == 3:
             then()
 
     models.signals.post_save.connect(receiver)
@@ -219,7 +255,7 @@ def after_third_row():
 
 def run_with_a_cancel(result, moment):
     with virtual_clock() as clock:
-        moment.side_effect = lambda: (result.cancel(), clock.advance(seconds=6))
+        moment.side_effect = lambda *_: (result.cancel(), clock.advance(seconds=6))
         return [each.outcome for each in run_jobs()]
 
 
@@ -228,16 +264,10 @@ def run_with_a_failure(moment):
     return [each.outcome for each in run_jobs(until=timedelta(hours=1), raise_errors=False)]
 
 
-def test_a_retry_under_the_progress_bar_repeats_no_row(recipe, after_third_row):
-    recipe("A progress bar").import_rows.enqueue([[key, ""] for key in "abcde"])
+def test_a_cancel_stops_the_progress_bar(packer):
+    result = packer.pack_parcel.enqueue(7)
 
-    assert (run_with_a_failure(after_third_row), Entry.objects.count()) == (["failed", "succeeded"], 5)
-
-
-def test_a_cancel_stops_the_progress_bar(recipe, after_third_row):
-    result = recipe("A progress bar").import_rows.enqueue([[key, ""] for key in "abcde"])
-
-    assert (run_with_a_cancel(result, after_third_row), Entry.objects.count()) == (["cancelled"], 3)
+    assert (run_with_a_cancel(result, packer.pack), packer.pack.call_count) == (["cancelled"], 1)
 
 
 @pytest.fixture
@@ -355,24 +385,23 @@ def test_a_webhook_that_comes_twice(recipe, rf):
 
 def test_webhooks_in_order(recipe):
     shop = recipe("Webhooks in order")
-    shop.requests.post.side_effect = [OSError, Mock(), Mock(), Mock()]
-    for customer, event in ((1, "paid"), (1, "shipped"), (2, "other")):
-        shop.deliver_webhook.enqueue(customer, "https://example.com/hook", event)
+    shop.deliver_webhook.using(run_after=timedelta(minutes=30)).enqueue(1, "paid")
+    shop.deliver_webhook.enqueue(1, "shipped")
+    shop.deliver_webhook.enqueue(2, "other")
 
-    run_jobs(until=timedelta(hours=1), raise_errors=False)
+    runs = run_jobs(until=timedelta(hours=1))
 
-    sent = [each.kwargs["json"] for each in shop.requests.post.call_args_list]
-    assert sent == ["paid", "other", "paid", "shipped"]
+    assert [each.result.args[1] for each in runs] == ["other", "paid", "shipped"]
 
 
 def test_fair_turns_for_tenants(recipe):
     shop = recipe("Fair turns for tenants")
     for tenant in "aaaaab":
-        shop.export.enqueue(tenant, "orders")
+        shop.sync_contact.enqueue(tenant, 7)
 
-    run_jobs()
+    runs = run_jobs()
 
-    assert call("b", "orders") in shop.exports.write.call_args_list[:2]
+    assert "b" in [each.result.args[0] for each in runs[:2]]
 
 
 @pytest.mark.extra
