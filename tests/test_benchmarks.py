@@ -808,7 +808,7 @@ def test_arrivals_are_told_over_all_rounds_and_beside_pgqueuer() -> None:
 
     assert "| jobs | django_backwave | pgqueuer |" in section
     assert "| 1 per second, one worker: statements per job | 6.0 | 10.0 |" in section
-    assert "| … of the usual p99 | 3.00 × | – |" in section
+    assert "| … of the usual p99 | 3.00 × |\n" in section
     assert [(each.measured, each.reached) for each in targets.of_arrivals(results)] == [
         *(("6", False), ("–", None), ("0.80 ×", True)),
         *(("74", True), ("2", True), ("3.00 ×", False)),

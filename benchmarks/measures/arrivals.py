@@ -333,7 +333,7 @@ def held_up(results: Results) -> float | None:
 
 
 def section(results: Results) -> str:
-    """Return the method, the table, and what it means."""
+    """Return the method, the table of all contestants, and that of django_backwave alone."""
     measured = {result["case"].partition(",")[0] for result in results}
     names = [one.name for one in CONTESTANTS if one.name in measured]
     rows = []
@@ -348,9 +348,10 @@ def section(results: Results) -> str:
             ]
     idle = (number(statements(results, f"{name}, {IDLE}"), digits=0) for name in names)
     rows.append(("an idle worker: statements per minute", *idle))
+    parts = [METHOD, table(("jobs", *names), rows)]
     if BACKWAVE.name in names:
-        rows += [(*row, *["–"] * (len(names) - 1)) for row in of_ours(results)]
-    return f"{METHOD}\n\n{table(('jobs', *names), rows)}" if names else ""
+        parts.append(table((f"{BACKWAVE.name} alone", "value"), of_ours(results)))
+    return "\n\n".join(parts) if names else ""
 
 
 def of_ours(results: Results) -> Iterator[tuple[str, str]]:
