@@ -18,7 +18,7 @@ from django.test.utils import isolate_apps
 from django.utils import timezone
 from django.views.decorators.csrf import csrf_exempt
 
-from django_backwave import Backoff, JobState, operations, schedule, schedules
+from django_backwave import Backoff, JobState, SlowDown, operations, schedule, schedules
 from django_backwave.testing import enqueued_jobs, run_jobs, run_schedules, virtual_clock
 from tests.app.models import Account
 from tests.docs.blocks import DOCS, ROOT, blocks
@@ -39,6 +39,7 @@ def example(page, text):
 LINKED = {
     "Write to the database exactly once": example("failures.md", "def take_from_stock"),
     "A nightly report": example("schedules.md", "def build_report"),
+    "An API with a rate limit": example("limits.md", "crm = ") + example("limits.md", "def pull_contact"),
     "A batch with a callback": example("workflows.md", "def count_book"),
     "Debounce": example("unique.md", "def reindex"),
     "A progress bar": example("progress.md", "def pack_parcel"),
@@ -52,7 +53,7 @@ class CardDeclined(Exception):
 
 
 #: The names that the examples don't import.
-GIVEN = (CardDeclined, F, HttpResponse, csrf_exempt, csv, date, schedule, timedelta)
+GIVEN = (CardDeclined, F, HttpResponse, SlowDown, csrf_exempt, csv, date, schedule, timedelta)
 CLIENTS = ("gateway", "payments", "reports", "requests", "search", "verified_event")
 HELPERS = ("read_rows", "save_rows", "send_reminder")
 
@@ -164,9 +165,9 @@ def test_run_now_shares_the_key_of_that_night(recipe):
 def test_an_api_with_a_rate_limit(recipe):
     shop = recipe("An API with a rate limit")
     refused = Mock(status_code=429, headers={"Retry-After": "120"})
-    shop.requests.put.side_effect = [refused, Mock(status_code=200), Mock(status_code=200)]
+    shop.requests.get.side_effect = [refused, Mock(status_code=200), Mock(status_code=200)]
     with virtual_clock():
-        shop.push_contact.enqueue(1)
+        shop.pull_contact.enqueue(1)
         run_jobs()
         shop.push_contact.enqueue(2)
 
