@@ -103,7 +103,6 @@ def test_the_fence_asks_for_the_instant_of_the_write_and_not_of_the_transaction(
         assert send(report(job), now=None) == [SettleVerdict.STALE]
 
 
-@pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("rounding", [decimal.ROUND_DOWN, decimal.ROUND_UP])
 def test_the_projects_decimal_context_does_not_round_the_time(rounding):
     """A worker's own threads have the context of the project's startup, and the time arrives as a Decimal."""
