@@ -21,6 +21,9 @@ TOKEN = "a token for the tests"
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
 PAGE = "/admin/django_backwave/"
 
+#: The doctor's checks that the virtual clock and other tests on the same server set off.
+OF_THE_SERVER = {"clock", "open-transactions", "dead-rows"}
+
 
 def forget():
     health.concern_cache.found.clear()

@@ -23,7 +23,8 @@ from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.migrate import blockers
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add
-from tests.monitoring.doctor.test_command import _vacuumed, doctor, serve  # noqa: F401 - a fixture
+from tests.monitoring.doctor.conftest import vacuumed  # noqa: F401 - a fixture
+from tests.monitoring.doctor.test_command import doctor, serve
 
 pytestmark = [pytest.mark.only_on("postgres", "mysql"), pytest.mark.django_db(transaction=True)]
 

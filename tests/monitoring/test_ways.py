@@ -47,7 +47,7 @@ from tests.factories import FAILED, WORKER, claim
 from tests.features.schedules.handlers import tick, unkeyable
 from tests.features.schedules.support import HOUR, declare, keeper, look, ticking
 from tests.features.steps.support import flow as waiter
-from tests.monitoring.support import BEARER, PAGE, counted, forget, scrape
+from tests.monitoring.support import BEARER, OF_THE_SERVER, PAGE, counted, forget, scrape
 from tests.monitoring.why.support import serve
 from tests.monitoring.why.test_schedules import run
 from tests.store.latches.support import FATAL, end, finish, one, sweep
@@ -63,9 +63,6 @@ pytestmark = [
 
 TOOLS = ("overview", "health", "status", "doctor", "why")
 THRESHOLDS = {"max_due_age": 300, "max_dead": 0}
-
-#: The doctor's checks that the virtual clock and other tests on the same server set off.
-OF_THE_SERVER = {"clock", "open-transactions", "dead-rows"}
 
 LATER = timedelta(days=2)
 

@@ -48,6 +48,7 @@ from tests.factories import (
     second_connection,
     send,
 )
+from tests.monitoring.support import OF_THE_SERVER
 from tests.processes import wait_until
 from tests.store.races import fresh_transactions
 
@@ -64,12 +65,12 @@ def _no_schedules(monkeypatch):
 
 
 def found(*, now=NOW, known=(NAME,), **limits):
-    """Return what the doctor finds wrong: check → (severity, text)."""
+    """Return what the doctor finds wrong with the data: check → (severity, text)."""
     results = run_all_checks(known=known, limits=CheckLimits(**limits), using="default", now=now)
     return {
         result.check: (result.severity, result.text)
         for result in results
-        if result.severity in (Severity.WARNING, Severity.ERROR)
+        if result.severity in (Severity.WARNING, Severity.ERROR) and result.check not in OF_THE_SERVER
     }
 
 

@@ -8,7 +8,6 @@ from io import StringIO
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
 
 from django_backwave import operations
 from django_backwave.core.policy import Backoff
@@ -31,15 +30,6 @@ from tests.worker.support import (
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 NAME = "tests.app.jobs.add"
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _vacuumed(django_db_setup, django_db_blocker):
-    """Remove the dead rows that earlier tests have left: the doctor would warn of them."""
-    if connection.vendor == "postgresql":
-        with django_db_blocker.unblock(), connection.cursor() as cursor:
-            cursor.execute("SELECT pg_stat_force_next_flush()")
-            cursor.execute(f"VACUUM {Job._meta.db_table}")
 
 
 def doctor(*arguments: str) -> tuple[str, int]:
