@@ -28,9 +28,11 @@ from django_backwave.core.work import Claimed
 from django_backwave.features.logs import store as logs
 from django_backwave.features.logs.attempt_log import AttemptLog
 from django_backwave.features.steps.store import events
+from django_backwave.models import JobSequence
 from django_backwave.store import sequences
 from django_backwave.store.claim.claim import claim, scan
 from django_backwave.store.common.claim_types import ClaimRequest
+from django_backwave.store.database.privileges import is_read_denied
 from django_backwave.store.latches.generation_order import next_replacement_due
 from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.maintenance.expire import BATCH_SIZE, expire, expire_waiting
@@ -183,7 +185,8 @@ class _InlineWorker:
         self._reporter = _InlineReporter()
         self._base = _new_handler_context()
         self._startup = StartupContext.capture(owns_process=False)
-        self._sweepers = LatchSweeper(), events.EventSweeper(), sequences.SequenceSweeper(thorough=True)
+        self._sweepers = LatchSweeper(), events.EventSweeper()
+        self._sequence_sweeper = sequences.SequenceSweeper(thorough=True)
         self._lanes = Lanes(
             registry.tasks(),
             worker=self._name,
@@ -280,7 +283,11 @@ class _InlineWorker:
 
         A real worker does this periodically. Return whether anything changed.
         """
-        return any(any(each.sweep(using=self.using, now=self._now)) for each in self._sweepers)
+        if any(any(each.sweep(using=self.using, now=self._now)) for each in self._sweepers):
+            return True
+        if is_read_denied(JobSequence, using=self.using):
+            return False
+        return any(self._sequence_sweeper.sweep(using=self.using, now=self._now))
 
     def sweep(self) -> None:
         """End expired leases and cancel expired jobs, as workers do every few seconds."""

@@ -21,6 +21,7 @@ from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.monitoring.doctor_checks import Severity, server
 from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.migrate import blockers
+from django_backwave.testing import run_jobs
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add
 from tests.monitoring.doctor.conftest import vacuumed  # noqa: F401 - a fixture
@@ -182,6 +183,15 @@ def test_a_project_without_sequences_needs_no_rights_on_their_tables(caplog):
     call_command("backwave_prune", "--done-days=0", stdout=StringIO())
     assert not Job.objects.filter(pk=child.id).exists()
     assert "denied" not in caplog.text
+
+
+@pytest.mark.parametrize("administrator", [(JobSequence, SequenceEntry)], indirect=True)
+def test_the_test_helpers_need_no_rights_on_the_tables_of_sequences():
+    child = add.using(after=add.enqueue(1)).enqueue(2)
+
+    run_jobs()
+
+    assert add.get_result(child.id).state.label == "succeeded"
 
 
 def test_a_migration_says_which_privilege_would_describe_its_blocker(result, administrator):
