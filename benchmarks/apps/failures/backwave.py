@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from benchmarks.apps import is_reliable
-from benchmarks.apps.failures.shop import prepare, rolled_back, work
+from benchmarks.apps.failures.shop import enqueue_in_failing_transaction, prepare, work
 from django_backwave import JobContext, JobState, job
 from django_backwave.models import Job
 
@@ -12,7 +14,7 @@ __all__ = ["enqueue", "enqueue_and_roll_back", "prepare", "states"]
 
 @job(atomic=is_reliable(), takes_context=True)
 def book(context: JobContext, number: int) -> None:
-    """Run."""
+    """Add the job's row to the ledger."""
     if is_reliable():
         work(number, context.raise_if_stopped)
     else:
@@ -24,11 +26,7 @@ def enqueue(number: int) -> None:
     book.enqueue(number)
 
 
-def enqueue_and_roll_back(numbers: list[int]) -> None:
-    """Enqueue jobs in a transaction that rolls back."""
-    with rolled_back():
-        for number in numbers:
-            enqueue(number)
+enqueue_and_roll_back = partial(enqueue_in_failing_transaction, enqueue)
 
 
 def states() -> dict[int, str]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 
 from celery import Celery
 from celery.states import READY_STATES
 from redis import Redis
 
 from benchmarks.apps import broker_url, is_reliable, namespace
-from benchmarks.apps.failures.shop import rolled_back, work
+from benchmarks.apps.failures.shop import enqueue_in_failing_transaction, work
 from benchmarks.failures.journal import JOBS
 from benchmarks.failures.setups import VISIBILITY_TIMEOUT
 
@@ -38,7 +39,7 @@ app.conf.update(
 
 @app.task(name="book", **task_options)
 def book(number: int) -> None:
-    """Run."""
+    """Add the job's row to the ledger."""
     work(number)
 
 
@@ -48,11 +49,7 @@ def enqueue(number: int) -> None:
     send([number], task_id=str(number))
 
 
-def enqueue_and_roll_back(numbers: list[int]) -> None:
-    """Enqueue jobs in a transaction that rolls back."""
-    with rolled_back():
-        for number in numbers:
-            enqueue(number)
+enqueue_and_roll_back = partial(enqueue_in_failing_transaction, enqueue)
 
 
 def states() -> dict[int, str]:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from django.apps import apps
 from django.tasks import task
 
-from benchmarks.apps.failures.shop import prepare, rolled_back, work
+from benchmarks.apps.failures.shop import enqueue_in_failing_transaction, prepare, work
 
 __all__ = ["enqueue", "enqueue_and_roll_back", "prepare", "states"]
 
 
 @task
 def book(number: int) -> None:
-    """Run."""
+    """Add the job's row to the ledger."""
     work(number)
 
 
@@ -21,11 +23,7 @@ def enqueue(number: int) -> None:
     book.enqueue(number)
 
 
-def enqueue_and_roll_back(numbers: list[int]) -> None:
-    """Enqueue jobs in a transaction that rolls back."""
-    with rolled_back():
-        for number in numbers:
-            enqueue(number)
+enqueue_and_roll_back = partial(enqueue_in_failing_transaction, enqueue)
 
 
 def states() -> dict[int, str]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from django.apps import apps
 from procrastinate import JobContext, RetryStrategy
 from procrastinate.contrib.django import app
 from procrastinate.exceptions import JobAborted
 
 from benchmarks.apps import is_reliable
-from benchmarks.apps.failures.shop import prepare, rolled_back, work
+from benchmarks.apps.failures.shop import enqueue_in_failing_transaction, prepare, work
 
 __all__ = ["enqueue", "enqueue_and_roll_back", "prepare", "states"]
 
@@ -17,7 +19,7 @@ RETRY = RetryStrategy(max_attempts=10, exponential_wait=2) if is_reliable() else
 
 @app.task(name="book", pass_context=True, retry=RETRY)
 def book(context: JobContext, number: int) -> None:
-    """Run."""
+    """Add the job's row to the ledger."""
 
     def stop_if_asked() -> None:
         if is_reliable() and context.should_abort():
@@ -41,11 +43,7 @@ def enqueue(number: int) -> None:
     book.defer(number=number)
 
 
-def enqueue_and_roll_back(numbers: list[int]) -> None:
-    """Enqueue jobs in a transaction that rolls back."""
-    with rolled_back():
-        for number in numbers:
-            enqueue(number)
+enqueue_and_roll_back = partial(enqueue_in_failing_transaction, enqueue)
 
 
 def states() -> dict[int, str]:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 import django
 from django.apps import apps
@@ -41,9 +40,9 @@ def prepare() -> None:
     call_command("migrate", verbosity=0)
 
 
-@contextmanager
-def rolled_back() -> Iterator[None]:
-    """Run the block in a transaction that rolls back."""
+def enqueue_in_failing_transaction(enqueue: Callable[[int], None], numbers: list[int]) -> None:
+    """Enqueue jobs in a transaction that rolls back."""
     with transaction.atomic():
-        yield
+        for number in numbers:
+            enqueue(number)
         transaction.set_rollback(True)
