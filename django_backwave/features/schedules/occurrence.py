@@ -14,7 +14,7 @@ from django_backwave import system
 from django_backwave.base.timestamps import to_project_datetime
 
 #: A type follows "as", and not a colon, because earlier releases would pass the word "date" as a format.
-SYNTAX = re.compile(r"\w+(:.*%.*| as date| as datetime)?")
+OCCURRENCE_SYNTAX = re.compile(r"\w+(:.*%.*| as date| as datetime)?")
 
 
 class OccurrenceOption(NamedTuple):
