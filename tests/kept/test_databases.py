@@ -32,7 +32,12 @@ STOPPED = {
 }
 
 #: SQLite takes every release. The servers leave these to `extra`, because their neighbours cover them.
-EXTRA_ON = {"0.2.0": ("postgres", "mysql"), "0.4.0": ("postgres", "mysql"), "0.5.0": ("mysql",)}
+EXTRA_ON = {
+    "0.2.0": ("postgres", "mysql"),
+    "0.4.0": ("postgres", "mysql"),
+    "0.5.0": ("mysql",),
+    "0.6.0": ("mysql",),
+}
 
 #: The jobs that do not succeed in the end, by label.
 OTHER_ENDS = {

@@ -20,6 +20,7 @@ RELEASES = {
     "0.3.0": "0024_steps",
     "0.4.0": "0031_enqueue_permission",
     "0.5.0": "0031_enqueue_permission",
+    "0.6.0": "0032_sequences",
 }
 
 CHANGELOG = (Path(__file__).parents[3] / "CHANGELOG.md").read_text()
