@@ -2,12 +2,14 @@
 
 MEANINGS = {
     "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do.\n"
+    "With a connection pool, it doubled no row in the outages, but failed one job.\n"
     "In their reliable setups, Celery and procrastinate resume sooner after a deploy, and Celery, whose "
     "Redis stays up, writes once in both outages.\n"
     "With our defaults, an outage that outlasts `LEASE` repeats every running job, while a longer lease "
     "delays recovery from a crash.\n"
     "[Atomic jobs](failures.md#atomic-jobs) write once, but a database restart repeats the running ones, "
-    "and only their database writes are protected.",
+    "and only their database writes are protected.\n"
+    "A plain transaction should protect any queue's writes at `kill -9`, but not at a freeze.",
     "arrivals": "If you have a few jobs per second or fewer, this is the load that the queue puts on your "
     "database.",
     "startup": "Each start of a web process, command or test run takes this extra time, even if it enqueues "
