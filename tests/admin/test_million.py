@@ -24,8 +24,8 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra, pytest.mark.only_on("pos
 ROWS = 1_000_000
 
 #: Tens of steps that SQLite's machine may take for a page: a walk over all rows takes 300,000 at least, and
-#: the rare name, which is looked for in a bounded part of them, 215,000.
-MOST_WORK = 250_000
+#: the rare name, which is looked for in a bounded part of them, 215,000. The tabs' counts add 50,000.
+MOST_WORK = 290_000
 
 #: An unknown id is looked for in the arguments of that part too, which takes 330,000; of all rows, 6,000,000.
 MOST_SEARCH = 400_000
