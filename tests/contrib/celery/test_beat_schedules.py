@@ -4,7 +4,7 @@ import re
 from importlib import import_module
 
 import pytest
-from celery import Task
+from celery import VERSION, Task
 from celery.app.task import Context
 from celery.beat import Scheduler
 
@@ -94,7 +94,8 @@ def test_the_entrys_own_headers_are_sent_and_the_sender_makes_no_other_work(run_
     run_entry("add", 1, 2, headers=headers)
 
     message = Message.from_job(Job.objects.get(name="add"))
-    assert (message.headers["colour"], message.headers["celery_beat_task"]) == ("red", True)
+    assert message.headers["colour"] == "red"
+    assert message.headers.get("celery_beat_task", False) == (VERSION >= (5, 7))  # Celery's own header
     assert SENDER_HEADER not in headers
     assert message.is_same_work_as(message._replace(headers=message.headers | {SENDER_HEADER: "another"}))
 
