@@ -14,7 +14,7 @@ import pymysql
 from psycopg import sql
 
 from benchmarks import cpu
-from tests.postgres import PostgresServer
+from tests.support.postgres_server import PostgresServer
 
 # PostgreSQL's defaults are durable; said again, so that nobody has to know. The size of the log between two
 # checkpoints is the one thing changed: with the default, runs differ by whether a checkpoint falls into them.

@@ -6,7 +6,7 @@ Tests start workers with it, as processes of their own, against the very databas
     command = [sys.executable, "tests/manage.py", "backwave_worker", "--drain"]
     subprocess.Popen(command, env=child_environment())
 
-`child_environment` is in `tests/databases.py`, which explains the variables: above all
+`child_environment` is in `tests/support/databases.py`, which explains the variables: above all
 BACKWAVE_TEST_DATABASE_NAME for the database, and BACKWAVE_TEST_DATABASE_URL for another server,
 host or port. With none of them set this is a project on an empty SQLite database in memory, good
 enough for `makemigrations --check`.
@@ -31,11 +31,11 @@ def main() -> None:
 
     from django.core.management import execute_from_command_line
 
-    from tests import measuring, template
+    from tests.support import fork_server, subprocess_coverage
 
-    measuring.save_when_asked()
-    while sys.argv[1:] in ([template.BASE], [template.TEMPLATE]):
-        template.be_forked()
+    subprocess_coverage.save_when_asked()
+    while sys.argv[1:] in ([fork_server.BASE], [fork_server.TEMPLATE]):
+        fork_server.be_forked()
     gc.freeze()
     gc.enable()
     execute_from_command_line(sys.argv)

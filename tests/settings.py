@@ -1,6 +1,6 @@
-"""Settings of the test project; `tests/databases.py` says on which database it works, and why."""
+"""Settings of the test project; `tests/support/databases.py` says on which database it works, and why."""
 
-from tests.databases import default_database, other_database
+from tests.support.databases import default_database, other_database
 
 SECRET_KEY = "only for tests"
 ROOT_URLCONF = "tests.urls"

@@ -71,4 +71,4 @@ jobs:
             tests/client/test_!(outbox*).py tests/store/{test_fence,claim/test_claim,settle/test_settle}.py
       - name: Real workers
         if: ${{ !cancelled() }}
-        run: ${{ matrix.python }} -m pytest -v tests/systems
+        run: ${{ matrix.python }} -m pytest -v tests/integration/operating_systems

@@ -15,7 +15,7 @@ from benchmarks.failures.journal import CONTROL_JOB, END, FAILURE, JOBS, START, 
 from benchmarks.failures.process_manager import ProcessManager
 from benchmarks.failures.setups import Setup
 from benchmarks.site import PREPARE, Place, Site
-from tests.postgres import PostgresServer
+from tests.support.postgres_server import PostgresServer
 
 #: Seconds between two checks of the workers and the journal.
 POLL_SECONDS = 0.25

@@ -29,7 +29,7 @@ from benchmarks.figures import table
 from benchmarks.paths import RESULTS
 from benchmarks.server import DURABLE, Databases
 from benchmarks.site import Site
-from tests.postgres import PostgresServer
+from tests.support.postgres_server import PostgresServer
 
 CONTESTANTS = tuple(BY_NAME[name] for name in dict.fromkeys(setup.queue for setup in SETUPS))
 #: The workers' log of each trial.

@@ -5,7 +5,7 @@ the orders exactly if the job is atomic; and it must not if it is not, or else t
 Chance is seeded: the same seed strikes the same workers in the same order.
 
 This is a demonstration: it alone compares an atomic job with a plain one, in an application's own code.
-`tests/chaos` tests all guarantees under every kind of fault.
+`tests/stress/chaos` tests all guarantees under every kind of fault.
 """
 
 from __future__ import annotations

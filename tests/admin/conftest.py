@@ -12,7 +12,7 @@ from django.urls import reverse
 from django_backwave.core.outcome import ErrorInfo, Failed, Succeeded, Unroutable
 from django_backwave.models import Job
 from tests.api import handlers  # noqa: F401 - they make "mail" a known queue, also if only these tests run
-from tests.factories import claimed, ready, reclaimed, report, send
+from tests.support.factories import claimed, ready, reclaimed, report, send
 
 #: What nobody may read without `view_payload`, in every place that holds text of a job's own.
 SECRETS = {

@@ -19,8 +19,8 @@ from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate import actions
 from django_backwave.store.running.heartbeat import register_worker
 from tests.admin.conftest import KINDS, SECRETS, but_for_retries, secretive, url
-from tests.factories import ERROR, NOW, WORKER, claimed, contents, lapsed, ready, send
-from tests.factories import report as report_of
+from tests.support.factories import ERROR, NOW, WORKER, claimed, contents, lapsed, ready, send
+from tests.support.factories import report as report_of
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 

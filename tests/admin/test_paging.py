@@ -15,7 +15,7 @@ from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from tests.admin.conftest import told, uncapped_counts, url
-from tests.factories import NOW, after, claimed, ready
+from tests.support.factories import NOW, after, claimed, ready
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 

@@ -7,8 +7,8 @@ import pytest
 from django_backwave.admin import JobAdmin
 from django_backwave.admin.common import paging
 from django_backwave.models import Job
-from tests.admin.by_hand import keyed, spread
 from tests.admin.conftest import told, url
+from tests.admin.form_handlers import keyed, spread
 from tests.app.models import Entry, Voucher
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]

@@ -31,13 +31,13 @@ from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Limit, Pause
 from django_backwave.store.database import unresponsive
-from tests.admin import by_hand, test_enqueue
+from tests.admin import form_handlers, test_enqueue_form
 from tests.admin.conftest import staff, told
 from tests.admin.test_schedules import opened, save
 from tests.app.models import Entry
-from tests.factories import NOW, claimed, ready, report, row, send
-from tests.processes import PATIENCE
-from tests.shards.jobs import touch
+from tests.integration.shards.jobs import touch
+from tests.support.factories import NOW, claimed, ready, report, row, send
+from tests.support.processes import PATIENCE
 
 pytestmark = [
     pytest.mark.rest,
@@ -85,7 +85,7 @@ class FollowsTheShard:
 
 def test_a_schedules_form_takes_no_instance_of_another_shard(superuser, mount, settings):
     mount()
-    settings.DATABASE_ROUTERS = ["tests.shards.jobs.Router"]
+    settings.DATABASE_ROUTERS = ["tests.integration.shards.jobs.Router"]
     with on_shard("other"):
         schedules.put("touch", touch, "@daily", args=[Entry.objects.create(key="there")])
     address = f"{OTHER}schedule/{quote('stored:touch')}/edit/"
@@ -420,10 +420,12 @@ def test_shards_are_asked_at_once(superuser, mount, monkeypatch):
 def test_a_copy_stays_in_its_shard_and_takes_that_shards_rows(superuser, mount, monkeypatch):
     mount()
     first, second = (Entry.objects.using("other").create(key=key) for key in "ab")
-    old = by_hand.typed.enqueue(1, entry=first)
+    old = form_handlers.typed.enqueue(1, entry=first)
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
 
-    copy = test_enqueue.send(superuser, f"{OTHER}job/{old.id}/enqueue/", entry=second.pk).context["original"]
+    copy = test_enqueue_form.send(superuser, f"{OTHER}job/{old.id}/enqueue/", entry=second.pk).context[
+        "original"
+    ]
 
     assert copy.payload["kwargs"][1]["entry"] == {"$row": ["app.Entry", second.pk, "other"]}
     assert Action.objects.using("other").get().job_id == copy.pk

@@ -10,7 +10,7 @@ from django_backwave.admin.common import filters
 from django_backwave.client.notes import Progress
 from django_backwave.models import Job
 from tests.admin.conftest import staff, told, url
-from tests.factories import NOW, claimed, ready, report, send
+from tests.support.factories import NOW, claimed, ready, report, send
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 

@@ -14,7 +14,7 @@ from django.test import override_settings
 
 from django_backwave.admin import JobAdmin
 from tests.admin.conftest import url
-from tests.factories import ready
+from tests.support.factories import ready
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 

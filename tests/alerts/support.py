@@ -8,7 +8,7 @@ from django.apps import AppConfig
 from django.core.mail.backends.base import BaseEmailBackend
 from django.utils.log import AdminEmailHandler
 
-from tests.processes import append
+from tests.support.processes import append
 
 
 class Hurried(AppConfig):

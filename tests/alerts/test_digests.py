@@ -29,12 +29,12 @@ from django_backwave.monitoring import rules
 from django_backwave.monitoring.reads import metrics
 from django_backwave.testing import run_jobs
 from tests.amqp.support import echo
-from tests.docs.blocks import DOCS, blocks
-from tests.factories import ready
+from tests.docs.code_blocks import DOCS, blocks
 from tests.monitoring.support import dead
 from tests.monitoring.why.support import NAME, serve
 from tests.store.latches.support import FATAL, finish, one
 from tests.store.limits.handlers import export
+from tests.support.factories import ready
 
 pytestmark = [
     pytest.mark.rest,

@@ -8,12 +8,12 @@ import pytest
 from django_backwave import JobState
 from django_backwave.alerts.poll import poll_alerts
 from django_backwave.models import Alert, Job
-from tests import processes
 from tests.alerts import jobs
 from tests.app.models import Entry
 from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
 from tests.monitoring.support import dead, table_locked
-from tests.processes import journal, wait_until
+from tests.support import processes
+from tests.support.processes import journal, wait_until
 from tests.worker import handlers
 
 pytestmark = [

@@ -5,9 +5,9 @@ from unittest import mock
 import pytest
 
 from tests.admin.conftest import superuser  # noqa: F401
-from tests.amqp.rabbit import PROGRAM, Rabbit
+from tests.amqp.rabbitmq_server import PROGRAM, Rabbit
 from tests.amqp.support import answers, payments  # noqa: F401
-from tests.report import NEEDS_RABBITMQ
+from tests.support.report import NEEDS_RABBITMQ
 
 
 @pytest.fixture(scope="session")

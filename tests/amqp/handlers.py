@@ -11,8 +11,8 @@ from django_backwave import job
 from django_backwave.amqp import current_link, on_message
 from django_backwave.amqp.consuming import applier
 from tests.app.models import Entry
-from tests.processes import wait_until
-from tests.worker.leaving import leave_a_loop
+from tests.support.processes import wait_until
+from tests.worker.leaking_handlers import leave_a_loop
 
 kept = []
 

@@ -18,9 +18,9 @@ from django_backwave.models import Job
 from django_backwave.store.database import failpoint
 from django_backwave.testing import run_jobs
 from django_backwave.testing.messages import MessageRecorder
-from tests import processes
 from tests.app.models import Entry
-from tests.processes import wait_until
+from tests.support import processes
+from tests.support.processes import wait_until
 from tests.worker.support import end_lease
 
 FULL = bool(os.environ.get("BACKWAVE_TEST_FULL"))

@@ -25,11 +25,11 @@ from tests.amqp.support import (
     worker,
 )
 from tests.app.models import Entry
-from tests.databases import chosen
-from tests.example.running import running_shop
-from tests.processes import wait_until
-from tests.worker.proxy import Proxy
-from tests.worker.test_reload import noticed
+from tests.integration.example.shop_process import running_shop
+from tests.support.databases import chosen
+from tests.support.processes import wait_until
+from tests.support.tcp_proxy import Proxy
+from tests.worker.processes.test_reload import noticed
 
 pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
 

@@ -26,8 +26,8 @@ from django_backwave.testing import receive, run_jobs
 from django_backwave.worker.running import stray_loops
 from tests.amqp.support import Delivery, delivery, effects, sent
 from tests.app.models import Entry
-from tests.factories import NOW
-from tests.worker.leaving import fail_in_a_loop, leave_a_loop
+from tests.support.factories import NOW
+from tests.worker.leaking_handlers import fail_in_a_loop, leave_a_loop
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

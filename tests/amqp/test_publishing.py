@@ -20,7 +20,7 @@ from django_backwave.exceptions import (
 )
 from django_backwave.models import Job, Outgoing
 from tests.amqp.support import bodies, sent
-from tests.databases import child_environment
+from tests.support.databases import child_environment
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 

@@ -16,8 +16,8 @@ from django_backwave.amqp import publish, publish_many
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Outgoing, Worker
 from tests.amqp.support import FULL, WITH_BROKER, Crash, end_leases, run, wait_until_done, worker
-from tests.factories import ready
-from tests.processes import wait_until
+from tests.support.factories import ready
+from tests.support.processes import wait_until
 from tests.worker.support import enqueue, read, run_worker, wait_for_state
 
 pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]

@@ -12,7 +12,7 @@ from django_backwave.amqp import publish, publish_many, publishing
 from django_backwave.models import Attempt, Job, Received
 from tests.amqp.support import FULL, WITH_BROKER, consumer, payment, run
 from tests.app.models import Entry
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres"), pytest.mark.extra]
 

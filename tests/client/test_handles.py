@@ -16,7 +16,7 @@ from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import BackWaveError, InvalidHandle, SchemaMismatch
 from django_backwave.models import Job
 from tests.api import handlers
-from tests.factories import WORKER, claim, report, send
+from tests.support.factories import WORKER, claim, report, send
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 

@@ -31,8 +31,8 @@ from django_backwave.exceptions import (
 from django_backwave.models import Job, Key
 from django_backwave.store.maintenance.retention import prune
 from tests.api import handlers
-from tests.client import keyed
-from tests.factories import WORKER, claim, report, send
+from tests.client import keyed_handlers
+from tests.support.factories import WORKER, claim, report, send
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 without_database = pytest.mark.django_db(databases=[])
@@ -60,36 +60,43 @@ def defined(**options):
 
 
 def test_a_format_of_the_arguments_defaults_included():
-    assert key_of(keyed.receipt, 7) == "receipt:7:1"
-    assert key_of(keyed.receipt, order_id="A b", copy=2.5) == "receipt:A b:2.5"
-    assert key_of(keyed.receipt, True) == "receipt:True:1"
-    assert key_of(keyed.padded, 7) == "000007-{}"
+    assert key_of(keyed_handlers.receipt, 7) == "receipt:7:1"
+    assert key_of(keyed_handlers.receipt, order_id="A b", copy=2.5) == "receipt:A b:2.5"
+    assert key_of(keyed_handlers.receipt, True) == "receipt:True:1"
+    assert key_of(keyed_handlers.padded, 7) == "000007-{}"
 
 
 def test_what_comes_out_of_json_alike_makes_the_same_key():
     """The members of an enum are their values in the payload, too."""
-    assert keyed.receipt.enqueue(keyed.Size.LARGE).id == keyed.receipt.enqueue("large").id
-    assert keyed.receipt.enqueue(keyed.Level.HIGH).id == keyed.receipt.enqueue(3).id
+    assert (
+        keyed_handlers.receipt.enqueue(keyed_handlers.Size.LARGE).id
+        == keyed_handlers.receipt.enqueue("large").id
+    )
+    assert (
+        keyed_handlers.receipt.enqueue(keyed_handlers.Level.HIGH).id == keyed_handlers.receipt.enqueue(3).id
+    )
 
 
 def test_braces_and_percents_in_an_argument_mean_nothing():
     for text in ("{copy}", "{0}", "%s", "{copy.__class__}", "{"):
-        assert key_of(keyed.receipt, text) == f"receipt:{text}:1"
+        assert key_of(keyed_handlers.receipt, text) == f"receipt:{text}:1"
 
 
 def test_a_function_of_the_arguments():
-    first = keyed.report.enqueue("sales", year=2026, pages=["x" * 9999])
+    first = keyed_handlers.report.enqueue("sales", year=2026, pages=["x" * 9999])
     assert len(first.key) == 64
     with pytest.raises(DuplicateKey):
-        keyed.report.enqueue("sales", pages=["x" * 9999], year=2026)
-    assert keyed.report.enqueue("sales", year=2027).created
+        keyed_handlers.report.enqueue("sales", pages=["x" * 9999], year=2026)
+    assert keyed_handlers.report.enqueue("sales", year=2027).created
 
 
 def test_a_key_for_one_enqueue_is_taken_as_it_stands():
-    assert key_of(keyed.receipt.using(key="{7}"), 7) == "{7}"
-    assert key_of(keyed.receipt.using(key=keyed.key_of_report), "7") == keyed.key_of_report("7")
-    assert key_of(keyed.keyless.using(key="k"), 7) == "k"
-    assert key_of(keyed.keyless, 7) is None
+    assert key_of(keyed_handlers.receipt.using(key="{7}"), 7) == "{7}"
+    assert key_of(
+        keyed_handlers.receipt.using(key=keyed_handlers.key_of_report), "7"
+    ) == keyed_handlers.key_of_report("7")
+    assert key_of(keyed_handlers.keyless.using(key="k"), 7) == "k"
+    assert key_of(keyed_handlers.keyless, 7) is None
 
 
 @pytest.mark.parametrize(
@@ -102,10 +109,10 @@ def test_a_key_for_one_enqueue_is_taken_as_it_stands():
 )
 def test_an_argument_that_makes_no_key_is_refused(value, told, django_assert_num_queries):
     with django_assert_num_queries(0), pytest.raises(InvalidJob) as caught:
-        keyed.receipt.enqueue(value)
+        keyed_handlers.receipt.enqueue(value)
 
     assert told in str(caught.value)
-    assert "key of tests.client.keyed.receipt" in str(caught.value)
+    assert "key of tests.client.keyed_handlers.receipt" in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -122,16 +129,16 @@ def test_an_argument_that_does_not_fit_its_format_is_refused(text, value, django
 def test_a_function_that_fails_or_makes_no_key_is_told_by_its_name(django_assert_num_queries):
     with django_assert_num_queries(0):
         with pytest.raises(InvalidArguments, match=r"ZeroDivisionError.* raised by number_of\."):
-            keyed.numbered.enqueue(0)
+            keyed_handlers.numbered.enqueue(0)
         with pytest.raises(
-            InvalidJob, match=r"key of tests\.client\.keyed\.numbered must be a string, got 7"
+            InvalidJob, match=r"key of tests\.client\.keyed_handlers\.numbered must be a string, got 7"
         ):
-            keyed.numbered.enqueue(1)
+            keyed_handlers.numbered.enqueue(1)
 
 
 def test_of_many_it_is_told_which():
     with pytest.raises(InvalidArguments) as caught:
-        enqueue_many(keyed.numbered.using(key=keyed.reciprocal), [((7,), {}), ((0,), {})])
+        enqueue_many(keyed_handlers.numbered.using(key=keyed_handlers.reciprocal), [((7,), {}), ((0,), {})])
 
     assert caught.value.__notes__ == ["It is number 1 of the calls, counted from 0."]
     assert not Job.objects.exists()
@@ -167,7 +174,7 @@ def test_a_format_names_parameters_and_nothing_else(text, told):
 @without_database
 @pytest.mark.parametrize(
     "function",
-    [lambda order_id: "k", partial(keyed.key_of_report, "x"), keyed.later],
+    [lambda order_id: "k", partial(keyed_handlers.key_of_report, "x"), keyed_handlers.later],
     ids=["lambda", "partial", "coroutine"],
 )
 def test_a_function_is_a_plain_one_at_module_level(function):
@@ -201,23 +208,23 @@ def test_other_options_are_refused(option, value, told):
 @pytest.mark.parametrize("key", ["", "k" * 256, "a\0b", "\ud800"])
 def test_a_text_that_no_column_holds_is_refused(key):
     with pytest.raises(InvalidJob):
-        keyed.receipt.using(key=key)
+        keyed_handlers.receipt.using(key=key)
 
 
 @without_database
 def test_options_are_words_or_seconds():
-    assert keyed.report.unique_for == 3600.0
-    assert keyed.report.on_conflict is OnConflict.REJECT
-    assert keyed.receipt.unique_for is Window.FOREVER
-    assert keyed.receipt.on_conflict is OnConflict.RETURN
-    assert keyed.receipt.using(unique_for="pending").unique_for is Window.PENDING
-    assert keyed.receipt.using(unique_for=90).unique_for == 90.0
+    assert keyed_handlers.report.unique_for == 3600.0
+    assert keyed_handlers.report.on_conflict is OnConflict.REJECT
+    assert keyed_handlers.receipt.unique_for is Window.FOREVER
+    assert keyed_handlers.receipt.on_conflict is OnConflict.RETURN
+    assert keyed_handlers.receipt.using(unique_for="pending").unique_for is Window.PENDING
+    assert keyed_handlers.receipt.using(unique_for=90).unique_for == 90.0
 
 
 @without_database
 def test_a_task_with_a_key_can_be_pickled():
-    task = keyed.report.using(key="k", unique_for="pending", on_conflict="replace")
-    for one in (task, keyed.report, keyed.receipt.using(key=keyed.key_of_report)):
+    task = keyed_handlers.report.using(key="k", unique_for="pending", on_conflict="replace")
+    for one in (task, keyed_handlers.report, keyed_handlers.receipt.using(key=keyed_handlers.key_of_report)):
         assert pickle.loads(pickle.dumps(one)) == one  # noqa: S301 - our own
 
 
@@ -288,18 +295,18 @@ def test_a_window_of_time():
 
 
 def test_the_key_of_another_job_is_taken():
-    first = keyed.keyless.using(key="k").enqueue(7)
+    first = keyed_handlers.keyless.using(key="k").enqueue(7)
     with pytest.raises(DuplicateKey) as caught:
         send_receipt.using(key="k", queue_name="default").enqueue(7)
     assert caught.value.result.id == first.id
     assert str(caught.value) == (
-        "Key 'k' of queue 'default' is already used by jobs named 'tests.client.keyed.keyless', so "
+        "Key 'k' of queue 'default' is already used by jobs named 'tests.client.keyed_handlers.keyless', so "
         "'send-receipt' can't use it. Choose another key or another queue."
     )
 
 
 def test_the_key_of_another_job_that_was_pruned_is_taken_by_that_one():
-    first = keyed.keyless.using(key="k", queue_name="mail").enqueue(7)
+    first = keyed_handlers.keyless.using(key="k", queue_name="mail").enqueue(7)
     Job.objects.all().delete()
     with pytest.raises(DuplicateKey) as caught:
         send_receipt.using(key="k").enqueue(7)
@@ -307,10 +314,10 @@ def test_the_key_of_another_job_that_was_pruned_is_taken_by_that_one():
     there = caught.value.result
     assert (there.handle, there.handle.name, there.handle.queue) == (
         first.handle,
-        "tests.client.keyed.keyless",
+        "tests.client.keyed_handlers.keyless",
         "mail",
     )
-    assert there.task.module_path == "tests.client.keyed.keyless"
+    assert there.task.module_path == "tests.client.keyed_handlers.keyless"
 
 
 def test_a_pruned_generation_is_still_told():
@@ -401,15 +408,15 @@ def test_many_with_one_key_are_one_job():
 
 
 def test_many_with_keys_of_their_arguments():
-    keyed.receipt.enqueue(2)
-    results = enqueue_many(keyed.receipt, [((n,), {}) for n in (3, 2, 1, 3)])
+    keyed_handlers.receipt.enqueue(2)
+    results = enqueue_many(keyed_handlers.receipt, [((n,), {}) for n in (3, 2, 1, 3)])
     assert [(result.args, result.created) for result in results] == [
         ([3], True),
         ([2], False),
         ([1], True),
         ([3], False),
     ]
-    assert enqueue_many(keyed.receipt, []) == []
+    assert enqueue_many(keyed_handlers.receipt, []) == []
 
 
 def test_of_many_with_one_key_the_last_replaces_the_first():
@@ -420,15 +427,15 @@ def test_of_many_with_one_key_the_last_replaces_the_first():
 @pytest.mark.parametrize(("on_conflict", "error"), [("reject", DuplicateKey), ("new_generation", KeyBusy)])
 def test_of_many_all_or_none_is_written(on_conflict, error):
     """And the caller's transaction stays usable."""
-    first = keyed.receipt.enqueue(2)
-    task = keyed.receipt.using(on_conflict=on_conflict)
+    first = keyed_handlers.receipt.enqueue(2)
+    task = keyed_handlers.receipt.using(on_conflict=on_conflict)
     with transaction.atomic():
         with pytest.raises(error) as caught:
             enqueue_many(task, [((n,), {}) for n in (1, 2, 3)])
         assert Job.objects.count() == 1
         with pytest.raises(error):
             task.enqueue(2)
-        keyed.receipt.enqueue(4)
+        keyed_handlers.receipt.enqueue(4)
 
     assert caught.value.result.id == first.id
     assert caught.value.__notes__ == ["It is number 1 of the calls, counted from 0."]
@@ -439,7 +446,7 @@ def test_of_many_all_or_none_is_written(on_conflict, error):
 def test_two_of_many_may_be_in_each_others_way(on_conflict, error):
     """Then no job is: the error has no result."""
     with pytest.raises(error) as caught:
-        enqueue_many(keyed.receipt.using(on_conflict=on_conflict), [((n,), {}) for n in (1, 2, 1)])
+        enqueue_many(keyed_handlers.receipt.using(on_conflict=on_conflict), [((n,), {}) for n in (1, 2, 1)])
 
     assert caught.value.result is None
     assert str(caught.value) == (
@@ -509,7 +516,7 @@ def test_the_signal_is_sent_for_what_was_written_alone(heard):
 
     with pytest.raises(DuplicateKey):
         task.using(on_conflict="reject").enqueue(4)
-    [second, _] = enqueue_many(keyed.receipt, [((5,), {}), ((5,), {})])
+    [second, _] = enqueue_many(keyed_handlers.receipt, [((5,), {}), ((5,), {})])
     assert heard[2:] == [(second.id, [5])]
 
 
@@ -525,15 +532,15 @@ def test_a_rollback_forgets_the_key():
 def test_a_transaction_on_another_database_alone_is_refused(django_assert_num_queries):
     with transaction.atomic(using="other"), django_assert_num_queries(0):
         for call in (
-            lambda: keyed.receipt.enqueue(7),
-            lambda: enqueue_many(keyed.receipt, [((7,), {})]),
+            lambda: keyed_handlers.receipt.enqueue(7),
+            lambda: enqueue_many(keyed_handlers.receipt, [((7,), {})]),
         ):
             with pytest.raises(ForeignTransaction):
                 call()
 
 
 def view(request):
-    result = keyed.receipt.using(on_conflict=request.GET["on_conflict"]).enqueue(7)
+    result = keyed_handlers.receipt.using(on_conflict=request.GET["on_conflict"]).enqueue(7)
     if "fail" in request.GET:
         raise RuntimeError("the view failed")
     return HttpResponse(f"{result.created} {result.generation}")
@@ -541,7 +548,7 @@ def view(request):
 
 def careful_view(request):
     try:
-        keyed.receipt.using(on_conflict="reject").enqueue(7)
+        keyed_handlers.receipt.using(on_conflict="reject").enqueue(7)
     except DuplicateKey as conflict:
         return HttpResponse(f"{conflict.result.generation} of {Job.objects.count()}")
 
@@ -571,13 +578,13 @@ def test_under_atomic_requests(monkeypatch, settings):
 @pytest.mark.django_db(transaction=True)
 def test_from_a_coroutine():
     async def ask():
-        first = await keyed.receipt.aenqueue(7)
-        again = await keyed.receipt.aenqueue(7)
-        many = await aenqueue_many(keyed.receipt, [((7,), {}), ((8,), {})])
+        first = await keyed_handlers.receipt.aenqueue(7)
+        again = await keyed_handlers.receipt.aenqueue(7)
+        many = await aenqueue_many(keyed_handlers.receipt, [((7,), {}), ((8,), {})])
         with pytest.raises(DuplicateKey):
-            await keyed.receipt.using(on_conflict="reject").aenqueue(7)
+            await keyed_handlers.receipt.using(on_conflict="reject").aenqueue(7)
         await first.acancel()
-        second = await keyed.receipt.using(on_conflict="new_generation").aenqueue(7)
+        second = await keyed_handlers.receipt.using(on_conflict="new_generation").aenqueue(7)
         with pytest.raises(KeyBusy):
             await first.arequeue()
         return [one.created for one in (first, again, *many)], second.generation
@@ -610,7 +617,7 @@ def test_what_is_said_of_a_key_that_there_is_not_is_refused(said):
 )
 def test_an_f_string_without_its_f_is_refused(placeholder):
     with pytest.raises(InvalidJob, match="Is the f of an f-string missing"):
-        keyed.receipt.using(key=f"receipt:{placeholder}")
+        keyed_handlers.receipt.using(key=f"receipt:{placeholder}")
 
 
 @pytest.mark.parametrize(
@@ -626,4 +633,4 @@ def test_an_f_string_without_its_f_is_refused(placeholder):
     ],
 )
 def test_json_and_other_braces_in_a_key_stay(key):
-    assert key_of(keyed.receipt.using(key=key), 7) == key
+    assert key_of(keyed_handlers.receipt.using(key=key), 7) == key

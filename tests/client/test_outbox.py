@@ -27,7 +27,7 @@ from django_backwave.management.database_check import require_usable_database
 from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
 from tests.amqp.support import Crash, echo, end_leases, run, wait_until_done, worker
-from tests.factories import second_connection
+from tests.support.factories import second_connection
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases="__all__"),

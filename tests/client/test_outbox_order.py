@@ -23,7 +23,7 @@ from django_backwave.store.database import clock as store_clock
 from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
 from tests.amqp.support import echo, run, wait_until_done, worker
-from tests.factories import NOW
+from tests.support.factories import NOW
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases="__all__"),

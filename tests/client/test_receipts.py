@@ -12,7 +12,7 @@ from django_backwave.client import hooks
 from django_backwave.models import Job
 from django_backwave.store.enqueue import enqueue
 from tests.api.handlers import echo
-from tests.processes import PATIENCE
+from tests.support.processes import PATIENCE
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
 

@@ -8,7 +8,7 @@ from django_backwave import JobState, PreparedEnqueue, Snooze, enqueue_many, job
 from django_backwave.models import Job
 from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.testing import run_jobs
-from tests.factories import NOW
+from tests.support.factories import NOW
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 

@@ -22,7 +22,7 @@ from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.settle.settle import settle
 from tests.api import handlers
-from tests.factories import claim, ready
+from tests.support.factories import claim, ready
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 BOOM = Failed(ErrorInfo(class_path="builtins.ValueError", message="boom", traceback="Tr: boom\n"))

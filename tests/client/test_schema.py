@@ -21,7 +21,7 @@ from django_backwave.exceptions import BackWaveError, InvalidJob, SchemaMismatch
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.api import handlers
-from tests.factories import WORKER, claim, report, send
+from tests.support.factories import WORKER, claim, report, send
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 

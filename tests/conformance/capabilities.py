@@ -6,7 +6,7 @@ excuse a test on a database that could run it.
 
 from __future__ import annotations
 
-#: Capability → (what it means, the databases that have it, by the names of `tests/databases.py`).
+#: Capability → (what it means, the databases that have it, by the names of `tests/support/databases.py`).
 CAPABILITIES: dict[str, tuple[str, frozenset[str]]] = {
     "row_locks": (
         "two transactions can hold locks on rows of one table at the same time",

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.conformance.capabilities import lacking, reason
-from tests.databases import chosen
+from tests.support.databases import chosen
 
 HERE = Path(__file__).parent
 

@@ -10,8 +10,8 @@ from django.db import DatabaseError, connection, connections, transaction
 from django_backwave.models import Job
 from django_backwave.store.database import clock
 from tests.conformance.capabilities import CAPABILITIES, may_skip, reason
-from tests.databases import chosen
-from tests.factories import ready, second_connection
+from tests.support.databases import chosen
+from tests.support.factories import ready, second_connection
 
 pytestmark = [pytest.mark.guarantee("capabilities"), pytest.mark.django_db(transaction=True)]
 

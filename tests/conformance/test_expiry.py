@@ -9,9 +9,9 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.maintenance.expire import expire_waiting
 from django_backwave.store.operate.actions import requeue
-from tests import factories
-from tests.factories import LEASE, NOW, WORKER, after, claimed, outcomes, ready, report, row, send
-from tests.processes import journal
+from tests.support import factories
+from tests.support.factories import LEASE, NOW, WORKER, after, claimed, outcomes, ready, report, row, send
+from tests.support.processes import journal
 from tests.worker.support import enqueue, read, run_worker
 
 pytestmark = [pytest.mark.guarantee("expiry"), pytest.mark.django_db(transaction=True)]

@@ -11,7 +11,7 @@ from django_backwave.exceptions import ForeignTransaction
 from django_backwave.models import Job, Tag
 from tests.app.jobs import add
 from tests.app.models import Entry
-from tests.factories import second_connection
+from tests.support.factories import second_connection
 from tests.worker.support import run_worker
 
 pytestmark = [pytest.mark.guarantee("G1"), pytest.mark.django_db(transaction=True)]

@@ -15,7 +15,7 @@ from django_backwave.models import Job
 from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.database.clock import add_seconds as later
 from django_backwave.store.maintenance.expire import expire
-from tests.factories import (
+from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,

@@ -10,9 +10,9 @@ import pytest
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.maintenance.expire import expire
-from tests.factories import LEASE, NOW, STRANGER, WORKER, after, claim, claimed, ready, row
-from tests.processes import journal, wait_until
 from tests.store.races import locked, race, together
+from tests.support.factories import LEASE, NOW, STRANGER, WORKER, after, claim, claimed, ready, row
+from tests.support.processes import journal, wait_until
 from tests.worker.support import enqueue_many, worker
 
 pytestmark = [pytest.mark.guarantee("G3"), pytest.mark.django_db(transaction=True)]

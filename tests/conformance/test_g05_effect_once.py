@@ -13,8 +13,20 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Tag
 from django_backwave.store.database import failpoint
 from django_backwave.store.maintenance.expire import expire
-from tests.factories import FAILED, NOW, WORKER, after, attempts, claimed, contents, lapsed, report, row, send
 from tests.store.races import together
+from tests.support.factories import (
+    FAILED,
+    NOW,
+    WORKER,
+    after,
+    attempts,
+    claimed,
+    contents,
+    lapsed,
+    report,
+    row,
+    send,
+)
 from tests.worker.support import (
     enqueue,
     outcomes,

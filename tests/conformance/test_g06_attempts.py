@@ -13,7 +13,7 @@ from django_backwave.models import Job
 from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import cancel, requeue
-from tests.factories import (
+from tests.support.factories import (
     ERROR,
     FAILED,
     LEASE,
@@ -30,7 +30,7 @@ from tests.factories import (
     row,
     send,
 )
-from tests.processes import journal, wait_until
+from tests.support.processes import journal, wait_until
 from tests.worker.support import end_lease, enqueue, read, worker
 
 pytestmark = [pytest.mark.guarantee("G6"), pytest.mark.django_db(transaction=True)]

@@ -13,7 +13,8 @@ from django_backwave.models import Job
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.settle.atomic import CompletionState, LeaseGone, atomic_job_transaction
 from tests.app.models import Entry
-from tests.factories import (
+from tests.store.races import behind
+from tests.support.factories import (
     LEASE,
     NOW,
     STRANGER,
@@ -26,9 +27,8 @@ from tests.factories import (
     row,
     second_connection,
 )
-from tests.store.races import behind
 from tests.worker import support
-from tests.worker.test_atomic import Held, enqueue, frozen_within, run_worker, worker, written
+from tests.worker.running.test_atomic import Held, enqueue, frozen_within, run_worker, worker, written
 
 pytestmark = [pytest.mark.guarantee("G7"), pytest.mark.django_db(transaction=True)]
 

@@ -14,7 +14,9 @@ from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.running.heartbeat import renew
-from tests.factories import (
+from tests.features.runners import support as runners
+from tests.store.races import together
+from tests.support.factories import (
     ERROR,
     FAILED,
     LEASE,
@@ -33,9 +35,7 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.features.runners import support as runners
-from tests.processes import alive, journal, wait_until
-from tests.store.races import together
+from tests.support.processes import alive, journal, wait_until
 from tests.worker.support import (
     enqueue,
     read,

@@ -11,7 +11,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.running.heartbeat import renew
-from tests.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, reclaimed
+from tests.support.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, reclaimed
 from tests.worker import support
 from tests.worker.support import Held, outcomes, read, started, wait_for_state, worker
 
@@ -73,7 +73,7 @@ def test_a_handler_that_asks_is_stopped(tmp_path):
 
 @pytest.mark.process
 def test_an_async_handler_is_cancelled(tmp_path):
-    with support.worker("--poll", "0.1", BACKWAVE_TEST_MODULES="tests.worker.coroutines"):
+    with support.worker("--poll", "0.1", BACKWAVE_TEST_MODULES="tests.worker.async_handlers"):
         held = HeldCoroutine(tmp_path / "job")
         held.wait_for("started 1")
         take_away(held.job)
@@ -88,7 +88,7 @@ class HeldCoroutine(Held):
     def __init__(self, folder):
         folder.mkdir()
         self.folder = folder
-        name = "tests.worker.coroutines.hold"
+        name = "tests.worker.async_handlers.hold"
         self.job = support.ready(now=None, name=name, payload=support._payload([folder]))
 
 

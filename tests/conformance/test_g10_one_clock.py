@@ -16,9 +16,9 @@ from django_backwave.store.claim.claim import scan
 from django_backwave.store.database import clock
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.running.heartbeat import renew
-from tests.factories import LEASE, WORKER, claim, claimed, ready, report, row, second_connection, send
-from tests.processes import wait_until
 from tests.store.races import locked
+from tests.support.factories import LEASE, WORKER, claim, claimed, ready, report, row, second_connection, send
+from tests.support.processes import wait_until
 from tests.worker.support import SHORT_LEASE, outcomes, started, wait_for_state, worker
 
 pytestmark = [pytest.mark.guarantee("G10"), pytest.mark.django_db(transaction=True)]

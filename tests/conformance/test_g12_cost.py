@@ -12,7 +12,19 @@ from django_backwave.models import Attempt, Job
 from django_backwave.store.claim.claim import scan
 from django_backwave.store.maintenance.expire import expire
 from tests.conformance.meter import gather_statistics, work
-from tests.factories import FAILED, LEASE, NOW, WORKER, after, claim, claimed, new_job, ready, report, send
+from tests.support.factories import (
+    FAILED,
+    LEASE,
+    NOW,
+    WORKER,
+    after,
+    claim,
+    claimed,
+    new_job,
+    ready,
+    report,
+    send,
+)
 
 pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.django_db(transaction=True)]
 

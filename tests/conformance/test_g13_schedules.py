@@ -9,10 +9,10 @@ from django_backwave import schedules
 from django_backwave.exceptions import KeyBusy
 from django_backwave.models import Job, Schedule
 from django_backwave.testing import run_jobs
-from tests.factories import second_connection
 from tests.features.schedules.handlers import tick
 from tests.features.schedules.support import DAY, HOUR, SECOND, declare, keeper, live, look, made, ticking
 from tests.store.races import together
+from tests.support.factories import second_connection
 
 pytestmark = [pytest.mark.guarantee("G13"), pytest.mark.django_db(transaction=True)]
 

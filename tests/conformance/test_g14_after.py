@@ -14,10 +14,10 @@ from django_backwave.store.latches import add, unblock
 from django_backwave.store.running.heartbeat import renew
 from django_backwave.store.settle.settle import settle_and_claim
 from django_backwave.testing import run_jobs
-from tests.factories import FAILED, NOW, STRANGER, WORKER, new_job, report, second_connection, send
 from tests.store.latches.handlers import atomic_step
 from tests.store.latches.support import FATAL, claim, end, finish, many, one, start, states, sweep
 from tests.store.races import locked
+from tests.support.factories import FAILED, NOW, STRANGER, WORKER, new_job, report, second_connection, send
 
 pytestmark = [
     pytest.mark.guarantee("G14"),

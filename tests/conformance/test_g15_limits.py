@@ -11,11 +11,11 @@ from django_backwave.core.protocol import SettleVerdict
 from django_backwave.models import Job, Limit, Place
 from django_backwave.store.limits import gates
 from django_backwave.store.maintenance.expire import expire, expire_waiting
-from tests.factories import FAILED, LEASE, SUCCEEDED, after, ready, row, second_connection
 from tests.store.latches.support import FATAL, end, finish, now, one, states, sweep
 from tests.store.limits.handlers import alone, both, export, free, pull, push, resize, text
 from tests.store.limits.support import Hand, changed, many, meanwhile, start, tenants
 from tests.store.races import locked
+from tests.support.factories import FAILED, LEASE, SUCCEEDED, after, ready, row, second_connection
 
 pytestmark = [
     pytest.mark.guarantee("G15"),

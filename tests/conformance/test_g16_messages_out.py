@@ -12,8 +12,8 @@ from django_backwave.exceptions import BrokerUnavailable, MessageReturned
 from django_backwave.models import Job, Outgoing
 from tests.amqp.support import Crash, answers, bodies, crashing_at, sent  # noqa: F401
 from tests.app.models import Entry
-from tests.factories import second_connection
 from tests.store.races import race, together
+from tests.support.factories import second_connection
 
 pytestmark = [pytest.mark.guarantee("G16"), pytest.mark.django_db(transaction=True)]
 

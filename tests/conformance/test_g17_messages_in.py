@@ -10,8 +10,8 @@ from django_backwave.amqp.store import inbox
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.amqp.support import Crash, crashing_at, delivery, effects, payments  # noqa: F401
-from tests.factories import second_connection
 from tests.store.races import race
+from tests.support.factories import second_connection
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.guarantee("G17"), pytest.mark.django_db(transaction=True)]

@@ -14,7 +14,9 @@ from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
 from django_backwave.store.running.heartbeat import renew
-from tests.factories import (
+from tests.features.steps import worker_support
+from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
+from tests.support.factories import (
     LEASE,
     NOW,
     STRANGER,
@@ -27,8 +29,6 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.features.steps import workers
-from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
 
 pytestmark = [pytest.mark.guarantee("G19"), pytest.mark.django_db(transaction=True)]
 
@@ -68,7 +68,7 @@ def test_a_finished_step_keeps_its_result():
 
 @pytest.mark.process
 def test_four_crashes_repeat_no_finished_step_and_no_atomic_write(tmp_path):
-    workers.crash_at_each_place(tmp_path, "ledger_in_thread")
+    worker_support.crash_at_each_place(tmp_path, "ledger_in_thread")
 
 
 @pytest.mark.parametrize("atomic", [False, True])

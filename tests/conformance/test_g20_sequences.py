@@ -12,9 +12,9 @@ from django_backwave.core.protocol import SettleVerdict
 from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.store.database.locking import limit_lock_wait
 from django_backwave.testing import run_jobs
-from tests.factories import STRANGER, report, send
 from tests.store.latches.support import one, start
 from tests.store.sequences.support import atomic, fates, limited, plain, states, sweep
+from tests.support.factories import STRANGER, report, send
 
 pytestmark = [pytest.mark.guarantee("G20"), pytest.mark.django_db(transaction=True)]
 

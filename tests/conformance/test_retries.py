@@ -10,7 +10,7 @@ from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.operate.actions import requeue
-from tests.factories import (
+from tests.support.factories import (
     ERROR,
     FAILED,
     LEASE,

@@ -31,9 +31,9 @@ from django_backwave.operations import cancel
 from django_backwave.store.common.quarantine import quarantine_unreadable_jobs
 from django_backwave.testing import receive, run_jobs
 from tests.amqp.support import Delivery, answers, delivery, payments, sent  # noqa: F401
-from tests.factories import new_job
 from tests.monitoring.support import SECRET, exception, leaks, sums
-from tests.processes import wait_until
+from tests.support.factories import new_job
+from tests.support.processes import wait_until
 from tests.worker.support import enqueue, worker
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
@@ -282,7 +282,7 @@ def test_an_error_of_tracing_changes_no_outcome(kind, broken, start, monkeypatch
     assert "action=trace_failed" in caplog.text
 
 
-# Events. Those of real workers are in test_events.py.
+# Events. Those of real workers are in test_sentry_events.py.
 
 
 @job(takes_context=True, max_attempts=1)
@@ -457,7 +457,8 @@ def test_handlers_make_spans_and_the_worker_itself_makes_none():
     around = " ".join(hooks("opentelemetry")["AROUND"] + hooks("sentry")["AROUND"])
     enqueue("look_up", "key"), enqueue("fail", "no", max_attempts=1)
     with worker(
-        BACKWAVE_TEST_MODULES="tests.monitoring.traced tests.monitoring.hurried", BACKWAVE_TEST_AROUND=around
+        BACKWAVE_TEST_MODULES="tests.monitoring.statement_tracing tests.monitoring.hurried",
+        BACKWAVE_TEST_AROUND=around,
     ) as process:
         wait_until(lambda: sums().total() == 2)
         process.wait_for("next=dead-lettered")

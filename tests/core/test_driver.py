@@ -44,7 +44,7 @@ from django_backwave.core.protocol import (
     Withdrawn,
 )
 from django_backwave.core.work import AttemptKey
-from tests.core.bench import EPOCH, START, Bench, claimed, of_kind, only, report
+from tests.core.driver_harness import EPOCH, START, Bench, claimed, of_kind, only, report
 
 # One job's life.
 

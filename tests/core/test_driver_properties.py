@@ -67,7 +67,7 @@ from django_backwave.core.protocol import (
     Woken,
 )
 from django_backwave.core.work import AttemptKey, Claimed
-from tests.core.bench import EPOCH, START, STORE_COMMANDS, claimed, report
+from tests.core.driver_harness import EPOCH, START, STORE_COMMANDS, claimed, report
 
 pytestmark = pytest.mark.rest
 

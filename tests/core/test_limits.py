@@ -12,7 +12,7 @@ from django_backwave.core.driver.dispatch import add_lanes_prefix
 from django_backwave.core.limits import Gate, LimitNumbers, LimitRow
 from django_backwave.core.protocol import Claim
 from django_backwave.core.retry_after import MAX_WAIT_SECONDS, read_retry_after
-from tests.core.bench import EPOCH, Bench, claimed, of_kind
+from tests.core.driver_harness import EPOCH, Bench, claimed, of_kind
 
 pytestmark = pytest.mark.rest
 

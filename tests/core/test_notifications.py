@@ -6,8 +6,8 @@ from django_backwave.core.driver.dispatch import add_lanes_prefix
 from django_backwave.core.driver.scan_timer import FIRST_WAIT_SECONDS
 from django_backwave.core.outcome import Snoozed
 from django_backwave.core.protocol import Claim, Scan, Start
-from tests.core.bench import of_kind
-from tests.core.test_streams import Arrivals
+from tests.core.driver_harness import of_kind
+from tests.core.test_job_streams import Arrivals
 
 POLL = 60.0
 

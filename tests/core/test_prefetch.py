@@ -39,7 +39,7 @@ from django_backwave.core.protocol import (
     Withdraw,
     Withdrawn,
 )
-from tests.core.bench import START, Bench, claimed, of_kind, only, report
+from tests.core.driver_harness import START, Bench, claimed, of_kind, only, report
 
 QUICK, SLOW = 0.001, 5.0
 

@@ -10,7 +10,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 
 class Terminal:

@@ -9,7 +9,7 @@ from django.contrib.admin.sites import all_sites
 
 from django_backwave import admin, models
 from tests.admin.conftest import secretive, staff
-from tests.docs.blocks import DOCS, blocks
+from tests.docs.code_blocks import DOCS, blocks
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 

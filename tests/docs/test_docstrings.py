@@ -19,7 +19,7 @@ from django_backwave import Backoff, JobContext, Limit, amqp, job, operations, s
 from django_backwave.amqp.outgoing_validation import Properties
 from django_backwave.client import jobs, registry
 from django_backwave.client.options import EnqueueOptions, JobOptions
-from tests.docs.blocks import ROOT
+from tests.docs.code_blocks import ROOT
 
 pytestmark = [pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.blocks import DOCS, ROOT, blocks
+from tests.docs.code_blocks import DOCS, ROOT, blocks
 
 pytestmark = pytest.mark.rest
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from django_backwave.core.states import TRANSITIONS, JobState
-from tests.docs.blocks import DOCS, blocks
+from tests.docs.code_blocks import DOCS, blocks
 
 PICTURES = sorted((DOCS / "pictures").glob("*.svg"))
 

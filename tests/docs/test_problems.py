@@ -9,7 +9,7 @@ from django_backwave.monitoring.doctor_checks import CheckLimits
 from django_backwave.monitoring.doctor_checks.run_checks import all_check_groups
 from django_backwave.monitoring.rules import RULES
 from django_backwave.operations.limit_names import IMPOSSIBLE_TENANT
-from tests.docs.blocks import DOCS, ROOT
+from tests.docs.code_blocks import DOCS, ROOT
 
 PAGE = (DOCS / "problems.md").read_text()
 

@@ -5,7 +5,7 @@ from django.utils import timezone
 
 from django_backwave import JobState, job
 from django_backwave.models import Job
-from tests.docs.blocks import DOCS, blocks
+from tests.docs.code_blocks import DOCS, blocks
 
 pytestmark = [pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
 

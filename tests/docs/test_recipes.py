@@ -21,7 +21,7 @@ from django.views.decorators.csrf import csrf_exempt
 from django_backwave import Backoff, JobState, SlowDown, operations, schedule, schedules
 from django_backwave.testing import enqueued_jobs, run_jobs, run_schedules, virtual_clock
 from tests.app.models import Account
-from tests.docs.blocks import DOCS, ROOT, blocks
+from tests.docs.code_blocks import DOCS, ROOT, blocks
 from tests.docs.test_quickstart import environment, run
 
 PAGE = DOCS / "recipes.md"

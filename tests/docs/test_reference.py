@@ -14,7 +14,7 @@ from django_backwave import JobContext, JobResult, conf, exceptions, models, sig
 from django_backwave.client.options import PER_ENQUEUE_OPTIONS, JobOptions
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Action, Attempt, Job, Mark, Worker
-from tests.docs.blocks import DOCS, ROOT
+from tests.docs.code_blocks import DOCS, ROOT
 
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_backwave")
 

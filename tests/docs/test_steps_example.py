@@ -12,7 +12,7 @@ from django.shortcuts import get_object_or_404
 from django_backwave import send_event
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
-from tests.docs.blocks import DOCS, blocks
+from tests.docs.code_blocks import DOCS, blocks
 
 
 def example(text):

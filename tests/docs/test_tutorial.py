@@ -16,7 +16,7 @@ import django
 import pytest
 
 from tests.docs import test_quickstart as quickstart
-from tests.docs.blocks import DOCS, ROOT, Block, blocks
+from tests.docs.code_blocks import DOCS, ROOT, Block, blocks
 from tests.docs.terminal import Terminal, pattern
 
 PAGE = DOCS / "tutorial.md"
@@ -56,7 +56,7 @@ class Reader:
         """Click through the admin, and compare the last page with the quotation that follows, if one does."""
         quoted = re.match(r".*\n(?:.+\n)*\n((?:>.*\n)*)", TEXT[self.position :])
         assert quoted
-        command = shlex.join(["python", "-m", "tests.docs.visitor", *labels])
+        command = shlex.join(["python", "-m", "tests.docs.admin_visitor", *labels])
         user = self.user | {"DJANGO_SETTINGS_MODULE": "mysite.settings"}
         visitor = Terminal(command, self.folder, user)
         shown = re.sub(r"(?m)^>|[*`]", "", quoted[1])

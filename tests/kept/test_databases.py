@@ -16,10 +16,10 @@ from django_backwave.models.readable import has_valid_types
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
-from tests.docs.blocks import DOCS, blocks
+from tests.docs.code_blocks import DOCS, blocks
 from tests.kept import rows, story
 from tests.kept.handlers import bill, invoice, process, quote, reset, step
-from tests.store.migrate.test_rules import RELEASES
+from tests.store.migrate.test_migration_rules import RELEASES
 
 #: Just after the last rows of the story, and so before the lease of its running job is over.
 STOPPED = {

@@ -13,7 +13,7 @@ from django_backwave.core.states import JobState
 from django_backwave.management.arguments import parse_days
 from django_backwave.models import Attempt, Job
 from django_backwave.store.maintenance import retention
-from tests.factories import ready
+from tests.support.factories import ready
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 

@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 
 from django_backwave.models import Job, Key
 from django_backwave.store.maintenance import retention
-from tests.store.generations import enqueue, keyed, settle
+from tests.store.keyed_jobs import enqueue, keyed, settle
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 

@@ -15,8 +15,8 @@ from django_backwave.management import arguments
 from django_backwave.management.commands import backwave_status
 from django_backwave.models import Job, Key, Worker
 from tests.api.handlers import echo
-from tests.factories import ready
-from tests.processes import wait_until
+from tests.support.factories import ready
+from tests.support.processes import wait_until
 from tests.worker.support import enqueue, read, run_worker, wait_for_state, worker
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]

@@ -16,8 +16,8 @@ from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.running.heartbeat import register_worker
-from tests.factories import claimed, ready
-from tests.processes import run_command
+from tests.support.factories import claimed, ready
+from tests.support.processes import run_command
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 

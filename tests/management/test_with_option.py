@@ -1,4 +1,4 @@
-"""What `--with` takes, and what it refuses. tests/worker/test_with.py runs the programs."""
+"""What `--with` takes, and what it refuses. tests/worker/processes/test_with_option.py runs the programs."""
 
 import shlex
 import sys

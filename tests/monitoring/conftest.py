@@ -5,7 +5,7 @@ import pytest
 from django_backwave.views import monitoring
 from tests.admin.conftest import superuser  # noqa: F401
 from tests.monitoring.support import TOKEN, forget
-from tests.store.conftest import no_vacuum  # noqa: F401
+from tests.support.query_plans import no_vacuum  # noqa: F401
 
 
 @pytest.fixture(autouse=True)

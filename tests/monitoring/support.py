@@ -14,8 +14,8 @@ from django_backwave.core.tally import Span, TallyKey, minute_of
 from django_backwave.models import Job, Tally
 from django_backwave.monitoring import health
 from django_backwave.store import tally
-from tests.factories import NOW, claimed, report, second_connection, send
 from tests.monitoring.why.support import NAME
+from tests.support.factories import NOW, claimed, report, second_connection, send
 
 TOKEN = "a token for the tests"
 BEARER = {"Authorization": f"Bearer {TOKEN}"}

@@ -18,11 +18,11 @@ from django_backwave.monitoring.needs_attention import root_causes_only
 from django_backwave.monitoring.reads import metrics
 from django_backwave.store import tally
 from tests.admin.conftest import staff, url
-from tests.factories import FAILED, NOW, after, claimed, ready, report, send
 from tests.features.schedules.support import declare, keeper
 from tests.monitoring import handlers
 from tests.monitoring.support import PAGE, counted, dead, scrape, table_locked, text_of
 from tests.monitoring.why.support import NAME, serve
+from tests.support.factories import FAILED, NOW, after, claimed, ready, report, send
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 

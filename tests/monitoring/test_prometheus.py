@@ -10,15 +10,15 @@ import pytest
 
 from django_backwave import operations
 from django_backwave.models import Job, Pause
-from tests.docs.blocks import DOCS
-from tests.factories import after, claimed, ready
+from tests.docs.code_blocks import DOCS
 from tests.monitoring.support import TOKEN, counted, dead
 from tests.monitoring.why.support import serve
-from tests.ports import free_port
-from tests.processes import wait_until
-from tests.programs import require
 from tests.store.limits.handlers import single
 from tests.store.limits.support import many, start
+from tests.support.factories import after, claimed, ready
+from tests.support.optional_programs import require
+from tests.support.ports import free_port
+from tests.support.processes import wait_until
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

@@ -14,11 +14,11 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause
 from django_backwave.monitoring.reads.metrics import Metrics
 from tests.admin.conftest import staff, url
-from tests.factories import NOW, after, claimed, ready, report, send
 from tests.monitoring import handlers
 from tests.monitoring.support import PAGE, counted, dead, text_of
 from tests.monitoring.why.support import serve
 from tests.store.latches.support import sweep
+from tests.support.factories import NOW, after, claimed, ready, report, send
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 

@@ -17,9 +17,19 @@ from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.database.shared_connection import SharedConnection
 from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.tally_writer import TallyWriter
-from tests.factories import FAILED, GRACE, NOW, SUCCEEDED, after, claimed, report, second_connection, send
 from tests.monitoring.support import counted, sums
 from tests.monitoring.why.support import NAME
+from tests.support.factories import (
+    FAILED,
+    GRACE,
+    NOW,
+    SUCCEEDED,
+    after,
+    claimed,
+    report,
+    second_connection,
+    send,
+)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
 

@@ -18,10 +18,10 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Lease, Tally
 from django_backwave.store.enqueue.enqueue import insert_many
 from django_backwave.store.reads.failures import error_class_expression
-from tests.factories import lapsed, new_job, second_connection
 from tests.monitoring import handlers
 from tests.monitoring.support import sums
-from tests.processes import wait_until
+from tests.support.factories import lapsed, new_job, second_connection
+from tests.support.processes import wait_until
 from tests.worker.support import (
     Held,
     enqueue,
@@ -77,7 +77,7 @@ def test_the_supervisor_counts_a_job_that_kills_its_process(tmp_path):
 @pytest.mark.only_on("postgres", "mysql")
 def test_leases_are_renewed_while_somebody_holds_a_row(tmp_path):
     workers, seconds = (50, 40) if FULL else (2, 0)
-    modules = "tests.monitoring.crowded" + " tests.monitoring.hurried" * (not FULL)
+    modules = "tests.monitoring.large_tally" + " tests.monitoring.hurried" * (not FULL)
     with ExitStack() as stack:
         fleet = [
             stack.enter_context(worker("--concurrency", "1", "--poll", "2", BACKWAVE_TEST_MODULES=modules))
@@ -124,7 +124,9 @@ def test_counting_costs_little(mixed, log):
         for number in range(100_000 if FULL else 5_000)
     ]
     insert_many(jobs, using="default")
-    process = run_worker("--drain", BACKWAVE_TEST_MODULES="tests.monitoring.timed", BACKWAVE_TEST_LOG=log)
+    process = run_worker(
+        "--drain", BACKWAVE_TEST_MODULES="tests.monitoring.tally_cpu_timer", BACKWAVE_TEST_LOG=log
+    )
     line = process.wait_for("share=")
     print(f"\n{len(jobs)} jobs, {mixed=}, {log=}: {line}")
     assert 0 < float(line.partition("share=")[2]) < 0.25  # loose, for a busy machine

@@ -9,7 +9,7 @@ from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add
-from tests.operations.moved import NEW, OLD, invoice
+from tests.operations.moved_job import NEW, OLD, invoice
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 

@@ -11,7 +11,7 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.core.outcome import Succeeded
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
-from tests.factories import WORKER, claim
+from tests.support.factories import WORKER, claim
 
 
 @contextmanager

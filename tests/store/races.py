@@ -16,9 +16,9 @@ from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
 from django_backwave.store.database.locking import has_row_locks
-from tests.factories import second_connection, send
-from tests.processes import wait_until
-from tests.report import only_on_reason
+from tests.support.factories import second_connection, send
+from tests.support.processes import wait_until
+from tests.support.report import only_on_reason
 
 PATIENCE = 60.0  # seconds until a race that hangs is given up
 

@@ -15,7 +15,7 @@ from django_backwave.core.outcome import (
 from django_backwave.core.states import WAITING
 from django_backwave.store.database import clock
 from django_backwave.store.reads.drain_failures import find_job_left_by_worker_fault
-from tests.factories import FAILED, claimed, ready, report, send
+from tests.support.factories import FAILED, claimed, ready, report, send
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 

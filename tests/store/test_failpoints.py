@@ -9,9 +9,9 @@ from django.apps import apps
 from django.db import connection
 
 from django_backwave.store.database import failpoint
-from tests.processes import run_command, wait_until
-from tests.report import only_on_reason
-from tests.store.crashes import packed, transactions
+from tests.store.multi_write_transactions import packed, transactions
+from tests.support.processes import run_command, wait_until
+from tests.support.report import only_on_reason
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
@@ -89,7 +89,7 @@ def test_a_death_between_two_writes_takes_all_back(point):
     transaction, given = prepared(point)
     before = everything()
 
-    code = f"from tests.store.crashes import die_at; die_at({point!r}, {packed(given)!r})"
+    code = f"from tests.store.multi_write_transactions import die_at; die_at({point!r}, {packed(given)!r})"
     child = run_command("shell", "--no-imports", "--command", code)
 
     assert child.code == -signal.SIGKILL, child

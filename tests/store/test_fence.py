@@ -14,7 +14,8 @@ from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.running.heartbeat import renew
-from tests.factories import (
+from tests.store.races import locked, needs_row_locks, race, send_until_answered, together
+from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,
@@ -33,7 +34,6 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.store.races import locked, needs_row_locks, race, send_until_answered, together
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)

@@ -11,9 +11,9 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.enqueue.unique import generations as locking
 from django_backwave.store.settle import settle
-from tests.factories import claimed, contents, outcomes, report, send
-from tests.store.generations import enqueue, generations, refused, take
+from tests.store.keyed_jobs import enqueue, generations, refused, take
 from tests.store.races import behind
+from tests.support.factories import claimed, contents, outcomes, report, send
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 

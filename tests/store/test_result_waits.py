@@ -23,7 +23,8 @@ from django_backwave.store.operate import actions
 from django_backwave.store.result_waits import MAX_LISTENERS, JobEndListener, mark_awaited
 from django_backwave.store.settle.atomic import CompletionState, atomic_job_transaction
 from django_backwave.store.settle.settle import settle_and_claim
-from tests.factories import (
+from tests.store.races import locked
+from tests.support.factories import (
     FAILED,
     GRACE,
     LEASE,
@@ -38,8 +39,7 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.processes import wait_until
-from tests.store.races import locked
+from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 

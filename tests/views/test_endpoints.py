@@ -23,10 +23,10 @@ from django_backwave.monitoring import health
 from django_backwave.store import tally
 from django_backwave.views import progress
 from tests.admin.conftest import secretive, staff
-from tests.factories import NOW, after, claimed, ready
 from tests.monitoring import handlers
 from tests.monitoring.support import BEARER, TOKEN, counted, dead, forget, scrape, table_locked
 from tests.monitoring.why.support import NAME, serve
+from tests.support.factories import NOW, after, claimed, ready
 
 pytestmark = [
     pytest.mark.django_db,

@@ -10,7 +10,7 @@ from django.utils import translation
 
 import django_backwave
 from django_backwave.views import progress
-from tests.factories import ready
+from tests.support.factories import ready
 
 PACKAGE = Path(django_backwave.__file__).parent
 LANGUAGES = sorted(each.name for each in (PACKAGE / "locale").iterdir() if each.is_dir())

@@ -21,8 +21,8 @@ from django.db import connection
 
 from django_backwave import GiveUp, Snooze, job
 from tests.app.models import Entry
-from tests.processes import PROGRAM, append
-from tests.processes import journal as lines_of
+from tests.support.processes import PROGRAM, append
+from tests.support.processes import journal as lines_of
 
 
 @job

@@ -11,10 +11,10 @@ from contextlib import contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from tests.databases import child_environment
-from tests.example.running import ROOT, answers
-from tests.ports import free_port
-from tests.processes import Process, wait_until
+from tests.integration.example.shop_process import ROOT, answers
+from tests.support.databases import child_environment
+from tests.support.ports import free_port
+from tests.support.processes import Process, wait_until
 
 FILES = {
     "manage.py": """

@@ -32,9 +32,9 @@ from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry
-from tests.core.bench import claimed
-from tests.factories import NOW, WORKER, lapsed, row
-from tests.processes import PATIENCE, wait_until
+from tests.core.driver_harness import claimed
+from tests.support.factories import NOW, WORKER, lapsed, row
+from tests.support.processes import PATIENCE, wait_until
 
 NAME = "shop.send_receipt"
 SIGNALS = {

@@ -11,16 +11,16 @@ from django.db.backends.signals import connection_created
 from django_backwave import JobState
 from django_backwave.models import Job
 from tests.app.models import Entry
-from tests.client import returning
-from tests.processes import wait_until
+from tests.client import returning_handlers
+from tests.support.processes import wait_until
 
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("jobs", [0, 5])
 def test_its_threads_end_and_their_connections_are_closed(monkeypatch, caplog, jobs):
     caplog.set_level("INFO", "django_backwave")  # or the command would set it, for all tests to come
-    monkeypatch.setattr(returning, "work", Entry.objects.count)
-    for handler in [returning.plain, returning.in_threads] * jobs:
+    monkeypatch.setattr(returning_handlers, "work", Entry.objects.count)
+    for handler in [returning_handlers.plain, returning_handlers.in_threads] * jobs:
         handler.enqueue()
     before, opened = set(threading.enumerate()), []
 

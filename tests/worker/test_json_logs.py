@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from tests.docs.blocks import DOCS, blocks
-from tests.factories import ready
-from tests.programs import require_module
+from tests.docs.code_blocks import DOCS, blocks
+from tests.support.factories import ready
+from tests.support.optional_programs import require_module
 from tests.worker.project import FILES, Project
 
 pytestmark = [

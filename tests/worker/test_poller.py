@@ -10,8 +10,8 @@ from django.db import connection
 from django_backwave.core.driver.maintenance_timer import SWEEP
 from django_backwave.core.protocol import Scan, Withdrawn
 from django_backwave.worker.database import outages
-from tests.factories import second_connection
-from tests.worker.servers import ask
+from tests.support.factories import second_connection
+from tests.worker.database_servers import ask
 from tests.worker.support import idle_worker
 
 

@@ -11,9 +11,9 @@ import pytest
 from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
-from tests import processes
-from tests.factories import ready
-from tests.processes import journal, wait_until
+from tests.support import processes
+from tests.support.factories import ready
+from tests.support.processes import journal, wait_until
 from tests.worker.support import (
     HANDLERS,
     end_lease,

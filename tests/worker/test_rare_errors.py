@@ -24,9 +24,9 @@ from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry
-from tests.factories import STRANGER, WORKER, claimed, row, send
-from tests.processes import PATIENCE
 from tests.store.races import together
+from tests.support.factories import STRANGER, WORKER, claimed, row, send
+from tests.support.processes import PATIENCE
 from tests.worker.support import idle_worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]

@@ -17,9 +17,9 @@ from django_backwave.core.states import JobState
 from django_backwave.store.operate.actions import requeue
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
-from tests.core.bench import claimed
-from tests.factories import ready
-from tests.processes import journal
+from tests.core.driver_harness import claimed
+from tests.support.factories import ready
+from tests.support.processes import journal
 from tests.worker import support
 from tests.worker.support import outcomes, read, wait_for_state
 
@@ -115,7 +115,7 @@ def test_arguments_of_another_schema_are_not_even_looked_at(attempt):
 def code(schema, *accepts, **environment):
     """Return what makes a worker one with this version of the code."""
     return {
-        "BACKWAVE_TEST_MODULES": "tests.worker.schemas",
+        "BACKWAVE_TEST_MODULES": "tests.worker.schema_handlers",
         "BACKWAVE_TEST_SCHEMA": schema,
         "BACKWAVE_TEST_ACCEPTS": " ".join(accepts),
         **environment,
@@ -163,7 +163,8 @@ def test_what_no_worker_understands_is_quarantined_and_runs_after_a_fix(tmp_path
         row = wait_for_state(job, JobState.QUARANTINED)
 
     assert row.cause == (
-        "the job was stored with schema 'receipt/1', but tests.worker.schemas.receipt takes only jobs stored "
+        "the job was stored with schema 'receipt/1', but tests.worker.schema_handlers.receipt "
+        "takes only jobs stored "
         "with schema 'receipt/2'; use code that takes it, for example with accepts=('receipt/1',)"
     )
     assert (row.failures, outcomes(job)) == (0, [(1, "unroutable")])

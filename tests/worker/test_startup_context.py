@@ -1,4 +1,7 @@
-"""What handlers get of the context in which their worker was started. Real ones are in tests/surroundings."""
+"""What handlers get of the context in which their worker was started.
+
+Tests with real workers are in tests/integration/job_environment.
+"""
 
 import decimal
 from contextvars import Context, ContextVar

@@ -17,7 +17,7 @@ from django_backwave.management import manifest
 from tests.client.arguments.classes import Access, Customer, Status
 from tests.client.arguments.handlers import show, show_named
 from tests.client.arguments.test_codec import carried, declaring
-from tests.client.arguments.test_declared import manifest_of
+from tests.client.arguments.test_declared_classes import manifest_of
 
 
 def changed(value, to):

@@ -7,10 +7,10 @@ import pytest
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from tests.app.models import Entry, GiftVoucher, OpenVoucher, Seat
-from tests.client.arguments import damaged, handlers
+from tests.client.arguments import handlers, malformed_tags
 from tests.client.arguments.classes import DAY, EXACT, Address
-from tests.factories import ready
-from tests.processes import wait_until
+from tests.support.factories import ready
+from tests.support.processes import wait_until
 from tests.worker import support
 
 pytestmark = [
@@ -31,7 +31,7 @@ def test_values_arrive_and_damaged_or_missing_ones_start_no_handler():
     renamed = handlers.rename.enqueue(entry, Address("Elm"))
     missing = [handlers.rename.enqueue(gone, Address("Elm")), handlers.show_later.enqueue(gone)]
     gone.delete()
-    bad = [ready(now=None, name=handlers.show.job_name, payload=text).pk for text in damaged.PAYLOADS]
+    bad = [ready(now=None, name=handlers.show.job_name, payload=text).pk for text in malformed_tags.PAYLOADS]
 
     with support.worker(BACKWAVE_TEST_MODULES=handlers.__name__, BACKWAVE_TEST_GRACE="0.1"):
         unfinished = Job.objects.filter(finished_at=None).values_list("name", "cause")

@@ -10,7 +10,7 @@ from django_backwave import apps
 from django_backwave.base import internal_signals
 from django_backwave.client import discovery, registry
 from django_backwave.features.schedules import declared as declarations
-from tests.store.conftest import no_vacuum  # noqa: F401
+from tests.support.query_plans import no_vacuum  # noqa: F401
 
 
 @pytest.fixture(scope="session")

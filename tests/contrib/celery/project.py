@@ -22,7 +22,7 @@ from django.db import connection, transaction
 from kombu import Exchange, Queue
 
 from django_backwave import Limit, Snooze
-from tests.processes import PROGRAM, append, journal, wait_until
+from tests.support.processes import PROGRAM, append, journal, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_CELERY_FOLDER"])
 JOURNAL = FOLDER / "journal"

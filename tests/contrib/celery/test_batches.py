@@ -12,7 +12,7 @@ from django_backwave import JobState
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
 from tests.contrib.celery.test_workers import result, worker
-from tests.processes import journal, wait_until
+from tests.support.processes import journal, wait_until
 from tests.worker.support import end_lease, wait_for_state
 
 pytestmark = [
@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.extra_on("postgres", "mysql"),
 ]
 
-BATCHED = ("-c", "1", "-I", "tests.features.runners.batched")
+BATCHED = ("-c", "1", "-I", "tests.features.runners.force_one_batch")
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from celery.worker.request import Request
 from django.core.management import CommandError, call_command
 
 from django_backwave.contrib.celery import private_api, project, self_test
-from tests.databases import child_environment
+from tests.support.databases import child_environment
 
 pytestmark = pytest.mark.rest  # without a database, so that any query fails
 

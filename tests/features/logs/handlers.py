@@ -13,7 +13,7 @@ from asgiref.sync import sync_to_async
 
 from django_backwave import job
 from tests.app.models import Entry
-from tests.processes import append
+from tests.support.processes import append
 
 logger = logging.getLogger(__name__)
 library = logging.getLogger("some_library")

@@ -9,9 +9,9 @@ from django.db import connection
 
 from django_backwave import Backoff, JobState
 from django_backwave.models import Job, Log
-from tests import processes
 from tests.features.logs import handlers
-from tests.processes import journal, wait_until
+from tests.support import processes
+from tests.support.processes import journal, wait_until
 from tests.worker.support import end_lease, wait_for_renewal, wait_for_state
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]

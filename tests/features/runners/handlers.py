@@ -32,7 +32,7 @@ from django_backwave.features.runners import fork_server, parent_execution, pare
 from django_backwave.signals import job_retrying, job_stale, runner_started, runner_stopping
 from django_backwave.worker import heartbeat
 from tests.app.models import Entry
-from tests.processes import append, wait_until
+from tests.support.processes import append, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
 

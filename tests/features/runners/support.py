@@ -10,8 +10,8 @@ import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt
-from tests.factories import ready
-from tests.processes import alive, journal, wait_until
+from tests.support.factories import ready
+from tests.support.processes import alive, journal, wait_until
 from tests.worker import support
 
 APART = "tests.features.runners.handlers"

@@ -17,9 +17,9 @@ from django_backwave.core.states import JobState
 from django_backwave.features.runners import batch_permits
 from django_backwave.models import Tag
 from tests.app.models import Entry
-from tests.factories import ready
 from tests.features.runners.support import APART, attempt, mostly, output, worker
-from tests.processes import journal, wait_until
+from tests.support.factories import ready
+from tests.support.processes import journal, wait_until
 from tests.worker.support import outcomes, read, wait_for_state
 
 pytestmark = [
@@ -30,7 +30,7 @@ pytestmark = [
     pytest.mark.extra_on("postgres", "mysql"),
 ]
 
-BATCHED = "tests.features.runners.batched"
+BATCHED = "tests.features.runners.force_one_batch"
 
 once = pytest.mark.only_on("sqlite")
 

@@ -7,10 +7,10 @@ import pytest
 
 from django_backwave import _EARLY_ENVIRONMENT
 from django_backwave.worker.processes import environment
-from tests.databases import child_environment
 from tests.features.runners import support
-from tests.processes import Process
-from tests.template import MANAGE
+from tests.support.databases import child_environment
+from tests.support.fork_server import MANAGE
+from tests.support.processes import Process
 
 SEES = """
 @job(process=True)
@@ -28,7 +28,7 @@ def test_what_the_settings_remove_is_not_missed_and_what_they_add_is_not_doubled
     (tmp_path / "deploy").write_text(SEES)
     given = support.environment(
         tmp_path,
-        DJANGO_SETTINGS_MODULE="tests.features.runners.greedy_settings",
+        DJANGO_SETTINGS_MODULE="tests.features.runners.environment_changing_settings",
         BACKWAVE_TEST_SECRET="a=\N{SNOWMAN}",
         BACKWAVE_TEST_PATH="first",
         BACKWAVE_TEST_DEBUG="yes",

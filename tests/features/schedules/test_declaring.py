@@ -10,9 +10,9 @@ from django_backwave import schedule, schedules
 from django_backwave.checks import check_handlers
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.declared import declared_schedules
-from tests.factories import NOW
 from tests.features.schedules.handlers import daily, tick, unkeyable
 from tests.features.schedules.support import declare
+from tests.support.factories import NOW
 
 pytestmark = [pytest.mark.usefixtures("clock"), pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 

@@ -17,7 +17,7 @@ from django_backwave.features.schedules.crontab import (
     parse_stored_rule,
     rule_warnings,
 )
-from tests.factories import NOW
+from tests.support.factories import NOW
 
 MINUTE = timedelta(minutes=1)
 

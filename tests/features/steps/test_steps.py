@@ -18,8 +18,8 @@ from django_backwave.exceptions import InvalidJob, InvalidStep
 from django_backwave.models import Attempt, Job
 from django_backwave.store.running import marks
 from django_backwave.testing import run_jobs
-from tests.factories import NOW
 from tests.features.steps.support import DAY, book, booked, flow
+from tests.support.factories import NOW
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
 

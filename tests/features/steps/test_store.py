@@ -1,4 +1,4 @@
-"""The fence of a step, and the waking for an event: quick tests for the mutants of `tests/mutate.py`."""
+"""The fence of a step, and the waking for an event: quick tests for the mutants of `make mutate`."""
 
 import pytest
 from django.db import OperationalError
@@ -10,8 +10,8 @@ from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
 from django_backwave.store.settle.atomic import LeaseGone, atomic_step_transaction
-from tests.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, report, row, send
 from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
+from tests.support.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, report, row, send
 
 pytestmark = pytest.mark.django_db
 

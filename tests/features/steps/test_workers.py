@@ -13,8 +13,8 @@ from django_backwave import operations, send_event
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Event, Job, Lease, Mark, Tally
 from tests.app.models import Account, Entry
-from tests.features.steps.processes import charge, close_in_coroutine, close_in_process, close_in_thread
-from tests.features.steps.workers import (
+from tests.features.steps.handlers import charge, close_in_coroutine, close_in_process, close_in_thread
+from tests.features.steps.worker_support import (
     crash_at_each_place,
     enqueue,
     freeze_at,
@@ -23,8 +23,8 @@ from tests.features.steps.workers import (
     visits,
     worker,
 )
-from tests.processes import journal, wait_until
 from tests.store.races import somebody_waits
+from tests.support.processes import journal, wait_until
 from tests.worker import support
 from tests.worker.support import outcomes, read, wait_for_state
 

@@ -26,7 +26,9 @@ from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.change_jobs import reschedule, run_now
 from django_backwave.store.operate.pause import pause
 from django_backwave.store.running.heartbeat import register_worker, renew
-from tests.factories import (
+from tests.monitoring.support import OF_THE_SERVER
+from tests.store.races import fresh_transactions
+from tests.support.factories import (
     ERROR,
     FAILED,
     LEASE,
@@ -48,9 +50,7 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.monitoring.support import OF_THE_SERVER
-from tests.processes import wait_until
-from tests.store.races import fresh_transactions
+from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 committing = pytest.mark.django_db(transaction=True)

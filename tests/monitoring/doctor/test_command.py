@@ -14,8 +14,8 @@ from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Worker
 from django_backwave.store.running.heartbeat import register_worker
-from tests.factories import ready
-from tests.processes import run_command, wait_until
+from tests.support.factories import ready
+from tests.support.processes import run_command, wait_until
 from tests.worker.support import (
     SETTINGS,
     end_lease,

@@ -2,7 +2,7 @@
 
 from django_backwave.monitoring.reads.why import explain_job
 from django_backwave.store.running.heartbeat import register_worker
-from tests.factories import NOW, WORKER
+from tests.support.factories import NOW, WORKER
 
 NAME = "shop.send_receipt"
 

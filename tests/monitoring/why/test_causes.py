@@ -33,7 +33,9 @@ from django_backwave.store.maintenance import expire
 from django_backwave.store.running.heartbeat import unregister_worker
 from tests.admin.conftest import but_for_retries
 from tests.api import handlers
-from tests.factories import (
+from tests.monitoring.why.support import NAME, codes, reasons, serve, texts
+from tests.store.latches.support import sweep
+from tests.support.factories import (
     FAILED,
     GRACE,
     NOW,
@@ -50,8 +52,6 @@ from tests.factories import (
     row,
     send,
 )
-from tests.monitoring.why.support import NAME, codes, reasons, serve, texts
-from tests.store.latches.support import sweep
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
@@ -157,8 +157,8 @@ def test_every_code_is_tested():
         *here.parents[1].glob("amqp/test_*.py"),
         *here.parents[1].glob("client/test_outbox*.py"),
         here.parents[1] / "features" / "schedules" / "test_deploys.py",
-        here.parent / "test_ways.py",
-        here.parent / "test_movement.py",
+        here.parent / "test_stuck_work.py",
+        here.parent / "test_stalled_queues.py",
     )
     tests = "".join(path.read_text() for path in (*here.glob("test_*.py"), *others))
     by_code = {key.partition("/")[0]: wording for key, wording in REASON_TEMPLATES.items()}

@@ -8,8 +8,8 @@ from django.db import connection, connections, transaction
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import locks
 from tests.admin.conftest import VIEWS, staff, url
-from tests.factories import NOW, WORKER, after, claim, lapsed, ready, row, second_connection
 from tests.monitoring.why.support import codes, reasons, serve
+from tests.support.factories import NOW, WORKER, after, claim, lapsed, ready, row, second_connection
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

@@ -18,12 +18,12 @@ from django_backwave.monitoring.reads import locks, why
 from django_backwave.store.database.locking import limit_lock_wait
 from tests.admin.conftest import VIEWS, staff, url
 from tests.api import handlers
-from tests.factories import after, claimed, lapsed, ready, row, second_connection
 from tests.monitoring.support import BEARER, PAGE, TOKEN, forget, scrape
 from tests.monitoring.why.support import codes, reasons, serve
 from tests.monitoring.why.test_schedules import run
 from tests.store.latches.support import one
 from tests.store.limits.handlers import single
+from tests.support.factories import after, claimed, lapsed, ready, row, second_connection
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 

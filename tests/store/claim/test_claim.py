@@ -20,8 +20,9 @@ from django_backwave.store.claim.claim import scan
 from django_backwave.store.database.locking import limit_lock_wait
 from django_backwave.store.enqueue.enqueue import insert_many
 from django_backwave.store.portable import claim as portable
-from tests import factories
-from tests.factories import (
+from tests.store.races import locked, needs_row_locks, race
+from tests.support import factories
+from tests.support.factories import (
     NOW,
     WORKER,
     after,
@@ -34,7 +35,6 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.store.races import locked, needs_row_locks, race
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)
@@ -140,7 +140,7 @@ def test_a_scan_tells_whether_to_look_for_lanes(queues):
     assert scan(queues, using="default", now=NOW) == ({"a": 7}, True)
 
 
-@pytest.mark.only_on("sqlite", "mysql")  # `tests/costs` has the count for PostgreSQL
+@pytest.mark.only_on("sqlite", "mysql")  # `tests/performance/worker` has the count for PostgreSQL
 def test_a_scan_that_finds_nothing_is_one_statement(django_assert_num_queries):
     with django_assert_num_queries(1):
         scan(None, using="default")

@@ -7,7 +7,7 @@ import pytest
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.store.claim.release import release_unknown_leases
-from tests.factories import (
+from tests.support.factories import (
     LEASE,
     NOW,
     STRANGER,

@@ -13,7 +13,9 @@ from django_backwave.models import Attempt, Job
 from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.settle.settle import settle_and_claim
-from tests.factories import (
+from tests.store.races import locked, needs_row_locks, race
+from tests.store.settle.test_settle import history_away
+from tests.support.factories import (
     FAILED,
     GRACE,
     LEASE,
@@ -31,8 +33,6 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.store.races import locked, needs_row_locks, race
-from tests.store.settle.test_settle import history_away
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)

@@ -16,9 +16,20 @@ from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.limits.lanes import move_to_lanes
 from django_backwave.store.maintenance.expire import expire, expire_dead_worker
 from django_backwave.store.settle.settle import complete_atomic_job
-from tests.factories import FAILED, NOW, WORKER, after, attempts, claimed, reclaimed, report, row, send
 from tests.store.limits import handlers as limited
 from tests.store.limits import support as lanes
+from tests.support.factories import (
+    FAILED,
+    NOW,
+    WORKER,
+    after,
+    attempts,
+    claimed,
+    reclaimed,
+    report,
+    row,
+    send,
+)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 

@@ -17,8 +17,20 @@ from django_backwave.store.database import compiled
 from django_backwave.store.maintenance.expire import expire, expire_dead_worker
 from django_backwave.store.operate import actions
 from tests.admin.conftest import staff
-from tests.factories import FAILED, NOW, WORKER, after, claim, claimed, contents, ready, report, row, send
-from tests.fuzz.garbage import write
+from tests.stress.fuzz.corrupt_rows import write
+from tests.support.factories import (
+    FAILED,
+    NOW,
+    WORKER,
+    after,
+    claim,
+    claimed,
+    contents,
+    ready,
+    report,
+    row,
+    send,
+)
 
 pytestmark = [
     pytest.mark.django_db,

@@ -11,8 +11,8 @@ from django.db.models import Max, Min
 from django_backwave.base.timestamps import to_utc
 from django_backwave.models import Job
 from django_backwave.models.fields import timestamp_order
-from tests.factories import ready
-from tests.fuzz.garbage import write
+from tests.stress.fuzz.corrupt_rows import write
+from tests.support.factories import ready
 
 pytestmark = pytest.mark.django_db
 

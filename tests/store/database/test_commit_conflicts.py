@@ -10,8 +10,8 @@ from django_backwave.models import Pause
 from django_backwave.store.database.errors import is_deadlock, may_have_been_applied
 from django_backwave.store.operate.pause import pause
 from django_backwave.store.settle import atomic
-from tests.factories import NOW, WORKER, claimed, report, row
 from tests.features.schedules.support import HOUR, SECOND, keeper, look, made, ticking
+from tests.support.factories import NOW, WORKER, claimed, report, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

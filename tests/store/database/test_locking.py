@@ -11,9 +11,9 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.database.locking import lock_rows, skip_locked, write_transaction
 from django_backwave.store.operate.actions import cancel, requeue
-from tests.factories import NOW, ready, second_connection
-from tests.store.generations import enqueue, keyed
+from tests.store.keyed_jobs import enqueue, keyed
 from tests.store.races import locked, needs_row_locks
+from tests.support.factories import NOW, ready, second_connection
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -18,8 +18,8 @@ from django_backwave.store.database.notify import (
     Throttle,
 )
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
-from tests.factories import new_job, second_connection
-from tests.processes import wait_until
+from tests.support.factories import new_job, second_connection
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.rest
 

@@ -28,7 +28,7 @@ from django_backwave.store.maintenance.expire import expire_dead_worker
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.operate.change_jobs import change, reschedule, run_now
 from django_backwave.store.settle.settle import settle_and_claim
-from tests.factories import (
+from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,
@@ -42,7 +42,7 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.rest
 

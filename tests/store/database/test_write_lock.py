@@ -25,8 +25,8 @@ from django_backwave.models import Job
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add
 from tests.app.models import Entry
-from tests.factories import FAILED, NOW, claimed, report, send
 from tests.store.limits import handlers as limited
+from tests.support.factories import FAILED, NOW, claimed, report, send
 
 pytestmark = [
     pytest.mark.rest,

@@ -20,7 +20,7 @@ from django_backwave.store.claim.claim import scan
 from django_backwave.store.enqueue import enqueue
 from django_backwave.store.enqueue.enqueue import BATCH_SIZE, insert_many, insert_one
 from django_backwave.store.maintenance.expire import expire
-from tests.factories import NOW, WORKER, attempts, claim, lapsed, new_job, row, second_connection
+from tests.support.factories import NOW, WORKER, attempts, claim, lapsed, new_job, row, second_connection
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)

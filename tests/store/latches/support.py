@@ -8,9 +8,9 @@ from django_backwave.models import Job
 from django_backwave.store.database import clock
 from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.maintenance import retention
-from tests import factories
-from tests.factories import ERROR, SUCCEEDED, WORKER, report, send
 from tests.store.latches.handlers import step
+from tests.support import factories
+from tests.support.factories import ERROR, SUCCEEDED, WORKER, report, send
 
 FATAL = Failed(ERROR, final=True)
 

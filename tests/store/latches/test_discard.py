@@ -14,9 +14,9 @@ from django_backwave.monitoring.reads.latches import jobs_behind_failed_parents
 from django_backwave.operations import DiscardResult, RequeueResult
 from django_backwave.store.maintenance import retention
 from django_backwave.store.operate import bulk
-from tests.factories import ready
 from tests.store.latches.support import FATAL, finish, one, start, states, sweep
 from tests.store.races import race
+from tests.support.factories import ready
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 

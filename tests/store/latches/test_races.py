@@ -10,9 +10,9 @@ from django_backwave.core.protocol import SettleVerdict
 from django_backwave.models import Job
 from django_backwave.store.database import failpoint
 from django_backwave.store.latches import queries
-from tests.factories import FAILED, report, send
 from tests.store.latches.support import claim, end, many, one, start, states, sweep
 from tests.store.races import PATIENCE, race, send_until_answered, together
+from tests.support.factories import FAILED, report, send
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
 

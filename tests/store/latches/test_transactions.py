@@ -13,11 +13,11 @@ from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue.enqueue import insert_child_jobs
 from django_backwave.store.enqueue.unique.existing_jobs import lock_keys_of_pending_jobs
 from django_backwave.store.maintenance import retention
-from tests import factories
-from tests.factories import NOW, WORKER, new_job, second_connection
-from tests.processes import wait_until
 from tests.store.latches.support import FATAL, claim, end, finish, now, one, prune, start, states, sweep
 from tests.store.races import PATIENCE, behind, somebody_waits, together
+from tests.support import factories
+from tests.support.factories import NOW, WORKER, new_job, second_connection
+from tests.support.processes import wait_until
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

@@ -13,8 +13,8 @@ from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.limits.claim import LimitClaimer
 from django_backwave.worker.lanes import Lanes
-from tests.factories import LEASE, WORKER
 from tests.store.latches.support import now
+from tests.support.factories import LEASE, WORKER
 
 
 def many(task, tenants):

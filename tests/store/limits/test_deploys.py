@@ -11,11 +11,11 @@ from django_backwave.core.outcome import Released, Snoozed, Unroutable
 from django_backwave.models import Job
 from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.testing import run_jobs
-from tests.client.keyed import Size
-from tests.factories import WORKER, after, report, send
+from tests.client.keyed_handlers import Size
 from tests.store.latches.support import end, now
 from tests.store.limits.handlers import export, free, pull, push, resize, single
 from tests.store.limits.support import Hand, changed, many, start, tenants
+from tests.support.factories import WORKER, after, report, send
 
 pytestmark = [
     pytest.mark.django_db,

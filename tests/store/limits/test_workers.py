@@ -20,14 +20,14 @@ from django_backwave.core import lane_rotation
 from django_backwave.models import Job, Lease, Limit, Worker
 from django_backwave.store.database import clock
 from django_backwave.store.postgres.plan_cache import PLANNER_SETTINGS
-from tests.databases import chosen
-from tests.factories import second_connection
-from tests.processes import child_environment, wait_until
 from tests.store.latches.support import claim, end, states
 from tests.store.limits.handlers import export, free, pull, push, resize, roomy, text
 from tests.store.limits.support import Hand, many
+from tests.support.databases import chosen
+from tests.support.factories import second_connection
+from tests.support.processes import child_environment, wait_until
+from tests.support.tcp_proxy import Proxy
 from tests.worker import support
-from tests.worker.proxy import Proxy
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
@@ -36,7 +36,7 @@ pytestmark = [
 ]
 
 HANDLERS = "tests.store.limits.handlers"
-UNHURRIED = {"BACKWAVE_TEST_MODULES": f"{HANDLERS} tests.store.limits.unhurried"}
+UNHURRIED = {"BACKWAVE_TEST_MODULES": f"{HANDLERS} tests.store.limits.disable_prefetch"}
 ROWS = int(os.environ.get("BACKWAVE_TEST_ROWS", "1000"))
 SECONDS = int(os.environ.get("BACKWAVE_TEST_SECONDS", "5"))
 worker = partial(support.worker, BACKWAVE_TEST_MODULES=HANDLERS)
@@ -126,7 +126,11 @@ def test_the_same_look_notices_workers_without_the_guard():
     with ExitStack() as stack:
         for _ in range(4):
             stack.enter_context(
-                worker("--poll", "0.1", BACKWAVE_TEST_MODULES=f"{HANDLERS} tests.store.limits.unguarded")
+                worker(
+                    "--poll",
+                    "0.1",
+                    BACKWAVE_TEST_MODULES=f"{HANDLERS} tests.store.limits.disable_limit_locks",
+                )
             )
         wait_until(too_many)
 

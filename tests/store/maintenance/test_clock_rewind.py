@@ -23,7 +23,10 @@ from django_backwave.store.maintenance import clock_rewind
 from django_backwave.store.operate.change_jobs import reschedule
 from django_backwave.store.running import heartbeat
 from django_backwave.worker import clock_watch
-from tests.factories import (
+from tests.store.keyed_jobs import enqueue, keyed, take
+from tests.store.limits.support import Hand
+from tests.store.races import needs_row_locks
+from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,
@@ -39,9 +42,6 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.store.generations import enqueue, keyed, take
-from tests.store.limits.support import Hand
-from tests.store.races import needs_row_locks
 from tests.worker.support import chores, runtime
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db]

@@ -19,7 +19,8 @@ from django_backwave.store.enqueue.enqueue import insert_many, insert_one
 from django_backwave.store.maintenance.expire import expire_waiting
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.portable import claim as portable
-from tests.factories import (
+from tests.store.races import behind, locked, needs_row_locks, race
+from tests.support.factories import (
     FAILED,
     NOW,
     STRANGER,
@@ -36,7 +37,6 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.store.races import behind, locked, needs_row_locks, race
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)

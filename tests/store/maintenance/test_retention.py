@@ -20,8 +20,8 @@ from django_backwave.store.maintenance.retention import (
     prune_workers,
 )
 from tests.app.models import Export, Invoice
-from tests.factories import NOW, WORKER, after, claimed, new_job, outcomes, ready, second_connection
 from tests.store.races import locked, needs_row_locks
+from tests.support.factories import NOW, WORKER, after, claimed, new_job, outcomes, ready, second_connection
 
 pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)

@@ -2,4 +2,4 @@
 
 from tests.settings import *  # noqa: F403
 
-MIGRATION_MODULES = {"django_backwave": "tests.store.migrate.later"}
+MIGRATION_MODULES = {"django_backwave": "tests.store.migrate.next_release"}

@@ -14,11 +14,11 @@ from django.db import OperationalError, connection, connections, transaction
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor_checks.schema import check_migrations, check_schema
-from tests.databases import described
-from tests.postgres import PostgresServer
-from tests.processes import command, wait_until
 from tests.store.migrate.support import NAMES, OLD, alias, ask, database_at, migrate, reader
-from tests.worker.servers import alias_on, pgbouncer
+from tests.support.databases import described
+from tests.support.postgres_server import PostgresServer
+from tests.support.processes import command, wait_until
+from tests.worker.database_servers import alias_on, pgbouncer
 from tests.worker.support import enqueue, outcomes, started, wait_for_renewal, wait_for_state, worker
 
 pytestmark = [

@@ -20,7 +20,7 @@ from django.db import migrations
 
 from django_backwave.models import Job
 from django_backwave.store.enqueue.enqueue import insert_one
-from tests.factories import new_job
+from tests.support.factories import new_job
 
 
 def forwards(apps, editor):

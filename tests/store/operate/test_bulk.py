@@ -11,7 +11,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job
 from django_backwave.store.enqueue.enqueue import insert_many
 from django_backwave.store.operate import actions, bulk, change_jobs
-from tests.factories import NOW, after, claimed, contents, new_job, ready, row
+from tests.support.factories import NOW, after, claimed, contents, new_job, ready, row
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)

@@ -14,9 +14,9 @@ from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.common import paused_names
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.operate import pause
-from tests.factories import NOW, WORKER, after, ready, row, second_connection
-from tests.processes import wait_until
 from tests.store.races import PATIENCE, needs_row_locks, race, somebody_waits, together
+from tests.support.factories import NOW, WORKER, after, ready, row, second_connection
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)

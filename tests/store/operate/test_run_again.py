@@ -15,7 +15,8 @@ from django_backwave.models import Action, Job, Key, Tag
 from django_backwave.store.enqueue.unique import existing_jobs, keys
 from django_backwave.store.operate import actions
 from django_backwave.store.operate.run_again import run_again
-from tests.factories import (
+from tests.store.races import behind, race, together
+from tests.support.factories import (
     LEASE,
     NOW,
     WORKER,
@@ -29,7 +30,6 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.store.races import behind, race, together
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)

@@ -18,8 +18,8 @@ from django_backwave.store.postgres import plan_cache
 from django_backwave.store.running.heartbeat import renew
 from django_backwave.store.settle.settle import settle_and_claim
 from django_backwave.worker.database.sessions import configure_worker_connection
-from tests.factories import GRACE, WORKER, claim, ready, report, row, second_connection
-from tests.store.test_plans import TABLE, assert_indexed, buffers
+from tests.performance.store.test_hot_path_plans import TABLE, assert_indexed, buffers
+from tests.support.factories import GRACE, WORKER, claim, ready, report, row, second_connection
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres"), pytest.mark.rest]
 

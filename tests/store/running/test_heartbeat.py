@@ -14,7 +14,7 @@ from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.running import heartbeat
 from django_backwave.store.running.heartbeat import register_worker, unregister_worker
-from tests.factories import (
+from tests.support.factories import (
     LEASE,
     NOW,
     STRANGER,

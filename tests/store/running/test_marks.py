@@ -11,7 +11,8 @@ from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.running import marks
 from django_backwave.store.running.marks import PriorMarkState
-from tests.factories import (
+from tests.store.races import behind, locked, needs_row_locks
+from tests.support.factories import (
     LEASE,
     NOW,
     STRANGER,
@@ -24,7 +25,6 @@ from tests.factories import (
     row,
     send,
 )
-from tests.store.races import behind, locked, needs_row_locks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

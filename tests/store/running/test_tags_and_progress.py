@@ -21,7 +21,8 @@ from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.running import heartbeat
 from django_backwave.store.settle.atomic import CompletionState, LeaseGone, atomic_job_transaction
 from tests.app.models import Entry
-from tests.factories import (
+from tests.store.races import locked, race, send_until_answered
+from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,
@@ -39,7 +40,6 @@ from tests.factories import (
     row,
     send,
 )
-from tests.store.races import locked, race, send_until_answered
 
 pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)

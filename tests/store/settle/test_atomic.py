@@ -37,7 +37,8 @@ from django_backwave.store.settle.atomic import (
     atomic_job_transaction,
 )
 from tests.app.models import Entry
-from tests.factories import (
+from tests.store.races import PATIENCE, behind, locked, needs_row_locks, together
+from tests.support.factories import (
     ERROR,
     LEASE,
     NOW,
@@ -55,7 +56,6 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.store.races import PATIENCE, behind, locked, needs_row_locks, together
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.first]
 

@@ -28,7 +28,8 @@ from django_backwave.models import Attempt, Job
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
-from tests.factories import (
+from tests.store.races import needs_row_locks
+from tests.support.factories import (
     ERROR,
     FAILED,
     GRACE,
@@ -47,7 +48,6 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.store.races import needs_row_locks
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)

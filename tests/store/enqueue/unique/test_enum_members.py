@@ -13,10 +13,10 @@ from django_backwave.models import Job, Key
 from django_backwave.store.maintenance import retention
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.operate.run_again import run_again
-from tests.client.keyed import Size, keyless
-from tests.factories import NOW, after, second_connection
-from tests.store.generations import enqueue, keyed, land
+from tests.client.keyed_handlers import Size, keyless
+from tests.store.keyed_jobs import enqueue, keyed, land
 from tests.store.races import behind, needs_row_locks
+from tests.support.factories import NOW, after, second_connection
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 

@@ -25,9 +25,8 @@ from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.change_jobs import change
 from tests.app.models import Invoice
-from tests.client.keyed import Size
-from tests.factories import FAILED, LEASE, NOW, SUCCEEDED, WORKER, after, claim, report, row, send
-from tests.store.generations import (
+from tests.client.keyed_handlers import Size
+from tests.store.keyed_jobs import (
     enqueue,
     generations,
     keyed,
@@ -37,6 +36,7 @@ from tests.store.generations import (
     settle,
     take,
 )
+from tests.support.factories import FAILED, LEASE, NOW, SUCCEEDED, WORKER, after, claim, report, row, send
 from tests.worker.support import chores
 
 pytestmark = pytest.mark.django_db

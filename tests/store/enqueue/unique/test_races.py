@@ -21,9 +21,7 @@ from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.change_jobs import run_now
 from django_backwave.store.running.heartbeat import renew
 from tests.app.models import Entry
-from tests.factories import LEASE, NOW, SUCCEEDED, WORKER, after, report, row, second_connection, send
-from tests.processes import wait_until
-from tests.store.generations import (
+from tests.store.keyed_jobs import (
     UNFINISHED,
     enqueue,
     generations,
@@ -35,6 +33,8 @@ from tests.store.generations import (
     take,
 )
 from tests.store.races import PATIENCE, behind, needs_row_locks, race, somebody_waits, together
+from tests.support.factories import LEASE, NOW, SUCCEEDED, WORKER, after, report, row, second_connection, send
+from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 

@@ -1,0 +1,310 @@
+"""The form that enqueues a job by hand, and repeats one."""
+
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from html import unescape
+from threading import Barrier
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+from django.contrib.admin.models import LogEntry
+from django.db import connections
+from django.test import Client
+
+from django_backwave.admin import JobAdmin
+from django_backwave.compat import task_enqueued
+from django_backwave.models import Action, Job
+from django_backwave.testing import run_jobs
+from tests.admin import form_handlers
+from tests.admin.conftest import staff, told, url
+from tests.admin.form_handlers import Address, Format, Size, calls
+from tests.app.models import Entry
+from tests.support.factories import ready
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
+
+
+@pytest.fixture(autouse=True)
+def no_calls():
+    calls.clear()
+
+
+def new(name):
+    return f"{url('job', 'enqueue')}?job=tests.admin.form_handlers.{name}"
+
+
+def filled(client, address, **typed):
+    """Return what a browser sends, which changes line breaks."""
+    form = client.get(address).context["form"]
+    shown = {each.name: str(each.value()).replace("\n", "\r\n") for each in form}
+    return shown | {f"arg_{name}": text for name, text in typed.items()}
+
+
+def send(client, address, **typed):
+    """Send the form, and agree if it shows the call first."""
+    data = filled(client, address, **typed)
+    response = client.post(address, data, follow=True)
+    call = response.context.get("call")
+    return client.post(address, data | {"seen": call["digest"]}, follow=True) if call else response
+
+
+def test_each_field_gives_its_kind_of_value(superuser, settings):
+    settings.TIME_ZONE = "Europe/Berlin"
+    entry = Entry.objects.create(key="a")
+    typed = {"count": " 4711\u200b", "note": "Grüße", "price": "0.00", "urgent": "False", "day": "2026-3-1"}
+    typed |= {"at": "2026-03-01 14:30", "size": "LARGE", "kind": "PDF", "entry": f"“{entry.pk}”"}
+
+    response = send(
+        superuser, new("typed"), **typed, to='{"$object": ["Address", {"town": "Ulm"}]}', extra="[1, null]"
+    )
+    run_jobs()
+
+    assert calls == [
+        {"count": 4711, "note": "Grüße", "price": Decimal(0), "urgent": False, "day": date(2026, 3, 1)}
+        | {"at": datetime(2026, 3, 1, 13, 30, tzinfo=UTC), "size": Size.LARGE, "kind": Format.PDF}
+        | {"entry": entry, "to": Address("Ulm"), "extra": [1, None]}
+    ]
+    job, action = Job.objects.get(), Action.objects.get()
+    assert (response.context["original"], told(response)) == (job, ["The job is enqueued."])
+    assert (action.job_id, action.verb, action.result) == (job.pk, "enqueue", "enqueued")
+    assert action.actor.startswith("root (id ")
+    assert LogEntry.objects.get().object_id == str(job.pk)
+
+
+def test_a_type_comes_from_the_default_or_from_an_import_for_type_checkers(superuser):
+    typed = {"notify": "False", "size": "7", "voucher": str(UUID(int=1)), "note": "None"}
+    superuser.post(new("reimport"), filled(superuser, new("reimport"), **typed))
+    run_jobs()
+
+    assert calls == [(False, 7, UUID(int=1), None, None)]
+
+
+def test_a_call_with_an_unknown_type_is_shown_first(superuser):
+    data = filled(superuser, new("reimport"), options='[False, "False", None]')
+
+    shown = superuser.post(new("reimport"), data)
+    data["seen"] = shown.context["call"]["digest"]
+    superuser.post(new("reimport"), data | {"arg_options": "1"})
+
+    assert 'reimport(options=[false, "False", null])' in unescape(shown.text)
+    assert not Job.objects.exists()
+    superuser.post(new("reimport"), data)
+    assert Job.objects.get().payload["kwargs"] == {"options": [False, "False", None]}
+
+
+@pytest.mark.parametrize(
+    ("name", "field", "text", "error"),
+    [
+        ("reimport", "size", "1.000", "two ways"),
+        ("reimport", "options", "1.000", "two ways"),
+        ("reimport", "options", "[" * 5000 + "]" * 5000, "nested too deeply"),
+        ("typed", "at", "2026-03-01 14.30", "with a colon"),
+        ("narrow", "ids", '{"a": 1}', "doesn't fit"),
+        ("narrow", "ids", "null", "doesn't fit"),
+        ("narrow", "ids", "[null]", "doesn't fit"),
+        ("pause", "span", "1:30", "as in 1:30:00"),
+        ("pause", "span", "30", "as in 1:30:00"),
+        ("narrow", "ids", '[1, "2"]', "doesn't fit"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_what_would_be_misread_is_refused(superuser, name, field, text, error):
+    response = send(superuser, new(name), **{field: text})
+
+    assert error in response.context["form"].errors[f"arg_{field}"][0]
+
+
+def test_a_duration_is_read_and_no_member_is_offered_that_cannot_be_stored(superuser):
+    page = superuser.get(new("pause")).text
+    send(superuser, new("pause"), span="2 days, 1:30:00", gaps="[null]")
+    run_jobs()
+
+    assert ("LARGE" in page, "annotate this parameter with Size" in page) == (False, True)
+    assert [call[1:] for call in calls] == [(timedelta(days=2, minutes=90), [None])]
+
+
+def test_defaults_are_left_to_the_handler(superuser):
+    assert '{"$object": ["Address", {"town": "…"}]}' in unescape(superuser.get(new("typed")).text)
+    send(superuser, new("typed"), count="0")
+
+    assert Job.objects.get().payload == {"args": [], "kwargs": {"count": 0}}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "said"),
+    [
+        ("count", "", "required"),
+        ("count", "1.000", "two ways"),
+        ("count", "1,000", "whole number"),
+        ("price", "1.250", "two ways"),
+        ("price", "19,95 €", "Enter a number"),
+        ("price", "NaN", "Enter a number"),
+        ("day", "01/02/2026", "valid date"),
+        ("at", "01/02/2026 10:00", "valid date"),
+        ("at", "2026-10-25 02:30", "ambiguous"),
+        ("urgent", "maybe", "valid choice"),
+        ("entry", "99999999999999999999", "No row has the primary key"),
+        ("entry", "seven", "No row has the primary key seven"),
+        ("note", "a\0", "Null"),
+        ("extra", "{'a': 1}", "not JSON"),
+        ("to", '{"town": "Ulm"}', "Use a tag"),
+    ],
+)
+def test_what_could_be_misread_is_refused_at_its_field(superuser, settings, name, text, said):
+    settings.TIME_ZONE = "Europe/Berlin"
+
+    errors = send(superuser, new("typed"), **{"count": "1", name: text}).context["form"].errors
+
+    assert list(errors) == [f"arg_{name}"]
+    assert said in errors[f"arg_{name}"][0]
+    assert not Job.objects.exists()
+
+
+def test_arguments_by_position_and_further_ones(superuser):
+    gap = send(superuser, new("spread"), first="1", rest="[3]")
+    twice = send(superuser, new("spread"), named="a", more='{"named": "b"}')
+    send(superuser, new("spread"), first="1", second="5", rest="[3]", named="a", more='{"first": 0}')
+    send(superuser, new("spread"))
+    run_jobs()
+
+    assert list(gap.context["form"].errors) == ["arg_second"]
+    assert list(twice.context["form"].errors) == ["arg_named"]
+    assert sorted(calls, key=str) == [(1, 5, (3,), "a", {"first": 0}), (None, 2, (), "", {})]
+
+
+def test_a_plain_task_takes_json_if_its_backend_is_ours(superuser, settings):
+    settings.BACKWAVE = {"MODULES": ["tests.admin.form_handlers"]}
+    assert "is ImmediateBackend" in send(superuser, new("plain"), count="3", day='""').text
+    settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
+
+    send(superuser, new("plain"), count="3", day='"2026-03-01"')
+
+    assert Job.objects.get().payload["kwargs"] == {"count": 3, "day": "2026-03-01"}
+
+
+def test_a_second_click_makes_no_second_job_but_other_arguments_do(superuser, settings):
+    settings.BACKWAVE = {"ON_ENQUEUE": ["tests.admin.form_handlers.trace"]}
+    form, heard = filled(superuser, new("typed"), count="1"), []
+    task_enqueued.connect(receiver := lambda task_result, **_: heard.append(task_result.id))
+
+    first, second = (superuser.post(new("typed"), form) for _ in range(2))
+    task_enqueued.disconnect(receiver)
+
+    assert first.url == second.url
+    assert heard == [str(Job.objects.get().pk)]
+    assert (Action.objects.count(), LogEntry.objects.count()) == (1, 1)
+    superuser.post(new("typed"), form | {"arg_count": "2"})
+    send(superuser, new("typed"), count="1")
+    assert Job.objects.count() == 3
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.django_db(transaction=True)
+def test_clicks_at_the_same_time_make_one_job(superuser):
+    form, together = filled(superuser, new("typed"), count="1"), Barrier(4)
+
+    def click(_):
+        client = Client()
+        client.cookies.load({name: each.value for name, each in superuser.cookies.items()})
+        together.wait()
+        try:
+            return client.post(new("typed"), form).url
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(4) as pool:
+        assert set(pool.map(click, range(4))) == {url("job", "change", Job.objects.get().pk)}
+    assert Action.objects.count() == 1
+
+
+def test_it_says_what_a_key_has_done(superuser):
+    old, waiting = form_handlers.keyed.enqueue(7), form_handlers.replacing.enqueue(1)
+    form_handlers.rejecting.enqueue()
+    form = filled(superuser, new("replacing"), version="2")
+
+    returned = send(superuser, new("keyed"), order_id="7")
+    replaced = [superuser.post(new("replacing"), form, follow=True) for _ in range(2)]
+    refused = send(superuser, new("rejecting"))
+
+    assert str(returned.context["original"].pk) == old.id
+    assert told(returned) == ["Nothing was enqueued, because an earlier job has the key sync:7."]
+    assert all("has been replaced" in told(each)[0] for each in replaced)
+    assert Job.objects.get(pk=waiting.id).payload["kwargs"] == {"version": 2}
+    assert "allows no second one" in refused.text
+    assert sorted(Action.objects.values_list("result", flat=True)) == ["changed", "job exists"]
+
+
+def test_a_copy_has_the_same_arguments_queue_and_headers(superuser, settings):
+    at = datetime(2026, 10, 25, 2, 30, 0, 5, ZoneInfo("Europe/Berlin"), fold=1)
+    odd = {"price": Decimal("1.250"), "urgent": None, "at": at, "size": "gone", "kind": Format.PDF}
+    odd |= {"entry": Entry.objects.create(key="a"), "to": Address("Ulm"), "extra": {"$date": 1e22}}
+    old = form_handlers.typed.using(queue_name="mail", priority=5).enqueue(1, "\n a\r\nb ", **odd)
+    run_jobs()
+    Job.objects.update(headers={"tenant": "acme"})
+    settings.BACKWAVE = {"ON_ENQUEUE": ["tests.admin.form_handlers.trace"]}
+    address, old = url("job", "enqueue", old.id), Job.objects.get()
+    assert address in superuser.get(url("job", "change", old.pk)).text
+
+    same = send(superuser, address, note="\r\n a\r\nb ").context["original"]
+    edited = send(superuser, address, note="\r\n a\r\nb ", count="2").context["original"]
+
+    assert (same.payload, same.queue, same.priority) == (old.payload, "mail", 5)
+    assert same.pk != old.pk
+    assert same.headers == edited.headers == {"tenant": "acme"}
+    assert edited.payload["kwargs"][1] == old.payload["kwargs"][1] | {"count": 2, "note": "\n a\r\nb "}
+
+
+def test_a_copy_keeps_options_and_tags_and_warns_of_what_could_run_twice(superuser):
+    original = form_handlers.narrow.using(key="pay:9", max_attempts=1, tags=["vip"]).enqueue([1], limit=None)
+    address = url("job", "enqueue", original.id)
+    page = superuser.get(address).text
+    assert ("has the key pay:9, but the new one has none" in page, "has not ended" in page) == (True, True)
+    assert 'placeholder="null"' in page
+    send(superuser, address)
+    copy = Job.objects.exclude(pk=original.id).get()
+    assert (copy.max_attempts, [str(each) for each in copy.tags.all()]) == (1, ["vip"])
+
+
+def test_json_must_fit_a_list_and_a_literal(superuser):
+    form = send(superuser, new("narrow"), ids='"pdf"', side="zzz").context["form"]
+    assert form.errors == {
+        "arg_ids": ["This parameter takes several values. Put them in brackets."],
+        "arg_side": ["Choose one of: a, b."],
+    }
+    send(superuser, new("narrow"), ids="[1]", side="b")
+    assert Job.objects.get().payload["kwargs"] == {"ids": [1], "side": "b"}
+
+
+def test_arguments_that_no_longer_fit_can_be_mended(superuser):
+    old = ready(name="tests.admin.form_handlers.keyed", payload='{"args":[],"kwargs":{"order":7}}')
+    address = url("job", "enqueue", old.pk)
+
+    assert "do not fit" in send(superuser, address).text
+    assert send(superuser, address, kwargs='{"order_id": 7}').context["original"].key == "sync:7"
+
+
+@pytest.mark.parametrize("name", ["os.system", "django_backwave.deliver", "\0"])
+def test_only_the_projects_jobs_are_enqueued(superuser, name):
+    response = superuser.post(url("job", "enqueue"), {"token": "0" * 32}, query_params={"job": name})
+
+    assert "no job named" in unescape(response.text)
+    assert "<option>tests.admin.form_handlers.typed</option>" in response.text
+
+
+def test_permissions(monkeypatch):
+    old = form_handlers.keyed.enqueue(7)
+    copy, link = url("job", "enqueue", old.id), f'href="{url("job", "enqueue")}"'
+    operator = staff("operator", "view_job", "view_payload", "operate_job", "requeue_job")
+    blind = staff("blind", "view_job", "enqueue_job")
+    full = staff("full", "view_job", "view_payload", "enqueue_job")
+
+    assert [each.post(new("keyed")).status_code for each in (operator, blind)] == [403, 200]
+    assert [link in each.get(url("job", "changelist")).text for each in (operator, blind)] == [False, True]
+    assert [each.get(copy).status_code for each in (operator, blind, full)] == [403, 403, 200]
+    monkeypatch.setattr(JobAdmin, "has_view_permission", lambda self, request, job=None: job is None)
+    assert full.get(copy).status_code == 403
+    monkeypatch.setattr(JobAdmin, "get_queryset", lambda self, request: Job.objects.none())
+    assert full.get(copy).status_code == 404
+    assert send(full, new("keyed"), order_id="7").redirect_chain == [(url("job", "changelist"), 302)]

@@ -1,0 +1,133 @@
+"""Filters, the search and the pause form take what people type, and say so when they can't."""
+
+import pytest
+
+from django_backwave import JobState, operations
+from django_backwave.core.outcome import ErrorInfo, Failed
+from django_backwave.models import Job, Pause
+from django_backwave.store.maintenance.expire import expire
+from django_backwave.store.operate import bulk
+from tests.admin.conftest import told, url
+from tests.support.factories import NOW, claimed, lapsed, ready, report, row, send
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
+
+def jobs(client, **query):
+    return client.get(url("job", "changelist"), query)
+
+
+def listed(response):
+    return set(response.context["cl"].result_list)
+
+
+def dead(error, message=""):
+    job = claimed(max_attempts=1)
+    send(report(job, Failed(ErrorInfo(class_path=error, message=message, traceback=""))))
+    return row(job)
+
+
+@pytest.mark.parametrize("state", ["dead_lettered", "DEAD_LETTERED", " dead lettered"])
+def test_a_state_may_be_spelt_in_any_way(superuser, state):
+    wanted, _ = dead("OSError"), ready()
+
+    assert listed(jobs(superuser, state=state, queue=f"“{wanted.queue}”")) == {wanted}
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        {"state": "failed"},
+        {"name": "x" * 300},
+        {"queue": "a\0"},
+        {"error": "OSError: s"},
+        {"tag": "\0"},
+        {"key": "\0"},
+    ],
+)
+def test_an_unusable_filter_finds_nothing_and_offers_nothing(superuser, query):
+    ready()
+
+    response = jobs(superuser, **query)
+
+    assert listed(response) == set()
+    assert f"The filter by {next(iter(query))} can't use" in told(response)[0]
+    assert "Cancel all" not in response.text
+    assert superuser.post(url("job", "matching_cancel"), query_params=query).status_code == 400
+
+
+def test_queues_are_offered_and_a_misspelt_one_is_pointed_out(superuser):
+    ready(queue="parcels")
+
+    response = jobs(superuser, queue="Parcels")
+
+    assert told(response) == ["“Parcels” is not a known name. Did you mean “parcels”?"]
+    assert '<a href="?queue=parcels">parcels</a>' in response.text
+    assert listed(jobs(superuser, queue='""')) == set()
+
+
+def test_the_search_takes_ids_out_of_what_was_pasted(superuser):
+    one, two, other = ready(), ready(), ready(queue="other")
+
+    assert listed(jobs(superuser, q=f"action=attempt_ended job={one.pk} attempt=1")) == {one}
+    assert listed(jobs(superuser, q=f'["{one.pk}", "{two.pk.hex.upper()}"]')) == {one, two}
+    assert listed(jobs(superuser, q=f"…{one.pk.hex[-8:]} {two.pk}")) == {one, two}
+    assert listed(jobs(superuser, q=other.pk.hex[-8:], queue="default")) == set()
+    assert "a whole word or number" in jobs(superuser, q="<send").text
+    assert "up to 50 ids" in told(jobs(superuser, q=" ".join(f"{n:08}" for n in range(51))))[0]
+
+
+def test_dead_letters_say_why_and_are_found_by_the_whole_class(viewer):
+    order, customer = dead("shop.models.Order.DoesNotExist", "s3cret"), dead("shop.Customer.DoesNotExist")
+    crashed = row(lapsed(max_attempts=1))
+    expire(jitter=float, using="default", now=NOW)
+
+    page = jobs(viewer).text
+
+    assert '<a href="?state=dead-lettered&amp;error=Order.DoesNotExist">' in page
+    assert ">AttemptAbandoned</a>" in page
+    assert "s3cret" not in page
+    assert (order.cause, customer.cause) == ("Order.DoesNotExist: s3cret", "Customer.DoesNotExist")
+    found = {
+        "Order.DoesNotExist": {order},
+        "shop.Customer.DoesNotExist": {customer},
+        "AttemptAbandoned": {crashed},
+    }
+    for error in (*found, "DoesNotExist", "Order", "order.doesnotexist"):
+        assert listed(jobs(viewer, error=error)) == found.get(error, set()), error
+    operations.requeue_matching(error="Order.DoesNotExist")
+    assert Job.objects.get(state=JobState.READY) == order
+
+
+def test_requeue_all_finds_its_jobs_below_any_number_of_newer_ones(superuser, monkeypatch):
+    wanted, other = dead("shop.Timeout"), dead("shop.Declined")
+    for _ in range(10):
+        ready()
+    monkeypatch.setattr(bulk, "PAGE_SIZE", 3)
+    monkeypatch.setattr(bulk, "MAX_PAGES", 1)
+    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_SCANS", 1)
+    address = url("job", "matching_requeue") + "?state=dead_lettered&error=Timeout"
+
+    asked = superuser.get(address).context
+    done = superuser.post(address, {"before": asked["before"]}, follow=True)
+
+    assert (asked["total"], told(done)) == ("1 job", ["1 requeued"])
+    assert (row(wanted).state, row(other).state) == (JobState.READY, JobState.DEAD_LETTERED)
+
+
+@pytest.mark.parametrize(
+    ("typed", "paused", "level", "said"),
+    [
+        ("“parcels”\u200b", ["parcels"], "success", "The queue parcels is paused."),
+        ("Parcels", ["Parcels"], "warning", "Did you mean “parcels”?"),
+        ("“”", [], "error", "For example: default"),
+    ],
+)
+def test_the_pause_form(superuser, typed, paused, level, said):
+    ready(queue="parcels")
+
+    response = superuser.post(url("pause", "pause"), {"kind": "queue", "typed": typed}, follow=True)
+
+    [message] = response.context["messages"]
+    assert (message.level_tag, [pause.target for pause in Pause.objects.all()]) == (level, paused)
+    assert said in str(message)

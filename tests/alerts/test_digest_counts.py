@@ -1,0 +1,163 @@
+"""Each number in a digest is the truth, or says that it is a lower bound."""
+
+import re
+from functools import partial
+
+import pytest
+
+from django_backwave import JobState, operations
+from django_backwave.core.latches import BLOCKING, HOLD
+from django_backwave.models import Job, Latch
+from django_backwave.monitoring import needs_attention
+from django_backwave.monitoring.reads import metrics, stuck_children
+from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
+from tests.monitoring.support import counted, dead
+from tests.monitoring.why.support import serve
+from tests.store.latches.support import FATAL, finish, many, one, sweep
+from tests.support.factories import claimed
+
+pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
+
+
+def chain(parent, length):
+    for _ in range(length):
+        parent = one(parent)
+
+
+def diamond(parent):
+    one(many(3, parent))
+
+
+def fan_of_fans(parent):
+    for child in many(2, parent):
+        many(3, child)
+
+
+def with_other_endings(parent):
+    """Only the last two wait: a parent that is still waiting holds even a child that would run anyway."""
+    one(one(parent, if_failed="cancel"))
+    one(parent, if_failed="run_anyway")
+    one(one(parent), if_failed="run_anyway")
+
+
+def problem(inbox, rule):
+    *_, digest = inbox.minutes(2)
+    [found] = (each for each in digest.problems if each.rule == rule)
+    assert found.text in digest.text
+    return found
+
+
+def waiting_because_of(inbox):
+    return re.search(r"wait because of it: (.*)\.", problem(inbox, "given-up").text)[1]
+
+
+def bound(monkeypatch, **bounds):
+    monkeypatch.setattr(metrics, "ReadBounds", partial(ReadBounds, **bounds))
+
+
+@pytest.mark.parametrize(
+    ("workflow", "waiting"),
+    [(partial(chain, length=5), 5), (diamond, 4), (fan_of_fans, 8), (with_other_endings, 2)],
+    ids=["chain", "diamond", "fan of fans", "other endings"],
+)
+def test_all_levels_of_a_workflow_wait_for_a_dead_letter(inbox, workflow, waiting):
+    workflow(parent := one())
+    finish(parent, FATAL), sweep()
+
+    assert waiting_because_of(inbox) == str(waiting)
+    assert Job.objects.filter(state=JobState.WAITING).count() == waiting
+
+
+def test_a_long_chain_gives_a_lower_bound(inbox, monkeypatch):
+    monkeypatch.setattr(stuck_children, "MAX_WORKFLOW_LEVELS", 3)
+    chain(parent := one(), 5)
+    finish(parent, FATAL)
+
+    assert waiting_because_of(inbox) == "3+"
+
+
+def test_children_with_several_dead_parents_give_a_lower_bound(inbox, monkeypatch):
+    """The bound is on latches, so it may be reached with fewer jobs than that."""
+    monkeypatch.setattr(needs_attention, "MAX_ROWS_READ", 6)
+    parents = [one(), one(), one()]
+    many(3, parents[:2]), many(2, parents[2])
+    for parent in parents:
+        finish(parent, FATAL)
+
+    assert waiting_because_of(inbox) in ("3+", "4+", "5+")
+
+
+def test_the_children_of_some_of_the_dead_letters_are_a_lower_bound(inbox, monkeypatch):
+    monkeypatch.setattr(metrics, "MAX_ROWS_READ", 2)
+    for parent in [one(), one(), one()]:
+        one(parent), finish(parent, FATAL)
+
+    assert waiting_because_of(inbox) == "2+"
+
+
+@pytest.mark.parametrize(("most", "shown", "count"), [(10, "3", (3, False)), (2, "2+", (2, True))])
+def test_the_count_of_dead_letters(inbox, monkeypatch, most, shown, count):
+    monkeypatch.setattr(metrics, "MAX_ROWS_READ", most)
+    dead(), dead(), dead()
+
+    found = problem(inbox, "given-up")
+
+    assert (found.text.split()[0], (found.count, found.at_least)) == (shown, count)
+
+
+def held_by_a_cancelled_job(number):
+    held = many(number, parent := one())
+    operations.cancel([parent.id])
+    Latch.objects.update(if_failed=HOLD), Job.objects.filter(pk=parent.id).update(latching=BLOCKING)
+    return held
+
+
+def test_the_jobs_behind_held_jobs_are_counted(inbox):
+    chain(held_by_a_cancelled_job(2), 3)
+
+    found = problem(inbox, "held")
+
+    assert found.text == (
+        "2 jobs of the queue default wait for a failed job. Further jobs that wait behind them: 3."
+    )
+    assert (found.count, found.at_least) == (2, False)
+
+
+def test_too_many_held_jobs_give_a_lower_bound(inbox, monkeypatch):
+    bound(monkeypatch, waiting=2)
+    held_by_a_cancelled_job(5)
+
+    found = problem(inbox, "held")
+
+    assert (found.text.split()[0], found.count, found.at_least) == ("3+", 3, True)
+
+
+@pytest.mark.parametrize(("checked", "beginning"), [(3, "3 jobs wait"), (2, "At least 2 jobs wait")])
+def test_the_count_of_stranded_jobs(inbox, monkeypatch, checked, beginning):
+    bound(monkeypatch, children=checked)
+    many(3, parent := one())
+    Job.objects.filter(pk=parent.id).delete()
+
+    assert problem(inbox, "stranded").text.startswith(beginning)
+
+
+def test_the_count_of_failures_has_no_bound(inbox):
+    for ago in (0, 40):
+        counted(100_000, "ValueError", ago=ago)
+
+    found = problem(inbox, "failing")
+
+    assert found.text.startswith("200,000 of 200,000 attempts")
+    assert (found.count, found.at_least) == (200_000, False)
+
+
+def test_the_leases_of_a_silent_worker_are_all_counted(clock):
+    for _ in range(3):
+        claimed(lease=3600)
+    serve()
+    clock.advance(minutes=1)
+    serve("another", now=clock.now)
+
+    [concern] = needs_attention.overview_concerns(Metrics("default", ReadBounds(waiting=2)))
+
+    assert concern.text.endswith("holds 3 leases.")

@@ -1,0 +1,222 @@
+"""A handler gets the members and rows that its annotations name, and a manifest knows what they take."""
+
+from __future__ import annotations
+
+import enum
+import json
+from datetime import date
+from functools import wraps
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypedDict
+
+import pytest
+from django.db import transaction
+
+from django_backwave import Retry, Snooze, job
+from django_backwave.client.arguments.coercion import AnnotationShape
+from django_backwave.client.arguments.type_hints import Hint
+from django_backwave.core.states import JobState
+from django_backwave.exceptions import LikelyMistake, RowGone
+from django_backwave.management import manifest
+from django_backwave.models import Job
+from django_backwave.testing import run_jobs
+from tests.app.models import Account, Entry
+from tests.client.arguments.classes import Address, Level, Status
+from tests.client.arguments.test_enum_members import breaches, text_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tests.app.models import Voucher
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
+
+
+class Mixed(str, enum.Enum):  # noqa: UP042 - it prints its name, unlike a StrEnum
+    A = "a"
+
+
+class Form(TypedDict):
+    level: Level
+    count: int
+
+
+type Tree = list[Tree] | Status
+
+
+@job(takes_context=True)
+def show(context, status: Status, /, *levels: Level, note="", **more: Status | None):
+    return repr([status, levels, note, more])
+
+
+@job
+def send(entry: Entry, vouchers: Sequence[Voucher] = ()):
+    return [entry.key, *(each.note for each in vouchers)]
+
+
+@job
+async def send_later(entry: Entry | None):
+    return entry and entry.key
+
+
+def with_actor(function):
+    return wraps(function)(lambda *args: function("ana", *args))
+
+
+@job
+@with_actor
+def decorated(actor: Entry, about):
+    return [actor, about]
+
+
+@job
+@transaction.atomic
+def in_transaction(entry: Entry):
+    return entry.key
+
+
+@job(discard_on=RowGone)
+def optional(entry: Entry): ...
+
+
+@job(discard_on=Exception, atomic=True)
+def lenient(how):
+    Entry.objects.create(key="written")
+    raise {"retry": Retry(5), "snooze": Snooze(5), "error": KeyError("gone")}[how]
+
+
+@job
+def waits(timeout):
+    return show.get_result(Job.objects.get(name=show.job_name).pk).wait(timeout)
+
+
+def outputs():
+    return [run.result.output for run in run_jobs()]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "stored", "given"),
+    [
+        (Status, "open", Status.OPEN),
+        (Status, "withdrawn", "withdrawn"),
+        (Status | str, "open", Status.OPEN),
+        (Any, "open", "open"),
+        (Level, True, True),
+        (Mixed, "a", "a"),
+        (Annotated[Level | None, "text"], 3, Level.HIGH),
+        (Literal[Status.OPEN], "open", Status.OPEN),
+        ("dict[Status, list[Level]]", {"open": [3]}, {Status.OPEN: [Level.HIGH]}),
+        ("Sequence[Status]", ["open"], [Status.OPEN]),
+        (Form, {"level": 3, "count": 3}, {"level": Level.HIGH, "count": 3}),
+        (Tree, [["open"]], [[Status.OPEN]]),
+        pytest.param(Entry | int, 7, 7, id="a row or a number"),
+        (Entry | Account, 7, 7),
+        (Entry, "seven", "seven"),
+        (Entry, 7.5, 7.5),
+        ("not an expression", 7, 7),
+    ],
+)
+def test_what_a_stored_value_arrives_as(annotation, stored, given):
+    assert repr(AnnotationShape().add(Hint(annotation, outputs)).coerce(stored)) == repr(given)
+
+
+def test_a_member_arrives_as_itself_and_is_stored_as_its_value():
+    show.enqueue(Status.OPEN, Level.HIGH, note="open", other=Status.OPEN)
+
+    assert Job.objects.get().payload == {"args": ["open", 3], "kwargs": {"note": "open", "other": "open"}}
+    assert outputs() == [repr([Status.OPEN, (Level.HIGH,), "open", {"other": Status.OPEN}])]
+
+
+def test_a_job_that_was_enqueued_with_primary_keys_gets_the_rows():
+    from tests.app.models import Voucher
+
+    entry, vouchers = Entry.objects.create(key="e"), [Voucher.objects.create(note=each) for each in "ab"]
+    send.enqueue(entry.pk, vouchers=[vouchers[0].pk, str(vouchers[1].pk)])
+    send.enqueue(entry, vouchers)
+    send_later.enqueue(str(entry.pk))
+    send_later.enqueue(None)
+
+    assert outputs() == [["e", "a", "b"], ["e", "a", "b"], "e", None]
+
+
+def test_so_does_one_that_named_the_primary_key():
+    entry = Entry.objects.create(key="e")
+    send.enqueue(entry)
+    Job.objects.update(payload={"args": [], "kwargs": {"entry_id": entry.pk}})
+
+    assert outputs() == [["e"]]
+
+
+def test_a_decorator_may_hand_arguments_in_unless_it_is_a_transaction():
+    entry = Entry.objects.create(key="e")
+    decorated.enqueue(entry.pk)
+    in_transaction.enqueue(entry.pk)
+
+    assert outputs() == [["ana", entry.pk], "e"]
+
+
+def test_a_job_whose_row_is_gone_can_just_end(caplog):
+    entry = Entry.objects.create(key="e")
+    optional.enqueue(entry)
+    send.enqueue(entry.pk)
+    entry.delete()
+
+    ended = run_jobs(limit=1)[0].result
+    assert not [each for each in caplog.records if each.levelname == "ERROR"]
+    dead = run_jobs()[0].result
+
+    assert ended.state is JobState.CANCELLED
+    assert ended.cause.startswith("discarded: ")
+    assert "app.Entry with the primary key" in ended.cause
+    assert dead.state is JobState.DEAD_LETTERED
+    assert "discard_on=RowGone" in dead.cause
+
+
+@pytest.mark.parametrize(
+    ("how", "outcome"), [("retry", "failed"), ("snooze", "snoozed"), ("error", "cancelled")]
+)
+def test_a_discard_rolls_an_atomic_job_back_and_yields_to_what_the_handler_asks_for(how, outcome):
+    lenient.enqueue(how)
+
+    assert [run.outcome for run in run_jobs()] == [outcome]
+    assert not Entry.objects.exists()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_handler_that_waits_without_a_time_out_is_warned():
+    show.enqueue("open")
+    waits.enqueue(5)
+    run_jobs()
+    waits.enqueue(None)
+
+    with pytest.warns(LikelyMistake, match="waits for another job"):
+        run_jobs()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "line"),
+    [
+        (int, Entry, None),
+        (int, list[Entry], None),
+        (str, Status, None),
+        (str, date | str, None),
+        (date, date | None, None),
+        (Entry, int, "row of app.Entry for 'tier', which now takes JSON"),
+        (Entry, Account, "row of app.Entry for 'tier', which now takes row of app.Account"),
+        (int, Entry | Account, "JSON for 'tier'"),
+        (str, date, "JSON for 'tier', which now takes date"),
+        (dict, Address, "JSON for 'tier', which now takes Address"),
+    ],
+)
+def test_a_manifest_reports_a_parameter_that_no_longer_takes_what_is_stored(before, after, line):
+    found = breaches(text_of(None, tier=before), text_of(None, tier=after))
+
+    assert [line in each for each in found] == ([True] if line else [])
+
+
+def test_a_manifest_of_the_release_before_is_still_up_to_date():
+    text = text_of(None, tier=date)
+    old = json.loads(text)
+    del old["jobs"]["send"]["takes"]
+
+    assert manifest.is_up_to_date(manifest.loads(json.dumps(old)), manifest.loads(text))
+    assert not manifest.is_up_to_date(manifest.loads(text_of(None)), manifest.loads(text))

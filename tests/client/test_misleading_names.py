@@ -1,0 +1,83 @@
+"""Queue names, settings and log values that would mean something else than they seem to."""
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+
+from django_backwave import conf, enqueue_many, operations
+from django_backwave.checks import check_settings
+from django_backwave.exceptions import InvalidJob
+from django_backwave.logs import get_logger, warn_once
+from django_backwave.models import Pause
+from django_backwave.testing import run_jobs
+from tests.api.handlers import echo
+from tests.support.factories import ready
+
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+
+
+@pytest.mark.parametrize("queue", [" mail", "mail\n", "ma\nil", "mail,default"])
+def test_an_awkward_queue_is_taken_with_one_warning(queue, caplog):
+    warn_once.cache_clear()
+    task = echo.using(queue_name=queue)
+
+    task.enqueue(1)
+    task.prepare(2).enqueue()
+    enqueue_many(task, [((3,), {})])
+    operations.change([echo.enqueue(4).id], queue=queue)
+
+    assert caplog.text.count("action=awkward_queue") == 1
+    assert [run.outcome for run in run_jobs(queue=queue)] == ["succeeded"] * 4
+
+
+def test_a_pause_cleans_its_name_and_warns_of_an_unknown_one(caplog):
+    ready(queue="parcels")
+
+    operations.pause(queue="“parcels” ")
+    operations.pause(queue="Parcels")
+
+    assert {pause.target for pause in Pause.objects.all()} == {"parcels", "Parcels"}
+    assert caplog.messages == ["action=unknown_name kind=queue value=Parcels: did you mean 'parcels'?"]
+    operations.resume(queue="“parcels” ")
+    operations.resume(queue="Parcels")
+    assert not Pause.objects.exists()
+
+
+@pytest.mark.parametrize("typed", ["Parcels", " parcels"])
+def test_a_filter_that_matches_nothing_names_the_nearest_queue(caplog, typed):
+    ready(queue="parcels")
+
+    assert not operations.cancel_matching(queue=typed).counts
+    assert "did you mean 'parcels'?" in caplog.text
+
+
+def test_settings_may_be_text_from_the_environment(settings):
+    settings.BACKWAVE = {"MAX_PAYLOAD": " 100\n", "LEASE": "7.5", "ALLOW_SEPARATE_TRANSACTION": "False"}
+
+    assert check_settings() == []
+    assert (conf.seconds("LEASE"), conf.value("ALLOW_SEPARATE_TRANSACTION")) == (7.5, False)
+    echo.enqueue("x")
+    with pytest.raises(InvalidJob, match="more than 100"):
+        echo.enqueue("x" * 100)
+
+
+def test_text_that_is_no_number_is_refused_by_name(settings):
+    settings.BACKWAVE = {"MAX_PAYLOAD": "256 KB", "KEEP_DONE": "7"}
+
+    assert [message.id for message in check_settings()] == ["django_backwave.E002"] * 2
+    with pytest.raises(ImproperlyConfigured, match="number of bytes, got '256 KB'"):
+        echo.enqueue("x")
+
+
+@pytest.mark.parametrize(
+    ("value", "logged"),
+    [
+        ("mäil", "mäil"),
+        ("my mäil", '"my mäil"'),
+        ("a\naction=b", r'"a\naction=b"'),
+        ("a\u2028", r'"a\u2028"'),
+    ],
+)
+def test_a_log_value_stays_one_field(caplog, value, logged):
+    get_logger("worker").warning("action=x seconds=%.1f queue=%s: %s", 1, value, "free text")
+
+    assert caplog.messages == [f"action=x seconds=1.0 queue={logged}: free text"]

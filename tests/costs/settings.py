@@ -1,5 +1,0 @@
-"""Settings of the worker that counts its calls."""
-
-from tests.settings import *  # noqa: F403
-
-BACKWAVE = {"MODULES": ["tests.costs.counted"]}

@@ -1,0 +1,76 @@
+"""Each guarantee has tests that pass, and nothing but a capability excuses one."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from tests.conformance.conftest import HERE as FOLDER
+from tests.conformance.conftest import guarantee_of, named_for
+from tests.support import guarantee_counts
+from tests.support.guarantee_counts import NAMES, problems
+from tests.support.report import is_allowed
+
+
+def test_each_guarantee_has_one_file_and_each_file_a_guarantee():
+    assert sorted(named_for(file.stem) for file in FOLDER.glob("test_*.py")) == sorted(NAMES)
+
+
+@pytest.mark.parametrize(
+    "reason", ["only on postgres", "no time today", "needs patience", "needs row_locks, luck"]
+)
+def test_a_skip_for_another_reason_is_a_problem(reason):
+    [problem] = problems({"passed": dict.fromkeys(NAMES, 1), "reasons": {reason: 1}}, "sqlite")
+
+    assert problem.endswith(f"skipped for no capability that it lacks: {reason}")
+
+
+def test_the_skip_of_a_capability_is_allowed_in_the_report_where_it_is_lacking():
+    assert is_allowed("needs row_locks", "sqlite")
+    assert not is_allowed("needs row_locks", "mysql")
+
+
+@pytest.mark.parametrize(
+    ("marks", "message"),
+    [
+        ([], r"test_it holds no guarantee\. Mark it, or its file, with guarantee\(number\)\."),
+        (["G5"], r"test_it is marked G5, and stands in the file of G4\."),
+    ],
+    ids=["unmarked", "in the wrong file"],
+)
+def test_a_test_without_its_guarantee_ends_the_collection(marks, message):
+    marker = pytest.mark.guarantee(*marks) if marks else None
+    item = SimpleNamespace(
+        nodeid="tests/conformance/test_g04_it.py::test_it",
+        path=FOLDER / "test_g04_it.py",
+        get_closest_marker=lambda _: marker,
+    )
+
+    with pytest.raises(pytest.UsageError, match=message):
+        guarantee_of(item)
+
+
+def told(when: str, outcome: str, guarantee: str) -> SimpleNamespace:
+    """Return what pytest reports of one phase of a test."""
+    return SimpleNamespace(when=when, passed=outcome == "passed", user_properties=[("guarantee", guarantee)])
+
+
+@pytest.mark.parametrize(
+    ("report", "skipped_for", "holds"),
+    [
+        (told("call", "passed", "G4"), None, True),
+        (told("call", "failed", "G4"), None, False),
+        (told("setup", "passed", "G4"), None, False),
+        (told("setup", "skipped", "G4"), "needs row_locks", False),
+    ],
+    ids=["passed", "failed", "only set up", "skipped"],
+)
+def test_a_guarantee_needs_a_test_that_passed(report, skipped_for, holds):
+    run = guarantee_counts.Run()
+    for name in set(NAMES) - {"G4"}:
+        run.add(told("call", "passed", name), None)
+    run.add(report, skipped_for)
+
+    found = list(problems(run.content(), "sqlite"))
+    assert found == ([] if holds else ["no test of tests/conformance passed for G4"])

@@ -1,0 +1,87 @@
+"""Makes a worker put all its prefetched jobs into one batch, and notes each batch's size in `batches`.
+
+BACKWAVE_TEST_BATCH_WITHIN   seconds after which followers are taken back
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+from django_backwave import Snooze, job
+from django_backwave.core.driver import driver, prefetch
+from django_backwave.features.runners import batch_permits, batches
+from django_backwave.features.runners.parent_execution import ParentExecution
+from django_backwave.worker.running import slots
+from tests.app.models import Entry
+from tests.support.processes import append, wait_until
+
+FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
+
+prefetch.START_WITHIN_SECONDS = driver.MAX_PREFETCH_WAIT_SECONDS = 10_000.0
+slots.RESERVATION_DIVISOR = 1
+batches.RESERVATION_SECONDS = float(os.environ.get("BACKWAVE_TEST_BATCH_WITHIN", "600"))
+
+_send, _take, _submit = ParentExecution.send, batch_permits.take_start_permit, slots.Slots.submit
+_may_follow = batches._can_join_batch
+
+
+def _noted_send(self, runner, followers):
+    append(FOLDER / "batches", str(1 + len(followers)))
+    return _send(self, runner, followers)
+
+
+def _noted_submit(self, *executions):
+    _submit(self, *executions)
+    for each in executions:
+        append(FOLDER / "submitted", str(each.job.job_id))
+
+
+def _take_and_die(descriptor):
+    _take(descriptor)
+    os._exit(4)
+
+
+def _may_follow_whatever_its_lease(first, runner, other):
+    """A heartbeat during a claim leaves the newer jobs with the earlier lease end, which splits a batch."""
+    return _may_follow(SimpleNamespace(switch=SimpleNamespace(lease_ends=0.0)), runner, other)
+
+
+ParentExecution.send, slots.Slots.submit = _noted_send, _noted_submit
+batches._can_join_batch = _may_follow_whatever_its_lease
+
+
+@job(process=True, takes_context=True)
+def does(context, name, what=""):  # noqa: C901 - a flat table
+    append(FOLDER / "starts", name)
+    match what:
+        case "wait":
+            wait_until(lambda: context.raise_if_stopped() or (FOLDER / name).exists())
+        case "hang":
+            time.sleep(600)
+        case "fail":
+            raise KeyError(name)
+        case "snooze":
+            raise Snooze(5000)
+        case "tag":
+            context.tag("seen", name)
+        case "progress":
+            context.progress(1, 2, name)
+        case "commit":
+            with context.atomic() as done:
+                done.output = Entry.objects.create(key=name).key
+            return None
+        case "die":
+            os._exit(3)
+        case "die with the next permit":
+            batch_permits.take_start_permit = _take_and_die
+        case "nothing":
+            return None
+    return name
+
+
+@job(takes_context=True)
+def in_thread(context, name, what=""):
+    return does.func(context, name, what)

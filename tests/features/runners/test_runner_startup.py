@@ -1,0 +1,249 @@
+"""Jobs that wait for a runner's start, and starts that fail. Stand-ins take the place of the processes."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from unittest.mock import Mock
+
+import pytest
+
+from django_backwave import job
+from django_backwave.client.context import StopSwitch
+from django_backwave.core.outcome import RETURNED_NONE, SLOW_RUNNER_CAUSE, Released, Unroutable, decide
+from django_backwave.core.states import JobState
+from django_backwave.features.runners import batches, messages, pool
+from django_backwave.features.runners.parent_execution import ParentExecution
+from django_backwave.features.runners.pool import RunnerPool, RunnerRecycleLimits
+from django_backwave.features.runners.runner import LaunchConfig
+from django_backwave.worker import clock
+from django_backwave.worker.database import sessions
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
+from tests.core.driver_harness import claimed
+from tests.support.processes import wait_until
+
+
+@job(process=True)
+def apart():
+    pass
+
+
+class Machine:
+    """Has the time, and decides what becomes of the runners that are started."""
+
+    def __init__(self):
+        self.now = 1000.0
+        self.start_takes = 2.0
+        self.start = "works"  # or "fails", or "hangs"
+        self.kills_at_job = False
+        self.started = []
+        self.during_start = lambda: None
+
+
+class StandIn:
+    """A runner without a process. Its handlers succeed at once."""
+
+    pid, size, initial_size, jobs, holds_write_lock, started_at = 1, 100, 0, 0, False, 0.0
+    is_fork = is_closed = False
+
+    def __init__(self, machine):
+        machine.started.append(self)
+        self._machine, self._messages = machine, [messages.Ready()]
+        self._hangs = machine.start == "hangs"
+        self.has_ended = self.is_gone = machine.start == "fails"
+        self.page = self.channel = self.permits = self
+
+    def receive(self, _timeout=None):
+        if self._hangs:
+            self._machine.during_start()
+        if self.is_gone or self._hangs or not self._messages:
+            return None
+        if isinstance(self._messages[0], messages.Ready):
+            self._machine.now += self._machine.start_takes
+            self._machine.during_start()
+        return self._messages.pop(0)
+
+    def send(self, _order):
+        self.is_gone = self._machine.kills_at_job
+        if not self.is_gone:
+            self.started_at = max(self._machine.now, math.nextafter(self.started_at, math.inf))
+            self._messages.append(messages.AttemptEnded(self.started_at, self.started_at))
+
+    def disconnect_if_needed(self):
+        pass
+
+    def describe_end(self, **_):
+        return "died of signal SIGKILL, perhaps because the system ran out of memory"
+
+    def kill(self):
+        self.has_ended = self.is_gone = True
+
+    def stack(self):
+        return ""
+
+    def _nothing(self, *_):
+        return None
+
+    request_exit = kill
+    close = write_stop_switch = read_progress = _nothing
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    machine = Machine()
+    monkeypatch.setattr(clock, "monotonic", lambda: machine.now)
+    monkeypatch.setattr(pool, "Runner", lambda _launch: StandIn(machine))
+    monkeypatch.setattr(sessions, "get_pooler_info", lambda _using: None)  # it would ask PostgreSQL
+    return machine
+
+
+def new_pool(**lifetime):
+    return RunnerPool(LaunchConfig([], {}, None), RunnerRecycleLimits(**lifetime))
+
+
+def new_execution(runners, *, paused=False, **changes):
+    switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
+    job = claimed(name=apart.job_name, **changes)
+    arguments = (
+        job,
+        ResolvedHandler(apart),
+        SharedAttemptSettings("worker", "default"),
+        switch,
+        clock.monotonic(),
+    )
+    alone = partial(batches.run_batch, Mock(reserve=Mock(return_value=[])))
+    return ParentExecution(runners, alone, lambda _: paused, *arguments)
+
+
+def run(runners, **changes):
+    """Run an attempt that has just been claimed, and return its report."""
+    return new_execution(runners, **changes).run()
+
+
+def test_a_death_before_the_handler_is_told_in_order(machine):
+    machine.kills_at_job = True
+
+    assert run(new_pool()).outcome == Unroutable(
+        "the handler had not begun when its runner died of signal SIGKILL, perhaps because the system ran "
+        "out of memory"
+    )
+
+
+@pytest.mark.parametrize("why", [{"expires_in": 1.9}, {"spacing": 19.0}, {"paused": True}], ids=str)
+@pytest.mark.parametrize("lifetime", [{}, {"jobs": 1}, {"size": 1}], ids=str)
+def test_a_job_that_the_start_has_made_too_late_goes_back_and_its_runner_stays(machine, why, lifetime):
+    runners = new_pool(**lifetime)
+
+    assert run(runners, **why).withdrawn
+    assert run(runners, expires_in=0.001, spacing=0.001).outcome == RETURNED_NONE
+    assert len(machine.started) == 1
+
+
+@pytest.mark.usefixtures("machine")
+def test_only_hand_backs_for_its_pace_let_a_job_run_out_of_it(caplog):
+    runners, went_back = new_pool(), []
+    for attempt in range(10, 17):  # it has been snoozed before
+        went_back.append(run(runners, spacing=1.0, attempt=attempt).withdrawn)
+        runners.maintain(all_idle=True)
+
+    assert went_back == [True, True, True, True, True, False, True]
+    assert caplog.text.count("action=out_of_pace") == 1
+
+
+@pytest.mark.parametrize("changes", [{}, {"expires_in": 2.1}, {"spacing": 21.0}], ids=str)
+@pytest.mark.usefixtures("machine")
+def test_any_other_job_runs_after_the_start(changes):
+    assert run(new_pool(), **changes).outcome == RETURNED_NONE
+
+
+@pytest.mark.parametrize(
+    ("start_takes", "unroutable_for", "causes"),
+    [(2.0, None, [None, None]), (2.0, 9.0, [None, ""]), (3.0, None, [SLOW_RUNNER_CAUSE, ""])],
+)
+def test_the_cause_follows_the_start(machine, start_takes, unroutable_for, causes):
+    execution, seen = new_execution(new_pool(), unroutable_for=unroutable_for), []
+    machine.start_takes, machine.during_start = start_takes, lambda: seen.append(execution.cause_to_write)
+
+    execution.run()
+
+    assert [*seen, execution.cause_to_write] == causes
+
+
+def test_a_used_runner_that_hangs_is_named_and_soon_killed(machine):
+    runners, seen = new_pool(), []
+    run(runners)
+    [runner], execution, began = machine.started, new_execution(runners), machine.now
+    runner._hangs, runner.send, runner.request_stack_dump = True, print, lambda: None
+
+    def a_second_passes():
+        seen.append(execution.cause_to_write)
+        machine.now += 1
+
+    machine.during_start = a_second_passes
+
+    report = execution.run()
+
+    assert seen[:4] == [None, None, None, SLOW_RUNNER_CAUSE]
+    assert report.outcome == Unroutable("the handler had not begun when its runner hung, and was killed")
+    assert (runner.has_ended, machine.now - began) == (True, 31)  # one more look after the kill
+
+
+def test_a_shutdown_hands_back_a_job_that_waits_for_a_start(machine):
+    execution = new_execution(new_pool())
+    machine.start, machine.during_start = "hangs", execution.notify_shutdown
+
+    report = execution.run()
+
+    assert (report.outcome, report.started_after) == (Released(), None)
+    assert machine.started[0].has_ended
+
+
+def test_a_failed_start_quarantines_no_job(machine):
+    machine.start = "fails"
+
+    report = run(new_pool(), unroutable_for=7200.0)
+
+    decision = decide(report.outcome, report.job, jitter=0.0, unroutable_grace=3600.0)
+    assert (decision.state, decision.unroutable) == (JobState.READY, True)
+
+
+def test_after_a_failed_start_one_trial_runs_and_holds_no_slot(machine):
+    runners, machine.start = new_pool(), "fails"
+    run(runners)
+    runners.maintain()
+    assert (runners.is_unavailable, len(machine.started)) == (True, 1)
+
+    machine.start = "hangs"
+    machine.now += 1.0
+    try:
+        runners.maintain()
+        wait_until(lambda: len(machine.started) == 2)
+        runners.maintain()
+        assert run(runners).withdrawn
+    finally:
+        runners.close()
+
+    assert [each.has_ended for each in machine.started] == [True, True]
+
+
+def test_the_runner_of_a_trial_gets_the_next_job(machine):
+    runners, machine.start = new_pool(), "fails"
+    run(runners)
+
+    machine.start = "works"
+    machine.now += 1.0
+    runners.maintain()
+    wait_until(lambda: runners._idle)
+
+    assert (runners.is_unavailable, run(runners).outcome, len(machine.started)) == (False, RETURNED_NONE, 2)
+
+
+def test_a_runner_that_works_goes_on_while_starts_fail(machine):
+    runners = new_pool()
+    busy = runners.take(limit=None, wanted=lambda: True)
+    machine.start = "fails"
+    run(runners)
+
+    runners.give_back(busy)
+
+    assert (runners.is_unavailable, run(runners).outcome) == (False, RETURNED_NONE)

@@ -1,0 +1,215 @@
+"""``django_backwave.schedules``, and ``run_schedules()``."""
+
+from unittest import mock
+
+import pytest
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import schedules
+from django_backwave.client import registry
+from django_backwave.exceptions import ForeignTransaction, InvalidArguments, InvalidSchedule, ScheduleNotFound
+from django_backwave.models import Action, Job, Schedule
+from django_backwave.testing import run_jobs, run_schedules
+from tests.features.schedules.handlers import daily, tick, unkeyable
+from tests.features.schedules.support import DAY, HOUR, declare, keeper, live, look, made, ticking
+from tests.store.races import together
+from tests.support.factories import NOW
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+
+
+def put(when="@hourly", task=tick, **options):
+    given = {"kwargs": {"who": "tick"}, "occurrence": "at:%d %H:%M", "overlap": True} | options
+    return schedules.put("tick", task, when, **given)
+
+
+def test_a_running_worker_follows_put_and_remove(clock):
+    worker = keeper()
+    assert worker.poll().next_due_in is None
+
+    assert put(task="tick")
+    live(clock, 2 * HOUR, worker)
+    assert [schedules.remove("tick"), schedules.remove("tick")] == [True, False]
+    clock.advance(HOUR)
+    look(worker)
+
+    assert made() == ["01 13:00", "01 14:00"]
+
+
+def test_putting_it_again_replaces_the_former_name_of_its_job():
+    put()
+    Schedule.objects.update(job_name="former")
+
+    assert put()
+    assert Schedule.objects.get().job_name == "tick"
+
+
+def test_the_same_definition_writes_and_locks_nothing():
+    put("@hourly")
+
+    with CaptureQueriesContext(connection) as statements:
+        assert not put("0  * * * *")
+
+    assert [(each["sql"][:6], "UPDATE" in each["sql"]) for each in statements] == [("SELECT", False)]
+
+
+def test_another_time_counts_from_now_and_other_arguments_lose_nothing(clock):
+    put()
+    clock.advance(1.75 * HOUR)
+    put("30 * * * *")
+    worker = keeper()
+    clock.advance(HOUR)
+    put("30 * * * *", kwargs={"who": "ana"})
+    look(worker)
+
+    assert (made(), made("ana")) == ([], ["01 14:30"])
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_put_belongs_to_the_callers_transaction():
+    with transaction.atomic():
+        put()
+        transaction.set_rollback(True)
+    with pytest.raises(ForeignTransaction), transaction.atomic(using="other"):
+        put()
+
+    assert not Schedule.objects.exists()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_racing_puts_store_one():
+    assert sorted(together(put, put, put, put)) == [False, False, False, True]
+    assert Action.objects.get().result == "added"
+
+
+@pytest.mark.parametrize(
+    ("task", "said"),
+    [
+        ("os.getcwd", "no job named 'os.getcwd'"),
+        ("Tick", "mean 'tick'"),
+        (tick.using(priority=3), "changed priority"),
+    ],
+)
+@pytest.mark.extra_on("postgres", "mysql")
+def test_only_registered_jobs_can_be_stored(task, said):
+    with pytest.raises(InvalidSchedule, match=said):
+        put(task=task)
+
+
+@pytest.mark.extra_on("postgres", "mysql")
+def test_the_packages_own_jobs_cannot_be_stored():
+    with mock.patch.object(tick.func, "__module__", "django_backwave.x"), pytest.raises(InvalidSchedule):
+        put()
+
+
+def test_a_stored_schedule_waits_for_a_worker_that_knows_its_job(clock):
+    put()
+    clock.advance(3 * HOUR)
+    with mock.patch.object(registry, "names", return_value=["daily"]):
+        keeper()
+    assert made() == []
+
+    keeper()
+
+    assert made() == ["01 15:00"]
+
+
+def test_arguments_that_no_longer_fit_make_an_unroutable_job(clock):
+    put()
+    Schedule.objects.update(job_name="flaky")
+
+    live(clock, HOUR, keeper())
+
+    assert [run.outcome for run in run_jobs(raise_errors=False)] == ["unroutable"]
+
+
+@pytest.mark.parametrize("define", [ticking, put])
+@pytest.mark.extra_on("mysql")
+def test_an_override_outlasts_a_deploy_and_nothing_is_made_up_across_it(clock, define):
+    define("0 * * * *", catch_up=9)
+    old = keeper()
+    assert schedules.override("tick", "15 * * * *", actor="ana")
+    assert not schedules.override("tick", "15 * * * *")
+    define("30 * * * *", catch_up=9)
+    new = keeper()
+    live(clock, 1.75 * HOUR, old, new)
+
+    assert [schedules.take_back("tick"), schedules.take_back("tick")] == [True, False]
+    live(clock, HOUR, new)
+
+    assert made() == ["01 12:15", "01 13:15", "01 14:30"]
+    assert Action.objects.get(actor="ana").detail == "0 * * * * UTC → 15 * * * * UTC"
+
+
+def test_an_override_keeps_the_zone_and_needs_no_worker_first(clock):
+    ticking("@daily", tz="Asia/Tokyo", occurrence="at")
+    schedules.override("tick", "0 7 * * *")
+
+    live(clock, DAY, keeper())
+
+    assert made() == ["2026-03-02T07:00:00+09:00"]
+
+
+def test_a_paused_schedule_can_be_run_now(clock):
+    put()
+    assert [schedules.pause("tick"), schedules.pause(" tick ")] == [True, False]
+    put("30 * * * *")
+
+    assert schedules.run_now("tick").created
+    live(clock, 2 * HOUR, keeper())
+
+    assert made() == ["01 12:00"]
+
+
+def test_code_and_rows_have_separate_names(clock):
+    ticking(overlap=False)
+    put(overlap=False)
+    live(clock, HOUR, keeper())
+
+    assert {job.key for job in Job.objects.all()} == {"schedule:code:tick", "schedule:stored:tick"}
+    with pytest.raises(InvalidSchedule, match="'code:tick' or 'stored:tick'"):
+        schedules.pause("tick")
+    with pytest.raises(ScheduleNotFound, match="Did you mean 'tick'"):
+        schedules.pause("tik\0")
+    schedules.remove("tick")
+    assert Schedule.objects.get().pk == "code:tick"
+
+
+def test_upcoming_gives_local_times():
+    times = schedules.upcoming("0 7 * * mon#1", tz="Europe/Berlin", count=2)
+
+    assert [each.isoformat() for each in times] == ["2026-03-02T07:00:00+01:00", "2026-04-06T07:00:00+02:00"]
+    with pytest.raises(InvalidSchedule, match="1 to 1,000"):
+        schedules.upcoming("@daily", count=10**9)
+
+
+@pytest.mark.extra_on("postgres", "mysql")
+def test_run_schedules_runs_only_the_named_ones(clock):
+    declare(daily, "0 12 * * *", occurrence="day:%F")
+    ticking()
+    put()
+
+    results = run_schedules("daily", until=3 * DAY)
+
+    assert [each.kwargs["day"] for each in results] == ["2026-03-02", "2026-03-03", "2026-03-04"]
+    assert (Job.objects.count(), clock.now) == (3, NOW + 3 * DAY)
+
+
+@pytest.mark.extra_on("postgres", "mysql")
+def test_run_schedules_can_run_the_jobs_on_the_way():
+    put(overlap=False)
+
+    assert [each.output for each in run_schedules("tick", until=2 * HOUR, run=True)] == [
+        "01 13:00",
+        "01 14:00",
+    ]
+    assert len(run_schedules("tick", until=5 * HOUR)) == 1
+
+
+@pytest.mark.extra_on("postgres", "mysql")
+def test_run_schedules_raises_what_a_worker_would_log():
+    with pytest.raises(InvalidArguments, match="LookupError"):
+        run_schedules(declare(unkeyable, "@hourly"), until=DAY)
+    with pytest.raises(TypeError, match="needs names"):
+        run_schedules(until=DAY)

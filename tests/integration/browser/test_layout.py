@@ -1,0 +1,95 @@
+"""What only a browser shows of the admin: one filter form, widths, colours and text direction."""
+
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+
+from tests.integration.browser.test_shop import log_in, open_in_admin, place, receipt, wait_for_state
+from tests.support.processes import wait_until
+
+pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]
+
+
+def style(browser, css, name):
+    return browser.one(css).value_of_css_property(name)
+
+
+def finish(browser, shop, job):
+    """Wait for a job, so that the next test doesn't see it end."""
+    browser.open(shop.url)
+    wait_for_state(browser, job, "succeeded")
+
+
+def test_several_filters_are_sent_together(browser, shop):
+    open_in_admin(browser, shop, "django_backwave/job/")
+    assert not browser.one("[name=since]").is_displayed()
+    browser.one(".bw-more-filters summary").click()
+    for name, text in {"state": "ready", "queue": "mail", "name": "receipt", "since": "2026-03-01"}.items():
+        browser.one(f".bw-typed [name={name}]").send_keys(text)
+
+    with browser.another_page():
+        browser.click(".bw-typed button")
+
+    sent = parse_qs(urlsplit(browser.driver.current_url).query)
+    assert sent == {"state": ["ready"], "queue": ["mail"], "name": ["receipt"], "since": ["2026-03-01"]}
+    assert browser.one("[type=search][name=since]").is_displayed()
+
+
+def test_the_lists_fit_beside_their_filters(browser, shop):
+    with shop.slow_gateway():
+        job = receipt(place(browser, shop))
+        wait_for_state(browser, job, "running")
+        for page in ("job", "lease"):
+            open_in_admin(browser, shop, f"django_backwave/{page}/")
+            browser.shoot(f"40-admin-{page}s")
+            with browser.at_width(1300):
+                table = browser.one(".results")
+                assert table.get_property("scrollWidth") <= table.get_property("clientWidth"), page
+    finish(browser, shop, job)
+
+
+def test_our_own_pages_look_like_djangos(browser, shop):
+    looks = set()
+    for page in ("job/", "job/matching/cancel/", "pause/"):
+        open_in_admin(browser, shop, f"django_backwave/{page}")
+        looks.add(
+            (style(browser, ".breadcrumbs", "background-color"), style(browser, ".breadcrumbs a", "color"))
+        )
+
+    assert len(looks) == 1
+    assert style(browser, ".bw-scroll td:last-child", "display") == "table-cell"
+    browser.shoot("41-admin-queues")
+
+
+def test_json_and_dates_are_not_mirrored(browser, shop):
+    order = place(browser, shop)
+    wait_for_state(browser, receipt(order), "succeeded")
+    browser.open(browser.one(f"{receipt(order)} .more a").get_attribute("href"))
+    log_in(browser, shop)
+    browser.shoot("42-admin-job")
+
+    browser.script("document.dir = 'rtl'")
+
+    assert [style(browser, css, "direction") for css in (".bw-next", ".bw-pre", "time")] == [
+        "rtl",
+        "ltr",
+        "ltr",
+    ]
+
+
+def test_a_paused_job_says_so_and_is_resumed_from_its_page(browser, shop):
+    open_in_admin(browser, shop, "django_backwave/pause/")
+    heard = shop.said.count("The queue receipts has been paused")
+    browser.click('form:has([name="target"][value="receipts"]) button')
+    wait_until(lambda: shop.said.count("The queue receipts has been paused") > heard, what="the pause")
+    job = receipt(place(browser, shop))
+    browser.open(browser.one(f"{job} .more a").get_attribute("href"))
+    page = browser.driver.current_url
+    browser.shoot("43-admin-why")
+
+    with browser.another_page():
+        browser.click('[data-code="queue-paused"] button')
+
+    assert browser.driver.current_url == page
+    assert not browser.all('[data-code="queue-paused"]')
+    finish(browser, shop, job)

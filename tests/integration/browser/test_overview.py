@@ -1,0 +1,199 @@
+"""The overview and the progress tag, under the shop's strict content security policy."""
+
+import pytest
+from selenium.webdriver.common.actions.action_builder import ActionBuilder
+from selenium.webdriver.common.actions.mouse_button import MouseButton
+
+from tests.integration.browser.test_schedules import shoot
+from tests.integration.browser.test_shop import open_in_admin, parcel, place, receipt, wait_for_state
+
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+
+
+@pytest.fixture
+def overview(browser, shop):
+    with browser.holding_refreshes():
+        open_in_admin(browser, shop, "")
+        browser.click(".app-django_backwave a.section")
+        yield browser
+
+
+def refreshes(browser):
+    return browser.script("""
+        const old = document.getElementById("bw-overview");
+        return window.tick.call().then(() => !old.isConnected)""")
+
+
+def test_failures_appear_without_a_reload_and_one_group_goes_back(overview, shop):
+    assert "shop.charge" not in overview.text("#bw-overview")
+    shop.run("""
+from django_backwave import operations
+from tests.integration.browser.sample_incidents import give_up
+operations.pause(queue="retired")
+give_up("shop.charge", "Order.DoesNotExist", 5)
+give_up("shop.charge", "Customer.DoesNotExist", 4)
+give_up("shop.charge_again", "Order.DoesNotExist", 3)
+""")
+    assert refreshes(overview)
+    assert "5 jobs of shop.charge were dead-lettered" in overview.text(".bw-verdict")
+    shoot(overview, "70-overview")
+    with overview.dark():
+        shoot(overview, "71-overview-dark")
+    overview.click(".bw-verdict li a")
+    assert overview.all("[data-code=given-up]")
+    overview.driver.back()
+
+    overview.click('#bw-failures [href*="/requeue/"][href$="job=shop.charge&error=Order.DoesNotExist"]')
+    assert "5 jobs" in overview.text("#content")
+    overview.wait(lambda: "action=pauses_changed queues=retired" in shop.said, "the worker knows the pause")
+    overview.click("#content form [type=submit]")
+
+    shop.run("""
+from django_backwave import operations
+jobs = Job.objects.filter(queue="retired")
+back = list(jobs.filter(state=1).values_list("name", "attempts__error_class"))
+jobs.delete()
+operations.resume(queue="retired")
+assert back == [("shop.charge", "shop.Order.DoesNotExist")] * 5, back
+""")
+
+
+def state(browser):
+    return browser.one("#bw-refresh-note").get_attribute("data-state")
+
+
+def test_it_refreshes_after_a_middle_click_and_keeps_what_is_open_and_focused(overview):
+    overview.one(".bw-numbers summary").click()
+    overview.script("addEventListener('auxclick', (event) => event.preventDefault())")  # opens no tab
+    actions = ActionBuilder(overview.driver)
+    actions.pointer_action.click(overview.one('[href="?span=day"]'), button=MouseButton.MIDDLE)
+    actions.perform()
+
+    assert refreshes(overview)
+    assert overview.all(".bw-numbers[open]")
+    assert overview.driver.switch_to.active_element.text == "Last 24 hours"
+
+
+AWAY = "const now = Date.now(); Date.now = () => now + 1e6;"
+HIDDEN = "Object.defineProperty(document, 'hidden', { value: true, configurable: true })"
+PRESS = "document.getElementById('bw-refresh').click()"
+
+
+def test_it_says_why_it_waits_and_goes_on_afterwards(overview):
+    for why, begin, end in (
+        (
+            "selected",
+            "getSelection().selectAllChildren(document.querySelector('dl'))",
+            "getSelection().empty()",
+        ),
+        ("stopped", PRESS, PRESS),
+        ("hidden", HIDDEN, "delete document.hidden; document.dispatchEvent(new Event('visibilitychange'))"),
+        ("idle", AWAY, "dispatchEvent(new Event('keydown'))"),
+    ):
+        overview.script(begin)
+        assert (refreshes(overview), state(overview)) == (False, why)
+        assert "Refreshing" in overview.text("#bw-refresh-note")
+        overview.script(end)
+        assert why != "selected" or refreshes(overview)  # the others end at once
+        overview.wait(lambda: state(overview) == "running", f"the end of {why}")
+
+    overview.click("#bw-unattended")
+    overview.script(AWAY)
+    assert refreshes(overview)
+
+
+def test_it_says_when_its_numbers_are_old(overview):
+    overview.script("window.realFetch = fetch")
+    for answer, expected, wait in (
+        ("Promise.reject()", "failed", 20),
+        ("new Response('', { status: 500 })", "failed", 40),
+        ("new Response('', { status: 429 })", "failed", 80),
+        ("new Response('', { status: 403 })", "login", 160),
+        ("new Response('<p>Who are you?')", "login", 300),
+        ("new Response('<div id=bw-overview data-cut><p id=bw-verdict>')", "slow", 300),
+        ("realFetch(...request)", "running", 10),
+    ):
+        overview.script(f"window.fetch = async (...request) => {answer}")
+        assert refreshes(overview) == (expected in ("slow", "running"))
+        assert (state(overview), overview.script("return window.tick.wait / 1000")) == (expected, wait)
+
+    overview.driver.delete_cookie("sessionid")
+    assert not refreshes(overview)
+    assert "Log in again" in overview.text("#bw-refresh-note")
+    overview.script(f"window.fetch = () => new Promise(() => {{}}); {PRESS}; {PRESS}")
+    assert state(overview) != "running"
+
+
+def test_a_request_that_hangs_is_told_and_given_up(overview):
+    overview.script("""
+        AbortSignal.timeout = () => (window.limit = new AbortController()).signal;
+        window.realFetch = fetch;
+        window.fetch = (url, { signal }) => new Promise((_, reject) => signal.onabort = reject);
+        window.asked = window.tick.call();
+        window.overdue.call()""")
+    assert "does not answer" in overview.text("#bw-refresh-note")
+
+    overview.script("window.fetch = realFetch; window.limit.abort(); return window.asked")
+    assert refreshes(overview)
+    assert state(overview) == "running"
+
+
+def test_it_can_be_read_without_scripts(overview):
+    overview.command("Emulation.setScriptExecutionDisabled", value=True)
+    try:
+        overview.open(overview.one('[href="?span=day"]').get_attribute("href"))
+        assert "Jobs per hour" in overview.text("#bw-work")
+        assert not overview.one("#bw-refresh").is_displayed()
+    finally:
+        overview.command("Emulation.setScriptExecutionDisabled", value=False)
+
+
+def test_a_newcomer_makes_trouble_and_clears_it(browser, shop):
+    order = place(browser, shop, "#decline")
+    wait_for_state(browser, receipt(order), "dead-lettered")
+    open_in_admin(browser, shop, "django_backwave/")
+    assert browser.all("[data-word=given-up]")
+    assert "Jobs that wait because of it" in browser.text(".bw-verdict")
+    assert not browser.all("[data-word=held]")
+    shoot(browser, "72-overview-children")
+
+    browser.click('#bw-failures [href*="/discard/"][href*="send_receipt"]')
+    browser.click("#content form [type=submit]")
+
+    browser.open(shop.url)
+    wait_for_state(browser, parcel(order), "cancelled")
+    open_in_admin(browser, shop, "django_backwave/")
+    assert not browser.all("[data-word=given-up], [data-word=held]")
+
+
+@pytest.mark.extra
+def test_a_job_in_the_queue_without_a_worker_runs_once_it_is_moved(browser, shop):
+    order = place(browser, shop, "#misroute")
+    open_in_admin(browser, shop, "django_backwave/")
+
+    browser.click("[data-word=unserved] a")
+    browser.one(".bw-operate summary").click()
+    browser.one("#bw-queue").clear()
+    browser.one("#bw-queue").send_keys("receipts")
+    browser.click('[action*="/move/"] button')
+
+    browser.open(shop.url)
+    wait_for_state(browser, receipt(order), "succeeded")
+
+
+def test_a_customer_follows_an_order(browser, shop):
+    with shop.slow_gateway():
+        number = place(browser, shop, "[name=pack]").rpartition("-")[2]
+        browser.open(f"{shop.url}orders/{number}/")
+        browser.wait_for_text("#payment", "Running")
+        assert "Waiting" in browser.text("#parcel")
+    browser.wait_for_text("#payment", "Done R-")  # the receipt needs the reload
+    browser.wait_for_text("#parcel", "packing")
+    shoot(browser, "72-progress")
+
+    browser.script("addEventListener('backwave:finished', (event) => window.ended = event.detail.state)")
+    shop.run(
+        f"from django_backwave.operations import cancel; cancel([Order.objects.get(pk={number}).parcel_job])"
+    )
+    browser.wait_for_text("#parcel", "Cancelled")
+    assert browser.script("return window.ended") == "cancelled"

@@ -1,0 +1,54 @@
+"""An operator's way through the pages of schedules."""
+
+import pytest
+from selenium.webdriver.common.keys import Keys
+
+from tests.integration.browser.test_shop import open_in_admin
+
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+
+
+def enter(browser, **fields):
+    for name, text in fields.items():
+        browser.one(f"#id_{name}").clear()
+        browser.one(f"#id_{name}").send_keys(text)
+    with browser.another_page():
+        browser.one("#id_when").send_keys(Keys.ENTER)
+
+
+def shoot(browser, name):
+    browser.shoot(name)
+    with browser.at_width(360):
+        assert browser.overflow() <= 0
+
+
+def test_store_one_and_change_the_time_of_another(browser, shop):
+    open_in_admin(browser, shop, "django_backwave/schedule/add/")
+    browser.one('option[value="shop.jobs.add_up_sales"]').click()
+    enter(browser, name="leap-day", when="7:00", occurrence="day:%Y-%m-%d")
+    assert "0 7 * * *" in browser.text(".errorlist")
+    enter(browser, when="H 22-6 */90 * *", tz="EST")
+    assert "every 90 days" in browser.text(".module .warning")
+    shoot(browser, "50-schedule-warnings")
+    browser.one("#id_when").clear()
+    browser.one("#id_when").send_keys("every 90 minutes")
+    browser.click("[name=_save]")
+    assert "Not saved yet" in browser.text(".messagelist")
+    shoot(browser, "50-schedule-edited")
+    enter(browser, when="0 7 29 feb *", tz="Europe/Berlin")
+    shoot(browser, "50-schedule-form")
+    browser.click("[name=_save]")
+
+    open_in_admin(browser, shop, "django_backwave/schedule/")
+    browser.click(".bw-schedules tbody th a")
+    browser.click('a[href$="/time/"]')
+    enter(browser, when="30 4 * * mon-fri")
+    browser.click("[name=_save]")
+    shoot(browser, "51-schedule")
+
+    open_in_admin(browser, shop, "django_backwave/schedule/")
+    browser.click('tr:last-child [action$="/pause/"] button')
+    assert "time overridden by" in browser.text(".bw-schedules tbody tr")
+    assert "paused" in browser.text(".bw-schedules tbody tr:last-child")
+    with browser.dark():
+        shoot(browser, "52-schedules")

@@ -1,0 +1,159 @@
+"""Our pages in Django's own admin, under django-unfold and under Jazzmin."""
+
+from contextlib import nullcontext
+
+import pytest
+from selenium.webdriver.common.keys import Keys
+from selenium.webdriver.support.select import Select
+
+from tests.integration.browser import contrast
+from tests.integration.browser.test_shop import open_in_admin
+
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+
+FIELDS = ":is(.bw-job, .bw-typed) :is(input:not([type=checkbox]), select, textarea)"
+JOBS = "job/?state=dead-lettered&job=shop.themed"
+THEMES = ["unfold", "jazzmin"]
+
+in_themes = pytest.mark.parametrize("theme", THEMES, indirect=True)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def trouble(shop):
+    shop.run(
+        "from tests.integration.browser.sample_incidents import something_on_each_page; "
+        "something_on_each_page()"
+    )
+    yield
+    shop.run("from tests.integration.browser.sample_incidents import clear_each_page; clear_each_page()")
+
+
+@pytest.fixture(
+    scope="module", params=["django", *(pytest.param(each, marks=pytest.mark.extra) for each in THEMES)]
+)
+def theme(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def site(theme, shop):
+    themed = shop.second_server(
+        DJANGO_SETTINGS_MODULE="tests.integration.browser.themed_settings", SHOP_THEME=theme
+    )
+    with nullcontext(shop.url) if theme == "django" else themed as url:
+        yield f"{url}admin/django_backwave/"
+
+
+@pytest.fixture
+def visit(browser, shop, site):
+    open_in_admin(browser, shop, "")  # the login holds for every port
+    yield lambda page: browser.open(site + page)
+    browser.open("about:blank")  # or the overview would ask a server that has ended
+
+
+def tick_and_run(browser, action):
+    # Jazzmin scrolls smoothly, so the driver would click before the row is in the window.
+    browser.script("document.documentElement.style.scrollBehavior = 'auto'")
+    browser.one("input.action-select").click()
+    Select(browser.one("select[name=action]")).select_by_value(action)
+    browser.wait(browser.one("button[name=index]").is_displayed, "the button that runs the action")
+    assert browser.script(
+        "return document.querySelector('[name=index]').getBoundingClientRect().right < innerWidth"
+    )
+    browser.click("button[name=index]")
+
+
+@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
+def test_the_overview_has_enough_contrast(browser, visit, dark):
+    with browser.dark() if dark else nullcontext():
+        visit("")
+        browser.one("body").send_keys(Keys.TAB)
+
+        assert browser.all(".bw-verdict.bw-bad a")
+        assert browser.all('#bw-running progress[value="1"]')
+        assert contrast.faint_texts(browser, "#bw-overview") == []
+        assert contrast.faint_bars(browser) == []
+        assert contrast.faint_focus_rings(browser, "#bw-overview a, #bw-refresh") == []
+
+
+@in_themes
+def test_ticked_jobs_can_be_changed_even_on_a_phone(browser, visit):
+    visit(JOBS)
+    before = len(browser.all("input.action-select"))
+
+    with browser.at_width(390):
+        tick_and_run(browser, "requeue_selected")
+
+    browser.wait_for_text("body", "1 requeued")
+    assert len(browser.all("input.action-select")) == before - 1
+
+
+@in_themes
+def test_a_page_that_deletes_names_what_it_deletes(browser, visit):
+    visit("schedule/?q=themed")
+    browser.click(".bw-schedules tbody th a")
+    browser.click("a.bw-danger")
+
+    assert "themed-report" in " ".join(each.text for each in browser.all("h1, h2"))
+
+
+@in_themes
+def test_fields_can_be_seen_and_filters_used(browser, visit, theme):
+    visit("schedule/add/")
+    assert contrast.faint_borders(browser, FIELDS) == []
+
+    visit(JOBS)
+    assert "Search jobs" in browser.text(".bw-search-label")
+    if theme == "unfold":
+        browser.one(".filter-open-button").click()
+    field = browser.one("input[type=search][name=error]")
+    browser.wait(field.is_displayed, "the filter")
+    with browser.another_page():
+        field.send_keys("Rare", Keys.ENTER)
+
+    assert len(browser.all("input.action-select")) == 1
+
+
+#: Each page: its address, and what is clicked from there.
+PAGES = {
+    "overview": [""],
+    "jobs": [JOBS],
+    "dead-job": [JOBS, "#result_list tbody th a"],
+    "ready-job": ["job/?state=ready&job=shop.themed", "#result_list tbody th a"],
+    "workflow": ["job/?state=waiting&job=shop.themed", "#result_list tbody th a"],
+    "discard": [JOBS, "#result_list tbody th a", '.bw-head a[href*="/discard/"]'],
+    "discard-all": ["job/matching/discard/?job=shop.themed"],
+    "queues": ["pause/"],
+    "schedules": ["schedule/"],
+    "schedule": ["schedule/?q=themed", ".bw-schedules tbody th a"],
+    "schedule-form": ["schedule/?q=themed", ".bw-schedules tbody th a", 'a[href$="/edit/"]'],
+    "limits": ["limit/"],
+    "limit": ["limit/", ".bw-scroll tbody a"],
+    "sequences": ["outgoing/"],
+}
+
+
+def assert_readable(browser, theme):
+    assert any(each.text for each in browser.all("h1"))
+    if theme != "django" and browser.all(".bw-job"):  # Django's own colours are not ours to change
+        assert contrast.faint_texts(browser, ".bw-job") == []
+    if theme != "django" and any(each.is_displayed() for each in browser.all(FIELDS)):
+        assert contrast.faint_borders(browser, FIELDS) == []
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("page", PAGES)
+def test_each_page_can_be_read_in_the_dark_and_on_a_phone(browser, visit, theme, page):
+    address, *links = PAGES[page]
+    visit(address)
+    for link in links:
+        browser.click(link)
+    browser.script("document.querySelector('.bw-operate')?.setAttribute('open', '')")
+    assert_readable(browser, theme)
+    light = browser.one("body").value_of_css_property("background-color")
+
+    with browser.dark(), browser.at_width(390):
+        browser.driver.refresh()
+        assert browser.one("body").value_of_css_property("background-color") != light
+        assert_readable(browser, theme)
+        assert browser.overflow() <= 0

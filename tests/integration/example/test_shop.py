@@ -1,0 +1,58 @@
+"""`manage.py shop` opens, and closes cleanly. The tests of `--with` have the other ways to end."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.example.shop_process import SHOP, RunningShop, answers, environment, running_shop
+from tests.support.ports import free_port
+from tests.support.processes import alive, wait_until
+
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+
+
+@pytest.mark.extra
+def test_it_opens_closes_on_ctrl_c_and_opens_again(tmp_path: Path) -> None:
+    folder = tmp_path / "a new folder, 100 %"
+
+    with running_shop(folder) as shop:
+        first = shop.password
+        shop.press_ctrl_c()
+        assert shop.wait() == 0, shop.said
+        assert "action=worker_stopped" in shop.said, "the worker has stopped in order"
+        assert "Traceback" not in shop.said
+        assert not answers(shop.port)
+        assert not alive(shop.worker_pid)
+
+    with running_shop(folder) as shop:
+        assert shop.password != first
+        assert shop.count("auth_user") == 1
+
+
+def test_a_new_shop_begins_with_made_up_work_and_without_a_warning(tmp_path: Path) -> None:
+    with running_shop(tmp_path, empty=False) as shop:
+        wait_until(lambda: shop.said.count("next=dead-lettered") == 3, what=lambda: shop.said)
+        assert "WARNING" not in shop.said.partition("action=worker_started")[0]
+        assert shop.count("django_backwave_job") > 40
+        assert shop.count("django_backwave_tally") > 100
+        assert "likely_mistake" not in shop.said
+
+    check = [sys.executable, SHOP / "manage.py", "check", "--fail-level", "WARNING"]
+    subprocess.run(check, env=environment(SHOP_FOLDER=str(tmp_path)), check=True)
+
+
+def test_a_port_that_is_taken(tmp_path: Path) -> None:
+    port = free_port()
+    with socket.create_server(("127.0.0.1", port)):
+        shop = RunningShop(tmp_path, port=port)
+        try:
+            assert shop.wait() == 1
+            assert f"Port {port} cannot be used" in shop.said
+            assert "make shop PORT=" in shop.said
+        finally:
+            shop.close()

@@ -1,0 +1,434 @@
+"""The shop's views under the shop's own settings; `test_views.py` runs pytest on this."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.test import Client
+from django.urls import reverse
+from django.utils import timezone
+from shop import carrier, gateway, jobs, views
+from shop.jobs import pack_parcel, send_receipt
+from shop.models import Entry, Order, Stock
+
+from django_backwave import JobState, Retry, operations
+from django_backwave.models import Event, Job
+from django_backwave.testing import run_jobs
+
+pytestmark = pytest.mark.django_db
+
+FORM = {"email": "ada@example.com", "item": "lamp", "quantity": 2}
+
+
+def place(client: Client, **more: str) -> Order:
+    answer = client.post(reverse("shop:place_order"), FORM | more)
+    order = Order.objects.latest("pk")
+    assert answer.status_code == 302
+    assert answer["Location"] == f"/#order-{order.pk}"
+    return order
+
+
+def newest(client: Client) -> str:
+    answer = client.get(reverse("shop:newest_orders"))
+    assert answer.status_code == 200
+    return str(answer.content.decode())
+
+
+def told(client: Client) -> list[str]:
+    return [str(message) for message in client.get("/").context["messages"]]
+
+
+def settle(job: Any, state: JobState, **values: Any) -> None:
+    """Put a job into a state, as a worker would."""
+    now = timezone.now()
+    values = {"finished_at": now, "attempt": 1, "started_at": now, "lease_expires_at": None} | values
+    if state is JobState.RUNNING:
+        values |= {"finished_at": None, "lease_expires_at": timezone.now() + timedelta(minutes=1)}
+    assert Job.objects.filter(pk=job).update(state=state.value, **values) == 1
+
+
+def test_an_order_and_its_job(client: Client) -> None:
+    order = place(client)
+
+    assert (order.email, order.quantity, order.amount) == ("ada@example.com", 2, 7800)
+    job = Job.objects.get()
+    assert (job.pk, job.name, job.payload["args"]) == (
+        order.receipt_job,
+        send_receipt.job_name,
+        [order.pk],
+    )
+    assert told(client) == [f"Order {order.pk} was placed."]
+
+
+def test_an_order_that_is_packed_too(client: Client) -> None:
+    order = place(client, pack="1")
+
+    assert Job.objects.get(pk=order.parcel_job).name == pack_parcel.job_name
+    assert "waits for the payment" in client.get("/").text
+    with mock.patch("time.sleep"):
+        runs = run_jobs()
+    assert [run.result.task.name for run in runs] == ["send_receipt", "pack_parcel", "tell_customer"]
+    assert runs[0].result.output["receipt"] in runs[-1].result.output
+
+
+@pytest.mark.parametrize(
+    ("operate", "end"),
+    [(operations.requeue, JobState.SUCCEEDED), (partial(operations.discard, done=False), JobState.CANCELLED)],
+)
+def test_a_declined_card_holds_the_parcel_until_an_operator_decides(client, operate, end) -> None:
+    client.post(reverse("shop:decline"))
+    run_jobs(raise_errors=False)
+    order = Order.objects.get()
+    paid, packed = (Job.objects.get(pk=each) for each in (order.receipt_job, order.parcel_job))
+    assert (paid.job_state, packed.job_state) == (JobState.DEAD_LETTERED, JobState.WAITING)
+    assert "was declined" in newest(client)
+
+    operate([paid.pk])
+    with mock.patch("time.sleep"):
+        run_jobs()
+
+    assert [job.job_state for job in Job.objects.all()] == [end, end]
+
+
+def test_an_invoice_gets_its_order_and_its_date(client: Client) -> None:
+    client.post(reverse("shop:jam"))
+    with mock.patch("shop.jobs.re") as hang:  # `run_jobs` would not kill it
+        [run] = run_jobs(queue="reports")
+
+    due = timezone.localdate() + timedelta(days=14)
+    assert run.result.output == f"Please pay 12.50 € by {due:%d %B %Y}."
+    assert (run.result.key, hang.fullmatch.call_count) == (f"invoice:{Order.objects.get().pk}", 1)
+
+
+@pytest.fixture
+def large(client: Client, settings: Any, tmp_path: Any) -> Order:
+    """Return a large order that was just placed, with a stock, a gateway and a carrier of its own."""
+    settings.GATEWAY_FILE = tmp_path / "gateway.jsonl"
+    settings.CARRIER_FILE = tmp_path / "carrier.jsonl"
+    Stock.objects.create(item="lamp", pieces=10)
+    client.post(reverse("shop:place_large_order"), FORM)
+    return Order.objects.get()
+
+
+def books() -> tuple[list[int], list[int], int]:
+    """Return the amounts that the gateway has moved, the ledger, and the stock."""
+    moved = [call["amount"] for call in gateway.calls() if call["charged"]]
+    return moved, [entry.pieces for entry in Entry.objects.all()], Stock.objects.get().pieces
+
+
+def steps(client: Client) -> list[tuple[str, str]]:
+    [card] = client.get(reverse("shop:newest_orders")).context["cards"]
+    return [(step.name, step.state) for step in card.steps]
+
+
+def click(client: Client, order: Order, button: str) -> bool:
+    """Approve or withdraw an order, and return whether the visitor is told that it counts."""
+    client.post(reverse(f"shop:{button}", args=[order.pk]))
+    return not told(client)[-1].startswith("Too late")
+
+
+def parcels() -> list[str]:
+    """Return what the carrier has done."""
+    return [what for call in carrier.calls() for what in ("shipped", "recalled") if call.get(what)]
+
+
+def end(until: timedelta = timedelta(hours=1)) -> Any:
+    """Run the process, from its top after each step, and return its output."""
+    run_jobs(until=until, replay=True, raise_errors=False)
+    return Job.objects.get().output
+
+
+SHIPPED, UNDONE = ([7800], [2], 8), ([7800, -7800], [2, -2], 10)
+
+
+@pytest.mark.parametrize("replay", [False, True])
+def test_a_large_order_is_shipped_after_its_approval(client: Client, large: Order, replay: bool) -> None:
+    run_jobs(replay=replay)
+    assert steps(client) == [("charge", "done"), ("book", "done"), ("approved", "waiting")]
+    assert f'id="approve-{large.pk}"' in newest(client)
+
+    assert [click(client, large, each) for each in ("approve", "approve", "withdraw")] == [True, False, False]
+    run_jobs(replay=replay)
+
+    assert Job.objects.get().output == "Shipped as parcel P-0001, with receipt R-0001."
+    assert (books(), parcels()) == (SHIPPED, ["shipped"])
+    assert f'id="approve-{large.pk}"' not in newest(client)
+    assert client.get(reverse("shop:track", args=[large.pk])).status_code == 200
+
+
+def test_a_withdrawn_order_gets_back_what_it_gave_although_it_has_changed(client, large) -> None:
+    run_jobs(replay=True)
+    Order.objects.update(quantity=5, amount=19500)
+
+    assert [click(client, large, each) for each in ("withdraw", "approve")] == [True, False]
+    assert (end(), books(), parcels()) == ("Refunded, with receipt R-0002.", UNDONE, [])
+    assert steps(client)[2:] == [("withdrawn", "done"), ("unbook", "done"), ("refund", "done")]
+
+
+def test_a_large_order_that_nobody_answers_is_undone(client: Client, large: Order) -> None:
+    end()
+
+    assert steps(client)[2:] == [("approved", "timed out"), ("unbook", "done"), ("refund", "done")]
+    assert (books(), parcels()) == (UNDONE, [])
+    assert (click(client, large, "approve"), Event.objects.count()) == (False, 0)
+
+
+def test_an_approval_is_refused_while_the_refund_waits_for_its_retry(client: Client, large: Order) -> None:
+    with mock.patch.object(gateway, "refund", side_effect=Retry(600)):
+        end(2 * jobs.TO_ANSWER)
+
+    assert steps(client)[-1] == ("refund", "unfinished")
+    assert not click(client, large, "approve")
+    assert (end(), books(), parcels()) == ("Refunded, with receipt R-0002.", UNDONE, [])
+
+
+def test_an_early_approval_finds_its_order_in_another_queue(client: Client, large: Order) -> None:
+    Job.objects.all().delete()
+    jobs.fulfil_large_order.using(queue_name="vip").enqueue(large)
+
+    assert click(client, large, "approve")
+    assert end().startswith("Shipped")
+    assert steps(client) == [], "the order names a job that is gone"
+
+
+def test_a_declined_card_ends_a_large_order(client: Client, large: Order) -> None:
+    Order.objects.update(amount=gateway.CARD_LIMIT + 1)
+
+    assert (end(), books()) == ("The card was declined.", ([], [], 10))
+    assert not click(client, large, "approve")
+
+
+def test_a_charge_whose_answers_are_lost_waits_for_a_requeue(client: Client, large: Order) -> None:
+    def lose(charge: Any = gateway.charge, **call: Any) -> None:
+        charge(**call)
+        raise ConnectionResetError
+
+    with mock.patch.object(gateway, "charge", lose):
+        end(timedelta(days=1))
+    assert Job.objects.get().job_state is JobState.DEAD_LETTERED
+
+    operations.requeue([large.process_job])
+
+    assert click(client, large, "approve")
+    assert end().startswith("Shipped")
+    assert books() == SHIPPED
+
+
+def test_a_parcel_is_recalled_if_the_carrier_hangs(client: Client, large: Order) -> None:
+    Order.objects.update(item=carrier.BULKY)
+    Stock.objects.update(item=carrier.BULKY)
+    click(client, large, "approve")
+
+    with mock.patch.object(carrier, "time") as hang:  # `run_jobs` would not kill it
+        hang.sleep.side_effect = TimeoutError
+        end()
+
+    assert steps(client)[3:] == [
+        ("ship", "failed"),
+        *((each, "done") for each in ("recall", "unbook", "refund")),
+    ]
+    assert (books(), parcels(), hang.sleep.call_count) == (UNDONE, ["shipped", "recalled"], 3)
+    with pytest.raises(carrier.Recalled):
+        carrier.ship(key="late", order=large.pk, item="lamp")
+
+
+def test_a_large_order_that_cannot_be_booked_is_only_refunded(client: Client, large: Order) -> None:
+    with mock.patch.object(Entry.objects, "create", side_effect=jobs.GiveUp("the ledger is closed")):
+        end()
+
+    assert steps(client) == [("charge", "done"), ("book", "failed"), ("refund", "done")]
+    assert books() == ([7800, -7800], [], 10)
+
+
+def test_a_rush_is_more_than_the_limit_and_the_gateway_holds_all_of_it(client: Client) -> None:
+    with mock.patch.object(views.gateway, "hold") as hold:
+        client.post(reverse("shop:rush"))
+
+    hold.assert_called_once_with(*(job.payload["args"][0] for job in Job.objects.order_by("pk")))
+    assert Job.objects.count() > 5
+
+
+def test_a_failure_afterwards_leaves_neither(client: Client) -> None:
+    answer = client.post(reverse("shop:place_order"), FORM | {"fail": "1"})
+
+    assert answer.status_code == 409
+    assert not Order.objects.exists()
+    assert not Job.objects.exists()
+    text = " ".join(answer.content.decode().split())
+    assert "The last lamp has just been sold. Nothing was written." in text
+    assert "Looked for again: 0 orders and 0 jobs found." in text
+    assert 'value="ada@example.com"' in text, "the form keeps what was typed"
+
+
+def test_the_page_would_notice_if_something_was_left(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    class NoTransaction:
+        def __enter__(self) -> None: ...
+
+        def __exit__(self, *exc: object) -> None: ...
+
+    monkeypatch.setattr(views.transaction, "atomic", NoTransaction)
+
+    answer = client.post(reverse("shop:place_order"), FORM | {"fail": "1"})
+
+    text = " ".join(answer.content.decode().split())
+    assert "Nothing was written" not in text
+    assert "1 order and 1 job found." in text
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [{"email": "no address"}, {"email": ""}, {"item": "ship"}, {"quantity": 0}, {"quantity": 100}],
+    ids=repr,
+)
+def test_a_form_that_is_wrong(client: Client, wrong: dict[str, Any]) -> None:
+    answer = client.post(reverse("shop:place_order"), FORM | wrong)
+
+    assert answer.status_code == 400
+    [field] = wrong
+    assert list(answer.context["form"].errors) == [field]
+    assert b'aria-invalid="true"' in answer.content
+    assert not Order.objects.exists()
+
+
+def test_an_order_is_packed_once_at_a_time(client: Client) -> None:
+    order = place(client)
+    for _ in range(2):
+        client.post(reverse("shop:pack", args=[order.pk]))
+
+    assert Job.objects.filter(name=pack_parcel.job_name).count() == 1
+    assert told(client)[-2:] == [
+        f"Order {order.pk} will be packed.",
+        f"Order {order.pk} is being packed already.",
+    ]
+
+    order.refresh_from_db()
+    settle(order.parcel_job, JobState.CANCELLED)
+    client.post(reverse("shop:pack", args=[order.pk]))
+    assert Job.objects.filter(name=pack_parcel.job_name).count() == 2
+
+
+@pytest.mark.parametrize(
+    ("state", "says"),
+    [
+        (JobState.READY, "cancelled"),
+        (JobState.RUNNING, "asked to stop"),
+        (JobState.SUCCEEDED, "already finished"),
+        (None, "pruned"),
+    ],
+)
+def test_cancel_says_what_it_did(client: Client, state: JobState | None, says: str) -> None:
+    order = place(client, pack="1")
+    if state is None:
+        Job.objects.all().delete()
+    elif state is not JobState.READY:
+        settle(order.parcel_job, state)
+
+    client.post(reverse("shop:cancel_packing", args=[order.pk]))
+
+    assert says in told(client)[-1]
+    if state is JobState.RUNNING:
+        assert 'data-state="running, asked to stop"' in newest(client)
+        assert f'id="cancel-{order.pk}"' not in newest(client)
+
+
+@pytest.mark.parametrize("page", ["pack", "cancel_packing", "approve"])
+def test_there_is_no_such_order(client: Client, page: str) -> None:
+    assert client.post(reverse(f"shop:{page}", args=[1])).status_code == 404
+
+
+@pytest.mark.parametrize("state", JobState)
+def test_the_list_follows_while_a_job_is_unfinished(client: Client, state: JobState) -> None:
+    order = place(client)
+    settle(order.receipt_job, state, **({} if state.is_terminal else {"finished_at": None}))
+
+    page = newest(client)
+
+    assert f'data-unfinished="{"no" if state.is_terminal else "yes"}"' in page
+    assert f'data-state="{state.label}"' in page
+
+
+def test_what_the_list_says_of_a_job(client: Client) -> None:
+    order = place(client)
+    assert "waits for a worker" in newest(client)
+
+    now = timezone.now()
+    Job.objects.update(
+        state=JobState.READY,
+        failures=2,
+        attempt=3,
+        due_at=now + timedelta(seconds=100),
+        cause="OSError: <no> net",
+    )
+    page = newest(client)
+    assert "attempt 3 · 2 of 5 failures · due in 1 min 3" in page
+    assert "cause: OSError: &lt;no&gt; net" in page
+
+    settle(order.receipt_job, JobState.RUNNING, started_at=now - timedelta(seconds=7), attempt=4)
+    assert "attempt 4 · 2 of 5 failures · for 7 s" in newest(client)
+
+    settle(
+        order.receipt_job,
+        JobState.SUCCEEDED,
+        started_at=now,
+        finished_at=now + timedelta(milliseconds=5),
+        attempt=4,
+        failures=0,
+        cause="",
+        output={"receipt": "R-1 <b>"},
+    )
+    page = newest(client)
+    assert "attempt 4 · took under 1 s" in page
+    assert "{&quot;receipt&quot;: &quot;R-1 &lt;b&gt;&quot;}" in page
+
+    settle(order.receipt_job, JobState.CANCELLED, attempt=0, started_at=None)
+    assert "never started" in newest(client)
+
+    Job.objects.all().delete()
+    page = newest(client)
+    assert "pruned" in page
+    assert 'data-unfinished="no"' in page
+
+
+def test_the_number_of_queries_does_not_grow(
+    client: Client, django_assert_num_queries: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(views, "NEWEST", 3)
+    for _ in range(5):
+        last = place(client, pack="1")
+
+    with django_assert_num_queries(2):
+        page = newest(client)
+
+    assert page.count("<article") == 3
+    assert "These are the 3 newest." in page
+    assert page.index(f'id="order-{last.pk}"') < page.index(f'id="order-{last.pk - 1}"')
+    with django_assert_num_queries(2):
+        client.get(reverse("shop:orders"))
+
+
+def test_pages_need_nothing_that_a_strict_policy_refuses(client: Client) -> None:
+    place(client)
+
+    answer = client.get(reverse("shop:orders"))
+
+    assert "default-src 'self'" in answer["Content-Security-Policy"]
+    text = answer.content.decode()
+    for refused in ("<style", "style=", "onclick", "javascript:", "//cdn", "https://"):
+        assert refused not in text
+    assert text.count("<script") == text.count('<script src="/static/')
+
+
+def test_posts_need_a_token() -> None:
+    strict = Client(enforce_csrf_checks=True)
+
+    assert strict.post(reverse("shop:place_order"), FORM).status_code == 403
+
+
+def test_what_only_reads_is_not_kept_by_caches(client: Client) -> None:
+    for page in ("shop:orders", "shop:newest_orders"):
+        assert "no-store" in client.get(reverse(page))["Cache-Control"]
+    assert client.get(reverse("shop:place_order")).status_code == 405

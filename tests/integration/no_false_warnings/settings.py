@@ -1,0 +1,25 @@
+"""A primary, its replica, last night's copy for reports, and a legacy database without our tables."""
+
+import os
+from pathlib import Path
+
+FOLDER = Path(os.environ["RIGHT_FOLDER"])
+
+
+def _file(name, **more):
+    options = {"transaction_mode": "IMMEDIATE", "timeout": 20}
+    return {"ENGINE": "django.db.backends.sqlite3", "NAME": FOLDER / name, "OPTIONS": options, **more}
+
+
+SECRET_KEY = "only for tests"
+INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django_backwave"]
+DATABASES = {
+    "default": _file("default"),
+    "replica": _file("replica", TEST={"MIRROR": "default"}),
+    "reports": _file("reports"),
+    "legacy": _file("legacy"),
+}
+BACKWAVE = {"MODULES": ["tests.integration.no_false_warnings.jobs", "tests.kept.handlers"]}
+
+# Checks that earlier releases had.
+SILENCED_SYSTEM_CHECKS = ["django_backwave.W002", "django_backwave.W020", "django_backwave.W037"]

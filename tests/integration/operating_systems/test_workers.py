@@ -1,0 +1,188 @@
+"""A worker runs jobs, stops when it is asked to, and loses nothing when it is killed."""
+
+import json
+import os
+import sys
+from types import SimpleNamespace
+
+import pika
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+from shop import jobs
+from shop.models import Entry
+
+from django_backwave.store.database.unresponsive import duplicate_socket
+from tests.integration.operating_systems.support import ended, error_of, wait_for_end
+from tests.support.databases import chosen
+from tests.support.processes import wait_until
+
+only_on_postgres = pytest.mark.skipif(chosen() != "postgres", reason="only on postgres")
+
+RABBITMQ_PORT = int(os.environ.get("BACKWAVE_TEST_RABBITMQ_PORT", 0))
+
+
+def booked():
+    return sorted(Entry.objects.values_list("what", flat=True))
+
+
+@pytest.mark.database
+def test_atomic_and_async_jobs_run_once_each(project):
+    names = [f"{number:02}" for number in range(40)]
+    for name in names[:20]:
+        jobs.book.enqueue(name)
+    for name in names[20:]:
+        jobs.book_async.enqueue(name)
+
+    worker = project.worker("--drain", "--max-memory", "2000", "--heartbeat-file", "beat")
+
+    assert worker.exit_code() == 0
+    assert booked() == names
+
+
+@pytest.mark.database
+def test_errors_and_log_lines_keep_letters_that_the_console_lacks(project):
+    results = jobs.fail.enqueue(), jobs.fail_in_runner.enqueue()
+
+    worker = project.worker("--drain", LOGS="failed")
+
+    assert worker.exit_code() == 0
+    for result in results:
+        assert f"ValueError: {jobs.PLACES}" in error_of(result)
+        assert f"On the way to {jobs.PLACES}" in result.log()
+    assert worker.output.count("On the way to") == 2
+    assert "Logging error" not in worker.output
+
+
+@pytest.mark.parametrize(("key", "processes"), [("Ctrl-C", 0), ("Ctrl-Break", 0), ("Ctrl-C", 2)])
+def test_a_key_lets_the_handlers_finish(project, key, processes):
+    handlers = {"thread": jobs.wait, "async": jobs.wait_async, "runner": jobs.wait_in_runner}
+    results = [handler.enqueue(name) for name, handler in handlers.items()]
+    worker = project.worker("--shutdown-timeout", "600", *(["--processes", "2"] if processes else []))
+    running = [project.process(name) for name in handlers]
+    worker.wait_for("action=worker_started", times=processes or 1)
+
+    worker.console.press(key)
+    worker.wait_for("action=worker_stopping", times=processes or 1)
+    for name in handlers:
+        project.release(name)
+
+    assert worker.exit_code() == 0
+    assert [(ended(each).return_value, each.attempts) for each in results] == [(1, 1)] * 3
+    assert all(each.has_exited for each in running)
+    assert "Traceback" not in worker.output
+    assert "child_died" not in worker.output
+
+
+def test_a_second_ctrl_c_ends_the_worker_at_once(project):
+    jobs.wait.enqueue("thread")
+    worker = project.worker("--shutdown-timeout", "600")
+    project.note("thread")
+
+    # Two within a second count as one.
+    wait_until(lambda: worker.has_exited or worker.console.press("Ctrl-C"))
+
+    assert worker.exit_code() == 130
+
+
+@pytest.mark.database
+def test_a_job_comes_back_after_a_hard_kill(project):
+    result = jobs.book_at_second_attempt.enqueue()
+    project.worker("--lease", "10")
+
+    project.process("first").kill()
+    second = project.worker()
+
+    assert ended(result).attempts == 2
+    assert booked() == ["second"]
+    second.stop()
+
+
+def test_a_dead_child_is_replaced_and_a_dead_supervisors_child_stops(project):
+    result = jobs.book_at_second_attempt.enqueue()
+    supervisor = project.worker("--processes", "1", "--lease", "600")
+
+    project.process("first").kill()
+    assert ended(result).attempts == 2
+
+    child = project.process("second")
+    supervisor.process().kill()
+    wait_for_end(child)
+    assert "action=worker_stopped" in supervisor.output
+
+
+def test_reload_runs_the_changed_code(project):
+    project.release("thread")
+    worker, file = project.worker("--reload"), project.folder / "shop" / "jobs.py"
+    assert ended(jobs.wait.enqueue("thread")).return_value == 1
+
+    file.write_bytes(file.read_bytes().replace(b"VERSION = 1", b"VERSION = 2"))
+    # The reloader's first look at the file may come after the change.
+    wait_until(lambda: "reloading" in worker.output or file.touch())
+    worker.wait_for("action=worker_started", times=2)
+
+    assert ended(jobs.wait.enqueue("thread")).return_value == 2
+    child = project.process("thread")
+    worker.stop()
+    assert child.has_exited
+    assert worker.output.count("action=worker_stopped") == 2
+    assert "Traceback" not in worker.output
+
+
+@only_on_postgres
+@pytest.mark.database
+def test_a_notification_wakes_the_worker(project):
+    worker = project.worker("--poll", "600")
+    worker.wait_for("action=worker_started")
+
+    for what in "abc":  # the worker's look at its start can't find them all
+        ended(jobs.book.enqueue(what))
+
+    assert "notify_unavailable" not in worker.output
+    worker.stop()
+
+
+@only_on_postgres
+@pytest.mark.database
+def test_the_socket_of_a_connection_is_found(db):
+    """Without it, the connection to a silent server is never cut."""
+    connection.ensure_connection()
+
+    with duplicate_socket(connection.connection) as found:
+        assert found.getpeername()[1] == connection.connection.info.port
+
+
+@pytest.fixture
+def channel():
+    """A channel to the RabbitMQ at 127.0.0.1 whose port the environment names."""
+    if not RABBITMQ_PORT:
+        pytest.skip("needs the port of a RabbitMQ at 127.0.0.1 in BACKWAVE_TEST_RABBITMQ_PORT")
+    with pika.Connection(pika.ConnectionParameters("127.0.0.1", RABBITMQ_PORT)) as link:
+        channel = link.channel()
+        yield channel
+        channel.queue_delete(jobs.QUEUE)
+    link._connection.ioloop.close()  # pika leaves its sockets open
+
+
+def test_the_consumer_takes_each_message_once(channel, project):
+    broker = {"HOST": "127.0.0.1", "PORT": RABBITMQ_PORT}
+    consumer = project.start("backwave_consume", "--declare", RABBITMQ=broker)
+    consumer.wait_for("action=consuming")
+
+    for what in "aab":
+        properties = pika.BasicProperties(message_id=what, content_type="application/json")
+        channel.basic_publish("", jobs.QUEUE, json.dumps({"what": what}), properties)
+    wait_until(lambda: {*booked()} == {"a", "b"})
+
+    consumer.stop()
+    assert booked() == ["a", "b"]
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
+@pytest.mark.parametrize(("bits", "minor"), [(64, 12), (32, 13)])
+def test_windows_refuses_an_old_or_small_python_in_a_sentence(monkeypatch, bits, minor):
+    python = SimpleNamespace(maxsize=2 ** (bits - 1) - 1, version_info=(3, minor, 0))
+    monkeypatch.setattr("django_backwave.system.windows.sys", python)
+
+    with pytest.raises(CommandError, match=f"3.13 or newer, and this is a {bits}-bit Python 3.{minor}"):
+        call_command("backwave_worker", "--drain")

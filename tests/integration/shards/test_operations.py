@@ -1,0 +1,79 @@
+"""Operations by id inside a transaction on some of the shards."""
+
+import pytest
+from django.db import transaction
+
+from django_backwave import JobState, on_shard, operations, schedules
+from django_backwave.exceptions import ForeignTransaction
+from django_backwave.models import Job
+from django_backwave.testing import enqueued_jobs
+from tests.integration.shards.jobs import tick, where
+from tests.integration.shards.support import ALIASES, SHARDED
+from tests.integration.shards.test_routing import declare
+
+pytestmark = [*SHARDED, pytest.mark.extra_on("postgres", "mysql")]
+
+
+def ids_in(*aliases):
+    return [where.using(database=alias).enqueue().id for alias in aliases]
+
+
+def test_no_shard_is_changed_if_one_is_outside_the_transaction():
+    ids = ids_in("eu", "us", "asia")
+
+    with transaction.atomic(using="eu"), pytest.raises(ForeignTransaction, match="than 'us'"):
+        operations.cancel(ids)
+
+    assert len(enqueued_jobs()) == 3
+
+
+def test_transactions_on_all_of_their_shards_take_the_operation_back():
+    ids = ids_in("eu", "us")
+
+    with transaction.atomic(using="eu"), transaction.atomic(using="us"):
+        assert len(operations.cancel(ids)) == 2
+        transaction.set_rollback(True, using="eu")
+        transaction.set_rollback(True, using="us")
+
+    assert len(enqueued_jobs()) == 2
+
+
+def test_a_result_and_a_declared_schedule_are_not_changed_outside_the_transaction(clock):
+    result = where.using(database="us").enqueue()
+    declare(tick.using(database="us"), "hourly")
+
+    for call in (result.cancel, result.requeue, result.discard, lambda: schedules.pause("hourly")):
+        with transaction.atomic(using="eu"), pytest.raises(ForeignTransaction, match="than 'us'"):
+            call()
+
+    assert len(enqueued_jobs()) == 1
+    with transaction.atomic(), on_shard("us"):  # as the admin does, perhaps under ATOMIC_REQUESTS
+        assert schedules.pause("hourly")
+
+
+def test_a_callback_may_operate_on_other_shards():
+    ids = ids_in("eu", "us")
+
+    with transaction.atomic(using="eu"):
+        transaction.on_commit(lambda: operations.cancel(ids), using="eu")
+
+    assert enqueued_jobs() == []
+
+
+@pytest.mark.parametrize(
+    ("options", "using"),
+    [
+        ({"DATABASE": "us"}, None),
+        ({"SHARDS": ALIASES}, "us"),  # as the admin does, perhaps under ATOMIC_REQUESTS
+        ({"SHARDS": ALIASES, "ALLOW_SEPARATE_TRANSACTION": True}, None),
+    ],
+)
+def test_it_commits_by_itself_if_its_database_is_named_or_that_is_allowed(settings, options, using):
+    ids = ids_in("us")
+    settings.BACKWAVE = options
+
+    with transaction.atomic(using="eu"):
+        operations.cancel(ids, using=using)
+        transaction.set_rollback(True, using="eu")
+
+    assert Job.objects.using("us").get().state == JobState.CANCELLED

@@ -1,0 +1,43 @@
+"""The search for a parent that is known only by its id, while a shard is away."""
+
+from uuid import UUID
+
+import pytest
+from django.db import InterfaceError, OperationalError, transaction
+
+from django_backwave.exceptions import InvalidJob
+from django_backwave.store.latches.find_shard import locate_jobs
+from tests.integration.shards.jobs import where
+from tests.integration.shards.support import ALIASES, SHARDED
+
+# A locked SQLite file can still be read.
+pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.only_on("postgres", "mysql")]
+
+LAST = ALIASES[-1]
+
+
+def test_the_search_goes_on_after_a_shard_that_is_away(shards):
+    parent = UUID(where.using(database="us").enqueue().id)
+
+    with shards.last_away():
+        assert list(locate_jobs([parent], [LAST, "us"])) == [(parent, "us")]
+
+
+def test_an_enqueue_says_that_the_parents_shard_may_be_away(shards):
+    parent = where.using(database=LAST).enqueue()
+
+    with shards.last_away(), pytest.raises(InvalidJob, match="is in an unreachable shard"):
+        where.using(database="eu", after=parent.id).enqueue()
+
+
+def test_the_caller_sees_the_error_that_broke_its_transaction(shards):
+    parent = UUID(where.using(database="us").enqueue().id)
+
+    with transaction.atomic(using=LAST):
+        shards.proxy.cut()
+        try:
+            with pytest.raises((OperationalError, InterfaceError)):
+                list(locate_jobs([parent], [LAST, "us"]))
+        finally:
+            shards.proxy.restore()
+            transaction.set_rollback(True, using=LAST)

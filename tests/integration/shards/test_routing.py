@@ -1,0 +1,537 @@
+"""Where jobs go, and how they are found again."""
+
+import asyncio
+import pickle
+import re
+from contextlib import ExitStack
+from datetime import timedelta
+
+import pytest
+from django.contrib.auth.models import User
+from django.core.checks import run_checks
+from django.db import OperationalError, connections, transaction
+from django.template import Context, Template
+from django.test import Client, TestCase
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import (
+    JobHandle,
+    PreparedEnqueue,
+    current_shard,
+    enqueue_many,
+    first_time,
+    job,
+    on_shard,
+    operations,
+    schedule,
+    schedules,
+    send_event,
+    why,
+)
+from django_backwave.amqp import on_message
+from django_backwave.base.ids import new_id
+from django_backwave.checks.databases import check_databases
+from django_backwave.compat import TaskResultDoesNotExist
+from django_backwave.exceptions import (
+    ForeignTransaction,
+    InvalidJob,
+    InvalidSchedule,
+    InvalidShard,
+    NotAtomic,
+)
+from django_backwave.features.schedules import declared as declarations
+from django_backwave.models import Job, Pause
+from django_backwave.testing import (
+    assert_enqueued,
+    assert_not_enqueued,
+    enqueued_jobs,
+    receive,
+    run_jobs,
+    run_schedules,
+)
+from tests.amqp.support import payments  # noqa: F401
+from tests.app.models import Entry
+from tests.integration.shards.jobs import forward, fulfil, pay, tick, touch, where
+from tests.integration.shards.support import ALIASES, SHARDED, entries, homes
+
+pytestmark = [
+    *SHARDED,
+    pytest.mark.extra_on("mysql"),
+    pytest.mark.filterwarnings("ignore:Nothing has chosen a shard"),  # test_shard_choice.py has that
+]
+
+
+def in_(alias):
+    return where.using(database=alias)
+
+
+def within(*blocks):
+    """Enqueue inside transactions on these aliases, and inside these other blocks."""
+    with ExitStack() as stack:
+        for each in blocks:
+            stack.enter_context(transaction.atomic(using=each) if isinstance(each, str) else each)
+        return where.enqueue()
+
+
+@pytest.mark.parametrize(
+    ("open_on", "home"),
+    [((), "default"), (("us",), "us"), (("default",), "default"), (("default", "asia"), "asia")],
+)
+def test_an_enqueue_follows_the_open_transaction(open_on, home):
+    result = within(*open_on)
+
+    assert (homes(result), result.database, result.handle.database) == ([home], home, home)
+
+
+def test_a_rollback_takes_the_job_and_a_callback_enqueues_in_its_shard():
+    made = []
+    with transaction.atomic(using="us"):
+        gone = where.enqueue()
+        transaction.set_rollback(True, using="us")
+    with transaction.atomic(using="us"):
+        transaction.on_commit(lambda: made.append(where.enqueue()), using="us")
+    with transaction.atomic(using="eu"):
+        transaction.on_commit(lambda: made.append(where.enqueue()), using="eu")
+
+    assert [homes(each) for each in (gone, *made)] == [[], ["us"], ["eu"]]
+
+
+def test_a_callback_that_a_test_captures_enqueues_in_its_shard():
+    made, block = [], transaction.atomic(using="us")
+    block._from_testcase = True
+    with block, TestCase.captureOnCommitCallbacks(using="us", execute=True):
+        transaction.on_commit(lambda: made.append(where.enqueue()), using="us")
+
+    assert homes(made[0]) == ["us"]
+
+
+def test_a_job_that_could_commit_without_its_transaction_is_refused(settings):
+    with pytest.raises(ForeignTransaction, match="shards 'eu' and 'us'"):
+        within("eu", "us")
+    with pytest.raises(ForeignTransaction, match="outbox='eu'"), transaction.atomic(using="eu"):
+        in_("us").enqueue()
+    with pytest.raises(ForeignTransaction):
+        within(on_shard("us"), "eu")
+    settings.BACKWAVE = {"SHARDS": ALIASES, "DATABASE": "eu"}
+    with pytest.raises(ForeignTransaction):
+        within("eu", "us")
+
+    assert enqueued_jobs() == []
+    assert [within(*each).database for each in ((), ("us",), (on_shard("us"), "eu", "us"))] == [
+        "eu",
+        "us",
+        "us",
+    ]
+
+
+def test_what_is_no_shard_is_refused_by_name():
+    for call in (lambda: on_shard("EU"), lambda: on_shard(None), in_("other").enqueue):
+        with pytest.raises(InvalidShard, match="one of 'default', 'eu', 'us'"):
+            call()
+    with pytest.raises(InvalidJob, match="alias of DATABASES, got 'mars'"):
+        in_("mars")
+    with pytest.raises(InvalidJob, match="in another shard"):
+        in_("us").using(after=in_("eu").enqueue()).enqueue()
+
+
+def test_each_way_to_enqueue_keeps_its_shard():
+    async def from_a_coroutine():
+        with on_shard("asia"):
+            return await where.aenqueue()
+
+    text = in_("us").prepare().dumps()
+    with on_shard("eu"):
+        repeated = PreparedEnqueue.loads(text).enqueue()
+    [one_of_many], keyed = enqueue_many(in_("eu"), [((), {})]), in_("us").using(key="k").enqueue()
+    found = [
+        asyncio.run(from_a_coroutine()),
+        repeated,
+        one_of_many,
+        keyed,
+        in_("us").using(key="k").enqueue(),
+    ]
+
+    assert [(*homes(each), each.database) for each in found] == [
+        (alias, alias) for alias in ("asia", "us", "eu", "us", "us")
+    ]
+
+
+def test_a_result_and_its_copies_ask_only_their_shard():
+    parent = in_("asia").enqueue()
+    child = in_("asia").using(after=parent).enqueue()
+    with ExitStack() as stack:
+        others = [stack.enter_context(CaptureQueriesContext(connections[each])) for each in ("default", "eu")]
+        copy = pickle.loads(pickle.dumps(child))  # noqa: S301
+        assert ([each.id for each in copy.parents()], why(copy).database) == ([parent.id], "asia")
+        copy.cancel()
+        copy.refresh()
+        assert copy.state.label == "cancelled"
+        copy.requeue()
+        run_jobs(database="asia")
+        assert JobHandle.loads(child.dumps()).wait(1) == "asia"
+
+    assert not [query["sql"] for each in others for query in each]
+
+
+def test_a_bare_id_is_found_in_any_shard():
+    first, second, missing = in_("us").enqueue(), in_("africa").enqueue(), str(new_id())
+
+    assert (where.get_result(second.id).database, why(second.id).database) == ("africa", "africa")
+    assert len(operations.cancel([first.id, second.id, missing])) == 2
+    assert enqueued_jobs() == []
+    with pytest.raises(TaskResultDoesNotExist):
+        where.get_result(missing)
+
+
+def test_the_progress_of_a_job_is_read_in_its_shard():
+    result, template = in_("us").enqueue(), Template("{% load backwave %}{% backwave_progress job %}")
+    pages = [template.render(Context({"job": each})) for each in (result, result.id)]
+    run_jobs()
+
+    for page in pages:
+        assert Client().get(re.search(r'"(/[^"]*progress/[^"]+)"', page)[1]).json()["state"] == "succeeded"
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_a_job_is_not_called_missing_while_a_shard_is_away(shards, settings):
+    settings.BACKWAVE = {"SHARDS": ALIASES[::-1]}
+    result = in_("eu").enqueue()
+    with shards.last_away():
+        assert where.get_result(result.id).database == "eu"
+        with pytest.raises(OperationalError):
+            where.get_result(str(new_id()))
+
+
+def test_a_callback_is_not_taken_for_another_shards_transaction():
+    made = []
+    transaction.on_commit(lambda: made.append(where.enqueue()), using="us")
+    with transaction.atomic(using="eu"), pytest.raises(ForeignTransaction), transaction.atomic(using="us"):
+        transaction.on_commit(where.enqueue, using="us")
+
+    assert [each.id for each in enqueued_jobs()] == [made[0].id]
+    assert made[0].database == "us"
+
+
+@pytest.mark.parametrize("usual", [None, "eu"])
+def test_a_router_names_the_shard_of_a_request(settings, usual):
+    class ByRequest:
+        shard = "us"
+
+        def db_for_write(self, model, **hints):
+            return current_shard() or self.shard
+
+    settings.BACKWAVE, settings.DATABASE_ROUTERS = {"SHARDS": ALIASES, "DATABASE": usual}, [ByRequest()]
+
+    assert [within(*each).database for each in ((), ("eu", "us"), ("asia",))] == ["us", "us", "asia"]
+    assert in_(usual or "default").enqueue().database == (usual or "default")
+    if usual is None:
+        ByRequest.shard = "other"
+        with pytest.raises(InvalidShard, match="got 'other'"):
+            where.enqueue()
+
+
+def test_an_instance_is_not_saved_over_another_shards_row():
+    entry = Entry.objects.using("eu").create(key="of eu")
+
+    with pytest.raises(InvalidShard, match="would write it to 'us'"):
+        touch.using(outbox="eu", database="us").enqueue(entry)
+    with pytest.raises(InvalidShard, match="add database="):
+        tick.using(outbox="eu").enqueue(entry.pk)
+    touch.using(database="eu").enqueue(entry)
+    touch.using(database="default").enqueue(entry)  # there the router leaves it where it is
+    run_jobs()
+
+    assert [entries(alias) for alias in ("default", "eu", "us")] == [[], ["of eu"], []]
+
+
+def test_an_instance_of_the_usual_database_is_not_saved_over_a_shards_row():
+    entry, user = Entry.objects.create(key="of default"), User.objects.create(username="ada")
+    Entry.objects.using("eu").create(pk=entry.pk, key="of eu")
+
+    with transaction.atomic(using="eu"):
+        with pytest.raises(InvalidShard, match=r"from the database 'default'.* would write it to 'eu'"):
+            touch.enqueue(entry)
+        shared = touch.enqueue(user)  # the router leaves users where they are
+    run_jobs()
+
+    assert (shared.wait(0), entries("eu"), User.objects.using("eu").count()) == (None, ["of eu"], 0)
+
+
+def test_stored_arguments_are_not_saved_over_another_shards_row():
+    result = touch.using(database="eu").enqueue(Entry.objects.using("eu").create(key="of eu"))
+    result.refresh()
+
+    for call in (
+        lambda: touch.using(database="us").enqueue(*result.args),
+        lambda: touch.using(database="us").prepare(entry={"nested": result.args}),
+        lambda: enqueue_many(touch.using(database="us"), [(result.args, {})]),
+    ):
+        with pytest.raises(InvalidShard, match="would write it to 'us'"):
+            call()
+    assert touch.using(database="eu").enqueue(*result.args).database == "eu"
+
+
+def test_a_schedules_instance_is_not_saved_over_another_shards_row(clock):
+    entry = Entry.objects.using("eu").create(key="of eu")
+
+    with on_shard("us"), pytest.raises(InvalidSchedule, match="would write it to 'us'"):
+        schedules.put("stored", touch, "@daily", args=[entry])
+    with pytest.raises(InvalidSchedule, match="would write it to 'us'"):
+        declare(touch.using(database="us"), "declared", args=[entry], occurrence=None)
+    with on_shard("eu"):
+        with pytest.raises(InvalidSchedule, match="Name its shard with on_shard"):
+            schedules.put("stored", touch.using(database="eu"), "@daily", args=[entry])
+        assert schedules.put("stored", touch, "@daily", args=[entry])
+    assert declare(touch.using(database="eu"), "declared", args=[entry], occurrence=None).shard == "eu"
+
+
+def test_on_shard_is_no_decorator():
+    with pytest.raises(TypeError, match="no decorator"):
+        on_shard("eu")(entries)
+
+
+def test_an_operation_without_ids_needs_a_shard():
+    for call in (
+        lambda: operations.pause(queue="default"),
+        lambda: schedules.put("digest", where, "@daily"),
+        lambda: schedules.remove("digest"),
+        lambda: send_event(fulfil, "approved", key="order:7"),
+    ):
+        with pytest.raises(InvalidShard, match="works in one shard, and none is named"):
+            call()
+    with on_shard("us"):
+        operations.pause(queue="default")
+
+    assert [alias for alias in ALIASES if Pause.objects.using(alias).exists()] == ["us"]
+
+
+def test_handlers_find_their_rows_and_their_threads_know_the_shard():
+    for alias in ("eu", "us"):
+        with transaction.atomic(using=alias):
+            Entry.objects.using(alias).create(key="order:7")
+            pay.enqueue(7)
+            where.enqueue()
+    where.enqueue()
+    assert_enqueued(pay.using(database="us"), 7)
+    assert_not_enqueued(pay.using(database="asia"))
+    with on_shard("eu"):
+        assert [run.result.output for run in run_jobs()] == ["eu", "eu"]
+
+    assert [run.result.output for run in run_jobs()] == [None, "us", "us"]
+    assert ([entries(each, "paid") for each in ("eu", "us", "asia")], current_shard()) == (
+        [["paid:7"], ["paid:7"], []],
+        None,
+    )
+
+
+@job(atomic=True)
+def stray(alias):
+    Entry.objects.using(alias).create(key="stray")
+
+
+@pytest.mark.parametrize(("home", "alias"), [("eu", "default"), ("eu", "us"), ("default", "us")])
+def test_an_atomic_job_may_not_write_to_another_shard(home, alias):
+    stray.using(database=home).enqueue(alias)
+
+    with pytest.raises(NotAtomic, match="current_shard"):
+        run_jobs()
+    assert entries(alias) == []
+
+
+def test_a_messages_handler_has_the_shard_of_its_inbox(payments):  # noqa: F811
+    @on_message("shards", using="us")
+    def on_order(message):
+        Entry.objects.create(key="received")
+        where.enqueue()
+
+    receive(on_order, {})
+
+    assert (entries("us"), [each.database for each in enqueued_jobs()]) == (["received"], ["us"])
+
+
+def test_the_outbox_leads_from_one_shard_to_another():
+    with transaction.atomic(using="eu"):
+        result = forward.using(outbox="eu", database="us").enqueue("eu", "asia")
+    assert (homes(result), why(result).reasons[0].code) == (["eu"], "on-its-way")
+    with pytest.raises(TaskResultDoesNotExist):
+        forward.get_result(result.id)  # its delivery has the same id
+
+    run_jobs()
+
+    assert [entries(each) for each in ALIASES] == [["hop:1"], ["hop:2"], ["hop:0"], []]
+    assert forward.get_result(result.id).database == "us"
+
+
+def test_nothing_is_written_to_a_shard_that_was_removed(settings, clock):
+    prepared, result = in_("us").prepare(), in_("us").using(outbox="eu").enqueue()
+    settings.BACKWAVE = {"SHARDS": ["eu"]}
+
+    with pytest.raises(InvalidShard, match="got 'us'"):
+        prepared.enqueue()
+    with pytest.raises(LookupError, match="'us', which is not in BACKWAVE"):
+        run_jobs()
+    assert not Job.objects.using("us").exists()
+
+    settings.BACKWAVE = {"SHARDS": ALIASES}
+    run_jobs(until=timedelta(hours=1))
+    assert result.wait(0) == "us"
+
+
+def test_steps_events_and_waits_work_in_each_shard(clock):
+    results = [fulfil.using(database=alias).enqueue(7) for alias in ALIASES]
+    run_jobs(until=timedelta(hours=1))
+    with transaction.atomic(using="eu"):
+        assert first_time("stripe", "evt_1")
+        assert send_event(fulfil, "approved", "by key", key="order:7")
+    assert send_event(results[1], "approved", "by result")
+    assert send_event(results[2].id, "approved", "by id")
+    with pytest.raises(ForeignTransaction), transaction.atomic(using="eu"):
+        send_event(results[3], "approved")
+    run_jobs(until=timedelta(days=2), raise_errors=False)
+
+    for each in results:
+        each.refresh()
+    assert [each.output or each.state.label for each in results] == [
+        "by key",
+        "by result",
+        "by id",
+        "dead-lettered",
+    ]
+    assert [entries(alias) for alias in ALIASES] == [["booked:7"]] * 4
+
+
+def test_an_event_with_a_key_goes_to_the_shard_that_its_task_names():
+    results = [fulfil.using(database=alias).enqueue(7) for alias in ("eu", "us")]
+    with on_shard("us"):
+        assert send_event(fulfil.using(database="eu"), "approved", "for eu", key="order:7")
+    assert send_event(fulfil.using(database="us"), "approved", "for us", key="order:7")
+    run_jobs()
+
+    assert [each.wait(0) for each in results] == ["for eu", "for us"]
+
+
+def test_the_assertions_see_a_job_in_a_shards_outbox():
+    with transaction.atomic(using="eu"):
+        result = tick.using(outbox="eu", database="us", priority=3).enqueue("noon")
+
+    for _ in ("in the outbox", "delivered"):
+        assert assert_enqueued(tick.using(database="us", priority=3), "noon").id == result.id
+        with pytest.raises(AssertionError, match="waits to run"):
+            assert_not_enqueued(tick)
+        assert_not_enqueued(tick, "dusk")
+        assert [(each.args, each.database) for each in enqueued_jobs()] == [(["noon"], "us")]
+        assert (enqueued_jobs(where), enqueued_jobs(queue="messages")) == ([], [])
+        run_jobs(queue="outbox")
+
+
+def declare(task, name, occurrence="at", **options):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            declarations,
+            "_find_origin",
+            lambda: declarations.DeclarationOrigin("tests", name, at_startup=True),
+        )
+        return schedule(task, timedelta(hours=1), occurrence=occurrence, name=name, **options)
+
+
+def test_a_declared_schedule_belongs_to_one_shard(clock):
+    declare(tick, "usual")
+    declare(tick.using(database="asia"), "named")
+    with pytest.raises(InvalidSchedule, match="'other' is no shard"):
+        declare(tick.using(database="other"), "lost")
+
+    made = [
+        each
+        for name in ("usual", "named")
+        for each in run_schedules(name, until=timedelta(hours=3), run=True)
+    ]
+
+    assert [each.database for each in made] == ["default"] * 3 + ["asia"] * 3
+    assert [list(declarations.declared_schedules(alias)) for alias in ("eu", "us")] == [[], []]
+    assert schedules.pause("named")
+    assert (schedules.why("named").database, schedules.run_now("named").database) == ("asia", "asia")
+    assert Job.objects.using("us").count() == 0
+
+
+def test_health_names_each_shard_without_a_worker():
+    from django_backwave.monitoring import health
+
+    health.concern_cache.found.clear()
+    told = " ".join(health.find_problems({}))
+    health.concern_cache.found.clear()
+
+    assert all(f"{alias}: No worker" in told for alias in ALIASES)
+
+
+def test_the_checks_look_at_each_shard(settings, monkeypatch):
+    class Forbids:
+        def allow_migrate(self, alias, app_label, **hints):
+            return alias != "asia"
+
+    settings.DATABASE_ROUTERS = [Forbids()]
+    monkeypatch.setitem(connections["us"].settings_dict, "NAME", connections["eu"].settings_dict["NAME"])
+
+    told = {each.id: each.msg for each in check_databases() if each.is_serious()}
+
+    assert "'eu' and 'us'" in told.pop("django_backwave.E015")
+    assert "'asia'" in told.pop("django_backwave.E006")
+    assert not told
+
+
+@pytest.mark.parametrize(("listed", "warned"), [(ALIASES, []), (["default", "eu"], ["default"])])
+def test_the_checks_warn_of_a_shard_with_a_transaction_in_each_request(settings, monkeypatch, listed, warned):
+    settings.BACKWAVE = {"SHARDS": listed}
+    monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
+
+    told = [each.msg for each in check_databases() if each.id == "django_backwave.W035"]
+
+    assert [text.split("'")[1] for text in told] == warned
+
+
+class OnlyJobs:
+    def db_for_write(self, model, **hints):
+        return current_shard() if model._meta.app_label == "django_backwave" else None
+
+    db_for_read = db_for_write
+
+
+class OnlyWrites:
+    def db_for_write(self, model, **hints):
+        return current_shard()
+
+
+class NeedsRequest:
+    def db_for_write(self, model, **hints):
+        raise LookupError("no request")
+
+
+class ReadsFromReplica(OnlyWrites):
+    def db_for_read(self, model, **hints):
+        return "other"
+
+
+@pytest.mark.parametrize(
+    ("routers", "warned"),
+    [
+        ([], ["W036"]),
+        ([OnlyJobs()], ["W036"]),
+        ([OnlyWrites()], ["W036"]),
+        ([NeedsRequest()], ["W036"]),
+        (["tests.integration.shards.jobs.Router"], []),
+        (["tests.integration.shards.jobs.Router", OnlyJobs()], []),
+        ([ReadsFromReplica()], []),
+    ],
+)
+def test_the_checks_warn_if_handlers_would_miss_their_shards_rows(settings, routers, warned):
+    settings.BACKWAVE, settings.DATABASE_ROUTERS = {"SHARDS": ["default", "eu", "us"]}, routers
+
+    told = [each.id[-4:] for each in check_databases() if "router" in each.msg]
+
+    assert told == warned
+
+
+@pytest.mark.parametrize("given", ["eu", ["eu", "eu"], ["mars"], {"eu": 1}, None])
+def test_the_checks_refuse_a_wrong_list_of_shards(settings, given):
+    settings.BACKWAVE = {"SHARDS": given}
+
+    assert [each for each in run_checks() if each.is_serious() and "SHARDS" in each.msg]

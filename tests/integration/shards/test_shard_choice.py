@@ -1,0 +1,302 @@
+"""An instance chooses its job's shard, and a job that has none, or a parent in another, is noticed."""
+
+import asyncio
+import pickle
+from dataclasses import dataclass
+
+import pytest
+from django.contrib.auth.models import User
+from django.db import OperationalError, connections, transaction
+
+from django_backwave import current_shard, enqueue_many, job, on_shard, schedules, send_event, why
+from django_backwave.core.latches import Parent
+from django_backwave.exceptions import (
+    DuplicateKey,
+    EnqueueOutcomeUnknown,
+    InvalidJob,
+    InvalidShard,
+    LikelyMistake,
+)
+from django_backwave.models import Schedule
+from django_backwave.shards import serving_shard
+from django_backwave.testing import enqueued_jobs, run_jobs
+from tests.app.models import Entry
+from tests.integration.shards.jobs import Router, tick, where
+from tests.integration.shards.support import ALIASES, SHARDED, entries, homes
+
+pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
+
+@dataclass
+class Basket:
+    orders: list[Entry]
+
+
+@job
+def settle(order):
+    Entry.objects.filter(pk=order.pk).update(key="paid")
+
+
+@job(types=[Basket])
+def look(*things): ...
+
+
+@job(key="order:{order.pk}", on_conflict="reject")
+def once(order): ...
+
+
+@job(takes_context=True, steps=["approved"])
+def approve(context):
+    return context.receive("approved", timeout=3600)
+
+
+def order_in(alias, pk=1):
+    return Entry.objects.using(alias).create(pk=pk, key=f"open:{pk}")
+
+
+def test_an_instance_outside_a_transaction_is_settled_in_its_own_shard():
+    order_in("default")
+
+    settle.enqueue(order_in("eu"))
+    run_jobs()
+
+    assert (entries("default"), entries("eu")) == (["open:1"], ["paid"])
+
+
+def test_an_instance_chooses_in_each_way_to_enqueue():
+    order, user = order_in("eu"), User.objects.create(username="ada")
+    found = [
+        look.enqueue(user, {"nested": [order]}),
+        look.enqueue(Basket([order])),
+        look.prepare(order).enqueue(),
+        asyncio.run(look.aenqueue(order)),
+        *enqueue_many(look, [((order,), {})]),
+    ]
+    with serving_shard("us"):
+        found.append(look.enqueue(order))
+    with transaction.atomic(using="us"):
+        transaction.on_commit(lambda: found.append(look.enqueue(order)), using="us")
+    with transaction.atomic(using="us"), transaction.atomic(using="eu"):
+        found.append(look.enqueue(order))
+    with transaction.atomic():
+        found.append(look.using(outbox="default").enqueue(order))
+    schedules.put("stored", look, "@daily", args=[order])
+    run_jobs()
+
+    assert [each.database for each in found] == ["eu"] * 9
+    assert all("eu" in homes(each) for each in found)
+    assert [alias for alias in ("default", *ALIASES) if Schedule.objects.using(alias).exists()] == ["eu"]
+
+
+def test_an_instance_wins_against_the_request_unless_all_shards_share_its_model(settings):
+    class ByRequest:
+        def db_for_write(self, model, **hints):
+            return "default" if model is User else current_shard() or "us"
+
+    order, user = order_in("eu"), User.objects.create(username="ada")
+    settings.DATABASE_ROUTERS = [ByRequest()]
+
+    assert [look.enqueue(each).database for each in (order, user)] == ["eu", "us"]
+
+
+@pytest.mark.parametrize("declared", [True, False])
+def test_an_instance_from_a_replica_chooses_its_primary(declared, settings, monkeypatch):
+    class Replicated(Router):
+        def db_for_read(self, model, **hints):
+            return "other" if current_shard() == "eu" and not declared else current_shard()
+
+    order = order_in("eu")
+    order._state.db, settings.DATABASE_ROUTERS = "other", [Replicated()]
+    monkeypatch.setitem(connections["other"].settings_dict["TEST"], "MIRROR", "eu" if declared else None)
+
+    assert look.enqueue(order).database == "eu"
+
+
+def test_many_calls_go_each_to_its_shard_and_all_or_none():
+    orders = [order_in("us", 1), order_in("eu", 2), order_in("us", 3)]
+
+    results = enqueue_many(once, [((each,), {}) for each in orders])
+    with pytest.raises(DuplicateKey):
+        enqueue_many(once, [((order_in("eu", 4),), {}), ((orders[0],), {})])
+
+    assert [(homes(each), each.key) for each in results] == [
+        (["us"], "order:1"),
+        (["eu"], "order:2"),
+        (["us"], "order:3"),
+    ]
+    assert len(enqueued_jobs()) == 3
+
+
+def test_a_commit_that_fails_after_another_shards_tells_of_all_jobs(monkeypatch):
+    def fail():
+        raise OperationalError("lost")
+
+    calls = [((order_in(alias),), {}) for alias in ("eu", "us")]
+    with monkeypatch.context() as patch, pytest.raises(EnqueueOutcomeUnknown) as caught:
+        patch.setattr(connections["eu"], "commit", fail)
+        enqueue_many(look, calls)
+    assert [each.database for each in enqueued_jobs()] == ["us"]
+
+    for each in caught.value.prepared:
+        each.enqueue()
+    assert sorted(each.database for each in enqueued_jobs()) == ["eu", "us"]
+
+
+def test_a_job_that_cannot_go_to_its_instances_shard_is_warned_of_or_refused(settings):
+    order, other = order_in("eu"), order_in("us")
+    parent = where.using(database="default").enqueue()
+
+    def in_a_transaction():
+        with transaction.atomic():
+            return look.enqueue(order)
+
+    calls = (in_a_transaction, lambda: look.enqueue(order, other), look.using(after=parent).enqueue)
+    for call in (*calls[:2], lambda: calls[2](order)):
+        settings.BACKWAVE = {"SHARDS": ALIASES}
+        with pytest.warns(LikelyMistake, match="from the shard 'eu', but goes to 'default'"):
+            assert call().database == "default"
+        settings.BACKWAVE = {"SHARDS": ALIASES, "REQUIRE_SHARD": True}
+        with pytest.raises(InvalidShard, match="from the shard 'eu'"):
+            call()
+    assert look.using(database="default").enqueue(order, other).database == "default"
+
+
+def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(settings):
+    class NoTenants(Router):
+        def allow_migrate(self, db, app_label, **hints):
+            return db != "default" or app_label != "app"
+
+    with pytest.warns(
+        LikelyMistake, match="Nothing has chosen a shard for tests.integration.shards.jobs.tick"
+    ):
+        assert tick.enqueue(7).database == "default"
+    for block in (on_shard("default"), serving_shard("default")):
+        with block:
+            tick.enqueue(7)
+    look.enqueue(order_in("default"))
+    with pytest.warns(LikelyMistake, match="Nothing has chosen"), transaction.atomic():
+        tick.enqueue(7)
+
+    settings.DATABASE_ROUTERS = [NoTenants()]
+    tick.enqueue(7)
+    settings.BACKWAVE = {"SHARDS": ALIASES, "REQUIRE_SHARD": True}
+    for call in (tick.enqueue, tick.prepare, lambda at: enqueue_many(tick, [((at,), {})])):
+        with pytest.raises(InvalidShard, match=r"REQUIRE_SHARD.*Nothing has chosen"):
+            call(7)
+    assert tick.using(database="default").enqueue(7).database == "default"
+
+
+@pytest.mark.parametrize("outbox", [None, "eu", "asia"])
+def test_a_parent_in_another_shard_is_refused_at_the_enqueue(outbox):
+    parent, many = where.using(database="eu").enqueue(), enqueue_many(where.using(database="eu"), [((), {})])
+    coming = where.using(outbox="asia", database="eu").enqueue()
+    child = where.using(outbox=outbox, database="us")
+
+    for after in (parent, parent.handle, parent.id, many, coming, coming.id):
+        with pytest.raises(InvalidJob, match=r"goes to 'us'.* another shard, 'eu'.*database='eu'"):
+            child.using(after=after).enqueue()
+    with pytest.raises(InvalidJob, match="another shard, 'eu'"):
+        where.using(database="us", after=parent).prepare()
+
+    assert len(enqueued_jobs()) == 3
+    assert where.using(outbox="asia", database="eu", after=[parent.id, coming.id]).enqueue().database == "eu"
+
+
+@pytest.mark.parametrize("given", ["result", "handle", "id"])
+def test_a_job_without_a_shard_follows_the_parent_that_an_instance_has_sent_to_one(settings, given):
+    """0.3 took these enqueues, and ran all of the jobs in the usual database."""
+    parent = look.enqueue(order_in("eu"))
+    child = where.using(after=getattr(parent, given, parent))
+
+    def in_a_handler():
+        with serving_shard("default"):
+            return child.enqueue()
+
+    settings.BACKWAVE = {"SHARDS": ["eu", "us"]}
+    for call in (
+        child.enqueue,
+        in_a_handler,
+        lambda: child.prepare().enqueue(),
+        lambda: asyncio.run(child.aenqueue()),
+        lambda: enqueue_many(child, [((), {})])[0],
+    ):
+        with pytest.warns(LikelyMistake, match=r"follows its after= to 'eu'.*using\(database='eu'\)"):
+            assert call().database == "eu"
+    settings.BACKWAVE = {"SHARDS": ALIASES, "REQUIRE_SHARD": True}
+    with pytest.raises(InvalidShard, match=r"REQUIRE_SHARD.*follows its after="):
+        child.enqueue()
+
+    assert [run.result.status for run in run_jobs()] == ["SUCCESSFUL"] * 6
+
+
+def test_a_parents_id_holds_a_job_with_an_instance_as_its_result_does(django_assert_max_num_queries):
+    order, child = order_in("eu"), look.using(after=look.using(database="default").enqueue().id)
+
+    with pytest.warns(LikelyMistake, match="from the shard 'eu'"), django_assert_max_num_queries(20):
+        found = enqueue_many(child, [((order,), {})] * 40)
+
+    assert {each.database for each in found} == {"default"}
+
+
+def test_a_job_that_belongs_elsewhere_does_not_follow_its_parent(settings):
+    parent, other = look.enqueue(order_in("eu")), look.enqueue(order_in("us"))
+    child = look.using(after=parent)
+
+    for block in (on_shard("default"), transaction.atomic(), serving_shard("us")):
+        with block, pytest.raises(InvalidJob, match="another shard, 'eu'"):
+            child.enqueue()
+    for call in (lambda: child.enqueue(order_in("default")), child.using(database="default").enqueue):
+        with pytest.raises(InvalidJob, match="another shard, 'eu'"):
+            call()
+    with pytest.raises(InvalidJob, match="several shards, here 'eu' and 'us'"):
+        look.using(after=[parent, other]).enqueue()
+    settings.BACKWAVE = {"SHARDS": ALIASES, "DATABASE": "us"}
+    with serving_shard("us"), pytest.raises(InvalidJob, match="another shard, 'eu'"):
+        child.enqueue()
+
+    assert len(enqueued_jobs()) == 2
+
+
+@pytest.mark.parametrize("delivered", [False, True])
+def test_a_parents_delivery_is_not_taken_for_the_parent(delivered):
+    """Both have one id. The child would run as soon as its parent was delivered, whatever became of that."""
+    parent = where.using(outbox="default", database="eu").enqueue()
+    if delivered:
+        run_jobs()
+
+    with pytest.raises(InvalidJob, match="another shard, 'eu'" if delivered else "still in an outbox"):
+        where.using(database="default", after=parent.id).enqueue()
+
+
+def test_a_job_follows_the_id_of_a_parent_that_is_still_in_the_outbox():
+    order = order_in("eu")
+    with transaction.atomic():
+        parent = look.using(outbox="default").enqueue(order)
+        with pytest.warns(LikelyMistake, match="follows its after= to 'eu'"):
+            child = where.using(outbox="default", after=parent.id).enqueue()
+
+    ran = [run.result.id for run in run_jobs() if run.result.database == "eu"]
+
+    assert ran == [parent.id, child.id]
+
+
+@pytest.mark.parametrize("outbox", ["default", "us"])
+def test_an_id_means_the_job_and_not_its_delivery(outbox):
+    holder = approve.using(database="eu", key="k").enqueue()
+    id = approve.using(outbox=outbox, database="eu", key="k").enqueue().id
+
+    assert (why(id).database, why(id).reasons[0].code) == ("eu", "on-its-way")
+    assert send_event(id, "approved", "too early") is False
+    run_jobs(database=outbox)
+
+    assert "key was taken" in why(id).reasons[0].text
+    assert send_event(id, "approved", "ana") is True
+    run_jobs()
+    holder.refresh()
+    assert holder.return_value == "ana"
+
+
+def test_a_pickled_task_has_the_parents_that_the_last_release_knows():
+    child = where.using(after=where.using(database="eu").enqueue())
+
+    assert list(map(type, pickle.loads(pickle.dumps(child)).after)) == [Parent]  # noqa: S301

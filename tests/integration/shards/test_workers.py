@@ -1,0 +1,242 @@
+"""One command serves all shards, and one that is away or silent holds up no other."""
+
+import os
+import re
+import signal
+import threading
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import timedelta
+from itertools import cycle, pairwise
+
+import pytest
+from django.db import OperationalError, connections, transaction
+from django.utils import timezone
+
+from django_backwave.base.ids import new_id
+from django_backwave.core.outcome import NO_RUNNER_CAUSE
+from django_backwave.core.states import UNFINISHED
+from django_backwave.models import Job
+from django_backwave.monitoring import health
+from tests.app.models import Entry
+from tests.integration.shards.jobs import forward, pay, polls, tick, where, where_apart
+from tests.integration.shards.support import ALIASES, SHARDED, entries
+from tests.support import processes
+from tests.support.processes import wait_until
+
+pytestmark = [*SHARDED, pytest.mark.process, pytest.mark.extra_on("sqlite", "mysql")]
+
+on_a_server = pytest.mark.only_on("postgres", "mysql")
+*OTHERS, LAST = ALIASES
+
+
+def serving(shards, *arguments, **environment):
+    return processes.command(
+        "backwave_worker", "--shard", "all", *arguments, **shards.environment | environment
+    )
+
+
+def run(shards, *arguments, **environment):
+    # A drain of all shards starts a process for each of them, and again in each round.
+    deadline = len(ALIASES) * processes.PATIENCE
+    return processes.run_command(*arguments, deadline=deadline, **shards.environment | environment)
+
+
+def pids(process, alias):
+    """Return the process ids of a shard's workers, the newest last."""
+    lines = process.said("action=worker_started", f"database={alias} ")
+    return [int(re.search(r"worker=\S+?:(\d+)", line)[1]) for line in lines]
+
+
+def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
+    forward.using(database="asia").enqueue("us", "eu")
+    polls.using(database="africa").enqueue()  # it is due again in each round
+    results = [
+        where.using(database="default").enqueue(),
+        where.using(database="us").enqueue(),
+        where_apart.using(database="eu").enqueue(),
+    ]
+
+    drain = run(shards, "backwave_worker", "--shard", "all", "--drain")
+
+    assert drain.code == 0, drain
+    assert [each.wait(0) for each in results] == [None, "us", "eu"]
+    assert results[2].log().endswith(": apart\n")
+    assert [entries(alias) for alias in ALIASES] == [["hop:0"], ["hop:1"], ["hop:2"], []]
+
+
+@pytest.mark.extra
+def test_a_drain_fails_if_one_shard_has_a_job_that_got_no_runner(shards):
+    result = where_apart.using(database="eu").enqueue()
+    soon = timezone.now() + timedelta(seconds=50)  # as a hand-back leaves it
+    Job.objects.using("eu").update(first_due_at=timezone.now(), due_at=soon, cause=NO_RUNNER_CAUSE)
+
+    drain = run(shards, "backwave_worker", "--shard", "all", "--drain")
+
+    assert drain.code == 1, drain
+    assert drain.said("action=drain_incomplete", result.id)
+
+
+def test_a_worker_says_that_it_serves_one_shard_unless_it_was_told_to(shards):
+    plain, told = (run(shards, "backwave_worker", "--drain", *more) for more in ((), ("--shard", "default")))
+
+    assert plain.said("WARNING", "action=one_shard", "database=default", "--shard all")
+    assert (told.code, told.said("action=one_shard")) == (0, [])
+
+
+@contextmanager
+def killing(process):
+    """Kill a child every two seconds, each shard's in turn."""
+    over = threading.Event()
+
+    def kill():
+        for alias in cycle(ALIASES):
+            with suppress(ProcessLookupError):
+                os.kill(pids(process, alias)[-1], signal.SIGKILL)
+            if over.wait(2):
+                return
+
+    killer = threading.Thread(target=kill)
+    killer.start()
+    try:
+        yield
+    finally:
+        over.set()
+        killer.join()
+
+
+def order(aliases, number):
+    for alias in aliases:
+        with transaction.atomic(using=alias):
+            Entry.objects.using(alias).create(key=f"order:{alias}{number}")
+            pay.enqueue(f"{alias}{number}")
+
+
+def are_done(aliases):
+    return not any(Job.objects.using(alias).filter(state__in=UNFINISHED).exists() for alias in aliases)
+
+
+def ledger(shards, *, each, away_for, children):
+    """Pay orders while children are killed and the last shard is away for a time."""
+    with serving(shards, "--processes", str(children), "--poll", "0.2") as process:
+        wait_until(lambda: all(len(pids(process, alias)) >= children for alias in ALIASES), what=process)
+        with ExitStack() as away:
+            with killing(process):
+                for number in range(each):
+                    order([LAST], number)
+                away.enter_context(shards.last_away())
+                for number in range(each):
+                    order(OTHERS, number)
+                    time.sleep(away_for / each)
+            wait_until(lambda: are_done(OTHERS), what=process)
+        wait_until(lambda: are_done([LAST]), what=process)
+        process.wait_for("action=child_died")
+        process.send(signal.SIGTERM)
+        process.wait()
+    for alias in ALIASES:
+        assert entries(alias, "paid") == sorted(f"paid:{alias}{number}" for number in range(each))
+
+
+def longest_pause(alias):
+    ends = sorted(Job.objects.using(alias).values_list("finished_at", flat=True))
+    return max(later - earlier for earlier, later in pairwise(ends)).total_seconds()
+
+
+def test_each_order_is_paid_once_in_its_shard(shards):
+    ledger(shards, each=30, away_for=4, children=1)
+
+
+@pytest.mark.extra
+def test_2000_orders_are_paid_once_and_the_other_shards_hardly_pause(shards):
+    ledger(shards, each=500, away_for=20, children=2)
+
+    pauses = {alias: longest_pause(alias) for alias in OTHERS}
+    print(f"The longest pauses: {pauses}")
+
+
+@pytest.mark.parametrize("occurrences", [4, pytest.param(30, marks=pytest.mark.extra)])
+def test_each_occurrence_makes_one_job(shards, occurrences):
+    def ticks(alias):
+        return [row.payload["kwargs"]["at"] for row in Job.objects.using(alias).filter(name=tick.job_name)]
+
+    with serving(shards, BACKWAVE_TEST_TICKS="1") as process:
+        for alias in ALIASES:
+            process.wait_for("action=worker_started", f"database={alias} ")
+        before = len(ticks("default"))
+        wait_until(lambda: len(ticks("default")) >= before + occurrences, what=process)
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+
+    made = [at for alias in ("default", *ALIASES) for at in ticks(alias)]
+    assert sorted(made) == sorted(set(ticks("default")))
+
+
+@on_a_server
+@pytest.mark.parametrize("how", [pytest.param("last_away", marks=pytest.mark.extra), "last_silent"])
+def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_is_back(shards, how, tmp_path):
+    late, alive = where.using(database=LAST).enqueue(), tmp_path / "alive"
+    arguments = ("--shard", f"{LAST},eu", "--heartbeat-file", str(alive))
+    with (
+        getattr(shards, how)(),
+        processes.command("backwave_worker", *arguments, **shards.environment) as process,
+    ):
+        process.wait_for("action=child_not_started", f"shard={LAST}")
+        for handler in (where, where_apart):
+            assert handler.using(database="eu").enqueue().wait(processes.PATIENCE) == "eu"
+        assert run(shards, "backwave_prune", "--shard", "eu").code == 0
+        os.kill(pids(process, "eu")[0], signal.SIGKILL)
+        alive.unlink(missing_ok=True)
+        wait_until(lambda: len(pids(process, "eu")) == 2 and alive.exists(), what=process)
+        shards.proxy.restore()
+
+        assert late.wait(processes.PATIENCE) == LAST
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+
+
+@pytest.mark.extra
+@on_a_server
+def test_a_silent_shard_takes_no_slots_of_another_and_delays_no_restart(shards):
+    arguments = ("--shard", f"eu,{LAST}", "--concurrency", "2")
+    with processes.command("backwave_worker", *arguments, **shards.environment) as process:
+        for alias in ("eu", LAST):
+            process.wait_for("action=worker_started", f"database={alias} ")
+        with shards.last_silent():
+            sent = [where.using(outbox="eu", database=LAST).enqueue() for _ in range(4)]
+            process.wait_for("action=delivery_put_off")
+            os.kill(pids(process, LAST)[0], signal.SIGKILL)
+            process.wait_for("action=child_died", f"shard={LAST}")
+            os.kill(pids(process, "eu")[0], signal.SIGKILL)
+            assert where.using(database="eu").enqueue().wait(processes.PATIENCE) == "eu"
+
+        assert [each.wait(processes.PATIENCE) for each in sent] == [LAST] * 4
+        process.send(signal.SIGTERM)
+        process.wait()
+
+
+@on_a_server
+def test_readers_give_up_on_a_silent_shard(shards, settings):
+    settings.BACKWAVE = {"SHARDS": ALIASES[::-1]}
+    result = where.using(database="eu").enqueue()
+    if connections[LAST].vendor == "postgresql":  # there even a query that is under way is cut off
+        where.get_result(result.id)
+    else:
+        time.sleep(2.5)  # until the last answer no longer counts
+    health.concern_cache.found.clear()
+    with shards.last_silent():
+        assert where.get_result(result.id).database == "eu"
+        with pytest.raises(OperationalError, match=f"'{LAST}' has not answered"):
+            where.get_result(str(new_id()))
+        told = health.find_problems({})
+        status = run(shards, "backwave_status", "--shard", "all")
+    health.concern_cache.found.clear()
+
+    assert [each for each in told if "does not answer" in each] == [f"{LAST}: The database does not answer."]
+    assert (status.code, len(status.said("has not answered"))) == (1, 1)
+
+
+def test_a_broken_project_ends_the_supervisor(shards):
+    with serving(shards, BACKWAVE_TEST_MODULES="tests.no_such_module") as process:
+        assert process.wait() == 1
+
+    assert len(process.said("action=child_not_started")) == 1

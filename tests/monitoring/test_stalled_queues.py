@@ -1,0 +1,343 @@
+"""Which waits of ten minutes stand still, and which are behind work that moves."""
+
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+from django.db import connection
+
+from django_backwave import operations, why
+from django_backwave.core.steps import StepRecord
+from django_backwave.core.work import AttemptKey
+from django_backwave.features.steps.store import marks
+from django_backwave.models import Job, Mark, Worker
+from django_backwave.models.worker import HandlerWithoutLease
+from django_backwave.monitoring import needs_attention, rules
+from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.store.database import clock as database_clock
+from tests.features.schedules.support import HOUR, keeper, look, ticking
+from tests.monitoring.support import counted
+from tests.monitoring.why.support import serve
+from tests.store.latches.support import end, one, sweep
+from tests.store.limits import handlers as limited
+from tests.store.limits import support as lanes
+from tests.support.factories import FAILED, WORKER, claim
+
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
+
+NAMES = ["step", "single", "push"]
+REPLACING = {"queue_name": "mail", "key": "s3cret", "on_conflict": "replace", "unique_for": "pending"}
+
+
+def now():
+    return database_clock.read("default")
+
+
+def start(queue, worker=WORKER, **options):
+    """Enqueue a job and start it. Return its claim."""
+    one(**{"queue_name": queue} | options)
+    [job] = claim(queue, 1, worker=worker, lease=10**6, using="default", now=now())
+    Job.objects.filter(pk=job.job_id).update(started_at=now())
+    return job
+
+
+def report_progress(jobs):
+    progress = {"done": 1, "total": None, "message": "", "at": now().isoformat()}
+    Job.objects.filter(pk__in=[job.job_id for job in jobs]).update(progress=progress)
+
+
+def put_step(job_id, name, *, done):
+    worker = Job.objects.get(pk=job_id).worker
+    step = StepRecord(name, "step", now(), done=done)
+    assert marks.write_step_mark(step, AttemptKey(job_id, 1), worker=worker, using="default", now=now())
+
+
+def announce(worker=WORKER, **options):
+    serve(worker, names=NAMES, now=now(), **options)
+
+
+def concerns():
+    figures = Metrics("default")
+    return figures.read(lambda: list(needs_attention.overview_concerns(figures)))
+
+
+def alarms(waiting):
+    """Return the rules that need attention, once `why()` has agreed about a waiting job."""
+    found = concerns()
+    about_it = [each for each in found if each.queue == waiting.task.queue_name]
+    assert why(waiting).act == bool(about_it)
+    return [each.rule for each in found]
+
+
+@pytest.mark.parametrize(
+    ("lively", "hung", "expected"), [(1, 9, ["late"]), (1, 2, ["late"]), (1, 1, []), (9, 1, []), (1, 0, [])]
+)
+@pytest.mark.parametrize("queue_of_hung", ["mail", "other"])
+def test_a_queue_stands_still_if_most_of_its_slots_do(clock, lively, hung, expected, queue_of_hung):
+    imports = [start("mail") for _ in range(lively)]
+    for _ in range(hung):
+        start(queue_of_hung)
+    waiting = one(queue_name="mail")
+    clock.advance(minutes=10), report_progress(imports), announce(concurrency=lively + hung)
+
+    assert alarms(waiting) == expected
+
+
+@pytest.mark.parametrize(("lively", "expected"), [(1, []), (0, ["late"])])
+def test_silent_jobs_within_their_timeouts_do_not_outvote_one_that_moves(clock, lively, expected):
+    imports = [start("mail") for _ in range(lively)]
+    start("mail", timeout=3600), start("mail", timeout=3600)
+    waiting = one(queue_name="mail")
+    clock.advance(minutes=10), report_progress(imports), announce(concurrency=lively + 2)
+
+    assert alarms(waiting) == expected
+
+
+@pytest.mark.parametrize(("timeout", "expected"), [(3600, []), (None, ["behind-key"])])
+def test_a_replacement_may_wait_for_a_silent_job_within_its_timeout(clock, timeout, expected):
+    start("mail", **REPLACING, timeout=timeout)
+    waiting = one(**REPLACING)
+    clock.advance(minutes=10), announce()
+
+    assert alarms(waiting) == expected
+
+
+def test_jobs_that_hang_on_a_worker_of_other_queues_do_not_count(clock):
+    lively = start("mail")
+    start("other", "second"), start("other", "second")
+    waiting = one(queue_name="mail")
+    clock.advance(minutes=10), report_progress([lively])
+    announce(concurrency=1), announce("second", queues=["other"])
+
+    assert alarms(waiting) == []
+
+
+def test_the_alarm_names_a_job_that_hangs_and_not_the_older_one_that_moves(clock):
+    lively = start("mail")
+    clock.advance(minutes=1)
+    hung = start("mail")
+    clock.advance(minutes=1)
+    start("mail")
+    waiting = one(queue_name="mail")
+    clock.advance(minutes=10), report_progress([lively]), announce(concurrency=3)
+
+    [concern] = concerns()
+    assert f"no progress, the job {hung.job_id} (step) has run longest, for 11 min." in concern.text
+    assert why(waiting).reasons[0].values["job"] == str(hung.job_id)
+
+
+@pytest.mark.parametrize(("lively", "expected"), [(1, ["behind-limit"]), (2, [])])
+def test_a_limit_stands_still_if_most_of_its_places_do(clock, lively, expected):
+    *_, waiting = lanes.many(limited.single, "aaaa")
+    operations.set_limit("single", at_once=3)
+    holders = lanes.start()
+    Job.objects.exclude(lease_expires_at=None).update(started_at=now(), lease_expires_at=now() + timedelta(1))
+    clock.advance(minutes=10), report_progress(holders[:lively]), announce(concurrency=10)
+
+    assert (len(holders), alarms(waiting)) == (3, expected)
+
+
+@pytest.fixture
+def behind_limit():
+    """Return the id of a job that runs under `at_once=1`, and a job that waits for it."""
+    running, waiting = lanes.many(limited.single, "aa")
+    lanes.start()
+    Job.objects.filter(pk=running.id).update(started_at=now(), lease_expires_at=now() + timedelta(1))
+    return UUID(running.id), waiting
+
+
+def test_a_finished_step_is_progress_and_a_begun_one_is_not(clock, behind_limit):
+    running, waiting = behind_limit
+    put_step(running, "first", done=True)
+    clock.advance(minutes=10), put_step(running, "second", done=False), announce()
+    assert alarms(waiting) == ["behind-limit"]
+
+    put_step(running, "second", done=True)
+    assert alarms(waiting) == []
+
+
+@pytest.mark.only_on("sqlite")
+def test_an_unreadable_step_hides_no_other(clock, behind_limit):
+    running, waiting = behind_limit
+    put_step(running, "first", done=True)
+    with connection.cursor() as cursor:
+        cursor.execute(f"UPDATE {Mark._meta.db_table} SET done_at = 'soon'")  # noqa: S608
+    clock.advance(minutes=10), put_step(running, "second", done=True), announce()
+
+    assert alarms(waiting) == []
+
+
+# Replacements.
+
+
+def key_waits():
+    return [each.value for each in rules.find_concerns(Metrics("default"), ["behind-key"])]
+
+
+def test_a_replacement_behind_a_job_that_moves_has_only_max_due_age(clock):
+    older, waiting = start("mail", **REPLACING), one(**REPLACING)
+    clock.advance(minutes=10), report_progress([older]), announce()
+    assert (alarms(waiting), key_waits()) == ([], [600])
+
+    clock.advance(hours=3), report_progress([older]), announce()
+    assert alarms(waiting) == ["behind-key"]
+    assert "s3cret" not in concerns()[0].text
+
+
+def test_a_job_that_moves_does_not_hide_one_of_another_key_that_hangs(clock):
+    another = REPLACING | {"key": "another"}
+    lively, _ = start("mail", **another), one(**another)
+    clock.advance(minutes=1)
+    hung, _ = start("mail", **REPLACING), one(**REPLACING)
+    clock.advance(minutes=10), report_progress([lively]), announce()
+
+    [concern] = concerns()
+    assert f"has waited for 10 min for the job {hung.job_id}" in concern.text
+
+
+def test_a_wait_behind_a_key_hides_only_the_job_that_it_waits_for(clock):
+    start("mail", **REPLACING), one(**REPLACING)
+    unrelated = start("mail")
+    Job.objects.filter(pk=unrelated.job_id).update(name="push")
+    Job.objects.update(timeout_seconds=None)
+    clock.advance(hours=4), announce(concurrency=10)
+
+    assert [(each.rule, each.subject) for each in concerns()] == [
+        ("behind-key", "step"),
+        ("no-progress", "push"),
+    ]
+
+
+def test_a_wait_behind_a_key_does_not_hide_a_blocked_schedule_of_its_queue(clock):
+    replacing = REPLACING | {"queue_name": "default"}
+    start("default", **replacing), one(**replacing)
+    ticking(overlap=False)
+    timetable = keeper()
+    clock.advance(HOUR), look(timetable)
+    claim("default", 1, worker=WORKER, lease=10**6, using="default", now=now())
+    clock.advance(2 * HOUR), look(timetable), announce(concurrency=10)
+
+    assert {"behind-key", "schedule-blocked"} <= {each.rule for each in concerns()}
+
+
+def test_replacing_it_again_does_not_restart_the_wait(clock):
+    start("mail", **REPLACING)
+    for _ in range(10):
+        waiting = one(**REPLACING)
+        clock.advance(minutes=1)
+    announce()
+
+    assert (alarms(waiting), key_waits()) == (["behind-key"], [600])
+
+
+def test_a_delayed_replacement_waits_only_from_its_due_time(clock):
+    start("mail", **REPLACING)
+    waiting = one(**REPLACING, run_after=now() + timedelta(minutes=9))
+    clock.advance(minutes=10), announce()
+
+    assert (alarms(waiting), key_waits()) == ([], [60])
+
+
+def test_an_expired_replacement_does_not_wait(clock):
+    start("mail", **REPLACING), one(**REPLACING, expires=60)
+    clock.advance(minutes=10)
+
+    assert key_waits() == []
+
+
+def test_a_replacement_also_waits_between_the_attempts_of_a_job_with_children(clock):
+    older = start("mail", **REPLACING)
+    one(older.job_id), one(**REPLACING), end(older, FAILED), sweep()
+    clock.advance(minutes=10)
+
+    assert key_waits() == [600]
+
+
+# Workers with --strict.
+
+STRICT = {"queues": ["high", "low"], "strict": True}
+
+
+@pytest.fixture
+def low(clock):
+    """Return a job of the queue low that has waited for ten minutes."""
+    waiting = one(queue_name="low")
+    clock.advance(minutes=10)
+    return waiting
+
+
+def high_moves():
+    counted(1, queue="high", now=now())
+
+
+def test_a_low_queue_waits_for_short_jobs_that_no_lease_shows(low):
+    one(queue_name="high"), high_moves(), announce(**STRICT)
+
+    assert alarms(low) == []
+    assert [(each.code, each.values) for each in why(low).reasons] == [("strict-order", {"queue": "high"})]
+
+
+def test_a_low_queue_keeps_its_max_due_age(low, settings):
+    settings.BACKWAVE = settings.BACKWAVE | {"THRESHOLDS": {"queues": {"low": {"max_due_age": 300}}}}
+    one(queue_name="high"), high_moves(), announce(**STRICT)
+
+    assert alarms(low) == ["late"]
+
+
+@pytest.mark.parametrize(
+    "worker",
+    [
+        {"queues": ["high", "low"]},
+        {"queues": ["low", "high"], "strict": True},
+        STRICT | {"concurrency": 1, "unleased": [HandlerWithoutLease(str(UUID(int=1)), "step", 20)]},
+    ],
+    ids=["not strict", "low comes first", "its slot is kept"],
+)
+def test_only_the_order_of_a_strict_worker_excuses_a_wait(low, worker):
+    one(queue_name="high"), high_moves(), announce(**worker)
+
+    assert alarms(low) == ["late"]
+
+
+def test_a_high_queue_without_a_backlog_excuses_nothing(low):
+    high_moves(), announce(**STRICT)
+
+    assert alarms(low) == ["late"]
+
+
+def test_a_high_queue_that_stands_still_excuses_nothing(low):
+    one(queue_name="high"), announce(**STRICT)
+
+    assert alarms(low) == ["late"]
+
+
+def test_a_worker_that_should_take_the_low_queue_is_not_excused_by_a_strict_one(low):
+    one(queue_name="high"), high_moves(), announce(**STRICT), announce("second", queues=["low"])
+
+    assert alarms(low) == ["late"]
+
+
+@pytest.mark.parametrize(
+    ("queue", "hung", "expected"),
+    [("low", 1, []), ("low", 2, ["late"]), ("high", 2, []), ("high", 3, ["late"])],
+)
+def test_a_strict_worker_that_hangs_is_not_excused_by_a_high_queue_that_moves(clock, queue, hung, expected):
+    for _ in range(hung):
+        start(queue)
+    waiting = one(queue_name="low")
+    clock.advance(minutes=10)
+    one(queue_name="high"), high_moves(), announce(**STRICT, concurrency=3)
+
+    assert alarms(waiting) == expected
+
+
+def test_a_strict_worker_still_tells_the_times_of_its_schedules():
+    announce(**STRICT, rules={"code:tick": "0 3 * * * UTC"})
+    worker = Worker.objects.get()
+
+    assert (worker.rule_of("code:tick"), worker.queues_before("low")) == ("0 3 * * * UTC", ["high"])

@@ -1,0 +1,21 @@
+"""A real worker tells monitoring whether it takes its queues in a strict order."""
+
+import pytest
+
+from django_backwave.models import Worker
+from tests.support import processes
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.slow,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
+
+
+@pytest.mark.parametrize(("options", "expected"), [(["--strict"], ["high"]), ([], [])])
+def test_its_row_has_the_order(options, expected):
+    with processes.worker("--queue", "high", "--queue", "low", *options):
+        processes.wait_until(Worker.objects.exists)
+
+        assert Worker.objects.get().queues_before("low") == expected

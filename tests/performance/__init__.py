@@ -1,0 +1,1 @@
+"""Query plans and counts, which do not depend on the machine's speed."""

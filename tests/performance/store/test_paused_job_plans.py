@@ -1,0 +1,73 @@
+"""A claim past 100,000 jobs of a paused name costs a bounded number of reads (G12)."""
+
+from __future__ import annotations
+
+import pytest
+from django.db import connection
+
+from django_backwave.core.states import JobState
+from django_backwave.store.claim.claim import claim
+from django_backwave.store.common import paused_names
+from django_backwave.store.common.claim_types import ClaimRequest
+from tests.performance.store.test_hot_path_plans import (
+    TABLE,
+    assert_indexed,
+    buffers,
+    nodes,
+    plan,
+    statements,
+)
+from tests.support.factories import WORKER, ready
+
+pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres"), pytest.mark.slow]
+
+# All of one instant, as `enqueue_many` writes them.
+PAUSED = f"""
+    INSERT INTO {TABLE} (id, name, queue, priority, payload, enqueued_at, due_at, max_attempts,
+        backoff_base, backoff_cap, backoff_jitter, attempt, failures, cause, state, worker)
+    SELECT gen_random_uuid(), 'paused', 'paused', 0, '{{}}', now(), now() - '1 hour'::interval, 3,
+           2, 300, 0.2, 0, 0, '', {JobState.READY}, ''
+      FROM generate_series(1, 100000)
+"""  # noqa: S608
+
+
+@pytest.fixture(scope="module")
+def crowd(django_db_setup, django_db_blocker):
+    """Fill the table, and leave it empty."""
+    with django_db_blocker.unblock(), connection.cursor() as cursor:
+        cursor.execute(PAUSED)
+        cursor.execute(f"VACUUM ANALYZE {TABLE}")
+        yield
+        cursor.execute(f"TRUNCATE {TABLE}")
+
+
+def request(start_after=()):
+    """Return the order that leaves the paused name alone."""
+    return ClaimRequest("paused", 10, 10, 60, ("paused",), start_after)
+
+
+@pytest.mark.usefixtures("crowd", "planner")
+def test_a_claim_without_paused_names_at_the_head_of_its_queue():
+    """100,000 paused jobs stand first: each claim reads one window of them, and goes on behind it."""
+    calls = statements(claim, request(), worker=WORKER)
+
+    for statement in calls:
+        root = plan(*statement)
+        assert buffers(root) < 2 * paused_names.WINDOW_SIZE + 200
+        for node in nodes(root):
+            assert node["Actual Rows"] <= paused_names.WINDOW_SIZE
+            assert node.get("Rows Removed by Filter", 0) <= paused_names.WINDOW_SIZE
+        assert_indexed(root)
+    assert_indexed(plan(*calls[-1]), "backwave_claim")
+
+    ready(queue="paused", name="other", now=None)
+    start_after, looks, taken = (), 0, []
+    while not taken:
+        before = start_after
+        found = claim(request(start_after), worker=WORKER, using="default")
+        looks, taken, start_after = looks + 1, found.jobs, found.start_after
+        assert taken or start_after != before
+    assert [job.name for job in taken] == ["other"]
+    assert looks == 100_000 // paused_names.WINDOW_SIZE + 1
+    deep = statements(claim, request(start_after), worker=WORKER)
+    assert sum(buffers(plan(*statement)) for statement in deep) < 100, "the next look is cheap"

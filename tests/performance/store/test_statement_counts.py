@@ -1,0 +1,192 @@
+"""How many statements applications pay for. Unlike times, these numbers know no noise.
+
+A statement is a round trip. BEGIN and COMMIT count where the package sends them, and so do savepoints.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from datetime import timedelta
+from unittest import mock
+
+import pytest
+from django.db import connection, connections, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import JobState, job
+from django_backwave.core.outcome import Succeeded
+from django_backwave.models import Job, Key
+from django_backwave.store.database import clock
+from django_backwave.store.settle.atomic import CompletionState, atomic_job_transaction
+from django_backwave.store.settle.settle import settle
+from django_backwave.worker.database.sessions import configure_worker_connection
+from tests.app.models import Entry
+from tests.store.latches.handlers import render, step
+from tests.store.latches.support import FATAL, claim, end, one, start, states
+from tests.support.factories import GRACE, WORKER, report, second_connection
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+
+
+@job(name="hourly", key="hourly:{number}", unique_for=3600.000001)
+def hourly(number): ...
+
+
+@contextmanager
+def costs(*, postgres, mysql, sqlite, using="default"):
+    """Hold the number of a block's statements."""
+    with CaptureQueriesContext(connections[using]) as sent:
+        yield
+    if getattr(connection, "mysql_is_mariadb", True):  # MySQL returns nothing of an INSERT, and needs more
+        expected = {"postgresql": postgres, "mysql": mysql, "sqlite": sqlite}[connection.vendor]
+        assert len(sent) == expected, "\n".join(each["sql"][:150] for each in sent)
+
+
+@pytest.fixture
+def in_request():
+    with transaction.atomic():
+        yield
+
+
+@pytest.fixture(params=[True, False], ids=["USE_TZ", "local time"])
+def either_time(request, settings):
+    settings.USE_TZ, settings.TIME_ZONE = request.param, "America/New_York"
+
+
+@pytest.mark.usefixtures("either_time", "in_request")
+class TestEnqueue:
+    def test_a_plain_one(self):
+        with costs(postgres=1, mysql=1, sqlite=1):
+            result = step.enqueue()
+
+        stored = Job.objects.get()
+        assert stored.enqueued_at == stored.due_at == result.enqueued_at
+
+    def test_with_an_expiry(self):
+        with costs(postgres=1, mysql=1, sqlite=1):
+            result = step.using(expires=0.000_001 + 86_400).enqueue()
+
+        expires_at = clock.add_seconds(Job.objects.get().expires_at, 0)
+        assert expires_at - clock.add_seconds(result.enqueued_at, 0) == timedelta(days=1, microseconds=1)
+
+    def test_with_tags(self):
+        with costs(postgres=1, mysql=2, sqlite=2):
+            result = step.using(tags=["urgent", ("shop", "north")]).enqueue()
+
+        result.refresh()
+        assert result.tags == ("urgent", ("shop", "north"))
+
+    @pytest.mark.parametrize("task", [render, hourly], ids=["for ever", "for an hour"])
+    def test_with_a_new_key(self, task):
+        with costs(postgres=4, mysql=4, sqlite=4):
+            result = task.enqueue(1)
+
+        assert result.enqueued_at == Job.objects.get().enqueued_at == Key.objects.get().enqueued_at
+
+    def test_with_the_key_of_a_job_that_waits(self):
+        first = render.enqueue(1)
+
+        with costs(postgres=5, mysql=5, sqlite=5):
+            again = render.enqueue(1)
+
+        assert (again.id, again.created, again.args) == (first.id, False, [1])
+
+    def test_with_the_key_of_a_job_that_has_succeeded(self):
+        end(start(render.enqueue(1)), Succeeded('"done"'))
+
+        with costs(postgres=5, mysql=5, sqlite=5):
+            again = render.enqueue(1)
+
+        assert (again.output, again.worker_ids) == ("done", [WORKER])
+
+    def test_the_next_generation(self):
+        end(start(render.enqueue(1)))
+
+        with costs(postgres=6, mysql=6, sqlite=6):
+            assert render.using(on_conflict="new_generation").enqueue(1).generation == 2
+
+    def test_with_the_key_of_a_job_with_tags(self):
+        render.using(tags=["urgent"]).enqueue(1)
+
+        with costs(postgres=6, mysql=6, sqlite=6):
+            assert render.enqueue(1).tags == ("urgent",)
+
+    @pytest.mark.parametrize("parents", [1, 8])
+    def test_after_jobs_that_wait(self, parents):
+        after = [step.enqueue() for _ in range(parents)]
+
+        with costs(postgres=6, mysql=7, sqlite=7):
+            child = step.using(after=after).enqueue()
+
+        assert child.state is JobState.WAITING
+        assert [each.id for each in child.parents(as_given=True)] == [each.id for each in after]
+
+
+def run_atomic(claimed):
+    with atomic_job_transaction(
+        CompletionState(), claimed, worker=WORKER, report=lambda: report(claimed), using="default"
+    ):
+        entry = Entry.objects.get()
+        entry.value = claimed.name
+        entry.save()
+
+
+def test_an_atomic_job_with_one_read_and_one_write():
+    Entry.objects.create(key="balance")
+    run_atomic(start(one()))  # which prepares the statement
+    claimed = start(result := one())
+
+    with costs(postgres=5, mysql=9, sqlite=7):
+        run_atomic(claimed)
+
+    assert states(result) == "succeeded"
+
+
+def test_the_end_of_a_link_of_a_chain():
+    """With the claim of the next link, that is one more."""
+    first = one()
+    second = one(first)
+    third = one(second)
+    with second_connection() as own:
+        configure_worker_connection(own, lease=60)
+
+        def finish(claimed):
+            settle([report(claimed)], worker=WORKER, unroutable_grace=GRACE, using=own)
+
+        finish(start(first))  # which prepares the statement
+        claimed = start(second)
+        with costs(postgres=8, mysql=14, sqlite=13, using=own):
+            finish(claimed)
+
+    assert states(first, second, third) == "succeeded succeeded ready"
+    assert not Job.objects.exclude(latching=None)
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("how", ["server_side_binding", "cursor_factory"])
+def test_all_of_it_works_where_the_server_binds_the_values(how):
+    from psycopg import Cursor
+
+    options = {"server_side_binding": True} if how == "server_side_binding" else {"cursor_factory": Cursor}
+    with mock.patch.dict(connection.settings_dict["OPTIONS"], options):
+        connection.close()
+        try:
+            everyday_work()
+        finally:
+            connection.close()
+
+
+def everyday_work():
+    """Send each statement that is compiled for an enqueue, an atomic job or a chain."""
+    Entry.objects.create(key="balance")
+    with transaction.atomic():
+        first = hourly.using(tags=["%s"], expires=600).enqueue(1)
+        second = step.using(after=[first], expires=600, tags=[("a", "b")]).enqueue()
+        third = step.using(after=[second], if_failed="cancel").enqueue()
+        assert hourly.enqueue(1).id == first.id
+    run_atomic(*claim("default"))
+    end(*claim("default"), FATAL)
+
+    assert states(first, second, third) == "succeeded dead-lettered cancelled"
+    assert hourly.enqueue(1).worker_ids == [WORKER]
+    assert Entry.objects.get().value == "hourly"

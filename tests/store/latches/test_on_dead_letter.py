@@ -1,0 +1,119 @@
+"""``on_dead_letter``: however a job is given up, its alarm commits with that."""
+
+from unittest import mock
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connection
+
+from django_backwave import job
+from django_backwave.checks import check_settings
+from django_backwave.client import registry
+from django_backwave.core.outcome import Unroutable
+from django_backwave.exceptions import InvalidJob
+from django_backwave.models import Job
+from django_backwave.store.maintenance.expire import expire, expire_dead_worker
+from django_backwave.testing import run_jobs
+from tests.store.latches.handlers import alert, doomed, total
+from tests.store.latches.support import FATAL, claim, end, finish, one, start
+from tests.support.factories import FAILED, NOW, WORKER, report, send
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+
+
+def alarms():
+    return [each.payload["args"] for each in Job.objects.filter(name="alert")]
+
+
+@pytest.mark.parametrize("how", ["failure", "lapse", "crash", "quarantine"])
+def test_a_worker_without_the_code_raises_the_alarm(clock, how):
+    dead = doomed.enqueue()
+    Job.objects.update(headers={"tenant": 7}, unroutable_since=NOW.replace(year=2020))
+    claimed = start(dead)
+
+    with mock.patch.object(registry, "resolve", return_value=None):
+        if how == "lapse":
+            clock.advance(days=1)
+            expire(jitter=float, using="default")
+        elif how == "crash":
+            expire_dead_worker(WORKER, ordered=False, jitter=float, using="default")
+        else:
+            end(claimed, FAILED if how == "failure" else Unroutable("unknown"))
+        send(report(claimed, FAILED, sent_before=True))
+
+    [run] = run_jobs(queue="alarms")
+    assert (run.result.output, run.result.task.priority, run.result.tags) == (dead.id, 50, ("alarm",))
+    assert Job.objects.get(name="alert").headers == {"tenant": 7}
+
+
+@pytest.mark.only_on("sqlite")
+def test_an_unreadable_job_raises_its_alarm():
+    dead = doomed.enqueue()
+    connection.cursor().execute("UPDATE django_backwave_job SET max_attempts = 'many'")
+
+    claim("default")
+
+    assert alarms() == [[dead.id]]
+
+
+def test_a_retry_a_cancel_and_a_success_raise_none():
+    finish(doomed.using(max_attempts=2).enqueue(), FAILED)
+    finish(doomed.enqueue())
+    claimed = start(cancelled := doomed.enqueue())
+    cancelled.cancel()
+    end(claimed, FATAL)
+
+    assert alarms() == []
+
+
+def test_the_setting_covers_every_death_once(settings):
+    plain, own = one(), doomed.enqueue()
+    settings.BACKWAVE = {"ON_DEAD_LETTER": "tests.store.latches.handlers.alert"}
+
+    finish(plain, FATAL), finish(own, FATAL)
+    plain.requeue(), finish(plain, FATAL)
+
+    assert sorted(alarms()) == [[plain.id], [plain.id], [own.id]]
+
+
+def test_both_reactions_come_and_a_dying_one_makes_no_loop(settings):
+    settings.BACKWAVE = {"ON_DEAD_LETTER": "tests.store.latches.handlers.pager"}
+    doomed.enqueue()
+
+    assert sorted(run.result.task.name for run in run_jobs()) == ["alert", "doomed", "pager"]
+
+
+def test_a_damaged_reaction_costs_neither_the_outcome_nor_the_other(settings, caplog):
+    settings.BACKWAVE = {"ON_DEAD_LETTER": "tests.store.latches.handlers.alert"}
+    dead = one()
+    Job.objects.update(reaction="{")
+
+    finish(dead, FATAL)
+
+    assert alarms() == [[dead.id]]
+    assert "action=reaction_failed" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        (print, "must be a job"),
+        ("shop.jobs.alert", "must be a job"),
+        (total, "one argument"),
+        (doomed, "can't have on_dead_letter"),
+        (alert.using(key="k"), "can't have key"),
+        (alert.using(expires=5), "can't have expires"),
+    ],
+)
+def test_a_wrong_reaction_is_refused_at_import(given, said):
+    with pytest.raises(InvalidJob, match=said):
+        job(on_dead_letter=given)(alarms)
+
+
+@pytest.mark.parametrize("path", ["nowhere.alert", "tests.store.latches.handlers.total", "os.getcwd", 7])
+def test_a_wrong_setting_is_found_before_any_job_runs(settings, path):
+    settings.BACKWAVE = {"ON_DEAD_LETTER": path}
+
+    assert [each.id for each in check_settings()] == ["django_backwave.E002"]
+    with pytest.raises(ImproperlyConfigured, match="ON_DEAD_LETTER"):
+        run_jobs()

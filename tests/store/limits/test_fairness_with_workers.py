@@ -1,0 +1,132 @@
+"""Deploys, lists and turns with real workers. benchmarks/README.md says how these print figures."""
+
+import os
+from collections import Counter
+from contextlib import ExitStack
+from functools import partial
+from itertools import accumulate
+from statistics import median
+
+import pytest
+from django.utils import timezone
+
+from django_backwave import JobState, Limit, enqueue_many, operations
+from django_backwave.models import Job, Worker
+from tests.store.limits.handlers import both, renamed, resize, single, text
+from tests.store.limits.support import Hand, changed, many
+from tests.support.processes import wait_until
+from tests.worker import support
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.process,
+    pytest.mark.extra_on("sqlite", "mysql"),
+]
+
+SECONDS = int(os.environ.get("BACKWAVE_TEST_SECONDS", "5"))
+worker = partial(support.worker, BACKWAVE_TEST_MODULES="tests.store.limits.handlers")
+drain = partial(support.run_worker, "--drain", BACKWAVE_TEST_MODULES="tests.store.limits.handlers")
+
+
+def done():
+    return Job.objects.filter(state=JobState.SUCCEEDED)
+
+
+def most_at_once(jobs):
+    steps = sorted(step for job in jobs for step in zip(job.output, (1, -1), strict=True))
+    return max(accumulate(change for _, change in steps))
+
+
+def sleepers(task, tenants, seconds=0.03):
+    enqueue_many(task, [((each, seconds), {}) for each in tenants])
+
+
+def test_a_backlog_obeys_the_limit_of_a_deploy_and_an_operators_stop_survives_a_move():
+    former = changed(renamed, job_name="former", aliases=(), limit=Limit(at_once=1))
+    Hand([former]).start()
+    sleepers(changed(single, limit=None, turns="t:{tenant}"), "aabbcc")
+    sleepers(former, "abc")
+    sleepers(renamed, "abc")
+    operations.set_limit("former", at_once=0)
+    assert drain().code == 0
+    assert (done().count(), most_at_once(done())) == (6, 1)
+    operations.reset_limit("renamed")
+    drain()
+
+    assert (done().count(), most_at_once(done().exclude(name="single"))) == (12, 1)
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_three_workers_keep_both_limits_of_a_list():
+    with worker(), worker(), worker():
+        wait_until(lambda: Worker.objects.count() == 3)
+        sleepers(both, "a" * 30 + "bcd" * 15, 0.1)
+        wait_until(lambda: done().count() == 75)
+
+    assert most_at_once(done()) <= 5
+    assert most_at_once(done().filter(lane="per tenant/tenant:a")) == 2
+
+
+def test_a_flood_of_delayed_jobs_costs_another_tenant_a_few_starts():
+    many(resize.using(run_after=timezone.now()), "a" * 200 + "b")
+    drain("--concurrency", "4")
+
+    assert done().count() == 201
+    assert done().filter(started_at__lt=done().get(lane="resize/b").started_at).count() < 10
+
+
+def first_queues(count):
+    wait_until(lambda: done().count() >= count)
+    return Counter(done().order_by("started_at").values_list("queue", flat=True)[:count])
+
+
+def test_two_queues_of_one_worker_share_a_pace():
+    for queue in ("one", "two"):
+        enqueue_many(text.using(queue_name=queue), [((), {})] * 60)
+    with worker():
+        shares = first_queues(40)
+
+    print(f"one pace, one worker: {dict(shares)}")
+    assert min(shares["one"], shares["two"]) >= 10
+
+
+def workers_for(stack, queues):
+    for queue in queues:
+        stack.enter_context(worker("--queue", queue))
+    wait_until(lambda: Worker.objects.count() == len(queues))
+
+
+def test_a_queue_with_its_own_worker_gets_the_place_from_a_flood():
+    with ExitStack() as stack:
+        workers_for(stack, ["one", "two"])
+        sleepers(single.using(queue_name="one"), "a" * 2000)
+        wait_until(done().exists)
+        sleepers(single.using(queue_name="two"), "b" * 10)
+        wait_until(lambda: done().filter(queue="two").count() == 10)
+
+    assert done().count() < 1000
+    assert most_at_once(done()) == 1
+
+
+@pytest.mark.extra
+def test_what_turns_between_workers_cost():
+    rates, shares, count = {"one": [], "one two": []}, [], 100
+    with ExitStack() as stack:
+        workers_for(stack, ["one", "two"])
+        for queues in [*rates] * max(1, SECONDS // 12):
+            operations.set_limit("single", at_once=0)
+            for queue in queues.split():
+                sleepers(single.using(queue_name=queue), "a" * 2 * count, 0.02)
+            operations.reset_limit("single")
+            shares.append(min(first_queues(count).values()))
+            starts = sorted(job.output[0] for job in done())[:count]
+            rates[queues].append((count - 1) / (starts[-1] - starts[0]))
+            operations.cancel_matching(name="single")
+            wait_until(lambda: not Job.objects.filter(state=JobState.RUNNING).exists())
+            Job.objects.all().delete()
+
+    alone, shared = map(median, rates.values())
+    print(
+        f"one place: {alone:.1f}/s alone, {shared / alone:.0%} of it in turns; fewest of 100: {shares[1::2]}"
+    )
+    assert 10 <= median(shares[1::2]) < count

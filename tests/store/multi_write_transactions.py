@@ -1,0 +1,257 @@
+"""Each transaction with more than one write: how it is prepared, and how it is run.
+
+`test_failpoints.py` runs them in its own process, and in others that are killed within.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import pickle
+import signal
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from django.db import connection
+
+from django_backwave.amqp import publish
+from django_backwave.amqp.store import inbox
+from django_backwave.core.bridge import received_message_id
+from django_backwave.core.jsontext import encode_json
+from django_backwave.core.latches import Parent
+from django_backwave.core.outcome import Succeeded
+from django_backwave.core.states import JobState
+from django_backwave.core.work import to_json
+from django_backwave.features.schedules.crontab import parse_rule
+from django_backwave.features.schedules.decide import ScheduleRow
+from django_backwave.features.schedules.store import enqueue as schedules
+from django_backwave.features.schedules.store.operate import set_paused
+from django_backwave.models import Attempt, Job, Pause
+from django_backwave.store.claim.release import release_unknown_leases
+from django_backwave.store.database import failpoint
+from django_backwave.store.enqueue import prepared_enqueues
+from django_backwave.store.enqueue.enqueue import insert_child_jobs, insert_many, insert_one
+from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.latches.sweep import LatchSweeper
+from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance.expire import expire
+from django_backwave.store.maintenance.retention import prune
+from django_backwave.store.operate import pause
+from django_backwave.store.operate.actions import cancel, requeue
+from django_backwave.store.operate.change_jobs import run_now
+from django_backwave.store.operate.discard import discard
+from django_backwave.store.operate.run_again import run_again
+from django_backwave.store.running import marks
+from django_backwave.store.settle.atomic import CompletionState, atomic_job_transaction
+from tests.app.models import Entry
+from tests.store.keyed_jobs import one_to_forget, one_to_replace, one_to_run_again, one_to_send_back
+from tests.store.limits.handlers import push
+from tests.store.limits.support import start
+from tests.support.factories import (
+    FAILED,
+    LEASE,
+    NOW,
+    SUCCEEDED,
+    WORKER,
+    after,
+    claim,
+    claimed,
+    lapsed,
+    new_job,
+    ready,
+    report,
+    send,
+)
+
+
+@dataclass(frozen=True)
+class Transaction:
+    """`prepare` gives what `run` is told; both happen at `NOW`."""
+
+    prepare: Callable[[], Any]
+    run: Callable[[Any], Any]
+
+
+def one_occurrence():
+    row = ScheduleRow.new("code:sync", parse_rule("@hourly"), NOW)
+    schedules.insert([row], using="default")
+    return schedules.ScheduleUpdate(row, row._replace(done_until=row.next_at), {row.next_at: new_job()})
+
+
+def child_of(job_id):
+    insert_child_jobs([new_job(after=(Parent(job_id),))], using="default", now=NOW)
+
+
+def a_running_parent():
+    parent = claimed()
+    child_of(parent.job_id)
+    LatchSweeper().sweep(using="default", now=NOW)
+    return report(parent)
+
+
+def in_a_lane() -> None:
+    """Leave a limited job whose limit and places have their rows."""
+    push.enqueue()
+    start()
+    push.enqueue()
+
+
+def receive(id) -> None:
+    with inbox.receiving_transaction({id: 0}, using="default"):
+        Entry.objects.create(key=id.hex, value="")
+
+
+def transactions() -> dict[str, Transaction]:
+    """Return the transaction that passes each failpoint."""
+
+    def complete(job):
+        with atomic_job_transaction(
+            CompletionState(),
+            job,
+            worker=WORKER,
+            report=lambda: report(job, Succeeded('"done"'), tags=(("shop", "north"),)),
+            using="default",
+            now=NOW,
+        ):
+            Entry.objects.create(key=str(job.job_id), value="")
+
+    def many_attempts():
+        job = claimed()
+        Job.objects.filter(pk=job.job_id).update(attempt=120)
+        job = job._replace(attempt=120)
+        Attempt.objects.bulk_create(
+            Attempt(job_id=job.job_id, number=n, worker=WORKER, outcome="failed", finished_at=NOW)
+            for n in range(1, 120)
+        )
+        return job
+
+    def ended():
+        job = claimed(now=after(-9))
+        marks.mark_effect_begun(job.key, "charge", worker=WORKER, using="default", now=after(-9))
+        send(report(job), now=after(-9))
+        return []
+
+    def command(**changes):
+        days = {"deadline": after(300), "known_until": after(86_700)}
+        return prepared_enqueues.EnqueueCommand(new_job(), "digest", **days, plain=True)._replace(**changes)
+
+    def two_alike():
+        ready(queue="both")
+        ready(queue="both", lease_seconds=5.0)
+        return "both"
+
+    again = Transaction(one_to_run_again, lambda job: keys.enqueue([job], using="default", now=NOW))
+    take = Transaction(
+        two_alike, lambda queue: claim(queue, 9, worker=WORKER, lease=LEASE, using="default", now=NOW)
+    )
+    settle = Transaction(
+        lambda: [many_attempts(), claimed()],
+        lambda jobs: send(report(jobs[0], FAILED, tags=(("shop", "north"),)), report(jobs[1], SUCCEEDED)),
+    )
+    completion = Transaction(many_attempts, complete)
+    sweep = Transaction(
+        lambda: [lapsed(max_attempts=1), lapsed()],
+        lambda _: expire(jitter=lambda: 0.0, using="default", now=NOW),
+    )
+    release = Transaction(
+        lambda: [claimed(), claimed()],
+        lambda _: release_unknown_leases([], worker=WORKER, using="default", now=NOW),
+    )
+    by_operator = {"actor": "me", "using": "default", "now": NOW}
+    return {
+        "claim: group taken": take,
+        "settle: rows written": settle,
+        "settle: history written": settle,
+        "settle: tags written": settle,
+        "complete: row written": completion,
+        "complete: history written": completion,
+        "complete: tags written": completion,
+        "enqueue: row written": Transaction(
+            lambda: new_job(tags=(("shop", "north"), ("", "urgent"))),
+            # On PostgreSQL one job and its tags are one statement, with nothing between.
+            lambda job: (
+                insert_many([job, new_job()], using="default", now=NOW)
+                if connection.vendor == "postgresql"
+                else insert_one(job, using="default", now=NOW)
+            ),
+        ),
+        "key: row locked": again,
+        "key: generation noted": again,
+        "replace: row written": Transaction(
+            one_to_replace, lambda job: keys.enqueue([job], using="default", now=NOW)
+        ),
+        "forget: keys deleted": Transaction(
+            one_to_forget, lambda _: retention.prune_keys(using="default", now=NOW)
+        ),
+        "expire: rows written": sweep,
+        "expire: history written": sweep,
+        "release: row written": release,
+        "cancel: rows written": Transaction(
+            lambda: [ready().pk, claimed().job_id], lambda ids: cancel(ids, **by_operator)
+        ),
+        "requeue: rows written": Transaction(
+            lambda: list(cancel([ready().pk, ready().pk], using="default", now=NOW)),
+            lambda ids: requeue(ids, **by_operator),
+        ),
+        "discard: rows written": Transaction(
+            lambda: [ready(state=JobState.QUARANTINED, finished_at=NOW).pk],
+            lambda ids: discard(ids, **by_operator),
+        ),
+        "run again: jobs written": Transaction(one_to_send_back, lambda ids: run_again(ids, **by_operator)),
+        "adjust: rows written": Transaction(
+            lambda: [ready(run_after=after(99)).pk, ready(run_after=after(99)).pk],
+            lambda ids: run_now(ids, **by_operator),
+        ),
+        "pause: row written": Transaction(
+            lambda: None, lambda _: pause.pause(Pause.Kind.QUEUE, "mail", **by_operator)
+        ),
+        "resume: row deleted": Transaction(
+            lambda: bool(pause.pause(Pause.Kind.QUEUE, "mail", using="default", now=NOW)),
+            lambda _: pause.resume(Pause.Kind.QUEUE, "mail", **by_operator),
+        ),
+        "prune: jobs deleted": Transaction(
+            ended, lambda _: prune(keep_done=1.0, keep_dead=1.0, using="default", now=NOW)
+        ),
+        "operation: recorded": Transaction(
+            command, lambda given: prepared_enqueues.execute_prepared_enqueue(given, using="default", now=NOW)
+        ),
+        "resolve: tombstone written": Transaction(
+            command, lambda given: prepared_enqueues.resolve(given, timeout=9.0, using="default", now=NOW)
+        ),
+        "prune: operations deleted": Transaction(
+            lambda: prepared_enqueues.execute_prepared_enqueue(command(), using="default", now=NOW) and None,
+            lambda _: retention.prune_operations(using="default", now=after(99_999)),
+        ),
+        "enqueue: latches written": Transaction(lambda: ready().pk, child_of),
+        "unblock: latches opened": Transaction(a_running_parent, send),
+        "unblock: children freed": Transaction(a_running_parent, send),
+        "announce: latches written": Transaction(
+            lambda: child_of(claimed().job_id), lambda _: LatchSweeper().sweep(using="default", now=NOW)
+        ),
+        "react: jobs written": Transaction(
+            lambda: report(claimed(max_attempts=1, reaction=encode_json(to_json(new_job()))), FAILED), send
+        ),
+        "lane: jobs taken": Transaction(in_a_lane, lambda _: start()),
+        "outgoing: row written": Transaction(
+            lambda: None, lambda _: publish("orders", "paid", 1, sequence="a")
+        ),
+        "receive: row written": Transaction(lambda: received_message_id("payments", "m1"), receive),
+        "schedule: jobs written": Transaction(
+            one_occurrence, lambda move: schedules.apply_updates([move], using="default")
+        ),
+        "schedule: row changed": Transaction(
+            one_occurrence, lambda move: set_paused(move.before, True, actor="ana", using="default")
+        ),
+    }
+
+
+def packed(value: Any) -> str:
+    """Return a value as a word for a command line."""
+    return base64.b64encode(pickle.dumps(value)).decode()
+
+
+def die_at(point: str, given: str) -> None:
+    """Run the transaction that passes a failpoint, and kill this process there."""
+    failpoint.arm(point, lambda: os.kill(os.getpid(), signal.SIGKILL))
+    transactions()[point].run(pickle.loads(base64.b64decode(given)))  # noqa: S301 - our own

@@ -1,0 +1,1 @@
+"""Tests that search for faults: chaos, simulation, fuzzing, clusters, packet loss and mutants."""

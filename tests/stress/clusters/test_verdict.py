@@ -1,0 +1,63 @@
+"""The verdict on a ledger notices each kind of fault. It needs no cluster."""
+
+import pytest
+
+from tests.stress.clusters.verdict import faults, longest_pause
+
+
+def good():
+    notes = [
+        {"what": "ordered"},
+        *({"what": "part", "number": number, "attempt": 1} for number in range(3)),
+        *({"what": what} for what in ("total", "label", "in", "in", "out", "in")),
+        {"what": "index", "version": 1},
+    ]
+    rows = {
+        "orders": ["a"],
+        "entries": [["a", "paid"], ["a", "booked"]],
+        "not succeeded": [],
+        "keys": ["once:1"],
+        "occurrences": ["noon"],
+        "versions": [["a", 1]],
+    }
+    return [{"ref": "a", "at": at, **note} for at, note in enumerate(notes)], rows
+
+
+def noted(what, **more):
+    return lambda notes, _: notes.append({"what": what, "ref": "a", "at": 99, **more})
+
+
+def stored(table, row):
+    return lambda _, rows: rows[table].append(row)
+
+
+FAULTS = {
+    "lost orders": noted("ordered", ref="b"),
+    "entries too many": stored("entries", ["a", "paid"]),
+    "entries missing": lambda _, rows: rows["entries"].pop(),
+    "not succeeded": stored("not succeeded", "pay"),
+    "children missing": lambda notes, _: notes.pop(4),
+    "children early": noted("total", at=2.5),
+    "attempts run twice": noted("part", number=0, attempt=1),
+    "marked blocks run twice": noted("label"),
+    "over the limit": noted("in"),
+    "keys with two jobs": stored("keys", "once:1"),
+    "occurrences with two jobs": stored("occurrences", "noon"),
+    "edits that no job saw": stored("versions", ["a", 2]),
+}
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_fault_is_noticed(name):
+    notes, rows = good()
+    assert faults(notes, rows) == {}
+
+    FAULTS[name](notes, rows)
+
+    assert list(faults(notes, rows)) == [name]
+
+
+def test_a_pause_is_not_ended_by_other_notes():
+    notes, _ = good()
+
+    assert longest_pause(notes, "ordered", "total", "label") == 4

@@ -1,0 +1,368 @@
+"""Rows written by hand with garbage in every column of every table: all who read them go on.
+
+The plain run meets every column of the jobs' table, and with the rounds in `extra` those of all tables.
+With more than the usual BACKWAVE_FUZZ_CASES, as in `make fuzz`, every reader meets every value
+in every column.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from io import StringIO
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+from django.contrib import admin
+from django.contrib.admin.utils import quote
+from django.core.management import call_command
+from django.db import connection, models
+from django.urls import reverse
+
+from django_backwave import Limit, job, schedules
+from django_backwave.amqp import publish
+from django_backwave.core.driver.maintenance_timer import MAINTENANCE_TASKS
+from django_backwave.core.states import JobState
+from django_backwave.features.schedules.declared import declared_schedules
+from django_backwave.features.schedules.due_schedules import SchedulePoller
+from django_backwave.management.status import collect_status
+from django_backwave.models import Job, Key, Latch, Lease, Operation, Outgoing, Place, Schedule, Tally
+from django_backwave.models import Limit as LimitRow
+from django_backwave.models.fields import InstantField
+from django_backwave.models.readable import skipping_unreadable
+from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.monitoring.doctor_checks import CheckLimits
+from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.store import tally
+from django_backwave.store.claim.claim import claim, scan
+from django_backwave.store.common.claim_types import ClaimRequest
+from django_backwave.store.maintenance.expire import expire, expire_waiting
+from django_backwave.store.maintenance.retention import count_prunable
+from django_backwave.testing import inline_worker, run_jobs
+from django_backwave.views import monitoring
+from tests.admin.conftest import staff
+from tests.client.arguments import malformed_tags
+from tests.kept import story
+from tests.kept.handlers import step
+from tests.kept.rows import MODELS
+from tests.monitoring.support import TOKEN, counted, forget, scrape
+from tests.stress.fuzz.cases import CASES, SEED
+from tests.stress.fuzz.corrupt_rows import write
+from tests.support.factories import STRANGER, WORKER, claimed, ready, report, send
+from tests.support.processes import journal, wait_until
+from tests.worker import support
+from tests.worker.support import chores
+
+pytestmark = [pytest.mark.slow, pytest.mark.extra_on("postgres", "mysql")]
+
+QUEUE = "garbage"
+SUCCEEDED = JobState.SUCCEEDED.value
+EARLIER = datetime(2020, 1, 1, tzinfo=UTC)
+
+THRESHOLDS = {"max_due_age": 0, "max_dead": 0, "require_served": True}
+
+EXHAUSTIVE = CASES > 800
+
+#: So many rounds are one lap, which meets every column once. No column has more values than there are laps.
+LAP, LAPS = 8, 25 if EXHAUSTIVE else 1
+
+DEEP = "[" * 100_000
+
+TEXTS = ["''", "' '", "'{'", "'💥'", "'''; DROP TABLE jobs; --'"]
+PAYLOADS = [
+    *TEXTS,
+    "'null'",
+    "'[]'",
+    "'7'",
+    "'NaN'",
+    """'{"args":1,"kwargs":{}}'""",
+    """'{"args":[],"kwargs":[]}'""",
+    """'{"args":[]}'""",
+    """'{"args":[1e999],"kwargs":{}}'""",
+    r"""'{"args":["\\ud800"],"kwargs":{}}'""".replace("\\\\", "\\"),
+    r"""'{"args":["\\u0000"],"kwargs":{}}'""".replace("\\\\", "\\"),
+    f"'{DEEP}'",
+    # No more, or a column would have more values than there are laps.
+    # tests/client/arguments tries each by itself.
+    f"""'{{"args":[{",".join(malformed_tags.TAGS)}],"kwargs":["typed/1",{{}}]}}'""",
+    f"'{malformed_tags.PAYLOADS[-1]}'",
+    f"""'{{"args":[{"9" * 5000}],"kwargs":{{}}}}'""",
+]
+NUMBERS = ["-1", "0", "2147483647"]
+FLOATS = ["-1", "0", "1e-300", "1e300", "-1e300"]
+INSTANTS = ["'0001-01-01 00:00:00'", "'9999-12-31 23:59:59.999999'"]
+
+#: What only one vendor takes, by kind of column. SQLite's columns hold values of any type.
+OWN = {
+    "postgresql": {
+        "instants": [
+            "'-infinity'",
+            "'infinity'",
+            "'4713-01-01 00:00:00 BC'",
+            "'0001-01-01 00:00:00 BC'",
+            "'10000-01-01'",
+            "'294276-12-31'",
+        ],
+        "floats": ["'NaN'", "'Infinity'", "'-Infinity'"],
+    },
+    "sqlite": {
+        "floats": ["9e999", "-9e999", "'many'", "x'ff'"],
+        "numbers": ["9223372036854775807", "'many'", "1.5", "x'35'"],
+        "instants": ["5", "1.5", "'never'", "x'ff'", "'2020-02-31 00:00:00'", "'0000-01-01 00:00:00'"],
+        "texts": ["x'ff'", "CAST(x'ff' AS TEXT)", "5"],
+        "payload": ["x'ff'", "CAST(x'ff' AS TEXT)", "5"],
+    },
+    "mysql": {
+        "instants": ["'1000-01-01 00:00:00'", "'0000-00-00 00:00:00'", "'2020-00-01 00:00:00'"],
+        "numbers": ["4294967295"],
+    },
+}
+
+#: What is written into each kind of field, the narrower kind first, and the name of the vendor's own.
+KINDS = {
+    InstantField: (INSTANTS, "instants"),
+    models.UUIDField: (["''", "'0194e5c0000070008000000000000001'"], "texts"),
+    models.FloatField: (FLOATS, "floats"),
+    models.BooleanField: (["TRUE", "FALSE", "7"], "numbers"),
+    models.SmallIntegerField: (["-32768", "-1", "0", "7", "32767"], "numbers"),
+    models.BigIntegerField: (["-1", "0", "9223372036854775807"], "numbers"),
+    models.IntegerField: (NUMBERS, "numbers"),
+    models.TextField: ([*PAYLOADS, "'{}'", "'[[]]'"], "payload"),
+    models.CharField: (TEXTS, "texts"),
+}
+
+#: A job whose id is garbage has a test of its own in `test_corrupt_side_tables.py`.
+JOB_FIELDS = [field for field in Job._meta.concrete_fields if not field.primary_key]
+
+
+def garbage(field):
+    """Return literals for a column of the database of this run."""
+    target = getattr(field, "target_field", field)
+    values, own = next(each for kind, each in KINDS.items() if isinstance(target, kind))
+    return [*values, *OWN[connection.vendor].get(own, ()), *["NULL"] * field.null]
+
+
+def key(job):
+    return job.pk if isinstance(job, Job) else job.job_id
+
+
+def waiting():
+    """Return a job that has been due for long."""
+    return ready(now=None, queue=QUEUE, due_at=EARLIER)
+
+
+def swept():
+    """Return a job whose lease has lapsed long ago."""
+    return claimed(worker=STRANGER, now=EARLIER)
+
+
+def ended():
+    """Return a job that has ended long ago."""
+    return ready(state=JobState.SUCCEEDED.value, finished_at=EARLIER)
+
+
+def page(model, view, *args):
+    return reverse(f"admin:django_backwave_{model._meta.model_name}_{view}", args=map(quote, args))
+
+
+def assert_shown(pages):
+    client = staff("root", superuser=True)
+    assert {each: code for each in pages if (code := client.get(each).status_code) not in (200, 302)} == {}
+
+
+# The jobs' table, column by column, with a row for each value.
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("field", JOB_FIELDS, ids=lambda field: field.column)
+def test_no_door_is_blocked_by_a_job(field):
+    """Claims find the good job behind, and sweeps, reads and pages do not fail of garbage."""
+    rows = [(key(make()), value) for value in garbage(field) for make in (waiting, swept, ended)]
+    bad = [job_id for job_id, value in rows if write(Job, job_id, field.column, value)]
+    good = ready(now=None, queue=QUEUE)
+    assert bad, "the database keeps all of these out: think of others"
+
+    pages = [page(Job, "changelist")]
+    if EXHAUSTIVE:
+        pages += [page(Lease, "changelist"), *(f"{pages[0]}?state={state.label}" for state in JobState)]
+    shown = bad if EXHAUSTIVE else Random(f"{SEED} {field.column}").sample(bad, 1)
+    assert_shown(pages + [page(Job, "change", job_id) for job_id in shown])
+
+    assert QUEUE in scan(None, using="default").due
+    ran = []
+    while jobs := claim(ClaimRequest(QUEUE, 10, 10, 60.0), worker=WORKER, using="default").jobs:
+        ran += [job.job_id for job in jobs]
+        send(*map(report, jobs), now=None)
+    assert good.pk in ran
+    assert Job.objects.values_list("state", flat=True).get(pk=good.pk) == SUCCEEDED
+
+    assert {each.key.job_id for each in expire(jitter=lambda: 0.5, using="default")} <= dict(rows).keys()
+    expire_waiting(using="default")
+    with skipping_unreadable():
+        collect_status(Metrics("default"))
+    count_prunable(keep_done=1.0, keep_dead=1.0, using="default")
+    if EXHAUSTIVE:
+        run_all_checks(known=[], limits=CheckLimits(), using="default")
+
+
+# All tables at once, in rows that are in use.
+
+
+@job(limit=Limit("beside-garbage", at_once=1))
+def limited():
+    pass
+
+
+def spoil(number):
+    """Write a round's garbage into each table, and return the rows that it went to."""
+    random, spoilt = Random(f"{SEED} {number}"), []
+    for model in MODELS:
+        # A high id would use up the table's numbers, and MySQL does not roll that back.
+        fields = [field for field in model._meta.concrete_fields if not isinstance(field, models.AutoField)]
+        pks = list(model.objects.order_by("pk").values_list("pk", flat=True))
+        assert pks, f"Give {model.__name__} a row in tests/kept/story.py."
+        # Enough for a lap to meet every column. Half of the rows stay sound, and lead readers to the others.
+        count = max(math.ceil(len(fields) / LAP), len(pks) // 2)
+        for turn in range(number * count, (number + 1) * count):
+            lap, column = divmod(turn, len(fields))
+            field, pk = fields[column], random.choice(pks)
+            values = garbage(field)
+            value = values[(lap + Random(f"{SEED} {field}").randrange(1000)) % len(values)]
+            if write(model, pk, field.column, value):
+                print(f"{field} of {pk} = {value[:50]}")  # noqa: T201 - pytest shows it with a failure
+                spoilt.append((model, pk))
+    return spoilt
+
+
+def fill(clock):
+    story.tell(clock)
+    LimitRow.objects.exclude(pk__startswith="kept-").delete()  # those of other tests' handlers
+
+
+NO_TEXT, HIGHEST = "CAST(x'ff' AS TEXT)", "9223372036854775807"
+
+#: Values that each could stop the work of others. A database refuses those that are for another one.
+WORST = [
+    (Job, {"key": "receipt:7"}, "queue", NO_TEXT),
+    (Job, {"key": "receipt:8"}, "due_at", "'-infinity'"),
+    (Job, {"key": "receipt:8"}, "unroutable_since", "'-infinity'"),
+    (Job, {"state": JobState.DEAD_LETTERED.value}, "queue", NO_TEXT),
+    (Key, {"key": "schedule:code:kept-hourly"}, "queue", "' '"),
+    (Key, {"key": "schedule:stored:kept-report"}, "name", NO_TEXT),
+    (Key, {"key": "sequence:article:7"}, "settled_as", "-1"),
+    (Latch, {"if_failed": "cancel"}, "child_id", NO_TEXT),
+    (LimitRow, {"key": "kept-crm"}, "each", "7"),
+    (LimitRow, {"key": "kept-crm/tenant:1"}, "takes", HIGHEST),
+    (Operation, {}, "id", NO_TEXT),
+    (Outgoing, {}, "sequence", NO_TEXT),
+    (Place, {"gate": "kept-crm/tenant:2"}, "fence", HIGHEST),
+    (Schedule, {"id": "code:kept-hourly"}, "changed_by", NO_TEXT),
+    (Schedule, {"id": "stored:kept-report"}, "overlap", "7"),
+    (Tally, {"outcome": "failed"}, "count", HIGHEST),
+    (Tally, {"outcome": "succeeded"}, "name", NO_TEXT),
+]
+
+
+def spoil_with_the_worst():
+    return [
+        (model, pk)
+        for model, where, column, value in WORST
+        for pk in model.objects.filter(**where).values_list("pk", flat=True)
+        if write(model, pk, column, value)
+    ]
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    "number", ["worst", 0, *(pytest.param(each, marks=pytest.mark.extra) for each in range(1, LAP * LAPS))]
+)
+def test_all_go_on_beside_garbage_in_every_table(number, clock, monkeypatch, settings):
+    settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
+    fill(clock)
+    spoilt = spoil_with_the_worst() if number == "worst" else spoil(number)
+
+    read_as_people_do(spoilt)
+
+    # Unlike a worker, run_jobs() reads each job again for its caller.
+    monkeypatch.setattr(inline_worker, "_load_job_result", Mock(return_value=Mock(task=step)))
+    first = limited.enqueue()
+    last = step.using(after=first, key="good").enqueue("good")
+    publish("shop", "good", {}, sequence="good")
+    schedules.put("good", step, story.HOUR, args=["good schedule"])
+    clock.advance(hours=1)
+    work_as_a_worker_does()
+
+    last.refresh()
+    assert last.state is JobState.SUCCEEDED
+    assert not Outgoing.objects.filter(sequence="good").exists()
+    assert Job.objects.filter(output="good schedule").exists()
+    forget()
+    monitoring._get_collector.cache_clear()
+    assert "The database does not answer." not in monitoring.find_problems(THRESHOLDS)
+    assert scrape()["up default"] == 1
+    clock.advance(days=400)
+    do_chores()
+
+
+def read_as_people_do(spoilt):
+    forget()
+    listed = [model for model in (*MODELS, Lease) if admin.site.is_registered(model)]
+    pages = ["/admin/django_backwave/", "/backwave/metrics", *(page(model, "changelist") for model in listed)]
+    assert_shown(pages + [page(model, "change", pk) for model, pk in spoilt if model in listed])
+    monitoring.find_problems(THRESHOLDS)  # until a worker has met an unreadable job, it may say "no answer"
+
+    asked = [["backwave_why", str(pk)] for model, pk in spoilt if model is Job][:3]
+    for command in (["backwave_status"], ["backwave_doctor"], ["backwave_prune", "--dry-run"], *asked):
+        with suppress(SystemExit):
+            call_command(*command, stdout=StringIO(), stderr=StringIO())
+
+
+def work_as_a_worker_does():
+    timetable = SchedulePoller(declared_schedules(), using="default")
+    assert any(timetable.poll().next_due_in != 0 for _ in range(20)), "the schedules never come to rest"
+    assert len(run_jobs(limit=100, raise_errors=False)) < 100
+    counted(1, "OSError", name=step.job_name)
+    tally.roll_up(using="default")
+    do_chores()
+
+
+def do_chores():
+    worker = chores(keep_done=86_400.0, keep_dead=86_400.0, keep_received=86_400.0)
+    for chore in MAINTENANCE_TASKS:
+        worker.run_batch(chore)
+
+
+# And a real worker, with all of them at once.
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True)
+def test_a_worker_lives_and_runs_the_good_jobs_beside(tmp_path, clock):
+    fill(clock)
+    spoil(0)
+    file = tmp_path / "journal"
+    for field in JOB_FIELDS:
+        values = garbage(field)
+        for value in values if EXHAUSTIVE else Random(f"{SEED} {field.column}").sample(values, 2):
+            job = support.enqueue("write", file, f"{field.column} {value[:20]}", due_at=EARLIER)
+            write(Job, job.pk, field.column, value)
+            held = claimed(worker=STRANGER, now=EARLIER, name="tests.worker.handlers.write")
+            write(Job, held.job_id, field.column, value)
+    good = support.enqueue_many("write", [(file, f"good {number}") for number in range(20)])
+
+    options = ("--poll", "0.1", "--shutdown-timeout", "1", "--exclude-queue", "messages")
+    with support.worker(*options, BACKWAVE_TEST_MODULES="tests.kept.handlers") as process:
+        done = Job.objects.filter(pk__in=good, state=SUCCEEDED)
+        lapsed = Lease.objects.expired(EARLIER + timedelta(days=1))
+        wait_until(lambda: len(done.all()) == len(good) and not lapsed.exists(), what=process)
+        process.send(signal.SIGTERM)
+        assert process.wait(60) == 0, process
+
+    ran = sorted(line for line in journal(file) if line.startswith("good"))
+    assert ran == sorted(f"good {number}" for number in range(20))
+    assert set(Job.objects.filter(pk__in=good).values_list("state", "failures")) == {(SUCCEEDED, 0)}
+    # MariaDB ends deadlocks of its own making; the worker just tries again.
+    assert process.said("action=database_trouble") == process.said("action=database_trouble", "Deadlock")

@@ -1,0 +1,96 @@
+"""Hosts: network namespaces, with a wire from each to the database's.
+
+They have no names and no wire to the real network, and they vanish with the last process that uses them.
+Every `ip` and `nft` runs inside one of them.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Self
+
+from tests.stress.clusters.machines import program
+
+#: The database's address, on every wire.
+SERVER = "192.0.2.1"
+
+# On the way in, because a sender's kernel would notice that its own packet was dropped.
+RULE = "table ip faults {{ chain lost {{ type filter hook input priority 0; {match} drop; }}; }}"
+
+
+@contextmanager
+def _coming_back() -> Iterator[None]:
+    home = _here()
+    try:
+        yield
+    finally:
+        os.setns(home, os.CLONE_NEWNET)
+        os.close(home)
+
+
+def _here() -> int:
+    return os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+
+
+class Host:
+    """A new network namespace; use it as a context manager."""
+
+    def __init__(self, address: str = SERVER) -> None:
+        self.address = address
+        with _coming_back():
+            os.unshare(os.CLONE_NEWNET)
+            self._namespace = _here()
+        self._ip("link set lo up")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        os.close(self._namespace)
+
+    @contextmanager
+    def inside(self) -> Iterator[None]:
+        """The processes and sockets that this thread makes meanwhile belong to this host for good."""
+        with _coming_back():
+            os.setns(self._namespace, os.CLONE_NEWNET)
+            yield
+
+    def wire(self, other: Host) -> None:
+        """Connect two hosts."""
+        there = f"/proc/{os.getpid()}/fd/{other._namespace}"
+        self._ip(f"link add name to-{other.address} type veth peer name to-{self.address} netns {there}")
+        for near, far in ((self, other), (other, self)):
+            near._ip(f"address add {near.address} peer {far.address} dev to-{far.address}")
+            near._ip(f"link set to-{far.address} up")
+
+    def lose_all(self, other: Host) -> None:
+        """Drop every packet between two hosts."""
+        self._drop(f"ip saddr {other.address}")
+        other._drop(f"ip saddr {self.address}")
+
+    def lose_connection(self, other: Host, port: int) -> None:
+        """Drop every packet of the connection from a port of this host to another host."""
+        self._drop(f"tcp dport {port}")
+        other._drop(f"ip saddr {self.address} tcp sport {port}")
+
+    def is_acknowledged(self, port: int) -> bool:
+        """Say whether all that was sent from a port has been acknowledged."""
+        _, unacknowledged, *_ = self._run(
+            program("ss", "iproute2"), "-Htn", "state", "established", f"sport = :{port}"
+        ).split()
+        return unacknowledged == "0"
+
+    def _drop(self, match: str) -> None:
+        self._run(program("nft", "nftables"), RULE.format(match=match))
+
+    def _ip(self, words: str) -> None:
+        self._run(program("ip", "iproute2"), *words.split())
+
+    def _run(self, *command: str) -> str:
+        with self.inside():
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, f"{command} failed:\n{done.stderr}"
+        return done.stdout

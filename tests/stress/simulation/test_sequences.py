@@ -1,0 +1,39 @@
+"""Sequences under all faults. BACKWAVE_TEST_SEEDS=1000 asks for more."""
+
+import os
+from collections import Counter
+
+import pytest
+
+from django_backwave.store import sequences
+from tests.stress.simulation.faults import Plan
+from tests.stress.simulation.graph import CANCELLED, READY, WAITING
+from tests.stress.simulation.runs import run
+
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
+
+
+def test_no_job_overtakes_and_none_is_forgotten(database):
+    edges, seen = Counter(), set()
+    for seed in range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "8"))):
+        result = run(Plan(seed, database.name, sequences=True), database)
+        assert result.violation is None, (seed, result.violation, result.trace[-30:])
+        edges, seen = edges + Counter(result.edges), seen | result.situations.keys()
+
+    assert {(WAITING, READY), (WAITING, CANCELLED), (CANCELLED, WAITING)} <= edges.keys()
+    assert "a dead letter held its sequence" in seen
+
+
+@pytest.mark.extra
+@pytest.mark.only_on("sqlite")
+@pytest.mark.parametrize(
+    ("function", "oracle"),
+    [("rejoin_after_requeue", "sequence"), ("_unblock_first_jobs", "liveness")],
+    ids=["overtaking", "stall"],
+)
+def test_the_oracles_notice_a_fault(database, monkeypatch, function, oracle):
+    monkeypatch.setattr(sequences, function, lambda *_, **__: 0)
+
+    violations = (run(Plan(seed, database.name, sequences=True), database).violation for seed in range(40))
+
+    assert next(filter(None, violations)).oracle == oracle

@@ -1,0 +1,103 @@
+"""A run that skipped what it should have run is no green one."""
+
+from __future__ import annotations
+
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from tests.support import report
+from tests.support.fork_server import Forked
+from tests.support.optional_programs import require
+from tests.support.report import NEEDS_LINUX, Collected, Report, only_on_reason
+from tests.support.suite_parts import FIRST, PARTS, REST
+
+
+def finished(monkeypatch, folder, *, skip):
+    """Finish a run on SQLite that passed, and skipped one test; return it, and what the report says of it."""
+    monkeypatch.setattr(report, "FOLDER", folder)
+    listening, session = Report("sqlite", Collected()), SimpleNamespace(exitstatus=pytest.ExitCode.OK)
+    place = ("tests/test_it.py", 1, "test_it")
+    skipped = pytest.TestReport(
+        "tests/test_it.py::test_it", place, {}, "skipped", (*place[:2], skip), "setup"
+    )
+    listening.pytest_runtest_logreport(skipped)
+    listening.pytest_sessionfinish(session)
+    said = []
+    listening.pytest_terminal_summary(SimpleNamespace(write_line=lambda line, **_: said.append(line)))
+    return session.exitstatus, json.loads(report.path("sqlite").read_text())["exit_status"], said
+
+
+def test_it_fails_and_says_why(monkeypatch, tmp_path):
+    line = "1 skipped for a reason that tests/support/report.py does not allow: no time"
+
+    assert finished(monkeypatch, tmp_path, skip="Skipped: no time") == (1, 1, [line])
+
+
+def test_a_skip_about_another_database_is_none_of_it(monkeypatch, tmp_path):
+    reason = only_on_reason(["postgres", "mysql"])
+
+    assert finished(monkeypatch, tmp_path, skip=f"Skipped: {reason}") == (0, 0, [])
+
+
+def test_a_missing_program_skips_its_test_and_fails_only_the_whole_verification(monkeypatch, tmp_path):
+    with pytest.raises(pytest.skip.Exception) as skipped:
+        require("no-such-program", package="tools")
+    reason = str(skipped.value)
+    line = "1 skipped: needs no-such-program: install the Debian package tools"
+
+    assert finished(monkeypatch, tmp_path, skip=f"Skipped: {reason}") == (0, 0, [line])
+    assert f"rest part: {line}" in problems((FIRST, REST), full=False, left_out=4, skipped={reason: 1})
+
+
+@pytest.mark.parametrize(("platform", "status"), [("linux", 1), ("darwin", 0)])
+def test_what_is_about_linux_may_be_skipped_elsewhere(monkeypatch, tmp_path, platform, status):
+    monkeypatch.setattr(report.sys, "platform", platform)
+
+    assert finished(monkeypatch, tmp_path, skip=f"Skipped: {NEEDS_LINUX}")[0] == status
+
+
+def problems(parts, *, full, **counts):
+    run = {
+        "exit_status": 0,
+        "failed": 0,
+        "errors": 0,
+        "passed": 2,
+        "deselected": 0,
+        "skipped": {},
+        "chosen": 2,
+    }
+    run["conformance"] = {"passed": {}, "reasons": {}}
+    return set(report.problems("sqlite", dict.fromkeys(parts, run | {"extra": 2} | counts), full=full))
+
+
+@pytest.mark.parametrize(("parts", "full"), [(PARTS, True), ((FIRST, REST), False)])
+def test_a_test_that_is_in_no_part_is_a_problem(parts, full):
+    more = problems(parts, full=full, left_out=5) ^ problems(parts, full=full, left_out=4)
+
+    assert more == {"the parts have 6 tests, and there are 7"}
+
+
+def test_only_a_full_run_needs_the_extra_part():
+    more = problems((FIRST, REST), full=True, left_out=4) ^ problems((FIRST, REST), full=False, left_out=4)
+
+    assert more == {"extra part: there is no report: it was not run"}
+
+
+def test_a_result_has_the_processor_time_of_forked_processes(monkeypatch):
+    stopwatch = report.Stopwatch()
+    stopwatch.pytest_collection_finish()
+    monkeypatch.setattr(Forked, "processor_seconds", Forked.processor_seconds + 1000)
+
+    assert [round(stopwatch._lap(), -3) for _ in range(2)] == [1000, 0]
+
+
+def test_the_slowest_modules_are_summed_over_the_databases():
+    many = {f"test_{number}.py": number for number in range(30)}
+    reports = {"sqlite": {"first": {"seconds": many}}, "mysql": {"first": {"seconds": {"test_1.py": 40}}}}
+
+    _, *lines = report.slowest(reports)
+
+    assert lines[:2] == ["    41 s  test_1.py", "    29 s  test_29.py"]
+    assert len(lines) == 20

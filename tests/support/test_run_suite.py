@@ -1,0 +1,39 @@
+"""The summary of a run."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.run_suite import summary
+from tests.support.suite_parts import FIRST, REST
+
+pytestmark = pytest.mark.not_on("postgres", "mysql")
+
+
+ONE_FAILURE = {
+    "exit_status": 1,
+    "passed": 7,
+    "skipped": {},
+    "failures": {"a": "assert 1 == 2"},
+    "left_out": 5,
+}
+
+
+def test_the_last_lines_name_what_was_left_out():
+    report = ONE_FAILURE | {"exit_status": 0, "failures": {}}
+
+    lines = list(summary({(FIRST, "sqlite"): report}))
+
+    assert lines[:2] == [
+        "first on sqlite: ok, 7 passed",
+        "Left out: 5 slower tests and repeats on PostgreSQL, and MariaDB.",
+    ]
+    assert "make test-rest" in lines[2]
+
+
+def test_the_last_lines_name_failures():
+    assert list(summary({(REST, "sqlite"): ONE_FAILURE, (REST, "mysql"): None})) == [
+        "rest on sqlite: FAILED, 7 passed",
+        "  failed: a: assert 1 == 2",
+        "rest on mysql: FAILED, pytest ended without a report",
+    ]

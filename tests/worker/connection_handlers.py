@@ -1,0 +1,86 @@
+"""Handlers of each kind that keep their connection for a moment, and a schedule."""
+
+import asyncio
+import time
+from datetime import timedelta
+from pathlib import Path
+
+from asgiref.sync import sync_to_async
+from django.db import OperationalError, connection
+
+from django_backwave import job, schedule
+from tests.app.models import Entry
+from tests.support.processes import append
+from tests.worker.database_servers import ask
+
+
+def _work(journal, key):
+    append(journal, key)  # before the first query, so that a second start would show
+    Entry.objects.create(key=key)
+    time.sleep(0.05)
+
+
+@job(name="in_thread", max_attempts=1)
+def in_thread(journal, key):
+    _work(journal, key)
+
+
+@job(name="atomically", atomic=True, max_attempts=1)
+def atomically(journal, key):
+    _work(journal, key)
+
+
+@job(name="on_loop", max_attempts=1)
+async def on_loop(journal, key):
+    await sync_to_async(_work)(journal, key)
+
+
+@job(name="in_runner", process=True, max_attempts=1)
+def in_runner(journal, key):
+    _work(journal, key)
+
+
+@job(name="counts", max_attempts=1)
+def counts():
+    return Entry.objects.count()
+
+
+schedule(counts, timedelta(seconds=1))
+
+
+@job(name="asks_legacy", max_attempts=1)
+def asks_legacy():
+    try:
+        return ask("legacy", "SELECT 1")
+    except OperationalError:
+        return "refused"
+
+
+async def _count():
+    return await Entry.objects.acount()
+
+
+@job(name="in_own_loop", max_attempts=1)
+def in_own_loop():
+    return asyncio.run(_count())
+
+
+@job(name="marked", takes_context=True, max_attempts=1)
+async def marked(context):
+    async with context.once("count"):
+        return await asyncio.to_thread(Entry.objects.count)
+
+
+@job(name="keeps_session", max_attempts=1)
+def keeps_session(folder):
+    """Return the session's id before and after a wait under asyncio.run()."""
+    who = "SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT CONNECTION_ID()"
+
+    async def twice():
+        before = await sync_to_async(ask)("default", who)
+        append(f"{folder}/journal", "asked")
+        while not Path(folder, "go").exists():
+            await asyncio.sleep(0.01)
+        return [before, await sync_to_async(ask)("default", who)]
+
+    return asyncio.run(twice())

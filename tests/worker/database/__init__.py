@@ -1,0 +1,1 @@
+"""A worker's database connections: sessions, poolers and outages."""

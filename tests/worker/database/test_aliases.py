@@ -1,0 +1,143 @@
+"""A worker whose own connections have another alias than the project's code: past a pooler, say."""
+
+from __future__ import annotations
+
+import pytest
+from django.core.management.base import CommandError
+from django.db import connections
+
+from django_backwave.core.states import JobState
+from django_backwave.exceptions import NotAtomic
+from django_backwave.management.database_check import find_handler_database
+from django_backwave.models import Job, Mark, Worker
+from django_backwave.worker.running.write_guard import writing_only_to
+from tests.app.models import Entry
+from tests.support.factories import ready
+from tests.worker.database_servers import ask
+from tests.worker.support import enqueue, outcomes, read, run_worker
+
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
+
+DIRECT = {"BACKWAVE_TEST_DIRECT": "yes", "BACKWAVE_TEST_MODULES": "tests.worker.alias_handlers"}
+
+
+def drain():
+    process = run_worker("--drain", "--database", "direct", **DIRECT)
+    assert process.code == 0, str(process)
+    assert process.said("action=worker_started", "database=direct")
+    assert not process.said("action=other_database")
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("handler", ["write", "block"])
+def test_what_a_handler_writes_by_its_own_alias_is_atomic_with_its_success(handler):
+    """G7: the first attempt's writes, and what it has enqueued, are rolled back with it."""
+    job = ready(now=None, name=f"aliases.{handler}", backoff_base=1.0, backoff_cap=1.0, max_attempts=2)
+    drain()
+    assert (outcomes(job), Entry.objects.count(), Job.objects.count()) == ([(1, "failed")], 0, 1)
+
+    Job.objects.filter(pk=job.pk).update(due_at=job.enqueued_at)
+    drain()
+
+    assert outcomes(job) == [(1, "failed"), (2, "succeeded")]
+    assert [entry.key for entry in Entry.objects.all()] == ["attempt 2"]
+    later = Job.objects.get(name="aliases.later")
+    assert later.job_state is JobState.SUCCEEDED
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True)
+def test_a_mark_is_refused_in_a_transaction_of_the_handlers_alias():
+    job = ready(now=None, name="aliases.once")
+    drain()
+
+    assert read(job).output == "refused"
+    assert [(mark.name, mark.result) for mark in Mark.objects.all()] == [("charge", "charged")]
+
+
+@pytest.fixture
+def second():
+    """Give a second alias for the jobs' database."""
+    connections["second"] = connections["default"].copy("second")
+    yield "second"
+    connections["second"].close()
+    del connections["second"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_two_aliases_for_one_database_are_found_out(second):
+    assert find_handler_database("default", name="host:1:a") == "default"
+    assert find_handler_database(second, name="host:1:a") == "default"
+    assert not Worker.objects.exists()
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_two_databases_are_told_apart():
+    assert find_handler_database("other", name="host:1:a") == "other"
+    assert not Worker.objects.exists()
+    assert not Worker.objects.using("other").exists()
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+@pytest.mark.only_on("postgres", "mysql")
+def test_a_database_of_the_handlers_that_cannot_be_reached_is_told(second, settings):
+    other = connections["other"]
+    connections["other"] = connections["default"].copy("other")
+    connections["other"].settings_dict["PORT"] = 1
+    settings.BACKWAVE = {"DATABASE": "other"}
+    try:
+        with pytest.raises(CommandError, match="Handlers use database 'other', which cannot be reached: "):
+            find_handler_database(second, name="host:1:a")
+    finally:
+        connections["other"] = other
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_a_worker_of_another_database_says_so():
+    process = run_worker("--drain", "--database", "other")
+
+    assert process.code == 0, str(process)
+    assert process.said("WARNING", "action=other_database", "database=other", "enqueued_to=default")
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_an_atomic_job_on_a_shard_writes_there_or_not_at_all():
+    *astray, child, explicit = (
+        ready(now=None, name=f"aliases.{handler}", using="other", max_attempts=1)
+        for handler in ("write", "block", "careless", "child", "explicit")
+    )
+
+    run_worker("--drain", "--database", "other", "--concurrency", "1", **DIRECT)
+
+    for job in astray:
+        assert "is in database 'other', but its handler writes to 'default'" in read(job).cause
+    assert {read(job).job_state for job in (*astray, child)} == {JobState.DEAD_LETTERED}
+    assert (Entry.objects.count(), Job.objects.count()) == (0, 0)
+    assert outcomes(explicit) == [(1, "succeeded")]
+    assert Entry.objects.using("other").get().key == "beside 0"
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_a_router_that_is_told_of_the_shard_keeps_everything_there():
+    enqueue("write_and_enqueue", "order", using="other")
+
+    process = run_worker("--drain", DJANGO_SETTINGS_MODULE="tests.worker.sharded_settings", SHARD="other")
+
+    assert not process.said("action=other_database")
+    assert Job.objects.using("other").get(name__endswith="look_up").output is True
+    assert (Entry.objects.count(), Job.objects.count()) == (0, 0)
+
+
+@pytest.mark.django_db
+@pytest.mark.filterwarnings("ignore:shop.job writes to 'default', but its atomic")
+@pytest.mark.parametrize("start", ["", "\n ", "/* why */ ", "-- why\n", "WITH one AS (SELECT 1) "])
+def test_a_write_is_told_from_a_read_however_it_begins(start):
+    with writing_only_to("other", "shop.job"):
+        assert ask("default", f"{start}SELECT 'update it'") == ["update it"]
+    with pytest.raises(NotAtomic), writing_only_to("other", "shop.job"):
+        ask("default", f"{start}delete from app_entry")  # noqa: S608

@@ -1,0 +1,209 @@
+"""Real workers on a server that has too few connections for them."""
+
+import json
+import signal
+from contextlib import contextmanager
+
+import pytest
+
+from django_backwave.core.outcome import NO_CONNECTION_CAUSE
+from django_backwave.core.states import JobState
+from django_backwave.models import Job
+from tests.app.models import Entry
+from tests.support.factories import ready
+from tests.support.processes import journal, run_command, wait_until
+from tests.worker.connection_limit import rationed
+from tests.worker.support import (
+    Held,
+    enqueue,
+    outcomes,
+    read,
+    started,
+    wait_for_renewal,
+    wait_for_state,
+    worker,
+)
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.only_on("postgres", "mysql"),
+]
+
+SHORT = "action=too_few_connections database=default"
+RESTING = "tests.worker.connection_handlers tests.worker.resting"
+
+
+@contextmanager
+def settled_worker(*arguments, **environment):
+    """Run a worker until its scheduler has looked. A first look may take a slot's connection for itself."""
+    modules = environment.pop("BACKWAVE_TEST_MODULES", "") + " tests.worker.log_schedule_polls"
+    with worker(*arguments, BACKWAVE_TEST_MODULES=modules, **environment) as process:
+        process.wait_for("the scheduler has looked")
+        yield process
+
+
+def test_mixed_work_is_drained_with_five_connections(tmp_path):
+    kinds, file = ("in_thread", "atomically", "on_loop", "in_runner"), tmp_path / "journal"
+    keys = [f"{kind} {number}" for number in range(12) for kind in kinds]
+    for key in keys:
+        ready(now=None, name=key.split()[0], payload=json.dumps({"args": [str(file), key], "kwargs": {}}))
+
+    with (
+        rationed(5) as user,
+        worker(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment) as process,
+    ):
+        done = Job.objects.filter(state=JobState.SUCCEEDED)
+        wait_until(lambda: done.exclude(name="counts").count() == len(keys), what=process.said)
+        wait_until(done.filter(name="counts").exists)
+
+    assert sorted(journal(file)) == sorted(Entry.objects.values_list("key", flat=True)) == sorted(keys)
+    assert not Job.objects.filter(failures__gt=0).exists()
+    assert len(process.said(SHORT)) == 1
+
+
+@pytest.mark.parametrize("modules", [pytest.param("", marks=pytest.mark.extra), "tests.worker.short_lived"])
+def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, modules):
+    """With a short life, each of the worker's threads tries to replace its connection meanwhile."""
+    with (
+        rationed(50) as user,
+        settled_worker("--poll", "0.1", BACKWAVE_TEST_MODULES=modules, **user.environment) as process,
+    ):
+        long = started(tmp_path / "long")
+        user.allow(1)
+        other = enqueue("look_up", "x", max_attempts=1)
+        process.wait_for("WARNING", SHORT)
+        for _ in range(3):
+            wait_for_renewal(long.job)
+        long.go()
+        wait_for_state(long.job, JobState.SUCCEEDED)
+        user.allow(50)
+        wait_for_state(other, JobState.SUCCEEDED)
+
+    assert outcomes(long.job) == outcomes(other) == [(1, "succeeded")]
+    assert not process.said("action=heartbeat_failed") + process.said("action=database_trouble")
+
+
+def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_path):
+    with rationed(50) as user, settled_worker("--poll", "0.1", **user.environment) as process:
+        first = started(tmp_path / "first", "hold_a_connection")
+        user.allow(1)
+        jobs = [enqueue("look_up", "x", max_attempts=1) for _ in range(30)]
+        process.wait_for(SHORT)
+        first.go()
+
+        assert {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
+
+
+def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path):
+    with (
+        rationed(50) as user,
+        settled_worker("--poll", "0.1", "--shutdown-timeout", "0", **user.environment) as process,
+    ):
+        wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
+        user.allow(1)
+        held = Held(tmp_path / "job", "hold_a_connection", max_attempts=1)
+        wait_until(lambda: read(held.job).started_at)
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+
+    assert outcomes(held.job) == [(1, "released")]
+
+
+def test_a_job_that_gets_no_connection_is_late_although_it_is_put_off(tmp_path):
+    with rationed(50) as user, settled_worker("--poll", "0.1", **user.environment):
+        wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
+        user.allow(1)
+        job = enqueue("write_and_enqueue", "x", due_in=-3600)
+        wait_until(lambda: read(job).cause == NO_CONNECTION_CAUSE)
+
+        status = run_command("backwave_status", "--max-due-age", "600")
+        assert status.code == 1
+        assert status.said("a job has been due for")
+
+        user.allow(50)
+        assert wait_for_state(job, JobState.SUCCEEDED).failures == 0
+
+
+def test_threads_that_back_off_go_on_when_the_database_is_back():
+    """Their own waits would last longer than the test's deadline."""
+    with rationed(50) as user, settled_worker(BACKWAVE_TEST_MODULES=RESTING, **user.environment) as process:
+        wait_until(Job.objects.filter(name="counts", state=JobState.SUCCEEDED).exists)
+        with user.locked_out():
+            process.wait_for("action=schedules_unavailable")
+            process.wait_for("action=database_trouble")
+            process.wait_for("action=heartbeat_failed")
+            Job.objects.all().delete()
+
+        wait_until(Job.objects.filter(name="counts", state=JobState.SUCCEEDED).exists, what=process)
+
+
+def test_waiting_handlers_leave_the_workers_own_threads_the_connections_that_those_have_lost(tmp_path):
+    with rationed(50) as user, settled_worker(BACKWAVE_TEST_BEAT_EVERY="5", **user.environment) as process:
+        long = started(tmp_path / "long")
+        user.allow(1)
+        waiting = [Held(tmp_path / str(number), "hold_a_connection") for number in range(4)]
+        wait_until(lambda: all(read(each.job).started_at for each in waiting))
+        process.wait_for(SHORT)
+
+        user.allow(2)
+        user.end(user.sessions())
+        for _ in range(2):
+            wait_for_renewal(long.job)
+        long.go()
+
+        assert wait_for_state(long.job, JobState.SUCCEEDED).attempt == 1
+
+
+@pytest.mark.parametrize("name", ["in_own_loop", "marked"])
+def test_a_handler_with_one_query_needs_one_connection_and_leaves_it_to_the_next(tmp_path, name):
+    own = 3  # with the one that the scheduler keeps open
+    with (
+        rationed(own + 1) as user,
+        worker(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment) as process,
+    ):
+        wait_until(Job.objects.filter(name="counts").exists)
+        held = started(tmp_path / "held", "hold_a_connection")
+        process.wait_for(SHORT)
+        jobs = [ready(now=None, name=each, max_attempts=1) for each in (name, "counts") * 4]
+        held.go()
+
+        assert {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
+
+
+def test_a_running_handler_keeps_its_session_in_asgirefs_thread(tmp_path):
+    with (
+        rationed(50) as user,
+        settled_worker(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment),
+    ):
+        payload = json.dumps({"args": [str(tmp_path)], "kwargs": {}})
+        job = ready(now=None, name="keeps_session", payload=payload)
+        wait_until(lambda: journal(tmp_path / "journal"))
+        user.allow(1)
+        waiting = [Held(tmp_path / str(number), "hold_a_connection") for number in range(3)]
+        wait_until(lambda: all(read(each.job).started_at for each in waiting))
+        atomic = enqueue("write_and_enqueue", "x")  # it asks for room before it is handed back
+        wait_until(lambda: read(atomic).cause == NO_CONNECTION_CAUSE)
+        (tmp_path / "go").touch()
+
+        before, after = wait_for_state(job, JobState.SUCCEEDED).output
+        assert before == after
+
+
+def test_receivers_and_a_first_atomic_job_use_the_spare_connection(tmp_path):
+    with (
+        rationed(50) as user,
+        settled_worker(BACKWAVE_TEST_MODULES="tests.worker.signal_receivers", **user.environment) as process,
+    ):
+        first = started(tmp_path / "first", "hold_a_connection")
+        # Before a thread's first INSERT on MySQL, Django opens and closes a connection, which would be lost.
+        wait_until(Entry.objects.exists)
+        user.allow(1)
+        jobs = [enqueue("look_up", "x", max_attempts=1) for _ in range(20)]
+        process.wait_for(SHORT)
+        first.go()
+        for job in jobs:
+            wait_for_state(job, JobState.SUCCEEDED)
+        wait_until(lambda: Entry.objects.count() == 2 * (1 + len(jobs)))
+
+        assert wait_for_state(enqueue("write_and_enqueue", "x", max_attempts=1), JobState.SUCCEEDED)

@@ -1,0 +1,89 @@
+"""A connection that one slot hands over to another may have died while it was idle."""
+
+import inspect
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+from django.db import connection, connections
+
+from django_backwave.worker.database import connect_retry, connection_shortage, slot_connections
+from tests.support.processes import wait_until
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.rest,
+    pytest.mark.only_on("postgres", "mysql"),
+]
+
+#: By vendor: how to ask for the id of one's session, end a session, and see whether it still exists.
+SQL = {
+    "postgresql": (
+        "SELECT pg_backend_pid()",
+        "SELECT pg_terminate_backend(%s)",
+        "SELECT 1 FROM pg_stat_activity WHERE pid = %s",
+    ),
+    "mysql": (
+        "SELECT connection_id()",
+        "KILL %s",
+        "SELECT 1 FROM information_schema.processlist WHERE id = %s",
+    ),
+}
+
+
+def ask(database, sql, *params):
+    with database.cursor() as cursor:
+        cursor.execute(sql, params)
+        return cursor.fetchone()
+
+
+def session_of(database):
+    return ask(database, SQL[database.vendor][0])[0]
+
+
+def end_session(session):
+    _, end, exists = SQL[connection.vendor]
+    ask(connection, end, session)
+    wait_until(lambda: not ask(connection, exists, session))
+
+
+@pytest.fixture
+def spare(monkeypatch):
+    """Connect as a worker does. Give the raw connection that a slot has given up, and its session's id."""
+    connection.ensure_connection()
+    backend = type(connections["default"])
+    # An earlier test's worker may have wrapped the method already.
+    connect = connect_retry._with_connect_retry(backend, inspect.unwrap(backend.get_new_connection))
+    monkeypatch.setattr(backend, "get_new_connection", connect)
+    monkeypatch.setattr(slot_connections, "_state", slot_connections._IdleConnectionsState())
+    with closing(connection.copy()) as lender, monkeypatch.context() as patch:
+        session, raw = session_of(lender), lender.connection
+        patch.setattr(connection_shortage, "was_refused_recently", lambda: True)
+        slot_connections.give_up_during_shortage(lender)
+    yield raw, session
+    slot_connections.close_idle(spares=True)
+
+
+def test_a_live_connection_is_taken_over(spare):
+    _, session = spare
+
+    with closing(connection.copy()) as taker:
+        assert session_of(taker) == session
+
+
+@pytest.mark.parametrize("during_the_wait", [False, True], ids=["idle", "lent during the wait"])
+def test_a_dead_connection_is_closed_and_a_new_one_is_opened(spare, monkeypatch, during_the_wait):
+    raw, session = spare
+    end_session(session)
+    raw.close = Mock(wraps=raw.close)  # not by monkeypatch: mysqlclient can't delete an attribute
+    if during_the_wait:  # the first round finds nothing idle, and it is not this slot's turn to connect
+        monkeypatch.setattr(
+            slot_connections, "wait_for_lent_connection", slot_connections.take_idle_connection
+        )
+        monkeypatch.setattr(slot_connections, "take_idle_connection", lambda _: None)
+        monkeypatch.setattr(connect_retry, "_may_try_connect", Mock(side_effect=[False, True]))
+
+    with closing(connection.copy()) as taker:
+        assert session_of(taker) != session
+        assert taker.connection is not raw
+        assert raw.close.called

@@ -1,0 +1,48 @@
+"""A project with Django's pool, which its workers do without."""
+
+import json
+
+import pytest
+from django.db import connections
+
+from django_backwave.worker.database import django_pool
+from tests.worker.connection_limit import rationed
+from tests.worker.database.test_connections import CROWDED, all_succeed, crowd
+from tests.worker.support import worker
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("pool", [True, {"min_size": 11}], ids=["default", "large"])
+def test_the_pool_takes_none_of_a_small_servers_four_connections(tmp_path, pool):
+    options = json.dumps({"pool": pool})
+    with rationed(4) as user, worker(BACKWAVE_TEST_OPTIONS=options, **CROWDED, **user.environment) as process:
+        assert all_succeed(crowd(tmp_path, ("in_thread", "atomically", "on_loop"), 5))
+        assert not process.said("action=heartbeat_failed") + process.said("action=database_trouble")
+
+
+def test_an_alias_that_was_copied_shares_the_pools_option(monkeypatch):
+    connections["default"].close()
+    monkeypatch.setitem(connections.settings["default"]["OPTIONS"], "pool", True)
+    monkeypatch.setitem(connections.settings, "direct", {**connections.settings["default"]})
+
+    with django_pool.pools_disabled():
+        assert [connections[alias].pool for alias in ("default", "direct")] == [None, None]
+
+    assert connections.settings["direct"]["OPTIONS"]["pool"] is True
+    del connections["direct"]
+
+
+def test_the_caller_of_the_command_gets_its_pool_back(monkeypatch):
+    connection = connections["default"]
+    connection.close()
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "pool", {"min_size": 1})
+    connection.ensure_connection()
+    first = connection.pool
+
+    with django_pool.pools_disabled():
+        assert (connection.pool, connection.connection, first.closed) == (None, None, True)
+
+    assert connection.pool not in (None, first)
+    connection.close_pool()

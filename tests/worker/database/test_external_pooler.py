@@ -1,0 +1,138 @@
+"""A worker behind a pooler: it does without startup parameters, whatever the refusal says."""
+
+from __future__ import annotations
+
+import struct
+
+import pytest
+from django.db import OperationalError, connections, transaction
+
+from django_backwave.core.states import JobState
+from django_backwave.models import Job, Worker
+from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.store.result_waits import JobEndListener
+from django_backwave.worker.database import sessions
+from tests.app.models import Entry
+from tests.features.runners import support as runners
+from tests.support.postgres_server import PostgresServer
+from tests.support.processes import wait_until
+from tests.support.tcp_proxy import Proxy
+from tests.worker.database_servers import alias_on, ask, environment, pgbouncer
+from tests.worker.handlers import write_and_enqueue
+from tests.worker.support import enqueue, read, run_worker, wait_for_state, worker
+
+pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
+
+REFUSAL = "Feature not supported: this proxy currently does not support command-line options"
+FIELDS = f"SFATAL\0VFATAL\0C0A000\0M{REFUSAL}\0\0".encode()
+
+
+@pytest.fixture(scope="module")
+def server():
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture
+def pooler(server, monkeypatch):
+    """Give a pooler before a server, which has the aliases "direct" and, by the pooler, "pooled"."""
+    monkeypatch.setattr(sessions, "_pooler_infos", {})
+    with Proxy(server.port) as proxy, alias_on(server, "direct"), alias_on(server, "pooled"):
+        proxy.refuse(b"\0options\0", answer=b"E" + struct.pack("!I", len(FIELDS) + 4) + FIELDS)
+        connections["pooled"].close()
+        connections["pooled"].settings_dict["PORT"] = proxy.port
+        yield proxy
+
+
+@pytest.mark.usefixtures("pooler")
+def test_its_refusal_is_found_out_by_trial():
+    assert not sessions.detect_pooler_info("direct").pooled
+    assert sessions.detect_pooler_info("pooled").pooled
+
+
+@pytest.mark.usefixtures("pooler")
+def test_a_server_that_is_out_of_reach_says_nothing_of_a_pooler():
+    connections["pooled"].settings_dict["PORT"] = 1
+
+    with pytest.raises(OperationalError):
+        sessions.detect_pooler_info("pooled")
+
+
+def test_the_worker_works_without(server, pooler):
+    job = enqueue("write", "/dev/null", "once", using="direct")
+
+    process = run_worker("--drain", **environment(server, pooler.port))
+
+    assert process.code == 0
+    assert process.said("WARNING", "action=pooler_found", "database=default")
+    assert not process.said(REFUSAL)
+    assert read(job).job_state is JobState.SUCCEEDED
+
+
+@pytest.mark.parametrize("ignored", ["", "options"], ids=["refuses", "ignores"])
+def test_nobody_listens_through_pgbouncer(server, tmp_path, ignored):
+    """It has one session on the server, which all clients get in turn."""
+    with alias_on(server, "pooled"), pgbouncer(server, tmp_path, ignored=ignored) as port:
+        connections["pooled"].close()
+        connections["pooled"].settings_dict["PORT"] = port
+        with worker("--poll", "0.1", **environment(server, port)) as process:
+            process.wait_for("action=notify_unavailable", "error=pooler", 'BACKWAVE["NOTIFY"]')
+            wait_for_state(enqueue("write", "/dev/null", "polled", using="pooled"), JobState.SUCCEEDED)
+            with pytest.raises(OperationalError, match="behind a pooler"):
+                JobEndListener.try_open("pooled")
+
+            assert ask("pooled", "SELECT pg_listening_channels()") == []
+            assert process.said("action=pooler_found")
+
+
+@pytest.mark.parametrize(
+    "ignored", [pytest.param("", marks=pytest.mark.extra), "options"], ids=["refuses", "ignores"]
+)
+def test_a_chain_of_atomic_jobs_with_keys_runs_through_pgbouncer(server, tmp_path, settings, ignored):
+    settings.BACKWAVE = {"DATABASE": "pooled"}
+    with alias_on(server, "pooled"), pgbouncer(server, tmp_path, ignored=ignored) as port:
+        connections["pooled"].close()
+        connections["pooled"].settings_dict["PORT"] = port
+        names, links = [f"{ignored}{number}" for number in range(3)], []
+        with transaction.atomic(using="pooled"):
+            for name in names:
+                link = write_and_enqueue.using(key=name, after=links[-1:], tags=["chain"], expires=600)
+                links.append(link.enqueue(name))
+                assert link.enqueue(name).id == links[-1].id
+
+        process = run_worker("--drain", **environment(server, port))
+
+        assert process.code == 0
+        assert not process.said("action=database_trouble")
+        assert {job.job_state for job in Job.objects.using("pooled")} == {JobState.SUCCEEDED}
+        written = Entry.objects.using("pooled").filter(key__in=names).order_by("pk")
+        assert [entry.key for entry in written] == names
+
+
+@pytest.mark.extra
+def test_a_runner_sets_nothing_in_a_session_of_pgbouncer(server, tmp_path):
+    name = "client_connection_check_interval"
+    with alias_on(server, "direct"), pgbouncer(server, tmp_path, ignored="") as port:
+        job = runners.enqueue("setting", name, using="direct")
+        with runners.worker(tmp_path, **environment(server, port)):
+            assert runners.output(job) == ["0", False]
+
+
+@pytest.mark.parametrize(("workers_alias", "severity"), [("pooled", "note"), ("direct", "ok")])
+def test_the_doctor_advises_a_direct_alias_only_if_workers_use_pgbouncer(
+    server, tmp_path, workers_alias, severity
+):
+    with (
+        alias_on(server, "direct"),
+        alias_on(server, "pooled"),
+        pgbouncer(server, tmp_path, ignored="") as port,
+    ):
+        connections["pooled"].close()
+        connections["pooled"].settings_dict["PORT"] = port
+        Worker.objects.using("direct").all().delete()  # of earlier tests on this server
+        with worker(**environment(server, port if workers_alias == "pooled" else server.port)):
+            wait_until(Worker.objects.using("direct").exists)
+            [answer] = [each for each in run_all_checks(known=[], using="pooled") if each.check == "pooler"]
+
+    assert answer.severity == severity
+    assert ("--database" in answer.remedy) == (severity == "note")

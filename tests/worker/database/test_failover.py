@@ -1,0 +1,91 @@
+"""A real pair of servers: the standby is promoted, and the name of the database leads to it."""
+
+from __future__ import annotations
+
+import json
+from types import SimpleNamespace
+
+import pytest
+from django.db import connections, transaction
+
+from django_backwave.core.states import JobState
+from django_backwave.monitoring.doctor_checks import Severity
+from django_backwave.monitoring.doctor_checks.server import check_standbys
+from tests.app.models import Entry
+from tests.support.databases import parse_url
+from tests.support.postgres_server import PostgresServer
+from tests.support.processes import run_command, wait_until
+from tests.support.tcp_proxy import Proxy
+from tests.worker.database_servers import alias_on, ask, environment
+from tests.worker.support import enqueue, outcomes, wait_for_state, worker
+from tests.worker.test_listener import worker as worker_that_must_be_woken
+
+pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
+
+
+@pytest.fixture
+def pair():
+    """Give two servers with the aliases "old" and "new", and a proxy that stands for their common name."""
+    with PostgresServer() as old, PostgresServer() as new, alias_on(old, "old"), Proxy(old.port) as name:
+        new.follow(old)
+        connections["new"] = connections["old"].copy("new")
+        connections["new"].settings_dict |= parse_url(new.url("postgres"))
+        yield SimpleNamespace(old=old, new=new, name=name, environment=environment(old, name.port))
+        connections["new"].close()
+        del connections["new"]
+
+
+def order(key, using):
+    """Commit a row with a job that looks for it, and return the job once it has succeeded."""
+    with transaction.atomic(using=using):
+        Entry.objects.using(using).create(key=key)
+        job = enqueue("look_up", key, using=using)
+    return wait_for_state(job, JobState.SUCCEEDED)
+
+
+@pytest.mark.parametrize("options", [{}, {"pool": True}], ids=["plain", "pool"])
+def test_nobody_stays_with_an_old_primary_that_still_answers(pair, options):
+    """The worker is idle at the switch, and none of its connections breaks."""
+    given = pair.environment | {"BACKWAVE_TEST_OPTIONS": json.dumps(options)}
+    with worker_that_must_be_woken("--concurrency", "1", **given) as process:
+        order("before", "old")
+        wait_until(lambda: ask("new", "SELECT 1 FROM django_backwave_attempt"))
+        pair.new.promote()
+        pair.name.target = pair.new.port
+        ask("old", "ALTER SYSTEM SET default_transaction_read_only = on")
+        ask("old", "SELECT pg_reload_conf()")
+
+        after = order("after", "new")
+        order("notified", "new")
+        process.wait_for(f"job={after.pk}")
+
+    assert (after.output, outcomes(after)) == (True, [(1, "succeeded")])
+    assert not process.said("action=commits_lost")
+
+
+def test_commits_that_the_standby_never_got_are_told_of(pair):
+    with worker("--poll", "0.1", **pair.environment) as process:
+        pair.new.promote()
+        lost = order("lost", "old")
+        process.wait_for(f"job={lost.pk}", "outcome=succeeded")
+        pair.old.stop("immediate")
+        process.wait_for("action=database_trouble", "connection failed")
+        pair.name.target = pair.new.port
+
+        process.wait_for("ERROR", "action=commits_lost", f"job={lost.pk}")
+        assert order("after", "new").output is True
+
+    assert len(process.said("action=commits_lost")) == 1
+    assert process.said("action=") == process.lines, "a driver's message takes one line"
+
+
+def test_the_doctor_notes_an_asynchronous_standby(pair):
+    [note] = wait_until(lambda: list(check_standbys(using="old")))
+
+    assert note.severity is Severity.NOTE
+    assert note.text.startswith("1 standby streams asynchronously")
+    assert run_command("backwave_doctor", **pair.environment).code == 0
+
+    ask("old", "ALTER SYSTEM SET synchronous_standby_names = '*'")
+    ask("old", "SELECT pg_reload_conf()")
+    wait_until(lambda: not list(check_standbys(using="old")))

@@ -1,0 +1,142 @@
+"""A handler can't tell that its connection has served other jobs, or the worker's marks."""
+
+# ruff: noqa: F811
+
+import asyncio
+import contextvars
+from functools import partial
+from unittest import mock
+
+import pytest
+from django.db import OperationalError, connection, connections, transaction
+from django.db.backends.signals import connection_created
+
+from django_backwave.core.outcome import Failed
+from django_backwave.worker.database import connect_timeout, session_changes
+from django_backwave.worker.running.once import MarkWriter
+from tests.app.models import Entry
+from tests.worker.database.test_connection_reset import thread  # noqa: F401
+from tests.worker.database_servers import ask
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+
+servers = pytest.mark.only_on("postgres", "mysql")
+postgres, mysql = (partial(pytest.param, marks=pytest.mark.only_on(each)) for each in ("postgres", "mysql"))
+
+
+def sessions(thread, sql, params=None):
+    """Return how many sessions three jobs have that each send a statement."""
+    seen = []
+
+    def handler():
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute(sql, params)
+        seen.append(connection.connection)
+
+    for _ in range(3):
+        thread.run(handler)
+    return len(set(map(id, seen)))
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("CREATE TEMPORARY TABLE scratch (n int)", 3),
+        ("UPDATE django_backwave_job SET failures = 0", 1),
+        postgres("set time zone 'Asia/Tokyo'", 3),
+        postgres("SELECT 1; SET search_path = public", 3),
+        postgres("SELECT pg_try_advisory_lock(7)", 3),
+        postgres("SELECT set_config('app.tenant', 'a', false)", 3),
+        postgres("SELECT set_config('app.tenant', 'a', true), pg_advisory_xact_lock(7)", 1),
+        postgres("SELECT set_config('app.tenant', lower('A'), false)", 3),
+        postgres("SELECT set_config('app.tenant', lower('A'), TRUE)", 1),
+        postgres("-- why\n/* a\ntag */ SET app.tenant = 'a'", 3),
+        postgres(f"SELECT '{'x' * 500}', PG_TRY_ADVISORY_LOCK(7)", 3),
+        ("-- why\nUPDATE django_backwave_job\nSET failures = 0", 1),
+        postgres("SET  LOCAL statement_timeout = 9000; SET CONSTRAINTS ALL IMMEDIATE", 1),
+        mysql("SET time_zone = '+09:00'", 3),
+        mysql("SELECT GET_LOCK('a', 0)", 3),
+        postgres("SELECT 1 AS n INTO TEMP scratch", 3),
+        postgres("WITH one AS (SELECT 1 AS n) SELECT n INTO\nLOCAL TEMPORARY TABLE scratch FROM one", 3),
+        postgres("CREATE TABLE pg_temp.scratch (n int)", 3),
+        postgres("CREATE OR REPLACE TEMP VIEW scratch AS SELECT 1", 3),
+        postgres("PREPARE plan AS SELECT 1", 3),
+        postgres("DECLARE kept CURSOR WITH HOLD FOR SELECT 1", 3),
+        postgres("RESET ALL", 3),
+        mysql("PREPARE plan FROM 'SELECT 1'", 3),
+        mysql("SELECT 1 INTO @total", 3),
+        mysql("SELECT @total := 1", 3),
+        ("SELECT attempt AS temperature, 'a@example.com' FROM django_backwave_job", 1),
+    ],
+)
+def test_a_session_that_was_changed_serves_no_other_job(thread, sql, expected):
+    assert sessions(thread, sql) == expected
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize(("is_local", "expected"), [(False, 3), (True, 1)])
+def test_a_parameter_may_say_whether_a_setting_is_local(thread, is_local, expected):
+    assert sessions(thread, "SELECT set_config(%s, %s, %s)", ["app.tenant", "a", is_local]) == expected
+
+
+@pytest.mark.only_on("postgres")
+def test_what_each_session_or_django_tenants_sets_costs_no_connection(thread):
+    def set_up(**_):
+        ask("default", "SET statement_timeout = 9000")
+
+    thread.run(lambda: Entry.objects.exists() and None)
+    thread.run(lambda: connection.close())
+    connection_created.connect(set_up)
+    with mock.patch.object(type(connections["default"]), "set_schema", create=True):
+        assert sessions(thread, "SET search_path = public") == 1
+
+
+def test_the_first_job_of_an_async_slot_is_watched_too():
+    def in_the_slot_s_thread():
+        connect_timeout.slot.set(connect_timeout.SlotIdentity())
+        ask("default", "CREATE TEMPORARY TABLE scratch (n int)")
+        connection.close()
+        return session_changes.end_tracking()[1] == {connections["default"]}
+
+    assert asyncio.run(asyncio.to_thread(contextvars.Context().run, in_the_slot_s_thread))
+
+
+def session_id(using):
+    return ask(using, f"SELECT {'connection_id' if connection.vendor == 'mysql' else 'pg_backend_pid'}()")[0]
+
+
+def end_session(id):
+    """End it as the server does when it has been idle."""
+    sql = f"KILL {id}" if connection.vendor == "mysql" else f"SELECT pg_terminate_backend({id}, 60000)"
+    other = connections["default"].copy()
+    with other.cursor() as cursor:
+        cursor.execute(sql)
+    other.close()
+
+
+@servers
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_late_first_query_outlives_the_connection_of_a_mark(thread, monkeypatch, in_transaction):
+    monkeypatch.setattr(session_changes, "LATE_FIRST_USE_SECONDS", 0.0)
+
+    def write():
+        Entry.objects.create(key="x", value="y")
+
+    def handler():
+        end_session(MarkWriter("default", "default", None).write(session_id))
+        (transaction.atomic(write) if in_transaction else write)()
+
+    thread.run(handler)
+
+
+@servers
+def test_a_session_that_the_handler_has_used_is_not_replaced_behind_its_back(thread, monkeypatch):
+    monkeypatch.setattr(session_changes, "LATE_FIRST_USE_SECONDS", 0.0)
+
+    def handler():
+        end_session(session_id("default"))
+        Entry.objects.exists()
+
+    outcome = thread.outcome(handler)
+    assert isinstance(outcome, Failed)
+    assert OperationalError.__name__ in outcome.error.class_path

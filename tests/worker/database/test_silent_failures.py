@@ -1,0 +1,401 @@
+"""Faults that close no socket: what a lapsed attempt holds comes free, and a dead connection is noticed."""
+
+import json
+import os
+import signal
+import socket
+import time
+from contextlib import closing, contextmanager, suppress
+from types import SimpleNamespace
+from uuid import uuid4
+
+import pytest
+from django.db import NotSupportedError, connection, connections, transaction
+
+from django_backwave import system
+from django_backwave.core.states import JobState
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Job
+from django_backwave.store.database import attempt_sessions
+from django_backwave.store.database.unresponsive import duplicate_socket, shutdown_socket
+from django_backwave.worker.database import lost_sessions, safeguards, sessions
+from tests.app.models import Account
+from tests.support.factories import claimed, ready
+from tests.support.postgres_server import PostgresServer
+from tests.support.processes import journal, wait_until
+from tests.support.report import NEEDS_LINUX
+from tests.support.tcp_proxy import Proxy
+from tests.worker.connection_limit import rationed
+from tests.worker.database_servers import alias_on, pgbouncer
+from tests.worker.support import SHORT_LEASE, end_lease, outcomes, wait_for_state, worker
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
+
+SELLING = {"BACKWAVE_TEST_MODULES": "tests.worker.locking_handlers"}
+
+
+def sale(name, *args):
+    return ready(now=None, name=f"sell.{name}", payload=json.dumps({"args": args, "kwargs": {}}))
+
+
+def frozen(folder):
+    [line] = wait_until(lambda: journal(folder / "journal"))
+    return int(line.split()[1])
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "atomic",
+        "plain",
+        pytest.param("async", marks=pytest.mark.extra),
+        "process",
+        pytest.param("step", marks=pytest.mark.extra),
+        "before_commit",
+    ],
+)
+def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
+    Account.objects.create(cents=0)
+    job = sale(kind, str(tmp_path))
+    # That lease must run out by the clock, because the frozen transaction has locked its row.
+    with worker(*(SHORT_LEASE if kind == "before_commit" else ()), **SELLING) as first:
+        pid = frozen(tmp_path)
+        with worker(**SELLING) as second:
+            if kind != "before_commit":
+                first.send(signal.SIGSTOP)
+                time.sleep(0.5)  # a younger transaction is left alone
+                end_lease(job)
+            wait_for_state(job, JobState.SUCCEEDED)
+            second.wait_for("INFO", "action=sessions_ended count=1")
+        os.kill(pid, signal.SIGCONT)
+        first.send(signal.SIGCONT)
+        first.wait_for(f"job={job.pk}", "outcome=stale")
+        wait_for_state(sale("strictly"), JobState.SUCCEEDED)
+
+    assert outcomes(job) == [(1, "abandoned"), (2, "succeeded")]
+    assert Account.objects.get().cents == 1
+    assert not first.said("ERROR")
+
+
+@pytest.mark.process
+def test_the_sweep_goes_on_if_it_may_not_end_a_session(tmp_path):
+    Account.objects.create(cents=0)
+    job = sale("atomic", str(tmp_path))
+    with worker(**SELLING) as first, rationed(9) as user:
+        frozen(tmp_path)
+        end_lease(job)
+        with worker("--queue", "other", **user.environment) as second:
+            second.wait_for("WARNING", "action=sessions_not_ended")
+            wait_for_state(job, JobState.READY)
+        first.send(signal.SIGCONT)
+
+
+@contextmanager
+def session(of="default", *, own=None, **options):
+    """Give a connection as a worker has it. ``own``: the route, for one of the worker's own."""
+    with closing(connections[of].copy()) as made:
+        made.settings_dict["OPTIONS"] |= options
+        if own:
+            made.settings_dict = sessions._worker_settings(made, own, lease=2)
+        made.ensure_connection()
+        safeguards._safeguard_connection(made)
+        yield made
+
+
+def query(made, job=None, sql="SELECT 1"):
+    token = safeguards.current_attempt.set((made.alias, job))
+    try:
+        with made.cursor() as cursor:
+            cursor.execute(sql)
+            return cursor.fetchone()[0]
+    finally:
+        safeguards.current_attempt.reset(token)
+
+
+def test_only_the_session_of_that_attempt_is_ended():
+    lapsed, other = claimed(), claimed()
+    with session() as its, session() as next_attempt, session() as another, session() as used_again:
+        used_again.set_autocommit(False)
+        query(used_again, lapsed)
+        used_again.commit()
+        used_again.set_autocommit(True)
+        query(used_again, other)
+        for made, job in ((its, lapsed), (next_attempt, lapsed._replace(attempt=2)), (another, other)):
+            made.set_autocommit(False)
+            query(made, job)
+
+        assert wait_until(lambda: attempt_sessions.terminate_sessions([lapsed.key], using="default")) == 1
+
+        wait_until(lambda: not its.is_usable())
+        assert [each.is_usable() for each in (next_attempt, another, used_again)] == [True] * 3
+
+
+def test_a_new_connection_ends_the_transaction_that_a_lost_one_has_left_on_the_server(caplog):
+    job, account = claimed(), Account.objects.create(cents=0)
+    with Proxy(int(connection.settings_dict["PORT"])) as proxy, closing(connection.copy("its")) as its:
+        connections["its"] = its
+        its.settings_dict["PORT"] = proxy.port
+        its.ensure_connection()
+        safeguards._safeguard_connection(its)
+        its.set_autocommit(False)
+        query(its, job, f"SELECT cents FROM {Account._meta.db_table} FOR UPDATE")  # noqa: S608
+        time.sleep(0.6)
+        proxy.freeze()  # so the server doesn't hear of the end
+        if shutdown_socket(its.connection):
+            assert not its.is_usable()
+        its.close()
+
+        with caplog.at_level("INFO", "django_backwave"):
+            reconnect(its)
+
+        with transaction.atomic():
+            wait_until(Account.objects.select_for_update(skip_locked=True).filter(pk=account.pk).first)
+    del connections["its"]
+    assert f"action=lost_session_ended job={job.job_id}" in caplog.text
+
+
+def reconnect(made):
+    made.ensure_connection()
+    safeguards._safeguard_connection(made)
+
+
+def lose(made):
+    """Make the driver find a connection broken, as far as it can tell that from closed."""
+    if shutdown_socket(made.connection):
+        assert not made.is_usable()
+    made.close()
+
+
+class OraclesConnection:
+    """A driver's connection with the attributes of MySQL Connector/Python's."""
+
+    def __init__(self, raw):
+        self._raw, self.connection_id = raw, raw.thread_id()
+
+    def __getattr__(self, name):
+        if name in ("thread_id", "open", "fileno"):
+            raise AttributeError(name)
+        return getattr(self._raw, name)
+
+
+@pytest.mark.only_on("mysql")
+def test_a_handler_can_connect_and_reconnect_with_oracles_driver():
+    job = claimed()
+    with closing(connection.copy()) as its:
+        for _ in range(2):
+            its.ensure_connection()
+            its.connection = OraclesConnection(its.connection)
+            safeguards._safeguard_connection(its)
+            its.set_autocommit(False)
+
+            assert query(its, job, "SELECT CONNECTION_ID()") == attempt_sessions.session_id(its)
+            its.close()
+
+
+def test_a_thread_that_reconnects_spares_the_transaction_of_its_sibling():
+    job = claimed()
+    with session() as sibling, session() as its:
+        its.alias = "its"
+        connections["its"] = its
+        for made in (sibling, its):
+            made.set_autocommit(False)
+            query(made, job)
+        time.sleep(0.6)  # a younger transaction is left alone anyway
+        lose(its)
+        wait_until(lambda: len(attempt_sessions.find_sessions([job.key], using="default")) == 1)
+
+        reconnect(its)
+
+        assert query(sibling, job) == 1
+    del connections["its"]
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize(("other_user", "is_ended"), [(None, True), ("thread", False), ("fork", False)])
+def test_if_a_pooler_hides_the_lost_sessions_id_only_an_unshared_name_identifies_it(
+    monkeypatch, other_user, is_ended
+):
+    job = claimed()
+    monkeypatch.setattr(attempt_sessions, "session_id", lambda _: -1)
+    monkeypatch.setattr(lost_sessions, "_handler_has_forked", other_user == "fork")
+    with closing(connection.copy()) as left_over, session() as thread, session() as its:
+        left_over.set_autocommit(False)
+        query(left_over, sql=f"SELECT set_config('application_name', 'backwave {job.job_id} 1', true)")
+        its.alias = "its"
+        connections["its"] = its
+        for made in (its, thread) if other_user == "thread" else (its,):
+            made.set_autocommit(False)
+            query(made, job)
+            made.commit()
+        time.sleep(0.6)
+        lose(its)
+
+        reconnect(its)
+
+        wait_until(lambda: left_over.is_usable() is not is_ended)
+        assert bool(attempt_sessions.find_sessions([job.key], using="default")) is not is_ended
+    del connections["its"]
+
+
+@pytest.mark.only_on("mysql")
+def test_nothing_is_killed_through_a_proxy_with_session_ids_of_its_own(monkeypatch):
+    job = claimed()
+    with session() as its:
+        its.set_autocommit(False)
+        query(its, job)
+        monkeypatch.setattr(attempt_sessions, "session_id", lambda _: 0)
+
+        with pytest.raises(NotSupportedError, match="proxy"):
+            attempt_sessions.terminate_sessions([job.key], using="default")
+
+        assert its.is_usable()
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("first", ["copy", "callproc", "raw"])
+def test_a_transaction_that_began_past_the_wrappers_is_named_at_its_next_statement(first):
+    job = claimed()
+    with session(application_name="shop") as made:
+        made.set_autocommit(False)
+        with made.cursor() as cursor:
+            if first == "copy":
+                with cursor.copy("COPY (SELECT 1) TO STDOUT") as rows:
+                    list(rows)
+            elif first == "callproc":
+                cursor.callproc("now")
+            else:  # as django-tenants does
+                made.connection.execute("SET search_path = public")
+
+        assert query(made, job, "SHOW application_name") == f"backwave {job.job_id} 1"
+
+
+@pytest.mark.only_on("postgres")
+def test_a_name_that_the_handler_gives_its_transaction_stays():
+    job = claimed()
+    with session() as made:
+        made.set_autocommit(False)
+        query(made, job, "SELECT set_config('application_name', 'billing', true)")
+
+        assert query(made, job, "SHOW application_name") == "billing"
+
+
+def test_a_copy_of_the_database_on_the_same_server_ends_no_session():
+    job, copy = claimed(), connection.copy("copy")
+    copy.settings_dict["NAME"] = "postgres" if connection.vendor == "postgresql" else "information_schema"
+    connections["copy"] = copy
+    with closing(copy), session() as its:
+        its.set_autocommit(False)
+        query(its, job)
+        time.sleep(0.6)
+
+        assert attempt_sessions.terminate_sessions([job.key], using="copy") == 0
+        assert attempt_sessions.terminate_sessions([job.key, AttemptKey(uuid4(), 1)], using="default") == 1
+    del connections["copy"]
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize(
+    ("given", "level"), [({}, "read committed"), ({"isolation_level": 4}, "serializable")]
+)
+def test_a_named_transaction_keeps_the_projects_settings(given, level):
+    job = claimed()
+    with session(application_name="shop", **given) as made:
+        made.set_autocommit(False)
+
+        assert query(made, job, "SHOW application_name") == f"backwave {job.job_id} 1"
+        assert query(made, job, "SHOW transaction_isolation") == level
+        made.commit()
+        made.set_autocommit(True)
+        assert query(made, job, "SHOW application_name") == "shop"
+
+
+@pytest.mark.process
+@pytest.mark.only_on("postgres")
+def test_behind_a_pooler_the_next_client_of_the_session_is_not_hit(tmp_path):
+    job = claimed()
+    with (
+        PostgresServer() as server,
+        alias_on(server, "direct"),
+        pgbouncer(server, tmp_path, ignored="") as port,
+        session("direct") as its,
+        session("direct") as next_client,
+    ):
+        for made in (its, next_client):
+            made.close()
+            made.settings_dict["PORT"] = port
+            made.set_autocommit(False)
+        pid = query(its, job, "SELECT pg_backend_pid()")
+        its.commit()
+        assert query(next_client, None, "SELECT pg_backend_pid()") == pid
+        time.sleep(0.6)
+        assert attempt_sessions.terminate_sessions([job.key], using="direct") == 0
+        next_client.commit()
+
+        query(its, job)
+        wait_until(lambda: attempt_sessions.terminate_sessions([job.key], using="direct"))
+        assert query(next_client, None, "SELECT pg_backend_pid()") != pid
+
+
+def test_a_transaction_of_the_workers_own_ends_by_itself_without_start_up_parameters():
+    if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
+        sql, expected = "SELECT @@wait_timeout", sessions.MAX_STATEMENT_SECONDS
+        with session(own=sessions.PoolerInfo()) as own:
+            assert query(own, sql=sql) == expected
+        return
+    job = ready()
+    with session(own=sessions.PoolerInfo(pooled=True)) as own:
+        own.set_autocommit(False)
+        query(own, sql=f"SELECT state FROM {Job._meta.db_table} FOR UPDATE")  # noqa: S608
+
+        assert Job.objects.filter(pk=job.pk).update(priority=1) == 1  # it waits for the lock
+        assert not own.is_usable()
+
+
+def keepalives(made):
+    names = ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
+    with duplicate_socket(made.connection) as twin:
+        return [twin.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) for name in names]
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason=NEEDS_LINUX)
+class TestKeepalives:
+    def test_a_handlers_connection_gets_them(self):
+        socket.setdefaulttimeout(5)  # as some projects do; the driver's socket must stay as it is
+        try:
+            with session() as made:
+                if not hasattr(made.connection, "fileno"):
+                    assert duplicate_socket(made.connection) is None  # PyMySQL
+                    return
+                assert keepalives(made) == [5, 5, 5, 0]
+                assert query(made) == 1
+        finally:
+            socket.setdefaulttimeout(None)
+
+    @pytest.mark.only_on("postgres")
+    def test_the_projects_own_stay(self):
+        with socket.socket() as fresh:
+            idle, interval, count, _ = keepalives(SimpleNamespace(connection=fresh))
+        with session(keepalives_idle=77) as own, session(keepalives=0) as off:
+            assert keepalives(own) == [77, interval, count, 0]
+            assert keepalives(off) == [idle, interval, count, 0]
+        with session(tcp_user_timeout=9000) as impatient:
+            assert keepalives(impatient) == [5, 5, 5, 9000]
+            assert query(impatient, sql="SHOW tcp_keepalives_idle") == "5"
+
+    def test_a_peer_that_only_stops_reading_does_not_count_as_gone(self):
+        """That is what PostgreSQL does while a COPY waits for a lock."""
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            with socket.create_connection(server.getsockname()) as client, server.accept()[0]:
+                client.setblocking(False)
+                with suppress(BlockingIOError):
+                    while True:
+                        client.send(bytes(65536))
+
+                def is_probing():
+                    assert not system.has_unacknowledged_data(client, seconds=0)
+                    backoff = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[4]
+                    return backoff >= 3
+
+                wait_until(is_probing)

@@ -1,0 +1,250 @@
+"""Where one connection writes at a time: threads of a worker take turns, and it rests for others."""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+from contextlib import closing, contextmanager
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from django.db import OperationalError, connection, connections, transaction
+
+from django_backwave.core.protocol import Renewal, Scan
+from django_backwave.store.database import sqlite_memory
+from django_backwave.store.database.errors import is_lock_timeout
+from django_backwave.store.database.locking import has_row_locks
+from django_backwave.worker import heartbeat
+from django_backwave.worker.database import sqlite
+from django_backwave.worker.database.sqlite import PAUSE_PER_WAITED_SECOND, WriteLock, WriteThrottle
+from tests.support.processes import run_command
+from tests.worker.support import idle_worker
+
+#: Seconds until what must happen has happened.
+DEADLINE = 30.0
+
+
+@pytest.fixture
+def write_lock(monkeypatch):
+    """A write lock as SQLite has it, whatever the database; the test says how long anybody waits for it."""
+    monkeypatch.setattr(sqlite, "has_row_locks", lambda using: False)
+    return WriteLock("default")
+
+
+def in_thread(act):
+    thread = threading.Thread(target=act, daemon=True)
+    thread.start()
+    return thread
+
+
+def test_one_writes_after_the_other(write_lock, monkeypatch):
+    monkeypatch.setattr(sqlite, "LOCK_TIMEOUT_SECONDS", DEADLINE)
+    order = []
+
+    def second():
+        with write_lock.hold():
+            order.append("second")
+
+    with write_lock.hold():
+        thread = in_thread(second)
+        thread.join(0.05)
+        order.append("first")
+    thread.join(DEADLINE)
+
+    assert order == ["first", "second"]
+
+
+def test_who_has_waited_long_enough_goes_on_without_the_lock(write_lock, monkeypatch):
+    """A write that hangs in the database must not stop the heartbeat."""
+    monkeypatch.setattr(sqlite, "LOCK_TIMEOUT_SECONDS", 0.01)
+    went_on = threading.Event()
+
+    def second():
+        with write_lock.hold():
+            went_on.set()
+
+    with write_lock.hold():
+        thread = in_thread(second)
+        assert went_on.wait(DEADLINE)
+        thread.join(DEADLINE)
+    monkeypatch.setattr(sqlite, "LOCK_TIMEOUT_SECONDS", DEADLINE)
+    with write_lock.hold():
+        pass
+
+
+def test_the_lock_is_freed_by_an_error(write_lock):
+    with pytest.raises(ZeroDivisionError), write_lock.hold():
+        raise ZeroDivisionError
+    with write_lock.hold():
+        pass
+
+
+@pytest.mark.django_db
+def test_nobody_waits_where_rows_have_locks():
+    write_lock = WriteLock("default")
+    inside = threading.Event()
+
+    def second():
+        with write_lock.hold():
+            inside.set()
+
+    with write_lock.hold():
+        in_thread(second)
+        assert inside.wait(DEADLINE if has_row_locks("default") else 0.05) is has_row_locks("default")
+
+
+class Spy:
+    """A write lock that knows whether somebody has it."""
+
+    def __init__(self):
+        self.is_held = False
+
+    @contextmanager
+    def hold(self, *, within=None):
+        self.is_held = True
+        yield
+        self.is_held = False
+
+
+@pytest.fixture
+def worker():
+    with idle_worker(lease=1.0) as worker:
+        yield worker
+
+
+@pytest.mark.django_db
+def test_the_heartbeat_and_the_poller_write_in_their_turns(worker, monkeypatch):
+    worker._runtime.write_lock = Spy()
+    held = []
+    monkeypatch.setattr(
+        heartbeat,
+        "renew",
+        lambda *_, **__: held.append(("heartbeat", worker._runtime.write_lock.is_held)) or {},
+    )
+    monkeypatch.setattr(
+        heartbeat, "register_worker", lambda **_: held.append(("row", worker._runtime.write_lock.is_held))
+    )
+    monkeypatch.setattr(
+        worker._poller,
+        "_execute_with_recovery",
+        lambda _: held.append(("poller", worker._runtime.write_lock.is_held)) or [],
+    )
+
+    worker._heartbeat._beat()
+    worker._runtime.poller_queue.submit(Scan(None))
+    worker._poller._run_round()
+
+    assert set(held) == {("heartbeat", True), ("row", True), ("poller", True)}
+    assert not worker._runtime.write_lock.is_held
+
+
+@pytest.mark.django_db
+def test_the_heartbeat_waits_for_the_poller_only_as_long_as_the_leases_allow(worker, monkeypatch):
+    """A lease counts from when its renewal was sent, not from when the wait began."""
+    now, renewed = [100.0], []
+    monkeypatch.setattr(heartbeat.clock, "monotonic", lambda: now[0])
+
+    @contextmanager
+    def held(*, within):
+        renewed.append(within)
+        now[0] += within
+        yield
+
+    worker._runtime.write_lock = SimpleNamespace(hold=held)
+    monkeypatch.setattr(heartbeat, "renew", lambda *_, **__: {})
+    monkeypatch.setattr(
+        worker._attempts, "feed", lambda event: renewed.append(getattr(event, "sent_at", None))
+    )
+
+    worker._heartbeat._beat()
+
+    # Two waits and one interval end before the lease does.
+    assert renewed[0] * 2 + worker._runtime.heartbeat_timer.interval < 1.0
+    assert renewed[1] == pytest.approx(100.0 + renewed[0])
+
+
+@pytest.mark.django_db
+def test_a_heartbeat_comes_again_soon_after_it_met_a_locked_row(worker, monkeypatch):
+    now, rests = [100.0], []
+    monkeypatch.setattr(heartbeat.clock, "monotonic", lambda: now[0])
+    monkeypatch.setattr(worker._attempts, "feed", lambda event: None)
+
+    def wait(seconds):
+        rests.append(seconds)
+        now[0] += seconds + 1e-6
+
+    monkeypatch.setattr(worker._runtime.heartbeat_timer.wake_event, "wait", wait)
+    for renewal in (Renewal.UNKNOWN, Renewal.RENEWED):
+        monkeypatch.setattr(heartbeat, "renew", Mock(return_value={"a job": renewal}))
+        worker._heartbeat._beat()
+        worker._runtime.heartbeat_timer.wait(worker._heartbeat._beat_interval)
+
+    assert rests == pytest.approx(
+        [worker._runtime.heartbeat_timer.interval / 5, worker._runtime.heartbeat_timer.interval]
+    )
+
+
+@pytest.fixture
+def ticking(monkeypatch):
+    """A clock that a test moves."""
+    now = [100.0]
+    monkeypatch.setattr(sqlite.clock, "monotonic", lambda: now[0])
+    return now
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.only_on("sqlite")
+def test_it_rests_as_long_as_it_had_the_lock_and_longer_after_a_wait(ticking):
+    resting = WriteThrottle("default")
+
+    def write():
+        with transaction.atomic(), connection.cursor() as cursor:
+            ticking[0] += 0.02
+            cursor.execute("SELECT 1")
+        ticking[0] += 5.0  # what is done with the answer
+
+    with resting.measure_writes():
+        ticking[0] += 5.0
+    assert resting.pause_seconds() == 0.0  # nothing was written
+
+    with resting.measure_writes():
+        write()
+    assert resting.pause_seconds() == pytest.approx(0.02)
+
+    def slow_begin(run, sql, params, many, context):
+        if sql.startswith("BEGIN"):
+            ticking[0] += 0.1
+        return run(sql, params, many, context)
+
+    with resting.measure_writes(), connections["default"].execute_wrapper(slow_begin):
+        write()
+    assert resting.pause_seconds() == pytest.approx(0.02 + PAUSE_PER_WAITED_SECOND * 0.1)
+
+
+@pytest.mark.process
+@pytest.mark.only_on("sqlite")
+def test_a_project_s_test_drains_a_database_in_memory():
+    settings = "tests.worker.in_memory_settings"
+
+    process = run_command("test", "tests.worker.in_memory_tests", DJANGO_SETTINGS_MODULE=settings)
+
+    assert process.code == 0, str(process)
+    assert process.said("Ran 1 test")
+
+
+@pytest.mark.django_db
+@pytest.mark.only_on("sqlite")
+def test_the_wait_for_a_table_in_memory_ends_with_the_connection_s_timeout():
+    name = "file:waits?mode=memory&cache=shared"
+    ours = connection.copy()
+    ours.settings_dict |= {"NAME": name, "OPTIONS": {"timeout": 0.02}}
+    sqlite_memory.enable_table_lock_waits()
+
+    with closing(sqlite3.connect(name, uri=True)) as other, ours.cursor() as cursor, closing(ours.connection):
+        other.execute("CREATE TABLE numbers (number)")
+        other.execute("INSERT INTO numbers VALUES (1)")
+        with pytest.raises(OperationalError) as raised:
+            cursor.execute("SELECT * FROM numbers")
+
+    assert is_lock_timeout(raised.value)

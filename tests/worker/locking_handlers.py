@@ -1,0 +1,70 @@
+"""Handlers that lock an account, and whose first attempt freezes its process with that lock."""
+
+import os
+import signal
+import threading
+from pathlib import Path
+
+from asgiref.sync import sync_to_async
+from django.db import connection, transaction
+from django.db.models import F
+
+from django_backwave import job
+from django_backwave.store.database import failpoint
+from tests.app.models import Account
+from tests.support.processes import append
+
+
+def _freeze(folder):
+    append(Path(folder) / "journal", f"frozen {os.getpid()}")
+    signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
+
+
+def _sell(context, folder):
+    Account.objects.update(cents=F("cents") + 1)
+    if context.attempt == 1:
+        _freeze(folder)
+
+
+_sell_in_own_transaction = transaction.atomic(_sell)
+
+
+@job(name="sell.atomic", atomic=True, takes_context=True)
+def atomic(context, folder):
+    _sell(context, folder)
+
+
+@job(name="sell.plain", takes_context=True)
+def plain(context, folder):
+    with transaction.atomic():
+        Account.objects.count()
+    _sell_in_own_transaction(context, folder)
+
+
+@job(name="sell.async", takes_context=True)
+async def coroutine(context, folder):
+    await sync_to_async(_sell_in_own_transaction)(context, folder)
+
+
+@job(name="sell.process", process=True, takes_context=True)
+def in_process(context, folder):
+    _sell_in_own_transaction(context, folder)
+
+
+@job(name="sell.step", steps=["sell"], takes_context=True)
+def step(context, folder):
+    context.step("sell", lambda: _sell(context, folder), atomic=True)
+
+
+@job(name="sell.before_commit", atomic=True, takes_context=True)
+def before_commit(context, folder):
+    Account.objects.update(cents=F("cents") + 1)
+    if context.attempt == 1:
+        failpoint.arm("complete: row written", lambda: _freeze(folder))
+
+
+@job(name="sell.strictly")
+def strictly():
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        return Account.objects.count()

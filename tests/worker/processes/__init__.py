@@ -1,0 +1,1 @@
+"""A worker's processes: the supervisor, signals, reloading and shutdown."""

@@ -1,0 +1,271 @@
+"""What hosts and deploy scripts do to a worker: their signals, and their kill after 30 seconds."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from django_backwave.core.driver.driver import WorkerOptions, max_stop_seconds
+from django_backwave.core.outcome import CUT_OFF_MESSAGE, SHUTDOWN_CAUSE
+from django_backwave.core.states import JobState
+from django_backwave.worker.processes import supervisor
+from tests.support import processes
+from tests.support.databases import child_environment
+from tests.support.processes import journal, wait_until
+from tests.support.tcp_proxy import Proxy
+from tests.worker.database.test_outages import own, server  # noqa: F401
+from tests.worker.database_servers import environment
+from tests.worker.project import FILES, Project, exit_code, workers
+from tests.worker.support import (
+    SETTINGS,
+    Held,
+    enqueue,
+    outcomes,
+    read,
+    started,
+    wait_for_state,
+    worker,
+)
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
+
+EXTRA = pytest.mark.extra
+REAL = {"BACKWAVE_TEST_REAL_GRACES": "yes"}
+
+#: For what must happen between the stop of the handlers and the exit, even on a busy machine.
+LONG_GRACE = {"BACKWAVE_TEST_STOP_GRACE": "8"}
+
+#: A program for --with that has its own use for SIGUSR1 and SIGUSR2, as Gunicorn has.
+SERVER = """sh -c 'trap "" USR1 USR2; echo serving; exec sleep 600'"""
+
+alone_or_supervised = pytest.mark.parametrize("form", [[], ["--processes", "1"]], ids=["alone", "supervised"])
+
+
+def program_in(folder):
+    return int(wait_until(lambda: journal(folder / "program"))[0])
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        pytest.param([], id="alone"),
+        pytest.param(["--with", SERVER], id="with"),
+        pytest.param(["--processes", "2"], id="supervised", marks=EXTRA),
+        pytest.param(["--reload", "--with", SERVER], id="reloading", marks=EXTRA),
+    ],
+)
+@pytest.mark.parametrize("stop", [signal.SIGHUP, pytest.param(signal.SIGQUIT, marks=EXTRA)])
+def test_no_signal_to_the_whole_group_costs_a_job(tmp_path, form, stop):
+    with Project(tmp_path).manage("backwave_worker", "--poll", "0.1", *form) as process:
+        held = started(tmp_path / "held", "hold_obediently")
+        wait_until(lambda: "--with" not in form or process.said("serving"))
+        wait_until(lambda: "--processes" not in form or len(process.said("action=worker_started")) == 2)
+        for number in (signal.SIGUSR1, signal.SIGUSR2):
+            os.killpg(process.pid, number)
+        job = enqueue("run_program", tmp_path)
+        assert processes.alive(program_in(tmp_path))
+
+        os.killpg(process.pid, stop)
+        process.wait_for("action=worker_stopping")
+        held.go()
+        assert exit_code(process) == 0
+        assert not process.said("action=child_died") + process.said("action=child_not_started")
+
+    assert outcomes(job) == [(1, "released")]
+    assert (read(job).failures, read(held.job).failures) == (0, 0)
+    assert read(held.job).job_state is not JobState.RUNNING
+
+
+def test_a_signal_that_the_project_handles_or_ignores_stays_its_own(tmp_path):
+    handling = """
+import faulthandler, os, signal
+
+faulthandler.register(signal.SIGUSR1)
+signal.signal(signal.SIGQUIT, lambda *_: os.write(2, b"logs reopened\\n"))
+signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup does
+"""
+    (project := Project(tmp_path)).write("config/settings.py", FILES["config/settings.py"] + handling)
+    with project.manage("backwave_worker") as process:
+        process.wait_for("action=worker_started")
+        for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1):
+            process.send(number)
+        process.wait_for("logs reopened")
+        if sys.platform == "linux":
+            process.wait_for("most recent call first")
+        process.send(signal.SIGTERM)
+        process.wait_for("action=worker_stopping", "reason=SIGTERM")
+
+
+@alone_or_supervised
+def test_a_second_sigterm_spares_a_last_attempt_and_only_that(tmp_path, form):
+    with worker("--poll", "0.1", *form) as process:
+        last, other = started(tmp_path / "last", max_attempts=1), started(tmp_path / "other")
+        wait_until(lambda: read(other.job).started_at)
+        wait_until(lambda: process.send(signal.SIGTERM) or process.said("action=signal_ignored"))
+        last.go()
+        wait_for_state(last.job, JobState.SUCCEEDED)
+
+        process.insist(signal.SIGTERM)
+        assert process.wait() == 128 + signal.SIGTERM
+
+
+def test_a_second_ctrl_c_spares_nothing(tmp_path):
+    with worker("--poll", "0.1", "--shutdown-timeout", "600") as process:
+        started(tmp_path / "last", max_attempts=1)
+        process.insist(signal.SIGINT)
+        assert process.wait() == 128 + signal.SIGINT
+
+
+@pytest.mark.parametrize("handler", ["run_program", "run_program_in_a_runner"])
+def test_a_program_that_dies_of_sigterm_is_a_failure_only_outside_a_stop(tmp_path, handler):
+    with worker("--poll", "0.1") as process:
+        failed = enqueue(handler, tmp_path, max_attempts=1)
+        os.kill(program_in(tmp_path), signal.SIGTERM)
+        wait_for_state(failed, JobState.DEAD_LETTERED)
+        (tmp_path / "program").unlink()
+
+        job = enqueue(handler, tmp_path, max_attempts=1)
+        for pid in (program_in(tmp_path), process.pid):  # a host may signal the program first
+            os.kill(pid, signal.SIGTERM)
+        assert process.wait() == 0
+
+    assert (read(job).job_state, outcomes(job)) == (JobState.READY, [(1, "released")])
+
+
+def test_a_program_that_ends_otherwise_during_a_stop_is_a_failure(tmp_path):
+    with worker("--poll", "0.1") as process:
+        job = enqueue("run_program", tmp_path)
+        program = program_in(tmp_path)
+        process.send(signal.SIGTERM)
+        process.wait_for("action=worker_stopping")
+        os.kill(program, signal.SIGKILL)
+        assert process.wait() == 0
+
+    assert outcomes(job) == [(1, "failed")]
+
+
+def test_what_a_handler_prints_reaches_a_pipe_at_once():
+    enqueue("say_and_sleep")
+    variables = child_environment(DJANGO_SETTINGS_MODULE=SETTINGS) | {"PYTHONUNBUFFERED": ""}
+    command = [sys.executable, str(processes.MANAGE), "backwave_worker"]
+    with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE) as process:
+        try:
+            os.set_blocking(process.stdout.fileno(), False)
+            assert wait_until(process.stdout.read) == b"said by the handler\n"
+        finally:
+            process.kill()
+
+
+def stop_cleanly(process):
+    process.send(signal.SIGTERM)
+    assert exit_code(process) == 0
+
+
+def test_the_default_stop_is_planned_to_end_before_a_hosts_kill_at_the_thirtieth_second():
+    assert max_stop_seconds(WorkerOptions().shutdown_timeout) + supervisor.MIN_JOB_RELEASE_SECONDS < 30
+
+
+@alone_or_supervised
+def test_a_stop_hands_back_what_has_stopped_and_shows_where_the_rest_is_stuck(tmp_path, form):
+    lingers = {
+        "BACKWAVE_TEST_MODULES": "tests.worker.exit_hooks",
+        "BACKWAVE_TEST_FAREWELL": str(tmp_path / "f"),
+        "BACKWAVE_TEST_LINGERS": "endlessly",
+    }
+    arguments = ("--poll", "0.1", "--shutdown-timeout", "0", *form)
+    with worker(*arguments, **LONG_GRACE, **lingers if form else {}) as process:
+        obedient = Held(tmp_path / "job", "hold_obediently").job
+        jobs = [obedient, enqueue("hang_in_a_runner"), deaf := enqueue("sleep_for_ever")]
+        wait_until(lambda: all(read(job).started_at for job in jobs))
+        stop_cleanly(process)
+
+    released = [(1, "released")]
+    assert [outcomes(job) for job in jobs] == [released, released, released if form else []]
+    assert read(deaf).cause == (CUT_OFF_MESSAGE if form else SHUTDOWN_CAUSE)
+    assert process.said("action=handler_stuck", f"job={deaf.pk}", "Its stack")
+    assert process.said("handlers.py", "in sleep_for_ever")
+    assert not process.said("action=hand_back_failed")
+
+
+def test_under_call_command_a_handler_outlives_its_worker_so_no_shutdown_is_recorded():
+    script = """
+import django
+from django.core.management import call_command
+
+django.setup()
+call_command("backwave_worker", "--poll", "0.1", "--shutdown-timeout", "0")
+"""
+    deaf = enqueue("sleep_for_ever")
+    variables = child_environment(DJANGO_SETTINGS_MODULE=SETTINGS)
+    process = processes.Process([sys.executable, "-c", script], variables)
+    try:
+        wait_until(lambda: read(deaf).started_at, what=process)
+        process.send(signal.SIGTERM)
+        process.wait_for("action=worker_stopped", "stuck=1")
+    finally:
+        process.end()
+
+    assert (read(deaf).job_state, read(deaf).cause) == (JobState.RUNNING, "")
+
+
+def test_a_supervisor_waits_past_the_time_to_stop_for_a_database_that_is_only_slow(tmp_path):
+    slow_logins = """
+import threading, time
+
+from django.db.backends.signals import connection_created
+
+from django_backwave.worker.processes import supervisor
+
+supervisor.MAX_JOB_RELEASE_SECONDS = 600
+
+
+def log_in_slowly(**_):
+    if threading.current_thread().name == "backwave-dead-workers":
+        time.sleep(3)
+
+
+connection_created.connect(log_in_slowly)
+"""
+    (project := Project(tmp_path)).write("shop/models.py", slow_logins)
+    arguments = ("--processes", "1", "--shutdown-timeout", "0")
+    with project.manage("backwave_worker", *arguments, **REAL, **LONG_GRACE) as process:
+        held = started(tmp_path / "job", max_attempts=1)
+        stop_cleanly(process)
+
+    assert (read(held.job).job_state, outcomes(held.job)) == (JobState.READY, [(1, "released")])
+    assert not process.said("action=hand_back_failed")
+
+
+@pytest.mark.only_on("postgres")
+@alone_or_supervised
+@pytest.mark.parametrize("fault", ["hold", pytest.param("cut", marks=EXTRA)])
+def test_a_stop_does_not_wait_for_a_database_that_is_out_of_reach(tmp_path, server, own, form, fault):  # noqa: F811
+    """Each wait for the database is made longer than the test's patience."""
+    endless_waits = """
+from django_backwave.worker.processes import dead_workers, supervisor
+
+supervisor.MAX_JOB_RELEASE_SECONDS = dead_workers.UNRESPONSIVE_SECONDS = 600
+"""
+    (project := Project(tmp_path)).write("shop/models.py", endless_waits)
+    options = {"BACKWAVE_TEST_OPTIONS": json.dumps({"connect_timeout": 600, "tcp_user_timeout": 600_000})}
+    arguments = ("backwave_worker", "--shutdown-timeout", "0", *form)
+    with (
+        Proxy(server.port) as proxy,
+        project.manage(*arguments, **REAL, **options, **environment(server, proxy.port)) as process,
+    ):
+        started(tmp_path / "obedient", "hold_obediently", using=own)
+        started(tmp_path / "deaf", using=own)
+        getattr(proxy, fault)()
+        stop_cleanly(process)
+        assert not any(map(processes.alive, workers(process)))
+
+    assert bool(process.said("WARNING", "action=hand_back_failed")) == bool(form)

@@ -1,0 +1,1 @@
+"""How a worker runs handlers: slots, timeouts, and async and atomic jobs."""

@@ -1,0 +1,502 @@
+"""Atomic jobs and marks in real workers: killed, frozen and cut off within (G7)."""
+
+from __future__ import annotations
+
+import signal
+import time
+from contextlib import contextmanager
+from urllib.parse import urlsplit
+
+import pytest
+from django.db import connection, connections, transaction
+
+from django_backwave.client.context import StopSwitch
+from django_backwave.compat import task_finished
+from django_backwave.core.outcome import BUSY_CAUSE, Cancelled, Released
+from django_backwave.core.protocol import SettleVerdict, StopReason
+from django_backwave.core.states import JobState
+from django_backwave.models import Job, Mark
+from django_backwave.store.enqueue.enqueue import insert_one
+from django_backwave.store.operate.actions import cancel
+from django_backwave.store.settle import atomic
+from django_backwave.worker.reporter import Reporter
+from django_backwave.worker.running import execution
+from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.outcomes import BUSY_DELAY_SECONDS
+from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
+from tests.app.models import Entry
+from tests.store.races import needs_row_locks
+from tests.support.factories import NOW, WORKER, claimed, new_job, report, second_connection, send
+from tests.support.factories import row as read_again
+from tests.support.processes import PATIENCE, journal, wait_until
+from tests.support.tcp_proxy import Proxy
+from tests.worker import atomic_handlers as _atomics  # noqa: F401 - its handlers run in this process, too
+from tests.worker import support
+from tests.worker.support import (
+    SHORT_LEASE,
+    end_lease,
+    freeze_past_the_lease,
+    outcomes,
+    read,
+    wait_for_lapse,
+    wait_for_state,
+)
+
+pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
+
+MODULES = {"BACKWAVE_TEST_MODULES": "tests.worker.atomic_handlers"}
+
+
+def worker(*arguments, **environment):
+    return support.worker(*arguments, **MODULES, **environment)
+
+
+def run_worker(*arguments, **environment):
+    return support.run_worker(*arguments, **MODULES, **environment)
+
+
+def enqueue(name, *args, **options):
+    job = new_job(name=name, payload=support._payload(args), **options)
+    insert_one(job, using="default")
+    return Job.objects.get(pk=job.id)
+
+
+class Held(support.Held):
+    """A job that waits within its transaction for its file `go`."""
+
+    def __init__(self, folder, name="atomic.hold", *args, **options):
+        folder.mkdir()
+        self.folder = folder
+        self.job = enqueue(name, folder, *args, **options)
+
+
+@contextmanager
+def frozen_within(folder, name="atomic.hold"):
+    """Give a worker that is stopped inside a job's transaction, and that job, whose lease is over."""
+    one_lock = connection.vendor == "sqlite"  # the handler holds it, so the test cannot end the lease
+    with worker(*SHORT_LEASE if one_lock else ("--poll", "0.1")) as frozen:
+        held = Held(folder, name, timeout_seconds=PATIENCE)
+        held.wait_for("started 1")
+        if one_lock:
+            frozen.send(signal.SIGSTOP)
+            wait_for_lapse(held.job)
+        else:
+            freeze_past_the_lease(frozen, held.job)
+        yield frozen, held
+
+
+def written():
+    """Return the attempts whose writes are in the database."""
+    return [int(entry.key.split()[1]) for entry in Entry.objects.order_by("pk")]
+
+
+def status(job):
+    return read(job).job_state, outcomes(job), written()
+
+
+# Killed, frozen, cut off.
+
+
+@pytest.mark.extra_on("sqlite", "mysql")
+def test_a_worker_that_was_frozen_within_a_block_commits_nothing_of_it(tmp_path):
+    """SQLite has one lock for all, so that there nobody takes over until it wakes up."""
+    with frozen_within(tmp_path / "job", "atomic.block") as (frozen, held):
+        if connection.vendor != "sqlite":
+            assert run_worker("--drain").code == 0
+            assert status(held.job) == (JobState.SUCCEEDED, [(1, "abandoned"), (2, "succeeded")], [2])
+        held.go()
+        frozen.send(signal.SIGCONT)
+        if connection.vendor == "sqlite":
+            wait_for_state(held.job, JobState.SUCCEEDED)
+        else:
+            frozen.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale")
+
+    if connection.vendor == "sqlite":
+        assert status(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
+    else:
+        assert status(held.job) == (JobState.SUCCEEDED, [(1, "abandoned"), (2, "succeeded")], [2])
+        assert read(held.job).output == "attempt 2"
+
+
+def test_a_cancel_that_the_handler_has_not_noticed_does_not_stop_its_success(tmp_path):
+    """G8."""
+    needs_row_locks()
+    with worker("--poll", "0.1") as process:
+        held = Held(tmp_path / "job")
+        held.wait_for("started 1")
+        cancel([held.job.pk], using="default")
+        held.go()
+        process.wait_for(f"job={held.job.pk}", "outcome=succeeded")
+
+    assert status(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
+
+
+@pytest.mark.extra_on("sqlite", "mysql")
+def test_a_stop_lets_it_finish(tmp_path):
+    """G11."""
+    with worker("--poll", "0.1") as process:
+        held = Held(tmp_path / "job")
+        held.wait_for("started 1")
+        process.send(signal.SIGTERM)
+        process.wait_for("action=worker_stopping")
+        held.go()
+        assert process.wait() == 0
+
+    assert status(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
+
+
+# A COMMIT whose reply is lost.
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("landed", [True, False])
+def test_a_commit_whose_reply_is_lost_is_resolved_by_the_history(tmp_path, landed):
+    url = urlsplit(support.processes.child_environment()["BACKWAVE_TEST_POSTGRES_URL"])
+    with Proxy(url.port) as proxy:
+        through = url._replace(netloc=url.netloc.replace(f":{url.port}", f":{proxy.port}")).geturl()
+        with worker("--poll", "0.1", "--lease", "30", BACKWAVE_TEST_DATABASE_URL=through) as process:
+            held = Held(tmp_path / "job")
+            held.wait_for("started 1")
+            proxy.swallow(b"COMMIT", after=b"SET CONSTRAINTS", forward=landed)
+            held.go()
+            wait_until(proxy.swallowed.is_set)
+            if landed:
+                wait_for_state(held.job, JobState.SUCCEEDED)
+            proxy.cut()
+            proxy.restore()
+            if landed:
+                process.wait_for(f"job={held.job.pk}", "outcome=succeeded", "note=error_after_commit")
+            else:
+                process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=failed")
+                # After a back-off of some seconds, and what is left of those after a lost database.
+                wait_until(lambda: read(held.job).job_state is JobState.SUCCEEDED)
+
+    if landed:
+        assert status(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
+        assert read(held.job).output == "attempt 1"
+    else:
+        assert status(held.job) == (JobState.SUCCEEDED, [(1, "failed"), (2, "succeeded")], [2])
+
+
+# How a handler may end.
+
+ENDS = {
+    "raise": (JobState.DEAD_LETTERED, "ValueError: no stock"),
+    "snooze": (JobState.READY, ""),
+    "give up": (JobState.DEAD_LETTERED, "GiveUp: no such order"),
+    "not json": (JobState.DEAD_LETTERED, "InvalidOutput: Unsupported type object"),
+    "too large": (JobState.DEAD_LETTERED, "InvalidOutput: The output of"),
+    "rollback": (JobState.DEAD_LETTERED, "NotAtomic: The transaction on 'default' was marked"),
+    "close": (JobState.DEAD_LETTERED, "NotAtomic: The handler closed the connection"),
+    "durable": (JobState.DEAD_LETTERED, "RuntimeError: A durable atomic block cannot be nested"),
+    "deferred": (JobState.DEAD_LETTERED, "IntegrityError: "),
+    "exit": (JobState.DEAD_LETTERED, "SystemExit: 3"),
+    "once": (JobState.DEAD_LETTERED, "NotOnce: context.once('charge') in"),
+    "nested": (JobState.DEAD_LETTERED, "NotAtomic: tests.worker.atomic_handlers.end is atomic as a whole"),
+    "stop": (JobState.SUCCEEDED, ""),  # nobody has told it to
+    "callback": (JobState.SUCCEEDED, ""),
+}
+
+
+def test_each_end_writes_all_or_nothing_and_is_reported(tmp_path):
+    jobs = {how: enqueue("atomic.end", tmp_path, how, max_attempts=1) for how in ENDS}
+
+    process = run_worker("--drain")
+
+    found = {how: (read(job).job_state, read(job).cause[: len(ENDS[how][1])]) for how, job in jobs.items()}
+    assert found == ENDS
+    keys = set(Entry.objects.values_list("key", flat=True))
+    succeeded = {how for how, (state, _) in ENDS.items() if state is JobState.SUCCEEDED}
+    assert keys == {f"{jobs[how].pk} 1" for how in succeeded}
+    for how, job in jobs.items():
+        words = {"snooze": "snoozed"}.get(how, "succeeded" if how in succeeded else "failed")
+        assert outcomes(job) == [(1, words)], how
+    assert process.said(f"job={jobs['callback'].pk}", "outcome=succeeded", "note=error_after_commit")
+    assert process.said("RuntimeError: in a callback after the commit")
+    assert not process.said("action=transaction_left_open")
+
+
+# After a block.
+
+
+@pytest.mark.extra_on("sqlite", "mysql")
+@pytest.mark.parametrize(
+    ("then", "words"),
+    [
+        ("", "the value that it returned"),
+        ("raise", "RuntimeError: after the block"),
+        ("again", "has completed its job already: context.atomic() works once"),
+    ],
+)
+def test_what_comes_after_the_block_is_only_logged(tmp_path, then, words):
+    (tmp_path / "go").touch()
+    job = enqueue("atomic.block", tmp_path, then)
+
+    process = run_worker("--drain")
+
+    assert status(job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
+    assert read(job).output == "attempt 1"
+    assert process.said("WARNING", "action=after_completion", f"job={job.pk}")
+    assert process.said(words)
+
+
+@pytest.mark.only_on("postgres")
+def test_what_a_refused_block_would_have_recorded_is_told_to_nobody():
+    """A foreign key is checked at the end of the block, when its output has been taken."""
+    job = claimed(name="atomic.forgive", now=None)
+    switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
+    execution = Execution(
+        job, ResolvedHandler.for_name(job.name), SharedAttemptSettings(WORKER, "default"), switch, 0.0
+    )
+    reporter, heard = Reporter(), []
+    reporter.start()
+
+    def receive(sender, task_result, **_):
+        heard.append(task_result.return_value)
+
+    task_finished.connect(receive)
+    try:
+        [verdict] = send(execution.run(), now=None)
+        reporter.report_settled([(execution, verdict)], grace=0.0)
+        reporter.stop(PATIENCE)
+    finally:
+        task_finished.disconnect(receive)
+
+    assert [read_again(job).output] == heard == ["of the handler"]
+
+
+@pytest.mark.extra_on("sqlite", "mysql")
+def test_heartbeats_end_with_the_block_and_the_slot_does_not(tmp_path):
+    with worker(*SHORT_LEASE, "--concurrency", "1") as process:
+        (tmp_path / "job").mkdir()
+        (tmp_path / "job" / "go").touch()
+        job = enqueue("atomic.block", tmp_path / "job", "hold")
+        row = wait_for_state(job, JobState.SUCCEEDED)
+        assert row.lease_expires_at is None
+        next_one = enqueue("atomic.end", tmp_path, "callback")
+        time.sleep(5.2)  # the lease would be over by now
+        assert not process.said("action=lease_expired")
+        assert read(next_one).job_state is JobState.READY, "its slot is still taken"
+        (tmp_path / "job" / "end").touch()
+        wait_for_state(next_one, JobState.SUCCEEDED)
+
+    assert outcomes(job) == [(1, "succeeded")]
+    assert journal(tmp_path / "job" / "journal")[1:] == ["after the block 1", "lost False"]
+
+
+# SQLite's one lock.
+
+
+@pytest.mark.only_on("sqlite")
+def test_atomic_jobs_of_a_process_take_turns(tmp_path):
+    (tmp_path / "go").touch()
+    jobs = [enqueue("atomic.hold", tmp_path) for _ in range(8)]
+
+    process = run_worker("--drain", "--concurrency", "4")
+
+    # Not the attempt's number: on a slow machine a job gives up its slot after five seconds, unstarted.
+    assert [[outcome for _, outcome in outcomes(job)] for job in jobs] == [["succeeded"]] * 8
+    assert not process.said("database is locked")
+
+
+@pytest.mark.only_on("sqlite")
+def test_a_database_that_is_busy_at_the_begin_is_no_failure(tmp_path, monkeypatch, caplog):
+    job = claimed(name="atomic.end", payload=support._payload([tmp_path, "callback"]), now=None)
+    switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
+    execution = Execution(
+        job, ResolvedHandler.for_name(job.name), SharedAttemptSettings(WORKER, "default"), switch, 0.0
+    )
+    connection.close()
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "timeout", 0.2)
+
+    with second_connection() as other, transaction.atomic(using=other):
+        report = execution.run()
+
+    connection.close()
+    assert report.outcome == Released(BUSY_DELAY_SECONDS, BUSY_CAUSE)
+    assert report.started_after is None
+    assert "action=atomic_put_off" in caplog.text
+    assert send(report, now=None) == [SettleVerdict.APPLIED]
+    row = read_again(job)
+    assert (row.job_state, row.failures) == (JobState.READY, 0)
+    assert row.due_at > job.claimed_at
+    assert journal(tmp_path / "journal") == []
+
+
+@pytest.fixture
+def waiting_for_its_turn(tmp_path, monkeypatch):
+    """An atomic job while another one of this process has the database to itself, and its switch."""
+    monkeypatch.setattr(atomic, "WAIT_CALLBACK_SECONDS", 0.01)
+    job = claimed(name="atomic.end", payload=support._payload([tmp_path, "callback"]), now=None)
+    switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
+    with atomic._get_writer_lock("default").hold(bool):
+        yield Execution(
+            job, ResolvedHandler.for_name(job.name), SharedAttemptSettings(WORKER, "default"), switch, 0.0
+        )
+    assert journal(tmp_path / "journal") == []
+
+
+@pytest.mark.only_on("sqlite")
+def test_who_waits_for_its_turn_for_long_is_handed_back(waiting_for_its_turn, monkeypatch):
+    """It keeps its place in the queue, and a crash or a stop cannot cost it a failure."""
+    monkeypatch.setattr(execution, "HAND_BACK_AFTER_SECONDS", 0.05)
+
+    report = waiting_for_its_turn.run()
+
+    assert (report.outcome, report.started_after) == (Released(), None)
+
+
+@pytest.mark.only_on("sqlite")
+def test_who_waits_for_its_turn_hears_of_a_cancel(waiting_for_its_turn):
+    waiting_for_its_turn.request_stop(StopReason.CANCEL)
+
+    report = waiting_for_its_turn.run()
+
+    assert (report.outcome, report.started_after) == (Cancelled(), None)
+
+
+# Marks.
+
+
+@pytest.mark.sample
+@pytest.mark.parametrize(
+    ("dies", "expected"),
+    [
+        ("", ["1 first=True done=False result=None", "charged"]),
+        (
+            "after",
+            [
+                "1 first=True done=False result=None",
+                "charged",
+                "2 first=False done=True result={'receipt': 'R-1'}",
+            ],
+        ),
+        (
+            "within",
+            [
+                "1 first=True done=False result=None",
+                "charged",
+                "2 first=False done=False result=None",
+            ],
+        ),
+    ],
+)
+def test_a_mark_tells_the_next_attempt_how_far_the_effect_came(tmp_path, dies, expected):
+    job = enqueue("once.charge", tmp_path, dies)
+    if dies:
+        assert run_worker("--drain", "--poll", "0.1").code == -signal.SIGKILL
+        end_lease(job)
+    assert run_worker("--drain", "--poll", "0.1").code == 0
+
+    assert journal(tmp_path / "journal") == expected
+    assert read(job).job_state is JobState.SUCCEEDED
+    assert read(job).output == (None if dies == "within" else {"receipt": "R-1"})
+    [mark] = Mark.objects.all()
+    assert mark.done_at is not None
+
+
+@pytest.mark.extra_on("sqlite", "mysql")
+def test_an_exception_leaves_the_mark_begun(tmp_path):
+    job = enqueue("once.charge", tmp_path, "raise", max_attempts=1)
+
+    run_worker("--drain")
+
+    assert read(job).cause == "OSError: no answer"
+    [mark] = Mark.objects.all()
+    assert (mark.done_at, mark.result, mark.attempt) == (None, None, 1)
+
+
+@pytest.mark.extra_on("sqlite", "mysql")
+def test_a_stale_attempt_marks_nothing(tmp_path):
+    with worker("--poll", "0.1") as frozen:
+        held = Held(tmp_path / "job", "once.charge", "hold")
+        held.wait_for("started 1")
+        freeze_past_the_lease(frozen, held.job)
+        assert run_worker("--drain").code == 0
+        before = Mark.objects.values().get()
+
+        held.go()
+        frozen.send(signal.SIGCONT)
+        frozen.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale")
+
+    assert Mark.objects.values().get() == before
+    assert (before["attempt"], before["result"]) == (2, None)
+    assert outcomes(held.job) == [(1, "abandoned"), (2, "succeeded")]
+
+
+@pytest.mark.extra_on("sqlite", "mysql")
+def test_a_coroutine_has_marks_in_its_own_words(tmp_path):
+    job = enqueue("once.async", tmp_path)
+
+    run_worker("--drain")
+
+    assert (read(job).job_state, read(job).output) == (JobState.SUCCEEDED, True)
+    assert journal(tmp_path / "journal") == []
+    assert Mark.objects.get().result is True
+
+
+REFUSALS = {
+    "transaction": (
+        "NotOnce: context.once('charge') in tests.worker.atomic_handlers.refused: a transaction is open"
+    ),
+    "block": (
+        "NotOnce: context.once('charge') in tests.worker.atomic_handlers.refused: a transaction is open"
+    ),
+    "late transaction": (
+        "NotOnce: context.once('charge') in tests.worker.atomic_handlers.refused: a transaction"
+    ),
+    "no name": "InvalidJob: The name in context.once(name) must have 1 to 100 characters",
+    "long name": "InvalidJob: The name in context.once(name) must have 1 to 100 characters",
+    "result": "InvalidOutput: Unsupported type object",
+    "large result": "InvalidOutput: The result of context.once('charge') is",
+}
+
+
+@pytest.mark.extra_on("sqlite", "mysql")
+def test_a_mark_that_cannot_be_kept_is_refused_with_the_reason(tmp_path):
+    jobs = {how: enqueue("once.refused", how, max_attempts=1) for how in REFUSALS}
+
+    run_worker("--drain")
+
+    causes = {how: read(job).cause[: len(REFUSALS[how])] for how, job in jobs.items()}
+    assert causes == REFUSALS
+    marked = set(Mark.objects.values_list("job_id", flat=True))
+    assert marked == {jobs[how].pk for how in ("late transaction", "result", "large result")}
+    assert not Mark.objects.exclude(done_at=None).exists()
+
+
+@pytest.mark.only_on("sqlite")
+def test_a_block_that_outlasts_its_lease_is_not_told_to_stop():
+    """Nobody else can write meanwhile, so nobody can take the job."""
+    job = enqueue("atomic.outlast", 6.0)
+
+    assert run_worker("--drain", *SHORT_LEASE).code == 0
+
+    assert outcomes(job) == [(1, "succeeded")]
+
+
+@pytest.mark.only_on("sqlite")
+def test_a_commit_for_which_there_is_no_lock_is_no_failure(monkeypatch):
+    """Without WAL a reader keeps it."""
+    job = claimed()
+    connection.close()
+    options = connection.settings_dict["OPTIONS"]
+    monkeypatch.setitem(options, "timeout", 0.1)
+    monkeypatch.setitem(options, "init_command", "PRAGMA journal_mode=DELETE")
+    gate = atomic.CompletionState()
+    try:
+        with second_connection() as reader, connections[reader].cursor() as cursor:
+            cursor.execute("BEGIN")
+            cursor.execute("SELECT id FROM django_backwave_job")
+            with (
+                pytest.raises(atomic.DatabaseBusy, match="the commit was refused"),
+                atomic.atomic_job_transaction(
+                    gate, job, worker=WORKER, report=lambda: report(job), using="default", now=NOW
+                ),
+            ):
+                Entry.objects.create(key="x", value="y")
+            assert not gate.written
+    finally:
+        connection.close()
+    assert read(Job.objects.get(pk=job.job_id)).job_state is JobState.RUNNING
+    assert not Entry.objects.exists()

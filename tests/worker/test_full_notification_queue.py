@@ -1,0 +1,71 @@
+"""PostgreSQL's queue of notifications is full: whoever sends one cannot commit."""
+
+from __future__ import annotations
+
+import psycopg
+import pytest
+from django.db import OperationalError
+
+from django_backwave.core.states import JobState
+from django_backwave.models import Job
+from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.monitoring.doctor_checks import Severity
+from tests.support.postgres_server import CONFIGURATION, PostgresServer
+from tests.support.processes import wait_until
+from tests.worker.database_servers import alias_on, ask, environment
+from tests.worker.support import enqueue, wait_for_state, worker
+
+pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
+
+
+@pytest.fixture
+def server():
+    with PostgresServer(CONFIGURATION + "max_notify_queue_pages = 64\n") as server, alias_on(server, "own"):
+        yield server
+
+
+@pytest.fixture
+def deaf(server):
+    """Give a session that listens, and reads nothing because its transaction is open."""
+    session = psycopg.connect(server.url("postgres"), autocommit=True)
+    session.execute("LISTEN noise")
+    session.execute("BEGIN")
+    yield session
+    session.close()
+
+
+def send(pages):
+    for _ in range(pages):
+        ask("own", "SELECT pg_notify('noise', repeat('x', 7900))")
+
+
+def fill():
+    with pytest.raises(OperationalError, match="too many notifications"):
+        send(100)
+
+
+def doctor():
+    return next(result for result in run_all_checks(known=[], using="own") if result.check == "notify-queue")
+
+
+def test_the_doctor_warns_from_a_quarter_on_and_frees_the_queue(deaf):
+    send(12)
+    assert doctor().severity is Severity.OK
+    send(5)
+    assert doctor().text.startswith("The server's NOTIFY queue is 25% full.")
+    fill()
+    deaf.close()
+
+    wait_until(lambda: doctor().severity is Severity.OK)
+    assert enqueue("look_up", "x", using="own").job_state is JobState.READY
+
+
+@pytest.mark.parametrize("handler", ["look_up", "write_and_enqueue"])
+def test_a_job_that_somebody_waits_for_is_settled_without_telling(server, deaf, handler):
+    job = enqueue(handler, "x", using="own", max_attempts=1)
+    Job.objects.using("own").update(awaited=True)
+    fill()
+
+    with worker("--poll", "0.1", **environment(server)) as process:
+        assert wait_for_state(job, JobState.SUCCEEDED).failures == 0
+        process.wait_for("WARNING", "too many notifications in the NOTIFY queue")
