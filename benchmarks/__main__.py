@@ -14,18 +14,18 @@ from typing import Any
 import pymysql
 
 from benchmarks import environment, options, report, server
-from benchmarks.contestants import ALL, BACKWAVE, Contestant
+from benchmarks.contestants import ALL_CONTESTANTS, BACKWAVE, Contestant
+from benchmarks.harness import Harness
 from benchmarks.measures import (
-    arrival,
-    arrivals,
     celery,
     connections,
     drain,
     enqueue,
     failures,
-    flat,
-    floors,
     forks,
+    job_overhead,
+    large_tables,
+    low_rate_cost,
     memory,
     pickup,
     request,
@@ -34,258 +34,310 @@ from benchmarks.measures import (
     shards,
     sqlite,
     startup,
+    steady_latency,
     steps,
 )
 from benchmarks.paths import ROOT
-from benchmarks.processes import SOURCE
-from benchmarks.site import Site
+from benchmarks.processes import SOURCE_ENV
 
-type Measure = Callable[[Site, Sequence[Contestant], argparse.Namespace], list[dict[str, Any]]]
+type Measure = Callable[[Harness, Sequence[Contestant], argparse.Namespace], list[dict[str, Any]]]
 
 
-def of_failures(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_failures(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure the chosen contestants that have a setup for failures."""
-    return failures.measure(site, chosen, watch=given.watch, failures_each=given.failures_each)
+    return failures.measure(harness, chosen, watch=args.watch, failures_each=args.failures_each)
 
 
-def of_arrivals(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_low_rate_cost(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave, pgqueuer and procrastinate, as far as they were chosen."""
-    sizes = arrivals.Sizes(given.round_seconds, given.starts, given.prunable, given.rounds)
-    return arrivals.measure(site, chosen, sizes)
+    sizes = low_rate_cost.Sizes(args.round_seconds, args.starts, args.prunable, args.rounds)
+    return low_rate_cost.measure(harness, chosen, sizes)
 
 
-def of_startup(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_startup(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave."""
-    return startup.measure(site, rounds=given.startup_rounds)
+    return startup.measure(harness, rounds=args.startup_rounds)
 
 
-def of_drain(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_drain(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure the contestants that have workers."""
     working = [one for one in chosen if one.worker]
-    return drain.measure(site, working, jobs=given.jobs, rounds=given.rounds, paired=given.paired_rounds)
+    return drain.measure(harness, working, jobs=args.jobs, rounds=args.rounds, paired=args.paired_rounds)
 
 
-def of_enqueue(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_enqueue(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure the contestants that enqueue in a way of their own."""
     enqueuing = [one for one in chosen if one.enqueues]
     return enqueue.measure(
-        site, enqueuing, singly=given.singly, bulk=given.bulk, rounds=given.rounds, paired=given.paired_rounds
+        harness, enqueuing, singly=args.singly, bulk=args.bulk, rounds=args.rounds, paired=args.paired_rounds
     )
 
 
-def of_pickup(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_pickup(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure the contestants that have workers."""
-    return pickup.measure(site, [one for one in chosen if one.worker], jobs=given.waits)
+    return pickup.measure(harness, [one for one in chosen if one.worker], jobs=args.waits)
 
 
-def of_request(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_request(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave, and Celery if it was chosen."""
-    return request.measure(site, chosen, rounds=given.requests)
+    return request.measure(harness, chosen, rounds=args.requests)
 
 
-def of_work(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_work(harness: Harness, _: Sequence[Contestant], args: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure django_backwave."""
-    cases = floors.work(jobs=given.work_jobs)
-    return floors.measure(site, cases, rounds=given.rounds, paired=given.paired_rounds)
+    cases = job_overhead.work_cases(jobs=args.work_jobs)
+    return job_overhead.measure(harness, cases, rounds=args.rounds, paired=args.paired_rounds)
 
 
-def of_features(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_features(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave."""
-    cases = floors.features(empty=given.empty_jobs, limited=given.limited_jobs, links=given.links)
-    return floors.measure(site, cases, rounds=given.rounds, paired=given.paired_rounds)
+    cases = job_overhead.feature_cases(empty=args.empty_jobs, limited=args.limited_jobs, links=args.links)
+    return job_overhead.measure(harness, cases, rounds=args.rounds, paired=args.paired_rounds)
 
 
-def of_runners(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_runners(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave."""
-    return runners.measure(site, empty=given.empty_jobs, jobs=given.runner_jobs, rounds=given.rounds)
+    return runners.measure(harness, empty=args.empty_jobs, jobs=args.runner_jobs, rounds=args.rounds)
 
 
-def of_celery(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_celery(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave, and Celery's worker on the brokers that were chosen."""
-    return celery.measure(site, chosen, tasks=given.tasks, rounds=given.rounds)
+    return celery.measure(harness, chosen, tasks=args.tasks, rounds=args.rounds)
 
 
-def of_forks(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_forks(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave, and Celery's worker on the brokers that were chosen."""
-    return forks.measure(site, chosen, tasks=given.fork_tasks, rounds=given.rounds)
+    return forks.measure(harness, chosen, tasks=args.fork_tasks, rounds=args.rounds)
 
 
-def of_steps(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_steps(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave and django-absurd."""
     return steps.measure(
-        site,
-        jobs=given.step_jobs,
-        wakings=given.wakings,
-        sleepers=given.sleepers,
-        seconds=given.idle_seconds,
-        rounds=given.rounds,
+        harness,
+        jobs=args.step_jobs,
+        wakings=args.wakings,
+        sleepers=args.sleepers,
+        seconds=args.idle_seconds,
+        rounds=args.rounds,
     )
 
 
-def of_sequences(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_sequences(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave and procrastinate."""
-    return sequences.measure(site, jobs=given.sequence_jobs, rounds=given.rounds)
+    return sequences.measure(harness, jobs=args.sequence_jobs, rounds=args.rounds)
 
 
-def of_arrival(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_steady_latency(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave and pgqueuer, as far as they were chosen."""
-    return arrival.measure(
-        site, chosen, per_second=given.arrival_rate, seconds=given.arrival_seconds, rounds=given.rounds
+    return steady_latency.measure(
+        harness, chosen, per_second=args.arrival_rate, seconds=args.arrival_seconds, rounds=args.rounds
     )
 
 
-def of_mariadb(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_mariadb(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave, if there is a server and a driver."""
-    if site.mariadb is None:
-        site.note("left out, for no server was given with `--mysql-url`")
+    if harness.mariadb is None:
+        harness.add_note("left out, for no server was given with `--mysql-url`")
         return []
     try:
-        known = site.mariadb.settings()
+        known = harness.mariadb.settings()
     except pymysql.Error as error:
-        site.note(f"left out, for the server did not answer: {error}")
+        harness.add_note(f"left out, for the server did not answer: {error}")
         return []
-    if not environment.add_mysqlclient():
-        site.note("left out, for mysqlclient could not be built: it needs gcc, pkg-config and libmariadb-dev")
+    if not environment.install_mysqlclient():
+        harness.add_note(
+            "left out, for mysqlclient could not be built: it needs gcc, pkg-config and libmariadb-dev"
+        )
         return []
-    known |= environment.versions(["mysqlclient"])
-    site.note(", ".join(f"{name} {value}" for name, value in known.items()))
-    cases = floors.mariadb(empty=given.empty_jobs, jobs=given.mariadb_jobs)
-    return floors.measure(site, cases, rounds=given.rounds)
+    known |= environment.package_versions(["mysqlclient"])
+    harness.add_note(", ".join(f"{name} {value}" for name, value in known.items()))
+    cases = job_overhead.mariadb_cases(empty=args.empty_jobs, jobs=args.mariadb_jobs)
+    return job_overhead.measure(harness, cases, rounds=args.rounds)
 
 
-def of_shards(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_shards(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave."""
-    return shards.measure(site, backlog=given.shard_jobs, rounds=given.rounds)
+    return shards.measure(harness, backlog=args.shard_jobs, rounds=args.rounds)
 
 
-def of_flat(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_large_tables(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave."""
-    sizes = flat.Sizes(given.flat_jobs, given.ready, given.finished, given.future, given.seconds)
-    return flat.measure(site, sizes, rounds=given.rounds)
+    sizes = large_tables.Sizes(args.flat_jobs, args.ready, args.finished, args.future, args.seconds)
+    return large_tables.measure(harness, sizes, rounds=args.rounds)
 
 
-def of_sqlite(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_sqlite(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave."""
-    return sqlite.measure(site, jobs=given.sqlite_jobs, enqueued=given.sqlite_jobs // 10, rounds=given.rounds)
+    return sqlite.measure(harness, jobs=args.sqlite_jobs, enqueued=args.sqlite_jobs // 10, rounds=args.rounds)
 
 
-def of_memory(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_memory(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Measure django_backwave."""
-    return memory.measure(site, jobs=given.memory_jobs)
+    return memory.measure(harness, jobs=args.memory_jobs)
 
 
-def of_connections(
-    site: Site, chosen: Sequence[Contestant], given: argparse.Namespace
+def measure_connections(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
 ) -> list[dict[str, Any]]:
     """Measure django_backwave, pgqueuer and procrastinate, as far as they were chosen."""
-    return connections.measure(site, chosen, jobs=given.burst)
+    return connections.measure(harness, chosen, jobs=args.burst)
 
 
 MEASURES: Mapping[str, Measure] = {
-    "failures": of_failures,
-    "arrivals": of_arrivals,
-    "startup": of_startup,
-    "drain": of_drain,
-    "enqueue": of_enqueue,
-    "pickup": of_pickup,
-    "request": of_request,
-    "work": of_work,
-    "features": of_features,
-    "runners": of_runners,
-    "celery": of_celery,
-    "forks": of_forks,
-    "steps": of_steps,
-    "sequences": of_sequences,
-    "arrival": of_arrival,
-    "mariadb": of_mariadb,
-    "shards": of_shards,
-    "flat": of_flat,
-    "sqlite": of_sqlite,
-    "memory": of_memory,
-    "connections": of_connections,
+    "failures": measure_failures,
+    "arrivals": measure_low_rate_cost,
+    "startup": measure_startup,
+    "drain": measure_drain,
+    "enqueue": measure_enqueue,
+    "pickup": measure_pickup,
+    "request": measure_request,
+    "work": measure_work,
+    "features": measure_features,
+    "runners": measure_runners,
+    "celery": measure_celery,
+    "forks": measure_forks,
+    "steps": measure_steps,
+    "sequences": measure_sequences,
+    "arrival": measure_steady_latency,
+    "mariadb": measure_mariadb,
+    "shards": measure_shards,
+    "flat": measure_large_tables,
+    "sqlite": measure_sqlite,
+    "memory": measure_memory,
+    "connections": measure_connections,
 }
 #: Who can take part in the measures that compare contestants; the others are about django_backwave alone.
-FIELDS: Mapping[str, Sequence[Contestant]] = {
+CONTESTANTS_BY_MEASURE: Mapping[str, Sequence[Contestant]] = {
     "failures": failures.CONTESTANTS,
-    "arrivals": arrivals.CONTESTANTS,
-    "connections": arrivals.CONTESTANTS,
-    "drain": ALL,
-    "enqueue": ALL,
-    "pickup": ALL,
+    "arrivals": low_rate_cost.CONTESTANTS,
+    "connections": low_rate_cost.CONTESTANTS,
+    "drain": ALL_CONTESTANTS,
+    "enqueue": ALL_CONTESTANTS,
+    "pickup": ALL_CONTESTANTS,
     "request": (BACKWAVE, request.RIVAL),
     "celery": (BACKWAVE, *celery.RIVALS),
     "forks": (BACKWAVE, *celery.RIVALS),
-    "arrival": arrival.CONTESTANTS,
+    "arrival": steady_latency.CONTESTANTS,
 }
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Do what the command line says; return the exit status."""
-    given = options.parse(arguments)
-    with report.alone():
-        return publish_or_measure(given)
+    args = options.parse(arguments)
+    with report.exclusive_lock():
+        return publish_or_measure(args)
 
 
-def publish_or_measure(given: argparse.Namespace) -> int:
+def publish_or_measure(args: argparse.Namespace) -> int:
     """Do it, while no other run does."""
-    if given.publish:
+    if args.publish:
         report.publish()
         return 0
     # So that a `kill` unwinds as Ctrl-C does: processes end, databases go.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    if given.source:
-        os.environ[SOURCE] = str(Path(given.source).resolve())
-    environment.ensure()
+    if args.source:
+        os.environ[SOURCE_ENV] = str(Path(args.source).resolve())
+    environment.ensure_virtualenv()
     with (
-        server.databases(given.postgres_url) as databases,
+        server.postgres_databases(args.postgres_url) as databases,
         tempfile.TemporaryDirectory(prefix="backwave-bench-") as folder,
     ):
-        site = Site(
+        harness = Harness(
             databases=databases,
-            brokers=reachable(given),
+            brokers=reachable_brokers(args),
             folder=Path(folder),
-            concurrency=given.concurrency,
-            mariadb=server.MariaDB(given.mysql_url) if given.mysql_url else None,
+            concurrency=args.concurrency,
+            mariadb=server.MariaDB(args.mysql_url) if args.mysql_url else None,
         )
-        run(site, given)
-    print(report.REPORT.read_text())
+        run_measures(harness, args)
+    print(report.REPORT_FILE.read_text())
     return 0
 
 
-def run(site: Site, given: argparse.Namespace) -> None:
+def run_measures(harness: Harness, args: argparse.Namespace) -> None:
     """Take all measures, and write the report after each."""
-    served = {name: [one for one in wanted(name, given) if site.serves(one)] for name in given.measures}
-    data = report.load() if given.add else report.nothing()
-    report.know(data, facts(site, [one for one in ALL if any(one in chosen for chosen in served.values())]))
-    for name in given.measures:
-        environment.say(f"{name}: {options.MEASURES[name]}")
-        site.notes.clear()
-        if absent := [one.name for one in wanted(name, given) if not site.serves(one)]:
-            site.note(f"left out, for no broker answered: {', '.join(absent)}")
-        results = MEASURES[name](site, served[name], given)
-        report.record(data, name, results, sizes=given.sizes[name], notes=site.notes)
+    served = {
+        name: [one for one in contestants_for(name, args) if harness.has_service_for(one)]
+        for name in args.measures
+    }
+    data = report.load_results() if args.add else report.empty_results()
+    report.merge_metadata(
+        data,
+        collect_run_metadata(
+            harness, [one for one in ALL_CONTESTANTS if any(one in chosen for chosen in served.values())]
+        ),
+    )
+    for name in args.measures:
+        environment.print_progress(f"{name}: {options.MEASURES[name]}")
+        harness.notes.clear()
+        if absent := [one.name for one in contestants_for(name, args) if not harness.has_service_for(one)]:
+            harness.add_note(f"left out, for no broker answered: {', '.join(absent)}")
+        results = MEASURES[name](harness, served[name], args)
+        report.save_measure(data, name, results, sizes=args.sizes[name], notes=harness.notes)
 
 
-def wanted(measure: str, given: argparse.Namespace) -> list[Contestant]:
+def contestants_for(measure: str, args: argparse.Namespace) -> list[Contestant]:
     """Return who is to take part in a measure."""
-    return [one for one in given.chosen if one in FIELDS[measure]] if measure in FIELDS else [BACKWAVE]
+    return (
+        [one for one in args.chosen if one in CONTESTANTS_BY_MEASURE[measure]]
+        if measure in CONTESTANTS_BY_MEASURE
+        else [BACKWAVE]
+    )
 
 
-def reachable(given: argparse.Namespace) -> dict[str, str]:
+def reachable_brokers(args: argparse.Namespace) -> dict[str, str]:
     """Return the brokers that are needed, and answer."""
-    needed = {one.service for measure in given.measures for one in wanted(measure, given)}
-    brokers = {"rabbitmq": given.rabbitmq_url, "redis": given.redis_url}
-    return {name: url for name, url in brokers.items() if name in needed and server.answers(url)}
+    needed = {one.service for measure in args.measures for one in contestants_for(measure, args)}
+    brokers = {"rabbitmq": args.rabbitmq_url, "redis": args.redis_url}
+    return {name: url for name, url in brokers.items() if name in needed and server.is_reachable(url)}
 
 
-def facts(site: Site, chosen: Sequence[Contestant]) -> dict[str, Any]:
+def collect_run_metadata(harness: Harness, chosen: Sequence[Contestant]) -> dict[str, Any]:
     """Return what must be known of the machine, the server and the contestants."""
     packages = [package for contestant in chosen for package in contestant.packages]
     return {
-        "machine": environment.machine(),
-        "postgres": site.databases.settings(),
-        "versions": {"django_backwave": environment.revision(Path(os.environ.get(SOURCE, ROOT)))}
-        | environment.versions(["Django", "psycopg", *packages]),
+        "machine": environment.describe_machine(),
+        "postgres": harness.databases.settings(),
+        "versions": {"django_backwave": environment.describe_revision(Path(os.environ.get(SOURCE_ENV, ROOT)))}
+        | environment.package_versions(["Django", "psycopg", *packages]),
         "contestants": [contestant.name for contestant in chosen],
     }
 

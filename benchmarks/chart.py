@@ -15,15 +15,20 @@ from matplotlib import pyplot
 from matplotlib.axes import Axes
 from matplotlib.ticker import FuncFormatter, NullFormatter
 
-from benchmarks.measures import flat
-from benchmarks.pictures import ALTERNATIVES, SIZE_CHART, SNAPSHOT_CHART
+from benchmarks.chart_files import ALT_TEXTS, SIZE_CHART, SNAPSHOT_CHART
+from benchmarks.measures import large_tables
 
 type Results = Sequence[Mapping[str, Any]]
 
-SIZE = (7.2, 3.4)
+FIGURE_SIZE = (7.2, 3.4)
 # Colours to draw with, and what the finished picture has instead: the page's own, light or dark.
-INK, SOFT, MAIN, OTHER = "#000001", "#000002", "#000003", "#000004"
-COLOURS = {INK: "var(--ink)", SOFT: "var(--soft)", MAIN: "var(--main)", OTHER: "var(--other)"}
+TEXT_COLOUR, MUTED_COLOUR, PRIMARY_COLOUR, SECONDARY_COLOUR = "#000001", "#000002", "#000003", "#000004"
+CSS_COLOURS = {
+    TEXT_COLOUR: "var(--ink)",
+    MUTED_COLOUR: "var(--soft)",
+    PRIMARY_COLOUR: "var(--main)",
+    SECONDARY_COLOUR: "var(--other)",
+}
 STYLE = """
   .{name} {{
     --ink: var(--color-foreground-primary, #1c2024); --soft: var(--color-foreground-secondary, #5a6470);
@@ -42,25 +47,25 @@ def main(raw: Path, folder: Path) -> None:
     matplotlib.rcParams.update(
         {"svg.fonttype": "none", "svg.hashsalt": "benchmarks", "font.size": 10, "font.family": "sans-serif"}
     )
-    sizes = [result for result in results if result["case"] in (flat.EMPTY, flat.BACKLOG)]
+    sizes = [result for result in results if result["case"] in (large_tables.EMPTY, large_tables.BACKLOG)]
     folder.mkdir(parents=True, exist_ok=True)
     if sizes:
-        draw(folder / SIZE_CHART, sizes, by_size)
+        write_chart(folder / SIZE_CHART, sizes, plot_rate_by_table_size)
     timed = [result for result in results if "over_time" in result]
     if timed:
-        draw(folder / SNAPSHOT_CHART, timed, by_time)
+        write_chart(folder / SNAPSHOT_CHART, timed, plot_rate_over_time)
 
 
-def by_size(axes: Axes, results: Results) -> str:
+def plot_rate_by_table_size(axes: Axes, results: Results) -> str:
     """Draw each run as a dot over the number of rows, and a line through the medians; return it in words."""
-    curve = flat.curve(results)
+    curve = large_tables.rates_by_table_size(results)
     rows = [due + finished for due, finished, _ in curve]
     rates = [value for _, _, value in curve]
-    axes.plot(rows, rates, color=MAIN, marker="o", label="median")
+    axes.plot(rows, rates, color=PRIMARY_COLOUR, marker="o", label="median")
     axes.scatter(
         [result["ready"] + result["finished"] for result in results],
         [result["rate"] for result in results],
-        color=SOFT,
+        color=MUTED_COLOUR,
         s=10,
         zorder=3,
         label="each run",
@@ -72,9 +77,9 @@ def by_size(axes: Axes, results: Results) -> str:
     return "; ".join(f"{value:,.0f} jobs/s with {count:,}" for count, value in zip(rows, rates, strict=True))
 
 
-def by_time(axes: Axes, results: Results) -> str:
+def plot_rate_over_time(axes: Axes, results: Results) -> str:
     """Draw the rate over the seconds of load; return it in words."""
-    for result, colour in zip(results, (MAIN, OTHER), strict=False):
+    for result, colour in zip(results, (PRIMARY_COLOUR, SECONDARY_COLOUR), strict=False):
         instants, rates = zip(*result["over_time"], strict=True)
         axes.plot(instants, rates, color=colour, label=result["case"])
     axes.set_xlabel("seconds of load")
@@ -84,33 +89,35 @@ def by_time(axes: Axes, results: Results) -> str:
     )
 
 
-def draw(path: Path, results: Results, fill: Callable[[Axes, Results], str]) -> None:
+def write_chart(path: Path, results: Results, fill: Callable[[Axes, Results], str]) -> None:
     """Write one chart."""
-    figure, axes = pyplot.subplots(figsize=SIZE, layout="constrained")
-    told = fill(axes, results)
+    figure, axes = pyplot.subplots(figsize=FIGURE_SIZE, layout="constrained")
+    description = fill(axes, results)
     axes.set_ylim(bottom=0)
     axes.set_ylabel("jobs/s")
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.0f}"))
-    axes.grid(color=SOFT, alpha=0.3)
+    axes.grid(color=MUTED_COLOUR, alpha=0.3)
     for spine in axes.spines.values():
-        spine.set_color(SOFT)
-    axes.tick_params(which="both", color=SOFT, labelcolor=INK)
-    axes.xaxis.label.set_color(INK)
-    axes.yaxis.label.set_color(INK)
-    axes.legend(frameon=False, labelcolor=INK)
+        spine.set_color(MUTED_COLOUR)
+    axes.tick_params(which="both", color=MUTED_COLOUR, labelcolor=TEXT_COLOUR)
+    axes.xaxis.label.set_color(TEXT_COLOUR)
+    axes.yaxis.label.set_color(TEXT_COLOUR)
+    axes.legend(frameon=False, labelcolor=TEXT_COLOUR)
     drawn = io.StringIO()
     figure.savefig(drawn, format="svg", transparent=True, metadata={"Date": None})
-    path.write_text(finish(drawn.getvalue(), f"bw-{path.stem}", ALTERNATIVES[path.name], told))
+    path.write_text(
+        adapt_svg_for_docs(drawn.getvalue(), f"bw-{path.stem}", ALT_TEXTS[path.name], description)
+    )
 
 
-def finish(svg: str, name: str, title: str, description: str) -> str:
+def adapt_svg_for_docs(svg: str, name: str, title: str, description: str) -> str:
     """Make a picture of the documentation: told in words, in the page's colours, its ids its own."""
     box = re.search(r'viewBox="[^"]+"', svg).group()
     body = svg[svg.index("</metadata>") + len("</metadata>") :]
     body = re.sub(r"<style.*?</style>", "", body, flags=re.DOTALL)
     body = re.sub(r'(\bid="|url\(#|href="#)', rf"\g<1>{name}-", body)
     body = re.sub(r"font-family: [^;\"]+", "font-family: system-ui, sans-serif", body)
-    for colour, ours in COLOURS.items():
+    for colour, ours in CSS_COLOURS.items():
         body = body.replace(colour, ours)
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" xmlns:xlink="http://www.w3.org/1999/xlink" class="{name}" '

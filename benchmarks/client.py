@@ -32,13 +32,13 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from benchmarks import everyday
-from benchmarks.stamps import record
+from benchmarks import low_rate_load
+from benchmarks.timestamps import record_run
 
 #: Jobs of one call of `enqueue_many`.
-BULK = 10_000
+BULK_SIZE = 10_000
 #: Jobs that `timed` enqueues before the clock starts: the first ones prepare statements and import modules.
-WARM_UP = 50
+WARM_UP_JOBS = 50
 
 
 class Client:
@@ -50,31 +50,31 @@ class Client:
 
     async def run(self, action: str, arguments: Sequence[str]) -> Any:
         """Do one action between the app's `connect` and `disconnect`."""
-        await self._call("connect")
+        await self._call_app("connect")
         try:
             return await getattr(self, action)(*map(float, arguments))
         finally:
-            await self._call("disconnect")
+            await self._call_app("disconnect")
 
     async def prepare(self) -> None:
         """Create the tables."""
-        await self._call("prepare")
+        await self._call_app("prepare")
 
     async def clean(self) -> None:
         """Remove what a broker keeps."""
-        await self._call("clean")
+        await self._call_app("clean")
 
-    async def fill(self, count: float) -> None:
+    async def enqueue_backlog(self, count: float) -> None:
         """Enqueue jobs, the fastest way there is."""
         if hasattr(self._app, "enqueue_many"):
-            await self.bulk(count)
-        elif hasattr(self._app, "together"):
-            with self._app.together():
-                await self.each(count)
+            await self.enqueue_bulk(count)
+        elif hasattr(self._app, "enqueue_transaction"):
+            with self._app.enqueue_transaction():
+                await self.enqueue_each(count)
         else:
-            await self.each(count)
+            await self.enqueue_each(count)
 
-    async def each(self, count: float) -> float:
+    async def enqueue_each(self, count: float) -> float:
         """Enqueue jobs one by one, each with a commit of its own."""
         enqueue = self._app.enqueue
         begin = time.perf_counter()
@@ -86,47 +86,49 @@ class Client:
                 enqueue(number)
         return time.perf_counter() - begin
 
-    async def timed(self, count: float) -> float:
+    async def time_enqueues(self, count: float) -> float:
         """Enqueue jobs one by one, after a few that are not timed."""
-        await self.each(WARM_UP)
-        return await self.each(count)
+        await self.enqueue_each(WARM_UP_JOBS)
+        return await self.enqueue_each(count)
 
-    async def one(self, number: float) -> None:
+    async def enqueue_one(self, number: float) -> None:
         """Enqueue the job of that number."""
-        await self._call("enqueue", int(number))
+        await self._call_app("enqueue", int(number))
 
-    async def rolled_back(self, count: float) -> None:
+    async def enqueue_and_roll_back(self, count: float) -> None:
         """Enqueue jobs in a transaction that rolls back, and then the next job for good."""
-        await self._call("enqueue_and_roll_back", list(range(int(count))))
-        await self.one(count)
+        await self._call_app("enqueue_and_roll_back", list(range(int(count))))
+        await self.enqueue_one(count)
 
     async def states(self) -> dict[int, str]:
         """Return the state of each job that the queue knows."""
-        return await self._call("states")
+        return await self._call_app("states")
 
-    async def bulk(self, count: float) -> float | None:
+    async def enqueue_bulk(self, count: float) -> float | None:
         """Enqueue jobs in bulk; None if the contestant cannot."""
         if not hasattr(self._app, "enqueue_many"):
             return None
         begin = time.perf_counter()
-        for first in range(0, int(count), BULK):
-            await self._call("enqueue_many", list(range(first, min(first + BULK, int(count)))))
+        for first in range(0, int(count), BULK_SIZE):
+            await self._call_app("enqueue_many", list(range(first, min(first + BULK_SIZE, int(count)))))
         return time.perf_counter() - begin
 
-    async def spaced(self, count: float, first: float, least: float, most: float) -> list[tuple[int, int]]:
+    async def enqueue_with_pauses(
+        self, count: float, first: float, min_pause: float, max_pause: float
+    ) -> list[tuple[int, int]]:
         """Enqueue jobs with pauses between them."""
         instants = []
         for number in range(int(first), int(first + count)):
-            await self._pause(least, most)
+            await self._pause(min_pause, max_pause)
             before = time.monotonic_ns()
-            await self._call("enqueue", number)
+            await self._call_app("enqueue", number)
             instants.append((before, time.monotonic_ns()))
         # The end of this process takes a processor for some milliseconds, and the last job's worker may be
         # woken on that one.
-        await self._pause(least, most)
+        await self._pause(min_pause, max_pause)
         return instants
 
-    async def steadily(self, count: float, first: float, rate: float) -> list[int]:
+    async def enqueue_at_rate(self, count: float, first: float, rate: float) -> list[int]:
         """Enqueue jobs at a rate, also if one call takes longer than the distance between two jobs."""
         instants: list[int] = []
         begin = time.monotonic()
@@ -136,43 +138,43 @@ class Client:
             due = min(count, max(done, (time.monotonic() - begin) * rate) + 1)
             numbers = list(range(int(first) + done, int(first + due)))
             if len(numbers) == 1:
-                await self._call("enqueue", *numbers)
+                await self._call_app("enqueue", *numbers)
             else:
-                await self._call("enqueue_many", numbers)
+                await self._call_app("enqueue_many", numbers)
             instants += [time.monotonic_ns()] * len(numbers)
-        await self._pause(0.1, 0.1)  # as in `spaced`
+        await self._pause(0.1, 0.1)  # as in `enqueue_with_pauses`
         return instants
 
-    async def randomly(
+    async def enqueue_at_random_times(
         self, first: float, rate: float, seconds: float, start: float, stop: float, shift: float
     ) -> list[int]:
         """Enqueue jobs one by one at random instants, from the opening of the gate on."""
-        moments = everyday.moments(int(rate), int(seconds), range(int(start), int(stop)), shift)
-        record(0)
+        moments = low_rate_load.arrival_times(int(rate), int(seconds), range(int(start), int(stop)), shift)
+        record_run(0)
         begin, instants = time.monotonic(), []
         for number, moment in enumerate(moments, int(first)):
             time.sleep(max(0.0, begin + moment - time.monotonic()))
-            await self._call("enqueue", number)
+            await self._call_app("enqueue", number)
             instants.append(time.monotonic_ns())
-        await self._pause(0.1, 0.1)  # as in `spaced`
+        await self._pause(0.1, 0.1)  # as in `enqueue_with_pauses`
         return instants
 
-    async def again(self, count: float) -> None:
+    async def enqueue_warm_up_jobs(self, count: float) -> None:
         """Enqueue jobs that all have the number 0, and so use up no stamps."""
         for _ in range(int(count)):
-            await self._call("enqueue", 0)
+            await self._call_app("enqueue", 0)
 
-    async def _pause(self, least: float, most: float) -> None:
-        pause = random.uniform(least, most)
+    async def _pause(self, min_pause: float, max_pause: float) -> None:
+        pause = random.uniform(min_pause, max_pause)
         await asyncio.sleep(pause) if self.is_async else time.sleep(pause)
 
-    async def _call(self, name: str, *arguments: Any) -> Any:
+    async def _call_app(self, name: str, *arguments: Any) -> Any:
         function: Callable[..., Any] | None = getattr(self._app, name, None)
         result = function(*arguments) if function else None
         return await result if inspect.isawaitable(result) else result
 
 
-def finish(coroutine: Coroutine[Any, Any, Any], *, is_async: bool) -> Any:
+def run_coroutine(coroutine: Coroutine[Any, Any, Any], *, is_async: bool) -> Any:
     """Run a coroutine; one that never waits gets no event loop, in which Django's ORM refuses to work."""
     if is_async:
         return asyncio.run(coroutine)
@@ -186,7 +188,7 @@ def finish(coroutine: Coroutine[Any, Any, Any], *, is_async: bool) -> Any:
 def main(name: str, action: str, *arguments: str) -> None:
     """Do what the command line says."""
     client = Client(import_module(f"benchmarks.apps.{name}"))
-    print(json.dumps(finish(client.run(action, arguments), is_async=client.is_async)))
+    print(json.dumps(run_coroutine(client.run(action, arguments), is_async=client.is_async)))
 
 
 if __name__ == "__main__":

@@ -25,48 +25,48 @@ class Contestant:
     name: str
     app: str
     packages: tuple[str, ...]
-    tuned: str
+    tuning: str
     worker: tuple[str, ...] = ()
     service: Service = "postgres"
     environment: Mapping[str, str] = field(default_factory=dict)
     forks: bool = False
-    unfinished: str | None = None
-    jobs: int | None = None
+    unfinished_sql: str | None = None
+    max_jobs: int | None = None
     enqueues: bool = True
     polls: bool = False
 
 
-BACKWAVE_UNFINISHED = "SELECT EXISTS (SELECT 1 FROM django_backwave_job WHERE state IN (1, 2))"
-RAW_UNFINISHED = "SELECT EXISTS (SELECT 1 FROM bench_job WHERE state < 3)"
+BACKWAVE_UNFINISHED_SQL = "SELECT EXISTS (SELECT 1 FROM django_backwave_job WHERE state IN (1, 2))"
+RAW_UNFINISHED_SQL = "SELECT EXISTS (SELECT 1 FROM bench_job WHERE state < 3)"
 BACKWAVE_WORKER = ("-m", "django", "backwave_worker", "--concurrency", "{concurrency}")
 
-ALL = (
+ALL_CONTESTANTS = (
     Contestant(
         name="django_backwave",
         app="backwave",
         packages=("Django", "psycopg"),
         worker=BACKWAVE_WORKER,
-        unfinished=BACKWAVE_UNFINISHED,
+        unfinished_sql=BACKWAVE_UNFINISHED_SQL,
         environment={"BENCH_APP": "django_backwave"},
-        tuned="sync handlers in threads; defaults; logging at WARNING, no signal receivers",
+        tuning="sync handlers in threads; defaults; logging at WARNING, no signal receivers",
     ),
     Contestant(
         name="django_backwave-async",
         app="backwave",
         packages=("Django", "psycopg"),
         worker=BACKWAVE_WORKER,
-        unfinished=BACKWAVE_UNFINISHED,
+        unfinished_sql=BACKWAVE_UNFINISHED_SQL,
         environment={"BENCH_APP": "django_backwave", "BENCH_ASYNC": "1"},
         enqueues=False,
-        tuned="the same with async handlers",
+        tuning="the same with async handlers",
     ),
     Contestant(
         name="pgqueuer",
         app="pgqueuer_app",
         packages=("pgqueuer", "asyncpg", "uvloop"),
         worker=("-m", "benchmarks.apps.pgqueuer_app"),
-        unfinished="SELECT EXISTS (SELECT 1 FROM pgqueuer)",
-        tuned="async handlers, asyncpg, uvloop, batches of 250, concurrency without limit; no fence",
+        unfinished_sql="SELECT EXISTS (SELECT 1 FROM pgqueuer)",
+        tuning="async handlers, asyncpg, uvloop, batches of 250, concurrency without limit; no fence",
     ),
     Contestant(
         name="oban",
@@ -77,16 +77,16 @@ ALL = (
             # Else it looks for schedules in all that lies in this repository, and imports it.
             *("--node", "{name}", "--log-level", "WARNING", "--cron-modules", "benchmarks.apps.oban_app"),
         ),
-        unfinished="SELECT EXISTS (SELECT 1 FROM oban_jobs WHERE state IN ('available', 'executing'))",
-        tuned="async handler; defaults",
+        unfinished_sql="SELECT EXISTS (SELECT 1 FROM oban_jobs WHERE state IN ('available', 'executing'))",
+        tuning="async handler; defaults",
     ),
     Contestant(
         name="chancy",
         app="chancy_app",
         packages=("chancy",),
         worker=("-m", "benchmarks.apps.chancy_app"),
-        unfinished="SELECT EXISTS (SELECT 1 FROM chancy_jobs WHERE state IN ('pending', 'running'))",
-        tuned="async handler, eager polling; results are written once a second",
+        unfinished_sql="SELECT EXISTS (SELECT 1 FROM chancy_jobs WHERE state IN ('pending', 'running'))",
+        tuning="async handler, eager polling; results are written once a second",
     ),
     Contestant(
         name="procrastinate",
@@ -96,9 +96,9 @@ ALL = (
             *("-m", "procrastinate", "--app", "benchmarks.apps.procrastinate_app.app"),
             *("--log-level", "warning", "worker", "--concurrency", "{concurrency}", "--name", "{name}"),
         ),
-        unfinished="SELECT EXISTS (SELECT 1 FROM procrastinate_jobs WHERE status IN ('todo', 'doing'))",
-        jobs=3_000,
-        tuned="async task; defaults; no fence",
+        unfinished_sql="SELECT EXISTS (SELECT 1 FROM procrastinate_jobs WHERE status IN ('todo', 'doing'))",
+        max_jobs=3_000,
+        tuning="async task; defaults; no fence",
     ),
     Contestant(
         name="django-tasks-db",
@@ -117,13 +117,13 @@ ALL = (
             "{name}",
         ),
         environment={"BENCH_APP": "django_tasks_db"},
-        unfinished=(
+        unfinished_sql=(
             "SELECT EXISTS (SELECT 1 FROM django_tasks_database_dbtaskresult "
             "WHERE status IN ('READY', 'RUNNING'))"
         ),
-        jobs=2_000,
+        max_jobs=2_000,
         polls=True,
-        tuned="one job at a time for each worker, as it has to be; looks every 0.1 s; no fence",
+        tuning="one job at a time for each worker, as it has to be; looks every 0.1 s; no fence",
     ),
     Contestant(
         name="django-ox",
@@ -134,10 +134,10 @@ ALL = (
             *("--concurrency", "{concurrency}", "--interval", "0.1"),
         ),
         environment={"BENCH_APP": "django_ox"},
-        unfinished="SELECT EXISTS (SELECT 1 FROM django_ox_oxtask WHERE status IN ('READY', 'RUNNING'))",
-        jobs=2_000,
+        unfinished_sql="SELECT EXISTS (SELECT 1 FROM django_ox_oxtask WHERE status IN ('READY', 'RUNNING'))",
+        max_jobs=2_000,
         polls=True,
-        tuned="threads; looks every 0.1 s",
+        tuning="threads; looks every 0.1 s",
     ),
     Contestant(
         name="steady-queue",
@@ -145,10 +145,10 @@ ALL = (
         packages=("steady-queue", "Django"),
         worker=("-m", "django", "steady_queue"),
         environment={"BENCH_APP": "steady_queue"},
-        unfinished="SELECT EXISTS (SELECT 1 FROM steady_queue_job WHERE finished_at IS NULL)",
-        jobs=2_000,
+        unfinished_sql="SELECT EXISTS (SELECT 1 FROM steady_queue_job WHERE finished_at IS NULL)",
+        max_jobs=2_000,
         polls=True,
-        tuned="threads, no dispatcher, no scheduler; looks every 0.1 s; no fence",
+        tuning="threads, no dispatcher, no scheduler; looks every 0.1 s; no fence",
     ),
     *(
         Contestant(
@@ -160,7 +160,7 @@ ALL = (
                 *("-m", "dramatiq", "benchmarks.apps.dramatiq_app"),
                 *("--processes", "1", "--threads", "{concurrency}"),
             ),
-            tuned="threads; defaults; keeps no record of what is done",
+            tuning="threads; defaults; keeps no record of what is done",
         )
         for service, client in (("rabbitmq", "pika"), ("redis", "redis"))
     ),
@@ -175,41 +175,41 @@ ALL = (
                 *("--concurrency", "{concurrency}", "--hostname", "{name}", "--loglevel", "WARNING"),
             ),
             forks=True,
-            tuned="forked processes; no results; acknowledges before it runs a job, as by default",
+            tuning="forked processes; no results; acknowledges before it runs a job, as by default",
         )
         for service, client in (("rabbitmq", "amqp"), ("redis", "redis"))
     ),
     Contestant(
         name="raw-psycopg",
-        app="raw",
+        app="raw_psycopg",
         packages=("psycopg",),
-        worker=("-m", "benchmarks.apps.raw", "{name}"),
-        unfinished=RAW_UNFINISHED,
-        tuned="no queue but the limit: claim 250, settle 250 with a fence, no handler, no history",
+        worker=("-m", "benchmarks.apps.raw_psycopg", "{name}"),
+        unfinished_sql=RAW_UNFINISHED_SQL,
+        tuning="no queue but the limit: claim 250, settle 250 with a fence, no handler, no history",
     ),
     Contestant(
         name="raw-django",
         app="raw_django",
         packages=("Django", "psycopg"),
         worker=("-m", "benchmarks.apps.raw_django", "{name}"),
-        unfinished=RAW_UNFINISHED,
-        tuned="the same on Django's cursor, with the jobs on threads",
+        unfinished_sql=RAW_UNFINISHED_SQL,
+        tuning="the same on Django's cursor, with the jobs on threads",
     ),
     Contestant(
         name="django-orm",
-        app="orm",
+        app="orm_insert",
         packages=("Django", "psycopg"),
         environment={"BENCH_APP": "django_backwave"},
-        tuned="no queue but a bare insert of the same row by Django's ORM; only for --enqueue",
+        tuning="no queue but a bare insert of the same row by Django's ORM; only for --enqueue",
     ),
 )
-BY_NAME: dict[str, Contestant] = {contestant.name: contestant for contestant in ALL}
+BY_NAME: dict[str, Contestant] = {contestant.name: contestant for contestant in ALL_CONTESTANTS}
 BACKWAVE = BY_NAME["django_backwave"]
 #: The same with an application's table, and jobs that use more of what it offers.
-WORKLOADS = replace(BACKWAVE, app="workloads")
+BACKWAVE_WORKLOADS = replace(BACKWAVE, app="workloads")
 
 
-def chosen(names: Iterable[str] | None) -> list[Contestant]:
+def select_contestants(names: Iterable[str] | None) -> list[Contestant]:
     """Return the contestants of these names, or all.
 
     Raises ValueError for a name that is not known.

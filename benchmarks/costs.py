@@ -10,26 +10,28 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from benchmarks.contestants import BACKWAVE
-from benchmarks.figures import median, number, ratio, table, times_and_spread
+from benchmarks.figures import format_number, format_ratio_with_interval, markdown_table, median, ratio
 
 type Result = Mapping[str, Any]
-type Figure = Callable[[Result], float | None]
+type Metric = Callable[[Result], float | None]
 
-HEAD = ("client, µs", "server, µs", "statements")
+COST_HEADERS = ("client, µs", "server, µs", "statements")
 
 
-def processor(result: Result) -> float | None:
+def total_cpu_time(result: Result) -> float | None:
     """Return the CPU time of client and server together; None unless both are known."""
     client, server = result.get("client"), result.get("server")
     return None if client is None or server is None else client + server
 
 
-def speed(result: Result) -> float | None:
+def wall_clock_rate(result: Result) -> float | None:
     """Return the rate, by the clock."""
     return result.get("rate")
 
 
-def lineups[Who](everybody: Sequence[Who], pair: Sequence[Who], rounds: int, paired: int) -> list[list[Who]]:
+def plan_rounds[Who](
+    everybody: Sequence[Who], pair: Sequence[Who], rounds: int, paired: int
+) -> list[list[Who]]:
     """Return who runs in each round, in order. A ``pair``, if both take part, runs ``paired`` rounds.
 
     They run next to each other, so that they meet the machine at the same speed. Each goes first in every
@@ -43,18 +45,20 @@ def lineups[Who](everybody: Sequence[Who], pair: Sequence[Who], rounds: int, pai
     ]
 
 
-def typical(results: Sequence[Result], case: str, key: str) -> float | None:
+def case_median(results: Sequence[Result], case: str, key: str) -> float | None:
     """Return the median of one number of a case."""
     return median(result.get(key) for result in results if result["case"] == case)
 
 
-def beside(results: Sequence[Result], case: str, other: str, figure: Figure = processor) -> float | None:
+def median_ratio(
+    results: Sequence[Result], case: str, other: str, figure: Metric = total_cpu_time
+) -> float | None:
     """Return a case's figure as a multiple of another's: the median of the ratios within each round."""
-    return median(ratios(results, case, other, figure))
+    return median(ratios_by_round(results, case, other, figure))
 
 
-def ratios(
-    results: Sequence[Result], case: str, other: str, figure: Figure = processor
+def ratios_by_round(
+    results: Sequence[Result], case: str, other: str, figure: Metric = total_cpu_time
 ) -> list[float | None]:
     """Return a case's figure as a multiple of another's, for each round; None where one of them is missing.
 
@@ -71,20 +75,20 @@ def ratios(
     return [ratio(value, theirs.get(turn)) for turn, value in mine.items()]
 
 
-def rate_beside(rival: str, columns: Mapping[str, Sequence[float | None]]) -> str:
+def render_rate_ratios(rival: str, columns: Mapping[str, Sequence[float | None]]) -> str:
     """Return the table of our rate beside a rival's, to follow another table; nothing without a ratio."""
     if not any(map(any, columns.values())):
         return ""
-    row = (f"{BACKWAVE.name}, of {rival}'s rate", *map(times_and_spread, columns.values()))
-    return f"\n\n{table(('ratio', *columns), [row])}"
+    row = (f"{BACKWAVE.name}, of {rival}'s rate", *map(format_ratio_with_interval, columns.values()))
+    return f"\n\n{markdown_table(('ratio', *columns), [row])}"
 
 
-def cells(results: Sequence[Result], case: str) -> tuple[str, str, str]:
+def cost_cells(results: Sequence[Result], case: str) -> tuple[str, str, str]:
     """Return the cells under HEAD."""
-    client, server, count = (typical(results, case, key) for key in ("client", "server", "statements"))
-    return number(client, digits=0), number(server, digits=0), statements(count)
+    client, server, count = (case_median(results, case, key) for key in ("client", "server", "statements"))
+    return format_number(client, digits=0), format_number(server, digits=0), format_statements(count)
 
 
-def statements(value: float | None) -> str:
+def format_statements(value: float | None) -> str:
     """Write statements for each job, of which a batch may need only a few thousandths."""
-    return number(value, digits=3 if value and value < 0.1 else 2)
+    return format_number(value, digits=3 if value and value < 0.1 else 2)

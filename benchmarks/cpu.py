@@ -8,22 +8,22 @@ from contextlib import suppress
 from pathlib import Path
 
 #: The environment variable that tells a client which process is the database server.
-SERVER = "BENCH_SERVER_PID"
+SERVER_PID_ENV = "BENCH_SERVER_PID"
 
 
-def seconds(pid: int) -> float:
+def process_tree_seconds(pid: int) -> float:
     """Return the CPU time of a process and its descendants, with all threads and children that ended.
 
     Raises OSError if there is no such process.
     """
     while True:
         # A child that is reaped meanwhile moves into its parent's account, and would count twice or never.
-        living, ended = children(pid), _of_ended_children(pid)
-        total = _own(pid) + ended
+        living, ended = child_pids(pid), _reaped_children_seconds(pid)
+        total = _own_seconds(pid) + ended
         for child in living:
             with suppress(OSError):
-                total += seconds(child)
-        if _of_ended_children(pid) == ended and living <= children(pid):
+                total += process_tree_seconds(child)
+        if _reaped_children_seconds(pid) == ended and living <= child_pids(pid):
             return total
 
 
@@ -35,21 +35,21 @@ def machine_ticks() -> tuple[int, int]:
     return busy, busy + idle + iowait
 
 
-def parent(pid: int) -> int:
+def parent_pid(pid: int) -> int:
     """Return the process that has started this one."""
-    return int(_stat(pid)[1])
+    return int(_read_stat_fields(pid)[1])
 
 
-def _own(pid: int) -> float:
+def _own_seconds(pid: int) -> float:
     # The clock that clock_getcpuclockid(3) returns, which Python does not offer.
     return time.clock_gettime((~pid << 3) | 2)
 
 
-def _of_ended_children(pid: int) -> float:
-    return sum(map(int, _stat(pid)[13:15])) / os.sysconf("SC_CLK_TCK")
+def _reaped_children_seconds(pid: int) -> float:
+    return sum(map(int, _read_stat_fields(pid)[13:15])) / os.sysconf("SC_CLK_TCK")
 
 
-def children(pid: int) -> set[int]:
+def child_pids(pid: int) -> set[int]:
     """Return the processes that this one has started and not yet reaped."""
     if not Path("/proc/thread-self/children").exists():
         raise RuntimeError("This kernel does not list the children of a process, so their time is unknown.")
@@ -60,6 +60,6 @@ def children(pid: int) -> set[int]:
     return found
 
 
-def _stat(pid: int) -> list[str]:
+def _read_stat_fields(pid: int) -> list[str]:
     """Return the fields of /proc/PID/stat after the name, which may hold anything."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()

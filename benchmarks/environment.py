@@ -14,27 +14,27 @@ from benchmarks.paths import REQUIREMENTS, VENV
 
 PYTHON = VENV / "bin" / "python"
 # Names the requirements that were installed: made last, so that a broken installation is done again.
-STAMP = VENV / "installed.txt"
-INSTALL = (PYTHON, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
+INSTALLED_MARKER = VENV / "installed.txt"
+PIP_INSTALL = (PYTHON, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
 
 
-def ensure() -> None:
+def ensure_virtualenv() -> None:
     """Create the environment, unless it holds what requirements.txt asks for."""
     wanted = REQUIREMENTS.read_text()
-    if STAMP.exists() and STAMP.read_text() == wanted:
+    if INSTALLED_MARKER.exists() and INSTALLED_MARKER.read_text() == wanted:
         return
-    say(f"Creating {VENV} (a minute or so)")
+    print_progress(f"Creating {VENV} (a minute or so)")
     subprocess.run([sys.executable, "-m", "venv", "--clear", VENV], check=True)
-    subprocess.run([*INSTALL, "--requirement", REQUIREMENTS], check=True)
-    STAMP.write_text(wanted)
+    subprocess.run([*PIP_INSTALL, "--requirement", REQUIREMENTS], check=True)
+    INSTALLED_MARKER.write_text(wanted)
 
 
-def add_mysqlclient() -> bool:
+def install_mysqlclient() -> bool:
     """Install MariaDB's driver; return whether that worked. It needs a compiler, so it is no requirement."""
-    return subprocess.run([*INSTALL, "mysqlclient"], check=False).returncode == 0
+    return subprocess.run([*PIP_INSTALL, "mysqlclient"], check=False).returncode == 0
 
 
-def versions(packages: Iterable[str]) -> dict[str, str]:
+def package_versions(packages: Iterable[str]) -> dict[str, str]:
     """Return the installed version of each package in the environment of the contestants."""
     code = (
         "import json, sys; from importlib.metadata import version; "
@@ -44,14 +44,16 @@ def versions(packages: Iterable[str]) -> dict[str, str]:
     return json.loads(subprocess.check_output([PYTHON, "-c", code, *names], text=True))
 
 
-def machine() -> dict[str, str]:
+def describe_machine() -> dict[str, str]:
     """Describe the machine: what a number without it is worth nothing."""
     return {
         # Without what a builder has added to the kernel's version.
         "system": f"{platform.system()} {platform.release().partition('-')[0]} {platform.machine()}",
-        "processor": _field(Path("/proc/cpuinfo"), "model name") or platform.processor() or "unknown",
+        "processor": _read_proc_field(Path("/proc/cpuinfo"), "model name")
+        or platform.processor()
+        or "unknown",
         "cores": str(len(os.sched_getaffinity(0))),
-        "memory": _gigabytes(_field(Path("/proc/meminfo"), "MemTotal")),
+        "memory": _format_gigabytes(_read_proc_field(Path("/proc/meminfo"), "MemTotal")),
         "load before": " ".join(f"{load:.1f}" for load in os.getloadavg()),
         "python": subprocess.check_output(
             [PYTHON, "-c", "import platform; print(platform.python_version())"], text=True
@@ -59,15 +61,15 @@ def machine() -> dict[str, str]:
     }
 
 
-def revision(source: Path, *, python: str | Path = PYTHON) -> str:
+def describe_revision(source: Path, *, python: str | Path = PYTHON) -> str:
     """Return the version of django_backwave in a checkout, with its last commit where git knows one.
 
     That is the last commit of the package: what is written about it since does not make it another.
     """
     code = "import django_backwave; print(django_backwave.__version__)"
     git = ["git", "-C", str(source)]
-    said = subprocess.check_output([python, "-P", "-c", code], env={"PYTHONPATH": str(source)}, text=True)
-    version = said.strip()
+    output = subprocess.check_output([python, "-P", "-c", code], env={"PYTHONPATH": str(source)}, text=True)
+    version = output.strip()
     try:
         commit = subprocess.check_output(
             [*git, "log", "-1", "--format=%h", "--", "django_backwave"], text=True, stderr=subprocess.DEVNULL
@@ -78,25 +80,25 @@ def revision(source: Path, *, python: str | Path = PYTHON) -> str:
     return f"{version} ({commit.strip()}{'-dirty' if changed else ''})" if commit else version
 
 
-def say(line: str) -> None:
+def print_progress(line: str) -> None:
     """Tell the person who waits what is being done."""
     print(line, file=sys.stderr, flush=True)
 
 
-def briefly(error: Exception) -> str:
+def summarize_error(error: Exception) -> str:
     """Return an error's first line for the report, and show the log that follows it only to who waits."""
     first, _, log = str(error).strip().partition("\n")
     if log:
-        say(log[-600:])
+        print_progress(log[-600:])
     return first[:600]
 
 
-def _gigabytes(text: str) -> str:
+def _format_gigabytes(text: str) -> str:
     """Return "24684084 kB" as gigabytes."""
     return f"{int(text.split()[0]) / 1024**2:.0f} GB" if text else "unknown"
 
 
-def _field(path: Path, name: str) -> str:
+def _read_proc_field(path: Path, name: str) -> str:
     """Return the first value of `name` in a file of lines "name : value"; "" if there is none."""
     lines = path.read_text().splitlines() if path.exists() else []
     return next((line.partition(":")[2].strip() for line in lines if line.startswith(name)), "")

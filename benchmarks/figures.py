@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Iterable, Sequence
 
 #: The chance that the true median lies outside its spread, at most.
-DOUBT = 0.05
+SIGNIFICANCE_LEVEL = 0.05
 
 
 def median(values: Iterable[float | None]) -> float | None:
@@ -16,7 +16,7 @@ def median(values: Iterable[float | None]) -> float | None:
     return statistics.median(known) if known else None
 
 
-def spread(values: Iterable[float | None]) -> tuple[float, float] | None:
+def confidence_interval(values: Iterable[float | None]) -> tuple[float, float] | None:
     """Return the 95% confidence interval of the median; None for fewer than six values, which give none.
 
     Each value falls below the true median as a coin falls on heads. So the interval goes by ranks alone, and
@@ -26,7 +26,7 @@ def spread(values: Iterable[float | None]) -> tuple[float, float] | None:
     found, tosses = None, 0
     for rank, (low, high) in enumerate(zip(known, reversed(known), strict=True)):
         tosses += math.comb(len(known), rank)
-        if 2 * tosses / 2 ** len(known) > DOUBT:
+        if 2 * tosses / 2 ** len(known) > SIGNIFICANCE_LEVEL:
             break
         found = low, high
     return found
@@ -45,28 +45,28 @@ def ratio(value: float | None, base: float | None) -> float | None:
     return value / base if value is not None and base else None
 
 
-def rate(value: float | None) -> str:
+def format_rate(value: float | None) -> str:
     """Write jobs per second."""
     return "–" if value is None else f"{value:,.0f}"
 
 
-def number(value: float | None, unit: str = "", digits: int = 1) -> str:
+def format_number(value: float | None, unit: str = "", digits: int = 1) -> str:
     """Write a number with its unit."""
     return "–" if value is None else f"{value:,.{digits}f}{unit}"
 
 
-def times(value: float | None) -> str:
+def format_ratio(value: float | None) -> str:
     """Write a ratio."""
     return "–" if value is None else f"{value:.2f} ×"
 
 
-def times_and_spread(ratios: Sequence[float | None]) -> str:
+def format_ratio_with_interval(ratios: Sequence[float | None]) -> str:
     """Write the median of ratios, and its spread if there are enough of them."""
-    found = spread(ratios)
-    return times(median(ratios)) + (f" ({found[0]:.2f} … {found[1]:.2f})" if found else "")
+    found = confidence_interval(ratios)
+    return format_ratio(median(ratios)) + (f" ({found[0]:.2f} … {found[1]:.2f})" if found else "")
 
 
-def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def markdown_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a Markdown table; all columns but the first are aligned to the right."""
     lines = [head, ["---", *["---:"] * (len(head) - 1)], *rows]
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)

@@ -93,7 +93,7 @@ SIZES = {
     "failures-each": (6, 1, "how many of the six failures each setup meets, for --failures"),
 }
 #: The sizes that each measure depends on.
-SIZES_OF = {
+SIZES_BY_MEASURE = {
     "failures": ("watch", "failures-each"),
     "arrivals": ("concurrency", "round-seconds", "starts", "prunable", "rounds"),
     "startup": ("startup-rounds",),
@@ -116,49 +116,53 @@ SIZES_OF = {
     "memory": ("concurrency", "memory-jobs"),
     "connections": ("concurrency", "burst"),
 }
-RABBITMQ = "amqp://guest:guest@127.0.0.1:5672"
-REDIS = "redis://127.0.0.1:6379/0"
+DEFAULT_RABBITMQ_URL = "amqp://guest:guest@127.0.0.1:5672"
+DEFAULT_REDIS_URL = "redis://127.0.0.1:6379/0"
 
 
-def parser() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
     """Return the parser."""
-    made = argparse.ArgumentParser(
+    parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
         description="Measure django_backwave beside other queues. Where no measure is named, it takes all. "
         " The report and the raw results go to build/bench. See benchmarks/README.md.",
     )
-    measures = made.add_argument_group("measures")
+    measures = parser.add_argument_group("measures")
     measures.add_argument("--all", action="store_true", help="all of these; allow two hours")
     for name, text in MEASURES.items():
         measures.add_argument(f"--{name}", action="store_true", help=text)
-    what = made.add_argument_group("what, and where")
-    what.add_argument("--only", metavar="NAMES", help=f"contestants: {', '.join(contestants.BY_NAME)}")
-    what.add_argument("--postgres-url", metavar="URL", help="a server to use instead of one of our own")
-    what.add_argument(
+    selection = parser.add_argument_group("what, and where")
+    selection.add_argument("--only", metavar="NAMES", help=f"contestants: {', '.join(contestants.BY_NAME)}")
+    selection.add_argument("--postgres-url", metavar="URL", help="a server to use instead of one of our own")
+    selection.add_argument(
         "--mysql-url",
         metavar="URL",
         default=os.environ.get("BACKWAVE_TEST_MYSQL_URL"),
         help="the server for --mariadb, mysql://user@host:port; default: BACKWAVE_TEST_MYSQL_URL",
     )
-    what.add_argument("--rabbitmq-url", metavar="URL", default=RABBITMQ, help=f"default: {RABBITMQ}")
-    what.add_argument("--redis-url", metavar="URL", default=REDIS, help=f"default: {REDIS}")
-    what.add_argument("--source", metavar="PATH", help="another checkout to take django_backwave from")
-    what.add_argument(
+    selection.add_argument(
+        "--rabbitmq-url", metavar="URL", default=DEFAULT_RABBITMQ_URL, help=f"default: {DEFAULT_RABBITMQ_URL}"
+    )
+    selection.add_argument(
+        "--redis-url", metavar="URL", default=DEFAULT_REDIS_URL, help=f"default: {DEFAULT_REDIS_URL}"
+    )
+    selection.add_argument("--source", metavar="PATH", help="another checkout to take django_backwave from")
+    selection.add_argument(
         "--concurrency", type=int, default=10, metavar="N", help="jobs a worker runs at once; 10"
     )
-    what.add_argument("--add", action="store_true", help="keep the last report's other measures")
-    what.add_argument(
+    selection.add_argument("--add", action="store_true", help="keep the last report's other measures")
+    selection.add_argument(
         "--publish",
         action="store_true",
         help="only put the last report into docs/benchmarks.md and RESULTS.md; their other measures stay",
     )
-    sizes = made.add_argument_group("sizes")
+    sizes = parser.add_argument_group("sizes")
     sizes.add_argument("--quick", action="store_true", help="small sizes, to see that everything runs")
-    for name, (usual, quick, text) in SIZES.items():
+    for name, (default, quick, text) in SIZES.items():
         sizes.add_argument(
-            f"--{name}", type=positive, metavar="N", help=f"{text}; {usual:,}, quick {quick:,}"
+            f"--{name}", type=positive, metavar="N", help=f"{text}; {default:,}, quick {quick:,}"
         )
-    return made
+    return parser
 
 
 def positive(text: str) -> int:
@@ -174,20 +178,20 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
 
     Ends the process, with a word on standard error, where something is wrong.
     """
-    made = parser()
-    options = made.parse_args(arguments)
+    parser = build_parser()
+    options = parser.parse_args(arguments)
     named = [name for name in MEASURES if getattr(options, name)]
     options.measures = list(MEASURES) if options.all or not named else named
-    for name, (usual, quick, _) in SIZES.items():
+    for name, (default, quick, _) in SIZES.items():
         key = name.replace("-", "_")
         if getattr(options, key) is None:
-            setattr(options, key, quick if options.quick else usual)
+            setattr(options, key, quick if options.quick else default)
     options.sizes = {
         measure: {name: getattr(options, name.replace("-", "_")) for name in names}
-        for measure, names in SIZES_OF.items()
+        for measure, names in SIZES_BY_MEASURE.items()
     }
     try:
-        options.chosen = contestants.chosen(options.only.split(",") if options.only else None)
+        options.chosen = contestants.select_contestants(options.only.split(",") if options.only else None)
     except ValueError as error:
-        made.error(str(error))
+        parser.error(str(error))
     return options

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent
-BUILD = ROOT / "build"
+BENCHMARKS_DIR = Path(__file__).resolve().parent
+ROOT = BENCHMARKS_DIR.parent
+BUILD_DIR = ROOT / "build"
 #: Raw results, the table and the charts.
-RESULTS = BUILD / "bench"
+RESULTS_DIR = BUILD_DIR / "bench"
 #: The environment with the other queues.
-VENV = BUILD / "bench-venv"
-REQUIREMENTS = HERE / "requirements.txt"
+VENV = BUILD_DIR / "bench-venv"
+REQUIREMENTS = BENCHMARKS_DIR / "requirements.txt"

@@ -16,13 +16,13 @@ from benchmarks.environment import PYTHON
 from benchmarks.paths import ROOT
 
 #: Seconds that a worker has for an orderly end.
-PATIENCE = 10.0
+SHUTDOWN_TIMEOUT = 10.0
 
 #: The environment variable that names another checkout to take django_backwave from.
-SOURCE = "BENCH_SOURCE"
+SOURCE_ENV = "BENCH_SOURCE"
 
 # Reads the groups that run, the last line counts, until the harness is gone; then kills them.
-LEASH = 'while read -r line; do groups=$line; done; [ -z "$groups" ] || kill -s KILL -- $groups'
+WATCHDOG_SCRIPT = 'while read -r line; do groups=$line; done; [ -z "$groups" ] || kill -s KILL -- $groups'
 
 
 class Workers:
@@ -31,8 +31,8 @@ class Workers:
     def __init__(self, log: Path) -> None:
         self._log = log
         self._running: list[subprocess.Popen[bytes]] = []
-        self._leash = subprocess.Popen(
-            ["/bin/sh", "-c", LEASH],
+        self._watchdog = subprocess.Popen(
+            ["/bin/sh", "-c", WATCHDOG_SCRIPT],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -46,14 +46,14 @@ class Workers:
         try:
             self.stop()
         finally:
-            self._leash.communicate()
+            self._watchdog.communicate()
 
     def start(self, arguments: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
         """Start `python arguments…` of the contestants' environment, in a process group of its own."""
         with self._log.open("ab") as log:
             process = subprocess.Popen(
                 [PYTHON, "-P", *arguments],
-                env=full(environment),
+                env=child_environment(environment),
                 cwd=ROOT,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -61,7 +61,7 @@ class Workers:
                 start_new_session=True,
             )
         self._running.append(process)
-        self._tell_leash()
+        self._update_watchdog()
         return process
 
     def first(self) -> subprocess.Popen[bytes]:
@@ -72,67 +72,67 @@ class Workers:
         """Wait until all have ended by themselves; raise RuntimeError if one fails."""
         for process in self._running:
             if process.wait(seconds):
-                raise RuntimeError(f"A worker ended with code {process.returncode}:\n{self.tail()}")
+                raise RuntimeError(f"A worker ended with code {process.returncode}:\n{self.log_tail()}")
 
     def raise_if_dead(self) -> None:
         """Raise RuntimeError, with the end of the log, if a worker has ended by itself."""
         for process in self._running:
             if process.poll() is not None:
-                raise RuntimeError(f"A worker ended with code {process.returncode}:\n{self.tail()}")
+                raise RuntimeError(f"A worker ended with code {process.returncode}:\n{self.log_tail()}")
 
-    def tail(self) -> str:
+    def log_tail(self) -> str:
         """Return the end of what the workers said."""
         return self._log.read_text(errors="replace")[-3000:] if self._log.exists() else ""
 
-    def memory(self, stamps: Path | None = None) -> list[tuple[float, float]]:
+    def memory_usage(self, timestamps: Path | None = None) -> list[tuple[float, float]]:
         """Return, for each worker with its children, the resident memory at its peak and now, in MB.
 
         ``stamps``: a file that does not count.
         """
-        return [memory(process.pid, stamps) for process in self._running]
+        return [resident_memory(process.pid, timestamps) for process in self._running]
 
-    def seconds(self) -> float:
+    def cpu_seconds(self) -> float:
         """Return the CPU time that all workers have taken so far, with their children."""
-        return sum(cpu.seconds(process.pid) for process in self._running)
+        return sum(cpu.process_tree_seconds(process.pid) for process in self._running)
 
     def kill(self, process: subprocess.Popen[bytes]) -> None:
         """End one worker and its children by SIGKILL."""
         _kill_group(process)
         self._running.remove(process)
-        self._tell_leash()
+        self._update_watchdog()
 
     def stop(self) -> None:
         """End all in order, and by force those that take too long."""
         for process in self._running:
             with suppress(ProcessLookupError):
                 process.send_signal(signal.SIGTERM)
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + SHUTDOWN_TIMEOUT
         for process in self._running:
             with suppress(subprocess.TimeoutExpired):
                 process.wait(max(0.0, deadline - time.monotonic()))
             _kill_group(process)
         self._running.clear()
-        self._tell_leash()
+        self._update_watchdog()
 
     def kill_all(self) -> None:
         """End all by SIGKILL: after a run over a backlog nobody needs to wait for an orderly end."""
         for process in list(self._running):
             self.kill(process)
 
-    def _tell_leash(self) -> None:
+    def _update_watchdog(self) -> None:
         groups = " ".join(f"-{process.pid}" for process in self._running)
-        self._leash.stdin.write(f"{groups}\n".encode())
-        self._leash.stdin.flush()
+        self._watchdog.stdin.write(f"{groups}\n".encode())
+        self._watchdog.stdin.flush()
 
 
-def run(arguments: Sequence[str], environment: Mapping[str, str], *, timeout: float) -> str:
+def run_python(arguments: Sequence[str], environment: Mapping[str, str], *, timeout: float) -> str:
     """Run `python arguments…` of the contestants' environment to its end; return what it printed.
 
     Raises RuntimeError, with what it said, if it fails, and subprocess.TimeoutExpired.
     """
     done = subprocess.run(
         [PYTHON, "-P", *arguments],
-        env=full(environment),
+        env=child_environment(environment),
         cwd=ROOT,
         stdin=subprocess.DEVNULL,
         capture_output=True,
@@ -145,13 +145,13 @@ def run(arguments: Sequence[str], environment: Mapping[str, str], *, timeout: fl
     return done.stdout
 
 
-def full(environment: Mapping[str, str]) -> dict[str, str]:
+def child_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a child: ours, without what Django or PostgreSQL would read in it."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("BACKWAVE_", "PG"))}
     # Pip has compiled the rivals. Without .pyc files, only our package would be compiled in each process.
     kept.pop("PYTHONDONTWRITEBYTECODE", None)
     # Python is started with -P: else the folder it is started in would go before all of these.
-    source = kept.get(SOURCE, "")
+    source = kept.get(SOURCE_ENV, "")
     return {
         **kept,
         "PYTHONPATH": os.pathsep.join(filter(None, (source, str(ROOT)))),
@@ -160,22 +160,22 @@ def full(environment: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def memory(leader: int, stamps: Path | None = None) -> tuple[float, float]:
+def resident_memory(leader: int, timestamps: Path | None = None) -> tuple[float, float]:
     """Return the resident memory of a process and its descendants, at its peak and now, in MB.
 
     ``stamps``: a file whose mapped pages do not count, for they are the harness's, 8 bytes a job.
     """
     peak = now = 0
-    for pid in family(leader):
+    for pid in process_group_pids(leader):
         with suppress(OSError):
             fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-            ours = 0 if stamps is None else _mapped(pid, stamps)
+            ours = 0 if timestamps is None else _mapped_kilobytes(pid, timestamps)
             peak += int(fields.get("VmHWM", "0 kB").split()[0]) - ours
             now += int(fields.get("VmRSS", "0 kB").split()[0]) - ours
     return peak / 1024, now / 1024
 
 
-def _mapped(pid: int, file: Path) -> int:
+def _mapped_kilobytes(pid: int, file: Path) -> int:
     """Return how much of a file a process holds in memory, in kB."""
     inside, total = False, 0
     for line in Path(f"/proc/{pid}/smaps").read_text().splitlines():
@@ -187,7 +187,7 @@ def _mapped(pid: int, file: Path) -> int:
     return total
 
 
-def family(leader: int) -> list[int]:
+def process_group_pids(leader: int) -> list[int]:
     """Return the processes in the group of `leader`."""
     found = []
     for folder in Path("/proc").iterdir():

@@ -19,40 +19,40 @@ from urllib.parse import urlsplit
 HOST = "127.0.0.1"
 
 #: PostgreSQL's message Terminate.
-GOODBYE = b"X\0\0\0\4"
+TERMINATE_MESSAGE = b"X\0\0\0\4"
 
 
-class Tally:
+class StatementCounter:
     """Counts the statements in what one client says, however that is cut into pieces."""
 
     def __init__(self) -> None:
         self.statements = 0
-        self.instants: list[int] = []  # when each statement came, in ns of the monotonic clock
+        self.statement_times: list[int] = []  # when each statement came, in ns of the monotonic clock
         self.encrypted = False
         self._unread = bytearray()
 
     def feed(self, data: bytes) -> None:
         """Read on."""
         self._unread += data
-        while not self.encrypted and (size := self._size(self._unread)) and size <= len(self._unread):
-            self._read(self._unread[:size])
+        while not self.encrypted and (size := self._message_size(self._unread)) and size <= len(self._unread):
+            self._count_message(self._unread[:size])
             del self._unread[:size]
-        self.instants += [time.monotonic_ns()] * (self.statements - len(self.instants))
+        self.statement_times += [time.monotonic_ns()] * (self.statements - len(self.statement_times))
 
-    def _size(self, unread: bytearray) -> int | None:
+    def _message_size(self, unread: bytearray) -> int | None:
         """Return the length of the next message; None if that cannot be told yet."""
         raise NotImplementedError
 
-    def _read(self, message: bytearray) -> None:
+    def _count_message(self, message: bytearray) -> None:
         raise NotImplementedError
 
 
-class PostgresTally(Tally):
+class PostgresStatementCounter(StatementCounter):
     """Counts the messages Query and Execute."""
 
     TLS_HANDSHAKE = 0x16
 
-    def _size(self, unread: bytearray) -> int | None:
+    def _message_size(self, unread: bytearray) -> int | None:
         if len(unread) < 5:
             return None
         if unread[0] == self.TLS_HANDSHAKE:
@@ -61,23 +61,23 @@ class PostgresTally(Tally):
         # The messages that open a connection have no letter before their length.
         return 1 + int.from_bytes(unread[1:5]) if unread[0] else int.from_bytes(unread[:4])
 
-    def _read(self, message: bytearray) -> None:
+    def _count_message(self, message: bytearray) -> None:
         self.statements += message[0] in b"QE"
 
 
-class MysqlTally(Tally):
+class MysqlStatementCounter(StatementCounter):
     """Counts the commands COM_QUERY and COM_STMT_EXECUTE."""
 
     COMMANDS = (b"\x03", b"\x17")
     CLIENT_SSL = 0x800
-    _greeted = False
+    _handshake_seen = False
 
-    def _size(self, unread: bytearray) -> int | None:
+    def _message_size(self, unread: bytearray) -> int | None:
         return 4 + int.from_bytes(unread[:3], "little") if len(unread) >= 4 else None
 
-    def _read(self, message: bytearray) -> None:
-        if not self._greeted:
-            self._greeted = True
+    def _count_message(self, message: bytearray) -> None:
+        if not self._handshake_seen:
+            self._handshake_seen = True
             self.encrypted = bool(int.from_bytes(message[4:6], "little") & self.CLIENT_SSL)
         elif message[3] == 0:  # the first packet of a command
             self.statements += message[4:5] in self.COMMANDS
@@ -91,16 +91,20 @@ class Proxy:
 
     def __init__(self, url: str, *, delay: float = 0.0) -> None:
         parts = urlsplit(url)
-        self._tally, usual = (MysqlTally, 3306) if parts.scheme == "mysql" else (PostgresTally, 5432)
-        self._server = (parts.hostname, parts.port or usual)
-        self._each_way = delay / 2
+        self._counter_class, default_port = (
+            (MysqlStatementCounter, 3306) if parts.scheme == "mysql" else (PostgresStatementCounter, 5432)
+        )
+        self._server = (parts.hostname, parts.port or default_port)
+        self._one_way_delay = delay / 2
         self._listener = socket.create_server((HOST, 0))
         self.port: int = self._listener.getsockname()[1]
         user, at, _ = parts.netloc.rpartition("@")
         self.url = parts._replace(netloc=f"{user}{at}{HOST}:{self.port}").geturl()
         self.ports: list[int] = []  # by which the server knows our connections
-        self.before_goodbye: Callable[[], object] = lambda: None  # a client of PostgreSQL is about to leave
-        self._tallies: list[Tally] = []
+        self.before_disconnect: Callable[[], object] = lambda: (
+            None
+        )  # a client of PostgreSQL is about to leave
+        self._counters: list[StatementCounter] = []
         self._sockets: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
         self._accepting = threading.Thread(target=self._accept, daemon=True)
@@ -110,24 +114,24 @@ class Proxy:
         return self
 
     def __exit__(self, *_: object) -> None:
-        _hang_up(self._listener)
+        _shut_down_socket(self._listener)
         self._accepting.join()
         for each in self._sockets:
-            _hang_up(each)
+            _shut_down_socket(each)
         for thread in self._threads:
             thread.join()
         for each in (self._listener, *self._sockets):
             each.close()
 
-    def statements(self) -> int:
+    def statement_count(self) -> int:
         """Return how many have passed so far. Raises RuntimeError if they cannot be read."""
-        if any(tally.encrypted for tally in self._tallies):
+        if any(counter.encrypted for counter in self._counters):
             raise RuntimeError("Statements cannot be counted on an encrypted connection.")
-        return sum(tally.statements for tally in self._tallies)
+        return sum(counter.statements for counter in self._counters)
 
-    def instants(self) -> list[int]:
+    def statement_times(self) -> list[int]:
         """Return when each statement came, in order, in nanoseconds of the monotonic clock."""
-        return sorted(instant for tally in self._tallies for instant in tally.instants)
+        return sorted(instant for counter in self._counters for instant in counter.statement_times)
 
     def _accept(self) -> None:
         with suppress(OSError):  # the listener was shut down
@@ -137,17 +141,17 @@ class Proxy:
                 try:
                     self._sockets.append(server := socket.create_connection(self._server))
                 except OSError:
-                    _hang_up(client)
+                    _shut_down_socket(client)
                     continue
                 self.ports.append(server.getsockname()[1])
-                self._tallies.append(tally := self._tally())
-                for way in ((client, server, tally), (server, client, None)):
+                self._counters.append(counter := self._counter_class())
+                for way in ((client, server, counter), (server, client, None)):
                     self._threads.append(
                         thread := threading.Thread(target=self._forward, args=way, daemon=True)
                     )
                     thread.start()
 
-    def _forward(self, source: socket.socket, sink: socket.socket, tally: Tally | None) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket, counter: StatementCounter | None) -> None:
         """Pass on each piece when its time has come; it goes on reading meanwhile, as a network does."""
         held: deque[tuple[float, bytes]] = deque()
         sources = [source]
@@ -155,21 +159,21 @@ class Proxy:
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while sources or held:
                 # Not poll or epoll: these wait for whole milliseconds.
-                patience = max(0.0, held[0][0] - time.monotonic()) if held else None
-                if select.select(sources, [], [], patience)[0]:
+                timeout = max(0.0, held[0][0] - time.monotonic()) if held else None
+                if select.select(sources, [], [], timeout)[0]:
                     if data := source.recv(65_536):
-                        held.append((time.monotonic() + self._each_way, data))
-                        if tally:
-                            tally.feed(data)
-                        if tally and data == GOODBYE:
-                            self.before_goodbye()
+                        held.append((time.monotonic() + self._one_way_delay, data))
+                        if counter:
+                            counter.feed(data)
+                        if counter and data == TERMINATE_MESSAGE:
+                            self.before_disconnect()
                     else:
                         sources = []
                 while held and held[0][0] <= time.monotonic():
                     sink.sendall(held.popleft()[1])
-        _hang_up(sink)
+        _shut_down_socket(sink)
 
 
-def _hang_up(each: socket.socket) -> None:
+def _shut_down_socket(each: socket.socket) -> None:
     with suppress(OSError):
         each.shutdown(socket.SHUT_RDWR)

@@ -12,20 +12,19 @@ from types import ModuleType
 from typing import Any
 
 from benchmarks import processes, targets
+from benchmarks.chart_files import ALT_TEXTS
 from benchmarks.contestants import BY_NAME
-from benchmarks.figures import table
-from benchmarks.meanings import MEANINGS
+from benchmarks.figures import markdown_table
 from benchmarks.measures import (
-    arrival,
-    arrivals,
     celery,
     connections,
     drain,
     enqueue,
     failures,
-    flat,
-    floors,
     forks,
+    job_overhead,
+    large_tables,
+    low_rate_cost,
     memory,
     pickup,
     request,
@@ -34,42 +33,46 @@ from benchmarks.measures import (
     shards,
     sqlite,
     startup,
+    steady_latency,
     steps,
 )
-from benchmarks.merge import merged
+from benchmarks.merge_reports import merge_report
 from benchmarks.options import MEASURES
-from benchmarks.paths import BUILD, RESULTS, ROOT
-from benchmarks.pictures import ALTERNATIVES
+from benchmarks.paths import BUILD_DIR, RESULTS_DIR, ROOT
+from benchmarks.takeaways import TAKEAWAYS
 
 MODULES: dict[str, ModuleType] = {
     "failures": failures,
-    "arrivals": arrivals,
+    "arrivals": low_rate_cost,
     "startup": startup,
     "drain": drain,
     "enqueue": enqueue,
     "pickup": pickup,
     "request": request,
-    "work": floors,
-    "features": floors,
+    "work": job_overhead,
+    "features": job_overhead,
     "runners": runners,
     "celery": celery,
     "forks": forks,
     "steps": steps,
     "sequences": sequences,
-    "arrival": arrival,
-    "mariadb": floors,
+    "arrival": steady_latency,
+    "mariadb": job_overhead,
     "shards": shards,
-    "flat": flat,
+    "flat": large_tables,
     "sqlite": sqlite,
     "memory": memory,
     "connections": connections,
 }
-LOCK = BUILD / "bench.lock"
-RAW, REPORT = RESULTS / "results.json", RESULTS / "report.md"
+LOCK_FILE = BUILD_DIR / "bench.lock"
+RESULTS_FILE, REPORT_FILE = RESULTS_DIR / "results.json", RESULTS_DIR / "report.md"
 # Beside the report as they are beside the page, so that the same links lead to them.
-CHARTS = RESULTS / "pictures"
-PICTURES = ROOT / "docs" / "pictures"
-BEGIN, END = "<!-- begin of what `make bench` measured -->", "<!-- end of what `make bench` measured -->"
+CHARTS_DIR = RESULTS_DIR / "pictures"
+DOCS_PICTURES_DIR = ROOT / "docs" / "pictures"
+BEGIN_MARKER, END_MARKER = (
+    "<!-- begin of what `make bench` measured -->",
+    "<!-- end of what `make bench` measured -->",
+)
 
 TITLES = {name: name.capitalize() for name in MEASURES} | {
     "arrivals": "Jobs one by one",
@@ -81,7 +84,7 @@ TITLES = {name: name.capitalize() for name in MEASURES} | {
 }
 
 #: The measures on which the manual's short answers rest.
-FOR_USERS = {
+MEASURES_IN_DOCS = {
     "failures",
     "arrivals",
     "startup",
@@ -95,38 +98,40 @@ FOR_USERS = {
 }
 
 #: The titles of the measures that each page has.
-PAGES = {
-    ROOT / "docs" / "benchmarks.md": {name: TITLES[name] for name in TITLES if name in FOR_USERS},
-    ROOT / "benchmarks" / "RESULTS.md": {name: TITLES[name] for name in TITLES if name not in FOR_USERS},
+TITLES_BY_PAGE = {
+    ROOT / "docs" / "benchmarks.md": {name: TITLES[name] for name in TITLES if name in MEASURES_IN_DOCS},
+    ROOT / "benchmarks" / "RESULTS.md": {
+        name: TITLES[name] for name in TITLES if name not in MEASURES_IN_DOCS
+    },
 }
 
 
 @contextmanager
-def alone() -> Iterator[None]:
+def exclusive_lock() -> Iterator[None]:
     """Keep other runs out: they would be in each other's numbers, and write the same files.
 
     Ends the process if there is one.
     """
-    BUILD.mkdir(exist_ok=True)
-    with LOCK.open("w") as file:
+    BUILD_DIR.mkdir(exist_ok=True)
+    with LOCK_FILE.open("w") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise SystemExit(f"Another run holds {LOCK}. Wait for its end, or end it.") from None
+            raise SystemExit(f"Another run holds {LOCK_FILE}. Wait for its end, or end it.") from None
         yield
 
 
-def nothing() -> dict[str, Any]:
+def empty_results() -> dict[str, Any]:
     """Return the results of a run that has not begun."""
     return {"facts": {}, "measures": {}}
 
 
-def load() -> dict[str, Any]:
+def load_results() -> dict[str, Any]:
     """Return the last results; nothing if there are none."""
-    return json.loads(RAW.read_text()) if RAW.exists() else nothing()
+    return json.loads(RESULTS_FILE.read_text()) if RESULTS_FILE.exists() else empty_results()
 
 
-def know(data: dict[str, Any], facts: Mapping[str, Any]) -> None:
+def merge_metadata(data: dict[str, Any], facts: Mapping[str, Any]) -> None:
     """Take what is known of the machine, the server and the contestants; those of earlier measures stay.
 
     Ends the process if the measures that are there come from another machine, server or version, ours or a
@@ -146,7 +151,7 @@ def know(data: dict[str, Any], facts: Mapping[str, Any]) -> None:
     data["facts"] = {**facts, "versions": versions, "contestants": list(names)}
 
 
-def record(
+def save_measure(
     data: dict[str, Any],
     name: str,
     results: Sequence[Mapping[str, Any]],
@@ -162,72 +167,73 @@ def record(
         "results": list(results),
         "notes": list(notes),
     }
-    RESULTS.mkdir(parents=True, exist_ok=True)
-    RAW.write_text(json.dumps(data, indent=1) + "\n")
+    RESULTS_DIR.mkdir(parents=True, exist_ok=True)
+    RESULTS_FILE.write_text(json.dumps(data, indent=1) + "\n")
     if name == "flat":
-        draw()
-    REPORT.write_text(written(data))
+        draw_charts()
+    REPORT_FILE.write_text(render_report(data))
 
 
-def written(data: Mapping[str, Any]) -> str:
+def render_report(data: Mapping[str, Any]) -> str:
     """Return the report as Markdown."""
     measures = {name: data["measures"][name] for name in MEASURES if name in data["measures"]}
-    found = targets.targets({name: measure["results"] for name, measure in measures.items()})
-    parts = [facts(data["facts"], measures)]
+    found = targets.check_targets({name: measure["results"] for name, measure in measures.items()})
+    parts = [render_metadata(data["facts"], measures)]
     if found:
-        parts.append(f"## Reach\n\n{targets.section(found)}")
+        parts.append(f"## Reach\n\n{targets.render_section(found)}")
     for name, measure in measures.items():
-        parts.append(f"## {TITLES[name]}\n\n{sentence(MEASURES[name])}\n\n{body(name, measure)}")
-    parts.append(f"## Contestants\n\n{tuned(data['facts'].get('contestants', []))}")
+        parts.append(f"## {TITLES[name]}\n\n{as_sentence(MEASURES[name])}\n\n{render_measure(name, measure)}")
+    parts.append(f"## Contestants\n\n{render_tuning(data['facts'].get('contestants', []))}")
     return "\n\n".join(parts) + "\n"
 
 
-def facts(known: Mapping[str, Any], measures: Mapping[str, Any]) -> str:
+def render_metadata(known: Mapping[str, Any], measures: Mapping[str, Any]) -> str:
     """Return when, where and with what it was measured."""
     dates = sorted({measure["date"] for measure in measures.values()})
     rows = [("sections", ", ".join(TITLES[name] for name in measures)), ("measured on", " and ".join(dates))]
     for group in ("machine", "postgres", "versions"):
-        told = ", ".join(f"{name} {value}" for name, value in known.get(group, {}).items())
-        rows.append((group, told))
-    return table(("fact", "value"), rows).replace("---:", "---")
+        description = ", ".join(f"{name} {value}" for name, value in known.get(group, {}).items())
+        rows.append((group, description))
+    return markdown_table(("fact", "value"), rows).replace("---:", "---")
 
 
-def body(name: str, measure: Mapping[str, Any]) -> str:
+def render_measure(name: str, measure: Mapping[str, Any]) -> str:
     """Return a measure's sizes, its table and charts, what was noted while it was taken, and its meaning."""
     sizes = " ".join(f"--{size} {value}" for size, value in measure["sizes"].items())
-    parts = [f"Measured with `{sizes}`.", MODULES[name].section(measure["results"])]
+    parts = [f"Measured with `{sizes}`.", MODULES[name].render_section(measure["results"])]
     if name == "flat":
-        shown = [(file, text) for file, text in ALTERNATIVES.items() if (CHARTS / file).exists()]
+        shown = [(file, text) for file, text in ALT_TEXTS.items() if (CHARTS_DIR / file).exists()]
         parts += [f"![{text}](pictures/{file})" for file, text in shown]
     parts += [f"Noted: {' '.join(note.split())}" for note in measure["notes"]]
-    return "\n\n".join(filter(None, [*parts, MEANINGS[name]]))
+    return "\n\n".join(filter(None, [*parts, TAKEAWAYS[name]]))
 
 
-def tuned(names: Sequence[str]) -> str:
+def render_tuning(names: Sequence[str]) -> str:
     """Return what each contestant was tuned to."""
-    return table(("contestant", "tuned to"), [(name, BY_NAME[name].tuned) for name in names]).replace(
-        "---:", "---"
-    )
+    return markdown_table(
+        ("contestant", "tuned to"), [(name, BY_NAME[name].tuning) for name in names]
+    ).replace("---:", "---")
 
 
-def sentence(text: str) -> str:
+def as_sentence(text: str) -> str:
     """Return a text with a capital and a full stop."""
     return f"{text[0].upper()}{text[1:]}."
 
 
-def draw() -> None:
+def draw_charts() -> None:
     """Draw the charts, in the environment that has a library for it."""
-    processes.run(["-m", "benchmarks.chart", str(RAW), str(CHARTS)], {}, timeout=120)
+    processes.run_python(["-m", "benchmarks.chart", str(RESULTS_FILE), str(CHARTS_DIR)], {}, timeout=120)
 
 
 def publish() -> None:
     """Put the last report and its charts into the documentation; the measures that it lacks stay there."""
-    if not REPORT.exists():
-        raise SystemExit(f"There is no {REPORT.relative_to(ROOT)} yet: measure first.")
-    for page, titles in PAGES.items():
-        head, _, rest = page.read_text().partition(BEGIN)
-        published, _, tail = rest.partition(END)
-        page.write_text(f"{head}{BEGIN}\n\n{merged(published, REPORT.read_text(), titles)}\n{END}{tail}")
-    if "flat" in load()["measures"]:  # else they are those of a run that is forgotten
-        for chart in CHARTS.glob("*.svg"):
-            shutil.copy(chart, PICTURES / chart.name)
+    if not REPORT_FILE.exists():
+        raise SystemExit(f"There is no {REPORT_FILE.relative_to(ROOT)} yet: measure first.")
+    for page, titles in TITLES_BY_PAGE.items():
+        head, _, rest = page.read_text().partition(BEGIN_MARKER)
+        published, _, tail = rest.partition(END_MARKER)
+        merged = merge_report(published, REPORT_FILE.read_text(), titles)
+        page.write_text(f"{head}{BEGIN_MARKER}\n\n{merged}\n{END_MARKER}{tail}")
+    if "flat" in load_results()["measures"]:  # else they are those of a run that is forgotten
+        for chart in CHARTS_DIR.glob("*.svg"):
+            shutil.copy(chart, DOCS_PICTURES_DIR / chart.name)

@@ -18,7 +18,7 @@ from tests.support.postgres_server import PostgresServer
 
 # PostgreSQL's defaults are durable; said again, so that nobody has to know. The size of the log between two
 # checkpoints is the one thing changed: with the default, runs differ by whether a checkpoint falls into them.
-DURABLE = """
+DURABLE_CONFIG = """
 listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
 port = {port}
@@ -29,7 +29,7 @@ full_page_writes = on
 shared_buffers = 256MB
 max_wal_size = 4GB
 """
-SHOWN = (
+REPORTED_SETTINGS = (
     "server_version",
     "fsync",
     "synchronous_commit",
@@ -40,14 +40,14 @@ SHOWN = (
 )
 
 
-class Databases:
+class PostgresDatabases:
     """Makes databases on one server, and drops those it made."""
 
     def __init__(self, url: str) -> None:
         self._url = url.rstrip("/")
         self._prefix = f"backwave_bench_{secrets.token_hex(3)}"
         self._templates: dict[str, str] = {}
-        self._made = 0
+        self._created_count = 0
 
     def url(self, name: str) -> str:
         """Return the URL of a database."""
@@ -55,51 +55,51 @@ class Databases:
 
     def settings(self) -> dict[str, str]:
         """Return what the server says of its version and its durability."""
-        with self._administration() as connection:
-            return {name: connection.execute(f"SHOW {name}").fetchone()[0] for name in SHOWN}
+        with self._admin_connection() as connection:
+            return {name: connection.execute(f"SHOW {name}").fetchone()[0] for name in REPORTED_SETTINGS}
 
     def pid(self) -> int | None:
         """Return the process that all of the server's descend from; None if it is not to be seen here."""
-        with self._administration() as connection, suppress(OSError):
+        with self._admin_connection() as connection, suppress(OSError):
             backend, port = connection.execute("SELECT pg_backend_pid(), inet_client_port()").fetchone()
             # A process of that number here may be any other; a backend has its client's port in its title.
             if f"({port})".encode() in Path(f"/proc/{backend}/cmdline").read_bytes():
-                return cpu.parent(backend)
+                return cpu.parent_pid(backend)
         return None
 
     def template(self, key: str) -> str | None:
         """Return the database that was prepared for `key`, or None."""
         return self._templates.get(key)
 
-    def keep(self, name: str, key: str) -> None:
+    def save_template(self, name: str, key: str) -> None:
         """Keep a database as the template for `key`."""
         self._templates[key] = name
 
     def create(self, *, template: str | None = None) -> str:
         """Create a database, empty or as a copy, and return its name."""
-        self._made += 1
-        name = f"{self._prefix}_{self._made}"
-        with self._administration() as connection:
+        self._created_count += 1
+        name = f"{self._prefix}_{self._created_count}"
+        with self._admin_connection() as connection:
             copied = sql.SQL(" TEMPLATE {}").format(sql.Identifier(template)) if template else sql.SQL("")
             connection.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)) + copied)
         return name
 
     def drop(self, name: str) -> None:
         """Drop a database, whoever is still connected to it."""
-        with self._administration() as connection:
+        with self._admin_connection() as connection:
             connection.execute(
                 sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(name))
             )
 
     def drop_all(self) -> None:
         """Drop what this object made, also after a failure in the middle."""
-        with suppress(psycopg.OperationalError), self._administration() as connection:
+        with suppress(psycopg.OperationalError), self._admin_connection() as connection:
             pattern = self._prefix.replace("_", "\\_") + "%"
             rows = connection.execute("SELECT datname FROM pg_database WHERE datname LIKE %s", [pattern])
             for (name,) in rows.fetchall():
                 self.drop(name)
 
-    def _administration(self) -> psycopg.Connection:
+    def _admin_connection(self) -> psycopg.Connection:
         return psycopg.connect(self.url("postgres"), autocommit=True)
 
 
@@ -112,26 +112,26 @@ class MariaDB:
     def settings(self) -> dict[str, str]:
         """Return what the server says of its version and its durability."""
         names = ("version", "innodb_flush_log_at_trx_commit", "log_bin", "innodb_buffer_pool_size")
-        return {name: str(self._ask(f"SELECT @@{name}")[0]) for name in names}
+        return {name: str(self._fetch_one(f"SELECT @@{name}")[0]) for name in names}
 
     def pid(self) -> int | None:
         """Return the server's process; None if it is not to be seen here."""
-        host, file = self._ask("SELECT @@hostname, @@pid_file")
+        host, file = self._fetch_one("SELECT @@hostname, @@pid_file")
         with suppress(OSError):
             return int(Path(file).read_text()) if host == socket.gethostname() else None
         return None
 
     @contextmanager
-    def database(self) -> Iterator[str]:
+    def temporary_database(self) -> Iterator[str]:
         """Yield the URL of an empty database, and drop it."""
         name = f"backwave_bench_{secrets.token_hex(6)}"
-        self._ask(f"CREATE DATABASE {name} CHARACTER SET utf8mb4")
+        self._fetch_one(f"CREATE DATABASE {name} CHARACTER SET utf8mb4")
         try:
             yield f"{self._url}/{name}"
         finally:
-            self._ask(f"DROP DATABASE {name}")
+            self._fetch_one(f"DROP DATABASE {name}")
 
-    def _ask(self, statement: str) -> tuple:
+    def _fetch_one(self, statement: str) -> tuple:
         with connect_mysql(self._url) as connection, connection.cursor() as cursor:
             cursor.execute(statement)
             return cursor.fetchone()
@@ -151,24 +151,24 @@ def connect_mysql(url: str) -> pymysql.Connection:
 
 
 @contextmanager
-def databases(url: str | None) -> Iterator[Databases]:
+def postgres_databases(url: str | None) -> Iterator[PostgresDatabases]:
     """Yield the databases of the server at `url`, or of a server of our own."""
     if url:
-        made = Databases(url)
+        databases = PostgresDatabases(url)
         try:
-            yield made
+            yield databases
         finally:
-            made.drop_all()
+            databases.drop_all()
         return
-    server = PostgresServer(DURABLE)
+    server = PostgresServer(DURABLE_CONFIG)
     try:
         server.start()
-        yield Databases(server.url("").rstrip("/"))
+        yield PostgresDatabases(server.url("").rstrip("/"))
     finally:
         server.remove()
 
 
-def answers(url: str) -> bool:
+def is_reachable(url: str) -> bool:
     """Say whether something listens where `url` points to."""
     parts = urlsplit(url)
     with suppress(OSError), socket.create_connection((parts.hostname, parts.port), timeout=2):

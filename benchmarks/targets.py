@@ -6,68 +6,77 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks import calls, costs
-from benchmarks.contestants import ALL
-from benchmarks.figures import number, rate, ratio, table, times
+from benchmarks import costs, enqueue_cases
+from benchmarks.contestants import ALL_CONTESTANTS
+from benchmarks.figures import format_number, format_rate, format_ratio, markdown_table, ratio
 from benchmarks.measures import (
-    arrival,
-    arrivals,
     celery,
     drain,
     enqueue,
-    flat,
-    floors,
     forks,
+    job_overhead,
+    large_tables,
+    low_rate_cost,
     pickup,
     runners,
     sequences,
     sqlite,
     startup,
+    steady_latency,
     steps,
 )
 
 type Results = Sequence[Mapping[str, Any]]
 
-OURS = ("django_backwave", "django_backwave-async")
+BACKWAVE_NAMES = ("django_backwave", "django_backwave-async")
 #: Statements for each job at one job a second, by the number of workers.
-ARRIVING = {1: 5, 3: 16}
-IDLE_STATEMENTS, LIMITED_TRIPS = 74, 2
+MAX_LOW_RATE_STATEMENTS = {1: 5, 3: 16}
+MAX_IDLE_STATEMENTS, MAX_LIMITED_ROUND_TRIPS = 74, 2
 #: The 99th percentile of the waits beside a prune, as a multiple of the usual one.
-PRUNING = 2.0
+MAX_PRUNE_SLOWDOWN = 2.0
 #: CPU time, as a multiple of that in the project without the app.
-STARTUP = {startup.SETUP: 1.25, startup.CHECK: 1.35, startup.MIGRATE: 1.6, startup.TEST: 1.7}
-FLAT = {flat.BACKLOG: 0.8, flat.FUTURE: 0.8, flat.QUEUES: 0.8, flat.HELD: 0.7}
-ENQUEUE_BULK = 0.8
+MAX_STARTUP_RATIOS = {startup.SETUP: 1.25, startup.CHECK: 1.35, startup.MIGRATE: 1.6, startup.TEST: 1.7}
+MIN_LARGE_TABLE_RATIOS = {
+    large_tables.BACKLOG: 0.8,
+    large_tables.FUTURE: 0.8,
+    large_tables.QUEUES: 0.8,
+    large_tables.SNAPSHOT_HELD: 0.7,
+}
+MIN_BULK_ENQUEUE_RATIO = 0.8
 #: Milliseconds; or so many times the best of the others in a database, if that is more.
-PICKUP = {"p50": 2.5, "p99": 5.0}
-PICKUP_TIMES = 1.2
+MAX_PICKUP_MS = {"p50": 2.5, "p99": 5.0}
+MAX_PICKUP_RATIO = 1.2
 #: Milliseconds: half a poll.
-POLLED = pickup.POLL * 1000 / 2
+MAX_POLLED_PICKUP_MS = pickup.POLL_SECONDS * 1000 / 2
 #: An enqueue in a request: its CPU time in ORM inserts, and its statements.
-REQUEST = {calls.NEW_KEY: 2.0, calls.OLD_KEY: 4.0, calls.AFTER: 3.0}
-REQUEST_STATEMENTS = {
-    calls.PLAIN: 1,
-    calls.TAGS: 1,
-    calls.EXPIRES: 1,
-    calls.NEW_KEY: 4,
-    calls.OLD_KEY: 5,
-    calls.AFTER: 6,
+MAX_REQUEST_CPU_RATIOS = {
+    enqueue_cases.NEW_KEY: 2.0,
+    enqueue_cases.EXISTING_KEY: 4.0,
+    enqueue_cases.WITH_PARENT: 3.0,
+}
+MAX_REQUEST_STATEMENTS = {
+    enqueue_cases.PLAIN: 1,
+    enqueue_cases.WITH_TAG: 1,
+    enqueue_cases.WITH_EXPIRES: 1,
+    enqueue_cases.NEW_KEY: 4,
+    enqueue_cases.EXISTING_KEY: 5,
+    enqueue_cases.WITH_PARENT: 6,
 }
 #: Of the speed of each one's floor, by CPU time.
-ATOMIC, LOGGED = 0.5, 0.75
-ATOMIC_STATEMENTS = 6
+MIN_ATOMIC_RATIO, MIN_LOGGED_RATIO = 0.5, 0.75
+MAX_ATOMIC_STATEMENTS = 6
 #: Milliseconds of CPU time that a job may take more in a runner than in a thread.
-RUNNER = 3.0
+MAX_RUNNER_EXTRA_MS = 3.0
 #: The caller's CPU time for a `delay()` on backwave://, as a multiple of that on Redis.
-DELAY = 1.5
+MAX_DELAY_CPU_RATIO = 1.5
 #: The share of a core that an idle worker may take while jobs sleep.
-IDLE = 0.01
+MAX_IDLE_CORE_FRACTION = 0.01
 #: The median wait of jobs that come steadily, as a multiple of pgqueuer's.
-ARRIVAL = 1.2
+MAX_LATENCY_RATIO = 1.2
 #: A job's CPU time in the long sequence, as a multiple of that in the short one.
-LONG_SEQUENCE = 1.2
-SQLITE = 1500.0
-MEMORY, GROWTH = 70.0, 0.02
+MAX_LONG_SEQUENCE_RATIO = 1.2
+MIN_SQLITE_RATE = 1500.0
+MAX_MEMORY_MB, MAX_MEMORY_GROWTH = 70.0, 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,75 +89,98 @@ class Target:
     reached: bool | None  # None: it could not be told
 
     @classmethod
-    def at_least(cls, figure: str, wanted: float, value: float | None, write: Any) -> Target:
+    def at_least(cls, figure: str, wanted: float, value: float | None, formatter: Any) -> Target:
         """Make one that must not be less."""
-        return cls(figure, f"≥ {write(wanted)}", write(value), None if value is None else value >= wanted)
+        return cls(
+            figure, f"≥ {formatter(wanted)}", formatter(value), None if value is None else value >= wanted
+        )
 
     @classmethod
-    def at_most(cls, figure: str, wanted: float, value: float | None, write: Any) -> Target:
+    def at_most(cls, figure: str, wanted: float, value: float | None, formatter: Any) -> Target:
         """Make one that must not be more."""
-        return cls(figure, f"≤ {write(wanted)}", write(value), None if value is None else value <= wanted)
+        return cls(
+            figure, f"≤ {formatter(wanted)}", formatter(value), None if value is None else value <= wanted
+        )
 
 
-def targets(results: Mapping[str, Results]) -> list[Target]:
+def check_targets(results: Mapping[str, Results]) -> list[Target]:
     """Return the figures of all measures that were taken, and of which something is wanted."""
     return [
-        target for name, results in results.items() if name in FIGURES for target in FIGURES[name](results)
+        target
+        for name, results in results.items()
+        if name in CHECKS_BY_MEASURE
+        for target in CHECKS_BY_MEASURE[name](results)
     ]
 
 
-def of_arrivals(results: Results) -> Iterator[Target]:
+def check_low_rate_cost(results: Results) -> Iterator[Target]:
     """Statements and CPU time at one job a second, the idle worker, a limited job and the prune."""
-    for workers, wanted in ARRIVING.items():
-        count = arrivals.statements(results, arrivals.case(OURS[0], 1, workers))
+    for workers, wanted in MAX_LOW_RATE_STATEMENTS.items():
+        count = low_rate_cost.mean_statements(results, low_rate_cost.case_name(BACKWAVE_NAMES[0], 1, workers))
         figure = f"one job a second, {workers} at work: statements, rounded"
-        yield Target.at_most(figure, wanted, count and round(count), whole)
-    cost = arrivals.beside_rival(results, OURS[0], 1, 1)
-    yield Target.at_most(f"one job a second: CPU time, beside {arrival.RIVAL.name}", 1.0, cost, times)
-    count = arrivals.statements(results, f"{OURS[0]}, {arrivals.IDLE}")
+        yield Target.at_most(figure, wanted, count and round(count), format_count)
+    cost = low_rate_cost.cpu_ratio_to_rival(results, BACKWAVE_NAMES[0], 1, 1)
     yield Target.at_most(
-        "an idle worker: statements a minute", IDLE_STATEMENTS, count and round(count), whole
+        f"one job a second: CPU time, beside {steady_latency.RIVAL.name}", 1.0, cost, format_ratio
     )
-    trips = costs.typical(results, arrivals.LIMITED, "trips")
-    yield Target.at_most(f"{arrivals.LIMITED}: round trips to its start", LIMITED_TRIPS, trips, whole)
-    yield Target.at_most("waits beside a prune: p99, of the usual", PRUNING, arrivals.held_up(results), times)
+    count = low_rate_cost.mean_statements(results, f"{BACKWAVE_NAMES[0]}, {low_rate_cost.IDLE}")
+    yield Target.at_most(
+        "an idle worker: statements a minute", MAX_IDLE_STATEMENTS, count and round(count), format_count
+    )
+    trips = costs.case_median(results, low_rate_cost.LIMITED, "trips")
+    yield Target.at_most(
+        f"{low_rate_cost.LIMITED}: round trips to its start", MAX_LIMITED_ROUND_TRIPS, trips, format_count
+    )
+    yield Target.at_most(
+        "waits beside a prune: p99, of the usual",
+        MAX_PRUNE_SLOWDOWN,
+        low_rate_cost.prune_slowdown(results),
+        format_ratio,
+    )
 
 
-def of_startup(results: Results) -> Iterator[Target]:
+def check_startup(results: Results) -> Iterator[Target]:
     """Each command beside the same in the project without the app."""
-    for command, wanted in STARTUP.items():
-        yield Target.at_most(f"startup, {command}", wanted, startup.share(results, command), times)
+    for command, wanted in MAX_STARTUP_RATIOS.items():
+        yield Target.at_most(
+            f"startup, {command}", wanted, startup.overhead_ratio(results, command), format_ratio
+        )
 
 
-def of_enqueue(results: Results) -> Iterator[Target]:
+def check_enqueue(results: Results) -> Iterator[Target]:
     """The enqueue in bulk beside pgqueuer's."""
     rates, way, other = enqueue.medians(results), enqueue.BULK, "pgqueuer"
-    if (other, way) in rates and (OURS[0], way) in rates:
-        share = ratio(rates[OURS[0], way], rates[other, way])
-        yield Target.at_least(f"enqueue {way}, beside {other}", ENQUEUE_BULK, share, times)
+    if (other, way) in rates and (BACKWAVE_NAMES[0], way) in rates:
+        share = ratio(rates[BACKWAVE_NAMES[0], way], rates[other, way])
+        yield Target.at_least(f"enqueue {way}, beside {other}", MIN_BULK_ENQUEUE_RATIO, share, format_ratio)
 
 
-def of_pickup(results: Results) -> Iterator[Target]:
+def check_pickup(results: Results) -> Iterator[Target]:
     """Waits on an idle worker."""
-    best = {key: best_of_databases(results, key) for key in PICKUP}
+    best = {key: best_rival_latency(results, key) for key in MAX_PICKUP_MS}
     for result in results:
-        if result["contestant"] != OURS[0]:
+        if result["contestant"] != BACKWAVE_NAMES[0]:
             continue
         if result["case"] == pickup.POLLED:
             yield Target.at_most(
-                "pick-up without notifications, p50", POLLED, result.get("p50"), milliseconds
+                "pick-up without notifications, p50",
+                MAX_POLLED_PICKUP_MS,
+                result.get("p50"),
+                format_milliseconds,
             )
             continue
-        for key, wanted in PICKUP.items():
-            limit = max(wanted, PICKUP_TIMES * (best[key] or 0))
-            yield Target.at_most(f"pick-up, {result['case']}, {key}", limit, result.get(key), milliseconds)
+        for key, wanted in MAX_PICKUP_MS.items():
+            limit = max(wanted, MAX_PICKUP_RATIO * (best[key] or 0))
+            yield Target.at_most(
+                f"pick-up, {result['case']}, {key}", limit, result.get(key), format_milliseconds
+            )
 
 
-def best_of_databases(results: Results, key: str) -> float | None:
+def best_rival_latency(results: Results, key: str) -> float | None:
     """Return the shortest wait of the other queues in a database; the raw loops are none."""
     others = {
         contestant.name
-        for contestant in ALL
+        for contestant in ALL_CONTESTANTS
         if contestant.service == "postgres" and not contestant.name.startswith(("django_backwave", "raw-"))
     }
     return min(
@@ -156,160 +188,198 @@ def best_of_databases(results: Results, key: str) -> float | None:
     )
 
 
-def of_request(results: Results) -> Iterator[Target]:
+def check_request(results: Results) -> Iterator[Target]:
     """CPU time beside an insert by the ORM and beside Celery, and statements."""
-    for case, wanted in REQUEST.items():
-        cost = costs.beside(results, case, calls.ORM)
-        yield Target.at_most(f"request, enqueue {case}: in ORM inserts", wanted, cost, times)
-    cost = costs.beside(results, calls.PLAIN, calls.CELERY)
-    yield Target.at_most(f"request, enqueue {calls.PLAIN}: beside {calls.CELERY}", 1.0, cost, times)
-    cost = costs.beside(results, calls.DELAY, calls.CELERY, lambda result: result.get("client"))
-    yield Target.at_most(f"request, {calls.DELAY}: the caller's time, beside Redis", DELAY, cost, times)
-    yield of_statements(f"request, {calls.DELAY}", 1, results, calls.DELAY)
-    for case, wanted in REQUEST_STATEMENTS.items():
-        yield of_statements(f"request, enqueue {case}", wanted, results, case)
+    for case, wanted in MAX_REQUEST_CPU_RATIOS.items():
+        cost = costs.median_ratio(results, case, enqueue_cases.ORM_INSERT)
+        yield Target.at_most(f"request, enqueue {case}: in ORM inserts", wanted, cost, format_ratio)
+    cost = costs.median_ratio(results, enqueue_cases.PLAIN, enqueue_cases.DELAY_ON_REDIS)
+    yield Target.at_most(
+        f"request, enqueue {enqueue_cases.PLAIN}: beside {enqueue_cases.DELAY_ON_REDIS}",
+        1.0,
+        cost,
+        format_ratio,
+    )
+    cost = costs.median_ratio(
+        results,
+        enqueue_cases.DELAY_ON_BACKWAVE,
+        enqueue_cases.DELAY_ON_REDIS,
+        lambda result: result.get("client"),
+    )
+    yield Target.at_most(
+        f"request, {enqueue_cases.DELAY_ON_BACKWAVE}: the caller's time, beside Redis",
+        MAX_DELAY_CPU_RATIO,
+        cost,
+        format_ratio,
+    )
+    yield check_statements(
+        f"request, {enqueue_cases.DELAY_ON_BACKWAVE}", 1, results, enqueue_cases.DELAY_ON_BACKWAVE
+    )
+    for case, wanted in MAX_REQUEST_STATEMENTS.items():
+        yield check_statements(f"request, enqueue {case}", wanted, results, case)
 
 
-def of_work(results: Results) -> Iterator[Target]:
+def check_work(results: Results) -> Iterator[Target]:
     """The atomic job beside the bare loop."""
-    share = floors.share(results, floors.ATOMIC)
-    yield Target.at_least("work, atomic job: of the bare loop's speed", ATOMIC, share, times)
-    yield of_statements("work, atomic job", ATOMIC_STATEMENTS, results, floors.ATOMIC)
+    share = job_overhead.speed_ratio_to_baseline(results, job_overhead.ATOMIC)
+    yield Target.at_least("work, atomic job: of the bare loop's speed", MIN_ATOMIC_RATIO, share, format_ratio)
+    yield check_statements("work, atomic job", MAX_ATOMIC_STATEMENTS, results, job_overhead.ATOMIC)
 
 
-def of_features(results: Results) -> Iterator[Target]:
+def check_features(results: Results) -> Iterator[Target]:
     """The log beside the plain drain."""
-    share = floors.share(results, floors.LOGGED)
-    yield Target.at_least(f"features, {floors.LOGGED}: of the plain drain", LOGGED, share, times)
+    share = job_overhead.speed_ratio_to_baseline(results, job_overhead.LOGGED)
+    yield Target.at_least(
+        f"features, {job_overhead.LOGGED}: of the plain drain", MIN_LOGGED_RATIO, share, format_ratio
+    )
 
 
-def of_runners(results: Results) -> Iterator[Target]:
+def check_runners(results: Results) -> Iterator[Target]:
     """A job in a runner beside one in a thread."""
     figure = "runners, CPU time for a job: more than in a thread"
-    yield Target.at_most(figure, RUNNER, runners.more(results), milliseconds)
+    yield Target.at_most(figure, MAX_RUNNER_EXTRA_MS, runners.extra_cpu_ms(results), format_milliseconds)
 
 
-def of_forks(results: Results) -> Iterator[Target]:
+def check_forks(results: Results) -> Iterator[Target]:
     """A task with a process of its own, and the memory of four slots, beside Celery's own worker."""
     for rival in celery.RIVALS:
-        share = forks.time_beside(results, rival.name)
-        yield Target.at_most(f"forks, a task with a new process: beside {rival.name}", 1.0, share, times)
-        share = forks.memory_beside(results, rival.name)
-        yield Target.at_most(f"forks, memory of four slots: beside {rival.name}", 1.0, share, times)
+        share = forks.cpu_ratio_to(results, rival.name)
+        yield Target.at_most(
+            f"forks, a task with a new process: beside {rival.name}", 1.0, share, format_ratio
+        )
+        share = forks.memory_ratio_to(results, rival.name)
+        yield Target.at_most(f"forks, memory of four slots: beside {rival.name}", 1.0, share, format_ratio)
 
 
-def of_steps(results: Results) -> Iterator[Target]:
+def check_steps(results: Results) -> Iterator[Target]:
     """A step beside django-absurd's, the read of a waking, and the sleepers."""
-    yield of_statements(f"steps, {steps.PLAIN}", 1, results, steps.PLAIN)
-    cost = costs.beside(results, steps.PLAIN, steps.ABSURD)
-    yield Target.at_most(f"steps, {steps.PLAIN}: CPU time, beside django-absurd", 1.0, cost, times)
-    reads = costs.typical(results, steps.LONG, "reads")
-    figure = f"steps, waking a {steps.LONG}: reads of its steps, rounded"
-    yield Target.at_most(figure, 1, reads and round(reads), whole)
-    idle = steps.most_sleepers(results)
+    yield check_statements(f"steps, {steps.PLAIN}", 1, results, steps.PLAIN)
+    cost = costs.median_ratio(results, steps.PLAIN, steps.ABSURD)
+    yield Target.at_most(f"steps, {steps.PLAIN}: CPU time, beside django-absurd", 1.0, cost, format_ratio)
+    reads = costs.case_median(results, steps.LONG_JOB, "reads")
+    figure = f"steps, waking a {steps.LONG_JOB}: reads of its steps, rounded"
+    yield Target.at_most(figure, 1, reads and round(reads), format_count)
+    idle = steps.result_with_sleeping_jobs(results)
     figure = f"steps, {idle.get('case', 'sleepers')}"
-    yield Target.at_most(f"{figure}: leases", 0, idle.get("leases"), whole)
-    yield Target.at_most(f"{figure}: an idle worker's share of a core", IDLE, idle.get("client"), percent)
-
-
-def of_sequences(results: Results) -> Iterator[Target]:
-    """The cost of a longer backlog, and the rates beside procrastinate's."""
-    growth = costs.beside(results, sequences.LONG, sequences.SHORT)
+    yield Target.at_most(f"{figure}: leases", 0, idle.get("leases"), format_count)
     yield Target.at_most(
-        "sequences: CPU time per job with ten times the backlog", LONG_SEQUENCE, growth, times
+        f"{figure}: an idle worker's share of a core",
+        MAX_IDLE_CORE_FRACTION,
+        idle.get("client"),
+        format_percent,
     )
-    for case in (sequences.SHORT, sequences.LONG, sequences.MANY):
-        share = costs.beside(results, case, sequences.of_rival(case), costs.speed)
-        yield Target.at_least(f"sequences, {case}: of procrastinate's rate", 1.0, share, times)
 
 
-def of_arrival(results: Results) -> Iterator[Target]:
+def check_sequences(results: Results) -> Iterator[Target]:
+    """The cost of a longer backlog, and the rates beside procrastinate's."""
+    growth = costs.median_ratio(results, sequences.LONG_SEQUENCE, sequences.SHORT_SEQUENCE)
+    yield Target.at_most(
+        "sequences: CPU time per job with ten times the backlog",
+        MAX_LONG_SEQUENCE_RATIO,
+        growth,
+        format_ratio,
+    )
+    for case in (sequences.SHORT_SEQUENCE, sequences.LONG_SEQUENCE, sequences.MANY_SEQUENCES):
+        share = costs.median_ratio(results, case, sequences.rival_case_name(case), costs.wall_clock_rate)
+        yield Target.at_least(f"sequences, {case}: of procrastinate's rate", 1.0, share, format_ratio)
+
+
+def check_steady_latency(results: Results) -> Iterator[Target]:
     """The median wait beside pgqueuer's."""
-    wait = arrival.beside_rival(results, OURS[0])
-    yield Target.at_most(f"arrival, median wait: beside {arrival.RIVAL.name}", ARRIVAL, wait, times)
+    wait = steady_latency.latency_ratio_to_rival(results, BACKWAVE_NAMES[0])
+    yield Target.at_most(
+        f"arrival, median wait: beside {steady_latency.RIVAL.name}", MAX_LATENCY_RATIO, wait, format_ratio
+    )
 
 
-def of_statements(figure: str, wanted: int, results: Results, case: str) -> Target:
+def check_statements(figure: str, wanted: int, results: Results, case: str) -> Target:
     """Statements for each job. Rounded: claims and heartbeats, which many jobs share, add a fraction."""
-    count = costs.typical(results, case, "statements")
-    return Target.at_most(f"{figure}: statements, rounded", wanted, count and round(count), whole)
+    count = costs.case_median(results, case, "statements")
+    return Target.at_most(f"{figure}: statements, rounded", wanted, count and round(count), format_count)
 
 
-def of_flat(results: Results) -> Iterator[Target]:
+def check_large_tables(results: Results) -> Iterator[Target]:
     """Rates beside that of the empty table."""
-    rates = flat.groups(results)
-    for case, wanted in FLAT.items():
+    rates = large_tables.median_rate_by_case(results)
+    for case, wanted in MIN_LARGE_TABLE_RATIOS.items():
         if case in rates:
-            share = ratio(rates[case], rates.get(flat.EMPTY))
-            yield Target.at_least(f"drain with {FLAT_NAMES[case]}, of the empty table", wanted, share, times)
+            share = ratio(rates[case], rates.get(large_tables.EMPTY))
+            yield Target.at_least(
+                f"drain with {LARGE_TABLE_LABELS[case]}, of the empty table", wanted, share, format_ratio
+            )
 
 
-def of_sqlite(results: Results) -> Iterator[Target]:
+def check_sqlite(results: Results) -> Iterator[Target]:
     """The rate, and nobody who meets a lock."""
     rates = drain.medians([result for result in results if result["case"] == "drain"])
     yield Target.at_least(
-        "drain on SQLite, 1 process, jobs/s", SQLITE, rates.get((sqlite.CONTESTANT.name, 1)), rate
+        "drain on SQLite, 1 process, jobs/s",
+        MIN_SQLITE_RATE,
+        rates.get((sqlite.CONTESTANT.name, 1)),
+        format_rate,
     )
     for result in results:
         if result["case"] == "together":
-            met = result["locked"] + result["failed clients"] + result["missing"]
-            yield Target.at_most("SQLite, four workers and clients: failures", 0, met, whole)
+            failures = result["locked"] + result["failed clients"] + result["missing"]
+            yield Target.at_most("SQLite, four workers and clients: failures", 0, failures, format_count)
 
 
-def of_memory(results: Results) -> Iterator[Target]:
+def check_memory(results: Results) -> Iterator[Target]:
     """The peak and the growth."""
     for result in results:
-        yield Target.at_most("peak memory of a worker", MEMORY, result["peak"], megabytes)
-        yield Target.at_most(f"growth over {result['jobs']:,} jobs", GROWTH, result["growth"], percent)
+        yield Target.at_most("peak memory of a worker", MAX_MEMORY_MB, result["peak"], format_megabytes)
+        yield Target.at_most(
+            f"growth over {result['jobs']:,} jobs", MAX_MEMORY_GROWTH, result["growth"], format_percent
+        )
 
 
-def section(found: Sequence[Target]) -> str:
+def render_section(found: Sequence[Target]) -> str:
     """Return the table."""
     words = {True: "yes", False: "**no**", None: "not measured"}
     rows = [(target.figure, target.wanted, target.measured, words[target.reached]) for target in found]
-    return table(("figure", "wanted", "measured", "ok"), rows)
+    return markdown_table(("figure", "wanted", "measured", "ok"), rows)
 
 
-def milliseconds(value: float | None) -> str:
+def format_milliseconds(value: float | None) -> str:
     """Write milliseconds."""
-    return number(value, " ms")
+    return format_number(value, " ms")
 
 
-def megabytes(value: float | None) -> str:
+def format_megabytes(value: float | None) -> str:
     """Write megabytes."""
-    return number(value, " MB")
+    return format_number(value, " MB")
 
 
-def percent(value: float | None) -> str:
+def format_percent(value: float | None) -> str:
     """Write a share."""
     return "–" if value is None else f"{value:.1%}"
 
 
-def whole(value: float | None) -> str:
+def format_count(value: float | None) -> str:
     """Write a count."""
-    return number(value, digits=0)
+    return format_number(value, digits=0)
 
 
-FLAT_NAMES = {
-    flat.BACKLOG: "the largest backlog and history",
-    flat.FUTURE: "jobs due later at higher priorities",
-    flat.QUEUES: f"{flat.QUEUE_NAMES} queues",
-    flat.HELD: "an old snapshot held open",
+LARGE_TABLE_LABELS = {
+    large_tables.BACKLOG: "the largest backlog and history",
+    large_tables.FUTURE: "jobs due later at higher priorities",
+    large_tables.QUEUES: f"{large_tables.QUEUE_COUNT} queues",
+    large_tables.SNAPSHOT_HELD: "an old snapshot held open",
 }
-FIGURES = {
-    "arrivals": of_arrivals,
-    "startup": of_startup,
-    "enqueue": of_enqueue,
-    "pickup": of_pickup,
-    "request": of_request,
-    "work": of_work,
-    "features": of_features,
-    "runners": of_runners,
-    "forks": of_forks,
-    "steps": of_steps,
-    "sequences": of_sequences,
-    "arrival": of_arrival,
-    "flat": of_flat,
-    "sqlite": of_sqlite,
-    "memory": of_memory,
+CHECKS_BY_MEASURE = {
+    "arrivals": check_low_rate_cost,
+    "startup": check_startup,
+    "enqueue": check_enqueue,
+    "pickup": check_pickup,
+    "request": check_request,
+    "work": check_work,
+    "features": check_features,
+    "runners": check_runners,
+    "forks": check_forks,
+    "steps": check_steps,
+    "sequences": check_sequences,
+    "arrival": check_steady_latency,
+    "flat": check_large_tables,
+    "sqlite": check_sqlite,
+    "memory": check_memory,
 }

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 
 #: Jobs that those take at once who can be told so: as many as a worker of django_backwave does.
-BATCH = 250
+BATCH_SIZE = 250
 
 
 def database_url() -> str:
@@ -24,7 +24,7 @@ def broker_url() -> str:
     return os.environ["BENCH_BROKER_URL"]
 
 
-def namespace() -> str:
+def broker_namespace() -> str:
     """Return a name that nothing else in the broker has."""
     return os.environ["BENCH_NAMESPACE"]
 

@@ -8,7 +8,7 @@ from django.tasks import task
 from django_absurd import get_absurd_context
 
 from benchmarks.apps.django_tasks import connect, prepare
-from benchmarks.stamps import record
+from benchmarks.timestamps import record_run
 
 __all__ = ["connect", "enqueue", "prepare"]
 
@@ -18,11 +18,11 @@ STEPS = int(os.environ["BENCH_STEPS"])
 @task
 def steps(number: int) -> None:
     """Do what `benchmarks.project.workloads.steps` does."""
-    record(0)
+    record_run(0)
     context = get_absurd_context()
     for step in range(STEPS):
         context.step(f"step:{step}", int)
-    record(number)
+    record_run(number)
 
 
 def enqueue(number: int) -> None:

@@ -10,7 +10,7 @@ from django_backwave import enqueue_many as backwave_enqueue_many
 __all__ = ["connect", "enqueue", "enqueue_many", "prepare"]
 
 # Where the harness asks for it, each job has a queue of its own, which no worker has ever seen.
-FRESH = os.environ.get("BENCH_FRESH_QUEUES")
+USE_NEW_QUEUES = os.environ.get("BENCH_FRESH_QUEUES")
 
 
 def enqueue_many(numbers: list[int]) -> None:
@@ -18,10 +18,10 @@ def enqueue_many(numbers: list[int]) -> None:
     backwave_enqueue_many(TASK, [((number,), {}) for number in numbers])
 
 
-def fresh(number: int) -> None:
+def enqueue_on_new_queue(number: int) -> None:
     """Enqueue one job on a queue that nobody has used before."""
     TASK.using(queue_name=f"fresh-{number}").enqueue(number)
 
 
-if FRESH:
-    enqueue = fresh
+if USE_NEW_QUEUES:
+    enqueue = enqueue_on_new_queue

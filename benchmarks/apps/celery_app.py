@@ -5,10 +5,10 @@ from __future__ import annotations
 from celery import Celery
 from redis import Redis
 
-from benchmarks.apps import broker_url, namespace, tasks_per_child
-from benchmarks.stamps import record
+from benchmarks.apps import broker_namespace, broker_url, tasks_per_child
+from benchmarks.timestamps import record_run
 
-QUEUE = namespace()
+QUEUE = broker_namespace()
 
 app = Celery("benchmarks", broker=broker_url())
 app.conf.update(
@@ -19,13 +19,13 @@ app.conf.update(
     broker_connection_retry_on_startup=True,
 )
 if broker_url().startswith("redis"):
-    app.conf.broker_transport_options = {"global_keyprefix": f"{namespace()}:"}
+    app.conf.broker_transport_options = {"global_keyprefix": f"{broker_namespace()}:"}
 
 
 @app.task(name="noop", shared=False)
 def noop(number: int) -> None:
     """Run."""
-    record(number)
+    record_run(number)
 
 
 def enqueue(number: int) -> None:
@@ -37,7 +37,7 @@ def clean() -> None:
     """Remove the queue, which RabbitMQ would keep, and the keys in Redis."""
     if broker_url().startswith("redis"):
         with Redis.from_url(broker_url()) as client:
-            for key in client.scan_iter(f"{namespace()}:*"):
+            for key in client.scan_iter(f"{broker_namespace()}:*"):
                 client.delete(key)
         return
     with app.connection_for_write() as connection:

@@ -8,7 +8,7 @@ import logging
 from chancy import Chancy, Queue, Worker, job
 
 from benchmarks.apps import concurrency, database_url
-from benchmarks.stamps import record
+from benchmarks.timestamps import record_run
 
 chancy: Chancy | None = None
 
@@ -16,10 +16,10 @@ chancy: Chancy | None = None
 @job(queue="default")
 async def noop(*, number: int) -> None:
     """Run."""
-    record(number)
+    record_run(number)
 
 
-def made() -> Chancy:
+def create_app() -> Chancy:
     """Return an instance without its log lines for each job."""
     return Chancy(database_url(), log=logging.getLogger("chancy.quiet"))
 
@@ -27,7 +27,7 @@ def made() -> Chancy:
 async def connect() -> None:
     """Connect."""
     global chancy
-    chancy = made()
+    chancy = create_app()
     await chancy.__aenter__()
 
 
@@ -61,11 +61,11 @@ async def enqueue_many(numbers: list[int]) -> None:
         pass
 
 
-async def work() -> None:
+async def run_worker() -> None:
     """Run jobs until SIGTERM."""
-    async with made() as own, Worker(own) as worker:
+    async with create_app() as own, Worker(own) as worker:
         await worker.wait_for_shutdown()
 
 
 if __name__ == "__main__":
-    asyncio.run(work())
+    asyncio.run(run_worker())

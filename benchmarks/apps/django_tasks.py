@@ -31,6 +31,6 @@ def enqueue(number: int) -> None:
     TASK.enqueue(number)
 
 
-def together() -> AbstractContextManager[None]:
+def enqueue_transaction() -> AbstractContextManager[None]:
     """Return a transaction, for those without a bulk interface."""
     return transaction.atomic()

@@ -6,12 +6,12 @@ import dramatiq
 from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from dramatiq.brokers.redis import RedisBroker
 
-from benchmarks.apps import broker_url, namespace
-from benchmarks.stamps import record
+from benchmarks.apps import broker_namespace, broker_url
+from benchmarks.timestamps import record_run
 
-QUEUE = namespace()
+QUEUE = broker_namespace()
 if broker_url().startswith("redis"):
-    broker: dramatiq.Broker = RedisBroker(url=broker_url(), namespace=namespace())
+    broker: dramatiq.Broker = RedisBroker(url=broker_url(), namespace=broker_namespace())
 else:
     broker = RabbitmqBroker(url=broker_url())
 dramatiq.set_broker(broker)
@@ -20,7 +20,7 @@ dramatiq.set_broker(broker)
 @dramatiq.actor(queue_name=QUEUE)
 def noop(number: int) -> None:
     """Run."""
-    record(number)
+    record_run(number)
 
 
 def enqueue(number: int) -> None:
@@ -36,7 +36,7 @@ def disconnect() -> None:
 def clean() -> None:
     """Remove the queues, which RabbitMQ would keep, and the keys in Redis."""
     if isinstance(broker, RedisBroker):
-        for key in broker.client.scan_iter(f"{namespace()}*"):
+        for key in broker.client.scan_iter(f"{broker_namespace()}*"):
             broker.client.delete(key)
         return
     for suffix in ("", ".DQ", ".XQ"):

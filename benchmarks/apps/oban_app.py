@@ -6,7 +6,7 @@ from oban import Oban, worker
 from oban.schema import install
 
 from benchmarks.apps import database_url
-from benchmarks.stamps import record
+from benchmarks.timestamps import record_run
 
 pool = None
 oban: Oban | None = None
@@ -18,7 +18,7 @@ class Noop:
 
     async def process(self, job: object) -> None:
         """Run."""
-        record(job.args["number"])
+        record_run(job.args["number"])
 
 
 async def connect() -> None:

@@ -13,11 +13,11 @@ from pgqueuer.db import AsyncpgDriver
 from pgqueuer.models import Job
 from pgqueuer.queries import Queries
 
-from benchmarks import everyday
-from benchmarks.apps import BATCH, database_url
-from benchmarks.stamps import record
+from benchmarks import low_rate_load
+from benchmarks.apps import BATCH_SIZE, database_url
+from benchmarks.timestamps import record_run
 
-EVERYDAY = everyday.VARIABLE in os.environ
+IS_LOW_RATE = low_rate_load.ENABLED_ENV in os.environ
 
 queries: Queries | None = None
 connection: asyncpg.Connection | None = None
@@ -51,23 +51,23 @@ async def enqueue_many(numbers: list[int]) -> None:
     await queries.enqueue(["noop"] * count, [str(number).encode() for number in numbers], [0] * count)
 
 
-async def work() -> None:
+async def run_worker() -> None:
     """Run jobs until SIGTERM."""
-    link = await asyncpg.connect(database_url())
-    queuer = PgQueuer(AsyncpgDriver(link))
+    conn = await asyncpg.connect(database_url())
+    queuer = PgQueuer(AsyncpgDriver(conn))
 
     @queuer.entrypoint("noop")
     async def noop(job: Job) -> None:
-        record(int(job.payload))
-        if EVERYDAY:
-            await asyncio.sleep(everyday.duration(int(job.payload)))
+        record_run(int(job.payload))
+        if IS_LOW_RATE:
+            await asyncio.sleep(low_rate_load.job_duration(int(job.payload)))
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, queuer.qm.shutdown.set)
-    if EVERYDAY:  # all that `pgq run` starts: with the scheduler, which looks once a second
+    if IS_LOW_RATE:  # all that `pgq run` starts: with the scheduler, which looks once a second
         await queuer.run()
     else:
-        await queuer.qm.run(batch_size=BATCH)
+        await queuer.qm.run(batch_size=BATCH_SIZE)
 
 
 if __name__ == "__main__":
-    uvloop.run(work())
+    uvloop.run(run_worker())

@@ -8,11 +8,11 @@ from itertools import groupby
 
 from procrastinate import App, PsycopgConnector
 
-from benchmarks import everyday
+from benchmarks import low_rate_load
 from benchmarks.apps import database_url, sequence_length
-from benchmarks.stamps import record
+from benchmarks.timestamps import record_run
 
-EVERYDAY = everyday.VARIABLE in os.environ
+IS_LOW_RATE = low_rate_load.ENABLED_ENV in os.environ
 
 app = App(connector=PsycopgConnector(conninfo=database_url()))
 
@@ -20,9 +20,9 @@ app = App(connector=PsycopgConnector(conninfo=database_url()))
 @app.task(name="noop")
 async def noop(number: int) -> None:
     """Run."""
-    record(number)
-    if EVERYDAY:
-        await asyncio.sleep(everyday.duration(number))
+    record_run(number)
+    if IS_LOW_RATE:
+        await asyncio.sleep(low_rate_load.job_duration(number))
 
 
 async def connect() -> None:

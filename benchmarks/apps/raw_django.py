@@ -9,29 +9,29 @@ import threading
 import django
 from django.db import connection
 
-from benchmarks.apps import BATCH, concurrency
-from benchmarks.apps.raw import (
-    CLAIM,
-    INSERT,
-    SETTLE,
+from benchmarks.apps import BATCH_SIZE, concurrency
+from benchmarks.apps.raw_psycopg import (
+    CLAIM_SQL,
+    INSERT_SQL,
+    SETTLE_SQL,
+    build_payload,
     disconnect,
     enqueue_many,
-    forget,
-    number_in,
-    payload,
+    parse_job_number,
     prepare,
+    remove_settled,
     stop_on_sigterm,
-    wait,
+    wait_for_notification,
 )
-from benchmarks.apps.raw import connect as connect_raw
-from benchmarks.stamps import record
+from benchmarks.apps.raw_psycopg import connect as connect_raw
+from benchmarks.timestamps import record_run
 
 __all__ = ["connect", "disconnect", "enqueue", "enqueue_many", "prepare"]
 
 django.setup()
 
 #: Jobs in the hands of the threads, at most.
-AHEAD = 2 * BATCH
+MAX_IN_FLIGHT = 2 * BATCH_SIZE
 
 
 def connect() -> None:
@@ -43,44 +43,44 @@ def connect() -> None:
 def enqueue(number: int) -> None:
     """Insert a row and tell the workers."""
     with connection.cursor() as cursor:
-        cursor.execute(INSERT, [payload(number)])
+        cursor.execute(INSERT_SQL, [build_payload(number)])
 
 
-def handle(jobs: queue.SimpleQueue, done: queue.SimpleQueue) -> None:
+def run_jobs(jobs: queue.SimpleQueue, done: queue.SimpleQueue) -> None:
     """Run jobs in a thread."""
     while True:
-        identity, attempt, text = jobs.get()
-        record(number_in(text))
-        done.put((identity, attempt))
+        job_id, attempt, text = jobs.get()
+        record_run(parse_job_number(text))
+        done.put((job_id, attempt))
 
 
-def work(worker: str) -> None:
+def run_worker(worker: str) -> None:
     """Claim, hand over, settle until told to stop."""
     stopping = stop_on_sigterm()
     jobs, done = queue.SimpleQueue(), queue.SimpleQueue()
     for _ in range(concurrency()):
-        threading.Thread(target=handle, args=(jobs, done), daemon=True).start()
+        threading.Thread(target=run_jobs, args=(jobs, done), daemon=True).start()
     connection.ensure_connection()
     handed = 0  # to the threads, and not back yet
     finished: dict[int, int] = {}
     with connection.cursor() as cursor:
         cursor.execute("LISTEN bench_job")
         while not stopping.is_set():
-            if handed <= AHEAD - BATCH:
-                cursor.execute(CLAIM, [worker])
+            if handed <= MAX_IN_FLIGHT - BATCH_SIZE:
+                cursor.execute(CLAIM_SQL, [worker])
                 rows = cursor.fetchall()
                 for row in rows:
                     jobs.put(row)
                 handed += len(rows)
             if not handed and not finished:
-                wait(connection.connection)
+                wait_for_notification(connection.connection)
                 continue
-            back = [done.get() for _ in range(min(handed, BATCH))]
+            back = [done.get() for _ in range(min(handed, BATCH_SIZE))]
             handed -= len(back)
             finished.update(back)
-            cursor.execute(SETTLE, [list(finished), list(finished.values()), worker])
-            forget(finished, cursor.fetchall())
+            cursor.execute(SETTLE_SQL, [list(finished), list(finished.values()), worker])
+            remove_settled(finished, cursor.fetchall())
 
 
 if __name__ == "__main__":
-    work(sys.argv[1])
+    run_worker(sys.argv[1])

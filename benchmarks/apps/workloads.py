@@ -14,14 +14,14 @@ from django.db import connection, transaction
 from benchmarks.apps import concurrency, sequence_length
 from benchmarks.apps.django_tasks import connect
 from benchmarks.project import workloads
-from benchmarks.project.models import ACCOUNTS, Account, pay
-from benchmarks.stamps import JOBS, record
+from benchmarks.project.models import ACCOUNT_COUNT, Account, increment_balance
+from benchmarks.timestamps import JOB_COUNT_ENV, record_run
 from django_backwave import enqueue_many as backwave_enqueue_many
 
 __all__ = ["connect", "enqueue", "enqueue_many", "prepare"]
 
-KIND = os.environ.get("BENCH_JOB", "empty")
-FINISHED = """
+JOB_KIND = os.environ.get("BENCH_JOB", "empty")
+FINISH_STEPS_SQL = """
 WITH jobs AS (UPDATE django_backwave_job SET attempt = 1 WHERE attempt = 0 RETURNING id)
 INSERT INTO django_backwave_mark (job_id, name, kind, attempt, begun_at, done_at, result)
 SELECT id, '/step:' || n, 'step', 1, now(), now(), '0'
@@ -32,7 +32,7 @@ FROM jobs CROSS JOIN generate_series(0, %s - 1) n ORDER BY id, n
 def prepare() -> None:
     """Create the tables, the application's too."""
     call_command("migrate", run_syncdb=True, verbosity=0)
-    Account.objects.bulk_create(Account(pk=number + 1) for number in range(ACCOUNTS))
+    Account.objects.bulk_create(Account(pk=number + 1) for number in range(ACCOUNT_COUNT))
 
 
 def enqueue(number: int) -> None:
@@ -42,42 +42,42 @@ def enqueue(number: int) -> None:
 
 def enqueue_many(numbers: list[int]) -> None:
     """Enqueue jobs in one transaction."""
-    if KIND == "chain":
-        chain(numbers)
-    elif KIND == "ordered":
+    if JOB_KIND == "chain":
+        enqueue_chain(numbers)
+    elif JOB_KIND == "ordered":
         backwave_enqueue_many(workloads.ordered, [((n, n // sequence_length()), {}) for n in numbers])
-    elif KIND == "limited":
-        backwave_enqueue_many(workloads.limited, [((n, n % workloads.TENANTS), {}) for n in numbers])
+    elif JOB_KIND == "limited":
+        backwave_enqueue_many(workloads.limited, [((n, n % workloads.TENANT_COUNT), {}) for n in numbers])
     else:
-        backwave_enqueue_many(getattr(workloads, KIND), [((number,), {}) for number in numbers])
-    if KIND == "woken":
+        backwave_enqueue_many(getattr(workloads, JOB_KIND), [((number,), {}) for number in numbers])
+    if JOB_KIND == "woken":
         finish_steps()
 
 
 def finish_steps() -> None:
     """Give the new jobs a first attempt with all their steps; a worker would take minutes for that."""
     with connection.cursor() as cursor:
-        cursor.execute(FINISHED, [workloads.STEPS])
+        cursor.execute(FINISH_STEPS_SQL, [workloads.STEPS])
 
 
 @transaction.atomic
-def chain(numbers: list[int]) -> None:
+def enqueue_chain(numbers: list[int]) -> None:
     """Enqueue empty jobs of which each waits for the one before."""
     before = []
     for number in numbers:
         before = [workloads.empty.using(after=before).enqueue(number)]
 
 
-def work() -> None:
+def run_baseline() -> None:
     """Do what the handlers do, in as many threads as a worker has, with no queue at all."""
-    numbers, jobs = itertools.count(), int(os.environ[JOBS])
-    block = transaction.atomic if KIND == "atomic" else nullcontext
+    numbers, jobs = itertools.count(), int(os.environ[JOB_COUNT_ENV])
+    block = transaction.atomic if JOB_KIND == "atomic" else nullcontext
 
     def loop() -> None:
         while (number := next(numbers)) < jobs:
             with block():
-                pay(number)
-                record(number)
+                increment_balance(number)
+                record_run(number)
         threading.Event().wait()  # keeps its connection, as a worker's thread does
 
     for _ in range(concurrency()):
@@ -86,4 +86,4 @@ def work() -> None:
 
 
 if __name__ == "__main__":
-    work()
+    run_baseline()

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 #: The numbers of a trial's jobs. Each adds one row to the table `ledger`.
-WRITES_FIRST, WRITES_LAST, LONG_JOB = JOBS = (0, 1, 2)
+WRITES_FIRST, WRITES_LAST, LONG_JOB = JOB_NUMBERS = (0, 1, 2)
 #: A job that is enqueued later, to show that a worker still takes jobs.
 CONTROL_JOB = 3
 #: How long after the start of the failure the short jobs and the long job end. Every repeat is short.
@@ -35,6 +35,6 @@ class Journal:
         complete_lines = self._path.read_text().split("\n")[:-1]
         return [float(line.split()[2]) for line in complete_lines if line.startswith(f"{event} {job} ")]
 
-    def has_all(self, event: str) -> bool:
+    def recorded_for_all_jobs(self, event: str) -> bool:
         """Say whether the event has happened to each of the trial's jobs."""
-        return all(self.timestamps(event, job) for job in JOBS)
+        return all(self.timestamps(event, job) for job in JOB_NUMBERS)

@@ -11,8 +11,8 @@ from contextlib import suppress
 from itertools import count
 
 from benchmarks import cpu
+from benchmarks.harness import Sandbox
 from benchmarks.processes import Workers
-from benchmarks.site import Place
 
 #: Seconds between a worker's exit and the start of its replacement.
 RESTART_SECONDS = 5
@@ -23,8 +23,8 @@ type Process = subprocess.Popen[bytes]
 class ProcessManager:
     """Keeps workers running, as long as `replace_exited` is called regularly."""
 
-    def __init__(self, place: Place, workers: Workers) -> None:
-        self._place = place
+    def __init__(self, sandbox: Sandbox, workers: Workers) -> None:
+        self._sandbox = sandbox
         self._workers = workers
         self._numbers = count()
         self._restarts_due: list[float] = []
@@ -34,7 +34,7 @@ class ProcessManager:
     def start(self, workers: int) -> None:
         """Start so many more workers."""
         for _ in range(workers):
-            self.processes.append(self._place.start(self._workers, f"worker-{next(self._numbers)}"))
+            self.processes.append(self._sandbox.start_worker(self._workers, f"worker-{next(self._numbers)}"))
 
     def replace_exited(self) -> None:
         """Notice the workers that have exited, and start the replacements that are due."""
@@ -63,7 +63,7 @@ def signal_with_children(processes: Iterable[Process], number: signal.Signals) -
 def process_tree(pid: int) -> list[int]:
     """Return a process and its descendants, parents first."""
     try:
-        children = cpu.children(pid)
+        children = cpu.child_pids(pid)
     except OSError:  # it has just exited
         return []
     return [pid, *(descendant for child in children for descendant in process_tree(child))]

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from benchmarks.failures.journal import END, JOBS, LONG_SECONDS, START
+from benchmarks.failures.journal import END, JOB_NUMBERS, LONG_SECONDS, START
 from benchmarks.failures.process_manager import signal_with_children
 from benchmarks.failures.trial import Trial
 from benchmarks.failures.verdict import all_succeeded
-from benchmarks.site import PREPARE
+from benchmarks.harness import PREPARE_TIMEOUT
 
 #: Seconds between a deploy's SIGTERM and its SIGKILL, as in Kubernetes.
 GRACE_SECONDS = 30
@@ -21,21 +21,21 @@ LEAD_SECONDS = 3
 #: Seconds that workers get to record what they have done, or to do what they shouldn't.
 SETTLE_SECONDS = 15
 #: No trial of running jobs is shorter, so that the first run of the long job can end.
-SHORTEST_WATCH = LONG_SECONDS + SETTLE_SECONDS
+MIN_WATCH_SECONDS = LONG_SECONDS + SETTLE_SECONDS
 
 type Observation = dict[str, Any]
 
 
 def start_jobs(trial: Trial) -> float:
     """Get all jobs running; return the seconds that the workers needed for that."""
-    trial.place.client("each", len(JOBS), timeout=PREPARE)
-    return trial.start_workers(lambda: trial.journal.has_all(START))
+    trial.sandbox.run_client("enqueue_each", len(JOB_NUMBERS), timeout=PREPARE_TIMEOUT)
+    return trial.start_workers(lambda: trial.journal.recorded_for_all_jobs(START))
 
 
 def roll_back_jobs(trial: Trial) -> float:
     """Enqueue the jobs in a transaction that rolls back; return the seconds until the control job had run."""
     trial.begin_failure()
-    trial.place.client("rolled_back", len(JOBS), timeout=PREPARE)
+    trial.sandbox.run_client("enqueue_and_roll_back", len(JOB_NUMBERS), timeout=PREPARE_TIMEOUT)
     return trial.start_workers(trial.control_job_has_ended)
 
 
@@ -45,27 +45,27 @@ def watch_rollback(trial: Trial) -> Observation:
     return trial.observe() | {"rolled_back": True}
 
 
-def kill(trial: Trial) -> Observation:
+def kill_workers(trial: Trial) -> Observation:
     """Kill the workers with all their children."""
-    _begin(trial)
+    _begin_failure(trial)
     trial.manager.kill_all()
-    return _watch(trial)
+    return _watch_jobs(trial)
 
 
-def deploy(trial: Trial) -> Observation:
+def simulate_deploy(trial: Trial) -> Observation:
     """Ask the workers to stop, and kill those that still run after the grace period."""
-    _begin(trial)
+    _begin_failure(trial)
     old_workers = list(trial.manager.processes)
     for process in old_workers:
         process.terminate()
     trial.sleep(GRACE_SECONDS)
     signal_with_children(old_workers, signal.SIGKILL)
-    return _watch(trial)
+    return _watch_jobs(trial)
 
 
-def freeze(trial: Trial) -> Observation:
+def freeze_workers(trial: Trial) -> Observation:
     """Stop the workers for the whole watch, with healthy ones beside them, and then let them continue."""
-    _begin(trial)
+    _begin_failure(trial)
     frozen = list(trial.manager.processes)
     signal_with_children(frozen, signal.SIGSTOP)
     trial.manager.start(trial.setup.workers)
@@ -73,40 +73,42 @@ def freeze(trial: Trial) -> Observation:
     thawed = round(trial.elapsed(), 1)
     signal_with_children(frozen, signal.SIGCONT)
     trial.sleep(2 * SETTLE_SECONDS)
-    return _observe_finally(trial) | {"thawed": thawed}
+    return _final_observation(trial) | {"thawed": thawed}
 
 
-def outage(trial: Trial, seconds: int) -> Observation:
+def simulate_outage(trial: Trial, seconds: int) -> Observation:
     """Shut the trial's own database server down, and start it again after so many seconds."""
-    _begin(trial)
+    _begin_failure(trial)
     trial.server.stop()
     try:
         trial.sleep(seconds - trial.elapsed())
     finally:
         trial.server.start()
     restarted = round(trial.elapsed(), 1)
-    return _watch(trial) | {"restarted": restarted}
+    return _watch_jobs(trial) | {"restarted": restarted}
 
 
-def _begin(trial: Trial) -> None:
+def _begin_failure(trial: Trial) -> None:
     trial.sleep(LEAD_SECONDS)
-    if trial.manager.exit_codes or any(len(trial.journal.timestamps(START, job)) != 1 for job in JOBS):
-        raise RuntimeError(f"A worker exited, or a job restarted, before the failure.\n{trial.place.log()}")
+    if trial.manager.exit_codes or any(len(trial.journal.timestamps(START, job)) != 1 for job in JOB_NUMBERS):
+        raise RuntimeError(
+            f"A worker exited, or a job restarted, before the failure.\n{trial.sandbox.read_log()}"
+        )
     trial.begin_failure()
 
 
-def _watch(trial: Trial) -> Observation:
+def _watch_jobs(trial: Trial) -> Observation:
     """Wait until all jobs have succeeded, or until the watch is over."""
     trial.sleep(LONG_SECONDS - trial.elapsed())
     while (remaining := trial.watch - trial.elapsed()) > 0:
         trial.sleep(min(SETTLE_SECONDS, remaining))
         # An observation starts a process, so the journal is asked first.
-        if trial.journal.has_all(END) and all_succeeded(observation := trial.observe()):
+        if trial.journal.recorded_for_all_jobs(END) and all_succeeded(observation := trial.observe()):
             return observation
-    return _observe_finally(trial)
+    return _final_observation(trial)
 
 
-def _observe_finally(trial: Trial) -> Observation:
+def _final_observation(trial: Trial) -> Observation:
     """Observe the jobs. If any is unfinished, also check that it doesn't just lack a worker."""
     observation = trial.observe()
     if not all_succeeded(observation):
@@ -125,12 +127,12 @@ class Scenario:
 
 
 ROLLBACK = Scenario("rollback", roll_back_jobs, watch_rollback)
-FREEZE = Scenario("freeze", start_jobs, freeze)
+FREEZE = Scenario("freeze", start_jobs, freeze_workers)
 SCENARIOS = (
     ROLLBACK,
-    Scenario("`kill -9`", start_jobs, kill),
-    Scenario("deploy", start_jobs, deploy),
+    Scenario("`kill -9`", start_jobs, kill_workers),
+    Scenario("deploy", start_jobs, simulate_deploy),
     FREEZE,
-    Scenario("outage, 10 s", start_jobs, partial(outage, seconds=10), stops_server=True),
-    Scenario("outage, 75 s", start_jobs, partial(outage, seconds=75), stops_server=True),
+    Scenario("outage, 10 s", start_jobs, partial(simulate_outage, seconds=10), stops_server=True),
+    Scenario("outage, 75 s", start_jobs, partial(simulate_outage, seconds=75), stops_server=True),
 )

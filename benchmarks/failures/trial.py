@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.failures.journal import CONTROL_JOB, END, FAILURE, JOBS, START, Journal
+from benchmarks.failures.journal import CONTROL_JOB, END, FAILURE, JOB_NUMBERS, START, Journal
 from benchmarks.failures.process_manager import ProcessManager
 from benchmarks.failures.setups import Setup
-from benchmarks.site import PREPARE, Place, Site
+from benchmarks.harness import PREPARE_TIMEOUT, Harness, Sandbox
 from tests.support.postgres_server import PostgresServer
 
 #: Seconds between two checks of the workers and the journal.
@@ -33,7 +33,7 @@ class Trial:
     """
 
     setup: Setup
-    place: Place
+    sandbox: Sandbox
     manager: ProcessManager
     journal: Journal
     server: PostgresServer
@@ -46,7 +46,7 @@ class Trial:
         began = time.monotonic()
         self.manager.start(self.setup.workers)
         if not self.wait_for(is_ready, PICKUP_SECONDS):
-            raise TimeoutError(f"No worker started the jobs.\n{self.place.log()}")
+            raise TimeoutError(f"No worker started the jobs.\n{self.sandbox.read_log()}")
         return time.monotonic() - began
 
     def begin_failure(self) -> None:
@@ -79,13 +79,13 @@ class Trial:
 
     def takes_new_jobs(self) -> bool:
         """Enqueue the control job, and say whether a worker runs it."""
-        self.place.client("one", CONTROL_JOB, timeout=PREPARE)
+        self.sandbox.run_client("enqueue_one", CONTROL_JOB, timeout=PREPARE_TIMEOUT)
         return self.wait_for(self.control_job_has_ended, PICKUP_SECONDS)
 
     def observe(self) -> dict[str, Any]:
         """Return, for each job, its state in the queue, its rows, and when its handler started and ended."""
-        states = self.place.client("states", timeout=PREPARE)
-        with self.place.connection() as connection:
+        states = self.sandbox.run_client("states", timeout=PREPARE_TIMEOUT)
+        with self.sandbox.connection() as connection:
             rows = dict(connection.execute("SELECT job, count(*) FROM ledger GROUP BY job").fetchall())
         jobs = [
             {
@@ -94,7 +94,7 @@ class Trial:
                 "starts": self._seconds_since_failure(START, job),
                 "ends": self._seconds_since_failure(END, job),
             }
-            for job in JOBS
+            for job in JOB_NUMBERS
         ]
         return {"jobs": jobs, "watched": round(self.elapsed()), "exit_codes": list(self.manager.exit_codes)}
 
@@ -104,24 +104,30 @@ class Trial:
 
 @contextmanager
 def open_trial(
-    site: Site, server: PostgresServer, setup: Setup, *, watch: int, cancelled: threading.Event, log: Path
+    harness: Harness,
+    server: PostgresServer,
+    setup: Setup,
+    *,
+    watch: int,
+    cancelled: threading.Event,
+    log: Path,
 ) -> Iterator[Trial]:
     """Yield a trial without jobs or workers. Afterwards remove all of it, except the workers' `log`."""
-    broker = {"BENCH_BROKER_URL": site.brokers["redis"]} if setup.needs_redis else {}
+    broker = {"BENCH_BROKER_URL": harness.brokers["redis"]} if setup.needs_redis else {}
     with ExitStack() as stack:
-        place = stack.enter_context(site.place(setup.contestant(), **broker))
-        stack.callback(lambda: log.write_text(place.log()))
+        sandbox = stack.enter_context(harness.sandbox(setup.contestant(), **broker))
+        stack.callback(lambda: log.write_text(sandbox.read_log()))
         if setup.needs_redis:
-            stack.callback(place.client, "clean", timeout=PREPARE)
-        with place.connection() as connection:
+            stack.callback(sandbox.run_client, "clean", timeout=PREPARE_TIMEOUT)
+        with sandbox.connection() as connection:
             connection.execute("CREATE TABLE ledger (job integer)")
-        manager = ProcessManager(place, stack.enter_context(place.workers(0)))
+        manager = ProcessManager(sandbox, stack.enter_context(sandbox.run_workers(0)))
         stack.callback(manager.kill_all)
         yield Trial(
             setup=setup,
-            place=place,
+            sandbox=sandbox,
             manager=manager,
-            journal=Journal(place.folder),
+            journal=Journal(sandbox.folder),
             server=server,
             watch=watch,
             cancelled=cancelled,

@@ -16,48 +16,58 @@ from typing import Any
 
 from benchmarks import costs
 from benchmarks.contestants import BACKWAVE, BY_NAME, Contestant
-from benchmarks.environment import say
-from benchmarks.figures import number, rate, table, times
-from benchmarks.measures import floors
-from benchmarks.site import Site
+from benchmarks.environment import print_progress
+from benchmarks.figures import format_number, format_rate, format_ratio, markdown_table
+from benchmarks.harness import Harness
+from benchmarks.measures import job_overhead
 
 RIVALS = (BY_NAME["celery-redis"], BY_NAME["celery-rabbitmq"])
-OURS, BARE = "backwave://", "bare processes"
+BACKWAVE_CASE, BASELINE_CASE = "backwave://", "bare processes"
 
 #: What makes a project's Celery tasks our jobs.
-ENVIRONMENT = {"BENCH_CELERY_APP": "benchmarks.apps.celery_jobs"}
+ENVIRONMENT = {"BENCH_CELERY_APP": "benchmarks.apps.celery_on_backwave"}
 
-WORKER = replace(BACKWAVE, app="celery_jobs", forks=True, environment={**BACKWAVE.environment, **ENVIRONMENT})
-_BARE = replace(WORKER, worker=("-m", "benchmarks.apps.celery_jobs"), unfinished=None)
+WORKER = replace(
+    BACKWAVE, app="celery_on_backwave", forks=True, environment={**BACKWAVE.environment, **ENVIRONMENT}
+)
+_BASELINE_WORKER = replace(WORKER, worker=("-m", "benchmarks.apps.celery_on_backwave"), unfinished_sql=None)
 
 
-def measure(site: Site, chosen: Sequence[Contestant], *, tasks: int, rounds: int) -> list[dict[str, Any]]:
+def measure(
+    harness: Harness, chosen: Sequence[Contestant], *, tasks: int, rounds: int
+) -> list[dict[str, Any]]:
     """Drain so many tasks in each way, so many rounds; on the brokers that are among the chosen."""
-    site = replace(site, concurrency=min(os.cpu_count() or 1, 4))
-    ways = {OURS: WORKER, **{one.name: one for one in chosen if one in RIVALS}, BARE: _BARE}
+    harness = replace(harness, concurrency=min(os.cpu_count() or 1, 4))
+    ways = {
+        BACKWAVE_CASE: WORKER,
+        **{one.name: one for one in chosen if one in RIVALS},
+        BASELINE_CASE: _BASELINE_WORKER,
+    }
     results = []
     for turn in range(rounds):
         for name, contestant in ways.items():
-            found = floors.attempt(site, floors.Case(name, contestant, tasks), counted=False)
+            found = job_overhead.try_run(harness, job_overhead.Case(name, contestant, tasks), counted=False)
             results.append({"case": name, "round": turn, **found})
-            say(f"  round {turn + 1}: {name}: {rate(found.get('rate'))} tasks/s")
+            print_progress(f"  round {turn + 1}: {name}: {format_rate(found.get('rate'))} tasks/s")
     return results
 
 
-def beside(results: Sequence[costs.Result], case: str) -> float | None:
+def rate_ratio_to(results: Sequence[costs.Result], case: str) -> float | None:
     """Return our rate as a multiple of a case's."""
-    return costs.beside(results, OURS, case, costs.speed)
+    return costs.median_ratio(results, BACKWAVE_CASE, case, costs.wall_clock_rate)
 
 
-def section(results: Sequence[costs.Result]) -> str:
+def render_section(results: Sequence[costs.Result]) -> str:
     """Return the table."""
     rows = [
         (
             case,
-            rate(costs.typical(results, case, "rate")),
-            *(number(costs.typical(results, case, key), digits=0) for key in ("client", "server")),
-            times(beside(results, case)),
+            format_rate(costs.case_median(results, case, "rate")),
+            *(format_number(costs.case_median(results, case, key), digits=0) for key in ("client", "server")),
+            format_ratio(rate_ratio_to(results, case)),
         )
         for case in dict.fromkeys(result["case"] for result in results)
     ]
-    return table(("one worker", "tasks/s", "client, µs", "server, µs", f"{OURS}, of its rate"), rows)
+    return markdown_table(
+        ("one worker", "tasks/s", "client, µs", "server, µs", f"{BACKWAVE_CASE}, of its rate"), rows
+    )

@@ -11,57 +11,59 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from benchmarks.contestants import BACKWAVE, WORKLOADS, Contestant
-from benchmarks.environment import briefly, say
-from benchmarks.figures import median, number, table
-from benchmarks.measures.arrivals import with_defaults
-from benchmarks.measures.shards import OTHERS
-from benchmarks.site import Site, wait_for
+from benchmarks.contestants import BACKWAVE, BACKWAVE_WORKLOADS, Contestant
+from benchmarks.environment import print_progress, summarize_error
+from benchmarks.figures import format_number, markdown_table, median
+from benchmarks.harness import Harness, wait_for
+from benchmarks.measures.low_rate_cost import with_defaults
+from benchmarks.measures.shards import OTHER_CONNECTIONS_SQL
 
 #: Seconds for the burst, until the idle worker is watched, for which it is watched, and between two looks.
-BURST, CALM, WATCHED, STEP = 300.0, 20.0, 10.0, 0.5
+BURST_TIMEOUT, COOL_DOWN_SECONDS, IDLE_SECONDS, SAMPLE_SECONDS = 300.0, 20.0, 10.0, 0.5
 
 
-def measure(site: Site, contestants: Sequence[Contestant], *, jobs: int) -> list[dict[str, Any]]:
+def measure(harness: Harness, contestants: Sequence[Contestant], *, jobs: int) -> list[dict[str, Any]]:
     """Give each contestant jobs that only wait, and django_backwave also jobs that query."""
     cases = {each.name: with_defaults(each) for each in contestants}
     if BACKWAVE in contestants:
         for name, job in ((BACKWAVE.name, "busy"), (f"{BACKWAVE.name}, with handlers that query", "plain")):
-            cases[name] = replace(WORKLOADS, environment={**WORKLOADS.environment, "BENCH_JOB": job})
+            cases[name] = replace(
+                BACKWAVE_WORKLOADS, environment={**BACKWAVE_WORKLOADS.environment, "BENCH_JOB": job}
+            )
     results = []
     for name, contestant in cases.items():
         try:
-            results.append({"case": name} | run(site, contestant, jobs))
-            say(f"  {name}: {results[-1]['busy']} busy, {results[-1]['idle']:g} idle")
+            results.append({"case": name} | count_connections(harness, contestant, jobs))
+            print_progress(f"  {name}: {results[-1]['busy']} busy, {results[-1]['idle']:g} idle")
         except Exception as error:
-            site.note(f"{name} failed: {briefly(error)}")
+            harness.add_note(f"{name} failed: {summarize_error(error)}")
     return results
 
 
-def run(site: Site, contestant: Contestant, jobs: int) -> dict[str, Any]:
+def count_connections(harness: Harness, contestant: Contestant, jobs: int) -> dict[str, Any]:
     """Count one worker's connections."""
-    with site.place(contestant) as place, place.connection() as link:
-        stamps = place.stamps(jobs)
-        place.client("fill", jobs)
-        stamps.open()
+    with harness.sandbox(contestant) as sandbox, sandbox.connection() as conn:
+        timestamps = sandbox.create_timestamps(jobs)
+        sandbox.run_client("enqueue_backlog", jobs)
+        timestamps.open_gate()
         busy, idle = [], []
 
-        def look(counts: list[int]) -> bool:
-            counts.append(link.execute(OTHERS).fetchone()[0])
-            return stamps.all_ran()
+        def sample_connections(counts: list[int]) -> bool:
+            counts.append(conn.execute(OTHER_CONNECTIONS_SQL).fetchone()[0])
+            return timestamps.all_ran()
 
-        with place.workers(1) as running:
-            if not wait_for(lambda: look(busy), BURST, running):
-                raise TimeoutError(f"{stamps.done()} of {jobs} jobs ran in {BURST:.0f} s.")
-            time.sleep(CALM)
-            for _ in range(round(WATCHED / STEP)):
-                look(idle)
-                time.sleep(STEP)
+        with sandbox.run_workers(1) as running:
+            if not wait_for(lambda: sample_connections(busy), BURST_TIMEOUT, running):
+                raise TimeoutError(f"{timestamps.run_count()} of {jobs} jobs ran in {BURST_TIMEOUT:.0f} s.")
+            time.sleep(COOL_DOWN_SECONDS)
+            for _ in range(round(IDLE_SECONDS / SAMPLE_SECONDS)):
+                sample_connections(idle)
+                time.sleep(SAMPLE_SECONDS)
             running.raise_if_dead()
     return {"busy": max(busy), "idle": median(idle)}
 
 
-def section(results: Sequence[dict[str, Any]]) -> str:
+def render_section(results: Sequence[dict[str, Any]]) -> str:
     """Return the table."""
-    rows = [(each["case"], str(each["busy"]), number(each["idle"], digits=0)) for each in results]
-    return table(("connections of one worker", "busy", "idle"), rows)
+    rows = [(each["case"], str(each["busy"]), format_number(each["idle"], digits=0)) for each in results]
+    return markdown_table(("connections of one worker", "busy", "idle"), rows)

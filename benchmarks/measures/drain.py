@@ -23,24 +23,24 @@ from typing import Any
 
 from benchmarks import costs, cpu
 from benchmarks.contestants import BACKWAVE, Contestant
-from benchmarks.environment import briefly, say
-from benchmarks.figures import median, number, rate, ratio, table, times
-from benchmarks.measures.arrival import RIVAL
+from benchmarks.environment import print_progress, summarize_error
+from benchmarks.figures import format_number, format_rate, format_ratio, markdown_table, median, ratio
+from benchmarks.harness import POLL_SECONDS, Harness, Sandbox, wait_at_gate, wait_for
+from benchmarks.measures.steady_latency import RIVAL
 from benchmarks.processes import Workers
-from benchmarks.site import LOOK, Place, Site, wait_at_gate, wait_for
-from benchmarks.stamps import Stamps
+from benchmarks.timestamps import TimestampFile
 
 #: Seconds for the jobs of one run, before it is given up.
-PATIENCE = 300.0
+DRAIN_TIMEOUT = 300.0
 #: Seconds for the record of the last jobs, after the last handler has run.
-SETTLE = 30.0
-LIMIT = "raw-psycopg"
+SETTLE_TIMEOUT = 30.0
+BASELINE_NAME = "raw-psycopg"
 #: In the environment of a worker that is meant to log each job.
-DEFAULT_LOG = "BENCH_DEFAULT_LOG"
+DEFAULT_LOG_ENV = "BENCH_DEFAULT_LOG"
 
 
 @dataclass(frozen=True, slots=True)
-class Drain:
+class DrainResult:
     """One run: jobs per second, and what must be known to believe it."""
 
     contestant: str
@@ -57,26 +57,28 @@ class Drain:
 
 
 def measure(
-    site: Site, contestants: Sequence[Contestant], *, jobs: int, rounds: int, paired: int
+    harness: Harness, contestants: Sequence[Contestant], *, jobs: int, rounds: int, paired: int
 ) -> list[dict[str, Any]]:
     """Drain with one and with two workers, each contestant in turn. ``paired``: the close two's rounds."""
     results = []
-    for turn, lineup in enumerate(costs.lineups(contestants, (BACKWAVE, RIVAL), rounds, paired)):
+    for turn, lineup in enumerate(costs.plan_rounds(contestants, (BACKWAVE, RIVAL), rounds, paired)):
         for processes in (1, 2):
             for contestant in lineup:
-                result = attempt(site, contestant, processes, jobs)
+                result = try_run(harness, contestant, processes, jobs)
                 results.append({**result, "round": turn})
-                told = result.get("error", f"{result.get('rate', 0):,.0f} jobs/s")
-                say(f"  round {turn + 1}: {contestant.name}, {processes} process(es): {told}")
+                description = result.get("error", f"{result.get('rate', 0):,.0f} jobs/s")
+                print_progress(
+                    f"  round {turn + 1}: {contestant.name}, {processes} process(es): {description}"
+                )
     return results
 
 
-def attempt(site: Site, contestant: Contestant, processes: int, jobs: int) -> dict[str, Any]:
+def try_run(harness: Harness, contestant: Contestant, processes: int, jobs: int) -> dict[str, Any]:
     """Do one run; one that fails is a result as well, and stops none of the others."""
     try:
-        return asdict(run(site, contestant, processes, min(jobs, contestant.jobs or jobs)))
+        return asdict(run_once(harness, contestant, processes, min(jobs, contestant.max_jobs or jobs)))
     except Exception as error:
-        site.note(f"{contestant.name} with {processes} process(es) failed: {briefly(error)}")
+        harness.add_note(f"{contestant.name} with {processes} process(es) failed: {summarize_error(error)}")
         return {
             "contestant": contestant.name,
             "processes": processes,
@@ -84,93 +86,105 @@ def attempt(site: Site, contestant: Contestant, processes: int, jobs: int) -> di
         }
 
 
-def run(site: Site, contestant: Contestant, processes: int, jobs: int, *, counted: bool = False) -> Drain:
+def run_once(
+    harness: Harness, contestant: Contestant, processes: int, jobs: int, *, counted: bool = False
+) -> DrainResult:
     """Do one run. ``counted``: through a proxy that counts the statements, and spoils the times."""
-    with site.place(contestant) as place, place.proxied() if counted else nullcontext():
-        stamps = place.stamps(jobs)
-        place.client("fill", jobs)
-        place.settle_down()
+    with harness.sandbox(contestant) as sandbox, sandbox.use_proxy() if counted else nullcontext():
+        timestamps = sandbox.create_timestamps(jobs)
+        sandbox.run_client("enqueue_backlog", jobs)
+        sandbox.vacuum_and_analyze()
         # Connect before the clock starts: a new connection takes a fiftieth of a fast run.
         with (
-            place.any_cursor() if contestant.unfinished else nullcontext() as cursor,
-            place.workers(processes) as running,
+            sandbox.cursor() if contestant.unfinished_sql else nullcontext() as cursor,
+            sandbox.run_workers(processes) as running,
         ):
-            gather(site, place, stamps, running, processes)
-            before = spent(place, running)
-            begin = stamps.open()
-            if not wait_for(stamps.all_ran, PATIENCE, running):
-                raise TimeoutError(f"{stamps.done()} of {jobs} jobs ran in {PATIENCE} s.\n{running.tail()}")
-            last = stamps.last()
-            end = settled(place, cursor) if contestant.unfinished else last
-            if DEFAULT_LOG in place.environment:
-                end = logged(place, running, jobs)
+            wait_for_workers(harness, sandbox, timestamps, running, processes)
+            before = sample_usage(sandbox, running)
+            begin = timestamps.open_gate()
+            if not wait_for(timestamps.all_ran, DRAIN_TIMEOUT, running):
+                raise TimeoutError(
+                    f"{timestamps.run_count()} of {jobs} jobs ran in {DRAIN_TIMEOUT} s.\n{running.log_tail()}"
+                )
+            last = timestamps.last_ran_at()
+            end = wait_until_settled(sandbox, cursor) if contestant.unfinished_sql else last
+            if DEFAULT_LOG_ENV in sandbox.environment:
+                end = wait_until_logged(sandbox, running, jobs)
             client, server, statements = (
                 None if then is None else (now - then) / jobs
-                for then, now in zip(before, spent(place, running), strict=True)
+                for then, now in zip(before, sample_usage(sandbox, running), strict=True)
             )
-            note_chatter(site, place, jobs)
-            return Drain(
+            note_per_job_logging(harness, sandbox, jobs)
+            return DrainResult(
                 contestant=contestant.name,
                 processes=processes,
                 jobs=jobs,
                 seconds=(end - begin) / 1e9,
                 rate=jobs / (end - begin) * 1e9,
-                settled_after=(end - last) / 1e9 if contestant.unfinished else None,
-                runs=stamps.done(),
-                memory=[peak for peak, _ in running.memory()],
+                settled_after=(end - last) / 1e9 if contestant.unfinished_sql else None,
+                runs=timestamps.run_count(),
+                memory=[peak for peak, _ in running.memory_usage()],
                 client=client,
                 server=server,
                 statements=statements,
             )
 
 
-def spent(place: Place, running: Workers) -> tuple[float, float | None, int | None]:
+def sample_usage(sandbox: Sandbox, running: Workers) -> tuple[float, float | None, int | None]:
     """Return the µs of the workers and of the server, and the statements, so far; None where unknown."""
     return (
-        running.seconds() * 1e6,
-        cpu.seconds(place.server) * 1e6 if place.server else None,
-        place.proxy.statements() if place.proxy else None,
+        running.cpu_seconds() * 1e6,
+        cpu.process_tree_seconds(sandbox.server_pid) * 1e6 if sandbox.server_pid else None,
+        sandbox.proxy.statement_count() if sandbox.proxy else None,
     )
 
 
-def open_gate(site: Site, place: Place, stamps: Stamps, running: Workers, processes: int) -> int:
+def open_gate(
+    harness: Harness, sandbox: Sandbox, timestamps: TimestampFile, running: Workers, processes: int
+) -> int:
     """Wait for all processes and open the gate; return the instant in nanoseconds."""
-    gather(site, place, stamps, running, processes)
-    return stamps.open()
+    wait_for_workers(harness, sandbox, timestamps, running, processes)
+    return timestamps.open_gate()
 
 
-def gather(site: Site, place: Place, stamps: Stamps, running: Workers, processes: int) -> None:
+def wait_for_workers(
+    harness: Harness, sandbox: Sandbox, timestamps: TimestampFile, running: Workers, processes: int
+) -> None:
     """Wait until all processes stand at the gate."""
-    wanted = processes * (place.concurrency if place.contestant.forks else 1)
-    came = wait_at_gate(place, stamps, running, wanted)
+    wanted = processes * (sandbox.concurrency if sandbox.contestant.forks else 1)
+    came = wait_at_gate(sandbox, timestamps, running, wanted)
     if not came:
-        raise TimeoutError(f"No worker took a job.\n{running.tail()}")
+        raise TimeoutError(f"No worker took a job.\n{running.log_tail()}")
     if came < wanted:
-        site.note(f"{place.contestant.name}: {came} of {wanted} processes had a job when the gate opened")
+        harness.add_note(
+            f"{sandbox.contestant.name}: {came} of {wanted} processes had a job when the gate opened"
+        )
 
 
-def note_chatter(site: Site, place: Place, jobs: int) -> None:
+def note_per_job_logging(harness: Harness, sandbox: Sandbox, jobs: int) -> None:
     """Note it if the workers tell of each job in their log: that costs them what the others do not pay."""
-    if DEFAULT_LOG not in place.environment and place.log().count("\n") >= jobs:
-        site.note(f"{place.contestant.name} logs each job, which slows it down")
+    if DEFAULT_LOG_ENV not in sandbox.environment and sandbox.read_log().count("\n") >= jobs:
+        harness.add_note(f"{sandbox.contestant.name} logs each job, which slows it down")
 
 
-def settled(place: Place, cursor: Any) -> int:
+def wait_until_settled(sandbox: Sandbox, cursor: Any) -> int:
     """Wait until the contestant's table has recorded all jobs; return the instant in nanoseconds."""
-    deadline = time.monotonic() + SETTLE
+    deadline = time.monotonic() + SETTLE_TIMEOUT
     while time.monotonic() < deadline:
-        cursor.execute(place.contestant.unfinished)
+        cursor.execute(sandbox.contestant.unfinished_sql)
         [(unfinished,)] = cursor.fetchall()
         if not unfinished:
             return time.monotonic_ns()
-        time.sleep(LOOK)
-    raise TimeoutError(f"Jobs whose handlers have run were not recorded as done within {SETTLE} s.")
+        time.sleep(POLL_SECONDS)
+    raise TimeoutError(f"Jobs whose handlers have run were not recorded as done within {SETTLE_TIMEOUT} s.")
 
 
-def logged(place: Place, running: Workers, jobs: int) -> int:
+def wait_until_logged(sandbox: Sandbox, running: Workers, jobs: int) -> int:
     """Wait until the log, which may lag, has told of all jobs; return the instant in nanoseconds."""
-    if not wait_for(lambda: place.log().count("action=attempt_ended") >= jobs, SETTLE, running):
-        raise TimeoutError(f"The log did not tell of each job within {SETTLE} s.")
+    if not wait_for(
+        lambda: sandbox.read_log().count("action=attempt_ended") >= jobs, SETTLE_TIMEOUT, running
+    ):
+        raise TimeoutError(f"The log did not tell of each job within {SETTLE_TIMEOUT} s.")
     return time.monotonic_ns()
 
 
@@ -183,15 +197,15 @@ def medians(results: Sequence[dict[str, Any]], key: str = "rate") -> dict[tuple[
     return {group: median(values) for group, values in groups.items()}
 
 
-def beside_rival(results: Sequence[dict[str, Any]], processes: int) -> list[float | None]:
+def rate_ratios_to_rival(results: Sequence[dict[str, Any]], processes: int) -> list[float | None]:
     """Return our rate as a multiple of pgqueuer's, for each round."""
     runs = [
         {**result, "case": result["contestant"]} for result in results if result["processes"] == processes
     ]
-    return costs.ratios(runs, BACKWAVE.name, RIVAL.name, costs.speed)
+    return costs.ratios_by_round(runs, BACKWAVE.name, RIVAL.name, costs.wall_clock_rate)
 
 
-def section(results: Sequence[dict[str, Any]]) -> str:
+def render_section(results: Sequence[dict[str, Any]]) -> str:
     """Return the table: rates, what two processes bring, the share of the limit, memory, jobs, and costs."""
     found = medians(results)
     client, server = medians(results, "client"), medians(results, "server")
@@ -203,14 +217,14 @@ def section(results: Sequence[dict[str, Any]]) -> str:
         rows.append(
             (
                 name,
-                rate(one),
-                rate(two),
-                f"{rate(min(spread))} … {rate(max(spread))}" if spread else "–",
-                times(ratio(two, found.get((LIMIT, 2)))),
-                number(median(peak for result in mine for peak in result["memory"]), digits=0),
-                rate(max((result["jobs"] for result in mine), default=None)),
-                number(client.get((name, 1)), digits=0),
-                number(server.get((name, 1)), digits=0),
+                format_rate(one),
+                format_rate(two),
+                f"{format_rate(min(spread))} … {format_rate(max(spread))}" if spread else "–",
+                format_ratio(ratio(two, found.get((BASELINE_NAME, 2)))),
+                format_number(median(peak for result in mine for peak in result["memory"]), digits=0),
+                format_rate(max((result["jobs"] for result in mine), default=None)),
+                format_number(client.get((name, 1)), digits=0),
+                format_number(server.get((name, 1)), digits=0),
             )
         )
     head = (
@@ -218,5 +232,7 @@ def section(results: Sequence[dict[str, Any]]) -> str:
         "jobs",  # the slow ones have fewer than the sizes say
         *("worker, µs per job", "server, µs per job"),  # with one process
     )
-    shares = [beside_rival(results, processes) for processes in (1, 2)]
-    return table(head, rows) + costs.rate_beside(RIVAL.name, dict(zip(head[1:3], shares, strict=True)))
+    shares = [rate_ratios_to_rival(results, processes) for processes in (1, 2)]
+    return markdown_table(head, rows) + costs.render_rate_ratios(
+        RIVAL.name, dict(zip(head[1:3], shares, strict=True))
+    )

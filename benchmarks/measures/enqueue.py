@@ -14,36 +14,41 @@ from typing import Any
 
 from benchmarks import costs
 from benchmarks.contestants import BACKWAVE, BY_NAME, Contestant
-from benchmarks.environment import briefly, say
-from benchmarks.figures import median, rate, table
-from benchmarks.site import Site
+from benchmarks.environment import print_progress, summarize_error
+from benchmarks.figures import format_rate, markdown_table, median
+from benchmarks.harness import Harness
 
-ONE, BULK = "one by one", "bulk"
+ONE_BY_ONE, BULK = "one by one", "bulk"
 RIVAL = BY_NAME["django-tasks-db"]
 
 
 def measure(
-    site: Site, contestants: Sequence[Contestant], *, singly: int, bulk: int, rounds: int, paired: int
+    harness: Harness, contestants: Sequence[Contestant], *, singly: int, bulk: int, rounds: int, paired: int
 ) -> list[dict[str, Any]]:
     """Enqueue in both ways, each contestant in turn. ``paired``: the rounds of the close two, one by one."""
     results = []
-    for way, action, jobs, pair in ((ONE, "timed", singly, (BACKWAVE, RIVAL)), (BULK, "bulk", bulk, ())):
-        for turn, lineup in enumerate(costs.lineups(contestants, pair, rounds, paired)):
+    for way, action, jobs, pair in (
+        (ONE_BY_ONE, "time_enqueues", singly, (BACKWAVE, RIVAL)),
+        (BULK, "enqueue_bulk", bulk, ()),
+    ):
+        for turn, lineup in enumerate(costs.plan_rounds(contestants, pair, rounds, paired)):
             for contestant in lineup:
-                result = attempt(site, contestant, way, action, jobs)
+                result = try_run(harness, contestant, way, action, jobs)
                 results.append({**result, "round": turn})
-                say(f"  round {turn + 1}: {contestant.name}, {way}: {rate(result['rate'])} jobs/s")
+                print_progress(
+                    f"  round {turn + 1}: {contestant.name}, {way}: {format_rate(result['rate'])} jobs/s"
+                )
     return results
 
 
-def attempt(site: Site, contestant: Contestant, way: str, action: str, jobs: int) -> dict[str, Any]:
+def try_run(harness: Harness, contestant: Contestant, way: str, action: str, jobs: int) -> dict[str, Any]:
     """Do one run; the rate is None if the contestant cannot, or if it failed, which is noted."""
     seconds = None
     try:
-        with site.place(contestant) as place:
-            seconds = place.client(action, jobs)
+        with harness.sandbox(contestant) as sandbox:
+            seconds = sandbox.run_client(action, jobs)
     except Exception as error:
-        site.note(f"{contestant.name}, enqueue {way}, failed: {briefly(error)}")
+        harness.add_note(f"{contestant.name}, enqueue {way}, failed: {summarize_error(error)}")
     return {
         "contestant": contestant.name,
         "way": way,
@@ -60,12 +65,15 @@ def medians(results: Sequence[dict[str, Any]]) -> dict[tuple[str, str], float | 
     return {group: median(values) for group, values in groups.items()}
 
 
-def section(results: Sequence[dict[str, Any]]) -> str:
+def render_section(results: Sequence[dict[str, Any]]) -> str:
     """Return the table."""
     found = medians(results)
     names = dict.fromkeys(result["contestant"] for result in results)
-    rows = [(name, rate(found.get((name, ONE))), rate(found.get((name, BULK)))) for name in names]
-    rates = table(("contestant", "one by one, jobs/s", "bulk, jobs/s"), rows)
-    runs = [{**result, "case": result["contestant"]} for result in results if result["way"] == ONE]
-    shares = costs.ratios(runs, BACKWAVE.name, RIVAL.name, costs.speed)
-    return rates + costs.rate_beside(RIVAL.name, {ONE: shares})
+    rows = [
+        (name, format_rate(found.get((name, ONE_BY_ONE))), format_rate(found.get((name, BULK))))
+        for name in names
+    ]
+    rates = markdown_table(("contestant", "one by one, jobs/s", "bulk, jobs/s"), rows)
+    runs = [{**result, "case": result["contestant"]} for result in results if result["way"] == ONE_BY_ONE]
+    shares = costs.ratios_by_round(runs, BACKWAVE.name, RIVAL.name, costs.wall_clock_rate)
+    return rates + costs.render_rate_ratios(RIVAL.name, {ONE_BY_ONE: shares})

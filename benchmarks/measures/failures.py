@@ -20,22 +20,22 @@ from typing import Any
 
 from benchmarks import cpu
 from benchmarks.contestants import BY_NAME, Contestant
-from benchmarks.environment import briefly, say
-from benchmarks.failures.scenarios import FREEZE, ROLLBACK, SCENARIOS, SHORTEST_WATCH, Scenario
+from benchmarks.environment import print_progress, summarize_error
+from benchmarks.failures.scenarios import FREEZE, MIN_WATCH_SECONDS, ROLLBACK, SCENARIOS, Scenario
 from benchmarks.failures.setups import CONCURRENCY, LONG_LEASE, SETUPS, VISIBILITY_TIMEOUT, Setup
 from benchmarks.failures.trial import open_trial
 from benchmarks.failures.verdict import verdict
-from benchmarks.figures import table
-from benchmarks.paths import RESULTS
-from benchmarks.server import DURABLE, Databases
-from benchmarks.site import Site
+from benchmarks.figures import markdown_table
+from benchmarks.harness import Harness
+from benchmarks.paths import RESULTS_DIR
+from benchmarks.server import DURABLE_CONFIG, PostgresDatabases
 from tests.support.postgres_server import PostgresServer
 
 CONTESTANTS = tuple(BY_NAME[name] for name in dict.fromkeys(setup.queue for setup in SETUPS))
 #: The workers' log of each trial.
-LOGS = RESULTS / "failures"
+LOG_DIR = RESULTS_DIR / "failures"
 #: The workers of about fifty trials are connected to the shared server.
-SHARED_SERVER = f"{DURABLE}max_connections = 800\n"
+SHARED_SERVER_CONFIG = f"{DURABLE_CONFIG}max_connections = 800\n"
 #: Seconds between the starts of two trials. Each needs about as much CPU time, so two cores are half idle.
 STAGGER_SECONDS = 9
 #: Seconds of each sample of the machine's CPU utilisation.
@@ -44,15 +44,17 @@ SAMPLE_SECONDS = 30
 type Result = dict[str, Any]
 
 
-def measure(site: Site, chosen: Sequence[Contestant], *, watch: int, failures_each: int) -> list[Result]:
+def measure(
+    harness: Harness, chosen: Sequence[Contestant], *, watch: int, failures_each: int
+) -> list[Result]:
     """Run the trials of the chosen contestants; one that can't be carried out is noted."""
-    planned = plan(chosen, failures_each)
+    planned = plan_trials(chosen, failures_each)
     if not planned:
         return []
-    shutil.rmtree(LOGS, ignore_errors=True)
-    LOGS.mkdir(parents=True)
-    with PostgresServer(SHARED_SERVER) as server, ThreadPoolExecutor(len(planned)) as pool:
-        runner = TrialRunner(site_on(server, site), server, max(watch, SHORTEST_WATCH))
+    shutil.rmtree(LOG_DIR, ignore_errors=True)
+    LOG_DIR.mkdir(parents=True)
+    with PostgresServer(SHARED_SERVER_CONFIG) as server, ThreadPoolExecutor(len(planned)) as pool:
+        runner = TrialRunner(harness_for_server(server, harness), server, max(watch, MIN_WATCH_SECONDS))
         try:
             futures = [
                 pool.submit(runner.run, setup, scenario, delay=position * STAGGER_SECONDS)
@@ -63,14 +65,14 @@ def measure(site: Site, chosen: Sequence[Contestant], *, watch: int, failures_ea
             runner.cancelled.set()
     results = [future.result() for future in futures]
     slowest_start = max(result.get("startup", 0) for result in results)
-    site.note(
+    harness.add_note(
         f"the CPUs were {sum(samples) / len(samples):.0%} busy, and {max(samples):.0%} in the busiest "
         f"{SAMPLE_SECONDS} s; workers started within {slowest_start:.0f} s"
     )
     return results
 
 
-def plan(chosen: Sequence[Contestant], failures_each: int) -> list[tuple[Setup, Scenario]]:
+def plan_trials(chosen: Sequence[Contestant], failures_each: int) -> list[tuple[Setup, Scenario]]:
     """Return the trials in the order of their starts, with those first that are likely to last longest.
 
     If each setup meets only some of the failures, the setups get different ones.
@@ -85,16 +87,16 @@ def plan(chosen: Sequence[Contestant], failures_each: int) -> list[tuple[Setup, 
     return sorted(trials, key=lambda trial: (trial[1] is not FREEZE, trial[1] is ROLLBACK, trial[0].reliable))
 
 
-def site_on(server: PostgresServer, site: Site) -> Site:
+def harness_for_server(server: PostgresServer, harness: Harness) -> Harness:
     """Return a site that makes its databases on the server."""
-    return replace(site, databases=Databases(server.url("")), concurrency=CONCURRENCY)
+    return replace(harness, databases=PostgresDatabases(server.url("")), concurrency=CONCURRENCY)
 
 
 @dataclass(slots=True)
 class TrialRunner:
     """Runs trials from many threads."""
 
-    site: Site
+    harness: Harness
     shared_server: PostgresServer
     watch: int
     cancelled: threading.Event = field(default_factory=threading.Event)
@@ -112,22 +114,22 @@ class TrialRunner:
             if self.cancelled.is_set():
                 raise
             result["error"] = type(error).__name__
-            self.site.note(f"{title}, could not be measured: {briefly(error)}")
-        say(f"  {title}: {verdict(result)}")
+            self.harness.add_note(f"{title}, could not be measured: {summarize_error(error)}")
+        print_progress(f"  {title}: {verdict(result)}")
         return result
 
     def _prepare_and_run(self, setup: Setup, scenario: Scenario, title: str) -> Result:
-        log = LOGS / f"{re.sub(r'\W+', '-', title).strip('-')}.log"
+        log = LOG_DIR / f"{re.sub(r'\W+', '-', title).strip('-')}.log"
         with ExitStack() as stack:
             with self.preparing:
                 if self.cancelled.is_set():
                     raise CancelledError
-                site, server = self.site, self.shared_server
+                harness, server = self.harness, self.shared_server
                 if scenario.stops_server:
-                    server = stack.enter_context(PostgresServer(DURABLE))
-                    site = site_on(server, site)
+                    server = stack.enter_context(PostgresServer(DURABLE_CONFIG))
+                    harness = harness_for_server(server, harness)
                 trial = stack.enter_context(
-                    open_trial(site, server, setup, watch=self.watch, cancelled=self.cancelled, log=log)
+                    open_trial(harness, server, setup, watch=self.watch, cancelled=self.cancelled, log=log)
                 )
                 startup = scenario.prepare(trial)
             return {"startup": round(startup, 1)} | scenario.run(trial)
@@ -146,7 +148,7 @@ def sample_cpu_until_done(futures: Sequence[Future[Result]]) -> list[float]:
     return samples
 
 
-def section(results: Sequence[Result]) -> str:
+def render_section(results: Sequence[Result]) -> str:
     """Return the table, with what its words mean and the timers that were shortened."""
     if not results:
         return ""
@@ -174,4 +176,4 @@ def section(results: Sequence[Result]) -> str:
         f"Celery redelivers after {VISIBILITY_TIMEOUT} s (default: an hour), "
         "checks every 10 s (default: 100), and retries within 60 s (default: 600)."
     )
-    return "\n\n".join([table(head, rows).replace("---:", "---"), legend, timers])
+    return "\n\n".join([markdown_table(head, rows).replace("---:", "---"), legend, timers])

@@ -18,90 +18,93 @@ from typing import Any
 
 from benchmarks import costs, cpu
 from benchmarks.contestants import Contestant
-from benchmarks.environment import say
-from benchmarks.figures import number, rate, table, times
-from benchmarks.measures import celery, drain, floors
-from benchmarks.site import Site, wait_for
+from benchmarks.environment import print_progress
+from benchmarks.figures import format_number, format_rate, format_ratio, markdown_table
+from benchmarks.harness import Harness, wait_for
+from benchmarks.measures import celery, drain, job_overhead
 
 SLOTS = 4
 #: The results' keys for the memory, each with its number of slots.
-MEMORIES = {"megabytes_of_one": 1, "megabytes": SLOTS}
+SLOTS_BY_MEMORY_KEY = {"megabytes_of_one": 1, "megabytes": SLOTS}
 #: In the environment of a worker whose processes each run one task.
 ONE_TASK_EACH = {"BENCH_TASKS_PER_CHILD": "1"}
 
 
-def measure(site: Site, chosen: Sequence[Contestant], *, tasks: int, rounds: int) -> list[dict[str, Any]]:
+def measure(
+    harness: Harness, chosen: Sequence[Contestant], *, tasks: int, rounds: int
+) -> list[dict[str, Any]]:
     """Run so many tasks in each worker, so many rounds; on the brokers that are among the chosen."""
-    site = replace(site, concurrency=SLOTS)
-    ways = {celery.OURS: celery.WORKER, **{one.name: one for one in chosen if one in celery.RIVALS}}
+    harness = replace(harness, concurrency=SLOTS)
+    ways = {celery.BACKWAVE_CASE: celery.WORKER, **{one.name: one for one in chosen if one in celery.RIVALS}}
     results = []
     for turn in range(rounds):
         for name, contestant in ways.items():
             recycling = replace(contestant, environment={**contestant.environment, **ONE_TASK_EACH})
-            found = floors.attempt(site, floors.Case(name, recycling, tasks), counted=False)
-            for key, slots in MEMORIES.items():
-                found[key] = memory_after(replace(site, concurrency=slots), contestant, tasks)
+            found = job_overhead.try_run(harness, job_overhead.Case(name, recycling, tasks), counted=False)
+            for key, slots in SLOTS_BY_MEMORY_KEY.items():
+                found[key] = measure_memory(replace(harness, concurrency=slots), contestant, tasks)
             results.append({"case": name, "round": turn, **found})
-            say(f"  round {turn + 1}: {name}: {rate(found.get('rate'))} tasks/s, {found['megabytes']:.0f} MB")
+            rate = format_rate(found.get("rate"))
+            print_progress(f"  round {turn + 1}: {name}: {rate} tasks/s, {found['megabytes']:.0f} MB")
     return results
 
 
-def memory_after(site: Site, contestant: Contestant, tasks: int) -> float:
+def measure_memory(harness: Harness, contestant: Contestant, tasks: int) -> float:
     """Return the megabytes of a worker whose slots have run so many tasks."""
-    with site.place(contestant) as place:
-        stamps = place.stamps(tasks)
-        place.client("fill", tasks)
-        with place.workers(1) as running:
-            drain.open_gate(site, place, stamps, running, 1)
-            if not wait_for(stamps.all_ran, drain.PATIENCE, running):
-                raise TimeoutError(f"{stamps.done()} of {tasks} tasks ran.\n{running.tail()}")
-            return proportional_size(running.first().pid)
+    with harness.sandbox(contestant) as sandbox:
+        timestamps = sandbox.create_timestamps(tasks)
+        sandbox.run_client("enqueue_backlog", tasks)
+        with sandbox.run_workers(1) as running:
+            drain.open_gate(harness, sandbox, timestamps, running, 1)
+            if not wait_for(timestamps.all_ran, drain.DRAIN_TIMEOUT, running):
+                raise TimeoutError(f"{timestamps.run_count()} of {tasks} tasks ran.\n{running.log_tail()}")
+            return proportional_set_size(running.first().pid)
 
 
-def proportional_size(pid: int) -> float:
+def proportional_set_size(pid: int) -> float:
     """Return the proportional set size of a process and its descendants, in MB."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     total = sum(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
-    for child in cpu.children(pid):
+    for child in cpu.child_pids(pid):
         with suppress(OSError):  # it has ended
-            total += proportional_size(child)
+            total += proportional_set_size(child)
     return total
 
 
-def time_beside(results: Sequence[costs.Result], case: str) -> float | None:
+def cpu_ratio_to(results: Sequence[costs.Result], case: str) -> float | None:
     """Return our CPU time for a task as a multiple of a case's."""
-    return costs.beside(results, celery.OURS, case, _processor)
+    return costs.median_ratio(results, celery.BACKWAVE_CASE, case, _total_cpu_time)
 
 
-def memory_beside(results: Sequence[costs.Result], case: str, key: str = "megabytes") -> float | None:
+def memory_ratio_to(results: Sequence[costs.Result], case: str, key: str = "megabytes") -> float | None:
     """Return our memory as a multiple of a case's."""
-    return costs.beside(results, celery.OURS, case, lambda result: result.get(key))
+    return costs.median_ratio(results, celery.BACKWAVE_CASE, case, lambda result: result.get(key))
 
 
-def _processor(result: costs.Result) -> float | None:
+def _total_cpu_time(result: costs.Result) -> float | None:
     return None if result.get("client") is None else result["client"] + (result.get("server") or 0)
 
 
-def section(results: Sequence[costs.Result]) -> str:
+def render_section(results: Sequence[costs.Result]) -> str:
     """Return the tables of the time and of the memory."""
     cases = dict.fromkeys(result["case"] for result in results)
-    of_time = [
+    time_rows = [
         (
             case,
-            rate(costs.typical(results, case, "rate")),
-            *(number(costs.typical(results, case, key), digits=0) for key in ("client", "server")),
-            times(time_beside(results, case)),
+            format_rate(costs.case_median(results, case, "rate")),
+            *(format_number(costs.case_median(results, case, key), digits=0) for key in ("client", "server")),
+            format_ratio(cpu_ratio_to(results, case)),
         )
         for case in cases
     ]
-    of_memory = [
+    memory_rows = [
         (
             case,
-            *(number(costs.typical(results, case, key), digits=0) for key in MEMORIES),
-            *(times(memory_beside(results, case, key)) for key in MEMORIES),
+            *(format_number(costs.case_median(results, case, key), digits=0) for key in SLOTS_BY_MEMORY_KEY),
+            *(format_ratio(memory_ratio_to(results, case, key)) for key in SLOTS_BY_MEMORY_KEY),
         )
         for case in cases
     ]
     time_head = ("one worker, four slots", "tasks/s", "client, µs", "server, µs", "ours, of its time")
     memory_head = ("PSS, MB", "one slot", "four slots", "ours, of its one slot", "ours, of its four slots")
-    return f"{table(time_head, of_time)}\n\n{table(memory_head, of_memory)}"
+    return f"{markdown_table(time_head, time_rows)}\n\n{markdown_table(memory_head, memory_rows)}"

@@ -12,51 +12,55 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from benchmarks.environment import say
-from benchmarks.figures import median, number, table
+from benchmarks.environment import print_progress
+from benchmarks.figures import format_number, markdown_table, median
+from benchmarks.harness import Harness
 from benchmarks.measures.drain import open_gate
-from benchmarks.measures.flat import fresh
-from benchmarks.site import Site
+from benchmarks.measures.large_tables import seeder_on_new_database
 
 #: Jobs after which the peak is read.
-PEAK_AT = 100_000
+PEAK_AFTER_JOBS = 100_000
 #: Shares of the run: the warm-up, and what is taken as its end.
-WARM_UP, END = 0.1, 0.9
+WARM_UP_FRACTION, END_FRACTION = 0.1, 0.9
 #: Seconds between two looks, and for a run.
-STEP, PATIENCE = 0.5, 1800.0
+SAMPLE_SECONDS, RUN_TIMEOUT = 0.5, 1800.0
 
 
-def measure(site: Site, *, jobs: int) -> list[dict[str, Any]]:
+def measure(harness: Harness, *, jobs: int) -> list[dict[str, Any]]:
     """Drain so many jobs with one worker."""
-    with fresh(site) as rows:
-        rows.ready(jobs)
-        rows.place.settle_down()
-        stamps = rows.place.stamps(jobs)
-        with rows.place.workers(1) as running:
-            open_gate(site, rows.place, stamps, running, 1)
+    with seeder_on_new_database(harness) as seeder:
+        seeder.add_ready(jobs)
+        seeder.sandbox.vacuum_and_analyze()
+        timestamps = seeder.sandbox.create_timestamps(jobs)
+        with seeder.sandbox.run_workers(1) as running:
+            open_gate(harness, seeder.sandbox, timestamps, running, 1)
             samples: list[tuple[int, float, float]] = []
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + RUN_TIMEOUT
             while not samples or (samples[-1][0] < jobs and time.monotonic() < deadline):
-                time.sleep(STEP)
+                time.sleep(SAMPLE_SECONDS)
                 running.raise_if_dead()
-                samples.append((stamps.done(), *running.memory(stamps.path)[0]))
+                samples.append((timestamps.run_count(), *running.memory_usage(timestamps.path)[0]))
     done = min(samples[-1][0], jobs)
     if done < jobs:
-        site.note(f"memory: only {done:,} of {jobs:,} jobs ran in {PATIENCE:.0f} s")
-    result = summary(samples) | {"jobs": done}
-    say(f"  peak {result['peak']:.1f} MB, growth {share(result['growth'])} over {done:,} jobs")
+        harness.add_note(f"memory: only {done:,} of {jobs:,} jobs ran in {RUN_TIMEOUT:.0f} s")
+    result = summarize_samples(samples) | {"jobs": done}
+    print_progress(
+        f"  peak {result['peak']:.1f} MB, growth {format_growth(result['growth'])} over {done:,} jobs"
+    )
     return [result]
 
 
-def summary(samples: Sequence[tuple[int, float, float]]) -> dict[str, Any]:
+def summarize_samples(samples: Sequence[tuple[int, float, float]]) -> dict[str, Any]:
     """Return the peak and the growth of (jobs done, peak MB, MB) in the order of time.
 
     The growth is None if the run was too short to look at it in time.
     """
     total = samples[-1][0]
-    early = [peak for done, peak, _ in samples if done <= PEAK_AT] or [samples[0][1]]
-    warm = median(now for done, _, now in samples if WARM_UP * total <= done <= 2 * WARM_UP * total)
-    end = median(now for done, _, now in samples if done >= END * total)
+    early = [peak for done, peak, _ in samples if done <= PEAK_AFTER_JOBS] or [samples[0][1]]
+    warm = median(
+        now for done, _, now in samples if WARM_UP_FRACTION * total <= done <= 2 * WARM_UP_FRACTION * total
+    )
+    end = median(now for done, _, now in samples if done >= END_FRACTION * total)
     return {
         "peak": max(early),
         "growth": end / warm - 1 if warm and end else None,
@@ -64,12 +68,17 @@ def summary(samples: Sequence[tuple[int, float, float]]) -> dict[str, Any]:
     }
 
 
-def share(growth: float | None) -> str:
+def format_growth(growth: float | None) -> str:
     """Write the growth."""
     return "–" if growth is None else f"{growth:+.1%}"
 
 
-def section(results: Sequence[dict[str, Any]]) -> str:
+def render_section(results: Sequence[dict[str, Any]]) -> str:
     """Return the table."""
-    rows = [(f"{result['jobs']:,}", number(result["peak"]), share(result["growth"])) for result in results]
-    return table(("jobs", f"peak up to {PEAK_AT:,}, MB", "growth after the first tenth"), rows)
+    rows = [
+        (f"{result['jobs']:,}", format_number(result["peak"]), format_growth(result["growth"]))
+        for result in results
+    ]
+    return markdown_table(
+        ("jobs", f"peak up to {PEAK_AFTER_JOBS:,}, MB", "growth after the first tenth"), rows
+    )

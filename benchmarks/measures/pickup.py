@@ -20,21 +20,21 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from benchmarks.contestants import BACKWAVE, Contestant
-from benchmarks.environment import briefly, say
-from benchmarks.figures import number, percentile, table
+from benchmarks.environment import print_progress, summarize_error
+from benchmarks.figures import format_number, markdown_table, percentile
+from benchmarks.harness import START_TIMEOUT, Harness, Sandbox, wait_for
 from benchmarks.processes import Workers
-from benchmarks.site import START, Place, Site, wait_for
-from benchmarks.stamps import Stamps
+from benchmarks.timestamps import TimestampFile
 
-EMPTY, FRESH, POLLED = "empty table", "queues never used before", "without notifications"
+EMPTY, NEW_QUEUES, POLLED = "empty table", "queues never used before", "without notifications"
 #: Jobs that one contestant gets in its turn, and those before them that are not counted.
-TURN, WARM_UP = 25, 2
+JOBS_PER_TURN, WARM_UP_JOBS = 25, 2
 #: The share of the jobs that suffices for those whose workers are not at rest.
-FEWER = 0.125
+NOISY_JOB_FRACTION = 0.125
 #: Seconds that the last jobs of a turn may take.
-LATE = 10.0
+LAST_JOB_TIMEOUT = 10.0
 #: Seconds between two polls of django_backwave, by default.
-POLL = 1.0
+POLL_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,64 +42,73 @@ class Case:
     """One way to measure: with pauses of `least` to `most` seconds around the jobs."""
 
     name: str
-    least: float = 0.05
-    most: float = 0.25
+    min_pause: float = 0.05
+    max_pause: float = 0.25
     environment: dict[str, str] = field(default_factory=dict)
 
 
 CASES = (
     Case(EMPTY),
-    Case(FRESH, environment={"BENCH_FRESH_QUEUES": "1"}),
-    Case(POLLED, least=1.2 * POLL, most=2.2 * POLL, environment={"BENCH_BACKWAVE_NOTIFY": "0"}),
+    Case(NEW_QUEUES, environment={"BENCH_FRESH_QUEUES": "1"}),
+    Case(
+        POLLED,
+        min_pause=1.2 * POLL_SECONDS,
+        max_pause=2.2 * POLL_SECONDS,
+        environment={"BENCH_BACKWAVE_NOTIFY": "0"},
+    ),
 )
 
 
-class Idler:
+class IdleWorker:
     """One contestant in one case: its worker, which idles but for its turns, and how long its jobs waited."""
 
     def __init__(self, contestant: Contestant, case: Case, jobs: int) -> None:
         self.contestant, self.case = contestant, case
         self.waits: list[float] = []
         self.error: Exception | None = None
-        share = FEWER if self.restless else 1.0
-        self._jobs = max(1, round(jobs * share / TURN)) * (WARM_UP + TURN)
+        share = NOISY_JOB_FRACTION if self.is_noisy else 1.0
+        self._jobs = max(1, round(jobs * share / JOBS_PER_TURN)) * (WARM_UP_JOBS + JOBS_PER_TURN)
         self._next = 1
         # From ``start`` on:
-        self._place: Place
-        self._stamps: Stamps
+        self._sandbox: Sandbox
+        self._timestamps: TimestampFile
         self._running: Workers
 
     @property
-    def restless(self) -> bool:
+    def is_noisy(self) -> bool:
         """Whether its worker costs others their peace while it waits."""
         contestant = self.contestant
         return contestant.polls or contestant.service != "postgres" or self.case.name == POLLED
 
     @property
-    def due(self) -> bool:
+    def has_jobs_left(self) -> bool:
         """Whether there are jobs left for it."""
         return self.error is None and self._next <= self._jobs
 
-    def start(self, site: Site, stack: ExitStack) -> None:
+    def start(self, harness: Harness, stack: ExitStack) -> None:
         """Start its worker, and wait until that has run a first job; the stack ends it."""
-        self._place = stack.enter_context(site.place(self.contestant, **self.case.environment))
-        self._stamps = self._place.stamps(1 + self._jobs)
-        self._stamps.open()
-        self._running = stack.enter_context(self._place.workers(1))
-        self._place.client("each", 1)
-        stamps = self._stamps
-        if not wait_for(lambda: stamps.at(0) > 0, START, self._running):
-            raise TimeoutError(f"The worker did not run a first job.\n{self._running.tail()}")
+        self._sandbox = stack.enter_context(harness.sandbox(self.contestant, **self.case.environment))
+        self._timestamps = self._sandbox.create_timestamps(1 + self._jobs)
+        self._timestamps.open_gate()
+        self._running = stack.enter_context(self._sandbox.run_workers(1))
+        self._sandbox.run_client("enqueue_each", 1)
+        timestamps = self._timestamps
+        if not wait_for(lambda: timestamps.ran_at(0) > 0, START_TIMEOUT, self._running):
+            raise TimeoutError(f"The worker did not run a first job.\n{self._running.log_tail()}")
 
-    def turn(self) -> None:
+    def measure_turn(self) -> None:
         """Give it some jobs; write down how many milliseconds each waited."""
-        stamps, jobs = self._stamps, range(self._next, self._next + WARM_UP + TURN)
+        timestamps, jobs = self._timestamps, range(self._next, self._next + WARM_UP_JOBS + JOBS_PER_TURN)
         self._next = jobs.stop
-        instants = self._place.client("spaced", len(jobs), jobs.start, self.case.least, self.case.most)
-        if not wait_for(lambda: all(map(stamps.at, jobs)), LATE, self._running):
-            raise TimeoutError(f"{stamps.done()} of {jobs.stop} jobs ran.\n{self._running.tail()}")
-        for position, (_, after) in list(zip(jobs, instants, strict=True))[WARM_UP:]:
-            self.waits.append(max(0, stamps.at(position) - after) / 1e6)
+        instants = self._sandbox.run_client(
+            "enqueue_with_pauses", len(jobs), jobs.start, self.case.min_pause, self.case.max_pause
+        )
+        if not wait_for(lambda: all(map(timestamps.ran_at, jobs)), LAST_JOB_TIMEOUT, self._running):
+            raise TimeoutError(
+                f"{timestamps.run_count()} of {jobs.stop} jobs ran.\n{self._running.log_tail()}"
+            )
+        for position, (_, after) in list(zip(jobs, instants, strict=True))[WARM_UP_JOBS:]:
+            self.waits.append(max(0, timestamps.ran_at(position) - after) / 1e6)
 
     def result(self) -> dict[str, Any]:
         """Return what was measured; a failure is a result as well."""
@@ -110,55 +119,55 @@ class Idler:
         return known | {"p50": p50, "p99": p99, "jobs": len(self.waits)}
 
 
-def measure(site: Site, contestants: Sequence[Contestant], *, jobs: int) -> list[dict[str, Any]]:
+def measure(harness: Harness, contestants: Sequence[Contestant], *, jobs: int) -> list[dict[str, Any]]:
     """Measure all contestants, and ours in all ways; those that rest first."""
-    idlers = [
-        Idler(contestant, case, jobs)
+    workers = [
+        IdleWorker(contestant, case, jobs)
         for contestant in contestants
         for case in (CASES if contestant.app == BACKWAVE.app else CASES[:1])
     ]
-    for restless in (False, True):
-        together(site, [idler for idler in idlers if idler.restless is restless])
-    return [idler.result() for idler in idlers]
+    for is_noisy in (False, True):
+        measure_in_turns(harness, [worker for worker in workers if worker.is_noisy is is_noisy])
+    return [worker.result() for worker in workers]
 
 
-def together(site: Site, idlers: Sequence[Idler]) -> None:
+def measure_in_turns(harness: Harness, workers: Sequence[IdleWorker]) -> None:
     """Start all of them, and give each its jobs, a few in turn."""
     with ExitStack() as stack:
-        for idler in idlers:
-            with noting_failure(site, idler):
-                idler.start(site, stack)
-        while any(idler.due for idler in idlers):
-            for idler in idlers:
-                if idler.due:
-                    with noting_failure(site, idler):
-                        idler.turn()
-    for idler in idlers:
-        result = idler.result()
-        told = result.get("error") or f"p50 {result['p50']:.1f} ms, p99 {result['p99']:.1f} ms"
-        say(f"  {idler.contestant.name}, {idler.case.name}: {told}")
+        for worker in workers:
+            with record_failure(harness, worker):
+                worker.start(harness, stack)
+        while any(worker.has_jobs_left for worker in workers):
+            for worker in workers:
+                if worker.has_jobs_left:
+                    with record_failure(harness, worker):
+                        worker.measure_turn()
+    for worker in workers:
+        result = worker.result()
+        summary = result.get("error") or f"p50 {result['p50']:.1f} ms, p99 {result['p99']:.1f} ms"
+        print_progress(f"  {worker.contestant.name}, {worker.case.name}: {summary}")
 
 
 @contextmanager
-def noting_failure(site: Site, idler: Idler) -> Iterator[None]:
+def record_failure(harness: Harness, worker: IdleWorker) -> Iterator[None]:
     """Let a contestant that fails stop none of the others."""
     try:
         yield
     except Exception as error:
-        idler.error = error
-        told = briefly(error)
-        site.note(f"{idler.contestant.name}, pick-up, {idler.case.name}, failed: {told}")
+        worker.error = error
+        summary = summarize_error(error)
+        harness.add_note(f"{worker.contestant.name}, pick-up, {worker.case.name}, failed: {summary}")
 
 
-def section(results: Sequence[Mapping[str, Any]]) -> str:
+def render_section(results: Sequence[Mapping[str, Any]]) -> str:
     """Return the table."""
     rows = [
         (
             result["contestant"] if result["case"] == EMPTY else f"{result['contestant']}, {result['case']}",
-            number(result.get("p50"), digits=1),
-            number(result.get("p99"), digits=1),
+            format_number(result.get("p50"), digits=1),
+            format_number(result.get("p99"), digits=1),
             str(result.get("jobs", result.get("error"))),
         )
         for result in results
     ]
-    return table(("contestant", "p50, ms", "p99, ms", "jobs"), rows)
+    return markdown_table(("contestant", "p50, ms", "p99, ms", "jobs"), rows)

@@ -15,44 +15,44 @@ from contextlib import ExitStack
 from typing import Any
 
 from benchmarks import costs, cpu, processes
-from benchmarks.calls import ORM
-from benchmarks.contestants import BY_NAME, WORKLOADS, Contestant
-from benchmarks.environment import briefly
-from benchmarks.figures import rate, table, times
+from benchmarks.contestants import BACKWAVE_WORKLOADS, BY_NAME, Contestant
+from benchmarks.enqueue_cases import ORM_INSERT
+from benchmarks.environment import summarize_error
+from benchmarks.figures import format_rate, format_ratio, markdown_table
+from benchmarks.harness import ENQUEUE_TIMEOUT, Harness
 from benchmarks.measures import celery
-from benchmarks.site import FILL, Site
 
 RIVAL = BY_NAME["celery-redis"]
 
 
-def measure(site: Site, contestants: Sequence[Contestant], *, rounds: int) -> list[dict[str, Any]]:
+def measure(harness: Harness, contestants: Sequence[Contestant], *, rounds: int) -> list[dict[str, Any]]:
     """Measure all cases in turn, so many rounds; Celery if it is among the contestants."""
     try:
         with ExitStack() as stack:
-            brokered = stack.enter_context(site.place(RIVAL)).environment if RIVAL in contestants else {}
-            place = stack.enter_context(site.place(WORKLOADS, **celery.ENVIRONMENT))
-            environment = place.environment | {
+            brokered = stack.enter_context(harness.sandbox(RIVAL)).environment if RIVAL in contestants else {}
+            sandbox = stack.enter_context(harness.sandbox(BACKWAVE_WORKLOADS, **celery.ENVIRONMENT))
+            environment = sandbox.environment | {
                 name: brokered[name] for name in ("BENCH_BROKER_URL", "BENCH_NAMESPACE") if brokered
             }
-            if place.server:
-                environment[cpu.SERVER] = str(place.server)
-            place.settle_down()
-            line = ["-m", "benchmarks.apps.request", str(rounds)]
-            return json.loads(processes.run(line, environment, timeout=FILL))
+            if sandbox.server_pid:
+                environment[cpu.SERVER_PID_ENV] = str(sandbox.server_pid)
+            sandbox.vacuum_and_analyze()
+            line = ["-m", "benchmarks.apps.request_client", str(rounds)]
+            return json.loads(processes.run_python(line, environment, timeout=ENQUEUE_TIMEOUT))
     except Exception as error:
-        site.note(f"the client failed: {briefly(error)}")
+        harness.add_note(f"the client failed: {summarize_error(error)}")
         return []
 
 
-def section(results: Sequence[costs.Result]) -> str:
+def render_section(results: Sequence[costs.Result]) -> str:
     """Return the table."""
     rows = [
         (
             case,
-            rate(costs.typical(results, case, "rate")),
-            *costs.cells(results, case),
-            times(costs.beside(results, case, ORM)),
+            format_rate(costs.case_median(results, case, "rate")),
+            *costs.cost_cells(results, case),
+            format_ratio(costs.median_ratio(results, case, ORM_INSERT)),
         )
         for case in dict.fromkeys(result["case"] for result in results)
     ]
-    return table(("one enqueue", "calls/s", *costs.HEAD, "CPU time, in ORM inserts"), rows)
+    return markdown_table(("one enqueue", "calls/s", *costs.COST_HEADERS, "CPU time, in ORM inserts"), rows)

@@ -14,47 +14,54 @@ from dataclasses import replace
 from typing import Any
 
 from benchmarks import costs
-from benchmarks.figures import number, table
-from benchmarks.measures import drain, floors
-from benchmarks.site import START, Site
+from benchmarks.figures import format_number, markdown_table
+from benchmarks.harness import START_TIMEOUT, Harness
+from benchmarks.measures import drain, job_overhead
 
-THREAD, RUNNER, STARTED = "empty jobs in threads", "empty jobs in runners", "start"
+THREAD_CASE, RUNNER_CASE, STARTUP_CASE = "empty jobs in threads", "empty jobs in runners", "start"
 
-_LINE = re.compile(r"action=runner_started pid=\d+ seconds=([\d.]+) megabytes=(\d+)")
+_RUNNER_STARTED_PATTERN = re.compile(r"action=runner_started pid=\d+ seconds=([\d.]+) megabytes=(\d+)")
 
 
-def measure(site: Site, *, empty: int, jobs: int, rounds: int) -> list[dict[str, Any]]:
+def measure(harness: Harness, *, empty: int, jobs: int, rounds: int) -> list[dict[str, Any]]:
     """Drain so many `empty` jobs in threads and `jobs` in runners, and start one runner, in each round."""
     cases = [
-        floors.Case(THREAD, floors.worker("empty"), empty),
-        floors.Case(RUNNER, replace(floors.worker("apart"), forks=True), jobs, THREAD),
+        job_overhead.Case(THREAD_CASE, job_overhead.backwave_contestant("empty"), empty),
+        job_overhead.Case(
+            RUNNER_CASE, replace(job_overhead.backwave_contestant("in_runner"), forks=True), jobs, THREAD_CASE
+        ),
     ]
-    return [*floors.measure(site, cases, rounds=rounds), *(start(site) for _ in range(rounds))]
+    return [
+        *job_overhead.measure(harness, cases, rounds=rounds),
+        *(measure_startup(harness) for _ in range(rounds)),
+    ]
 
 
-def start(site: Site) -> dict[str, Any]:
+def measure_startup(harness: Harness) -> dict[str, Any]:
     """Return the seconds until a runner was ready, and its megabytes then."""
-    with site.place(floors.worker("apart", **{drain.DEFAULT_LOG: "1"})) as place:
-        place.stamps(1).open()
-        place.client("fill", 1)
-        with place.workers(1, "--drain") as running:
-            running.wait(START)
-        found = _LINE.search(place.log())
+    with harness.sandbox(
+        job_overhead.backwave_contestant("in_runner", **{drain.DEFAULT_LOG_ENV: "1"})
+    ) as sandbox:
+        sandbox.create_timestamps(1).open_gate()
+        sandbox.run_client("enqueue_backlog", 1)
+        with sandbox.run_workers(1, "--drain") as running:
+            running.wait(START_TIMEOUT)
+        found = _RUNNER_STARTED_PATTERN.search(sandbox.read_log())
     if found is None:
-        site.note("the worker logged no start of a runner")
-        return {"case": STARTED}
-    return {"case": STARTED, "seconds": float(found[1]), "megabytes": int(found[2])}
+        harness.add_note("the worker logged no start of a runner")
+        return {"case": STARTUP_CASE}
+    return {"case": STARTUP_CASE, "seconds": float(found[1]), "megabytes": int(found[2])}
 
 
-def more(results: Sequence[costs.Result]) -> float | None:
+def extra_cpu_ms(results: Sequence[costs.Result]) -> float | None:
     """Return the milliseconds of CPU time that a job takes more in a runner than in a thread."""
-    runner, thread = (costs.typical(results, case, "client") for case in (RUNNER, THREAD))
+    runner, thread = (costs.case_median(results, case, "client") for case in (RUNNER_CASE, THREAD_CASE))
     return None if runner is None or thread is None else (runner - thread) / 1000
 
 
-def section(results: Sequence[costs.Result]) -> str:
+def render_section(results: Sequence[costs.Result]) -> str:
     """Return the tables of the jobs and of the start."""
-    seconds, megabytes = (costs.typical(results, STARTED, key) for key in ("seconds", "megabytes"))
-    row = ("one runner", number(seconds, digits=2), number(megabytes, digits=0))
-    jobs = floors.section([result for result in results if result["case"] != STARTED])
-    return f"{jobs}\n\n{table(('start', 'seconds until ready', 'memory, MB'), [row])}"
+    seconds, megabytes = (costs.case_median(results, STARTUP_CASE, key) for key in ("seconds", "megabytes"))
+    row = ("one runner", format_number(seconds, digits=2), format_number(megabytes, digits=0))
+    jobs = job_overhead.render_section([result for result in results if result["case"] != STARTUP_CASE])
+    return f"{jobs}\n\n{markdown_table(('start', 'seconds until ready', 'memory, MB'), [row])}"

@@ -15,49 +15,69 @@ from typing import Any
 
 from benchmarks import costs
 from benchmarks.contestants import BY_NAME
-from benchmarks.environment import say
-from benchmarks.figures import number, rate, table, times_and_spread
-from benchmarks.measures import floors
-from benchmarks.site import Site
+from benchmarks.environment import print_progress
+from benchmarks.figures import format_number, format_rate, format_ratio_with_interval, markdown_table
+from benchmarks.harness import Harness
+from benchmarks.measures import job_overhead
 
-SHORT, LONG, MANY = "one sequence", "one sequence, ten times as long", "as many jobs in sequences of ten"
+SHORT_SEQUENCE, LONG_SEQUENCE, MANY_SEQUENCES = (
+    "one sequence",
+    "one sequence, ten times as long",
+    "as many jobs in sequences of ten",
+)
 RIVAL = BY_NAME["procrastinate"]
 
 
-def of_rival(case: str) -> str:
+def rival_case_name(case: str) -> str:
     """Return the name of procrastinate's run of a case."""
     return f"{case}, {RIVAL.name}"
 
 
-def measure(site: Site, *, jobs: int, rounds: int) -> list[dict[str, Any]]:
+def measure(harness: Harness, *, jobs: int, rounds: int) -> list[dict[str, Any]]:
     """Drain each case with both contestants. ``jobs``: the length of the short sequence."""
     cases = []
-    for name, count, length in ((SHORT, jobs, jobs), (LONG, 10 * jobs, 10 * jobs), (MANY, 10 * jobs, 10)):
+    for name, count, length in (
+        (SHORT_SEQUENCE, jobs, jobs),
+        (LONG_SEQUENCE, 10 * jobs, 10 * jobs),
+        (MANY_SEQUENCES, 10 * jobs, 10),
+    ):
         environment = {"BENCH_SEQUENCE_LENGTH": str(length)}
-        place = replace(site, concurrency=1) if length == count else site
-        cases.append((place, floors.Case(name, floors.worker("ordered", **environment), count)))
-        cases.append((place, floors.Case(of_rival(name), replace(RIVAL, environment=environment), count)))
+        case_harness = replace(harness, concurrency=1) if length == count else harness
+        cases.append(
+            (
+                case_harness,
+                job_overhead.Case(name, job_overhead.backwave_contestant("ordered", **environment), count),
+            )
+        )
+        cases.append(
+            (
+                case_harness,
+                job_overhead.Case(rival_case_name(name), replace(RIVAL, environment=environment), count),
+            )
+        )
     results = []
     for turn in range(rounds):
-        for place, case in cases:
-            found = floors.attempt(place, case, counted=False)
+        for case_harness, case in cases:
+            found = job_overhead.try_run(case_harness, case, counted=False)
             results.append({"case": case.name, "round": turn, **found})
-            say(f"  round {turn + 1}: {case.name}: {rate(found.get('rate'))} jobs/s")
+            print_progress(f"  round {turn + 1}: {case.name}: {format_rate(found.get('rate'))} jobs/s")
     return results
 
 
-def section(results: Sequence[costs.Result]) -> str:
+def render_section(results: Sequence[costs.Result]) -> str:
     """Return the table."""
     rows = [
         (
             case,
-            rate(costs.typical(results, case, "jobs")),
-            rate(costs.typical(results, case, "rate")),
-            *(number(costs.typical(results, case, key), digits=0) for key in ("client", "server")),
-            rate(costs.typical(results, of_rival(case), "rate")),
-            times_and_spread(costs.ratios(results, case, of_rival(case), costs.speed)),
+            format_rate(costs.case_median(results, case, "jobs")),
+            format_rate(costs.case_median(results, case, "rate")),
+            *(format_number(costs.case_median(results, case, key), digits=0) for key in ("client", "server")),
+            format_rate(costs.case_median(results, rival_case_name(case), "rate")),
+            format_ratio_with_interval(
+                costs.ratios_by_round(results, case, rival_case_name(case), costs.wall_clock_rate)
+            ),
         )
-        for case in (SHORT, LONG, MANY)
+        for case in (SHORT_SEQUENCE, LONG_SEQUENCE, MANY_SEQUENCES)
     ]
-    head = ("one worker", "jobs", "jobs/s", *costs.HEAD[:2], f"{RIVAL.name}, jobs/s", "of its rate")
-    return table(head, rows)
+    head = ("one worker", "jobs", "jobs/s", *costs.COST_HEADERS[:2], f"{RIVAL.name}, jobs/s", "of its rate")
+    return markdown_table(head, rows)

@@ -29,142 +29,156 @@ from typing import Any
 from psycopg import Connection
 
 from benchmarks import costs, cpu, processes
-from benchmarks.contestants import BACKWAVE, BACKWAVE_UNFINISHED
-from benchmarks.figures import number, table, times
+from benchmarks.contestants import BACKWAVE, BACKWAVE_UNFINISHED_SQL
+from benchmarks.figures import format_number, format_ratio, markdown_table
+from benchmarks.harness import ENQUEUE_TIMEOUT, Harness, Sandbox, wait_for
 from benchmarks.measures import drain
-from benchmarks.measures.steps import attempt
-from benchmarks.rows import ATTEMPT, JOB
-from benchmarks.site import FILL, Place, Site, wait_for
-from benchmarks.stamps import Stamps
+from benchmarks.measures.steps import try_run
+from benchmarks.seeding import ATTEMPT_TABLE, JOB_TABLE
+from benchmarks.timestamps import TimestampFile
 
-ONE = "1 shard"
-CASES = {"no SHARDS": 0, ONE: 1, "4 shards": 4, "16 shards": 16}
+ONE_SHARD = "1 shard"
+CASES = {"no SHARDS": 0, ONE_SHARD: 1, "4 shards": 4, "16 shards": 16}
 #: Seconds for which the idle workers are watched, and for the server to add up a closed connection's counts.
-IDLE, CALM = 2.0, 0.5
+IDLE_SECONDS, STATS_DELAY = 2.0, 0.5
 #: For the arithmetic: jobs a second; a server's cores and MB of WAL a second; the load of any core.
-RATES, CORES, MEGABYTES, LOAD = (10_000, 100_000, 1_000_000), 8, 100, 0.5
+RATES, SERVER_CORES, WAL_MB_PER_SECOND, CORE_LOAD = (10_000, 100_000, 1_000_000), 8, 100, 0.5
 
-HIDE = f"BEGIN; SELECT FROM {JOB} WHERE id > (SELECT id FROM {JOB} ORDER BY id LIMIT 1) FOR UPDATE"
-SHOW = "NOTIFY django_backwave, 'default'; COMMIT"
-WAL = "SELECT pg_current_wal_insert_lsn() - '0/0'"
-ROWS = "SELECT sum(n_tup_ins + n_tup_upd + n_tup_del) FROM pg_stat_user_tables"
-OTHERS = """SELECT count(*) - 1 FROM pg_stat_activity
+LOCK_BACKLOG_SQL = (
+    f"BEGIN; SELECT FROM {JOB_TABLE} WHERE id > (SELECT id FROM {JOB_TABLE} ORDER BY id LIMIT 1) FOR UPDATE"
+)
+UNLOCK_BACKLOG_SQL = "NOTIFY django_backwave, 'default'; COMMIT"
+WAL_BYTES_SQL = "SELECT pg_current_wal_insert_lsn() - '0/0'"
+ROWS_WRITTEN_SQL = "SELECT sum(n_tup_ins + n_tup_upd + n_tup_del) FROM pg_stat_user_tables"
+OTHER_CONNECTIONS_SQL = """SELECT count(*) - 1 FROM pg_stat_activity
 WHERE datname = current_database() AND backend_type = 'client backend'"""
 
 
-def measure(site: Site, *, backlog: int, rounds: int) -> list[dict[str, Any]]:
+def measure(harness: Harness, *, backlog: int, rounds: int) -> list[dict[str, Any]]:
     """Take the cases in turn, so many rounds, with a `backlog` in each shard."""
     return [
-        {"round": turn} | attempt(site, case, life, site, shards, backlog)
+        {"round": turn} | try_run(harness, case, measure_lifecycle, harness, shards, backlog)
         for turn in range(rounds)
         for case, shards in CASES.items()
     ]
 
 
-def life(site: Site, shards: int, backlog: int) -> dict[str, Any]:
+def measure_lifecycle(harness: Harness, shards: int, backlog: int) -> dict[str, Any]:
     """Enqueue, run and prune; return the figures for each job and each shard, and those of the phases."""
     count = max(shards, 1)
     jobs = backlog * count
     with ExitStack() as stack:
-        places = [stack.enter_context(site.place(BACKWAVE)) for _ in range(count)]
-        links = [stack.enter_context(each.connection()) for each in places]
-        place = places[0]
+        sandboxes = [stack.enter_context(harness.sandbox(BACKWAVE)) for _ in range(count)]
+        connections = [stack.enter_context(each.connection()) for each in sandboxes]
+        sandbox = sandboxes[0]
         if shards:
-            place.environment["BENCH_SHARDS"] = " ".join(each.database for each in places)
-        if place.server:
-            place.environment[cpu.SERVER] = str(place.server)
-        for link in links:
-            for name in (JOB, ATTEMPT):
-                link.execute(f"ALTER TABLE {name} SET (autovacuum_enabled = false)")
-        links[0].execute("CHECKPOINT")  # so that none falls into the run
-        enqueue = client(place, "enqueue", backlog, math.ceil(backlog / 2 / count))
-        for link in links:
-            link.execute(f"ANALYZE {JOB}")
-            link.execute(HIDE)
-        run, resting = work(place, links, jobs)
-        prune = client(place, "prune", jobs)
-        time.sleep(CALM)
+            sandbox.environment["BENCH_SHARDS"] = " ".join(each.database_url for each in sandboxes)
+        if sandbox.server_pid:
+            sandbox.environment[cpu.SERVER_PID_ENV] = str(sandbox.server_pid)
+        for connection in connections:
+            for name in (JOB_TABLE, ATTEMPT_TABLE):
+                connection.execute(f"ALTER TABLE {name} SET (autovacuum_enabled = false)")
+        connections[0].execute("CHECKPOINT")  # so that none falls into the run
+        enqueue = run_shards_client(sandbox, "enqueue", backlog, math.ceil(backlog / 2 / count))
+        for connection in connections:
+            connection.execute(f"ANALYZE {JOB_TABLE}")
+            connection.execute(LOCK_BACKLOG_SQL)
+        run, idle_usage = drain_shards(sandbox, connections, jobs)
+        prune = run_shards_client(sandbox, "prune", jobs)
+        time.sleep(STATS_DELAY)
         phases = {"enqueue": enqueue, "run": run, "prune": prune}
-        return resting | {
+        return idle_usage | {
             "client": enqueue["client"],
             "workers": run["client"] + prune["client"],
-            "server": sum(phase["server"] for phase in phases.values()) if place.server else None,
+            "server": sum(phase["server"] for phase in phases.values()) if sandbox.server_pid else None,
             "wal": sum(phase["wal"] for phase in phases.values()),
-            "rows": total(links, ROWS) / jobs,
+            "rows": sum_over_shards(connections, ROWS_WRITTEN_SQL) / jobs,
             "phases": phases,
         }
 
 
-def client(place: Place, action: str, *sizes: int) -> dict[str, Any]:
-    """Do an action of `benchmarks.apps.shards`; return what it cost for each job."""
-    line = ["-m", "benchmarks.apps.shards", action, *map(str, sizes)]
-    return json.loads(processes.run(line, place.environment, timeout=FILL))
+def run_shards_client(sandbox: Sandbox, action: str, *sizes: int) -> dict[str, Any]:
+    """Do an action of `benchmarks.apps.shards_client`; return what it cost for each job."""
+    line = ["-m", "benchmarks.apps.shards_client", action, *map(str, sizes)]
+    return json.loads(processes.run_python(line, sandbox.environment, timeout=ENQUEUE_TIMEOUT))
 
 
-def work(place: Place, links: Sequence[Connection], jobs: int) -> tuple[dict[str, Any], dict[str, Any]]:
+def drain_shards(
+    sandbox: Sandbox, connections: Sequence[Connection], jobs: int
+) -> tuple[dict[str, Any], dict[str, Any]]:
     """Drain all shards; return the cost for each job, and what each shard's worker takes when idle."""
-    stamps, count = place.stamps(jobs), len(links)
-    everywhere = ("--shard", "all") if "BENCH_SHARDS" in place.environment else ()
-    with place.workers(1, "--processes", "1", *everywhere) as running:
+    timestamps, count = sandbox.create_timestamps(jobs), len(connections)
+    shard_options = ("--shard", "all") if "BENCH_SHARDS" in sandbox.environment else ()
+    with sandbox.run_workers(1, "--processes", "1", *shard_options) as running:
         # Not `drain.gather`, which goes on without those that are late: their start would be in the time.
-        if not wait_for(lambda: stamps.arrived() >= count, drain.PATIENCE, running):
-            raise TimeoutError(f"{stamps.arrived()} of {count} workers took a job.\n{running.tail()}")
-        stamps.open()
-        time.sleep(CALM)
-        wal, before, began = total(links[:1], WAL), drain.spent(place, running), time.monotonic()
-        for turn, link in enumerate(links, 1):
-            link.execute(SHOW)
+        if not wait_for(lambda: timestamps.ready_processes() >= count, drain.DRAIN_TIMEOUT, running):
+            raise TimeoutError(
+                f"{timestamps.ready_processes()} of {count} workers took a job.\n{running.log_tail()}"
+            )
+        timestamps.open_gate()
+        time.sleep(STATS_DELAY)
+        wal, before, began = (
+            sum_over_shards(connections[:1], WAL_BYTES_SQL),
+            drain.sample_usage(sandbox, running),
+            time.monotonic(),
+        )
+        for turn, connection in enumerate(connections, 1):
+            connection.execute(UNLOCK_BACKLOG_SQL)
             last = count + turn * (jobs // count - 1)  # each shard's first job has run
-            if not wait_for(partial(is_drained, link, stamps, last), drain.PATIENCE, running):
-                left = f"{stamps.done()} of {last} ran, {total([link], BACKWAVE_UNFINISHED)} are unfinished"
-                raise TimeoutError(f"Shard {turn} was not drained: {left}.\n{running.tail()}")
-        after, seconds = drain.spent(place, running), time.monotonic() - began
-        wal = total(links[:1], WAL) - wal
-        time.sleep(CALM)
-        calm = drain.spent(place, running)
-        time.sleep(IDLE)
-        busy, idle = between(before, after), between(calm, drain.spent(place, running))
-        run = {key: (busy[key] - idle[key] / IDLE * seconds) / jobs for key in busy}
+            if not wait_for(partial(is_drained, connection, timestamps, last), drain.DRAIN_TIMEOUT, running):
+                unfinished = sum_over_shards([connection], BACKWAVE_UNFINISHED_SQL)
+                left = f"{timestamps.run_count()} of {last} ran, {unfinished} are unfinished"
+                raise TimeoutError(f"Shard {turn} was not drained: {left}.\n{running.log_tail()}")
+        after, seconds = drain.sample_usage(sandbox, running), time.monotonic() - began
+        wal = sum_over_shards(connections[:1], WAL_BYTES_SQL) - wal
+        time.sleep(STATS_DELAY)
+        before_idle = drain.sample_usage(sandbox, running)
+        time.sleep(IDLE_SECONDS)
+        busy, idle = (
+            cpu_time_between(before, after),
+            cpu_time_between(before_idle, drain.sample_usage(sandbox, running)),
+        )
+        run = {key: (busy[key] - idle[key] / IDLE_SECONDS * seconds) / jobs for key in busy}
         supervisor = running.first().pid
         return run | {"wal": wal / jobs}, {
-            "idle": idle["client"] / 1e6 / IDLE / count * 100,
-            "connections": total(links, OTHERS) / count,
-            "memory": sum(pss(pid) for pid in cpu.children(supervisor)) / count,
+            "idle": idle["client"] / 1e6 / IDLE_SECONDS / count * 100,
+            "connections": sum_over_shards(connections, OTHER_CONNECTIONS_SQL) / count,
+            "memory": sum(proportional_set_size(pid) for pid in cpu.child_pids(supervisor)) / count,
         }
 
 
-def is_drained(link: Connection, stamps: Stamps, runs: int) -> bool:
+def is_drained(connection: Connection, timestamps: TimestampFile, runs: int) -> bool:
     """Say whether so many handlers have run, and a shard has recorded all of its jobs."""
-    return stamps.done() >= runs and not total([link], BACKWAVE_UNFINISHED)
+    return timestamps.run_count() >= runs and not sum_over_shards([connection], BACKWAVE_UNFINISHED_SQL)
 
 
-def between(before: Sequence[float | None], after: Sequence[float | None]) -> dict[str, float]:
+def cpu_time_between(before: Sequence[float | None], after: Sequence[float | None]) -> dict[str, float]:
     """Return the µs between two answers of `drain.spent`: the workers', and the server's if it is known."""
     pairs = zip(("client", "server"), before, after, strict=False)
     return {key: now - then for key, then, now in pairs if then is not None}
 
 
-def total(links: Sequence[Connection], query: str) -> int:
+def sum_over_shards(connections: Sequence[Connection], query: str) -> int:
     """Return the sum of what the databases answer."""
-    return sum(int(link.execute(query).fetchone()[0]) for link in links)
+    return sum(int(connection.execute(query).fetchone()[0]) for connection in connections)
 
 
-def pss(pid: int) -> float:
+def proportional_set_size(pid: int) -> float:
     """Return the memory of a process in MB, of each shared page its share."""
     return int(Path(f"/proc/{pid}/smaps_rollup").read_text().partition("\nPss:")[2].split()[0]) / 1024
 
 
-def processor(result: costs.Result) -> float | None:
+def total_cpu_time(result: costs.Result) -> float | None:
     """Return the CPU time of client, workers and server together; None unless all are known."""
-    others = costs.processor(result)
+    others = costs.total_cpu_time(result)
     return None if others is None else others + result["workers"]
 
 
-def needs(rate: int, job: costs.Result) -> dict[str, float]:
+def estimate_resources(rate: int, job: costs.Result) -> dict[str, float]:
     """Return what so many jobs a second need, if each costs what `job` does."""
     megabytes, server, workers = (rate * job[key] / 1e6 for key in ("wal", "server", "workers"))
-    shards = math.ceil(max(server / (CORES * LOAD), megabytes / MEGABYTES))
-    each = math.ceil(workers / LOAD / shards)  # a worker process uses one core
+    shards = math.ceil(max(server / (SERVER_CORES * CORE_LOAD), megabytes / WAL_MB_PER_SECOND))
+    each = math.ceil(workers / CORE_LOAD / shards)  # a worker process uses one core
     return {
         "WAL, MB/s": megabytes,
         "rows/s": rate * job["rows"],
@@ -175,35 +189,46 @@ def needs(rate: int, job: costs.Result) -> dict[str, float]:
     }
 
 
-def arithmetic(results: Sequence[costs.Result]) -> str:
+def render_estimates(results: Sequence[costs.Result]) -> str:
     """Return the needs of each rate with their assumptions; nothing without all figures of one shard."""
     job = {
-        key: costs.typical(results, ONE, key) for key in ("wal", "rows", "server", "workers", "connections")
+        key: costs.case_median(results, ONE_SHARD, key)
+        for key in ("wal", "rows", "server", "workers", "connections")
     }
     if None in job.values():
         return ""
-    found = {rate: needs(rate, job) for rate in RATES}
+    found = {rate: estimate_resources(rate, job) for rate in RATES}
     rows = [
-        (f"{rate:,}", *(number(value, digits=1 if "cores" in name else 0) for name, value in each.items()))
+        (
+            f"{rate:,}",
+            *(format_number(value, digits=1 if "cores" in name else 0) for name, value in each.items()),
+        )
         for rate, each in found.items()
     ]
     return (
         "**Arithmetic, not measured:** the figures of one shard, multiplied.\n"
-        f"It assumes that a shard's server takes {CORES} cores at {LOAD:.0%} load or {MEGABYTES} MB of WAL a "
-        f"second, whichever comes first, and that a worker process has one core at {LOAD:.0%} load.\n"
+        f"It assumes that a shard's server takes {SERVER_CORES} cores at {CORE_LOAD:.0%} load or "
+        f"{WAL_MB_PER_SECOND} MB of WAL a second, whichever comes first, "
+        f"and that a worker process has one core at {CORE_LOAD:.0%} load.\n"
         "Your handlers' work and connections, the enqueuing clients, vacuum and checkpoints come on top.\n\n"
-        + table(("jobs a second", *found[RATES[0]]), rows)
+        + markdown_table(("jobs a second", *found[RATES[0]]), rows)
     )
 
 
-def section(results: Sequence[costs.Result]) -> str:
+def render_section(results: Sequence[costs.Result]) -> str:
     """Return the table of what was measured, and that of the arithmetic."""
 
     def row(label: str, key: str, digits: int = 0) -> tuple[str, ...]:
-        return (label, *(number(costs.typical(results, case, key), digits=digits) for case in CASES))
+        return (
+            label,
+            *(format_number(costs.case_median(results, case, key), digits=digits) for case in CASES),
+        )
 
-    def ratios(label: str, figure: costs.Figure) -> tuple[str, ...]:
-        return (f"{label}, of one shard's", *(times(costs.beside(results, c, ONE, figure)) for c in CASES))
+    def ratios(label: str, figure: costs.Metric) -> tuple[str, ...]:
+        return (
+            f"{label}, of one shard's",
+            *(format_ratio(costs.median_ratio(results, c, ONE_SHARD, figure)) for c in CASES),
+        )
 
     rows = [
         row("a job: enqueuing client, µs", "client"),
@@ -211,11 +236,11 @@ def section(results: Sequence[costs.Result]) -> str:
         row("a job: server, µs", "server"),
         row("a job: WAL, bytes", "wal"),
         row("a job: rows written", "rows", 2),
-        ratios("all CPU time", processor),
+        ratios("all CPU time", total_cpu_time),
         *(ratios(f"time of the {k}", lambda one, k=k: one.get(k)) for k in ("client", "workers", "server")),
         ratios("WAL", lambda one: one.get("wal")),
         row("a shard: connections", "connections", 1),
         row("a shard: its worker's memory (PSS), MB", "memory"),
         row("a shard: its idle worker, % of a core", "idle", 1),
     ]
-    return "\n\n".join(filter(None, [table(("measured", *CASES), rows), arithmetic(results)]))
+    return "\n\n".join(filter(None, [markdown_table(("measured", *CASES), rows), render_estimates(results)]))

@@ -12,75 +12,78 @@ from dataclasses import replace
 from typing import Any
 
 from benchmarks.contestants import BACKWAVE
-from benchmarks.environment import briefly, say
-from benchmarks.figures import rate, table
+from benchmarks.environment import print_progress, summarize_error
+from benchmarks.figures import format_rate, markdown_table
+from benchmarks.harness import Harness, Sandbox, wait_for
 from benchmarks.measures import drain
-from benchmarks.site import Place, Site, wait_for
 
 CONTESTANT = replace(BACKWAVE, name="django_backwave on SQLite", service="sqlite")
 WORKERS, CLIENTS = 4, 4
-LOCKED = "database is locked"
+LOCKED_MESSAGE = "database is locked"
 #: Seconds until a job that was enqueued must have run.
-PATIENCE = 300.0
+RUN_TIMEOUT = 300.0
 
 
-def measure(site: Site, *, jobs: int, enqueued: int, rounds: int) -> list[dict[str, Any]]:
+def measure(harness: Harness, *, jobs: int, enqueued: int, rounds: int) -> list[dict[str, Any]]:
     """Drain, and then work and enqueue from many processes at once; `enqueued` is for each client."""
     results = []
     for turn in range(rounds):
-        result = {"case": "drain", **drain.attempt(site, CONTESTANT, 1, jobs)}
+        result = {"case": "drain", **drain.try_run(harness, CONTESTANT, 1, jobs)}
         results.append(result)
-        say(f"  round {turn + 1}: drain: {rate(result.get('rate'))} jobs/s")
+        print_progress(f"  round {turn + 1}: drain: {format_rate(result.get('rate'))} jobs/s")
     try:
-        results.append(together(site, enqueued))
+        results.append(measure_contention(harness, enqueued))
     except Exception as error:
-        site.note(f"SQLite with {WORKERS} workers failed: {briefly(error)}")
+        harness.add_note(f"SQLite with {WORKERS} workers failed: {summarize_error(error)}")
     return results
 
 
-def together(site: Site, enqueued: int) -> dict[str, Any]:
+def measure_contention(harness: Harness, enqueued: int) -> dict[str, Any]:
     """Let workers and clients loose on one file; return how often one of them met a lock."""
-    with site.place(CONTESTANT) as place:
+    with harness.sandbox(CONTESTANT) as sandbox:
         # Clients number their jobs alike: what counts is how many ran.
-        stamps = place.stamps(enqueued)
-        stamps.open()
-        with place.workers(WORKERS) as running, ThreadPoolExecutor(CLIENTS) as pool:
+        timestamps = sandbox.create_timestamps(enqueued)
+        timestamps.open_gate()
+        with sandbox.run_workers(WORKERS) as running, ThreadPoolExecutor(CLIENTS) as pool:
             failures = [
-                error for error in pool.map(lambda _: client(place, enqueued), range(CLIENTS)) if error
+                error for error in pool.map(lambda _: try_enqueue(sandbox, enqueued), range(CLIENTS)) if error
             ]
-            done = wait_for(lambda: stamps.done() >= enqueued * CLIENTS, PATIENCE, running)
-            log = place.log()
-        told = "\n".join([*failures, log])
-        if failures or LOCKED in told:
-            site.note(f"SQLite with {WORKERS} workers: {told[-600:]}")
+            done = wait_for(lambda: timestamps.run_count() >= enqueued * CLIENTS, RUN_TIMEOUT, running)
+            log = sandbox.read_log()
+        output = "\n".join([*failures, log])
+        if failures or LOCKED_MESSAGE in output:
+            harness.add_note(f"SQLite with {WORKERS} workers: {output[-600:]}")
         result = {
             "case": "together",
-            "locked": told.count(LOCKED),
+            "locked": output.count(LOCKED_MESSAGE),
             "failed clients": len(failures),
-            "missing": 0 if done else enqueued * CLIENTS - stamps.done(),
+            "missing": 0 if done else enqueued * CLIENTS - timestamps.run_count(),
         }
-    met = f"{result['locked']} × {LOCKED!r}, {len(failures)} clients failed"
-    say(f"  {WORKERS} workers, {CLIENTS} clients: {met}")
+    summary = f"{result['locked']} × {LOCKED_MESSAGE!r}, {len(failures)} clients failed"
+    print_progress(f"  {WORKERS} workers, {CLIENTS} clients: {summary}")
     return result
 
 
-def client(place: Place, enqueued: int) -> str | None:
+def try_enqueue(sandbox: Sandbox, enqueued: int) -> str | None:
     """Enqueue from one process; return what it said if it failed."""
     try:
-        place.client("each", enqueued)
+        sandbox.run_client("enqueue_each", enqueued)
     except RuntimeError as error:
         return str(error)
     return None
 
 
-def section(results: Sequence[dict[str, Any]]) -> str:
+def render_section(results: Sequence[dict[str, Any]]) -> str:
     """Return the table."""
     rates = drain.medians([result for result in results if result["case"] == "drain"])
-    rows = [("drain with one worker, jobs/s", rate(rates.get((CONTESTANT.name, 1))))]
+    rows = [("drain with one worker, jobs/s", format_rate(rates.get((CONTESTANT.name, 1))))]
     for result in results:
         if result["case"] == "together":
-            rows += [(f"{WORKERS} workers and {CLIENTS} clients: {what}", str(result[what])) for what in WHAT]
-    return table(("SQLite", "measured"), rows)
+            rows += [
+                (f"{WORKERS} workers and {CLIENTS} clients: {what}", str(result[what]))
+                for what in FAILURE_KEYS
+            ]
+    return markdown_table(("SQLite", "measured"), rows)
 
 
-WHAT = ("locked", "failed clients", "missing")
+FAILURE_KEYS = ("locked", "failed clients", "missing")

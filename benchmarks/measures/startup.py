@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import costs, processes
-from benchmarks.environment import briefly, say
-from benchmarks.figures import number, table, times
-from benchmarks.site import PREPARE, Site
+from benchmarks.environment import print_progress, summarize_error
+from benchmarks.figures import format_number, format_ratio, markdown_table
+from benchmarks.harness import PREPARE_TIMEOUT, Harness
 
 SETUP, CHECK = "`django.setup()`", "`manage.py check`"
 MIGRATE, TEST = "`migrate` of a new database", "one empty `TestCase`"
@@ -28,9 +28,9 @@ COMMANDS = {
     MIGRATE: ("-m", "django", "migrate"),
     TEST: ("-m", "django", "test", "shop.tests"),
 }
-WITHOUT, WITH = "without", "with"
-SETTINGS = {WITHOUT: "shop.settings_without", WITH: "shop.settings_with"}
-FILES = {
+WITHOUT_APP, WITH_APP = "without", "with"
+SETTINGS = {WITHOUT_APP: "shop.settings_without", WITH_APP: "shop.settings_with"}
+PROJECT_FILES = {
     "settings_without.py": """\
 from benchmarks.project.settings import database
 from shop.settings import *
@@ -53,73 +53,81 @@ class Empty(TestCase):
 """,
 }
 
-METHOD = """\
+METHOD_TEXT = """\
 The project is that of `startproject`, with the admin and SQLite.
 Each value is the CPU time of a whole process, with warm `.pyc` files."""
 
 
-def measure(site: Site, *, rounds: int) -> list[dict[str, Any]]:
+def measure(harness: Harness, *, rounds: int) -> list[dict[str, Any]]:
     """Run each command without the app and with it, so many rounds; a failure is noted, and ends them."""
     results = []
-    with tempfile.TemporaryDirectory(dir=site.folder) as name:
+    with tempfile.TemporaryDirectory(dir=harness.folder) as name:
         folder = Path(name)
         try:
-            create(folder)
+            create_project(folder)
             for turn in range(-1, rounds):
-                found = [run(folder, command, side) for command in COMMANDS for side in SETTINGS]
+                found = [time_command(folder, command, side) for command in COMMANDS for side in SETTINGS]
                 if turn >= 0:
                     results += [{**result, "round": turn} for result in found]
-                    say(f"  round {turn + 1}: {SETUP}: {times(share(results[-len(found) :], SETUP))}")
+                    ratio = overhead_ratio(results[-len(found) :], SETUP)
+                    print_progress(f"  round {turn + 1}: {SETUP}: {format_ratio(ratio)}")
         except Exception as error:
-            site.note(f"startup failed: {briefly(error)}")
+            harness.add_note(f"startup failed: {summarize_error(error)}")
     return results
 
 
-def create(folder: Path) -> None:
+def create_project(folder: Path) -> None:
     """Write the project."""
     line = ["-m", "django", "startproject", "shop", str(folder)]
-    processes.run(line, {"DJANGO_SETTINGS_MODULE": ""}, timeout=PREPARE)
-    for name, text in FILES.items():
+    processes.run_python(line, {"DJANGO_SETTINGS_MODULE": ""}, timeout=PREPARE_TIMEOUT)
+    for name, text in PROJECT_FILES.items():
         (folder / "shop" / name).write_text(text)
 
 
-def run(folder: Path, command: str, side: str) -> dict[str, Any]:
+def time_command(folder: Path, command: str, side: str) -> dict[str, Any]:
     """Run one command in the project, which has no database yet."""
     for file in folder.glob("db.sqlite3*"):
         file.unlink()
     environment = {
-        "PYTHONPATH": f"{processes.full({})['PYTHONPATH']}:{folder}",
+        "PYTHONPATH": f"{processes.child_environment({})['PYTHONPATH']}:{folder}",
         "DJANGO_SETTINGS_MODULE": SETTINGS[side],
         "PYTHONPYCACHEPREFIX": str(folder / "pyc"),
         "PYTHONDONTWRITEBYTECODE": "",  # containers often set it, and every run would compile the package
     }
-    before = of_ended_children()
-    said = processes.run(COMMANDS[command], environment, timeout=PREPARE)
-    result = {"case": f"{command} {side}", "ms": (of_ended_children() - before) * 1000}
-    return result | ({"modules": int(said)} if command == SETUP else {})
+    before = children_cpu_seconds()
+    output = processes.run_python(COMMANDS[command], environment, timeout=PREPARE_TIMEOUT)
+    result = {"case": f"{command} {side}", "ms": (children_cpu_seconds() - before) * 1000}
+    return result | ({"modules": int(output)} if command == SETUP else {})
 
 
-def of_ended_children() -> float:
+def children_cpu_seconds() -> float:
     """Return the CPU time of our children that have ended, more exactly than /proc has it."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime
 
 
-def share(results: Sequence[costs.Result], command: str, key: str = "ms") -> float | None:
+def overhead_ratio(results: Sequence[costs.Result], command: str, key: str = "ms") -> float | None:
     """Return a command's figure with the app, as a multiple of that without it."""
-    return costs.beside(results, f"{command} {WITH}", f"{command} {WITHOUT}", lambda result: result[key])
+    return costs.median_ratio(
+        results, f"{command} {WITH_APP}", f"{command} {WITHOUT_APP}", lambda result: result[key]
+    )
 
 
-def section(results: Sequence[costs.Result]) -> str:
+def render_section(results: Sequence[costs.Result]) -> str:
     """Return the method, the table, and what it means."""
     figures = [(f"{command}, ms", command, "ms") for command in COMMANDS]
     figures.insert(1, ("… modules loaded", SETUP, "modules"))
     rows = [
         (
             name,
-            *(number(costs.typical(results, f"{command} {side}", key), digits=0) for side in SETTINGS),
-            times(share(results, command, key)),
+            *(
+                format_number(costs.case_median(results, f"{command} {side}", key), digits=0)
+                for side in SETTINGS
+            ),
+            format_ratio(overhead_ratio(results, command, key)),
         )
         for name, command, key in figures
     ]
-    return f"{METHOD}\n\n{table(('a new process', 'without the app', 'with it', 'ratio'), rows)}"
+    return (
+        f"{METHOD_TEXT}\n\n{markdown_table(('a new process', 'without the app', 'with it', 'ratio'), rows)}"
+    )

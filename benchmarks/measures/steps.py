@@ -23,150 +23,183 @@ from typing import Any
 
 from benchmarks import costs, environment
 from benchmarks.contestants import Contestant
-from benchmarks.environment import briefly
-from benchmarks.figures import number, rate, table, times
-from benchmarks.measures import drain, floors
-from benchmarks.rows import ATTEMPT, JOB
-from benchmarks.site import START, Site, wait_for
+from benchmarks.environment import summarize_error
+from benchmarks.figures import format_number, format_rate, format_ratio, markdown_table
+from benchmarks.harness import START_TIMEOUT, Harness, wait_for
+from benchmarks.measures import drain, job_overhead
+from benchmarks.seeding import ATTEMPT_TABLE, JOB_TABLE
 
 PLAIN, ATOMIC, ONCE, ABSURD = "plain step", "atomic step", "once() block", "step of django-absurd"
-NO_STEPS, SHORT, LONG = "job without steps", "job of 100 steps", "job of 1,000 steps"
-WAKINGS = {NO_STEPS: 0, SHORT: 100, LONG: 1000}
+NO_STEPS, SHORT_JOB, LONG_JOB = "job without steps", "job of 100 steps", "job of 1,000 steps"
+STEPS_BY_WAKE_CASE = {NO_STEPS: 0, SHORT_JOB: 100, LONG_JOB: 1000}
 #: Steps or blocks of one job.
-EACH = 100
+STEPS_PER_JOB = 100
 #: Seconds for worker and server to come to rest after the last job.
-CALM = 2.0
-SCANS = "SELECT seq_scan + idx_scan FROM pg_stat_user_tables WHERE relname = 'django_backwave_mark'"
+COOL_DOWN_SECONDS = 2.0
+STEP_SCANS_SQL = "SELECT seq_scan + idx_scan FROM pg_stat_user_tables WHERE relname = 'django_backwave_mark'"
 
 RIVAL = Contestant(
     name="django-absurd",
     app="absurd",
     packages=("django-absurd", "absurd-sdk"),
     worker=("-m", "django", "absurd_worker", "--concurrency", "{concurrency}"),
-    environment={"BENCH_APP": "django_absurd", "BENCH_STEPS": str(EACH)},
-    unfinished="SELECT EXISTS (SELECT 1 FROM absurd.t_default WHERE state <> 'completed')",
-    tuned="a sync task; defaults",
+    environment={"BENCH_APP": "django_absurd", "BENCH_STEPS": str(STEPS_PER_JOB)},
+    unfinished_sql="SELECT EXISTS (SELECT 1 FROM absurd.t_default WHERE state <> 'completed')",
+    tuning="a sync task; defaults",
 )
 
 
 def measure(
-    site: Site, *, jobs: int, wakings: int, sleepers: int, seconds: int, rounds: int
+    harness: Harness, *, jobs: int, wakings: int, sleepers: int, seconds: int, rounds: int
 ) -> list[dict[str, Any]]:
     """Drain so many `jobs` with steps and wake so many, in each round; then watch an idle worker."""
-    site.note(", ".join(f"{name} {value}" for name, value in environment.versions(RIVAL.packages).items()))
-    kinds = {PLAIN: "steps", ATOMIC: "atomic_steps", ONCE: "onces"}
-    cases = [floors.Case(ABSURD, RIVAL, jobs)]
-    cases += [floors.Case(name, _worker(kind, EACH), jobs) for name, kind in kinds.items()]
+    harness.add_note(
+        ", ".join(f"{name} {value}" for name, value in environment.package_versions(RIVAL.packages).items())
+    )
+    kinds = {PLAIN: "steps", ATOMIC: "atomic_steps", ONCE: "once_blocks"}
+    cases = [job_overhead.Case(ABSURD, RIVAL, jobs)]
     cases += [
-        floors.Case(name, _worker("woken" if steps else "empty", steps), wakings)
-        for name, steps in WAKINGS.items()
+        job_overhead.Case(name, _contestant_with_steps(kind, STEPS_PER_JOB), jobs)
+        for name, kind in kinds.items()
     ]
-    alone = replace(site, concurrency=1)
-    drained = floors.measure(alone, cases, rounds=rounds)
+    cases += [
+        job_overhead.Case(name, _contestant_with_steps("woken" if steps else "empty", steps), wakings)
+        for name, steps in STEPS_BY_WAKE_CASE.items()
+    ]
+    single_slot = replace(harness, concurrency=1)
+    drained = job_overhead.measure(single_slot, cases, rounds=rounds)
     return [
-        *(result if result["case"] in WAKINGS else for_each_step(result) for result in drained),
-        *(attempt(site, case.name, reads, alone, case) for case in cases if WAKINGS.get(case.name)),
         *(
-            {"sleepers": count} | attempt(site, f"{count:,} sleepers", idle, site, count, seconds)
+            result if result["case"] in STEPS_BY_WAKE_CASE else scale_to_one_step(result)
+            for result in drained
+        ),
+        *(
+            try_run(harness, case.name, count_step_reads, single_slot, case)
+            for case in cases
+            if STEPS_BY_WAKE_CASE.get(case.name)
+        ),
+        *(
+            {"sleepers": count}
+            | try_run(harness, f"{count:,} sleepers", measure_idle_worker, harness, count, seconds)
             for count in (0, sleepers)
         ),
     ]
 
 
-def _worker(job: str, steps: int) -> Contestant:
-    return floors.worker(job, BENCH_STEPS=str(steps))
+def _contestant_with_steps(job: str, steps: int) -> Contestant:
+    return job_overhead.backwave_contestant(job, BENCH_STEPS=str(steps))
 
 
-def for_each_step(result: costs.Result) -> dict[str, Any]:
+def scale_to_one_step(result: costs.Result) -> dict[str, Any]:
     """Return a result for each job as one for each step."""
-    factors = {"rate": EACH, "client": 1 / EACH, "server": 1 / EACH, "statements": 1 / EACH}
+    factors = {
+        "rate": STEPS_PER_JOB,
+        "client": 1 / STEPS_PER_JOB,
+        "server": 1 / STEPS_PER_JOB,
+        "statements": 1 / STEPS_PER_JOB,
+    }
     return {**result, **{key: result[key] * by for key, by in factors.items() if result.get(key) is not None}}
 
 
-def attempt(site: Site, case: str, run: Callable[..., dict[str, Any]], *arguments: Any) -> dict[str, Any]:
+def try_run(
+    harness: Harness, case: str, run: Callable[..., dict[str, Any]], *arguments: Any
+) -> dict[str, Any]:
     """Do one run; one that fails is noted, and stops none of the others."""
-    environment.say(f"  {case}")
+    environment.print_progress(f"  {case}")
     try:
         return {"case": case, **run(*arguments)}
     except Exception as error:
-        site.note(f"{case} failed: {briefly(error)}")
+        harness.add_note(f"{case} failed: {summarize_error(error)}")
         return {"case": case}
 
 
-def reads(site: Site, case: floors.Case) -> dict[str, Any]:
+def count_step_reads(harness: Harness, case: job_overhead.Case) -> dict[str, Any]:
     """Return how often the table of steps is scanned for each waking."""
-    with site.place(case.contestant) as place, place.connection() as connection:
-        place.stamps(case.jobs).open()
-        place.client("fill", case.jobs)
-        place.settle_down()
-        [(before,)] = connection.execute(SCANS)
-        with place.workers(1, "--drain") as running:
-            running.wait(START)
-        time.sleep(CALM)  # the server adds a connection's counts when that has ended
-        [(after,)] = connection.execute(SCANS)
+    with harness.sandbox(case.contestant) as sandbox, sandbox.connection() as connection:
+        sandbox.create_timestamps(case.jobs).open_gate()
+        sandbox.run_client("enqueue_backlog", case.jobs)
+        sandbox.vacuum_and_analyze()
+        [(before,)] = connection.execute(STEP_SCANS_SQL)
+        with sandbox.run_workers(1, "--drain") as running:
+            running.wait(START_TIMEOUT)
+        time.sleep(COOL_DOWN_SECONDS)  # the server adds a connection's counts when that has ended
+        [(after,)] = connection.execute(STEP_SCANS_SQL)
     return {"reads": (after - before) / case.jobs}
 
 
-def idle(site: Site, sleepers: int, seconds: int) -> dict[str, Any]:
+def measure_idle_worker(harness: Harness, sleepers: int, seconds: int) -> dict[str, Any]:
     """Return the shares of a core that an idle worker and the server take, and the leases at the end."""
     jobs = sleepers + 1  # the first does not sleep: it shows that a worker without sleepers has started
-    with site.place(floors.worker("sleeping")) as place, place.connection() as connection:
+    with (
+        harness.sandbox(job_overhead.backwave_contestant("sleeping")) as sandbox,
+        sandbox.connection() as connection,
+    ):
 
         def count(rows: str) -> int:
             return connection.execute(f"SELECT count(*) FROM {rows}").fetchone()[0]
 
-        stamps = place.stamps(jobs)
-        stamps.open()
-        place.client("fill", jobs)
-        with place.workers(1) as running:
-            if not wait_for(lambda: stamps.all_ran() and count(ATTEMPT) >= jobs, drain.PATIENCE, running):
-                raise TimeoutError(f"{count(ATTEMPT)} of {jobs} attempts have ended.\n{running.tail()}")
-            if (asleep := count(f"{JOB} WHERE due_at > now() + interval '1 hour'")) != sleepers:
-                raise RuntimeError(f"{asleep} jobs sleep.\n{running.tail()}")
-            place.settle_down()
-            time.sleep(CALM)
-            before = drain.spent(place, running)
+        timestamps = sandbox.create_timestamps(jobs)
+        timestamps.open_gate()
+        sandbox.run_client("enqueue_backlog", jobs)
+        with sandbox.run_workers(1) as running:
+            if not wait_for(
+                lambda: timestamps.all_ran() and count(ATTEMPT_TABLE) >= jobs, drain.DRAIN_TIMEOUT, running
+            ):
+                raise TimeoutError(
+                    f"{count(ATTEMPT_TABLE)} of {jobs} attempts have ended.\n{running.log_tail()}"
+                )
+            if (asleep := count(f"{JOB_TABLE} WHERE due_at > now() + interval '1 hour'")) != sleepers:
+                raise RuntimeError(f"{asleep} jobs sleep.\n{running.log_tail()}")
+            sandbox.vacuum_and_analyze()
+            time.sleep(COOL_DOWN_SECONDS)
+            before = drain.sample_usage(sandbox, running)
             time.sleep(seconds)
             running.raise_if_dead()
             client, server, _ = (
                 None if then is None else (now - then) / seconds / 1e6
-                for then, now in zip(before, drain.spent(place, running), strict=True)
+                for then, now in zip(before, drain.sample_usage(sandbox, running), strict=True)
             )
             return {
                 "client": client,
                 "server": server,
-                "leases": count(f"{JOB} WHERE lease_expires_at IS NOT NULL"),
+                "leases": count(f"{JOB_TABLE} WHERE lease_expires_at IS NOT NULL"),
             }
 
 
-def most_sleepers(results: Sequence[costs.Result]) -> costs.Result:
+def result_with_sleeping_jobs(results: Sequence[costs.Result]) -> costs.Result:
     """Return the idle worker with sleepers; nothing if there was none."""
     return next((result for result in results if result.get("sleepers")), {})
 
 
-def section(results: Sequence[costs.Result]) -> str:
+def render_section(results: Sequence[costs.Result]) -> str:
     """Return the tables of the steps, the wakings and the idle worker."""
 
     def row(case: str) -> tuple[str, ...]:
-        return (case, rate(costs.typical(results, case, "rate")), *costs.cells(results, case))
+        return (case, format_rate(costs.case_median(results, case, "rate")), *costs.cost_cells(results, case))
 
     steps = [
-        (*row(case), times(costs.beside(results, case, ABSURD))) for case in (PLAIN, ATOMIC, ONCE, ABSURD)
+        (*row(case), format_ratio(costs.median_ratio(results, case, ABSURD)))
+        for case in (PLAIN, ATOMIC, ONCE, ABSURD)
     ]
-    wakings = [(*row(case), number(costs.typical(results, case, "reads"), digits=2)) for case in WAKINGS]
+    wakings = [
+        (*row(case), format_number(costs.case_median(results, case, "reads"), digits=2))
+        for case in STEPS_BY_WAKE_CASE
+    ]
     idling = [
         (
             result["case"],
             *("–" if result.get(key) is None else f"{result[key]:.2%}" for key in ("client", "server")),
-            number(result.get("leases"), digits=0),
+            format_number(result.get("leases"), digits=0),
         )
         for result in results
         if "sleepers" in result
     ]
     return "\n\n".join(
         [
-            table(("one handler", "in a second", *costs.HEAD, "of django-absurd's CPU time"), steps),
-            table(("waking", "in a second", *costs.HEAD, "reads of its steps"), wakings),
-            table(("idle worker", "client, of a core", "server, of a core", "leases"), idling),
+            markdown_table(
+                ("one handler", "in a second", *costs.COST_HEADERS, "of django-absurd's CPU time"), steps
+            ),
+            markdown_table(("waking", "in a second", *costs.COST_HEADERS, "reads of its steps"), wakings),
+            markdown_table(("idle worker", "client, of a core", "server, of a core", "leases"), idling),
         ]
     )

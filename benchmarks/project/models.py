@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.db import models
 
-ACCOUNTS = 1000
+ACCOUNT_COUNT = 1000
 
 
 class Account(models.Model):
@@ -17,8 +17,8 @@ class Account(models.Model):
         return self.name
 
 
-def pay(number: int) -> None:
+def increment_balance(number: int) -> None:
     """Read one row and write it; jobs that run at the same time have different rows."""
-    account = Account.objects.get(pk=number % ACCOUNTS + 1)
+    account = Account.objects.get(pk=number % ACCOUNT_COUNT + 1)
     account.balance += 1
     account.save(update_fields=["balance"])

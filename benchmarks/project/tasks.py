@@ -6,7 +6,7 @@ import os
 
 from django.tasks import task
 
-from benchmarks.stamps import record
+from benchmarks.timestamps import record_run
 
 if "BENCH_JOB" in os.environ:  # so that a worker of django_backwave knows them
     from benchmarks.project import workloads  # noqa: F401
@@ -15,7 +15,7 @@ if "BENCH_JOB" in os.environ:  # so that a worker of django_backwave knows them
 @task()
 def noop(number: int) -> None:
     """Run in a thread."""
-    record(number)
+    record_run(number)
 
 
 if os.environ.get("BENCH_ASYNC"):  # not every backend takes coroutine functions
@@ -23,4 +23,4 @@ if os.environ.get("BENCH_ASYNC"):  # not every backend takes coroutine functions
     @task()
     async def async_noop(number: int) -> None:
         """Run in an event loop."""
-        record(number)
+        record_run(number)

@@ -6,90 +6,90 @@ import os
 import time
 from datetime import timedelta
 
-from benchmarks import everyday
-from benchmarks.project.models import pay
-from benchmarks.stamps import record
+from benchmarks import low_rate_load
+from benchmarks.project.models import increment_balance
+from benchmarks.timestamps import record_run
 from django_backwave import JobContext, Limit, job
 
-TENANTS = 10
+TENANT_COUNT = 10
 STEPS = int(os.environ.get("BENCH_STEPS", "0"))
 
 
 @job
 def empty(number: int) -> None:
     """Do nothing."""
-    record(number)
+    record_run(number)
 
 
 @job
 def busy(number: int) -> None:
     """Wait some milliseconds, as for another service."""
-    record(number)
-    time.sleep(everyday.duration(number))
+    record_run(number)
+    time.sleep(low_rate_load.job_duration(number))
 
 
 @job(process=True)
-def apart(number: int) -> None:
+def in_runner(number: int) -> None:
     """Do nothing, in a runner."""
-    record(number)
+    record_run(number)
 
 
 @job
 def plain(number: int) -> None:
     """Read and write, with a commit for each."""
-    pay(number)
-    record(number)
+    increment_balance(number)
+    record_run(number)
 
 
 @job(atomic=True)
 def atomic(number: int) -> None:
     """Read and write, and commit that with the job's success."""
-    pay(number)
-    record(number)
+    increment_balance(number)
+    record_run(number)
 
 
 @job(key="number:{number}")
 def keyed(number: int) -> None:
     """Do nothing, once for each number."""
-    record(number)
+    record_run(number)
 
 
 @job(sequence="sequence:{sequence}")
 def ordered(number: int, sequence: int) -> None:
     """Do nothing, after the earlier jobs of a sequence."""
-    record(number)
+    record_run(number)
 
 
 @job(limit=Limit("wide", at_once=1000), turns="tenant:{tenant}")
 def limited(number: int, tenant: int) -> None:
     """Do nothing, under a limit that never binds."""
-    record(number)
+    record_run(number)
 
 
 @job(takes_context=True, steps=["step"])
 def steps(context: JobContext, number: int) -> None:
     """Do steps that return 0."""
-    record(0)  # waits at the gate, so that no step is done before the clock starts
-    _steps(context)
-    record(number)
+    record_run(0)  # waits at the gate, so that no step is done before the clock starts
+    _run_steps(context)
+    record_run(number)
 
 
 @job(takes_context=True, steps=["step"])
 def atomic_steps(context: JobContext, number: int) -> None:
     """Do the same, each in a transaction."""
-    record(0)
-    _steps(context, atomic=True)
-    record(number)
+    record_run(0)
+    _run_steps(context, atomic=True)
+    record_run(number)
 
 
 @job(takes_context=True)
-def onces(context: JobContext, number: int) -> None:
+def once_blocks(context: JobContext, number: int) -> None:
     """Go through as many `once()` blocks."""
-    record(0)
+    record_run(0)
     for step in range(STEPS):
         with context.once(f"step:{step}") as once:
             once.result = 0
-    record(number)
+    record_run(number)
 
 
 @job(takes_context=True, steps=["step"])
@@ -97,17 +97,17 @@ def woken(context: JobContext, number: int) -> None:
     """Come past steps that are finished. One that is not would end the worker, and so the run."""
     for step in range(STEPS):
         context.step(f"step:{step}", os._exit, 1)
-    record(number)
+    record_run(number)
 
 
 @job(takes_context=True, steps=["night"])
 def sleeping(context: JobContext, number: int) -> None:
     """Sleep for a day, unless it is the first."""
-    record(number)
+    record_run(number)
     if number:
         context.sleep("night", timedelta(days=1))
 
 
-def _steps(context: JobContext, *, atomic: bool = False) -> None:
+def _run_steps(context: JobContext, *, atomic: bool = False) -> None:
     for step in range(STEPS):
         context.step(f"step:{step}", int, atomic=atomic)

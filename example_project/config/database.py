@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-POSTGRES = ("postgres", "postgresql")
+POSTGRES_SCHEMES = ("postgres", "postgresql")
 
 
-def database(url: str) -> dict[str, Any]:
+def database_from_url(url: str) -> dict[str, Any]:
     """Read ``postgres://user:password@host:port/name?option=value`` or ``sqlite:///path``."""
     parts = urlsplit(url)
     name = unquote(parts.path.removeprefix("/"))
     if parts.scheme == "sqlite":
-        return sqlite(name)
-    if parts.scheme not in POSTGRES:
+        return sqlite_database(name)
+    if parts.scheme not in POSTGRES_SCHEMES:
         raise ValueError(f"DATABASE_URL starts with postgres:// or sqlite:///, got {url!r}.")
     return {
         "ENGINE": "django.db.backends.postgresql",
@@ -27,7 +27,7 @@ def database(url: str) -> dict[str, Any]:
     }
 
 
-def sqlite(path: str) -> dict[str, Any]:
+def sqlite_database(path: str) -> dict[str, Any]:
     """Set up SQLite for several processes that write."""
     return {
         "ENGINE": "django.db.backends.sqlite3",

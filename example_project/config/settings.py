@@ -5,7 +5,7 @@ from pathlib import Path
 
 from django.utils.csp import CSP
 
-from config.database import database, sqlite
+from config.database import database_from_url, sqlite_database
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 
@@ -51,8 +51,12 @@ TEMPLATES = [
     }
 ]
 
-URL = os.environ.get("DATABASE_URL")
-DATABASES = {"default": database(URL) if URL else sqlite(str(FOLDER / "shop.sqlite3"))}
+DATABASE_URL = os.environ.get("DATABASE_URL")
+DATABASES = {
+    "default": database_from_url(DATABASE_URL)
+    if DATABASE_URL
+    else sqlite_database(str(FOLDER / "shop.sqlite3"))
+}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 USE_TZ = True
 TIME_ZONE = "UTC"

@@ -7,10 +7,10 @@ from typing import Any
 
 from django.conf import settings
 
-from shop import journal, system
+from shop import call_log, os_compat
 
 #: The carrier takes an order for this item, and then doesn't answer for so many seconds.
-BULKY, HANG = "chair", 60.0
+HANGING_ITEM, HANG_SECONDS = "chair", 60.0
 
 
 class Recalled(Exception):
@@ -19,24 +19,24 @@ class Recalled(Exception):
 
 def ship(*, key: str, order: int, item: str) -> str:
     """Ship an order, once for each key, and return the number of the parcel."""
-    with system.locked(settings.CARRIER_FILE) as file:
-        before = journal.read(file)
+    with os_compat.open_locked(settings.CARRIER_FILE) as file:
+        before = call_log.read(file)
         if {"order": order, "recalled": True} in before:
             raise Recalled(f"order {order} has been recalled")
         earlier = next((call["parcel"] for call in before if call.get("key") == key), None)
         parcel = earlier or f"P-{len(before) + 1:04d}"
-        journal.append(file, {"order": order, "key": key, "parcel": parcel, "shipped": earlier is None})
-    if item == BULKY:
-        time.sleep(HANG)
+        call_log.append(file, {"order": order, "key": key, "parcel": parcel, "shipped": earlier is None})
+    if item == HANGING_ITEM:
+        time.sleep(HANG_SECONDS)
     return str(parcel)
 
 
 def recall(order: int) -> None:
     """Stop an order's parcel if there is one, and refuse any call for it that is still on its way."""
-    with system.locked(settings.CARRIER_FILE) as file:
-        journal.append(file, {"order": order, "recalled": True})
+    with os_compat.open_locked(settings.CARRIER_FILE) as file:
+        call_log.append(file, {"order": order, "recalled": True})
 
 
 def calls() -> list[dict[str, Any]]:
     """Return every call so far, in order; ``shipped`` is false for a repeated key."""
-    return journal.calls(settings.CARRIER_FILE)
+    return call_log.calls(settings.CARRIER_FILE)

@@ -15,10 +15,10 @@ from typing import Any
 
 from django.conf import settings
 
-from shop import journal, system
+from shop import call_log, os_compat
 
 #: The longest time, in seconds, for which ``hold`` keeps an answer back.
-LONGEST_HOLD = 120.0
+MAX_HOLD_SECONDS = 120.0
 
 #: The most cents that a card pays.
 CARD_LIMIT = 300_000
@@ -32,8 +32,8 @@ def charge(*, key: str, order: int, amount: int, attempt: int) -> str:
     """Charge an amount, once for each key, and return the number of the receipt."""
     if amount > CARD_LIMIT:
         raise CardDeclined(f"the card for order {order} pays {CARD_LIMIT // 100:,} € at most")
-    with system.locked(settings.GATEWAY_FILE) as file:
-        before = journal.read(file)
+    with os_compat.open_locked(settings.GATEWAY_FILE) as file:
+        before = call_log.read(file)
         earlier = next((call for call in before if call["key"] == key), None)
         receipt = earlier["receipt"] if earlier else f"R-{len(before) + 1:04d}"
         call = {
@@ -45,7 +45,7 @@ def charge(*, key: str, order: int, amount: int, attempt: int) -> str:
             "attempt": attempt,
             "pid": os.getpid(),
         }
-        journal.append(file, call)
+        call_log.append(file, call)
     if earlier is None:
         _wait_while_held(order)
     return str(receipt)
@@ -58,10 +58,10 @@ def refund(*, key: str, order: int, amount: int, attempt: int) -> str:
 
 def calls() -> list[dict[str, Any]]:
     """Return every call so far, in order; ``charged`` is false for a repeated key."""
-    return journal.calls(settings.GATEWAY_FILE)
+    return call_log.calls(settings.GATEWAY_FILE)
 
 
-def hold(*orders: int) -> None:
+def hold_responses(*orders: int) -> None:
     """Answer the first call for each of these orders late: charge at once, but keep the caller.
 
     A slow gateway is what makes double charges: the money is gone, and nobody has been told. With no
@@ -74,12 +74,12 @@ def hold(*orders: int) -> None:
 
 
 def _wait_while_held(order: int) -> None:
-    deadline = time.monotonic() + LONGEST_HOLD
-    while time.monotonic() < deadline and order in _held():
+    deadline = time.monotonic() + MAX_HOLD_SECONDS
+    while time.monotonic() < deadline and order in _held_orders():
         time.sleep(0.05)
 
 
-def _held() -> list[int]:
+def _held_orders() -> list[int]:
     file = _held_file()
     return list(json.loads(file.read_text())) if file.exists() else []
 

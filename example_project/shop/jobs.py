@@ -13,13 +13,13 @@ from django.db import transaction
 from django.db.models import Count, F, Sum
 
 from django_backwave import Backoff, GiveUp, JobContext, Limit, Snooze, Step, StepFailed, job, schedule
-from shop import carrier, gateway, middle, system
+from shop import carrier, crash_point, gateway, os_compat
 from shop.models import Entry, Order, Stock
 
 logger = logging.getLogger(__name__)
 
 #: The queue that the worker of `manage.py shop` leaves alone, to show a job that nobody takes.
-UNSERVED = "abroad"
+QUEUE_WITHOUT_WORKER = "abroad"
 
 
 @job(
@@ -68,11 +68,11 @@ nightly = schedule(add_up_sales, "0 3 * * *", occurrence="day:%Y-%m-%d", catch_u
 
 
 # How many steps of a tenth of a second it takes to pack a parcel; SHOP_STEPS in the environment changes that.
-STEPS = int(os.environ.get("SHOP_STEPS", "300"))
+PACKING_STEPS = int(os.environ.get("SHOP_STEPS", "300"))
 
 
 @job(queue_name="parcels", takes_context=True)
-def pack_parcel(context: JobContext, order_id: int, steps: int = STEPS) -> dict[str, int]:
+def pack_parcel(context: JobContext, order_id: int, steps: int = PACKING_STEPS) -> dict[str, int]:
     """Pack an order slowly, step by step; say before each step how far it is, and look whether to stop.
 
     ``raise_if_stopped`` ends the handler when somebody has cancelled the job, when the lease is
@@ -115,9 +115,9 @@ def write_invoice(context: JobContext, order: Order, due: date, hangs: bool = Fa
 
 
 #: How long a large order waits for an answer: short, so that a visitor can see it refunded.
-TO_ANSWER = timedelta(minutes=1)
+APPROVAL_TIMEOUT = timedelta(minutes=1)
 
-SHIP = Step("ship", timeout=3, max_attempts=3)
+SHIP_STEP = Step("ship", timeout=3, max_attempts=3)
 
 
 @job(
@@ -127,7 +127,7 @@ SHIP = Step("ship", timeout=3, max_attempts=3)
     backoff=Backoff(base=1, cap=60),
     give_up_on=gateway.CardDeclined,
     takes_context=True,
-    steps=["charge", "book", "approved", "withdrawn", SHIP, "recall", "unbook", "refund"],
+    steps=["charge", "book", "approved", "withdrawn", SHIP_STEP, "recall", "unbook", "refund"],
 )
 def fulfil_large_order(context: JobContext, order: Order) -> str:
     """Charge and book an order. Ship it if somebody approves it in time, or else undo both (G19).
@@ -149,8 +149,8 @@ def fulfil_large_order(context: JobContext, order: Order) -> str:
 
     booked = 0  # an atomic step that has failed leaves nothing to undo
     try:
-        booked = context.step("book", lambda: _book(order, order.quantity), atomic=True)
-        answer, _ = context.receive_any("approved", "withdrawn", timeout=TO_ANSWER)
+        booked = context.step("book", lambda: _book_stock(order, order.quantity), atomic=True)
+        answer, _ = context.receive_any("approved", "withdrawn", timeout=APPROVAL_TIMEOUT)
         if answer == "approved":
             parcel = context.step("ship", lambda: carrier.ship(key=key(), order=order.pk, item=order.item))
             return f"Shipped as parcel {parcel}, with receipt {paid['receipt']}."
@@ -158,7 +158,7 @@ def fulfil_large_order(context: JobContext, order: Order) -> str:
         if failure.step == "ship":  # a carrier that has not answered may have taken the parcel
             context.step("recall", carrier.recall, order.pk)
     if booked:
-        context.step("unbook", _book, order, -booked, atomic=True)
+        context.step("unbook", _book_stock, order, -booked, atomic=True)
     return f"Refunded, with receipt {context.step('refund', refund, paid['cents'])}."
 
 
@@ -167,7 +167,7 @@ def _charge(order: Order, key: str, attempt: int) -> dict[str, Any]:
     return {"receipt": receipt, "cents": order.amount}
 
 
-def _book(order: Order, pieces: int) -> int:
+def _book_stock(order: Order, pieces: int) -> int:
     Stock.objects.filter(item=order.item).update(pieces=F("pieces") - pieces)
     Entry.objects.create(order=order, pieces=pieces)
     return pieces
@@ -180,7 +180,7 @@ def take_once(order_id: int) -> None:
     Both writes and the job's own success are one transaction. Whatever happens to the worker, an
     attempt that does not succeed leaves nothing behind, so nothing here has to bear a repeat.
     """
-    _take(order_id)
+    _take_from_stock(order_id)
 
 
 @job(queue_name="stock", max_attempts=100, backoff=Backoff(base=1, cap=1))
@@ -190,13 +190,13 @@ def take_twice(order_id: int) -> None:
     A worker that dies after the writes and before the record of its success leaves them there, and
     the next attempt writes them again.
     """
-    _take(order_id)
+    _take_from_stock(order_id)
 
 
-def _take(order_id: int) -> None:
+def _take_from_stock(order_id: int) -> None:
     order = Order.objects.get(pk=order_id)
-    _book(order, order.quantity)
-    middle.stay()
+    _book_stock(order, order.quantity)
+    crash_point.pause()
 
 
 @job(queue_name="labels", max_attempts=3, backoff=Backoff(base=1, jitter=0), lease=1)
@@ -206,7 +206,7 @@ def print_label(order_id: int) -> None:
     No handler can report that. The lease lapses, which counts as a failure; after ``max_attempts``
     of them the job is dead-lettered and kills no more workers.
     """
-    os.kill(os.getpid(), system.KILL)
+    os.kill(os.getpid(), os_compat.KILL_SIGNAL)
 
 
 @job(queue_name="prices")

@@ -10,19 +10,21 @@ from shop import views
 app_name = "shop"
 
 urlpatterns = [
-    path("", views.orders, name="orders"),
+    path("", views.order_list, name="orders"),
     path("orders/", views.place_order, name="place_order"),
     path("orders/large/", views.place_large_order, name="place_large_order"),
-    path("trouble/decline/", views.decline, name="decline"),
-    path("trouble/misroute/", views.misroute, name="misroute"),
-    path("trouble/rush/", views.rush, name="rush"),
-    path("trouble/jam/", views.jam, name="jam"),
+    path("trouble/decline/", views.simulate_declined_card, name="decline"),
+    path("trouble/misroute/", views.simulate_unserved_queue, name="misroute"),
+    path("trouble/rush/", views.simulate_hanging_gateway, name="rush"),
+    path("trouble/jam/", views.simulate_hanging_invoice, name="jam"),
     path("orders/newest/", views.newest_orders, name="newest_orders"),
-    path("orders/<int:order_id>/", views.track, name="track"),
-    path("orders/<int:order_id>/transfer/", views.transfer, name="transfer"),
-    path("orders/<int:order_id>/approve/", views.answer, {"event": "approved"}, name="approve"),
-    path("orders/<int:order_id>/withdraw/", views.answer, {"event": "withdrawn"}, name="withdraw"),
-    path("orders/<int:order_id>/pack/", views.pack, name="pack"),
+    path("orders/<int:order_id>/", views.track_order, name="track"),
+    path("orders/<int:order_id>/transfer/", views.simulate_duplicate_transfer, name="transfer"),
+    path("orders/<int:order_id>/approve/", views.approve_or_withdraw, {"event": "approved"}, name="approve"),
+    path(
+        "orders/<int:order_id>/withdraw/", views.approve_or_withdraw, {"event": "withdrawn"}, name="withdraw"
+    ),
+    path("orders/<int:order_id>/pack/", views.start_packing, name="pack"),
     path("orders/<int:order_id>/cancel-packing/", views.cancel_packing, name="cancel_packing"),
     # The admin's pages name no icon, so that browsers ask here.
     path("favicon.ico", RedirectView.as_view(url=lazy(static, str)("shop/icon.svg"))),

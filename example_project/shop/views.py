@@ -21,17 +21,24 @@ from django_backwave import send_event
 from django_backwave.amqp import publish
 from django_backwave.models import Job
 from shop import gateway
-from shop.jobs import UNSERVED, fulfil_large_order, pack_parcel, send_receipt, tell_customer, write_invoice
-from shop.lines import JobLine, OrderCard, StepLine
+from shop.jobs import (
+    QUEUE_WITHOUT_WORKER,
+    fulfil_large_order,
+    pack_parcel,
+    send_receipt,
+    tell_customer,
+    write_invoice,
+)
 from shop.models import Order
+from shop.order_display import JobDisplay, OrderCard, StepDisplay
 
 PRICES = {"book": 1250, "lamp": 3900, "chair": 8900}  # in cents
 
 #: How many orders the page lists.
-NEWEST = 20
+ORDERS_SHOWN = 20
 
 #: The orders of a rush: more than the gateway's limit lets in at once.
-RUSH = 8
+RUSH_ORDER_COUNT = 8
 
 
 class OutOfStock(Exception):
@@ -55,21 +62,21 @@ class OrderForm(forms.ModelForm):  # type: ignore[type-arg]
 
 @never_cache
 @require_safe
-def orders(request: HttpRequest) -> HttpResponse:
+def order_list(request: HttpRequest) -> HttpResponse:
     """Take an order, and list the newest ones with the states of their jobs."""
-    return _page(request, _new_form())
+    return _render_orders_page(request, _new_form())
 
 
 @never_cache
 @require_safe
 def newest_orders(request: HttpRequest) -> HttpResponse:
     """Return the list alone: the page asks for it while a job is unfinished."""
-    return render(request, "shop/newest.html", _newest())
+    return render(request, "shop/newest_orders.html", _order_list_context())
 
 
 @never_cache
 @require_safe
-def track(request: HttpRequest, order_id: int) -> HttpResponse:
+def track_order(request: HttpRequest, order_id: int) -> HttpResponse:
     """Show an order as its customer sees it. The template's tags follow the jobs."""
     return render(request, "shop/track.html", {"order": get_object_or_404(Order, pk=order_id)})
 
@@ -83,7 +90,7 @@ def place_order(request: HttpRequest) -> HttpResponse:
     """
     form = OrderForm(request.POST)
     if not form.is_valid():
-        return _page(request, form, status=400)
+        return _render_orders_page(request, form, status=400)
     try:
         with transaction.atomic():
             order = form.save(commit=False)
@@ -101,9 +108,9 @@ def place_order(request: HttpRequest) -> HttpResponse:
             if "fail" in request.POST:
                 raise OutOfStock(f"The last {order.item} has just been sold.")
     except OutOfStock as error:
-        return _page(request, form, failure=_what_is_left(order, error), status=409)
+        return _render_orders_page(request, form, failure=_rollback_context(order, error), status=409)
     messages.success(request, f"Order {order.pk} was placed.")
-    return _to(order)
+    return _redirect_to_order(order)
 
 
 @require_POST
@@ -111,7 +118,7 @@ def place_large_order(request: HttpRequest) -> HttpResponse:
     """Write an order, and start the process that waits for its approval."""
     form = OrderForm(request.POST)
     if not form.is_valid():
-        return _page(request, form, status=400)
+        return _render_orders_page(request, form, status=400)
     with transaction.atomic():
         order = form.save(commit=False)
         order.amount = PRICES[order.item] * order.quantity
@@ -119,88 +126,90 @@ def place_large_order(request: HttpRequest) -> HttpResponse:
         order.process_job = fulfil_large_order.enqueue(order).id
         order.save(update_fields=["process_job"])
     messages.success(request, f"Order {order.pk} was placed. Approve or withdraw it within a minute.")
-    return _to(order)
+    return _redirect_to_order(order)
 
 
 @require_POST
-def answer(request: HttpRequest, order_id: int, event: str) -> HttpResponse:
+def approve_or_withdraw(request: HttpRequest, order_id: int, event: str) -> HttpResponse:
     """Tell the process that an order is approved or withdrawn. Only the first answer counts."""
     order = get_object_or_404(Order, pk=order_id, process_job__isnull=False)
     if send_event(fulfil_large_order, event, "a visitor", for_call={"order": order}, unless_late=True):
         messages.success(request, f"Order {order.pk} is {event}.")
     else:
         messages.warning(request, f"Too late: order {order.pk} is not waiting for an answer.")
-    return _to(order)
+    return _redirect_to_order(order)
 
 
 @require_POST
-def decline(request: HttpRequest) -> HttpResponse:
+def simulate_declined_card(request: HttpRequest) -> HttpResponse:
     """Place an order whose payment is given up, so that its parcel is held until an operator decides."""
     with transaction.atomic():
-        order = _any_order()
+        order = _create_sample_order()
         paid = send_receipt.enqueue(order.pk, declined=True)
         order.receipt_job, order.parcel_job = paid.id, pack_parcel.using(after=paid).enqueue(order.pk).id
         order.save()
     messages.warning(request, f"The card for order {order.pk} will be declined. See the admin's overview.")
-    return _to(order)
+    return _redirect_to_order(order)
 
 
 @require_POST
-def misroute(request: HttpRequest) -> HttpResponse:
+def simulate_unserved_queue(request: HttpRequest) -> HttpResponse:
     """Place an order whose payment goes to a queue that no worker serves."""
     with transaction.atomic():
-        order = _any_order()
-        order.receipt_job = send_receipt.using(queue_name=UNSERVED).enqueue(order.pk).id
+        order = _create_sample_order()
+        order.receipt_job = send_receipt.using(queue_name=QUEUE_WITHOUT_WORKER).enqueue(order.pk).id
         order.save()
     messages.warning(
         request, f"No worker will take the payment of order {order.pk}. See the admin's overview."
     )
-    return _to(order)
+    return _redirect_to_order(order)
 
 
 @require_POST
-def rush(request: HttpRequest) -> HttpResponse:
+def simulate_hanging_gateway(request: HttpRequest) -> HttpResponse:
     """Place many orders while the gateway hangs, so that some wait behind its limit."""
     with transaction.atomic():
-        placed = [_any_order() for _ in range(RUSH)]
-        gateway.hold(*(order.pk for order in placed))
+        placed = [_create_sample_order() for _ in range(RUSH_ORDER_COUNT)]
+        gateway.hold_responses(*(order.pk for order in placed))
         for order in placed:
             order.receipt_job = send_receipt.enqueue(order.pk).id
             order.save()
-    messages.warning(request, f"The gateway hangs for {RUSH} orders. See the admin's overview in a minute.")
-    return _to(placed[-1])
+    messages.warning(
+        request, f"The gateway hangs for {RUSH_ORDER_COUNT} orders. See the admin's overview in a minute."
+    )
+    return _redirect_to_order(placed[-1])
 
 
 @require_POST
-def jam(request: HttpRequest) -> HttpResponse:
+def simulate_hanging_invoice(request: HttpRequest) -> HttpResponse:
     """Place an order whose invoice hangs, so that the worker has to kill the process that writes it."""
     with transaction.atomic():
-        order = _any_order()
+        order = _create_sample_order()
         order.receipt_job = send_receipt.enqueue(order.pk).id
         order.save()
         write_invoice.enqueue(order, timezone.localdate() + timedelta(days=14), hangs=True)
     messages.warning(request, f"The invoice for order {order.pk} will hang once. See the admin's jobs.")
-    return _to(order)
+    return _redirect_to_order(order)
 
 
-def _any_order() -> Order:
+def _create_sample_order() -> Order:
     return Order.objects.create(email="ada@example.com", item="book", amount=PRICES["book"])
 
 
 @require_POST
-def pack(request: HttpRequest, order_id: int) -> HttpResponse:
+def start_packing(request: HttpRequest, order_id: int) -> HttpResponse:
     """Start packing an order: a slow job, which can be cancelled."""
     with transaction.atomic():
         order = get_object_or_404(Order.objects.select_for_update(), pk=order_id)
         earlier = Job.objects.filter(pk=order.parcel_job).first()
         if earlier is not None and not earlier.job_state.is_terminal:
             messages.warning(request, f"Order {order.pk} is being packed already.")
-            return _to(order)
+            return _redirect_to_order(order)
         payment = Job.objects.filter(pk=order.receipt_job).values_list("pk", flat=True)  # unless pruned
         order.parcel_job = pack_parcel.using(after=payment).enqueue(order.pk).id
         order.save(update_fields=["parcel_job"])
     messages.success(request, f"Order {order.pk} will be packed.")
-    return _to(order)
+    return _redirect_to_order(order)
 
 
 @require_POST
@@ -211,26 +220,26 @@ def cancel_packing(request: HttpRequest, order_id: int) -> HttpResponse:
         done = pack_parcel.get_result(str(order.parcel_job)).cancel().value
     except TaskResultDoesNotExist:
         done = "finished so long ago that its job has been pruned"
-    told = " The handler hears of it at its worker's next heartbeat." if done == "asked to stop" else ""
-    messages.info(request, f"Packing order {order.pk}: {done}.{told}")
-    return _to(order)
+    hint = " The handler hears of it at its worker's next heartbeat." if done == "asked to stop" else ""
+    messages.info(request, f"Packing order {order.pk}: {done}.{hint}")
+    return _redirect_to_order(order)
 
 
 @require_POST
-def transfer(request: HttpRequest, order_id: int) -> HttpResponse:
+def simulate_duplicate_transfer(request: HttpRequest, order_id: int) -> HttpResponse:
     """Stand in for a bank that reports the same transfer twice."""
     order = get_object_or_404(Order, pk=order_id)
     for _ in range(2):
         publish("", "shop.payments", {"transfer": f"T-{order.pk}", "order": order.pk, "cents": order.amount})
     messages.success(request, f"The bank has reported the transfer for order {order.pk} twice.")
-    return _to(order)
+    return _redirect_to_order(order)
 
 
 def _has_broker() -> bool:
     return "RABBITMQ" in settings.BACKWAVE
 
 
-def _to(order: Order) -> HttpResponse:
+def _redirect_to_order(order: Order) -> HttpResponse:
     return redirect(f"{reverse('shop:orders')}#order-{order.pk}")
 
 
@@ -238,44 +247,44 @@ def _new_form() -> OrderForm:
     return OrderForm(initial={"email": "ada@example.com", "quantity": 1})
 
 
-def _page(
+def _render_orders_page(
     request: HttpRequest, form: OrderForm, *, failure: dict[str, Any] | None = None, status: int = 200
 ) -> HttpResponse:
-    context = {"form": form, "failure": failure, **_newest()}
+    context = {"form": form, "failure": failure, **_order_list_context()}
     return render(request, "shop/orders.html", context, status=status)
 
 
-def _newest() -> dict[str, Any]:
+def _order_list_context() -> dict[str, Any]:
     """Read the newest orders and their jobs, in two queries, and the steps of the large ones."""
-    newest = list(Order.objects.order_by("-pk")[:NEWEST])
+    newest = list(Order.objects.order_by("-pk")[:ORDERS_SHOWN])
     ids = [job for order in newest for job in (order.receipt_job, order.parcel_job, order.process_job) if job]
     jobs = Job.objects.in_bulk(ids)
     now = timezone.now()
     cards = [
         OrderCard(
             order=order,
-            receipt=JobLine.of(order.receipt_job, jobs, now),
-            parcel=JobLine.of(order.parcel_job, jobs, now),
-            process=JobLine.of(order.process_job, jobs, now),
-            steps=_steps(order, now),
+            receipt=JobDisplay.from_id(order.receipt_job, jobs, now),
+            parcel=JobDisplay.from_id(order.parcel_job, jobs, now),
+            process=JobDisplay.from_id(order.process_job, jobs, now),
+            steps=_step_displays(order, now),
         )
         for order in newest
     ]
     unfinished = any(card.unfinished for card in cards)
-    return {"cards": cards, "most": NEWEST, "unfinished": unfinished, "has_broker": _has_broker()}
+    return {"cards": cards, "most": ORDERS_SHOWN, "unfinished": unfinished, "has_broker": _has_broker()}
 
 
-def _steps(order: Order, now: datetime) -> list[StepLine]:
+def _step_displays(order: Order, now: datetime) -> list[StepDisplay]:
     if order.process_job is None:
         return []
     try:
         result = fulfil_large_order.get_result(str(order.process_job))
     except TaskResultDoesNotExist:  # pruned
         return []
-    return [StepLine(step, now) for step in result.steps()]
+    return [StepDisplay(step, now) for step in result.steps()]
 
 
-def _what_is_left(order: Order, error: OutOfStock) -> dict[str, Any]:
+def _rollback_context(order: Order, error: OutOfStock) -> dict[str, Any]:
     """Look again for what the view had written before it failed."""
     return {
         "error": error,

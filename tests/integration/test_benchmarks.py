@@ -20,42 +20,42 @@ import pytest
 from benchmarks import __main__ as benchmarks
 from benchmarks import (
     apps,
-    calls,
     contestants,
     costs,
     cpu,
+    enqueue_cases,
     environment,
-    everyday,
     figures,
+    low_rate_load,
     options,
     processes,
     report,
     targets,
 )
 from benchmarks.__main__ import MEASURES
-from benchmarks.client import Client, finish
+from benchmarks.client import Client, run_coroutine
 from benchmarks.failures.scenarios import SCENARIOS
 from benchmarks.failures.setups import SETUPS
 from benchmarks.failures.verdict import verdict
+from benchmarks.harness import LOG_NAME, Harness, Sandbox
 from benchmarks.measures import (
-    arrival,
-    arrivals,
     drain,
     enqueue,
     failures,
-    flat,
-    floors,
+    job_overhead,
+    large_tables,
+    low_rate_cost,
     memory,
     pickup,
     shards,
     startup,
+    steady_latency,
     steps,
 )
-from benchmarks.merge import merged, parts
-from benchmarks.paths import HERE, REQUIREMENTS
-from benchmarks.proxy import HOST, MysqlTally, PostgresTally, Proxy, Tally
-from benchmarks.site import LOG, Place, Site
-from benchmarks.stamps import Recorder, Stamps
+from benchmarks.merge_reports import merge_report, split_sections
+from benchmarks.paths import BENCHMARKS_DIR, REQUIREMENTS
+from benchmarks.proxy import HOST, MysqlStatementCounter, PostgresStatementCounter, Proxy, StatementCounter
+from benchmarks.timestamps import TimestampFile, TimestampRecorder
 from django_backwave.core.driver import driver
 from tests.support.optional_programs import require
 
@@ -64,7 +64,7 @@ pytestmark = pytest.mark.rest
 
 if TYPE_CHECKING:
     from benchmarks.processes import Workers
-    from benchmarks.server import Databases
+    from benchmarks.server import PostgresDatabases
     from tests.support.postgres_server import PostgresServer
 
 
@@ -92,13 +92,13 @@ def test_a_percentile_of_nothing_is_refused() -> None:
 
 @pytest.mark.parametrize(("count", "ranks"), [(0, None), (5, None), (6, (1, 6)), (9, (2, 8)), (21, (6, 16))])
 def test_a_spread_has_the_ranks_of_the_sign_test(count: int, ranks: tuple[int, int] | None) -> None:
-    assert figures.spread([None, *map(float, range(count, 0, -1))]) == ranks
+    assert figures.confidence_interval([None, *map(float, range(count, 0, -1))]) == ranks
 
 
 def test_a_pair_runs_more_rounds_than_the_others_and_each_of_it_goes_first_in_turn() -> None:
-    assert ["".join(each) for each in costs.lineups("axby", "ab", 2, 4)] == ["abxy", "baxy", "ab", "ba"]
-    assert ["".join(each) for each in costs.lineups("axb", "ab", 2, 1)] == ["abx", "bax"]
-    assert ["".join(each) for each in costs.lineups("xa", "ab", 2, 4)] == ["xa", "xa"]
+    assert ["".join(each) for each in costs.plan_rounds("axby", "ab", 2, 4)] == ["abxy", "baxy", "ab", "ba"]
+    assert ["".join(each) for each in costs.plan_rounds("axb", "ab", 2, 1)] == ["abx", "bax"]
+    assert ["".join(each) for each in costs.plan_rounds("xa", "ab", 2, 4)] == ["xa", "xa"]
 
 
 def test_the_drain_is_told_beside_pgqueuers_within_rounds_and_with_its_spread(
@@ -106,15 +106,15 @@ def test_the_drain_is_told_beside_pgqueuers_within_rounds_and_with_its_spread(
 ) -> None:
     order: list[tuple[str, int]] = []
 
-    def attempt(_: Site, who: contestants.Contestant, processes: int, jobs: int) -> dict[str, object]:
+    def attempt(_: Harness, who: contestants.Contestant, processes: int, jobs: int) -> dict[str, object]:
         turn = order.count((who.name, processes))
         order.append((who.name, processes))
         share = processes + turn / 10 if who is contestants.BACKWAVE else 1
         return drained(who.name, processes, share * (100, 900, 300)[turn % 3])
 
-    monkeypatch.setattr(drain, "attempt", attempt)
-    chosen = contestants.chosen(["django_backwave", "oban", "pgqueuer"])
-    text = drain.section(drain.measure(cast("Site", None), chosen, jobs=1, rounds=1, paired=7))
+    monkeypatch.setattr(drain, "try_run", attempt)
+    chosen = contestants.select_contestants(["django_backwave", "oban", "pgqueuer"])
+    text = drain.render_section(drain.measure(cast("Harness", None), chosen, jobs=1, rounds=1, paired=7))
 
     assert order[:4] == [("django_backwave", 1), ("pgqueuer", 1), ("oban", 1), ("django_backwave", 2)]
     assert order.count(("oban", 1)) == 1
@@ -122,30 +122,32 @@ def test_the_drain_is_told_beside_pgqueuers_within_rounds_and_with_its_spread(
 
 
 def test_only_single_enqueues_have_more_rounds_and_a_spread(monkeypatch: pytest.MonkeyPatch) -> None:
-    def attempt(_: Site, who: contestants.Contestant, way: str, *__: object) -> dict[str, object]:
+    def attempt(_: Harness, who: contestants.Contestant, way: str, *__: object) -> dict[str, object]:
         return {"contestant": who.name, "way": way, "rate": 100 if who is enqueue.RIVAL else len(way) * 9}
 
-    monkeypatch.setattr(enqueue, "attempt", attempt)
+    monkeypatch.setattr(enqueue, "try_run", attempt)
     chosen = [contestants.BACKWAVE, enqueue.RIVAL]
-    results = enqueue.measure(cast("Site", None), chosen, singly=1, bulk=1, rounds=1, paired=6)
+    results = enqueue.measure(cast("Harness", None), chosen, singly=1, bulk=1, rounds=1, paired=6)
 
-    assert [result["way"] for result in results] == [enqueue.ONE] * 12 + [enqueue.BULK] * 2
-    assert "of django-tasks-db's rate | 0.90 × (0.90 … 0.90) |" in enqueue.section(results)
+    assert [result["way"] for result in results] == [enqueue.ONE_BY_ONE] * 12 + [enqueue.BULK] * 2
+    assert "of django-tasks-db's rate | 0.90 × (0.90 … 0.90) |" in enqueue.render_section(results)
 
 
 def test_a_case_is_paired_with_its_floor(monkeypatch: pytest.MonkeyPatch) -> None:
-    def attempt(_: Site, case: floors.Case, *, counted: bool) -> dict[str, float]:
-        return {"rate": 1 if case.floor else 2, "client": 3 if case.floor else 0, "server": 1}
+    def attempt(_: Harness, case: job_overhead.Case, *, counted: bool) -> dict[str, float]:
+        return {"rate": 1 if case.baseline else 2, "client": 3 if case.baseline else 0, "server": 1}
 
-    monkeypatch.setattr(floors, "attempt", attempt)
-    for cases in (floors.work(jobs=1), floors.features(empty=1, limited=1, links=1)):
-        text = floors.section(floors.measure(cast("Site", None), cases, rounds=1, paired=6))
+    monkeypatch.setattr(job_overhead, "try_run", attempt)
+    for cases in (job_overhead.work_cases(jobs=1), job_overhead.feature_cases(empty=1, limited=1, links=1)):
+        text = job_overhead.render_section(
+            job_overhead.measure(cast("Harness", None), cases, rounds=1, paired=6)
+        )
 
         assert text.count("| 0.25 × (0.25 … 0.25) | 0.50 × (0.50 … 0.50) |") == 1
 
 
 def test_a_table_aligns_all_but_the_first_column() -> None:
-    assert figures.table(("a", "b"), [("x", "1")]) == "| a | b |\n| --- | ---: |\n| x | 1 |"
+    assert figures.markdown_table(("a", "b"), [("x", "1")]) == "| a | b |\n| --- | ---: |\n| x | 1 |"
 
 
 def test_a_drain_counts_the_median_of_its_rounds() -> None:
@@ -154,31 +156,33 @@ def test_a_drain_counts_the_median_of_its_rounds() -> None:
     assert drain.medians([*results, {"contestant": "pgqueuer", "processes": 2, "error": "failed"}]) == {
         ("pgqueuer", 2): 20.0
     }
-    assert "| pgqueuer | – | 20 | 10 … 30 | – | 50 | 2,000 |" in drain.section(results)
+    assert "| pgqueuer | – | 20 | 10 … 30 | – | 50 | 2,000 |" in drain.render_section(results)
 
 
 def test_a_contestant_that_logs_each_job_is_noted(tmp_path: Path) -> None:
-    site = Resort(tmp_path, {})
-    place = Place(contestant=contestants.BY_NAME["oban"], environment={}, folder=tmp_path, concurrency=10)
-    (tmp_path / LOG).write_text("hello\n" * 9)
-    drain.note_chatter(cast("Site", site), place, 10)
-    assert site.notes == []
+    harness = FakeHarness(tmp_path, {})
+    sandbox = Sandbox(contestant=contestants.BY_NAME["oban"], environment={}, folder=tmp_path, concurrency=10)
+    (tmp_path / LOG_NAME).write_text("hello\n" * 9)
+    drain.note_per_job_logging(cast("Harness", harness), sandbox, 10)
+    assert harness.notes == []
 
-    (tmp_path / LOG).write_text("job done\n" * 10)
-    drain.note_chatter(cast("Site", site), place, 10)
+    (tmp_path / LOG_NAME).write_text("job done\n" * 10)
+    drain.note_per_job_logging(cast("Harness", harness), sandbox, 10)
 
-    assert site.notes == ["oban logs each job, which slows it down"]
+    assert harness.notes == ["oban logs each job, which slows it down"]
 
 
 def test_the_gate_waits_for_as_many_processes_as_a_contestant_forks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site, awaited = Resort(tmp_path, {}), []
+    harness, awaited = FakeHarness(tmp_path, {}), []
     monkeypatch.setattr(drain, "wait_at_gate", lambda *given: awaited.append(given[-1]) or given[-1])
     for name in ("celery-redis", "oban"):
-        place = Place(contestant=contestants.BY_NAME[name], environment={}, folder=tmp_path, concurrency=3)
-        stamps = Stamps(tmp_path / name, 1)
-        drain.open_gate(cast("Site", site), place, stamps, cast("Workers", None), 2)
+        sandbox = Sandbox(
+            contestant=contestants.BY_NAME[name], environment={}, folder=tmp_path, concurrency=3
+        )
+        timestamps = TimestampFile(tmp_path / name, 1)
+        drain.open_gate(cast("Harness", harness), sandbox, timestamps, cast("Workers", None), 2)
 
     assert awaited == [2 * 3, 2]
 
@@ -186,7 +190,7 @@ def test_the_gate_waits_for_as_many_processes_as_a_contestant_forks(
 def test_nothing_is_wanted_of_the_measures_that_are_at_their_floor() -> None:
     results = [drained("django_backwave", 2, 1000.0), drained("pgqueuer", 2, 2000.0)]
 
-    assert targets.targets({"drain": results, "celery": [], "mariadb": []}) == []
+    assert targets.check_targets({"drain": results, "celery": [], "mariadb": []}) == []
 
 
 def test_a_pickup_may_be_as_slow_as_the_best_other_database_allows() -> None:
@@ -198,32 +202,34 @@ def test_a_pickup_may_be_as_slow_as_the_best_other_database_allows() -> None:
         {"contestant": "dramatiq-redis", "p50": 0.5, **waits},
     ]
 
-    p50 = targets.targets({"pickup": results})[0]
+    p50 = targets.check_targets({"pickup": results})[0]
 
     assert (p50.wanted, p50.measured, p50.reached) == ("≤ 3.6 ms", "3.5 ms", True)
 
 
-class Rest:
-    """A place in which each job waits as many milliseconds as its contestant needs."""
+class FakeSandbox:
+    """A sandbox in which each job waits as many milliseconds as its contestant needs."""
 
     def __init__(self, folder: Path, milliseconds: int, calls: list[tuple[object, ...]]) -> None:
         self.folder, self.milliseconds, self.calls = folder, milliseconds, calls
 
-    def stamps(self, jobs: int) -> Stamps:
-        made = Stamps(self.folder / f"stamps-{self.milliseconds}", jobs)
-        self.handler: Recorder | None = None
+    def create_timestamps(self, jobs: int) -> TimestampFile:
+        made = TimestampFile(self.folder / f"stamps-{self.milliseconds}", jobs)
+        self.handler: TimestampRecorder | None = None
         return made
 
     @contextmanager
-    def workers(self, count: int) -> Iterator[None]:
+    def run_workers(self, count: int) -> Iterator[None]:
         assert count == 1
         self.calls.append(("up", self.milliseconds))
         yield None
         self.calls.append(("down", self.milliseconds))
 
-    def client(self, action: str, *arguments: float) -> list[tuple[int, int]]:
-        handler = self.handler = self.handler or Recorder(self.folder / f"stamps-{self.milliseconds}")
-        if action == "each":
+    def run_client(self, action: str, *arguments: float) -> list[tuple[int, int]]:
+        handler = self.handler = self.handler or TimestampRecorder(
+            self.folder / f"stamps-{self.milliseconds}"
+        )
+        if action == "enqueue_each":
             handler(0)
             return []
         count, first, *_ = map(int, arguments)
@@ -242,8 +248,8 @@ class Rest:
 BROKEN = 7
 
 
-class Resort:
-    """A site of such places."""
+class FakeHarness:
+    """A harness that yields fake sandboxes."""
 
     def __init__(self, folder: Path, waits: dict[str, int]) -> None:
         self.folder, self.waits = folder, waits
@@ -251,46 +257,52 @@ class Resort:
         self.notes: list[str] = []
 
     @contextmanager
-    def place(self, contestant: contestants.Contestant, **_: str) -> Iterator[Rest]:
-        yield Rest(self.folder, self.waits[contestant.name], self.calls)
+    def sandbox(self, contestant: contestants.Contestant, **_: str) -> Iterator[FakeSandbox]:
+        yield FakeSandbox(self.folder, self.waits[contestant.name], self.calls)
 
-    def note(self, text: str) -> None:
+    def add_note(self, text: str) -> None:
         self.notes.append(text)
 
 
 def test_pickup_gives_all_that_rest_a_few_jobs_in_turn_and_those_that_poll_after_them(tmp_path: Path) -> None:
-    site = Resort(tmp_path, {"pgqueuer": 3, "oban": 2, "django-ox": 50, "chancy": BROKEN})
-    chosen = [contestants.BY_NAME[name] for name in site.waits]
+    harness = FakeHarness(tmp_path, {"pgqueuer": 3, "oban": 2, "django-ox": 50, "chancy": BROKEN})
+    chosen = [contestants.BY_NAME[name] for name in harness.waits]
 
-    results = pickup.measure(cast("Site", site), chosen, jobs=2 * pickup.TURN)
+    results = pickup.measure(cast("Harness", harness), chosen, jobs=2 * pickup.JOBS_PER_TURN)
 
     rest, polls = ["pgqueuer", "oban", "chancy"], 50
-    ups = [("up", site.waits[name]) for name in rest]
-    assert site.calls[:3] == ups
-    assert site.calls[3:8] == [("turn", 3), ("turn", 2), ("turn", BROKEN), ("turn", 3), ("turn", 2)]
-    assert sorted(site.calls[8:11]) == sorted(("down", wait) for _, wait in ups)
+    ups = [("up", harness.waits[name]) for name in rest]
+    assert harness.calls[:3] == ups
+    assert harness.calls[3:8] == [("turn", 3), ("turn", 2), ("turn", BROKEN), ("turn", 3), ("turn", 2)]
+    assert sorted(harness.calls[8:11]) == sorted(("down", wait) for _, wait in ups)
     # An eighth of the jobs, and no less than a turn.
-    assert site.calls[11:] == [("up", polls), ("turn", polls), ("down", polls)]
+    assert harness.calls[11:] == [("up", polls), ("turn", polls), ("down", polls)]
     found = {result["contestant"]: result for result in results}
-    counts = {"pgqueuer": 2 * pickup.TURN, "oban": 2 * pickup.TURN, "django-ox": pickup.TURN}
+    counts = {
+        "pgqueuer": 2 * pickup.JOBS_PER_TURN,
+        "oban": 2 * pickup.JOBS_PER_TURN,
+        "django-ox": pickup.JOBS_PER_TURN,
+    }
     assert {name: found[name]["jobs"] for name in counts} == counts
-    assert all(site.waits[name] <= found[name]["p50"] < site.waits[name] + 1 for name in ("pgqueuer", "oban"))
+    assert all(
+        harness.waits[name] <= found[name]["p50"] < harness.waits[name] + 1 for name in ("pgqueuer", "oban")
+    )
     assert found["chancy"]["error"] == "failed: RuntimeError"
-    assert site.notes == ["chancy, pick-up, empty table, failed: it fell over"]
-    assert "| chancy | – | – | failed: RuntimeError |" in pickup.section(results)
+    assert harness.notes == ["chancy, pick-up, empty table, failed: it fell over"]
+    assert "| chancy | – | – | failed: RuntimeError |" in pickup.render_section(results)
 
 
 def test_a_second_run_beside_the_first_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(report, "BUILD", tmp_path)
-    monkeypatch.setattr(report, "LOCK", tmp_path / "lock")
+    monkeypatch.setattr(report, "BUILD_DIR", tmp_path)
+    monkeypatch.setattr(report, "LOCK_FILE", tmp_path / "lock")
 
     with (
-        report.alone(),
+        report.exclusive_lock(),
         pytest.raises(SystemExit, match="Another run holds"),
-        report.alone(),
+        report.exclusive_lock(),
     ):
         pass
-    with report.alone():
+    with report.exclusive_lock():
         pass
 
 
@@ -306,10 +318,10 @@ def test_a_revision_is_the_last_commit_of_the_package(tmp_path: Path) -> None:
     package.mkdir()
     (package / "__init__.py").write_text('__version__ = "7.1"\n')
     (tmp_path / ".gitignore").write_text("__pycache__\n")
-    assert environment.revision(tmp_path, python=sys.executable) == "7.1"
+    assert environment.describe_revision(tmp_path, python=sys.executable) == "7.1"
 
     git("init", "--quiet")
-    assert environment.revision(tmp_path, python=sys.executable) == "7.1"
+    assert environment.describe_revision(tmp_path, python=sys.executable) == "7.1"
 
     git("add", ".")
     git("commit", "--quiet", "--message", "one")
@@ -317,10 +329,10 @@ def test_a_revision_is_the_last_commit_of_the_package(tmp_path: Path) -> None:
     (tmp_path / "README").write_text("More.")
     git("add", ".")
     git("commit", "--quiet", "--message", "two")
-    assert environment.revision(tmp_path, python=sys.executable) == f"7.1 ({commit})"
+    assert environment.describe_revision(tmp_path, python=sys.executable) == f"7.1 ({commit})"
 
     (package / "more.py").write_text("")
-    assert environment.revision(tmp_path, python=sys.executable) == f"7.1 ({commit}-dirty)"
+    assert environment.describe_revision(tmp_path, python=sys.executable) == f"7.1 ({commit}-dirty)"
 
 
 def observed_job(
@@ -355,14 +367,14 @@ def test_a_failures_cell_follows_from_the_observations(
 
 
 def test_a_trial_that_cannot_be_set_up_is_noted_and_not_held_against_the_queue(tmp_path: Path) -> None:
-    site = Resort(tmp_path, {})  # it has no place for anybody
-    runner = failures.TrialRunner(cast("Site", site), cast("PostgresServer", None), watch=200)
+    harness = FakeHarness(tmp_path, {})  # it has no place for anybody
+    runner = failures.TrialRunner(cast("Harness", harness), cast("PostgresServer", None), watch=200)
     broken = runner.run(SETUPS[0], SCENARIOS[1], delay=0)
     measured = {"setup": SETUPS[0].name, "failure": "deploy", "timer": 60, "jobs": [observed_job()]}
 
-    section = failures.section([broken, measured])
+    section = failures.render_section([broken, measured])
 
-    assert site.notes[0].startswith("django_backwave, `kill -9`, could not be measured")
+    assert harness.notes[0].startswith("django_backwave, `kill -9`, could not be measured")
     assert section.splitlines()[2:4] == [
         "| django_backwave | – | not measured | written once | – | – | – |",
         "",
@@ -371,57 +383,59 @@ def test_a_trial_that_cannot_be_set_up_is_noted_and_not_held_against_the_queue(t
 
 
 def test_each_setup_meets_each_failure_and_a_quick_run_has_all_of_both() -> None:
-    full, quick = (failures.plan(failures.CONTESTANTS, each) for each in (6, 1))
+    full, quick = (failures.plan_trials(failures.CONTESTANTS, each) for each in (6, 1))
 
     assert len({(setup.name, scenario.name) for setup, scenario in full}) == len(SETUPS) * len(SCENARIOS)
     assert sorted(setup.name for setup, _ in quick) == sorted(setup.name for setup in SETUPS)
     assert {scenario for _, scenario in quick} == set(SCENARIOS)
-    assert {setup.queue for setup, _ in failures.plan(contestants.chosen(["pgqueuer"]), 6)} == {"pgqueuer"}
+    assert {
+        setup.queue for setup, _ in failures.plan_trials(contestants.select_contestants(["pgqueuer"]), 6)
+    } == {"pgqueuer"}
 
 
 def test_a_figure_that_could_not_be_taken_is_no_success() -> None:
     results = [{"contestant": "django_backwave", "case": pickup.POLLED, "error": "failed"}]
 
-    found = targets.targets({"pickup": results})
+    found = targets.check_targets({"pickup": results})
 
     assert [target.reached for target in found] == [None]
-    assert "not measured" in targets.section(found)
+    assert "not measured" in targets.render_section(found)
 
 
 def test_of_the_enqueues_only_the_bulk_has_a_target() -> None:
     results = [
-        {"contestant": "django_backwave", "way": enqueue.ONE, "rate": 90.0},
+        {"contestant": "django_backwave", "way": enqueue.ONE_BY_ONE, "rate": 90.0},
         {"contestant": "django_backwave", "way": enqueue.BULK, "rate": 70.0},
-        {"contestant": "django-orm", "way": enqueue.ONE, "rate": 100.0},
+        {"contestant": "django-orm", "way": enqueue.ONE_BY_ONE, "rate": 100.0},
         {"contestant": "pgqueuer", "way": enqueue.BULK, "rate": 100.0},
     ]
 
-    assert [target.reached for target in targets.targets({"enqueue": results})] == [False]
+    assert [target.reached for target in targets.check_targets({"enqueue": results})] == [False]
 
 
 def test_the_backlog_counts_at_its_largest() -> None:
     results = [
-        {"case": flat.EMPTY, "rate": 100.0, "ready": 5, "finished": 0},
-        {"case": flat.BACKLOG, "rate": 95.0, "ready": 5, "finished": 10},
-        {"case": flat.BACKLOG, "rate": 70.0, "ready": 50, "finished": 100},
+        {"case": large_tables.EMPTY, "rate": 100.0, "ready": 5, "finished": 0},
+        {"case": large_tables.BACKLOG, "rate": 95.0, "ready": 5, "finished": 10},
+        {"case": large_tables.BACKLOG, "rate": 70.0, "ready": 50, "finished": 100},
     ]
 
-    assert [target.measured for target in targets.targets({"flat": results})] == ["0.70 ×"]
-    assert flat.curve(results) == [(5, 0, 100.0), (5, 10, 95.0), (50, 100, 70.0)]
+    assert [target.measured for target in targets.check_targets({"flat": results})] == ["0.70 ×"]
+    assert large_tables.rates_by_table_size(results) == [(5, 0, 100.0), (5, 10, 95.0), (50, 100, 70.0)]
 
 
 def test_growth_is_measured_after_the_warm_up() -> None:
     samples = [(0, 30.0, 30.0), (100, 50.0, 50.0), (200, 50.0, 50.0), (900, 52.0, 51.0), (1000, 52.0, 51.0)]
 
-    assert memory.summary(samples)["growth"] == pytest.approx(0.02)
-    assert memory.summary(samples)["peak"] == 52.0
+    assert memory.summarize_samples(samples)["growth"] == pytest.approx(0.02)
+    assert memory.summarize_samples(samples)["peak"] == 52.0
 
 
 def test_no_growth_is_told_of_a_run_too_short_for_it() -> None:
-    result = memory.summary([(5000, 60.0, 60.0)]) | {"jobs": 5000}
+    result = memory.summarize_samples([(5000, 60.0, 60.0)]) | {"jobs": 5000}
 
-    assert [target.reached for target in targets.targets({"memory": [result]})] == [True, None]
-    assert "| 5,000 | 60.0 | – |" in memory.section([result])
+    assert [target.reached for target in targets.check_targets({"memory": [result]})] == [True, None]
+    assert "| 5,000 | 60.0 | – |" in memory.render_section([result])
 
 
 def test_without_a_flag_everything_is_measured() -> None:
@@ -456,22 +470,22 @@ def test_wrong_options_are_refused(
 
 
 def test_every_contestant_has_an_app_and_is_told_of() -> None:
-    readme = (HERE / "README.md").read_text()
-    apps = {path.stem for path in (HERE / "apps").glob("*.py")}
+    readme = (BENCHMARKS_DIR / "README.md").read_text()
+    apps = {path.stem for path in (BENCHMARKS_DIR / "apps").glob("*.py")}
 
-    assert {contestant.app for contestant in contestants.ALL} <= apps
+    assert {contestant.app for contestant in contestants.ALL_CONTESTANTS} <= apps
     told = readme.lower()
-    assert [one.name for one in contestants.ALL if one.name.partition("-")[0] not in told] == []
-    assert len(contestants.BY_NAME) == len(contestants.ALL)
+    assert [one.name for one in contestants.ALL_CONTESTANTS if one.name.partition("-")[0] not in told] == []
+    assert len(contestants.BY_NAME) == len(contestants.ALL_CONTESTANTS)
 
 
 def test_the_others_may_take_as_many_jobs_at_once_as_we_do() -> None:
-    assert apps.BATCH == driver.BATCH_SIZE
+    assert apps.BATCH_SIZE == driver.BATCH_SIZE
 
 
 def test_targets_name_only_contestants_and_measures_that_exist() -> None:
-    assert {*targets.OURS, drain.LIMIT} <= set(contestants.BY_NAME)
-    assert set(targets.FIGURES) <= set(options.MEASURES)
+    assert {*targets.BACKWAVE_NAMES, drain.BASELINE_NAME} <= set(contestants.BY_NAME)
+    assert set(targets.CHECKS_BY_MEASURE) <= set(options.MEASURES)
 
 
 def test_what_is_installed_comes_from_the_ordinary_index_and_only_django_absurd_is_pinned() -> None:
@@ -495,7 +509,11 @@ def imported_by(path: Path) -> set[str]:
     }
 
 
-HARNESS = [*HERE.glob("*.py"), *(HERE / "measures").glob("*.py"), *(HERE / "failures").glob("*.py")]
+HARNESS = [
+    *BENCHMARKS_DIR.glob("*.py"),
+    *(BENCHMARKS_DIR / "measures").glob("*.py"),
+    *(BENCHMARKS_DIR / "failures").glob("*.py"),
+]
 
 
 def test_the_harness_needs_none_of_the_rivals() -> None:
@@ -512,17 +530,23 @@ def test_the_environment_that_draws_the_charts_can_import_the_harness() -> None:
 
 
 def test_stamps_are_seen_from_outside_once_the_gate_is_open(tmp_path: Path) -> None:
-    stamps = Stamps(tmp_path / "stamps", 3)
-    opened = stamps.open()
-    handler = Recorder(tmp_path / "stamps")
+    timestamps = TimestampFile(tmp_path / "stamps", 3)
+    opened = timestamps.open_gate()
+    handler = TimestampRecorder(tmp_path / "stamps")
     handler(0)
     handler(2)
-    assert (stamps.arrived(), stamps.done(), stamps.all_ran()) == (1, 2, False)
+    assert (timestamps.ready_processes(), timestamps.run_count(), timestamps.all_ran()) == (1, 2, False)
 
     handler(1)
 
-    assert stamps.all_ran()
-    assert opened <= stamps.at(0) <= stamps.at(2) <= stamps.at(1) == stamps.last()
+    assert timestamps.all_ran()
+    assert (
+        opened
+        <= timestamps.ran_at(0)
+        <= timestamps.ran_at(2)
+        <= timestamps.ran_at(1)
+        == timestamps.last_ran_at()
+    )
 
 
 def test_a_report_says_when_where_and_with_what() -> None:
@@ -543,7 +567,7 @@ def test_a_report_says_when_where_and_with_what() -> None:
         },
     }
 
-    text = report.written(data)
+    text = report.render_report(data)
 
     assert "| measured on | 2026-11-30 |" in text
     assert "| versions | pgqueuer 1.6.0 |" in text
@@ -555,18 +579,18 @@ def test_a_report_says_when_where_and_with_what() -> None:
 def test_a_measure_tells_who_was_left_out_of_it_also_after_others_were_added(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(report, "RESULTS", tmp_path)
-    monkeypatch.setattr(report, "RAW", tmp_path / "results.json")
-    monkeypatch.setattr(report, "REPORT", tmp_path / "report.md")
+    monkeypatch.setattr(report, "RESULTS_DIR", tmp_path)
+    monkeypatch.setattr(report, "RESULTS_FILE", tmp_path / "results.json")
+    monkeypatch.setattr(report, "REPORT_FILE", tmp_path / "report.md")
     known = {"machine": {"processor": "one"}, "postgres": {}, "versions": {}, "contestants": []}
-    monkeypatch.setattr(benchmarks, "facts", lambda *_: known)
+    monkeypatch.setattr(benchmarks, "collect_run_metadata", lambda *_: known)
     monkeypatch.setattr(benchmarks, "MEASURES", dict.fromkeys(MEASURES, lambda *_: []))
-    site = Site(databases=cast("Databases", None), brokers={}, folder=tmp_path, concurrency=10)
+    harness = Harness(databases=cast("PostgresDatabases", None), brokers={}, folder=tmp_path, concurrency=10)
 
-    benchmarks.run(site, options.parse(["--drain", "--only", "oban,celery-redis"]))
-    benchmarks.run(site, options.parse(["--failures", "--add", "--only", "oban"]))
+    benchmarks.run_measures(harness, options.parse(["--drain", "--only", "oban,celery-redis"]))
+    benchmarks.run_measures(harness, options.parse(["--failures", "--add", "--only", "oban"]))
 
-    text = report.REPORT.read_text()
+    text = report.REPORT_FILE.read_text()
     assert "## Failures" in text
     assert text.count("Noted: left out, for no broker answered: celery-redis") == 1
 
@@ -578,28 +602,31 @@ def test_a_measure_is_added_only_to_those_of_the_same_machine_server_and_version
         "versions": {"django_backwave": "0.1.0", "oban": "0.7.0"},
         "contestants": ["oban"],
     }
-    data = report.nothing()
-    report.know(data, facts)
+    data = report.empty_results()
+    report.merge_metadata(data, facts)
 
-    report.know(data, facts | {"contestants": ["django_backwave"]})
+    report.merge_metadata(data, facts | {"contestants": ["django_backwave"]})
     assert data["facts"]["contestants"] == ["oban", "django_backwave"]
 
     with pytest.raises(SystemExit, match="another machine, server or version"):
-        report.know(data, facts | {"postgres": {"fsync": "off"}})
+        report.merge_metadata(data, facts | {"postgres": {"fsync": "off"}})
     with pytest.raises(SystemExit, match="another machine, server or version"):
-        report.know(data, facts | {"versions": {"django_backwave": "0.1.0", "oban": "0.8.0"}})
+        report.merge_metadata(data, facts | {"versions": {"django_backwave": "0.1.0", "oban": "0.8.0"}})
 
 
 def test_every_measure_has_its_sizes() -> None:
-    assert list(options.SIZES_OF) == list(options.MEASURES)
-    assert {name for names in options.SIZES_OF.values() for name in names} == {"concurrency", *options.SIZES}
+    assert list(options.SIZES_BY_MEASURE) == list(options.MEASURES)
+    assert {name for names in options.SIZES_BY_MEASURE.values() for name in names} == {
+        "concurrency",
+        *options.SIZES,
+    }
 
 
-@pytest.mark.parametrize("page", report.PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", report.TITLES_BY_PAGE, ids=lambda page: page.name)
 def test_a_page_keeps_its_place_for_the_report(page: Path) -> None:
     text = page.read_text()
 
-    assert text.count(report.BEGIN) == text.count(report.END) == 1
+    assert text.count(report.BEGIN_MARKER) == text.count(report.END_MARKER) == 1
 
 
 def timed(
@@ -616,7 +643,7 @@ def timed(
 
 
 def test_a_ratio_is_the_median_of_those_within_each_round_of_client_and_server_together() -> None:
-    bare, job = floors.BARE_ATOMIC, floors.ATOMIC
+    bare, job = job_overhead.BARE_ATOMIC_LOOP, job_overhead.ATOMIC
     results = [
         *(timed(bare, turn, client, 10.0) for turn, client in enumerate((10.0, 30.0, 80.0, 1.0))),
         *(timed(job, turn, client, 20.0, bare) for turn, client in enumerate((20.0, 380.0, 130.0))),
@@ -624,21 +651,30 @@ def test_a_ratio_is_the_median_of_those_within_each_round_of_client_and_server_t
         {"case": job, "floor": bare, "statements": 6.2},
     ]
 
-    assert floors.share(results, job) == 0.5  # of 0.5, 0.1 and 0.6
-    assert f"| {job} | 7,692 | 130 | 20 | 6.20 | {bare} | 0.50 × | 0.50 × |" in floors.section(results)
-    assert [(each.measured, each.reached) for each in targets.of_work(results)] == [
+    assert job_overhead.speed_ratio_to_baseline(results, job) == 0.5  # of 0.5, 0.1 and 0.6
+    assert f"| {job} | 7,692 | 130 | 20 | 6.20 | {bare} | 0.50 × | 0.50 × |" in job_overhead.render_section(
+        results
+    )
+    assert [(each.measured, each.reached) for each in targets.check_work(results)] == [
         ("0.50 ×", True),
         ("6", True),
     ]
 
 
 def test_an_enqueue_is_told_in_orm_inserts_and_not_at_all_without_the_servers_time() -> None:
-    results = [timed(calls.ORM, 0, 60.0, 40.0), timed(calls.NEW_KEY, 0, 200.0, 30.0)]
-    first, *others = targets.of_request(results)
+    results = [timed(enqueue_cases.ORM_INSERT, 0, 60.0, 40.0), timed(enqueue_cases.NEW_KEY, 0, 200.0, 30.0)]
+    first, *others = targets.check_request(results)
 
     assert (first.measured, first.reached) == ("2.30 ×", False)
     assert {each.reached for each in others} == {None}
-    assert costs.beside([results[0], timed(calls.PLAIN, 0, 100.0, None)], calls.PLAIN, calls.ORM) is None
+    assert (
+        costs.median_ratio(
+            [results[0], timed(enqueue_cases.PLAIN, 0, 100.0, None)],
+            enqueue_cases.PLAIN,
+            enqueue_cases.ORM_INSERT,
+        )
+        is None
+    )
 
 
 def test_steps_are_told_for_each_step_and_wakings_and_sleepers_by_their_own_figures() -> None:
@@ -649,20 +685,20 @@ def test_steps_are_told_for_each_step_and_wakings_and_sleepers_by_their_own_figu
         {"case": steps.ONCE, "round": 0, "error": "failed"},
     ]
     results = [
-        *map(steps.for_each_step, jobs),
-        {"case": steps.LONG, "statements": 5.0},
-        {"case": steps.LONG, "reads": 2.1},
+        *map(steps.scale_to_one_step, jobs),
+        {"case": steps.LONG_JOB, "statements": 5.0},
+        {"case": steps.LONG_JOB, "reads": 2.1},
         {"case": "0 sleepers", "sleepers": 0, "client": 0.001, "server": None, "leases": 0},
         {"case": "9 sleepers", "sleepers": 9, "client": 0.02, "server": 0.003, "leases": 0},
     ]
 
-    assert [(each.measured, each.reached) for each in targets.of_steps(results)] == [
+    assert [(each.measured, each.reached) for each in targets.check_steps(results)] == [
         *(("1", True), ("0.50 ×", True), ("2", False)),
         *(("0", True), ("2.0%", False)),
     ]
-    assert "| plain step | 5,000 | 200 | 100 | 1.04 | 0.50 × |" in steps.section(results)
-    assert "| 0 sleepers | 0.10% | – | 0 |" in steps.section(results)
-    assert {each.reached for each in targets.of_steps([{"case": "9 sleepers", "sleepers": 9}])} == {None}
+    assert "| plain step | 5,000 | 200 | 100 | 1.04 | 0.50 × |" in steps.render_section(results)
+    assert "| 0 sleepers | 0.10% | – | 0 |" in steps.render_section(results)
+    assert {each.reached for each in targets.check_steps([{"case": "9 sleepers", "sleepers": 9}])} == {None}
 
 
 def lived(case: str, turn: int = 0, **changes: float | None) -> dict[str, object]:
@@ -682,19 +718,19 @@ def lived(case: str, turn: int = 0, **changes: float | None) -> dict[str, object
 def test_shards_are_needed_for_cores_or_wal_whichever_binds(
     changes: dict[str, float], count: int, connections: int
 ) -> None:
-    needed = shards.needs(100_000, lived(shards.ONE) | changes)
+    needed = shards.estimate_resources(100_000, lived(shards.ONE_SHARD) | changes)
 
     assert (needed["shards"], needed["workers' connections"]) == (count, connections)
 
 
 def test_shards_are_told_beside_one_shard_which_alone_makes_the_arithmetic() -> None:
     results = [
-        lived(shards.ONE),
+        lived(shards.ONE_SHARD),
         lived("16 shards", client=700.0, wal=5000.0),
         {"case": "4 shards", "round": 0},  # it failed
     ]
 
-    measured, said, computed = shards.section(results).split("\n\n")
+    measured, said, computed = shards.render_section(results).split("\n\n")
 
     assert "| a job: enqueuing client, µs | – | 500 | – | 700 |" in measured
     assert "| all CPU time, of one shard's | – | 1.00 × | – | 1.20 × |" in measured
@@ -709,32 +745,34 @@ def test_shards_are_told_beside_one_shard_which_alone_makes_the_arithmetic() -> 
 
 
 def test_there_is_no_arithmetic_without_the_servers_time() -> None:
-    section = shards.section([lived(shards.ONE, server=None)])
+    section = shards.render_section([lived(shards.ONE_SHARD, server=None)])
 
     assert "| all CPU time, of one shard's | – | – | – | – |" in section
     assert "Arithmetic" not in section
 
 
 def test_publishing_the_shards_keeps_every_other_section() -> None:
-    new = reported("2", shards=[lived(shards.ONE)])
+    new = reported("2", shards=[lived(shards.ONE_SHARD)])
     changed = {}
 
-    for page, titles in report.PAGES.items():
-        published = page.read_text().partition(report.BEGIN)[2].partition(report.END)[0]
-        before, after = parts(published)[1], parts(merged(published, new, titles))[1]
+    for page, titles in report.TITLES_BY_PAGE.items():
+        published = page.read_text().partition(report.BEGIN_MARKER)[2].partition(report.END_MARKER)[0]
+        before, after = split_sections(published)[1], split_sections(merge_report(published, new, titles))[1]
         assert list(after) == list(before)
         changed[page.name] = {title: text for title, text in after.items() if text != before[title]}
 
     assert changed["benchmarks.md"] == {}
     assert changed["RESULTS.md"].keys() == {"Shards", "Runs"}
-    assert changed["RESULTS.md"]["Shards"] == parts(new)[1]["Shards"]
+    assert changed["RESULTS.md"]["Shards"] == split_sections(new)[1]["Shards"]
 
 
 def test_the_waits_of_arriving_jobs_are_in_milliseconds_and_never_below_nothing() -> None:
     enqueued = [number * 2_000_000 for number in range(4)]
     started = [instant + wait * 1_000_000 for instant, wait in zip(enqueued, (-5, -5, 3, 9), strict=True)]
 
-    assert arrival.summary(enqueued, started) == pytest.approx({"p50": 0.0, "p99": 9.0, "rate": 500.0})
+    assert steady_latency.summarize_latency(enqueued, started) == pytest.approx(
+        {"p50": 0.0, "p99": 9.0, "rate": 500.0}
+    )
 
 
 def test_a_client_that_falls_behind_enqueues_each_overdue_job_once() -> None:
@@ -743,7 +781,7 @@ def test_a_client_that_falls_behind_enqueues_each_overdue_job_once() -> None:
     app.enqueue = lambda number: app.enqueue_many([number])
     began = time.monotonic_ns()
 
-    instants = finish(Client(app).steadily(20, 1, 1000), is_async=False)
+    instants = run_coroutine(Client(app).enqueue_at_rate(20, 1, 1000), is_async=False)
 
     assert [number for numbers in made for number in numbers] == list(range(1, 21))
     assert len(made) <= 5
@@ -751,25 +789,25 @@ def test_a_client_that_falls_behind_enqueues_each_overdue_job_once() -> None:
 
 
 def test_everybody_gets_as_many_jobs_in_each_round_at_other_instants() -> None:
-    first, second = (everyday.moments(2, 5, range(3), shift) for shift in (0.0, 0.5))
+    first, second = (low_rate_load.arrival_times(2, 5, range(3), shift) for shift in (0.0, 0.5))
 
     for moments in (first, second):
         assert moments == sorted(moments)
         assert [int(moment // 5) for moment in moments] == [0] * 10 + [1] * 10 + [2] * 10
     assert set(first).isdisjoint(second)
-    assert first == everyday.moments(2, 5, range(3))
+    assert first == low_rate_load.arrival_times(2, 5, range(3))
 
 
 def test_jobs_take_from_5_to_50_ms() -> None:
-    durations = [everyday.duration(number) for number in range(100)]
+    durations = [low_rate_load.job_duration(number) for number in range(100)]
 
     assert (min(durations), max(durations)) == pytest.approx((0.005, 0.05), abs=0.001)
 
 
 def test_arriving_jobs_meet_workers_with_their_default_log() -> None:
-    ours, _, procrastinate = map(arrivals.with_defaults, arrivals.CONTESTANTS)
+    ours, _, procrastinate = map(low_rate_cost.with_defaults, low_rate_cost.CONTESTANTS)
 
-    assert drain.DEFAULT_LOG in ours.environment
+    assert drain.DEFAULT_LOG_ENV in ours.environment
     assert {"--log-level", "warning"}.isdisjoint(procrastinate.worker)
 
 
@@ -781,7 +819,9 @@ def test_arriving_jobs_meet_workers_with_their_default_log() -> None:
 def test_the_servers_time_is_told_only_if_it_is_known(
     before: dict[int, float], after: dict[int, float], server: float | None
 ) -> None:
-    used = arrivals.used(arrivals.Reading(0.0, 10, 1.0, before), arrivals.Reading(9.0, 30, 2.0, after), 4)
+    used = low_rate_cost.usage_between(
+        low_rate_cost.UsageSample(0.0, 10, 1.0, before), low_rate_cost.UsageSample(9.0, 30, 2.0, after), 4
+    )
 
     assert used == {"statements": 5.0, "client": 250_000.0, "server": server}
 
@@ -789,51 +829,53 @@ def test_the_servers_time_is_told_only_if_it_is_known(
 def test_a_poll_between_enqueue_and_start_is_not_among_the_round_trips() -> None:
     sent = [5, 11, 12, 25, 111, 112, 113, 125, 211, 212, 225]
 
-    assert arrivals.round_trips([10, 110, 210], [20, 120, 220], sent) == 2
+    assert low_rate_cost.median_round_trips([10, 110, 210], [20, 120, 220], sent) == 2
 
 
 def test_arrivals_are_told_over_all_rounds_and_beside_pgqueuer() -> None:
-    ours, theirs = (arrivals.case(name, 1, 1) for name in ("django_backwave", "pgqueuer"))
+    ours, theirs = (low_rate_cost.case_name(name, 1, 1) for name in ("django_backwave", "pgqueuer"))
     results = [
         *(timed(ours, turn, 60.0, 20.0) | {"statements": count} for turn, count in enumerate((4, 4, 10))),
         *(timed(theirs, turn, 50.0, 50.0) | {"statements": 10} for turn in range(3)),
-        {"case": f"django_backwave, {arrivals.IDLE}", "statements": 74.3},
-        {"case": arrivals.LIMITED, "trips": 2, "p50": 4.0},
-        {"case": arrivals.USUAL, "waits": [4.0] * 100, "pruned": 0.0},
-        {"case": arrivals.PRUNING, "waits": [4.0] * 98, "pruned": 500.0},
-        {"case": arrivals.PRUNING, "waits": [12.0, 90.0], "pruned": 500.0},
+        {"case": f"django_backwave, {low_rate_cost.IDLE}", "statements": 74.3},
+        {"case": low_rate_cost.LIMITED, "trips": 2, "p50": 4.0},
+        {"case": low_rate_cost.NOT_PRUNING, "waits": [4.0] * 100, "pruned": 0.0},
+        {"case": low_rate_cost.PRUNING, "waits": [4.0] * 98, "pruned": 500.0},
+        {"case": low_rate_cost.PRUNING, "waits": [12.0, 90.0], "pruned": 500.0},
     ]
 
-    section = arrivals.section(results)
+    section = low_rate_cost.render_section(results)
 
     assert "| jobs | django_backwave | pgqueuer |" in section
     assert "| 1 per second, one worker: statements per job | 6.0 | 10.0 |" in section
     assert "| … of the usual p99 | 3.00 × |\n" in section
-    assert [(each.measured, each.reached) for each in targets.of_arrivals(results)] == [
+    assert [(each.measured, each.reached) for each in targets.check_low_rate_cost(results)] == [
         *(("6", False), ("–", None), ("0.80 ×", True)),
         *(("74", True), ("2", True), ("3.00 ×", False)),
     ]
 
 
 def test_a_part_of_arrivals_that_fails_is_noted_and_stops_no_other(tmp_path: Path) -> None:
-    site = Resort(tmp_path, {})  # it has no place for anybody
+    harness = FakeHarness(tmp_path, {})  # it has no place for anybody
 
-    results = arrivals.measure(cast("Site", site), arrivals.CONTESTANTS, arrivals.Sizes(1, 1, 1, 1))
+    results = low_rate_cost.measure(
+        cast("Harness", harness), low_rate_cost.CONTESTANTS, low_rate_cost.Sizes(1, 1, 1, 1)
+    )
 
-    assert [note.split(", ")[1] for note in site.notes] == ["costs", "starts", "prune"]
-    assert arrivals.section(results) == ""
-    assert {each.reached for each in targets.of_arrivals(results)} == {None}
+    assert [note.split(", ")[1] for note in harness.notes] == ["costs", "starts", "prune"]
+    assert low_rate_cost.render_section(results) == ""
+    assert {each.reached for each in targets.check_low_rate_cost(results)} == {None}
 
 
 def test_start_up_is_told_beside_the_project_without_the_app() -> None:
     results = [
         {"case": f"{startup.SETUP} {side}", "round": 0, "ms": ms, "modules": modules}
-        for side, ms, modules in ((startup.WITHOUT, 200.0, 500), (startup.WITH, 240.0, 550))
+        for side, ms, modules in ((startup.WITHOUT_APP, 200.0, 500), (startup.WITH_APP, 240.0, 550))
     ]
 
-    assert "| `django.setup()`, ms | 200 | 240 | 1.20 × |" in startup.section(results)
-    assert "| … modules loaded | 500 | 550 | 1.10 × |" in startup.section(results)
-    assert [each.reached for each in targets.of_startup(results)] == [True, None, None, None]
+    assert "| `django.setup()`, ms | 200 | 240 | 1.20 × |" in startup.render_section(results)
+    assert "| … modules loaded | 500 | 550 | 1.10 × |" in startup.render_section(results)
+    assert [each.reached for each in targets.check_startup(results)] == [True, None, None, None]
 
 
 def test_start_up_takes_the_app_from_the_source_and_keeps_its_pyc_files(
@@ -843,10 +885,10 @@ def test_start_up_takes_the_app_from_the_source_and_keeps_its_pyc_files(
     (tmp_path / "django.py").write_text("def setup(): import django_backwave")
     (tmp_path / "django_backwave.py").write_text("")
     monkeypatch.setattr(processes, "PYTHON", sys.executable)
-    monkeypatch.setenv(processes.SOURCE, str(tmp_path))
+    monkeypatch.setenv(processes.SOURCE_ENV, str(tmp_path))
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
 
-    result = startup.run(tmp_path, startup.SETUP, startup.WITH)
+    result = startup.time_command(tmp_path, startup.SETUP, startup.WITH_APP)
 
     assert result["ms"] > 0
     assert result["modules"] > 0
@@ -855,14 +897,17 @@ def test_start_up_takes_the_app_from_the_source_and_keeps_its_pyc_files(
 
 def test_each_published_measure_ends_with_what_it_means() -> None:
     assert {
-        name: parts(page.read_text())[1][title].split("\n\n")[-1]
-        for page, titles in report.PAGES.items()
+        name: split_sections(page.read_text())[1][title].split("\n\n")[-1]
+        for page, titles in report.TITLES_BY_PAGE.items()
         for name, title in titles.items()
-    } == report.MEANINGS
+    } == report.TAKEAWAYS
 
 
 def test_the_page_begins_with_failures_and_jobs_one_by_one() -> None:
-    assert list(parts(next(iter(report.PAGES)).read_text())[1])[:2] == ["Failures", "Jobs one by one"]
+    assert list(split_sections(next(iter(report.TITLES_BY_PAGE)).read_text())[1])[:2] == [
+        "Failures",
+        "Jobs one by one",
+    ]
 
 
 BURNER = """
@@ -885,7 +930,7 @@ def test_processor_time_has_ended_threads_and_children_living_or_ended_each_once
     ) as burner:
         told = sum(float(burner.stdout.readline()) for _ in range(2))
 
-        assert cpu.seconds(burner.pid) == pytest.approx(told, abs=0.025)
+        assert cpu.process_tree_seconds(burner.pid) == pytest.approx(told, abs=0.025)
         assert told > 0.12
 
 
@@ -899,13 +944,13 @@ def mysql(sequence: int, body: bytes) -> bytes:
 
 SSL_REQUEST = postgres(b"", (80877103).to_bytes(4))
 SAID = {
-    PostgresTally: [
+    PostgresStatementCounter: [
         *(SSL_REQUEST, postgres(b"", b"\0\3\0\0user\0Q\0\0"), postgres(b"p", b"QE")),
         *(postgres(b"Q", b"BEGIN\0"), postgres(b"Q", b"SET a = 1; SET b = 2\0")),
         *(postgres(letter, b"Q" * 300) for letter in (b"P", b"B", b"D", b"E")),
         *(postgres(b"S"), postgres(b"X")),
     ],
-    MysqlTally: [
+    MysqlStatementCounter: [
         *(
             mysql(1, b"\x03\x02\0\0root"),
             mysql(3, b"\x03 a password"),
@@ -919,7 +964,7 @@ SAID = {
 
 @pytest.mark.parametrize("piece", [1, 7, 10_000])
 @pytest.mark.parametrize("kind", SAID)
-def test_statements_are_counted_however_they_are_cut(kind: type[Tally], piece: int) -> None:
+def test_statements_are_counted_however_they_are_cut(kind: type[StatementCounter], piece: int) -> None:
     tally, said = kind(), b"".join(SAID[kind])
     for start in range(0, len(said), piece):
         tally.feed(said[start : start + piece])
@@ -947,8 +992,8 @@ def test_the_proxy_holds_for_half_of_its_delay_each_way_and_counts_only_the_clie
             assert sink.recv(len(query), socket.MSG_WAITALL) == query
             assert time.monotonic() - began >= 0.02
 
-        assert proxy.statements() == 1
-        assert [instant < began * 1e9 for instant in proxy.instants()] == [True]
+        assert proxy.statement_count() == 1
+        assert [instant < began * 1e9 for instant in proxy.statement_times()] == [True]
         assert proxy.ports == [server.getpeername()[1]]
         assert proxy.url == f"postgres://me:word@{HOST}:{proxy.port}/shop"
 
@@ -956,7 +1001,7 @@ def test_the_proxy_holds_for_half_of_its_delay_each_way_and_counts_only_the_clie
 def test_the_proxy_tells_of_a_goodbye_before_the_server_hears_it() -> None:
     query, goodbye, heard = postgres(b"Q", b"SELECT 1\0"), postgres(b"X", b""), []
     with through_proxy("postgres") as (client, proxy, server):
-        proxy.before_goodbye = lambda: heard.append(select.select([server], [], [], 0)[0])
+        proxy.before_disconnect = lambda: heard.append(select.select([server], [], [], 0)[0])
         for message in (query, goodbye):
             client.sendall(message)
             assert server.recv(len(message), socket.MSG_WAITALL) == message
@@ -973,15 +1018,15 @@ def test_an_encrypted_connection_gives_no_count(scheme: str, said: bytes) -> Non
         server.recv(len(said), socket.MSG_WAITALL)
 
         with pytest.raises(RuntimeError, match="encrypted"):
-            proxy.statements()
+            proxy.statement_count()
 
 
 def test_mariadb_without_a_server_is_left_out_with_a_note(tmp_path: Path) -> None:
-    site = Site(databases=cast("Databases", None), brokers={}, folder=tmp_path, concurrency=10)
+    harness = Harness(databases=cast("PostgresDatabases", None), brokers={}, folder=tmp_path, concurrency=10)
 
-    results = MEASURES["mariadb"](site, [], options.parse([]))
+    results = MEASURES["mariadb"](harness, [], options.parse([]))
 
-    assert site.notes == ["left out, for no server was given with `--mysql-url`"]
+    assert harness.notes == ["left out, for no server was given with `--mysql-url`"]
     assert results == []
 
 
@@ -989,30 +1034,30 @@ def reported(version: str, **results: list[dict[str, object]]) -> str:
     measures = {
         name: {"date": "today", "sizes": {}, "results": each, "notes": []} for name, each in results.items()
     }
-    return report.written(
+    return report.render_report(
         {"facts": {"versions": {"ours": version}, "contestants": ["oban"]}, "measures": measures}
     )
 
 
 def test_publishing_keeps_the_other_measures_with_their_facts_and_leaves_our_targets_out() -> None:
     ours = drained("django_backwave", 2, 9.0)
-    peak = [memory.summary([(5000, 60.0, 60.0)]) | {"jobs": 5000}]
+    peak = [memory.summarize_samples([(5000, 60.0, 60.0)]) | {"jobs": 5000}]
     first = reported("1", drain=[ours, drained("oban", 2, 1.0)], memory=peak)
     second = reported("2", drain=[ours, drained("pgqueuer", 2, 1.0)], work=[])
 
-    both = merged(merged("", first, report.TITLES), second, report.TITLES)
+    both = merge_report(merge_report("", first, report.TITLES), second, report.TITLES)
 
-    sections = parts(both)[1]
-    assert "Reach" in parts(second)[1]
+    sections = split_sections(both)[1]
+    assert "Reach" in split_sections(second)[1]
     assert list(sections) == ["Drain", "Work", "Memory", "Runs"]
     assert (sections["Drain"], sections["Memory"]) == (
-        parts(second)[1]["Drain"],
-        parts(first)[1]["Memory"],
+        split_sections(second)[1]["Drain"],
+        split_sections(first)[1]["Memory"],
     )
     facts = sections["Runs"].splitlines()
     assert [line for line in facts if line.startswith(("| sections", "| versions"))] == [
         *("| sections | Drain, Work |", "| versions | ours 2 |"),
         *("| sections | Memory |", "| versions | ours 1 |"),
     ]
-    assert merged(both, second, report.TITLES) == both
-    assert "ours 1" not in merged(both, reported("3", memory=peak), report.TITLES)
+    assert merge_report(both, second, report.TITLES) == both
+    assert "ours 1" not in merge_report(both, reported("3", memory=peak), report.TITLES)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from benchmarks.apps import is_reliable
-from benchmarks.apps.failures.shop import enqueue_in_failing_transaction, prepare, work
+from benchmarks.apps.failures.shared_handler import enqueue_in_failing_transaction, prepare, run_job
 from django_backwave import JobContext, JobState, job
 from django_backwave.models import Job
 
@@ -16,9 +16,9 @@ __all__ = ["enqueue", "enqueue_and_roll_back", "prepare", "states"]
 def book(context: JobContext, number: int) -> None:
     """Add the job's row to the ledger."""
     if is_reliable():
-        work(number, context.raise_if_stopped)
+        run_job(number, context.raise_if_stopped)
     else:
-        work(number)
+        run_job(number)
 
 
 def enqueue(number: int) -> None:

@@ -9,12 +9,12 @@ from celery import Celery
 from celery.states import READY_STATES
 from redis import Redis
 
-from benchmarks.apps import broker_url, is_reliable, namespace
-from benchmarks.apps.failures.shop import enqueue_in_failing_transaction, work
-from benchmarks.failures.journal import JOBS
+from benchmarks.apps import broker_namespace, broker_url, is_reliable
+from benchmarks.apps.failures.shared_handler import enqueue_in_failing_transaction, run_job
+from benchmarks.failures.journal import JOB_NUMBERS
 from benchmarks.failures.setups import VISIBILITY_TIMEOUT
 
-PREFIX = f"{namespace()}:"
+PREFIX = f"{broker_namespace()}:"
 
 transport_options: dict[str, object] = {"global_keyprefix": PREFIX}
 task_options: dict[str, object] = {}
@@ -40,7 +40,7 @@ app.conf.update(
 @app.task(name="book", **task_options)
 def book(number: int) -> None:
     """Add the job's row to the ledger."""
-    work(number)
+    run_job(number)
 
 
 def enqueue(number: int) -> None:
@@ -60,7 +60,7 @@ def states() -> dict[int, str]:
     with Redis.from_url(broker_url()) as client:
         queued = [json.loads(message) for message in client.lrange(f"{PREFIX}celery", 0, -1)]
         delivered = [json.loads(entry)[0] for entry in client.hvals(f"{PREFIX}unacked")]
-    results = {number: app.AsyncResult(str(number)).state for number in JOBS}
+    results = {number: app.AsyncResult(str(number)).state for number in JOB_NUMBERS}
     return (
         {number: state for number, state in results.items() if state in READY_STATES}
         | {int(message["headers"]["id"]): "queued" for message in queued}

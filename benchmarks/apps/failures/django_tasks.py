@@ -7,7 +7,7 @@ from functools import partial
 from django.apps import apps
 from django.tasks import task
 
-from benchmarks.apps.failures.shop import enqueue_in_failing_transaction, prepare, work
+from benchmarks.apps.failures.shared_handler import enqueue_in_failing_transaction, prepare, run_job
 
 __all__ = ["enqueue", "enqueue_and_roll_back", "prepare", "states"]
 
@@ -15,7 +15,7 @@ __all__ = ["enqueue", "enqueue_and_roll_back", "prepare", "states"]
 @task
 def book(number: int) -> None:
     """Add the job's row to the ledger."""
-    work(number)
+    run_job(number)
 
 
 def enqueue(number: int) -> None:

@@ -16,7 +16,7 @@ from pgqueuer.models import Job
 from pgqueuer.queries import Queries
 
 from benchmarks.apps import database_url, is_reliable
-from benchmarks.apps.failures.timing import journal, pauses
+from benchmarks.apps.failures.timing import journal, sleep_intervals
 from benchmarks.failures.journal import END, WRITES_FIRST
 
 # A job that has ended is only in the log, which has no payload. The ids count from 1, in the jobs' order.
@@ -25,7 +25,7 @@ QUEUED_STATES = "SELECT id - 1, status FROM pgqueuer"
 
 
 @asynccontextmanager
-async def connected() -> AsyncIterator[asyncpg.Connection]:
+async def open_connection() -> AsyncIterator[asyncpg.Connection]:
     """Yield a new connection."""
     connection = await asyncpg.connect(database_url())
     try:
@@ -38,17 +38,17 @@ async def book(job: Job) -> None:
     """Do what `shop.work` does for the other queues."""
     number = int(job.payload)
     if number == WRITES_FIRST:
-        await add_row(number)
-    for seconds in pauses(number):
+        await add_ledger_row(number)
+    for seconds in sleep_intervals(number):
         await asyncio.sleep(seconds)
     if number != WRITES_FIRST:
-        await add_row(number)
+        await add_ledger_row(number)
     journal.record(END, number)
 
 
-async def add_row(number: int) -> None:
+async def add_ledger_row(number: int) -> None:
     """Write to the application's table."""
-    async with connected() as connection:
+    async with open_connection() as connection:
         await connection.execute("INSERT INTO ledger VALUES ($1)", number)
 
 
@@ -57,9 +57,9 @@ def retrying_executor(parameters: EntrypointExecutorParameters) -> DatabaseRetry
     return DatabaseRetryEntrypointExecutor(parameters, max_attempts=10)
 
 
-async def work() -> None:
+async def run_worker() -> None:
     """Run jobs until SIGTERM, with the defaults of `pgq run`."""
-    async with connected() as connection:
+    async with open_connection() as connection:
         queuer = PgQueuer(AsyncpgDriver(connection))
         queuer.entrypoint("book", executor_factory=retrying_executor if is_reliable() else None)(book)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, queuer.shutdown.set)
@@ -68,19 +68,19 @@ async def work() -> None:
 
 async def prepare() -> None:
     """Create the tables."""
-    async with connected() as connection:
+    async with open_connection() as connection:
         await Queries(AsyncpgDriver(connection)).install()
 
 
 async def enqueue(number: int) -> None:
     """Enqueue one job."""
-    async with connected() as connection:
+    async with open_connection() as connection:
         await Queries(AsyncpgDriver(connection)).enqueue("book", str(number).encode())
 
 
 async def enqueue_and_roll_back(numbers: list[int]) -> None:
     """Enqueue jobs in a transaction that rolls back."""
-    async with connected() as connection:
+    async with open_connection() as connection:
         transaction = connection.transaction()
         await transaction.start()
         for number in numbers:
@@ -90,10 +90,10 @@ async def enqueue_and_roll_back(numbers: list[int]) -> None:
 
 async def states() -> dict[int, str]:
     """Return the state of each job."""
-    async with connected() as connection:
+    async with open_connection() as connection:
         return dict(await connection.fetch(LOGGED_STATES)) | dict(await connection.fetch(QUEUED_STATES))
 
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
-    asyncio.run(work())
+    asyncio.run(run_worker())

@@ -10,7 +10,7 @@ from procrastinate.contrib.django import app
 from procrastinate.exceptions import JobAborted
 
 from benchmarks.apps import is_reliable
-from benchmarks.apps.failures.shop import enqueue_in_failing_transaction, prepare, work
+from benchmarks.apps.failures.shared_handler import enqueue_in_failing_transaction, prepare, run_job
 
 __all__ = ["enqueue", "enqueue_and_roll_back", "prepare", "states"]
 
@@ -25,7 +25,7 @@ def book(context: JobContext, number: int) -> None:
         if is_reliable() and context.should_abort():
             raise JobAborted
 
-    work(number, stop_if_asked)
+    run_job(number, stop_if_asked)
 
 
 if is_reliable():

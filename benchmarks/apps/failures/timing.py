@@ -22,7 +22,7 @@ PAUSE_SECONDS = 0.25
 journal = Journal(Path(os.environ["BENCH_FOLDER"]))
 
 
-def pauses(number: int) -> Iterator[float]:
+def sleep_intervals(number: int) -> Iterator[float]:
     """Record the start of a run, and yield the seconds to sleep until its time is over."""
     is_first_run = not journal.timestamps(FAILURE)
     journal.record(START, number)

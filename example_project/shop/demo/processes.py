@@ -22,14 +22,14 @@ from django.test.utils import setup_test_environment, teardown_test_environment
 
 from django_backwave import schedules
 from django_backwave.system import start_process, unsupported_python_reason
-from shop.demo.show import DemoFailed, wait_until
+from shop.demo.console import DemoFailed, wait_until
 from shop.jobs import nightly
-from shop.system import HAS_SIGNALS
+from shop.os_compat import HAS_SIGNALS
 
-MANAGE = Path(__file__).resolve().parents[2] / "manage.py"
+MANAGE_PY = Path(__file__).resolve().parents[2] / "manage.py"
 
 #: The worker names itself host:pid:random.
-NAMED = re.compile(r"action=worker_started worker=(\S+)")
+WORKER_NAME_PATTERN = re.compile(r"action=worker_started worker=(\S+)")
 
 
 class WorkerProcess:
@@ -41,7 +41,7 @@ class WorkerProcess:
         with self.log_file.open("w") as log:
             # Unlike Popen, it gives the worker's own process on Windows, and not a launcher's.
             self._process = start_process(
-                [sys.executable, str(MANAGE), "backwave_worker", *options],
+                [sys.executable, str(MANAGE_PY), "backwave_worker", *options],
                 os.environ,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -64,14 +64,14 @@ class WorkerProcess:
 
     def name(self) -> str | None:
         """Return the name under which the worker holds leases, None before it has started."""
-        found = NAMED.search(self.log())
+        found = WORKER_NAME_PATTERN.search(self.log())
         return found.group(1) if found else None
 
-    def line(self, *words: str) -> str | None:
+    def find_log_line(self, *words: str) -> str | None:
         """Return the first line of the log that has all of these words."""
         return next((line for line in self.log().splitlines() if all(word in line for word in words)), None)
 
-    def may_die(self) -> None:
+    def expect_exit(self) -> None:
         """Expect that a job kills it."""
         self._expected_to_die = True
 
@@ -96,7 +96,7 @@ class WorkerProcess:
         self._frozen = False
         self._process.send_signal(signal.SIGCONT)
 
-    def check(self) -> None:
+    def raise_if_crashed(self) -> None:
         """Raise DemoFailed if it has ended although nobody meant it to."""
         if self.exit_code is not None and not self._expected_to_die:
             tail = "\n".join(self.log().splitlines()[-15:])
@@ -118,7 +118,7 @@ class WorkerProcess:
         if self.exit_code != 0:
             raise DemoFailed(f"worker {self.label} stopped with exit code {self.exit_code}, not 0")
 
-    def clear_away(self) -> None:
+    def kill_if_running(self) -> None:
         """End it whatever it is doing."""
         if self.exit_code is None:
             self.kill()
@@ -148,22 +148,22 @@ class Workers:
 
         def check() -> None:
             for worker in self._by_label.values():
-                worker.check()
+                worker.raise_if_crashed()
 
         wait_until(what, condition, check=check)
 
     def stop(self, *workers: WorkerProcess) -> None:
         for worker in workers:
             worker.stop()
-            worker.may_die()  # it is gone, and that is right
+            worker.expect_exit()  # it is gone, and that is right
 
-    def clear_away(self) -> None:
+    def kill_all(self) -> None:
         for worker in self._by_label.values():
-            worker.clear_away()
+            worker.kill_if_running()
 
 
 @contextmanager
-def own_surroundings(folder: Path | None = None) -> Iterator[Path]:
+def isolated_environment(folder: Path | None = None) -> Iterator[Path]:
     """Give this process, and those that it starts, a folder, a gateway's file and a fresh database.
 
     The database is migrated. On PostgreSQL it stands beside the one in DATABASE_URL, and is dropped
@@ -176,18 +176,18 @@ def own_surroundings(folder: Path | None = None) -> Iterator[Path]:
     try:
         if folder is not None:
             folder.mkdir(parents=True)
-            with _database(folder):
+            with _temporary_database(folder):
                 yield folder
         else:
-            made = tempfile.TemporaryDirectory(prefix="backwave-demo-", ignore_cleanup_errors=True)
-            with made as name, _database(Path(name)):
+            temporary_dir = tempfile.TemporaryDirectory(prefix="backwave-demo-", ignore_cleanup_errors=True)
+            with temporary_dir as name, _temporary_database(Path(name)):
                 yield Path(name)
     finally:
         teardown_test_environment()
 
 
 @contextmanager
-def _database(folder: Path) -> Iterator[None]:
+def _temporary_database(folder: Path) -> Iterator[None]:
     settings.GATEWAY_FILE = folder / "gateway.jsonl"
     os.environ["SHOP_GATEWAY_FILE"] = str(settings.GATEWAY_FILE)
     on_sqlite = connection.vendor == "sqlite"

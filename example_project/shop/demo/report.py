@@ -13,14 +13,14 @@ from uuid import UUID
 from django_backwave import JobState
 from django_backwave.models import Attempt, Job
 from shop import gateway
+from shop.demo.console import DemoFailed
 from shop.demo.processes import Workers
-from shop.demo.show import DemoFailed
 from shop.models import Order
 
 COLUMNS = (("order", 5), ("job", 12), ("state", 13), ("attempts", 14), ("gateway", 14), ("why", 31))
 
 
-def customer(number: int) -> str:
+def customer_email(number: int) -> str:
     """Return the e-mail address by which the demo finds its n-th order again."""
     return f"customer-{number}@example.com"
 
@@ -28,14 +28,16 @@ def customer(number: int) -> str:
 def print_table(placed: int, notes: Mapping[UUID, Iterable[str]], workers: Workers) -> None:
     """Print a row for each order placed, and one for each job that is no receipt."""
     by_customer = {order.email: order for order in Order.objects.all()}
-    numbers = {by_customer[customer(n)].pk: n for n in range(1, placed + 1) if customer(n) in by_customer}
+    numbers = {
+        by_customer[customer_email(n)].pk: n for n in range(1, placed + 1) if customer_email(n) in by_customer
+    }
     jobs = Job.objects.prefetch_related("attempts").in_bulk()
     calls = _calls_by_order()
 
     _print_row([name for name, _ in COLUMNS])
     _print_row(["-" * width for _, width in COLUMNS])
     for n in range(1, placed + 1):
-        order = by_customer.get(customer(n))
+        order = by_customer.get(customer_email(n))
         if order is None:
             _print_row([str(n), "-", "-", "-", "-"], ["rolled back: neither order", "nor job exists"])
             continue
@@ -58,7 +60,7 @@ def _print_job(
             f"{attempt.shown_number} {attempt.outcome:<9} {workers.label_of(attempt.worker)}"
             for attempt in attempts
         ],
-        gateway=f"{_count(len(calls), 'call')}, {_count(keys, 'key')}" if calls else "-",
+        gateway=f"{_pluralize(len(calls), 'call')}, {_pluralize(keys, 'key')}" if calls else "-",
     )
 
 
@@ -76,20 +78,20 @@ def _print_row(
     notes = notes if notes is not None else cells[5:]
     for i in range(max(1, len(attempts), len(notes))):
         left = cells if i == 0 else [""] * 5
-        line = [*left[:3], _item(attempts, i), left[4], _item(notes, i)]
+        line = [*left[:3], _item_or_blank(attempts, i), left[4], _item_or_blank(notes, i)]
         padded = [f"{cell:<{width}}" for cell, (_, width) in zip(line, COLUMNS, strict=True)]
         print(("  ".join(padded)).rstrip())
 
 
-def _item(values: list[str], index: int) -> str:
+def _item_or_blank(values: list[str], index: int) -> str:
     return values[index] if index < len(values) else ""
 
 
-def _count(number: int, what: str) -> str:
+def _pluralize(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
 
 
-def print_sums(placed: int, rolled_back: int, interrupted: int = 2) -> None:
+def print_and_check_totals(placed: int, rolled_back: int, interrupted: int = 2) -> None:
     """Add up, and raise DemoFailed if a sum is not what was promised.
 
     ``interrupted``: how many attempts were stopped after their charge, which the next one had to repeat.
@@ -117,10 +119,10 @@ def print_sums(placed: int, rolled_back: int, interrupted: int = 2) -> None:
     _require(charged == len(orders), "an order that does not exist was charged")
     _require(not charged_twice, f"these orders were charged twice: {charged_twice}")
     _require(repeats >= interrupted, "the gateway saw no repeats, so the demo has shown nothing")
-    _require(not _recorded_twice(), f"recorded as succeeded twice: {_recorded_twice()}")
+    _require(not _jobs_succeeded_twice(), f"recorded as succeeded twice: {_jobs_succeeded_twice()}")
 
 
-def _recorded_twice() -> list[UUID]:
+def _jobs_succeeded_twice() -> list[UUID]:
     times: dict[UUID, int] = defaultdict(int)
     for attempt in Attempt.objects.filter(outcome="succeeded"):
         times[attempt.job_id] += 1
@@ -134,6 +136,6 @@ def _calls_by_order() -> dict[int, list[dict[str, Any]]]:
     return calls
 
 
-def _require(holds: bool, otherwise: str) -> None:
-    if not holds:
-        raise DemoFailed(otherwise)
+def _require(condition: bool, message: str) -> None:
+    if not condition:
+        raise DemoFailed(message)

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from django.db import transaction
 from django.utils import timezone
-from shop import jobs, made_up
+from shop import jobs, sample_data
 
 from django_backwave import operations, schedules
 from django_backwave.core.outcome import ErrorInfo, Failed
@@ -22,13 +22,13 @@ def give_up(name, error, count, queue="retired"):
 
 def something_on_each_page():
     """Jobs that are dead, running and due, a schedule and a sequence. The worker leaves them alone."""
-    give_up("shop.themed", "Rare", 1, jobs.UNSERVED)
-    give_up("shop.themed", "Common", 4, jobs.UNSERVED)
-    running = claimed(name="shop.themed", queue=jobs.UNSERVED, lease=3600, now=None)
+    give_up("shop.themed", "Rare", 1, jobs.QUEUE_WITHOUT_WORKER)
+    give_up("shop.themed", "Common", 4, jobs.QUEUE_WITHOUT_WORKER)
+    running = claimed(name="shop.themed", queue=jobs.QUEUE_WITHOUT_WORKER, lease=3600, now=None)
     progress = {"done": 1, "total": 100, "message": "", "at": timezone.now().isoformat()}
     Job.objects.filter(pk=running.job_id).update(started_at=timezone.now(), progress=progress)
-    ready(name="shop.themed", queue=jobs.UNSERVED, now=timezone.now())
-    held = jobs.take_once.using(queue_name=jobs.UNSERVED, after=running.job_id).enqueue(1)
+    ready(name="shop.themed", queue=jobs.QUEUE_WITHOUT_WORKER, now=timezone.now())
+    held = jobs.take_once.using(queue_name=jobs.QUEUE_WITHOUT_WORKER, after=running.job_id).enqueue(1)
     Job.objects.filter(pk=held.id).update(name="shop.themed")
     schedules.put("themed-report", jobs.take_once, "0 7 29 feb *", args=[1])
     Outgoing.objects.create(sequence="themed", message={}, created_at=timezone.now())
@@ -43,7 +43,7 @@ def clear_each_page():
 def busy_week():
     """A week of work, at whose end the gateway is in trouble."""
     now = timezone.now()
-    made_up.add_history(days=7)
+    sample_data.add_history(days=7)
     give_up(jobs.send_receipt.job_name, "GatewayTimeout", 18, "receipts")
     with transaction.atomic():
         for order, paid in enumerate(Job.objects.filter(queue="receipts")[:6]):

@@ -40,23 +40,23 @@ def test_an_atomic_jobs_ledger_is_exact_and_anothers_is_not() -> None:
 
 CHECK = """
 import django; django.setup()
-from shop.chaos import Tally
-from shop.demo.show import DemoFailed
+from shop.chaos import ChaosResult
+from shop.demo.console import DemoFailed
 
 good = dict(orders=9, kills=5, hits=5, entries=9)
 for atomic, changes in (
     (True, {}),
-    (True, {"twice": 1}),
+    (True, {"duplicated": 1}),
     (True, {"entries": 10}),
-    (True, {"off": 1}),
+    (True, {"stock_error": 1}),
     (True, {"missing": 1}),
     (True, {"unfinished": 1}),
     (True, {"hits": 4}),
     (False, {}),
-    (False, {"twice": 1}),
+    (False, {"duplicated": 1}),
 ):
     try:
-        Tally("run", **good | changes).check(atomic=atomic, hits=5)
+        ChaosResult("run", **good | changes).check(atomic=atomic, hits=5)
         print("shown")
     except DemoFailed as error:
         print("refused:", error)

@@ -93,9 +93,9 @@ from django_backwave import JobState
 from django_backwave.base.ids import new_id
 from django_backwave.models import Attempt, Job
 from shop import gateway
-from shop.demo.processes import own_surroundings
-from shop.demo.report import print_sums
-from shop.demo.show import DemoFailed
+from shop.demo.processes import isolated_environment
+from shop.demo.report import print_and_check_totals
+from shop.demo.console import DemoFailed
 from shop.jobs import send_receipt
 from shop.models import Order
 
@@ -109,7 +109,7 @@ def attempt(number):
         job_id=order.receipt_job, number=number, outcome="succeeded", finished_at=timezone.now()
     )
 
-with own_surroundings():
+with isolated_environment():
     order = Order.objects.create(email="a@example.com", item="lamp", amount=1, receipt="R-1")
     order.receipt_job = send_receipt.enqueue(order.pk).id
     order.save()
@@ -122,7 +122,7 @@ with own_surroundings():
     fresh = {fault!r}.startswith("calls")
     with mock.patch.object(gateway, "calls", (lambda: calls) if fresh else gateway.calls):
         try:
-            print_sums(placed=1, rolled_back=0)
+            print_and_check_totals(placed=1, rolled_back=0)
         except DemoFailed as error:
             print("refused:", error)
 """

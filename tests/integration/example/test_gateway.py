@@ -77,7 +77,7 @@ def test_no_call_yet(gateway: Any) -> None:
 
 
 def test_a_held_order_is_charged_at_once_and_answered_late(gateway: Any) -> None:
-    gateway.hold(1)
+    gateway.hold_responses(1)
     charged = threading.Event()
     original = gateway._wait_while_held
 
@@ -93,7 +93,7 @@ def test_a_held_order_is_charged_at_once_and_answered_late(gateway: Any) -> None
             assert [call["charged"] for call in gateway.calls()] == [True]
             assert not answer.done()
             assert charge(gateway, attempt=2), "a repeat is answered at once"
-            gateway.hold()
+            gateway.hold_responses()
             assert answer.result(PATIENCE)
     finally:
         gateway._wait_while_held = original

@@ -179,7 +179,7 @@ def test_a_large_order_that_nobody_answers_is_undone(client: Client, large: Orde
 
 def test_an_approval_is_refused_while_the_refund_waits_for_its_retry(client: Client, large: Order) -> None:
     with mock.patch.object(gateway, "refund", side_effect=Retry(600)):
-        end(2 * jobs.TO_ANSWER)
+        end(2 * jobs.APPROVAL_TIMEOUT)
 
     assert steps(client)[-1] == ("refund", "unfinished")
     assert not click(client, large, "approve")
@@ -219,8 +219,8 @@ def test_a_charge_whose_answers_are_lost_waits_for_a_requeue(client: Client, lar
 
 
 def test_a_parcel_is_recalled_if_the_carrier_hangs(client: Client, large: Order) -> None:
-    Order.objects.update(item=carrier.BULKY)
-    Stock.objects.update(item=carrier.BULKY)
+    Order.objects.update(item=carrier.HANGING_ITEM)
+    Stock.objects.update(item=carrier.HANGING_ITEM)
     click(client, large, "approve")
 
     with mock.patch.object(carrier, "time") as hang:  # `run_jobs` would not kill it
@@ -245,7 +245,7 @@ def test_a_large_order_that_cannot_be_booked_is_only_refunded(client: Client, la
 
 
 def test_a_rush_is_more_than_the_limit_and_the_gateway_holds_all_of_it(client: Client) -> None:
-    with mock.patch.object(views.gateway, "hold") as hold:
+    with mock.patch.object(views.gateway, "hold_responses") as hold:
         client.post(reverse("shop:rush"))
 
     hold.assert_called_once_with(*(job.payload["args"][0] for job in Job.objects.order_by("pk")))
@@ -396,7 +396,7 @@ def test_what_the_list_says_of_a_job(client: Client) -> None:
 def test_the_number_of_queries_does_not_grow(
     client: Client, django_assert_num_queries: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(views, "NEWEST", 3)
+    monkeypatch.setattr(views, "ORDERS_SHOWN", 3)
     for _ in range(5):
         last = place(client, pack="1")
 

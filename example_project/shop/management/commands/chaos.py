@@ -7,11 +7,11 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connection
 
-from shop.chaos import HITS, WORKERS, Chaos, Tally
-from shop.demo.processes import own_surroundings
-from shop.demo.show import DemoFailed
+from shop.chaos import REQUIRED_HITS, WORKER_COUNT, ChaosResult, ChaosRun
+from shop.demo.console import DemoFailed
+from shop.demo.processes import isolated_environment
 from shop.jobs import take_once, take_twice
-from shop.system import HAS_SIGNALS
+from shop.os_compat import HAS_SIGNALS
 
 COLUMNS = {
     "atomic": 8,
@@ -32,37 +32,39 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--orders", type=int, default=500, help="How many orders each run places.")
-        parser.add_argument("--hits", type=int, default=HITS, help="How many kills must hit a handler.")
+        parser.add_argument(
+            "--hits", type=int, default=REQUIRED_HITS, help="How many kills must hit a handler."
+        )
         parser.add_argument("--seed", type=int, default=1, help="The seed of the random generator.")
 
     def handle(self, *, orders: int, hits: int, seed: int, **_: Any) -> None:
         if not HAS_SIGNALS:
             raise CommandError("The chaos run freezes workers, so it needs Linux or macOS. Try the demo.")
-        print(f"{WORKERS} workers on {connection.display_name}, seed {seed}.\n")
+        print(f"{WORKER_COUNT} workers on {connection.display_name}, seed {seed}.\n")
         print("".join(f"{name:>{width}}" for name, width in COLUMNS.items()), flush=True)
         try:
-            with own_surroundings() as folder:
+            with isolated_environment() as folder:
                 for task in (take_once, take_twice):
-                    tally = Chaos(task, folder, orders=orders, hits=hits, seed=seed).run()
-                    print_tally(tally, atomic=task.atomic)
-                    tally.check(atomic=task.atomic, hits=hits)
+                    result = ChaosRun(task, folder, orders=orders, hits=hits, seed=seed).run()
+                    print_result(result, atomic=task.atomic)
+                    result.check(atomic=task.atomic, hits=hits)
         except DemoFailed as error:
             raise CommandError(f"The chaos run failed: {error}") from error
         print("\nThe atomic job's ledger equals the orders exactly; the other's has duplicates.")
 
 
-def print_tally(tally: Tally, *, atomic: bool) -> None:
+def print_result(result: ChaosResult, *, atomic: bool) -> None:
     values = (
         "yes" if atomic else "no",
-        tally.orders,
-        tally.kills,
-        tally.hits,
-        tally.freezes,
-        tally.abandoned,
-        tally.entries,
-        tally.twice,
-        tally.off,
-        f"{tally.seconds:.0f} s",
+        result.orders,
+        result.kills,
+        result.hits,
+        result.freezes,
+        result.abandoned,
+        result.entries,
+        result.duplicated,
+        result.stock_error,
+        f"{result.seconds:.0f} s",
     )
     print(
         "".join(f"{value:>{width}}" for value, width in zip(values, COLUMNS.values(), strict=True)),

@@ -18,15 +18,15 @@ from django.db import connection
 from django_backwave.management.arguments import int_parser
 from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.system import unsupported_python_reason
-from shop import made_up, system
-from shop.jobs import UNSERVED
+from shop import os_compat, sample_data
+from shop.jobs import QUEUE_WITHOUT_WORKER
 
 HOST = "127.0.0.1"
 
-MANAGE = Path(__file__).resolve().parents[3] / "manage.py"
+MANAGE_PY = Path(__file__).resolve().parents[3] / "manage.py"
 
 #: Seconds that running handlers get when the shop is closed; what is unfinished then runs again next time.
-SHUTDOWN = "2"
+SHUTDOWN_TIMEOUT = "2"
 
 
 class Command(EscapingCommand):
@@ -46,27 +46,33 @@ class Command(EscapingCommand):
         if refusal := unsupported_python_reason():
             raise CommandError(refusal)
         port = options["port"]
-        _require_free(port)
-        self._say("Preparing the database ...")
+        _require_free_port(port)
+        self._print("Preparing the database ...")
         settings.FOLDER.mkdir(parents=True, exist_ok=True)
         call_command("migrate", verbosity=0, interactive=False)
         if not options["empty"] and not get_user_model().objects.exists():
-            made_up.first_day()
-        self._say(_welcome(port, _new_password()))
+            sample_data.create_sample_data()
+        self._print(_welcome_message(port, _reset_admin_password()))
         connection.close()
-        worker = ["backwave_worker", "--exclude-queue", UNSERVED, "--shutdown-timeout", SHUTDOWN]
+        worker = [
+            "backwave_worker",
+            "--exclude-queue",
+            QUEUE_WITHOUT_WORKER,
+            "--shutdown-timeout",
+            SHUTDOWN_TIMEOUT,
+        ]
         worker += ["--with", f"runserver --noreload {HOST}:{port}"]
         if "RABBITMQ" in settings.BACKWAVE:
-            worker += ["--with", f"backwave_consume --declare --shutdown-timeout {SHUTDOWN}"]
+            worker += ["--with", f"backwave_consume --declare --shutdown-timeout {SHUTDOWN_TIMEOUT}"]
         os.environ["DJANGO_RUNSERVER_HIDE_WARNING"] = "true"
-        system.become([sys.executable, str(MANAGE), *worker])
+        os_compat.exec_command([sys.executable, str(MANAGE_PY), *worker])
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         self.stdout.write(text)
         self.stdout.flush()
 
 
-def _new_password() -> str:
+def _reset_admin_password() -> str:
     """Make the admin's user, or give it a new password; return the password."""
     users = get_user_model()
     password = secrets.token_urlsafe(9)
@@ -77,26 +83,26 @@ def _new_password() -> str:
     return password
 
 
-def _require_free(port: int) -> None:
+def _require_free_port(port: int) -> None:
     try:
         socket.create_server((HOST, port)).close()
     except OSError as error:
         why = str(error.strerror).partition(" (while")[0].rstrip(".")
         raise CommandError(
-            f"Port {port} cannot be used: {why}. Choose another one: {system.OTHER_PORT}"
+            f"Port {port} cannot be used: {why}. Choose another one: {os_compat.OTHER_PORT_HINT}"
         ) from error
 
 
-def _welcome(port: int, password: str) -> str:
-    place = connection.settings_dict["NAME"]
+def _welcome_message(port: int, password: str) -> str:
+    database = connection.settings_dict["NAME"]
     if connection.vendor == "sqlite":
-        place = os.path.relpath(place) if Path(place).is_relative_to(Path.cwd()) else place
+        database = os.path.relpath(database) if Path(database).is_relative_to(Path.cwd()) else database
     return f"""
   The shop     http://localhost:{port}/
   The admin    http://localhost:{port}/admin/
                user admin, password {password} (a new one at each start)
 
-  Database     {place}
+  Database     {database}
 
   Ctrl-C stops the web server and the worker. Orders and jobs are kept for the next time.
 """

@@ -1,11 +1,11 @@
-// Follows the orders while one of their jobs is unfinished, and stops when all have finished.
+// Polls the order list while one of their jobs is unfinished, and stops when all have finished.
 "use strict";
 (() => {
   const live = document.getElementById("live");
   const news = document.getElementById("news");
-  const EVERY = 1000; // milliseconds between an answer and the next question
-  const SLOWEST = 15000; // the longest pause while the shop cannot be reached
-  let pause = EVERY;
+  const POLL_INTERVAL = 1000; // milliseconds between a response and the next request
+  const MAX_POLL_INTERVAL = 15000; // the longest pause while the shop cannot be reached
+  let pause = POLL_INTERVAL;
 
   const list = () => document.getElementById("newest-orders");
   const unfinished = () => list().dataset.unfinished === "yes";
@@ -13,15 +13,15 @@
   const states = () =>
     new Map(Array.from(list().querySelectorAll(".job"), (job) => [job.id, job.dataset.state]));
 
-  // Read out what has changed, and not the whole list.
-  const tell = (before) => {
+  // Tell screen readers only what has changed.
+  const announceChanges = (before) => {
     const changes = Array.from(list().querySelectorAll(".job"))
       .filter((job) => before.get(job.id) !== job.dataset.state)
       .map((job) => `${job.dataset.what}: ${job.dataset.state}.`);
     if (changes.length) news.textContent = changes.join(" ");
   };
 
-  // Make one node like another, and touch nothing that is alike already: focus and selection stay.
+  // Patch only the nodes that differ, which preserves focus and selection.
   const morph = (old, fresh) => {
     if (old.isEqualNode(fresh)) return;
     if (old.nodeName !== fresh.nodeName || old.id !== fresh.id) return old.replaceWith(fresh);
@@ -46,37 +46,37 @@
     }
   };
 
-  // A focused button may have gone with the state of its job: then its card gets the focus.
-  const show = (fresh) => {
+  // If the update removes the focused button, move the focus to its card.
+  const updateList = (fresh) => {
     const focused = document.activeElement;
     const card = live.contains(focused) ? focused.closest(".card")?.id : null;
     morph(list(), fresh);
     if (card && !focused.isConnected) document.getElementById(card)?.focus({ preventScroll: true });
   };
 
-  const look = async () => {
-    const answer = await fetch(live.dataset.url, { cache: "no-store", signal: AbortSignal.timeout(10000) });
-    if (!answer.ok) throw new Error(`the shop answered ${answer.status}`);
-    const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+  const refresh = async () => {
+    const response = await fetch(live.dataset.url, { cache: "no-store", signal: AbortSignal.timeout(10000) });
+    if (!response.ok) throw new Error(`the shop answered ${response.status}`);
+    const page = new DOMParser().parseFromString(await response.text(), "text/html");
     const before = states();
-    show(page.getElementById("newest-orders"));
-    tell(before);
+    updateList(page.getElementById("newest-orders"));
+    announceChanges(before);
   };
 
-  const follow = async () => {
+  const poll = async () => {
     if (!unfinished()) return;
     if (!document.hidden) {
       try {
-        await look();
-        pause = EVERY;
+        await refresh();
+        pause = POLL_INTERVAL;
       } catch {
-        pause = Math.min(2 * pause, SLOWEST);
+        pause = Math.min(2 * pause, MAX_POLL_INTERVAL);
         document.getElementById("pace").textContent = "The shop cannot be reached. Trying again.";
       }
     }
-    setTimeout(follow, pause);
+    setTimeout(poll, pause);
   };
 
   document.documentElement.classList.add("scripted");
-  setTimeout(follow, EVERY);
+  setTimeout(poll, POLL_INTERVAL);
 })();

@@ -113,7 +113,7 @@ def _send(process: str, order: Order, event: str) -> bool:
     request = RequestFactory().post("/")
     request.user, request._messages = "ana", Mock()
     if process == "shop":
-        views.answer(request, order.pk, event)
+        views.approve_or_withdraw(request, order.pk, event)
         return request._messages.add.call_args.args[0] == messages.SUCCESS
     if event == "approved":
         return manual["approve"](request, order.pk).status_code == 202

@@ -95,7 +95,7 @@ exec(order_example, manual)  # noqa: S102
 fulfil = manual["fulfil"]
 
 manual["timedelta"] = lambda days: TO_ANSWER
-shop.TO_ANSWER = TO_ANSWER
+shop.APPROVAL_TIMEOUT = TO_ANSWER
 for process in (fulfil, shop.fulfil_large_order):
     process.steps[process.steps.index("ship")].timeout = TO_SHIP
 

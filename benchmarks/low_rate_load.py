@@ -5,18 +5,18 @@ from __future__ import annotations
 import random
 
 #: The environment variable that gives the jobs of pgqueuer and procrastinate their duration.
-VARIABLE = "BENCH_EVERYDAY"
+ENABLED_ENV = "BENCH_EVERYDAY"
 #: Seconds that a job takes.
-SHORTEST, LONGEST = 0.005, 0.05
+MIN_JOB_SECONDS, MAX_JOB_SECONDS = 0.005, 0.05
 
 
-def duration(number: int) -> float:
+def job_duration(number: int) -> float:
     """Return the seconds that a job takes."""
     # Multiples of the golden ratio spread evenly, and cost the handler less than a random generator.
-    return SHORTEST + (LONGEST - SHORTEST) * (number * 0.618034 % 1)
+    return MIN_JOB_SECONDS + (MAX_JOB_SECONDS - MIN_JOB_SECONDS) * (number * 0.618034 % 1)
 
 
-def moments(per_second: int, seconds: int, rounds: range, shift: float = 0.0) -> list[float]:
+def arrival_times(per_second: int, seconds: int, rounds: range, shift: float = 0.0) -> list[float]:
     """Return when the jobs come, in seconds from the start: at random, and equally many in each round.
 
     Even distances would keep step with a worker's poll. ``shift``, a share of a round, moves the jobs around

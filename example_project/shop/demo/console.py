@@ -7,27 +7,27 @@ import textwrap
 import time
 from collections.abc import Callable
 
-WIDTH = 96
+LINE_WIDTH = 96
 
 #: Seconds between two looks at a condition.
-LOOK_EVERY = 0.05
+POLL_SECONDS = 0.05
 
 
 class DemoFailed(Exception):
     """Something did not happen in time, or is not as it should be."""
 
 
-def scene(number: int, title: str) -> None:
+def print_scene_title(number: int, title: str) -> None:
     """Begin a scene."""
     print(f"\n{number}. {title}\n", flush=True)
 
 
-def say(text: str, *, indent: int = 3) -> None:
+def print_paragraph(text: str, *, indent: int = 3) -> None:
     """Print a paragraph."""
     margin = " " * indent
     lines = textwrap.wrap(
         text,
-        WIDTH,
+        LINE_WIDTH,
         initial_indent=margin,
         subsequent_indent=margin,
         break_long_words=False,
@@ -41,7 +41,7 @@ def wait_until(
     condition: Callable[[], bool],
     *,
     check: Callable[[], None] = lambda: None,
-    within: float = 90.0,
+    timeout: float = 90.0,
 ) -> None:
     """Say what is waited for, wait, and say how long it took.
 
@@ -49,13 +49,13 @@ def wait_until(
     after ``within`` seconds.
     """
     started = time.monotonic()
-    live = sys.stdout.isatty()
-    if live:
+    is_terminal = sys.stdout.isatty()
+    if is_terminal:
         print(f"   wait: {what} ...", end="\r", flush=True)
     while not condition():
         check()
-        if time.monotonic() - started > within:
-            raise DemoFailed(f"waited {within:.0f} s in vain until {what}")
-        time.sleep(LOOK_EVERY)
+        if time.monotonic() - started > timeout:
+            raise DemoFailed(f"waited {timeout:.0f} s in vain until {what}")
+        time.sleep(POLL_SECONDS)
     took = f"{time.monotonic() - started:.1f} s"
-    print(f"   wait: {what:<{WIDTH - 16}} {took:>6}", flush=True)
+    print(f"   wait: {what:<{LINE_WIDTH - 16}} {took:>6}", flush=True)

@@ -17,21 +17,23 @@ from typing import NoReturn
 HAS_SIGNALS = sys.platform != "win32"
 
 #: With this number ``os.kill`` ends a process at once. It is SIGKILL, and on Windows the exit code.
-KILL = 9
+KILL_SIGNAL = 9
 
 if sys.platform == "win32":
     import msvcrt
 
-    KILLED = "Killed"
-    OTHER_PORT = "--port 8001"
-    ON_POSTGRES = "Set DATABASE_URL to postgres://user:password@localhost:5432/name, and run the demo again."
+    KILLED_LABEL = "Killed"
+    OTHER_PORT_HINT = "--port 8001"
+    POSTGRES_HINT = (
+        "Set DATABASE_URL to postgres://user:password@localhost:5432/name, and run the demo again."
+    )
 
     @contextmanager
-    def locked(path: Path) -> Iterator[int]:
+    def open_locked(path: Path) -> Iterator[int]:
         """Open a file for appending, and keep every other process out of it."""
         file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_BINARY, 0o600)
         try:
-            while not _lock(file):
+            while not _try_lock(file):
                 time.sleep(0.005)
             try:
                 yield file
@@ -41,32 +43,32 @@ if sys.platform == "win32":
         finally:
             os.close(file)
 
-    def _lock(file: int) -> bool:
+    def _try_lock(file: int) -> bool:
         try:
             msvcrt.locking(file, msvcrt.LK_NBLCK, 1)  # the kind that waits tries only once a second
         except PermissionError:
             return False
         return True
 
-    def become(command: list[str]) -> NoReturn:
+    def exec_command(command: list[str]) -> NoReturn:
         """Run a program and end with it. Here ``exec`` would give the prompt back while the program runs."""
         for number in (signal.SIGINT, signal.SIGBREAK):
             signal.signal(number, lambda *_: None)  # the console tells the program too
         sys.exit(subprocess.call(command, stdout=sys.stdout, stderr=sys.stderr))
 
-    def as_typed(words: list[str]) -> str:
+    def format_command(arguments: list[str]) -> str:
         """Return a command line."""
-        return subprocess.list2cmdline(words)
+        return subprocess.list2cmdline(arguments)
 
 else:
     import fcntl
 
-    KILLED = "SIGKILL"
-    OTHER_PORT = "make shop PORT=8001"
-    ON_POSTGRES = "DATABASE_URL=postgres://user:password@localhost:5432/name make demo"
+    KILLED_LABEL = "SIGKILL"
+    OTHER_PORT_HINT = "make shop PORT=8001"
+    POSTGRES_HINT = "DATABASE_URL=postgres://user:password@localhost:5432/name make demo"
 
     @contextmanager
-    def locked(path: Path) -> Iterator[int]:
+    def open_locked(path: Path) -> Iterator[int]:
         """Open a file for appending, and keep every other process out of it."""
         file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         try:
@@ -75,10 +77,10 @@ else:
         finally:
             os.close(file)  # which gives up the lock as well
 
-    def become(command: list[str]) -> NoReturn:
+    def exec_command(command: list[str]) -> NoReturn:
         """Replace this process with a program."""
         os.execv(command[0], command)  # noqa: S606
 
-    def as_typed(words: list[str]) -> str:
+    def format_command(arguments: list[str]) -> str:
         """Return a command line."""
-        return shlex.join(words)
+        return shlex.join(arguments)

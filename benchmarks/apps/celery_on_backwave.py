@@ -11,10 +11,10 @@ from celery.app.trace import build_tracer
 from django.db import connection
 
 from benchmarks.apps import concurrency, tasks_per_child
-from benchmarks.apps.django_tasks import connect, prepare, together
-from benchmarks.stamps import JOBS, record
+from benchmarks.apps.django_tasks import connect, enqueue_transaction, prepare
+from benchmarks.timestamps import JOB_COUNT_ENV, record_run
 
-__all__ = ["connect", "enqueue", "prepare", "together"]
+__all__ = ["connect", "enqueue", "enqueue_transaction", "prepare"]
 
 app = Celery("jobs", broker="backwave://", set_as_current=False)
 app.conf.update(
@@ -25,7 +25,7 @@ app.conf.update(
 @app.task(name="noop", shared=False)
 def noop(number: int) -> None:
     """Run."""
-    record(number)
+    record_run(number)
 
 
 def enqueue(number: int) -> None:
@@ -33,7 +33,7 @@ def enqueue(number: int) -> None:
     noop.delay(number)
 
 
-def work() -> None:
+def run_baseline() -> None:
     """Commit a row and then call Celery's tracer, for each task: with no queue, no message and no worker."""
     with connection.cursor() as cursor:
         cursor.execute("CREATE TABLE bench_start (number integer PRIMARY KEY)")
@@ -42,7 +42,7 @@ def work() -> None:
     for first in range(concurrency()):
         if os.fork() == 0:
             with connection.cursor() as cursor:
-                for number in range(first, int(os.environ[JOBS]), concurrency()):
+                for number in range(first, int(os.environ[JOB_COUNT_ENV]), concurrency()):
                     cursor.execute("INSERT INTO bench_start VALUES (%s)", [number])
                     trace(str(uuid4()), (number,), {}, {})
             break
@@ -50,4 +50,4 @@ def work() -> None:
 
 
 if __name__ == "__main__":
-    work()
+    run_baseline()

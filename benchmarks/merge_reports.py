@@ -9,24 +9,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-RUNS = "Runs"
-SECTIONS = "| sections | "
+RUNS_TITLE = "Runs"
+SECTIONS_ROW_PREFIX = "| sections | "
 #: Lines of a table before its rows.
-HEAD = 2
+HEADER_LINES = 2
 
 
-def merged(published: str, report: str, titles: Mapping[str, str]) -> str:
+def merge_report(published: str, report: str, titles: Mapping[str, str]) -> str:
     """Return what is published with a new report; `titles` has those of the page's measures, in order."""
-    before, (facts, after) = parts(published)[1], parts(report)
+    before, (facts, after) = split_sections(published)[1], split_sections(report)
     kept = [title for title in titles.values() if title in before and title not in after]
-    earlier = [narrowed(each, kept) for each in before.get(RUNS, "").split("\n\n") if each]
-    newest = narrowed(facts, list(titles.values()))
-    sections = before | after | {RUNS: "\n\n".join(filter(None, [newest, *earlier]))}
-    order = (*titles.values(), RUNS)
+    earlier = [keep_sections(each, kept) for each in before.get(RUNS_TITLE, "").split("\n\n") if each]
+    newest = keep_sections(facts, list(titles.values()))
+    sections = before | after | {RUNS_TITLE: "\n\n".join(filter(None, [newest, *earlier]))}
+    order = (*titles.values(), RUNS_TITLE)
     return "\n".join(f"## {title}\n\n{sections[title]}\n" for title in order if title in sections)
 
 
-def parts(report: str) -> tuple[str, dict[str, str]]:
+def split_sections(report: str) -> tuple[str, dict[str, str]]:
     """Return what stands before the first section, and the text of each section by its title."""
     facts, *sections = f"\n{report}".split("\n## ")
     return facts.strip(), {
@@ -34,9 +34,17 @@ def parts(report: str) -> tuple[str, dict[str, str]]:
     }
 
 
-def narrowed(facts: str, kept: list[str]) -> str:
+def keep_sections(facts: str, kept: list[str]) -> str:
     """Return a table of facts that names only the sections that are kept; nothing if it has none of them."""
     lines = facts.splitlines()
-    named, *others = lines[HEAD:]
-    left = [title for title in named.removeprefix(SECTIONS).removesuffix(" |").split(", ") if title in kept]
-    return "\n".join([*lines[:HEAD], f"{SECTIONS}{', '.join(left)} |", *others]) if left else ""
+    named, *others = lines[HEADER_LINES:]
+    left = [
+        title
+        for title in named.removeprefix(SECTIONS_ROW_PREFIX).removesuffix(" |").split(", ")
+        if title in kept
+    ]
+    return (
+        "\n".join([*lines[:HEADER_LINES], f"{SECTIONS_ROW_PREFIX}{', '.join(left)} |", *others])
+        if left
+        else ""
+    )

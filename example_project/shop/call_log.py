@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from shop.system import locked
+from shop.os_compat import open_locked
 
 
 def read(file: int) -> list[dict[str, Any]]:
@@ -27,5 +27,5 @@ def calls(path: Path) -> list[dict[str, Any]]:
     """Return every call so far, in order."""
     if not path.exists():
         return []
-    with locked(path) as file:
+    with open_locked(path) as file:
         return read(file)

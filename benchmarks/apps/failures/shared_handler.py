@@ -10,26 +10,26 @@ from django.apps import apps
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from benchmarks.apps.failures.timing import journal, pauses
+from benchmarks.apps.failures.timing import journal, sleep_intervals
 from benchmarks.failures.journal import END, WRITES_FIRST
 
 if not apps.loading:  # a worker imports the jobs during its own setup, or after it
     django.setup()
 
 
-def work(number: int, stop_if_asked: Callable[[], None] = lambda: None) -> None:
+def run_job(number: int, stop_if_asked: Callable[[], None] = lambda: None) -> None:
     """Add the job's row to the ledger, before or after its wait."""
     if number == WRITES_FIRST:
-        add_row(number)
-    for seconds in pauses(number):
+        add_ledger_row(number)
+    for seconds in sleep_intervals(number):
         stop_if_asked()
         time.sleep(seconds)
     if number != WRITES_FIRST:
-        add_row(number)
+        add_ledger_row(number)
     journal.record(END, number)
 
 
-def add_row(number: int) -> None:
+def add_ledger_row(number: int) -> None:
     """Write to the application's table."""
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO ledger VALUES (%s)", [number])

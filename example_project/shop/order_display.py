@@ -13,7 +13,7 @@ from django_backwave import JobState
 from django_backwave.models import Job
 from shop.models import Order
 
-TONES = {
+CSS_CLASS_BY_STATE = {
     JobState.SUCCEEDED: "good",
     JobState.RUNNING: "busy",
     JobState.DEAD_LETTERED: "bad",
@@ -22,7 +22,7 @@ TONES = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobLine:
+class JobDisplay:
     """A job in one line. ``job`` is None if it was pruned."""
 
     id: UUID
@@ -30,7 +30,7 @@ class JobLine:
     now: datetime
 
     @classmethod
-    def of(cls, job: UUID | None, jobs: Mapping[Any, Job], now: datetime) -> JobLine | None:
+    def from_id(cls, job: UUID | None, jobs: Mapping[Any, Job], now: datetime) -> JobDisplay | None:
         return None if job is None else cls(id=job, job=jobs.get(job), now=now)
 
     @property
@@ -38,9 +38,9 @@ class JobLine:
         return self.job.get_state_display() if self.job else "pruned"  # type: ignore[no-any-return]
 
     @property
-    def tone(self) -> str:
+    def css_class(self) -> str:
         """A class of the style sheet; the state's word says the same without any colour."""
-        return TONES.get(self.job.job_state, "calm") if self.job else "calm"
+        return CSS_CLASS_BY_STATE.get(self.job.job_state, "calm") if self.job else "calm"
 
     @property
     def unfinished(self) -> bool:
@@ -52,25 +52,25 @@ class JobLine:
         return self.unfinished and self.job is not None and self.job.cancel_requested_at is not None
 
     @property
-    def facts(self) -> list[str]:
+    def details(self) -> list[str]:
         """Say how it came to where it stands."""
         if self.job is None:
             return ["finished long ago"]
-        facts = [f"attempt {self.job.start_number}"] if self.job.start_number else []
+        details = [f"attempt {self.job.start_number}"] if self.job.start_number else []
         if self.job.failures:
-            facts.append(f"{self.job.failures} of {self.job.max_attempts} failures")
-        return [*facts, *self._time(self.job)]
+            details.append(f"{self.job.failures} of {self.job.max_attempts} failures")
+        return [*details, *self._describe_timing(self.job)]
 
-    def _time(self, job: Job) -> list[str]:
+    def _describe_timing(self, job: Job) -> list[str]:
         if job.job_state is JobState.WAITING:
             return ["waits for a worker and a place" if job.lane else "waits for the payment"]
         if job.job_state is JobState.READY:
             wait = (job.due_at - self.now).total_seconds()
-            return [f"due in {_duration(wait)}" if wait > 0 else "waits for a worker"]
+            return [f"due in {_format_duration(wait)}" if wait > 0 else "waits for a worker"]
         if job.started_at is None:
             return ["never started"] if job.job_state.is_terminal else ["starting"]
         ran = ((job.finished_at or self.now) - job.started_at).total_seconds()
-        return [f"took {_duration(ran)}" if job.finished_at else f"for {_duration(ran)}"]
+        return [f"took {_format_duration(ran)}" if job.finished_at else f"for {_format_duration(ran)}"]
 
     @property
     def output(self) -> str:
@@ -91,7 +91,7 @@ class JobLine:
 
 
 @dataclass(frozen=True, slots=True)
-class StepLine:
+class StepDisplay:
     """One of ``result.steps()`` in one line."""
 
     step: Any
@@ -107,14 +107,14 @@ class StepLine:
         return str(self.step.state).replace("_", " ")
 
     @property
-    def tone(self) -> str:
+    def css_class(self) -> str:
         return {"done": "good", "waiting": "busy", "unfinished": "calm"}.get(self.state, "bad")
 
     @property
-    def fact(self) -> str:
+    def detail(self) -> str:
         """Say how long it still waits, or what came of it."""
         if self.state == "waiting":
-            return f"{_duration((self.step.until - self.now).total_seconds())} left"
+            return f"{_format_duration((self.step.until - self.now).total_seconds())} left"
         if self.step.result is None:
             return str(self.step.error or "")
         return json.dumps(self.step.result, ensure_ascii=False)
@@ -125,21 +125,21 @@ class OrderCard:
     """An order and its jobs."""
 
     order: Order
-    receipt: JobLine | None
-    parcel: JobLine | None
-    process: JobLine | None
-    steps: Sequence[StepLine]
+    receipt: JobDisplay | None
+    parcel: JobDisplay | None
+    process: JobDisplay | None
+    steps: Sequence[StepDisplay]
 
     @property
-    def lines(self) -> list[JobLine]:
-        return [line for line in (self.receipt, self.parcel, self.process) if line]
+    def jobs(self) -> list[JobDisplay]:
+        return [job for job in (self.receipt, self.parcel, self.process) if job]
 
     @property
     def unfinished(self) -> bool:
-        return any(line.unfinished for line in self.lines)
+        return any(job.unfinished for job in self.jobs)
 
     @property
-    def can_be_answered(self) -> bool:
+    def awaits_approval(self) -> bool:
         return any(step.state == "waiting" for step in self.steps)
 
     @property
@@ -147,7 +147,7 @@ class OrderCard:
         return self.parcel is None or not self.parcel.unfinished
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     seconds = max(0.0, seconds)
     if seconds < 1:
         return "under 1 s"

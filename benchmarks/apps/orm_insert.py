@@ -13,32 +13,34 @@ from django_backwave.models import Job
 
 __all__ = ["connect", "enqueue", "enqueue_many", "prepare"]
 
-values: dict[str, Any] = {}
+template_fields: dict[str, Any] = {}
 
 
 def connect() -> None:
     """Connect, and learn what a job's row holds from one that was enqueued."""
     connect_django()
-    if Job._meta.db_table in tables():
+    if Job._meta.db_table in table_names():
         made = Job.objects.get(pk=TASK.enqueue(0).id)
-        values.update({field.attname: getattr(made, field.attname) for field in Job._meta.concrete_fields})
+        template_fields.update(
+            {field.attname: getattr(made, field.attname) for field in Job._meta.concrete_fields}
+        )
 
 
-def tables() -> list[str]:
+def table_names() -> list[str]:
     """Return the tables that exist: before `prepare` there are none."""
     return connection.introspection.table_names()
 
 
-def row(number: int) -> Job:
+def build_job_row(number: int) -> Job:
     """Return a row that is not saved."""
-    return Job(**values | {"id": uuid.uuid4(), "payload": {"args": [number], "kwargs": {}}})
+    return Job(**template_fields | {"id": uuid.uuid4(), "payload": {"args": [number], "kwargs": {}}})
 
 
 def enqueue(number: int) -> None:
     """Insert one row."""
-    row(number).save(force_insert=True)
+    build_job_row(number).save(force_insert=True)
 
 
 def enqueue_many(numbers: list[int]) -> None:
     """Insert rows as Django's documentation says."""
-    Job.objects.bulk_create([row(number) for number in numbers])
+    Job.objects.bulk_create([build_job_row(number) for number in numbers])

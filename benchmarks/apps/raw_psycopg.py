@@ -15,13 +15,13 @@ from collections.abc import Iterable, Sequence
 
 import psycopg
 
-from benchmarks.apps import BATCH, database_url
-from benchmarks.stamps import record
+from benchmarks.apps import BATCH_SIZE, database_url
+from benchmarks.timestamps import record_run
 
 #: Seconds between two looks at an empty table; a notification cuts them short.
-POLL = 1.0
+POLL_SECONDS = 1.0
 
-TABLE = """
+CREATE_TABLE_SQL = """
 CREATE TABLE bench_job (
     id bigint PRIMARY KEY GENERATED ALWAYS AS IDENTITY,
     name text NOT NULL,
@@ -38,21 +38,21 @@ CREATE TABLE bench_job (
 CREATE INDEX bench_claim ON bench_job (queue, priority DESC, due_at, id) WHERE state = 1;
 """
 # One statement, so that it is one commit.
-INSERT = """
+INSERT_SQL = """
 WITH made AS (INSERT INTO bench_job (name, queue, payload) VALUES ('noop', 'default', %s) RETURNING id)
 SELECT pg_notify('bench_job', '') FROM made
 """
-CLAIM = f"""
+CLAIM_SQL = f"""
 WITH pick AS MATERIALIZED (
     SELECT id FROM bench_job
     WHERE state = 1 AND queue = 'default' AND due_at <= statement_timestamp()
-    ORDER BY priority DESC, due_at, id LIMIT {BATCH} FOR NO KEY UPDATE SKIP LOCKED
+    ORDER BY priority DESC, due_at, id LIMIT {BATCH_SIZE} FOR NO KEY UPDATE SKIP LOCKED
 )
 UPDATE bench_job j SET state = 2, attempt = attempt + 1, worker = %s,
     lease_expires_at = clock_timestamp() + interval '60 s'
 FROM pick WHERE j.id = pick.id RETURNING j.id, j.attempt, j.payload
 """
-SETTLE = """
+SETTLE_SQL = """
 UPDATE bench_job j SET state = 3, lease_expires_at = NULL, finished_at = clock_timestamp()
 FROM unnest(%s::bigint[], %s::integer[]) AS done(id, attempt) CROSS JOIN LATERAL (
     SELECT id FROM bench_job l WHERE l.id = done.id AND l.attempt = done.attempt AND l.worker = %s
@@ -65,7 +65,7 @@ connection: psycopg.Connection | None = None
 
 def prepare() -> None:
     """Create the table."""
-    connection.execute(TABLE)
+    connection.execute(CREATE_TABLE_SQL)
 
 
 def connect() -> None:
@@ -81,7 +81,7 @@ def disconnect() -> None:
 
 def enqueue(number: int) -> None:
     """Insert a row and tell the workers."""
-    connection.execute(INSERT, [payload(number)])
+    connection.execute(INSERT_SQL, [build_payload(number)])
 
 
 def enqueue_many(numbers: Sequence[int]) -> None:
@@ -91,46 +91,46 @@ def enqueue_many(numbers: Sequence[int]) -> None:
         connection.cursor().copy("COPY bench_job (name, queue, payload) FROM STDIN") as copy,
     ):
         for number in numbers:
-            copy.write_row(("noop", "default", payload(number)))
+            copy.write_row(("noop", "default", build_payload(number)))
 
 
-def payload(number: int) -> str:
+def build_payload(number: int) -> str:
     """Return a payload like those of django_backwave."""
     return json.dumps({"args": [number], "kwargs": {}})
 
 
-def number_in(text: str) -> int:
+def parse_job_number(text: str) -> int:
     """Return the number in a payload."""
     return json.loads(text)["args"][0]
 
 
-def work(worker: str) -> None:
+def run_worker(worker: str) -> None:
     """Claim, stamp and settle until told to stop."""
     stopping = stop_on_sigterm()
     running: dict[int, int] = {}
-    with psycopg.connect(database_url(), autocommit=True) as link:
-        link.execute("LISTEN bench_job")
+    with psycopg.connect(database_url(), autocommit=True) as conn:
+        conn.execute("LISTEN bench_job")
         while not stopping.is_set():
-            rows = link.execute(CLAIM, [worker], prepare=True).fetchall()
+            rows = conn.execute(CLAIM_SQL, [worker], prepare=True).fetchall()
             if not rows and not running:
-                wait(link)
+                wait_for_notification(conn)
                 continue
-            for identity, attempt, text in rows:
-                record(number_in(text))
-                running[identity] = attempt
+            for job_id, attempt, text in rows:
+                record_run(parse_job_number(text))
+                running[job_id] = attempt
             parameters = [list(running), list(running.values()), worker]
-            forget(running, link.execute(SETTLE, parameters, prepare=True).fetchall())
+            remove_settled(running, conn.execute(SETTLE_SQL, parameters, prepare=True).fetchall())
 
 
-def forget(running: dict[int, int], settled: Iterable[tuple[int]]) -> None:
+def remove_settled(running: dict[int, int], settled: Iterable[tuple[int]]) -> None:
     """Drop what was settled; what another worker's claim was just passing over is left for the next time."""
-    for (identity,) in settled:
-        del running[identity]
+    for (job_id,) in settled:
+        del running[job_id]
 
 
-def wait(link: psycopg.Connection) -> None:
+def wait_for_notification(conn: psycopg.Connection) -> None:
     """Wait for a notification, but no longer than a poll."""
-    for _ in link.notifies(timeout=POLL, stop_after=1):
+    for _ in conn.notifies(timeout=POLL_SECONDS, stop_after=1):
         pass
 
 
@@ -142,4 +142,4 @@ def stop_on_sigterm() -> threading.Event:
 
 
 if __name__ == "__main__":
-    work(sys.argv[1])
+    run_worker(sys.argv[1])

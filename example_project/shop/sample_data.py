@@ -22,7 +22,7 @@ from shop.models import Order
 
 
 @transaction.atomic
-def first_day() -> None:
+def create_sample_data() -> None:
     """Enqueue orders, a declined card, a workflow that gets stuck, and a report."""
     today = timezone.localdate()
     for number, name in enumerate(("ana", "ben", "chen", "dara", "eli"), start=1):
@@ -32,31 +32,31 @@ def first_day() -> None:
         jobs.tell_customer.using(after=[paid, packed]).enqueue(order)
         Order.objects.filter(pk=order.pk).update(receipt_job=paid.id, parcel_job=packed.id)
     jobs.import_prices.enqueue(today)
-    jobs.tell_buyers.using(queue_name=jobs.UNSERVED, run_after=timezone.now() + timedelta(days=30)).enqueue(
-        "islands"
-    )
+    jobs.tell_buyers.using(
+        queue_name=jobs.QUEUE_WITHOUT_WORKER, run_after=timezone.now() + timedelta(days=30)
+    ).enqueue("islands")
     schedules.run_now(jobs.nightly.name)
     add_history(days=1)
 
 
 def add_history(*, days: int) -> None:
     """Count the attempts of some days, at whose end the gateway is in trouble."""
-    counts = _attempts(minute_of(timezone.now()), days)
+    counts = _generate_attempt_counts(minute_of(timezone.now()), days)
     sums = {kind: [count, count * 2**kind.bucket * 0.0007, count * 0.01] for kind, count in counts if count}
     tally.add_counts(sums, using="default")
     for _ in range(len(sums) // tally.ROLL_UP_BATCH_SIZE + 1):
         tally.roll_up(using="default")
 
 
-def _attempts(now: int, days: int) -> Iterator[tuple[TallyKey, int]]:
-    chance = random.Random(1)
+def _generate_attempt_counts(now: int, days: int) -> Iterator[tuple[TallyKey, int]]:
+    rng = random.Random(1)
     for ago in [*range(180), *range(180, days * 1440, 10)]:
-        load = (1 if ago < 180 else 10) * (1.2 + math.cos(ago / 1440 * math.tau)) * chance.uniform(0.85, 1.15)
+        load = (1 if ago < 180 else 10) * (1.2 + math.cos(ago / 1440 * math.tau)) * rng.uniform(0.85, 1.15)
         for task, rate, bucket, error in (
             (jobs.send_receipt, 40 if ago < 24 else 90, 9, ""),
-            (jobs.send_receipt, chance.randint(22, 38) * (ago < 24), 12, "GatewayTimeout"),
+            (jobs.send_receipt, rng.randint(22, 38) * (ago < 24), 12, "GatewayTimeout"),
             (jobs.take_once, 90, 4, ""),
-            (jobs.take_once, chance.random() < 0.2, 3, "Order.DoesNotExist"),
+            (jobs.take_once, rng.random() < 0.2, 3, "Order.DoesNotExist"),
             (jobs.tell_customer, 60, 7, ""),
         ):
             outcome = "failed" if error else "succeeded"

@@ -22,16 +22,16 @@ __all__ = ["connect", "enqueue", "prepare"]
 def enqueue(number: int) -> None:
     """Enqueue one job, and not as a batch of one: a batch tells the workers less."""
     if os.environ["BENCH_JOB"] == "limited":
-        workloads.limited.enqueue(number, number % workloads.TENANTS)
+        workloads.limited.enqueue(number, number % workloads.TENANT_COUNT)
     else:
         workloads.busy.enqueue(number)
 
 
-def work() -> None:
+def run_worker() -> None:
     """Run the usual worker, without the random wait for its first prune, which can outlast the whole run."""
     MAINTENANCE_TASKS[PRUNE] = MAINTENANCE_TASKS[PRUNE]._replace(first=0.0)
     execute_from_command_line(["django", "backwave_worker", *sys.argv[1:]])
 
 
 if __name__ == "__main__":
-    work()
+    run_worker()

@@ -16,19 +16,19 @@ import time
 from pathlib import Path
 
 
-def stay() -> None:
+def pause() -> None:
     """Say that this handler is in the middle, stay a while, and say that it goes on."""
     folder = os.environ.get("SHOP_MIDDLE")
     if not folder:
         return
-    mark = Path(folder) / f"{os.getpid()}-{threading.get_ident()}"
-    mark.touch()
+    marker = Path(folder) / f"{os.getpid()}-{threading.get_ident()}"
+    marker.touch()
     time.sleep(random.random() * float(os.environ.get("SHOP_MIDDLE_SECONDS", "0")))
     while (Path(folder) / "hold").exists():
         time.sleep(0.01)
-    mark.unlink()
+    marker.unlink()
 
 
-def there(folder: Path, pid: int) -> list[Path]:
+def markers_for_process(folder: Path, pid: int) -> list[Path]:
     """Return the marks of a process: of a dead one, the handlers that died in the middle."""
     return list(folder.glob(f"{pid}-*"))

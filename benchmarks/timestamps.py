@@ -19,60 +19,60 @@ import time
 from pathlib import Path
 
 #: The environment variables that tell a worker where the file is, and for how many jobs.
-VARIABLE, JOBS = "BENCH_STAMPS", "BENCH_JOBS"
+TIMESTAMPS_ENV, JOB_COUNT_ENV = "BENCH_STAMPS", "BENCH_JOBS"
 
 # The file: when the gate opened, how many jobs each process has run, when each job ran; 8 bytes each.
-PROCESSES = 500
-COUNTS = 8
-STAMPS = 4096
-WORD = struct.Struct("q")
+MAX_PROCESSES = 500
+COUNTS_OFFSET = 8
+TIMESTAMPS_OFFSET = 4096
+INT64 = struct.Struct("q")
 #: Seconds between two looks at a gate, or at the progress.
-LOOK = 0.001
+POLL_SECONDS = 0.001
 
 
-class Stamps:
+class TimestampFile:
     """The harness's side: creates the file, opens the gate and reads what was written."""
 
     def __init__(self, path: Path, jobs: int) -> None:
         self.path = path
         self.jobs = jobs
-        arrivals(path).mkdir()
+        ready_marker_dir(path).mkdir()
         with path.open("wb") as file:
-            file.truncate(STAMPS + WORD.size * jobs)
+            file.truncate(TIMESTAMPS_OFFSET + INT64.size * jobs)
         with path.open("r+b") as file:
             self._memory = mmap.mmap(file.fileno(), 0)
         self._first_missing = 0
 
-    def arrived(self) -> int:
+    def ready_processes(self) -> int:
         """Return how many processes stand at the gate, or have passed it."""
-        return len(os.listdir(arrivals(self.path)))
+        return len(os.listdir(ready_marker_dir(self.path)))
 
-    def open(self) -> int:
+    def open_gate(self) -> int:
         """Open the gate; return the instant in nanoseconds."""
         now = time.monotonic_ns()
-        WORD.pack_into(self._memory, 0, now)
+        INT64.pack_into(self._memory, 0, now)
         return now
 
-    def done(self) -> int:
+    def run_count(self) -> int:
         """Return how many times a handler ran."""
-        return sum(struct.unpack_from(f"{PROCESSES}q", self._memory, COUNTS))
+        return sum(struct.unpack_from(f"{MAX_PROCESSES}q", self._memory, COUNTS_OFFSET))
 
     def all_ran(self) -> bool:
         """Say whether each job ran at least once."""
-        while self._first_missing < self.jobs and self.at(self._first_missing):
+        while self._first_missing < self.jobs and self.ran_at(self._first_missing):
             self._first_missing += 1
         return self._first_missing == self.jobs
 
-    def at(self, number: int) -> int:
+    def ran_at(self, number: int) -> int:
         """Return when the job ran last, in nanoseconds of the monotonic clock; 0 if it did not."""
-        return WORD.unpack_from(self._memory, STAMPS + WORD.size * number)[0]
+        return INT64.unpack_from(self._memory, TIMESTAMPS_OFFSET + INT64.size * number)[0]
 
-    def last(self) -> int:
+    def last_ran_at(self) -> int:
         """Return when the last job ran."""
-        return max(struct.unpack_from(f"{self.jobs}q", self._memory, STAMPS))
+        return max(struct.unpack_from(f"{self.jobs}q", self._memory, TIMESTAMPS_OFFSET))
 
 
-class Recorder:
+class TimestampRecorder:
     """The worker's side: `record(number)` is what the handler of a job does."""
 
     def __init__(self, path: Path) -> None:
@@ -80,54 +80,54 @@ class Recorder:
             self._memory = mmap.mmap(file.fileno(), 0)
         self._path = path
         self._lock = threading.Lock()
-        self._passed = False
+        self._passed_gate = False
         self._runs = itertools.count(1)
         self._slot = 0
 
     def __call__(self, number: int) -> None:
         """Write down that the job runs now."""
-        if not self._passed:
-            self._wait()
-        WORD.pack_into(self._memory, STAMPS + WORD.size * number, time.monotonic_ns())
+        if not self._passed_gate:
+            self._wait_at_gate()
+        INT64.pack_into(self._memory, TIMESTAMPS_OFFSET + INT64.size * number, time.monotonic_ns())
         with self._lock:  # or a thread that was held up would write an old count over a newer one
-            WORD.pack_into(self._memory, self._slot, next(self._runs))
+            INT64.pack_into(self._memory, self._slot, next(self._runs))
 
-    def _wait(self) -> None:
+    def _wait_at_gate(self) -> None:
         """Take a slot of one's own, and wait until the gate opens; an event loop is blocked, on purpose."""
         with self._lock:
-            if not self._passed:
-                self._slot = COUNTS + WORD.size * self._arrive()
-                while not WORD.unpack_from(self._memory, 0)[0]:
-                    time.sleep(LOOK)
-                self._passed = True
+            if not self._passed_gate:
+                self._slot = COUNTS_OFFSET + INT64.size * self._claim_slot()
+                while not INT64.unpack_from(self._memory, 0)[0]:
+                    time.sleep(POLL_SECONDS)
+                self._passed_gate = True
 
-    def _arrive(self) -> int:
-        for slot in range(PROCESSES):
+    def _claim_slot(self) -> int:
+        for slot in range(MAX_PROCESSES):
             try:
-                (arrivals(self._path) / str(slot)).touch(exist_ok=False)
+                (ready_marker_dir(self._path) / str(slot)).touch(exist_ok=False)
             except FileExistsError:
                 continue
             return slot
-        raise RuntimeError(f"More than {PROCESSES} processes run jobs of one benchmark.")
+        raise RuntimeError(f"More than {MAX_PROCESSES} processes run jobs of one benchmark.")
 
 
-def arrivals(path: Path) -> Path:
+def ready_marker_dir(path: Path) -> Path:
     """Return the folder in which each process leaves a file when it comes to the gate."""
     return path.with_name(f"{path.name}.arrivals")
 
 
-def record(number: int) -> None:
+def record_run(number: int) -> None:
     """Write down that the job runs now: all that the handlers of the benchmark do."""
-    _recorder()(number)
+    _get_recorder()(number)
 
 
 _lock = threading.Lock()
-_known: Recorder | None = None
+_cached_recorder: TimestampRecorder | None = None
 
 
-def _recorder() -> Recorder:
-    global _known
-    if _known is None:
+def _get_recorder() -> TimestampRecorder:
+    global _cached_recorder
+    if _cached_recorder is None:
         with _lock:
-            _known = _known or Recorder(Path(os.environ[VARIABLE]))
-    return _known
+            _cached_recorder = _cached_recorder or TimestampRecorder(Path(os.environ[TIMESTAMPS_ENV]))
+    return _cached_recorder

@@ -1,6 +1,6 @@
 """What each measure means for a user. These sentences have no figures, so they hold after any run."""
 
-MEANINGS = {
+TAKEAWAYS = {
     "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do.\n"
     "With a connection pool, it doubled no row in the outages, but failed one job.\n"
     "In their reliable setups, Celery and procrastinate resume sooner after a deploy, and Celery, whose "

@@ -1,0 +1,138 @@
+"""`--work`, `--features` and `--mariadb`: kinds of jobs, each beside its floor, with one worker.
+
+Each is a drain, timed as `--drain` says. Over the same span the CPU time is taken of the worker and of
+all processes of the database server. The cases take turns, and a ratio is the median of the rounds' ratios.
+It is the floor's cost over the case's: 1 is as cheap as the floor, and more is better.
+The plain job and the default log each run next to their floor, for many more rounds than the other cases.
+
+The proxy that counts statements would be in the times. So each case runs once more for it, after the rounds.
+The count has all that the worker sends on any connection, BEGIN and COMMIT too.
+
+Each thread has done the work of its first job when the gate opens. So times and counts are short by ten
+jobs' work: about a hundredth at the usual sizes, and much more with `--quick`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from benchmarks import costs
+from benchmarks.contestants import BACKWAVE_WORKLOADS, Contestant, Service
+from benchmarks.environment import print_progress, summarize_error
+from benchmarks.figures import format_rate, format_ratio_with_interval, markdown_table
+from benchmarks.harness import Harness
+from benchmarks.measures import drain
+
+BARE_LOOP, PLAIN = "bare loop", "plain job"
+BARE_ATOMIC_LOOP, ATOMIC = "bare loop in transactions", "atomic job"
+EMPTY, LOGGED = "empty jobs", "empty jobs with the default log"
+LIMITED, CHAIN = "empty jobs under a limit that never binds", "links of one chain"
+ON_POSTGRES = "empty jobs on PostgreSQL"
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """So many jobs of one kind, and the name of the case that it is compared with."""
+
+    name: str
+    contestant: Contestant
+    jobs: int
+    baseline: str | None = None
+
+
+def backwave_contestant(job: str, service: Service = "postgres", **environment: str) -> Contestant:
+    """Return django_backwave with jobs of one kind: see `benchmarks.apps.workloads`."""
+    return replace(
+        BACKWAVE_WORKLOADS,
+        service=service,
+        environment={**BACKWAVE_WORKLOADS.environment, "BENCH_JOB": job, **environment},
+    )
+
+
+def baseline_contestant(job: str, service: Service = "postgres") -> Contestant:
+    """Return the loop that does the work of these jobs, and leaves them in their table."""
+    return replace(
+        backwave_contestant(job, service), worker=("-m", "benchmarks.apps.workloads"), unfinished_sql=None
+    )
+
+
+def work_cases(*, jobs: int) -> list[Case]:
+    """Return the jobs with one read and one write."""
+    return [
+        Case(BARE_LOOP, baseline_contestant("plain"), jobs),
+        Case(PLAIN, backwave_contestant("plain"), jobs, BARE_LOOP),
+        Case(BARE_ATOMIC_LOOP, baseline_contestant("atomic"), jobs),
+        Case(ATOMIC, backwave_contestant("atomic"), jobs, BARE_ATOMIC_LOOP),
+    ]
+
+
+def feature_cases(*, empty: int, limited: int, links: int) -> list[Case]:
+    """Return empty jobs, and the same with one feature each."""
+    return [
+        Case(LOGGED, backwave_contestant("empty", **{drain.DEFAULT_LOG_ENV: "1"}), empty, EMPTY),
+        Case(EMPTY, backwave_contestant("empty"), empty),
+        Case(LIMITED, backwave_contestant("limited"), limited, EMPTY),
+        Case(CHAIN, backwave_contestant("chain"), links),
+    ]
+
+
+def mariadb_cases(*, empty: int, jobs: int) -> list[Case]:
+    """Return the cases on MariaDB, and the one on PostgreSQL that they are compared with."""
+    return [
+        Case(ON_POSTGRES, backwave_contestant("empty"), empty),
+        Case(EMPTY, backwave_contestant("empty", "mysql"), empty, ON_POSTGRES),
+        Case(LIMITED, backwave_contestant("limited", "mysql"), jobs, EMPTY),
+        Case(BARE_ATOMIC_LOOP, baseline_contestant("atomic", "mysql"), jobs),
+        Case(ATOMIC, backwave_contestant("atomic", "mysql"), jobs, BARE_ATOMIC_LOOP),
+    ]
+
+
+def measure(harness: Harness, cases: Sequence[Case], *, rounds: int, paired: int = 0) -> list[dict[str, Any]]:
+    """Time the cases in turn, then count their statements. ``paired``: the rounds of the first two cases."""
+    results = []
+    for turn, lineup in enumerate(costs.plan_rounds(cases, cases[:2] if paired else (), rounds, paired)):
+        for case in lineup:
+            found = try_run(harness, case, counted=False)
+            results.append({"case": case.name, "floor": case.baseline, "round": turn, **found})
+            print_progress(f"  round {turn + 1}: {case.name}: {format_rate(found.get('rate'))} jobs/s")
+    for case in cases:
+        count = try_run(harness, case, counted=True).get("statements")
+        results.append({"case": case.name, "floor": case.baseline, "statements": count})
+        print_progress(f"  {case.name}: {costs.format_statements(count)} statements a job")
+    return results
+
+
+def try_run(harness: Harness, case: Case, *, counted: bool) -> dict[str, Any]:
+    """Do one run; one that fails is noted, and stops none of the others."""
+    try:
+        return asdict(drain.run_once(harness, case.contestant, 1, case.jobs, counted=counted))
+    except Exception as error:
+        harness.add_note(f"{case.name} failed: {summarize_error(error)}")
+        return {"error": f"failed: {type(error).__name__}"}
+
+
+def speed_ratio_to_baseline(results: Sequence[costs.Result], case: str) -> float | None:
+    """Return the CPU time of a case's floor, over its own."""
+    floor = next((result["floor"] for result in results if result["case"] == case), None)
+    return costs.median_ratio(results, floor, case) if floor else None
+
+
+def render_section(results: Sequence[costs.Result]) -> str:
+    """Return the table; nothing if the measure was left out."""
+    rows = [
+        (
+            case,
+            format_rate(costs.case_median(results, case, "rate")),
+            *costs.cost_cells(results, case),
+            floor or "–",
+            format_ratio_with_interval(costs.ratios_by_round(results, floor, case) if floor else []),
+            format_ratio_with_interval(
+                costs.ratios_by_round(results, case, floor, costs.wall_clock_rate) if floor else []
+            ),
+        )
+        for case, floor in {result["case"]: result["floor"] for result in results}.items()
+    ]
+    head = ("one worker", "jobs/s", *costs.COST_HEADERS, "floor", "of its speed, by CPU time", "by the clock")
+    return markdown_table(head, rows) if rows else ""
