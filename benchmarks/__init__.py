@@ -1,1 +1,1 @@
-"""Measures django_backwave beside other queues; `python -m benchmarks --help`, and README.md."""
+"""Benchmarks of django_backwave and other queues. See `python -m benchmarks --help` and README.md."""

@@ -53,7 +53,7 @@ def measure_failures(
 def measure_low_rate_cost(
     harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
 ) -> list[dict[str, Any]]:
-    """Measure django_backwave, pgqueuer and procrastinate, as far as they were chosen."""
+    """Measure django_backwave, pgqueuer and procrastinate, if they were chosen."""
     sizes = low_rate_cost.Sizes(args.round_seconds, args.starts, args.prunable, args.rounds)
     return low_rate_cost.measure(harness, chosen, sizes)
 
@@ -76,7 +76,7 @@ def measure_drain(
 def measure_enqueue(
     harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
 ) -> list[dict[str, Any]]:
-    """Measure the contestants that enqueue in a way of their own."""
+    """Measure the contestants that have their own enqueue code."""
     enqueuing = [one for one in chosen if one.enqueues]
     return enqueue.measure(
         harness, enqueuing, singly=args.singly, bulk=args.bulk, rounds=args.rounds, paired=args.paired_rounds
@@ -156,7 +156,7 @@ def measure_sequences(
 def measure_steady_latency(
     harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
 ) -> list[dict[str, Any]]:
-    """Measure django_backwave and pgqueuer, as far as they were chosen."""
+    """Measure django_backwave and pgqueuer, if they were chosen."""
     return steady_latency.measure(
         harness, chosen, per_second=args.arrival_rate, seconds=args.arrival_seconds, rounds=args.rounds
     )
@@ -217,7 +217,7 @@ def measure_memory(
 def measure_connections(
     harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
 ) -> list[dict[str, Any]]:
-    """Measure django_backwave, pgqueuer and procrastinate, as far as they were chosen."""
+    """Measure django_backwave, pgqueuer and procrastinate, if they were chosen."""
     return connections.measure(harness, chosen, jobs=args.burst)
 
 
@@ -244,7 +244,7 @@ MEASURES: Mapping[str, Measure] = {
     "memory": measure_memory,
     "connections": measure_connections,
 }
-#: Who can take part in the measures that compare contestants; the others are about django_backwave alone.
+#: The contestants that each comparison supports. All other measures run only django_backwave.
 CONTESTANTS_BY_MEASURE: Mapping[str, Sequence[Contestant]] = {
     "failures": failures.CONTESTANTS,
     "arrivals": low_rate_cost.CONTESTANTS,
@@ -260,18 +260,18 @@ CONTESTANTS_BY_MEASURE: Mapping[str, Sequence[Contestant]] = {
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Do what the command line says; return the exit status."""
+    """Run the command and return its exit status."""
     args = options.parse(arguments)
     with report.exclusive_lock():
         return publish_or_measure(args)
 
 
 def publish_or_measure(args: argparse.Namespace) -> int:
-    """Do it, while no other run does."""
+    """Publish the last report or run the measures. The caller holds the benchmark lock."""
     if args.publish:
         report.publish()
         return 0
-    # So that a `kill` unwinds as Ctrl-C does: processes end, databases go.
+    # Clean up after SIGTERM as after Ctrl-C: stop the processes and drop the databases.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     if args.source:
         os.environ[SOURCE_ENV] = str(Path(args.source).resolve())
@@ -315,7 +315,7 @@ def run_measures(harness: Harness, args: argparse.Namespace) -> None:
 
 
 def contestants_for(measure: str, args: argparse.Namespace) -> list[Contestant]:
-    """Return who is to take part in a measure."""
+    """Return the chosen contestants that a measure supports."""
     return (
         [one for one in args.chosen if one in CONTESTANTS_BY_MEASURE[measure]]
         if measure in CONTESTANTS_BY_MEASURE
@@ -324,14 +324,14 @@ def contestants_for(measure: str, args: argparse.Namespace) -> list[Contestant]:
 
 
 def reachable_brokers(args: argparse.Namespace) -> dict[str, str]:
-    """Return the brokers that are needed, and answer."""
+    """Return the URLs of the required brokers that accept connections."""
     needed = {one.service for measure in args.measures for one in contestants_for(measure, args)}
     brokers = {"rabbitmq": args.rabbitmq_url, "redis": args.redis_url}
     return {name: url for name, url in brokers.items() if name in needed and server.is_reachable(url)}
 
 
 def collect_run_metadata(harness: Harness, chosen: Sequence[Contestant]) -> dict[str, Any]:
-    """Return what must be known of the machine, the server and the contestants."""
+    """Describe the machine, the database server and the contestants for the report."""
     packages = [package for contestant in chosen for package in contestant.packages]
     return {
         "machine": environment.describe_machine(),

@@ -21,7 +21,7 @@ from benchmarks.measures import large_tables
 type Results = Sequence[Mapping[str, Any]]
 
 FIGURE_SIZE = (7.2, 3.4)
-# Colours to draw with, and what the finished picture has instead: the page's own, light or dark.
+# Placeholder colours. The final SVG replaces them with CSS variables, to follow the page's theme.
 TEXT_COLOUR, MUTED_COLOUR, PRIMARY_COLOUR, SECONDARY_COLOUR = "#000001", "#000002", "#000003", "#000004"
 CSS_COLOURS = {
     TEXT_COLOUR: "var(--ink)",
@@ -42,7 +42,7 @@ STYLE = """
 
 
 def main(raw: Path, folder: Path) -> None:
-    """Draw what the results have."""
+    """Draw the charts for which there are results."""
     results = json.loads(raw.read_text())["measures"].get("flat", {}).get("results", [])
     matplotlib.rcParams.update(
         {"svg.fonttype": "none", "svg.hashsalt": "benchmarks", "font.size": 10, "font.family": "sans-serif"}
@@ -57,7 +57,7 @@ def main(raw: Path, folder: Path) -> None:
 
 
 def plot_rate_by_table_size(axes: Axes, results: Results) -> str:
-    """Draw each run as a dot over the number of rows, and a line through the medians; return it in words."""
+    """Plot each run's rate by table size, with a line through the medians. Return a text description."""
     curve = large_tables.rates_by_table_size(results)
     rows = [due + finished for due, finished, _ in curve]
     rates = [value for _, _, value in curve]
@@ -78,7 +78,7 @@ def plot_rate_by_table_size(axes: Axes, results: Results) -> str:
 
 
 def plot_rate_over_time(axes: Axes, results: Results) -> str:
-    """Draw the rate over the seconds of load; return it in words."""
+    """Plot the rate over time, and return a text description."""
     for result, colour in zip(results, (PRIMARY_COLOUR, SECONDARY_COLOUR), strict=False):
         instants, rates = zip(*result["over_time"], strict=True)
         axes.plot(instants, rates, color=colour, label=result["case"])
@@ -111,7 +111,7 @@ def write_chart(path: Path, results: Results, fill: Callable[[Axes, Results], st
 
 
 def adapt_svg_for_docs(svg: str, name: str, title: str, description: str) -> str:
-    """Make a picture of the documentation: told in words, in the page's colours, its ids its own."""
+    """Add a title and description to an SVG, apply the theme's colours, and make its ids unique."""
     box = re.search(r'viewBox="[^"]+"', svg).group()
     body = svg[svg.index("</metadata>") + len("</metadata>") :]
     body = re.sub(r"<style.*?</style>", "", body, flags=re.DOTALL)

@@ -1,4 +1,4 @@
-"""The names of the charts, and what they show."""
+"""The charts' file names and alt texts."""
 
 from __future__ import annotations
 

@@ -1,22 +1,7 @@
-"""The client's side of a run, a process: `python -m benchmarks.client APP ACTION …` prints JSON.
+"""The subprocess that enqueues jobs: `python -m benchmarks.client APP ACTION [NUMBER ...]`.
 
-prepare                 create the tables
-fill N                  enqueue N jobs, the fastest way there is
-each N                  enqueue N jobs one by one; prints the seconds
-timed N                 the same, after a few that are not timed
-bulk N                  enqueue N jobs in bulk; prints the seconds
-spaced N FIRST MIN MAX  enqueue the jobs from FIRST on, with random pauses of MIN to MAX seconds around them;
-                        prints, for each, the instants before and after the call
-steadily N FIRST RATE   enqueue the jobs from FIRST on, RATE in a second, and together those that are overdue;
-                        prints, for each, the instant after the call
-randomly FIRST RATE SECONDS FROM TO SHIFT
-                        wait at the gate, and enqueue the jobs from FIRST on as `everyday.moments` says for
-                        the rounds FROM to TO; prints, for each, the instant after the call
-again N                 enqueue job 0 so many times
-clean                   remove what a broker keeps
-one NUMBER              enqueue the job of that number
-rolled_back N           enqueue N jobs in a transaction that rolls back, and then job N for good
-states                  prints the state of each job that the queue knows, by its number
+APP is a module in `benchmarks.apps`. ACTION is a method of `Client`, which gets the numbers as its arguments.
+The method's return value is printed as JSON. Timestamps are nanoseconds of the monotonic clock.
 """
 
 from __future__ import annotations
@@ -35,14 +20,14 @@ from typing import Any
 from benchmarks import low_rate_load
 from benchmarks.timestamps import record_run
 
-#: Jobs of one call of `enqueue_many`.
+#: Jobs per call of `enqueue_many`.
 BULK_SIZE = 10_000
-#: Jobs that `timed` enqueues before the clock starts: the first ones prepare statements and import modules.
+#: Untimed enqueues in `time_enqueues`. The first calls prepare statements and import modules.
 WARM_UP_JOBS = 50
 
 
 class Client:
-    """Drives one app. The actions are coroutines that never really wait if the app is synchronous."""
+    """Calls one adapter. The actions are coroutines, which never suspend if the adapter is synchronous."""
 
     def __init__(self, app: ModuleType) -> None:
         self._app = app
@@ -61,11 +46,11 @@ class Client:
         await self._call_app("prepare")
 
     async def clean(self) -> None:
-        """Remove what a broker keeps."""
+        """Delete the run's queues and keys from the broker."""
         await self._call_app("clean")
 
     async def enqueue_backlog(self, count: float) -> None:
-        """Enqueue jobs, the fastest way there is."""
+        """Enqueue jobs with the fastest API that the contestant has."""
         if hasattr(self._app, "enqueue_many"):
             await self.enqueue_bulk(count)
         elif hasattr(self._app, "enqueue_transaction"):
@@ -75,7 +60,7 @@ class Client:
             await self.enqueue_each(count)
 
     async def enqueue_each(self, count: float) -> float:
-        """Enqueue jobs one by one, each with a commit of its own."""
+        """Enqueue and commit jobs one by one, and return the elapsed seconds."""
         enqueue = self._app.enqueue
         begin = time.perf_counter()
         if self.is_async:
@@ -87,7 +72,7 @@ class Client:
         return time.perf_counter() - begin
 
     async def time_enqueues(self, count: float) -> float:
-        """Enqueue jobs one by one, after a few that are not timed."""
+        """Warm up, then enqueue jobs one by one and return the elapsed seconds."""
         await self.enqueue_each(WARM_UP_JOBS)
         return await self.enqueue_each(count)
 
@@ -96,7 +81,7 @@ class Client:
         await self._call_app("enqueue", int(number))
 
     async def enqueue_and_roll_back(self, count: float) -> None:
-        """Enqueue jobs in a transaction that rolls back, and then the next job for good."""
+        """Enqueue jobs in a transaction that rolls back, and then commit one more job."""
         await self._call_app("enqueue_and_roll_back", list(range(int(count))))
         await self.enqueue_one(count)
 
@@ -105,7 +90,7 @@ class Client:
         return await self._call_app("states")
 
     async def enqueue_bulk(self, count: float) -> float | None:
-        """Enqueue jobs in bulk; None if the contestant cannot."""
+        """Enqueue jobs in bulk. Return the elapsed seconds, or None if there is no bulk API."""
         if not hasattr(self._app, "enqueue_many"):
             return None
         begin = time.perf_counter()
@@ -116,24 +101,24 @@ class Client:
     async def enqueue_with_pauses(
         self, count: float, first: float, min_pause: float, max_pause: float
     ) -> list[tuple[int, int]]:
-        """Enqueue jobs with pauses between them."""
+        """Enqueue jobs with random pauses, and return the timestamps before and after each call."""
         instants = []
         for number in range(int(first), int(first + count)):
             await self._pause(min_pause, max_pause)
             before = time.monotonic_ns()
             await self._call_app("enqueue", number)
             instants.append((before, time.monotonic_ns()))
-        # The end of this process takes a processor for some milliseconds, and the last job's worker may be
-        # woken on that one.
+        # Pause before exiting. The exit occupies a CPU for some milliseconds, which could delay the last
+        # job's worker.
         await self._pause(min_pause, max_pause)
         return instants
 
     async def enqueue_at_rate(self, count: float, first: float, rate: float) -> list[int]:
-        """Enqueue jobs at a rate, also if one call takes longer than the distance between two jobs."""
+        """Enqueue `rate` jobs per second, batching overdue ones. Return when each was enqueued."""
         instants: list[int] = []
         begin = time.monotonic()
         while (done := len(instants)) < count:
-            # Also in an event loop, whose own sleep takes a millisecond at least.
+            # Block even in an event loop, because `asyncio.sleep` takes at least a millisecond.
             time.sleep(max(0.0, begin + done / rate - time.monotonic()))
             due = min(count, max(done, (time.monotonic() - begin) * rate) + 1)
             numbers = list(range(int(first) + done, int(first + due)))
@@ -148,7 +133,7 @@ class Client:
     async def enqueue_at_random_times(
         self, first: float, rate: float, seconds: float, start: float, stop: float, shift: float
     ) -> list[int]:
-        """Enqueue jobs one by one at random instants, from the opening of the gate on."""
+        """Wait at the start gate, then enqueue jobs at random times. Return when each was enqueued."""
         moments = low_rate_load.arrival_times(int(rate), int(seconds), range(int(start), int(stop)), shift)
         record_run(0)
         begin, instants = time.monotonic(), []
@@ -160,7 +145,7 @@ class Client:
         return instants
 
     async def enqueue_warm_up_jobs(self, count: float) -> None:
-        """Enqueue jobs that all have the number 0, and so use up no stamps."""
+        """Enqueue jobs that all have the number 0, so they share one timestamp slot."""
         for _ in range(int(count)):
             await self._call_app("enqueue", 0)
 
@@ -175,7 +160,7 @@ class Client:
 
 
 def run_coroutine(coroutine: Coroutine[Any, Any, Any], *, is_async: bool) -> Any:
-    """Run a coroutine; one that never waits gets no event loop, in which Django's ORM refuses to work."""
+    """Run a coroutine. Synchronous adapters get no event loop, because Django's ORM rejects one."""
     if is_async:
         return asyncio.run(coroutine)
     try:
@@ -186,7 +171,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Any], *, is_async: bool) -> Any
 
 
 def main(name: str, action: str, *arguments: str) -> None:
-    """Do what the command line says."""
+    """Run one action and print its result as JSON."""
     client = Client(import_module(f"benchmarks.apps.{name}"))
     print(json.dumps(run_coroutine(client.run(action, arguments), is_async=client.is_async)))
 

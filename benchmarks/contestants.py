@@ -1,4 +1,4 @@
-"""The contestants: how each is started, what tells that it is done, and what it was tuned to."""
+"""The queues under comparison, with their worker commands, completion queries and tuning."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ type Service = Literal["postgres", "mysql", "sqlite", "rabbitmq", "redis"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contestant:
-    """One queue, in one way of running it.
+    """One queue in one configuration.
 
-    worker      arguments for Python, in which "{name}" is a name for the worker, and "{concurrency}" how many
-                jobs it runs at the same time; without any it only enqueues
-    forks       it runs each of them in a process of its own
-    unfinished  a query that is true as long as a job is not recorded as done
-    jobs        the most that a drain is measured with, for slow ones
-    enqueues    false if another contestant enqueues in the same way
-    polls       it looks for jobs many times a second, and hears of none
+    worker          Python arguments that start a worker, with the placeholders "{name}" and "{concurrency}";
+                    empty if the contestant only enqueues
+    forks           whether each concurrent job runs in a separate process
+    unfinished_sql  a query that returns true while any job is not recorded as done
+    max_jobs        a cap on the jobs of a drain, for slow contestants
+    enqueues        false if another contestant has the same enqueue code
+    polls           whether it polls many times a second instead of listening for notifications
     """
 
     name: str
@@ -74,7 +74,7 @@ ALL_CONTESTANTS = (
         packages=("oban",),
         worker=(
             *("-m", "oban", "start", "--dsn", "{BENCH_DATABASE_URL}", "--queues", "default:{concurrency}"),
-            # Else it looks for schedules in all that lies in this repository, and imports it.
+            # Without --cron-modules, oban imports the whole repository in search of schedules.
             *("--node", "{name}", "--log-level", "WARNING", "--cron-modules", "benchmarks.apps.oban_app"),
         ),
         unfinished_sql="SELECT EXISTS (SELECT 1 FROM oban_jobs WHERE state IN ('available', 'executing'))",
@@ -205,7 +205,7 @@ ALL_CONTESTANTS = (
 )
 BY_NAME: dict[str, Contestant] = {contestant.name: contestant for contestant in ALL_CONTESTANTS}
 BACKWAVE = BY_NAME["django_backwave"]
-#: The same with an application's table, and jobs that use more of what it offers.
+#: django_backwave with an application table and the jobs of `project.workloads`.
 BACKWAVE_WORKLOADS = replace(BACKWAVE, app="workloads")
 
 

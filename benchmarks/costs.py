@@ -1,7 +1,7 @@
-"""What a job costs, beside its floor: medians and ratios of rounds, and their table. Pure.
+"""Medians, ratios and table cells that compare the cost of a job with a baseline.
 
-A result names its `case`. That of a timed run has its `round`, its `rate`, and the CPU time for each
-job of `client` and `server` in µs; that of a counted run has the `statements` for each job.
+Every result has a `case`. A timed run adds `round`, `rate`, and the µs of CPU time per job in `client` and
+`server`. A run through the counting proxy adds the `statements` per job.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ def total_cpu_time(result: Result) -> float | None:
 
 
 def wall_clock_rate(result: Result) -> float | None:
-    """Return the rate, by the clock."""
+    """Return the jobs per second of wall-clock time."""
     return result.get("rate")
 
 
 def plan_rounds[Who](
     everybody: Sequence[Who], pair: Sequence[Who], rounds: int, paired: int
 ) -> list[list[Who]]:
-    """Return who runs in each round, in order. A ``pair``, if both take part, runs ``paired`` rounds.
+    """Return each round's participants in order. If both of ``pair`` take part, they get ``paired`` rounds.
 
-    They run next to each other, so that they meet the machine at the same speed. Each goes first in every
-    other round, because a run may pay for what the one before it has left.
+    The two run back to back, so the machine's speed is similar for both. They alternate in going first,
+    because leftover work from one run can slow the next.
     """
     pair = pair if all(one in everybody for one in pair) else ()
     others = [one for one in everybody if one not in pair]
@@ -46,7 +46,7 @@ def plan_rounds[Who](
 
 
 def case_median(results: Sequence[Result], case: str, key: str) -> float | None:
-    """Return the median of one number of a case."""
+    """Return the median of `key` over a case's results."""
     return median(result.get(key) for result in results if result["case"] == case)
 
 
@@ -76,7 +76,7 @@ def ratios_by_round(
 
 
 def render_rate_ratios(rival: str, columns: Mapping[str, Sequence[float | None]]) -> str:
-    """Return the table of our rate beside a rival's, to follow another table; nothing without a ratio."""
+    """Render our rate relative to a rival's as an additional table, or "" if there are no ratios."""
     if not any(map(any, columns.values())):
         return ""
     row = (f"{BACKWAVE.name}, of {rival}'s rate", *map(format_ratio_with_interval, columns.values()))
@@ -84,11 +84,11 @@ def render_rate_ratios(rival: str, columns: Mapping[str, Sequence[float | None]]
 
 
 def cost_cells(results: Sequence[Result], case: str) -> tuple[str, str, str]:
-    """Return the cells under HEAD."""
+    """Return a case's table cells for COST_HEADERS."""
     client, server, count = (case_median(results, case, key) for key in ("client", "server", "statements"))
     return format_number(client, digits=0), format_number(server, digits=0), format_statements(count)
 
 
 def format_statements(value: float | None) -> str:
-    """Write statements for each job, of which a batch may need only a few thousandths."""
+    """Format statements per job. Small values, which batching produces, get an extra digit."""
     return format_number(value, digits=3 if value and value < 0.1 else 2)

@@ -1,4 +1,4 @@
-"""CPU time of other processes, as Linux accounts for it: to the nanosecond while they live."""
+"""Read the CPU time of other processes on Linux. Running processes have nanosecond resolution."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ def process_tree_seconds(pid: int) -> float:
     Raises OSError if there is no such process.
     """
     while True:
-        # A child that is reaped meanwhile moves into its parent's account, and would count twice or never.
+        # Retry if a child is reaped during the read. Its time moves to the parent, so it could be counted
+        # twice or missed.
         living, ended = child_pids(pid), _reaped_children_seconds(pid)
         total = _own_seconds(pid) + ended
         for child in living:

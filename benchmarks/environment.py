@@ -1,4 +1,4 @@
-"""The virtual environment of the contestants, and what a report must say of this machine."""
+"""Set up the benchmark virtualenv, describe the machine, and print progress."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks.paths import REQUIREMENTS, VENV
 
 PYTHON = VENV / "bin" / "python"
-# Names the requirements that were installed: made last, so that a broken installation is done again.
+# A copy of the installed requirements. It is written last, so a failed installation is retried.
 INSTALLED_MARKER = VENV / "installed.txt"
 PIP_INSTALL = (PYTHON, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
 
@@ -45,9 +45,9 @@ def package_versions(packages: Iterable[str]) -> dict[str, str]:
 
 
 def describe_machine() -> dict[str, str]:
-    """Describe the machine: what a number without it is worth nothing."""
+    """Return the operating system, hardware, load and Python version for the report."""
     return {
-        # Without what a builder has added to the kernel's version.
+        # Drop the distribution's suffix from the kernel version.
         "system": f"{platform.system()} {platform.release().partition('-')[0]} {platform.machine()}",
         "processor": _read_proc_field(Path("/proc/cpuinfo"), "model name")
         or platform.processor()
@@ -64,7 +64,7 @@ def describe_machine() -> dict[str, str]:
 def describe_revision(source: Path, *, python: str | Path = PYTHON) -> str:
     """Return the version of django_backwave in a checkout, with its last commit where git knows one.
 
-    That is the last commit of the package: what is written about it since does not make it another.
+    Only commits to the package count, so a change to the docs keeps the same revision.
     """
     code = "import django_backwave; print(django_backwave.__version__)"
     git = ["git", "-C", str(source)]
@@ -81,12 +81,12 @@ def describe_revision(source: Path, *, python: str | Path = PYTHON) -> str:
 
 
 def print_progress(line: str) -> None:
-    """Tell the person who waits what is being done."""
+    """Print a progress message to stderr."""
     print(line, file=sys.stderr, flush=True)
 
 
 def summarize_error(error: Exception) -> str:
-    """Return an error's first line for the report, and show the log that follows it only to who waits."""
+    """Return an error's first line for the report, and print the end of its log to stderr."""
     first, _, log = str(error).strip().partition("\n")
     if log:
         print_progress(log[-600:])

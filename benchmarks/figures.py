@@ -1,4 +1,4 @@
-"""Numbers made of numbers: medians, percentiles, ratios, and how they are written. Pure."""
+"""Statistics and number formatting for the report."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import math
 import statistics
 from collections.abc import Iterable, Sequence
 
-#: The chance that the true median lies outside its spread, at most.
+#: The maximum probability that the true median lies outside the confidence interval.
 SIGNIFICANCE_LEVEL = 0.05
 
 
 def median(values: Iterable[float | None]) -> float | None:
-    """Return the median of those that were measured; None if none was."""
+    """Return the median, ignoring None. Return None if there are no values."""
     known = [value for value in values if value is not None]
     return statistics.median(known) if known else None
 
@@ -19,8 +19,8 @@ def median(values: Iterable[float | None]) -> float | None:
 def confidence_interval(values: Iterable[float | None]) -> tuple[float, float] | None:
     """Return the 95% confidence interval of the median; None for fewer than six values, which give none.
 
-    Each value falls below the true median as a coin falls on heads. So the interval goes by ranks alone, and
-    holds also where rounds have two levels of speed.
+    Each value is below the true median with probability 1/2. The interval therefore depends only on ranks,
+    and is valid even if the rounds' speeds are bimodal.
     """
     known = sorted(value for value in values if value is not None)
     found, tosses = None, 0
@@ -41,27 +41,27 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 
 def ratio(value: float | None, base: float | None) -> float | None:
-    """Return value / base; None where one is missing or the base is nothing."""
+    """Return value / base, or None if either is missing or the base is zero."""
     return value / base if value is not None and base else None
 
 
 def format_rate(value: float | None) -> str:
-    """Write jobs per second."""
+    """Format jobs per second."""
     return "–" if value is None else f"{value:,.0f}"
 
 
 def format_number(value: float | None, unit: str = "", digits: int = 1) -> str:
-    """Write a number with its unit."""
+    """Format a number with its unit."""
     return "–" if value is None else f"{value:,.{digits}f}{unit}"
 
 
 def format_ratio(value: float | None) -> str:
-    """Write a ratio."""
+    """Format a ratio."""
     return "–" if value is None else f"{value:.2f} ×"
 
 
 def format_ratio_with_interval(ratios: Sequence[float | None]) -> str:
-    """Write the median of ratios, and its spread if there are enough of them."""
+    """Format the median ratio, with its confidence interval if there are enough values."""
     found = confidence_interval(ratios)
     return format_ratio(median(ratios)) + (f" ({found[0]:.2f} … {found[1]:.2f})" if found else "")
 

@@ -1,4 +1,4 @@
-"""A place for each run: a fresh database or a name of its own in a broker, workers, and stamps."""
+"""The harness gives each run a sandbox: a new database or broker namespace, workers and timestamps."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from benchmarks.paths import ROOT
 from benchmarks.proxy import Proxy
 from benchmarks.timestamps import JOB_COUNT_ENV, TIMESTAMPS_ENV, TimestampFile
 
-#: Seconds for what is not measured: creating tables, enqueuing the jobs of a drain, starting the workers.
+#: Timeouts in seconds for creating tables, enqueuing a backlog, and starting workers.
 PREPARE_TIMEOUT, ENQUEUE_TIMEOUT, START_TIMEOUT = 120.0, 900.0, 30.0
-#: The file for what workers say.
+#: The file that collects the workers' output.
 LOG_NAME = "workers.log"
-#: Seconds between two looks.
+#: The poll interval while waiting for a condition.
 POLL_SECONDS = 0.005
 
 
 @dataclass(slots=True)
 class Sandbox:
-    """Where one run happens."""
+    """One run's isolated database, folder and environment."""
 
     contestant: Contestant
     environment: dict[str, str]
@@ -45,26 +45,26 @@ class Sandbox:
     def run_client(
         self, action: str, *arguments: float, timeout: float = ENQUEUE_TIMEOUT, **changes: str
     ) -> Any:
-        """Do an action of `benchmarks.client` in a process of its own; return what it said."""
+        """Run an action of `benchmarks.client` in a subprocess, and return its result."""
         line = ["-m", "benchmarks.client", self.contestant.app, action, *map(str, arguments)]
         return json.loads(processes.run_python(line, {**self.environment, **changes}, timeout=timeout))
 
     def create_timestamps(self, jobs: int) -> TimestampFile:
-        """Create a file for the stamps of so many jobs, which workers started from now on use."""
+        """Create a timestamp file with `jobs` slots, for the workers that start from now on."""
         path = self.folder / f"stamps-{secrets.token_hex(4)}"
         self.environment |= {TIMESTAMPS_ENV: str(path), JOB_COUNT_ENV: str(jobs)}
         return TimestampFile(path, jobs)
 
     @contextmanager
     def use_proxy(self, *, delay: float = 0.0) -> Iterator[Proxy]:
-        """Put a proxy before the database for the workers that start from now on, and for nobody else."""
+        """Route workers that start inside the block through a proxy. Clients still connect directly."""
         with Proxy(self.environment["BENCH_DATABASE_URL"], delay=delay) as self.proxy:
             yield self.proxy
         self.proxy = None
 
     @contextmanager
     def run_workers(self, count: int, *options: str) -> Iterator[processes.Workers]:
-        """Run so many workers of the contestant."""
+        """Run `count` workers for the duration of the block."""
         with processes.Workers(self.folder / LOG_NAME) as running:
             for number in range(count):
                 self.start_worker(running, f"worker-{number}", *options)
@@ -78,12 +78,12 @@ class Sandbox:
         return running.start([*line, *options], variables)
 
     def read_log(self) -> str:
-        """Return what the workers said."""
+        """Return the workers' output."""
         log = self.folder / LOG_NAME
         return log.read_text(errors="replace") if log.exists() else ""
 
     def vacuum_and_analyze(self) -> None:
-        """Let the server gather statistics and write what it has, so that no run pays for another's pages."""
+        """Update statistics and flush dirty pages, so that earlier writes don't slow the run."""
         if self.database_url:
             with self.connection() as connection:
                 connection.execute("VACUUM ANALYZE")
@@ -115,7 +115,7 @@ class Sandbox:
 
 @dataclass(slots=True)
 class Harness:
-    """What all runs share."""
+    """The servers, settings and report notes that all runs share."""
 
     databases: server.PostgresDatabases
     brokers: Mapping[str, str]
@@ -125,19 +125,19 @@ class Harness:
     notes: list[str] = field(default_factory=list)
 
     def add_note(self, text: str) -> None:
-        """Remember something that a reader of the numbers must know, once."""
+        """Add a note to the report, unless it is a duplicate."""
         text = text.replace(f"{ROOT}/", "")
         if text not in self.notes:
             self.notes.append(text)
             environment.print_progress(f"  note: {text}")
 
     def has_service_for(self, contestant: Contestant) -> bool:
-        """Say whether the service that the contestant needs is there."""
+        """Return whether the service that the contestant needs is there."""
         return contestant.service in ("postgres", "sqlite", *self.brokers)
 
     @contextmanager
     def sandbox(self, contestant: Contestant, **changes: str) -> Iterator[Sandbox]:
-        """Make a place and remove it again; `changes` go into the environment of its processes."""
+        """Yield a temporary sandbox. `changes` are added to the environment of its processes."""
         folder = Path(tempfile.mkdtemp(prefix="bench-", dir=self.folder))
         sandbox = Sandbox(
             contestant=contestant,
@@ -204,13 +204,13 @@ class Harness:
 
 
 def wait_at_gate(sandbox: Sandbox, timestamps: TimestampFile, running: processes.Workers, count: int) -> int:
-    """Wait until so many processes have a job in hand; return how many have."""
+    """Wait for `count` processes to reach the start gate, and return how many did."""
     wait_for(lambda: timestamps.ready_processes() >= count, START_TIMEOUT, running)
     return timestamps.ready_processes()
 
 
 def wait_for(condition: Callable[[], bool], seconds: float, running: processes.Workers) -> bool:
-    """Wait for a condition, at most so long; return whether it came true. Raises if a worker dies."""
+    """Poll a condition for up to `seconds`, and return whether it held. Raises if a worker dies."""
     deadline = time.monotonic() + seconds
     last_checked = 0.0
     while not condition():

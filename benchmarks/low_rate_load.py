@@ -1,4 +1,4 @@
-"""The load of `--arrivals`: when its jobs come, and how long each takes. The same for everybody. Pure."""
+"""The arrival times and job durations of `--arrivals`, which are the same for all contestants."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ def job_duration(number: int) -> float:
 
 
 def arrival_times(per_second: int, seconds: int, rounds: range, shift: float = 0.0) -> list[float]:
-    """Return when the jobs come, in seconds from the start: at random, and equally many in each round.
+    """Return random arrival times in seconds from the start, with the same number in each round.
 
-    Even distances would keep step with a worker's poll. ``shift``, a share of a round, moves the jobs around
-    within it: contestants that run side by side get the same distances, but not the same instants.
+    Regular intervals could synchronize with a worker's polling. ``shift`` rotates the times by a fraction of
+    a round, so concurrent contestants get the same intervals at different times.
     """
     found: list[float] = []
     for position, turn in enumerate(rounds):

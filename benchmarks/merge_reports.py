@@ -1,4 +1,4 @@
-"""A new report over a published one: the measures that it lacks stay, with their facts. Pure.
+"""Merge a new report into a published one, keeping the measures that the new report lacks.
 
 Only the Markdown of a published report is kept, so that is what is merged. It has the measures, and then a
 table of facts for each run, whose row "sections" names that run's measures. Our own targets and the
@@ -16,7 +16,7 @@ HEADER_LINES = 2
 
 
 def merge_report(published: str, report: str, titles: Mapping[str, str]) -> str:
-    """Return what is published with a new report; `titles` has those of the page's measures, in order."""
+    """Return the merged Markdown. `titles` lists the page's measures in order."""
     before, (facts, after) = split_sections(published)[1], split_sections(report)
     kept = [title for title in titles.values() if title in before and title not in after]
     earlier = [keep_sections(each, kept) for each in before.get(RUNS_TITLE, "").split("\n\n") if each]
@@ -27,7 +27,7 @@ def merge_report(published: str, report: str, titles: Mapping[str, str]) -> str:
 
 
 def split_sections(report: str) -> tuple[str, dict[str, str]]:
-    """Return what stands before the first section, and the text of each section by its title."""
+    """Return the text before the first section, and each section's text by title."""
     facts, *sections = f"\n{report}".split("\n## ")
     return facts.strip(), {
         title: text.strip() for title, _, text in (each.partition("\n") for each in sections)
@@ -35,7 +35,7 @@ def split_sections(report: str) -> tuple[str, dict[str, str]]:
 
 
 def keep_sections(facts: str, kept: list[str]) -> str:
-    """Return a table of facts that names only the sections that are kept; nothing if it has none of them."""
+    """Limit a run's metadata table to the `kept` sections. Return "" if it names none of them."""
     lines = facts.splitlines()
     named, *others = lines[HEADER_LINES:]
     left = [

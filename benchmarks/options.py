@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from benchmarks import contestants
 
-#: Each measure, and what its flag says.
+#: The help text of each measure's flag.
 MEASURES = {
     "failures": "what becomes of running jobs when a worker or the database fails",
     "arrivals": "what workers cost when jobs come one by one or not at all, with a network delay of 1 ms to "
@@ -44,7 +44,7 @@ MEASURES = {
     "memory": "how much memory a worker needs at most, and whether that amount grows (django_backwave alone)",
     "connections": "how many connections to PostgreSQL a worker holds during a burst of jobs, and after it",
 }
-#: How much of everything, as a rule and with --quick.
+#: Each size option's default, its value with --quick, and its help text.
 SIZES = {
     "jobs": (10_000, 1_000, "jobs of a drain; the slow contestants get fewer"),
     "rounds": (3, 1, "rounds, in turn, of which the median counts"),
@@ -166,7 +166,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def positive(text: str) -> int:
-    """Return a whole number above 0; argparse tells of the ValueError."""
+    """Parse a positive integer. argparse turns the ValueError into a usage error."""
     value = int(text)
     if value < 1:
         raise ValueError
@@ -174,9 +174,9 @@ def positive(text: str) -> int:
 
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
-    """Return the options, every size filled in; `measures` and `chosen` say what to measure, and of whom.
+    """Parse the options, fill in default sizes, and set `measures` and the `chosen` contestants.
 
-    Ends the process, with a word on standard error, where something is wrong.
+    Exits with a usage error if an option is invalid.
     """
     parser = build_parser()
     options = parser.parse_args(arguments)

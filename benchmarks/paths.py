@@ -1,4 +1,4 @@
-"""Where things are: the repository, and what `make clean` removes."""
+"""Paths of the repository and of the build output, which `make clean` removes."""
 
 from __future__ import annotations
 

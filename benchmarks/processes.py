@@ -1,4 +1,4 @@
-"""Worker processes: started in groups of their own, measured, and ended whatever happens to the harness."""
+"""Start, measure and stop worker processes. A watchdog kills them if the harness dies."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from benchmarks import cpu
 from benchmarks.environment import PYTHON
 from benchmarks.paths import ROOT
 
-#: Seconds that a worker has for an orderly end.
+#: Seconds that a worker gets for a graceful shutdown.
 SHUTDOWN_TIMEOUT = 10.0
 
 #: The environment variable that names another checkout to take django_backwave from.
 SOURCE_ENV = "BENCH_SOURCE"
 
-# Reads the groups that run, the last line counts, until the harness is gone; then kills them.
+# Each input line lists the current process groups. When the harness exits, the last list is killed.
 WATCHDOG_SCRIPT = 'while read -r line; do groups=$line; done; [ -z "$groups" ] || kill -s KILL -- $groups'
 
 
@@ -81,13 +81,13 @@ class Workers:
                 raise RuntimeError(f"A worker ended with code {process.returncode}:\n{self.log_tail()}")
 
     def log_tail(self) -> str:
-        """Return the end of what the workers said."""
+        """Return the end of the workers' log."""
         return self._log.read_text(errors="replace")[-3000:] if self._log.exists() else ""
 
     def memory_usage(self, timestamps: Path | None = None) -> list[tuple[float, float]]:
         """Return, for each worker with its children, the resident memory at its peak and now, in MB.
 
-        ``stamps``: a file that does not count.
+        ``timestamps``: a memory-mapped file to exclude.
         """
         return [resident_memory(process.pid, timestamps) for process in self._running]
 
@@ -102,7 +102,7 @@ class Workers:
         self._update_watchdog()
 
     def stop(self) -> None:
-        """End all in order, and by force those that take too long."""
+        """Stop all workers with SIGTERM, and kill those that exceed the timeout."""
         for process in self._running:
             with suppress(ProcessLookupError):
                 process.send_signal(signal.SIGTERM)
@@ -115,7 +115,7 @@ class Workers:
         self._update_watchdog()
 
     def kill_all(self) -> None:
-        """End all by SIGKILL: after a run over a backlog nobody needs to wait for an orderly end."""
+        """Kill all workers with SIGKILL, without waiting for a graceful shutdown."""
         for process in list(self._running):
             self.kill(process)
 
@@ -126,9 +126,9 @@ class Workers:
 
 
 def run_python(arguments: Sequence[str], environment: Mapping[str, str], *, timeout: float) -> str:
-    """Run `python arguments…` of the contestants' environment to its end; return what it printed.
+    """Run Python in the benchmark virtualenv, wait for it, and return its stdout.
 
-    Raises RuntimeError, with what it said, if it fails, and subprocess.TimeoutExpired.
+    Raises RuntimeError with its stderr if it fails, or subprocess.TimeoutExpired.
     """
     done = subprocess.run(
         [PYTHON, "-P", *arguments],
@@ -146,11 +146,11 @@ def run_python(arguments: Sequence[str], environment: Mapping[str, str], *, time
 
 
 def child_environment(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a child: ours, without what Django or PostgreSQL would read in it."""
+    """Return a subprocess's environment, without inherited BACKWAVE_* and PG* variables."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("BACKWAVE_", "PG"))}
     # Pip has compiled the rivals. Without .pyc files, only our package would be compiled in each process.
     kept.pop("PYTHONDONTWRITEBYTECODE", None)
-    # Python is started with -P: else the folder it is started in would go before all of these.
+    # Python runs with -P, or the working directory would take precedence over PYTHONPATH.
     source = kept.get(SOURCE_ENV, "")
     return {
         **kept,
@@ -163,7 +163,7 @@ def child_environment(environment: Mapping[str, str]) -> dict[str, str]:
 def resident_memory(leader: int, timestamps: Path | None = None) -> tuple[float, float]:
     """Return the resident memory of a process and its descendants, at its peak and now, in MB.
 
-    ``stamps``: a file whose mapped pages do not count, for they are the harness's, 8 bytes a job.
+    ``timestamps``: a memory-mapped file to exclude, because it belongs to the harness.
     """
     peak = now = 0
     for pid in process_group_pids(leader):

@@ -1,4 +1,4 @@
-"""A TCP proxy before a database server: it delays what passes, and counts the statements.
+"""A TCP proxy in front of a database server, which adds latency and counts statements.
 
 A statement is what a client asks the server to run: BEGIN and COMMIT too, and several commands in one text
 are one. They are counted on the wire, so that it is the same for every driver and every connection.
@@ -23,7 +23,7 @@ TERMINATE_MESSAGE = b"X\0\0\0\4"
 
 
 class StatementCounter:
-    """Counts the statements in what one client says, however that is cut into pieces."""
+    """Counts the statements in one client's byte stream, which may arrive in arbitrary chunks."""
 
     def __init__(self) -> None:
         self.statements = 0
@@ -32,7 +32,7 @@ class StatementCounter:
         self._unread = bytearray()
 
     def feed(self, data: bytes) -> None:
-        """Read on."""
+        """Parse the next chunk of the stream."""
         self._unread += data
         while not self.encrypted and (size := self._message_size(self._unread)) and size <= len(self._unread):
             self._count_message(self._unread[:size])
@@ -58,7 +58,7 @@ class PostgresStatementCounter(StatementCounter):
         if unread[0] == self.TLS_HANDSHAKE:
             self.encrypted = True
             return None
-        # The messages that open a connection have no letter before their length.
+        # Startup messages have no type byte before their length.
         return 1 + int.from_bytes(unread[1:5]) if unread[0] else int.from_bytes(unread[:4])
 
     def _count_message(self, message: bytearray) -> None:
@@ -84,7 +84,7 @@ class MysqlStatementCounter(StatementCounter):
 
 
 class Proxy:
-    """Stands before the database at a URL; use it as a context manager, and connect to its `url`.
+    """A proxy for the database at a URL. Use it as a context manager, and connect to its `url`.
 
     ``delay``: seconds that a round trip takes longer, half of them each way.
     """
@@ -100,10 +100,8 @@ class Proxy:
         self.port: int = self._listener.getsockname()[1]
         user, at, _ = parts.netloc.rpartition("@")
         self.url = parts._replace(netloc=f"{user}{at}{HOST}:{self.port}").geturl()
-        self.ports: list[int] = []  # by which the server knows our connections
-        self.before_disconnect: Callable[[], object] = lambda: (
-            None
-        )  # a client of PostgreSQL is about to leave
+        self.ports: list[int] = []  # our client ports, as the server sees them
+        self.before_disconnect: Callable[[], object] = lambda: None  # called on PostgreSQL's Terminate
         self._counters: list[StatementCounter] = []
         self._sockets: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
@@ -124,7 +122,7 @@ class Proxy:
             each.close()
 
     def statement_count(self) -> int:
-        """Return how many have passed so far. Raises RuntimeError if they cannot be read."""
+        """Return the number of statements so far. Raises RuntimeError if a connection is encrypted."""
         if any(counter.encrypted for counter in self._counters):
             raise RuntimeError("Statements cannot be counted on an encrypted connection.")
         return sum(counter.statements for counter in self._counters)
@@ -152,7 +150,7 @@ class Proxy:
                     thread.start()
 
     def _forward(self, source: socket.socket, sink: socket.socket, counter: StatementCounter | None) -> None:
-        """Pass on each piece when its time has come; it goes on reading meanwhile, as a network does."""
+        """Forward each chunk after the delay, and keep reading in the meantime, as a network does."""
         held: deque[tuple[float, bytes]] = deque()
         sources = [source]
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""The report: raw results as JSON, all that was measured as Markdown, and both in the documentation."""
+"""Save raw results as JSON, render them as Markdown, and publish them to the documentation."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ MODULES: dict[str, ModuleType] = {
 }
 LOCK_FILE = BUILD_DIR / "bench.lock"
 RESULTS_FILE, REPORT_FILE = RESULTS_DIR / "results.json", RESULTS_DIR / "report.md"
-# Beside the report as they are beside the page, so that the same links lead to them.
+# The same relative path as in the docs, so the image links work in both places.
 CHARTS_DIR = RESULTS_DIR / "pictures"
 DOCS_PICTURES_DIR = ROOT / "docs" / "pictures"
 BEGIN_MARKER, END_MARKER = (
@@ -83,7 +83,7 @@ TITLES = {name: name.capitalize() for name in MEASURES} | {
     "mariadb": "MariaDB",
 }
 
-#: The measures on which the manual's short answers rest.
+#: The measures that are published in docs/benchmarks.md. The others go to RESULTS.md.
 MEASURES_IN_DOCS = {
     "failures",
     "arrivals",
@@ -108,9 +108,9 @@ TITLES_BY_PAGE = {
 
 @contextmanager
 def exclusive_lock() -> Iterator[None]:
-    """Keep other runs out: they would be in each other's numbers, and write the same files.
+    """Prevent concurrent runs, which would distort each other's results and write the same files.
 
-    Ends the process if there is one.
+    Exits if another run holds the lock.
     """
     BUILD_DIR.mkdir(exist_ok=True)
     with LOCK_FILE.open("w") as file:
@@ -127,15 +127,15 @@ def empty_results() -> dict[str, Any]:
 
 
 def load_results() -> dict[str, Any]:
-    """Return the last results; nothing if there are none."""
+    """Return the saved results, or empty results if there are none."""
     return json.loads(RESULTS_FILE.read_text()) if RESULTS_FILE.exists() else empty_results()
 
 
 def merge_metadata(data: dict[str, Any], facts: Mapping[str, Any]) -> None:
-    """Take what is known of the machine, the server and the contestants; those of earlier measures stay.
+    """Merge this run's machine, server and contestant metadata into the results.
 
-    Ends the process if the measures that are there come from another machine, server or version, ours or a
-    rival's: the report names one of each.
+    Exits if the existing results come from a different machine, server or package version, because the report
+    states only one of each.
     """
     before = data["facts"]
     if before and (
@@ -159,7 +159,7 @@ def save_measure(
     sizes: Mapping[str, int],
     notes: Sequence[str],
 ) -> None:
-    """Add what was measured, and write it down at once: a later measure may be interrupted."""
+    """Add a measure's results and save them immediately, in case a later measure is interrupted."""
     today = datetime.now(UTC).date().isoformat()
     data["measures"][name] = {
         "date": today,
@@ -188,7 +188,7 @@ def render_report(data: Mapping[str, Any]) -> str:
 
 
 def render_metadata(known: Mapping[str, Any], measures: Mapping[str, Any]) -> str:
-    """Return when, where and with what it was measured."""
+    """Render the table of dates, machine, server and versions."""
     dates = sorted({measure["date"] for measure in measures.values()})
     rows = [("sections", ", ".join(TITLES[name] for name in measures)), ("measured on", " and ".join(dates))]
     for group in ("machine", "postgres", "versions"):
@@ -198,7 +198,7 @@ def render_metadata(known: Mapping[str, Any], measures: Mapping[str, Any]) -> st
 
 
 def render_measure(name: str, measure: Mapping[str, Any]) -> str:
-    """Return a measure's sizes, its table and charts, what was noted while it was taken, and its meaning."""
+    """Render a measure's sizes, table, charts, notes and takeaway."""
     sizes = " ".join(f"--{size} {value}" for size, value in measure["sizes"].items())
     parts = [f"Measured with `{sizes}`.", MODULES[name].render_section(measure["results"])]
     if name == "flat":
@@ -221,7 +221,7 @@ def as_sentence(text: str) -> str:
 
 
 def draw_charts() -> None:
-    """Draw the charts, in the environment that has a library for it."""
+    """Draw the charts in the benchmark virtualenv, which has matplotlib."""
     processes.run_python(["-m", "benchmarks.chart", str(RESULTS_FILE), str(CHARTS_DIR)], {}, timeout=120)
 
 
@@ -234,6 +234,6 @@ def publish() -> None:
         published, _, tail = rest.partition(END_MARKER)
         merged = merge_report(published, REPORT_FILE.read_text(), titles)
         page.write_text(f"{head}{BEGIN_MARKER}\n\n{merged}\n{END_MARKER}{tail}")
-    if "flat" in load_results()["measures"]:  # else they are those of a run that is forgotten
+    if "flat" in load_results()["measures"]:  # otherwise the charts are left over from an older run
         for chart in CHARTS_DIR.glob("*.svg"):
             shutil.copy(chart, DOCS_PICTURES_DIR / chart.name)

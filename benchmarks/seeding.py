@@ -1,8 +1,7 @@
-"""Millions of jobs of django_backwave: copies, made by the server itself, of rows that the package wrote.
+"""Seed millions of jobs quickly, by copying template rows in SQL.
 
-A job is enqueued and run, and another one enqueued, through the package. The copies differ from these two
-in id, number, due time and what a case asks for, so that they follow the tables, whatever columns these
-have.
+The templates are a finished and a ready job, both created through the package. Copies differ only in id,
+number, due time and what a case needs, so seeding keeps working when the tables get new columns.
 """
 
 from __future__ import annotations
@@ -24,16 +23,16 @@ CREATE TABLE bench_ready AS SELECT * FROM {JOB_TABLE} WHERE finished_at IS NULL;
 CREATE TABLE bench_finished AS SELECT * FROM {JOB_TABLE} WHERE finished_at IS NOT NULL;
 CREATE TABLE bench_attempt AS SELECT * FROM {ATTEMPT_TABLE};
 """
-# Ascending like real ids, and each once: the time in the model's id, a digit for the kind of copy, and n.
+# Unique and ascending, like real ids: the template's timestamp, a digit for the kind of copy, and n.
 ID_SQL = "(left(replace({model}.id::text, '-', ''), 12) || '{kind}' || lpad(to_hex(n), 19, '0'))::uuid"
 PAYLOAD_SQL = """format('{"args":[%s],"kwargs":{}}', n)"""
-# Over the last six days: a day less than what workers prune.
+# Spread the jobs over the last six days, because workers prune after seven.
 BACKDATE_SQL = "- (n % 518400) * interval '1 second'"
 
 
 @dataclass(slots=True)
 class JobSeeder:
-    """Adds copies to the database of a place."""
+    """Inserts copies of the template jobs into a sandbox's database."""
 
     sandbox: Sandbox
     ready_count: int = 0

@@ -1,4 +1,4 @@
-"""The services: a PostgreSQL with durable settings, fresh databases there and on MariaDB, brokers."""
+"""Create and drop benchmark databases on PostgreSQL and MariaDB, and check that brokers are reachable."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from psycopg import sql
 from benchmarks import cpu
 from tests.support.postgres_server import PostgresServer
 
-# PostgreSQL's defaults are durable; said again, so that nobody has to know. The size of the log between two
-# checkpoints is the one thing changed: with the default, runs differ by whether a checkpoint falls into them.
+# The durability settings repeat PostgreSQL's defaults, to be explicit. `max_wal_size` is raised, or
+# checkpoints would slow some runs and not others.
 DURABLE_CONFIG = """
 listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
@@ -54,15 +54,15 @@ class PostgresDatabases:
         return f"{self._url}/{name}"
 
     def settings(self) -> dict[str, str]:
-        """Return what the server says of its version and its durability."""
+        """Return the server's version and durability settings."""
         with self._admin_connection() as connection:
             return {name: connection.execute(f"SHOW {name}").fetchone()[0] for name in REPORTED_SETTINGS}
 
     def pid(self) -> int | None:
-        """Return the process that all of the server's descend from; None if it is not to be seen here."""
+        """Return the postmaster's pid, or None if the server is not a visible local process."""
         with self._admin_connection() as connection, suppress(OSError):
             backend, port = connection.execute("SELECT pg_backend_pid(), inet_client_port()").fetchone()
-            # A process of that number here may be any other; a backend has its client's port in its title.
+            # The pid could belong to an unrelated local process. A backend's title has its client's port.
             if f"({port})".encode() in Path(f"/proc/{backend}/cmdline").read_bytes():
                 return cpu.parent_pid(backend)
         return None
@@ -92,7 +92,7 @@ class PostgresDatabases:
             )
 
     def drop_all(self) -> None:
-        """Drop what this object made, also after a failure in the middle."""
+        """Drop all databases that this object created, including those of failed runs."""
         with suppress(psycopg.OperationalError), self._admin_connection() as connection:
             pattern = self._prefix.replace("_", "\\_") + "%"
             rows = connection.execute("SELECT datname FROM pg_database WHERE datname LIKE %s", [pattern])
@@ -110,12 +110,12 @@ class MariaDB:
         self._url = urlsplit(url)._replace(path="", query="").geturl()
 
     def settings(self) -> dict[str, str]:
-        """Return what the server says of its version and its durability."""
+        """Return the server's version and durability settings."""
         names = ("version", "innodb_flush_log_at_trx_commit", "log_bin", "innodb_buffer_pool_size")
         return {name: str(self._fetch_one(f"SELECT @@{name}")[0]) for name in names}
 
     def pid(self) -> int | None:
-        """Return the server's process; None if it is not to be seen here."""
+        """Return the server's pid, or None if it is not a visible local process."""
         host, file = self._fetch_one("SELECT @@hostname, @@pid_file")
         with suppress(OSError):
             return int(Path(file).read_text()) if host == socket.gethostname() else None
@@ -138,7 +138,7 @@ class MariaDB:
 
 
 def connect_mysql(url: str) -> pymysql.Connection:
-    """Connect the harness to MariaDB; what is measured uses mysqlclient."""
+    """Connect the harness to MariaDB with PyMySQL. The measured processes use mysqlclient."""
     parts = urlsplit(url)
     return pymysql.connect(
         host=parts.hostname,
@@ -169,7 +169,7 @@ def postgres_databases(url: str | None) -> Iterator[PostgresDatabases]:
 
 
 def is_reachable(url: str) -> bool:
-    """Say whether something listens where `url` points to."""
+    """Return whether something listens where `url` points to."""
     parts = urlsplit(url)
     with suppress(OSError), socket.create_connection((parts.hostname, parts.port), timeout=2):
         return True

@@ -1,4 +1,4 @@
-"""What is wanted, and whether it was reached: a row for each figure that the results contain. Pure."""
+"""The performance targets, and checks of the results against them."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ MIN_LARGE_TABLE_RATIOS = {
     large_tables.SNAPSHOT_HELD: 0.7,
 }
 MIN_BULK_ENQUEUE_RATIO = 0.8
-#: Milliseconds; or so many times the best of the others in a database, if that is more.
+#: The limit is these milliseconds, or MAX_PICKUP_RATIO times the best database rival's if that is higher.
 MAX_PICKUP_MS = {"p50": 2.5, "p99": 5.0}
 MAX_PICKUP_RATIO = 1.2
-#: Milliseconds: half a poll.
+#: Half of the poll interval.
 MAX_POLLED_PICKUP_MS = pickup.POLL_SECONDS * 1000 / 2
 #: An enqueue in a request: its CPU time in ORM inserts, and its statements.
 MAX_REQUEST_CPU_RATIOS = {
@@ -62,7 +62,7 @@ MAX_REQUEST_STATEMENTS = {
     enqueue_cases.EXISTING_KEY: 5,
     enqueue_cases.WITH_PARENT: 6,
 }
-#: Of the speed of each one's floor, by CPU time.
+#: Speed relative to the baseline, measured in CPU time.
 MIN_ATOMIC_RATIO, MIN_LOGGED_RATIO = 0.5, 0.75
 MAX_ATOMIC_STATEMENTS = 6
 #: Milliseconds of CPU time that a job may take more in a runner than in a thread.
@@ -81,30 +81,30 @@ MAX_MEMORY_MB, MAX_MEMORY_GROWTH = 70.0, 0.02
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One figure: what is wanted of it, what was measured, and whether that is enough."""
+    """A metric's target, its measured value, and whether the target was reached."""
 
     figure: str
     wanted: str
     measured: str
-    reached: bool | None  # None: it could not be told
+    reached: bool | None  # None if it was not measured
 
     @classmethod
     def at_least(cls, figure: str, wanted: float, value: float | None, formatter: Any) -> Target:
-        """Make one that must not be less."""
+        """Check a value against a lower bound."""
         return cls(
             figure, f"≥ {formatter(wanted)}", formatter(value), None if value is None else value >= wanted
         )
 
     @classmethod
     def at_most(cls, figure: str, wanted: float, value: float | None, formatter: Any) -> Target:
-        """Make one that must not be more."""
+        """Check a value against an upper bound."""
         return cls(
             figure, f"≤ {formatter(wanted)}", formatter(value), None if value is None else value <= wanted
         )
 
 
 def check_targets(results: Mapping[str, Results]) -> list[Target]:
-    """Return the figures of all measures that were taken, and of which something is wanted."""
+    """Check the targets of all measures in the results."""
     return [
         target
         for name, results in results.items()
@@ -140,7 +140,7 @@ def check_low_rate_cost(results: Results) -> Iterator[Target]:
 
 
 def check_startup(results: Results) -> Iterator[Target]:
-    """Each command beside the same in the project without the app."""
+    """Check each command's CPU time against the project without the app."""
     for command, wanted in MAX_STARTUP_RATIOS.items():
         yield Target.at_most(
             f"startup, {command}", wanted, startup.overhead_ratio(results, command), format_ratio
@@ -148,7 +148,7 @@ def check_startup(results: Results) -> Iterator[Target]:
 
 
 def check_enqueue(results: Results) -> Iterator[Target]:
-    """The enqueue in bulk beside pgqueuer's."""
+    """Check the bulk enqueue rate against pgqueuer's."""
     rates, way, other = enqueue.medians(results), enqueue.BULK, "pgqueuer"
     if (other, way) in rates and (BACKWAVE_NAMES[0], way) in rates:
         share = ratio(rates[BACKWAVE_NAMES[0], way], rates[other, way])
@@ -156,7 +156,7 @@ def check_enqueue(results: Results) -> Iterator[Target]:
 
 
 def check_pickup(results: Results) -> Iterator[Target]:
-    """Waits on an idle worker."""
+    """Check the latency of an idle worker."""
     best = {key: best_rival_latency(results, key) for key in MAX_PICKUP_MS}
     for result in results:
         if result["contestant"] != BACKWAVE_NAMES[0]:
@@ -177,7 +177,7 @@ def check_pickup(results: Results) -> Iterator[Target]:
 
 
 def best_rival_latency(results: Results, key: str) -> float | None:
-    """Return the shortest wait of the other queues in a database; the raw loops are none."""
+    """Return the lowest latency of the other database queues, excluding the raw baselines."""
     others = {
         contestant.name
         for contestant in ALL_CONTESTANTS
@@ -189,7 +189,7 @@ def best_rival_latency(results: Results, key: str) -> float | None:
 
 
 def check_request(results: Results) -> Iterator[Target]:
-    """CPU time beside an insert by the ORM and beside Celery, and statements."""
+    """Check an enqueue's statement count, and its CPU time against an ORM insert and Celery."""
     for case, wanted in MAX_REQUEST_CPU_RATIOS.items():
         cost = costs.median_ratio(results, case, enqueue_cases.ORM_INSERT)
         yield Target.at_most(f"request, enqueue {case}: in ORM inserts", wanted, cost, format_ratio)
@@ -220,14 +220,14 @@ def check_request(results: Results) -> Iterator[Target]:
 
 
 def check_work(results: Results) -> Iterator[Target]:
-    """The atomic job beside the bare loop."""
+    """Check the atomic job's cost against the loop without a queue."""
     share = job_overhead.speed_ratio_to_baseline(results, job_overhead.ATOMIC)
     yield Target.at_least("work, atomic job: of the bare loop's speed", MIN_ATOMIC_RATIO, share, format_ratio)
     yield check_statements("work, atomic job", MAX_ATOMIC_STATEMENTS, results, job_overhead.ATOMIC)
 
 
 def check_features(results: Results) -> Iterator[Target]:
-    """The log beside the plain drain."""
+    """Check the overhead of the default logging."""
     share = job_overhead.speed_ratio_to_baseline(results, job_overhead.LOGGED)
     yield Target.at_least(
         f"features, {job_overhead.LOGGED}: of the plain drain", MIN_LOGGED_RATIO, share, format_ratio
@@ -235,13 +235,13 @@ def check_features(results: Results) -> Iterator[Target]:
 
 
 def check_runners(results: Results) -> Iterator[Target]:
-    """A job in a runner beside one in a thread."""
+    """Check a job's extra CPU time in a runner, compared with a thread."""
     figure = "runners, CPU time for a job: more than in a thread"
     yield Target.at_most(figure, MAX_RUNNER_EXTRA_MS, runners.extra_cpu_ms(results), format_milliseconds)
 
 
 def check_forks(results: Results) -> Iterator[Target]:
-    """A task with a process of its own, and the memory of four slots, beside Celery's own worker."""
+    """Check the cost of a process per task, and the memory of four slots, against Celery's worker."""
     for rival in celery.RIVALS:
         share = forks.cpu_ratio_to(results, rival.name)
         yield Target.at_most(
@@ -252,7 +252,7 @@ def check_forks(results: Results) -> Iterator[Target]:
 
 
 def check_steps(results: Results) -> Iterator[Target]:
-    """A step beside django-absurd's, the read of a waking, and the sleepers."""
+    """Check the cost of a step, of waking a job, and of sleeping jobs."""
     yield check_statements(f"steps, {steps.PLAIN}", 1, results, steps.PLAIN)
     cost = costs.median_ratio(results, steps.PLAIN, steps.ABSURD)
     yield Target.at_most(f"steps, {steps.PLAIN}: CPU time, beside django-absurd", 1.0, cost, format_ratio)
@@ -271,7 +271,7 @@ def check_steps(results: Results) -> Iterator[Target]:
 
 
 def check_sequences(results: Results) -> Iterator[Target]:
-    """The cost of a longer backlog, and the rates beside procrastinate's."""
+    """Check the cost of a longer backlog, and the rates against procrastinate's."""
     growth = costs.median_ratio(results, sequences.LONG_SEQUENCE, sequences.SHORT_SEQUENCE)
     yield Target.at_most(
         "sequences: CPU time per job with ten times the backlog",
@@ -285,7 +285,7 @@ def check_sequences(results: Results) -> Iterator[Target]:
 
 
 def check_steady_latency(results: Results) -> Iterator[Target]:
-    """The median wait beside pgqueuer's."""
+    """Check the median latency against pgqueuer's."""
     wait = steady_latency.latency_ratio_to_rival(results, BACKWAVE_NAMES[0])
     yield Target.at_most(
         f"arrival, median wait: beside {steady_latency.RIVAL.name}", MAX_LATENCY_RATIO, wait, format_ratio
@@ -299,7 +299,7 @@ def check_statements(figure: str, wanted: int, results: Results, case: str) -> T
 
 
 def check_large_tables(results: Results) -> Iterator[Target]:
-    """Rates beside that of the empty table."""
+    """Check the rates on large tables against the rate on an empty table."""
     rates = large_tables.median_rate_by_case(results)
     for case, wanted in MIN_LARGE_TABLE_RATIOS.items():
         if case in rates:
@@ -310,7 +310,7 @@ def check_large_tables(results: Results) -> Iterator[Target]:
 
 
 def check_sqlite(results: Results) -> Iterator[Target]:
-    """The rate, and nobody who meets a lock."""
+    """Check the drain rate, and that there were no lock errors."""
     rates = drain.medians([result for result in results if result["case"] == "drain"])
     yield Target.at_least(
         "drain on SQLite, 1 process, jobs/s",
@@ -325,7 +325,7 @@ def check_sqlite(results: Results) -> Iterator[Target]:
 
 
 def check_memory(results: Results) -> Iterator[Target]:
-    """The peak and the growth."""
+    """Check the peak memory and its growth."""
     for result in results:
         yield Target.at_most("peak memory of a worker", MAX_MEMORY_MB, result["peak"], format_megabytes)
         yield Target.at_most(
@@ -334,29 +334,29 @@ def check_memory(results: Results) -> Iterator[Target]:
 
 
 def render_section(found: Sequence[Target]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     words = {True: "yes", False: "**no**", None: "not measured"}
     rows = [(target.figure, target.wanted, target.measured, words[target.reached]) for target in found]
     return markdown_table(("figure", "wanted", "measured", "ok"), rows)
 
 
 def format_milliseconds(value: float | None) -> str:
-    """Write milliseconds."""
+    """Format milliseconds."""
     return format_number(value, " ms")
 
 
 def format_megabytes(value: float | None) -> str:
-    """Write megabytes."""
+    """Format megabytes."""
     return format_number(value, " MB")
 
 
 def format_percent(value: float | None) -> str:
-    """Write a share."""
+    """Format a share."""
     return "–" if value is None else f"{value:.1%}"
 
 
 def format_count(value: float | None) -> str:
-    """Write a count."""
+    """Format a count."""
     return format_number(value, digits=0)
 
 

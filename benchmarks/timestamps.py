@@ -1,11 +1,11 @@
-"""Time stamps that handlers write and the harness reads: one memory-mapped file, the same for everybody.
+"""A memory-mapped file in which handlers record when they ran, and which the harness reads.
 
 Each job carries a number; its handler writes the monotonic clock, which all processes of a machine share,
 into the slot of that number. A handler costs less than a microsecond, and nobody has to ask a database what
 was done.
 
-The first job of each process waits at a gate, until the harness has seen all processes arrive and opens it:
-so the time that processes take to start is not measured.
+Each process's first job waits at the start gate, a barrier that the harness opens once all processes are
+ready. This keeps startup time out of the measurement.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ MAX_PROCESSES = 500
 COUNTS_OFFSET = 8
 TIMESTAMPS_OFFSET = 4096
 INT64 = struct.Struct("q")
-#: Seconds between two looks at a gate, or at the progress.
+#: The poll interval at the start gate.
 POLL_SECONDS = 0.001
 
 
@@ -58,7 +58,7 @@ class TimestampFile:
         return sum(struct.unpack_from(f"{MAX_PROCESSES}q", self._memory, COUNTS_OFFSET))
 
     def all_ran(self) -> bool:
-        """Say whether each job ran at least once."""
+        """Return whether each job ran at least once."""
         while self._first_missing < self.jobs and self.ran_at(self._first_missing):
             self._first_missing += 1
         return self._first_missing == self.jobs
@@ -73,7 +73,7 @@ class TimestampFile:
 
 
 class TimestampRecorder:
-    """The worker's side: `record(number)` is what the handler of a job does."""
+    """The worker's side of the timestamp file, which handlers use through `record_run`."""
 
     def __init__(self, path: Path) -> None:
         with path.open("r+b") as file:
@@ -85,7 +85,7 @@ class TimestampRecorder:
         self._slot = 0
 
     def __call__(self, number: int) -> None:
-        """Write down that the job runs now."""
+        """Record that the job is running now."""
         if not self._passed_gate:
             self._wait_at_gate()
         INT64.pack_into(self._memory, TIMESTAMPS_OFFSET + INT64.size * number, time.monotonic_ns())
@@ -93,7 +93,7 @@ class TimestampRecorder:
             INT64.pack_into(self._memory, self._slot, next(self._runs))
 
     def _wait_at_gate(self) -> None:
-        """Take a slot of one's own, and wait until the gate opens; an event loop is blocked, on purpose."""
+        """Claim a counter slot and wait for the gate to open. This deliberately blocks an event loop."""
         with self._lock:
             if not self._passed_gate:
                 self._slot = COUNTS_OFFSET + INT64.size * self._claim_slot()
@@ -117,7 +117,7 @@ def ready_marker_dir(path: Path) -> Path:
 
 
 def record_run(number: int) -> None:
-    """Write down that the job runs now: all that the handlers of the benchmark do."""
+    """Record that the job is running now. Most benchmark handlers do nothing else."""
     _get_recorder()(number)
 
 

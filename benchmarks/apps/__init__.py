@@ -1,16 +1,15 @@
-"""How each contestant is used. These modules run in the environment of the contestants, never in the harness.
+"""An adapter for each contestant. Adapters run in the benchmark virtualenv, never in the harness.
 
-Each has `prepare()`, which creates tables; `enqueue(number)`; maybe `enqueue_many(numbers)`; maybe
-`connect()` and `disconnect()` around these; and maybe `work()`, where a contestant brings no command of its
-own. Those of a contestant whose interface is asynchronous are coroutine functions, and run in one event
-loop.
+Each has `enqueue(number)`. Optional functions are `prepare()`, which creates tables, `enqueue_many(numbers)`,
+`connect()`, `disconnect()`, and `run_worker()` for a contestant without a worker command. If the contestant's
+API is asynchronous, they are coroutine functions that share one event loop.
 """
 
 from __future__ import annotations
 
 import os
 
-#: Jobs that those take at once who can be told so: as many as a worker of django_backwave does.
+#: The batch size for contestants that can configure one. It equals django_backwave's.
 BATCH_SIZE = 250
 
 
@@ -25,7 +24,7 @@ def broker_url() -> str:
 
 
 def broker_namespace() -> str:
-    """Return a name that nothing else in the broker has."""
+    """Return the run's unique prefix for queues and keys in the broker."""
     return os.environ["BENCH_NAMESPACE"]
 
 
@@ -35,7 +34,7 @@ def concurrency() -> int:
 
 
 def is_reliable() -> bool:
-    """Say whether `--failures` wants the queue's reliable setup, and not its defaults."""
+    """Return whether `--failures` wants the queue's reliable setup, and not its defaults."""
     return bool(os.environ.get("BENCH_RELIABLE"))
 
 
@@ -45,5 +44,5 @@ def sequence_length() -> int:
 
 
 def tasks_per_child() -> int | None:
-    """Return after how many tasks a process of Celery's tasks is replaced; None for never."""
+    """Return Celery's `worker_max_tasks_per_child`, or None for no limit."""
     return int(os.environ.get("BENCH_TASKS_PER_CHILD", "0")) or None

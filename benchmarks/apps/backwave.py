@@ -9,7 +9,7 @@ from django_backwave import enqueue_many as backwave_enqueue_many
 
 __all__ = ["connect", "enqueue", "enqueue_many", "prepare"]
 
-# Where the harness asks for it, each job has a queue of its own, which no worker has ever seen.
+# If set, each job goes to a new queue that no worker has seen.
 USE_NEW_QUEUES = os.environ.get("BENCH_FRESH_QUEUES")
 
 

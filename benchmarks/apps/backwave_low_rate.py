@@ -1,4 +1,4 @@
-"""django_backwave with the jobs of `--arrivals`; as a program, a worker that prunes from its start."""
+"""django_backwave's adapter for `--arrivals`. As a script, it runs a worker that prunes immediately."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["connect", "enqueue", "prepare"]
 
 
 def enqueue(number: int) -> None:
-    """Enqueue one job, and not as a batch of one: a batch tells the workers less."""
+    """Enqueue one job. This avoids `enqueue_many`, which gives the workers less information."""
     if os.environ["BENCH_JOB"] == "limited":
         workloads.limited.enqueue(number, number % workloads.TENANT_COUNT)
     else:

@@ -24,7 +24,7 @@ if broker_url().startswith("redis"):
 
 @app.task(name="noop", shared=False)
 def noop(number: int) -> None:
-    """Run."""
+    """Record that the job ran."""
     record_run(number)
 
 

@@ -1,4 +1,4 @@
-"""Celery's empty task on backwave://; as a program, the bare processes that `--celery` compares it with."""
+"""An empty Celery task on backwave://. As a script, this runs the baseline processes of `--celery`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ app.conf.update(
 
 @app.task(name="noop", shared=False)
 def noop(number: int) -> None:
-    """Run."""
+    """Record that the job ran."""
     record_run(number)
 
 

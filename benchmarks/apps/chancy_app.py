@@ -15,7 +15,7 @@ chancy: Chancy | None = None
 
 @job(queue="default")
 async def noop(*, number: int) -> None:
-    """Run."""
+    """Record that the job ran."""
     record_run(number)
 
 

@@ -1,4 +1,4 @@
-"""Every contestant that is a backend of `django.tasks`, ours too; settings choose it by BENCH_APP."""
+"""The adapter for all `django.tasks` backends, including ours. BENCH_APP selects the backend."""
 
 from __future__ import annotations
 
@@ -32,5 +32,5 @@ def enqueue(number: int) -> None:
 
 
 def enqueue_transaction() -> AbstractContextManager[None]:
-    """Return a transaction, for those without a bulk interface."""
+    """Return a transaction that groups the enqueues of a backend without a bulk API."""
     return transaction.atomic()

@@ -19,7 +19,7 @@ dramatiq.set_broker(broker)
 
 @dramatiq.actor(queue_name=QUEUE)
 def noop(number: int) -> None:
-    """Run."""
+    """Record that the job ran."""
     record_run(number)
 
 

@@ -17,7 +17,7 @@ class Noop:
     """The job."""
 
     async def process(self, job: object) -> None:
-        """Run."""
+        """Record that the job ran."""
         record_run(job.args["number"])
 
 

@@ -1,4 +1,4 @@
-"""What a bare insert by Django's ORM costs: the rows of django_backwave's jobs, without django_backwave."""
+"""The baseline for enqueues: insert job rows directly with Django's ORM."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ template_fields: dict[str, Any] = {}
 
 
 def connect() -> None:
-    """Connect, and learn what a job's row holds from one that was enqueued."""
+    """Connect, and enqueue one real job whose fields serve as a template."""
     connect_django()
     if Job._meta.db_table in table_names():
         made = Job.objects.get(pk=TASK.enqueue(0).id)

@@ -63,7 +63,7 @@ async def run_worker() -> None:
             await asyncio.sleep(low_rate_load.job_duration(int(job.payload)))
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, queuer.qm.shutdown.set)
-    if IS_LOW_RATE:  # all that `pgq run` starts: with the scheduler, which looks once a second
+    if IS_LOW_RATE:  # like `pgq run`, include the scheduler, which polls once a second
         await queuer.run()
     else:
         await queuer.qm.run(batch_size=BATCH_SIZE)

@@ -19,7 +19,7 @@ app = App(connector=PsycopgConnector(conninfo=database_url()))
 
 @app.task(name="noop")
 async def noop(number: int) -> None:
-    """Run."""
+    """Record that the job ran."""
     record_run(number)
     if IS_LOW_RATE:
         await asyncio.sleep(low_rate_load.job_duration(number))

@@ -1,4 +1,4 @@
-"""The limit of a threaded worker in Django: the raw loop on Django's cursor, with the jobs on ten threads."""
+"""The baseline for a threaded Django worker: the raw loop on Django's cursor, with jobs in threads."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ __all__ = ["connect", "disconnect", "enqueue", "enqueue_many", "prepare"]
 
 django.setup()
 
-#: Jobs in the hands of the threads, at most.
+#: The maximum number of jobs that are queued for the threads or running in them.
 MAX_IN_FLIGHT = 2 * BATCH_SIZE
 
 
 def connect() -> None:
-    """Connect, both ways."""
+    """Connect with both psycopg and Django."""
     connect_raw()
     connection.ensure_connection()
 
@@ -55,13 +55,13 @@ def run_jobs(jobs: queue.SimpleQueue, done: queue.SimpleQueue) -> None:
 
 
 def run_worker(worker: str) -> None:
-    """Claim, hand over, settle until told to stop."""
+    """Claim jobs, run them in threads and mark them done, until SIGTERM."""
     stopping = stop_on_sigterm()
     jobs, done = queue.SimpleQueue(), queue.SimpleQueue()
     for _ in range(concurrency()):
         threading.Thread(target=run_jobs, args=(jobs, done), daemon=True).start()
     connection.ensure_connection()
-    handed = 0  # to the threads, and not back yet
+    handed = 0  # jobs passed to the threads and not yet collected
     finished: dict[int, int] = {}
     with connection.cursor() as cursor:
         cursor.execute("LISTEN bench_job")

@@ -1,8 +1,8 @@
-"""The limit: what a loop over one table reaches, with a claim and a guarded settle of 250 jobs each.
+"""The throughput baseline: a minimal loop that claims and completes rows of one table, 250 at a time.
 
-It has the columns that a queue needs, an attempt for the fence, and no history. `work` is the loop on
-psycopg, which runs no handler: it only writes the stamps. `benchmarks.apps.raw_django` is the loop on
-Django's cursor.
+The table has the columns that a queue needs, an attempt number as a fencing token, and no history.
+`run_worker` uses psycopg directly and only records timestamps. `benchmarks.apps.raw_django` runs the same
+loop on Django's cursor.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import psycopg
 from benchmarks.apps import BATCH_SIZE, database_url
 from benchmarks.timestamps import record_run
 
-#: Seconds between two looks at an empty table; a notification cuts them short.
+#: The poll interval while the table is empty. A notification ends the wait early.
 POLL_SECONDS = 1.0
 
 CREATE_TABLE_SQL = """
@@ -105,7 +105,7 @@ def parse_job_number(text: str) -> int:
 
 
 def run_worker(worker: str) -> None:
-    """Claim, stamp and settle until told to stop."""
+    """Claim jobs, record their timestamps and mark them done, until SIGTERM."""
     stopping = stop_on_sigterm()
     running: dict[int, int] = {}
     with psycopg.connect(database_url(), autocommit=True) as conn:
@@ -123,7 +123,7 @@ def run_worker(worker: str) -> None:
 
 
 def remove_settled(running: dict[int, int], settled: Iterable[tuple[int]]) -> None:
-    """Drop what was settled; what another worker's claim was just passing over is left for the next time."""
+    """Remove the settled jobs. Rows that another worker's claim had locked stay for the next batch."""
     for (job_id,) in settled:
         del running[job_id]
 

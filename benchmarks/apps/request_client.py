@@ -1,4 +1,4 @@
-"""The client of `--request`, a process: `python -m benchmarks.apps.request_client ROUNDS` prints JSON."""
+"""The client of `--request`: `python -m benchmarks.apps.request_client ROUNDS` prints JSON."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ job_numbers = itertools.count()
 
 
 def prepare_duplicate_enqueue(number: int) -> Call:
-    """Take a key, and return the call that finds it taken."""
+    """Enqueue a keyed job, and return a call that enqueues its duplicate."""
     keyed.enqueue(number)
     return partial(keyed.enqueue, number)
 
@@ -49,7 +49,7 @@ def prepare_child_enqueue(number: int) -> Call:
     return lambda: empty.using(after=[parent]).enqueue(number)
 
 
-#: For each case: what makes one call ready, which is not measured, and returns it.
+#: For each case, an untimed setup function that returns the call to measure.
 CASES: dict[str, Callable[[int], Call]] = {
     ORM_INSERT: lambda number: partial(orm_insert.enqueue, number),
     PLAIN: lambda number: partial(empty.enqueue, number),
@@ -63,7 +63,7 @@ CASES: dict[str, Callable[[int], Call]] = {
 
 
 def prepare_calls(case: str) -> list[Call]:
-    """Return the calls of one transaction; what they need is committed."""
+    """Commit the setup for one request, and return the calls to measure."""
     with transaction.atomic():
         return [CASES[case](next(job_numbers)) for _ in range(CALLS_PER_REQUEST)]
 
@@ -79,12 +79,12 @@ def server_cpu_seconds() -> float | None:
     """Return the server's CPU time so far, if it runs on this machine."""
     if cpu.SERVER_PID_ENV not in os.environ:
         return None
-    time.sleep(0.002)  # The time of a process that still runs is booked when it stops.
+    time.sleep(0.002)  # Linux updates a process's CPU time when the process leaves the CPU.
     return cpu.process_tree_seconds(int(os.environ[cpu.SERVER_PID_ENV]))
 
 
 def time_calls(calls: Call) -> dict[str, float | None]:
-    """Return the rate of CALLS calls, and the µs of CPU time for each."""
+    """Return the calls per second, and the µs of CPU time per call."""
     server_before = server_cpu_seconds()
     began, client_before = time.perf_counter(), time.process_time()
     calls()

@@ -1,4 +1,4 @@
-"""The client of `--shards`, a process: `python -m benchmarks.apps.shards_client ACTION N…` prints JSON.
+"""The client of `--shards`: `python -m benchmarks.apps.shards_client ACTION N…` prints JSON.
 
 enqueue BACKLOG SINGLY  give each shard a backlog, the last SINGLY of it one by one; prints what those cost
 prune JOBS              delete all jobs; prints what that cost for each of so many
@@ -23,7 +23,7 @@ from django_backwave import enqueue_many
 from django_backwave.models import Job
 
 ALIASES = list(settings.DATABASES)
-#: Jobs for each shard that go one by one before the clock starts.
+#: Untimed single enqueues per shard, before the measurement starts.
 WARM_UP_JOBS = 20
 
 
@@ -51,7 +51,7 @@ def enqueue_one_by_one(numbers: Sequence[int]) -> None:
 
 
 def enqueue(backlog: int, singly: int) -> dict[str, float | None]:
-    """Fill the shards; the first few that go one by one connect and prepare, and are not timed."""
+    """Fill the shards and time the last single enqueues. The warm-up enqueues are not timed."""
     shards = len(ALIASES)
     numbers = range(backlog * shards)
     first_timed = max(0, backlog - singly) * shards

@@ -1,4 +1,4 @@
-"""django_backwave with the jobs that BENCH_JOB names; as a program, the bare loop that does their work."""
+"""django_backwave's adapter for the job in BENCH_JOB. As a script, it does that work without a queue."""
 
 from __future__ import annotations
 

@@ -36,5 +36,5 @@ class Journal:
         return [float(line.split()[2]) for line in complete_lines if line.startswith(f"{event} {job} ")]
 
     def recorded_for_all_jobs(self, event: str) -> bool:
-        """Say whether the event has happened to each of the trial's jobs."""
+        """Return whether the event has happened to each of the trial's jobs."""
         return all(self.timestamps(event, job) for job in JOB_NUMBERS)

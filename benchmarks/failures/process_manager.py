@@ -1,4 +1,4 @@
-"""What systemd or Kubernetes does for a trial's workers: it starts a worker again whenever one exits."""
+"""Restart a trial's workers when they exit, as systemd or Kubernetes would."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class ProcessManager:
         self.exit_codes: list[int] = []
 
     def start(self, workers: int) -> None:
-        """Start so many more workers."""
+        """Start additional workers."""
         for _ in range(workers):
             self.processes.append(self._sandbox.start_worker(self._workers, f"worker-{next(self._numbers)}"))
 

@@ -1,4 +1,4 @@
-"""The columns of the table: what happens in a trial, from its enqueue to its last observation."""
+"""The failure scenarios, which are the columns of the `--failures` table."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from benchmarks.harness import PREPARE_TIMEOUT
 GRACE_SECONDS = 30
 #: Seconds for which the jobs run before the failure begins.
 LEAD_SECONDS = 3
-#: Seconds that workers get to record what they have done, or to do what they shouldn't.
+#: Seconds to wait for workers to record their results, or to run a job that they shouldn't.
 SETTLE_SECONDS = 15
-#: No trial of running jobs is shorter, so that the first run of the long job can end.
+#: The minimum observation time, which lets the first run of the long job finish.
 MIN_WATCH_SECONDS = LONG_SECONDS + SETTLE_SECONDS
 
 type Observation = dict[str, Any]
@@ -64,7 +64,7 @@ def simulate_deploy(trial: Trial) -> Observation:
 
 
 def freeze_workers(trial: Trial) -> Observation:
-    """Stop the workers for the whole watch, with healthy ones beside them, and then let them continue."""
+    """Freeze the workers for the observation period while healthy ones run, and then resume them."""
     _begin_failure(trial)
     frozen = list(trial.manager.processes)
     signal_with_children(frozen, signal.SIGSTOP)
@@ -77,7 +77,7 @@ def freeze_workers(trial: Trial) -> Observation:
 
 
 def simulate_outage(trial: Trial, seconds: int) -> Observation:
-    """Shut the trial's own database server down, and start it again after so many seconds."""
+    """Stop the trial's database server, and restart it after `seconds`."""
     _begin_failure(trial)
     trial.server.stop()
     try:

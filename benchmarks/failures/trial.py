@@ -1,4 +1,4 @@
-"""One trial: a setup's workers on a database of their own, a clock, and what can be observed there."""
+"""A trial runs one setup's workers on a separate database, and observes them during one failure."""
 
 from __future__ import annotations
 
@@ -70,11 +70,11 @@ class Trial:
         return True
 
     def sleep(self, seconds: float) -> None:
-        """Keep the workers running for so long."""
+        """Sleep while still restarting workers that exit."""
         self.wait_for(lambda: False, seconds)
 
     def control_job_has_ended(self) -> bool:
-        """Say whether a worker has run the control job."""
+        """Return whether a worker has run the control job."""
         return bool(self.journal.timestamps(END, CONTROL_JOB))
 
     def takes_new_jobs(self) -> bool:

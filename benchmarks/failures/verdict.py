@@ -1,4 +1,4 @@
-"""From the observations of a trial to the words in its cell. Pure."""
+"""Summarize a trial's observations as the text of a table cell."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def outcome(job: Record) -> str:
 
 
 def all_succeeded(result: Record) -> bool:
-    """Say whether each job has written its row, and is recorded as succeeded."""
+    """Return whether each job has written its row, and is recorded as succeeded."""
     return all(outcome(job) == SUCCEEDED for job in result["jobs"])
 
 

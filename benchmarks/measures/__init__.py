@@ -1,1 +1,1 @@
-"""What can be measured: a flag and a module each, which returns raw results and its part of the report."""
+"""The benchmarks. In each module, `measure` returns raw results and `render_section` formats them."""

@@ -24,7 +24,7 @@ from benchmarks.measures import job_overhead
 RIVALS = (BY_NAME["celery-redis"], BY_NAME["celery-rabbitmq"])
 BACKWAVE_CASE, BASELINE_CASE = "backwave://", "bare processes"
 
-#: What makes a project's Celery tasks our jobs.
+#: The environment that runs the project's Celery tasks as django_backwave jobs.
 ENVIRONMENT = {"BENCH_CELERY_APP": "benchmarks.apps.celery_on_backwave"}
 
 WORKER = replace(
@@ -36,7 +36,7 @@ _BASELINE_WORKER = replace(WORKER, worker=("-m", "benchmarks.apps.celery_on_back
 def measure(
     harness: Harness, chosen: Sequence[Contestant], *, tasks: int, rounds: int
 ) -> list[dict[str, Any]]:
-    """Drain so many tasks in each way, so many rounds; on the brokers that are among the chosen."""
+    """In each round, drain the tasks with our worker, the chosen Celery brokers and the baseline."""
     harness = replace(harness, concurrency=min(os.cpu_count() or 1, 4))
     ways = {
         BACKWAVE_CASE: WORKER,
@@ -58,7 +58,7 @@ def rate_ratio_to(results: Sequence[costs.Result], case: str) -> float | None:
 
 
 def render_section(results: Sequence[costs.Result]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     rows = [
         (
             case,

@@ -18,7 +18,7 @@ from benchmarks.harness import Harness, wait_for
 from benchmarks.measures.low_rate_cost import with_defaults
 from benchmarks.measures.shards import OTHER_CONNECTIONS_SQL
 
-#: Seconds for the burst, until the idle worker is watched, for which it is watched, and between two looks.
+#: All in seconds. The idle worker is sampled for IDLE_SECONDS, after the cool-down.
 BURST_TIMEOUT, COOL_DOWN_SECONDS, IDLE_SECONDS, SAMPLE_SECONDS = 300.0, 20.0, 10.0, 0.5
 
 
@@ -64,6 +64,6 @@ def count_connections(harness: Harness, contestant: Contestant, jobs: int) -> di
 
 
 def render_section(results: Sequence[dict[str, Any]]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     rows = [(each["case"], str(each["busy"]), format_number(each["idle"], digits=0)) for each in results]
     return markdown_table(("connections of one worker", "busy", "idle"), rows)

@@ -1,10 +1,9 @@
 """`--drain`: how fast workers finish jobs that were enqueued beforehand.
 
-The jobs are in the table before the workers start. The first job of each process waits at a gate, which
-opens when all processes have come: from that instant it is timed, until the last handler has run *and* the
-contestant's own table says that no job is unfinished. The table is asked every 5 ms, and only once the last
-handler has run. Brokers keep no record of what is done, so that for them the last handler's stamp is the
-end.
+The jobs are enqueued before the workers start. Each process's first job waits at a start gate, which opens
+when all processes are ready. Timing runs from then until the last handler has run *and* the contestant's
+table has no unfinished job. The table is polled every 5 ms, starting after the last handler. Brokers keep no
+record of finished jobs, so their runs end at the last handler's timestamp.
 
 Over the same span it takes the CPU time of the workers with their children, and of all processes of
 the database server if that runs on this machine. A broker's is not taken.
@@ -30,18 +29,18 @@ from benchmarks.measures.steady_latency import RIVAL
 from benchmarks.processes import Workers
 from benchmarks.timestamps import TimestampFile
 
-#: Seconds for the jobs of one run, before it is given up.
+#: Seconds to wait for all jobs of a run.
 DRAIN_TIMEOUT = 300.0
-#: Seconds for the record of the last jobs, after the last handler has run.
+#: Seconds to wait for the last results to be recorded, after the last handler has run.
 SETTLE_TIMEOUT = 30.0
 BASELINE_NAME = "raw-psycopg"
-#: In the environment of a worker that is meant to log each job.
+#: The environment variable that turns on the worker's default logging of each job.
 DEFAULT_LOG_ENV = "BENCH_DEFAULT_LOG"
 
 
 @dataclass(frozen=True, slots=True)
 class DrainResult:
-    """One run: jobs per second, and what must be known to believe it."""
+    """The throughput and resource usage of one run."""
 
     contestant: str
     processes: int
@@ -49,17 +48,17 @@ class DrainResult:
     seconds: float
     rate: float
     settled_after: float | None  # seconds from the last handler to the last record
-    runs: int  # of handlers; more than jobs if some ran twice
+    runs: int  # handler calls; exceeds `jobs` if some ran twice
     memory: list[float]  # peak MB of each worker with its children
     client: float  # µs of the workers' CPU time for each job
-    server: float | None  # the same of the database server
+    server: float | None  # µs of the database server's CPU time for each job
     statements: float | None  # for each job, if they were counted
 
 
 def measure(
     harness: Harness, contestants: Sequence[Contestant], *, jobs: int, rounds: int, paired: int
 ) -> list[dict[str, Any]]:
-    """Drain with one and with two workers, each contestant in turn. ``paired``: the close two's rounds."""
+    """Drain with one and two workers. django_backwave and pgqueuer run ``paired`` rounds."""
     results = []
     for turn, lineup in enumerate(costs.plan_rounds(contestants, (BACKWAVE, RIVAL), rounds, paired)):
         for processes in (1, 2):
@@ -74,7 +73,7 @@ def measure(
 
 
 def try_run(harness: Harness, contestant: Contestant, processes: int, jobs: int) -> dict[str, Any]:
-    """Do one run; one that fails is a result as well, and stops none of the others."""
+    """Run once. On failure, return an error result so that the other runs continue."""
     try:
         return asdict(run_once(harness, contestant, processes, min(jobs, contestant.max_jobs or jobs)))
     except Exception as error:
@@ -89,7 +88,7 @@ def try_run(harness: Harness, contestant: Contestant, processes: int, jobs: int)
 def run_once(
     harness: Harness, contestant: Contestant, processes: int, jobs: int, *, counted: bool = False
 ) -> DrainResult:
-    """Do one run. ``counted``: through a proxy that counts the statements, and spoils the times."""
+    """Run one drain. With ``counted``, a proxy counts the statements, which distorts the timings."""
     with harness.sandbox(contestant) as sandbox, sandbox.use_proxy() if counted else nullcontext():
         timestamps = sandbox.create_timestamps(jobs)
         sandbox.run_client("enqueue_backlog", jobs)
@@ -131,7 +130,7 @@ def run_once(
 
 
 def sample_usage(sandbox: Sandbox, running: Workers) -> tuple[float, float | None, int | None]:
-    """Return the µs of the workers and of the server, and the statements, so far; None where unknown."""
+    """Return the cumulative worker CPU µs, server CPU µs and statement count; None where unknown."""
     return (
         running.cpu_seconds() * 1e6,
         cpu.process_tree_seconds(sandbox.server_pid) * 1e6 if sandbox.server_pid else None,
@@ -150,7 +149,7 @@ def open_gate(
 def wait_for_workers(
     harness: Harness, sandbox: Sandbox, timestamps: TimestampFile, running: Workers, processes: int
 ) -> None:
-    """Wait until all processes stand at the gate."""
+    """Wait until all worker processes have reached the start gate."""
     wanted = processes * (sandbox.concurrency if sandbox.contestant.forks else 1)
     came = wait_at_gate(sandbox, timestamps, running, wanted)
     if not came:
@@ -162,7 +161,7 @@ def wait_for_workers(
 
 
 def note_per_job_logging(harness: Harness, sandbox: Sandbox, jobs: int) -> None:
-    """Note it if the workers tell of each job in their log: that costs them what the others do not pay."""
+    """Add a note if the workers log every job, which makes the comparison unfair."""
     if DEFAULT_LOG_ENV not in sandbox.environment and sandbox.read_log().count("\n") >= jobs:
         harness.add_note(f"{sandbox.contestant.name} logs each job, which slows it down")
 
@@ -180,7 +179,7 @@ def wait_until_settled(sandbox: Sandbox, cursor: Any) -> int:
 
 
 def wait_until_logged(sandbox: Sandbox, running: Workers, jobs: int) -> int:
-    """Wait until the log, which may lag, has told of all jobs; return the instant in nanoseconds."""
+    """Wait until the log, which may lag, has a line for every job. Return the time in nanoseconds."""
     if not wait_for(
         lambda: sandbox.read_log().count("action=attempt_ended") >= jobs, SETTLE_TIMEOUT, running
     ):
@@ -206,7 +205,7 @@ def rate_ratios_to_rival(results: Sequence[dict[str, Any]], processes: int) -> l
 
 
 def render_section(results: Sequence[dict[str, Any]]) -> str:
-    """Return the table: rates, what two processes bring, the share of the limit, memory, jobs, and costs."""
+    """Render the table of rates, ratios to the baseline, memory, job counts and CPU time."""
     found = medians(results)
     client, server = medians(results, "client"), medians(results, "server")
     rows = []
@@ -229,7 +228,7 @@ def render_section(results: Sequence[dict[str, Any]]) -> str:
         )
     head = (
         *("contestant", "1 process", "2 processes", "lowest … highest", "of raw-psycopg", "MB per worker"),
-        "jobs",  # the slow ones have fewer than the sizes say
+        "jobs",  # slow contestants get fewer jobs than --jobs
         *("worker, µs per job", "server, µs per job"),  # with one process
     )
     shares = [rate_ratios_to_rival(results, processes) for processes in (1, 2)]

@@ -25,7 +25,7 @@ RIVAL = BY_NAME["django-tasks-db"]
 def measure(
     harness: Harness, contestants: Sequence[Contestant], *, singly: int, bulk: int, rounds: int, paired: int
 ) -> list[dict[str, Any]]:
-    """Enqueue in both ways, each contestant in turn. ``paired``: the rounds of the close two, one by one."""
+    """Time single and bulk enqueues. Our single enqueues and RIVAL's run ``paired`` rounds."""
     results = []
     for way, action, jobs, pair in (
         (ONE_BY_ONE, "time_enqueues", singly, (BACKWAVE, RIVAL)),
@@ -42,7 +42,7 @@ def measure(
 
 
 def try_run(harness: Harness, contestant: Contestant, way: str, action: str, jobs: int) -> dict[str, Any]:
-    """Do one run; the rate is None if the contestant cannot, or if it failed, which is noted."""
+    """Run once. The rate is None if the action is unsupported or fails. Failures are noted."""
     seconds = None
     try:
         with harness.sandbox(contestant) as sandbox:
@@ -66,7 +66,7 @@ def medians(results: Sequence[dict[str, Any]]) -> dict[tuple[str, str], float | 
 
 
 def render_section(results: Sequence[dict[str, Any]]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     found = medians(results)
     names = dict.fromkeys(result["contestant"] for result in results)
     rows = [

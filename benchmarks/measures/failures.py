@@ -88,7 +88,7 @@ def plan_trials(chosen: Sequence[Contestant], failures_each: int) -> list[tuple[
 
 
 def harness_for_server(server: PostgresServer, harness: Harness) -> Harness:
-    """Return a site that makes its databases on the server."""
+    """Return a copy of the harness that creates its databases on `server`."""
     return replace(harness, databases=PostgresDatabases(server.url("")), concurrency=CONCURRENCY)
 
 
@@ -103,7 +103,7 @@ class TrialRunner:
     preparing: threading.Lock = field(default_factory=threading.Lock)
 
     def run(self, setup: Setup, scenario: Scenario, *, delay: float) -> Result:
-        """Run a trial after so many seconds, and return its observations or its error."""
+        """Run a trial after `delay` seconds, and return its observations or its error."""
         self.cancelled.wait(delay)
         title = f"{setup.name}, {scenario.name}"
         result: Result = {"setup": setup.name, "failure": scenario.name}
@@ -149,7 +149,7 @@ def sample_cpu_until_done(futures: Sequence[Future[Result]]) -> list[float]:
 
 
 def render_section(results: Sequence[Result]) -> str:
-    """Return the table, with what its words mean and the timers that were shortened."""
+    """Render the table, its legend, and the list of shortened timers."""
     if not results:
         return ""
     cells = {(result["setup"], result["failure"]): verdict(result) for result in results}

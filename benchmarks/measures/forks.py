@@ -24,16 +24,16 @@ from benchmarks.harness import Harness, wait_for
 from benchmarks.measures import celery, drain, job_overhead
 
 SLOTS = 4
-#: The results' keys for the memory, each with its number of slots.
+#: The result key of each memory measurement, and the concurrency that it uses.
 SLOTS_BY_MEMORY_KEY = {"megabytes_of_one": 1, "megabytes": SLOTS}
-#: In the environment of a worker whose processes each run one task.
+#: The environment that makes a worker start a new process for each task.
 ONE_TASK_EACH = {"BENCH_TASKS_PER_CHILD": "1"}
 
 
 def measure(
     harness: Harness, chosen: Sequence[Contestant], *, tasks: int, rounds: int
 ) -> list[dict[str, Any]]:
-    """Run so many tasks in each worker, so many rounds; on the brokers that are among the chosen."""
+    """In each round, measure our worker, and Celery's on the chosen brokers."""
     harness = replace(harness, concurrency=SLOTS)
     ways = {celery.BACKWAVE_CASE: celery.WORKER, **{one.name: one for one in chosen if one in celery.RIVALS}}
     results = []
@@ -50,7 +50,7 @@ def measure(
 
 
 def measure_memory(harness: Harness, contestant: Contestant, tasks: int) -> float:
-    """Return the megabytes of a worker whose slots have run so many tasks."""
+    """Return a worker's memory in MB after it has run `tasks` tasks."""
     with harness.sandbox(contestant) as sandbox:
         timestamps = sandbox.create_timestamps(tasks)
         sandbox.run_client("enqueue_backlog", tasks)

@@ -1,12 +1,12 @@
-"""`--work`, `--features` and `--mariadb`: kinds of jobs, each beside its floor, with one worker.
+"""`--work`, `--features` and `--mariadb`: the cost of each kind of job, compared with a baseline.
 
-Each is a drain, timed as `--drain` says. Over the same span the CPU time is taken of the worker and of
-all processes of the database server. The cases take turns, and a ratio is the median of the rounds' ratios.
-It is the floor's cost over the case's: 1 is as cheap as the floor, and more is better.
-The plain job and the default log each run next to their floor, for many more rounds than the other cases.
+Each case is a drain with one worker, timed as in `--drain`. CPU time covers the worker and all processes of
+the database server. The cases alternate, and a ratio is the median of the rounds' ratios. It divides the cost
+of the baseline (the report's "floor") by the case's: 1 means no overhead, and higher is better. The plain job
+and the default log each run back to back with their baseline, for many more rounds.
 
-The proxy that counts statements would be in the times. So each case runs once more for it, after the rounds.
-The count has all that the worker sends on any connection, BEGIN and COMMIT too.
+The proxy that counts statements would distort the timings, so each case has an extra run for counting. The
+count includes everything that the worker sends on any connection, including BEGIN and COMMIT.
 
 Each thread has done the work of its first job when the gate opens. So times and counts are short by ten
 jobs' work: about a hundredth at the usual sizes, and much more with `--quick`.
@@ -34,7 +34,7 @@ ON_POSTGRES = "empty jobs on PostgreSQL"
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """So many jobs of one kind, and the name of the case that it is compared with."""
+    """A number of jobs of one kind, and the name of the baseline case."""
 
     name: str
     contestant: Contestant
@@ -52,7 +52,7 @@ def backwave_contestant(job: str, service: Service = "postgres", **environment: 
 
 
 def baseline_contestant(job: str, service: Service = "postgres") -> Contestant:
-    """Return the loop that does the work of these jobs, and leaves them in their table."""
+    """Return a contestant that does the jobs' work in a plain loop, without the queue."""
     return replace(
         backwave_contestant(job, service), worker=("-m", "benchmarks.apps.workloads"), unfinished_sql=None
     )
@@ -105,7 +105,7 @@ def measure(harness: Harness, cases: Sequence[Case], *, rounds: int, paired: int
 
 
 def try_run(harness: Harness, case: Case, *, counted: bool) -> dict[str, Any]:
-    """Do one run; one that fails is noted, and stops none of the others."""
+    """Run once. A failure is noted, and the other runs continue."""
     try:
         return asdict(drain.run_once(harness, case.contestant, 1, case.jobs, counted=counted))
     except Exception as error:
@@ -114,7 +114,7 @@ def try_run(harness: Harness, case: Case, *, counted: bool) -> dict[str, Any]:
 
 
 def speed_ratio_to_baseline(results: Sequence[costs.Result], case: str) -> float | None:
-    """Return the CPU time of a case's floor, over its own."""
+    """Return the baseline's CPU time divided by the case's."""
     floor = next((result["floor"] for result in results if result["case"] == case), None)
     return costs.median_ratio(results, floor, case) if floor else None
 

@@ -1,8 +1,8 @@
 """`--flat`: whether workers of django_backwave keep their speed whatever else is in the tables.
 
-Two workers drain a share of the jobs that are due, and the rate is that of the first so many jobs from the
-opening of the gate on, as their stamps are counted every 5 ms. The base is the same number of jobs in
-tables with nothing else, measured in turn with each of the others.
+Two workers drain part of the due jobs. The rate covers the first `--flat-jobs` jobs after the start gate
+opens, with progress polled every 5 ms. The baseline is the same number of jobs in otherwise empty tables,
+measured alternately with each other case.
 
 - backlog: more and more jobs that are due and that have finished, up to the sizes asked for; each finished
   job has its attempt. The tables are vacuumed and analysed before each run, as autovacuum would have done
@@ -30,19 +30,19 @@ from benchmarks.measures.drain import DRAIN_TIMEOUT, open_gate
 from benchmarks.seeding import JobSeeder
 
 PROCESSES = 2
-#: Jobs that are due beyond those measured, so that the end of a queue is not part of the rate.
+#: Seed more jobs than are measured, so that the queue doesn't run empty during the measurement.
 SURPLUS_FACTOR = 1.2
 EMPTY, BACKLOG, FUTURE, QUEUES = "empty", "backlog", "future", "queues"
 SNAPSHOT_HELD, NO_SNAPSHOT = "snapshot held", "no snapshot held"
 SIZE_FRACTIONS = (0.01, 0.1, 1.0)
 QUEUE_COUNT = 500
-#: Seconds between two points of the run over time.
+#: The sampling interval of `measure_over_time`.
 SAMPLE_SECONDS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How much of everything."""
+    """The job counts and durations of this measure."""
 
     jobs: int
     ready: int
@@ -71,14 +71,14 @@ def measure(harness: Harness, sizes: Sizes, *, rounds: int) -> list[dict[str, An
 
 
 def measure_empty_table(harness: Harness, sizes: Sizes) -> dict[str, Any]:
-    """Nothing else in the tables."""
+    """Measure the baseline, with no other rows in the tables."""
     with seeder_on_new_database(harness) as seeder:
         seeder.add_ready(int(sizes.jobs * SURPLUS_FACTOR))
         return measure_drain(harness, seeder, EMPTY, sizes.jobs)
 
 
 def measure_backlog(harness: Harness, sizes: Sizes, rounds: int) -> Iterator[dict[str, Any]]:
-    """Growing numbers of jobs that are due and finished."""
+    """Measure with growing numbers of due and finished jobs."""
     with seeder_on_new_database(harness) as seeder:
         for share in SIZE_FRACTIONS:
             seeder.add_finished(int(sizes.finished * share) - seeder.finished_count)
@@ -91,7 +91,7 @@ def measure_backlog(harness: Harness, sizes: Sizes, rounds: int) -> Iterator[dic
 
 
 def measure_future_jobs(harness: Harness, sizes: Sizes, rounds: int) -> Iterator[dict[str, Any]]:
-    """Jobs that are due tomorrow, at higher priorities."""
+    """Measure with many higher-priority jobs that are due tomorrow."""
     with seeder_on_new_database(harness) as seeder:
         seeder.add_future(sizes.future)
         for _ in range(rounds):
@@ -100,7 +100,7 @@ def measure_future_jobs(harness: Harness, sizes: Sizes, rounds: int) -> Iterator
 
 
 def measure_many_queues(harness: Harness, sizes: Sizes, rounds: int) -> Iterator[dict[str, Any]]:
-    """The jobs lie in many queues."""
+    """Measure with the jobs spread over many queues."""
     for _ in range(rounds):
         with seeder_on_new_database(harness) as seeder:
             seeder.add_ready(int(sizes.jobs * SURPLUS_FACTOR), queue=f"'queue-' || n % {QUEUE_COUNT}")
@@ -108,7 +108,7 @@ def measure_many_queues(harness: Harness, sizes: Sizes, rounds: int) -> Iterator
 
 
 def measure_over_time(harness: Harness, sizes: Sizes, case: str, base: float) -> dict[str, Any]:
-    """Load for so many seconds; return the rate as a whole, at the end, and step by step."""
+    """Run a sustained load. Return the overall rate, the final rate and the rate of each sample."""
     with seeder_on_new_database(harness) as seeder:
         seeder.add_ready(int(max(base * sizes.seconds, sizes.jobs) * SURPLUS_FACTOR))
         seeder.sandbox.vacuum_and_analyze()
@@ -139,7 +139,7 @@ def measure_over_time(harness: Harness, sizes: Sizes, case: str, base: float) ->
 
 
 def measure_drain(harness: Harness, seeder: JobSeeder, case: str, jobs: int) -> dict[str, Any]:
-    """Drain so many of the jobs that are due; return the rate and what else was there."""
+    """Drain `jobs` due jobs, and return the rate and the table's row counts."""
     sandbox = seeder.sandbox
     sandbox.vacuum_and_analyze()
     ready = count_due_jobs(sandbox)
@@ -165,7 +165,7 @@ def measure_drain(harness: Harness, seeder: JobSeeder, case: str, jobs: int) -> 
 
 @contextmanager
 def seeder_on_new_database(harness: Harness) -> Iterator[JobSeeder]:
-    """Make a place with models to copy."""
+    """Create a sandbox with template rows, and yield its seeder."""
     with harness.sandbox(BACKWAVE) as sandbox:
         seeder = JobSeeder(sandbox)
         seeder.create_templates()
@@ -189,7 +189,7 @@ def count_due_jobs(sandbox: Sandbox) -> int:
 
 
 def median_rate_by_case(results: Sequence[dict[str, Any]]) -> dict[str, float | None]:
-    """Return the median rate of each case; of the backlog, the one over the largest tables."""
+    """Return each case's median rate. For the backlog case, only the largest size counts."""
     largest = max((result["finished"] for result in results if result["case"] == BACKLOG), default=0)
     rates: dict[str, list[float]] = {}
     for result in results:
@@ -211,7 +211,7 @@ def rates_by_table_size(results: Sequence[dict[str, Any]]) -> list[tuple[int, in
 
 
 def render_section(results: Sequence[dict[str, Any]]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     found = median_rate_by_case(results)
     base = found.get(EMPTY)
     rows = [

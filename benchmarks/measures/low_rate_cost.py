@@ -1,10 +1,10 @@
-"""`--arrivals`: what workers cost when jobs come one by one, and when none come.
+"""`--arrivals`: what workers cost at low job rates and when idle.
 
 Workers have their default settings and log, and reach the database through the proxy of `--arrival`. A client
 enqueues directly, at random instants; a handler sleeps for 5 to 50 ms. See `benchmarks.low_rate_load`.
 
 - Costs: all contestants run side by side, each case in a database of its own, so that other load falls on all
-  alike. Statements are all that the workers send in that time, polls and chores too, over all rounds.
+  alike. Statements are all that the workers send in that time, polls and cleanups too, over all rounds.
   CPU time is that of the workers and of the server's processes for their connections. The enqueue is in
   neither.
 - Idle: one more worker of each contestant gets no job during all of that.
@@ -40,13 +40,13 @@ from benchmarks.timestamps import TIMESTAMPS_ENV, TimestampFile
 type Results = Sequence[costs.Result]
 
 CONTESTANTS = (BACKWAVE, RIVAL, BY_NAME["procrastinate"])
-#: Jobs a second, and workers.
+#: The jobs per second and the numbers of workers to measure.
 RATES, WORKER_COUNTS = (1, 10), (1, 3)
 IDLE, PLAIN, LIMITED = "idle", "a plain job", "a limited job"
 NOT_PRUNING, PRUNING = "nothing to prune", "beside a prune"
-#: Seconds for new workers to get over their first jobs and chores.
+#: Time for new workers to finish their first jobs and maintenance tasks.
 WARM_UP_SECONDS = 3.0
-#: Seconds between two jobs whose start is followed.
+#: The range of seconds between jobs when the start latency is measured.
 PAUSE_RANGE = (0.7, 1.3)
 
 METHOD_TEXT = """\
@@ -57,7 +57,7 @@ The statements and CPU time include the workers' polling and cleanups, but not t
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How much of everything."""
+    """The job counts and durations of this measure."""
 
     seconds: int
     starts: int
@@ -67,7 +67,7 @@ class Sizes:
 
 @dataclass(frozen=True, slots=True)
 class UsageSample:
-    """What the workers of a place have used so far; `backends` has the seconds of each server process."""
+    """The workers' cumulative resource usage. `backends` maps server pids to CPU seconds."""
 
     at: float
     statements: int
@@ -77,14 +77,14 @@ class UsageSample:
 
 @dataclass(slots=True)
 class WorkerGroup:
-    """Running workers in a place of their own, and the number of their next job."""
+    """The running workers of one sandbox, and the number of their next job."""
 
     sandbox: Sandbox
     timestamps: TimestampFile
     running: Workers
     workers: int
     next_job: int = 1
-    backends: dict[int, float] = field(default_factory=dict)  # also those that have ended
+    backends: dict[int, float] = field(default_factory=dict)  # includes closed connections
 
     def warm_up(self) -> None:
         """Enqueue jobs until each worker has run one, which shows that it is up."""
@@ -97,13 +97,13 @@ class WorkerGroup:
             wait_for(lambda: self.timestamps.ready_processes() >= self.workers, 1.0, self.running)
 
     def sample_usage(self) -> UsageSample:
-        """Take a reading."""
+        """Return the resource usage so far."""
         self.sample_server_cpu()
         statements = self.sandbox.proxy.statement_count()
         return UsageSample(time.monotonic(), statements, self.running.cpu_seconds(), dict(self.backends))
 
     def sample_server_cpu(self) -> None:
-        """Note the server's time so far. That of a connection can't be read once it is closed."""
+        """Record each server process's CPU time, which is unreadable once its connection closes."""
         if self.sandbox.server_pid:
             with self.sandbox.connection() as connection:
                 query = "SELECT pid FROM pg_stat_activity WHERE client_port = ANY(%s)"
@@ -112,7 +112,7 @@ class WorkerGroup:
                         self.backends[pid] = cpu.process_tree_seconds(pid)
 
     def wait_for_starts(self, count: int) -> list[int]:
-        """Wait for the next so many jobs, and return when each started."""
+        """Wait for the next `count` jobs, and return their start times."""
         numbers = range(self.next_job, self.next_job + count)
         if not wait_for(lambda: all(map(self.timestamps.ran_at, numbers)), LAST_JOB_TIMEOUT, self.running):
             raise TimeoutError(f"Not all jobs ran.\n{self.running.log_tail()}")
@@ -121,7 +121,7 @@ class WorkerGroup:
 
 
 def with_defaults(contestant: Contestant, job: str = "busy") -> Contestant:
-    """Return a contestant with jobs that take their time, and without what it was tuned to for a drain."""
+    """Return the contestant with its default settings, and with jobs that sleep briefly."""
     if contestant == BACKWAVE:
         environment = {**contestant.environment, "BENCH_JOB": job, DEFAULT_LOG_ENV: "1"}
         return replace(contestant, app="backwave_low_rate", environment=environment)
@@ -130,7 +130,7 @@ def with_defaults(contestant: Contestant, job: str = "busy") -> Contestant:
 
 
 def measure(harness: Harness, contestants: Sequence[Contestant], sizes: Sizes) -> list[dict[str, Any]]:
-    """Measure the costs of all, and the waits of ours; a part that fails is noted and left out."""
+    """Measure every contestant's costs and our latency. A part that fails is noted and skipped."""
     parts: dict[str, Callable[[], Iterator[dict[str, Any]]]] = {}
     if contestants:
         parts["costs"] = partial(measure_costs, harness, contestants, sizes)
@@ -151,7 +151,7 @@ def measure(harness: Harness, contestants: Sequence[Contestant], sizes: Sizes) -
 
 @contextmanager
 def start_worker_group(sandbox: Sandbox, workers: int, jobs: int) -> Iterator[WorkerGroup]:
-    """Start workers behind the proxy, for so many jobs beside the first."""
+    """Start workers behind the proxy, with timestamp slots for `jobs` jobs and the warm-up job."""
     timestamps = sandbox.create_timestamps(1 + jobs)
     timestamps.open_gate()
     with sandbox.use_proxy(delay=NETWORK_DELAY), sandbox.run_workers(workers) as running:
@@ -164,7 +164,7 @@ def start_worker_group(sandbox: Sandbox, workers: int, jobs: int) -> Iterator[Wo
 def start_clients(
     groups: Sequence[WorkerGroup], per_second: int, seconds: int, rounds: range
 ) -> Iterator[list[Future[list[int]]]]:
-    """Start a client for each stand; all begin to enqueue when the block begins."""
+    """Start a client for each worker group. All begin to enqueue when the block is entered."""
     first = groups[0]
     gate = TimestampFile(first.timestamps.path.with_suffix(f".gate-{first.next_job}"), 1)
     with ThreadPoolExecutor(len(groups)) as pool:
@@ -222,7 +222,7 @@ def measure_costs(
 
 
 def measure_at_rate(groups: Sequence[WorkerGroup], per_second: int, sizes: Sizes) -> Iterator[dict[str, Any]]:
-    """Let jobs come for all stands, and yield what each job of a round cost."""
+    """Enqueue at one rate for all groups, and yield the cost per job of each round."""
     print_progress(f"  {per_second} a second, for {sizes.rounds * sizes.seconds} s")
     jobs, readings = per_second * sizes.seconds, []
     with start_clients(groups, per_second, sizes.seconds, range(sizes.rounds)) as clients:
@@ -242,7 +242,7 @@ def measure_at_rate(groups: Sequence[WorkerGroup], per_second: int, sizes: Sizes
 
 
 def usage_between(before: UsageSample, after: UsageSample, count: float) -> dict[str, float | None]:
-    """Return statements and µs for each of so many jobs or minutes."""
+    """Return the statements and CPU µs between two samples, divided by `count` (jobs or minutes)."""
     server = sum(after.backends.values()) - sum(before.backends.values())
     return {
         "statements": (after.statements - before.statements) / count,
@@ -284,7 +284,7 @@ def latencies_ms(enqueued: Sequence[int], started: Sequence[int]) -> list[float]
 
 
 def measure_prune_latency(harness: Harness, sizes: Sizes) -> Iterator[dict[str, Any]]:
-    """Yield the waits of each round, with nothing to prune and beside a prune."""
+    """Yield each round's latencies, with and without a concurrent prune."""
     print_progress(f"  beside {sizes.finished:,} finished jobs")
     ours, per_second = with_defaults(BACKWAVE), max(RATES)
     with harness.sandbox(ours) as sandbox:
@@ -319,7 +319,7 @@ def measure_prune_latency(harness: Harness, sizes: Sizes) -> Iterator[dict[str, 
 
 
 def count_finished_copies(sandbox: Sandbox) -> int:
-    """Return how many of the copied jobs are left; `Rows` marks them with a digit of their id."""
+    """Count the seeded finished jobs that remain. `JobSeeder` marks them with a digit of their id."""
     with sandbox.connection() as connection:
         return connection.execute(
             f"SELECT count(*) FROM {JOB_TABLE} WHERE substr(id::text, 15, 1) = 'c'"
@@ -332,7 +332,7 @@ def case_name(name: str, per_second: int, workers: int) -> str:
 
 
 def mean_statements(results: Results, name: str) -> float | None:
-    """Return a case's statements over all rounds: a median would leave out the chores that are rare."""
+    """Return a case's mean statement count. A median would miss rare maintenance tasks."""
     counts = [result["statements"] for result in results if result["case"] == name]
     return ratio(sum(counts), len(counts))
 
@@ -351,7 +351,7 @@ def latency_percentile(results: Results, name: str, share: float) -> float | Non
 
 
 def prune_slowdown(results: Results) -> float | None:
-    """Return the 99th percentile of the waits beside a prune, as a multiple of the usual one."""
+    """Return the p99 latency during a prune, as a multiple of the p99 without one."""
     return ratio(latency_percentile(results, PRUNING, 0.99), latency_percentile(results, NOT_PRUNING, 0.99))
 
 

@@ -3,7 +3,7 @@
 One worker drains jobs on PostgreSQL, and its resident set is read twice a second: the peak when 100,000
 jobs have run, and how much more than after the first tenth it holds at the end. The peaks of the others
 stand in the table of `--drain`, over fewer jobs; there, the pages that forked processes share are counted
-for each of them. The mapped file of the stamps, 8 bytes a job, is the harness's and does not count.
+for each of them. The mapped timestamp file, 8 bytes a job, is the harness's and does not count.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from benchmarks.measures.large_tables import seeder_on_new_database
 
 #: Jobs after which the peak is read.
 PEAK_AFTER_JOBS = 100_000
-#: Shares of the run: the warm-up, and what is taken as its end.
+#: The fractions of the run at which the warm-up ends and the final phase begins.
 WARM_UP_FRACTION, END_FRACTION = 0.1, 0.9
-#: Seconds between two looks, and for a run.
+#: The sampling interval and the run's timeout, in seconds.
 SAMPLE_SECONDS, RUN_TIMEOUT = 0.5, 1800.0
 
 
 def measure(harness: Harness, *, jobs: int) -> list[dict[str, Any]]:
-    """Drain so many jobs with one worker."""
+    """Drain the jobs with one worker while sampling its memory."""
     with seeder_on_new_database(harness) as seeder:
         seeder.add_ready(jobs)
         seeder.sandbox.vacuum_and_analyze()
@@ -51,9 +51,9 @@ def measure(harness: Harness, *, jobs: int) -> list[dict[str, Any]]:
 
 
 def summarize_samples(samples: Sequence[tuple[int, float, float]]) -> dict[str, Any]:
-    """Return the peak and the growth of (jobs done, peak MB, MB) in the order of time.
+    """Return the peak and growth, from chronological samples of (jobs done, peak MB, current MB).
 
-    The growth is None if the run was too short to look at it in time.
+    The growth is None if the run was too short for a sample just after the warm-up.
     """
     total = samples[-1][0]
     early = [peak for done, peak, _ in samples if done <= PEAK_AFTER_JOBS] or [samples[0][1]]
@@ -69,12 +69,12 @@ def summarize_samples(samples: Sequence[tuple[int, float, float]]) -> dict[str, 
 
 
 def format_growth(growth: float | None) -> str:
-    """Write the growth."""
+    """Format the growth."""
     return "–" if growth is None else f"{growth:+.1%}"
 
 
 def render_section(results: Sequence[dict[str, Any]]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     rows = [
         (f"{result['jobs']:,}", format_number(result["peak"]), format_growth(result["growth"]))
         for result in results

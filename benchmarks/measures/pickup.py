@@ -1,15 +1,13 @@
 """`--pickup`: how long a job waits for an idle worker.
 
-One client, a job at a time with random pauses around them. The wait is from the instant at which the
-enqueue call returned to the client, after its commit, to the handler's first line; below nothing it counts
-as nothing. The worker of django_backwave is given no `--queue`; it is measured on an empty table, with a
-queue name that nobody used before for each job, and without notifications, where the pauses are longer than
-a poll.
+One client enqueues single jobs with random pauses. Latency runs from the return of the committed enqueue to
+the handler's first line, and negative values count as zero. django_backwave's worker gets no `--queue`. It is
+measured on an empty table, with a new queue name for each job, and without notifications. In that last case
+the pauses are longer than the poll interval.
 
-A neighbour that takes the processor of this machine away for some milliseconds is in the slowest waits of
-whoever is measured just then. So the workers of all contestants idle beside each other, and each gets a few
-jobs in turn: a burst of a minute meets all of them. Who looks for jobs many times a second, or has a broker,
-would be in the numbers of the others, and is measured after them in the same way, over fewer jobs.
+Other load on the machine inflates the tail latency of whichever contestant is being measured. So all workers
+run concurrently and take turns at a few jobs each, which spreads the noise evenly. Contestants that poll
+often or use a broker would disturb the others, and are measured afterwards with fewer jobs.
 """
 
 from __future__ import annotations
@@ -27,9 +25,9 @@ from benchmarks.processes import Workers
 from benchmarks.timestamps import TimestampFile
 
 EMPTY, NEW_QUEUES, POLLED = "empty table", "queues never used before", "without notifications"
-#: Jobs that one contestant gets in its turn, and those before them that are not counted.
+#: The measured jobs in each turn, and the unmeasured jobs before them.
 JOBS_PER_TURN, WARM_UP_JOBS = 25, 2
-#: The share of the jobs that suffices for those whose workers are not at rest.
+#: The fraction of the jobs that noisy contestants get; see `IdleWorker.is_noisy`.
 NOISY_JOB_FRACTION = 0.125
 #: Seconds that the last jobs of a turn may take.
 LAST_JOB_TIMEOUT = 10.0
@@ -39,7 +37,7 @@ POLL_SECONDS = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One way to measure: with pauses of `least` to `most` seconds around the jobs."""
+    """A scenario, with the range of seconds to pause between jobs."""
 
     name: str
     min_pause: float = 0.05
@@ -60,7 +58,7 @@ CASES = (
 
 
 class IdleWorker:
-    """One contestant in one case: its worker, which idles but for its turns, and how long its jobs waited."""
+    """One contestant's worker in one case, and the latencies measured so far."""
 
     def __init__(self, contestant: Contestant, case: Case, jobs: int) -> None:
         self.contestant, self.case = contestant, case
@@ -76,7 +74,7 @@ class IdleWorker:
 
     @property
     def is_noisy(self) -> bool:
-        """Whether its worker costs others their peace while it waits."""
+        """Whether the idle worker causes load that would disturb other measurements."""
         contestant = self.contestant
         return contestant.polls or contestant.service != "postgres" or self.case.name == POLLED
 
@@ -86,7 +84,7 @@ class IdleWorker:
         return self.error is None and self._next <= self._jobs
 
     def start(self, harness: Harness, stack: ExitStack) -> None:
-        """Start its worker, and wait until that has run a first job; the stack ends it."""
+        """Start the worker and wait for its first job. Closing `stack` stops the worker."""
         self._sandbox = stack.enter_context(harness.sandbox(self.contestant, **self.case.environment))
         self._timestamps = self._sandbox.create_timestamps(1 + self._jobs)
         self._timestamps.open_gate()
@@ -97,7 +95,7 @@ class IdleWorker:
             raise TimeoutError(f"The worker did not run a first job.\n{self._running.log_tail()}")
 
     def measure_turn(self) -> None:
-        """Give it some jobs; write down how many milliseconds each waited."""
+        """Enqueue one turn's jobs, and record each latency in milliseconds."""
         timestamps, jobs = self._timestamps, range(self._next, self._next + WARM_UP_JOBS + JOBS_PER_TURN)
         self._next = jobs.stop
         instants = self._sandbox.run_client(
@@ -111,7 +109,7 @@ class IdleWorker:
             self.waits.append(max(0, timestamps.ran_at(position) - after) / 1e6)
 
     def result(self) -> dict[str, Any]:
-        """Return what was measured; a failure is a result as well."""
+        """Return the latency percentiles, or the error."""
         known = {"contestant": self.contestant.name, "case": self.case.name}
         if self.error is not None:
             return known | {"error": f"failed: {type(self.error).__name__}"}
@@ -120,7 +118,7 @@ class IdleWorker:
 
 
 def measure(harness: Harness, contestants: Sequence[Contestant], *, jobs: int) -> list[dict[str, Any]]:
-    """Measure all contestants, and ours in all ways; those that rest first."""
+    """Measure all contestants, and django_backwave in every case. Noisy workers run last."""
     workers = [
         IdleWorker(contestant, case, jobs)
         for contestant in contestants
@@ -132,7 +130,7 @@ def measure(harness: Harness, contestants: Sequence[Contestant], *, jobs: int) -
 
 
 def measure_in_turns(harness: Harness, workers: Sequence[IdleWorker]) -> None:
-    """Start all of them, and give each its jobs, a few in turn."""
+    """Start all workers, and give them a few jobs each in round-robin order."""
     with ExitStack() as stack:
         for worker in workers:
             with record_failure(harness, worker):
@@ -150,7 +148,7 @@ def measure_in_turns(harness: Harness, workers: Sequence[IdleWorker]) -> None:
 
 @contextmanager
 def record_failure(harness: Harness, worker: IdleWorker) -> Iterator[None]:
-    """Let a contestant that fails stop none of the others."""
+    """Record a contestant's exception, so that the others can continue."""
     try:
         yield
     except Exception as error:
@@ -160,7 +158,7 @@ def record_failure(harness: Harness, worker: IdleWorker) -> Iterator[None]:
 
 
 def render_section(results: Sequence[Mapping[str, Any]]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     rows = [
         (
             result["contestant"] if result["case"] == EMPTY else f"{result['contestant']}, {result['case']}",

@@ -1,10 +1,10 @@
 """`--request`: what one enqueue costs inside the open transaction of a request.
 
-One client process makes fifty calls of one kind in a transaction, then fifty of the next kind, and so round
-after round. The floor is Django's ORM with an insert of the same row. The time is the processor's, of client
-and server; it includes `using(…)`, and a fiftieth of the commit, so that what is put off until then counts.
-Celery's `delay()` takes its turn in the same process, on backwave:// and on Redis, whose time isn't counted.
-Statements are counted afterwards, through a proxy, without BEGIN and COMMIT.
+In each round, one client process makes fifty calls of each kind, with one transaction per kind. The baseline
+is an ORM insert of the same row. The CPU time covers client and server. It includes `using(…)` and a fiftieth
+of the commit, so deferred work counts. Celery's `delay()` runs in the same process, on backwave:// and on
+Redis, whose own CPU time isn't counted. Statements are counted afterwards through a proxy, without BEGIN and
+COMMIT.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RIVAL = BY_NAME["celery-redis"]
 
 
 def measure(harness: Harness, contestants: Sequence[Contestant], *, rounds: int) -> list[dict[str, Any]]:
-    """Measure all cases in turn, so many rounds; Celery if it is among the contestants."""
+    """Measure every case in each round, including Celery on Redis if it was chosen."""
     try:
         with ExitStack() as stack:
             brokered = stack.enter_context(harness.sandbox(RIVAL)).environment if RIVAL in contestants else {}
@@ -45,7 +45,7 @@ def measure(harness: Harness, contestants: Sequence[Contestant], *, rounds: int)
 
 
 def render_section(results: Sequence[costs.Result]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     rows = [
         (
             case,

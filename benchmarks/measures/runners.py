@@ -3,7 +3,8 @@
 Empty jobs are drained in threads and in runners, as `--features` does it. The client's CPU time is that
 of the worker and its runners together. The gate opens when each slot has its runner, so no start is in it.
 
-For the start, a worker runs one such job, alone on the machine, and its log tells the runner's time and size.
+To measure startup, a worker runs a single job, and the runner's startup time and memory are read from its
+log.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _RUNNER_STARTED_PATTERN = re.compile(r"action=runner_started pid=\d+ seconds=([\
 
 
 def measure(harness: Harness, *, empty: int, jobs: int, rounds: int) -> list[dict[str, Any]]:
-    """Drain so many `empty` jobs in threads and `jobs` in runners, and start one runner, in each round."""
+    """In each round, drain `empty` jobs in threads and `jobs` in runners, and time a runner's startup."""
     cases = [
         job_overhead.Case(THREAD_CASE, job_overhead.backwave_contestant("empty"), empty),
         job_overhead.Case(

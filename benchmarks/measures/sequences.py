@@ -65,7 +65,7 @@ def measure(harness: Harness, *, jobs: int, rounds: int) -> list[dict[str, Any]]
 
 
 def render_section(results: Sequence[costs.Result]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     rows = [
         (
             case,

@@ -39,9 +39,9 @@ from benchmarks.timestamps import TimestampFile
 
 ONE_SHARD = "1 shard"
 CASES = {"no SHARDS": 0, ONE_SHARD: 1, "4 shards": 4, "16 shards": 16}
-#: Seconds for which the idle workers are watched, and for the server to add up a closed connection's counts.
+#: How long idle workers are sampled, and how long the server needs to update its statistics.
 IDLE_SECONDS, STATS_DELAY = 2.0, 0.5
-#: For the arithmetic: jobs a second; a server's cores and MB of WAL a second; the load of any core.
+#: Inputs of the estimates: jobs per second, one server's capacity, and the target load of a core.
 RATES, SERVER_CORES, WAL_MB_PER_SECOND, CORE_LOAD = (10_000, 100_000, 1_000_000), 8, 100, 0.5
 
 LOCK_BACKLOG_SQL = (
@@ -55,7 +55,7 @@ WHERE datname = current_database() AND backend_type = 'client backend'"""
 
 
 def measure(harness: Harness, *, backlog: int, rounds: int) -> list[dict[str, Any]]:
-    """Take the cases in turn, so many rounds, with a `backlog` in each shard."""
+    """Measure every case in each round, with `backlog` jobs in each shard."""
     return [
         {"round": turn} | try_run(harness, case, measure_lifecycle, harness, shards, backlog)
         for turn in range(rounds)
@@ -78,7 +78,7 @@ def measure_lifecycle(harness: Harness, shards: int, backlog: int) -> dict[str, 
         for connection in connections:
             for name in (JOB_TABLE, ATTEMPT_TABLE):
                 connection.execute(f"ALTER TABLE {name} SET (autovacuum_enabled = false)")
-        connections[0].execute("CHECKPOINT")  # so that none falls into the run
+        connections[0].execute("CHECKPOINT")  # avoids a checkpoint during the run
         enqueue = run_shards_client(sandbox, "enqueue", backlog, math.ceil(backlog / 2 / count))
         for connection in connections:
             connection.execute(f"ANALYZE {JOB_TABLE}")
@@ -110,7 +110,7 @@ def drain_shards(
     timestamps, count = sandbox.create_timestamps(jobs), len(connections)
     shard_options = ("--shard", "all") if "BENCH_SHARDS" in sandbox.environment else ()
     with sandbox.run_workers(1, "--processes", "1", *shard_options) as running:
-        # Not `drain.gather`, which goes on without those that are late: their start would be in the time.
+        # `drain.wait_for_workers` would continue without late workers, whose startup would then be timed.
         if not wait_for(lambda: timestamps.ready_processes() >= count, drain.DRAIN_TIMEOUT, running):
             raise TimeoutError(
                 f"{timestamps.ready_processes()} of {count} workers took a job.\n{running.log_tail()}"
@@ -148,23 +148,23 @@ def drain_shards(
 
 
 def is_drained(connection: Connection, timestamps: TimestampFile, runs: int) -> bool:
-    """Say whether so many handlers have run, and a shard has recorded all of its jobs."""
+    """Return whether `runs` handlers have run, and the shard has no unfinished job."""
     return timestamps.run_count() >= runs and not sum_over_shards([connection], BACKWAVE_UNFINISHED_SQL)
 
 
 def cpu_time_between(before: Sequence[float | None], after: Sequence[float | None]) -> dict[str, float]:
-    """Return the µs between two answers of `drain.spent`: the workers', and the server's if it is known."""
+    """Return the CPU µs of the workers and, if known, the server between two usage samples."""
     pairs = zip(("client", "server"), before, after, strict=False)
     return {key: now - then for key, then, now in pairs if then is not None}
 
 
 def sum_over_shards(connections: Sequence[Connection], query: str) -> int:
-    """Return the sum of what the databases answer."""
+    """Run a query on each connection, and return the sum of the results."""
     return sum(int(connection.execute(query).fetchone()[0]) for connection in connections)
 
 
 def proportional_set_size(pid: int) -> float:
-    """Return the memory of a process in MB, of each shared page its share."""
+    """Return a process's memory in MB, counting shared pages proportionally."""
     return int(Path(f"/proc/{pid}/smaps_rollup").read_text().partition("\nPss:")[2].split()[0]) / 1024
 
 
@@ -175,7 +175,7 @@ def total_cpu_time(result: costs.Result) -> float | None:
 
 
 def estimate_resources(rate: int, job: costs.Result) -> dict[str, float]:
-    """Return what so many jobs a second need, if each costs what `job` does."""
+    """Estimate the resources for `rate` jobs per second, from the measured cost of one job."""
     megabytes, server, workers = (rate * job[key] / 1e6 for key in ("wal", "server", "workers"))
     shards = math.ceil(max(server / (SERVER_CORES * CORE_LOAD), megabytes / WAL_MB_PER_SECOND))
     each = math.ceil(workers / CORE_LOAD / shards)  # a worker process uses one core
@@ -190,7 +190,7 @@ def estimate_resources(rate: int, job: costs.Result) -> dict[str, float]:
 
 
 def render_estimates(results: Sequence[costs.Result]) -> str:
-    """Return the needs of each rate with their assumptions; nothing without all figures of one shard."""
+    """Render the estimates and their assumptions, or "" if the one-shard results are incomplete."""
     job = {
         key: costs.case_median(results, ONE_SHARD, key)
         for key in ("wal", "rows", "server", "workers", "connections")
@@ -216,7 +216,7 @@ def render_estimates(results: Sequence[costs.Result]) -> str:
 
 
 def render_section(results: Sequence[costs.Result]) -> str:
-    """Return the table of what was measured, and that of the arithmetic."""
+    """Render the tables of measurements and estimates."""
 
     def row(label: str, key: str, digits: int = 0) -> tuple[str, ...]:
         return (

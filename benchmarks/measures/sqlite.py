@@ -39,9 +39,9 @@ def measure(harness: Harness, *, jobs: int, enqueued: int, rounds: int) -> list[
 
 
 def measure_contention(harness: Harness, enqueued: int) -> dict[str, Any]:
-    """Let workers and clients loose on one file; return how often one of them met a lock."""
+    """Run workers and clients concurrently on one file, and count the lock errors."""
     with harness.sandbox(CONTESTANT) as sandbox:
-        # Clients number their jobs alike: what counts is how many ran.
+        # All clients use the same job numbers, so only the total number of runs is checked.
         timestamps = sandbox.create_timestamps(enqueued)
         timestamps.open_gate()
         with sandbox.run_workers(WORKERS) as running, ThreadPoolExecutor(CLIENTS) as pool:
@@ -65,7 +65,7 @@ def measure_contention(harness: Harness, enqueued: int) -> dict[str, Any]:
 
 
 def try_enqueue(sandbox: Sandbox, enqueued: int) -> str | None:
-    """Enqueue from one process; return what it said if it failed."""
+    """Enqueue from one subprocess. Return its error message, or None on success."""
     try:
         sandbox.run_client("enqueue_each", enqueued)
     except RuntimeError as error:
@@ -74,7 +74,7 @@ def try_enqueue(sandbox: Sandbox, enqueued: int) -> str | None:
 
 
 def render_section(results: Sequence[dict[str, Any]]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     rates = drain.medians([result for result in results if result["case"] == "drain"])
     rows = [("drain with one worker, jobs/s", format_rate(rates.get((CONTESTANT.name, 1))))]
     for result in results:

@@ -59,7 +59,7 @@ Each value is the CPU time of a whole process, with warm `.pyc` files."""
 
 
 def measure(harness: Harness, *, rounds: int) -> list[dict[str, Any]]:
-    """Run each command without the app and with it, so many rounds; a failure is noted, and ends them."""
+    """Time each command with and without the app. A failure is noted, and skips the remaining rounds."""
     results = []
     with tempfile.TemporaryDirectory(dir=harness.folder) as name:
         folder = Path(name)
@@ -114,7 +114,7 @@ def overhead_ratio(results: Sequence[costs.Result], command: str, key: str = "ms
 
 
 def render_section(results: Sequence[costs.Result]) -> str:
-    """Return the method, the table, and what it means."""
+    """Render the description of the method and the table."""
     figures = [(f"{command}, ms", command, "ms") for command in COMMANDS]
     figures.insert(1, ("… modules loaded", SETUP, "modules"))
     rows = [

@@ -1,9 +1,9 @@
-"""`--arrival`: how long jobs wait that come steadily, when the database is a millisecond away.
+"""`--arrival`: the latency of a steady stream of jobs, with a 1 ms round trip to the database.
 
-One worker reaches the database through a proxy that holds everything for half a millisecond each way. The
-proxy needs some time of its own, so the report has the round trip as it was measured, on an idle connection.
-One client enqueues at even distances, directly. If it falls behind it enqueues all that are due in one call,
-so that every contestant gets the same rate.
+One worker connects through a proxy that adds half a millisecond each way. The proxy has some overhead, so the
+report shows the round trip as measured on an idle connection. One client connects directly and enqueues at
+regular intervals. If it falls behind, it enqueues all overdue jobs in one call, so that every contestant gets
+the same rate.
 
 The wait is as in `--pickup`: from the return of the enqueue to the handler's first line. The jobs of the
 first second are not counted. CPU time and statements are the worker's, over all jobs; the server's time
@@ -35,7 +35,7 @@ LAST_JOB_TIMEOUT = 60.0
 def measure(
     harness: Harness, contestants: Sequence[Contestant], *, per_second: int, seconds: int, rounds: int
 ) -> list[dict[str, Any]]:
-    """Let jobs arrive for each contestant in turn, so many rounds."""
+    """Measure each contestant once per round."""
     results = []
     for turn in range(rounds):
         for contestant in contestants:
@@ -74,7 +74,7 @@ def run_once(harness: Harness, contestant: Contestant, per_second: int, seconds:
 
 
 def summarize_latency(enqueued: Sequence[int], started: Sequence[int]) -> dict[str, float]:
-    """Return the waits in milliseconds, and the rate at which the jobs really came; instants are in ns."""
+    """Return latency percentiles in ms and the actual arrival rate, from timestamps in ns."""
     waits = [max(0, start - end) / 1e6 for end, start in zip(enqueued, started, strict=True)]
     return {
         "p50": percentile(waits, 0.5),
@@ -84,7 +84,7 @@ def summarize_latency(enqueued: Sequence[int], started: Sequence[int]) -> dict[s
 
 
 def measure_round_trip(url: str) -> float | None:
-    """Return the milliseconds that the least of all statements takes."""
+    """Return the median duration of `SELECT 1` in milliseconds."""
     trips = []
     with psycopg.connect(url, autocommit=True) as connection:
         for _ in range(50):
@@ -100,7 +100,7 @@ def latency_ratio_to_rival(results: Sequence[costs.Result], name: str) -> float 
 
 
 def render_section(results: Sequence[costs.Result]) -> str:
-    """Return the table."""
+    """Render the results as a Markdown table."""
     rows = [
         (
             name,

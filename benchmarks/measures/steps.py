@@ -1,17 +1,16 @@
-"""`--steps`: what a step costs, beside one of django-absurd; what a waking costs; and what sleepers cost.
+"""`--steps`: the cost of a step (compared with django-absurd), of waking a job, and of sleeping jobs.
 
 Steps and wakings are drains, timed and counted as `--work` does it. The worker runs one job at a time, so
 that no two jobs share a statement, and the rate is what one handler gets.
 
 A job has 100 empty steps or `once()` blocks, so each figure has a hundredth of the job's own cost in it.
 
-For the wakings, the server itself writes the finished steps of jobs that are due.
-A waking is the claim, the read of the steps, the handler's way past them, and the record of the attempt.
-Its floor is an empty job without `steps=`. A job that wakes from a sleep also records that as a step.
-Slow jobs share fewer claims and records, so the statements do not tell how often the steps are read.
-One more run asks the server how often it has scanned their table, which each such query does.
+To measure waking, due jobs get their finished steps by SQL. Waking covers the claim, reading the steps,
+replaying them in the handler, and recording the attempt. The baseline is an empty job without `steps=`. A job
+that wakes from a sleep also records that as a step. Slow jobs are batched less, so the statement count
+doesn't show how often the steps are read. An extra run takes that from the server's count of table scans.
 
-For the sleepers, a worker runs jobs that sleep for a day. Then it is watched while it has nothing to do.
+To measure sleeping jobs, a worker runs jobs that sleep for a day, and is then sampled while idle.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ RIVAL = Contestant(
 def measure(
     harness: Harness, *, jobs: int, wakings: int, sleepers: int, seconds: int, rounds: int
 ) -> list[dict[str, Any]]:
-    """Drain so many `jobs` with steps and wake so many, in each round; then watch an idle worker."""
+    """In each round, drain `jobs` jobs with steps and wake `wakings` jobs. Then sample an idle worker."""
     harness.add_note(
         ", ".join(f"{name} {value}" for name, value in environment.package_versions(RIVAL.packages).items())
     )
@@ -91,7 +90,7 @@ def _contestant_with_steps(job: str, steps: int) -> Contestant:
 
 
 def scale_to_one_step(result: costs.Result) -> dict[str, Any]:
-    """Return a result for each job as one for each step."""
+    """Convert a result from per-job to per-step values."""
     factors = {
         "rate": STEPS_PER_JOB,
         "client": 1 / STEPS_PER_JOB,
@@ -104,7 +103,7 @@ def scale_to_one_step(result: costs.Result) -> dict[str, Any]:
 def try_run(
     harness: Harness, case: str, run: Callable[..., dict[str, Any]], *arguments: Any
 ) -> dict[str, Any]:
-    """Do one run; one that fails is noted, and stops none of the others."""
+    """Run once. A failure is noted, and the other runs continue."""
     environment.print_progress(f"  {case}")
     try:
         return {"case": case, **run(*arguments)}
@@ -122,7 +121,7 @@ def count_step_reads(harness: Harness, case: job_overhead.Case) -> dict[str, Any
         [(before,)] = connection.execute(STEP_SCANS_SQL)
         with sandbox.run_workers(1, "--drain") as running:
             running.wait(START_TIMEOUT)
-        time.sleep(COOL_DOWN_SECONDS)  # the server adds a connection's counts when that has ended
+        time.sleep(COOL_DOWN_SECONDS)  # the server updates its statistics after a connection closes
         [(after,)] = connection.execute(STEP_SCANS_SQL)
     return {"reads": (after - before) / case.jobs}
 
@@ -167,7 +166,7 @@ def measure_idle_worker(harness: Harness, sleepers: int, seconds: int) -> dict[s
 
 
 def result_with_sleeping_jobs(results: Sequence[costs.Result]) -> costs.Result:
-    """Return the idle worker with sleepers; nothing if there was none."""
+    """Return the result of the idle worker with sleeping jobs, or {} if there is none."""
     return next((result for result in results if result.get("sleepers")), {})
 
 

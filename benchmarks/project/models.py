@@ -8,7 +8,7 @@ ACCOUNT_COUNT = 1000
 
 
 class Account(models.Model):
-    """Something to read and to write."""
+    """A row that jobs read and update."""
 
     name = models.CharField(max_length=50, default="somebody")
     balance = models.IntegerField(default=0)

@@ -38,7 +38,7 @@ def database(url: str) -> dict[str, Any]:
         "PASSWORD": unquote(parts.password or ""),
         "HOST": parts.hostname or "",
         "PORT": str(parts.port or ""),
-        # Those that open and close a connection for each job would be slowed by Django's default, 0.
+        # With Django's default of 0, some contestants would reconnect for every job.
         "CONN_MAX_AGE": None,
     }
 
@@ -54,7 +54,7 @@ if APP in BACKENDS:
     TASKS = {"default": {"BACKEND": BACKENDS[APP], "QUEUES": []}}
 DATABASES = {"default": database(os.environ.get("BENCH_DATABASE_URL", "sqlite:///nowhere"))}
 
-if APP == "django_absurd":  # it makes tables for each queue, so it must know them: the default
+if APP == "django_absurd":  # it creates tables per queue, so keep the default QUEUES
     TASKS = {"default": {"BACKEND": BACKENDS[APP]}}
 if APP == "steady_queue":
     from steady_queue.configuration import Configuration
@@ -87,4 +87,4 @@ LOGGING = {
     "loggers": {name: {"level": "WARNING"} for name in ("django", "django.tasks", *BACKENDS)},
 }
 if "BENCH_DEFAULT_LOG" in os.environ:
-    LOGGING = {}  # as in a project that says nothing of it: the worker writes a line for each job
+    LOGGING = {}  # Django's default, with which the worker logs a line for each job

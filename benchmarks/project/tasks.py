@@ -1,4 +1,4 @@
-"""The work: a task that does nothing but say when it ran, once as a function and once as a coroutine."""
+"""A sync and an async task that only record when they ran."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ def empty(number: int) -> None:
 
 @job
 def busy(number: int) -> None:
-    """Wait some milliseconds, as for another service."""
+    """Sleep for some milliseconds, to simulate a call to another service."""
     record_run(number)
     time.sleep(low_rate_load.job_duration(number))
 
@@ -62,7 +62,7 @@ def ordered(number: int, sequence: int) -> None:
 
 @job(limit=Limit("wide", at_once=1000), turns="tenant:{tenant}")
 def limited(number: int, tenant: int) -> None:
-    """Do nothing, under a limit that never binds."""
+    """Do nothing, under a concurrency limit that is never reached."""
     record_run(number)
 
 
@@ -76,7 +76,7 @@ def steps(context: JobContext, number: int) -> None:
 
 @job(takes_context=True, steps=["step"])
 def atomic_steps(context: JobContext, number: int) -> None:
-    """Do the same, each in a transaction."""
+    """Run empty steps, each in a transaction."""
     record_run(0)
     _run_steps(context, atomic=True)
     record_run(number)
@@ -84,7 +84,7 @@ def atomic_steps(context: JobContext, number: int) -> None:
 
 @job(takes_context=True)
 def once_blocks(context: JobContext, number: int) -> None:
-    """Go through as many `once()` blocks."""
+    """Run STEPS empty `once()` blocks."""
     record_run(0)
     for step in range(STEPS):
         with context.once(f"step:{step}") as once:
@@ -94,7 +94,7 @@ def once_blocks(context: JobContext, number: int) -> None:
 
 @job(takes_context=True, steps=["step"])
 def woken(context: JobContext, number: int) -> None:
-    """Come past steps that are finished. One that is not would end the worker, and so the run."""
+    """Replay finished steps. An unfinished step would exit the worker, and so fail the run."""
     for step in range(STEPS):
         context.step(f"step:{step}", os._exit, 1)
     record_run(number)

@@ -1,4 +1,4 @@
-"""DATABASE_URL → an entry of DATABASES, set up as jobs need it."""
+"""Build a DATABASES entry from DATABASE_URL, with the options that background jobs need."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from config.database import database_from_url, sqlite_database
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 
-# Where the shop keeps what it writes while it runs.
+# The directory for runtime files: the SQLite database and the call logs.
 FOLDER = Path(os.environ.get("SHOP_FOLDER") or BASE_DIR / "var").absolute()
 
 SECRET_KEY = "only for this example"
@@ -62,7 +62,7 @@ USE_TZ = True
 TIME_ZONE = "UTC"
 STATIC_URL = "static/"
 
-# Neither the shop nor the admin needs scripts, styles or anything else from elsewhere, or in its pages.
+# A strict policy works, because neither the shop nor the admin uses external or inline resources.
 SECURE_CSP = {
     "default-src": [CSP.SELF],
     "base-uri": [CSP.NONE],
@@ -71,14 +71,14 @@ SECURE_CSP = {
     "object-src": [CSP.NONE],
 }
 
-# The page with the orders asks for news every second; only answers that tell of trouble are logged.
+# The order list polls every second, so log only the requests that fail.
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,
     "loggers": {"django.server": {"level": "WARNING"}, "shop": {"level": "INFO"}},
 }
 
-# With SHOP_RABBITMQ_HOST the shop tells a warehouse of its orders, and takes transfers; see shop/messages.py.
+# With SHOP_RABBITMQ_HOST the shop publishes orders and consumes bank transfers; see shop/messages.py.
 RABBITMQ = {
     key: os.environ.get(f"SHOP_RABBITMQ_{key}") for key in ("HOST", "PORT", "USER", "PASSWORD", "VHOST")
 }
@@ -89,8 +89,8 @@ BACKWAVE |= {"THRESHOLDS": {"queues": {"abroad": {"max_standstill": 0.01}}}}
 if RABBITMQ["HOST"]:
     BACKWAVE |= {"RABBITMQ": RABBITMQ, "MODULES": ["shop.messages"]}
 
-# Where the stand-in for a payment gateway writes down each call; see shop/gateway.py.
+# The call log of the fake payment gateway; see shop/gateway.py.
 GATEWAY_FILE = Path(os.environ.get("SHOP_GATEWAY_FILE") or FOLDER / "gateway.jsonl")
 
-# The same for the carrier; see shop/carrier.py.
+# The call log of the fake carrier; see shop/carrier.py.
 CARRIER_FILE = FOLDER / "carrier.jsonl"

@@ -1,4 +1,4 @@
-"""The files in which the stand-ins for other firms write down each call, as one line of JSON."""
+"""The JSON Lines files in which the fake gateway and carrier log their calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A stand-in for a carrier. It ships once for each idempotency key, and writes down each call."""
+"""A fake shipping carrier. It ships once for each idempotency key, and logs each call."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django.conf import settings
 
 from shop import call_log, os_compat
 
-#: The carrier takes an order for this item, and then doesn't answer for so many seconds.
+#: The carrier accepts an order for this item, and then hangs before it responds.
 HANGING_ITEM, HANG_SECONDS = "chair", 60.0
 
 
@@ -32,7 +32,7 @@ def ship(*, key: str, order: int, item: str) -> str:
 
 
 def recall(order: int) -> None:
-    """Stop an order's parcel if there is one, and refuse any call for it that is still on its way."""
+    """Recall an order's parcel, if any, and reject later calls to ship it."""
     with os_compat.open_locked(settings.CARRIER_FILE) as file:
         call_log.append(file, {"order": order, "recalled": True})
 

@@ -1,8 +1,8 @@
-"""Orders under chaos: workers are killed and frozen at random moments, again and again.
+"""Process orders while workers are repeatedly killed and frozen at random.
 
-Each order takes pieces from the stock and enters that in the ledger. At the end the ledger must equal
-the orders exactly if the job is atomic; and it must not if it is not, or else the run has shown nothing.
-Chance is seeded: the same seed strikes the same workers in the same order.
+Each order reduces the stock and adds a ledger entry. With the atomic job, the ledger must match the orders
+exactly. With the plain job it must have duplicates, which proves that the faults had an effect. The random
+choices are seeded.
 
 This is a demonstration: it alone compares an atomic job with a plain one, in an application's own code.
 `tests/stress/chaos` tests all guarantees under every kind of fault.
@@ -37,16 +37,16 @@ WORKER_COUNT = 3
 LEASE_SECONDS = 1.0
 WORKER_OPTIONS = ("--queue", "stock", "--concurrency", "3", "--lease", str(LEASE_SECONDS), "--poll", "0.1")
 
-#: Seconds between two strikes, and the longest that a worker stays frozen: for longer than its lease.
+#: Seconds between faults, and the length of a freeze, which can outlast the lease.
 FAULT_INTERVAL_RANGE, FREEZE_SECONDS_RANGE = (0.02, 0.3), (0.2, 2.0 * LEASE_SECONDS)
 
-#: Kills that must hit a handler between its writes and its end, or the run has shown nothing.
+#: A hit is a kill between a handler's writes and its return. A run needs this many to be meaningful.
 REQUIRED_HITS = 20
 
 
 @dataclass
 class ChaosResult:
-    """What one run did, and what it found."""
+    """The faults that a run injected, and the inconsistencies that it found."""
 
     name: str
     orders: int = 0
@@ -67,7 +67,7 @@ class ChaosResult:
         return not (self.duplicated or self.missing or self.stock_error) and self.entries == self.orders
 
     def check(self, *, atomic: bool, hits: int) -> None:
-        """Raise DemoFailed if the run has not shown what it shall."""
+        """Raise DemoFailed unless the run had the expected outcome."""
         _require(self.unfinished == 0, f"{self.unfinished} jobs have not succeeded")
         _require(self.missing == 0, f"{self.missing} orders are not in the ledger")
         _require(self.hits >= hits, f"only {self.hits} kills hit a handler in the middle, not {hits}")
@@ -97,7 +97,7 @@ class ChaosRun:
     frozen: dict[int, float] = field(default_factory=dict)
 
     def run(self) -> ChaosResult:
-        """Place the orders, strike until enough kills have hit, let the rest be done, and count."""
+        """Place orders, inject faults until there are enough hits, and wait for the remaining jobs."""
         self.rng = random.Random(self.seed)
         self.result = ChaosResult(self.task.job_name.rpartition(".")[2])
         self.marker_dir = self.folder / f"middle-{self.result.name}"
@@ -135,8 +135,8 @@ class ChaosRun:
             self.result.orders < self.orders or self.result.hits < self.hits or self._count_unfinished_jobs()
         ):
             self._resume_due_workers(time.monotonic())
-            # A worker may be frozen inside its write, which on SQLite shuts everybody out until it thaws:
-            # and that is up to this very loop, so it must not wait for long.
+            # On SQLite, a worker that is frozen during a write blocks all other writers. Only this loop can
+            # resume it, so the loop must not wait long for the lock.
             with suppress(OperationalError):
                 self._place_orders()
             if time.monotonic() > self.deadline:
@@ -149,7 +149,7 @@ class ChaosRun:
             time.sleep(self.rng.uniform(*FAULT_INTERVAL_RANGE))
 
     def _place_orders(self) -> None:
-        """Place some orders for each hit so far, and more once all are done: work until the last hit."""
+        """Place orders in batches, so that the workers stay busy until the last required hit."""
         portion = -(-self.orders // (self.hits + 1))
         enough = self.result.hits >= self.hits
         due = self.orders if enough else min(self.orders, portion * (self.result.hits + 1))
@@ -168,7 +168,7 @@ class ChaosRun:
         return Order(email=f"chaos-{number}@example.com", item=item, quantity=quantity, amount=100)
 
     def _kill_or_freeze_worker(self) -> None:
-        """Kill or freeze a worker; mostly one that has a handler in the middle."""
+        """Kill or freeze a random worker, preferring one with a handler at the crash point."""
         alive = [worker for worker in self.workers if worker.exit_code is None]
         awake = [worker for worker in alive if worker.pid not in self.frozen and worker.name()]
         busy = [worker for worker in awake if crash_point.markers_for_process(self.marker_dir, worker.pid)]

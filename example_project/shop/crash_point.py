@@ -1,10 +1,10 @@
-"""Where the demo and the chaos run strike: a handler that has written, and has not ended yet.
+"""Pause a handler between its writes and its return, so that the demo and chaos run can kill it there.
 
-Without the variables of the environment that they set this does nothing.
+This does nothing unless SHOP_MIDDLE is set in the environment.
 
-SHOP_MIDDLE           a folder: while a handler is in the middle, a file of it lies there, named
-                      after its process; a file ``hold`` in it keeps all handlers there
-SHOP_MIDDLE_SECONDS   the longest stay, in seconds; the length of each is left to chance
+SHOP_MIDDLE           a folder in which each paused handler keeps a marker file, named after its pid;
+                      handlers stay paused while it contains a file named ``hold``
+SHOP_MIDDLE_SECONDS   the maximum length of the random pause
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 
 
 def pause() -> None:
-    """Say that this handler is in the middle, stay a while, and say that it goes on."""
+    """Create a marker file, pause, and remove the marker."""
     folder = os.environ.get("SHOP_MIDDLE")
     if not folder:
         return
@@ -30,5 +30,5 @@ def pause() -> None:
 
 
 def markers_for_process(folder: Path, pid: int) -> list[Path]:
-    """Return the marks of a process: of a dead one, the handlers that died in the middle."""
+    """Return a process's marker files. If it is dead, they show which handlers died while paused."""
     return list(folder.glob(f"{pid}-*"))

@@ -1,8 +1,7 @@
-"""A stand-in for a payment gateway, as real ones work: it charges once for each idempotency key.
+"""A fake payment gateway. Like a real one, it charges once for each idempotency key.
 
-Each call becomes one line of JSON in ``settings.GATEWAY_FILE``. A key that was seen before gets the
-answer of its first call, and nothing is charged again. The file is what the outside world has seen:
-no rollback in the shop's database takes a line back.
+Each call is logged as a line of JSON in ``settings.GATEWAY_FILE``. A repeated key gets the first call's
+response, and is not charged again. The file is outside the database, so a rollback can't undo a charge.
 """
 
 from __future__ import annotations
@@ -17,10 +16,10 @@ from django.conf import settings
 
 from shop import call_log, os_compat
 
-#: The longest time, in seconds, for which ``hold`` keeps an answer back.
+#: The longest time for which ``hold_responses`` delays a response.
 MAX_HOLD_SECONDS = 120.0
 
-#: The most cents that a card pays.
+#: The largest amount that can be charged, in cents.
 CARD_LIMIT = 300_000
 
 
@@ -62,10 +61,10 @@ def calls() -> list[dict[str, Any]]:
 
 
 def hold_responses(*orders: int) -> None:
-    """Answer the first call for each of these orders late: charge at once, but keep the caller.
+    """Delay the response to the first call for each of these orders. The charge happens immediately.
 
-    A slow gateway is what makes double charges: the money is gone, and nobody has been told. With no
-    order given, everybody who waits gets the answer.
+    This is how double charges arise: the card is charged, but the caller doesn't know yet. Call it without
+    arguments to release all waiting callers.
     """
     held = _held_file()
     new = held.with_suffix(".new")

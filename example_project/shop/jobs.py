@@ -18,7 +18,7 @@ from shop.models import Entry, Order, Stock
 
 logger = logging.getLogger(__name__)
 
-#: The queue that the worker of `manage.py shop` leaves alone, to show a job that nobody takes.
+#: The worker of `manage.py shop` excludes this queue, to demonstrate a job that never starts.
 QUEUE_WITHOUT_WORKER = "abroad"
 
 
@@ -58,7 +58,7 @@ def send_receipt(context: JobContext, order_id: int, declined: bool = False) -> 
 
 @job(queue_name="reports", key="sales:{day}", unique_for="unless_failed")
 def add_up_sales(day: str) -> dict[str, int]:
-    """Add up the orders of the day before this one."""
+    """Total the orders of the day before ``day``."""
     orders = Order.objects.filter(created_at__date=date.fromisoformat(day) - timedelta(days=1))
     return orders.aggregate(orders=Count("pk"), cents=Sum("amount", default=0))
 
@@ -67,13 +67,13 @@ def add_up_sales(day: str) -> dict[str, int]:
 nightly = schedule(add_up_sales, "0 3 * * *", occurrence="day:%Y-%m-%d", catch_up=7)
 
 
-# How many steps of a tenth of a second it takes to pack a parcel; SHOP_STEPS in the environment changes that.
+# Packing a parcel takes this many steps of 0.1 seconds.
 PACKING_STEPS = int(os.environ.get("SHOP_STEPS", "300"))
 
 
 @job(queue_name="parcels", takes_context=True)
 def pack_parcel(context: JobContext, order_id: int, steps: int = PACKING_STEPS) -> dict[str, int]:
-    """Pack an order slowly, step by step; say before each step how far it is, and look whether to stop.
+    """Pack an order slowly. Before each step, check for a stop request and report the progress.
 
     ``raise_if_stopped`` ends the handler when somebody has cancelled the job, when the lease is
     lost, and when the worker shuts down.
@@ -89,7 +89,7 @@ def pack_parcel(context: JobContext, order_id: int, steps: int = PACKING_STEPS) 
 
 @job(queue_name="parcels", takes_context=True)
 def tell_customer(context: JobContext, order: Order) -> str:
-    """Write to the customer. It comes after the payment and the packing, and reads their outputs (G14)."""
+    """Notify the customer. This runs after the payment and packing jobs, and reads their outputs (G14)."""
     paid, _packed = context.parents(as_given=True)
     return f"Order {order.pk} is on its way. Your receipt is {paid.output['receipt']}."
 
@@ -114,7 +114,7 @@ def write_invoice(context: JobContext, order: Order, due: date, hangs: bool = Fa
     return f"Please pay {order.price} by {due:%d %B %Y}."
 
 
-#: How long a large order waits for an answer: short, so that a visitor can see it refunded.
+#: How long a large order waits for approval. It is short, so that a visitor can see the refund.
 APPROVAL_TIMEOUT = timedelta(minutes=1)
 
 SHIP_STEP = Step("ship", timeout=3, max_attempts=3)
@@ -132,8 +132,8 @@ SHIP_STEP = Step("ship", timeout=3, max_attempts=3)
 def fulfil_large_order(context: JobContext, order: Order) -> str:
     """Charge and book an order. Ship it if somebody approves it in time, or else undo both (G19).
 
-    The handler starts from its top after the wait, and ``order`` is read again. So whatever changes
-    something is in a step, and what is undone is what a step has returned.
+    After the wait, the handler runs again from the top and ``order`` is reloaded. So every side effect is in
+    a step, and the undo steps use the values that the original steps returned.
     """
     key = context.idempotency_key  # a plain step may run twice; each has a key of its own
 
@@ -175,10 +175,10 @@ def _book_stock(order: Order, pieces: int) -> int:
 
 @job(queue_name="stock", atomic=True, max_attempts=100, backoff=Backoff(base=1, cap=1))
 def take_once(order_id: int) -> None:
-    """Take an order's pieces from the stock, and enter that in the ledger: exactly once (G7).
+    """Reduce the stock for an order and add a ledger entry, exactly once (G7).
 
-    Both writes and the job's own success are one transaction. Whatever happens to the worker, an
-    attempt that does not succeed leaves nothing behind, so nothing here has to bear a repeat.
+    Both writes commit in one transaction with the job's success. A failed attempt leaves nothing behind, even
+    if the worker crashes, so the handler doesn't have to be idempotent.
     """
     _take_from_stock(order_id)
 
@@ -232,11 +232,11 @@ def read_price_list(context: JobContext, supplier: str, day: date) -> int:
 
 @job(queue_name="prices")
 def publish_prices(day: date) -> None:
-    """Stand for the work that needs all lists."""
+    """Simulate a step that needs all price lists."""
     logger.info("The prices of %s are published", day)
 
 
 @job(queue_name="prices")
 def tell_buyers(region: str) -> None:
-    """Stand for the work that comes last."""
+    """Simulate the last step of the workflow."""
     logger.info("The buyers of the %s are notified", region)

@@ -1,6 +1,6 @@
 """The handlers of the shop's broker queues. The settings load them only where a broker is given.
 
-Both add to a number, so a message that was applied twice would show.
+Both increment a counter, so a message that was applied twice would be visible.
 """
 
 from django.db.models import F
@@ -11,7 +11,7 @@ from shop.models import Order
 
 @on_message("shop.warehouse")
 def reserve(message: Message) -> None:
-    """Stand in for the warehouse, which would be a service of its own."""
+    """Simulate the warehouse, which would normally be a separate service."""
     Order.objects.filter(pk=message.body["order"]).update(reserved=F("reserved") + message.body["quantity"])
 
 

@@ -1,4 +1,4 @@
-"""What the shop sells, and to whom."""
+"""The shop's orders, stock and stock ledger."""
 
 from __future__ import annotations
 
@@ -55,9 +55,9 @@ class Stock(models.Model):
 
 
 class Entry(models.Model):
-    """A line of the ledger: so many pieces left the stock for an order.
+    """A ledger entry: the quantity that an order took from the stock.
 
-    Nothing here keeps an order from being entered twice: that is what an atomic job does.
+    There is deliberately no unique constraint. The atomic job is what prevents duplicates.
     """
 
     order = models.ForeignKey(Order, on_delete=models.CASCADE, related_name="entries")

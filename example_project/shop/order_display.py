@@ -1,4 +1,4 @@
-"""How an order and its jobs read on the page."""
+"""View models that present an order, its jobs and their steps to the templates."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CSS_CLASS_BY_STATE = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobDisplay:
-    """A job in one line. ``job`` is None if it was pruned."""
+    """One job in the order list. ``job`` is None if it was pruned."""
 
     id: UUID
     job: Job | None = None
@@ -39,7 +39,7 @@ class JobDisplay:
 
     @property
     def css_class(self) -> str:
-        """A class of the style sheet; the state's word says the same without any colour."""
+        """The CSS class that colours the state's badge."""
         return CSS_CLASS_BY_STATE.get(self.job.job_state, "calm") if self.job else "calm"
 
     @property
@@ -53,7 +53,7 @@ class JobDisplay:
 
     @property
     def details(self) -> list[str]:
-        """Say how it came to where it stands."""
+        """Short phrases about the job's attempts, failures and timing."""
         if self.job is None:
             return ["finished long ago"]
         details = [f"attempt {self.job.start_number}"] if self.job.start_number else []
@@ -81,7 +81,7 @@ class JobDisplay:
 
     @property
     def progress(self) -> dict[str, Any] | None:
-        """What the running handler last said of itself."""
+        """The progress that the running handler last reported."""
         running = self.job is not None and self.job.job_state is JobState.RUNNING
         return self.job.progress if self.job and running else None
 
@@ -92,14 +92,14 @@ class JobDisplay:
 
 @dataclass(frozen=True, slots=True)
 class StepDisplay:
-    """One of ``result.steps()`` in one line."""
+    """One item of ``result.steps()`` in the order list."""
 
     step: Any
     now: datetime
 
     @property
     def name(self) -> str:
-        """A wait has the name of its first event, also when another has come."""
+        """The received event, if any. A waiting step is named after the first event that it accepts."""
         return str(self.step.event or self.step.name)
 
     @property
@@ -112,7 +112,7 @@ class StepDisplay:
 
     @property
     def detail(self) -> str:
-        """Say how long it still waits, or what came of it."""
+        """The remaining wait, or the step's result or error."""
         if self.state == "waiting":
             return f"{_format_duration((self.step.until - self.now).total_seconds())} left"
         if self.step.result is None:

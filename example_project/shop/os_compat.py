@@ -1,4 +1,4 @@
-"""What the shop does differently on Windows."""
+"""File locks, signals and command lines, which differ between Windows and POSIX."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if sys.platform == "win32":
 
     @contextmanager
     def open_locked(path: Path) -> Iterator[int]:
-        """Open a file for appending, and keep every other process out of it."""
+        """Open a file for appending, with an exclusive lock."""
         file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_BINARY, 0o600)
         try:
             while not _try_lock(file):
@@ -45,15 +45,15 @@ if sys.platform == "win32":
 
     def _try_lock(file: int) -> bool:
         try:
-            msvcrt.locking(file, msvcrt.LK_NBLCK, 1)  # the kind that waits tries only once a second
+            msvcrt.locking(file, msvcrt.LK_NBLCK, 1)  # the blocking mode retries only once a second
         except PermissionError:
             return False
         return True
 
     def exec_command(command: list[str]) -> NoReturn:
-        """Run a program and end with it. Here ``exec`` would give the prompt back while the program runs."""
+        """Run a program and exit with its status. On Windows, ``exec`` would return to the prompt early."""
         for number in (signal.SIGINT, signal.SIGBREAK):
-            signal.signal(number, lambda *_: None)  # the console tells the program too
+            signal.signal(number, lambda *_: None)  # the child gets the console's signal too
         sys.exit(subprocess.call(command, stdout=sys.stdout, stderr=sys.stderr))
 
     def format_command(arguments: list[str]) -> str:
@@ -69,13 +69,13 @@ else:
 
     @contextmanager
     def open_locked(path: Path) -> Iterator[int]:
-        """Open a file for appending, and keep every other process out of it."""
+        """Open a file for appending, with an exclusive lock."""
         file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         try:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield file
         finally:
-            os.close(file)  # which gives up the lock as well
+            os.close(file)  # this also releases the lock
 
     def exec_command(command: list[str]) -> NoReturn:
         """Replace this process with a program."""

@@ -1,7 +1,7 @@
-"""A day of made-up work, so that a new shop's admin has something to show.
+"""A day of sample data, so that a new shop's admin has something to show.
 
-The jobs are real, and run in the shop's first seconds. Only the numbers of the hours before are invented,
-which takes the package's private parts: an application has no need for that.
+The jobs are real, and run when the shop starts. Only the past statistics are generated. That uses private
+APIs of django_backwave, which a real application doesn't need.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def create_sample_data() -> None:
 
 
 def add_history(*, days: int) -> None:
-    """Count the attempts of some days, at whose end the gateway is in trouble."""
+    """Generate attempt statistics for the past days, ending in a burst of gateway timeouts."""
     counts = _generate_attempt_counts(minute_of(timezone.now()), days)
     sums = {kind: [count, count * 2**kind.bucket * 0.0007, count * 0.01] for kind, count in counts if count}
     tally.add_counts(sums, using="default")

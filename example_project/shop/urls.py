@@ -26,6 +26,6 @@ urlpatterns = [
     ),
     path("orders/<int:order_id>/pack/", views.start_packing, name="pack"),
     path("orders/<int:order_id>/cancel-packing/", views.cancel_packing, name="cancel_packing"),
-    # The admin's pages name no icon, so that browsers ask here.
+    # The admin's pages declare no icon, so browsers request this URL.
     path("favicon.ico", RedirectView.as_view(url=lazy(static, str)("shop/icon.svg"))),
 ]

@@ -37,12 +37,12 @@ PRICES = {"book": 1250, "lamp": 3900, "chair": 8900}  # in cents
 #: How many orders the page lists.
 ORDERS_SHOWN = 20
 
-#: The orders of a rush: more than the gateway's limit lets in at once.
+#: More orders than the gateway's concurrency limit allows at once.
 RUSH_ORDER_COUNT = 8
 
 
 class OutOfStock(Exception):
-    """The last one has just been sold."""
+    """The ordered item is sold out."""
 
 
 class OrderForm(forms.ModelForm):  # type: ignore[type-arg]
@@ -63,27 +63,27 @@ class OrderForm(forms.ModelForm):  # type: ignore[type-arg]
 @never_cache
 @require_safe
 def order_list(request: HttpRequest) -> HttpResponse:
-    """Take an order, and list the newest ones with the states of their jobs."""
+    """Show the order form, and the newest orders with the states of their jobs."""
     return _render_orders_page(request, _new_form())
 
 
 @never_cache
 @require_safe
 def newest_orders(request: HttpRequest) -> HttpResponse:
-    """Return the list alone: the page asks for it while a job is unfinished."""
+    """Render only the order list, which the page polls while a job is unfinished."""
     return render(request, "shop/newest_orders.html", _order_list_context())
 
 
 @never_cache
 @require_safe
 def track_order(request: HttpRequest, order_id: int) -> HttpResponse:
-    """Show an order as its customer sees it. The template's tags follow the jobs."""
+    """Show the customer's view of an order, with the live progress of its jobs."""
     return render(request, "shop/track.html", {"order": get_object_or_404(Order, pk=order_id)})
 
 
 @require_POST
 def place_order(request: HttpRequest) -> HttpResponse:
-    """Write an order and enqueue its jobs: all of it, or nothing.
+    """Save an order and enqueue its jobs in one transaction.
 
     With ``pack`` in the form the parcel is packed after the payment, and the customer is told after
     both. With ``fail`` something goes wrong after everything was written.
@@ -115,7 +115,7 @@ def place_order(request: HttpRequest) -> HttpResponse:
 
 @require_POST
 def place_large_order(request: HttpRequest) -> HttpResponse:
-    """Write an order, and start the process that waits for its approval."""
+    """Save an order, and enqueue the job that waits for its approval."""
     form = OrderForm(request.POST)
     if not form.is_valid():
         return _render_orders_page(request, form, status=400)
@@ -131,7 +131,7 @@ def place_large_order(request: HttpRequest) -> HttpResponse:
 
 @require_POST
 def approve_or_withdraw(request: HttpRequest, order_id: int, event: str) -> HttpResponse:
-    """Tell the process that an order is approved or withdrawn. Only the first answer counts."""
+    """Send the "approved" or "withdrawn" event to the order's job. Only the first one counts."""
     order = get_object_or_404(Order, pk=order_id, process_job__isnull=False)
     if send_event(fulfil_large_order, event, "a visitor", for_call={"order": order}, unless_late=True):
         messages.success(request, f"Order {order.pk} is {event}.")
@@ -214,7 +214,7 @@ def start_packing(request: HttpRequest, order_id: int) -> HttpResponse:
 
 @require_POST
 def cancel_packing(request: HttpRequest, order_id: int) -> HttpResponse:
-    """Cancel the packing of an order, and say what that did."""
+    """Cancel the packing job, and show the outcome."""
     order = get_object_or_404(Order, pk=order_id, parcel_job__isnull=False)
     try:
         done = pack_parcel.get_result(str(order.parcel_job)).cancel().value
@@ -227,7 +227,7 @@ def cancel_packing(request: HttpRequest, order_id: int) -> HttpResponse:
 
 @require_POST
 def simulate_duplicate_transfer(request: HttpRequest, order_id: int) -> HttpResponse:
-    """Stand in for a bank that reports the same transfer twice."""
+    """Simulate a bank that reports the same transfer twice."""
     order = get_object_or_404(Order, pk=order_id)
     for _ in range(2):
         publish("", "shop.payments", {"transfer": f"T-{order.pk}", "order": order.pk, "cents": order.amount})
@@ -285,7 +285,7 @@ def _step_displays(order: Order, now: datetime) -> list[StepDisplay]:
 
 
 def _rollback_context(order: Order, error: OutOfStock) -> dict[str, Any]:
-    """Look again for what the view had written before it failed."""
+    """Count the order and job rows after the rollback, to show that neither exists."""
     return {
         "error": error,
         "job": order.receipt_job,

@@ -35,7 +35,7 @@ async def open_connection() -> AsyncIterator[asyncpg.Connection]:
 
 
 async def book(job: Job) -> None:
-    """Do what `shop.work` does for the other queues."""
+    """Run the async equivalent of `shared_handler.run_job`."""
     number = int(job.payload)
     if number == WRITES_FIRST:
         await add_ledger_row(number)

@@ -1,4 +1,4 @@
-"""What the queues for Django share: the handler, which is deliberately not safe to repeat, and the setup."""
+"""The handler and setup that the Django queues share. The handler is deliberately not idempotent."""
 
 from __future__ import annotations
 

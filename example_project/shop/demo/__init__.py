@@ -1,1 +1,1 @@
-"""What `manage.py demo` needs beside its scenes: processes, waiting, and the table at its end."""
+"""Helpers for `manage.py demo`: worker processes, console output and the final report."""

@@ -1,4 +1,4 @@
-"""What the demo tells the person who runs it, and how it waits: for conditions, never for luck."""
+"""The demo's console output, and waiting for conditions with a progress line."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from collections.abc import Callable
 
 LINE_WIDTH = 96
 
-#: Seconds between two looks at a condition.
+#: The poll interval of `wait_until`.
 POLL_SECONDS = 0.05
 
 
 class DemoFailed(Exception):
-    """Something did not happen in time, or is not as it should be."""
+    """A step of the demo timed out or had an unexpected result."""
 
 
 def print_scene_title(number: int, title: str) -> None:
@@ -43,10 +43,9 @@ def wait_until(
     check: Callable[[], None] = lambda: None,
     timeout: float = 90.0,
 ) -> None:
-    """Say what is waited for, wait, and say how long it took.
+    """Wait for a condition, and print its description and the elapsed time.
 
-    ``check`` runs at each look and raises if there is nothing left to wait for. Raises DemoFailed
-    after ``within`` seconds.
+    ``check`` runs at each poll, and can raise to abort the wait. Raises DemoFailed after ``timeout`` seconds.
     """
     started = time.monotonic()
     is_terminal = sys.stdout.isatty()

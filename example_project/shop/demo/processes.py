@@ -1,4 +1,4 @@
-"""Real worker processes for the demo, and a database and a folder of its own."""
+"""The demo's worker processes, and its temporary database and folder."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class WorkerProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code, None while it runs; minus the number of the signal that killed it."""
+        """The exit code: None while running, or the negative signal number if it was killed."""
         return self._process.poll()
 
     def log(self) -> str:
@@ -72,32 +72,32 @@ class WorkerProcess:
         return next((line for line in self.log().splitlines() if all(word in line for word in words)), None)
 
     def expect_exit(self) -> None:
-        """Expect that a job kills it."""
+        """Don't treat this worker's exit as a failure of the demo."""
         self._expected_to_die = True
 
     def kill(self) -> None:
-        """End it at once, as a crash or the kernel's memory killer does."""
+        """Kill the worker immediately, like a crash or the OOM killer."""
         self._expected_to_die = True
         self._process.kill()
         self._process.wait()
 
     def freeze(self) -> None:
-        """Stop it where it stands, as a long pause of its machine does."""
+        """Suspend the worker with SIGSTOP, like a long pause of its machine."""
         self._frozen = True
         while True:
             self._process.send_signal(signal.SIGSTOP)
             if _database_is_writable():
                 return
-            # Frozen within its own write, it would keep everybody else out of SQLite's only lock.
+            # The worker holds SQLite's write lock, which would block all others. Resume it and try again.
             self._process.send_signal(signal.SIGCONT)
 
     def thaw(self) -> None:
-        """Let it go on, as if nothing had happened."""
+        """Resume the frozen worker."""
         self._frozen = False
         self._process.send_signal(signal.SIGCONT)
 
     def raise_if_crashed(self) -> None:
-        """Raise DemoFailed if it has ended although nobody meant it to."""
+        """Raise DemoFailed if the worker has exited unexpectedly."""
         if self.exit_code is not None and not self._expected_to_die:
             tail = "\n".join(self.log().splitlines()[-15:])
             raise DemoFailed(
@@ -106,7 +106,7 @@ class WorkerProcess:
             )
 
     def stop(self) -> None:
-        """Ask it to stop in order, as a deploy does, and expect exit code 0. Windows can only kill it."""
+        """Stop the worker gracefully and expect exit code 0. On Windows, kill it instead."""
         if not HAS_SIGNALS:
             self.kill()
             return
@@ -119,7 +119,7 @@ class WorkerProcess:
             raise DemoFailed(f"worker {self.label} stopped with exit code {self.exit_code}, not 0")
 
     def kill_if_running(self) -> None:
-        """End it whatever it is doing."""
+        """Kill the worker unless it has already exited."""
         if self.exit_code is None:
             self.kill()
             if self._frozen:
@@ -127,7 +127,7 @@ class WorkerProcess:
 
 
 class Workers:
-    """The workers of one demo by their labels; those left over are ended with it."""
+    """The demo's workers, by label."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -144,7 +144,7 @@ class Workers:
         return next(named, name)
 
     def wait_until(self, what: str, condition: Callable[[], bool]) -> None:
-        """Wait, but not for workers that are gone."""
+        """Wait for a condition, and fail early if a worker crashes."""
 
         def check() -> None:
             for worker in self._by_label.values():
@@ -155,7 +155,7 @@ class Workers:
     def stop(self, *workers: WorkerProcess) -> None:
         for worker in workers:
             worker.stop()
-            worker.expect_exit()  # it is gone, and that is right
+            worker.expect_exit()  # it was stopped on purpose
 
     def kill_all(self) -> None:
         for worker in self._by_label.values():
@@ -164,15 +164,15 @@ class Workers:
 
 @contextmanager
 def isolated_environment(folder: Path | None = None) -> Iterator[Path]:
-    """Give this process, and those that it starts, a folder, a gateway's file and a fresh database.
+    """Give this process and its children a separate folder, gateway log and database.
 
-    The database is migrated. On PostgreSQL it stands beside the one in DATABASE_URL, and is dropped
-    at the end, as the folder is unless one was given.
+    The database is migrated. On PostgreSQL it is created on the server in DATABASE_URL, and dropped at the
+    end. The folder is deleted too, unless the caller supplied it.
     """
     if refusal := unsupported_python_reason():
         raise DemoFailed(refusal)
     setup_test_environment()  # for Django's test client, which plays the customers
-    logging.getLogger("django.request").setLevel(logging.ERROR)  # an order is to be answered 409
+    logging.getLogger("django.request").setLevel(logging.ERROR)  # one 409 response is expected
     try:
         if folder is not None:
             folder.mkdir(parents=True)
@@ -213,7 +213,7 @@ def _temporary_database(folder: Path) -> Iterator[None]:
 
 
 def _database_is_writable() -> bool:
-    """Whether nobody sits on SQLite's write lock; other databases lock rows, not everything."""
+    """Return whether SQLite's write lock is free. Other databases have no global write lock."""
     if connection.vendor != "sqlite":
         return True
     probe = sqlite3.connect(connection.settings_dict["NAME"], timeout=1.0, isolation_level=None)

@@ -1,4 +1,4 @@
-"""The end of the demo: what became of each order and job and why, and sums that must hold.
+"""The demo's final report: the outcome of each order and job, and checks of the totals.
 
 Everything is read from the database and from the gateway's file, after all workers have stopped.
 """
@@ -26,7 +26,7 @@ def customer_email(number: int) -> str:
 
 
 def print_table(placed: int, notes: Mapping[UUID, Iterable[str]], workers: Workers) -> None:
-    """Print a row for each order placed, and one for each job that is no receipt."""
+    """Print a row for each order, and one for each job other than `send_receipt`."""
     by_customer = {order.email: order for order in Order.objects.all()}
     numbers = {
         by_customer[customer_email(n)].pk: n for n in range(1, placed + 1) if customer_email(n) in by_customer
@@ -92,7 +92,7 @@ def _pluralize(number: int, what: str) -> str:
 
 
 def print_and_check_totals(placed: int, rolled_back: int, interrupted: int = 2) -> None:
-    """Add up, and raise DemoFailed if a sum is not what was promised.
+    """Print the totals, and raise DemoFailed if any is wrong.
 
     ``interrupted``: how many attempts were stopped after their charge, which the next one had to repeat.
     """

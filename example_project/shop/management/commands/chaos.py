@@ -1,4 +1,4 @@
-"""``manage.py chaos``: orders under SIGKILL and SIGSTOP, by an atomic job and by one that is not."""
+"""``manage.py chaos``: compare an atomic and a plain job while workers are killed and frozen."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """``manage.py demo``: put the shop through crashes and freezes, and show what became of each job.
 
-One function per scene, in the order in which they happen. Nothing is faked: orders come in through
-the shop's own view, and workers are processes that get real signals. The demo waits for conditions
-and never for luck; at its end it checks its own sums.
+Each scene is a method of ``Demo``, in running order. Orders go through the shop's real view, and workers are
+processes that get real signals. The demo waits for conditions instead of fixed times, and checks its totals
+at the end.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from shop.models import Order, Stock
 ORDER_COUNT = 20
 ITEMS = ("book", "lamp", "chair")
 
-# Which order gets into which trouble.
+# The number of the order that each failure affects.
 KILLED_ORDER, FROZEN_ORDER, ROLLED_BACK_ORDER, CANCELLED_ORDER, POISON_ORDER = 7, 12, 13, 3, 5
 NON_ATOMIC_ORDER, ATOMIC_ORDER = 9, 10
 
 # The orders whose attempts are stopped after the charge.
 INTERRUPTED_ORDERS = (KILLED_ORDER, FROZEN_ORDER) if os_compat.HAS_SIGNALS else (KILLED_ORDER,)
 
-# What the stock has of each item.
+# The initial quantity of each item.
 INITIAL_STOCK = 100
 
-# Real workers have a lease of a minute; nobody wants to watch that.
+# Shorter than the default of a minute, to keep the demo quick.
 LEASE_SECONDS = 3
 WORKER_OPTIONS = (
     *("--queue", "receipts", "--queue", "parcels"),
@@ -77,7 +77,7 @@ class Command(EscapingCommand):
 
 
 class Demo:
-    """The scenes, and what they leave for the table at the end."""
+    """Runs the scenes, and collects notes for the final table."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -127,7 +127,7 @@ class Demo:
             f"{Order.objects.count()} orders and {Job.objects.count()} jobs are in the database: "
             f"order {ROLLED_BACK_ORDER} was rolled back, and its job with it."
         )
-        # These meet a gateway that charges at once and answers late.
+        # The gateway charges these orders immediately, but delays its response.
         gateway.hold_responses(*(get_order(n).pk for n in INTERRUPTED_ORDERS))
 
     def kill_worker(self) -> None:
@@ -300,24 +300,24 @@ def receipt_job_id(number: int) -> UUID:
 
 
 def survived_poison_job(worker: WorkerProcess, job: UUID) -> bool:
-    """Say whether a worker has started and has nothing to fear from a job any more."""
+    """Return whether the worker has started and the poison job is dead-lettered."""
     started = WorkerRow.objects.filter(pid=worker.pid).exists()
     return started and get_job_state(job) is JobState.DEAD_LETTERED
 
 
 def get_job_state(job: UUID) -> JobState:
-    """Return the state of a job as its row says it now."""
+    """Read a job's current state from the database."""
     return Job.objects.get(pk=job).job_state
 
 
 def snapshot_job(job: UUID) -> list[Any]:
-    """Return all that the database knows of a job."""
+    """Return a job's row and its attempts, for comparison."""
     found = Job.objects.get(pk=job)
     return [*Job.objects.filter(pk=job).values(), *found.attempts.order_by("number").values()]
 
 
 def print_next_steps(seconds: float) -> None:
-    """Say what to read and what to try next."""
+    """Print what to read and try next."""
     command = "  " + os_compat.format_command([_shorten_path(sys.executable), _shorten_path(sys.argv[0])])
     print(f"""
 All of this holds. It took {seconds:.0f} s.
@@ -337,5 +337,5 @@ Try
 
 
 def _shorten_path(path: str) -> str:
-    """Return a path as one would type it here."""
+    """Return a relative path if it is inside the working directory."""
     return os.path.relpath(path) if Path(os.path.abspath(path)).is_relative_to(Path.cwd()) else path

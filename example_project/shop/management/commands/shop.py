@@ -1,4 +1,4 @@
-"""``manage.py shop``: prepares the database, and becomes ``backwave_worker --with runserver``."""
+"""``manage.py shop``: prepare the database, and run ``backwave_worker --with runserver``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ HOST = "127.0.0.1"
 
 MANAGE_PY = Path(__file__).resolve().parents[3] / "manage.py"
 
-#: Seconds that running handlers get when the shop is closed; what is unfinished then runs again next time.
+#: Seconds that running handlers get at shutdown. Unfinished jobs run again at the next start.
 SHUTDOWN_TIMEOUT = "2"
 
 
