@@ -23,6 +23,7 @@ from django_backwave.management.long_running import (
     check_heartbeat_file,
     validate_memory_limit,
 )
+from django_backwave.management.preload import preload_package
 from django_backwave.management.reloader import (
     RELOAD_TIMEOUT,
     RESTART_EXIT_CODE,
@@ -138,6 +139,7 @@ class Command(ShardOutageTolerantCommand):
         _require_broker_queues(broker, list(receivers), declare=options["declare"])
         from django_backwave.amqp.consuming.consumer import Consumer  # imported late, because it needs pika
 
+        preload_package()
         names = ("prefetch", "batch", "shutdown_timeout", "declare", "heartbeat_file")
         given, most = {name: options[name] for name in names}, validate_memory_limit(options["max_memory"])
         startup_context.capture_current(owns_process=self._owns_process)

@@ -1,0 +1,93 @@
+"""Imports everything of this package that a job can need, when a worker, runner or consumer starts.
+
+Web processes import most modules at their first use. A worker can't afford that: after ``pip install
+--upgrade`` it would find the files of another release, and its jobs would fail until it is restarted.
+
+The lists are explicit because an import can have effects. For example, ``contrib.celery.beat`` declares
+schedules. A test fails if a function of a loaded module imports something that these lists don't reach.
+"""
+
+from contextlib import suppress
+from importlib import import_module
+
+from django.utils.module_loading import import_string
+
+from django_backwave import conf
+
+#: What these modules import at their top needs no entry of its own.
+_MODULES = (
+    # The public API.
+    "alerts",
+    "amqp.first_time",
+    "amqp.publishing",
+    "amqp.receivers",
+    "backend",
+    "core.broker_url",
+    "features.steps.events",
+    "jobs",
+    "monitoring.why",
+    "operations",
+    "schedules",
+    # Modules that functions and the hooks of add_ons.py import when they are called.
+    "client.duplicate_warning",
+    "client.key_results",
+    "client.waits",
+    "features.logs.reads",
+    "features.schedules.store.operate",
+    "features.steps.competing_events",
+    "features.steps.event_targets",
+    "features.steps.states",
+    "features.steps.step_runner",
+    "monitoring.reads.job_list",
+    "monitoring.reads.why",
+    "operations.limit_names",
+    "store.enqueue.prepared_enqueues",
+    "store.operate.bulk",
+    "store.operate.change_jobs",
+    "store.operate.cross_shard",
+    "store.operate.limits",
+    "store.operate.run_again",
+    # Django imports these at a job's first reverse(), template or call_command().
+    "management.commands.backwave_prune",
+    "management.commands.backwave_status",
+    "management.commands.backwave_why",
+    "templatetags.backwave",
+    "templatetags.backwave_why",
+    "urls",
+    # Pickles of earlier releases name these.
+    "core.identity",
+    "handles",
+    "identity",
+    "ids",
+    "notes",
+    "outcome",
+    "prepared",
+    "results",
+)
+
+_CELERY_MODULES = (
+    "contrib.celery.control",
+    "contrib.celery.task_execution",
+    "contrib.celery.transport",
+)
+
+_RABBITMQ_MODULES = ("amqp.rabbit.link", "amqp.rabbit.queue_inspection")
+
+
+def preload_package() -> None:
+    """Import the modules that any job may use, and those of the integrations that the settings name."""
+    _import_modules(_MODULES)
+    if conf.has_celery():
+        _import_modules(_CELERY_MODULES)
+    if conf.value("RABBITMQ"):
+        with suppress(ImportError):  # whatever needs pika reports that it is missing
+            _import_modules(_RABBITMQ_MODULES)
+    with suppress(Exception):  # the system checks and the first enqueue report an invalid setting
+        for path in conf.value("ON_ENQUEUE"):
+            if path.startswith("django_backwave."):
+                import_string(path)
+
+
+def _import_modules(names: tuple[str, ...]) -> None:
+    for name in names:
+        import_module(f"django_backwave.{name}")
