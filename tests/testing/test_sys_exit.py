@@ -112,3 +112,74 @@ def test_an_option_that_lists_the_exception_still_decides(task, state):
 
     result.refresh()
     assert (result.state, Entry.objects.count()) == (state, 0)
+
+
+def debit_and_exit(status):
+    Entry.objects.create(key=f"debit {Entry.objects.count()}")
+    sys.exit(status)
+
+
+@job(atomic=True)
+def exits_in_atomic_job(status):
+    debit_and_exit(status)
+
+
+@job(takes_context=True)
+def exits_in_atomic_block(context, status):
+    with context.atomic():
+        debit_and_exit(status)
+
+
+@job(takes_context=True, steps=["debit"])
+def exits_in_atomic_step(context, status):
+    context.step("debit", debit_and_exit, status, atomic=True)
+
+
+@job(takes_context=True, steps=["debit"])
+def exits_outside_transactions(context, status):
+    context.step("debit", debit_and_exit, status)
+    sys.exit(status)
+
+
+EXITING_IN_A_TRANSACTION = [exits_in_atomic_job, exits_in_atomic_block, exits_in_atomic_step]
+
+
+@pytest.mark.parametrize("task", EXITING_IN_A_TRANSACTION)
+def test_an_exit_without_a_status_commits_and_logs_one_warning_per_handler(task, caplog):
+    task.enqueue(None)
+    task.enqueue(None)
+
+    run_jobs()
+
+    [warning] = [line for line in caplog.messages if "kind=exit_without_status" in line]
+    assert task.job_name in warning
+    assert "retry_on or give_up_on" in warning
+    assert Entry.objects.count() == 2
+
+
+@pytest.mark.parametrize(
+    ("task", "status"),
+    [*((task, 0) for task in EXITING_IN_A_TRANSACTION), (exits_outside_transactions, None)],
+)
+def test_an_exit_with_a_status_or_outside_our_transactions_logs_no_warning(task, status, caplog):
+    task.enqueue(status)
+
+    run_jobs()
+
+    assert "likely_mistake" not in caplog.text
+    assert Entry.objects.count() == 1
+
+
+@job(atomic=True, retry_on=(Exception, SystemExit))
+def retries_after_an_exit():
+    debit_and_exit(None)
+
+
+def test_the_advised_option_rolls_back_an_exit_without_a_status(caplog):
+    result = retries_after_an_exit.enqueue()
+
+    run_jobs(raise_errors=False)
+
+    result.refresh()
+    assert (result.state, Entry.objects.count()) == (JobState.READY, 0)
+    assert "likely_mistake" not in caplog.text

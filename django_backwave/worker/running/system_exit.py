@@ -5,6 +5,7 @@ from itertools import pairwise
 from traceback import walk_tb
 from types import FrameType
 
+from django_backwave import mistakes
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
 
@@ -15,6 +16,22 @@ def is_successful_exit(error: BaseException, task: BackWaveTask, switch: StopSwi
         return False
     is_success = error.code is None or (isinstance(error.code, int) and error.code == 0)
     return is_success and not _comes_from_signal_handler(error)
+
+
+def warn_if_commit_without_status(error: BaseException, task: BackWaveTask) -> None:
+    """Log a warning if a successful exit, which is about to commit one of our transactions, has no status.
+
+    A script that gives up with a bare ``sys.exit()`` can't be told from a correct ``sys.exit(main())``. So
+    the transaction still commits, and tests get no Python warning, which could fail them.
+    """
+    if isinstance(error, SystemExit) and error.code is None:
+        mistakes.log(
+            "exit_without_status",
+            task.job_name,
+            f"{task.job_name} called sys.exit() without a status inside its transaction. That counts as a "
+            "success, and commits the writes so far. If the exit can mean an error, list SystemExit in the "
+            "job's retry_on or give_up_on, which rolls them back. Otherwise exit with the status 0.",
+        )
 
 
 def _has_own_rule_for_exits(task: BackWaveTask) -> bool:
