@@ -33,6 +33,7 @@ from tests.store.keyed_jobs import (
     take,
 )
 from tests.store.races import PATIENCE, behind, needs_row_locks, race, somebody_waits, together
+from tests.store.snapshots import use_repeatable_read
 from tests.support.factories import LEASE, NOW, SUCCEEDED, WORKER, after, report, row, second_connection, send
 from tests.support.processes import wait_until
 
@@ -239,7 +240,7 @@ def test_an_old_snapshot_ends_in_an_error_and_not_in_a_loop(monkeypatch):
     enqueue()
     with second_connection() as old:
         with connections[old].cursor() as cursor:
-            cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            use_repeatable_read(cursor, snapshot_isolation=False)
         with transaction.atomic(using=old):
             assert Job.objects.using(old).count() == 1
             take()
