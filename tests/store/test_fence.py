@@ -35,7 +35,7 @@ from tests.support.factories import (
     send,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.first]
+pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures("each_engine")]
 committing = pytest.mark.django_db(transaction=True)
 
 

@@ -22,7 +22,7 @@ from tests.support.factories import (
     row,
 )
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("each_engine")]
 
 
 def release(*known, worker=WORKER, now=NOW):

@@ -30,7 +30,7 @@ from tests.support.factories import (
     send,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.first]
+pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures("each_engine")]
 
 
 def renew(*jobs, started_at=None, worker=WORKER, lease=LEASE, now=NOW):

@@ -57,7 +57,11 @@ from tests.support.factories import (
     send,
 )
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.first]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.first,
+    pytest.mark.usefixtures("each_engine"),
+]
 
 
 def complete(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"done"'):
@@ -110,6 +114,7 @@ def sql(text):
 
 
 @pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("each_engine", ["own_engine"], indirect=True)
 class TestOnPostgres:
     @pytest.fixture(autouse=True)
     def _new_session(self):
@@ -316,6 +321,7 @@ def test_the_completion_waits_for_a_lock_that_changes_nothing():
 
 
 @pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.parametrize("each_engine", ["own_engine"], indirect=True)  # each engine has its own timeout
 def test_a_lock_that_is_never_given_up_is_no_failure(monkeypatch):
     monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT_MILLISECONDS", 200)
     if connection.vendor == "mysql":
@@ -592,6 +598,7 @@ def test_savepoints_within_are_the_handlers_own():
     assert set(Entry.objects.values_list("key", flat=True)) == {str(job.job_id), "kept"}
 
 
+@pytest.mark.parametrize("each_engine", ["own_engine"], indirect=True)  # only it checks before the COMMIT
 def test_a_deferred_constraint_fails_the_attempt_and_says_why():
     """It is that failure, whether the database speaks before COMMIT or in it."""
     job = claimed()

@@ -49,7 +49,7 @@ from tests.support.factories import (
     send,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.first]
+pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures("each_engine")]
 committing = pytest.mark.django_db(transaction=True)
 
 KEPT = None  # of the due time: it stays as it was
@@ -238,6 +238,7 @@ def test_the_history_of_an_outcome(case):
     assert told == ((ERROR.class_path, ERROR.message, ERROR.traceback) if failed else ("", "", ""))
 
 
+@pytest.mark.parametrize("each_engine", ["own_engine"], indirect=True)
 def test_a_batch_costs_the_same_however_many(django_assert_max_num_queries):
     """G12: a batch is one statement, or elsewhere few beside a guarded UPDATE for each job."""
     jobs = [claimed() for _ in range(20)]
