@@ -9,6 +9,9 @@ permissions:
   contents: read
 
 jobs:
+  tests:
+    uses: ./.github/workflows/tests.yml
+
   build:
     name: build and check
     runs-on: ubuntu-latest
@@ -20,7 +23,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: make test
       - run: make dist
       - name: The tag names the version that was built
         run: test -f "dist/django_backwave-${GITHUB_REF_NAME#v}.tar.gz"
@@ -33,7 +35,7 @@ jobs:
   # A job of its own, so that no code of the build or the tests can get PyPI's token.
   publish:
     name: publish on PyPI
-    needs: build
+    needs: [tests, build]
     runs-on: ubuntu-latest
     environment:
       name: pypi

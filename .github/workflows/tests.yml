@@ -4,13 +4,14 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call: # publish.yml waits for all of these jobs.
 
 permissions:
   contents: read
 
 jobs:
   test:
-    name: ${{ matrix.database }}
+    name: ${{ matrix.image || matrix.database }}
     runs-on: ubuntu-latest
     container: python:3.13-bookworm
     timeout-minutes: 45
@@ -21,6 +22,7 @@ jobs:
           - { database: sqlite, targets: test test-rest test-sentry-2 check docs }
           - { database: postgres, targets: test test-rest } # The tests bring their own server.
           - { database: mysql, targets: test-rest, image: "mariadb:10.11" }
+          - { database: mysql, targets: test-rest, image: "mariadb:lts" }
     services:
       mariadb:
         image: ${{ matrix.image }} # Without an image no service starts.
@@ -33,6 +35,39 @@ jobs:
       - uses: actions/checkout@v5
       - run: apt-get update && apt-get install -y --no-install-recommends chromium chromium-driver pgbouncer prometheus rabbitmq-server
       - run: make ${{ matrix.targets }} DATABASES=${{ matrix.database }}
+
+  mysql:
+    name: the guarantees and the store on MySQL
+    runs-on: ubuntu-latest
+    container: python:3.13-bookworm
+    timeout-minutes: 45
+    services:
+      mysql:
+        image: mysql:lts
+        env:
+          MYSQL_ALLOW_EMPTY_PASSWORD: "1"
+        options: --health-cmd "mysqladmin ping --host 127.0.0.1" --health-interval 5s --health-retries 20
+    env:
+      BACKWAVE_TEST_MYSQL_URL: mysql://root@mysql:3306/backwave
+    steps:
+      - uses: actions/checkout@v5
+      - run: make test-mysql PYTEST="--part first"
+
+  versions:
+    name: Python ${{ matrix.python }}, Django ${{ matrix.django }}
+    runs-on: ubuntu-latest
+    container: python:${{ matrix.python }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include: # The oldest and the newest pair of noxfile.py.
+          - { python: "3.12", django: "5.2" }
+          - { python: "3.15", django: "6.1" }
+    steps:
+      - uses: actions/checkout@v5
+      - run: python -m pip install nox
+      - run: nox --error-on-missing-interpreters -s "tests-${{ matrix.python }}(django='${{ matrix.django }}')"
 
   celery:
     name: older versions of Celery
