@@ -2,11 +2,14 @@
 
 A test of this file fails when a new version of a library has dropped one. Celery's are in
 ``contrib/celery/private_api.py``, and each worker tries those at its start.
+docs/compatibility.md tells users about the patches, so add a new one there too.
 """
 
 import ast
+import inspect
 import pkgutil
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -62,10 +65,11 @@ NAMES = {
     "opentelemetry": {"opentelemetry.context:_SUPPRESS_INSTRUMENTATION_KEY": "no spans for a worker's polls"},
 }
 
-#: Django's names that only instances have: how to get one, its names, and what they serve.
+#: Names that only instances have: how to get one, its names, and what they serve.
 OF_INSTANCES = [
     (lambda: AdminSite("names"), "_actions _global_actions _registry", "an admin site for each shard"),
     (lambda: SimpleLazyObject(list), "_wrapped", "request.user as an argument"),
+    (ThreadPoolExecutor, "_max_workers _threads", "closing the connections of an executor's threads"),
     (transaction.atomic, "_from_testcase", "telling a test's transaction from the application's"),
     (lambda: task_finished, "receivers", "building no result that nobody receives"),
     (
@@ -102,6 +106,21 @@ def test_djangos_instances_still_have_the_names(make, names, purpose):
     instance = make()
     for name in names.split():
         assert hasattr(instance, name), gone(f"{type(instance).__name__}.{name}", purpose)
+
+
+@pytest.mark.parametrize(
+    ("path", "variable"),
+    [
+        (f"{CONNECTION}.run_and_clear_commit_hooks", "self"),
+        (f"{CONNECTION}.on_commit", "self"),
+        ("django.test:TestCase.captureOnCommitCallbacks", "using"),
+    ],
+)
+def test_the_frames_that_run_on_commit_callbacks_keep_their_names_and_variables(path, variable):
+    code = inspect.unwrap(pkgutil.resolve_name(path)).__code__
+
+    assert code.co_qualname == path.partition(":")[2]
+    assert variable in code.co_varnames
 
 
 def test_every_foreign_private_attribute_is_listed():

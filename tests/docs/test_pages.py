@@ -13,7 +13,7 @@ from tests.docs.code_blocks import DOCS, ROOT, blocks
 pytestmark = pytest.mark.rest
 
 
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.rglob("*.md"))]
 NAMING = (".py", ".html", ".txt", ".yml", ".md")
 GUARANTEES = [f"G{number}" for number in range(1, 21)]
 
