@@ -34,6 +34,7 @@ from tests.amqp.support import Delivery, answers, delivery, payments, sent  # no
 from tests.monitoring.support import SECRET, exception, leaks, sums
 from tests.support.factories import new_job
 from tests.support.processes import wait_until
+from tests.worker.overrides import FREQUENT_TALLY_WRITES
 from tests.worker.support import enqueue, worker
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
@@ -457,7 +458,8 @@ def test_handlers_make_spans_and_the_worker_itself_makes_none():
     around = " ".join(hooks("opentelemetry")["AROUND"] + hooks("sentry")["AROUND"])
     enqueue("look_up", "key"), enqueue("fail", "no", max_attempts=1)
     with worker(
-        BACKWAVE_TEST_MODULES="tests.monitoring.statement_tracing tests.monitoring.hurried",
+        BACKWAVE_TEST_MODULES="tests.monitoring.statement_tracing",
+        overrides=FREQUENT_TALLY_WRITES,
         BACKWAVE_TEST_AROUND=around,
     ) as process:
         wait_until(lambda: sums().total() == 2)

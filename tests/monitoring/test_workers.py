@@ -22,6 +22,7 @@ from tests.monitoring import handlers
 from tests.monitoring.support import sums
 from tests.support.factories import lapsed, new_job, second_connection
 from tests.support.processes import wait_until
+from tests.worker.overrides import FREQUENT_TALLY_WRITES
 from tests.worker.support import (
     Held,
     enqueue,
@@ -40,7 +41,7 @@ pytestmark = [
 ]
 
 FULL = bool(os.environ.get("BACKWAVE_TEST_FULL"))
-MODULES = {"BACKWAVE_TEST_MODULES": "tests.monitoring.hurried tests.monitoring.handlers"}
+MODULES = {"BACKWAVE_TEST_MODULES": "tests.monitoring.handlers"}
 
 
 def history():
@@ -53,7 +54,7 @@ def test_a_drain_counts_what_the_history_has(tmp_path):
     enqueue("fail", "no", max_attempts=1), enqueue("snooze", tmp_path / "journal"), enqueue("unknown")
     handlers.atomic.enqueue(), handlers.slow.enqueue(), lapsed(max_attempts=1)
 
-    run_worker("--drain", **MODULES)
+    run_worker("--drain", overrides=FREQUENT_TALLY_WRITES, **MODULES)
 
     assert sums() == history()
     assert {outcome for outcome, _ in sums()} >= {
@@ -77,10 +78,13 @@ def test_the_supervisor_counts_a_job_that_kills_its_process(tmp_path):
 @pytest.mark.only_on("postgres", "mysql")
 def test_leases_are_renewed_while_somebody_holds_a_row(tmp_path):
     workers, seconds = (50, 40) if FULL else (2, 0)
-    modules = "tests.monitoring.large_tally" + " tests.monitoring.hurried" * (not FULL)
+    options = {
+        "BACKWAVE_TEST_MODULES": "tests.monitoring.large_tally",
+        "overrides": {} if FULL else FREQUENT_TALLY_WRITES,
+    }
     with ExitStack() as stack:
         fleet = [
-            stack.enter_context(worker("--concurrency", "1", "--poll", "2", BACKWAVE_TEST_MODULES=modules))
+            stack.enter_context(worker("--concurrency", "1", "--poll", "2", **options))
             for _ in range(workers)
         ]
         held = [Held(tmp_path / str(number)) for number in range(workers)]

@@ -9,6 +9,7 @@ They use the very database of the running test; see `tests/support/databases.py`
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -18,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from tests.support import fork_server, subprocess_coverage
 from tests.support.databases import child_environment
@@ -168,8 +170,16 @@ class Process:
 
 
 @contextmanager
-def command(*arguments: str, **environment: str) -> Iterator[Process]:
-    """Run a management command of the test project in a process of its own."""
+def command(
+    *arguments: str, overrides: dict[str, Any] | None = None, **environment: str
+) -> Iterator[Process]:
+    """Run a management command of the test project in a process of its own.
+
+    `overrides` has other values for the package's constants, by dotted path. It is for workers whose settings
+    build on `tests.worker.settings`.
+    """
+    if overrides:
+        environment["BACKWAVE_TEST_OVERRIDES"] = json.dumps(overrides)
     process = Process([sys.executable, str(MANAGE), *arguments], child_environment(**environment))
     try:
         yield process
@@ -181,14 +191,14 @@ def command(*arguments: str, **environment: str) -> Iterator[Process]:
 
 
 @contextmanager
-def worker(*arguments: str, **environment: str) -> Iterator[Process]:
+def worker(*arguments: str, **environment: Any) -> Iterator[Process]:
     """Run a worker, and wait until it has started."""
     with command("backwave_worker", *arguments, **environment) as process:
         process.wait_for("action=worker_started")
         yield process
 
 
-def run_command(*arguments: str, deadline: float = PATIENCE, **environment: str) -> Process:
+def run_command(*arguments: str, deadline: float = PATIENCE, **environment: Any) -> Process:
     """Run a management command to its end, and return the process."""
     with command(*arguments, **environment) as process:
         process.wait(deadline)

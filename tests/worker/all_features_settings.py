@@ -9,7 +9,6 @@ import os
 from tests.worker.settings import *  # noqa: F403
 from tests.worker.settings import BACKWAVE, DATABASES
 
-BACKWAVE["MODULES"].append("tests.worker.eager")
 BACKWAVE |= {"LOGS": "all", "ALERT": "builtins.print", "SITE_URL": "https://shop.example.com"}
 DATABASES["default"]["CONN_MAX_AGE"] = int(os.environ.get("BACKWAVE_TEST_MAX_AGE", "0"))
 if user := os.environ.get("BACKWAVE_TEST_LEGACY"):

@@ -1,6 +1,7 @@
 """Settings of the worker processes that tests start.
 
 BACKWAVE_TEST_MODULES   further modules with handlers
+BACKWAVE_TEST_OVERRIDES   what a test has passed as `worker(overrides=...)`, as JSON
 BACKWAVE_TEST_GRACE     seconds until what cannot be routed is quarantined
 BACKWAVE_TEST_AROUND    what surrounds each handler, as dotted paths
 BACKWAVE_TEST_RUNNER_START   `fork` or `fresh`
@@ -28,6 +29,9 @@ BACKWAVE = {
     "RUNNER_START": os.environ.get("BACKWAVE_TEST_RUNNER_START"),
     "UNROUTABLE_GRACE": float(os.environ.get("BACKWAVE_TEST_GRACE", "3600")),
 }
+
+if "BACKWAVE_TEST_OVERRIDES" in os.environ:
+    BACKWAVE["MODULES"].append("tests.worker.apply_overrides")
 
 if os.environ.get("BACKWAVE_TEST_DIRECT") == "yes":
     DATABASES["direct"] = {**DATABASES["default"]}  # noqa: F405

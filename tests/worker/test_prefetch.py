@@ -11,7 +11,6 @@ import pytest
 from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
-from tests.support import processes
 from tests.support.factories import ready
 from tests.support.processes import journal, wait_until
 from tests.worker.support import (
@@ -33,9 +32,13 @@ SLOTS = 2
 FEW = ("--concurrency", str(SLOTS), "--poll", "0.1")
 
 
-def patient_worker(*arguments, **environment):
-    """Run a worker that hands nothing back because it has waited for long."""
-    return processes.worker(*arguments, DJANGO_SETTINGS_MODULE="tests.worker.patient", **environment)
+def patient_worker(*arguments, hand_back_after=300.0, **environment):
+    """Run a worker that prefetches on slow machines too, and by default hands nothing back during a test."""
+    overrides = {
+        "django_backwave.core.driver.prefetch.START_WITHIN_SECONDS": 10.0,
+        "django_backwave.core.driver.driver.MAX_PREFETCH_WAIT_SECONDS": hand_back_after,
+    }
+    return worker(*arguments, overrides=overrides, **environment)
 
 
 class Crowd:
@@ -151,7 +154,7 @@ def test_what_waits_behind_a_handler_that_turns_slow_goes_to_another_worker(tmp_
     """And it costs nobody a failure. The slow worker does not take it a second time."""
     crowd = Crowd(tmp_path / "jobs", count=SLOTS)
     behind = enqueue_many("write", [(crowd.folder / "behind", str(number)) for number in range(20)])
-    with patient_worker(*FEW, BACKWAVE_TEST_PATIENCE="0.25") as slow:
+    with patient_worker(*FEW, hand_back_after=0.25) as slow:
         wait_until(lambda: len(crowd.started) == SLOTS)
         wait_until(lambda: any(row.attempt for row in _read(behind)), what="a claim ahead")
         wait_until(lambda: {row.job_state for row in _read(behind)} == {JobState.READY})

@@ -13,6 +13,7 @@ from tests.app.models import Entry
 from tests.support.factories import ready
 from tests.support.processes import journal, run_command, wait_until
 from tests.worker.connection_limit import rationed
+from tests.worker.overrides import SHORT_LIVED_CONNECTIONS
 from tests.worker.support import (
     Held,
     enqueue,
@@ -31,7 +32,12 @@ pytestmark = [
 ]
 
 SHORT = "action=too_few_connections database=default"
-RESTING = "tests.worker.connection_handlers tests.worker.resting"
+HOUR_LONG_ERROR_BACKOFF = {
+    "django_backwave.core.driver.driver.FIRST_ERROR_BACKOFF": 3600.0,
+    "django_backwave.core.driver.driver.MAX_ERROR_BACKOFF": 3600.0,
+    "django_backwave.features.schedules.scheduler.FIRST_BACKOFF_SECONDS": 3600.0,
+    "django_backwave.features.schedules.scheduler.MAX_SLEEP_SECONDS": 3600.0,
+}
 
 
 @contextmanager
@@ -62,12 +68,16 @@ def test_mixed_work_is_drained_with_five_connections(tmp_path):
     assert len(process.said(SHORT)) == 1
 
 
-@pytest.mark.parametrize("modules", [pytest.param("", marks=pytest.mark.extra), "tests.worker.short_lived"])
-def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, modules):
+@pytest.mark.parametrize(
+    "overrides",
+    [pytest.param({}, marks=pytest.mark.extra), SHORT_LIVED_CONNECTIONS],
+    ids=["usual", "short-lived"],
+)
+def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, overrides):
     """With a short life, each of the worker's threads tries to replace its connection meanwhile."""
     with (
         rationed(50) as user,
-        settled_worker("--poll", "0.1", BACKWAVE_TEST_MODULES=modules, **user.environment) as process,
+        settled_worker("--poll", "0.1", overrides=overrides, **user.environment) as process,
     ):
         long = started(tmp_path / "long")
         user.allow(1)
@@ -127,7 +137,14 @@ def test_a_job_that_gets_no_connection_is_late_although_it_is_put_off(tmp_path):
 
 def test_threads_that_back_off_go_on_when_the_database_is_back():
     """Their own waits would last longer than the test's deadline."""
-    with rationed(50) as user, settled_worker(BACKWAVE_TEST_MODULES=RESTING, **user.environment) as process:
+    with (
+        rationed(50) as user,
+        settled_worker(
+            overrides=HOUR_LONG_ERROR_BACKOFF,
+            BACKWAVE_TEST_MODULES="tests.worker.connection_handlers",
+            **user.environment,
+        ) as process,
+    ):
         wait_until(Job.objects.filter(name="counts", state=JobState.SUCCEEDED).exists)
         with user.locked_out():
             process.wait_for("action=schedules_unavailable")

@@ -28,6 +28,7 @@ from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker.connection_limit import rationed
 from tests.worker.database_servers import alias_on, ask, environment, pgbouncer
+from tests.worker.overrides import SHORT_LIVED_CONNECTIONS
 from tests.worker.support import (
     SETTINGS,
     SHORT_LEASE,
@@ -43,10 +44,20 @@ from tests.worker.support import (
 
 SHORT = "action=too_few_connections"
 CROWDED = {"BACKWAVE_TEST_MODULES": "tests.worker.connection_handlers"}
+ALERTS_AND_TALLY_EACH_SECOND = {
+    "django_backwave.alerts.add_on.FIRST_POLL_SECONDS": 1.0,
+    "django_backwave.alerts.add_on.POLL_INTERVAL_SECONDS": 1.0,
+    "django_backwave.worker.tally_writer.WRITE_INTERVAL_SECONDS": 1.0,
+}
 
 
-def equipped(*arguments, **given):
-    return processes.worker(*arguments, DJANGO_SETTINGS_MODULE="tests.worker.all_features_settings", **given)
+def equipped(*arguments, overrides=None, **given):
+    return processes.worker(
+        *arguments,
+        DJANGO_SETTINGS_MODULE="tests.worker.all_features_settings",
+        overrides=ALERTS_AND_TALLY_EACH_SECOND | (overrides or {}),
+        **given,
+    )
 
 
 def crowd(folder, kinds, count, using="default"):
@@ -186,13 +197,13 @@ class TestBehindAPooler:
     )
     def test_a_full_pgbouncer_costs_no_job(self, server, tmp_path, mode, max_age):
         """The worker's connections are due for a successor all the time, which the pooler would hold."""
-        modules = "tests.worker.connection_handlers tests.worker.short_lived"
         with (
             alias_on(server, "direct"),
             pgbouncer(server, tmp_path, ignored="", mode=mode, size=5) as port,
             equipped(
                 *("--concurrency", "12", "--poll", "0.1"),
-                BACKWAVE_TEST_MODULES=modules,
+                overrides=SHORT_LIVED_CONNECTIONS,
+                **CROWDED,
                 BACKWAVE_TEST_MAX_AGE=max_age,
                 **environment(server, port),
             ) as process,

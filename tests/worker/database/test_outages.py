@@ -19,6 +19,7 @@ from tests.support.postgres_server import PostgresServer
 from tests.support.processes import PATIENCE, journal, wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker.database_servers import alias_on, environment
+from tests.worker.overrides import LONG_TIMEOUTS, QUICK_WATCHDOG
 from tests.worker.support import (
     SHORT_LEASE,
     enqueue,
@@ -93,7 +94,7 @@ def test_a_history_that_somebody_locks_for_many_leases_loses_no_result(tmp_path)
 def test_a_stop_reaches_handlers_while_the_database_answers_nobody(tmp_path):
     """G11: the poller waits for an answer, longer than the test would, and the time to stop in is running."""
     arguments = ("--poll", "0.1", "--shutdown-timeout", "1", "--lease", "1200")
-    with worker(*arguments, BACKWAVE_TEST_MODULES="tests.worker.unhurried") as process:
+    with worker(*arguments, overrides=LONG_TIMEOUTS) as process:
         held = started(tmp_path / "job", "hold_obediently")
         with second_connection() as other, transaction.atomic(using=other):
             with connections[other].cursor() as cursor:
@@ -196,12 +197,12 @@ def test_a_worker_whose_connections_fall_silent_stops_its_handlers_by_its_own_cl
 @pytest.mark.only_on("postgres")
 def test_a_worker_cuts_connections_over_which_nobody_answers(server, own):
     """The network takes what is sent, so that no timeout of the client's side would ever end the wait."""
-    hurried = {"BACKWAVE_TEST_MODULES": "tests.worker.hurried"}
     with (
         Proxy(server.port) as proxy,
         worker(
             *("--poll", "0.1", "--lease", "1"),
-            **environment(server, proxy.port) | hurried,
+            overrides=QUICK_WATCHDOG,
+            **environment(server, proxy.port),
         ) as process,
     ):
         process.wait_for("action=worker_started")

@@ -16,6 +16,7 @@ from tests.app.models import Entry
 from tests.support import processes
 from tests.support.factories import ready
 from tests.support.processes import journal, wait_until
+from tests.worker.overrides import LONG_TIMEOUTS, QUICK_WATCHDOG
 from tests.worker.support import SETTINGS, Held, _payload, outcomes, read, started, wait_for_state
 from tests.worker.support import enqueue as enqueue_plain
 
@@ -39,8 +40,7 @@ def worker(*arguments: str) -> Any:
 
 def unhurried_worker(*arguments: str) -> Any:
     """Run a worker that never calls a handler overdue, however late the machine lets it stop."""
-    modules = f"{ENVIRONMENT['BACKWAVE_TEST_MODULES']} tests.worker.unhurried"
-    return processes.worker(*arguments, **ENVIRONMENT | {"BACKWAVE_TEST_MODULES": modules})
+    return processes.worker(*arguments, overrides=LONG_TIMEOUTS, **ENVIRONMENT)
 
 
 def drain() -> processes.Process:
@@ -245,10 +245,7 @@ def test_an_atomic_job_that_has_the_database_to_itself_may_succeed_late(tmp_path
 @pytest.mark.only_on("sqlite")
 def test_an_atomic_job_that_never_ends_does_not_keep_the_database_for_ever(tmp_path):
     """Nobody else can write, web requests neither, and only the end of its process helps."""
-    modules = f"{ENVIRONMENT['BACKWAVE_TEST_MODULES']} tests.worker.hurried"
-    with processes.worker(
-        "--concurrency", "4", **ENVIRONMENT | {"BACKWAVE_TEST_MODULES": modules}
-    ) as process:
+    with processes.worker("--concurrency", "4", overrides=QUICK_WATCHDOG, **ENVIRONMENT) as process:
         held = holding(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
         assert process.wait() == 1
 
