@@ -10,7 +10,7 @@ from django_backwave.exceptions import ParentPruned
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import url
-from tests.admin.test_enqueue_form import send
+from tests.admin.forms import send
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 

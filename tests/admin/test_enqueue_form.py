@@ -20,6 +20,7 @@ from django_backwave.testing import run_jobs
 from tests.admin import form_handlers
 from tests.admin.conftest import staff, told, url
 from tests.admin.form_handlers import Address, Format, Size, calls
+from tests.admin.forms import filled, send
 from tests.app.models import Entry
 from tests.support.factories import ready
 
@@ -33,21 +34,6 @@ def no_calls():
 
 def new(name):
     return f"{url('job', 'enqueue')}?job=tests.admin.form_handlers.{name}"
-
-
-def filled(client, address, **typed):
-    """Return what a browser sends, which changes line breaks."""
-    form = client.get(address).context["form"]
-    shown = {each.name: str(each.value()).replace("\n", "\r\n") for each in form}
-    return shown | {f"arg_{name}": text for name, text in typed.items()}
-
-
-def send(client, address, **typed):
-    """Send the form, and agree if it shows the call first."""
-    data = filled(client, address, **typed)
-    response = client.post(address, data, follow=True)
-    call = response.context.get("call")
-    return client.post(address, data | {"seen": call["digest"]}, follow=True) if call else response
 
 
 def test_each_field_gives_its_kind_of_value(superuser, settings):

@@ -18,7 +18,7 @@ from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.models import Action, Job
 from django_backwave.monitoring.reads import job_list as reads
 from tests.admin.conftest import SECRETS, VIEWS, but_for_retries, secretive, staff, told, url
-from tests.admin.test_reschedule_change_pause import form_of
+from tests.admin.forms import form_of
 from tests.store.latches.support import FATAL, finish, one, states, sweep
 from tests.support.factories import after, ready
 

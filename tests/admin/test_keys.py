@@ -21,7 +21,7 @@ from django_backwave.store.enqueue.unique import existing_jobs
 from django_backwave.store.operate import actions
 from tests.admin.conftest import SECRETS, VIEWS, staff, told, uncapped_counts, url
 from tests.store.latches.support import one
-from tests.store.operate.test_run_again import keyed as generation
+from tests.store.operate.support import keyed as generation
 from tests.support.factories import LEASE, NOW, WORKER, after, claim, contents, ready, row
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]

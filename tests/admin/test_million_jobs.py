@@ -18,6 +18,7 @@ from tests.conformance.meter import work
 from tests.monitoring.why.support import serve
 from tests.support.bulk_jobs import TABLE, filled
 from tests.support.factories import after
+from tests.support.query_plans import nodes
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra, pytest.mark.only_on("postgres", "sqlite")]
 
@@ -158,12 +159,6 @@ def assert_bounded(sent, looked_at, most=MOST_WORK):
             for node in nodes(root["Plan"]):
                 assert (node["Node Type"], node.get("Relation Name")) != ("Seq Scan", TABLE), sql
                 assert node["Actual Rows"] * node["Actual Loops"] <= 60_000, sql
-
-
-def nodes(root):
-    yield root
-    for child in root.get("Plans", ()):
-        yield from nodes(child)
 
 
 @pytest.mark.usefixtures("million")

@@ -12,7 +12,7 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import told, url
 from tests.admin.form_handlers import total
-from tests.admin.test_enqueue_form import send
+from tests.admin.forms import send
 from tests.store.latches.handlers import doomed, joined, step
 from tests.store.latches.support import many
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime
-from html import unescape
 from importlib import import_module
 from types import SimpleNamespace
 
@@ -25,6 +24,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Pause
 from django_backwave.store.operate import bulk, pause
 from tests.admin.conftest import VIEWS, staff, told, url
+from tests.admin.forms import form_of
 from tests.support.factories import after, claimed, contents, ready, row
 
 import_module("tests.api.handlers")  # it makes the queue "mail" known
@@ -357,13 +357,6 @@ def test_another_database_and_another_language(superuser):
 def small(monkeypatch):
     monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
     monkeypatch.setattr(pages, "MAX_BATCHES", 2)
-
-
-def form_of(response):
-    """Return what the page's form would send."""
-    text = response.content.decode().partition("content-main")[2]
-    fields = re.findall(r'<input type="hidden" name="([^"]+)" value="([^"]*)"', text)
-    return {name: unescape(value) for name, value in fields if name != "csrfmiddlewaretoken"}
 
 
 def offered(client, query=""):

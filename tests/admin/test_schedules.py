@@ -13,6 +13,7 @@ from django_backwave.admin.common import display
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Schedule
 from tests.admin.conftest import staff, told, url
+from tests.admin.forms import opened, previewed, save
 from tests.features.schedules.handlers import tick, unkeyable
 from tests.features.schedules.support import HOUR, declare, keeper, live, made, ticking
 
@@ -34,22 +35,6 @@ def at(page, schedule_id="stored:report"):
 def text(response):
     assert response.status_code == 200
     return unescape(response.text)
-
-
-def opened(client, address):
-    """Return what a browser would send of an untouched form."""
-    return {field.name: field.value() for field in client.get(address).context["form"] if field.value()}
-
-
-def previewed(client, address, form):
-    """Return what a browser would send with the Save button of a form's preview."""
-    return form | {
-        "_save": unescape(re.search('name="_save" value="(.*?)"', client.post(address, form).text)[1])
-    }
-
-
-def save(client, address, form, **options):
-    return client.post(address, previewed(client, address, form), **options)
 
 
 def test_the_next_times_come_before_saving(superuser):

@@ -31,9 +31,9 @@ from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Limit, Pause
 from django_backwave.store.database import unresponsive
-from tests.admin import form_handlers, test_enqueue_form
+from tests.admin import form_handlers
 from tests.admin.conftest import staff, told
-from tests.admin.test_schedules import opened, save
+from tests.admin.forms import opened, save, send
 from tests.app.models import Entry
 from tests.integration.shards.jobs import touch
 from tests.support.factories import NOW, claimed, ready, report, row, send
@@ -423,7 +423,7 @@ def test_a_copy_stays_in_its_shard_and_takes_that_shards_rows(superuser, mount, 
     old = form_handlers.typed.enqueue(1, entry=first)
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
 
-    copy = test_enqueue_form.send(superuser, f"{OTHER}job/{old.id}/enqueue/", entry=second.pk).context[
+    copy = submit_enqueue_form(superuser, f"{OTHER}job/{old.id}/enqueue/", entry=second.pk).context[
         "original"
     ]
 

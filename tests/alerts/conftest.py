@@ -50,3 +50,8 @@ def inbox(clock, settings, monkeypatch):
     settings.BACKWAVE = getattr(settings, "BACKWAVE", {}) | {"ALERT": f"{__name__}.receive"}
     monkeypatch.setattr(f"{__name__}.receive", made := Inbox(clock))
     return made
+
+
+@pytest.fixture
+def mails(tmp_path):
+    return tmp_path / "mails"

@@ -9,6 +9,10 @@ from django_backwave import JobState
 from django_backwave.alerts.poll import poll_alerts
 from django_backwave.models import Alert, Job
 from tests.alerts import jobs
+from tests.alerts.worker_support import (
+    given,
+    wait_for_looks,
+)
 from tests.app.models import Entry
 from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
 from tests.monitoring.support import dead, table_locked
@@ -23,27 +27,9 @@ pytestmark = [
 ]
 
 
-@pytest.fixture
-def mails(tmp_path):
-    return tmp_path / "mails"
-
-
-def given(mails, **more):
-    named = {f"BACKWAVE_TEST_{key.upper()}": value for key, value in more.items()}
-    return {"DJANGO_SETTINGS_MODULE": "tests.alerts.settings", "BACKWAVE_TEST_MAILS": str(mails), **named}
-
-
 def drain(mails, **more):
     process = processes.run_command("backwave_worker", "--drain", **given(mails, look_every="600", **more))
     assert process.code == 0, process
-
-
-def wait_for_looks(count):
-    def version():
-        return sum(Alert.objects.values_list("version", flat=True))
-
-    end = version() + count
-    wait_until(lambda: version() >= end)
 
 
 def test_three_workers_and_cron_send_one_mail_for_thirty_jobs(mails):

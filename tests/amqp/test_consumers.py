@@ -29,7 +29,7 @@ from tests.integration.example.shop_process import running_shop
 from tests.support.databases import chosen
 from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
-from tests.worker.processes.test_reload import noticed
+from tests.worker.project import noticed
 
 pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
 

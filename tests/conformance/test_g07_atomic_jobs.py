@@ -28,7 +28,7 @@ from tests.support.factories import (
     second_connection,
 )
 from tests.worker import support
-from tests.worker.running.test_atomic import Held, enqueue, frozen_within, run_worker, worker, written
+from tests.worker.running.atomic_support import Held, enqueue, frozen_within, run_worker, worker, written
 
 pytestmark = [pytest.mark.guarantee("G7"), pytest.mark.django_db(transaction=True)]
 

@@ -8,6 +8,7 @@ import sentry_sdk
 
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
+from tests.contrib.support import events
 from tests.monitoring.support import SECRET, exception, leaks
 from tests.support import processes
 from tests.support.factories import ready
@@ -27,10 +28,6 @@ def enqueue(name, how, max_attempts=1, **options):
     payload = json.dumps({"args": [how], "kwargs": {"secret": SECRET}})
     hour = Backoff(base=3600, cap=3600, jitter=0)
     return ready(now=None, name=name, payload=payload, max_attempts=max_attempts, backoff=hour, **options)
-
-
-def events(process):
-    return [json.loads(line[6:]) for line in process.lines if line.startswith("event ")]
 
 
 def work(environment):

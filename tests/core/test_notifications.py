@@ -7,7 +7,7 @@ from django_backwave.core.driver.scan_timer import FIRST_WAIT_SECONDS
 from django_backwave.core.outcome import Snoozed
 from django_backwave.core.protocol import Claim, Scan, Start
 from tests.core.driver_harness import of_kind
-from tests.core.test_job_streams import Arrivals
+from tests.core.job_arrivals import Arrivals
 
 POLL = 60.0
 

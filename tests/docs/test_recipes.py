@@ -22,7 +22,7 @@ from django_backwave import Backoff, JobState, SlowDown, operations, schedule, s
 from django_backwave.testing import enqueued_jobs, run_jobs, run_schedules, virtual_clock
 from tests.app.models import Account
 from tests.docs.code_blocks import DOCS, ROOT, blocks
-from tests.docs.test_quickstart import environment, run
+from tests.docs.walkthrough import environment, run
 
 PAGE = DOCS / "recipes.md"
 IMPORTS, *CODE = (block.code for block in blocks(PAGE) if block.language == "python")

@@ -15,7 +15,7 @@ from pathlib import Path
 import django
 import pytest
 
-from tests.docs import test_quickstart as quickstart
+from tests.docs import walkthrough
 from tests.docs.code_blocks import DOCS, ROOT, Block, blocks
 from tests.docs.terminal import Terminal, pattern
 
@@ -29,8 +29,8 @@ class Reader:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.user = quickstart.environment(Path(sys.executable).parent) | {
-            **quickstart.STRICT,
+        self.user = walkthrough.environment(Path(sys.executable).parent) | {
+            **walkthrough.STRICT,
             "PYTHONPATH": str(ROOT),
             "HOME": str(folder),  # gunicorn keeps a socket there
         }
@@ -40,7 +40,7 @@ class Reader:
     def do_the_quickstart(self) -> None:
         """Leave what the quickstart leaves, without its commands that only look."""
         needed = re.compile(r"startproject|startapp|migrat|first@|--drain")
-        for block in quickstart.BLOCKS:
+        for block in walkthrough.BLOCKS:
             if block.caption or needed.search(block.code):
                 self._follow(block)
 
@@ -71,21 +71,21 @@ class Reader:
     def _follow(self, block: Block) -> None:
         if block.caption:
             if "before Django 6.1" not in block.caption or django.VERSION < (6, 1):
-                quickstart.write(block, self.folder)
+                walkthrough.write(block, self.folder)
         elif block.language == "text":
             assert self.worker
             self.worker.wait_for(block.code)
         elif block.language == "console":
-            for command, shown in quickstart.commands(block.code):
+            for command, shown in walkthrough.commands(block.code):
                 self._enter(command, shown)
 
     def _enter(self, command: str, shown: str) -> None:
         if command.endswith("createsuperuser"):
             command += " --noinput --username ada --email ada@example.com"
         if "--with" in command:
-            self.worker = quickstart.serve(command, shown, self.folder, self.user)
+            self.worker = walkthrough.serve(command, shown, self.folder, self.user)
         elif command != "python -m pip install gunicorn":  # the tests' environment has it
-            quickstart.enter(command, shown, self.folder, self.user)
+            walkthrough.enter(command, shown, self.folder, self.user)
 
 
 @pytest.fixture
@@ -113,7 +113,7 @@ def test_every_step_does_what_the_page_says(reader: Reader) -> None:
         reader.read_up_to("Press Ctrl-C")
         reader.press_ctrl_c()
     reader.read_up_to("## Where to go next")
-    quickstart.run(quickstart.CHECK, "no issues", reader.folder, reader.user)
+    walkthrough.run(walkthrough.CHECK, "no issues", reader.folder, reader.user)
 
 
 @pytest.mark.rest

@@ -1,12 +1,9 @@
 """A release's database is migrated and its work goes on; and a roll-back works as the docs say."""
 
-import json
 from collections import Counter
-from datetime import UTC, datetime, timedelta
-from pathlib import Path
+from datetime import timedelta
 
 import pytest
-from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_backwave import JobState, first_time, operations, send_event, why
@@ -19,17 +16,8 @@ from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.docs.code_blocks import DOCS, blocks
 from tests.kept import rows, story
 from tests.kept.handlers import bill, invoice, process, quote, reset, step
-from tests.store.migrate.test_migration_rules import RELEASES
-
-#: Just after the last rows of the story, and so before the lease of its running job is over.
-STOPPED = {
-    "0.1.0": datetime(2026, 3, 1, 10, 20, 1, tzinfo=UTC),
-    "0.2.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
-    "0.3.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
-    "0.4.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
-    "0.5.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
-    "0.6.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
-}
+from tests.kept.upgrades import STOPPED, kept, upgrade
+from tests.store.migrate.releases import RELEASES
 
 #: SQLite takes every release. The servers leave these to `extra`, because their neighbours cover them.
 EXTRA_ON = {
@@ -57,23 +45,9 @@ OTHER_ENDS = {
 }
 
 
-def kept(release, file="database.jsonl"):
-    lines = (Path(__file__).with_name(release) / file).read_text().splitlines()
-    return [json.loads(line) for line in lines]
-
-
 def labelled():
     jobs = Job.objects.filter(name__startswith="tests.kept.").exclude(name__endswith=".alarm")
     return {job.payload["args"][0]: job for job in jobs}
-
-
-def upgrade(release, file="database.jsonl"):
-    """Load a release's rows into its own schema, and migrate them."""
-    try:
-        call_command("migrate", "django_backwave", RELEASES[release], verbosity=0)
-        rows.load(kept(release, file))
-    finally:
-        call_command("migrate", "django_backwave", verbosity=0)
 
 
 @pytest.mark.slow

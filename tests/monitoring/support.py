@@ -1,5 +1,6 @@
 """Short ways to make numbers, and to read them."""
 
+import os
 import re
 from collections import Counter
 from contextlib import contextmanager
@@ -16,6 +17,9 @@ from django_backwave.monitoring import health
 from django_backwave.store import tally
 from tests.monitoring.why.support import NAME
 from tests.support.factories import NOW, claimed, report, second_connection, send
+
+FULL = bool(os.environ.get("BACKWAVE_TEST_FULL"))
+
 
 TOKEN = "a token for the tests"
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
@@ -96,3 +100,15 @@ def leaks(events):
         for frame in (value.get("stacktrace") or {}).get("frames", ())
         if str(frame["module"]).startswith("django_backwave.") and SECRET in str(frame.get("vars"))
     }
+
+
+def lines(client):
+    """Return each line's word, and the first reason on the page to which its "Why?" leads."""
+    html, found = client.get(PAGE).text, []
+    assert "data-cut" not in html
+    for word, line in re.findall('<li data-word="(.*?)">(.*?)</li>', html):
+        pages = [client.get(unescape(link)) for link in re.findall('href="(.*?)"', line)]
+        assert {page.status_code for page in pages} <= {200}
+        found.append(" ".join([word, *re.findall('data-code="(.*?)"', pages[0].text if pages else "")[:1]]))
+    assert ("All is well" in html) == (not found)
+    return found

@@ -12,13 +12,12 @@ from django_backwave.models import Job
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.monitoring.reads import limits
-from tests.monitoring.support import BEARER, PAGE, scrape, text_of
-from tests.monitoring.test_overview import lines
+from tests.monitoring.support import BEARER, PAGE, lines, scrape, text_of
 from tests.monitoring.why.support import serve
-from tests.monitoring.why.test_schedules import run
 from tests.store.latches.support import end
 from tests.store.limits.handlers import both, export, push, resize, single, text
 from tests.store.limits.support import Hand, changed, many, start
+from tests.support.commands import run
 from tests.support.factories import after
 
 pytestmark = [

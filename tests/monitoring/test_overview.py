@@ -20,7 +20,7 @@ from django_backwave.store import tally
 from tests.admin.conftest import staff, url
 from tests.features.schedules.support import declare, keeper
 from tests.monitoring import handlers
-from tests.monitoring.support import PAGE, counted, dead, scrape, table_locked, text_of
+from tests.monitoring.support import PAGE, counted, dead, lines, scrape, table_locked, text_of
 from tests.monitoring.why.support import NAME, serve
 from tests.support.factories import FAILED, NOW, after, claimed, ready, report, send
 
@@ -30,18 +30,6 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("pos
 @pytest.fixture(autouse=True)
 def served(db, clock):
     serve()
-
-
-def lines(client):
-    """Return each line's word, and the first reason on the page to which its "Why?" leads."""
-    html, found = client.get(PAGE).text, []
-    assert "data-cut" not in html
-    for word, line in re.findall('<li data-word="(.*?)">(.*?)</li>', html):
-        pages = [client.get(unescape(link)) for link in re.findall('href="(.*?)"', line)]
-        assert {page.status_code for page in pages} <= {200}
-        found.append(" ".join([word, *re.findall('data-code="(.*?)"', pages[0].text if pages else "")[:1]]))
-    assert ("All is well" in html) == (not found)
-    return found
 
 
 def section(client, name, query=""):

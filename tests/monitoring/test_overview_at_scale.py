@@ -10,8 +10,7 @@ from django.db import connection
 from django_backwave.core.tally import RETENTION_MINUTES, Span, TallyKey, minute_of, sum_by_key
 from django_backwave.models import Job
 from django_backwave.store import tally
-from tests.monitoring.support import PAGE
-from tests.monitoring.test_workers import FULL
+from tests.monitoring.support import FULL, PAGE
 from tests.monitoring.why.support import serve
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.extra_on("mysql")]

@@ -25,7 +25,7 @@ from django_backwave.testing import run_jobs
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add
 from tests.monitoring.doctor.conftest import vacuumed  # noqa: F401 - a fixture
-from tests.monitoring.doctor.test_command import doctor, serve
+from tests.monitoring.doctor.support import doctor, serve
 
 pytestmark = [pytest.mark.only_on("postgres", "mysql"), pytest.mark.django_db(transaction=True)]
 

@@ -48,11 +48,11 @@ from tests.features.schedules.support import HOUR, declare, keeper, look, tickin
 from tests.features.steps.support import flow as waiter
 from tests.monitoring.support import BEARER, OF_THE_SERVER, PAGE, counted, forget, scrape
 from tests.monitoring.why.support import serve
-from tests.monitoring.why.test_schedules import run
 from tests.store.latches.support import FATAL, end, finish, one, sweep
 from tests.store.limits import handlers as limited
 from tests.store.limits import support as lanes
 from tests.store.sequences import support as sequences
+from tests.support.commands import run
 from tests.support.factories import FAILED, WORKER, claim
 
 pytestmark = [

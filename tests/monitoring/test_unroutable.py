@@ -7,8 +7,7 @@ from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import unroutable
 from django_backwave.monitoring.reads.metrics import Metrics
-from tests.monitoring.support import BEARER, PAGE, scrape
-from tests.monitoring.test_overview import lines
+from tests.monitoring.support import BEARER, PAGE, lines, scrape
 from tests.monitoring.why.support import NAME, codes, serve
 from tests.support.factories import after, ready
 

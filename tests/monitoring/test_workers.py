@@ -3,7 +3,6 @@
 BACKWAVE_TEST_FULL=1 gives the sizes of benchmarks/RESULTS.md, and `-s` shows the figures.
 """
 
-import os
 import signal
 import time
 from collections import Counter
@@ -19,7 +18,7 @@ from django_backwave.models import Attempt, Lease, Tally
 from django_backwave.store.enqueue.enqueue import insert_many
 from django_backwave.store.reads.failures import error_class_expression
 from tests.monitoring import handlers
-from tests.monitoring.support import sums
+from tests.monitoring.support import FULL, sums
 from tests.support.factories import lapsed, new_job, second_connection
 from tests.support.processes import wait_until
 from tests.worker.overrides import FREQUENT_TALLY_WRITES
@@ -40,7 +39,6 @@ pytestmark = [
     pytest.mark.extra_on("sqlite", "mysql"),
 ]
 
-FULL = bool(os.environ.get("BACKWAVE_TEST_FULL"))
 MODULES = {"BACKWAVE_TEST_MODULES": "tests.monitoring.handlers"}
 
 

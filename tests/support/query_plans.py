@@ -1,12 +1,18 @@
-"""Fixtures for tests that read query plans or statistics."""
+"""Helpers and fixtures for tests that read query plans or statistics."""
 
 from __future__ import annotations
 
+import json
+from collections.abc import Iterator
+
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 
 from django_backwave.models import Job
 from django_backwave.store.postgres import plan_cache
+
+TABLE = Job._meta.db_table
+SCANNED = ("Seq Scan", TABLE)
 
 
 @pytest.fixture(params=["project", "worker"])
@@ -26,3 +32,57 @@ def no_vacuum():
         cursor.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
         yield
         cursor.execute(f"ALTER TABLE {table} RESET (autovacuum_enabled)")
+
+
+def statements(call, *args, **options):
+    """Return what a call sends to the jobs' table, as it sends it, and undo what it did."""
+    sent = sent_by(lambda: call(*args, using="default", **options))
+    return [(sql, params) for sql, params in sent if TABLE in sql]
+
+
+def sent_by(call):
+    """Return what a call sends to the database, as it sends it, and undo what it did."""
+    sent = []
+
+    def record(execute, sql, params, many, context):
+        sent.append((sql, params))
+        return execute(sql, params, many, context)
+
+    with transaction.atomic():
+        with connection.execute_wrapper(record):
+            call()
+        transaction.set_rollback(True)
+    return sent
+
+
+def plan(sql, params):
+    """Run a statement, undo it, and return the plan that it ran by."""
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SHOW plan_cache_mode")
+        if cursor.fetchone() == ("force_generic_plan",) and isinstance(params, dict):  # by plans.fetch
+            statement = plan_cache._build_prepared_statement("tried", sql)
+            cursor.execute(statement.prepare)
+            sql, params = statement.execute, [params[name] for name in statement.parameters]
+        cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", params)
+        [[told]] = cursor.fetchall()
+        cursor.execute("DEALLOCATE ALL")
+        transaction.set_rollback(True)
+    [result] = json.loads(told) if isinstance(told, str) else told
+    return result["Plan"]
+
+
+def nodes(root) -> Iterator[dict]:
+    yield root
+    for child in root.get("Plans", ()):
+        yield from nodes(child)
+
+
+def buffers(root):
+    return root["Shared Hit Blocks"] + root["Shared Read Blocks"]
+
+
+def assert_indexed(root, *indexes):
+    """Assert that a plan reads jobs by these indexes, and never the whole table."""
+    assert not [node for node in nodes(root) if (node["Node Type"], node.get("Relation Name")) == SCANNED]
+    used = {node["Index Name"] for node in nodes(root) if "Index Name" in node}
+    assert set(indexes) <= used

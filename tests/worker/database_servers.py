@@ -19,6 +19,8 @@ from tests.support.ports import free_port
 from tests.support.postgres_server import UNPRIVILEGED, PostgresServer
 from tests.support.processes import Process
 
+OWN = "own_server"
+
 
 @contextmanager
 def alias_on(server: PostgresServer, alias: str) -> Iterator[str]:

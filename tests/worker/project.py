@@ -12,6 +12,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 from tests.integration.example.shop_process import ROOT, answers
+from tests.support import processes
 from tests.support.databases import child_environment
 from tests.support.ports import free_port
 from tests.support.processes import Process, wait_until
@@ -169,3 +170,11 @@ def exit_code(process: Process) -> int | None:
     """Wait for this one process. `Process.wait` would also wait for all that write to its output."""
     wait_until(lambda: not process.running, what=process)
     return process.code
+
+
+def noticed(process: processes.Process, module: Path) -> bool:
+    """Touch the module until the reloader, which looks once a second, has seen two different times."""
+    if process.said("edited.py changed, reloading"):
+        return True
+    os.utime(module)
+    return False

@@ -16,11 +16,10 @@ from django_backwave.store.maintenance import expire, retention, sweep_precheck
 from django_backwave.worker import pruner
 from django_backwave.worker.database.shared_connection import SharedConnection
 from django_backwave.worker.watched import Watched
+from tests.store.maintenance.support import FINDERS
 from tests.support.factories import NOW, claimed, lapsed, ready, row
 from tests.support.processes import PATIENCE, wait_until
 from tests.worker.support import chores, runtime
-
-FINDERS = (expire.lapsed_lease_queries, expire.expired_job_queries, sweep.sweep_queries, events.sweep_queries)
 
 WORK = {
     "a lapsed lease": (expire.lapsed_lease_queries, lapsed),

@@ -1,7 +1,12 @@
-"""The payload of a call, for tests that need no registered job."""
+"""Payloads and manifests, for tests that need no registered job."""
 
+from django_backwave.client.arguments.decode import decode_call
 from django_backwave.client.arguments.encode import encode_call
+from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.keys import parse_key
+from django_backwave.management import manifest
+from tests.client.arguments.handlers import show
 
 
 def task_at(where, **options):
@@ -16,3 +21,31 @@ def task_at(where, **options):
 def encode_arguments(where, args, kwargs):
     """Return the payload's text for a plain ``@task``."""
     return encode_call(task_at(where), args, kwargs).text
+
+
+def carried(value, task=show, reader=None):
+    text = encode_call(task, [], {"value": value}).text
+    return decode_call(reader or task, parse_payload(text)).kwargs["value"]
+
+
+def declaring(*types):
+    return task_at("shop.send", json_only=False, types=types)
+
+
+def manifest_of(*types):
+    entry = manifest._build_entry(task_at("shop.send", json_only=False, types=types))
+    return manifest.loads(manifest.dumps({"send": entry}))
+
+
+def text_of(key, *, types=(), default=None, **annotations):
+    def send(tier, other=default): ...
+
+    send.__annotations__ = annotations
+    task = BackWaveTask.unchecked(
+        func=send, job_name="send", json_only=False, key=parse_key(key, "key"), types=types
+    )
+    return manifest.dumps({"send": manifest._build_entry(task)})
+
+
+def breaches(before, after):
+    return manifest.find_breaking_changes(manifest.loads(before), manifest.loads(after))

@@ -21,7 +21,7 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 from tests.client.arguments.classes import Address, Level, Status
-from tests.client.arguments.test_enum_members import breaches, text_of
+from tests.client.arguments.support import breaches, text_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -42,7 +42,7 @@ from tests.client.arguments.classes import (
     Status,
 )
 from tests.client.arguments.handlers import show, show_named
-from tests.client.arguments.support import task_at
+from tests.client.arguments.support import carried, declaring
 
 quick = settings(max_examples=60, deadline=None, derandomize=True, database=None)
 
@@ -92,15 +92,6 @@ AS_BEFORE = st.recursive(
     lambda inner: nesting(inner) | st.tuples(inner),
     max_leaves=6,
 )
-
-
-def carried(value, task=show, reader=None):
-    text = encode_call(task, [], {"value": value}).text
-    return decode_call(reader or task, parse_payload(text)).kwargs["value"]
-
-
-def declaring(*types):
-    return task_at("shop.send", json_only=False, types=types)
 
 
 @quick

@@ -17,7 +17,7 @@ from django_backwave.client.arguments.encode import encode_call
 from django_backwave.exceptions import InvalidJob
 from django_backwave.management import manifest
 from tests.client.arguments.classes import Access, Address, Colour, Settings
-from tests.client.arguments.support import task_at
+from tests.client.arguments.support import manifest_of, task_at
 
 SOURCE = """
 {future}
@@ -115,11 +115,6 @@ def test_a_class_that_is_defined_after_the_first_look_is_found(define):
 def test_types_takes_only_what_can_be_stored(types):
     with pytest.raises(InvalidJob, match=r"^types of "):
         job(types=types)(task_at("shop.send").func)
-
-
-def manifest_of(*types):
-    entry = manifest._build_entry(task_at("shop.send", json_only=False, types=types))
-    return manifest.loads(manifest.dumps({"send": entry}))
 
 
 def test_a_manifest_has_types_only_for_jobs_with_classes():

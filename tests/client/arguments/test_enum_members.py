@@ -8,30 +8,15 @@ from enum import Enum, Flag, IntEnum, StrEnum
 
 import pytest
 
-from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.keys import parse_key
 from django_backwave.management import manifest
 from tests.client.arguments.classes import Address
+from tests.client.arguments.support import breaches, text_of
 
 BEFORE, AFTER = Enum("Tier", ["FREE"]), Enum("Tier", ["TRIAL", "FREE"])
 
 
 def key_of(tier, other):
     return str(tier)
-
-
-def text_of(key, *, types=(), default=None, **annotations):
-    def send(tier, other=default): ...
-
-    send.__annotations__ = annotations
-    task = BackWaveTask.unchecked(
-        func=send, job_name="send", json_only=False, key=parse_key(key, "key"), types=types
-    )
-    return manifest.dumps({"send": manifest._build_entry(task)})
-
-
-def breaches(before, after):
-    return manifest.find_breaking_changes(manifest.loads(before), manifest.loads(after))
 
 
 def holding(kind):

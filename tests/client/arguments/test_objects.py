@@ -16,8 +16,7 @@ from django_backwave.exceptions import InvalidArguments
 from django_backwave.management import manifest
 from tests.client.arguments.classes import Access, Customer, Status
 from tests.client.arguments.handlers import show, show_named
-from tests.client.arguments.test_codec import carried, declaring
-from tests.client.arguments.test_declared_classes import manifest_of
+from tests.client.arguments.support import carried, declaring, manifest_of
 
 
 def changed(value, to):

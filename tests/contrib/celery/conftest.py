@@ -5,6 +5,7 @@ from importlib import import_module
 from unittest import mock
 
 import pytest
+from celery.backends.cache import CacheBackend
 
 from django_backwave import apps
 from django_backwave.base import internal_signals
@@ -40,3 +41,12 @@ def tasks(folder, settings):
         yield project
     internal_signals.jobs_cut_short.disconnect(apps._end_celery_results)
     discovery._discovered_modules = None
+
+
+@pytest.fixture
+def counted(tasks):
+    """The state of each member that a chord has counted, with a backend that counts."""
+    backend, states = CacheBackend(tasks.app, backend="memory"), []
+    backend.on_chord_part_return = lambda _request, state, _result: states.append(state)
+    with mock.patch.object(type(tasks.app), "backend", backend):
+        yield states

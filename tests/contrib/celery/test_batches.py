@@ -11,7 +11,7 @@ from celery.exceptions import TaskRevokedError, WorkerLostError
 from django_backwave import JobState
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
-from tests.contrib.celery.test_workers import result, worker
+from tests.contrib.celery.support import result, worker
 from tests.support.processes import journal, wait_until
 from tests.worker.support import end_lease, wait_for_state
 

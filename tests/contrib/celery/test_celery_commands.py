@@ -8,7 +8,7 @@ import pytest
 from django.db import connections
 
 from django_backwave.models import Job
-from tests.contrib.celery.test_workers import SETTINGS, result, worker
+from tests.contrib.celery.support import SETTINGS, result, worker
 from tests.support.databases import child_environment
 from tests.support.optional_programs import require, require_module
 from tests.support.ports import free_port

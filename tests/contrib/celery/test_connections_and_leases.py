@@ -10,7 +10,7 @@ from django.db import connection
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
 from django_backwave.worker.database import session_changes
-from tests.contrib.celery.test_workers import result, worker
+from tests.contrib.celery.support import result, worker
 from tests.support.databases import child_environment
 from tests.support.processes import journal, wait_until
 from tests.worker.database_servers import ask

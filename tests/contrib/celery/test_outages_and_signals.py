@@ -13,7 +13,7 @@ from django.db import connection
 from django_backwave import JobState
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
-from tests.contrib.celery.test_workers import SETTINGS, result, worker
+from tests.contrib.celery.support import SETTINGS, result, worker
 from tests.support.processes import journal, wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker.project import Project, exit_code

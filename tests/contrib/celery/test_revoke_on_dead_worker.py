@@ -15,8 +15,7 @@ from django_backwave.store.claim.claim import claim
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.running import celery_marks as store
 from django_backwave.store.settle.settle import settle
-from tests.contrib.celery.test_task_outcomes import counted  # noqa: F401
-from tests.contrib.celery.test_workers import result, worker
+from tests.contrib.celery.support import result, worker
 from tests.monitoring.why.support import serve
 from tests.support.processes import journal, wait_until
 from tests.worker.support import end_lease
@@ -46,7 +45,7 @@ def test_a_terminate_is_reported_if_the_worker_is_silent(tasks, silent_for, term
     assert ("A cancel is pending" in why(job.job_id).reasons[0].text) is (state == "REVOKED")
 
 
-def test_a_frozen_worker_still_records_the_only_outcome(tasks, counted):  # noqa: F811
+def test_a_frozen_worker_still_records_the_only_outcome(tasks, counted):
     sent = chord([tasks.add.s(1, 2)])(tasks.total.s()).parent[0]
     job = start(silent_for=31)
 

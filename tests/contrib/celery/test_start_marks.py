@@ -8,7 +8,7 @@ from django.db import connection, connections
 from django_backwave.core.work import AttemptKey
 from django_backwave.store.operate import actions
 from django_backwave.store.running import celery_marks, marks
-from tests.store.postgres.test_plan_cache import CROWD, kept
+from tests.store.postgres.support import CROWD, kept
 from tests.store.races import behind, needs_row_locks
 from tests.support.factories import WORKER, claimed, lapsed, second_connection
 

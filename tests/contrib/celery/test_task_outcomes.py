@@ -8,7 +8,6 @@ from unittest import mock
 
 import pytest
 from celery import VERSION, chord, group, signals
-from celery.backends.cache import CacheBackend
 from celery.exceptions import NotRegistered, SoftTimeLimitExceeded, TimeLimitExceeded
 from django.db import OperationalError, connection, connections
 
@@ -36,15 +35,6 @@ def run(**span):
 
 def ids(name):
     return list(Job.objects.filter(name=name).values_list("pk", flat=True))
-
-
-@pytest.fixture
-def counted(tasks):
-    """The state of each member that a chord has counted, with a backend that counts."""
-    backend, states = CacheBackend(tasks.app, backend="memory"), []
-    backend.on_chord_part_return = lambda _request, state, _result: states.append(state)
-    with mock.patch.object(type(tasks.app), "backend", backend):
-        yield states
 
 
 def test_a_requeued_member_is_not_counted_again(tasks, counted):

@@ -5,7 +5,8 @@ import pytest
 from django_backwave import JobState
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
-from tests.kept.test_databases import RELEASES, STOPPED, upgrade
+from tests.kept.upgrades import STOPPED, upgrade
+from tests.store.migrate.releases import RELEASES
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
 

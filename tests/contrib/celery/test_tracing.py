@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.contrib.test_sentry_events import events
+from tests.contrib.support import events
 from tests.monitoring.support import exception
 from tests.support import processes
 

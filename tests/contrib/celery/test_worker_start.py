@@ -7,7 +7,7 @@ import pytest
 
 from django_backwave import JobState
 from django_backwave.models import Job
-from tests.contrib.celery.test_workers import SETTINGS, result, worker
+from tests.contrib.celery.support import SETTINGS, result, worker
 from tests.support.processes import journal, run_command, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]

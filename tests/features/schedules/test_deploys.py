@@ -15,7 +15,7 @@ from tests.features.schedules.handlers import tick
 from tests.features.schedules.support import DAY, HOUR, look, made, ticking
 from tests.monitoring.support import counted
 from tests.monitoring.why.support import serve
-from tests.monitoring.why.test_schedules import run
+from tests.support.commands import run
 
 pytestmark = [
     pytest.mark.django_db,

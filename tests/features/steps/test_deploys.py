@@ -9,7 +9,7 @@ from django_backwave import GiveUp, StepFailed, why
 from django_backwave.management import manifest
 from django_backwave.models import Job
 from tests.features.steps.support import DAY, WORDS, flow
-from tests.monitoring.why.test_schedules import run
+from tests.support.commands import run
 from tests.support.factories import NOW
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]

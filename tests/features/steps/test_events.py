@@ -15,7 +15,7 @@ from django_backwave.models import Event, Job, Mark
 from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
 from tests.features.steps.support import DAY, flow
-from tests.monitoring.why.test_schedules import run
+from tests.support.commands import run
 from tests.support.factories import ready
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db]

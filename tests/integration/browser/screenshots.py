@@ -8,7 +8,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.integration.browser.chromium import SCREENSHOTS, WIDE, chromium
-from tests.integration.browser.test_shop import open_in_admin, place, receipt
+from tests.integration.browser.support import open_in_admin, place, receipt
 from tests.integration.example.shop_process import ROOT, running_shop
 
 #: The picture should not show the name of the machine that took it.

@@ -3,8 +3,7 @@
 import pytest
 from selenium.webdriver.common.keys import Keys
 
-from tests.integration.browser.test_schedules import shoot
-from tests.integration.browser.test_shop import open_in_admin
+from tests.integration.browser.support import open_in_admin, shoot
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from tests.integration.browser.chromium import NARROWEST, Browser
-from tests.integration.browser.test_shop import log_in, open_in_admin, place, receipt, wait_for_state
+from tests.integration.browser.support import log_in, open_in_admin, place, receipt, wait_for_state
 from tests.integration.example.shop_process import RunningShop
 
 # Once is enough: the shop has a database of its own.

@@ -4,7 +4,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from tests.integration.browser.test_shop import log_in, open_in_admin, place, receipt, wait_for_state
+from tests.integration.browser.support import log_in, open_in_admin, place, receipt, wait_for_state
 from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]

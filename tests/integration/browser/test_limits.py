@@ -2,8 +2,7 @@
 
 import pytest
 
-from tests.integration.browser.test_schedules import shoot
-from tests.integration.browser.test_shop import open_in_admin, place, receipt, wait_for_state
+from tests.integration.browser.support import open_in_admin, place, receipt, shoot, wait_for_state
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 

@@ -4,8 +4,7 @@ import pytest
 from selenium.webdriver.common.actions.action_builder import ActionBuilder
 from selenium.webdriver.common.actions.mouse_button import MouseButton
 
-from tests.integration.browser.test_schedules import shoot
-from tests.integration.browser.test_shop import open_in_admin, parcel, place, receipt, wait_for_state
+from tests.integration.browser.support import open_in_admin, parcel, place, receipt, shoot, wait_for_state
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 

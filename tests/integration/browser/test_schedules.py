@@ -3,7 +3,7 @@
 import pytest
 from selenium.webdriver.common.keys import Keys
 
-from tests.integration.browser.test_shop import open_in_admin
+from tests.integration.browser.support import open_in_admin, shoot
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
@@ -14,12 +14,6 @@ def enter(browser, **fields):
         browser.one(f"#id_{name}").send_keys(text)
     with browser.another_page():
         browser.one("#id_when").send_keys(Keys.ENTER)
-
-
-def shoot(browser, name):
-    browser.shoot(name)
-    with browser.at_width(360):
-        assert browser.overflow() <= 0
 
 
 def test_store_one_and_change_the_time_of_another(browser, shop):

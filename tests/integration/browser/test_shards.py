@@ -4,7 +4,7 @@ import pytest
 
 from django_backwave.admin.common.databases import MAX_EXPANDED_LINKS
 from tests.integration.browser import contrast
-from tests.integration.browser.test_shop import open_in_admin
+from tests.integration.browser.support import open_in_admin
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 

@@ -7,40 +7,22 @@ from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.keys import Keys
 
 from tests.integration.browser.chromium import NARROWEST, Browser
+from tests.integration.browser.support import (
+    FAIL,
+    ORDER,
+    PACK,
+    log_in,
+    newest_order,
+    open_in_admin,
+    parcel,
+    place,
+    receipt,
+    wait_for_state,
+)
 from tests.integration.example.shop_process import RunningShop
 
 # Once is enough: the shop has a database of its own.
 pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]
-
-ORDER, PACK, FAIL = ".choices .primary", "button[name=pack]", "button[name=fail]"
-NEWEST = ".card:first-of-type"
-
-
-def newest_order(browser: Browser) -> str:
-    """Return the selector of the order that was placed last."""
-    return f"#{browser.one(NEWEST).get_attribute('id')}"
-
-
-def receipt(order: str) -> str:
-    """Return the selector of the job that sends an order's receipt."""
-    return f"{order} .receipt"
-
-
-def parcel(order: str) -> str:
-    """Return the selector of the job that packs an order."""
-    return f"{order} .parcel"
-
-
-def place(browser: Browser, shop: RunningShop, button: str = ORDER) -> str:
-    """Open the shop and place an order; return its selector."""
-    browser.open(shop.url)
-    browser.click(button)
-    return newest_order(browser)
-
-
-def wait_for_state(browser: Browser, job: str, state: str) -> None:
-    """Wait until the page shows a job in a state."""
-    browser.wait_for_text(f"{job} .badge:first-child", state)
 
 
 def mark(browser: Browser) -> None:
@@ -51,20 +33,6 @@ def mark(browser: Browser) -> None:
 def is_marked(browser: Browser) -> bool:
     """Say whether it is the same document."""
     return bool(browser.script("return window.marked === true"))
-
-
-def log_in(browser: Browser, shop: RunningShop) -> None:
-    """Log in where the admin asks for it."""
-    if browser.all("#id_username"):
-        browser.one("#id_username").send_keys("admin")
-        browser.one("#id_password").send_keys(shop.password)
-        browser.click("input[type=submit]")
-
-
-def open_in_admin(browser: Browser, shop: RunningShop, page: str) -> None:
-    """Open a page of the admin."""
-    browser.open(f"{shop.url}admin/{page}")
-    log_in(browser, shop)
 
 
 def test_an_order_is_followed_until_its_job_has_succeeded(browser: Browser, shop: RunningShop) -> None:

@@ -7,7 +7,7 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.select import Select
 
 from tests.integration.browser import contrast
-from tests.integration.browser.test_shop import open_in_admin
+from tests.integration.browser.support import open_in_admin
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 

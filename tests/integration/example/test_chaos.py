@@ -9,7 +9,7 @@ import re
 
 import pytest
 
-from tests.integration.example.test_demo import run
+from tests.integration.example.commands import run
 
 pytestmark = [
     pytest.mark.slow,

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.databases import SERVER_URLS, chosen
+from tests.integration.example.commands import run
 
 pytestmark = [
     pytest.mark.slow,
@@ -18,33 +15,6 @@ pytestmark = [
     pytest.mark.only_on("sqlite", "postgres"),
     pytest.mark.not_on("postgres"),
 ]
-
-ROOT = Path(__file__).resolve().parents[3]
-SHOP = ROOT / "example_project"
-
-
-def environment() -> dict[str, str]:
-    """Return what a process of the shop needs to work on the database of this run."""
-    kept = {key: value for key, value in os.environ.items() if not key.startswith("BACKWAVE_TEST")}
-    kept |= {"PYTHONPATH": f"{ROOT}:{SHOP}", "DJANGO_SETTINGS_MODULE": "config.settings"}
-    if chosen() == "sqlite":
-        kept.pop("DATABASE_URL", None)
-    else:
-        kept["DATABASE_URL"] = os.environ[SERVER_URLS[chosen()]]
-    return kept
-
-
-def run(*command: str) -> subprocess.CompletedProcess[str]:
-    """Run Python from the repository's root, as `make demo` does."""
-    return subprocess.run(
-        [sys.executable, *command],
-        cwd=ROOT,
-        env=environment(),
-        capture_output=True,
-        text=True,
-        timeout=240,
-        check=False,
-    )
 
 
 def row(output: str, start: str) -> str:

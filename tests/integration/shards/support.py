@@ -3,10 +3,13 @@
 import json
 import sqlite3
 from contextlib import ExitStack, closing, contextmanager
+from datetime import timedelta
 
 import pytest
 from django.db import connection, connections
 
+from django_backwave import schedule
+from django_backwave.features.schedules import declared as declarations
 from django_backwave.models import Job
 from django_backwave.store.database import unresponsive
 from tests.app.models import Entry
@@ -106,3 +109,13 @@ def homes(result):
 
 def entries(alias, prefix=""):
     return sorted(Entry.objects.using(alias).filter(key__startswith=prefix).values_list("key", flat=True))
+
+
+def declare(task, name, occurrence="at", **options):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            declarations,
+            "_find_origin",
+            lambda: declarations.DeclarationOrigin("tests", name, at_startup=True),
+        )
+        return schedule(task, timedelta(hours=1), occurrence=occurrence, name=name, **options)

@@ -13,8 +13,8 @@ from django_backwave import JobState
 from django_backwave.admin.shards import urls
 from django_backwave.models import Job
 from django_backwave.shards import serving_shard
-from tests.alerts.conftest import inbox  # noqa: F401
-from tests.alerts.test_workers import given, mails, wait_for_looks  # noqa: F401
+from tests.alerts.conftest import inbox, mails  # noqa: F401
+from tests.alerts.worker_support import given, wait_for_looks
 from tests.integration.shards.support import ALIASES, SHARDED
 from tests.monitoring.why.support import serve
 from tests.support import processes

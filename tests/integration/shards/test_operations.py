@@ -8,8 +8,7 @@ from django_backwave.exceptions import ForeignTransaction
 from django_backwave.models import Job
 from django_backwave.testing import enqueued_jobs
 from tests.integration.shards.jobs import tick, where
-from tests.integration.shards.support import ALIASES, SHARDED
-from tests.integration.shards.test_routing import declare
+from tests.integration.shards.support import ALIASES, SHARDED, declare
 
 pytestmark = [*SHARDED, pytest.mark.extra_on("postgres", "mysql")]
 

@@ -23,7 +23,6 @@ from django_backwave import (
     job,
     on_shard,
     operations,
-    schedule,
     schedules,
     send_event,
     why,
@@ -52,7 +51,7 @@ from django_backwave.testing import (
 from tests.amqp.support import payments  # noqa: F401
 from tests.app.models import Entry
 from tests.integration.shards.jobs import forward, fulfil, pay, tick, touch, where
-from tests.integration.shards.support import ALIASES, SHARDED, entries, homes
+from tests.integration.shards.support import ALIASES, SHARDED, declare, entries, homes
 
 pytestmark = [
     *SHARDED,
@@ -422,16 +421,6 @@ def test_the_assertions_see_a_job_in_a_shards_outbox():
         assert [(each.args, each.database) for each in enqueued_jobs()] == [(["noon"], "us")]
         assert (enqueued_jobs(where), enqueued_jobs(queue="messages")) == ([], [])
         run_jobs(queue="outbox")
-
-
-def declare(task, name, occurrence="at", **options):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            declarations,
-            "_find_origin",
-            lambda: declarations.DeclarationOrigin("tests", name, at_startup=True),
-        )
-        return schedule(task, timedelta(hours=1), occurrence=occurrence, name=name, **options)
 
 
 def test_a_declared_schedule_belongs_to_one_shard(clock):

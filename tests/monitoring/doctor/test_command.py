@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime, timedelta
-from io import StringIO
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 
 from django_backwave import operations
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Worker
-from django_backwave.store.running.heartbeat import register_worker
+from tests.monitoring.doctor.support import NAME, doctor, serve
 from tests.support.factories import ready
 from tests.support.processes import run_command, wait_until
 from tests.worker.support import (
@@ -29,18 +28,6 @@ from tests.worker.support import (
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
-NAME = "tests.app.jobs.add"
-
-
-def doctor(*arguments: str) -> tuple[str, int]:
-    """Run the command; return what it printed, and its exit code."""
-    out, code = StringIO(), 0
-    try:
-        call_command("backwave_doctor", *arguments, stdout=out, no_color=True)
-    except SystemExit as end:
-        code = int(str(end.code))
-    return out.getvalue(), code
-
 
 def broken() -> Job:
     """Return a job whose row no door of the store has left like this."""
@@ -52,13 +39,6 @@ def broken() -> Job:
 def late() -> Job:
     """Return a job that has been due for two hours."""
     return ready(name=NAME, now=datetime.now(UTC) - timedelta(hours=2))
-
-
-def serve() -> None:
-    register_worker(
-        name="host:1:a", host="host", pid=1, started_at=datetime.now(UTC), queues=None, names=[NAME],
-        concurrency=1, version="1", using="default",
-    )  # fmt: skip
 
 
 def test_a_healthy_database_is_one_line_and_zero():

@@ -11,8 +11,8 @@ from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from tests.admin.conftest import staff, told, url
 from tests.monitoring.why.support import serve
-from tests.monitoring.why.test_schedules import run
 from tests.store.latches.support import FATAL, finish, many, one, start, sweep
+from tests.support.commands import run
 
 pytestmark = [
     pytest.mark.django_db,

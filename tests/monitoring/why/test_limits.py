@@ -12,10 +12,10 @@ from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from tests.admin.conftest import staff, told, url
 from tests.monitoring.why.support import serve
-from tests.monitoring.why.test_schedules import run
 from tests.store.latches.support import end
 from tests.store.limits.handlers import export, push, text
 from tests.store.limits.support import many, start, tenants
+from tests.support.commands import run
 
 pytestmark = [
     pytest.mark.django_db,

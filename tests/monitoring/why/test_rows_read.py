@@ -10,11 +10,10 @@ from django.db import connection
 
 from django_backwave import why
 from django_backwave.core.states import JobState
-from tests.admin.test_million_jobs import nodes
 from tests.monitoring.why.support import NAME, serve
-from tests.performance.store.test_hot_path_plans import sent_by
 from tests.support.bulk_jobs import TABLE, filled
 from tests.support.factories import after
+from tests.support.query_plans import nodes, sent_by
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.only_on("postgres")]
 

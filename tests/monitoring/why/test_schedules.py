@@ -1,10 +1,9 @@
 """Why a schedule makes no job, in ``why``, the status and the doctor."""
 
 import json
-from io import StringIO
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 
 from django_backwave import schedules
 from django_backwave.features.schedules import declared as declarations
@@ -13,6 +12,7 @@ from django_backwave.testing import run_jobs
 from tests.features.schedules.handlers import daily, tick, unkeyable
 from tests.features.schedules.support import DAY, HOUR, declare, keeper, live, ticking
 from tests.monitoring.why.support import serve
+from tests.support.commands import run
 
 pytestmark = [
     pytest.mark.django_db,
@@ -28,15 +28,6 @@ def codes(name="tick"):
 
 def alive(**changes):
     serve(**{"schedules": list(declarations.declared_schedules()), "names": ["tick"], "now": None} | changes)
-
-
-def run(command, *arguments):
-    out = StringIO()
-    try:
-        call_command(f"backwave_{command}", *arguments, stdout=out, stderr=out)
-    except SystemExit as end:
-        return end.code, out.getvalue()
-    return 0, out.getvalue()
 
 
 def condition():

@@ -20,9 +20,9 @@ from tests.admin.conftest import VIEWS, staff, url
 from tests.api import handlers
 from tests.monitoring.support import BEARER, PAGE, TOKEN, forget, scrape
 from tests.monitoring.why.support import codes, reasons, serve
-from tests.monitoring.why.test_schedules import run
 from tests.store.latches.support import one
 from tests.store.limits.handlers import single
+from tests.support.commands import run
 from tests.support.factories import after, claimed, lapsed, ready, row, second_connection
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterator
 from itertools import islice
 
 import pytest
-from django.db import connection, transaction
+from django.db import connection
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
@@ -19,14 +17,20 @@ from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.maintenance.expire import expire, expire_dead_worker, expire_waiting
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.maintenance.sweep_precheck import find_pending_work
-from django_backwave.store.postgres import plan_cache
 from django_backwave.store.running.heartbeat import renew
+from tests.store.maintenance.support import FINDERS
 from tests.support.factories import NOW, WORKER, after, claim, lapsed, ready, report, send
-from tests.worker.test_maintenance import FINDERS
+from tests.support.query_plans import (
+    TABLE,
+    assert_indexed,
+    buffers,
+    nodes,
+    plan,
+    statements,
+)
 
 pytestmark = pytest.mark.django_db
 
-TABLE = Job._meta.db_table
 on_postgres = pytest.mark.only_on("postgres")
 on_sqlite = pytest.mark.only_on("sqlite")
 
@@ -62,63 +66,6 @@ def crowd(django_db_setup, django_db_blocker):
         cursor.execute(f"VACUUM ANALYZE {TABLE}")
         yield
         cursor.execute(f"TRUNCATE {TABLE}")
-
-
-def statements(call, *args, **options):
-    """Return what a call sends to the jobs' table, as it sends it, and undo what it did."""
-    sent = sent_by(lambda: call(*args, using="default", **options))
-    return [(sql, params) for sql, params in sent if TABLE in sql]
-
-
-def sent_by(call):
-    """Return what a call sends to the database, as it sends it, and undo what it did."""
-    sent = []
-
-    def record(execute, sql, params, many, context):
-        sent.append((sql, params))
-        return execute(sql, params, many, context)
-
-    with transaction.atomic():
-        with connection.execute_wrapper(record):
-            call()
-        transaction.set_rollback(True)
-    return sent
-
-
-def plan(sql, params):
-    """Run a statement, undo it, and return the plan that it ran by."""
-    with transaction.atomic(), connection.cursor() as cursor:
-        cursor.execute("SHOW plan_cache_mode")
-        if cursor.fetchone() == ("force_generic_plan",) and isinstance(params, dict):  # by plans.fetch
-            statement = plan_cache._build_prepared_statement("tried", sql)
-            cursor.execute(statement.prepare)
-            sql, params = statement.execute, [params[name] for name in statement.parameters]
-        cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", params)
-        [[told]] = cursor.fetchall()
-        cursor.execute("DEALLOCATE ALL")
-        transaction.set_rollback(True)
-    [result] = json.loads(told) if isinstance(told, str) else told
-    return result["Plan"]
-
-
-def nodes(root) -> Iterator[dict]:
-    yield root
-    for child in root.get("Plans", ()):
-        yield from nodes(child)
-
-
-def buffers(root):
-    return root["Shared Hit Blocks"] + root["Shared Read Blocks"]
-
-
-def assert_indexed(root, *indexes):
-    """Assert that a plan reads jobs by these indexes, and never the whole table."""
-    assert not [node for node in nodes(root) if (node["Node Type"], node.get("Relation Name")) == SCANNED]
-    used = {node["Index Name"] for node in nodes(root) if "Index Name" in node}
-    assert set(indexes) <= used
-
-
-SCANNED = ("Seq Scan", TABLE)
 
 
 @on_postgres

@@ -15,9 +15,9 @@ from django_backwave.store.enqueue.unique import existing_jobs
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
-from tests.performance.store.test_hot_path_plans import buffers, nodes, plan, sent_by
 from tests.store.keyed_jobs import enqueue, keyed, land
 from tests.support.factories import NOW, after
+from tests.support.query_plans import buffers, nodes, plan, sent_by
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.usefixtures("crowd")]
 

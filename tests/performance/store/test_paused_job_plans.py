@@ -9,7 +9,8 @@ from django_backwave.core.states import JobState
 from django_backwave.store.claim.claim import claim
 from django_backwave.store.common import paused_names
 from django_backwave.store.common.claim_types import ClaimRequest
-from tests.performance.store.test_hot_path_plans import (
+from tests.support.factories import WORKER, ready
+from tests.support.query_plans import (
     TABLE,
     assert_indexed,
     buffers,
@@ -17,7 +18,6 @@ from tests.performance.store.test_hot_path_plans import (
     plan,
     statements,
 )
-from tests.support.factories import WORKER, ready
 
 pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres"), pytest.mark.slow]
 

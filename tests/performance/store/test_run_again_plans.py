@@ -12,8 +12,8 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.operate import run_again
 from django_backwave.store.reads import generations
-from tests.performance.store.test_hot_path_plans import sent_by
 from tests.support.bulk_jobs import TABLE, filled
+from tests.support.query_plans import sent_by
 
 pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres", "sqlite"), pytest.mark.rest]
 

@@ -16,7 +16,8 @@ from django_backwave.models import Job
 from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.settle.settle import settle_and_claim
-from tests.performance.store.test_hot_path_plans import (
+from tests.support.factories import GRACE, WORKER, claim, report, send
+from tests.support.query_plans import (
     TABLE,
     assert_indexed,
     buffers,
@@ -24,7 +25,6 @@ from tests.performance.store.test_hot_path_plans import (
     plan,
     statements,
 )
-from tests.support.factories import GRACE, WORKER, claim, report, send
 
 pytestmark = [
     pytest.mark.django_db,

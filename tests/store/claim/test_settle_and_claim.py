@@ -14,7 +14,7 @@ from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.settle.settle import settle_and_claim
 from tests.store.races import locked, needs_row_locks, race
-from tests.store.settle.test_settle import history_away
+from tests.store.settle.support import history_away
 from tests.support.factories import (
     FAILED,
     GRACE,

@@ -9,7 +9,7 @@ from django.db import connection
 from django_backwave import JobState, job
 from django_backwave.models import Job, Mark
 from tests.store.cursors import execute, traced
-from tests.store.postgres.test_plan_cache import kept
+from tests.store.postgres.support import kept
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

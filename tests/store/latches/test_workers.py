@@ -16,11 +16,11 @@ from django_backwave import JobState
 from django_backwave.core.outcome import Succeeded
 from django_backwave.models import Job, Worker
 from django_backwave.store.database import clock
-from tests.performance.store.test_hot_path_plans import nodes, plan, sent_by
 from tests.store.latches.handlers import doomed, total
 from tests.store.latches.support import claim, end, many, one, start, states, sweep
 from tests.support.factories import report, send
 from tests.support.processes import wait_until
+from tests.support.query_plans import nodes, plan, sent_by
 from tests.worker import support
 from tests.worker.support import SHORT_LEASE, outcomes, read, run_worker, started, wait_for_state
 

@@ -11,17 +11,8 @@ import pytest
 from django.db import migrations, models
 
 import django_backwave
+from tests.store.migrate.releases import RELEASES
 from tests.store.migrate.support import NAMES
-
-#: The last migration of each release.
-RELEASES = {
-    "0.1.0": "0009_unfinished_key_index",
-    "0.2.0": "0016_bridge",
-    "0.3.0": "0024_steps",
-    "0.4.0": "0031_enqueue_permission",
-    "0.5.0": "0031_enqueue_permission",
-    "0.6.0": "0032_sequences",
-}
 
 CHANGELOG = (Path(__file__).parents[3] / "CHANGELOG.md").read_text()
 

@@ -15,6 +15,7 @@ from django_backwave.models import Action, Job, Key, Tag
 from django_backwave.store.enqueue.unique import existing_jobs, keys
 from django_backwave.store.operate import actions
 from django_backwave.store.operate.run_again import run_again
+from tests.store.operate.support import keyed
 from tests.store.races import behind, race, together
 from tests.support.factories import (
     LEASE,
@@ -36,24 +37,6 @@ committing = pytest.mark.django_db(transaction=True)
 
 ENQUEUED, NO_KEY, BUSY, TAKEN, _ = RunAgainResult
 ROUNDS = 20
-
-
-def keyed(
-    key="receipt:7",
-    *,
-    state=JobState.SUCCEEDED,
-    window=Window.FOREVER,
-    how=OnConflict.NEW_GENERATION,
-    now=NOW,
-    using="default",
-    **changes,
-):
-    """Return the newest generation of a key, just enqueued, as a row in some state."""
-    name = changes.setdefault("name", "shop.send_receipt")
-    job = new_job(intent=Intent(key, how, window, frozenset({name})), **changes)
-    [landed] = keys.enqueue([job], using=using, now=now)
-    Job.objects.using(using).filter(pk=landed.job_id).update(state=state)
-    return Job.objects.using(using).get(pk=landed.job_id)
 
 
 def again(*jobs, now=NOW, using="default", **options):

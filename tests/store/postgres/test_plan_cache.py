@@ -10,7 +10,6 @@ from django.db import DatabaseError, connection, connections, transaction
 
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.protocol import QueuePosition, Renewal, SettleVerdict
-from django_backwave.core.states import JobState
 from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.claim.claim import scan
 from django_backwave.store.common.claim_types import ClaimRequest
@@ -18,21 +17,11 @@ from django_backwave.store.postgres import plan_cache
 from django_backwave.store.running.heartbeat import renew
 from django_backwave.store.settle.settle import settle_and_claim
 from django_backwave.worker.database.sessions import configure_worker_connection
-from tests.performance.store.test_hot_path_plans import TABLE, assert_indexed, buffers
+from tests.store.postgres.support import CROWD, kept
 from tests.support.factories import GRACE, WORKER, claim, ready, report, row, second_connection
+from tests.support.query_plans import TABLE, assert_indexed, buffers
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres"), pytest.mark.rest]
-
-CROWD = f"""
-    INSERT INTO {TABLE} (id, name, queue, priority, payload, enqueued_at, due_at, max_attempts, backoff_base,
-        backoff_cap, backoff_jitter, attempt, failures, cause, state, worker, lease_expires_at)
-    SELECT gen_random_uuid(), 'shop.send_receipt', 'default', n % 3, '{{}}', now(),
-           now() - '1 hour'::interval, 3, 2, 300, 0.2, n % 2, 0, '',
-           CASE n % 2 WHEN 0 THEN {JobState.READY} ELSE {JobState.RUNNING} END,
-           CASE n % 2 WHEN 0 THEN '' ELSE 'host:1:a' END,
-           CASE n % 2 WHEN 1 THEN now() + '1 hour'::interval END
-      FROM generate_series(1, 20000) n
-"""  # noqa: S608
 
 
 def owned(alias, **options):
@@ -46,13 +35,6 @@ def own():
     """Give an alias to which this thread has a connection as the poller has one."""
     with second_connection() as alias:
         yield owned(alias)
-
-
-def kept(using):
-    """Return the names that the server keeps for a connection, each with the times that it used its plan."""
-    with connections[using].cursor() as cursor:
-        cursor.execute("SELECT name, generic_plans FROM pg_prepared_statements")
-        return dict(cursor.fetchall())
 
 
 def turn(using, *jobs, **options):

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, transaction
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS, MAX_SECONDS
 from django_backwave.core.outcome import (
@@ -29,6 +27,7 @@ from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
 from tests.store.races import needs_row_locks
+from tests.store.settle.support import history_away
 from tests.support.factories import (
     ERROR,
     FAILED,
@@ -273,19 +272,6 @@ def test_history_that_fails_takes_the_outcome_along():
         send(report(job))
 
     assert contents() == before
-
-
-@contextmanager
-def history_away() -> Iterator[None]:
-    """Give the history's table another name for a while."""
-    quote = connection.ops.quote_name
-    table, away = quote(Attempt._meta.db_table), quote("history_away")
-    with connection.cursor() as cursor:
-        cursor.execute(f"ALTER TABLE {table} RENAME TO {away}")
-        try:
-            yield
-        finally:
-            cursor.execute(f"ALTER TABLE {away} RENAME TO {table}")
 
 
 @committing

@@ -1,11 +1,66 @@
-"""Write a literal into a row as somebody at a database's own prompt would."""
+"""Garbage for each kind of column, and its write into a row as from a database prompt."""
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Any
 
 from django.db import DatabaseError, connection, transaction
 from django.db.models import Model
+
+from tests.client.arguments import malformed_tags
+
+EARLIER = datetime(2020, 1, 1, tzinfo=UTC)
+DEEP = "[" * 100_000
+TEXTS = ["''", "' '", "'{'", "'💥'", "'''; DROP TABLE jobs; --'"]
+PAYLOADS = [
+    *TEXTS,
+    "'null'",
+    "'[]'",
+    "'7'",
+    "'NaN'",
+    """'{"args":1,"kwargs":{}}'""",
+    """'{"args":[],"kwargs":[]}'""",
+    """'{"args":[]}'""",
+    """'{"args":[1e999],"kwargs":{}}'""",
+    r"""'{"args":["\\ud800"],"kwargs":{}}'""".replace("\\\\", "\\"),
+    r"""'{"args":["\\u0000"],"kwargs":{}}'""".replace("\\\\", "\\"),
+    f"'{DEEP}'",
+    # No more, or a column would have more values than there are laps.
+    # tests/client/arguments tries each by itself.
+    f"""'{{"args":[{",".join(malformed_tags.TAGS)}],"kwargs":["typed/1",{{}}]}}'""",
+    f"'{malformed_tags.PAYLOADS[-1]}'",
+    f"""'{{"args":[{"9" * 5000}],"kwargs":{{}}}}'""",
+]
+NUMBERS = ["-1", "0", "2147483647"]
+FLOATS = ["-1", "0", "1e-300", "1e300", "-1e300"]
+INSTANTS = ["'0001-01-01 00:00:00'", "'9999-12-31 23:59:59.999999'"]
+
+#: What only one vendor takes, by kind of column. SQLite's columns hold values of any type.
+OWN = {
+    "postgresql": {
+        "instants": [
+            "'-infinity'",
+            "'infinity'",
+            "'4713-01-01 00:00:00 BC'",
+            "'0001-01-01 00:00:00 BC'",
+            "'10000-01-01'",
+            "'294276-12-31'",
+        ],
+        "floats": ["'NaN'", "'Infinity'", "'-Infinity'"],
+    },
+    "sqlite": {
+        "floats": ["9e999", "-9e999", "'many'", "x'ff'"],
+        "numbers": ["9223372036854775807", "'many'", "1.5", "x'35'"],
+        "instants": ["5", "1.5", "'never'", "x'ff'", "'2020-02-31 00:00:00'", "'0000-01-01 00:00:00'"],
+        "texts": ["x'ff'", "CAST(x'ff' AS TEXT)", "5"],
+        "payload": ["x'ff'", "CAST(x'ff' AS TEXT)", "5"],
+    },
+    "mysql": {
+        "instants": ["'1000-01-01 00:00:00'", "'0000-00-00 00:00:00'", "'2020-00-01 00:00:00'"],
+        "numbers": ["4294967295"],
+    },
+}
 
 
 def write(model: type[Model], pk: Any, column: str, literal: str) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import signal
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from io import StringIO
 from random import Random
 from unittest.mock import Mock
@@ -44,13 +44,21 @@ from django_backwave.store.maintenance.retention import count_prunable
 from django_backwave.testing import inline_worker, run_jobs
 from django_backwave.views import monitoring
 from tests.admin.conftest import staff
-from tests.client.arguments import malformed_tags
 from tests.kept import story
 from tests.kept.handlers import step
 from tests.kept.rows import MODELS
 from tests.monitoring.support import TOKEN, counted, forget, scrape
 from tests.stress.fuzz.cases import CASES, SEED
-from tests.stress.fuzz.corrupt_rows import write
+from tests.stress.fuzz.corrupt_rows import (
+    EARLIER,
+    FLOATS,
+    INSTANTS,
+    NUMBERS,
+    OWN,
+    PAYLOADS,
+    TEXTS,
+    write,
+)
 from tests.support.factories import STRANGER, WORKER, claimed, ready, report, send
 from tests.support.processes import journal, wait_until
 from tests.worker import support
@@ -60,7 +68,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.extra_on("postgres", "mysql")]
 
 QUEUE = "garbage"
 SUCCEEDED = JobState.SUCCEEDED.value
-EARLIER = datetime(2020, 1, 1, tzinfo=UTC)
 
 THRESHOLDS = {"max_due_age": 0, "max_dead": 0, "require_served": True}
 
@@ -69,57 +76,6 @@ EXHAUSTIVE = CASES > 800
 #: So many rounds are one lap, which meets every column once. No column has more values than there are laps.
 LAP, LAPS = 8, 25 if EXHAUSTIVE else 1
 
-DEEP = "[" * 100_000
-
-TEXTS = ["''", "' '", "'{'", "'💥'", "'''; DROP TABLE jobs; --'"]
-PAYLOADS = [
-    *TEXTS,
-    "'null'",
-    "'[]'",
-    "'7'",
-    "'NaN'",
-    """'{"args":1,"kwargs":{}}'""",
-    """'{"args":[],"kwargs":[]}'""",
-    """'{"args":[]}'""",
-    """'{"args":[1e999],"kwargs":{}}'""",
-    r"""'{"args":["\\ud800"],"kwargs":{}}'""".replace("\\\\", "\\"),
-    r"""'{"args":["\\u0000"],"kwargs":{}}'""".replace("\\\\", "\\"),
-    f"'{DEEP}'",
-    # No more, or a column would have more values than there are laps.
-    # tests/client/arguments tries each by itself.
-    f"""'{{"args":[{",".join(malformed_tags.TAGS)}],"kwargs":["typed/1",{{}}]}}'""",
-    f"'{malformed_tags.PAYLOADS[-1]}'",
-    f"""'{{"args":[{"9" * 5000}],"kwargs":{{}}}}'""",
-]
-NUMBERS = ["-1", "0", "2147483647"]
-FLOATS = ["-1", "0", "1e-300", "1e300", "-1e300"]
-INSTANTS = ["'0001-01-01 00:00:00'", "'9999-12-31 23:59:59.999999'"]
-
-#: What only one vendor takes, by kind of column. SQLite's columns hold values of any type.
-OWN = {
-    "postgresql": {
-        "instants": [
-            "'-infinity'",
-            "'infinity'",
-            "'4713-01-01 00:00:00 BC'",
-            "'0001-01-01 00:00:00 BC'",
-            "'10000-01-01'",
-            "'294276-12-31'",
-        ],
-        "floats": ["'NaN'", "'Infinity'", "'-Infinity'"],
-    },
-    "sqlite": {
-        "floats": ["9e999", "-9e999", "'many'", "x'ff'"],
-        "numbers": ["9223372036854775807", "'many'", "1.5", "x'35'"],
-        "instants": ["5", "1.5", "'never'", "x'ff'", "'2020-02-31 00:00:00'", "'0000-01-01 00:00:00'"],
-        "texts": ["x'ff'", "CAST(x'ff' AS TEXT)", "5"],
-        "payload": ["x'ff'", "CAST(x'ff' AS TEXT)", "5"],
-    },
-    "mysql": {
-        "instants": ["'1000-01-01 00:00:00'", "'0000-00-00 00:00:00'", "'2020-00-01 00:00:00'"],
-        "numbers": ["4294967295"],
-    },
-}
 
 #: What is written into each kind of field, the narrower kind first, and the name of the vendor's own.
 KINDS = {

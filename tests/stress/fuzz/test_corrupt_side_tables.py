@@ -22,8 +22,7 @@ from django_backwave.store.operate.pause import read_pauses
 from django_backwave.store.reads import lookups
 from django_backwave.store.running import marks
 from tests.admin.conftest import staff
-from tests.stress.fuzz.corrupt_rows import write
-from tests.stress.fuzz.test_corrupt_rows import EARLIER, FLOATS, INSTANTS, NUMBERS, OWN, PAYLOADS, TEXTS
+from tests.stress.fuzz.corrupt_rows import EARLIER, FLOATS, INSTANTS, NUMBERS, OWN, PAYLOADS, TEXTS, write
 from tests.support.factories import STRANGER, WORKER, claimed, ready, report, send
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]

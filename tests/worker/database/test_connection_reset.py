@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import logging
-import queue
 import time
 
 import pytest
@@ -14,20 +13,13 @@ from django.db import IntegrityError, OperationalError, connection, connections,
 from django.db.backends.signals import connection_created
 from django.utils import timezone, translation
 
-from django_backwave.client import registry
-from django_backwave.client.context import StopSwitch
-from django_backwave.client.jobs import BackWaveTask
-from django_backwave.core.outcome import BUSY_CAUSE, NO_CONNECTION_CAUSE, Failed, Released, Succeeded
+from django_backwave.core.outcome import BUSY_CAUSE, NO_CONNECTION_CAUSE, Failed, Released
 from django_backwave.store.database import open_transactions
 from django_backwave.worker.database import connections as module
 from django_backwave.worker.database import outages, reset, session_changes
 from django_backwave.worker.database.sessions import configure_worker_connection
 from django_backwave.worker.running.coroutines import _TrackingExecutor
-from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
-from django_backwave.worker.running.threads import HandlerThreads
 from tests.app.models import Entry
-from tests.core.driver_harness import claimed
 from tests.support.factories import second_connection
 from tests.support.ports import free_port
 from tests.support.processes import PATIENCE
@@ -37,37 +29,6 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 CALLED = contextvars.ContextVar("CALLED", default="by nobody")
 LEFT_OPEN = "action=transaction_left_open database=default"
-
-
-class Thread:
-    """The one thread of a worker with a concurrency of 1; runs functions as handlers, one by one."""
-
-    def __init__(self, monkeypatch):
-        self._reports = queue.SimpleQueue()
-        self._tasks = {}
-        self._threads = HandlerThreads(1, ended=self._reports.put)
-        monkeypatch.setattr(registry, "resolve", self._tasks.get)
-        self._threads.start()
-
-    def outcome(self, handler, **options):
-        """Run a handler and return its outcome, once the thread is done with the cleaning up."""
-        self._tasks["handler"] = BackWaveTask.unchecked(func=handler, job_name="handler", **options)
-        switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        job, host = claimed(name="handler"), SharedAttemptSettings("host:1:a", "default")
-        self._threads.submit(Execution(job, ResolvedHandler.for_name(job.name), host, switch, claimed_at=0.0))
-        return self._reports.get(timeout=PATIENCE).outcome
-
-    def run(self, handler):
-        """Run a handler that must succeed."""
-        outcome = self.outcome(handler)
-        assert isinstance(outcome, Succeeded), outcome
-
-
-@pytest.fixture
-def thread(monkeypatch):
-    thread = Thread(monkeypatch)
-    yield thread
-    thread.run(connections.close_all)
 
 
 def remember(into, value):

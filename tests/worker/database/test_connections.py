@@ -1,6 +1,5 @@
 """How many connections a worker holds, and what it does when a server or a pooler has none left."""
 
-import json
 import signal
 import socket
 import struct
@@ -27,6 +26,7 @@ from tests.support.postgres_server import PostgresServer
 from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker.connection_limit import rationed
+from tests.worker.database.support import CROWDED, all_succeed, crowd
 from tests.worker.database_servers import alias_on, ask, environment, pgbouncer
 from tests.worker.overrides import SHORT_LIVED_CONNECTIONS
 from tests.worker.support import (
@@ -43,7 +43,6 @@ from tests.worker.support import (
 )
 
 SHORT = "action=too_few_connections"
-CROWDED = {"BACKWAVE_TEST_MODULES": "tests.worker.connection_handlers"}
 ALERTS_AND_TALLY_EACH_SECOND = {
     "django_backwave.alerts.add_on.FIRST_POLL_SECONDS": 1.0,
     "django_backwave.alerts.add_on.POLL_INTERVAL_SECONDS": 1.0,
@@ -58,22 +57,6 @@ def equipped(*arguments, overrides=None, **given):
         overrides=ALERTS_AND_TALLY_EACH_SECOND | (overrides or {}),
         **given,
     )
-
-
-def crowd(folder, kinds, count, using="default"):
-    calls = [
-        (kind, [str(folder / "journal"), f"{folder.name[-20:]} {kind} {n}"])
-        for n in range(count)
-        for kind in kinds
-    ]
-    return [
-        ready(now=None, name=kind, payload=json.dumps({"args": args, "kwargs": {}}), using=using)
-        for kind, args in calls
-    ]
-
-
-def all_succeed(jobs):
-    return {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
 
 
 @pytest.mark.process

@@ -7,7 +7,7 @@ from django.db import connections
 
 from django_backwave.worker.database import django_pool
 from tests.worker.connection_limit import rationed
-from tests.worker.database.test_connections import CROWDED, all_succeed, crowd
+from tests.worker.database.support import CROWDED, all_succeed, crowd
 from tests.worker.support import worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]

@@ -17,8 +17,8 @@ from tests.support.postgres_server import PostgresServer
 from tests.support.processes import run_command, wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker.database_servers import alias_on, ask, environment
+from tests.worker.notify_support import worker as worker_that_must_be_woken
 from tests.worker.support import enqueue, outcomes, wait_for_state, worker
-from tests.worker.test_listener import worker as worker_that_must_be_woken
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
 

@@ -15,10 +15,11 @@ from django_backwave.worker.processes import dead_workers
 from django_backwave.worker.processes.dead_workers import DeadWorkers
 from tests.store.races import locked, somebody_waits
 from tests.support.factories import second_connection
-from tests.support.postgres_server import PostgresServer
 from tests.support.processes import PATIENCE, journal, wait_until
 from tests.support.tcp_proxy import Proxy
-from tests.worker.database_servers import alias_on, environment
+from tests.worker.database_servers import (
+    environment,
+)
 from tests.worker.overrides import LONG_TIMEOUTS, QUICK_WATCHDOG
 from tests.worker.support import (
     SHORT_LEASE,
@@ -34,8 +35,6 @@ from tests.worker.support import (
 )
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
-
-OWN = "own_server"
 
 
 # Somebody else's locks.
@@ -108,19 +107,6 @@ def test_a_stop_reaches_handlers_while_the_database_answers_nobody(tmp_path):
 
 
 # A server of these tests' own, that they may stop.
-
-
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as server:
-        yield server
-
-
-@pytest.fixture
-def own(server):
-    """Give the alias of an empty database of ours on that server."""
-    with alias_on(server, OWN) as alias:
-        yield alias
 
 
 @pytest.mark.only_on("postgres")

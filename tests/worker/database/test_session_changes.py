@@ -1,7 +1,5 @@
 """A handler can't tell that its connection has served other jobs, or the worker's marks."""
 
-# ruff: noqa: F811
-
 import asyncio
 import contextvars
 from functools import partial
@@ -15,7 +13,6 @@ from django_backwave.core.outcome import Failed
 from django_backwave.worker.database import connect_timeout, session_changes
 from django_backwave.worker.running.once import MarkWriter
 from tests.app.models import Entry
-from tests.worker.database.test_connection_reset import thread  # noqa: F401
 from tests.worker.database_servers import ask
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]

@@ -14,7 +14,7 @@ from django_backwave.core.states import JobState
 from tests.support import processes
 from tests.support.factories import ready
 from tests.support.processes import alive, wait_until
-from tests.worker.project import FILES, Project, exit_code, workers
+from tests.worker.project import FILES, Project, exit_code, noticed, workers
 from tests.worker.support import outcomes, read, started, wait_for_state
 
 pytestmark = [
@@ -221,14 +221,6 @@ def environment(module: Path, settings: str = "tests.worker.settings"):
         "BACKWAVE_TEST_MODULES": module.stem,
         "PYTHONPATH": os.pathsep.join([str(module.parent), os.environ.get("PYTHONPATH", "")]),
     }
-
-
-def noticed(process: processes.Process, module: Path) -> bool:
-    """Touch the module until the reloader, which looks once a second, has seen two different times."""
-    if process.said("edited.py changed, reloading"):
-        return True
-    os.utime(module)
-    return False
 
 
 def pid_of(line: str) -> int:

@@ -18,7 +18,6 @@ from tests.support import processes
 from tests.support.databases import child_environment
 from tests.support.processes import journal, wait_until
 from tests.support.tcp_proxy import Proxy
-from tests.worker.database.test_outages import own, server  # noqa: F401
 from tests.worker.database_servers import environment
 from tests.worker.project import FILES, Project, exit_code, workers
 from tests.worker.support import (
@@ -248,7 +247,7 @@ connection_created.connect(log_in_slowly)
 @pytest.mark.only_on("postgres")
 @alone_or_supervised
 @pytest.mark.parametrize("fault", ["hold", pytest.param("cut", marks=EXTRA)])
-def test_a_stop_does_not_wait_for_a_database_that_is_out_of_reach(tmp_path, server, own, form, fault):  # noqa: F811
+def test_a_stop_does_not_wait_for_a_database_that_is_out_of_reach(tmp_path, server, own, form, fault):
     """Each wait for the database is made longer than the test's patience."""
     endless_waits = """
 from django_backwave.worker.processes import dead_workers, supervisor

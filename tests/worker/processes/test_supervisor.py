@@ -29,7 +29,7 @@ from tests.support import processes
 from tests.support.databases import child_environment
 from tests.support.factories import claimed, ready, row
 from tests.support.processes import alive, journal, wait_until
-from tests.worker.processes.test_reload import noticed
+from tests.worker.project import noticed
 from tests.worker.support import (
     SETTINGS,
     Held,

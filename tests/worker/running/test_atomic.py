@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import time
-from contextlib import contextmanager
 from urllib.parse import urlsplit
 
 import pytest
@@ -16,7 +15,6 @@ from django_backwave.core.outcome import BUSY_CAUSE, Cancelled, Released
 from django_backwave.core.protocol import SettleVerdict, StopReason
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Mark
-from django_backwave.store.enqueue.enqueue import insert_one
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.settle import atomic
 from django_backwave.worker.reporter import Reporter
@@ -26,68 +24,30 @@ from django_backwave.worker.running.outcomes import BUSY_DELAY_SECONDS
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry
 from tests.store.races import needs_row_locks
-from tests.support.factories import NOW, WORKER, claimed, new_job, report, second_connection, send
+from tests.support.factories import NOW, WORKER, claimed, report, second_connection, send
 from tests.support.factories import row as read_again
 from tests.support.processes import PATIENCE, journal, wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker import atomic_handlers as _atomics  # noqa: F401 - its handlers run in this process, too
 from tests.worker import support
+from tests.worker.running.atomic_support import (
+    Held,
+    enqueue,
+    frozen_within,
+    run_worker,
+    worker,
+    written,
+)
 from tests.worker.support import (
     SHORT_LEASE,
     end_lease,
     freeze_past_the_lease,
     outcomes,
     read,
-    wait_for_lapse,
     wait_for_state,
 )
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
-
-MODULES = {"BACKWAVE_TEST_MODULES": "tests.worker.atomic_handlers"}
-
-
-def worker(*arguments, **environment):
-    return support.worker(*arguments, **MODULES, **environment)
-
-
-def run_worker(*arguments, **environment):
-    return support.run_worker(*arguments, **MODULES, **environment)
-
-
-def enqueue(name, *args, **options):
-    job = new_job(name=name, payload=support._payload(args), **options)
-    insert_one(job, using="default")
-    return Job.objects.get(pk=job.id)
-
-
-class Held(support.Held):
-    """A job that waits within its transaction for its file `go`."""
-
-    def __init__(self, folder, name="atomic.hold", *args, **options):
-        folder.mkdir()
-        self.folder = folder
-        self.job = enqueue(name, folder, *args, **options)
-
-
-@contextmanager
-def frozen_within(folder, name="atomic.hold"):
-    """Give a worker that is stopped inside a job's transaction, and that job, whose lease is over."""
-    one_lock = connection.vendor == "sqlite"  # the handler holds it, so the test cannot end the lease
-    with worker(*SHORT_LEASE if one_lock else ("--poll", "0.1")) as frozen:
-        held = Held(folder, name, timeout_seconds=PATIENCE)
-        held.wait_for("started 1")
-        if one_lock:
-            frozen.send(signal.SIGSTOP)
-            wait_for_lapse(held.job)
-        else:
-            freeze_past_the_lease(frozen, held.job)
-        yield frozen, held
-
-
-def written():
-    """Return the attempts whose writes are in the database."""
-    return [int(entry.key.split()[1]) for entry in Entry.objects.order_by("pk")]
 
 
 def status(job):

@@ -9,14 +9,14 @@ from dataclasses import replace
 import pytest
 
 from tests.stress.chaos.orders.oracles import Answer, Story, complaints, ending
-from tests.stress.chaos.test_chaos import ROOT
+from tests.support.suite_parts import TESTS
 
 pytestmark = pytest.mark.rest
 
 
 def chaos(*options: str) -> tuple[int, str]:
     command = [sys.executable, "-m", "tests.stress.chaos.orders", *options]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    ended = subprocess.run(command, cwd=TESTS.parent, capture_output=True, text=True)
     return ended.returncode, ended.stdout + ended.stderr
 
 

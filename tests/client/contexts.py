@@ -1,0 +1,70 @@
+"""Builds a handler's context without a worker or a database."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
+from uuid import UUID
+
+from django_backwave.client.context import JobContext, StopSwitch
+from django_backwave.client.notes import AttemptAnnotations
+from django_backwave.core.work import Claimed
+from tests.api import handlers
+
+NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
+
+
+class Clock:
+    """A monotonic clock that stands still until it is told otherwise."""
+
+    now = 100.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+def switch(clock: Clock, lease: float = 60.0) -> StopSwitch:
+    return StopSwitch(lease_ends=clock.now + lease, clock=clock)
+
+
+def claimed(**changes) -> Claimed:
+    values = {
+        "job_id": UUID(int=7),
+        "name": "send-receipt",
+        "queue": "mail",
+        "priority": 3,
+        "payload": '{"args":[7],"kwargs":{"copy":true}}',
+        "attempt": 4,
+        "failures": 2,
+        "max_attempts": 5,
+        "backoff_base": 1.0,
+        "backoff_cap": 9.0,
+        "backoff_jitter": 0.2,
+        "lease_seconds": None,
+        "timeout_seconds": None,
+        "headers": None,
+        "schema": None,
+        "logical_key": None,
+        "latching": None,
+        "sequence": None,
+        "lane": None,
+        "unstarted": None,
+        "generation": None,
+        "due_at": NOW,
+        "enqueued_at": NOW - timedelta(hours=1),
+        "claimed_at": NOW,
+        "unroutable_for": None,
+    }
+    return Claimed(**values | changes)
+
+
+def context(clock: Clock | None = None, notes: AttemptAnnotations | None = None, **changes) -> JobContext:
+    return JobContext(
+        claimed=claimed(**changes),
+        task=handlers.send_receipt,
+        worker="host:1:a",
+        switch=switch(clock or Clock()),
+        atomic=nullcontext,
+        once=nullcontext,
+        notes=notes,
+    )

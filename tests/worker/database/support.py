@@ -1,0 +1,25 @@
+"""Jobs that compete for a worker's connections."""
+
+import json
+
+from django_backwave.core.states import JobState
+from tests.support.factories import ready
+from tests.worker.support import wait_for_state
+
+CROWDED = {"BACKWAVE_TEST_MODULES": "tests.worker.connection_handlers"}
+
+
+def crowd(folder, kinds, count, using="default"):
+    calls = [
+        (kind, [str(folder / "journal"), f"{folder.name[-20:]} {kind} {n}"])
+        for n in range(count)
+        for kind in kinds
+    ]
+    return [
+        ready(now=None, name=kind, payload=json.dumps({"args": args, "kwargs": {}}), using=using)
+        for kind, args in calls
+    ]
+
+
+def all_succeed(jobs):
+    return {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
