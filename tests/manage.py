@@ -35,7 +35,7 @@ def main() -> None:
 
     subprocess_coverage.save_when_asked()
     while sys.argv[1:] in ([fork_server.BASE], [fork_server.TEMPLATE]):
-        fork_server.be_forked()
+        fork_server.serve_forks()
     gc.freeze()
     gc.enable()
     execute_from_command_line(sys.argv)

@@ -4,39 +4,39 @@ import re
 from html import unescape
 
 
-def filled(client, address, **typed):
+def enqueue_form_data(client, address, **typed):
     """Return what a browser sends, which changes line breaks."""
     form = client.get(address).context["form"]
     shown = {each.name: str(each.value()).replace("\n", "\r\n") for each in form}
     return shown | {f"arg_{name}": text for name, text in typed.items()}
 
 
-def send(client, address, **typed):
+def submit_enqueue_form(client, address, **typed):
     """Send the form, and agree if it shows the call first."""
-    data = filled(client, address, **typed)
+    data = enqueue_form_data(client, address, **typed)
     response = client.post(address, data, follow=True)
     call = response.context.get("call")
     return client.post(address, data | {"seen": call["digest"]}, follow=True) if call else response
 
 
-def form_of(response):
+def form_data(response):
     """Return what the page's form would send."""
     text = response.content.decode().partition("content-main")[2]
     fields = re.findall(r'<input type="hidden" name="([^"]+)" value="([^"]*)"', text)
     return {name: unescape(value) for name, value in fields if name != "csrfmiddlewaretoken"}
 
 
-def opened(client, address):
+def initial_form_data(client, address):
     """Return what a browser would send of an untouched form."""
     return {field.name: field.value() for field in client.get(address).context["form"] if field.value()}
 
 
-def previewed(client, address, form):
+def previewed_form_data(client, address, form):
     """Return what a browser would send with the Save button of a form's preview."""
     return form | {
         "_save": unescape(re.search('name="_save" value="(.*?)"', client.post(address, form).text)[1])
     }
 
 
-def save(client, address, form, **options):
-    return client.post(address, previewed(client, address, form), **options)
+def preview_and_save(client, address, form, **options):
+    return client.post(address, previewed_form_data(client, address, form), **options)

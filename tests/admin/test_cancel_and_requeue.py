@@ -12,8 +12,15 @@ from django_backwave.admin import JobAdmin
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Action, Job
-from tests.admin.conftest import VIEWS, staff, told, url
-from tests.support.factories import claimed, contents, ready, report, row, send
+from tests.admin.conftest import VIEW_PERMISSIONS, admin_url, page_messages, staff_client
+from tests.support.factories import (
+    claimed_job,
+    job_row,
+    make_report,
+    ready_job,
+    settle_reports,
+    snapshot_tables,
+)
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -22,15 +29,15 @@ def run(client, action, *job_ids, query="", **data):
     """Run an admin action on these rows, and return the page that it leads to."""
     selected = [str(job_id) for job_id in job_ids]
     post = {"action": f"{action}_selected", "_selected_action": selected, "index": 0, **data}
-    return client.post(url("job", "changelist") + query, post, follow=True)
+    return client.post(admin_url("job", "changelist") + query, post, follow=True)
 
 
 def press(client, verb, job_id):
-    return client.post(url("job", verb, job_id), follow=True)
+    return client.post(admin_url("job", verb, job_id), follow=True)
 
 
 def offered(client):
-    form = client.get(url("job", "changelist")).context["action_form"]
+    form = client.get(admin_url("job", "changelist")).context["action_form"]
     return [] if form is None else [name for name, _ in form.fields["action"].choices if name]
 
 
@@ -49,16 +56,16 @@ def actor(name):
 
 
 def test_cancel_tells_what_happened_by_state(superuser):
-    pending = [ready() for _ in range(2)] + [ready(state=JobState.WAITING)]
-    running = claimed()
-    ended = [ready(state=state) for state in (JobState.SUCCEEDED, JobState.DEAD_LETTERED)]
+    pending = [ready_job() for _ in range(2)] + [ready_job(state=JobState.WAITING)]
+    running = claimed_job()
+    ended = [ready_job(state=state) for state in (JobState.SUCCEEDED, JobState.DEAD_LETTERED)]
 
     response = run(superuser, "cancel", *(job.pk for job in [*pending, *ended]), running.job_id)
 
-    assert told(response) == ["3 cancelled, 1 asked to stop, 2 already finished"]
-    assert {row(job).state for job in pending} == {JobState.CANCELLED}
-    assert row(running).cancel_requested_at is not None
-    assert row(running).state == JobState.RUNNING
+    assert page_messages(response) == ["3 cancelled, 1 asked to stop, 2 already finished"]
+    assert {job_row(job).state for job in pending} == {JobState.CANCELLED}
+    assert job_row(running).cancel_requested_at is not None
+    assert job_row(running).state == JobState.RUNNING
     who = actor("root")
     assert set(done()) == {
         *(("cancel", job.pk, who, "cancelled") for job in pending),
@@ -71,13 +78,13 @@ def test_cancel_tells_what_happened_by_state(superuser):
 
 
 def test_requeue_tells_what_happened_by_state(superuser):
-    jobs = {state: ready(state=state) for state in TERMINAL}
+    jobs = {state: ready_job(state=state) for state in TERMINAL}
 
     response = run(superuser, "requeue", *(job.pk for job in jobs.values()), new_id())
 
-    assert told(response) == ["3 requeued, 1 cannot be requeued, 1 not found"]
-    assert row(jobs[JobState.SUCCEEDED]).state == JobState.SUCCEEDED
-    assert row(jobs[JobState.DEAD_LETTERED]).state == JobState.READY
+    assert page_messages(response) == ["3 requeued, 1 cannot be requeued, 1 not found"]
+    assert job_row(jobs[JobState.SUCCEEDED]).state == JobState.SUCCEEDED
+    assert job_row(jobs[JobState.DEAD_LETTERED]).state == JobState.READY
     assert {verb for verb, *_ in done()} == {"requeue"}
     assert [message for _, message in logged()] == ["Requeued."] * 3
 
@@ -93,13 +100,13 @@ def test_requeue_tells_what_happened_by_state(superuser):
     ],
 )
 def test_a_button_does_it_and_says_so(superuser, verb, state, said):
-    job_id = claimed().job_id if state is JobState.RUNNING else ready(state=state).pk
+    job_id = claimed_job().job_id if state is JobState.RUNNING else ready_job(state=state).pk
 
     response = press(superuser, verb, job_id)
 
-    [message] = told(response)
+    [message] = page_messages(response)
     assert message.startswith(said)
-    assert response.redirect_chain == [(url("job", "change", job_id), 302)]
+    assert response.redirect_chain == [(admin_url("job", "change", job_id), 302)]
     changed = not said.startswith("Nothing")
     assert bool(done()) is bool(logged()) is changed
     if changed:
@@ -107,14 +114,14 @@ def test_a_button_does_it_and_says_so(superuser, verb, state, said):
 
 
 def test_a_cancelled_running_job_ends_cancelled(superuser):
-    job = claimed()
+    job = claimed_job()
     press(superuser, "cancel", job.job_id)
 
     from tests.support.factories import FAILED
 
-    send(report(job, FAILED))
+    settle_reports(make_report(job, FAILED))
 
-    assert row(job).state == JobState.CANCELLED
+    assert job_row(job).state == JobState.CANCELLED
 
 
 @pytest.mark.parametrize(
@@ -128,13 +135,13 @@ def test_a_cancelled_running_job_ends_cancelled(superuser):
     ],
 )
 def test_buttons_obey_the_state(superuser, state, buttons):
-    page = superuser.get(url("job", "change", ready(state=state).pk)).content.decode()
+    page = superuser.get(admin_url("job", "change", ready_job(state=state).pk)).content.decode()
 
     assert ("Cancel job" in page, "Requeue job" in page) == buttons
 
 
 def test_no_second_cancel_is_offered(superuser):
-    job = claimed()
+    job = claimed_job()
     page = press(superuser, "cancel", job.job_id).content.decode()
 
     assert "asked to stop" in page
@@ -142,8 +149,8 @@ def test_no_second_cancel_is_offered(superuser):
 
 
 def test_each_operation_has_its_own_permission(viewer, canceller):
-    requeuer = staff("requeuer", *VIEWS, "requeue_job")
-    live, dead = ready(), ready(state=JobState.DEAD_LETTERED)
+    requeuer = staff_client("requeuer", *VIEW_PERMISSIONS, "requeue_job")
+    live, dead = ready_job(), ready_job(state=JobState.DEAD_LETTERED)
 
     assert [offered(client) for client in (viewer, canceller, requeuer)] == [
         [],
@@ -152,74 +159,74 @@ def test_each_operation_has_its_own_permission(viewer, canceller):
     ]
     for client, may in ((viewer, ()), (canceller, ("cancel",)), (requeuer, ("requeue",))):
         for verb, job in (("cancel", live), ("requeue", dead)):
-            page = client.get(url("job", "change", job.pk)).content.decode()
-            assert (url("job", verb, job.pk) in page) is (verb in may)
+            page = client.get(admin_url("job", "change", job.pk)).content.decode()
+            assert (admin_url("job", verb, job.pk) in page) is (verb in may)
             if verb not in may:
-                before = contents()
-                assert client.post(url("job", verb, job.pk)).status_code == 403
+                before = snapshot_tables()
+                assert client.post(admin_url("job", verb, job.pk)).status_code == 403
                 run(client, verb, job.pk)
-                assert contents() == before
+                assert snapshot_tables() == before
     assert (done(), logged()) == ([], [])
 
-    assert told(run(canceller, "cancel", live.pk)) == ["1 cancelled"]
-    assert told(run(requeuer, "requeue", dead.pk)) == ["1 requeued"]
+    assert page_messages(run(canceller, "cancel", live.pk)) == ["1 cancelled"]
+    assert page_messages(run(requeuer, "requeue", dead.pk)) == ["1 requeued"]
 
 
 def test_an_operation_without_view_is_refused(db):
-    client = staff("blind", "cancel_job")
-    job = ready()
+    client = staff_client("blind", "cancel_job")
+    job = ready_job()
 
-    assert client.post(url("job", "cancel", job.pk)).status_code == 403
-    assert row(job).state == JobState.READY
+    assert client.post(admin_url("job", "cancel", job.pk)).status_code == 403
+    assert job_row(job).state == JobState.READY
 
 
 def test_an_operation_on_a_job_that_one_may_not_view_is_refused(superuser, monkeypatch):
-    mine, other = ready(name="mine"), ready(name="other")
+    mine, other = ready_job(name="mine"), ready_job(name="other")
     monkeypatch.setattr(JobAdmin, "has_view_permission", lambda _self, _request, job=None: job != other)
 
-    assert superuser.post(url("job", "cancel", mine.pk)).status_code == 302
-    assert superuser.post(url("job", "cancel", other.pk)).status_code == 403
-    assert (row(mine).state, row(other).state) == (JobState.CANCELLED, JobState.READY)
+    assert superuser.post(admin_url("job", "cancel", mine.pk)).status_code == 302
+    assert superuser.post(admin_url("job", "cancel", other.pk)).status_code == 403
+    assert (job_row(mine).state, job_row(other).state) == (JobState.CANCELLED, JobState.READY)
 
 
 @pytest.mark.parametrize("verb", ["cancel", "requeue"])
 def test_looking_at_a_button_does_nothing(superuser, verb):
     """After a new login the browser follows the button's address with a GET."""
-    job = ready(state=JobState.DEAD_LETTERED if verb == "requeue" else JobState.READY)
-    before = contents()
+    job = ready_job(state=JobState.DEAD_LETTERED if verb == "requeue" else JobState.READY)
+    before = snapshot_tables()
 
-    response = superuser.get(url("job", verb, job.pk))
+    response = superuser.get(admin_url("job", verb, job.pk))
 
-    assert (response.status_code, response.url) == (302, url("job", "change", job.pk))
-    assert contents() == before
+    assert (response.status_code, response.url) == (302, admin_url("job", "change", job.pk))
+    assert snapshot_tables() == before
 
 
 def test_a_forged_post_is_refused(superuser):
-    job = ready()
+    job = ready_job()
     client = Client(enforce_csrf_checks=True)
     client.force_login(User.objects.get(username="root"))
 
-    assert client.post(url("job", "cancel", job.pk)).status_code == 403
-    assert row(job).state == JobState.READY
+    assert client.post(admin_url("job", "cancel", job.pk)).status_code == 403
+    assert job_row(job).state == JobState.READY
 
 
 def test_select_across_means_the_rows_that_were_ticked(superuser):
-    ticked, other = ready(), ready()
+    ticked, other = ready_job(), ready_job()
 
     response = run(superuser, "cancel", ticked.pk, select_across=1)
 
-    assert told(response) == ["1 cancelled"]
-    assert told(run(superuser, "cancel", select_across=1))[0].startswith("Items must be selected")
-    assert row(other).state == JobState.READY
+    assert page_messages(response) == ["1 cancelled"]
+    assert page_messages(run(superuser, "cancel", select_across=1))[0].startswith("Items must be selected")
+    assert job_row(other).state == JobState.READY
 
 
 def test_a_row_that_moved_on_is_not_dropped_in_silence(superuser):
     """The list was filtered by a state which the job has left since."""
-    job = claimed()
+    job = claimed_job()
 
     response = run(superuser, "cancel", job.job_id, query="?state=ready")
 
-    assert told(response) == ["1 asked to stop"]
+    assert page_messages(response) == ["1 asked to stop"]
 
 
 def test_ids_that_are_none(superuser):
@@ -228,21 +235,21 @@ def test_ids_that_are_none(superuser):
 
 
 def test_the_filters_survive_a_button(superuser):
-    job = ready()
+    job = ready_job()
     query = "?_changelist_filters=state%3Dready"
 
-    page = superuser.get(url("job", "change", job.pk) + query).content.decode()
-    response = superuser.post(url("job", "cancel", job.pk) + query)
+    page = superuser.get(admin_url("job", "change", job.pk) + query).content.decode()
+    response = superuser.post(admin_url("job", "cancel", job.pk) + query)
 
-    assert f'action="{url("job", "cancel", job.pk)}{query}"' in page
-    assert response.url == url("job", "change", job.pk) + query
+    assert f'action="{admin_url("job", "cancel", job.pk)}{query}"' in page
+    assert response.url == admin_url("job", "change", job.pk) + query
 
 
 def test_django_s_history_shows_it(superuser):
-    job = ready()
+    job = ready_job()
     press(superuser, "cancel", job.pk)
 
-    page = superuser.get(url("job", "history", job.pk)).content.decode()
+    page = superuser.get(admin_url("job", "history", job.pk)).content.decode()
 
     assert "Cancelled." in page
     assert "root" in page
@@ -250,33 +257,35 @@ def test_django_s_history_shows_it(superuser):
 
 @pytest.mark.django_db(transaction=True)
 def test_with_atomic_requests():
-    superuser = staff("root", superuser=True)
-    live, running, dead = ready(), claimed(), ready(state=JobState.DEAD_LETTERED)
+    superuser = staff_client("root", superuser=True)
+    live, running, dead = ready_job(), claimed_job(), ready_job(state=JobState.DEAD_LETTERED)
     settings = connections["default"].settings_dict
 
     try:
         settings["ATOMIC_REQUESTS"] = True
-        assert told(run(superuser, "cancel", live.pk, running.job_id)) == ["1 cancelled, 1 asked to stop"]
+        assert page_messages(run(superuser, "cancel", live.pk, running.job_id)) == [
+            "1 cancelled, 1 asked to stop"
+        ]
         press(superuser, "requeue", dead.pk)
         for model in ("job", "lease", "worker", "action"):
-            assert superuser.get(url(model, "changelist")).status_code == 200
+            assert superuser.get(admin_url(model, "changelist")).status_code == 200
     finally:
         settings["ATOMIC_REQUESTS"] = False
 
-    assert [row(job).state for job in (live, running, dead)] == [4, 2, 1]
+    assert [job_row(job).state for job in (live, running, dead)] == [4, 2, 1]
     assert len(done()) == len(logged()) == 3
 
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_on_another_database(superuser):
-    job = ready(using="other")
+    job = ready_job(using="other")
 
     with override_settings(BACKWAVE={"DATABASE": "other"}):
         response = press(superuser, "cancel", job.pk)
-        assert told(response)[0].startswith("The job was cancelled.")
-        assert told(run(superuser, "requeue", job.pk)) == ["1 requeued"]
+        assert page_messages(response)[0].startswith("The job was cancelled.")
+        assert page_messages(run(superuser, "requeue", job.pk)) == ["1 requeued"]
 
-    assert row(job, using="other").state == JobState.READY
+    assert job_row(job, using="other").state == JobState.READY
     assert Action.objects.using("other").count() == 2
     assert not Action.objects.using("default").exists()
     assert not Job.objects.using("default").exists()

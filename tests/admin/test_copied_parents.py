@@ -9,8 +9,8 @@ from django_backwave import GiveUp, JobState, job, operations
 from django_backwave.exceptions import ParentPruned
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.admin.conftest import url
-from tests.admin.forms import send
+from tests.admin.conftest import admin_url
+from tests.admin.forms import submit_enqueue_form
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
@@ -53,7 +53,7 @@ def copy(request):
         if request.param == "run again":
             run_again(result)
         else:
-            send(request.getfixturevalue("superuser"), url("job", "enqueue", result.id))
+            submit_enqueue_form(request.getfixturevalue("superuser"), admin_url("job", "enqueue", result.id))
         new = Job.objects.get(key=result.key, generation=result.generation + 1)
         return result.task.get_result(str(new.pk))
 
@@ -143,7 +143,7 @@ class TestAParentThatHasNotSucceeded:
     def test_does_not_cancel_the_admins_copy(self, superuser, end, if_failed, is_pruned):
         old = child_of_a_failure(end, if_failed, is_pruned=is_pruned)
 
-        send(superuser, url("job", "enqueue", old.id))
+        submit_enqueue_form(superuser, admin_url("job", "enqueue", old.id))
 
         assert succeeded() == [str(Job.objects.get(key=old.key, generation=2).pk)]
 
@@ -174,7 +174,7 @@ def test_the_children_of_a_refused_job_are_refused_too(superuser):
     run_jobs()
 
     answers = operations.run_again([child.id, grandchild.id])
-    page = superuser.post(url("job", "run_again", child.id), {"confirmed": "1"}, follow=True)
+    page = superuser.post(admin_url("job", "run_again", child.id), {"confirmed": "1"}, follow=True)
 
     assert [each.result.name for each in answers.values()] == ["PARENT_GONE"] * 2
     assert "Nothing was changed: a job that it came after has not succeeded" in page.text
@@ -204,7 +204,7 @@ def test_the_admin_warns_of_a_run_without_a_parents_work(superuser, is_cancelled
         parent.cancel()
     run_jobs()
 
-    assert ("has not succeeded" in superuser.get(url("job", "enqueue", old.id)).text) is is_cancelled
+    assert ("has not succeeded" in superuser.get(admin_url("job", "enqueue", old.id)).text) is is_cancelled
 
 
 class TestAWorkflowThatIsRunAgain:

@@ -18,11 +18,11 @@ from django_backwave.compat import task_enqueued
 from django_backwave.models import Action, Job
 from django_backwave.testing import run_jobs
 from tests.admin import form_handlers
-from tests.admin.conftest import staff, told, url
+from tests.admin.conftest import admin_url, page_messages, staff_client
 from tests.admin.form_handlers import Address, Format, Size, calls
-from tests.admin.forms import filled, send
+from tests.admin.forms import enqueue_form_data, submit_enqueue_form
 from tests.app.models import Entry
-from tests.support.factories import ready
+from tests.support.factories import ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
@@ -33,7 +33,7 @@ def no_calls():
 
 
 def new(name):
-    return f"{url('job', 'enqueue')}?job=tests.admin.form_handlers.{name}"
+    return f"{admin_url('job', 'enqueue')}?job=tests.admin.form_handlers.{name}"
 
 
 def test_each_field_gives_its_kind_of_value(superuser, settings):
@@ -42,7 +42,7 @@ def test_each_field_gives_its_kind_of_value(superuser, settings):
     typed = {"count": " 4711\u200b", "note": "Grüße", "price": "0.00", "urgent": "False", "day": "2026-3-1"}
     typed |= {"at": "2026-03-01 14:30", "size": "LARGE", "kind": "PDF", "entry": f"“{entry.pk}”"}
 
-    response = send(
+    response = submit_enqueue_form(
         superuser, new("typed"), **typed, to='{"$object": ["Address", {"town": "Ulm"}]}', extra="[1, null]"
     )
     run_jobs()
@@ -53,7 +53,7 @@ def test_each_field_gives_its_kind_of_value(superuser, settings):
         | {"entry": entry, "to": Address("Ulm"), "extra": [1, None]}
     ]
     job, action = Job.objects.get(), Action.objects.get()
-    assert (response.context["original"], told(response)) == (job, ["The job is enqueued."])
+    assert (response.context["original"], page_messages(response)) == (job, ["The job is enqueued."])
     assert (action.job_id, action.verb, action.result) == (job.pk, "enqueue", "enqueued")
     assert action.actor.startswith("root (id ")
     assert LogEntry.objects.get().object_id == str(job.pk)
@@ -61,14 +61,14 @@ def test_each_field_gives_its_kind_of_value(superuser, settings):
 
 def test_a_type_comes_from_the_default_or_from_an_import_for_type_checkers(superuser):
     typed = {"notify": "False", "size": "7", "voucher": str(UUID(int=1)), "note": "None"}
-    superuser.post(new("reimport"), filled(superuser, new("reimport"), **typed))
+    superuser.post(new("reimport"), enqueue_form_data(superuser, new("reimport"), **typed))
     run_jobs()
 
     assert calls == [(False, 7, UUID(int=1), None, None)]
 
 
 def test_a_call_with_an_unknown_type_is_shown_first(superuser):
-    data = filled(superuser, new("reimport"), options='[False, "False", None]')
+    data = enqueue_form_data(superuser, new("reimport"), options='[False, "False", None]')
 
     shown = superuser.post(new("reimport"), data)
     data["seen"] = shown.context["call"]["digest"]
@@ -97,14 +97,14 @@ def test_a_call_with_an_unknown_type_is_shown_first(superuser):
     ids=lambda text: text[:20],
 )
 def test_what_would_be_misread_is_refused(superuser, name, field, text, error):
-    response = send(superuser, new(name), **{field: text})
+    response = submit_enqueue_form(superuser, new(name), **{field: text})
 
     assert error in response.context["form"].errors[f"arg_{field}"][0]
 
 
 def test_a_duration_is_read_and_no_member_is_offered_that_cannot_be_stored(superuser):
     page = superuser.get(new("pause")).text
-    send(superuser, new("pause"), span="2 days, 1:30:00", gaps="[null]")
+    submit_enqueue_form(superuser, new("pause"), span="2 days, 1:30:00", gaps="[null]")
     run_jobs()
 
     assert ("LARGE" in page, "annotate this parameter with Size" in page) == (False, True)
@@ -113,7 +113,7 @@ def test_a_duration_is_read_and_no_member_is_offered_that_cannot_be_stored(super
 
 def test_defaults_are_left_to_the_handler(superuser):
     assert '{"$object": ["Address", {"town": "…"}]}' in unescape(superuser.get(new("typed")).text)
-    send(superuser, new("typed"), count="0")
+    submit_enqueue_form(superuser, new("typed"), count="0")
 
     assert Job.objects.get().payload == {"args": [], "kwargs": {"count": 0}}
 
@@ -141,7 +141,7 @@ def test_defaults_are_left_to_the_handler(superuser):
 def test_what_could_be_misread_is_refused_at_its_field(superuser, settings, name, text, said):
     settings.TIME_ZONE = "Europe/Berlin"
 
-    errors = send(superuser, new("typed"), **{"count": "1", name: text}).context["form"].errors
+    errors = submit_enqueue_form(superuser, new("typed"), **{"count": "1", name: text}).context["form"].errors
 
     assert list(errors) == [f"arg_{name}"]
     assert said in errors[f"arg_{name}"][0]
@@ -149,10 +149,12 @@ def test_what_could_be_misread_is_refused_at_its_field(superuser, settings, name
 
 
 def test_arguments_by_position_and_further_ones(superuser):
-    gap = send(superuser, new("spread"), first="1", rest="[3]")
-    twice = send(superuser, new("spread"), named="a", more='{"named": "b"}')
-    send(superuser, new("spread"), first="1", second="5", rest="[3]", named="a", more='{"first": 0}')
-    send(superuser, new("spread"))
+    gap = submit_enqueue_form(superuser, new("spread"), first="1", rest="[3]")
+    twice = submit_enqueue_form(superuser, new("spread"), named="a", more='{"named": "b"}')
+    submit_enqueue_form(
+        superuser, new("spread"), first="1", second="5", rest="[3]", named="a", more='{"first": 0}'
+    )
+    submit_enqueue_form(superuser, new("spread"))
     run_jobs()
 
     assert list(gap.context["form"].errors) == ["arg_second"]
@@ -162,17 +164,17 @@ def test_arguments_by_position_and_further_ones(superuser):
 
 def test_a_plain_task_takes_json_if_its_backend_is_ours(superuser, settings):
     settings.BACKWAVE = {"MODULES": ["tests.admin.form_handlers"]}
-    assert "is ImmediateBackend" in send(superuser, new("plain"), count="3", day='""').text
+    assert "is ImmediateBackend" in submit_enqueue_form(superuser, new("plain"), count="3", day='""').text
     settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
 
-    send(superuser, new("plain"), count="3", day='"2026-03-01"')
+    submit_enqueue_form(superuser, new("plain"), count="3", day='"2026-03-01"')
 
     assert Job.objects.get().payload["kwargs"] == {"count": 3, "day": "2026-03-01"}
 
 
 def test_a_second_click_makes_no_second_job_but_other_arguments_do(superuser, settings):
     settings.BACKWAVE = {"ON_ENQUEUE": ["tests.admin.form_handlers.trace"]}
-    form, heard = filled(superuser, new("typed"), count="1"), []
+    form, heard = enqueue_form_data(superuser, new("typed"), count="1"), []
     task_enqueued.connect(receiver := lambda task_result, **_: heard.append(task_result.id))
 
     first, second = (superuser.post(new("typed"), form) for _ in range(2))
@@ -182,14 +184,14 @@ def test_a_second_click_makes_no_second_job_but_other_arguments_do(superuser, se
     assert heard == [str(Job.objects.get().pk)]
     assert (Action.objects.count(), LogEntry.objects.count()) == (1, 1)
     superuser.post(new("typed"), form | {"arg_count": "2"})
-    send(superuser, new("typed"), count="1")
+    submit_enqueue_form(superuser, new("typed"), count="1")
     assert Job.objects.count() == 3
 
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.django_db(transaction=True)
 def test_clicks_at_the_same_time_make_one_job(superuser):
-    form, together = filled(superuser, new("typed"), count="1"), Barrier(4)
+    form, together = enqueue_form_data(superuser, new("typed"), count="1"), Barrier(4)
 
     def click(_):
         client = Client()
@@ -201,22 +203,22 @@ def test_clicks_at_the_same_time_make_one_job(superuser):
             connections.close_all()
 
     with ThreadPoolExecutor(4) as pool:
-        assert set(pool.map(click, range(4))) == {url("job", "change", Job.objects.get().pk)}
+        assert set(pool.map(click, range(4))) == {admin_url("job", "change", Job.objects.get().pk)}
     assert Action.objects.count() == 1
 
 
 def test_it_says_what_a_key_has_done(superuser):
     old, waiting = form_handlers.keyed.enqueue(7), form_handlers.replacing.enqueue(1)
     form_handlers.rejecting.enqueue()
-    form = filled(superuser, new("replacing"), version="2")
+    form = enqueue_form_data(superuser, new("replacing"), version="2")
 
-    returned = send(superuser, new("keyed"), order_id="7")
+    returned = submit_enqueue_form(superuser, new("keyed"), order_id="7")
     replaced = [superuser.post(new("replacing"), form, follow=True) for _ in range(2)]
-    refused = send(superuser, new("rejecting"))
+    refused = submit_enqueue_form(superuser, new("rejecting"))
 
     assert str(returned.context["original"].pk) == old.id
-    assert told(returned) == ["Nothing was enqueued, because an earlier job has the key sync:7."]
-    assert all("has been replaced" in told(each)[0] for each in replaced)
+    assert page_messages(returned) == ["Nothing was enqueued, because an earlier job has the key sync:7."]
+    assert all("has been replaced" in page_messages(each)[0] for each in replaced)
     assert Job.objects.get(pk=waiting.id).payload["kwargs"] == {"version": 2}
     assert "allows no second one" in refused.text
     assert sorted(Action.objects.values_list("result", flat=True)) == ["changed", "job exists"]
@@ -230,11 +232,11 @@ def test_a_copy_has_the_same_arguments_queue_and_headers(superuser, settings):
     run_jobs()
     Job.objects.update(headers={"tenant": "acme"})
     settings.BACKWAVE = {"ON_ENQUEUE": ["tests.admin.form_handlers.trace"]}
-    address, old = url("job", "enqueue", old.id), Job.objects.get()
-    assert address in superuser.get(url("job", "change", old.pk)).text
+    address, old = admin_url("job", "enqueue", old.id), Job.objects.get()
+    assert address in superuser.get(admin_url("job", "change", old.pk)).text
 
-    same = send(superuser, address, note="\r\n a\r\nb ").context["original"]
-    edited = send(superuser, address, note="\r\n a\r\nb ", count="2").context["original"]
+    same = submit_enqueue_form(superuser, address, note="\r\n a\r\nb ").context["original"]
+    edited = submit_enqueue_form(superuser, address, note="\r\n a\r\nb ", count="2").context["original"]
 
     assert (same.payload, same.queue, same.priority) == (old.payload, "mail", 5)
     assert same.pk != old.pk
@@ -244,36 +246,38 @@ def test_a_copy_has_the_same_arguments_queue_and_headers(superuser, settings):
 
 def test_a_copy_keeps_options_and_tags_and_warns_of_what_could_run_twice(superuser):
     original = form_handlers.narrow.using(key="pay:9", max_attempts=1, tags=["vip"]).enqueue([1], limit=None)
-    address = url("job", "enqueue", original.id)
+    address = admin_url("job", "enqueue", original.id)
     page = superuser.get(address).text
     assert ("has the key pay:9, but the new one has none" in page, "has not ended" in page) == (True, True)
     assert 'placeholder="null"' in page
-    send(superuser, address)
+    submit_enqueue_form(superuser, address)
     copy = Job.objects.exclude(pk=original.id).get()
     assert (copy.max_attempts, [str(each) for each in copy.tags.all()]) == (1, ["vip"])
 
 
 def test_json_must_fit_a_list_and_a_literal(superuser):
-    form = send(superuser, new("narrow"), ids='"pdf"', side="zzz").context["form"]
+    form = submit_enqueue_form(superuser, new("narrow"), ids='"pdf"', side="zzz").context["form"]
     assert form.errors == {
         "arg_ids": ["This parameter takes several values. Put them in brackets."],
         "arg_side": ["Choose one of: a, b."],
     }
-    send(superuser, new("narrow"), ids="[1]", side="b")
+    submit_enqueue_form(superuser, new("narrow"), ids="[1]", side="b")
     assert Job.objects.get().payload["kwargs"] == {"ids": [1], "side": "b"}
 
 
 def test_arguments_that_no_longer_fit_can_be_mended(superuser):
-    old = ready(name="tests.admin.form_handlers.keyed", payload='{"args":[],"kwargs":{"order":7}}')
-    address = url("job", "enqueue", old.pk)
+    old = ready_job(name="tests.admin.form_handlers.keyed", payload='{"args":[],"kwargs":{"order":7}}')
+    address = admin_url("job", "enqueue", old.pk)
 
-    assert "do not fit" in send(superuser, address).text
-    assert send(superuser, address, kwargs='{"order_id": 7}').context["original"].key == "sync:7"
+    assert "do not fit" in submit_enqueue_form(superuser, address).text
+    assert (
+        submit_enqueue_form(superuser, address, kwargs='{"order_id": 7}').context["original"].key == "sync:7"
+    )
 
 
 @pytest.mark.parametrize("name", ["os.system", "django_backwave.deliver", "\0"])
 def test_only_the_projects_jobs_are_enqueued(superuser, name):
-    response = superuser.post(url("job", "enqueue"), {"token": "0" * 32}, query_params={"job": name})
+    response = superuser.post(admin_url("job", "enqueue"), {"token": "0" * 32}, query_params={"job": name})
 
     assert "no job named" in unescape(response.text)
     assert "<option>tests.admin.form_handlers.typed</option>" in response.text
@@ -281,16 +285,21 @@ def test_only_the_projects_jobs_are_enqueued(superuser, name):
 
 def test_permissions(monkeypatch):
     old = form_handlers.keyed.enqueue(7)
-    copy, link = url("job", "enqueue", old.id), f'href="{url("job", "enqueue")}"'
-    operator = staff("operator", "view_job", "view_payload", "operate_job", "requeue_job")
-    blind = staff("blind", "view_job", "enqueue_job")
-    full = staff("full", "view_job", "view_payload", "enqueue_job")
+    copy, link = admin_url("job", "enqueue", old.id), f'href="{admin_url("job", "enqueue")}"'
+    operator = staff_client("operator", "view_job", "view_payload", "operate_job", "requeue_job")
+    blind = staff_client("blind", "view_job", "enqueue_job")
+    full = staff_client("full", "view_job", "view_payload", "enqueue_job")
 
     assert [each.post(new("keyed")).status_code for each in (operator, blind)] == [403, 200]
-    assert [link in each.get(url("job", "changelist")).text for each in (operator, blind)] == [False, True]
+    assert [link in each.get(admin_url("job", "changelist")).text for each in (operator, blind)] == [
+        False,
+        True,
+    ]
     assert [each.get(copy).status_code for each in (operator, blind, full)] == [403, 403, 200]
     monkeypatch.setattr(JobAdmin, "has_view_permission", lambda self, request, job=None: job is None)
     assert full.get(copy).status_code == 403
     monkeypatch.setattr(JobAdmin, "get_queryset", lambda self, request: Job.objects.none())
     assert full.get(copy).status_code == 404
-    assert send(full, new("keyed"), order_id="7").redirect_chain == [(url("job", "changelist"), 302)]
+    assert submit_enqueue_form(full, new("keyed"), order_id="7").redirect_chain == [
+        (admin_url("job", "changelist"), 302)
+    ]

@@ -7,14 +7,22 @@ from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.models import Job, Pause
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate import bulk
-from tests.admin.conftest import told, url
-from tests.support.factories import NOW, claimed, lapsed, ready, report, row, send
+from tests.admin.conftest import admin_url, page_messages
+from tests.support.factories import (
+    NOW,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
+    ready_job,
+    settle_reports,
+)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def jobs(client, **query):
-    return client.get(url("job", "changelist"), query)
+    return client.get(admin_url("job", "changelist"), query)
 
 
 def listed(response):
@@ -22,14 +30,14 @@ def listed(response):
 
 
 def dead(error, message=""):
-    job = claimed(max_attempts=1)
-    send(report(job, Failed(ErrorInfo(class_path=error, message=message, traceback=""))))
-    return row(job)
+    job = claimed_job(max_attempts=1)
+    settle_reports(make_report(job, Failed(ErrorInfo(class_path=error, message=message, traceback=""))))
+    return job_row(job)
 
 
 @pytest.mark.parametrize("state", ["dead_lettered", "DEAD_LETTERED", " dead lettered"])
 def test_a_state_may_be_spelt_in_any_way(superuser, state):
-    wanted, _ = dead("OSError"), ready()
+    wanted, _ = dead("OSError"), ready_job()
 
     assert listed(jobs(superuser, state=state, queue=f"“{wanted.queue}”")) == {wanted}
 
@@ -46,40 +54,40 @@ def test_a_state_may_be_spelt_in_any_way(superuser, state):
     ],
 )
 def test_an_unusable_filter_finds_nothing_and_offers_nothing(superuser, query):
-    ready()
+    ready_job()
 
     response = jobs(superuser, **query)
 
     assert listed(response) == set()
-    assert f"The filter by {next(iter(query))} can't use" in told(response)[0]
+    assert f"The filter by {next(iter(query))} can't use" in page_messages(response)[0]
     assert "Cancel all" not in response.text
-    assert superuser.post(url("job", "matching_cancel"), query_params=query).status_code == 400
+    assert superuser.post(admin_url("job", "matching_cancel"), query_params=query).status_code == 400
 
 
 def test_queues_are_offered_and_a_misspelt_one_is_pointed_out(superuser):
-    ready(queue="parcels")
+    ready_job(queue="parcels")
 
     response = jobs(superuser, queue="Parcels")
 
-    assert told(response) == ["“Parcels” is not a known name. Did you mean “parcels”?"]
+    assert page_messages(response) == ["“Parcels” is not a known name. Did you mean “parcels”?"]
     assert '<a href="?queue=parcels">parcels</a>' in response.text
     assert listed(jobs(superuser, queue='""')) == set()
 
 
 def test_the_search_takes_ids_out_of_what_was_pasted(superuser):
-    one, two, other = ready(), ready(), ready(queue="other")
+    one, two, other = ready_job(), ready_job(), ready_job(queue="other")
 
     assert listed(jobs(superuser, q=f"action=attempt_ended job={one.pk} attempt=1")) == {one}
     assert listed(jobs(superuser, q=f'["{one.pk}", "{two.pk.hex.upper()}"]')) == {one, two}
     assert listed(jobs(superuser, q=f"…{one.pk.hex[-8:]} {two.pk}")) == {one, two}
     assert listed(jobs(superuser, q=other.pk.hex[-8:], queue="default")) == set()
     assert "a whole word or number" in jobs(superuser, q="<send").text
-    assert "up to 50 ids" in told(jobs(superuser, q=" ".join(f"{n:08}" for n in range(51))))[0]
+    assert "up to 50 ids" in page_messages(jobs(superuser, q=" ".join(f"{n:08}" for n in range(51))))[0]
 
 
 def test_dead_letters_say_why_and_are_found_by_the_whole_class(viewer):
     order, customer = dead("shop.models.Order.DoesNotExist", "s3cret"), dead("shop.Customer.DoesNotExist")
-    crashed = row(lapsed(max_attempts=1))
+    crashed = job_row(job_with_expired_lease(max_attempts=1))
     expire(jitter=float, using="default", now=NOW)
 
     page = jobs(viewer).text
@@ -102,17 +110,17 @@ def test_dead_letters_say_why_and_are_found_by_the_whole_class(viewer):
 def test_requeue_all_finds_its_jobs_below_any_number_of_newer_ones(superuser, monkeypatch):
     wanted, other = dead("shop.Timeout"), dead("shop.Declined")
     for _ in range(10):
-        ready()
+        ready_job()
     monkeypatch.setattr(bulk, "PAGE_SIZE", 3)
     monkeypatch.setattr(bulk, "MAX_PAGES", 1)
     monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_SCANS", 1)
-    address = url("job", "matching_requeue") + "?state=dead_lettered&error=Timeout"
+    address = admin_url("job", "matching_requeue") + "?state=dead_lettered&error=Timeout"
 
     asked = superuser.get(address).context
     done = superuser.post(address, {"before": asked["before"]}, follow=True)
 
-    assert (asked["total"], told(done)) == ("1 job", ["1 requeued"])
-    assert (row(wanted).state, row(other).state) == (JobState.READY, JobState.DEAD_LETTERED)
+    assert (asked["total"], page_messages(done)) == ("1 job", ["1 requeued"])
+    assert (job_row(wanted).state, job_row(other).state) == (JobState.READY, JobState.DEAD_LETTERED)
 
 
 @pytest.mark.parametrize(
@@ -124,9 +132,9 @@ def test_requeue_all_finds_its_jobs_below_any_number_of_newer_ones(superuser, mo
     ],
 )
 def test_the_pause_form(superuser, typed, paused, level, said):
-    ready(queue="parcels")
+    ready_job(queue="parcels")
 
-    response = superuser.post(url("pause", "pause"), {"kind": "queue", "typed": typed}, follow=True)
+    response = superuser.post(admin_url("pause", "pause"), {"kind": "queue", "typed": typed}, follow=True)
 
     [message] = response.context["messages"]
     assert (message.level_tag, [pause.target for pause in Pause.objects.all()]) == (level, paused)

@@ -17,10 +17,18 @@ from django_backwave.admin.jobs.list_cells import format_arguments
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.models import Action, Job
 from django_backwave.monitoring.reads import job_list as reads
-from tests.admin.conftest import SECRETS, VIEWS, but_for_retries, secretive, staff, told, url
-from tests.admin.forms import form_of
-from tests.store.latches.support import FATAL, finish, one, states, sweep
-from tests.support.factories import after, ready
+from tests.admin.conftest import (
+    SECRETS,
+    VIEW_PERMISSIONS,
+    admin_url,
+    job_with_secrets,
+    page_messages,
+    staff_client,
+    without_retry_error_query,
+)
+from tests.admin.forms import form_data
+from tests.store.latches.support import FATAL, enqueue_job, finish_job, job_states, sweep
+from tests.support.factories import now_plus, ready_job
 
 pytestmark = [
     pytest.mark.django_db,
@@ -29,7 +37,7 @@ pytestmark = [
     pytest.mark.extra_on("postgres", "mysql"),
 ]
 
-JOBS = url("job", "changelist")
+JOBS = admin_url("job", "changelist")
 
 
 def words(response):
@@ -45,12 +53,12 @@ def ids(*jobs):
 
 
 def in_lane(lane, **changes):
-    return ready(state=JobState.WAITING, lane=lane, **changes)
+    return ready_job(state=JobState.WAITING, lane=lane, **changes)
 
 
 def dead(**options):
-    job = one(**options)
-    finish(job, FATAL)
+    job = enqueue_job(**options)
+    finish_job(job, FATAL)
     return job
 
 
@@ -79,22 +87,22 @@ def test_arguments_are_one_short_line(payload, line):
 
 @pytest.mark.parametrize("page", ["changelist", "matching_requeue", "matching_discard", "discard"])
 def test_arguments_and_messages_need_their_permission(superuser, page):
-    job = secretive("dead")
-    address = url("job", page, *[job.pk] * (page == "discard"))
+    job = job_with_secrets("dead")
+    address = admin_url("job", page, *[job.pk] * (page == "discard"))
 
     shown = words(superuser.get(address))
     with CaptureQueriesContext(connection) as sent:
-        hidden = words(staff("operator", *VIEWS, "cancel_job", "requeue_job").get(address))
+        hidden = words(staff_client("operator", *VIEW_PERMISSIONS, "cancel_job", "requeue_job").get(address))
 
     assert [SECRETS["payload"] in shown, SECRETS["message"] in shown] == [True, True]
     assert ["OutOfStock" in hidden, "s3cret" in hidden] == [True, False]
     assert not re.search(
-        r'["`](payload|message)["`]', " ".join(but_for_retries(each["sql"]) for each in sent)
+        r'["`](payload|message)["`]', " ".join(without_retry_error_query(each["sql"]) for each in sent)
     )
 
 
 def test_a_row_shows_no_secrets_of_a_job_whose_page_is_refused(superuser, monkeypatch):
-    secretive("dead")
+    job_with_secrets("dead")
     monkeypatch.setattr(JobAdmin, "has_view_permission", lambda self, request, obj=None: obj is None)
 
     assert "s3cret" not in words(superuser.get(JOBS))
@@ -102,8 +110,8 @@ def test_a_row_shows_no_secrets_of_a_job_whose_page_is_refused(superuser, monkey
 
 def test_rows_say_what_they_wait_for_in_a_fixed_number_of_queries(viewer):
     def scene():
-        failed, fine = dead(), one()
-        one([fine, failed]), in_lane("mail/<b>"), dead().discard()
+        failed, fine = dead(), enqueue_job()
+        enqueue_job([fine, failed]), in_lane("mail/<b>"), dead().discard()
         with CaptureQueriesContext(connection) as sent:
             return failed, words(viewer.get(JOBS)), len(sent)
 
@@ -118,14 +126,15 @@ def test_rows_say_what_they_wait_for_in_a_fixed_number_of_queries(viewer):
 
 
 def test_ids_in_the_reasons_are_links_unless_the_job_is_gone(viewer):
-    parent = one()
-    child = one(parent)
-    link = f'See the job <a href="{url("job", "change", parent.id)}">{parent.id}</a>.'
-    assert link in viewer.get(url("job", "change", child.id)).content.decode()
+    parent = enqueue_job()
+    child = enqueue_job(parent)
+    link = f'See the job <a href="{admin_url("job", "change", parent.id)}">{parent.id}</a>.'
+    assert link in viewer.get(admin_url("job", "change", child.id)).content.decode()
 
     Job.objects.filter(pk=parent.id).delete()
     assert (
-        f"the job {parent.id}, which is gone" in viewer.get(url("job", "change", child.id)).content.decode()
+        f"the job {parent.id}, which is gone"
+        in viewer.get(admin_url("job", "change", child.id)).content.decode()
     )
 
 
@@ -134,20 +143,25 @@ def test_ids_in_the_reasons_are_links_unless_the_job_is_gone(viewer):
 
 def test_counts_are_capped(viewer, monkeypatch):
     monkeypatch.setattr(reads, "MAX_COUNTED", 2)
-    one(), one(), one(), dead(), dead()
+    enqueue_job(), enqueue_job(), enqueue_job(), dead(), dead()
 
     tabs = "0 waiting 2+ due 0 retrying 0 scheduled 0 running 0 succeeded 0 cancelled 2 dead"
     assert tabs in words(viewer.get(JOBS))
 
 
 def test_a_limited_login_learns_nothing_of_other_jobs(superuser, monkeypatch):
-    one(dead(tags=["secret"]), queue_name="mine"), one(queue_name="mine"), one(), one()
+    (
+        enqueue_job(dead(tags=["secret"]), queue_name="mine"),
+        enqueue_job(queue_name="mine"),
+        enqueue_job(),
+        enqueue_job(),
+    )
     limit_to(monkeypatch, queue="mine")
 
     text = words(superuser.get(JOBS))
     assert "1 waiting 1 due 0 retrying 0 scheduled 0 running 0 succeeded 0 cancelled 0 dead" in text
     assert "after step" not in text
-    hints = told(superuser.get(JOBS, {"tag": "secrte", "error": "ValueErorr"}))
+    hints = page_messages(superuser.get(JOBS, {"tag": "secrte", "error": "ValueErorr"}))
     assert [hint[:6] for hint in hints] == ["No rec", "No job"]
     monkeypatch.setattr(reads, "MAX_SCANNED", 1)
     monkeypatch.setattr("django_backwave.monitoring.reads.job_list.MAX_QUEUE_PRIORITY_PAIRS", 1)
@@ -158,8 +172,8 @@ def test_a_limited_login_learns_nothing_of_other_jobs(superuser, monkeypatch):
 
 
 def test_each_way_to_wait_has_its_list(viewer, monkeypatch):
-    due, later, limited = one(), ready(run_after=after(60)), in_lane("mail/a")
-    behind, held = one(due), one(dead())
+    due, later, limited = enqueue_job(), ready_job(run_after=now_plus(60)), in_lane("mail/a")
+    behind, held = enqueue_job(due), enqueue_job(dead())
     sweep()
     monkeypatch.setattr("django_backwave.admin.common.paging.MAX_SCANNED_ROWS", 2)
     dead(), dead()  # a search among the newest jobs would find only these
@@ -169,7 +183,10 @@ def test_each_way_to_wait_has_its_list(viewer, monkeypatch):
         assert listed(viewer, waits=waits) == ids(*jobs), waits
     assert listed(viewer, state="waiting") == ids(limited, behind, held)
     assert listed(viewer, waits="due", state="waiting") == listed(viewer, waits="limited", queue="x") == set()
-    assert "Choose one of: due, later, limited, after, held." in told(viewer.get(JOBS, {"waits": "x"}))[0]
+    assert (
+        "Choose one of: due, later, limited, after, held."
+        in page_messages(viewer.get(JOBS, {"waits": "x"}))[0]
+    )
 
 
 def test_of_many_waiting_jobs_some_are_shown_but_a_search_misses_none(viewer, monkeypatch):
@@ -179,18 +196,18 @@ def test_of_many_waiting_jobs_some_are_shown_but_a_search_misses_none(viewer, mo
     response = viewer.get(JOBS, {"waits": "limited"})
 
     assert len(response.context["cl"].result_list) == 2
-    assert told(response)[0].startswith("Only 2 of these jobs are shown.")
+    assert page_messages(response)[0].startswith("Only 2 of these jobs are shown.")
     assert listed(viewer, waits="limited", name="send") == listed(viewer, state="waiting") == ids(*jobs)
 
 
 def test_one_tenant_s_flood_is_cancelled(superuser):
-    flood = [in_lane("mail/a"), ready(lane="mail/a")]
+    flood = [in_lane("mail/a"), ready_job(lane="mail/a")]
     others = [in_lane("mail/ab"), in_lane("mail/A"), in_lane("mail/")]
     in_lane("mail2/a"), in_lane("mail.x/a")
     assert listed(superuser, lane="mail") == ids(*flood, *others)
     assert listed(superuser, lane="mail/a") == ids(*flood)
 
-    superuser.post(url("job", "matching_cancel") + "?lane=mail/a")
+    superuser.post(admin_url("job", "matching_cancel") + "?lane=mail/a")
 
     assert listed(superuser, state="cancelled") == ids(*flood)
     assert sum(operations.cancel_matching(lane="mail").counts.values()) == len(others)
@@ -200,21 +217,21 @@ def test_cancel_all_takes_every_job_with_a_tag_but_only_for_who_may_see_tags(
     superuser, canceller, monkeypatch
 ):
     monkeypatch.setattr("django_backwave.admin.common.filters.MAX_TAG_FILTER_RESULTS", 1)
-    jobs = [one(tags=[("customer", number)]) for number in ("7", "7", "8")]
-    address = url("job", "matching_cancel") + "?tag=customer%3D7"
+    jobs = [enqueue_job(tags=[("customer", number)]) for number in ("7", "7", "8")]
+    address = admin_url("job", "matching_cancel") + "?tag=customer%3D7"
 
     assert canceller.get(address).status_code == canceller.post(address).status_code == 400
     superuser.post(address)
 
-    assert states(*jobs) == "cancelled cancelled ready"
+    assert job_states(*jobs) == "cancelled cancelled ready"
 
 
 def test_the_time_is_that_of_the_list_in_the_user_s_zone(viewer, clock):
-    early, waits = dead(), one()
-    late = one()
+    early, waits = dead(), enqueue_job()
+    late = enqueue_job()
     clock.advance(seconds=3600)
-    finish(late, FATAL)
-    due_late = one()
+    finish_job(late, FATAL)
+    due_late = enqueue_job()
 
     with timezone.override("Europe/Berlin"):  # noon is 13:00 there
         assert listed(viewer, since="2026-03-01 14:00") == ids(late, due_late)
@@ -226,7 +243,7 @@ def test_the_time_is_that_of_the_list_in_the_user_s_zone(viewer, clock):
             ("0001-01-01", "year"),
             ("2026-10-25 02:30", "repeat"),
         ):
-            assert rule in told(viewer.get(JOBS, {"since": typed}))[0]
+            assert rule in page_messages(viewer.get(JOBS, {"since": typed}))[0]
 
 
 @pytest.mark.parametrize(
@@ -242,7 +259,7 @@ def test_the_time_is_that_of_the_list_in_the_user_s_zone(viewer, clock):
 def test_a_misspelt_error_or_tag_gets_a_hint_but_never_another_customer(superuser, query, hint):
     dead(tags=["vip", "shop-1", ("customer", "7")])
 
-    assert [hint in each for each in told(superuser.get(JOBS, query))] == [True] * bool(hint)
+    assert [hint in each for each in page_messages(superuser.get(JOBS, query))] == [True] * bool(hint)
 
 
 # Discard.
@@ -250,74 +267,80 @@ def test_a_misspelt_error_or_tag_gets_a_hint_but_never_another_customer(superuse
 
 def test_one_job_is_discarded_after_a_question(canceller, viewer):
     job = dead()
-    one(job)
-    address = url("job", "discard", job.id)
-    assert address in canceller.get(url("job", "change", job.id)).content.decode()
-    assert address not in viewer.get(url("job", "change", job.id)).content.decode()
+    enqueue_job(job)
+    address = admin_url("job", "discard", job.id)
+    assert address in canceller.get(admin_url("job", "change", job.id)).content.decode()
+    assert address not in viewer.get(admin_url("job", "change", job.id)).content.decode()
     assert viewer.post(address).status_code == 403
 
     assert "This also cancels 1 job that comes next" in words(canceller.get(address))
-    assert "The note must have 1 to 500" in told(canceller.post(address, {"note": "x" * 501}, follow=True))[0]
-    assert states(job) == "dead-lettered"
+    assert (
+        "The note must have 1 to 500"
+        in page_messages(canceller.post(address, {"note": "x" * 501}, follow=True))[0]
+    )
+    assert job_states(job) == "dead-lettered"
     page = canceller.post(address, {"note": "<b>paid</b>"}, follow=True)
 
     assert re.search("and was discarded .* ago by canceller.*discarded: <b>paid</b>", words(page))
-    assert told(canceller.post(address, follow=True))[0].startswith("Nothing was changed")
+    assert page_messages(canceller.post(address, follow=True))[0].startswith("Nothing was changed")
 
 
 def test_ticked_jobs_are_discarded_after_a_question(canceller):
-    ticked, other = [dead(), one()], dead()
+    ticked, other = [dead(), enqueue_job()], dead()
     form = {"action": "discard_selected", "index": 0, "_selected_action": sorted(ids(*ticked))}
 
     asked = canceller.post(JOBS, form)
     assert not Action.objects.exists()
-    answer = form_of(asked) | {"_selected_action": form["_selected_action"], "note": "paid"}
+    answer = form_data(asked) | {"_selected_action": form["_selected_action"], "note": "paid"}
     done = canceller.post(JOBS, answer, follow=True)
 
     assert asked.content.decode().count('name="_selected_action"') == 2
-    assert told(done) == ["1 discarded, 1 neither dead-lettered nor quarantined"]
-    assert (states(*ticked, other), Action.objects.get().detail) == ("cancelled ready dead-lettered", "paid")
+    assert page_messages(done) == ["1 discarded, 1 neither dead-lettered nor quarantined"]
+    assert (job_states(*ticked, other), Action.objects.get().detail) == (
+        "cancelled ready dead-lettered",
+        "paid",
+    )
 
 
 def test_discard_all_keeps_its_note_and_spares_what_died_after_the_question(superuser, monkeypatch, clock):
     monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_BATCHES", 1)
     monkeypatch.setattr("django_backwave.store.operate.bulk.BATCH_SIZE", 1)
     dead(), clock.advance(seconds=1), dead(), clock.advance(seconds=1)
-    address = url("job", "matching_discard") + "?state=dead-lettered&error=ValueError"
-    form = form_of(superuser.get(address))
+    address = admin_url("job", "matching_discard") + "?state=dead-lettered&error=ValueError"
+    form = form_data(superuser.get(address))
     late = dead()
 
     refused = superuser.post(address, form | {"note": "\0"})
-    response = superuser.post(address, form_of(refused) | {"note": "paid"})
+    response = superuser.post(address, form_data(refused) | {"note": "paid"})
     while response.status_code == 200:
-        response = superuser.post(address, form_of(response))
+        response = superuser.post(address, form_data(response))
 
-    assert "The note must be plain text" in told(refused)[0]
+    assert "The note must be plain text" in page_messages(refused)[0]
     assert list(Action.objects.values_list("detail", flat=True)) == ["paid", "paid"]
-    assert states(late) == "dead-lettered"
-    assert "0 jobs" in words(superuser.get(url("job", "matching_requeue"), {"state": "cancelled"}))
+    assert job_states(late) == "dead-lettered"
+    assert "0 jobs" in words(superuser.get(admin_url("job", "matching_requeue"), {"state": "cancelled"}))
 
 
 def test_a_page_from_before_a_discard_does_not_undo_it(superuser):
     job = dead()
     operations.discard([job.id])
-    address = url("job", "requeue", job.id)
+    address = admin_url("job", "requeue", job.id)
     ticked = {"action": "requeue_selected", "index": 0, "_selected_action": [job.id]}
 
-    assert "has been discarded" in told(superuser.post(address, follow=True))[0]
-    assert "because it was discarded" in told(superuser.post(JOBS, ticked, follow=True))[0]
-    assert states(job) == "cancelled"
-    assert 'name="discarded"' in superuser.get(url("job", "change", job.id)).text
+    assert "has been discarded" in page_messages(superuser.post(address, follow=True))[0]
+    assert "because it was discarded" in page_messages(superuser.post(JOBS, ticked, follow=True))[0]
+    assert job_states(job) == "cancelled"
+    assert 'name="discarded"' in superuser.get(admin_url("job", "change", job.id)).text
     superuser.post(address, {"discarded": "1"})
-    assert states(job) == "ready"
+    assert job_states(job) == "ready"
 
 
 def test_the_reasons_name_no_job_that_the_login_may_not_see(superuser, monkeypatch):
-    hidden, mine = dead(), one(queue_name="mine")
-    child = one([hidden, mine], queue_name="mine")
+    hidden, mine = dead(), enqueue_job(queue_name="mine")
+    child = enqueue_job([hidden, mine], queue_name="mine")
     limit_to(monkeypatch, queue="mine")
 
-    page = words(superuser.get(url("job", "change", child.id)))
+    page = words(superuser.get(admin_url("job", "change", child.id)))
 
     assert "It depends on a job that you may not see." in page
     assert (f"the job {hidden.id}" in page, f"the job {mine.id}" in page) == (False, True)

@@ -6,9 +6,9 @@ from html import unescape
 import pytest
 
 from django_backwave.testing import run_jobs
-from tests.admin.conftest import url
-from tests.monitoring.support import PAGE
-from tests.store.sequences.support import fates, plain, states
+from tests.admin.conftest import admin_url
+from tests.monitoring.support import OVERVIEW_URL
+from tests.store.sequences.support import job_states, plain, planned_errors
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -23,28 +23,28 @@ def test_a_jobs_page_leads_to_all_jobs_of_its_sequence(superuser):
     plain.enqueue("other")
     run_jobs(limit=1)
 
-    listing = superuser.get(link(superuser.get(url("job", "change", jobs[0].id)).text, "c:a b+c"))
+    listing = superuser.get(link(superuser.get(admin_url("job", "change", jobs[0].id)).text, "c:a b+c"))
 
     assert {str(job.pk) for job in listing.context["cl"].result_list} == {job.id for job in jobs}
 
 
 def test_a_held_job_offers_to_requeue_or_discard_the_dead_letter(superuser, viewer):
     head, second = plain.enqueue("a"), plain.enqueue("a")
-    fates.append("dead")
+    planned_errors.append("dead")
     run_jobs(raise_errors=False)
 
-    page = superuser.get(url("job", "change", second.id)).text
+    page = superuser.get(admin_url("job", "change", second.id)).text
 
-    assert url("job", "requeue", head.id) in page
-    assert link(page, "Discard that job…") == url("job", "discard", head.id)
-    assert "Discard that job" not in viewer.get(url("job", "change", second.id)).text
-    assert "Jobs that wait because of it: 1." in superuser.get(PAGE).text
+    assert admin_url("job", "requeue", head.id) in page
+    assert link(page, "Discard that job…") == admin_url("job", "discard", head.id)
+    assert "Discard that job" not in viewer.get(admin_url("job", "change", second.id)).text
+    assert "Jobs that wait because of it: 1." in superuser.get(OVERVIEW_URL).text
 
 
 def test_run_now_is_not_offered_and_reports_no_success(superuser):
     _, second = plain.enqueue("a"), plain.enqueue("a")
-    run_now = url("job", "run_now", second.id)
+    run_now = admin_url("job", "run_now", second.id)
 
-    assert run_now not in superuser.get(url("job", "change", second.id)).text
+    assert run_now not in superuser.get(admin_url("job", "change", second.id)).text
     assert "Nothing was changed: the job waits" in superuser.post(run_now, follow=True).text
-    assert states(second) == ["waiting"]
+    assert job_states(second) == ["waiting"]

@@ -19,10 +19,17 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Key, Operation
 from django_backwave.store.enqueue.unique import existing_jobs
 from django_backwave.store.operate import actions
-from tests.admin.conftest import SECRETS, VIEWS, staff, told, uncapped_counts, url
-from tests.store.latches.support import one
-from tests.store.operate.support import keyed as generation
-from tests.support.factories import LEASE, NOW, WORKER, after, claim, contents, ready, row
+from tests.admin.conftest import (
+    SECRETS,
+    VIEW_PERMISSIONS,
+    admin_url,
+    page_messages,
+    staff_client,
+    uncapped_counts,
+)
+from tests.store.latches.support import enqueue_job
+from tests.store.operate.support import newest_generation
+from tests.support.factories import LEASE, NOW, WORKER, claim, job_row, now_plus, ready_job, snapshot_tables
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -32,32 +39,32 @@ MARKUP = "<script>alert('1')</script>&amp;\"%s{0}"
 @pytest.fixture
 def requeuer(db) -> Client:
     """Sees every page, and may requeue; not what jobs carry."""
-    return staff("requeuer", *VIEWS, "requeue_job", "view_key")
+    return staff_client("requeuer", *VIEW_PERMISSIONS, "requeue_job", "view_key")
 
 
 def listed(client, **query):
-    response = client.get(url("job", "changelist"), query)
+    response = client.get(admin_url("job", "changelist"), query)
     return response, [job.pk for job in response.context["cl"].result_list or ()]
 
 
 def press(client, job, verb="run_again", **form):
-    return client.post(url("job", verb, job.pk), form, follow=True)
+    return client.post(admin_url("job", verb, job.pk), form, follow=True)
 
 
 def run_selected(client, *jobs, action="run_again_selected"):
     selected = [str(job.pk) for job in jobs]
     post = {"action": action, "_selected_action": selected, "index": 0, "confirmed": "yes"}
-    return client.post(url("job", "changelist"), post, follow=True)
+    return client.post(admin_url("job", "changelist"), post, follow=True)
 
 
 def everything():
     rows = [list(model.objects.order_by("pk").values()) for model in (Action, LogEntry)]
     known = Key.objects.order_by("pk").values_list("pk", "generation", "job_id", "forget_at", "settled_as")
-    return [*contents(), *rows, list(known)]
+    return [*snapshot_tables(), *rows, list(known)]
 
 
 def page_of(client, job):
-    response = client.get(url("job", "change", job.pk))
+    response = client.get(admin_url("job", "change", job.pk))
     return response.context["key"], response.content.decode()
 
 
@@ -69,10 +76,10 @@ def buttons(text):
 
 
 def test_jobs_are_found_by_their_whole_key(superuser):
-    first, second = generation(), generation()
-    elsewhere = generation(queue="other")
-    generation("receipt:70")
-    ready()
+    first, second = newest_generation(), newest_generation()
+    elsewhere = newest_generation(queue="other")
+    newest_generation("receipt:70")
+    ready_job()
 
     assert listed(superuser, key="receipt:7")[1] == [elsewhere.pk, second.pk, first.pk]
     assert listed(superuser, key="receipt:7", queue="other")[1] == [elsewhere.pk]
@@ -81,15 +88,19 @@ def test_jobs_are_found_by_their_whole_key(superuser):
 
 
 def test_a_key_is_compared_byte_for_byte(superuser):
-    lower, upper, padded = generation("order:a"), generation("order:A"), generation("order:a ")
+    lower, upper, padded = (
+        newest_generation("order:a"),
+        newest_generation("order:A"),
+        newest_generation("order:a "),
+    )
 
     for job in (lower, upper, padded):
         assert listed(superuser, key=job.key)[1] == [job.pk]
 
 
 def test_a_key_goes_together_with_other_filters(superuser):
-    done = generation(tags=(("", "vip"),))
-    late = generation(state=JobState.DEAD_LETTERED)
+    done = newest_generation(tags=(("", "vip"),))
+    late = newest_generation(state=JobState.DEAD_LETTERED)
 
     assert listed(superuser, key="receipt:7", state="dead-lettered")[1] == [late.pk]
     assert listed(superuser, key="receipt:7", name="send")[1] == [late.pk, done.pk]
@@ -101,9 +112,9 @@ def test_a_key_goes_together_with_other_filters(superuser):
 
 
 def test_the_list_says_which_generation_a_job_is(superuser):
-    generation()
-    generation()
-    ready()
+    newest_generation()
+    newest_generation()
+    ready_job()
 
     text = listed(superuser)[0].content.decode()
 
@@ -112,31 +123,31 @@ def test_the_list_says_which_generation_a_job_is(superuser):
 
 @pytest.mark.parametrize("key", [MARKUP, "k" * 255, "'; DROP TABLE x; --", "%", "_", "ключ 🔑", "\\", "a\nb"])
 def test_any_key_can_be_looked_for(superuser, key):
-    job = generation(key)
-    generation("other")
+    job = newest_generation(key)
+    newest_generation("other")
 
     response, found = listed(superuser, key=key)
-    text = response.content.decode() + superuser.get(url("job", "change", job.pk)).content.decode()
+    text = response.content.decode() + superuser.get(admin_url("job", "change", job.pk)).content.decode()
 
     assert found == [job.pk]
     assert "<script>alert" not in text
-    assert superuser.get(url("key", "changelist"), {"q": key}).context["cl"].result_list[0].key == key
+    assert superuser.get(admin_url("key", "changelist"), {"q": key}).context["cl"].result_list[0].key == key
 
 
 @pytest.mark.parametrize("key", ["a\0b", "k" * 256])
 def test_what_is_no_key_gives_a_message_and_no_job(superuser, key):
-    response = superuser.get(url("job", "changelist"), {"key": key})
+    response = superuser.get(admin_url("job", "changelist"), {"key": key})
 
     assert [message.level_tag for message in response.context["messages"]] == ["error"]
     assert not response.context["cl"].result_list
-    found = superuser.get(url("key", "changelist"), {"q": key})
+    found = superuser.get(admin_url("key", "changelist"), {"q": key})
     assert found.status_code == 200
     assert not found.context["cl"].result_list
 
 
 def test_no_count_is_full_and_each_page_is_as_dear(superuser):
     for number in range(60):
-        generation(f"k:{number % 3}", state=JobState.SUCCEEDED)
+        newest_generation(f"k:{number % 3}", state=JobState.SUCCEEDED)
 
     with CaptureQueriesContext(connections["default"]) as few:
         listed(superuser, key="nothing")
@@ -149,16 +160,18 @@ def test_no_count_is_full_and_each_page_is_as_dear(superuser):
 
 def test_a_bound_is_told(superuser, monkeypatch):
     monkeypatch.setattr(filters, "MAX_KEY_FILTER_RESULTS", 2)
-    _, second, third = (generation() for _ in range(3))
+    _, second, third = (newest_generation() for _ in range(3))
 
     response, found = listed(superuser, key="receipt:7", queue="default")
 
     assert found == [third.pk, second.pk]
-    assert told(response) == ["Only 2 jobs with this key are shown. Choose a queue to see its newest ones."]
+    assert page_messages(response) == [
+        "Only 2 jobs with this key are shown. Choose a queue to see its newest ones."
+    ]
 
 
 def test_all_that_match_is_not_offered_by_key(superuser):
-    generation()
+    newest_generation()
 
     assert listed(superuser, key="receipt:7")[0].context["matching_links"] == []
 
@@ -167,21 +180,21 @@ def test_all_that_match_is_not_offered_by_key(superuser):
 
 
 def test_the_page_shows_the_generations_of_its_key(superuser):
-    first = generation(schema="receipt/2", state=JobState.DEAD_LETTERED)
-    second = generation(schema="receipt/2", state=JobState.READY)
+    first = newest_generation(schema="receipt/2", state=JobState.DEAD_LETTERED)
+    second = newest_generation(schema="receipt/2", state=JobState.READY)
 
     key, text = page_of(superuser, first)
 
     facts = {str(label): str(value) for label, value in key.facts}
     assert facts["Generation"] == "1"
-    assert url("job", "change", second.pk) in facts["Leads to"]
+    assert admin_url("job", "change", second.pk) in facts["Leads to"]
     assert ">due<" in facts["Leads to"]
     assert facts["Remembered"] == "forever"
     assert "Last used" in facts
-    assert f"{url('job', 'changelist')}?queue=default&amp;key=receipt%3A7" in facts["Key"]
+    assert f"{admin_url('job', 'changelist')}?queue=default&amp;key=receipt%3A7" in facts["Key"]
     assert [row.here for row in key.rows] == [False, True]
-    assert url("job", "change", second.pk) in key.rows[0].cells[0]
-    assert url("job", "change", first.pk) not in "".join(map(str, key.rows[1].cells))
+    assert admin_url("job", "change", second.pk) in key.rows[0].cells[0]
+    assert admin_url("job", "change", first.pk) not in "".join(map(str, key.rows[1].cells))
     assert "receipt/2" in text
     assert 'aria-current="true"' in text
 
@@ -189,7 +202,7 @@ def test_the_page_shows_the_generations_of_its_key(superuser):
 
 
 def test_a_job_without_a_key_says_nothing_of_it(superuser):
-    key, text = page_of(superuser, ready(state=JobState.SUCCEEDED))
+    key, text = page_of(superuser, ready_job(state=JobState.SUCCEEDED))
 
     assert key is None
     for word in ("bw-key", "Run again", "Prepared enqueue", "Schema"):
@@ -198,7 +211,7 @@ def test_a_job_without_a_key_says_nothing_of_it(superuser):
 
 def test_many_generations_are_listed_as_far_as_a_page_goes(superuser, monkeypatch):
     monkeypatch.setattr(key_panel, "MAX_GENERATIONS", 2)
-    jobs = [generation() for _ in range(3)]
+    jobs = [newest_generation() for _ in range(3)]
 
     key, text = page_of(superuser, jobs[0])
 
@@ -209,18 +222,18 @@ def test_many_generations_are_listed_as_far_as_a_page_goes(superuser, monkeypatc
 
 @pytest.mark.parametrize(
     ("forget_at", "said"),
-    [(None, "forever"), (NOW, "as long as one of its jobs exists"), (after(9**9), "in ")],
+    [(None, "forever"), (NOW, "as long as one of its jobs exists"), (now_plus(9**9), "in ")],
 )
 def test_until_when_a_key_is_remembered(superuser, forget_at, said):
-    job = generation()
+    job = newest_generation()
     Key.objects.update(forget_at=forget_at)
 
     assert said in str(dict(page_of(superuser, job)[0].facts)["Remembered"])
-    assert said in superuser.get(url("key", "changelist")).content.decode()
+    assert said in superuser.get(admin_url("key", "changelist")).content.decode()
 
 
 def test_the_last_generation_may_have_been_pruned(superuser):
-    old, last = generation(), generation(state=JobState.DEAD_LETTERED)
+    old, last = newest_generation(), newest_generation(state=JobState.DEAD_LETTERED)
     existing_jobs.record_final_states([last.pk], using="default")
     last.delete()
 
@@ -228,45 +241,45 @@ def test_the_last_generation_may_have_been_pruned(superuser):
 
     assert "generation 2, pruned" in leads_to
     assert "dead-lettered" in leads_to
-    assert "generation 2, pruned" in superuser.get(url("key", "changelist")).content.decode()
+    assert "generation 2, pruned" in superuser.get(admin_url("key", "changelist")).content.decode()
 
 
 def test_a_key_that_is_gone_from_its_table(superuser):
-    job = generation()
+    job = newest_generation()
     Key.objects.all().delete()
 
     assert dict(page_of(superuser, job)[0].facts)["Remembered"] == "no longer"
 
 
 def test_an_older_generation_that_runs_again_is_the_one(superuser):
-    old, newer = generation(state=JobState.DEAD_LETTERED), generation()
+    old, newer = newest_generation(state=JobState.DEAD_LETTERED), newest_generation()
     actions.requeue([old.pk], using="default")
 
     key, text = page_of(superuser, newer)
 
-    assert url("job", "change", old.pk) in dict(key.facts)["Leads to"]
+    assert admin_url("job", "change", old.pk) in dict(key.facts)["Leads to"]
     assert not key.may_run_again
     assert "Generation 1 of its key is unfinished: until it ends, this job cannot run again." in text
 
 
 def test_a_prepared_enqueue_is_shown(superuser):
-    job = generation()
+    job = newest_generation()
     Operation.objects.create(
-        id=job.pk, digest="d", job_id=job.pk, created=True, recorded_at=NOW, deadline=after(300)
+        id=job.pk, digest="d", job_id=job.pk, created=True, recorded_at=NOW, deadline=now_plus(300)
     )
 
-    response = superuser.get(url("job", "change", job.pk))
+    response = superuser.get(admin_url("job", "change", job.pk))
 
     assert dict(response.context["prepared"])["Result"] == "this job"
     assert "Prepared enqueue" in response.content.decode()
     Operation.objects.update(job_id=None)
-    assert "resolved as not applied" in superuser.get(url("job", "change", job.pk)).content.decode()
+    assert "resolved as not applied" in superuser.get(admin_url("job", "change", job.pk)).content.decode()
 
 
 def test_the_page_costs_the_same_however_many_generations_there_are(superuser):
-    one = generation("k:1")
+    one = newest_generation("k:1")
     for _ in range(15):
-        job = generation("k:2")
+        job = newest_generation("k:2")
 
     with CaptureQueriesContext(connections["default"]) as few:
         page_of(superuser, one)
@@ -278,13 +291,13 @@ def test_the_page_costs_the_same_however_many_generations_there_are(superuser):
 
 def test_secrets_of_generations_are_not_read(requeuer):
     payload = f'{{"args":["{SECRETS["payload"]}"],"kwargs":{{}}}}'
-    old = generation(payload=payload, headers='{"tenant":"s3cret"}')
-    generation(payload=payload)
+    old = newest_generation(payload=payload, headers='{"tenant":"s3cret"}')
+    newest_generation(payload=payload)
     Job.objects.update(cause="s3cret", output="s3cret")
 
     with CaptureQueriesContext(connections["default"]) as queries:
         shown = [page_of(requeuer, old)[1], listed(requeuer, key="receipt:7")[0].content.decode()]
-        shown.append(requeuer.get(url("key", "changelist")).content.decode())
+        shown.append(requeuer.get(admin_url("key", "changelist")).content.decode())
 
     for query in queries:
         for column in ("payload", "output", "cause", "headers"):
@@ -297,18 +310,19 @@ def test_secrets_of_generations_are_not_read(requeuer):
 
 
 def test_the_button_runs_it_again_and_says_so(superuser):
-    old = generation(payload='{"args":[7],"kwargs":{}}')
+    old = newest_generation(payload='{"args":[7],"kwargs":{}}')
     assert "Run again as a new generation" in buttons(page_of(superuser, old)[1])
 
     response = press(superuser, old)
 
     new = Job.objects.get(generation=2)
-    [message] = told(response)
+    [message] = page_messages(response)
     assert message == (
-        f'The same work was enqueued as generation 2: <a href="{url("job", "change", new.pk)}">{new.pk}</a>'
+        f"The same work was enqueued as generation 2: "
+        f'<a href="{admin_url("job", "change", new.pk)}">{new.pk}</a>'
     )
     assert message in response.content.decode()
-    assert response.redirect_chain == [(url("job", "change", old.pk), 302)]
+    assert response.redirect_chain == [(admin_url("job", "change", old.pk), 302)]
     assert (new.payload, new.state) == ({"args": [7], "kwargs": {}}, JobState.READY)
     who = f"root (id {User.objects.get().pk})"
     assert list(Action.objects.order_by("pk").values_list("verb", "actor", "job_id", "result")) == [
@@ -317,29 +331,29 @@ def test_the_button_runs_it_again_and_says_so(superuser):
     ]
     assert LogEntry.objects.get().change_message == "Run again as a new generation."
     assert f"of generation 1, job {old.pk}" in page_of(superuser, new)[1]
-    assert "run again" in superuser.get(url("action", "changelist")).content.decode()
+    assert "run again" in superuser.get(admin_url("action", "changelist")).content.decode()
 
 
 def test_pressing_twice_makes_one(superuser):
     """As two operators do who look at the same page: the other one is told which generation it is."""
-    old = generation()
+    old = newest_generation()
     press(superuser, old)
     before = everything()
 
     response = press(superuser, old)
 
     new = Job.objects.get(generation=2)
-    [message] = told(response)
+    [message] = page_messages(response)
     assert message.startswith("Nothing was changed: generation 2 of the job's key is unfinished.")
-    assert url("job", "change", new.pk) in message
+    assert admin_url("job", "change", new.pk) in message
     assert everything() == before
 
 
 def test_a_job_without_a_key_is_refused_with_a_remedy(superuser):
-    job = ready(state=JobState.SUCCEEDED)
+    job = ready_job(state=JobState.SUCCEEDED)
     before = everything()
 
-    assert told(press(superuser, job)) == [
+    assert page_messages(press(superuser, job)) == [
         "Nothing was changed: the job has no key, so it has no generations. Requeue it, or enqueue the "
         "work again."
     ]
@@ -347,21 +361,25 @@ def test_a_job_without_a_key_is_refused_with_a_remedy(superuser):
 
 
 def test_a_key_of_other_jobs_by_now_is_named(superuser):
-    old = generation()
+    old = newest_generation()
     Job.objects.filter(pk=old.pk).update(name="shop.former")
 
-    [message] = told(press(superuser, old))
+    [message] = page_messages(press(superuser, old))
 
     assert message.startswith("Nothing was changed: the job's key now belongs to jobs with another name")
 
 
 def test_the_list_runs_them_again_and_counts(superuser):
-    done, late, busy = generation("a"), generation("b"), generation("c", state=JobState.READY)
-    jobs = [done, late, busy, ready(), Job(pk="0190a0a0-0000-7000-8000-000000000000")]
+    done, late, busy = (
+        newest_generation("a"),
+        newest_generation("b"),
+        newest_generation("c", state=JobState.READY),
+    )
+    jobs = [done, late, busy, ready_job(), Job(pk="0190a0a0-0000-7000-8000-000000000000")]
 
     response = run_selected(superuser, *jobs)
 
-    assert told(response) == [
+    assert page_messages(response) == [
         "2 run again as new generations, 1 without a key (requeue it, or enqueue the work again), "
         "1 skipped because its key has an unfinished generation, 1 not found"
     ]
@@ -379,7 +397,7 @@ def test_the_list_runs_them_again_and_counts(superuser):
     ],
 )
 def test_buttons_obey_the_key(superuser, state, offered):
-    job = generation(state=state)
+    job = newest_generation(state=state)
 
     assert [
         text for text in buttons(page_of(superuser, job)[1]) if "job" in text or "again" in text
@@ -387,8 +405,8 @@ def test_buttons_obey_the_key(superuser, state, offered):
 
 
 def test_nothing_is_offered_while_another_generation_is_unfinished(superuser):
-    old = generation(state=JobState.DEAD_LETTERED)
-    generation(state=JobState.READY)
+    old = newest_generation(state=JobState.DEAD_LETTERED)
+    newest_generation(state=JobState.READY)
 
     text = page_of(superuser, old)[1]
 
@@ -396,12 +414,12 @@ def test_nothing_is_offered_while_another_generation_is_unfinished(superuser):
     assert "Generation 2 of its key is unfinished" in text
 
 
-def test_it_needs_the_permission_to_requeue(viewer, canceller, nobody, requeuer):
-    old = generation()
+def test_it_needs_the_permission_to_requeue(viewer, canceller, staff_without_permissions, requeuer):
+    old = newest_generation()
     before = everything()
 
-    for client in (viewer, canceller, nobody, staff("blind", "requeue_job")):
-        for response in (press(client, old), client.get(url("job", "run_again", old.pk))):
+    for client in (viewer, canceller, staff_without_permissions, staff_client("blind", "requeue_job")):
+        for response in (press(client, old), client.get(admin_url("job", "run_again", old.pk))):
             assert response.status_code == 403
     assert "Run again" not in page_of(viewer, old)[1]
     run_selected(canceller, old)
@@ -413,18 +431,18 @@ def test_it_needs_the_permission_to_requeue(viewer, canceller, nobody, requeuer)
 
 
 def test_looking_does_nothing_and_strangers_and_forgeries_are_refused(superuser):
-    old = generation()
+    old = newest_generation()
     forger = Client(enforce_csrf_checks=True)
     forger.force_login(User.objects.get())
     before = everything()
 
-    assert "charged once more" in superuser.get(url("job", "run_again", old.pk)).content.decode()
+    assert "charged once more" in superuser.get(admin_url("job", "run_again", old.pk)).content.decode()
     ticked = {"action": "run_again_selected", "index": 0, "_selected_action": [old.pk]}
-    assert "Run 1 job again?" in superuser.post(url("job", "changelist"), ticked).content.decode()
-    assert forger.post(url("job", "run_again", old.pk)).status_code == 403
-    assert Client().post(url("job", "run_again", old.pk)).url.startswith("/admin/login/")
+    assert "Run 1 job again?" in superuser.post(admin_url("job", "changelist"), ticked).content.decode()
+    assert forger.post(admin_url("job", "run_again", old.pk)).status_code == 403
+    assert Client().post(admin_url("job", "run_again", old.pk)).url.startswith("/admin/login/")
     for unknown in ("0190a0a0-0000-7000-8000-000000000000", "nonsense", "a_00b"):
-        assert superuser.post(url("job", "run_again", unknown)).status_code == 302
+        assert superuser.post(admin_url("job", "run_again", unknown)).status_code == 302
 
     assert everything() == before
 
@@ -432,13 +450,13 @@ def test_looking_does_nothing_and_strangers_and_forgeries_are_refused(superuser)
 @pytest.mark.django_db(databases=["default", "other"])
 @pytest.mark.parametrize("atomic", [False, True])
 def test_another_database(superuser, atomic, monkeypatch):
-    old = generation(using="other")
+    old = newest_generation(using="other")
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", atomic)
 
     with override_settings(BACKWAVE={"DATABASE": "other"}, LANGUAGE_CODE="ar"):
         press(superuser, old)
         assert listed(superuser, key="receipt:7")[1][1] == old.pk
-        assert superuser.get(url("key", "changelist"), {"q": "receipt:7"}).context["cl"].result_list
+        assert superuser.get(admin_url("key", "changelist"), {"q": "receipt:7"}).context["cl"].result_list
 
     assert Job.objects.using("other").count() == 2
     assert Action.objects.using("other").count() == 2
@@ -449,29 +467,29 @@ def test_another_database(superuser, atomic, monkeypatch):
 
 
 def test_a_requeue_is_refused_while_another_generation_is_unfinished(superuser):
-    old = generation(state=JobState.DEAD_LETTERED)
-    generation(state=JobState.READY)
+    old = newest_generation(state=JobState.DEAD_LETTERED)
+    newest_generation(state=JobState.READY)
     before = everything()
 
-    assert told(press(superuser, old, "requeue")) == [
+    assert page_messages(press(superuser, old, "requeue")) == [
         "Nothing was changed: another generation of the job's key is unfinished. Wait for that one, or "
         "cancel it first."
     ]
-    assert told(run_selected(superuser, old, action="requeue_selected")) == [
+    assert page_messages(run_selected(superuser, old, action="requeue_selected")) == [
         "1 skipped because its key has an unfinished generation"
     ]
-    matching = superuser.post(url("job", "matching_requeue") + "?queue=default", follow=True)
-    assert told(matching) == ["1 skipped because its key has an unfinished generation"]
+    matching = superuser.post(admin_url("job", "matching_requeue") + "?queue=default", follow=True)
+    assert page_messages(matching) == ["1 skipped because its key has an unfinished generation"]
     assert everything() == before
 
 
 def ask_for_selected(client, *jobs):
     ticked = {"action": "requeue_selected", "_selected_action": [job.pk for job in jobs]}
-    return client.post(url("job", "changelist"), ticked, follow=True)
+    return client.post(admin_url("job", "changelist"), ticked, follow=True)
 
 
 def ask_for_all(client, *_jobs):
-    return client.get(url("job", "matching_requeue") + "?queue=default")
+    return client.get(admin_url("job", "matching_requeue") + "?queue=default")
 
 
 def warning_of(response):
@@ -480,24 +498,28 @@ def warning_of(response):
 
 @pytest.mark.parametrize("ask", [ask_for_selected, ask_for_all])
 def test_old_generations_are_shown_before_they_are_requeued(superuser, ask):
-    old, newer = generation(state=JobState.DEAD_LETTERED), generation()
-    only = generation("other", state=JobState.DEAD_LETTERED)
+    old, newer = newest_generation(state=JobState.DEAD_LETTERED), newest_generation()
+    only = newest_generation("other", state=JobState.DEAD_LETTERED)
 
     warning = warning_of(ask(superuser, old, only))
 
     assert "1 job is older than its key" in warning
-    assert [url("job", "change", job.pk) in warning for job in (old, newer, only)] == [True, True, False]
+    assert [admin_url("job", "change", job.pk) in warning for job in (old, newer, only)] == [
+        True,
+        True,
+        False,
+    ]
     assert "succeeded" in warning.lower()
-    assert {row(old).state, row(only).state} == {JobState.DEAD_LETTERED}
+    assert {job_row(old).state, job_row(only).state} == {JobState.DEAD_LETTERED}
 
 
 @pytest.mark.parametrize("ask", [ask_for_selected, ask_for_all])
 def test_there_is_no_warning_of_a_key_s_newest_job(superuser, ask):
-    generation()
-    newest = generation(state=JobState.DEAD_LETTERED)
+    newest_generation()
+    newest = newest_generation(state=JobState.DEAD_LETTERED)
 
     assert warning_of(ask(superuser, newest)) == ""
-    assert row(newest).state == (JobState.READY if ask is ask_for_selected else JobState.DEAD_LETTERED)
+    assert job_row(newest).state == (JobState.READY if ask is ask_for_selected else JobState.DEAD_LETTERED)
 
 
 def submit(client, page, *, untick=False):
@@ -514,51 +536,58 @@ def submit(client, page, *, untick=False):
 @pytest.mark.parametrize("ask", [ask_for_selected, ask_for_all])
 @pytest.mark.parametrize("state", [JobState.DEAD_LETTERED, JobState.CANCELLED])
 def test_old_generations_are_left_out_unless_the_operator_wants_them(superuser, ask, state):
-    old, newer, only = generation(state=state), generation(), generation("other", state=state)
+    old, newer, only = (
+        newest_generation(state=state),
+        newest_generation(),
+        newest_generation("other", state=state),
+    )
 
-    assert told(submit(superuser, ask(superuser, old, only))) == [
+    assert page_messages(submit(superuser, ask(superuser, old, only))) == [
         "1 requeued, 1 left out because its key has a newer job"
     ]
-    assert (row(old).state, row(only).state) == (state, JobState.READY)
+    assert (job_row(old).state, job_row(only).state) == (state, JobState.READY)
 
-    assert told(submit(superuser, ask(superuser, old), untick=True)) == ["1 requeued"]
+    assert page_messages(submit(superuser, ask(superuser, old), untick=True)) == ["1 requeued"]
     assert "this one has its old arguments" in page_of(superuser, old)[1]
     assert "this one has its old arguments" not in page_of(superuser, newer)[1]
 
 
 def test_the_child_of_a_job_that_is_left_out_waits_for_it_as_the_page_says(superuser):
-    old = generation(state=JobState.DEAD_LETTERED)
-    child = one(after=[str(old.pk)], queue_name="default")
+    old = newest_generation(state=JobState.DEAD_LETTERED)
+    child = enqueue_job(after=[str(old.pk)], queue_name="default")
     child.cancel()
-    generation()
+    newest_generation()
 
     page = ask_for_all(superuser)
     submit(superuser, page)
 
     assert "children that are requeued then wait for them" in page.text
-    assert (row(old).state, Job.objects.get(pk=child.id).state) == (JobState.DEAD_LETTERED, JobState.WAITING)
+    assert (job_row(old).state, Job.objects.get(pk=child.id).state) == (
+        JobState.DEAD_LETTERED,
+        JobState.WAITING,
+    )
 
 
 def open_page(client, job):
-    return client.get(url("job", "change", job.pk))
+    return client.get(admin_url("job", "change", job.pk))
 
 
 @pytest.mark.parametrize("ask", [open_page, ask_for_all])
 def test_a_page_from_before_the_newer_job_does_not_requeue_the_old_one(superuser, ask):
-    old = generation(state=JobState.DEAD_LETTERED)
+    old = newest_generation(state=JobState.DEAD_LETTERED)
     page = ask(superuser, old)
-    generation()
+    newest_generation()
 
-    assert "key has a newer job" in told(submit(superuser, page))[0]
-    assert row(old).state == JobState.DEAD_LETTERED
+    assert "key has a newer job" in page_messages(submit(superuser, page))[0]
+    assert job_row(old).state == JobState.DEAD_LETTERED
 
     submit(superuser, ask(superuser, old), untick=True)
-    assert row(old).state == JobState.READY
+    assert job_row(old).state == JobState.READY
 
 
 def test_the_choice_to_leave_them_out_holds_for_every_slice(superuser, monkeypatch):
     monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_SCANS", 0)
-    generation(state=JobState.DEAD_LETTERED), generation()
+    newest_generation(state=JobState.DEAD_LETTERED), newest_generation()
 
     page = submit(superuser, ask_for_all(superuser))
 
@@ -567,18 +596,18 @@ def test_the_choice_to_leave_them_out_holds_for_every_slice(superuser, monkeypat
 
 
 def test_run_again_warns_of_an_old_generation_too(superuser):
-    old, newest = generation(), generation()
+    old, newest = newest_generation(), newest_generation()
 
-    warnings = [warning_of(superuser.get(url("job", "run_again", job.pk))) for job in (old, newest)]
+    warnings = [warning_of(superuser.get(admin_url("job", "run_again", job.pk))) for job in (old, newest)]
 
-    assert [url("job", "change", newest.pk) in each for each in warnings] == [True, False]
+    assert [admin_url("job", "change", newest.pk) in each for each in warnings] == [True, False]
 
 
 def test_the_warning_counts_all_old_generations_and_says_how_a_pruned_job_ended(superuser, monkeypatch):
     monkeypatch.setattr("django_backwave.admin.jobs.outdated_generations.MAX_ROWS", 2)
     for key in "abc":
-        generation(key, state=JobState.DEAD_LETTERED)
-        Job.objects.filter(pk=generation(key).pk).delete()
+        newest_generation(key, state=JobState.DEAD_LETTERED)
+        Job.objects.filter(pk=newest_generation(key).pk).delete()
     Key.objects.update(settled_as=JobState.SUCCEEDED.value)
 
     warning = warning_of(ask_for_all(superuser))
@@ -588,53 +617,55 @@ def test_the_warning_counts_all_old_generations_and_says_how_a_pruned_job_ended(
 
 
 def test_of_several_generations_that_match_one_is_requeued(superuser):
-    jobs = [generation(state=JobState.CANCELLED) for _ in range(3)]
+    jobs = [newest_generation(state=JobState.CANCELLED) for _ in range(3)]
 
-    response = superuser.post(url("job", "matching_requeue") + "?queue=default", follow=True)
+    response = superuser.post(admin_url("job", "matching_requeue") + "?queue=default", follow=True)
 
-    assert told(response) == ["1 requeued, 2 skipped because their keys have an unfinished generation"]
-    assert [row(job).state for job in jobs] == [JobState.CANCELLED, JobState.CANCELLED, JobState.READY]
+    assert page_messages(response) == [
+        "1 requeued, 2 skipped because their keys have an unfinished generation"
+    ]
+    assert [job_row(job).state for job in jobs] == [JobState.CANCELLED, JobState.CANCELLED, JobState.READY]
 
 
 def test_the_form_says_beforehand_that_the_queue_stays(superuser):
-    job = generation(state=JobState.READY)
+    job = newest_generation(state=JobState.READY)
 
     text = page_of(superuser, job)[1]
 
     assert "A job with a key cannot change its queue." in text
     assert 'id="bw-queue"' not in text
-    assert told(press(superuser, job, "move", priority="7", queue="default")) == [
+    assert page_messages(press(superuser, job, "move", priority="7", queue="default")) == [
         "The job's priority or queue was changed."
     ]
-    assert told(press(superuser, job, "move", priority="7", queue="mail")) == [
+    assert page_messages(press(superuser, job, "move", priority="7", queue="mail")) == [
         "Nothing was changed: a job with a key can't change its queue."
     ]
-    assert (row(job).priority, row(job).queue) == (7, "default")
-    assert 'id="bw-queue"' in superuser.get(url("job", "change", ready().pk)).content.decode()
+    assert (job_row(job).priority, job_row(job).queue) == (7, "default")
+    assert 'id="bw-queue"' in superuser.get(admin_url("job", "change", ready_job().pk)).content.decode()
 
 
 # The keys.
 
 
 def test_the_keys_tell_what_blocks_an_enqueue(superuser):
-    generation("a", queue="mail")
-    running = generation("b", state=JobState.READY, queue="mail")
+    newest_generation("a", queue="mail")
+    running = newest_generation("b", state=JobState.READY, queue="mail")
     claim("mail", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
 
-    text = superuser.get(url("key", "changelist")).content.decode()
+    text = superuser.get(admin_url("key", "changelist")).content.decode()
 
-    assert url("job", "change", running.pk) in text
+    assert admin_url("job", "change", running.pk) in text
     for word in ("running", "succeeded", "forever", "backwave_prune --keys-idle-for", "mail"):
         assert word in text
 
 
 def test_a_key_is_found_in_every_queue_that_is_known(superuser):
-    wanted = {generation("a", queue=queue).queue for queue in ("b", "a", "B")}
-    generation("A")
-    generation("a ")
+    wanted = {newest_generation("a", queue=queue).queue for queue in ("b", "a", "B")}
+    newest_generation("A")
+    newest_generation("a ")
 
     def found(**query):
-        rows = superuser.get(url("key", "changelist"), query).context["cl"].result_list
+        rows = superuser.get(admin_url("key", "changelist"), query).context["cl"].result_list
         return {(each.queue, each.key) for each in rows}
 
     assert found(q="a") == {(queue, "a") for queue in wanted}
@@ -651,45 +682,45 @@ def test_a_key_is_found_in_every_queue_that_is_known(superuser):
 def test_all_keys_are_gone_through(superuser, monkeypatch):
     monkeypatch.setattr(KeyAdmin, "list_per_page", 4)
     for number in range(10):
-        generation(f"k:{number}")
+        newest_generation(f"k:{number}")
 
-    address, seen = url("key", "changelist"), []
+    address, seen = admin_url("key", "changelist"), []
     while address:
         response = superuser.get(address)
         seen += [key.key for key in response.context["cl"].result_list]
         further = response.context["cl"].after_url
-        address = further and url("key", "changelist") + further
+        address = further and admin_url("key", "changelist") + further
 
     assert sorted(seen) == [f"k:{number}" for number in range(10)]
 
 
 def test_the_keys_cost_the_same_however_many_there_are(superuser):
-    generation("a")
+    newest_generation("a")
     with CaptureQueriesContext(connections["default"]) as one:
-        superuser.get(url("key", "changelist"))
+        superuser.get(admin_url("key", "changelist"))
     for number in range(30):
-        generation(f"k:{number}")
+        newest_generation(f"k:{number}")
     with CaptureQueriesContext(connections["default"]) as many:
-        superuser.get(url("key", "changelist"))
+        superuser.get(admin_url("key", "changelist"))
 
     assert len(one) == len(many)
     assert not [each["sql"] for each in many if "COUNT(" in each["sql"]]
 
 
 def test_keys_are_only_looked_at(superuser, viewer):
-    job = generation()
+    job = newest_generation()
     pk = Key.objects.get().pk
     before = everything()
 
-    for address in (url("key", "add"), url("key", "delete", pk)):
+    for address in (admin_url("key", "add"), admin_url("key", "delete", pk)):
         assert superuser.get(address).status_code == 403
         assert superuser.post(address, {"post": "yes"}).status_code == 403
-    assert superuser.post(url("key", "change", pk), {"key": "x"}).status_code == 403
-    assert superuser.get(url("key", "change", pk)).url == url("key", "changelist")
+    assert superuser.post(admin_url("key", "change", pk), {"key": "x"}).status_code == 403
+    assert superuser.get(admin_url("key", "change", pk)).url == admin_url("key", "changelist")
     for lookup in ("key__startswith=r", "job_id=1", "key=receipt:7"):
-        assert superuser.get(f"{url('key', 'changelist')}?{lookup}").status_code == 400
-    assert viewer.get(url("key", "changelist")).status_code == 403
-    only = staff("keys-only", "view_key").get(url("key", "changelist")).content.decode()
+        assert superuser.get(f"{admin_url('key', 'changelist')}?{lookup}").status_code == 400
+    assert viewer.get(admin_url("key", "changelist")).status_code == 403
+    only = staff_client("keys-only", "view_key").get(admin_url("key", "changelist")).content.decode()
     assert "receipt:7" in only
     assert str(job.pk) not in only
 
@@ -698,7 +729,7 @@ def test_keys_are_only_looked_at(superuser, viewer):
 
 def test_an_empty_table_of_keys(superuser):
     for query in ({}, {"q": "a"}, {"queue": "a"}):
-        assert "No keys here." in superuser.get(url("key", "changelist"), query).content.decode()
+        assert "No keys here." in superuser.get(admin_url("key", "changelist"), query).content.decode()
 
 
 @pytest.mark.extra
@@ -708,7 +739,7 @@ def test_an_empty_table_of_keys(superuser):
 def test_rows_written_by_hand_stop_nobody(superuser, model, literal):
     """Whatever stands in the row of a key, or of another generation: pages show what they can."""
     for field in model._meta.concrete_fields:
-        other, job = generation("k"), generation("k")
+        other, job = newest_generation("k"), newest_generation("k")
         with connections["default"].cursor() as cursor:
             where = "" if model is Key else f"WHERE id = '{other.pk.hex}'"
             try:
@@ -716,7 +747,11 @@ def test_rows_written_by_hand_stop_nobody(superuser, model, literal):
             except IntegrityError:
                 continue  # the database itself refuses it
 
-        for address in (url("key", "changelist"), url("job", "change", job.pk), url("job", "changelist")):
+        for address in (
+            admin_url("key", "changelist"),
+            admin_url("job", "change", job.pk),
+            admin_url("job", "changelist"),
+        ):
             for query in ({}, {"key": "k"}, {"q": "k"}):
                 query = {} if "change/" in address or ("key/" in address and "key" in query) else query
                 assert superuser.get(address, query).status_code == 200, (field, address, query)
@@ -728,7 +763,7 @@ def test_rows_written_by_hand_stop_nobody(superuser, model, literal):
 
 
 def test_the_page_of_a_keys_only_job_names_no_generation(superuser):
-    key, text = page_of(superuser, generation())
+    key, text = page_of(superuser, newest_generation())
 
     assert "Remembered" in dict(key.facts)
     assert "Generation" not in text

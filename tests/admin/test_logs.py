@@ -8,7 +8,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_backwave.base.ids import new_id
 from django_backwave.models import Job, Log
-from tests.admin.conftest import secretive, url
+from tests.admin.conftest import admin_url, job_with_secrets
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
@@ -31,30 +31,30 @@ def with_log(job, attempt, text=LINE):
 
 @pytest.mark.parametrize(("page", "use_tz"), [("change", False), ("latest", True)])
 def test_a_log_is_text_with_local_times_and_only_for_those_who_may_see_payloads(
-    superuser, viewer, nobody, settings, page, use_tz
+    superuser, viewer, staff_without_permissions, settings, page, use_tz
 ):
     settings.TIME_ZONE, settings.USE_TZ = "Asia/Tokyo", use_tz
-    address = url("job", page, with_log(secretive("running"), 1).pk)
+    address = admin_url("job", page, with_log(job_with_secrets("running"), 1).pk)
     html = superuser.get(address).text
     assert "shop: &lt;script&gt;s3cret-log&lt;/script&gt;" in html
     assert '>08:30:00.250</time> <span class="bw-level bw-warn">WARNING</span>' in html
     with CaptureQueriesContext(connection) as queries:
         assert "Log: <span" in viewer.get(address).text
     assert not [each for each in queries if Log._meta.db_table in each["sql"]]
-    assert nobody.get(address).status_code == 403
+    assert staff_without_permissions.get(address).status_code == 403
 
 
 def test_the_latest_attempt_stands_above_the_facts_and_the_earlier_ones_below(superuser):
-    job = with_log(with_log(secretive("running again"), 1, "first words\n"), 2, "second words\n")
-    html = superuser.get(url("job", "change", job.pk)).text
+    job = with_log(with_log(job_with_secrets("running again"), 1, "first words\n"), 2, "second words\n")
+    html = superuser.get(admin_url("job", "change", job.pk)).text
     assert re.findall('second words|id="bw-facts"|first words', html) == [
         "second words",
         'id="bw-facts"',
         "first words",
     ]
-    latest = superuser.get(url("job", "latest", job.pk)).text
+    latest = superuser.get(admin_url("job", "latest", job.pk)).text
     assert ("second words" in latest, "first words" in latest) == (True, False)
-    assert superuser.get(url("job", "latest", new_id())).status_code == 404
+    assert superuser.get(admin_url("job", "latest", new_id())).status_code == 404
 
 
 @pytest.mark.parametrize(
@@ -68,14 +68,14 @@ def test_the_latest_attempt_stands_above_the_facts_and_the_earlier_ones_below(su
 )
 def test_the_page_says_why_a_log_is_missing(superuser, logs, kept, kind, words):
     logs(kept)
-    assert words in superuser.get(url("job", "change", secretive(kind).pk)).text
+    assert words in superuser.get(admin_url("job", "change", job_with_secrets(kind).pk)).text
 
 
 def test_the_page_follows_only_a_job_that_can_still_log(superuser, logs):
     def follows(job):
-        return "data-every" in superuser.get(url("job", "change", job.pk)).text
+        return "data-every" in superuser.get(admin_url("job", "change", job.pk)).text
 
-    running, dead = secretive("running"), secretive("dead")
+    running, dead = job_with_secrets("running"), job_with_secrets("dead")
     Job.objects.filter(pk=dead.pk).update(finished_at=dead.finished_at.replace(year=2020, day=1))
     assert (follows(running), follows(dead)) == (True, False)
     logs("off")

@@ -13,12 +13,12 @@ from django.db.models import F
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
-from tests.admin.conftest import uncapped_counts, url
-from tests.conformance.meter import work
-from tests.monitoring.why.support import serve
-from tests.support.bulk_jobs import TABLE, filled
-from tests.support.factories import after
-from tests.support.query_plans import nodes
+from tests.admin.conftest import admin_url, uncapped_counts
+from tests.conformance.meter import measure_database_work
+from tests.monitoring.why.support import register_live_worker
+from tests.support.bulk_jobs import JOB_TABLE, filled_job_table
+from tests.support.factories import now_plus
+from tests.support.query_plans import plan_nodes
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra, pytest.mark.only_on("postgres", "sqlite")]
 
@@ -49,7 +49,7 @@ VALUES = f"""
 """
 FILL = {
     "postgresql": (
-        f"INSERT INTO {TABLE} ({COLUMNS}) SELECT "  # noqa: S608
+        f"INSERT INTO {JOB_TABLE} ({COLUMNS}) SELECT "  # noqa: S608
         + VALUES.format(
             id="(lpad(to_hex(1760000000000 + n), 12, '0') || '7' || lpad(to_hex(n % 4096), 3, '0')"
             " || '8' || lpad(to_hex(n), 15, '0'))::uuid",
@@ -60,7 +60,7 @@ FILL = {
     ),
     "sqlite": (
         f"WITH RECURSIVE r(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM r WHERE n < {ROWS - 1}) "  # noqa: S608
-        f"INSERT INTO {TABLE} ({COLUMNS}) SELECT "
+        f"INSERT INTO {JOB_TABLE} ({COLUMNS}) SELECT "
         + VALUES.format(
             id="printf('%012x7%03x8%015x', 1760000000000 + n, n % 4096, n)",
             at="strftime('%Y-%m-%d %H:%M:%f', 1760000000 + n, 'unixepoch')",
@@ -74,7 +74,7 @@ FILL = {
 @pytest.fixture(scope="module")
 def million(django_db_setup, django_db_blocker):
     """Fill the table, and leave it empty."""
-    with django_db_blocker.unblock(), filled(FILL):
+    with django_db_blocker.unblock(), filled_job_table(FILL):
         yield
 
 
@@ -123,7 +123,7 @@ def address(query):
     tie = ties.order_by("pk")[1_000].finished_at if "{tie}" in query else middle.due_at
     assert rows.exists()
     iso = [at.isoformat().replace("+00:00", "Z") for at in (middle.due_at, tie)]
-    return url("job", "changelist") + query.format(middle=middle.pk, instant=iso[0], tie=iso[1])
+    return admin_url("job", "changelist") + query.format(middle=middle.pk, instant=iso[0], tie=iso[1])
 
 
 def opened(client, page):
@@ -139,7 +139,7 @@ def opened(client, page):
             answers.append(client.get(page))
 
     client.get(page)  # what is looked up once and for all
-    looked_at = work(ask)
+    looked_at = measure_database_work(ask)
     [response] = answers
     assert response.status_code == 200
     return response, sent, looked_at
@@ -151,13 +151,13 @@ def assert_bounded(sent, looked_at, most=MOST_WORK):
         assert looked_at <= most
     for sql, params in sent:
         assert not uncapped_counts([sql]) or sql.endswith("LIMIT 10001) ahead")
-        if connection.vendor == "postgresql" and TABLE in sql:
+        if connection.vendor == "postgresql" and JOB_TABLE in sql:
             with connection.cursor() as cursor:
                 cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", params)
                 [[told]] = cursor.fetchall()
             [root] = json.loads(told) if isinstance(told, str) else told
-            for node in nodes(root["Plan"]):
-                assert (node["Node Type"], node.get("Relation Name")) != ("Seq Scan", TABLE), sql
+            for node in plan_nodes(root["Plan"]):
+                assert (node["Node Type"], node.get("Relation Name")) != ("Seq Scan", JOB_TABLE), sql
                 assert node["Actual Rows"] * node["Actual Loops"] <= 60_000, sql
 
 
@@ -202,22 +202,22 @@ class TestMillion:
             assert Job.objects.filter(pk__gt=ids[0], pk__lt=last or ids[0]).count() == 0
             last = ids[-1]
             found = re.search(r'rel="next" href="([^"]*)"', response.content.decode())
-            page = url("job", "changelist") + unescape(found[1])
+            page = admin_url("job", "changelist") + unescape(found[1])
 
     @pytest.mark.parametrize("state", [JobState.READY, JobState.RUNNING, JobState.SUCCEEDED])
     def test_a_job_s_page(self, superuser, state):
         job = Job.objects.filter(state=state).order_by("pk")[900]
         Attempt.objects.create(job=job, number=1, worker="w", finished_at=job.due_at, outcome="failed")
-        serve(names=[job.name], now=after(1e10))
+        register_live_worker(names=[job.name], now=now_plus(1e10))
 
-        response, sent, looked_at = opened(superuser, url("job", "change", job.pk))
+        response, sent, looked_at = opened(superuser, admin_url("job", "change", job.pk))
 
         assert_bounded(sent, looked_at)
         assert len(sent) <= 33
         assert (response.context["page"].reasons[0].code == "behind") == (state is JobState.READY)
 
     def test_the_leases(self, superuser):
-        _, sent, looked_at = opened(superuser, url("lease", "changelist"))
+        _, sent, looked_at = opened(superuser, admin_url("lease", "changelist"))
 
         assert_bounded(sent, looked_at)
         assert len(sent) <= 13

@@ -15,7 +15,7 @@ from django_backwave.admin.common import used_features
 from django_backwave.admin.jobs.tracebacks import shorten_traceback
 from django_backwave.models import Job, Key
 from django_backwave.testing import run_jobs
-from tests.admin.conftest import url
+from tests.admin.conftest import admin_url
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
@@ -35,7 +35,7 @@ def waits(context, how):
 
 
 def page(client, result):
-    return client.get(url("job", "change", result.id)).text
+    return client.get(admin_url("job", "change", result.id)).text
 
 
 def test_a_failed_job_begins_with_its_message_once_and_the_handlers_frames(superuser, settings):
@@ -79,7 +79,7 @@ def test_ready_jobs_say_what_they_wait_for_and_can_be_run_now(superuser):
     run_jobs(raise_errors=False)
     Job.objects.update(due_at=timezone.now() + timedelta(hours=1))
     due = waits.enqueue("due")
-    rows = superuser.get(url("job", "changelist")).text.split("<tr>")
+    rows = superuser.get(admin_url("job", "changelist")).text.split("<tr>")
     for how, word in (words | {"due": "due"}).items():
         [row] = [each for each in rows if f"&quot;{how}&quot;" in each]
         assert re.findall('"bw-badge.*?>(.*?)<', row) == [word]
@@ -98,12 +98,12 @@ def menu(client, address="/admin/"):
 
 def test_the_menu_begins_with_the_overview_and_has_only_the_features_in_use(superuser):
     def filters(**query):
-        return strip_tags(superuser.get(url("job", "changelist"), query).text)
+        return strip_tags(superuser.get(admin_url("job", "changelist"), query).text)
 
     usual = ["Overview", "Actions", "Jobs", "Leases", "Queues and pauses", "Workers"]
     assert menu(superuser) == usual
-    assert superuser.get(url("key", "changelist")).status_code == 200
-    assert url("schedule", "add") in superuser.get("/admin/django_backwave/").text
+    assert superuser.get(admin_url("key", "changelist")).status_code == 200
+    assert admin_url("schedule", "add") in superuser.get("/admin/django_backwave/").text
     assert not re.search("By (key|lane|tag|parent)", filters())
     assert "By tag" in filters(tag="vip")
     import_prices.using(key="prices").enqueue("")

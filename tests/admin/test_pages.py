@@ -18,9 +18,24 @@ from django_backwave.models import Action, Job, Worker
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate import actions
 from django_backwave.store.running.heartbeat import register_worker
-from tests.admin.conftest import KINDS, SECRETS, but_for_retries, secretive, url
-from tests.support.factories import ERROR, NOW, WORKER, claimed, contents, lapsed, ready, send
-from tests.support.factories import report as report_of
+from tests.admin.conftest import (
+    JOB_SITUATIONS,
+    SECRETS,
+    admin_url,
+    job_with_secrets,
+    without_retry_error_query,
+)
+from tests.support.factories import (
+    ERROR,
+    NOW,
+    WORKER,
+    claimed_job,
+    job_with_expired_lease,
+    make_report,
+    ready_job,
+    settle_reports,
+    snapshot_tables,
+)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -40,8 +55,8 @@ def job():
         version="0.1.0",
         using="default",
     )
-    claimed(now=now)
-    job = ready(queue="mail")
+    claimed_job(now=now)
+    job = ready_job(queue="mail")
     actions.cancel([job.pk], actor="7 ann", using="default")
     return job
 
@@ -49,10 +64,10 @@ def job():
 def pages(job):
     """Return the address of every page that can be read."""
     return [
-        *(url(model, "changelist") for model in ("job", "lease", "worker", "action")),
-        url("job", "change", job.pk),
-        url("job", "history", job.pk),
-        url("worker", "change", WORKER.replace(":", "_3A")),
+        *(admin_url(model, "changelist") for model in ("job", "lease", "worker", "action")),
+        admin_url("job", "change", job.pk),
+        admin_url("job", "history", job.pk),
+        admin_url("worker", "change", WORKER.replace(":", "_3A")),
     ]
 
 
@@ -60,13 +75,13 @@ def forbidden(job):
     """Return addresses where something would be added, changed or deleted."""
     keys = {"job": job.pk, "lease": job.pk, "worker": WORKER, "action": Action.objects.get().pk}
     for model, key in keys.items():
-        yield url(model, "add")
-        yield url(model, "delete", key)
+        yield admin_url(model, "add")
+        yield admin_url(model, "delete", key)
 
 
 def everything():
     rows = [list(model.objects.order_by("pk").values()) for model in (Worker, Action, LogEntry)]
-    return [*contents(), *rows]
+    return [*snapshot_tables(), *rows]
 
 
 @pytest.mark.parametrize("client_name", ["superuser", "viewer", "canceller"])
@@ -80,14 +95,19 @@ def test_who_may_view_sees_every_page(request, job, client_name):
     assert everything() == before
 
 
-def test_staff_without_permission_sees_nothing(nobody, job):
+def test_staff_without_permission_sees_nothing(staff_without_permissions, job):
     before = everything()
 
-    for page in [*pages(job), url("lease", "change", job.pk), url("action", "change", 1)]:
-        assert nobody.get(page).status_code == 403, page
+    for page in [*pages(job), admin_url("lease", "change", job.pk), admin_url("action", "change", 1)]:
+        assert staff_without_permissions.get(page).status_code == 403, page
     for verb in ("cancel", "requeue"):
-        assert nobody.post(url("job", verb, job.pk)).status_code == 403
-    assert nobody.post(url("job", "changelist"), {"action": "cancel_selected"}).status_code == 403
+        assert staff_without_permissions.post(admin_url("job", verb, job.pk)).status_code == 403
+    assert (
+        staff_without_permissions.post(
+            admin_url("job", "changelist"), {"action": "cancel_selected"}
+        ).status_code
+        == 403
+    )
 
     assert everything() == before
 
@@ -100,7 +120,7 @@ def test_anonymous_is_sent_to_the_login(job):
             assert response.status_code == 302, page
             assert response.url.startswith("/admin/login/")
     for verb in ("cancel", "requeue"):
-        assert client.post(url("job", verb, job.pk)).url.startswith("/admin/login/")
+        assert client.post(admin_url("job", verb, job.pk)).url.startswith("/admin/login/")
 
     assert everything() == before
 
@@ -113,10 +133,14 @@ def test_nobody_adds_changes_or_deletes_by_hand(request, job, client_name):
     for page in forbidden(job):
         assert client.get(page).status_code == 403, page
         assert client.post(page, {"post": "yes"}).status_code == 403, page
-    for page in (url("job", "change", job.pk), url("worker", "change", WORKER), url("action", "change", 1)):
+    for page in (
+        admin_url("job", "change", job.pk),
+        admin_url("worker", "change", WORKER),
+        admin_url("action", "change", 1),
+    ):
         assert client.post(page, {"state": 3, "name": "x", "_save": "1"}).status_code == 403, page
     delete = {"action": "delete_selected", "_selected_action": [str(job.pk)], "post": "yes"}
-    client.post(url("job", "changelist"), delete)
+    client.post(admin_url("job", "changelist"), delete)
 
     assert everything() == before
 
@@ -136,72 +160,77 @@ def test_nobody_adds_changes_or_deletes_by_hand(request, job, client_name):
 )
 def test_lookups_by_address_are_refused(superuser, model, query):
     """Else a user without `view_payload` would read a secret letter by letter, or every row."""
-    assert superuser.get(f"{url(model, 'changelist')}?{query}").status_code == 400
+    assert superuser.get(f"{admin_url(model, 'changelist')}?{query}").status_code == 400
 
 
 def test_other_fields_cannot_be_referenced(superuser, job):
     for query in ("_to_field=payload", "_to_field=cause"):
-        assert superuser.get(f"{url('job', 'changelist')}?{query}").status_code == 400
-        assert superuser.get(f"{url('job', 'change', job.pk)}?{query}").status_code == 400
+        assert superuser.get(f"{admin_url('job', 'changelist')}?{query}").status_code == 400
+        assert superuser.get(f"{admin_url('job', 'change', job.pk)}?{query}").status_code == 400
 
 
 @pytest.mark.parametrize(
-    "kind", [kind if kind == "dead" else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS]
+    "kind",
+    [kind if kind == "dead" else pytest.param(kind, marks=pytest.mark.slow) for kind in JOB_SITUATIONS],
 )
 def test_secrets_need_their_permission(viewer, canceller, superuser, kind):
     """No page, list, history or message shows what `view_payload` is for."""
-    job = secretive(kind)
+    job = job_with_secrets(kind)
     actions.cancel([job.pk], actor="7 ann", using="default")
     addresses = [
         *pages(job)[:-1],
-        f"{url('job', 'changelist')}?q={job.pk}",
-        f"{url('job', 'changelist')}?_popup=1",
-        url("lease", "change", job.pk),
+        f"{admin_url('job', 'changelist')}?q={job.pk}",
+        f"{admin_url('job', 'changelist')}?_popup=1",
+        admin_url("lease", "change", job.pk),
     ]
 
     for client in (viewer, canceller):
         shown = [client.get(page, follow=True).content.decode() for page in addresses]
-        shown.append(client.post(url("job", "cancel", job.pk), follow=True).content.decode())
+        shown.append(client.post(admin_url("job", "cancel", job.pk), follow=True).content.decode())
         for page in shown:
             assert "s3cret" not in page
     assert "needs the permission django_backwave.view_payload" in shown[4]
 
-    page = superuser.get(url("job", "change", job.pk)).content.decode()
+    page = superuser.get(admin_url("job", "change", job.pk)).content.decode()
     assert SECRETS["payload"] in page
     assert "needs the permission" not in page
 
 
 def test_who_may_see_payloads_sees_all_of_them(superuser):
-    page = superuser.get(url("job", "change", secretive("dead").pk)).content.decode()
+    page = superuser.get(admin_url("job", "change", job_with_secrets("dead").pk)).content.decode()
     assert [SECRETS[key] in page for key in ("payload", "cause", "message", "traceback")] == [True] * 4
 
-    page = superuser.get(url("job", "change", secretive("succeeded").pk)).content.decode()
+    page = superuser.get(admin_url("job", "change", job_with_secrets("succeeded").pk)).content.decode()
     assert SECRETS["output"] in page
 
 
 def test_secrets_are_not_even_read(viewer, django_assert_max_num_queries):
-    job = secretive("dead")
+    job = job_with_secrets("dead")
 
     with django_assert_max_num_queries(24) as queries:
-        viewer.get(url("job", "change", job.pk))
+        viewer.get(admin_url("job", "change", job.pk))
 
     for query in queries.captured_queries:
         for column in ("payload", "output", "cause", "message", "traceback"):
-            assert f'"{column}"' not in but_for_retries(query["sql"]).replace("`", '"')
+            assert f'"{column}"' not in without_retry_error_query(query["sql"]).replace("`", '"')
 
 
 def test_a_text_of_a_job_is_no_markup(superuser):
     markup = "<script>alert(1)</script>"
-    job = claimed(payload=json.dumps({"args": [markup], "kwargs": {}}), name=markup)
+    job = claimed_job(payload=json.dumps({"args": [markup], "kwargs": {}}), name=markup)
     Job.objects.filter(pk=job.job_id).update(queue=markup)
 
-    for page in (url("job", "changelist"), url("lease", "changelist"), url("job", "change", job.job_id)):
+    for page in (
+        admin_url("job", "changelist"),
+        admin_url("lease", "changelist"),
+        admin_url("job", "change", job.job_id),
+    ):
         assert markup not in superuser.get(page).content.decode()
 
 
 def test_unknown_jobs_lead_back_with_a_message(superuser, job):
     for key in ("0190a0a0-0000-7000-8000-000000000000", "nonsense"):
-        response = superuser.get(url("job", "change", key), follow=True)
+        response = superuser.get(admin_url("job", "change", key), follow=True)
 
         assert response.redirect_chain
         assert "exist. Perhaps it was deleted?" in response.content.decode()
@@ -211,10 +240,10 @@ def test_unknown_jobs_lead_back_with_a_message(superuser, job):
     "outcome", [Failed(ERROR, delay=600.0), timeout_outcome(30)], ids=["retry", "time-out"]
 )
 def test_a_failed_job_with_tries_left_says_when_it_runs_next(superuser, outcome):
-    job = claimed(now=None, backoff=Backoff(base=600, cap=600, jitter=0))
-    assert send(report_of(job, outcome), now=None) == [SettleVerdict.APPLIED]
+    job = claimed_job(now=None, backoff=Backoff(base=600, cap=600, jitter=0))
+    assert settle_reports(make_report(job, outcome), now=None) == [SettleVerdict.APPLIED]
 
-    page = superuser.get(url("job", "change", job.job_id)).context["page"]
+    page = superuser.get(admin_url("job", "change", job.job_id)).context["page"]
 
     assert page.reasons[0].code == "retry"
     assert "Due" in [str(label) for label, _ in page.facts]
@@ -222,21 +251,21 @@ def test_a_failed_job_with_tries_left_says_when_it_runs_next(superuser, outcome)
 
 @pytest.mark.parametrize("max_attempts", [1, 10], ids=["dead-lettered", "released"])
 def test_a_jobs_history_shows_a_shutdown(superuser, max_attempts):
-    job = lapsed(max_attempts=max_attempts)
+    job = job_with_expired_lease(max_attempts=max_attempts)
     Job.objects.update(cause=SHUTDOWN_CAUSE)
     expire(jitter=float, using="default", now=NOW)
 
-    page = superuser.get(url("job", "change", job.job_id)).content.decode()
+    page = superuser.get(admin_url("job", "change", job.job_id)).content.decode()
 
     assert "A shutdown of its worker interrupted this attempt." in page
 
 
 @pytest.mark.parametrize("state", JobState)
 def test_every_state_says_when_it_runs_next(superuser, state):
-    changes = {"worker": WORKER, "lease_expires_at": ready().due_at} if state is JobState.RUNNING else {}
-    job = ready(state=state, **changes)
+    changes = {"worker": WORKER, "lease_expires_at": ready_job().due_at} if state is JobState.RUNNING else {}
+    job = ready_job(state=state, **changes)
 
-    response = superuser.get(url("job", "change", job.pk))
+    response = superuser.get(admin_url("job", "change", job.pk))
 
     said = response.content.decode()
     words = {
@@ -252,11 +281,11 @@ def test_every_state_says_when_it_runs_next(superuser, state):
 
 
 def test_leases_tell_who_holds_what_until_when(viewer, job):
-    claimed(worker="gone:9:z", lease=60, now=datetime.now(UTC) - timedelta(hours=2))
-    asked = claimed(worker=WORKER, lease=3600, now=datetime.now(UTC))
+    claimed_job(worker="gone:9:z", lease=60, now=datetime.now(UTC) - timedelta(hours=2))
+    asked = claimed_job(worker=WORKER, lease=3600, now=datetime.now(UTC))
     actions.cancel([asked.job_id], using="default")
 
-    page = viewer.get(url("lease", "changelist")).content.decode()
+    page = viewer.get(admin_url("lease", "changelist")).content.decode()
 
     assert "gone:9:z" in page
     assert "no longer known" in page
@@ -266,22 +295,22 @@ def test_leases_tell_who_holds_what_until_when(viewer, job):
     assert page.index("gone:9:z") < page.index(WORKER + "</code>")
     assert str(job.pk) not in page
 
-    only = viewer.get(f"{url('lease', 'changelist')}?worker=gone:9:z").context["cl"].result_list
+    only = viewer.get(f"{admin_url('lease', 'changelist')}?worker=gone:9:z").context["cl"].result_list
     assert [lease.worker for lease in only] == ["gone:9:z"]
 
 
 def test_links_lead_only_where_one_may_go(db):
-    from tests.admin.conftest import staff
+    from tests.admin.conftest import staff_client
 
-    lease = claimed(now=datetime.now(UTC))
+    lease = claimed_job(now=datetime.now(UTC))
     actions.cancel([lease.job_id], actor="7 ann", using="default")
-    client = staff("lease-only", "view_lease", "view_action")
+    client = staff_client("lease-only", "view_lease", "view_action")
 
     for model in ("lease", "action"):
-        page = client.get(url(model, "changelist")).content.decode()
+        page = client.get(admin_url(model, "changelist")).content.decode()
         assert str(lease.job_id) in page
-        assert url("job", "change", lease.job_id) not in page
-    assert client.get(url("lease", "change", lease.job_id), follow=True).status_code == 403
+        assert admin_url("job", "change", lease.job_id) not in page
+    assert client.get(admin_url("lease", "change", lease.job_id), follow=True).status_code == 403
 
 
 def test_workers_are_alive_or_silent(viewer, job):
@@ -298,32 +327,32 @@ def test_workers_are_alive_or_silent(viewer, job):
         now=datetime.now(UTC) - timedelta(minutes=3),
     )
 
-    page = viewer.get(url("worker", "changelist")).content.decode()
+    page = viewer.get(admin_url("worker", "changelist")).content.decode()
 
     assert page.index(">alive<") < page.index(">silent<")
     assert "3 min ago" in page
 
 
 def test_actions_show_who_did_what(viewer, job):
-    page = viewer.get(url("action", "changelist")).content.decode()
+    page = viewer.get(admin_url("action", "changelist")).content.decode()
 
-    for text in ("7 ann", "cancelled", url("job", "change", job.pk)):
+    for text in ("7 ann", "cancelled", admin_url("job", "change", job.pk)):
         assert text in page
-    found = viewer.get(f"{url('action', 'changelist')}?q={job.pk}").context["cl"].result_list
+    found = viewer.get(f"{admin_url('action', 'changelist')}?q={job.pk}").context["cl"].result_list
     assert [action.job_id for action in found] == [job.pk]
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_pages_in_a_time_zone(superuser, use_tz):
     """Instants are shown in the project's zone, whether or not Django's are aware."""
-    job = claimed(now=datetime(2026, 7, 1, 12, 0, tzinfo=UTC), lease=60)
-    send(report_of(job), now=datetime(2026, 7, 1, 12, 0, 30, tzinfo=UTC))
-    claimed(now=datetime.now(UTC))
+    job = claimed_job(now=datetime(2026, 7, 1, 12, 0, tzinfo=UTC), lease=60)
+    settle_reports(make_report(job), now=datetime(2026, 7, 1, 12, 0, 30, tzinfo=UTC))
+    claimed_job(now=datetime.now(UTC))
 
     with override_settings(USE_TZ=use_tz, TIME_ZONE="Europe/Berlin"):
-        page = superuser.get(url("job", "change", job.job_id)).content.decode()
-        listed = superuser.get(f"{url('job', 'changelist')}?state=succeeded").content.decode()
-        assert superuser.get(url("lease", "changelist")).status_code == 200
+        page = superuser.get(admin_url("job", "change", job.job_id)).content.decode()
+        listed = superuser.get(f"{admin_url('job', 'changelist')}?state=succeeded").content.decode()
+        assert superuser.get(admin_url("lease", "changelist")).status_code == 200
 
     for shown in (page, listed):
         assert "2026-07-01 14:00:30" in shown
@@ -341,11 +370,11 @@ def test_pages_in_another_language(superuser, job):
 @pytest.mark.parametrize("client_name", ["superuser", "viewer"])
 def test_jobs_on_another_database(request, client_name):
     client = request.getfixturevalue(client_name)
-    job = ready(using="other")
+    job = ready_job(using="other")
 
     with override_settings(BACKWAVE={"DATABASE": "other"}):
-        listed = client.get(url("job", "changelist")).context["cl"].result_list
-        page = client.get(url("job", "change", job.pk))
+        listed = client.get(admin_url("job", "changelist")).context["cl"].result_list
+        page = client.get(admin_url("job", "change", job.pk))
 
     assert [row.pk for row in listed] == [job.pk]
     assert page.status_code == 200

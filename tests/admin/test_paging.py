@@ -14,8 +14,8 @@ from django_backwave.admin.common import paging
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from tests.admin.conftest import told, uncapped_counts, url
-from tests.support.factories import NOW, after, claimed, ready
+from tests.admin.conftest import admin_url, page_messages, uncapped_counts
+from tests.support.factories import NOW, claimed_job, now_plus, ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -76,11 +76,13 @@ def crowd(db):
     for number in range(3):
         for queue in ("mail", "reports"):
             for priority in (0, 5):
-                ready(queue=queue, priority=priority, run_after=after(number // 2))
+                ready_job(queue=queue, priority=priority, run_after=now_plus(number // 2))
         for state in (JobState.SUCCEEDED, JobState.CANCELLED):
             for _ in range(2):
-                ready(state=state, finished_at=after(number // 2), queue="mail", name=f"shop.job_{number}")
-        claimed(lease=60 + number // 2)
+                ready_job(
+                    state=state, finished_at=now_plus(number // 2), queue="mail", name=f"shop.job_{number}"
+                )
+        claimed_job(lease=60 + number // 2)
 
 
 QUERIES = {
@@ -167,7 +169,7 @@ def test_a_filter_of_the_project_s_own(superuser, crowd, monkeypatch, query):
 def test_the_way_back_ends_on_a_whole_first_page(superuser, crowd):
     first, _, following = fetch(superuser, JOBS)
     second, before, _ = fetch(superuser, JOBS + following)
-    newer = ready()
+    newer = ready_job()
 
     assert fetch(superuser, JOBS + before)[0] == first
     assert fetch(superuser, JOBS)[0] == [newer.pk, *first[:3]]
@@ -184,9 +186,9 @@ def test_too_many_tracks_fall_back_to_the_window(superuser, crowd, monkeypatch):
 
 def test_a_short_page_says_that_it_goes_on(superuser, monkeypatch):
     monkeypatch.setattr(paging, "MAX_SCANNED_ROWS", 3)
-    hit = ready(name="shop.rare")
+    hit = ready_job(name="shop.rare")
     for _ in range(5):
-        ready()
+        ready_job()
 
     response = superuser.get(f"{JOBS}?name=rare")
     assert "0 found. You can search further." in response.content.decode()
@@ -202,7 +204,7 @@ def test_no_count_is_full(superuser, crowd, django_assert_max_num_queries):
 
 
 def test_search_by_the_whole_id(superuser, crowd):
-    job = ready()
+    job = ready_job()
 
     for text in (str(job.pk), job.pk.hex, f" {job.pk} "):
         assert fetch(superuser, f"{JOBS}?q={text}")[0] == [job.pk]
@@ -239,7 +241,7 @@ def test_unused_parameters_of_django_do_no_harm(superuser, crowd):
 
 
 def test_queue_suggestions_come_from_ready_jobs_and_workers(superuser, crowd):
-    ready(state=JobState.SUCCEEDED, queue="ended-only")
+    ready_job(state=JobState.SUCCEEDED, queue="ended-only")
 
     page = superuser.get(JOBS).content.decode()
 
@@ -269,26 +271,26 @@ EXPORT_S_JOB = "app_label=app&model_name=export&field_name=job"
 
 def test_autocomplete_leaves_no_messages_behind(superuser):
     """It asks at each key that is pressed, and the next page of the admin would show them all."""
-    job = ready()
+    job = ready_job()
 
     for text in ("", "0", "01", str(job.pk)):
         response = superuser.get(f"/admin/autocomplete/?{EXPORT_S_JOB}&term={text}")
         found = [each["id"] for each in response.json()["results"]]
         assert found == ([str(job.pk)] if text in ("", str(job.pk)) else [])
 
-    assert told(superuser.get(JOBS)) == []
+    assert page_messages(superuser.get(JOBS)) == []
 
 
 def test_leases_workers_and_actions_page_too(superuser, monkeypatch):
     from django_backwave.admin.leases import LeaseAdmin
 
     monkeypatch.setattr(LeaseAdmin, "list_per_page", 2)
-    jobs = [claimed(lease=60 + number, now=NOW) for number in range(5)]
+    jobs = [claimed_job(lease=60 + number, now=NOW) for number in range(5)]
 
-    seen, address = [], url("lease", "changelist")
+    seen, address = [], admin_url("lease", "changelist")
     while address:
         ids, _, following = fetch(superuser, address)
         seen += ids
-        address = following and url("lease", "changelist") + following
+        address = following and admin_url("lease", "changelist") + following
 
     assert seen == [job.job_id for job in jobs]

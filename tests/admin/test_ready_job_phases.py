@@ -11,8 +11,8 @@ from django_backwave.admin import JobAdmin
 from django_backwave.core.outcome import ErrorInfo, Failed, Snoozed, Unroutable
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import job_list
-from tests.admin.conftest import url
-from tests.support.factories import after, claimed, ready, report, row, send
+from tests.admin.conftest import admin_url
+from tests.support.factories import claimed_job, job_row, make_report, now_plus, ready_job, settle_reports
 
 pytestmark = [
     pytest.mark.django_db,
@@ -21,24 +21,24 @@ pytestmark = [
     pytest.mark.extra_on("mysql"),
 ]
 
-JOBS = url("job", "changelist")
+JOBS = admin_url("job", "changelist")
 FAILED = Failed(ErrorInfo(class_path="shop.OutOfStock", message="", traceback=""))
 
 
 def ended(outcome, **changes):
-    job = claimed(**changes)
-    send(report(job, outcome))
-    return row(job)
+    job = claimed_job(**changes)
+    settle_reports(make_report(job, outcome))
+    return job_row(job)
 
 
 @pytest.fixture
 def jobs():
     return {
-        "due": {ready(), ready(failures=1, attempt=1)},
+        "due": {ready_job(), ready_job(failures=1, attempt=1)},
         "retrying": {ended(FAILED), ended(FAILED, priority=5), ended(Unroutable("no such handler"))},
         "scheduled": {
-            ready(run_after=after(60)),
-            ready(run_after=after(60), queue="mail"),
+            ready_job(run_after=now_plus(60)),
+            ready_job(run_after=now_plus(60), queue="mail"),
             ended(Snoozed(60)),
             ended(Snoozed(60), failures=1),
         },
@@ -58,7 +58,7 @@ def shown(client, **query):
 def test_each_phase_has_a_tab_and_a_list(viewer, jobs, monkeypatch, most_tracks):
     monkeypatch.setattr(job_list, "MAX_QUEUE_PRIORITY_PAIRS", most_tracks)
     monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MAX_QUEUE_PRIORITY_PAIRS", most_tracks)
-    claimed()
+    claimed_job()
 
     assert tabs(viewer) == ["2", "3", "4"]
     for phase, expected in jobs.items():
@@ -71,7 +71,7 @@ def test_each_phase_has_a_tab_and_a_list(viewer, jobs, monkeypatch, most_tracks)
 def test_a_jobs_page_has_the_badge_of_its_tab(viewer, jobs):
     for phase, of_phase in jobs.items():
         for job in of_phase:
-            page = viewer.get(url("job", "change", job.pk)).text
+            page = viewer.get(admin_url("job", "change", job.pk)).text
             assert re.search('"bw-identity"><span.*?>(.*?)<', page)[1] == phase
 
 
@@ -84,9 +84,9 @@ def test_all_jobs_become_due_in_time(viewer, jobs, clock):
 def test_a_backlog_hides_no_retries_and_cut_off_counts_say_so(viewer, monkeypatch):
     monkeypatch.setattr(job_list, "MAX_COUNTED", 2)
     monkeypatch.setattr(job_list, "MAX_SCANNED", 2)
-    ended(FAILED, queue="a"), ended(FAILED, queue="b"), ready(queue="a")
+    ended(FAILED, queue="a"), ended(FAILED, queue="b"), ready_job(queue="a")
     for _ in range(5):
-        ready(queue="a", run_after=after(3600))
+        ready_job(queue="a", run_after=now_plus(3600))
 
     assert tabs(viewer) == ["1", "2+", "2+"]
 
@@ -151,7 +151,7 @@ def test_hidden_jobs_are_not_counted(viewer, jobs, monkeypatch):
 
 @pytest.mark.parametrize("phase", ["due", "retrying", "scheduled"])
 def test_cancel_all_takes_only_the_jobs_of_the_tab(superuser, jobs, phase):
-    address = f"{url('job', 'matching_cancel')}?state={phase}"
+    address = f"{admin_url('job', 'matching_cancel')}?state={phase}"
     assert address in superuser.get(JOBS, {"state": phase}).text
     assert superuser.get(address).context["filters"] == [("State", phase)]
 

@@ -10,18 +10,18 @@ from django_backwave import JobState, operations
 from django_backwave.exceptions import ParentPruned
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.admin.conftest import told, url
+from tests.admin.conftest import admin_url, page_messages
 from tests.admin.form_handlers import total
-from tests.admin.forms import send
+from tests.admin.forms import submit_enqueue_form
 from tests.store.latches.handlers import doomed, joined, step
-from tests.store.latches.support import many
+from tests.store.latches.support import enqueue_jobs
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
 WAYS = {
     "requeue": lambda client, job_id: operations.requeue([job_id]),
     "run again": lambda client, job_id: operations.run_again([job_id]),
-    "copy": lambda client, job_id: send(client, url("job", "enqueue", job_id)),
+    "copy": lambda client, job_id: submit_enqueue_form(client, admin_url("job", "enqueue", job_id)),
 }
 
 
@@ -40,7 +40,7 @@ def test_a_first_start_that_is_still_to_come_is_kept(superuser, way, has_started
 
 @pytest.mark.parametrize("way", ["run again", "copy"])
 def test_a_repeated_callback_has_its_parents_or_fails(superuser, way):
-    parents = many(3)
+    parents = enqueue_jobs(3)
     callback = joined.using(key="sum", after=parents[::-1]).enqueue()
     run_jobs()
 
@@ -54,13 +54,13 @@ def test_a_repeated_callback_has_its_parents_or_fails(superuser, way):
 
 
 def test_a_copy_replaces_only_a_job_with_its_parents(superuser):
-    first = total.using(after=many(2), on_conflict="return").enqueue()
-    address = url("job", "enqueue", first.id)
-    assert "has been replaced" in told(send(superuser, address))[0]
+    first = total.using(after=enqueue_jobs(2), on_conflict="return").enqueue()
+    address = admin_url("job", "enqueue", first.id)
+    assert "has been replaced" in page_messages(submit_enqueue_form(superuser, address))[0]
     run_jobs()
     total.enqueue()
 
-    assert "but other parents" in send(superuser, address).text
+    assert "but other parents" in submit_enqueue_form(superuser, address).text
 
 
 def test_run_now_says_that_a_replacement_still_runs_last(superuser):
@@ -68,12 +68,12 @@ def test_run_now_says_that_a_replacement_still_runs_last(superuser):
     Job.objects.update(attempt=1, state=JobState.RUNNING, lease_expires_at=timezone.now())
     new = total.enqueue()
 
-    assert "still waits for the older job" in superuser.get(url("job", "run_now", new.id)).text
-    assert superuser.get(url("job", "change", new.id)).status_code == 200
+    assert "still waits for the older job" in superuser.get(admin_url("job", "run_now", new.id)).text
+    assert superuser.get(admin_url("job", "change", new.id)).status_code == 200
 
 
 def test_jobs_with_different_parents_are_run_again_at_once():
-    parents = many(2)
+    parents = enqueue_jobs(2)
     jobs = [joined.using(key=f"sum:{n}", after=parents[:n]).enqueue() for n in range(3)]
     run_jobs()
 
@@ -86,9 +86,9 @@ def test_the_child_of_a_dead_letter_offers_its_requeue_and_asks_before_it_runs_a
     parent = doomed.enqueue()
     child = step.using(after=parent).enqueue()
     run_jobs(raise_errors=False)
-    requeue, run_now = url("job", "requeue", parent.id), url("job", "run_now", child.id)
+    requeue, run_now = admin_url("job", "requeue", parent.id), admin_url("job", "run_now", child.id)
 
-    page = superuser.get(url("job", "change", child.id)).text
+    page = superuser.get(admin_url("job", "change", child.id)).text
     forms = re.findall('<form[^>]* action="(.*?)"', page)
 
     assert (requeue in forms, run_now in forms, f'href="{run_now}"' in page) == (True, False, True)

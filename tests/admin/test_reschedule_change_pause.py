@@ -23,9 +23,9 @@ from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Pause
 from django_backwave.store.operate import bulk, pause
-from tests.admin.conftest import VIEWS, staff, told, url
-from tests.admin.forms import form_of
-from tests.support.factories import after, claimed, contents, ready, row
+from tests.admin.conftest import VIEW_PERMISSIONS, admin_url, page_messages, staff_client
+from tests.admin.forms import form_data
+from tests.support.factories import claimed_job, job_row, now_plus, ready_job, snapshot_tables
 
 import_module("tests.api.handlers")  # it makes the queue "mail" known
 
@@ -43,16 +43,16 @@ LATER = datetime(2130, 1, 1, 16, 30, tzinfo=UTC)  # the tests run in Chicago's t
 @pytest.fixture
 def operator(db):
     """Sees every page, and may operate."""
-    return staff("operator", *VIEWS, "view_pause", "operate_job")
+    return staff_client("operator", *VIEW_PERMISSIONS, "view_pause", "operate_job")
 
 
 def press(client, verb, job, **form):
-    return client.post(url("job", verb, job.pk), FORMS[verb] | form, follow=True)
+    return client.post(admin_url("job", verb, job.pk), FORMS[verb] | form, follow=True)
 
 
 def everything():
     rows = [list(model.objects.order_by("pk").values()) for model in (Action, Pause, LogEntry)]
-    return [*contents(), *rows]
+    return [*snapshot_tables(), *rows]
 
 
 # One job.
@@ -60,15 +60,15 @@ def everything():
 
 @pytest.mark.parametrize("state", [JobState.READY, JobState.WAITING])
 def test_a_job_that_waits_is_moved(operator, state):
-    job = ready(state=state, due_at=after(9**9))
+    job = ready_job(state=state, due_at=now_plus(9**9))
 
-    assert told(press(operator, "reschedule", job)) == ["The job was rescheduled."]
-    assert row(job).due_at == LATER
-    assert told(press(operator, "run_now", job)) == ["The job is due now."]
-    assert row(job).due_at < LATER
+    assert page_messages(press(operator, "reschedule", job)) == ["The job was rescheduled."]
+    assert job_row(job).due_at == LATER
+    assert page_messages(press(operator, "run_now", job)) == ["The job is due now."]
+    assert job_row(job).due_at < LATER
     page = press(operator, "move", job)
-    assert told(page) == ["The job's priority or queue was changed."]
-    assert (row(job).priority, row(job).queue) == (7, "mail")
+    assert page_messages(page) == ["The job's priority or queue was changed."]
+    assert (job_row(job).priority, job_row(job).queue) == (7, "mail")
 
     assert [action.verb for action in Action.objects.order_by("pk")] == ["reschedule", "run_now", "change"]
     shown = page.content.decode()
@@ -87,23 +87,25 @@ def test_a_job_that_waits_is_moved(operator, state):
 
 
 def test_a_job_is_moved_to_a_queue_with_a_comma(operator):
-    job = ready()
+    job = ready_job()
 
     press(operator, "move", job, queue="eu,us")
 
-    assert row(job).queue == "eu,us"
+    assert job_row(job).queue == "eu,us"
 
 
 @every_form
 def test_a_job_that_runs_or_has_ended_is_not(operator, verb):
-    running, ended = claimed(), ready(state=JobState.SUCCEEDED)
+    running, ended = claimed_job(), ready_job(state=JobState.SUCCEEDED)
     before = everything()
 
-    assert told(press(operator, verb, row(running))) == ["Nothing was changed: the job is already running."]
-    assert told(press(operator, verb, ended)) == ["Nothing was changed: the job has finished."]
+    assert page_messages(press(operator, verb, job_row(running))) == [
+        "Nothing was changed: the job is already running."
+    ]
+    assert page_messages(press(operator, verb, ended)) == ["Nothing was changed: the job has finished."]
     assert everything() == before
     for job_id in (running.job_id, ended.pk):
-        assert "Reschedule" not in operator.get(url("job", "change", job_id)).content.decode()
+        assert "Reschedule" not in operator.get(admin_url("job", "change", job_id)).content.decode()
 
 
 @pytest.mark.parametrize(
@@ -122,10 +124,10 @@ def test_a_job_that_runs_or_has_ended_is_not(operator, verb):
     ],
 )
 def test_what_makes_no_sense_is_said_and_changes_nothing(operator, verb, form):
-    job = ready()
+    job = ready_job()
     before = everything()
 
-    [message] = told(press(operator, verb, job, **form))
+    [message] = page_messages(press(operator, verb, job, **form))
 
     assert message
     assert everything() == before
@@ -133,12 +135,12 @@ def test_what_makes_no_sense_is_said_and_changes_nothing(operator, verb, form):
 
 @pytest.mark.parametrize("year", ["0026", "2025"])
 def test_a_due_time_that_is_past_is_refused_as_it_was_read(operator, year):
-    job = ready(due_at=LATER)
+    job = ready_job(due_at=LATER)
 
-    [message] = told(press(operator, "reschedule", job, due_at=f"{year}-12-31T10:30"))
+    [message] = page_messages(press(operator, "reschedule", job, due_at=f"{year}-12-31T10:30"))
 
     assert f"That is {year}-12-31 10:30:00" in message
-    assert row(job).due_at == LATER
+    assert job_row(job).due_at == LATER
 
 
 @pytest.mark.parametrize("language", ["en", "de", "ar"])
@@ -154,11 +156,11 @@ def test_an_error_names_field_and_value_and_an_example_that_works(
     operator, settings, language, verb, field, label, typed
 ):
     settings.LANGUAGE_CODE = language
-    job = ready(queue="bulk")
+    job = ready_job(queue="bulk")
 
     page = press(operator, verb, job, **{field: typed})
 
-    [message] = told(page)
+    [message] = page_messages(page)
     assert message.startswith(f"{label} cannot be {typed!r}.")
     assert "<b>100%" not in page.content.decode()
     press(operator, verb, job, **{field: message.rpartition("For example: ")[2]})
@@ -166,16 +168,16 @@ def test_an_error_names_field_and_value_and_an_example_that_works(
 
 
 def test_what_somebody_else_has_changed_meanwhile_stays(operator):
-    job = ready(queue="mail")
+    job = ready_job(queue="mail")
     Job.objects.filter(pk=job.pk).update(queue="bulk")
 
     press(operator, "move", job, priority="7", queue="mail", shown_priority="0", shown_queue="mail")
 
-    assert (row(job).priority, row(job).queue) == (7, "bulk")
+    assert (job_row(job).priority, job_row(job).queue) == (7, "bulk")
 
 
 def test_only_what_was_changed_is_recorded(operator):
-    job = ready()
+    job = ready_job()
 
     press(operator, "move", job, priority="0")
 
@@ -183,22 +185,22 @@ def test_only_what_was_changed_is_recorded(operator):
 
 
 def test_times_are_typed_in_the_project_s_zone(operator):
-    job = ready(due_at=datetime(2130, 7, 1, 10, 0, tzinfo=UTC))
+    job = ready_job(due_at=datetime(2130, 7, 1, 10, 0, tzinfo=UTC))
 
     for use_tz in (True, False):
         with override_settings(USE_TZ=use_tz, TIME_ZONE="Europe/Berlin"):
-            page = operator.get(url("job", "change", job.pk)).content.decode()
+            page = operator.get(admin_url("job", "change", job.pk)).content.decode()
             assert 'value="2130-07-01T12:00:00"' in page
             assert "Europe/Berlin" in page or "CET" in page
             press(operator, "reschedule", job, due_at="2130-07-01T12:00:00")
-        assert row(job).due_at == datetime(2130, 7, 1, 10, 0, tzinfo=UTC)
+        assert job_row(job).due_at == datetime(2130, 7, 1, 10, 0, tzinfo=UTC)
 
 
 def test_requeue_may_keep_the_failures(superuser):
     for form, failures in (({}, 0), ({"keep_failures": "on"}, 2)):
-        job = ready(state=JobState.DEAD_LETTERED, failures=2)
-        superuser.post(url("job", "requeue", job.pk), form)
-        assert (row(job).state, row(job).failures) == (JobState.READY, failures)
+        job = ready_job(state=JobState.DEAD_LETTERED, failures=2)
+        superuser.post(admin_url("job", "requeue", job.pk), form)
+        assert (job_row(job).state, job_row(job).failures) == (JobState.READY, failures)
 
 
 # Who may.
@@ -206,23 +208,23 @@ def test_requeue_may_keep_the_failures(superuser):
 
 def addresses(job):
     for verb, form in FORMS.items():
-        yield url("job", verb, job.pk), form
+        yield admin_url("job", verb, job.pk), form
     for verb in ("pause", "resume"):
-        yield url("pause", verb), {"kind": "queue", "target": "mail"}
+        yield admin_url("pause", verb), {"kind": "queue", "target": "mail"}
     for verb in ("cancel", "requeue"):
-        yield url("job", f"matching_{verb}"), {}
+        yield admin_url("job", f"matching_{verb}"), {}
 
 
-@pytest.mark.parametrize("name", ["viewer", "nobody"])
+@pytest.mark.parametrize("name", ["viewer", "staff_without_permissions"])
 def test_without_the_permission_nothing_is_offered_nor_done(request, name):
     client = request.getfixturevalue(name)
-    job = ready()
+    job = ready_job()
     before = everything()
 
     for address, form in addresses(job):
         assert client.get(address).status_code == 403, address
         assert client.post(address, form).status_code == 403, address
-    for page in (url("job", "change", job.pk), url("job", "changelist")):
+    for page in (admin_url("job", "change", job.pk), admin_url("job", "changelist")):
         shown = client.get(page).content.decode()
         assert not re.search("Reschedule|Run now|Cancel all|Requeue all", shown)
 
@@ -232,24 +234,24 @@ def test_without_the_permission_nothing_is_offered_nor_done(request, name):
 def test_the_page_of_queues_has_a_permission_of_its_own(viewer, operator):
     pause.pause(Pause.Kind.QUEUE, "mail", using="default")
     pk = Pause.objects.get().pk
-    seer = staff("seer", "view_pause")
+    seer = staff_client("seer", "view_pause")
 
-    assert viewer.get(url("pause", "changelist")).status_code == 403
-    page = seer.get(url("pause", "changelist")).content.decode()
+    assert viewer.get(admin_url("pause", "changelist")).status_code == 403
+    page = seer.get(admin_url("pause", "changelist")).content.decode()
     assert "<button" not in page.partition("content-main")[2]
-    assert seer.post(url("pause", "resume"), {"target": "mail"}).status_code == 403
+    assert seer.post(admin_url("pause", "resume"), {"target": "mail"}).status_code == 403
     for client in (seer, operator):
-        for address in (url("pause", "add"), url("pause", "delete", pk)):
+        for address in (admin_url("pause", "add"), admin_url("pause", "delete", pk)):
             assert client.get(address).status_code == 403
-        assert client.post(url("pause", "change", pk), {"target": "x"}).status_code == 403
-        assert client.get(url("pause", "change", pk)).url == url("pause", "changelist")
-    assert viewer.get(url("pause", "change", pk)).status_code == 403
+        assert client.post(admin_url("pause", "change", pk), {"target": "x"}).status_code == 403
+        assert client.get(admin_url("pause", "change", pk)).url == admin_url("pause", "changelist")
+    assert viewer.get(admin_url("pause", "change", pk)).status_code == 403
     assert Pause.objects.get().target == "mail"
 
 
 def test_operating_without_view_is_refused(db):
-    client = staff("blind", "operate_job", "cancel_job", "requeue_job")
-    job = ready()
+    client = staff_client("blind", "operate_job", "cancel_job", "requeue_job")
+    job = ready_job()
     before = everything()
 
     for address, form in addresses(job):
@@ -261,7 +263,7 @@ def test_operating_without_view_is_refused(db):
 def test_strangers_are_sent_to_the_login_and_forgeries_refused(superuser):
     from django.contrib.auth.models import User
 
-    job = ready()
+    job = ready_job()
     before = everything()
     forger = Client(enforce_csrf_checks=True)
     forger.force_login(User.objects.get(username="root"))
@@ -275,7 +277,7 @@ def test_strangers_are_sent_to_the_login_and_forgeries_refused(superuser):
 
 
 def test_looking_does_nothing(superuser):
-    job = ready()
+    job = ready_job()
     before = everything()
 
     for address, _ in addresses(job):
@@ -298,54 +300,54 @@ def test_pause_and_resume_say_what_they_did(operator):
         ("pause", "name", "n" * 256, "Job name cannot be"),
     ]
     for verb, kind, target, said in calls:
-        response = operator.post(url("pause", verb), {"kind": kind, "target": target}, follow=True)
-        assert any(message.startswith(said) for message in told(response)), told(response)
-        assert response.redirect_chain == [(url("pause", "changelist"), 302)]
+        response = operator.post(admin_url("pause", verb), {"kind": kind, "target": target}, follow=True)
+        assert any(message.startswith(said) for message in page_messages(response)), page_messages(response)
+        assert response.redirect_chain == [(admin_url("pause", "changelist"), 302)]
 
     page = response.content.decode()
     assert "shop.send" in page
     assert re.search(r"by operator \(id \d+\)", page)
     assert Action.objects.count() == 5
-    listed = operator.get(url("action", "changelist")).content.decode()
+    listed = operator.get(admin_url("action", "changelist")).content.decode()
     assert "shop.send" in listed
     assert "already paused" in listed
 
 
 def test_what_is_typed_is_taken_without_the_spaces_around_it(operator):
     """Whoever pastes "mail " means the queue mail; the buttons beside a queue mean its very name."""
-    page = operator.get(url("pause", "changelist")).content.decode()
+    page = operator.get(admin_url("pause", "changelist")).content.decode()
     assert re.findall(r'<input type="text"[^>]* name="(\w+)"', page) == ["typed", "typed"]
 
-    operator.post(url("pause", "pause"), {"kind": "queue", "typed": "mail "})
-    operator.post(url("pause", "pause"), {"kind": "name", "typed": " shop.send\t"})
-    operator.post(url("pause", "pause"), {"kind": "queue", "target": "bulk "})
-    moved, left = ready(), ready(queue="bulk ")
+    operator.post(admin_url("pause", "pause"), {"kind": "queue", "typed": "mail "})
+    operator.post(admin_url("pause", "pause"), {"kind": "name", "typed": " shop.send\t"})
+    operator.post(admin_url("pause", "pause"), {"kind": "queue", "target": "bulk "})
+    moved, left = ready_job(), ready_job(queue="bulk ")
     press(operator, "move", moved, queue=" mail ")
     press(operator, "move", left, queue="bulk ", shown_queue="bulk ")
 
     assert set(Pause.objects.values_list("target", flat=True)) == {"mail", "shop.send", "bulk "}
-    assert (row(moved).queue, row(left).queue) == ("mail", "bulk ")
+    assert (job_row(moved).queue, job_row(left).queue) == ("mail", "bulk ")
 
 
 def test_names_of_queues_are_no_markup(operator):
     markup = "<script>alert(1)</script>"
-    ready(queue=markup)
+    ready_job(queue=markup)
     pause.pause(Pause.Kind.QUEUE, markup, actor=markup, using="default")
     pause.pause(Pause.Kind.NAME, markup, using="default")
 
-    response = operator.post(url("pause", "pause"), {"kind": "queue", "target": markup}, follow=True)
+    response = operator.post(admin_url("pause", "pause"), {"kind": "queue", "target": markup}, follow=True)
 
     assert markup not in response.content.decode()
 
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_another_database_and_another_language(superuser):
-    ready(using="other", queue="mail")
+    ready_job(using="other", queue="mail")
     with override_settings(BACKWAVE={"DATABASE": "other"}, LANGUAGE_CODE="ar"):
-        superuser.post(url("pause", "pause"), {"kind": "queue", "target": "mail"})
-        page = superuser.get(url("pause", "changelist"))
+        superuser.post(admin_url("pause", "pause"), {"kind": "queue", "target": "mail"})
+        page = superuser.get(admin_url("pause", "changelist"))
         assert 'waits=due&amp;queue=mail">1<' in page.text
-        superuser.post(url("job", "matching_cancel") + "?queue=mail")
+        superuser.post(admin_url("job", "matching_cancel") + "?queue=mail")
     assert Pause.objects.using("other").count() == 1
     assert Job.objects.using("other").get().state == JobState.CANCELLED
 
@@ -360,17 +362,17 @@ def small(monkeypatch):
 
 
 def offered(client, query=""):
-    return dict(client.get(url("job", "changelist") + query).context["matching_links"])
+    return dict(client.get(admin_url("job", "changelist") + query).context["matching_links"])
 
 
 def test_the_list_offers_what_fits_its_filters(superuser, canceller):
-    ready()
-    cancel, requeue = url("job", "matching_cancel"), url("job", "matching_requeue")
+    ready_job()
+    cancel, requeue = admin_url("job", "matching_cancel"), admin_url("job", "matching_requeue")
 
     assert offered(superuser, "?queue=mail") == {
         "Cancel all…": f"{cancel}?queue=mail",
         "Requeue all…": f"{requeue}?queue=mail",
-        "Discard all…": f"{url('job', 'matching_discard')}?queue=mail",
+        "Discard all…": f"{admin_url('job', 'matching_discard')}?queue=mail",
     }
     assert list(offered(superuser, "?state=ready")) == ["Cancel all…"]
     assert list(offered(superuser, "?state=dead-lettered&name=x")) == ["Requeue all…", "Discard all…"]
@@ -383,15 +385,15 @@ def test_the_list_offers_what_fits_its_filters(superuser, canceller):
 
 def test_the_number_is_stated_before_anything_is_done(superuser, monkeypatch):
     for _ in range(3):
-        ready(queue="mail")
-    ready(queue="other"), ready(queue="mail", state=JobState.SUCCEEDED)
+        ready_job(queue="mail")
+    ready_job(queue="other"), ready_job(queue="mail", state=JobState.SUCCEEDED)
 
-    page = superuser.get(url("job", "matching_cancel") + "?queue=mail&name=send").content.decode()
+    page = superuser.get(admin_url("job", "matching_cancel") + "?queue=mail&name=send").content.decode()
     assert "<strong>3 jobs</strong>" in page
     assert "Name contains" in page
-    assert "No filter is set" in superuser.get(url("job", "matching_cancel")).content.decode()
+    assert "No filter is set" in superuser.get(admin_url("job", "matching_cancel")).content.decode()
     monkeypatch.setattr(bulk, "MAX_COUNTED", 2)
-    page = superuser.get(url("job", "matching_cancel") + "?queue=mail").content.decode()
+    page = superuser.get(admin_url("job", "matching_cancel") + "?queue=mail").content.decode()
     assert "At least 2 jobs" in page
     assert Job.objects.filter(state=JobState.CANCELLED).count() == 0
 
@@ -399,57 +401,57 @@ def test_the_number_is_stated_before_anything_is_done(superuser, monkeypatch):
 @pytest.mark.usefixtures("small")
 def test_it_is_done_slice_by_slice_until_nothing_is_left(superuser):
     for _ in range(9):
-        ready(queue="mail")
-    other = ready(queue="other")
-    address = url("job", "matching_cancel") + "?queue=mail"
+        ready_job(queue="mail")
+    other = ready_job(queue="other")
+    address = admin_url("job", "matching_cancel") + "?queue=mail"
 
     first = superuser.post(address)
     assert first.status_code == 200
     assert "4 cancelled" in first.content.decode()
     assert "Continue" in first.content.decode()
-    second = superuser.post(address, form_of(first))
-    assert form_of(second)["CANCELLED"] == "8"
-    last = superuser.post(address, form_of(second), follow=True)
+    second = superuser.post(address, form_data(first))
+    assert form_data(second)["CANCELLED"] == "8"
+    last = superuser.post(address, form_data(second), follow=True)
 
-    assert told(last) == ["9 cancelled"]
-    assert last.redirect_chain == [(url("job", "changelist") + "?queue=mail", 302)]
-    assert row(other).state == JobState.READY
+    assert page_messages(last) == ["9 cancelled"]
+    assert last.redirect_chain == [(admin_url("job", "changelist") + "?queue=mail", 302)]
+    assert job_row(other).state == JobState.READY
     assert Action.objects.filter(verb="cancel").count() == LogEntry.objects.count() == 9
 
 
 @pytest.mark.usefixtures("small")
 def test_it_goes_on_where_thousands_are_separated(superuser):
     for _ in range(9):
-        ready(queue="mail")
-    address = url("job", "matching_cancel")
+        ready_job(queue="mail")
+    address = admin_url("job", "matching_cancel")
 
     with override_settings(USE_THOUSAND_SEPARATOR=True):
         first = superuser.post(address, {"CANCELLED": "1000"})
-        second = superuser.post(address, form_of(first))
+        second = superuser.post(address, form_data(first))
 
-    assert form_of(second)["CANCELLED"] == "1008"
+    assert form_data(second)["CANCELLED"] == "1008"
 
 
 @pytest.mark.usefixtures("small")
 def test_requeue_keeps_what_was_chosen_in_every_request(superuser):
     for _ in range(5):
-        ready(state=JobState.DEAD_LETTERED, failures=2)
-    address = url("job", "matching_requeue")
+        ready_job(state=JobState.DEAD_LETTERED, failures=2)
+    address = admin_url("job", "matching_requeue")
 
     first = superuser.post(address, {"keep_failures": "on"})
-    superuser.post(address, form_of(first))
+    superuser.post(address, form_data(first))
 
     assert set(Job.objects.values_list("state", "failures")) == {(JobState.READY, 2)}
 
 
 def test_what_is_enqueued_after_the_number_was_shown_is_left_alone(superuser):
-    shown = ready(queue="mail", id=new_id())
-    page = superuser.get(url("job", "matching_cancel") + "?queue=mail")
-    later = ready(queue="mail", id=new_id())
+    shown = ready_job(queue="mail", id=new_id())
+    page = superuser.get(admin_url("job", "matching_cancel") + "?queue=mail")
+    later = ready_job(queue="mail", id=new_id())
 
-    superuser.post(url("job", "matching_cancel") + "?queue=mail", form_of(page))
+    superuser.post(admin_url("job", "matching_cancel") + "?queue=mail", form_data(page))
 
-    assert (row(shown).state, row(later).state) == (JobState.CANCELLED, JobState.READY)
+    assert (job_row(shown).state, job_row(later).state) == (JobState.CANCELLED, JobState.READY)
 
 
 class OfOneTenant(JobAdmin):
@@ -463,7 +465,7 @@ class OfOneTenant(JobAdmin):
 
 
 def test_all_that_match_are_those_that_the_user_sees(superuser, rf):
-    mine, other = ready(name="mine"), ready(name="other")
+    mine, other = ready_job(name="mine"), ready_job(name="other")
     request = rf.post("/", {})
     request.user = User.objects.get(username="root")
     request.session, request._messages = {}, CookieStorage(request)
@@ -471,38 +473,40 @@ def test_all_that_match_are_those_that_the_user_sees(superuser, rf):
 
     pages.bulk_operation_view(request, admin, CANCEL)
 
-    assert (row(mine).state, row(other).state) == (JobState.CANCELLED, JobState.READY)
+    assert (job_row(mine).state, job_row(other).state) == (JobState.CANCELLED, JobState.READY)
     request.GET = {"refused": ""}
     with pytest.raises(PermissionDenied):
         pages.bulk_operation_view(request, admin, CANCEL)
 
 
 def test_nothing_matches(superuser):
-    assert told(superuser.post(url("job", "matching_cancel"), follow=True)) == ["Nothing matched."]
+    assert page_messages(superuser.post(admin_url("job", "matching_cancel"), follow=True)) == [
+        "Nothing matched."
+    ]
 
 
 @pytest.mark.parametrize(
     "query", ["?payload__contains=s", "?q=1", "?state=nonsense", "?queue=a%00b", "?priority=0"]
 )
 def test_other_filters_are_refused(superuser, query):
-    job = ready()
+    job = ready_job()
 
-    assert superuser.get(url("job", "matching_cancel") + query).status_code == 400
-    assert superuser.post(url("job", "matching_cancel") + query).status_code == 400
-    assert row(job).state == JobState.READY
+    assert superuser.get(admin_url("job", "matching_cancel") + query).status_code == 400
+    assert superuser.post(admin_url("job", "matching_cancel") + query).status_code == 400
+    assert job_row(job).state == JobState.READY
 
 
 @pytest.mark.parametrize("form", [{"before": "nonsense"}, {"CANCELLED": "x"}])
 def test_a_broken_form_is_refused(superuser, form):
-    assert superuser.post(url("job", "matching_cancel"), form).status_code == 400
+    assert superuser.post(admin_url("job", "matching_cancel"), form).status_code == 400
 
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("small")
 def test_slices_are_transactions_of_their_own_also_with_atomic_requests(monkeypatch):
-    superuser = staff("root", superuser=True)
+    superuser = staff_client("root", superuser=True)
     for _ in range(3):
-        ready(queue="mail")
+        ready_job(queue="mail")
     steps = []
 
     def second_fails(*args, **options):
@@ -517,7 +521,7 @@ def test_slices_are_transactions_of_their_own_also_with_atomic_requests(monkeypa
     try:
         settings["ATOMIC_REQUESTS"] = True
         with pytest.raises(ZeroDivisionError):
-            superuser.post(url("job", "matching_cancel"))
+            superuser.post(admin_url("job", "matching_cancel"))
     finally:
         settings["ATOMIC_REQUESTS"] = False
 
@@ -529,6 +533,6 @@ def test_cancel_all_warns_on_a_mariadb_that_shuffles_ids(superuser, monkeypatch,
     server = SimpleNamespace(mysql_is_mariadb=True, mysql_version=version)
     monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.connections", {"default": server})
 
-    page = superuser.get(url("job", "matching_cancel"), {"queue": "default"})
+    page = superuser.get(admin_url("job", "matching_cancel"), {"queue": "default"})
 
     assert ("will miss some jobs" in page.text) is (version in [(10, 11, 4), (11, 0, 2)])

@@ -12,10 +12,17 @@ from django_backwave.admin import JobAdmin
 from django_backwave.admin.common import display
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Schedule
-from tests.admin.conftest import staff, told, url
-from tests.admin.forms import opened, previewed, save
+from tests.admin.conftest import admin_url, page_messages, staff_client
+from tests.admin.forms import initial_form_data, preview_and_save, previewed_form_data
 from tests.features.schedules.handlers import tick, unkeyable
-from tests.features.schedules.support import HOUR, declare, keeper, live, made, ticking
+from tests.features.schedules.support import (
+    HOUR,
+    declare_schedule,
+    declare_task_schedule,
+    enqueued_occurrences,
+    run_schedulers_for,
+    start_scheduler,
+)
 
 pytestmark = [
     pytest.mark.django_db,
@@ -29,7 +36,7 @@ SAVE = {"_save": "0 7 * * mon Europe/Berlin"}
 
 
 def at(page, schedule_id="stored:report"):
-    return url("schedule", page, *([] if page in ("add", "changelist") else [quote(schedule_id)]))
+    return admin_url("schedule", page, *([] if page in ("add", "changelist") else [quote(schedule_id)]))
 
 
 def text(response):
@@ -45,18 +52,20 @@ def test_the_next_times_come_before_saving(superuser):
     assert "At 07:00 on Monday, Europe/Berlin" in page
     assert "<td>Mon</td><td>2026-03-30 07:00</td><td>+02:00</td><td>2026-03-30 05:00</td>" in page
     assert not Schedule.objects.exists()
-    assert told(superuser.post(at("add"), FORM | SAVE, follow=True)) == ["The schedule is saved."]
-    assert "a schedule “report” already" in text(save(superuser, at("add"), FORM | {"when": "@daily"}))
+    assert page_messages(superuser.post(at("add"), FORM | SAVE, follow=True)) == ["The schedule is saved."]
+    assert "a schedule “report” already" in text(
+        preview_and_save(superuser, at("add"), FORM | {"when": "@daily"})
+    )
     assert Schedule.objects.get().rule == "0 7 * * mon Europe/Berlin"
 
 
 @pytest.mark.parametrize("edit", [{"when": "H 8 * * *"}, {"tz": "UTC"}, {"name": "other"}], ids=str)
 def test_a_time_that_was_edited_after_its_preview_is_previewed_again(superuser, edit):
-    form = previewed(superuser, at("add"), FORM | {"when": "H 7 * * *"}) | edit
+    form = previewed_form_data(superuser, at("add"), FORM | {"when": "H 7 * * *"}) | edit
 
     assert "Not saved yet" in text(superuser.post(at("add"), form))
     assert not Schedule.objects.exists()
-    assert save(superuser, at("add"), form).status_code == 302
+    assert preview_and_save(superuser, at("add"), form).status_code == 302
 
 
 @pytest.mark.parametrize("page", ["edit", "time"])
@@ -64,14 +73,14 @@ def test_the_form_takes_an_interval_and_h(superuser, page):
     schedules.put("report", tick, "@daily", tz="UTC")
 
     for typed, when in [("Every 90 minutes", 1.5 * HOUR), ("H H * * *", "H H * * *")]:
-        save(superuser, at(page), opened(superuser, at(page)) | {"when": typed})
+        preview_and_save(superuser, at(page), initial_form_data(superuser, at(page)) | {"when": typed})
         assert [Schedule.objects.get().next_at] == schedules.upcoming(when, count=1, name="report")
 
 
 def test_a_misleading_step_is_shown_and_can_be_saved(superuser):
     form = FORM | {"when": "0 0 */90 * *", "tz": "EST"}
 
-    for page in (superuser.post(at("add"), form), save(superuser, at("add"), form, follow=True)):
+    for page in (superuser.post(at("add"), form), preview_and_save(superuser, at("add"), form, follow=True)):
         assert "does not mean every 90 days" in text(page)
         assert "At 00:00 on day 1 of the month" in text(page)
     assert Schedule.objects.get().rule == "0 0 */90 * * EST"
@@ -108,14 +117,16 @@ def test_an_untouched_form_changes_nothing(superuser, page):
     schedules.put("report", tick, HOUR, kwargs={"who": "Zoë"}, occurrence="at", overlap=True, catch_up=4)
     before = Schedule.objects.values().get()
 
-    assert save(superuser, at(page), opened(superuser, at(page))).status_code == 302
+    assert preview_and_save(superuser, at(page), initial_form_data(superuser, at(page))).status_code == 302
     assert Schedule.objects.values().get() == before
 
 
 @pytest.mark.parametrize("page", ["edit", "time"])
 def test_somebody_elses_change_is_not_overwritten_unseen(superuser, clock, page):
     schedules.put("report", tick, "@daily")
-    form = previewed(superuser, at(page), opened(superuser, at(page)) | {"when": "@yearly"})
+    form = previewed_form_data(
+        superuser, at(page), initial_form_data(superuser, at(page)) | {"when": "@yearly"}
+    )
     clock.advance(HOUR)
     schedules.put("report", tick, "@hourly", actor="ben")
 
@@ -128,19 +139,21 @@ def test_somebody_elses_change_is_not_overwritten_unseen(superuser, clock, page)
 
 
 def test_an_operator_changes_codes_time_and_takes_it_back(clock):
-    ana = staff("ana", "view_schedule", "operate_job")
-    ticking()
+    ana = staff_client("ana", "view_schedule", "operate_job")
+    declare_schedule()
     assert "seen by no worker" in text(ana.get(at("changelist")))
 
-    page = text(save(ana, at("time", "code:tick"), {"when": "15 * * * *", "tz": "UTC"}, follow=True))
-    live(clock, HOUR, keeper())
+    page = text(
+        preview_and_save(ana, at("time", "code:tick"), {"when": "15 * * * *", "tz": "UTC"}, follow=True)
+    )
+    run_schedulers_for(clock, HOUR, start_scheduler())
     for verb in ("take_back", "pause", "run_now", "resume"):
         ana.post(at(verb, "code:tick"))
-    live(clock, HOUR, keeper())
+    run_schedulers_for(clock, HOUR, start_scheduler())
 
     assert "Code now says" in page
     assert "Back to code's time" in page
-    assert made() == ["01 12:15", "01 13:00", "01 14:00"]
+    assert enqueued_occurrences() == ["01 12:15", "01 13:00", "01 14:00"]
     assert Action.objects.filter(actor__startswith="ana (id ", schedule="code:tick").count() == 5
 
 
@@ -158,32 +171,37 @@ def test_each_page_needs_its_permissions_and_a_get_changes_nothing(page):
     needed = {"view_schedule", *NEEDS[page]}
 
     for lacking in needed:
-        client = staff(
+        client = staff_client(
             lacking, *{"view_schedule", "operate_job", "store_schedule", "view_payload"} - {lacking}
         )
         assert client.post(at(page), FORM | SAVE).status_code == 403
-    shown = text(staff("ana", *needed).get(at(page), follow=True))
+    shown = text(staff_client("ana", *needed).get(at(page), follow=True))
 
     assert ("s3cret" in shown) == ("view_payload" in needed)
     assert (Action.objects.count(), Job.objects.count()) == (1, 0)
 
 
 def test_a_failing_run_now_keeps_its_message_secret():
-    declare(unkeyable, "@daily")
-    response = staff("ana", "view_schedule", "operate_job").post(at("run_now", "code:unkeyable"), follow=True)
+    declare_task_schedule(unkeyable, "@daily")
+    response = staff_client("ana", "view_schedule", "operate_job").post(
+        at("run_now", "code:unkeyable"), follow=True
+    )
 
-    assert told(response) == ["Nothing was changed: InvalidArguments"]
+    assert page_messages(response) == ["Nothing was changed: InvalidArguments"]
 
 
 def test_any_name_stays_text_and_can_be_deleted(superuser):
     name = "<b>Zoë</b>/50%_3A?#/delete/"
     schedules.put(name, tick, "@daily")
 
-    for address in (at("changelist"), at("change", f"stored:{name}"), url("action", "changelist")):
+    for address in (at("changelist"), at("change", f"stored:{name}"), admin_url("action", "changelist")):
         assert "&lt;b&gt;Zoë" in superuser.get(address).text
     superuser.post(at("delete", f"stored:{name}"))
 
-    assert "No schedule is declared" in told(superuser.get(at("change", f"stored:{name}"), follow=True))[-1]
+    assert (
+        "No schedule is declared"
+        in page_messages(superuser.get(at("change", f"stored:{name}"), follow=True))[-1]
+    )
 
 
 @pytest.mark.parametrize("column", ["rule", "override", "call", "job_name"])
@@ -191,7 +209,7 @@ def test_a_damaged_row_can_still_be_seen_and_paused(superuser, clock, column):
     schedules.put("report", tick, "@hourly")
     Schedule.objects.update(**{column: "nonsense"})
     clock.advance(HOUR)
-    keeper()
+    start_scheduler()
 
     for page in ("changelist", "change", "edit", "time"):
         assert "report" in text(superuser.get(at(page)))
@@ -206,7 +224,7 @@ def test_the_list_has_pages_and_a_search(superuser, django_assert_max_num_querie
         return [each.row.name for each in context["schedules"]], context["more"]
 
     for number in range(30):
-        ticking(name=f"a{number:02}")
+        declare_schedule(name=f"a{number:02}")
         schedules.put(f"B{number:02}", tick, "@daily")
 
     first, more = names()
@@ -217,8 +235,8 @@ def test_the_list_has_pages_and_a_search(superuser, django_assert_max_num_querie
 
 def test_an_interval_is_shown_in_local_time_and_last_is_the_last_job(superuser, settings, clock):
     settings.TIME_ZONE = "Asia/Kolkata"
-    ticking(HOUR, overlap=False)
-    live(clock, 5 * HOUR, keeper())
+    declare_schedule(HOUR, overlap=False)
+    run_schedulers_for(clock, 5 * HOUR, start_scheduler())
 
     page = text(superuser.get(at("changelist")))
 
@@ -231,8 +249,8 @@ def test_a_schedule_whose_last_job_is_retrying_says_so(superuser, clock, overlap
     def badges():
         return re.findall('"bw-badge.*?>(.*?)<', text(superuser.get(at("changelist"))))
 
-    ticking(overlap=overlap)
-    live(clock, HOUR, keeper())
+    declare_schedule(overlap=overlap)
+    run_schedulers_for(clock, HOUR, start_scheduler())
     assert badges() == ["on time", "due"]
 
     Job.objects.update(failures=7, due_at=clock.now + HOUR / 2)
@@ -256,25 +274,25 @@ def test_a_schedule_lists_its_last_jobs(superuser, clock, monkeypatch, overlap):
         def get_queryset(self, request):
             return super().get_queryset(request).exclude(pk=ids[0])
 
-    ticking(overlap=overlap)
-    timetable = keeper()
+    declare_schedule(overlap=overlap)
+    timetable = start_scheduler()
     assert last_jobs(superuser) is None
     if not overlap:
         tick.enqueue()
     for _ in range(11):
-        live(clock, HOUR, timetable)
+        run_schedulers_for(clock, HOUR, timetable)
         Job.objects.update(state=JobState.SUCCEEDED)
     ids = [str(job.pk) for job in Job.objects.order_by("-enqueued_at")[:10]]
 
     assert last_jobs(superuser) == ("Last jobs of this name" if overlap else "Last jobs", ids)
-    assert last_jobs(staff("ana", "view_schedule")) is None
+    assert last_jobs(staff_client("ana", "view_schedule")) is None
     monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Tenant)
     assert last_jobs(superuser)[1][:9] == ids[1:]
 
 
 def test_a_skipped_occurrence_is_not_the_last_time(superuser, clock):
-    ticking(overlap=False)
-    live(clock, 3 * HOUR, keeper())
+    declare_schedule(overlap=False)
+    run_schedulers_for(clock, 3 * HOUR, start_scheduler())
 
     facts = dict(superuser.get(at("change", "code:tick")).context["schedule"].facts())
 

@@ -7,7 +7,7 @@ import pytest
 from django_backwave.admin import JobAdmin
 from django_backwave.admin.common import paging
 from django_backwave.models import Job
-from tests.admin.conftest import told, url
+from tests.admin.conftest import admin_url, page_messages
 from tests.admin.form_handlers import keyed, spread
 from tests.app.models import Entry, Voucher
 
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
 
 def search(client, text, **query):
-    return client.get(url("job", "changelist"), {"q": text, **query})
+    return client.get(admin_url("job", "changelist"), {"q": text, **query})
 
 
 def found(client, text, **query):
@@ -83,7 +83,7 @@ def test_a_name_is_found_as_the_list_shows_it(superuser):
     wanted, _ = keyed.enqueue(7).id, with_(7)
 
     assert found(superuser, "Keyed") == found(superuser, "keyed 7") == {wanted}
-    assert "<a " not in "".join(told(search(superuser, "keye")))
+    assert "<a " not in "".join(page_messages(search(superuser, "keye")))
 
 
 def test_the_packages_unused_queues_are_not_offered(superuser):
@@ -107,7 +107,7 @@ def test_the_search_is_bounded(superuser, monkeypatch):
     wanted, *_ = map(with_, (4711, 1, 2))
 
     first = search(superuser, "4711").context["cl"]
-    further = superuser.get(url("job", "changelist") + first.after_url).context["cl"]
+    further = superuser.get(admin_url("job", "changelist") + first.after_url).context["cl"]
 
     assert (list(first.result_list), [str(job.pk) for job in further.result_list]) == ([], [wanted])
 

@@ -32,12 +32,12 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Limit, Pause
 from django_backwave.store.database import unresponsive
 from tests.admin import form_handlers
-from tests.admin.conftest import staff, told
-from tests.admin.forms import opened, save, send
+from tests.admin.conftest import page_messages, staff_client
+from tests.admin.forms import initial_form_data, preview_and_save, submit_enqueue_form
 from tests.app.models import Entry
 from tests.integration.shards.jobs import touch
-from tests.support.factories import NOW, claimed, ready, report, row, send
-from tests.support.processes import PATIENCE
+from tests.support.factories import NOW, claimed_job, job_row, make_report, ready_job, settle_reports
+from tests.support.processes import WAIT_TIMEOUT
 
 pytestmark = [
     pytest.mark.rest,
@@ -70,10 +70,10 @@ def own_site(page=JobAdmin, kind=admin.AdminSite):
 
 
 def dead(**changes):
-    job = claimed(using="other", max_attempts=1, **changes)
+    job = claimed_job(using="other", max_attempts=1, **changes)
     error = ErrorInfo(class_path="shop.OutOfStock", message="", traceback="")
-    send(report(job, Failed(error)), using="other")
-    return row(job, "other")
+    settle_reports(make_report(job, Failed(error)), using="other")
+    return job_row(job, "other")
 
 
 class FollowsTheShard:
@@ -90,7 +90,9 @@ def test_a_schedules_form_takes_no_instance_of_another_shard(superuser, mount, s
         schedules.put("touch", touch, "@daily", args=[Entry.objects.create(key="there")])
     address = f"{OTHER}schedule/{quote('stored:touch')}/edit/"
 
-    page = superuser.post(address, opened(superuser, address) | {"args": '[{"$row": ["app.Entry", 1]}]'})
+    page = superuser.post(
+        address, initial_form_data(superuser, address) | {"args": '[{"$row": ["app.Entry", 1]}]'}
+    )
 
     assert "would write it to 'other'" in unescape(page.text)
 
@@ -106,12 +108,15 @@ def test_schedules_are_operated_although_another_database_has_the_requests_trans
     address = f"{OTHER}schedule/{quote('stored:touch')}/"
 
     superuser.post(f"{address}run_now/")
-    form = opened(superuser, f"{address}edit/") | {"when": "@hourly"}
-    edited = save(superuser, f"{address}edit/", form, follow=True)
+    form = initial_form_data(superuser, f"{address}edit/") | {"when": "@hourly"}
+    edited = preview_and_save(superuser, f"{address}edit/", form, follow=True)
     deleted = superuser.post(f"{address}delete/", follow=True)
 
     assert Job.objects.using("other").count() == 1
-    assert (told(edited)[-1], told(deleted)) == ("The schedule is saved.", ["The schedule touch is deleted."])
+    assert (page_messages(edited)[-1], page_messages(deleted)) == (
+        "The schedule is saved.",
+        ["The schedule touch is deleted."],
+    )
 
 
 def test_the_usual_database_has_a_site_while_the_router_names_a_shard(superuser, mount, settings):
@@ -120,7 +125,7 @@ def test_the_usual_database_has_a_site_while_the_router_names_a_shard(superuser,
             return "other" if model._meta.app_label == "django_backwave" else None
 
     mount()
-    job, settings.DATABASE_ROUTERS = ready(), [ByRequest()]
+    job, settings.DATABASE_ROUTERS = ready_job(), [ByRequest()]
     usual = "/admin-jobs/default/django_backwave/job/"
 
     assert f'href="{usual}"' in superuser.get(f"{MAIN}job/").text
@@ -129,9 +134,9 @@ def test_the_usual_database_has_a_site_while_the_router_names_a_shard(superuser,
 
 def test_every_page_reads_only_its_database_and_links_stay_there(superuser, mount):
     mount()
-    here, there = ready(), dead()
-    ready(using="other", key="order-7", generation=1)
-    claimed(using="other")
+    here, there = ready_job(), dead()
+    ready_job(using="other", key="order-7", generation=1)
+    claimed_job(using="other")
     Limit.objects.using("other").create(key="gateway", at_once=1, spent_at=NOW)
     seen, left = set(), {OTHER}
 
@@ -164,13 +169,13 @@ def test_every_page_reads_only_its_database_and_links_stay_there(superuser, moun
 )
 def test_an_operation_changes_only_its_database(superuser, mount, page, form):
     mount()
-    there = ready(using="other")
-    twin = ready(id=there.pk)
+    there = ready_job(using="other")
+    twin = ready_job(id=there.pk)
 
     response = superuser.post(OTHER + page.format(there.pk), form | {"_selected_action": there.pk})
 
     assert response.url.startswith(OTHER)
-    assert (row(there, "other").state, row(twin).state) == (JobState.CANCELLED, JobState.READY)
+    assert (job_row(there, "other").state, job_row(twin).state) == (JobState.CANCELLED, JobState.READY)
 
 
 def test_a_pause_and_a_limit_say_where_they_hold(superuser, mount):
@@ -181,8 +186,8 @@ def test_a_pause_and_a_limit_say_where_they_hold(superuser, mount):
     limited = superuser.post(f"{OTHER}limit/gateway/change/", {"at_once": 2}, follow=True)
 
     assert (Pause.objects.using("other").count(), Pause.objects.count()) == (1, 0)
-    assert "only to the database other" in told(paused)[-1]
-    assert "only to the database other" in told(limited)[-1]
+    assert "only to the database other" in page_messages(paused)[-1]
+    assert "only to the database other" in page_messages(limited)[-1]
     assert f'href="{MAIN}pause/"' in paused.text
     assert f'href="{OTHER}pause/"' in superuser.get(f"{MAIN}pause/").text
 
@@ -197,7 +202,7 @@ def test_a_dead_delivery_is_requeued_without_shards(superuser, mount):
     assert "Requeue job" in superuser.get(f"{page}change/").text
     superuser.post(f"{page}requeue/")
 
-    assert row(delivery, "other").state == JobState.READY
+    assert job_row(delivery, "other").state == JobState.READY
     assert superuser.get(f"{OTHER}schedule/").status_code == 404
     assert f"{OTHER}schedule/" not in superuser.get(f"{MAIN}schedule/").text
 
@@ -216,9 +221,9 @@ def test_users_and_their_log_stay_where_they_are_under_a_router(mount, settings)
 
     mount(own_site(ByGroup))
     settings.DATABASE_ROUTERS = [FollowsTheShard()]
-    client = staff("ana", "view_job", "cancel_job")
+    client = staff_client("ana", "view_job", "cancel_job")
     User.objects.get().groups.add(Group.objects.create(name="mail only"))
-    job, hidden = ready(using="other", queue="mail"), ready(using="other")
+    job, hidden = ready_job(using="other", queue="mail"), ready_job(using="other")
 
     with CaptureQueriesContext(connections["other"]) as statements:
         listed = client.get(f"{OTHER}job/").text
@@ -243,7 +248,7 @@ def test_the_project_s_site_decides_who_gets_in(superuser, mount, method):
 
     site = own_site(kind=Asks if method == "has_permission" else Wraps)
     mount(site)
-    job = ready(using="other")
+    job = ready_job(using="other")
 
     for page in (OTHER, f"{OTHER}job/", f"{OTHER}job/{job.pk}/cancel/"):
         assert superuser.post(page).url == f"/admin/login/?next={page}"
@@ -262,7 +267,7 @@ def test_a_site_has_no_login_and_no_other_app(superuser, mount):
     assert superuser.get(reverse("admin-backwave-other:auth_user_changelist")).url == "/admin/auth/user/"
     assert superuser.get(f"{OTHER}job").url == f"{OTHER}job/"
     assert superuser.get("/admin-jobs/other/").url == OTHER
-    assert staff("nobody").get(f"{OTHER}job/").status_code == 403
+    assert staff_client("nobody").get(f"{OTHER}job/").status_code == 403
 
 
 def test_a_project_s_streamed_response_stays_on_the_database(superuser, mount):
@@ -271,7 +276,7 @@ def test_a_project_s_streamed_response_stays_on_the_database(superuser, mount):
             return StreamingHttpResponse(f"{Job.objects.count()} in {conf.jobs_database()}" for _ in "a")
 
     mount(own_site(Exports))
-    ready(using="other")
+    ready_job(using="other")
     assert superuser.get(f"{OTHER}job/").getvalue() == b"1 in other"
 
 
@@ -287,7 +292,7 @@ def aliases_of_other(names):
 
 
 def test_odd_aliases_and_many(superuser, mount):
-    odd, job = ["eu.west", "eu west", "eu:west", "eu/<west>", "zürich"], ready(using="other")
+    odd, job = ["eu.west", "eu west", "eu:west", "eu/<west>", "zürich"], ready_job(using="other")
     names = [*odd, *(f"s{number}" for number in range(45))]
 
     with aliases_of_other(names):
@@ -305,7 +310,7 @@ def test_odd_aliases_and_many(superuser, mount):
 
 def test_the_main_overview_covers_all_and_a_shard_s_only_itself(superuser, mount):
     mount()
-    here, there = ready(queue="here", state=6, finished_at=NOW), dead()
+    here, there = ready_job(queue="here", state=6, finished_at=NOW), dead()
 
     main, own = superuser.get(MAIN).text, superuser.get(OTHER).text
 
@@ -321,7 +326,7 @@ def test_without_the_sites_pages_say_how_to_get_them(superuser, settings):
     job = dead()
 
     overview = superuser.get(MAIN).text
-    said = told(superuser.get(f"{MAIN}job/{job.pk}/change/", follow=True))
+    said = page_messages(superuser.get(f"{MAIN}job/{job.pk}/change/", follow=True))
 
     assert f"backwave_why {job.pk} --database other" in overview
     assert "admin.shards.urls()" in overview
@@ -330,7 +335,7 @@ def test_without_the_sites_pages_say_how_to_get_them(superuser, settings):
 
 def test_without_shards_and_sites_nothing_is_added(superuser, settings):
     settings.BACKWAVE = {"OTHER_DATABASES": ["other"]}
-    job = ready(using="other")
+    job = ready_job(using="other")
 
     with CaptureQueriesContext(connections["other"]) as statements:
         assert "bw-databases" not in superuser.get(f"{MAIN}job/?q={job.pk}").text
@@ -341,7 +346,7 @@ def test_without_shards_and_sites_nothing_is_added(superuser, settings):
 @pytest.mark.parametrize("page", ["job/{}/change/", "job/?q=job={}"])
 def test_the_wrong_site_leads_to_the_right_one(superuser, mount, page):
     mount()
-    here, there = ready(), ready(using="other")
+    here, there = ready_job(), ready_job(using="other")
 
     assert superuser.get(MAIN + page.format(there.pk)).url == f"{OTHER}job/{there.pk}/change/"
     assert superuser.get(OTHER + page.format(here.pk)).url == f"{MAIN}job/{here.pk}/change/"
@@ -350,7 +355,7 @@ def test_the_wrong_site_leads_to_the_right_one(superuser, mount, page):
 
 def test_a_search_with_jobs_in_two_databases_shows_its_own_and_links_the_rest(superuser, mount):
     mount()
-    here, there = ready(), ready(using="other")
+    here, there = ready_job(), ready_job(using="other")
 
     response = superuser.get(f"{MAIN}job/", {"q": f"{here.pk} {there.pk}"})
 
@@ -360,12 +365,12 @@ def test_a_search_with_jobs_in_two_databases_shows_its_own_and_links_the_rest(su
 
 def test_a_button_on_the_wrong_site_changes_nothing(superuser, mount):
     mount()
-    job = ready(using="other")
+    job = ready_job(using="other")
 
     response = superuser.post(f"{MAIN}job/{job.pk}/cancel/", follow=True)
 
-    assert told(response) == ["Nothing was changed.", "This job is in the database other."]
-    assert row(job, "other").state == JobState.READY
+    assert page_messages(response) == ["Nothing was changed.", "This job is in the database other."]
+    assert job_row(job, "other").state == JobState.READY
 
 
 @pytest.fixture(params=["away", "silent"])
@@ -380,7 +385,7 @@ def broken(request, monkeypatch):
             server.listen()
         values = connections.settings["other"] | {"ENGINE": "django.db.backends.postgresql", "NAME": "x"}
         values |= {"HOST": "127.0.0.1", "PORT": server.getsockname()[1]}
-        values["OPTIONS"] = {"connect_timeout": 2 * int(PATIENCE)}
+        values["OPTIONS"] = {"connect_timeout": 2 * int(WAIT_TIMEOUT)}
         stack.callback(connections.__setitem__, "other", connections["other"])
         stack.enter_context(pytest.MonkeyPatch.context()).setitem(connections.settings, "other", values)
         connections["other"] = connections.create_connection("other")
@@ -389,24 +394,24 @@ def broken(request, monkeypatch):
 
 def test_a_broken_shard_has_a_clear_page_and_holds_up_no_other(superuser, mount, broken):
     mount()
-    job, began = ready(state=6, finished_at=NOW), time.monotonic()
+    job, began = ready_job(state=6, finished_at=NOW), time.monotonic()
 
     for response in (superuser.get(f"{OTHER}job/"), superuser.post(f"{OTHER}job/{job.pk}/cancel/")):
         assert response.status_code == 503
         assert "The database other is not available" in response.text
         assert f'href="{MAIN}"' in response.text
     overview = superuser.get(MAIN).text
-    said = told(superuser.get(f"{MAIN}job/{new_id()}/change/", follow=True))
+    said = page_messages(superuser.get(f"{MAIN}job/{new_id()}/change/", follow=True))
 
     assert "database other" in overview
     assert f"{MAIN}job/{job.pk}/change/" in overview
     assert "may be there" in said[0]
-    assert time.monotonic() - began < PATIENCE, "a page has waited for the connect_timeout"
+    assert time.monotonic() - began < WAIT_TIMEOUT, "a page has waited for the connect_timeout"
 
 
 def test_shards_are_asked_at_once(superuser, mount, monkeypatch):
     mount(SHARDS=["default", "other"])
-    both, passed = threading.Barrier(2, timeout=PATIENCE), []
+    both, passed = threading.Barrier(2, timeout=WAIT_TIMEOUT), []
     monkeypatch.setattr(
         databases, "fail_if_unresponsive", lambda alias: nullcontext(passed.append(both.wait()))
     )

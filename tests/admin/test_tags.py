@@ -9,8 +9,8 @@ import pytest
 from django_backwave.admin.common import filters
 from django_backwave.client.notes import Progress
 from django_backwave.models import Job
-from tests.admin.conftest import staff, told, url
-from tests.support.factories import NOW, claimed, ready, report, send
+from tests.admin.conftest import admin_url, page_messages, staff_client
+from tests.support.factories import NOW, claimed_job, make_report, ready_job, settle_reports
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -19,7 +19,7 @@ SECRETS = ("s3cret-header", "s3cret-label", "s3cret-key=s3cret-value", "s3cret-m
 
 @pytest.fixture
 def job():
-    job = claimed(
+    job = claimed_job(
         headers='{"h":"s3cret-header"}', tags=(("", "s3cret-label"), ("s3cret-key", "s3cret-value"))
     )
     say(job.job_id, Progress(3, 12, "s3cret-message"))
@@ -32,11 +32,11 @@ def say(job_id, progress):
 
 
 def page(client, job):
-    return client.get(url("job", "change", job.pk)).content.decode()
+    return client.get(admin_url("job", "change", job.pk)).content.decode()
 
 
 def listed(client, **query):
-    response = client.get(url("job", "changelist"), query)
+    response = client.get(admin_url("job", "changelist"), query)
     assert response.status_code == 200, response
     return [row.pk for row in response.context["cl"].result_list]
 
@@ -60,13 +60,13 @@ def test_the_page_shows_others_the_bar_alone(viewer, job):
 
 
 def test_the_list_shows_the_bar_of_a_running_job(viewer, job):
-    response = viewer.get(url("job", "changelist")).content.decode()
+    response = viewer.get(admin_url("job", "changelist")).content.decode()
     assert 'max="100" value="25" aria-label="progress"' in response
     assert "s3cret" not in response
 
-    send(report(claimed(), progress=Progress(1, 2, "").encoded(NOW)))
+    settle_reports(make_report(claimed_job(), progress=Progress(1, 2, "").encoded(NOW)))
     Job.objects.filter(pk=job.pk).update(progress=None)
-    assert "<progress" not in viewer.get(url("job", "changelist")).content.decode()
+    assert "<progress" not in viewer.get(admin_url("job", "changelist")).content.decode()
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_a_column_that_somebody_wrote_by_hand_breaks_no_page(superuser, job):
 @pytest.fixture
 def tagged():
     tags = [(("", "vip"),), (("customer", "7"),), (("customer", "7"), ("", "vip")), ()]
-    return [ready(tags=each, queue=f"queue-{n}").pk for n, each in enumerate(tags)]
+    return [ready_job(tags=each, queue=f"queue-{n}").pk for n, each in enumerate(tags)]
 
 
 @pytest.mark.parametrize(
@@ -123,21 +123,21 @@ def test_a_common_tag_lists_the_newest_and_says_so(superuser, tagged, monkeypatc
     """Whatever the number of jobs with it, so many are read."""
     monkeypatch.setattr(filters, "MAX_TAG_FILTER_RESULTS", 1)
 
-    response = superuser.get(url("job", "changelist"), {"tag": "vip"})
+    response = superuser.get(admin_url("job", "changelist"), {"tag": "vip"})
     assert [row.pk for row in response.context["cl"].result_list] == [tagged[2]]
-    assert told(response) == ["Only the newest 1 jobs with this tag are shown."]
+    assert page_messages(response) == ["Only the newest 1 jobs with this tag are shown."]
 
 
 def offers_tags(client):
     """Look for the word, and not for its letters: the page has random tokens."""
-    sidebar = client.get(url("job", "changelist")).text.partition("changelist-filter")[2]
+    sidebar = client.get(admin_url("job", "changelist")).text.partition("changelist-filter")[2]
     return re.search(r"\btags?\b", re.sub(r'(value|nonce)="[\w-]{20,}"', "", sidebar)) is not None
 
 
 def test_a_tag_is_not_offered_to_who_may_not_see_payloads(viewer, tagged):
     """Else it could be guessed letter by letter."""
     assert not offers_tags(viewer)
-    assert viewer.get(url("job", "changelist"), {"tag": "vip"}).status_code in (302, 400)
-    seer = staff("seer", "view_job", "view_payload")
+    assert viewer.get(admin_url("job", "changelist"), {"tag": "vip"}).status_code in (302, 400)
+    seer = staff_client("seer", "view_job", "view_payload")
     assert offers_tags(seer)
     assert listed(seer, tag="vip") == [tagged[2], tagged[0]]

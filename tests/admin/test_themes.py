@@ -13,8 +13,8 @@ from django.contrib import admin
 from django.test import override_settings
 
 from django_backwave.admin import JobAdmin
-from tests.admin.conftest import url
-from tests.support.factories import ready
+from tests.admin.conftest import admin_url
+from tests.support.factories import ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -58,10 +58,10 @@ def themed(**templates):
 
 
 def test_a_job_s_page_offers_nothing_to_save(superuser):
-    job = ready()
+    job = ready_job()
 
     with themed(change_form=UNFOLD):
-        page = superuser.get(url("job", "change", job.pk)).content.decode()
+        page = superuser.get(admin_url("job", "change", job.pk)).content.decode()
 
     assert "Cancel job" in page
     assert 'name="_save"' not in page
@@ -70,10 +70,10 @@ def test_a_job_s_page_offers_nothing_to_save(superuser):
 def test_the_list_leads_on(superuser, monkeypatch):
     monkeypatch.setattr("django_backwave.admin.jobs.views.JobAdmin.list_per_page", 2)
     for _ in range(3):
-        ready()
+        ready_job()
 
     with themed(change_list=GRAPPELLI):
-        page = superuser.get(url("job", "changelist")).content.decode()
+        page = superuser.get(admin_url("job", "changelist")).content.decode()
 
     assert page.count('rel="next"') == page.count("Cancel all…") == 1
 
@@ -102,7 +102,7 @@ class Forms(HTMLParser):
 @pytest.mark.parametrize("templates", [{}, {"change_list": JAZZMIN}], ids=["django", "jazzmin"])
 def test_each_filter_keeps_the_others(superuser, templates):
     with themed(**templates):
-        page = superuser.get(url("job", "changelist") + "?state=ready&queue=mail").content.decode()
+        page = superuser.get(admin_url("job", "changelist") + "?state=ready&queue=mail").content.decode()
 
     sent = Forms(page).sent
     assert [field for field in sent["bw-filters"] if field[1]] == [("queue", "mail")]
@@ -116,7 +116,7 @@ def test_each_filter_keeps_the_others(superuser, templates):
 @pytest.mark.parametrize("templates", [{}, {"change_list": JAZZMIN}], ids=["django", "jazzmin"])
 def test_the_filters_have_one_button_and_rare_ones_are_folded_unless_in_use(superuser, templates):
     with themed(**templates):
-        page = superuser.get(url("job", "changelist") + "?until=2026-03-01").text
+        page = superuser.get(admin_url("job", "changelist") + "?until=2026-03-01").text
 
     shown, folded = (re.findall('<label for="bw-filter-(.*?)"', part) for part in page.split("More filters"))
     assert shown == ["state", "queue", "name", "error", "until"]
@@ -125,7 +125,7 @@ def test_the_filters_have_one_button_and_rare_ones_are_folded_unless_in_use(supe
 
 
 def test_a_list_with_only_rare_filters_folds_nothing(superuser):
-    page = superuser.get(url("lease", "changelist")).text
+    page = superuser.get(admin_url("lease", "changelist")).text
 
     assert 'for="bw-filter-worker"' in page
     assert "More filters" not in page
@@ -142,9 +142,9 @@ def test_a_subclass_keeps_its_own_filter_beside_the_form(superuser, monkeypatch)
             return queryset.filter(priority__gt=0) if self.value() else queryset
 
     monkeypatch.setattr(JobAdmin, "list_filter", (Urgent, *JobAdmin.list_filter))
-    urgent, _ = ready(priority=5), ready()
+    urgent, _ = ready_job(priority=5), ready_job()
 
-    response = superuser.get(url("job", "changelist"), {"urgent": "yes", "state": "due"})
+    response = superuser.get(admin_url("job", "changelist"), {"urgent": "yes", "state": "due"})
 
     assert list(response.context["cl"].result_list) == [urgent]
     assert "Only urgent jobs" in response.text
@@ -153,4 +153,4 @@ def test_a_subclass_keeps_its_own_filter_beside_the_form(superuser, monkeypatch)
 
 
 def test_the_search_box_has_a_label(superuser):
-    assert 'for="searchbar">Search jobs</label>' in superuser.get(url("job", "changelist")).text
+    assert 'for="searchbar">Search jobs</label>' in superuser.get(admin_url("job", "changelist")).text

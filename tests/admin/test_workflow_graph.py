@@ -11,9 +11,9 @@ from django_backwave.admin.jobs import workflow_diagram
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import workflow
-from tests.admin.conftest import url
-from tests.monitoring.support import text_of
-from tests.store.latches.support import many, one
+from tests.admin.conftest import admin_url
+from tests.monitoring.support import visible_text
+from tests.store.latches.support import enqueue_job, enqueue_jobs
 
 pytestmark = [
     pytest.mark.django_db,
@@ -34,7 +34,7 @@ def change(results, **columns):
 
 
 def picture(client, result):
-    page = client.get(url("job", "change", result.id)).text
+    page = client.get(admin_url("job", "change", result.id)).text
     return "".join(re.findall('<h2 id="bw-workflow">.*?</h2>(.*?)</section>', page, re.DOTALL))
 
 
@@ -48,38 +48,38 @@ def behind(client, html):
 
 
 def chain(length):
-    jobs = [one()]
+    jobs = [enqueue_job()]
     for _ in range(length - 1):
-        jobs.append(one(jobs[-1]))
+        jobs.append(enqueue_job(jobs[-1]))
     return jobs
 
 
 def test_each_job_shows_the_whole_with_failures_first(viewer):
-    [fetch] = change([one()], name="fetch", state=JobState.SUCCEEDED)
-    parts = change(many(5, fetch), name="resize", state=JobState.SUCCEEDED)
+    [fetch] = change([enqueue_job()], name="fetch", state=JobState.SUCCEEDED)
+    parts = change(enqueue_jobs(5, fetch), name="resize", state=JobState.SUCCEEDED)
     dead = change(parts[3:], state=JobState.DEAD_LETTERED, finished_at="2026-03-01 12:00Z")
-    [audit] = change([one(fetch)], name="audit")
-    [mail] = change([one([fetch, *parts], if_failed="cancel")], name="mail", state=JobState.WAITING)
+    [audit] = change([enqueue_job(fetch)], name="audit")
+    [mail] = change([enqueue_job([fetch, *parts], if_failed="cancel")], name="mail", state=JobState.WAITING)
 
     html = picture(viewer, audit)
 
-    assert text_of(html) == (
+    assert visible_text(html) == (
         "1 fetch 1 succeeded 2 resize 2 dead-lettered 3 succeeded this job audit 1 due "
         "3 mail after fetch , resize 1 waiting"
     )
     groups = ([fetch], dead, parts[:3], [audit], [mail])
     assert behind(viewer, html) == [{each.id for each in group} for group in groups]
     assert "If a parent fails, this job is cancelled." in picture(viewer, mail)
-    assert picture(viewer, one()) == ""
+    assert picture(viewer, enqueue_job()) == ""
 
 
 @pytest.mark.parametrize("side", ["parent", "child"])
 def test_many_siblings_are_listed_by_the_relative_that_they_share(viewer, monkeypatch, side):
     monkeypatch.setattr(workflow_diagram, "MAX_SEARCH_IDS", 2)
-    siblings = many(4, one() if side == "parent" else None)
+    siblings = enqueue_jobs(4, enqueue_job() if side == "parent" else None)
     if side == "child":
-        one(siblings)
-    many(1)
+        enqueue_job(siblings)
+    enqueue_jobs(1)
 
     assert {each.id for each in siblings} in behind(viewer, picture(viewer, siblings[0]))
 
@@ -88,19 +88,19 @@ def test_a_long_chain_keeps_this_job_and_the_failure_apart(viewer):
     jobs = chain(30)
     change(jobs[:9], state=JobState.SUCCEEDED), change(jobs[9:10], state=JobState.DEAD_LETTERED)
 
-    assert text_of(picture(viewer, jobs[-1])).replace("\N{EN DASH}", "-") == (
+    assert visible_text(picture(viewer, jobs[-1])).replace("\N{EN DASH}", "-") == (
         "1-9 step 9 succeeded 10 step 1 dead-lettered 11-28 step 18 waiting 29 step 1 waiting "
         "30 this job step 1 waiting"
     )
 
 
 def test_of_many_names_the_failed_one_and_this_one_stay(viewer):
-    jobs = many(12, one())
+    jobs = enqueue_jobs(12, enqueue_job())
     for number, job in enumerate(jobs):
         change([job], name=f"n{number:02}")
     change(jobs[10:11], state=JobState.QUARANTINED)
 
-    text = text_of(picture(viewer, jobs[11]))
+    text = visible_text(picture(viewer, jobs[11]))
 
     assert " 2 n10 1 quarantined n00 " in text
     assert text.endswith("n06 1 waiting this job n11 1 waiting and 3 more")
@@ -113,7 +113,7 @@ def test_it_says_when_it_is_cut(viewer, monkeypatch, bound, value):
 
     monkeypatch.setattr(workflow, bound, value)
 
-    assert "3 step 1 waiting The workflow is too large" in text_of(picture(viewer, middle))
+    assert "3 step 1 waiting The workflow is too large" in visible_text(picture(viewer, middle))
 
 
 def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
@@ -136,13 +136,13 @@ def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
 @pytest.mark.parametrize("most_ids", [50, 1], ids=["by id", "by parent"])
 def test_ready_jobs_are_counted_by_phase(viewer, monkeypatch, most_ids):
     monkeypatch.setattr("django_backwave.admin.jobs.workflow_diagram.MAX_SEARCH_IDS", most_ids)
-    [fetch] = change([one()], name="fetch", state=JobState.SUCCEEDED)
-    parts = change(many(6, fetch), name="resize")
+    [fetch] = change([enqueue_job()], name="fetch", state=JobState.SUCCEEDED)
+    parts = change(enqueue_jobs(6, fetch), name="resize")
     change(parts[:2], due_at="2999-01-01 00:00Z")
     change(parts[2:4], due_at="2999-01-01 00:00Z", failures=1)
 
     html = picture(viewer, fetch)
 
-    assert text_of(html).endswith("resize 2 due 2 retrying 2 scheduled")
+    assert visible_text(html).endswith("resize 2 due 2 retrying 2 scheduled")
     groups = ([fetch], parts[4:], parts[2:4], parts[:2])
     assert behind(viewer, html) == [{each.id for each in group} for group in groups]

@@ -4,7 +4,7 @@ import pytest
 from django.core.management import call_command
 
 from django_backwave.alerts.poll import poll_alerts
-from tests.monitoring.why.support import serve
+from tests.monitoring.why.support import register_live_worker
 
 
 class Inbox:
@@ -26,7 +26,7 @@ class Inbox:
         for _ in range(count):
             self.clock.advance(seconds=60)
             if is_served:
-                serve(now=self.clock.now)
+                register_live_worker(now=self.clock.now)
             poll_alerts(rest=54)
             poll_alerts(rest=54)
         return self.taken()
@@ -53,5 +53,5 @@ def inbox(clock, settings, monkeypatch):
 
 
 @pytest.fixture
-def mails(tmp_path):
+def mail_file(tmp_path):
     return tmp_path / "mails"

@@ -19,9 +19,9 @@ BACKWAVE = _base.BACKWAVE | {
     "SITE_URL": "https://shop.example.com",
     "THRESHOLDS": {"max_standstill": float(os.environ.get("BACKWAVE_TEST_STILL", "120"))},
 }
-INSTALLED_APPS = [*_base.INSTALLED_APPS, "tests.alerts.support.Hurried"]
+INSTALLED_APPS = [*_base.INSTALLED_APPS, "tests.alerts.support.FastAlertsConfig"]
 ADMINS = ["ada@example.com" if django.VERSION >= (6, 0) else ("Ada", "ada@example.com")]
 if django.VERSION >= (6, 1):
-    MAILERS = {"default": {"BACKEND": "tests.alerts.support.Journal"}}
+    MAILERS = {"default": {"BACKEND": "tests.alerts.support.JournalEmailBackend"}}
 else:
-    EMAIL_BACKEND = "tests.alerts.support.Journal"
+    EMAIL_BACKEND = "tests.alerts.support.JournalEmailBackend"

@@ -18,8 +18,8 @@ from django_backwave.models import Job
 from django_backwave.store import tally
 from django_backwave.store.running import heartbeat
 from django_backwave.testing.inline_worker import _InlineWorker
-from tests.features.schedules.support import keeper, look
-from tests.monitoring.why.support import serve
+from tests.features.schedules.support import poll_schedules, start_scheduler
+from tests.monitoring.why.support import register_live_worker
 
 
 @job(name="week.order")
@@ -104,13 +104,13 @@ class Worker:
         self.clock, self.queues, self.slots, self.blocked, self.using = clock, queues, slots, blocked, using
         self.loop = _InlineWorker(queues, 1, [], paced=True, replay=False, using=using)
         self.name, self.running, self.strict = self.loop._name, [], strict
-        self.timetable = keeper() if keeps_schedules else None
+        self.timetable = start_scheduler() if keeps_schedules else None
 
     def work(self, lease):
         """End and start what is due now, and send a heartbeat."""
         now = self.clock.now
         if self.timetable:
-            look(self.timetable)
+            poll_schedules(self.timetable)
         while True:
             for each in [each for each in self.running if self._has_ended(each)]:
                 self._end(each)
@@ -134,7 +134,7 @@ class Worker:
                 assert marks.write_step_mark(step, each.key, worker=self.name, using=self.using, now=now)
 
     def announce(self):
-        serve(
+        register_live_worker(
             self.name,
             queues=self.queues,
             strict=self.strict,

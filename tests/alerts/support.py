@@ -8,10 +8,10 @@ from django.apps import AppConfig
 from django.core.mail.backends.base import BaseEmailBackend
 from django.utils.log import AdminEmailHandler
 
-from tests.support.processes import append
+from tests.support.processes import append_line
 
 
-class Hurried(AppConfig):
+class FastAlertsConfig(AppConfig):
     """Makes workers look often. All ERRORs go to ADMINS, and to a tracker."""
 
     name = "tests.alerts"
@@ -31,24 +31,24 @@ class Hurried(AppConfig):
 
 
 def _add_handlers(logger, **_):
-    logger.handlers = [logging.StreamHandler(), AdminEmailHandler(), Tracker(logging.ERROR)]
+    logger.handlers = [logging.StreamHandler(), AdminEmailHandler(), ErrorTrackerHandler(logging.ERROR)]
     logger.handlers[1].setLevel(logging.ERROR)
 
 
-class Tracker(logging.Handler):
+class ErrorTrackerHandler(logging.Handler):
     def emit(self, record):
-        append(os.environ["BACKWAVE_TEST_MAILS"] + ".tracked", record.name)
+        append_line(os.environ["BACKWAVE_TEST_MAILS"] + ".tracked", record.name)
 
 
-class Journal(BaseEmailBackend):
+class JournalEmailBackend(BaseEmailBackend):
     def __init__(self, fail_silently=False, **kwargs):
         super().__init__(**kwargs)
 
     def send_messages(self, email_messages):
         for each in email_messages:
-            append(os.environ["BACKWAVE_TEST_MAILS"], each.subject.removeprefix("[Django] "))
+            append_line(os.environ["BACKWAVE_TEST_MAILS"], each.subject.removeprefix("[Django] "))
 
 
-def hangs(digest):
-    append(os.environ["BACKWAVE_TEST_MAILS"], "hangs")
+def hang_forever(digest):
+    append_line(os.environ["BACKWAVE_TEST_MAILS"], "hangs")
     threading.Event().wait()

@@ -11,33 +11,33 @@ from django_backwave.models import Job, Latch
 from django_backwave.monitoring import needs_attention
 from django_backwave.monitoring.reads import metrics, stuck_children
 from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
-from tests.monitoring.support import counted, dead
-from tests.monitoring.why.support import serve
-from tests.store.latches.support import FATAL, finish, many, one, sweep
-from tests.support.factories import claimed
+from tests.monitoring.support import add_to_tally, dead_letter_id
+from tests.monitoring.why.support import register_live_worker
+from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, sweep
+from tests.support.factories import claimed_job
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
 
 
 def chain(parent, length):
     for _ in range(length):
-        parent = one(parent)
+        parent = enqueue_job(parent)
 
 
 def diamond(parent):
-    one(many(3, parent))
+    enqueue_job(enqueue_jobs(3, parent))
 
 
 def fan_of_fans(parent):
-    for child in many(2, parent):
-        many(3, child)
+    for child in enqueue_jobs(2, parent):
+        enqueue_jobs(3, child)
 
 
 def with_other_endings(parent):
     """Only the last two wait: a parent that is still waiting holds even a child that would run anyway."""
-    one(one(parent, if_failed="cancel"))
-    one(parent, if_failed="run_anyway")
-    one(one(parent), if_failed="run_anyway")
+    enqueue_job(enqueue_job(parent, if_failed="cancel"))
+    enqueue_job(parent, if_failed="run_anyway")
+    enqueue_job(enqueue_job(parent), if_failed="run_anyway")
 
 
 def problem(inbox, rule):
@@ -61,8 +61,8 @@ def bound(monkeypatch, **bounds):
     ids=["chain", "diamond", "fan of fans", "other endings"],
 )
 def test_all_levels_of_a_workflow_wait_for_a_dead_letter(inbox, workflow, waiting):
-    workflow(parent := one())
-    finish(parent, FATAL), sweep()
+    workflow(parent := enqueue_job())
+    finish_job(parent, FATAL), sweep()
 
     assert waiting_because_of(inbox) == str(waiting)
     assert Job.objects.filter(state=JobState.WAITING).count() == waiting
@@ -70,8 +70,8 @@ def test_all_levels_of_a_workflow_wait_for_a_dead_letter(inbox, workflow, waitin
 
 def test_a_long_chain_gives_a_lower_bound(inbox, monkeypatch):
     monkeypatch.setattr(stuck_children, "MAX_WORKFLOW_LEVELS", 3)
-    chain(parent := one(), 5)
-    finish(parent, FATAL)
+    chain(parent := enqueue_job(), 5)
+    finish_job(parent, FATAL)
 
     assert waiting_because_of(inbox) == "3+"
 
@@ -79,18 +79,18 @@ def test_a_long_chain_gives_a_lower_bound(inbox, monkeypatch):
 def test_children_with_several_dead_parents_give_a_lower_bound(inbox, monkeypatch):
     """The bound is on latches, so it may be reached with fewer jobs than that."""
     monkeypatch.setattr(needs_attention, "MAX_ROWS_READ", 6)
-    parents = [one(), one(), one()]
-    many(3, parents[:2]), many(2, parents[2])
+    parents = [enqueue_job(), enqueue_job(), enqueue_job()]
+    enqueue_jobs(3, parents[:2]), enqueue_jobs(2, parents[2])
     for parent in parents:
-        finish(parent, FATAL)
+        finish_job(parent, FATAL)
 
     assert waiting_because_of(inbox) in ("3+", "4+", "5+")
 
 
 def test_the_children_of_some_of_the_dead_letters_are_a_lower_bound(inbox, monkeypatch):
     monkeypatch.setattr(metrics, "MAX_ROWS_READ", 2)
-    for parent in [one(), one(), one()]:
-        one(parent), finish(parent, FATAL)
+    for parent in [enqueue_job(), enqueue_job(), enqueue_job()]:
+        enqueue_job(parent), finish_job(parent, FATAL)
 
     assert waiting_because_of(inbox) == "2+"
 
@@ -98,7 +98,7 @@ def test_the_children_of_some_of_the_dead_letters_are_a_lower_bound(inbox, monke
 @pytest.mark.parametrize(("most", "shown", "count"), [(10, "3", (3, False)), (2, "2+", (2, True))])
 def test_the_count_of_dead_letters(inbox, monkeypatch, most, shown, count):
     monkeypatch.setattr(metrics, "MAX_ROWS_READ", most)
-    dead(), dead(), dead()
+    dead_letter_id(), dead_letter_id(), dead_letter_id()
 
     found = problem(inbox, "given-up")
 
@@ -106,7 +106,7 @@ def test_the_count_of_dead_letters(inbox, monkeypatch, most, shown, count):
 
 
 def held_by_a_cancelled_job(number):
-    held = many(number, parent := one())
+    held = enqueue_jobs(number, parent := enqueue_job())
     operations.cancel([parent.id])
     Latch.objects.update(if_failed=HOLD), Job.objects.filter(pk=parent.id).update(latching=BLOCKING)
     return held
@@ -135,7 +135,7 @@ def test_too_many_held_jobs_give_a_lower_bound(inbox, monkeypatch):
 @pytest.mark.parametrize(("checked", "beginning"), [(3, "3 jobs wait"), (2, "At least 2 jobs wait")])
 def test_the_count_of_stranded_jobs(inbox, monkeypatch, checked, beginning):
     bound(monkeypatch, children=checked)
-    many(3, parent := one())
+    enqueue_jobs(3, parent := enqueue_job())
     Job.objects.filter(pk=parent.id).delete()
 
     assert problem(inbox, "stranded").text.startswith(beginning)
@@ -143,7 +143,7 @@ def test_the_count_of_stranded_jobs(inbox, monkeypatch, checked, beginning):
 
 def test_the_count_of_failures_has_no_bound(inbox):
     for ago in (0, 40):
-        counted(100_000, "ValueError", ago=ago)
+        add_to_tally(100_000, "ValueError", ago=ago)
 
     found = problem(inbox, "failing")
 
@@ -153,10 +153,10 @@ def test_the_count_of_failures_has_no_bound(inbox):
 
 def test_the_leases_of_a_silent_worker_are_all_counted(clock):
     for _ in range(3):
-        claimed(lease=3600)
-    serve()
+        claimed_job(lease=3600)
+    register_live_worker()
     clock.advance(minutes=1)
-    serve("another", now=clock.now)
+    register_live_worker("another", now=clock.now)
 
     [concern] = needs_attention.overview_concerns(Metrics("default", ReadBounds(waiting=2)))
 

@@ -29,12 +29,12 @@ from django_backwave.monitoring import rules
 from django_backwave.monitoring.reads import metrics
 from django_backwave.testing import run_jobs
 from tests.amqp.support import echo
-from tests.docs.code_blocks import DOCS, blocks
-from tests.monitoring.support import dead
-from tests.monitoring.why.support import NAME, serve
-from tests.store.latches.support import FATAL, finish, one
+from tests.docs.code_blocks import DOCS, code_blocks
+from tests.monitoring.support import dead_letter_id
+from tests.monitoring.why.support import JOB_NAME, register_live_worker
+from tests.store.latches.support import FATAL, enqueue_job, finish_job
 from tests.store.limits.handlers import export
-from tests.support.factories import ready
+from tests.support.factories import ready_job
 
 pytestmark = [
     pytest.mark.rest,
@@ -49,11 +49,14 @@ ADMINS = ["ada@example.com" if django.VERSION >= (6, 0) else ("Ada", "ada@exampl
 
 def test_dead_letters_get_one_digest_with_a_link_and_an_all_clear(inbox, admin_client, settings):
     assert inbox.minutes(2) == []
-    ids = [dead() for _ in range(3)]
+    ids = [dead_letter_id() for _ in range(3)]
 
     [digest] = inbox.minutes(3)
 
-    assert (digest.subject.startswith(f"BackWave: 3 jobs of {NAME}"), digest.is_all_clear) == (True, False)
+    assert (digest.subject.startswith(f"BackWave: 3 jobs of {JOB_NAME}"), digest.is_all_clear) == (
+        True,
+        False,
+    )
     assert "s3cret" not in repr(digest)
     settings.ALLOWED_HOSTS += ["testserver"]
     host, _, path = digest.text.splitlines()[2].strip().partition("/admin")
@@ -67,13 +70,13 @@ def test_dead_letters_get_one_digest_with_a_link_and_an_all_clear(inbox, admin_c
 
 
 def test_more_dead_letters_are_told_hourly_and_another_error_at_once(inbox, clock):
-    first = dead()
+    first = dead_letter_id()
     assert len(inbox.minutes()) == 1
-    dead("KeyError", now=clock.now)
+    dead_letter_id("KeyError", now=clock.now)
     [digest] = inbox.minutes()
     assert ("KeyError" in digest.subject, "Still open:\n- 1 job" in digest.text) == (True, True)
 
-    dead(now=clock.now)
+    dead_letter_id(now=clock.now)
     operations.discard([first])  # the count stays the same
     assert inbox.minutes(2) == []
     clock.advance(seconds=3600)
@@ -84,28 +87,28 @@ def test_more_dead_letters_are_told_hourly_and_another_error_at_once(inbox, cloc
 
 
 def test_a_failure_that_returns_after_it_was_cleared_is_told_at_once(inbox, clock):
-    first = dead()
+    first = dead_letter_id()
     assert len(inbox.minutes()) == 1
     operations.discard([first])
     assert inbox.minutes() == []
-    dead(now=clock.now)
+    dead_letter_id(now=clock.now)
     [digest] = inbox.minutes()
     assert digest.text.startswith("New:\n- 1 job")
 
 
 def test_the_subject_names_what_is_new_and_not_more_of_the_same(inbox, clock):
-    dead()
+    dead_letter_id()
     assert len(inbox.minutes()) == 1
-    dead(now=clock.now)
+    dead_letter_id(now=clock.now)
     [digest] = inbox.minutes(2, is_served=False)
     assert ("No worker is alive" in digest.subject, "Now in total:\n- 2 jobs" in digest.text) == (True, True)
 
 
 def test_dead_letters_behind_many_newer_ones_are_not_resolved(inbox, clock, monkeypatch):
     monkeypatch.setattr(metrics, "MAX_ROWS_READ", 1)
-    dead()
+    dead_letter_id()
     inbox.minutes()
-    dead("KeyError", now=clock.now)
+    dead_letter_id("KeyError", now=clock.now)
 
     assert ["Resolved" in each.text for each in inbox.minutes(6)] == [False]
 
@@ -117,7 +120,7 @@ def test_a_deploy_passes_and_a_finding_that_flaps_is_told_once(inbox):
 
 
 def test_what_a_better_finding_explains_is_not_resolved(inbox):
-    ready(queue="default")
+    ready_job(queue="default")
     assert "is late" in inbox.minutes(4)[0].subject
 
     [digest] = inbox.minutes(9, is_served=False)
@@ -126,15 +129,15 @@ def test_what_a_better_finding_explains_is_not_resolved(inbox):
 
 
 def test_a_digest_has_its_problems_as_data(inbox, monkeypatch):
-    [recipe] = (each.code for each in blocks(DOCS / "alerts.md") if "def page_or_post" in each.code)
+    [recipe] = (each.code for each in code_blocks(DOCS / "alerts.md") if "def page_or_post" in each.code)
     exec(recipe, names := {"page": (page := mock.Mock()), "to_chat": inbox})  # noqa: S102
     monkeypatch.setattr("tests.alerts.conftest.receive", names["page_or_post"])
-    dead(), dead(), ready(queue="mail")
+    dead_letter_id(), dead_letter_id(), ready_job(queue="mail")
 
     _, digest = inbox.minutes(4)
 
     assert [(each.rule, each.state, each.queue, each.job_name, each.count) for each in digest.problems] == [
-        ("given-up", "open", None, NAME, 2),
+        ("given-up", "open", None, JOB_NAME, 2),
         ("late", "new", "mail", None, None),
     ]
     page.assert_called_once_with(digest.problems[1].text, digest.problems[1].link)
@@ -198,7 +201,7 @@ def test_a_broker_queue_may_be_named_by_an_enum(inbox, broker_queue, clock):
     assert digest.subject.endswith("subscribed to the broker queue payments.")
     assert digest.problems[0].key == repr(("default", "no-consumer", None, "payments"))
 
-    dead(now=clock.now)
+    dead_letter_id(now=clock.now)
     assert list(map(states, inbox.minutes())) == [[("given-up", "new"), ("no-consumer", "open")]]
 
 
@@ -219,7 +222,7 @@ def test_a_problem_that_was_stored_under_an_enum_is_resolved(inbox, broker_queue
 
 @pytest.mark.parametrize("error", [RuntimeError, ValueError])
 def test_a_rule_that_raises_silences_no_other_and_resolves_nothing(inbox, clock, caplog, error):
-    ready(queue="default"), operations.pause(queue="mail")
+    ready_job(queue="default"), operations.pause(queue="mail")
     assert list(map(states, inbox.minutes(4))) == [[("late", "new")]]
     broken = rules.RULES["late"]._replace(find=mock.Mock(side_effect=error("s3cret")))
 
@@ -234,10 +237,10 @@ def test_a_rule_that_raises_silences_no_other_and_resolves_nothing(inbox, clock,
 
 
 def test_children_get_a_line_of_their_own_only_behind_a_cancelled_job(inbox):
-    parents = [one(), one(queue_name="x")]
+    parents = [enqueue_job(), enqueue_job(queue_name="x")]
     for parent in parents:
-        one(parent, queue_name=parent.task.queue_name)
-    finish(parents[0], FATAL), operations.cancel([parents[1].id])
+        enqueue_job(parent, queue_name=parent.task.queue_name)
+    finish_job(parents[0], FATAL), operations.cancel([parents[1].id])
     Latch.objects.update(if_failed=HOLD), Job.objects.filter(pk=parents[1].id).update(latching=BLOCKING)
 
     *_, digest = inbox.minutes(3)
@@ -259,12 +262,12 @@ def test_cron_fails_while_a_digest_waits_in_a_job(inbox, clock, monkeypatch, cap
     assert "has put a digest into the queue default" in caplog.text
 
     assert len(run_jobs()) == 1
-    serve(now=clock.now)
+    register_live_worker(now=clock.now)
     inbox.cron()
 
 
 def test_a_drain_reports_a_queue_that_it_has_left_alone(inbox, clock):
-    ready(queue="mail")
+    ready_job(queue="mail")
     clock.advance(seconds=600)
 
     poll.poll_alerts(after_drain=True)
@@ -291,14 +294,14 @@ def test_a_tenant_is_left_out(inbox, clock):
 
 @pytest.mark.parametrize(("interval", "runs"), [(20, 4), (60, 2), (300, 1), (86_400, 1)])
 def test_cron_alone_reports_and_clears(inbox, clock, interval, runs, capsys):
-    serve()
+    register_live_worker()
     assert inbox.cron() == []
     clock.advance(seconds=30)
 
     assert [len(inbox.cron(interval)) for _ in range(runs + 1)] == [0] * (runs - 1) + [1, 0]
 
     clock.advance(seconds=max(300, interval))
-    serve(now=clock.now)
+    register_live_worker(now=clock.now)
     assert [each.is_all_clear for each in inbox.cron()] == [True]
     assert capsys.readouterr().out == ""
 
@@ -312,7 +315,7 @@ def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
             over.wait()
         raise SystemExit if fault == "exits" else ConnectionError
 
-    inbox.before, job_id = fail, dead()
+    inbox.before, job_id = fail, dead_letter_id()
     with (
         mock.patch.object(poll, "CALL_TIMEOUT_SECONDS", 0.05),
         pytest.raises(CommandError, match="alert_failed"),
@@ -322,13 +325,13 @@ def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
     operations.discard([job_id])
     inbox.before = lambda: None
 
-    assert f"\n- 1 job of {NAME}" in inbox.minutes()[0].text
+    assert f"\n- 1 job of {JOB_NAME}" in inbox.minutes()[0].text
     assert "action=alert_failed" in caplog.text
 
 
 @pytest.mark.parametrize("jump", [store.POLL_LOCK_SECONDS, -86_400])
 def test_the_turn_of_a_killed_worker_ends(inbox, clock, jump):
-    dead()
+    dead_letter_id()
     row = store.acquire_poll_lock(using="default", rest=0)
     assert inbox.minutes() == []
     Alert.objects.update(taken_at=row.taken_at - timedelta(seconds=jump))
@@ -345,17 +348,17 @@ def test_workers_look_only_once_a_minute(inbox):
 def test_links_follow_the_settings_and_need_no_admin(inbox, settings):
     settings.BACKWAVE |= {"SITE_URL": "http://ops:8000/"}
     settings.FORCE_SCRIPT_NAME = "/shop"
-    dead()
+    dead_letter_id()
     assert inbox.minutes()[0].text.endswith("Overview: http://ops:8000/shop/admin/django_backwave/")
 
     settings.ROOT_URLCONF = "django_backwave.urls"
-    dead("KeyError")
+    dead_letter_id("KeyError")
     assert "http" not in inbox.minutes()[0].text
 
 
 def test_admins_get_the_mail_once_there_are_any(inbox, settings, mailoutbox):
     settings.BACKWAVE = {"ALERT": MAIL}
-    dead()
+    dead_letter_id()
     inbox.minutes()
     settings.ADMINS = ADMINS
     inbox.minutes(2)
@@ -375,7 +378,7 @@ def test_admins_get_the_mail_once_there_are_any(inbox, settings, mailoutbox):
 def test_admins_may_have_the_form_of_any_django_version(inbox, settings, mailoutbox, admins):
     settings.BACKWAVE, settings.ADMINS = {"ALERT": MAIL}, admins
     settings.SERVER_EMAIL, settings.EMAIL_SUBJECT_PREFIX = "shop@example.com", "[Shop] "
-    dead()
+    dead_letter_id()
     inbox.minutes()
 
     [mail] = mailoutbox
@@ -388,13 +391,13 @@ def test_an_async_function_is_awaited(inbox, monkeypatch):
         inbox(digest)
 
     monkeypatch.setattr("tests.alerts.conftest.receive", receive)
-    dead()
+    dead_letter_id()
 
     assert len(inbox.minutes()) == 1
 
 
 def test_the_recipe_for_a_webhook(inbox, settings, monkeypatch, caplog):
-    [recipe] = (each.code for each in blocks(DOCS / "alerts.md") if "def to_chat" in each.code)
+    [recipe] = (each.code for each in code_blocks(DOCS / "alerts.md") if "def to_chat" in each.code)
     exec(recipe, names := {})  # noqa: S102
     monkeypatch.setattr("tests.alerts.conftest.receive", names["to_chat"])
     monkeypatch.setenv("no_proxy", "127.0.0.1")
@@ -406,7 +409,7 @@ def test_the_recipe_for_a_webhook(inbox, settings, monkeypatch, caplog):
             self.send_response(200 if posts[1:] else 503)
             self.end_headers()
 
-    dead()
+    dead_letter_id()
     with HTTPServer(("127.0.0.1", 0), Chat) as server:
         settings.CHAT_WEBHOOK = f"http://127.0.0.1:{server.server_port}/hook"
         threading.Thread(target=server.serve_forever, args=[0.01]).start()

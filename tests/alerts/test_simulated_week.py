@@ -14,10 +14,10 @@ from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.models import Alert, Job
 from django_backwave.store import tally
 from tests.alerts import simulated_shop as jobs
-from tests.amqp.support import answers  # noqa: F401
+from tests.amqp.support import broker_errors  # noqa: F401
 from tests.docs.code_blocks import DOCS
-from tests.features.schedules.support import declare
-from tests.monitoring.support import PAGE
+from tests.features.schedules.support import declare_task_schedule
+from tests.monitoring.support import OVERVIEW_URL
 
 pytestmark = [
     pytest.mark.slow,
@@ -28,7 +28,7 @@ pytestmark = [
 
 @pytest.fixture
 def shop(inbox):
-    declare(jobs.sync, "@hourly")
+    declare_task_schedule(jobs.sync, "@hourly")
     return jobs.Shop(inbox)
 
 
@@ -57,7 +57,7 @@ def test_a_healthy_week_sends_nothing(shop, admin_client, days):
         jobs.index.enqueue()  # it waits for the one that runs
         live(60, step=step)
         shop.work(), shop.look()
-        assert "All is well" in admin_client.get(PAGE).text
+        assert "All is well" in admin_client.get(OVERVIEW_URL).text
         live(60, step=step)
         many(jobs.flaky, 12), jobs.order.enqueue()
         live(4, step=2)
@@ -149,7 +149,7 @@ def outgrown(shop, _):
 
 
 def blocked_schedule(shop, _):
-    declare(jobs.poll, "* * * * *", name="often")
+    declare_task_schedule(jobs.poll, "* * * * *", name="often")
     shop.start()
     return blocking(shop, jobs.poll)
 
@@ -163,7 +163,7 @@ def forgotten_pause(shop, _):
 
 @contextmanager
 def rabbitmq_away(shop, request):
-    errors = request.getfixturevalue("answers")
+    errors = request.getfixturevalue("broker_errors")
     errors["paid"] = BrokerUnavailable("it is away")
     publish("orders", "paid", 1)
     yield

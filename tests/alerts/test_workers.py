@@ -10,14 +10,14 @@ from django_backwave.alerts.poll import poll_alerts
 from django_backwave.models import Alert, Job
 from tests.alerts import jobs
 from tests.alerts.worker_support import (
-    given,
-    wait_for_looks,
+    alert_environment,
+    wait_for_alert_polls,
 )
 from tests.app.models import Entry
-from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
-from tests.monitoring.support import dead, table_locked
+from tests.contrib.celery.conftest import celery_folder, tasks  # noqa: F401
+from tests.monitoring.support import dead_letter_id, table_locked
 from tests.support import processes
-from tests.support.processes import journal, wait_until
+from tests.support.processes import read_journal, wait_until
 from tests.worker import handlers
 
 pytestmark = [
@@ -27,45 +27,49 @@ pytestmark = [
 ]
 
 
-def drain(mails, **more):
-    process = processes.run_command("backwave_worker", "--drain", **given(mails, look_every="600", **more))
+def drain(mail_file, **more):
+    process = processes.run_command(
+        "backwave_worker", "--drain", **alert_environment(mail_file, look_every="600", **more)
+    )
     assert process.code == 0, process
 
 
-def test_three_workers_and_cron_send_one_mail_for_thirty_jobs(mails):
+def test_three_workers_and_cron_send_one_mail_for_thirty_jobs(mail_file):
     with ExitStack() as stack:
         for _ in range(3):
-            stack.enter_context(processes.worker("--poll", "0.05", **given(mails)))
+            stack.enter_context(processes.worker("--poll", "0.05", **alert_environment(mail_file)))
         for _ in range(30):
             handlers.give_up.enqueue("s3cret")
         wait_until(lambda: Job.objects.filter(state=JobState.DEAD_LETTERED).count() == 30)
-        assert processes.run_command("backwave_status", "--alert", **given(mails)).code == 0
-        wait_for_looks(5)
+        assert processes.run_command("backwave_status", "--alert", **alert_environment(mail_file)).code == 0
+        wait_for_alert_polls(5)
 
-    [mail] = journal(mails)
+    [mail] = read_journal(mail_file)
     assert "of tests.worker.handlers.give_up" in mail
 
 
 @pytest.mark.parametrize("has_alerts", [True, False])
-def test_a_drain_mails_its_digest_and_trackers_still_get_each_job(mails, has_alerts):
+def test_a_drain_mails_its_digest_and_trackers_still_get_each_job(mail_file, has_alerts):
     handlers.give_up.enqueue("s3cret")
 
-    drain(mails, **{} if has_alerts else {"alert": ""})
+    drain(mail_file, **{} if has_alerts else {"alert": ""})
 
-    assert {each.partition(":")[0] for each in journal(mails)} == {"BackWave" if has_alerts else "ERROR"}
-    assert len(journal(f"{mails}.tracked")) == 2  # our line and Django's
+    assert {each.partition(":")[0] for each in read_journal(mail_file)} == {
+        "BackWave" if has_alerts else "ERROR"
+    }
+    assert len(read_journal(f"{mail_file}.tracked")) == 2  # our line and Django's
     assert Alert.objects.exists() == has_alerts
 
 
-def test_a_celery_task_is_not_mailed_by_its_runner(mails, tasks):  # noqa: F811
+def test_a_celery_task_is_not_mailed_by_its_runner(mail_file, tasks):  # noqa: F811
     Job.objects.exists()  # with a connection of its own, this thread needs no sender
     tasks.add.delay(1, "a")
 
-    drain(mails, base="tests.contrib.celery.settings")
+    drain(mail_file, base="tests.contrib.celery.settings")
 
-    [mail] = journal(mails)
+    [mail] = read_journal(mail_file)
     assert mail.startswith("BackWave: 1 job of add")
-    assert "celery.app.trace" in journal(f"{mails}.tracked")
+    assert "celery.app.trace" in read_journal(f"{mail_file}.tracked")
 
 
 @pytest.mark.parametrize(("after_drain", "told"), [(True, []), (False, ["BackWave: No worker is alive."])])
@@ -81,17 +85,21 @@ def test_a_drain_does_not_report_its_own_end(settings, after_drain, told):
 
 
 @pytest.mark.only_on("postgres")
-def test_a_worker_whose_slots_all_wait_for_a_lock_says_so(mails):
-    with processes.worker("--poll", "0.05", "--concurrency", "2", **given(mails, still="1")):
-        wait_for_looks(1)
+def test_a_worker_whose_slots_all_wait_for_a_lock_says_so(mail_file):
+    with processes.worker("--poll", "0.05", "--concurrency", "2", **alert_environment(mail_file, still="1")):
+        wait_for_alert_polls(1)
         with table_locked(Entry):
             for _ in range(5):
                 jobs.count.enqueue()
-            wait_until(lambda: any("is late" in each and "Every slot" in each for each in journal(mails)))
+            wait_until(
+                lambda: any("is late" in each and "Every slot" in each for each in read_journal(mail_file))
+            )
 
 
-def test_a_function_that_hangs_holds_up_no_job(mails):
-    dead(now=None)
-    with processes.worker("--poll", "0.05", **given(mails, alert="tests.alerts.support.hangs")):
-        wait_until(lambda: journal(mails))
-        handlers.look_up.enqueue("a").wait(processes.PATIENCE)
+def test_a_function_that_hangs_holds_up_no_job(mail_file):
+    dead_letter_id(now=None)
+    with processes.worker(
+        "--poll", "0.05", **alert_environment(mail_file, alert="tests.alerts.support.hang_forever")
+    ):
+        wait_until(lambda: read_journal(mail_file))
+        handlers.look_up.enqueue("a").wait(processes.WAIT_TIMEOUT)

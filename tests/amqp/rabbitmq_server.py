@@ -16,7 +16,7 @@ from django_backwave.amqp.broker_settings import Broker
 from django_backwave.amqp.rabbit.queue_inspection import inspect_queues
 from django_backwave.exceptions import BrokerUnavailable
 from tests.support.ports import free_port
-from tests.support.processes import PATIENCE, wait_until
+from tests.support.processes import WAIT_TIMEOUT, wait_until
 
 # Debian's program on the path only changes the user, and then starts this one.
 PROGRAM = shutil.which(
@@ -40,7 +40,7 @@ disk_free_limit.absolute = 1MB
 NO_SPINNING = "+sbwt none +sbwtdcpu none +sbwtdio none"
 
 #: Seconds for a call of `rabbitmqctl`, which starts an Erlang system of its own.
-CONTROL_PATIENCE = 4 * PATIENCE
+CONTROL_PATIENCE = 4 * WAIT_TIMEOUT
 
 # Waits until its standard input closes, which the kernel does however we end, and then kills its group.
 GUARD = """
@@ -51,7 +51,7 @@ kill -9 0
 """
 
 
-class Rabbit:
+class RabbitMQServer:
     """One node, and a client of it for the test."""
 
     def __init__(self, folder: Path):
@@ -100,7 +100,7 @@ class Rabbit:
                     start_new_session=True,
                 )
         if self._connection is None:
-            wait_until(self._connects, deadline=3 * PATIENCE, what=(self.folder / "output").read_text)
+            wait_until(self._connects, deadline=3 * WAIT_TIMEOUT, what=(self.folder / "output").read_text)
 
     def _connects(self):
         with suppress(BrokerUnavailable):

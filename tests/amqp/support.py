@@ -23,7 +23,7 @@ from tests.support import processes
 from tests.support.processes import wait_until
 from tests.worker.support import end_lease
 
-FULL = bool(os.environ.get("BACKWAVE_TEST_FULL"))
+FULL_SIZE = bool(os.environ.get("BACKWAVE_TEST_FULL"))
 SETTINGS = {"DJANGO_SETTINGS_MODULE": "tests.amqp.settings"}
 
 #: For tests with the broker. They share one node, which some of them stop.
@@ -56,7 +56,7 @@ def crashing_at(point):
 
 
 @pytest.fixture
-def answers(monkeypatch):
+def broker_errors(monkeypatch):
     """The errors with which `run_jobs()` is answered, by routing key."""
     errors, record = {}, MessageRecorder.send
 
@@ -68,12 +68,12 @@ def answers(monkeypatch):
     return errors
 
 
-def sent(**options):
+def send_pending_messages(**options):
     return [message for run in run_jobs(raise_errors=False, **options) for message in run.messages]
 
 
-def bodies(**options):
-    return [message.body for message in sent(**options)]
+def send_and_get_bodies(**options):
+    return [message.body for message in send_pending_messages(**options)]
 
 
 # Receiving without a broker.
@@ -84,12 +84,12 @@ class Delivery(NamedTuple):
     redelivered: bool = False
 
 
-def delivery(number, *, redelivered=False, id=None, **body):
+def make_delivery(number, *, redelivered=False, id=None, **body):
     raw = json.dumps({"number": number, **body}).encode()
     return Delivery(Message(id=f"m{number}" if id is None else id, raw=raw), redelivered)
 
 
-class Payments:
+class PaymentsHandler:
     """A handler of the broker queue "payments". `then` has what it does after its write, by number."""
 
     def __init__(self):
@@ -132,10 +132,10 @@ def payments():
         mock.patch.dict(receivers._receivers),
         mock.patch.object(registered, "_builtin", registered._builtin),
     ):
-        yield Payments()
+        yield PaymentsHandler()
 
 
-def effects(using="default"):
+def recorded_payments(using="default"):
     return [int(value) for value in Entry.objects.using(using).order_by("pk").values_list("value", flat=True)]
 
 
@@ -147,10 +147,10 @@ def worker(*arguments, **environment):
 
 
 def command(*arguments, **environment):
-    return processes.command(*arguments, **SETTINGS, **environment)
+    return processes.running_command(*arguments, **SETTINGS, **environment)
 
 
-def run(*arguments, **environment):
+def run_command(*arguments, **environment):
     return processes.run_command(*arguments, **SETTINGS, **environment)
 
 
@@ -161,7 +161,7 @@ def consumer(*arguments, **environment):
         yield process
 
 
-def payment(number, **body):
+def payment_message(number, **body):
     return json.dumps({"number": number, **body}), {"message_id": f"m{number}"}
 
 

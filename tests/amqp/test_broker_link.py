@@ -18,8 +18,8 @@ from django_backwave.amqp.rabbit.queue_inspection import inspect_queues
 from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable
 from tests.amqp.support import WITH_BROKER
-from tests.monitoring.why.support import serve
-from tests.support.processes import PATIENCE, wait_until
+from tests.monitoring.why.support import register_live_worker
+from tests.support.processes import WAIT_TIMEOUT, wait_until
 from tests.support.tcp_proxy import Proxy
 
 pytestmark = [*WITH_BROKER, pytest.mark.not_on("sqlite", "mysql")]
@@ -28,14 +28,14 @@ pytestmark = [*WITH_BROKER, pytest.mark.not_on("sqlite", "mysql")]
 @pytest.fixture
 def opened(rabbit, settings, monkeypatch):
     """Open a link, with changes to the setting."""
-    monkeypatch.setattr(sender, "CONFIRM_SILENCE_SECONDS", PATIENCE)
+    monkeypatch.setattr(sender, "CONFIRM_SILENCE_SECONDS", WAIT_TIMEOUT)
     rabbit.declare("good")
 
     @contextmanager
     def open(**changes):
         settings.BACKWAVE = {"RABBITMQ": rabbit.setting | changes}
         with current_link.use_link(link := link_from_settings(bool)):
-            link.open(wait=PATIENCE)
+            link.open(wait=WAIT_TIMEOUT)
             yield link
         assert not link.sender.thread.is_alive()
 
@@ -47,7 +47,7 @@ def to(routing_key="good", exchange="", id="id", **fields):
 
 
 def send(link, *messages):
-    return link.send(messages, within=PATIENCE, waits=bool)
+    return link.send(messages, within=WAIT_TIMEOUT, waits=bool)
 
 
 def kinds(link, *messages):
@@ -111,7 +111,7 @@ def test_a_request_has_its_properties_on_both_sides(opened, rabbit, caplog):
     intake = QueueReader(configured_broker(), ["good"], prefetch=2, declare=False)
     intake.start()
     try:
-        _, [(message, *_)] = intake.take({"good": 1}, wait=PATIENCE)
+        _, [(message, *_)] = intake.take({"good": 1}, wait=WAIT_TIMEOUT)
         wait_until(lambda: "action=binary_correlation_id queue=good" in caplog.text)
     finally:
         intake.stop()
@@ -158,14 +158,14 @@ def test_a_lost_connection_answers_everybody_and_comes_back(opened, rabbit, monk
     with Proxy(rabbit.port) as proxy, opened(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
         proxy.swallow(b"fateful", after=b"", forward=True)
         waiting = thread.submit(kinds, link, to(id="fateful"))
-        assert proxy.swallowed.wait(PATIENCE)
+        assert proxy.swallowed.wait(WAIT_TIMEOUT)
         with monkeypatch.context() as patch:
             {
                 "cut": proxy.cut,
                 "swallowed confirm": lambda: patch.setattr(sender, "CONFIRM_SILENCE_SECONDS", 0.1),
                 "error in the thread": lambda: link.sender.call(lambda: 1 / 0),
             }[trouble]()
-            assert waiting.result(PATIENCE / 2) == ["BrokerUnavailable"]
+            assert waiting.result(WAIT_TIMEOUT / 2) == ["BrokerUnavailable"]
             wait_until(lambda: link.unavailable_since)
         assert kinds(link, to()) == ["BrokerUnavailable"]
 
@@ -183,7 +183,7 @@ def test_an_exchange_that_fell_silent_holds_one_slot_until_it_confirms(opened, r
         wait_until(lambda: link.sender._pika is not first and link.unavailable_since is None)
         proxy.swallow(b"probe", after=b"", forward=True)
         probe = thread.submit(send, link, to(id="probe"))
-        assert proxy.swallowed.wait(PATIENCE)
+        assert proxy.swallowed.wait(WAIT_TIMEOUT)
 
         assert "confirms nothing" in str(send(link, to())[0])
         proxy.restore()
@@ -227,7 +227,7 @@ def test_the_doctor_asks_the_broker(rabbit, payments, settings):
     assert "warning: broker-queues: payments: missing." in doctor()
     assert "no live worker serves --database default --queue inbox,messages." in doctor()
 
-    inspect_queues(configured_broker(), ["payments"], declare=True), serve(now=None)
+    inspect_queues(configured_broker(), ["payments"], declare=True), register_live_worker(now=None)
     assert "payments: 0 messages, 0 consumers." in doctor()
     assert "ok: bridge-workers" in doctor()
 

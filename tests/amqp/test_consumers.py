@@ -13,23 +13,23 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Consumer, Job, Received
 from django_backwave.monitoring.bridge_checks import _check_broker
 from tests.amqp.support import (
-    FULL,
+    FULL_SIZE,
     WITH_BROKER,
     command,
     consumer,
-    effects,
     end_leases,
-    payment,
-    run,
+    payment_message,
+    recorded_payments,
+    run_command,
     wait_until_done,
     worker,
 )
 from tests.app.models import Entry
 from tests.integration.example.shop_process import running_shop
-from tests.support.databases import chosen
+from tests.support.databases import chosen_database
 from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
-from tests.worker.project import noticed
+from tests.worker.project import touch_until_reloaded
 
 pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
 
@@ -44,54 +44,54 @@ def stop(process, rabbit):
 
 
 def test_messages_sent_twice_have_one_effect_through_kills(rabbit):
-    count, kills = (1500, 12) if FULL else (200, 1)
+    count, kills = (1500, 12) if FULL_SIZE else (200, 1)
     with consumer("--declare"):  # RabbitMQ 4 would drop messages of a plain quorum queue at the 21st kill
         pass
-    rabbit.put("payments", [payment(number) for number in range(count) for _ in range(2)])
+    rabbit.put("payments", [payment_message(number) for number in range(count) for _ in range(2)])
     for point in ("receive: row written", "receive: committed") * kills:
-        killed = run("backwave_consume", BACKWAVE_TEST_DIE=f"{point} 8")
+        killed = run_command("backwave_consume", BACKWAVE_TEST_DIE=f"{point} 8")
         assert killed.code == -signal.SIGKILL, killed
 
     with consumer() as first, consumer() as second, worker():
-        wait_until(lambda: len(set(effects())) == count and not rabbit.depth("payments")[0])
+        wait_until(lambda: len(set(recorded_payments())) == count and not rabbit.depth("payments")[0])
         first.send(signal.SIGTERM), first.wait()
         wait_until(lambda: rabbit.depth("payments") == (0, 1))
         stop(second, rabbit)
         wait_until_done()
 
-    assert sorted(effects()) == list(range(count))
-    print(f"\n{count} messages twice, {2 * kills} kills: {len(effects())} effects")
+    assert sorted(recorded_payments()) == list(range(count))
+    print(f"\n{count} messages twice, {2 * kills} kills: {len(recorded_payments())} effects")
 
 
 @pytest.mark.only_on("postgres")
 def test_poison_and_killers_hold_up_no_other(rabbit):
     rabbit.declare("payments", **QUORUM)
     bad = {5: "fail", 20: "kill"}
-    rabbit.put("payments", [payment(number, then=bad.get(number)) for number in range(40)])
+    rabbit.put("payments", [payment_message(number, then=bad.get(number)) for number in range(40)])
     for _ in range(2):
-        assert run("backwave_consume").code == -signal.SIGKILL
+        assert run_command("backwave_consume").code == -signal.SIGKILL
 
     with consumer() as process:
-        wait_until(lambda: len(effects()) == 38)
+        wait_until(lambda: len(recorded_payments()) == 38)
         stop(process, rabbit)
-    assert sorted(effects()) == [number for number in range(40) if number not in bad]
+    assert sorted(recorded_payments()) == [number for number in range(40) if number not in bad]
     jobs = Job.objects.order_by("pk")
     while (unfinished := jobs.exclude(state=JobState.DEAD_LETTERED)).exists():
         unfinished.filter(state=JobState.READY).update(due_at=datetime(2000, 1, 1, tzinfo=UTC))
-        run("backwave_worker", "--drain", "--concurrency", "1"), end_leases()
+        run_command("backwave_worker", "--drain", "--concurrency", "1"), end_leases()
 
     assert [(each.payload["args"][0]["id"], each.cause) for each in jobs] == [
         ("m5", "ValueError: no such account"),
         ("m20", "lease lapsed"),
     ]
-    assert len(effects()) == 38
+    assert len(recorded_payments()) == 38
 
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("timeout", ["0", "80"])
 def test_a_deploy_keeps_the_order(rabbit, tmp_path, timeout):
     rabbit.declare("payments", **QUORUM)
-    rabbit.put("payments", [payment(0, hold=str(tmp_path)), *map(payment, range(1, 60))])
+    rabbit.put("payments", [payment_message(0, hold=str(tmp_path)), *map(payment_message, range(1, 60))])
     with consumer("--prefetch", "30", "--shutdown-timeout", timeout) as process:
         wait_until((tmp_path / "started").exists)
         wait_until(lambda: rabbit.depth("payments") == (30, 1))
@@ -103,16 +103,16 @@ def test_a_deploy_keeps_the_order(rabbit, tmp_path, timeout):
         process.wait_for("action=consumer_stopping")
         (tmp_path / "go").touch()
         assert process.wait() == 0
-    assert timeout == "0" or len(effects()) >= 30
+    assert timeout == "0" or len(recorded_payments()) >= 30
     assert not Consumer.objects.exists()
 
     with consumer("--heartbeat-file", str(tmp_path / "alive")) as process:
-        wait_until(lambda: len(effects()) == 60)
+        wait_until(lambda: len(recorded_payments()) == 60)
         (tmp_path / "alive").unlink()
         wait_until((tmp_path / "alive").exists)
         stop(process, rabbit)
 
-    assert (effects(), Job.objects.count()) == (list(range(60)), 0)
+    assert (recorded_payments(), Job.objects.count()) == (list(range(60)), 0)
 
 
 @pytest.mark.only_on("postgres")
@@ -125,13 +125,13 @@ def test_it_goes_on_after_its_broker_queue_or_its_connection_was_gone(rabbit):
         rabbit.clear()
         process.wait_for("action=consume_failed", "404")
         process.wait_for("action=queue_declared", "Bind it again")
-        rabbit.put("payments", [payment(1)])
-        wait_until(effects)
+        rabbit.put("payments", [payment_message(1)])
+        wait_until(recorded_payments)
 
         proxy.cut()
         process.wait_for("action=broker_away")
-        rabbit.put("payments", [payment(1), payment(2)]), proxy.restore()
-        wait_until(lambda: effects() == [1, 2])
+        rabbit.put("payments", [payment_message(1), payment_message(2)]), proxy.restore()
+        wait_until(lambda: recorded_payments() == [1, 2])
         stop(process, rabbit)
 
 
@@ -140,18 +140,18 @@ def test_it_waits_for_the_database_and_returns_nothing(rabbit):
     rabbit.declare("payments")
     settings = connection.settings_dict
     with Proxy(int(settings["PORT"])) as proxy:
-        url = f"{chosen()}://{settings['USER']}:{settings['PASSWORD']}@127.0.0.1:{proxy.port}/x"
+        url = f"{chosen_database()}://{settings['USER']}:{settings['PASSWORD']}@127.0.0.1:{proxy.port}/x"
         with consumer(BACKWAVE_TEST_DATABASE_URL=url) as process:
-            rabbit.put("payments", [payment(0)]), wait_until(effects)
+            rabbit.put("payments", [payment_message(0)]), wait_until(recorded_payments)
             proxy.cut()
-            rabbit.put("payments", map(payment, range(1, 20)))
-            wait_until(lambda: len(process.said("action=consumer_waits")) > 3)
+            rabbit.put("payments", map(payment_message, range(1, 20)))
+            wait_until(lambda: len(process.lines_with("action=consumer_waits")) > 3)
             assert rabbit.depth("payments") == (0, 1)
             proxy.restore()
-            wait_until(lambda: len(effects()) == 20)
+            wait_until(lambda: len(recorded_payments()) == 20)
             stop(process, rabbit)
 
-    assert (effects(), Job.objects.count()) == (list(range(20)), 0)
+    assert (recorded_payments(), Job.objects.count()) == (list(range(20)), 0)
 
 
 @pytest.mark.only_on("mysql")
@@ -160,13 +160,13 @@ def test_it_ends_when_messages_that_cannot_be_stored_fill_its_prefetch(rabbit):
         cursor.execute("SELECT @@max_allowed_packet")
         too_large = b"\xff" * (cursor.fetchone()[0] * 4 // 5)  # as base64
     rabbit.declare("payments")
-    rabbit.put("payments", [(too_large, {"message_id": "big-1"}), payment(1)])
+    rabbit.put("payments", [(too_large, {"message_id": "big-1"}), payment_message(1)])
     with command("backwave_consume", "--prefetch", "4") as process:
-        wait_until(effects)
+        wait_until(recorded_payments)
         rabbit.put("payments", [(too_large, {"message_id": "big-2"})])
 
         assert process.wait() == 1
-        assert process.said("half of --prefetch", "big-1", "big-2")
+        assert process.lines_with("half of --prefetch", "big-1", "big-2")
     wait_until(lambda: rabbit.depth("payments") == (2, 0))
 
 
@@ -176,10 +176,10 @@ def test_a_message_that_pika_cannot_read_is_not_dropped(rabbit, monkeypatch):
     headers = {}
     for _ in range(40):
         headers = {"a": headers}
-    rabbit.declare("payments"), rabbit.put("payments", [(b"{}", {"headers": headers}), payment(1)])
+    rabbit.declare("payments"), rabbit.put("payments", [(b"{}", {"headers": headers}), payment_message(1)])
     with consumer() as process:
         process.wait_for("action=message_left")
-        wait_until(effects)
+        wait_until(recorded_payments)
         process.send(signal.SIGTERM), process.wait()
 
     wait_until(lambda: rabbit.depth("payments") == (1, 0))
@@ -187,14 +187,14 @@ def test_a_message_that_pika_cannot_read_is_not_dropped(rabbit, monkeypatch):
 
 @pytest.mark.only_on("postgres")
 def test_it_names_a_missing_broker_queue_and_a_broker_that_is_away(rabbit):
-    missing = run("backwave_consume")
+    missing = run_command("backwave_consume")
     with Proxy(rabbit.port) as closed:
         pass
-    away = run("backwave_consume", BACKWAVE_TEST_RABBITMQ_PORT=str(closed.port))
+    away = run_command("backwave_consume", BACKWAVE_TEST_RABBITMQ_PORT=str(closed.port))
 
     assert (missing.code, away.code) == (1, 1)
-    assert missing.said("has no broker queue 'payments'", "--declare"), missing
-    assert away.said(f"RabbitMQ cannot be used: 127.0.0.1:{closed.port}", "Connection refused"), away
+    assert missing.lines_with("has no broker queue 'payments'", "--declare"), missing
+    assert away.lines_with(f"RabbitMQ cannot be used: 127.0.0.1:{closed.port}", "Connection refused"), away
 
 
 @pytest.mark.only_on("sqlite")
@@ -222,45 +222,52 @@ def test_it_outlives_what_handlers_leave_behind_and_ends_above_its_memory(rabbit
     rabbit.declare("payments")
     alive, then = tmp_path / "alive", {3: "wander", 5: "leave a loop", 9: "leave a loop"}
     with consumer("--heartbeat-file", os.path.relpath(alive), "--max-memory", "300") as process:
-        rabbit.put("payments", [payment(number, then=then.get(number)) for number in range(20)])
-        wait_until(lambda: effects() == list(range(20)))
+        rabbit.put("payments", [payment_message(number, then=then.get(number)) for number in range(20)])
+        wait_until(lambda: recorded_payments() == list(range(20)))
         alive.unlink(), wait_until(alive.exists)
-        rabbit.put("payments", [payment(20, then="grow")])
+        rabbit.put("payments", [payment_message(20, then="grow")])
 
         assert process.wait() == 0
-    assert len(process.said("action=loop_left_running", "name=django_backwave.amqp.receive:payments")) == 2
-    assert (len(effects()), len(process.said("action=memory_reached"))) == (21, 1)
+    assert (
+        len(process.lines_with("action=loop_left_running", "name=django_backwave.amqp.receive:payments")) == 2
+    )
+    assert (len(recorded_payments()), len(process.lines_with("action=memory_reached"))) == (21, 1)
     wait_until(lambda: rabbit.depth("payments") == (0, 0))
 
 
 @pytest.mark.only_on("postgres")
 def test_a_handler_that_ignores_its_time_out_ends_the_consumer_once(rabbit, tmp_path):
-    rabbit.declare("payments"), rabbit.put("payments", [payment(1, hold=str(tmp_path)), payment(2)])
-    stuck = run("backwave_consume", BACKWAVE_TEST_TIMEOUT="1")
-    assert (stuck.code, len(stuck.said("action=message_overdue", "message=m1"))) == (1, 1), stuck
+    (
+        rabbit.declare("payments"),
+        rabbit.put("payments", [payment_message(1, hold=str(tmp_path)), payment_message(2)]),
+    )
+    stuck = run_command("backwave_consume", BACKWAVE_TEST_TIMEOUT="1")
+    assert (stuck.code, len(stuck.lines_with("action=message_overdue", "message=m1"))) == (1, 1), stuck
 
     with consumer() as process:
-        wait_until(effects)
+        wait_until(recorded_payments)
         stop(process, rabbit)
-    assert (effects(), [each.timeout_seconds for each in Job.objects.all()]) == ([2], [1])
+    assert (recorded_payments(), [each.timeout_seconds for each in Job.objects.all()]) == ([2], [1])
 
 
 @pytest.mark.only_on("postgres")
 def test_a_stream_is_named_at_the_start_and_by_the_doctor(rabbit, payments):
     rabbit.declare("payments", **{"x-queue-type": "stream"})
     with consumer() as process:
-        assert process.said("action=stream_consumed queue=payments", "messages are lost")
+        assert process.lines_with("action=stream_consumed queue=payments", "messages are lost")
     assert "payments: a stream gives a consumer only" in doctor(rabbit)
 
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 def test_asking_for_the_type_takes_no_message(rabbit, payments, kind):
-    rabbit.declare("payments", **{"x-queue-type": kind}), rabbit.put("payments", [payment(1)])
+    rabbit.declare("payments", **{"x-queue-type": kind}), rabbit.put("payments", [payment_message(1)])
     assert "stream" not in doctor(rabbit)
     with consumer() as process:
-        wait_until(effects)
-    assert (process.said("stream"), Received.objects.count()) == ([], 1), "a redelivery leaves a second row"
+        wait_until(recorded_payments)
+    assert (process.lines_with("stream"), Received.objects.count()) == ([], 1), (
+        "a redelivery leaves a second row"
+    )
 
 
 @pytest.mark.only_on("postgres")
@@ -271,13 +278,15 @@ def test_a_change_of_the_code_starts_it_anew(rabbit, tmp_path):
         "--reload", BACKWAVE_TEST_DEBUG="yes", BACKWAVE_TEST_MODULES="edited", PYTHONPATH=path
     ) as process:
         module.write_text("def broken(")
-        wait_until(lambda: noticed(process, module), what=process)
+        wait_until(lambda: touch_until_reloaded(process, module), what=process)
         process.wait_for("SyntaxError")
         module.write_text("")
-        wait_until(lambda: len(process.said("changed, reloading")) > 1 or os.utime(module), what=process)
-        wait_until(lambda: len(process.said("action=consuming")) > 1, what=process)
-        rabbit.put("payments", [payment(1)]), wait_until(effects)
-        assert process.said("action=consumer_stopped stuck=0")
+        wait_until(
+            lambda: len(process.lines_with("changed, reloading")) > 1 or os.utime(module), what=process
+        )
+        wait_until(lambda: len(process.lines_with("action=consuming")) > 1, what=process)
+        rabbit.put("payments", [payment_message(1)]), wait_until(recorded_payments)
+        assert process.lines_with("action=consumer_stopped stuck=0")
     wait_until(
         lambda: rabbit.depth("payments") == (0, 0), what="the end of the consumer, after its reloader's"
     )
@@ -301,7 +310,7 @@ def doctor(rabbit):
 @pytest.mark.parametrize("options", [{}, {"pool": True}], ids=["plain", "pooled"])
 def test_the_server_probes_a_consumer_so_that_a_vanished_one_loses_its_locks(rabbit, options):
     rabbit.declare("payments", **QUORUM)
-    rabbit.put("payments", [payment(0, show="tcp_keepalives_idle")])
+    rabbit.put("payments", [payment_message(0, show="tcp_keepalives_idle")])
     with consumer(BACKWAVE_TEST_OPTIONS=json.dumps(options)):
         shown = wait_until(Entry.objects.filter(key="tcp_keepalives_idle").first)
 
@@ -316,17 +325,17 @@ def test_the_server_probes_a_consumer_so_that_a_vanished_one_loses_its_locks(rab
 )
 def test_a_consumer_that_another_blocks_is_reported_and_the_slow_one_finishes(rabbit, tmp_path, options):
     rabbit.declare("payments", **QUORUM)
-    rabbit.put("payments", [payment(0, hold=str(tmp_path))])
+    rabbit.put("payments", [payment_message(0, hold=str(tmp_path))])
     with consumer("--prefetch", "1", BACKWAVE_TEST_BLOCKED_AFTER="6") as slow:
         wait_until((tmp_path / "started").exists)
         with consumer(BACKWAVE_TEST_BLOCKED_AFTER="6", BACKWAVE_TEST_OPTIONS=json.dumps(options)) as blocked:
-            rabbit.put("payments", [payment(0, hold=str(tmp_path)), payment(1)])
+            rabbit.put("payments", [payment_message(0, hold=str(tmp_path)), payment_message(1)])
             blocked.wait_for("WARNING", "action=consumer_blocked", "queue=payments")
             row = Consumer.objects.filter(name__contains=f":{blocked.pid}:")
             wait_until(row.exclude(busy_since=None).exists)
             (tmp_path / "go").touch()
-            wait_until(lambda: sorted(effects()) == [0, 1])
+            wait_until(lambda: sorted(recorded_payments()) == [0, 1])
 
-    assert len(blocked.said("action=consumer_blocked")) == 1
-    assert not slow.said("action=consumer_blocked")
+    assert len(blocked.lines_with("action=consumer_blocked")) == 1
+    assert not slow.lines_with("action=consumer_blocked")
     assert not Job.objects.exists()

@@ -20,7 +20,7 @@ from django_backwave.checks.rabbitmq import check_rabbitmq
 from django_backwave.exceptions import InvalidMessage
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.amqp.support import Delivery, sent
+from tests.amqp.support import Delivery, send_pending_messages
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -147,7 +147,7 @@ def test_a_text_that_0_2_stored_with_a_wrong_charset_leaves_as_utf_8(sequence, c
         message_id = publish("", "a", "5 €", content_type=content_type, sequence=sequence)
     publish("", "a", "next", content_type=TYPE, sequence=sequence)
 
-    assert [(each.raw, each.content_type) for each in sent()] == [
+    assert [(each.raw, each.content_type) for each in send_pending_messages()] == [
         ("5 €".encode(), content_type),
         (b"next", TYPE),
     ]
@@ -164,7 +164,7 @@ def test_a_body_leaves_as_the_message_declares(sequence):
     publish("", "a", b"[1]", sequence=sequence)
     publish("", "a", {"a": "é"}, content_encoding="gzip", sequence=sequence)
 
-    *plain, packed = (message.raw for message in sent())
+    *plain, packed = (message.raw for message in send_pending_messages())
     assert (plain, gzip.decompress(packed)) == ([b"PAID \xe9", b"\0\xff", b"\x0b\x02", b"[1]"], JSON.encode())
 
 

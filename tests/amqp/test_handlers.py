@@ -24,7 +24,7 @@ from django_backwave.models import Job, Received
 from django_backwave.store.reads import tally
 from django_backwave.testing import receive, run_jobs
 from django_backwave.worker.running import stray_loops
-from tests.amqp.support import Delivery, delivery, effects, sent
+from tests.amqp.support import Delivery, make_delivery, recorded_payments, send_pending_messages
 from tests.app.models import Entry
 from tests.support.factories import NOW
 from tests.worker.leaking_handlers import fail_in_a_loop, leave_a_loop
@@ -95,7 +95,7 @@ def test_a_body_that_would_never_run_is_refused_at_import(payments, handler):
 )
 def test_async_to_sync_keeps_a_coroutine_in_the_transaction(payments, decorator):
     on_message("refunds")(decorator(book))
-    assert (receive("refunds", {}), effects()) == (True, [1])
+    assert (receive("refunds", {}), recorded_payments()) == (True, [1])
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_work_that_is_only_returned_is_a_failure(payments, lazy):
     with pytest.raises(InvalidOutput, match=r"which nobody runs.*async_to_sync"):
         receive("payments", {})
 
-    payments.apply(delivery(1))
+    payments.apply(make_delivery(1))
     [run] = run_jobs(raise_errors=False)
     assert (run.result.state, Received.objects.count()) == (JobState.DEAD_LETTERED, 0)
 
@@ -133,11 +133,11 @@ def under_asyncio_run(function):
 @pytest.mark.parametrize("coroutine", [book, swallowing, lambda _: plain.aenqueue()])
 def test_a_write_by_another_connection_is_refused(payments, coroutine):
     payments.handle(under_asyncio_run(coroutine))
-    payments.apply(delivery(1))
+    payments.apply(make_delivery(1))
 
     with pytest.raises(NotAtomic, match=r"by a second connection.*async_to_sync"):
         run_jobs()
-    assert (effects(), Job.objects.count()) == ([], 1)
+    assert (recorded_payments(), Job.objects.count()) == ([], 1)
 
 
 @job
@@ -175,12 +175,12 @@ def test_a_loop_is_never_left_running_around_a_transaction(payments, monkeypatch
     payments.fail(3)
 
     def consume():
-        payments.apply(delivery(1), delivery(2)), payments.apply(delivery(3), delivery(4))
+        payments.apply(make_delivery(1), make_delivery(2)), payments.apply(make_delivery(3), make_delivery(4))
         connections.close_all()
 
     with ThreadPoolExecutor(1) as thread:
         thread.submit(consume).result()
-    assert effects() == ([2, 4] if when == "in the handler" else [1, 2, 4])
+    assert recorded_payments() == ([2, 4] if when == "in the handler" else [1, 2, 4])
 
 
 def test_a_transaction_ends_also_if_its_handler_stops_a_loop_that_was_kept(monkeypatch):
@@ -195,15 +195,15 @@ def test_a_transaction_ends_also_if_its_handler_stops_a_loop_that_was_kept(monke
         return stray_loops.thread_needs_replacing()
 
     with ThreadPoolExecutor(1) as thread:
-        assert (thread.submit(work).result(), effects()) == (True, [1])
+        assert (thread.submit(work).result(), recorded_payments()) == (True, [1])
 
 
 def test_a_handler_that_fails_only_in_its_batch_leaves_a_line(payments, caplog):
     caplog.set_level(logging.INFO)
     payments.then[2] = mock.Mock(side_effect=[ValueError("once"), None])
-    payments.apply(delivery(1), delivery(2))
+    payments.apply(make_delivery(1), make_delivery(2))
 
-    assert effects() == [1, 2]
+    assert recorded_payments() == [1, 2]
     assert "action=batch_retried queue=payments messages=2 error=ValueError: once" in caplog.text
 
 
@@ -224,9 +224,9 @@ def test_a_write_beside_a_running_loop_is_refused_with_its_own_remedy(payments, 
 
 def test_closing_the_connection_is_no_outage(payments, caplog):
     payments.then[1] = lambda: (close_old_connections(), Entry.objects.count())
-    payments.apply(delivery(1), delivery(2))
+    payments.apply(make_delivery(1), make_delivery(2))
 
-    assert (effects(), payments.pauses) == ([2], [])
+    assert (recorded_payments(), payments.pauses) == ([2], [])
     assert "NotAtomic: The handler closed the connection" in caplog.text
     with pytest.raises(NotAtomic, match=r"Remove close_old_connections\(\)"):
         run_jobs()
@@ -241,7 +241,7 @@ def test_closing_the_connection_is_no_outage(payments, caplog):
 @pytest.mark.parametrize("numbers", [[2], [1, 2, 3, 2]])
 def test_a_delay_makes_one_call_and_a_job_that_is_due_then(payments, clock, word, numbers):
     payments.then[2] = mock.Mock(side_effect=word)
-    payments.apply(*map(delivery, numbers))
+    payments.apply(*map(make_delivery, numbers))
 
     assert (payments.calls.count(2), len(payments.acked)) == (1, len(numbers))
     assert (Job.objects.get().due_at, list(run_jobs())) == (NOW + timedelta(seconds=600), [])
@@ -252,7 +252,7 @@ def test_giving_up_makes_one_call_and_a_dead_letter_that_can_be_requeued(payment
         raise GiveUp("account 7 is closed")
 
     payments.then[2] = no_such_account
-    payments.apply(delivery(1), delivery(2))
+    payments.apply(make_delivery(1), make_delivery(2))
     [run] = run_jobs(raise_errors=False)
 
     assert (payments.calls.count(2), run.result.state) == (1, JobState.DEAD_LETTERED)
@@ -260,15 +260,15 @@ def test_giving_up_makes_one_call_and_a_dead_letter_that_can_be_requeued(payment
     assert "in no_such_account" in run.result.errors[0].traceback
 
     payments.then.clear(), operations.requeue([run.result.id]), run_jobs()
-    assert effects() == [1, 2]
+    assert recorded_payments() == [1, 2]
 
 
 def test_running_a_dead_letter_again_calls_the_handler(payments):
     payments.then[1] = mock.Mock(side_effect=[GiveUp(), None])
-    payments.apply(delivery(1)), run_jobs(raise_errors=False)
+    payments.apply(make_delivery(1)), run_jobs(raise_errors=False)
     operations.run_again([Job.objects.get().pk]), run_jobs()
 
-    assert effects() == [1]
+    assert recorded_payments() == [1]
 
 
 # Copies.
@@ -283,7 +283,7 @@ def logged(caplog):
 def test_copies_are_logged_and_counted_and_other_content_is_a_warning(payments, caplog, first, redelivered):
     caplog.set_level(logging.INFO)
     payments.fail(*[1] * first.startswith("handed over"))
-    batch = [delivery(1, redelivered=redelivered, **body) for body in ({}, {}, {"refund": True})]
+    batch = [make_delivery(1, redelivered=redelivered, **body) for body in ({}, {}, {"refund": True})]
     for part in [batch] if first.endswith("batch") else [batch[:1], batch[1:]]:
         payments.apply(*part)
 
@@ -312,8 +312,8 @@ def test_status_and_metrics_show_the_copies(payments):
 
 
 def test_a_message_that_an_older_consumer_applied_has_only_true_copies(payments):
-    payments.apply(delivery(1)), Received.objects.update(digest=None)
-    payments.apply(delivery(1, refund=True))
+    payments.apply(make_delivery(1)), Received.objects.update(digest=None)
+    payments.apply(make_delivery(1, refund=True))
 
     assert tally.duplicate_message_counts(using="default") == {"payments": {"same": 1, "different": 0}}
 
@@ -345,7 +345,7 @@ def test_hooks_surround_a_consumers_call_and_get_only_the_senders_trace(payments
     payments.then.clear(), run_jobs(), receive("payments", {"number": 2})
 
     assert seen == [(0, TRACE, headers), "failed", (1, TRACE, headers), (0, {}, {})]
-    assert effects() == [1, 2]
+    assert recorded_payments() == [1, 2]
 
 
 def test_a_message_carries_the_trace_of_its_publish_and_no_other_header(settings):
@@ -354,7 +354,7 @@ def test_a_message_carries_the_trace_of_its_publish_and_no_other_header(settings
     publish("", "alone", {}, headers={"a": 1}), publish_many([("", "many", {})])
     publish("", "in a sequence", {}, sequence="one"), publish("", "own", {}, headers={"traceparent": "own"})
 
-    assert {message.routing_key: message.headers for message in sent()} == {
+    assert {message.routing_key: message.headers for message in send_pending_messages()} == {
         "untraced": {},
         "alone": {**TRACE, "a": 1},
         "many": TRACE,

@@ -19,7 +19,7 @@ from django_backwave.exceptions import (
     InvalidMessage,
 )
 from django_backwave.models import Job, Outgoing
-from tests.amqp.support import bodies, sent
+from tests.amqp.support import send_and_get_bodies, send_pending_messages
 from tests.support.databases import child_environment
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
@@ -35,7 +35,7 @@ def test_a_message_has_what_it_was_given(settings):
 
     raw = '{"on":"2026-01-02","sum":"1.50","to":"Zoë"}'.encode()
     given = {"exchange": "orders", "routing_key": "paid", "type": "order.paid", "headers": headers}
-    assert sent() == [
+    assert send_pending_messages() == [
         Message(id=id, raw=raw, content_type="application/json", **given),
         Message(id=text, raw=b"<a/>", routing_key="mail", content_type="application/xml"),
     ]
@@ -91,7 +91,7 @@ def test_many_are_split_by_number_and_by_size(size, jobs):
 
     assert Job.objects.count() == jobs
     assert max(len(str(each.payload["args"])) for each in Job.objects.all()) < 300_000
-    assert [each.id for each in sent()] == ids
+    assert [each.id for each in send_pending_messages()] == ids
     assert (len(set(ids)), ids[1]) == (2001, f"{Job.objects.earliest('pk').pk}:1")
 
 
@@ -104,7 +104,7 @@ def test_a_message_is_written_where_the_transaction_is(settings, sequence):
             publish("orders", "paid", 1, sequence=sequence)
         publish("orders", "paid", 2, sequence=sequence, using="default")
 
-    assert (bodies(), bodies(database="default")) == ([], [2])
+    assert (send_and_get_bodies(), send_and_get_bodies(database="default")) == ([], [2])
 
 
 def test_long_sequences_take_turns(monkeypatch, clock):
@@ -112,18 +112,18 @@ def test_long_sequences_take_turns(monkeypatch, clock):
     for body in ("a1", "a2", "a3", "b1"):
         publish("orders", "paid", body, sequence=body[0])
 
-    assert bodies() == ["a1", "a2", "b1", "a3"]
+    assert send_and_get_bodies() == ["a1", "a2", "b1", "a3"]
 
 
-def test_a_new_message_does_not_wait_for_the_successor_of_one_that_is_gone(answers, clock):
-    answers["paid"] = BrokerUnavailable("full")
+def test_a_new_message_does_not_wait_for_the_successor_of_one_that_is_gone(broker_errors, clock):
+    broker_errors["paid"] = BrokerUnavailable("full")
     publish("orders", "paid", 1, sequence="a")
-    bodies(until=timedelta(hours=1))
+    send_and_get_bodies(until=timedelta(hours=1))
     Outgoing.objects.all().delete()  # as if a flush beside this one had sent it
 
     publish("orders", "shipped", 2, sequence="a")
 
-    assert bodies() == [2]
+    assert send_and_get_bodies() == [2]
 
 
 def test_a_cancelled_flush_is_replaced_after_ten_minutes(clock, monkeypatch):
@@ -135,7 +135,7 @@ def test_a_cancelled_flush_is_replaced_after_ten_minutes(clock, monkeypatch):
         publish("orders", "paid", body, sequence=body[0])
     operations.cancel(Job.objects.values_list("pk", flat=True))
     sequences.enqueue_missing_flushes(after="", using="default")
-    assert bodies() == []
+    assert send_and_get_bodies() == []
 
     clock.advance(seconds=601)
     for _ in range(2):
@@ -147,7 +147,7 @@ def test_a_cancelled_flush_is_replaced_after_ten_minutes(clock, monkeypatch):
         )
 
     assert Job.objects.filter(state=JobState.READY).count() == 2
-    assert bodies() == ["a1", "a2", "a3", "b1"]
+    assert send_and_get_bodies() == ["a1", "a2", "a3", "b1"]
 
 
 @pytest.mark.slow

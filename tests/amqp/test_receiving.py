@@ -27,7 +27,7 @@ from django_backwave.models import Job, Received
 from django_backwave.store.maintenance import retention
 from django_backwave.testing import receive, run_jobs
 from django_backwave.worker import clock as worker_clock
-from tests.amqp.support import Delivery, delivery, effects
+from tests.amqp.support import Delivery, make_delivery, recorded_payments
 from tests.app.models import Entry
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("mysql")]
@@ -87,30 +87,30 @@ WAYS_TO_FAIL = {
 @pytest.mark.parametrize("way", WAYS_TO_FAIL)
 def test_a_message_that_fails_becomes_a_job_and_the_others_go_on(payments, way):
     payments.then[2] = WAYS_TO_FAIL[way]
-    payments.apply(delivery(1), delivery(2), delivery(3), delivery(2))
-    assert (effects(), handed_over(), len(payments.acked)) == ([1, 3], ["m2"], 4)
+    payments.apply(make_delivery(1), make_delivery(2), make_delivery(3), make_delivery(2))
+    assert (recorded_payments(), handed_over(), len(payments.acked)) == ([1, 3], ["m2"], 4)
 
     payments.then.clear()
     run_jobs()
-    assert effects() == [1, 3, 2]
+    assert recorded_payments() == [1, 3, 2]
 
 
 @committing
 @pytest.mark.only_on("postgres")
 def test_a_caught_error_of_raw_sql_is_no_silent_rollback(payments):
     payments.then[2] = swallow(raw_error)
-    payments.apply(delivery(1), delivery(2))
+    payments.apply(make_delivery(1), make_delivery(2))
 
-    assert (effects(), handed_over()) == ([1], ["m2"])
+    assert (recorded_payments(), handed_over()) == ([1], ["m2"])
 
 
 @committing
 def test_one_bad_message_costs_one_more_pass(payments):
     payments.fail(50)
     with mock.patch.object(connection, "commit", wraps=connection.commit) as commit:
-        payments.apply(*map(delivery, range(100)))
+        payments.apply(*map(make_delivery, range(100)))
 
-    assert (len(payments.calls), commit.call_count, len(effects())) == (151, 2, 99)
+    assert (len(payments.calls), commit.call_count, len(recorded_payments())) == (151, 2, 99)
 
 
 @committing
@@ -118,9 +118,9 @@ def test_a_callback_that_raises_takes_no_other_with_it(payments, caplog):
     called = []
     payments.then[1] = lambda: transaction.on_commit(lambda: 1 / 0)
     payments.then[2] = lambda: transaction.on_commit(lambda: called.append(2))
-    payments.apply(delivery(1), delivery(2))
+    payments.apply(make_delivery(1), make_delivery(2))
 
-    assert (effects(), called, len(payments.acked), handed_over()) == ([1, 2], [2], 2, [])
+    assert (recorded_payments(), called, len(payments.acked), handed_over()) == ([1, 2], [2], 2, [])
     assert "action=after_commit_failed" in caplog.text
 
 
@@ -141,15 +141,17 @@ def test_no_handler_sees_what_an_earlier_call_has_changed(payments):
 
 @committing
 def test_redelivered_messages_keep_their_place(payments):
-    payments.apply(*(delivery(n, redelivered=True) for n in (1, 2, 1, 3)), delivery(4), delivery(5))
+    payments.apply(
+        *(make_delivery(n, redelivered=True) for n in (1, 2, 1, 3)), make_delivery(4), make_delivery(5)
+    )
 
-    assert (effects(), handed_over(), len(payments.acked)) == ([1, 2, 3, 4, 5], [], 6)
+    assert (recorded_payments(), handed_over(), len(payments.acked)) == ([1, 2, 3, 4, 5], [], 6)
 
 
 @committing
 def test_a_message_that_was_tried_before_is_handed_over_untried(payments):
     inbox.record_first_try(received_message_id("payments", "m1"), using="default")
-    payments.apply(delivery(1, redelivered=True), delivery(2, redelivered=True))
+    payments.apply(make_delivery(1, redelivered=True), make_delivery(2, redelivered=True))
 
     assert (payments.calls, handed_over()) == ([2], ["m1"])
 
@@ -157,20 +159,20 @@ def test_a_message_that_was_tried_before_is_handed_over_untried(payments):
 @committing
 def test_a_copy_of_a_cancelled_message_is_left_out(payments):
     payments.fail(1)
-    payments.apply(delivery(1)), payments.apply(delivery(1))
+    payments.apply(make_delivery(1)), payments.apply(make_delivery(1))
     operations.cancel([Job.objects.get().pk])
     payments.then.clear()
 
-    payments.apply(delivery(1))
+    payments.apply(make_delivery(1))
 
-    assert (effects(), handed_over(), len(payments.acked)) == ([], ["m1"], 3)
+    assert (recorded_payments(), handed_over(), len(payments.acked)) == ([], ["m1"], 3)
 
 
 @committing
 def test_a_message_whose_dead_letter_was_pruned_can_be_sent_again(payments, clock):
     payments.declare(max_attempts=1), payments.fail(1)
     for _ in range(2):
-        payments.apply(delivery(1))
+        payments.apply(make_delivery(1))
         assert run_jobs(raise_errors=False)[0].result.state is JobState.DEAD_LETTERED
         clock.advance(seconds=9)
         assert retention.prune(keep_done=1, keep_dead=1, using="default") == 1
@@ -178,15 +180,15 @@ def test_a_message_whose_dead_letter_was_pruned_can_be_sent_again(payments, cloc
 
 @committing
 def test_messages_without_an_id_wait_for_a_function(payments):
-    payments.apply(delivery(1, id=""), delivery(1, id=" "), delivery(2))
+    payments.apply(make_delivery(1, id=""), make_delivery(1, id=" "), make_delivery(2))
     assert {each.result.cause.partition(",")[0] for each in run_jobs()} == {"MissingMessageId: no message id"}
 
     payments.declare(message_id=lambda message: message.body["number"])
     operations.requeue(Job.objects.values_list("pk", flat=True))
     assert [each.result.output for each in run_jobs()] == ["applied", "a copy"]
-    payments.apply(delivery(1, id="another"), Delivery(Message(id="x", raw=b"\xff not JSON")))
+    payments.apply(make_delivery(1, id="another"), Delivery(Message(id="x", raw=b"\xff not JSON")))
 
-    assert (effects(), handed_over()[2:], len(payments.acked)) == ([2, 1], ["x"], 5)
+    assert (recorded_payments(), handed_over()[2:], len(payments.acked)) == ([2, 1], ["x"], 5)
 
 
 @committing
@@ -197,9 +199,9 @@ def test_it_waits_in_place_while_the_database_is_away(payments):
         return execute(*statement)
 
     with connection.execute_wrapper(away):
-        payments.apply(delivery(1, redelivered=True), delivery(2))
+        payments.apply(make_delivery(1, redelivered=True), make_delivery(2))
 
-    assert (effects(), handed_over(), payments.pauses[-3:]) == ([1, 2], [], [5.0] * 3)
+    assert (recorded_payments(), handed_over(), payments.pauses[-3:]) == ([1, 2], [], [5.0] * 3)
 
 
 @committing
@@ -211,9 +213,9 @@ def test_a_commit_without_an_answer_is_decided_by_the_rows(payments, id, applied
             raise OperationalError("the connection was lost")
 
     with mock.patch.object(connection, "commit", commit):
-        payments.apply(delivery(1, id=id), delivery(2))
+        payments.apply(make_delivery(1, id=id), make_delivery(2))
 
-    assert (payments.calls, effects(), len(payments.acked)) == (applied, applied, 2)
+    assert (payments.calls, recorded_payments(), len(payments.acked)) == (applied, applied, 2)
     assert Job.objects.count() == 2 - len(applied)
 
 
@@ -221,9 +223,9 @@ def test_a_commit_without_an_answer_is_decided_by_the_rows(payments, id, applied
 def test_a_message_that_cannot_be_stored_stays_unacked(payments, monkeypatch):
     payments.fail(1)
     monkeypatch.setattr(inbox, "commit_message_job", mock.Mock(side_effect=DataError("too large")))
-    payments.apply(delivery(1), delivery(2))
+    payments.apply(make_delivery(1), make_delivery(2))
 
-    assert (payments.acked, payments.left) == ([delivery(2)], ["m1 (DataError: too large)"])
+    assert (payments.acked, payments.left) == ([make_delivery(2)], ["m1 (DataError: too large)"])
 
 
 @pytest.mark.django_db(transaction=True, databases="__all__")
@@ -231,11 +233,11 @@ def test_all_of_a_message_is_in_the_database_of_its_handler(payments, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
     payments.declare(using="default"), payments.fail(2)
     payments.then[3] = lambda: Entry.objects.using("other").create(key="stray")
-    payments.apply(delivery(1), delivery(2), delivery(3))
+    payments.apply(make_delivery(1), make_delivery(2), make_delivery(3))
     payments.then.clear()
     run_jobs(database="default")
 
-    assert (effects(), Received.objects.using("default").count()) == ([1, 2, 3], 3)
+    assert (recorded_payments(), Received.objects.using("default").count()) == ([1, 2, 3], 3)
     assert not any(model.objects.using("other").exists() for model in (Job, Received, Entry))
 
 
@@ -244,7 +246,7 @@ def test_batches_grow_until_they_take_fifty_milliseconds(payments, monkeypatch):
     applier, sizes = payments.applier(), []
     monkeypatch.setattr(worker_clock, "monotonic", lambda: len(payments.calls) * 0.0049)
     for number in range(6):
-        applier.apply([delivery(number)], ack=bool, leave=bool)
+        applier.apply([make_delivery(number)], ack=bool, leave=bool)
         sizes.append(applier.size)
 
     assert sizes == [2, 4, 8, 10, 10, 10]
@@ -286,7 +288,7 @@ def test_receive_applies_a_message_in_a_test(payments):
         receive(payments.handler, b'\xef\xbb\xbf{"number": 2}')
     with pytest.raises(ValueError, match=r"There are: 'payments'\."):
         receive("refunds", {})
-    assert (effects(), called) == ([1], [1])
+    assert (recorded_payments(), called) == ([1], [1])
 
 
 @pytest.mark.django_db

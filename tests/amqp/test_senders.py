@@ -15,10 +15,10 @@ from django_backwave import why
 from django_backwave.amqp import publish, publish_many
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Outgoing, Worker
-from tests.amqp.support import FULL, WITH_BROKER, Crash, end_leases, run, wait_until_done, worker
-from tests.support.factories import ready
+from tests.amqp.support import FULL_SIZE, WITH_BROKER, Crash, end_leases, run_command, wait_until_done, worker
+from tests.support.factories import ready_job
 from tests.support.processes import wait_until
-from tests.worker.support import enqueue, read, run_worker, wait_for_state
+from tests.worker.support import enqueue, reload_job, run_worker, wait_for_state
 
 pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
 
@@ -32,7 +32,7 @@ def arrived(rabbit, queue="orders"):
 
 
 def kill_at(point, times, *arguments):
-    killed = run("backwave_worker", "--poll", "0.1", *arguments, BACKWAVE_TEST_DIE=f"{point} {times}")
+    killed = run_command("backwave_worker", "--poll", "0.1", *arguments, BACKWAVE_TEST_DIE=f"{point} {times}")
     assert killed.code == -signal.SIGKILL, killed
     end_leases()
 
@@ -41,8 +41,8 @@ def kill_at(point, times, *arguments):
 @pytest.mark.extra
 def test_killed_workers_send_every_committed_message_and_no_other(rabbit):
     rabbit.declare("orders")
-    committed, kills = {}, 10 if FULL else 2
-    for number in range(1500 if FULL else 300):
+    committed, kills = {}, 10 if FULL_SIZE else 2
+    for number in range(1500 if FULL_SIZE else 300):
         with suppress(Crash), transaction.atomic():
             id = publish("", "orders", number)
             if number % 5 == 0:
@@ -67,7 +67,7 @@ def test_sequences_keep_their_order_through_kills(rabbit):
     order, lock = defaultdict(list), threading.Lock()
 
     def write():
-        for number in range(40 if FULL else 14):
+        for number in range(40 if FULL_SIZE else 14):
             with transaction.atomic():
                 id = publish("", "orders", number % 2, sequence=f"s{number % 2}")
                 with lock:
@@ -77,7 +77,7 @@ def test_sequences_keep_their_order_through_kills(rabbit):
     writers = [threading.Thread(target=write) for _ in range(6)]
     for each in writers:
         each.start()
-    for point in ("publish: written", "publish: confirmed") * (5 if FULL else 1):
+    for point in ("publish: written", "publish: confirmed") * (5 if FULL_SIZE else 1):
         kill_at(point, 10)
     with worker(), worker():
         for each in writers:
@@ -97,7 +97,7 @@ def test_an_unbound_key_and_a_missing_exchange_are_reported_and_no_others(rabbit
     )
     ids = [*(publish(*each) for each in messages), *publish_many(messages)]
 
-    assert run("backwave_worker", "--drain").code == 0
+    assert run_command("backwave_worker", "--drain").code == 0
 
     causes = {each.payload["args"][0][0]["id"]: each.cause for each in Job.objects.filter(failures__gt=0)}
     assert sorted(causes) == sorted(ids[at] for at in (20, 21, 62, 63))
@@ -130,12 +130,12 @@ def test_while_the_broker_is_stopped_requests_and_other_jobs_go_on(rabbit, tmp_p
 
     with worker() as process:
         process.wait_for("action=link_open")
-        before = load(10 * FULL)
+        before = load(10 * FULL_SIZE)
         rabbit.control("stop_app"), rabbit.kill()
         load(0)
         wait_until(Worker.objects.exclude(link_away_since=None).exists)
         first = len(ids)
-        during = load(60 * FULL)
+        during = load(60 * FULL_SIZE)
         assert not Job.objects.filter(pk__in=ids[first:], attempt__gt=0).exists()
         assert [each.code for each in why(ids[-1]).reasons] == ["link-away"]
         rabbit.start()
@@ -152,10 +152,10 @@ def test_while_the_broker_is_stopped_requests_and_other_jobs_go_on(rabbit, tmp_p
 
 @pytest.mark.only_on("postgres")
 def test_a_fork_forgets_the_link(rabbit):
-    job = ready(now=None, name="bridge.link_in_a_fork")
-    run("backwave_worker", "--drain")
+    job = ready_job(now=None, name="bridge.link_in_a_fork")
+    run_command("backwave_worker", "--drain")
 
-    assert read(job).output == [True, False]
+    assert reload_job(job).output == [True, False]
 
 
 def test_a_worker_without_the_setting_lets_messages_wait(tmp_path):
@@ -175,4 +175,4 @@ def test_a_drain_fails_if_messages_wait_for_the_link():
     drain = run_worker("--drain")
 
     assert (drain.code, Job.objects.get(pk=id).failures) == (1, 0), drain
-    assert drain.said("action=drain_incomplete", str(id))
+    assert drain.lines_with("action=drain_incomplete", str(id))

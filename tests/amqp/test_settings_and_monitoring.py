@@ -18,10 +18,10 @@ from django_backwave.checks.rabbitmq import check_receiver_databases
 from django_backwave.core.bridge import FLUSH, PUBLISH
 from django_backwave.exceptions import BrokerUnavailable, MessageReturned
 from django_backwave.models import Action, Job, Outgoing
-from tests.admin.conftest import staff, url
-from tests.amqp.support import bodies
-from tests.monitoring.support import BEARER, PAGE, TOKEN, forget, scrape, text_of
-from tests.monitoring.why.support import serve
+from tests.admin.conftest import admin_url, staff_client
+from tests.amqp.support import send_and_get_bodies
+from tests.monitoring.support import BEARER, OVERVIEW_URL, TOKEN, clear_caches, scrape_metrics, visible_text
+from tests.monitoring.why.support import register_live_worker
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -99,7 +99,7 @@ def status(*arguments):
 
 
 def sender(**changes):
-    serve(names=[PUBLISH, FLUSH], now=None, **changes)
+    register_live_worker(names=[PUBLISH, FLUSH], now=None, **changes)
 
 
 @pytest.mark.django_db
@@ -118,28 +118,28 @@ def test_a_link_that_is_away_is_the_reason(clock):
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("sequence", [None, "order-1"])
-def test_a_message_that_is_put_off_raises_the_alarms(superuser, answers, clock, settings, sequence):
+def test_a_message_that_is_put_off_raises_the_alarms(superuser, broker_errors, clock, settings, sequence):
     settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
-    answers["paid"] = BrokerUnavailable("a broker queue may be full")
+    broker_errors["paid"] = BrokerUnavailable("a broker queue may be full")
     publish("orders", "paid", 1, sequence=sequence)
-    bodies(until=timedelta(minutes=10))
-    sender(), forget()
-    job, page = Job.objects.latest("pk"), superuser.get(PAGE).text
+    send_and_get_bodies(until=timedelta(minutes=10))
+    sender(), clear_caches()
+    job, page = Job.objects.latest("pk"), superuser.get(OVERVIEW_URL).text
 
-    assert "A message to RabbitMQ has been unsent for 10 min." in text_of(page)
-    assert url("job", "change", job.pk) in page
+    assert "A message to RabbitMQ has been unsent for 10 min." in visible_text(page)
+    assert admin_url("job", "change", job.pk) in page
     assert ("sequence-stuck" in [each.code for each in why(job).reasons]) == bool(sequence)
     assert "unsent for 600 s" in status("--max-due-age", "300")
     assert "unsent for 600 s" in superuser.get("/backwave/health?max_due_age=300", headers=BEARER).text
-    assert scrape()["messages_oldest_age_seconds default"] == 600
-    forget()
+    assert scrape_metrics()["messages_oldest_age_seconds default"] == 600
+    clear_caches()
 
 
 @pytest.mark.django_db
-def test_status_has_stuck_sequences_and_dead_letters_by_reason(answers, clock):
-    answers["paid"] = MessageReturned("no broker queue")
+def test_status_has_stuck_sequences_and_dead_letters_by_reason(broker_errors, clock):
+    broker_errors["paid"] = MessageReturned("no broker queue")
     publish("orders", "paid", 1), publish("orders", "paid", 2, sequence="order-1")
-    bodies(until=timedelta(hours=3))
+    send_and_get_bodies(until=timedelta(hours=3))
 
     assert json.loads(status("--json"))["messages"] == {
         "in_sequences": 1,
@@ -154,14 +154,14 @@ def test_status_has_stuck_sequences_and_dead_letters_by_reason(answers, clock):
 
 
 @pytest.mark.django_db
-def test_an_operator_deletes_the_message_that_holds_a_sequence(answers, clock):
-    answers["typo"] = MessageReturned("s3cret words")
+def test_an_operator_deletes_the_message_that_holds_a_sequence(broker_errors, clock):
+    broker_errors["typo"] = MessageReturned("s3cret words")
     for key, sequence in [("typo", "<order-1>"), ("paid", "<order-1>"), ("typo", "order-2")]:
         publish("orders", key, f"s3cret {key}", sequence=sequence)
-    bodies(until=timedelta(hours=1))
-    page, first = url("outgoing", "changelist"), Outgoing.objects.earliest("pk")
-    viewer = staff("viewer", "view_outgoing")
-    operator = staff("operator", "view_outgoing", "delete_outgoing", "view_payload")
+    send_and_get_bodies(until=timedelta(hours=1))
+    page, first = admin_url("outgoing", "changelist"), Outgoing.objects.earliest("pk")
+    viewer = staff_client("viewer", "view_outgoing")
+    operator = staff_client("operator", "view_outgoing", "delete_outgoing", "view_payload")
     deleting = {"action": "delete_selected", "_selected_action": first.pk, "post": "yes"}
 
     seen = viewer.get(page, {"sequence": " <order-1> "}).text
@@ -173,9 +173,12 @@ def test_an_operator_deletes_the_message_that_holds_a_sequence(answers, clock):
     ]
     assert "s3cret words" in operator.get(page).text
     viewer.post(page, deleting)
-    assert bodies() == []
+    assert send_and_get_bodies() == []
     operator.post(page, deleting)
-    assert bodies() == ["s3cret paid"]
+    assert send_and_get_bodies() == ["s3cret paid"]
     [action] = Action.objects.all()
     assert (action.actor.startswith("operator"), action.detail) == (True, f"<order-1> #{first.pk}")
-    assert "delete an unsent message" in staff("auditor", "view_action").get(url("action", "changelist")).text
+    assert (
+        "delete an unsent message"
+        in staff_client("auditor", "view_action").get(admin_url("action", "changelist")).text
+    )

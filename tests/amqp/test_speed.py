@@ -10,13 +10,13 @@ from django.db.models import Max, Min
 
 from django_backwave.amqp import publish, publish_many, publishing
 from django_backwave.models import Attempt, Job, Received
-from tests.amqp.support import FULL, WITH_BROKER, consumer, payment, run
+from tests.amqp.support import FULL_SIZE, WITH_BROKER, consumer, payment_message, run_command
 from tests.app.models import Entry
 from tests.support.processes import wait_until
 
 pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres"), pytest.mark.extra]
 
-ROUNDS = 5 if FULL else 1
+ROUNDS = 5 if FULL_SIZE else 1
 BODY = {"order": 123_456, "item": "lamp", "quantity": 2, "email": "ada@example.com"}
 
 
@@ -62,14 +62,14 @@ def bare_pika(rabbit, count, in_flight):
 
 def drained(slots):
     """Return the seconds from the first handler's start to the last job's end."""
-    assert run("backwave_worker", "--drain", "--concurrency", str(slots)).code == 0
+    assert run_command("backwave_worker", "--drain", "--concurrency", str(slots)).code == 0
     times = Attempt.objects.aggregate(first=Min("started_at"), last=Max("finished_at"))
     Job.objects.all().delete()
     return (times["last"] - times["first"]).total_seconds()
 
 
 def test_sending(rabbit):
-    count, slots, writing = (50_000 if FULL else 2_000), 2, []
+    count, slots, writing = (50_000 if FULL_SIZE else 2_000), 2, []
 
     def emptied(way, count):
         def measure():
@@ -99,12 +99,12 @@ def test_sending(rabbit):
         publish=emptied(single, count // 10),
     )
     print(f"the call of publish_many: {statistics.median(writing):,.0f} a second")
-    assert not FULL or rates["publish_many"] >= 0.5 * rates["pika"]
+    assert not FULL_SIZE or rates["publish_many"] >= 0.5 * rates["pika"]
 
 
 def test_receiving(rabbit):
     def consume(count, *arguments):
-        rabbit.declare("payments"), rabbit.put("payments", map(payment, range(count)))
+        rabbit.declare("payments"), rabbit.put("payments", map(payment_message, range(count)))
         with consumer(*arguments):
             wait_until(lambda: time.sleep(0.2) or Entry.objects.count() == count)
         times = Received.objects.aggregate(first=Min("received_at"), last=Max("received_at"))
@@ -112,7 +112,7 @@ def test_receiving(rabbit):
         return count / (times["last"] - times["first"]).total_seconds()
 
     rates = medians(
-        batches=lambda: consume(10_000 if FULL else 300),
-        single_transactions=lambda: consume(2_000 if FULL else 50, "--batch", "1"),
+        batches=lambda: consume(10_000 if FULL_SIZE else 300),
+        single_transactions=lambda: consume(2_000 if FULL_SIZE else 50, "--batch", "1"),
     )
-    assert not FULL or rates["batches"] >= 3 * rates["single_transactions"]
+    assert not FULL_SIZE or rates["batches"] >= 3 * rates["single_transactions"]

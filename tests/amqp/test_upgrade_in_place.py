@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.amqp.support import WITH_BROKER, payment
+from tests.amqp.support import WITH_BROKER, payment_message
 from tests.worker.upgrade_in_place import ProjectWithPackageCopy
 
 pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres")]
@@ -27,6 +27,6 @@ def test_a_consumer_handles_messages_after_the_package_was_removed(rabbit, tmp_p
     with project.manage("backwave_consume", "--skip-checks", "--declare") as process:
         process.wait_for("action=consuming")
         project.remove_package()
-        rabbit.put("payments", [payment(1)])
+        rabbit.put("payments", [payment_message(1)])
 
         process.wait_for(f"handled by {project.package}")

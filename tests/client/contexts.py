@@ -14,7 +14,7 @@ from tests.api import handlers
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
-class Clock:
+class ManualClock:
     """A monotonic clock that stands still until it is told otherwise."""
 
     now = 100.0
@@ -23,11 +23,11 @@ class Clock:
         return self.now
 
 
-def switch(clock: Clock, lease: float = 60.0) -> StopSwitch:
+def make_stop_switch(clock: ManualClock, lease: float = 60.0) -> StopSwitch:
     return StopSwitch(lease_ends=clock.now + lease, clock=clock)
 
 
-def claimed(**changes) -> Claimed:
+def make_claimed(**changes) -> Claimed:
     values = {
         "job_id": UUID(int=7),
         "name": "send-receipt",
@@ -58,12 +58,14 @@ def claimed(**changes) -> Claimed:
     return Claimed(**values | changes)
 
 
-def context(clock: Clock | None = None, notes: AttemptAnnotations | None = None, **changes) -> JobContext:
+def make_context(
+    clock: ManualClock | None = None, notes: AttemptAnnotations | None = None, **changes
+) -> JobContext:
     return JobContext(
-        claimed=claimed(**changes),
+        claimed=make_claimed(**changes),
         task=handlers.send_receipt,
         worker="host:1:a",
-        switch=switch(clock or Clock()),
+        switch=make_stop_switch(clock or ManualClock()),
         atomic=nullcontext,
         once=nullcontext,
         notes=notes,

@@ -10,7 +10,7 @@ from django_backwave.compat import task
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, virtual_clock
-from tests.features.schedules.support import declare
+from tests.features.schedules.support import declare_task_schedule
 
 pytestmark = [pytest.mark.django_db(databases="__all__"), pytest.mark.rest]
 
@@ -104,7 +104,7 @@ def test_what_cannot_have_a_delay_says_so(settings):
     with pytest.raises(InvalidJob, match="Django's @task takes no other"):
         task(portable).using(run_after=MINUTES)
     with pytest.raises(InvalidSchedule, match="Leave out run_after"):
-        declare(remind.using(run_after=MINUTES), "@daily")
+        declare_task_schedule(remind.using(run_after=MINUTES), "@daily")
 
 
 def test_an_assertion_finds_a_job_by_its_delay(clock):

@@ -9,14 +9,14 @@ import pytest
 from django_backwave.client.notes import AttemptAnnotations, Progress, Word
 from django_backwave.core.bounds import MAX_TAGS
 from django_backwave.core.jsontext import decode_json
-from tests.client.contexts import context
+from tests.client.contexts import make_context
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
 def test_labels_and_tags_are_kept_once_and_in_order():
     notes = AttemptAnnotations()
-    told = context(notes=notes)
+    told = make_context(notes=notes)
 
     for given in (("vip",), ("customer", "7"), ("vip",), ("customer", "8"), ("customer", "7")):
         told.tag(*given)
@@ -49,19 +49,19 @@ def test_what_is_no_tag_is_refused_where_it_is_said(given, error, message):
     notes = AttemptAnnotations()
 
     with pytest.raises(error, match="^" + message):
-        context(notes=notes).tag(*given)
+        make_context(notes=notes).tag(*given)
     assert notes.tags == ()
 
 
 def test_a_tag_of_the_longest_kind():
     notes = AttemptAnnotations()
-    context(notes=notes).tag("ä" * 50, "=" + "💥" * 99)
+    make_context(notes=notes).tag("ä" * 50, "=" + "💥" * 99)
     assert notes.tags == (Word("ä" * 50, "=" + "💥" * 99),)
 
 
 def test_an_attempt_gives_so_many_tags_and_may_repeat_them():
     notes = AttemptAnnotations()
-    told = context(notes=notes)
+    told = make_context(notes=notes)
     for number in range(MAX_TAGS):
         told.tag("n", str(number))
 
@@ -79,7 +79,7 @@ def test_a_tag_reads_as_it_is_typed(word):
 def test_the_newest_progress_wins_and_is_news_until_it_was_written():
     hints = []
     notes = AttemptAnnotations(on_progress=lambda: hints.append(notes.unwritten_progress.done))
-    told = context(notes=notes)
+    told = make_context(notes=notes)
 
     told.progress(1, 10)
     told.progress(2, 10, "packing")
@@ -116,7 +116,7 @@ def test_what_is_no_progress_is_refused_where_it_is_said(given, error, message):
     notes = AttemptAnnotations()
 
     with pytest.raises(error, match=message):
-        context(notes=notes).progress(*given)
+        make_context(notes=notes).progress(*given)
     assert notes.unwritten_progress is None
 
 
@@ -150,7 +150,7 @@ def test_a_column_that_somebody_else_wrote_is_no_progress(value):
 
 
 def test_headers_are_what_the_claim_brought():
-    assert context().headers == {}
-    told = context(headers='{"tenant":"acme","trace":[1]}')
+    assert make_context().headers == {}
+    told = make_context(headers='{"tenant":"acme","trace":[1]}')
     assert told.headers == {"tenant": "acme", "trace": [1]}
     assert told.headers is told.headers

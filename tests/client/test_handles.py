@@ -16,7 +16,7 @@ from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import BackWaveError, InvalidHandle, SchemaMismatch
 from django_backwave.models import Job
 from tests.api import handlers
-from tests.support.factories import WORKER, claim, report, send
+from tests.support.factories import WORKER, claim, make_report, settle_reports
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -32,7 +32,7 @@ KEYED = bill.using(key="bill:7", on_conflict="new_generation")
 def settle_next(queue="mail"):
     """Run the next job of a queue to its success."""
     [taken] = claim(queue, 1, worker=WORKER, lease=60.0, using="default")
-    send(report(taken), now=None)
+    settle_reports(make_report(taken), now=None)
 
 
 def signed(**changes):

@@ -32,7 +32,7 @@ from django_backwave.models import Job, Key
 from django_backwave.store.maintenance.retention import prune
 from tests.api import handlers
 from tests.client import keyed_handlers
-from tests.support.factories import WORKER, claim, report, send
+from tests.support.factories import WORKER, claim, make_report, settle_reports
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 without_database = pytest.mark.django_db(databases=[])
@@ -43,7 +43,7 @@ send_receipt = handlers.send_receipt
 def settle_next(queue="mail"):
     """Run the next job of a queue to its success."""
     [taken] = claim(queue, 1, worker=WORKER, lease=60.0, using="default")
-    send(report(taken), now=None)
+    settle_reports(make_report(taken), now=None)
     return taken
 
 

@@ -10,7 +10,7 @@ from django_backwave.logs import get_logger, warn_once
 from django_backwave.models import Pause
 from django_backwave.testing import run_jobs
 from tests.api.handlers import echo
-from tests.support.factories import ready
+from tests.support.factories import ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -30,7 +30,7 @@ def test_an_awkward_queue_is_taken_with_one_warning(queue, caplog):
 
 
 def test_a_pause_cleans_its_name_and_warns_of_an_unknown_one(caplog):
-    ready(queue="parcels")
+    ready_job(queue="parcels")
 
     operations.pause(queue="“parcels” ")
     operations.pause(queue="Parcels")
@@ -44,7 +44,7 @@ def test_a_pause_cleans_its_name_and_warns_of_an_unknown_one(caplog):
 
 @pytest.mark.parametrize("typed", ["Parcels", " parcels"])
 def test_a_filter_that_matches_nothing_names_the_nearest_queue(caplog, typed):
-    ready(queue="parcels")
+    ready_job(queue="parcels")
 
     assert not operations.cancel_matching(queue=typed).counts
     assert "did you mean 'parcels'?" in caplog.text

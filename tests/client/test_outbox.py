@@ -26,7 +26,7 @@ from django_backwave.exceptions import ForeignTransaction, InvalidJob, JobPruned
 from django_backwave.management.database_check import require_usable_database
 from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
-from tests.amqp.support import Crash, echo, end_leases, run, wait_until_done, worker
+from tests.amqp.support import Crash, echo, end_leases, run_command, wait_until_done, worker
 from tests.support.factories import second_connection
 
 pytestmark = [
@@ -222,7 +222,7 @@ def test_killed_workers_deliver_each_committed_job_once():
             committed.add(id)
     options, jobs = ("--database", "default", "--queue", "outbox"), {"BACKWAVE_TEST_JOBS": "other"}
     for _ in range(3):
-        killed = run("backwave_worker", *options, BACKWAVE_TEST_DIE="deliver: enqueued 5", **jobs)
+        killed = run_command("backwave_worker", *options, BACKWAVE_TEST_DIE="deliver: enqueued 5", **jobs)
         assert killed.code == -signal.SIGKILL, killed
         end_leases()
 
@@ -230,7 +230,7 @@ def test_killed_workers_deliver_each_committed_job_once():
         wait_until_done()
 
     assert sorted(str(each.pk) for each in Job.objects.using("other")) == sorted(committed)
-    assert not process.said("action=other_database") + process.said("action=unknown_name")
+    assert not process.lines_with("action=other_database") + process.lines_with("action=unknown_name")
 
 
 class OnlyInDefault:

@@ -22,7 +22,7 @@ from django_backwave.models import Attempt, Job, Latch
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
-from tests.amqp.support import echo, run, wait_until_done, worker
+from tests.amqp.support import echo, run_command, wait_until_done, worker
 from tests.support.factories import NOW
 
 pytestmark = [
@@ -276,7 +276,7 @@ def test_one_drain_delivers_a_chain():
     with transaction.atomic():
         chain(40)
 
-    assert run("backwave_worker", *WORKER, "--drain", **JOBS).code == 0
+    assert run_command("backwave_worker", *WORKER, "--drain", **JOBS).code == 0
 
     assert Attempt.objects.using("default").count() == 40
     assert ran() == list(range(40))

@@ -23,7 +23,7 @@ from django_backwave.models import Job, Operation
 from django_backwave.store.maintenance import retention
 from django_backwave.testing.clock import virtual_clock
 from tests.api import handlers
-from tests.support.factories import WORKER, claim, report, send
+from tests.support.factories import WORKER, claim, make_report, settle_reports
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 AT = datetime(2030, 1, 1, 12, 30, 0, 5, tzinfo=UTC)
@@ -117,7 +117,7 @@ def test_a_job_that_goes_on_is_read_as_it_stands():
     prepared = handlers.send_receipt.prepare(7)
     prepared.enqueue()
     [taken] = claim("mail", 1, worker=WORKER, lease=60.0, using="default")
-    send(report(taken), now=None)
+    settle_reports(make_report(taken), now=None)
 
     assert (prepared.enqueue().state, prepared.enqueue().created) == (JobState.SUCCEEDED, True)
 
@@ -127,7 +127,7 @@ def test_a_job_that_was_pruned_is_told_so():
     prepared = handlers.send_receipt.using(key="k").prepare(7)
     prepared.enqueue()
     [taken] = claim("mail", 1, worker=WORKER, lease=60.0, using="default")
-    send(report(taken), now=None)
+    settle_reports(make_report(taken), now=None)
     with virtual_clock(datetime.now(UTC) + timedelta(minutes=2)):
         retention.prune(keep_done=1.0, keep_dead=1.0, using="default")
     result = prepared.enqueue()

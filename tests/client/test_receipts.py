@@ -12,7 +12,7 @@ from django_backwave.client import hooks
 from django_backwave.models import Job
 from django_backwave.store.enqueue import enqueue
 from tests.api.handlers import echo
-from tests.support.processes import PATIENCE
+from tests.support.processes import WAIT_TIMEOUT
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
 
@@ -43,12 +43,12 @@ def cancelled_in(monkeypatch, module, name, call):
 
     def held(*args, **kwargs):
         reached.set()
-        assert go.wait(PATIENCE)
+        assert go.wait(WAIT_TIMEOUT)
         return real(*args, **kwargs)
 
     async def cancel():
         task = asyncio.create_task(call())
-        assert await asyncio.to_thread(reached.wait, PATIENCE)
+        assert await asyncio.to_thread(reached.wait, WAIT_TIMEOUT)
         task.cancel()
         with pytest.raises(asyncio.CancelledError) as caught:
             await task

@@ -22,7 +22,7 @@ from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.settle.settle import settle
 from tests.api import handlers
-from tests.support.factories import claim, ready
+from tests.support.factories import claim, ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 BOOM = Failed(ErrorInfo(class_path="builtins.ValueError", message="boom", traceback="Tr: boom\n"))
@@ -158,7 +158,7 @@ def test_coroutines_can_refresh_and_cancel():
 
 def test_a_copy_of_a_task_whose_function_is_gone_gives_no_worker_a_handler():
     """The task stands in for one; whoever served it would dead-letter what other workers can run."""
-    row = ready(now=None, name="shop.gone")
+    row = ready_job(now=None, name="shop.gone")
     task = handlers.send_receipt.get_backend().get_result(str(row.pk)).task
 
     assert task.using(priority=3).priority == 3

@@ -21,7 +21,7 @@ from django_backwave.exceptions import BackWaveError, InvalidJob, SchemaMismatch
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.api import handlers
-from tests.support.factories import WORKER, claim, report, send
+from tests.support.factories import WORKER, claim, make_report, settle_reports
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -96,7 +96,7 @@ class TestWhatIsStored:
         result = task.enqueue(1)
         [taken] = claim("default", 1, worker=WORKER, lease=60.0, using="default")
         result.cancel()
-        send(report(taken), now=None)
+        settle_reports(make_report(taken), now=None)
         assert taken.schema == "receipt/2"
 
         result.requeue()
@@ -183,7 +183,7 @@ class TestWhoReads:
     def test_a_result_is_not_refreshed_with_what_its_task_cannot_read(self, code):
         result = code(schema="a").enqueue(1)
         [taken] = claim("default", 1, worker=WORKER, lease=60.0, using="default")
-        send(report(taken, Succeeded('"in other units"')), now=None)
+        settle_reports(make_report(taken, Succeeded('"in other units"')), now=None)
         Job.objects.update(schema="b")
 
         with pytest.raises(SchemaMismatch, match="stored with schema 'b'"):
@@ -222,7 +222,7 @@ class TestWhoReads:
         """Another release has replaced the generation since, before it ran."""
         result = code(schema="a").enqueue(1)
         [taken] = claim("default", 1, worker=WORKER, lease=60.0, using="default")
-        send(report(taken, Succeeded('"in other units"')), now=None)
+        settle_reports(make_report(taken, Succeeded('"in other units"')), now=None)
         Job.objects.update(schema="b")
 
         for read in (result.handle.get_result, result.handle.wait, async_to_sync(result.handle.await_)):

@@ -36,8 +36,8 @@ from django_backwave.store.maintenance.retention import prune
 from django_backwave.testing import run_jobs
 from tests.api import handlers
 from tests.app.jobs import add
-from tests.support.factories import FAILED, WORKER, claim, report, second_connection, send
-from tests.support.processes import PATIENCE
+from tests.support.factories import FAILED, WORKER, claim, make_report, second_connection, settle_reports
+from tests.support.processes import WAIT_TIMEOUT
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
@@ -86,7 +86,7 @@ def step(outcome=None, *, later: float = 0.0, queue: str = "mail"):
     now = add_seconds(read("default"), later)
     [taken] = claim(queue, 1, worker=WORKER, lease=60.0, using="default", now=now)
     if outcome is not None:
-        send(report(taken, outcome), now=now)
+        settle_reports(make_report(taken, outcome), now=now)
     return taken
 
 
@@ -451,7 +451,7 @@ def test_a_wait_sees_what_another_connection_commits():
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_an_end_while_it_begins_to_listen_is_not_missed(monkeypatch, place, when):
     """Whether it comes before the connection, the mark, or the next look: nobody waits for the next one."""
-    monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * PATIENCE)
+    monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * WAIT_TIMEOUT)
     job = handlers.send_receipt.enqueue(7)
     owner = awaited.JobEndListener if place == "try_open" else awaited
     real = getattr(owner, place)
@@ -466,4 +466,4 @@ def test_an_end_while_it_begins_to_listen_is_not_missed(monkeypatch, place, when
 
     monkeypatch.setattr(owner, place, cancelling)
     with pytest.raises(JobCancelled):
-        job.wait(PATIENCE)
+        job.wait(WAIT_TIMEOUT)

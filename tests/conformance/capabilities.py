@@ -25,7 +25,7 @@ CAPABILITIES: dict[str, tuple[str, frozenset[str]]] = {
 NEEDS = "needs "
 
 
-def lacking(needed: tuple[str, ...], database: str) -> list[str]:
+def missing_capabilities(needed: tuple[str, ...], database: str) -> list[str]:
     """Return which of these capabilities a database does not have; an unknown one is a mistake."""
     for name in needed:
         if name not in CAPABILITIES:
@@ -33,7 +33,7 @@ def lacking(needed: tuple[str, ...], database: str) -> list[str]:
     return [name for name in needed if database not in CAPABILITIES[name][1]]
 
 
-def reason(missing: list[str]) -> str:
+def skip_reason(missing: list[str]) -> str:
     """Return the reason for a skip, in the words that `may_skip` reads."""
     return NEEDS + ", ".join(missing)
 

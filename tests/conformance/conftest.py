@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.conformance.capabilities import lacking, reason
-from tests.support.databases import chosen
+from tests.conformance.capabilities import missing_capabilities, skip_reason
+from tests.support.databases import chosen_database
 
 HERE = Path(__file__).parent
 
@@ -19,8 +19,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if HERE in item.path.parents:
             item.user_properties.append(("guarantee", guarantee_of(item)))
             needed = [name for marker in item.iter_markers("needs") for name in marker.args]
-            if missing := lacking(tuple(needed), chosen()):
-                item.add_marker(pytest.mark.skip(reason=reason(missing)))
+            if missing := missing_capabilities(tuple(needed), chosen_database()):
+                item.add_marker(pytest.mark.skip(reason=skip_reason(missing)))
 
 
 def guarantee_of(item: pytest.Item) -> str:
@@ -31,13 +31,13 @@ def guarantee_of(item: pytest.Item) -> str:
             f"{item.nodeid} holds no guarantee. Mark it, or its file, with guarantee(number)."
         )
     [number] = marker.args
-    named = named_for(item.path.stem)
+    named = guarantee_in_file_name(item.path.stem)
     if number != named:
         raise pytest.UsageError(f"{item.nodeid} is marked {number}, and stands in the file of {named}.")
     return str(number)
 
 
-def named_for(stem: str) -> str:
+def guarantee_in_file_name(stem: str) -> str:
     """Return the guarantee that a file is named for: G4 for `test_g04_fence`, else its word."""
     numbered = re.match(r"test_g(\d\d)_", stem)
     return f"G{int(numbered[1])}" if numbered else stem.removeprefix("test_")

@@ -8,7 +8,7 @@ from typing import Any
 from django.db import connection, transaction
 
 
-def work(call: Callable[[], Any]) -> int:
+def measure_database_work(call: Callable[[], Any]) -> int:
     """Return how much a call had the database look at. Numbers of one database can be compared."""
     if connection.vendor == "sqlite":
         return _steps(call)

@@ -9,15 +9,15 @@ from django.db import DatabaseError, connection, connections, transaction
 
 from django_backwave.models import Job
 from django_backwave.store.database import clock
-from tests.conformance.capabilities import CAPABILITIES, may_skip, reason
-from tests.support.databases import chosen
-from tests.support.factories import ready, second_connection
+from tests.conformance.capabilities import CAPABILITIES, may_skip, skip_reason
+from tests.support.databases import chosen_database
+from tests.support.factories import ready_job, second_connection
 
 pytestmark = [pytest.mark.guarantee("capabilities"), pytest.mark.django_db(transaction=True)]
 
 
 def has_row_locks() -> bool:
-    one, two = ready(), ready()
+    one, two = ready_job(), ready_job()
     with second_connection() as other:
         if connection.vendor == "sqlite":
             with connections[other].cursor() as cursor:
@@ -41,7 +41,7 @@ def has_server_clock() -> bool:
 
 
 def has_one_statement() -> bool:
-    ready()
+    ready_job()
     sql = """
         WITH pick AS (SELECT id FROM django_backwave_job LIMIT 1 FOR UPDATE SKIP LOCKED)
         UPDATE django_backwave_job j SET priority = 1 FROM pick WHERE j.id = pick.id RETURNING j.id"""
@@ -66,11 +66,11 @@ def test_each_capability_has_a_probe():
 
 @pytest.mark.parametrize("name", CAPABILITIES)
 def test_the_table_says_what_the_database_does(name):
-    assert PROBES[name]() is (chosen() in CAPABILITIES[name][1])
+    assert PROBES[name]() is (chosen_database() in CAPABILITIES[name][1])
 
 
 def test_no_other_reason_excuses_a_test():
-    assert may_skip(reason(["row_locks"]), "sqlite")
-    assert not may_skip(reason(["row_locks"]), "postgres")
+    assert may_skip(skip_reason(["row_locks"]), "sqlite")
+    assert not may_skip(skip_reason(["row_locks"]), "postgres")
     assert not may_skip("needs patience", "sqlite")
     assert not may_skip("only on postgres", "sqlite")

@@ -10,9 +10,20 @@ from django_backwave.models import Job
 from django_backwave.store.maintenance.expire import expire_waiting
 from django_backwave.store.operate.actions import requeue
 from tests.support import factories
-from tests.support.factories import LEASE, NOW, WORKER, after, claimed, outcomes, ready, report, row, send
-from tests.support.processes import journal
-from tests.worker.support import enqueue, read, run_worker
+from tests.support.factories import (
+    LEASE,
+    NOW,
+    WORKER,
+    attempt_outcomes,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
+    ready_job,
+    settle_reports,
+)
+from tests.support.processes import read_journal
+from tests.worker.support import enqueue, reload_job, run_worker
 
 pytestmark = [pytest.mark.guarantee("expiry"), pytest.mark.django_db(transaction=True)]
 
@@ -22,62 +33,62 @@ def claim(now):
 
 
 def test_a_claim_cancels_what_it_finds_too_late_and_takes_the_others():
-    late, other = ready(expires=10.0), ready()
+    late, other = ready_job(expires=10.0), ready_job()
 
-    [taken] = claim(after(10))
+    [taken] = claim(now_plus(10))
 
     assert taken.job_id == other.pk
-    assert (row(late).state, row(late).cause, row(late).finished_at) == (
+    assert (job_row(late).state, job_row(late).cause, job_row(late).finished_at) == (
         JobState.CANCELLED,
         "expired",
-        after(10),
+        now_plus(10),
     )
-    assert (row(late).attempt, outcomes(late)) == (0, [])
+    assert (job_row(late).attempt, attempt_outcomes(late)) == (0, [])
 
 
 def test_just_before_its_time_it_starts_and_then_it_may_take_as_long_as_it_likes():
-    job = ready(expires=10.0)
+    job = ready_job(expires=10.0)
 
-    [taken] = claim(after(9.999))
-    assert expire_waiting(using="default", now=after(20)) == []
-    send(report(taken), now=after(20))
+    [taken] = claim(now_plus(9.999))
+    assert expire_waiting(using="default", now=now_plus(20)) == []
+    settle_reports(make_report(taken), now=now_plus(20))
 
-    assert row(job).state == JobState.SUCCEEDED
+    assert job_row(job).state == JobState.SUCCEEDED
 
 
 @pytest.mark.parametrize("state", [JobState.READY, JobState.WAITING], ids=str)
 def test_what_no_claim_reaches_is_cancelled_as_well(state):
     """It is due only later, or its queue has no worker, or it waits."""
-    job = ready(expires=10.0, queue="nobody's", state=state.value)
-    Job.objects.filter(pk=job.pk).update(due_at=after(3600))
-    assert expire_waiting(using="default", now=after(9.999)) == []
+    job = ready_job(expires=10.0, queue="nobody's", state=state.value)
+    Job.objects.filter(pk=job.pk).update(due_at=now_plus(3600))
+    assert expire_waiting(using="default", now=now_plus(9.999)) == []
 
-    [late] = expire_waiting(using="default", now=after(10))
+    [late] = expire_waiting(using="default", now=now_plus(10))
 
-    assert (late.job_id, row(job).state, row(job).cause) == (job.pk, JobState.CANCELLED, "expired")
+    assert (late.job_id, job_row(job).state, job_row(job).cause) == (job.pk, JobState.CANCELLED, "expired")
 
 
 def test_a_job_that_never_expires_hides_none_that_does():
-    ready()
-    late = ready(expires=10.0)
+    ready_job()
+    late = ready_job(expires=10.0)
 
-    assert [each.job_id for each in expire_waiting(limit=1, using="default", now=after(10))] == [late.pk]
+    assert [each.job_id for each in expire_waiting(limit=1, using="default", now=now_plus(10))] == [late.pk]
 
 
 def test_a_job_that_comes_back_after_its_time_does_not_start_again():
-    job = claimed(queue="default", expires=10.0)
-    send(report(job, Released()), now=after(11))
+    job = claimed_job(queue="default", expires=10.0)
+    settle_reports(make_report(job, Released()), now=now_plus(11))
 
-    assert claim(after(11)) == []
-    assert row(job).state == JobState.CANCELLED
+    assert claim(now_plus(11)) == []
+    assert job_row(job).state == JobState.CANCELLED
 
 
 def test_a_requeue_is_a_new_beginning_without_an_end():
-    job = ready(expires=10.0)
-    claim(after(10))
-    requeue([job.pk], using="default", now=after(20))
+    job = ready_job(expires=10.0)
+    claim(now_plus(10))
+    requeue([job.pk], using="default", now=now_plus(20))
 
-    assert [each.job_id for each in claim(after(20))] == [job.pk]
+    assert [each.job_id for each in claim(now_plus(20))] == [job.pk]
 
 
 @pytest.mark.process
@@ -86,5 +97,9 @@ def test_a_worker_cancels_it_and_never_calls_its_handler(tmp_path):
 
     process = run_worker("--drain")
 
-    assert (process.code, read(late).job_state, journal(tmp_path / "journal")) == (0, JobState.CANCELLED, [])
-    assert process.said("action=job_expired", str(late.pk))
+    assert (process.code, reload_job(late).job_state, read_journal(tmp_path / "journal")) == (
+        0,
+        JobState.CANCELLED,
+        [],
+    )
+    assert process.lines_with("action=job_expired", str(late.pk))

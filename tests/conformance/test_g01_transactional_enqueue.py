@@ -135,4 +135,4 @@ def test_a_worker_runs_what_was_committed_and_nothing_else():
 
     committed.refresh()
     assert (process.code, committed.output, seen()) == (0, 3, 1)
-    assert len(process.said("action=attempt_ended")) == 1
+    assert len(process.lines_with("action=attempt_ended")) == 1

@@ -21,19 +21,26 @@ from tests.support.factories import (
     NOW,
     SUCCEEDED,
     WORKER,
-    after,
+    attempt_outcomes,
     claim,
-    claimed,
-    lapsed,
-    outcomes,
-    ready,
-    reclaimed,
-    report,
-    row,
-    send,
+    claim_again,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
+    now_plus,
+    ready_job,
+    settle_reports,
 )
-from tests.worker.support import SHORT_LEASE, Held, read, run_worker, wait_for_lapse, worker
-from tests.worker.support import outcomes as history
+from tests.worker.support import (
+    SHORT_LEASE,
+    BlockingJob,
+    attempt_history,
+    reload_job,
+    run_worker,
+    wait_for_lease_expiry,
+    worker,
+)
 
 pytestmark = [pytest.mark.guarantee("G2"), pytest.mark.django_db(transaction=True)]
 
@@ -43,59 +50,59 @@ def sweep(now=NOW):
 
 
 def test_the_job_of_a_worker_that_is_gone_comes_back_when_its_lease_is_over():
-    job = lapsed()
+    job = job_with_expired_lease()
 
     [swept] = sweep()
 
     assert (swept.key, swept.state) == (job.key, JobState.READY)
-    again = reclaimed(job, worker="host:3:c")
-    assert send(report(again), worker="host:3:c") == [SettleVerdict.APPLIED]
-    assert row(job).state == JobState.SUCCEEDED
+    again = claim_again(job, worker="host:3:c")
+    assert settle_reports(make_report(again), worker="host:3:c") == [SettleVerdict.APPLIED]
+    assert job_row(job).state == JobState.SUCCEEDED
 
 
 def test_a_lease_that_is_not_over_is_left_alone():
-    job = claimed()
+    job = claimed_job()
 
-    assert sweep(after(LEASE - 0.001)) == []
-    assert row(job).state == JobState.RUNNING
+    assert sweep(now_plus(LEASE - 0.001)) == []
+    assert job_row(job).state == JobState.RUNNING
 
 
 def test_a_sweep_needs_no_handler_and_no_queue():
     """The row says it all, so that any worker sweeps the jobs of all."""
-    lapsed(name="a.module.that.is.gone", queue="served by nobody")
+    job_with_expired_lease(name="a.module.that.is.gone", queue="served by nobody")
 
     assert len(sweep()) == 1
 
 
 def test_a_claim_that_never_committed_took_nothing():
-    job = ready()
+    job = ready_job()
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         assert claim("default", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
         raise ZeroDivisionError
 
-    assert (row(job).state, row(job).attempt) == (JobState.READY, 0)
+    assert (job_row(job).state, job_row(job).attempt) == (JobState.READY, 0)
 
 
 def test_a_claim_whose_reply_was_lost_is_handed_back_at_no_cost():
-    job = claimed()
+    job = claimed_job()
 
     assert release_unknown_leases([], worker=WORKER, using="default", now=NOW) == [job.key]
-    assert (row(job).state, row(job).failures, outcomes(job)) == (JobState.READY, 0, [])
+    assert (job_row(job).state, job_row(job).failures, attempt_outcomes(job)) == (JobState.READY, 0, [])
 
 
 def test_a_report_whose_reply_was_lost_is_found_applied():
-    job = claimed()
-    assert send(report(job)) == [SettleVerdict.APPLIED]
+    job = claimed_job()
+    assert settle_reports(make_report(job)) == [SettleVerdict.APPLIED]
 
-    assert send(report(job, sent_before=True)) == [SettleVerdict.APPLIED]
-    assert outcomes(job) == [(1, "succeeded")]
+    assert settle_reports(make_report(job, sent_before=True)) == [SettleVerdict.APPLIED]
+    assert attempt_outcomes(job) == [(1, "succeeded")]
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_whatever_dies_and_when_every_job_comes_to_its_end(seed):
     """Workers die after a claim, after the work, or hand back; then one more works on without a fault."""
     chance = random.Random(seed)
-    jobs = [ready(max_attempts=chance.choice((1, 2, 9))) for _ in range(12)]
+    jobs = [ready_job(max_attempts=chance.choice((1, 2, 9))) for _ in range(12)]
     now = NOW
     for step in range(60):
         now = later(now, chance.choice((1, 70)))
@@ -103,12 +110,12 @@ def test_whatever_dies_and_when_every_job_comes_to_its_end(seed):
         for job in claim("default", 4, worker=f"host:{step}:x", lease=LEASE, using="default", now=now):
             fate = chance.choice(("dies", "dies", FAILED, Released(), Snoozed(1)))
             if fate != "dies" and job.attempt < 40:
-                send(report(job, fate), worker=f"host:{step}:x", now=now)
+                settle_reports(make_report(job, fate), worker=f"host:{step}:x", now=now)
     for _ in range(20):
         now = later(now, 200)
         sweep(now)
         for job in claim("default", 20, worker=WORKER, lease=LEASE, using="default", now=now):
-            send(report(job, SUCCEEDED), now=now)
+            settle_reports(make_report(job, SUCCEEDED), now=now)
         if not Job.objects.exclude(state__in=TERMINAL).exists():
             break
 
@@ -119,12 +126,12 @@ def test_whatever_dies_and_when_every_job_comes_to_its_end(seed):
 @pytest.mark.process
 def test_a_killed_workers_job_is_done_by_another(tmp_path):
     with worker(*SHORT_LEASE) as killed:
-        held = Held(tmp_path / "job", "hold_the_first")
+        held = BlockingJob(tmp_path / "job", "hold_the_first")
         held.wait_for(f"started 1 in {killed.pid}")
         killed.send(signal.SIGKILL)
         killed.wait()
-    wait_for_lapse(held.job)
+    wait_for_lease_expiry(held.job)
 
     assert run_worker("--drain").code == 0
-    assert read(held.job).job_state is JobState.SUCCEEDED
-    assert history(held.job) == [(1, "abandoned"), (2, "succeeded")]
+    assert reload_job(held.job).job_state is JobState.SUCCEEDED
+    assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]

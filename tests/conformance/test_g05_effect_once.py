@@ -13,24 +13,24 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Tag
 from django_backwave.store.database import failpoint
 from django_backwave.store.maintenance.expire import expire
-from tests.store.races import together
+from tests.store.races import run_concurrently
 from tests.support.factories import (
     FAILED,
     NOW,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    contents,
-    lapsed,
-    report,
-    row,
-    send,
+    attempts_of,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
+    now_plus,
+    settle_reports,
+    snapshot_tables,
 )
 from tests.worker.support import (
+    attempt_history,
     enqueue,
-    outcomes,
-    read,
+    reload_job,
     run_worker,
 )
 
@@ -57,60 +57,60 @@ def crash():
 
 
 def everything():
-    return contents(), list(Tag.objects.order_by("pk").values())
+    return snapshot_tables(), list(Tag.objects.order_by("pk").values())
 
 
 def test_everything_of_an_outcome_is_there_at_once():
-    job = claimed()
+    job = claimed_job()
 
-    assert send(report(job, Succeeded('"done"'), tags=(("shop", "north"),), progress='{"done":9}')) == [
-        SettleVerdict.APPLIED
-    ]
-    done, [attempt] = row(job), attempts(job)
+    assert settle_reports(
+        make_report(job, Succeeded('"done"'), tags=(("shop", "north"),), progress='{"done":9}')
+    ) == [SettleVerdict.APPLIED]
+    done, [attempt] = job_row(job), attempts_of(job)
 
     assert (done.state, done.output, done.progress) == (JobState.SUCCEEDED, "done", {"done": 9})
     assert (done.worker, done.lease_expires_at, done.finished_at) == ("", None, NOW)
     assert (attempt.number, attempt.worker, attempt.outcome) == (1, WORKER, "succeeded")
-    assert (attempt.started_at, attempt.finished_at) == (after(1), NOW)
+    assert (attempt.started_at, attempt.finished_at) == (now_plus(1), NOW)
     assert [str(tag) for tag in Tag.objects.filter(job_id=job.job_id)] == ["shop=north"]
 
 
 @pytest.mark.parametrize("outcome", [Succeeded("1"), FAILED], ids=["success", "failure"])
 def test_a_history_that_cannot_be_written_takes_the_outcome_along(outcome):
     """Its batch is written one by one, and what is refused for good ends without a second history."""
-    first, second = claimed(), claimed()
+    first, second = claimed_job(), claimed_job()
     Attempt.objects.create(job_id=first.job_id, number=1, worker="by hand", finished_at=NOW, outcome="failed")
 
-    assert send(report(first, outcome), report(second, outcome)) == [
+    assert settle_reports(make_report(first, outcome), make_report(second, outcome)) == [
         SettleVerdict.REFUSED,
         SettleVerdict.APPLIED,
     ]
-    assert [attempt.worker for attempt in attempts(first)] == ["by hand"]
-    assert [attempt.worker for attempt in attempts(second)] == [WORKER]
-    assert row(first).lease_expires_at is None
+    assert [attempt.worker for attempt in attempts_of(first)] == ["by hand"]
+    assert [attempt.worker for attempt in attempts_of(second)] == [WORKER]
+    assert job_row(first).lease_expires_at is None
 
 
 @pytest.mark.parametrize("point", ["settle: rows written", "settle: history written", "settle: tags written"])
 def test_a_settle_that_fails_between_two_writes_wrote_nothing(crash, point):
     """Where it is one statement, there is no "between", and it is simply done."""
-    job = claimed()
+    job = claimed_job()
     before = everything()
     crash(point)
     try:
-        send(report(job, tags=(("shop", "north"),)))
+        settle_reports(make_report(job, tags=(("shop", "north"),)))
     except Crash:
         assert everything() == before
     else:
-        assert len(attempts(job)) == Tag.objects.count() == 1
+        assert len(attempts_of(job)) == Tag.objects.count() == 1
 
     failpoint.disarm()
-    send(report(job, tags=(("shop", "north"),)))
-    assert (row(job).state, len(attempts(job)), Tag.objects.count()) == (JobState.SUCCEEDED, 1, 1)
+    settle_reports(make_report(job, tags=(("shop", "north"),)))
+    assert (job_row(job).state, len(attempts_of(job)), Tag.objects.count()) == (JobState.SUCCEEDED, 1, 1)
 
 
 @pytest.mark.parametrize("point", ["expire: rows written", "expire: history written"])
 def test_a_sweep_that_fails_between_two_writes_wrote_nothing(crash, point):
-    job = lapsed()
+    job = job_with_expired_lease()
     before = everything()
     crash(point)
 
@@ -120,23 +120,25 @@ def test_a_sweep_that_fails_between_two_writes_wrote_nothing(crash, point):
     assert everything() == before
     failpoint.disarm()
     expire(jitter=lambda: 0.0, using="default", now=NOW)
-    assert [attempt.outcome for attempt in attempts(job)] == ["abandoned"]
+    assert [attempt.outcome for attempt in attempts_of(job)] == ["abandoned"]
 
 
 def test_one_outcome_however_often_it_is_sent():
     """A worker repeats what got no answer; only one attempt row and one set of tags come of it."""
-    job = claimed()
-    sent = report(job, tags=(("", "paid"),), sent_before=True)
-    verdicts = together(lambda: send(sent), lambda: send(sent), lambda: send(sent))
-    verdicts += [send(sent)]
+    job = claimed_job()
+    sent = make_report(job, tags=(("", "paid"),), sent_before=True)
+    verdicts = run_concurrently(
+        lambda: settle_reports(sent), lambda: settle_reports(sent), lambda: settle_reports(sent)
+    )
+    verdicts += [settle_reports(sent)]
 
-    assert (len(attempts(job)), Tag.objects.count()) == (1, 1)
+    assert (len(attempts_of(job)), Tag.objects.count()) == (1, 1)
     assert set(map(tuple, verdicts)) <= {(SettleVerdict.APPLIED,), (SettleVerdict.LOCKED,)}
 
 
 def test_each_attempt_number_has_at_most_one_row():
-    job = claimed()
-    send(report(job))
+    job = claimed_job()
+    settle_reports(make_report(job))
 
     with pytest.raises(Exception, match=r"(?i)unique|duplicate"):
         Attempt.objects.create(job_id=job.job_id, number=1, worker=WORKER, finished_at=NOW, outcome="failed")
@@ -148,4 +150,8 @@ def test_a_process_that_dies_within_its_transaction_leaves_nothing_of_it(tmp_pat
     assert run_worker().code == -signal.SIGKILL
     assert os.path.exists(tmp_path / "journal")
 
-    assert (read(job).job_state, read(job).output, outcomes(job)) == (JobState.RUNNING, None, [])
+    assert (reload_job(job).job_state, reload_job(job).output, attempt_history(job)) == (
+        JobState.RUNNING,
+        None,
+        [],
+    )

@@ -20,18 +20,18 @@ from tests.support.factories import (
     NOW,
     SUCCEEDED,
     WORKER,
-    after,
+    attempt_outcomes,
     claim,
-    claimed,
-    outcomes,
-    ready,
-    reclaimed,
-    report,
-    row,
-    send,
+    claim_again,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
+    ready_job,
+    settle_reports,
 )
-from tests.support.processes import journal, wait_until
-from tests.worker.support import end_lease, enqueue, read, worker
+from tests.support.processes import read_journal, wait_until
+from tests.worker.support import end_lease, enqueue, reload_job, worker
 
 pytestmark = [pytest.mark.guarantee("G6"), pytest.mark.django_db(transaction=True)]
 
@@ -40,34 +40,34 @@ def abandon(job, at):
     """Let the lease of a job run out, and sweep it."""
     Job.objects.filter(pk=job.job_id).update(lease_expires_at=at)
     expire(jitter=lambda: 0.0, using="default", now=at)
-    return row(job)
+    return job_row(job)
 
 
 def test_the_claim_itself_begins_the_next_attempt():
-    job = ready()
-    assert row(job).attempt == 0
+    job = ready_job()
+    assert job_row(job).attempt == 0
 
     [taken] = claim("default", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
 
-    assert taken.attempt == row(job).attempt == 1
-    assert outcomes(job) == [], "whose row is written with its outcome"
+    assert taken.attempt == job_row(job).attempt == 1
+    assert attempt_outcomes(job) == [], "whose row is written with its outcome"
 
 
 def test_the_number_never_falls_not_even_by_a_requeue():
-    job = claimed(max_attempts=1)
-    send(report(job, FAILED))
+    job = claimed_job(max_attempts=1)
+    settle_reports(make_report(job, FAILED))
     requeue([job.job_id], using="default", now=NOW)
-    assert (row(job).attempt, row(job).failures) == (1, 0)
+    assert (job_row(job).attempt, job_row(job).failures) == (1, 0)
 
-    assert reclaimed(job).attempt == 2
+    assert claim_again(job).attempt == 2
 
 
 def test_the_number_rises_also_where_no_failure_counts():
-    job = claimed()
+    job = claimed_job()
     release_unknown_leases([], worker=WORKER, using="default", now=NOW)
 
-    assert reclaimed(job).attempt == 2
-    assert outcomes(job) == [], "a hand-back before the start leaves no row: numbers may have gaps"
+    assert claim_again(job).attempt == 2
+    assert attempt_outcomes(job) == [], "a hand-back before the start leaves no row: numbers may have gaps"
 
 
 @pytest.mark.parametrize(
@@ -83,42 +83,42 @@ def test_the_number_rises_also_where_no_failure_counts():
     ids=["failed", "timed out", "released", "snoozed", "unroutable", "succeeded"],
 )
 def test_what_counts_against_the_bound(outcome, failures):
-    job = claimed()
+    job = claimed_job()
 
-    send(report(job, outcome))
+    settle_reports(make_report(job, outcome))
 
-    assert row(job).failures == failures
+    assert job_row(job).failures == failures
 
 
 def test_a_lapsed_lease_counts_as_a_failure():
-    swept = abandon(claimed(), NOW)
+    swept = abandon(claimed_job(), NOW)
 
     assert (swept.state, swept.failures, swept.cause) == (JobState.READY, 1, "lease lapsed")
-    assert outcomes(swept) == [(1, "abandoned")]
+    assert attempt_outcomes(swept) == [(1, "abandoned")]
 
 
 def test_a_job_that_is_abandoned_again_and_again_is_dead_lettered():
-    job = claimed(max_attempts=2)
+    job = claimed_job(max_attempts=2)
     abandon(job, NOW)
 
-    dead = abandon(reclaimed(job), after(1))
+    dead = abandon(claim_again(job), now_plus(1))
 
     assert (dead.state, dead.failures) == (JobState.DEAD_LETTERED, 2)
-    assert outcomes(job) == [(1, "abandoned"), (2, "abandoned")]
+    assert attempt_outcomes(job) == [(1, "abandoned"), (2, "abandoned")]
 
 
 def test_the_first_abandonment_is_due_at_once_and_later_ones_back_off():
-    job = claimed(max_attempts=9, backoff=Backoff(base=8, cap=100, jitter=0))
+    job = claimed_job(max_attempts=9, backoff=Backoff(base=8, cap=100, jitter=0))
 
     assert abandon(job, NOW).due_at == NOW
-    assert abandon(reclaimed(job), NOW).due_at == after(16), "the second failure of base 8"
+    assert abandon(claim_again(job), NOW).due_at == now_plus(16), "the second failure of base 8"
 
 
 def test_an_abandonment_after_a_cancel_counts_and_ends_the_job():
-    job = claimed()
+    job = claimed_job()
     cancel([job.job_id], using="default", now=NOW)
 
-    assert (abandon(job, NOW).state, outcomes(job)) == (JobState.CANCELLED, [(1, "abandoned")])
+    assert (abandon(job, NOW).state, attempt_outcomes(job)) == (JobState.CANCELLED, [(1, "abandoned")])
 
 
 @pytest.mark.process
@@ -131,7 +131,7 @@ def test_a_job_that_kills_its_workers_ends_among_the_dead_letters(tmp_path):
             with worker("--poll", "0.1", "--queue", "default") as victim:
                 assert victim.wait() == -signal.SIGKILL
             end_lease(poison)
-            wait_until(lambda: read(poison).job_state is not JobState.RUNNING)
+            wait_until(lambda: reload_job(poison).job_state is not JobState.RUNNING)
 
-    assert (read(poison).job_state, read(poison).failures) == (JobState.DEAD_LETTERED, 2)
-    assert journal(file) == ["started 1", "started 2"]
+    assert (reload_job(poison).job_state, reload_job(poison).failures) == (JobState.DEAD_LETTERED, 2)
+    assert read_journal(file) == ["started 1", "started 2"]

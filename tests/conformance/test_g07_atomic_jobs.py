@@ -13,22 +13,29 @@ from django_backwave.models import Job
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.settle.atomic import CompletionState, LeaseGone, atomic_job_transaction
 from tests.app.models import Entry
-from tests.store.races import behind
+from tests.store.races import run_behind_transaction
 from tests.support.factories import (
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     WORKER,
-    after,
-    claimed,
-    outcomes,
-    reclaimed,
-    report,
-    row,
+    attempt_outcomes,
+    claim_again,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
     second_connection,
 )
 from tests.worker import support
-from tests.worker.running.atomic_support import Held, enqueue, frozen_within, run_worker, worker, written
+from tests.worker.running.atomic_support import (
+    BlockingAtomicJob,
+    committed_attempts,
+    enqueue,
+    run_worker,
+    worker,
+    worker_frozen_in_transaction,
+)
 
 pytestmark = [pytest.mark.guarantee("G7"), pytest.mark.django_db(transaction=True)]
 
@@ -38,7 +45,7 @@ def complete(job, during=lambda: None, *, worker_name=WORKER, now=NOW):
     gate = CompletionState()
     success = Succeeded('"done"')
     with atomic_job_transaction(
-        gate, job, worker=worker_name, report=lambda: report(job, success), using="default", now=now
+        gate, job, worker=worker_name, report=lambda: make_report(job, success), using="default", now=now
     ):
         Entry.objects.create(key=str(job.job_id), value="written")
         during()
@@ -46,7 +53,7 @@ def complete(job, during=lambda: None, *, worker_name=WORKER, now=NOW):
 
 
 def test_writes_and_success_are_seen_together():
-    job = claimed()
+    job = claimed_job()
     with second_connection() as other:
 
         def look():
@@ -56,11 +63,11 @@ def test_writes_and_success_are_seen_together():
         assert complete(job, look)
         assert Entry.objects.using(other).count() == 1
         assert Job.objects.using(other).get().state == JobState.SUCCEEDED
-    assert (row(job).output, outcomes(job)) == ("done", [(1, "succeeded")])
+    assert (job_row(job).output, attempt_outcomes(job)) == ("done", [(1, "succeeded")])
 
 
 def test_a_handler_that_fails_leaves_none_of_its_writes():
-    job = claimed()
+    job = claimed_job()
 
     def fail():
         raise ValueError("no stock")
@@ -69,41 +76,41 @@ def test_a_handler_that_fails_leaves_none_of_its_writes():
         complete(job, fail)
 
     assert Entry.objects.count() == 0
-    assert (row(job).state, outcomes(job)) == (JobState.RUNNING, [])
+    assert (job_row(job).state, attempt_outcomes(job)) == (JobState.RUNNING, [])
 
 
 @pytest.mark.parametrize("case", ["expired", "stranger", "earlier attempt"])
 def test_without_the_lease_everything_is_rolled_back(case):
-    job = claimed()
+    job = claimed_job()
     if case == "earlier attempt":
-        expire(jitter=lambda: 0.0, using="default", now=after(LEASE))
-        reclaimed(job, now=after(LEASE))
+        expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
+        claim_again(job, now=now_plus(LEASE))
 
     with pytest.raises(LeaseGone):
         complete(
             job,
-            worker_name=STRANGER if case == "stranger" else WORKER,
-            now=after(LEASE) if case == "expired" else NOW,
+            worker_name=OTHER_WORKER if case == "stranger" else WORKER,
+            now=now_plus(LEASE) if case == "expired" else NOW,
         )
 
     assert Entry.objects.count() == 0
-    assert "succeeded" not in dict(outcomes(job)).values()
+    assert "succeeded" not in dict(attempt_outcomes(job)).values()
 
 
 @pytest.mark.needs("row_locks")
 def test_a_lease_that_is_taken_while_the_completion_waits_for_the_row_is_lost():
     """The guard is checked again on the row as it is after the wait."""
-    job = claimed()
+    job = claimed_job()
 
     def take_over(other):
-        Job.objects.using(other).filter(pk=job.job_id).update(worker=STRANGER, attempt=2)
+        Job.objects.using(other).filter(pk=job.job_id).update(worker=OTHER_WORKER, attempt=2)
 
     def late():
         with pytest.raises(LeaseGone):
             complete(job)
         return True
 
-    assert behind(take_over, late)
+    assert run_behind_transaction(take_over, late)
     assert Entry.objects.count() == 0
 
 
@@ -112,31 +119,31 @@ def test_a_lease_that_is_taken_while_the_completion_waits_for_the_row_is_lost():
 def test_a_worker_that_is_killed_within_leaves_nothing(tmp_path, name):
     """With `@job(atomic=True)`, and with `context.atomic()` inside a handler."""
     with worker("--poll", "0.1") as killed:
-        held = Held(tmp_path / "job", name)
+        held = BlockingAtomicJob(tmp_path / "job", name)
         held.wait_for("started 1")
         killed.send(signal.SIGKILL)
         killed.wait()
-    assert written() == []
+    assert committed_attempts() == []
     support.end_lease(held.job)
 
     run_worker("--drain")
 
-    assert written() == [2]
-    assert support.outcomes(held.job) == [(1, "abandoned"), (2, "succeeded")]
+    assert committed_attempts() == [2]
+    assert support.attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
 
 
 @pytest.mark.process
 def test_a_worker_that_was_frozen_within_writes_at_most_once(tmp_path):
     """Where rows are locked singly another worker takes over; SQLite's one lock keeps it for the first."""
-    with frozen_within(tmp_path / "job") as (frozen, held):
+    with worker_frozen_in_transaction(tmp_path / "job") as (frozen, held):
         if connection.vendor != "sqlite":
             assert run_worker("--drain").code == 0
         held.go()
         frozen.send(signal.SIGCONT)
         frozen.wait_for(f"job={held.job.pk}", "action=attempt_ended", "attempt=1")
 
-    succeeded = [number for number, outcome in support.outcomes(held.job) if outcome == "succeeded"]
-    assert written() == succeeded
+    succeeded = [number for number, outcome in support.attempt_history(held.job) if outcome == "succeeded"]
+    assert committed_attempts() == succeeded
     assert len(succeeded) == 1
 
 
@@ -150,5 +157,5 @@ def test_ten_atomic_jobs_write_exactly_ten_times(tmp_path):
 
     assert run_worker("--drain").code == 0
 
-    assert {support.read(job).job_state for job in jobs} == {JobState.SUCCEEDED}
+    assert {support.reload_job(job).job_state for job in jobs} == {JobState.SUCCEEDED}
     assert sorted(entry.key for entry in Entry.objects.all()) == sorted(f"{job.pk} 1" for job in jobs)

@@ -15,7 +15,7 @@ from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.running.heartbeat import renew
 from tests.features.runners import support as runners
-from tests.store.races import together
+from tests.store.races import run_concurrently
 from tests.support.factories import (
     ERROR,
     FAILED,
@@ -23,23 +23,23 @@ from tests.support.factories import (
     NOW,
     SUCCEEDED,
     WORKER,
-    after,
+    attempt_outcomes,
     claim,
-    claimed,
-    contents,
-    lapsed,
-    outcomes,
-    ready,
-    report,
-    row,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
+    now_plus,
+    ready_job,
     second_connection,
-    send,
+    settle_reports,
+    snapshot_tables,
 )
-from tests.support.processes import alive, journal, wait_until
+from tests.support.processes import is_alive, read_journal, wait_until
 from tests.worker.support import (
     enqueue,
-    read,
-    started,
+    reload_job,
+    start_blocking_job,
     wait_for_state,
     worker,
 )
@@ -59,10 +59,10 @@ def claimable(now=NOW):
 
 @pytest.mark.parametrize("state", [JobState.READY, JobState.WAITING], ids=str)
 def test_a_job_that_nobody_has_claimed_is_cancelled_at_once(state):
-    job = ready(state=state.value)
+    job = ready_job(state=state.value)
 
     assert ask(job) is CancelResult.CANCELLED
-    assert (row(job).state, row(job).finished_at, row(job).cause) == (
+    assert (job_row(job).state, job_row(job).finished_at, job_row(job).cause) == (
         JobState.CANCELLED,
         NOW,
         "cancel requested",
@@ -71,13 +71,15 @@ def test_a_job_that_nobody_has_claimed_is_cancelled_at_once(state):
 
 
 def test_a_running_job_is_flagged_and_its_next_heartbeat_learns_it():
-    job = claimed()
+    job = claimed_job()
 
     assert ask(job) is CancelResult.ASKED_TO_STOP
-    assert (row(job).state, row(job).cancel_requested_at) == (JobState.RUNNING, NOW)
-    learnt = renew({job.key: None}, worker=WORKER, lease=LEASE, using="default", now=after(1))
+    assert (job_row(job).state, job_row(job).cancel_requested_at) == (JobState.RUNNING, NOW)
+    learnt = renew({job.key: None}, worker=WORKER, lease=LEASE, using="default", now=now_plus(1))
     assert learnt == {job.key: Renewal.CANCEL_REQUESTED}
-    assert row(job).lease_expires_at == after(1 + LEASE), "and the lease goes on, for the handler still runs"
+    assert job_row(job).lease_expires_at == now_plus(1 + LEASE), (
+        "and the lease goes on, for the handler still runs"
+    )
 
 
 ENDS = {
@@ -93,64 +95,64 @@ ENDS = {
 
 @pytest.mark.parametrize("outcome", ENDS.values(), ids=ENDS)
 def test_once_requested_every_outcome_but_a_success_writes_cancelled(outcome):
-    job = claimed()
+    job = claimed_job()
     ask(job)
 
-    assert send(report(job, outcome)) == [SettleVerdict.CANCELLED]
-    assert (row(job).state, row(job).cause) == (JobState.CANCELLED, "cancel requested")
-    assert outcomes(job) == [(1, "cancelled")]
-    assert claimable(after(10**6)) == [], "it never runs again by itself"
+    assert settle_reports(make_report(job, outcome)) == [SettleVerdict.CANCELLED]
+    assert (job_row(job).state, job_row(job).cause) == (JobState.CANCELLED, "cancel requested")
+    assert attempt_outcomes(job) == [(1, "cancelled")]
+    assert claimable(now_plus(10**6)) == [], "it never runs again by itself"
 
 
 def test_a_success_is_a_success():
-    job = claimed()
+    job = claimed_job()
     ask(job)
 
-    assert send(report(job, SUCCEEDED)) == [SettleVerdict.APPLIED]
-    assert row(job).state == JobState.SUCCEEDED
+    assert settle_reports(make_report(job, SUCCEEDED)) == [SettleVerdict.APPLIED]
+    assert job_row(job).state == JobState.SUCCEEDED
 
 
 def test_the_sweep_of_a_cancelled_job_writes_cancelled():
-    job = lapsed()
+    job = job_with_expired_lease()
     ask(job)
 
     expire(jitter=lambda: 0.0, using="default", now=NOW)
 
-    assert (row(job).state, row(job).cause) == (JobState.CANCELLED, "cancel requested")
+    assert (job_row(job).state, job_row(job).cause) == (JobState.CANCELLED, "cancel requested")
 
 
 def test_the_hand_back_of_a_cancelled_job_writes_cancelled():
-    job = claimed()
+    job = claimed_job()
     ask(job)
 
     release_unknown_leases([], worker=WORKER, using="default", now=NOW)
 
-    assert (row(job).state, outcomes(job)) == (JobState.CANCELLED, [])
+    assert (job_row(job).state, attempt_outcomes(job)) == (JobState.CANCELLED, [])
 
 
 @pytest.mark.parametrize("state", sorted(TERMINAL), ids=str)
 def test_no_finished_job_is_changed(state):
-    job = ready(state=state.value, finished_at=NOW)
-    before = contents()
+    job = ready_job(state=state.value, finished_at=NOW)
+    before = snapshot_tables()
 
-    assert ask(job, now=after(9)) is CancelResult.ALREADY_FINISHED
-    assert contents() == before
+    assert ask(job, now=now_plus(9)) is CancelResult.ALREADY_FINISHED
+    assert snapshot_tables() == before
 
 
 def test_a_second_request_keeps_the_time_of_the_first():
-    job = claimed()
+    job = claimed_job()
     ask(job)
-    ask(job, now=after(9))
+    ask(job, now=now_plus(9))
 
-    assert row(job).cancel_requested_at == NOW
+    assert job_row(job).cancel_requested_at == NOW
 
 
 def test_a_claim_and_a_cancel_that_race_leave_no_job_that_runs_unasked():
     """One statement decides for each row, so that a job which moves from READY to RUNNING is not missed."""
     for _ in range(10):
-        job = ready()
-        _, result = together(claimable, lambda job=job: ask(job))
-        now = row(job)
+        job = ready_job()
+        _, result = run_concurrently(claimable, lambda job=job: ask(job))
+        now = job_row(job)
 
         if result is CancelResult.CANCELLED:
             assert (now.state, now.attempt) == (JobState.CANCELLED, 0)
@@ -163,20 +165,20 @@ def test_a_requeue_clears_what_the_end_has_left(state):
     told = dict.fromkeys(
         ("cancel_requested_at", "unroutable_since", "expires_at", "finished_at", "started_at"), NOW
     )
-    job = ready(state=state.value, cause="cancel requested", output="1", attempt=3, failures=2, **told)
+    job = ready_job(state=state.value, cause="cancel requested", output="1", attempt=3, failures=2, **told)
 
-    results = requeue([job.pk], using="default", now=after(9))
+    results = requeue([job.pk], using="default", now=now_plus(9))
 
-    again = row(job)
+    again = job_row(job)
     assert results == {job.pk: RequeueResult.REQUEUED}
-    assert (again.state, again.due_at, again.cause, again.output) == (JobState.READY, after(9), "", None)
+    assert (again.state, again.due_at, again.cause, again.output) == (JobState.READY, now_plus(9), "", None)
     assert [getattr(again, column) for column in told] == [None] * 5
     assert (again.attempt, again.failures) == (3, 0)
-    assert [taken.attempt for taken in claimable(after(9))] == [4]
+    assert [taken.attempt for taken in claimable(now_plus(9))] == [4]
 
 
 def test_a_cancel_belongs_to_the_callers_transaction():
-    job = ready()
+    job = ready_job()
     with second_connection() as other:
         with pytest.raises(ZeroDivisionError), transaction.atomic():
             ask(job)
@@ -188,26 +190,26 @@ def test_a_cancel_belongs_to_the_callers_transaction():
 def test_a_handler_is_told_and_a_job_behind_it_never_starts(tmp_path):
     """The second one may be claimed already, ahead of the one slot: then it is cancelled without running."""
     with worker("--poll", "0.1", "--concurrency", "1"):
-        held = started(tmp_path / "job", "hold_obediently")
+        held = start_blocking_job(tmp_path / "job", "hold_obediently")
         behind = enqueue("write", tmp_path / "journal", "it ran")
         cancel([behind.pk, held.job.pk], using="default")
         wait_for_state(held.job, JobState.CANCELLED)
         wait_for_state(behind, JobState.CANCELLED)
 
-    assert journal(tmp_path / "journal") == []
+    assert read_journal(tmp_path / "journal") == []
     assert "told of the cancel" in held.journal
-    assert read(held.job).attempt == 1
+    assert reload_job(held.job).attempt == 1
 
 
 @pytest.mark.process
 def test_a_handler_in_a_process_is_ended_though_it_never_asks(tmp_path):
     with runners.worker(tmp_path, BACKWAVE_TEST_BEAT_EVERY="0.1"):
         job = runners.enqueue("stuck", "stuck", "keep_the_lock", max_attempts=3)
-        runner, child = runners.pids(tmp_path / "stuck")
-        wait_until(lambda: read(job).progress)
+        runner, child = runners.wait_for_pids(tmp_path / "stuck")
+        wait_until(lambda: reload_job(job).progress)
 
         assert ask(job, now=None) is CancelResult.ASKED_TO_STOP
 
         assert wait_for_state(job, JobState.CANCELLED).failures == 0
-        assert not alive(runner)
+        assert not is_alive(runner)
         runners.wait_until_gone([child])

@@ -11,9 +11,16 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.running.heartbeat import renew
-from tests.support.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, reclaimed
+from tests.support.factories import LEASE, NOW, OTHER_WORKER, WORKER, claim_again, claimed_job, now_plus
 from tests.worker import support
-from tests.worker.support import Held, outcomes, read, started, wait_for_state, worker
+from tests.worker.support import (
+    BlockingJob,
+    attempt_history,
+    reload_job,
+    start_blocking_job,
+    wait_for_state,
+    worker,
+)
 
 pytestmark = [pytest.mark.guarantee("G9"), pytest.mark.django_db(transaction=True)]
 
@@ -25,22 +32,22 @@ def beat(job, now=NOW):
 def take_away(job):
     """Give a running job to a stranger, as after a sweep and a claim."""
     end = datetime.now(UTC) + timedelta(hours=1)
-    Job.objects.filter(pk=job.pk).update(worker=STRANGER, attempt=2, lease_expires_at=end)
+    Job.objects.filter(pk=job.pk).update(worker=OTHER_WORKER, attempt=2, lease_expires_at=end)
 
 
 def test_the_heartbeat_of_a_lease_that_is_gone_says_so():
-    job = claimed()
-    expire(jitter=lambda: 0.0, using="default", now=after(LEASE))
-    assert beat(job, after(LEASE)) == {job.key: Renewal.LOST}
+    job = claimed_job()
+    expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
+    assert beat(job, now_plus(LEASE)) == {job.key: Renewal.LOST}
 
-    reclaimed(job, now=after(LEASE))
-    assert beat(job, after(LEASE)) == {job.key: Renewal.LOST}, (
+    claim_again(job, now=now_plus(LEASE))
+    assert beat(job, now_plus(LEASE)) == {job.key: Renewal.LOST}, (
         "another attempt of the same worker is another's"
     )
 
 
 def test_one_lost_lease_says_nothing_of_the_others():
-    lost, kept = claimed(now=after(-LEASE)), claimed()
+    lost, kept = claimed_job(now=now_plus(-LEASE)), claimed_job()
 
     learnt = renew(dict.fromkeys((lost.key, kept.key)), worker=WORKER, lease=LEASE, using="default", now=NOW)
 
@@ -50,21 +57,21 @@ def test_one_lost_lease_says_nothing_of_the_others():
 @pytest.mark.process
 def test_a_handler_sees_it_in_its_context_and_its_result_is_not_recorded(tmp_path):
     with worker("--poll", "0.1") as process:
-        held = started(tmp_path / "job", "watch_lease")
+        held = start_blocking_job(tmp_path / "job", "watch_lease")
         take_away(held.job)
         held.wait_for("ended 1")
         held.go()
         process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale", "refused=")
 
-    assert outcomes(held.job) == []
-    assert (read(held.job).worker, read(held.job).output) == (STRANGER, None)
+    assert attempt_history(held.job) == []
+    assert (reload_job(held.job).worker, reload_job(held.job).output) == (OTHER_WORKER, None)
 
 
 @pytest.mark.process
 def test_a_handler_that_asks_is_stopped(tmp_path):
     """`raise_if_stopped()` raises, so that it ends although nobody says `go`."""
     with worker("--poll", "0.1") as process:
-        held = started(tmp_path / "job", "hold_obediently")
+        held = start_blocking_job(tmp_path / "job", "hold_obediently")
         take_away(held.job)
         process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale")
 
@@ -79,25 +86,25 @@ def test_an_async_handler_is_cancelled(tmp_path):
         take_away(held.job)
         held.wait_for("cancelled")
 
-    assert read(held.job).output is None
+    assert reload_job(held.job).output is None
 
 
-class HeldCoroutine(Held):
+class HeldCoroutine(BlockingJob):
     """An async job that waits for its file `go`."""
 
     def __init__(self, folder):
         folder.mkdir()
         self.folder = folder
         name = "tests.worker.async_handlers.hold"
-        self.job = support.ready(now=None, name=name, payload=support._payload([folder]))
+        self.job = support.ready_job(now=None, name=name, payload=support._payload([folder]))
 
 
 @pytest.mark.process
 def test_the_next_attempt_knows_nothing_of_it(tmp_path):
     with worker("--poll", "0.1"):
-        held = started(tmp_path / "job", "watch_lease")
+        held = start_blocking_job(tmp_path / "job", "watch_lease")
         Job.objects.filter(pk=held.job.pk).update(lease_expires_at=datetime.now(UTC) - timedelta(seconds=1))
         wait_for_state(held.job, JobState.SUCCEEDED)
         held.go()
 
-    assert outcomes(held.job) == [(1, "abandoned"), (2, "succeeded")]
+    assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]

@@ -16,10 +16,20 @@ from django_backwave.store.claim.claim import scan
 from django_backwave.store.database import clock
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.running.heartbeat import renew
-from tests.store.races import locked
-from tests.support.factories import LEASE, WORKER, claim, claimed, ready, report, row, second_connection, send
+from tests.store.races import rows_locked
+from tests.support.factories import (
+    LEASE,
+    WORKER,
+    claim,
+    claimed_job,
+    job_row,
+    make_report,
+    ready_job,
+    second_connection,
+    settle_reports,
+)
 from tests.support.processes import wait_until
-from tests.worker.support import SHORT_LEASE, outcomes, started, wait_for_state, worker
+from tests.worker.support import SHORT_LEASE, attempt_history, start_blocking_job, wait_for_state, worker
 
 pytestmark = [pytest.mark.guarantee("G10"), pytest.mark.django_db(transaction=True)]
 
@@ -39,7 +49,7 @@ def take():
 
 def due(by):
     """Return a ready job that is due so long from now, by the database's clock."""
-    job = ready(now=None)
+    job = ready_job(now=None)
     Job.objects.filter(pk=job.pk).update(due_at=clock.read("default") + by)
     return job
 
@@ -52,7 +62,7 @@ def test_what_is_due_is_claimed_and_nothing_else():
 
 
 def test_a_job_is_due_at_the_instant_of_its_enqueue():
-    ready(now=None)
+    ready_job(now=None)
 
     assert len(take()) == 1
 
@@ -68,39 +78,42 @@ def test_a_host_whose_clock_is_wrong_claims_the_same():
 @pytest.mark.needs("server_clock")
 @pytest.mark.usefixtures("wrong_clock")
 def test_a_host_whose_clock_is_wrong_sweeps_no_live_lease_and_each_lapsed_one():
-    live, over = claimed(now=None), claimed(now=None)
+    live, over = claimed_job(now=None), claimed_job(now=None)
     Job.objects.filter(pk=over.job_id).update(lease_expires_at=clock.read("default") - HOUR)
 
     assert [swept.key for swept in expire(jitter=lambda: 0.0, using="default")] == [over.key]
-    assert row(live).state == JobState.RUNNING
+    assert job_row(live).state == JobState.RUNNING
 
 
 @pytest.mark.needs("server_clock")
 @pytest.mark.usefixtures("wrong_clock")
 def test_a_host_whose_clock_is_wrong_renews_by_the_right_one():
-    job = claimed(now=None)
+    job = claimed_job(now=None)
 
     assert renew({job.key: None}, worker=WORKER, lease=LEASE, using="default") == {job.key: Renewal.RENEWED}
-    left = (row(job).lease_expires_at - clock.read("default")).total_seconds()
+    left = (job_row(job).lease_expires_at - clock.read("default")).total_seconds()
     assert LEASE - 20 < left <= LEASE
 
 
 @pytest.mark.needs("server_clock")
 @pytest.mark.usefixtures("wrong_clock")
 def test_a_host_whose_clock_is_wrong_is_judged_by_the_right_one():
-    live, over = claimed(now=None), claimed(now=None)
+    live, over = claimed_job(now=None), claimed_job(now=None)
     Job.objects.filter(pk=over.job_id).update(lease_expires_at=clock.read("default"))
 
-    assert send(report(live), report(over), now=None) == [SettleVerdict.APPLIED, SettleVerdict.STALE]
+    assert settle_reports(make_report(live), make_report(over), now=None) == [
+        SettleVerdict.APPLIED,
+        SettleVerdict.STALE,
+    ]
 
 
 def test_the_fence_asks_for_the_instant_of_the_write_and_not_of_the_transaction():
     """On PostgreSQL `now()` stands still from BEGIN; a lease that ended since is over."""
-    job = claimed(now=None, lease=0.3)
+    job = claimed_job(now=None, lease=0.3)
     with transaction.atomic():
         clock.read("default")
-        _wait_for(row(job).lease_expires_at)
-        assert send(report(job), now=None) == [SettleVerdict.STALE]
+        _wait_for(job_row(job).lease_expires_at)
+        assert settle_reports(make_report(job), now=None) == [SettleVerdict.STALE]
 
 
 @pytest.mark.parametrize("rounding", [decimal.ROUND_DOWN, decimal.ROUND_UP])
@@ -121,7 +134,7 @@ def _wait_for(instant):
 def out_of_reach(job):
     """Keep a worker from renewing a lease: lock the row, or all of a database that has one lock."""
     if connection.vendor != "sqlite":
-        with locked(job):
+        with rows_locked(job):
             yield
     else:
         with second_connection() as other, transaction.atomic(using=other):
@@ -132,26 +145,26 @@ def out_of_reach(job):
 def test_a_workers_own_clock_ends_what_it_could_not_renew_and_its_late_report_is_sent_all_the_same(tmp_path):
     """Its handler is stopped by the monotonic clock; only the fence refuses."""
     with worker(*SHORT_LEASE) as process:
-        held = started(tmp_path / "job", "watch_lease")
+        held = start_blocking_job(tmp_path / "job", "watch_lease")
         with out_of_reach(held.job):
             held.wait_for("ended 1")
-            assert row(held.job).attempt == 1
+            assert job_row(held.job).attempt == 1
             # By the database's clock it lasts a little longer, and could be renewed yet.
-            _wait_for(row(held.job).lease_expires_at + timedelta(seconds=0.1))
+            _wait_for(job_row(held.job).lease_expires_at + timedelta(seconds=0.1))
         held.go()
         wait_for_state(held.job, JobState.SUCCEEDED)
         process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale", "refused=")
 
-    assert outcomes(held.job) == [(1, "abandoned"), (2, "succeeded")]
+    assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
 
 
 @pytest.mark.process
 def test_a_worker_keeps_a_lease_for_many_times_its_length(tmp_path):
     with worker(*SHORT_LEASE) as process:
-        held = started(tmp_path / "job")
+        held = start_blocking_job(tmp_path / "job")
         _wait_for(datetime.now(UTC) + timedelta(seconds=12))
         held.go()
         wait_for_state(held.job, JobState.SUCCEEDED)
         process.wait_for(f"job={held.job.pk}", "outcome=succeeded")
 
-    assert outcomes(held.job) == [(1, "succeeded")]
+    assert attempt_history(held.job) == [(1, "succeeded")]

@@ -11,19 +11,19 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.store.claim.claim import scan
 from django_backwave.store.maintenance.expire import expire
-from tests.conformance.meter import gather_statistics, work
+from tests.conformance.meter import gather_statistics, measure_database_work
 from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,
     WORKER,
-    after,
     claim,
-    claimed,
+    claimed_job,
+    make_report,
     new_job,
-    ready,
-    report,
-    send,
+    now_plus,
+    ready_job,
+    settle_reports,
 )
 
 pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.django_db(transaction=True)]
@@ -56,7 +56,7 @@ def crowd():
     like = new_job()
     job = Job.objects.create(
         id=like.id, name=like.name, queue="default", payload={}, state=JobState.SUCCEEDED.value,
-        enqueued_at=after(-9), due_at=after(-9), finished_at=NOW, max_attempts=3, backoff_base=1,
+        enqueued_at=now_plus(-9), due_at=now_plus(-9), finished_at=NOW, max_attempts=3, backoff_base=1,
         backoff_cap=1, backoff_jitter=0, attempt=1,
     )  # fmt: skip
     ids = [Job._meta.pk.get_db_prep_save(new_id(), connection) for _ in range(HISTORY - 1)]
@@ -79,14 +79,14 @@ def sent(call):
 @pytest.mark.needs("one_statement")
 def test_a_claim_is_one_statement():
     for _ in range(50):
-        ready()
+        ready_job()
 
     assert [len(sent(lambda limit=limit: take(limit))[0]) for limit in (1, 40)] == [1, 1]
 
 
 def test_a_claim_of_many_takes_no_more_statements_than_a_claim_of_one():
     for _ in range(60):
-        ready()
+        ready_job()
     one, commits = sent(lambda: take(1))
     many, commits_of_many = sent(lambda: take(50))
 
@@ -96,11 +96,11 @@ def test_a_claim_of_many_takes_no_more_statements_than_a_claim_of_one():
 
 @pytest.mark.parametrize("outcome", [None, FAILED], ids=["success", "failure"])
 def test_a_settle_of_many_is_one_transaction(outcome):
-    jobs = [claimed() for _ in range(51)]
-    reports = [report(job, **({"outcome": outcome} if outcome else {})) for job in jobs]
+    jobs = [claimed_job() for _ in range(51)]
+    reports = [make_report(job, **({"outcome": outcome} if outcome else {})) for job in jobs]
 
-    _, commits = sent(lambda: send(reports[0]))
-    statements, commits_of_many = sent(lambda: send(*reports[1:]))
+    _, commits = sent(lambda: settle_reports(reports[0]))
+    statements, commits_of_many = sent(lambda: settle_reports(*reports[1:]))
 
     assert commits == commits_of_many <= 1
     assert Attempt.objects.count() == 51
@@ -120,20 +120,20 @@ CALLS = {
 def test_what_has_ended_costs_nothing(call):
     """The database looks at about as much with thousands of finished jobs as without them."""
     for _ in range(2):
-        ready()
+        ready_job()
     gather_statistics()
-    alone = work(call)
+    alone = measure_database_work(call)
     for _ in range(2):
-        ready()
+        ready_job()
     crowd()
 
-    assert work(call) <= 2 * alone + 100
+    assert measure_database_work(call) <= 2 * alone + 100
 
 
 def test_what_has_ended_adds_nothing_to_a_settle():
-    first, second = claimed(), claimed()
+    first, second = claimed_job(), claimed_job()
     gather_statistics()
-    alone = work(lambda: send(report(first)))
+    alone = measure_database_work(lambda: settle_reports(make_report(first)))
     crowd()
 
-    assert work(lambda: send(report(second))) <= 2 * alone + 100
+    assert measure_database_work(lambda: settle_reports(make_report(second))) <= 2 * alone + 100

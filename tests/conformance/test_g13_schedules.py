@@ -10,8 +10,18 @@ from django_backwave.exceptions import KeyBusy
 from django_backwave.models import Job, Schedule
 from django_backwave.testing import run_jobs
 from tests.features.schedules.handlers import tick
-from tests.features.schedules.support import DAY, HOUR, SECOND, declare, keeper, live, look, made, ticking
-from tests.store.races import together
+from tests.features.schedules.support import (
+    DAY,
+    HOUR,
+    SECOND,
+    declare_schedule,
+    declare_task_schedule,
+    enqueued_occurrences,
+    poll_schedules,
+    run_schedulers_for,
+    start_scheduler,
+)
+from tests.store.races import run_concurrently
 from tests.support.factories import second_connection
 
 pytestmark = [pytest.mark.guarantee("G13"), pytest.mark.django_db(transaction=True)]
@@ -27,93 +37,95 @@ def frozen_before_its_write(meanwhile):
             pending.pop()()
         yield
 
-    timetable = keeper(writing=writing)
+    timetable = start_scheduler(writing=writing)
     pending.append(meanwhile)
     return timetable
 
 
 def test_racing_workers_make_one_job_for_each_occurrence(clock):
-    ticking()
+    declare_schedule()
     schedules.put("kept", tick, "@hourly", kwargs={"who": "kept"}, occurrence="at:%d %H:%M", overlap=True)
-    workers = together(*[keeper] * 4)
+    workers = run_concurrently(*[start_scheduler] * 4)
 
     for _ in range(6):
         clock.advance(HOUR)
-        together(*(lambda each=each: look(each) for each in workers))
-        live(clock, SECOND, *workers)
+        run_concurrently(*(lambda each=each: poll_schedules(each) for each in workers))
+        run_schedulers_for(clock, SECOND, *workers)
 
-    assert made() == made("kept") == [f"01 {hour}:00" for hour in range(13, 19)]
+    assert (
+        enqueued_occurrences() == enqueued_occurrences("kept") == [f"01 {hour}:00" for hour in range(13, 19)]
+    )
 
 
 def test_a_worker_that_froze_does_not_repeat_what_another_did(clock):
-    ticking()
-    slow = frozen_before_its_write(keeper)
+    declare_schedule()
+    slow = frozen_before_its_write(start_scheduler)
 
-    live(clock, 2 * HOUR, slow)
+    run_schedulers_for(clock, 2 * HOUR, slow)
 
-    assert made() == ["01 13:00", "01 14:00"]
+    assert enqueued_occurrences() == ["01 13:00", "01 14:00"]
 
 
 def test_a_pause_is_not_overtaken_and_not_made_up_for(clock):
-    ticking(catch_up=9)
+    declare_schedule(catch_up=9)
     slow = frozen_before_its_write(lambda: schedules.pause("tick"))
     clock.advance(HOUR)
-    look(slow)
+    poll_schedules(slow)
     clock.advance(2.5 * HOUR)
 
     schedules.resume("tick")
-    live(clock, HOUR, slow)
+    run_schedulers_for(clock, HOUR, slow)
 
-    assert made() == ["01 16:00"]
+    assert enqueued_occurrences() == ["01 16:00"]
 
 
 @pytest.mark.parametrize(("catch_up", "expected"), [(1, ["01 12:00"]), (2, ["01 11:00", "01 12:00"])])
 def test_after_an_outage_the_latest_are_made_up_for(clock, catch_up, expected):
-    ticking(catch_up=catch_up)
-    keeper()
+    declare_schedule(catch_up=catch_up)
+    start_scheduler()
     clock.advance(365 * DAY + HOUR / 2)
 
-    keeper()
+    start_scheduler()
 
-    assert made() == expected
+    assert enqueued_occurrences() == expected
 
 
 def test_a_short_delay_loses_nothing(clock):
-    ticking(SECOND, occurrence="at:%S")
-    keeper()
+    declare_schedule(SECOND, occurrence="at:%S")
+    start_scheduler()
     clock.advance(4 * SECOND)
 
-    keeper()
+    start_scheduler()
 
-    assert made() == ["01", "02", "03", "04"]
+    assert enqueued_occurrences() == ["01", "02", "03", "04"]
 
 
 def test_one_at_a_time_holds_for_occurrences_run_now_and_requeue(clock):
-    declare(tick, "@hourly")
-    worker, first = keeper(), schedules.run_now("tick")
+    declare_task_schedule(tick, "@hourly")
+    worker, first = start_scheduler(), schedules.run_now("tick")
     first.cancel()
 
-    live(clock, 3 * HOUR, worker)
+    run_schedulers_for(clock, 3 * HOUR, worker)
 
     assert not schedules.run_now("tick").created
     with pytest.raises(KeyBusy):
         first.requeue()
     assert len(run_jobs()) == 1
-    live(clock, HOUR, worker)
+    run_schedulers_for(clock, HOUR, worker)
     assert sorted(Job.objects.values_list("generation", flat=True)) == [1, 2, 3]
 
 
 @pytest.mark.needs("row_locks")
 def test_a_locked_schedule_delays_only_itself(clock):
-    ticking()
-    ticking(name="other")
-    worker = keeper()
+    declare_schedule()
+    declare_schedule(name="other")
+    worker = start_scheduler()
     clock.advance(HOUR)
 
     with second_connection() as other, transaction.atomic(using=other):
         Schedule.objects.using(other).select_for_update().get(pk="code:tick")
-        look(worker)
-        assert (made(), made("other")) == ([], ["01 13:00"])
-    live(clock, SECOND, worker)
+        poll_schedules(worker)
+        assert (enqueued_occurrences(), enqueued_occurrences("other")) == ([], ["01 13:00"])
+    run_schedulers_for(clock, SECOND, worker)
 
-    assert made() == ["01 13:00"]
+    assert enqueued_occurrences() == ["01 13:00"]

@@ -15,9 +15,28 @@ from django_backwave.store.running.heartbeat import renew
 from django_backwave.store.settle.settle import settle_and_claim
 from django_backwave.testing import run_jobs
 from tests.store.latches.handlers import atomic_step
-from tests.store.latches.support import FATAL, claim, end, finish, many, one, start, states, sweep
-from tests.store.races import locked
-from tests.support.factories import FAILED, NOW, STRANGER, WORKER, new_job, report, second_connection, send
+from tests.store.latches.support import (
+    FATAL,
+    claim,
+    enqueue_job,
+    enqueue_jobs,
+    finish_job,
+    job_states,
+    settle_job,
+    start_job,
+    sweep,
+)
+from tests.store.races import rows_locked
+from tests.support.factories import (
+    FAILED,
+    NOW,
+    OTHER_WORKER,
+    WORKER,
+    make_report,
+    new_job,
+    second_connection,
+    settle_reports,
+)
 
 pytestmark = [
     pytest.mark.guarantee("G14"),
@@ -37,90 +56,92 @@ pytestmark = [
 )
 def test_each_end_and_each_policy(moment, ending, expected):
     def at(here):
-        return [one(parent, if_failed=each) for each in ("wait", "cancel", "run_anyway") if here == moment]
+        return [
+            enqueue_job(parent, if_failed=each) for each in ("wait", "cancel", "run_anyway") if here == moment
+        ]
 
-    parent = one()
+    parent = enqueue_job()
     children = at("before the start")
-    job = start(parent)
+    job = start_job(parent)
     children += at("while it runs")
     if ending == "cancel":
         parent.cancel()
-    end(job, *[] if ending == "success" else [FATAL])
+    settle_job(job, *[] if ending == "success" else [FATAL])
     children += at("after the end")
     if moment != "before the start":  # otherwise they were told with the outcome
         sweep()
 
-    assert states(*children) == expected
+    assert job_states(*children) == expected
     assert sweep() == 1
 
 
 def test_only_the_recorded_end_of_the_last_parent_frees(clock):
-    first, second = one(), one()
-    child = one([first, second, first], if_failed="run_anyway")
-    job = start(first)
+    first, second = enqueue_job(), enqueue_job()
+    child = enqueue_job([first, second, first], if_failed="run_anyway")
+    job = start_job(first)
 
-    assert [end(job), end(job)] == [SettleVerdict.APPLIED, SettleVerdict.STALE]
-    job = start(second)
-    assert send(report(job), worker=STRANGER) == [SettleVerdict.STALE]
-    end(job, FAILED)
+    assert [settle_job(job), settle_job(job)] == [SettleVerdict.APPLIED, SettleVerdict.STALE]
+    job = start_job(second)
+    assert settle_reports(make_report(job), worker=OTHER_WORKER) == [SettleVerdict.STALE]
+    settle_job(job, FAILED)
     sweep()
-    assert states(child) == "waiting"
+    assert job_states(child) == "waiting"
     clock.advance(hours=1)
-    finish(second)
+    finish_job(second)
 
-    assert start(child).due_at == clock.now
+    assert start_job(child).due_at == clock.now
 
 
 def test_an_atomic_parent_frees_its_child_with_its_commit():
-    child = one(atomic_step.enqueue())
+    child = enqueue_job(atomic_step.enqueue())
 
     run_jobs(limit=1)
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 def test_a_child_that_came_after_the_claim_is_not_missed_by_the_busy_statement():
-    parent = one()
-    job, child = start(parent), one(parent)
+    parent = enqueue_job()
+    job, child = start_job(parent), enqueue_job(parent)
     sweep()
     order, given = (
         ClaimRequest("none", 1, 1, 60),
         {"worker": WORKER, "unroutable_grace": 0, "using": "default", "now": NOW},
     )
 
-    settle_and_claim([report(job)], order, **given)
-    assert states(parent, child) in ("running waiting", "succeeded ready")
-    settle_and_claim([report(job, passed_over=True)], order, **given)
+    settle_and_claim([make_report(job)], order, **given)
+    assert job_states(parent, child) in ("running waiting", "succeeded ready")
+    settle_and_claim([make_report(job, passed_over=True)], order, **given)
 
-    assert states(parent, child) == "succeeded ready"
+    assert job_states(parent, child) == "succeeded ready"
 
 
 def test_a_rollback_leaves_no_child_latch_or_flag():
-    parent = one()
+    parent = enqueue_job()
     with transaction.atomic():
-        one(parent)
+        enqueue_job(parent)
         transaction.set_rollback(True)
 
     assert (Job.objects.get().latching, Latch.objects.count()) == (None, 0)
 
 
 def test_a_parent_that_an_older_release_has_ended_is_found():
-    parent = one()
-    child = one(parent)
+    parent = enqueue_job()
+    child = enqueue_job(parent)
     Job.objects.filter(pk=parent.id).update(state=JobState.SUCCEEDED, finished_at=NOW)
 
     sweep()
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 def test_cancelled_and_deleted_children_hide_no_others():
-    parent = one()
-    children = many(900, parent)
+    parent = enqueue_job()
+    children = enqueue_jobs(900, parent)
     operations.cancel([each.id for each in children[:300]])
     Job.objects.filter(pk__in=[each.id for each in children[300:600]])._raw_delete("default")
 
-    finish(parent)
+    finish_job(parent)
     sweep()
 
     assert parent.children().counts() == {JobState.CANCELLED: 300, JobState.READY: 300}
@@ -128,7 +149,7 @@ def test_cancelled_and_deleted_children_hide_no_others():
 
 
 def test_a_requeued_child_leaves_its_lane():
-    child = one(one())
+    child = enqueue_job(enqueue_job())
     child.cancel()
     Job.objects.filter(pk=child.id).update(lane="crm")
 
@@ -140,7 +161,7 @@ def test_a_requeued_child_leaves_its_lane():
 @pytest.mark.needs("row_locks")
 @pytest.mark.parametrize("just_claimed", [False, True])
 def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claimed):
-    job = start(one())
+    job = start_job(enqueue_job())
     child = new_job(after=(Parent(job.job_id),))
     if just_claimed:
         monkeypatch.setattr(add, "_read_parents", lambda *_: ({job.job_id: JobState.READY}, {}))
@@ -150,7 +171,7 @@ def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claime
         assert renew({job.key: None}, worker=WORKER, lease=60, using="default", now=NOW) == {
             job.key: Renewal.RENEWED
         }
-        assert end(job) is SettleVerdict.APPLIED
+        assert settle_job(job) is SettleVerdict.APPLIED
         sweep()
     sweep()
 
@@ -159,47 +180,47 @@ def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claime
 
 @pytest.mark.needs("row_locks")
 def test_a_locked_child_delays_no_outcome_and_no_other_debt():
-    child, other = one(many(unblock.BATCH_SIZE + 50)), one()
-    others_child = one(other, if_failed="run_anyway")
+    child, other = enqueue_job(enqueue_jobs(unblock.BATCH_SIZE + 50)), enqueue_job()
+    others_child = enqueue_job(other, if_failed="run_anyway")
 
-    with locked(Job.objects.get(pk=child.id)):
-        assert set(send(*map(report, claim("default", 999)))) == {SettleVerdict.APPLIED}
+    with rows_locked(Job.objects.get(pk=child.id)):
+        assert set(settle_reports(*map(make_report, claim("default", 999)))) == {SettleVerdict.APPLIED}
         other.cancel()
         sweep()
-        assert states(child, others_child) == "waiting ready"
+        assert job_states(child, others_child) == "waiting ready"
         with CaptureQueriesContext(connection) as statements:
             sweep()
         assert not [each for each in statements if each["sql"].startswith("UPDATE")]
     sweep()
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 @pytest.mark.needs("row_locks")
 def test_locked_children_hide_no_others():
-    parent = one()
-    children = many(unblock.BATCH_SIZE + 2, parent)
+    parent = enqueue_job()
+    children = enqueue_jobs(unblock.BATCH_SIZE + 2, parent)
 
-    with locked(*Job.objects.filter(pk__in=[each.id for each in children[:-1]])):
-        finish(parent)
+    with rows_locked(*Job.objects.filter(pk__in=[each.id for each in children[:-1]])):
+        finish_job(parent)
 
-    assert states(children[-1]) == "ready"
+    assert job_states(children[-1]) == "ready"
 
 
 @pytest.mark.needs("row_locks")
 @pytest.mark.parametrize("was_told", [False, True])
 def test_a_child_that_is_requeued_while_its_parent_ends_is_not_lost(was_told):
-    parent = one()
-    child = one(parent)
+    parent = enqueue_job()
+    child = enqueue_job(parent)
     (parent if was_told else child).cancel()
     sweep()
     parent.requeue()
-    job = start(parent)
+    job = start_job(parent)
 
     with second_connection() as operator, transaction.atomic(using=operator):
         operations.requeue([child.id], using=operator)
-        assert end(job) is SettleVerdict.APPLIED
+        assert settle_job(job) is SettleVerdict.APPLIED
         sweep()
     sweep()
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"

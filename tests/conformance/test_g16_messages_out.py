@@ -10,9 +10,9 @@ from django_backwave.amqp import publish, publish_many
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.exceptions import BrokerUnavailable, MessageReturned
 from django_backwave.models import Job, Outgoing
-from tests.amqp.support import Crash, answers, bodies, crashing_at, sent  # noqa: F401
+from tests.amqp.support import Crash, broker_errors, crashing_at, send_and_get_bodies, send_pending_messages  # noqa: F401
 from tests.app.models import Entry
-from tests.store.races import race, together
+from tests.store.races import race_in_rounds, run_concurrently
 from tests.support.factories import second_connection
 
 pytestmark = [pytest.mark.guarantee("G16"), pytest.mark.django_db(transaction=True)]
@@ -33,28 +33,28 @@ def test_a_message_commits_with_its_transaction(way):
         WAYS[way]("committed")
         assert not Job.objects.using(other).exists()
 
-    assert bodies() == ["committed"]
+    assert send_and_get_bodies() == ["committed"]
 
 
 @pytest.mark.parametrize("way", WAYS)
 def test_a_copy_has_the_same_id(way, clock):
     id = WAYS[way]("paid")
     with crashing_at("publish: confirmed"):
-        first = sent()
+        first = send_pending_messages()
 
-    assert [each.id for each in first + sent(until=timedelta(minutes=1))] == [id, id]
+    assert [each.id for each in first + send_pending_messages(until=timedelta(minutes=1))] == [id, id]
 
 
-def test_only_what_the_broker_says_against_a_message_is_a_failure(answers, clock):  # noqa: F811
-    answers |= {"unbound": MessageReturned("no broker queue"), "full": BrokerUnavailable("full")}
+def test_only_what_the_broker_says_against_a_message_is_a_failure(broker_errors, clock):  # noqa: F811
+    broker_errors |= {"unbound": MessageReturned("no broker queue"), "full": BrokerUnavailable("full")}
     good, unbound, full = publish_many([("orders", key, 1) for key in ("good", "unbound", "full")])
 
-    assert [each.id for each in sent(until=timedelta(hours=3))] == [good]
+    assert [each.id for each in send_pending_messages(until=timedelta(hours=3))] == [good]
     dead = Job.objects.get(state=JobState.DEAD_LETTERED)
     assert (dead.payload["args"][0][0]["id"], dead.cause) == (unbound, "MessageReturned: no broker queue")
     assert Job.objects.get(state=JobState.READY).failures == 0
-    answers.clear()
-    assert [each.id for each in sent(until=timedelta(minutes=5))] == [full]
+    broker_errors.clear()
+    assert [each.id for each in send_pending_messages(until=timedelta(minutes=5))] == [full]
 
 
 def test_a_sequence_goes_out_in_the_order_of_its_commits():
@@ -65,27 +65,27 @@ def test_a_sequence_goes_out_in_the_order_of_its_commits():
             id = publish("orders", "paid", 1, sequence="order-1")
             counter.update(value=counter.get().value + f" {id}")
 
-    race(5, *[write] * 4)
+    race_in_rounds(5, *[write] * 4)
 
-    assert [each.id for each in sent()] == counter.get().value.split()
+    assert [each.id for each in send_pending_messages()] == counter.get().value.split()
     assert len(counter.get().value.split()) == 20
 
 
 @pytest.mark.parametrize("error", [MessageReturned("no broker queue"), BrokerUnavailable("away")])
-def test_a_stuck_message_holds_its_sequence_and_no_other(answers, clock, error):  # noqa: F811
-    answers["stuck"] = error
+def test_a_stuck_message_holds_its_sequence_and_no_other(broker_errors, clock, error):  # noqa: F811
+    broker_errors["stuck"] = error
     publish("orders", "stuck", 0, sequence="a")
     publish("orders", "paid", "other", sequence="b")
-    assert bodies() == ["other"]
+    assert send_and_get_bodies() == ["other"]
     for number in range(1, 6):
         publish("orders", "paid", number, sequence="a")
-        assert bodies(until=timedelta(minutes=10)) == []
+        assert send_and_get_bodies(until=timedelta(minutes=10)) == []
         assert Job.objects.filter(state__in=UNFINISHED).count() == 1, "flushes must not pile up"
     assert Outgoing.objects.earliest("pk").refusal == f"{type(error).__name__}: {error}"
     assert set(Job.objects.values_list("failures", flat=True)) == {0}
 
-    answers.clear()
-    assert bodies(until=timedelta(minutes=5)) == list(range(6))
+    broker_errors.clear()
+    assert send_and_get_bodies(until=timedelta(minutes=5)) == list(range(6))
     assert not Outgoing.objects.exists()
 
 
@@ -94,6 +94,6 @@ def test_a_lock_that_outlives_its_flush_stops_no_sequence(clock):
     publish("orders", "paid", 1, sequence="a"), publish("orders", "paid", 2, sequence="a")
     with second_connection() as other, transaction.atomic(using=other):
         Outgoing.objects.using(other).select_for_update().get(pk=Outgoing.objects.earliest("pk").pk)
-        assert together(bodies) == [[]]
+        assert run_concurrently(send_and_get_bodies) == [[]]
 
-    assert bodies(until=timedelta(seconds=3)) == [1, 2]
+    assert send_and_get_bodies(until=timedelta(seconds=3)) == [1, 2]

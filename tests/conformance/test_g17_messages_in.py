@@ -9,8 +9,8 @@ from django_backwave import first_time
 from django_backwave.amqp.store import inbox
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.amqp.support import Crash, crashing_at, delivery, effects, payments  # noqa: F401
-from tests.store.races import race
+from tests.amqp.support import Crash, crashing_at, make_delivery, payments, recorded_payments  # noqa: F401
+from tests.store.races import race_in_rounds
 from tests.support.factories import second_connection
 
 # ruff: noqa: F811
@@ -18,10 +18,10 @@ pytestmark = [pytest.mark.guarantee("G17"), pytest.mark.django_db(transaction=Tr
 
 
 def test_a_copy_has_no_effect_and_is_acked(payments):
-    payments.apply(delivery(1), delivery(2), delivery(1))
-    payments.apply(delivery(2), delivery(3), delivery(1, redelivered=True))
+    payments.apply(make_delivery(1), make_delivery(2), make_delivery(1))
+    payments.apply(make_delivery(2), make_delivery(3), make_delivery(1, redelivered=True))
 
-    assert (effects(), len(payments.acked)) == ([1, 2, 3], 6)
+    assert (recorded_payments(), len(payments.acked)) == ([1, 2, 3], 6)
 
 
 def test_an_ack_follows_the_commit_of_the_effect_or_of_the_job(payments):
@@ -30,10 +30,10 @@ def test_an_ack_follows_the_commit_of_the_effect_or_of_the_job(payments):
 
     def ack(deliveries):
         for each in deliveries:
-            committed[each.message.id] = effects(other), Job.objects.using(other).count()
+            committed[each.message.id] = recorded_payments(other), Job.objects.using(other).count()
 
     with second_connection() as other:
-        payments.apply(delivery(1), delivery(2), delivery(3), ack=ack)
+        payments.apply(make_delivery(1), make_delivery(2), make_delivery(3), ack=ack)
 
     assert committed == {"m1": ([1, 3], 0), "m3": ([1, 3], 0), "m2": ([1, 3], 1)}
 
@@ -42,33 +42,33 @@ def test_an_ack_follows_the_commit_of_the_effect_or_of_the_job(payments):
 def test_a_message_whose_ack_was_lost_has_one_effect(payments, point, jobs):
     payments.fail(*[1] * jobs)
     with crashing_at(point), pytest.raises(Crash):
-        payments.apply(delivery(1))
+        payments.apply(make_delivery(1))
     payments.then.clear()
     assert payments.acked == []
 
-    payments.apply(delivery(1, redelivered=True))
+    payments.apply(make_delivery(1, redelivered=True))
     run_jobs()
 
-    assert (effects(), Job.objects.count(), len(payments.acked)) == ([1], jobs, 1)
+    assert (recorded_payments(), Job.objects.count(), len(payments.acked)) == ([1], jobs, 1)
 
 
 def test_consumers_that_get_copies_at_once_make_one_effect(payments):
     def consume(order):
-        return lambda round: payments.apply(*(delivery(20 * round + n) for n in range(20)[::order]))
+        return lambda round: payments.apply(*(make_delivery(20 * round + n) for n in range(20)[::order]))
 
-    race(3, consume(1), consume(-1))
+    race_in_rounds(3, consume(1), consume(-1))
 
-    assert (sorted(effects()), Job.objects.count(), payments.pauses) == (list(range(60)), 0, [])
+    assert (sorted(recorded_payments()), Job.objects.count(), payments.pauses) == (list(range(60)), 0, [])
 
 
 def test_a_message_is_remembered_for_the_window(payments, clock):
     week = timedelta(days=7)
-    payments.apply(delivery(1))
+    payments.apply(make_delivery(1))
     for step, expected in [(week, [1]), (timedelta(seconds=1), [1, 1])]:
         clock.advance(step)
         inbox.prune(keep=week.total_seconds(), using="default")
-        payments.apply(delivery(1))
-        assert effects() == expected
+        payments.apply(make_delivery(1))
+        assert recorded_payments() == expected
 
 
 def test_first_time_is_true_for_the_one_transaction_that_commits():
@@ -80,4 +80,4 @@ def test_first_time_is_true_for_the_one_transaction_that_commits():
         with transaction.atomic():
             return first_time("stripe", "evt_1")
 
-    assert sorted(race(1, hook, hook)) == [[False], [True]]
+    assert sorted(race_in_rounds(1, hook, hook)) == [[False], [True]]

@@ -15,25 +15,25 @@ from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
 from django_backwave.store.running.heartbeat import renew
 from tests.features.steps import worker_support
-from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
+from tests.features.steps.support import DAY, create_entry, entry_keys, plain_workflow  # noqa: F401
 from tests.support.factories import (
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     WORKER,
-    after,
-    claimed,
-    reclaimed,
-    report,
-    row,
+    claim_again,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
     second_connection,
-    send,
+    settle_reports,
 )
 
 pytestmark = [pytest.mark.guarantee("G19"), pytest.mark.django_db(transaction=True)]
 
 DONE = StepRecord("charge", "step", NOW, done=True, result="1")
-WAITING = StepRecord("approved:1", "receive", NOW, until=after(999))
+WAITING = StepRecord("approved:1", "receive", NOW, until=now_plus(999))
 RECEIVES = Snoozed(999, receives=True)
 
 
@@ -42,14 +42,14 @@ def put(job, step=DONE, *, worker=WORKER, now=NOW):
 
 
 def test_only_the_attempt_with_the_live_lease_writes_a_mark():
-    job, other = claimed(), claimed()
+    job, other = claimed_job(), claimed_job()
 
-    assert not put(job, worker=STRANGER)
+    assert not put(job, worker=OTHER_WORKER)
     assert not put(job._replace(attempt=2))
-    assert not put(job, now=after(LEASE))
+    assert not put(job, now=now_plus(LEASE))
     assert not Mark.objects.exists()
     assert put(job)
-    send(report(other))
+    settle_reports(make_report(other))
     assert not put(other)
     assert steps.load(job._replace(attempt=2).key, using="default") is None
 
@@ -57,7 +57,7 @@ def test_only_the_attempt_with_the_live_lease_writes_a_mark():
 
 
 def test_a_finished_step_keeps_its_result():
-    job = claimed()
+    job = claimed_job()
     put(job, DONE._replace(done=False, result=None))
     put(job)
 
@@ -68,28 +68,28 @@ def test_a_finished_step_keeps_its_result():
 
 @pytest.mark.process
 def test_four_crashes_repeat_no_finished_step_and_no_atomic_write(tmp_path):
-    worker_support.crash_at_each_place(tmp_path, "ledger_in_thread")
+    worker_support.crash_at_each_checkpoint(tmp_path, "ledger_in_thread")
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_a_step_whose_lease_is_lost_is_not_recorded_and_none_follows(plain, atomic):  # noqa: F811
+def test_a_step_whose_lease_is_lost_is_not_recorded_and_none_follows(plain_workflow, atomic):  # noqa: F811
     def loses():
         if atomic:
-            book()
-        Job.objects.update(worker=STRANGER)
+            create_entry()
+        Job.objects.update(worker=OTHER_WORKER)
 
     def code(context):
         context.step("book", loses, atomic=atomic)
-        context.step("ship", plain.does("ship"))
+        context.step("ship", plain_workflow.does("ship"))
 
-    plain.start(code, limit=1)
+    plain_workflow.start(code, limit=1)
 
-    assert (plain.marks(), booked(), plain.calls) == ([], [], {})
+    assert (plain_workflow.marks(), entry_keys(), plain_workflow.calls) == ([], [], {})
 
 
 def waiting():
     """Return a running job that has looked for its event, and found none."""
-    job = claimed()
+    job = claimed_job()
     put(job, WAITING)
     return job
 
@@ -98,24 +98,24 @@ def test_an_event_that_comes_before_the_settle_of_a_wait_wakes_the_job():
     job = waiting()
     events.send(job.job_id, "approved", "1", using="default", now=NOW)
 
-    send(report(job, RECEIVES))
+    settle_reports(make_report(job, RECEIVES))
 
-    assert row(job).due_at == NOW
+    assert job_row(job).due_at == NOW
 
 
 def test_the_sender_wakes_the_job_after_its_commit_and_not_after_a_rollback():
     job = waiting()
-    send(report(job, RECEIVES))
+    settle_reports(make_report(job, RECEIVES))
     with suppress(KeyError), transaction.atomic():
         events.send(job.job_id, "approved", "1", using="default", now=NOW)
         raise KeyError
-    assert (row(job).due_at, Event.objects.count()) == (after(999), 0)
+    assert (job_row(job).due_at, Event.objects.count()) == (now_plus(999), 0)
 
     with transaction.atomic():
-        events.send(job.job_id, "approved", "1", using="default", now=after(5))
-        assert row(job).due_at == after(999)
+        events.send(job.job_id, "approved", "1", using="default", now=now_plus(5))
+        assert job_row(job).due_at == now_plus(999)
 
-    assert row(job).due_at == after(5)
+    assert job_row(job).due_at == now_plus(5)
 
 
 def test_the_sweep_wakes_the_job_of_a_sender_that_has_died_after_its_commit():
@@ -124,11 +124,11 @@ def test_the_sweep_wakes_the_job_of_a_sender_that_has_died_after_its_commit():
         events.send(job.job_id, "approved", "1", using="default", now=NOW)
         connection.run_on_commit.clear()
     assert sweeper.sweep(using="default", now=NOW) == (False, False), "it runs, so the event stays fresh"
-    send(report(job, Snoozed(999)))
+    settle_reports(make_report(job, Snoozed(999)))
 
-    assert sweeper.sweep(using="default", now=after(4)) == (True, False)
+    assert sweeper.sweep(using="default", now=now_plus(4)) == (True, False)
 
-    assert (row(job).due_at, Event.objects.get().fresh) == (after(4), None)
+    assert (job_row(job).due_at, Event.objects.get().fresh) == (now_plus(4), None)
 
 
 @pytest.mark.needs("row_locks")
@@ -140,28 +140,28 @@ def test_an_open_transaction_of_a_sender_delays_no_heartbeat_settle_wake_or_clai
         renewed = renew({job.key: None}, worker=WORKER, lease=LEASE, using="default", now=NOW)
         assert renewed[job.key].name == "RENEWED"
         events.send(job.job_id, "approved", "2", using="default", now=NOW)
-        assert send(report(job, RECEIVES))[0].name == "APPLIED"
-        again = reclaimed(job)
+        assert settle_reports(make_report(job, RECEIVES))[0].name == "APPLIED"
+        again = claim_again(job)
         events.remove(events.oldest_event(job.job_id, ["approved"], using="default")[0], using="default")
         assert put(again, WAITING._replace(done=True))
 
     assert Event.objects.get().value == 1
 
 
-def test_an_event_stays_if_its_step_is_not_recorded(plain, monkeypatch):  # noqa: F811
-    plain.start(lambda context: context.receive("approved", timeout=DAY))
-    send_event(plain.result, "approved", "ana")
+def test_an_event_stays_if_its_step_is_not_recorded(plain_workflow, monkeypatch):  # noqa: F811
+    plain_workflow.start(lambda context: context.receive("approved", timeout=DAY))
+    send_event(plain_workflow.result, "approved", "ana")
     with monkeypatch.context() as patch:
         patch.setattr(steps, "write_step_mark", lambda *_, **__: False)
-        plain.run(limit=1)
+        plain_workflow.run(limit=1)
     assert Event.objects.count() == 1
 
-    plain.run()
+    plain_workflow.run()
 
-    assert (plain.end, Event.objects.count()) == (("succeeded", "ana"), 0)
+    assert (plain_workflow.end, Event.objects.count()) == (("succeeded", "ana"), 0)
 
 
-def test_a_plain_step_is_one_statement_and_so_is_the_waking(plain, monkeypatch):  # noqa: F811
+def test_a_plain_step_is_one_statement_and_so_is_the_waking(plain_workflow, monkeypatch):  # noqa: F811
     monkeypatch.setattr("django_backwave.features.steps.marks.CHECK_CONNECTION_AFTER_SECONDS", 999)
     counts = []
 
@@ -173,9 +173,9 @@ def test_a_plain_step_is_one_statement_and_so_is_the_waking(plain, monkeypatch):
         counts.append(sum(not each["sql"].startswith(("PREPARE", "SELECT pg_backend")) for each in sent))
         context.sleep("pause", 1)
 
-    plain.start(code)
+    plain_workflow.start(code)
     with CaptureQueriesContext(connection) as sent:
-        plain.run(timedelta(seconds=1))
+        plain_workflow.run(timedelta(seconds=1))
 
-    assert (plain.end[0], counts) == ("succeeded", [20, 0])
+    assert (plain_workflow.end[0], counts) == ("succeeded", [20, 0])
     assert sum(each["sql"].startswith("SELECT") and "backwave_mark" in each["sql"] for each in sent) == 1

@@ -12,9 +12,9 @@ from django_backwave.core.protocol import SettleVerdict
 from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.store.database.locking import limit_lock_wait
 from django_backwave.testing import run_jobs
-from tests.store.latches.support import one, start
-from tests.store.sequences.support import atomic, fates, limited, plain, states, sweep
-from tests.support.factories import STRANGER, report, send
+from tests.store.latches.support import enqueue_job, start_job
+from tests.store.sequences.support import atomic, job_states, limited, plain, planned_errors, sweep
+from tests.support.factories import OTHER_WORKER, make_report, settle_reports
 
 pytestmark = [pytest.mark.guarantee("G20"), pytest.mark.django_db(transaction=True)]
 
@@ -35,7 +35,7 @@ def test_the_order_holds_across_handlers_queues_and_priorities():
     jobs = [plain.enqueue("a"), atomic.enqueue("a"), limited.enqueue("a")]
     jobs += enqueue_many(plain.using(priority=100), [(("a",), {})] * 3)
 
-    assert states(*jobs) == [job.state.label for job in jobs] == ["ready", *["waiting"] * 5]
+    assert job_states(*jobs) == [job.state.label for job in jobs] == ["ready", *["waiting"] * 5]
     assert ran() == [job.id for job in jobs]
     sweep()
     assert (SequenceEntry.objects.count(), JobSequence.objects.count()) == (0, 0)
@@ -44,7 +44,7 @@ def test_the_order_holds_across_handlers_queues_and_priorities():
 def test_a_batch_gives_a_new_sequence_one_head():
     jobs = enqueue_many(plain, [((customer,), {}) for customer in "abab"])
 
-    assert states(*jobs) == ["ready", "ready", "waiting", "waiting"]
+    assert job_states(*jobs) == ["ready", "ready", "waiting", "waiting"]
 
 
 @pytest.mark.parametrize("task", [plain, atomic])
@@ -53,36 +53,36 @@ def test_a_success_frees_the_next_job_without_a_sweep(task):
 
     run_jobs(limit=1)
 
-    assert states(*jobs) == ["succeeded", "ready", "waiting"]
+    assert job_states(*jobs) == ["succeeded", "ready", "waiting"]
 
 
 @pytest.mark.parametrize("fate", ["retry", "snooze", "dead"])
 def test_a_head_that_has_not_succeeded_holds_its_own_sequence_only(fate):
     head, second, other = plain.enqueue("a"), plain.enqueue("a"), plain.enqueue("b")
-    fates.append(fate)
+    planned_errors.append(fate)
 
     assert ran() == [head.id, other.id]
-    assert states(second, plain.enqueue("a")) == ["waiting", "waiting"]
+    assert job_states(second, plain.enqueue("a")) == ["waiting", "waiting"]
 
 
 def test_a_stale_report_frees_nothing(clock):
-    head, second = one(sequence="a"), one(sequence="a")
+    head, second = enqueue_job(sequence="a"), enqueue_job(sequence="a")
 
-    assert send(report(start(head)), worker=STRANGER) == [SettleVerdict.STALE]
+    assert settle_reports(make_report(start_job(head)), worker=OTHER_WORKER) == [SettleVerdict.STALE]
     sweep()
-    assert states(head, second) == ["running", "waiting"]
+    assert job_states(head, second) == ["running", "waiting"]
 
 
 def test_a_requeued_dead_letter_keeps_its_position_and_a_cancelled_job_goes_to_the_end():
     head, second, third = (plain.enqueue("a") for _ in range(3))
-    fates.append("dead")
+    planned_errors.append("dead")
     ran()
     second.cancel()
-    assert states(third) == ["waiting"]
+    assert job_states(third) == ["waiting"]
 
     operations.requeue([second.id, head.id])
 
-    assert states(head, second, third) == ["ready", "waiting", "waiting"]
+    assert job_states(head, second, third) == ["ready", "waiting", "waiting"]
     assert ran() == [head.id, third.id, second.id]
 
 
@@ -90,11 +90,11 @@ def test_a_cancel_and_a_discard_free_the_next_job_without_a_sweep():
     first, second, third = (plain.enqueue("a") for _ in range(3))
 
     first.cancel()
-    assert states(second, third) == ["ready", "waiting"]
-    fates.append("dead")
+    assert job_states(second, third) == ["ready", "waiting"]
+    planned_errors.append("dead")
     ran()
     second.discard()
-    assert states(third) == ["ready"]
+    assert job_states(third) == ["ready"]
 
 
 def test_the_sweep_frees_the_job_after_one_that_was_deleted():
@@ -103,19 +103,19 @@ def test_the_sweep_frees_the_job_after_one_that_was_deleted():
 
     sweep()
 
-    assert states(second, third) == ["ready", "waiting"]
+    assert job_states(second, third) == ["ready", "waiting"]
 
 
 def test_run_now_overtakes_nothing_and_says_so():
     _, second = plain.enqueue("a"), plain.enqueue("a")
 
     assert list(operations.run_now([second.id]).values()) == [operations.RescheduleResult.IN_SEQUENCE]
-    assert states(second) == ["waiting"]
+    assert job_states(second) == ["waiting"]
 
 
 def test_the_enqueue_is_only_a_write_of_the_callers_transaction():
     with transaction.atomic():
-        assert states(plain.enqueue("a"), plain.enqueue("a")) == ["ready", "waiting"]
+        assert job_states(plain.enqueue("a"), plain.enqueue("a")) == ["ready", "waiting"]
         assert connection.run_on_commit == []
         transaction.set_rollback(True)
 
@@ -124,13 +124,13 @@ def test_the_enqueue_is_only_a_write_of_the_callers_transaction():
 
 def test_other_jobs_never_touch_the_tables_of_sequences():
     with CaptureQueriesContext(connection) as queries:
-        first, second = one(), one(key="k")
+        first, second = enqueue_job(), enqueue_job(key="k")
         first.cancel()
         first.requeue()
         operations.run_now([second.id])
         run_jobs(limit=2)
 
-    assert states(first, second) == ["succeeded", "succeeded"]
+    assert job_states(first, second) == ["succeeded", "succeeded"]
     tables = (JobSequence._meta.db_table, SequenceEntry._meta.db_table)
     assert [each["sql"] for each in queries if any(table in each["sql"] for table in tables)] == []
 
@@ -148,14 +148,14 @@ def test_a_second_enqueue_comes_after_one_that_is_still_open(in_thread, commits)
     plain.enqueue("a").cancel()  # the sequence's row exists, so no insert of it is waited for
     with transaction.atomic():
         first = plain.enqueue("a")
-        assert states(in_thread(plain.enqueue, "b").result(90)) == ["ready"]
+        assert job_states(in_thread(plain.enqueue, "b").result(90)) == ["ready"]
         assert "lock" in str(in_thread(enqueue, 0.1).exception(90)).lower()
         has_begun.clear()
         second = in_thread(enqueue, 90)
         has_begun.wait(90)
         transaction.set_rollback(not commits)
 
-    assert states(second.result(90)) == ["waiting" if commits else "ready"]
+    assert job_states(second.result(90)) == ["waiting" if commits else "ready"]
     assert (first.id in ran()) == commits
 
 

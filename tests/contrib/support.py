@@ -3,5 +3,5 @@
 import json
 
 
-def events(process):
+def sentry_events(process):
     return [json.loads(line[6:]) for line in process.lines if line.startswith("event ")]

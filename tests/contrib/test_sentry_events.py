@@ -8,10 +8,10 @@ import sentry_sdk
 
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
-from tests.contrib.support import events
-from tests.monitoring.support import SECRET, exception, leaks
+from tests.contrib.support import sentry_events
+from tests.monitoring.support import SECRET, exception_type, frames_with_secret
 from tests.support import processes
-from tests.support.factories import ready
+from tests.support.factories import ready_job
 from tests.worker.support import end_lease, wait_for_state
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True)]
@@ -27,7 +27,7 @@ WITH_HOOK = WITHOUT_HOOK | {"BACKWAVE_TEST_AROUND": "django_backwave.contrib.sen
 def enqueue(name, how, max_attempts=1, **options):
     payload = json.dumps({"args": [how], "kwargs": {"secret": SECRET}})
     hour = Backoff(base=3600, cap=3600, jitter=0)
-    return ready(now=None, name=name, payload=payload, max_attempts=max_attempts, backoff=hour, **options)
+    return ready_job(now=None, name=name, payload=payload, max_attempts=max_attempts, backoff=hour, **options)
 
 
 def work(environment):
@@ -52,13 +52,13 @@ def work(environment):
         process.wait_for("next=quarantined")
         last = enqueue("sync", "gives up")  # what is told before its line is complete
         process.wait_for("action=attempt_ended", str(last.pk))
-        found = events(process)
+        found = sentry_events(process)
     return {str(row.pk): kind for row, kind in (given_up | {unknown: None, last: "GiveUp"}).items()}, found
 
 
 def test_each_way_to_be_given_up_makes_one_event():
     expected, found = work(WITH_HOOK)
-    got = Counter((event.get("tags", {}).get("backwave.job.id"), exception(event)) for event in found)
+    got = Counter((event.get("tags", {}).get("backwave.job.id"), exception_type(event)) for event in found)
 
     # A busy machine may keep a handler from obeying in time, and then there is no exception.
     late = {id for id, kind in expected.items() if kind in ("Stopped", "CancelledError") and got[id, None]}
@@ -67,7 +67,7 @@ def test_each_way_to_be_given_up_makes_one_event():
         if event["tags"]["backwave.outcome"] != "unroutable":
             assert event["tags"]["own"] == event["contexts"]["trace"]["trace_id"]
             assert event["transaction"] == f"run {event['tags']['backwave.job.name']}"
-    assert not leaks(found)
+    assert not frames_with_secret(found)
 
 
 @pytest.mark.slow
@@ -78,20 +78,20 @@ def test_a_runner_reports_the_real_exception_and_its_worker_a_crash():
     # Not with --drain: a worker that stops waits only a few seconds for what it has yet to report.
     with processes.worker("--concurrency", "1", **WITH_HOOK) as process:
         process.wait_for("action=attempt_ended", str(died.pk))
-        found = events(process)
+        found = sentry_events(process)
 
-    got = [(event["tags"]["backwave.job.id"], exception(event)) for event in found]
+    got = [(event["tags"]["backwave.job.id"], exception_type(event)) for event in found]
     assert got == [(str(raised.pk), "ValueError"), (str(died.pk), "ProcessDied")]
     assert found[0]["exception"]["values"][0]["stacktrace"]["frames"][-1]["function"] == "apart"
     assert found[0]["tags"]["own"] == found[0]["contexts"]["trace"]["trace_id"]
-    assert not leaks(found)
+    assert not frames_with_secret(found)
 
 
 def test_without_the_hook_only_2_x_makes_events_and_they_have_no_arguments_of_ours():
     expected, found = work(WITHOUT_HOOK)
 
     assert len(found) > len(expected) if sentry_sdk.VERSION.startswith("2.") else not found
-    assert not leaks(found)
+    assert not frames_with_secret(found)
 
 
 def test_the_worker_that_sweeps_reports_a_crash_on_the_last_try():
@@ -101,15 +101,15 @@ def test_the_worker_that_sweeps_reports_a_crash_on_the_last_try():
     with processes.worker(**WITH_HOOK) as process:
         process.wait_for("action=lease_expired")
 
-    assert [event["tags"]["backwave.job.id"] for event in events(process)] == [str(last.pk)]
+    assert [event["tags"]["backwave.job.id"] for event in sentry_events(process)] == [str(last.pk)]
 
 
 def test_the_supervisor_reports_a_crash_on_the_last_try():
     last = enqueue("sync", "dies")
-    with processes.command("backwave_worker", "--processes", "2", **WITH_HOOK) as process:
+    with processes.running_command("backwave_worker", "--processes", "2", **WITH_HOOK) as process:
         wait_for_state(last, JobState.DEAD_LETTERED)
         process.wait_for("action=lease_expired")
 
-    [event] = [event for event in events(process) if "action=child_" not in str(event.get("logentry"))]
+    [event] = [event for event in sentry_events(process) if "action=child_" not in str(event.get("logentry"))]
     assert event["tags"]["backwave.job.id"] == str(last.pk)
     assert event["tags"]["backwave.outcome"] == "abandoned"

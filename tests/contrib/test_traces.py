@@ -30,8 +30,8 @@ from django_backwave.models import Job
 from django_backwave.operations import cancel
 from django_backwave.store.common.quarantine import quarantine_unreadable_jobs
 from django_backwave.testing import receive, run_jobs
-from tests.amqp.support import Delivery, answers, delivery, payments, sent  # noqa: F401
-from tests.monitoring.support import SECRET, exception, leaks, sums
+from tests.amqp.support import Delivery, broker_errors, make_delivery, payments, send_pending_messages  # noqa: F401
+from tests.monitoring.support import SECRET, exception_type, frames_with_secret, tally_totals
 from tests.support.factories import new_job
 from tests.support.processes import wait_until
 from tests.worker.overrides import FREQUENT_TALLY_WRITES
@@ -238,9 +238,9 @@ def test_a_step_whose_failure_is_caught_makes_one_event(start, clock):
     run_jobs(until=timedelta(hours=1), raise_errors=False)
 
     [event] = sentry.events
-    assert (exception(event), event["tags"]["backwave.job.id"]) == ("KeyError", failed.id)
+    assert (exception_type(event), event["tags"]["backwave.job.id"]) == ("KeyError", failed.id)
     assert event["tags"]["backwave.outcome"] == "step_failed"
-    assert not leaks(sentry.events)
+    assert not frames_with_secret(sentry.events)
 
 
 @pytest.mark.parametrize(
@@ -355,24 +355,30 @@ def reports(secret):
 
 @pytest.mark.parametrize("around", [[], hooks("opentelemetry")["AROUND"]])
 @commits
-def test_our_frames_hold_no_arguments_also_without_the_hook(around, monkeypatch, settings, payments, answers):  # noqa: F811
+def test_our_frames_hold_no_arguments_also_without_the_hook(
+    around,
+    monkeypatch,
+    settings,
+    payments,  # noqa: F811
+    broker_errors,  # noqa: F811
+):
     library = Sentry(monkeypatch, attach_stacktrace=True)
     settings.BACKWAVE = {"AROUND": around}
     monkeypatch.setattr("sentry_sdk.scope.global_event_processors", [])
     payments.declare(max_attempts=1)
     payments.then[1] = lambda: (sentry_sdk.capture_message("from within"), 1 / 0)
-    payments.apply(delivery(1, secret=SECRET))
-    answers["refused"] = GiveUp("no")
+    payments.apply(make_delivery(1, secret=SECRET))
+    broker_errors["refused"] = GiveUp("no")
     publish("", "refused", {"secret": SECRET}), reports.enqueue(SECRET)
     run_jobs(raise_errors=False)
 
-    assert {exception(event) for event in library.events} == {
+    assert {exception_type(event) for event in library.events} == {
         None,
         "ZeroDivisionError",
         "GiveUp",
         "InvalidOutput",
     }
-    assert not leaks(library.events)
+    assert not frames_with_secret(library.events)
 
 
 @job
@@ -387,7 +393,7 @@ def test_with_the_hook_our_frames_are_bare_in_the_projects_own_events_too(start)
     library = start(Sentry)
     enqueues_badly.enqueue(SECRET), run_jobs()
     assert len(library.events) == 1
-    assert not leaks(library.events)
+    assert not frames_with_secret(library.events)
 
 
 def test_records_show_no_arguments():
@@ -409,7 +415,7 @@ def test_a_trace_goes_out_with_a_message_and_comes_in_with_it(kind, sequence, st
     library = start(kind)
     with library.request():
         publish("", "payments", {"number": 1}, sequence=sequence)
-    [out] = sent()
+    [out] = send_pending_messages()
     receive("payments", out.body, headers=out.headers)
 
     assert library.runs() == [Run(), Run()]
@@ -462,10 +468,10 @@ def test_handlers_make_spans_and_the_worker_itself_makes_none():
         overrides=FREQUENT_TALLY_WRITES,
         BACKWAVE_TEST_AROUND=around,
     ) as process:
-        wait_until(lambda: sums().total() == 2)
+        wait_until(lambda: tally_totals().total() == 2)
         process.wait_for("next=dead-lettered")
         for library in ("otel", "sentry"):
             process.wait_for(f"span {library} thread=backwave-", "SELECT")
     for thread in ("poller", "heartbeat", "scheduler", "tally-writer"):
-        assert not process.said(f"thread=backwave-{thread}")
-    assert process.said("event ") == ["event run tests.worker.handlers.fail\n"]
+        assert not process.lines_with(f"thread=backwave-{thread}")
+    assert process.lines_with("event ") == ["event run tests.worker.handlers.fail\n"]

@@ -44,7 +44,7 @@ START = 1000.0  # of the monotonic clock, whose zero means nothing
 STORE_COMMANDS = (Scan, Claim, Settle, MaintenanceTask, ReleaseUnknown)
 
 
-def claimed(number: int = 1, **changes: Any) -> Claimed:
+def make_claimed(number: int = 1, **changes: Any) -> Claimed:
     """Return the job with this number as a claim hands it out."""
     values: dict[str, Any] = {
         "job_id": UUID(int=number),
@@ -76,12 +76,12 @@ def claimed(number: int = 1, **changes: Any) -> Claimed:
     return Claimed(**values | changes)
 
 
-def report(job: Claimed, outcome: Outcome | None = None) -> Report:
+def make_report(job: Claimed, outcome: Outcome | None = None) -> Report:
     """Return the report of a handler that started at once."""
     return Report(job=job, outcome=outcome or Succeeded("null"), jitter=0.5, started_after=0.0)
 
 
-class Bench:
+class DriverHarness:
     """One driver, the time, and the store's commands that wait for an answer, oldest first.
 
     Each method gives the driver one event and returns its commands.
@@ -99,7 +99,7 @@ class Bench:
         """Give the driver any event."""
         commands = self.driver.step(event)
         self.open += [command for command in commands if isinstance(command, STORE_COMMANDS)]
-        if of_kind(commands, Scan):
+        if commands_of_kind(commands, Scan):
             self._scan_sent_at = self.now
         return commands
 
@@ -126,7 +126,7 @@ class Bench:
 
     def finished(self, *jobs: Claimed, outcome: Outcome | None = None) -> list[Command]:
         """Let the handlers of some jobs end."""
-        return self.feed(Finished(self.now, [report(job, outcome) for job in jobs]))
+        return self.feed(Finished(self.now, [make_report(job, outcome) for job in jobs]))
 
     def settled(self, **verdicts: SettleVerdict) -> list[Command]:
         """Answer the settle under way: applied, but for `job_3=Verdict.LOCKED` and the like."""
@@ -166,7 +166,7 @@ class Bench:
         """Return jobs that were never seen before, numbered from 1."""
         first = self._numbers + 1
         self._numbers += count
-        return [claimed(number) for number in range(first, first + count)]
+        return [make_claimed(number) for number in range(first, first + count)]
 
     def running(self, count: int = 1, **changes: Any) -> list[Claimed]:
         """Scan, claim and start so many jobs, and answer the sweep that a worker begins with."""
@@ -203,13 +203,13 @@ class Bench:
         return command
 
 
-def only(commands: Sequence[Command], kind: type) -> Any:
+def only_command(commands: Sequence[Command], kind: type) -> Any:
     """Return the one command of a kind among some."""
-    [command] = of_kind(commands, kind)
+    [command] = commands_of_kind(commands, kind)
     return command
 
 
-def of_kind(commands: Sequence[Command], kind: type) -> list[Any]:
+def commands_of_kind(commands: Sequence[Command], kind: type) -> list[Any]:
     """Return the commands of a kind."""
     return [command for command in commands if _is(command, kind)]
 

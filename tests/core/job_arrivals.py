@@ -6,14 +6,14 @@ from collections import Counter
 
 from django_backwave.core.protocol import Claim, Scan, Settle, Start
 from django_backwave.store.database import notify
-from tests.core.driver_harness import Bench, of_kind
+from tests.core.driver_harness import DriverHarness, commands_of_kind
 
 
-class Arrivals:
+class ArrivalSimulation:
     """An idle worker, a database that answers after ``trip`` seconds, and handlers that take no time."""
 
     def __init__(self, *, trip: float = 0.002, notifies: bool = True) -> None:
-        self.bench, self.trip, self.notifies = Bench(poll=60.0), trip, notifies
+        self.bench, self.trip, self.notifies = DriverHarness(poll=60.0), trip, notifies
         self.sent = Counter[type]()
         self.waits: list[float] = []
         self._ready: list[float] = []
@@ -47,12 +47,14 @@ class Arrivals:
         if isinstance(command, Claim):
             taken, self._ready = self._ready[: command.limit], self._ready[command.limit :]
             self.waits += [bench.now - at for at in taken]
-            if starts := of_kind(bench.claimed(len(taken), took=bench.now - sent_at), Start):
+            if starts := commands_of_kind(bench.claimed(len(taken), took=bench.now - sent_at), Start):
                 bench.finished(*(start.job for start in starts))
         elif isinstance(command, Scan):
             bench.scanned(**({"mail": 0.0} if self._ready else {}))
         elif isinstance(command, Settle):
-            bench.now = sent_at if of_kind(bench.open, Claim) else bench.now  # they share the round trip
+            bench.now = (
+                sent_at if commands_of_kind(bench.open, Claim) else bench.now
+            )  # they share the round trip
             bench.settled()
         else:
             bench.swept(command)

@@ -1,4 +1,4 @@
-"""The driver by example: what the worker does, and when. `Bench` holds the clock."""
+"""The driver by example: what the worker does, and when. The harness holds the clock."""
 
 from uuid import UUID
 
@@ -44,27 +44,35 @@ from django_backwave.core.protocol import (
     Withdrawn,
 )
 from django_backwave.core.work import AttemptKey
-from tests.core.driver_harness import EPOCH, START, Bench, claimed, of_kind, only, report
+from tests.core.driver_harness import (
+    EPOCH,
+    START,
+    DriverHarness,
+    commands_of_kind,
+    make_claimed,
+    make_report,
+    only_command,
+)
 
 # One job's life.
 
 
 def test_a_worker_begins_with_a_sweep_and_a_scan():
-    bench = Bench(queues=("mail", "reports"))
+    bench = DriverHarness(queues=("mail", "reports"))
 
     assert bench.open == [SWEEP, Scan(("mail", "reports"))]
 
 
 def test_a_job_is_scanned_claimed_started_and_settled():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     assert bench.scanned(mail=0, reports=60) == [Claim("mail", 4, 4)]
 
-    job = claimed()
+    job = make_claimed()
     bench.now += 1
-    assert only(bench.claimed([job]), Start) == Start(job, bench.now + 60.0, bench.now)
+    assert only_command(bench.claimed([job]), Start) == Start(job, bench.now + 60.0, bench.now)
     assert bench.driver.attempts_to_renew() == [AttemptKey(job.job_id, 1)]
 
-    assert [report.job for report in only(bench.finished(job), Settle).reports] == [job]
+    assert [report.job for report in only_command(bench.finished(job), Settle).reports] == [job]
     assert bench.driver.attempts_to_renew() == [job.key], "what is being written is still held"
 
     bench.settled()
@@ -73,12 +81,12 @@ def test_a_job_is_scanned_claimed_started_and_settled():
 
 def test_a_lease_counts_from_the_instant_before_its_claim_was_sent():
     """G10: the worker's own clock never extends a lease."""
-    bench = Bench(lease=30.0)
+    bench = DriverHarness(lease=30.0)
     bench.scanned(mail=0)
     command = bench._close(Claim)
-    jobs = [claimed(1), claimed(2, lease_seconds=5.0)]
+    jobs = [make_claimed(1), make_claimed(2, lease_seconds=5.0)]
     sent_at, bench.now = bench.now, bench.now + 2
-    starts = of_kind(bench.feed(module.ClaimAnswered(bench.now, command, jobs, sent_at)), Start)
+    starts = commands_of_kind(bench.feed(module.ClaimAnswered(bench.now, command, jobs, sent_at)), Start)
 
     assert [start.lease_ends - sent_at for start in starts] == [30.0, 5.0]
 
@@ -87,7 +95,7 @@ def test_a_lease_counts_from_the_instant_before_its_claim_was_sent():
 
 
 def test_an_idle_worker_looks_more_and_more_rarely_up_to_its_poll_interval():
-    bench = Bench(poll=1.0)
+    bench = DriverHarness(poll=1.0)
     waits = []
     for _ in range(8):
         answered_at = bench.now
@@ -100,7 +108,7 @@ def test_an_idle_worker_looks_more_and_more_rarely_up_to_its_poll_interval():
 
 @pytest.mark.parametrize(("random", "wait"), [(0.0, 0.75), (0.5, 1.0), (0.999, 1.25)])
 def test_idle_polls_are_spread_by_chance(random, wait):
-    bench = Bench(random=random)
+    bench = DriverHarness(random=random)
     for _ in range(12):
         answered_at = bench.now
         bench.scanned()
@@ -114,7 +122,7 @@ def test_idle_polls_are_spread_by_chance(random, wait):
 )
 def test_the_longer_a_scan_takes_the_more_rarely_a_busy_worker_looks(took, rest):
     """How long the scan had to wait for a settle or a prune says nothing about that."""
-    bench = Bench()
+    bench = DriverHarness()
     bench.swept(SWEEP)
     bench.now += 100.0
 
@@ -141,7 +149,7 @@ def test_a_queue_that_a_scan_has_found_comes_before_those_in_the_round():
 
 
 def test_a_job_that_comes_due_before_the_next_poll_is_looked_for_then():
-    bench = Bench(poll=10.0)
+    bench = DriverHarness(poll=10.0)
     bench.scanned(mail=0.01)
     bench.until(Scan, within=1.0)
 
@@ -150,7 +158,7 @@ def test_a_job_that_comes_due_before_the_next_poll_is_looked_for_then():
 
 def test_after_work_the_worker_looks_again_at_once():
     """A handler may have enqueued something."""
-    bench = Bench(poll=10.0)
+    bench = DriverHarness(poll=10.0)
     [job] = bench.running()
     bench.finished(job)
     bench.settled()
@@ -158,7 +166,7 @@ def test_after_work_the_worker_looks_again_at_once():
 
 
 def test_a_wake_up_without_a_queue_scans_and_one_with_a_queue_claims():
-    bench = Bench()
+    bench = DriverHarness()
     bench.scanned()
     assert bench.woken() == [Scan(None)]
 
@@ -167,7 +175,7 @@ def test_a_wake_up_without_a_queue_scans_and_one_with_a_queue_claims():
 
 
 def test_a_wake_up_for_a_queue_that_is_not_served_is_ignored():
-    bench = Bench(queues=("mail",))
+    bench = DriverHarness(queues=("mail",))
     bench.scanned()
 
     assert bench.woken("reports") == []
@@ -177,15 +185,15 @@ def test_a_wake_up_for_a_queue_that_is_not_served_is_ignored():
 
 
 def test_a_claim_asks_for_all_the_free_room():
-    bench = Bench(concurrency=5)
+    bench = DriverHarness(concurrency=5)
     bench.running(3)
     bench.now += LINGER_SECONDS
 
-    assert only(bench.woken("mail"), Claim).limit == 2
+    assert only_command(bench.woken("mail"), Claim).limit == 2
 
 
 def test_nothing_is_claimed_without_room():
-    bench = Bench(concurrency=2)
+    bench = DriverHarness(concurrency=2)
     bench.running(2)
     bench.woken("mail")
 
@@ -194,53 +202,55 @@ def test_nothing_is_claimed_without_room():
 
 
 def test_a_claim_takes_from_other_queues_what_its_own_does_not_have():
-    bench = Bench()
+    bench = DriverHarness()
     [claim] = bench.scanned(mail=0, reports=0, thumbnails=0)
 
     assert claim == Claim("mail", 10, 10, more_queues=("reports", "thumbnails"))
-    assert of_kind(bench.claimed(0), Claim) == [], "none of them has anything"
+    assert commands_of_kind(bench.claimed(0), Claim) == [], "none of them has anything"
 
 
 def test_the_second_claim_waits_for_the_first_and_begins_with_the_next_queue():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     bench.scanned(mail=0, reports=0)
     jobs = bench.new_jobs(4)
-    assert of_kind(bench.claimed(jobs), Claim) == []
+    assert commands_of_kind(bench.claimed(jobs), Claim) == []
 
-    assert only(bench.finished(*jobs), Claim) == Claim("reports", 4, 4, more_queues=("mail",))
+    assert only_command(bench.finished(*jobs), Claim) == Claim("reports", 4, 4, more_queues=("mail",))
 
 
 def test_the_queues_of_one_claim_have_a_bound():
-    bench = Bench()
+    bench = DriverHarness()
     [claim] = bench.scanned(**{f"queue{number}": 0 for number in range(90)})
 
     assert (len(claim.more_queues), claim.queue in claim.more_queues) == (MAX_EXTRA_QUEUES, False)
     first = {claim.queue, *claim.more_queues}
-    second = only(bench.claimed(0), Claim)
+    second = only_command(bench.claimed(0), Claim)
     assert {second.queue, *second.more_queues} == {f"queue{number}" for number in range(90)} - first
 
 
 @pytest.mark.parametrize(("random", "first"), [(0.0, 0), (0.5, 45), (0.999, 89)])
 def test_workers_that_see_the_same_many_queues_begin_at_different_ones(random, first):
     """Each in the round from there, none left out."""
-    bench = Bench(random=random)
+    bench = DriverHarness(random=random)
 
-    claim = only(bench.scanned(**{f"queue{number}": 0 for number in range(90)}), Claim)
+    claim = only_command(bench.scanned(**{f"queue{number}": 0 for number in range(90)}), Claim)
 
     round_ = [f"queue{(first + number) % 90}" for number in range(1 + MAX_EXTRA_QUEUES)]
     assert [claim.queue, *claim.more_queues] == round_
 
 
 def test_a_round_that_one_claim_covers_begins_where_the_scan_did():
-    bench = Bench(random=0.999)
+    bench = DriverHarness(random=0.999)
 
-    claim = only(bench.scanned(**{f"queue{number}": 0 for number in range(1 + MAX_EXTRA_QUEUES)}), Claim)
+    claim = only_command(
+        bench.scanned(**{f"queue{number}": 0 for number in range(1 + MAX_EXTRA_QUEUES)}), Claim
+    )
 
     assert claim.queue == "queue0"
 
 
 def test_while_a_name_is_paused_each_claim_is_for_one_queue():
-    bench = Bench()
+    bench = DriverHarness()
     bench.paused(names={"a"})
     [claim] = bench.scanned(mail=0, reports=0)
 
@@ -251,21 +261,21 @@ def test_while_a_name_is_paused_each_claim_is_for_one_queue():
     ("sequence", "paused", "expected"), [("a", [], ["mail"]), ("a", ["mail"], []), (None, [], [])]
 )
 def test_the_next_job_of_a_sequence_is_claimed_along_with_the_outcome(sequence, paused, expected):
-    bench = Bench(concurrency=10)
+    bench = DriverHarness(concurrency=10)
     [job] = bench.running(sequence=sequence)
     bench.paused(*paused)
 
     commands = bench.finished(job)
 
-    assert of_kind(commands, Settle)
-    assert [claim.queue for claim in of_kind(commands, Claim)] == expected
+    assert commands_of_kind(commands, Settle)
+    assert [claim.queue for claim in commands_of_kind(commands, Claim)] == expected
 
 
 def test_slots_that_come_free_together_are_filled_by_one_claim():
-    bench = Bench(concurrency=10, poll=60)
+    bench = DriverHarness(concurrency=10, poll=60)
     jobs = bench.running(10)
     bench.now += 1
-    assert of_kind(bench.finished(jobs[0]), Claim) == [], "more slots will be free in a moment"
+    assert commands_of_kind(bench.finished(jobs[0]), Claim) == [], "more slots will be free in a moment"
     bench.now += LINGER_SECONDS / 2
     bench.finished(jobs[1])
 
@@ -274,16 +284,16 @@ def test_slots_that_come_free_together_are_filled_by_one_claim():
 
 
 def test_half_the_slots_are_worth_a_claim_at_once():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     jobs = bench.running(4)
     bench.woken("mail")
 
-    claim = only(bench.finished(*jobs[:2]), Claim)
+    claim = only_command(bench.finished(*jobs[:2]), Claim)
     assert (claim.queue, claim.limit, claim.slots) == ("mail", 2, 2)
 
 
 def test_a_failed_claim_does_not_close_the_slots_that_it_was_for():
-    bench = Bench(concurrency=10, poll=60)
+    bench = DriverHarness(concurrency=10, poll=60)
     bench.running(8)
     bench.woken("mail")
     assert bench.until(Claim, within=LINGER_SECONDS) == Claim("mail", 2, 2)
@@ -296,24 +306,24 @@ def test_a_failed_claim_does_not_close_the_slots_that_it_was_for():
 
 
 def test_queues_that_gave_less_than_asked_for_are_asked_no_more():
-    bench = Bench()
+    bench = DriverHarness()
     bench.scanned(mail=0, reports=0)
-    assert of_kind(bench.claimed(3), Claim) == []
+    assert commands_of_kind(bench.claimed(3), Claim) == []
     bench.now += LINGER_SECONDS
-    assert of_kind(bench.tick(), Claim) == []
+    assert commands_of_kind(bench.tick(), Claim) == []
 
 
 def test_a_busy_queue_does_not_starve_one_that_comes_up():
     """Mail has jobs without end, and all slots are always taken."""
-    bench = Bench(concurrency=2, poll=0.5)
+    bench = DriverHarness(concurrency=2, poll=0.5)
     jobs = bench.running(2)
     served = []
     for _ in range(30):
         bench.now += 0.05
         commands = bench.finished(*jobs) + bench.settled()
-        if of_kind(commands, Scan):
+        if commands_of_kind(commands, Scan):
             commands += bench.scanned(mail=0, reports=0)
-        [claim] = of_kind(commands, Claim)
+        [claim] = commands_of_kind(commands, Claim)
         served.append(claim.queue)
         jobs = [job._replace(queue=claim.queue) for job in bench.new_jobs(2)]
         bench.claimed(jobs)
@@ -323,14 +333,14 @@ def test_a_busy_queue_does_not_starve_one_that_comes_up():
 
 
 def test_max_jobs_bounds_what_is_claimed_and_ends_the_worker():
-    bench = Bench(concurrency=4, max_jobs=5)
+    bench = DriverHarness(concurrency=4, max_jobs=5)
     bench.swept(SWEEP)
     jobs = bench.running(4)
-    claim = only(bench.finished(*jobs), Claim)
+    claim = only_command(bench.finished(*jobs), Claim)
     assert (claim.limit, claim.slots) == (1, 1)
     bench.settled()
     last = bench.new_jobs(1)
-    assert of_kind(bench.claimed(last), Exit) == []
+    assert commands_of_kind(bench.claimed(last), Exit) == []
     bench.finished(*last)
 
     assert bench.settled() == [Exit(())]
@@ -340,15 +350,15 @@ def test_max_jobs_bounds_what_is_claimed_and_ends_the_worker():
 
 
 def test_reports_are_written_together_as_soon_as_nothing_else_runs():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     first, second = bench.running(2)
-    assert of_kind(bench.finished(first), Settle) == []
+    assert commands_of_kind(bench.finished(first), Settle) == []
 
-    assert [report.job for report in only(bench.finished(second), Settle).reports] == [first, second]
+    assert [report.job for report in only_command(bench.finished(second), Settle).reports] == [first, second]
 
 
 def test_reports_are_written_once_they_fill_a_batch():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     last, *first = bench.running(4)
     bench.finished(*first)  # one still runs, and nobody is idle
     second, third = bench.new_jobs(3), bench.new_jobs(1)
@@ -365,7 +375,7 @@ def test_reports_are_written_once_they_fill_a_batch():
 
 def test_a_settle_goes_along_with_a_claim_however_little_there_is_to_write():
     """Both go in one round trip, the settle first."""
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     jobs = bench.running(4)
     assert bench.finished(jobs[0]) == []
 
@@ -376,7 +386,7 @@ def test_a_settle_goes_along_with_a_claim_however_little_there_is_to_write():
 
 
 def test_a_claim_goes_along_with_a_settle_however_little_room_there_is():
-    bench = Bench(concurrency=10)
+    bench = DriverHarness(concurrency=10)
     jobs = bench.running(10)
     bench.finished(jobs[0])
 
@@ -387,7 +397,7 @@ def test_a_claim_goes_along_with_a_settle_however_little_room_there_is():
 
 
 def test_a_report_waits_for_company_no_longer_than_it_may():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     jobs = bench.running(2)
     bench.finished(jobs[0])
     bench.until(Settle, within=LINGER_SECONDS + 1e-6)
@@ -395,28 +405,28 @@ def test_a_report_waits_for_company_no_longer_than_it_may():
 
 def test_a_batch_has_a_bound(monkeypatch):
     monkeypatch.setattr(module, "BATCH_SIZE", 3)
-    bench = Bench(concurrency=5)
+    bench = DriverHarness(concurrency=5)
     jobs = bench.running(5)
 
-    assert len(only(bench.finished(*jobs), Settle).reports) == 3
-    assert len(only(bench.settled(), Settle).reports) == 2
+    assert len(only_command(bench.finished(*jobs), Settle).reports) == 3
+    assert len(only_command(bench.settled(), Settle).reports) == 2
 
 
 def test_the_second_settle_waits_for_the_first():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     first, second = bench.running(2)
     bench.finished(first)
     bench.tick(LINGER_SECONDS)
     bench.finished(second)
     bench.tick(1)
-    assert len(of_kind(bench.open, Settle)) == 1
+    assert len(commands_of_kind(bench.open, Settle)) == 1
 
-    assert [report.job for report in only(bench.settled(), Settle).reports] == [second]
+    assert [report.job for report in only_command(bench.settled(), Settle).reports] == [second]
 
 
 def test_a_locked_row_is_tried_again_and_delays_no_other():
     """Of a skipped row nothing is known: its lease is not lost."""
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     first, second = bench.running(2)
     bench.finished(first, second)
     bench.settled(job_1=SettleVerdict.LOCKED)
@@ -430,20 +440,20 @@ def test_a_locked_row_is_tried_again_and_delays_no_other():
 
 def test_a_failed_settle_keeps_its_reports_and_marks_them_as_sent():
     """The COMMIT whose reply was lost may have been applied."""
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     jobs = bench.running(2)
     bench.finished(*jobs)
     bench.failed(Settle)
     again = bench.until(Settle, within=0.3)
     assert set(bench.driver.attempts_to_renew()) == {job.key for job in jobs}
-    rest = only(bench.settled(), Settle)
+    rest = only_command(bench.settled(), Settle)
 
     sent = (*again.reports, *rest.reports)
     assert [(report.job, report.sent_before) for report in sent] == [(job, True) for job in jobs]
 
 
 def test_nothing_more_is_claimed_until_what_could_not_be_written_is_written():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     jobs = bench.running(1)
     bench.finished(*jobs)
     bench.failed(Settle)
@@ -457,7 +467,7 @@ def test_nothing_more_is_claimed_until_what_could_not_be_written_is_written():
 
 
 def test_waits_after_failures_grow_to_a_bound():
-    bench = Bench(random=0.999)
+    bench = DriverHarness(random=0.999)
     waits = []
     for _ in range(8):
         failed_at = bench.now
@@ -473,7 +483,7 @@ def test_waits_after_failures_grow_to_a_bound():
 
 def test_after_a_failed_claim_what_it_may_have_taken_is_handed_back():
     """At once, and again at each heartbeat for one lease length: the claim may commit yet."""
-    bench = Bench(concurrency=4, lease=30.0, queues=("mail",))
+    bench = DriverHarness(concurrency=4, lease=30.0, queues=("mail",))
     [job] = bench.running(1)
     bench.woken("mail")
     bench.failed(Claim)
@@ -481,16 +491,16 @@ def test_after_a_failed_claim_what_it_may_have_taken_is_handed_back():
     bench.swept(ReleaseUnknown)
 
     bench.now = START + 29
-    assert only(bench.renewed({job: Renewal.RENEWED}), ReleaseUnknown).known == {job.key}
+    assert only_command(bench.renewed({job: Renewal.RENEWED}), ReleaseUnknown).known == {job.key}
     bench.swept(ReleaseUnknown)
 
     bench.now = START + 31
-    assert of_kind(bench.renewed({job: Renewal.RENEWED}), ReleaseUnknown) == []
+    assert commands_of_kind(bench.renewed({job: Renewal.RENEWED}), ReleaseUnknown) == []
 
 
 def test_nothing_is_handed_back_while_a_claim_is_under_way():
     """It would hand back what that claim is about to return."""
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     bench.scanned(mail=0)
     bench.failed(Claim)
     bench.until(ReleaseUnknown, within=0.3)
@@ -498,12 +508,12 @@ def test_nothing_is_handed_back_while_a_claim_is_under_way():
     assert Claim("mail", 4, 4) in bench.swept(ReleaseUnknown)
 
     assert bench.renewed({}) == []
-    job = claimed()
-    assert only(bench.claimed([job]), ReleaseUnknown).known == {job.key}
+    job = make_claimed()
+    assert only_command(bench.claimed([job]), ReleaseUnknown).known == {job.key}
 
 
 def test_a_failed_release_is_repeated():
-    bench = Bench()
+    bench = DriverHarness()
     bench.scanned(mail=0)
     bench.failed(Claim)
     bench.until(ReleaseUnknown, within=0.3)
@@ -516,49 +526,49 @@ def test_a_failed_release_is_repeated():
 
 def test_a_renewal_extends_from_the_instant_before_it_was_sent():
     """G10."""
-    bench = Bench(lease=30.0)
+    bench = DriverHarness(lease=30.0)
     first, second = bench.running(2)
     second_lease = second._replace(lease_seconds=6.0)
     bench.driver._attempts.running[second.key].job = second_lease
     bench.now += 3
     renewals = {first: Renewal.RENEWED, second: Renewal.RENEWED}
 
-    extends = of_kind(bench.renewed(renewals, took=1.0), ExtendLease)
+    extends = commands_of_kind(bench.renewed(renewals, took=1.0), ExtendLease)
     assert extends == [ExtendLease(first.key, bench.now + 29), ExtendLease(second.key, bench.now + 5)]
 
 
 def test_a_cancel_is_told_to_the_handler():
     """G8."""
-    bench = Bench()
+    bench = DriverHarness()
     [job] = bench.running()
 
     commands = bench.renewed({job: Renewal.CANCEL_REQUESTED})
-    assert of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.CANCEL)]
-    assert len(of_kind(commands, ExtendLease)) == 1
+    assert commands_of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.CANCEL)]
+    assert len(commands_of_kind(commands, ExtendLease)) == 1
 
 
 def test_a_lost_lease_is_told_and_renewed_no_more():
     """G9."""
-    bench = Bench()
+    bench = DriverHarness()
     job, other = bench.running(2)
 
     commands = bench.renewed({job: Renewal.LOST, other: Renewal.RENEWED})
-    assert of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.LEASE_LOST)]
+    assert commands_of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.LEASE_LOST)]
     assert bench.driver.attempts_to_renew() == [other.key]
 
 
 def test_what_a_handler_reports_after_the_loss_is_sent_all_the_same():
     """G10: only the fence refuses."""
-    bench = Bench()
+    bench = DriverHarness()
     [job] = bench.running()
     bench.renewed({job: Renewal.LOST})
 
-    assert only(bench.finished(job), Settle).reports[0].job == job
+    assert only_command(bench.finished(job), Settle).reports[0].job == job
 
 
 def test_a_lease_that_its_own_settle_may_have_ended_is_not_lost():
     """A renewal finds no row once the settle has committed, and may answer before the settle does."""
-    bench = Bench()
+    bench = DriverHarness()
     [job] = bench.running()
     bench.finished(job)
 
@@ -569,20 +579,20 @@ def test_a_lease_that_its_own_settle_may_have_ended_is_not_lost():
 
 def test_a_lease_that_is_over_by_the_own_clock_is_told_once():
     """G10: the database is out of reach, and nobody else can tell it. A late renewal still counts."""
-    bench = Bench(lease=30.0)
+    bench = DriverHarness(lease=30.0)
     [job] = bench.running()
     assert bench.until(StopHandler, within=60.0) == StopHandler(job.key, StopReason.LEASE_LOST)
     assert bench.now == START + 30
-    assert of_kind(bench.tick(1), StopHandler) == []
+    assert commands_of_kind(bench.tick(1), StopHandler) == []
     assert bench.driver.attempts_to_renew() == [job.key]
 
-    assert of_kind(bench.renewed({job: Renewal.RENEWED}), ExtendLease) == [
+    assert commands_of_kind(bench.renewed({job: Renewal.RENEWED}), ExtendLease) == [
         ExtendLease(job.key, bench.now + 30)
     ]
 
 
 def test_a_row_that_somebody_else_has_locked_is_no_loss():
-    bench = Bench()
+    bench = DriverHarness()
     [job] = bench.running()
 
     assert bench.renewed({job: Renewal.UNKNOWN}) == []
@@ -590,19 +600,19 @@ def test_a_row_that_somebody_else_has_locked_is_no_loss():
 
 
 def test_a_renewal_of_what_has_ended_meanwhile_is_ignored():
-    bench = Bench()
+    bench = DriverHarness()
     [job] = bench.running()
     bench.finished(job)
     bench.settled()
 
-    assert of_kind(bench.renewed({job: Renewal.LOST}), StopHandler) == []
+    assert commands_of_kind(bench.renewed({job: Renewal.LOST}), StopHandler) == []
 
 
 @pytest.mark.parametrize(
     ("lease", "own", "seconds"), [(60, None, 5), (9, None, 3), (60, 3, 1), (6, 30, 2), (60, 10**6, 5)]
 )
 def test_a_heartbeat_comes_three_times_a_lease_and_every_five_seconds(lease, own, seconds):
-    bench = Bench(lease=lease)
+    bench = DriverHarness(lease=lease)
     bench.running(1, lease_seconds=own)
 
     assert bench.driver.heartbeat_interval() == pytest.approx(seconds)
@@ -612,7 +622,7 @@ def test_a_heartbeat_comes_three_times_a_lease_and_every_five_seconds(lease, own
 
 
 def test_a_sweep_that_reached_its_bound_goes_on_at_once():
-    bench = Bench()
+    bench = DriverHarness()
     assert bench.swept(SWEEP, more=True) == [SWEEP]
     assert bench.swept(SWEEP) == []
     bench.scanned()
@@ -621,7 +631,7 @@ def test_a_sweep_that_reached_its_bound_goes_on_at_once():
 
 
 def test_a_prune_that_reached_its_bound_goes_on_soon():
-    bench = Bench()
+    bench = DriverHarness()
     bench.scanned()
     bench.swept(SWEEP)
     for wait in (60.0, 1.0):
@@ -631,7 +641,7 @@ def test_a_prune_that_reached_its_bound_goes_on_soon():
 
 
 def test_a_failed_sweep_is_repeated_in_its_turn():
-    bench = Bench()
+    bench = DriverHarness()
     bench.failed(SWEEP)
 
     bench.until(SWEEP, within=6.0)
@@ -641,18 +651,18 @@ def test_a_failed_sweep_is_repeated_in_its_turn():
 
 
 def test_drain_ends_once_nothing_is_due():
-    assert Bench(drain=True).scanned() == [Exit(())]
+    assert DriverHarness(drain=True).scanned() == [Exit(())]
 
 
 def test_drain_is_not_held_by_what_is_due_later():
-    assert Bench(drain=True).scanned(mail=3600) == [Exit(())]
+    assert DriverHarness(drain=True).scanned(mail=3600) == [Exit(())]
 
 
 def test_drain_ends_only_after_a_scan_that_came_after_the_last_of_its_jobs():
-    bench = Bench(drain=True)
+    bench = DriverHarness(drain=True)
     [job] = bench.running()
     bench.finished(job)
-    assert of_kind(bench.settled(), Exit) == []
+    assert commands_of_kind(bench.settled(), Exit) == []
 
     bench.until(Scan, within=0.1)
     assert bench.scanned() == [Exit(())]
@@ -660,19 +670,19 @@ def test_drain_ends_only_after_a_scan_that_came_after_the_last_of_its_jobs():
 
 def test_drain_does_not_trust_a_scan_that_was_sent_before_its_last_job_ended():
     """That job may have enqueued another."""
-    bench = Bench(drain=True, concurrency=4)
+    bench = DriverHarness(drain=True, concurrency=4)
     jobs = bench.running(1)
     bench.woken()
     bench.finished(*jobs)
     bench.settled()
 
-    assert of_kind(bench.scanned(), Exit) == []
+    assert commands_of_kind(bench.scanned(), Exit) == []
     bench.until(Scan, within=1.1)
     assert bench.scanned() == [Exit(())]
 
 
 def test_drain_waits_for_what_it_could_not_write():
-    bench = Bench(drain=True)
+    bench = DriverHarness(drain=True)
     [job] = bench.running()
     bench.finished(job)
     bench.failed(Settle)
@@ -681,14 +691,14 @@ def test_drain_waits_for_what_it_could_not_write():
         bench.failed(Settle)
     bench.until(Settle, within=6)
 
-    assert of_kind(bench.settled() + bench.scanned(), Exit) == [Exit(())]
+    assert commands_of_kind(bench.settled() + bench.scanned(), Exit) == [Exit(())]
 
 
 def test_drain_claims_until_its_queues_give_no_more():
-    bench = Bench(drain=True, concurrency=2)
+    bench = DriverHarness(drain=True, concurrency=2)
     jobs = bench.running(2)
     for _ in range(3):
-        claim = only(bench.finished(*jobs), Claim)
+        claim = only_command(bench.finished(*jobs), Claim)
         bench.settled()
         jobs = bench.new_jobs(claim.limit)
         bench.claimed(jobs)
@@ -704,27 +714,27 @@ def test_drain_claims_until_its_queues_give_no_more():
 
 
 def test_an_idle_worker_stops_at_once():
-    bench = Bench()
+    bench = DriverHarness()
 
     assert bench.stop() == [Exit(())]
 
 
 def test_a_stopping_worker_claims_nothing_and_waits_for_what_runs():
     """G11."""
-    bench = Bench(shutdown_timeout=10.0)
+    bench = DriverHarness(shutdown_timeout=10.0)
     [job] = bench.running()
     assert bench.stop() == []
     bench.woken("mail")
     bench.now += 9.9
     assert bench.tick() == []
-    assert only(bench.finished(job), Settle).reports[0].job == job
+    assert only_command(bench.finished(job), Settle).reports[0].job == job
 
     assert bench.settled() == [Exit(())]
 
 
 def test_what_a_claim_brings_after_the_stop_is_handed_back_unstarted():
     """G11: it costs no failure, and nobody waits for it."""
-    bench = Bench()
+    bench = DriverHarness()
     [running] = bench.running(1)
     bench.woken("mail")
     bench.stop()
@@ -737,7 +747,7 @@ def test_what_a_claim_brings_after_the_stop_is_handed_back_unstarted():
 
 
 def test_a_report_is_written_at_once_while_stopping():
-    bench = Bench()
+    bench = DriverHarness()
     first, _ = bench.running(2)
     bench.stop()
 
@@ -745,20 +755,20 @@ def test_a_report_is_written_at_once_while_stopping():
 
 
 def test_handlers_are_told_when_the_time_to_finish_is_up():
-    bench = Bench(shutdown_timeout=10.0)
+    bench = DriverHarness(shutdown_timeout=10.0)
     first, second = bench.running(2)
     bench.stop()
 
     assert bench.until(StopHandler, within=10.0) == StopHandler(first.key, StopReason.SHUTDOWN)
     assert bench.now == START + 10.0
-    assert of_kind(bench.tick(1), StopHandler) == [], "once is enough"
+    assert commands_of_kind(bench.tick(1), StopHandler) == [], "once is enough"
     bench.finished(first, second)
     assert bench.settled() == [Exit(())]
 
 
 def test_who_has_not_stopped_after_three_seconds_more_is_left_behind():
     """The worker ends without them, and their leases run out."""
-    bench = Bench(shutdown_timeout=10.0)
+    bench = DriverHarness(shutdown_timeout=10.0)
     stopped, stuck = bench.running(2)
     bench.stop()
     bench.until(StopHandler, within=10.0)
@@ -770,10 +780,10 @@ def test_who_has_not_stopped_after_three_seconds_more_is_left_behind():
 
 
 def test_the_end_comes_also_while_the_database_is_away():
-    bench = Bench(shutdown_timeout=1.0)
+    bench = DriverHarness(shutdown_timeout=1.0)
     [job] = bench.running()
     bench.stop()
-    command = only(bench.finished(job), Settle)
+    command = only_command(bench.finished(job), Settle)
     while not isinstance(command, Exit):
         bench.failed(Settle)
         command = bench.until((Settle, Exit), within=6.0)
@@ -783,7 +793,7 @@ def test_the_end_comes_also_while_the_database_is_away():
 
 
 def test_the_end_comes_also_while_a_claim_gives_no_answer():
-    bench = Bench(shutdown_timeout=1.0)
+    bench = DriverHarness(shutdown_timeout=1.0)
     bench.scanned(mail=0)
     bench.stop()
 
@@ -791,7 +801,7 @@ def test_the_end_comes_also_while_a_claim_gives_no_answer():
 
 
 def test_nothing_follows_the_exit():
-    bench = Bench()
+    bench = DriverHarness()
     bench.stop()
 
     assert bench.tick(100) == bench.woken("mail") == bench.stop() == []
@@ -809,7 +819,7 @@ def spins(bench):
 
 def test_a_worker_rests_while_every_command_is_under_way():
     """No answer comes for a minute, and nobody spins meanwhile."""
-    bench = Bench(lease=30.0)
+    bench = DriverHarness(lease=30.0)
     job, other = bench.running(2)
     bench.woken("mail")
     bench.failed(Claim)
@@ -834,7 +844,7 @@ def test_nothing_is_looked_for_before_the_pauses_are_known():
 
 
 def test_a_paused_queue_is_not_claimed_from_whoever_names_it():
-    bench = Bench()
+    bench = DriverHarness()
     bench.paused("mail")
 
     assert bench.scanned(mail=0, reports=60) == []
@@ -844,7 +854,7 @@ def test_a_paused_queue_is_not_claimed_from_whoever_names_it():
 
 
 def test_what_is_due_in_a_paused_queue_does_not_keep_the_worker_awake():
-    bench = Bench(poll=1.0)
+    bench = DriverHarness(poll=1.0)
     bench.paused("mail")
     scans = 0
     for _ in range(20):
@@ -856,13 +866,13 @@ def test_what_is_due_in_a_paused_queue_does_not_keep_the_worker_awake():
 
 
 def test_a_pause_takes_its_queue_out_of_the_round():
-    bench = Bench(concurrency=1)
+    bench = DriverHarness(concurrency=1)
     bench.scanned(mail=0, reports=0)
     bench.paused("reports")
     [job] = bench.new_jobs(1)
     bench.claimed([job])
 
-    assert only(bench.finished(job), Claim).queue == "mail"
+    assert only_command(bench.finished(job), Claim).queue == "mail"
     bench.claimed(0)
     bench.settled()
     bench.tick(1)
@@ -870,12 +880,12 @@ def test_a_pause_takes_its_queue_out_of_the_round():
 
 
 def test_what_runs_goes_on_under_a_pause():
-    bench = Bench()
+    bench = DriverHarness()
     [job] = bench.running()
 
     assert bench.paused("mail", names=[job.name]) == []
     assert bench.driver.attempts_to_renew() == [job.key]
-    assert [report.job for report in only(bench.finished(job), Settle).reports] == [job]
+    assert [report.job for report in only_command(bench.finished(job), Settle).reports] == [job]
 
 
 def idle(bench):
@@ -887,7 +897,7 @@ def idle(bench):
 
 
 def test_a_resume_looks_at_once():
-    bench = Bench(poll=60.0)
+    bench = DriverHarness(poll=60.0)
     bench.paused("mail")
     idle(bench)
     bench.paused()
@@ -897,7 +907,7 @@ def test_a_resume_looks_at_once():
 
 
 def test_the_same_pauses_again_are_no_news():
-    bench = Bench(poll=60.0)
+    bench = DriverHarness(poll=60.0)
     bench.paused("mail")
     idle(bench)
     bench.paused("mail")
@@ -907,25 +917,25 @@ def test_the_same_pauses_again_are_no_news():
 
 
 def test_drain_ends_although_a_paused_queue_has_due_jobs():
-    bench = Bench(drain=True)
+    bench = DriverHarness(drain=True)
     bench.paused("mail")
     bench.scanned(mail=0)
     bench.until(Scan, within=0.1)
 
-    assert only(bench.scanned(mail=0), Exit) == Exit(())
+    assert only_command(bench.scanned(mail=0), Exit) == Exit(())
 
 
 def test_drain_is_over_once_its_only_queue_is_paused():
-    bench = Bench(drain=True)
+    bench = DriverHarness(drain=True)
     bench.scanned(mail=0)
     bench.claimed(10)
     bench.paused("mail")
-    jobs = [claimed(number) for number in range(1, 11)]
+    jobs = [make_claimed(number) for number in range(1, 11)]
     bench.finished(*jobs)
     bench.settled()
     bench.until(Scan, within=1.0)
 
-    assert only(bench.scanned(mail=0), Exit)
+    assert only_command(bench.scanned(mail=0), Exit)
 
 
 def places(number):
@@ -933,7 +943,7 @@ def places(number):
 
 
 def test_a_claim_leaves_out_paused_names_and_goes_on_where_it_stopped():
-    bench = Bench()
+    bench = DriverHarness()
     bench.paused(names=["b", "a"])
 
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a", "b"))]
@@ -945,7 +955,7 @@ def test_a_claim_leaves_out_paused_names_and_goes_on_where_it_stopped():
 
 
 def test_a_queue_of_paused_names_costs_one_small_claim_a_poll():
-    bench = Bench(poll=1.0)
+    bench = DriverHarness(poll=1.0)
     bench.paused(names=["a"])
     bench.scanned()
     bench.until(Scan, within=0.1)
@@ -961,7 +971,7 @@ def test_a_queue_of_paused_names_costs_one_small_claim_a_poll():
 
 
 def test_after_a_while_it_is_looked_through_from_its_head_again():
-    bench = Bench(poll=1.0)
+    bench = DriverHarness(poll=1.0)
     bench.paused(names=["a"])
     bench.scanned(mail=0)
     bench.claimed(0, start_after=places(1))
@@ -973,7 +983,7 @@ def test_after_a_while_it_is_looked_through_from_its_head_again():
 
 def test_a_queue_that_never_ends_is_looked_through_from_its_head_again():
     """Another worker may have handed back jobs, which keep their places."""
-    bench = Bench(concurrency=1)
+    bench = DriverHarness(concurrency=1)
     bench.paused(names=["a"])
     bench.scanned(mail=0)
     bench.claimed(0, start_after=places(1))
@@ -986,15 +996,17 @@ def test_a_queue_that_never_ends_is_looked_through_from_its_head_again():
 
 
 def test_what_is_handed_back_is_not_hidden_by_how_far_the_claims_have_looked():
-    bench = Bench(drain=True, concurrency=1)
+    bench = DriverHarness(drain=True, concurrency=1)
     bench.paused(names=["b"])
     bench.scanned(mail=0)
     [job] = bench.new_jobs(1)
     bench.claimed([job], start_after=places(1))
-    commands = bench.feed(Withdrawn(bench.now, [report(job, Released())]))
+    commands = bench.feed(Withdrawn(bench.now, [make_report(job, Released())]))
 
-    assert only(commands, Claim) == Claim("mail", 1, 1, ("b",))
-    assert not of_kind(bench.settled() + bench.claimed(0), Exit), "what went back has not been looked for"
+    assert only_command(commands, Claim) == Claim("mail", 1, 1, ("b",))
+    assert not commands_of_kind(bench.settled() + bench.claimed(0), Exit), (
+        "what went back has not been looked for"
+    )
 
 
 def test_a_long_look_is_not_begun_anew_before_its_end():
@@ -1023,7 +1035,7 @@ def test_the_longer_the_way_past_paused_names_the_more_rarely_it_is_gone(took, r
 
 
 def test_places_are_forgotten_when_a_name_is_resumed_also_under_a_claim():
-    bench = Bench()
+    bench = DriverHarness()
     bench.paused(names=["a", "b"])
     bench.scanned(mail=0)
     bench.claimed(0, start_after=places(1))
@@ -1035,19 +1047,19 @@ def test_places_are_forgotten_when_a_name_is_resumed_also_under_a_claim():
 
 
 def test_drain_looks_to_the_end_past_paused_names():
-    bench = Bench(drain=True)
+    bench = DriverHarness(drain=True)
     bench.paused(names=["a"])
     bench.scanned()
     bench.until(Scan, within=0.1)
     bench.scanned(mail=0)
 
-    assert not of_kind(bench.claimed(0, start_after=places(1)), Exit)
-    assert only(bench.claimed(0, start_after=places(1)), Exit)
+    assert not commands_of_kind(bench.claimed(0, start_after=places(1)), Exit)
+    assert only_command(bench.claimed(0, start_after=places(1)), Exit)
 
 
 def test_one_locked_row_after_a_lost_reply_stops_no_claims():
     """Rule 1: once the store answers again, a report that only waits for somebody's lock is no reason."""
-    bench = Bench(concurrency=10)
+    bench = DriverHarness(concurrency=10)
     jobs = bench.running(2)
     bench.finished(*jobs)
     bench.failed(Settle)
@@ -1062,12 +1074,12 @@ def test_one_locked_row_after_a_lost_reply_stops_no_claims():
 def test_a_report_that_cannot_be_written_does_not_keep_the_others_from_it(monkeypatch):
     """A row that is damaged, or more text than a statement takes: all would be sent again, for ever."""
     monkeypatch.setattr(module, "BATCH_SIZE", 8)
-    bench = Bench(concurrency=8)
+    bench = DriverHarness(concurrency=8)
     jobs = bench.running(8)
     bench.finished(*jobs)
     tried = []
     for _ in range(5):
-        tried.append([each.job.job_id.int for each in only(bench.open, Settle).reports])
+        tried.append([each.job.job_id.int for each in only_command(bench.open, Settle).reports])
         bench.failed(Settle)
         bench.until(Settle, within=10)
 
@@ -1085,7 +1097,7 @@ def fail_for(bench, seconds):
 
 def test_results_are_kept_while_none_can_be_written():
     """Somebody has locked the history, or a disk is full: heartbeats go on, and no job must run again."""
-    bench = Bench(concurrency=2, lease=10.0)
+    bench = DriverHarness(concurrency=2, lease=10.0)
     jobs = bench.running(2)
     bench.finished(*jobs)
 
@@ -1095,13 +1107,13 @@ def test_results_are_kept_while_none_can_be_written():
 
 
 def test_a_report_that_alone_cannot_be_written_gives_its_lease_up_and_the_worker_goes_on():
-    bench = Bench(concurrency=2, lease=10.0)
+    bench = DriverHarness(concurrency=2, lease=10.0)
     [bad] = bench.running(1)
     bench.finished(bad)
     fail_for(bench, 16.0)
     assert bench.driver.attempts_to_renew() == [bad.key]
 
-    probe = only(bench.scanned(mail=0, reports=0), Claim)
+    probe = only_command(bench.scanned(mail=0, reports=0), Claim)
     assert (probe.limit, probe.more_queues) == (1, ()), "its report tells whether others can be written"
     [good] = bench.new_jobs(1)
     bench.claimed([good])
@@ -1115,7 +1127,7 @@ def test_a_report_that_alone_cannot_be_written_gives_its_lease_up_and_the_worker
 
 
 def test_a_report_that_cannot_be_written_is_given_up_some_day_also_if_there_is_no_other():
-    bench = Bench(drain=True, lease=10.0)
+    bench = DriverHarness(drain=True, lease=10.0)
     [bad] = bench.running(1)
     bench.finished(bad)
 
@@ -1126,27 +1138,27 @@ def test_a_report_that_cannot_be_written_is_given_up_some_day_also_if_there_is_n
 
 def test_a_drain_looks_again_after_the_end_of_a_handler_that_had_completed_its_job():
     """What it did after its block may have enqueued another."""
-    bench = Bench(drain=True, concurrency=10)
+    bench = DriverHarness(drain=True, concurrency=10)
     [job] = bench.running(1)
     bench.feed(AtomicCommitted(bench.now, job.key))
     bench.until(Scan, within=1.0)
     bench.scanned()
 
-    ended = Finished(bench.now, [report(job)._replace(settled=True)])
-    assert of_kind(bench.feed(ended), Exit) == []
+    ended = Finished(bench.now, [make_report(job)._replace(settled=True)])
+    assert commands_of_kind(bench.feed(ended), Exit) == []
     bench.until(Scan, within=1.0)
     assert bench.scanned() == [Exit(())]
 
 
 def test_an_attempt_that_is_claimed_twice_runs_once():
     """G3: a failover may lose a claim's commit, and the next one gives the same number again."""
-    bench = Bench(concurrency=10)
+    bench = DriverHarness(concurrency=10)
     [job] = bench.running(1)
     bench.renewed({job: Renewal.LOST})
     bench.until(Scan, within=5)
     bench.scanned(mail=0)
 
-    assert of_kind(bench.claimed([job]), Start) == []
+    assert commands_of_kind(bench.claimed([job]), Start) == []
 
     bench.finished(job)
     bench.settled()
@@ -1155,7 +1167,7 @@ def test_an_attempt_that_is_claimed_twice_runs_once():
 
 def test_a_drain_waits_out_its_doubt_about_a_claim():
     """Rule 3: a claim whose reply was lost may commit for as long as a lease lasts."""
-    bench = Bench(concurrency=10, drain=True, lease=2.0)
+    bench = DriverHarness(concurrency=10, drain=True, lease=2.0)
     bench.scanned(mail=0)
     bench.failed(Claim)
     doubtful_until = bench.now + 2.0
@@ -1163,13 +1175,13 @@ def test_a_drain_waits_out_its_doubt_about_a_claim():
     while not ended and bench.now < doubtful_until + 10:
         for kind, answer in ((ReleaseUnknown, bench.swept), (SWEEP, bench.swept)):
             if kind in bench.kinds():
-                ended = ended or bool(of_kind(answer(kind), Exit))
+                ended = ended or bool(commands_of_kind(answer(kind), Exit))
         if Claim in bench.kinds():
-            ended = ended or bool(of_kind(bench.claimed(0), Exit))
+            ended = ended or bool(commands_of_kind(bench.claimed(0), Exit))
         if Scan in bench.kinds():
-            ended = ended or bool(of_kind(bench.scanned(), Exit))
+            ended = ended or bool(commands_of_kind(bench.scanned(), Exit))
         if not ended:
-            ended = bool(of_kind(bench.tick(0.25), Exit))
+            ended = bool(commands_of_kind(bench.tick(0.25), Exit))
 
     assert ended
     assert bench.now >= doubtful_until

@@ -67,7 +67,7 @@ from django_backwave.core.protocol import (
     Woken,
 )
 from django_backwave.core.work import AttemptKey, Claimed
-from tests.core.driver_harness import EPOCH, START, STORE_COMMANDS, claimed, report
+from tests.core.driver_harness import EPOCH, START, STORE_COMMANDS, make_claimed, make_report
 
 pytestmark = pytest.mark.rest
 
@@ -198,7 +198,7 @@ class World(RuleBasedStateMachine):
         for _ in range(count):
             self.numbers += 1
             names = ["c", *(name for name in NAMES if name not in command.skip_names)]
-            job = claimed(
+            job = make_claimed(
                 self.numbers,
                 queue=command.queue,
                 name=names[self.numbers % len(names)],
@@ -357,7 +357,7 @@ class World(RuleBasedStateMachine):
         for key in keys:
             job = self.running.pop(key)
             settled = key in self.completed or (landed and key in self.overdue)
-            reports.append(report(job)._replace(settled=settled, took=took))
+            reports.append(make_report(job)._replace(settled=settled, took=took))
         self.inbox.append(Finished(self.now, reports))
         while self.waiting and len(self.running) < self.concurrency:
             key = next(iter(self.waiting))
@@ -507,7 +507,7 @@ class World(RuleBasedStateMachine):
             oldest = min((self.waits_since[key] for key in self.waiting), default=self.now)
             assert self.inbox or oldest + MAX_PREFETCH_WAIT_SECONDS <= self.now + GRAIN
         back = [self.waiting.pop(key) for key in list(self.waiting) if key in keys]
-        reports = [report(job, Released())._replace(started_after=None) for job in back]
+        reports = [make_report(job, Released())._replace(started_after=None) for job in back]
         self.inbox.append(Withdrawn(self.now, reports))
 
     def check_order(self, command: Command) -> None:

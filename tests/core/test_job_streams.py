@@ -10,7 +10,7 @@ import pytest
 from django_backwave.core.driver import streams
 from django_backwave.core.protocol import Claim, Scan
 from django_backwave.store.database import notify
-from tests.core.job_arrivals import Arrivals
+from tests.core.job_arrivals import ArrivalSimulation
 
 
 def test_a_stream_begins_where_notifications_are_left_out():
@@ -23,7 +23,7 @@ def test_a_stream_begins_where_notifications_are_left_out():
 @pytest.mark.parametrize("every", [0.001, 0.005])
 def test_a_job_of_a_stream_waits_for_no_notification(every):
     """With one every 25 ms, the median would be more than 12."""
-    worker = Arrivals()
+    worker = ArrivalSimulation()
     worker.come(500, every=every)
     worker.run(500 * every + 0.1)
 
@@ -35,7 +35,7 @@ def test_a_job_of_a_stream_waits_for_no_notification(every):
 
 @pytest.mark.parametrize("jobs", [1, streams.MIN_STREAM_JOBS - 1])
 def test_a_few_jobs_cost_no_empty_claim(jobs):
-    worker = Arrivals()
+    worker = ArrivalSimulation()
     worker.come(jobs, every=0.01)
     worker.run(1.0)
 
@@ -43,7 +43,7 @@ def test_a_few_jobs_cost_no_empty_claim(jobs):
 
 
 def test_a_stream_that_has_ended_costs_a_few_claims():
-    worker = Arrivals(trip=0.0001)
+    worker = ArrivalSimulation(trip=0.0001)
     worker.come(100, every=0.001)
     worker.run(0.1)
     worker.sent.clear()
@@ -55,7 +55,7 @@ def test_a_stream_that_has_ended_costs_a_few_claims():
 
 def test_without_notifications_only_scans_lead_to_claims():
     """On SQLite each claim would take the lock from the application."""
-    worker = Arrivals(notifies=False)
+    worker = ArrivalSimulation(notifies=False)
     worker.come(500, every=0.001)
     worker.bench.woken()
     worker.run(0.5)
@@ -65,7 +65,7 @@ def test_without_notifications_only_scans_lead_to_claims():
 
 
 def test_a_paused_stream_is_left_alone():
-    worker = Arrivals()
+    worker = ArrivalSimulation()
     worker.come(200, every=0.001)
     worker.run(0.1)
     worker.bench.paused("mail")

@@ -12,7 +12,7 @@ from django_backwave.core.driver.dispatch import add_lanes_prefix
 from django_backwave.core.limits import Gate, LimitNumbers, LimitRow
 from django_backwave.core.protocol import Claim
 from django_backwave.core.retry_after import MAX_WAIT_SECONDS, read_retry_after
-from tests.core.driver_harness import EPOCH, Bench, claimed, of_kind
+from tests.core.driver_harness import EPOCH, DriverHarness, commands_of_kind, make_claimed
 
 pytestmark = pytest.mark.rest
 
@@ -111,12 +111,12 @@ def test_each_form_of_an_instant_is_read(unix):
 
 @pytest.mark.parametrize(("strict", "queues"), [(False, {"low", "high"}), (True, {"high"})])
 def test_a_strict_worker_serves_queues_in_their_order(strict, queues):
-    bench = Bench(queues=("high", "low"), strict=strict, concurrency=1)
+    bench = DriverHarness(queues=("high", "low"), strict=strict, concurrency=1)
     bench.tick()
     commands, served = bench.scanned(low=-9.0, high=0.0), []
     for number in range(3):
-        served += [each.queue for each in of_kind(commands, Claim)]
-        job = claimed(number, queue=served[-1])
+        served += [each.queue for each in commands_of_kind(commands, Claim)]
+        job = make_claimed(number, queue=served[-1])
         bench.claimed([job])
         bench.now += 0.3
         commands = bench.finished(job) + bench.tick(0.1) + bench.settled()
@@ -125,10 +125,12 @@ def test_a_strict_worker_serves_queues_in_their_order(strict, queues):
 
 
 def test_the_worker_that_frees_a_place_fills_it():
-    bench, job = Bench(concurrency=2, poll=60), claimed(lane="crm/")
+    bench, job = DriverHarness(concurrency=2, poll=60), make_claimed(lane="crm/")
     bench.tick()
     bench.scanned(**{add_lanes_prefix("mail"): 0.0})
-    assert not of_kind(bench.claimed([job]), Claim)
+    assert not commands_of_kind(bench.claimed([job]), Claim)
     commands = bench.finished(job) + bench.tick(0.1) + bench.settled()
 
-    assert [(each.queue, each.limit) for each in of_kind(commands, Claim)] == [(add_lanes_prefix("mail"), 2)]
+    assert [(each.queue, each.limit) for each in commands_of_kind(commands, Claim)] == [
+        (add_lanes_prefix("mail"), 2)
+    ]

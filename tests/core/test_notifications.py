@@ -6,8 +6,8 @@ from django_backwave.core.driver.dispatch import add_lanes_prefix
 from django_backwave.core.driver.scan_timer import FIRST_WAIT_SECONDS
 from django_backwave.core.outcome import Snoozed
 from django_backwave.core.protocol import Claim, Scan, Start
-from tests.core.driver_harness import of_kind
-from tests.core.job_arrivals import Arrivals
+from tests.core.driver_harness import commands_of_kind
+from tests.core.job_arrivals import ArrivalSimulation
 
 POLL = 60.0
 
@@ -15,7 +15,7 @@ POLL = 60.0
 @pytest.fixture
 def worker():
     """A worker that has been idle for long, and whose next scan is far away."""
-    made = Arrivals()
+    made = ArrivalSimulation()
     made.run(3 * POLL)
     while made.bench.driver._scan_timer.next_at < made.bench.now + POLL / 2:
         made.run(1.0)
@@ -25,7 +25,7 @@ def worker():
 
 def run_one(worker, *, outcome=None, **news):
     worker.bench.woken("mail", **news)
-    [start] = of_kind(worker.bench.claimed(1), Start)
+    [start] = commands_of_kind(worker.bench.claimed(1), Start)
     worker.bench.finished(start.job, outcome=outcome)
     worker.run(4 * FIRST_WAIT_SECONDS)
 
@@ -78,4 +78,4 @@ def test_a_limited_job_is_claimed_from_its_lane_at_once(worker):
 def test_a_paused_queues_lanes_are_left_alone(worker):
     worker.bench.paused("mail")
 
-    assert not of_kind(worker.bench.woken("mail", "smtp/", more=False), Claim)
+    assert not commands_of_kind(worker.bench.woken("mail", "smtp/", more=False), Claim)

@@ -39,7 +39,14 @@ from django_backwave.core.protocol import (
     Withdraw,
     Withdrawn,
 )
-from tests.core.driver_harness import START, Bench, claimed, of_kind, only, report
+from tests.core.driver_harness import (
+    START,
+    DriverHarness,
+    commands_of_kind,
+    make_claimed,
+    make_report,
+    only_command,
+)
 
 QUICK, SLOW = 0.001, 5.0
 
@@ -142,7 +149,7 @@ class Claims:
         """Answer a claim with jobs of these priorities, in queue order; it asked for no more, unless told."""
         first = self.numbers + 1
         self.numbers += len(priorities)
-        jobs = [claimed(n, priority=p, queue=queue) for n, p in enumerate(priorities, start=first)]
+        jobs = [make_claimed(n, priority=p, queue=queue) for n, p in enumerate(priorities, start=first)]
         command = Claim(queue, len(jobs) if limit is None else limit, 0)
         self.watermarks.record_answer(ClaimAnswered(self.now, command, jobs, self.now - took))
         return jobs
@@ -195,7 +202,7 @@ def test_a_claim_that_took_from_other_queues_too_begins_at_the_head_again():
     """Its first queue had no more."""
     claims = Claims()
     claims.bring(0)
-    jobs = [claimed(101), claimed(102, queue="reports")]
+    jobs = [make_claimed(101), make_claimed(102, queue="reports")]
     command = Claim("mail", 2, 0, more_queues=("reports",))
     claims.watermarks.record_answer(ClaimAnswered(claims.now, command, jobs, claims.now))
 
@@ -239,13 +246,13 @@ def test_a_queue_is_claimed_from_its_head_again_after_a_while(took, seconds):
 
 def quick_worker(concurrency=2, room=8, **options):
     """Return a worker whose jobs have been so quick that it has this room ahead; nothing is held."""
-    bench = Bench(concurrency=concurrency, **options)
+    bench = DriverHarness(concurrency=concurrency, **options)
     bench.swept(SWEEP)
     took = concurrency * START_WITHIN_SECONDS / room * 0.999
     bench.scanned(mail=0)
     [job] = bench.new_jobs(1)
     bench.claimed([job])
-    bench.feed(Finished(bench.now, [report(job)._replace(took=took)]))
+    bench.feed(Finished(bench.now, [make_report(job)._replace(took=took)]))
     bench.settled()
     assert bench.driver._prefetch.prefetch_limit == room
     return bench
@@ -255,17 +262,17 @@ def ahead_of_the_slots(count=10, concurrency=2, room=8, jobs=None, **options):
     """Return such a worker with all its room taken, and what it holds."""
     bench = quick_worker(concurrency, room, **options)
     bench.until(Scan, within=1.0)
-    command = only(bench.scanned(mail=0), Claim)
+    command = only_command(bench.scanned(mail=0), Claim)
     assert (command.limit, command.slots) == (concurrency + room, concurrency)
     jobs = bench.new_jobs(count) if jobs is None else jobs(bench)
     starts = bench.claimed(jobs)
-    assert {each.job for each in of_kind(starts, Start)} == set(jobs)
+    assert {each.job for each in commands_of_kind(starts, Start)} == set(jobs)
     return bench, jobs
 
 
 def withdrawn(bench, *jobs):
     """Answer a Withdraw: these had not begun."""
-    reports = [report(job, Released())._replace(started_after=None) for job in jobs]
+    reports = [make_report(job, Released())._replace(started_after=None) for job in jobs]
     return bench.feed(Withdrawn(bench.now, reports))
 
 
@@ -292,8 +299,8 @@ def test_completed_jobs_whose_ends_nobody_has_heard_of_are_more_than_there_are_s
 
     assert bench.driver.next_wake_time(bench.now) > bench.now
     assert bench.driver.attempts_to_renew() == [last.key]
-    bench.feed(Finished(bench.now, [report(job)._replace(settled=True) for job in completed]))
-    assert only(bench.finished(last), Settle).reports == (report(last),)
+    bench.feed(Finished(bench.now, [make_report(job)._replace(settled=True) for job in completed]))
+    assert only_command(bench.finished(last), Settle).reports == (make_report(last),)
 
 
 def test_one_batch_is_fetched_while_another_runs(monkeypatch):
@@ -301,20 +308,20 @@ def test_one_batch_is_fetched_while_another_runs(monkeypatch):
     monkeypatch.setattr(module, "BATCH_SIZE", 5)
     bench = quick_worker(concurrency=2, room=8)
     bench.until(Scan, within=1.0)
-    assert only(bench.scanned(mail=0), Claim).limit == 5
+    assert only_command(bench.scanned(mail=0), Claim).limit == 5
 
     commands = bench.claimed(bench.new_jobs(5))
 
-    assert len(of_kind(commands, Start)) == 5
-    assert only(commands, Claim).limit == 5
-    assert not of_kind(bench.claimed(bench.new_jobs(5)), Claim), "there is no room for more"
+    assert len(commands_of_kind(commands, Start)) == 5
+    assert only_command(commands, Claim).limit == 5
+    assert not commands_of_kind(bench.claimed(bench.new_jobs(5)), Claim), "there is no room for more"
 
 
 def test_the_next_claim_begins_with_the_queues_that_this_one_did_not_come_to():
     """Else it would walk through those that gave all that they had; the index still has what they gave."""
     bench = quick_worker(concurrency=2, room=8)
     bench.until(Scan, within=1.0)
-    command = only(bench.scanned(a=0, b=0, c=0, d=0), Claim)
+    command = only_command(bench.scanned(a=0, b=0, c=0, d=0), Claim)
     assert (command.queue, command.more_queues) == ("a", ("b", "c", "d"))
 
     queues = [*"aaaaabbbb", "c"]
@@ -322,13 +329,13 @@ def test_the_next_claim_begins_with_the_queues_that_this_one_did_not_come_to():
     bench.claimed(jobs)
     commands = bench.finished(*jobs)
 
-    following = only([*commands, *bench.settled()], Claim)
+    following = only_command([*commands, *bench.settled()], Claim)
     assert (following.queue, following.more_queues) == ("d", ("a", "b", "c"))
 
 
 def test_reports_without_a_run_time_make_no_room():
     """What was cancelled, or could not be routed, before it began says nothing about handlers."""
-    bench = Bench(concurrency=2)
+    bench = DriverHarness(concurrency=2)
     jobs = bench.running(2)
     bench.finished(*jobs)
 
@@ -351,7 +358,7 @@ def test_jobs_that_may_not_wait_start_first():
 
 def test_while_all_slots_are_taken_only_patient_jobs_are_claimed():
     bench, jobs = ahead_of_the_slots()
-    bench.feed(Finished(bench.now, [report(job)._replace(took=QUICK) for job in jobs[:6]]))
+    bench.feed(Finished(bench.now, [make_report(job)._replace(took=QUICK) for job in jobs[:6]]))
 
     [claim] = [command for command in bench.open if isinstance(command, Claim)]
 
@@ -362,13 +369,13 @@ def test_while_all_slots_are_taken_only_patient_jobs_are_claimed():
 def test_after_jobs_that_were_passed_over_the_next_claim_is_for_free_slots():
     bench = quick_worker()
     bench.until(Scan, within=1.0)
-    command = only(bench.scanned(mail=0), Claim)
+    command = only_command(bench.scanned(mail=0), Claim)
     hasty = [job._replace(may_prefetch=False) for job in bench.new_jobs(2)]
     bench._close(Claim)
 
     commands = bench.feed(ClaimAnswered(bench.now, command, hasty, bench.now, skipped=8))
-    assert of_kind(commands, Claim) == [], "there is no free slot"
-    bench.feed(Finished(bench.now, [report(job)._replace(took=QUICK) for job in hasty]))
+    assert commands_of_kind(commands, Claim) == [], "there is no free slot"
+    bench.feed(Finished(bench.now, [make_report(job)._replace(took=QUICK) for job in hasty]))
 
     [claim] = [command for command in bench.open if isinstance(command, Claim)]
     assert (claim.queue, claim.limit, claim.slots) == ("mail", 2, 2)
@@ -378,12 +385,12 @@ def test_jobs_passed_over_do_not_end_the_queues_turn():
     """They are due, and there: a claim that left them alone has not come back short."""
     bench = quick_worker()
     bench.until(Scan, within=1.0)
-    command = only(bench.scanned(mail=0), Claim)
+    command = only_command(bench.scanned(mail=0), Claim)
     bench._close(Claim)
 
     commands = bench.feed(ClaimAnswered(bench.now, command, (), bench.now, skipped=command.limit))
 
-    assert [each.limit for each in of_kind(commands, Claim)] == [2]
+    assert [each.limit for each in commands_of_kind(commands, Claim)] == [2]
 
 
 @pytest.mark.parametrize("queues", ["ab", "abc", "abcd"])
@@ -396,7 +403,7 @@ def test_jobs_that_may_not_wait_get_a_slot_beside_floods_of_others(queues):
     held, claims = [], 0
     while claims < 3 * len(queues):
         if Claim not in bench.kinds():
-            bench.feed(Finished(bench.now, [report(held.pop(0))._replace(took=took)]))
+            bench.feed(Finished(bench.now, [make_report(held.pop(0))._replace(took=took)]))
             if Settle in bench.kinds():
                 bench.settled()
             continue
@@ -422,7 +429,7 @@ def test_what_waits_too_long_is_handed_back_and_claimed_ahead_no_more():
 
     assert bench.now == pytest.approx(began + MAX_PREFETCH_WAIT_SECONDS)
     assert command.keys == {job.key for job in jobs}
-    settle = only(withdrawn(bench, *jobs[2:]), Settle)
+    settle = only_command(withdrawn(bench, *jobs[2:]), Settle)
     assert [each.job for each in settle.reports] == jobs[2:]
     assert bench.driver._prefetch.prefetch_limit == 0
 
@@ -432,7 +439,7 @@ def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
     bench, jobs = ahead_of_the_slots(count=4)
     began, came = bench.now, 0
     commands = []
-    while not of_kind(commands, Withdraw):
+    while not commands_of_kind(commands, Withdraw):
         assert bench.now < began + MAX_PREFETCH_WAIT_SECONDS + 1e-6
         commands = bench.tick(MAX_PREFETCH_WAIT_SECONDS / 5) + bench.woken("mail")
         if Scan in bench.kinds():
@@ -442,7 +449,7 @@ def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
             came += 1
 
     assert came > 2
-    assert {job.key for job in jobs} <= only(commands, Withdraw).keys
+    assert {job.key for job in jobs} <= only_command(commands, Withdraw).keys
 
 
 def test_an_empty_claim_gives_no_more_patience():
@@ -462,13 +469,13 @@ def test_a_stop_hands_back_at_once_what_waits_and_starts_nothing_more():
     """G11."""
     bench, jobs = ahead_of_the_slots()
 
-    assert only(bench.stop(), Withdraw).keys == {job.key for job in jobs}
+    assert only_command(bench.stop(), Withdraw).keys == {job.key for job in jobs}
 
-    settle = only(withdrawn(bench, *jobs[2:]), Settle)
+    settle = only_command(withdrawn(bench, *jobs[2:]), Settle)
     assert {each.outcome for each in settle.reports} == {Released()}
     bench.settled()
     bench.finished(*jobs[:2])
-    assert of_kind(bench.settled(), Exit) == [Exit(())]
+    assert commands_of_kind(bench.settled(), Exit) == [Exit(())]
 
 
 def test_a_withdrawal_that_finds_everything_begun_is_no_matter():
@@ -477,7 +484,7 @@ def test_a_withdrawal_that_finds_everything_begun_is_no_matter():
     withdrawn(bench)
     bench.finished(*jobs)
 
-    assert of_kind(bench.settled(), Exit) == [Exit(())]
+    assert commands_of_kind(bench.settled(), Exit) == [Exit(())]
 
 
 def test_a_pause_hands_back_what_waits_of_its_queue():
@@ -487,10 +494,10 @@ def test_a_pause_hands_back_what_waits_of_its_queue():
 
     bench, jobs = ahead_of_the_slots(jobs=jobs)
 
-    command = only(bench.paused("reports"), Withdraw)
+    command = only_command(bench.paused("reports"), Withdraw)
 
     assert command.keys == {job.key for job in jobs[5:]}
-    assert of_kind(withdrawn(bench, *jobs[5:]), Withdraw) == []
+    assert commands_of_kind(withdrawn(bench, *jobs[5:]), Withdraw) == []
     assert bench.driver._prefetch.prefetch_limit == 8, "nothing was wrong about the guess"
 
 
@@ -500,7 +507,7 @@ def test_a_pause_hands_back_what_waits_of_its_name():
 
     bench, jobs = ahead_of_the_slots(jobs=jobs)
 
-    command = only(bench.paused(names=["b"]), Withdraw)
+    command = only_command(bench.paused(names=["b"]), Withdraw)
 
     assert command.keys == {job.key for job in jobs[1::2]}
 
@@ -509,29 +516,29 @@ def test_what_a_claim_brings_of_a_queue_paused_meanwhile_goes_back():
     """But for what has a slot: that runs, as all does that has begun before a pause is known."""
     bench = quick_worker()
     bench.until(Scan, within=1.0)
-    assert only(bench.scanned(mail=0), Claim).limit == 10
-    assert of_kind(bench.paused("mail"), Withdraw) == []
+    assert only_command(bench.scanned(mail=0), Claim).limit == 10
+    assert commands_of_kind(bench.paused("mail"), Withdraw) == []
     jobs = bench.new_jobs(10)
 
     commands = bench.claimed(jobs)
 
-    assert [each.job for each in of_kind(commands, Start)] == jobs
-    assert only(commands, Withdraw).keys == {job.key for job in jobs}
+    assert [each.job for each in commands_of_kind(commands, Start)] == jobs
+    assert only_command(commands, Withdraw).keys == {job.key for job in jobs}
     assert isinstance(commands[-1], Withdraw), "they have to be there to be taken back"
 
 
 def test_a_pause_of_something_else_hands_nothing_back():
     bench, _ = ahead_of_the_slots()
 
-    assert of_kind(bench.paused("reports", names=["x"]), Withdraw) == []
+    assert commands_of_kind(bench.paused("reports", names=["x"]), Withdraw) == []
 
 
 def test_nothing_is_handed_back_while_there_is_a_slot_for_everything():
     bench, jobs = ahead_of_the_slots(count=2)
 
-    assert of_kind(bench.paused("mail"), Withdraw) == []
-    assert of_kind(bench.tick(MAX_PREFETCH_WAIT_SECONDS * 2), Withdraw) == []
-    assert of_kind(bench.stop(), Withdraw) == []
+    assert commands_of_kind(bench.paused("mail"), Withdraw) == []
+    assert commands_of_kind(bench.tick(MAX_PREFETCH_WAIT_SECONDS * 2), Withdraw) == []
+    assert commands_of_kind(bench.stop(), Withdraw) == []
     assert set(bench.driver.attempts_to_renew()) == {job.key for job in jobs}
 
 
@@ -544,11 +551,11 @@ def test_nothing_is_claimed_while_something_is_taken_back():
 
     bench, jobs = ahead_of_the_slots(jobs=jobs)
     commands = bench.paused("reports")
-    assert len(of_kind(commands, Withdraw)) == 1
+    assert len(commands_of_kind(commands, Withdraw)) == 1
 
-    commands += bench.feed(Finished(bench.now, [report(job)._replace(took=QUICK) for job in jobs[:5]]))
+    commands += bench.feed(Finished(bench.now, [make_report(job)._replace(took=QUICK) for job in jobs[:5]]))
     commands += bench.woken("mail") + bench.tick(LINGER_SECONDS)
-    assert of_kind(commands, Claim) + of_kind(commands, Scan) == []
+    assert commands_of_kind(commands, Claim) + commands_of_kind(commands, Scan) == []
 
     assert {Claim, Scan} & {type(command) for command in withdrawn(bench, *jobs[5:])}
 
@@ -558,7 +565,10 @@ def test_there_is_one_withdrawal_at_a_time():
     assert bench.until(Withdraw, within=1.0).keys == {job.key for job in jobs}
 
     assert (
-        of_kind(bench.paused("mail") + bench.tick(MAX_PREFETCH_WAIT_SECONDS) + bench.stop(), Withdraw) == []
+        commands_of_kind(
+            bench.paused("mail") + bench.tick(MAX_PREFETCH_WAIT_SECONDS) + bench.stop(), Withdraw
+        )
+        == []
     )
 
 
@@ -573,28 +583,28 @@ def test_a_withdrawal_begins_at_every_queues_head_again():
 
 
 def test_names_that_the_worker_is_unable_to_run_are_skipped_beside_paused_ones_and_a_drain_ends():
-    bench = Bench(drain=True)
+    bench = DriverHarness(drain=True)
     bench.feed(UnableToRun(bench.now, frozenset({"apart"})))
     bench.paused(names=["paused"])
     bench.swept(SWEEP)
     commands = []
 
     for _ in range(2):
-        assert only(bench.scanned(mail=0), Claim).skip_names == ("apart", "paused")
-        if of_kind(commands := bench.claimed(0), Exit):
+        assert only_command(bench.scanned(mail=0), Claim).skip_names == ("apart", "paused")
+        if commands_of_kind(commands := bench.claimed(0), Exit):
             break
         bench.until(Scan, within=2.0)
 
-    assert of_kind(commands, Exit)
+    assert commands_of_kind(commands, Exit)
 
 
 def test_a_job_that_its_slot_hands_back_unbegun_does_not_count_for_max_jobs():
-    bench = Bench(max_jobs=1)
+    bench = DriverHarness(max_jobs=1)
     [job] = bench.running()
 
-    commands = bench.feed(Finished(bench.now, [report(job, Released())._replace(started_after=None)]))
+    commands = bench.feed(Finished(bench.now, [make_report(job, Released())._replace(started_after=None)]))
 
-    assert of_kind(commands + bench.settled(), Exit) == []
+    assert commands_of_kind(commands + bench.settled(), Exit) == []
     assert not bench.driver.has_reached_max_jobs()
 
 
@@ -608,8 +618,8 @@ def test_jobs_handed_back_unbegun_do_not_count_for_max_jobs():
     bench.settled()
     commands = bench.finished(*jobs[:2])
 
-    assert of_kind(commands + bench.settled(), Exit) == [], "there are eight to go"
-    assert only(commands, Claim).limit == 2
+    assert commands_of_kind(commands + bench.settled(), Exit) == [], "there are eight to go"
+    assert only_command(commands, Claim).limit == 2
 
 
 def test_a_cancel_and_the_loss_of_a_lease_reach_what_waits():
@@ -635,7 +645,7 @@ def test_what_waits_is_known_to_a_release_of_what_is_not():
 
 
 def held(holding, number=1, **changes):
-    job = claimed(number, **changes)
+    job = make_claimed(number, **changes)
     one = HeldAttempt(job.key, job, START + 60, START)
     holding.add(one)
     return one
@@ -644,7 +654,7 @@ def held(holding, number=1, **changes):
 def test_an_attempt_is_in_one_place_after_the_other():
     holding = HeldAttempts()
     one = held(holding)
-    key, told = one.job.key, report(one.job, Succeeded("1"))
+    key, told = one.job.key, make_report(one.job, Succeeded("1"))
     assert (holding.busy_count, holding.is_idle, key in holding, holding.keys()) == (1, False, True, [key])
 
     holding.buffer_report(one, told, START + 1)

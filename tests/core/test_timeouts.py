@@ -25,7 +25,7 @@ from django_backwave.core.protocol import (
     StopReason,
     TimeoutStarted,
 )
-from tests.core.driver_harness import Bench, of_kind, only, report
+from tests.core.driver_harness import DriverHarness, commands_of_kind, make_report, only_command
 
 TIMEOUT = 30.0
 
@@ -34,7 +34,7 @@ def begun(bench, count=1, timeout=TIMEOUT, **changes):
     """Start jobs whose handlers have begun, with a timeout."""
     jobs = bench.running(count, **changes)
     for job in jobs:
-        assert of_kind(bench.feed(TimeoutStarted(bench.now, job.key, timeout)), StopHandler) == []
+        assert commands_of_kind(bench.feed(TimeoutStarted(bench.now, job.key, timeout)), StopHandler) == []
     return jobs
 
 
@@ -56,21 +56,21 @@ def overdue(bench, count=1):
     jobs = begun(bench, count)
     bench.tick(TIMEOUT)
     commands = bench.tick(TIMEOUT_GRACE)
-    assert len(of_kind(commands, ReportOverdue)) == count
+    assert len(commands_of_kind(commands, ReportOverdue)) == count
     return jobs
 
 
 def test_a_handler_is_told_once_when_its_time_is_over():
-    bench = Bench()
+    bench = DriverHarness()
     [job] = begun(bench)
 
-    assert of_kind(bench.tick(TIMEOUT - 0.001), StopHandler) == []
-    assert of_kind(bench.tick(0.001), StopHandler) == [StopHandler(job.key, StopReason.TIMEOUT)]
-    assert of_kind(bench.tick(1), StopHandler) == []
+    assert commands_of_kind(bench.tick(TIMEOUT - 0.001), StopHandler) == []
+    assert commands_of_kind(bench.tick(0.001), StopHandler) == [StopHandler(job.key, StopReason.TIMEOUT)]
+    assert commands_of_kind(bench.tick(1), StopHandler) == []
 
 
 def test_the_worker_wakes_up_for_it():
-    bench = Bench(poll=1000.0)
+    bench = DriverHarness(poll=1000.0)
     [job] = begun(bench)
     began_at = bench.now
 
@@ -81,7 +81,7 @@ def test_the_worker_wakes_up_for_it():
 
 
 def test_a_database_in_trouble_keeps_no_time_out_waiting():
-    bench = Bench()
+    bench = DriverHarness()
     [job] = begun(bench, timeout=0.1)
     bench.woken("mail")
     bench.tick(0.03)
@@ -93,7 +93,7 @@ def test_a_database_in_trouble_keeps_no_time_out_waiting():
 
 def test_the_time_counts_from_the_begin_and_not_from_the_claim():
     """An atomic job on SQLite may wait long for its turn."""
-    bench = Bench()
+    bench = DriverHarness()
     [job] = bench.running()
     bench.tick(3600)
 
@@ -103,50 +103,50 @@ def test_the_time_counts_from_the_begin_and_not_from_the_claim():
 
 
 def test_without_a_time_out_nothing_is_told():
-    bench = Bench()
+    bench = DriverHarness()
     bench.running()
 
     bench.renewed({})
-    assert of_kind(bench.tick(50), StopHandler | ReportOverdue) == []
+    assert commands_of_kind(bench.tick(50), StopHandler | ReportOverdue) == []
 
 
 def test_who_stops_in_time_reports_by_himself():
-    bench = Bench()
+    bench = DriverHarness()
     [job] = begun(bench)
     bench.tick(TIMEOUT)
     bench.tick(TIMEOUT_GRACE - 1)
 
-    sent = only(bench.finished(job, outcome=timeout_outcome(TIMEOUT)), Settle)
+    sent = only_command(bench.finished(job, outcome=timeout_outcome(TIMEOUT)), Settle)
 
     assert [each.outcome for each in sent.reports] == [timeout_outcome(TIMEOUT)]
-    assert of_kind(bench.tick(60), ReportOverdue) == []
+    assert commands_of_kind(bench.tick(60), ReportOverdue) == []
 
 
 def test_who_does_not_stop_is_reported_once():
-    bench = Bench(random=0.25)
+    bench = DriverHarness(random=0.25)
     [job] = bench.running()
     bench.tick(2)
     bench.feed(TimeoutStarted(bench.now, job.key, TIMEOUT))
     bench.tick(TIMEOUT)
 
-    assert of_kind(bench.tick(TIMEOUT_GRACE - 0.001), ReportOverdue) == []
+    assert commands_of_kind(bench.tick(TIMEOUT_GRACE - 0.001), ReportOverdue) == []
     commands = bench.tick(0.001)
 
-    told, sent = only(commands, ReportOverdue), only(commands, Settle)
+    told, sent = only_command(commands, ReportOverdue), only_command(commands, Settle)
     assert sent.reports == (told.report,)
     assert (told.report.job, told.report.jitter, told.report.started_after) == (job, 0.25, 2.0)
     assert isinstance(told.report.outcome, TimedOut)
     assert told.report.outcome.error.class_path == TIMED_OUT_CLASS
     assert "30 s" in told.report.outcome.error.message
     assert "still runs" in told.report.outcome.error.message
-    assert of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.LEASE_LOST)], (
+    assert commands_of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.LEASE_LOST)], (
         "no lease covers it any more"
     )
-    assert of_kind(bench.tick(60), ReportOverdue) == []
+    assert commands_of_kind(bench.tick(60), ReportOverdue) == []
 
 
 def test_its_lease_is_kept_until_the_report_is_written():
-    bench = Bench()
+    bench = DriverHarness()
     [job] = overdue(bench)
     assert bench.driver.attempts_to_renew() == [job.key]
 
@@ -155,7 +155,7 @@ def test_its_lease_is_kept_until_the_report_is_written():
 
 
 def test_its_slot_is_kept_until_it_ends():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     [job] = overdue(bench)
     bench.settled()
     assert claiming(bench).limit == 3
@@ -167,17 +167,17 @@ def test_its_slot_is_kept_until_it_ends():
 
 
 def test_its_late_result_is_dropped():
-    bench = Bench()
+    bench = DriverHarness()
     [job] = overdue(bench)
     bench.settled()
 
-    assert of_kind(bench.finished(job), Settle) == []
-    assert of_kind(bench.tick(1), Settle) == []
+    assert commands_of_kind(bench.finished(job), Settle) == []
+    assert commands_of_kind(bench.tick(1), Settle) == []
 
 
 def test_its_late_result_is_dropped_also_before_the_report_is_written():
     """What was decided stays decided, however long the database takes."""
-    bench = Bench()
+    bench = DriverHarness()
     [job] = overdue(bench)
     bench.failed(Settle)
 
@@ -189,7 +189,7 @@ def test_its_late_result_is_dropped_also_before_the_report_is_written():
 
 
 def test_a_locked_row_is_tried_again():
-    bench = Bench()
+    bench = DriverHarness()
     overdue(bench)
     bench.settled(job_1=SettleVerdict.LOCKED)
 
@@ -198,19 +198,19 @@ def test_a_locked_row_is_tried_again():
 
 def test_a_completed_block_ends_the_time_out():
     """G7: the code behind it runs under no lease, and for as long as it likes."""
-    bench = Bench()
+    bench = DriverHarness()
     [job] = begun(bench)
     bench.feed(AtomicCommitted(bench.now, job.key))
 
     bench.tick(TIMEOUT)
-    assert of_kind(bench.tick(TIMEOUT_GRACE), StopHandler | ReportOverdue) == []
+    assert commands_of_kind(bench.tick(TIMEOUT_GRACE), StopHandler | ReportOverdue) == []
 
 
 def late_success(bench, job):
     """An atomic block commits after all: its handler goes on, or has ended with it."""
     yield lambda: bench.feed(AtomicCommitted(bench.now, job.key))
-    settled = report(job).__class__(
-        job=job, outcome=report(job).outcome, jitter=0.5, started_after=0.0, settled=True
+    settled = make_report(job).__class__(
+        job=job, outcome=make_report(job).outcome, jitter=0.5, started_after=0.0, settled=True
     )
     yield lambda: bench.feed(Finished(bench.now, [settled]))
 
@@ -218,7 +218,7 @@ def late_success(bench, job):
 @pytest.mark.parametrize("kind", [0, 1], ids=["block", "end"])
 def test_a_success_that_came_first_withdraws_a_report_that_waits(kind):
     """G7: on SQLite the report cannot be written while the atomic job has the database to itself."""
-    bench = Bench()
+    bench = DriverHarness()
     [job] = overdue(bench)
     bench.failed(Settle)
 
@@ -231,7 +231,7 @@ def test_a_success_that_came_first_withdraws_a_report_that_waits(kind):
 
 @pytest.mark.parametrize("kind", [0, 1], ids=["block", "end"])
 def test_a_report_under_way_gets_its_verdict_from_the_fence(kind):
-    bench = Bench()
+    bench = DriverHarness()
     [job] = overdue(bench)
 
     list(late_success(bench, job))[kind]()
@@ -244,19 +244,19 @@ def test_a_report_under_way_gets_its_verdict_from_the_fence(kind):
 
 def test_a_lost_lease_does_not_end_the_time_out():
     """The slot is as stuck as any other."""
-    bench = Bench(concurrency=1)
+    bench = DriverHarness(concurrency=1)
     [job] = begun(bench)
     bench.renewed({job: Renewal.LOST})
     bench.tick(TIMEOUT)
 
-    assert of_kind(bench.tick(TIMEOUT_GRACE), ReportStuck) == [ReportStuck(1)]
+    assert commands_of_kind(bench.tick(TIMEOUT_GRACE), ReportStuck) == [ReportStuck(1)]
 
 
 # Too many of them.
 
 
 def test_half_of_the_slots_are_not_too_many():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     overdue(bench, 2)
     bench.settled()
 
@@ -264,48 +264,50 @@ def test_half_of_the_slots_are_not_too_many():
 
 
 def test_more_than_half_of_the_slots_end_the_worker():
-    bench = Bench(concurrency=4, shutdown_timeout=25.0)
+    bench = DriverHarness(concurrency=4, shutdown_timeout=25.0)
     stuck = begun(bench, 3, lease_seconds=3600.0)
     claiming(bench)
-    well = only(bench.claimed([job._replace(lease_seconds=3600.0) for job in bench.new_jobs(1)]), Start).job
+    well = only_command(
+        bench.claimed([job._replace(lease_seconds=3600.0) for job in bench.new_jobs(1)]), Start
+    ).job
     bench.tick(TIMEOUT)
 
     commands = bench.tick(TIMEOUT_GRACE)
 
-    assert of_kind(commands, ReportStuck) == [ReportStuck(3)]
+    assert commands_of_kind(commands, ReportStuck) == [ReportStuck(3)]
     bench.settled()
     bench.woken("mail")
     bench.tick(24)
     assert not {Scan, Claim} & bench.kinds()
 
-    assert {tell.reason for tell in of_kind(bench.tick(1), StopHandler)} == {StopReason.SHUTDOWN}
-    assert only(bench.finished(well, outcome=Released()), Settle).reports[0].outcome == Released()
-    assert {job.key for job in only(bench.settled(), Exit).stuck} == {job.key for job in stuck}
+    assert {tell.reason for tell in commands_of_kind(bench.tick(1), StopHandler)} == {StopReason.SHUTDOWN}
+    assert only_command(bench.finished(well, outcome=Released()), Settle).reports[0].outcome == Released()
+    assert {job.key for job in only_command(bench.settled(), Exit).stuck} == {job.key for job in stuck}
 
 
 def test_it_ends_at_once_when_nothing_else_runs():
-    bench = Bench(concurrency=1)
+    bench = DriverHarness(concurrency=1)
     [job] = overdue(bench)
 
-    assert only(bench.settled(), Exit).stuck == (job,)
+    assert only_command(bench.settled(), Exit).stuck == (job,)
 
 
 def test_a_claim_under_way_goes_back():
-    bench = Bench(concurrency=3)
+    bench = DriverHarness(concurrency=3)
     begun(bench, 2)
     claiming(bench)
     bench.tick(TIMEOUT)
     bench.tick(TIMEOUT_GRACE)
 
-    assert of_kind(bench.claimed(1), Start) == []
+    assert commands_of_kind(bench.claimed(1), Start) == []
     bench.settled()
-    assert only(bench.open, ReleaseUnknown)
+    assert only_command(bench.open, ReleaseUnknown)
 
 
 def test_overdue_handlers_hold_up_no_end():
     """Neither `--drain` nor a stop waits for code that may never end and changes nothing any more."""
     for options in ({"drain": True}, {"max_jobs": 1}):
-        bench = Bench(concurrency=4, **options)
+        bench = DriverHarness(concurrency=4, **options)
         [job] = overdue(bench)
         commands = bench.settled()
         if "drain" in options:
@@ -313,62 +315,62 @@ def test_overdue_handlers_hold_up_no_end():
             bench.claimed(0)
             bench.until(Scan, within=1)
             commands = bench.scanned()
-        assert only(commands, Exit).stuck == (job,)
+        assert only_command(commands, Exit).stuck == (job,)
 
 
 def test_a_stop_with_an_overdue_handler_ends_at_once():
-    bench = Bench(concurrency=4)
+    bench = DriverHarness(concurrency=4)
     [job] = overdue(bench)
     bench.settled()
 
-    assert only(bench.stop(), Exit).stuck == (job,)
+    assert only_command(bench.stop(), Exit).stuck == (job,)
 
 
 def test_who_was_told_of_a_shutdown_is_told_of_no_time_out():
     """G11: who stops for a shutdown has not failed."""
-    bench = Bench(shutdown_timeout=1.0)
+    bench = DriverHarness(shutdown_timeout=1.0)
     begun(bench, timeout=2.0)
     bench.stop()
 
-    assert only(bench.tick(1.0), StopHandler).reason is StopReason.SHUTDOWN
-    assert of_kind(bench.tick(1.5), StopHandler | ReportOverdue) == []
-    assert only(bench.tick(STOP_GRACE), Exit)
+    assert only_command(bench.tick(1.0), StopHandler).reason is StopReason.SHUTDOWN
+    assert commands_of_kind(bench.tick(1.5), StopHandler | ReportOverdue) == []
+    assert only_command(bench.tick(STOP_GRACE), Exit)
 
 
 # Claims that found expired jobs.
 
 
 def test_a_claim_full_of_expired_jobs_has_not_emptied_the_queue():
-    bench = Bench(concurrency=2)
+    bench = DriverHarness(concurrency=2)
     bench.scanned(mail=0)
     command = bench._close(Claim)
 
     commands = bench.feed(ClaimAnswered(bench.now, command, [], bench.now, not_run=2))
 
-    assert only(commands, Claim) == command
+    assert only_command(commands, Claim) == command
 
 
 def test_a_draining_worker_goes_on_after_expired_jobs():
-    bench = Bench(concurrency=2, drain=True)
+    bench = DriverHarness(concurrency=2, drain=True)
     bench.scanned(mail=0)
     command = bench._close(Claim)
 
     commands = bench.feed(ClaimAnswered(bench.now, command, [], bench.now, not_run=1))
 
-    assert of_kind(commands, Exit) == []
+    assert commands_of_kind(commands, Exit) == []
     bench.until(Scan, within=1)
-    assert of_kind(bench.scanned(), Exit)
+    assert commands_of_kind(bench.scanned(), Exit)
 
 
 @pytest.mark.parametrize("how", ["completed", "finished"])
 def test_a_report_that_could_not_be_written_and_need_not_be_stops_no_claim(how):
     """The handler's own success came in between: there is nothing left that must be written first."""
-    bench = Bench()
+    bench = DriverHarness()
     [job] = overdue(bench)
     bench.failed(Settle)
     if how == "completed":
         bench.feed(AtomicCommitted(bench.now, job.key))
     else:
-        bench.feed(Finished(bench.now, [report(job)._replace(settled=True)]))
+        bench.feed(Finished(bench.now, [make_report(job)._replace(settled=True)]))
 
     claiming(bench)

@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 DOCS = ROOT / "docs"
 
 
-class Block(NamedTuple):
+class CodeBlock(NamedTuple):
     """A fenced block: ``language`` of its first line, ``caption`` if it is a directive that has one."""
 
     language: str
@@ -19,7 +19,7 @@ class Block(NamedTuple):
     code: str
 
 
-def blocks(page: Path) -> Iterator[Block]:
+def code_blocks(page: Path) -> Iterator[CodeBlock]:
     """Yield the blocks of a page in order, without their indentation."""
     fenced = re.findall(r"^( *)```([^\n`]*)\n(.*?)^ *```$", page.read_text(), re.MULTILINE | re.DOTALL)
     for indent, info, body in fenced:
@@ -27,4 +27,4 @@ def blocks(page: Path) -> Iterator[Block]:
         caption = re.match(r":caption: (.*)\n+", code)
         if caption:
             code = code[caption.end() :]
-        yield Block(info.removeprefix("{code-block}").strip(), caption[1] if caption else "", code)
+        yield CodeBlock(info.removeprefix("{code-block}").strip(), caption[1] if caption else "", code)

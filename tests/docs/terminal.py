@@ -41,7 +41,7 @@ class Terminal:
     def wait_for(self, shown: str) -> None:
         """Wait for an output that a page shows, after the one that was waited for last."""
         found = wait_until(
-            lambda: re.compile(pattern(shown)).search(plain(self.printed), self._seen),
+            lambda: re.compile(output_pattern(shown)).search(normalize_output(self.printed), self._seen),
             what=lambda: f"{self.printed}\nThe page shows:\n{shown}",
         )
         assert found
@@ -69,16 +69,16 @@ class Terminal:
         os.close(self._screen)
 
 
-def pattern(shown: str) -> str:
+def output_pattern(shown: str) -> str:
     """Return the pattern of an output as the page shows it, where … stands for anything.
 
     Each later part is taken where it first stands, so a search that fails doesn't try every other place.
     """
-    first, *later = [re.escape(part) for part in map(plain, shown.split("…")) if part] or [""]
+    first, *later = [re.escape(part) for part in map(normalize_output, shown.split("…")) if part] or [""]
     return first + "".join(f"(?>.*?{part})" for part in later)
 
 
-def plain(text: str) -> str:
+def normalize_output(text: str) -> str:
     """Return a text with one space for all white space between words, without what Django adds under DEBUG.
 
     Those lines come from a thread of their own, so their place among the others is chance.

@@ -8,8 +8,8 @@ import pytest
 from django.contrib.admin.sites import all_sites
 
 from django_backwave import admin, models
-from tests.admin.conftest import secretive, staff
-from tests.docs.code_blocks import DOCS, blocks
+from tests.admin.conftest import job_with_secrets, staff_client
+from tests.docs.code_blocks import DOCS, code_blocks
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -18,7 +18,7 @@ PAGE = DOCS / "admin.md"
 
 @pytest.fixture
 def site(settings):
-    [example] = [block.code for block in blocks(PAGE) if "AdminSite(" in block.code]
+    [example] = [block.code for block in code_blocks(PAGE) if "AdminSite(" in block.code]
     urls = ModuleType("urls")
     exec(example, vars(urls))  # noqa: S102
     settings.ROOT_URLCONF = urls
@@ -27,7 +27,7 @@ def site(settings):
 
 
 def test_a_superuser_gets_the_overview_and_can_follow_its_links(site):
-    job, client = secretive("dead"), staff("root", superuser=True)
+    job, client = job_with_secrets("dead"), staff_client("root", superuser=True)
 
     overview = client.get("/ops/django_backwave/overview/", follow=True)
 

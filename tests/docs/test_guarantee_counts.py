@@ -7,28 +7,30 @@ from types import SimpleNamespace
 import pytest
 
 from tests.conformance.conftest import HERE as FOLDER
-from tests.conformance.conftest import guarantee_of, named_for
+from tests.conformance.conftest import guarantee_in_file_name, guarantee_of
 from tests.support import guarantee_counts
-from tests.support.guarantee_counts import NAMES, problems
-from tests.support.report import is_allowed
+from tests.support.guarantee_counts import GUARANTEE_NAMES, problems
+from tests.support.report import is_allowed_skip
 
 
 def test_each_guarantee_has_one_file_and_each_file_a_guarantee():
-    assert sorted(named_for(file.stem) for file in FOLDER.glob("test_*.py")) == sorted(NAMES)
+    assert sorted(guarantee_in_file_name(file.stem) for file in FOLDER.glob("test_*.py")) == sorted(
+        GUARANTEE_NAMES
+    )
 
 
 @pytest.mark.parametrize(
     "reason", ["only on postgres", "no time today", "needs patience", "needs row_locks, luck"]
 )
 def test_a_skip_for_another_reason_is_a_problem(reason):
-    [problem] = problems({"passed": dict.fromkeys(NAMES, 1), "reasons": {reason: 1}}, "sqlite")
+    [problem] = problems({"passed": dict.fromkeys(GUARANTEE_NAMES, 1), "reasons": {reason: 1}}, "sqlite")
 
     assert problem.endswith(f"skipped for no capability that it lacks: {reason}")
 
 
 def test_the_skip_of_a_capability_is_allowed_in_the_report_where_it_is_lacking():
-    assert is_allowed("needs row_locks", "sqlite")
-    assert not is_allowed("needs row_locks", "mysql")
+    assert is_allowed_skip("needs row_locks", "sqlite")
+    assert not is_allowed_skip("needs row_locks", "mysql")
 
 
 @pytest.mark.parametrize(
@@ -67,8 +69,8 @@ def told(when: str, outcome: str, guarantee: str) -> SimpleNamespace:
     ids=["passed", "failed", "only set up", "skipped"],
 )
 def test_a_guarantee_needs_a_test_that_passed(report, skipped_for, holds):
-    run = guarantee_counts.Run()
-    for name in set(NAMES) - {"G4"}:
+    run = guarantee_counts.GuaranteeCounts()
+    for name in set(GUARANTEE_NAMES) - {"G4"}:
         run.add(told("call", "passed", name), None)
     run.add(report, skipped_for)
 

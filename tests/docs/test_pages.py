@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.code_blocks import DOCS, ROOT, blocks
+from tests.docs.code_blocks import DOCS, ROOT, code_blocks
 
 pytestmark = pytest.mark.rest
 
@@ -78,7 +78,7 @@ def test_the_readme_rounds_the_published_rate() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_python_in_the_docs_can_be_parsed(page: Path) -> None:
-    for block in blocks(page):
+    for block in code_blocks(page):
         if block.language == "python":
             ast.parse(whole(block.code))
 

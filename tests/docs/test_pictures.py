@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from django_backwave.core.states import TRANSITIONS, JobState
-from tests.docs.code_blocks import DOCS, blocks
+from tests.docs.code_blocks import DOCS, code_blocks
 
 PICTURES = sorted((DOCS / "pictures").glob("*.svg"))
 
 
 def diagram_of(page: str) -> str:
-    [diagram] = (block.code for block in blocks(DOCS / f"{page}.md") if block.language == "mermaid")
+    [diagram] = (block.code for block in code_blocks(DOCS / f"{page}.md") if block.language == "mermaid")
     return diagram
 
 

@@ -5,7 +5,7 @@ from django.utils import timezone
 
 from django_backwave import JobState, job
 from django_backwave.models import Job
-from tests.docs.code_blocks import DOCS, blocks
+from tests.docs.code_blocks import DOCS, code_blocks
 
 pytestmark = [pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
 
@@ -24,7 +24,7 @@ def store(**columns):
 
 def answer(word):
     """Run the query of deploying.md that has this word, and return the value of its last line."""
-    queries = [block.code for block in blocks(DOCS / "deploying.md") if ".exists()" in block.code]
+    queries = [block.code for block in code_blocks(DOCS / "deploying.md") if ".exists()" in block.code]
     [code] = [code for code in queries if word in code]
     before, _, last = code.strip().rpartition("\n")
     names = {}

@@ -21,17 +21,17 @@ from django.views.decorators.csrf import csrf_exempt
 from django_backwave import Backoff, JobState, SlowDown, operations, schedule, schedules
 from django_backwave.testing import enqueued_jobs, run_jobs, run_schedules, virtual_clock
 from tests.app.models import Account
-from tests.docs.code_blocks import DOCS, ROOT, blocks
-from tests.docs.walkthrough import environment, run
+from tests.docs.code_blocks import DOCS, ROOT, code_blocks
+from tests.docs.walkthrough import run_shell_line, user_environment
 
 PAGE = DOCS / "recipes.md"
-IMPORTS, *CODE = (block.code for block in blocks(PAGE) if block.language == "python")
+IMPORTS, *CODE = (block.code for block in code_blocks(PAGE) if block.language == "python")
 RECIPES = dict(zip(re.findall(r"^## (.*)", PAGE.read_text(), re.MULTILINE), CODE, strict=True))
 
 
 def example(page, text):
     """Return the one block of a guide that has this text."""
-    [code] = (block.code for block in blocks(DOCS / page) if text in block.code)
+    [code] = (block.code for block in code_blocks(DOCS / page) if text in block.code)
     return code
 
 
@@ -410,14 +410,14 @@ def test_fair_turns_for_tenants(recipe):
 def test_wagtail(tmp_path):
     venv, site = tmp_path / "venv", tmp_path / "site"
     subprocess.run([sys.executable, "-m", "venv", venv], check=True)
-    user = environment(venv / "bin") | {"PYTHONPATH": str(ROOT)}
-    run("python -m pip install wagtail cronsim && wagtail start mysite site", "", tmp_path, user)
+    user = user_environment(venv / "bin") | {"PYTHONPATH": str(ROOT)}
+    run_shell_line("python -m pip install wagtail cronsim && wagtail start mysite site", "", tmp_path, user)
     with (site / "mysite" / "settings" / "base.py").open("a") as settings:
         settings.write(RECIPES["Wagtail"])
     add = "HomePage.objects.get().add_child(instance=HomePage(title='Zebra'))"
     find = "print('found', len(HomePage.objects.search('zebra')))"
 
-    run("python manage.py migrate", "", site, user)
-    run(f'python manage.py shell -c "{add}; {find}"', "found 0", site, user)
-    run("python manage.py backwave_worker --drain", "outcome=succeeded", site, user)
-    run(f'python manage.py shell -c "{find}"', "found 1", site, user)
+    run_shell_line("python manage.py migrate", "", site, user)
+    run_shell_line(f'python manage.py shell -c "{add}; {find}"', "found 0", site, user)
+    run_shell_line("python manage.py backwave_worker --drain", "outcome=succeeded", site, user)
+    run_shell_line(f'python manage.py shell -c "{find}"', "found 1", site, user)

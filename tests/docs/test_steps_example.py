@@ -12,11 +12,11 @@ from django.shortcuts import get_object_or_404
 from django_backwave import send_event
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
-from tests.docs.code_blocks import DOCS, blocks
+from tests.docs.code_blocks import DOCS, code_blocks
 
 
 def example(text):
-    [code] = (block.code for block in blocks(DOCS / "workflows.md") if text in block.code)
+    [code] = (block.code for block in code_blocks(DOCS / "workflows.md") if text in block.code)
     return code
 
 

@@ -16,12 +16,12 @@ import django
 import pytest
 
 from tests.docs import walkthrough
-from tests.docs.code_blocks import DOCS, ROOT, Block, blocks
-from tests.docs.terminal import Terminal, pattern
+from tests.docs.code_blocks import DOCS, ROOT, CodeBlock, code_blocks
+from tests.docs.terminal import Terminal, output_pattern
 
 PAGE = DOCS / "tutorial.md"
 TEXT = PAGE.read_text()
-BLOCKS = list(blocks(PAGE))
+BLOCKS = list(code_blocks(PAGE))
 
 
 class Reader:
@@ -29,8 +29,8 @@ class Reader:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.user = walkthrough.environment(Path(sys.executable).parent) | {
-            **walkthrough.STRICT,
+        self.user = walkthrough.user_environment(Path(sys.executable).parent) | {
+            **walkthrough.WARNINGS_AS_ERRORS,
             "PYTHONPATH": str(ROOT),
             "HOME": str(folder),  # gunicorn keeps a socket there
         }
@@ -40,7 +40,7 @@ class Reader:
     def do_the_quickstart(self) -> None:
         """Leave what the quickstart leaves, without its commands that only look."""
         needed = re.compile(r"startproject|startapp|migrat|first@|--drain")
-        for block in walkthrough.BLOCKS:
+        for block in walkthrough.QUICKSTART_BLOCKS:
             if block.caption or needed.search(block.code):
                 self._follow(block)
 
@@ -61,31 +61,33 @@ class Reader:
         visitor = Terminal(command, self.folder, user)
         shown = re.sub(r"(?m)^>|[*`]", "", quoted[1])
         assert visitor.wait() == 0, visitor.printed
-        assert re.search(pattern(shown), visitor.printed), f"{visitor.printed}\nThe page shows:\n{shown}"
+        assert re.search(output_pattern(shown), visitor.printed), (
+            f"{visitor.printed}\nThe page shows:\n{shown}"
+        )
 
     def press_ctrl_c(self) -> None:
         assert self.worker
         assert self.worker.press_ctrl_c() == 0, self.worker.printed
         assert "likely_mistake" not in self.worker.printed
 
-    def _follow(self, block: Block) -> None:
+    def _follow(self, block: CodeBlock) -> None:
         if block.caption:
             if "before Django 6.1" not in block.caption or django.VERSION < (6, 1):
-                walkthrough.write(block, self.folder)
+                walkthrough.write_block(block, self.folder)
         elif block.language == "text":
             assert self.worker
             self.worker.wait_for(block.code)
         elif block.language == "console":
-            for command, shown in walkthrough.commands(block.code):
+            for command, shown in walkthrough.console_commands(block.code):
                 self._enter(command, shown)
 
     def _enter(self, command: str, shown: str) -> None:
         if command.endswith("createsuperuser"):
             command += " --noinput --username ada --email ada@example.com"
         if "--with" in command:
-            self.worker = walkthrough.serve(command, shown, self.folder, self.user)
+            self.worker = walkthrough.start_worker_and_server(command, shown, self.folder, self.user)
         elif command != "python -m pip install gunicorn":  # the tests' environment has it
-            walkthrough.enter(command, shown, self.folder, self.user)
+            walkthrough.run_in_terminal(command, shown, self.folder, self.user)
 
 
 @pytest.fixture
@@ -113,7 +115,7 @@ def test_every_step_does_what_the_page_says(reader: Reader) -> None:
         reader.read_up_to("Press Ctrl-C")
         reader.press_ctrl_c()
     reader.read_up_to("## Where to go next")
-    walkthrough.run(walkthrough.CHECK, "no issues", reader.folder, reader.user)
+    walkthrough.run_shell_line(walkthrough.CHECK_COMMAND, "no issues", reader.folder, reader.user)
 
 
 @pytest.mark.rest

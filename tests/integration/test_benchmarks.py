@@ -57,7 +57,7 @@ from benchmarks.paths import BENCHMARKS_DIR, REQUIREMENTS
 from benchmarks.proxy import HOST, MysqlStatementCounter, PostgresStatementCounter, Proxy, StatementCounter
 from benchmarks.timestamps import TimestampFile, TimestampRecorder
 from django_backwave.core.driver import driver
-from tests.support.optional_programs import require
+from tests.support.optional_programs import require_program
 
 pytestmark = pytest.mark.rest
 
@@ -307,7 +307,7 @@ def test_a_second_run_beside_the_first_is_refused(tmp_path: Path, monkeypatch: p
 
 
 def test_a_revision_is_the_last_commit_of_the_package(tmp_path: Path) -> None:
-    program = require("git")
+    program = require_program("git")
 
     def git(*arguments: str) -> str:
         identity = ["-c", "user.name=t", "-c", "user.email=t@example.org"]

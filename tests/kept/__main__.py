@@ -25,7 +25,7 @@ def database():
 
     call_command("migrate", run_syncdb=True, verbosity=0)  # a prune asks the tables that point at jobs
     with virtual_clock(datetime(2026, 3, 1, 10, 20, tzinfo=UTC)) as clock:
-        story.tell(clock)
+        story.write_rows(clock)
     return rows.dump()
 
 
@@ -53,10 +53,10 @@ def chain():
 
 
 def values():
-    from tests.kept.values import VALUES, texts
+    from tests.kept.values import VALUES, serialized_texts
 
     pickles = {name: base64.b64encode(pickle.dumps(made())).decode() for name, made in VALUES.items()}
-    return json.dumps({"pickles": pickles, "texts": texts()}, indent=1) + "\n"
+    return json.dumps({"pickles": pickles, "texts": serialized_texts()}, indent=1) + "\n"
 
 
 with TemporaryDirectory() as scratch:

@@ -22,7 +22,7 @@ WORKER = "shop-1:7:a"
 HOUR = timedelta(hours=1)
 
 
-def tell(clock):
+def write_rows(clock):
     """Write the rows, under an open virtual clock."""
     with mock.patch.object(inline_worker, "new_name", return_value=WORKER):
         handlers.reset.enqueue("secret", 7)
@@ -42,7 +42,7 @@ def tell(clock):
         _a_deletion_and_a_replacement()
 
 
-def declare():
+def declare_schedule():
     """Declare the story's schedule, as the application's code does at each start."""
     from django_backwave.features.schedules import declared as declarations
 
@@ -51,7 +51,7 @@ def declare():
         django_backwave.schedule(step, "0 * * * *", name="kept-hourly", args=["hourly"])
 
 
-def payers():
+def make_payers():
     """Make rows of two models with one primary key. A kept database lacks their tables."""
     return User.objects.create(pk=7007, username="payer"), Group.objects.create(pk=7007, name="payers")
 
@@ -86,7 +86,7 @@ def _steps():
 def _newer_keys():
     handlers.invoice.enqueue("replaced", 1, works=False)
     by_hand = handlers.invoice.enqueue("done by hand", 2, works=False)
-    for label, payer in zip(("user's bill", "group's bill"), payers(), strict=True):
+    for label, payer in zip(("user's bill", "group's bill"), make_payers(), strict=True):
         handlers.bill.enqueue(label, payer)
     run_jobs(queue="billing", raise_errors=False)
     handlers.invoice.enqueue("replacement", 1)
@@ -127,7 +127,7 @@ def _sequences(clock):
 def _schedules(clock):
     from django_backwave import schedules
 
-    declare()
+    declare_schedule()
     schedules.put("kept-report", step, "10 * * * *", tz="Europe/Berlin", args=["report"], actor="7 anna")
     schedules.put(
         "kept-daily", handlers.report, "0 0 * * *", tz="UTC", args=["daily"], occurrence="day as date"

@@ -13,10 +13,10 @@ from django_backwave.models.readable import has_valid_types
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
-from tests.docs.code_blocks import DOCS, blocks
+from tests.docs.code_blocks import DOCS, code_blocks
 from tests.kept import rows, story
 from tests.kept.handlers import bill, invoice, process, quote, reset, step
-from tests.kept.upgrades import STOPPED, kept, upgrade
+from tests.kept.upgrades import DUMP_TIMES, load_and_migrate, stored_rows
 from tests.store.migrate.releases import RELEASES
 
 #: SQLite takes every release. The servers leave these to `extra`, because their neighbours cover them.
@@ -57,9 +57,9 @@ def labelled():
     "release", [pytest.param(each, marks=pytest.mark.extra_on(*EXTRA_ON.get(each, ()))) for each in RELEASES]
 )
 def test_a_released_database_is_migrated_and_its_work_goes_on(release):
-    upgrade(release)
+    load_and_migrate(release)
 
-    with virtual_clock(STOPPED[release]) as clock:
+    with virtual_clock(DUMP_TIMES[release]) as clock:
         read_whole(release)
         # The keys are remembered.
         again = step.using(key="receipt:7").enqueue("twice")
@@ -105,7 +105,7 @@ def test_a_released_database_is_migrated_and_its_work_goes_on(release):
 
 def read_whole(release):
     read = [row for model in rows.MODELS for row in model.objects.all() if has_valid_types(row)]
-    assert Counter(row._meta.db_table for row in read) == Counter(table for table, _ in kept(release))
+    assert Counter(row._meta.db_table for row in read) == Counter(table for table, _ in stored_rows(release))
     for job in Job.objects.all():
         assert why(job.pk).state is job.job_state
     assert errors() == []
@@ -125,7 +125,7 @@ def newer_keys_hold():
     child = step.using(queue_name="billing", after=jobs["done by hand"].pk).enqueue("child of handwork")
     assert [run.result.id for run in run_jobs(queue="billing")] == [child.id]
 
-    bills = [bill.enqueue("twice", payer) for payer in story.payers()]
+    bills = [bill.enqueue("twice", payer) for payer in story.make_payers()]
     assert [(each.created, each.key, each.output) for each in bills] == [
         (False, "bill:7007", "user's bill"),
         (False, "bill:7007|auth.Group", "group's bill"),
@@ -162,7 +162,7 @@ def newer_work_went_on(runs, clock):
     assert sorted(sent, key=lambda body: "order" in body) == [{"number": 1}, {"number": 2}, {"order": 7}]
     assert not Outgoing.objects.exists()
 
-    story.declare()
+    story.declare_schedule()
     made = run_schedules("kept-hourly", "kept-report", "kept-paused", until=story.HOUR / 2, run=True)
     assert [(result.output, result.generation) for result in made] == [("hourly", 2), ("report", 2)]
 
@@ -186,7 +186,7 @@ def sequences_keep_their_order(runs):
 
 @pytest.mark.django_db
 def test_the_sql_for_a_roll_back_makes_waiting_jobs_ready(clock):
-    story.tell(clock)
+    story.write_rows(clock)
     Job.objects.exclude(sequence=None).delete()  # the page says to let them finish first
 
     def made_ready_by(sql):
@@ -199,7 +199,9 @@ def test_the_sql_for_a_roll_back_makes_waiting_jobs_ready(clock):
         assert set(changed.values()) == {JobState.READY}
         return changed.keys()
 
-    in_lanes, children = (block.code for block in blocks(DOCS / "upgrading.md") if block.language == "sql")
+    in_lanes, children = (
+        block.code for block in code_blocks(DOCS / "upgrading.md") if block.language == "sql"
+    )
     assert made_ready_by(in_lanes) == {"second of 1", "second of 2"}
     assert made_ready_by(children) == {"held child", "child", "clean-up", "doomed child", "newest"}
     assert not Job.objects.filter(state=JobState.WAITING).exists()

@@ -3,7 +3,7 @@
 import base64
 import pickle
 
-from tests.kept.values import named_by
+from tests.kept.values import names_in_pickle
 
 #: A schedule with a crontab and one with an interval, as 0.5.0 pickles them.
 PICKLED = base64.b64decode(
@@ -25,4 +25,4 @@ def test_earlier_schedules_load_and_are_pickled_under_the_same_names() -> None:
         ("nightly", "0 3 * * * Europe/Berlin"),
         ("hourly", "every 3600 s"),
     ]
-    assert named_by(pickle.dumps(loaded)) == named_by(PICKLED)
+    assert names_in_pickle(pickle.dumps(loaded)) == names_in_pickle(PICKLED)

@@ -18,7 +18,7 @@ import pytest
 
 import django_backwave
 from tests.api.handlers import echo
-from tests.kept.values import VALUES, named_by, plain, texts
+from tests.kept.values import VALUES, as_json_value, names_in_pickle, serialized_texts
 
 HERE = Path(__file__).parent
 KNOWN = json.loads((HERE / "kept.json").read_text())
@@ -70,7 +70,7 @@ def test_the_source_of_each_public_class_is_found() -> None:
 def test_an_earlier_pickle_loads(release: str, name: str) -> None:
     loaded = pickle.loads(base64.b64decode(STORED[release]["pickles"][name]))  # noqa: S301 - our own
 
-    assert plain(loaded) == plain(VALUES[name]())
+    assert as_json_value(loaded) == as_json_value(VALUES[name]())
 
 
 @pytest.mark.slow
@@ -96,8 +96,8 @@ def test_earlier_texts_load_and_are_written_as_before(release: str) -> None:
     for name, text in STORED[release]["texts"].items():
         value = VALUES[name]()
 
-        assert plain(type(value).loads(text)) == plain(value)
-        assert texts()[name] == text
+        assert as_json_value(type(value).loads(text)) == as_json_value(value)
+        assert serialized_texts()[name] == text
 
 
 def test_each_name_that_pickles_may_have_stays_in_its_module() -> None:
@@ -109,12 +109,12 @@ def test_each_name_that_pickles_may_have_stays_in_its_module() -> None:
 
 @pytest.mark.parametrize("name", VALUES)
 def test_a_new_pickle_names_only_what_the_release_before_has(name: str) -> None:
-    assert named_by(pickle.dumps(VALUES[name]())) <= set(KNOWN["loadable"])
+    assert names_in_pickle(pickle.dumps(VALUES[name]())) <= set(KNOWN["loadable"])
 
 
 @pytest.mark.django_db
 def test_the_results_of_a_real_batch_name_only_what_the_release_before_has() -> None:
     pickled = pickle.dumps(django_backwave.enqueue_many(echo.using(tags=["vip"]), [((7,), {})]))
 
-    assert named_by(pickled) <= set(KNOWN["loadable"])
+    assert names_in_pickle(pickled) <= set(KNOWN["loadable"])
     assert pickle.loads(pickled)[0].tags == ("vip",)  # noqa: S301

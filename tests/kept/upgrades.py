@@ -10,7 +10,7 @@ from tests.kept import rows
 from tests.store.migrate.releases import RELEASES
 
 #: Just after the last rows of the story, and so before the lease of its running job is over.
-STOPPED = {
+DUMP_TIMES = {
     "0.1.0": datetime(2026, 3, 1, 10, 20, 1, tzinfo=UTC),
     "0.2.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
     "0.3.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
@@ -20,15 +20,15 @@ STOPPED = {
 }
 
 
-def kept(release, file="database.jsonl"):
+def stored_rows(release, file="database.jsonl"):
     lines = (Path(__file__).with_name(release) / file).read_text().splitlines()
     return [json.loads(line) for line in lines]
 
 
-def upgrade(release, file="database.jsonl"):
+def load_and_migrate(release, file="database.jsonl"):
     """Load a release's rows into its own schema, and migrate them."""
     try:
         call_command("migrate", "django_backwave", RELEASES[release], verbosity=0)
-        rows.load(kept(release, file))
+        rows.load(stored_rows(release, file))
     finally:
         call_command("migrate", "django_backwave", verbosity=0)

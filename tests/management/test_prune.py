@@ -13,14 +13,14 @@ from django_backwave.core.states import JobState
 from django_backwave.management.arguments import parse_days
 from django_backwave.models import Attempt, Job
 from django_backwave.store.maintenance import retention
-from tests.support.factories import ready
+from tests.support.factories import ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def ended(state: JobState, days: float) -> Job:
     """Return a job that ended some days ago, with an attempt."""
-    job = ready(now=None)
+    job = ready_job(now=None)
     at = datetime.now(UTC) - timedelta(days=days)
     Job.objects.filter(pk=job.pk).update(state=state.value, finished_at=at)
     Attempt.objects.create(job_id=job.pk, number=1, worker="w", finished_at=at, outcome="succeeded")
@@ -36,7 +36,7 @@ def prune(*arguments: str) -> str:
 def test_the_settings_ages_are_the_defaults(settings):
     settings.BACKWAVE = {"KEEP_DONE": timedelta(days=7), "KEEP_DEAD": None}
     old = ended(JobState.SUCCEEDED, days=8)
-    kept = [ended(JobState.CANCELLED, days=6), ended(JobState.DEAD_LETTERED, days=400), ready(now=None)]
+    kept = [ended(JobState.CANCELLED, days=6), ended(JobState.DEAD_LETTERED, days=400), ready_job(now=None)]
 
     assert prune() == "Deleted 1 job."
 

@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 
 from django_backwave.models import Job, Key
 from django_backwave.store.maintenance import retention
-from tests.store.keyed_jobs import enqueue, keyed, settle
+from tests.store.keyed_jobs import claim_and_settle, enqueue, keyed_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -18,9 +18,9 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 def run_and_grow_old(*windows: str | float, days: float = 8) -> None:
     """Run a job for each window, under the keys "k0", "k1" …, so many days ago."""
     at = datetime.now(UTC) - timedelta(days=days)
-    enqueue(*(keyed(f"k{number}", window=window) for number, window in enumerate(windows)), now=at)
+    enqueue(*(keyed_job(f"k{number}", window=window) for number, window in enumerate(windows)), now=at)
     for _ in windows:
-        settle(now=at)
+        claim_and_settle(now=at)
 
 
 def prune(*arguments: str) -> str:

@@ -15,9 +15,9 @@ from django_backwave.management import arguments
 from django_backwave.management.commands import backwave_status
 from django_backwave.models import Job, Key, Worker
 from tests.api.handlers import echo
-from tests.support.factories import ready
+from tests.support.factories import ready_job
 from tests.support.processes import wait_until
-from tests.worker.support import enqueue, read, run_worker, wait_for_state, worker
+from tests.worker.support import enqueue, reload_job, run_worker, wait_for_state, worker
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
@@ -54,7 +54,7 @@ def test_an_empty_queue_is_refused(line, typed, monkeypatch):
 def test_a_value_also_names_the_queue_of_exactly_that_name(typed, meant, warnings, caplog):
     warn_once.cache_clear()
     for queue in ("mail", "default", "eu,us"):
-        ready(queue=queue)
+        ready_job(queue=queue)
 
     assert (
         arguments.resolve_queue_names(arguments.validate_queue_option(typed, "--queue"), "default") == meant
@@ -72,9 +72,9 @@ def test_a_worker_reads_queues_as_they_are_typed():
 
     process = run_worker("--drain", "--queue", "“mail”, default", "--queue", "eu,us", "--queue", "Parcels")
 
-    assert [read(job).state for job in jobs] == [JobState.SUCCEEDED] * 3 + [JobState.READY]
-    assert process.said("action=worker_started", " queues=mail,default,eu,us,Parcels ")
-    [warning] = process.said("action=unknown_name")
+    assert [reload_job(job).state for job in jobs] == [JobState.SUCCEEDED] * 3 + [JobState.READY]
+    assert process.lines_with("action=worker_started", " queues=mail,default,eu,us,Parcels ")
+    [warning] = process.lines_with("action=unknown_name")
     assert "value=Parcels: did you mean 'parcels'?" in warning
 
 
@@ -90,7 +90,7 @@ def test_an_excluded_queue_is_left_alone_and_counts_as_unserved():
         wait_for_state(enqueue("write", os.devnull, "", queue="brand-new"), JobState.SUCCEEDED)
         status = printed("backwave_status")
 
-    assert (read(before).attempt, read(notified).attempt) == (0, 0)
+    assert (reload_job(before).attempt, reload_job(notified).attempt) == (0, 0)
     assert "all except reports" in status
     assert "No live worker serves the queue reports." in status
 
@@ -110,9 +110,9 @@ def test_prune_keeps_to_its_queues():
 def test_a_bound_of_the_status_hides_no_alarm(monkeypatch):
     monkeypatch.setattr(backwave_status, "MAX_COUNT", 3)
     for queue in ["billing", *["mail"] * 6]:
-        ready(queue=queue, now=LONG_AGO)
-        ready(queue=queue, state=JobState.DEAD_LETTERED, finished_at=LONG_AGO)
-    ready(queue="mail", name="last.in.line", now=None)
+        ready_job(queue=queue, now=LONG_AGO)
+        ready_job(queue=queue, state=JobState.DEAD_LETTERED, finished_at=LONG_AGO)
+    ready_job(queue="mail", name="last.in.line", now=None)
 
     mail = printed("backwave_status").splitlines()[2].split()
     assert (mail[:3], mail[-2]) == (["mail", "3+", "3+"], "?")

@@ -16,7 +16,7 @@ from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.running.heartbeat import register_worker
-from tests.support.factories import claimed, ready
+from tests.support.factories import claimed_job, ready_job
 from tests.support.processes import run_command
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
@@ -48,7 +48,7 @@ def live_worker(**changes: Any) -> None:
 
 
 def ended(state: JobState, **options: Any) -> Job:
-    job = ready(now=None, **options)
+    job = ready_job(now=None, **options)
     Job.objects.filter(pk=job.pk).update(state=state.value, finished_at=datetime.now(UTC))
     return job
 
@@ -61,9 +61,9 @@ def test_an_empty_database_has_nothing_to_show():
 
 
 def test_each_queue_is_one_line():
-    ready(now=None, queue="mail")
-    ready(now=None, queue="mail", run_after=datetime.now(UTC) + timedelta(hours=1))
-    claimed(now=None, queue="reports")
+    ready_job(now=None, queue="mail")
+    ready_job(now=None, queue="mail", run_after=datetime.now(UTC) + timedelta(hours=1))
+    claimed_job(now=None, queue="reports")
     ended(JobState.DEAD_LETTERED, queue="mail")
     ended(JobState.SUCCEEDED, queue="mail")
 
@@ -79,13 +79,13 @@ def test_each_queue_is_one_line():
 
 
 def test_a_queue_whose_name_ends_in_a_space_can_be_told():
-    ready(now=None, queue="mail ")
+    ready_job(now=None, queue="mail ")
 
     assert "'mail '" in status()[0]
 
 
 def test_what_nobody_serves_is_named():
-    ready(now=None, queue="mail", name="shop.gone")
+    ready_job(now=None, queue="mail", name="shop.gone")
     live_worker(queues=["reports"])
 
     out, _, code = status()
@@ -98,7 +98,7 @@ def test_what_nobody_serves_is_named():
 
 def test_what_nobody_serves_is_named_beside_a_problem_too():
     """That is why it is late."""
-    ready(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
+    ready_job(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
 
     out, err, _ = status("--max-due-age", "60")
 
@@ -107,7 +107,7 @@ def test_what_nobody_serves_is_named_beside_a_problem_too():
 
 
 def test_what_is_paused_is_named_and_is_late_all_the_same():
-    ready(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
+    ready_job(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
     operations.pause(queue="mail")
     operations.pause(name="shop.jobs.send")
 
@@ -122,7 +122,7 @@ def test_what_is_paused_is_named_and_is_late_all_the_same():
 
 
 def test_a_worker_of_all_queues_serves_each():
-    ready(now=None, queue="mail", name="tests.app.jobs.add")
+    ready_job(now=None, queue="mail", name="tests.app.jobs.add")
     live_worker()
 
     out, err, code = status("--require-served")
@@ -132,7 +132,7 @@ def test_a_worker_of_all_queues_serves_each():
 
 
 def test_a_silent_worker_serves_nothing():
-    ready(now=None, queue="mail", name="tests.app.jobs.add")
+    ready_job(now=None, queue="mail", name="tests.app.jobs.add")
     live_worker(now=datetime.now(UTC) - timedelta(minutes=5))
 
     _, err, code = status("--require-served")
@@ -151,7 +151,7 @@ def test_a_silent_worker_serves_nothing():
     ],
 )
 def test_an_exceeded_threshold_ends_with_1(arguments, told):
-    ready(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
+    ready_job(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
     ended(JobState.QUARANTINED, queue="mail")
 
     _, err, code = status(*arguments)
@@ -161,13 +161,13 @@ def test_an_exceeded_threshold_ends_with_1(arguments, told):
 
 
 def test_thresholds_that_hold_end_with_0():
-    ready(now=None, queue="mail")
+    ready_job(now=None, queue="mail")
 
     assert status("--max-due-age", "60", "--max-due", "1", "--max-dead", "0")[2] == 0
 
 
 def test_json_has_it_all():
-    ready(now=None, queue="mail")
+    ready_job(now=None, queue="mail")
     live_worker()
 
     out, _, code = status("--json", "--max-due", "0")
@@ -189,7 +189,7 @@ def test_an_unknown_database_is_refused():
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_a_terminal_that_cannot_show_a_name_changes_no_exit_code():
-    ready(now=None, queue="größe")
+    ready_job(now=None, queue="größe")
 
     process = run_command("backwave_status", PYTHONIOENCODING="ascii")
 

@@ -4,12 +4,12 @@ import pytest
 
 from django_backwave.views import monitoring
 from tests.admin.conftest import superuser  # noqa: F401
-from tests.monitoring.support import TOKEN, forget
-from tests.support.query_plans import no_vacuum  # noqa: F401
+from tests.monitoring.support import TOKEN, clear_caches
+from tests.support.query_plans import no_autovacuum  # noqa: F401
 
 
 @pytest.fixture(autouse=True)
-def fresh(settings):
+def fresh_caches(settings):
     settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
     monitoring._get_collector.cache_clear()
-    forget()
+    clear_caches()

@@ -15,31 +15,31 @@ from django_backwave.core.tally import Span, TallyKey, minute_of
 from django_backwave.models import Job, Tally
 from django_backwave.monitoring import health
 from django_backwave.store import tally
-from tests.monitoring.why.support import NAME
-from tests.support.factories import NOW, claimed, report, second_connection, send
+from tests.monitoring.why.support import JOB_NAME
+from tests.support.factories import NOW, claimed_job, make_report, second_connection, settle_reports
 
-FULL = bool(os.environ.get("BACKWAVE_TEST_FULL"))
+FULL_SIZE = bool(os.environ.get("BACKWAVE_TEST_FULL"))
 
 
 TOKEN = "a token for the tests"
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
-PAGE = "/admin/django_backwave/"
+OVERVIEW_URL = "/admin/django_backwave/"
 
 #: The doctor's checks that the virtual clock and other tests on the same server set off.
-OF_THE_SERVER = {"clock", "open-transactions", "dead-rows"}
+SERVER_WIDE_CHECKS = {"clock", "open-transactions", "dead-rows"}
 
 
-def forget():
+def clear_caches():
     health.concern_cache.found.clear()
     health.dead_count_cache.found.clear()
 
 
-def counted(count, error="", *, ago=0, name=NAME, queue="default", bucket=5, seconds=0.02, now=NOW):
+def add_to_tally(count, error="", *, ago=0, name=JOB_NAME, queue="default", bucket=5, seconds=0.02, now=NOW):
     kind = TallyKey(minute_of(now) - ago, name, queue, "failed" if error else "succeeded", error, bucket)
     tally.add_counts({kind: [count, count * seconds, count * 0.5]}, using="default")
 
 
-def sums(span=Span.EVER):
+def tally_totals(span=Span.EVER):
     """Return the attempts by outcome and error."""
     found = Counter()
     for row in Tally.objects.filter(span__in=(Span.FRESH, span)):
@@ -47,10 +47,10 @@ def sums(span=Span.EVER):
     return found
 
 
-def dead(error="ValueError", *, now=NOW, **changes):
-    job = claimed(now=now, **{"queue": "default", **changes})
-    send(
-        report(
+def dead_letter_id(error="ValueError", *, now=NOW, **changes):
+    job = claimed_job(now=now, **{"queue": "default", **changes})
+    settle_reports(
+        make_report(
             job, Failed(ErrorInfo(class_path=f"shop.{error}", message="s3cret", traceback=""), final=True)
         ),
         now=now,
@@ -58,11 +58,11 @@ def dead(error="ValueError", *, now=NOW, **changes):
     return job.job_id
 
 
-def text_of(html):
+def visible_text(html):
     return " ".join(unescape(re.sub("<[^>]*>", " ", html.replace("<wbr>", ""))).split())
 
 
-def scrape():
+def scrape_metrics():
     """Return the samples by their names and the values of their labels."""
     text = Client().get("/backwave/metrics", headers=BEARER).text
     return {
@@ -86,11 +86,11 @@ def table_locked(model=Job):
 SECRET = "open sesame"
 
 
-def exception(event):
+def exception_type(event):
     return event["exception"]["values"][-1]["type"] if "exception" in event else None
 
 
-def leaks(events):
+def frames_with_secret(events):
     """Return this package's frames that show the secret."""
     return {
         f"{frame['module']}.{frame['function']}"
@@ -102,9 +102,9 @@ def leaks(events):
     }
 
 
-def lines(client):
+def overview_lines(client):
     """Return each line's word, and the first reason on the page to which its "Why?" leads."""
-    html, found = client.get(PAGE).text, []
+    html, found = client.get(OVERVIEW_URL).text, []
     assert "data-cut" not in html
     for word, line in re.findall('<li data-word="(.*?)">(.*?)</li>', html):
         pages = [client.get(unescape(link)) for link in re.findall('href="(.*?)"', line)]

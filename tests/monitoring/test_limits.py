@@ -12,13 +12,13 @@ from django_backwave.models import Job
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.monitoring.reads import limits
-from tests.monitoring.support import BEARER, PAGE, lines, scrape, text_of
-from tests.monitoring.why.support import serve
-from tests.store.latches.support import end
+from tests.monitoring.support import BEARER, OVERVIEW_URL, overview_lines, scrape_metrics, visible_text
+from tests.monitoring.why.support import register_live_worker
+from tests.store.latches.support import settle_job
 from tests.store.limits.handlers import both, export, push, resize, single, text
-from tests.store.limits.support import Hand, changed, many, start
-from tests.support.commands import run
-from tests.support.factories import after
+from tests.store.limits.support import ManualWorker, enqueue_for_tenants, redefined_task, start_jobs
+from tests.support.commands import call_backwave_command
+from tests.support.factories import now_plus
 
 pytestmark = [
     pytest.mark.django_db,
@@ -32,14 +32,14 @@ HOURS = 6 * 3600
 
 
 def six_hours_old(concurrency=10):
-    Job.objects.update(due_at=after(-HOURS))
-    serve(names=NAMES, concurrency=concurrency, limits=[])
+    Job.objects.update(due_at=now_plus(-HOURS))
+    register_live_worker(names=NAMES, concurrency=concurrency, limits=[])
 
 
 def said(client):
     """Return what each tool makes of it."""
-    metrics = scrape()
-    code, status = run("status", "--json", "--max-due-age", "300")[:2]
+    metrics = scrape_metrics()
+    code, status = call_backwave_command("status", "--json", "--max-due-age", "300")[:2]
     health = Client().get("/backwave/health?max_due_age=300", headers=BEARER)
     doctor = [
         each.check
@@ -52,7 +52,7 @@ def said(client):
         "scale by": metrics["queue_oldest_due_age_seconds default default"],
         "waits": [key for key, age in metrics.items() if "limit_" in key and age == HOURS],
         "alarm": " ".join(json.loads(status)["problems"]),
-        "overview": lines(client),
+        "overview": overview_lines(client),
         "doctor": [each for each in doctor if each.endswith(("-lanes", "-limits", "-jobs"))],
     }
 
@@ -86,20 +86,20 @@ def on_purpose(*waits, **others):
 
 @pytest.mark.parametrize("task", [resize, push, export], ids=["turns", "shared", "each"])
 def test_jobs_that_lack_a_slot_are_late(admin_client, task):
-    many(task, "abcabc")
-    start(2)
+    enqueue_for_tenants(task, "abcabc")
+    start_jobs(2)
     six_hours_old(concurrency=2)
-    Job.objects.filter(lane__endswith="c").update(due_at=after(-HOURS - 0.001))
+    Job.objects.filter(lane__endswith="c").update(due_at=now_plus(-HOURS - 0.001))
     found = said(admin_client)
 
     assert (round(found["scale by"]), found["doctor"][0]) == (HOURS, "late-jobs")
     assert (found["overview"][0], found["alarm"].startswith(LATE["alarm"])) == ("late limit-turn", True)
-    assert "?state=waiting&amp;queue=default" in admin_client.get(PAGE).text
+    assert "?state=waiting&amp;queue=default" in admin_client.get(OVERVIEW_URL).text
 
 
 def test_a_free_limit_that_nobody_fills_is_late(admin_client):
-    start()
-    many(push, "a")
+    start_jobs()
+    enqueue_for_tenants(push, "a")
     six_hours_old()
 
     assert said(admin_client) == LATE
@@ -111,64 +111,64 @@ def test_a_free_limit_that_nobody_fills_is_late(admin_client):
     ids=["shared", "each", "second of a list"],
 )
 def test_jobs_behind_a_hung_holder_ask_for_no_workers(admin_client, task, tenants, gate):
-    many(task, tenants)
-    start()
+    enqueue_for_tenants(task, tenants)
+    start_jobs()
     six_hours_old()
 
     assert said(admin_client) == behind(gate)
-    assert "behind its limit" in run("status")[1]
-    assert re.search("default behind 0", text_of(admin_client.get(PAGE).text))
+    assert "behind its limit" in call_backwave_command("status")[1]
+    assert re.search("default behind 0", visible_text(admin_client.get(OVERVIEW_URL).text))
 
 
 def test_the_moment_between_two_holders_asks_for_no_workers(admin_client):
-    many(single, "aa")
-    end(start()[0])
+    enqueue_for_tenants(single, "aa")
+    settle_job(start_jobs()[0])
     six_hours_old()
 
     assert said(admin_client) == behind("single") | {"overview": ["behind limit-turn"]}
 
 
 def test_a_backlog_in_old_lanes_is_judged_by_its_new_limit(admin_client):
-    many(resize, "ab")
-    Hand([changed(resize, limit=Limit("new", at_once=1))]).start()
+    enqueue_for_tenants(resize, "ab")
+    ManualWorker([redefined_task(resize, limit=Limit("new", at_once=1))]).start()
     six_hours_old()
 
     assert said(admin_client) == behind("new")
 
 
 def test_a_hung_holder_is_found_among_many_lanes(admin_client):
-    many(export, "00")
-    start()
-    Job.objects.update(started_at=after(-HOURS), timeout_seconds=10**6)
+    enqueue_for_tenants(export, "00")
+    start_jobs()
+    Job.objects.update(started_at=now_plus(-HOURS), timeout_seconds=10**6)
     six_hours_old()
-    many(export, range(1, 450))
-    many(resize, range(450))
+    enqueue_for_tenants(export, range(1, 450))
+    enqueue_for_tenants(resize, range(450))
 
     assert said(admin_client) == behind("export/tenant:0")
 
 
 def test_a_busy_tenant_is_no_alarm_and_hides_no_stuck_one(admin_client, clock):
-    many(export, "aa")
+    enqueue_for_tenants(export, "aa")
     clock.advance(seconds=1)
-    many(export, "bb")
-    start()
-    Job.objects.filter(state=JobState.RUNNING).update(started_at=clock.now, lease_expires_at=after(HOURS))
+    enqueue_for_tenants(export, "bb")
+    start_jobs()
+    Job.objects.filter(state=JobState.RUNNING).update(started_at=clock.now, lease_expires_at=now_plus(HOURS))
     clock.advance(seconds=600)
-    serve(names=NAMES, concurrency=10, limits=[], now=clock.now)
+    register_live_worker(names=NAMES, concurrency=10, limits=[], now=clock.now)
     progress = {"done": 1, "total": None, "message": "", "at": clock.now.isoformat()}
 
     Job.objects.filter(lane__endswith="a").update(progress=progress)
-    assert lines(admin_client) == ["behind limit-full"]
-    assert "export/tenant:b" in admin_client.get(PAGE).text
-    assert scrape()[series("export", "full")] == 601
+    assert overview_lines(admin_client) == ["behind limit-full"]
+    assert "export/tenant:b" in admin_client.get(OVERVIEW_URL).text
+    assert scrape_metrics()[series("export", "full")] == 601
 
     Job.objects.update(progress=progress)
-    assert lines(admin_client) == []
+    assert overview_lines(admin_client) == []
 
 
 def test_a_stop_is_shown_like_a_pause(admin_client):
-    many(both, "a")
-    start(queue="other")
+    enqueue_for_tenants(both, "a")
+    start_jobs(queue="other")
     operations.set_limit("in all", at_once=0)
     six_hours_old()
 
@@ -176,12 +176,12 @@ def test_a_stop_is_shown_like_a_pause(admin_client):
         series("in all", "stopped"), overview=["paused limit-stopped"], doctor=["stopped-lanes"]
     )
     assert said(admin_client) == expected
-    assert json.loads(run("status", "--json")[1])["lanes"][0]["limit"] == "in all"
+    assert json.loads(call_backwave_command("status", "--json")[1])["lanes"][0]["limit"] == "in all"
 
 
 def test_a_pace_is_no_alarm(admin_client):
     enqueue_many(text, [((), {})] * 9)
-    start()
+    start_jobs()
     six_hours_old()
 
     assert said(admin_client) == on_purpose(series("sms", "pace"))
@@ -189,15 +189,15 @@ def test_a_pace_is_no_alarm(admin_client):
 
 def test_a_quick_pace_does_not_hide_that_slots_are_lacking(admin_client):
     enqueue_many(text, [((), {})] * 9)
-    start()
+    start_jobs()
     six_hours_old(concurrency=2)
 
     assert said(admin_client) == LATE | {"overview": ["late limit-closed"]}
 
 
 def test_a_closing_that_has_ended_does_not_either(admin_client, clock):
-    many(push, "aaaa")
-    end(start(2)[0], Snoozed(1, closes=True))
+    enqueue_for_tenants(push, "aaaa")
+    settle_job(start_jobs(2)[0], Snoozed(1, closes=True))
     Job.objects.filter(state=JobState.READY).delete()
     clock.advance(seconds=1)
     six_hours_old(concurrency=1)
@@ -206,37 +206,37 @@ def test_a_closing_that_has_ended_does_not_either(admin_client, clock):
 
 
 def test_a_full_limit_without_workers_asks_for_one():
-    many(single, "aa")
-    start()
-    Job.objects.update(due_at=after(-HOURS))
+    enqueue_for_tenants(single, "aa")
+    start_jobs()
+    Job.objects.update(due_at=now_plus(-HOURS))
 
-    assert scrape()["queue_oldest_due_age_seconds default default"] == HOURS
+    assert scrape_metrics()["queue_oldest_due_age_seconds default default"] == HOURS
 
 
 def test_a_first_job_that_starts_during_the_read_still_counts(monkeypatch):
-    many(single, "aaa")
-    start(queue="other")
+    enqueue_for_tenants(single, "aaa")
+    start_jobs(queue="other")
     six_hours_old()
     read = limits.limit_states_for_jobs
     monkeypatch.setattr(
-        limits, "limit_states_for_jobs", lambda *args, **kwargs: start() and read(*args, **kwargs)
+        limits, "limit_states_for_jobs", lambda *args, **kwargs: start_jobs() and read(*args, **kwargs)
     )
 
-    assert scrape()[series("single", "full")] == HOURS
+    assert scrape_metrics()[series("single", "full")] == HOURS
 
 
 def test_a_stopped_tenant_is_found_among_many_lanes():
-    many(export, "0")
+    enqueue_for_tenants(export, "0")
     six_hours_old()
     operations.set_limit("export", each="tenant:0", at_once=0)
-    many(export, range(1, 450))
+    enqueue_for_tenants(export, range(1, 450))
 
-    assert scrape()[series("export", "stopped")] == HOURS
+    assert scrape_metrics()[series("export", "stopped")] == HOURS
 
 
 def test_a_closing_is_no_alarm(admin_client):
-    many(single, "aa")
-    end(start()[0], Snoozed(30, closes=True))
+    enqueue_for_tenants(single, "aa")
+    settle_job(start_jobs()[0], Snoozed(30, closes=True))
     Job.objects.filter(attempt=1).delete()
     six_hours_old()
 
@@ -245,8 +245,8 @@ def test_a_closing_is_no_alarm(admin_client):
 
 @pytest.mark.parametrize("what", [{"queue": "default"}, {"name": "resize"}], ids=["queue", "name"])
 def test_paused_jobs_do_not_count(admin_client, what):
-    start()
-    many(resize, "a")
+    start_jobs()
+    enqueue_for_tenants(resize, "a")
     operations.pause(**what)
     six_hours_old()
 

@@ -17,100 +17,135 @@ from django_backwave.monitoring.findings import Concern
 from django_backwave.monitoring.needs_attention import root_causes_only
 from django_backwave.monitoring.reads import metrics
 from django_backwave.store import tally
-from tests.admin.conftest import staff, url
-from tests.features.schedules.support import declare, keeper
+from tests.admin.conftest import admin_url, staff_client
+from tests.features.schedules.support import declare_task_schedule, start_scheduler
 from tests.monitoring import handlers
-from tests.monitoring.support import PAGE, counted, dead, lines, scrape, table_locked, text_of
-from tests.monitoring.why.support import NAME, serve
-from tests.support.factories import FAILED, NOW, after, claimed, ready, report, send
+from tests.monitoring.support import (
+    OVERVIEW_URL,
+    add_to_tally,
+    dead_letter_id,
+    overview_lines,
+    scrape_metrics,
+    table_locked,
+    visible_text,
+)
+from tests.monitoring.why.support import JOB_NAME, register_live_worker
+from tests.support.factories import FAILED, NOW, claimed_job, make_report, now_plus, ready_job, settle_reports
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture(autouse=True)
 def served(db, clock):
-    serve()
+    register_live_worker()
 
 
 def section(client, name, query=""):
-    return text_of(re.search(f'id="bw-{name}">(.*?)</section>', client.get(PAGE + query).text, re.S)[1])
+    return visible_text(
+        re.search(f'id="bw-{name}">(.*?)</section>', client.get(OVERVIEW_URL + query).text, re.S)[1]
+    )
 
 
 def pause(seconds, **what):
     operations.pause(**what)
-    Pause.objects.update(at=after(-seconds))
+    Pause.objects.update(at=now_plus(-seconds))
 
 
 def failing(earlier, lately, done=0, ago=59):
-    send(report(claimed(queue="default"), FAILED))
-    counted(earlier, "ValueError", ago=ago), counted(lately, "ValueError"), counted(done)
+    settle_reports(make_report(claimed_job(queue="default"), FAILED))
+    add_to_tally(earlier, "ValueError", ago=ago), add_to_tally(lately, "ValueError"), add_to_tally(done)
 
 
 def busy_beside_handed_back(cause):
-    ready(now=after(-600)), counted(1), Job.objects.update(first_due_at=after(-600), cause=cause)
+    (
+        ready_job(now=now_plus(-600)),
+        add_to_tally(1),
+        Job.objects.update(first_due_at=now_plus(-600), cause=cause),
+    )
 
 
 def running(seconds, *, progress=None, usual=None):
     """A job has waited for ten minutes, and another has run for so long."""
-    claimed(queue="default"), Job.objects.update(started_at=after(-seconds), timeout_seconds=10**6)
+    claimed_job(queue="default"), Job.objects.update(started_at=now_plus(-seconds), timeout_seconds=10**6)
     if progress is not None:
-        at = after(-progress).isoformat()
+        at = now_plus(-progress).isoformat()
         Job.objects.update(progress={"done": 1, "total": None, "message": "", "at": at})
     if usual:
-        counted(3, seconds=usual, ago=600)
-    ready(now=after(-600))
+        add_to_tally(3, seconds=usual, ago=600)
+    ready_job(now=now_plus(-600))
 
 
 def silent(seconds):
-    serve("gone", now=after(-seconds))
-    claimed(worker="gone")
+    register_live_worker("gone", now=now_plus(-seconds))
+    claimed_job(worker="gone")
 
 
 CASES = {
     "nothing": (lambda: None, []),
-    "no worker": (lambda: serve(now=after(-30)), ["unserved"]),
-    "given up last week": (lambda: dead(now=after(-7 * 86400)), ["given-up given-up"]),
-    "given up and failing": (lambda: (dead(), counted(10, "ValueError")), ["given-up given-up"]),
-    "quarantined": (lambda: ready(state=6, finished_at=NOW), ["given-up set-aside"]),
+    "no worker": (lambda: register_live_worker(now=now_plus(-30)), ["unserved"]),
+    "given up last week": (lambda: dead_letter_id(now=now_plus(-7 * 86400)), ["given-up given-up"]),
+    "given up and failing": (
+        lambda: (dead_letter_id(), add_to_tally(10, "ValueError")),
+        ["given-up given-up"],
+    ),
+    "quarantined": (lambda: ready_job(state=6, finished_at=NOW), ["given-up set-aside"]),
     "keeps failing": (lambda: failing(9, 1), ["failing retry"]),
     "one success": (lambda: failing(9, 1, done=1), []),
     "nine failures": (lambda: failing(8, 1), []),
     "has only begun to fail": (lambda: failing(99, 1, ago=29), []),
     "has stopped failing": (lambda: failing(99, 0), []),
-    "late": (lambda: (ready(now=after(-121)), ready(priority=5)), ["late behind"]),
-    "due for two minutes": (lambda: ready(now=after(-120)), []),
-    "busy": (lambda: (ready(now=after(-3 * 3600)), counted(1, ago=2)), []),
+    "late": (lambda: (ready_job(now=now_plus(-121)), ready_job(priority=5)), ["late behind"]),
+    "due for two minutes": (lambda: ready_job(now=now_plus(-120)), []),
+    "busy": (lambda: (ready_job(now=now_plus(-3 * 3600)), add_to_tally(1, ago=2)), []),
     "busy, with a job that was claimed ahead": (lambda: busy_beside_handed_back(""), []),
     "busy, with a job that can't start": (lambda: busy_beside_handed_back("no runner"), ["late not-known"]),
-    "busy for too long": (lambda: (ready(now=after(-3 * 3600 - 1)), counted(1)), ["late not-known"]),
-    "busy until lately": (lambda: (ready(now=after(-600)), counted(1, ago=3)), ["late not-known"]),
-    "another queue is busy": (lambda: (ready(now=after(-600)), counted(1, queue="x")), ["late not-known"]),
+    "busy for too long": (
+        lambda: (ready_job(now=now_plus(-3 * 3600 - 1)), add_to_tally(1)),
+        ["late not-known"],
+    ),
+    "busy until lately": (
+        lambda: (ready_job(now=now_plus(-600)), add_to_tally(1, ago=3)),
+        ["late not-known"],
+    ),
+    "another queue is busy": (
+        lambda: (ready_job(now=now_plus(-600)), add_to_tally(1, queue="x")),
+        ["late not-known"],
+    ),
     "a job has just started": (lambda: running(120), []),
     "a job runs without a word": (lambda: running(121), ["late not-known"]),
     "a job reports progress": (lambda: running(9999, progress=120), []),
     "a job reported progress": (lambda: running(9999, progress=121), ["late not-known"]),
     "a job takes its usual time": (lambda: running(720, usual=300), []),
     "a job takes unusually long": (lambda: running(721, usual=300), ["late not-known"]),
-    "late in a paused queue": (lambda: (ready(now=after(-999)), pause(3600, queue="default")), []),
-    "late with a paused name": (lambda: (ready(now=after(-999)), pause(1, name=NAME)), []),
+    "late in a paused queue": (lambda: (ready_job(now=now_plus(-999)), pause(3600, queue="default")), []),
+    "late with a paused name": (lambda: (ready_job(now=now_plus(-999)), pause(1, name=JOB_NAME)), []),
     "late behind a paused name": (
-        lambda: (ready(name="x", now=after(-999)), ready(now=after(-700)), pause(1, name="x")),
+        lambda: (ready_job(name="x", now=now_plus(-999)), ready_job(now=now_plus(-700)), pause(1, name="x")),
         ["late not-known"],
     ),
-    "long pause": (lambda: (ready(), pause(3601, queue="default")), ["paused queue-paused"]),
-    "long pause of a name": (lambda: (ready(), pause(3601, name=NAME)), ["paused name-paused"]),
-    "unserved": (lambda: (serve(queues=["x"]), ready(now=after(-121))), ["unserved queue-unserved"]),
-    "unserved for a moment": (lambda: (serve(queues=["x"]), ready(now=after(-120))), []),
-    "late without any worker": (lambda: (serve(now=after(-30)), ready(now=after(-999))), ["unserved"]),
-    "unserved, not due": (lambda: (serve(queues=["x"]), ready(now=after(1))), []),
-    "unserved lane": (
-        lambda: (serve(queues=["x"]), ready(state=0, lane="a/", now=after(-121))),
+    "long pause": (lambda: (ready_job(), pause(3601, queue="default")), ["paused queue-paused"]),
+    "long pause of a name": (lambda: (ready_job(), pause(3601, name=JOB_NAME)), ["paused name-paused"]),
+    "unserved": (
+        lambda: (register_live_worker(queues=["x"]), ready_job(now=now_plus(-121))),
         ["unserved queue-unserved"],
     ),
-    "unknown name": (lambda: ready(name="x"), ["unserved name-unknown"]),
+    "unserved for a moment": (
+        lambda: (register_live_worker(queues=["x"]), ready_job(now=now_plus(-120))),
+        [],
+    ),
+    "late without any worker": (
+        lambda: (register_live_worker(now=now_plus(-30)), ready_job(now=now_plus(-999))),
+        ["unserved"],
+    ),
+    "unserved, not due": (lambda: (register_live_worker(queues=["x"]), ready_job(now=now_plus(1))), []),
+    "unserved lane": (
+        lambda: (register_live_worker(queues=["x"]), ready_job(state=0, lane="a/", now=now_plus(-121))),
+        ["unserved queue-unserved"],
+    ),
+    "unknown name": (lambda: ready_job(name="x"), ["unserved name-unknown"]),
     "silent": (lambda: silent(30), ["silent worker-silent"]),
     "not yet silent": (lambda: silent(29), []),
-    "gone without leases": (lambda: serve("gone", now=after(-99)), []),
+    "gone without leases": (lambda: register_live_worker("gone", now=now_plus(-99)), []),
 }
 
 
@@ -118,7 +153,7 @@ CASES = {
 def test_what_needs_attention_leads_to_its_reason(superuser, case):
     make, expected = CASES[case]
     make()
-    assert lines(superuser) == expected
+    assert overview_lines(superuser) == expected
 
 
 @pytest.mark.parametrize(
@@ -132,45 +167,45 @@ def test_what_needs_attention_leads_to_its_reason(superuser, case):
 )
 def test_a_large_number_is_red_when_it_needs_attention(superuser, case, red):
     CASES[case][0]()
-    assert re.findall('<div class="bw-bad"><dt>(.*?)</dt>', superuser.get(PAGE).text) == red
+    assert re.findall('<div class="bw-bad"><dt>(.*?)</dt>', superuser.get(OVERVIEW_URL).text) == red
 
 
 def test_a_concern_without_a_list_to_lead_to_has_its_remedy(superuser, monkeypatch):
     found = [Concern("Stuck.", "Restart it.", word="blocked")]
     monkeypatch.setattr("django_backwave.admin.overview.page.overview_concerns", lambda _: found)
 
-    assert "Stuck. Restart it." in superuser.get(PAGE).text
+    assert "Stuck. Restart it." in superuser.get(OVERVIEW_URL).text
 
 
 def test_a_late_schedule_needs_attention(superuser, clock):
-    declare(handlers.atomic, "* * * * *")
-    keeper()
+    declare_task_schedule(handlers.atomic, "* * * * *")
+    start_scheduler()
     clock.advance(seconds=900)
-    serve(now=after(900), schedules=[f"code:{handlers.atomic.job_name}"])
-    assert lines(superuser) == ["late"]
+    register_live_worker(now=now_plus(900), schedules=[f"code:{handlers.atomic.job_name}"])
+    assert overview_lines(superuser) == ["late"]
 
 
 def test_neither_many_queues_nor_dead_letters_hide_a_stuck_queue(superuser):
     for number in range(7):
-        dead(f"Error{number}")
+        dead_letter_id(f"Error{number}")
     for number in range(399):
-        ready(queue=f"q{number}")
-    ready(queue="zz", now=after(-2 * 86400))
+        ready_job(queue=f"q{number}")
+    ready_job(queue="zz", now=now_plus(-2 * 86400))
 
-    assert lines(superuser) == ["given-up given-up"] * 4 + ["late not-known"]
+    assert overview_lines(superuser) == ["given-up given-up"] * 4 + ["late not-known"]
     assert re.search("last hour zz late 1 oldest 2 d .* and 351 more$", section(superuser, "queues"))
 
 
 def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
     def follow(html, text):
-        return superuser.get(PAGE + unescape(re.search(f'href="([^"]*)">{text}<', html)[1])).text
+        return superuser.get(OVERVIEW_URL + unescape(re.search(f'href="([^"]*)">{text}<', html)[1])).text
 
     def shown(html):
         return html.count("<li data-word"), html.count("bw-below bw-error")
 
     for number in range(12):
-        dead(f"Error{number}")
-    html = superuser.get(PAGE).text
+        dead_letter_id(f"Error{number}")
+    html = superuser.get(OVERVIEW_URL).text
     assert shown(html) == (5, 10)
 
     for text in ("and 7 more", "Last 7 days", "and 2 more"):
@@ -184,10 +219,10 @@ def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
 
 
 def test_a_job_and_its_error_have_one_row(superuser):
-    dead("Timeout"), dead("gateway.Timeout", queue="other")
-    counted(20, "Timeout"), counted(20, "Timeout", queue="other", ago=90)
+    dead_letter_id("Timeout"), dead_letter_id("gateway.Timeout", queue="other")
+    add_to_tally(20, "Timeout"), add_to_tally(20, "Timeout", queue="other", ago=90)
 
-    html = superuser.get(PAGE).text
+    html = superuser.get(OVERVIEW_URL).text
     assert (html.count("bw-below bw-error"), html.count("<li data-word")) == (1, 1)
     assert "were dead-lettered: Timeout." in html
 
@@ -197,11 +232,11 @@ def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):
     monkeypatch.setattr(metrics, "MAX_COUNT", 2)
     monkeypatch.setattr(metrics, "ReadBounds", partial(metrics.ReadBounds, names=2))
     for _ in range(3):
-        dead(queue="dead"), ready(now=after(-99))
-    ready(queue="later", name="x")
-    pause(1, name=NAME)
+        dead_letter_id(queue="dead"), ready_job(now=now_plus(-99))
+    ready_job(queue="later", name="x")
+    pause(1, name=JOB_NAME)
 
-    assert lines(superuser) == ["given-up given-up", "unserved name-unknown", "paused name-paused"]
+    assert overview_lines(superuser) == ["given-up given-up", "unserved name-unknown", "paused name-paused"]
     assert "default 2+" in section(superuser, "queues")
     assert "2+ Requeue" in section(superuser, "failures")
 
@@ -210,12 +245,12 @@ def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):
 def test_the_numbers(superuser, settings, use_tz):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Kolkata"
     for count, ago in ((80, 1), (100, 600), (1000, 6000), (5, -5)):
-        counted(count, ago=ago)
-    counted(20, "Timeout", ago=30, bucket=9)
+        add_to_tally(count, ago=ago)
+    add_to_tally(20, "Timeout", ago=30, bucket=9)
     tally.roll_up(using="default")
-    claimed(queue="default")
+    claimed_job(queue="default")
     for seconds in (-20, 0, 1, 3600, 3601):
-        ready(now=after(seconds), priority=seconds % 2)
+        ready_job(now=now_plus(seconds), priority=seconds % 2)
 
     for span, total in (("nonsense", "80"), (" Day", "185"), ("week", "1,185")):
         assert re.findall(r"(\S+) in total", section(superuser, "work", f"?span={span}")) == [total, "20"]
@@ -227,8 +262,8 @@ def test_the_numbers(superuser, settings, use_tz):
         "Timeout 100 20 % failed before: 0 % 20 ms before: 20 ms 95 % under 32 ms "
         "20 20 30 min 2026-03-01 17:00:00 0"
     )
-    assert "Slots in use 1 of 2 1 live worker Due in the next hour 2 due now: 2" in text_of(
-        superuser.get(PAGE).text
+    assert "Slots in use 1 of 2 1 live worker Due in the next hour 2 due now: 2" in visible_text(
+        superuser.get(OVERVIEW_URL).text
     )
 
 
@@ -236,19 +271,19 @@ def test_the_numbers(superuser, settings, use_tz):
     ("minutes", "since"), [(20, "11:41"), (150, "09:31"), (400, "06:00"), (3000, "11:00")]
 )
 def test_what_fails_or_is_slow_since_the_newest_worker_started(superuser, minutes, since):
-    Worker.objects.update(started_at=after(-60 * minutes))
-    serve("older:1:a")
-    Worker.objects.filter(name="older:1:a").update(started_at=after(-1e6))
+    Worker.objects.update(started_at=now_plus(-60 * minutes))
+    register_live_worker("older:1:a")
+    Worker.objects.filter(name="older:1:a").update(started_at=now_plus(-1e6))
     for name in ("steady", "slow", "broken"):
-        counted(10, name=name, ago=minutes + 120)
-        counted(6, name=name, ago=5, seconds=3 if name == "slow" else 0.03)
-    counted(50, "Mended", name="broken", ago=minutes)
-    counted(2, "Timeout", name="broken", ago=5)
+        add_to_tally(10, name=name, ago=minutes + 120)
+        add_to_tally(6, name=name, ago=5, seconds=3 if name == "slow" else 0.03)
+    add_to_tally(50, "Mended", name="broken", ago=minutes)
+    add_to_tally(2, "Timeout", name="broken", ago=5)
     tally.roll_up(using="default")
 
     text = section(superuser, "failures", "?span=start")
 
-    assert 'href="?span=start"' in superuser.get(PAGE).text
+    assert 'href="?span=start"' in superuser.get(OVERVIEW_URL).text
     assert f"{since} Job and error" in text
     assert re.search(
         "slow 6 slower 3.* s before: 20 ms.* broken Timeout 8 25 % failed.* steady 6 30 ms", text
@@ -257,8 +292,8 @@ def test_what_fails_or_is_slow_since_the_newest_worker_started(superuser, minute
 
 
 def test_a_worker_that_has_just_started_has_the_present_minute(superuser):
-    Worker.objects.update(started_at=after(90))
-    counted(7), counted(100, ago=1)
+    Worker.objects.update(started_at=now_plus(90))
+    add_to_tally(7), add_to_tally(100, ago=1)
 
     assert "7 in total" in section(superuser, "work", "?span=start")
 
@@ -266,10 +301,13 @@ def test_a_worker_that_has_just_started_has_the_present_minute(superuser):
 @pytest.mark.parametrize("name", ["shop.charge", "<script>&\N{HEBREW LETTER ALEF}%s{}"])
 @pytest.mark.parametrize(("verb", "state"), [("requeue", JobState.READY), ("discard", JobState.CANCELLED)])
 def test_a_button_takes_exactly_its_group(superuser, name, verb, state):
-    group = {dead("Order.DoesNotExist", name=name, queue=name) for _ in range(2)}
-    dead("Customer.DoesNotExist", name=name), dead("Order.DoesNotExist", name=f"{name}_again")
-    counted(10, "Order.DoesNotExist", name=name, queue=name)
-    html = superuser.get(PAGE).text
+    group = {dead_letter_id("Order.DoesNotExist", name=name, queue=name) for _ in range(2)}
+    (
+        dead_letter_id("Customer.DoesNotExist", name=name),
+        dead_letter_id("Order.DoesNotExist", name=f"{name}_again"),
+    )
+    add_to_tally(10, "Order.DoesNotExist", name=name, queue=name)
+    html = superuser.get(OVERVIEW_URL).text
     assert "<script>&" not in html
     button = unescape(re.search(f'class="button" href="([^"]*/{verb}/.*?)"', html)[1])
     listed = superuser.get(button.replace(f"matching/{verb}/", "")).context["cl"].result_list
@@ -290,10 +328,10 @@ SIGNS = {
 
 @pytest.mark.parametrize("lacking", SIGNS)
 def test_each_permission_opens_its_part(lacking):
-    dead()
+    dead_letter_id()
     progress = {"done": 1, "total": 2, "message": "page 7", "at": NOW.isoformat()}
-    Job.objects.filter(pk=claimed().job_id).update(started_at=NOW, progress=progress)
-    html = staff("ada", *SIGNS.keys() - {lacking}).get(PAGE).text
+    Job.objects.filter(pk=claimed_job().job_id).update(started_at=NOW, progress=progress)
+    html = staff_client("ada", *SIGNS.keys() - {lacking}).get(OVERVIEW_URL).text
     shown = {permission for permission, sign in SIGNS.items() if sign in html}
     assert shown == (set() if lacking == "view_job" else SIGNS.keys() - {lacking})
     assert "s3cret" not in html
@@ -305,35 +343,39 @@ def test_a_site_that_limits_its_jobs_shows_the_list_of_links(superuser, monkeypa
             return super().get_queryset(request).filter(queue="mine")
 
     monkeypatch.setitem(admin.site._registry, Job, Tenant(Job, admin.site))
-    html = superuser.get(PAGE).text
+    html = superuser.get(OVERVIEW_URL).text
     assert "bw-verdict" not in html
-    assert url("job", "changelist") in html.partition('id="content-main"')[2]
-    assert url("overview", "changelist") not in html
+    assert admin_url("job", "changelist") in html.partition('id="content-main"')[2]
+    assert admin_url("overview", "changelist") not in html
 
 
 def test_the_side_bar_leads_to_the_overview():
-    entry, ada, bob = url("overview", "changelist"), staff("ada", "view_job"), staff("bob", "view_worker")
+    entry, ada, bob = (
+        admin_url("overview", "changelist"),
+        staff_client("ada", "view_job"),
+        staff_client("bob", "view_worker"),
+    )
 
-    assert f'<a href="{entry}"> Overview</a>' in ada.get(url("job", "changelist")).text
-    assert ada.get(entry).url == PAGE
+    assert f'<a href="{entry}"> Overview</a>' in ada.get(admin_url("job", "changelist")).text
+    assert ada.get(entry).url == OVERVIEW_URL
     assert ada.get(f"{entry}1/change/").status_code == 404
-    assert entry not in bob.get(url("worker", "changelist")).text
+    assert entry not in bob.get(admin_url("worker", "changelist")).text
     assert bob.get(entry).status_code == 403
 
 
 def test_a_refresh_leaves_messages_for_the_next_page(superuser):
-    superuser.post(url("job", "cancel", ready().pk))
-    assert "messagelist" not in superuser.get(PAGE, headers={"X-Backwave-Refresh": "1"}).text
-    assert "messagelist" in superuser.get(PAGE).text
+    superuser.post(admin_url("job", "cancel", ready_job().pk))
+    assert "messagelist" not in superuser.get(OVERVIEW_URL, headers={"X-Backwave-Refresh": "1"}).text
+    assert "messagelist" in superuser.get(OVERVIEW_URL).text
 
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_another_database_is_watched_too(superuser, settings):
     settings.BACKWAVE |= {"OTHER_DATABASES": ["other"]}
-    assert lines(superuser) == []
-    job = ready(using="other", queue="outbox", now=after(-121))
-    assert f"backwave_why {job.pk} --database other" in superuser.get(PAGE).text
-    assert scrape()["queue_unserved other outbox"] == 1
+    assert overview_lines(superuser) == []
+    job = ready_job(using="other", queue="outbox", now=now_plus(-121))
+    assert f"backwave_why {job.pk} --database other" in superuser.get(OVERVIEW_URL).text
+    assert scrape_metrics()["queue_unserved other outbox"] == 1
 
 
 @pytest.mark.django_db(transaction=True)
@@ -343,9 +385,9 @@ def test_another_database_is_watched_too(superuser, settings):
 )
 def test_a_locked_table_ends_the_reads_and_not_the_page(superuser, monkeypatch, model, verdict):
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
-    dead()
+    dead_letter_id()
     with table_locked(model):
-        html = superuser.get(PAGE).text
+        html = superuser.get(OVERVIEW_URL).text
     assert verdict in html
     assert "did not answer within 2 seconds" in html
 

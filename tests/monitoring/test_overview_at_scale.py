@@ -10,8 +10,8 @@ from django.db import connection
 from django_backwave.core.tally import RETENTION_MINUTES, Span, TallyKey, minute_of, sum_by_key
 from django_backwave.models import Job
 from django_backwave.store import tally
-from tests.monitoring.support import FULL, PAGE
-from tests.monitoring.why.support import serve
+from tests.monitoring.support import FULL_SIZE, OVERVIEW_URL
+from tests.monitoring.why.support import register_live_worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.extra_on("mysql")]
 
@@ -47,7 +47,7 @@ def fill(rows):
         for end in (*(("succeeded", "", bucket) for bucket in (4, 5, 6)), ("failed", "Timeout", 9))
     ]
     for span, kept in (RETENTION_MINUTES | {Span.EVER: 1}).items():
-        agos = range(0, kept if FULL else min(kept, 60), span or 1)
+        agos = range(0, kept if FULL_SIZE else min(kept, 60), span or 1)
         rows_of_span = (
             (kind._replace(minute=now - ago).rolled_up_to(span), (9, 1, 1)) for ago in agos for kind in kinds
         )
@@ -67,12 +67,12 @@ def fill(rows):
 
 def test_the_overview_of_many_jobs(superuser, django_assert_max_num_queries):
     rows, limit = (2_500_000, 0.3) if connection.vendor == "postgresql" else (100_000, 1.0)
-    fill(rows if FULL else 10_000)
-    serve(now=None)
+    fill(rows if FULL_SIZE else 10_000)
+    register_live_worker(now=None)
     with django_assert_max_num_queries(110):
-        assert "data-cut" not in superuser.get(PAGE).text
+        assert "data-cut" not in superuser.get(OVERVIEW_URL).text
     slowest = 0.0
-    for address in (PAGE, f"{PAGE}?span=week", "/backwave/metrics") if FULL else ():
+    for address in (OVERVIEW_URL, f"{OVERVIEW_URL}?span=week", "/backwave/metrics") if FULL_SIZE else ():
         seconds = statistics.median(timeit.repeat(lambda at=address: superuser.get(at), number=1, repeat=9))
         print(f"\n{rows:,} jobs, {address}: {seconds * 1000:.0f} ms")  # noqa: T201
         slowest = max(slowest, seconds)

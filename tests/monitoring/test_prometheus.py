@@ -11,12 +11,12 @@ import pytest
 from django_backwave import operations
 from django_backwave.models import Job, Pause
 from tests.docs.code_blocks import DOCS
-from tests.monitoring.support import TOKEN, counted, dead
-from tests.monitoring.why.support import serve
+from tests.monitoring.support import TOKEN, add_to_tally, dead_letter_id
+from tests.monitoring.why.support import register_live_worker
 from tests.store.limits.handlers import single
-from tests.store.limits.support import many, start
-from tests.support.factories import after, claimed, ready
-from tests.support.optional_programs import require
+from tests.store.limits.support import enqueue_for_tenants, start_jobs
+from tests.support.factories import claimed_job, now_plus, ready_job
+from tests.support.optional_programs import require_program
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
 
@@ -29,7 +29,7 @@ pytestmark = [
 
 @pytest.fixture
 def ask(live_server, tmp_path, clock):
-    require("prometheus")
+    require_program("prometheus")
     targets = [{"targets": [live_server.url.removeprefix("http://")], "labels": {"pod": pod}} for pod in "ab"]
     scraping = {
         "job_name": "shop",
@@ -68,18 +68,26 @@ def ask(live_server, tmp_path, clock):
 
 def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask, settings):
     settings.BACKWAVE |= {"THRESHOLDS": {"max_due_age": 900}}
-    serve(queues=["default"]), claimed(queue="default"), ready(queue="mail", now=after(-999))
-    serve("gone", now=after(-99)), claimed(worker="gone"), counted(1)
+    (
+        register_live_worker(queues=["default"]),
+        claimed_job(queue="default"),
+        ready_job(queue="mail", now=now_plus(-999)),
+    )
+    register_live_worker("gone", now=now_plus(-99)), claimed_job(worker="gone"), add_to_tally(1)
     wait_until(lambda: ask("backwave_wait_seconds_count") == [1, 1])
-    counted(5), counted(5, "Timeout")
+    add_to_tally(5), add_to_tally(5, "Timeout")
     wait_until(lambda: ask("backwave_wait_seconds_count") == [11, 11])
 
     def highest(panel):
         query = panel["targets"][0]["expr"].replace("$queue", ".*").replace("$database", ".*")
         return wait_until(lambda: max(ask(query), default=0) > 0 and max(ask(query)), what=query)
 
-    many(single, "aa"), start(), Job.objects.filter(name="single").update(due_at=after(-999))
-    operations.pause(name="old"), Pause.objects.update(at=after(-9999))
+    (
+        enqueue_for_tenants(single, "aa"),
+        start_jobs(),
+        Job.objects.filter(name="single").update(due_at=now_plus(-999)),
+    )
+    operations.pause(name="old"), Pause.objects.update(at=now_plus(-9999))
     dashboard = json.loads((DOCS / "monitoring" / "grafana.json").read_text())
     shown = {panel["title"]: highest(panel) for panel in dashboard["panels"]}
     assert (len(shown), shown["Due jobs"], shown["Silent workers"], shown["Wait behind limits"]) == (
@@ -89,7 +97,7 @@ def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask, settings):
         999,
     )
     assert shown["Slots in use"] in (0.5, 1)  # before and after the scrape that sees the limit's job
-    dead(queue="other"), ready(queue="default", now=after(-999))
+    dead_letter_id(queue="other"), ready_job(queue="default", now=now_plus(-999))
     wait_until(
         lambda: len(ask('count by (alertname) (ALERTS{database="default"})')) == 6,
         what=lambda: ask("count by (alertname) (ALERTS)"),

@@ -13,21 +13,21 @@ from django_backwave.core.outcome import Succeeded
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause
 from django_backwave.monitoring.reads.metrics import Metrics
-from tests.admin.conftest import staff, url
+from tests.admin.conftest import admin_url, staff_client
 from tests.monitoring import handlers
-from tests.monitoring.support import PAGE, counted, dead, text_of
-from tests.monitoring.why.support import serve
+from tests.monitoring.support import OVERVIEW_URL, add_to_tally, dead_letter_id, visible_text
+from tests.monitoring.why.support import register_live_worker
 from tests.store.latches.support import sweep
-from tests.support.factories import NOW, after, claimed, ready, report, send
+from tests.support.factories import NOW, claimed_job, make_report, now_plus, ready_job, settle_reports
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
-QUEUES = url("pause", "changelist")
+QUEUES = admin_url("pause", "changelist")
 
 
 @pytest.fixture(autouse=True)
 def served(db, clock):
-    serve()
+    register_live_worker()
 
 
 def table(client, page):
@@ -36,26 +36,28 @@ def table(client, page):
 
 def row(client, page, queue):
     """Return the cells of a queue by their headings."""
-    [found] = (each for each in table(client, page).split("<tr>") if text_of(each).startswith(f"{queue} "))
+    [found] = (
+        each for each in table(client, page).split("<tr>") if visible_text(each).startswith(f"{queue} ")
+    )
     return dict(re.findall('data-label="(.+?)">(.*?)</td>', found.replace('data-label=""', "")))
 
 
 def in_every_state(queue):
     """Make another number of jobs for each column."""
-    failed, parent = dead(queue="parents"), ready(queue="parents")
+    failed, parent = dead_letter_id(queue="parents"), ready_job(queue="parents")
     child = handlers.atomic.using(queue_name=queue)
     makers = {
-        "Due": lambda: ready(queue=queue),
-        "Due later": lambda: ready(queue=queue, now=after(60)),
-        "Under limits": lambda: ready(queue=queue, state=JobState.WAITING, lane="a/"),
+        "Due": lambda: ready_job(queue=queue),
+        "Due later": lambda: ready_job(queue=queue, now=now_plus(60)),
+        "Under limits": lambda: ready_job(queue=queue, state=JobState.WAITING, lane="a/"),
         "Held": lambda: child.using(after=failed).enqueue(),
         "After others": lambda: child.using(after=parent.pk).enqueue(),
-        "Running": lambda: claimed(queue="new"),
-        "Dead-lettered": lambda: dead(queue="new"),
-        "Quarantined": lambda: ready(queue=queue, state=JobState.QUARANTINED, finished_at=NOW),
+        "Running": lambda: claimed_job(queue="new"),
+        "Dead-lettered": lambda: dead_letter_id(queue="new"),
+        "Quarantined": lambda: ready_job(queue=queue, state=JobState.QUARANTINED, finished_at=NOW),
         "Done, last hour": lambda: (
-            send(report(claimed(queue="new"), Succeeded("1"))),
-            counted(1, queue=queue),
+            settle_reports(make_report(claimed_job(queue="new"), Succeeded("1"))),
+            add_to_tally(1, queue=queue),
         ),
     }
     numbers = dict(zip(makers, range(1, 10), strict=True))
@@ -67,10 +69,10 @@ def in_every_state(queue):
     return numbers | {"After others": numbers["After others"] + numbers["Held"]}
 
 
-@pytest.mark.parametrize(("page", "use_tz"), [(PAGE, True), (QUEUES, False)])
+@pytest.mark.parametrize(("page", "use_tz"), [(OVERVIEW_URL, True), (QUEUES, False)])
 def test_each_number_leads_to_as_many_jobs(superuser, settings, page, use_tz):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Kolkata"
-    ready(queue="a&b=c", state=JobState.SUCCEEDED, finished_at=after(-7200))
+    ready_job(queue="a&b=c", state=JobState.SUCCEEDED, finished_at=now_plus(-7200))
     expected = in_every_state("a&b=c")
 
     links = {
@@ -83,28 +85,30 @@ def test_each_number_leads_to_as_many_jobs(superuser, settings, page, use_tz):
     assert {label: len(each.context["cl"].result_list) for label, each in lists.items()} == expected
 
 
-@pytest.mark.parametrize("page", [PAGE, QUEUES])
+@pytest.mark.parametrize("page", [OVERVIEW_URL, QUEUES])
 def test_a_queue_has_all_its_badges(superuser, page):
-    dead(queue="mail")
+    dead_letter_id(queue="mail")
     operations.pause(queue="mail")
 
-    assert "mail dead letters paused 0" in text_of(table(superuser, page))
+    assert "mail dead letters paused 0" in visible_text(table(superuser, page))
 
 
 def test_numbers_are_no_links_for_those_who_may_not_see_jobs():
-    ready(queue="mail")
+    ready_job(queue="mail")
 
-    assert text_of(row(client := staff("ada", "view_pause"), QUEUES, "mail")["Due"]).startswith("1 ")
+    assert visible_text(row(client := staff_client("ada", "view_pause"), QUEUES, "mail")["Due"]).startswith(
+        "1 "
+    )
     assert not re.search("<a |<form", table(client, QUEUES))
 
 
 def test_a_paused_queue_keeps_its_button_among_many(superuser, monkeypatch):
     monkeypatch.setattr(queues, "MAX_QUEUES", 1)
     for queue in "abc":
-        dead(queue=queue)
+        dead_letter_id(queue=queue)
     operations.pause(queue="z")
 
-    assert re.search("Resume z .* and 2 more$", text_of(table(superuser, QUEUES)))
+    assert re.search("Resume z .* and 2 more$", visible_text(table(superuser, QUEUES)))
 
 
 def test_a_project_may_give_the_page_another_title(rf, admin_user):
@@ -133,13 +137,13 @@ def break_the_count(monkeypatch):
 
 @pytest.mark.parametrize("cause", [limit_the_jobs, break_the_count])
 def test_without_numbers_queues_are_still_paused_and_resumed(superuser, monkeypatch, cause):
-    dead(queue="mail"), ready(queue="mail")
+    dead_letter_id(queue="mail"), ready_job(queue="mail")
     cause(monkeypatch)
 
-    assert "mail Pause mail" in text_of(table(superuser, QUEUES))
-    assert not re.search(r"\d", text_of(table(superuser, QUEUES)))
+    assert "mail Pause mail" in visible_text(table(superuser, QUEUES))
+    assert not re.search(r"\d", visible_text(table(superuser, QUEUES)))
     assert ("backwave_doctor" in superuser.get(QUEUES).text) == (cause is break_the_count)
 
-    superuser.post(url("pause", "pause"), {"kind": "queue", "target": "mail"})
+    superuser.post(admin_url("pause", "pause"), {"kind": "queue", "target": "mail"})
     assert Pause.objects.get().target == "mail"
-    assert "mail paused Resume mail" in text_of(table(superuser, QUEUES))
+    assert "mail paused Resume mail" in visible_text(table(superuser, QUEUES))

@@ -22,10 +22,10 @@ from django_backwave.monitoring.doctor_checks import Severity, server
 from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.migrate import blockers
 from django_backwave.testing import run_jobs
-from tests.admin.conftest import staff, url
+from tests.admin.conftest import admin_url, staff_client
 from tests.app.jobs import add
-from tests.monitoring.doctor.conftest import vacuumed  # noqa: F401 - a fixture
-from tests.monitoring.doctor.support import doctor, serve
+from tests.monitoring.doctor.conftest import vacuumed_tables  # noqa: F401 - a fixture
+from tests.monitoring.doctor.support import register_live_worker, run_doctor
 
 pytestmark = [pytest.mark.only_on("postgres", "mysql"), pytest.mark.django_db(transaction=True)]
 
@@ -73,7 +73,7 @@ def administrator(request):
 @pytest.fixture
 def result(administrator):
     """A job that waits in a healthy installation."""
-    serve()
+    register_live_worker()
     return add.enqueue(1)
 
 
@@ -90,7 +90,7 @@ def locked(administrator):
 
 
 def test_the_doctor_remarks_what_it_may_not_see_and_names_the_privilege(result):
-    out, code = doctor("--timeout=60")
+    out, code = run_doctor("--timeout=60")
 
     assert code == 0, out
     [remark] = [line for line in out.splitlines() if line.startswith("not available: open-transactions: ")]
@@ -99,7 +99,7 @@ def test_the_doctor_remarks_what_it_may_not_see_and_names_the_privilege(result):
 
 
 def test_the_doctor_can_make_all_checks_but_those_of_the_server(result):
-    checks = json.loads(doctor("--json", "--timeout=60")[0])["checks"]
+    checks = json.loads(run_doctor("--json", "--timeout=60")[0])["checks"]
 
     others = {each["check"] for each in checks if each["severity"] != Severity.OK}
     assert others <= {"open-transactions", "dead-rows", "standbys"}
@@ -109,7 +109,7 @@ def test_a_time_out_of_the_same_check_is_still_a_warning(result, monkeypatch):
     monkeypatch.setattr(server, "_POSTGRES_TRANSACTIONS_SQL", "SELECT pg_sleep(600)")
     monkeypatch.setattr(server, "_INNODB_TRANSACTIONS_SQL", "SELECT 1 FROM (SELECT 1) one WHERE SLEEP(600)")
 
-    out, code = doctor("--timeout=1")
+    out, code = run_doctor("--timeout=1")
 
     assert code == 1
     [warning] = [line for line in out.splitlines() if line.startswith("warning: open-transactions: ")]
@@ -138,13 +138,13 @@ def test_why_finds_another_user_s_lock(result, administrator):
 
 
 def test_all_pages_answer(result, caplog):
-    client = staff("root", superuser=True)
+    client = staff_client("root", superuser=True)
     ours = [
         model._meta.model_name for model in admin.site._registry if model._meta.app_label == "django_backwave"
     ]
     pages = [
-        *(url(model, "changelist") for model in ours),
-        url("job", "change", result.id),
+        *(admin_url(model, "changelist") for model in ours),
+        admin_url("job", "change", result.id),
         reverse("admin:app_list", args=["django_backwave"]),
         reverse("backwave:health"),
         reverse("backwave:metrics"),
@@ -166,14 +166,14 @@ def test_a_project_without_sequences_needs_no_rights_on_their_tables(caplog):
     expired = add.using(expires=timezone.now() - timedelta(hours=1)).enqueue(3)  # only a sweep cancels it
     call_command("backwave_worker", "--drain")
 
-    answer = json.loads(doctor("--json", "--timeout=60", "--max-dead=0")[0])
+    answer = json.loads(run_doctor("--json", "--timeout=60", "--max-dead=0")[0])
     checks = {each["check"]: each for each in answer["checks"]}
     assert "waits for a failed job" in checks["held-children"]["text"]
     assert [name for name, each in checks.items() if "sequence" in each["text"]] == []
-    client = staff("root", superuser=True)
+    client = staff_client("root", superuser=True)
     # The menu still hides unused features. Limits are no example, because a worker stores the declared ones.
-    assert url("outgoing", "changelist") not in client.get(reverse("admin:index")).text
-    assert child.id in client.get(url("job", "changelist"), {"waits": "held"}).text
+    assert admin_url("outgoing", "changelist") not in client.get(reverse("admin:index")).text
+    assert child.id in client.get(admin_url("job", "changelist"), {"waits": "held"}).text
 
     operations.discard([parent.id], done=True)
     call_command("backwave_worker", "--drain")

@@ -15,10 +15,10 @@ from django_backwave.models.worker import HandlerWithoutLease
 from django_backwave.monitoring import needs_attention, rules
 from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store.database import clock as database_clock
-from tests.features.schedules.support import HOUR, keeper, look, ticking
-from tests.monitoring.support import counted
-from tests.monitoring.why.support import serve
-from tests.store.latches.support import end, one, sweep
+from tests.features.schedules.support import HOUR, declare_schedule, poll_schedules, start_scheduler
+from tests.monitoring.support import add_to_tally
+from tests.monitoring.why.support import register_live_worker
+from tests.store.latches.support import enqueue_job, settle_job, sweep
 from tests.store.limits import handlers as limited
 from tests.store.limits import support as lanes
 from tests.support.factories import FAILED, WORKER, claim
@@ -40,7 +40,7 @@ def now():
 
 def start(queue, worker=WORKER, **options):
     """Enqueue a job and start it. Return its claim."""
-    one(**{"queue_name": queue} | options)
+    enqueue_job(**{"queue_name": queue} | options)
     [job] = claim(queue, 1, worker=worker, lease=10**6, using="default", now=now())
     Job.objects.filter(pk=job.job_id).update(started_at=now())
     return job
@@ -58,7 +58,7 @@ def put_step(job_id, name, *, done):
 
 
 def announce(worker=WORKER, **options):
-    serve(worker, names=NAMES, now=now(), **options)
+    register_live_worker(worker, names=NAMES, now=now(), **options)
 
 
 def concerns():
@@ -82,7 +82,7 @@ def test_a_queue_stands_still_if_most_of_its_slots_do(clock, lively, hung, expec
     imports = [start("mail") for _ in range(lively)]
     for _ in range(hung):
         start(queue_of_hung)
-    waiting = one(queue_name="mail")
+    waiting = enqueue_job(queue_name="mail")
     clock.advance(minutes=10), report_progress(imports), announce(concurrency=lively + hung)
 
     assert alarms(waiting) == expected
@@ -92,7 +92,7 @@ def test_a_queue_stands_still_if_most_of_its_slots_do(clock, lively, hung, expec
 def test_silent_jobs_within_their_timeouts_do_not_outvote_one_that_moves(clock, lively, expected):
     imports = [start("mail") for _ in range(lively)]
     start("mail", timeout=3600), start("mail", timeout=3600)
-    waiting = one(queue_name="mail")
+    waiting = enqueue_job(queue_name="mail")
     clock.advance(minutes=10), report_progress(imports), announce(concurrency=lively + 2)
 
     assert alarms(waiting) == expected
@@ -101,7 +101,7 @@ def test_silent_jobs_within_their_timeouts_do_not_outvote_one_that_moves(clock, 
 @pytest.mark.parametrize(("timeout", "expected"), [(3600, []), (None, ["behind-key"])])
 def test_a_replacement_may_wait_for_a_silent_job_within_its_timeout(clock, timeout, expected):
     start("mail", **REPLACING, timeout=timeout)
-    waiting = one(**REPLACING)
+    waiting = enqueue_job(**REPLACING)
     clock.advance(minutes=10), announce()
 
     assert alarms(waiting) == expected
@@ -110,7 +110,7 @@ def test_a_replacement_may_wait_for_a_silent_job_within_its_timeout(clock, timeo
 def test_jobs_that_hang_on_a_worker_of_other_queues_do_not_count(clock):
     lively = start("mail")
     start("other", "second"), start("other", "second")
-    waiting = one(queue_name="mail")
+    waiting = enqueue_job(queue_name="mail")
     clock.advance(minutes=10), report_progress([lively])
     announce(concurrency=1), announce("second", queues=["other"])
 
@@ -123,7 +123,7 @@ def test_the_alarm_names_a_job_that_hangs_and_not_the_older_one_that_moves(clock
     hung = start("mail")
     clock.advance(minutes=1)
     start("mail")
-    waiting = one(queue_name="mail")
+    waiting = enqueue_job(queue_name="mail")
     clock.advance(minutes=10), report_progress([lively]), announce(concurrency=3)
 
     [concern] = concerns()
@@ -133,9 +133,9 @@ def test_the_alarm_names_a_job_that_hangs_and_not_the_older_one_that_moves(clock
 
 @pytest.mark.parametrize(("lively", "expected"), [(1, ["behind-limit"]), (2, [])])
 def test_a_limit_stands_still_if_most_of_its_places_do(clock, lively, expected):
-    *_, waiting = lanes.many(limited.single, "aaaa")
+    *_, waiting = lanes.enqueue_for_tenants(limited.single, "aaaa")
     operations.set_limit("single", at_once=3)
-    holders = lanes.start()
+    holders = lanes.start_jobs()
     Job.objects.exclude(lease_expires_at=None).update(started_at=now(), lease_expires_at=now() + timedelta(1))
     clock.advance(minutes=10), report_progress(holders[:lively]), announce(concurrency=10)
 
@@ -145,8 +145,8 @@ def test_a_limit_stands_still_if_most_of_its_places_do(clock, lively, expected):
 @pytest.fixture
 def behind_limit():
     """Return the id of a job that runs under `at_once=1`, and a job that waits for it."""
-    running, waiting = lanes.many(limited.single, "aa")
-    lanes.start()
+    running, waiting = lanes.enqueue_for_tenants(limited.single, "aa")
+    lanes.start_jobs()
     Job.objects.filter(pk=running.id).update(started_at=now(), lease_expires_at=now() + timedelta(1))
     return UUID(running.id), waiting
 
@@ -180,7 +180,7 @@ def key_waits():
 
 
 def test_a_replacement_behind_a_job_that_moves_has_only_max_due_age(clock):
-    older, waiting = start("mail", **REPLACING), one(**REPLACING)
+    older, waiting = start("mail", **REPLACING), enqueue_job(**REPLACING)
     clock.advance(minutes=10), report_progress([older]), announce()
     assert (alarms(waiting), key_waits()) == ([], [600])
 
@@ -191,9 +191,9 @@ def test_a_replacement_behind_a_job_that_moves_has_only_max_due_age(clock):
 
 def test_a_job_that_moves_does_not_hide_one_of_another_key_that_hangs(clock):
     another = REPLACING | {"key": "another"}
-    lively, _ = start("mail", **another), one(**another)
+    lively, _ = start("mail", **another), enqueue_job(**another)
     clock.advance(minutes=1)
-    hung, _ = start("mail", **REPLACING), one(**REPLACING)
+    hung, _ = start("mail", **REPLACING), enqueue_job(**REPLACING)
     clock.advance(minutes=10), report_progress([lively]), announce()
 
     [concern] = concerns()
@@ -201,7 +201,7 @@ def test_a_job_that_moves_does_not_hide_one_of_another_key_that_hangs(clock):
 
 
 def test_a_wait_behind_a_key_hides_only_the_job_that_it_waits_for(clock):
-    start("mail", **REPLACING), one(**REPLACING)
+    start("mail", **REPLACING), enqueue_job(**REPLACING)
     unrelated = start("mail")
     Job.objects.filter(pk=unrelated.job_id).update(name="push")
     Job.objects.update(timeout_seconds=None)
@@ -215,12 +215,12 @@ def test_a_wait_behind_a_key_hides_only_the_job_that_it_waits_for(clock):
 
 def test_a_wait_behind_a_key_does_not_hide_a_blocked_schedule_of_its_queue(clock):
     replacing = REPLACING | {"queue_name": "default"}
-    start("default", **replacing), one(**replacing)
-    ticking(overlap=False)
-    timetable = keeper()
-    clock.advance(HOUR), look(timetable)
+    start("default", **replacing), enqueue_job(**replacing)
+    declare_schedule(overlap=False)
+    timetable = start_scheduler()
+    clock.advance(HOUR), poll_schedules(timetable)
     claim("default", 1, worker=WORKER, lease=10**6, using="default", now=now())
-    clock.advance(2 * HOUR), look(timetable), announce(concurrency=10)
+    clock.advance(2 * HOUR), poll_schedules(timetable), announce(concurrency=10)
 
     assert {"behind-key", "schedule-blocked"} <= {each.rule for each in concerns()}
 
@@ -228,7 +228,7 @@ def test_a_wait_behind_a_key_does_not_hide_a_blocked_schedule_of_its_queue(clock
 def test_replacing_it_again_does_not_restart_the_wait(clock):
     start("mail", **REPLACING)
     for _ in range(10):
-        waiting = one(**REPLACING)
+        waiting = enqueue_job(**REPLACING)
         clock.advance(minutes=1)
     announce()
 
@@ -237,14 +237,14 @@ def test_replacing_it_again_does_not_restart_the_wait(clock):
 
 def test_a_delayed_replacement_waits_only_from_its_due_time(clock):
     start("mail", **REPLACING)
-    waiting = one(**REPLACING, run_after=now() + timedelta(minutes=9))
+    waiting = enqueue_job(**REPLACING, run_after=now() + timedelta(minutes=9))
     clock.advance(minutes=10), announce()
 
     assert (alarms(waiting), key_waits()) == ([], [60])
 
 
 def test_an_expired_replacement_does_not_wait(clock):
-    start("mail", **REPLACING), one(**REPLACING, expires=60)
+    start("mail", **REPLACING), enqueue_job(**REPLACING, expires=60)
     clock.advance(minutes=10)
 
     assert key_waits() == []
@@ -252,7 +252,7 @@ def test_an_expired_replacement_does_not_wait(clock):
 
 def test_a_replacement_also_waits_between_the_attempts_of_a_job_with_children(clock):
     older = start("mail", **REPLACING)
-    one(older.job_id), one(**REPLACING), end(older, FAILED), sweep()
+    enqueue_job(older.job_id), enqueue_job(**REPLACING), settle_job(older, FAILED), sweep()
     clock.advance(minutes=10)
 
     assert key_waits() == [600]
@@ -266,17 +266,17 @@ STRICT = {"queues": ["high", "low"], "strict": True}
 @pytest.fixture
 def low(clock):
     """Return a job of the queue low that has waited for ten minutes."""
-    waiting = one(queue_name="low")
+    waiting = enqueue_job(queue_name="low")
     clock.advance(minutes=10)
     return waiting
 
 
 def high_moves():
-    counted(1, queue="high", now=now())
+    add_to_tally(1, queue="high", now=now())
 
 
 def test_a_low_queue_waits_for_short_jobs_that_no_lease_shows(low):
-    one(queue_name="high"), high_moves(), announce(**STRICT)
+    enqueue_job(queue_name="high"), high_moves(), announce(**STRICT)
 
     assert alarms(low) == []
     assert [(each.code, each.values) for each in why(low).reasons] == [("strict-order", {"queue": "high"})]
@@ -284,7 +284,7 @@ def test_a_low_queue_waits_for_short_jobs_that_no_lease_shows(low):
 
 def test_a_low_queue_keeps_its_max_due_age(low, settings):
     settings.BACKWAVE = settings.BACKWAVE | {"THRESHOLDS": {"queues": {"low": {"max_due_age": 300}}}}
-    one(queue_name="high"), high_moves(), announce(**STRICT)
+    enqueue_job(queue_name="high"), high_moves(), announce(**STRICT)
 
     assert alarms(low) == ["late"]
 
@@ -299,7 +299,7 @@ def test_a_low_queue_keeps_its_max_due_age(low, settings):
     ids=["not strict", "low comes first", "its slot is kept"],
 )
 def test_only_the_order_of_a_strict_worker_excuses_a_wait(low, worker):
-    one(queue_name="high"), high_moves(), announce(**worker)
+    enqueue_job(queue_name="high"), high_moves(), announce(**worker)
 
     assert alarms(low) == ["late"]
 
@@ -311,13 +311,13 @@ def test_a_high_queue_without_a_backlog_excuses_nothing(low):
 
 
 def test_a_high_queue_that_stands_still_excuses_nothing(low):
-    one(queue_name="high"), announce(**STRICT)
+    enqueue_job(queue_name="high"), announce(**STRICT)
 
     assert alarms(low) == ["late"]
 
 
 def test_a_worker_that_should_take_the_low_queue_is_not_excused_by_a_strict_one(low):
-    one(queue_name="high"), high_moves(), announce(**STRICT), announce("second", queues=["low"])
+    enqueue_job(queue_name="high"), high_moves(), announce(**STRICT), announce("second", queues=["low"])
 
     assert alarms(low) == ["late"]
 
@@ -329,9 +329,9 @@ def test_a_worker_that_should_take_the_low_queue_is_not_excused_by_a_strict_one(
 def test_a_strict_worker_that_hangs_is_not_excused_by_a_high_queue_that_moves(clock, queue, hung, expected):
     for _ in range(hung):
         start(queue)
-    waiting = one(queue_name="low")
+    waiting = enqueue_job(queue_name="low")
     clock.advance(minutes=10)
-    one(queue_name="high"), high_moves(), announce(**STRICT, concurrency=3)
+    enqueue_job(queue_name="high"), high_moves(), announce(**STRICT, concurrency=3)
 
     assert alarms(waiting) == expected
 

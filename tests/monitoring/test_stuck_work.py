@@ -42,17 +42,30 @@ from django_backwave.store import tally
 from django_backwave.store.database import clock as time
 from django_backwave.store.running import heartbeat
 from django_backwave.testing import run_jobs
-from tests.amqp.support import answers, echo  # noqa: F401
+from tests.amqp.support import broker_errors, echo  # noqa: F401
 from tests.features.schedules.handlers import tick, unkeyable
-from tests.features.schedules.support import HOUR, declare, keeper, look, ticking
+from tests.features.schedules.support import (
+    HOUR,
+    declare_schedule,
+    declare_task_schedule,
+    poll_schedules,
+    start_scheduler,
+)
 from tests.features.steps.support import flow as waiter
-from tests.monitoring.support import BEARER, OF_THE_SERVER, PAGE, counted, forget, scrape
-from tests.monitoring.why.support import serve
-from tests.store.latches.support import FATAL, end, finish, one, sweep
+from tests.monitoring.support import (
+    BEARER,
+    OVERVIEW_URL,
+    SERVER_WIDE_CHECKS,
+    add_to_tally,
+    clear_caches,
+    scrape_metrics,
+)
+from tests.monitoring.why.support import register_live_worker
+from tests.store.latches.support import FATAL, enqueue_job, finish_job, settle_job, sweep
 from tests.store.limits import handlers as limited
 from tests.store.limits import support as lanes
 from tests.store.sequences import support as sequences
-from tests.support.commands import run
+from tests.support.commands import call_backwave_command
 from tests.support.factories import FAILED, WORKER, claim
 
 pytestmark = [
@@ -92,7 +105,7 @@ class Scene:
             "now": None,
         }
         if not self.worker.get("none"):
-            serve(**healthy | self.worker)
+            register_live_worker(**healthy | self.worker)
 
     def running(self, job, lease=10**6):
         Job.objects.filter(pk=job.id).update(timeout_seconds=10**6)
@@ -124,7 +137,7 @@ KEPT = [HandlerWithoutLease("019b0000-0000-7000-8000-000000000001", "shop.ship",
 
 def ended(outcome, **options):
     def make(scene):
-        finish(job := one(**options), outcome)
+        finish_job(job := enqueue_job(**options), outcome)
         return scene.wait(job)
 
     return make
@@ -136,7 +149,7 @@ def in_a_step(kind, *, event=False):
         steps.write_step_mark(
             StepRecord("pause", kind, now, until=now + LATER), running.key, worker=WORKER, using="default"
         )
-        end(running, Snoozed(LATER.total_seconds()))
+        settle_job(running, Snoozed(LATER.total_seconds()))
         if event:
             send_event(job, "pause")
             events.EventSweeper().sweep(using="default")
@@ -147,7 +160,7 @@ def in_a_step(kind, *, event=False):
 
 def paused(**what):
     def make(scene):
-        job = one(queue_name="mail")
+        job = enqueue_job(queue_name="mail")
         operations.pause(**what)
         return scene.wait(job)
 
@@ -161,12 +174,12 @@ def keep_handing_back(scene, take, outcome=UNROUTABLE):
     """Twenty minutes, which is less than the grace. At the end the job is not due."""
     for _ in range(20):
         scene.clock.advance(seconds=60)
-        end(take(), outcome)
+        settle_job(take(), outcome)
 
 
 def handed_back(then=None, outcome=UNROUTABLE):
     def make(scene):
-        job = one()
+        job = enqueue_job()
         if outcome is PUT_OFF:
             scene.wait()  # the hand-backs alone would not last long enough for the doctor
         keep_handing_back(scene, lambda: scene.running(job), outcome)
@@ -184,7 +197,7 @@ def started(scene, job):
 
 
 def snoozes(scene, job):
-    end(scene.running(job), Snoozed(5))
+    settle_job(scene.running(job), Snoozed(5))
 
 
 def is_rescheduled(scene, job):
@@ -203,8 +216,8 @@ def handed_back_and_paused(scene):
 
 
 def handed_back_to_lane(scene):
-    [job] = lanes.many(limited.single, "a")
-    hand = lanes.Hand()
+    [job] = lanes.enqueue_for_tenants(limited.single, "a")
+    hand = lanes.ManualWorker()
     keep_handing_back(scene, lambda: (hand.claim(), hand.start())[1][0])
     scene.clock.advance(seconds=60), hand.claim()
     assert Job.objects.get().state == 0
@@ -213,17 +226,17 @@ def handed_back_to_lane(scene):
 
 def accept(job):
     assert operations.reschedule([job.id], time.read("default"))
-    finish(job)
+    finish_job(job)
 
 
 def slots_busy(scene):
-    scene.running(one(queue_name="mail")), one(queue_name="mail")
-    return scene.wait(one(queue_name="mail"), concurrency=1)
+    scene.running(enqueue_job(queue_name="mail")), enqueue_job(queue_name="mail")
+    return scene.wait(enqueue_job(queue_name="mail"), concurrency=1)
 
 
 def edited(**columns):
     def make(scene):
-        Job.objects.filter(pk=(job := one()).id).update(**columns)
+        Job.objects.filter(pk=(job := enqueue_job()).id).update(**columns)
         return scene.wait(job)
 
     return make
@@ -231,7 +244,7 @@ def edited(**columns):
 
 def running(lease=10**6, cancel=False, **worker):
     def make(scene):
-        scene.running(job := one(), lease)
+        scene.running(job := enqueue_job(), lease)
         Job.objects.update(started_at=time.read("default"))
         if cancel:
             job.cancel()
@@ -277,9 +290,9 @@ def start(scene, job):
 
 def beside_progress(scene):
     """Ten minutes, so that only ``max_standstill`` is exceeded."""
-    lively, *_ = (start(scene, one(queue_name="mail")) for _ in range(3))
+    lively, *_ = (start(scene, enqueue_job(queue_name="mail")) for _ in range(3))
     Job.objects.update(timeout_seconds=None)
-    job = one(queue_name="mail")
+    job = enqueue_job(queue_name="mail")
     scene.clock.advance(minutes=10), reports(lively)
     return job
 
@@ -287,8 +300,8 @@ def beside_progress(scene):
 def replacement(then=lambda: None, **options):
     def make(scene):
         keyed = {"queue_name": "mail", "key": "index", "on_conflict": "replace", "unique_for": "pending"}
-        start(scene, one(**keyed))
-        job = one(**keyed, **{name: time.read("default") + span for name, span in options.items()})
+        start(scene, enqueue_job(**keyed))
+        job = enqueue_job(**keyed, **{name: time.read("default") + span for name, span in options.items()})
         then()
         return scene.wait(job)
 
@@ -297,8 +310,10 @@ def replacement(then=lambda: None, **options):
 
 def in_sequence(then, **of_head):
     def make(scene):
-        head = one(sequence="a", **{name: time.read("default") + span for name, span in of_head.items()})
-        job = one(sequence="a")
+        head = enqueue_job(
+            sequence="a", **{name: time.read("default") + span for name, span in of_head.items()}
+        )
+        job = enqueue_job(sequence="a")
         then(scene, head)
         return scene.wait(job)
 
@@ -307,7 +322,7 @@ def in_sequence(then, **of_head):
 
 def under_strict(scene):
     """Four minutes, which is less than the ``max_due_age`` that health and status are given."""
-    batch, job = start(scene, one(queue_name="high")), one(queue_name="low")
+    batch, job = start(scene, enqueue_job(queue_name="high")), enqueue_job(queue_name="low")
     scene.clock.advance(minutes=4), reports(batch)
     scene.worker = {"queues": ["high", "low"], "strict": True, "concurrency": 1}
     return job
@@ -315,14 +330,14 @@ def under_strict(scene):
 
 def silent(scene):
     job = running(worker="another")(scene)
-    serve(now=time.add_seconds(time.read("default"), -99))
+    register_live_worker(now=time.add_seconds(time.read("default"), -99))
     return job
 
 
 def failing(scene):
-    finish(job := scene.wait() or one(), FAILED)
+    finish_job(job := scene.wait() or enqueue_job(), FAILED)
     for ago in (0, 40):
-        counted(5, "ValueError", name="step", ago=ago, now=time.read("default"))
+        add_to_tally(5, "ValueError", name="step", ago=ago, now=time.read("default"))
     return job
 
 
@@ -334,7 +349,7 @@ def failing_between_waits(scene):
 
 def child(what):
     def make(scene):
-        job = one(parent := one())
+        job = enqueue_job(parent := enqueue_job())
         what(scene, parent)
         return scene.wait(job)
 
@@ -348,8 +363,8 @@ def discard_all(_):
 
 def in_lane(task, tenants, then=lambda started: None, *, start=True, **worker):
     def make(scene):
-        *_, last = lanes.many(task, tenants)
-        then(lanes.start(queue="default" if start else "other"))
+        *_, last = lanes.enqueue_for_tenants(task, tenants)
+        then(lanes.start_jobs(queue="default" if start else "other"))
         Job.objects.exclude(lease_expires_at=None).update(lease_expires_at=time.read("default") + LATER)
         return scene.wait(last, **worker)
 
@@ -359,8 +374,8 @@ def in_lane(task, tenants, then=lambda started: None, *, start=True, **worker):
 def paced(scene):
     *_, last = enqueue_many(limited.text, [((), {})] * 9)
     scene.wait()
-    for job in lanes.start():
-        end(job)
+    for job in lanes.start_jobs():
+        settle_job(job)
     return last
 
 
@@ -382,7 +397,7 @@ def behind_many_paused(scene):
     scene.fixture("monkeypatch").setattr("django_backwave.monitoring.reads.metrics.MAX_ROWS_READ", 1)
     for _ in range(2):
         echo.enqueue(1)
-    job = scene.wait(one(queue_name="default"))
+    job = scene.wait(enqueue_job(queue_name="default"))
     operations.pause(name=echo.job_name)
     return job
 
@@ -402,7 +417,7 @@ def undelivered(scene):
     job = scene.wait(echo.using(outbox="other").enqueue(1))
     with connections["default"].execute_wrapper(mock.Mock(side_effect=OperationalError("it is down"))):
         assert [each.outcome for each in run_jobs(database="other")] == ["snoozed"]
-    serve(names=[DELIVER], using="other", now=None)
+    register_live_worker(names=[DELIVER], using="other", now=None)
     return job
 
 
@@ -428,13 +443,13 @@ def consume(_, **doing):
 
 def schedule(what=lambda scene: None, *, looks=True, **worker):
     def make(scene):
-        ticking(overlap=False)
-        timetable = keeper()
-        scene.clock.advance(HOUR), look(timetable)
+        declare_schedule(overlap=False)
+        timetable = start_scheduler()
+        scene.clock.advance(HOUR), poll_schedules(timetable)
         what(scene)
         scene.wait(**worker)
         if looks:
-            look(timetable)
+            poll_schedules(timetable)
         return "tick"
 
     return make
@@ -445,17 +460,19 @@ def hangs(scene):
 
 
 def dying(scene):
-    ticking(overlap=False)
-    timetable = keeper()
-    scene.wait(), look(timetable)
-    end(claim("default", 1, worker=WORKER, lease=60, using="default", now=time.read("default"))[0], FATAL)
+    declare_schedule(overlap=False)
+    timetable = start_scheduler()
+    scene.wait(), poll_schedules(timetable)
+    settle_job(
+        claim("default", 1, worker=WORKER, lease=60, using="default", now=time.read("default"))[0], FATAL
+    )
     return "tick"
 
 
 def failing_schedule(scene):
-    declare(unkeyable, "@hourly")
-    timetable = keeper()
-    scene.clock.advance(HOUR), look(timetable), scene.wait(), look(timetable)
+    declare_task_schedule(unkeyable, "@hourly")
+    timetable = start_scheduler()
+    scene.clock.advance(HOUR), poll_schedules(timetable), scene.wait(), poll_schedules(timetable)
     return "unkeyable"
 
 
@@ -465,7 +482,7 @@ def stored(scene):
 
 
 def disputed(scene):
-    ticking("@yearly"), keeper()
+    declare_schedule("@yearly"), start_scheduler()
     Schedule.objects.update(disputed_since=time.read("default"))
     return scene.wait("tick", rules={"code:tick": "0 3 * * * UTC"})
 
@@ -483,7 +500,7 @@ WAYS = {
     ),
     # Ready.
     "due later": Way(
-        lambda scene: scene.wait(one(run_after=time.read("default") + LATER)), "", "later", QUIET
+        lambda scene: scene.wait(enqueue_job(run_after=time.read("default") + LATER)), "", "later", QUIET
     ),
     "snoozed": Way(ended(Snoozed(10**6)), "", "snoozed", QUIET),
     "sleeps": Way(in_a_step("sleep"), "", "sleeping", QUIET),
@@ -493,7 +510,7 @@ WAYS = {
     "retried, between many waits": Way(failing_between_waits, "failing", "retry", FAILING),
     "retried": Way(failing, "failing", "retry", FAILING),
     "due later, unserved": Way(
-        lambda scene: scene.wait(one(run_after=time.read("default") + LATER), queues=["other"]),
+        lambda scene: scene.wait(enqueue_job(run_after=time.read("default") + LATER), queues=["other"]),
         "",
         "later queue-unserved",
         "status why",
@@ -506,16 +523,20 @@ WAYS = {
         lambda scene: scene.wait(unleased=[KEPT[0]._replace(seconds=20)]), "", meant=QUIET
     ),
     "the only slot is kept": Way(
-        lambda scene: scene.wait(one(), unleased=KEPT, concurrency=1),
+        lambda scene: scene.wait(enqueue_job(), unleased=KEPT, concurrency=1),
         "late slot-kept",
         "slots-busy slot-kept",
     ),
-    "not taken": Way(lambda scene: scene.wait(one()), "late", "not-known", clear=cancel),
+    "not taken": Way(lambda scene: scene.wait(enqueue_job()), "late", "not-known", clear=cancel),
     "no worker for a job": Way(
-        lambda scene: scene.wait(one(), none=True), "late no-worker unserved", "no-worker"
+        lambda scene: scene.wait(enqueue_job(), none=True), "late no-worker unserved", "no-worker"
     ),
-    "unserved": Way(lambda scene: scene.wait(one(), queues=["other"]), "late unserved", "queue-unserved"),
-    "unknown name": Way(lambda scene: scene.wait(one(), names=[]), "late unserved-name", "name-unknown"),
+    "unserved": Way(
+        lambda scene: scene.wait(enqueue_job(), queues=["other"]), "late unserved", "queue-unserved"
+    ),
+    "unknown name": Way(
+        lambda scene: scene.wait(enqueue_job(), names=[]), "late unserved-name", "name-unknown"
+    ),
     "handed back": Way(ended(Unroutable("it does not fit")), "late unroutable", "no-route"),
     "handed back again and again": Way(handed_back(), "unroutable", "no-route", clear=cancel),
     "put off again and again": Way(handed_back(outcome=PUT_OFF), "late", "handed-back", clear=cancel),
@@ -556,13 +577,16 @@ WAYS = {
     ),
     "after a running job": Way(child(Scene.running), "", "after", QUIET),
     "after a dead job": Way(
-        child(lambda _, job: finish(job, FATAL)), "given-up held", "after-dead", clear=discard_all
+        child(lambda _, job: finish_job(job, FATAL)), "given-up held", "after-dead", clear=discard_all
     ),
     "after a deleted job": Way(
         child(lambda _, job: Job.objects.filter(pk=job.id).delete()), "stranded", "after-lost", clear=cancel
     ),
     "after nothing": Way(
-        child(lambda _, job: (Latch.objects.all().delete(), finish(job))), "stranded", "waiting", clear=cancel
+        child(lambda _, job: (Latch.objects.all().delete(), finish_job(job))),
+        "stranded",
+        "waiting",
+        clear=cancel,
     ),
     "never told": Way(child(lambda _, job: job.cancel()), "untold", "after-untold", clear=lambda _: sweep()),
     # Behind an older job of its key.
@@ -579,11 +603,13 @@ WAYS = {
         in_sequence(Scene.running), "behind-sequence", "after behind-sequence", clear=cancel
     ),
     "behind a job that snoozes": Way(
-        in_sequence(lambda _, head: finish(head, Snoozed(10**5))), "behind-sequence", "after behind-sequence"
+        in_sequence(lambda _, head: finish_job(head, Snoozed(10**5))),
+        "behind-sequence",
+        "after behind-sequence",
     ),
     "behind a job for later": Way(in_sequence(lambda *_: None, run_after=LATER), "", "after", QUIET),
     "behind a dead letter": Way(
-        in_sequence(lambda _, head: finish(head, FATAL)),
+        in_sequence(lambda _, head: finish_job(head, FATAL)),
         "given-up held",
         "after-dead",
         clear=lambda job: (job.cancel(), discard_all(job)),
@@ -608,13 +634,13 @@ WAYS = {
     "pace": Way(paced, "", "limit-closed limit-turn", QUIET),
     "stopped": Way(stopped, "limit-stopped", "limit-stopped limit-turn", STOPPED),
     "closed": Way(
-        in_lane(limited.single, "aa", lambda jobs: end(jobs[0], Snoozed(10**5, closes=True))),
+        in_lane(limited.single, "aa", lambda jobs: settle_job(jobs[0], Snoozed(10**5, closes=True))),
         "limit-stopped",
         "limit-closed limit-turn",
         "overview doctor max_paused",
     ),
     "undeclared": Way(
-        lambda scene: scene.wait(lanes.many(limited.single, "a")[0]),
+        lambda scene: scene.wait(lanes.enqueue_for_tenants(limited.single, "a")[0]),
         "late undeclared-limit",
         "limit-unknown limit-turn",
     ),
@@ -679,24 +705,26 @@ ALSO_LATE = {"database-locked", "locked", "old-workers"}
 
 def alarms(browser, about, **thresholds):
     """Return which tools raise an alarm, the rules of the metric, and the codes of `why()`."""
-    forget()
+    clear_caches()
     thresholds |= THRESHOLDS
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in thresholds.items()]
     metrics = {
-        key.split()[-1] for key, count in scrape().items() if key.startswith("needs_attention") and count
+        key.split()[-1]
+        for key, count in scrape_metrics().items()
+        if key.startswith("needs_attention") and count
     }
-    page = browser.get(PAGE).text
+    page = browser.get(OVERVIEW_URL).text
     words = set(re.findall('<li data-word="(.*?)">', page))
     health = Client().get("/backwave/health", {"require_served": 1, **thresholds}, headers=BEARER)
     answer = about and (schedules.why(about) if isinstance(about, str) else why(about))
-    code, status = run("status", "--json", "--require-served", *flags)
-    checks = json.loads(run("doctor", "--json")[1])["checks"]
+    code, status = call_backwave_command("status", "--json", "--require-served", *flags)
+    checks = json.loads(call_backwave_command("doctor", "--json")[1])["checks"]
     found = {each["check"] for each in checks if each["severity"] in ("warning", "error")}
     assert "data-cut" not in page
     assert words <= {RULES[rule].word for rule in metrics}
     assert bool(words) == bool(metrics) == ("All is well" not in page)
     assert metrics <= {"no-worker"} or json.loads(status)["warnings"] or json.loads(status)["problems"]
-    raised = (words, health.status_code == 503, code, found - OF_THE_SERVER, answer and answer.act)
+    raised = (words, health.status_code == 503, code, found - SERVER_WIDE_CHECKS, answer and answer.act)
     codes = [each.code for each in answer.reasons] if answer else []
     return {tool for tool, is_red in zip(TOOLS, raised, strict=True) if is_red}, metrics, codes
 
@@ -762,13 +790,15 @@ def test_the_tools_follow_the_setting(name, key, superuser, clock, request, sett
 def test_a_command_names_a_job_to_ask_about(command, name, clock, request):
     scene = Scene(clock, request)
     scene.announce()
-    assert "Ask backwave_why" not in run(command)[1]
+    assert "Ask backwave_why" not in call_backwave_command(command)[1]
 
     job = WAYS[name].make(scene)
     scene.announce()
 
     for options in ([], ["--max-dead=0"]):
-        assert re.search(rf"Ask backwave_why about [^.]*{job.id}", run(command, *options)[1])
+        assert re.search(
+            rf"Ask backwave_why about [^.]*{job.id}", call_backwave_command(command, *options)[1]
+        )
 
 
 def test_the_status_says_once_what_is_wrong_with_the_dead_letter_that_it_names(clock, request):
@@ -776,11 +806,11 @@ def test_the_status_says_once_what_is_wrong_with_the_dead_letter_that_it_names(c
     job = WAYS["dead-lettered"].make(scene)
     scene.announce()
 
-    *_, wrong, ask = run("status")[1].splitlines()
+    *_, wrong, ask = call_backwave_command("status")[1].splitlines()
 
     assert job.id in ask
     assert wrong == f"Queue {job.task.queue_name}: jobs dead-lettered or quarantined: 1."
-    assert run("status", "--max-dead=0")[1].count(wrong) <= 1
+    assert call_backwave_command("status", "--max-dead=0")[1].count(wrong) <= 1
 
 
 def test_every_rule_has_a_row():

@@ -17,24 +17,24 @@ from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.database.shared_connection import SharedConnection
 from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.tally_writer import TallyWriter
-from tests.monitoring.support import counted, sums
-from tests.monitoring.why.support import NAME
+from tests.monitoring.support import add_to_tally, tally_totals
+from tests.monitoring.why.support import JOB_NAME
 from tests.support.factories import (
     FAILED,
-    GRACE,
     NOW,
     SUCCEEDED,
-    after,
-    claimed,
-    report,
+    UNROUTABLE_GRACE,
+    claimed_job,
+    make_report,
+    now_plus,
     second_connection,
-    send,
+    settle_reports,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
 
 DONE, MINUTE = ("succeeded", ""), minute_of(NOW)
-ONE = TallyKey(MINUTE, NAME, "default", "succeeded", "", 5), (1, 0.0, 0.0)
+ONE = TallyKey(MINUTE, JOB_NAME, "default", "succeeded", "", 5), (1, 0.0, 0.0)
 
 
 @pytest.fixture
@@ -44,25 +44,25 @@ def keeper():
 
 def test_a_roll_up_changes_no_sum_even_if_a_minute_comes_late():
     for total in (5, 10):
-        counted(2, ago=1), counted(3)
+        add_to_tally(2, ago=1), add_to_tally(3)
         tally.roll_up(using="default")
-        assert sums(Span.MINUTE) == sums(Span.HOUR) == sums() == {DONE: total}
+        assert tally_totals(Span.MINUTE) == tally_totals(Span.HOUR) == tally_totals() == {DONE: total}
     assert Tally.objects.get(span=Span.FRESH).count == 6
     assert Tally.objects.get(span=Span.EVER).waited == 2
 
 
 def test_old_and_future_rows_go_and_the_totals_stay():
     for count, ago in ((1, 180), (10, 181), (100, 31 * 1440), (1000, -120)):
-        counted(count, ago=ago)
+        add_to_tally(count, ago=ago)
     tally.roll_up(using="default")
-    assert [sums(span)[DONE] for span in (Span.MINUTE, Span.HOUR, Span.EVER)] == [1, 11, 1111]
+    assert [tally_totals(span)[DONE] for span in (Span.MINUTE, Span.HOUR, Span.EVER)] == [1, 11, 1111]
 
 
 @pytest.mark.parametrize("field", ["name", "queue", "error"])
 def test_beyond_a_bound_new_words_share_a_row_and_known_ones_keep_theirs(field, monkeypatch):
     monkeypatch.setattr(core, f"MAX_{field.upper()}S", 2)
     for word in "aAcda":
-        counted(1, ago=1, **{field: word})
+        add_to_tally(1, ago=1, **{field: word})
         tally.roll_up(using="default")
     assert dict(Tally.objects.filter(span=Span.EVER).values_list(field, "count")) == {
         "a": 2,
@@ -74,9 +74,9 @@ def test_beyond_a_bound_new_words_share_a_row_and_known_ones_keep_theirs(field, 
 @pytest.mark.parametrize(("agos", "began"), [((5, 65), 65), ((5, 66), 5), ((10, 70, 125, 200, 400), 240)])
 def test_failures_began_after_an_hour_without_one(agos, began):
     for ago in agos:
-        counted(1, "Timeout", ago=ago)
+        add_to_tally(1, "Timeout", ago=ago)
     tally.roll_up(using="default")
-    hours, minute = failure_history((NAME, "Timeout"), MINUTE, using="default")
+    hours, minute = failure_history((JOB_NAME, "Timeout"), MINUTE, using="default")
     assert (sum(hours), MINUTE - minute) == (len(agos), began)
 
 
@@ -92,15 +92,15 @@ def test_failures_began_after_an_hour_without_one(agos, began):
         (Released(), 1, {}, ("released", "")),
         (Released(), None, {}, None),
         (Unroutable(""), None, {}, ("unroutable", "")),
-        (Unroutable(""), None, {"unroutable_since": after(-5)}, None),
-        (Unroutable(""), None, {"unroutable_since": after(-GRACE)}, ("unroutable", "")),
+        (Unroutable(""), None, {"unroutable_since": now_plus(-5)}, None),
+        (Unroutable(""), None, {"unroutable_since": now_plus(-UNROUTABLE_GRACE)}, ("unroutable", "")),
     ],
 )
 def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row, expected):
-    job = claimed(due_at=after(-3), **row)
+    job = claimed_job(due_at=now_plus(-3), **row)
     if job.name == "cancel":
         operations.cancel([job.job_id])
-    ended = report(job, outcome, started_after=started)
+    ended = make_report(job, outcome, started_after=started)
     execution = Mock(
         job=job,
         report=ended,
@@ -111,7 +111,7 @@ def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row,
         ended_at=1.1,
         claimed_at=worker_clock.monotonic(),
     )
-    keeper.count_settled([(execution, *send(ended))], grace=GRACE)
+    keeper.count_settled([(execution, *settle_reports(ended))], grace=UNROUTABLE_GRACE)
     keeper.write()
     rows = Tally.objects.filter(span=Span.FRESH).values_list("outcome", "error", "minute", "bucket", "waited")
     assert list(rows) == ([(*expected, MINUTE, 7, 3)] if expected else [])
@@ -121,14 +121,14 @@ def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row,
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.parametrize("span", [Span.LOCK, Span.FRESH])
 def test_numbers_are_kept_while_a_row_is_locked(keeper, span):
-    counted(1)
+    add_to_tally(1)
     keeper.add_counts([ONE])
     with second_connection() as other, transaction.atomic(using=other):
         Tally.objects.using(other).select_for_update().get(pk=Tally.objects.get(span=span).pk)
         assert keeper.write() is (span is Span.LOCK)
-    assert sums() == {DONE: 1}
+    assert tally_totals() == {DONE: 1}
     keeper.write()
-    assert sums() == {DONE: 2}
+    assert tally_totals() == {DONE: 2}
 
 
 @pytest.mark.django_db(transaction=True)
@@ -137,19 +137,19 @@ def test_a_write_whose_answer_was_lost_is_not_repeated(keeper, monkeypatch):
         commit()
         raise OperationalError("the connection is gone")
 
-    counted(1)
+    add_to_tally(1)
     keeper.add_counts([ONE])
     with monkeypatch.context() as patch:
         patch.setattr(connection, "commit", lose)
         keeper.write()
     keeper.write()
-    assert sums() == {DONE: 2}
+    assert tally_totals() == {DONE: 2}
 
 
 def test_neighbours_in_a_batch_are_told_apart(keeper):
     ends = []
     for name, queue, wait in ("aq1", "aq2", "bq4", "ar8"):
-        job = claimed(name=name, queue=queue, due_at=after(-int(wait)))
+        job = claimed_job(name=name, queue=queue, due_at=now_plus(-int(wait)))
         times = {
             "started_at": 0,
             "ended_at": 0.0005,
@@ -158,11 +158,11 @@ def test_neighbours_in_a_batch_are_told_apart(keeper):
         }
         ends.append(
             (
-                Mock(job=job, report=report(job), overdue=None, notes=AttemptAnnotations(), **times),
-                *send(report(job)),
+                Mock(job=job, report=make_report(job), overdue=None, notes=AttemptAnnotations(), **times),
+                *settle_reports(make_report(job)),
             )
         )
-    keeper.count_settled(ends, grace=GRACE)
+    keeper.count_settled(ends, grace=UNROUTABLE_GRACE)
     keeper.write()
     rows = Tally.objects.filter(span=Span.FRESH, bucket=0).values_list(
         "name", "queue", "count", "seconds", "waited"

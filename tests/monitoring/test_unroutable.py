@@ -7,9 +7,9 @@ from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import unroutable
 from django_backwave.monitoring.reads.metrics import Metrics
-from tests.monitoring.support import BEARER, PAGE, lines, scrape
-from tests.monitoring.why.support import NAME, codes, serve
-from tests.support.factories import after, ready
+from tests.monitoring.support import BEARER, OVERVIEW_URL, overview_lines, scrape_metrics
+from tests.monitoring.why.support import JOB_NAME, reason_codes, register_live_worker
+from tests.support.factories import now_plus, ready_job
 
 pytestmark = [
     pytest.mark.rest,
@@ -20,9 +20,9 @@ pytestmark = [
 
 
 def job(due_in, since=None, **columns):
-    pk = ready().pk
-    columns = {"queue": "default", "name": NAME, "unroutable_since": since and after(-since)} | columns
-    Job.objects.filter(pk=pk).update(due_at=after(due_in), **columns)
+    pk = ready_job().pk
+    columns = {"queue": "default", "name": JOB_NAME, "unroutable_since": since and now_plus(-since)} | columns
+    Job.objects.filter(pk=pk).update(due_at=now_plus(due_in), **columns)
     return pk
 
 
@@ -36,9 +36,9 @@ def test_each_queue_and_name_has_its_oldest_job(monkeypatch):
     oldest, named, queued = job(60, 400), job(-5, 300, name="other"), job(5, 10, queue="mail")
 
     assert found() == [
-        ("default", NAME, 400, oldest),
+        ("default", JOB_NAME, 400, oldest),
         ("default", "other", 300, named),
-        ("mail", NAME, 10, queued),
+        ("mail", JOB_NAME, 10, queued),
     ]
 
 
@@ -52,21 +52,21 @@ def test_long_backlogs_on_both_sides_hide_nothing(monkeypatch, where, due_in):
     pk = job(due_in, 100, **where)
     in_next_lane = job(30, 90, state=WAITING, lane="b/", name="other")
 
-    assert found() == [("default", NAME, 100, pk), ("default", "other", 90, in_next_lane)]
+    assert found() == [("default", JOB_NAME, 100, pk), ("default", "other", 90, in_next_lane)]
 
 
 @pytest.mark.parametrize(
     "where",
-    [{"state": WAITING}, {"state": RUNNING, "worker": "w", "lease_expires_at": after(60)}],
+    [{"state": WAITING}, {"state": RUNNING, "worker": "w", "lease_expires_at": now_plus(60)}],
     ids=["in its lane", "claimed at last"],
 )
 @pytest.mark.parametrize(("due_in", "counts"), [(-29, True), (-30, False)])
 def test_a_job_that_waits_for_its_limit_is_no_longer_unroutable(where, due_in, counts):
     pk = job(due_in, 100, lane="a/", **where)
-    serve("w")
+    register_live_worker("w")
 
     assert bool(found()) is counts
-    assert ("no-route" in codes(Job.objects.get(pk=pk))) is counts
+    assert ("no-route" in reason_codes(Job.objects.get(pk=pk))) is counts
 
 
 def test_many_queues_take_one_statement(django_assert_num_queries):
@@ -81,21 +81,21 @@ def test_many_queues_take_one_statement(django_assert_num_queries):
 
 def test_the_alarm_names_the_job_and_not_its_cause(superuser):
     pk = job(30, 121, cause="s3cret")
-    serve()
+    register_live_worker()
     health = Client().get("/backwave/health?max_due_age=119", headers=BEARER).text
-    page = superuser.get(PAGE).text
+    page = superuser.get(OVERVIEW_URL).text
 
-    assert f"keep handing back the job {pk} of {NAME}, due for 2 min" in health
+    assert f"keep handing back the job {pk} of {JOB_NAME}, due for 2 min" in health
     assert Client().get("/backwave/health?max_due_age=121", headers=BEARER).status_code == 200
     assert f"/job/{pk}/change/" in page
     assert "s3cret" not in health + page
-    assert scrape()["queue_unserved default default"] == 1
+    assert scrape_metrics()["queue_unserved default default"] == 1
 
 
 def test_an_unknown_name_has_one_line_and_hides_no_other(superuser):
     job(30, 121, name="unknown")
-    serve()
-    assert lines(superuser) == ["unserved name-unknown"]
+    register_live_worker()
+    assert overview_lines(superuser) == ["unserved name-unknown"]
 
     job(30, 121)
-    assert lines(superuser) == ["unserved name-unknown", "unserved no-route"]
+    assert overview_lines(superuser) == ["unserved name-unknown", "unserved no-route"]

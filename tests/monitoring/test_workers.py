@@ -18,15 +18,15 @@ from django_backwave.models import Attempt, Lease, Tally
 from django_backwave.store.enqueue.enqueue import insert_many
 from django_backwave.store.reads.failures import error_class_expression
 from tests.monitoring import handlers
-from tests.monitoring.support import FULL, sums
-from tests.support.factories import lapsed, new_job, second_connection
+from tests.monitoring.support import FULL_SIZE, tally_totals
+from tests.support.factories import job_with_expired_lease, new_job, second_connection
 from tests.support.processes import wait_until
 from tests.worker.overrides import FREQUENT_TALLY_WRITES
 from tests.worker.support import (
-    Held,
+    BlockingJob,
+    attempt_history,
     enqueue,
     enqueue_many,
-    outcomes,
     run_worker,
     wait_for_renewal,
     wait_for_state,
@@ -50,12 +50,12 @@ def history():
 def test_a_drain_counts_what_the_history_has(tmp_path):
     enqueue_many("write", [[tmp_path / "journal", "x"]] * 200)
     enqueue("fail", "no", max_attempts=1), enqueue("snooze", tmp_path / "journal"), enqueue("unknown")
-    handlers.atomic.enqueue(), handlers.slow.enqueue(), lapsed(max_attempts=1)
+    handlers.atomic.enqueue(), handlers.slow.enqueue(), job_with_expired_lease(max_attempts=1)
 
     run_worker("--drain", overrides=FREQUENT_TALLY_WRITES, **MODULES)
 
-    assert sums() == history()
-    assert {outcome for outcome, _ in sums()} >= {
+    assert tally_totals() == history()
+    assert {outcome for outcome, _ in tally_totals()} >= {
         "succeeded",
         "failed",
         "snoozed",
@@ -68,39 +68,39 @@ def test_a_drain_counts_what_the_history_has(tmp_path):
 def test_the_supervisor_counts_a_job_that_kills_its_process(tmp_path):
     enqueue("kill_yourself", tmp_path / "journal", max_attempts=1, lease_seconds=600)
     with worker("--processes", "2") as process:
-        wait_until(lambda: sums() == {("abandoned", "AttemptAbandoned"): 1}, what=sums)
+        wait_until(lambda: tally_totals() == {("abandoned", "AttemptAbandoned"): 1}, what=tally_totals)
         process.send(signal.SIGTERM)
         process.wait()
 
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_leases_are_renewed_while_somebody_holds_a_row(tmp_path):
-    workers, seconds = (50, 40) if FULL else (2, 0)
+    workers, seconds = (50, 40) if FULL_SIZE else (2, 0)
     options = {
         "BACKWAVE_TEST_MODULES": "tests.monitoring.large_tally",
-        "overrides": {} if FULL else FREQUENT_TALLY_WRITES,
+        "overrides": {} if FULL_SIZE else FREQUENT_TALLY_WRITES,
     }
     with ExitStack() as stack:
         fleet = [
             stack.enter_context(worker("--concurrency", "1", "--poll", "2", **options))
             for _ in range(workers)
         ]
-        held = [Held(tmp_path / str(number)) for number in range(workers)]
+        held = [BlockingJob(tmp_path / str(number)) for number in range(workers)]
         for each in held:
             each.wait_for("started 1")
         # Rows of the present minute would be left behind by the clock, but each roll-up needs the totals.
         total = wait_until(Tally.objects.filter(span=0).first)
         with second_connection() as other, transaction.atomic(using=other):
             Tally.objects.using(other).select_for_update().get(pk=total.pk)
-            wait_until(lambda: any(process.said("action=tally_failed") for process in fleet))
+            wait_until(lambda: any(process.lines_with("action=tally_failed") for process in fleet))
             longest = longest_without_renewal(seconds)
             wait_for_renewal(held[0].job)
         for each in held:
             each.go()
         for each in held:
             wait_for_state(each.job, JobState.SUCCEEDED)
-            assert outcomes(each.job) == [(1, "succeeded")]
-        assert not any(process.said("action=heartbeat_failed") for process in fleet)
+            assert attempt_history(each.job) == [(1, "succeeded")]
+        assert not any(process.lines_with("action=heartbeat_failed") for process in fleet)
     print(f"\n{workers} workers that beat each second: at most {longest:.1f} s between two renewals")
 
 
@@ -117,13 +117,13 @@ def longest_without_renewal(seconds):
 
 
 @pytest.mark.only_on("postgres")
-@pytest.mark.parametrize("log", ["", "logged"] if FULL else [""])
-@pytest.mark.parametrize("mixed", [False, True] if FULL else [False])
+@pytest.mark.parametrize("log", ["", "logged"] if FULL_SIZE else [""])
+@pytest.mark.parametrize("mixed", [False, True] if FULL_SIZE else [False])
 def test_counting_costs_little(mixed, log):
     """Mixed jobs alternate between two names, and each has a due time of its own."""
     jobs = [
         new_job(name=f"nothing{number % 2 * mixed}", run_after=datetime.now(UTC) if mixed else None)
-        for number in range(100_000 if FULL else 5_000)
+        for number in range(100_000 if FULL_SIZE else 5_000)
     ]
     insert_many(jobs, using="default")
     process = run_worker(

@@ -7,7 +7,7 @@ from django_backwave.client import registry
 from django_backwave.models import Job, Pause
 from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.testing import run_jobs
-from tests.admin.conftest import staff, url
+from tests.admin.conftest import admin_url, staff_client
 from tests.app.jobs import add
 from tests.operations.moved_job import NEW, OLD, invoice
 
@@ -46,7 +46,7 @@ def test_a_pause_from_before_the_move_holds_the_new_name(jobs, monkeypatch):
 def test_the_admin_resumes_all_names():
     operations.pause(name=NEW), operations.pause(name=OLD), operations.pause(queue=OLD)
 
-    staff("root", superuser=True).post(url("pause", "resume"), {"kind": "name", "target": NEW})
+    staff_client("root", superuser=True).post(admin_url("pause", "resume"), {"kind": "name", "target": NEW})
 
     assert list(Pause.objects.values_list("kind", "target")) == [("queue", OLD)]
 
@@ -61,7 +61,7 @@ def test_filters_take_both(jobs, name):
 
 @pytest.mark.parametrize("query", [{"job": NEW}, {"name": "billing."}, {"name": "shop.bi"}])
 def test_the_admins_filters_take_both(jobs, query):
-    root = staff("root", superuser=True)
+    root = staff_client("root", superuser=True)
 
-    assert len(root.get(url("job", "changelist"), query).context["cl"].result_list) == 2
-    assert root.get(url("job", "matching_cancel"), query).context["total"] == "2 jobs"
+    assert len(root.get(admin_url("job", "changelist"), query).context["cl"].result_list) == 2
+    assert root.get(admin_url("job", "matching_cancel"), query).context["total"] == "2 jobs"

@@ -6,9 +6,9 @@ import pytest
 
 from django_backwave import JobState, models, operations, schedules
 from django_backwave.core.outcome import Snoozed
-from tests.store.latches.support import end
+from tests.store.latches.support import settle_job
 from tests.store.limits.handlers import export, free
-from tests.store.limits.support import start
+from tests.store.limits.support import start_jobs
 
 pytestmark = [
     pytest.mark.django_db,
@@ -35,7 +35,7 @@ class Name(str, Enum):  # noqa: UP042 - the older way, which formats by its name
 )
 def test_limits(name, each, row):
     export.enqueue("a")
-    end(*start(), Snoozed(30, closes=True))
+    settle_job(*start_jobs(), Snoozed(30, closes=True))
 
     assert operations.open_limit(name, each=each)
     assert operations.set_limit(name, each=each, at_once=7)

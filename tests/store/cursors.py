@@ -15,7 +15,7 @@ from tests.support.factories import WORKER, claim
 
 
 @contextmanager
-def traced(model):
+def trace_inserts(model):
     """Collect the inserts into a model's table as Sentry does, which the connection can't notice."""
     name = model._meta.model_name
     inserts = re.compile(
@@ -32,7 +32,7 @@ def traced(model):
         yield seen
 
 
-def execute(queue):
+def claim_and_run(queue):
     """Claim a queue's jobs, run their handlers in this thread, and demand that they succeed."""
     for job in claim(queue, 10, worker=WORKER, lease=600, using="default"):
         switch = StopSwitch(lease_ends=math.inf, clock=float)

@@ -15,13 +15,23 @@ from django_backwave.store.enqueue.unique import keys, result
 from django_backwave.store.enqueue.unique.result import EnqueueResult
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel
-from tests.support.factories import LEASE, NOW, SUCCEEDED, WORKER, after, claim, new_job, report, send
+from tests.support.factories import (
+    LEASE,
+    NOW,
+    SUCCEEDED,
+    WORKER,
+    claim,
+    make_report,
+    new_job,
+    now_plus,
+    settle_reports,
+)
 
 NAME = "shop.send_receipt"
 UNFINISHED = [JobState.READY, JobState.WAITING, JobState.RUNNING]
 
 
-def keyed(
+def keyed_job(
     key: str = "k",
     on_conflict: str = "return",
     window: str | float = "forever",
@@ -38,17 +48,17 @@ def enqueue(
     *jobs: NewJob, now: datetime | None = NOW, using: str = "default", **options: Any
 ) -> list[tuple[Admission, int]]:
     """Enqueue jobs in one batch, or one that the options tell; say what each came to, and its generation."""
-    landed = keys.enqueue(jobs or [keyed(**options)], using=using, now=now)
+    landed = keys.enqueue(jobs or [keyed_job(**options)], using=using, now=now)
     return [(end.admission, end.generation) for end in landed]
 
 
-def land(*, now: datetime | None = NOW, using: str = "default", **options: Any) -> EnqueueResult:
+def enqueue_one(*, now: datetime | None = NOW, using: str = "default", **options: Any) -> EnqueueResult:
     """Enqueue one job, and return all of what that came to."""
-    [landed] = keys.enqueue([keyed(**options)], using=using, now=now)
+    [landed] = keys.enqueue([keyed_job(**options)], using=using, now=now)
     return landed
 
 
-def refused(**options: Any) -> EnqueueResult:
+def enqueue_expecting_conflict(**options: Any) -> EnqueueResult:
     """Enqueue a job that its key does not admit, and return what is in the way."""
     try:
         told = enqueue(**options)
@@ -57,16 +67,16 @@ def refused(**options: Any) -> EnqueueResult:
     raise AssertionError(f"it was admitted: {told}")
 
 
-def take(queue: str = "default", *, now: datetime | None = NOW, using: str = "default") -> Any:
+def claim_next(queue: str = "default", *, now: datetime | None = NOW, using: str = "default") -> Any:
     """Claim the next job of a queue; None if there is none."""
     taken = claim(queue, 1, worker=WORKER, lease=LEASE, using=using, now=now)
     return taken[0] if taken else None
 
 
-def settle(outcome: Outcome = SUCCEEDED, *, now: datetime = NOW, **changes: Any) -> Any:
+def claim_and_settle(outcome: Outcome = SUCCEEDED, *, now: datetime = NOW, **changes: Any) -> Any:
     """Claim the next job, report its end, and return it."""
-    taken = take(now=now)
-    send(report(taken, outcome, **changes), now=now)
+    taken = claim_next(now=now)
+    settle_reports(make_report(taken, outcome, **changes), now=now)
     return taken
 
 
@@ -76,7 +86,7 @@ def generations(key: str = "k") -> list[tuple[int, JobState]]:
     return [(number, JobState(state)) for number, state in rows]
 
 
-def remembered(key: str = "k") -> Key:
+def key_row(key: str = "k") -> Key:
     """Return the row of a key in the queue "default"."""
     return Key.objects.get(pk=Key.id_of("default", key))
 
@@ -84,24 +94,24 @@ def remembered(key: str = "k") -> Key:
 # What a transaction that may crash finds: see `multi_write_transactions.py`.
 
 
-def one_to_replace() -> NewJob:
+def prepare_replacement() -> NewJob:
     """Return a job that replaces one that waits."""
-    land(now=after(-9), tags=(("shop", "north"),))
-    return keyed(on_conflict="replace", priority=5, tags=(("shop", "south"),))
+    enqueue_one(now=now_plus(-9), tags=(("shop", "north"),))
+    return keyed_job(on_conflict="replace", priority=5, tags=(("shop", "south"),))
 
 
-def one_to_run_again() -> NewJob:
+def prepare_second_generation() -> NewJob:
     """Return a job that is the second generation of its key."""
-    cancel([land(window="unfinished", now=after(-9)).job_id], using="default", now=after(-9))
-    return keyed(window="unfinished", tags=(("shop", "north"),))
+    cancel([enqueue_one(window="unfinished", now=now_plus(-9)).job_id], using="default", now=now_plus(-9))
+    return keyed_job(window="unfinished", tags=(("shop", "north"),))
 
 
-def one_to_send_back() -> list[UUID]:
+def prepare_requeue() -> list[UUID]:
     """Return the id of a job that was cancelled, alone in a list."""
-    return list(cancel([land().job_id], using="default", now=NOW))
+    return list(cancel([enqueue_one().job_id], using="default", now=NOW))
 
 
-def one_to_forget() -> None:
+def prepare_expired_key() -> None:
     """Leave a key of which no job is left, and whose window is over."""
-    one_to_run_again()
+    prepare_second_generation()
     prune(keep_done=1.0, keep_dead=1.0, using="default", now=NOW)

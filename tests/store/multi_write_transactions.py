@@ -45,23 +45,28 @@ from django_backwave.store.operate.run_again import run_again
 from django_backwave.store.running import marks
 from django_backwave.store.settle.atomic import CompletionState, atomic_job_transaction
 from tests.app.models import Entry
-from tests.store.keyed_jobs import one_to_forget, one_to_replace, one_to_run_again, one_to_send_back
+from tests.store.keyed_jobs import (
+    prepare_expired_key,
+    prepare_replacement,
+    prepare_requeue,
+    prepare_second_generation,
+)
 from tests.store.limits.handlers import push
-from tests.store.limits.support import start
+from tests.store.limits.support import start_jobs
 from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,
     SUCCEEDED,
     WORKER,
-    after,
     claim,
-    claimed,
-    lapsed,
+    claimed_job,
+    job_with_expired_lease,
+    make_report,
     new_job,
-    ready,
-    report,
-    send,
+    now_plus,
+    ready_job,
+    settle_reports,
 )
 
 
@@ -84,16 +89,16 @@ def child_of(job_id):
 
 
 def a_running_parent():
-    parent = claimed()
+    parent = claimed_job()
     child_of(parent.job_id)
     LatchSweeper().sweep(using="default", now=NOW)
-    return report(parent)
+    return make_report(parent)
 
 
 def in_a_lane() -> None:
     """Leave a limited job whose limit and places have their rows."""
     push.enqueue()
-    start()
+    start_jobs()
     push.enqueue()
 
 
@@ -102,7 +107,7 @@ def receive(id) -> None:
         Entry.objects.create(key=id.hex, value="")
 
 
-def transactions() -> dict[str, Transaction]:
+def transactions_by_failpoint() -> dict[str, Transaction]:
     """Return the transaction that passes each failpoint."""
 
     def complete(job):
@@ -110,14 +115,14 @@ def transactions() -> dict[str, Transaction]:
             CompletionState(),
             job,
             worker=WORKER,
-            report=lambda: report(job, Succeeded('"done"'), tags=(("shop", "north"),)),
+            report=lambda: make_report(job, Succeeded('"done"'), tags=(("shop", "north"),)),
             using="default",
             now=NOW,
         ):
             Entry.objects.create(key=str(job.job_id), value="")
 
     def many_attempts():
-        job = claimed()
+        job = claimed_job()
         Job.objects.filter(pk=job.job_id).update(attempt=120)
         job = job._replace(attempt=120)
         Attempt.objects.bulk_create(
@@ -127,35 +132,37 @@ def transactions() -> dict[str, Transaction]:
         return job
 
     def ended():
-        job = claimed(now=after(-9))
-        marks.mark_effect_begun(job.key, "charge", worker=WORKER, using="default", now=after(-9))
-        send(report(job), now=after(-9))
+        job = claimed_job(now=now_plus(-9))
+        marks.mark_effect_begun(job.key, "charge", worker=WORKER, using="default", now=now_plus(-9))
+        settle_reports(make_report(job), now=now_plus(-9))
         return []
 
     def command(**changes):
-        days = {"deadline": after(300), "known_until": after(86_700)}
+        days = {"deadline": now_plus(300), "known_until": now_plus(86_700)}
         return prepared_enqueues.EnqueueCommand(new_job(), "digest", **days, plain=True)._replace(**changes)
 
     def two_alike():
-        ready(queue="both")
-        ready(queue="both", lease_seconds=5.0)
+        ready_job(queue="both")
+        ready_job(queue="both", lease_seconds=5.0)
         return "both"
 
-    again = Transaction(one_to_run_again, lambda job: keys.enqueue([job], using="default", now=NOW))
+    again = Transaction(prepare_second_generation, lambda job: keys.enqueue([job], using="default", now=NOW))
     take = Transaction(
         two_alike, lambda queue: claim(queue, 9, worker=WORKER, lease=LEASE, using="default", now=NOW)
     )
     settle = Transaction(
-        lambda: [many_attempts(), claimed()],
-        lambda jobs: send(report(jobs[0], FAILED, tags=(("shop", "north"),)), report(jobs[1], SUCCEEDED)),
+        lambda: [many_attempts(), claimed_job()],
+        lambda jobs: settle_reports(
+            make_report(jobs[0], FAILED, tags=(("shop", "north"),)), make_report(jobs[1], SUCCEEDED)
+        ),
     )
     completion = Transaction(many_attempts, complete)
     sweep = Transaction(
-        lambda: [lapsed(max_attempts=1), lapsed()],
+        lambda: [job_with_expired_lease(max_attempts=1), job_with_expired_lease()],
         lambda _: expire(jitter=lambda: 0.0, using="default", now=NOW),
     )
     release = Transaction(
-        lambda: [claimed(), claimed()],
+        lambda: [claimed_job(), claimed_job()],
         lambda _: release_unknown_leases([], worker=WORKER, using="default", now=NOW),
     )
     by_operator = {"actor": "me", "using": "default", "now": NOW}
@@ -179,28 +186,28 @@ def transactions() -> dict[str, Transaction]:
         "key: row locked": again,
         "key: generation noted": again,
         "replace: row written": Transaction(
-            one_to_replace, lambda job: keys.enqueue([job], using="default", now=NOW)
+            prepare_replacement, lambda job: keys.enqueue([job], using="default", now=NOW)
         ),
         "forget: keys deleted": Transaction(
-            one_to_forget, lambda _: retention.prune_keys(using="default", now=NOW)
+            prepare_expired_key, lambda _: retention.prune_keys(using="default", now=NOW)
         ),
         "expire: rows written": sweep,
         "expire: history written": sweep,
         "release: row written": release,
         "cancel: rows written": Transaction(
-            lambda: [ready().pk, claimed().job_id], lambda ids: cancel(ids, **by_operator)
+            lambda: [ready_job().pk, claimed_job().job_id], lambda ids: cancel(ids, **by_operator)
         ),
         "requeue: rows written": Transaction(
-            lambda: list(cancel([ready().pk, ready().pk], using="default", now=NOW)),
+            lambda: list(cancel([ready_job().pk, ready_job().pk], using="default", now=NOW)),
             lambda ids: requeue(ids, **by_operator),
         ),
         "discard: rows written": Transaction(
-            lambda: [ready(state=JobState.QUARANTINED, finished_at=NOW).pk],
+            lambda: [ready_job(state=JobState.QUARANTINED, finished_at=NOW).pk],
             lambda ids: discard(ids, **by_operator),
         ),
-        "run again: jobs written": Transaction(one_to_send_back, lambda ids: run_again(ids, **by_operator)),
+        "run again: jobs written": Transaction(prepare_requeue, lambda ids: run_again(ids, **by_operator)),
         "adjust: rows written": Transaction(
-            lambda: [ready(run_after=after(99)).pk, ready(run_after=after(99)).pk],
+            lambda: [ready_job(run_after=now_plus(99)).pk, ready_job(run_after=now_plus(99)).pk],
             lambda ids: run_now(ids, **by_operator),
         ),
         "pause: row written": Transaction(
@@ -221,18 +228,21 @@ def transactions() -> dict[str, Transaction]:
         ),
         "prune: operations deleted": Transaction(
             lambda: prepared_enqueues.execute_prepared_enqueue(command(), using="default", now=NOW) and None,
-            lambda _: retention.prune_operations(using="default", now=after(99_999)),
+            lambda _: retention.prune_operations(using="default", now=now_plus(99_999)),
         ),
-        "enqueue: latches written": Transaction(lambda: ready().pk, child_of),
-        "unblock: latches opened": Transaction(a_running_parent, send),
-        "unblock: children freed": Transaction(a_running_parent, send),
+        "enqueue: latches written": Transaction(lambda: ready_job().pk, child_of),
+        "unblock: latches opened": Transaction(a_running_parent, settle_reports),
+        "unblock: children freed": Transaction(a_running_parent, settle_reports),
         "announce: latches written": Transaction(
-            lambda: child_of(claimed().job_id), lambda _: LatchSweeper().sweep(using="default", now=NOW)
+            lambda: child_of(claimed_job().job_id), lambda _: LatchSweeper().sweep(using="default", now=NOW)
         ),
         "react: jobs written": Transaction(
-            lambda: report(claimed(max_attempts=1, reaction=encode_json(to_json(new_job()))), FAILED), send
+            lambda: make_report(
+                claimed_job(max_attempts=1, reaction=encode_json(to_json(new_job()))), FAILED
+            ),
+            settle_reports,
         ),
-        "lane: jobs taken": Transaction(in_a_lane, lambda _: start()),
+        "lane: jobs taken": Transaction(in_a_lane, lambda _: start_jobs()),
         "outgoing: row written": Transaction(
             lambda: None, lambda _: publish("orders", "paid", 1, sequence="a")
         ),
@@ -246,7 +256,7 @@ def transactions() -> dict[str, Transaction]:
     }
 
 
-def packed(value: Any) -> str:
+def encode_for_command_line(value: Any) -> str:
     """Return a value as a word for a command line."""
     return base64.b64encode(pickle.dumps(value)).decode()
 
@@ -254,4 +264,4 @@ def packed(value: Any) -> str:
 def die_at(point: str, given: str) -> None:
     """Run the transaction that passes a failpoint, and kill this process there."""
     failpoint.arm(point, lambda: os.kill(os.getpid(), signal.SIGKILL))
-    transactions()[point].run(pickle.loads(base64.b64decode(given)))  # noqa: S301 - our own
+    transactions_by_failpoint()[point].run(pickle.loads(base64.b64decode(given)))  # noqa: S301 - our own

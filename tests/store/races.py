@@ -16,11 +16,11 @@ from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
 from django_backwave.store.database.locking import has_row_locks
-from tests.support.factories import second_connection, send
+from tests.support.factories import second_connection, settle_reports
 from tests.support.processes import wait_until
 from tests.support.report import only_on_reason
 
-PATIENCE = 60.0  # seconds until a race that hangs is given up
+WAIT_TIMEOUT = 60.0  # seconds until a race that hangs is given up
 
 
 def needs_row_locks() -> None:
@@ -29,12 +29,12 @@ def needs_row_locks() -> None:
         pytest.skip(only_on_reason(("postgres", "mysql")))
 
 
-def together(*calls: Callable[[], Any]) -> list[Any]:
+def run_concurrently(*calls: Callable[[], Any]) -> list[Any]:
     """Make all calls at one instant, each in a thread of its own, and return their results."""
-    return [result for [result] in race(1, *(lambda _, call=call: call() for call in calls))]
+    return [result for [result] in race_in_rounds(1, *(lambda _, call=call: call() for call in calls))]
 
 
-def race(rounds: int, *calls: Callable[[int], Any]) -> list[list[Any]]:
+def race_in_rounds(rounds: int, *calls: Callable[[int], Any]) -> list[list[Any]]:
     """Make all calls at one instant with 0, then with 1 …; return a list of results for each call.
 
     Each has its own thread and so its own connection. If one fails, the race ends with that error.
@@ -45,10 +45,10 @@ def race(rounds: int, *calls: Callable[[int], Any]) -> list[list[Any]]:
         try:
             results = []
             for number in range(rounds):
-                barrier.wait(PATIENCE)
+                barrier.wait(WAIT_TIMEOUT)
                 began = monotonic()
                 results.append(call(number))
-                assert monotonic() - began < PATIENCE, f"{call} hung in round {number}"
+                assert monotonic() - began < WAIT_TIMEOUT, f"{call} hung in round {number}"
             return results
         except BaseException:
             barrier.abort()
@@ -65,7 +65,7 @@ def race(rounds: int, *calls: Callable[[int], Any]) -> list[list[Any]]:
 
 
 @contextmanager
-def locked(*jobs: Job | Claimed) -> Iterator[None]:
+def rows_locked(*jobs: Job | Claimed) -> Iterator[None]:
     """Hold the locks of jobs' rows in a stranger's transaction."""
     needs_row_locks()
     ids = [job.job_id if isinstance(job, Claimed) else job.pk for job in jobs]
@@ -75,7 +75,7 @@ def locked(*jobs: Job | Claimed) -> Iterator[None]:
         yield
 
 
-def behind(first: Callable[[str], Any], then: Callable[[], Any]) -> Any:
+def run_behind_transaction(first: Callable[[str], Any], then: Callable[[], Any]) -> Any:
     """Return what `then` gives if it comes while the transaction of `first` is open, and must wait."""
     started = Event()
 
@@ -90,13 +90,13 @@ def behind(first: Callable[[str], Any], then: Callable[[], Any]) -> Any:
         with transaction.atomic(using=other):
             first(other)
             future = pool.submit(run)
-            assert started.wait(PATIENCE)
-            wait_until(lambda: somebody_waits() or future.done())
+            assert started.wait(WAIT_TIMEOUT)
+            wait_until(lambda: has_lock_waiters() or future.done())
             assert not future.done(), "the call did not wait"
-        return future.result(PATIENCE)
+        return future.result(WAIT_TIMEOUT)
 
 
-def somebody_waits(at_least: int = 1) -> bool:
+def has_lock_waiters(at_least: int = 1) -> bool:
     """Tell whether so many transactions of this database wait for a lock, after a moment."""
     match connection.vendor:
         case "sqlite":
@@ -142,8 +142,8 @@ def _ask(sql: str) -> Any:
         return cursor.fetchone()[0]
 
 
-def send_until_answered(report: Report, **options: Any) -> SettleVerdict:
+def settle_with_retries(report: Report, **options: Any) -> SettleVerdict:
     """Settle a report as a worker does: again and again while its row is locked."""
-    while (verdict := send(report, **options)[0]) is SettleVerdict.LOCKED:
+    while (verdict := settle_reports(report, **options)[0]) is SettleVerdict.LOCKED:
         pass
     return verdict

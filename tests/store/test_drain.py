@@ -15,7 +15,7 @@ from django_backwave.core.outcome import (
 from django_backwave.core.states import WAITING
 from django_backwave.store.database import clock
 from django_backwave.store.reads.drain_failures import find_job_left_by_worker_fault
-from tests.support.factories import FAILED, claimed, ready, report, send
+from tests.support.factories import FAILED, claimed_job, make_report, ready_job, settle_reports
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
@@ -28,7 +28,9 @@ def left(serves=bool, **changes):
 
 
 def ended(outcome):
-    send(report(job := claimed(now=None, queue="mail"), outcome, started_after=None), now=None)
+    settle_reports(
+        make_report(job := claimed_job(now=None, queue="mail"), outcome, started_after=None), now=None
+    )
     return job
 
 
@@ -66,11 +68,11 @@ def test_a_paused_job_does_not_count(pause):
 
 @pytest.mark.parametrize("row", [{}, {"state": WAITING, "lane": "crm"}])
 def test_a_due_job_that_the_worker_left_unclaimed_counts(row):
-    ready(now=None, run_after=clock.add_seconds(clock.read("default"), 3600), **row)
-    ready(now=None, state=WAITING)
+    ready_job(now=None, run_after=clock.add_seconds(clock.read("default"), 3600), **row)
+    ready_job(now=None, state=WAITING)
     assert left(unable=[NAME], closed=["default"]) is None
 
-    job = ready(now=None, **row)
+    job = ready_job(now=None, **row)
 
     assert left() is None
     assert left(unable=[NAME]) == left(closed=["default"]) == (job.pk, NAME)

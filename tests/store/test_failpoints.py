@@ -9,7 +9,7 @@ from django.apps import apps
 from django.db import connection
 
 from django_backwave.store.database import failpoint
-from tests.store.multi_write_transactions import packed, transactions
+from tests.store.multi_write_transactions import encode_for_command_line, transactions_by_failpoint
 from tests.support.processes import run_command, wait_until
 from tests.support.report import only_on_reason
 
@@ -40,12 +40,12 @@ def everything():
 def prepared(point):
     if connection.vendor == "postgresql" and point.startswith(PORTABLE):
         pytest.skip(only_on_reason(("sqlite", "mysql")))
-    transaction = transactions()[point]
+    transaction = transactions_by_failpoint()[point]
     return transaction, transaction.prepare()
 
 
 def test_each_point_has_its_transaction():
-    assert sorted(transactions()) == sorted(failpoint.IN_TRANSACTION_POINTS)
+    assert sorted(transactions_by_failpoint()) == sorted(failpoint.IN_TRANSACTION_POINTS)
 
 
 def test_a_point_that_does_not_exist_cannot_be_armed():
@@ -89,7 +89,8 @@ def test_a_death_between_two_writes_takes_all_back(point):
     transaction, given = prepared(point)
     before = everything()
 
-    code = f"from tests.store.multi_write_transactions import die_at; die_at({point!r}, {packed(given)!r})"
+    encoded = encode_for_command_line(given)
+    code = f"from tests.store.multi_write_transactions import die_at; die_at({point!r}, {encoded!r})"
     child = run_command("shell", "--no-imports", "--command", code)
 
     assert child.code == -signal.SIGKILL, child

@@ -14,25 +14,31 @@ from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.running.heartbeat import renew
-from tests.store.races import locked, needs_row_locks, race, send_until_answered, together
+from tests.store.races import (
+    needs_row_locks,
+    race_in_rounds,
+    rows_locked,
+    run_concurrently,
+    settle_with_retries,
+)
 from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     SUCCEEDED,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    contents,
-    lapsed,
-    outcomes,
-    reclaimed,
-    report,
-    row,
+    attempt_outcomes,
+    attempts_of,
+    claim_again,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
+    now_plus,
     second_connection,
-    send,
+    settle_reports,
+    snapshot_tables,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures("each_engine")]
@@ -43,7 +49,7 @@ def settling(outcome):
     """Return a write that reports an outcome, and says whether it was refused."""
 
     def write(job, worker, now):
-        return send(report(job, outcome), worker=worker, now=now) == [SettleVerdict.STALE]
+        return settle_reports(make_report(job, outcome), worker=worker, now=now) == [SettleVerdict.STALE]
 
     return write
 
@@ -66,40 +72,40 @@ every_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 
 
 def assert_refused(write, job, *, worker=WORKER, now=NOW):
-    before = contents()
+    before = snapshot_tables()
     assert write(job, worker, now)
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 @every_write
 def test_the_holder_may_write(write):
     """G4: the attempt that holds the live lease is let through, up to the last instant of its lease."""
-    assert not write(claimed(), WORKER, NOW)
-    assert not write(claimed(), WORKER, after(LEASE - 0.000001))
+    assert not write(claimed_job(), WORKER, NOW)
+    assert not write(claimed_job(), WORKER, now_plus(LEASE - 0.000001))
 
 
 @every_write
 def test_another_worker_is_refused(write):
     """G4: nobody but the worker that holds the lease writes."""
-    assert_refused(write, claimed(), worker=STRANGER)
+    assert_refused(write, claimed_job(), worker=OTHER_WORKER)
 
 
 @every_write
 @pytest.mark.parametrize("number", [0, 1, 3])
 def test_another_attempt_is_refused(write, number):
     """G4: only the attempt that holds the lease writes, no earlier and no later number."""
-    job = claimed(attempt=1)
+    job = claimed_job(attempt=1)
 
     assert_refused(write, job._replace(attempt=number))
 
 
 @every_write
-@pytest.mark.parametrize("worker", [WORKER, STRANGER], ids=["same worker", "other worker"])
+@pytest.mark.parametrize("worker", [WORKER, OTHER_WORKER], ids=["same worker", "other worker"])
 def test_an_old_attempt_is_refused_after_a_reclaim(write, worker):
     """G4: once the job was claimed again, by whomever, the old attempt is stale for ever."""
-    old = lapsed()
+    old = job_with_expired_lease()
     expire(jitter=float, using="default", now=NOW)
-    reclaimed(old, worker=worker)
+    claim_again(old, worker=worker)
 
     assert_refused(write, old)
 
@@ -108,14 +114,14 @@ def test_an_old_attempt_is_refused_after_a_reclaim(write, worker):
 @pytest.mark.parametrize("late", [0, 0.000001, 1000])
 def test_an_expired_lease_is_refused_though_unswept(write, late):
     """G4: a lease is dead at its expiry instant, whether or not anyone swept it."""
-    assert_refused(write, lapsed(), now=after(late))
+    assert_refused(write, job_with_expired_lease(), now=now_plus(late))
 
 
 @every_write
 @pytest.mark.parametrize("state", sorted(TERMINAL | {JobState.READY}))
 def test_a_job_that_does_not_run_is_refused(write, state):
     """G4: a job that is not running takes no outcome, whichever way it came to stand where it is."""
-    job = claimed()
+    job = claimed_job()
     Job.objects.update(state=state, lease_expires_at=None)
 
     assert_refused(write, job)
@@ -124,7 +130,7 @@ def test_a_job_that_does_not_run_is_refused(write, state):
 @every_write
 def test_a_job_that_is_gone_is_refused(write):
     """G4: the outcome of a deleted job is written nowhere."""
-    job = claimed()
+    job = claimed_job()
     Job.objects.all().delete()
 
     assert_refused(write, job)
@@ -133,86 +139,89 @@ def test_a_job_that_is_gone_is_refused(write):
 @every_write
 def test_a_second_outcome_is_refused(write):
     """G5: an attempt's outcome is recorded once."""
-    job = claimed()
-    send(report(job))
+    job = claimed_job()
+    settle_reports(make_report(job))
 
     assert_refused(write, job)
 
 
 def test_release_of_unknown_passes_the_fence():
     """G4: a hand-back of unknown jobs leaves expired leases and other workers' jobs as they are."""
-    lapsed()
-    claimed(worker=STRANGER)
-    before = contents()
+    job_with_expired_lease()
+    claimed_job(worker=OTHER_WORKER)
+    before = snapshot_tables()
 
     assert release_unknown_leases([], worker=WORKER, using="default", now=NOW) == []
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 def test_the_real_clock_fences():
     """G4, G10: without a virtual clock it is the database's that tells a live lease from a dead one."""
-    live, dead = claimed(now=None, lease=60), claimed(now=None, lease=0)
+    live, dead = claimed_job(now=None, lease=60), claimed_job(now=None, lease=0)
 
     renewals = renew({job.key: None for job in (live, dead)}, worker=WORKER, lease=60, using="default")
 
     assert renewals == {live.key: Renewal.RENEWED, dead.key: Renewal.LOST}
-    assert send(report(live), report(dead), now=None) == [SettleVerdict.APPLIED, SettleVerdict.STALE]
+    assert settle_reports(make_report(live), make_report(dead), now=None) == [
+        SettleVerdict.APPLIED,
+        SettleVerdict.STALE,
+    ]
     [swept] = expire(jitter=float, using="default")
     assert swept.key == dead.key
 
 
 def test_attempt_never_falls_over_requeue():
     """G4, G6: a job that was requeued goes on counting, so that a thread of old stays locked out."""
-    old = claimed(max_attempts=1)
-    send(report(old, FAILED))
+    old = claimed_job(max_attempts=1)
+    settle_reports(make_report(old, FAILED))
     requeue([old.job_id], using="default", now=NOW)
-    new = reclaimed(old)
+    new = claim_again(old)
 
     assert new.attempt == old.attempt + 1
     for write in WRITES.values():
         assert_refused(write, old)
-    assert send(report(new)) == [SettleVerdict.APPLIED]
-    assert outcomes(old) == [(1, "failed"), (2, "succeeded")]
+    assert settle_reports(make_report(new)) == [SettleVerdict.APPLIED]
+    assert attempt_outcomes(old) == [(1, "failed"), (2, "succeeded")]
 
 
 def test_settle_before_sweep():
     """G4: a lease that was settled in time is nothing for the sweep, however late that comes."""
-    job = lapsed()
+    job = job_with_expired_lease()
 
-    assert send(report(job), now=after(-1)) == [SettleVerdict.APPLIED]
-    assert expire(jitter=float, using="default", now=after(9)) == []
-    assert outcomes(job) == [(1, "succeeded")]
+    assert settle_reports(make_report(job), now=now_plus(-1)) == [SettleVerdict.APPLIED]
+    assert expire(jitter=float, using="default", now=now_plus(9)) == []
+    assert attempt_outcomes(job) == [(1, "succeeded")]
 
 
 def test_sweep_before_settle():
     """G4: an outcome that comes after the sweep is stale, though its own clock says the lease lives."""
-    job = lapsed()
+    job = job_with_expired_lease()
 
     assert [lease.key for lease in expire(jitter=float, using="default", now=NOW)] == [job.key]
-    assert send(report(job), now=after(-1)) == [SettleVerdict.STALE]
-    assert outcomes(job) == [(1, "abandoned")]
+    assert settle_reports(make_report(job), now=now_plus(-1)) == [SettleVerdict.STALE]
+    assert attempt_outcomes(job) == [(1, "abandoned")]
 
 
 @committing
 @pytest.mark.slow
 def test_sweep_and_settle_race():
     """G4: of a sweep and an outcome at the same instant exactly one is written."""
-    jobs = [claimed(now=after(number - LEASE)) for number in range(60)]  # one lease ends a second
+    jobs = [claimed_job(now=now_plus(number - LEASE)) for number in range(60)]  # one lease ends a second
 
     def settle_one(number):
-        return send_until_answered(report(jobs[number]), now=after(number - 0.5))
+        return settle_with_retries(make_report(jobs[number]), now=now_plus(number - 0.5))
 
     def sweep(number):
-        return [lease.key for lease in expire(jitter=float, using="default", now=after(number))]
+        return [lease.key for lease in expire(jitter=float, using="default", now=now_plus(number))]
 
-    verdicts, sweeps = race(len(jobs), settle_one, sweep)
+    verdicts, sweeps = race_in_rounds(len(jobs), settle_one, sweep)
 
     swept = {key for keys in sweeps for key in keys}
     for job, verdict in zip(jobs, verdicts, strict=True):
         applied = verdict is SettleVerdict.APPLIED
         assert (job.key in swept) is not applied
-        assert row(job).state == (JobState.SUCCEEDED if applied else JobState.READY)
-        assert outcomes(job) == [(1, "succeeded" if applied else "abandoned")]
+        assert job_row(job).state == (JobState.SUCCEEDED if applied else JobState.READY)
+        assert attempt_outcomes(job) == [(1, "succeeded" if applied else "abandoned")]
 
 
 @committing
@@ -220,29 +229,29 @@ def test_sweep_and_settle_race():
 def test_settle_while_a_sweep_is_open(commits):
     """G4: while a sweep has not committed its lease is only locked; its end decides."""
     needs_row_locks()
-    job = lapsed()
+    job = job_with_expired_lease()
     with second_connection() as other, transaction.atomic(using=other):
         assert expire(jitter=float, using=other, now=NOW)
 
-        assert send(report(job), now=after(-1)) == [SettleVerdict.LOCKED]
+        assert settle_reports(make_report(job), now=now_plus(-1)) == [SettleVerdict.LOCKED]
         transaction.set_rollback(not commits, using=other)
 
     expected = SettleVerdict.STALE if commits else SettleVerdict.APPLIED
-    assert send(report(job), now=after(-1)) == [expected]
+    assert settle_reports(make_report(job), now=now_plus(-1)) == [expected]
 
 
 @committing
 def test_sweep_while_a_settle_is_open():
     """G4: the sweep passes over a lease that is being settled, and does not wait."""
     needs_row_locks()
-    job = lapsed()
+    job = job_with_expired_lease()
     with second_connection() as other, transaction.atomic(using=other):
-        assert send(report(job), now=after(-1), using=other) == [SettleVerdict.APPLIED]
+        assert settle_reports(make_report(job), now=now_plus(-1), using=other) == [SettleVerdict.APPLIED]
 
         assert expire(jitter=float, using="default", now=NOW) == []
 
     assert expire(jitter=float, using="default", now=NOW) == []
-    assert outcomes(job) == [(1, "succeeded")]
+    assert attempt_outcomes(job) == [(1, "succeeded")]
 
 
 @committing
@@ -250,61 +259,61 @@ def test_sweep_while_a_settle_is_open():
 def test_two_settles_of_one_outcome_race():
     """G5: an outcome that is sent twice at the same instant is recorded once."""
     for _ in range(20):
-        job = claimed()
+        job = claimed_job()
 
-        verdicts = together(*[lambda job=job: send_until_answered(report(job))] * 2)
+        verdicts = run_concurrently(*[lambda job=job: settle_with_retries(make_report(job))] * 2)
 
         assert sorted(verdicts, key=str) == [SettleVerdict.APPLIED, SettleVerdict.STALE]
-        assert len(attempts(job)) == 1
+        assert len(attempts_of(job)) == 1
 
 
 @committing
 def test_a_batch_of_live_stale_and_locked_rows():
     """G4: each report of a batch gets its own verdict; a locked row is settled later."""
     needs_row_locks()
-    live, stuck, dead = claimed(), claimed(), lapsed()
-    foreign, old = claimed(worker=STRANGER), claimed(attempt=5)._replace(attempt=5)
-    reports = [report(job) for job in (dead, live, old, stuck, foreign)]
+    live, stuck, dead = claimed_job(), claimed_job(), job_with_expired_lease()
+    foreign, old = claimed_job(worker=OTHER_WORKER), claimed_job(attempt=5)._replace(attempt=5)
+    reports = [make_report(job) for job in (dead, live, old, stuck, foreign)]
 
-    with locked(stuck):
-        verdicts = send(*reports)
+    with rows_locked(stuck):
+        verdicts = settle_reports(*reports)
 
     stale = SettleVerdict.STALE
     assert verdicts == [stale, SettleVerdict.APPLIED, stale, SettleVerdict.LOCKED, stale]
-    assert [len(attempts(job)) for job in (dead, live, old, stuck, foreign)] == [0, 1, 0, 0, 0]
-    assert send(report(stuck)) == [SettleVerdict.APPLIED]
+    assert [len(attempts_of(job)) for job in (dead, live, old, stuck, foreign)] == [0, 1, 0, 0, 0]
+    assert settle_reports(make_report(stuck)) == [SettleVerdict.APPLIED]
 
 
 @committing
 def test_a_locked_row_whose_lease_ends_is_stale():
     """G4: a row that stays locked until its lease is over was settled too late."""
-    job = claimed()
+    job = claimed_job()
 
-    with locked(job):
-        assert send(report(job)) == [SettleVerdict.LOCKED]
-        assert send(report(job), now=after(LEASE)) == [SettleVerdict.STALE]
+    with rows_locked(job):
+        assert settle_reports(make_report(job)) == [SettleVerdict.LOCKED]
+        assert settle_reports(make_report(job), now=now_plus(LEASE)) == [SettleVerdict.STALE]
 
 
 @committing
 def test_a_locked_row_delays_no_renewal():
     """G4: a heartbeat renews the others while somebody holds one row's lock, and loses none."""
-    free, stuck = claimed(), claimed()
+    free, stuck = claimed_job(), claimed_job()
     held = {job.key: None for job in (free, stuck)}
 
-    with locked(stuck):
-        renewals = renew(held, worker=WORKER, lease=LEASE, using="default", now=after(9))
+    with rows_locked(stuck):
+        renewals = renew(held, worker=WORKER, lease=LEASE, using="default", now=now_plus(9))
 
     assert renewals == {free.key: Renewal.RENEWED, stuck.key: Renewal.UNKNOWN}
-    assert row(free).lease_expires_at == after(9 + LEASE)
-    assert row(stuck).lease_expires_at == after(LEASE)
+    assert job_row(free).lease_expires_at == now_plus(9 + LEASE)
+    assert job_row(stuck).lease_expires_at == now_plus(LEASE)
 
 
 @committing
 def test_a_locked_row_stays_with_a_release():
     """G4: a hand-back of unknown jobs passes over a locked row; the next one takes it."""
-    free, stuck = claimed(), claimed()
+    free, stuck = claimed_job(), claimed_job()
 
-    with locked(stuck):
+    with rows_locked(stuck):
         first = release_unknown_leases([], worker=WORKER, using="default", now=NOW)
 
     assert first == [free.key]
@@ -313,12 +322,12 @@ def test_a_locked_row_stays_with_a_release():
 
 def test_one_job_and_two_attempts_in_a_batch():
     """G4: of an old and a new attempt of one job in a batch only the new one is written."""
-    old = lapsed()
+    old = job_with_expired_lease()
     expire(jitter=float, using="default", now=NOW)
-    new = reclaimed(old)
+    new = claim_again(old)
 
-    verdicts = send(report(old, FAILED), report(new))
+    verdicts = settle_reports(make_report(old, FAILED), make_report(new))
 
     assert verdicts == [SettleVerdict.STALE, SettleVerdict.APPLIED]
     assert AttemptKey(old.job_id, 2) == new.key
-    assert outcomes(old) == [(1, "abandoned"), (2, "succeeded")]
+    assert attempt_outcomes(old) == [(1, "abandoned"), (2, "succeeded")]

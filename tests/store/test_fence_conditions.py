@@ -23,20 +23,20 @@ from django_backwave.store.settle.settle import complete_atomic_job
 from tests.support.factories import (
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     WORKER,
-    claimed,
-    contents,
-    lapsed,
-    report,
-    send,
+    claimed_job,
+    job_with_expired_lease,
+    make_report,
+    settle_reports,
+    snapshot_tables,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
 
 def settles(job: Claimed, worker: str) -> bool:
-    return send(report(job), worker=worker) == [SettleVerdict.APPLIED]
+    return settle_reports(make_report(job), worker=worker) == [SettleVerdict.APPLIED]
 
 
 def renews(job: Claimed, worker: str) -> bool:
@@ -45,7 +45,7 @@ def renews(job: Claimed, worker: str) -> bool:
 
 
 def completes(job: Claimed, worker: str) -> bool:
-    return complete_atomic_job(report(job), worker=worker, using="default", now=NOW)
+    return complete_atomic_job(make_report(job), worker=worker, using="default", now=NOW)
 
 
 def may_write(job: Claimed, worker: str) -> bool:
@@ -61,23 +61,23 @@ Write = Callable[[Claimed, str], bool]
 
 def check_worker(write: Write) -> None:
     """Nobody but the worker that holds the lease."""
-    assert not write(claimed(), STRANGER)
+    assert not write(claimed_job(), OTHER_WORKER)
 
 
 def check_attempt(write: Write) -> None:
     """No attempt but the one that holds the lease."""
-    assert not write(claimed(attempt=5)._replace(attempt=5), WORKER)
+    assert not write(claimed_job(attempt=5)._replace(attempt=5), WORKER)
 
 
 def check_expiry(write: Write) -> None:
     """Not from the very instant at which the lease is over."""
-    assert not write(lapsed(), WORKER)
+    assert not write(job_with_expired_lease(), WORKER)
 
 
 def check_state(write: Write) -> None:
     """Not when the job does not run, even if a lease were left standing on its row."""
     with unchecked_rows():
-        job = claimed()
+        job = claimed_job()
         Job.objects.filter(pk=job.job_id).update(state=JobState.DEAD_LETTERED)
         assert not write(job, WORKER)
 
@@ -218,9 +218,9 @@ def test_each_condition_counts_in_a_hand_back(monkeypatch, condition, broken):
         without(condition, monkeypatch)
 
     def hands_back(job, worker):
-        before = contents()
+        before = snapshot_tables()
         release_unknown_leases([], worker=worker, using="default", now=NOW)
-        return contents() != before
+        return snapshot_tables() != before
 
     with expect(failure=broken):
         run(CHECKS[condition], hands_back)

@@ -23,7 +23,7 @@ from django_backwave.models.fields import (
     to_project_datetime,
     to_utc,
 )
-from tests.support.factories import NOW, ready
+from tests.support.factories import NOW, ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
@@ -47,7 +47,7 @@ JSON = {
 @pytest.mark.parametrize("encoded", [False, True], ids=["value", "text"])
 def test_json_comes_out_as_it_went_in(value, encoded):
     """A job's arguments and output are the same after the database had them, to the last bit."""
-    job = ready()
+    job = ready_job()
     Job.objects.update(output=EncodedJSON(encode_json(value)) if encoded else value)
 
     output = Job.objects.get(pk=job.pk).output
@@ -75,7 +75,7 @@ def test_what_is_no_json_is_refused(value):
 
 def test_no_output_is_no_json_null():
     """A job without an output and one whose handler returned None are told apart."""
-    without, null = ready(), ready()
+    without, null = ready_job(), ready_job()
     Job.objects.filter(pk=null.pk).update(output=EncodedJSON("null"))
 
     assert list(Job.objects.filter(output=None)) == [without]
@@ -87,7 +87,9 @@ def test_no_output_is_no_json_null():
 def test_rows_survive_dump_and_load(settings, use_tz, kind):
     """`dumpdata` and `loaddata` give back the very row, whatever USE_TZ says."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Karachi"
-    job = ready(output={"a": [1e22]}, finished_at=NOW, cause="bad \x1b[0m", key="a\x01", schema='$json:"a"')
+    job = ready_job(
+        output={"a": [1e22]}, finished_at=NOW, cause="bad \x1b[0m", key="a\x01", schema='$json:"a"'
+    )
     before = Job.objects.values().get()
     assert before["schema"] == '$json:"a"'
     text = serializers.serialize(kind, [job])
@@ -100,7 +102,7 @@ def test_rows_survive_dump_and_load(settings, use_tz, kind):
 
 
 def test_an_older_dump_has_the_values_themselves():
-    [dumped] = serializers.serialize("python", [ready()])
+    [dumped] = serializers.serialize("python", [ready_job()])
     dumped["fields"] |= {"payload": {"args": [7], "kwargs": {}}, "output": "7"}
 
     [loaded] = serializers.deserialize("python", [dumped])
@@ -112,7 +114,7 @@ def test_an_older_dump_has_the_values_themselves():
 def test_text_compares_byte_for_byte(field):
     """Names, queues and workers are told apart by case, accents, trailing spaces and composition."""
     texts = ["order:a", "order:A", "order:a ", "order:\u00e4", "order:a\u0308", " order:a", "\U0001f389"]
-    jobs = {text: ready(**{field: text}) for text in texts}
+    jobs = {text: ready_job(**{field: text}) for text in texts}
 
     for text, job in jobs.items():
         assert list(Job.objects.filter(**{field: text})) == [job]
@@ -122,7 +124,7 @@ def test_text_compares_byte_for_byte(field):
 def test_exact_text_keeps_its_bytes():
     """Text comes out as it went in, also what another collation would change."""
     text = "naïve 🎉 𝄞 \t\r\n trailing  "
-    job = ready(cause=text)
+    job = ready_job(cause=text)
 
     assert Job.objects.get(pk=job.pk).cause == text
 
@@ -147,7 +149,7 @@ use_tz_or_not = pytest.mark.parametrize("use_tz", [True, False], ids=["USE_TZ on
 def test_instants_come_out_as_they_went_in(settings, instant, use_tz, zone):
     """An instant is the same after the database had it, at every hour of the year, in every way."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
-    job = ready()
+    job = ready_job()
     Job.objects.update(finished_at=instant)
 
     read = [
@@ -169,7 +171,7 @@ def test_instants_come_out_as_they_went_in(settings, instant, use_tz, zone):
 def test_a_row_saved_again_stays(settings, use_tz, zone):
     """G10: what users read and save again is the same instant, also in an hour that comes twice."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
-    ready()
+    ready_job()
     for instant in INSTANTS.values():
         Job.objects.update(finished_at=instant)
 
@@ -186,7 +188,7 @@ def test_instants_are_stored_in_order(settings, use_tz, zone):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
     start = datetime(2026, 10, 24, 23, 0, tzinfo=UTC)
     instants = [start + timedelta(minutes=30 * n, microseconds=n % 3) for n in range(8)]
-    jobs = {instant: ready(run_after=instant) for instant in reversed(instants)}
+    jobs = {instant: ready_job(run_after=instant) for instant in reversed(instants)}
 
     found = Job.objects.order_by("due_at").values_list("pk", flat=True)
 
@@ -206,7 +208,7 @@ def test_users_see_djangos_custom(settings):
 @pytest.mark.parametrize("given", ["2026-03-01T12:00:00Z", "2026-03-01 17:00:00+05:00"])
 def test_text_means_an_instant(given):
     """Fixtures and the admin's filters give instants as text."""
-    ready()
+    ready_job()
 
     assert Job.objects.filter(due_at=given).count() == 1
 

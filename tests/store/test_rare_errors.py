@@ -11,9 +11,15 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.enqueue.unique import generations as locking
 from django_backwave.store.settle import settle
-from tests.store.keyed_jobs import enqueue, generations, refused, take
-from tests.store.races import behind
-from tests.support.factories import claimed, contents, outcomes, report, send
+from tests.store.keyed_jobs import claim_next, enqueue, enqueue_expecting_conflict, generations
+from tests.store.races import run_behind_transaction
+from tests.support.factories import (
+    attempt_outcomes,
+    claimed_job,
+    make_report,
+    settle_reports,
+    snapshot_tables,
+)
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
@@ -29,11 +35,15 @@ class TestALockThatOutlastsThePolling:
         def lock(other):
             Job.objects.using(other).select_for_update().get()
 
-        assert behind(lock, lambda: enqueue(on_conflict="replace", priority=5)) == [(Admission.REPLACE, 1)]
+        assert run_behind_transaction(lock, lambda: enqueue(on_conflict="replace", priority=5)) == [
+            (Admission.REPLACE, 1)
+        ]
         assert Job.objects.get().priority == 5
 
     def test_a_job_that_was_claimed_during_the_wait_is_not_replaced(self):
-        landed = behind(lambda other: take(using=other), lambda: refused(on_conflict="replace"))
+        landed = run_behind_transaction(
+            lambda other: claim_next(using=other), lambda: enqueue_expecting_conflict(on_conflict="replace")
+        )
 
         assert landed.admission is Admission.BUSY
         assert generations() == [(1, JobState.RUNNING)]
@@ -42,8 +52,8 @@ class TestALockThatOutlastsThePolling:
 @pytest.mark.parametrize("earlier", [[], [DataError("too long")]], ids=["outcome", "replacement failure"])
 def test_an_outage_during_a_settle_is_raised_and_is_no_failure_of_the_job(monkeypatch, earlier):
     """The database is back at once, so a settle that wrote a failure instead would succeed in that."""
-    job, outage = claimed(), OperationalError("the server has gone away")
-    before, errors, write = contents(), [*earlier, outage], settle._write_outcomes_and_effects
+    job, outage = claimed_job(), OperationalError("the server has gone away")
+    before, errors, write = snapshot_tables(), [*earlier, outage], settle._write_outcomes_and_effects
 
     def flaky(*args, **kwargs):
         if errors:
@@ -53,8 +63,8 @@ def test_an_outage_during_a_settle_is_raised_and_is_no_failure_of_the_job(monkey
     monkeypatch.setattr(settle, "_write_outcomes_and_effects", flaky)
 
     with pytest.raises(OperationalError, match="gone away"):
-        send(report(job))
+        settle_reports(make_report(job))
 
-    assert contents() == before
-    assert send(report(job, sent_before=True)) == [SettleVerdict.APPLIED]
-    assert outcomes(job) == [(1, "succeeded")]
+    assert snapshot_tables() == before
+    assert settle_reports(make_report(job, sent_before=True)) == [SettleVerdict.APPLIED]
+    assert attempt_outcomes(job) == [(1, "succeeded")]

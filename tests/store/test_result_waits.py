@@ -23,21 +23,21 @@ from django_backwave.store.operate import actions
 from django_backwave.store.result_waits import MAX_LISTENERS, JobEndListener, mark_awaited
 from django_backwave.store.settle.atomic import CompletionState, atomic_job_transaction
 from django_backwave.store.settle.settle import settle_and_claim
-from tests.store.races import locked
+from tests.store.races import rows_locked
 from tests.support.factories import (
     FAILED,
-    GRACE,
     LEASE,
     NOW,
+    UNROUTABLE_GRACE,
     WORKER,
-    after,
-    claimed,
-    lapsed,
-    ready,
-    report,
-    row,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
+    now_plus,
+    ready_job,
     second_connection,
-    send,
+    settle_reports,
 )
 from tests.support.processes import wait_until
 
@@ -80,17 +80,17 @@ def ident(job):
 
 
 def cancelled_while_running(**changes):
-    job = claimed(**changes)
+    job = claimed_job(**changes)
     actions.cancel([job.job_id], using="default", now=NOW)
     return wanted(job)
 
 
 def succeeded(job):
-    return send(report(job, Succeeded("1")))
+    return settle_reports(make_report(job, Succeeded("1")))
 
 
 def completed(job):
-    final = report(job, Succeeded("1"))
+    final = make_report(job, Succeeded("1"))
     with atomic_job_transaction(
         CompletionState(), job, worker=WORKER, report=lambda: final, using="default", now=NOW
     ):
@@ -99,7 +99,9 @@ def completed(job):
 
 def settled_while_claiming(job):
     order = ClaimRequest("nowhere", 1, 1, LEASE)
-    settle_and_claim([report(job)], order, worker=WORKER, unroutable_grace=GRACE, using="default", now=NOW)
+    settle_and_claim(
+        [make_report(job)], order, worker=WORKER, unroutable_grace=UNROUTABLE_GRACE, using="default", now=NOW
+    )
 
 
 def swept(_):
@@ -108,27 +110,33 @@ def swept(_):
 
 #: Ways to end, each with the job and what ends it.
 ENDS = {
-    "success": (claimed, succeeded),
-    "success of an atomic job": (claimed, completed),
-    "success with a claim": (claimed, settled_while_claiming),
-    "dead letter": (lambda: claimed(max_attempts=1), lambda job: send(report(job, FAILED))),
-    "quarantine": (
-        lambda: claimed(unroutable_since=after(-2 * GRACE)),
-        lambda job: send(report(job, Unroutable("who?"))),
+    "success": (claimed_job, succeeded),
+    "success of an atomic job": (claimed_job, completed),
+    "success with a claim": (claimed_job, settled_while_claiming),
+    "dead letter": (
+        lambda: claimed_job(max_attempts=1),
+        lambda job: settle_reports(make_report(job, FAILED)),
     ),
-    "cancel of a waiting job": (ready, lambda job: actions.cancel([job.pk], using="default", now=NOW)),
-    "cancel of a running job": (cancelled_while_running, lambda job: send(report(job, FAILED))),
+    "quarantine": (
+        lambda: claimed_job(unroutable_since=now_plus(-2 * UNROUTABLE_GRACE)),
+        lambda job: settle_reports(make_report(job, Unroutable("who?"))),
+    ),
+    "cancel of a waiting job": (ready_job, lambda job: actions.cancel([job.pk], using="default", now=NOW)),
+    "cancel of a running job": (
+        cancelled_while_running,
+        lambda job: settle_reports(make_report(job, FAILED)),
+    ),
     "late for a claim": (
-        lambda: ready(queue="late", expires=1.0),
-        lambda _: claim(ClaimRequest("late", 1, 1, LEASE), worker=WORKER, using="default", now=after(2)),
+        lambda: ready_job(queue="late", expires=1.0),
+        lambda _: claim(ClaimRequest("late", 1, 1, LEASE), worker=WORKER, using="default", now=now_plus(2)),
     ),
     "late where nobody claims": (
-        lambda: ready(expires=1.0),
-        lambda _: expire_waiting(using="default", now=after(2)),
+        lambda: ready_job(expires=1.0),
+        lambda _: expire_waiting(using="default", now=now_plus(2)),
     ),
-    "lost lease of the last try": (lambda: lapsed(max_attempts=1), swept),
+    "lost lease of the last try": (lambda: job_with_expired_lease(max_attempts=1), swept),
     "dead worker of the last try": (
-        lambda: claimed(max_attempts=1),
+        lambda: claimed_job(max_attempts=1),
         lambda _: expire_dead_worker(WORKER, ordered=False, jitter=float, using="default", now=NOW),
     ),
     "cancel of a job that was handed back": (
@@ -139,17 +147,20 @@ ENDS = {
 
 #: What ends no job.
 GOES_ON = {
-    "failure with tries left": (claimed, lambda job: send(report(job, FAILED))),
-    "snooze": (claimed, lambda job: send(report(job, Snoozed(5)))),
-    "unroutable within the grace": (claimed, lambda job: send(report(job, Unroutable("who?")))),
+    "failure with tries left": (claimed_job, lambda job: settle_reports(make_report(job, FAILED))),
+    "snooze": (claimed_job, lambda job: settle_reports(make_report(job, Snoozed(5)))),
+    "unroutable within the grace": (
+        claimed_job,
+        lambda job: settle_reports(make_report(job, Unroutable("who?"))),
+    ),
     "claim": (
-        lambda: ready(queue="due"),
+        lambda: ready_job(queue="due"),
         lambda _: claim(ClaimRequest("due", 1, 1, LEASE), worker=WORKER, using="default", now=NOW),
     ),
-    "lost lease": (lapsed, swept),
-    "request to cancel": (claimed, lambda job: actions.cancel([job.job_id], using="default", now=NOW)),
-    "hand-back": (claimed, lambda _: release_unknown_leases([], worker=WORKER, using="default", now=NOW)),
-    "stale success": (lapsed, succeeded),
+    "lost lease": (job_with_expired_lease, swept),
+    "request to cancel": (claimed_job, lambda job: actions.cancel([job.job_id], using="default", now=NOW)),
+    "hand-back": (claimed_job, lambda _: release_unknown_leases([], worker=WORKER, using="default", now=NOW)),
+    "stale success": (job_with_expired_lease, succeeded),
 }
 
 
@@ -186,19 +197,24 @@ class TestWhatIsTold:
         assert Job.objects.get().awaited is True
 
     def test_only_those_of_a_batch_for_which_somebody_waits(self, listening):
-        jobs = [claimed() for _ in range(4)]
+        jobs = [claimed_job() for _ in range(4)]
         wanted(jobs[1])
         wanted(jobs[3])
-        send(report(jobs[0]), report(jobs[1]), report(jobs[2], FAILED), report(jobs[3], FAILED))
+        settle_reports(
+            make_report(jobs[0]),
+            make_report(jobs[1]),
+            make_report(jobs[2], FAILED),
+            make_report(jobs[3], FAILED),
+        )
         assert listening.read_payloads() == {ident(jobs[1])}
 
     def test_nothing_of_what_is_rolled_back(self, listening):
-        job = wanted(ready())
+        job = wanted(ready_job())
         with transaction.atomic():
             actions.cancel([job.pk], using="default", now=NOW)
             transaction.set_rollback(True)
         assert listening.read_payloads() == set()
-        assert row(job).awaited is True
+        assert job_row(job).awaited is True
 
 
 @on_postgres
@@ -224,17 +240,17 @@ def test_every_end_is_one_with_the_mark_as_well(way):
 
 class TestMark:
     def test_an_unfinished_job_is_marked_once_and_for_all(self):
-        job = ready()
+        job = ready_job()
         assert mark_awaited(job.pk, using="default")
         assert mark_awaited(job.pk, using="default")
-        assert row(job).awaited is True
+        assert job_row(job).awaited is True
 
     def test_what_has_ended_is_left_alone(self):
-        job = claimed()
-        send(report(job))
-        before = row(job).awaited
+        job = claimed_job()
+        settle_reports(make_report(job))
+        before = job_row(job).awaited
         assert not mark_awaited(job.job_id, using="default")
-        assert row(job).awaited is before is None
+        assert job_row(job).awaited is before is None
 
     def test_what_is_gone(self):
         assert not mark_awaited(new_id(), using="default")
@@ -242,17 +258,17 @@ class TestMark:
     @pytest.mark.only_on("postgres", "mysql")
     def test_it_waits_for_nobody(self):
         """A row that somebody else has locked is not marked, and the wait goes on by looking."""
-        job = ready()
-        with locked(job):
+        job = ready_job()
+        with rows_locked(job):
             assert not mark_awaited(job.pk, using="default")
-        assert row(job).awaited is None
+        assert job_row(job).awaited is None
 
     def test_it_disturbs_no_attempt(self):
         """The fence compares other columns."""
-        job = claimed()
+        job = claimed_job()
         assert mark_awaited(job.job_id, using="default")
-        send(report(job, Succeeded("1")))
-        assert row(job).job_state is JobState.SUCCEEDED
+        settle_reports(make_report(job, Succeeded("1")))
+        assert job_row(job).job_state is JobState.SUCCEEDED
 
 
 @contextmanager
@@ -280,18 +296,18 @@ class TestEars:
     def test_it_hears_of_its_job_and_of_no_other(self):
         with ears() as held:
             held.append(ear := JobEndListener.try_open("default"))
-            mine, other = wanted(claimed()), wanted(claimed())
-            send(report(other))
+            mine, other = wanted(claimed_job()), wanted(claimed_job())
+            settle_reports(make_report(other))
             wait_until(lambda: not ear.has_received_end(mine.job_id))
-            send(report(mine))
+            settle_reports(make_report(mine))
             ear.wait_for(mine.job_id, 20)  # what was not for it is behind it
 
     def test_another_jobs_end_does_not_wake_it(self):
         """It waits for as long as it was told, and is not woken by what others wait for."""
         with ears() as held:
             held.append(ear := JobEndListener.try_open("default"))
-            other = wanted(claimed())
-            send(report(other))
+            other = wanted(claimed_job())
+            settle_reports(make_report(other))
             began = threading.Event()
             threading.Thread(target=lambda: (ear.wait_for(new_id(), 2.0), began.set())).start()
             assert not began.wait(0.05)
@@ -326,7 +342,7 @@ class TestEars:
         """The thread's own can be closed, and a pool is left alone."""
         with ears() as held:
             held.append(ear := JobEndListener.try_open("default"))
-            job = wanted(claimed())
+            job = wanted(claimed_job())
             connection.close()
-            send(report(job))
+            settle_reports(make_report(job))
             ear.wait_for(job.job_id, 20)

@@ -5,7 +5,7 @@ from io import StringIO
 from django.core.management import call_command
 
 
-def run(command, *arguments):
+def call_backwave_command(command, *arguments):
     out = StringIO()
     try:
         call_command(f"backwave_{command}", *arguments, stdout=out, stderr=out)

@@ -32,7 +32,7 @@ ENGINES = {
 SERVER_URLS = {"postgres": "BACKWAVE_TEST_POSTGRES_URL", "mysql": "BACKWAVE_TEST_MYSQL_URL"}
 
 
-def chosen() -> str:
+def chosen_database() -> str:
     """Return the database of this run: "sqlite", "postgres" or "mysql"."""
     name = os.environ.get("BACKWAVE_TEST_DATABASE", "sqlite")
     if name != "sqlite" and name not in SERVER_URLS:
@@ -59,14 +59,14 @@ def parse_url(url: str) -> dict[str, Any]:
 def default_database() -> dict[str, Any]:
     """Return DATABASES["default"] for this process."""
     name = os.environ.get("BACKWAVE_TEST_DATABASE_NAME")
-    if chosen() == "sqlite":
+    if chosen_database() == "sqlite":
         return _sqlite("default", name)
-    server = SERVER_URLS[chosen()]
+    server = SERVER_URLS[chosen_database()]
     url = os.environ.get("BACKWAVE_TEST_DATABASE_URL") or os.environ.get(server)
     if not url:
         raise ValueError(f"Set {server} to a server's URL; only pytest can do without it.")
     database = parse_url(url)
-    if chosen() == "mysql":
+    if chosen_database() == "mysql":
         _set_up_mysql(database)
     if name:
         database["NAME"] = name
@@ -96,7 +96,7 @@ def child_environment(**changes: str) -> dict[str, str]:
     }
 
 
-def described(using: str) -> dict[str, Any]:
+def describe_tables(using: str) -> dict[str, Any]:
     """Return columns, constraints and indexes of each of our tables, as the database tells them."""
     from django.apps import apps
     from django.db import connections

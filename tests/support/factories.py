@@ -28,21 +28,21 @@ from django_backwave.store.settle.settle import settle
 
 NOW = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 WORKER = "host:1:a"
-STRANGER = "host:2:b"
+OTHER_WORKER = "host:2:b"
 LEASE = 60.0
-GRACE = 3600.0
+UNROUTABLE_GRACE = 3600.0
 
 ERROR = ErrorInfo(class_path="builtins.ValueError", message="no stock", traceback="Traceback: …")
 FAILED = Failed(ERROR)
 SUCCEEDED = Succeeded("null")
 
-SECOND = "second"
+SECOND_ALIAS = "second"
 
 _queues = count(1)
 _NEW_JOB = set(NewJob._fields) - {"state"}  # a RUNNING row needs its lease in the same statement
 
 
-def after(seconds: float) -> datetime:
+def now_plus(seconds: float) -> datetime:
     """Return the instant so many seconds after `NOW`."""
     return NOW + timedelta(seconds=seconds)
 
@@ -63,7 +63,7 @@ def new_job(**changes: Any) -> NewJob:
     return NewJob(**values | changes)
 
 
-def ready(*, now: datetime | None = NOW, using: str = "default", **changes: Any) -> Job:
+def ready_job(*, now: datetime | None = NOW, using: str = "default", **changes: Any) -> Job:
     """Return a READY job's row, due at `now`; `changes` are of `NewJob` or of the row."""
     job = new_job(**{name: changes.pop(name) for name in _NEW_JOB & changes.keys()})
     insert_one(job, using=using, now=now)
@@ -72,7 +72,7 @@ def ready(*, now: datetime | None = NOW, using: str = "default", **changes: Any)
     return Job.objects.using(using).get(pk=job.id)
 
 
-def claimed(
+def claimed_job(
     *,
     worker: str = WORKER,
     lease: float = LEASE,
@@ -82,7 +82,7 @@ def claimed(
 ) -> Claimed:
     """Return a new job as a claim handed it out; it has a queue of its own unless one is given."""
     queue = changes.pop("queue", f"queue-{next(_queues)}")
-    job = ready(now=now, using=using, queue=queue, **changes)
+    job = ready_job(now=now, using=using, queue=queue, **changes)
     [taken] = claim(queue, 1, worker=worker, lease=lease, using=using, now=now)
     assert taken.job_id == job.pk, "another job of that queue was due before"
     return taken
@@ -95,55 +95,55 @@ def claim(
     return store_claim(ClaimRequest(queue, limit, limit, lease), worker=worker, using=using, now=now).jobs
 
 
-def reclaimed(job: Claimed, *, worker: str = WORKER, now: datetime | None = NOW) -> Claimed:
+def claim_again(job: Claimed, *, worker: str = WORKER, now: datetime | None = NOW) -> Claimed:
     """Return a job as the next claim handed it out; it must be READY and due."""
     [taken] = claim(job.queue, 1, worker=worker, lease=LEASE, using="default", now=now)
     assert taken.job_id == job.job_id
     return taken
 
 
-def lapsed(**changes: Any) -> Claimed:
+def job_with_expired_lease(**changes: Any) -> Claimed:
     """Return a job whose lease reaches its end at `NOW`, unswept."""
-    return claimed(now=after(-LEASE), **changes)
+    return claimed_job(now=now_plus(-LEASE), **changes)
 
 
-def report(job: Claimed, outcome: Outcome = SUCCEEDED, **changes: Any) -> Report:
+def make_report(job: Claimed, outcome: Outcome = SUCCEEDED, **changes: Any) -> Report:
     """Return the report of an attempt whose handler started one second after the claim."""
     values: dict[str, Any] = {"jitter": 0.0, "started_after": 1.0}
     return Report(job=job, outcome=outcome, **values | changes)
 
 
-def send(
+def settle_reports(
     *reports: Report, worker: str = WORKER, now: datetime | None = NOW, using: str = "default"
 ) -> list[SettleVerdict]:
     """Settle reports in one batch, and return the verdict on each."""
-    verdicts = settle(reports, worker=worker, unroutable_grace=GRACE, using=using, now=now)
+    verdicts = settle(reports, worker=worker, unroutable_grace=UNROUTABLE_GRACE, using=using, now=now)
     return [verdicts[each.job.key] for each in reports]
 
 
-def row(job: Job | Claimed | NewJob, using: str = "default") -> Job:
+def job_row(job: Job | Claimed | NewJob, using: str = "default") -> Job:
     """Return a job's row as it stands now."""
     return Job.objects.using(using).get(pk=_id(job))
 
 
-def attempts(job: Job | Claimed | NewJob) -> list[Attempt]:
+def attempts_of(job: Job | Claimed | NewJob) -> list[Attempt]:
     """Return a job's history, oldest first."""
     return list(Attempt.objects.filter(job_id=_id(job)).order_by("number"))
 
 
-def outcomes(job: Job | Claimed | NewJob) -> list[tuple[int, str]]:
+def attempt_outcomes(job: Job | Claimed | NewJob) -> list[tuple[int, str]]:
     """Return number and outcome of each attempt in a job's history."""
-    return [(attempt.number, attempt.outcome) for attempt in attempts(job)]
+    return [(attempt.number, attempt.outcome) for attempt in attempts_of(job)]
 
 
-def contents() -> list[list[dict[str, Any]]]:
+def snapshot_tables() -> list[list[dict[str, Any]]]:
     """Return every byte of jobs and history, to compare before with after."""
     tables = (Job.objects.order_by("pk"), Attempt.objects.order_by("pk"))
     return [list(rows.values()) for rows in tables]
 
 
 @contextmanager
-def second_connection(alias: str = SECOND) -> Iterator[str]:
+def second_connection(alias: str = SECOND_ALIAS) -> Iterator[str]:
     """Open a second connection to the database of the test, and give its alias.
 
     It sees what is committed, so the test must not run in a transaction that is rolled back.

@@ -31,9 +31,9 @@ from django.core.checks.registry import registry
 
 import django_backwave
 from tests.support import subprocess_coverage
-from tests.support.databases import chosen
+from tests.support.databases import chosen_database
 
-MANAGE = Path(__file__).parents[1] / "manage.py"
+MANAGE_PY = Path(__file__).parents[1] / "manage.py"
 
 #: What `manage.py` is told to become the base, and a template.
 BASE, TEMPLATE = "base", "template"
@@ -52,10 +52,10 @@ LIBRARIES = (
 DRIVERS = {"postgres": ("django.db.backends.postgresql.base",)}
 
 #: Templates that wait at the same time, at most; each holds some 50 MB.
-MOST = 4
+MAX_TEMPLATES = 4
 
 
-class Forked:
+class ForkedProcess:
     """A process that a template has forked, with what `subprocess.Popen` offers of it."""
 
     #: The CPU time of all that have ended. They are not our children, so `os.times()` lacks it.
@@ -79,7 +79,7 @@ class Forked:
             if not select.select([self._end], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired(str(self.pid), timeout)
             self.returncode, seconds = json.loads(os.read(self._end, 100))
-            Forked.processor_seconds += seconds
+            ForkedProcess.processor_seconds += seconds
             os.close(self._end)
         return self.returncode
 
@@ -105,14 +105,14 @@ class Template:
                 self._process = base.fork([TEMPLATE], theirs.fileno(), environment)
             else:
                 nothing = subprocess.DEVNULL
-                command = [sys.executable, str(MANAGE), BASE]
+                command = [sys.executable, str(MANAGE_PY), BASE]
                 self._process = subprocess.Popen(
                     command, env=environment, stdin=nothing, stdout=nothing, stderr=theirs
                 )
 
     def fork(
         self, arguments: list[str], stderr: int, environment: dict[str, str] | None = None
-    ) -> Forked | None:
+    ) -> ForkedProcess | None:
         """Run a management command; None if this project cannot be imported without one."""
         end, theirs = os.pipe()
         pid = b""
@@ -121,7 +121,7 @@ class Template:
             pid = self._line.recv(100)
         os.close(theirs)
         if pid:
-            return Forked(int(pid), end)
+            return ForkedProcess(int(pid), end)
         os.close(end)
         return None
 
@@ -136,13 +136,13 @@ _templates: OrderedDict[tuple[tuple[str, str], ...], Template] = OrderedDict()
 _bases: dict[tuple[tuple[str, str], ...], Template] = {}
 
 
-def start(arguments: list[str], environment: dict[str, str], stderr: int) -> Forked | None:
+def start(arguments: list[str], environment: dict[str, str], stderr: int) -> ForkedProcess | None:
     """Run a management command in a fork of the environment's template; None if there can be none."""
     if sys.platform == "darwin":
         return None
     key = tuple(sorted(environment.items()))
     if key not in _templates:
-        if len(_templates) == MOST:
+        if len(_templates) == MAX_TEMPLATES:
             _templates.popitem(last=False)[1].close()
         # What the interpreter and the dynamic linker read only at their start.
         early = tuple(each for each in key if each[0].startswith(("PYTHON", "LD_", "LC_", "LANG", "TZ")))
@@ -162,12 +162,12 @@ def _close_all() -> None:
 # The template's side.
 
 
-def be_forked() -> None:
+def serve_forks() -> None:
     """Import, and wait; return in each fork, with a command line of its own, and nowhere else."""
     line = socket.socket(fileno=os.dup(2))
     os.dup2(1, 2)  # which leads nowhere
     if sys.argv[1] == BASE:
-        modules = (*LIBRARIES, *DRIVERS.get(chosen(), ()))
+        modules = (*LIBRARIES, *DRIVERS.get(chosen_database(), ()))
     else:
         django.setup()
         # Django's own checks would find the same in each fork, and take a third of its start.
@@ -187,14 +187,14 @@ def be_forked() -> None:
             os._exit(0)  # what the project wants to do at the end of a process is for the forks
         stderr, end = files
         if not os.fork():
-            _keep(line, stderr, end)
-            _begin(*json.loads(message), stderr)
+            _fork_and_report_exit(line, stderr, end)
+            _become_command(*json.loads(message), stderr)
             return
         os.close(stderr)
         os.close(end)
 
 
-def _keep(line: socket.socket, stderr: int, end: int) -> None:
+def _fork_and_report_exit(line: socket.socket, stderr: int, end: int) -> None:
     """Fork the command's process, in which this returns, and stay to tell how it ends."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     pid = os.fork()
@@ -211,7 +211,7 @@ def _keep(line: socket.socket, stderr: int, end: int) -> None:
     os._exit(0)
 
 
-def _begin(arguments: list[str], environment: dict[str, str] | None, stderr: int) -> None:
+def _become_command(arguments: list[str], environment: dict[str, str] | None, stderr: int) -> None:
     """Take the place of a process that was started with this command line."""
     if environment:  # otherwise the template's stays, with what the project has changed in it
         os.environ.clear()
@@ -222,5 +222,5 @@ def _begin(arguments: list[str], environment: dict[str, str] | None, stderr: int
         import_module("django_backwave.system.posix")._ENVIRONMENT = Path(os.devnull)
     os.dup2(stderr, 2)
     os.close(stderr)
-    sys.argv = [str(MANAGE), *arguments]
+    sys.argv = [str(MANAGE_PY), *arguments]
     sys.orig_argv = [sys.executable, *sys.argv]  # by which a supervisor starts its children

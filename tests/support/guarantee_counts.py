@@ -11,10 +11,10 @@ import pytest
 from tests.conformance.capabilities import may_skip
 
 #: What the files of `tests/conformance` hold.
-NAMES = [*(f"G{number}" for number in range(1, 21)), "retries", "expiry", "capabilities"]
+GUARANTEE_NAMES = [*(f"G{number}" for number in range(1, 21)), "retries", "expiry", "capabilities"]
 
 
-class Run:
+class GuaranteeCounts:
     """What one run of the tests has shown, on one server."""
 
     def __init__(self) -> None:
@@ -41,5 +41,5 @@ def problems(content: dict[str, Any], database: str) -> Iterator[str]:
     for reason, count in content["reasons"].items():
         if not may_skip(reason, database):
             yield f"{count} tests of tests/conformance skipped for no capability that it lacks: {reason}"
-    if missing := [name for name in NAMES if not content["passed"].get(name)]:
+    if missing := [name for name in GUARANTEE_NAMES if not content["passed"].get(name)]:
         yield f"no test of tests/conformance passed for {', '.join(missing)}"

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 import pytest
 
 
-def require(program: str, *, package: str | None = None) -> str:
+def require_program(program: str, *, package: str | None = None) -> str:
     """Return a program's path, or skip the test. `package` is its Debian package, if the name differs."""
     path = shutil.which(program, path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))
     if path is None:

@@ -47,7 +47,7 @@ rm -rf "$2"
 """
 
 # The server refuses to run as root; then it runs as this user, which every system has.
-UNPRIVILEGED = "nobody"
+UNPRIVILEGED_USER = "nobody"
 
 
 class PostgresServer:
@@ -58,7 +58,7 @@ class PostgresServer:
 
         self._configuration = configuration
         as_root = os.geteuid() == 0
-        self._user = pwd.getpwnam(UNPRIVILEGED) if as_root else None
+        self._user = pwd.getpwnam(UNPRIVILEGED_USER) if as_root else None
         # The temporary folder of root's own, if TMPDIR names one, may be closed to others.
         parent = "/tmp" if as_root else None  # noqa: S108 (mkdtemp makes a name nobody can guess)
         self._folder = Path(tempfile.mkdtemp(prefix="backwave-", dir=parent))

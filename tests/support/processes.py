@@ -23,19 +23,19 @@ from typing import Any
 
 from tests.support import fork_server, subprocess_coverage
 from tests.support.databases import child_environment
-from tests.support.fork_server import MANAGE
+from tests.support.fork_server import MANAGE_PY
 
 # Seconds until whatever a test waits for counts as never to come. On a busy machine a process may take half a
 # minute to start; what a test tells apart by time must differ by far more.
-PATIENCE = 90.0
+WAIT_TIMEOUT = 90.0
 # Seconds between two looks at a condition. They grow, for each look takes the processor from what is awaited.
 FIRST_PAUSE, LONGEST_PAUSE = 0.005, 0.1
 
 #: A handler's program for `sh -c`. It writes its process id, and waits unless the file `go` exists.
-PROGRAM = "echo $$ >> program; test -e go || exec sleep 600"
+WAITING_SHELL_SCRIPT = "echo $$ >> program; test -e go || exec sleep 600"
 
 
-def wait_until[T](condition: Callable[[], T], *, deadline: float = PATIENCE, what: object = "") -> T:
+def wait_until[T](condition: Callable[[], T], *, deadline: float = WAIT_TIMEOUT, what: object = "") -> T:
     """Look at a condition until it is true, and return what it gave; fail after some seconds.
 
     `what` is shown then; a callable is asked only at that time.
@@ -51,7 +51,7 @@ def wait_until[T](condition: Callable[[], T], *, deadline: float = PATIENCE, wha
     return value
 
 
-def alive(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Say whether a process runs. One that has ended does not, even where nobody reaps it."""
     try:
         os.kill(pid, 0)
@@ -65,10 +65,10 @@ def alive(pid: int) -> bool:
 
 def _start(
     command: list[str], environment: dict[str, str], stderr: int
-) -> subprocess.Popen[bytes] | fork_server.Forked:
+) -> subprocess.Popen[bytes] | fork_server.ForkedProcess:
     """Start a command; one of the test project's own is forked, if that can be."""
     own, arguments = command[:2], command[2:]
-    if own == [sys.executable, str(MANAGE)]:
+    if own == [sys.executable, str(MANAGE_PY)]:
         forked = fork_server.start(arguments, environment, stderr)
         if forked is not None:
             return forked
@@ -93,19 +93,19 @@ class Process:
         self._reader = threading.Thread(target=self._read, args=(ours,), daemon=True)
         self._reader.start()
 
-    def said(self, *parts: str) -> list[str]:
+    def lines_with(self, *parts: str) -> list[str]:
         """Return the lines that hold all of these parts."""
         return [line for line in list(self.lines) if all(part in line for part in parts)]
 
-    def wait_for(self, *parts: str, deadline: float = PATIENCE) -> str:
+    def wait_for(self, *parts: str, deadline: float = WAIT_TIMEOUT) -> str:
         """Wait for a line that holds all of these parts, and return it."""
         wait_until(
-            lambda: self.said(*parts) or self._has_ended(),
+            lambda: self.lines_with(*parts) or self._has_ended(),
             deadline=deadline,
             what=lambda: f"a line with {parts} in:\n{self}",
         )
         self._reader_is_done()
-        found = self.said(*parts)
+        found = self.lines_with(*parts)
         assert found, f"the process ended without a line with {parts}:\n{self}"
         return found[0]
 
@@ -113,7 +113,7 @@ class Process:
         """Send a signal."""
         self._process.send_signal(number)
 
-    def insist(self, number: signal.Signals) -> None:
+    def send_until_exit(self, number: signal.Signals) -> None:
         """Send a signal again and again until the process has ended."""
 
         def sent() -> bool:
@@ -132,13 +132,13 @@ class Process:
         """How it ended, None if it has not yet; a signal is negative."""
         return self._process.poll()
 
-    def wait(self, deadline: float = PATIENCE) -> int:
+    def wait(self, deadline: float = WAIT_TIMEOUT) -> int:
         """Wait for the end, with everything read, and return the exit code; a signal is negative."""
         try:
             code = self._process.wait(deadline)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"the process has not ended in {deadline} seconds:\n{self}") from None
-        self._reader.join(PATIENCE)
+        self._reader.join(WAIT_TIMEOUT)
         return code
 
     def end(self) -> None:
@@ -149,8 +149,8 @@ class Process:
                 self._process.wait(subprocess_coverage.TIME_TO_SAVE)
         if self.running:
             self._process.kill()
-        self._process.wait(PATIENCE)
-        self._reader.join(PATIENCE)
+        self._process.wait(WAIT_TIMEOUT)
+        self._reader.join(WAIT_TIMEOUT)
 
     def __str__(self) -> str:
         return "".join(self.lines) or "(it has said nothing)"
@@ -166,11 +166,11 @@ class Process:
 
     def _reader_is_done(self) -> None:
         if not self.running:
-            self._reader.join(PATIENCE)
+            self._reader.join(WAIT_TIMEOUT)
 
 
 @contextmanager
-def command(
+def running_command(
     *arguments: str, overrides: dict[str, Any] | None = None, **environment: str
 ) -> Iterator[Process]:
     """Run a management command of the test project in a process of its own.
@@ -180,7 +180,7 @@ def command(
     """
     if overrides:
         environment["BACKWAVE_TEST_OVERRIDES"] = json.dumps(overrides)
-    process = Process([sys.executable, str(MANAGE), *arguments], child_environment(**environment))
+    process = Process([sys.executable, str(MANAGE_PY), *arguments], child_environment(**environment))
     try:
         yield process
     except BaseException as error:
@@ -193,22 +193,22 @@ def command(
 @contextmanager
 def worker(*arguments: str, **environment: Any) -> Iterator[Process]:
     """Run a worker, and wait until it has started."""
-    with command("backwave_worker", *arguments, **environment) as process:
+    with running_command("backwave_worker", *arguments, **environment) as process:
         process.wait_for("action=worker_started")
         yield process
 
 
-def run_command(*arguments: str, deadline: float = PATIENCE, **environment: Any) -> Process:
+def run_command(*arguments: str, deadline: float = WAIT_TIMEOUT, **environment: Any) -> Process:
     """Run a management command to its end, and return the process."""
-    with command(*arguments, **environment) as process:
+    with running_command(*arguments, **environment) as process:
         process.wait(deadline)
         return process
 
 
-def on_a_terminal(*arguments: str, **environment: str) -> list[str]:
+def run_in_terminal(*arguments: str, **environment: str) -> list[str]:
     """Run a management command to its end with a terminal as its output, and return its lines."""
     ours, theirs = os.openpty()
-    line, output = [sys.executable, str(MANAGE), *arguments], b""
+    line, output = [sys.executable, str(MANAGE_PY), *arguments], b""
     with subprocess.Popen(
         line, env=child_environment(**environment), stdin=subprocess.DEVNULL, stdout=theirs, stderr=theirs
     ):
@@ -220,7 +220,7 @@ def on_a_terminal(*arguments: str, **environment: str) -> list[str]:
     return output.decode().splitlines()
 
 
-def append(path: str | Path, line: str) -> None:
+def append_line(path: str | Path, line: str) -> None:
     """Append one line to a file, whole, whoever else writes to it; for journals of handlers."""
     file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
@@ -229,7 +229,7 @@ def append(path: str | Path, line: str) -> None:
         os.close(file)
 
 
-def journal(path: str | Path) -> list[str]:
+def read_journal(path: str | Path) -> list[str]:
     """Return the lines of a journal; a file that is not there yet has none."""
     path = Path(path)
     return path.read_text().splitlines() if path.exists() else []

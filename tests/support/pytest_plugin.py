@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.databases import chosen
+from tests.support.databases import chosen_database
 from tests.support.postgres_server import PostgresServer
 from tests.support.suite_parts import PARTS
 
@@ -65,7 +65,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     if "BACKWAVE_TEST_FOLDER" not in os.environ:
         folder = os.environ["BACKWAVE_TEST_FOLDER"] = tempfile.mkdtemp(prefix="backwave-")
         early_config.add_cleanup(lambda: shutil.rmtree(folder))
-    if chosen() == "postgres" and not os.environ.get("BACKWAVE_TEST_POSTGRES_URL"):
+    if chosen_database() == "postgres" and not os.environ.get("BACKWAVE_TEST_POSTGRES_URL"):
         server = PostgresServer()
         early_config.add_cleanup(server.remove)
         server.start()

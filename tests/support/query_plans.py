@@ -11,12 +11,12 @@ from django.db import connection, transaction
 from django_backwave.models import Job
 from django_backwave.store.postgres import plan_cache
 
-TABLE = Job._meta.db_table
-SCANNED = ("Seq Scan", TABLE)
+JOB_TABLE = Job._meta.db_table
+FULL_TABLE_SCAN = ("Seq Scan", JOB_TABLE)
 
 
 @pytest.fixture(params=["project", "worker"])
-def planner(request, db):
+def planner_settings(request, db):
     """Plan as on a connection of the project, and as on a worker's own, which keeps what it has planned."""
     if request.param == "worker":
         with connection.cursor() as cursor:
@@ -25,7 +25,7 @@ def planner(request, db):
 
 
 @pytest.fixture
-def no_vacuum():
+def no_autovacuum():
     """Keep autovacuum from telling the planner how full the table is, and from removing dead rows."""
     table = Job._meta.db_table
     with connection.cursor() as cursor:
@@ -34,13 +34,13 @@ def no_vacuum():
         cursor.execute(f"ALTER TABLE {table} RESET (autovacuum_enabled)")
 
 
-def statements(call, *args, **options):
+def job_table_statements(call, *args, **options):
     """Return what a call sends to the jobs' table, as it sends it, and undo what it did."""
-    sent = sent_by(lambda: call(*args, using="default", **options))
-    return [(sql, params) for sql, params in sent if TABLE in sql]
+    sent = capture_statements(lambda: call(*args, using="default", **options))
+    return [(sql, params) for sql, params in sent if JOB_TABLE in sql]
 
 
-def sent_by(call):
+def capture_statements(call):
     """Return what a call sends to the database, as it sends it, and undo what it did."""
     sent = []
 
@@ -55,7 +55,7 @@ def sent_by(call):
     return sent
 
 
-def plan(sql, params):
+def explain_analyze(sql, params):
     """Run a statement, undo it, and return the plan that it ran by."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SHOW plan_cache_mode")
@@ -71,18 +71,20 @@ def plan(sql, params):
     return result["Plan"]
 
 
-def nodes(root) -> Iterator[dict]:
+def plan_nodes(root) -> Iterator[dict]:
     yield root
     for child in root.get("Plans", ()):
-        yield from nodes(child)
+        yield from plan_nodes(child)
 
 
-def buffers(root):
+def buffers_read(root):
     return root["Shared Hit Blocks"] + root["Shared Read Blocks"]
 
 
 def assert_indexed(root, *indexes):
     """Assert that a plan reads jobs by these indexes, and never the whole table."""
-    assert not [node for node in nodes(root) if (node["Node Type"], node.get("Relation Name")) == SCANNED]
-    used = {node["Index Name"] for node in nodes(root) if "Index Name" in node}
+    assert not [
+        node for node in plan_nodes(root) if (node["Node Type"], node.get("Relation Name")) == FULL_TABLE_SCAN
+    ]
+    used = {node["Index Name"] for node in plan_nodes(root) if "Index Name" in node}
     assert set(indexes) <= used

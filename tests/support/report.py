@@ -20,7 +20,7 @@ import pytest
 
 from tests.conformance.capabilities import may_skip
 from tests.support import guarantee_counts
-from tests.support.fork_server import Forked
+from tests.support.fork_server import ForkedProcess
 from tests.support.optional_programs import is_missing_program
 from tests.support.suite_parts import EXTRA, FIRST, PARTS, REST
 
@@ -39,7 +39,7 @@ NEEDS_RABBITMQ = "needs RabbitMQ: install the program rabbitmq-server"
 NEEDS_NEW_CELERY = "needs Celery 5.7"
 
 
-class Collected:
+class CollectionCounts:
     """Counts what is decided before any test runs: errors, modules that skip themselves, tests left out.
 
     Under pytest-xdist each of its processes collects everything, and only they know it. So each tells its
@@ -79,7 +79,7 @@ class Collected:
         self.skipped |= Counter(skipped)
 
 
-class Stopwatch:
+class CpuTimer:
     """Notes on each result the CPU time of the test and its processes, but not of database servers."""
 
     def __init__(self) -> None:
@@ -97,22 +97,22 @@ class Stopwatch:
         return report
 
     def _lap(self) -> float:
-        before, self._last = self._last, sum(os.times()[:4]) + Forked.processor_seconds
+        before, self._last = self._last, sum(os.times()[:4]) + ForkedProcess.processor_seconds
         return self._last - before
 
 
 class Report:
     """Counts the results of one run and writes them down at its end."""
 
-    def __init__(self, database: str, collected: Collected, file: Path | None = None) -> None:
+    def __init__(self, database: str, collected: CollectionCounts, file: Path | None = None) -> None:
         self._database = database
-        self._file = file or path(database)
+        self._file = file or report_path(database)
         self._seconds: Counter[str] = Counter()
         self._collected = collected
         self._failures: dict[str, str] = {}  # the test's name → why it failed
         self._counts: Counter[str] = Counter()
         self._skipped: Counter[str] = Counter()
-        self._evidence = guarantee_counts.Run()
+        self._evidence = guarantee_counts.GuaranteeCounts()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Count one test, whose setup and tear-down matter only if they fail or skip."""
@@ -170,12 +170,12 @@ class Report:
             terminalreporter.write_line(problem, red=True)
 
 
-def path(database: str, part: str | None = None) -> Path:
+def report_path(database: str, part: str | None = None) -> Path:
     """Return the file for a part on `database`, or for a run of something else."""
     return FOLDER / f"tests-{database}{f'-{part}' if part else ''}.json"
 
 
-def read(file: Path) -> dict[str, Any] | None:
+def read_report(file: Path) -> dict[str, Any] | None:
     """Return a report, None if there is none."""
     return json.loads(file.read_text()) if file.exists() else None
 
@@ -191,7 +191,7 @@ def only_on_reason(databases: Sequence[str]) -> str:
     return "only on " + ", ".join(sorted(databases))
 
 
-def is_allowed(reason: str, database: str) -> bool:
+def is_allowed_skip(reason: str, database: str) -> bool:
     """Say whether a skip is accepted in a single run: for what this database or machine lacks."""
     if may_skip(reason, database) or is_missing_program(reason):
         return True
@@ -205,7 +205,7 @@ def is_allowed(reason: str, database: str) -> bool:
 def refused(skipped: Mapping[str, int], database: str) -> Iterator[str]:
     """Yield a line for each reason that is not accepted."""
     for reason, count in skipped.items():
-        if not is_allowed(reason, database):
+        if not is_allowed_skip(reason, database):
             yield f"{count} skipped for a reason that tests/support/report.py does not allow: {reason}"
 
 
@@ -243,7 +243,7 @@ def missing_programs(skipped: Mapping[str, int]) -> Iterator[str]:
             yield f"{count} skipped: {reason}"
 
 
-def slowest(reports: Mapping[str, Mapping[str, Mapping[str, Any]]]) -> Iterator[str]:
+def slowest_modules(reports: Mapping[str, Mapping[str, Mapping[str, Any]]]) -> Iterator[str]:
     """Yield the modules whose tests took most CPU time; `reports` are by database and part."""
     seconds: Counter[str] = Counter()
     for parts in reports.values():
@@ -257,10 +257,10 @@ def main(arguments: Sequence[str]) -> int:
     """Print the slowest modules and a line for each database; return 1 if one was not really tested."""
     databases = [argument for argument in arguments if argument != "--full"]
     reports = {
-        database: {part: content for part in PARTS if (content := read(path(database, part)))}
+        database: {part: content for part in PARTS if (content := read_report(report_path(database, part)))}
         for database in databases
     }
-    print(*slowest(reports), sep="\n")
+    print(*slowest_modules(reports), sep="\n")
     found = []
     for database, parts in reports.items():
         passed, failed = (sum(content[name] for content in parts.values()) for name in ("passed", "failed"))

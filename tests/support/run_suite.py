@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from tests.support.report import missing_programs, path, read
+from tests.support.report import missing_programs, read_report, report_path
 from tests.support.suite_parts import FIRST, PARTS, TESTS
 
 DATABASES = ("sqlite", "postgres", "mysql")
@@ -87,7 +87,7 @@ def _pytest(label: str, database: str, file: Path, *arguments: str) -> Report | 
     with subprocess.Popen(command, cwd=TESTS.parent, env=environment, **output) as process:
         for line in process.stdout:
             print(f"{label:15} {line}", end="", flush=True)
-    report = read(file)
+    report = read_report(file)
     return report and report | {"exit_status": process.returncode}  # it may have failed after it wrote that
 
 
@@ -111,7 +111,7 @@ def main() -> int:
     pools = {database: ThreadPoolExecutor(1) for database in DATABASES}
     try:
         futures = {
-            (part, database): pools[database].submit(run, part, database, path(database, part), theirs)
+            (part, database): pools[database].submit(run, part, database, report_path(database, part), theirs)
             for part, database in ours.runs
         }
         reports = {which: future.result() for which, future in futures.items()}

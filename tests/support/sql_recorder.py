@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from django.db.backends.utils import CursorWrapper
 
-from tests.support.databases import chosen
+from tests.support.databases import chosen_database
 
 
 def normalised(sql):
@@ -33,4 +33,4 @@ def _statements(django_db_setup):
         patch.setattr(CursorWrapper, "_execute", recording)
         yield
     Path("build").mkdir(exist_ok=True)
-    Path(f"build/statements-{chosen()}.sql").write_text("".join(f"{sql};\n" for sql in sorted(seen)))
+    Path(f"build/statements-{chosen_database()}.sql").write_text("".join(f"{sql};\n" for sql in sorted(seen)))

@@ -8,16 +8,16 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support import report
-from tests.support.fork_server import Forked
-from tests.support.optional_programs import require
-from tests.support.report import NEEDS_LINUX, Collected, Report, only_on_reason
+from tests.support.fork_server import ForkedProcess
+from tests.support.optional_programs import require_program
+from tests.support.report import NEEDS_LINUX, CollectionCounts, Report, only_on_reason
 from tests.support.suite_parts import FIRST, PARTS, REST
 
 
 def finished(monkeypatch, folder, *, skip):
     """Finish a run on SQLite that passed, and skipped one test; return it, and what the report says of it."""
     monkeypatch.setattr(report, "FOLDER", folder)
-    listening, session = Report("sqlite", Collected()), SimpleNamespace(exitstatus=pytest.ExitCode.OK)
+    listening, session = Report("sqlite", CollectionCounts()), SimpleNamespace(exitstatus=pytest.ExitCode.OK)
     place = ("tests/test_it.py", 1, "test_it")
     skipped = pytest.TestReport(
         "tests/test_it.py::test_it", place, {}, "skipped", (*place[:2], skip), "setup"
@@ -26,7 +26,7 @@ def finished(monkeypatch, folder, *, skip):
     listening.pytest_sessionfinish(session)
     said = []
     listening.pytest_terminal_summary(SimpleNamespace(write_line=lambda line, **_: said.append(line)))
-    return session.exitstatus, json.loads(report.path("sqlite").read_text())["exit_status"], said
+    return session.exitstatus, json.loads(report.report_path("sqlite").read_text())["exit_status"], said
 
 
 def test_it_fails_and_says_why(monkeypatch, tmp_path):
@@ -43,7 +43,7 @@ def test_a_skip_about_another_database_is_none_of_it(monkeypatch, tmp_path):
 
 def test_a_missing_program_skips_its_test_and_fails_only_the_whole_verification(monkeypatch, tmp_path):
     with pytest.raises(pytest.skip.Exception) as skipped:
-        require("no-such-program", package="tools")
+        require_program("no-such-program", package="tools")
     reason = str(skipped.value)
     line = "1 skipped: needs no-such-program: install the Debian package tools"
 
@@ -86,9 +86,9 @@ def test_only_a_full_run_needs_the_extra_part():
 
 
 def test_a_result_has_the_processor_time_of_forked_processes(monkeypatch):
-    stopwatch = report.Stopwatch()
+    stopwatch = report.CpuTimer()
     stopwatch.pytest_collection_finish()
-    monkeypatch.setattr(Forked, "processor_seconds", Forked.processor_seconds + 1000)
+    monkeypatch.setattr(ForkedProcess, "processor_seconds", ForkedProcess.processor_seconds + 1000)
 
     assert [round(stopwatch._lap(), -3) for _ in range(2)] == [1000, 0]
 
@@ -97,7 +97,7 @@ def test_the_slowest_modules_are_summed_over_the_databases():
     many = {f"test_{number}.py": number for number in range(30)}
     reports = {"sqlite": {"first": {"seconds": many}}, "mysql": {"first": {"seconds": {"test_1.py": 40}}}}
 
-    _, *lines = report.slowest(reports)
+    _, *lines = report.slowest_modules(reports)
 
     assert lines[:2] == ["    41 s  test_1.py", "    29 s  test_29.py"]
     assert len(lines) == 20

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.conftest import selects_nothing
+from tests.conftest import has_no_test_selection
 from tests.support.suite_parts import EXTRA, FIRST, REST, is_quick, needs_database, part_of, runs_on
 
 pytestmark = pytest.mark.not_on("postgres", "mysql")
@@ -74,7 +74,7 @@ def test_plain_pytest_runs_the_quick_tests_of_the_first_part(marks, expected):
 def test_a_selection_on_the_command_line_is_made_from_all_tests(source, options, expected):
     config = SimpleNamespace(args_source=pytest.Config.ArgsSource[source], getoption=options.get)
 
-    assert selects_nothing(config) == expected
+    assert has_no_test_selection(config) == expected
 
 
 def test_every_mark_names_databases_and_leaves_its_test_in_the_plain_run(request):

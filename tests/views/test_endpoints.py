@@ -22,11 +22,19 @@ from django_backwave.models import Job, Tally
 from django_backwave.monitoring import health
 from django_backwave.store import tally
 from django_backwave.views import progress
-from tests.admin.conftest import secretive, staff
+from tests.admin.conftest import job_with_secrets, staff_client
 from tests.monitoring import handlers
-from tests.monitoring.support import BEARER, TOKEN, counted, dead, forget, scrape, table_locked
-from tests.monitoring.why.support import NAME, serve
-from tests.support.factories import NOW, after, claimed, ready
+from tests.monitoring.support import (
+    BEARER,
+    TOKEN,
+    add_to_tally,
+    clear_caches,
+    dead_letter_id,
+    scrape_metrics,
+    table_locked,
+)
+from tests.monitoring.why.support import JOB_NAME, register_live_worker
+from tests.support.factories import NOW, claimed_job, now_plus, ready_job
 
 pytestmark = [
     pytest.mark.django_db,
@@ -63,9 +71,9 @@ def test_the_token(client, settings, token, sent, status):
 
 
 def test_staff_need_the_permission_and_metrics_need_the_extra(monkeypatch):
-    assert staff("bob").get(METRICS).status_code == 401
+    assert staff_client("bob").get(METRICS).status_code == 401
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
-    assert "[prometheus]" in staff("ada", "view_job").get(f"{METRICS}/").text
+    assert "[prometheus]" in staff_client("ada", "view_job").get(f"{METRICS}/").text
 
 
 def test_a_login_from_which_the_admin_hides_jobs_gets_no_numbers(monkeypatch):
@@ -75,7 +83,7 @@ def test_a_login_from_which_the_admin_hides_jobs_gets_no_numbers(monkeypatch):
             return jobs if request.user.username == "boss" else jobs.filter(queue="mine")
 
     monkeypatch.setitem(admin.site._registry, Job, Tenant(Job, admin.site))
-    ada, boss = staff("ada", "view_job"), staff("boss", "view_job")
+    ada, boss = staff_client("ada", "view_job"), staff_client("boss", "view_job")
 
     assert [each.get(METRICS).status_code for each in (ada, boss)] == [401, 200]
     assert [each.get(f"{HEALTH}?max_dead=0").status_code for each in (ada, boss)] == [401, 503]
@@ -90,8 +98,8 @@ def test_only_a_count_of_many_dead_jobs_is_kept_for_long(client, monkeypatch, ma
         return client.get(f"{HEALTH}?max_dead=0", headers=BEARER).status_code
 
     monkeypatch.setattr(health, "SLOW_DEAD_COUNT", many)
-    serve()
-    job = dead()
+    register_live_worker()
+    job = dead_letter_id()
     assert code(0) == 503
     operations.discard([job])
 
@@ -113,8 +121,15 @@ def test_the_collector_answers_in_the_librarys_asgi_app():
 
 
 def test_the_metrics():
-    serve(), dead(), claimed(queue="default"), ready(now=after(-7)), ready(now=after(7)), ready(queue='"\\')
-    counted(3, bucket=2), counted(2, "Timeout", bucket=3), counted(1, "Lost", bucket=-1)
+    (
+        register_live_worker(),
+        dead_letter_id(),
+        claimed_job(queue="default"),
+        ready_job(now=now_plus(-7)),
+        ready_job(now=now_plus(7)),
+        ready_job(queue='"\\'),
+    )
+    add_to_tally(3, bucket=2), add_to_tally(2, "Timeout", bucket=3), add_to_tally(1, "Lost", bucket=-1)
     expected = {
         "up default": 1,
         **{
@@ -124,33 +139,33 @@ def test_the_metrics():
         "queue_oldest_due_age_seconds default default": 7,
         "workers default alive": 1,
         "worker_slots default free": 1,
-        f"attempts_total default {NAME} failed default": 3,
-        f"attempts_total default {NAME} timed_out default": 0,
+        f"attempts_total default {JOB_NAME} failed default": 3,
+        f"attempts_total default {JOB_NAME} timed_out default": 0,
         f"attempts_total default {handlers.atomic.job_name} failed default": 0,
-        f"run_seconds_bucket default {NAME} 0.004": 3,
-        f"run_seconds_bucket default {NAME} 0.016": 5,
-        f"run_seconds_count default {NAME}": 5,
+        f"run_seconds_bucket default {JOB_NAME} 0.004": 3,
+        f"run_seconds_bucket default {JOB_NAME} 0.016": 5,
+        f"run_seconds_count default {JOB_NAME}": 5,
         "wait_seconds_sum default default": 2.5,
     }
-    found = scrape()
+    found = scrape_metrics()
     assert {key: found.get(key) for key in expected} == expected
 
 
 def test_a_total_falls_neither_by_a_prune_nor_by_a_failover():
-    key = f"attempts_total default {NAME} succeeded default"
-    counted(100, ago=50_000)
+    key = f"attempts_total default {JOB_NAME} succeeded default"
+    add_to_tally(100, ago=50_000)
     tally.roll_up(using="default")
-    assert scrape()[key] == 100
+    assert scrape_metrics()[key] == 100
     Tally.objects.update(count=90)
-    assert scrape()[key] == 100
-    counted(15)
-    assert scrape()[key] == 105
+    assert scrape_metrics()[key] == 100
+    add_to_tally(15)
+    assert scrape_metrics()[key] == 105
 
 
 def test_too_many_dead_jobs_give_no_number_rather_than_a_wrong_one(monkeypatch, client):
     monkeypatch.setattr(health, "MAX_COUNT", 1)
-    serve(), dead(), dead()
-    assert not [key for key in scrape() if "dead_lettered" in key]
+    register_live_worker(), dead_letter_id(), dead_letter_id()
+    assert not [key for key in scrape_metrics() if "dead_lettered" in key]
     assert "too many" in client.get(f"{HEALTH}?max_dead=5", headers=BEARER).text
 
 
@@ -177,10 +192,10 @@ def test_the_collector_joins_a_registry_without_a_query(django_assert_num_querie
 )
 def test_health(client, query, status, text):
     (
-        serve(queues=["default"]),
-        dead(),
-        ready(queue="mail", now=after(-300)),
-        ready(queue="held", now=after(-999)),
+        register_live_worker(queues=["default"]),
+        dead_letter_id(),
+        ready_job(queue="mail", now=now_plus(-300)),
+        ready_job(queue="held", now=now_plus(-999)),
     )
     operations.pause(queue="held")
     response = client.get(f"{HEALTH}?{query}", headers=BEARER)
@@ -192,7 +207,7 @@ def test_a_stranger_learns_one_word_and_cannot_load_the_database(
 ):
     monkeypatch.setattr("django_backwave.store.database.clock.monotonic", now := Mock(return_value=0))
     assert client.get(HEALTH).text == "trouble\n"
-    serve()
+    register_live_worker()
     with django_assert_num_queries(0):
         assert client.get(f"{HEALTH}?max_dead=3").status_code == 401
         assert client.get(f"{HEALTH}?max_due_age=3", headers=BEARER).text == "trouble\nNo worker is alive.\n"
@@ -201,7 +216,7 @@ def test_a_stranger_learns_one_word_and_cannot_load_the_database(
 
 
 def test_a_threshold_that_looks_like_thousands_is_logged_once(client, caplog):
-    serve()
+    register_live_worker()
 
     answers = [client.get(f"{HEALTH}?max_due_age=7.200", headers=BEARER).status_code for _ in range(2)]
 
@@ -216,7 +231,7 @@ def test_a_database_that_is_away_is_trouble(superuser, client, monkeypatch):
         patch.setattr(connection, "ensure_connection", Mock(side_effect=OperationalError("refused")))
         assert client.get(HEALTH).status_code == 503
         assert client.get(METRICS, headers=BEARER).status_code == 200
-        assert scrape() == {"up default": 0}
+        assert scrape_metrics() == {"up default": 0}
         if django.VERSION >= (6, 0):  # before, the middleware loads the user whatever the view says
             assert superuser.get(HEALTH).status_code == 503
             assert superuser.get(METRICS).status_code == 401  # nobody can tell whose session it is
@@ -225,10 +240,10 @@ def test_a_database_that_is_away_is_trouble(superuser, client, monkeypatch):
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_locked_table_is_trouble(client):
-    serve()
+    register_live_worker()
     with table_locked():
         assert client.get(HEALTH, headers=BEARER).text == "trouble\nThe database does not answer.\n"
-    forget()
+    clear_caches()
     assert client.get(HEALTH).status_code == 200
 
 
@@ -246,7 +261,7 @@ def tag(job):
     ],
 )
 def test_progress_tells_the_state_and_no_secret(client, kind, state, percent):
-    job = secretive(kind)
+    job = job_with_secrets(kind)
     answer = client.get(progress.progress_url(job.pk)).json()
     assert (answer["state"], answer["percent"], answer["finished"]) == (
         state,
@@ -257,7 +272,7 @@ def test_progress_tells_the_state_and_no_secret(client, kind, state, percent):
 
 
 def test_progress_needs_a_fresh_signed_address(client, monkeypatch):
-    job_id = claimed().job_id
+    job_id = claimed_job().job_id
     Job.objects.update(progress={"done": 1, "total": 4, "message": "<b>", "at": NOW.isoformat()})
     html = tag(f" {job_id} ".upper())
     assert 'value="25"' in html

@@ -10,7 +10,7 @@ from django.utils import translation
 
 import django_backwave
 from django_backwave.views import progress
-from tests.support.factories import ready
+from tests.support.factories import ready_job
 
 PACKAGE = Path(django_backwave.__file__).parent
 LANGUAGES = sorted(each.name for each in (PACKAGE / "locale").iterdir() if each.is_dir())
@@ -34,4 +34,4 @@ def test_each_catalogue_is_compiled_and_has_all_that_the_bar_shows(language):
 def test_the_bar_speaks_the_pages_language(db, language, label):
     bar = Template("{% load backwave %}{% backwave_progress job %}")
     with translation.override(language):
-        assert f">{label}<" in bar.render(Context({"job": ready().pk}))
+        assert f">{label}<" in bar.render(Context({"job": ready_job().pk}))

@@ -12,7 +12,7 @@ from django.db import connection, transaction
 
 from django_backwave import JobContext, job
 from tests.app.models import Entry
-from tests.support.processes import append, wait_until
+from tests.support.processes import append_line, wait_until
 
 
 @job
@@ -24,12 +24,12 @@ async def add(a: int, b: int) -> int:
 @job(takes_context=True)
 async def hold(context: JobContext, folder: str) -> str:
     """Wait for the file `go`; say in the journal if the wait is cancelled."""
-    append(f"{folder}/journal", f"started {context.attempt}")
+    append_line(f"{folder}/journal", f"started {context.attempt}")
     try:
         while not Path(f"{folder}/go").exists():
             await asyncio.sleep(0.02)
     except asyncio.CancelledError:
-        append(f"{folder}/journal", "cancelled")
+        append_line(f"{folder}/journal", "cancelled")
         raise
     return f"{folder} is done"
 
@@ -37,11 +37,11 @@ async def hold(context: JobContext, folder: str) -> str:
 @job(takes_context=True)
 async def hold_in_thread(context: JobContext, folder: str) -> None:
     """Wait for the file `go` in the slot's own thread, which no cancellation reaches."""
-    append(f"{folder}/journal", f"started {context.attempt}")
+    append_line(f"{folder}/journal", f"started {context.attempt}")
     try:
         await sync_to_async(wait_until)(Path(f"{folder}/go").exists)
     except asyncio.CancelledError:
-        append(f"{folder}/journal", "cancelled")
+        append_line(f"{folder}/journal", "cancelled")
         raise
 
 
@@ -55,11 +55,11 @@ async def leave_children(folder: str) -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            append(f"{folder}/journal", "child ended")
+            append_line(f"{folder}/journal", "child ended")
 
     left = asyncio.create_task(child())
     await began.wait()
-    append(f"{folder}/journal", f"child left {not left.done()}")
+    append_line(f"{folder}/journal", f"child left {not left.done()}")
 
 
 class Client:
@@ -114,7 +114,7 @@ async def write_in_transaction(folder: str, key: str) -> None:
     def work() -> None:
         with transaction.atomic():
             Entry.objects.create(key=key, value="")
-            append(f"{folder}/journal", "started 1")
+            append_line(f"{folder}/journal", "started 1")
             wait_until(Path(f"{folder}/go").exists)
             transaction.set_rollback(True)
 
@@ -125,7 +125,7 @@ async def write_in_transaction(folder: str, key: str) -> None:
 async def write(folder: str, key: str) -> None:
     """Write an entry by itself."""
     await Entry.objects.acreate(key=key, value="")
-    append(f"{folder}/journal", f"wrote {key}")
+    append_line(f"{folder}/journal", f"wrote {key}")
 
 
 @job(max_attempts=1)
@@ -149,7 +149,7 @@ async def break_the_slot(context: JobContext, folder: str) -> None:
     """Wait for the file `go`, then break what the worker does after a handler."""
     from django_backwave.worker.database.reset import ConnectionReset
 
-    append(f"{folder}/journal", f"started {context.attempt}")
+    append_line(f"{folder}/journal", f"started {context.attempt}")
     await sync_to_async(wait_until)(Path(f"{folder}/go").exists)
     ConnectionReset.after_job = None  # type: ignore[method-assign, assignment]
 
@@ -157,11 +157,11 @@ async def break_the_slot(context: JobContext, folder: str) -> None:
 @job(takes_context=True)
 async def charge_in_thread(context: JobContext, folder: str) -> None:
     """Wait for the file `go` in a thread of the loop's own, and charge."""
-    append(f"{folder}/journal", f"started {context.attempt}")
+    append_line(f"{folder}/journal", f"started {context.attempt}")
 
     def charge() -> None:
         wait_until(Path(f"{folder}/go").exists)
-        append(f"{folder}/journal", f"charged {context.attempt}")
+        append_line(f"{folder}/journal", f"charged {context.attempt}")
 
     await asyncio.to_thread(charge)
 
@@ -169,13 +169,13 @@ async def charge_in_thread(context: JobContext, folder: str) -> None:
 @job
 async def clean_up_slowly(folder: str) -> None:
     """Wait to be cancelled, and then take a while to leave."""
-    append(f"{folder}/journal", "started 1")
+    append_line(f"{folder}/journal", "started 1")
     try:
         await asyncio.Event().wait()
     finally:
         for _ in range(15):  # longer than two heartbeats
             await asyncio.sleep(0.2)
-        append(f"{folder}/journal", "cleaned up")
+        append_line(f"{folder}/journal", "cleaned up")
 
 
 @job(max_attempts=1)

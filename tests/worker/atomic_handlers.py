@@ -13,13 +13,13 @@ from django.db import IntegrityError, connection, transaction
 
 from django_backwave import GiveUp, Snooze, job
 from tests.app.models import Entry
-from tests.support.processes import append
+from tests.support.processes import append_line
 
 
 def _write(context, folder: str) -> None:
     """Write a row that the attempt's number tells apart, and tell it in the journal."""
     Entry.objects.create(key=f"{context.job_id} {context.attempt}", value="written")
-    append(Path(folder) / "journal", f"started {context.attempt}")
+    append_line(Path(folder) / "journal", f"started {context.attempt}")
 
 
 def _until(path: Path) -> None:
@@ -38,7 +38,7 @@ def hold(context, folder: str) -> str:
     """Write, and wait within the transaction."""
     _write(context, folder)
     _wait(context, folder)
-    append(Path(folder) / "journal", f"ended {context.attempt}")
+    append_line(Path(folder) / "journal", f"ended {context.attempt}")
     return f"attempt {context.attempt}"
 
 
@@ -49,7 +49,7 @@ def block(context, folder: str, then: str = "") -> str:
         _write(context, folder)
         _wait(context, folder)
         done.output = f"attempt {context.attempt}"
-    append(Path(folder) / "journal", f"after the block {context.attempt}")
+    append_line(Path(folder) / "journal", f"after the block {context.attempt}")
     if then == "again":
         with context.atomic():
             pass
@@ -57,7 +57,7 @@ def block(context, folder: str, then: str = "") -> str:
         raise RuntimeError("after the block")
     if then == "hold":
         _until(Path(folder) / "end")
-        append(Path(folder) / "journal", f"lost {context.lease_lost}")
+        append_line(Path(folder) / "journal", f"lost {context.lease_lost}")
     return "a value that nobody keeps"
 
 
@@ -122,16 +122,16 @@ def charge(context, folder: str, dies: str = "") -> object:
     """Charge once, and die somewhere in the first attempt."""
     journal = Path(folder) / "journal"
     with context.once("charge") as once:
-        append(journal, f"{context.attempt} first={once.first} done={once.done} result={once.result}")
+        append_line(journal, f"{context.attempt} first={once.first} done={once.done} result={once.result}")
         if once.first:
-            append(journal, "charged")
+            append_line(journal, "charged")
             once.result = {"receipt": "R-1"}
         if dies == "within" and context.attempt == 1:
             os.kill(os.getpid(), 9)
         if dies == "raise" and context.attempt == 1:
             raise OSError("no answer")
         if dies == "hold" and context.attempt == 1:
-            append(journal, "started 1")
+            append_line(journal, "started 1")
             _until(Path(folder) / "go")
     if dies == "after" and context.attempt == 1:
         os.kill(os.getpid(), 9)
@@ -144,7 +144,7 @@ async def charge_async(context, folder: str) -> object:
     from django_backwave import exceptions
 
     with suppress(exceptions.NotOnce), context.once("blocking"):
-        append(Path(folder) / "journal", "a blocking block was let through")
+        append_line(Path(folder) / "journal", "a blocking block was let through")
     async with context.once("charge") as once:
         once.result = once.first
     return once.result

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.postgres_server import PostgresServer
-from tests.worker.database_servers import OWN, alias_on
+from tests.worker.database_servers import SERVER_ALIAS, alias_on
 
 
 @pytest.fixture(scope="module")
@@ -13,7 +13,7 @@ def server():
 
 
 @pytest.fixture
-def own(server):
+def server_alias(server):
     """Give the alias of an empty database of ours on that server."""
-    with alias_on(server, OWN) as alias:
+    with alias_on(server, SERVER_ALIAS) as alias:
         yield alias

@@ -10,12 +10,12 @@ from django.db import OperationalError, connection
 
 from django_backwave import job, schedule
 from tests.app.models import Entry
-from tests.support.processes import append
-from tests.worker.database_servers import ask
+from tests.support.processes import append_line
+from tests.worker.database_servers import query_column
 
 
 def _work(journal, key):
-    append(journal, key)  # before the first query, so that a second start would show
+    append_line(journal, key)  # before the first query, so that a second start would show
     Entry.objects.create(key=key)
     time.sleep(0.05)
 
@@ -51,7 +51,7 @@ schedule(counts, timedelta(seconds=1))
 @job(name="asks_legacy", max_attempts=1)
 def asks_legacy():
     try:
-        return ask("legacy", "SELECT 1")
+        return query_column("legacy", "SELECT 1")
     except OperationalError:
         return "refused"
 
@@ -77,10 +77,10 @@ def keeps_session(folder):
     who = "SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT CONNECTION_ID()"
 
     async def twice():
-        before = await sync_to_async(ask)("default", who)
-        append(f"{folder}/journal", "asked")
+        before = await sync_to_async(query_column)("default", who)
+        append_line(f"{folder}/journal", "asked")
         while not Path(folder, "go").exists():
             await asyncio.sleep(0.01)
-        return [before, await sync_to_async(ask)("default", who)]
+        return [before, await sync_to_async(query_column)("default", who)]
 
     return asyncio.run(twice())

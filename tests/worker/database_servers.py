@@ -14,12 +14,12 @@ from django.db import connections
 
 from django_backwave.models import Job
 from tests.support.databases import parse_url
-from tests.support.optional_programs import require
+from tests.support.optional_programs import require_program
 from tests.support.ports import free_port
-from tests.support.postgres_server import UNPRIVILEGED, PostgresServer
+from tests.support.postgres_server import UNPRIVILEGED_USER, PostgresServer
 from tests.support.processes import Process
 
-OWN = "own_server"
+SERVER_ALIAS = "own_server"
 
 
 @contextmanager
@@ -38,7 +38,7 @@ def alias_on(server: PostgresServer, alias: str) -> Iterator[str]:
         del connections[alias]
 
 
-def environment(server: PostgresServer, port: int | None = None) -> dict[str, str]:
+def server_environment(server: PostgresServer, port: int | None = None) -> dict[str, str]:
     """Return what makes that database a worker's; ``port``: of a proxy before the server."""
     url = server.url("postgres")
     if port is not None:
@@ -46,7 +46,7 @@ def environment(server: PostgresServer, port: int | None = None) -> dict[str, st
     return {"BACKWAVE_TEST_DATABASE_URL": url, "BACKWAVE_TEST_DATABASE_NAME": "postgres"}
 
 
-def ask(alias: str, sql: str) -> list[Any]:
+def query_column(alias: str, sql: str) -> list[Any]:
     """Run a statement, and return the first column of its rows."""
     with connections[alias].cursor() as cursor:
         cursor.execute(sql)
@@ -81,13 +81,13 @@ def pgbouncer(
 
     ``wait``: seconds after which it gives up a query that has got no session.
     """
-    program = require("pgbouncer")
+    program = require_program("pgbouncer")
     file, port = folder / "pgbouncer.ini", free_port()
     address = urlsplit(server.url("postgres"))
     file.write_text(
         PGBOUNCER.format(server=address, port=port, ignored=ignored, mode=mode, size=size, wait=wait)
     )
-    user = ["-u", UNPRIVILEGED] if os.geteuid() == 0 else []
+    user = ["-u", UNPRIVILEGED_USER] if os.geteuid() == 0 else []
     process = Process([program, *user, str(file)], dict(os.environ))
     try:
         process.wait_for("process up")

@@ -11,7 +11,7 @@ import threading
 import time
 
 from django_backwave.worker.processes import termination
-from tests.support.processes import append
+from tests.support.processes import append_line
 
 if "BACKWAVE_TEST_LINGERS" in os.environ:
     termination.EXIT_GRACE_SECONDS = 0.3
@@ -36,6 +36,6 @@ if os.environ.get("BACKWAVE_TEST_LINGERS") == "object":
 @atexit.register
 def say_goodbye() -> None:
     """Say it, and go or stay."""
-    append(os.environ["BACKWAVE_TEST_FAREWELL"], "goodbye")
+    append_line(os.environ["BACKWAVE_TEST_FAREWELL"], "goodbye")
     if os.environ.get("BACKWAVE_TEST_LINGERS") in ("yes", "endlessly"):
         threading.Event().wait()

@@ -21,14 +21,13 @@ from django.db import connection
 
 from django_backwave import GiveUp, Snooze, job
 from tests.app.models import Entry
-from tests.support.processes import PROGRAM, append
-from tests.support.processes import journal as lines_of
+from tests.support.processes import WAITING_SHELL_SCRIPT, append_line, read_journal
 
 
 @job
 def write(journal: str, line: str) -> str:
     """Do one small thing."""
-    append(journal, line)
+    append_line(journal, line)
     return line
 
 
@@ -36,7 +35,7 @@ def write(journal: str, line: str) -> str:
 def write_slowly(journal: str, line: str) -> str:
     """Take twenty milliseconds for it."""
     threading.Event().wait(0.02)
-    append(journal, line)
+    append_line(journal, line)
     return line
 
 
@@ -64,20 +63,20 @@ def hold_then_fail(context, folder: str) -> None:
 @job(takes_context=True)
 def hold_the_first(context, folder: str) -> str:
     """Wait for the file `go` in the first attempt only."""
-    append(Path(folder) / "journal", f"started {context.attempt} in {os.getpid()}")
+    append_line(Path(folder) / "journal", f"started {context.attempt} in {os.getpid()}")
     if context.attempt == 1:
         _until(Path(folder) / "go")
-    append(Path(folder) / "journal", f"ended {context.attempt}")
+    append_line(Path(folder) / "journal", f"ended {context.attempt}")
     return f"attempt {context.attempt}"
 
 
 @job(takes_context=True)
 def watch_lease(context, folder: str) -> None:
     """Wait for the loss of the lease, note it, and then for the file `go`."""
-    append(Path(folder) / "journal", f"started {context.attempt}")
+    append_line(Path(folder) / "journal", f"started {context.attempt}")
     while context.attempt == 1 and not context.lease_lost:
         threading.Event().wait(0.01)
-    append(Path(folder) / "journal", f"ended {context.attempt}")
+    append_line(Path(folder) / "journal", f"ended {context.attempt}")
     if context.attempt == 1:
         _until(Path(folder) / "go")
 
@@ -92,7 +91,7 @@ def sleep_for_ever() -> None:
 def run_program(folder: str) -> None:
     """Wait for a program, and wrap its failure as libraries do."""
     try:
-        subprocess.run(["sh", "-c", PROGRAM], cwd=folder, check=True)
+        subprocess.run(["sh", "-c", WAITING_SHELL_SCRIPT], cwd=folder, check=True)
     except subprocess.CalledProcessError as error:
         raise RuntimeError("the conversion has failed") from error
 
@@ -120,14 +119,14 @@ def say_and_sleep() -> None:
 @job(takes_context=True)
 def kill_yourself(context, journal: str) -> None:
     """Take the whole process along."""
-    append(journal, f"started {context.attempt}")
+    append_line(journal, f"started {context.attempt}")
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 @job(takes_context=True)
 def snooze(context, journal: str) -> None:
     """Come back in an hour."""
-    append(journal, f"started {context.attempt}")
+    append_line(journal, f"started {context.attempt}")
     raise Snooze(3600)
 
 
@@ -222,7 +221,7 @@ class _Polite:
         return getattr(self._raw, name)
 
     def __del__(self) -> None:
-        append(self._journal, f"freed in {os.getpid()}")
+        append_line(self._journal, f"freed in {os.getpid()}")
 
 
 @job
@@ -242,7 +241,7 @@ def fork_beside_a_connection(journal: str) -> list[str]:
     child = multiprocessing.get_context("fork").Process(target=gc.collect)
     child.start()
     child.join()
-    befallen = lines_of(journal)
+    befallen = read_journal(journal)
     forked.set()
     thread.join()
     return befallen
@@ -267,12 +266,12 @@ def kill_idle_threads() -> None:
 def _wait(context, folder: str, *, obedient: bool) -> None:
     """Note the start and, once, that somebody asks to stop; return when the file `go` is there."""
     journal = Path(folder) / "journal"
-    append(journal, f"started {context.attempt}")
+    append_line(journal, f"started {context.attempt}")
     told = False
     while not (Path(folder) / "go").exists():
         if context.cancel_requested and not told:
             told = True
-            append(journal, "told of the cancel")
+            append_line(journal, "told of the cancel")
         if obedient:
             context.raise_if_stopped()
         threading.Event().wait(0.01)

@@ -12,11 +12,11 @@ from django.db.models import F
 from django_backwave import job
 from django_backwave.store.database import failpoint
 from tests.app.models import Account
-from tests.support.processes import append
+from tests.support.processes import append_line
 
 
 def _freeze(folder):
-    append(Path(folder) / "journal", f"frozen {os.getpid()}")
+    append_line(Path(folder) / "journal", f"frozen {os.getpid()}")
     signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
 
 

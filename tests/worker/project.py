@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from tests.integration.example.shop_process import ROOT, answers
+from tests.integration.example.shop_process import ROOT, is_listening
 from tests.support import processes
 from tests.support.databases import child_environment
 from tests.support.ports import free_port
@@ -117,9 +117,11 @@ class Project:
 
     def edit(self, name: str, text: str, process: Process, *, reloaders: int = 1) -> None:
         """Write a file, and touch it until the reloaders, which look once a second, have seen a change."""
-        before, file = len(process.said("changed, reloading")), self.write(name, text)
+        before, file = len(process.lines_with("changed, reloading")), self.write(name, text)
         wanted = before + reloaders
-        wait_until(lambda: len(process.said("changed, reloading")) >= wanted or os.utime(file), what=process)
+        wait_until(
+            lambda: len(process.lines_with("changed, reloading")) >= wanted or os.utime(file), what=process
+        )
 
     @contextmanager
     def manage(self, *arguments: str, terminal: str = "", **changes: str) -> Iterator[Process]:
@@ -158,23 +160,26 @@ class Project:
 
     @property
     def is_listening(self) -> bool:
-        return answers(self.port)
+        return is_listening(self.port)
 
 
-def workers(process: Process) -> list[int]:
+def worker_pids(process: Process) -> list[int]:
     """Return the process ids of all workers that have started so far, in order."""
-    return [int(re.search(r"worker=[^:]+:(\d+):", line)[1]) for line in process.said("action=worker_started")]
+    return [
+        int(re.search(r"worker=[^:]+:(\d+):", line)[1])
+        for line in process.lines_with("action=worker_started")
+    ]
 
 
-def exit_code(process: Process) -> int | None:
+def wait_for_exit_code(process: Process) -> int | None:
     """Wait for this one process. `Process.wait` would also wait for all that write to its output."""
     wait_until(lambda: not process.running, what=process)
     return process.code
 
 
-def noticed(process: processes.Process, module: Path) -> bool:
+def touch_until_reloaded(process: processes.Process, module: Path) -> bool:
     """Touch the module until the reloader, which looks once a second, has seen two different times."""
-    if process.said("edited.py changed, reloading"):
+    if process.lines_with("edited.py changed, reloading"):
         return True
     os.utime(module)
     return False

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from django_backwave import job
-from tests.support.processes import append
+from tests.support.processes import append_line
 
 OWN = os.environ.get("BACKWAVE_TEST_SCHEMA")
 ACCEPTS = os.environ.get("BACKWAVE_TEST_ACCEPTS", "").split()
@@ -18,5 +18,5 @@ ACCEPTS = os.environ.get("BACKWAVE_TEST_ACCEPTS", "").split()
 @job(name="receipt", schema=OWN, accepts=ACCEPTS, takes_context=True)
 def receipt(context, journal: str) -> str:
     """Say which code has run which job."""
-    append(journal, f"{OWN} ran {context.task_result.schema}")
+    append_line(journal, f"{OWN} ran {context.task_result.schema}")
     return f"read as {OWN}"

@@ -10,13 +10,13 @@ from pathlib import Path
 from django_backwave import job
 from django_backwave.compat import task_finished, task_started
 from django_backwave.signals import job_abandoned, job_retrying, job_stale
-from tests.support.processes import append
+from tests.support.processes import append_line
 
 
 @job(takes_context=True)
 def tell_progress(context, folder: str, total: int) -> int:
     """Tell each step's progress in a tight loop, tag the job, and go on once the file `go` exists."""
-    append(Path(folder) / "journal", f"started {context.attempt}")
+    append_line(Path(folder) / "journal", f"started {context.attempt}")
     for step in range(total + 1):
         context.progress(step, total, f"step {step}")
     context.tag("vip")
@@ -42,7 +42,9 @@ def return_headers(context) -> dict:
 @contextmanager
 def noting(context):
     """Stand around each handler, and note it, if the test wants that."""
-    append(os.environ["BACKWAVE_TEST_NOTES"], f"around {context.job_id} in {threading.current_thread().name}")
+    append_line(
+        os.environ["BACKWAVE_TEST_NOTES"], f"around {context.job_id} in {threading.current_thread().name}"
+    )
     yield
 
 
@@ -53,7 +55,7 @@ def note_signal(sender, signal, **given):
         result = given.get("task_result")
         word = result.status if result else given["name"].rpartition(".")[2]
         job_id = result.id if result else given["job_id"]
-        append(notes, f"{_SIGNALS[id(signal)]} {job_id} {word} {sender.__name__}")
+        append_line(notes, f"{_SIGNALS[id(signal)]} {job_id} {word} {sender.__name__}")
 
 
 _SIGNALS = {}
@@ -77,7 +79,7 @@ def fail(message: str) -> None:
 @job(takes_context=True)
 def hold(context, folder: str) -> int:
     """Go on once the file `go` exists, whatever anybody says."""
-    append(Path(folder) / "journal", f"started {context.attempt}")
+    append_line(Path(folder) / "journal", f"started {context.attempt}")
     while not (Path(folder) / "go").exists():
         threading.Event().wait(0.01)
     context.tag("attempt", str(context.attempt))

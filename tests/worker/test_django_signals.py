@@ -32,9 +32,9 @@ from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry
-from tests.core.driver_harness import claimed
-from tests.support.factories import NOW, WORKER, lapsed, row
-from tests.support.processes import PATIENCE, wait_until
+from tests.core.driver_harness import make_claimed
+from tests.support.factories import NOW, WORKER, job_row, job_with_expired_lease
+from tests.support.processes import WAIT_TIMEOUT, wait_until
 
 NAME = "shop.send_receipt"
 SIGNALS = {
@@ -81,7 +81,7 @@ def run(monkeypatch, reporter):
     def run(handler, verdict=SettleVerdict.APPLIED, **changes):
         task = BackWaveTask.unchecked(func=handler, job_name=NAME)
         monkeypatch.setattr(registry, "resolve", {NAME: task}.get)
-        job = claimed(name=NAME, **changes)
+        job = make_claimed(name=NAME, **changes)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         execution = Execution(
             job,
@@ -207,7 +207,7 @@ def test_a_job_that_is_quarantined(run, heard):
 
 
 def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(reporter, heard):
-    job, now = claimed(max_attempts=1), clock.monotonic()
+    job, now = make_claimed(max_attempts=1), clock.monotonic()
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     execution = Execution(
         job,
@@ -246,7 +246,7 @@ def test_an_outcome_that_the_database_refuses_is_told_as_the_failure_that_it_bec
 @pytest.mark.parametrize(("most", "signals"), [(3, ["abandoned"]), (1, ["abandoned", "finished"])])
 def test_a_lapsed_lease(reporter, heard, most, signals):
     """The sweep tells of it, and of the job's end if it was the last."""
-    job = lapsed(max_attempts=most)
+    job = job_with_expired_lease(max_attempts=most)
 
     reporter.report_expired_leases(expire(jitter=lambda: 0.0, using="default", now=NOW))
 
@@ -255,7 +255,7 @@ def test_a_lapsed_lease(reporter, heard, most, signals):
     given = heard[0][2]
     assert (given["job_id"], given["attempt"], given["worker"]) == (job.job_id, 1, WORKER)
     assert (given["name"], given["queue"]) == (job.name, job.queue)
-    assert given["state"] is row(job).job_state
+    assert given["state"] is job_row(job).job_state
     if most == 1:
         result = heard[1][2]["task_result"]
         assert result.state is JobState.DEAD_LETTERED
@@ -264,18 +264,18 @@ def test_a_lapsed_lease(reporter, heard, most, signals):
 
 @pytest.mark.django_db(transaction=True)
 def test_a_lease_that_ran_out_after_a_shutdown_is_signalled_although_no_failure_counts(reporter, heard):
-    job = lapsed()
+    job = job_with_expired_lease()
     Job.objects.update(cause=SHUTDOWN_CAUSE)
 
     reporter.report_expired_leases(expire(jitter=float, using="default", now=NOW))
 
     assert reporter.said()
-    assert (names(heard), row(job).failures) == (["abandoned"], 0)
+    assert (names(heard), job_row(job).failures) == (["abandoned"], 0)
 
 
 @pytest.mark.django_db(transaction=True)
 def test_a_supervisors_hand_back_sends_no_signal(reporter, heard):
-    lapsed()
+    job_with_expired_lease()
 
     reporter.report_expired_leases(
         expire_dead_worker(WORKER, ordered=True, jitter=float, using="default", now=NOW)
@@ -319,7 +319,7 @@ def test_receivers_use_the_database_and_leave_nothing_open(run, heard, reporter)
         run(fine)
     finally:
         task_started.disconnect(write)
-    assert ends.get(timeout=PATIENCE) == "backwave-reporter"
+    assert ends.get(timeout=WAIT_TIMEOUT) == "backwave-reporter"
     assert list(Entry.objects.values_list("key", flat=True)) == ["told"]
 
 
@@ -505,14 +505,14 @@ def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, reporter, caplog
 
     def receive(task_result, **_):
         busy.set()
-        assert go.wait(PATIENCE)
+        assert go.wait(WAIT_TIMEOUT)
         heard.append(task_result.status)
 
     def end(handler):
         monkeypatch.setattr(
             registry, "resolve", lambda _: BackWaveTask.unchecked(func=handler, job_name=NAME)
         )
-        job = claimed(name=NAME, attempt=1, max_attempts=1)
+        job = make_claimed(name=NAME, attempt=1, max_attempts=1)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         execution = Execution(
             job,
@@ -527,7 +527,7 @@ def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, reporter, caplog
     task_finished.connect(receive)
     try:
         end(fine)
-        assert busy.wait(PATIENCE)
+        assert busy.wait(WAIT_TIMEOUT)
         for _ in range(20):
             end(fine)
         for _ in range(20):
@@ -572,11 +572,11 @@ def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(reporter, cap
 
     def hang(_):
         begun.set()
-        go.wait(PATIENCE)
+        go.wait(WAIT_TIMEOUT)
 
     with caplog.at_level(logging.ERROR, "django_backwave.worker"):
         reporter.put(hang)
-        assert begun.wait(PATIENCE)
+        assert begun.wait(WAIT_TIMEOUT)
         for _ in range(3):
             reporter.log_if_hanging()
         wait_until(lambda: caplog.messages)
@@ -602,10 +602,10 @@ def test_many_failures_that_wait_to_be_told_hold_no_exceptions(run, caplog, monk
 
 def test_signals_that_still_wait_at_the_end_are_counted(reporter, caplog):
     begun, go = threading.Event(), threading.Event()
-    reporter.put(lambda _: begun.set() or go.wait(PATIENCE))
+    reporter.put(lambda _: begun.set() or go.wait(WAIT_TIMEOUT))
     for _ in range(2):
         reporter.put(bool)
-    assert begun.wait(PATIENCE)
+    assert begun.wait(WAIT_TIMEOUT)
 
     reporter.stop(timeout=0.0)
 

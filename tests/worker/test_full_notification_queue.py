@@ -12,7 +12,7 @@ from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from tests.support.postgres_server import CONFIGURATION, PostgresServer
 from tests.support.processes import wait_until
-from tests.worker.database_servers import alias_on, ask, environment
+from tests.worker.database_servers import alias_on, query_column, server_environment
 from tests.worker.support import enqueue, wait_for_state, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
@@ -36,7 +36,7 @@ def deaf(server):
 
 def send(pages):
     for _ in range(pages):
-        ask("own", "SELECT pg_notify('noise', repeat('x', 7900))")
+        query_column("own", "SELECT pg_notify('noise', repeat('x', 7900))")
 
 
 def fill():
@@ -66,6 +66,6 @@ def test_a_job_that_somebody_waits_for_is_settled_without_telling(server, deaf, 
     Job.objects.using("own").update(awaited=True)
     fill()
 
-    with worker("--poll", "0.1", **environment(server)) as process:
+    with worker("--poll", "0.1", **server_environment(server)) as process:
         assert wait_for_state(job, JobState.SUCCEEDED).failures == 0
         process.wait_for("WARNING", "too many notifications in the NOTIFY queue")

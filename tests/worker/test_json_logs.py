@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.docs.code_blocks import DOCS, blocks
-from tests.support.factories import ready
+from tests.docs.code_blocks import DOCS, code_blocks
+from tests.support.factories import ready_job
 from tests.support.optional_programs import require_module
 from tests.worker.project import FILES, Project
 
@@ -28,7 +28,7 @@ def pay(works):
 
 def json_project(tmp_path, more_settings=""):
     require_module("pythonjsonlogger")
-    [logging] = (each.code for each in blocks(DOCS / "problems.md") if "JsonFormatter" in each.code)
+    [logging] = (each.code for each in code_blocks(DOCS / "problems.md") if "JsonFormatter" in each.code)
     project = Project(tmp_path)
     settings = [FILES["config/settings.py"], "DEBUG = False", logging, more_settings]
     project.write("config/settings.py", "\n".join(settings))
@@ -39,13 +39,15 @@ def json_project(tmp_path, more_settings=""):
 def drain(project):
     with project.manage("backwave_worker", "--drain") as worker:
         worker.wait_for("action=worker_stopped")
-        return [json.loads(line) for line in worker.said("action=")]
+        return [json.loads(line) for line in worker.lines_with("action=")]
 
 
 def test_each_line_has_its_action_and_an_attempt_has_its_facts(tmp_path):
     project = json_project(tmp_path)
     paid, unpaid = (
-        ready(now=None, name="shop.jobs.pay", queue="card payments", payload=json.dumps(call), max_attempts=1)
+        ready_job(
+            now=None, name="shop.jobs.pay", queue="card payments", payload=json.dumps(call), max_attempts=1
+        )
         for call in ({"args": [True], "kwargs": {}}, {"args": [False], "kwargs": {}})
     )
 
@@ -77,7 +79,7 @@ logging.setLogRecordFactory(with_error_class)
 
 def test_a_record_factory_keeps_an_attribute_of_the_same_name(tmp_path):
     project = json_project(tmp_path, RECORD_FACTORY)
-    ready(now=None, name="shop.jobs.pay", payload=json.dumps({"args": [True], "kwargs": {}}))
+    ready_job(now=None, name="shop.jobs.pay", payload=json.dumps({"args": [True], "kwargs": {}}))
 
     records = drain(project)
 

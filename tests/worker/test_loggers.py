@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from django_backwave.worker.logger_guard import LoggerGuard
-from tests.worker.support import HANDLERS, enqueue, run_worker, started, worker
+from tests.worker.support import HANDLERS, enqueue, run_worker, start_blocking_job, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
@@ -21,15 +21,15 @@ def test_it_is_undone_after_each_job_and_told_once():
 
     process = run_worker("--drain", "--concurrency", "1")
 
-    [line] = process.said("action=loggers_restored")
+    [line] = process.lines_with("action=loggers_restored")
     assert f"by={HANDLERS}.configure_logging:" in line
-    assert len(process.said("outcome=succeeded")) == 2
-    assert process.said("ERROR", "next=dead-lettered")
+    assert len(process.lines_with("outcome=succeeded")) == 2
+    assert process.lines_with("ERROR", "next=dead-lettered")
 
 
 def test_the_worker_is_heard_while_that_handler_still_runs(tmp_path):
     with worker("--poll", "0.1") as process:
-        started(tmp_path / "job", "configure_logging_and_hold")
+        start_blocking_job(tmp_path / "job", "configure_logging_and_hold")
         process.send(signal.SIGTERM)
 
         assert process.wait_for("action=worker_stopping")
@@ -40,8 +40,8 @@ def test_a_module_that_does_it_at_its_import(tmp_path):
 
     process = run_worker("--drain", BACKWAVE_TEST_MODULES="loud", PYTHONPATH=str(tmp_path))
 
-    assert process.said("action=loggers_restored by=import")
-    assert process.said("action=worker_started")
+    assert process.lines_with("action=loggers_restored by=import")
+    assert process.lines_with("action=worker_started")
 
 
 def test_a_logger_that_was_disabled_from_the_start_stays_so(monkeypatch):

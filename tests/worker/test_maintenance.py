@@ -16,27 +16,29 @@ from django_backwave.store.maintenance import expire, retention, sweep_precheck
 from django_backwave.worker import pruner
 from django_backwave.worker.database.shared_connection import SharedConnection
 from django_backwave.worker.watched import Watched
-from tests.store.maintenance.support import FINDERS
-from tests.support.factories import NOW, claimed, lapsed, ready, row
-from tests.support.processes import PATIENCE, wait_until
-from tests.worker.support import chores, runtime
+from tests.store.maintenance.support import SWEEP_QUERY_BUILDERS
+from tests.support.factories import NOW, claimed_job, job_row, job_with_expired_lease, ready_job
+from tests.support.processes import WAIT_TIMEOUT, wait_until
+from tests.worker.support import make_maintenance, make_runtime
 
 WORK = {
-    "a lapsed lease": (expire.lapsed_lease_queries, lapsed),
-    "a ready job that has expired": (expire.expired_job_queries, partial(ready, expires_at=NOW)),
+    "a lapsed lease": (expire.lapsed_lease_queries, job_with_expired_lease),
+    "a ready job that has expired": (expire.expired_job_queries, partial(ready_job, expires_at=NOW)),
     "a waiting job that has expired": (
         expire.expired_job_queries,
-        partial(ready, expires_at=NOW, state=JobState.WAITING.value),
+        partial(ready_job, expires_at=NOW, state=JobState.WAITING.value),
     ),
-    "a parent": (sweep.sweep_queries, partial(ready, latching=BLOCKING)),
-    "a parent that has ended": (sweep.sweep_queries, partial(ready, latching=MUST_UNBLOCK)),
+    "a parent": (sweep.sweep_queries, partial(ready_job, latching=BLOCKING)),
+    "a parent that has ended": (sweep.sweep_queries, partial(ready_job, latching=MUST_UNBLOCK)),
     "a fresh latch": (
         sweep.sweep_queries,
-        lambda: Latch.objects.create(parent_id=ready().pk, child_id=ready().pk, if_failed=0, fresh=True),
+        lambda: Latch.objects.create(
+            parent_id=ready_job().pk, child_id=ready_job().pk, if_failed=0, fresh=True
+        ),
     ),
     "a fresh event": (
         events.sweep_queries,
-        lambda: Event.objects.create(job_id=ready().pk, name="paid", value=1, sent_at=NOW, fresh=True),
+        lambda: Event.objects.create(job_id=ready_job().pk, name="paid", value=1, sent_at=NOW, fresh=True),
     ),
 }
 
@@ -45,15 +47,15 @@ WORK = {
 class TestSweep:
     @pytest.mark.parametrize(("finder", "make"), WORK.values(), ids=WORK)
     def test_one_question_finds_each_kind_of_work(self, finder, make):
-        claimed(now=None)
-        assert sweep_precheck.find_pending_work(FINDERS, using="default").due == set()
+        claimed_job(now=None)
+        assert sweep_precheck.find_pending_work(SWEEP_QUERY_BUILDERS, using="default").due == set()
 
         make()
 
-        assert sweep_precheck.find_pending_work(FINDERS, using="default").due == {finder}
+        assert sweep_precheck.find_pending_work(SWEEP_QUERY_BUILDERS, using="default").due == {finder}
 
     def test_an_idle_one_is_one_statement(self, django_assert_num_queries):
-        worker = chores()
+        worker = make_maintenance()
         worker.run_batch(SWEEP)  # with the walks that come once a minute
         worker._add_ons[1]._revive_at = float("inf")
 
@@ -61,11 +63,11 @@ class TestSweep:
             assert not worker.run_batch(SWEEP)
 
     def test_it_does_what_it_has_found(self):
-        abandoned, late = lapsed(), ready(expires_at=NOW)
+        abandoned, late = job_with_expired_lease(), ready_job(expires_at=NOW)
 
-        chores().run_batch(SWEEP)
+        make_maintenance().run_batch(SWEEP)
 
-        assert (row(abandoned).job_state, row(late).job_state) == (JobState.READY, JobState.CANCELLED)
+        assert (job_row(abandoned).job_state, job_row(late).job_state) == (JobState.READY, JobState.CANCELLED)
 
 
 @pytest.mark.django_db(transaction=True)
@@ -74,7 +76,7 @@ class TestBacklog:
     def slices(self, monkeypatch):
         """Leave seven old jobs, two for each slice. Return the threads that have done the slices."""
         for _ in range(7):
-            ready(state=JobState.SUCCEEDED.value, finished_at=NOW.replace(year=2001))
+            ready_job(state=JobState.SUCCEEDED.value, finished_at=NOW.replace(year=2001))
         threads, prune = [], retention.prune
 
         def two(**options):
@@ -99,7 +101,7 @@ class TestBacklog:
         monkeypatch.setattr(retention, "prune", first_do)
 
     def test_only_the_first_full_slice_holds_up_the_poller(self, slices):
-        worker = pruner.Pruner(runtime(), Watched("poller"))
+        worker = pruner.Pruner(make_runtime(), Watched("poller"))
 
         wait_until(lambda: not worker.prune())
 
@@ -116,7 +118,7 @@ class TestBacklog:
             raise OperationalError("too many connections")
 
         self.in_other_threads(monkeypatch, refuse)
-        worker = pruner.Pruner(runtime(), Watched("poller"))
+        worker = pruner.Pruner(make_runtime(), Watched("poller"))
 
         wait_until(lambda: not worker.prune())
 
@@ -125,8 +127,8 @@ class TestBacklog:
     @pytest.mark.only_on("postgres", "mysql")
     def test_a_slice_that_hangs_stops_neither_the_poller_nor_the_prune(self, slices, monkeypatch):
         go_on = threading.Event()
-        self.in_other_threads(monkeypatch, lambda: go_on.wait(PATIENCE))
-        worker = pruner.Pruner(runtime(), Watched("poller"))
+        self.in_other_threads(monkeypatch, lambda: go_on.wait(WAIT_TIMEOUT))
+        worker = pruner.Pruner(make_runtime(), Watched("poller"))
         try:
             assert [worker.prune() for _ in range(5)] == [True] * 5
             assert Job.objects.count() == 5
@@ -135,4 +137,4 @@ class TestBacklog:
             assert not Job.objects.exists()
         finally:
             go_on.set()
-            worker._thread.join(PATIENCE)
+            worker._thread.join(WAIT_TIMEOUT)

@@ -11,15 +11,15 @@ from django_backwave.core.driver.maintenance_timer import SWEEP
 from django_backwave.core.protocol import Scan, Withdrawn
 from django_backwave.worker.database import outages
 from tests.support.factories import second_connection
-from tests.worker.database_servers import ask
-from tests.worker.support import idle_worker
+from tests.worker.database_servers import query_column
+from tests.worker.support import unstarted_worker
 
 
 @pytest.mark.django_db
 def test_answers_that_order_commands_without_end_do_not_keep_it_from_its_rounds(monkeypatch):
     """This happens when the database is so slow that each report is overdue when the last is written."""
     heard = []
-    with idle_worker() as worker:
+    with unstarted_worker() as worker:
         poller, queue = worker._poller, worker._runtime.poller_queue
         carried = []
 
@@ -47,23 +47,23 @@ def test_answers_that_order_commands_without_end_do_not_keep_it_from_its_rounds(
 @pytest.mark.parametrize("is_ended", [False, True])
 def test_a_connection_outlasts_a_time_out_unless_the_server_ends_it_in_the_back_off(monkeypatch, is_ended):
     def times_out(*_, **__):
-        ask("default", "SET statement_timeout = 1; SELECT pg_sleep(60)")
+        query_column("default", "SET statement_timeout = 1; SELECT pg_sleep(60)")
 
     monkeypatch.setattr("django_backwave.worker.poller.scan", times_out)
     monkeypatch.setattr(outages, "record_error", Mock())  # which would have it replaced, where there is room
     connection.close()
-    with idle_worker() as worker:
+    with unstarted_worker() as worker:
 
         def do(command):
             worker._runtime.poller_queue.submit(command)
             worker._poller._run_round()
-            return ask("default", "SELECT pg_backend_pid()")
+            return query_column("default", "SELECT pg_backend_pid()")
 
-        first = ask("default", "SELECT pg_backend_pid()")
+        first = query_column("default", "SELECT pg_backend_pid()")
         assert do(Scan(None)) == first
         if is_ended:
             with second_connection() as other:
-                ask(other, f"SELECT pg_terminate_backend({first[0]}, 60000)")
+                query_column(other, f"SELECT pg_terminate_backend({first[0]}, 60000)")
 
         assert (do(SWEEP) != first) is is_ended
         assert outages.record_error.call_count == 1

@@ -11,8 +11,8 @@ import pytest
 from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
-from tests.support.factories import ready
-from tests.support.processes import journal, wait_until
+from tests.support.factories import ready_job
+from tests.support.processes import read_journal, wait_until
 from tests.worker.support import (
     HANDLERS,
     end_lease,
@@ -58,7 +58,7 @@ class Crowd:
 
     @property
     def started(self):
-        return [line for line in journal(self.folder / "journal") if line.startswith("started")]
+        return [line for line in read_journal(self.folder / "journal") if line.startswith("started")]
 
     def wait_until_held(self):
         """Wait until all slots hold on, and more has been claimed ahead."""
@@ -102,7 +102,7 @@ def test_quick_jobs_are_claimed_ahead_and_all_of_them_run_once(tmp_path):
         assert process.wait() == 0
 
     assert crowd.started == ["started 1"] * 10
-    assert sorted(journal(crowd.folder / "quick"), key=int) == [str(number) for number in range(300)]
+    assert sorted(read_journal(crowd.folder / "quick"), key=int) == [str(number) for number in range(300)]
     assert {row.failures for row in crowd.rows()} == {0}
 
 
@@ -115,11 +115,11 @@ def test_a_kill_costs_what_was_claimed_ahead_one_failure_and_nobody_its_last(tmp
         crowd.holding += enqueue_many("hold", [(crowd.folder,)])
         last.append(_with_one_try(file, str(number)))
     with a_worker_that_holds_on(crowd) as killed:
-        wait_until(lambda: _succeeded(last) == len(journal(file)))  # what has ended is written
+        wait_until(lambda: _succeeded(last) == len(read_journal(file)))  # what has ended is written
         killed.send(signal.SIGKILL)
         assert killed.wait() == -signal.SIGKILL
     ahead = crowd.running()
-    begun = set(journal(file))
+    begun = set(read_journal(file))
     unbegun = [job for number, job in enumerate(last) if str(number) not in begun]
     assert unbegun, "the slots were full before"
     assert [(row.job_state, row.attempt) for row in _read(unbegun)] == [(JobState.READY, 0)] * len(unbegun)
@@ -134,12 +134,12 @@ def test_a_kill_costs_what_was_claimed_ahead_one_failure_and_nobody_its_last(tmp
     assert {rows[row.pk].failures for row in ahead} == {1}
     assert {row.failures for row in rows.values() if row.pk not in {one.pk for one in ahead}} <= {0}
     assert {(row.job_state, row.attempt) for row in _read(last)} == {(JobState.SUCCEEDED, 1)}
-    assert sorted(journal(file), key=int) == [str(number) for number in range(10)]
+    assert sorted(read_journal(file), key=int) == [str(number) for number in range(10)]
 
 
 def _with_one_try(file, line):
     payload = f'{{"args":["{file}","{line}"],"kwargs":{{}}}}'
-    return ready(now=None, name=f"{HANDLERS}.write", payload=payload, max_attempts=1).pk
+    return ready_job(now=None, name=f"{HANDLERS}.write", payload=payload, max_attempts=1).pk
 
 
 def _succeeded(ids):
@@ -165,7 +165,7 @@ def test_what_waits_behind_a_handler_that_turns_slow_goes_to_another_worker(tmp_
             wait_until(lambda: {row.job_state for row in _read(behind)} == {JobState.SUCCEEDED})
 
         assert set(crowd.states()) == {JobState.RUNNING}
-        assert not slow.said("outcome=stale")
+        assert not slow.lines_with("outcome=stale")
         crowd.go()
         wait_until(lambda: set(crowd.states()) == {JobState.SUCCEEDED})
 
@@ -175,7 +175,7 @@ def test_what_waits_behind_a_handler_that_turns_slow_goes_to_another_worker(tmp_
     [other] = set(Attempt.objects.filter(job__in=behind).values_list("worker", flat=True))
     [mine] = set(Attempt.objects.filter(job__in=crowd.holding).values_list("worker", flat=True))
     assert other != mine
-    assert len(journal(crowd.folder / "behind")) == 20
+    assert len(read_journal(crowd.folder / "behind")) == 20
 
 
 def test_a_stop_hands_back_at_once_what_waits_while_what_runs_goes_on(tmp_path):
@@ -195,7 +195,7 @@ def test_a_stop_hands_back_at_once_what_waits_while_what_runs_goes_on(tmp_path):
 
     assert len(crowd.started) == SLOTS
     assert {row.job_state for row in crowd.rows() if row.pk in running} == {JobState.SUCCEEDED}
-    assert process.said("action=worker_stopped", "stuck=0")
+    assert process.lines_with("action=worker_stopped", "stuck=0")
 
 
 @pytest.mark.parametrize("what", [{"queue": "default"}, {"name": f"{HANDLERS}.hold"}], ids=["queue", "name"])

@@ -24,10 +24,10 @@ from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry
-from tests.store.races import together
-from tests.support.factories import STRANGER, WORKER, claimed, row, send
-from tests.support.processes import PATIENCE
-from tests.worker.support import idle_worker
+from tests.store.races import run_concurrently
+from tests.support.factories import OTHER_WORKER, WORKER, claimed_job, job_row, settle_reports
+from tests.support.processes import WAIT_TIMEOUT
+from tests.worker.support import unstarted_worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
@@ -39,7 +39,7 @@ def execution_of(monkeypatch):
     """Return a function that claims a job for a handler, and returns its attempt, not yet started."""
 
     def make(handler):
-        job = claimed(now=None, payload='{"args":[],"kwargs":{}}')
+        job = claimed_job(now=None, payload='{"args":[],"kwargs":{}}')
         task = BackWaveTask.unchecked(func=handler, job_name=job.name, takes_context=True)
         monkeypatch.setattr(registry, "resolve", {job.name: task}.get)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
@@ -60,13 +60,13 @@ class TestAtomicBlock:
             reached.append("after the block")
 
         execution = execution_of(handler)
-        Job.objects.update(worker=STRANGER)
+        Job.objects.update(worker=OTHER_WORKER)
 
         report = execution.run()
 
         assert (reached, Entry.objects.count()) == ([], 0)
         assert execution.switch.reason is StopReason.LEASE_LOST
-        assert send(report, now=None) == [SettleVerdict.STALE]
+        assert settle_reports(report, now=None) == [SettleVerdict.STALE]
 
     def test_a_handler_that_swallows_a_failed_commit_has_not_succeeded(self, execution_of, monkeypatch):
         def handler(context):
@@ -81,8 +81,8 @@ class TestAtomicBlock:
         report = execution.run()
 
         assert isinstance(report.outcome, InDoubt)
-        send(report, now=None)
-        assert (row(execution.job).job_state, Entry.objects.count()) == (JobState.READY, 0)
+        settle_reports(report, now=None)
+        assert (job_row(execution.job).job_state, Entry.objects.count()) == (JobState.READY, 0)
 
     def test_no_mark_can_follow_it(self, execution_of):
         refusals = []
@@ -136,7 +136,7 @@ class TestReporter:
 
         reporter.put(Mock(side_effect=error))
         reporter.put(following)
-        reporter.stop(PATIENCE)
+        reporter.stop(WAIT_TIMEOUT)
 
         assert following.called
         assert "action=notify_failed" in caplog.text
@@ -151,7 +151,7 @@ class TestReporter:
         task_started.connect(receiver)
         try:
             reporter.report_started(execution)
-            reporter.stop(PATIENCE)
+            reporter.stop(WAIT_TIMEOUT)
         finally:
             task_started.disconnect(receiver)
 
@@ -160,11 +160,11 @@ class TestReporter:
 
 def test_a_drain_that_cannot_be_checked_does_not_count_as_complete(monkeypatch, caplog):
     monkeypatch.setattr(poller, "find_job_left_by_worker_fault", Mock(side_effect=OUTAGE))
-    with idle_worker(drain=True) as worker:
+    with unstarted_worker(drain=True) as worker:
         reporter = worker._runtime.reporter
         reporter.start()
         worker._poller._verify_drain_complete()
-        reporter.stop(PATIENCE)
+        reporter.stop(WAIT_TIMEOUT)
 
     assert not worker._poller.is_drain_complete
     assert "action=drain_incomplete error=OperationalError" in caplog.text
@@ -172,22 +172,22 @@ def test_a_drain_that_cannot_be_checked_does_not_count_as_complete(monkeypatch, 
 
 def test_a_worker_that_cannot_delete_its_row_only_warns(monkeypatch, caplog):
     monkeypatch.setattr(heartbeat, "unregister_worker", Mock(side_effect=OUTAGE))
-    with idle_worker() as worker:
+    with unstarted_worker() as worker:
         worker._runtime.exited.set()
 
-        together(worker._heartbeat.run)  # in a thread, because it replaces its connection
+        run_concurrently(worker._heartbeat.run)  # in a thread, because it replaces its connection
 
     assert "action=withdraw_failed error=OperationalError" in caplog.text
 
 
 def test_a_supervisor_takes_a_workers_leases_for_lost_only_if_the_database_says_so(monkeypatch):
-    claimed(now=None)
+    claimed_job(now=None)
     supervised = dead_workers.DeadWorkers(using="default", lease=60.0, jitter=float)
 
     def ask():
         assert not supervised.holds_no_lease(WORKER)
-        assert supervised.holds_no_lease(STRANGER)
+        assert supervised.holds_no_lease(OTHER_WORKER)
         monkeypatch.setattr(dead_workers, "has_unknown_leases", Mock(side_effect=OUTAGE))
-        assert not supervised.holds_no_lease(STRANGER)
+        assert not supervised.holds_no_lease(OTHER_WORKER)
 
-    together(ask)  # in a thread, because it replaces its connection
+    run_concurrently(ask)  # in a thread, because it replaces its connection

@@ -17,11 +17,11 @@ from django_backwave.core.states import JobState
 from django_backwave.store.operate.actions import requeue
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
-from tests.core.driver_harness import claimed
-from tests.support.factories import ready
-from tests.support.processes import journal
+from tests.core.driver_harness import make_claimed
+from tests.support.factories import ready_job
+from tests.support.processes import read_journal
 from tests.worker import support
-from tests.worker.support import outcomes, read, wait_for_state
+from tests.worker.support import attempt_history, reload_job, wait_for_state
 
 pytestmark = [pytest.mark.extra_on("postgres"), pytest.mark.not_on("mysql")]
 
@@ -48,7 +48,7 @@ def attempt(monkeypatch):
     def run(function, schema, *, of_job, accepts=(), payload='{"args":[],"kwargs":{}}'):
         task = BackWaveTask.unchecked(func=function, job_name=NAME, schema=schema, accepts=accepts)
         monkeypatch.setattr(registry, "resolve", {NAME: task}.get)
-        job = claimed(name=NAME, payload=payload, schema=of_job)
+        job = make_claimed(name=NAME, payload=payload, schema=of_job)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         execution = Execution(
             job,
@@ -124,7 +124,7 @@ def code(schema, *accepts, **environment):
 
 def stored(schema, file):
     """Return a job as the code with this schema has enqueued it."""
-    return ready(
+    return ready_job(
         now=None, name="receipt", payload=json.dumps({"args": [str(file)], "kwargs": {}}), schema=schema
     )
 
@@ -150,8 +150,8 @@ def test_in_a_rolling_deploy_each_job_runs_where_it_is_understood(tmp_path):
         wait_for_state(old_job, JobState.SUCCEEDED)
 
     assert (row.output, row.failures) == ("read as receipt/2", 0)
-    assert outcomes(new_job)[0] == (1, "unroutable")
-    assert journal(file) == ["receipt/2 ran receipt/2", "receipt/1 ran receipt/1"]
+    assert attempt_history(new_job)[0] == (1, "unroutable")
+    assert read_journal(file) == ["receipt/2 ran receipt/2", "receipt/1 ran receipt/1"]
 
 
 @pytest.mark.process
@@ -167,10 +167,10 @@ def test_what_no_worker_understands_is_quarantined_and_runs_after_a_fix(tmp_path
         "takes only jobs stored "
         "with schema 'receipt/2'; use code that takes it, for example with accepts=('receipt/1',)"
     )
-    assert (row.failures, outcomes(job)) == (0, [(1, "unroutable")])
-    assert journal(file) == []
+    assert (row.failures, attempt_history(job)) == (0, [(1, "unroutable")])
+    assert read_journal(file) == []
 
     requeue([job.pk], using="default")
     assert support.run_worker("--drain", **code("receipt/2", "receipt/1")).code == 0
-    assert (read(job).job_state, read(job).output) == (JobState.SUCCEEDED, "read as receipt/2")
-    assert journal(file) == ["receipt/2 ran receipt/1"]
+    assert (reload_job(job).job_state, reload_job(job).output) == (JobState.SUCCEEDED, "read as receipt/2")
+    assert read_journal(file) == ["receipt/2 ran receipt/1"]

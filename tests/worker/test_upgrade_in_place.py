@@ -6,7 +6,7 @@ import pytest
 
 from django_backwave import JobState, __version__
 from django_backwave.models import Job
-from tests.support.processes import PATIENCE, wait_until
+from tests.support.processes import WAIT_TIMEOUT, wait_until
 from tests.worker.upgrade_in_place import (
     ProjectWithPackageCopy,
     do_nothing_in_runner,
@@ -38,7 +38,7 @@ def test_a_worker_runs_jobs_and_stops_after_the_package_was_removed(project, tas
         process.wait_for("action=worker_started")
         project.remove_package()
 
-        assert task.enqueue().wait(PATIENCE) == str(project.package)
+        assert task.enqueue().wait(WAIT_TIMEOUT) == str(project.package)
 
         process.send(signal.SIGTERM)
         assert process.wait() == 0
@@ -47,10 +47,10 @@ def test_a_worker_runs_jobs_and_stops_after_the_package_was_removed(project, tas
 
 def test_a_started_runner_runs_jobs_after_the_package_was_removed(project):
     with project.manage(*WORKER):
-        do_nothing_in_runner.enqueue().wait(PATIENCE)
+        do_nothing_in_runner.enqueue().wait(WAIT_TIMEOUT)
         project.remove_package()
 
-        assert use_features_in_runner.enqueue().wait(PATIENCE) == str(project.package)
+        assert use_features_in_runner.enqueue().wait(WAIT_TIMEOUT) == str(project.package)
 
 
 def test_a_job_that_needs_a_new_runner_waits_for_the_restart_without_a_failure(project):

@@ -19,8 +19,8 @@ from django_backwave.store import result_waits as awaited
 from django_backwave.store.database.notify import JOB_ENDED_CHANNEL
 from django_backwave.store.operate.actions import cancel, requeue
 from tests.support.factories import second_connection
-from tests.support.processes import PATIENCE, wait_until
-from tests.worker.support import Held, enqueue, started, worker
+from tests.support.processes import WAIT_TIMEOUT, wait_until
+from tests.worker.support import BlockingJob, enqueue, start_blocking_job, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
 
@@ -64,7 +64,7 @@ def waiters(job: Job, count: int = 1):
 
     def wait():
         try:
-            return handle(job).wait(PATIENCE * 2)
+            return handle(job).wait(WAIT_TIMEOUT * 2)
         finally:
             connections.close_all()
 
@@ -93,18 +93,18 @@ class TestOnEveryDatabase:
     @pytest.mark.sample
     def test_ends_and_what_ends_it_not(self, tmp_path):
         with worker():
-            assert handle(enqueue("write", tmp_path / "journal", "done")).wait(PATIENCE) == "done"
+            assert handle(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
 
             with pytest.raises(JobFailed, match="ValueError: no stock") as caught:
-                handle(enqueue("fail", "no stock", max_attempts=1)).wait(PATIENCE)
+                handle(enqueue("fail", "no stock", max_attempts=1)).wait(WAIT_TIMEOUT)
             assert caught.value.result.state is JobState.DEAD_LETTERED
 
-            held = started(tmp_path / "held")
+            held = start_blocking_job(tmp_path / "held")
             with pytest.raises(WaitTimeout):
                 handle(held.job).wait(0.2)
             with waiters(held.job, 2) as answers:
                 held.go()
-                assert [answer.result(PATIENCE) for answer in answers] == [1, 1]
+                assert [answer.result(WAIT_TIMEOUT) for answer in answers] == [1, 1]
 
     def test_a_requeued_job_is_the_same_generation(self, tmp_path):
         """Its id is the same, and so the handle answers with what it returns in the end."""
@@ -112,14 +112,14 @@ class TestOnEveryDatabase:
             job = enqueue("hold_then_fail", tmp_path, max_attempts=1)
             (tmp_path / "go").touch()
             with pytest.raises(JobFailed):
-                handle(job).wait(PATIENCE)
+                handle(job).wait(WAIT_TIMEOUT)
             Job.objects.filter(pk=job.pk).update(name=job.name.replace("hold_then_fail", "hold"))
             requeue([job.pk], using="default")
-            assert handle(job).wait(PATIENCE) == 2
+            assert handle(job).wait(WAIT_TIMEOUT) == 2
 
     def test_the_coroutine(self, tmp_path):
         async def both(*jobs: Job) -> list[object]:
-            return await asyncio.gather(*(handle(job).await_(PATIENCE) for job in jobs))
+            return await asyncio.gather(*(handle(job).await_(WAIT_TIMEOUT) for job in jobs))
 
         with worker():
             jobs = [enqueue("write", tmp_path / "journal", word) for word in ("one", "two")]
@@ -131,26 +131,26 @@ class TestNotification:
     @pytest.fixture(autouse=True)
     def _seldom(self, monkeypatch):
         """Whoever listens looks so seldom that what comes within a test's patience was told."""
-        monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * PATIENCE)
+        monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * WAIT_TIMEOUT)
 
     @pytest.mark.sample
     def test_the_end_is_told_at_once(self, tmp_path):
         """With a look it would take a quarter of an hour."""
         with worker():
             for number in range(5):
-                held = started(tmp_path / str(number))
+                held = start_blocking_job(tmp_path / str(number))
                 with waiters(held.job) as [answer]:
                     wait_until(lambda job=held.job: listens(job))
                     held.go()
-                    assert answer.result(PATIENCE) == 1
+                    assert answer.result(WAIT_TIMEOUT) == 1
 
     def test_two_waiters_on_one_job(self, tmp_path):
         with worker():
-            held = started(tmp_path / "held")
+            held = start_blocking_job(tmp_path / "held")
             with waiters(held.job, 2) as answers:
                 wait_until(lambda: ears() == 2 and listens(held.job))
                 held.go()
-                assert [answer.result(PATIENCE) for answer in answers] == [1, 1]
+                assert [answer.result(WAIT_TIMEOUT) for answer in answers] == [1, 1]
 
     def test_a_cancel_is_told(self, tmp_path):
         job = enqueue("write", tmp_path / "journal", "never")
@@ -158,18 +158,18 @@ class TestNotification:
             wait_until(lambda: listens(job))
             cancel([job.pk], using="default")
             with pytest.raises(JobCancelled):
-                answer.result(PATIENCE)
+                answer.result(WAIT_TIMEOUT)
 
     def test_coroutines_are_told_too(self, tmp_path):
-        async def wait(held: Held) -> object:
-            tasks = [asyncio.create_task(handle(held.job).await_(PATIENCE * 2)) for _ in range(3)]
+        async def wait(held: BlockingJob) -> object:
+            tasks = [asyncio.create_task(handle(held.job).await_(WAIT_TIMEOUT * 2)) for _ in range(3)]
             while await sync_to_async(lambda: ears() < 3 or not listens(held.job))():
                 await asyncio.sleep(0.01)
             held.go()
             return await asyncio.gather(*tasks)
 
         with worker():
-            held = started(tmp_path / "held")
+            held = start_blocking_job(tmp_path / "held")
             assert async_to_sync(wait)(held) == [1, 1, 1]
 
     def test_a_cancelled_coroutine_leaves_nothing_behind(self, tmp_path):
@@ -211,20 +211,20 @@ class TestWithoutNotification:
     def test_a_lost_notification_costs_time_and_no_more(self, tmp_path, monkeypatch):
         monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 0.2)
         with worker():
-            held = started(tmp_path / "held")
+            held = start_blocking_job(tmp_path / "held")
             with waiters(held.job) as [answer]:
                 wait_until(lambda: listens(held.job))
                 Job.objects.update(awaited=None)  # so that nobody tells
                 held.go()
-                assert answer.result(PATIENCE) == 1
+                assert answer.result(WAIT_TIMEOUT) == 1
 
     @pytest.mark.parametrize("way", ["thread", "coroutine"])
     def test_a_lost_connection_is_replaced(self, tmp_path, monkeypatch, way):
         """The wait goes on by looking, and listens again soon."""
-        monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * PATIENCE)
+        monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * WAIT_TIMEOUT)
         monkeypatch.setattr(patience, "FIRST_RETRY_SECONDS", 0.1)
 
-        def lose_and_go(held: Held) -> None:
+        def lose_and_go(held: BlockingJob) -> None:
             wait_until(lambda: listens(held.job))
             cut = cut_ears()
             wait_until(lambda: not cut & ear_pids())
@@ -232,36 +232,36 @@ class TestWithoutNotification:
             held.go()
 
         with worker():
-            held = started(tmp_path / "held")
+            held = start_blocking_job(tmp_path / "held")
             with (
                 second_connection() as alias,
                 waiters(held.job) if way == "thread" else waiting(held.job) as [answer],
             ):
                 assert alias
                 lose_and_go(held)
-                assert answer.result(PATIENCE) == 1
+                assert answer.result(WAIT_TIMEOUT) == 1
 
     def test_switched_off_nobody_listens_and_nothing_is_marked(self, tmp_path, settings):
         settings.BACKWAVE = {"NOTIFY": False}
         with worker():
-            held = started(tmp_path / "held")
+            held = start_blocking_job(tmp_path / "held")
             with waiters(held.job) as [answer]:
                 with pytest.raises(TimeoutError):
                     answer.result(0.5)
                 assert ears() == 0
                 held.go()
-                assert answer.result(PATIENCE) == 1
+                assert answer.result(WAIT_TIMEOUT) == 1
         assert Job.objects.get().awaited is None
 
     def test_who_finds_no_room_to_listen_looks(self, tmp_path, monkeypatch):
         monkeypatch.setattr(awaited.JobEndListener, "try_open", lambda _: None)
         with worker():
-            held = started(tmp_path / "held")
+            held = start_blocking_job(tmp_path / "held")
             with waiters(held.job) as [answer]:
                 with pytest.raises(TimeoutError):
                     answer.result(0.3)
                 held.go()
-                assert answer.result(PATIENCE) == 1
+                assert answer.result(WAIT_TIMEOUT) == 1
 
     def test_who_cannot_connect_looks(self, tmp_path, settings):
         """NOTIFY names an alias that leads nowhere."""
@@ -270,12 +270,12 @@ class TestWithoutNotification:
             settings.BACKWAVE = {"NOTIFY": "direct"}
             job = enqueue("write", tmp_path / "journal", "done", due_in=0.5)
             with worker():
-                assert handle(job).wait(PATIENCE) == "done"
+                assert handle(job).wait(WAIT_TIMEOUT) == "done"
 
     def test_another_alias_to_listen_over(self, tmp_path, settings):
         with second_connection("direct"), worker():
             settings.BACKWAVE = {"NOTIFY": "direct"}
-            assert handle(enqueue("write", tmp_path / "journal", "done")).wait(PATIENCE) == "done"
+            assert handle(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
 
 
 @contextmanager
@@ -284,7 +284,7 @@ def waiting(job: Job):
 
     def wait():
         try:
-            return async_to_sync(handle(job).await_)(PATIENCE * 2)
+            return async_to_sync(handle(job).await_)(WAIT_TIMEOUT * 2)
         finally:
             connections.close_all()
 

@@ -116,7 +116,7 @@ class Checked:
     count: int = pydantic.Field(default=1, gt=0)
 
 
-EXACT = [
+ROUND_TRIP_VALUES = [
     UUID(int=7),
     DAY,
     date.min,

@@ -9,7 +9,7 @@ from django_backwave.management import manifest
 from tests.client.arguments.handlers import show
 
 
-def task_at(where, **options):
+def task_with_path(where, **options):
     """Return a task with this module path that takes any arguments."""
 
     def handler(*args, **kwargs): ...
@@ -20,24 +20,24 @@ def task_at(where, **options):
 
 def encode_arguments(where, args, kwargs):
     """Return the payload's text for a plain ``@task``."""
-    return encode_call(task_at(where), args, kwargs).text
+    return encode_call(task_with_path(where), args, kwargs).text
 
 
-def carried(value, task=show, reader=None):
+def round_trip(value, task=show, reader=None):
     text = encode_call(task, [], {"value": value}).text
     return decode_call(reader or task, parse_payload(text)).kwargs["value"]
 
 
-def declaring(*types):
-    return task_at("shop.send", json_only=False, types=types)
+def task_with_types(*types):
+    return task_with_path("shop.send", json_only=False, types=types)
 
 
 def manifest_of(*types):
-    entry = manifest._build_entry(task_at("shop.send", json_only=False, types=types))
+    entry = manifest._build_entry(task_with_path("shop.send", json_only=False, types=types))
     return manifest.loads(manifest.dumps({"send": entry}))
 
 
-def text_of(key, *, types=(), default=None, **annotations):
+def manifest_text(key, *, types=(), default=None, **annotations):
     def send(tier, other=default): ...
 
     send.__annotations__ = annotations
@@ -47,5 +47,5 @@ def text_of(key, *, types=(), default=None, **annotations):
     return manifest.dumps({"send": manifest._build_entry(task)})
 
 
-def breaches(before, after):
+def breaking_changes(before, after):
     return manifest.find_breaking_changes(manifest.loads(before), manifest.loads(after))

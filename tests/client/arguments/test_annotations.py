@@ -21,7 +21,7 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 from tests.client.arguments.classes import Address, Level, Status
-from tests.client.arguments.support import breaches, text_of
+from tests.client.arguments.support import breaking_changes, manifest_text
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -208,15 +208,15 @@ def test_a_handler_that_waits_without_a_time_out_is_warned():
     ],
 )
 def test_a_manifest_reports_a_parameter_that_no_longer_takes_what_is_stored(before, after, line):
-    found = breaches(text_of(None, tier=before), text_of(None, tier=after))
+    found = breaking_changes(manifest_text(None, tier=before), manifest_text(None, tier=after))
 
     assert [line in each for each in found] == ([True] if line else [])
 
 
 def test_a_manifest_of_the_release_before_is_still_up_to_date():
-    text = text_of(None, tier=date)
+    text = manifest_text(None, tier=date)
     old = json.loads(text)
     del old["jobs"]["send"]["takes"]
 
     assert manifest.is_up_to_date(manifest.loads(json.dumps(old)), manifest.loads(text))
-    assert not manifest.is_up_to_date(manifest.loads(text_of(None)), manifest.loads(text))
+    assert not manifest.is_up_to_date(manifest.loads(manifest_text(None)), manifest.loads(text))

@@ -30,7 +30,7 @@ from django_backwave.exceptions import InvalidArguments, InvalidJob
 from tests.app.models import Entry
 from tests.client.arguments.classes import (
     DAY,
-    EXACT,
+    ROUND_TRIP_VALUES,
     Access,
     Address,
     Box,
@@ -42,7 +42,7 @@ from tests.client.arguments.classes import (
     Status,
 )
 from tests.client.arguments.handlers import show, show_named
-from tests.client.arguments.support import carried, declaring
+from tests.client.arguments.support import round_trip, task_with_types
 
 quick = settings(max_examples=60, deadline=None, derandomize=True, database=None)
 
@@ -105,7 +105,7 @@ def test_what_goes_in_comes_out_and_its_tags_can_be_enqueued_again(value):
 
 
 def test_each_kind_of_value_comes_out():
-    assert [repr(carried(value)) for value in EXACT] == list(map(repr, EXACT))
+    assert [repr(round_trip(value)) for value in ROUND_TRIP_VALUES] == list(map(repr, ROUND_TRIP_VALUES))
 
 
 def test_what_the_last_release_took_has_the_same_text_whatever_the_annotations_say():
@@ -119,25 +119,25 @@ def test_what_passes_as_json_is_stored_as_json_also_beside_a_tag(value):
     plain = to_plain_json(value)
 
     assert encode_call(show, [value], {}).text == encode_json({"args": [plain], "kwargs": {}})
-    assert encode_json(carried([value, DAY])[0]) == encode_json(plain)
+    assert encode_json(round_trip([value, DAY])[0]) == encode_json(plain)
 
 
 def test_types_keeps_what_would_pass_as_json():
     values = [Status.OPEN, Level.HIGH, Point(1, (2,)), Settings("dark"), b"\xff"]
 
-    assert repr(carried(values, show_named)) == repr(values)
+    assert repr(round_trip(values, show_named)) == repr(values)
 
 
 def test_a_pydantic_model_keeps_its_state_and_is_not_validated_again():
     customer = Customer(Name="Ana")
 
-    found = carried(customer)
+    found = round_trip(customer)
 
     assert (found, found.name, found._visits, found.model_fields_set) == (customer, "Dear Ana", 1, {"name"})
 
 
 def test_an_offset_of_another_library_becomes_a_timezone():
-    since = carried(Customer(Name="Ana", since="2026-03-01T12:00:00+02:00")).since
+    since = round_trip(Customer(Name="Ana", since="2026-03-01T12:00:00+02:00")).since
 
     assert since.isoformat() == "2026-03-01T12:00:00+02:00"
 
@@ -145,7 +145,7 @@ def test_an_offset_of_another_library_becomes_a_timezone():
 def test_a_date_of_freezegun_is_an_ordinary_one():
     fake = type("FakeDate", (date,), {"__module__": "freezegun.api"})
 
-    assert repr(carried(fake(2026, 3, 1))) == repr(DAY)
+    assert repr(round_trip(fake(2026, 3, 1))) == repr(DAY)
 
 
 def test_equal_values_have_equal_texts():
@@ -220,9 +220,9 @@ def test_classes_that_could_be_mistaken_are_refused():
     twin, text = make_dataclass("Address", ["street"]), make_dataclass("Text", [], bases=(str,))
 
     for task, value, told in [
-        (declaring(Address, twin), twin("Elm"), "Two declared classes named Address"),
-        (declaring(text), text(), "extends a built-in type"),
-        (declaring(Point), type("Corner", (Point,), {})(1), "Undeclared class Corner"),
+        (task_with_types(Address, twin), twin("Elm"), "Two declared classes named Address"),
+        (task_with_types(text), text(), "extends a built-in type"),
+        (task_with_types(Point), type("Corner", (Point,), {})(1), "Undeclared class Corner"),
     ]:
         with pytest.raises(InvalidArguments, match=told):
             encode_call(task, [value], {})
@@ -252,7 +252,7 @@ def test_a_class_may_move_and_grow():
     moved = make_dataclass("Address", ["street", "floor", ("city", str, "Ulm")], module="elsewhere")
     shifted = enum.Enum("Colour", ["GREEN", "RED", "BLUE"])
 
-    assert carried([Address("Elm"), Colour.RED], reader=declaring(moved, shifted)) == [
+    assert round_trip([Address("Elm"), Colour.RED], reader=task_with_types(moved, shifted)) == [
         moved("Elm", 0, "Ulm"),
         shifted.RED,
     ]
@@ -264,4 +264,4 @@ def test_a_class_may_move_and_grow():
 )
 def test_other_changes_of_a_class_are_noticed(fields, told):
     with pytest.raises(InvalidArguments, match=told):
-        carried(Address("Elm"), reader=declaring(make_dataclass("Address", fields)))
+        round_trip(Address("Elm"), reader=task_with_types(make_dataclass("Address", fields)))

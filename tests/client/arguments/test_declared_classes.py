@@ -17,7 +17,7 @@ from django_backwave.client.arguments.encode import encode_call
 from django_backwave.exceptions import InvalidJob
 from django_backwave.management import manifest
 from tests.client.arguments.classes import Access, Address, Colour, Settings
-from tests.client.arguments.support import manifest_of, task_at
+from tests.client.arguments.support import manifest_of, task_with_path
 
 SOURCE = """
 {future}
@@ -114,7 +114,7 @@ def test_a_class_that_is_defined_after_the_first_look_is_found(define):
 @pytest.mark.parametrize("types", [Address, [object], ["Address"]])
 def test_types_takes_only_what_can_be_stored(types):
     with pytest.raises(InvalidJob, match=r"^types of "):
-        job(types=types)(task_at("shop.send").func)
+        job(types=types)(task_with_path("shop.send").func)
 
 
 def test_a_manifest_has_types_only_for_jobs_with_classes():

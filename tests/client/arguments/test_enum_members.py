@@ -10,7 +10,7 @@ import pytest
 
 from django_backwave.management import manifest
 from tests.client.arguments.classes import Address
-from tests.client.arguments.support import breaches, text_of
+from tests.client.arguments.support import breaking_changes, manifest_text
 
 BEFORE, AFTER = Enum("Tier", ["FREE"]), Enum("Tier", ["TRIAL", "FREE"])
 
@@ -24,7 +24,7 @@ def holding(kind):
 
 
 def test_the_line_names_the_member_both_values_the_effect_and_the_remedy():
-    assert breaches(text_of("{tier}", tier=BEFORE), text_of("{tier}", tier=AFTER)) == [
+    assert breaking_changes(manifest_text("{tier}", tier=BEFORE), manifest_text("{tier}", tier=AFTER)) == [
         "send: the value of Tier.FREE changes from 1 to 2, and so do the keys made of it. Enqueues will not "
         "find the existing generations, so their work may be done twice. Keep the old value; with auto(), "
         "add new members at the end."
@@ -34,21 +34,21 @@ def test_the_line_names_the_member_both_values_the_effect_and_the_remedy():
 @pytest.mark.parametrize(
     ("write", "is_found"),
     [
-        (lambda kind: text_of(None, tier=kind), False),
-        (lambda kind: text_of("{other}", tier=kind), False),
-        (lambda kind: text_of("{other}", types=(holding(kind),)), False),
-        (lambda kind: text_of("{tier}", tier=kind | None), True),
-        (lambda kind: text_of("{tier}", types=(kind,)), True),
-        (lambda kind: text_of(key_of, other=holding(kind)), True),
-        (lambda kind: text_of(key_of, types=(holding(kind), bytes)), True),
-        (lambda kind: text_of("{other}", default=kind.FREE), True),
-        (lambda kind: text_of("{tier}", default=kind.FREE), False),
-        (lambda kind: text_of(key_of, default=({"plan": holding(kind)([kind.FREE])},)), True),
+        (lambda kind: manifest_text(None, tier=kind), False),
+        (lambda kind: manifest_text("{other}", tier=kind), False),
+        (lambda kind: manifest_text("{other}", types=(holding(kind),)), False),
+        (lambda kind: manifest_text("{tier}", tier=kind | None), True),
+        (lambda kind: manifest_text("{tier}", types=(kind,)), True),
+        (lambda kind: manifest_text(key_of, other=holding(kind)), True),
+        (lambda kind: manifest_text(key_of, types=(holding(kind), bytes)), True),
+        (lambda kind: manifest_text("{other}", default=kind.FREE), True),
+        (lambda kind: manifest_text("{tier}", default=kind.FREE), False),
+        (lambda kind: manifest_text(key_of, default=({"plan": holding(kind)([kind.FREE])},)), True),
     ],
     ids=range(10),
 )
 def test_only_members_that_can_reach_the_key_count(write, is_found):
-    assert len(breaches(write(BEFORE), write(AFTER))) == is_found
+    assert len(breaking_changes(write(BEFORE), write(AFTER))) == is_found
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_only_members_that_can_reach_the_key_count(write, is_found):
     ],
 )
 def test_kinds_of_enums(before, after, told):
-    lines = breaches(text_of("{tier}", tier=before), text_of("{tier}", tier=after))
+    lines = breaking_changes(manifest_text("{tier}", tier=before), manifest_text("{tier}", tier=after))
 
     assert [told in line for line in lines] == ([True] if told else [])
 
@@ -84,7 +84,7 @@ def test_kinds_of_enums(before, after, told):
     ],
 )
 def test_a_value_is_written_alike_in_every_process(value, text):
-    written = json.loads(text_of(key_of, tier=Enum("Tier", {"FREE": value})))
+    written = json.loads(manifest_text(key_of, tier=Enum("Tier", {"FREE": value})))
 
     assert written["jobs"]["send"]["members"] == {"Tier.FREE": text}
 
@@ -92,25 +92,25 @@ def test_a_value_is_written_alike_in_every_process(value, text):
 def test_another_enum_with_the_value_does_not_hide_its_loss():
     size = IntEnum("Size", ["SMALL"])
     before, after = (
-        text_of("{tier}:{other}", tier=IntEnum("Tier", members), other=size)
+        manifest_text("{tier}:{other}", tier=IntEnum("Tier", members), other=size)
         for members in ({"FREE": 1}, {"BASIC": 2})
     )
 
-    assert ["Tier.FREE is gone" in line for line in breaches(before, after)] == [True]
+    assert ["Tier.FREE is gone" in line for line in breaking_changes(before, after)] == [True]
 
 
 def test_a_file_without_members_is_still_compared():
-    content = json.loads(text_of("{tier}"))
+    content = json.loads(manifest_text("{tier}"))
     del content["jobs"]["send"]["takes"]
     old = json.dumps(content)
 
     assert '"members"' not in old
-    assert breaches(old, text_of("{tier}", tier=AFTER)) == []
+    assert breaking_changes(old, manifest_text("{tier}", tier=AFTER)) == []
 
 
 @pytest.mark.parametrize("members", [[], {"Tier.FREE": 1}])
 def test_damaged_members_are_refused(members):
-    content = json.loads(text_of("{tier}"))
+    content = json.loads(manifest_text("{tier}"))
     content["jobs"]["send"]["members"] = members
 
     with pytest.raises(ValueError, match="of the job 'send' must be"):

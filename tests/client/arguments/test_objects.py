@@ -16,11 +16,11 @@ from django_backwave.exceptions import InvalidArguments
 from django_backwave.management import manifest
 from tests.client.arguments.classes import Access, Customer, Status
 from tests.client.arguments.handlers import show, show_named
-from tests.client.arguments.support import carried, declaring, manifest_of
+from tests.client.arguments.support import manifest_of, round_trip, task_with_types
 
 
 def changed(value, to):
-    return carried(value, declaring(type(value)), declaring(to))
+    return round_trip(value, task_with_types(type(value)), task_with_types(to))
 
 
 class Cents:
@@ -83,7 +83,7 @@ class Secretive:
 )
 def test_a_field_that_would_arrive_changed_is_refused(kind, told):
     with pytest.raises(InvalidArguments, match=told):
-        encode_call(declaring(kind), [kind(2)], {})
+        encode_call(task_with_types(kind), [kind(2)], {})
 
 
 def test_a_descriptor_that_came_after_the_enqueue():

@@ -29,14 +29,14 @@ from django_backwave.models import Job, Schedule
 from django_backwave.store.operate.run_again import run_again
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, run_schedules
 from django_backwave.worker.running.argument_binding import load_arguments
-from tests.admin.conftest import staff
+from tests.admin.conftest import staff_client
 from tests.app.models import Entry, GiftVoucher, Seat, Voucher
 from tests.client.arguments import malformed_tags
 from tests.client.arguments.classes import BERLIN, DAY, Address, Box, Colour, Parcel, Status
 from tests.client.arguments.handlers import deliver, flaky, in_turns, limited, receipt, rename, show
-from tests.client.arguments.support import task_at
-from tests.features.schedules.support import declare
-from tests.support.factories import ready
+from tests.client.arguments.support import task_with_path
+from tests.features.schedules.support import declare_task_schedule
+from tests.support.factories import ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -241,7 +241,7 @@ def test_no_damaged_tag_is_routed_and_none_imports_or_reads_anything(django_asse
 def test_a_plain_task_takes_only_json():
     for value in (DAY, show.enqueue(DAY).args[0]):
         with pytest.raises(InvalidArguments, match="A plain @task takes JSON"):
-            encode_call(task_at("shop.send"), [value], {})
+            encode_call(task_with_path("shop.send"), [value], {})
 
 
 def test_a_result_has_tags_that_enqueue_the_values_again(entry):
@@ -345,7 +345,7 @@ def test_a_limited_job_after_another_runs_in_its_own_lane(entry):
 
 
 def test_declared_and_stored_schedules(entry, clock):
-    declare(receipt.using(unique_for="unfinished"), "0 * * * *", args=[entry, DAY, Decimal(1)])
+    declare_task_schedule(receipt.using(unique_for="unfinished"), "0 * * * *", args=[entry, DAY, Decimal(1)])
     schedules.put("typed", show, "0 * * * *", kwargs={"value": [entry, Address("Elm")]})
     run_schedules(receipt.job_name, "typed", until=timedelta(minutes=61))
 
@@ -358,7 +358,7 @@ def test_declared_and_stored_schedules(entry, clock):
 @pytest.mark.parametrize("value", [[DAY, {"$date": "x"}], {"$date": "2026-03-01"}])
 def test_saving_the_form_of_a_schedule_changes_no_argument(value):
     schedules.put("typed", show, "0 * * * *", args=[value])
-    before, client = Schedule.objects.get(pk="stored:typed").call, staff("root", superuser=True)
+    before, client = Schedule.objects.get(pk="stored:typed").call, staff_client("root", superuser=True)
     url = reverse("admin:django_backwave_schedule_edit", args=["stored:typed"])
     form = client.get(url).context["form"]
     data = {field.name: field.value() or "" for field in form}
@@ -371,7 +371,7 @@ def test_saving_the_form_of_a_schedule_changes_no_argument(value):
 
 
 def test_the_admin_spells_values_out_and_reads_no_row(entry):
-    result, client = show.enqueue(entry, to=Address("<b>")), staff("root", superuser=True)
+    result, client = show.enqueue(entry, to=Address("<b>")), staff_client("root", superuser=True)
 
     for url in (
         reverse("admin:django_backwave_job_changelist"),
@@ -387,8 +387,8 @@ def test_the_admin_spells_values_out_and_reads_no_row(entry):
 @pytest.mark.slow
 @pytest.mark.extra
 def test_pages_and_results_bear_damaged_tags():
-    jobs = [ready(name=show.job_name, payload=text) for text in malformed_tags.PAYLOADS]
-    client = staff("root", superuser=True)
+    jobs = [ready_job(name=show.job_name, payload=text) for text in malformed_tags.PAYLOADS]
+    client = staff_client("root", superuser=True)
 
     assert client.get(reverse("admin:django_backwave_job_changelist")).status_code == 200
     for row in jobs:

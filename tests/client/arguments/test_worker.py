@@ -8,8 +8,8 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from tests.app.models import Entry, GiftVoucher, OpenVoucher, Seat
 from tests.client.arguments import handlers, malformed_tags
-from tests.client.arguments.classes import DAY, EXACT, Address
-from tests.support.factories import ready
+from tests.client.arguments.classes import DAY, ROUND_TRIP_VALUES, Address
+from tests.support.factories import ready_job
 from tests.support.processes import wait_until
 from tests.worker import support
 
@@ -25,13 +25,18 @@ def test_values_arrive_and_damaged_or_missing_ones_start_no_handler():
     entry, gone = (Entry.objects.create(key=key) for key in ("here", "gone"))
     gift, seat = GiftVoucher.objects.create(note="gift"), Seat.objects.create(hall="0", day=DAY)
     rows = [entry, gift, OpenVoucher._base_manager.get(), seat]
-    calls = [*((handlers.show, value) for value in [*EXACT, *rows]), (handlers.show_later, [DAY, *rows])]
+    calls = [
+        *((handlers.show, value) for value in [*ROUND_TRIP_VALUES, *rows]),
+        (handlers.show_later, [DAY, *rows]),
+    ]
     calls.append((handlers.show_in_process, [Address("Elm"), *rows]))
     expected = {task.enqueue(value).id: repr(value) for task, value in calls}
     renamed = handlers.rename.enqueue(entry, Address("Elm"))
     missing = [handlers.rename.enqueue(gone, Address("Elm")), handlers.show_later.enqueue(gone)]
     gone.delete()
-    bad = [ready(now=None, name=handlers.show.job_name, payload=text).pk for text in malformed_tags.PAYLOADS]
+    bad = [
+        ready_job(now=None, name=handlers.show.job_name, payload=text).pk for text in malformed_tags.PAYLOADS
+    ]
 
     with support.worker(BACKWAVE_TEST_MODULES=handlers.__name__, BACKWAVE_TEST_GRACE="0.1"):
         unfinished = Job.objects.filter(finished_at=None).values_list("name", "cause")

@@ -29,11 +29,11 @@ from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptS
 from tests.contract.django_tasks import handlers
 from tests.support.factories import claim
 
-OURS = "django_backwave.BackWaveBackend"
-PATHS = {
+BACKWAVE_BACKEND = "django_backwave.BackWaveBackend"
+BACKEND_PATHS = {
     "immediate": f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend",
     "dummy": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend",
-    "ours": OURS,
+    "ours": BACKWAVE_BACKEND,
 }
 FUNCTIONS = {name: value for name, value in vars(handlers).items() if isinstance(value, FunctionType)}
 WORKER = "host:1:contract"
@@ -45,22 +45,22 @@ def _own_registry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry._registry, "_tasks", {})
 
 
-@pytest.fixture(params=PATHS)
+@pytest.fixture(params=BACKEND_PATHS)
 def backend(request: pytest.FixtureRequest, settings: Any, db: None) -> BaseTaskBackend:
     """Make one backend after the other the default, and return it."""
-    settings.TASKS = {"default": {"BACKEND": PATHS[request.param], "QUEUES": []}}
+    settings.TASKS = {"default": {"BACKEND": BACKEND_PATHS[request.param], "QUEUES": []}}
     return task_backends["default"]
 
 
 @pytest.fixture
-def ours(settings: Any, db: None) -> BaseTaskBackend:
+def backwave_backend(settings: Any, db: None) -> BaseTaskBackend:
     """Make our backend the default, and return it."""
-    settings.TASKS = {"default": {"BACKEND": OURS, "QUEUES": []}}
+    settings.TASKS = {"default": {"BACKEND": BACKWAVE_BACKEND, "QUEUES": []}}
     return task_backends["default"]
 
 
 @pytest.fixture
-def define(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+def define_task(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     """Return a function that makes a task of a handler, as Django's decorator in its module would."""
 
     def define(name: str, **options: Any) -> Any:
@@ -72,7 +72,7 @@ def define(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
 
 
 @pytest.fixture
-def heard() -> Iterator[list[tuple[str, type, Any, Any]]]:
+def received_signals() -> Iterator[list[tuple[str, type, Any, Any]]]:
     """Collect (signal, sender, status, worker ids) as each was when the signal was sent."""
     heard: list[tuple[str, type, Any, Any]] = []
     receivers = []
@@ -89,7 +89,7 @@ def heard() -> Iterator[list[tuple[str, type, Any, Any]]]:
         signal.disconnect(receiver)
 
 
-def run_due(*queues: str) -> None:
+def run_due_jobs(*queues: str) -> None:
     """Run what is due, once: claimed from the store, settled through the fence, told by the reporter.
 
     It does what a worker's poller does, in this thread and its transaction. For other backends, which run a

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 #: A name that Python allows and that no column of 32 characters would hold.
-LONG = "prepare_the_monthly_statement_of_a_customer_and_send_it_by_mail_" * 3
+LONG_NAME = "prepare_the_monthly_statement_of_a_customer_and_send_it_by_mail_" * 3
 
 
 def add(a: int, b: int = 0) -> int:
@@ -50,4 +50,4 @@ def unserialisable() -> Any:
     return {1, 2}
 
 
-exec(f"def {LONG}(): return 'sent'")  # noqa: S102 - a line of that length is none that we want to read
+exec(f"def {LONG_NAME}(): return 'sent'")  # noqa: S102 - a line of that length is none that we want to read

@@ -20,7 +20,7 @@ from django_backwave.compat import InvalidTask, task, task_backends
 from django_backwave.exceptions import ForeignTransaction, InvalidJob
 from django_backwave.models import Job
 from tests.contract.django_tasks import handlers
-from tests.contract.django_tasks.conftest import FUNCTIONS, OURS, PATHS, run_due
+from tests.contract.django_tasks.conftest import BACKEND_PATHS, BACKWAVE_BACKEND, FUNCTIONS, run_due_jobs
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -71,7 +71,7 @@ def test_without_the_backport_a_command_says_one_sentence_and_a_server_gets_an_e
 
 
 def test_the_backend_is_checked_without_an_app_for_tasks(settings, monkeypatch):
-    settings.TASKS = {"default": {"BACKEND": OURS}}
+    settings.TASKS = {"default": {"BACKEND": BACKWAVE_BACKEND}}
     found = checks.Warning("from the backend")
     monkeypatch.setattr(type(task_backends["default"]), "check", lambda *_, **__: [found])
 
@@ -79,18 +79,18 @@ def test_the_backend_is_checked_without_an_app_for_tasks(settings, monkeypatch):
     assert checks.run_checks(databases=[]).count(found) == 1
 
 
-def test_every_flag_is_true(ours):
-    assert ours.supports_defer
-    assert ours.supports_async_task
-    assert ours.supports_get_result
-    assert ours.supports_priority
+def test_every_flag_is_true(backwave_backend):
+    assert backwave_backend.supports_defer
+    assert backwave_backend.supports_async_task
+    assert backwave_backend.supports_get_result
+    assert backwave_backend.supports_priority
 
 
 def test_several_aliases_have_queues_of_their_own_and_share_the_tables(settings, db):
     settings.TASKS = {
-        "default": {"BACKEND": OURS},
-        "mail": {"BACKEND": OURS, "QUEUES": ["mail"]},
-        "theirs": {"BACKEND": PATHS["immediate"]},
+        "default": {"BACKEND": BACKWAVE_BACKEND},
+        "mail": {"BACKEND": BACKWAVE_BACKEND, "QUEUES": ["mail"]},
+        "theirs": {"BACKEND": BACKEND_PATHS["immediate"]},
     }
     add = task(FUNCTIONS["add"])
 
@@ -105,9 +105,12 @@ def test_several_aliases_have_queues_of_their_own_and_share_the_tables(settings,
     assert add.using(backend="theirs").enqueue(1, b=2).return_value == 3
 
 
-def test_a_worker_names_the_alias_that_has_the_queue(settings, db, heard, monkeypatch):
+def test_a_worker_names_the_alias_that_has_the_queue(settings, db, received_signals, monkeypatch):
     """Monitors keep a task under alias and id. The row does not say through which alias it came."""
-    settings.TASKS = {"default": {"BACKEND": OURS}, "mail": {"BACKEND": OURS, "QUEUES": ["mail"]}}
+    settings.TASKS = {
+        "default": {"BACKEND": BACKWAVE_BACKEND},
+        "mail": {"BACKEND": BACKWAVE_BACKEND, "QUEUES": ["mail"]},
+    }
     add = task(FUNCTIONS["add"])
     told = []
     from django_backwave.compat import task_enqueued, task_finished, task_started
@@ -119,7 +122,7 @@ def test_a_worker_names_the_alias_that_has_the_queue(settings, db, heard, monkey
         signal.connect(receive)
     try:
         add.using(backend="mail", queue_name="mail").enqueue(1)
-        run_due("mail")
+        run_due_jobs("mail")
     finally:
         for signal in (task_enqueued, task_started, task_finished):
             signal.disconnect(receive)
@@ -137,9 +140,9 @@ class ReadsElsewhere:
         return "default"
 
 
-def test_reads_go_where_writes_go(ours, define, settings):
+def test_reads_go_where_writes_go(backwave_backend, define_task, settings):
     settings.DATABASE_ROUTERS = [ReadsElsewhere()]
-    add = define("add")
+    add = define_task("add")
 
     result = add.enqueue(1)
 
@@ -150,10 +153,10 @@ def test_reads_go_where_writes_go(ours, define, settings):
 
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
-def test_a_database_of_its_own(settings, define):
-    settings.TASKS = {"default": {"BACKEND": OURS}}
+def test_a_database_of_its_own(settings, define_task):
+    settings.TASKS = {"default": {"BACKEND": BACKWAVE_BACKEND}}
     settings.BACKWAVE = {"DATABASE": "other"}
-    add = define("add")
+    add = define_task("add")
 
     with transaction.atomic("other"), transaction.atomic("default"):
         result = add.enqueue(1)
@@ -175,25 +178,25 @@ urlpatterns = [path("<str:what>/", enqueue_and)]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_atomic_requests_take_their_jobs_along(settings, define, monkeypatch):
+def test_atomic_requests_take_their_jobs_along(settings, define_task, monkeypatch):
     # By the fixture: what a decorator overrides around it comes back when the fixture undoes its own.
     settings.ROOT_URLCONF = __name__
-    settings.TASKS = {"default": {"BACKEND": OURS}}
+    settings.TASKS = {"default": {"BACKEND": BACKWAVE_BACKEND}}
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
-    define("add")
+    define_task("add")
     client = Client(raise_request_exception=False)
 
     assert [client.get(f"/{what}/").status_code for what in ("fail", "succeed")] == [500, 200]
     assert Job.objects.count() == 1
 
 
-def test_without_time_zones(settings, ours, define):
+def test_without_time_zones(settings, backwave_backend, define_task):
     settings.USE_TZ, settings.TIME_ZONE = False, "Asia/Karachi"
-    add = define("add")
+    add = define_task("add")
 
     result = add.enqueue(1)
     later = add.using(run_after=datetime(2100, 1, 1)).enqueue(1)
-    run_due()
+    run_due_jobs()
 
     result.refresh()
     assert result.finished_at.tzinfo is None
@@ -204,19 +207,19 @@ def test_without_time_zones(settings, ours, define):
         add.using(run_after=datetime(2100, 1, 1, tzinfo=UTC))
 
 
-def test_names_of_any_length_are_stored_whole(ours, define):
-    assert len(handlers.LONG) > 190
-    send = define(handlers.LONG, queue_name=LONG_QUEUE)
+def test_names_of_any_length_are_stored_whole(backwave_backend, define_task):
+    assert len(handlers.LONG_NAME) > 190
+    send = define_task(handlers.LONG_NAME, queue_name=LONG_QUEUE)
 
     result = send.enqueue()
-    run_due(LONG_QUEUE)
+    run_due_jobs(LONG_QUEUE)
 
     row = Job.objects.get()
-    assert (row.name, row.queue) == (f"tests.contract.django_tasks.handlers.{handlers.LONG}", LONG_QUEUE)
+    assert (row.name, row.queue) == (f"tests.contract.django_tasks.handlers.{handlers.LONG_NAME}", LONG_QUEUE)
     assert send.get_result(result.id).return_value == "sent"
 
 
-def test_a_name_that_no_column_holds_is_refused_when_the_task_is_defined(ours, monkeypatch):
+def test_a_name_that_no_column_holds_is_refused_when_the_task_is_defined(backwave_backend, monkeypatch):
     monkeypatch.setattr(FUNCTIONS["add"], "__module__", "m" * 253)
 
     with pytest.raises(InvalidJob, match=r"must have 1 to 255 characters, got 257.*@job\(name="):
@@ -238,9 +241,9 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("what", REFUSED)
-def test_bad_values_are_refused_before_any_sql(ours, define, what):
+def test_bad_values_are_refused_before_any_sql(backwave_backend, define_task, what):
     """PostgreSQL breaks off a transaction in which a statement has failed; ours is never sent."""
-    tasks = {name: define(name) for name in ("add", "give")}
+    tasks = {name: define_task(name) for name in ("add", "give")}
 
     with transaction.atomic(), CaptureQueriesContext(connection) as queries:
         with pytest.raises(InvalidJob):
@@ -252,11 +255,11 @@ def test_bad_values_are_refused_before_any_sql(ours, define, what):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_signal_of_an_enqueue_comes_before_the_commit(ours, define, heard):
+def test_the_signal_of_an_enqueue_comes_before_the_commit(backwave_backend, define_task, received_signals):
     """The row is written; the transaction may still roll back."""
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        define("add").enqueue(1)
-        assert [name for name, *_ in heard] == ["enqueued"]
+        define_task("add").enqueue(1)
+        assert [name for name, *_ in received_signals] == ["enqueued"]
         raise ZeroDivisionError
 
     assert Job.objects.count() == 0

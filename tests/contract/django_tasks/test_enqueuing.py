@@ -32,8 +32,8 @@ def test_the_alias_leads_to_one_backend(backend):
     assert list(backend.check()) == []
 
 
-def test_a_task_is_a_task_of_django(backend, define):
-    add = define("add")
+def test_a_task_is_a_task_of_django(backend, define_task):
+    add = define_task("add")
 
     assert isinstance(add, Task)
     assert isinstance(add, backend.task_class)
@@ -43,15 +43,15 @@ def test_a_task_is_a_task_of_django(backend, define):
     assert add.get_backend() is backend
 
 
-def test_a_task_can_still_be_called(backend, define):
-    assert define("add").call(1, b=2) == 3
-    assert define("later").call(1) == 2
-    assert async_to_sync(define("add").acall)(1) == 1
-    assert async_to_sync(define("later").acall)(1) == 2
+def test_a_task_can_still_be_called(backend, define_task):
+    assert define_task("add").call(1, b=2) == 3
+    assert define_task("later").call(1) == 2
+    assert async_to_sync(define_task("add").acall)(1) == 1
+    assert async_to_sync(define_task("later").acall)(1) == 2
 
 
-def test_using_returns_a_changed_copy(backend, define):
-    add = define("add")
+def test_using_returns_a_changed_copy(backend, define_task):
+    add = define_task("add")
 
     changed = add.using(priority=5, queue_name="mail")
 
@@ -61,8 +61,8 @@ def test_using_returns_a_changed_copy(backend, define):
     assert type(changed) is type(add)
 
 
-def test_a_task_is_frozen_and_can_be_compared_and_hashed(backend, define):
-    add = define("add")
+def test_a_task_is_frozen_and_can_be_compared_and_hashed(backend, define_task):
+    add = define_task("add")
 
     with pytest.raises(AttributeError):
         add.priority = 3
@@ -77,16 +77,16 @@ def test_a_task_is_frozen_and_can_be_compared_and_hashed(backend, define):
         ("supports_async_task", "later", {}),
     ],
 )
-def test_a_flag_says_what_a_task_may_be(backend, define, flag, name, options):
+def test_a_flag_says_what_a_task_may_be(backend, define_task, flag, name, options):
     if getattr(backend, flag):
-        assert define(name, **options).get_backend() is backend
+        assert define_task(name, **options).get_backend() is backend
     else:
         with pytest.raises(InvalidTask):
-            define(name, **options)
+            define_task(name, **options)
 
 
-def test_a_flag_says_whether_a_task_may_wait(backend, define):
-    add = define("add")
+def test_a_flag_says_whether_a_task_may_wait(backend, define_task):
+    add = define_task("add")
 
     if backend.supports_defer:
         assert add.using(run_after=LATER).enqueue(1).status is TaskResultStatus.READY
@@ -96,14 +96,14 @@ def test_a_flag_says_whether_a_task_may_wait(backend, define):
 
 
 @pytest.mark.parametrize("priority", [-101, 101, 1.5])
-def test_a_priority_is_a_whole_number_within_bounds(backend, define, priority):
+def test_a_priority_is_a_whole_number_within_bounds(backend, define_task, priority):
     with pytest.raises(InvalidTask, match="priority must be a whole number between -100 and 100"):
-        define("add", priority=priority)
+        define_task("add", priority=priority)
 
 
-def test_a_naive_run_after_is_refused(backend, define):
+def test_a_naive_run_after_is_refused(backend, define_task):
     with pytest.raises(InvalidTask):
-        define("add").using(run_after=datetime(2030, 1, 1))
+        define_task("add").using(run_after=datetime(2030, 1, 1))
 
 
 def test_run_after_is_no_option_of_the_decorator(backend):
@@ -120,30 +120,30 @@ def test_a_function_inside_of_a_function_is_no_task(backend):
         task(lambda: None)
 
 
-def test_a_task_that_takes_the_context_says_so_first(backend, define):
+def test_a_task_that_takes_the_context_says_so_first(backend, define_task):
     with pytest.raises(InvalidTask, match="does not have a first argument of 'context'"):
-        define("without_context", takes_context=True)
+        define_task("without_context", takes_context=True)
 
 
-def test_a_queue_that_the_alias_does_not_have_is_refused(settings, backend, define):
+def test_a_queue_that_the_alias_does_not_have_is_refused(settings, backend, define_task):
     settings.TASKS = {"default": settings.TASKS["default"] | {"QUEUES": ["default", "mail"]}}
-    add = define("add", queue_name="mail")
+    add = define_task("add", queue_name="mail")
 
     assert add.enqueue(1).task.queue_name == "mail"
     with pytest.raises(InvalidTask, match="Queue 'other' is not valid for backend"):
         add.using(queue_name="other")
 
 
-def test_without_queues_there_is_the_default_one(settings, backend, define):
+def test_without_queues_there_is_the_default_one(settings, backend, define_task):
     settings.TASKS = {"default": {"BACKEND": settings.TASKS["default"]["BACKEND"]}}
 
     with pytest.raises(InvalidTask, match="Queue 'other' is not valid for backend"):
-        define("add", queue_name="other")
+        define_task("add", queue_name="other")
 
 
 @pytest.mark.parametrize("twin", ["sync", "async"])
-def test_enqueue_returns_a_result(backend, define, twin):
-    give = define("give")
+def test_enqueue_returns_a_result(backend, define_task, twin):
+    give = define_task("give")
     enqueue = give.enqueue if twin == "sync" else async_to_sync(give.aenqueue)
 
     result = enqueue(1, (2, b"3"), a={"b": [None, 1.5, True]})
@@ -158,45 +158,47 @@ def test_enqueue_returns_a_result(backend, define, twin):
     assert result.errors == []
 
 
-def test_the_backend_itself_enqueues(backend, define):
+def test_the_backend_itself_enqueues(backend, define_task):
     """As Django's own `aenqueue` calls it, by keyword."""
-    add = define("add")
+    add = define_task("add")
 
     assert backend.enqueue(task=add, args=(1,), kwargs={"b": 2}).args == [1]
     assert async_to_sync(backend.aenqueue)(task=add, args=(1,), kwargs={"b": 2}).kwargs == {"b": 2}
 
 
-def test_each_enqueue_has_an_id_of_its_own(backend, define):
-    add = define("add")
+def test_each_enqueue_has_an_id_of_its_own(backend, define_task):
+    add = define_task("add")
 
     assert len({add.enqueue(1).id for _ in range(5)}) == 5
 
 
-def test_what_is_not_json_is_refused(backend, define):
+def test_what_is_not_json_is_refused(backend, define_task):
     with pytest.raises((TypeError, ValueError)):
-        define("give").enqueue({1, 2})
+        define_task("give").enqueue({1, 2})
 
 
-def test_later_changes_of_an_argument_change_no_result(backend, define):
+def test_later_changes_of_an_argument_change_no_result(backend, define_task):
     given = {"list": [1]}
 
-    result = define("give").enqueue(given)
+    result = define_task("give").enqueue(given)
     given["list"].append(2)
 
     assert result.args == [{"list": [1]}]
 
 
-def test_the_enqueued_signal_has_the_backends_class_as_its_sender(backend, define, heard):
-    define("add").enqueue(1)
-    async_to_sync(define("add").aenqueue)(1)
+def test_the_enqueued_signal_has_the_backends_class_as_its_sender(backend, define_task, received_signals):
+    define_task("add").enqueue(1)
+    async_to_sync(define_task("add").aenqueue)(1)
 
-    first = [(sender, status, workers) for name, sender, status, workers in heard if name == "enqueued"]
+    first = [
+        (sender, status, workers) for name, sender, status, workers in received_signals if name == "enqueued"
+    ]
     assert first == [(type(backend), TaskResultStatus.READY, [])] * 2
 
 
-def test_djangos_log_line_names_the_task_and_its_alias(backend, define, caplog):
+def test_djangos_log_line_names_the_task_and_its_alias(backend, define_task, caplog):
     with caplog.at_level(logging.DEBUG, tasks_logger.name):
-        result = define("add").enqueue(1)
+        result = define_task("add").enqueue(1)
 
     line = f"Task id={result.id} path=tests.contract.django_tasks.handlers.add enqueued backend=default"
     assert line in caplog.messages

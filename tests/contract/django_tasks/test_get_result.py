@@ -63,16 +63,16 @@ class Life:
 
 
 @pytest.fixture
-def life(ours, define):
+def life(backwave_backend, define_task):
     """Return a function that enqueues a job with these options."""
-    task = define("add")
+    task = define_task("add")
     return lambda **options: Life(task, **options)
 
 
 @keeps
 @pytest.mark.parametrize("twin", ["sync", "async"])
-def test_a_result_can_be_read_by_its_id(backend, define, twin):
-    add = define("add")
+def test_a_result_can_be_read_by_its_id(backend, define_task, twin):
+    add = define_task("add")
     result = add.enqueue(1, b=2)
     ways = [add.get_result, backend.get_result]
     if twin == "async":
@@ -85,8 +85,8 @@ def test_a_result_can_be_read_by_its_id(backend, define, twin):
 
 @keeps
 @pytest.mark.parametrize("result_id", ["", "123", "0" * 32, "no id", "\0", "x" * 500])
-def test_an_id_that_is_none_has_no_result(backend, define, result_id):
-    add = define("add")
+def test_an_id_that_is_none_has_no_result(backend, define_task, result_id):
+    add = define_task("add")
 
     for read_it in (add.get_result, async_to_sync(add.aget_result), backend.get_result):
         with pytest.raises(TaskResultDoesNotExist):
@@ -94,8 +94,8 @@ def test_an_id_that_is_none_has_no_result(backend, define, result_id):
 
 
 @keeps
-def test_the_result_of_another_task_is_a_mismatch(backend, define):
-    result, other = define("add").enqueue(1), define("give")
+def test_the_result_of_another_task_is_a_mismatch(backend, define_task):
+    result, other = define_task("add").enqueue(1), define_task("give")
 
     with pytest.raises(TaskResultMismatch):
         other.get_result(result.id)
@@ -105,16 +105,16 @@ def test_the_result_of_another_task_is_a_mismatch(backend, define):
 
 @keeps
 @pytest.mark.parametrize("twin", ["sync", "async"])
-def test_a_result_can_be_refreshed(backend, define, twin):
-    result = define("add").enqueue(1)
+def test_a_result_can_be_refreshed(backend, define_task, twin):
+    result = define_task("add").enqueue(1)
 
     (result.refresh if twin == "sync" else async_to_sync(result.arefresh))()
 
     assert (result.status, result.attempts, result.is_finished) == (READY, 0, False)
 
 
-def test_a_result_lives_as_long_as_its_row(ours, define):
-    result = define("add").enqueue(1)
+def test_a_result_lives_as_long_as_its_row(backwave_backend, define_task):
+    result = define_task("add").enqueue(1)
     Job.objects.all().delete()
 
     with pytest.raises(TaskResultDoesNotExist):
@@ -195,9 +195,9 @@ def test_first_and_last_start_and_end(life):
     assert one.result.finished_at == began + timedelta(seconds=2001)
 
 
-def test_results_outlive_their_function_and_their_queue(ours, define, settings):
-    kept = define("add", queue_name="old").enqueue(1)
-    gone = define("give").enqueue(2)
+def test_results_outlive_their_function_and_their_queue(backwave_backend, define_task, settings):
+    kept = define_task("add", queue_name="old").enqueue(1)
+    gone = define_task("give").enqueue(2)
     Job.objects.filter(pk=gone.id).update(name="shop.jobs.removed")
     settings.TASKS = {"default": settings.TASKS["default"] | {"QUEUES": ["new"]}}
 
@@ -207,9 +207,9 @@ def test_results_outlive_their_function_and_their_queue(ours, define, settings):
     assert (read_gone.task.module_path, read_gone.args) == ("shop.jobs.removed", [2])
 
 
-def test_order_is_priority_then_due_time_then_enqueue(ours, define):
+def test_order_is_priority_then_due_time_then_enqueue(backwave_backend, define_task):
     """A job without `run_after` is due when it was enqueued, and no deferred one overtakes it."""
-    add = define("add")
+    add = define_task("add")
     past = datetime(2020, 1, 1, tzinfo=UTC)
     names = {}
     for name, options in {
@@ -227,12 +227,16 @@ def test_order_is_priority_then_due_time_then_enqueue(ours, define):
     assert [names[str(job.job_id)] for job in jobs] == ["first", "second", "third", "fourth", "fifth"]
 
 
-def test_what_is_ours_alone_has_twins_too(ours, define):
-    add = define("add")
+def test_what_is_ours_alone_has_twins_too(backwave_backend, define_task):
+    add = define_task("add")
 
     async def through() -> list[object]:
-        one, other = await ours.aenqueue_many(add, [((1,), {}), ((2,), {})])
-        done = [await ours.acancel(one.id), await other.acancel(), await ours.arequeue(one.id)]
+        one, other = await backwave_backend.aenqueue_many(add, [((1,), {}), ((2,), {})])
+        done = [
+            await backwave_backend.acancel(one.id),
+            await other.acancel(),
+            await backwave_backend.arequeue(one.id),
+        ]
         done.append(await other.arequeue())
         await one.arefresh()
         return [*done, one.status]

@@ -11,7 +11,7 @@ from django_backwave import Backoff, job
 from django_backwave.compat import InvalidTaskBackend, task
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
-from tests.contract.django_tasks.conftest import FUNCTIONS, OURS, PATHS
+from tests.contract.django_tasks.conftest import BACKEND_PATHS, BACKWAVE_BACKEND, FUNCTIONS
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
@@ -30,7 +30,7 @@ DEFAULTS = {"max_attempts": 4, "backoff": Backoff(cap=60), "lease": timedelta(mi
 
 
 def alias(**options):
-    return {"BACKEND": OURS, "QUEUES": [], "OPTIONS": options}
+    return {"BACKEND": BACKWAVE_BACKEND, "QUEUES": [], "OPTIONS": options}
 
 
 @pytest.fixture(params=DECORATORS, ids=lambda decorator: decorator.__name__)
@@ -43,7 +43,7 @@ def decorate(request):
     return decorate
 
 
-def test_both_decorators_take_our_options(ours, decorate):
+def test_both_decorators_take_our_options(backwave_backend, decorate):
     decorate(**GIVEN).enqueue(1)
 
     row = Job.objects.get()
@@ -52,7 +52,7 @@ def test_both_decorators_take_our_options(ours, decorate):
 
 
 @pytest.mark.parametrize("option", ["max_atempts", "retries", "keys"])
-def test_an_option_that_does_not_exist_is_named_when_it_is_given(ours, decorate, option):
+def test_an_option_that_does_not_exist_is_named_when_it_is_given(backwave_backend, decorate, option):
     with pytest.raises(TypeError, match=option):
         decorate(**{option: 3})
 
@@ -61,7 +61,7 @@ def test_an_option_that_does_not_exist_is_named_when_it_is_given(ours, decorate,
     ("option", "value"),
     [("max_attempts", 0), ("backoff", 2), ("timeout", "1m"), ("lease", 0), ("atomic", 1), ("name", "")],
 )
-def test_a_value_that_cannot_be_used_is_told_when_it_is_given(ours, decorate, option, value):
+def test_a_value_that_cannot_be_used_is_told_when_it_is_given(backwave_backend, decorate, option, value):
     with pytest.raises(InvalidJob, match="name" if option == "name" else f"^{option} of tests"):
         decorate(**{option: value})
 
@@ -88,7 +88,7 @@ def test_each_alias_has_its_own(settings, db):
 
 
 def test_a_task_of_another_vendor_gets_those_of_the_alias_that_it_is_sent_to(settings, db):
-    settings.TASKS = {"default": {"BACKEND": PATHS["dummy"]}, "ours": alias(max_attempts=2)}
+    settings.TASKS = {"default": {"BACKEND": BACKEND_PATHS["dummy"]}, "ours": alias(max_attempts=2)}
 
     task(FUNCTIONS["add"]).using(backend="ours").enqueue(1)
 
@@ -96,7 +96,10 @@ def test_a_task_of_another_vendor_gets_those_of_the_alias_that_it_is_sent_to(set
 
 
 def test_options_of_another_vendor_are_not_read(settings, db):
-    settings.TASKS = {"default": {"BACKEND": PATHS["dummy"], "OPTIONS": {"theirs": 1}}, "ours": alias()}
+    settings.TASKS = {
+        "default": {"BACKEND": BACKEND_PATHS["dummy"], "OPTIONS": {"theirs": 1}},
+        "ours": alias(),
+    }
 
     task(FUNCTIONS["add"]).using(backend="ours").enqueue(1)
 

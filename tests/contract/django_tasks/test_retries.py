@@ -7,7 +7,7 @@ import pytest
 from django_backwave import JobState
 from django_backwave.compat import TaskResultStatus, task_finished, task_started
 from django_backwave.models import Job
-from tests.contract.django_tasks.conftest import WORKER, run_due
+from tests.contract.django_tasks.conftest import WORKER, run_due_jobs
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
@@ -32,15 +32,15 @@ def run_again(transactional_db):
     """Return a function that runs what is due after the waits of all retries."""
 
     def run_again():
-        run_due()
+        run_due_jobs()
         Job.objects.filter(state=JobState.READY).update(due_at="2020-01-01T00:00:00Z")
 
     return run_again
 
 
-def test_signals_count_the_attempts(run_again, ours, define, told):
+def test_signals_count_the_attempts(run_again, backwave_backend, define_task, told):
     """Monitors read attempts, workers and errors there, and they read no row."""
-    result = define("fail").using(max_attempts=2).enqueue()
+    result = define_task("fail").using(max_attempts=2).enqueue()
 
     run_again()
     run_again()
@@ -59,9 +59,9 @@ def test_signals_count_the_attempts(run_again, ours, define, told):
 
 
 @pytest.mark.parametrize("name", ["try_again", "try_again_later"])
-def test_a_handler_can_tell_a_retry_by_its_result(run_again, ours, define, name):
+def test_a_handler_can_tell_a_retry_by_its_result(run_again, backwave_backend, define_task, name):
     """It may look there whether it has to find out first what an earlier attempt has done."""
-    result = define(name, takes_context=True).enqueue()
+    result = define_task(name, takes_context=True).enqueue()
 
     run_again()
     run_again()
@@ -70,8 +70,8 @@ def test_a_handler_can_tell_a_retry_by_its_result(run_again, ours, define, name)
     assert result.return_value == [2, ["builtins.ValueError"]]
 
 
-def test_a_job_between_two_attempts_is_ready_with_an_error(run_again, ours, define):
-    result = define("fail").enqueue()
+def test_a_job_between_two_attempts_is_ready_with_an_error(run_again, backwave_backend, define_task):
+    result = define_task("fail").enqueue()
 
     run_again()
     result.refresh()

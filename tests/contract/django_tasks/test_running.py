@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from django_backwave.compat import TaskResultStatus, task_finished, tasks_logger
-from tests.contract.django_tasks.conftest import run_due
+from tests.contract.django_tasks.conftest import run_due_jobs
 
 pytestmark = [
     pytest.mark.parametrize("backend", ["immediate", "ours"], indirect=True),
@@ -22,7 +22,7 @@ def run(backend):
 
     def run(task, *args, **kwargs):
         result = task.enqueue(*args, **kwargs)
-        run_due()
+        run_due_jobs()
         if backend.supports_get_result:
             result.refresh()
         return result
@@ -30,8 +30,8 @@ def run(backend):
     return run
 
 
-def test_a_success(run, define):
-    result = run(define("add"), 1, b=2)
+def test_a_success(run, define_task):
+    result = run(define_task("add"), 1, b=2)
 
     assert (result.status, result.is_finished) == (TaskResultStatus.SUCCESSFUL, True)
     assert (result.return_value, result.errors) == (3, [])
@@ -40,28 +40,28 @@ def test_a_success(run, define):
     assert result.started_at == result.last_attempted_at
 
 
-def test_a_return_value_is_json(run, define):
-    assert run(define("give"), (1,), a=b"b").return_value == [[[1]], {"a": "b"}]
+def test_a_return_value_is_json(run, define_task):
+    assert run(define_task("give"), (1,), a=b"b").return_value == [[[1]], {"a": "b"}]
 
 
-def test_a_return_value_that_is_not_json_is_a_failure(run, define):
-    [error] = run(define("unserialisable")).errors
+def test_a_return_value_that_is_not_json_is_a_failure(run, define_task):
+    [error] = run(define_task("unserialisable")).errors
 
     assert issubclass(error.exception_class, TypeError)
 
 
-def test_a_coroutine_runs(run, define):
-    assert run(define("later"), 1).return_value == 2
+def test_a_coroutine_runs(run, define_task):
+    assert run(define_task("later"), 1).return_value == 2
 
 
-def test_the_context_has_the_attempt_and_the_result(run, define):
-    result = run(define("attempt", takes_context=True), double=True)
+def test_the_context_has_the_attempt_and_the_result(run, define_task):
+    result = run(define_task("attempt", takes_context=True), double=True)
 
     assert result.return_value == [1, result.id, True]
 
 
-def test_an_error_has_its_class_and_its_traceback(run, define):
-    result = run(define("fail"))
+def test_an_error_has_its_class_and_its_traceback(run, define_task):
+    result = run(define_task("fail"))
 
     [error] = result.errors
     assert error.exception_class_path == "builtins.ValueError"
@@ -73,18 +73,22 @@ def test_an_error_has_its_class_and_its_traceback(run, define):
         result.return_value  # noqa: B018
 
 
-def test_signals_of_a_success(run, define, heard, backend):
-    run(define("add"), 1)
+def test_signals_of_a_success(run, define_task, received_signals, backend):
+    run(define_task("add"), 1)
 
-    (_, _, enqueued, nobody), (_, sender, running, workers), (_, sender_too, finished, workers_too) = heard
-    assert [name for name, *_ in heard] == ["enqueued", "started", "finished"]
+    (_, _, enqueued, nobody), (_, sender, running, workers), (_, sender_too, finished, workers_too) = (
+        received_signals
+    )
+    assert [name for name, *_ in received_signals] == ["enqueued", "started", "finished"]
     assert (sender, sender_too) == (type(backend), type(backend))
     assert (enqueued, running, finished) == ("READY", "RUNNING", "SUCCESSFUL")
     assert (len(nobody), len(workers)) == (0, 1)
     assert workers_too == workers
 
 
-def test_a_failure_is_told_inside_its_exceptions_context(run, define, heard, backend, caplog, monkeypatch):
+def test_a_failure_is_told_inside_its_exceptions_context(
+    run, define_task, received_signals, backend, caplog, monkeypatch
+):
     """So that Django's own log line, and an error tracker, find the traceback."""
     if backend.supports_get_result:
         monkeypatch.setitem(backend.options, "max_attempts", 1)
@@ -96,7 +100,7 @@ def test_a_failure_is_told_inside_its_exceptions_context(run, define, heard, bac
     task_finished.connect(receive)
     try:
         with caplog.at_level(logging.ERROR, tasks_logger.name):
-            run(define("fail"))
+            run(define_task("fail"))
     finally:
         task_finished.disconnect(receive)
 
@@ -104,4 +108,4 @@ def test_a_failure_is_told_inside_its_exceptions_context(run, define, heard, bac
     assert (str(error), status, kind) == ("no stock", TaskResultStatus.FAILED, ValueError)
     [record] = [record for record in caplog.records if record.name == tasks_logger.name]
     assert record.exc_info[1] is error
-    assert [name for name, *_ in heard] == ["enqueued", "started", "finished"]
+    assert [name for name, *_ in received_signals] == ["enqueued", "started", "finished"]

@@ -24,15 +24,15 @@ from django_backwave.checks import check_handlers
 from django_backwave.client import registry
 from django_backwave.compat import Task, TaskResult, task_backends, task_enqueued
 from django_backwave.models import Job
-from tests.contract.django_tasks.conftest import FUNCTIONS, run_due
+from tests.contract.django_tasks.conftest import FUNCTIONS, run_due_jobs
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_scheduler_enqueues_from_threads_of_its_own(ours, define):
+def test_a_scheduler_enqueues_from_threads_of_its_own(backwave_backend, define_task):
     """It keeps the bound method, and looks at its signature to see whether it can be called."""
-    enqueue = define("give").enqueue
+    enqueue = define_task("give").enqueue
     inspect.signature(enqueue).bind()
 
     def tick(_):
@@ -47,7 +47,7 @@ def test_a_scheduler_enqueues_from_threads_of_its_own(ours, define):
     assert {str(pk) for pk in Job.objects.values_list("pk", flat=True)} == ids
 
 
-def test_an_error_tracker_builds_the_task_again_around_its_function(ours):
+def test_an_error_tracker_builds_the_task_again_around_its_function(backwave_backend):
     """With the fields that Django's class has: name and options of ours are still those that were given.
 
     A worker runs the new function under the old name, also for jobs that are stored by then.
@@ -63,7 +63,7 @@ def test_an_error_tracker_builds_the_task_again_around_its_function(ours):
     given = {field.name: getattr(add, field.name) for field in fields(Task)}
     again = type(add)(**given | {"func": watched})
     result = again.enqueue(1)
-    run_due()
+    run_due_jobs()
     result.refresh()
     before.refresh()
 
@@ -71,7 +71,7 @@ def test_an_error_tracker_builds_the_task_again_around_its_function(ours):
     assert (again.job_name, again.priority, again.max_attempts) == ("add-up", 3, 4)
 
 
-def test_a_monitor_writes_down_what_it_hears_and_enqueues_it_again(ours, define):
+def test_a_monitor_writes_down_what_it_hears_and_enqueues_it_again(backwave_backend, define_task):
     records = []
 
     def record(task_result, **_):
@@ -96,7 +96,7 @@ def test_a_monitor_writes_down_what_it_hears_and_enqueues_it_again(ours, define)
 
     task_enqueued.connect(record)
     try:
-        define("give").using(priority=2, queue_name="mail").enqueue((1,), a=None)
+        define_task("give").using(priority=2, queue_name="mail").enqueue((1,), a=None)
     finally:
         task_enqueued.disconnect(record)
 
@@ -110,8 +110,8 @@ def test_a_monitor_writes_down_what_it_hears_and_enqueues_it_again(ours, define)
     assert (one.args, one.kwargs, one.task) == (other.args, other.kwargs, other.task)
 
 
-def test_a_page_shows_every_field_that_django_has(ours, define):
-    result = define("add").enqueue(1)
+def test_a_page_shows_every_field_that_django_has(backwave_backend, define_task):
+    result = define_task("add").enqueue(1)
 
     read = result.task.get_result(result.id)
 

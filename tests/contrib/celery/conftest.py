@@ -11,18 +11,18 @@ from django_backwave import apps
 from django_backwave.base import internal_signals
 from django_backwave.client import discovery, registry
 from django_backwave.features.schedules import declared as declarations
-from tests.support.query_plans import no_vacuum  # noqa: F401
+from tests.support.query_plans import no_autovacuum  # noqa: F401
 
 
 @pytest.fixture(scope="session")
-def folder(tmp_path_factory):
+def celery_folder(tmp_path_factory):
     # Each module that imports this fixture gets one of its own, but the project reads the variable only once.
     os.environ.setdefault("BACKWAVE_TEST_CELERY_FOLDER", str(tmp_path_factory.mktemp("celery")))
     import_module("django_backwave.contrib.celery.other_brokers")
 
 
 @pytest.fixture
-def tasks(folder, settings):
+def tasks(celery_folder, settings):
     """The module with the app and its tasks."""
     discovery.discover()  # or the jobs that it imports would be taken back with the tasks
     settings.BACKWAVE = {"CELERY_APP": "tests.contrib.celery.project"}
@@ -44,7 +44,7 @@ def tasks(folder, settings):
 
 
 @pytest.fixture
-def counted(tasks):
+def chord_member_states(tasks):
     """The state of each member that a chord has counted, with a backend that counts."""
     backend, states = CacheBackend(tasks.app, backend="memory"), []
     backend.on_chord_part_return = lambda _request, state, _result: states.append(state)

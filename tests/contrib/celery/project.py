@@ -22,7 +22,7 @@ from django.db import connection, transaction
 from kombu import Exchange, Queue
 
 from django_backwave import Limit, Snooze
-from tests.support.processes import PROGRAM, append, journal, wait_until
+from tests.support.processes import WAITING_SHELL_SCRIPT, append_line, read_journal, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_CELERY_FOLDER"])
 JOURNAL = FOLDER / "journal"
@@ -43,7 +43,7 @@ app.conf.beat_schedule = {
 
 @app.task(name="note")
 def note(*words):
-    append(JOURNAL, " ".join(map(str, words)))
+    append_line(JOURNAL, " ".join(map(str, words)))
     return words[-1]
 
 
@@ -55,8 +55,8 @@ def add(x, y):
 @app.task(name="index")
 def index(label, together):
     get_task_logger(__name__).warning("logged by %s", current_process_index())
-    append(JOURNAL, label)
-    wait_until(lambda: journal(JOURNAL).count(label) >= together)
+    append_line(JOURNAL, label)
+    wait_until(lambda: read_journal(JOURNAL).count(label) >= together)
     return current_process_index()
 
 
@@ -236,7 +236,7 @@ def alarm(): ...
 
 def _die_once(name):
     note(name)
-    if journal(JOURNAL).count(name) == 1:
+    if read_journal(JOURNAL).count(name) == 1:
         os.kill(os.getpid(), signal.SIGKILL)
     return name
 
@@ -344,7 +344,7 @@ def held(name):
 
 @app.task(name="converts", acks_late=True)
 def converts(folder):
-    subprocess.run(["sh", "-c", PROGRAM], cwd=folder, check=True)
+    subprocess.run(["sh", "-c", WAITING_SHELL_SCRIPT], cwd=folder, check=True)
     return "converted"
 
 

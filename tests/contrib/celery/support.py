@@ -12,6 +12,6 @@ def worker(*arguments, **environment):
     return processes.worker("--poll", "0.05", *arguments, **SETTINGS, **environment)
 
 
-def result(sent):
+def wait_for_result(sent):
     wait_until(sent.ready)
     return sent.result

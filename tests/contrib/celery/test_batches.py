@@ -11,8 +11,8 @@ from celery.exceptions import TaskRevokedError, WorkerLostError
 from django_backwave import JobState
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
-from tests.contrib.celery.support import result, worker
-from tests.support.processes import journal, wait_until
+from tests.contrib.celery.support import wait_for_result, worker
+from tests.support.processes import read_journal, wait_until
 from tests.worker.support import end_lease, wait_for_state
 
 pytestmark = [
@@ -28,14 +28,14 @@ BATCHED = ("-c", "1", "-I", "tests.features.runners.force_one_batch")
 def batch(tasks, folder, *signatures, **environment):
     """Yield a worker whose runner has got these tasks at once, and their results."""
     with worker(*BATCHED, BACKWAVE_TEST_FOLDER_OF=str(folder), **environment) as process:
-        result(tasks.note.delay("warm"))
+        wait_for_result(tasks.note.delay("warm"))
         gate = tasks.gated.delay()
-        wait_until(lambda: "gated" in journal(tasks.JOURNAL))
+        wait_until(lambda: "gated" in read_journal(tasks.JOURNAL))
         sent = [each.delay() for each in signatures]
         count = Job.objects.count()
-        wait_until(lambda: len(journal(folder / "submitted")) == count)
+        wait_until(lambda: len(read_journal(folder / "submitted")) == count)
         (tasks.FOLDER / gate.id).touch()
-        wait_until(lambda: str(count - 2) in journal(folder / "batches"))
+        wait_until(lambda: str(count - 2) in read_journal(folder / "batches"))
         yield process, sent
 
 
@@ -44,20 +44,20 @@ def job_of(sent):
 
 
 def starts(tasks):
-    return Counter(line for line in journal(tasks.JOURNAL) if line.startswith("task"))
+    return Counter(line for line in read_journal(tasks.JOURNAL) if line.startswith("task"))
 
 
 def test_a_batch_keeps_the_number_of_tasks_for_each_child(tasks, tmp_path):
     sent = [tasks.grows.delay(0) for _ in range(24)]
     with worker(*BATCHED, "--max-tasks-per-child", "8", BACKWAVE_TEST_FOLDER_OF=str(tmp_path)):
-        assert list(Counter(map(result, sent)).values()) == [8, 8, 8]
+        assert list(Counter(map(wait_for_result, sent)).values()) == [8, 8, 8]
 
-    assert max(map(int, journal(tmp_path / "batches"))) > 1
+    assert max(map(int, read_journal(tmp_path / "batches"))) > 1
 
 
 def test_the_members_of_a_group_are_not_taken_for_lost(tasks, tmp_path):
     with batch(tasks, tmp_path, group(tasks.add.s(each, each) for each in range(5))) as (_, [members]):
-        assert list(map(result, members)) == [0, 2, 4, 6, 8]
+        assert list(map(wait_for_result, members)) == [0, 2, 4, 6, 8]
 
 
 def test_a_killed_worker_loses_one_task_of_a_slot_and_starts_none_twice(tasks, tmp_path):
@@ -82,8 +82,8 @@ def test_a_killed_worker_loses_one_task_of_a_slot_and_starts_none_twice(tasks, t
 @pytest.mark.extra
 def test_a_task_that_kills_its_runner_spares_the_next(tasks, tmp_path):
     with batch(tasks, tmp_path, tasks.dies.s("task a"), tasks.note.s("task b")) as (_, [first, second]):
-        assert result(second) == "task b"
-        assert isinstance(result(first), WorkerLostError)
+        assert wait_for_result(second) == "task b"
+        assert isinstance(wait_for_result(first), WorkerLostError)
 
 
 @pytest.mark.parametrize("is_revoked", [False, pytest.param(True, marks=pytest.mark.extra)])
@@ -98,13 +98,17 @@ def test_the_task_behind_a_slow_one_is_handed_back_as_not_started(tasks, tmp_pat
 
     with worker("-c", "1"):
         wait_for_state(job_of(second), JobState.CANCELLED if is_revoked else JobState.SUCCEEDED)
-        assert isinstance(result(second), TaskRevokedError) if is_revoked else result(second) == "task b"
+        assert (
+            isinstance(wait_for_result(second), TaskRevokedError)
+            if is_revoked
+            else wait_for_result(second) == "task b"
+        )
     assert starts(tasks)["task b"] == (not is_revoked)
 
 
 def test_a_revoke_stops_the_task_that_is_next_in_a_batch(tasks, tmp_path):
     with batch(tasks, tmp_path, tasks.gated.s(), tasks.note.s("task b")) as (_, [first, second]):
-        wait_until(lambda: journal(tasks.JOURNAL).count("gated") == 2)
+        wait_until(lambda: read_journal(tasks.JOURNAL).count("gated") == 2)
         second.revoke()
         (tasks.FOLDER / first.id).touch()
         wait_for_state(job_of(second), JobState.CANCELLED)
@@ -122,5 +126,5 @@ def refuse_first_attempts_to_add(context):
 def test_a_task_that_a_hook_keeps_from_starting_is_tried_again(tasks, tmp_path):
     hook = {"BACKWAVE_TEST_AROUND": f"{__name__}.refuse_first_attempts_to_add"}
     with batch(tasks, tmp_path, tasks.note.s("task a"), tasks.add.s(1, 2), **hook) as (_, [_, second]):
-        assert result(second) == 3
+        assert wait_for_result(second) == 3
     assert job_of(second).failures == 1

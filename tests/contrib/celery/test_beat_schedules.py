@@ -15,8 +15,8 @@ from django_backwave.core.celery import BEAT_JOB, SENDER_HEADER
 from django_backwave.features.schedules import declared as declarations
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.admin.conftest import staff, url
-from tests.features.schedules.support import HOUR, declare, keeper, live
+from tests.admin.conftest import admin_url, staff_client
+from tests.features.schedules.support import HOUR, declare_task_schedule, run_schedulers_for, start_scheduler
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
@@ -32,8 +32,8 @@ def run_entry(tasks, settings, monkeypatch, clock):
     def run(task, *args, **options):
         entry = {"task": task, "schedule": HOUR, "args": args, "options": options}
         monkeypatch.setitem(tasks.app.conf.changes, "beat_schedule", {"report": entry})
-        declare(beat.send, "@hourly", args=["report"], name="report")
-        live(clock, HOUR, keeper())
+        declare_task_schedule(beat.send, "@hourly", args=["report"], name="report")
+        run_schedulers_for(clock, HOUR, start_scheduler())
         run_jobs(raise_errors=False)
 
     return run
@@ -41,11 +41,11 @@ def run_entry(tasks, settings, monkeypatch, clock):
 
 @pytest.fixture
 def operator():
-    return staff("root", superuser=True)
+    return staff_client("root", superuser=True)
 
 
 def badges(client, page="changelist", *args):
-    return re.findall('"bw-badge.*?>(.*?)<', client.get(url("schedule", page, *args)).text)
+    return re.findall('"bw-badge.*?>(.*?)<', client.get(admin_url("schedule", page, *args)).text)
 
 
 @pytest.mark.parametrize(
@@ -61,8 +61,8 @@ def test_the_schedule_shows_the_state_of_its_task(run_entry, operator, call, exp
 
     assert badges(operator) == expected
     assert (
-        url("job", "change", Job.objects.get(name=call[0]).pk)
-        in operator.get(url("schedule", "changelist")).text
+        admin_url("job", "change", Job.objects.get(name=call[0]).pk)
+        in operator.get(admin_url("schedule", "changelist")).text
     )
     assert badges(operator, "change", "code:report") == [*expected, expected[1]]
 

@@ -8,13 +8,13 @@ import pytest
 from django.db import connections
 
 from django_backwave.models import Job
-from tests.contrib.celery.support import SETTINGS, result, worker
+from tests.contrib.celery.support import SETTINGS, wait_for_result, worker
 from tests.support.databases import child_environment
-from tests.support.optional_programs import require, require_module
+from tests.support.optional_programs import require_module, require_program
 from tests.support.ports import free_port
 from tests.support.postgres_server import PostgresServer
 from tests.support.processes import Process, wait_until
-from tests.worker.database_servers import alias_on, ask, environment
+from tests.worker.database_servers import alias_on, query_column, server_environment
 
 pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.django_db(transaction=True)]
 
@@ -47,7 +47,7 @@ def test_beat_sends_again_after_a_restart_of_the_database(tasks, tmp_path):
     with (
         PostgresServer() as server,
         alias_on(server, "own") as own,
-        celery("beat", "-s", str(tmp_path / "beat"), **environment(server)) as beat,
+        celery("beat", "-s", str(tmp_path / "beat"), **server_environment(server)) as beat,
     ):
         wait_for_another_job(own)
         connections[own].close()
@@ -61,14 +61,14 @@ def test_beat_sends_again_after_a_restart_of_the_database(tasks, tmp_path):
 @pytest.mark.only_on("mysql")
 def test_beat_loses_no_task_when_its_connection_is_cut(tasks, tmp_path):
     others = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()"
-    before = set(ask("default", others))
+    before = set(query_column("default", others))
     with celery("beat", "-s", str(tmp_path / "beat")) as beat:
         wait_for_another_job()
-        for session in wait_until(lambda: set(ask("default", others)) - before):
-            ask("default", f"KILL {session}")
+        for session in wait_until(lambda: set(query_column("default", others)) - before):
+            query_column("default", f"KILL {session}")
 
         wait_for_another_job()
-        assert not beat.said("Message Error")
+        assert not beat.lines_with("Message Error")
 
 
 @pytest.mark.parametrize(
@@ -84,13 +84,13 @@ def test_beat_loses_no_task_when_its_connection_is_cut(tasks, tmp_path):
 def test_a_beat_that_would_go_wrong_is_refused_without_the_checks(tasks, tmp_path, flags, variables, words):
     with celery(*flags, "beat", "-s", str(tmp_path / "beat"), CELERY_SKIP_CHECKS="1", **variables) as beat:
         assert beat.wait() != 0
-        assert beat.said(words)
+        assert beat.lines_with(words)
 
 
 def test_celery_s_own_worker_is_refused(tasks):
     with celery("worker", "-P", "solo") as process:
         assert process.wait() != 0
-        assert process.said("Start manage.py backwave_worker")
+        assert process.lines_with("Start manage.py backwave_worker")
 
 
 SENDS = """
@@ -104,7 +104,7 @@ replaced.apply_async(task_id="old-replaced")
 
 
 def test_a_drain_from_redis_ends(tasks, tmp_path):
-    require("redis-server")
+    require_program("redis-server")
     require_module("redis")
     from redis import Redis
 
@@ -121,7 +121,7 @@ def test_a_drain_from_redis_ends(tasks, tmp_path):
 
         with celery("worker", "-P", "solo", CELERY_BROKER_READ_URL=url), worker("-c", "1"):
             sent = [tasks.app.AsyncResult(f"old-{each}") for each in ("chain", "chord", "retry", "replaced")]
-            assert list(map(result, sent)) == [6, 10, [2, None], 7]
+            assert list(map(wait_for_result, sent)) == [6, 10, [2, None], 7]
             wait_until(lambda: not old.exists("celery", "unacked"))
 
     assert {"add", "total", "flaky"} <= set(Job.objects.values_list("name", flat=True))

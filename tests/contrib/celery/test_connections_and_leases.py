@@ -10,16 +10,16 @@ from django.db import connection
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
 from django_backwave.worker.database import session_changes
-from tests.contrib.celery.support import result, worker
+from tests.contrib.celery.support import wait_for_result, worker
 from tests.support.databases import child_environment
-from tests.support.processes import journal, wait_until
-from tests.worker.database_servers import ask
+from tests.support.processes import read_journal, wait_until
+from tests.worker.database_servers import query_column
 
 pytestmark = [pytest.mark.process, pytest.mark.rest, pytest.mark.django_db(transaction=True)]
 
 
 def has_lingered(tasks, *sent, seconds):
-    wait_until(lambda: {each.id for each in sent} <= set(journal(tasks.JOURNAL)))
+    wait_until(lambda: {each.id for each in sent} <= set(read_journal(tasks.JOURNAL)))
     end = time.monotonic() + seconds
     wait_until(lambda: time.monotonic() > end)
 
@@ -33,7 +33,7 @@ def test_a_session_serves_as_many_tasks_as_the_settings_say(tasks, environment, 
     sent = [tasks.queries.delay("SELECT pg_backend_pid()") for _ in range(4)]
 
     with worker("-c", "1", "-P", "threads", **environment):
-        assert len(set(map(result, sent))) == sessions
+        assert len(set(map(wait_for_result, sent))) == sessions
 
 
 @pytest.mark.only_on("postgres")
@@ -42,14 +42,14 @@ def test_a_first_query_may_come_after_the_server_has_closed_the_connection(tasks
 
     with worker("-c", "1"):
         has_lingered(tasks, sent, seconds=session_changes.LATE_FIRST_USE_SECONDS)
-        ask(
+        query_column(
             "default",
             "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE state = 'idle' "
             "AND datname = current_database() AND pid <> pg_backend_pid()",
         )
         (tasks.FOLDER / sent.id).touch()
 
-        assert result(sent) == 7
+        assert wait_for_result(sent) == 7
 
 
 @pytest.mark.slow
@@ -121,9 +121,9 @@ def test_a_data_migration_that_sorts_before_ours_can_send(tasks, tmp_path):
     environment = child_environment(DJANGO_SETTINGS_MODULE="fresh_settings")
 
     if not is_file:
-        ask("default", f"CREATE DATABASE {name}")
+        query_column("default", f"CREATE DATABASE {name}")
     try:
         subprocess.run([sys.executable, "-c", code], env=environment, check=True)
     finally:
         if not is_file:
-            ask("default", f"DROP DATABASE {name}")
+            query_column("default", f"DROP DATABASE {name}")

@@ -13,10 +13,10 @@ from django.db import connection
 from django_backwave import JobState
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
-from tests.contrib.celery.support import SETTINGS, result, worker
-from tests.support.processes import journal, wait_until
+from tests.contrib.celery.support import SETTINGS, wait_for_result, worker
+from tests.support.processes import read_journal, wait_until
 from tests.support.tcp_proxy import Proxy
-from tests.worker.project import Project, exit_code
+from tests.worker.project import Project, wait_for_exit_code
 
 pytestmark = [pytest.mark.django_db(transaction=True)]
 
@@ -54,7 +54,7 @@ def test_running_tasks_outlast_an_outage_and_succeed_once(tasks, fault, lease, s
         with worker("-c", "3", "--lease", str(lease), BACKWAVE_TEST_DATABASE_URL=url):
             tasks.held.delay(long), tasks.held.delay(short)
             (tasks.held.s(chained) | tasks.note.si("follows")).delay()
-            wait_until(lambda: {long, short, chained} <= set(journal(tasks.JOURNAL)))
+            wait_until(lambda: {long, short, chained} <= set(read_journal(tasks.JOURNAL)))
             getattr(proxy, fault)()
             back_at = time.monotonic() + seconds
             (tasks.FOLDER / short).touch(), (tasks.FOLDER / chained).touch()
@@ -64,7 +64,7 @@ def test_running_tasks_outlast_an_outage_and_succeed_once(tasks, fault, lease, s
             wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
 
     assert list(Job.objects.values_list("state", "failures")) == [(JobState.SUCCEEDED, 0)] * 4
-    noted = Counter(journal(tasks.JOURNAL))
+    noted = Counter(read_journal(tasks.JOURNAL))
     assert [noted[each] for each in (long, short, chained, "follows")] == [1] * 4
 
 
@@ -84,10 +84,10 @@ def test_a_task_survives_all_that_scripts_send_to_every_process(tasks, tmp_path,
     Job.objects.exists()
     sent = tasks.held.delay(name)
     with Project(tmp_path).manage("backwave_worker", "-c", "1", *form, **SETTINGS) as process:
-        wait_until(lambda: name in journal(tasks.JOURNAL))
+        wait_until(lambda: name in read_journal(tasks.JOURNAL))
         if "threads" not in form:
             process.wait_for("action=runner_started")
-        apart = process.said("action=runner_started") + process.said("action=template_started")
+        apart = process.lines_with("action=runner_started") + process.lines_with("action=template_started")
         groups = [process.pid, *(int(line.partition("pid=")[2].split()[0]) for line in apart)]
 
         def send(number):
@@ -97,9 +97,9 @@ def test_a_task_survives_all_that_scripts_send_to_every_process(tasks, tmp_path,
 
         for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT):
             send(number)
-        wait_until(lambda: send(signal.SIGTERM) or process.said("action=signal_ignored"), what=process)
+        wait_until(lambda: send(signal.SIGTERM) or process.lines_with("action=signal_ignored"), what=process)
         (tasks.FOLDER / name).touch()
-        assert exit_code(process) == 0
+        assert wait_for_exit_code(process) == 0
 
     assert (sent.result, Job.objects.get().state) == (f"{name} ended", JobState.SUCCEEDED)
 
@@ -109,12 +109,12 @@ def test_a_task_survives_all_that_scripts_send_to_every_process(tasks, tmp_path,
 def test_a_late_task_whose_program_dies_of_the_stop_runs_again(tasks, tmp_path):
     with worker("-c", "1") as process:
         sent = tasks.converts.delay(str(tmp_path))
-        [program] = wait_until(lambda: journal(tmp_path / "program"))
+        [program] = wait_until(lambda: read_journal(tmp_path / "program"))
         for pid in (process.pid, int(program)):
             os.kill(pid, signal.SIGTERM)
         assert process.wait() == 0
     (tmp_path / "go").touch()
 
     with worker("-c", "1"):
-        assert result(sent) == "converted"
+        assert wait_for_result(sent) == "converted"
     assert Job.objects.get().failures == 0

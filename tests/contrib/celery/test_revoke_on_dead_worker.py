@@ -15,9 +15,9 @@ from django_backwave.store.claim.claim import claim
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.running import celery_marks as store
 from django_backwave.store.settle.settle import settle
-from tests.contrib.celery.support import result, worker
-from tests.monitoring.why.support import serve
-from tests.support.processes import journal, wait_until
+from tests.contrib.celery.support import wait_for_result, worker
+from tests.monitoring.why.support import register_live_worker
+from tests.support.processes import read_journal, wait_until
 from tests.worker.support import end_lease
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db]
@@ -27,7 +27,7 @@ def start(*, silent_for):
     """Start the first task on a worker that was last seen so many seconds ago."""
     [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
     store.mark_started(job.key, worker="w", using="default")
-    serve("w", now=job.claimed_at - timedelta(seconds=silent_for))
+    register_live_worker("w", now=job.claimed_at - timedelta(seconds=silent_for))
     return job
 
 
@@ -45,13 +45,13 @@ def test_a_terminate_is_reported_if_the_worker_is_silent(tasks, silent_for, term
     assert ("A cancel is pending" in why(job.job_id).reasons[0].text) is (state == "REVOKED")
 
 
-def test_a_frozen_worker_still_records_the_only_outcome(tasks, counted):
+def test_a_frozen_worker_still_records_the_only_outcome(tasks, chord_member_states):
     sent = chord([tasks.add.s(1, 2)])(tasks.total.s()).parent[0]
     job = start(silent_for=31)
 
     with mock.patch.object(signals.task_revoked, "send") as send:
         sent.revoke(terminate=True)
-    assert (sent.state, counted, send.called) == ("REVOKED", [], False)
+    assert (sent.state, chord_member_states, send.called) == ("REVOKED", [], False)
 
     verdicts = settle(
         [Report(job, RETURNED_NONE, 0.0, 0.0)], worker="w", unroutable_grace=60.0, using="default"
@@ -87,7 +87,7 @@ def test_a_result_backend_that_is_away_does_not_fail_the_revoke(tasks, caplog):
 def test_another_worker_reports_a_revoke_that_came_right_after_the_kill(tasks):
     with worker("-c", "1") as process:
         sent = tasks.sleeps.delay("once")
-        wait_until(lambda: "once" in journal(tasks.JOURNAL) and Worker.objects.exists())
+        wait_until(lambda: "once" in read_journal(tasks.JOURNAL) and Worker.objects.exists())
         process.end()
     seen_at = Worker.objects.get().seen_at
     Worker.objects.update(seen_at=seen_at + timedelta(minutes=10))
@@ -96,8 +96,8 @@ def test_another_worker_reports_a_revoke_that_came_right_after_the_kill(tasks):
     Worker.objects.update(seen_at=seen_at - timedelta(seconds=30))
 
     with worker("-c", "1"):
-        assert isinstance(result(sent), TaskRevokedError)
+        assert isinstance(wait_for_result(sent), TaskRevokedError)
         assert Job.objects.get().state == JobState.RUNNING
         end_lease(Job.objects.get())
         wait_until(lambda: Job.objects.get().state == JobState.CANCELLED)
-    assert journal(tasks.JOURNAL).count("once") == 1
+    assert read_journal(tasks.JOURNAL).count("once") == 1

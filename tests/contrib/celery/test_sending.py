@@ -28,7 +28,7 @@ from django_backwave.store.enqueue import enqueue
 from django_backwave.store.maintenance import keep_option
 from django_backwave.store.running import celery_marks
 from django_backwave.testing import run_jobs
-from tests.store.cursors import execute, traced
+from tests.store.cursors import claim_and_run, trace_inserts
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
@@ -144,11 +144,11 @@ def test_in_a_transaction_it_is_one_statement(tasks, django_assert_num_queries):
 
 
 def test_a_trace_has_the_sql_of_each_delay_and_of_each_start(tasks):
-    with transaction.atomic(), traced(Job) as delays:
+    with transaction.atomic(), trace_inserts(Job) as delays:
         for _ in range(3):
             tasks.add.delay(1, 2)
-    with traced(Mark) as starts:
-        execute("celery")
+    with trace_inserts(Mark) as starts:
+        claim_and_run("celery")
 
     assert (len(delays), len(starts), Mark.objects.count()) == (3, 3, 3)
 

@@ -8,9 +8,9 @@ from django.db import connection, connections
 from django_backwave.core.work import AttemptKey
 from django_backwave.store.operate import actions
 from django_backwave.store.running import celery_marks, marks
-from tests.store.postgres.support import CROWD, kept
-from tests.store.races import behind, needs_row_locks
-from tests.support.factories import WORKER, claimed, lapsed, second_connection
+from tests.store.postgres.support import INSERT_MANY_JOBS, prepared_statements
+from tests.store.races import needs_row_locks, run_behind_transaction
+from tests.support.factories import WORKER, claimed_job, job_with_expired_lease, second_connection
 
 committing = pytest.mark.django_db(transaction=True)
 
@@ -21,7 +21,7 @@ def start(job, using="default"):
 
 @pytest.mark.django_db
 def test_only_the_holder_of_a_wanted_job_starts_it():
-    job, late, cancelled = claimed(now=None), lapsed(), claimed(now=None)
+    job, late, cancelled = claimed_job(now=None), job_with_expired_lease(), claimed_job(now=None)
     actions.cancel([cancelled.job_id], using="default")
 
     assert not celery_marks.mark_started(job.key, worker="another", using="default")
@@ -34,7 +34,7 @@ def test_only_the_holder_of_a_wanted_job_starts_it():
 
 @pytest.mark.django_db
 def test_a_start_that_0_3_wrote_tells_of_two_successes():
-    *earlier, last = (claimed(now=None) for _ in range(4))
+    *earlier, last = (claimed_job(now=None) for _ in range(4))
     assert all(map(start, earlier))
     names = json.dumps([f"{each.job_id.hex}/1" for each in earlier[:2]])
     assert marks.write_mark(last.key, celery_marks.STARTED, result=names, worker=WORKER, using="default")
@@ -45,9 +45,11 @@ def test_a_start_that_0_3_wrote_tells_of_two_successes():
 @committing
 def test_a_start_waits_for_an_open_cancel_and_yields_to_it():
     needs_row_locks()
-    job = claimed(now=None)
+    job = claimed_job(now=None)
 
-    assert not behind(lambda other: actions.cancel([job.job_id], using=other), lambda: start(job))
+    assert not run_behind_transaction(
+        lambda other: actions.cancel([job.job_id], using=other), lambda: start(job)
+    )
 
 
 @committing
@@ -56,31 +58,31 @@ def test_a_start_waits_for_an_open_cancel_and_yields_to_it():
 def test_a_session_keeps_the_plan_if_it_may_and_does_without_once_that_is_gone(options):
     with second_connection() as alias:
         connections[alias].settings_dict["OPTIONS"] |= options
-        assert start(claimed(now=None), alias)
-        assert not start(lapsed(), alias)
-        assert len(kept(alias)) == (not options)
+        assert start(claimed_job(now=None), alias)
+        assert not start(job_with_expired_lease(), alias)
+        assert len(prepared_statements(alias)) == (not options)
 
         with connections[alias].cursor() as cursor:
             assert cursor.execute("SHOW enable_seqscan").fetchone() == ("on",)
             cursor.execute("DISCARD ALL")
-        assert start(claimed(now=None), alias)
+        assert start(claimed_job(now=None), alias)
 
 
 @committing
 @pytest.mark.slow
 @pytest.mark.only_on("postgres")
-@pytest.mark.usefixtures("no_vacuum")
+@pytest.mark.usefixtures("no_autovacuum")
 def test_a_plan_of_a_small_table_is_right_for_a_full_one():
     def scanned(cursor):
         sql = "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'django_backwave_job'"
         cursor.execute("SELECT pg_stat_force_next_flush()")
         return cursor.execute(sql).fetchone()[0]
 
-    job = claimed(now=None)
+    job = claimed_job(now=None)
     with second_connection() as alias, connections[alias].cursor() as cursor:
         cursor.execute("ANALYZE django_backwave_job")
         assert all(start(job, alias) for _ in range(10))
-        connection.cursor().execute(CROWD)
+        connection.cursor().execute(INSERT_MANY_JOBS)
         before = scanned(cursor)
 
         assert start(job, alias)

@@ -22,8 +22,8 @@ from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.running import celery_marks as store
 from django_backwave.store.settle.settle import settle
 from django_backwave.testing import run_jobs
-from tests.store.races import needs_row_locks, somebody_waits
-from tests.support.processes import journal, wait_until
+from tests.store.races import has_lock_waiters, needs_row_locks
+from tests.support.processes import read_journal, wait_until
 from tests.support.report import NEEDS_NEW_CELERY
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
@@ -37,7 +37,7 @@ def ids(name):
     return list(Job.objects.filter(name=name).values_list("pk", flat=True))
 
 
-def test_a_requeued_member_is_not_counted_again(tasks, counted):
+def test_a_requeued_member_is_not_counted_again(tasks, chord_member_states):
     chord([tasks.fail.si(), tasks.note.si("late").set(countdown=3600)])(tasks.total.s())
     run()
     for _ in range(2):
@@ -45,11 +45,11 @@ def test_a_requeued_member_is_not_counted_again(tasks, counted):
         operations.requeue(ids("note") + ids("fail"))
 
     assert sorted(run(hours=2)) == ["failed", "succeeded"]
-    assert counted == ["FAILURE", "REVOKED"]
+    assert chord_member_states == ["FAILURE", "REVOKED"]
 
 
 @pytest.mark.parametrize(("is_cancelled", "count"), [(False, "FAILURE"), (True, "SUCCESS")])
-def test_a_chain_in_a_chord_is_counted_once_after_a_requeue(tasks, counted, is_cancelled, count):
+def test_a_chain_in_a_chord_is_counted_once_after_a_requeue(tasks, chord_member_states, is_cancelled, count):
     chord([tasks.books.si("shop") | tasks.add.si(1, 1) | tasks.note.si("last"), tasks.spell.si(1)])(
         tasks.total.s()
     )
@@ -60,16 +60,16 @@ def test_a_chain_in_a_chord_is_counted_once_after_a_requeue(tasks, counted, is_c
     operations.requeue(ids("books"))
     run()
 
-    assert (journal(tasks.JOURNAL), sorted(counted)) == (["last"], [count, "SUCCESS"])
+    assert (read_journal(tasks.JOURNAL), sorted(chord_member_states)) == (["last"], [count, "SUCCESS"])
 
 
 @pytest.mark.skipif(VERSION < (5, 7), reason=NEEDS_NEW_CELERY)  # 5.6 fails no later step that is a chord
-def test_a_member_that_ends_in_a_chord_of_its_own_is_counted_once_after_a_requeue(tasks, counted):
+def test_a_member_that_ends_in_a_chord_of_its_own_is_counted_once_after_a_requeue(tasks, chord_member_states):
     inner = tasks.books.si("shop") | group(tasks.add.si(1, 1), tasks.add.si(2, 2)) | tasks.total.s()
     chord([inner, tasks.spell.si(1)])(tasks.note.s())
     with mock.patch.object(tasks.apps, "get_model", side_effect=OSError):
         run()
-    assert sorted(counted) == ["FAILURE", "SUCCESS"]
+    assert sorted(chord_member_states) == ["FAILURE", "SUCCESS"]
     operations.requeue(ids("books"))
     run()
 
@@ -158,7 +158,7 @@ def test_a_revoke_that_meets_the_commit_of_a_retry_cancels_the_new_job(tasks, te
     def write_while_revoked(outgoing, **options):
         revokes.append(pool.submit(closing, sent.revoke, terminate=terminate))
         # From another thread: inside a transaction, PostgreSQL's list of sessions stays as it was.
-        wait_until(lambda: pool.submit(closing, somebody_waits).result() or revokes[0].done())
+        wait_until(lambda: pool.submit(closing, has_lock_waiters).result() or revokes[0].done())
         write(outgoing, **options)
 
     with ThreadPoolExecutor(2) as pool, mock.patch.object(OutgoingTask, "write", write_while_revoked):
@@ -194,7 +194,7 @@ def test_a_requeued_task_that_replaces_itself_with_a_chain_runs_all_of_it(tasks)
     operations.requeue(ids("replaced"))
     run()
 
-    assert journal(tasks.JOURNAL) == ["7"]
+    assert read_journal(tasks.JOURNAL) == ["7"]
 
 
 def cut_off(outcome):
@@ -210,7 +210,7 @@ def test_an_errback_that_raises_does_not_repeat_the_others(tasks, caplog, outcom
     cut_off(outcome)
 
     assert run() == ["failed"]
-    assert journal(tasks.JOURNAL) == [f"errback {type(sent.result).__name__}"]
+    assert read_journal(tasks.JOURNAL) == [f"errback {type(sent.result).__name__}"]
     assert type(sent.result).__name__ in Job.objects.get().cause
     assert "no such channel" in caplog.text
 
@@ -237,7 +237,7 @@ def test_an_on_timeout_that_stores_nothing_leaves_no_result_pending(tasks, effec
         assert run() == ["failed"]
 
     assert isinstance(sent.result, TimeLimitExceeded)
-    assert journal(tasks.JOURNAL) == ["on_failure TimeLimitExceeded", "errback TimeLimitExceeded"]
+    assert read_journal(tasks.JOURNAL) == ["on_failure TimeLimitExceeded", "errback TimeLimitExceeded"]
 
 
 def test_a_task_s_own_request_class_hears_what_it_would_from_celery(tasks):
@@ -255,7 +255,7 @@ def test_a_task_s_own_request_class_hears_what_it_would_from_celery(tasks):
         run()
 
     assert isinstance(sent.result, TimeLimitExceeded)
-    assert sorted(journal(tasks.JOURNAL)) == [
+    assert sorted(read_journal(tasks.JOURNAL)) == [
         "errback TimeLimitExceeded",
         "on_failure TimeLimitExceeded",
         "on_failure ZeroDivisionError",
@@ -263,14 +263,17 @@ def test_a_task_s_own_request_class_hears_what_it_would_from_celery(tasks):
     ]
 
 
-def test_an_unknown_task_ends_its_chain_its_errbacks_and_its_chord(tasks, counted):
+def test_an_unknown_task_ends_its_chain_its_errbacks_and_its_chord(tasks, chord_member_states):
     unknown = tasks.app.signature("nobody.has.it")
     last = (unknown.clone().on_error(tasks.errback.s()) | tasks.note.s()).delay()
     chord([unknown.clone(), tasks.add.si(1, 2)])(tasks.total.s())
 
     run(days=1)
     assert isinstance(last.result, NotRegistered)
-    assert (journal(tasks.JOURNAL), counted) == (["errback NotRegistered"], ["SUCCESS", "FAILURE"])
+    assert (read_journal(tasks.JOURNAL), chord_member_states) == (
+        ["errback NotRegistered"],
+        ["SUCCESS", "FAILURE"],
+    )
 
 
 def test_a_task_that_is_due_after_its_expiry_never_runs(tasks):
@@ -297,7 +300,7 @@ def test_a_failure_that_the_tracer_cannot_store_gets_one_more_try(tasks):
 
     with failing_store(tasks, lambda _: next(answers, False)):
         assert run() == ["failed"]
-    assert (sent.state, len(journal(tasks.JOURNAL))) == ("FAILURE", 1)
+    assert (sent.state, len(read_journal(tasks.JOURNAL))) == ("FAILURE", 1)
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
@@ -305,7 +308,7 @@ def test_a_task_does_not_run_again_because_the_backend_is_away(tasks, caplog):
     tasks.raises_late.delay(None)
 
     with failing_store(tasks, lambda _: True):
-        assert (run(), journal(tasks.JOURNAL)) == (["failed"], ["start"])
+        assert (run(), read_journal(tasks.JOURNAL)) == (["failed"], ["start"])
     job = Job.objects.get()
     assert (job.state, job.cause) == (JobState.DEAD_LETTERED, "OSError: the backend is away")
     assert f"action=result_not_stored job={job.pk}" in caplog.text

@@ -5,7 +5,7 @@ import pytest
 from django_backwave import JobState
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
-from tests.kept.upgrades import STOPPED, upgrade
+from tests.kept.upgrades import DUMP_TIMES, load_and_migrate
 from tests.store.migrate.releases import RELEASES
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
@@ -15,10 +15,10 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("release", [each for each in RELEASES if each not in ("0.1.0", "0.2.0")])
 def test_a_released_chain_runs_to_its_end(tasks, release):
-    upgrade(release, "celery.jsonl")
+    load_and_migrate(release, "celery.jsonl")
     assert Job.objects.filter(state=JobState.READY).count() == 1
 
-    with virtual_clock(STOPPED[release]):
+    with virtual_clock(DUMP_TIMES[release]):
         run_jobs()
 
     jobs = {each.output: each for each in Job.objects.all()}

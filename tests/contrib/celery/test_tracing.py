@@ -11,8 +11,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.contrib.support import events
-from tests.monitoring.support import exception
+from tests.contrib.support import sentry_events
+from tests.monitoring.support import exception_type
 from tests.support import processes
 
 pytestmark = [pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
@@ -46,9 +46,9 @@ def test_sentry_has_one_event_for_each_task_that_fails_unexpectedly(tasks, pool)
         for sent in (*failing, quiet[0]):
             process.wait_for("action=attempt_ended", jobs[sent.id], "next=dead-lettered")
         processes.wait_until(quiet[1].successful)
-        found = events(process)
+        found = sentry_events(process)
 
-    got = Counter((each.get("tags", {}).get("backwave.job.id"), exception(each)) for each in found)
+    got = Counter((each.get("tags", {}).get("backwave.job.id"), exception_type(each)) for each in found)
     assert got == Counter((jobs[sent.id], kind) for sent, kind in failing.items())
     assert Job.objects.count() == len(jobs)  # Sentry's headers don't make a retry another job
 

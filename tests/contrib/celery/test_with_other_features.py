@@ -21,8 +21,8 @@ from django_backwave.core.outcome import ErrorInfo
 from django_backwave.core.tally import error_class_of
 from django_backwave.models import Attempt, Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
-from tests.admin.conftest import staff, url
-from tests.monitoring.why.support import serve
+from tests.admin.conftest import admin_url, staff_client
+from tests.monitoring.why.support import register_live_worker
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -210,7 +210,7 @@ def test_assertions_know_a_shared_task_and_that_of_another_service(tasks):
 
 
 def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
-    sent, client = tasks.flaky.delay(1, countdown=3000), staff("ana", superuser=True)
+    sent, client = tasks.flaky.delay(1, countdown=3000), staff_client("ana", superuser=True)
     run_jobs()
     retried = Job.objects.get()
     tasks.keyed.apply_async([7], time_limit=60)
@@ -218,9 +218,9 @@ def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
     page, keyed, listed = (
         client.get(each).text
         for each in (
-            url("job", "change", retried.pk),
-            url("job", "change", Job.objects.get(name="keyed").pk),
-            url("job", "changelist"),
+            admin_url("job", "change", retried.pk),
+            admin_url("job", "change", Job.objects.get(name="keyed").pk),
+            admin_url("job", "changelist"),
         )
     )
 
@@ -234,13 +234,13 @@ def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
 
 @pytest.mark.parametrize("passes_it", [True, False])
 def test_a_retry_is_known_by_the_exception_of_its_task(tasks, caplog, passes_it):
-    sent, client = tasks.unreachable.delay(passes_it), staff("ana", "view_job")
+    sent, client = tasks.unreachable.delay(passes_it), staff_client("ana", "view_job")
     run_jobs()
     attempt = Attempt.objects.get()
     error = ErrorInfo(class_path=attempt.error_class, message=attempt.message, traceback="")
 
-    page = client.get(url("job", "change", attempt.job_id)).text
-    listed = client.get(url("job", "changelist"), {"error": "ConnectionError"})
+    page = client.get(admin_url("job", "change", attempt.job_id)).text
+    listed = client.get(admin_url("job", "changelist"), {"error": "ConnectionError"})
 
     assert "<code>builtins.ConnectionError</code>" in page
     assert "ended with ConnectionError" in why(sent.id).reasons[0].text
@@ -265,7 +265,7 @@ def test_why_knows_which_tasks_have_no_job(tasks, settings):
 
 def test_why_advises_no_aliases_for_a_task(tasks):
     sent = tasks.app.send_task("renamed")
-    serve(names=["add"], now=None)
+    register_live_worker(names=["add"], now=None)
 
     [said] = why(sent.id).reasons
 
@@ -273,12 +273,12 @@ def test_why_advises_no_aliases_for_a_task(tasks):
 
 
 def test_the_admin_finds_a_task_by_an_argument_and_says_how_to_send_it(tasks):
-    root = staff("root", superuser=True)
+    root = staff_client("root", superuser=True)
     tasks.spell.delay({"order": 4711, "name": "Müller"})
     tasks.spell.delay(["x" * 20] * 100 + [4711, "Müller"])  # too long for Celery's own spelling
     wanted = set(Job.objects.all())
     tasks.spell.apply_async([47110], time_limit=4711)
 
     for text in ("4711", "müller"):
-        assert set(root.get(url("job", "changelist"), {"q": text}).context["cl"].result_list) == wanted
-    assert "celery call spell" in root.get(url("job", "enqueue", wanted.pop().pk)).text
+        assert set(root.get(admin_url("job", "changelist"), {"q": text}).context["cl"].result_list) == wanted
+    assert "celery call spell" in root.get(admin_url("job", "enqueue", wanted.pop().pk)).text

@@ -7,41 +7,41 @@ import pytest
 
 from django_backwave import JobState
 from django_backwave.models import Job
-from tests.contrib.celery.support import SETTINGS, result, worker
-from tests.support.processes import journal, run_command, wait_until
+from tests.contrib.celery.support import SETTINGS, wait_for_result, worker
+from tests.support.processes import read_journal, run_command, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
 
 def test_solo_runs_tasks_in_the_main_thread_and_clears_their_signals(tasks):
     with worker("-P", "solo") as process:
-        assert [result(tasks.alarmed.delay()) for _ in range(2)] == [[process.pid, 0, False]] * 2
+        assert [wait_for_result(tasks.alarmed.delay()) for _ in range(2)] == [[process.pid, 0, False]] * 2
         wait_until(lambda: Job.objects.filter(state=JobState.SUCCEEDED).count() == 2)
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
-    assert journal(tasks.JOURNAL) == [f"init {process.pid}"]
-    assert process.said(f"process_shutdown {process.pid}")
-    assert not process.said("action=template_started") + process.said("action=runner_started")
+    assert read_journal(tasks.JOURNAL) == [f"init {process.pid}"]
+    assert process.lines_with(f"process_shutdown {process.pid}")
+    assert not process.lines_with("action=template_started") + process.lines_with("action=runner_started")
 
 
 @pytest.mark.slow
 def test_solo_exits_in_time_although_a_task_keeps_the_main_thread(tasks):
     with worker("-P", "solo", "--shutdown-timeout", "0") as process:
         tasks.sleeps.delay("stuck")
-        wait_until(lambda: "stuck" in journal(tasks.JOURNAL))
+        wait_until(lambda: "stuck" in read_journal(tasks.JOURNAL))
         process.send(signal.SIGTERM)
 
         assert process.wait() == 0
-        assert process.said("action=handler_stuck")
+        assert process.lines_with("action=handler_stuck")
 
 
 def test_the_worker_tells_once_of_the_runners_to_come(tasks):
     heard = {"BACKWAVE_TEST_SIGNALS": "worker_before_create_process"}
     with worker("-c", "1", "--max-tasks-per-child", "1", **heard) as process:
-        assert result(tasks.pid.delay()) != result(tasks.pid.delay())
+        assert wait_for_result(tasks.pid.delay()) != wait_for_result(tasks.pid.delay())
 
-    [line] = process.said("signal worker_before_create_process")
+    [line] = process.lines_with("signal worker_before_create_process")
     assert f" {process.pid} " in line
 
 
@@ -50,10 +50,10 @@ def test_the_variable_skips_the_checks_but_not_that_of_the_broker():
     given = {"BACKWAVE_TEST_FAILING_CHECK": "yes", **SETTINGS}
     drain = partial(run_command, "backwave_worker", "--drain", **given)
 
-    assert drain().said("no licence")
+    assert drain().lines_with("no licence")
     assert drain(CELERY_SKIP_CHECKS="1").code == 0
     refused = drain(CELERY_SKIP_CHECKS="1", CELERY_BROKER_WRITE_URL="filesystem://")
-    assert (refused.code, len(refused.said("django_backwave.E012"))) == (1, 1)
+    assert (refused.code, len(refused.lines_with("django_backwave.E012"))) == (1, 1)
 
 
 @pytest.mark.usefixtures("tasks")
@@ -61,4 +61,4 @@ def test_with_the_flag_a_wrong_broker_is_logged():
     wrong = {"CELERY_BROKER_WRITE_URL": "filesystem://"}
     drained = run_command("backwave_worker", "--drain", "--skip-checks", **wrong, **SETTINGS)
 
-    assert (drained.code, len(drained.said("action=check_failed", "E012"))) == (0, 1)
+    assert (drained.code, len(drained.lines_with("action=check_failed", "E012"))) == (0, 1)

@@ -13,7 +13,7 @@ from asgiref.sync import sync_to_async
 
 from django_backwave import job
 from tests.app.models import Entry
-from tests.support.processes import append
+from tests.support.processes import append_line
 
 logger = logging.getLogger(__name__)
 library = logging.getLogger("some_library")
@@ -109,10 +109,10 @@ def start_trackers(file):
     from sentry_sdk.integrations.logging import LoggingIntegration
 
     def to_sentry(event, _):
-        append(file, f"sentry {event['logentry']['formatted']} {event['extra'].get('job_id')}")
+        append_line(file, f"sentry {event['logentry']['formatted']} {event['extra'].get('job_id')}")
 
     def to_otel(data):
-        append(file, f"otel {data.log_record.body} {data.log_record.attributes.get('job_id')}")
+        append_line(file, f"otel {data.log_record.body} {data.log_record.attributes.get('job_id')}")
         return ""
 
     class Nowhere(sentry_sdk.Transport):

@@ -24,7 +24,7 @@ from django_backwave.monitoring.doctor_checks import CheckLimits, orphans
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.testing import run_jobs
 from tests.features.logs import handlers
-from tests.worker.support import runtime
+from tests.worker.support import make_runtime
 
 logger = logging.getLogger(__name__)
 
@@ -202,7 +202,7 @@ def test_characters_that_the_database_refuses_are_escaped(db, monkeypatch):
 
 
 def test_while_writes_fail_the_newest_logs_wait_and_the_loss_is_told(db, monkeypatch):
-    shared = runtime()
+    shared = make_runtime()
     writer = add_on.LogWriter(shared)
     for word in ("old", "new"):
         new_log(writer.schedule_write).add(f"{word}\n")
@@ -226,7 +226,7 @@ def test_logs_go_with_their_jobs_even_if_an_older_release_has_pruned_those(logs,
     prune_as_before(results[1])
     [found] = orphans.check_orphans(CheckLimits(), using="default")
     assert (found.check, found.text) == ("orphaned-logs", "1 log without a job.")
-    chore = add_on.LogsAddOn(runtime(), Mock())
+    chore = add_on.LogsAddOn(make_runtime(), Mock())
     assert [chore.prune() for _ in range(3)] == [False, True, False]
     prune_as_before(results[3])
     call_command("backwave_prune", stdout=StringIO())

@@ -11,7 +11,7 @@ from django_backwave import Backoff, JobState
 from django_backwave.models import Job, Log
 from tests.features.logs import handlers
 from tests.support import processes
-from tests.support.processes import journal, wait_until
+from tests.support.processes import read_journal, wait_until
 from tests.worker.support import end_lease, wait_for_renewal, wait_for_state
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
@@ -75,16 +75,16 @@ def test_without_any_set_up_each_line_names_its_job_and_nothing_is_stored():
         "root d": jobs[3],
     }
     for text, result in lines.items():
-        [line] = process.said(f": {text}")
+        [line] = process.lines_with(f": {text}")
         start = r"[\d-]{10} [\d:,]{12} (INFO|WARNING)"
         assert re.fullmatch(
             rf"{start} job={result.id} name={result.task.job_name} logger=\S+: {text}\n", line
         )
-    assert process.said(f"job={jobs[2].id} ", ": own c")
-    assert process.said(f"INFO logger={handlers.__name__}: pooled c")
-    assert not process.said("debug a")
-    assert not process.said("token of")
-    assert len(process.said("action=attempt_ended")) == len(jobs)
+    assert process.lines_with(f"job={jobs[2].id} ", ": own c")
+    assert process.lines_with(f"INFO logger={handlers.__name__}: pooled c")
+    assert not process.lines_with("debug a")
+    assert not process.lines_with("token of")
+    assert len(process.lines_with("action=attempt_ended")) == len(jobs)
     assert not Log.objects.exists()
 
 
@@ -100,8 +100,8 @@ def test_the_projects_own_format_and_levels_stay():
         "root": {"handlers": ["own"]},
     }
     process = drain(BACKWAVE_TEST_LOGS="all", BACKWAVE_TEST_LOGGING=json.dumps(logging))
-    assert process.said(" a\n") == [f"own {result.id} library a\n"]
-    assert process.said("own - action=worker_started")
+    assert process.lines_with(" a\n") == [f"own {result.id} library a\n"]
+    assert process.lines_with("own - action=worker_started")
     assert said(result) == ["library a"]
 
 
@@ -110,8 +110,8 @@ def test_failed_shows_a_running_attempt_and_keeps_only_those_that_did_not_succee
     with worker("failed"):
         waiting, quick = handlers.waits.enqueue(str(tmp_path / "go")), handlers.says.enqueue("a")
         steps = handlers.with_steps.using(backoff=Backoff(base=0.01)).enqueue()
-        steps.wait(processes.PATIENCE)
-        quick.wait(processes.PATIENCE)
+        steps.wait(processes.WAIT_TIMEOUT)
+        quick.wait(processes.WAIT_TIMEOUT)
         assert (said(steps, 1), said(steps, 2), said(quick)) == (["step one"], [], [])
         wait_until(lambda: said(waiting) == ["before the wait"])
         (tmp_path / "go").touch()
@@ -143,7 +143,7 @@ def test_the_lines_of_a_killed_worker_stay_beside_those_of_the_next_attempt(tmp_
     end_lease(row(result))
     (tmp_path / "go").touch()
     with worker():
-        result.wait(processes.PATIENCE)
+        result.wait(processes.WAIT_TIMEOUT)
         wait_until(lambda: said(result, 2) == ["before the wait", "after the wait"])
     assert said(result, 1) == ["before the wait"]
 
@@ -172,7 +172,7 @@ def test_sentry_and_opentelemetry_get_the_record_too(order, tmp_path):
     file = str(tmp_path / "journal")
     result = handlers.tracked.enqueue(file)
     drain(BACKWAVE_TEST_LOGS="all", BACKWAVE_TEST_TRACKERS=order, BACKWAVE_TEST_JOURNAL=file)
-    got = [line for line in journal(file) if "for all three" in line]
+    got = [line for line in read_journal(file) if "for all three" in line]
     assert sorted(got) == [f"{who} for all three {result.id}" for who in ("otel", "sentry")]
     assert said(result) == ["for all three"]
 
@@ -180,7 +180,7 @@ def test_sentry_and_opentelemetry_get_the_record_too(order, tmp_path):
 @once
 def test_in_development_a_job_is_one_readable_line():
     good, bad = handlers.silent.enqueue(), handlers.says.using(max_attempts=1).enqueue("a", fails=True)
-    lines = processes.on_a_terminal("backwave_worker", "--drain", **SETTINGS, BACKWAVE_TEST_DEBUG="yes")
+    lines = processes.run_in_terminal("backwave_worker", "--drain", **SETTINGS, BACKWAVE_TEST_DEBUG="yes")
     [line] = [line for line in lines if good.id[-8:] in line]
     assert re.fullmatch(rf"\[[\d:]{{8}}\] {good.task.job_name} …\w+ \x1b\[32;1msucceeded after .*", line)
     ends = [re.sub(r"\x1b\[[\d;]*m|^.*…\w+ |after [^,]*", "", line) for line in lines if bad.id[-8:] in line]
@@ -194,10 +194,10 @@ def test_in_development_a_job_is_one_readable_line():
 def test_the_fields_stay_in_a_pipe_and_in_production():
     handlers.silent.enqueue()
     process = drain(BACKWAVE_TEST_DEBUG="yes")
-    assert process.said("action=attempt_ended")
-    assert not process.said("Task id=")
+    assert process.lines_with("action=attempt_ended")
+    assert not process.lines_with("Task id=")
     handlers.silent.enqueue()
     assert any(
         "INFO action=attempt_ended" in line
-        for line in processes.on_a_terminal("backwave_worker", "--drain", **SETTINGS)
+        for line in processes.run_in_terminal("backwave_worker", "--drain", **SETTINGS)
     )

@@ -8,7 +8,7 @@ from tests.features.runners import support
 
 
 @pytest.fixture(params=["fresh", "fork"][: 1 + (sys.platform == "linux")])
-def start(request, monkeypatch):
+def start_method(request, monkeypatch):
     """Run a test with each way in which runners start."""
-    monkeypatch.setitem(support.START, "BACKWAVE_TEST_RUNNER_START", request.param)
+    monkeypatch.setitem(support.START_METHOD_ENVIRONMENT, "BACKWAVE_TEST_RUNNER_START", request.param)
     return request.param

@@ -16,7 +16,7 @@ from django_backwave.features.runners import batch_permits, batches
 from django_backwave.features.runners.parent_execution import ParentExecution
 from django_backwave.worker.running import slots
 from tests.app.models import Entry
-from tests.support.processes import append, wait_until
+from tests.support.processes import append_line, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
 
@@ -29,14 +29,14 @@ _may_follow = batches._can_join_batch
 
 
 def _noted_send(self, runner, followers):
-    append(FOLDER / "batches", str(1 + len(followers)))
+    append_line(FOLDER / "batches", str(1 + len(followers)))
     return _send(self, runner, followers)
 
 
 def _noted_submit(self, *executions):
     _submit(self, *executions)
     for each in executions:
-        append(FOLDER / "submitted", str(each.job.job_id))
+        append_line(FOLDER / "submitted", str(each.job.job_id))
 
 
 def _take_and_die(descriptor):
@@ -55,7 +55,7 @@ batches._can_join_batch = _may_follow_whatever_its_lease
 
 @job(process=True, takes_context=True)
 def does(context, name, what=""):  # noqa: C901 - a flat table
-    append(FOLDER / "starts", name)
+    append_line(FOLDER / "starts", name)
     match what:
         case "wait":
             wait_until(lambda: context.raise_if_stopped() or (FOLDER / name).exists())

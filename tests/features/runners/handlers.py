@@ -32,7 +32,7 @@ from django_backwave.features.runners import fork_server, parent_execution, pare
 from django_backwave.signals import job_retrying, job_stale, runner_started, runner_stopping
 from django_backwave.worker import heartbeat
 from tests.app.models import Entry
-from tests.support.processes import append, wait_until
+from tests.support.processes import append_line, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
 
@@ -51,8 +51,10 @@ resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 @receiver(runner_started)
 def _started(**_):
-    append(FOLDER / "runners", f"started {os.getpid()}")
-    atexit.register(append, FOLDER / "atexit", str(os.getpid()))  # where libraries send their last traces
+    append_line(FOLDER / "runners", f"started {os.getpid()}")
+    atexit.register(
+        append_line, FOLDER / "atexit", str(os.getpid())
+    )  # where libraries send their last traces
     if (FOLDER / "refuse").exists():
         raise RuntimeError("no licence")
     if (FOLDER / "hang").exists():
@@ -61,23 +63,23 @@ def _started(**_):
 
 @receiver(runner_stopping)
 def _stopping(**_):
-    append(FOLDER / "runners", f"stopping {os.getpid()}")
+    append_line(FOLDER / "runners", f"stopping {os.getpid()}")
     raise RuntimeError("this harms nothing")
 
 
 @receiver(task_finished)
 def _finished(task_result, **_):
-    append(FOLDER / "signals", f"finished {task_result.id} {task_result.status}")
+    append_line(FOLDER / "signals", f"finished {task_result.id} {task_result.status}")
 
 
 @receiver(job_retrying)
 def _retrying(job_id, error, **_):
-    append(FOLDER / "signals", f"retrying {job_id} {type(error).__name__}")
+    append_line(FOLDER / "signals", f"retrying {job_id} {type(error).__name__}")
 
 
 @receiver(job_stale)
 def _stale(job_id, **_):
-    append(FOLDER / "signals", f"stale {job_id}")
+    append_line(FOLDER / "signals", f"stale {job_id}")
 
 
 def wait_in_recv():
@@ -137,7 +139,7 @@ def sleep_in_the_database():
 def _start_programs(name, *, own_group=False):
     groups = [None, 0] if own_group and sys.platform == "linux" else [None]
     programs = [subprocess.Popen(["sleep", "600"], process_group=group).pid for group in groups]
-    append(FOLDER / name, " ".join(map(str, [os.getpid(), *programs])))
+    append_line(FOLDER / name, " ".join(map(str, [os.getpid(), *programs])))
 
 
 def _misbehave(name, how):
@@ -231,7 +233,7 @@ def dies_at_commit(name, when):
 
 @job(process=True, atomic=True)
 def slow_after_commit(seconds):
-    transaction.on_commit(lambda: (time.sleep(seconds), append(FOLDER / "after", "done")))
+    transaction.on_commit(lambda: (time.sleep(seconds), append_line(FOLDER / "after", "done")))
 
 
 def _until_go():
@@ -279,7 +281,7 @@ def obedient(context, name):
 
 def _tick(name):
     """Go on until the file `go` exists, and return the longest pause."""
-    append(FOLDER / name, str(os.getpid()))
+    append_line(FOLDER / name, str(os.getpid()))
     longest, last = 0.0, time.monotonic()
     while not (FOLDER / "go").exists():
         time.sleep(0.02)

@@ -10,56 +10,63 @@ import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt
-from tests.support.factories import ready
-from tests.support.processes import alive, journal, wait_until
+from tests.support.factories import ready_job
+from tests.support.processes import is_alive, read_journal, wait_until
 from tests.worker import support
 
-APART = "tests.features.runners.handlers"
+RUNNER_HANDLERS = "tests.features.runners.handlers"
 
 
 #: How the runners of the present test start; `conftest.py` sets it.
-START = {}
+START_METHOD_ENVIRONMENT = {}
 
 
-def mostly(way: str) -> pytest.MarkDecorator:
+def main_start_method(way: str) -> pytest.MarkDecorator:
     """Mark a test that depends little on how runners start: the other way is left to `make test-extra`."""
     other = pytest.param("fresh" if way == "fork" else "fork", marks=pytest.mark.extra)
     return pytest.mark.parametrize(
-        "start", [way, other] if sys.platform == "linux" else ["fresh"], indirect=True
+        "start_method", [way, other] if sys.platform == "linux" else ["fresh"], indirect=True
     )
 
 
-def environment(folder: Path, **more: str) -> dict[str, str]:
+def worker_environment(folder: Path, **more: str) -> dict[str, str]:
     """Return the variables of such a worker."""
-    return {"BACKWAVE_TEST_MODULES": APART, "BACKWAVE_TEST_FOLDER_OF": str(folder), **START, **more}
+    return {
+        "BACKWAVE_TEST_MODULES": RUNNER_HANDLERS,
+        "BACKWAVE_TEST_FOLDER_OF": str(folder),
+        **START_METHOD_ENVIRONMENT,
+        **more,
+    }
 
 
 def worker(folder: Path, *arguments: str, **more: str):
     """Run such a worker."""
-    return support.worker("--poll", "0.05", *arguments, **environment(folder, **more))
+    return support.worker("--poll", "0.05", *arguments, **worker_environment(folder, **more))
 
 
 def enqueue(handler: str, *args, **options):
     """Enqueue a job by its name. By default it has one attempt."""
     payload = json.dumps({"args": args, "kwargs": {}})
-    return ready(now=None, name=f"{APART}.{handler}", payload=payload, **{"max_attempts": 1, **options})
+    return ready_job(
+        now=None, name=f"{RUNNER_HANDLERS}.{handler}", payload=payload, **{"max_attempts": 1, **options}
+    )
 
 
-def output(job):
+def wait_for_output(job):
     """Wait for a job's success, and return its output."""
     return support.wait_for_state(job, JobState.SUCCEEDED).output
 
 
-def attempt(job) -> Attempt:
+def wait_for_attempt(job) -> Attempt:
     """Wait for a job's first recorded attempt."""
     return wait_until(Attempt.objects.filter(job_id=job.pk).order_by("number").first)
 
 
-def pids(file: Path) -> list[int]:
+def wait_for_pids(file: Path) -> list[int]:
     """Wait until a handler has begun, and return the processes that it has noted."""
-    return [int(pid) for pid in wait_until(lambda: journal(file))[0].split()]
+    return [int(pid) for pid in wait_until(lambda: read_journal(file))[0].split()]
 
 
 def wait_until_gone(processes: list[int]) -> None:
     """Wait until none of these processes runs."""
-    wait_until(lambda: not any(map(alive, processes)), what=processes)
+    wait_until(lambda: not any(map(is_alive, processes)), what=processes)

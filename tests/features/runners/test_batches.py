@@ -17,16 +17,22 @@ from django_backwave.core.states import JobState
 from django_backwave.features.runners import batch_permits
 from django_backwave.models import Tag
 from tests.app.models import Entry
-from tests.features.runners.support import APART, attempt, mostly, output, worker
-from tests.support.factories import ready
-from tests.support.processes import journal, wait_until
-from tests.worker.support import outcomes, read, wait_for_state
+from tests.features.runners.support import (
+    RUNNER_HANDLERS,
+    main_start_method,
+    wait_for_attempt,
+    wait_for_output,
+    worker,
+)
+from tests.support.factories import ready_job
+from tests.support.processes import read_journal, wait_until
+from tests.worker.support import attempt_history, reload_job, wait_for_state
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
     pytest.mark.process,
     pytest.mark.slow,
-    pytest.mark.usefixtures("start"),
+    pytest.mark.usefixtures("start_method"),
     pytest.mark.extra_on("postgres", "mysql"),
 ]
 
@@ -45,7 +51,9 @@ class Bench:
     def enqueue(self, name, what="", *, handler="does", **options):
         self._due += timedelta(seconds=1)
         payload = json.dumps({"args": [name, what], "kwargs": {}})
-        return ready(now=None, name=f"{BATCHED}.{handler}", payload=payload, run_after=self._due, **options)
+        return ready_job(
+            now=None, name=f"{BATCHED}.{handler}", payload=payload, run_after=self._due, **options
+        )
 
     def hold(self, name):
         """Fill a slot until `go(name)`."""
@@ -59,7 +67,7 @@ class Bench:
                 self.enqueue(name, **(what if isinstance(what, dict) else {"what": what}))
                 for name, what in whats.items()
             ]
-        wait_until(lambda: {str(each.pk) for each in jobs} <= set(journal(self.folder / "submitted")))
+        wait_until(lambda: {str(each.pk) for each in jobs} <= set(read_journal(self.folder / "submitted")))
         return jobs
 
     def batch(self, **whats):
@@ -73,23 +81,23 @@ class Bench:
         (self.folder / name).touch()
 
     def wait_for(self, name):
-        wait_until(lambda: name in journal(self.folder / "starts"))
+        wait_until(lambda: name in read_journal(self.folder / "starts"))
 
     @property
     def starts(self):
-        return "".join(each for each in journal(self.folder / "starts") if len(each) == 1)
+        return "".join(each for each in read_journal(self.folder / "starts") if len(each) == 1)
 
     @property
     def sizes(self):
-        return [int(each) for each in journal(self.folder / "batches") if each != "1"]
+        return [int(each) for each in read_journal(self.folder / "batches") if each != "1"]
 
 
 @contextmanager
 def bench(folder, *, slots=1, **environment):
-    modules = {"BACKWAVE_TEST_MODULES": f"{APART} {BATCHED}", "BACKWAVE_TEST_KILL_AFTER": "60"}
+    modules = {"BACKWAVE_TEST_MODULES": f"{RUNNER_HANDLERS} {BATCHED}", "BACKWAVE_TEST_KILL_AFTER": "60"}
     with worker(folder, "--concurrency", str(slots), **modules | environment) as process:
         made = Bench(folder, process)
-        output(made.enqueue("warm"))
+        wait_for_output(made.enqueue("warm"))
         yield made
 
 
@@ -98,75 +106,78 @@ def test_each_job_of_a_batch_has_its_own_outcome(tmp_path):
         jobs = given.batch(a="", b="fail", c="nothing", d="snooze", e="commit", f="tag", g="progress", h="")
         a, b, c, d, e, f, g, h = jobs
 
-        assert [output(each) for each in (a, c, e, f, g, h)] == ["a", None, "e", "f", "g", "h"]
-        assert (attempt(b).error_class, attempt(d).outcome) == ("builtins.KeyError", "snoozed")
-        wait_until(lambda: f"finished {e.pk} SUCCESSFUL" in journal(tmp_path / "signals"))
+        assert [wait_for_output(each) for each in (a, c, e, f, g, h)] == ["a", None, "e", "f", "g", "h"]
+        assert (wait_for_attempt(b).error_class, wait_for_attempt(d).outcome) == (
+            "builtins.KeyError",
+            "snoozed",
+        )
+        wait_until(lambda: f"finished {e.pk} SUCCESSFUL" in read_journal(tmp_path / "signals"))
 
     assert (given.starts[:8], given.sizes[0]) == ("abcdefgh", 8)
     assert [each.key for each in Entry.objects.all()] == ["e"]
     assert [each.job_id for each in Tag.objects.filter(key="seen")] == [f.pk]
-    assert (read(g).progress["message"], read(h).progress) == ("g", None)
-    began = [attempt(each).started_at for each in (a, b, c, f, g, h)]
+    assert (reload_job(g).progress["message"], reload_job(h).progress) == ("g", None)
+    began = [wait_for_attempt(each).started_at for each in (a, b, c, f, g, h)]
     assert began == sorted(set(began))
 
 
 @once
-@mostly("fork")
+@main_start_method("fork")
 def test_a_batch_ends_before_a_job_that_needs_the_worker(tmp_path):
     with bench(tmp_path) as given:
         jobs = given.batch(a="", b="", c={"handler": "in_thread"}, d="", e="x" * 20_000, f="", g="")
-        assert [output(each) for each in jobs] == list("abcdefg")
+        assert [wait_for_output(each) for each in jobs] == list("abcdefg")
 
     assert (given.starts, given.sizes) == ("abcdefg", [2, 3])
 
 
 @once
-@mostly("fork")
+@main_start_method("fork")
 def test_a_death_fails_only_the_job_that_runs(tmp_path):
     with bench(tmp_path) as given:
         a, b, c = given.batch(a="", b="die", c="")
 
-        assert "exited with code 3" in attempt(b).message
-        assert (output(a), output(c)) == ("a", "c")
+        assert "exited with code 3" in wait_for_attempt(b).message
+        assert (wait_for_output(a), wait_for_output(c)) == ("a", "c")
 
     assert (given.starts[:3], given.sizes[0]) == ("abc", 3)
-    assert outcomes(a) == outcomes(c) == [(1, "succeeded")]
+    assert attempt_history(a) == attempt_history(c) == [(1, "succeeded")]
 
 
 @once
-@mostly("fork")
+@main_start_method("fork")
 def test_a_follower_whose_permit_died_with_the_runner_is_handed_back(tmp_path):
     with bench(tmp_path) as given:
         a, b, c = given.batch(a="die with the next permit", b="", c="")
 
-        assert "exited with code 4" in attempt(a).message
-        assert (output(b), output(c)) == ("b", "c")
+        assert "exited with code 4" in wait_for_attempt(a).message
+        assert (wait_for_output(b), wait_for_output(c)) == ("b", "c")
 
     assert (given.starts.count("b"), given.sizes[0]) == (1, 3)
-    assert [(read(each).attempt, read(each).failures) for each in (b, c)] == [(2, 0), (1, 0)]
+    assert [(reload_job(each).attempt, reload_job(each).failures) for each in (b, c)] == [(2, 0), (1, 0)]
 
 
 @once
-@mostly("fork")
+@main_start_method("fork")
 def test_a_time_out_and_a_cancel_hit_only_their_own_job(tmp_path):
     with bench(tmp_path, BACKWAVE_TEST_BATCH_WITHIN="0.2", BACKWAVE_TEST_KILL_AFTER="0.3") as given:
         a, b, c, d, e, f = given.batch(
             a="", b={"what": "hang", "timeout_seconds": 0.5, "max_attempts": 2}, c="", d="", e="wait", f=""
         )
-        assert attempt(b).outcome == "timed_out"
+        assert wait_for_attempt(b).outcome == "timed_out"
         operations.cancel([b.pk])
         given.wait_for("e")
         operations.cancel([e.pk])
         wait_for_state(e, JobState.CANCELLED)
 
-        assert [output(each) for each in (a, c, d, f)] == list("acdf")
+        assert [wait_for_output(each) for each in (a, c, d, f)] == list("acdf")
 
     assert (given.starts[:6], given.sizes[0]) == ("abcdef", 6)
-    assert [outcomes(each) for each in (a, c, d, f)] == [[(1, "succeeded")]] * 4
+    assert [attempt_history(each) for each in (a, c, d, f)] == [[(1, "succeeded")]] * 4
 
 
 @once
-@mostly("fork")
+@main_start_method("fork")
 def test_a_slot_with_nothing_to_do_takes_the_followers_of_a_slow_job(tmp_path):
     with bench(tmp_path, slots=2) as given:
         given.hold("one")
@@ -176,14 +187,14 @@ def test_a_slot_with_nothing_to_do_takes_the_followers_of_a_slow_job(tmp_path):
         given.wait_for("a")
         given.go("two")
 
-        assert [output(each) for each in others] == list("bcde")
+        assert [wait_for_output(each) for each in others] == list("bcde")
 
     assert (sorted(given.starts), given.sizes[0]) == (list("abcde"), 3)
 
 
 @once
 @pytest.mark.parametrize("why", ["stop", "pause"])
-@mostly("fork")
+@main_start_method("fork")
 def test_followers_are_handed_back(tmp_path, why):
     with bench(tmp_path, BACKWAVE_TEST_ANNOUNCE_EVERY="0.2") as given:
         a, b, *followers = given.batch(a="", b="wait", c="", d="")
@@ -196,13 +207,13 @@ def test_followers_are_handed_back(tmp_path, why):
             wait_for_state(each, JobState.READY)
         given.go("b")
 
-        assert (output(a), output(b)) == ("a", "b")
+        assert (wait_for_output(a), wait_for_output(b)) == ("a", "b")
 
     assert (given.starts, given.sizes) == ("ab", [4])
 
 
 @once
-@pytest.mark.parametrize("start", ["fresh"], indirect=True)  # it starts no runner
+@pytest.mark.parametrize("start_method", ["fresh"], indirect=True)  # it starts no runner
 def test_each_permit_is_either_taken_or_taken_back():
     with socket.socket() as channel, closing(batch_permits.JobStartPermits(channel)) as given:
         for _ in range(200):

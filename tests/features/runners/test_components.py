@@ -20,7 +20,7 @@ from django_backwave.features.runners import batches, messages, runner, shared_m
 from django_backwave.features.runners.parent_execution import ParentExecution
 from django_backwave.testing import run_jobs
 from django_backwave.worker import clock
-from tests.support.factories import claimed
+from tests.support.factories import claimed_job
 
 pytestmark = pytest.mark.rest
 
@@ -54,7 +54,7 @@ def test_half_a_message_holds_nobody_up():
 
 @pytest.mark.django_db
 def test_a_progress_counts_only_for_its_attempt(page):
-    first = claimed()
+    first = claimed_job()
     longest = Progress(0.1, 2**53 - 1, "\N{GRINNING FACE}" * 200)
     assert page.read_progress(first) is None
 

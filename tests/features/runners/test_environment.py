@@ -9,7 +9,7 @@ from django_backwave import _EARLY_ENVIRONMENT
 from django_backwave.worker.processes import environment
 from tests.features.runners import support
 from tests.support.databases import child_environment
-from tests.support.fork_server import MANAGE
+from tests.support.fork_server import MANAGE_PY
 from tests.support.processes import Process
 
 SEES = """
@@ -26,7 +26,7 @@ def sees():
 @pytest.mark.parametrize("flag", ["--processes=1", pytest.param("--reload", marks=pytest.mark.extra)])
 def test_what_the_settings_remove_is_not_missed_and_what_they_add_is_not_doubled(tmp_path, flag):
     (tmp_path / "deploy").write_text(SEES)
-    given = support.environment(
+    given = support.worker_environment(
         tmp_path,
         DJANGO_SETTINGS_MODULE="tests.features.runners.environment_changing_settings",
         BACKWAVE_TEST_SECRET="a=\N{SNOWMAN}",
@@ -36,10 +36,10 @@ def test_what_the_settings_remove_is_not_missed_and_what_they_add_is_not_doubled
     job = support.enqueue("sees")
     # With -P it is a real start, and no fork.
     process = Process(
-        [sys.executable, "-P", str(MANAGE), "backwave_worker", flag], child_environment(**given)
+        [sys.executable, "-P", str(MANAGE_PY), "backwave_worker", flag], child_environment(**given)
     )
     try:
-        assert support.output(job) == ["a=\N{SNOWMAN}", None, "first:more"]
+        assert support.wait_for_output(job) == ["a=\N{SNOWMAN}", None, "first:more"]
     finally:
         process.send(signal.SIGTERM)
         process.wait()

@@ -19,7 +19,7 @@ from django_backwave.features.runners.runner import LaunchConfig
 from django_backwave.worker import clock
 from django_backwave.worker.database import sessions
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
-from tests.core.driver_harness import claimed
+from tests.core.driver_harness import make_claimed
 from tests.support.processes import wait_until
 
 
@@ -103,7 +103,7 @@ def new_pool(**lifetime):
 
 def new_execution(runners, *, paused=False, **changes):
     switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
-    job = claimed(name=apart.job_name, **changes)
+    job = make_claimed(name=apart.job_name, **changes)
     arguments = (
         job,
         ResolvedHandler(apart),

@@ -12,20 +12,20 @@ from tests.features.schedules.handlers import tick
 SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)
 
 
-def declare(task, when, **options):
+def declare_task_schedule(task, when, **options):
     """Declare a schedule as a fresh import would."""
     origin = declarations.DeclarationOrigin(__name__, object(), at_startup=True)
     with mock.patch.object(declarations, "_find_origin", return_value=origin):
         return schedule(task, when, **options)
 
 
-def ticking(when="@hourly", task=tick, name="tick", **options):
+def declare_schedule(when="@hourly", task=tick, name="tick", **options):
     """Declare a schedule whose jobs show their occurrence, and that no key protects."""
     options = {"occurrence": "at:%d %H:%M", "overlap": True, "kwargs": {"who": name}} | options
-    return declare(task, when, name=name, **options)
+    return declare_task_schedule(task, when, name=name, **options)
 
 
-def look(timetable):
+def poll_schedules(timetable):
     """Look until nothing more is due, and return the looks."""
     looks = [timetable.poll()]
     while looks[-1].next_due_in == 0:
@@ -34,25 +34,25 @@ def look(timetable):
     return looks
 
 
-def keeper(**options):
+def start_scheduler(**options):
     """Start a worker with the schedules that are declared now."""
     timetable = SchedulePoller(declarations.declared_schedules(), **{"using": "default"} | options)
-    look(timetable)
+    poll_schedules(timetable)
     return timetable
 
 
-def live(clock, span, *timetables):
+def run_schedulers_for(clock, span, *timetables):
     """Let time pass while these workers look whenever they want to."""
     end = clock.utc_now("default") + span
     while True:
-        rest = min(look(each)[-1].next_due_in or 60 for each in timetables)
+        rest = min(poll_schedules(each)[-1].next_due_in or 60 for each in timetables)
         left = end - clock.utc_now("default")
         if not left:
             return
         clock.advance(min(left, rest * SECOND))
 
 
-def made(who="tick"):
+def enqueued_occurrences(who="tick"):
     """Return the occurrences that have jobs, in the order of their enqueues."""
     calls = (payload["kwargs"] for payload in Job.objects.order_by("pk").values_list("payload", flat=True))
     return [call["at"] for call in calls if call.get("who") == who]

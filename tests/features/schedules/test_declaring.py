@@ -11,7 +11,7 @@ from django_backwave.checks import check_handlers
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.declared import declared_schedules
 from tests.features.schedules.handlers import daily, tick, unkeyable
-from tests.features.schedules.support import declare
+from tests.features.schedules.support import declare_task_schedule
 from tests.support.factories import NOW
 
 pytestmark = [pytest.mark.usefixtures("clock"), pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
@@ -65,7 +65,7 @@ def test_a_call_at_run_time_is_refused():
 def test_a_declaration_runs_no_code_of_the_project(settings):
     settings.BACKWAVE = {"ON_ENQUEUE": ["tests.features.schedules.handlers.broken_key"]}
 
-    assert declare(unkeyable, "@daily").name == "unkeyable"
+    assert declare_task_schedule(unkeyable, "@daily").name == "unkeyable"
 
 
 def test_a_schedule_that_workers_would_not_import_is_reported(module):
@@ -107,7 +107,7 @@ def test_a_schedule_that_workers_would_not_import_is_reported(module):
 )
 def test_a_wrong_declaration_is_refused(task, options, said):
     with pytest.raises(InvalidSchedule, match=said):
-        declare(task, "@daily", **options)
+        declare_task_schedule(task, "@daily", **options)
 
     assert declared_schedules() == {}
 
@@ -130,7 +130,7 @@ def test_a_wrong_declaration_is_refused(task, options, said):
     ids=str,
 )
 def test_a_key_that_comes_again_gets_a_warning(when, pattern, options, warns):
-    declare(daily.using(**options), when, occurrence=f"day:{pattern}")
+    declare_task_schedule(daily.using(**options), when, occurrence=f"day:{pattern}")
 
     assert ("django_backwave.W017" in [each.id for each in check_handlers()]) == warns
 

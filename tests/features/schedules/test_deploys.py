@@ -12,10 +12,10 @@ from django_backwave.models import Job, Schedule, Worker
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.testing import run_jobs
 from tests.features.schedules.handlers import tick
-from tests.features.schedules.support import DAY, HOUR, look, made, ticking
-from tests.monitoring.support import counted
-from tests.monitoring.why.support import serve
-from tests.support.commands import run
+from tests.features.schedules.support import DAY, HOUR, declare_schedule, enqueued_occurrences, poll_schedules
+from tests.monitoring.support import add_to_tally
+from tests.monitoring.why.support import register_live_worker
+from tests.support.commands import call_backwave_command
 
 pytestmark = [
     pytest.mark.django_db,
@@ -38,10 +38,10 @@ class Host:
 
     def announce(self):
         rules = {id: each.rule.text for id, each in self.declared.items()} if self.tells else None
-        serve(self.name, schedules=list(self.declared), rules=rules, now=None)
+        register_live_worker(self.name, schedules=list(self.declared), rules=rules, now=None)
 
     def look(self):
-        looks = look(self.timetable)
+        looks = poll_schedules(self.timetable)
         self.told += [rule for each in looks for rule in each.lost_disputes.values()]
         return looks[-1].next_due_in
 
@@ -52,7 +52,7 @@ class Host:
 def host(name, when, **options):
     declarations._declared.clear()
     if when:
-        ticking(when, **options)
+        declare_schedule(when, **options)
     return Host(name)
 
 
@@ -73,23 +73,27 @@ def test_one_time_wins_when_workers_disagree_for_good(clock):
     hosts = three_that_disagree()
     live(clock, 2 * DAY, *hosts, step=HOUR)
 
-    assert made() == ["02 03:20", "03 03:20"]
+    assert enqueued_occurrences() == ["02 03:20", "03 03:20"]
     assert [each.told for each in hosts] == [["20 3 * * * UTC"]] * 2 + [[]]
 
 
 def test_status_doctor_and_why_name_the_disagreement_once_a_deploy_would_be_over(clock):
     hosts = three_that_disagree()
     live(clock, 14 * MINUTE, *hosts, step=7 * MINUTE)
-    assert "disagree" not in run("status")[1]
+    assert "disagree" not in call_backwave_command("status")[1]
     live(clock, MINUTE, *hosts, step=MINUTE)
     text = "All follow 20 3 * * * UTC, but some declare 0 3 * * * UTC on host, 40 3 * * * UTC on host."
     [doctor] = (each for each in run_all_checks(known=[], using="default") if each.check == "schedules")
 
     assert [
-        text in each for each in (run("status")[1], doctor.text, schedules.why("tick").reasons[0].text)
+        text in each
+        for each in (call_backwave_command("status")[1], doctor.text, schedules.why("tick").reasons[0].text)
     ] == [True] * 3
     assert schedules.why("tick").reasons[0].code == "schedule-disputed"
-    assert json.loads(run("status", "--json")[1])["schedules"][0]["condition"] == "workers disagree"
+    assert (
+        json.loads(call_backwave_command("status", "--json")[1])["schedules"][0]["condition"]
+        == "workers disagree"
+    )
 
 
 def test_a_restart_with_yet_another_time_does_not_reopen_the_dispute(clock):
@@ -99,7 +103,7 @@ def test_a_restart_with_yet_another_time_does_not_reopen_the_dispute(clock):
     hosts[0] = host("again", "50 2 * * *")
     live(clock, 2 * HOUR, *hosts, step=10 * MINUTE)
 
-    assert made() == ["02 03:20"]
+    assert enqueued_occurrences() == ["02 03:20"]
 
 
 @pytest.mark.parametrize("stops_after", [HOUR, 15 * HOUR - 20 * MINUTE], ids=["long before", "just before"])
@@ -109,7 +113,7 @@ def test_when_the_winner_is_gone_the_other_time_counts_and_no_day_is_lost(clock,
     winner.stop()
     live(clock, 16 * HOUR - stops_after, loser)
 
-    assert made() == ["02 03:00"]
+    assert enqueued_occurrences() == ["02 03:00"]
     assert Schedule.objects.values_list("rule", "disputed_since").get() == ("0 3 * * * UTC", None)
 
 
@@ -124,18 +128,18 @@ def test_an_ordinary_deploy_leaves_no_dispute_for_the_next(clock):
 
 def test_a_worker_of_the_release_before_can_win(clock):
     new = host("new", "0 3 * * *")
-    ticking("20 3 * * *")
+    declare_schedule("20 3 * * *")
     old = Host("old", tells=False)
     live(clock, DAY, new, old, step=HOUR)
 
-    assert made() == ["02 03:20"]
+    assert enqueued_occurrences() == ["02 03:20"]
 
 
 def test_the_winners_zone_names_the_occurrence(clock):
     loser = host("berlin", "0 3 * * *", tz="Europe/Berlin")
     live(clock, DAY, loser, host("tokyo", "0 3 * * *", tz="Asia/Tokyo"), step=HOUR)
 
-    assert made() == ["02 03:00"]
+    assert enqueued_occurrences() == ["02 03:00"]
 
 
 # Taken out, and put back.
@@ -156,17 +160,17 @@ def test_a_schedule_that_is_put_back_waits_for_its_next_time(clock):
     without.stop()
     clock.advance(100 * DAY)
     back = host("back", "30 * * * *", catch_up=9)
-    assert made() == []
+    assert enqueued_occurrences() == []
     live(clock, HOUR, back)
 
-    assert made() == ["09 14:30"]
+    assert enqueued_occurrences() == ["09 14:30"]
 
 
 @pytest.mark.parametrize(("minutes", "retired"), [(11, ["code:tick"]), (9, []), (60, [])])
 def test_a_new_worker_retires_only_if_others_have_run_before_it(clock, minutes, retired):
     host("old", "@hourly").stop()
     clock.advance(DAY)
-    counted(1, ago=minutes, now=clock.now)
+    add_to_tally(1, ago=minutes, now=clock.now)
 
     assert host("new", None).timetable.retire(is_new=True) == retired
 
@@ -177,7 +181,7 @@ def test_an_outage_after_that_is_made_up_for_again(clock):
     clock.advance(2 * HOUR)
     host("after the outage", "@hourly", catch_up=9)
 
-    assert made() == ["01 15:00", "01 16:00"]
+    assert enqueued_occurrences() == ["01 15:00", "01 16:00"]
 
 
 def test_a_schedule_that_another_live_worker_declares_is_not_retired(clock):
@@ -190,9 +194,9 @@ def test_a_schedule_that_another_live_worker_declares_is_not_retired(clock):
 
 def test_code_that_declares_a_retired_schedule_still_sees_it_late(clock):
     taken_out(clock).timetable.retire()
-    ticking()
+    declare_schedule()
 
-    assert json.loads(run("status", "--json")[1])["schedules"][0]["condition"] == "late"
+    assert json.loads(call_backwave_command("status", "--json")[1])["schedules"][0]["condition"] == "late"
 
 
 # A job is moved.
@@ -202,7 +206,7 @@ moved = tick.with_checked(job_name="moved", aliases=("tick",))
 
 def after_the_move(name="new", **options):
     declarations._declared.clear()
-    ticking(task=moved, name="moved", kwargs={"who": "tick"}, **options)
+    declare_schedule(task=moved, name="moved", kwargs={"who": "tick"}, **options)
     return Host(name)
 
 
@@ -217,11 +221,11 @@ def test_a_pause_and_an_override_follow_a_moved_job_once(clock):
     schedules.pause("tick", actor="ana")
     new = after_the_move()
     live(clock, HOUR, new)
-    assert (made(), Schedule.objects.get(pk="code:moved").paused_by) == ([], "ana")
+    assert (enqueued_occurrences(), Schedule.objects.get(pk="code:moved").paused_by) == ([], "ana")
     schedules.resume("moved")
     live(clock, HOUR, after_the_move("restarted"))
 
-    assert made() == ["01 13:20"]
+    assert enqueued_occurrences() == ["01 13:20"]
 
 
 def test_old_and_new_workers_make_one_job_for_each_occurrence(clock):
@@ -231,7 +235,7 @@ def test_old_and_new_workers_make_one_job_for_each_occurrence(clock):
     old.stop()
     live(clock, 2 * HOUR, new, step=HOUR)
 
-    assert made() == ["01 13:00", "01 14:00", "01 15:00"]
+    assert enqueued_occurrences() == ["01 13:00", "01 14:00", "01 15:00"]
     assert list(Job.objects.order_by("pk").values_list("name", flat=True)) == ["tick", "moved", "moved"]
 
 
@@ -243,7 +247,7 @@ def test_a_pause_during_the_deploy_stops_old_and_new_workers(clock):
     old.stop()
     live(clock, HOUR, new)
 
-    assert made() == []
+    assert enqueued_occurrences() == []
     assert schedules.run_now("moved").created
 
 
@@ -258,7 +262,7 @@ def test_its_jobs_do_not_overlap_one_of_the_former_name(clock, queue):
     assert len(run_jobs()) == 1
     live(clock, HOUR, new)
 
-    assert made() == ["01 13:00", "01 15:00"]
+    assert enqueued_occurrences() == ["01 13:00", "01 15:00"]
     assert Job.objects.get(state=JobState.READY).key == "schedule:code:moved"
 
 
@@ -269,7 +273,7 @@ def test_a_roll_back_and_a_second_deploy_repeat_nothing(clock):
         live(clock, HOUR, worker)
         worker.stop()
 
-    assert made() == [f"01 {hour}:00" for hour in range(13, 17)]
+    assert enqueued_occurrences() == [f"01 {hour}:00" for hour in range(13, 17)]
 
 
 def test_a_roll_back_beside_new_workers_makes_one_job_for_each_occurrence(clock):
@@ -281,7 +285,7 @@ def test_a_roll_back_beside_new_workers_makes_one_job_for_each_occurrence(clock)
     new.stop()
     live(clock, HOUR, old)
 
-    assert made() == ["01 13:00", "01 14:00", "01 15:00"]
+    assert enqueued_occurrences() == ["01 13:00", "01 14:00", "01 15:00"]
 
 
 def test_pauses_and_resumes_follow_a_roll_back_and_a_second_deploy(clock):
@@ -294,7 +298,7 @@ def test_pauses_and_resumes_follow_a_roll_back_and_a_second_deploy(clock):
     old.stop()
     live(clock, HOUR, after_the_move())
 
-    assert made() == ["01 14:00"]
+    assert enqueued_occurrences() == ["01 14:00"]
 
 
 def test_new_workers_give_way_when_the_release_before_comes_back(clock):
@@ -302,10 +306,10 @@ def test_new_workers_give_way_when_the_release_before_comes_back(clock):
     new = after_the_move()
     clock.advance(HOUR)
     Schedule.objects.filter(pk="code:tick").update(done_until=clock.now)  # it has enqueued for 13:00
-    serve("0.2.0", schedules=["code:tick"], now=None)
+    register_live_worker("0.2.0", schedules=["code:tick"], now=None)
     new.look()
 
-    assert made() == []
+    assert enqueued_occurrences() == []
 
 
 def test_a_pause_from_a_move_under_the_release_before_does_not_come_back(clock):
@@ -317,4 +321,4 @@ def test_a_pause_from_a_move_under_the_release_before_does_not_come_back(clock):
     )
     live(clock, HOUR, after_the_move())
 
-    assert made() == ["01 14:00"]
+    assert enqueued_occurrences() == ["01 14:00"]

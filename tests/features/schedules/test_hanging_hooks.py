@@ -18,7 +18,15 @@ from django_backwave.features.schedules.builds_in_progress import (
 )
 from django_backwave.models import Job, Schedule
 from tests.features.schedules.handlers import daily, tick
-from tests.features.schedules.support import HOUR, SECOND, keeper, live, look, made, ticking
+from tests.features.schedules.support import (
+    HOUR,
+    SECOND,
+    declare_schedule,
+    enqueued_occurrences,
+    poll_schedules,
+    run_schedulers_for,
+    start_scheduler,
+)
 
 pytestmark = [
     pytest.mark.django_db,
@@ -37,22 +45,25 @@ def slow_key(at, who):
 
 
 def test_a_build_that_ends_after_its_schedule_was_found_failing_still_counts(clock):
-    ticking(task=tick.using(key=slow_key), name="slow")
-    ticking()
-    first, seen = keeper(random=lambda: 0.0, builds=JobBuildTracker(lambda: clock.now.timestamp())), []
+    declare_schedule(task=tick.using(key=slow_key), name="slow")
+    declare_schedule()
+    first, seen = (
+        start_scheduler(random=lambda: 0.0, builds=JobBuildTracker(lambda: clock.now.timestamp())),
+        [],
+    )
 
     def others_go_on():
         second = first.copy_for_new_thread()
         for seconds in (29, 2):
-            live(clock, seconds * SECOND, second)
-            seen.append((made(), Schedule.objects.get(pk="code:slow").error))
+            run_schedulers_for(clock, seconds * SECOND, second)
+            seen.append((enqueued_occurrences(), Schedule.objects.get(pk="code:slow").error))
 
     meanwhile.append(others_go_on)
     clock.advance(HOUR)
     first.poll()
 
     assert seen == [(["01 13:00"], None), (["01 13:00"], "KeyOrHookHangs")]
-    assert (made("slow"), made()) == (["01 13:00"], ["01 13:00"])
+    assert (enqueued_occurrences("slow"), enqueued_occurrences()) == (["01 13:00"], ["01 13:00"])
     assert not Schedule.objects.exclude(failed_at=None).exists()
 
 
@@ -93,11 +104,11 @@ def test_slow_builds_are_committed_one_by_one_after_the_others(clock, monkeypatc
 
     for number in range(30):
         schedules.put(f"s{number}", daily, "@hourly", occurrence=f"day:{number}-%H")
-    ticking(2 * SECOND, occurrence="at:%M:%S")
-    worker = keeper(builds=JobBuildTracker(lambda: clock.now.timestamp()))
+    declare_schedule(2 * SECOND, occurrence="at:%M:%S")
+    worker = start_scheduler(builds=JobBuildTracker(lambda: clock.now.timestamp()))
     clock.advance(HOUR)
     monkeypatch.setattr(hooks, "headers_for", slowly)
-    looks = look(worker)
+    looks = poll_schedules(worker)
 
     assert Job.objects.filter(name="daily").count() == 30
     assert max(sum(each.job.name == "daily" for each in one.occurrences) for one in looks) == 1
@@ -111,9 +122,9 @@ def test_a_build_that_was_slow_once_gets_its_turn_beside_one_that_is_always_due(
         if task.job_name == "daily":
             clock.advance(0.1 * SECOND)
 
-    ticking(SECOND, occurrence="at:%M:%S")
-    ticking(3 * SECOND, task=daily, name="rarer", kwargs={}, occurrence="day:%M:%S")
-    worker = keeper(builds=JobBuildTracker(lambda: clock.now.timestamp()))
+    declare_schedule(SECOND, occurrence="at:%M:%S")
+    declare_schedule(3 * SECOND, task=daily, name="rarer", kwargs={}, occurrence="day:%M:%S")
+    worker = start_scheduler(builds=JobBuildTracker(lambda: clock.now.timestamp()))
     monkeypatch.setattr(hooks, "headers_for", slowly)
     for _ in range(10):
         clock.advance(3 * SECOND)
@@ -127,8 +138,11 @@ def leaving(**_):
 
 
 def test_a_key_function_that_exits_fails_only_its_schedule(clock):
-    ticking(task=tick.using(key=leaving), name="leaving")
-    ticking()
-    live(clock, HOUR, keeper())
+    declare_schedule(task=tick.using(key=leaving), name="leaving")
+    declare_schedule()
+    run_schedulers_for(clock, HOUR, start_scheduler())
 
-    assert (made(), Schedule.objects.get(pk="code:leaving").error) == (["01 13:00"], "SystemExit")
+    assert (enqueued_occurrences(), Schedule.objects.get(pk="code:leaving").error) == (
+        ["01 13:00"],
+        "SystemExit",
+    )

@@ -11,7 +11,14 @@ from django_backwave.logs import warn_once
 from django_backwave.models import Schedule
 from django_backwave.testing import run_schedules, virtual_clock
 from tests.features.schedules.handlers import daily, tick
-from tests.features.schedules.support import DAY, declare, keeper, live, made, ticking
+from tests.features.schedules.support import (
+    DAY,
+    declare_schedule,
+    declare_task_schedule,
+    enqueued_occurrences,
+    run_schedulers_for,
+    start_scheduler,
+)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -23,14 +30,14 @@ def _forget_schedules(monkeypatch):
 
 def test_h_is_the_same_in_code_in_rows_and_in_a_preview(clock):
     expected = schedules.upcoming("H H * * *", count=2, name="tick")
-    ticking("H H * * *")
-    live(clock, 2 * DAY, keeper(), keeper())
+    declare_schedule("H H * * *")
+    run_schedulers_for(clock, 2 * DAY, start_scheduler(), start_scheduler())
     schedules.put("tick", tick, "H H * * *")
     schedules.override("code:tick", "H H * * fri-mon")
 
     code, stored = Schedule.objects.order_by("pk")
     time = f"{expected[0].minute} {expected[0].hour} * *"
-    assert made() == [f"{each:%d %H:%M}" for each in expected]
+    assert enqueued_occurrences() == [f"{each:%d %H:%M}" for each in expected]
     assert (code.rule, stored.rule) == (f"{time} * UTC", f"{time} * UTC")
     assert code.override == f"{time} fri-sat,sun-mon UTC"
 
@@ -41,8 +48,8 @@ def test_a_preview_of_h_needs_the_name():
 
 
 def test_a_declared_time_that_misleads_gets_a_warning():
-    declare(tick, "0 0 */90 * *", tz="Etc/GMT+8")
-    declare(tick, "0 0 1 */3 *", tz="Asia/Singapore", name="sound")
+    declare_task_schedule(tick, "0 0 */90 * *", tz="Etc/GMT+8")
+    declare_task_schedule(tick, "0 0 1 */3 *", tz="Asia/Singapore", name="sound")
 
     [step] = [each for each in check_handlers() if each.msg.startswith("Schedule ")]
 
@@ -66,7 +73,7 @@ def test_a_stored_time_or_an_override_that_misleads_is_logged_once(caplog):
 
 
 def test_no_day_is_lost_where_the_clocks_jump_to_midnight():
-    declare(daily, "30 23 * * *", tz="America/Nuuk", occurrence="day:%Y-%m-%d")
+    declare_task_schedule(daily, "30 23 * * *", tz="America/Nuuk", occurrence="day:%Y-%m-%d")
 
     with virtual_clock(datetime(2027, 3, 26, 12, tzinfo=UTC)):
         results = run_schedules("daily", until=3 * DAY)

@@ -9,7 +9,16 @@ from django_backwave import job, schedules
 from django_backwave.models import Job
 from django_backwave.testing import virtual_clock
 from tests.features.schedules.handlers import tick
-from tests.features.schedules.support import DAY, HOUR, SECOND, keeper, live, look, made, ticking
+from tests.features.schedules.support import (
+    DAY,
+    HOUR,
+    SECOND,
+    declare_schedule,
+    enqueued_occurrences,
+    poll_schedules,
+    run_schedulers_for,
+    start_scheduler,
+)
 
 pytestmark = [
     pytest.mark.django_db,
@@ -30,63 +39,63 @@ def come_late(clock, timetable, hours):
     start, chance = clock.utc_now("default"), random.Random(34)
     for hour in range(1, hours + 1):
         clock.move_to(start + hour * HOUR + 2 * chance.random() * SECOND)
-        look(timetable)
+        poll_schedules(timetable)
 
 
 @pytest.mark.parametrize("periods", [1, 2])
 @pytest.mark.parametrize("on_conflict", ["return", "reject"])
 def test_a_window_counts_from_occurrence_to_occurrence(clock, periods, on_conflict):
-    ticking(task=sync.using(unique_for=periods * 3600, on_conflict=on_conflict))
+    declare_schedule(task=sync.using(unique_for=periods * 3600, on_conflict=on_conflict))
 
-    come_late(clock, keeper(), 11)
+    come_late(clock, start_scheduler(), 11)
 
-    assert made() == [f"01 {hour}:00" for hour in range(13, 24, periods)]
+    assert enqueued_occurrences() == [f"01 {hour}:00" for hour in range(13, 24, periods)]
 
 
 def test_so_it_does_for_a_stored_schedule(clock):
     schedules.put("sync", hourly_sync, "@hourly")
 
-    come_late(clock, keeper(), 11)
+    come_late(clock, start_scheduler(), 11)
 
     assert Job.objects.count() == 11
 
 
 def test_each_occurrence_of_a_catch_up_runs_and_so_does_the_next(clock):
-    ticking(task=sync, catch_up=3)
-    timetable = keeper()
+    declare_schedule(task=sync, catch_up=3)
+    timetable = start_scheduler()
     clock.advance(5.9 * HOUR)
 
-    live(clock, HOUR / 2, timetable)
+    run_schedulers_for(clock, HOUR / 2, timetable)
 
-    assert made() == ["01 15:00", "01 16:00", "01 17:00", "01 18:00"]
+    assert enqueued_occurrences() == ["01 15:00", "01 16:00", "01 17:00", "01 18:00"]
 
 
 def test_enqueues_by_hand_within_the_window_cost_no_occurrence(clock):
-    ticking(task=sync)
-    timetable = keeper()
+    declare_schedule(task=sync)
+    timetable = start_scheduler()
     clock.advance(1.5 * HOUR)
-    look(timetable)
+    poll_schedules(timetable)
     assert not schedules.run_now("tick").created
     clock.advance(HOUR / 2 + SECOND)
 
     assert not sync.enqueue().created, "it counts from the enqueue, half an hour ago"
-    look(timetable)
+    poll_schedules(timetable)
 
-    assert made() == ["01 13:00", "01 14:00"]
+    assert enqueued_occurrences() == ["01 13:00", "01 14:00"]
 
 
 @pytest.mark.parametrize(
     "start", [sync.enqueue, lambda: schedules.run_now("tick")], ids=["enqueue", "run_now"]
 )
 def test_a_generation_that_is_started_by_hand_keeps_its_window(clock, start):
-    ticking(task=sync)
-    timetable = keeper()
+    declare_schedule(task=sync)
+    timetable = start_scheduler()
     clock.advance(HOUR / 3)
     assert start().created
 
-    live(clock, 3 * HOUR, timetable)
+    run_schedulers_for(clock, 3 * HOUR, timetable)
 
-    assert made()[-2:] == ["01 14:00", "01 15:00"]
+    assert enqueued_occurrences()[-2:] == ["01 14:00", "01 15:00"]
     assert Job.objects.count() == 3
 
 
@@ -94,7 +103,7 @@ def test_a_generation_that_is_started_by_hand_keeps_its_window(clock, start):
 @pytest.mark.parametrize("day", [(3, 26), (10, 22)], ids=["spring", "autumn"])
 def test_a_window_of_a_day_loses_none_when_the_clocks_change(when, day):
     with virtual_clock(datetime(2026, *day, 12, tzinfo=UTC)) as clock:
-        ticking(when, task=sync.using(unique_for=DAY), tz="Europe/Berlin")
-        live(clock, 5 * DAY, keeper())
+        declare_schedule(when, task=sync.using(unique_for=DAY), tz="Europe/Berlin")
+        run_schedulers_for(clock, 5 * DAY, start_scheduler())
 
-    assert len(made()) == 5
+    assert len(enqueued_occurrences()) == 5

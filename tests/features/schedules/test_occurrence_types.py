@@ -12,7 +12,7 @@ from django_backwave.compat import task
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
-from tests.features.schedules.support import DAY, declare, keeper, look
+from tests.features.schedules.support import DAY, declare_task_schedule, poll_schedules, start_scheduler
 
 pytestmark = [
     pytest.mark.django_db,
@@ -61,10 +61,10 @@ def run_one_occurrence(handler, occurrence, *, stored=False, **options):
         if stored:
             schedules.put("report", handler, "30 0 * * *", **options)
         else:
-            declare(handler, "30 0 * * *", **options)
-        worker = keeper()
+            declare_task_schedule(handler, "30 0 * * *", **options)
+        worker = start_scheduler()
         clock.advance(DAY)
-        look(worker)
+        poll_schedules(worker)
         run_jobs()
     [noted] = received
     return noted
@@ -105,10 +105,12 @@ def test_a_date_has_the_key_of_its_iso_format():
 def test_a_time_that_daylight_saving_skips_is_passed_as_the_instant_of_its_job():
     received.clear()
     with virtual_clock(datetime(2027, 3, 27, 12, tzinfo=UTC)) as clock:
-        declare(keeps_its_argument, "30 2 * * *", tz="Europe/Berlin", occurrence="when as datetime")
-        worker = keeper()
+        declare_task_schedule(
+            keeps_its_argument, "30 2 * * *", tz="Europe/Berlin", occurrence="when as datetime"
+        )
+        worker = start_scheduler()
         clock.advance(DAY)
-        look(worker)
+        poll_schedules(worker)
         run_jobs()
 
     assert [each.astimezone(UTC) for each in received] == [datetime(2027, 3, 28, 1, 30, tzinfo=UTC)]
@@ -133,4 +135,4 @@ def test_without_time_zone_support_a_datetime_is_naive(settings):
 )
 def test_a_type_that_cannot_be_passed_is_refused_at_the_declaration(handler, options, message):
     with pytest.raises(InvalidSchedule, match=message):
-        declare(handler, "30 0 * * *", **options)
+        declare_task_schedule(handler, "30 0 * * *", **options)

@@ -12,8 +12,17 @@ from django_backwave.exceptions import ForeignTransaction, InvalidArguments, Inv
 from django_backwave.models import Action, Job, Schedule
 from django_backwave.testing import run_jobs, run_schedules
 from tests.features.schedules.handlers import daily, tick, unkeyable
-from tests.features.schedules.support import DAY, HOUR, declare, keeper, live, look, made, ticking
-from tests.store.races import together
+from tests.features.schedules.support import (
+    DAY,
+    HOUR,
+    declare_schedule,
+    declare_task_schedule,
+    enqueued_occurrences,
+    poll_schedules,
+    run_schedulers_for,
+    start_scheduler,
+)
+from tests.store.races import run_concurrently
 from tests.support.factories import NOW
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
@@ -25,16 +34,16 @@ def put(when="@hourly", task=tick, **options):
 
 
 def test_a_running_worker_follows_put_and_remove(clock):
-    worker = keeper()
+    worker = start_scheduler()
     assert worker.poll().next_due_in is None
 
     assert put(task="tick")
-    live(clock, 2 * HOUR, worker)
+    run_schedulers_for(clock, 2 * HOUR, worker)
     assert [schedules.remove("tick"), schedules.remove("tick")] == [True, False]
     clock.advance(HOUR)
-    look(worker)
+    poll_schedules(worker)
 
-    assert made() == ["01 13:00", "01 14:00"]
+    assert enqueued_occurrences() == ["01 13:00", "01 14:00"]
 
 
 def test_putting_it_again_replaces_the_former_name_of_its_job():
@@ -58,12 +67,12 @@ def test_another_time_counts_from_now_and_other_arguments_lose_nothing(clock):
     put()
     clock.advance(1.75 * HOUR)
     put("30 * * * *")
-    worker = keeper()
+    worker = start_scheduler()
     clock.advance(HOUR)
     put("30 * * * *", kwargs={"who": "ana"})
-    look(worker)
+    poll_schedules(worker)
 
-    assert (made(), made("ana")) == ([], ["01 14:30"])
+    assert (enqueued_occurrences(), enqueued_occurrences("ana")) == ([], ["01 14:30"])
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -79,7 +88,7 @@ def test_put_belongs_to_the_callers_transaction():
 
 @pytest.mark.django_db(transaction=True)
 def test_racing_puts_store_one():
-    assert sorted(together(put, put, put, put)) == [False, False, False, True]
+    assert sorted(run_concurrently(put, put, put, put)) == [False, False, False, True]
     assert Action.objects.get().result == "added"
 
 
@@ -107,48 +116,48 @@ def test_a_stored_schedule_waits_for_a_worker_that_knows_its_job(clock):
     put()
     clock.advance(3 * HOUR)
     with mock.patch.object(registry, "names", return_value=["daily"]):
-        keeper()
-    assert made() == []
+        start_scheduler()
+    assert enqueued_occurrences() == []
 
-    keeper()
+    start_scheduler()
 
-    assert made() == ["01 15:00"]
+    assert enqueued_occurrences() == ["01 15:00"]
 
 
 def test_arguments_that_no_longer_fit_make_an_unroutable_job(clock):
     put()
     Schedule.objects.update(job_name="flaky")
 
-    live(clock, HOUR, keeper())
+    run_schedulers_for(clock, HOUR, start_scheduler())
 
     assert [run.outcome for run in run_jobs(raise_errors=False)] == ["unroutable"]
 
 
-@pytest.mark.parametrize("define", [ticking, put])
+@pytest.mark.parametrize("define", [declare_schedule, put])
 @pytest.mark.extra_on("mysql")
 def test_an_override_outlasts_a_deploy_and_nothing_is_made_up_across_it(clock, define):
     define("0 * * * *", catch_up=9)
-    old = keeper()
+    old = start_scheduler()
     assert schedules.override("tick", "15 * * * *", actor="ana")
     assert not schedules.override("tick", "15 * * * *")
     define("30 * * * *", catch_up=9)
-    new = keeper()
-    live(clock, 1.75 * HOUR, old, new)
+    new = start_scheduler()
+    run_schedulers_for(clock, 1.75 * HOUR, old, new)
 
     assert [schedules.take_back("tick"), schedules.take_back("tick")] == [True, False]
-    live(clock, HOUR, new)
+    run_schedulers_for(clock, HOUR, new)
 
-    assert made() == ["01 12:15", "01 13:15", "01 14:30"]
+    assert enqueued_occurrences() == ["01 12:15", "01 13:15", "01 14:30"]
     assert Action.objects.get(actor="ana").detail == "0 * * * * UTC → 15 * * * * UTC"
 
 
 def test_an_override_keeps_the_zone_and_needs_no_worker_first(clock):
-    ticking("@daily", tz="Asia/Tokyo", occurrence="at")
+    declare_schedule("@daily", tz="Asia/Tokyo", occurrence="at")
     schedules.override("tick", "0 7 * * *")
 
-    live(clock, DAY, keeper())
+    run_schedulers_for(clock, DAY, start_scheduler())
 
-    assert made() == ["2026-03-02T07:00:00+09:00"]
+    assert enqueued_occurrences() == ["2026-03-02T07:00:00+09:00"]
 
 
 def test_a_paused_schedule_can_be_run_now(clock):
@@ -157,15 +166,15 @@ def test_a_paused_schedule_can_be_run_now(clock):
     put("30 * * * *")
 
     assert schedules.run_now("tick").created
-    live(clock, 2 * HOUR, keeper())
+    run_schedulers_for(clock, 2 * HOUR, start_scheduler())
 
-    assert made() == ["01 12:00"]
+    assert enqueued_occurrences() == ["01 12:00"]
 
 
 def test_code_and_rows_have_separate_names(clock):
-    ticking(overlap=False)
+    declare_schedule(overlap=False)
     put(overlap=False)
-    live(clock, HOUR, keeper())
+    run_schedulers_for(clock, HOUR, start_scheduler())
 
     assert {job.key for job in Job.objects.all()} == {"schedule:code:tick", "schedule:stored:tick"}
     with pytest.raises(InvalidSchedule, match="'code:tick' or 'stored:tick'"):
@@ -186,8 +195,8 @@ def test_upcoming_gives_local_times():
 
 @pytest.mark.extra_on("postgres", "mysql")
 def test_run_schedules_runs_only_the_named_ones(clock):
-    declare(daily, "0 12 * * *", occurrence="day:%F")
-    ticking()
+    declare_task_schedule(daily, "0 12 * * *", occurrence="day:%F")
+    declare_schedule()
     put()
 
     results = run_schedules("daily", until=3 * DAY)
@@ -210,6 +219,6 @@ def test_run_schedules_can_run_the_jobs_on_the_way():
 @pytest.mark.extra_on("postgres", "mysql")
 def test_run_schedules_raises_what_a_worker_would_log():
     with pytest.raises(InvalidArguments, match="LookupError"):
-        run_schedules(declare(unkeyable, "@hourly"), until=DAY)
+        run_schedules(declare_task_schedule(unkeyable, "@hourly"), until=DAY)
     with pytest.raises(TypeError, match="needs names"):
         run_schedules(until=DAY)

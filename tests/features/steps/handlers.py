@@ -12,7 +12,7 @@ from django.db.backends.signals import connection_created
 
 from django_backwave import Step, StepFailed, StepTimeout, job
 from tests.app.models import Account, Entry
-from tests.support.processes import append, journal, wait_until
+from tests.support.processes import append_line, read_journal, wait_until
 
 LEDGER = ["charge", "book", "pack", "ship"]
 
@@ -20,8 +20,8 @@ LEDGER = ["charge", "book", "pack", "ship"]
 def _at(folder, place, stops):
     """Pass a place. At the first visit to one of `stops`, wait there until the test lets it go on."""
     path = Path(folder) / "journal"
-    is_first = not any(line.startswith(f"{place} ") for line in journal(path))
-    append(path, f"{place} {os.getpid()}")
+    is_first = not any(line.startswith(f"{place} ") for line in read_journal(path))
+    append_line(path, f"{place} {os.getpid()}")
     if is_first and place in stops:
         wait_until((Path(folder) / f"go {place}").exists)
 
@@ -66,7 +66,7 @@ async def ledger_in_coroutine(context, folder, stops):
 def _close(context, account, folder, obedient):
     def delete():
         Account.objects.filter(pk=account.pk).delete()
-        append(Path(folder) / "journal", f"deleted {os.getpid()}")
+        append_line(Path(folder) / "journal", f"deleted {os.getpid()}")
         while context.attempt == 1:
             if obedient:
                 context.raise_if_stopped()
@@ -90,7 +90,7 @@ def close_in_process(context, account: Account, folder, obedient):
 async def close_in_coroutine(context, account: Account, folder, obedient):
     async def delete():
         await Account.objects.filter(pk=account.pk).adelete()
-        append(Path(folder) / "journal", f"deleted {os.getpid()}")
+        append_line(Path(folder) / "journal", f"deleted {os.getpid()}")
         if context.attempt == 1:
             await asyncio.Event().wait()
 
@@ -101,7 +101,7 @@ async def close_in_coroutine(context, account: Account, folder, obedient):
 @job(takes_context=True, steps=["prepare", "charge"])
 def charge(context, account: Account, folder, stops_in_step):
     def wait_for_stop():
-        append(Path(folder) / "journal", f"waiting {os.getpid()}")
+        append_line(Path(folder) / "journal", f"waiting {os.getpid()}")
         while context.attempt == 1:
             context.raise_if_stopped()
             time.sleep(0.05)
@@ -186,7 +186,7 @@ async def ships_in_coroutine(context):
 @job(takes_context=True, steps=["long"])
 async def awaits_long(context, folder):
     async def long():
-        append(Path(folder) / "journal", "long")
+        append_line(Path(folder) / "journal", "long")
         await asyncio.sleep(1000)
 
     await context.astep("long", long)
@@ -205,7 +205,7 @@ def _cut_connection():
 @job(takes_context=True, steps=["cut"])
 def outlives_its_connection(context, folder, seconds):
     def cut():
-        append(Path(folder) / "journal", "cut")
+        append_line(Path(folder) / "journal", "cut")
         _cut_connection()
         time.sleep(seconds)
 

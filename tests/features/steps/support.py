@@ -11,23 +11,23 @@ from django_backwave.models import Job, Mark
 from django_backwave.testing import run_jobs
 from tests.app.models import Entry
 
-WORDS = ("charge", "book", "approved", "ship", "refund", "pause", "mail")
+STEP_NAMES = ("charge", "book", "approved", "ship", "refund", "pause", "mail")
 DAY = timedelta(days=1)
 
 _code = []
 
 
-@job(takes_context=True, steps=WORDS, max_attempts=3)
+@job(takes_context=True, steps=STEP_NAMES, max_attempts=3)
 def flow(context):
     return _code[-1](context)
 
 
-@job(takes_context=True, steps=WORDS, max_attempts=3)
+@job(takes_context=True, steps=STEP_NAMES, max_attempts=3)
 async def aflow(context):
     return await _code[-1](context)
 
 
-class Scene:
+class EditableWorkflow:
     """`calls` counts how often the function of each step has run."""
 
     def __init__(self, replay):
@@ -76,8 +76,8 @@ class Scene:
         return [(each.name, "failed" if each.error else "done" if each.done_at else "open") for each in rows]
 
 
-def _scene(replay):
-    made = Scene(replay)
+def _editable_workflow(replay):
+    made = EditableWorkflow(replay)
     yield made
     _code.clear()
     for task, name, value in reversed(made.before):
@@ -85,19 +85,19 @@ def _scene(replay):
 
 
 @pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.rest)], ids=["straight", "replayed"])
-def scene(request, db, clock):
-    yield from _scene(request.param)
+def workflow(request, db, clock):
+    yield from _editable_workflow(request.param)
 
 
 @pytest.fixture
-def plain(db, clock):
-    """A scene without `replay`."""
-    yield from _scene(False)
+def plain_workflow(db, clock):
+    """A workflow without `replay`."""
+    yield from _editable_workflow(False)
 
 
-def book(key="booked"):
+def create_entry(key="booked"):
     return Entry.objects.create(key=key).key
 
 
-def booked():
+def entry_keys():
     return sorted(Entry.objects.values_list("key", flat=True))

@@ -16,8 +16,8 @@ from django_backwave.exceptions import InvalidEvent, InvalidJob, LikelyMistake, 
 from django_backwave.models import Event, Mark
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
-from tests.features.steps.support import DAY, WORDS, book, booked, flow
-from tests.store.races import somebody_waits
+from tests.features.steps.support import DAY, STEP_NAMES, create_entry, entry_keys, flow
+from tests.store.races import has_lock_waiters
 from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
@@ -32,89 +32,98 @@ def bill(context, payer, note, kind="bill"):
     return [str(payer), context.receive("approved", timeout=DAY)]
 
 
-def ship_or_refund(scene, ship, *causes):
+def ship_or_refund(workflow, ship, *causes):
     def code(context):
-        context.step("charge", scene.does("charge"))
+        context.step("charge", workflow.does("charge"))
         try:
             context.step("ship", ship(context))
         except StepFailed as failure:
-            context.step("refund", scene.does("refund"))
+            context.step("refund", workflow.does("refund"))
             context.sleep("pause", 60)
             return [failure.caused_by(each) for each in causes]
-        return context.step("mail", scene.does("mail", OSError()))
+        return context.step("mail", workflow.does("mail", OSError()))
 
     return code
 
 
-def declare(scene, **options):
-    scene.deploy(steps=(Step("ship", **options), *(word for word in WORDS if word != "ship")))
+def declare(workflow, **options):
+    workflow.deploy(steps=(Step("ship", **options), *(word for word in STEP_NAMES if word != "ship")))
 
 
 class TestOptions:
     @pytest.mark.parametrize(("own", "jobs"), [(2, 5), (5, 2), (3, 1)])
-    def test_a_step_has_its_own_attempts(self, scene, own, jobs):
-        declare(scene, max_attempts=own)
+    def test_a_step_has_its_own_attempts(self, workflow, own, jobs):
+        declare(workflow, max_attempts=own)
 
-        code = ship_or_refund(scene, lambda _: scene.does("ship", OSError()), OSError)
-        scene.start(code, until=DAY, max_attempts=jobs)
+        code = ship_or_refund(workflow, lambda _: workflow.does("ship", OSError()), OSError)
+        workflow.start(code, until=DAY, max_attempts=jobs)
 
-        assert (scene.end, scene.calls) == (("succeeded", [True]), {"charge": 1, "ship": own, "refund": 1})
-        assert scene.row.max_attempts == jobs
+        assert (workflow.end, workflow.calls) == (
+            ("succeeded", [True]),
+            {"charge": 1, "ship": own, "refund": 1},
+        )
+        assert workflow.row.max_attempts == jobs
 
-    def test_the_next_step_has_those_of_the_job_again(self, scene):
-        declare(scene, max_attempts=7)
+    def test_the_next_step_has_those_of_the_job_again(self, workflow):
+        declare(workflow, max_attempts=7)
 
-        scene.start(ship_or_refund(scene, lambda _: scene.does("ship")), until=DAY, max_attempts=2)
+        workflow.start(ship_or_refund(workflow, lambda _: workflow.does("ship")), until=DAY, max_attempts=2)
 
-        assert (scene.end[0], scene.calls["mail"]) == ("dead-lettered", 2)
+        assert (workflow.end[0], workflow.calls["mail"]) == ("dead-lettered", 2)
 
     @pytest.mark.parametrize("obeys", [True, False])
     @pytest.mark.parametrize(("options", "tries"), [({"timeout": 30}, 3), ({"max_attempts": 2}, 2)])
-    def test_a_last_try_that_times_out_is_its_failure(self, scene, clock, options, tries, obeys):
+    def test_a_last_try_that_times_out_is_its_failure(self, workflow, clock, options, tries, obeys):
         def hang(context):
-            scene.calls["ship"] += 1
+            workflow.calls["ship"] += 1
             clock.advance(seconds=(options.get("timeout", 100)) + (1 if obeys else 10))
             if obeys:
                 context.raise_if_stopped()
 
-        declare(scene, **options)
-        code = ship_or_refund(scene, lambda context: lambda: hang(context), TimedOut, OSError)
-        runs = scene.start(code, until=DAY, timeout=100)
+        declare(workflow, **options)
+        code = ship_or_refund(workflow, lambda context: lambda: hang(context), TimedOut, OSError)
+        runs = workflow.start(code, until=DAY, timeout=100)
 
-        assert (scene.end, scene.calls["ship"]) == (("succeeded", [True, False]), tries)
+        assert (workflow.end, workflow.calls["ship"]) == (("succeeded", [True, False]), tries)
         assert f"time-out of {options.get('timeout', 100)} s" in runs[-1].result.steps()[1].error
 
-    def test_without_options_it_dead_letters_the_job(self, plain, clock):
-        code = ship_or_refund(plain, lambda _: lambda: clock.advance(seconds=200))
-        plain.start(code, until=DAY, timeout=100)
+    def test_without_options_it_dead_letters_the_job(self, plain_workflow, clock):
+        code = ship_or_refund(plain_workflow, lambda _: lambda: clock.advance(seconds=200))
+        plain_workflow.start(code, until=DAY, timeout=100)
 
-        assert (plain.end[0], plain.calls["refund"]) == ("dead-lettered", 0)
+        assert (plain_workflow.end[0], plain_workflow.calls["refund"]) == ("dead-lettered", 0)
 
     @pytest.mark.parametrize("seconds", [20, 32], ids=["in time", "within the grace"])
-    def test_a_time_out_ends_with_its_step(self, plain, clock, seconds):
+    def test_a_time_out_ends_with_its_step(self, plain_workflow, clock, seconds):
         def code(context):
             context.step("ship", lambda: clock.advance(seconds=seconds) and None)
             context.step("mail", lambda: clock.advance(seconds=100) and None)
 
-        declare(plain, timeout=30)
-        plain.start(code, max_attempts=1)
+        declare(plain_workflow, timeout=30)
+        plain_workflow.start(code, max_attempts=1)
 
-        assert plain.end == ("succeeded", None)
+        assert plain_workflow.end == ("succeeded", None)
 
-    def test_a_requeue_gives_it_all_its_tries_again(self, plain):
-        declare(plain, max_attempts=2)
-        plain.start(lambda context: context.step("ship", plain.does("ship", OSError())), until=DAY)
-        plain.result.requeue()
-        plain.run(DAY)
+    def test_a_requeue_gives_it_all_its_tries_again(self, plain_workflow):
+        declare(plain_workflow, max_attempts=2)
+        plain_workflow.start(
+            lambda context: context.step("ship", plain_workflow.does("ship", OSError())), until=DAY
+        )
+        plain_workflow.result.requeue()
+        plain_workflow.run(DAY)
 
-        assert (plain.end[0], plain.calls["ship"], plain.row.max_attempts) == ("dead-lettered", 4, 3)
+        assert (plain_workflow.end[0], plain_workflow.calls["ship"], plain_workflow.row.max_attempts) == (
+            "dead-lettered",
+            4,
+            3,
+        )
 
-    def test_a_wait_takes_none(self, plain):
-        declare(plain, timeout=30)
+    def test_a_wait_takes_none(self, plain_workflow):
+        declare(plain_workflow, timeout=30)
 
-        plain.start(lambda context: context.receive("ship", timeout=DAY))
+        plain_workflow.start(lambda context: context.receive("ship", timeout=DAY))
 
-        assert "the options of a Step are for a function" in plain.end[1]
+        assert "the options of a Step are for a function" in plain_workflow.end[1]
 
     @pytest.mark.parametrize(
         ("make", "told"),
@@ -134,15 +143,15 @@ class TestOptions:
 
 
 class TestCausedBy:
-    def test_it_knows_bases_and_causes_in_later_attempts(self, scene):
+    def test_it_knows_bases_and_causes_in_later_attempts(self, workflow):
         def decline():
             raise GiveUp from Declined()
 
-        scene.start(
-            ship_or_refund(scene, lambda _: decline, Declined, ValueError, GiveUp, OSError), until=DAY
+        workflow.start(
+            ship_or_refund(workflow, lambda _: decline, Declined, ValueError, GiveUp, OSError), until=DAY
         )
 
-        assert scene.end == ("succeeded", [True, True, True, False])
+        assert workflow.end == ("succeeded", [True, True, True, False])
 
     def test_a_failure_of_the_release_before_has_only_its_name(self):
         failure = StepFailed("charge", "Declined: no money")
@@ -160,51 +169,54 @@ def decision(context):
 
 class TestReceiveAny:
     @pytest.mark.parametrize("name", ["approved", "refund"])
-    def test_each_event_wakes_the_job(self, scene, name):
-        scene.start(decision)
-        assert "“approved, refund”" in str(why(scene.result))
+    def test_each_event_wakes_the_job(self, workflow, name):
+        workflow.start(decision)
+        assert "“approved, refund”" in str(why(workflow.result))
 
-        send_event(scene.result, name, 7)
-        scene.run()
+        send_event(workflow.result, name, 7)
+        workflow.run()
 
-        assert scene.end == ("succeeded", [name, 7])
+        assert workflow.end == ("succeeded", [name, 7])
 
-    def test_the_time_out_names_them_all(self, scene):
-        scene.start(decision, until=2 * DAY)
+    def test_the_time_out_names_them_all(self, workflow):
+        workflow.start(decision, until=2 * DAY)
 
-        assert scene.end == ("succeeded", "no event 'approved' or 'refund' came in time")
+        assert workflow.end == ("succeeded", "no event 'approved' or 'refund' came in time")
 
-    def test_a_coroutine_takes_them_in_a_loop(self, scene):
+    def test_a_coroutine_takes_them_in_a_loop(self, workflow):
         async def code(context):
             return [await context.areceive_any(f"mail:{n}", "ship", timeout=DAY) for n in range(2)]
 
-        scene.start(code)
+        workflow.start(code)
         for name in ("ship", "mail"):
-            send_event(scene.result, name)
-        scene.run()
+            send_event(workflow.result, name)
+        workflow.run()
 
-        assert scene.end == ("succeeded", [["ship", None], ["mail", None]])
+        assert workflow.end == ("succeeded", [["ship", None], ["mail", None]])
 
-    def test_a_deploy_may_add_events_and_put_another_first(self, plain):
-        plain.start(lambda context: context.receive("refund", timeout=DAY))
-        plain.deploy(decision)
-        send_event(plain.result, "approved", 7)
-        plain.run(DAY)
+    def test_a_deploy_may_add_events_and_put_another_first(self, plain_workflow):
+        plain_workflow.start(lambda context: context.receive("refund", timeout=DAY))
+        plain_workflow.deploy(decision)
+        send_event(plain_workflow.result, "approved", 7)
+        plain_workflow.run(DAY)
 
-        assert (plain.end, plain.marks()) == (("succeeded", ["approved", 7]), [("/refund", "done")])
+        assert (plain_workflow.end, plain_workflow.marks()) == (
+            ("succeeded", ["approved", 7]),
+            [("/refund", "done")],
+        )
 
-    def test_code_that_no_longer_waits_for_the_event_that_came_holds_the_job_back(self, plain):
-        plain.start(lambda context: [decision(context), context.sleep("pause", 60)])
-        send_event(plain.result, "refund")
-        plain.run()
-        plain.deploy(lambda context: context.receive("approved", timeout=DAY))
+    def test_code_that_no_longer_waits_for_the_event_that_came_holds_the_job_back(self, plain_workflow):
+        plain_workflow.start(lambda context: [decision(context), context.sleep("pause", 60)])
+        send_event(plain_workflow.result, "refund")
+        plain_workflow.run()
+        plain_workflow.deploy(lambda context: context.receive("approved", timeout=DAY))
 
-        assert plain.run(timedelta(seconds=60))[0].outcome == "unroutable"
+        assert plain_workflow.run(timedelta(seconds=60))[0].outcome == "unroutable"
 
-    def test_an_undeclared_event_is_refused(self, plain):
-        plain.start(lambda context: context.receive_any("approved", "withdrawn", timeout=DAY))
+    def test_an_undeclared_event_is_refused(self, plain_workflow):
+        plain_workflow.start(lambda context: context.receive_any("approved", "withdrawn", timeout=DAY))
 
-        assert "takes names from @job(steps=…)" in plain.end[1]
+        assert "takes names from @job(steps=…)" in plain_workflow.end[1]
 
 
 class TestSending:
@@ -236,112 +248,126 @@ class TestSending:
         with pytest.raises(InvalidEvent, match=told):
             send_event(task, "approved", **options)
 
-    def test_a_job_without_a_word_for_events_looks_for_none(self, plain):
-        plain.deploy(steps=("charge",))
+    def test_a_job_without_a_word_for_events_looks_for_none(self, plain_workflow):
+        plain_workflow.deploy(steps=("charge",))
         with CaptureQueriesContext(connection) as queries:
-            plain.start(lambda context: context.step("charge", plain.does("charge")))
+            plain_workflow.start(lambda context: context.step("charge", plain_workflow.does("charge")))
 
-        assert plain.end[0] == "succeeded"
+        assert plain_workflow.end[0] == "succeeded"
         assert not [each for each in queries if f'{Event._meta.db_table}"."name' in each["sql"]]
 
-    def test_a_late_event_is_not_sent_if_its_sender_says_so(self, scene):
-        scene.start(decision, until=DAY)
+    def test_a_late_event_is_not_sent_if_its_sender_says_so(self, workflow):
+        workflow.start(decision, until=DAY)
 
-        assert not send_event(scene.result, "refund", unless_late=True)
+        assert not send_event(workflow.result, "refund", unless_late=True)
         assert not Event.objects.exists()
-        assert send_event(scene.result, "refund")
-        scene.run(DAY)
+        assert send_event(workflow.result, "refund")
+        workflow.run(DAY)
 
     @pytest.mark.parametrize("is_past", [False, True])
-    def test_an_event_that_a_deploy_has_added_to_a_wait_wakes_it_or_is_late(self, plain, is_past):
-        plain.start(lambda context: [context.receive("approved", timeout=DAY), context.sleep("pause", DAY)])
+    def test_an_event_that_a_deploy_has_added_to_a_wait_wakes_it_or_is_late(self, plain_workflow, is_past):
+        plain_workflow.start(
+            lambda context: [context.receive("approved", timeout=DAY), context.sleep("pause", DAY)]
+        )
         if is_past:
-            send_event(plain.result, "approved")
-            plain.run()
-        plain.deploy(
-            lambda c: c.receive_any("approved", "withdrawn", timeout=DAY), steps=(*WORDS, "withdrawn")
+            send_event(plain_workflow.result, "approved")
+            plain_workflow.run()
+        plain_workflow.deploy(
+            lambda c: c.receive_any("approved", "withdrawn", timeout=DAY), steps=(*STEP_NAMES, "withdrawn")
         )
 
-        sent = [send_event(plain.result, name, unless_late=True) for name in ("withdrawn", "approved")]
+        sent = [
+            send_event(plain_workflow.result, name, unless_late=True) for name in ("withdrawn", "approved")
+        ]
 
         assert sent == [not is_past, False]
-        assert [run.result.output for run in plain.run()] == ([] if is_past else [["withdrawn", None]])
+        assert [run.result.output for run in plain_workflow.run()] == (
+            [] if is_past else [["withdrawn", None]]
+        )
 
-    def test_an_event_is_late_once_a_step_before_its_wait_has_failed(self, plain):
-        plain.start(ship_or_refund(plain, lambda _: plain.does("ship", GiveUp()), OSError))
+    def test_an_event_is_late_once_a_step_before_its_wait_has_failed(self, plain_workflow):
+        plain_workflow.start(
+            ship_or_refund(plain_workflow, lambda _: plain_workflow.does("ship", GiveUp()), OSError)
+        )
 
-        assert not send_event(plain.result, "approved", unless_late=True)
+        assert not send_event(plain_workflow.result, "approved", unless_late=True)
 
-    def test_before_the_wait_only_the_first_of_two_answers_is_accepted(self, plain):
-        plain.deploy(decision)
-        plain.result = flow.enqueue()
+    def test_before_the_wait_only_the_first_of_two_answers_is_accepted(self, plain_workflow):
+        plain_workflow.deploy(decision)
+        plain_workflow.result = flow.enqueue()
 
-        told = [send_event(plain.result, name, 7, unless_late=True) for name in ("approved", "refund")]
-        plain.run()
+        told = [
+            send_event(plain_workflow.result, name, 7, unless_late=True) for name in ("approved", "refund")
+        ]
+        plain_workflow.run()
 
-        assert (told, plain.end) == ([True, False], ("succeeded", ["approved", 7]))
+        assert (told, plain_workflow.end) == ([True, False], ("succeeded", ["approved", 7]))
         assert not Mark.objects.filter(kind=None).exists()
 
-    def test_the_answer_to_an_open_wait_is_no_rival_of_that_to_a_later_one(self, plain):
-        plain.start(lambda context: [context.receive(name, timeout=DAY) for name in ("approved", "mail")])
+    def test_the_answer_to_an_open_wait_is_no_rival_of_that_to_a_later_one(self, plain_workflow):
+        plain_workflow.start(
+            lambda context: [context.receive(name, timeout=DAY) for name in ("approved", "mail")]
+        )
 
-        assert all(send_event(plain.result, name, unless_late=True) for name in ("approved", "mail"))
+        assert all(send_event(plain_workflow.result, name, unless_late=True) for name in ("approved", "mail"))
 
     @pytest.mark.only_on("postgres", "mysql")
     @pytest.mark.django_db(transaction=True)
     @pytest.mark.parametrize("wait_opens", [False, True])
-    def test_senders_wait_for_one_that_has_not_committed_its_early_answer(self, plain, wait_opens):
+    def test_senders_wait_for_one_that_has_not_committed_its_early_answer(self, plain_workflow, wait_opens):
         def send(name):
             with closing(connection):
-                return send_event(plain.result, name, 8, unless_late=True)
+                return send_event(plain_workflow.result, name, 8, unless_late=True)
 
         def first():
             with closing(connection), transaction.atomic():
-                answers.append(send_event(plain.result, "approved", 7, unless_late=True))
+                answers.append(send_event(plain_workflow.result, "approved", 7, unless_late=True))
                 wait_until(may_commit.is_set)
 
         answers, may_commit = [], threading.Event()
-        plain.deploy(decision)
-        plain.result = flow.enqueue()
+        plain_workflow.deploy(decision)
+        plain_workflow.result = flow.enqueue()
         with ThreadPoolExecutor() as pool:
             pool.submit(first)
             wait_until(lambda: answers)
             if wait_opens:
-                plain.run()
+                plain_workflow.run()
             others = [pool.submit(send, name) for name in ("approved", "refund")]
-            wait_until(lambda: somebody_waits(len(others)) or any(each.done() for each in others))
+            wait_until(lambda: has_lock_waiters(len(others)) or any(each.done() for each in others))
             may_commit.set()
-        plain.run()
+        plain_workflow.run()
 
         assert answers + [each.result() for each in others] == [True, False, False]
-        assert plain.end == ("succeeded", ["approved", 7])
+        assert plain_workflow.end == ("succeeded", ["approved", 7])
 
     @pytest.mark.only_on("postgres", "mysql")
     @pytest.mark.django_db(transaction=True)
-    def test_a_wait_cannot_time_out_before_the_senders_commit(self, plain, clock, monkeypatch):
+    def test_a_wait_cannot_time_out_before_the_senders_commit(self, plain_workflow, clock, monkeypatch):
         def sender():
             with transaction.atomic():
-                answers.append(send_event(plain.result, "approved", 7, unless_late=True))
-                wait_until(lambda: somebody_waits() or ended.is_set())
+                answers.append(send_event(plain_workflow.result, "approved", 7, unless_late=True))
+                wait_until(lambda: has_lock_waiters() or ended.is_set())
             connection.close()
 
         answers, ended = [], threading.Event()
-        plain.start(decision)
+        plain_workflow.start(decision)
         clock.advance(2 * DAY)
         thread = threading.Thread(target=sender)
         thread.start()
         wait_until(lambda: answers)
-        plain.run()
+        plain_workflow.run()
         ended.set()
         thread.join()
 
-        assert (answers, plain.end) == ([True], ("succeeded", ["approved", 7]))
+        assert (answers, plain_workflow.end) == ([True], ("succeeded", ["approved", 7]))
 
 
-def test_a_result_lists_its_steps(plain):
-    plain.start(ship_or_refund(plain, lambda _: plain.does("ship", GiveUp("no van")), OSError))
+def test_a_result_lists_its_steps(plain_workflow):
+    plain_workflow.start(
+        ship_or_refund(plain_workflow, lambda _: plain_workflow.does("ship", GiveUp("no van")), OSError)
+    )
 
-    steps = async_to_sync(plain.result.asteps)()
+    steps = async_to_sync(plain_workflow.result.asteps)()
 
     assert [(each.name, each.kind, each.state, each.error) for each in steps] == [
         ("charge", "step", "done", None),
@@ -352,12 +378,12 @@ def test_a_result_lists_its_steps(plain):
     assert steps[3].until - steps[3].begun_at == timedelta(seconds=60)
 
 
-def test_a_result_has_the_event_that_a_wait_has_got(plain):
-    plain.start(decision)
-    send_event(plain.result, "refund", {"why": "too dear"})
-    plain.run()
+def test_a_result_has_the_event_that_a_wait_has_got(plain_workflow):
+    plain_workflow.start(decision)
+    send_event(plain_workflow.result, "refund", {"why": "too dear"})
+    plain_workflow.run()
 
-    [step] = plain.result.steps()
+    [step] = plain_workflow.result.steps()
 
     assert (step.name, step.kind, step.event, step.result) == (
         "approved",
@@ -369,114 +395,120 @@ def test_a_result_has_the_event_that_a_wait_has_got(plain):
 
 class TestBranches:
     @pytest.mark.parametrize("error", [GiveUp(), KeyError()], ids=["GiveUp", "give_up_on"])
-    def test_a_step_in_finally_runs_once_no_retry_follows(self, scene, error):
+    def test_a_step_in_finally_runs_once_no_retry_follows(self, workflow, error):
         def code(context):
             try:
                 raise type(error)
             finally:
-                context.step("refund", scene.does("refund"))
+                context.step("refund", workflow.does("refund"))
 
-        scene.deploy(give_up_on=(KeyError,))
-        scene.start(code, until=DAY)
+        workflow.deploy(give_up_on=(KeyError,))
+        workflow.start(code, until=DAY)
 
-        assert (scene.end, scene.calls["refund"]) == (("dead-lettered", type(error).__name__), 1)
+        assert (workflow.end, workflow.calls["refund"]) == (("dead-lettered", type(error).__name__), 1)
 
-    def test_after_the_last_try_it_is_left_to_the_requeue(self, plain):
+    def test_after_the_last_try_it_is_left_to_the_requeue(self, plain_workflow):
         def code(context):
             try:
                 Entry.objects.get()
-                context.step("ship", plain.does("ship"))
+                context.step("ship", plain_workflow.does("ship"))
             finally:
-                context.step("refund", plain.does("release"))
+                context.step("refund", plain_workflow.does("release"))
 
-        plain.start(code, until=DAY)
-        book()
-        plain.result.requeue()
-        plain.run()
+        plain_workflow.start(code, until=DAY)
+        create_entry()
+        plain_workflow.result.requeue()
+        plain_workflow.run()
 
-        assert (plain.end, list(plain.calls)) == (("succeeded", None), ["ship", "release"])
+        assert (plain_workflow.end, list(plain_workflow.calls)) == (("succeeded", None), ["ship", "release"])
 
-    def test_after_such_a_step_a_requeued_job_does_not_go_on(self, plain):
+    def test_after_such_a_step_a_requeued_job_does_not_go_on(self, plain_workflow):
         def code(context):
             try:
                 if not Entry.objects.exists():
                     raise GiveUp
-                context.step("ship", plain.does("ship"))
+                context.step("ship", plain_workflow.does("ship"))
             finally:
-                context.step("refund", plain.does("refund"))
+                context.step("refund", plain_workflow.does("refund"))
 
-        plain.start(code)
-        book()
-        plain.result.requeue()
+        plain_workflow.start(code)
+        create_entry()
+        plain_workflow.result.requeue()
 
-        assert (plain.run()[0].outcome, plain.calls) == ("unroutable", {"refund": 1})
+        assert (plain_workflow.run()[0].outcome, plain_workflow.calls) == ("unroutable", {"refund": 1})
 
     @pytest.mark.parametrize("detail", [True, False], ids=["recorded now", "by the release before"])
-    def test_a_reordered_step_does_not_run_before_a_recorded_failure(self, scene, detail):
+    def test_a_reordered_step_does_not_run_before_a_recorded_failure(self, workflow, detail):
         def reordered(context):
-            context.step("mail", scene.does("mail"))
+            context.step("mail", workflow.does("mail"))
             return old(context)
 
-        old = ship_or_refund(scene, lambda _: scene.does("ship", GiveUp()), GiveUp)
-        scene.start(old)
+        old = ship_or_refund(workflow, lambda _: workflow.does("ship", GiveUp()), GiveUp)
+        workflow.start(old)
         if not detail:
             Mark.objects.update(detail=None)
-        scene.deploy(reordered)
+        workflow.deploy(reordered)
 
-        assert (scene.run(timedelta(seconds=60))[0].outcome, scene.calls["mail"]) == ("unroutable", 0)
-        assert "'ship' as failed, and now comes to 'mail'" in scene.row.cause
-        scene.deploy(old)
-        scene.run(DAY)
-        assert scene.end == ("succeeded", [True])
+        assert (workflow.run(timedelta(seconds=60))[0].outcome, workflow.calls["mail"]) == ("unroutable", 0)
+        assert "'ship' as failed, and now comes to 'mail'" in workflow.row.cause
+        workflow.deploy(old)
+        workflow.run(DAY)
+        assert workflow.end == ("succeeded", [True])
 
-    def test_a_new_step_runs_and_a_removed_failure_holds_nothing_back(self, plain):
+    def test_a_new_step_runs_and_a_removed_failure_holds_nothing_back(self, plain_workflow):
         def later(context):
-            context.step("audit", plain.does("audit"))
-            context.step("refund", plain.does("refund"))
+            context.step("audit", plain_workflow.does("audit"))
+            context.step("refund", plain_workflow.does("refund"))
             context.sleep("pause", 60)
-            context.step("mail", plain.does("mail"))
+            context.step("mail", plain_workflow.does("mail"))
 
-        plain.start(ship_or_refund(plain, lambda _: plain.does("ship", GiveUp()), GiveUp))
-        plain.deploy(later, steps=(*WORDS, "audit"))
-        plain.run(DAY)
+        plain_workflow.start(
+            ship_or_refund(plain_workflow, lambda _: plain_workflow.does("ship", GiveUp()), GiveUp)
+        )
+        plain_workflow.deploy(later, steps=(*STEP_NAMES, "audit"))
+        plain_workflow.run(DAY)
 
-        assert (plain.end, plain.calls["audit"], plain.calls["mail"]) == (("succeeded", None), 1, 1)
+        assert (plain_workflow.end, plain_workflow.calls["audit"], plain_workflow.calls["mail"]) == (
+            ("succeeded", None),
+            1,
+            1,
+        )
 
     @pytest.mark.django_db(databases="__all__")
-    def test_a_transaction_that_only_reads_another_database_is_taken(self, scene):
+    def test_a_transaction_that_only_reads_another_database_is_taken(self, workflow):
         @transaction.atomic(using="other")
         def code(context):
-            context.step("book", book, atomic=True)
+            context.step("book", create_entry, atomic=True)
             context.sleep("pause", 60)
             return context.step("mail", Entry.objects.using("other").count)
 
-        scene.start(code, until=DAY)
+        workflow.start(code, until=DAY)
 
-        assert (scene.end, len(booked())) == (("succeeded", 0), 1)
+        assert (workflow.end, len(entry_keys())) == (("succeeded", 0), 1)
 
     @pytest.mark.django_db(databases="__all__")
     @pytest.mark.parametrize(
         "write",
         [
             lambda: Entry.objects.using("other").create(key="lost"),
-            lambda: transaction.on_commit(book, "other"),
+            lambda: transaction.on_commit(create_entry, "other"),
         ],
         ids=["a row", "a callback"],
     )
-    def test_a_step_that_writes_in_such_a_transaction_is_refused(self, plain, write):
+    def test_a_step_that_writes_in_such_a_transaction_is_refused(self, plain_workflow, write):
         @transaction.atomic(using="other")
         def code(context):
             context.step("book", write)
             context.sleep("pause", 60)
 
-        [run] = plain.start(code)
+        [run] = plain_workflow.start(code)
 
-        assert (plain.end[0], plain.marks()) == ("dead-lettered", [])
+        assert (plain_workflow.end[0], plain_workflow.marks()) == ("dead-lettered", [])
         assert "writes to 'other' inside a transaction" in str(run.error)
 
     @pytest.mark.django_db(databases="__all__")
-    def test_an_atomic_step_that_writes_outside_the_jobs_database_warns(self, plain, settings):
+    def test_an_atomic_step_that_writes_outside_the_jobs_database_warns(self, plain_workflow, settings):
         settings.BACKWAVE = {"DATABASE": "other"}
 
         with pytest.warns(LikelyMistake, match="writes to 'default', but its atomic transaction is on"):
-            plain.start(lambda context: context.step("book", book, atomic=True))
+            plain_workflow.start(lambda context: context.step("book", create_entry, atomic=True))

@@ -8,8 +8,8 @@ import pytest
 from django_backwave import GiveUp, StepFailed, why
 from django_backwave.management import manifest
 from django_backwave.models import Job
-from tests.features.steps.support import DAY, WORDS, flow
-from tests.support.commands import run
+from tests.features.steps.support import DAY, STEP_NAMES, flow
+from tests.support.commands import call_backwave_command
 from tests.support.factories import NOW
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
@@ -23,21 +23,21 @@ def _short_grace(settings):
     settings.BACKWAVE = {"UNROUTABLE_GRACE": 180}
 
 
-def sequence(scene, *names):
+def sequence(workflow, *names):
     def code(context):
-        scene.calls["starts"] += 1
+        workflow.calls["starts"] += 1
         for name in names:
-            context.sleep(name, DAY) if name == "pause" else context.step(name, scene.does(name))
+            context.sleep(name, DAY) if name == "pause" else context.step(name, workflow.does(name))
 
     return code
 
 
-def calls(scene):
-    return {name: count for name, count in scene.calls.items() if name != "starts"}
+def calls(workflow):
+    return {name: count for name, count in workflow.calls.items() if name != "starts"}
 
 
 def without(word):
-    return tuple(each for each in WORDS if each != word)
+    return tuple(each for each in STEP_NAMES if each != word)
 
 
 @pytest.mark.parametrize(
@@ -49,16 +49,16 @@ def without(word):
     ],
     ids=["reordered", "removed", "added"],
 )
-def test_a_step_is_known_by_its_name_alone(scene, names, added):
-    scene.start(sequence(scene, "charge", "book", "pause", "ship"))
+def test_a_step_is_known_by_its_name_alone(workflow, names, added):
+    workflow.start(sequence(workflow, "charge", "book", "pause", "ship"))
 
-    scene.deploy(sequence(scene, *names))
-    scene.run(DAY)
+    workflow.deploy(sequence(workflow, *names))
+    workflow.run(DAY)
 
-    assert (scene.end[0], calls(scene)) == ("succeeded", {"charge": 1, "book": 1, "ship": 1} | added)
+    assert (workflow.end[0], calls(workflow)) == ("succeeded", {"charge": 1, "book": 1, "ship": 1} | added)
 
 
-def test_a_loop_over_the_rows_that_are_left_works(scene):
+def test_a_loop_over_the_rows_that_are_left_works(workflow):
     left = [1, 2, 3]
 
     def code(context):
@@ -66,80 +66,80 @@ def test_a_loop_over_the_rows_that_are_left_works(scene):
             context.step(f"mail:{number}", left.remove, number)
             context.sleep(f"pause:{number}", 60)
 
-    scene.start(code, until=DAY)
+    workflow.start(code, until=DAY)
 
-    assert (scene.end[0], left) == ("succeeded", [])
+    assert (workflow.end[0], left) == ("succeeded", [])
 
 
-def test_a_changed_length_does_not_move_a_sleep_that_has_begun(scene):
-    scene.start(lambda context: context.sleep("pause", DAY))
-    scene.deploy(lambda context: context.sleep("pause", 1))
+def test_a_changed_length_does_not_move_a_sleep_that_has_begun(workflow):
+    workflow.start(lambda context: context.sleep("pause", DAY))
+    workflow.deploy(lambda context: context.sleep("pause", 1))
     Job.objects.update(due_at=NOW)
 
-    scene.run(MINUTE)
+    workflow.run(MINUTE)
 
-    assert (scene.end[0], scene.row.due_at) == ("ready", NOW + DAY)
-
-
-def test_a_renamed_step_holds_the_job_back_until_it_has_its_name_again(scene):
-    scene.start(sequence(scene, "charge", "pause"))
-    starts = scene.calls["starts"]
-    scene.deploy(sequence(scene, "pay", "pause"), steps=(*without("charge"), "pay"))
-    named = f"'charge' of {flow.job_name} (1 job, such as {scene.result.id})"
-    assert named in run("doctor")[1], "the doctor tells at the deploy"
-
-    runs = scene.run(DAY + MINUTE)
-
-    assert ({each.outcome for each in runs}, scene.row.failures) == ({"unroutable"}, 0)
-    assert scene.calls["starts"] == starts
-    assert "If it was renamed, give it its old name again. If it was removed, leave" in scene.row.cause
-    assert "recorded a step that their code lacks" in why(scene.result).reasons[-1].text
-    scene.run(10 * MINUTE)
-    assert "recorded a step that the workers' code lacks" in why(scene.result).reasons[0].text
-
-    scene.deploy(sequence(scene, "charge", "pause"), steps=WORDS)
-    scene.result.requeue()
-    scene.run()
-    assert (scene.end[0], calls(scene)) == ("succeeded", {"charge": 1})
+    assert (workflow.end[0], workflow.row.due_at) == ("ready", NOW + DAY)
 
 
-def test_a_step_that_is_being_retried_holds_the_job_back_too(scene):
-    scene.start(lambda context: context.step("charge", scene.does("charge", TimeoutError())))
+def test_a_renamed_step_holds_the_job_back_until_it_has_its_name_again(workflow):
+    workflow.start(sequence(workflow, "charge", "pause"))
+    starts = workflow.calls["starts"]
+    workflow.deploy(sequence(workflow, "pay", "pause"), steps=(*without("charge"), "pay"))
+    named = f"'charge' of {flow.job_name} (1 job, such as {workflow.result.id})"
+    assert named in call_backwave_command("doctor")[1], "the doctor tells at the deploy"
 
-    scene.deploy(sequence(scene, "pay"), steps=("pay",))
+    runs = workflow.run(DAY + MINUTE)
 
-    assert {each.outcome for each in scene.run(MINUTE)} == {"unroutable"}
+    assert ({each.outcome for each in runs}, workflow.row.failures) == ({"unroutable"}, 0)
+    assert workflow.calls["starts"] == starts
+    assert "If it was renamed, give it its old name again. If it was removed, leave" in workflow.row.cause
+    assert "recorded a step that their code lacks" in why(workflow.result).reasons[-1].text
+    workflow.run(10 * MINUTE)
+    assert "recorded a step that the workers' code lacks" in why(workflow.result).reasons[0].text
 
-
-def test_a_step_that_has_become_a_wait_holds_the_job_back(scene):
-    scene.start(sequence(scene, "approved", "pause"))
-    scene.deploy(lambda context: context.receive("approved", timeout=DAY))
-
-    scene.run(DAY + 10 * MINUTE)
-
-    assert (scene.end[0], scene.row.failures) == ("quarantined", 0)
-    assert "'approved' as a step, but now it is a receive" in scene.row.cause
-
-
-def test_the_doctor_names_jobs_whose_handler_has_lost_all_steps_and_no_ended_ones(plain):
-    plain.start(sequence(plain, "charge", "pause"))
-    assert "undeclared-steps" not in run("doctor")[1]
-    plain.deploy(steps=())
-    assert "warning: undeclared-steps" in run("doctor")[1]
-
-    plain.result.cancel()
-
-    assert "undeclared-steps" not in run("doctor")[1]
+    workflow.deploy(sequence(workflow, "charge", "pause"), steps=STEP_NAMES)
+    workflow.result.requeue()
+    workflow.run()
+    assert (workflow.end[0], calls(workflow)) == ("succeeded", {"charge": 1})
 
 
-def test_an_expiry_from_before_the_steps_does_not_cancel_a_job_in_its_wait(scene):
-    scene.deploy(sequence(scene, "charge", "pause", "ship"), steps=())
-    scene.result = flow.using(expires=60).enqueue()
-    scene.deploy(steps=WORDS)
+def test_a_step_that_is_being_retried_holds_the_job_back_too(workflow):
+    workflow.start(lambda context: context.step("charge", workflow.does("charge", TimeoutError())))
 
-    scene.run(DAY)
+    workflow.deploy(sequence(workflow, "pay"), steps=("pay",))
 
-    assert scene.end[0] == "succeeded"
+    assert {each.outcome for each in workflow.run(MINUTE)} == {"unroutable"}
+
+
+def test_a_step_that_has_become_a_wait_holds_the_job_back(workflow):
+    workflow.start(sequence(workflow, "approved", "pause"))
+    workflow.deploy(lambda context: context.receive("approved", timeout=DAY))
+
+    workflow.run(DAY + 10 * MINUTE)
+
+    assert (workflow.end[0], workflow.row.failures) == ("quarantined", 0)
+    assert "'approved' as a step, but now it is a receive" in workflow.row.cause
+
+
+def test_the_doctor_names_jobs_whose_handler_has_lost_all_steps_and_no_ended_ones(plain_workflow):
+    plain_workflow.start(sequence(plain_workflow, "charge", "pause"))
+    assert "undeclared-steps" not in call_backwave_command("doctor")[1]
+    plain_workflow.deploy(steps=())
+    assert "warning: undeclared-steps" in call_backwave_command("doctor")[1]
+
+    plain_workflow.result.cancel()
+
+    assert "undeclared-steps" not in call_backwave_command("doctor")[1]
+
+
+def test_an_expiry_from_before_the_steps_does_not_cancel_a_job_in_its_wait(workflow):
+    workflow.deploy(sequence(workflow, "charge", "pause", "ship"), steps=())
+    workflow.result = flow.using(expires=60).enqueue()
+    workflow.deploy(steps=STEP_NAMES)
+
+    workflow.run(DAY)
+
+    assert workflow.end[0] == "succeeded"
 
 
 @pytest.mark.parametrize(
@@ -158,22 +158,23 @@ def test_the_manifest_follows_the_words(before, after, told):
     )
 
     assert [told in line for line in manifest.find_breaking_changes(old, new)] == ([True] if told else [])
-    assert manifest._build_entry(flow).steps == tuple(sorted(WORDS))
+    assert manifest._build_entry(flow).steps == tuple(sorted(STEP_NAMES))
 
 
-def test_a_job_that_passes_by_its_recorded_failure_is_logged(plain, caplog):
+def test_a_job_that_passes_by_its_recorded_failure_is_logged(plain_workflow, caplog):
     left = [1]
 
     def code(context):
         try:
             for number in list(left):
-                context.step(f"book:{number}", plain.does("book", GiveUp()))
+                context.step(f"book:{number}", plain_workflow.does("book", GiveUp()))
         except StepFailed:
             context.step("refund", left.clear)
             context.sleep("pause", 1)
 
-    plain.start(code, until=MINUTE)
+    plain_workflow.start(code, until=MINUTE)
 
     assert (
-        f"action=step_failure_skipped job={plain.result.id} name={flow.job_name} step=book:1" in caplog.text
+        f"action=step_failure_skipped job={plain_workflow.result.id} name={flow.job_name} step=book:1"
+        in caplog.text
     )

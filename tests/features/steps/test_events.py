@@ -15,8 +15,8 @@ from django_backwave.models import Event, Job, Mark
 from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
 from tests.features.steps.support import DAY, flow
-from tests.support.commands import run
-from tests.support.factories import ready
+from tests.support.commands import call_backwave_command
+from tests.support.factories import ready_job
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db]
 
@@ -37,47 +37,47 @@ def approval(context):
     ids=["result", "handle", "pasted", "id", "row"],
 )
 @pytest.mark.extra_on("mysql")
-def test_an_event_goes_to_a_result_a_handle_or_an_id(plain, target):
-    plain.start(approval)
+def test_an_event_goes_to_a_result_a_handle_or_an_id(plain_workflow, target):
+    plain_workflow.start(approval)
 
-    assert send_event(target(plain.result), "approved", {"by": 7}) is True
-    plain.run()
+    assert send_event(target(plain_workflow.result), "approved", {"by": 7}) is True
+    plain_workflow.run()
 
-    assert plain.end == ("succeeded", {"by": 7})
+    assert plain_workflow.end == ("succeeded", {"by": 7})
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_coroutine_sends_one_too(plain):
-    plain.start(approval, key="order:7")
+def test_a_coroutine_sends_one_too(plain_workflow):
+    plain_workflow.start(approval, key="order:7")
 
     assert async_to_sync(asend_event)(flow, "approved", key="order:7")
-    plain.run()
+    plain_workflow.run()
 
-    assert plain.end == ("succeeded", None)
+    assert plain_workflow.end == ("succeeded", None)
 
 
 @pytest.mark.extra_on("mysql")
-def test_events_are_received_once_and_oldest_first(scene):
+def test_events_are_received_once_and_oldest_first(workflow):
     def code(context):
         context.sleep("pause", 60)
         return [context.receive(f"approved:{n}", timeout=DAY) for n in range(3)]
 
-    scene.start(code)
+    workflow.start(code)
     for name, value in [("approved", 1), ("ship", 0), ("approved", False)]:
-        send_event(scene.result, name, value)
-    assert scene.run() == [], "an event does not end a sleep"
-    scene.run(timedelta(hours=1))
-    send_event(scene.result, "ship", 0)
-    assert scene.run() == [], "nor does it wake a job that waits for another"
-    send_event(scene.result, "approved", "")
-    scene.run()
+        send_event(workflow.result, name, value)
+    assert workflow.run() == [], "an event does not end a sleep"
+    workflow.run(timedelta(hours=1))
+    send_event(workflow.result, "ship", 0)
+    assert workflow.run() == [], "nor does it wake a job that waits for another"
+    send_event(workflow.result, "approved", "")
+    workflow.run()
 
-    assert scene.end == ("succeeded", [1, False, ""])
+    assert workflow.end == ("succeeded", [1, False, ""])
     assert list(Event.objects.values_list("name", flat=True)) == ["ship", "ship"]
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_time_out_is_recorded_so_that_a_late_event_changes_nothing(scene):
+def test_a_time_out_is_recorded_so_that_a_late_event_changes_nothing(workflow):
     def code(context):
         try:
             return approval(context)
@@ -85,33 +85,36 @@ def test_a_time_out_is_recorded_so_that_a_late_event_changes_nothing(scene):
             context.sleep("pause", DAY)
             return timeout.error
 
-    scene.start(code, until=DAY)
-    assert send_event(scene.result, "approved")
-    scene.run(DAY)
+    workflow.start(code, until=DAY)
+    assert send_event(workflow.result, "approved")
+    workflow.run(DAY)
 
-    assert (scene.end, Event.objects.count()) == (("succeeded", "no event 'approved' came in time"), 1)
+    assert (workflow.end, Event.objects.count()) == (("succeeded", "no event 'approved' came in time"), 1)
 
 
-def test_a_late_event_wins_if_no_worker_has_looked(scene, clock):
-    scene.start(approval)
+def test_a_late_event_wins_if_no_worker_has_looked(workflow, clock):
+    workflow.start(approval)
     clock.advance(2 * DAY)
-    send_event(scene.result, "approved", "late")
-    scene.run()
+    send_event(workflow.result, "approved", "late")
+    workflow.run()
 
-    assert scene.end == ("succeeded", "late")
+    assert workflow.end == ("succeeded", "late")
 
 
 @pytest.mark.extra_on("mysql")
-def test_an_ended_job_keeps_its_event_for_a_requeue(scene):
-    scene.start(approval, until=DAY)
-    assert scene.end == ("dead-lettered", "StepTimeout: no event 'approved' came in time (step 'approved')")
+def test_an_ended_job_keeps_its_event_for_a_requeue(workflow):
+    workflow.start(approval, until=DAY)
+    assert workflow.end == (
+        "dead-lettered",
+        "StepTimeout: no event 'approved' came in time (step 'approved')",
+    )
 
-    assert send_event(scene.result, "approved", "late") is False
-    scene.run()
-    scene.result.requeue()
-    scene.run()
+    assert send_event(workflow.result, "approved", "late") is False
+    workflow.run()
+    workflow.result.requeue()
+    workflow.run()
 
-    assert scene.end == ("succeeded", "late")
+    assert workflow.end == ("succeeded", "late")
 
 
 @job(takes_context=True, steps=["approved"])
@@ -120,8 +123,8 @@ def other(context):
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_missing_job_is_no_error_but_is_logged(plain, caplog):
-    plain.start(approval, key="order:7")
+def test_a_missing_job_is_no_error_but_is_logged(plain_workflow, caplog):
+    plain_workflow.start(approval, key="order:7")
 
     assert send_event(uuid4(), "approved") is False
     assert send_event(flow, "approved", key="7") is False
@@ -131,23 +134,23 @@ def test_a_missing_job_is_no_error_but_is_logged(plain, caplog):
     assert "action=event_not_sent event=approved to=7: there is no such job" in caplog.messages
 
 
-def test_a_key_reaches_the_generation_that_is_unfinished(plain):
-    plain.start(approval, key="order:7")
-    first = plain.result
+def test_a_key_reaches_the_generation_that_is_unfinished(plain_workflow):
+    plain_workflow.start(approval, key="order:7")
+    first = plain_workflow.result
     first.cancel()
-    plain.start(approval, key="order:7", on_conflict="new_generation")
+    plain_workflow.start(approval, key="order:7", on_conflict="new_generation")
     send_event(flow, "approved", 2, key="order:7")
-    plain.run()
+    plain_workflow.run()
     first.requeue()
     send_event(flow, "approved", 1, key="order:7")
-    plain.run()
+    plain_workflow.run()
 
     assert list(Job.objects.order_by("generation").values_list("output", flat=True)) == [1, 2]
 
 
 @pytest.mark.extra_on("mysql")
 def test_a_job_that_this_process_does_not_define_takes_any_word():
-    assert send_event(ready(name="elsewhere.fulfil"), "anything")
+    assert send_event(ready_job(name="elsewhere.fulfil"), "anything")
 
 
 @pytest.mark.parametrize(
@@ -167,69 +170,69 @@ def test_a_job_that_this_process_does_not_define_takes_any_word():
         (lambda r: send_event(r, "approved", using="nowhere"), "must be an alias"),
     ],
 )
-def test_a_wrong_event_is_refused_and_the_transaction_goes_on(plain, call, told):
-    plain.start(approval)
+def test_a_wrong_event_is_refused_and_the_transaction_goes_on(plain_workflow, call, told):
+    plain_workflow.start(approval)
 
     with transaction.atomic():
         with pytest.raises(InvalidEvent, match=told):
-            call(plain.result)
+            call(plain_workflow.result)
         assert not Event.objects.exists()
 
 
-def test_a_job_keeps_a_thousand_events(plain, clock):
-    plain.start(approval)
+def test_a_job_keeps_a_thousand_events(plain_workflow, clock):
+    plain_workflow.start(approval)
     Event.objects.bulk_create(
-        Event(job_id=plain.result.id, name="ship", value=0, sent_at=clock.now) for _ in range(999)
+        Event(job_id=plain_workflow.result.id, name="ship", value=0, sent_at=clock.now) for _ in range(999)
     )
 
-    assert send_event(plain.result, "ship")
+    assert send_event(plain_workflow.result, "ship")
     with pytest.raises(InvalidEvent, match="has 1,000 events that it has not received"):
-        send_event(plain.result, "approved")
+        send_event(plain_workflow.result, "approved")
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_a_transaction_on_another_database_is_refused(plain):
-    plain.start(approval)
+def test_a_transaction_on_another_database_is_refused(plain_workflow):
+    plain_workflow.start(approval)
 
     with transaction.atomic(using="other"), pytest.raises(ForeignTransaction, match="that calls send_event"):
-        send_event(plain.result, "approved")
+        send_event(plain_workflow.result, "approved")
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_an_event_follows_a_job_through_its_outbox(plain):
-    plain.start(approval, key="order:7")
+def test_an_event_follows_a_job_through_its_outbox(plain_workflow):
+    plain_workflow.start(approval, key="order:7")
     with pytest.warns(LikelyMistake, match="Add 'other' to .*OTHER_DATABASES"):
         copy = flow.using(key="order:7", outbox="other").enqueue()
     assert send_event(copy, "approved") is False
     run_jobs(database="other")
 
     assert send_event(copy, "approved", "ana")
-    plain.run()
+    plain_workflow.run()
 
-    assert plain.end == ("succeeded", "ana")
+    assert plain_workflow.end == ("succeeded", "ana")
 
 
-def test_marks_and_events_go_with_their_job(plain, clock):
-    plain.start(approval, until=DAY)
-    send_event(plain.result, "approved")
+def test_marks_and_events_go_with_their_job(plain_workflow, clock):
+    plain_workflow.start(approval, until=DAY)
+    send_event(plain_workflow.result, "approved")
     clock.advance(DAY)
 
     assert retention.prune(keep_done=1, keep_dead=1, using="default") == 1
     assert (Event.objects.count(), Mark.objects.count()) == (0, 0)
 
 
-def test_events_without_a_job_are_found_and_deleted(plain):
-    plain.start(approval)
-    send_event(plain.result, "ship")
-    plain.run()
-    send_event(plain.result, "mail")
+def test_events_without_a_job_are_found_and_deleted(plain_workflow):
+    plain_workflow.start(approval)
+    send_event(plain_workflow.result, "ship")
+    plain_workflow.run()
+    send_event(plain_workflow.result, "mail")
     with connection.cursor() as cursor:  # as a release does that knows no events
         cursor.execute("DELETE FROM django_backwave_attempt")
         cursor.execute("DELETE FROM django_backwave_job")
 
     events.EventSweeper().sweep(using="default")
     assert Event.objects.get().name == "ship"
-    assert "warning: orphaned-events: 1 event without a job." in run("doctor")[1]
+    assert "warning: orphaned-events: 1 event without a job." in call_backwave_command("doctor")[1]
     call_command("backwave_prune")
 
     assert not Event.objects.exists()

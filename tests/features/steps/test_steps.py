@@ -18,7 +18,7 @@ from django_backwave.exceptions import InvalidJob, InvalidStep
 from django_backwave.models import Attempt, Job
 from django_backwave.store.running import marks
 from django_backwave.testing import run_jobs
-from tests.features.steps.support import DAY, book, booked, flow
+from tests.features.steps.support import DAY, create_entry, entry_keys, flow
 from tests.support.factories import NOW
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
@@ -27,36 +27,36 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 HOUR = timedelta(hours=1)
 
 
-def test_a_result_is_read_back_from_json_the_first_time_too(scene):
+def test_a_result_is_read_back_from_json_the_first_time_too(workflow):
     seen = []
 
     def code(context):
-        seen.append(context.step("charge", scene.does("charge", (date(2026, 1, 2), Decimal("9.90")))))
+        seen.append(context.step("charge", workflow.does("charge", (date(2026, 1, 2), Decimal("9.90")))))
         context.sleep("pause", DAY)
         return context.step("ship", lambda first, *, name: [first, name], 1, name="b")
 
-    scene.start(code, until=DAY)
+    workflow.start(code, until=DAY)
 
-    assert (scene.end, scene.calls) == (("succeeded", [1, "b"]), {"charge": 1})
+    assert (workflow.end, workflow.calls) == (("succeeded", [1, "b"]), {"charge": 1})
     assert len(seen) > 1
     assert all(each == ["2026-01-02", "9.90"] for each in seen)
 
 
-def test_an_error_is_retried_unseen_and_the_last_becomes_step_failed(scene):
+def test_an_error_is_retried_unseen_and_the_last_becomes_step_failed(workflow):
     def code(context):
-        context.step("charge", scene.does("charge"))
+        context.step("charge", workflow.does("charge"))
         try:
-            context.step("ship", scene.does("ship", OSError("no van\nat all")))
+            context.step("ship", workflow.does("ship", OSError("no van\nat all")))
         except StepFailed as failed:
-            context.step("refund", scene.does("refund"))
+            context.step("refund", workflow.does("refund"))
             return [failed.step, failed.error, repr(failed.__cause__), repr(failed.__context__)]
         except Exception:
             pytest.fail("The handler has seen the step's own exception.")
 
-    scene.start(code, until=HOUR)
+    workflow.start(code, until=HOUR)
 
-    assert scene.end == ("succeeded", ["ship", "OSError: no van", "None", "None"])
-    assert scene.calls == {"charge": 1, "ship": 3, "refund": 1}
+    assert workflow.end == ("succeeded", ["ship", "OSError: no van", "None", "None"])
+    assert workflow.calls == {"charge": 1, "ship": 3, "refund": 1}
     assert "In the step 'ship'." in Attempt.objects.filter(outcome="failed").first().traceback
 
 
@@ -70,76 +70,76 @@ def test_an_error_is_retried_unseen_and_the_last_becomes_step_failed(scene):
         (KeyError("no"), {"backoff": lambda *_: None}),
     ],
 )
-def test_a_final_error_is_compensated_at_once(scene, error, options):
+def test_a_final_error_is_compensated_at_once(workflow, error, options):
     def code(context):
         try:
-            context.step("ship", scene.does("ship", error))
+            context.step("ship", workflow.does("ship", error))
         except StepFailed:
-            return context.step("refund", scene.does("refund", "back"))
+            return context.step("refund", workflow.does("refund", "back"))
 
-    scene.deploy(**options)
-    scene.start(code)
+    workflow.deploy(**options)
+    workflow.start(code)
 
-    assert (scene.end, scene.calls) == (("succeeded", "back"), {"ship": 1, "refund": 1})
+    assert (workflow.end, workflow.calls) == (("succeeded", "back"), {"ship": 1, "refund": 1})
 
 
-def test_a_failure_that_is_not_caught_is_recorded_under_its_own_class(scene, caplog):
+def test_a_failure_that_is_not_caught_is_recorded_under_its_own_class(workflow, caplog):
     with caplog.at_level(logging.WARNING):
-        runs = scene.start(
-            lambda context: context.step("ship", scene.does("ship", OSError("no"))), until=HOUR
+        runs = workflow.start(
+            lambda context: context.step("ship", workflow.does("ship", OSError("no"))), until=HOUR
         )
 
-    assert (scene.end, scene.row.failures) == (("dead-lettered", "OSError: no"), 3)
+    assert (workflow.end, workflow.row.failures) == (("dead-lettered", "OSError: no"), 3)
     assert type(runs[-1].error) is OSError
     assert "step=ship failures=3/3 next=dead-lettered" in caplog.text
 
 
-def test_a_failure_that_is_caught_is_an_error_in_the_log_and_in_a_test(plain, caplog):
+def test_a_failure_that_is_caught_is_an_error_in_the_log_and_in_a_test(plain_workflow, caplog):
     def code(context):
         with suppress(StepFailed):
-            context.step("ship", plain.does("ship", AttributeError("a typo")))
+            context.step("ship", plain_workflow.does("ship", AttributeError("a typo")))
 
-    plain.deploy(code, retry_on=(OSError,))
-    plain.result = flow.enqueue()
+    plain_workflow.deploy(code, retry_on=(OSError,))
+    plain_workflow.result = flow.enqueue()
 
     with pytest.raises(AttributeError, match="a typo"):
         run_jobs()
 
     [line] = [each for each in caplog.records if "action=step_failed" in each.message]
-    assert (plain.end[0], line.levelname, line.exc_info[0]) == ("succeeded", "ERROR", AttributeError)
+    assert (plain_workflow.end[0], line.levelname, line.exc_info[0]) == ("succeeded", "ERROR", AttributeError)
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_an_outage_in_a_step_is_retried_whatever_retry_on_says(scene, atomic):
+def test_an_outage_in_a_step_is_retried_whatever_retry_on_says(workflow, atomic):
     def ship():
-        scene.calls["ship"] += 1
-        if scene.calls["ship"] == 1:
+        workflow.calls["ship"] += 1
+        if workflow.calls["ship"] == 1:
             raise OperationalError("the server is gone")
         return "shipped"
 
-    scene.deploy(retry_on=(OSError,))
-    scene.start(lambda context: context.step("ship", ship, atomic=atomic), until=HOUR)
+    workflow.deploy(retry_on=(OSError,))
+    workflow.start(lambda context: context.step("ship", ship, atomic=atomic), until=HOUR)
 
-    assert (scene.end, scene.calls) == (("succeeded", "shipped"), {"ship": 2})
+    assert (workflow.end, workflow.calls) == (("succeeded", "shipped"), {"ship": 2})
 
 
-def test_a_caught_failure_is_reported_once_and_before_the_next_step_can_crash(plain, caplog):
+def test_a_caught_failure_is_reported_once_and_before_the_next_step_can_crash(plain_workflow, caplog):
     def code(context):
         try:
-            context.step("ship", plain.does("ship", KeyError()))
+            context.step("ship", plain_workflow.does("ship", KeyError()))
         except StepFailed:
             return context.step("refund", lambda: caplog.text.count("action=step_failed"))
 
-    plain.deploy(retry_on=(OSError,))
-    plain.start(code)
+    plain_workflow.deploy(retry_on=(OSError,))
+    plain_workflow.start(code)
 
-    assert (plain.end, caplog.text.count("action=step_failed")) == (("succeeded", 1), 1)
+    assert (plain_workflow.end, caplog.text.count("action=step_failed")) == (("succeeded", 1), 1)
 
 
-def test_the_error_of_a_step_that_was_told_to_stop_refunds_nothing(scene, clock):
+def test_the_error_of_a_step_that_was_told_to_stop_refunds_nothing(workflow, clock):
     def ship(context):
-        scene.calls["ship"] += 1
-        if scene.calls["ship"] == 1:
+        workflow.calls["ship"] += 1
+        if workflow.calls["ship"] == 1:
             clock.advance(seconds=20)
             try:
                 context.raise_if_stopped()
@@ -151,40 +151,48 @@ def test_the_error_of_a_step_that_was_told_to_stop_refunds_nothing(scene, clock)
         try:
             return context.step("ship", ship, context)
         except StepFailed:
-            return context.step("refund", scene.does("refund"))
+            return context.step("refund", workflow.does("refund"))
 
-    scene.deploy(retry_on=(OSError,), timeout=10)
-    runs = scene.start(code, until=HOUR)
+    workflow.deploy(retry_on=(OSError,), timeout=10)
+    runs = workflow.start(code, until=HOUR)
 
-    assert (runs[0].outcome, scene.end, scene.calls) == ("timed_out", ("succeeded", "shipped"), {"ship": 2})
+    assert (runs[0].outcome, workflow.end, workflow.calls) == (
+        "timed_out",
+        ("succeeded", "shipped"),
+        {"ship": 2},
+    )
 
 
 @pytest.mark.parametrize(
     "_", ["in a test's transaction", pytest.param("real", marks=pytest.mark.django_db(transaction=True))]
 )
-def test_a_raw_transaction_that_a_step_leaves_open_is_refused(plain, _):
+def test_a_raw_transaction_that_a_step_leaves_open_is_refused(plain_workflow, _):
     def begin():
         with connection.cursor() as cursor:
             cursor.execute("BEGIN")
-        book("left open")
+        create_entry("left open")
 
     def code(context):
-        context.step("charge", plain.does("charge"))
+        context.step("charge", plain_workflow.does("charge"))
         context.step("book", begin)
-        context.step("ship", plain.does("ship"))
+        context.step("ship", plain_workflow.does("ship"))
 
-    plain.start(code)
+    plain_workflow.start(code)
 
-    assert (plain.end[0], plain.calls, list(booked())) == ("dead-lettered", {"charge": 1}, [])
-    assert "'book' has left a transaction open" in plain.end[1]
+    assert (plain_workflow.end[0], plain_workflow.calls, list(entry_keys())) == (
+        "dead-lettered",
+        {"charge": 1},
+        [],
+    )
+    assert "'book' has left a transaction open" in plain_workflow.end[1]
 
 
-def test_an_outage_under_once_is_no_failure_of_its_step(scene, monkeypatch):
+def test_an_outage_under_once_is_no_failure_of_its_step(workflow, monkeypatch):
     begin = marks.mark_effect_begun
 
     def away_at_first(*args, **kwargs):
-        scene.calls["begin"] += 1
-        if scene.calls["begin"] <= 2:  # on the handler's connection, and on a second one
+        workflow.calls["begin"] += 1
+        if workflow.calls["begin"] <= 2:  # on the handler's connection, and on a second one
             raise OperationalError("the server is gone")
         return begin(*args, **kwargs)
 
@@ -193,46 +201,46 @@ def test_an_outage_under_once_is_no_failure_of_its_step(scene, monkeypatch):
             return once.first
 
     monkeypatch.setattr(marks, "mark_effect_begun", away_at_first)
-    scene.deploy(retry_on=(OSError,))
-    runs = scene.start(lambda context: context.step("ship", ship, context), until=HOUR)
+    workflow.deploy(retry_on=(OSError,))
+    runs = workflow.start(lambda context: context.step("ship", ship, context), until=HOUR)
 
-    assert (scene.end, str(runs[0].error)) == (
+    assert (workflow.end, str(runs[0].error)) == (
         ("succeeded", True),
         "the step 'ship' could not be recorded: the server is gone",
     )
 
 
-def test_failures_count_from_the_last_new_mark(scene):
+def test_failures_count_from_the_last_new_mark(workflow):
     counted = []
 
     def code(context):
         def flaky(name):
-            scene.calls[name] += 1
+            workflow.calls[name] += 1
             counted.append(context.failures)
-            if scene.calls[name] < 3:
+            if workflow.calls[name] < 3:
                 raise OSError
 
         for name in ("charge", "book", "ship"):
             context.step(name, flaky, name, atomic=name == "book")
 
-    scene.start(code, until=HOUR)
+    workflow.start(code, until=HOUR)
 
-    assert (scene.end[0], counted) == ("succeeded", [0, 1, 2] * 3)
+    assert (workflow.end[0], counted) == ("succeeded", [0, 1, 2] * 3)
 
 
-def test_a_compensation_has_all_its_tries(scene):
+def test_a_compensation_has_all_its_tries(workflow):
     def code(context):
         try:
-            context.step("ship", scene.does("ship", OSError()))
+            context.step("ship", workflow.does("ship", OSError()))
         except StepFailed:
-            context.step("refund", scene.does("refund", KeyError("x")))
+            context.step("refund", workflow.does("refund", KeyError("x")))
 
-    scene.start(code, until=HOUR)
+    workflow.start(code, until=HOUR)
 
-    assert (scene.end, scene.calls) == (("dead-lettered", "KeyError: 'x'"), {"ship": 3, "refund": 3})
+    assert (workflow.end, workflow.calls) == (("dead-lettered", "KeyError: 'x'"), {"ship": 3, "refund": 3})
 
 
-def test_a_step_polls_by_snooze_and_retry_keeps_its_delay(scene, clock):
+def test_a_step_polls_by_snooze_and_retry_keeps_its_delay(workflow, clock):
     raised = [Snooze(60)] * 5 + [Retry(600)]
 
     def poll():
@@ -240,100 +248,100 @@ def test_a_step_polls_by_snooze_and_retry_keeps_its_delay(scene, clock):
             raise raised.pop(0)
         return (clock.now - NOW).total_seconds()
 
-    scene.start(lambda context: context.step("charge", poll), until=HOUR)
+    workflow.start(lambda context: context.step("charge", poll), until=HOUR)
 
-    assert scene.end == ("succeeded", 900)
+    assert workflow.end == ("succeeded", 900)
 
 
-def test_an_atomic_step_that_fails_leaves_no_row(scene):
+def test_an_atomic_step_that_fails_leaves_no_row(workflow):
     def fails():
-        book("lost")
+        create_entry("lost")
         raise GiveUp
 
     def code(context):
-        context.step("book", book, atomic=True)
+        context.step("book", create_entry, atomic=True)
         with suppress(StepFailed):
             context.step("ship", fails, atomic=True)
         with context.atomic() as done:
-            done.output = book("last")
+            done.output = create_entry("last")
 
-    scene.start(code)
+    workflow.start(code)
 
-    assert (scene.end, booked()) == (("succeeded", "last"), ["booked", "last"])
+    assert (workflow.end, entry_keys()) == (("succeeded", "last"), ["booked", "last"])
 
 
-def test_an_error_after_the_commit_of_an_atomic_step_does_not_repeat_it(scene, caplog):
+def test_an_error_after_the_commit_of_an_atomic_step_does_not_repeat_it(workflow, caplog):
     def books():
-        transaction.on_commit(scene.does("callback", OSError()))
-        return book()
+        transaction.on_commit(workflow.does("callback", OSError()))
+        return create_entry()
 
-    scene.start(lambda context: context.step("book", books, atomic=True))
+    workflow.start(lambda context: context.step("book", books, atomic=True))
 
-    assert (scene.end, scene.calls) == (("succeeded", "booked"), {"callback": 1})
+    assert (workflow.end, workflow.calls) == (("succeeded", "booked"), {"callback": 1})
     assert "step=book note=error_after_commit" in caplog.text
 
 
 @pytest.mark.parametrize("how", ["except", "finally"])
-def test_no_step_starts_while_another_error_is_handled(scene, how):
+def test_no_step_starts_while_another_error_is_handled(workflow, how):
     def code(context):
         try:
-            if scene.calls["look"] == 0:
-                scene.does("look", OSError("passing"))()
+            if workflow.calls["look"] == 0:
+                workflow.does("look", OSError("passing"))()
         except OSError:
             if how == "except":
-                context.step("refund", scene.does("refund"))
+                context.step("refund", workflow.does("refund"))
             raise
         finally:
-            context.step("mail", scene.does("mail"))
+            context.step("mail", workflow.does("mail"))
 
-    runs = scene.start(code)
+    runs = workflow.start(code)
 
-    assert (scene.calls, scene.end) == ({"look": 1}, ("ready", "OSError: passing"))
+    assert (workflow.calls, workflow.end) == ({"look": 1}, ("ready", "OSError: passing"))
     assert "No step starts while this error is handled" in runs[0].error.__notes__[0]
 
 
-def test_a_step_may_start_while_a_group_of_step_failures_is_handled(scene):
+def test_a_step_may_start_while_a_group_of_step_failures_is_handled(workflow):
     def code(context):
         try:
             context.receive("approved", timeout=0)
         except* StepTimeout:
-            context.step("refund", scene.does("refund"))
+            context.step("refund", workflow.does("refund"))
 
     try:
         raise KeyError("of the test")
     except KeyError:
-        scene.start(code)
+        workflow.start(code)
 
-    assert (scene.end[0], scene.calls) == ("succeeded", {"refund": 1})
+    assert (workflow.end[0], workflow.calls) == ("succeeded", {"refund": 1})
 
 
-def test_catching_suspended_changes_nothing(scene, caplog):
+def test_catching_suspended_changes_nothing(workflow, caplog):
     def code(context):
         with suppress(BaseException):
             context.sleep("pause", DAY)
         with suppress(BaseException):
-            context.step("ship", scene.does("ship"))
+            context.step("ship", workflow.does("ship"))
         with suppress(BaseException), context.atomic():
-            book()
-        if scene.calls["ship"] == 0 and context.attempt == 1:
+            create_entry()
+        if workflow.calls["ship"] == 0 and context.attempt == 1:
             raise KeyError("hidden")
         return "too early"
 
-    [run] = scene.start(code)
+    [run] = workflow.start(code)
 
-    assert (run.outcome, scene.calls, booked(), scene.row.due_at) == ("snoozed", {}, [], NOW + DAY)
+    assert (run.outcome, workflow.calls, entry_keys(), workflow.row.due_at) == ("snoozed", {}, [], NOW + DAY)
     assert "action=after_suspension" in caplog.text
 
 
-def test_hooks_see_a_snooze_at_a_wait_and_a_steps_own_error(plain, settings):
+def test_hooks_see_a_snooze_at_a_wait_and_a_steps_own_error(plain_workflow, settings):
     settings.BACKWAVE = {"AROUND": [f"{__name__}.watching"]}
     SEEN.clear()
 
     def code(context):
         context.sleep("pause", 1)
-        context.step("ship", plain.does("ship", GiveUp()))
+        context.step("ship", plain_workflow.does("ship", GiveUp()))
 
-    plain.start(code, until=HOUR)
+    plain_workflow.start(code, until=HOUR)
 
     assert [Snooze, GiveUp] == SEEN
 
@@ -350,7 +358,7 @@ def watching(context):
         raise
 
 
-def test_each_step_has_keys_and_marks_of_its_own(scene):
+def test_each_step_has_keys_and_marks_of_its_own(workflow):
     keys, firsts = [], []
 
     def code(context):
@@ -364,43 +372,43 @@ def test_each_step_has_keys_and_marks_of_its_own(scene):
         for number in range(2):
             context.step(f"mail:{number}", effect)
 
-    scene.start(code, until=HOUR)
+    workflow.start(code, until=HOUR)
 
     assert (keys[0] == keys[1] != keys[2], firsts) == (True, [True, False, True])
     assert all(len(key) <= 64 for key in keys)
 
 
-def test_a_result_that_json_refuses_dead_letters_and_the_step_repeats_after_a_requeue(scene):
+def test_a_result_that_json_refuses_dead_letters_and_the_step_repeats_after_a_requeue(workflow):
     values = [object(), "fine"]
 
     def code(context):
         with suppress(Exception):
             return context.step("charge", lambda: values.pop(0))
 
-    scene.start(code)
-    assert scene.end[0] == "dead-lettered"
-    assert "InvalidOutput: Unsupported type object" in scene.end[1]
-    scene.result.requeue()
-    scene.run()
+    workflow.start(code)
+    assert workflow.end[0] == "dead-lettered"
+    assert "InvalidOutput: Unsupported type object" in workflow.end[1]
+    workflow.result.requeue()
+    workflow.run()
 
-    assert scene.end == ("succeeded", "fine")
+    assert workflow.end == ("succeeded", "fine")
 
 
 @pytest.mark.parametrize(
     ("length", "seconds"),
     [(90, 90), (0.2, 1), (0, 0), (-5, 0), (HOUR, 3600), (NOW + HOUR, 3600), (NOW - HOUR, 0)],
 )
-def test_a_sleep_takes_seconds_a_timedelta_or_an_instant(scene, clock, length, seconds):
+def test_a_sleep_takes_seconds_a_timedelta_or_an_instant(workflow, clock, length, seconds):
     def code(context):
         context.sleep("pause", length)
         return (clock.now - NOW).total_seconds()
 
-    scene.start(code, until=DAY)
+    workflow.start(code, until=DAY)
 
-    assert (scene.end, scene.row.failures) == (("succeeded", seconds), 0)
+    assert (workflow.end, workflow.row.failures) == (("succeeded", seconds), 0)
 
 
-def test_waits_work_without_time_zones(scene, settings):
+def test_waits_work_without_time_zones(workflow, settings):
     settings.USE_TZ, settings.TIME_ZONE = False, "America/New_York"
 
     def code(context):
@@ -408,55 +416,55 @@ def test_waits_work_without_time_zones(scene, settings):
         with suppress(StepTimeout):
             context.receive("approved", timeout=HOUR)
 
-    scene.start(code, until=2 * HOUR - timedelta(seconds=1))
-    assert scene.marks() == [("/pause", "done"), ("/approved", "open")]
-    scene.run(timedelta(seconds=1))
+    workflow.start(code, until=2 * HOUR - timedelta(seconds=1))
+    assert workflow.marks() == [("/pause", "done"), ("/approved", "open")]
+    workflow.run(timedelta(seconds=1))
 
-    assert scene.end[0] == "succeeded"
+    assert workflow.end[0] == "succeeded"
 
 
-def test_a_coroutine_has_the_same_steps(scene):
+def test_a_coroutine_has_the_same_steps(workflow):
     async def charge(key):
         await asyncio.sleep(0)
-        scene.calls["charge"] += 1
-        if scene.calls["charge"] == 1:
+        workflow.calls["charge"] += 1
+        if workflow.calls["charge"] == 1:
             raise OSError
         return len(key)
 
     async def code(context):
         size = await context.astep("charge", lambda: charge(context.idempotency_key()))
-        await context.astep("book", book, atomic=True)
+        await context.astep("book", create_entry, atomic=True)
         await context.asleep("pause", HOUR)
         by = await context.areceive("approved", timeout=DAY)
         try:
             await context.areceive("approved:2", timeout=HOUR)
         except StepTimeout:
-            await context.astep("refund", scene.does("refund"))
+            await context.astep("refund", workflow.does("refund"))
         return [size, by]
 
-    scene.start(code, until=2 * HOUR)
-    send_event(scene.result, "approved", "ana")
-    scene.run(DAY)
+    workflow.start(code, until=2 * HOUR)
+    send_event(workflow.result, "approved", "ana")
+    workflow.run(DAY)
 
-    assert (scene.end, booked()) == (("succeeded", [64, "ana"]), ["booked"])
-    assert scene.calls == {"charge": 2, "refund": 1}
+    assert (workflow.end, entry_keys()) == (("succeeded", [64, "ana"]), ["booked"])
+    assert workflow.calls == {"charge": 2, "refund": 1}
 
 
-def test_a_coroutine_starts_no_step_while_another_error_is_handled(scene):
+def test_a_coroutine_starts_no_step_while_another_error_is_handled(workflow):
     async def code(context):
         try:
             raise OSError("passing")
         except OSError:
-            await context.astep("refund", scene.does("refund"))
+            await context.astep("refund", workflow.does("refund"))
 
-    scene.start(code)
+    workflow.start(code)
 
-    assert (scene.calls, scene.end) == ({}, ("ready", "OSError: passing"))
+    assert (workflow.calls, workflow.end) == ({}, ("ready", "OSError: passing"))
 
 
 def in_transaction(context):
     with transaction.atomic():
-        context.step("book", book)
+        context.step("book", create_entry)
 
 
 def twice(context):
@@ -486,15 +494,15 @@ async def called_coroutine(context):
 
 async def forgets_await(context):
     context.areceive("approved", timeout=DAY).close()  # closed, or Python would warn too
-    await context.astep("book", book)
+    await context.astep("book", create_entry)
 
 
 def returns_without_await(context):
-    context.astep("book", book).close()
+    context.astep("book", create_entry).close()
 
 
 async def in_the_background(context):
-    await asyncio.wait([asyncio.create_task(context.astep("book", book))])
+    await asyncio.wait([asyncio.create_task(context.astep("book", create_entry))])
 
 
 async def side_by_side(context):
@@ -528,22 +536,22 @@ async def side_by_side(context):
         (returns_without_await, "has returned, but the step 'book' was not awaited"),
         (side_by_side, "Steps run one after the other"),
         (in_the_background, "the step 'book' in another task"),
-        (lambda context: asyncio.run(context.astep("book", book)), "in another task or event loop"),
+        (lambda context: asyncio.run(context.astep("book", create_entry)), "in another task or event loop"),
     ],
 )
-def test_a_wrong_step_dead_letters_and_says_why(scene, code, told):
+def test_a_wrong_step_dead_letters_and_says_why(workflow, code, told):
     def swallowing(context):
         with suppress(Exception):
             code(context)
 
-    runs = scene.start(code if inspect.iscoroutinefunction(code) else swallowing)
+    runs = workflow.start(code if inspect.iscoroutinefunction(code) else swallowing)
 
-    assert (scene.end[0], type(runs[-1].error), booked()) == ("dead-lettered", InvalidStep, [])
+    assert (workflow.end[0], type(runs[-1].error), entry_keys()) == ("dead-lettered", InvalidStep, [])
     assert told in str(runs[-1].error)
 
 
 @pytest.mark.parametrize("then", ["refunds", "returns", "raises"])
-def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(scene, then):
+def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(workflow, then):
     impatient = threading.Event()
 
     async def code(context):
@@ -552,7 +560,7 @@ def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(scene, th
         def ship():
             loop.call_soon_threadsafe(limit.reschedule, loop.time())
             assert impatient.wait(20)
-            scene.calls["ship"] += 1
+            workflow.calls["ship"] += 1
 
         try:
             async with asyncio.timeout(None) as limit:
@@ -562,27 +570,27 @@ def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(scene, th
             if then == "raises":
                 raise
         if then == "refunds":
-            await context.astep("refund", scene.does("refund"))
+            await context.astep("refund", workflow.does("refund"))
 
-    scene.start(code, until=DAY)
+    workflow.start(code, until=DAY)
 
-    assert (scene.calls, scene.marks()) == ({"ship": 1}, [("/ship", "done")])
+    assert (workflow.calls, workflow.marks()) == ({"ship": 1}, [("/ship", "done")])
     if then == "raises":
-        assert scene.end == ("succeeded", None)
+        assert workflow.end == ("succeeded", None)
     else:
-        assert scene.end[0] == "dead-lettered"
+        assert workflow.end[0] == "dead-lettered"
         assert "the wait for the step 'ship' was cancelled" in Attempt.objects.get().message
 
 
-def test_a_step_whose_function_needs_the_event_loop_is_refused(plain):
+def test_a_step_whose_function_needs_the_event_loop_is_refused(plain_workflow):
     async def code(context):
         with suppress(StepFailed):
             await context.astep("ship", lambda: asyncio.get_running_loop().create_future())
 
-    plain.start(code, until=DAY)
+    plain_workflow.start(code, until=DAY)
 
-    assert plain.end[0] == "dead-lettered"
-    assert "without an event loop" in plain.end[1]
+    assert plain_workflow.end[0] == "dead-lettered"
+    assert "without an event loop" in plain_workflow.end[1]
 
 
 @pytest.mark.parametrize(
@@ -590,21 +598,21 @@ def test_a_step_whose_function_needs_the_event_loop_is_refused(plain):
     [(InternalError("received 2 results from command 'BEGIN'"), 0), (InternalError("something else"), 1)],
     ids=["by a pooler", "unknown"],
 )
-def test_an_atomic_step_that_cannot_begin_has_not_failed(plain, monkeypatch, error, failures):
+def test_an_atomic_step_that_cannot_begin_has_not_failed(plain_workflow, monkeypatch, error, failures):
     def code(context):
         try:
-            context.step("book", book, atomic=True)
+            context.step("book", create_entry, atomic=True)
         except StepFailed:
-            context.step("refund", plain.does("refund"))
+            context.step("refund", plain_workflow.does("refund"))
 
     def cut_off(*_, **__):
         raise error
 
-    plain.deploy(max_attempts=1)
+    plain_workflow.deploy(max_attempts=1)
     monkeypatch.setattr("django_backwave.store.settle.atomic.atomic_write", cut_off)
-    plain.start(code, limit=1)
+    plain_workflow.start(code, limit=1)
 
-    assert (plain.calls, plain.marks(), plain.row.failures) == ({}, [], failures)
+    assert (plain_workflow.calls, plain_workflow.marks(), plain_workflow.row.failures) == ({}, [], failures)
 
 
 @pytest.mark.parametrize(
@@ -614,13 +622,15 @@ def test_an_atomic_step_that_cannot_begin_has_not_failed(plain, monkeypatch, err
         ("django_backwave.features.steps.step_runner.MAX_RESULT_BYTES", 25, 3),
     ],
 )
-def test_a_job_keeps_only_so_much(scene, monkeypatch, bound, value, done):
+def test_a_job_keeps_only_so_much(workflow, monkeypatch, bound, value, done):
     assert (bounds.MAX_STEPS, bounds.MAX_RESULT_BYTES) == (1000, 4 * 2**20)
     monkeypatch.setattr(bound, value)
 
-    scene.start(lambda context: [context.step(f"mail:{n}", scene.does("mail", "x" * 8)) for n in range(9)])
+    workflow.start(
+        lambda context: [context.step(f"mail:{n}", workflow.does("mail", "x" * 8)) for n in range(9)]
+    )
 
-    assert (scene.end[0], scene.calls) == ("dead-lettered", {"mail": done})
+    assert (workflow.end[0], workflow.calls) == ("dead-lettered", {"mail": done})
     assert "Let an atomic step enqueue another job" in Attempt.objects.get(outcome="failed").message
 
 
@@ -667,8 +677,10 @@ def test_an_expiry_is_refused_before_any_sql(django_assert_num_queries):
 
 
 @pytest.mark.only_on("postgres")
-def test_steps_leave_no_settings_on_the_tests_transaction(plain):
-    plain.start(lambda context: [context.step("book", book, atomic=True), context.step("mail", int)])
+def test_steps_leave_no_settings_on_the_tests_transaction(plain_workflow):
+    plain_workflow.start(
+        lambda context: [context.step("book", create_entry, atomic=True), context.step("mail", int)]
+    )
 
     with connection.cursor() as cursor:
         cursor.execute(

@@ -10,8 +10,18 @@ from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
 from django_backwave.store.settle.atomic import LeaseGone, atomic_step_transaction
-from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
-from tests.support.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, report, row, send
+from tests.features.steps.support import DAY, create_entry, entry_keys, plain_workflow  # noqa: F401
+from tests.support.factories import (
+    LEASE,
+    NOW,
+    OTHER_WORKER,
+    WORKER,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
+    settle_reports,
+)
 
 pytestmark = pytest.mark.django_db
 
@@ -22,9 +32,9 @@ HOLDER = {"worker": WORKER, "using": "default", "now": NOW}
 def stale(job):
     """Return the ways to be without a job's live lease, each as an attempt's key and the other arguments."""
     return [
-        (job.key, HOLDER | {"worker": STRANGER}),
+        (job.key, HOLDER | {"worker": OTHER_WORKER}),
         (job._replace(attempt=2).key, HOLDER),
-        (job.key, HOLDER | {"now": after(LEASE)}),
+        (job.key, HOLDER | {"now": now_plus(LEASE)}),
     ]
 
 
@@ -33,7 +43,7 @@ def marks(job):
 
 
 def test_a_mark_takes_the_live_lease():
-    job = claimed()
+    job = claimed_job()
 
     assert [steps.write_step_mark(DONE, key, **given) for key, given in stale(job)] == [False] * 3
     assert marks(job) == []
@@ -41,7 +51,7 @@ def test_a_mark_takes_the_live_lease():
 
 
 def test_a_done_mark_is_not_overwritten():
-    job = claimed()
+    job = claimed_job()
     steps.write_step_mark(DONE, job.key, **HOLDER)
 
     for other in (DONE._replace(result="2"), DONE._replace(error="no"), DONE._replace(done=False)):
@@ -51,77 +61,77 @@ def test_a_done_mark_is_not_overwritten():
 
 @pytest.mark.django_db(transaction=True)
 def test_an_atomic_step_whose_mark_is_refused_commits_nothing(clock):
-    job, ran = claimed(now=clock.now), []
+    job, ran = claimed_job(now=clock.now), []
 
     def write(now):
-        return steps.write_step_mark(DONE, job.key, worker=STRANGER, using="default", now=now)
+        return steps.write_step_mark(DONE, job.key, worker=OTHER_WORKER, using="default", now=now)
 
     with (
         pytest.raises(LeaseGone),
         atomic_step_transaction(job, write, worker=WORKER, using="default", waits=lambda: None),
     ):
-        ran.append(book())
+        ran.append(create_entry())
 
-    assert (ran, booked(), marks(job)) == (["booked"], [], [])
+    assert (ran, entry_keys(), marks(job)) == (["booked"], [], [])
 
 
 def test_a_reset_of_the_failures_takes_the_live_lease():
-    job = claimed()
+    job = claimed_job()
     Job.objects.update(failures=2)
 
     for key, given in stale(job):
         steps.reset_attempts(key, 10, **given)
-    assert row(job).failures == 2
+    assert job_row(job).failures == 2
 
     steps.reset_attempts(job.key, 10, **HOLDER)
-    assert row(job).failures == 0
+    assert job_row(job).failures == 0
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_mark_and_the_reset_of_the_failures_commit_together(plain, monkeypatch):  # noqa: F811
+def test_a_mark_and_the_reset_of_the_failures_commit_together(plain_workflow, monkeypatch):  # noqa: F811
     def charge():
-        plain.calls["charge"] += 1
-        if plain.calls["charge"] == 1:
+        plain_workflow.calls["charge"] += 1
+        if plain_workflow.calls["charge"] == 1:
             raise ValueError
 
     def lost(*_, **__):
         raise OperationalError("connection lost")
 
-    plain.start(lambda context: context.step("charge", charge))
+    plain_workflow.start(lambda context: context.step("charge", charge))
     monkeypatch.setattr(steps, "reset_attempts", lost)
-    plain.run(until=DAY, limit=1)
+    plain_workflow.run(until=DAY, limit=1)
 
-    assert (plain.calls["charge"], plain.row.failures) == (2, 2)
+    assert (plain_workflow.calls["charge"], plain_workflow.row.failures) == (2, 2)
     assert Mark.objects.get().done_at is None
 
 
-def test_a_receive_locks_its_job_before_its_event(plain, monkeypatch):  # noqa: F811
+def test_a_receive_locks_its_job_before_its_event(plain_workflow, monkeypatch):  # noqa: F811
     """Or a worker that freezes in between would hold up the sweeps of all others."""
-    plain.start(lambda context: context.receive("approved", timeout=DAY))
-    send_event(plain.result, "approved", "ana")
+    plain_workflow.start(lambda context: context.receive("approved", timeout=DAY))
+    send_event(plain_workflow.result, "approved", "ana")
     seen = []
     monkeypatch.setattr(events, "remove", lambda *_, **__: seen.append(Mark.objects.get().result))
 
-    plain.run()
+    plain_workflow.run()
 
     assert seen == ["ana"]
 
 
-def test_an_event_is_deleted_only_with_its_mark(plain, monkeypatch):  # noqa: F811
-    plain.start(lambda context: context.receive("approved", timeout=DAY))
-    send_event(plain.result, "approved", "ana")
+def test_an_event_is_deleted_only_with_its_mark(plain_workflow, monkeypatch):  # noqa: F811
+    plain_workflow.start(lambda context: context.receive("approved", timeout=DAY))
+    send_event(plain_workflow.result, "approved", "ana")
     refused = []
     monkeypatch.setattr(steps, "write_step_mark", lambda step, *_, **__: refused.append(step.result))
 
-    plain.run(limit=1)
+    plain_workflow.run(limit=1)
 
     assert (refused, Event.objects.count()) == (['"ana"'], 1)
 
 
 def overtaken():
     """Return a running job whose event has come just after it looked for one."""
-    job = claimed()
-    steps.write_step_mark(StepRecord("approved", "receive", NOW, until=after(999)), job.key, **HOLDER)
+    job = claimed_job()
+    steps.write_step_mark(StepRecord("approved", "receive", NOW, until=now_plus(999)), job.key, **HOLDER)
     events.send(job.job_id, "approved", "1", using="default", now=NOW)
     return job
 
@@ -137,6 +147,6 @@ def test_the_event_of_a_running_job_stays_fresh():
 def test_the_settle_of_a_wait_wakes_a_job_whose_event_has_come():
     job = overtaken()
 
-    send(report(job, Snoozed(999, receives=True)))
+    settle_reports(make_report(job, Snoozed(999, receives=True)))
 
-    assert (row(job).due_at, Event.objects.get().fresh) == (NOW, None)
+    assert (job_row(job).due_at, Event.objects.get().fresh) == (NOW, None)

@@ -19,7 +19,7 @@ from django_backwave.testing import clock as virtual
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 from tests.client.arguments.classes import Address, Box, Status
-from tests.client.arguments.support import task_at
+from tests.client.arguments.support import task_with_path
 from tests.features.steps.support import DAY, flow
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
@@ -49,15 +49,15 @@ def close(context, account: Account, error=None):
         return [account.pk, failure.caused_by(RowGone)]
 
 
-def seen_in_each_attempt(scene, function, **options):
+def seen_in_each_attempt(workflow, function, **options):
     seen = []
 
     def code(context):
         seen.append(context.step("charge", function, **options))
         context.sleep("pause", DAY)
 
-    scene.start(code, until=DAY)
-    assert (scene.end, len(seen) > 1) == (("succeeded", None), True)
+    workflow.start(code, until=DAY)
+    assert (workflow.end, len(seen) > 1) == (("succeeded", None), True)
     return seen
 
 
@@ -75,18 +75,18 @@ def seen_in_each_attempt(scene, function, **options):
         (["typed/1", {"$date": "2026-01-01"}], []),
     ],
 )
-def test_a_result_keeps_its_type(plain, value, types):
-    plain.deploy(types=tuple(types))
+def test_a_result_keeps_its_type(plain_workflow, value, types):
+    plain_workflow.deploy(types=tuple(types))
 
-    assert {repr(each) for each in seen_in_each_attempt(plain, lambda: value)} == {repr(value)}
+    assert {repr(each) for each in seen_in_each_attempt(plain_workflow, lambda: value)} == {repr(value)}
 
 
 @pytest.mark.parametrize(
     ("value", "text"),
     [([Decimal("9.90"), AT.date()], ["9.90", "2026-01-02"]), ({7: 3}, {"7": 3})],
 )
-def test_what_came_back_as_text_still_does(plain, value, text):
-    assert seen_in_each_attempt(plain, lambda: value) == [text, text]
+def test_what_came_back_as_text_still_does(plain_workflow, value, text):
+    assert seen_in_each_attempt(plain_workflow, lambda: value) == [text, text]
 
     assert Mark.objects.get(name="/charge").kind == "step", "workers of the release before can read it"
 
@@ -111,26 +111,26 @@ _LEAVES = st.one_of(
     )
 )
 def test_every_value_of_named_types_comes_back(value):
-    task = task_at("shop.jobs.any", json_only=False, types=ALL)
+    task = task_with_path("shop.jobs.any", json_only=False, types=ALL)
 
     stored = values.encode(task, value, 2**20)
 
     assert repr(values.decode(task, stored)) == repr(value)
 
 
-def test_an_event_keeps_its_type_too(plain):
-    plain.deploy(types=(Decimal,))
-    plain.start(lambda context: repr(context.receive("approved", timeout=DAY)))
+def test_an_event_keeps_its_type_too(plain_workflow):
+    plain_workflow.deploy(types=(Decimal,))
+    plain_workflow.start(lambda context: repr(context.receive("approved", timeout=DAY)))
 
-    send_event(plain.result, "approved", [Decimal("9.90"), Entry.objects.create(key="ana")])
-    plain.run()
+    send_event(plain_workflow.result, "approved", [Decimal("9.90"), Entry.objects.create(key="ana")])
+    plain_workflow.run()
 
-    assert plain.end == ("succeeded", "[Decimal('9.90'), <Entry: ana>]")
+    assert plain_workflow.end == ("succeeded", "[Decimal('9.90'), <Entry: ana>]")
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_a_row_is_made_once_and_comes_back(scene, atomic):
-    seen = seen_in_each_attempt(scene, partial(Entry.objects.create, key="invoice"), atomic=atomic)
+def test_a_row_is_made_once_and_comes_back(workflow, atomic):
+    seen = seen_in_each_attempt(workflow, partial(Entry.objects.create, key="invoice"), atomic=atomic)
 
     assert set(seen) == {Entry.objects.get()}
     assert Mark.objects.get(name="/charge").kind == "step+", (
@@ -138,13 +138,13 @@ def test_a_row_is_made_once_and_comes_back(scene, atomic):
     )
 
 
-def test_a_query_set_comes_back_as_a_list(plain):
+def test_a_query_set_comes_back_as_a_list(plain_workflow):
     rows = [Entry.objects.create(key=key) for key in "ab"]
 
-    assert seen_in_each_attempt(plain, Entry.objects.order_by("key").all) == [rows, rows]
+    assert seen_in_each_attempt(plain_workflow, Entry.objects.order_by("key").all) == [rows, rows]
 
 
-def test_the_result_of_an_enqueue_outlives_its_job(plain):
+def test_the_result_of_an_enqueue_outlives_its_job(plain_workflow):
     def enqueue():
         return [child.enqueue(1, Decimal(2)), *enqueue_many(child, [((2,), {})])]
 
@@ -153,10 +153,10 @@ def test_the_result_of_an_enqueue_outlives_its_job(plain):
         context.sleep("pause", DAY)
 
     seen = []
-    plain.start(code)
+    plain_workflow.start(code)
     seen[0][0].refresh()
     Job.objects.filter(name=child.job_name).delete()
-    plain.run(DAY)
+    plain_workflow.run(DAY)
 
     first, later = seen
     assert first[0].state.label == "succeeded"
@@ -166,29 +166,29 @@ def test_the_result_of_an_enqueue_outlives_its_job(plain):
     ]
 
 
-def test_one_step_may_take_all_the_room(plain):
+def test_one_step_may_take_all_the_room(plain_workflow):
     ids = list(range(10**6, 10**6 + 50_000))
 
-    assert seen_in_each_attempt(plain, lambda: ids) == [ids, ids]
+    assert seen_in_each_attempt(plain_workflow, lambda: ids) == [ids, ids]
 
 
 @pytest.mark.parametrize(
     ("value", "told"), [("x" * 2**22, "More than 4,194,304 bytes"), (int, "Unsupported")]
 )
-def test_a_result_that_cannot_be_stored_says_what_a_requeue_does(plain, value, told):
-    [run] = plain.start(lambda context: context.step("charge", lambda: value))
+def test_a_result_that_cannot_be_stored_says_what_a_requeue_does(plain_workflow, value, told):
+    [run] = plain_workflow.start(lambda context: context.step("charge", lambda: value))
 
     assert told in str(run.error)
     assert "a requeue calls its function again" in str(run.error)
 
 
-def test_a_result_whose_class_is_gone_holds_the_job_back(plain):
-    plain.deploy(types=(Address,))
-    plain.start(lambda context: [context.step("charge", Address, "Way"), context.sleep("pause", 60)])
-    plain.deploy(types=())
+def test_a_result_whose_class_is_gone_holds_the_job_back(plain_workflow):
+    plain_workflow.deploy(types=(Address,))
+    plain_workflow.start(lambda context: [context.step("charge", Address, "Way"), context.sleep("pause", 60)])
+    plain_workflow.deploy(types=())
 
-    assert plain.run(timedelta(seconds=60))[0].outcome == "unroutable"
-    assert "'charge' with a result that this code can't read" in plain.row.cause
+    assert plain_workflow.run(timedelta(seconds=60))[0].outcome == "unroutable"
+    assert "'charge' with a result that this code can't read" in plain_workflow.row.cause
 
 
 @pytest.mark.parametrize("error", [None, "raises", "hangs"])
@@ -236,10 +236,10 @@ def test_a_row_that_is_gone_before_the_first_step_still_ends_the_job():
     ],
     ids=["row", "primary key", "lambda", "beside a row that stays", "a lambda's list", "an object"],
 )
-def test_a_counter_that_stands_for_another_item_stops_the_job(plain, call):
+def test_a_counter_that_stands_for_another_item_stops_the_job(plain_workflow, call):
     def mail(member, letter=None):
-        plain.calls["mail"] += 1
-        if plain.calls["mail"] == 3:
+        plain_workflow.calls["mail"] += 1
+        if plain_workflow.calls["mail"] == 3:
             raise OSError
         Entry.objects.filter(pk=getattr(member, "pk", member)).update(value="mailed")
 
@@ -249,9 +249,9 @@ def test_a_counter_that_stands_for_another_item_stops_the_job(plain, call):
 
     letter = Account.objects.create(cents=0)
     Entry.objects.bulk_create(Entry(key=key) for key in "abcdef")
-    runs = plain.start(code, until=DAY)
+    runs = plain_workflow.start(code, until=DAY)
 
-    assert plain.end[0] == "dead-lettered"
+    assert plain_workflow.end[0] == "dead-lettered"
     assert "'mail:0' of tests.features.steps.support.flow has finished for another item" in str(
         runs[-1].error
     )
@@ -259,27 +259,27 @@ def test_a_counter_that_stands_for_another_item_stops_the_job(plain, call):
 
 
 @pytest.mark.parametrize("left", ["c", "bcd", "zab"], ids=["only the failed one", "one less", "one more"])
-def test_an_item_that_has_moved_is_noticed_before_any_further_step(plain, left):
+def test_an_item_that_has_moved_is_noticed_before_any_further_step(plain_workflow, left):
     def mail(key):
-        plain.calls[key] += 1
-        if plain.calls.total() == 3:
+        plain_workflow.calls[key] += 1
+        if plain_workflow.calls.total() == 3:
             keys[:] = left
             raise OSError
 
     def code(context):
         for n, key in enumerate(list(keys)):
             context.step(f"mail:{n}", mail, key)
-        context.step("book", plain.does("book"))
+        context.step("book", plain_workflow.does("book"))
 
     keys = list("abc")
-    plain.start(code, until=DAY)
+    plain_workflow.start(code, until=DAY)
 
-    assert (plain.end[0], plain.calls) == ("dead-lettered", dict.fromkeys("abc", 1))
+    assert (plain_workflow.end[0], plain_workflow.calls) == ("dead-lettered", dict.fromkeys("abc", 1))
 
 
 @pytest.mark.parametrize("first", [0, 1])
 @pytest.mark.parametrize("assignees", ["abbb", "abcc", "abab", "aabb", "abb", "abc"])
-def test_a_number_may_be_a_round_whose_row_changes(scene, assignees, first):
+def test_a_number_may_be_a_round_whose_row_changes(workflow, assignees, first):
     def code(context):
         assignee = Entry.objects.get(key=assignees[day])
         for n in range(first, first + 3):
@@ -290,15 +290,15 @@ def test_a_number_may_be_a_round_whose_row_changes(scene, assignees, first):
 
     Entry.objects.bulk_create(Entry(key=key) for key in "abc")
     reminded, day = [], 0
-    scene.start(code)
+    workflow.start(code)
     for day in range(1, len(assignees)):  # noqa: B007 - the handler reads it
-        scene.run(DAY)
+        workflow.run(DAY)
 
-    assert scene.end == ("succeeded", None)
+    assert workflow.end == ("succeeded", None)
     assert "".join(each.key for each in reminded) == assignees[:-1]
 
 
-def test_a_replay_ignores_that_arguments_have_changed(plain):
+def test_a_replay_ignores_that_arguments_have_changed(plain_workflow):
     def code(context):
         for pk, state in states.items():
             context.step(f"mail:{pk}", str, state)
@@ -306,19 +306,19 @@ def test_a_replay_ignores_that_arguments_have_changed(plain):
         return [context.step("charge", str, states[1]), context.sleep("pause", DAY)]
 
     states = {1: "paid", 2: "sent"}
-    plain.start(code)
+    plain_workflow.start(code)
     states = {1: "sent", 2: "paid"}
-    plain.run(DAY)
+    plain_workflow.run(DAY)
 
-    assert plain.end == ("succeeded", ["paid", None])
+    assert plain_workflow.end == ("succeeded", ["paid", None])
 
 
-def test_lambdas_fresh_instances_clocks_and_deploys_are_no_other_arguments(scene):
+def test_lambdas_fresh_instances_clocks_and_deploys_are_no_other_arguments(workflow):
     def ignore(*args, **kwargs): ...
 
     def code(context):
-        entry, token = Entry.objects.get(key="a"), scene.calls.total()
-        scene.calls["runs"] += 1
+        entry, token = Entry.objects.get(key="a"), workflow.calls.total()
+        workflow.calls["runs"] += 1
         context.step("mail:1", ignore, entry, timezone.now(), lambda: token, object(), ids={1, 2})
         context.step("mail:2", lambda: ignore(entry, token))
         context.step("mail:3", ignore, *[7, "added later"][: 1 + bool(token)])
@@ -326,7 +326,7 @@ def test_lambdas_fresh_instances_clocks_and_deploys_are_no_other_arguments(scene
         context.sleep("pause", DAY)
 
     Entry.objects.create(key="a")
-    scene.start(code, until=DAY)
+    workflow.start(code, until=DAY)
 
-    assert scene.end == ("succeeded", None)
-    assert flow.get_result(scene.result.id).steps()[0].name == "mail:1"
+    assert workflow.end == ("succeeded", None)
+    assert flow.get_result(workflow.result.id).steps()[0].name == "mail:1"

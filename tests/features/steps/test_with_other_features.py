@@ -10,7 +10,7 @@ from django_backwave import GiveUp, Limit, Snooze, StepFailed, enqueue_many, job
 from django_backwave.exceptions import KeyBusy
 from django_backwave.models import Action, Event, Job
 from django_backwave.testing import run_jobs
-from tests.admin.conftest import staff
+from tests.admin.conftest import staff_client
 from tests.features.steps.support import DAY, flow
 from tests.support.factories import NOW
 
@@ -28,140 +28,145 @@ def receiver(context):
     return context.receive("approved", timeout=DAY)
 
 
-def test_a_requeue_tries_the_failed_step_again_and_no_earlier_one(scene):
+def test_a_requeue_tries_the_failed_step_again_and_no_earlier_one(workflow):
     def code(outcome):
-        return lambda context: [context.step("charge", scene.does("charge")), context.step("ship", outcome)]
+        return lambda context: [
+            context.step("charge", workflow.does("charge")),
+            context.step("ship", outcome),
+        ]
 
-    scene.start(code(scene.does("ship", GiveUp())))
-    scene.deploy(code(scene.does("ship", "sent")))
-    scene.result.requeue()
-    scene.run()
+    workflow.start(code(workflow.does("ship", GiveUp())))
+    workflow.deploy(code(workflow.does("ship", "sent")))
+    workflow.result.requeue()
+    workflow.run()
 
-    assert (scene.end, scene.calls) == (("succeeded", [None, "sent"]), {"charge": 1, "ship": 2})
+    assert (workflow.end, workflow.calls) == (("succeeded", [None, "sent"]), {"charge": 1, "ship": 2})
 
 
 @pytest.mark.parametrize("refund", [None, Snooze(60), SystemExit(1)], ids=["done", "polling", "cut off"])
 @pytest.mark.extra_on("postgres", "mysql")
-def test_a_requeue_keeps_a_failure_that_a_step_has_followed(scene, refund):
+def test_a_requeue_keeps_a_failure_that_a_step_has_followed(workflow, refund):
     def code(context):
         try:
-            context.step("ship", scene.does("ship", GiveUp()))
+            context.step("ship", workflow.does("ship", GiveUp()))
         except StepFailed:
-            context.step("refund", scene.does("refund", refund))
+            context.step("refund", workflow.does("refund", refund))
             raise
 
-    scene.start(code)
-    scene.result.cancel()
-    scene.result.requeue()
-    scene.run()
+    workflow.start(code)
+    workflow.result.cancel()
+    workflow.result.requeue()
+    workflow.run()
 
-    assert (scene.calls["ship"], scene.marks()[0]) == (1, ("/ship", "failed"))
+    assert (workflow.calls["ship"], workflow.marks()[0]) == (1, ("/ship", "failed"))
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_a_requeue_gives_a_receive_its_time_again_also_after_a_step_was_added_before_it(scene):
-    scene.start(receiver)
-    scene.deploy(lambda context: [context.step("mail", int), receiver(context)])
+def test_a_requeue_gives_a_receive_its_time_again_also_after_a_step_was_added_before_it(workflow):
+    workflow.start(receiver)
+    workflow.deploy(lambda context: [context.step("mail", int), receiver(context)])
     Job.objects.update(due_at=NOW)
-    scene.run(DAY)
-    assert scene.end[0] == "dead-lettered"
+    workflow.run(DAY)
+    assert workflow.end[0] == "dead-lettered"
 
-    scene.result.requeue()
-    scene.run()
+    workflow.result.requeue()
+    workflow.run()
 
-    assert (scene.end[0], scene.row.due_at) == ("ready", NOW + 2 * DAY)
+    assert (workflow.end[0], workflow.row.due_at) == ("ready", NOW + 2 * DAY)
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_cancel_stops_a_waiting_job_at_once_and_a_requeue_goes_on_from_there(scene):
+def test_a_cancel_stops_a_waiting_job_at_once_and_a_requeue_goes_on_from_there(workflow):
     def code(context):
-        context.step("charge", scene.does("charge"))
+        context.step("charge", workflow.does("charge"))
         try:
             sleeper(context)
         except StepFailed:
-            context.step("refund", scene.does("refund"))
+            context.step("refund", workflow.does("refund"))
 
-    scene.start(code)
-    scene.result.cancel()
-    assert (scene.end[0], scene.run(HOUR)) == ("cancelled", [])
-    scene.result.requeue()
-    scene.run()
+    workflow.start(code)
+    workflow.result.cancel()
+    assert (workflow.end[0], workflow.run(HOUR)) == ("cancelled", [])
+    workflow.result.requeue()
+    workflow.run()
 
-    assert (scene.row.due_at, scene.calls) == (NOW + DAY, {"charge": 1})
+    assert (workflow.row.due_at, workflow.calls) == (NOW + DAY, {"charge": 1})
 
 
 @pytest.mark.parametrize(("stop", "outcome"), [("cancel", "cancelled"), ("timeout", "timed_out")])
 @pytest.mark.extra_on("postgres", "mysql")
-def test_no_step_starts_after_a_request_to_stop(plain, clock, stop, outcome):
+def test_no_step_starts_after_a_request_to_stop(plain_workflow, clock, stop, outcome):
     def slow():
         if stop == "cancel":
-            plain.result.cancel()
+            plain_workflow.result.cancel()
         clock.advance(seconds=61)
 
-    [run] = plain.start(lambda context: [context.step("charge", slow), context.step("ship", int)], timeout=60)
+    [run] = plain_workflow.start(
+        lambda context: [context.step("charge", slow), context.step("ship", int)], timeout=60
+    )
 
-    assert (run.outcome, plain.marks()) == (outcome, [("/charge", "done")])
-
-
-def test_run_now_and_reschedule_move_a_sleep_and_never_end_a_receive(scene):
-    scene.start(lambda context: [sleeper(context), receiver(context)])
-
-    operations.reschedule([scene.result.id], NOW + 2 * DAY)
-    assert scene.run(DAY + HOUR) == []
-    operations.run_now([scene.result.id])
-    scene.run()
-    assert scene.marks() == [("/pause", "done"), ("/approved", "open")]
-    operations.run_now([scene.result.id])
-    scene.run()
-
-    assert (scene.marks()[1], scene.row.due_at) == (("/approved", "open"), NOW + 2 * DAY + HOUR)
+    assert (run.outcome, plain_workflow.marks()) == (outcome, [("/charge", "done")])
 
 
-def test_a_reschedule_puts_a_time_out_off_and_never_brings_it_forward(scene):
-    scene.start(receiver)
+def test_run_now_and_reschedule_move_a_sleep_and_never_end_a_receive(workflow):
+    workflow.start(lambda context: [sleeper(context), receiver(context)])
 
-    operations.reschedule([scene.result.id], NOW + 3 * DAY)
-    operations.reschedule([scene.result.id], NOW + 2 * DAY)
+    operations.reschedule([workflow.result.id], NOW + 2 * DAY)
+    assert workflow.run(DAY + HOUR) == []
+    operations.run_now([workflow.result.id])
+    workflow.run()
+    assert workflow.marks() == [("/pause", "done"), ("/approved", "open")]
+    operations.run_now([workflow.result.id])
+    workflow.run()
 
-    assert why(scene.result).reasons[0].until == NOW + 3 * DAY
-    scene.run(3 * DAY - HOUR)
-    assert scene.marks() == [("/approved", "open")]
+    assert (workflow.marks()[1], workflow.row.due_at) == (("/approved", "open"), NOW + 2 * DAY + HOUR)
+
+
+def test_a_reschedule_puts_a_time_out_off_and_never_brings_it_forward(workflow):
+    workflow.start(receiver)
+
+    operations.reschedule([workflow.result.id], NOW + 3 * DAY)
+    operations.reschedule([workflow.result.id], NOW + 2 * DAY)
+
+    assert why(workflow.result).reasons[0].until == NOW + 3 * DAY
+    workflow.run(3 * DAY - HOUR)
+    assert workflow.marks() == [("/approved", "open")]
 
 
 @pytest.mark.extra_on("mysql")
-def test_run_now_wakes_many_sleepers(plain):
-    plain.deploy(sleeper)
+def test_run_now_wakes_many_sleepers(plain_workflow):
+    plain_workflow.deploy(sleeper)
     ids = [each.id for each in enqueue_many(flow, [((), {})] * 30)]
-    plain.run()
+    plain_workflow.run()
 
     operations.run_now(ids)
 
-    assert [each.outcome for each in plain.run()] == ["succeeded"] * 30
+    assert [each.outcome for each in plain_workflow.run()] == ["succeeded"] * 30
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_run_again_starts_afresh_with_new_keys(scene):
+def test_run_again_starts_afresh_with_new_keys(workflow):
     keys = []
-    scene.start(
+    workflow.start(
         lambda context: context.step("charge", lambda: keys.append(context.idempotency_key())), key="k"
     )
 
-    operations.run_again([scene.result.id])
-    scene.run()
+    operations.run_again([workflow.result.id])
+    workflow.run()
 
     assert len(set(keys)) == 2
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_waiting_job_keeps_its_key_and_its_children(scene):
-    scene.start(sleeper, key="k", unique_for="unfinished")
-    child = flow.using(after=scene.result).enqueue()
+def test_a_waiting_job_keeps_its_key_and_its_children(workflow):
+    workflow.start(sleeper, key="k", unique_for="unfinished")
+    child = flow.using(after=workflow.result).enqueue()
 
-    assert flow.using(key="k", unique_for="unfinished").enqueue().id == scene.result.id
+    assert flow.using(key="k", unique_for="unfinished").enqueue().id == workflow.result.id
     with pytest.raises(KeyBusy):
         flow.using(key="k", on_conflict="replace").enqueue()
-    assert scene.run(HOUR) == []
-    assert scene.run(DAY)[-1].result.id == child.id
+    assert workflow.run(HOUR) == []
+    assert workflow.run(DAY)[-1].result.id == child.id
 
 
 @job(takes_context=True, steps=["approved"], limit=Limit(at_once=1))
@@ -192,49 +197,49 @@ def test_a_waiting_job_frees_its_place_and_is_woken_in_its_lane(clock):
     ],
 )
 @pytest.mark.extra_on("postgres", "mysql")
-def test_why_names_the_wait(plain, code, said, values):
-    plain.start(code)
+def test_why_names_the_wait(plain_workflow, code, said, values):
+    plain_workflow.start(code)
 
-    reason = why(plain.result).reasons[0]
+    reason = why(plain_workflow.result).reasons[0]
 
     assert (reason.text.startswith(said), reason.act, reason.until) == (True, False, NOW + DAY)
     assert reason.values == values | {"seconds": 86400}
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_why_asks_for_no_event_that_has_come(plain, django_capture_on_commit_callbacks):
-    plain.start(receiver)
+def test_why_asks_for_no_event_that_has_come(plain_workflow, django_capture_on_commit_callbacks):
+    plain_workflow.start(receiver)
     with django_capture_on_commit_callbacks(execute=True):
-        send_event(plain.result, "approved")
+        send_event(plain_workflow.result, "approved")
 
-    operations.reschedule([plain.result.id], NOW + DAY / 2)
+    operations.reschedule([plain_workflow.result.id], NOW + DAY / 2)
 
-    assert why(plain.result).reasons[0].code == "later"
-
-
-def address(view, scene):
-    return reverse(f"admin:django_backwave_job_{view}", args=[scene.result.id])
+    assert why(plain_workflow.result).reasons[0].code == "later"
 
 
-def story(scene):
+def address(view, workflow):
+    return reverse(f"admin:django_backwave_job_{view}", args=[workflow.result.id])
+
+
+def story(workflow):
     def code(context):
-        context.step("charge:<b>", scene.does("charge", "<i>secret</i>"))
+        context.step("charge:<b>", workflow.does("charge", "<i>secret</i>"))
         try:
-            context.step("ship", scene.does("ship", GiveUp("secret van")))
+            context.step("ship", workflow.does("ship", GiveUp("secret van")))
         except StepFailed:
             return receiver(context)
 
-    scene.start(code)
-    send_event(scene.result, "mail", "secret mail" + "x" * 300)
+    workflow.start(code)
+    send_event(workflow.result, "mail", "secret mail" + "x" * 300)
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_the_page_shows_a_timeline_and_its_results_only_to_who_may_see_them(plain, superuser):
-    story(plain)
+def test_the_page_shows_a_timeline_and_its_results_only_to_who_may_see_them(plain_workflow, superuser):
+    story(plain_workflow)
 
-    page = superuser.get(address("change", plain)).text
+    page = superuser.get(address("change", plain_workflow)).text
     table = page.partition('id="bw-steps"')[2].partition("</section>")[0]
-    hidden = staff("viewer", "view_job").get(address("change", plain)).text
+    hidden = staff_client("viewer", "view_job").get(address("change", plain_workflow)).text
 
     shown = ["charge:&lt;b&gt;", "done", "&lt;i&gt;secret", "failed", "GiveUp: secret van", "waiting"]
     places = [table.index(text) for text in (*shown, "not received", "secret mail", "x…")]
@@ -248,41 +253,43 @@ def test_the_page_shows_a_timeline_and_its_results_only_to_who_may_see_them(plai
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_the_suffix_of_a_wait_is_shown_only_to_who_may_see_payloads(plain, superuser):
-    plain.start(lambda context: context.sleep("pause:ana@example.com", DAY))
-    pages = reverse("admin:django_backwave_job_changelist"), address("change", plain)
+def test_the_suffix_of_a_wait_is_shown_only_to_who_may_see_payloads(plain_workflow, superuser):
+    plain_workflow.start(lambda context: context.sleep("pause:ana@example.com", DAY))
+    pages = reverse("admin:django_backwave_job_changelist"), address("change", plain_workflow)
 
-    viewer = staff("viewer", "view_job")
+    viewer = staff_client("viewer", "view_job")
 
     assert all("pause:ana@example.com" in superuser.get(page).text for page in pages)
     assert all("pause:…" in (text := viewer.get(page).text) and "ana@" not in text for page in pages)
 
 
-def send(browser, scene, **form):
-    response = browser.post(address("send_event", scene), {"name": "approved"} | form)
+def send(browser, workflow, **form):
+    response = browser.post(address("send_event", workflow), {"name": "approved"} | form)
     return [str(each) for each in get_messages(response.wsgi_request)][-1]
 
 
 @pytest.mark.extra_on("mysql")
-def test_an_operator_sends_the_event_once(plain, superuser):
-    story(plain)
-    assert "Send event" in superuser.get(address("change", plain)).text
+def test_an_operator_sends_the_event_once(plain_workflow, superuser):
+    story(plain_workflow)
+    assert "Send event" in superuser.get(address("change", plain_workflow)).text
 
-    assert "put a string in straight double quotes" in send(superuser, plain, value="ana")
-    assert "not valid JSON" in send(superuser, plain, value="NaN")
-    assert send(superuser, plain, name="ship").startswith("Nothing was sent")
-    assert send(superuser, plain, value=' "ana" ') == "The event was sent."
-    assert send(superuser, plain, value='"ana"').startswith("Nothing was sent"), "a double click"
-    plain.run()
+    assert "put a string in straight double quotes" in send(superuser, plain_workflow, value="ana")
+    assert "not valid JSON" in send(superuser, plain_workflow, value="NaN")
+    assert send(superuser, plain_workflow, name="ship").startswith("Nothing was sent")
+    assert send(superuser, plain_workflow, value=' "ana" ') == "The event was sent."
+    assert send(superuser, plain_workflow, value='"ana"').startswith("Nothing was sent"), "a double click"
+    plain_workflow.run()
 
-    assert (plain.end, Event.objects.filter(name="approved").count()) == (("succeeded", "ana"), 0)
+    assert (plain_workflow.end, Event.objects.filter(name="approved").count()) == (("succeeded", "ana"), 0)
     assert list(Action.objects.values_list("verb", "result")) == [("send_event", "approved")]
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_sending_needs_the_permission_to_operate(plain):
-    plain.start(receiver)
+def test_sending_needs_the_permission_to_operate(plain_workflow):
+    plain_workflow.start(receiver)
 
-    response = staff("x", "view_job", "cancel_job").post(address("send_event", plain), {"name": "approved"})
+    response = staff_client("x", "view_job", "cancel_job").post(
+        address("send_event", plain_workflow), {"name": "approved"}
+    )
 
     assert (response.status_code, Event.objects.count()) == (403, 0)

@@ -15,18 +15,18 @@ from django_backwave.models import Attempt, Event, Job, Lease, Mark, Tally
 from tests.app.models import Account, Entry
 from tests.features.steps.handlers import charge, close_in_coroutine, close_in_process, close_in_thread
 from tests.features.steps.worker_support import (
-    crash_at_each_place,
+    checkpoint_counts,
+    crash_at_each_checkpoint,
     enqueue,
     freeze_at,
-    output,
-    reached,
-    visits,
+    wait_for_checkpoint,
+    wait_for_output,
     worker,
 )
-from tests.store.races import somebody_waits
-from tests.support.processes import journal, wait_until
+from tests.store.races import has_lock_waiters
+from tests.support.processes import read_journal, wait_until
 from tests.worker import support
-from tests.worker.support import outcomes, read, wait_for_state
+from tests.worker.support import attempt_history, reload_job, wait_for_state
 
 pytestmark = [
     pytest.mark.process,
@@ -39,7 +39,7 @@ KINDS = ["ledger_in_thread", "ledger_in_coroutine", "ledger_in_process"]
 
 @pytest.mark.parametrize("handler", [pytest.param(KINDS[1], marks=pytest.mark.extra), KINDS[2]])
 def test_four_crashes_repeat_no_finished_step_and_no_atomic_write(tmp_path, handler):
-    crash_at_each_place(tmp_path, handler)
+    crash_at_each_checkpoint(tmp_path, handler)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_a_frozen_worker_records_no_step_and_starts_no_other(tmp_path, handler, 
 def test_at_sigterm_a_handler_finishes_its_step_and_leaves_before_the_next(tmp_path, handler):
     job = enqueue(handler, tmp_path, ["charge"])
     with worker() as process:
-        reached(tmp_path, "charge")
+        wait_for_checkpoint(tmp_path, "charge")
         process.send(signal.SIGTERM)
         process.wait_for("action=worker_stopping")
         support.wait_for_renewal(job)  # twice, so that a runner has heard of it too
@@ -71,9 +71,9 @@ def test_at_sigterm_a_handler_finishes_its_step_and_leaves_before_the_next(tmp_p
         (tmp_path / "go charge").touch()
         assert process.wait() == 0
 
-    assert (outcomes(job), read(job).failures) == ([(1, "released")], 0)
-    assert not visits(tmp_path)["second-ship"]
-    assert process.said("outcome=released", "step=")
+    assert (attempt_history(job), reload_job(job).failures) == ([(1, "released")], 0)
+    assert not checkpoint_counts(tmp_path)["second-ship"]
+    assert process.lines_with("outcome=released", "step=")
 
 
 @pytest.mark.parametrize(
@@ -93,15 +93,15 @@ def test_a_job_goes_on_after_a_deploy_interrupted_the_step_that_deleted_its_argu
     job = Job.objects.get(pk=handler.enqueue(Account.objects.create(cents=1), str(tmp_path), obedient).id)
     grace = "60" if obedient or handler is close_in_process else "0.5"  # the others never stop
     with worker("--shutdown-timeout", "0", *form, BACKWAVE_TEST_STOP_GRACE=grace) as process:
-        reached(tmp_path, "deleted")
+        wait_for_checkpoint(tmp_path, "deleted")
         process.send(signal.SIGTERM)
         assert process.wait() == 0
     support.end_lease(job)
 
     with worker():
-        wait_until(lambda: read(job).job_state.is_terminal)
+        wait_until(lambda: reload_job(job).job_state.is_terminal)
 
-    assert outcomes(job) == [(1, outcome), (2, "succeeded")]
+    assert attempt_history(job) == [(1, outcome), (2, "succeeded")]
 
 
 @pytest.mark.parametrize("stops_in_step", [True, False], ids=["in a step", "between steps"])
@@ -109,16 +109,16 @@ def test_a_row_that_somebody_else_deletes_after_a_deploy_ends_the_job(tmp_path, 
     account = Account.objects.create(cents=1)
     job = Job.objects.get(pk=charge.enqueue(account, str(tmp_path), stops_in_step).id)
     with worker("--shutdown-timeout", "0", BACKWAVE_TEST_STOP_GRACE="60") as process:
-        reached(tmp_path, "waiting")
+        wait_for_checkpoint(tmp_path, "waiting")
         process.send(signal.SIGTERM)
         assert process.wait() == 0
     account.delete()
 
     with worker():
-        wait_until(lambda: read(job).job_state.is_terminal)
+        wait_until(lambda: reload_job(job).job_state.is_terminal)
 
-    assert outcomes(job) == [(1, "released"), (2, "failed")]
-    assert read(job).cause.startswith("RowGone")
+    assert attempt_history(job) == [(1, "released"), (2, "failed")]
+    assert reload_job(job).cause.startswith("RowGone")
     assert not Entry.objects.exists()
 
 
@@ -127,10 +127,10 @@ def test_twenty_sleepers_leave_their_one_slot_to_others():
         sleepers = [enqueue("sleeper", 3600, max_attempts=1) for _ in range(20)]
         wait_until(lambda: Attempt.objects.filter(outcome="snoozed").count() == 20)
         short = enqueue("sleeper", 1.5, max_attempts=1)
-        output(short)
+        wait_for_output(short)
         assert not Lease.objects.exists()
         operations.run_now([each.pk for each in sleepers])
-        assert [output(each) for each in sleepers] == [None] * 20
+        assert [wait_for_output(each) for each in sleepers] == [None] * 20
 
     mark = Mark.objects.get(job_id=short.pk)
     assert mark.begun_at + timedelta(seconds=1.4) <= mark.until <= mark.done_at
@@ -142,7 +142,7 @@ def test_an_event_is_received_whenever_it_comes(tmp_path, when):
     with worker():
         job = enqueue("approval", 3600, tmp_path)
         for place in ("before", "leaving"):
-            reached(tmp_path, place)
+            wait_for_checkpoint(tmp_path, place)
             if when == place:
                 assert send_event(job, "approved", when)
             (tmp_path / f"go {place}").touch()
@@ -150,9 +150,9 @@ def test_an_event_is_received_whenever_it_comes(tmp_path, when):
             wait_for_state(job, JobState.READY)
             assert send_event(job, "approved", when)
 
-        assert output(job) == when
+        assert wait_for_output(job) == when
 
-    assert (Event.objects.count(), read(job).attempt) == (0, 1 if when == "before" else 2)
+    assert (Event.objects.count(), reload_job(job).attempt) == (0, 1 if when == "before" else 2)
 
 
 @pytest.mark.parametrize("count", [30, pytest.param(500, marks=pytest.mark.extra)])
@@ -165,7 +165,7 @@ def test_events_race_the_start_of_a_wait_and_its_deadline(count):
             with transaction.atomic():
                 send_event(job, "approved", number)
             sent[job] = number
-        assert {job: output(job) for job in sent} == sent
+        assert {job: wait_for_output(job) for job in sent} == sent
         assert not Event.objects.exists()
 
         jobs = [enqueue("approval", 1 + number / 100) for number in range(count)]
@@ -177,7 +177,7 @@ def test_events_race_the_start_of_a_wait_and_its_deadline(count):
             send_event(job_id, "approved", "sent")
             if datetime.now(UTC) < until:
                 in_time.add(job_id)
-        ends = {job.pk: output(job) for job in jobs}
+        ends = {job.pk: wait_for_output(job) for job in jobs}
 
     assert {ends[job_id] for job_id in in_time} <= {"sent"}
     assert sorted(Event.objects.values_list("job_id", flat=True)) == sorted(
@@ -203,27 +203,33 @@ def test_a_last_try_that_times_out_or_crashes_is_the_failure_of_a_step_with_opti
     calls = [("ships_in_process", how) for how in ("hangs", "dies", "works")]
     jobs = [enqueue(*call, max_attempts=1) for call in (*calls, ["ships_in_thread"], ["ships_in_coroutine"])]
     with worker():
-        assert [output(job) for job in jobs] == ["TimedOut", "ProcessDied", None, "TimedOut", "TimedOut"]
+        assert [wait_for_output(job) for job in jobs] == [
+            "TimedOut",
+            "ProcessDied",
+            None,
+            "TimedOut",
+            "TimedOut",
+        ]
 
-    assert [outcome for _, outcome in outcomes(jobs[0])] == ["timed_out", "timed_out", "succeeded"]
-    assert {read(job).max_attempts for job in jobs} == {1}
+    assert [outcome for _, outcome in attempt_history(jobs[0])] == ["timed_out", "timed_out", "succeeded"]
+    assert {reload_job(job).max_attempts for job in jobs} == {1}
 
 
 def test_so_is_one_whose_worker_is_killed(tmp_path):
     job = enqueue("ships_once", tmp_path, max_attempts=1)
     with worker() as process:
-        reached(tmp_path, "ship")
+        wait_for_checkpoint(tmp_path, "ship")
         process.send(signal.SIGKILL)
     support.end_lease(job)
 
     with worker():
-        assert (output(job), visits(tmp_path)) == ("AttemptAbandoned", {"ship": 1})
+        assert (wait_for_output(job), checkpoint_counts(tmp_path)) == ("AttemptAbandoned", {"ship": 1})
 
 
 def test_a_cancel_reaches_the_coroutine_of_a_step(tmp_path):
     with worker():
         job = enqueue("awaits_long", tmp_path)
-        wait_until(lambda: journal(tmp_path / "journal"))
+        wait_until(lambda: read_journal(tmp_path / "journal"))
         operations.cancel([job.pk])
 
         wait_for_state(job, JobState.CANCELLED)
@@ -234,9 +240,9 @@ def test_a_cancel_reaches_the_coroutine_of_a_step(tmp_path):
 def test_a_step_that_outlives_its_connection_is_recorded(tmp_path, seconds):
     with worker():
         job = enqueue("outlives_its_connection", tmp_path, seconds)
-        output(job)
+        wait_for_output(job)
 
-    assert (outcomes(job), journal(tmp_path / "journal")) == ([(1, "succeeded")], ["cut"])
+    assert (attempt_history(job), read_journal(tmp_path / "journal")) == ([(1, "succeeded")], ["cut"])
 
 
 @pytest.mark.only_on("postgres")
@@ -244,14 +250,14 @@ def test_in_repeatable_read_a_write_to_the_jobs_row_does_not_repeat_a_step(tmp_p
     options = json.dumps({"options": r"-c default_transaction_isolation=repeatable\ read"})
     job = enqueue("ledger_in_thread", tmp_path, ["charge"])
     with worker(BACKWAVE_TEST_OPTIONS=options):
-        reached(tmp_path, "charge")
+        wait_for_checkpoint(tmp_path, "charge")
         with transaction.atomic():
             Job.objects.update(priority=1)
             (tmp_path / "go charge").touch()
-            wait_until(somebody_waits)
-        output(job)
+            wait_until(has_lock_waiters)
+        wait_for_output(job)
 
-    assert (outcomes(job), visits(tmp_path)["charge"]) == ([(1, "succeeded")], 1)
+    assert (attempt_history(job), checkpoint_counts(tmp_path)["charge"]) == ([(1, "succeeded")], 1)
 
 
 @pytest.mark.only_on("postgres")
@@ -268,14 +274,14 @@ def test_steps_work_with_other_options_of_the_connection(tmp_path, options):
     with worker(BACKWAVE_TEST_OPTIONS=json.dumps(options)):
         jobs = enqueue("ledger_in_thread", tmp_path, []), enqueue("approval", 1)
 
-        assert [output(job) for job in jobs] == [None, "timed out"]
+        assert [wait_for_output(job) for job in jobs] == [None, "timed out"]
     assert not Attempt.objects.filter(outcome="failed").exists()
 
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_once_opens_a_connection_only_when_the_handlers_has_died():
     with worker():
-        told = output(enqueue("marks_once"))
+        told = wait_for_output(enqueue("marks_once"))
 
     assert told == {"opened": [["default"], ["default", "default (second)"]], "first": [True] * 21}
     assert Mark.objects.exclude(done_at=None).count() == 21
@@ -286,12 +292,15 @@ def test_a_step_inside_an_iterator_is_recorded(tmp_path):
     Entry.objects.bulk_create(Entry(key=key) for key in "abcd")
     with worker():
         job = enqueue("mails_from_an_iterator", tmp_path)
-        reached(tmp_path, "a")
+        wait_for_checkpoint(tmp_path, "a")
         support.wait_for_renewal(job)
         (tmp_path / "go a").touch()
-        output(job)
+        wait_for_output(job)
 
-    assert (outcomes(job), visits(tmp_path)) == ([(1, "succeeded")], dict.fromkeys("abcd", 1))
+    assert (attempt_history(job), checkpoint_counts(tmp_path)) == (
+        [(1, "succeeded")],
+        dict.fromkeys("abcd", 1),
+    )
 
 
 @pytest.mark.only_on("sqlite")
@@ -301,7 +310,7 @@ def test_an_atomic_step_that_an_iterator_keeps_from_beginning_counts_as_a_failur
         for folder in (tmp_path / str(number) for number in range(5)):
             folder.mkdir()
             job = enqueue("books_from_an_iterator", folder)
-            reached(folder, "a")
+            wait_for_checkpoint(folder, "a")
             support.wait_for_renewal(job)
             (folder / "go a").touch()
             attempts = Attempt.objects.filter(job_id=job.pk, number=1)
@@ -317,16 +326,16 @@ def test_an_atomic_step_that_an_iterator_keeps_from_beginning_counts_as_a_failur
 def test_an_iterator_that_another_job_has_left_hides_no_finished_step(tmp_path):
     Entry.objects.bulk_create(Entry(key=key) for key in "abcd")
     with worker("--concurrency", "1"):
-        output(enqueue("keeps_an_iterator"))
+        wait_for_output(enqueue("keeps_an_iterator"))
         with transaction.atomic():
             job = enqueue("advances_and_hangs", tmp_path)
             Job.objects.filter(pk=job.pk).update(attempt=1)
             now = datetime.now(UTC)
             Mark.objects.create(job=job, name="/hang", kind="step", attempt=1, begun_at=now, done_at=now)
         (tmp_path / "go hang").touch()
-        output(job)
+        wait_for_output(job)
 
-    assert visits(tmp_path) == {}
+    assert checkpoint_counts(tmp_path) == {}
 
 
 def test_monitoring_counts_a_failure_that_the_handler_has_caught():
@@ -334,6 +343,6 @@ def test_monitoring_counts_a_failure_that_the_handler_has_caught():
     with worker("--drain") as process:
         assert process.wait() == 0
 
-    assert read(job).output == "refunded"
+    assert reload_job(job).output == "refunded"
     counted = Tally.objects.filter(name=job.name).values_list("outcome", "error")
     assert set(counted) == {("failed", "ValueError"), ("succeeded", "")}

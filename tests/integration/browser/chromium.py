@@ -15,8 +15,8 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
 
-from tests.support.optional_programs import require
-from tests.support.processes import PATIENCE, wait_until
+from tests.support.optional_programs import require_program
+from tests.support.processes import WAIT_TIMEOUT, wait_until
 
 SCREENSHOTS = Path(__file__).resolve().parents[3] / "build" / "screenshots"
 
@@ -91,7 +91,7 @@ class Browser:
             except WebDriverException:
                 return False
 
-        wait_until(met, deadline=PATIENCE, what=lambda: f"{what}; the page says:\n{self._page()}")
+        wait_until(met, deadline=WAIT_TIMEOUT, what=lambda: f"{what}; the page says:\n{self._page()}")
 
     def wait_for_text(self, css: str, text: str) -> None:
         """Wait until an element has a text in it."""
@@ -124,7 +124,7 @@ class Browser:
         """Return by how many pixels the page is wider than the window."""
         return int(self.script("return document.documentElement.scrollWidth - window.innerWidth"))
 
-    def shoot(self, name: str) -> None:
+    def screenshot(self, name: str) -> None:
         """Take a picture of the whole page, wide and narrow."""
         SCREENSHOTS.mkdir(parents=True, exist_ok=True)
         for width in (WIDE, NARROW):
@@ -175,7 +175,7 @@ class Browser:
 @contextmanager
 def chromium(profile: Path) -> Iterator[Browser]:
     """Start Chromium with a fresh profile, and end it."""
-    binary, driver = require("chromium"), require("chromedriver", package="chromium-driver")
+    binary, driver = require_program("chromium"), require_program("chromedriver", package="chromium-driver")
     options = webdriver.ChromeOptions()
     options.binary_location = binary
     for flag in (*FLAGS, f"--user-data-dir={profile}", f"--window-size={WIDE},900"):
@@ -183,7 +183,7 @@ def chromium(profile: Path) -> Iterator[Browser]:
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     chrome = webdriver.Chrome(options=options, service=Service(driver))
     try:
-        chrome.set_page_load_timeout(PATIENCE)
+        chrome.set_page_load_timeout(WAIT_TIMEOUT)
         browser = Browser(chrome)
         browser.resize(WIDE)
         yield browser

@@ -10,7 +10,7 @@ from tests.integration.browser.chromium import Browser, chromium
 from tests.integration.example.shop_process import RunningShop, running_shop
 
 # What a test does on purpose, and the console tells as if it were a fault.
-MEANT = ("409 (Conflict)", "400 (Bad Request)", "ERR_INTERNET_DISCONNECTED")
+EXPECTED_CONSOLE_ERRORS = ("409 (Conflict)", "400 (Bad Request)", "ERR_INTERNET_DISCONNECTED")
 
 
 @pytest.fixture(scope="session")
@@ -32,5 +32,7 @@ def browser(chrome: Browser) -> Iterator[Browser]:
     """Return a browser whose console stays silent: no error, nothing that the CSP has refused."""
     chrome.complaints()
     yield chrome
-    complaints = [text for text in chrome.complaints() if not any(meant in text for meant in MEANT)]
+    complaints = [
+        text for text in chrome.complaints() if not any(meant in text for meant in EXPECTED_CONSOLE_ERRORS)
+    ]
     assert complaints == []

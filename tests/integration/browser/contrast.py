@@ -25,7 +25,7 @@ const shown = (css) => {
 """
 
 
-def faint(browser, css, measure, least):
+def low_contrast_elements(browser, css, measure, least):
     """Return the elements for which an expression of `each` and its `style` is below a contrast."""
     return browser.script(f"""{COLOURS}
         return shown({css!r}).flatMap((each) => {{
@@ -34,24 +34,28 @@ def faint(browser, css, measure, least):
         }})""")
 
 
-def faint_texts(browser, within):
+def low_contrast_texts(browser, within):
     has_text = "[...each.childNodes].some((node) => node.nodeType === Node.TEXT_NODE && node.data.trim())"
-    return faint(
+    return low_contrast_elements(
         browser, f"{within} :not(svg *, progress)", f"{has_text} ? contrast(style.color, each) : 21", 4.5
     )
 
 
-def faint_focus_rings(browser, css):
+def low_contrast_focus_rings(browser, css):
     ring = "style.outlineStyle === 'none' ? 1 : contrast(style.outlineColor, each.parentElement)"
-    return faint(browser, css, f"(each.focus({{ focusVisible: true }}), {ring})", 3)
+    return low_contrast_elements(browser, css, f"(each.focus({{ focusVisible: true }}), {ring})", 3)
 
 
-def faint_borders(browser, css):
+def low_contrast_borders(browser, css):
     border = "parseFloat(style.borderTopWidth) ? contrast(style.borderTopColor, each.parentElement) : 1"
-    return faint(browser, css, border, 3)
+    return low_contrast_elements(browser, css, border, 3)
 
 
-def faint_bars(browser):
+def low_contrast_bars(browser):
     """Return the bars whose full part does not stand out, or whose empty part does."""
-    full = faint(browser, "progress", "style.appearance === 'none' ? contrast(style.color, each) : 1", 3)
-    return full + faint(browser, "progress", "1 / contrast(style.backgroundColor, each.parentElement)", 0.7)
+    full = low_contrast_elements(
+        browser, "progress", "style.appearance === 'none' ? contrast(style.color, each) : 1", 3
+    )
+    return full + low_contrast_elements(
+        browser, "progress", "1 / contrast(style.backgroundColor, each.parentElement)", 0.7
+    )

@@ -9,25 +9,27 @@ from shop import jobs, sample_data
 from django_backwave import operations, schedules
 from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.models import Job, Outgoing
-from tests.monitoring.why.support import serve
-from tests.support.factories import claimed, ready, report, send
+from tests.monitoring.why.support import register_live_worker
+from tests.support.factories import claimed_job, make_report, ready_job, settle_reports
 
 
 @transaction.atomic
 def give_up(name, error, count, queue="retired"):
     """Dead-letter jobs. The shop's worker sees nothing before the commit."""
     failed = Failed(ErrorInfo(class_path=f"shop.{error}", message="", traceback=""), final=True)
-    send(*(report(claimed(name=name, queue=queue, now=None), failed) for _ in range(count)), now=None)
+    settle_reports(
+        *(make_report(claimed_job(name=name, queue=queue, now=None), failed) for _ in range(count)), now=None
+    )
 
 
 def something_on_each_page():
     """Jobs that are dead, running and due, a schedule and a sequence. The worker leaves them alone."""
     give_up("shop.themed", "Rare", 1, jobs.QUEUE_WITHOUT_WORKER)
     give_up("shop.themed", "Common", 4, jobs.QUEUE_WITHOUT_WORKER)
-    running = claimed(name="shop.themed", queue=jobs.QUEUE_WITHOUT_WORKER, lease=3600, now=None)
+    running = claimed_job(name="shop.themed", queue=jobs.QUEUE_WITHOUT_WORKER, lease=3600, now=None)
     progress = {"done": 1, "total": 100, "message": "", "at": timezone.now().isoformat()}
     Job.objects.filter(pk=running.job_id).update(started_at=timezone.now(), progress=progress)
-    ready(name="shop.themed", queue=jobs.QUEUE_WITHOUT_WORKER, now=timezone.now())
+    ready_job(name="shop.themed", queue=jobs.QUEUE_WITHOUT_WORKER, now=timezone.now())
     held = jobs.take_once.using(queue_name=jobs.QUEUE_WITHOUT_WORKER, after=running.job_id).enqueue(1)
     Job.objects.filter(pk=held.id).update(name="shop.themed")
     schedules.put("themed-report", jobs.take_once, "0 7 29 feb *", args=[1])
@@ -52,8 +54,10 @@ def busy_week():
             jobs.pack_parcel.enqueue(order, steps)
         for order in range(240):
             jobs.take_once.using(run_after=now + timedelta(minutes=5 + order)).enqueue(order)
-        serve("web2:977:5e1f03aa", queues=["labels"], concurrency=4, now=now - timedelta(seconds=40))
-        claimed(
+        register_live_worker(
+            "web2:977:5e1f03aa", queues=["labels"], concurrency=4, now=now - timedelta(seconds=40)
+        )
+        claimed_job(
             name=jobs.print_label.job_name, queue="labels", worker="web2:977:5e1f03aa", lease=600, now=None
         )
     operations.pause(queue="reports")

@@ -7,8 +7,8 @@ ORDER, PACK, FAIL = ".choices .primary", "button[name=pack]", "button[name=fail]
 NEWEST = ".card:first-of-type"
 
 
-def shoot(browser, name):
-    browser.shoot(name)
+def screenshot_and_check_width(browser, name):
+    browser.screenshot(name)
     with browser.at_width(360):
         assert browser.overflow() <= 0
 
@@ -18,17 +18,17 @@ def newest_order(browser: Browser) -> str:
     return f"#{browser.one(NEWEST).get_attribute('id')}"
 
 
-def receipt(order: str) -> str:
+def receipt_selector(order: str) -> str:
     """Return the selector of the job that sends an order's receipt."""
     return f"{order} .receipt"
 
 
-def parcel(order: str) -> str:
+def parcel_selector(order: str) -> str:
     """Return the selector of the job that packs an order."""
     return f"{order} .parcel"
 
 
-def place(browser: Browser, shop: RunningShop, button: str = ORDER) -> str:
+def place_order(browser: Browser, shop: RunningShop, button: str = ORDER) -> str:
     """Open the shop and place an order; return its selector."""
     browser.open(shop.url)
     browser.click(button)

@@ -3,7 +3,7 @@
 import pytest
 from selenium.webdriver.common.keys import Keys
 
-from tests.integration.browser.support import open_in_admin, shoot
+from tests.integration.browser.support import open_in_admin, screenshot_and_check_width
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
@@ -20,7 +20,7 @@ def test_enqueue_find_and_copy(browser, shop):
     next(each for each in browser.all("option") if each.text == "shop.jobs.add_up_sales").click()
     browser.click(".bw-form button")
     browser.one("#id_arg_day").send_keys("1999-12-31")
-    shoot(browser, "60-enqueue")
+    screenshot_and_check_width(browser, "60-enqueue")
     browser.click(".bw-form button")
     assert "The job is enqueued" in browser.text(".messagelist")
 

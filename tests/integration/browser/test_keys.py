@@ -8,7 +8,13 @@ from contextlib import closing
 import pytest
 
 from tests.integration.browser.chromium import NARROWEST, Browser
-from tests.integration.browser.support import log_in, open_in_admin, place, receipt, wait_for_state
+from tests.integration.browser.support import (
+    log_in,
+    open_in_admin,
+    place_order,
+    receipt_selector,
+    wait_for_state,
+)
 from tests.integration.example.shop_process import RunningShop
 
 # Once is enough: the shop has a database of its own.
@@ -24,9 +30,9 @@ def run_again(browser: Browser) -> None:
 
 def finished_with_key(browser: Browser, shop: RunningShop, key: str) -> str:
     """Place an order, give the job of its receipt a key, and return the address of that job's page."""
-    order = place(browser, shop)
-    wait_for_state(browser, receipt(order), "succeeded")
-    address = str(browser.one(f"{receipt(order)} .more a").get_attribute("href"))
+    order = place_order(browser, shop)
+    wait_for_state(browser, receipt_selector(order), "succeeded")
+    address = str(browser.one(f"{receipt_selector(order)} .more a").get_attribute("href"))
     job = address.rstrip("/").split("/")[-2]
     with closing(sqlite3.connect(shop.folder / "shop.sqlite3", timeout=20)) as connection, connection:
         connection.execute(
@@ -41,14 +47,14 @@ def test_settled_work_is_run_again_from_its_page(browser: Browser, shop: Running
     browser.open(address)
     log_in(browser, shop)
     assert "receipt:7" in browser.text("[aria-labelledby=bw-key]")
-    browser.shoot("30-admin-job-with-key")
+    browser.screenshot("30-admin-job-with-key")
 
     run_again(browser)
 
     assert "enqueued as generation 2" in browser.text(".messagelist")
     assert "this job" in browser.text(".bw-here")
     assert "run again" in browser.text("[aria-labelledby=bw-actions]")
-    browser.shoot("31-admin-job-run-again")
+    browser.screenshot("31-admin-job-run-again")
     with browser.another_page():
         browser.click(".messagelist a")
     assert browser.text(".bw-here").startswith("2")
@@ -58,7 +64,7 @@ def test_settled_work_is_run_again_from_its_page(browser: Browser, shop: Running
         return "succeeded" in browser.text(".bw-identity")
 
     browser.wait(has_succeeded, "the second generation has succeeded")
-    browser.shoot("32-admin-second-generation")
+    browser.screenshot("32-admin-second-generation")
 
 
 def test_generations_are_found_by_their_key(browser: Browser, shop: RunningShop) -> None:
@@ -75,7 +81,7 @@ def test_generations_are_found_by_their_key(browser: Browser, shop: RunningShop)
     assert len(browser.all("#result_list tbody tr")) == 2
     below = [each.text for each in browser.all(".field-short_id .bw-below")]
     assert below == ["generation 2"]
-    browser.shoot("33-admin-jobs-of-a-key")
+    browser.screenshot("33-admin-jobs-of-a-key")
 
 
 def test_the_keys(browser: Browser, shop: RunningShop) -> None:
@@ -89,9 +95,9 @@ def test_the_keys(browser: Browser, shop: RunningShop) -> None:
     open_in_admin(browser, shop, "django_backwave/key/")
     assert "k" * 255 in browser.text("#result_list")
     assert "forever" in browser.text("#result_list")
-    browser.shoot("34-admin-keys")
+    browser.screenshot("34-admin-keys")
     with browser.at_width(NARROWEST):
         assert browser.overflow() <= 0
     with browser.dark():
         browser.open(address)
-        browser.shoot("35-admin-job-with-key-dark")
+        browser.screenshot("35-admin-job-with-key-dark")

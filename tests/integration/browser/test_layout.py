@@ -4,7 +4,13 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from tests.integration.browser.support import log_in, open_in_admin, place, receipt, wait_for_state
+from tests.integration.browser.support import (
+    log_in,
+    open_in_admin,
+    place_order,
+    receipt_selector,
+    wait_for_state,
+)
 from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]
@@ -37,11 +43,11 @@ def test_several_filters_are_sent_together(browser, shop):
 
 def test_the_lists_fit_beside_their_filters(browser, shop):
     with shop.slow_gateway():
-        job = receipt(place(browser, shop))
+        job = receipt_selector(place_order(browser, shop))
         wait_for_state(browser, job, "running")
         for page in ("job", "lease"):
             open_in_admin(browser, shop, f"django_backwave/{page}/")
-            browser.shoot(f"40-admin-{page}s")
+            browser.screenshot(f"40-admin-{page}s")
             with browser.at_width(1300):
                 table = browser.one(".results")
                 assert table.get_property("scrollWidth") <= table.get_property("clientWidth"), page
@@ -58,15 +64,15 @@ def test_our_own_pages_look_like_djangos(browser, shop):
 
     assert len(looks) == 1
     assert style(browser, ".bw-scroll td:last-child", "display") == "table-cell"
-    browser.shoot("41-admin-queues")
+    browser.screenshot("41-admin-queues")
 
 
 def test_json_and_dates_are_not_mirrored(browser, shop):
-    order = place(browser, shop)
-    wait_for_state(browser, receipt(order), "succeeded")
-    browser.open(browser.one(f"{receipt(order)} .more a").get_attribute("href"))
+    order = place_order(browser, shop)
+    wait_for_state(browser, receipt_selector(order), "succeeded")
+    browser.open(browser.one(f"{receipt_selector(order)} .more a").get_attribute("href"))
     log_in(browser, shop)
-    browser.shoot("42-admin-job")
+    browser.screenshot("42-admin-job")
 
     browser.script("document.dir = 'rtl'")
 
@@ -82,10 +88,10 @@ def test_a_paused_job_says_so_and_is_resumed_from_its_page(browser, shop):
     heard = shop.said.count("The queue receipts has been paused")
     browser.click('form:has([name="target"][value="receipts"]) button')
     wait_until(lambda: shop.said.count("The queue receipts has been paused") > heard, what="the pause")
-    job = receipt(place(browser, shop))
+    job = receipt_selector(place_order(browser, shop))
     browser.open(browser.one(f"{job} .more a").get_attribute("href"))
     page = browser.driver.current_url
-    browser.shoot("43-admin-why")
+    browser.screenshot("43-admin-why")
 
     with browser.another_page():
         browser.click('[data-code="queue-paused"] button')

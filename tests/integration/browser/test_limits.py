@@ -2,7 +2,13 @@
 
 import pytest
 
-from tests.integration.browser.support import open_in_admin, place, receipt, shoot, wait_for_state
+from tests.integration.browser.support import (
+    open_in_admin,
+    place_order,
+    receipt_selector,
+    screenshot_and_check_width,
+    wait_for_state,
+)
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
@@ -10,24 +16,24 @@ PAGE = "django_backwave/limit/gateway/change/"
 
 
 def test_stop_the_gateway_and_let_it_go_on(browser, shop):
-    wait_for_state(browser, receipt(place(browser, shop)), "succeeded")
+    wait_for_state(browser, receipt_selector(place_order(browser, shop)), "succeeded")
     open_in_admin(browser, shop, PAGE)
     browser.one("#id_at_once").send_keys("0")
     browser.click("[name=_save]")
     try:
-        order = place(browser, shop)
+        order = place_order(browser, shop)
         open_in_admin(browser, shop, "django_backwave/limit/")
         assert "stopped" in browser.text("#content-main")
         with browser.dark():
-            shoot(browser, "60-limits")
+            screenshot_and_check_width(browser, "60-limits")
         open_in_admin(browser, shop, PAGE)
-        shoot(browser, "61-limit")
+        screenshot_and_check_width(browser, "61-limit")
         browser.click('#content-main a[href*="/job/"]')
         assert "to a concurrency of 0" in browser.text("#content-main")
-        shoot(browser, "62-limited-job")
+        screenshot_and_check_width(browser, "62-limited-job")
     finally:  # other tests share the shop
         open_in_admin(browser, shop, PAGE)
         browser.click("[name=_reset]")
 
     browser.open(shop.url)
-    wait_for_state(browser, receipt(order), "succeeded")
+    wait_for_state(browser, receipt_selector(order), "succeeded")

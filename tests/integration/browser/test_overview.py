@@ -4,7 +4,14 @@ import pytest
 from selenium.webdriver.common.actions.action_builder import ActionBuilder
 from selenium.webdriver.common.actions.mouse_button import MouseButton
 
-from tests.integration.browser.support import open_in_admin, parcel, place, receipt, shoot, wait_for_state
+from tests.integration.browser.support import (
+    open_in_admin,
+    parcel_selector,
+    place_order,
+    receipt_selector,
+    screenshot_and_check_width,
+    wait_for_state,
+)
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
@@ -35,9 +42,9 @@ give_up("shop.charge_again", "Order.DoesNotExist", 3)
 """)
     assert refreshes(overview)
     assert "5 jobs of shop.charge were dead-lettered" in overview.text(".bw-verdict")
-    shoot(overview, "70-overview")
+    screenshot_and_check_width(overview, "70-overview")
     with overview.dark():
-        shoot(overview, "71-overview-dark")
+        screenshot_and_check_width(overview, "71-overview-dark")
     overview.click(".bw-verdict li a")
     assert overview.all("[data-code=given-up]")
     overview.driver.back()
@@ -148,26 +155,26 @@ def test_it_can_be_read_without_scripts(overview):
 
 
 def test_a_newcomer_makes_trouble_and_clears_it(browser, shop):
-    order = place(browser, shop, "#decline")
-    wait_for_state(browser, receipt(order), "dead-lettered")
+    order = place_order(browser, shop, "#decline")
+    wait_for_state(browser, receipt_selector(order), "dead-lettered")
     open_in_admin(browser, shop, "django_backwave/")
     assert browser.all("[data-word=given-up]")
     assert "Jobs that wait because of it" in browser.text(".bw-verdict")
     assert not browser.all("[data-word=held]")
-    shoot(browser, "72-overview-children")
+    screenshot_and_check_width(browser, "72-overview-children")
 
     browser.click('#bw-failures [href*="/discard/"][href*="send_receipt"]')
     browser.click("#content form [type=submit]")
 
     browser.open(shop.url)
-    wait_for_state(browser, parcel(order), "cancelled")
+    wait_for_state(browser, parcel_selector(order), "cancelled")
     open_in_admin(browser, shop, "django_backwave/")
     assert not browser.all("[data-word=given-up], [data-word=held]")
 
 
 @pytest.mark.extra
 def test_a_job_in_the_queue_without_a_worker_runs_once_it_is_moved(browser, shop):
-    order = place(browser, shop, "#misroute")
+    order = place_order(browser, shop, "#misroute")
     open_in_admin(browser, shop, "django_backwave/")
 
     browser.click("[data-word=unserved] a")
@@ -177,18 +184,18 @@ def test_a_job_in_the_queue_without_a_worker_runs_once_it_is_moved(browser, shop
     browser.click('[action*="/move/"] button')
 
     browser.open(shop.url)
-    wait_for_state(browser, receipt(order), "succeeded")
+    wait_for_state(browser, receipt_selector(order), "succeeded")
 
 
 def test_a_customer_follows_an_order(browser, shop):
     with shop.slow_gateway():
-        number = place(browser, shop, "[name=pack]").rpartition("-")[2]
+        number = place_order(browser, shop, "[name=pack]").rpartition("-")[2]
         browser.open(f"{shop.url}orders/{number}/")
         browser.wait_for_text("#payment", "Running")
         assert "Waiting" in browser.text("#parcel")
     browser.wait_for_text("#payment", "Done R-")  # the receipt needs the reload
     browser.wait_for_text("#parcel", "packing")
-    shoot(browser, "72-progress")
+    screenshot_and_check_width(browser, "72-progress")
 
     browser.script("addEventListener('backwave:finished', (event) => window.ended = event.detail.state)")
     shop.run(

@@ -3,7 +3,7 @@
 import pytest
 from selenium.webdriver.common.keys import Keys
 
-from tests.integration.browser.support import open_in_admin, shoot
+from tests.integration.browser.support import open_in_admin, screenshot_and_check_width
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
@@ -23,14 +23,14 @@ def test_store_one_and_change_the_time_of_another(browser, shop):
     assert "0 7 * * *" in browser.text(".errorlist")
     enter(browser, when="H 22-6 */90 * *", tz="EST")
     assert "every 90 days" in browser.text(".module .warning")
-    shoot(browser, "50-schedule-warnings")
+    screenshot_and_check_width(browser, "50-schedule-warnings")
     browser.one("#id_when").clear()
     browser.one("#id_when").send_keys("every 90 minutes")
     browser.click("[name=_save]")
     assert "Not saved yet" in browser.text(".messagelist")
-    shoot(browser, "50-schedule-edited")
+    screenshot_and_check_width(browser, "50-schedule-edited")
     enter(browser, when="0 7 29 feb *", tz="Europe/Berlin")
-    shoot(browser, "50-schedule-form")
+    screenshot_and_check_width(browser, "50-schedule-form")
     browser.click("[name=_save]")
 
     open_in_admin(browser, shop, "django_backwave/schedule/")
@@ -38,11 +38,11 @@ def test_store_one_and_change_the_time_of_another(browser, shop):
     browser.click('a[href$="/time/"]')
     enter(browser, when="30 4 * * mon-fri")
     browser.click("[name=_save]")
-    shoot(browser, "51-schedule")
+    screenshot_and_check_width(browser, "51-schedule")
 
     open_in_admin(browser, shop, "django_backwave/schedule/")
     browser.click('tr:last-child [action$="/pause/"] button')
     assert "time overridden by" in browser.text(".bw-schedules tbody tr")
     assert "paused" in browser.text(".bw-schedules tbody tr:last-child")
     with browser.dark():
-        shoot(browser, "52-schedules")
+        screenshot_and_check_width(browser, "52-schedules")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.browser.support import open_in_admin, shoot
+from tests.integration.browser.support import open_in_admin, screenshot_and_check_width
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
@@ -21,7 +21,7 @@ def test_see_why_a_sequence_is_stuck_and_delete_its_messages(browser, shop):
     open_in_admin(browser, shop, "django_backwave/outgoing/")
     assert "MessageReturned" in browser.text("#result_list")
     assert '"<b>"' in browser.text("#result_list")
-    shoot(browser, "80-sequences")
+    screenshot_and_check_width(browser, "80-sequences")
 
     browser.one("#action-toggle").click()
     browser.one("select[name=action]").send_keys("Delete")

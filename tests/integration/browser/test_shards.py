@@ -26,23 +26,23 @@ def test_from_the_main_admin_to_a_shard_and_out_again(browser, shop, theme, shar
         SHOP_SHARDS=str(shards),
     ) as url:
         browser.open(f"{url}admin/django_backwave/")
-        browser.shoot(f"shards-{theme}-overview")
+        browser.screenshot(f"shards-{theme}-overview")
         browser.open(f"{url}admin/django_backwave/job/")
         browser.one(".bw-databases summary").click()
         browser.click('.bw-databases a[href*="/shard7/"]')
 
         assert browser.text(".bw-databases strong") == "Database: shard7"
         browser.one(".bw-databases summary").click()
-        assert contrast.faint_texts(browser, ".bw-databases") == []
+        assert contrast.low_contrast_texts(browser, ".bw-databases") == []
         with browser.dark():
             browser.open(f"{url}admin-jobs/shard7/django_backwave/job/")
             browser.one(".bw-databases summary").click()
-            assert contrast.faint_texts(browser, ".bw-databases") == []
-            browser.shoot(f"shards-{theme}-jobs")
+            assert contrast.low_contrast_texts(browser, ".bw-databases") == []
+            browser.screenshot(f"shards-{theme}-jobs")
 
         browser.click('.bw-databases a[href*="/empty/"]')
         assert "backwave_doctor --database empty" in browser.text("#content-main")
-        browser.shoot(f"shards-{theme}-unavailable")
+        browser.screenshot(f"shards-{theme}-unavailable")
         assert [text for text in browser.complaints() if "503" not in text] == []
 
         if not theme:

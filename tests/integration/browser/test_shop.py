@@ -14,9 +14,9 @@ from tests.integration.browser.support import (
     log_in,
     newest_order,
     open_in_admin,
-    parcel,
-    place,
-    receipt,
+    parcel_selector,
+    place_order,
+    receipt_selector,
     wait_for_state,
 )
 from tests.integration.example.shop_process import RunningShop
@@ -37,30 +37,30 @@ def is_marked(browser: Browser) -> bool:
 
 def test_an_order_is_followed_until_its_job_has_succeeded(browser: Browser, shop: RunningShop) -> None:
     browser.open(shop.url)
-    browser.shoot("01-shop-empty")
+    browser.screenshot("01-shop-empty")
 
     with shop.slow_gateway():
         browser.click(ORDER)
         order = newest_order(browser)
         mark(browser)
-        wait_for_state(browser, receipt(order), "running")
+        wait_for_state(browser, receipt_selector(order), "running")
         assert "the list follows them" in browser.text("#pace")
-        browser.shoot("02-receipt-running")
-    wait_for_state(browser, receipt(order), "succeeded")
+        browser.screenshot("02-receipt-running")
+    wait_for_state(browser, receipt_selector(order), "succeeded")
 
     assert is_marked(browser), "nobody has loaded the page again"
-    assert "attempt 1" in browser.text(f"{receipt(order)} .facts")
-    assert '{"receipt": "R-' in browser.text(f"{receipt(order)} .detail")
+    assert "attempt 1" in browser.text(f"{receipt_selector(order)} .facts")
+    assert '{"receipt": "R-' in browser.text(f"{receipt_selector(order)} .detail")
     browser.wait_for_text("#pace", "All jobs have finished.")
     number = order.rpartition("-")[2]
     heard = browser.script("return document.getElementById('news').textContent")
     assert heard == f"Receipt of order {number}: succeeded.", "read out by screen readers"
-    browser.shoot("03-receipt-succeeded")
+    browser.screenshot("03-receipt-succeeded")
 
 
 def test_the_page_asks_for_news_only_while_there_may_be_some(browser: Browser, shop: RunningShop) -> None:
-    order = place(browser, shop)
-    wait_for_state(browser, receipt(order), "succeeded")
+    order = place_order(browser, shop)
+    wait_for_state(browser, receipt_selector(order), "succeeded")
     browser.wait_for_text("#pace", "All jobs have finished.")
 
     asked = browser.driver.execute_async_script(  # type: ignore[no-untyped-call]
@@ -87,7 +87,7 @@ def test_an_order_that_fails_afterwards_leaves_nothing(browser: Browser, shop: R
     assert "Looked for again: 0 orders and 0 jobs found." in browser.text("#failure")
     assert (shop.count("shop_order"), shop.count("django_backwave_job")) == before
     assert len(browser.all(".card")) == cards
-    browser.shoot("04-order-failed")
+    browser.screenshot("04-order-failed")
 
 
 def test_what_is_wrong_with_an_order_stands_at_its_field(browser: Browser, shop: RunningShop) -> None:
@@ -101,46 +101,46 @@ def test_what_is_wrong_with_an_order_stands_at_its_field(browser: Browser, shop:
     assert email.get_attribute("aria-invalid") == "true"
     described_by = (email.get_attribute("aria-describedby") or "").split()
     assert any("required" in browser.text(f"#{each}") for each in described_by)
-    browser.shoot("05-order-refused")
+    browser.screenshot("05-order-refused")
 
 
 def test_a_running_job_is_cancelled_from_the_admin(browser: Browser, shop: RunningShop) -> None:
-    order = place(browser, shop, PACK)
-    wait_for_state(browser, parcel(order), "running")
+    order = place_order(browser, shop, PACK)
+    wait_for_state(browser, parcel_selector(order), "running")
     mark(browser)
-    browser.shoot("06-parcel-running")
-    details = browser.one(f"{parcel(order)} .more a").get_attribute("href")
+    browser.screenshot("06-parcel-running")
+    details = browser.one(f"{parcel_selector(order)} .more a").get_attribute("href")
     job = str(details).rstrip("/").split("/")[-2]
 
     with browser.another_tab(), browser.holding_refreshes():
         browser.open(str(details))
-        browser.shoot("07-admin-login")
+        browser.screenshot("07-admin-login")
         log_in(browser, shop)
         assert job in browser.text(".bw-identity")
-        browser.shoot("08-admin-job-running")
+        browser.screenshot("08-admin-job-running")
         open_in_admin(browser, shop, "django_backwave/lease/")
         assert job[-8:] in browser.text("#result_list")
-        browser.shoot("09-admin-leases")
+        browser.screenshot("09-admin-leases")
         browser.open(str(details))
         browser.click(".bw-danger")
         assert "asked to stop" in browser.text(".messagelist")
-        browser.shoot("10-admin-job-asked-to-stop")
-    wait_for_state(browser, parcel(order), "cancelled")
+        browser.screenshot("10-admin-job-asked-to-stop")
+    wait_for_state(browser, parcel_selector(order), "cancelled")
 
     assert is_marked(browser), "nobody has loaded the page again"
-    assert "cancel" in browser.text(f"{parcel(order)} .detail")
-    assert browser.text(f"{parcel(order)} button") == "Pack again"
-    browser.shoot("11-parcel-cancelled")
+    assert "cancel" in browser.text(f"{parcel_selector(order)} .detail")
+    assert browser.text(f"{parcel_selector(order)} button") == "Pack again"
+    browser.screenshot("11-parcel-cancelled")
     with browser.another_tab():
         browser.open(str(details))
         assert "cancelled" in browser.text(".bw-identity")
         assert "admin" in browser.text("[aria-labelledby=bw-actions]")
-        browser.shoot("12-admin-job-cancelled")
+        browser.screenshot("12-admin-job-cancelled")
 
 
 def test_an_invoice_that_hangs_is_killed_and_its_page_shows_where(browser, shop):
-    place(browser, shop, "#jam")
-    browser.shoot("12a-invoice-hangs")
+    place_order(browser, shop, "#jam")
+    browser.screenshot("12a-invoice-hangs")
     open_in_admin(browser, shop, "django_backwave/job/?name=shop.jobs.write_invoice")
     page = browser.one("#result_list tbody a").get_attribute("href")
 
@@ -153,15 +153,15 @@ def test_an_invoice_that_hangs_is_killed_and_its_page_shows_where(browser, shop)
     shown = browser.script("return document.body.textContent")
     for text in ("shop.Order(pk=", "date(20", "timed out", "in write_invoice", "Please pay 12.50 €"):
         assert text in shown
-    browser.shoot("12b-invoice-written")
+    browser.screenshot("12b-invoice-written")
 
 
 def test_a_large_order_is_watched_and_approved(browser: Browser, shop: RunningShop) -> None:
-    process = f"{place(browser, shop, '#large')} .process"
+    process = f"{place_order(browser, shop, '#large')} .process"
     browser.wait_for_text(f"{process} .steps", "waiting")
     with browser.at_width(NARROWEST):
         assert browser.overflow() <= 0
-    browser.shoot("12c-large-order-waiting")
+    browser.screenshot("12c-large-order-waiting")
 
     browser.click(f"{process} [id^=approve-]")
 
@@ -169,7 +169,7 @@ def test_a_large_order_is_watched_and_approved(browser: Browser, shop: RunningSh
     assert [step.text for step in browser.all(f"{process} .steps .badge")] == ["done"] * 4
     assert "Shipped as parcel P-" in browser.text(f"{process} .detail")
     assert not browser.all(f"{process} button")
-    browser.shoot("12c-large-order-approved")
+    browser.screenshot("12c-large-order-approved")
 
 
 @pytest.mark.parametrize(
@@ -190,13 +190,13 @@ def test_a_large_order_is_refunded_if_it_is_withdrawn_or_the_carrier_hangs(
     browser.wait_for_text(f"{process} .state", "succeeded")
     shown = [step.text for step in browser.all(f"{process} .steps code")]
     assert shown == ["charge", "book", *names, "unbook", "refund"]
-    browser.shoot(f"12d-large-order-refunded-{item}")
+    browser.screenshot(f"12d-large-order-refunded-{item}")
 
 
 def test_a_jobs_page_follows_its_log_and_then_its_end(browser: Browser, shop: RunningShop) -> None:
-    order = place(browser, shop, PACK)
-    details = str(browser.one(f"{parcel(order)} .more a").get_attribute("href"))
-    wait_for_state(browser, parcel(order), "running")
+    order = place_order(browser, shop, PACK)
+    details = str(browser.one(f"{parcel_selector(order)} .more a").get_attribute("href"))
+    wait_for_state(browser, parcel_selector(order), "running")
     browser.open(details)
     log_in(browser, shop)
     mark(browser)
@@ -207,7 +207,7 @@ def test_a_jobs_page_follows_its_log_and_then_its_end(browser: Browser, shop: Ru
     at_first = lines()
     browser.wait(lambda: lines() > at_first + 2, "more lines")
     assert is_marked(browser)
-    browser.shoot("18-admin-job-log")
+    browser.screenshot("18-admin-job-log")
     with browser.another_tab():
         browser.open(details)
         browser.click(".bw-danger")
@@ -217,9 +217,9 @@ def test_a_jobs_page_follows_its_log_and_then_its_end(browser: Browser, shop: Ru
 def test_several_jobs_are_cancelled_by_the_action_in_the_admins_list(
     browser: Browser, shop: RunningShop
 ) -> None:
-    orders = [place(browser, shop, PACK) for _ in range(2)]
+    orders = [place_order(browser, shop, PACK) for _ in range(2)]
     for order in orders:
-        wait_for_state(browser, parcel(order), "running")
+        wait_for_state(browser, parcel_selector(order), "running")
 
     with browser.another_tab():
         open_in_admin(browser, shop, "django_backwave/job/?state=running")
@@ -228,19 +228,19 @@ def test_several_jobs_are_cancelled_by_the_action_in_the_admins_list(
         for box in boxes:
             box.click()
         browser.one("select[name=action] option[value=cancel_selected]").click()
-        browser.shoot("13-admin-jobs-selected")
+        browser.screenshot("13-admin-jobs-selected")
         browser.click("button[name=index]")
         assert "2 asked to stop" in browser.text(".messagelist")
-        browser.shoot("14-admin-jobs-asked-to-stop")
+        browser.screenshot("14-admin-jobs-asked-to-stop")
         open_in_admin(browser, shop, "django_backwave/job/")
-        browser.shoot("15-admin-jobs")
+        browser.screenshot("15-admin-jobs")
         open_in_admin(browser, shop, "django_backwave/worker/")
-        browser.shoot("16-admin-workers")
+        browser.screenshot("16-admin-workers")
         open_in_admin(browser, shop, "django_backwave/action/")
-        browser.shoot("17-admin-actions")
+        browser.screenshot("17-admin-actions")
 
     for order in orders:
-        wait_for_state(browser, parcel(order), "cancelled")
+        wait_for_state(browser, parcel_selector(order), "cancelled")
 
 
 def test_an_order_by_keyboard_alone(browser: Browser, shop: RunningShop) -> None:
@@ -260,28 +260,28 @@ def test_an_order_by_keyboard_alone(browser: Browser, shop: RunningShop) -> None
     tab_to("document.activeElement.id === 'id_email'")
     press("keyboard@example.com")  # in place of what was there: the tab key selects it all
     tab_to("document.activeElement.name === 'pack'")
-    browser.shoot("18-focus")
+    browser.screenshot("18-focus")
     with browser.another_page():
         press(Keys.ENTER)
     order = newest_order(browser)
     assert "keyboard@example.com" in browser.text(order)
-    wait_for_state(browser, parcel(order), "running")
+    wait_for_state(browser, parcel_selector(order), "running")
 
     tab_to("document.activeElement.id.startsWith('cancel-')")
-    seen = browser.text(f"{parcel(order)} .facts")
-    browser.wait(lambda: browser.text(f"{parcel(order)} .facts") != seen, "news in the list")
+    seen = browser.text(f"{parcel_selector(order)} .facts")
+    browser.wait(lambda: browser.text(f"{parcel_selector(order)} .facts") != seen, "news in the list")
     assert browser.script("return document.activeElement.id") == order.replace("#order", "cancel")
     with browser.another_page():
         press(Keys.ENTER)
 
     browser.wait_for_text(".told", "asked to stop")
-    browser.shoot("19-parcel-asked-to-stop")
-    wait_for_state(browser, parcel(order), "cancelled")
+    browser.screenshot("19-parcel-asked-to-stop")
+    wait_for_state(browser, parcel_selector(order), "cancelled")
 
 
 def test_a_focus_that_loses_its_button_stays_in_the_card(browser: Browser, shop: RunningShop) -> None:
-    order = place(browser, shop, PACK)
-    wait_for_state(browser, parcel(order), "running")
+    order = place_order(browser, shop, PACK)
+    wait_for_state(browser, parcel_selector(order), "running")
     browser.script("document.querySelector('[id^=cancel-]').focus()")
     address = browser.one("[id^=cancel-]").get_attribute("formaction")
 
@@ -292,15 +292,15 @@ def test_a_focus_that_loses_its_button_stays_in_the_card(browser: Browser, shop:
         """
     )
 
-    wait_for_state(browser, parcel(order), "cancelled")
+    wait_for_state(browser, parcel_selector(order), "cancelled")
     assert browser.script("return document.activeElement.id") == order.removeprefix("#")
 
 
 @pytest.mark.parametrize("page", ["", "admin/django_backwave/job/", "admin/django_backwave/lease/"])
 def test_a_narrow_window(browser: Browser, shop: RunningShop, page: str) -> None:
-    order = place(browser, shop)
-    wait_for_state(browser, receipt(order), "succeeded")
-    details = browser.one(f"{receipt(order)} .more a").get_attribute("href")
+    order = place_order(browser, shop)
+    wait_for_state(browser, receipt_selector(order), "succeeded")
+    details = browser.one(f"{receipt_selector(order)} .more a").get_attribute("href")
     open_in_admin(browser, shop, page.removeprefix("admin/")) if page else None
 
     with browser.at_width(NARROWEST):
@@ -312,14 +312,14 @@ def test_a_narrow_window(browser: Browser, shop: RunningShop, page: str) -> None
 
 def test_dark(browser: Browser, shop: RunningShop) -> None:
     with browser.dark():
-        order = place(browser, shop, PACK)
-        wait_for_state(browser, parcel(order), "running")
-        browser.shoot("20-shop-dark")
+        order = place_order(browser, shop, PACK)
+        wait_for_state(browser, parcel_selector(order), "running")
+        browser.screenshot("20-shop-dark")
         dark = browser.script("return getComputedStyle(document.body).backgroundColor")
         browser.click(FAIL)
-        browser.shoot("21-order-failed-dark")
+        browser.screenshot("21-order-failed-dark")
         open_in_admin(browser, shop, "django_backwave/job/")
-        browser.shoot("22-admin-jobs-dark")
+        browser.screenshot("22-admin-jobs-dark")
 
     browser.open(shop.url)
     assert browser.script("return getComputedStyle(document.body).backgroundColor") != dark
@@ -327,14 +327,14 @@ def test_dark(browser: Browser, shop: RunningShop) -> None:
 
 def test_the_page_finds_back_when_the_shop_was_out_of_reach(browser: Browser, shop: RunningShop) -> None:
     with shop.slow_gateway():
-        order = place(browser, shop)
+        order = place_order(browser, shop)
         browser.driver.set_network_conditions(offline=True, latency=0, throughput=0)
         try:
             browser.wait_for_text("#pace", "The shop cannot be reached. Trying again.")
         finally:
             browser.driver.delete_network_conditions()
 
-    wait_for_state(browser, receipt(order), "succeeded")
+    wait_for_state(browser, receipt_selector(order), "succeeded")
     browser.wait(lambda: "reached" not in browser.text("#pace"), "the warning is gone")
 
 
@@ -342,11 +342,11 @@ def test_without_javascript_there_is_a_link_to_reload(browser: Browser, shop: Ru
     browser.command("Emulation.setScriptExecutionDisabled", value=True)
     try:
         with shop.slow_gateway():
-            order = place(browser, shop)
+            order = place_order(browser, shop)
             assert browser.text("#pace") == "Some jobs are unfinished; reload to see how they stand."
-            browser.shoot("23-without-javascript")
+            browser.screenshot("23-without-javascript")
         browser.wait(
-            lambda: browser.click(".reload") or "succeeded" in browser.text(receipt(order)),  # type: ignore[func-returns-value]
+            lambda: browser.click(".reload") or "succeeded" in browser.text(receipt_selector(order)),  # type: ignore[func-returns-value]
             "the state after some reloads",
         )
     finally:

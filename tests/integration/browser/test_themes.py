@@ -71,9 +71,9 @@ def test_the_overview_has_enough_contrast(browser, visit, dark):
 
         assert browser.all(".bw-verdict.bw-bad a")
         assert browser.all('#bw-running progress[value="1"]')
-        assert contrast.faint_texts(browser, "#bw-overview") == []
-        assert contrast.faint_bars(browser) == []
-        assert contrast.faint_focus_rings(browser, "#bw-overview a, #bw-refresh") == []
+        assert contrast.low_contrast_texts(browser, "#bw-overview") == []
+        assert contrast.low_contrast_bars(browser) == []
+        assert contrast.low_contrast_focus_rings(browser, "#bw-overview a, #bw-refresh") == []
 
 
 @in_themes
@@ -100,7 +100,7 @@ def test_a_page_that_deletes_names_what_it_deletes(browser, visit):
 @in_themes
 def test_fields_can_be_seen_and_filters_used(browser, visit, theme):
     visit("schedule/add/")
-    assert contrast.faint_borders(browser, FIELDS) == []
+    assert contrast.low_contrast_borders(browser, FIELDS) == []
 
     visit(JOBS)
     assert "Search jobs" in browser.text(".bw-search-label")
@@ -136,9 +136,9 @@ PAGES = {
 def assert_readable(browser, theme):
     assert any(each.text for each in browser.all("h1"))
     if theme != "django" and browser.all(".bw-job"):  # Django's own colours are not ours to change
-        assert contrast.faint_texts(browser, ".bw-job") == []
+        assert contrast.low_contrast_texts(browser, ".bw-job") == []
     if theme != "django" and any(each.is_displayed() for each in browser.all(FIELDS)):
-        assert contrast.faint_borders(browser, FIELDS) == []
+        assert contrast.low_contrast_borders(browser, FIELDS) == []
 
 
 @pytest.mark.extra

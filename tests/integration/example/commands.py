@@ -7,21 +7,21 @@ import subprocess
 import sys
 
 from tests.integration.example.shop_process import ROOT, SHOP
-from tests.support.databases import SERVER_URLS, chosen
+from tests.support.databases import SERVER_URLS, chosen_database
 
 
 def environment() -> dict[str, str]:
     """Return what a process of the shop needs to work on the database of this run."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith("BACKWAVE_TEST")}
     kept |= {"PYTHONPATH": f"{ROOT}:{SHOP}", "DJANGO_SETTINGS_MODULE": "config.settings"}
-    if chosen() == "sqlite":
+    if chosen_database() == "sqlite":
         kept.pop("DATABASE_URL", None)
     else:
-        kept["DATABASE_URL"] = os.environ[SERVER_URLS[chosen()]]
+        kept["DATABASE_URL"] = os.environ[SERVER_URLS[chosen_database()]]
     return kept
 
 
-def run(*command: str) -> subprocess.CompletedProcess[str]:
+def run_python(*command: str) -> subprocess.CompletedProcess[str]:
     """Run Python from the repository's root, as `make demo` does."""
     return subprocess.run(
         [sys.executable, *command],

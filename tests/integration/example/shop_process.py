@@ -26,7 +26,7 @@ SHOP = ROOT / "example_project"
 TO_START = 90.0
 
 
-def environment(**changes: str) -> dict[str, str]:
+def shop_environment(**changes: str) -> dict[str, str]:
     """Return the environment for a process of the shop on SQLite."""
     kept = {
         key: value
@@ -42,7 +42,7 @@ def environment(**changes: str) -> dict[str, str]:
     return {**kept, **own, **changes}
 
 
-def answers(port: int) -> bool:
+def is_listening(port: int) -> bool:
     """Say whether somebody listens on a port."""
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
@@ -55,7 +55,7 @@ class RunningShop:
         self.folder = folder
         self.port = port or free_port()
         self.lines: list[str] = []
-        self._environment = environment(SHOP_FOLDER=str(folder), **changes)
+        self._environment = shop_environment(SHOP_FOLDER=str(folder), **changes)
         self._process = subprocess.Popen(
             [sys.executable, str(SHOP / "manage.py"), "shop", "--port", str(self.port), *["--empty"] * empty],
             cwd=ROOT,
@@ -73,7 +73,9 @@ class RunningShop:
     def wait_until_open(self) -> None:
         """Wait until it has said where it is, and its worker and its web server have started."""
         wait_until(
-            lambda: ("action=worker_started" in self.said and answers(self.port)) or self.code is not None,
+            lambda: (
+                ("action=worker_started" in self.said and is_listening(self.port)) or self.code is not None
+            ),
             deadline=TO_START,
             what=lambda: f"the shop opens:\n{self.said}",
         )
@@ -126,7 +128,7 @@ class RunningShop:
         command = [sys.executable, str(SHOP / "manage.py"), "runserver", "--noreload", f"127.0.0.1:{port}"]
         with subprocess.Popen(command, env=self._environment | changes) as server:
             try:
-                wait_until(lambda: answers(port) or server.poll() is not None, what="the second server")
+                wait_until(lambda: is_listening(port) or server.poll() is not None, what="the second server")
                 assert server.poll() is None
                 yield f"http://localhost:{port}/"
             finally:

@@ -9,7 +9,7 @@ import re
 
 import pytest
 
-from tests.integration.example.commands import run
+from tests.integration.example.commands import run_python
 
 pytestmark = [
     pytest.mark.slow,
@@ -23,7 +23,7 @@ ORDERS, HITS = 40, 2
 
 @pytest.mark.extra
 def test_an_atomic_jobs_ledger_is_exact_and_anothers_is_not() -> None:
-    done = run("example_project/manage.py", "chaos", "--orders", str(ORDERS), "--hits", str(HITS))
+    done = run_python("example_project/manage.py", "chaos", "--orders", str(ORDERS), "--hits", str(HITS))
 
     assert done.returncode == 0, done.stdout + done.stderr
     [atomic], [careless] = (re.findall(rf"^ +{word} .*", done.stdout, re.MULTILINE) for word in ("yes", "no"))
@@ -64,7 +64,7 @@ for atomic, changes in (
 
 
 def test_a_run_that_shows_nothing_fails() -> None:
-    done = run("-c", CHECK)
+    done = run_python("-c", CHECK)
 
     assert done.returncode == 0, done.stderr
     verdicts = [line.partition(":")[0] for line in done.stdout.splitlines()]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.example.commands import run
+from tests.integration.example.commands import run_python
 
 pytestmark = [
     pytest.mark.slow,
@@ -24,7 +24,7 @@ def row(output: str, start: str) -> str:
 
 
 def test_the_demo_shows_what_is_promised() -> None:
-    done = run("example_project/manage.py", "demo")
+    done = run_python("example_project/manage.py", "demo")
 
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stderr == ""
@@ -104,7 +104,7 @@ with isolated_environment():
 def test_the_sums_notice(fault: str) -> None:
     code, complaint = FAULTS[fault]
 
-    done = run("-c", SUMS.replace("{fault!r}", repr(code)).replace("{fault}", code))
+    done = run_python("-c", SUMS.replace("{fault!r}", repr(code)).replace("{fault}", code))
 
     assert done.returncode == 0, done.stderr
     refusals = [line for line in done.stdout.splitlines() if line.startswith("refused: ")]
@@ -113,7 +113,7 @@ def test_the_sums_notice(fault: str) -> None:
 
 
 def test_a_folder_that_is_there_is_not_overwritten(tmp_path: Path) -> None:
-    done = run("example_project/manage.py", "demo", "--keep", str(tmp_path))
+    done = run_python("example_project/manage.py", "demo", "--keep", str(tmp_path))
 
     assert done.returncode == 1
     assert "takes a new folder" in done.stderr

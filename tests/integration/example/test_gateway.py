@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.processes import PATIENCE
+from tests.support.processes import WAIT_TIMEOUT
 
 SHOP = Path(__file__).resolve().parents[3] / "example_project"
 
@@ -89,11 +89,11 @@ def test_a_held_order_is_charged_at_once_and_answered_late(gateway: Any) -> None
     try:
         with ThreadPoolExecutor(1) as thread:
             answer = thread.submit(charge, gateway)
-            assert charged.wait(PATIENCE)
+            assert charged.wait(WAIT_TIMEOUT)
             assert [call["charged"] for call in gateway.calls()] == [True]
             assert not answer.done()
             assert charge(gateway, attempt=2), "a repeat is answered at once"
             gateway.hold_responses()
-            assert answer.result(PATIENCE)
+            assert answer.result(WAIT_TIMEOUT)
     finally:
         gateway._wait_while_held = original

@@ -9,9 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.example.shop_process import SHOP, RunningShop, answers, environment, running_shop
+from tests.integration.example.shop_process import (
+    SHOP,
+    RunningShop,
+    is_listening,
+    running_shop,
+    shop_environment,
+)
 from tests.support.ports import free_port
-from tests.support.processes import alive, wait_until
+from tests.support.processes import is_alive, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
@@ -26,8 +32,8 @@ def test_it_opens_closes_on_ctrl_c_and_opens_again(tmp_path: Path) -> None:
         assert shop.wait() == 0, shop.said
         assert "action=worker_stopped" in shop.said, "the worker has stopped in order"
         assert "Traceback" not in shop.said
-        assert not answers(shop.port)
-        assert not alive(shop.worker_pid)
+        assert not is_listening(shop.port)
+        assert not is_alive(shop.worker_pid)
 
     with running_shop(folder) as shop:
         assert shop.password != first
@@ -43,7 +49,7 @@ def test_a_new_shop_begins_with_made_up_work_and_without_a_warning(tmp_path: Pat
         assert "likely_mistake" not in shop.said
 
     check = [sys.executable, SHOP / "manage.py", "check", "--fail-level", "WARNING"]
-    subprocess.run(check, env=environment(SHOP_FOLDER=str(tmp_path)), check=True)
+    subprocess.run(check, env=shop_environment(SHOP_FOLDER=str(tmp_path)), check=True)
 
 
 def test_a_port_that_is_taken(tmp_path: Path) -> None:

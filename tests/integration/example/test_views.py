@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.integration.example.shop_process import ROOT, environment
-from tests.support.databases import SERVER_URLS, chosen
+from tests.integration.example.shop_process import ROOT, shop_environment
+from tests.support.databases import SERVER_URLS, chosen_database
 
 pytestmark = [
     pytest.mark.process,
@@ -29,12 +29,12 @@ def test_the_views(tmp_path: Path) -> None:
     )
     # Our own conftest.py and its plugin set up the databases of the test project, which is another one.
     options = ("-c", str(settings), "--confcutdir", str(tmp_path), "--noconftest", "-p", "no:cacheprovider")
-    changes = {"DATABASE_URL": _with_database(chosen())} if chosen() != "sqlite" else {}
+    changes = {"DATABASE_URL": _with_database(chosen_database())} if chosen_database() != "sqlite" else {}
 
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "--color=no", *options, str(checks)],
         cwd=ROOT,
-        env=environment(SHOP_FOLDER=str(tmp_path), **changes),
+        env=shop_environment(SHOP_FOLDER=str(tmp_path), **changes),
         capture_output=True,
         text=True,
         timeout=240,

@@ -46,5 +46,5 @@ KNOWN = [
 ]
 
 
-def is_known(kind, difference):
+def is_known_difference(kind, difference):
     return any(kind in kinds and fnmatchcase(difference, pattern) for kinds, pattern, _ in KNOWN)

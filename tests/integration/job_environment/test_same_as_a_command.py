@@ -6,10 +6,10 @@ import sys
 import pytest
 from django.db import connection
 
-from tests.integration.job_environment.known_differences import is_known
-from tests.support.factories import ready
+from tests.integration.job_environment.known_differences import is_known_difference
+from tests.support.factories import ready_job
 from tests.support.report import NEEDS_LINUX
-from tests.worker.project import FILES, Project, exit_code
+from tests.worker.project import FILES, Project, wait_for_exit_code
 
 pytestmark = [
     pytest.mark.process,
@@ -117,14 +117,14 @@ def project(tmp_path):
 
 def run(project, *arguments):
     with project.manage(*arguments) as process:
-        assert exit_code(process) == 0
+        assert wait_for_exit_code(process) == 0
 
 
 def drain(project, kinds, *options):
-    ready(now=None, name="shop.jobs.litter", priority=1)
+    ready_job(now=None, name="shop.jobs.litter", priority=1)
     for kind in kinds:
         payload = json.dumps({"args": [kind], "kwargs": {}})
-        ready(now=None, name=f"shop.jobs.{HANDLERS[kind]}", payload=payload, max_attempts=1)
+        ready_job(now=None, name=f"shop.jobs.{HANDLERS[kind]}", payload=payload, max_attempts=1)
     run(project, "backwave_worker", "--drain", "--concurrency", "1", *options)
 
 
@@ -138,7 +138,7 @@ def new_differences(project, kind):
     return [
         f"{kind}: {fact} = {job.get(fact)} (in a command: {command.get(fact)})"
         for fact in sorted(command | job)
-        if command.get(fact) != job.get(fact) and not is_known(kind, f"{fact} = {job.get(fact)}")
+        if command.get(fact) != job.get(fact) and not is_known_difference(kind, f"{fact} = {job.get(fact)}")
     ]
 
 

@@ -4,13 +4,13 @@ import pytest
 from django.conf import settings
 
 from tests.integration.operating_systems.support import Project
-from tests.support.databases import chosen
+from tests.support.databases import chosen_database
 
 
 @pytest.fixture(scope="session")
 def django_db_modify_db_settings(django_db_modify_db_settings, tmp_path_factory):
     """Give SQLite's file such a folder too."""
-    if chosen() == "sqlite":
+    if chosen_database() == "sqlite":
         folder = tmp_path_factory.mktemp("données à part")
         settings.DATABASES["default"]["TEST"]["NAME"] = str(folder / "db.sqlite3")
 

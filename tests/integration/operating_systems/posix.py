@@ -6,7 +6,7 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from tests.support.processes import alive
+from tests.support.processes import is_alive
 
 # There is no Ctrl-Break. The other way to ask for a stop stands in for it.
 SIGNALS = {"Ctrl-C": signal.SIGINT, "Ctrl-Break": signal.SIGTERM}
@@ -37,7 +37,7 @@ class Process:
 
     @property
     def has_exited(self) -> bool:
-        return not alive(self._pid)
+        return not is_alive(self._pid)
 
     def kill(self) -> None:
         os.kill(self._pid, signal.SIGKILL)

@@ -17,7 +17,15 @@ if sys.platform == "win32":
 else:
     from tests.integration.operating_systems.posix import Console, Process, write_script
 
-__all__ = ["Process", "Project", "ended", "error_of", "not_on_macos", "wait_for_end", "write_script"]
+__all__ = [
+    "Process",
+    "Project",
+    "not_on_macos",
+    "wait_for_error",
+    "wait_for_exit",
+    "wait_for_result",
+    "write_script",
+]
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
@@ -107,17 +115,17 @@ class Command:
         assert self.exit_code() == 0
 
 
-def ended(result):
+def wait_for_result(result):
     """Wait for a job's end, and return its result."""
     wait_until(lambda: result.refresh() or result.is_finished, what=f"the end of {result}")
     return result
 
 
-def error_of(result) -> str:
+def wait_for_error(result) -> str:
     """Wait for a job's end, and return the class and the traceback of its last error."""
-    error = ended(result).errors[-1]
+    error = wait_for_result(result).errors[-1]
     return f"{error.exception_class_path} {error.traceback}"
 
 
-def wait_for_end(*processes: Process) -> None:
+def wait_for_exit(*processes: Process) -> None:
     wait_until(lambda: all(each.has_exited for each in processes), what="the end of the processes")

@@ -6,7 +6,12 @@ import pytest
 from shop import jobs
 from shop.models import Entry
 
-from tests.integration.operating_systems.support import ended, error_of, not_on_macos, wait_for_end
+from tests.integration.operating_systems.support import (
+    not_on_macos,
+    wait_for_error,
+    wait_for_exit,
+    wait_for_result,
+)
 
 
 @pytest.mark.database
@@ -15,7 +20,7 @@ def test_a_runner_has_the_workers_environment_and_commits(project):
 
     assert project.worker("--drain").exit_code() == 0
 
-    assert ended(result).return_value == {"prefix": sys.prefix, "filling": "x" * 60_000}
+    assert wait_for_result(result).return_value == {"prefix": sys.prefix, "filling": "x" * 60_000}
     assert Entry.objects.get().what == "apart"
 
 
@@ -24,9 +29,9 @@ def test_a_time_out_kills_also_a_handler_that_keeps_the_interpreter_lock(project
     worker = project.worker()
     program = project.process("program")
 
-    assert "in hang" in error_of(hanging)
-    wait_for_end(program)
-    assert "Time" in error_of(spinning)
+    assert "in hang" in wait_for_error(hanging)
+    wait_for_exit(program)
+    assert "Time" in wait_for_error(spinning)
     worker.stop()
 
 
@@ -34,9 +39,9 @@ def test_a_crash_is_told_with_its_stack(project):
     result, worker = jobs.crash.enqueue(), project.worker()
     program = project.process("program")
 
-    assert ("0xC0000005" if sys.platform == "win32" else "SIGSEGV") in error_of(result)
-    assert "in crash" in error_of(result)
-    wait_for_end(program)
+    assert ("0xC0000005" if sys.platform == "win32" else "SIGSEGV") in wait_for_error(result)
+    assert "in crash" in wait_for_error(result)
+    wait_for_exit(program)
     worker.stop()
 
 
@@ -48,7 +53,7 @@ def test_a_failed_attempts_program_ends_before_the_outcome_is_recorded(project):
 
     project.release("runner")
 
-    assert "ValueError" in error_of(result)
+    assert "ValueError" in wait_for_error(result)
     assert program.has_exited
     assert not runner.has_exited
     worker.stop()
@@ -60,7 +65,7 @@ def test_max_memory_counts_the_runner_and_if_asked_its_programs(project):
     program = project.process("program")
 
     for result in results:
-        assert "more than max_memory=300" in error_of(result)
+        assert "more than max_memory=300" in wait_for_error(result)
     assert program.has_exited
     worker.stop()
 
@@ -73,7 +78,7 @@ def test_a_hard_kill_of_the_worker_ends_a_busy_runner_and_its_program(project):
 
     worker.process().kill()
 
-    wait_for_end(*left)
+    wait_for_exit(*left)
 
 
 def test_celerys_tasks_run_with_both_time_limits(project):

@@ -9,16 +9,16 @@ import pytest
 from shop import jobs
 from shop.models import Entry
 
-from tests.integration.operating_systems.support import Process, not_on_macos, wait_for_end, write_script
+from tests.integration.operating_systems.support import Process, not_on_macos, wait_for_exit, write_script
 from tests.support.ports import free_port
-from tests.support.processes import PATIENCE, wait_until
+from tests.support.processes import WAIT_TIMEOUT, wait_until
 
 either_way = pytest.mark.parametrize("options", [[], ["--reload"]], ids=["plain", "reload"])
 
 
 def order(port):
     """Ask for the page, and return the server's process; None if it doesn't listen."""
-    with closing(HTTPConnection("127.0.0.1", port, timeout=PATIENCE)) as browser:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT)) as browser:
         try:
             browser.request("GET", "/")
         except ConnectionRefusedError:
@@ -57,7 +57,7 @@ def test_a_hard_kill_leaves_no_server_and_no_worker(project, options):
 
     command.process().kill()
 
-    wait_for_end(server, worker)
+    wait_for_exit(server, worker)
 
 
 @either_way

@@ -13,11 +13,11 @@ from shop import jobs
 from shop.models import Entry
 
 from django_backwave.store.database.unresponsive import duplicate_socket
-from tests.integration.operating_systems.support import ended, error_of, wait_for_end
-from tests.support.databases import chosen
+from tests.integration.operating_systems.support import wait_for_error, wait_for_exit, wait_for_result
+from tests.support.databases import chosen_database
 from tests.support.processes import wait_until
 
-only_on_postgres = pytest.mark.skipif(chosen() != "postgres", reason="only on postgres")
+only_on_postgres = pytest.mark.skipif(chosen_database() != "postgres", reason="only on postgres")
 
 RABBITMQ_PORT = int(os.environ.get("BACKWAVE_TEST_RABBITMQ_PORT", 0))
 
@@ -48,7 +48,7 @@ def test_errors_and_log_lines_keep_letters_that_the_console_lacks(project):
 
     assert worker.exit_code() == 0
     for result in results:
-        assert f"ValueError: {jobs.PLACES}" in error_of(result)
+        assert f"ValueError: {jobs.PLACES}" in wait_for_error(result)
         assert f"On the way to {jobs.PLACES}" in result.log()
     assert worker.output.count("On the way to") == 2
     assert "Logging error" not in worker.output
@@ -68,7 +68,7 @@ def test_a_key_lets_the_handlers_finish(project, key, processes):
         project.release(name)
 
     assert worker.exit_code() == 0
-    assert [(ended(each).return_value, each.attempts) for each in results] == [(1, 1)] * 3
+    assert [(wait_for_result(each).return_value, each.attempts) for each in results] == [(1, 1)] * 3
     assert all(each.has_exited for each in running)
     assert "Traceback" not in worker.output
     assert "child_died" not in worker.output
@@ -93,7 +93,7 @@ def test_a_job_comes_back_after_a_hard_kill(project):
     project.process("first").kill()
     second = project.worker()
 
-    assert ended(result).attempts == 2
+    assert wait_for_result(result).attempts == 2
     assert booked() == ["second"]
     second.stop()
 
@@ -103,25 +103,25 @@ def test_a_dead_child_is_replaced_and_a_dead_supervisors_child_stops(project):
     supervisor = project.worker("--processes", "1", "--lease", "600")
 
     project.process("first").kill()
-    assert ended(result).attempts == 2
+    assert wait_for_result(result).attempts == 2
 
     child = project.process("second")
     supervisor.process().kill()
-    wait_for_end(child)
+    wait_for_exit(child)
     assert "action=worker_stopped" in supervisor.output
 
 
 def test_reload_runs_the_changed_code(project):
     project.release("thread")
     worker, file = project.worker("--reload"), project.folder / "shop" / "jobs.py"
-    assert ended(jobs.wait.enqueue("thread")).return_value == 1
+    assert wait_for_result(jobs.wait.enqueue("thread")).return_value == 1
 
     file.write_bytes(file.read_bytes().replace(b"VERSION = 1", b"VERSION = 2"))
     # The reloader's first look at the file may come after the change.
     wait_until(lambda: "reloading" in worker.output or file.touch())
     worker.wait_for("action=worker_started", times=2)
 
-    assert ended(jobs.wait.enqueue("thread")).return_value == 2
+    assert wait_for_result(jobs.wait.enqueue("thread")).return_value == 2
     child = project.process("thread")
     worker.stop()
     assert child.has_exited
@@ -136,7 +136,7 @@ def test_a_notification_wakes_the_worker(project):
     worker.wait_for("action=worker_started")
 
     for what in "abc":  # the worker's look at its start can't find them all
-        ended(jobs.book.enqueue(what))
+        wait_for_result(jobs.book.enqueue(what))
 
     assert "notify_unavailable" not in worker.output
     worker.stop()

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from django_backwave.system.windows_subprocesses import ProcessWatch, RunnerSubprocesses
-from tests.support.processes import PATIENCE
+from tests.support.processes import WAIT_TIMEOUT
 
 KEYBOARD = Path(__file__).with_name("keyboard.py")
 
@@ -27,7 +27,7 @@ class Console:
         """Only a process of that console can do it, and we would have to leave ours."""
         line = [sys._base_executable, "-IS", KEYBOARD, str(self.first.pid), key]
         flags = subprocess.DETACHED_PROCESS
-        done = subprocess.run(line, creationflags=flags, capture_output=True, timeout=PATIENCE)
+        done = subprocess.run(line, creationflags=flags, capture_output=True, timeout=WAIT_TIMEOUT)
         assert done.returncode == 0 or self.first.poll() is not None, done.stderr
 
     def close(self) -> None:

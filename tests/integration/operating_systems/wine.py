@@ -132,7 +132,7 @@ def broker() -> Iterator[dict[str, str]]:
         yield {}
         return
     with tempfile.TemporaryDirectory(prefix="backwave-") as folder:
-        node = rabbitmq_server.Rabbit(Path(folder))
+        node = rabbitmq_server.RabbitMQServer(Path(folder))
         try:
             node.start()
             yield {"BACKWAVE_TEST_RABBITMQ_PORT": str(node.port)}

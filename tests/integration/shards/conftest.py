@@ -8,7 +8,7 @@ from tests.integration.shards.support import ALIASES, Shards
 
 
 @pytest.fixture(scope="module")
-def made(django_db_setup, django_db_blocker, tmp_path_factory):
+def module_shards(django_db_setup, django_db_blocker, tmp_path_factory):
     with ExitStack() as stack:
         with django_db_blocker.unblock():
             shards = Shards(stack, tmp_path_factory.mktemp("shards"))
@@ -18,7 +18,7 @@ def made(django_db_setup, django_db_blocker, tmp_path_factory):
 
 
 @pytest.fixture
-def shards(made, settings):
+def shards(module_shards, settings):
     settings.BACKWAVE = {"SHARDS": ALIASES}
     settings.DATABASE_ROUTERS = ["tests.integration.shards.jobs.Router"]
-    return made
+    return module_shards

@@ -25,7 +25,7 @@ class Shards:
     """The last shard is behind a proxy, unless it is a file."""
 
     def __init__(self, stack, folder):
-        self.changes = {alias: {"NAME": _copy(alias, folder, stack)} for alias in ALIASES}
+        self.changes = {alias: {"NAME": _copy_database(alias, folder, stack)} for alias in ALIASES}
         self.proxy = None
         if connection.vendor != "sqlite":
             port = connection.settings_dict["PORT"] or {"postgresql": 5432, "mysql": 3306}[connection.vendor]
@@ -33,7 +33,7 @@ class Shards:
             self.changes[ALIASES[-1]] |= {"HOST": "127.0.0.1", "PORT": str(self.proxy.port)}
         for alias, changes in self.changes.items():
             connections.settings[alias] = connection.settings_dict | changes
-            stack.callback(_forget, alias)
+            stack.callback(_remove_alias, alias)
         self.environment = {
             "DJANGO_SETTINGS_MODULE": "tests.integration.shards.settings",
             "BACKWAVE_TEST_SHARDS": json.dumps(self.changes),
@@ -65,7 +65,7 @@ class Shards:
             self.proxy.restore()
 
 
-def _copy(alias, folder, stack):
+def _copy_database(alias, folder, stack):
     """Make an empty copy of the test's database, and return its name."""
     source = connection.settings_dict["NAME"]
     if connection.vendor == "sqlite":
@@ -75,43 +75,43 @@ def _copy(alias, folder, stack):
         return name
     name = f"{source}_{alias}"
     drop = f"DROP DATABASE IF EXISTS {name}" + " WITH (FORCE)" * (connection.vendor == "postgresql")
-    _send(drop)
-    stack.callback(_send, drop)
+    _execute(drop)
+    stack.callback(_execute, drop)
     if connection.vendor == "postgresql":
-        _send(
+        _execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
             "WHERE datname = current_database() AND pid <> pg_backend_pid()",
             f"CREATE DATABASE {name} TEMPLATE {source}",
         )
     else:
         tables = connection.introspection.table_names()
-        _send(f"CREATE DATABASE {name}", *(f"CREATE TABLE {name}.{each} LIKE {each}" for each in tables))
+        _execute(f"CREATE DATABASE {name}", *(f"CREATE TABLE {name}.{each} LIKE {each}" for each in tables))
     return name
 
 
-def _send(*statements):
+def _execute(*statements):
     with connection.cursor() as cursor:
         for sql in statements:
             cursor.execute(sql)
 
 
-def _forget(alias):
+def _remove_alias(alias):
     connections[alias].close()
     del connections[alias], connections.settings[alias]
 
 
-def homes(result):
+def databases_with_job(result):
     """Return the databases that have a row with this job's id."""
     return [
         alias for alias in ("default", *ALIASES) if Job.objects.using(alias).filter(pk=result.id).exists()
     ]
 
 
-def entries(alias, prefix=""):
+def entry_keys(alias, prefix=""):
     return sorted(Entry.objects.using(alias).filter(key__startswith=prefix).values_list("key", flat=True))
 
 
-def declare(task, name, occurrence="at", **options):
+def declare_schedule(task, name, occurrence="at", **options):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
             declarations,

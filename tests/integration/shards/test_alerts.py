@@ -13,13 +13,13 @@ from django_backwave import JobState
 from django_backwave.admin.shards import urls
 from django_backwave.models import Job
 from django_backwave.shards import serving_shard
-from tests.alerts.conftest import inbox, mails  # noqa: F401
-from tests.alerts.worker_support import given, wait_for_looks
+from tests.alerts.conftest import inbox, mail_file  # noqa: F401
+from tests.alerts.worker_support import alert_environment, wait_for_alert_polls
 from tests.integration.shards.support import ALIASES, SHARDED
-from tests.monitoring.why.support import serve
+from tests.monitoring.why.support import register_live_worker
 from tests.support import processes
-from tests.support.factories import ready
-from tests.support.processes import journal
+from tests.support.factories import ready_job
+from tests.support.processes import read_journal
 
 pytestmark = [*SHARDED, pytest.mark.only_on("postgres", "mysql"), pytest.mark.extra_on("mysql")]
 
@@ -27,7 +27,7 @@ LAST = ALIASES[-1]
 
 
 def quarantine(alias, now):
-    job = ready(using=alias, now=now, queue="default")
+    job = ready_job(using=alias, now=now, queue="default")
     Job.objects.using(alias).filter(pk=job.pk).update(state=JobState.QUARANTINED, finished_at=job.due_at)
 
 
@@ -40,7 +40,7 @@ def test_a_shard_that_is_away_is_told_once_and_clears_nothing(shards, inbox, clo
         for number in range(count):
             clock.advance(minutes=2)
             for alias in aliases:
-                serve(using=alias, now=clock.now + timedelta(minutes=1))
+                register_live_worker(using=alias, now=clock.now + timedelta(minutes=1))
             with serving_shard(aliases[1 + number]):
                 sent += inbox.minutes(is_served=False)
         return sent
@@ -71,12 +71,12 @@ def test_a_link_leads_to_the_shards_site(shards, inbox, clock, settings):  # noq
 
 @pytest.mark.not_on("mysql")
 @pytest.mark.process
-def test_workers_of_two_shards_send_one_mail_about_a_third(shards, mails):  # noqa: F811
+def test_workers_of_two_shards_send_one_mail_about_a_third(shards, mail_file):  # noqa: F811
     quarantine("asia", None)
-    environment = shards.environment | given(mails, base="tests.integration.shards.settings")
+    environment = shards.environment | alert_environment(mail_file, base="tests.integration.shards.settings")
     with ExitStack() as stack:
         for alias in ("eu", "us"):
             stack.enter_context(processes.worker("--shard", alias, **environment))
-        wait_for_looks(4)
+        wait_for_alert_polls(4)
 
-    assert len([each for each in journal(mails) if "Database asia: 1 job" in each]) == 1
+    assert len([each for each in read_journal(mail_file) if "Database asia: 1 job" in each]) == 1

@@ -8,7 +8,7 @@ from django.db import connection, transaction
 from django_backwave import job, on_shard, why
 from django_backwave.exceptions import ForeignTransaction, InvalidShard
 from django_backwave.testing import enqueued_jobs, run_jobs
-from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
+from tests.contrib.celery.conftest import celery_folder, tasks  # noqa: F401
 from tests.integration.shards.support import ALIASES, SHARDED
 from tests.support.report import NEEDS_NEW_CELERY
 

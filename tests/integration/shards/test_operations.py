@@ -8,7 +8,7 @@ from django_backwave.exceptions import ForeignTransaction
 from django_backwave.models import Job
 from django_backwave.testing import enqueued_jobs
 from tests.integration.shards.jobs import tick, where
-from tests.integration.shards.support import ALIASES, SHARDED, declare
+from tests.integration.shards.support import ALIASES, SHARDED, declare_schedule
 
 pytestmark = [*SHARDED, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -39,7 +39,7 @@ def test_transactions_on_all_of_their_shards_take_the_operation_back():
 
 def test_a_result_and_a_declared_schedule_are_not_changed_outside_the_transaction(clock):
     result = where.using(database="us").enqueue()
-    declare(tick.using(database="us"), "hourly")
+    declare_schedule(tick.using(database="us"), "hourly")
 
     for call in (result.cancel, result.requeue, result.discard, lambda: schedules.pause("hourly")):
         with transaction.atomic(using="eu"), pytest.raises(ForeignTransaction, match="than 'us'"):

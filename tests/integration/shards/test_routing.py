@@ -51,7 +51,13 @@ from django_backwave.testing import (
 from tests.amqp.support import payments  # noqa: F401
 from tests.app.models import Entry
 from tests.integration.shards.jobs import forward, fulfil, pay, tick, touch, where
-from tests.integration.shards.support import ALIASES, SHARDED, declare, entries, homes
+from tests.integration.shards.support import (
+    ALIASES,
+    SHARDED,
+    databases_with_job,
+    declare_schedule,
+    entry_keys,
+)
 
 pytestmark = [
     *SHARDED,
@@ -79,7 +85,7 @@ def within(*blocks):
 def test_an_enqueue_follows_the_open_transaction(open_on, home):
     result = within(*open_on)
 
-    assert (homes(result), result.database, result.handle.database) == ([home], home, home)
+    assert (databases_with_job(result), result.database, result.handle.database) == ([home], home, home)
 
 
 def test_a_rollback_takes_the_job_and_a_callback_enqueues_in_its_shard():
@@ -92,7 +98,7 @@ def test_a_rollback_takes_the_job_and_a_callback_enqueues_in_its_shard():
     with transaction.atomic(using="eu"):
         transaction.on_commit(lambda: made.append(where.enqueue()), using="eu")
 
-    assert [homes(each) for each in (gone, *made)] == [[], ["us"], ["eu"]]
+    assert [databases_with_job(each) for each in (gone, *made)] == [[], ["us"], ["eu"]]
 
 
 def test_a_callback_that_a_test_captures_enqueues_in_its_shard():
@@ -101,7 +107,7 @@ def test_a_callback_that_a_test_captures_enqueues_in_its_shard():
     with block, TestCase.captureOnCommitCallbacks(using="us", execute=True):
         transaction.on_commit(lambda: made.append(where.enqueue()), using="us")
 
-    assert homes(made[0]) == ["us"]
+    assert databases_with_job(made[0]) == ["us"]
 
 
 def test_a_job_that_could_commit_without_its_transaction_is_refused(settings):
@@ -150,7 +156,7 @@ def test_each_way_to_enqueue_keeps_its_shard():
         in_("us").using(key="k").enqueue(),
     ]
 
-    assert [(*homes(each), each.database) for each in found] == [
+    assert [(*databases_with_job(each), each.database) for each in found] == [
         (alias, alias) for alias in ("asia", "us", "eu", "us", "us")
     ]
 
@@ -240,7 +246,7 @@ def test_an_instance_is_not_saved_over_another_shards_row():
     touch.using(database="default").enqueue(entry)  # there the router leaves it where it is
     run_jobs()
 
-    assert [entries(alias) for alias in ("default", "eu", "us")] == [[], ["of eu"], []]
+    assert [entry_keys(alias) for alias in ("default", "eu", "us")] == [[], ["of eu"], []]
 
 
 def test_an_instance_of_the_usual_database_is_not_saved_over_a_shards_row():
@@ -253,7 +259,7 @@ def test_an_instance_of_the_usual_database_is_not_saved_over_a_shards_row():
         shared = touch.enqueue(user)  # the router leaves users where they are
     run_jobs()
 
-    assert (shared.wait(0), entries("eu"), User.objects.using("eu").count()) == (None, ["of eu"], 0)
+    assert (shared.wait(0), entry_keys("eu"), User.objects.using("eu").count()) == (None, ["of eu"], 0)
 
 
 def test_stored_arguments_are_not_saved_over_another_shards_row():
@@ -276,17 +282,19 @@ def test_a_schedules_instance_is_not_saved_over_another_shards_row(clock):
     with on_shard("us"), pytest.raises(InvalidSchedule, match="would write it to 'us'"):
         schedules.put("stored", touch, "@daily", args=[entry])
     with pytest.raises(InvalidSchedule, match="would write it to 'us'"):
-        declare(touch.using(database="us"), "declared", args=[entry], occurrence=None)
+        declare_schedule(touch.using(database="us"), "declared", args=[entry], occurrence=None)
     with on_shard("eu"):
         with pytest.raises(InvalidSchedule, match="Name its shard with on_shard"):
             schedules.put("stored", touch.using(database="eu"), "@daily", args=[entry])
         assert schedules.put("stored", touch, "@daily", args=[entry])
-    assert declare(touch.using(database="eu"), "declared", args=[entry], occurrence=None).shard == "eu"
+    assert (
+        declare_schedule(touch.using(database="eu"), "declared", args=[entry], occurrence=None).shard == "eu"
+    )
 
 
 def test_on_shard_is_no_decorator():
     with pytest.raises(TypeError, match="no decorator"):
-        on_shard("eu")(entries)
+        on_shard("eu")(entry_keys)
 
 
 def test_an_operation_without_ids_needs_a_shard():
@@ -317,7 +325,7 @@ def test_handlers_find_their_rows_and_their_threads_know_the_shard():
         assert [run.result.output for run in run_jobs()] == ["eu", "eu"]
 
     assert [run.result.output for run in run_jobs()] == [None, "us", "us"]
-    assert ([entries(each, "paid") for each in ("eu", "us", "asia")], current_shard()) == (
+    assert ([entry_keys(each, "paid") for each in ("eu", "us", "asia")], current_shard()) == (
         [["paid:7"], ["paid:7"], []],
         None,
     )
@@ -334,7 +342,7 @@ def test_an_atomic_job_may_not_write_to_another_shard(home, alias):
 
     with pytest.raises(NotAtomic, match="current_shard"):
         run_jobs()
-    assert entries(alias) == []
+    assert entry_keys(alias) == []
 
 
 def test_a_messages_handler_has_the_shard_of_its_inbox(payments):  # noqa: F811
@@ -345,19 +353,19 @@ def test_a_messages_handler_has_the_shard_of_its_inbox(payments):  # noqa: F811
 
     receive(on_order, {})
 
-    assert (entries("us"), [each.database for each in enqueued_jobs()]) == (["received"], ["us"])
+    assert (entry_keys("us"), [each.database for each in enqueued_jobs()]) == (["received"], ["us"])
 
 
 def test_the_outbox_leads_from_one_shard_to_another():
     with transaction.atomic(using="eu"):
         result = forward.using(outbox="eu", database="us").enqueue("eu", "asia")
-    assert (homes(result), why(result).reasons[0].code) == (["eu"], "on-its-way")
+    assert (databases_with_job(result), why(result).reasons[0].code) == (["eu"], "on-its-way")
     with pytest.raises(TaskResultDoesNotExist):
         forward.get_result(result.id)  # its delivery has the same id
 
     run_jobs()
 
-    assert [entries(each) for each in ALIASES] == [["hop:1"], ["hop:2"], ["hop:0"], []]
+    assert [entry_keys(each) for each in ALIASES] == [["hop:1"], ["hop:2"], ["hop:0"], []]
     assert forward.get_result(result.id).database == "us"
 
 
@@ -396,7 +404,7 @@ def test_steps_events_and_waits_work_in_each_shard(clock):
         "by id",
         "dead-lettered",
     ]
-    assert [entries(alias) for alias in ALIASES] == [["booked:7"]] * 4
+    assert [entry_keys(alias) for alias in ALIASES] == [["booked:7"]] * 4
 
 
 def test_an_event_with_a_key_goes_to_the_shard_that_its_task_names():
@@ -424,10 +432,10 @@ def test_the_assertions_see_a_job_in_a_shards_outbox():
 
 
 def test_a_declared_schedule_belongs_to_one_shard(clock):
-    declare(tick, "usual")
-    declare(tick.using(database="asia"), "named")
+    declare_schedule(tick, "usual")
+    declare_schedule(tick.using(database="asia"), "named")
     with pytest.raises(InvalidSchedule, match="'other' is no shard"):
-        declare(tick.using(database="other"), "lost")
+        declare_schedule(tick.using(database="other"), "lost")
 
     made = [
         each

@@ -22,7 +22,7 @@ from django_backwave.shards import serving_shard
 from django_backwave.testing import enqueued_jobs, run_jobs
 from tests.app.models import Entry
 from tests.integration.shards.jobs import Router, tick, where
-from tests.integration.shards.support import ALIASES, SHARDED, entries, homes
+from tests.integration.shards.support import ALIASES, SHARDED, databases_with_job, entry_keys
 
 pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -60,7 +60,7 @@ def test_an_instance_outside_a_transaction_is_settled_in_its_own_shard():
     settle.enqueue(order_in("eu"))
     run_jobs()
 
-    assert (entries("default"), entries("eu")) == (["open:1"], ["paid"])
+    assert (entry_keys("default"), entry_keys("eu")) == (["open:1"], ["paid"])
 
 
 def test_an_instance_chooses_in_each_way_to_enqueue():
@@ -84,7 +84,7 @@ def test_an_instance_chooses_in_each_way_to_enqueue():
     run_jobs()
 
     assert [each.database for each in found] == ["eu"] * 9
-    assert all("eu" in homes(each) for each in found)
+    assert all("eu" in databases_with_job(each) for each in found)
     assert [alias for alias in ("default", *ALIASES) if Schedule.objects.using(alias).exists()] == ["eu"]
 
 
@@ -119,7 +119,7 @@ def test_many_calls_go_each_to_its_shard_and_all_or_none():
     with pytest.raises(DuplicateKey):
         enqueue_many(once, [((order_in("eu", 4),), {}), ((orders[0],), {})])
 
-    assert [(homes(each), each.key) for each in results] == [
+    assert [(databases_with_job(each), each.key) for each in results] == [
         (["us"], "order:1"),
         (["eu"], "order:2"),
         (["us"], "order:3"),

@@ -20,7 +20,7 @@ from django_backwave.models import Job
 from django_backwave.monitoring import health
 from tests.app.models import Entry
 from tests.integration.shards.jobs import forward, pay, polls, tick, where, where_apart
-from tests.integration.shards.support import ALIASES, SHARDED, entries
+from tests.integration.shards.support import ALIASES, SHARDED, entry_keys
 from tests.support import processes
 from tests.support.processes import wait_until
 
@@ -31,20 +31,20 @@ on_a_server = pytest.mark.only_on("postgres", "mysql")
 
 
 def serving(shards, *arguments, **environment):
-    return processes.command(
+    return processes.running_command(
         "backwave_worker", "--shard", "all", *arguments, **shards.environment | environment
     )
 
 
 def run(shards, *arguments, **environment):
     # A drain of all shards starts a process for each of them, and again in each round.
-    deadline = len(ALIASES) * processes.PATIENCE
+    deadline = len(ALIASES) * processes.WAIT_TIMEOUT
     return processes.run_command(*arguments, deadline=deadline, **shards.environment | environment)
 
 
 def pids(process, alias):
     """Return the process ids of a shard's workers, the newest last."""
-    lines = process.said("action=worker_started", f"database={alias} ")
+    lines = process.lines_with("action=worker_started", f"database={alias} ")
     return [int(re.search(r"worker=\S+?:(\d+)", line)[1]) for line in lines]
 
 
@@ -62,7 +62,7 @@ def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
     assert drain.code == 0, drain
     assert [each.wait(0) for each in results] == [None, "us", "eu"]
     assert results[2].log().endswith(": apart\n")
-    assert [entries(alias) for alias in ALIASES] == [["hop:0"], ["hop:1"], ["hop:2"], []]
+    assert [entry_keys(alias) for alias in ALIASES] == [["hop:0"], ["hop:1"], ["hop:2"], []]
 
 
 @pytest.mark.extra
@@ -74,14 +74,14 @@ def test_a_drain_fails_if_one_shard_has_a_job_that_got_no_runner(shards):
     drain = run(shards, "backwave_worker", "--shard", "all", "--drain")
 
     assert drain.code == 1, drain
-    assert drain.said("action=drain_incomplete", result.id)
+    assert drain.lines_with("action=drain_incomplete", result.id)
 
 
 def test_a_worker_says_that_it_serves_one_shard_unless_it_was_told_to(shards):
     plain, told = (run(shards, "backwave_worker", "--drain", *more) for more in ((), ("--shard", "default")))
 
-    assert plain.said("WARNING", "action=one_shard", "database=default", "--shard all")
-    assert (told.code, told.said("action=one_shard")) == (0, [])
+    assert plain.lines_with("WARNING", "action=one_shard", "database=default", "--shard all")
+    assert (told.code, told.lines_with("action=one_shard")) == (0, [])
 
 
 @contextmanager
@@ -134,7 +134,7 @@ def ledger(shards, *, each, away_for, children):
         process.send(signal.SIGTERM)
         process.wait()
     for alias in ALIASES:
-        assert entries(alias, "paid") == sorted(f"paid:{alias}{number}" for number in range(each))
+        assert entry_keys(alias, "paid") == sorted(f"paid:{alias}{number}" for number in range(each))
 
 
 def longest_pause(alias):
@@ -178,18 +178,18 @@ def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_i
     arguments = ("--shard", f"{LAST},eu", "--heartbeat-file", str(alive))
     with (
         getattr(shards, how)(),
-        processes.command("backwave_worker", *arguments, **shards.environment) as process,
+        processes.running_command("backwave_worker", *arguments, **shards.environment) as process,
     ):
         process.wait_for("action=child_not_started", f"shard={LAST}")
         for handler in (where, where_apart):
-            assert handler.using(database="eu").enqueue().wait(processes.PATIENCE) == "eu"
+            assert handler.using(database="eu").enqueue().wait(processes.WAIT_TIMEOUT) == "eu"
         assert run(shards, "backwave_prune", "--shard", "eu").code == 0
         os.kill(pids(process, "eu")[0], signal.SIGKILL)
         alive.unlink(missing_ok=True)
         wait_until(lambda: len(pids(process, "eu")) == 2 and alive.exists(), what=process)
         shards.proxy.restore()
 
-        assert late.wait(processes.PATIENCE) == LAST
+        assert late.wait(processes.WAIT_TIMEOUT) == LAST
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
@@ -198,7 +198,7 @@ def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_i
 @on_a_server
 def test_a_silent_shard_takes_no_slots_of_another_and_delays_no_restart(shards):
     arguments = ("--shard", f"eu,{LAST}", "--concurrency", "2")
-    with processes.command("backwave_worker", *arguments, **shards.environment) as process:
+    with processes.running_command("backwave_worker", *arguments, **shards.environment) as process:
         for alias in ("eu", LAST):
             process.wait_for("action=worker_started", f"database={alias} ")
         with shards.last_silent():
@@ -207,9 +207,9 @@ def test_a_silent_shard_takes_no_slots_of_another_and_delays_no_restart(shards):
             os.kill(pids(process, LAST)[0], signal.SIGKILL)
             process.wait_for("action=child_died", f"shard={LAST}")
             os.kill(pids(process, "eu")[0], signal.SIGKILL)
-            assert where.using(database="eu").enqueue().wait(processes.PATIENCE) == "eu"
+            assert where.using(database="eu").enqueue().wait(processes.WAIT_TIMEOUT) == "eu"
 
-        assert [each.wait(processes.PATIENCE) for each in sent] == [LAST] * 4
+        assert [each.wait(processes.WAIT_TIMEOUT) for each in sent] == [LAST] * 4
         process.send(signal.SIGTERM)
         process.wait()
 
@@ -232,11 +232,11 @@ def test_readers_give_up_on_a_silent_shard(shards, settings):
     health.concern_cache.found.clear()
 
     assert [each for each in told if "does not answer" in each] == [f"{LAST}: The database does not answer."]
-    assert (status.code, len(status.said("has not answered"))) == (1, 1)
+    assert (status.code, len(status.lines_with("has not answered"))) == (1, 1)
 
 
 def test_a_broken_project_ends_the_supervisor(shards):
     with serving(shards, BACKWAVE_TEST_MODULES="tests.no_such_module") as process:
         assert process.wait() == 1
 
-    assert len(process.said("action=child_not_started")) == 1
+    assert len(process.lines_with("action=child_not_started")) == 1

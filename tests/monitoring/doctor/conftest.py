@@ -7,7 +7,7 @@ from django_backwave.models import Job
 
 
 @pytest.fixture(scope="module", autouse=True)
-def vacuumed(django_db_setup, django_db_blocker):
+def vacuumed_tables(django_db_setup, django_db_blocker):
     """Remove the dead rows that earlier tests have left, because the doctor would warn of them."""
     if connection.vendor == "postgresql":
         with django_db_blocker.unblock(), connection.cursor() as cursor:

@@ -9,10 +9,10 @@ from django.core.management import call_command
 
 from django_backwave.store.running.heartbeat import register_worker
 
-NAME = "tests.app.jobs.add"
+JOB_NAME = "tests.app.jobs.add"
 
 
-def doctor(*arguments: str) -> tuple[str, int]:
+def run_doctor(*arguments: str) -> tuple[str, int]:
     """Run the command; return what it printed, and its exit code."""
     out, code = StringIO(), 0
     try:
@@ -22,8 +22,8 @@ def doctor(*arguments: str) -> tuple[str, int]:
     return out.getvalue(), code
 
 
-def serve() -> None:
+def register_live_worker() -> None:
     register_worker(
-        name="host:1:a", host="host", pid=1, started_at=datetime.now(UTC), queues=None, names=[NAME],
+        name="host:1:a", host="host", pid=1, started_at=datetime.now(UTC), queues=None, names=[JOB_NAME],
         concurrency=1, version="1", using="default",
     )  # fmt: skip

@@ -26,29 +26,29 @@ from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.change_jobs import reschedule, run_now
 from django_backwave.store.operate.pause import pause
 from django_backwave.store.running.heartbeat import register_worker, renew
-from tests.monitoring.support import OF_THE_SERVER
+from tests.monitoring.support import SERVER_WIDE_CHECKS
 from tests.store.races import fresh_transactions
 from tests.support.factories import (
     ERROR,
     FAILED,
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     SUCCEEDED,
     WORKER,
-    after,
-    attempts,
+    attempts_of,
     claim,
-    claimed,
-    contents,
-    lapsed,
+    claim_again,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
     new_job,
-    ready,
-    reclaimed,
-    report,
-    row,
+    now_plus,
+    ready_job,
     second_connection,
-    send,
+    settle_reports,
+    snapshot_tables,
 )
 from tests.support.processes import wait_until
 
@@ -70,7 +70,7 @@ def found(*, now=NOW, known=(NAME,), **limits):
     return {
         result.check: (result.severity, result.text)
         for result in results
-        if result.severity in (Severity.WARNING, Severity.ERROR) and result.check not in OF_THE_SERVER
+        if result.severity in (Severity.WARNING, Severity.ERROR) and result.check not in SERVER_WIDE_CHECKS
     }
 
 
@@ -112,8 +112,8 @@ class unconstrained:  # noqa: N801 - it reads as what it says
 
 def done(job, outcome=SUCCEEDED, now=NOW):
     """Settle a claimed job, and return its row."""
-    send(report(job, outcome), now=now)
-    return row(job)
+    settle_reports(make_report(job, outcome), now=now)
+    return job_row(job)
 
 
 # Silence.
@@ -210,7 +210,7 @@ class _Day:
         return self.chance.sample(ids, min(len(ids), 2))
 
     def enqueue(self) -> None:
-        ready(
+        ready_job(
             now=self.now,
             queue=self.chance.choice(self.QUEUES),
             max_attempts=self.chance.choice((1, 2, 5)),
@@ -218,7 +218,7 @@ class _Day:
         )
 
     def claim(self) -> None:
-        worker = self.chance.choice((WORKER, STRANGER))
+        worker = self.chance.choice((WORKER, OTHER_WORKER))
         queue = self.chance.choice(self.QUEUES)
         jobs = claim(queue, 3, worker=worker, lease=LEASE, using="default", now=self.now)
         self.running += [(worker, job) for job in jobs if self.chance.random() < 0.8]
@@ -233,7 +233,11 @@ class _Day:
         )  # fmt: skip
         if self.chance.random() < 0.1:
             self.running.append((worker, job))  # it will be reported twice
-        send(report(job, outcome, started_after=self.chance.choice((None, 0.5))), worker=worker, now=self.now)
+        settle_reports(
+            make_report(job, outcome, started_after=self.chance.choice((None, 0.5))),
+            worker=worker,
+            now=self.now,
+        )
 
     def cancel(self) -> None:
         cancel(self.jobs(*JobState), using="default", now=self.now)
@@ -265,19 +269,19 @@ class _Day:
         """Run the same writes as an atomic completion, inside the test's own transaction."""
         if self.running:
             worker, job = self.running.pop()
-            send(report(job, SUCCEEDED, sent_before=True), worker=worker, now=self.now)
+            settle_reports(make_report(job, SUCCEEDED, sent_before=True), worker=worker, now=self.now)
 
 
 def test_a_history_of_which_the_oldest_were_dropped_is_no_finding():
     """The dropped ones may all have been failures."""
-    job = claimed(max_attempts=10_000)
+    job = claimed_job(max_attempts=10_000)
     for _ in range(KEPT_ATTEMPTS + 2):
-        send(report(job, Failed(ERROR, delay=1)), now=NOW)
+        settle_reports(make_report(job, Failed(ERROR, delay=1)), now=NOW)
         Job.objects.update(due_at=NOW)
-        job = reclaimed(job)
+        job = claim_again(job)
     done(job)
 
-    assert (len(attempts(job)), row(job).failures) == (KEPT_ATTEMPTS, KEPT_ATTEMPTS + 2)
+    assert (len(attempts_of(job)), job_row(job).failures) == (KEPT_ATTEMPTS, KEPT_ATTEMPTS + 2)
     assert found() == {}
     broken(job, failures=KEPT_ATTEMPTS + 4)
     assert list(found()) == ["failures"]
@@ -285,7 +289,7 @@ def test_a_history_of_which_the_oldest_were_dropped_is_no_finding():
 
 def test_a_row_that_moves_on_between_two_reads_is_no_finding(monkeypatch):
     """A history is believed only if its row is the same afterwards: no snapshot is held."""
-    job = claimed()
+    job = claimed_job()
     real = rows._summarize_attempts
 
     def settled_meanwhile(job_ids, using):
@@ -299,13 +303,13 @@ def test_a_row_that_moves_on_between_two_reads_is_no_finding(monkeypatch):
 
 def test_an_examination_writes_nothing():
     for state in (JobState.READY, JobState.SUCCEEDED):
-        ready(state=state)
-    before = contents()
+        ready_job(state=state)
+    before = snapshot_tables()
 
     with CaptureQueriesContext(connection) as sent:
         found()
 
-    assert contents() == before
+    assert snapshot_tables() == before
     verbs = {query["sql"].split()[0].upper() for query in sent}
     assert verbs <= {"SELECT", "WITH", "SHOW", "PRAGMA", "SAVEPOINT", "RELEASE"}
 
@@ -326,7 +330,7 @@ ENDED = {"finished_at": NOW}
     ids=str,
 )
 def test_a_running_row_that_is_broken(columns, check):
-    job = claimed()
+    job = claimed_job()
     broken(job, **columns)
 
     [(name, (severity, text))] = found().items()
@@ -348,7 +352,7 @@ def test_a_running_row_that_is_broken(columns, check):
     ids=str,
 )
 def test_a_ready_row_that_is_broken(columns, check):
-    broken(job := ready(), **columns)
+    broken(job := ready_job(), **columns)
 
     assert list(found()) == [check]
     assert str(job.pk) in found()[check][1]
@@ -357,7 +361,7 @@ def test_a_ready_row_that_is_broken(columns, check):
 @pytest.mark.parametrize("state", sorted(TERMINAL), ids=str)
 def test_a_finished_row_without_its_time(state):
     """Found wherever it lies: there is an index on it."""
-    job = done(claimed())
+    job = done(claimed_job())
     Attempt.objects.update(outcome=AttemptOutcome.FAILED if state is JobState.DEAD_LETTERED else "succeeded")
     if state in (JobState.CANCELLED, JobState.QUARANTINED):
         Attempt.objects.all().delete()
@@ -367,7 +371,7 @@ def test_a_finished_row_without_its_time(state):
 
 
 def test_failures_that_no_attempt_has_had():
-    job = done(claimed(), FAILED)
+    job = done(claimed_job(), FAILED)
     assert found() == {}
     broken(job, failures=2)
 
@@ -380,21 +384,21 @@ def test_failures_that_no_attempt_has_had():
 
 
 def test_a_hand_back_and_a_snooze_are_no_failures():
-    job = done(claimed(), Snoozed(1))
+    job = done(claimed_job(), Snoozed(1))
     broken(job, failures=1)
 
     assert list(found()) == ["failures"]
 
 
 def test_an_attempt_that_has_not_begun():
-    job = done(claimed(), FAILED)
+    job = done(claimed_job(), FAILED)
     broken(job, attempt=0)
 
     assert list(found()) == ["attempt-numbers"]
 
 
 def test_a_running_attempt_with_an_outcome():
-    job = claimed()
+    job = claimed_job()
     Attempt.objects.create(job_id=job.job_id, number=1, worker=WORKER, finished_at=NOW, outcome="released")
 
     assert list(found()) == ["outcomes"]
@@ -412,13 +416,13 @@ def test_a_running_attempt_with_an_outcome():
     ids=str,
 )
 def test_a_state_that_the_history_contradicts(outcome, columns):
-    broken(done(claimed(), outcome), **columns)
+    broken(done(claimed_job(), outcome), **columns)
 
     assert list(found(dead=1)) == ["outcomes"]
 
 
 def test_a_success_whose_history_was_deleted():
-    done(claimed())
+    done(claimed_job())
     Attempt.objects.all().delete()
 
     assert list(found()) == ["outcomes"]
@@ -426,7 +430,7 @@ def test_a_success_whose_history_was_deleted():
 
 def test_many_rows_are_counted_and_three_are_named():
     for _ in range(5):
-        broken(ready(), worker=WORKER)
+        broken(ready_job(), worker=WORKER)
 
     [(_, text)] = found().values()
 
@@ -439,17 +443,17 @@ def test_many_rows_are_counted_and_three_are_named():
 
 def test_leases_that_nobody_sweeps():
     for _ in range(3):
-        lapsed()
-    assert list(found(now=after(120))) == []
-    [(check, (severity, text))] = found(now=after(121), rows=2).items()
+        job_with_expired_lease()
+    assert list(found(now=now_plus(120))) == []
+    [(check, (severity, text))] = found(now=now_plus(121), rows=2).items()
     assert (check, severity) == ("lapsed-leases", Severity.WARNING)
     assert text.endswith("ran out 2 min 1 s ago, and no worker has swept it.")
 
 
 def test_late_jobs_are_told_of_each_queue():
-    ready(queue="mail", now=after(-7000))
-    ready(queue="mail", now=after(-10))
-    ready(queue="reports", now=after(-10))
+    ready_job(queue="mail", now=now_plus(-7000))
+    ready_job(queue="mail", now=now_plus(-10))
+    ready_job(queue="reports", now=now_plus(-10))
     serve(None)
 
     assert found() == {
@@ -462,9 +466,9 @@ def test_late_jobs_are_told_of_each_queue():
 
 
 def test_queues_that_nobody_serves():
-    ready(queue="mail", now=after(-121))
-    ready(queue="reports", now=after(-61))
-    ready(queue="later", now=after(-119))
+    ready_job(queue="mail", now=now_plus(-121))
+    ready_job(queue="reports", now=now_plus(-61))
+    ready_job(queue="later", now=now_plus(-119))
     serve(["reports"])
 
     assert found()["unserved-queues"] == (Severity.WARNING, "No live worker serves the queue mail.")
@@ -473,8 +477,8 @@ def test_queues_that_nobody_serves():
 
 
 def test_what_is_paused_is_neither_late_nor_unserved():
-    ready(queue="mail", now=after(-7000))
-    ready(queue="reports", name="old", now=after(-7000))
+    ready_job(queue="mail", now=now_plus(-7000))
+    ready_job(queue="reports", name="old", now=now_plus(-7000))
     pause(Pause.Kind.QUEUE, "mail", using="default", now=NOW)
     pause(Pause.Kind.NAME, "old", using="default", now=NOW)
 
@@ -483,9 +487,9 @@ def test_what_is_paused_is_neither_late_nor_unserved():
 
 def test_names_that_nobody_knows_are_counted():
     for _ in range(2):
-        ready(name="shop.gone")
-    ready(name="shop.other")
-    ready()
+        ready_job(name="shop.gone")
+    ready_job(name="shop.other")
+    ready_job()
     serve(None, names=["shop.other"])
 
     severity, text = found()["unknown-names"]
@@ -504,19 +508,19 @@ def test_names_of_code_that_cannot_be_imported_are_not_available():
 
 
 def test_a_pause_that_may_have_been_forgotten():
-    pause(Pause.Kind.QUEUE, "mail", using="default", now=after(-3601))
-    pause(Pause.Kind.NAME, "shop.old", using="default", now=after(-3600))
+    pause(Pause.Kind.QUEUE, "mail", using="default", now=now_plus(-3601))
+    pause(Pause.Kind.NAME, "shop.old", using="default", now=now_plus(-3600))
 
     assert found() == {"pauses": (Severity.WARNING, "The queue mail has been paused for 1 h.")}
 
 
 def test_workers_that_say_nothing_any_more():
-    serve(None, now=after(-30))
+    serve(None, now=now_plus(-30))
     assert list(found()) == ["silent-workers"]
     assert found()["silent-workers"][1] == "1 worker not seen for more than 30 s: host:1:a."
 
     for seconds in (29, 3601):
-        Worker.objects.update(seen_at=after(-seconds))
+        Worker.objects.update(seen_at=now_plus(-seconds))
         assert found() == {}
 
 
@@ -634,7 +638,7 @@ def test_no_statement_waits_for_the_write_lock_past_the_time_out():
 def test_writers_that_take_turns_are_no_lasting_write_lock():
     def next_writer(run, sql, params, many, context):
         if sql == "BEGIN IMMEDIATE":
-            ready(using=other)
+            ready_job(using=other)
             cursor.execute("BEGIN IMMEDIATE")
             try:
                 return run(sql, params, many, context)
@@ -674,9 +678,9 @@ def test_a_transaction_that_stays_open():
 
 @committing
 @pytest.mark.only_on("postgres")
-@pytest.mark.usefixtures("no_vacuum")
+@pytest.mark.usefixtures("no_autovacuum")
 def test_a_table_full_of_dead_rows():
-    job = ready()
+    job = ready_job()
     for number in range(20):
         Job.objects.filter(pk=job.pk).update(priority=number)
     with connection.cursor() as cursor:
@@ -691,10 +695,10 @@ def test_a_table_full_of_dead_rows():
 
 @committing
 @pytest.mark.only_on("postgres")
-@pytest.mark.usefixtures("no_vacuum")
+@pytest.mark.usefixtures("no_autovacuum")
 def test_the_dead_rows_of_a_batch_get_time_for_a_vacuum():
     for _ in range(20):
-        ready()
+        ready_job()
     Job.objects.update(priority=1)  # as the claim would
     found = []
     for ago in (60, 600):
@@ -747,14 +751,14 @@ def test_a_statement_that_takes_too_long_is_ended_and_told(monkeypatch):
     assert told["unreadable-rows"].text.startswith("could not be made: ")
     assert "--timeout" in told["unreadable-rows"].remedy
     assert told["outcomes"].severity is Severity.OK
-    assert ready().pk
+    assert ready_job().pk
 
 
 @committing
 @pytest.mark.only_on("postgres")
 def test_on_postgres_the_transaction_is_read_only(monkeypatch):
     def write(*_, **__):
-        ready()
+        ready_job()
         return iter(())
 
     monkeypatch.setattr(rows, "check_readable", write)
@@ -767,7 +771,7 @@ def test_on_postgres_the_transaction_is_read_only(monkeypatch):
 @committing
 def test_no_lock_is_held_while_it_looks(monkeypatch):
     """SQLite has one writer, and it must not be the doctor."""
-    job, written = ready(), []
+    job, written = ready_job(), []
 
     def write_elsewhere(*_, **__):
         with second_connection() as other:
@@ -782,9 +786,9 @@ def test_no_lock_is_held_while_it_looks(monkeypatch):
 
 def test_only_so_many_rows_of_each_state_are_read():
     for _ in range(5):
-        ready()
-        done(claimed())
-        claimed()
+        ready_job()
+        done(claimed_job())
+        claimed_job()
     limits = CheckLimits(rows=2)
     with CaptureQueriesContext(connection) as few:
         found(rows=2)

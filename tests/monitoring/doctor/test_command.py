@@ -12,16 +12,16 @@ from django_backwave import operations
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Worker
-from tests.monitoring.doctor.support import NAME, doctor, serve
-from tests.support.factories import ready
+from tests.monitoring.doctor.support import JOB_NAME, register_live_worker, run_doctor
+from tests.support.factories import ready_job
 from tests.support.processes import run_command, wait_until
 from tests.worker.support import (
     SETTINGS,
     end_lease,
     enqueue,
-    read,
+    reload_job,
     run_worker,
-    started,
+    start_blocking_job,
     wait_for_state,
     worker,
 )
@@ -31,32 +31,32 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 def broken() -> Job:
     """Return a job whose row no door of the store has left like this."""
-    job = ready(now=None, name=NAME)
+    job = ready_job(now=None, name=JOB_NAME)
     Job.objects.filter(pk=job.pk).update(failures=1)
     return job
 
 
 def late() -> Job:
     """Return a job that has been due for two hours."""
-    return ready(name=NAME, now=datetime.now(UTC) - timedelta(hours=2))
+    return ready_job(name=JOB_NAME, now=datetime.now(UTC) - timedelta(hours=2))
 
 
 def test_a_healthy_database_is_one_line_and_zero():
-    ready(now=None, name=NAME)
+    ready_job(now=None, name=JOB_NAME)
 
-    out, code = doctor()
+    out, code = run_doctor()
 
     assert code == 0, out
     assert out.startswith("43 checks: 0 errors, 0 warnings")
     assert out.count("\n") == 1
-    assert doctor("--verbosity", "0") == ("", 0)
+    assert run_doctor("--verbosity", "0") == ("", 0)
 
 
 def test_a_warning_ends_with_one():
     late()
-    serve()
+    register_live_worker()
 
-    out, code = doctor("--verbosity", "0")
+    out, code = run_doctor("--verbosity", "0")
 
     assert code == 1
     assert out.startswith("warning: late-jobs: The queue default is late: a job has been due for 2 h.")
@@ -68,7 +68,7 @@ def test_an_error_ends_with_two_whatever_else_there_is():
     job = broken()
     late()
 
-    out, code = doctor("--verbosity", "0")
+    out, code = run_doctor("--verbosity", "0")
 
     assert code == 2
     assert [line.split(": ")[:2] for line in out.splitlines()] == [
@@ -82,7 +82,7 @@ def test_an_error_ends_with_two_whatever_else_there_is():
 def test_json_has_every_check():
     broken()
 
-    out, code = doctor("--json")
+    out, code = run_doctor("--json")
     told = json.loads(out)
 
     assert told["exit_code"] == code == 2
@@ -93,7 +93,7 @@ def test_json_has_every_check():
 
 
 def test_verbosity_two_shows_what_was_fine_and_what_is_not_available():
-    out, _ = doctor("--verbosity", "2")
+    out, _ = run_doctor("--verbosity", "2")
 
     assert "ok: outcomes: nothing found\n" in out
     assert len(out.splitlines()) == 43
@@ -101,10 +101,10 @@ def test_verbosity_two_shows_what_was_fine_and_what_is_not_available():
 
 def test_thresholds_can_be_given():
     late()
-    serve()
+    register_live_worker()
 
-    assert doctor("--max-due-age", "86400")[1] == 0
-    assert doctor("--rows", "1", "--timeout", "30", "--max-transaction-age", "1e6")[1] == 1
+    assert run_doctor("--max-due-age", "86400")[1] == 0
+    assert run_doctor("--rows", "1", "--timeout", "30", "--max-transaction-age", "1e6")[1] == 1
 
 
 @pytest.mark.parametrize(
@@ -116,12 +116,12 @@ def test_thresholds_can_be_given():
 )
 def test_wrong_options_are_refused(option, value, message):
     with pytest.raises(CommandError, match=message.replace(".", r"\.")):
-        doctor(option, value)
+        run_doctor(option, value)
 
 
 def test_a_database_that_is_not_there_is_neither_healthy_nor_ill():
     with pytest.raises(CommandError, match="There is no database 'nowhere' in DATABASES") as caught:
-        doctor("--database", "nowhere")
+        run_doctor("--database", "nowhere")
 
     assert caught.value.returncode == 3
 
@@ -142,17 +142,17 @@ def test_silence_after_real_workers(tmp_path):
     for number in range(20):
         enqueue("write", tmp_path / "journal", str(number))
     with worker("--poll", "0.1", "--shutdown-timeout", "0.2") as process:
-        stopped = started(tmp_path / "stopped", "hold_obediently")
-        cancelled = started(tmp_path / "cancelled", "hold_then_fail")
+        stopped = start_blocking_job(tmp_path / "stopped", "hold_obediently")
+        cancelled = start_blocking_job(tmp_path / "cancelled", "hold_then_fail")
         operations.cancel([cancelled.job.pk], actor="anna")
         cancelled.go()
         assert wait_for_state(cancelled.job, JobState.CANCELLED).failures == 0
         wait_for_state(retried, JobState.DEAD_LETTERED)
         wait_for_state(gone, JobState.DEAD_LETTERED)
         operations.requeue([dead.pk], reset_failures=False)
-        wait_until(lambda: read(dead).failures == 2)
+        wait_until(lambda: reload_job(dead).failures == 2)
         operations.requeue([dead.pk, retried.pk, cancelled.job.pk])
-        wait_until(lambda: read(cancelled.job).failures == 1 and read(retried).failures)
+        wait_until(lambda: reload_job(cancelled.job).failures == 1 and reload_job(retried).failures)
         process.send(15)
         assert process.wait() == 0
     stopped.go()
@@ -160,14 +160,14 @@ def test_silence_after_real_workers(tmp_path):
 
     told = run_command("backwave_doctor", "--max-dead", "3", DJANGO_SETTINGS_MODULE=SETTINGS)
 
-    assert told.code == 0, doctor()
+    assert told.code == 0, run_doctor()
 
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_the_exit_code_of_the_process():
     """In the test project: 1 for a job that it has no handler for, 2 for a broken row, 3 without tables."""
-    job = ready(now=None, name="shop.gone")
+    job = ready_job(now=None, name="shop.gone")
     assert run_command("backwave_doctor").code == 1
     Job.objects.filter(pk=job.pk).update(failures=1)
     assert run_command("backwave_doctor").code == 2

@@ -31,26 +31,32 @@ from django_backwave.store.database import clock
 from django_backwave.store.enqueue.enqueue import insert_child_jobs
 from django_backwave.store.maintenance import expire
 from django_backwave.store.running.heartbeat import unregister_worker
-from tests.admin.conftest import but_for_retries
+from tests.admin.conftest import without_retry_error_query
 from tests.api import handlers
-from tests.monitoring.why.support import NAME, codes, reasons, serve, texts
+from tests.monitoring.why.support import (
+    JOB_NAME,
+    reason_codes,
+    reason_texts,
+    register_live_worker,
+    why_reasons,
+)
 from tests.store.latches.support import sweep
 from tests.support.factories import (
     FAILED,
-    GRACE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
+    UNROUTABLE_GRACE,
     WORKER,
-    after,
     claim,
-    claimed,
-    lapsed,
+    claim_again,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
     new_job,
-    ready,
-    reclaimed,
-    report,
-    row,
-    send,
+    now_plus,
+    ready_job,
+    settle_reports,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
@@ -63,43 +69,43 @@ def _at_now():
 
 
 def tried(outcome, **changes):
-    job = claimed(**changes)
-    send(report(job, outcome))
-    return row(job)
+    job = claimed_job(**changes)
+    settle_reports(make_report(job, outcome))
+    return job_row(job)
 
 
 def cancelled(actor="ana", **changes):
-    job = ready(**changes)
+    job = ready_job(**changes)
     operations.cancel([job.pk], actor=actor)
     return job
 
 
 def expired():
-    job = ready(now=after(-60), expires=10.0)
+    job = ready_job(now=now_plus(-60), expires=10.0)
     expire.expire_waiting(using="default", now=NOW)
     return job
 
 
 def quarantined():
-    job = claimed(now=after(-GRACE))
-    send(report(job, Unroutable("no")), now=after(-GRACE))
-    send(report(reclaimed(job), Unroutable("no")))
-    return row(job)
+    job = claimed_job(now=now_plus(-UNROUTABLE_GRACE))
+    settle_reports(make_report(job, Unroutable("no")), now=now_plus(-UNROUTABLE_GRACE))
+    settle_reports(make_report(claim_again(job), Unroutable("no")))
+    return job_row(job)
 
 
 def paused(**target):
-    job = ready()
+    job = ready_job()
     operations.pause(**target)
     return job
 
 
 def cancelled_by_its_parent():
-    parent = ready(queue="first")
+    parent = ready_job(queue="first")
     [child], _ = insert_child_jobs([new_job(after=(Parent(parent.pk),))], using="default")
     operations.cancel([parent.pk])
     sweep()
     Job.objects.filter(pk=parent.pk).update(state=JobState.SUCCEEDED)  # after a requeue by 0.3.0
-    return row(child)
+    return job_row(child)
 
 
 def discarded():
@@ -109,12 +115,12 @@ def discarded():
 
 
 def asleep():
-    job = claimed()
+    job = claimed_job()
     steps.write_step_mark(
-        StepRecord("pause", "sleep", NOW, until=after(600)), job.key, worker=WORKER, using="default"
+        StepRecord("pause", "sleep", NOW, until=now_plus(600)), job.key, worker=WORKER, using="default"
     )
-    send(report(job, Snoozed(600)))
-    return row(job)
+    settle_reports(make_report(job, Snoozed(600)))
+    return job_row(job)
 
 
 OPERABLE = {
@@ -125,18 +131,18 @@ OPERABLE = {
     "set-aside": quarantined,
     "discarded": discarded,
     "due-too-late": lambda: tried(Snoozed(600), expires=60.0),
-    "later": lambda: ready(run_after=after(600)),
+    "later": lambda: ready_job(run_after=now_plus(600)),
     "retry": lambda: tried(FAILED),
     "snoozed": lambda: tried(Snoozed(600)),
     "sleeping": asleep,
     "queue-paused": lambda: paused(queue="default"),
-    "name-paused": lambda: paused(name=NAME),
+    "name-paused": lambda: paused(name=JOB_NAME),
 }
 
 
 @pytest.mark.parametrize("code", OPERABLE)
 def test_the_remedy_works(code):
-    serve()
+    register_live_worker()
     job = OPERABLE[code]()
     [found] = why(job).reasons
     assert found.code == code
@@ -146,7 +152,7 @@ def test_the_remedy_works(code):
     else:
         getattr(operations, found.operation)([job.pk])
 
-    assert codes(job) == ["any-moment"]
+    assert reason_codes(job) == ["any-moment"]
     [taken] = claim(job.queue, 1, worker=WORKER, lease=60, using="default", now=NOW)
     assert taken.job_id == job.pk
 
@@ -168,10 +174,10 @@ def test_every_code_is_tested():
 
 
 def test_obstacles_come_in_order_and_go_one_by_one():
-    job = ready(run_after=after(7200))
-    operations.pause(name=NAME)
+    job = ready_job(run_after=now_plus(7200))
+    operations.pause(name=JOB_NAME)
     operations.pause(queue="default", actor="ana")
-    assert texts(job, after(3600)) == [
+    assert reason_texts(job, now_plus(3600)) == [
         "It is due in 1 h.",
         "The queue default has been paused for 1 h, by ana.",
         "The job name shop.send_receipt has been paused for 1 h.",
@@ -179,58 +185,60 @@ def test_obstacles_come_in_order_and_go_one_by_one():
     ]
 
     operations.run_now([job.pk])
-    operations.resume(name=NAME)
+    operations.resume(name=JOB_NAME)
     operations.resume(queue="default")
-    serve(now=after(-30))
-    assert codes(job) == ["no-worker"]
-    serve(excluded=["default"])
-    assert codes(job) == ["queue-unserved"]
-    serve(STRANGER, names=["other"])
-    assert codes(job) == ["name-unknown"]
-    serve(STRANGER)
-    assert codes(job, after(14)) == ["any-moment"]
-    [found] = reasons(job, after(15))
-    assert (found.code, found.values) == ("not-known", {"workers": [STRANGER], "seconds": 15})
+    register_live_worker(now=now_plus(-30))
+    assert reason_codes(job) == ["no-worker"]
+    register_live_worker(excluded=["default"])
+    assert reason_codes(job) == ["queue-unserved"]
+    register_live_worker(OTHER_WORKER, names=["other"])
+    assert reason_codes(job) == ["name-unknown"]
+    register_live_worker(OTHER_WORKER)
+    assert reason_codes(job, now_plus(14)) == ["any-moment"]
+    [found] = why_reasons(job, now_plus(15))
+    assert (found.code, found.values) == ("not-known", {"workers": [OTHER_WORKER], "seconds": 15})
 
 
 def test_a_job_that_workers_hand_back_is_not_just_due_later():
     job = tried(Unroutable("no"))
-    serve(names=[])
-    assert codes(job) == ["name-unknown", "no-route"]
-    assert reasons(job)[1].until == after(3600)
+    register_live_worker(names=[])
+    assert reason_codes(job) == ["name-unknown", "no-route"]
+    assert why_reasons(job)[1].until == now_plus(3600)
 
-    serve()
-    operations.reschedule([job.pk], after(86400))
-    assert codes(job) == ["later", "no-route"]
+    register_live_worker()
+    operations.reschedule([job.pk], now_plus(86400))
+    assert reason_codes(job) == ["later", "no-route"]
 
 
 def test_a_job_whose_runner_did_not_start_is_not_told_of_a_quarantine():
-    serve()
-    [found] = reasons(tried(Unroutable(f"{NO_RUNNER_CAUSE}it exited with code 1", workers_fault=True)))
+    register_live_worker()
+    [found] = why_reasons(tried(Unroutable(f"{NO_RUNNER_CAUSE}it exited with code 1", workers_fault=True)))
 
     assert (found.code, found.until, found.act) == ("no-route", None, True)
     assert "quarantined" not in found.remedy
 
 
 def test_errors_are_named_by_class():
-    serve()
-    assert texts(tried(FAILED)) == ["Failure 1 of 3 was ValueError, and the next attempt is due in 8 s."]
+    register_live_worker()
+    assert reason_texts(tried(FAILED)) == [
+        "Failure 1 of 3 was ValueError, and the next attempt is due in 8 s."
+    ]
     dead = tried(FAILED, max_attempts=1)
-    assert reasons(dead, after(9))[0].values == {"failures": 1, "error": "ValueError", "seconds": 9}
+    assert why_reasons(dead, now_plus(9))[0].values == {"failures": 1, "error": "ValueError", "seconds": 9}
 
     operations.requeue([dead.pk])
-    operations.reschedule([dead.pk], after(60))
-    assert codes(dead) == ["later"]
+    operations.reschedule([dead.pk], now_plus(60))
+    assert reason_codes(dead) == ["later"]
 
 
-@pytest.mark.parametrize(("keep", "until"), [(7200, after(7200)), (None, None)])
+@pytest.mark.parametrize(("keep", "until"), [(7200, now_plus(7200)), (None, None)])
 def test_a_dead_job_says_how_long_it_is_kept(settings, keep, until):
     settings.BACKWAVE = {"KEEP_DEAD": keep}
-    assert reasons(tried(FAILED, max_attempts=1), after(9))[0].until == until
+    assert why_reasons(tried(FAILED, max_attempts=1), now_plus(9))[0].until == until
 
 
 def test_a_dead_letter_names_the_shutdown_that_cut_it_off():
-    job = lapsed(max_attempts=1)
+    job = job_with_expired_lease(max_attempts=1)
     Job.objects.update(cause=SHUTDOWN_CAUSE)
     expire.expire(jitter=float, using="default", now=NOW)
 
@@ -242,9 +250,9 @@ def test_a_dead_letter_names_the_shutdown_that_cut_it_off():
 
 def test_an_earlier_cancel_is_not_blamed():
     job = cancelled("ana")
-    assert texts(job, after(60)) == ["It was cancelled 1 min ago by ana."]
+    assert reason_texts(job, now_plus(60)) == ["It was cancelled 1 min ago by ana."]
 
-    with clock.use_virtual_clock(lambda _: after(60)):
+    with clock.use_virtual_clock(lambda _: now_plus(60)):
         operations.requeue([job.pk])
         operations.cancel([job.pk])
         assert why(job).reasons[0].values["actor"] is None
@@ -281,41 +289,44 @@ def test_a_dead_letter_tells_of_a_newer_job_of_its_key():
 
 
 def test_a_job_that_waits_for_its_runner():
-    serve()
-    job = claimed()
+    register_live_worker()
+    job = claimed_job()
     Job.objects.update(cause=SLOW_RUNNER_CAUSE)
-    assert codes(job) == ["runner-starting"]
+    assert reason_codes(job) == ["runner-starting"]
     Job.objects.update(unroutable_since=NOW)
-    assert [(each.code, each.until) for each in reasons(job)] == [
+    assert [(each.code, each.until) for each in why_reasons(job)] == [
         ("no-route", None),
         ("runner-starting", None),
     ]
 
 
 def test_a_running_job():
-    serve()
-    job = claimed()
-    assert codes(job) == ["claimed"]
+    register_live_worker()
+    job = claimed_job()
+    assert reason_codes(job) == ["claimed"]
     Job.objects.update(started_at=NOW)
-    assert (codes(job), texts(job, after(9))) == (["running"], ["It has been running for 9 s on host:1:a."])
+    assert (reason_codes(job), reason_texts(job, now_plus(9))) == (
+        ["running"],
+        ["It has been running for 9 s on host:1:a."],
+    )
     operations.cancel([job.job_id])
-    assert codes(job) == ["stopping"]
-    assert codes(job, after(30)) == ["worker-silent"]
-    assert [(each.code, each.act) for each in reasons(job, after(60))] == [("lease-lapsed", True)]
-    serve(STRANGER, now=after(60))
-    assert [(each.code, each.act) for each in reasons(job, after(60))] == [("lease-lapsed", False)]
+    assert reason_codes(job) == ["stopping"]
+    assert reason_codes(job, now_plus(30)) == ["worker-silent"]
+    assert [(each.code, each.act) for each in why_reasons(job, now_plus(60))] == [("lease-lapsed", True)]
+    register_live_worker(OTHER_WORKER, now=now_plus(60))
+    assert [(each.code, each.act) for each in why_reasons(job, now_plus(60))] == [("lease-lapsed", False)]
 
 
 @pytest.mark.parametrize("columns", [{}, {"started_at": NOW}, {"cancel_requested_at": NOW}])
 def test_a_job_whose_worker_has_exited_waits_for_the_end_of_its_lease(columns):
-    serve()
-    job = claimed()
+    register_live_worker()
+    job = claimed_job()
     Job.objects.update(**columns)
     unregister_worker(WORKER, using="default")
 
-    [said] = reasons(job, after(9))
+    [said] = why_reasons(job, now_plus(9))
 
-    assert (said.code, said.until, said.act) == ("worker-silent", after(60), False)
+    assert (said.code, said.until, said.act) == ("worker-silent", now_plus(60), False)
     assert said.values == {"worker": WORKER, "seconds": None}
     assert said.text.startswith("Its worker host:1:a has exited or never reported. Its lease lasts until ")
 
@@ -325,7 +336,7 @@ def test_a_job_whose_worker_has_exited_waits_for_the_end_of_its_lease(columns):
     [
         ({"state": JobState.WAITING}, "waiting"),
         ({"state": JobState.SUCCEEDED}, "succeeded"),
-        ({"expires_at": NOW, "due_at": after(60)}, "expiring"),
+        ({"expires_at": NOW, "due_at": now_plus(60)}, "expiring"),
         ({"attempt": LAST_ATTEMPT}, "spent"),
         ({"attempt": LAST_ATTEMPT, "state": JobState.DEAD_LETTERED}, "spent"),
         ({"attempt": LAST_ATTEMPT, "state": JobState.CANCELLED}, "barrier"),
@@ -333,51 +344,51 @@ def test_a_job_whose_worker_has_exited_waits_for_the_end_of_its_lease(columns):
     ],
 )
 def test_causes_in_the_row_itself(columns, code):
-    serve()
-    assert codes(ready(**columns)) == [code]
+    register_live_worker()
+    assert reason_codes(ready_job(**columns)) == [code]
 
 
 def test_only_jobs_that_a_claim_takes_come_first(monkeypatch):
-    serve()
-    for ahead in ({"priority": 5}, {"now": after(-5)}, {}):
-        ready(**ahead)
+    register_live_worker()
+    for ahead in ({"priority": 5}, {"now": now_plus(-5)}, {}):
+        ready_job(**ahead)
     for other in (
         {"priority": -1},
-        {"priority": 9, "due_at": after(1)},
+        {"priority": 9, "due_at": now_plus(1)},
         {"queue": "other"},
         {"name": "held"},
         {"expires_at": NOW},
     ):
-        ready(**other)
-    job, _ = ready(), ready()
+        ready_job(**other)
+    job, _ = ready_job(), ready_job()
     operations.pause(name="held")
-    assert texts(job) == ["3 due jobs of its queue come first."]
+    assert reason_texts(job) == ["3 due jobs of its queue come first."]
 
     monkeypatch.setattr(reading, "MAX_COUNTED", 2)
-    assert reasons(job)[0].values == {"count": 2, "at_least": True}
+    assert why_reasons(job)[0].values == {"count": 2, "at_least": True}
     operations.change([job.pk], priority=6)
-    assert codes(job) == ["any-moment"]
+    assert reason_codes(job) == ["any-moment"]
 
 
 def test_slots_are_busy_only_if_those_of_every_able_worker_are():
-    serve(concurrency=1)
-    serve("elsewhere", queues=["other"])
-    claimed(), claimed()
-    first, second = ready(), ready()
-    assert (codes(first), codes(second)) == (["slots-busy"], ["slots-busy", "behind"])
+    register_live_worker(concurrency=1)
+    register_live_worker("elsewhere", queues=["other"])
+    claimed_job(), claimed_job()
+    first, second = ready_job(), ready_job()
+    assert (reason_codes(first), reason_codes(second)) == (["slots-busy"], ["slots-busy", "behind"])
 
-    serve(STRANGER, concurrency=1)
-    assert codes(first) == ["any-moment"]
+    register_live_worker(OTHER_WORKER, concurrency=1)
+    assert reason_codes(first) == ["any-moment"]
 
 
 def test_busy_slots_name_the_job_that_has_run_longest_in_them():
-    serve()
-    serve(STRANGER, queues=["other"])
-    recent, hanging, elsewhere = claimed(), claimed(), claimed(worker=STRANGER)
+    register_live_worker()
+    register_live_worker(OTHER_WORKER, queues=["other"])
+    recent, hanging, elsewhere = claimed_job(), claimed_job(), claimed_job(worker=OTHER_WORKER)
     for job, ago in ((recent, 1), (hanging, 90), (elsewhere, 500)):
-        Job.objects.filter(pk=job.job_id).update(started_at=after(-ago))
+        Job.objects.filter(pk=job.job_id).update(started_at=now_plus(-ago))
 
-    [busy] = reasons(ready())
+    [busy] = why_reasons(ready_job())
 
     assert busy.values == {"slots": 2, "job": str(hanging.job_id), "name": hanging.name, "seconds": 90}
     assert f"{hanging.job_id} ({hanging.name}) has run longest, for 1 min 30 s" in busy.text
@@ -387,27 +398,33 @@ def test_a_job_without_a_row():
     job = cancelled("ana")
     Job.objects.all().delete()
 
-    assert codes(job) == ["no-row", "operated"]
-    assert reasons(job, clock.add_seconds(timestamp_of_id(job.pk), 60))[0].values == {
+    assert reason_codes(job) == ["no-row", "operated"]
+    assert why_reasons(job, clock.add_seconds(timestamp_of_id(job.pk), 60))[0].values == {
         "database": "default",
         "seconds": 60,
     }
     for undated in (uuid4(), UUID("ffffffff-ffff-7fff-bfff-ffffffffffff")):
-        assert texts(undated) == ["The database default has no job with this id."]
+        assert reason_texts(undated) == ["The database default has no job with this id."]
 
 
 def test_it_takes_ten_statements_at_most_and_reads_no_secrets():
-    serve(now=None)
-    for job in (ready(), claimed(), *(make() for code, make in OPERABLE.items() if "paused" not in code)):
+    register_live_worker(now=None)
+    for job in (
+        ready_job(),
+        claimed_job(),
+        *(make() for code, make in OPERABLE.items() if "paused" not in code),
+    ):
         with CaptureQueriesContext(connection) as sent:
-            reasons(job)
+            why_reasons(job)
         statements = [each["sql"] for each in sent if "SAVEPOINT" not in each["sql"]]
         assert len(statements) <= 9  # and one for a real clock
         read = re.sub(r"cause\W*(::text)? LIKE", "", " ".join(statements))  # only asked: is it discarded?
-        assert not re.search("payload|output|headers|cause|message|traceback", but_for_retries(read))
+        assert not re.search(
+            "payload|output|headers|cause|message|traceback", without_retry_error_query(read)
+        )
 
 
-INSTANTS = st.sampled_from([after(-3e10), after(-1), NOW, after(1), after(2.5e11)])
+INSTANTS = st.sampled_from([now_plus(-3e10), now_plus(-1), NOW, now_plus(1), now_plus(2.5e11)])
 NUMBERS = st.sampled_from([0, 1, LAST_ATTEMPT])
 OPTIONAL = ("expires_at", "started_at", "finished_at", "cancel_requested_at", "unroutable_since", "due_at")
 
@@ -421,7 +438,7 @@ OPTIONAL = ("expires_at", "started_at", "finished_at", "cancel_requested_at", "u
     ),
 )
 def test_any_row_has_a_reason(state, lease, columns):
-    serve()
-    job = ready(state=state, lease_expires_at=lease if state == JobState.RUNNING else None, **columns)
+    register_live_worker()
+    job = ready_job(state=state, lease_expires_at=lease if state == JobState.RUNNING else None, **columns)
 
-    assert texts(job)[0].endswith(".")
+    assert reason_texts(job)[0].endswith(".")

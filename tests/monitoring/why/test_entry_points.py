@@ -12,13 +12,13 @@ from django.core.management import CommandError, call_command
 from django_backwave import awhy, operations, why
 from django_backwave.core.states import JobState
 from django_backwave.store.database import clock
-from tests.admin.conftest import VIEWS, staff, url
+from tests.admin.conftest import VIEW_PERMISSIONS, admin_url, staff_client
 from tests.api import handlers
-from tests.monitoring.why.support import NAME, serve
+from tests.monitoring.why.support import JOB_NAME, register_live_worker
 from tests.support.factories import (
     NOW,
-    after,
-    ready,
+    now_plus,
+    ready_job,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
@@ -52,11 +52,11 @@ def test_it_takes_whatever_names_a_job():
 
 
 def test_the_command_prints_reasons_and_remedies():
-    job = ready(run_after=after(60), queue="a\x1b[2J")
+    job = ready_job(run_after=now_plus(60), queue="a\x1b[2J")
     with clock.use_virtual_clock(lambda _: NOW):
-        serve(queues=["other"])
+        register_live_worker(queues=["other"])
         code, out = command(job.pk)
-        serve()
+        register_live_worker()
         calm, as_json = command(job.pk, "--json")
 
     assert (code, calm) == (1, 0)
@@ -71,7 +71,7 @@ def test_the_command_prints_reasons_and_remedies():
     assert answer == {
         "id": str(job.pk),
         "database": "default",
-        "name": NAME,
+        "name": JOB_NAME,
         "state": "ready",
         "at": "2026-03-01T12:00:00Z",
         "act": False,
@@ -97,20 +97,23 @@ def test_the_command_names_bad_input(args, said):
 
 
 def test_buttons_are_for_those_who_may_and_names_stay_text():
-    job = ready(queue="<b>%s</b>", run_after=after(1e10))
+    job = ready_job(queue="<b>%s</b>", run_after=now_plus(1e10))
     operations.pause(queue=job.queue)
 
     for user, buttons in (
-        (staff("viewer", *VIEWS, "view_pause"), []),
-        (staff("root", superuser=True), ["Resume", "Run now"]),
+        (staff_client("viewer", *VIEW_PERMISSIONS, "view_pause"), []),
+        (staff_client("root", superuser=True), ["Resume", "Run now"]),
     ):
-        page = user.get(url("job", "change", job.pk)).content.decode()
+        page = user.get(admin_url("job", "change", job.pk)).content.decode()
         shown = page[page.index("data-code=") : page.index('id="bw-latest"')].partition("<details")[0]
         assert re.findall(r">([\w ]+)</button>", shown) == buttons
         assert "Also: The queue &lt;b&gt;%s&lt;/b&gt; has been paused" in shown
 
 
 def test_resume_leads_back_only_within_the_site():
-    user, pauses = staff("root", superuser=True), url("pause", "changelist")
+    user, pauses = staff_client("root", superuser=True), admin_url("pause", "changelist")
     for back, target in (("/admin/?a=1", "/admin/?a=1"), ("//example.invalid/", pauses), ("/a\nb", pauses)):
-        assert user.post(url("pause", "resume"), {"kind": "queue", "target": "q", "next": back}).url == target
+        assert (
+            user.post(admin_url("pause", "resume"), {"kind": "queue", "target": "q", "next": back}).url
+            == target
+        )

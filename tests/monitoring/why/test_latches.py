@@ -9,10 +9,10 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job, Latch
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
-from tests.admin.conftest import staff, told, url
-from tests.monitoring.why.support import serve
-from tests.store.latches.support import FATAL, finish, many, one, start, sweep
-from tests.support.commands import run
+from tests.admin.conftest import admin_url, page_messages, staff_client
+from tests.monitoring.why.support import register_live_worker
+from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, start_job, sweep
+from tests.support.commands import call_backwave_command
 
 pytestmark = [
     pytest.mark.django_db,
@@ -24,7 +24,7 @@ pytestmark = [
 
 def seen(result):
     """Return the codes of why(), and the doctor's findings."""
-    serve(names=["step"], now=None)
+    register_live_worker(names=["step"], now=None)
     checks = [
         each for each in run_all_checks(known=["step"], using="default") if each.check.endswith("-children")
     ]
@@ -34,18 +34,21 @@ def seen(result):
 
 
 def test_a_child_names_what_holds_it(clock):
-    first, second = one(), one()
-    child = one([first, second])
+    first, second = enqueue_job(), enqueue_job()
+    child = enqueue_job([first, second])
     assert seen(child) == ["after"]
     assert why(child).reasons[0].values == {"count": 2, "job": first.id, "name": "step", "state": "ready"}
 
-    finish(second, FATAL)
+    finish_job(second, FATAL)
     assert seen(child) == ["after-dead", "after", "held-children"]
-    assert f"See the job {second.id}: if you requeue it" in run("why", child.id)[1]
-    assert "waits for a failed job." in run("status")[1]
-    assert sum(queue["held"] for queue in json.loads(run("status", "--json")[1])["queues"]) == 1
+    assert f"See the job {second.id}: if you requeue it" in call_backwave_command("why", child.id)[1]
+    assert "waits for a failed job." in call_backwave_command("status")[1]
+    assert (
+        sum(queue["held"] for queue in json.loads(call_backwave_command("status", "--json")[1])["queues"])
+        == 1
+    )
 
-    second.requeue(), finish(second), first.cancel()
+    second.requeue(), finish_job(second), first.cancel()
     assert (seen(child), why(child).act) == (["after-untold"], False)
     clock.advance(minutes=3)
     assert (seen(child), why(child).act) == (["after-untold", "untold-children"], True)
@@ -57,22 +60,22 @@ def test_a_child_names_what_holds_it(clock):
 
 
 def test_the_end_of_a_chain_names_the_job_that_holds_everything_up():
-    first = one()
-    second = one(first)
-    last = one(one([one(second), one(second)]), if_failed="run_anyway")
+    first = enqueue_job()
+    second = enqueue_job(first)
+    last = enqueue_job(enqueue_job([enqueue_job(second), enqueue_job(second)]), if_failed="run_anyway")
     assert (seen(last), why(last).act) == (["after"], False)
 
-    finish(first, FATAL)
+    finish_job(first, FATAL)
     assert (seen(last), why(last).act) == (["after-dead", "after", "held-children"], True)
-    assert f"Requeue the job {first.id}" in run("why", last.id)[1]
+    assert f"Requeue the job {first.id}" in call_backwave_command("why", last.id)[1]
 
     Job.objects.filter(pk=first.id).delete()
     assert seen(last) == ["after-lost", "after", "stranded-children"]
-    assert f"Use Run now on the job {second.id}" in run("why", last.id)[1]
+    assert f"Use Run now on the job {second.id}" in call_backwave_command("why", last.id)[1]
 
 
 def test_a_child_whose_parent_or_latch_was_deleted():
-    child = one(parent := one())
+    child = enqueue_job(parent := enqueue_job())
 
     Job.objects.filter(pk=parent.id).delete()
     assert seen(child) == ["after-lost", "stranded-children"]
@@ -84,17 +87,17 @@ def test_a_child_whose_parent_or_latch_was_deleted():
 
 
 def test_a_child_whose_latches_are_all_open():
-    child = one(one())
+    child = enqueue_job(enqueue_job())
     Latch.objects.update(ended_as=JobState.SUCCEEDED)
 
     assert (seen(child), why(child).act) == (["after-untold", "stranded-children"], True)
-    assert "only one database node takes writes" in run("why", child.id)[1]
-    assert "If several database nodes take writes" in run("doctor")[1]
+    assert "only one database node takes writes" in call_backwave_command("why", child.id)[1]
+    assert "If several database nodes take writes" in call_backwave_command("doctor")[1]
 
 
 def test_a_parent_that_is_gone_is_not_said_to_be_cancelled():
-    start(parent := one())
-    child = one(parent)
+    start_job(parent := enqueue_job())
+    child = enqueue_job(parent)
     Job.objects.filter(pk=parent.id).delete()
 
     sweep()
@@ -105,12 +108,14 @@ def test_a_parent_that_is_gone_is_not_said_to_be_cancelled():
 
 def test_the_admin_lists_relatives():
     def listed(**query):
-        return {str(job.pk) for job in ana.get(url("job", "changelist"), query).context["cl"].result_list}
+        return {
+            str(job.pk) for job in ana.get(admin_url("job", "changelist"), query).context["cl"].result_list
+        }
 
-    ana, parents, dead = staff("ana", "view_job", "cancel_job"), many(30), one()
-    child = one([*parents, dead])
-    last = one(child)
-    finish(dead, FATAL)
+    ana, parents, dead = staff_client("ana", "view_job", "cancel_job"), enqueue_jobs(30), enqueue_job()
+    child = enqueue_job([*parents, dead])
+    last = enqueue_job(child)
+    finish_job(dead, FATAL)
 
     assert listed(child=child.id, state="ready") == {each.id for each in parents}
     assert (listed(parent=child.id), listed(parent="Failed"), listed(parent="7")) == (
@@ -118,4 +123,6 @@ def test_the_admin_lists_relatives():
         {child.id},
         set(),
     )
-    assert "also reaches 1 job" in told(ana.post(url("job", "cancel", child.id), follow=True))[0]
+    assert (
+        "also reaches 1 job" in page_messages(ana.post(admin_url("job", "cancel", child.id), follow=True))[0]
+    )

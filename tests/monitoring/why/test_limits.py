@@ -10,12 +10,12 @@ from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Action, Worker
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
-from tests.admin.conftest import staff, told, url
-from tests.monitoring.why.support import serve
-from tests.store.latches.support import end
+from tests.admin.conftest import admin_url, page_messages, staff_client
+from tests.monitoring.why.support import register_live_worker
+from tests.store.latches.support import settle_job
 from tests.store.limits.handlers import export, push, text
-from tests.store.limits.support import many, start, tenants
-from tests.support.commands import run
+from tests.store.limits.support import enqueue_for_tenants, start_jobs, tenants_of
+from tests.support.commands import call_backwave_command
 
 pytestmark = [
     pytest.mark.django_db,
@@ -29,7 +29,7 @@ NAMES = ["push", "export", "text"]
 
 def seen(result, **worker):
     """Return the codes of why(), and the doctor's findings."""
-    serve(names=NAMES, now=None, **worker)
+    register_live_worker(names=NAMES, now=None, **worker)
     found = [
         each.check
         for each in run_all_checks(known=NAMES, using="default")
@@ -41,9 +41,9 @@ def seen(result, **worker):
 
 
 def test_each_cause_is_named():
-    last = many(push, "a" * 6)[-1]
+    last = enqueue_for_tenants(push, "a" * 6)[-1]
     assert seen(last) == ["limit-unknown", "limit-turn"]
-    jobs = start()
+    jobs = start_jobs()
     assert seen(last) == ["limit-full", "limit-turn"]
     assert why(last).reasons[1].text == "2 jobs of the lane crm/a come first, and lanes take turns."
     operations.set_limit("crm", at_once=1)
@@ -51,7 +51,7 @@ def test_each_cause_is_named():
     operations.set_limit("crm", at_once=0)
     assert seen(last) == ["limit-stopped", "limit-turn"]
     operations.reset_limit("crm")
-    end(jobs[0], Snoozed(30, closes=True))
+    settle_job(jobs[0], Snoozed(30, closes=True))
     assert seen(last) == ["limit-closed", "limit-turn"]
     assert (operations.open_limit("crm"), operations.open_limit("crm")) == (True, False)
     assert seen(last) == ["limit-turn"]
@@ -61,7 +61,7 @@ def test_each_cause_is_named():
 
 def test_the_pace_and_a_queue_without_workers_are_named(clock):
     *_, last = (text.enqueue() for _ in range(3))
-    start()
+    start_jobs()
     assert seen(last) == ["limit-closed", "limit-turn"]
     assert why(last).reasons[0].text.startswith("The rate of the limit sms")
     clock.advance(seconds=7200)
@@ -70,40 +70,42 @@ def test_the_pace_and_a_queue_without_workers_are_named(clock):
 
 
 def test_the_status_lists_lanes():
-    many(push, "a" * 5)
-    start()
-    [lane] = json.loads(run("status", "--json")[1])["lanes"]
+    enqueue_for_tenants(push, "a" * 5)
+    start_jobs()
+    [lane] = json.loads(call_backwave_command("status", "--json")[1])["lanes"]
 
     assert (lane["lane"], lane["waiting"], lane["running"]) == ("crm/a", 2, 3)
-    assert "crm/a default 2 crm 3 of 3" in " ".join(run("status")[1].split())
+    assert "crm/a default 2 crm 3 of 3" in " ".join(call_backwave_command("status")[1].split())
 
 
 def test_the_pages_show_holders_only_to_who_may_see_jobs():
-    holder, waiter = many(export, ["<b>_2F/"] * 2)
-    start()
-    ana, bob = staff("ana", "view_limit", "view_job"), staff("bob", "view_limit")
-    tenant = url("limit", "change", quote("export/tenant:<b>_2F/"))
-    for address in (url("limit", "change", "export"), tenant):
+    holder, waiter = enqueue_for_tenants(export, ["<b>_2F/"] * 2)
+    start_jobs()
+    ana, bob = staff_client("ana", "view_limit", "view_job"), staff_client("bob", "view_limit")
+    tenant = admin_url("limit", "change", quote("export/tenant:<b>_2F/"))
+    for address in (admin_url("limit", "change", "export"), tenant):
         page = ana.get(address).text
         assert (holder.id in page, waiter.id in page, "<b>" in page) == (True, True, False)
         assert holder.id not in bob.get(address).text
         assert ana.post(address, {"at_once": 9}).status_code == 403
 
-    assert tenant in ana.get(url("job", "change", waiter.id)).text
-    assert "1; each may run 1" in bob.get(url("limit", "changelist")).text
-    assert staff("eve", "view_job").get(tenant).status_code == 403
-    assert [ana.get(url("limit", "change", each)).status_code for each in ("none", "\0")] == [302, 302]
+    assert tenant in ana.get(admin_url("job", "change", waiter.id)).text
+    assert "1; each may run 1" in bob.get(admin_url("limit", "changelist")).text
+    assert staff_client("eve", "view_job").get(tenant).status_code == 403
+    assert [ana.get(admin_url("limit", "change", each)).status_code for each in ("none", "\0")] == [302, 302]
 
 
 def test_an_operator_sets_resets_and_opens():
-    many(export, "ab" * 5)
-    end(start(1)[0], Snoozed(30, closes=True))
-    ana = staff("ana", "view_limit", "operate_job")
-    address = ana.get(url("limit", "change", "export"), {"tenant": " tenant:a "}).url
+    enqueue_for_tenants(export, "ab" * 5)
+    settle_job(start_jobs(1)[0], Snoozed(30, closes=True))
+    ana = staff_client("ana", "view_limit", "operate_job")
+    address = ana.get(admin_url("limit", "change", "export"), {"tenant": " tenant:a "}).url
     assert "both starts and per" in ana.post(address, {"starts": "5"}).text
     for sent in ({"at_once": " 2 "}, {"_open": ""}):
-        assert told(ana.post(address, sent, follow=True)) == ["The limit is changed. Running jobs continue."]
-    assert sorted(tenants(start())) == list("aab")
+        assert page_messages(ana.post(address, sent, follow=True)) == [
+            "The limit is changed. Running jobs continue."
+        ]
+    assert sorted(tenants_of(start_jobs())) == list("aab")
     ana.post(address, {"_reset": ""})
 
     assert [each.verb for each in Action.objects.filter(actor__contains="ana").order_by("pk")] == [

@@ -7,9 +7,18 @@ from django.db import connection, connections, transaction
 
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import locks
-from tests.admin.conftest import VIEWS, staff, url
-from tests.monitoring.why.support import codes, reasons, serve
-from tests.support.factories import NOW, WORKER, after, claim, lapsed, ready, row, second_connection
+from tests.admin.conftest import VIEW_PERMISSIONS, admin_url, staff_client
+from tests.monitoring.why.support import reason_codes, register_live_worker, why_reasons
+from tests.support.factories import (
+    NOW,
+    WORKER,
+    claim,
+    job_row,
+    job_with_expired_lease,
+    now_plus,
+    ready_job,
+    second_connection,
+)
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
@@ -21,7 +30,7 @@ pytestmark = [
 @pytest.fixture
 def other(monkeypatch):
     monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 0.0)
-    serve()
+    register_live_worker()
     with second_connection() as alias:
         yield alias
 
@@ -31,47 +40,50 @@ def lock(job, using):
 
 
 def test_a_locked_row_is_reported_until_the_transaction_ends(other):
-    job, neighbour, gone = ready(), ready(queue="other"), row(lapsed())
+    job, neighbour, gone = ready_job(), ready_job(queue="other"), job_row(job_with_expired_lease())
     with transaction.atomic(using=other):
         lock(job, other), lock(gone, other)
-        [found] = reasons(job)
-        assert codes(neighbour) == ["any-moment"]
-        assert codes(gone) == ["lease-lapsed", "locked"]
+        [found] = why_reasons(job)
+        assert reason_codes(neighbour) == ["any-moment"]
+        assert reason_codes(gone) == ["lease-lapsed", "locked"]
 
     pid = connections[other].connection.info.backend_pid if connection.vendor == "postgresql" else None
     assert (found.code, found.values["pid"]) == ("locked", pid)
-    assert codes(job) == ["any-moment"]
+    assert reason_codes(job) == ["any-moment"]
 
 
 def test_asking_neither_reports_nor_leaves_a_lock_of_its_own(other):
-    own, free = ready(), ready(queue="free")
+    own, free = ready_job(), ready_job(queue="free")
     with transaction.atomic():
         lock(own, "default")
-        assert codes(own) == codes(free) == ["any-moment"]
+        assert reason_codes(own) == reason_codes(free) == ["any-moment"]
         assert len(claim("free", 1, worker=WORKER, lease=60, using=other, now=NOW)) == 1
 
 
 @pytest.mark.only_on("postgres")
 def test_only_a_lasting_lock_that_stops_a_claim_counts(other, monkeypatch):
-    job = ready()
+    job = ready_job()
     with transaction.atomic(using=other), connections[other].cursor() as cursor:
         cursor.execute("SELECT id FROM django_backwave_job FOR KEY SHARE")
-        assert codes(job) == ["any-moment"]
+        assert reason_codes(job) == ["any-moment"]
         with transaction.atomic(using=other):
             lock(job, other)
-        assert codes(job) == ["locked"]
+        assert reason_codes(job) == ["locked"]
         monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 3600.0)
-        assert codes(job) == ["any-moment"]
+        assert reason_codes(job) == ["any-moment"]
 
 
 @pytest.mark.only_on("postgres")
 def test_only_operators_see_the_connection(other):
-    job = ready()
+    job = ready_job()
     with transaction.atomic(using=other):
         lock(job, other)
         viewer, operator = (
-            user.get(url("job", "change", job.pk)).content.decode()
-            for user in (staff("viewer", *VIEWS), staff("operator", *VIEWS, "operate_job"))
+            user.get(admin_url("job", "change", job.pk)).content.decode()
+            for user in (
+                staff_client("viewer", *VIEW_PERMISSIONS),
+                staff_client("operator", *VIEW_PERMISSIONS, "operate_job"),
+            )
         )
 
     assert "Another transaction has locked its row." in viewer
@@ -79,7 +91,7 @@ def test_only_operators_see_the_connection(other):
 
 
 def test_a_locked_table_gives_a_partial_answer_and_spares_the_callers_transaction(other):
-    job, postgres = ready(run_after=after(60)), connection.vendor == "postgresql"
+    job, postgres = ready_job(run_after=now_plus(60)), connection.vendor == "postgresql"
 
     def limit():
         with connection.cursor() as cursor:
@@ -89,6 +101,6 @@ def test_a_locked_table_gives_a_partial_answer_and_spares_the_callers_transactio
     with transaction.atomic(), transaction.atomic(using=other), connections[other].cursor() as cursor:
         before = limit()
         cursor.execute(f"LOCK TABLE django_backwave_worker {'' if postgres else 'WRITE'}")
-        assert codes(job) == ["later", "no-answer"]
-        assert codes(uuid4()) == ["no-row"]
+        assert reason_codes(job) == ["later", "no-answer"]
+        assert reason_codes(uuid4()) == ["no-row"]
         assert limit() == before

@@ -10,9 +10,16 @@ from django_backwave.features.schedules import declared as declarations
 from django_backwave.features.schedules import reads as reading
 from django_backwave.testing import run_jobs
 from tests.features.schedules.handlers import daily, tick, unkeyable
-from tests.features.schedules.support import DAY, HOUR, declare, keeper, live, ticking
-from tests.monitoring.why.support import serve
-from tests.support.commands import run
+from tests.features.schedules.support import (
+    DAY,
+    HOUR,
+    declare_schedule,
+    declare_task_schedule,
+    run_schedulers_for,
+    start_scheduler,
+)
+from tests.monitoring.why.support import register_live_worker
+from tests.support.commands import call_backwave_command
 
 pytestmark = [
     pytest.mark.django_db,
@@ -27,44 +34,51 @@ def codes(name="tick"):
 
 
 def alive(**changes):
-    serve(**{"schedules": list(declarations.declared_schedules()), "names": ["tick"], "now": None} | changes)
+    register_live_worker(
+        **{"schedules": list(declarations.declared_schedules()), "names": ["tick"], "now": None} | changes
+    )
 
 
 def condition():
-    [status] = json.loads(run("status", "--json")[1])["schedules"]
+    [status] = json.loads(call_backwave_command("status", "--json")[1])["schedules"]
     [check] = [
-        each for each in json.loads(run("doctor", "--json")[1])["checks"] if each["check"] == "schedules"
+        each
+        for each in json.loads(call_backwave_command("doctor", "--json")[1])["checks"]
+        if each["check"] == "schedules"
     ]
     return status["condition"], check["severity"]
 
 
 def test_obstacles_go_one_by_one(clock):
     assert codes() == ["no-schedule"]
-    ticking(overlap=False)
+    declare_schedule(overlap=False)
     assert condition() == ("seen by no worker", "warning")
     schedules.pause("tick", actor="ana")
     assert (codes(), condition()) == (["schedule-paused", "no-worker"], ("paused", "ok"))
     schedules.resume("tick")
     alive(schedules=None)
     assert codes() == ["schedule-unserved", "schedule-next"]
-    assert run("status", "--require-served")[0] == 1
+    assert call_backwave_command("status", "--require-served")[0] == 1
     clock.advance(minutes=65)
     alive()
     assert (codes(), condition()) == (["schedule-late", "schedule-next"], ("late", "warning"))
-    assert [run("status", "--max-due-age", most)[0] for most in ("299", "300")] == [1, 0]
-    keeper()
+    assert [call_backwave_command("status", "--max-due-age", most)[0] for most in ("299", "300")] == [1, 0]
+    start_scheduler()
     assert codes() == ["schedule-blocked", "any-moment", "schedule-next"]
     run_jobs()
     assert (codes(), condition()) == (["schedule-next"], ("on time", "ok"))
-    assert "0 * * * * UTC  2026-03-01 13:00:00  2026-03-01 14:00:00  on time" in run("status")[1]
+    assert (
+        "0 * * * * UTC  2026-03-01 13:00:00  2026-03-01 14:00:00  on time"
+        in call_backwave_command("status")[1]
+    )
 
 
 def test_a_failure_is_named_by_its_class_only(clock):
-    declare(unkeyable, "@hourly")
-    live(clock, 1.1 * HOUR, keeper())
+    declare_task_schedule(unkeyable, "@hourly")
+    run_schedulers_for(clock, 1.1 * HOUR, start_scheduler())
     alive()
 
-    code, said = run("why", "--schedule", "unkeyable")
+    code, said = call_backwave_command("why", "--schedule", "unkeyable")
 
     assert (code, codes("unkeyable")[0], condition()) == (1, "schedule-failing", ("failing", "warning"))
     assert "failing for 6 min: LookupError." in said
@@ -72,25 +86,25 @@ def test_a_failure_is_named_by_its_class_only(clock):
 
 
 def test_a_key_that_was_used_before(clock):
-    declare(daily, "@daily", occurrence="day:%m")
-    live(clock, 2 * DAY, keeper())
+    declare_task_schedule(daily, "@daily", occurrence="day:%m")
+    run_schedulers_for(clock, 2 * DAY, start_scheduler())
     run_jobs()
     alive()
 
-    answer = json.loads(run("why", "--schedule", "daily", "--json")[1])
+    answer = json.loads(call_backwave_command("why", "--schedule", "daily", "--json")[1])
 
     assert [each["code"] for each in answer["reasons"]] == ["schedule-blocked", "succeeded", "schedule-next"]
 
 
 def test_a_schedule_that_code_has_dropped_raises_no_alarm(clock):
-    ticking()
-    keeper()
+    declare_schedule()
+    start_scheduler()
     declarations._declared.clear()
     clock.advance(DAY)
-    keeper()
+    start_scheduler()
 
     assert condition() == ("not in this code", "ok")
-    assert run("status", "--max-due-age", "1", "--require-served")[0] == 0
+    assert call_backwave_command("status", "--max-due-age", "1", "--require-served")[0] == 0
 
 
 def test_a_stored_job_that_no_worker_knows():
@@ -112,7 +126,7 @@ def test_the_bound_of_the_status_hides_no_late_schedule(clock, monkeypatch):
 @pytest.mark.parametrize("arguments", [(), ("01a2a9f7-6d74-715a-9713-8ce641ac56e9", "--schedule", "tick")])
 def test_why_takes_a_job_or_a_schedule(arguments):
     with pytest.raises(CommandError, match="either"):
-        run("why", *arguments)
+        call_backwave_command("why", *arguments)
 
 
 @pytest.mark.parametrize("trouble", ["paused", "blocked", "no worker knows this job"])
@@ -127,21 +141,21 @@ def test_the_bound_of_the_status_hides_no_other_trouble(clock, monkeypatch, trou
     if trouble == "paused":
         schedules.pause("z")
     if trouble == "blocked":
-        live(clock, 2 * DAY, keeper())
+        run_schedulers_for(clock, 2 * DAY, start_scheduler())
     schedules.put("a", tick, "* * * * *")
     alive()
 
-    found = json.loads(run("status", "--json")[1])["schedules"]
+    found = json.loads(call_backwave_command("status", "--json")[1])["schedules"]
 
     assert {each["name"]: each["condition"] for each in found} == {"a": "on time", "z": trouble}
 
 
 def test_a_skipped_time_is_not_the_last_one(clock):
-    ticking(overlap=False)
-    live(clock, 5 * HOUR, keeper())
+    declare_schedule(overlap=False)
+    run_schedulers_for(clock, 5 * HOUR, start_scheduler())
     alive()
 
-    [found] = json.loads(run("status", "--json")[1])["schedules"]
+    [found] = json.loads(call_backwave_command("status", "--json")[1])["schedules"]
 
     assert (found["condition"], found["blocked_for"]) == ("blocked", 3 * 3600)
     assert found["last_at"] == "2026-03-01 13:00:00+00:00"

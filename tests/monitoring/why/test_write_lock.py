@@ -16,14 +16,21 @@ from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, server
 from django_backwave.monitoring.reads import locks, why
 from django_backwave.store.database.locking import limit_lock_wait
-from tests.admin.conftest import VIEWS, staff, url
+from tests.admin.conftest import VIEW_PERMISSIONS, admin_url, staff_client
 from tests.api import handlers
-from tests.monitoring.support import BEARER, PAGE, TOKEN, forget, scrape
-from tests.monitoring.why.support import codes, reasons, serve
-from tests.store.latches.support import one
+from tests.monitoring.support import BEARER, OVERVIEW_URL, TOKEN, clear_caches, scrape_metrics
+from tests.monitoring.why.support import reason_codes, register_live_worker, why_reasons
+from tests.store.latches.support import enqueue_job
 from tests.store.limits.handlers import single
-from tests.support.commands import run
-from tests.support.factories import after, claimed, lapsed, ready, row, second_connection
+from tests.support.commands import call_backwave_command
+from tests.support.factories import (
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    now_plus,
+    ready_job,
+    second_connection,
+)
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
@@ -45,37 +52,37 @@ def locked():
 
 
 def test_the_lock_takes_the_place_of_the_advice_to_start_a_worker():
-    job, gone = ready(), row(lapsed())
-    assert codes(job) == ["no-worker"]
+    job, gone = ready_job(), job_row(job_with_expired_lease())
+    assert reason_codes(job) == ["no-worker"]
 
     with locked():  # so asking has kept no lock
-        assert codes(job) == ["database-locked", "no-worker"]
-        assert codes(gone) == ["database-locked", "lease-lapsed"]
-        for lock, other in (reasons(job), reasons(gone)):
+        assert reason_codes(job) == ["database-locked", "no-worker"]
+        assert reason_codes(gone) == ["database-locked", "lease-lapsed"]
+        for lock, other in (why_reasons(job), why_reasons(gone)):
             assert (lock.act, "Fix this first" in lock.remedy, other.remedy) == (True, True, "")
 
-    assert codes(job) == ["no-worker"]
+    assert reason_codes(job) == ["no-worker"]
 
 
 def test_a_schedule_and_the_admin_name_it_too():
     schedules.put("digest", handlers.echo, "@daily")
-    job, viewer = ready(), staff("viewer", *VIEWS)
+    job, viewer = ready_job(), staff_client("viewer", *VIEW_PERMISSIONS)
 
     with locked():
         found = [each.code for each in schedules.why("digest").reasons]
-        page = viewer.get(url("job", "change", job.pk)).content.decode()
+        page = viewer.get(admin_url("job", "change", job.pk)).content.decode()
 
     assert found[:2] == ["database-locked", "no-worker"]
     assert "which keeps all workers out" in page
 
 
 def test_beside_a_live_worker_it_asks_to_act_only_once_the_job_is_overdue():
-    job, later = ready(), ready(run_after=after(60))
-    serve()
+    job, later = ready_job(), ready_job(run_after=now_plus(60))
+    register_live_worker()
 
     with locked():
-        [at_once], [overdue] = reasons(job), reasons(job, after(20))
-        wait, lock = reasons(later)
+        [at_once], [overdue] = why_reasons(job), why_reasons(job, now_plus(20))
+        wait, lock = why_reasons(later)
 
     assert (lock.code, lock.act, wait.remedy) == (
         "database-locked",
@@ -84,18 +91,18 @@ def test_beside_a_live_worker_it_asks_to_act_only_once_the_job_is_overdue():
     )
     assert (at_once.code, at_once.act) == ("database-locked", False)
     assert (overdue.code, overdue.act) == ("database-locked", True)
-    assert codes(job) == ["any-moment"]
+    assert reason_codes(job) == ["any-moment"]
 
 
 def test_full_slots_and_a_backlog_do_not_hide_it():
-    claimed(), ready()
-    job = ready(run_after=after(1))
-    serve(concurrency=1)
-    assert codes(job, after(2)) == ["slots-busy", "behind"]
-    assert all("don't help atomic jobs" in each.remedy for each in reasons(job, after(2)))
+    claimed_job(), ready_job()
+    job = ready_job(run_after=now_plus(1))
+    register_live_worker(concurrency=1)
+    assert reason_codes(job, now_plus(2)) == ["slots-busy", "behind"]
+    assert all("don't help atomic jobs" in each.remedy for each in why_reasons(job, now_plus(2)))
 
     with locked():
-        *others, lock = reasons(job, after(2))
+        *others, lock = why_reasons(job, now_plus(2))
 
     assert (lock.code, "kill" in lock.remedy) == ("database-locked", False)
     assert [(each.code, each.remedy) for each in others] == [("slots-busy", ""), ("behind", "")]
@@ -103,10 +110,10 @@ def test_full_slots_and_a_backlog_do_not_hide_it():
 
 def test_beside_a_live_worker_it_is_named_for_all_that_is_unfinished():
     schedules.put("digest", handlers.echo, "@daily")
-    running, parent, limited, done = claimed(), one(), single.enqueue("a"), one()
-    child = one(after=[parent])
+    running, parent, limited, done = claimed_job(), enqueue_job(), single.enqueue("a"), enqueue_job()
+    child = enqueue_job(after=[parent])
     done.cancel()
-    serve(now=None)
+    register_live_worker(now=None)
 
     with locked():
         last = [why_not(each).reasons[-1].code for each in (running.job_id, limited.id, child.id, done.id)]
@@ -117,26 +124,26 @@ def test_beside_a_live_worker_it_is_named_for_all_that_is_unfinished():
 
 def test_monitoring_names_it_first_once_no_worker_is_alive(settings):
     settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
-    viewer = staff("viewer", *VIEWS)
-    one()
+    viewer = staff_client("viewer", *VIEW_PERMISSIONS)
+    enqueue_job()
 
     def said():
-        forget()
+        clear_caches()
         health = Client().get("/backwave/health", headers=BEARER).text
         return [
-            re.findall('<li data-word="(.*?)">', viewer.get(PAGE).text)[:1] == ["locked"],
-            "write lock" in "".join(json.loads(run("status", "--json")[1])["warnings"][:1]),
+            re.findall('<li data-word="(.*?)">', viewer.get(OVERVIEW_URL).text)[:1] == ["locked"],
+            "write lock" in "".join(json.loads(call_backwave_command("status", "--json")[1])["warnings"][:1]),
             "write lock" in "".join(health.splitlines()[1:2]),
-            bool(scrape()["needs_attention default database-locked"]),
+            bool(scrape_metrics()["needs_attention default database-locked"]),
         ]
 
     assert said() == [False] * 4
     with locked():
         assert said() == [True] * 4
-        first, *others = run("doctor", "--timeout=0.05", "--max-due-age=0")[1].splitlines()
+        first, *others = call_backwave_command("doctor", "--timeout=0.05", "--max-due-age=0")[1].splitlines()
     assert first.startswith("warning: open-transactions:")
     assert ["Fix open-transactions first." in line for line in others if "late-jobs" in line] == [True]
-    serve(now=None)
+    register_live_worker(now=None)
     with locked():  # as by a healthy atomic job
         assert said() == [False] * 4
 
@@ -172,15 +179,18 @@ def test_the_doctor_does_not_take_a_failed_try_of_the_lock_for_the_lock(monkeypa
     ids=lambda page: page[1],
 )
 def test_an_operation_in_the_admin_says_that_it_met_a_lock(page):
-    job, operator = ready(), staff("operator", *VIEWS, "cancel_job", "operate_job", "view_pause")
-    address = url(*(job.pk if each == "ID" else each for each in page))
+    job, operator = (
+        ready_job(),
+        staff_client("operator", *VIEW_PERMISSIONS, "cancel_job", "operate_job", "view_pause"),
+    )
+    address = admin_url(*(job.pk if each == "ID" else each for each in page))
 
     with locked(), limit_lock_wait(0.05, "default"):
         response = operator.post(address, {"kind": "queue", "target": "default"})
 
     assert response.status_code == 503
     assert "Another transaction has kept a lock" in response.text
-    assert codes(job) == ["no-worker"]
+    assert reason_codes(job) == ["no-worker"]
 
 
 def test_a_command_that_cannot_even_read_names_the_remedy(tmp_path):
@@ -199,7 +209,7 @@ def test_a_command_that_cannot_even_read_names_the_remedy(tmp_path):
 
 def test_the_lock_of_the_one_who_asks_is_left_alone():
     with transaction.atomic():
-        job = ready()
-        assert codes(job) == ["no-worker"]
+        job = ready_job()
+        assert reason_codes(job) == ["no-worker"]
 
-    assert row(job).pk == job.pk
+    assert job_row(job).pk == job.pk

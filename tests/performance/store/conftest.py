@@ -1,3 +1,3 @@
 """The fixtures of these tests."""
 
-from tests.support.query_plans import planner  # noqa: F401 - a fixture
+from tests.support.query_plans import planner_settings  # noqa: F401 - a fixture

@@ -18,15 +18,24 @@ from django_backwave.store.maintenance.expire import expire, expire_dead_worker,
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.maintenance.sweep_precheck import find_pending_work
 from django_backwave.store.running.heartbeat import renew
-from tests.store.maintenance.support import FINDERS
-from tests.support.factories import NOW, WORKER, after, claim, lapsed, ready, report, send
+from tests.store.maintenance.support import SWEEP_QUERY_BUILDERS
+from tests.support.factories import (
+    NOW,
+    WORKER,
+    claim,
+    job_with_expired_lease,
+    make_report,
+    now_plus,
+    ready_job,
+    settle_reports,
+)
 from tests.support.query_plans import (
-    TABLE,
+    JOB_TABLE,
     assert_indexed,
-    buffers,
-    nodes,
-    plan,
-    statements,
+    buffers_read,
+    explain_analyze,
+    job_table_statements,
+    plan_nodes,
 )
 
 pytestmark = pytest.mark.django_db
@@ -38,7 +47,7 @@ on_sqlite = pytest.mark.only_on("sqlite")
 # and one is running; of those that run one in ten has a lease that lapsed. Of the future ones one in thirty
 # has expired, and all that have ended would have.
 CROWD = f"""
-    INSERT INTO {TABLE} (id, name, queue, priority, payload, enqueued_at, due_at, max_attempts,
+    INSERT INTO {JOB_TABLE} (id, name, queue, priority, payload, enqueued_at, due_at, max_attempts,
         backoff_base, backoff_cap, backoff_jitter, attempt, failures, cause,
         state, worker, lease_expires_at, finished_at, expires_at)
     SELECT gen_random_uuid(), 'shop.send_receipt', 'queue-' || n / 10 % 5, part.priority, '{{}}',
@@ -63,14 +72,14 @@ def crowd(django_db_setup, django_db_blocker):
     """Fill the table with 100,000 jobs, 30,000 of them due in the future at a higher priority."""
     with django_db_blocker.unblock(), connection.cursor() as cursor:
         cursor.execute(CROWD)
-        cursor.execute(f"VACUUM ANALYZE {TABLE}")
+        cursor.execute(f"VACUUM ANALYZE {JOB_TABLE}")
         yield
-        cursor.execute(f"TRUNCATE {TABLE}")
+        cursor.execute(f"TRUNCATE {JOB_TABLE}")
 
 
 @on_postgres
 @pytest.mark.slow
-@pytest.mark.usefixtures("crowd", "planner")
+@pytest.mark.usefixtures("crowd", "planner_settings")
 class TestPostgres:
     def test_the_crowd_is_there(self):
         assert Job.objects.count() == 100_000
@@ -79,113 +88,117 @@ class TestPostgres:
     @pytest.mark.parametrize(("limit", "bound"), [(1, 150), (10, 300), (100, 3000)])
     def test_claim(self, limit, bound):
         """A claim walks its index from one priority to the next, past all that is not due yet."""
-        [statement] = statements(claim, "queue-1", limit, worker=WORKER, lease=60)
+        [statement] = job_table_statements(claim, "queue-1", limit, worker=WORKER, lease=60)
 
-        root = plan(*statement)
+        root = explain_analyze(*statement)
 
         assert root["Plans"]
         assert_indexed(root, "backwave_claim")
-        assert buffers(root) < bound
-        for node in nodes(root):
+        assert buffers_read(root) < bound
+        for node in plan_nodes(root):
             if node["Node Type"].endswith("Sort"):
-                assert not [each for each in nodes(node) if each["Node Type"] == "LockRows"]
+                assert not [each for each in plan_nodes(node) if each["Node Type"] == "LockRows"]
 
     def test_a_claim_of_ten_locks_ten(self):
         """A claim locks the rows that it takes, and none of another priority beside them."""
-        [statement] = statements(claim, "queue-1", 10, worker=WORKER, lease=60)
+        [statement] = job_table_statements(claim, "queue-1", 10, worker=WORKER, lease=60)
 
-        locking = [node for node in nodes(plan(*statement)) if node["Node Type"] == "LockRows"]
+        locking = [
+            node for node in plan_nodes(explain_analyze(*statement)) if node["Node Type"] == "LockRows"
+        ]
 
         assert sum(node["Actual Rows"] * node["Actual Loops"] for node in locking) == 10
 
     @pytest.mark.parametrize("queues", [None, ["queue-1", "queue-4", "none"]], ids=["all", "given"])
     def test_scan(self, queues):
         """An idle poll takes a few index steps for each queue and priority."""
-        [statement] = statements(scan, queues)
+        [statement] = job_table_statements(scan, queues)
 
-        root = plan(*statement)
+        root = explain_analyze(*statement)
 
         assert_indexed(root, "backwave_claim", "backwave_waiting")
-        assert buffers(root) < 300
+        assert buffers_read(root) < 300
 
     def test_sweep(self):
         """The sweep reads lapsed leases only, first come first."""
-        select, *_ = statements(expire, jitter=float, limit=10)
+        select, *_ = job_table_statements(expire, jitter=float, limit=10)
 
-        root = plan(*select)
+        root = explain_analyze(*select)
 
         assert_indexed(root, "backwave_lease")
-        assert not [node for node in nodes(root) if node["Node Type"].endswith("Sort")]
-        assert buffers(root) < 100
+        assert not [node for node in plan_nodes(root) if node["Node Type"].endswith("Sort")]
+        assert buffers_read(root) < 100
 
     def test_the_question_before_a_sweep(self):
         """It reads the first entry of each small index."""
-        [statement] = statements(find_pending_work, FINDERS)
+        [statement] = job_table_statements(find_pending_work, SWEEP_QUERY_BUILDERS)
 
-        root = plan(*statement)
+        root = explain_analyze(*statement)
 
         assert_indexed(root, "backwave_lease", "backwave_expiry", "backwave_latching")
-        assert buffers(root) < 100
+        assert buffers_read(root) < 100
 
     def test_sweep_of_expired_jobs(self):
         """The sweep reads what has expired and not started, first come first; the history costs nothing."""
         assert Job.objects.filter(state=JobState.READY, expires_at__isnull=False).count() == 1_000
-        select, lock, update, *_ = statements(expire_waiting, limit=10)
+        select, lock, update, *_ = job_table_statements(expire_waiting, limit=10)
 
-        root = plan(*select)
+        root = explain_analyze(*select)
 
         assert_indexed(root, "backwave_expiry")
-        assert not [node for node in nodes(root) if node["Node Type"].endswith("Sort")]
-        assert buffers(root) < 100
+        assert not [node for node in plan_nodes(root) if node["Node Type"].endswith("Sort")]
+        assert buffers_read(root) < 100
         for statement in (lock, update):
-            assert_indexed(plan(*statement), "django_backwave_job_pkey")
+            assert_indexed(explain_analyze(*statement), "django_backwave_job_pkey")
 
     def test_an_idle_sweep_of_expired_jobs(self):
         """Tens of thousands of jobs that expired long after their end are not even looked at."""
         Job.objects.filter(state=JobState.READY, expires_at__isnull=False).update(expires_at=None)
 
-        for statement in statements(expire_waiting):
-            root = plan(*statement)
+        for statement in job_table_statements(expire_waiting):
+            root = explain_analyze(*statement)
 
             assert_indexed(root, "backwave_expiry")
-            assert buffers(root) < 2_100  # the entries just now updated are still in it
+            assert buffers_read(root) < 2_100  # the entries just now updated are still in it
 
     def test_prune(self):
         """The prune reads the oldest jobs of a state only."""
-        question, _window, select, *_ = statements(prune, keep_done=86400 * 900.0, keep_dead=None, limit=10)
+        question, _window, select, *_ = job_table_statements(
+            prune, keep_done=86400 * 900.0, keep_dead=None, limit=10
+        )
 
-        for root in (plan(*question), plan(*select)):
+        for root in (explain_analyze(*question), explain_analyze(*select)):
             assert_indexed(root, "backwave_finished")
-            assert not [node for node in nodes(root) if node["Node Type"].endswith("Sort")]
-            assert buffers(root) < 100
+            assert not [node for node in plan_nodes(root) if node["Node Type"].endswith("Sort")]
+            assert buffers_read(root) < 100
 
     def test_a_release_and_the_end_of_a_dead_worker(self):
         """Of what one worker holds, however much is kept; its own connections sort nothing."""
         for call, given in ((release_unknown_leases, [[]]), (expire_dead_worker, [])):
             options = {"worker": "nobody"} if given else {"ordered": True, "jitter": float}
-            select, *_ = statements(call, *(given or ["nobody"]), **options)
+            select, *_ = job_table_statements(call, *(given or ["nobody"]), **options)
 
-            root = plan(*select)
+            root = explain_analyze(*select)
 
             assert_indexed(root, "backwave_lease")
-            assert buffers(root) < 4_000  # ten thousand run, of other workers
+            assert buffers_read(root) < 4_000  # ten thousand run, of other workers
 
     def test_settle_and_renew(self):
         """A batch of outcomes or renewals reads the rows it is about, and no others."""
         jobs = claim("queue-1", 100, worker=WORKER, lease=60, using="default")
-        reports = [report(job) for job in jobs]
+        reports = [make_report(job) for job in jobs]
         held = {job.key: None for job in jobs}
 
         def settle(using):
-            send(*reports, using=using, now=None)
+            settle_reports(*reports, using=using, now=None)
 
-        [settling] = statements(settle)
-        [renewing] = statements(renew, held, worker=WORKER, lease=60)
+        [settling] = job_table_statements(settle)
+        [renewing] = job_table_statements(renew, held, worker=WORKER, lease=60)
 
         for statement in (renewing, settling):
-            root = plan(*statement)
+            root = explain_analyze(*statement)
             assert_indexed(root, "django_backwave_job_pkey")
-            assert buffers(root) < 100 * 60
+            assert buffers_read(root) < 100 * 60
 
 
 def query_plan(sql, params):
@@ -216,30 +229,30 @@ class TestSqlite:
     def test_plans(self, index, call, args, options):
         """On SQLite each of them searches its index, and sorts nothing."""
         for number in range(3):
-            ready(priority=number)
-            lapsed()
-        ready(state=JobState.SUCCEEDED, finished_at=after(-99))
+            ready_job(priority=number)
+            job_with_expired_lease()
+        ready_job(state=JobState.SUCCEEDED, finished_at=now_plus(-99))
 
-        sent = statements(call, *args, now=NOW, **options)
+        sent = job_table_statements(call, *args, now=NOW, **options)
 
         steps = [step for statement in sent for step in query_plan(*statement)]
         assert any(index in step for step in islice(steps, 3))
         for step in steps:
-            assert not step.startswith(f"SCAN {TABLE}") or "USING" in step
+            assert not step.startswith(f"SCAN {JOB_TABLE}") or "USING" in step
             assert "TEMP B-TREE" not in step
 
 
 @pytest.mark.only_on("sqlite", "mysql")
 def test_the_question_before_a_sweep_uses_an_index_for_each_part():
     for _ in range(100):
-        ready(state=JobState.SUCCEEDED, finished_at=NOW, expires_at=NOW)
-    [(sql, params)] = statements(find_pending_work, FINDERS)
+        ready_job(state=JobState.SUCCEEDED, finished_at=NOW, expires_at=NOW)
+    [(sql, params)] = job_table_statements(find_pending_work, SWEEP_QUERY_BUILDERS)
 
     with connection.cursor() as cursor:
         cursor.execute(f"EXPLAIN {'QUERY PLAN' * (connection.vendor == 'sqlite')} {sql}", params)
         steps = [" ".join(map(str, step)) for step in cursor.fetchall()]
 
-    of_jobs = [step for step in steps if TABLE in step]
+    of_jobs = [step for step in steps if JOB_TABLE in step]
     assert len(of_jobs) == 4
     assert all(re.search("backwave_(lease|expiry|latching)", step) for step in of_jobs), steps
     assert not [step for step in steps if re.search("TEMP B-TREE|filesort| ALL ", step)]

@@ -15,9 +15,9 @@ from django_backwave.store.enqueue.unique import existing_jobs
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
-from tests.store.keyed_jobs import enqueue, keyed, land
-from tests.support.factories import NOW, after
-from tests.support.query_plans import buffers, nodes, plan, sent_by
+from tests.store.keyed_jobs import enqueue, enqueue_one, keyed_job
+from tests.support.factories import NOW, now_plus
+from tests.support.query_plans import buffers_read, capture_statements, explain_analyze, plan_nodes
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.usefixtures("crowd")]
 
@@ -70,19 +70,21 @@ def crowd(django_db_setup, django_db_blocker):
 
 def statements(call):
     """Return what a call sends to our tables, and undo what it did."""
-    return [(sql, params) for sql, params in sent_by(call) if any(table in sql for table in TABLES)]
+    return [
+        (sql, params) for sql, params in capture_statements(call) if any(table in sql for table in TABLES)
+    ]
 
 
 def assert_quick(call, *indexes, most=60):
     """Assert that no statement of a call reads a whole table, that these indexes serve, and few pages."""
     used = set()
     for sql, params in statements(call):
-        root = plan(sql, params)
-        scans = [node for node in nodes(root) if node["Node Type"] == "Seq Scan"]
+        root = explain_analyze(sql, params)
+        scans = [node for node in plan_nodes(root) if node["Node Type"] == "Seq Scan"]
         assert not [node for node in scans if node["Relation Name"] in TABLES], sql
-        assert buffers(root) < most, (buffers(root), sql)
-        used |= {node["Index Name"] for node in nodes(root) if "Index Name" in node}
-        used |= {name for node in nodes(root) for name in node.get("Conflict Arbiter Indexes", ())}
+        assert buffers_read(root) < most, (buffers_read(root), sql)
+        used |= {node["Index Name"] for node in plan_nodes(root) if "Index Name" in node}
+        used |= {name for node in plan_nodes(root) for name in node.get("Conflict Arbiter Indexes", ())}
     assert set(indexes) <= used, used
 
 
@@ -91,7 +93,7 @@ JOB = Job._meta.db_table + "_pkey"
 
 
 @on_postgres
-@pytest.mark.usefixtures("planner")
+@pytest.mark.usefixtures("planner_settings")
 class TestPostgres:
     def test_the_crowd_is_there(self):
         assert Job.objects.count() == Key.objects.count() == 100_000
@@ -105,7 +107,7 @@ class TestPostgres:
         assert_quick(lambda: enqueue(key="another"), KEY)
 
     def test_a_prepared_enqueue_that_was_carried_out_asks_its_key_alone(self):
-        command = EnqueueCommand(keyed("prepared"), "the work", after(300), after(600))
+        command = EnqueueCommand(keyed_job("prepared"), "the work", now_plus(300), now_plus(600))
         execute_prepared_enqueue(command, using="default", now=NOW)
         assert_quick(lambda: execute_prepared_enqueue(command, using="default", now=NOW), KEY)
 
@@ -113,7 +115,7 @@ class TestPostgres:
         """One per minute, kept for a week."""
         # Its own key, because the rollback leaves index entries that later tests would read past.
         minutely = {"key": "minutely", "window": "unfinished"}
-        land(**minutely)
+        enqueue_one(**minutely)
         ended = Job.objects.get(key="minutely")
         ended.state, ended.finished_at = JobState.SUCCEEDED, NOW
         copies = []
@@ -122,42 +124,42 @@ class TestPostgres:
             copies.append(copy(ended))
         Job.objects.bulk_create(copies)
         assert_quick(lambda: enqueue(**minutely), KEY, "backwave_unfinished_key", JOB)
-        cancel([land(**minutely).job_id], using="default", now=NOW)
+        cancel([enqueue_one(**minutely).job_id], using="default", now=NOW)
         last = Job.objects.filter(key="minutely").latest("generation")
         assert_quick(lambda: requeue([last.pk], using="default", now=NOW), "backwave_unfinished_key", JOB)
 
     def test_many_find_theirs(self):
-        batch = [keyed(f"n{number}") for number in range(50)]
+        batch = [keyed_job(f"n{number}") for number in range(50)]
         enqueue(*batch)
-        again = [keyed(f"n{number}") for number in range(50)]
+        again = [keyed_job(f"n{number}") for number in range(50)]
         assert_quick(lambda: enqueue(*again), "backwave_unfinished_key", most=1500)
 
     def test_forgetting_walks_its_index(self):
         """Past nothing that is kept."""
-        job_id = land(window="unfinished").job_id
+        job_id = enqueue_one(window="unfinished").job_id
         cancel([job_id], using="default", now=NOW)
-        prune(keep_done=1.0, keep_dead=1.0, using="default", now=after(9))
+        prune(keep_done=1.0, keep_dead=1.0, using="default", now=now_plus(9))
         calls = [
-            lambda: retention.prune_keys(using="default", now=after(9)),
-            lambda: retention.prune_keys(using="default", now=after(9), limit=10),
+            lambda: retention.prune_keys(using="default", now=now_plus(9)),
+            lambda: retention.prune_keys(using="default", now=now_plus(9), limit=10),
         ]
         for call in calls:
             assert_quick(call, "backwave_key_forget")
 
     def test_requeue_looks_for_other_generations(self):
-        job_id = land().job_id
+        job_id = enqueue_one().job_id
         cancel([job_id], using="default", now=NOW)
         assert_quick(lambda: requeue([job_id], using="default", now=NOW), "backwave_unfinished_key", JOB)
 
     def test_pruning_notes_how_it_ended(self):
-        job_id = land().job_id
+        job_id = enqueue_one().job_id
         cancel([job_id], using="default", now=NOW)
         assert_quick(lambda: existing_jobs.record_final_states([job_id], using="default"), KEY, JOB)
 
     @pytest.mark.extra
     def test_a_key_that_fills_the_table_is_not_looked_for_row_by_row(self):
         """A planner that expects a match in every few rows may walk the table for the first one."""
-        land()
+        enqueue_one()
         with connection.cursor() as cursor:
             cursor.execute(
                 f"UPDATE {TABLES[0]} SET key = 'k', queue = 'default' WHERE state = %s AND key ~ '[234]$'",  # noqa: S608
@@ -172,7 +174,7 @@ class TestPostgres:
 @on_sqlite
 def test_sqlite_plans():
     """There, too, each statement searches by an index."""
-    job_id = land().job_id
+    job_id = enqueue_one().job_id
     for sql, params in [
         *statements(enqueue),
         *statements(lambda: retention.prune_keys(using="default", now=NOW)),

@@ -4,31 +4,38 @@ import pytest
 
 from django_backwave import Limit, models, operations
 from django_backwave.store.limits import lanes
-from tests.store.latches.support import end, now
+from tests.store.latches.support import settle_job, virtual_now
 from tests.store.limits.handlers import export, push, resize, roomy, single
-from tests.store.limits.support import Hand, changed, lasting, many, statements, tenants
+from tests.store.limits.support import (
+    ManualWorker,
+    count_statements,
+    enqueue_for_tenants,
+    non_draining_worker,
+    redefined_task,
+    tenants_of,
+)
 from tests.support.factories import NOW
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
-paced = changed(export, limit=Limit("export", starts=1, per=3600, each="tenant:{tenant}"))
+paced = redefined_task(export, limit=Limit("export", starts=1, per=3600, each="tenant:{tenant}"))
 
 
 def out_of_starts(names):
-    many(paced, names)
+    enqueue_for_tenants(paced, names)
     rows = (models.Limit(f"export/tenant:{name}", spent=1, spent_at=NOW) for name in names)
     models.Limit.objects.bulk_create(rows)
 
 
 @pytest.mark.parametrize("few", [150, pytest.param(1000, marks=pytest.mark.extra)])
 def test_ten_times_the_tenants_that_wait_for_their_pace_cost_another_job_little(few):
-    hand, costs = lasting([paced]), []
+    hand, costs = non_draining_worker([paced]), []
     for names in (range(few), range(few, 10 * few)):
         out_of_starts(names)
         hand.start()
-        many(paced, [f"new{len(names)}"])
+        enqueue_for_tenants(paced, [f"new{len(names)}"])
         jobs = []
-        costs.append(statements(lambda jobs=jobs: jobs.extend(hand.start())))
+        costs.append(count_statements(lambda jobs=jobs: jobs.extend(hand.start())))
         assert len(jobs) == 1
 
     assert costs[1] < 2 * costs[0]
@@ -36,7 +43,7 @@ def test_ten_times_the_tenants_that_wait_for_their_pace_cost_another_job_little(
 
 def test_a_resting_tenant_is_read_again_in_time(clock):
     out_of_starts(range(150))
-    hand = lasting([paced])
+    hand = non_draining_worker([paced])
     assert (hand.start(), hand.again_in) == ([], pytest.approx(1.5))
     operations.set_limit("export", each="tenant:7", starts=10**6, per=1)
     clock.advance(seconds=1.6)
@@ -45,17 +52,17 @@ def test_a_resting_tenant_is_read_again_in_time(clock):
 
 
 def test_lanes_that_have_emptied_are_forgotten_together():
-    task, costs = changed(single, turns="{tenant}"), []
+    task, costs = redefined_task(single, turns="{tenant}"), []
     for count in (10, 100):
-        hand = Hand([task])
-        results = many(task, map(str, range(count)))
+        hand = ManualWorker([task])
+        results = enqueue_for_tenants(task, map(str, range(count)))
         hand.lanes.scan(None)
         operations.cancel([each.id for each in results])
-        many(task, "z")
+        enqueue_for_tenants(task, "z")
         jobs = []
-        costs.append(statements(lambda hand=hand, jobs=jobs: jobs.extend(hand.start(1))))
-        assert tenants(jobs) == "z"
-        end(jobs[0])
+        costs.append(count_statements(lambda hand=hand, jobs=jobs: jobs.extend(hand.start(1))))
+        assert tenants_of(jobs) == "z"
+        settle_job(jobs[0])
 
     assert costs[1] <= costs[0]
 
@@ -64,31 +71,31 @@ def test_lanes_that_have_emptied_are_forgotten_together():
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
     "task",
-    [roomy, resize, changed(export, limit=Limit(at_once=50, each="{tenant}"))],
+    [roomy, resize, redefined_task(export, limit=Limit(at_once=50, each="{tenant}"))],
     ids=["limit and turns", "turns", "each"],
 )
 def test_a_limit_that_never_binds_costs_one_read_and_one_start(task):
-    many(task, "abc" * 20)
-    hand = Hand([task])
+    enqueue_for_tenants(task, "abc" * 20)
+    hand = ManualWorker([task])
     for job in hand.start(30):  # which makes the places
-        end(job)
+        settle_job(job)
     hand.lanes.scan = lambda queues: None
 
-    assert statements(lambda: hand.start(10)) == 2
+    assert count_statements(lambda: hand.start(10)) == 2
 
 
 def test_a_start_in_ten_lanes_takes_no_more_statements_than_in_one():
     costs = []
     for names in ("a", "abcdefghij"):
-        many(roomy, names * (20 // len(names)))
-        hand, jobs = Hand([roomy]), []
+        enqueue_for_tenants(roomy, names * (20 // len(names)))
+        hand, jobs = ManualWorker([roomy]), []
         for job in hand.start(10):  # which makes the places
-            end(job)
+            settle_job(job)
         hand.lanes.scan = lambda queues: None
-        costs.append(statements(lambda hand=hand, jobs=jobs: jobs.extend(hand.start(10))))
-        assert set(tenants(jobs)) == set(names)
+        costs.append(count_statements(lambda hand=hand, jobs=jobs: jobs.extend(hand.start(10))))
+        assert set(tenants_of(jobs)) == set(names)
         for job in jobs:
-            end(job)
+            settle_job(job)
 
     assert costs[0] == costs[1] <= 11
 
@@ -96,6 +103,9 @@ def test_a_start_in_ten_lanes_takes_no_more_statements_than_in_one():
 def test_a_claim_that_is_not_full_looks_for_no_further_due_jobs(monkeypatch):
     looked = []
     monkeypatch.setattr(lanes, "sort_due_into_lanes", lambda queue, *_, **__: looked.append(queue) or ())
-    many(push.using(run_after=now()), "a" * 11)
+    enqueue_for_tenants(push.using(run_after=virtual_now()), "a" * 11)
 
-    assert [(len(Hand().claim(10).moved_to_lanes), len(looked)) for _ in range(2)] == [(10, 1), (1, 1)]
+    assert [(len(ManualWorker().claim(10).moved_to_lanes), len(looked)) for _ in range(2)] == [
+        (10, 1),
+        (1, 1),
+    ]

@@ -9,21 +9,21 @@ from django_backwave.core.states import JobState
 from django_backwave.store.claim.claim import claim
 from django_backwave.store.common import paused_names
 from django_backwave.store.common.claim_types import ClaimRequest
-from tests.support.factories import WORKER, ready
+from tests.support.factories import WORKER, ready_job
 from tests.support.query_plans import (
-    TABLE,
+    JOB_TABLE,
     assert_indexed,
-    buffers,
-    nodes,
-    plan,
-    statements,
+    buffers_read,
+    explain_analyze,
+    job_table_statements,
+    plan_nodes,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres"), pytest.mark.slow]
 
 # All of one instant, as `enqueue_many` writes them.
 PAUSED = f"""
-    INSERT INTO {TABLE} (id, name, queue, priority, payload, enqueued_at, due_at, max_attempts,
+    INSERT INTO {JOB_TABLE} (id, name, queue, priority, payload, enqueued_at, due_at, max_attempts,
         backoff_base, backoff_cap, backoff_jitter, attempt, failures, cause, state, worker)
     SELECT gen_random_uuid(), 'paused', 'paused', 0, '{{}}', now(), now() - '1 hour'::interval, 3,
            2, 300, 0.2, 0, 0, '', {JobState.READY}, ''
@@ -36,9 +36,9 @@ def crowd(django_db_setup, django_db_blocker):
     """Fill the table, and leave it empty."""
     with django_db_blocker.unblock(), connection.cursor() as cursor:
         cursor.execute(PAUSED)
-        cursor.execute(f"VACUUM ANALYZE {TABLE}")
+        cursor.execute(f"VACUUM ANALYZE {JOB_TABLE}")
         yield
-        cursor.execute(f"TRUNCATE {TABLE}")
+        cursor.execute(f"TRUNCATE {JOB_TABLE}")
 
 
 def request(start_after=()):
@@ -46,21 +46,21 @@ def request(start_after=()):
     return ClaimRequest("paused", 10, 10, 60, ("paused",), start_after)
 
 
-@pytest.mark.usefixtures("crowd", "planner")
+@pytest.mark.usefixtures("crowd", "planner_settings")
 def test_a_claim_without_paused_names_at_the_head_of_its_queue():
     """100,000 paused jobs stand first: each claim reads one window of them, and goes on behind it."""
-    calls = statements(claim, request(), worker=WORKER)
+    calls = job_table_statements(claim, request(), worker=WORKER)
 
     for statement in calls:
-        root = plan(*statement)
-        assert buffers(root) < 2 * paused_names.WINDOW_SIZE + 200
-        for node in nodes(root):
+        root = explain_analyze(*statement)
+        assert buffers_read(root) < 2 * paused_names.WINDOW_SIZE + 200
+        for node in plan_nodes(root):
             assert node["Actual Rows"] <= paused_names.WINDOW_SIZE
             assert node.get("Rows Removed by Filter", 0) <= paused_names.WINDOW_SIZE
         assert_indexed(root)
-    assert_indexed(plan(*calls[-1]), "backwave_claim")
+    assert_indexed(explain_analyze(*calls[-1]), "backwave_claim")
 
-    ready(queue="paused", name="other", now=None)
+    ready_job(queue="paused", name="other", now=None)
     start_after, looks, taken = (), 0, []
     while not taken:
         before = start_after
@@ -69,5 +69,7 @@ def test_a_claim_without_paused_names_at_the_head_of_its_queue():
         assert taken or start_after != before
     assert [job.name for job in taken] == ["other"]
     assert looks == 100_000 // paused_names.WINDOW_SIZE + 1
-    deep = statements(claim, request(start_after), worker=WORKER)
-    assert sum(buffers(plan(*statement)) for statement in deep) < 100, "the next look is cheap"
+    deep = job_table_statements(claim, request(start_after), worker=WORKER)
+    assert sum(buffers_read(explain_analyze(*statement)) for statement in deep) < 100, (
+        "the next look is cheap"
+    )

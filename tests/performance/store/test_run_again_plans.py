@@ -12,8 +12,8 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.operate import run_again
 from django_backwave.store.reads import generations
-from tests.support.bulk_jobs import TABLE, filled
-from tests.support.query_plans import sent_by
+from tests.support.bulk_jobs import JOB_TABLE, filled_job_table
+from tests.support.query_plans import capture_statements
 
 pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres", "sqlite"), pytest.mark.rest]
 
@@ -25,10 +25,11 @@ VALUES = f"""'shop.job', 'queue-' || (n % 7), 0, '{{{{}}}}', {{at}}, {{at}}, 3, 
     CASE n % 3 WHEN 0 THEN NULL WHEN 1 THEN 'own:' || n ELSE 'all' END,
     CASE n % 3 WHEN 0 THEN NULL ELSE n END"""
 FILL = {
-    "postgresql": f"INSERT INTO {TABLE} ({COLUMNS}) SELECT gen_random_uuid(), {VALUES.format(at='now()')} "  # noqa: S608
+    "postgresql": f"INSERT INTO {JOB_TABLE} ({COLUMNS}) "  # noqa: S608
+    f"SELECT gen_random_uuid(), {VALUES.format(at='now()')} "
     "FROM generate_series(0, 59999) n",
     "sqlite": f"WITH RECURSIVE r(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM r WHERE n < 59999) "  # noqa: S608
-    f"INSERT INTO {TABLE} ({COLUMNS}) SELECT lower(hex(randomblob(16))), "
+    f"INSERT INTO {JOB_TABLE} ({COLUMNS}) SELECT lower(hex(randomblob(16))), "
     f"{VALUES.format(at="'2026-01-01 00:00:00'")} FROM r",
 }
 
@@ -41,25 +42,25 @@ QUESTIONS = {
 }
 
 #: A step that reads all jobs. PostgreSQL reads the other tables whole, for they are empty here.
-READS_ALL = re.compile(rf"'Seq Scan'[^{{}}]*'Relation Name': '{TABLE}'|SCAN django")
+READS_ALL = re.compile(rf"'Seq Scan'[^{{}}]*'Relation Name': '{JOB_TABLE}'|SCAN django")
 
 
 @pytest.fixture(scope="module")
 def crowd(django_db_setup, django_db_blocker):
     """Fill the table, and leave it empty."""
-    with django_db_blocker.unblock(), filled(FILL):
+    with django_db_blocker.unblock(), filled_job_table(FILL):
         yield
 
 
 def plans(call):
     """Return the plan of each statement on jobs."""
     answers = []
-    sent = sent_by(lambda: answers.append(call()))
+    sent = capture_statements(lambda: answers.append(call()))
     assert all(answers)
     word = "EXPLAIN (FORMAT JSON)" if connection.vendor == "postgresql" else "EXPLAIN QUERY PLAN"
     with connection.cursor() as cursor:
         for sql, params in sent:
-            if TABLE in sql:
+            if JOB_TABLE in sql:
                 cursor.execute(f"{word} {sql}", params)
                 yield json.dumps([list(map(str, told)) for told in cursor.fetchall()])
 

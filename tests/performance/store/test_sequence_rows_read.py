@@ -9,7 +9,7 @@ from django_backwave import enqueue_many
 from django_backwave.core.states import SUCCEEDED
 from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.store import sequences
-from tests.store.sequences.support import plain, states
+from tests.store.sequences.support import job_states, plain
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.extra]
 
@@ -49,5 +49,5 @@ def test_a_backlog_is_not_read(backlog, analyzed):
     with counting() as counts:
         plain.enqueue("a")
         sequences.advance_sequences(["c:a"], using="default")
-    assert states(second) == ["ready"]
+    assert job_states(second) == ["ready"]
     assert sum(counts) < 200

@@ -16,27 +16,27 @@ from django_backwave.models import Job
 from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.settle.settle import settle_and_claim
-from tests.support.factories import GRACE, WORKER, claim, report, send
+from tests.support.factories import UNROUTABLE_GRACE, WORKER, claim, make_report, settle_reports
 from tests.support.query_plans import (
-    TABLE,
+    JOB_TABLE,
     assert_indexed,
-    buffers,
-    nodes,
-    plan,
-    statements,
+    buffers_read,
+    explain_analyze,
+    job_table_statements,
+    plan_nodes,
 )
 
 pytestmark = [
     pytest.mark.django_db,
     pytest.mark.only_on("postgres"),
     pytest.mark.slow,
-    pytest.mark.usefixtures("planner"),
+    pytest.mark.usefixtures("planner_settings"),
 ]
 
 INDEXES = ("django_backwave_job_pkey", "backwave_claim")
 
 FRESH = f"""
-    INSERT INTO {TABLE} (id, name, queue, priority, payload, enqueued_at, due_at, max_attempts,
+    INSERT INTO {JOB_TABLE} (id, name, queue, priority, payload, enqueued_at, due_at, max_attempts,
         backoff_base, backoff_cap, backoff_jitter, attempt, failures, cause, state, worker)
     SELECT gen_random_uuid(), 'shop.send_receipt', 'fresh', 0, '{{}}', now(), now() - '1 hour'::interval, 3,
            2, 300, 0.2, 0, 0, '', {JobState.READY}, ''
@@ -49,9 +49,9 @@ def fresh(django_db_setup, django_db_blocker):
     """Fill the table with 10,000 jobs of which none has ever run, and leave it empty."""
     with django_db_blocker.unblock(), connection.cursor() as cursor:
         cursor.execute(FRESH)
-        cursor.execute(f"VACUUM ANALYZE {TABLE}")
+        cursor.execute(f"VACUUM ANALYZE {JOB_TABLE}")
         yield
-        cursor.execute(f"TRUNCATE {TABLE}")
+        cursor.execute(f"TRUNCATE {JOB_TABLE}")
 
 
 @pytest.fixture
@@ -62,8 +62,8 @@ def jobs(fresh):
 
 def assert_reads_no_more_than_it_must(root, *, bound):
     assert_indexed(root)
-    assert {node.get("Index Name") for node in nodes(root)} <= {None, *INDEXES}
-    assert buffers(root) < bound
+    assert {node.get("Index Name") for node in plan_nodes(root)} <= {None, *INDEXES}
+    assert buffers_read(root) < bound
 
 
 @pytest.mark.parametrize("slots", [50, 10], ids=["for slots", "ahead"])
@@ -75,28 +75,34 @@ def test_settle_and_claim(jobs, slots, behind):
 
     def turn(using):
         verdicts, taken = settle_and_claim(
-            [report(job) for job in jobs], request, worker=WORKER, unroutable_grace=GRACE, using=using
+            [make_report(job) for job in jobs],
+            request,
+            worker=WORKER,
+            unroutable_grace=UNROUTABLE_GRACE,
+            using=using,
         )
         assert (len(verdicts), len(taken.jobs)) == (50, 50)
 
-    [statement] = statements(turn)
-    root = plan(*statement)
+    [statement] = job_table_statements(turn)
+    root = explain_analyze(*statement)
 
     assert_reads_no_more_than_it_must(root, bound=50 * 100)
     assert_indexed(root, *INDEXES)
 
 
 def test_settle(jobs):
-    [statement] = statements(lambda using: send(*map(report, jobs), using=using, now=None))
+    [statement] = job_table_statements(
+        lambda using: settle_reports(*map(make_report, jobs), using=using, now=None)
+    )
 
-    assert_reads_no_more_than_it_must(plan(*statement), bound=50 * 60)
+    assert_reads_no_more_than_it_must(explain_analyze(*statement), bound=50 * 60)
 
 
 @pytest.mark.usefixtures("jobs")
 def test_claim():
-    [statement] = statements(store_claim, ClaimRequest("fresh", 50, 10, 60), worker=WORKER)
+    [statement] = job_table_statements(store_claim, ClaimRequest("fresh", 50, 10, 60), worker=WORKER)
 
-    assert_reads_no_more_than_it_must(plan(*statement), bound=50 * 60)
+    assert_reads_no_more_than_it_must(explain_analyze(*statement), bound=50 * 60)
 
 
 @pytest.mark.usefixtures("jobs")
@@ -104,9 +110,9 @@ def test_a_claim_of_many_queues():
     request = ClaimRequest(
         "nothing", 50, 10, 60, more_queues=("fresh", *(f"queue-{number}" for number in range(48)))
     )
-    [statement] = statements(store_claim, request, worker=WORKER)
+    [statement] = job_table_statements(store_claim, request, worker=WORKER)
 
-    assert_reads_no_more_than_it_must(plan(*statement), bound=50 * 60)
+    assert_reads_no_more_than_it_must(explain_analyze(*statement), bound=50 * 60)
 
 
 @pytest.mark.usefixtures("jobs")
@@ -114,7 +120,8 @@ def test_the_statistics_know_of_no_running_job():
     """Or else the tests above test nothing."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT most_common_vals::text FROM pg_stats WHERE tablename = %s AND attname = 'state'", [TABLE]
+            "SELECT most_common_vals::text FROM pg_stats WHERE tablename = %s AND attname = 'state'",
+            [JOB_TABLE],
         )
         assert cursor.fetchall() == [(f"{{{JobState.READY:d}}}",)]
     assert Job.objects.filter(state=JobState.RUNNING).count() == 50
@@ -127,10 +134,10 @@ def test_a_claim_behind_a_place_does_not_even_look_at_what_is_before_it():
     request = ClaimRequest(
         "fresh", 50, 50, 60, start_after=(QueuePosition(last.priority, last.due_at, last.pk),)
     )
-    [statement] = statements(store_claim, request, worker=WORKER)
+    [statement] = job_table_statements(store_claim, request, worker=WORKER)
 
-    root = plan(*statement)
+    root = explain_analyze(*statement)
 
     assert_reads_no_more_than_it_must(root, bound=50 * 60)
-    assert max(node.get("Rows Removed by Filter", 0) for node in nodes(root)) < 50
-    assert max(node.get("Rows Removed by Index Recheck", 0) for node in nodes(root)) < 50
+    assert max(node.get("Rows Removed by Filter", 0) for node in plan_nodes(root)) < 50
+    assert max(node.get("Rows Removed by Index Recheck", 0) for node in plan_nodes(root)) < 50

@@ -22,8 +22,8 @@ from django_backwave.store.settle.settle import settle
 from django_backwave.worker.database.sessions import configure_worker_connection
 from tests.app.models import Entry
 from tests.store.latches.handlers import render, step
-from tests.store.latches.support import FATAL, claim, end, one, start, states
-from tests.support.factories import GRACE, WORKER, report, second_connection
+from tests.store.latches.support import FATAL, claim, enqueue_job, job_states, settle_job, start_job
+from tests.support.factories import UNROUTABLE_GRACE, WORKER, make_report, second_connection
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
@@ -92,7 +92,7 @@ class TestEnqueue:
         assert (again.id, again.created, again.args) == (first.id, False, [1])
 
     def test_with_the_key_of_a_job_that_has_succeeded(self):
-        end(start(render.enqueue(1)), Succeeded('"done"'))
+        settle_job(start_job(render.enqueue(1)), Succeeded('"done"'))
 
         with costs(postgres=5, mysql=5, sqlite=5):
             again = render.enqueue(1)
@@ -100,7 +100,7 @@ class TestEnqueue:
         assert (again.output, again.worker_ids) == ("done", [WORKER])
 
     def test_the_next_generation(self):
-        end(start(render.enqueue(1)))
+        settle_job(start_job(render.enqueue(1)))
 
         with costs(postgres=6, mysql=6, sqlite=6):
             assert render.using(on_conflict="new_generation").enqueue(1).generation == 2
@@ -124,7 +124,7 @@ class TestEnqueue:
 
 def run_atomic(claimed):
     with atomic_job_transaction(
-        CompletionState(), claimed, worker=WORKER, report=lambda: report(claimed), using="default"
+        CompletionState(), claimed, worker=WORKER, report=lambda: make_report(claimed), using="default"
     ):
         entry = Entry.objects.get()
         entry.value = claimed.name
@@ -133,32 +133,32 @@ def run_atomic(claimed):
 
 def test_an_atomic_job_with_one_read_and_one_write():
     Entry.objects.create(key="balance")
-    run_atomic(start(one()))  # which prepares the statement
-    claimed = start(result := one())
+    run_atomic(start_job(enqueue_job()))  # which prepares the statement
+    claimed = start_job(result := enqueue_job())
 
     with costs(postgres=5, mysql=9, sqlite=7):
         run_atomic(claimed)
 
-    assert states(result) == "succeeded"
+    assert job_states(result) == "succeeded"
 
 
 def test_the_end_of_a_link_of_a_chain():
     """With the claim of the next link, that is one more."""
-    first = one()
-    second = one(first)
-    third = one(second)
+    first = enqueue_job()
+    second = enqueue_job(first)
+    third = enqueue_job(second)
     with second_connection() as own:
         configure_worker_connection(own, lease=60)
 
         def finish(claimed):
-            settle([report(claimed)], worker=WORKER, unroutable_grace=GRACE, using=own)
+            settle([make_report(claimed)], worker=WORKER, unroutable_grace=UNROUTABLE_GRACE, using=own)
 
-        finish(start(first))  # which prepares the statement
-        claimed = start(second)
+        finish(start_job(first))  # which prepares the statement
+        claimed = start_job(second)
         with costs(postgres=8, mysql=14, sqlite=13, using=own):
             finish(claimed)
 
-    assert states(first, second, third) == "succeeded succeeded ready"
+    assert job_states(first, second, third) == "succeeded succeeded ready"
     assert not Job.objects.exclude(latching=None)
 
 
@@ -185,8 +185,8 @@ def everyday_work():
         third = step.using(after=[second], if_failed="cancel").enqueue()
         assert hourly.enqueue(1).id == first.id
     run_atomic(*claim("default"))
-    end(*claim("default"), FATAL)
+    settle_job(*claim("default"), FATAL)
 
-    assert states(first, second, third) == "succeeded dead-lettered cancelled"
+    assert job_states(first, second, third) == "succeeded dead-lettered cancelled"
     assert hourly.enqueue(1).worker_ids == [WORKER]
     assert Entry.objects.get().value == "hourly"

@@ -15,7 +15,7 @@ from django.db import connection
 from django_backwave.client import registry
 from django_backwave.worker import clock
 from tests.store.limits.handlers import single
-from tests.worker.support import idle_worker
+from tests.worker.support import unstarted_worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
 
@@ -113,7 +113,7 @@ def test_an_idle_minute_takes_no_more_statements_than_it_did(monkeypatch, tasks)
     monkeypatch.setattr(registry, "tasks", lambda: tasks)  # not those of all other tests
     monkeypatch.setattr(registry, "keep_seconds_by_name", dict)
     connection.close()  # an old one would be replaced meanwhile
-    with idle_worker() as worker:
+    with unstarted_worker() as worker:
         idling.take_over(worker)
         idling.run(START_UP)
         monkeypatch.setattr(connection, "commit", counting_commit)

@@ -51,7 +51,7 @@ def count(kind, folder):
     )
     assert process.code == 0, process
     assert Job.objects.filter(state=JobState.SUCCEEDED).count() == JOBS
-    assert len(process.said("outcome=succeeded")) == (JOBS if verbosity == "1" else 0)
+    assert len(process.lines_with("outcome=succeeded")) == (JOBS if verbosity == "1" else 0)
     counted = json.loads(file.read_text())
     added = Counter(counted["all"]) - Counter(counted["own"])
     # Rounding leaves out what a worker does once, or once for a batch.

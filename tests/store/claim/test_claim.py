@@ -20,20 +20,20 @@ from django_backwave.store.claim.claim import scan
 from django_backwave.store.database.locking import limit_lock_wait
 from django_backwave.store.enqueue.enqueue import insert_many
 from django_backwave.store.portable import claim as portable
-from tests.store.races import locked, needs_row_locks, race
+from tests.store.races import needs_row_locks, race_in_rounds, rows_locked
 from tests.support import factories
 from tests.support.factories import (
     NOW,
     WORKER,
-    after,
-    claimed,
+    claim_again,
+    claimed_job,
+    job_row,
+    make_report,
     new_job,
-    ready,
-    reclaimed,
-    report,
-    row,
+    now_plus,
+    ready_job,
     second_connection,
-    send,
+    settle_reports,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first]
@@ -50,10 +50,10 @@ def ids(jobs):
 
 def test_order_is_priority_then_due_time_then_id():
     """A queue's jobs come by priority, due time and id, whichever was enqueued first."""
-    last = ready(priority=-100)
-    late = ready(run_after=after(-1))
-    early, early_too = ready(run_after=after(-2)), ready(run_after=after(-2))
-    first = ready(priority=100)
+    last = ready_job(priority=-100)
+    late = ready_job(run_after=now_plus(-1))
+    early, early_too = ready_job(run_after=now_plus(-2)), ready_job(run_after=now_plus(-2))
+    first = ready_job(priority=100)
 
     taken = claim()
 
@@ -64,7 +64,7 @@ def test_order_is_priority_then_due_time_then_id():
 def test_limit_takes_the_first_over_all_priorities(limit):
     """A claim takes as many as asked for, from the top, and leaves the others READY."""
     places = [(9, -3), (9, -2), (9, -1), (5, -2), (5, -1), (0, -9), (0, 0)]
-    jobs = [ready(priority=priority, run_after=after(due)) for priority, due in reversed(places)]
+    jobs = [ready_job(priority=priority, run_after=now_plus(due)) for priority, due in reversed(places)]
 
     taken = claim(limit=limit)
 
@@ -74,8 +74,8 @@ def test_limit_takes_the_first_over_all_priorities(limit):
 
 def test_only_due_jobs():
     """G10: a job is due at its very instant and not before, whatever its priority."""
-    due = ready(run_after=NOW)
-    ready(run_after=after(0.000001), priority=100)
+    due = ready_job(run_after=NOW)
+    ready_job(run_after=now_plus(0.000001), priority=100)
 
     assert ids(claim()) == [due.pk]
 
@@ -83,7 +83,7 @@ def test_only_due_jobs():
 @pytest.mark.parametrize("state", sorted(set(JobState) - {JobState.READY, JobState.RUNNING}))
 def test_only_ready_jobs(state):
     """Jobs that wait for others or have ended are never claimed."""
-    ready(state=state)
+    ready_job(state=state)
 
     assert claim() == []
     assert scan(None, using="default", now=NOW).due == {}
@@ -91,14 +91,14 @@ def test_only_ready_jobs(state):
 
 def test_running_jobs_are_left_alone():
     """G3: a running job is nobody else's, not even when its lease is over, until it is swept."""
-    job = claimed()
+    job = claimed_job()
 
-    assert claim(job.queue, worker="host:2:b", now=after(999)) == []
+    assert claim(job.queue, worker="host:2:b", now=now_plus(999)) == []
 
 
 def test_only_the_queue_asked_for():
     """A claim takes from one queue; others keep their jobs."""
-    mail, _ = ready(queue="mail"), ready(queue="video")
+    mail, _ = ready_job(queue="mail"), ready_job(queue="video")
 
     assert ids(claim("mail")) == [mail.pk]
     assert list(scan(None, using="default", now=NOW).due) == ["video"]
@@ -106,12 +106,12 @@ def test_only_the_queue_asked_for():
 
 def test_scan_gives_the_wait_until_each_queue_is_due():
     """The scan tells how long each queue's earliest job is off, over all priorities."""
-    ready(queue="now", run_after=after(-5))
-    ready(queue="soon", run_after=after(30), priority=-1)
-    ready(queue="soon", run_after=after(90), priority=10)
-    ready(queue="top", run_after=after(80), priority=0)
-    ready(queue="top", run_after=after(40), priority=10)
-    ready(queue="ended", state=JobState.SUCCEEDED)
+    ready_job(queue="now", run_after=now_plus(-5))
+    ready_job(queue="soon", run_after=now_plus(30), priority=-1)
+    ready_job(queue="soon", run_after=now_plus(90), priority=10)
+    ready_job(queue="top", run_after=now_plus(80), priority=0)
+    ready_job(queue="top", run_after=now_plus(40), priority=10)
+    ready_job(queue="ended", state=JobState.SUCCEEDED)
 
     for queues in (None, ["now", "soon", "top", "ended"]):
         waits = scan(queues, using="default", now=NOW).due
@@ -121,7 +121,7 @@ def test_scan_gives_the_wait_until_each_queue_is_due():
 
 def test_scan_of_given_queues():
     """The scan of given queues leaves out the others, and those without a ready job."""
-    ready(queue="a"), ready(queue="b", run_after=after(7)), ready(queue="c")
+    ready_job(queue="a"), ready_job(queue="b", run_after=now_plus(7)), ready_job(queue="c")
 
     waits = scan(["b", "a", "nothing"], using="default", now=NOW).due
 
@@ -132,10 +132,10 @@ def test_scan_of_given_queues():
 @pytest.mark.parametrize("queues", [None, ["a"]], ids=["all", "given"])
 def test_a_scan_tells_whether_to_look_for_lanes(queues):
     """Only PostgreSQL's can rule them out without a further statement."""
-    ready(queue="a", run_after=after(7))
+    ready_job(queue="a", run_after=now_plus(7))
     assert scan(queues, using="default", now=NOW) == ({"a": 7}, connection.vendor != "postgresql")
 
-    ready(queue="a", state=JobState.WAITING.value, lane="export")
+    ready_job(queue="a", state=JobState.WAITING.value, lane="export")
 
     assert scan(queues, using="default", now=NOW) == ({"a": 7}, True)
 
@@ -149,7 +149,7 @@ def test_a_scan_that_finds_nothing_is_one_statement(django_assert_num_queries):
 def test_a_claim_hands_over_the_row():
     """What a worker gets is what the row says, with the payload as its stored text."""
     payload = '{"args":[1e22,"€"],"kwargs":{"b":1,"a":2}}'
-    job = ready(payload=payload, priority=3, lease_seconds=5, failures=1, unroutable_since=after(-9))
+    job = ready_job(payload=payload, priority=3, lease_seconds=5, failures=1, unroutable_since=now_plus(-9))
 
     [taken] = claim()
 
@@ -165,13 +165,13 @@ def test_a_claim_hands_over_the_row():
 @pytest.mark.parametrize(("own", "ends"), [(None, 60), (5, 5), (0.5, 0.5)])
 def test_a_claim_begins_lease_and_attempt(own, ends):
     """G3, G6: the claim itself writes who holds the job, until when, and the next attempt's number."""
-    job = ready(lease_seconds=own, attempt=4, started_at=after(-99))
+    job = ready_job(lease_seconds=own, attempt=4, started_at=now_plus(-99))
 
     [taken] = claim(lease=60)
 
-    held = row(job)
+    held = job_row(job)
     assert (held.state, held.worker, held.attempt) == (JobState.RUNNING, WORKER, 5)
-    assert held.lease_expires_at == after(ends)
+    assert held.lease_expires_at == now_plus(ends)
     assert held.started_at is None
     assert taken.key == AttemptKey(job.pk, 5)
 
@@ -179,13 +179,13 @@ def test_a_claim_begins_lease_and_attempt(own, ends):
 def test_jobs_of_one_claim_keep_their_own_numbers():
     """G6: jobs that were tried before and jobs with a lease of their own may be claimed together."""
     numbers = [(0, None), (3, None), (0, 5.0), (3, 5.0), (0, None)]
-    jobs = [ready(attempt=attempt, lease_seconds=own) for attempt, own in numbers]
+    jobs = [ready_job(attempt=attempt, lease_seconds=own) for attempt, own in numbers]
 
     taken = claim()
 
     assert [job.attempt for job in taken] == [attempt + 1 for attempt, _ in numbers]
-    assert [row(job).attempt for job in jobs] == [attempt + 1 for attempt, _ in numbers]
-    assert [row(job).lease_expires_at for job in jobs] == [after(own or 60) for _, own in numbers]
+    assert [job_row(job).attempt for job in jobs] == [attempt + 1 for attempt, _ in numbers]
+    assert [job_row(job).lease_expires_at for job in jobs] == [now_plus(own or 60) for _, own in numbers]
 
 
 def test_the_portable_claim_reads_its_jobs_once_and_writes_them_once(monkeypatch):
@@ -201,12 +201,12 @@ def test_the_portable_claim_reads_its_jobs_once_and_writes_them_once(monkeypatch
 
 def test_a_row_taken_in_between_is_left_out(monkeypatch):
     """G3: where rows cannot be locked, a job that a rival took after it was picked stays the rival's."""
-    jobs, rival = [ready() for _ in range(3)], "host:2:b"
+    jobs, rival = [ready_job() for _ in range(3)], "host:2:b"
     read = portable.Candidate.from_row
 
     def slow_read(values, at):
         Job.objects.filter(pk=jobs[1].pk, state=JobState.READY).update(
-            state=JobState.RUNNING, attempt=1, worker=rival, lease_expires_at=after(60)
+            state=JobState.RUNNING, attempt=1, worker=rival, lease_expires_at=now_plus(60)
         )
         return read(values, at)
 
@@ -216,12 +216,12 @@ def test_a_row_taken_in_between_is_left_out(monkeypatch):
     taken = claim()
 
     assert ids(taken) == [jobs[0].pk, jobs[2].pk]
-    assert [row(job).worker for job in jobs] == [WORKER, rival, WORKER]
+    assert [job_row(job).worker for job in jobs] == [WORKER, rival, WORKER]
 
 
 def test_a_row_taken_and_handed_back_in_between_is_left_out(monkeypatch):
     """G6: nor is a number given twice to a job that a rival took and handed back meanwhile."""
-    job = ready()
+    job = ready_job()
     read = portable.Candidate.from_row
 
     def slow_read(values, at):
@@ -233,16 +233,16 @@ def test_a_row_taken_and_handed_back_in_between_is_left_out(monkeypatch):
 
     assert claim() == []
 
-    assert (row(job).job_state, row(job).attempt) == (JobState.READY, 1)
+    assert (job_row(job).job_state, job_row(job).attempt) == (JobState.READY, 1)
 
 
 def test_attempt_rises_with_every_claim():
     """G6: the attempt rises with each claim, also when the one before cost no failure."""
-    job = claimed()
+    job = claimed_job()
 
     for number in (2, 3, 4):
-        send(report(job, Released()))
-        job = reclaimed(job)
+        settle_reports(make_report(job, Released()))
+        job = claim_again(job)
         assert (job.attempt, job.failures) == (number, 0)
 
 
@@ -250,7 +250,7 @@ def test_attempt_rises_with_every_claim():
 def test_an_open_claim_does_not_hold_up_the_next():
     """G3: while one worker's claim has not committed, a second gets the next ones, without waiting."""
     needs_row_locks()
-    jobs = [ready(priority=priority) for priority in (5, 5, 5, 5, 1, 1)]
+    jobs = [ready_job(priority=priority) for priority in (5, 5, 5, 5, 1, 1)]
     with second_connection() as other, transaction.atomic(using=other):
         first = claim(limit=3, using=other, worker="host:2:b")
 
@@ -263,10 +263,10 @@ def test_an_open_claim_does_not_hold_up_the_next():
 @committing
 def test_locked_rows_are_passed_over():
     """One row that somebody has locked delays no other."""
-    stuck, free = ready(priority=1), ready()
+    stuck, free = ready_job(priority=1), ready_job()
 
     # A claim that waits for the lock fails, and does not hang.
-    with locked(stuck), transaction.atomic(), limit_lock_wait(1, "default"):
+    with rows_locked(stuck), transaction.atomic(), limit_lock_wait(1, "default"):
         taken = claim()
 
     assert ids(taken) == [free.pk]
@@ -277,7 +277,7 @@ def test_locked_rows_are_passed_over():
 def test_a_claim_locks_no_more_than_it_takes():
     """G3: what one worker did not take is there for the next, in each priority."""
     needs_row_locks()
-    jobs = [ready(priority=priority) for priority in (3, 3, 2, 2, 1, 1)]
+    jobs = [ready_job(priority=priority) for priority in (3, 3, 2, 2, 1, 1)]
     with second_connection() as other, transaction.atomic(using=other):
         claim(limit=1, using=other)
 
@@ -287,13 +287,13 @@ def test_a_claim_locks_no_more_than_it_takes():
 @committing
 def test_a_claim_that_rolls_back_took_nothing():
     """A claim whose transaction ends badly leaves the job READY, with its number unused."""
-    job = ready()
+    job = ready_job()
 
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         claim()
         raise ZeroDivisionError
 
-    assert (row(job).state, row(job).attempt) == (JobState.READY, 0)
+    assert (job_row(job).state, job_row(job).attempt) == (JobState.READY, 0)
 
 
 @committing
@@ -323,7 +323,7 @@ def drain(workers):
         return taken
 
     names = [f"worker-{number}" for number in range(workers)]
-    shares = race(1, *(lambda _, name=name: work(name) for name in names))
+    shares = race_in_rounds(1, *(lambda _, name=name: work(name) for name in names))
     for name, [share] in zip(names, shares, strict=True):
         assert {job.worker for job in Job.objects.filter(pk__in=ids(share))} <= {name}
     return [job for [share] in shares for job in share]
@@ -337,12 +337,12 @@ def give_back(workers):
 @pytest.mark.slow
 def test_racing_for_a_single_job():
     """G3: of two workers that ask for the same one job at the same instant, one gets it."""
-    jobs = [ready(queue=f"queue-{number}") for number in range(100)]
+    jobs = [ready_job(queue=f"queue-{number}") for number in range(100)]
 
     def ask(worker):
         return lambda number: claim(jobs[number].queue, 1, worker=worker)
 
-    first, second = race(len(jobs), ask("a"), ask("b"))
+    first, second = race_in_rounds(len(jobs), ask("a"), ask("b"))
 
     assert [len(one) + len(two) for one, two in zip(first, second, strict=True)] == [1] * 100
 
@@ -355,7 +355,9 @@ def test_an_open_claim_over_many_rows_delays_no_other():
     A claim that sorted what no index serves would lock every row that it reads on MySQL.
     """
     needs_row_locks()
-    insert_many([new_job(priority=5, run_after=after(3600)) for _ in range(30_000)], using="default", now=NOW)
+    insert_many(
+        [new_job(priority=5, run_after=now_plus(3600)) for _ in range(30_000)], using="default", now=NOW
+    )
     insert_many([new_job() for _ in range(1000)], using="default", now=NOW)
     with second_connection() as other, transaction.atomic(using=other):
         first = claim(limit=10, worker="host:1:a", using=other)
@@ -384,4 +386,4 @@ def bounded_waits() -> Iterator[None]:
 
 @pytest.mark.parametrize("expires", [None, 90.0])
 def test_a_claimed_job_knows_when_it_expires(expires):
-    assert claimed(expires=expires).expires_in == expires
+    assert claimed_job(expires=expires).expires_in == expires

@@ -13,25 +13,25 @@ from django_backwave.models import Attempt, Job
 from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.settle.settle import settle_and_claim
-from tests.store.races import locked, needs_row_locks, race
-from tests.store.settle.support import history_away
+from tests.store.races import needs_row_locks, race_in_rounds, rows_locked
+from tests.store.settle.support import history_table_missing
 from tests.support.factories import (
     FAILED,
-    GRACE,
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
+    UNROUTABLE_GRACE,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    contents,
-    outcomes,
-    ready,
-    report,
-    row,
+    attempt_outcomes,
+    attempts_of,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
+    ready_job,
     second_connection,
-    send,
+    settle_reports,
+    snapshot_tables,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first]
@@ -49,7 +49,7 @@ LONE = '"\ud800"'  # half of a character, which no database takes
 HASTY = {
     "a failure": {"failures": 1},
     "its last attempt": {"max_attempts": 1},
-    "a time to start": {"expires_at": after(60)},
+    "a time to start": {"expires_at": now_plus(60)},
 }
 each_kind = pytest.mark.parametrize("columns", HASTY.values(), ids=HASTY)
 
@@ -65,7 +65,7 @@ def claim(limit=9, slots=None, *, worker=WORKER, using="default", now=NOW, **opt
 def turn(reports, request, *, worker=WORKER, using="default", now=NOW):
     """Settle and take; return the verdicts in the reports' order, and what was taken."""
     verdicts, taken = settle_and_claim(
-        reports, request, worker=worker, unroutable_grace=GRACE, using=using, now=now
+        reports, request, worker=worker, unroutable_grace=UNROUTABLE_GRACE, using=using, now=now
     )
     return [verdicts[each.job.key] for each in reports], taken
 
@@ -80,32 +80,32 @@ def ids(jobs):
 @each_kind
 def test_who_may_not_wait_is_taken_for_a_free_slot_only(columns):
     """A crash costs what was claimed a failure, begun or not: nobody's last one, and none of a poison job."""
-    hasty, patient = [ready(**columns) for _ in range(3)], [ready() for _ in range(3)]
+    hasty, patient = [ready_job(**columns) for _ in range(3)], [ready_job() for _ in range(3)]
 
     taken = claim(limit=6, slots=2)
 
     assert ids(taken.jobs) == [job.pk for job in (*hasty[:2], *patient)]
     assert [job.may_prefetch for job in taken.jobs] == [False] * 2 + [True] * 3
     assert taken.skipped == 1
-    left = row(hasty[2])
+    left = job_row(hasty[2])
     assert (left.job_state, left.attempt, left.worker, left.lease_expires_at) == (JobState.READY, 0, "", None)
 
 
 @each_kind
 def test_without_a_free_slot_nobody_of_these_is_taken(columns):
-    jobs = [ready(**columns) for _ in range(3)]
-    before = contents()
+    jobs = [ready_job(**columns) for _ in range(3)]
+    before = snapshot_tables()
 
     taken = claim(limit=2, slots=0)
 
     assert taken == ClaimResult([], [], skipped=2)
-    assert contents() == before, "and nothing of them is written"
+    assert snapshot_tables() == before, "and nothing of them is written"
     assert ids(claim(limit=3).jobs) == [job.pk for job in jobs]
 
 
 @each_kind
 def test_as_many_slots_as_jobs_and_nobody_is_passed_over(columns):
-    ready(**columns), ready(), ready(**columns)
+    ready_job(**columns), ready_job(), ready_job(**columns)
 
     taken = claim(limit=3)
 
@@ -114,43 +114,43 @@ def test_as_many_slots_as_jobs_and_nobody_is_passed_over(columns):
 
 def test_those_taken_for_slots_are_the_first_in_queue_order():
     """Over all priorities; those passed over count for the limit, so that a claim reads no more than that."""
-    last = ready(failures=1, priority=-1)
-    second = ready(failures=1, due_at=after(-1))
-    patient = ready(due_at=after(-2))
-    first = ready(failures=1, priority=5)
-    beyond = ready(priority=-1)
+    last = ready_job(failures=1, priority=-1)
+    second = ready_job(failures=1, due_at=now_plus(-1))
+    patient = ready_job(due_at=now_plus(-2))
+    first = ready_job(failures=1, priority=5)
+    beyond = ready_job(priority=-1)
 
     taken = claim(limit=4, slots=2)
 
     assert ids(taken.jobs) == [first.pk, patient.pk, second.pk]
     assert taken.skipped == 1
-    assert {row(job).job_state for job in (last, beyond)} == {JobState.READY}
+    assert {job_row(job).job_state for job in (last, beyond)} == {JobState.READY}
 
 
 def test_what_is_too_late_takes_no_slot():
-    late = ready(expires_at=after(-1))
-    job = ready(failures=1)
+    late = ready_job(expires_at=now_plus(-1))
+    job = ready_job(failures=1)
 
     taken = claim(limit=5, slots=1)
 
     assert (ids(taken.jobs), ids(taken.expired), taken.skipped) == ([job.pk], [late.pk], 0)
-    assert row(late).job_state is JobState.CANCELLED
+    assert job_row(late).job_state is JobState.CANCELLED
 
 
 def test_a_retry_may_wait_no_more():
     """Also one whose first attempt cost no failure: only those that never failed may."""
-    handed_back, failed = claimed(queue="default"), claimed(queue="default")
-    send(report(handed_back, Released()), report(failed, FAILED))
+    handed_back, failed = claimed_job(queue="default"), claimed_job(queue="default")
+    settle_reports(make_report(handed_back, Released()), make_report(failed, FAILED))
 
-    taken = claim(limit=9, slots=0, now=after(60))
+    taken = claim(limit=9, slots=0, now=now_plus(60))
 
     assert ids(taken.jobs) == [handed_back.job_id]
     assert taken.skipped == 1
 
 
 def test_slots_count_while_names_are_left_alone():
-    ready(name="a"), ready(name="a", failures=1)
-    patient, hasty = ready(name="b"), [ready(name="b", failures=1) for _ in range(2)]
+    ready_job(name="a"), ready_job(name="a", failures=1)
+    patient, hasty = ready_job(name="b"), [ready_job(name="b", failures=1) for _ in range(2)]
 
     taken = claim(limit=9, slots=1, skip_names=("a",))
 
@@ -162,12 +162,12 @@ def test_slots_count_while_names_are_left_alone():
 def test_those_passed_over_are_there_for_the_next_worker():
     """Neither locked nor changed, once the claim has answered; and nobody gets what the first has taken."""
     needs_row_locks()
-    hasty, patient = [ready(failures=1) for _ in range(2)], [ready() for _ in range(2)]
+    hasty, patient = [ready_job(failures=1) for _ in range(2)], [ready_job() for _ in range(2)]
     first = claim(limit=9, slots=0)
     assert (ids(first.jobs), first.skipped) == ([job.pk for job in patient], 2)
 
     with second_connection() as other:
-        second = claim(limit=9, worker=STRANGER, using=other)
+        second = claim(limit=9, worker=OTHER_WORKER, using=other)
 
     assert ids(second.jobs) == [job.pk for job in hasty]
 
@@ -176,9 +176,9 @@ def test_those_passed_over_are_there_for_the_next_worker():
 def test_two_open_claims_share_the_queue():
     """G3: what one has taken ahead, and holds, the other leaves alone without waiting for it."""
     needs_row_locks()
-    jobs = [ready(failures=number % 2) for number in range(8)]
+    jobs = [ready_job(failures=number % 2) for number in range(8)]
     with second_connection() as other, transaction.atomic(using=other):
-        first = claim(limit=4, slots=1, worker=STRANGER, using=other)
+        first = claim(limit=4, slots=1, worker=OTHER_WORKER, using=other)
         assert (ids(first.jobs), first.skipped) == ([jobs[0].pk, jobs[1].pk, jobs[2].pk], 1)
 
         second = claim(limit=4, slots=4)
@@ -191,12 +191,12 @@ def test_two_open_claims_share_the_queue():
 @pytest.mark.slow
 def test_racing_workers_with_few_slots_never_get_the_same_job():
     """G3."""
-    jobs = [ready(failures=number % 3 % 2) for number in range(120)]
+    jobs = [ready_job(failures=number % 3 % 2) for number in range(120)]
 
     def work(worker):
         return lambda number: claim(limit=5, slots=number % 3, worker=worker)
 
-    shares = race(20, work(WORKER), work(STRANGER))
+    shares = race_in_rounds(20, work(WORKER), work(OTHER_WORKER))
 
     got = [job.job_id for share in shares for taken in share for job in taken.jobs]
     got += ids(claim(limit=200).jobs)
@@ -214,7 +214,7 @@ def place(job):
 
 @on_postgres
 def test_a_claim_looks_behind_the_places_that_earlier_ones_have_come_to():
-    before, at, behind = (ready(due_at=after(due)) for due in (-3, -2, -1))
+    before, at, behind = (ready_job(due_at=now_plus(due)) for due in (-3, -2, -1))
 
     assert ids(claim(start_after=(place(at),)).jobs) == [behind.pk]
     assert ids(claim().jobs) == [before.pk, at.pk]
@@ -222,18 +222,18 @@ def test_a_claim_looks_behind_the_places_that_earlier_ones_have_come_to():
 
 @on_postgres
 def test_jobs_of_one_instant_are_told_apart_by_id_there():
-    first, second, third = (ready(due_at=after(-1)) for _ in range(3))
+    first, second, third = (ready_job(due_at=now_plus(-1)) for _ in range(3))
 
     assert ids(claim(start_after=(place(second),)).jobs) == [third.pk]
-    assert {row(job).job_state for job in (first, second)} == {JobState.READY}
+    assert {job_row(job).job_state for job in (first, second)} == {JobState.READY}
 
 
 def test_further_queues_give_what_the_first_does_not_have():
-    one = ready(queue="default")
-    mail = [ready(queue="mail", priority=5), ready(queue="mail", priority=1)]
-    report = ready(queue="reports", priority=9)
-    ready(queue="others", priority=9)
-    ready(queue="mail", due_at=after(60), priority=9)
+    one = ready_job(queue="default")
+    mail = [ready_job(queue="mail", priority=5), ready_job(queue="mail", priority=1)]
+    report = ready_job(queue="reports", priority=9)
+    ready_job(queue="others", priority=9)
+    ready_job(queue="mail", due_at=now_plus(60), priority=9)
 
     taken = claim(9, more_queues=("mail", "reports", "nobody"))
 
@@ -242,8 +242,8 @@ def test_further_queues_give_what_the_first_does_not_have():
 
 
 def test_the_limit_holds_for_all_queues_together():
-    first = [ready(queue="default") for _ in range(2)]
-    other = [ready(queue="mail", priority=9) for _ in range(3)]
+    first = [ready_job(queue="default") for _ in range(2)]
+    other = [ready_job(queue="mail", priority=9) for _ in range(3)]
 
     assert ids(claim(4, more_queues=("mail",)).jobs) == [job.pk for job in [*first, *other[:2]]]
     assert ids(claim(4, more_queues=("mail",)).jobs) == [other[2].pk]
@@ -251,27 +251,27 @@ def test_the_limit_holds_for_all_queues_together():
 
 def test_a_queue_is_emptied_before_the_next():
     """Else what is due below a priority of which nothing is waits while another queue is busy."""
-    ready(queue="default", due_at=after(60), priority=9)
-    low = ready(queue="default")
+    ready_job(queue="default", due_at=now_plus(60), priority=9)
+    low = ready_job(queue="default")
     for _ in range(3):
-        ready(queue="mail")
+        ready_job(queue="mail")
 
     assert ids(claim(1, more_queues=("mail",)).jobs) == [low.pk]
 
 
 def test_slots_are_for_all_queues_together():
-    first, second = ready(queue="default", max_attempts=1), ready(queue="mail", max_attempts=1)
-    ahead = ready(queue="mail")
+    first, second = ready_job(queue="default", max_attempts=1), ready_job(queue="mail", max_attempts=1)
+    ahead = ready_job(queue="mail")
 
     taken = claim(9, 1, more_queues=("mail",))
 
     assert (ids(taken.jobs), taken.skipped) == ([first.pk, ahead.pk], 1)
-    assert row(second).state == JobState.READY
+    assert job_row(second).state == JobState.READY
 
 
 def test_a_place_counts_for_the_first_queue_only():
-    jobs = [ready(queue="default") for _ in range(2)]
-    other = ready(queue="mail")
+    jobs = [ready_job(queue="default") for _ in range(2)]
+    other = ready_job(queue="mail")
     [seen] = claim(1).jobs
 
     taken = claim(9, start_after=(place(jobs[1]),), more_queues=("mail",))
@@ -284,18 +284,18 @@ def test_a_place_counts_for_the_first_queue_only():
 @on_postgres
 def test_a_place_counts_for_its_own_priority():
     """A job that comes in with another one is seen by the very next claim."""
-    high, low = ready(priority=5, due_at=after(-9)), ready(priority=-5, due_at=after(-9))
-    hidden, last = ready(due_at=after(-9)), ready(due_at=after(-1))
+    high, low = ready_job(priority=5, due_at=now_plus(-9)), ready_job(priority=-5, due_at=now_plus(-9))
+    hidden, last = ready_job(due_at=now_plus(-9)), ready_job(due_at=now_plus(-1))
 
     taken = claim(start_after=(place(hidden),))
 
     assert ids(taken.jobs) == [high.pk, last.pk, low.pk]
-    assert row(hidden).job_state is JobState.READY
+    assert job_row(hidden).job_state is JobState.READY
 
 
 @on_postgres
 def test_places_of_priorities_that_are_gone_are_no_matter():
-    job = ready()
+    job = ready_job()
 
     assert ids(claim(start_after=(QueuePosition(7, NOW, job.pk), QueuePosition(-7, NOW, job.pk))).jobs) == [
         job.pk
@@ -304,8 +304,8 @@ def test_places_of_priorities_that_are_gone_are_no_matter():
 
 @on_postgres
 def test_slots_count_behind_a_place_too():
-    hidden = ready(failures=1)
-    hasty, patient = [ready(failures=1) for _ in range(2)], ready()
+    hidden = ready_job(failures=1)
+    hasty, patient = [ready_job(failures=1) for _ in range(2)], ready_job()
 
     taken = claim(limit=9, slots=1, start_after=(place(hidden),))
 
@@ -314,8 +314,8 @@ def test_slots_count_behind_a_place_too():
 
 def test_while_names_are_left_alone_places_say_where_the_windows_begin():
     """They are not those of full claims, but of looks: everything before them was of a paused name."""
-    ready(name="a", due_at=after(-3)), ready(name="a", due_at=after(-2))
-    first, second = ready(name="b", due_at=after(-2)), ready(name="b", due_at=after(-1))
+    ready_job(name="a", due_at=now_plus(-3)), ready_job(name="a", due_at=now_plus(-2))
+    first, second = ready_job(name="b", due_at=now_plus(-2)), ready_job(name="b", due_at=now_plus(-1))
 
     taken = claim(start_after=(place(first),), skip_names=("a",))
 
@@ -328,19 +328,19 @@ def test_while_names_are_left_alone_places_say_where_the_windows_begin():
 
 def mixed(worker=WORKER):
     """Return reports of every kind, and the verdicts that they should get."""
-    good, old, other, bare = claimed(), claimed(), claimed(), claimed()
-    cancelled, won, snoozed = claimed(), claimed(), claimed()
+    good, old, other, bare = claimed_job(), claimed_job(), claimed_job(), claimed_job()
+    cancelled, won, snoozed = claimed_job(), claimed_job(), claimed_job()
     Job.objects.filter(pk__in=[cancelled.job_id, won.job_id]).update(cancel_requested_at=NOW)
-    send(report(before := claimed()))
+    settle_reports(make_report(before := claimed_job()))
     return {
-        report(good, Succeeded('{"a":1}'), tags=(("order", "7"),), progress="[1]"): APPLIED,
-        report(old._replace(attempt=7)): STALE,
-        report(other, FAILED): APPLIED,
-        report(bare, Released(), started_after=None): APPLIED,
-        report(cancelled, FAILED): CANCELLED,
-        report(won): APPLIED,
-        report(snoozed, Snoozed(30)): APPLIED,
-        report(before, sent_before=True): APPLIED,
+        make_report(good, Succeeded('{"a":1}'), tags=(("order", "7"),), progress="[1]"): APPLIED,
+        make_report(old._replace(attempt=7)): STALE,
+        make_report(other, FAILED): APPLIED,
+        make_report(bare, Released(), started_after=None): APPLIED,
+        make_report(cancelled, FAILED): CANCELLED,
+        make_report(won): APPLIED,
+        make_report(snoozed, Snoozed(30)): APPLIED,
+        make_report(before, sent_before=True): APPLIED,
     }
 
 
@@ -354,7 +354,7 @@ def written(jobs):
         }
         for job in jobs
     ]
-    return rows, [outcomes(job) for job in jobs]
+    return rows, [attempt_outcomes(job) for job in jobs]
 
 
 def test_a_turn_writes_and_claims_what_settle_and_take_do():
@@ -363,13 +363,13 @@ def test_a_turn_writes_and_claims_what_settle_and_take_do():
     for queue in ("one", "two"):
         reports = mixed()
         for number in range(4):
-            ready(queue=queue, failures=number % 2, priority=number)
-        ready(queue=queue, expires_at=after(-1), priority=9)
+            ready_job(queue=queue, failures=number % 2, priority=number)
+        ready_job(queue=queue, expires_at=now_plus(-1), priority=9)
         parts.append((reports, request(4, 1, queue=queue)))
 
     (reports, wanted), (others, same) = parts
     verdicts, taken = turn(list(reports), wanted)
-    plain, took = send(*others), store_claim(same, worker=WORKER, using="default", now=NOW)
+    plain, took = settle_reports(*others), store_claim(same, worker=WORKER, using="default", now=NOW)
     results = [(verdicts, taken, reports), (plain, took, others)]
 
     assert verdicts == plain == list(reports.values())
@@ -385,36 +385,36 @@ def test_a_turn_writes_and_claims_what_settle_and_take_do():
 
 def test_an_attempt_already_settled_is_stale_in_a_turn():
     """G4."""
-    stale = report(claimed())
-    send(stale)
-    before = contents()
+    stale = make_report(claimed_job())
+    settle_reports(stale)
+    before = snapshot_tables()
 
     assert turn([stale], request())[0] == [STALE]
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 def test_a_job_handed_back_in_a_turn_is_not_claimed_in_the_same():
     """Where both are one statement. Elsewhere it may be; in either case it is one worker's, or READY."""
-    job = claimed(queue="default", now=after(-1))
+    job = claimed_job(queue="default", now=now_plus(-1))
 
-    verdicts, taken = turn([report(job, Released())], request())
+    verdicts, taken = turn([make_report(job, Released())], request())
 
     assert verdicts == [APPLIED]
-    assert row(job).job_state is (JobState.RUNNING if taken.jobs else JobState.READY)
+    assert job_row(job).job_state is (JobState.RUNNING if taken.jobs else JobState.READY)
     assert ids(taken.jobs + claim().jobs) == [job.job_id]
 
 
 @on_postgres
 def test_a_turn_is_one_statement():
     """G12: one round trip, and no transaction around it, whatever is in it."""
-    jobs = [claimed() for _ in range(5)]
+    jobs = [claimed_job() for _ in range(5)]
     for number in range(5):
-        ready(failures=number % 2)
+        ready_job(failures=number % 2)
 
     with CaptureQueriesContext(connection) as queries:
         verdicts, taken = turn(
-            [report(job) for job in jobs],
-            request(4, 1, start_after=(QueuePosition(0, after(-9), jobs[0].job_id),)),
+            [make_report(job) for job in jobs],
+            request(4, 1, start_after=(QueuePosition(0, now_plus(-9), jobs[0].job_id),)),
         )
 
     assert (verdicts, len(taken.jobs), taken.skipped) == ([APPLIED] * 5, 3, 1)
@@ -425,10 +425,10 @@ def test_a_turn_is_one_statement():
 @on_postgres
 @committing
 def test_outside_a_transaction_it_is_nothing_but_that():
-    job, _ = claimed(), ready()
+    job, _ = claimed_job(), ready_job()
 
     with CaptureQueriesContext(connection) as queries:
-        turn([report(job)], request())
+        turn([make_report(job)], request())
 
     assert len(queries) == 1, [query["sql"] for query in queries]
 
@@ -436,50 +436,50 @@ def test_outside_a_transaction_it_is_nothing_but_that():
 @pytest.mark.parametrize("position", [0, 1, 2])
 def test_an_outcome_that_the_database_refuses_keeps_nobody_from_claiming(position):
     """The others are written, the refused one is a failure, and the jobs are claimed once."""
-    jobs = [claimed() for _ in range(3)]
+    jobs = [claimed_job() for _ in range(3)]
     given = [Succeeded("1")] * 3
     given[position] = Succeeded(LONE)
-    due = [ready() for _ in range(2)]
+    due = [ready_job() for _ in range(2)]
 
-    verdicts, taken = turn([*map(report, jobs, given)], request())
+    verdicts, taken = turn([*map(make_report, jobs, given)], request())
 
     assert verdicts.pop(position) is SettleVerdict.REFUSED
     assert verdicts == [APPLIED] * 2
     assert ids(taken.jobs) == [job.pk for job in due]
-    assert {row(job).attempt for job in due} == {1}
+    assert {job_row(job).attempt for job in due} == {1}
     refused = jobs.pop(position)
-    assert [row(job).output for job in jobs] == [1, 1]
-    [attempt] = attempts(refused)
+    assert [job_row(job).output for job in jobs] == [1, 1]
+    [attempt] = attempts_of(refused)
     assert attempt.message.startswith("The database refused to store this attempt's outcome: ")
 
 
 @pytest.mark.parametrize("landed", [True, False])
 def test_a_commit_in_doubt_is_looked_up_before_the_claim(landed):
     """G7: the history decides, as in a settle by itself."""
-    job, due = claimed(), ready()
+    job, due = claimed_job(), ready_job()
     if landed:
-        send(report(job))
-    doubtful = report(job, InDoubt(FAILED.error))
+        settle_reports(make_report(job))
+    doubtful = make_report(job, InDoubt(FAILED.error))
 
     verdicts, taken = turn([doubtful], request())
 
     assert verdicts == [SettleVerdict.LANDED if landed else APPLIED]
-    assert outcomes(job) == [(1, "succeeded" if landed else "failed")]
+    assert attempt_outcomes(job) == [(1, "succeeded" if landed else "failed")]
     assert ids(taken.jobs) == [due.pk]
 
 
 @committing
 def test_a_turn_that_fails_has_changed_nothing_that_it_has_not_told():
     """G5: on PostgreSQL neither half; elsewhere the settle fails first, and nothing is claimed."""
-    job = claimed()
-    ready()
-    before = contents()
+    job = claimed_job()
+    ready_job()
+    before = snapshot_tables()
 
-    with history_away(), pytest.raises(DatabaseError):
-        turn([report(job)], request())
+    with history_table_missing(), pytest.raises(DatabaseError):
+        turn([make_report(job)], request())
 
-    assert contents() == before
-    assert turn([report(job)], request())[0] == [APPLIED]
+    assert snapshot_tables() == before
+    assert turn([make_report(job)], request())[0] == [APPLIED]
 
 
 NO_CLAIMS = f"""
@@ -493,49 +493,49 @@ NO_CLAIMS = f"""
 @on_postgres
 def test_a_claim_that_fails_takes_the_outcomes_along():
     """G5: both are one statement, so what a worker has no answer to has not been written by half."""
-    job = claimed()
-    ready()
-    before = contents()
+    job = claimed_job()
+    ready_job()
+    before = snapshot_tables()
     with connection.cursor() as cursor:
         cursor.execute(NO_CLAIMS)
 
     with pytest.raises(DatabaseError, match="no claims today"):
-        turn([report(job)], request())
+        turn([make_report(job)], request())
 
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 @committing
 def test_a_locked_row_delays_neither_the_others_nor_the_claim():
     """It is LOCKED and tried again; a locked job that is due is passed over."""
-    good, stuck = claimed(), claimed()
-    held, due = ready(), ready()
+    good, stuck = claimed_job(), claimed_job()
+    held, due = ready_job(), ready_job()
 
-    with locked(stuck, held):
-        verdicts, taken = turn([report(good), report(stuck)], request())
+    with rows_locked(stuck, held):
+        verdicts, taken = turn([make_report(good), make_report(stuck)], request())
 
     assert verdicts == [APPLIED, LOCKED]
     assert ids(taken.jobs) == [due.pk]
-    assert turn([report(stuck)], request())[0] == [APPLIED]
+    assert turn([make_report(stuck)], request())[0] == [APPLIED]
 
 
 def test_a_turn_of_another_worker_writes_nothing():
     """G4: the fence stands in a turn as well; but what is due is for everybody."""
-    job, due = claimed(), ready()
+    job, due = claimed_job(), ready_job()
 
-    verdicts, taken = turn([report(job)], request(), worker=STRANGER)
+    verdicts, taken = turn([make_report(job)], request(), worker=OTHER_WORKER)
 
     assert verdicts == [STALE]
-    assert (row(job).job_state, row(job).worker) == (JobState.RUNNING, WORKER)
-    assert (ids(taken.jobs), row(due).worker) == ([due.pk], STRANGER)
+    assert (job_row(job).job_state, job_row(job).worker) == (JobState.RUNNING, WORKER)
+    assert (ids(taken.jobs), job_row(due).worker) == ([due.pk], OTHER_WORKER)
     assert not Attempt.objects.exists()
 
 
 def test_after_the_end_of_the_lease_a_turn_writes_nothing():
     """G4: from the very instant."""
-    job = claimed()
+    job = claimed_job()
 
-    assert turn([report(job)], request(), now=after(LEASE))[0] == [STALE]
+    assert turn([make_report(job)], request(), now=now_plus(LEASE))[0] == [STALE]
 
 
 @committing
@@ -543,7 +543,7 @@ def test_after_the_end_of_the_lease_a_turn_writes_nothing():
 def test_racing_turns_settle_each_job_once_and_share_what_is_due():
     """G3, G5."""
     for _ in range(100):
-        ready()
+        ready_job()
 
     def work(worker):
         reports = []
@@ -551,12 +551,12 @@ def test_racing_turns_settle_each_job_once_and_share_what_is_due():
         def one(_):
             verdicts, taken = turn(reports, request(4, 2), worker=worker)
             assert set(verdicts) <= {APPLIED}
-            reports[:] = [report(job) for job in taken.jobs]
+            reports[:] = [make_report(job) for job in taken.jobs]
             return len(verdicts)
 
         return one
 
-    shares = race(30, work(WORKER), work(STRANGER))
+    shares = race_in_rounds(30, work(WORKER), work(OTHER_WORKER))
 
     assert sum(map(sum, shares)) == 100
     assert Job.objects.filter(state=JobState.SUCCEEDED, attempt=1).count() == 100

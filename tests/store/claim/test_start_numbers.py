@@ -22,13 +22,13 @@ from tests.support.factories import (
     FAILED,
     NOW,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    reclaimed,
-    report,
-    row,
-    send,
+    attempts_of,
+    claim_again,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
+    settle_reports,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
@@ -37,16 +37,16 @@ HERE = {"using": "default", "now": NOW}
 
 
 def hand_back(job, outcome=None):
-    send(report(job, outcome or Released(), started_after=None))
+    settle_reports(make_report(job, outcome or Released(), started_after=None))
 
 
 def again(job):
     Job.objects.update(state=1, due_at=NOW, lane=None, finished_at=None)
-    return reclaimed(job)
+    return claim_again(job)
 
 
 def claimed_twice():
-    hand_back(job := claimed(max_attempts=9))
+    hand_back(job := claimed_job(max_attempts=9))
     return again(job)
 
 
@@ -58,9 +58,9 @@ UNSTARTED = {
     "moved to a lane": lambda job: move_to_lanes([(job, "crm")], worker=WORKER, **HERE),
 }
 PERHAPS_STARTED = {
-    "stopped": lambda job: send(report(job, Released())),
+    "stopped": lambda job: settle_reports(make_report(job, Released())),
     "failed before its start": lambda job: hand_back(job, FAILED),
-    "lapsed": lambda job: expire(jitter=float, using="default", now=after(3600)),
+    "lapsed": lambda job: expire(jitter=float, using="default", now=now_plus(3600)),
     "left by a process": lambda job: expire_dead_worker(WORKER, ordered=True, jitter=float, **HERE),
     "outcome lost": lambda job: (Job.objects.update(started_at=NOW), UNSTARTED["unknown claim"](job)),
 }
@@ -72,29 +72,29 @@ def test_a_claim_takes_a_number_unless_it_is_known_not_to_have_started(way):
     (UNSTARTED | PERHAPS_STARTED)[way](job)
     starts = int(way in PERHAPS_STARTED)
 
-    assert row(job).start_number == starts
-    assert {each.start_number for each in attempts(job)} <= {starts}
+    assert job_row(job).start_number == starts
+    assert {each.start_number for each in attempts_of(job)} <= {starts}
     job = again(job)
     assert (job.attempt, job.start_number) == (3, starts + 1)
 
 
 def test_one_batch_counts_each_job_for_itself():
-    started, waiting = claimed(), claimed()
-    send(report(started, Released()), report(waiting, Released(), started_after=None))
+    started, waiting = claimed_job(), claimed_job()
+    settle_reports(make_report(started, Released()), make_report(waiting, Released(), started_after=None))
 
-    assert (row(started).start_number, row(waiting).start_number) == (1, 0)
+    assert (job_row(started).start_number, job_row(waiting).start_number) == (1, 0)
 
 
 def test_an_atomic_success_records_its_number():
     job = claimed_twice()
     with transaction.atomic():
-        assert complete_atomic_job(report(job), worker=WORKER, **HERE)
+        assert complete_atomic_job(make_report(job), worker=WORKER, **HERE)
 
-    assert [(each.number, each.start_number) for each in attempts(job)] == [(2, 1)]
+    assert [(each.number, each.start_number) for each in attempts_of(job)] == [(2, 1)]
 
 
 def test_no_number_comes_again_that_an_older_worker_has_shown_its_handler():
-    hand_back(job := claimed())
+    hand_back(job := claimed_job())
     Job.objects.update(attempt=F("attempt") + 1)  # its handler has seen 2
 
     assert again(job).start_number == 3
@@ -102,20 +102,20 @@ def test_no_number_comes_again_that_an_older_worker_has_shown_its_handler():
 
 @pytest.mark.parametrize(("older_claims", "number"), [(0, 1), (1, 3)])
 def test_a_claim_from_a_lane_counts_likewise(older_claims, number):
-    lanes.many(limited.single, "a")
+    lanes.enqueue_for_tenants(limited.single, "a")
     Job.objects.update(attempt=1 + older_claims, unstarted=1, counted_attempt=1)
 
-    [job] = lanes.Hand().start()
+    [job] = lanes.ManualWorker().start()
 
-    assert (job.start_number, row(job).counted_attempt) == (number, job.attempt)
+    assert (job.start_number, job_row(job).counted_attempt) == (number, job.attempt)
 
 
 def test_the_result_and_the_page_begin_with_the_first_start(admin_client):
     hand_back(job := claimed_twice(), Unroutable("unknown"))
     job = again(job)
     marks.write_step_mark(StepRecord("pause", "sleep", NOW, until=NOW), job.key, worker=WORKER, **HERE)
-    send(report(job, FAILED))
-    send(report(again(job)))
+    settle_reports(make_report(job, FAILED))
+    settle_reports(make_report(again(job)))
 
     page = admin_client.get(reverse("admin:django_backwave_job_change", args=[job.job_id])).text
 

@@ -16,20 +16,20 @@ from django_backwave.store.common.quarantine import quarantine_unreadable_jobs
 from django_backwave.store.database import compiled
 from django_backwave.store.maintenance.expire import expire, expire_dead_worker
 from django_backwave.store.operate import actions
-from tests.admin.conftest import staff
-from tests.stress.fuzz.corrupt_rows import write
+from tests.admin.conftest import staff_client
+from tests.stress.fuzz.corrupt_rows import write_literal
 from tests.support.factories import (
     FAILED,
     NOW,
     WORKER,
-    after,
     claim,
-    claimed,
-    contents,
-    ready,
-    report,
-    row,
-    send,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
+    ready_job,
+    settle_reports,
+    snapshot_tables,
 )
 
 pytestmark = [
@@ -52,21 +52,21 @@ def put_aside(now=NOW, **options):
 
 
 def test_a_job_that_cannot_be_read_is_quarantined_with_what_stood_there():
-    bad, good = ready(), ready()
-    write(Job, bad.pk, "max_attempts", "'many'")
-    write(Job, bad.pk, "due_at", "5")
+    bad, good = ready_job(), ready_job()
+    write_literal(Job, bad.pk, "max_attempts", "'many'")
+    write_literal(Job, bad.pk, "due_at", "5")
 
     assert take() == [good.pk]
 
-    job = row(bad)
+    job = job_row(bad)
     assert (job.job_state, job.finished_at, job.attempt) == (JobState.QUARANTINED, NOW, 0)
     assert job.cause == "Could not be read, and was replaced: due_at ('5'), max_attempts ('many')."
     assert (job.due_at, job.max_attempts, job.payload) == (NOW, 0, bad.payload)
 
 
 def test_it_can_be_requeued():
-    bad = ready()
-    write(Job, bad.pk, "priority", "'high'")
+    bad = ready_job()
+    write_literal(Job, bad.pk, "priority", "'high'")
     assert take() == []
 
     actions.requeue([bad.pk], reset_failures=True, actor="ann", using="default", now=NOW)
@@ -77,69 +77,69 @@ def test_it_can_be_requeued():
 def test_many_at_once_hide_no_good_one():
     """More than one slice of them, and in front of it in every order."""
     for _ in range(130):
-        write(Job, ready(priority=100).pk, "backoff_base", "'long'")
-    good = ready()
+        write_literal(Job, ready_job(priority=100).pk, "backoff_base", "'long'")
+    good = ready_job()
 
     assert take(limit=1) == [good.pk]
 
 
 def test_what_stood_there_is_repeated_in_part_only():
-    bad = ready()
-    write(Job, bad.pk, "name", f"CAST('{'x' * 1000}' AS BLOB)")
+    bad = ready_job()
+    write_literal(Job, bad.pk, "name", f"CAST('{'x' * 1000}' AS BLOB)")
 
     put_aside()
 
-    assert len(row(bad).cause) < 300
-    assert row(bad).name == "x" * 1000
+    assert len(job_row(bad).cause) < 300
+    assert job_row(bad).name == "x" * 1000
 
 
 @pytest.mark.parametrize("column", ["worker", "failures", "backoff_cap"])
 def test_a_sweep_goes_on_behind_a_lease_that_cannot_be_read(column):
-    bad, good = claimed(), claimed()
-    write(Job, bad.job_id, column, "x'ff'")
+    bad, good = claimed_job(), claimed_job()
+    write_literal(Job, bad.job_id, column, "x'ff'")
 
-    assert sweep(now=after(100)) == [good.job_id]
+    assert sweep(now=now_plus(100)) == [good.job_id]
 
-    assert row(bad).job_state is JobState.QUARANTINED
-    assert (row(bad).worker, row(bad).lease_expires_at) == ("", None)
+    assert job_row(bad).job_state is JobState.QUARANTINED
+    assert (job_row(bad).worker, job_row(bad).lease_expires_at) == ("", None)
 
 
 def test_the_number_of_attempts_never_falls_below_the_history():
-    job = claimed()
-    send(report(job, FAILED))
+    job = claimed_job()
+    settle_reports(make_report(job, FAILED))
     assert Attempt.objects.get().number == 1
-    write(Job, job.job_id, "attempt", "'first'")
+    write_literal(Job, job.job_id, "attempt", "'first'")
 
     put_aside()
 
-    assert row(job).attempt == 1
+    assert job_row(job).attempt == 1
 
 
 def test_what_a_live_attempt_holds_is_left_to_it():
     """Its own report needs nothing of the row but the guard's columns."""
-    job = claimed()
-    write(Job, job.job_id, "backoff_base", "'long'")
+    job = claimed_job()
+    write_literal(Job, job.job_id, "backoff_base", "'long'")
 
-    assert put_aside(now=after(59)) == 0
-    send(report(job))
+    assert put_aside(now=now_plus(59)) == 0
+    settle_reports(make_report(job))
 
-    assert row(job).job_state is JobState.SUCCEEDED
+    assert job_row(job).job_state is JobState.SUCCEEDED
 
 
 def test_what_a_dead_worker_held_is_not():
-    bad, good = claimed(), claimed()
-    write(Job, bad.job_id, "backoff_base", "'long'")
+    bad, good = claimed_job(), claimed_job()
+    write_literal(Job, bad.job_id, "backoff_base", "'long'")
 
-    ended = expire_dead_worker(WORKER, ordered=False, jitter=lambda: 0.5, using="default", now=after(1))
+    ended = expire_dead_worker(WORKER, ordered=False, jitter=lambda: 0.5, using="default", now=now_plus(1))
 
     assert [each.key.job_id for each in ended] == [good.job_id]
-    assert row(bad).job_state is JobState.QUARANTINED
+    assert job_row(bad).job_state is JobState.QUARANTINED
 
 
 @pytest.mark.parametrize("state", [JobState.SUCCEEDED, JobState.CANCELLED, JobState.DEAD_LETTERED])
 def test_what_has_ended_is_left_as_it_is(state):
-    job = ready(state=state, finished_at=NOW)
-    write(Job, job.pk, "max_attempts", "'many'")
+    job = ready_job(state=state, finished_at=NOW)
+    write_literal(Job, job.pk, "max_attempts", "'many'")
 
     assert put_aside() == 0
 
@@ -152,26 +152,26 @@ def test_other_errors_are_not_taken_for_it(monkeypatch):
         raise ZeroDivisionError
 
     monkeypatch.setattr(claiming, "get_engine", fail)
-    ready()
-    before = contents()
+    ready_job()
+    before = snapshot_tables()
 
     with pytest.raises(ZeroDivisionError):
         take()
 
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 def test_reads_that_succeed_pay_nothing(django_assert_num_queries):
     """Not a statement more, whatever stands in rows that they do not come across."""
-    write(Job, ready(queue="other").pk, "backoff_base", "'long'")
-    ready()
+    write_literal(Job, ready_job(queue="other").pk, "backoff_base", "'long'")
+    ready_job()
     with django_assert_num_queries(3):
         scan(["default"], using="default", now=NOW)
 
 
 def test_the_doctor_tells_of_them():
-    write(Job, ready().pk, "backoff_base", "'long'")
-    write(Job, claimed().job_id, "due_at", "'soon'")
+    write_literal(Job, ready_job().pk, "backoff_base", "'long'")
+    write_literal(Job, claimed_job().job_id, "due_at", "'soon'")
 
     found = {result.check: result for result in run_all_checks(known=[], using="default", now=NOW)}
 
@@ -181,8 +181,8 @@ def test_the_doctor_tells_of_them():
 
 
 def test_skipping_leaves_out_only_rows_whose_selected_values_are_unreadable():
-    bad, good = ready(), ready()
-    write(Job, bad.pk, "name", "CAST(x'ff' AS TEXT)")
+    bad, good = ready_job(), ready_job()
+    write_literal(Job, bad.pk, "name", "CAST(x'ff' AS TEXT)")
 
     with skipping_unreadable():
         jobs = Job.objects.using("default").order_by("pk")
@@ -197,7 +197,7 @@ def test_a_statement_that_a_reader_has_compiled_hides_nothing_from_workers():
     def attempts(*, using):
         return compiled.compile_select(Job.objects.using(using).values_list("max_attempts"))
 
-    write(Job, ready().pk, "max_attempts", "'many'")
+    write_literal(Job, ready_job().pk, "max_attempts", "'many'")
     with skipping_unreadable():
         attempts(using="default")
 
@@ -205,20 +205,20 @@ def test_a_statement_that_a_reader_has_compiled_hides_nothing_from_workers():
 
 
 def test_the_list_leaves_them_out_and_says_so():
-    bad, good = ready(), ready()
-    write(Job, bad.pk, "priority", "'high'")
+    bad, good = ready_job(), ready_job()
+    write_literal(Job, bad.pk, "priority", "'high'")
 
-    page = staff("root", superuser=True).get(reverse("admin:django_backwave_job_changelist"))
+    page = staff_client("root", superuser=True).get(reverse("admin:django_backwave_job_changelist"))
 
     assert list(page.context["cl"].result_list) == [good]
     assert "Some rows contain invalid values" in page.text
 
 
 def test_an_action_works_beside_them():
-    bad, good = ready(), ready()
-    write(Job, bad.pk, "due_at", "'31.12.2026'")
+    bad, good = ready_job(), ready_job()
+    write_literal(Job, bad.pk, "due_at", "'31.12.2026'")
 
     form = {"action": "cancel_selected", "_selected_action": [str(good.pk)]}
-    staff("root", superuser=True).post(reverse("admin:django_backwave_job_changelist"), form)
+    staff_client("root", superuser=True).post(reverse("admin:django_backwave_job_changelist"), form)
 
-    assert row(good).state == JobState.CANCELLED
+    assert job_row(good).state == JobState.CANCELLED

@@ -11,8 +11,8 @@ from django.db.models import Max, Min
 from django_backwave.base.timestamps import to_utc
 from django_backwave.models import Job
 from django_backwave.models.fields import timestamp_order
-from tests.stress.fuzz.corrupt_rows import write
-from tests.support.factories import ready
+from tests.stress.fuzz.corrupt_rows import write_literal
+from tests.support.factories import ready_job
 
 pytestmark = pytest.mark.django_db
 
@@ -36,8 +36,8 @@ with_time_zones = pytest.mark.parametrize("use_tz", [True, False], ids=["USE_TZ 
 @pytest.mark.parametrize("literal", READ)
 def test_an_instant_that_python_has_not_hides_no_row(settings, literal, use_tz):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Karachi"
-    job = ready()
-    assert write(Job, job.pk, "due_at", literal)
+    job = ready_job()
+    assert write_literal(Job, job.pk, "due_at", literal)
 
     read = [
         Job.objects.get(pk=job.pk).due_at,
@@ -53,7 +53,7 @@ def test_an_instant_that_python_has_not_hides_no_row(settings, literal, use_tz):
 def test_no_instant_is_read_as_none(settings, use_tz):
     """PostgreSQL's LEAST and GREATEST ignore NULL, and would make the end of time of it."""
     settings.USE_TZ = use_tz
-    job = ready(finished_at=None)
+    job = ready_job(finished_at=None)
 
     assert Job.objects.get(pk=job.pk).finished_at is None
     assert Job.objects.values_list("finished_at", flat=True).get() is None

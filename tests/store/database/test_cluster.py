@@ -124,7 +124,7 @@ def test_on_galera_only_the_commits_of_other_nodes_count(node, before, after, ex
 @pytest.fixture
 def sweep_at(monkeypatch):
     """Return a function that lets one worker sweep at an instant, and returns the levels of its lines."""
-    worker = support.chores()
+    worker = support.make_maintenance()
     log = worker._runtime.reporter.log
 
     def sweep_at(seconds):

@@ -10,8 +10,15 @@ from django_backwave.models import Pause
 from django_backwave.store.database.errors import is_deadlock, may_have_been_applied
 from django_backwave.store.operate.pause import pause
 from django_backwave.store.settle import atomic
-from tests.features.schedules.support import HOUR, SECOND, keeper, look, made, ticking
-from tests.support.factories import NOW, WORKER, claimed, report, row
+from tests.features.schedules.support import (
+    HOUR,
+    SECOND,
+    declare_schedule,
+    enqueued_occurrences,
+    poll_schedules,
+    start_scheduler,
+)
+from tests.support.factories import NOW, WORKER, claimed_job, job_row, make_report
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -48,32 +55,32 @@ def test_another_error_during_commit_is_no_deadlock():
 
 
 def test_a_schedule_is_tried_again_and_has_not_failed(conflict, clock):
-    ticking("@hourly")
-    worker = keeper()
+    declare_schedule("@hourly")
+    worker = start_scheduler()
     clock.advance(HOUR)
 
     with refusing_one_commit(conflict):
         assert not worker.poll().failures
-    assert made() == []
+    assert enqueued_occurrences() == []
 
     clock.advance(5 * SECOND)
-    look(worker)
-    assert made() == ["01 13:00"]
+    poll_schedules(worker)
+    assert enqueued_occurrences() == ["01 13:00"]
 
 
 def test_an_atomic_job_is_put_off(conflict):
-    job, completion = claimed(), atomic.CompletionState()
+    job, completion = claimed_job(), atomic.CompletionState()
 
     with (
         refusing_one_commit(conflict),
         pytest.raises(atomic.DatabaseBusy, match="the commit was refused"),
         atomic.atomic_job_transaction(
-            completion, job, worker=WORKER, report=lambda: report(job), using="default", now=NOW
+            completion, job, worker=WORKER, report=lambda: make_report(job), using="default", now=NOW
         ),
     ):
         pass
 
-    assert (completion.written, row(job).state) == (False, RUNNING)
+    assert (completion.written, job_row(job).state) == (False, RUNNING)
 
 
 def test_a_pause_is_tried_again(conflict):

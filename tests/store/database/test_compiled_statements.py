@@ -15,7 +15,7 @@ from django_backwave.models import Job, Tag
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import compile_insert, compile_select, compile_update
 from django_backwave.store.database.locking import skip_locked
-from tests.support.factories import NOW, after, ready, row, second_connection
+from tests.support.factories import NOW, job_row, now_plus, ready_job, second_connection
 
 pytestmark = pytest.mark.django_db
 
@@ -45,15 +45,15 @@ def add_tags(rows, *, using):
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_each_call_returns_what_the_orm_returns(settings, use_tz):
     settings.USE_TZ = use_tz
-    ids = [ready(name=name, run_after=after(n)).pk for n, name in enumerate(HOSTILE)]
+    ids = [ready_job(name=name, run_after=now_plus(n)).pk for n, name in enumerate(HOSTILE)]
     calls = [
-        (ids, [], after(99)),
-        (tuple(ids[:3]), HOSTILE[:1], after(99)),
-        (set(ids), HOSTILE[1:5], after(99)),
-        (ids, HOSTILE[:1], after(1)),
-        (ids, [], Value(after(2))),
-        (ids, [], clock.current_time("default", after(3))),
-        ([], HOSTILE, after(99)),
+        (ids, [], now_plus(99)),
+        (tuple(ids[:3]), HOSTILE[:1], now_plus(99)),
+        (set(ids), HOSTILE[1:5], now_plus(99)),
+        (ids, HOSTILE[:1], now_plus(1)),
+        (ids, [], Value(now_plus(2))),
+        (ids, [], clock.current_time("default", now_plus(3))),
+        ([], HOSTILE, now_plus(99)),
     ]
 
     answers = [found(*call, using="default") for call in calls]
@@ -72,7 +72,7 @@ def test_a_statement_is_built_once_for_each_shape():
         built.append(column)
         return compile_select(Job.objects.using(using).filter(pk__in=ids, key=key).values_list(column))
 
-    jobs = [ready(name=f"job{n}", priority=n) for n in range(3)]
+    jobs = [ready_job(name=f"job{n}", priority=n) for n in range(3)]
     ids = [job.pk for job in jobs]
 
     assert named(ids[:1], None, column="name", using="default") == [("job0",)]
@@ -84,7 +84,7 @@ def test_a_statement_is_built_once_for_each_shape():
 
 
 def test_an_update_writes_each_calls_values_and_counts_its_rows():
-    first, second = ready(), ready()
+    first, second = ready_job(), ready_job()
 
     for job, text, state, at in (
         (first, "%s", JobState.WAITING, NOW),
@@ -93,7 +93,7 @@ def test_an_update_writes_each_calls_values_and_counts_its_rows():
         values = {"cause": text, "state": state, "finished_at": at}
         assert change([job.pk, uuid4()], values, using="default") == 1
 
-    assert [(each.cause, each.state, each.finished_at) for each in map(row, (first, second))] == [
+    assert [(each.cause, each.state, each.finished_at) for each in map(job_row, (first, second))] == [
         ("%s", JobState.WAITING, NOW),
         ("b", JobState.CANCELLED, None),
     ]
@@ -109,7 +109,7 @@ def test_nothing_is_sent_without_rows():
 
 
 def test_a_failed_write_marks_the_transaction_as_the_orm_does():
-    tag = {"job_id": ready().pk, "key": "k", "value": "v"}
+    tag = {"job_id": ready_job().pk, "key": "k", "value": "v"}
     with transaction.atomic():
         assert add_tags((tag, tag | {"value": "w"}), using="default") == 2
         with pytest.raises(IntegrityError):
@@ -143,7 +143,7 @@ def test_a_lock_needs_a_transaction_each_time():
             skip_locked(Job.objects.using(using).filter(pk__in=ids), using=using).values_list("pk")
         )
 
-    ids = [ready().pk]
+    ids = [ready_job().pk]
     with transaction.atomic():
         assert lock(ids, using="default") == [tuple(ids)]
 
@@ -157,7 +157,7 @@ def test_a_read_of_readable_rows_runs_on_a_new_connection():
     def names(*, using):
         return compile_select(Job.objects.using(using).readable().values_list("name"))
 
-    ready(name="kept")
+    ready_job(name="kept")
     for _ in range(2):
         with second_connection() as other:
             assert names(using=other) == [("kept",)]

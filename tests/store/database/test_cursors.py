@@ -8,8 +8,8 @@ from django.db import connection
 
 from django_backwave import JobState, job
 from django_backwave.models import Job, Mark
-from tests.store.cursors import execute, traced
-from tests.store.postgres.support import kept
+from tests.store.cursors import claim_and_run, trace_inserts
+from tests.store.postgres.support import prepared_statements
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -44,8 +44,8 @@ def test_a_trace_has_the_sql_of_each_mark():
     marking.enqueue()
     mailing.enqueue()
 
-    with traced(Mark) as seen:
-        execute("default")
+    with trace_inserts(Mark) as seen:
+        claim_and_run("default")
 
     assert len(seen) == 4  # `once()` writes before and after its block
 
@@ -67,8 +67,8 @@ def test_marks_and_atomic_jobs_work_with_each_class_of_cursor(options, keeps_pla
         try:
             for each in (marking, mailing, booking):
                 each.enqueue()
-            execute("default")
-            assert bool(kept("default")) == keeps_plans
+            claim_and_run("default")
+            assert bool(prepared_statements("default")) == keeps_plans
         finally:
             connection.close()
 

@@ -11,9 +11,9 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.database.locking import lock_rows, skip_locked, write_transaction
 from django_backwave.store.operate.actions import cancel, requeue
-from tests.store.keyed_jobs import enqueue, keyed
-from tests.store.races import locked, needs_row_locks
-from tests.support.factories import NOW, ready, second_connection
+from tests.store.keyed_jobs import enqueue, keyed_job
+from tests.store.races import needs_row_locks, rows_locked
+from tests.support.factories import NOW, ready_job, second_connection
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -32,15 +32,15 @@ def impatient():
 @pytest.mark.parametrize("operation", [cancel, requeue])
 def test_an_operator_waits_for_no_other_job(operation):
     state = JobState.READY if operation is cancel else JobState.DEAD_LETTERED
-    first, *wanted = (ready(state=state) for _ in range(4))
-    with locked(first):
+    first, *wanted = (ready_job(state=state) for _ in range(4))
+    with rows_locked(first):
         assert len(operation([job.pk for job in wanted], using="default", now=NOW)) == 3
 
 
 @pytest.mark.parametrize("lock", [lock_rows, skip_locked])
 def test_no_other_job_stays_locked(lock):
     """MySQL would look for these by their states, and keep whatever it has seen on its way."""
-    wanted, *others = (ready() for _ in range(9))
+    wanted, *others = (ready_job() for _ in range(9))
     states = [JobState.WAITING, JobState.READY]
     with write_transaction("default"):
         rows = Job.objects.filter(pk__in=[wanted.pk, new_id()], state__in=states).order_by("pk")
@@ -52,7 +52,7 @@ def test_no_other_job_stays_locked(lock):
 
 def test_who_leaves_some_out_does_not_look_by_their_ids():
     """MySQL would walk all of the table, and lock what it walks over."""
-    wanted, *others = (ready(state=JobState.SUCCEEDED, finished_at=NOW) for _ in range(9))
+    wanted, *others = (ready_job(state=JobState.SUCCEEDED, finished_at=NOW) for _ in range(9))
     with write_transaction("default"), CaptureQueriesContext(connection) as sent:
         rows = Job.objects.filter(state=JobState.SUCCEEDED).exclude(pk__in=[job.pk for job in others])
         assert [job.pk for job in skip_locked(rows, using="default")] == [wanted.pk]
@@ -61,17 +61,17 @@ def test_who_leaves_some_out_does_not_look_by_their_ids():
 
 
 def test_an_enqueue_waits_for_no_job_of_another_key():
-    enqueue(*(keyed(key) for key in "abcd"))
-    with locked(Job.objects.get(key="a")):
-        assert len(enqueue(*(keyed(key) for key in "bcd"))) == 3
+    enqueue(*(keyed_job(key) for key in "abcd"))
+    with rows_locked(Job.objects.get(key="a")):
+        assert len(enqueue(*(keyed_job(key) for key in "bcd"))) == 3
 
 
 def test_a_key_that_changes_waits_for_no_other():
-    enqueue(*(keyed(key) for key in "abcd"))
+    enqueue(*(keyed_job(key) for key in "abcd"))
     Job.objects.update(state=JobState.SUCCEEDED)
     with second_connection() as other, transaction.atomic(using=other):
         held = Key.objects.using(other).filter(key="a")
         assert len(lock_rows(held, using=other)) == 1
-        told = enqueue(*(keyed(key, "new_generation") for key in "bcd"))
+        told = enqueue(*(keyed_job(key, "new_generation") for key in "bcd"))
 
     assert [number for _, number in told] == [2, 2, 2]

@@ -34,13 +34,13 @@ from tests.support.factories import (
     NOW,
     SUCCEEDED,
     WORKER,
-    claimed,
+    claimed_job,
+    job_row,
+    make_report,
     new_job,
-    ready,
-    report,
-    row,
+    ready_job,
     second_connection,
-    send,
+    settle_reports,
 )
 from tests.support.processes import wait_until
 
@@ -173,8 +173,11 @@ class TestWhatIsSent:
         one = insert_one(job := new_job(), using="default")
         timed = insert_one(expiring := new_job(expires=90.0), using="default")
 
-        assert row(job).enqueued_at == one
-        assert (row(expiring).enqueued_at, row(expiring).expires_at) == (timed, timed + timedelta(seconds=90))
+        assert job_row(job).enqueued_at == one
+        assert (job_row(expiring).enqueued_at, job_row(expiring).expires_at) == (
+            timed,
+            timed + timedelta(seconds=90),
+        )
 
     def test_after_a_burst_there_is_one_in_a_while(self):
         """G12: ten go through, for the clock of this test stands still."""
@@ -201,8 +204,8 @@ class TestWhatIsSent:
     def test_an_operator_wakes_workers(self, act):
         """What an operator makes due is looked for at once; an action without effect says nothing."""
         act_on = {"state": JobState.DEAD_LETTERED.value} if "requeue" in act.__code__.co_names else {}
-        job = ready(**act_on)
-        done = ready(state=JobState.SUCCEEDED.value)
+        job = ready_job(**act_on)
+        done = ready_job(state=JobState.SUCCEEDED.value)
         with listening() as ear:
             act(done)
             nothing = ear.read_payloads()
@@ -214,9 +217,9 @@ class TestWhatIsSent:
     @pytest.mark.parametrize(
         "hand_back",
         [
-            lambda job: send(report(job, Released()), now=None),
+            lambda job: settle_reports(make_report(job, Released()), now=None),
             lambda job: settle_and_claim(
-                [report(job, Released())],
+                [make_report(job, Released())],
                 ClaimRequest("other", 1, 1, LEASE),
                 worker=WORKER,
                 unroutable_grace=0.0,
@@ -228,16 +231,16 @@ class TestWhatIsSent:
     )
     def test_what_is_handed_back_wakes_workers(self, hand_back):
         """G11: whoever hands a job back is full or ends, and the next look may be far off."""
-        job = claimed(now=None, queue="mail")
+        job = claimed_job(now=None, queue="mail")
         with listening() as ear:
             hand_back(job)
 
-            assert row(job).state == JobState.READY
+            assert job_row(job).state == JobState.READY
             assert ear.read_payloads() == {"mail"}
 
     def test_what_a_lost_claim_held_wakes_workers(self):
         """G11: its queue is not read."""
-        claimed(now=None)
+        claimed_job(now=None)
         with listening() as ear:
             release_unknown_leases([], worker=WORKER, using="default")
 
@@ -245,10 +248,10 @@ class TestWhatIsSent:
 
     def test_what_has_ended_or_is_due_later_wakes_nobody(self):
         """A retry is due after its backoff."""
-        jobs = [claimed(now=None) for _ in range(3)]
+        jobs = [claimed_job(now=None) for _ in range(3)]
         with listening() as ear:
             for job, outcome in zip(jobs, (SUCCEEDED, FAILED, Snoozed(5.0)), strict=True):
-                assert send(report(job, outcome), now=None) == [SettleVerdict.APPLIED]
+                assert settle_reports(make_report(job, outcome), now=None) == [SettleVerdict.APPLIED]
 
             assert ear.read_payloads() == set()
 

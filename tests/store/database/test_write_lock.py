@@ -22,11 +22,11 @@ from django_backwave import JobState, enqueue_many, first_time, job, operations,
 from django_backwave.amqp import publish
 from django_backwave.core.policy import Backoff
 from django_backwave.models import Job
-from tests.admin.conftest import staff, url
+from tests.admin.conftest import admin_url, staff_client
 from tests.app.jobs import add
 from tests.app.models import Entry
 from tests.store.limits import handlers as limited
-from tests.support.factories import FAILED, NOW, claimed, report, send
+from tests.support.factories import FAILED, NOW, claimed_job, make_report, settle_reports
 
 pytestmark = [
     pytest.mark.rest,
@@ -90,8 +90,8 @@ def another_writer(file):
 @pytest.fixture
 def there():
     """What the operations work on."""
-    dead = claimed(max_attempts=1, name=add.job_name, backoff=Backoff(base=1, cap=1))
-    send(report(dead, FAILED))
+    dead = claimed_job(max_attempts=1, name=add.job_name, backoff=Backoff(base=1, cap=1))
+    settle_reports(make_report(dead, FAILED))
     schedules.put("nightly", add, "0 3 * * *", args=[1])
     return SimpleNamespace(
         dead=dead.job_id,
@@ -152,7 +152,7 @@ def test_a_write_waits_for_another_writer(file, there, name, around):
 
 
 def test_a_prune_waits(file):
-    send(report(claimed()))
+    settle_reports(make_report(claimed_job()))
 
     with another_writer(file) as waited:
         call_command("backwave_prune", stdout=StringIO())
@@ -165,14 +165,14 @@ def test_a_prune_waits(file):
 @pytest.mark.parametrize("page", ["button", "action", "pause", "schedule"])
 def test_the_admin_waits(file, there, monkeypatch, page, atomic_requests):
     """A request reads its session and its user before it comes to write."""
-    client = staff("root", superuser=True)
+    client = staff_client("root", superuser=True)
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", atomic_requests)
     ticked = {"action": "cancel_selected", "_selected_action": there.ready, "index": 0, "confirmed": "yes"}
     address, form = {
-        "button": (url("job", "cancel", there.ready[0]), {}),
-        "action": (url("job", "changelist"), ticked),
-        "pause": (url("pause", "pause"), {"kind": "queue", "typed": "default"}),
-        "schedule": (url("schedule", "pause", quote("stored:nightly")), {}),
+        "button": (admin_url("job", "cancel", there.ready[0]), {}),
+        "action": (admin_url("job", "changelist"), ticked),
+        "pause": (admin_url("pause", "pause"), {"kind": "queue", "typed": "default"}),
+        "schedule": (admin_url("schedule", "pause", quote("stored:nightly")), {}),
     }[page]
 
     with another_writer(file) as waited:
@@ -182,7 +182,7 @@ def test_the_admin_waits(file, there, monkeypatch, page, atomic_requests):
 
 
 def test_reads_take_no_write_lock(file, there, monkeypatch):
-    client = staff("root", superuser=True)
+    client = staff_client("root", superuser=True)
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
 
     with another_writer(file) as waited, django_backwave.atomic():
@@ -190,7 +190,7 @@ def test_reads_take_no_write_lock(file, there, monkeypatch):
         django_backwave.why(there.dead)
         schedules.why("nightly")
         call_command("backwave_prune", "--dry-run", stdout=StringIO())
-        for address in (url("job", "changelist"), url("job", "change", there.dead)):
+        for address in (admin_url("job", "changelist"), admin_url("job", "change", there.dead)):
             assert client.get(address).status_code == 200
 
     assert waited == []

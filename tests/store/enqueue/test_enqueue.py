@@ -20,7 +20,16 @@ from django_backwave.store.claim.claim import scan
 from django_backwave.store.enqueue import enqueue
 from django_backwave.store.enqueue.enqueue import BATCH_SIZE, insert_many, insert_one
 from django_backwave.store.maintenance.expire import expire
-from tests.support.factories import NOW, WORKER, attempts, claim, lapsed, new_job, row, second_connection
+from tests.support.factories import (
+    NOW,
+    WORKER,
+    attempts_of,
+    claim,
+    job_row,
+    job_with_expired_lease,
+    new_job,
+    second_connection,
+)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)
@@ -38,7 +47,7 @@ def test_commit_makes_the_job():
             before = Job.objects.using(other).count()
 
         assert before == 0
-        assert row(job, using=other).state == JobState.READY
+        assert job_row(job, using=other).state == JobState.READY
 
 
 @committing
@@ -81,8 +90,8 @@ def test_insert_one_returns_when(now):
     at = insert_one(job := new_job(), using="default", now=now)
 
     assert at.tzinfo is UTC
-    assert abs(row(job).enqueued_at - at) < timedelta(seconds=1)
-    assert row(job).due_at - row(job).enqueued_at < timedelta(seconds=1)
+    assert abs(job_row(job).enqueued_at - at) < timedelta(seconds=1)
+    assert job_row(job).due_at - job_row(job).enqueued_at < timedelta(seconds=1)
     assert abs(at - (now or datetime.now(UTC))) < timedelta(minutes=1)
 
 
@@ -114,7 +123,7 @@ def test_a_row_is_what_was_given():
 
     insert_one(job, using="default", now=NOW)
 
-    written = row(job)
+    written = job_row(job)
     assert (written.name, written.queue, written.priority) == (job.name, job.queue, -7)
     assert written.payload == {"args": [1], "kwargs": {"a": "ü"}}
     assert (written.lease_seconds, written.max_attempts) == (90.5, 3)
@@ -241,7 +250,7 @@ def test_a_callback_of_a_commit_may_enqueue_whatever_else_is_open():
         with pytest.raises(ForeignTransaction):
             insert_one(refused, using="default")
 
-    assert row(job).state == JobState.READY
+    assert job_row(job).state == JobState.READY
 
 
 @two_databases
@@ -250,7 +259,7 @@ def test_transaction_on_both_databases_is_fine():
     with transaction.atomic(using="other"), transaction.atomic(using="default"):
         insert_one(job := new_job(), using="default")
 
-    assert row(job).state == JobState.READY
+    assert job_row(job).state == JobState.READY
 
 
 @two_databases
@@ -262,7 +271,7 @@ def test_separate_transaction_may_be_allowed(settings):
         insert_one(job := new_job(), using="default")
         raise ZeroDivisionError
 
-    assert row(job).state == JobState.READY
+    assert job_row(job).state == JobState.READY
 
 
 def stored(job, column):
@@ -319,12 +328,12 @@ class TestZoneFiveHoursAway:
         assert taken.job_id == job.id
 
     def test_the_sweep_keeps_instants(self, use_tz):
-        job = lapsed()
+        job = job_with_expired_lease()
         Job.objects.update(started_at=NOW)
 
         expire(jitter=float, using="default", now=NOW)
 
-        [attempt] = attempts(job)
+        [attempt] = attempts_of(job)
         local = NOW if use_tz else datetime(2026, 3, 1, 17)
         assert (attempt.started_at, attempt.finished_at) == (local, local)
 

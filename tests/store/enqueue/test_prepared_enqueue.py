@@ -28,20 +28,26 @@ from django_backwave.store.enqueue.unique import keys, result
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune_operations
 from django_backwave.store.operate.actions import requeue
-from tests.store.races import PATIENCE, behind, needs_row_locks, race, together
+from tests.store.races import (
+    WAIT_TIMEOUT,
+    needs_row_locks,
+    race_in_rounds,
+    run_behind_transaction,
+    run_concurrently,
+)
 from tests.support.factories import (
     LEASE,
     NOW,
     WORKER,
-    after,
     claim,
+    job_row,
+    make_report,
     new_job,
-    report,
-    row,
+    now_plus,
     second_connection,
-    send,
+    settle_reports,
 )
-from tests.worker.support import chores
+from tests.worker.support import make_maintenance
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
@@ -50,7 +56,7 @@ DAY = 24 * 3600.0
 
 def command(*, digest="the work", plain=False, **changes):
     """Return a command that was prepared at `NOW`."""
-    return EnqueueCommand(new_job(**changes), digest, after(300), after(300 + DAY), plain)
+    return EnqueueCommand(new_job(**changes), digest, now_plus(300), now_plus(300 + DAY), plain)
 
 
 def keyed(on_conflict=OnConflict.RETURN, key="k", **changes):
@@ -62,7 +68,7 @@ def carried(given, *, using="default", now=NOW):
     return execute_prepared_enqueue(given, using=using, now=now)
 
 
-def resolved(given, *, timeout=PATIENCE, using="default", now=NOW):
+def resolved(given, *, timeout=WAIT_TIMEOUT, using="default", now=NOW):
     return resolve(given, timeout=timeout, using=using, now=now)
 
 
@@ -96,7 +102,7 @@ def test_it_makes_one_job_however_often():
 @pytest.mark.parametrize("job", [command, keyed])
 def test_callers_at_once_make_one_job(job):
     given = job()
-    found = together(*[lambda: carried(given)] * 4)
+    found = run_concurrently(*[lambda: carried(given)] * 4)
 
     assert Job.objects.count() == 1
     assert sorted(each.now for each in found) == [False, False, False, True]
@@ -105,13 +111,13 @@ def test_callers_at_once_make_one_job(job):
 
 def test_it_waits_for_an_insert_that_is_open_elsewhere():
     given = command()
-    assert behind(open_insert(given), lambda: carried(given)).now is False
+    assert run_behind_transaction(open_insert(given), lambda: carried(given)).now is False
     assert Job.objects.count() == 1
 
 
 def test_it_does_the_work_of_an_insert_that_was_rolled_back():
     given = command()
-    assert behind(open_insert(given, rolled_back=True), lambda: carried(given)).now is True
+    assert run_behind_transaction(open_insert(given, rolled_back=True), lambda: carried(given)).now is True
     assert Job.objects.count() == 1
 
 
@@ -137,7 +143,7 @@ def test_other_work_under_the_same_id_is_refused_and_harms_nothing():
 def test_after_the_deadline_nothing_is_begun():
     given = command()
     with pytest.raises(OperationExpired, match="deadline 2026-03-01 12:05:00 UTC") as caught:
-        carried(given, now=after(301))
+        carried(given, now=now_plus(301))
     assert caught.value.disposition is Disposition.UNKNOWN, "an earlier call may be on its way"
     assert (Job.objects.count(), Operation.objects.count()) == (0, 0)
 
@@ -147,8 +153,8 @@ def test_after_the_deadline_what_was_done_is_found():
     first = carried(given)
     insert_one(plain.job, using="default", now=NOW)
 
-    assert carried(given, now=after(301)).result == first.result
-    assert carried(plain, now=after(301)).result.job_id == plain.job.id
+    assert carried(given, now=now_plus(301)).result == first.result
+    assert carried(plain, now=now_plus(301)).result.job_id == plain.job.id
 
 
 @pytest.mark.parametrize("on_conflict", OnConflict)
@@ -156,11 +162,11 @@ def test_a_plain_enqueue_that_was_applied_counts(on_conflict):
     given = keyed(on_conflict, plain=True)
     keys.enqueue([given.job], using="default", now=NOW)
 
-    found = carried(given, now=after(1))
+    found = carried(given, now=now_plus(1))
 
     assert (found.result.admission, found.result.generation) == (Admission.NEW, 1)
     assert (Job.objects.count(), Key.objects.get().generation) == (1, 1)
-    assert carried(given, now=after(2)).result._replace(enqueued_at=NOW) == found.result._replace(
+    assert carried(given, now=now_plus(2)).result._replace(enqueued_at=NOW) == found.result._replace(
         enqueued_at=NOW
     )
 
@@ -170,9 +176,9 @@ def test_a_plain_enqueue_of_a_generation_that_has_ended_counts():
     given = keyed(OnConflict.NEW_GENERATION, plain=True, queue="mail")
     keys.enqueue([given.job], using="default", now=NOW)
     [taken] = claim("mail", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
-    send(report(taken))
+    settle_reports(make_report(taken))
 
-    assert carried(given, now=after(1)).result.generation == 1
+    assert carried(given, now=now_plus(1)).result.generation == 1
     assert Job.objects.count() == 1
 
 
@@ -185,20 +191,20 @@ def test_a_plain_enqueue_that_arrives_and_ends_meanwhile_counts(monkeypatch):
         monkeypatch.setattr(prepared_enqueues, "_find_job", look)
         keys.enqueue([given.job], using=using, now=NOW)
         [taken] = claim("mail", 1, worker=WORKER, lease=LEASE, using=using, now=NOW)
-        send(report(taken))
+        settle_reports(make_report(taken))
 
     monkeypatch.setattr(prepared_enqueues, "_find_job", look_too_early)
     with transaction.atomic():
-        landed = carried(given, now=after(1)).result
+        landed = carried(given, now=now_plus(1)).result
 
     assert (landed.job_id, landed.generation) == (given.job.id, 1)
     assert (Job.objects.count(), Key.objects.get().generation) == (1, 1)
-    assert resolved(given, now=after(2)) is Resolution.APPLIED
+    assert resolved(given, now=now_plus(2)) is Resolution.APPLIED
 
 
 def test_a_plain_enqueue_that_is_still_open_counts():
     given = command(plain=True)
-    assert behind(open_insert(given), lambda: carried(given)).result.job_id == given.job.id
+    assert run_behind_transaction(open_insert(given), lambda: carried(given)).result.job_id == given.job.id
     assert Job.objects.count() == 1
 
 
@@ -207,7 +213,7 @@ def test_a_key_leads_to_the_generation_that_exists_every_time():
     carried(other)
     given = keyed()
 
-    first, second = carried(given, now=after(1)), carried(given, now=after(2))
+    first, second = carried(given, now=now_plus(1)), carried(given, now=now_plus(2))
 
     assert first.result.job_id == second.result.job_id == other.job.id
     assert second.result.admission is Admission.RETURN
@@ -219,7 +225,7 @@ def test_an_enqueue_that_its_key_refuses_leaves_no_operation():
     given = keyed(OnConflict.REJECT)
     for _ in range(2):
         with transaction.atomic(), pytest.raises(result.Refused):
-            carried(given, now=after(1))
+            carried(given, now=now_plus(1))
     assert Operation.objects.count() == 1
 
 
@@ -228,11 +234,11 @@ def test_a_generation_that_was_pruned_says_how_it_ended():
     keys.enqueue([other.job], using="default", now=NOW)
     carried(given)
     [taken] = claim("mail", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
-    send(report(taken))
-    retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=after(99))
+    settle_reports(make_report(taken))
+    retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=now_plus(99))
 
     assert Job.objects.count() == 0
-    assert carried(given, now=after(100)).result.settled_as is JobState.SUCCEEDED
+    assert carried(given, now=now_plus(100)).result.settled_as is JobState.SUCCEEDED
 
 
 # Resolving.
@@ -242,7 +248,7 @@ def test_what_was_carried_out_is_applied():
     given = command()
     carried(given)
     assert resolved(given) is Resolution.APPLIED
-    assert resolved(given, now=after(9 * DAY)) is Resolution.APPLIED
+    assert resolved(given, now=now_plus(9 * DAY)) is Resolution.APPLIED
 
 
 def test_what_was_not_never_will_be():
@@ -260,16 +266,16 @@ def test_what_was_not_never_will_be():
 @pytest.mark.parametrize("plain", [False, True])
 def test_it_waits_for_an_open_insert_and_finds_it(plain):
     given = command(plain=plain)
-    assert behind(open_insert(given), lambda: resolved(given)) is Resolution.APPLIED
+    assert run_behind_transaction(open_insert(given), lambda: resolved(given)) is Resolution.APPLIED
     assert resolved(given) is Resolution.APPLIED
-    assert row(given.job).job_state is JobState.READY
+    assert job_row(given.job).job_state is JobState.READY
 
 
 @pytest.mark.parametrize("plain", [False, True])
 def test_it_waits_for_an_open_insert_that_is_rolled_back(plain):
     given = command(plain=plain)
     insert = open_insert(given, rolled_back=True)
-    assert behind(insert, lambda: resolved(given)) is Resolution.NOT_APPLIED
+    assert run_behind_transaction(insert, lambda: resolved(given)) is Resolution.NOT_APPLIED
 
 
 @pytest.mark.parametrize("plain", [False, True])
@@ -345,9 +351,9 @@ def test_a_late_insert_fails():
     given = command(plain=True)
     assert resolved(given) is Resolution.NOT_APPLIED
     with pytest.raises(IntegrityError):
-        insert_one(given.job, using="default", now=after(1))
+        insert_one(given.job, using="default", now=now_plus(1))
     with pytest.raises(IntegrityError):
-        insert_many([new_job(), given.job], using="default", now=after(1))
+        insert_many([new_job(), given.job], using="default", now=now_plus(1))
     assert Job.objects.count() == 1
 
 
@@ -357,7 +363,7 @@ def test_a_late_replacement_fails():
     given = keyed(OnConflict.REPLACE, plain=True, priority=9)
     assert resolved(given) is Resolution.NOT_APPLIED
     with pytest.raises(IntegrityError):
-        prepared_enqueues.enqueue_by_key([given.job], lambda _: given, using="default", now=after(1))
+        prepared_enqueues.enqueue_by_key([given.job], lambda _: given, using="default", now=now_plus(1))
     assert not Job.objects.filter(priority=9, state=JobState.READY).exists()
 
 
@@ -365,20 +371,20 @@ def test_the_row_that_stands_in_the_way_never_runs():
     given = command(plain=True, queue="mail")
     resolved(given)
 
-    assert row(given.job).cause == "resolved as not applied: it was never enqueued"
-    assert requeue([given.job.id], using="default", now=after(1)) == {
+    assert job_row(given.job).cause == "resolved as not applied: it was never enqueued"
+    assert requeue([given.job.id], using="default", now=now_plus(1)) == {
         given.job.id: RequeueResult.NOT_REQUEUEABLE
     }
-    assert row(given.job).job_state is JobState.CANCELLED
-    assert claim("mail", 9, worker=WORKER, lease=LEASE, using="default", now=after(1)) == []
-    prune_operations(using="default", now=after(301 + DAY))
-    assert retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=after(301 + DAY)) == 1
+    assert job_row(given.job).job_state is JobState.CANCELLED
+    assert claim("mail", 9, worker=WORKER, lease=LEASE, using="default", now=now_plus(1)) == []
+    prune_operations(using="default", now=now_plus(301 + DAY))
+    assert retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=now_plus(301 + DAY)) == 1
 
 
 def test_the_doctor_finds_nothing_wrong_with_it():
     resolved(command(plain=True))
     results = run_all_checks(
-        limits=CheckLimits(), known=("shop.send_receipt",), using="default", now=after(1)
+        limits=CheckLimits(), known=("shop.send_receipt",), using="default", now=now_plus(1)
     )
     assert [result for result in results if result.severity is Severity.ERROR] == []
 
@@ -401,18 +407,18 @@ def test_once_everything_may_be_pruned_nothing_there_says_nothing():
     given, plain = command(), command(plain=True)
     insert_one(plain.job, using="default", now=NOW)
 
-    assert resolved(given, now=after(301 + DAY)) is Resolution.UNKNOWN
-    assert resolved(plain, now=after(301 + DAY)) is Resolution.APPLIED
+    assert resolved(given, now=now_plus(301 + DAY)) is Resolution.UNKNOWN
+    assert resolved(plain, now=now_plus(301 + DAY)) is Resolution.APPLIED
     assert Operation.objects.count() == 0
 
 
 def test_the_row_that_stands_in_the_way_is_no_job_when_the_operation_is_gone():
     given = command(plain=True)
     resolved(given)
-    prune_operations(using="default", now=after(301 + DAY))
-    assert resolved(given, now=after(302 + DAY)) is Resolution.UNKNOWN
+    prune_operations(using="default", now=now_plus(301 + DAY))
+    assert resolved(given, now=now_plus(302 + DAY)) is Resolution.UNKNOWN
     with pytest.raises(OperationExpired):
-        carried(given, now=after(302 + DAY))
+        carried(given, now=now_plus(302 + DAY))
 
 
 @pytest.mark.parametrize("plain", [False, True])
@@ -430,7 +436,7 @@ def test_an_enqueue_and_its_resolution_at_once_agree(plain):
             return False
         return True
 
-    enqueued, answers = race(10, enqueue, lambda number: resolved(given[number]))
+    enqueued, answers = race_in_rounds(10, enqueue, lambda number: resolved(given[number]))
 
     assert [answer is Resolution.APPLIED for answer in answers] == enqueued
     ready = Job.objects.filter(state=JobState.READY).values_list("pk", flat=True)
@@ -446,27 +452,27 @@ def test_a_job_is_kept_as_long_as_its_enqueue_can_be_repeated():
     given = command()
     carried(given)
     [taken] = claim(given.job.queue, 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
-    send(report(taken))
+    settle_reports(make_report(taken))
     old = {"keep_done": 1.0, "keep_dead": 1.0, "using": "default"}
 
-    assert retention.prune(**old, now=after(DAY)) == 0
-    prune_operations(using="default", now=after(301 + DAY))
-    assert retention.prune(**old, now=after(301 + DAY)) == 1
+    assert retention.prune(**old, now=now_plus(DAY)) == 0
+    prune_operations(using="default", now=now_plus(301 + DAY))
+    assert retention.prune(**old, now=now_plus(301 + DAY)) == 1
 
 
 def test_operations_are_pruned_a_day_after_their_deadline():
     carried(command())
     resolved(command())
-    assert prune_operations(using="default", now=after(299 + DAY)) == 0
-    assert prune_operations(using="default", now=after(300 + DAY)) == 2
+    assert prune_operations(using="default", now=now_plus(299 + DAY)) == 0
+    assert prune_operations(using="default", now=now_plus(300 + DAY)) == 2
     assert Operation.objects.count() == 0
 
 
 def test_a_slice_is_bounded_and_the_oldest_come_first():
     for seconds in (3, 1, 2):
         carried(command()._replace(deadline=NOW + timedelta(seconds=seconds)))
-    assert prune_operations(limit=2, using="default", now=after(9 + DAY)) == 2
-    assert Operation.objects.get().deadline == after(3)
+    assert prune_operations(limit=2, using="default", now=now_plus(9 + DAY)) == 2
+    assert Operation.objects.get().deadline == now_plus(3)
 
 
 def test_pruning_passes_over_an_operation_that_somebody_holds():
@@ -476,7 +482,7 @@ def test_pruning_passes_over_an_operation_that_somebody_holds():
     needs_row_locks()
     with second_connection() as other, transaction.atomic(using=other):
         list(Operation.objects.using(other).filter(pk=given.job.id).select_for_update())
-        assert prune_operations(using="default", now=after(999 + DAY)) == 1
+        assert prune_operations(using="default", now=now_plus(999 + DAY)) == 1
 
 
 def test_what_it_costs():
@@ -498,7 +504,7 @@ def test_a_prune_by_hand_forgets_them_all(monkeypatch):
 def test_a_workers_prune_forgets_a_slice_and_says_when_there_is_more(monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=2))
-    worker = chores(keep_done=None, keep_dead=None, keep_received=None)
+    worker = make_maintenance(keep_done=None, keep_dead=None, keep_received=None)
     for _ in range(3):
         carried(command())
     assert worker.run_batch(PRUNE) is True

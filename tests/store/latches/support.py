@@ -10,41 +10,41 @@ from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.maintenance import retention
 from tests.store.latches.handlers import step
 from tests.support import factories
-from tests.support.factories import ERROR, SUCCEEDED, WORKER, report, send
+from tests.support.factories import ERROR, SUCCEEDED, WORKER, make_report, settle_reports
 
 FATAL = Failed(ERROR, final=True)
 
 _queues = count()
 
 
-def now():
+def virtual_now():
     return clock.read("default") if clock.is_virtual() else None
 
 
-def one(after=None, **options):
+def enqueue_job(after=None, **options):
     """Enqueue a step in a queue of its own."""
     return step.using(**{"after": after, "queue_name": f"q{next(_queues)}"} | options).enqueue()
 
 
-def many(number, after=None, **options):
+def enqueue_jobs(number, after=None, **options):
     return enqueue_many(step.using(after=after, **options), [((n,), {}) for n in range(number)])
 
 
 def claim(queue, limit=1):
-    return factories.claim(queue, limit, worker=WORKER, lease=3600, using="default", now=now())
+    return factories.claim(queue, limit, worker=WORKER, lease=3600, using="default", now=virtual_now())
 
 
-def start(result):
+def start_job(result):
     [job] = claim(result.task.queue_name)
     return job
 
 
-def end(job, outcome=SUCCEEDED):
-    return send(report(job, outcome), now=now())[0]
+def settle_job(job, outcome=SUCCEEDED):
+    return settle_reports(make_report(job, outcome), now=virtual_now())[0]
 
 
-def finish(result, outcome=SUCCEEDED):
-    return end(start(result), outcome)
+def finish_job(result, outcome=SUCCEEDED):
+    return settle_job(start_job(result), outcome)
 
 
 def sweep():
@@ -57,7 +57,7 @@ def prune():
     return retention.prune(keep_done=60, keep_dead=60, using="default")
 
 
-def states(*results):
+def job_states(*results):
     rows = {
         str(job.pk): job.job_state.label for job in Job.objects.filter(pk__in=[each.id for each in results])
     }

@@ -15,7 +15,7 @@ from django_backwave.exceptions import DuplicateKey, InvalidJob, ParentPruned
 from django_backwave.models import Job, Latch
 from django_backwave.testing import run_jobs
 from tests.store.latches.handlers import atotal, joined, render, step, total
-from tests.store.latches.support import FATAL, finish, many, one, prune, states, sweep
+from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, job_states, prune, sweep
 
 pytestmark = [
     pytest.mark.django_db,
@@ -31,7 +31,7 @@ def ran():
 @pytest.mark.parametrize("task", [total, atotal], ids=["sync", "async"])
 def test_a_callback_reads_the_outputs_in_order(task, monkeypatch):
     monkeypatch.setattr("django_backwave.client.relatives.BATCH_SIZE", 2)
-    parents = many(5)
+    parents = enqueue_jobs(5)
     callback = task.using(after=parents[::-1], priority=99).enqueue()
     run_jobs(limit=2)
 
@@ -53,38 +53,38 @@ def test_parents_come_as_given_if_asked():
 
 
 def test_the_given_order_holds_for_each_child_at_any_size():
-    ids = [each.id for each in many(1100)]
+    ids = [each.id for each in enqueue_jobs(1100)]
     Random(13).shuffle(ids)
 
-    for child in many(2, [*ids, ids[0]]):
+    for child in enqueue_jobs(2, [*ids, ids[0]]):
         assert [str(id) for id in child.parents(as_given=True)._ids] == ids
 
 
 def test_what_after_takes():
-    parent = one()
+    parent = enqueue_job()
 
     for given in (parent.handle, UUID(parent.id), f" {parent.id.upper()}\n", iter([parent]), {parent.id: 1}):
-        assert [each.id for each in one(given).parents()] == [parent.id]
+        assert [each.id for each in enqueue_job(given).parents()] == [parent.id]
     assert pickle.loads(pickle.dumps(step.using(after=parent))).enqueue().state is JobState.WAITING  # noqa: S301
-    finish(parent)
-    assert one(parent).state is one([]).state is JobState.READY
+    finish_job(parent)
+    assert enqueue_job(parent).state is enqueue_job([]).state is JobState.READY
 
 
 def test_refusals_come_before_any_sql(django_assert_num_queries):
     ids = [uuid4() for _ in range(500)]
     refused = {
-        "Enqueue that job first": lambda: one(step),
-        "use run_after": lambda: one(timedelta(hours=1)),
-        "got None. Leave None out": lambda: one([None]),
-        "got 'charge'. An id is a UUID": lambda: one("charge"),
-        "one flat list": lambda: one([ids[:2], ids[2]]),
-        "got 'cover'. Of a dict, pass the values": lambda: one({"cover": ids[0]}),
-        "Of a dict": lambda: one([{"cover": ids[0]}]),
-        "Pass what enqueue": lambda: one(object()),
-        "10,000 jobs at most": lambda: one(repeat(ids[0])),
-        "1,000,000 pairs": lambda: many(2000, ids),
-        "'run_anyway', got 'run'": lambda: one(ids, if_failed="run"),
-        "keeps its parents": lambda: one(ids, key="k", on_conflict="replace"),
+        "Enqueue that job first": lambda: enqueue_job(step),
+        "use run_after": lambda: enqueue_job(timedelta(hours=1)),
+        "got None. Leave None out": lambda: enqueue_job([None]),
+        "got 'charge'. An id is a UUID": lambda: enqueue_job("charge"),
+        "one flat list": lambda: enqueue_job([ids[:2], ids[2]]),
+        "got 'cover'. Of a dict, pass the values": lambda: enqueue_job({"cover": ids[0]}),
+        "Of a dict": lambda: enqueue_job([{"cover": ids[0]}]),
+        "Pass what enqueue": lambda: enqueue_job(object()),
+        "10,000 jobs at most": lambda: enqueue_job(repeat(ids[0])),
+        "1,000,000 pairs": lambda: enqueue_jobs(2000, ids),
+        "'run_anyway', got 'run'": lambda: enqueue_job(ids, if_failed="run"),
+        "keeps its parents": lambda: enqueue_job(ids, key="k", on_conflict="replace"),
         "needs a task of BackWaveBackend": lambda: step.using(after=ids, backend="default"),
     }
     for said, call in refused.items():
@@ -97,19 +97,19 @@ def test_refusals_come_before_any_sql(django_assert_num_queries):
 @pytest.mark.parametrize("key", [None, "k"])
 def test_an_unknown_parent_leaves_the_transaction_usable(key):
     with transaction.atomic():
-        known = one()
+        known = enqueue_job()
         with pytest.raises(InvalidJob, match="does not have"):
-            one([known, uuid4()], key=key)
+            enqueue_job([known, uuid4()], key=key)
 
     assert Job.objects.get().latching is None
 
 
 @pytest.mark.parametrize("how", ["cancel", "expiry"])
 def test_a_cancel_runs_down_a_chain_and_the_clean_up_still_runs(clock, how):
-    chain = [one(expires=60)]
+    chain = [enqueue_job(expires=60)]
     for _ in range(5):
-        chain.append(one(chain[-1]))
-    clean_up = one(chain[-1], if_failed="run_anyway")
+        chain.append(enqueue_job(chain[-1]))
+    clean_up = enqueue_job(chain[-1], if_failed="run_anyway")
     chain[0].cancel() if how == "cancel" else clock.advance(minutes=2)
 
     assert ran() == [clean_up.id]
@@ -117,30 +117,33 @@ def test_a_cancel_runs_down_a_chain_and_the_clean_up_still_runs(clock, how):
 
 
 def test_a_child_keeps_its_own_times(clock):
-    parent = one()
-    later, late = one(parent, run_after=clock.now + timedelta(hours=1)), one(parent, expires=60)
+    parent = enqueue_job()
+    later, late = (
+        enqueue_job(parent, run_after=clock.now + timedelta(hours=1)),
+        enqueue_job(parent, expires=60),
+    )
     clock.advance(minutes=2)
 
     assert ran() == [parent.id]
-    assert states(later, late) == "ready cancelled"
+    assert job_states(later, late) == "ready cancelled"
 
 
 def test_a_chain_goes_on_after_its_dead_letter_is_requeued():
-    parent = one()
-    child = one(parent)
-    finish(parent, FATAL)
+    parent = enqueue_job()
+    child = enqueue_job(parent)
+    finish_job(parent, FATAL)
     assert ran() == []
 
     parent.requeue()
-    finish(parent)
+    finish_job(parent)
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
 def test_a_cancelled_chain_runs_in_order_however_it_is_requeued(order):
-    chain = [one()]
-    chain += [second := one(chain[0], if_failed="cancel"), one(second)]
+    chain = [enqueue_job()]
+    chain += [second := enqueue_job(chain[0], if_failed="cancel"), enqueue_job(second)]
     chain[0].cancel()
     runs = ran()
 
@@ -152,27 +155,27 @@ def test_a_cancelled_chain_runs_in_order_however_it_is_requeued(order):
 
 
 def test_a_workflow_is_cancelled_and_requeued_by_its_tag():
-    parent, other = one(tags=[("order", "7")]), one(tags=[("order", "8")])
-    child = one(parent, tags=[("order", "7")], if_failed="run_anyway")
+    parent, other = enqueue_job(tags=[("order", "7")]), enqueue_job(tags=[("order", "8")])
+    child = enqueue_job(parent, tags=[("order", "7")], if_failed="run_anyway")
 
     operations.cancel_matching(tag=("order", "7"))
     assert ran() == [other.id]
     operations.requeue_matching(tag=("order", "7"), state=REQUEUEABLE)
 
-    assert states(parent, child) == "ready waiting"
+    assert job_states(parent, child) == "ready waiting"
     assert ran() == [parent.id, child.id]
 
 
 def test_run_now_skips_the_wait_for_good_and_reschedule_does_not(clock):
-    parent = one()
-    child = one(parent)
-    last = one(child)
-    finish(parent, FATAL)
+    parent = enqueue_job()
+    child = enqueue_job(parent)
+    last = enqueue_job(child)
+    finish_job(parent, FATAL)
     operations.reschedule([child.id], clock.now)
     assert ran() == []
 
     operations.run_now([child.id])
-    finish(child, FATAL)
+    finish_job(child, FATAL)
     child.requeue()
 
     assert ran() == [child.id, last.id]
@@ -182,9 +185,9 @@ def test_run_now_skips_the_wait_for_good_and_reschedule_does_not(clock):
     "state", [each for each in JobState if each is not JobState.RUNNING], ids=lambda each: each.label
 )
 def test_a_parent_stays_while_its_child_may_read_it(clock, state):
-    parent = one()
-    child = one(parent)
-    finish(parent)
+    parent = enqueue_job()
+    child = enqueue_job(parent)
+    finish_job(parent)
     clock.advance(hours=1)
     Job.objects.filter(pk=child.id).update(state=state, finished_at=clock.now if state.is_terminal else None)
 
@@ -192,15 +195,15 @@ def test_a_parent_stays_while_its_child_may_read_it(clock, state):
 
 
 def test_an_old_dead_letter_ends_the_wait_and_everything_is_pruned(clock):
-    parent = one()
-    child = one(parent)
-    finish(parent, FATAL)
+    parent = enqueue_job()
+    child = enqueue_job(parent)
+    finish_job(parent, FATAL)
     prune(), sweep()
-    assert states(child) == "waiting"
+    assert job_states(child) == "waiting"
 
     clock.advance(hours=1)
     prune(), sweep()
-    assert states(parent, child) == "dead-lettered cancelled"
+    assert job_states(parent, child) == "dead-lettered cancelled"
     clock.advance(hours=1)
     prune()
 
@@ -210,15 +213,15 @@ def test_an_old_dead_letter_ends_the_wait_and_everything_is_pruned(clock):
 @pytest.mark.parametrize(("outcome", "expected"), [((), "ready ready"), ((FATAL,), "cancelled ready")])
 @pytest.mark.filterwarnings("ignore:An enqueue of .* made no job")
 def test_a_key_answers_for_its_pruned_job(clock, outcome, expected):
-    finish(one(key="charge:7", queue_name="pay"), *outcome)
+    finish_job(enqueue_job(key="charge:7", queue_name="pay"), *outcome)
     clock.advance(hours=1)
     assert prune() == 1
-    found = one(key="charge:7", queue_name="pay")
+    found = enqueue_job(key="charge:7", queue_name="pay")
 
-    child, anyway = one(found), one(found, if_failed="run_anyway")
+    child, anyway = enqueue_job(found), enqueue_job(found, if_failed="run_anyway")
     sweep()
 
-    assert states(child, anyway) == expected
+    assert job_states(child, anyway) == expected
     assert anyway.parents().counts() == {found.state: 1}
     with pytest.raises(ParentPruned):
         list(anyway.parents())
@@ -237,7 +240,7 @@ def test_a_repeated_workflow_finds_its_jobs_and_other_parents_are_refused():
         1,
     )
     with pytest.raises(DuplicateKey, match="does not wait for the jobs in after"):
-        step.using(key="pack", after=one()).enqueue()
+        step.using(key="pack", after=enqueue_job()).enqueue()
     assert step.using(key="pack", on_conflict="replace").enqueue(2).state is JobState.WAITING
     first.cancel()
     [new] = operations.run_again([first.id]).values()
@@ -245,11 +248,11 @@ def test_a_repeated_workflow_finds_its_jobs_and_other_parents_are_refused():
 
 
 def test_a_prepared_enqueue_keeps_its_parents():
-    parent = one(key="k")
+    parent = enqueue_job(key="k")
     text = step.using(after=parent, if_failed="cancel").prepare().dumps()
 
     child, again = (PreparedEnqueue.loads(text).enqueue() for _ in range(2))
 
     assert (child.id, child.state, Latch.objects.count()) == (again.id, JobState.WAITING, 1)
-    finish(parent, FATAL)
-    assert states(child) == "cancelled"
+    finish_job(parent, FATAL)
+    assert job_states(child) == "cancelled"

@@ -12,20 +12,28 @@ from django_backwave.operations import RequeueResult
 from django_backwave.store.latches import descendants
 from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.operate import bulk
-from tests.admin.conftest import staff, told, url
-from tests.store.latches.support import FATAL, finish, many, now, one, states, sweep
-from tests.store.races import race
+from tests.admin.conftest import admin_url, page_messages, staff_client
+from tests.store.latches.support import (
+    FATAL,
+    enqueue_job,
+    enqueue_jobs,
+    finish_job,
+    job_states,
+    sweep,
+    virtual_now,
+)
+from tests.store.races import race_in_rounds
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
 
 def strict(after, **options):
-    return one(after, if_failed="cancel", **options)
+    return enqueue_job(after, if_failed="cancel", **options)
 
 
 def fail(*jobs):
     for job in jobs:
-        finish(job, FATAL)
+        finish_job(job, FATAL)
     sweep()
 
 
@@ -34,72 +42,72 @@ def answers(done, *jobs):
 
 
 def test_a_requeue_brings_back_what_the_failure_cancelled():
-    parent = one()
+    parent = enqueue_job()
     child = strict(parent, key="k")
-    grandchild = one(child)
+    grandchild = enqueue_job(child)
     both = strict([parent, grandchild])
-    clean_up = one(both, if_failed="run_anyway")
+    clean_up = enqueue_job(both, if_failed="run_anyway")
     fail(parent)
-    assert states(both, clean_up) == "cancelled ready"
+    assert job_states(both, clean_up) == "cancelled ready"
 
     done = operations.requeue([parent.id], actor="ana")
 
     assert answers(done, parent, child, grandchild, both, clean_up) == "requeued " * 4 + "-"
     assert Action.objects.filter(actor="ana", verb="requeue").count() == 4
     fail(parent)
-    assert states(child, grandchild, both) == "cancelled cancelled cancelled", "if_failed still counts"
+    assert job_states(child, grandchild, both) == "cancelled cancelled cancelled", "if_failed still counts"
     parent.requeue()
     for job in (parent, child, grandchild, both):
-        assert states(clean_up) == "waiting"
-        finish(job), sweep()
-    assert states(clean_up) == "ready"
+        assert job_states(clean_up) == "waiting"
+        finish_job(job), sweep()
+    assert job_states(clean_up) == "ready"
 
 
 def test_what_ended_for_another_reason_stays_so_with_all_after_it(clock):
-    parent = one()
+    parent = enqueue_job()
     by_operator, expired = strict(parent), strict(parent, expires=60)
     busy, redone = strict(parent, key="a"), strict(parent, key="b")
-    behind = [one(each) for each in (by_operator, expired, busy, redone)]
+    behind = [enqueue_job(each) for each in (by_operator, expired, busy, redone)]
     by_operator.cancel()
     fail(parent)
     again = {"on_conflict": "new_generation"}
-    one(key="a", queue_name=busy.task.queue_name, **again)
-    finish(one(key="b", queue_name=redone.task.queue_name, **again))
+    enqueue_job(key="a", queue_name=busy.task.queue_name, **again)
+    finish_job(enqueue_job(key="b", queue_name=redone.task.queue_name, **again))
     clock.advance(seconds=61)
 
     done = operations.requeue([parent.id])
 
     assert answers(done, by_operator, expired, busy, redone) == "- - key busy outdated"
-    assert set(states(by_operator, expired, busy, redone, *behind).split()) == {"cancelled"}
+    assert set(job_states(by_operator, expired, busy, redone, *behind).split()) == {"cancelled"}
 
 
 def test_a_child_keeps_its_time_and_its_expiry():
-    child = strict(parent := one(), run_after=now() + timedelta(days=7), expires=30 * 86400)
+    child = strict(parent := enqueue_job(), run_after=virtual_now() + timedelta(days=7), expires=30 * 86400)
     times = Job.objects.filter(pk=child.id).values_list("due_at", "expires_at")
     before = times.get()
     fail(parent)
 
     parent.requeue()
 
-    assert (states(child), times.get()) == ("waiting", before)
+    assert (job_states(child), times.get()) == ("waiting", before)
 
 
 def test_a_child_of_two_failed_parents_comes_back_with_the_second():
-    child = strict([first := one(), second := one()])
+    child = strict([first := enqueue_job(), second := enqueue_job()])
     fail(first, second)
 
     first.requeue()
-    assert states(child) == "cancelled"
-    finish(first), second.requeue(), finish(second), sweep()
+    assert job_states(child) == "cancelled"
+    finish_job(first), second.requeue(), finish_job(second), sweep()
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 @pytest.mark.extra_on("mysql")
 def test_a_wide_and_deep_workflow_comes_back_through_a_filter():
-    last = one(many(1500, parent := one(), if_failed="cancel"))
+    last = enqueue_job(enqueue_jobs(1500, parent := enqueue_job(), if_failed="cancel"))
     for _ in range(30):
-        last = one(last)
+        last = enqueue_job(last)
     fail(parent)
 
     done = operations.requeue_matching(state=JobState.DEAD_LETTERED)
@@ -109,9 +117,9 @@ def test_a_wide_and_deep_workflow_comes_back_through_a_filter():
 
 
 def test_it_catches_up_with_a_cancel_that_still_spreads(monkeypatch):
-    chain = [one()]
+    chain = [enqueue_job()]
     for _ in range(8):
-        chain.append(one(chain[-1]))
+        chain.append(enqueue_job(chain[-1]))
     chain[0].cancel()
     sweeper, cancelled = LatchSweeper(), descendants.cancelled_descendants
     sweeper.sweep(using="default")
@@ -124,32 +132,32 @@ def test_it_catches_up_with_a_cancel_that_still_spreads(monkeypatch):
     monkeypatch.setattr(descendants, "cancelled_descendants", before_a_sweep)
     chain[0].requeue(), sweep()
 
-    assert states(*chain) == "ready" + 8 * " waiting"
+    assert job_states(*chain) == "ready" + 8 * " waiting"
 
 
 @pytest.mark.django_db(transaction=True)
 def test_two_parents_that_are_requeued_at_once_bring_their_child_back():
-    pairs = [(one(), one()) for _ in range(8)]
+    pairs = [(enqueue_job(), enqueue_job()) for _ in range(8)]
     children = [strict(list(pair), key="k") for pair in pairs]
     fail(*(parent for pair in pairs for parent in pair))
 
-    race(len(pairs), lambda n: pairs[n][0].requeue(), lambda n: pairs[n][1].requeue())
+    race_in_rounds(len(pairs), lambda n: pairs[n][0].requeue(), lambda n: pairs[n][1].requeue())
 
-    assert set(states(*children).split()) == {"waiting"}
+    assert set(job_states(*children).split()) == {"waiting"}
 
 
 def test_a_requeue_without_a_state_warns_only_of_what_was_stopped_on_purpose():
-    child, stopped = strict(parent := one()), one()
+    child, stopped = strict(parent := enqueue_job()), enqueue_job()
     fail(parent)
     operations.requeue_matching(name="step")
-    assert states(child) == "waiting"
+    assert job_states(child) == "waiting"
     stopped.cancel()
     assert not operations.requeue_matching(state=[JobState.DEAD_LETTERED, JobState.QUARANTINED]).counts
 
     with pytest.warns(LikelyMistake, match=f"the job {stopped.id} of step, which was cancelled"):
         operations.requeue_matching(name="step")
 
-    assert states(stopped) == "ready"
+    assert job_states(stopped) == "ready"
 
 
 @pytest.mark.parametrize("state", [[], "cancelled", [4]])
@@ -168,9 +176,9 @@ def test_a_list_of_no_states_is_not_all_states(state):
     ids=["result", "by id", "by a filter"],
 )
 def test_work_done_by_hand_lets_the_children_run(discard):
-    parent, other = one(), one()
-    patient, cancelled, of_two = one(parent), strict(parent), one([parent, other])
-    grandchild = one(cancelled)
+    parent, other = enqueue_job(), enqueue_job()
+    patient, cancelled, of_two = enqueue_job(parent), strict(parent), enqueue_job([parent, other])
+    grandchild = enqueue_job(cancelled)
     fail(parent)
     with pytest.raises(LikelyMistake, match=f"{parent.id} of step cancels the jobs that wait for it"):
         discard(parent)
@@ -178,71 +186,71 @@ def test_work_done_by_hand_lets_the_children_run(discard):
         discard(parent, done="no")
 
     discard(parent, done=True)
-    later = one(parent)
+    later = enqueue_job(parent)
     sweep()
 
-    assert states(patient, cancelled, later, of_two, grandchild) == "ready ready ready waiting waiting"
+    assert job_states(patient, cancelled, later, of_two, grandchild) == "ready ready ready waiting waiting"
     assert Job.objects.get(pk=parent.id).cause.startswith("discarded: done by hand: ")
     assert Action.objects.get().result == "done by hand"
 
 
 def test_a_child_of_two_dead_letters_runs_when_both_were_done_by_hand():
-    child = strict([first := one(), second := one()])
+    child = strict([first := enqueue_job(), second := enqueue_job()])
     fail(first, second)
 
     first.discard(done=True), sweep()
-    assert states(child) == "cancelled"
+    assert job_states(child) == "cancelled"
     second.discard(done=True), sweep()
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 @pytest.mark.extra_on("postgres", "mysql")
 class TestInTheAdmin:
     @pytest.fixture
     def root(self):
-        return staff("root", superuser=True)
+        return staff_client("root", superuser=True)
 
     def test_a_requeue_tells_of_the_later_jobs(self, root):
-        one(strict(parent := one()))
+        enqueue_job(strict(parent := enqueue_job()))
         fail(parent)
         form = {"action": "requeue_selected", "_selected_action": [parent.id]}
 
-        assert told(root.post(url("job", "changelist"), form, follow=True)) == [
+        assert page_messages(root.post(admin_url("job", "changelist"), form, follow=True)) == [
             "Jobs that had been cancelled because of an earlier one: 2 requeued.",
             "1 requeued",
         ]
 
     def test_requeue_all_offers_to_leave_cancelled_jobs_out(self, root):
-        child, stopped = strict(parent := one()), one()
+        child, stopped = strict(parent := enqueue_job()), enqueue_job()
         fail(parent)
-        assert "spare_cancelled" not in root.get(url("job", "matching_requeue")).text
+        assert "spare_cancelled" not in root.get(admin_url("job", "matching_requeue")).text
         stopped.cancel()
-        assert 'name="spare_cancelled" checked' in root.get(url("job", "matching_requeue")).text
+        assert 'name="spare_cancelled" checked' in root.get(admin_url("job", "matching_requeue")).text
 
-        page = root.post(url("job", "matching_requeue"), {"spare_cancelled": "on"}, follow=True)
+        page = root.post(admin_url("job", "matching_requeue"), {"spare_cancelled": "on"}, follow=True)
 
-        assert told(page) == ["2 requeued, cancelled and expired jobs left out"]
-        assert states(parent, child, stopped) == "ready waiting cancelled"
+        assert page_messages(page) == ["2 requeued, cancelled and expired jobs left out"]
+        assert job_states(parent, child, stopped) == "ready waiting cancelled"
 
     @pytest.mark.parametrize(("form", "state"), [({"done": "on"}, "ready"), ({}, "cancelled")])
     def test_a_discard_asks_whether_the_work_was_done(self, root, form, state):
-        child = one(parent := one())
+        child = enqueue_job(parent := enqueue_job())
         fail(parent)
-        assert "This also cancels 1 job" in root.get(url("job", "discard", parent.id)).text
+        assert "This also cancels 1 job" in root.get(admin_url("job", "discard", parent.id)).text
 
-        root.post(url("job", "discard", parent.id), form), sweep()
+        root.post(admin_url("job", "discard", parent.id), form), sweep()
 
-        assert states(child) == state
+        assert job_states(child) == state
 
     def test_discard_all_keeps_the_answer_from_request_to_request(self, root, monkeypatch):
         monkeypatch.setattr(bulk, "BATCH_SIZE", 1)
         monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_BATCHES", 1)
-        child = one(parent := one())
+        child = enqueue_job(parent := enqueue_job())
         fail(parent)
 
-        page = root.post(url("job", "matching_discard"), {"done": "on"})
+        page = root.post(admin_url("job", "matching_discard"), {"done": "on"})
         sweep()
 
         assert '<input type="hidden" name="done" value="on">' in page.text
-        assert states(child) == "ready"
+        assert job_states(child) == "ready"

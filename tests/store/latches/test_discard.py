@@ -14,9 +14,9 @@ from django_backwave.monitoring.reads.latches import jobs_behind_failed_parents
 from django_backwave.operations import DiscardResult, RequeueResult
 from django_backwave.store.maintenance import retention
 from django_backwave.store.operate import bulk
-from tests.store.latches.support import FATAL, finish, one, start, states, sweep
-from tests.store.races import race
-from tests.support.factories import ready
+from tests.store.latches.support import FATAL, enqueue_job, finish_job, job_states, start_job, sweep
+from tests.store.races import race_in_rounds
+from tests.support.factories import ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
@@ -25,8 +25,8 @@ DAY = 24 * 3600
 
 
 def dead(after=None, **options):
-    job = one(after, **options)
-    finish(job, FATAL)
+    job = enqueue_job(after, **options)
+    finish_job(job, FATAL)
     return job
 
 
@@ -55,8 +55,8 @@ def test_the_history_stays_and_an_action_says_who_and_why(clock):
 
 
 def test_only_what_was_given_up_is_discarded_and_only_once():
-    jobs = {state: ready(state=state) for state in set(JobState) - {JobState.RUNNING}}
-    running = start(one()).job_id
+    jobs = {state: ready_job(state=state) for state in set(JobState) - {JobState.RUNNING}}
+    running = start_job(enqueue_job()).job_id
     ids = [running, *(job.pk for job in jobs.values())]
 
     first, second = operations.discard(ids), operations.discard(ids)
@@ -78,7 +78,7 @@ def test_a_result_discards_its_job_and_no_reaction_follows():
 
     assert Action.objects.get().detail == "n"
     assert Job.objects.count() == 1
-    assert one(key="k", queue_name=job.task.queue_name).id == job.id, "the key stays taken"
+    assert enqueue_job(key="k", queue_name=job.task.queue_name).id == job.id, "the key stays taken"
 
 
 @pytest.mark.parametrize("note", ["x" * 501, "a\0", "\ud800", 7])
@@ -89,14 +89,18 @@ def test_a_bad_note_changes_nothing(note):
     with pytest.raises(InvalidJob, match="The note must"):
         operations.discard([job.id], note=note)
 
-    assert states(job) == "dead-lettered"
+    assert job_states(job) == "dead-lettered"
 
 
 def test_children_fare_as_after_a_cancel():
-    parent = one()
-    child, anyway, freed = one(parent), one(parent, if_failed="run_anyway"), one(parent)
-    grandchild, requeued = one(child), one(parent, if_failed="cancel")
-    finish(parent, FATAL)
+    parent = enqueue_job()
+    child, anyway, freed = (
+        enqueue_job(parent),
+        enqueue_job(parent, if_failed="run_anyway"),
+        enqueue_job(parent),
+    )
+    grandchild, requeued = enqueue_job(child), enqueue_job(parent, if_failed="cancel")
+    finish_job(parent, FATAL)
     requeued.requeue()
     operations.run_now([freed.id])
     sweep()
@@ -105,7 +109,9 @@ def test_children_fare_as_after_a_cancel():
     parent.discard(done=False)
     sweep()
 
-    assert states(child, grandchild, requeued, anyway, freed) == "cancelled cancelled cancelled ready ready"
+    assert (
+        job_states(child, grandchild, requeued, anyway, freed) == "cancelled cancelled cancelled ready ready"
+    )
     assert "which was discarded" in why(child).reasons[0].text
     operations.requeue([child.id, grandchild.id])
     sweep()
@@ -126,29 +132,29 @@ def test_only_a_requeue_by_id_runs_it_again(where):
     """It is the child of one job that is requeued, and the parent of another."""
     first = dead(tags=[TAG])
     middle = dead(first, if_failed="run_anyway", tags=[TAG])
-    last = one(middle, if_failed="run_anyway", tags=[TAG])
+    last = enqueue_job(middle, if_failed="run_anyway", tags=[TAG])
     last.cancel()
     middle.discard()
 
     operations.requeue_matching(**{"state": REQUEUEABLE} | where)
 
-    assert states(middle, last) == "cancelled ready"
+    assert job_states(middle, last) == "cancelled ready"
     assert middle.requeue() is RequeueResult.REQUEUED
     middle.cancel()
     operations.requeue_matching(**{"state": REQUEUEABLE} | where)
-    assert states(middle) != "cancelled", "it is no longer discarded"
+    assert job_states(middle) != "cancelled", "it is no longer discarded"
 
 
 def test_a_requeued_parent_does_not_bring_back_a_discarded_child():
     parent = dead(tags=[TAG])
-    child = one(parent, if_failed="cancel", tags=[TAG])
+    child = enqueue_job(parent, if_failed="cancel", tags=[TAG])
     sweep()
     Job.objects.filter(pk=child.id).update(state=JobState.QUARANTINED)
     child.discard()
 
     operations.requeue_matching(tag=TAG)
 
-    assert states(parent, child) == "ready cancelled"
+    assert job_states(parent, child) == "ready cancelled"
 
 
 def test_all_that_match_are_discarded_in_slices(monkeypatch, clock):
@@ -157,13 +163,13 @@ def test_all_that_match_are_discarded_in_slices(monkeypatch, clock):
     for _ in range(3):
         jobs.append(dead(tags=[TAG]))
         clock.advance(seconds=1)
-    others = dead(), one(tags=[TAG])
+    others = dead(), enqueue_job(tags=[TAG])
 
     first = operations.discard_matching(tag=TAG, error="ValueError", note="n", slices=1)
     rest = operations.discard_matching(tag=TAG, note="n", before=first.before)
 
     assert [each.counts for each in (first, rest)] == [{DiscardResult.DISCARDED: n} for n in (2, 1)]
-    assert states(*jobs, *others) == "cancelled cancelled cancelled dead-lettered ready"
+    assert job_states(*jobs, *others) == "cancelled cancelled cancelled dead-lettered ready"
     assert Action.objects.filter(detail="n").count() == 3
     with pytest.raises(ValueError, match=r"got READY\. To stop unfinished jobs, use cancel_matching"):
         operations.discard_matching(state=JobState.READY)
@@ -174,7 +180,7 @@ def test_all_that_match_are_discarded_in_slices(monkeypatch, clock):
     [(30 * DAY, 29, "cancelled gone"), (30 * DAY, 31, "gone gone"), (None, 999, "cancelled gone")],
 )
 def test_it_is_kept_as_long_as_a_new_dead_letter(clock, keep_dead, days, left):
-    job, plain = dead(), one()
+    job, plain = dead(), enqueue_job()
     clock.advance(seconds=20 * DAY)
     job.discard()
     plain.cancel()
@@ -183,14 +189,14 @@ def test_it_is_kept_as_long_as_a_new_dead_letter(clock, keep_dead, days, left):
 
     assert retention.count_prunable(**keeps) == retention.prune(**keeps)
 
-    assert states(job, plain) == left
+    assert job_states(job, plain) == left
 
 
 @pytest.mark.django_db(transaction=True)
 def test_of_a_discard_and_a_requeue_of_all_exactly_one_wins():
     jobs = [dead() for _ in range(8)]
 
-    discards, requeues = race(
+    discards, requeues = race_in_rounds(
         len(jobs),
         lambda n: jobs[n].discard(),
         lambda n: operations.requeue_matching(queue=jobs[n].task.queue_name).counts,
@@ -198,7 +204,7 @@ def test_of_a_discard_and_a_requeue_of_all_exactly_one_wins():
 
     for job, discarded, requeued in zip(jobs, discards, requeues, strict=True):
         won = discarded is DiscardResult.DISCARDED
-        assert (states(job), bool(requeued)) == (("cancelled", False) if won else ("ready", True))
+        assert (job_states(job), bool(requeued)) == (("cancelled", False) if won else ("ready", True))
 
 
 def test_a_job_that_is_discarded_after_the_slice_was_chosen_stays_so(monkeypatch):
@@ -206,4 +212,4 @@ def test_a_job_that_is_discarded_after_the_slice_was_chosen_stays_so(monkeypatch
     monkeypatch.setattr(bulk, "_ancestors_to_requeue", lambda *_: job.discard() and [])
 
     assert not operations.requeue_matching(name="step").counts
-    assert states(job) == "cancelled"
+    assert job_states(job) == "cancelled"

@@ -15,8 +15,8 @@ from django_backwave.models import Job
 from django_backwave.store.maintenance.expire import expire, expire_dead_worker
 from django_backwave.testing import run_jobs
 from tests.store.latches.handlers import alert, doomed, total
-from tests.store.latches.support import FATAL, claim, end, finish, one, start
-from tests.support.factories import FAILED, NOW, WORKER, report, send
+from tests.store.latches.support import FATAL, claim, enqueue_job, finish_job, settle_job, start_job
+from tests.support.factories import FAILED, NOW, WORKER, make_report, settle_reports
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
@@ -29,7 +29,7 @@ def alarms():
 def test_a_worker_without_the_code_raises_the_alarm(clock, how):
     dead = doomed.enqueue()
     Job.objects.update(headers={"tenant": 7}, unroutable_since=NOW.replace(year=2020))
-    claimed = start(dead)
+    claimed = start_job(dead)
 
     with mock.patch.object(registry, "resolve", return_value=None):
         if how == "lapse":
@@ -38,8 +38,8 @@ def test_a_worker_without_the_code_raises_the_alarm(clock, how):
         elif how == "crash":
             expire_dead_worker(WORKER, ordered=False, jitter=float, using="default")
         else:
-            end(claimed, FAILED if how == "failure" else Unroutable("unknown"))
-        send(report(claimed, FAILED, sent_before=True))
+            settle_job(claimed, FAILED if how == "failure" else Unroutable("unknown"))
+        settle_reports(make_report(claimed, FAILED, sent_before=True))
 
     [run] = run_jobs(queue="alarms")
     assert (run.result.output, run.result.task.priority, run.result.tags) == (dead.id, 50, ("alarm",))
@@ -57,21 +57,21 @@ def test_an_unreadable_job_raises_its_alarm():
 
 
 def test_a_retry_a_cancel_and_a_success_raise_none():
-    finish(doomed.using(max_attempts=2).enqueue(), FAILED)
-    finish(doomed.enqueue())
-    claimed = start(cancelled := doomed.enqueue())
+    finish_job(doomed.using(max_attempts=2).enqueue(), FAILED)
+    finish_job(doomed.enqueue())
+    claimed = start_job(cancelled := doomed.enqueue())
     cancelled.cancel()
-    end(claimed, FATAL)
+    settle_job(claimed, FATAL)
 
     assert alarms() == []
 
 
 def test_the_setting_covers_every_death_once(settings):
-    plain, own = one(), doomed.enqueue()
+    plain, own = enqueue_job(), doomed.enqueue()
     settings.BACKWAVE = {"ON_DEAD_LETTER": "tests.store.latches.handlers.alert"}
 
-    finish(plain, FATAL), finish(own, FATAL)
-    plain.requeue(), finish(plain, FATAL)
+    finish_job(plain, FATAL), finish_job(own, FATAL)
+    plain.requeue(), finish_job(plain, FATAL)
 
     assert sorted(alarms()) == [[plain.id], [plain.id], [own.id]]
 
@@ -85,10 +85,10 @@ def test_both_reactions_come_and_a_dying_one_makes_no_loop(settings):
 
 def test_a_damaged_reaction_costs_neither_the_outcome_nor_the_other(settings, caplog):
     settings.BACKWAVE = {"ON_DEAD_LETTER": "tests.store.latches.handlers.alert"}
-    dead = one()
+    dead = enqueue_job()
     Job.objects.update(reaction="{")
 
-    finish(dead, FATAL)
+    finish_job(dead, FATAL)
 
     assert alarms() == [[dead.id]]
     assert "action=reaction_failed" in caplog.text

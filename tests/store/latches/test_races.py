@@ -10,9 +10,17 @@ from django_backwave.core.protocol import SettleVerdict
 from django_backwave.models import Job
 from django_backwave.store.database import failpoint
 from django_backwave.store.latches import queries
-from tests.store.latches.support import claim, end, many, one, start, states, sweep
-from tests.store.races import PATIENCE, race, send_until_answered, together
-from tests.support.factories import FAILED, report, send
+from tests.store.latches.support import (
+    claim,
+    enqueue_job,
+    enqueue_jobs,
+    job_states,
+    settle_job,
+    start_job,
+    sweep,
+)
+from tests.store.races import WAIT_TIMEOUT, race_in_rounds, run_concurrently, settle_with_retries
+from tests.support.factories import FAILED, make_report, settle_reports
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
 
@@ -21,40 +29,42 @@ ROUNDS = int(os.environ.get("BACKWAVE_TEST_ROUNDS", "25"))
 
 @pytest.mark.slow
 def test_the_last_two_parents_end_at_one_instant():
-    for pair in zip(many(ROUNDS, queue_name="left"), many(ROUNDS, queue_name="right"), strict=True):
-        one(pair)
+    for pair in zip(
+        enqueue_jobs(ROUNDS, queue_name="left"), enqueue_jobs(ROUNDS, queue_name="right"), strict=True
+    ):
+        enqueue_job(pair)
     left, right = claim("left", ROUNDS), claim("right", ROUNDS)
 
-    race(ROUNDS, lambda number: end(left[number]), lambda number: end(right[number]))
+    race_in_rounds(ROUNDS, lambda number: settle_job(left[number]), lambda number: settle_job(right[number]))
     sweep()
 
     assert Job.objects.filter(state=JobState.READY).count() == ROUNDS
 
 
 def test_without_the_childs_lock_that_race_loses_it(monkeypatch):
-    child, both = one(many(2)), Barrier(2)
+    child, both = enqueue_job(enqueue_jobs(2)), Barrier(2)
     monkeypatch.setattr(queries, "lock_skipping_locked", queries.states_by_id)
-    monkeypatch.setitem(failpoint._armed, "unblock: children freed", lambda: both.wait(PATIENCE))
+    monkeypatch.setitem(failpoint._armed, "unblock: children freed", lambda: both.wait(WAIT_TIMEOUT))
 
-    together(*(lambda job=job: end(job) for job in claim("default", 2)))
+    run_concurrently(*(lambda job=job: settle_job(job) for job in claim("default", 2)))
     sweep()
 
-    assert states(child) == "waiting"
+    assert job_states(child) == "waiting"
 
 
 @pytest.mark.slow
 def test_an_enqueue_races_its_parents_claim_its_end_and_two_sweeps():
-    parents = [one() for _ in range(ROUNDS)]
+    parents = [enqueue_job() for _ in range(ROUNDS)]
 
     def work(number):
         while not (jobs := claim(parents[number].task.queue_name)):
             pass
-        send_until_answered(report(jobs[0]), now=None)
+        settle_with_retries(make_report(jobs[0]), now=None)
 
-    race(
+    race_in_rounds(
         ROUNDS,
         work,
-        lambda number: [one(parents[number]) for _ in range(2)],
+        lambda number: [enqueue_job(parents[number]) for _ in range(2)],
         lambda _: sweep(),
         lambda _: sweep(),
     )
@@ -64,7 +74,7 @@ def test_an_enqueue_races_its_parents_claim_its_end_and_two_sweeps():
 
 
 def test_a_report_that_was_passed_over_takes_no_credit_for_another_outcome():
-    job = start(one())
-    end(job)
+    job = start_job(enqueue_job())
+    settle_job(job)
 
-    assert send(report(job, FAILED, passed_over=True), now=None) == [SettleVerdict.STALE]
+    assert settle_reports(make_report(job, FAILED, passed_over=True), now=None) == [SettleVerdict.STALE]

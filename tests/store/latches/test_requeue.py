@@ -6,7 +6,16 @@ from django_backwave import JobState, operations
 from django_backwave.models import Job, Latch
 from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.operate import bulk
-from tests.store.latches.support import FATAL, end, finish, many, one, start, states, sweep
+from tests.store.latches.support import (
+    FATAL,
+    enqueue_job,
+    enqueue_jobs,
+    finish_job,
+    job_states,
+    settle_job,
+    start_job,
+    sweep,
+)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
@@ -14,17 +23,17 @@ TAG = ("book", "7")
 
 
 def test_a_callback_waits_for_the_page_that_was_requeued_while_others_ran():
-    first, second = one(), one()
-    done = one([first, second], if_failed="run_anyway")
-    finish(first, FATAL)
+    first, second = enqueue_job(), enqueue_job()
+    done = enqueue_job([first, second], if_failed="run_anyway")
+    finish_job(first, FATAL)
 
     first.requeue()
-    finish(second)
+    finish_job(second)
     sweep()
-    assert states(done) == "waiting"
-    finish(first, FATAL)
+    assert job_states(done) == "waiting"
+    finish_job(first, FATAL)
 
-    assert states(done) == "ready"
+    assert job_states(done) == "ready"
 
 
 @pytest.mark.parametrize(
@@ -33,57 +42,57 @@ def test_a_callback_waits_for_the_page_that_was_requeued_while_others_ran():
     ids=["ready", "ready with a lane", "in a lane"],
 )
 def test_a_child_that_was_free_waits_again(row):
-    parent = one()
-    child = one(parent, if_failed="run_anyway", key="k")
-    finish(parent, FATAL)
+    parent = enqueue_job()
+    child = enqueue_job(parent, if_failed="run_anyway", key="k")
+    finish_job(parent, FATAL)
     Job.objects.filter(pk=child.id).update(**{"state": JobState.READY} | row)
 
     parent.requeue()
     sweep()
     assert Job.objects.values_list("state", "lane").get(pk=child.id) == (JobState.WAITING, None)
-    finish(parent)
+    finish_job(parent)
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 @pytest.mark.parametrize("if_failed", ["wait", "cancel", "run_anyway"])
 def test_a_requeue_before_the_sweep_spares_the_child(if_failed):
-    child = one(parent := one(), if_failed=if_failed)
+    child = enqueue_job(parent := enqueue_job(), if_failed=if_failed)
     parent.cancel(), parent.requeue(), sweep()
-    assert states(child) == "waiting"
+    assert job_states(child) == "waiting"
 
-    finish(parent)
+    finish_job(parent)
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 def test_a_child_that_has_started_goes_on():
-    child = one(parent := one(), if_failed="run_anyway")
-    finish(parent, FATAL)
-    job = start(child)
+    child = enqueue_job(parent := enqueue_job(), if_failed="run_anyway")
+    finish_job(parent, FATAL)
+    job = start_job(child)
 
     parent.requeue()
-    end(job)
+    settle_job(job)
 
-    assert states(parent, child) == "ready succeeded"
+    assert job_states(parent, child) == "ready succeeded"
 
 
 def test_a_clean_up_waits_for_all_of_1500_parents():
-    child = one(many(1500, tags=[TAG]), if_failed="run_anyway", tags=[TAG])
+    child = enqueue_job(enqueue_jobs(1500, tags=[TAG]), if_failed="run_anyway", tags=[TAG])
     operations.cancel_matching(tag=TAG)
     sweep()
 
     operations.requeue_matching(tag=TAG, state=JobState.CANCELLED)
 
-    assert (states(child), Latch.objects.filter(ended_as=None).count()) == ("waiting", 1500)
+    assert (job_states(child), Latch.objects.filter(ended_as=None).count()) == ("waiting", 1500)
 
 
 def test_no_child_is_free_between_two_slices(clock, monkeypatch):
     monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
-    outsider = one()
-    chain = [one(outsider, if_failed="run_anyway", tags=[TAG])]
+    outsider = enqueue_job()
+    chain = [enqueue_job(outsider, if_failed="run_anyway", tags=[TAG])]
     for _ in range(6):
-        chain.append(one(chain[-1], if_failed="run_anyway", tags=[TAG]))
+        chain.append(enqueue_job(chain[-1], if_failed="run_anyway", tags=[TAG]))
     for each in (outsider, *chain):
         each.cancel()
         clock.advance(seconds=1)
@@ -99,16 +108,16 @@ def test_no_child_is_free_between_two_slices(clock, monkeypatch):
     operations.requeue_matching(tag=TAG, state=JobState.CANCELLED)
 
     assert free == {chain[0].id}
-    assert states(outsider, *chain) == "cancelled ready" + 6 * " waiting"
+    assert job_states(outsider, *chain) == "cancelled ready" + 6 * " waiting"
 
 
 @pytest.mark.parametrize("shape", ["chain", "fan"])
 def test_an_undo_catches_up_with_a_cancel_that_still_spreads(monkeypatch, clock, shape):
-    last = first = one(queue_name="book")
+    last = first = enqueue_job(queue_name="book")
     if shape == "fan":
-        one(many(600, first, queue_name="book"), queue_name="book")
+        enqueue_job(enqueue_jobs(600, first, queue_name="book"), queue_name="book")
     for _ in range(30 * (shape == "chain")):
-        last = one(last, queue_name="book")
+        last = enqueue_job(last, queue_name="book")
     first.cancel()
     sweeper, requeue, races = LatchSweeper(), bulk.actions.requeue, [None] * 3
     sweeper.sweep(using="default")

@@ -15,7 +15,7 @@ from django_backwave.models import Job, Latch
 from django_backwave.store.latches import stranded_children
 from django_backwave.worker import clock, maintenance
 from tests.store.latches.handlers import render
-from tests.store.latches.support import FATAL, finish, many, one, states, sweep
+from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, job_states, sweep
 from tests.store.limits.handlers import resize
 from tests.support.factories import SUCCEEDED, second_connection
 from tests.worker import support
@@ -32,8 +32,8 @@ def step():
 
 
 def test_only_a_child_whose_latches_are_all_open_is_freed():
-    parents = one(), one()
-    child, by_hand, half, unlatched, in_lane = (one(parents) for _ in range(5))
+    parents = enqueue_job(), enqueue_job()
+    child, by_hand, half, unlatched, in_lane = (enqueue_job(parents) for _ in range(5))
     strand(child, in_lane)
     strand(by_hand, ended_as=BY_HAND)
     Latch.objects.filter(child_id=half.id, parent_id=parents[0].id).update(ended_as=JobState.SUCCEEDED)
@@ -42,19 +42,19 @@ def test_only_a_child_whose_latches_are_all_open_is_freed():
 
     assert sorted(step()) == [child.id, by_hand.id]
 
-    assert states(child, by_hand, half, unlatched, in_lane) == "ready ready waiting waiting waiting"
+    assert job_states(child, by_hand, half, unlatched, in_lane) == "ready ready waiting waiting waiting"
     assert step() == []
 
 
 def test_it_is_due_from_now_on_or_at_its_own_time():
     later = timezone.now() + timedelta(hours=1)
-    child, delayed = one(one()), one(one(), run_after=later)
+    child, delayed = enqueue_job(enqueue_job()), enqueue_job(enqueue_job(), run_after=later)
     Job.objects.filter(pk=child.id).update(due_at=later - timedelta(days=1))
     strand(child, delayed)
 
     step()
 
-    assert states(child, delayed) == "ready ready"
+    assert job_states(child, delayed) == "ready ready"
     assert abs(Job.objects.get(pk=child.id).due_at - timezone.now()) < timedelta(minutes=10)
     assert Job.objects.get(pk=delayed.id).due_at == later
 
@@ -63,26 +63,26 @@ def test_it_is_due_from_now_on_or_at_its_own_time():
     ("if_failed", "expected"), [("cancel", "cancelled cancelled"), ("run_anyway", "ready waiting")]
 )
 def test_after_a_failure_it_ends_as_its_sibling_did(if_failed, expected):
-    parent = one()
-    child, sibling = one(parent, if_failed=if_failed), one(parent, if_failed=if_failed)
-    grandchild = one(child)
+    parent = enqueue_job()
+    child, sibling = enqueue_job(parent, if_failed=if_failed), enqueue_job(parent, if_failed=if_failed)
+    grandchild = enqueue_job(child)
     strand(child, ended_as=JobState.DEAD_LETTERED)
-    finish(parent, FATAL)
+    finish_job(parent, FATAL)
 
     assert step() == [child.id]
     sweep()
 
-    assert states(child, grandchild) == expected
+    assert job_states(child, grandchild) == expected
     assert Job.objects.get(pk=child.id).cause == Job.objects.get(pk=sibling.id).cause
 
 
 @pytest.mark.parametrize("outcome", [SUCCEEDED, FATAL], ids=["freed", "cancelled"])
 @pytest.mark.parametrize("task", [render, resize], ids=["key", "limit"])
 def test_its_row_becomes_what_the_parents_end_makes_of_another(task, outcome):
-    parent = one()
+    parent = enqueue_job()
     child, sibling = (task.using(after=parent, if_failed="cancel").enqueue(each) for each in "ab")
     strand(child, ended_as=JobState.DEAD_LETTERED if outcome is FATAL else JobState.SUCCEEDED)
-    finish(parent, outcome)
+    finish_job(parent, outcome)
 
     assert step() == [child.id]
 
@@ -91,18 +91,18 @@ def test_its_row_becomes_what_the_parents_end_makes_of_another(task, outcome):
 
 
 def test_a_latch_that_is_shut_before_the_lock_holds_the_child(monkeypatch):
-    strand(child := one(one()))
+    strand(child := enqueue_job(enqueue_job()))
     release = stranded_children._free_or_cancel
     monkeypatch.setattr(
         stranded_children, "_free_or_cancel", lambda *args: strand(child, ended_as=None) or release(*args)
     )
 
-    assert (step(), states(child)) == ([], "waiting")
+    assert (step(), job_states(child)) == ([], "waiting")
 
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_locked_child_is_left_for_the_next_walk():
-    strand(child := one(one()))
+    strand(child := enqueue_job(enqueue_job()))
 
     with second_connection() as other, transaction.atomic(using=other):
         Job.objects.using(other).select_for_update().get(pk=child.id)
@@ -114,10 +114,10 @@ def test_a_locked_child_is_left_for_the_next_walk():
 @pytest.mark.parametrize("size", [1, 2, 5, 7])
 def test_a_walk_comes_to_every_child_among_jobs_that_stay(monkeypatch, size):
     monkeypatch.setattr(stranded_children, "BATCH_SIZE", size)
-    parent, now, lost = one(), timezone.now(), []
+    parent, now, lost = enqueue_job(), timezone.now(), []
     for queue, priority, hours in product("ab", (-1, 1), (1, 2)):
         later = now + timedelta(hours=hours)
-        in_lane, _, child, _ = many(4, parent, queue_name=queue, priority=priority, run_after=later)
+        in_lane, _, child, _ = enqueue_jobs(4, parent, queue_name=queue, priority=priority, run_after=later)
         Job.objects.filter(pk=in_lane.id).update(lane=f"limit/{hours}")
         lost.append(child)
     strand(*lost)
@@ -136,13 +136,13 @@ def test_a_worker_walks_seldom_and_says_what_it_has_freed(monkeypatch):
     monkeypatch.setattr(stranded_children, "BATCH_SIZE", 2)
     at = 0
     monkeypatch.setattr(clock, "monotonic", lambda: at)
-    first, _, last = many(3, one())
+    first, _, last = enqueue_jobs(3, enqueue_job())
     strand(last)
-    worker, seen = support.chores(), []
+    worker, seen = support.make_maintenance(), []
 
     for at in (0, 4, 8, 12, 68):
         worker.run_batch(maintenance.SWEEP)
-        seen.append(states(first, last))
+        seen.append(job_states(first, last))
         if at == 8:
             strand(first)
 
@@ -162,10 +162,10 @@ def test_without_waiting_jobs_a_walk_is_two_reads():
 
 @pytest.mark.process
 def test_a_drain_runs_a_stranded_child_behind_a_full_slice():
-    parent = one(run_after=timezone.now() + timedelta(days=1))
-    many(stranded_children.BATCH_SIZE, parent, queue_name="a")
-    strand(child := one(parent))
+    parent = enqueue_job(run_after=timezone.now() + timedelta(days=1))
+    enqueue_jobs(stranded_children.BATCH_SIZE, parent, queue_name="a")
+    strand(child := enqueue_job(parent))
 
     drain = support.run_worker("--drain", BACKWAVE_TEST_MODULES="tests.store.latches.handlers")
 
-    assert (drain.code, states(child)) == (0, "succeeded")
+    assert (drain.code, job_states(child)) == (0, "succeeded")

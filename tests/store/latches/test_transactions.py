@@ -13,8 +13,19 @@ from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue.enqueue import insert_child_jobs
 from django_backwave.store.enqueue.unique.existing_jobs import lock_keys_of_pending_jobs
 from django_backwave.store.maintenance import retention
-from tests.store.latches.support import FATAL, claim, end, finish, now, one, prune, start, states, sweep
-from tests.store.races import PATIENCE, behind, somebody_waits, together
+from tests.store.latches.support import (
+    FATAL,
+    claim,
+    enqueue_job,
+    finish_job,
+    job_states,
+    prune,
+    settle_job,
+    start_job,
+    sweep,
+    virtual_now,
+)
+from tests.store.races import WAIT_TIMEOUT, has_lock_waiters, run_behind_transaction, run_concurrently
 from tests.support import factories
 from tests.support.factories import NOW, WORKER, new_job, second_connection
 from tests.support.processes import wait_until
@@ -28,7 +39,7 @@ pytestmark = [
 
 
 def keyed():
-    return one(key="k", queue_name="pay")
+    return enqueue_job(key="k", queue_name="pay")
 
 
 def child_of(parent, using, if_failed=IfFailed.WAIT):
@@ -60,31 +71,31 @@ def test_a_child_of_a_keyed_parent_deadlocks_nobody(later):
     parent = keyed()
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
-        child = one(parent)
+        child = enqueue_job(parent)
         other = pool.submit(elsewhere, keyed)
         wait_until(lambda: somebody_else_waits() or other.done())
         LATER[later](parent)
-    other.result(PATIENCE)
+    other.result(WAIT_TIMEOUT)
 
-    assert states(child) == "waiting"
+    assert job_states(child) == "waiting"
 
 
 def test_a_child_takes_no_key_that_its_transaction_has_not_named():
-    parents = [one(key=key, queue_name="pay") for key in "ab"]
+    parents = [enqueue_job(key=key, queue_name="pay") for key in "ab"]
 
     with transaction.atomic():
-        one(key="a", queue_name="pay")
-        child = one(parents)
-        assert not together(lambda: one(key="b", queue_name="pay"))[0].created
+        enqueue_job(key="a", queue_name="pay")
+        child = enqueue_job(parents)
+        assert not run_concurrently(lambda: enqueue_job(key="b", queue_name="pay"))[0].created
     assert [Job.objects.get(pk=each.id).latching for each in parents] == [BLOCKING, None]
     with transaction.atomic():
-        one(parents[0])
-        assert not together(lambda: one(key="a", queue_name="pay"))[0].created
+        enqueue_job(parents[0])
+        assert not run_concurrently(lambda: enqueue_job(key="a", queue_name="pay"))[0].created
     for job in claim("pay", 2):
-        end(job)
+        settle_job(job)
     sweep()
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 SEVERAL = {
@@ -99,34 +110,34 @@ SEVERAL = {
 @pytest.mark.parametrize("operation", SEVERAL)
 @pytest.mark.parametrize("keys", ["ab", "ba"])
 def test_an_operation_on_several_jobs_deadlocks_no_enqueues(operation, keys):
-    ids = [one(key=key, queue_name="pay").id for key in "ab"]
+    ids = [enqueue_job(key=key, queue_name="pay").id for key in "ab"]
     if operation in ("requeue", "run_again"):
         operations.cancel(ids)
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
-        one(key=keys[0], queue_name="pay")
+        enqueue_job(key=keys[0], queue_name="pay")
         other = pool.submit(elsewhere, lambda: SEVERAL[operation](ids))
         wait_until(somebody_else_waits)
-        one(key=keys[1], queue_name="pay")
+        enqueue_job(key=keys[1], queue_name="pay")
 
-    assert other.result(PATIENCE)
+    assert other.result(WAIT_TIMEOUT)
 
 
 def test_a_cancel_of_several_jobs_deadlocks_no_child_of_one():
-    ids = [keyed().id, one().id]
+    ids = [keyed().id, enqueue_job().id]
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
-        one(ids[1])
+        enqueue_job(ids[1])
         other = pool.submit(elsewhere, lambda: operations.cancel(ids))
         wait_until(somebody_else_waits)
         keyed()
 
-    assert [result.value for result in other.result(PATIENCE).values()] == ["cancelled"] * 2
+    assert [result.value for result in other.result(WAIT_TIMEOUT).values()] == ["cancelled"] * 2
 
 
 def somebody_else_waits():
     """Look from another connection, because PostgreSQL shows a transaction the same activity throughout."""
-    return together(somebody_waits)[0]
+    return run_concurrently(has_lock_waiters)[0]
 
 
 def test_a_parent_whose_key_is_held_is_neither_waited_for_nor_locked():
@@ -134,26 +145,26 @@ def test_a_parent_whose_key_is_held_is_neither_waited_for_nor_locked():
 
     with second_connection() as other, transaction.atomic(using=other):
         lock_keys_of_pending_jobs([parent.id], using=other)
-        child = one(parent)
+        child = enqueue_job(parent)
     assert Job.objects.get(pk=parent.id).latching is None
-    finish(parent)
+    finish_job(parent)
     sweep()
 
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_parent_is_not_pruned_under_an_open_enqueue(clock, has_ended):
-    parent, others = one(), [one() for _ in range(3)]
-    job = start(parent)
+    parent, others = enqueue_job(), [enqueue_job() for _ in range(3)]
+    job = start_job(parent)
     for each in others:
-        finish(each)
+        finish_job(each)
     if has_ended:
-        end(job)
+        settle_job(job)
 
     with second_connection() as view, transaction.atomic(using=view):
         child = child_of(parent, view)
-        end(job)
+        settle_job(job)
         clock.advance(hours=1)
         assert prune() == len(others)
     prune(), sweep()
@@ -163,14 +174,14 @@ def test_a_parent_is_not_pruned_under_an_open_enqueue(clock, has_ended):
 
 def test_the_pruner_does_not_wait_for_an_enqueue_and_then_miss_its_latch(clock, monkeypatch):
     monkeypatch.setattr(retention, "LOCK_WAIT_SECONDS", 60)
-    finish(parent := one())
+    finish_job(parent := enqueue_job())
     clock.advance(hours=1)
 
     with ThreadPoolExecutor(1) as thread, second_connection() as view:
         with transaction.atomic(using=view):
             child = child_of(parent, view)
-            pruned = thread.submit(together, prune)
-            wait_until(lambda: pruned.done() or somebody_waits())
+            pruned = thread.submit(run_concurrently, prune)
+            wait_until(lambda: pruned.done() or has_lock_waiters())
         pruned.result()
 
     assert (state(parent), state(child)) == ("succeeded", "ready")
@@ -179,11 +190,11 @@ def test_the_pruner_does_not_wait_for_an_enqueue_and_then_miss_its_latch(clock, 
 @pytest.mark.parametrize("if_failed", ["wait", "run_anyway"])
 @pytest.mark.parametrize("outcome", [factories.SUCCEEDED, FATAL], ids=["succeeded", "dead"])
 def test_an_enqueue_that_meets_the_pruner_refuses_the_parent(clock, monkeypatch, outcome, if_failed):
-    finish(parent := one(), outcome)
+    finish_job(parent := enqueue_job(), outcome)
     clock.advance(days=31)
 
     def enqueue():
-        enqueued.append(thread.submit(elsewhere, lambda: one(parent, if_failed=if_failed)))
+        enqueued.append(thread.submit(elsewhere, lambda: enqueue_job(parent, if_failed=if_failed)))
         wait_until(lambda: enqueued[0].done() or somebody_else_waits())
 
     enqueued = []
@@ -197,51 +208,53 @@ def test_an_enqueue_that_meets_the_pruner_refuses_the_parent(clock, monkeypatch,
 
 
 def test_a_child_keeps_no_lock_on_a_parent_that_has_succeeded():
-    finish(parent := one())
+    finish_job(parent := enqueue_job())
 
     with transaction.atomic():
-        one(parent)
-        assert together(lambda: operations.cancel([parent.id]))
+        enqueue_job(parent)
+        assert run_concurrently(lambda: operations.cancel([parent.id]))
 
 
 def test_a_success_during_the_enqueue_is_noticed(monkeypatch):
-    job = start(parent := one())
-    monkeypatch.setitem(failpoint._armed, "enqueue: latches written", lambda: together(lambda: end(job)))
+    job = start_job(parent := enqueue_job())
+    monkeypatch.setitem(
+        failpoint._armed, "enqueue: latches written", lambda: run_concurrently(lambda: settle_job(job))
+    )
 
-    assert one(parent).state is JobState.READY
+    assert enqueue_job(parent).state is JobState.READY
 
 
 def test_a_claim_that_comes_first_keeps_the_child():
-    child = one(parent := one(), if_failed="run_anyway")
-    finish(parent, FATAL)
+    child = enqueue_job(parent := enqueue_job(), if_failed="run_anyway")
+    finish_job(parent, FATAL)
 
-    behind(
+    run_behind_transaction(
         lambda using: factories.claim(
-            child.task.queue_name, 1, worker=WORKER, lease=60, using=using, now=now()
+            child.task.queue_name, 1, worker=WORKER, lease=60, using=using, now=virtual_now()
         ),
         parent.requeue,
     )
 
-    assert states(parent, child) == "ready running"
+    assert job_states(parent, child) == "ready running"
 
 
 def test_a_requeue_that_comes_first_keeps_the_child_from_a_claim():
-    child = one(parent := one(), if_failed="run_anyway")
-    finish(parent, FATAL)
+    child = enqueue_job(parent := enqueue_job(), if_failed="run_anyway")
+    finish_job(parent, FATAL)
 
     with second_connection() as operator, transaction.atomic(using=operator):
         operations.requeue([parent.id], using=operator)
         assert claim(child.task.queue_name) == []
 
-    assert states(child) == "waiting"
+    assert job_states(child) == "waiting"
 
 
 @pytest.mark.parametrize("how", ["enqueued", "requeued"])
 @pytest.mark.parametrize("first", ["parent", "child"])
 def test_a_child_that_comes_during_its_parents_requeue_waits(how, first):
-    old = one(parent := one(), if_failed="run_anyway")
+    old = enqueue_job(parent := enqueue_job(), if_failed="run_anyway")
     old.cancel()
-    finish(parent, FATAL)
+    finish_job(parent, FATAL)
 
     def add_child(using):
         if how == "enqueued":
@@ -250,14 +263,14 @@ def test_a_child_that_comes_during_its_parents_requeue_waits(how, first):
             operations.requeue([old.id], using=using)
 
     if first == "child":
-        behind(add_child, parent.requeue)
+        run_behind_transaction(add_child, parent.requeue)
     else:
         with second_connection() as operator, transaction.atomic(using=operator):
             operations.requeue([parent.id], using=operator)
             add_child("default")
     sweep()
     assert Job.objects.filter(state=JobState.WAITING).count() == 1
-    finish(parent)
+    finish_job(parent)
 
     assert Job.objects.filter(state=JobState.READY).count() == 1
 
@@ -268,11 +281,11 @@ def test_an_error_of_the_database_in_a_childs_enqueue_leaves_the_transaction_usa
             cursor.execute("SELECT * FROM no_such_table")
 
     with transaction.atomic():
-        parent = one()
+        parent = enqueue_job()
         failpoint.arm("enqueue: row written", refuses)
         try:
             with pytest.raises(DatabaseError):
-                one(parent)
+                enqueue_job(parent)
         finally:
             failpoint.disarm()
 

@@ -17,12 +17,27 @@ from django_backwave.core.outcome import Succeeded
 from django_backwave.models import Job, Worker
 from django_backwave.store.database import clock
 from tests.store.latches.handlers import doomed, total
-from tests.store.latches.support import claim, end, many, one, start, states, sweep
-from tests.support.factories import report, send
+from tests.store.latches.support import (
+    claim,
+    enqueue_job,
+    enqueue_jobs,
+    job_states,
+    settle_job,
+    start_job,
+    sweep,
+)
+from tests.support.factories import make_report, settle_reports
 from tests.support.processes import wait_until
-from tests.support.query_plans import nodes, plan, sent_by
+from tests.support.query_plans import capture_statements, explain_analyze, plan_nodes
 from tests.worker import support
-from tests.worker.support import SHORT_LEASE, outcomes, read, run_worker, started, wait_for_state
+from tests.worker.support import (
+    SHORT_LEASE,
+    attempt_history,
+    reload_job,
+    run_worker,
+    start_blocking_job,
+    wait_for_state,
+)
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("sqlite", "mysql")]
 
@@ -34,14 +49,14 @@ worker = partial(support.worker, **MODULES)
 @pytest.mark.process
 @pytest.mark.sample
 def test_a_drain_runs_a_whole_workflow():
-    callback = total.using(after=many(3, one())).enqueue()
+    callback = total.using(after=enqueue_jobs(3, enqueue_job())).enqueue()
     dead = doomed.using(after=callback).enqueue()
-    held, cancelled = one(dead), one(one(one(dead, if_failed="cancel")))
-    clean_up = one(cancelled, if_failed="run_anyway")
+    held, cancelled = enqueue_job(dead), enqueue_job(enqueue_job(enqueue_job(dead, if_failed="cancel")))
+    clean_up = enqueue_job(cancelled, if_failed="run_anyway")
 
     assert run_worker("--drain", **MODULES).code == 0
 
-    assert states(held, cancelled, clean_up) == "waiting cancelled succeeded"
+    assert job_states(held, cancelled, clean_up) == "waiting cancelled succeeded"
     assert (callback.wait(0), Job.objects.get(name="alert").output) == ([0, 1, 2], dead.id)
 
 
@@ -49,15 +64,15 @@ def test_a_drain_runs_a_whole_workflow():
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_transaction_that_outlasts_the_lease_costs_the_parent_nothing(tmp_path):
     with worker(*SHORT_LEASE):
-        parent = started(tmp_path / "parent")
+        parent = start_blocking_job(tmp_path / "parent")
         with transaction.atomic():
-            child = one(parent.job.pk)
-            first_end = read(parent.job).lease_expires_at
+            child = enqueue_job(parent.job.pk)
+            first_end = reload_job(parent.job).lease_expires_at
             wait_until(lambda: clock.read("default") > first_end)
         parent.go()
-        wait_until(lambda: states(child) == "succeeded")
+        wait_until(lambda: job_states(child) == "succeeded")
 
-    assert outcomes(parent.job) == [(1, "succeeded")]
+    assert attempt_history(parent.job) == [(1, "succeeded")]
 
 
 @pytest.mark.process
@@ -65,7 +80,7 @@ def test_many_children_of_one_parent():
     with worker("--queue", "first"):
         with transaction.atomic():
             began = time.monotonic()
-            many(ROWS, one(queue_name="first"))
+            enqueue_jobs(ROWS, enqueue_job(queue_name="first"))
         enqueued = time.monotonic()
         wait_until(lambda: not Job.objects.filter(state=JobState.WAITING).exists())
 
@@ -84,11 +99,11 @@ def test_six_workers_end_many_parents_of_one_child():
         wait_until(lambda: Worker.objects.count() == 6)
         with transaction.atomic(), CaptureQueriesContext(connection) as statements:
             began, processor = time.monotonic(), time.process_time()
-            child = one(many(ROWS))
+            child = enqueue_job(enqueue_jobs(ROWS))
         enqueued, waits = time.monotonic(), []
         print(f"the enqueue: {len(statements)} statements, {time.process_time() - processor:.1f} s of Python")
-        while states(child) == "waiting" or not waits:
-            other = wait_for_state(Job.objects.get(pk=one().id), JobState.SUCCEEDED)
+        while job_states(child) == "waiting" or not waits:
+            other = wait_for_state(Job.objects.get(pk=enqueue_job().id), JobState.SUCCEEDED)
             waits.append((other.started_at - other.enqueued_at).total_seconds())
             assert time.monotonic() - enqueued < 300
         took = time.monotonic() - enqueued
@@ -100,27 +115,29 @@ def test_six_workers_end_many_parents_of_one_child():
 
 def test_parents_with_different_outputs_end_in_a_few_statements(django_assert_max_num_queries):
     outputs = [*(f'"{number} \U0001f600 %s"' for number in range(60)), None, f'"{"x" * 5000}"']
-    child = one(many(len(outputs)))
+    child = enqueue_job(enqueue_jobs(len(outputs)))
     jobs = sorted(claim("default", 99), key=lambda job: job.job_id)
 
     with django_assert_max_num_queries(30):
-        send(*(report(job, Succeeded(text)) for job, text in zip(jobs, outputs, strict=True)), now=None)
+        settle_reports(
+            *(make_report(job, Succeeded(text)) for job, text in zip(jobs, outputs, strict=True)), now=None
+        )
 
     assert [each.output for each in child.parents()] == [text and json.loads(text) for text in outputs]
-    assert states(child) == "ready"
+    assert job_states(child) == "ready"
 
 
 @pytest.mark.slow
 @pytest.mark.only_on("postgres", "sqlite")
 def test_telling_one_child_reads_no_other_latches():
-    one(many(3000))
-    many(3000, one())
+    enqueue_job(enqueue_jobs(3000))
+    enqueue_jobs(3000, enqueue_job())
     [job] = claim("default")
     with connection.cursor() as cursor:
         if connection.vendor == "postgresql":
             cursor.execute("ANALYZE django_backwave_latch")
         with CaptureQueriesContext(connection) as statements:
-            end(job)
+            settle_job(job)
             sweep()
         plans = []
         for sql in [each["sql"] for each in statements if "backwave_latch" in each["sql"]]:
@@ -137,16 +154,20 @@ def test_telling_one_child_reads_no_other_latches():
 
 @pytest.mark.only_on("postgres")
 def test_freeing_one_child_walks_no_other_waiting_jobs_by_old_statistics():
-    many(1000, queue_name="others")
+    enqueue_jobs(1000, queue_name="others")
     with connection.cursor() as cursor:
         cursor.execute("ANALYZE django_backwave_job")  # while none waits
-    one(parent := one())
-    many(1000, one())
-    job = start(parent)
+    enqueue_job(parent := enqueue_job())
+    enqueue_jobs(1000, enqueue_job())
+    job = start_job(parent)
 
     with transaction.atomic():
-        sent = [each for each in sent_by(lambda: end(job)) if each[0].startswith(("SELECT", "UPDATE"))]
-        used = {node.get("Index Name") for each in sent for node in nodes(plan(*each))}
+        sent = [
+            each
+            for each in capture_statements(lambda: settle_job(job))
+            if each[0].startswith(("SELECT", "UPDATE"))
+        ]
+        used = {node.get("Index Name") for each in sent for node in plan_nodes(explain_analyze(*each))}
 
     assert "django_backwave_job_pkey" in used
     assert "backwave_waiting" not in used

@@ -12,10 +12,16 @@ from django_backwave.models import Job
 from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.testing import run_jobs
 from tests.client.keyed_handlers import Size
-from tests.store.latches.support import end, now
+from tests.store.latches.support import settle_job, virtual_now
 from tests.store.limits.handlers import export, free, pull, push, resize, single
-from tests.store.limits.support import Hand, changed, many, start, tenants
-from tests.support.factories import WORKER, after, report, send
+from tests.store.limits.support import (
+    ManualWorker,
+    enqueue_for_tenants,
+    redefined_task,
+    start_jobs,
+    tenants_of,
+)
+from tests.support.factories import WORKER, make_report, now_plus, settle_reports
 
 pytestmark = [
     pytest.mark.django_db,
@@ -27,7 +33,7 @@ pytestmark = [
 
 def moved(task, name="moved"):
     limit = Limit(at_once=task.limit.at_once, each=task.limit.each)
-    return changed(task, job_name=name, aliases=(task.job_name, *task.aliases), limit=limit)
+    return redefined_task(task, job_name=name, aliases=(task.job_name, *task.aliases), limit=limit)
 
 
 def one_by_one(hand, count):
@@ -36,7 +42,7 @@ def one_by_one(hand, count):
     for _ in range(count):
         [job] = hand.start()
         assert hand.start() == []
-        end(job)
+        settle_job(job)
         jobs.append(job)
     return jobs
 
@@ -46,10 +52,10 @@ def untouched():
 
 
 def test_a_new_limit_holds_for_the_backlog_of_a_job_with_turns():
-    many(resize, "aabbcc")
-    new = changed(resize, limit=Limit("crm", at_once=1))
-    many(new, "ad")
-    jobs = one_by_one(Hand([new]), 8)
+    enqueue_for_tenants(resize, "aabbcc")
+    new = redefined_task(resize, limit=Limit("crm", at_once=1))
+    enqueue_for_tenants(new, "ad")
+    jobs = one_by_one(ManualWorker([new]), 8)
 
     assert [job.fencing_number for job in jobs] == sorted({job.fencing_number for job in jobs})
     assert {job.attempt for job in jobs} == {1}
@@ -57,9 +63,9 @@ def test_a_new_limit_holds_for_the_backlog_of_a_job_with_turns():
 
 
 def test_a_second_limit_holds_for_the_backlog():
-    many(push, "abcd")
+    enqueue_for_tenants(push, "abcd")
 
-    one_by_one(Hand([changed(push, limit=(push.limit, Limit("second", at_once=1)))]), 4)
+    one_by_one(ManualWorker([redefined_task(push, limit=(push.limit, Limit("second", at_once=1)))]), 4)
 
 
 @pytest.mark.parametrize(
@@ -72,21 +78,28 @@ def test_a_second_limit_holds_for_the_backlog():
     ],
 )
 def test_a_limit_that_an_enum_member_names_is_that_of_its_value(options: dict[str, object]) -> None:
-    task = changed(push, **options)
-    former, _ = many(task, "aa")
+    task = redefined_task(push, **options)
+    former, _ = enqueue_for_tenants(task, "aa")
     assert "Size" not in Job.objects.get(pk=former.id).lane
     Job.objects.filter(pk=former.id).update(lane=f"{Size.LARGE}/a")  # as 0.2.0 stores it
 
-    one_by_one(Hand([task]), 2)
+    one_by_one(ManualWorker([task]), 2)
 
 
 def test_a_job_that_has_left_a_stopped_limit_starts_and_the_log_says_so(caplog):
-    Hand([push, changed(free, limit=push.limit)]).start()
+    ManualWorker([push, redefined_task(free, limit=push.limit)]).start()
     operations.set_limit("crm", at_once=0)
-    result, _ = many(push, "aa")
+    result, _ = enqueue_for_tenants(push, "aa")
 
     assert (
-        len(Hand([changed(push, limit=Limit("other", at_once=1)), changed(free, limit=push.limit)]).start())
+        len(
+            ManualWorker(
+                [
+                    redefined_task(push, limit=Limit("other", at_once=1)),
+                    redefined_task(free, limit=push.limit),
+                ]
+            ).start()
+        )
         == 1
     )
     assert "action=left_limit limit=crm names=push" in caplog.text
@@ -96,55 +109,55 @@ def test_a_job_that_has_left_a_stopped_limit_starts_and_the_log_says_so(caplog):
 
 
 def test_a_limit_that_is_taken_out_and_put_back_keeps_its_operators_numbers():
-    Hand([push]).start()
+    ManualWorker([push]).start()
     operations.set_limit("crm", at_once=1)
-    many(push, "abcdef")
-    assert len(Hand([changed(push, limit=None)]).start(2)) == 2
+    enqueue_for_tenants(push, "abcdef")
+    assert len(ManualWorker([redefined_task(push, limit=None)]).start(2)) == 2
 
-    assert len(Hand([push]).start()) == 1
+    assert len(ManualWorker([push]).start()) == 1
 
 
 def test_a_moved_job_has_one_limit_for_its_old_and_new_lanes():
-    many(single, "aaa")
-    many(moved(single), "bbb")
+    enqueue_for_tenants(single, "aaa")
+    enqueue_for_tenants(moved(single), "bbb")
 
-    assert sorted(tenants(one_by_one(Hand([moved(single)]), 6))) == list("aaabbb")
+    assert sorted(tenants_of(one_by_one(ManualWorker([moved(single)]), 6))) == list("aaabbb")
 
 
 @pytest.mark.parametrize("jobs", [["single"], None], ids=["this release", "0.2.0"])
 def test_an_operators_stop_follows_a_moved_job_once(jobs, caplog):
-    Hand([single]).start()
+    ManualWorker([single]).start()
     operations.set_limit("single", at_once=0, actor="ana")
     models.Limit.objects.update(jobs=jobs)
-    many(single, "aa")
-    many(moved(single), "b")
-    assert Hand([moved(single)]).start() == []
+    enqueue_for_tenants(single, "aa")
+    enqueue_for_tenants(moved(single), "b")
+    assert ManualWorker([moved(single)]).start() == []
     assert (models.Limit.objects.get(pk="moved").set_by, "left_limit" in caplog.text) == ("ana", False)
-    Hand([single]).start()  # a worker of the release before is restarted
+    ManualWorker([single]).start()  # a worker of the release before is restarted
     operations.reset_limit("moved")
 
-    assert len(Hand([moved(single)]).start()) == 1
+    assert len(ManualWorker([moved(single)]).start()) == 1
 
 
 def test_tenants_numbers_and_closings_follow_a_moved_job(clock):
-    many(export, "aabbbc")
-    end(Hand([export]).start(1)[0], Snoozed(30, closes=True))
+    enqueue_for_tenants(export, "aabbbc")
+    settle_job(ManualWorker([export]).start(1)[0], Snoozed(30, closes=True))
     operations.set_limit("export", each="tenant:b", at_once=2)
-    hand = Hand([moved(export)])
-    assert sorted(tenants(hand.start())) == list("bbc")
+    hand = ManualWorker([moved(export)])
+    assert sorted(tenants_of(hand.start())) == list("bbc")
     clock.advance(seconds=30)
 
-    assert tenants(hand.start()) == "a"
+    assert tenants_of(hand.start()) == "a"
 
 
 def test_a_stop_follows_a_job_that_is_moved_back():
     there = moved(single)
-    Hand([single]).start()
-    Hand([there]).start()
+    ManualWorker([single]).start()
+    ManualWorker([there]).start()
     operations.set_limit("moved", at_once=0)
     single.enqueue()
 
-    assert Hand([changed(single, aliases=("moved",))]).start() == []
+    assert ManualWorker([redefined_task(single, aliases=("moved",))]).start() == []
 
 
 @pytest.mark.parametrize(
@@ -153,67 +166,69 @@ def test_a_stop_follows_a_job_that_is_moved_back():
     ids=["set", "reset", "open"],
 )
 @pytest.mark.parametrize(
-    "new", [moved(single), changed(single, limit=Limit("moved", at_once=1))], ids=["moved", "renamed"]
+    "new", [moved(single), redefined_task(single, limit=Limit("moved", at_once=1))], ids=["moved", "renamed"]
 )
 @pytest.mark.parametrize("here", ["old", "new"])
 def test_the_former_name_of_a_limit_gets_a_warning(monkeypatch, caplog, operate, new, here):
     monkeypatch.setattr(registry, "tasks", lambda: [single if here == "old" else new])
-    Hand([single]).start()
-    many(single, "aa")
+    ManualWorker([single]).start()
+    enqueue_for_tenants(single, "aa")
     operate("single")
     assert "unused_limit" not in caplog.text
-    Hand([new]).start()
+    ManualWorker([new]).start()
     operate("single")
 
     assert "No job passes the limit 'single' any more. Its jobs now have: 'moved'." in caplog.text
 
 
 def test_a_backlog_from_before_each_is_divided_without_attempts():
-    many(changed(export, limit=Limit("export", at_once=9)), "a" * 700 + "bcd")
+    enqueue_for_tenants(redefined_task(export, limit=Limit("export", at_once=9)), "a" * 700 + "bcd")
 
-    assert sorted(tenants(start())) == list("abcd")
+    assert sorted(tenants_of(start_jobs())) == list("abcd")
     assert untouched()
 
 
 def test_a_backlog_is_divided_when_each_names_another_argument():
-    old = changed(single, limit=Limit("by", at_once=1, each="{seconds}"))
-    new = changed(single, limit=Limit("by", at_once=1, each="{tenant}"))
-    many(old, "a" * 600 + "bc")
+    old = redefined_task(single, limit=Limit("by", at_once=1, each="{seconds}"))
+    new = redefined_task(single, limit=Limit("by", at_once=1, each="{tenant}"))
+    enqueue_for_tenants(old, "a" * 600 + "bc")
 
-    assert sorted(tenants(Hand([new]).start())) == list("abc")
+    assert sorted(tenants_of(ManualWorker([new]).start())) == list("abc")
 
 
 def test_a_stored_job_without_a_tenant_starts_under_each():
-    many(resize, [None, None, "a"])
-    jobs = Hand([changed(resize, turns=None, limit=Limit(at_once=1, each="t:{tenant}"))]).start()
+    enqueue_for_tenants(resize, [None, None, "a"])
+    jobs = ManualWorker(
+        [redefined_task(resize, turns=None, limit=Limit(at_once=1, each="t:{tenant}"))]
+    ).start()
 
     assert sorted(job.lane for job in jobs) == ["resize/", "resize/t:a"]
 
 
 def test_two_releases_with_other_limits_both_start_jobs_and_move_none():
-    new = changed(push, limit=Limit("renamed", at_once=1))
-    many(push, "aabb")
-    many(new, "aabb")
+    new = redefined_task(push, limit=Limit("renamed", at_once=1))
+    enqueue_for_tenants(push, "aabb")
+    enqueue_for_tenants(new, "aabb")
     lanes = dict(Job.objects.values_list("pk", "lane"))
-    hands, counts = (Hand([push]), Hand([new])), []
+    hands, counts = (ManualWorker([push]), ManualWorker([new])), []
     for _ in range(2):
         jobs = [hand.start() for hand in hands]
-        counts += [sum(bool(end(job)) for job in its) for its in jobs]
+        counts += [sum(bool(settle_job(job)) for job in its) for its in jobs]
 
     assert (counts, dict(Job.objects.values_list("pk", "lane"))) == ([3, 1, 3, 1], lanes)
 
 
-daily = changed(export, limit=Limit("export", starts=1, per=86400, each="tenant:{tenant}"))
+daily = redefined_task(export, limit=Limit("export", starts=1, per=86400, each="tenant:{tenant}"))
 
 
 def test_a_worker_that_lacks_the_job_gives_its_start_back():
-    Hand([daily]).start()
-    many(daily, "aa")
-    [job] = Hand([push]).start()
-    end(job, Unroutable("no handler"))
-    hand = Hand([daily])
+    ManualWorker([daily]).start()
+    enqueue_for_tenants(daily, "aa")
+    [job] = ManualWorker([push]).start()
+    settle_job(job, Unroutable("no handler"))
+    hand = ManualWorker([daily])
     assert len(hand.start()) == 1
-    end(job, Unroutable("no handler"))  # as after a lost reply
+    settle_job(job, Unroutable("no handler"))  # as after a lost reply
 
     assert [hand.start() for _ in range(2)] == [[], []]
     assert models.Limit.objects.get(pk="export/tenant:a").spent == 1
@@ -221,43 +236,45 @@ def test_a_worker_that_lacks_the_job_gives_its_start_back():
 
 @pytest.mark.parametrize(("started_after", "starts"), [(None, 1), (1.0, 0)])
 def test_a_released_job_gives_its_start_back_unless_its_handler_began(started_after, starts):
-    many(daily, "aa")
-    hand = Hand([daily])
+    enqueue_for_tenants(daily, "aa")
+    hand = ManualWorker([daily])
     [job] = hand.start()
     assert job.spacing == pytest.approx(86400)
 
-    send(report(job, Released(), started_after=started_after), now=now())
+    settle_reports(make_report(job, Released(), started_after=started_after), now=virtual_now())
 
     assert len(hand.start()) == starts
 
 
 def test_a_worker_without_runners_leaves_a_lane_alone_unless_it_has_other_jobs():
     unable = {"skip_names": ("push",), "unable": frozenset({"push"})}
-    many(push, "aa")
-    assert Hand().start(**unable) == []
+    enqueue_for_tenants(push, "aa")
+    assert ManualWorker().start(**unable) == []
     assert set(Job.objects.values_list("state", flat=True)) == {JobState.WAITING}
 
-    many(pull, "a")
-    assert [job.name for job in Hand().start(**unable)] == ["pull"]
+    enqueue_for_tenants(pull, "a")
+    assert [job.name for job in ManualWorker().start(**unable)] == ["pull"]
 
 
 def test_a_take_that_is_handed_back_at_a_stop_gives_its_starts_back():
-    many(daily, "aabb")
-    hand = Hand([daily])
+    enqueue_for_tenants(daily, "aabb")
+    hand = ManualWorker([daily])
     running, late = hand.start(2)
     hand.lanes.refund_rate_limits(
-        release_unknown_leases({running.key}, worker=WORKER, using="default", now=now())
+        release_unknown_leases({running.key}, worker=WORKER, using="default", now=virtual_now())
     )
 
-    assert tenants(hand.start()) == tenants([late])
+    assert tenants_of(hand.start()) == tenants_of([late])
 
 
 def test_a_job_that_is_sent_to_another_lane_gives_its_start_back():
-    paced = changed(push, limit=Limit("crm", starts=1, per=86400))
-    many(changed(free, limit=paced.limit, turns="{tenant}"), "a")
-    many(paced, "a")
+    paced = redefined_task(push, limit=Limit("crm", starts=1, per=86400))
+    enqueue_for_tenants(redefined_task(free, limit=paced.limit, turns="{tenant}"), "a")
+    enqueue_for_tenants(paced, "a")
 
-    assert sorted(job.name for job in Hand([paced, changed(free, turns="{tenant}")]).start()) == [
+    assert sorted(
+        job.name for job in ManualWorker([paced, redefined_task(free, turns="{tenant}")]).start()
+    ) == [
         "free",
         "push",
     ]
@@ -265,17 +282,17 @@ def test_a_job_that_is_sent_to_another_lane_gives_its_start_back():
 
 def test_numbers_of_a_tenant_that_a_new_format_cannot_give_get_a_warning(caplog):
     operations.set_limit("export", each="tenant:a", at_once=0)
-    Hand([export]).start()
+    ManualWorker([export]).start()
     assert "left_tenant" not in caplog.text
-    Hand([changed(export, limit=Limit(at_once=1, each="org:{tenant}"))]).start()
+    ManualWorker([redefined_task(export, limit=Limit(at_once=1, each="org:{tenant}"))]).start()
 
     assert "action=left_tenant count=1 limits=export/tenant:a" in caplog.text
 
 
 def test_jobs_of_a_limit_that_no_worker_ever_had_are_explained_and_can_be_freed():
-    Hand([changed(free, limit=Limit("before", at_once=1))]).start()
-    result, _ = many(changed(free, limit=Limit("rolled back", at_once=1)), "ab")
-    hand = Hand([free])
+    ManualWorker([redefined_task(free, limit=Limit("before", at_once=1))]).start()
+    result, _ = enqueue_for_tenants(redefined_task(free, limit=Limit("rolled back", at_once=1)), "ab")
+    hand = ManualWorker([free])
     assert hand.start() == []
     assert "limit-unknown" in [each.code for each in why(result).reasons]
     operations.set_limit("rolled back", at_once=5)
@@ -284,8 +301,8 @@ def test_jobs_of_a_limit_that_no_worker_ever_had_are_explained_and_can_be_freed(
 
 
 def test_run_jobs_follows_the_code_too(monkeypatch):
-    many(resize, "abc")
-    new = changed(resize, limit=Limit("crm", starts=1, per=60))
+    enqueue_for_tenants(resize, "abc")
+    new = redefined_task(resize, limit=Limit("crm", starts=1, per=60))
     monkeypatch.setattr(registry, "tasks", lambda: [new])
 
-    assert len(run_jobs(until=after(61))) == 2
+    assert len(run_jobs(until=now_plus(61))) == 2

@@ -12,10 +12,17 @@ from django_backwave.core import gate_rotation
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.store.latches.support import end, finish, now, one, sweep
+from tests.store.latches.support import enqueue_job, finish_job, settle_job, sweep, virtual_now
 from tests.store.limits.handlers import alone, both, export, free, resize, roomy, single, text
-from tests.store.limits.support import Hand, changed, lasting, many, start, tenants
-from tests.support.factories import after, second_connection
+from tests.store.limits.support import (
+    ManualWorker,
+    enqueue_for_tenants,
+    non_draining_worker,
+    redefined_task,
+    start_jobs,
+    tenants_of,
+)
+from tests.support.factories import now_plus, second_connection
 
 pytestmark = [
     pytest.mark.django_db,
@@ -28,24 +35,24 @@ FLOOD = "a" * 600 + "b"
 
 
 def delayed(task=resize):
-    many(task.using(run_after=now()), FLOOD)
+    enqueue_for_tenants(task.using(run_after=virtual_now()), FLOOD)
 
 
 def freed():
-    parent = one()
-    many(resize.using(after=parent), FLOOD)
-    finish(parent)
+    parent = enqueue_job()
+    enqueue_for_tenants(resize.using(after=parent), FLOOD)
+    finish_job(parent)
     sweep()
 
 
 def requeued():
-    ids = [each.id for each in many(resize, FLOOD)]
+    ids = [each.id for each in enqueue_for_tenants(resize, FLOOD)]
     operations.cancel(ids)
     operations.requeue(ids)
 
 
 def from_before_the_limit():
-    many(changed(resize, turns=None), FLOOD)
+    enqueue_for_tenants(redefined_task(resize, turns=None), FLOOD)
 
 
 WAYS = pytest.mark.parametrize("make_due", [delayed, freed, requeued, from_before_the_limit])
@@ -54,10 +61,10 @@ WAYS = pytest.mark.parametrize("make_due", [delayed, freed, requeued, from_befor
 @WAYS
 def test_one_claim_brings_a_flood_of_due_jobs_to_its_lanes(make_due):
     make_due()
-    hand = Hand()
+    hand = ManualWorker()
 
     assert hand.claim(4).jobs == []
-    assert "b" in tenants(hand.start(4))
+    assert "b" in tenants_of(hand.start(4))
     assert Job.objects.filter(name="resize", state=JobState.WAITING, attempt__gt=0).count() <= 4
 
 
@@ -69,91 +76,94 @@ def test_run_jobs_gives_the_same_turns(make_due):
 
 
 def test_other_jobs_later_ones_and_paused_names_stay_ready():
-    many(resize.using(run_after=now()), "aa")
-    stay = [*many(free, "a"), *many(single.using(run_after=now()), "a")]
-    stay += many(resize.using(run_after=after(1)), "a")
-    many(resize.using(run_after=now(), priority=-1), "b")
-    Hand().claim(1, skip_names=("single",))
+    enqueue_for_tenants(resize.using(run_after=virtual_now()), "aa")
+    stay = [*enqueue_for_tenants(free, "a"), *enqueue_for_tenants(single.using(run_after=virtual_now()), "a")]
+    stay += enqueue_for_tenants(resize.using(run_after=now_plus(1)), "a")
+    enqueue_for_tenants(resize.using(run_after=virtual_now(), priority=-1), "b")
+    ManualWorker().claim(1, skip_names=("single",))
 
     assert {str(job.pk) for job in Job.objects.filter(state=JobState.READY)} == {each.id for each in stay}
 
 
 def test_lanes_of_different_limits_alternate_at_a_gate_that_they_share():
     operations.set_limit("in all", at_once=1)
-    many(both, "aaa")
-    many(alone, "zzz")
-    hand, order = Hand(), ""
+    enqueue_for_tenants(both, "aaa")
+    enqueue_for_tenants(alone, "zzz")
+    hand, order = ManualWorker(), ""
     for _ in range(6):
         [job] = hand.start()
         assert hand.start() == []
-        end(job)
-        order += tenants([job])
+        settle_job(job)
+        order += tenants_of([job])
 
     assert order == "zazaza"
 
 
 def test_tenants_take_turns_at_the_shared_gate_of_a_list():
     operations.set_limit("in all", at_once=3)
-    many(both, "abcde" * 6)
-    hand = Hand()
+    enqueue_for_tenants(both, "abcde" * 6)
+    hand = ManualWorker()
     jobs = hand.start()
     for number in range(12):
-        end(jobs[number])
+        settle_job(jobs[number])
         jobs += hand.start()
 
-    assert Counter(tenants(jobs)) == dict.fromkeys("abcde", 3)
+    assert Counter(tenants_of(jobs)) == dict.fromkeys("abcde", 3)
 
 
 def test_a_slow_down_closes_the_tenants_limit_of_a_list():
-    many(both, "aa")
-    end(start(1)[0], Snoozed(30, closes=True))
+    enqueue_for_tenants(both, "aa")
+    settle_job(start_jobs(1)[0], Snoozed(30, closes=True))
     both.enqueue("b")
 
-    assert tenants(start()) == "b"
+    assert tenants_of(start_jobs()) == "b"
 
 
 def test_run_jobs_shares_a_pace_between_queues():
     for queue in ("one", "two"):
         enqueue_many(text.using(queue_name=queue), [((), {})] * 40)
 
-    assert Counter(each.result.task.queue_name for each in run_jobs(until=after(1.99))) == {
+    assert Counter(each.result.task.queue_name for each in run_jobs(until=now_plus(1.99))) == {
         "one": 20,
         "two": 19,
     }
 
 
 def test_run_jobs_comes_back_for_the_tenant_that_opens_first(monkeypatch):
-    task = changed(export, limit=Limit("export", starts=1, per=60, each="tenant:{tenant}"))
+    task = redefined_task(export, limit=Limit("export", starts=1, per=60, each="tenant:{tenant}"))
     monkeypatch.setattr(registry, "tasks", lambda: [task, free, resize])
-    many(task, "aabbccddee")
-    many(resize, "a" * 9)
+    enqueue_for_tenants(task, "aabbccddee")
+    enqueue_for_tenants(resize, "a" * 9)
     monkeypatch.setattr("django_backwave.client.context.JobContext.fence", None)
-    run_jobs(until=after(3600))
+    run_jobs(until=now_plus(3600))
 
-    assert {job.finished_at for job in Job.objects.filter(name="export")} <= {after(0), after(60.000001)}
+    assert {job.finished_at for job in Job.objects.filter(name="export")} <= {
+        now_plus(0),
+        now_plus(60.000001),
+    }
 
 
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.django_db(transaction=True)
 def test_a_tenant_whose_row_is_locked_holds_up_no_other():
-    many(export, "ab")
+    enqueue_for_tenants(export, "ab")
     operations.set_limit("export", each="tenant:a", starts=9, per=1)
-    hand = Hand()
+    hand = ManualWorker()
     with second_connection() as other, transaction.atomic(using=other):
         models.Limit.objects.using(other).select_for_update().get(pk="export/tenant:a")
 
-        assert tenants(hand.start(1) + hand.start(1)) == "b"
+        assert tenants_of(hand.start(1) + hand.start(1)) == "b"
 
 
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.django_db(transaction=True)
 def test_each_lane_passes_its_locked_jobs_and_keeps_its_order():
-    a, b = ([each.id for each in many(roomy, tenant * 5)] for tenant in "ab")
+    a, b = ([each.id for each in enqueue_for_tenants(roomy, tenant * 5)] for tenant in "ab")
     with second_connection() as other, transaction.atomic(using=other):
         for job_id in (a[0], a[2], b[1]):
             Job.objects.using(other).select_for_update().get(pk=job_id)
 
-        assert sorted(str(job.job_id) for job in Hand().start(4)) == [a[1], a[3], b[0], b[2]]
+        assert sorted(str(job.job_id) for job in ManualWorker().start(4)) == [a[1], a[3], b[0], b[2]]
 
 
 class Contest:
@@ -161,11 +171,11 @@ class Contest:
 
     def __init__(self, clock, queues="ab", **options):
         self.clock, self.count, self.idle = clock, Counter(), 0
-        self.hands = {queue: lasting(**options) for queue in queues}
+        self.hands = {queue: non_draining_worker(**options) for queue in queues}
         self.looks_at = dict.fromkeys(queues, 0.0)
         self.job, self.ends_at, self.at = None, 0.0, 0.0
         for queue in queues:
-            many(single.using(queue_name=queue), queue * 150)
+            enqueue_for_tenants(single.using(queue_name=queue), queue * 150)
 
     def run(self, seconds, *, job_takes=0.05, late=None):
         """``late``: for some queues, the seconds between the free slots of their workers."""
@@ -173,7 +183,7 @@ class Contest:
         while self.at < until:
             due = [queue for queue, at in self.looks_at.items() if at <= self.at]
             if self.job and self.ends_at <= self.at:
-                end(self.job)
+                settle_job(self.job)
                 due, self.job = [self.job.queue, *due], None
             for queue in dict.fromkeys(due):
                 for job in self.hands[queue].start(queue=queue):
@@ -222,23 +232,28 @@ class TwoBusyLimits:
     def __init__(self, clock):
         crm, erp = Limit("crm", at_once=1), Limit("erp", at_once=1)
         limits = {"a": crm, "b": erp, "ab": (Limit("sync", at_once=5), crm, erp)}
-        self.tasks = {name: changed(free, job_name=name, limit=its) for name, its in limits.items()}
-        self.clock, self.hand, self.count, self.running = clock, lasting(self.tasks.values()), Counter(), {}
-        many(self.tasks["a"], "x" * 200)
-        many(self.tasks["b"], "x" * 200)
+        self.tasks = {name: redefined_task(free, job_name=name, limit=its) for name, its in limits.items()}
+        self.clock, self.hand, self.count, self.running = (
+            clock,
+            non_draining_worker(self.tasks.values()),
+            Counter(),
+            {},
+        )
+        enqueue_for_tenants(self.tasks["a"], "x" * 200)
+        enqueue_for_tenants(self.tasks["b"], "x" * 200)
 
     def run(self, seconds, takes):
-        until = now() + timedelta(seconds=seconds)
-        while now() < until:
-            for job in [job for job, at in self.running.items() if at <= now()]:
-                end(job)
+        until = virtual_now() + timedelta(seconds=seconds)
+        while virtual_now() < until:
+            for job in [job for job, at in self.running.items() if at <= virtual_now()]:
+                settle_job(job)
                 del self.running[job]
             for job in self.hand.start():
-                self.running[job] = now() + timedelta(seconds=takes[job.name])
+                self.running[job] = virtual_now() + timedelta(seconds=takes[job.name])
                 self.count[job.name] += 1
             self.clock.advance(
                 min(
-                    min(self.running.values(), default=until) - now(),
+                    min(self.running.values(), default=until) - virtual_now(),
                     timedelta(seconds=min(1, self.hand.again_in)),
                 )
             )
@@ -248,7 +263,7 @@ class TwoBusyLimits:
 def test_a_job_that_needs_two_busy_limits_gets_its_turns(clock):
     worker, takes = TwoBusyLimits(clock), {"a": 1.3, "b": 0.97, "ab": 1}
     worker.run(0.5, takes)
-    many(worker.tasks["ab"], "xxx")
+    enqueue_for_tenants(worker.tasks["ab"], "xxx")
 
     assert min(worker.run(11, takes).values()) >= 3
 
@@ -257,7 +272,7 @@ def test_a_hung_holder_of_one_limit_does_not_keep_the_other_idle_for_ever(clock,
     monkeypatch.setattr(gate_rotation, "MAX_IDLE_SECONDS", 2)
     worker, takes = TwoBusyLimits(clock), {"a": 50, "b": 1, "ab": 1}
     worker.run(0.5, takes)
-    many(worker.tasks["ab"], "x")
+    enqueue_for_tenants(worker.tasks["ab"], "x")
 
     assert 4 <= worker.run(10, takes)["b"] < 10
 
@@ -271,15 +286,15 @@ def test_one_queue_writes_its_turn_once(clock):
 
     assert models.Limit.objects.values_list("turn", "turn_since", "turn_until").get(pk="single") == (
         "single/a",
-        after(0).timestamp() * 10**6,
+        now_plus(0).timestamp() * 10**6,
         None,
     )
 
 
 def test_a_turn_from_a_clock_that_was_set_back_holds_nothing():
     single.enqueue()
-    start(queue="other")
-    far = after(gate_rotation.MAX_RESERVED_SECONDS + 1).timestamp() * 10**6
+    start_jobs(queue="other")
+    far = now_plus(gate_rotation.MAX_RESERVED_SECONDS + 1).timestamp() * 10**6
     models.Limit.objects.filter(pk="single").update(turn="other", turn_until=far)
 
-    assert len(start()) == 1
+    assert len(start_jobs()) == 1

@@ -13,7 +13,7 @@ from django.utils import timezone
 from django_backwave import JobState, Limit, enqueue_many, operations
 from django_backwave.models import Job, Worker
 from tests.store.limits.handlers import both, renamed, resize, single, text
-from tests.store.limits.support import Hand, changed, many
+from tests.store.limits.support import ManualWorker, enqueue_for_tenants, redefined_task
 from tests.support.processes import wait_until
 from tests.worker import support
 
@@ -42,9 +42,9 @@ def sleepers(task, tenants, seconds=0.03):
 
 
 def test_a_backlog_obeys_the_limit_of_a_deploy_and_an_operators_stop_survives_a_move():
-    former = changed(renamed, job_name="former", aliases=(), limit=Limit(at_once=1))
-    Hand([former]).start()
-    sleepers(changed(single, limit=None, turns="t:{tenant}"), "aabbcc")
+    former = redefined_task(renamed, job_name="former", aliases=(), limit=Limit(at_once=1))
+    ManualWorker([former]).start()
+    sleepers(redefined_task(single, limit=None, turns="t:{tenant}"), "aabbcc")
     sleepers(former, "abc")
     sleepers(renamed, "abc")
     operations.set_limit("former", at_once=0)
@@ -68,7 +68,7 @@ def test_three_workers_keep_both_limits_of_a_list():
 
 
 def test_a_flood_of_delayed_jobs_costs_another_tenant_a_few_starts():
-    many(resize.using(run_after=timezone.now()), "a" * 200 + "b")
+    enqueue_for_tenants(resize.using(run_after=timezone.now()), "a" * 200 + "b")
     drain("--concurrency", "4")
 
     assert done().count() == 201

@@ -8,11 +8,11 @@ from django.contrib.admin.utils import quote
 from django_backwave import models, operations, why
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Action
-from tests.admin.conftest import staff, told, url
-from tests.monitoring.support import text_of
-from tests.store.latches.support import end
+from tests.admin.conftest import admin_url, page_messages, staff_client
+from tests.monitoring.support import visible_text
+from tests.store.latches.support import settle_job
 from tests.store.limits.handlers import both, export, free, push
-from tests.store.limits.support import many, start, tenants
+from tests.store.limits.support import enqueue_for_tenants, start_jobs, tenants_of
 
 pytestmark = [
     pytest.mark.django_db,
@@ -24,15 +24,15 @@ pytestmark = [
 
 @pytest.fixture
 def ana():
-    start()
-    return staff("ana", "view_limit", "view_job", "operate_job")
+    start_jobs()
+    return staff_client("ana", "view_limit", "view_job", "operate_job")
 
 
 def test_a_stop_holds_for_a_tenant_with_its_own_number(caplog):
-    result, *_ = many(export, "aaab")
+    result, *_ = enqueue_for_tenants(export, "aaab")
     operations.set_limit("export", each="tenant:a", at_once=3)
     operations.set_limit("export", at_once=0)
-    assert start() == []
+    assert start_jobs() == []
     assert [each.values["limit"] for each in why(result).reasons if each.code == "limit-stopped"] == [
         "export"
     ]
@@ -42,28 +42,28 @@ def test_a_stop_holds_for_a_tenant_with_its_own_number(caplog):
 
 
 def closed_tenants():
-    many(export, "aabb")
-    for job in start():
-        end(job, Snoozed(30, closes=True))
-    assert start() == []
+    enqueue_for_tenants(export, "aabb")
+    for job in start_jobs():
+        settle_job(job, Snoozed(30, closes=True))
+    assert start_jobs() == []
 
 
 def test_opening_a_limit_opens_its_tenants():
     closed_tenants()
 
     assert (operations.open_limit("export"), operations.open_limit("export")) == (True, False)
-    assert sorted(tenants(start())) == list("ab")
+    assert sorted(tenants_of(start_jobs())) == list("ab")
     assert list(Action.objects.values_list("verb", "name")) == [("open_limit", "export")]
 
 
 def test_the_limits_page_opens_its_tenants(ana):
-    address = url("limit", "change", "export")
+    address = admin_url("limit", "change", "export")
     assert "Open now" not in ana.get(address).text
     closed_tenants()
     assert "Open now" in ana.get(address).text
     ana.post(address, {"_open": ""})
 
-    assert len(start()) == 2
+    assert len(start_jobs()) == 2
 
 
 @pytest.mark.parametrize(
@@ -76,25 +76,25 @@ def test_the_limits_page_opens_its_tenants(ana):
     ],
 )
 def test_a_pasted_lane_stops_its_tenant(name, each, caplog):
-    many(export, "ab")
+    enqueue_for_tenants(export, "ab")
 
     assert operations.set_limit(name, each=each, at_once=0)
-    assert (tenants(start()), "action=" in caplog.text) == ("b", False)
+    assert (tenants_of(start_jobs()), "action=" in caplog.text) == ("b", False)
     assert operations.reset_limit(name, each=each)
-    assert tenants(start()) == "a"
+    assert tenants_of(start_jobs()) == "a"
 
 
 @pytest.mark.parametrize("name", ["a ", "export/a"])
 def test_a_tenant_with_jobs_is_taken_as_typed(name):
-    many(export, [name, "a"])
+    enqueue_for_tenants(export, [name, "a"])
     operations.set_limit("export", each=f"tenant:{name}", at_once=0)
 
-    assert [job.lane for job in start()] == ["export/tenant:a"]
+    assert [job.lane for job in start_jobs()] == ["export/tenant:a"]
 
 
 @pytest.mark.parametrize("each", ["7", "Tenant:7"])
 def test_a_tenant_that_the_format_cannot_give_is_warned_of(each, caplog):
-    many(export, [7])
+    enqueue_for_tenants(export, [7])
 
     assert operations.set_limit("export", each=each, at_once=0)
     assert caplog.messages[-1].endswith(
@@ -103,14 +103,14 @@ def test_a_tenant_that_the_format_cannot_give_is_warned_of(each, caplog):
 
 
 def test_such_numbers_of_an_earlier_release_can_be_removed(clock):
-    start()
+    start_jobs()
     models.Limit.objects.create(key="export/7", spent_at=clock.now, set_at_once=0)
 
     assert operations.reset_limit("export", each="7")
 
 
 def test_a_tenant_without_jobs_gets_its_numbers_and_a_warning_each_time(caplog):
-    many(export, ["acme"])
+    enqueue_for_tenants(export, ["acme"])
     changed = [operations.set_limit("export", each="tenant:acne", at_once=0) for _ in range(2)]
 
     assert changed == [True, False]
@@ -118,12 +118,15 @@ def test_a_tenant_without_jobs_gets_its_numbers_and_a_warning_each_time(caplog):
 
 
 def test_the_admin_finds_a_tenant_as_the_function_does(ana):
-    many(export, ["acme"])
-    address, found = url("limit", "change", "export"), url("limit", "change", quote("export/tenant:acme"))
+    enqueue_for_tenants(export, ["acme"])
+    address, found = (
+        admin_url("limit", "change", "export"),
+        admin_url("limit", "change", quote("export/tenant:acme")),
+    )
 
     def search(text):
         page = ana.get(address, {"tenant": text}, follow=True)
-        return page.redirect_chain[-1][0], " ".join(told(page))
+        return page.redirect_chain[-1][0], " ".join(page_messages(page))
 
     assert search("export/tenant:acme") == (found, "")
     assert search("acme")[0] == address
@@ -133,27 +136,27 @@ def test_the_admin_finds_a_tenant_as_the_function_does(ana):
 
 
 def test_the_admin_saves_no_numbers_for_an_impossible_tenant(ana):
-    page = ana.post(url("limit", "change", quote("export/acme")), {"at_once": "0"})
+    page = ana.post(admin_url("limit", "change", quote("export/acme")), {"at_once": "0"})
 
-    assert "are written as 'tenant:{tenant}'" in text_of(page.text)
+    assert "are written as 'tenant:{tenant}'" in visible_text(page.text)
     assert not Action.objects.exists()
 
 
 def test_the_admin_counts_jobs_under_each_limit_of_a_list(ana):
-    *_, waiter = many(both, "aaaaa")
-    start()
-    page = ana.get(url("limit", "change", quote("in all"))).text
+    *_, waiter = enqueue_for_tenants(both, "aaaaa")
+    start_jobs()
+    page = ana.get(admin_url("limit", "change", quote("in all"))).text
 
-    assert "Running 2 of 5" in text_of(page)
-    assert "Waiting 3" in text_of(page)
-    assert "Together with per tenant" in text_of(page)
+    assert "Running 2 of 5" in visible_text(page)
+    assert "Waiting 3" in visible_text(page)
+    assert "Together with per tenant" in visible_text(page)
     operations.set_limit("in all", at_once=2)
-    assert "Together with in all blocked now" in text_of(
-        ana.get(url("limit", "change", quote("per tenant"))).text
+    assert "Together with in all blocked now" in visible_text(
+        ana.get(admin_url("limit", "change", quote("per tenant"))).text
     )
     operations.reset_limit("in all")
     assert waiter.id in page
-    assert re.search(r"in all 2 of 5 \S \S 3 ", text_of(ana.get(url("limit", "changelist")).text))
+    assert re.search(r"in all 2 of 5 \S \S 3 ", visible_text(ana.get(admin_url("limit", "changelist")).text))
 
 
 @pytest.mark.parametrize(("lane", "cancelled"), [("crm/a", [0]), ("crm", [0, 1]), ("cr", [])])

@@ -20,10 +20,10 @@ from django_backwave.core import lane_rotation
 from django_backwave.models import Job, Lease, Limit, Worker
 from django_backwave.store.database import clock
 from django_backwave.store.postgres.plan_cache import PLANNER_SETTINGS
-from tests.store.latches.support import claim, end, states
+from tests.store.latches.support import claim, job_states, settle_job
 from tests.store.limits.handlers import export, free, pull, push, resize, roomy, text
-from tests.store.limits.support import Hand, many
-from tests.support.databases import chosen
+from tests.store.limits.support import ManualWorker, enqueue_for_tenants
+from tests.support.databases import chosen_database
 from tests.support.factories import second_connection
 from tests.support.processes import child_environment, wait_until
 from tests.support.tcp_proxy import Proxy
@@ -50,7 +50,11 @@ def done():
 
 @pytest.mark.sample
 def test_a_drain_runs_all_that_the_places_let_through():
-    results = [*many(push, "abc" * 9), *many(push.using(queue_name="other"), "ad"), *many(export, "aab")]
+    results = [
+        *enqueue_for_tenants(push, "abc" * 9),
+        *enqueue_for_tenants(push.using(queue_name="other"), "ad"),
+        *enqueue_for_tenants(export, "aab"),
+    ]
     export.using(after=results).enqueue()
 
     assert drain().code == 0
@@ -72,7 +76,7 @@ def test_a_drain_runs_what_a_clock_that_was_ahead_has_held_up():
 def test_a_strict_worker_empties_the_first_queue_first():
     for queue in ("low", "high"):
         for task in (free, roomy):
-            many(task.using(queue_name=queue), "ab" * 3)
+            enqueue_for_tenants(task.using(queue_name=queue), "ab" * 3)
     drain("--strict", "--queue", "high", "--queue", "low", "--concurrency", "1", **UNHURRIED)
 
     assert [job.queue for job in sorted(done(), key=lambda job: job.output)] == ["high"] * 12 + ["low"] * 12
@@ -112,14 +116,14 @@ def test_three_places_stay_three_while_workers_are_killed_and_frozen():
     operations.cancel_matching(name="push")
     results = enqueue_many(push, [(("a", 600), {})] * 4)
     with worker():
-        wait_until(lambda: states(*results).count("running") == 3)
+        wait_until(lambda: job_states(*results).count("running") == 3)
 
 
 @servers
 @pytest.mark.extra
 def test_the_same_look_notices_workers_without_the_guard():
     def too_many():
-        many(push, "abc")
+        enqueue_for_tenants(push, "abc")
         enqueue_many(push, [((n, 0.05), {}) for n in range(3)])
         return any(Lease.objects.count() > 3 for _ in range(20))
 
@@ -166,14 +170,14 @@ def test_the_rate_under_a_limit_that_never_binds(workers, lanes, delay):
     with ExitStack() as stack:
         environment = dict(UNHURRIED)
         if delay:
-            url = urlsplit(child_environment()[f"BACKWAVE_TEST_{chosen().upper()}_URL"])
+            url = urlsplit(child_environment()[f"BACKWAVE_TEST_{chosen_database().upper()}_URL"])
             proxy = stack.enter_context(Proxy(url.port or 3306, delay=delay))
             netloc = f"{url.netloc.removesuffix(f':{url.port}')}:{proxy.port}"
             environment["BACKWAVE_TEST_DATABASE_URL"] = url._replace(netloc=netloc).geturl()
         for _ in range(workers):
             stack.enter_context(worker("--poll", "0.1", **environment))
         for task in [free, roomy] * max(1, SECONDS // 12):
-            many(task, [n % lanes for n in range(count)])
+            enqueue_for_tenants(task, [n % lanes for n in range(count)])
             wait_until(lambda: time.sleep(0.2) or done().count() == count)
             span = done().aggregate(first=Min("started_at"), last=Max("finished_at"))
             rates[task].append(count / (span["last"] - span["first"]).total_seconds())
@@ -188,7 +192,7 @@ def test_the_claim_of_others_passes_blocked_jobs():
     def cost():
         """Return a claim's time in units of a fixed query's, because the machine's speed drifts."""
         ratios = []
-        for result in many(free, "a" * min(ROWS // 50, 1000)):
+        for result in enqueue_for_tenants(free, "a" * min(ROWS // 50, 1000)):
             began = time.perf_counter()
             assert [str(job.job_id) for job in claim("default")] == [result.id]
             claimed = time.perf_counter()
@@ -200,7 +204,7 @@ def test_the_claim_of_others_passes_blocked_jobs():
         plan_as_a_worker()
         before = cost()
     for _ in range(ROWS // 1000):
-        many(export, "a" * 1000)
+        enqueue_for_tenants(export, "a" * 1000)
     with transaction.atomic():
         plan_as_a_worker()
         print(f"behind {ROWS} blocked jobs a claim costs {cost() / before:.2f} times as much")
@@ -225,8 +229,8 @@ def entries_read(act):
 
 @pytest.mark.only_on("postgres")
 def test_nobody_reads_the_jobs_of_a_full_lane():
-    many(export, "a" * 3000)
-    hand = Hand()
+    enqueue_for_tenants(export, "a" * 3000)
+    hand = ManualWorker()
     hand.start()
     export.enqueue("b")
     free.enqueue()
@@ -239,11 +243,11 @@ def test_nobody_reads_the_jobs_of_a_full_lane():
 @pytest.mark.parametrize(("slow", "grows"), [(0, False), (10**6, True)])
 def test_an_old_snapshot_does_not_make_each_start_slower(monkeypatch, slow, grows):
     monkeypatch.setattr(lane_rotation, "SLOW_START_SECONDS", slow)
-    many(resize, "a" * 300)
-    hand = Hand(monotonic=iter(n / 10**6 for n in range(10**6)).__next__)
+    enqueue_for_tenants(resize, "a" * 300)
+    hand = ManualWorker(monotonic=iter(n / 10**6 for n in range(10**6)).__next__)
     with second_connection() as other, transaction.atomic(using=other):
         Job.objects.using(other).filter(pk=free.enqueue().id).update(due_at=Now())
         for job in hand.start(200):
-            end(job)
+            settle_job(job)
 
         assert (entries_read(lambda: hand.start(1)) > 100) is grows

@@ -4,4 +4,9 @@ from django_backwave.features.steps.store import events
 from django_backwave.store.latches import sweep
 from django_backwave.store.maintenance import expire
 
-FINDERS = (expire.lapsed_lease_queries, expire.expired_job_queries, sweep.sweep_queries, events.sweep_queries)
+SWEEP_QUERY_BUILDERS = (
+    expire.lapsed_lease_queries,
+    expire.expired_job_queries,
+    sweep.sweep_queries,
+    events.sweep_queries,
+)

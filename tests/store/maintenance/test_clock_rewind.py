@@ -23,31 +23,31 @@ from django_backwave.store.maintenance import clock_rewind
 from django_backwave.store.operate.change_jobs import reschedule
 from django_backwave.store.running import heartbeat
 from django_backwave.worker import clock_watch
-from tests.store.keyed_jobs import enqueue, keyed, take
-from tests.store.limits.support import Hand
+from tests.store.keyed_jobs import claim_next, enqueue, keyed_job
+from tests.store.limits.support import ManualWorker
 from tests.store.races import needs_row_locks
 from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    contents,
-    ready,
-    report,
-    row,
+    attempts_of,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
+    ready_job,
     second_connection,
-    send,
+    settle_reports,
+    snapshot_tables,
 )
-from tests.worker.support import chores, runtime
+from tests.worker.support import make_maintenance, make_runtime
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db]
 
 DAY = 24 * 3600.0
-AHEAD = after(2 * DAY)
+AHEAD = now_plus(2 * DAY)
 NEW, RETURN, REPLACE = Admission.NEW, Admission.RETURN, Admission.REPLACE
 
 
@@ -72,48 +72,50 @@ def announce(name, now):
 
 
 def test_a_sweep_makes_a_job_due_that_was_enqueued_without_a_delay():
-    late = ready(now=clock.add_seconds(clock.read("default"), 2 * DAY))
+    late = ready_job(now=clock.add_seconds(clock.read("default"), 2 * DAY))
 
-    chores().run_batch(SWEEP)
+    make_maintenance().run_batch(SWEEP)
 
-    assert row(late).due_at <= clock.read("default")
+    assert job_row(late).due_at <= clock.read("default")
 
 
 def test_a_flush_is_due_at_once():
-    flush = ready(now=AHEAD, name=FLUSH, run_after=after(2 * DAY + 300))
+    flush = ready_job(now=AHEAD, name=FLUSH, run_after=now_plus(2 * DAY + 300))
 
-    assert (heal(), row(flush).due_at) == (1, NOW)
+    assert (heal(), job_row(flush).due_at) == (1, NOW)
 
 
 @pytest.mark.parametrize(
     ("outcome", "seconds"), [(FAILED, 8), (Snoozed(5 * DAY), 5 * DAY), (Unroutable("no handler"), 5)]
 )
 def test_a_delay_after_an_attempt_begins_anew_once(outcome, seconds):
-    taken = claimed()
-    Job.objects.update(lease_expires_at=after(3 * DAY))
-    send(report(taken, outcome), now=AHEAD)
+    taken = claimed_job()
+    Job.objects.update(lease_expires_at=now_plus(3 * DAY))
+    settle_reports(make_report(taken, outcome), now=AHEAD)
 
     assert [heal(), heal()] == [1, 0]
-    assert row(taken).due_at == after(seconds)
-    assert row(taken).unroutable_since in (None, NOW)
-    [attempt] = attempts(taken)
-    assert (attempt.started_at, attempt.finished_at) == (after(1 - 2 * DAY), NOW)
+    assert job_row(taken).due_at == now_plus(seconds)
+    assert job_row(taken).unroutable_since in (None, NOW)
+    [attempt] = attempts_of(taken)
+    assert (attempt.started_at, attempt.finished_at) == (now_plus(1 - 2 * DAY), NOW)
 
 
 def test_an_instant_that_somebody_chose_stays():
     for seconds in (DAY, 2 * DAY + 1):
-        ready(now=AHEAD, run_after=after(seconds))
-    moved, handed_back = claimed(now=AHEAD), claimed(now=AHEAD, run_after=after(DAY))
-    send(report(moved, FAILED), report(handed_back, Released()), now=AHEAD)
-    reschedule([moved.job_id], after(2 * DAY + 9), using="default", now=AHEAD)
+        ready_job(now=AHEAD, run_after=now_plus(seconds))
+    moved, handed_back = claimed_job(now=AHEAD), claimed_job(now=AHEAD, run_after=now_plus(DAY))
+    settle_reports(make_report(moved, FAILED), make_report(handed_back, Released()), now=AHEAD)
+    reschedule([moved.job_id], now_plus(2 * DAY + 9), using="default", now=AHEAD)
     enqueue(queue="keyed", now=AHEAD)
-    send(report(take("keyed", now=AHEAD), Unroutable("no handler"), started_after=None), now=AHEAD)
-    assert enqueue(queue="keyed", on_conflict="replace", run_after=after(3 * DAY), now=AHEAD) == [
+    settle_reports(
+        make_report(claim_next("keyed", now=AHEAD), Unroutable("no handler"), started_after=None), now=AHEAD
+    )
+    assert enqueue(queue="keyed", on_conflict="replace", run_after=now_plus(3 * DAY), now=AHEAD) == [
         (REPLACE, 1)
     ]
-    before = contents()
+    before = snapshot_tables()
 
-    assert (heal(), contents()) == (0, before)
+    assert (heal(), snapshot_tables()) == (0, before)
 
 
 def test_the_walk_reaches_every_job_in_slices(monkeypatch):
@@ -121,11 +123,11 @@ def test_the_walk_reaches_every_job_in_slices(monkeypatch):
     places = [{}, *({"state": JobState.WAITING, "lane": lane} for lane in ("crm/a", "crm/b"))]
     for queue in "ab":
         for _ in range(5):
-            ready(queue=queue, state=JobState.WAITING)  # a child
+            ready_job(queue=queue, state=JobState.WAITING)  # a child
         for place in places:
             for priority in (0, 5):
-                for now in (NOW, NOW, NOW, AHEAD, AHEAD, AHEAD, after(3 * DAY)):
-                    ready(now=now, queue=queue, priority=priority, **place)
+                for now in (NOW, NOW, NOW, AHEAD, AHEAD, AHEAD, now_plus(3 * DAY)):
+                    ready_job(now=now, queue=queue, priority=priority, **place)
 
     assert clock_rewind.TimestampCorrector(lease=20.0).step(using="default", now=NOW) == 0
     assert heal() == 48
@@ -136,33 +138,33 @@ def test_the_walk_reaches_every_job_in_slices(monkeypatch):
 
 
 def test_the_leases_of_a_dead_worker_run_once_more():
-    usual, own = claimed(now=AHEAD), claimed(now=AHEAD, worker=STRANGER, lease_seconds=7.0)
+    usual, own = claimed_job(now=AHEAD), claimed_job(now=AHEAD, worker=OTHER_WORKER, lease_seconds=7.0)
     announce(WORKER, AHEAD)
     with at(AHEAD):
         heartbeat.register_consumer("c", queues=[], busy_for=None, unacked=0, using="default")
 
     assert [heal(), heal()] == [4, 0]
-    assert [row(each).lease_expires_at for each in (usual, own)] == [after(LEASE), after(7)]
+    assert [job_row(each).lease_expires_at for each in (usual, own)] == [now_plus(LEASE), now_plus(7)]
     assert (Worker.objects.get().seen_at, Consumer.objects.get().seen_at) == (NOW, NOW)
 
 
 def test_a_live_lease_stays_however_long_it_is():
-    claimed(lease=3 * DAY, worker=STRANGER)
-    announce(STRANGER, NOW)
-    claimed(lease_seconds=3 * DAY)
-    claimed(lease=DAY)  # it was renewed after the correction, and its worker's row was not yet
+    claimed_job(lease=3 * DAY, worker=OTHER_WORKER)
+    announce(OTHER_WORKER, NOW)
+    claimed_job(lease_seconds=3 * DAY)
+    claimed_job(lease=DAY)  # it was renewed after the correction, and its worker's row was not yet
     announce(WORKER, AHEAD)
-    before = contents()
+    before = snapshot_tables()
 
     heal()
 
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 @pytest.mark.django_db(transaction=True)
 def test_a_locked_lease_is_corrected_by_the_next_walk():
     needs_row_locks()
-    taken = claimed(now=AHEAD)
+    taken = claimed_job(now=AHEAD)
     announce(WORKER, AHEAD)
     with second_connection() as other, transaction.atomic(other):
         Job.objects.using(other).select_for_update().get()
@@ -170,7 +172,7 @@ def test_a_locked_lease_is_corrected_by_the_next_walk():
 
     heal()
 
-    assert row(taken).lease_expires_at == after(LEASE)
+    assert job_row(taken).lease_expires_at == now_plus(LEASE)
 
 
 # Limits.
@@ -189,13 +191,13 @@ def starts(hand, instant):
 def test_a_rate_goes_on_and_is_not_exceeded(step):
     with at(NOW):
         paced.enqueue(), paced.enqueue()
-        hand = Hand([paced])
+        hand = ManualWorker([paced])
         hand.claim()
-    assert [starts(hand, after(step)), starts(hand, after(1))] == [1, 0]
+    assert [starts(hand, now_plus(step)), starts(hand, now_plus(1))] == [1, 0]
 
-    heal(after(1))
+    heal(now_plus(1))
 
-    assert [starts(hand, after(1.1)), starts(hand, after(1.25))] == [0, 1]
+    assert [starts(hand, now_plus(1.1)), starts(hand, now_plus(1.25))] == [0, 1]
 
 
 @pytest.mark.parametrize(
@@ -207,14 +209,14 @@ def test_a_closing_lasts_as_long_as_was_asked(spent, spent_at, closed_at):
 
     heal()
 
-    assert models.Limit.objects.get().closed_until == after(3 * DAY)
+    assert models.Limit.objects.get().closed_until == now_plus(3 * DAY)
 
 
 # Keys.
 
 
 def admitted(*seconds, window):
-    return [enqueue(window=window, now=after(each))[0][0] for each in seconds]
+    return [enqueue(window=window, now=now_plus(each))[0][0] for each in seconds]
 
 
 def test_a_short_window_from_far_ahead_is_over():
@@ -241,19 +243,19 @@ def with_intent(new, **changes):
 
 def test_a_schedules_window_does_not_count_from_a_future_occurrence():
     for now in (AHEAD, NOW):
-        assert enqueue(with_intent(keyed(window=60.0), occurrence=now), now=now)[0][0] is NEW
+        assert enqueue(with_intent(keyed_job(window=60.0), occurrence=now), now=now)[0][0] is NEW
 
 
 @pytest.mark.parametrize("through_outbox", [False, True])
 def test_an_enqueue_from_the_future_overtakes_none_in_an_outbox(through_outbox):
     def called(now):
         return with_intent(
-            keyed(on_conflict="replace"), call=OutboxCall(now, new_id(), now, now + timedelta(days=1))
+            keyed_job(on_conflict="replace"), call=OutboxCall(now, new_id(), now, now + timedelta(days=1))
         )
 
-    enqueue(called(AHEAD) if through_outbox else keyed(), now=AHEAD)
+    enqueue(called(AHEAD) if through_outbox else keyed_job(), now=AHEAD)
 
-    assert enqueue(called(NOW), now=after(1)) == [(REPLACE, 1)]
+    assert enqueue(called(NOW), now=now_plus(1)) == [(REPLACE, 1)]
 
 
 # The doctor.
@@ -265,9 +267,9 @@ def test_the_doctor_notes_rows_from_the_future():
             each for each in run_all_checks(known=[], using="default", now=now) if each.check == "future-rows"
         )
 
-    send(report(claimed(now=AHEAD)), now=AHEAD)
-    ready(now=AHEAD, run_after=after(3 * DAY))
-    ready(run_after=after(3 * DAY))
+    settle_reports(make_report(claimed_job(now=AHEAD)), now=AHEAD)
+    ready_job(now=AHEAD, run_after=now_plus(3 * DAY))
+    ready_job(run_after=now_plus(3 * DAY))
     announce(WORKER, AHEAD)
     models.Limit.objects.create(key="crm", spent_at=AHEAD)
 
@@ -284,7 +286,7 @@ def test_a_worker_walks_at_its_start_and_then_only_after_a_sign(monkeypatch, eve
     seconds, ahead, walked = 0.0, 0.0, []
     monkeypatch.setattr("django_backwave.worker.clock.monotonic", lambda: seconds)
     monkeypatch.setattr(clock_rewind.TimestampCorrector, "step", lambda _, using: walked.append(seconds) or 0)
-    watch = clock_watch.ClockWatch(runtime())
+    watch = clock_watch.ClockWatch(make_runtime())
 
     for sweep in range(900):  # an hour
         if sweep == 100:

@@ -8,20 +8,20 @@ from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.maintenance import expire as expiring
-from tests.store.races import locked
+from tests.store.races import rows_locked
 from tests.support.factories import (
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    lapsed,
-    outcomes,
-    ready,
-    report,
-    row,
-    send,
+    attempt_outcomes,
+    attempts_of,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
+    now_plus,
+    ready_job,
+    settle_reports,
 )
 
 pytestmark = pytest.mark.django_db
@@ -36,80 +36,80 @@ def expire_dead(worker=WORKER, *, ordered=False, jitter=float, limit=100, now=NO
 
 def test_a_live_lease_of_the_dead_is_abandoned():
     """G2, G6: as the sweep would do later, with the same failure and the same history."""
-    job = claimed(now=after(-5))
+    job = claimed_job(now=now_plus(-5))
 
     [settled] = expire_dead()
 
     assert (settled.key, settled.worker, settled.state) == (job.key, WORKER, JobState.READY)
-    back = row(job)
+    back = job_row(job)
     assert (back.state, back.failures, back.attempt, back.due_at) == (JobState.READY, 1, 1, NOW)
     assert (back.worker, back.lease_expires_at, back.cause) == ("", None, "lease lapsed")
-    assert outcomes(job) == [(1, "abandoned")]
+    assert attempt_outcomes(job) == [(1, "abandoned")]
     assert expire_dead() == [], "once is enough"
 
 
 def test_what_others_hold_is_left_alone():
     """G3: their processes live, however long their leases have been over."""
-    others = [claimed(worker=STRANGER), lapsed(worker=STRANGER)]
-    ready()
+    others = [claimed_job(worker=OTHER_WORKER), job_with_expired_lease(worker=OTHER_WORKER)]
+    ready_job()
 
     assert expire_dead() == []
-    assert {row(job).job_state for job in others} == {JobState.RUNNING}
+    assert {job_row(job).job_state for job in others} == {JobState.RUNNING}
 
 
 def test_lapsed_ones_go_along():
-    job = lapsed()
+    job = job_with_expired_lease()
     assert [settled.key for settled in expire_dead()] == [job.key]
 
 
 def test_the_last_failure_is_the_last():
     """G6: a job that kills its processes ends among the dead letters, and not in a loop."""
-    job = claimed(failures=2, max_attempts=3)
+    job = claimed_job(failures=2, max_attempts=3)
 
     [settled] = expire_dead()
 
-    assert settled.state is row(job).job_state is JobState.DEAD_LETTERED
+    assert settled.state is job_row(job).job_state is JobState.DEAD_LETTERED
 
 
 @pytest.mark.parametrize("ordered", [False, True])
 def test_cancel_requested(ordered):
     """G8: it never runs again."""
-    job = claimed(cancel_requested_at=after(-1))
+    job = claimed_job(cancel_requested_at=now_plus(-1))
 
     [settled] = expire_dead(ordered=ordered)
 
-    assert settled.state is row(job).job_state is JobState.CANCELLED
-    assert (row(job).finished_at, row(job).cause) == (NOW, "cancel requested")
+    assert settled.state is job_row(job).job_state is JobState.CANCELLED
+    assert (job_row(job).finished_at, job_row(job).cause) == (NOW, "cancel requested")
 
 
 def test_after_an_ordered_end_nothing_counts():
     """G11: each attempt has its row, because a handler may start after the last heartbeat."""
-    begun, unknown = claimed(failures=2, max_attempts=3), claimed()
-    Job.objects.filter(pk=begun.job_id).update(started_at=after(-9))
+    begun, unknown = claimed_job(failures=2, max_attempts=3), claimed_job()
+    Job.objects.filter(pk=begun.job_id).update(started_at=now_plus(-9))
 
     settled = expire_dead(ordered=True)
 
     assert {lease.key for lease in settled} == {begun.key, unknown.key}
     assert {lease.state for lease in settled} == {JobState.READY}
-    assert (row(begun).failures, row(unknown).failures) == (2, 0)
-    assert (row(begun).worker, row(begun).lease_expires_at) == ("", None)
-    assert outcomes(begun) == [(1, "released")]
-    assert attempts(begun)[0].started_at == after(-9)
-    assert [(each.outcome, each.started_at) for each in attempts(unknown)] == [("released", None)]
+    assert (job_row(begun).failures, job_row(unknown).failures) == (2, 0)
+    assert (job_row(begun).worker, job_row(begun).lease_expires_at) == ("", None)
+    assert attempt_outcomes(begun) == [(1, "released")]
+    assert attempts_of(begun)[0].started_at == now_plus(-9)
+    assert [(each.outcome, each.started_at) for each in attempts_of(unknown)] == [("released", None)]
 
 
 def test_a_report_that_comes_after_it_is_refused():
     """G4: a settle that the dead had sent finds nothing of its own any more."""
-    job = claimed()
+    job = claimed_job()
     expire_dead()
 
-    assert send(report(job)) == [SettleVerdict.STALE]
-    assert row(job).job_state is JobState.READY
+    assert settle_reports(make_report(job)) == [SettleVerdict.STALE]
+    assert job_row(job).job_state is JobState.READY
 
 
 def test_a_slice_is_bounded():
     for _ in range(5):
-        claimed()
+        claimed_job()
 
     assert [len(expire_dead(limit=2)) for _ in range(4)] == [2, 2, 1, 0]
 
@@ -117,9 +117,9 @@ def test_a_slice_is_bounded():
 @committing
 def test_a_locked_row_is_passed_over():
     """The next sweep finds it, and the other rows do not wait."""
-    free, stuck = claimed(), claimed()
+    free, stuck = claimed_job(), claimed_job()
 
-    with locked(stuck):
+    with rows_locked(stuck):
         assert [lease.key for lease in expire_dead()] == [free.key]
 
     assert [lease.key for lease in expire_dead()] == [stuck.key]
@@ -127,14 +127,14 @@ def test_a_locked_row_is_passed_over():
 
 def test_a_lease_that_changed_hands_in_between_is_left_alone(monkeypatch):
     """G3: where rows cannot be locked."""
-    job = claimed()
+    job = claimed_job()
     look = expiring._abandoned_before
 
     def slow_look(job_ids, using):
-        Job.objects.filter(pk=job.job_id).update(worker=STRANGER)
+        Job.objects.filter(pk=job.job_id).update(worker=OTHER_WORKER)
         return look(job_ids, using)
 
     monkeypatch.setattr(expiring, "_abandoned_before", slow_look)
 
     assert expire_dead() == []
-    assert row(job).worker == STRANGER
+    assert job_row(job).worker == OTHER_WORKER

@@ -19,23 +19,23 @@ from django_backwave.store.enqueue.enqueue import insert_many, insert_one
 from django_backwave.store.maintenance.expire import expire_waiting
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.portable import claim as portable
-from tests.store.races import behind, locked, needs_row_locks, race
+from tests.store.races import needs_row_locks, race_in_rounds, rows_locked, run_behind_transaction
 from tests.support.factories import (
     FAILED,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    contents,
+    attempts_of,
+    claim_again,
+    claimed_job,
+    job_row,
+    make_report,
     new_job,
-    ready,
-    reclaimed,
-    report,
-    row,
+    now_plus,
+    ready_job,
     second_connection,
-    send,
+    settle_reports,
+    snapshot_tables,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
@@ -56,7 +56,7 @@ def ids(rows):
 
 def assert_expired(job, **columns):
     """Assert that a job was cancelled for being late, and that nothing of an attempt was written."""
-    ended = row(job)
+    ended = job_row(job)
     expected = {
         "state": JobState.CANCELLED,
         "cause": "expired",
@@ -73,10 +73,10 @@ def assert_expired(job, **columns):
 
 
 def test_an_instant_is_stored_as_it_is():
-    job = new_job(expires=after(90))
+    job = new_job(expires=now_plus(90))
     insert_one(job, using="default", now=NOW)
 
-    assert row(job).expires_at == after(90)
+    assert job_row(job).expires_at == now_plus(90)
 
 
 @pytest.mark.parametrize("insert", [insert_one, lambda job, **options: insert_many([job], **options)])
@@ -86,16 +86,16 @@ def test_seconds_count_from_the_enqueue_by_the_databases_clock(insert):
     insert(virtual, using="default", now=NOW)
     insert(real, using="default")
 
-    assert (row(virtual).enqueued_at, row(virtual).expires_at) == (NOW, after(90))
-    assert row(real).expires_at - row(real).enqueued_at == timedelta(seconds=90)
+    assert (job_row(virtual).enqueued_at, job_row(virtual).expires_at) == (NOW, now_plus(90))
+    assert job_row(real).expires_at - job_row(real).enqueued_at == timedelta(seconds=90)
 
 
 def test_without_it_nothing_expires():
-    job = ready()
+    job = ready_job()
 
-    assert row(job).expires_at is None
-    assert sweep(now=after(10**8)) == []
-    assert ids(claim(now=after(10**8)).jobs) == {job.pk}
+    assert job_row(job).expires_at is None
+    assert sweep(now=now_plus(10**8)) == []
+    assert ids(claim(now=now_plus(10**8)).jobs) == {job.pk}
 
 
 # Claims.
@@ -103,21 +103,21 @@ def test_without_it_nothing_expires():
 
 def test_a_claim_takes_an_expired_job_as_cancelled():
     """It never runs: no attempt, no lease, no history."""
-    job = ready(expires_at=NOW, attempt=4, failures=2, started_at=after(-50), progress=[7])
+    job = ready_job(expires_at=NOW, attempt=4, failures=2, started_at=now_plus(-50), progress=[7])
 
     taken = claim()
 
     assert taken.jobs == []
     assert [(late.job_id, late.name) for late in taken.expired] == [(job.pk, job.name)]
-    assert_expired(job, attempt=4, failures=2, finished_at=NOW, started_at=after(-50), due_at=NOW)
-    assert attempts(job) == []
+    assert_expired(job, attempt=4, failures=2, finished_at=NOW, started_at=now_plus(-50), due_at=NOW)
+    assert attempts_of(job) == []
 
 
 def test_a_job_expires_at_its_very_instant():
-    job = ready(expires_at=after(0.000001))
+    job = ready_job(expires_at=now_plus(0.000001))
 
     assert ids(claim().jobs) == {job.pk}
-    assert row(job).expires_at == after(0.000001)
+    assert job_row(job).expires_at == now_plus(0.000001)
 
 
 def test_the_real_clock_decides():
@@ -129,69 +129,73 @@ def test_the_real_clock_decides():
 
     assert (ids(taken.jobs), ids(taken.expired)) == ({early.id}, {late.id})
     assert_expired(late)
-    assert row(late).finished_at >= row(late).expires_at
+    assert job_row(late).finished_at >= job_row(late).expires_at
 
 
 def test_expired_jobs_count_as_taken():
     """A claim goes in the queue's order, and does not step over them: the worker knows there may be more."""
-    jobs = [ready(priority=9 - number, expires_at=after(-1) if number % 2 else None) for number in range(6)]
+    jobs = [
+        ready_job(priority=9 - number, expires_at=now_plus(-1) if number % 2 else None) for number in range(6)
+    ]
 
     taken = claim(limit=4)
 
     assert [job.job_id for job in taken.jobs] == [jobs[0].pk, jobs[2].pk]
     assert ids(taken.expired) == {jobs[1].pk, jobs[3].pk}
-    assert [row(job).job_state for job in jobs[4:]] == [JobState.READY] * 2
+    assert [job_row(job).job_state for job in jobs[4:]] == [JobState.READY] * 2
 
 
 def test_a_job_that_is_not_due_yet_is_left_to_the_sweep():
-    job = ready(run_after=after(60), expires_at=after(-1))
+    job = ready_job(run_after=now_plus(60), expires_at=now_plus(-1))
 
     assert claim() == ClaimResult([], [])
     assert ids(sweep()) == {job.pk}
 
 
 def test_what_has_started_expires_no_more():
-    job = claimed(expires=90.0)
+    job = claimed_job(expires=90.0)
 
-    assert sweep(now=after(91)) == []
-    assert send(report(job), now=after(30)) == [SettleVerdict.APPLIED]
-    assert row(job).job_state is JobState.SUCCEEDED
+    assert sweep(now=now_plus(91)) == []
+    assert settle_reports(make_report(job), now=now_plus(30)) == [SettleVerdict.APPLIED]
+    assert job_row(job).job_state is JobState.SUCCEEDED
 
 
 @pytest.mark.parametrize("late", [claim, sweep], ids=["claim", "sweep"])
 def test_a_retry_expires_too(late):
     """Its failed attempt stays in the history, and it has no other."""
-    job = claimed(queue="default", expires=20.0, max_attempts=9)
-    send(report(job, FAILED), now=after(10))
-    assert row(job).due_at == after(18)
+    job = claimed_job(queue="default", expires=20.0, max_attempts=9)
+    settle_reports(make_report(job, FAILED), now=now_plus(10))
+    assert job_row(job).due_at == now_plus(18)
 
-    late(now=after(20))
+    late(now=now_plus(20))
 
     assert_expired(job, attempt=1, failures=1)
-    assert [attempt.outcome for attempt in attempts(job)] == ["failed"]
+    assert [attempt.outcome for attempt in attempts_of(job)] == ["failed"]
 
 
 def test_a_retry_in_time_runs():
-    job = claimed(queue="default", expires=20.0)
-    send(report(job, FAILED), now=after(10))
+    job = claimed_job(queue="default", expires=20.0)
+    settle_reports(make_report(job, FAILED), now=now_plus(10))
 
-    assert reclaimed(job, now=after(19)).attempt == 2
+    assert claim_again(job, now=now_plus(19)).attempt == 2
 
 
 def test_a_rival_that_was_quicker_is_left_alone(monkeypatch):
     """G3: where rows cannot be locked, a job that somebody took after it was picked stays as it is."""
-    jobs = [ready(expires_at=after(-1)) for _ in range(3)]
+    jobs = [ready_job(expires_at=now_plus(-1)) for _ in range(3)]
     look = portable.cancel_expired
 
     def slow_look(job_ids, **options):
-        Job.objects.filter(pk=jobs[1].pk).update(state=JobState.CANCELLED, finished_at=after(-1), cause="x")
+        Job.objects.filter(pk=jobs[1].pk).update(
+            state=JobState.CANCELLED, finished_at=now_plus(-1), cause="x"
+        )
         return look(job_ids, **options)
 
     monkeypatch.setattr(portable, "cancel_expired", slow_look)
     monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
     assert ids(claim().expired) == {jobs[0].pk, jobs[2].pk}
-    assert row(jobs[1]).cause == "x"
+    assert job_row(jobs[1]).cause == "x"
 
 
 # The sweep.
@@ -199,30 +203,30 @@ def test_a_rival_that_was_quicker_is_left_alone(monkeypatch):
 
 @pytest.mark.parametrize("state", [JobState.READY, JobState.WAITING])
 def test_the_sweep_cancels_what_waits(state):
-    job, early = ready(state=state, expires_at=NOW), ready(state=state, expires_at=after(1))
+    job, early = ready_job(state=state, expires_at=NOW), ready_job(state=state, expires_at=now_plus(1))
 
     assert ids(sweep()) == {job.pk}
 
     assert_expired(job, attempt=0, finished_at=NOW)
-    assert row(early).job_state is state
+    assert job_row(early).job_state is state
 
 
 @pytest.mark.parametrize(
     "state", sorted(set(JobState) - {JobState.READY, JobState.WAITING, JobState.RUNNING})
 )
 def test_the_sweep_changes_no_finished_job(state):
-    ready(state=state, expires_at=after(-1), finished_at=after(-9))
-    before = contents()
+    ready_job(state=state, expires_at=now_plus(-1), finished_at=now_plus(-9))
+    before = snapshot_tables()
 
     assert sweep() == []
     assert claim() == ClaimResult([], [])
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 def test_the_sweep_is_bounded():
     """G12: over both states together, those that expired first before the others."""
-    jobs = [ready(expires_at=after(-number)) for number in range(3)]
-    waiting = ready(state=JobState.WAITING, expires_at=after(-0.5))
+    jobs = [ready_job(expires_at=now_plus(-number)) for number in range(3)]
+    waiting = ready_job(state=JobState.WAITING, expires_at=now_plus(-0.5))
 
     assert ids(sweep(limit=2)) == {jobs[1].pk, jobs[2].pk}
     assert ids(sweep(limit=2)) == {jobs[0].pk, waiting.pk}
@@ -231,7 +235,7 @@ def test_the_sweep_is_bounded():
 
 def test_an_idle_sweep_only_reads(django_assert_num_queries):
     """On SQLite it takes no write lock for nothing."""
-    ready(expires_at=after(1))
+    ready_job(expires_at=now_plus(1))
 
     with django_assert_num_queries(1 if connection.vendor == "postgresql" else 2) as sent:
         sweep()
@@ -243,15 +247,15 @@ def test_an_idle_sweep_only_reads(django_assert_num_queries):
 
 
 def test_an_operators_cancel_keeps_its_cause():
-    job = ready(expires_at=after(5))
+    job = ready_job(expires_at=now_plus(5))
     cancel([job.pk], using="default", now=NOW)
 
-    assert sweep(now=after(6)) == []
-    assert row(job).cause == "cancel requested"
+    assert sweep(now=now_plus(6)) == []
+    assert job_row(job).cause == "cancel requested"
 
 
 def test_an_expired_job_is_finished_for_a_cancel():
-    job = ready(expires_at=NOW)
+    job = ready_job(expires_at=NOW)
     claim()
 
     assert cancel([job.pk], using="default")[job.pk] is CancelResult.ALREADY_FINISHED
@@ -259,12 +263,12 @@ def test_an_expired_job_is_finished_for_a_cancel():
 
 def test_a_requeued_job_expires_no_more():
     """G8."""
-    job = ready(expires_at=NOW)
+    job = ready_job(expires_at=NOW)
     claim()
 
-    assert requeue([job.pk], using="default", now=after(9))[job.pk] is RequeueResult.REQUEUED
-    assert (row(job).expires_at, row(job).cause, row(job).finished_at) == (None, "", None)
-    assert ids(claim(now=after(9)).jobs) == {job.pk}
+    assert requeue([job.pk], using="default", now=now_plus(9))[job.pk] is RequeueResult.REQUEUED
+    assert (job_row(job).expires_at, job_row(job).cause, job_row(job).finished_at) == (None, "", None)
+    assert ids(claim(now=now_plus(9)).jobs) == {job.pk}
 
 
 # Races.
@@ -272,9 +276,9 @@ def test_a_requeued_job_expires_no_more():
 
 @committing
 def test_a_locked_row_is_passed_over_and_comes_later():
-    job = ready(expires_at=NOW)
+    job = ready_job(expires_at=NOW)
 
-    with locked(job):
+    with rows_locked(job):
         assert claim() == ClaimResult([], [])
         assert sweep() == []
 
@@ -285,7 +289,7 @@ def test_a_locked_row_is_passed_over_and_comes_later():
 @pytest.mark.parametrize("first", [claim, sweep], ids=["claim", "sweep"])
 def test_two_open_transactions_share_the_late_ones(first):
     needs_row_locks()
-    jobs = [ready(expires_at=after(-1)) for _ in range(4)]
+    jobs = [ready_job(expires_at=now_plus(-1)) for _ in range(4)]
     with second_connection() as other, transaction.atomic(using=other):
         taken = first(limit=2, using=other)
         one = ids(taken.expired if first is claim else taken)
@@ -300,9 +304,9 @@ def test_two_open_transactions_share_the_late_ones(first):
 @pytest.mark.parametrize("first", [claim, sweep], ids=["claim", "sweep"])
 def test_a_cancel_behind_an_open_expiry_finds_it_finished(first):
     """G8."""
-    job = ready(expires_at=NOW)
+    job = ready_job(expires_at=NOW)
 
-    told = behind(lambda other: first(using=other), lambda: cancel([job.pk], using="default"))
+    told = run_behind_transaction(lambda other: first(using=other), lambda: cancel([job.pk], using="default"))
 
     assert told == {job.pk: CancelResult.ALREADY_FINISHED}
     assert_expired(job)
@@ -312,17 +316,17 @@ def test_a_cancel_behind_an_open_expiry_finds_it_finished(first):
 @pytest.mark.slow
 def test_claims_and_sweeps_race():
     """Each late job is cancelled by exactly one of them; each other one is claimed by exactly one."""
-    jobs = [ready(expires_at=after(-1) if number % 2 else after(99)) for number in range(120)]
+    jobs = [ready_job(expires_at=now_plus(-1) if number % 2 else now_plus(99)) for number in range(120)]
 
     def work(worker):
         return lambda _: claim(limit=7, worker=worker)
 
-    shares = race(20, work(WORKER), work(STRANGER), lambda _: ClaimResult([], sweep(limit=5)))
+    shares = race_in_rounds(20, work(WORKER), work(OTHER_WORKER), lambda _: ClaimResult([], sweep(limit=5)))
 
     all_taken = [*chain.from_iterable(shares), claim()]
     got = [job.job_id for taken in all_taken for job in taken.jobs]
     late = [job.job_id for taken in all_taken for job in taken.expired]
     assert sorted(got) == sorted(job.pk for job in jobs[::2])
     assert sorted(late) == sorted(job.pk for job in jobs[1::2])
-    assert {row(job).attempt for job in jobs[1::2]} == {0}
-    assert {row(job).attempt for job in jobs[::2]} == {1}
+    assert {job_row(job).attempt for job in jobs[1::2]} == {0}
+    assert {job_row(job).attempt for job in jobs[::2]} == {1}

@@ -13,24 +13,24 @@ from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.store.maintenance import expire as expiring
-from tests.store.races import locked, needs_row_locks, race
+from tests.store.races import needs_row_locks, race_in_rounds, rows_locked
 from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    lapsed,
-    outcomes,
-    ready,
-    reclaimed,
-    report,
-    row,
+    attempt_outcomes,
+    attempts_of,
+    claim_again,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
+    now_plus,
+    ready_job,
     second_connection,
-    send,
+    settle_reports,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first]
@@ -43,13 +43,13 @@ def expire(*, jitter=float, limit=100, using="default", now=NOW):
 
 def test_a_lapsed_lease_goes_back():
     """G2, G6: the job of a worker that fell silent is READY again at once, with one failure."""
-    job = lapsed()
+    job = job_with_expired_lease()
 
     [swept] = expire()
 
     assert (swept.key, swept.name, swept.worker) == (job.key, job.name, WORKER)
     assert swept.state is JobState.READY
-    back = row(job)
+    back = job_row(job)
     assert (back.state, back.failures, back.attempt) == (JobState.READY, 1, 1)
     assert (back.due_at, back.cause, back.finished_at) == (NOW, "lease lapsed", None)
     assert (back.worker, back.lease_expires_at) == ("", None)
@@ -57,41 +57,41 @@ def test_a_lapsed_lease_goes_back():
 
 def test_the_history_of_an_abandoned_attempt():
     """G6: the history says who let the job down, and when it had started."""
-    job = lapsed(worker=STRANGER)
-    Job.objects.update(started_at=after(-9))
+    job = job_with_expired_lease(worker=OTHER_WORKER)
+    Job.objects.update(started_at=now_plus(-9))
 
     expire()
 
-    [attempt] = attempts(job)
-    assert (attempt.number, attempt.outcome, attempt.worker) == (1, "abandoned", STRANGER)
-    assert (attempt.started_at, attempt.finished_at) == (after(-9), NOW)
+    [attempt] = attempts_of(job)
+    assert (attempt.number, attempt.outcome, attempt.worker) == (1, "abandoned", OTHER_WORKER)
+    assert (attempt.started_at, attempt.finished_at) == (now_plus(-9), NOW)
 
 
 def test_live_leases_are_left_alone():
     """G3: a lease lapses at its very end and not before; what does not run has none."""
-    claimed(), ready(), ready(state=JobState.SUCCEEDED)
+    claimed_job(), ready_job(), ready_job(state=JobState.SUCCEEDED)
 
-    assert expire(now=after(LEASE - 0.000001)) == []
-    assert len(expire(now=after(LEASE))) == 1
+    assert expire(now=now_plus(LEASE - 0.000001)) == []
+    assert len(expire(now=now_plus(LEASE))) == 1
 
 
 def test_the_real_clock_sweeps():
     """G10: without a virtual clock the database's tells which leases are over."""
-    dead, _live = claimed(now=None, lease=0), claimed(now=None, lease=60)
+    dead, _live = claimed_job(now=None, lease=0), claimed_job(now=None, lease=60)
 
     assert [lease.key for lease in expire(now=None)] == [dead.key]
 
 
 def test_first_abandonment_is_due_at_once_and_later_ones_back_off():
     """G6: the first crash costs no time; a job that kills its workers waits longer."""
-    job = lapsed(max_attempts=9)
+    job = job_with_expired_lease(max_attempts=9)
     waits = []
 
     for _ in range(4):
-        [_swept] = expire(jitter=lambda: 0.5, now=after(0))
-        waits.append((row(job).due_at - NOW).total_seconds())
-        Job.objects.update(due_at=after(-LEASE))
-        job = reclaimed(job, now=after(-LEASE))
+        [_swept] = expire(jitter=lambda: 0.5, now=now_plus(0))
+        waits.append((job_row(job).due_at - NOW).total_seconds())
+        Job.objects.update(due_at=now_plus(-LEASE))
+        job = claim_again(job, now=now_plus(-LEASE))
 
     assert waits == [0, 12, 50, 50]  # of 16 chance took a quarter, and then it drew half of the cap
 
@@ -105,93 +105,100 @@ def test_first_abandonment_is_due_at_once_and_later_ones_back_off():
     ],
 )
 def test_an_attempt_that_a_shutdown_cut_off_says_so(cause, max_attempts, state, outcome, failures):
-    job = lapsed(max_attempts=max_attempts)
+    job = job_with_expired_lease(max_attempts=max_attempts)
     Job.objects.update(cause=cause)
 
     expire()
 
-    assert (row(job).state, row(job).failures, row(job).cause) == (state, failures, CUT_OFF_MESSAGE)
+    assert (job_row(job).state, job_row(job).failures, job_row(job).cause) == (
+        state,
+        failures,
+        CUT_OFF_MESSAGE,
+    )
     assert list(Attempt.objects.values_list("outcome", "message")) == [(outcome, CUT_OFF_MESSAGE)]
 
 
 def test_a_shutdown_does_not_undo_a_cancel():
-    job = lapsed()
+    job = job_with_expired_lease()
     Job.objects.update(cause=SHUTDOWN_CAUSE, cancel_requested_at=NOW)
 
     expire()
 
-    assert (row(job).state, outcomes(job)) == (JobState.CANCELLED, [(1, "abandoned")])
+    assert (job_row(job).state, attempt_outcomes(job)) == (JobState.CANCELLED, [(1, "abandoned")])
 
 
 def test_a_shutdown_excuses_no_later_crash():
-    job = lapsed()
+    job = job_with_expired_lease()
     Job.objects.update(cause=SHUTDOWN_CAUSE)
     expire()
-    reclaimed(job)
+    claim_again(job)
 
-    expire(now=after(LEASE))
+    expire(now=now_plus(LEASE))
 
-    assert (outcomes(job), row(job).cause) == ([(1, "released"), (2, "abandoned")], "lease lapsed")
+    assert (attempt_outcomes(job), job_row(job).cause) == (
+        [(1, "released"), (2, "abandoned")],
+        "lease lapsed",
+    )
 
 
 def test_a_failure_before_is_no_abandonment():
     """G6: after an ordinary failure the first abandonment is still due at once."""
-    job = claimed(now=after(-999))
-    send(report(job, FAILED), now=after(-998))
-    reclaimed(job, now=after(-LEASE))
+    job = claimed_job(now=now_plus(-999))
+    settle_reports(make_report(job, FAILED), now=now_plus(-998))
+    claim_again(job, now=now_plus(-LEASE))
 
     expire()
 
-    assert (row(job).due_at, row(job).failures) == (NOW, 2)
+    assert (job_row(job).due_at, job_row(job).failures) == (NOW, 2)
 
 
 def test_failures_used_up():
     """G6: a job that kills its worker is dead-lettered after max_attempts and does not loop."""
-    job = lapsed(failures=2, max_attempts=3)
+    job = job_with_expired_lease(failures=2, max_attempts=3)
 
     [swept] = expire()
 
-    dead = row(job)
+    dead = job_row(job)
     assert swept.state is JobState.DEAD_LETTERED
     assert (dead.state, dead.failures, dead.finished_at) == (JobState.DEAD_LETTERED, 3, NOW)
-    assert (dead.cause, outcomes(job)) == ("lease lapsed", [(1, "abandoned")])
+    assert (dead.cause, attempt_outcomes(job)) == ("lease lapsed", [(1, "abandoned")])
 
 
 @pytest.mark.parametrize("failures", [0, 2])
 def test_cancel_requested(failures):
     """G8: a lapsed job whose cancel was requested is CANCELLED and never runs again."""
-    job = lapsed(failures=failures, max_attempts=3, cancel_requested_at=after(-1))
+    job = job_with_expired_lease(failures=failures, max_attempts=3, cancel_requested_at=now_plus(-1))
 
     [swept] = expire()
 
-    ended = row(job)
+    ended = job_row(job)
     assert swept.state is JobState.CANCELLED
     assert (ended.state, ended.finished_at) == (JobState.CANCELLED, NOW)
-    assert (ended.cause, ended.cancel_requested_at) == ("cancel requested", after(-1))
+    assert (ended.cause, ended.cancel_requested_at) == ("cancel requested", now_plus(-1))
     assert (ended.worker, ended.lease_expires_at) == ("", None)
-    assert outcomes(job) == [(1, "abandoned")]
+    assert attempt_outcomes(job) == [(1, "abandoned")]
 
 
 def test_being_lost_ends_being_unroutable():
     """A job that some worker could route starts a new series when it is unroutable again."""
-    job = lapsed(unroutable_since=after(-99))
+    job = job_with_expired_lease(unroutable_since=now_plus(-99))
 
     expire()
 
-    assert row(job).unroutable_since is None
+    assert job_row(job).unroutable_since is None
 
 
 def test_no_handler_is_needed():
     """G2: the row says it all, so that a worker sweeps jobs that its code does not know."""
-    job = lapsed(name="gone.module.task", payload='{"args":[1],"kwargs":{"new":2}}')
+    job = job_with_expired_lease(name="gone.module.task", payload='{"args":[1],"kwargs":{"new":2}}')
 
     assert [lease.name for lease in expire()] == ["gone.module.task"]
-    assert row(job).payload == {"args": [1], "kwargs": {"new": 2}}
+    assert job_row(job).payload == {"args": [1], "kwargs": {"new": 2}}
 
 
 def test_bounded_oldest_first():
     """A sweep disposes of so many leases at most, those that lapsed first before the others."""
-    jobs = [claimed(now=after(-LEASE - seconds)) for seconds in (1, 3, 2, 0)]
+    jobs = [claimed_job(now=now_plus(-LEASE - seconds)) for seconds in (1, 3, 2, 0)]
 
     slices = [[lease.key for lease in expire(limit=limit)] for limit in (2, 1, 9, 9)]
 
@@ -206,44 +213,44 @@ def test_bounded_oldest_first():
 
 def test_a_lease_renewed_in_between_is_left_alone():
     """G4: where rows cannot be locked, a lease that was renewed after the sweep read it lives on."""
-    jobs = [lapsed(), lapsed()]
+    jobs = [job_with_expired_lease(), job_with_expired_lease()]
 
     def slow_jitter():
-        Job.objects.filter(pk=jobs[1].job_id).update(lease_expires_at=after(LEASE))
+        Job.objects.filter(pk=jobs[1].job_id).update(lease_expires_at=now_plus(LEASE))
         return 0.0
 
     assert [lease.key for lease in expire(jitter=slow_jitter)] == [jobs[0].key]
-    assert (row(jobs[1]).state, row(jobs[1]).failures) == (JobState.RUNNING, 0)
-    assert outcomes(jobs[1]) == []
+    assert (job_row(jobs[1]).state, job_row(jobs[1]).failures) == (JobState.RUNNING, 0)
+    assert attempt_outcomes(jobs[1]) == []
 
 
 def test_jitter_is_drawn_for_each_job():
     """Jobs that were lost together do not come back together."""
-    jobs = [lapsed() for _ in range(2)]
+    jobs = [job_with_expired_lease() for _ in range(2)]
     for job in jobs:
         Attempt.objects.create(job_id=job.job_id, number=0, worker="x", finished_at=NOW, outcome="abandoned")
     draws = iter([0.0, 1.0])
 
     expire(jitter=lambda: next(draws))
 
-    assert {row(job).due_at for job in jobs} == {after(8), after(4)}
+    assert {job_row(job).due_at for job in jobs} == {now_plus(8), now_plus(4)}
 
 
 def test_a_leftover_in_the_history_stops_no_sweep():
     """G2: a row of the history that should not be there does not keep the others from being swept."""
-    jobs = [lapsed(), lapsed()]
+    jobs = [job_with_expired_lease(), job_with_expired_lease()]
     Attempt.objects.create(
         job_id=jobs[0].job_id, number=1, worker="by hand", finished_at=NOW, outcome="failed"
     )
 
     assert len(expire()) == 2
-    assert [row(job).state for job in jobs] == [JobState.READY] * 2
-    assert [outcomes(job) for job in jobs] == [[(1, "failed")], [(1, "abandoned")]]
+    assert [job_row(job).state for job in jobs] == [JobState.READY] * 2
+    assert [attempt_outcomes(job) for job in jobs] == [[(1, "failed")], [(1, "abandoned")]]
 
 
 def test_the_newest_attempts_are_kept():
     """A job keeps its newest hundred attempts, also when nobody but the sweep writes them."""
-    job = lapsed(attempt=KEPT_ATTEMPTS, max_attempts=999)
+    job = job_with_expired_lease(attempt=KEPT_ATTEMPTS, max_attempts=999)
     Attempt.objects.bulk_create(
         Attempt(job_id=job.job_id, number=n, worker=WORKER, finished_at=NOW, outcome="abandoned")
         for n in range(1, KEPT_ATTEMPTS + 1)
@@ -251,34 +258,34 @@ def test_the_newest_attempts_are_kept():
 
     expire()
 
-    assert [each.number for each in attempts(job)] == list(range(2, KEPT_ATTEMPTS + 2))
+    assert [each.number for each in attempts_of(job)] == list(range(2, KEPT_ATTEMPTS + 2))
 
 
 @pytest.mark.parametrize("reclaim", [False, True])
 def test_a_late_resend_after_the_sweep_is_stale(reclaim):
     """G4: an `abandoned` row under a worker's name never tells it that its report was applied."""
-    job = lapsed()
+    job = job_with_expired_lease()
     expire()
     if reclaim:
-        reclaimed(job, worker=STRANGER)
+        claim_again(job, worker=OTHER_WORKER)
 
-    assert [attempt.worker for attempt in attempts(job)] == [WORKER]
-    assert send(report(job, sent_before=True)) == [SettleVerdict.STALE]
-    assert outcomes(job) == [(1, "abandoned")]
+    assert [attempt.worker for attempt in attempts_of(job)] == [WORKER]
+    assert settle_reports(make_report(job, sent_before=True)) == [SettleVerdict.STALE]
+    assert attempt_outcomes(job) == [(1, "abandoned")]
 
 
 def test_a_late_resend_after_a_cancelling_sweep_is_stale():
     """G4, G8: nor does it when the sweep cancelled the job."""
-    job = lapsed(cancel_requested_at=NOW)
+    job = job_with_expired_lease(cancel_requested_at=NOW)
     expire()
 
-    assert send(report(job, sent_before=True)) == [SettleVerdict.STALE]
+    assert settle_reports(make_report(job, sent_before=True)) == [SettleVerdict.STALE]
 
 
 def test_a_few_statements_a_lease(django_assert_max_num_queries):
     """G12: beside a guarded UPDATE for each lease nothing grows."""
     for _ in range(20):
-        lapsed()
+        job_with_expired_lease()
 
     with django_assert_max_num_queries(20 + 6):
         assert len(expire()) == 20
@@ -287,9 +294,9 @@ def test_a_few_statements_a_lease(django_assert_max_num_queries):
 @committing
 def test_a_locked_row_delays_no_sweep():
     """G2: a lapsed lease whose row somebody has locked waits for the next sweep; the others do not."""
-    free, stuck = lapsed(), lapsed()
+    free, stuck = job_with_expired_lease(), job_with_expired_lease()
 
-    with locked(stuck):
+    with rows_locked(stuck):
         assert [lease.key for lease in expire()] == [free.key]
 
     assert [lease.key for lease in expire()] == [stuck.key]
@@ -300,7 +307,7 @@ def test_two_open_sweeps_share_the_leases():
     """G2: a sweep that has not committed keeps its leases to itself, and no other waits for it."""
     needs_row_locks()
     for _ in range(5):
-        lapsed()
+        job_with_expired_lease()
     with second_connection() as other, transaction.atomic(using=other):
         first = expire(limit=3, using=other)
 
@@ -314,27 +321,27 @@ def test_two_open_sweeps_share_the_leases():
 @pytest.mark.slow
 def test_racing_sweeps_take_each_lease_once():
     """G2: each lapsed lease is disposed of by exactly one of two sweeps at the same instant."""
-    jobs = [lapsed(max_attempts=99) for _ in range(60)]
+    jobs = [job_with_expired_lease(max_attempts=99) for _ in range(60)]
 
     def sweep(_):
         return [lease.key for lease in expire(limit=5)]
 
-    shares = race(12, sweep, sweep, sweep)
+    shares = race_in_rounds(12, sweep, sweep, sweep)
 
     swept = Counter(key for sweeps in shares for keys in sweeps for key in keys)
     assert swept == Counter(job.key for job in jobs)
-    assert {row(job).failures for job in jobs} == {1}
-    assert {tuple(outcomes(job)) for job in jobs} == {((1, "abandoned"),)}
+    assert {job_row(job).failures for job in jobs} == {1}
+    assert {tuple(attempt_outcomes(job)) for job in jobs} == {((1, "abandoned"),)}
 
 
 @pytest.mark.parametrize(
     "change",
-    [{"worker": STRANGER}, {"attempt": 7}, {"lease_expires_at": after(60)}],
+    [{"worker": OTHER_WORKER}, {"attempt": 7}, {"lease_expires_at": now_plus(60)}],
     ids=["another worker's", "another attempt's", "renewed"],
 )
 def test_a_lease_that_changed_hands_in_between_is_left_alone(monkeypatch, change):
     """G3: where rows cannot be locked, a lease that was lapsed when it was picked may be another's by now."""
-    job = lapsed()
+    job = job_with_expired_lease()
     look = expiring._abandoned_before
 
     def slow_look(job_ids, using):
@@ -345,5 +352,5 @@ def test_a_lease_that_changed_hands_in_between_is_left_alone(monkeypatch, change
 
     assert expire() == []
 
-    assert row(job).job_state is JobState.RUNNING
-    assert attempts(job) == []
+    assert job_row(job).job_state is JobState.RUNNING
+    assert attempts_of(job) == []

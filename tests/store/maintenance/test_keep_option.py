@@ -25,7 +25,7 @@ from django_backwave.testing import run_jobs
 from django_backwave.worker.database.outages import FailoverDetector
 from django_backwave.worker.pruner import Pruner
 from django_backwave.worker.watched import Watched
-from tests.worker.support import runtime
+from tests.worker.support import make_runtime
 
 pytestmark = [pytest.mark.django_db(databases=["default", "other"]), pytest.mark.rest]
 
@@ -60,7 +60,7 @@ def other():
 
 
 def pruner(using="default"):
-    shared = runtime()
+    shared = make_runtime()
     shared.using = using
     made = Pruner(shared, Watched("poller"))
     made._has_failed = True  # no other thread, which would not see the test's transaction

@@ -20,8 +20,17 @@ from django_backwave.store.maintenance.retention import (
     prune_workers,
 )
 from tests.app.models import Export, Invoice
-from tests.store.races import locked, needs_row_locks
-from tests.support.factories import NOW, WORKER, after, claimed, new_job, outcomes, ready, second_connection
+from tests.store.races import needs_row_locks, rows_locked
+from tests.support.factories import (
+    NOW,
+    WORKER,
+    attempt_outcomes,
+    claimed_job,
+    new_job,
+    now_plus,
+    ready_job,
+    second_connection,
+)
 
 pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)
@@ -35,9 +44,9 @@ def prune(*, keep_done=DONE, keep_dead=DEAD, limit=100, now=NOW):
 
 def ended(state, ago):
     """Return a job with one attempt that ended some seconds ago."""
-    job = ready(state=state, finished_at=after(-ago))
+    job = ready_job(state=state, finished_at=now_plus(-ago))
     Attempt.objects.create(
-        job_id=job.pk, number=1, worker=WORKER, finished_at=after(-ago), outcome="succeeded"
+        job_id=job.pk, number=1, worker=WORKER, finished_at=now_plus(-ago), outcome="succeeded"
     )
     return job
 
@@ -84,7 +93,7 @@ def test_age_and_class_decide(state):
 
     assert prune() == 1
     assert left() == {young.pk}
-    assert prune(now=after(0.000001)) == 1
+    assert prune(now=now_plus(0.000001)) == 1
 
 
 def test_a_class_may_be_kept_for_ever():
@@ -101,10 +110,10 @@ def test_a_class_may_be_kept_for_ever():
 
 def test_what_has_not_ended_stays():
     """G2: no job is ever pruned before it ended, however old it is."""
-    waiting, due = ready(state=JobState.WAITING), ready()
-    running = claimed()
+    waiting, due = ready_job(state=JobState.WAITING), ready_job()
+    running = claimed_job()
 
-    assert prune(now=after(10**8)) == 0
+    assert prune(now=now_plus(10**8)) == 0
     assert left() == {waiting.pk, due.pk, running.job_id}
 
 
@@ -125,7 +134,7 @@ def test_attempts_go_with_exactly_their_jobs():
 
     prune()
 
-    assert (outcomes(old), outcomes(young)) == ([], [(1, "succeeded")])
+    assert (attempt_outcomes(old), attempt_outcomes(young)) == ([], [(1, "succeeded")])
 
 
 def test_what_hangs_on_a_job_goes_by_its_own_rule():
@@ -159,8 +168,8 @@ def test_signals_of_deletion_are_sent():
 
 def test_the_real_clock_prunes():
     """G10: without a virtual clock the database's tells what is old."""
-    ready(state=JobState.SUCCEEDED, finished_at=after(-(10**9)))
-    young = ready(state=JobState.SUCCEEDED, now=None)
+    ready_job(state=JobState.SUCCEEDED, finished_at=now_plus(-(10**9)))
+    young = ready_job(state=JobState.SUCCEEDED, now=None)
     Job.objects.filter(pk=young.pk).update(finished_at=young.enqueued_at)
 
     assert prune(now=None) == 1
@@ -181,7 +190,7 @@ def test_a_locked_job_delays_no_prune():
     """A job whose row somebody has locked waits for the next prune; the others do not."""
     stuck, free = ended(JobState.SUCCEEDED, 102), ended(JobState.SUCCEEDED, 101)
 
-    with locked(stuck):
+    with rows_locked(stuck):
         assert prune() == 1
 
     assert free.pk not in left()
@@ -194,9 +203,9 @@ def test_silent_workers_are_forgotten():
     for name, silence in (("gone", WORKER_RETENTION_SECONDS + 1), ("there", WORKER_RETENTION_SECONDS)):
         Worker.objects.create(
             name=name, host="h", pid=1, started_at=NOW, names=[], concurrency=1, version="1",
-            seen_at=after(-silence),
+            seen_at=now_plus(-silence),
         )  # fmt: skip
-    job = claimed(worker="gone")
+    job = claimed_job(worker="gone")
 
     assert prune_workers(using="default", now=NOW) == 1
     assert [worker.name for worker in Worker.objects.all()] == ["there"]

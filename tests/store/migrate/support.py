@@ -16,12 +16,12 @@ from django.db.migrations.loader import MigrationLoader
 from django_backwave import migrations
 
 SQUASHED = "squashed_0001_to_0030"
-NAMES = sorted({module.name for module in pkgutil.iter_modules(migrations.__path__)} - {SQUASHED})
-OLD = "old"
+MIGRATION_NAMES = sorted({module.name for module in pkgutil.iter_modules(migrations.__path__)} - {SQUASHED})
+OLD_ALIAS = "old"
 
 
 @contextmanager
-def alias(name, like, **changes):
+def extra_alias(name, like, **changes):
     """Give one more connection, with the settings of another one."""
     connections[name] = connections[like].copy(name)
     connections[name].settings_dict |= changes
@@ -34,24 +34,26 @@ def alias(name, like, **changes):
 
 @contextmanager
 def database_at(migration):
-    """Give the alias `OLD` for a new database that has been migrated that far."""
+    """Give the alias `OLD_ALIAS` for a new database that has been migrated that far."""
     if connection.vendor == "sqlite":
-        with TemporaryDirectory() as folder, alias(OLD, "default", NAME=f"{folder}/old"):
+        with TemporaryDirectory() as folder, extra_alias(OLD_ALIAS, "default", NAME=f"{folder}/old"):
             migrate(migration)
             yield f"{folder}/old"
         return
     name = f"{connection.settings_dict['NAME']}_old"
-    ask("default", f"DROP DATABASE IF EXISTS {name}")
-    ask("default", f"CREATE DATABASE {name} {'CHARACTER SET utf8mb4' * (connection.vendor == 'mysql')}")
+    query_value("default", f"DROP DATABASE IF EXISTS {name}")
+    query_value(
+        "default", f"CREATE DATABASE {name} {'CHARACTER SET utf8mb4' * (connection.vendor == 'mysql')}"
+    )
     try:
-        with alias(OLD, "default", NAME=name):
+        with extra_alias(OLD_ALIAS, "default", NAME=name):
             migrate(migration)
             yield name
     finally:
-        ask("default", f"DROP DATABASE {name} {'(FORCE)' * (connection.vendor == 'postgresql')}")
+        query_value("default", f"DROP DATABASE {name} {'(FORCE)' * (connection.vendor == 'postgresql')}")
 
 
-def migrate(*target, using=OLD, **options):
+def migrate(*target, using=OLD_ALIAS, **options):
     """Run `migrate` for this app, and return what it printed."""
     if django.VERSION < (6, 0) and target and target[0] != "zero":
         _begin_one_by_one(using)
@@ -64,13 +66,13 @@ def migrate(*target, using=OLD, **options):
 def _begin_one_by_one(using):
     """Apply the first migration: Django 5.2 can't take an empty database into the middle of a squash."""
     executor = MigrationExecutor(connections[using])
-    first = ("django_backwave", NAMES[0])
+    first = ("django_backwave", MIGRATION_NAMES[0])
     if first not in executor.loader.applied_migrations:
         executor.loader = MigrationLoader(connections[using], replace_migrations=False)
         executor.migrate([first])
 
 
-def ask(using, sql):
+def query_value(using, sql):
     """Run a statement, and return its first value."""
     with connections[using].cursor() as cursor:
         cursor.execute(sql)
@@ -78,10 +80,10 @@ def ask(using, sql):
 
 
 @contextmanager
-def reader(table="django_backwave_job"):
+def open_reader(table="django_backwave_job"):
     """Read a table as a backup does, and keep the transaction open. Give the id of the session."""
     postgres = connection.vendor == "postgresql"
-    with alias("reader", OLD):
-        ask("reader", "BEGIN ISOLATION LEVEL REPEATABLE READ" if postgres else "BEGIN")
-        ask("reader", f"SELECT COUNT(*) FROM {table}")  # noqa: S608
-        yield ask("reader", "SELECT pg_backend_pid()" if postgres else "SELECT CONNECTION_ID()")
+    with extra_alias("reader", OLD_ALIAS):
+        query_value("reader", "BEGIN ISOLATION LEVEL REPEATABLE READ" if postgres else "BEGIN")
+        query_value("reader", f"SELECT COUNT(*) FROM {table}")  # noqa: S608
+        yield query_value("reader", "SELECT pg_backend_pid()" if postgres else "SELECT CONNECTION_ID()")

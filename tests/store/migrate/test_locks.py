@@ -14,12 +14,27 @@ from django.db import OperationalError, connection, connections, transaction
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor_checks.schema import check_migrations, check_schema
-from tests.store.migrate.support import NAMES, OLD, alias, ask, database_at, migrate, reader
-from tests.support.databases import described
+from tests.store.migrate.support import (
+    MIGRATION_NAMES,
+    OLD_ALIAS,
+    database_at,
+    extra_alias,
+    migrate,
+    open_reader,
+    query_value,
+)
+from tests.support.databases import describe_tables
 from tests.support.postgres_server import PostgresServer
-from tests.support.processes import command, wait_until
+from tests.support.processes import running_command, wait_until
 from tests.worker.database_servers import alias_on, pgbouncer
-from tests.worker.support import enqueue, outcomes, started, wait_for_renewal, wait_for_state, worker
+from tests.worker.support import (
+    attempt_history,
+    enqueue,
+    start_blocking_job,
+    wait_for_renewal,
+    wait_for_state,
+    worker,
+)
 
 pytestmark = [
     pytest.mark.slow,
@@ -42,32 +57,32 @@ TIMEOUTS = {
 
 def timeouts(using):
     question = "SHOW {}" if connection.vendor == "postgresql" else "SELECT @@SESSION.{}"
-    return [ask(using, question.format(name)) for name in TIMEOUTS[connection.vendor]]
+    return [query_value(using, question.format(name)) for name in TIMEOUTS[connection.vendor]]
 
 
-def assert_complete(using=OLD):
+def assert_complete(using=OLD_ALIAS):
     assert [*check_migrations(using=using), *check_schema(using=using)] == []
-    assert described(using) == described("default")
+    assert describe_tables(using) == describe_tables("default")
 
 
 @pytest.mark.process
 def test_no_heartbeat_or_enqueue_waits_long_behind_a_migration(tmp_path):
     def enqueue_behind_the_migration():
         """Enqueue as soon as a statement waits for its lock, and return how long that took."""
-        wait_until(lambda: ask("default", ALTERING[connection.vendor].format(name)), what=migration)
+        wait_until(lambda: query_value("default", ALTERING[connection.vendor].format(name)), what=migration)
         began = time.monotonic()
-        enqueue("hold", tmp_path, due_in=3600, using=OLD)
+        enqueue("hold", tmp_path, due_in=3600, using=OLD_ALIAS)
         return time.monotonic() - began
 
-    with database_at(NAMES[-1]) as name, worker(BACKWAVE_TEST_DATABASE_NAME=name):
-        held = started(tmp_path / "held", using=OLD)
+    with database_at(MIGRATION_NAMES[-1]) as name, worker(BACKWAVE_TEST_DATABASE_NAME=name):
+        held = start_blocking_job(tmp_path / "held", using=OLD_ALIAS)
         later = {
             "DJANGO_SETTINGS_MODULE": "tests.store.migrate.settings",
             "BACKWAVE_TEST_DATABASE_NAME": name,
         }
         with contextlib.ExitStack() as backup:
-            backup.enter_context(reader())
-            with command("migrate", "django_backwave", **later) as migration:
+            backup.enter_context(open_reader())
+            with running_command("migrate", "django_backwave", **later) as migration:
                 # All tries are alike. A slow machine can make one seem longer, so one short wait is proof.
                 wait_until(lambda: enqueue_behind_the_migration() < LONGEST_WAIT)
                 wait_for_renewal(held.job)
@@ -78,30 +93,30 @@ def test_no_heartbeat_or_enqueue_waits_long_behind_a_migration(tmp_path):
         wait_for_state(held.job, JobState.SUCCEEDED)
 
         assert migration.code == 0
-        assert "backwave_weight" in described(OLD)[Job._meta.db_table][1]
-        assert outcomes(held.job) == [(1, "succeeded")]
+        assert "backwave_weight" in describe_tables(OLD_ALIAS)[Job._meta.db_table][1]
+        assert attempt_history(held.job) == [(1, "succeeded")]
 
 
 def test_it_names_the_reader_gives_up_and_goes_on_later(settings):
     settings.BACKWAVE = {"MIGRATE_TIMEOUT": 2}
     printed = io.StringIO()
     with database_at("0009"):
-        before = timeouts(OLD)
-        with reader() as session, pytest.raises(CommandError) as raised:
+        before = timeouts(OLD_ALIAS)
+        with open_reader() as session, pytest.raises(CommandError) as raised:
             migrate(stdout=printed)
         said = str(raised.value)
 
         assert said.startswith("django_backwave.0012_latches gave up after 2 s: table django_backwave_job ")
         assert f"session {session} (user {connection.settings_dict['USER']}" in said
         assert f"pg_terminate_backend({session})." in said or f"KILL {session}." in said
-        exact = connection.vendor == "postgresql" or ask(OLD, "SELECT @@performance_schema")
+        exact = connection.vendor == "postgresql" or query_value(OLD_ALIAS, "SELECT @@performance_schema")
         assert ("probably" not in said) == bool(exact)
         assert printed.getvalue().count("Table django_backwave_job is in use by ") == 1
-        assert timeouts(OLD) == before
+        assert timeouts(OLD_ALIAS) == before
 
         assert "Done by an earlier run: CREATE TABLE" in migrate()
         assert_complete()
-        assert timeouts(OLD) == before
+        assert timeouts(OLD_ALIAS) == before
 
 
 @pytest.mark.parametrize("every", [7, pytest.param(1, marks=pytest.mark.extra)])
@@ -117,7 +132,7 @@ def test_it_can_be_interrupted_after_any_statement(every):
         return result
 
     def ends():
-        with contextlib.suppress(KeyboardInterrupt), connections[OLD].execute_wrapper(interrupt):
+        with contextlib.suppress(KeyboardInterrupt), connections[OLD_ALIAS].execute_wrapper(interrupt):
             return migrate()
 
     with database_at("0009"):
@@ -133,15 +148,15 @@ class TestAnIndex:
     def test_waits_for_a_writer_without_a_lock_that_blocks_others(self, settings):
         """A plain CREATE INDEX would ask for a ShareLock, behind which every other writer queues."""
         settings.BACKWAVE = {"MIGRATE_TIMEOUT": 0.2}
-        with database_at("0012"), alias("writer", OLD):
+        with database_at("0012"), extra_alias("writer", OLD_ALIAS):
             with transaction.atomic(using="writer"):
-                ask("writer", "DELETE FROM django_backwave_job")
+                query_value("writer", "DELETE FROM django_backwave_job")
                 with pytest.raises(CommandError, match="an index of django_backwave_job waits for"):
                     migrate()
 
             # Only a concurrent build gets as far as this beside a writer.
             assert (
-                ask(OLD, "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid")
+                query_value(OLD_ALIAS, "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid")
                 == "backwave_latching"
             )
             migrate()
@@ -150,7 +165,7 @@ class TestAnIndex:
     def test_names_an_old_snapshot_of_any_table(self, settings):
         settings.BACKWAVE = {"MIGRATE_TIMEOUT": 1.1}
         printed = io.StringIO()
-        with database_at("0012"), reader("django_migrations") as session:
+        with database_at("0012"), open_reader("django_migrations") as session:
             with pytest.raises(CommandError, match=f"waits for session {session} "):
                 migrate()
             settings.BACKWAVE = {"MIGRATE_TIMEOUT": 0.01}
@@ -162,19 +177,24 @@ class TestAnIndex:
     def test_that_the_server_still_builds_for_a_killed_run_is_waited_for(self):
         def waiting(verb):
             sql = "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = "
-            return ask("default", f"{sql} '{name}' AND query LIKE '{verb} INDEX%'")
+            return query_value("default", f"{sql} '{name}' AND query LIKE '{verb} INDEX%'")
 
         def run():
-            with alias(OLD, "default", NAME=name):
+            with extra_alias(OLD_ALIAS, "default", NAME=name):
                 migrate()
 
         def killed_run():
-            with alias(OLD, "default", NAME=name), contextlib.suppress(OperationalError):  # a deadlock
+            with (
+                extra_alias(OLD_ALIAS, "default", NAME=name),
+                contextlib.suppress(OperationalError),
+            ):  # a deadlock
                 columns = "(latching, id) WHERE latching IS NOT NULL"
-                ask(OLD, f"CREATE INDEX CONCURRENTLY backwave_latching ON django_backwave_job {columns}")
+                query_value(
+                    OLD_ALIAS, f"CREATE INDEX CONCURRENTLY backwave_latching ON django_backwave_job {columns}"
+                )
 
         with database_at("0012") as name, ThreadPoolExecutor(2) as pool:
-            with reader():
+            with open_reader():
                 first = pool.submit(killed_run)
                 wait_until(lambda: waiting("CREATE"))
                 second = pool.submit(run)
@@ -185,15 +205,15 @@ class TestAnIndex:
 
     def test_of_a_new_table_waits_for_no_snapshot(self, settings):
         settings.BACKWAVE = {"MIGRATE_TIMEOUT": 1}
-        with database_at("0013"), reader("django_migrations"):
+        with database_at("0013"), open_reader("django_migrations"):
             migrate()
 
             assert_complete()
 
     def test_is_not_ended_by_the_time_out_for_statements(self):
         with database_at("0012"):
-            ask(
-                OLD,
+            query_value(
+                OLD_ALIAS,
                 """
                 CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
                     ASSERT current_setting('statement_timeout') = '0';
@@ -204,7 +224,7 @@ class TestAnIndex:
             )
             migrate()
 
-            assert ask(OLD, "SHOW statement_timeout") == "77s"
+            assert query_value(OLD_ALIAS, "SHOW statement_timeout") == "77s"
 
     @pytest.mark.process
     def test_leaves_no_setting_in_a_poolers_session(self, tmp_path):
@@ -220,17 +240,17 @@ class TestAnIndex:
             migrate("0009", using="direct")
             with (
                 pgbouncer(server, tmp_path, ignored="options") as port,
-                alias("pooled", "direct", PORT=port),
-                alias("stranger", "pooled"),
+                extra_alias("pooled", "direct", PORT=port),
+                extra_alias("stranger", "pooled"),
                 connections["pooled"].execute_wrapper(look),
             ):
                 migrate("0012", using="pooled")
                 with transaction.atomic(using="direct"):
-                    ask("direct", "DELETE FROM django_backwave_job")
-                    ask("stranger", "SET statement_timeout = 500")  # as the role's own would be
+                    query_value("direct", "DELETE FROM django_backwave_job")
+                    query_value("stranger", "SET statement_timeout = 500")  # as the role's own would be
                     with pytest.raises(CommandError) as raised:
                         migrate(using="pooled")
-                    ask("stranger", "RESET statement_timeout")
+                    query_value("stranger", "RESET statement_timeout")
                 migrate(using="pooled")
 
             assert "run migrate again with settings that bypass the pooler" in str(raised.value)
@@ -239,7 +259,7 @@ class TestAnIndex:
 
     def test_inside_a_transaction_is_built_as_django_does(self):
         with database_at("0012"):
-            with transaction.atomic(using=OLD):
+            with transaction.atomic(using=OLD_ALIAS):
                 migrate()
 
             assert_complete()

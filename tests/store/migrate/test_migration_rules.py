@@ -12,7 +12,7 @@ from django.db import migrations, models
 
 import django_backwave
 from tests.store.migrate.releases import RELEASES
-from tests.store.migrate.support import NAMES
+from tests.store.migrate.support import MIGRATION_NAMES
 
 CHANGELOG = (Path(__file__).parents[3] / "CHANGELOG.md").read_text()
 
@@ -25,12 +25,14 @@ def test_a_new_migration_comes_with_a_new_version():
     """`pip install --upgrade` leaves the old code in place if both have one version."""
     version = django_backwave.__version__
 
-    assert RELEASES.get(version, NAMES[-1]) == NAMES[-1], f"{version} is released: raise the version"
+    assert RELEASES.get(version, MIGRATION_NAMES[-1]) == MIGRATION_NAMES[-1], (
+        f"{version} is released: raise the version"
+    )
 
 
 def test_each_migration_depends_on_the_numbered_one_before_it():
     """Going back to a release would skip a migration that depends on the squashed one."""
-    for before, name in pairwise(NAMES):
+    for before, name in pairwise(MIGRATION_NAMES):
         dependencies = import_module(f"django_backwave.migrations.{name}").Migration.dependencies
         assert dependencies == [("django_backwave", before)]
 
@@ -48,7 +50,7 @@ def is_harmless(operation, new_models):
     )
 
 
-@pytest.mark.parametrize("name", NAMES[NAMES.index(RELEASES["0.1.0"]) + 1 :])
+@pytest.mark.parametrize("name", MIGRATION_NAMES[MIGRATION_NAMES.index(RELEASES["0.1.0"]) + 1 :])
 def test_a_migration_adds_only_tables_indexes_and_plain_nullable_columns(name):
     operations = import_module(f"django_backwave.migrations.{name}").Migration.operations
     new_models = {one.name_lower for one in operations if isinstance(one, migrations.CreateModel)}

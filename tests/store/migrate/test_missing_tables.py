@@ -11,7 +11,7 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from django_backwave.models import Job, JobSequence
 from django_backwave.store.migrate import missing_tables
-from tests.store.migrate.support import NAMES, OLD, SQUASHED, database_at
+from tests.store.migrate.support import MIGRATION_NAMES, OLD_ALIAS, SQUASHED, database_at
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
@@ -66,7 +66,7 @@ def migrate_with(tmp_path, monkeypatch, settings):
         (folder / "0001_enqueue.py").write_text(text)
         monkeypatch.syspath_prepend(tmp_path)
         settings.MIGRATION_MODULES = {"app": package}
-        call_command("migrate", "app", database=OLD, verbosity=0, skip_checks=True, **options)
+        call_command("migrate", "app", database=OLD_ALIAS, verbosity=0, skip_checks=True, **options)
 
     yield migrate
     missing_tables.stop_explaining_errors(migrated="default")
@@ -77,9 +77,9 @@ def printed(raised):
     return "".join(traceback.format_exception_only(raised.value))
 
 
-@pytest.mark.parametrize("start", ["zero", NAMES[0]], ids=["no table", "no column"])
+@pytest.mark.parametrize("start", ["zero", MIGRATION_NAMES[0]], ids=["no table", "no column"])
 def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
-    dependency = ("django_backwave", NAMES[-1])
+    dependency = ("django_backwave", MIGRATION_NAMES[-1])
     with database_at(start), pytest.raises(DatabaseError) as raised:
         migrate_with(ENQUEUE)
     assert 'add ("{}", "{}") to its dependencies'.format(*dependency) in printed(raised)
@@ -87,8 +87,8 @@ def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
     with database_at(start):
         migrate_with(ENQUEUE, [dependency])
 
-        assert Job.objects.using(OLD).count() == 1
-        assert missing_tables._MissingTableExplainer not in map(type, connections[OLD].execute_wrappers)
+        assert Job.objects.using(OLD_ALIAS).count() == 1
+        assert missing_tables._MissingTableExplainer not in map(type, connections[OLD_ALIAS].execute_wrappers)
 
 
 def test_a_migration_of_another_database_is_told_to_migrate_the_jobs_database_first():
@@ -103,7 +103,7 @@ def test_a_migration_of_another_database_is_told_to_migrate_the_jobs_database_fi
 
 
 def recorded():
-    ours = MigrationRecorder(connections[OLD]).migration_qs.filter(app="django_backwave")
+    ours = MigrationRecorder(connections[OLD_ALIAS]).migration_qs.filter(app="django_backwave")
     return sorted(ours.values_list("name", flat=True))
 
 
@@ -113,8 +113,8 @@ def test_a_data_migration_that_depends_on_an_earlier_release_finds_todays_column
     with database_at(start):
         migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5])
 
-        assert Job.objects.using(OLD).count() == 1
-        assert recorded() == [*NAMES, SQUASHED]
+        assert Job.objects.using(OLD_ALIAS).count() == 1
+        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
 
 
 def test_it_finds_them_under_fake_initial(migrate_with, monkeypatch):
@@ -122,18 +122,18 @@ def test_it_finds_them_under_fake_initial(migrate_with, monkeypatch):
     with database_at(LAST_OF_0_5[1]):
         migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5], fake_initial=True)
 
-        assert Job.objects.using(OLD).count() == 1
+        assert Job.objects.using(OLD_ALIAS).count() == 1
 
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_it_finds_them_after_an_interrupted_upgrade(migrate_with):
     with database_at(LAST_OF_0_5[1]):
-        with connections[OLD].schema_editor() as editor:
+        with connections[OLD_ALIAS].schema_editor() as editor:
             editor.create_model(JobSequence)
 
         migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5])
 
-        assert Job.objects.using(OLD).count() == 1
+        assert Job.objects.using(OLD_ALIAS).count() == 1
 
 
 @pytest.mark.extra_on("postgres", "mysql")
@@ -141,7 +141,7 @@ def test_a_migration_that_must_run_before_ours_still_does(migrate_with):
     with database_at("zero"):
         migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5], earlier=BEFORE_OURS)
 
-        assert Job.objects.using(OLD).count() == 1
+        assert Job.objects.using(OLD_ALIAS).count() == 1
 
 
 @pytest.mark.extra_on("postgres", "mysql")
@@ -149,8 +149,8 @@ def test_faking_a_data_migration_neither_applies_nor_fakes_a_later_one_of_ours(m
     with database_at("zero"):
         migrate_with(ENQUEUE, [LAST_OF_0_5], fake=True)
 
-        assert connections[OLD].introspection.table_names() == ["django_migrations"]
-        assert recorded() == [*NAMES[:31], SQUASHED]
+        assert connections[OLD_ALIAS].introspection.table_names() == ["django_migrations"]
+        assert recorded() == [*MIGRATION_NAMES[:31], SQUASHED]
 
 
 def test_an_error_about_another_table_gets_no_such_advice(migrate_with):

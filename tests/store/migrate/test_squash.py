@@ -13,10 +13,17 @@ from django.db import DatabaseError, connection, connections
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 
-from tests.store.migrate.support import NAMES, OLD, SQUASHED, ask, database_at, migrate
+from tests.store.migrate.support import (
+    MIGRATION_NAMES,
+    OLD_ALIAS,
+    SQUASHED,
+    database_at,
+    migrate,
+    query_value,
+)
 
 APP = "django_backwave"
-REPLACED = NAMES[:30]
+REPLACED = MIGRATION_NAMES[:30]
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
@@ -39,8 +46,8 @@ QUESTIONS = {
 
 def schema():
     found = {}
-    with connections[OLD].cursor() as cursor:
-        for table in connections[OLD].introspection.table_names(cursor):
+    with connections[OLD_ALIAS].cursor() as cursor:
+        for table in connections[OLD_ALIAS].introspection.table_names(cursor):
             for question in QUESTIONS[connection.vendor] if table.startswith(APP) else []:
                 cursor.execute(question.format(table))
                 found.setdefault(table, []).extend(map(str, cursor.fetchall()))
@@ -48,7 +55,7 @@ def schema():
 
 
 def recorded():
-    rows = MigrationRecorder(connections[OLD]).migration_qs.filter(app=APP)
+    rows = MigrationRecorder(connections[OLD_ALIAS]).migration_qs.filter(app=APP)
     return sorted(rows.values_list("name", flat=True))
 
 
@@ -79,15 +86,15 @@ def project(settings, tmp_path, monkeypatch):
 
 def test_both_ways_make_one_schema():
     with database_at("0001"):
-        assert applied(migrate()) == NAMES[1:]
+        assert applied(migrate()) == MIGRATION_NAMES[1:]
         one_by_one = schema()
         # An earlier release knows only the old names, and wants each of them.
-        assert recorded() == [*NAMES, SQUASHED]
+        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
     with database_at("zero"):
-        assert applied(migrate()) == [SQUASHED, *NAMES[30:]]
+        assert applied(migrate()) == [SQUASHED, *MIGRATION_NAMES[30:]]
 
         assert schema() == one_by_one
-        assert recorded() == [*NAMES, SQUASHED]
+        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
 
     jobs = " ".join(one_by_one["django_backwave_job"])
     assert "backwave_unfinished_key" in jobs
@@ -110,7 +117,7 @@ def test_a_new_database_goes_back_to_each_release_and_forth_again():
         for target in ("0009", "0016", "0024"):
             migrate(target)
             schemas[target] = schema()
-    with database_at(NAMES[-1]):
+    with database_at(MIGRATION_NAMES[-1]):
         newest = schema()
         for target in reversed(schemas):
             migrate(target)
@@ -130,8 +137,8 @@ def test_a_new_database_goes_back_to_each_release_and_forth_again():
 def test_each_number_names_one_migration():
     loader = MigrationLoader(None)
 
-    assert [loader.get_migration_by_prefix(APP, name[:4]).name for name in NAMES] == NAMES
-    assert loader.graph.leaf_nodes(APP) == [(APP, NAMES[-1])]  # what `makemigrations` depends on
+    assert [loader.get_migration_by_prefix(APP, name[:4]).name for name in MIGRATION_NAMES] == MIGRATION_NAMES
+    assert loader.graph.leaf_nodes(APP) == [(APP, MIGRATION_NAMES[-1])]  # what `makemigrations` depends on
 
 
 @pytest.mark.parametrize("name", ["0001", "0013", "squashed"])
@@ -152,16 +159,16 @@ def test_sqlmigrate_shows_the_indexes(name):
 def test_a_projects_migration_may_depend_on_an_old_name(project, dependency, start):
     project(dependency)
     with database_at(start):
-        call_command("migrate", "app", database=OLD, verbosity=0, skip_checks=True)
+        call_command("migrate", "app", database=OLD_ALIAS, verbosity=0, skip_checks=True)
         assert (SQUASHED in recorded()) == (start == "zero")
         migrate()
 
-        assert recorded() == [*NAMES, SQUASHED]
+        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
 
 
 @pytest.mark.only_on("sqlite")
 def test_a_projects_migration_may_run_between_two_replaced_ones(project):
-    with database_at(NAMES[-1]):
+    with database_at(MIGRATION_NAMES[-1]):
         whole = schema()
     project("0009_unfinished_key_index", run_before=["0010_excluded_queues"])
     with database_at("zero"):
@@ -169,7 +176,7 @@ def test_a_projects_migration_may_run_between_two_replaced_ones(project):
 
         assert re.search(r"0009_\w+\.\.\. OK\s+Applying app.0001_initial... OK\s+Applying \S+0010_", output)
         assert schema() == whole
-        assert recorded() == [*NAMES, SQUASHED]
+        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
         assert applied(migrate()) == []
 
 
@@ -177,10 +184,10 @@ def test_a_projects_migration_may_run_between_two_replaced_ones(project):
 def test_going_back_takes_along_a_migration_that_a_project_makes_today(project):
     project(MigrationLoader(None).graph.leaf_nodes(APP)[0][1])
     with database_at("zero"):
-        call_command("migrate", "app", database=OLD, verbosity=0, skip_checks=True)
+        call_command("migrate", "app", database=OLD_ALIAS, verbosity=0, skip_checks=True)
 
         assert "Unapplying app.0001_initial" in migrate("0024")
-        assert applied(migrate()) == NAMES[24:]
+        assert applied(migrate()) == MIGRATION_NAMES[24:]
 
 
 def interrupted(after):
@@ -192,7 +199,7 @@ def interrupted(after):
             raise KeyboardInterrupt
         return result
 
-    with contextlib.suppress(KeyboardInterrupt), connections[OLD].execute_wrapper(interrupt):
+    with contextlib.suppress(KeyboardInterrupt), connections[OLD_ALIAS].execute_wrapper(interrupt):
         migrate()
         return False
     return True
@@ -208,23 +215,23 @@ def interrupted(after):
     ],
 )
 def test_an_interrupted_installation_goes_on(statement):
-    with database_at(NAMES[-1]):
+    with database_at(MIGRATION_NAMES[-1]):
         whole = schema()
     with database_at("zero"):
         assert interrupted(re.compile(statement).search)
         migrate()
 
         assert schema() == whole
-        assert recorded() == [*NAMES, SQUASHED]
+        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
 
 
 @pytest.mark.only_on("mysql")
 def test_fake_initial_does_not_take_an_interrupted_installation_for_a_whole_one():
-    with database_at(NAMES[-1]):
+    with database_at(MIGRATION_NAMES[-1]):
         whole = schema()
     with database_at("zero"):
         assert interrupted(re.compile("INDEX .backwave_key. ").search)
-        call_command("migrate", APP, database=OLD, fake_initial=True, verbosity=0, skip_checks=True)
+        call_command("migrate", APP, database=OLD_ALIAS, fake_initial=True, verbosity=0, skip_checks=True)
 
         assert schema() == whole
 
@@ -237,7 +244,7 @@ def test_an_installation_can_be_interrupted_after_any_statement():
     def is_new(sql):
         return sql.startswith(("CREATE", "ALTER")) and sql not in sent and not sent.append(sql)
 
-    with database_at(NAMES[-1]):
+    with database_at(MIGRATION_NAMES[-1]):
         whole = schema()
     with database_at("zero"):
         while interrupted(is_new):
@@ -250,7 +257,7 @@ def test_an_installation_can_be_interrupted_after_any_statement():
 @pytest.mark.only_on("mysql")
 def test_tables_with_other_columns_do_not_pass_for_an_interrupted_installation():
     with database_at("0024"):
-        ask(OLD, "DELETE FROM django_migrations")
+        query_value(OLD_ALIAS, "DELETE FROM django_migrations")
 
         with pytest.raises(DatabaseError, match="already exists"):
             migrate()

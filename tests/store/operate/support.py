@@ -9,7 +9,7 @@ from django_backwave.store.enqueue.unique import keys
 from tests.support.factories import NOW, new_job
 
 
-def keyed(
+def newest_generation(
     key="receipt:7",
     *,
     state=JobState.SUCCEEDED,

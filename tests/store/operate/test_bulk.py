@@ -11,7 +11,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job
 from django_backwave.store.enqueue.enqueue import insert_many
 from django_backwave.store.operate import actions, bulk, change_jobs
-from tests.support.factories import NOW, after, claimed, contents, new_job, ready, row
+from tests.support.factories import NOW, claimed_job, job_row, new_job, now_plus, ready_job, snapshot_tables
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)
@@ -49,9 +49,9 @@ def fill(count, **options):
 def test_every_job_that_matches_is_cancelled_from_the_newest_on_and_no_other():
     pending = fill(4, queue="mail")
     others = fill(9, queue="other")
-    running = claimed(queue="mail-2")
+    running = claimed_job(queue="mail-2")
     Job.objects.filter(pk=running.job_id).update(queue="mail")
-    done = ready(queue="mail", state=JobState.SUCCEEDED)
+    done = ready_job(queue="mail", state=JobState.SUCCEEDED)
 
     made = steps(bulk.cancel_batch, MAIL, actor="7 anna")
 
@@ -60,16 +60,16 @@ def test_every_job_that_matches_is_cancelled_from_the_newest_on_and_no_other():
     ]  # fmt: skip
     assert max(len(results) for results in made) <= 2
     assert set(Job.objects.filter(pk__in=pending).values_list("state", flat=True)) == {JobState.CANCELLED}
-    assert row(running).cancel_requested_at is not None
+    assert job_row(running).cancel_requested_at is not None
     assert Job.objects.filter(pk__in=others, state=JobState.READY).count() == 9
-    assert row(done).state == JobState.SUCCEEDED
+    assert job_row(done).state == JobState.SUCCEEDED
     assert Action.objects.filter(actor="7 anna", verb="cancel").count() == 5
 
 
 @pytest.mark.usefixtures("small")
 def test_requeue_sends_back_what_may_be_and_meets_each_job_once():
-    dead = [ready(queue="mail", state=JobState.DEAD_LETTERED, failures=3).pk for _ in range(5)]
-    ready(queue="mail", state=JobState.SUCCEEDED)
+    dead = [ready_job(queue="mail", state=JobState.DEAD_LETTERED, failures=3).pk for _ in range(5)]
+    ready_job(queue="mail", state=JobState.SUCCEEDED)
 
     made = steps(bulk.requeue_batch, MAIL, reset_failures=False)
 
@@ -151,7 +151,7 @@ def test_a_slice_that_fails_has_done_nothing():
     from django_backwave.store.database import failpoint
 
     fill(3, queue="mail")
-    before = contents()
+    before = snapshot_tables()
 
     def fail():
         raise ZeroDivisionError
@@ -163,7 +163,7 @@ def test_a_slice_that_fails_has_done_nothing():
     finally:
         failpoint.disarm()
 
-    assert contents() == before
+    assert snapshot_tables() == before
     assert not Action.objects.exists()
 
 
@@ -208,7 +208,9 @@ def test_each_step_is_one_transaction_also_for_who_has_none():
 def test_a_requeue_goes_by_the_end_and_meets_no_job_again_that_fails_meanwhile():
     states = [JobState.DEAD_LETTERED, JobState.CANCELLED, JobState.DEAD_LETTERED]
     jobs = [
-        ready(queue="other" if 9 < n < 30 else "mail", state=states[n % 3], finished_at=after(-(n // 3)))
+        ready_job(
+            queue="other" if 9 < n < 30 else "mail", state=states[n % 3], finished_at=now_plus(-(n // 3))
+        )
         for n in range(40)
     ]
     met, before = [], bulk.initial_requeue_cursor(using="default")
@@ -216,13 +218,13 @@ def test_a_requeue_goes_by_the_end_and_meets_no_job_again_that_fails_meanwhile()
     while before is not None:
         step = bulk.requeue_batch(MAIL, before=before, using="default")
         assert len(step.results) <= 4, "a slice, and the jobs that ended together with its last one"
-        Job.objects.filter(pk__in=step.results).update(state=JobState.DEAD_LETTERED, finished_at=after(1))
+        Job.objects.filter(pk__in=step.results).update(state=JobState.DEAD_LETTERED, finished_at=now_plus(1))
         met, before = [*met, *step.results], step.before
 
     assert sorted(met) == [job.pk for job in jobs if job.queue == "mail"]
 
 
 def test_a_requeue_goes_on_from_a_job_id_that_an_earlier_release_returned():
-    older, newer = (ready(queue="mail", state=JobState.DEAD_LETTERED, finished_at=NOW) for _ in range(2))
+    older, newer = (ready_job(queue="mail", state=JobState.DEAD_LETTERED, finished_at=NOW) for _ in range(2))
 
     assert list(bulk.requeue_batch(MAIL, before=newer.pk, using="default").results) == [older.pk]

@@ -14,8 +14,14 @@ from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.common import paused_names
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.operate import pause
-from tests.store.races import PATIENCE, needs_row_locks, race, somebody_waits, together
-from tests.support.factories import NOW, WORKER, after, ready, row, second_connection
+from tests.store.races import (
+    WAIT_TIMEOUT,
+    has_lock_waiters,
+    needs_row_locks,
+    race_in_rounds,
+    run_concurrently,
+)
+from tests.support.factories import NOW, WORKER, job_row, now_plus, ready_job, second_connection
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.django_db
@@ -75,7 +81,7 @@ def test_names_and_queues_are_told_apart_byte_for_byte():
 
 def test_the_first_to_pause_stays_on_record():
     pause.pause(QUEUE, "mail", actor="7 anna", using="default", now=NOW)
-    pause.pause(QUEUE, "mail", actor="8 ben", using="default", now=after(9))
+    pause.pause(QUEUE, "mail", actor="8 ben", using="default", now=now_plus(9))
 
     assert Pause.objects.values_list("at", "actor").get() == (NOW, "7 anna")
 
@@ -83,9 +89,9 @@ def test_the_first_to_pause_stays_on_record():
 @committing
 def test_of_two_pauses_at_one_instant_one_is_the_first():
     for _ in range(5):
-        told = together(*[lambda: pause.pause(QUEUE, "mail", using="default")] * 2)
+        told = run_concurrently(*[lambda: pause.pause(QUEUE, "mail", using="default")] * 2)
         assert set(told) == {PAUSED, ALREADY_PAUSED}
-        told = together(*[lambda: pause.resume(QUEUE, "mail", using="default")] * 2)
+        told = run_concurrently(*[lambda: pause.resume(QUEUE, "mail", using="default")] * 2)
         assert set(told) == {RESUMED, NOT_PAUSED}
 
 
@@ -96,11 +102,11 @@ def test_two_pauses_that_find_the_trace_of_an_earlier_one_both_end_well():
     with second_connection() as other, ThreadPoolExecutor(1) as pool:
         with transaction.atomic(using=other):
             pause.pause(QUEUE, "mail", using=other)
-            told = pool.submit(together, *[lambda: pause.pause(QUEUE, "mail", using="default")] * 2)
-            wait_until(lambda: somebody_waits(at_least=2))
+            told = pool.submit(run_concurrently, *[lambda: pause.pause(QUEUE, "mail", using="default")] * 2)
+            wait_until(lambda: has_lock_waiters(at_least=2))
             transaction.set_rollback(True, using=other)
 
-        assert set(told.result(PATIENCE)) == {PAUSED, ALREADY_PAUSED}
+        assert set(told.result(WAIT_TIMEOUT)) == {PAUSED, ALREADY_PAUSED}
     assert sorted(Action.objects.values_list("result", flat=True)) == ["already paused", "paused"]
 
 
@@ -115,21 +121,21 @@ def test_a_pause_is_undone_with_its_transaction():
 
 
 def test_a_claim_leaves_paused_names_alone():
-    stays, goes, other = ready(name="a"), ready(name="b"), ready(name="c", priority=9)
+    stays, goes, other = ready_job(name="a"), ready_job(name="b"), ready_job(name="c", priority=9)
 
     taken, start_after = claim(["a"])
 
     assert taken == [other.pk, goes.pk]
     assert start_after == ()
-    assert row(stays).state == JobState.READY
+    assert job_row(stays).state == JobState.READY
     assert claim(["A"])[0] == [stays.pk], "names compare byte for byte"
 
 
 def test_a_claim_keeps_the_order_the_limit_and_the_due_time():
-    ready(name="a", due_at=after(-9))
-    second, first = ready(due_at=after(-1)), ready(due_at=after(-2))
-    ready(due_at=after(1))
-    third = ready(priority=-5, due_at=after(-60))
+    ready_job(name="a", due_at=now_plus(-9))
+    second, first = ready_job(due_at=now_plus(-1)), ready_job(due_at=now_plus(-2))
+    ready_job(due_at=now_plus(1))
+    third = ready_job(priority=-5, due_at=now_plus(-60))
 
     assert claim(["a"], 2) == ([first.pk, second.pk], ())
     assert claim(["a"], 2) == ([third.pk], ())
@@ -139,18 +145,18 @@ def test_a_claim_keeps_the_order_the_limit_and_the_due_time():
 def test_a_claim_looks_at_one_window_of_each_priority_and_goes_on_from_there():
     for priority in (0, 5):
         for number in range(7):
-            ready(name="a", priority=priority, due_at=after(-10 + number))
-    low, high = ready(name="b", due_at=after(-1)), ready(name="b", priority=5, due_at=after(-1))
+            ready_job(name="a", priority=priority, due_at=now_plus(-10 + number))
+    low, high = ready_job(name="b", due_at=now_plus(-1)), ready_job(name="b", priority=5, due_at=now_plus(-1))
 
     taken, first = claim(["a"])
     assert (taken, [(place.priority, place.due_at) for place in first]) == (
         [],
-        [(5, after(-8)), (0, after(-8))],
+        [(5, now_plus(-8)), (0, now_plus(-8))],
     )
     taken, second = claim(["a"], start_after=first)
     assert (taken, [(place.priority, place.due_at) for place in second]) == (
         [],
-        [(5, after(-5)), (0, after(-5))],
+        [(5, now_plus(-5)), (0, now_plus(-5))],
     )
     taken, third = claim(["a"], start_after=second)
     assert (taken, third) == ([high.pk, low.pk], second)
@@ -159,7 +165,7 @@ def test_a_claim_looks_at_one_window_of_each_priority_and_goes_on_from_there():
 
 @pytest.mark.usefixtures("small")
 def test_a_full_claim_does_not_step_over_what_it_has_not_looked_at():
-    jobs = [ready(name="ab"[number % 2], due_at=after(-20 + number)) for number in range(10)]
+    jobs = [ready_job(name="ab"[number % 2], due_at=now_plus(-20 + number)) for number in range(10)]
     wanted = [job.pk for job in jobs if job.name == "b"]
     taken, start_after = [], ()
     for _ in range(12):
@@ -171,7 +177,7 @@ def test_a_full_claim_does_not_step_over_what_it_has_not_looked_at():
 
 @pytest.mark.usefixtures("small")
 def test_jobs_of_one_instant_are_told_apart_by_id():
-    jobs = [ready(name="a" if number < 7 else "b", due_at=NOW) for number in range(9)]
+    jobs = [ready_job(name="a" if number < 7 else "b", due_at=NOW) for number in range(9)]
     taken, start_after = [], ()
     for _ in range(4):
         ids, start_after = claim(["a"], start_after=start_after)
@@ -183,14 +189,14 @@ def test_jobs_of_one_instant_are_told_apart_by_id():
 @pytest.mark.usefixtures("small")
 def test_a_window_ends_before_what_is_due_later():
     """Else a job would be stepped over before it comes due."""
-    ready(name="a"), ready(name="a")
-    later = [ready(name="b", due_at=after(5)) for _ in range(3)]
+    ready_job(name="a"), ready_job(name="a")
+    later = [ready_job(name="b", due_at=now_plus(5)) for _ in range(3)]
 
     taken, start_after = claim(["a"])
     assert (taken, start_after) == ([], ())
-    assert claim(["a"], start_after=start_after, now=after(6))[0] == [later[0].pk]
-    _, start_after = claim(["a"], start_after=start_after, now=after(6))
-    assert len(claim(["a"], start_after=start_after, now=after(6))[0]) <= 2
+    assert claim(["a"], start_after=start_after, now=now_plus(6))[0] == [later[0].pk]
+    _, start_after = claim(["a"], start_after=start_after, now=now_plus(6))
+    assert len(claim(["a"], start_after=start_after, now=now_plus(6))[0]) <= 2
     assert not Job.objects.filter(name="b", state=JobState.READY).exists()
 
 
@@ -198,10 +204,10 @@ def test_a_window_ends_before_what_is_due_later():
 @pytest.mark.usefixtures("small")
 def test_a_row_that_is_locked_does_not_hold_up_those_behind_it():
     needs_row_locks()
-    locked = ready(name="b", due_at=after(-60))
+    locked = ready_job(name="b", due_at=now_plus(-60))
     for number in range(4):
-        ready(name="a", due_at=after(-50 + number))
-    behind = ready(name="b")
+        ready_job(name="a", due_at=now_plus(-50 + number))
+    behind = ready_job(name="b")
     with second_connection() as other, transaction.atomic(using=other):
         assert Job.objects.using(other).select_for_update().get(pk=locked.pk)
         taken, start_after = claim(["a"])
@@ -216,12 +222,12 @@ def test_a_row_that_is_locked_does_not_hold_up_those_behind_it():
 def test_two_workers_that_leave_names_aside_never_take_the_same_job():
     """G3."""
     for number in range(60):
-        ready(name="ab"[number % 2])
+        ready_job(name="ab"[number % 2])
 
     def ask(_):
         return claim(["a"], 2)[0]
 
-    first, second = race(20, ask, ask)
+    first, second = race_in_rounds(20, ask, ask)
 
     taken = [job_id for each in (*first, *second) for job_id in each]
     assert len(taken) == len(set(taken)) <= 30
@@ -233,13 +239,13 @@ def test_two_workers_that_leave_names_aside_never_take_the_same_job():
 def test_a_claim_with_names_and_one_without_never_take_the_same_job():
     """G3: for a few seconds some workers know of a pause and some do not."""
     for number in range(60):
-        ready(name="ab"[number % 2])
+        ready_job(name="ab"[number % 2])
 
     def innocent(_):
         taken = store_claim(ClaimRequest("default", 2, 2, 9.0), worker="w:2", using="default", now=NOW)
         return [job.job_id for job in taken.jobs]
 
-    first, second = race(12, lambda _: claim(["a"], 2)[0], innocent)
+    first, second = race_in_rounds(12, lambda _: claim(["a"], 2)[0], innocent)
 
     taken = [job_id for each in (*first, *second) for job_id in each]
     assert len(taken) == len(set(taken))

@@ -10,17 +10,17 @@ from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job
 from django_backwave.store.operate import change_jobs
-from tests.store.races import behind, needs_row_locks, race
+from tests.store.races import needs_row_locks, race_in_rounds, run_behind_transaction
 from tests.support.factories import (
     NOW,
     WORKER,
-    after,
     claim,
-    claimed,
-    contents,
-    ready,
-    row,
+    claimed_job,
+    job_row,
+    now_plus,
+    ready_job,
     second_connection,
+    snapshot_tables,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
@@ -30,7 +30,7 @@ ROUNDS = 15
 PENDING = [JobState.WAITING, JobState.READY]
 OTHERS = sorted(set(JobState) - {*PENDING, JobState.RUNNING})
 
-LATER = after(3600)
+LATER = now_plus(3600)
 CALLS = {
     "reschedule": lambda ids, **options: change_jobs.reschedule(ids, LATER, **options),
     "run_now": change_jobs.run_now,
@@ -38,7 +38,7 @@ CALLS = {
 }
 WRITTEN = {
     "reschedule": {"due_at": LATER},
-    "run_now": {"due_at": after(9)},
+    "run_now": {"due_at": now_plus(9)},
     "change": {"priority": 7, "queue": "mail"},
 }
 every_call = pytest.mark.parametrize("verb", CALLS)
@@ -56,25 +56,25 @@ def done(verb):
 @every_call
 @pytest.mark.parametrize("state", PENDING)
 def test_what_waits_is_changed_and_nothing_else_of_it(verb, state):
-    job, bystander = ready(state=state, due_at=after(60)), ready()
+    job, bystander = ready_job(state=state, due_at=now_plus(60)), ready_job()
     before = Job.objects.values().get(pk=job.pk)
 
-    assert run(verb, job.pk, new_id(), now=after(9)) == [done(verb), None]
+    assert run(verb, job.pk, new_id(), now=now_plus(9)) == [done(verb), None]
 
     freed = {"state": JobState.READY} if verb == "run_now" else {}
     assert Job.objects.values().get(pk=job.pk) == before | WRITTEN[verb] | freed
-    assert row(bystander).due_at == NOW
-    assert row(bystander).queue == "default"
+    assert job_row(bystander).due_at == NOW
+    assert job_row(bystander).queue == "default"
 
 
 @every_call
 def test_a_running_job_is_left_alone(verb):
     """G3: nothing takes a running job from its worker, nor moves it."""
-    job = claimed()
-    before = contents()
+    job = claimed_job()
+    before = snapshot_tables()
 
     assert run(verb, job.job_id, actor="7 anna") == ["running"]
-    assert contents() == before
+    assert snapshot_tables() == before
     assert not Action.objects.exists()
 
 
@@ -82,59 +82,59 @@ def test_a_running_job_is_left_alone(verb):
 @pytest.mark.parametrize("state", OTHERS)
 def test_a_finished_job_is_left_alone(verb, state):
     """G8: no terminal job is changed."""
-    job = ready(state=state)
-    before = contents()
+    job = ready_job(state=state)
+    before = snapshot_tables()
 
     assert run(verb, job.pk, actor="7 anna") == ["already finished"]
-    assert contents() == before
+    assert snapshot_tables() == before
     assert not Action.objects.exists()
 
 
 def test_priority_and_queue_change_alone():
-    job = ready(priority=3, queue="mail")
+    job = ready_job(priority=3, queue="mail")
 
     change_jobs.change([job.pk], priority=-100, using="default")
-    assert (row(job).priority, row(job).queue) == (-100, "mail")
+    assert (job_row(job).priority, job_row(job).queue) == (-100, "mail")
     change_jobs.change([job.pk], queue="other", using="default")
-    assert (row(job).priority, row(job).queue) == (-100, "other")
+    assert (job_row(job).priority, job_row(job).queue) == (-100, "other")
     with pytest.raises(ValueError, match="a priority, a queue, or both"):
         change_jobs.change([job.pk], using="default")
 
 
 def test_each_effect_is_recorded_under_the_operators_name():
-    job, other = ready(), claimed()
+    job, other = ready_job(), claimed_job()
     for verb in CALLS:
-        run(verb, job.pk, other.job_id, actor="7 anna", now=after(1))
+        run(verb, job.pk, other.job_id, actor="7 anna", now=now_plus(1))
         run(verb, job.pk)  # by nobody in particular
 
     assert list(
         Action.objects.order_by("pk").values_list("actor", "verb", "job_id", "queue", "result", "at")
     ) == [
-        ("7 anna", "reschedule", job.pk, "", "rescheduled to 2026-03-01 13:00:00 UTC", after(1)),
+        ("7 anna", "reschedule", job.pk, "", "rescheduled to 2026-03-01 13:00:00 UTC", now_plus(1)),
         ("", "reschedule", job.pk, "", "rescheduled to 2026-03-01 13:00:00 UTC", NOW),
-        ("7 anna", "run_now", job.pk, "", "due now", after(1)),
-        ("7 anna", "change", job.pk, "mail", "changed to priority 7", after(1)),
+        ("7 anna", "run_now", job.pk, "", "due now", now_plus(1)),
+        ("7 anna", "change", job.pk, "mail", "changed to priority 7", now_plus(1)),
     ]
 
 
 def test_a_rescheduled_job_is_claimed_at_its_new_time():
-    job = ready()
+    job = ready_job()
     run("reschedule", job.pk)
 
-    assert claim("default", 1, worker=WORKER, lease=9, using="default", now=after(3599)) == []
-    run("run_now", job.pk, now=after(10))
+    assert claim("default", 1, worker=WORKER, lease=9, using="default", now=now_plus(3599)) == []
+    run("run_now", job.pk, now=now_plus(10))
     assert [
-        each.job_id for each in claim("default", 1, worker=WORKER, lease=9, using="default", now=after(10))
+        each.job_id for each in claim("default", 1, worker=WORKER, lease=9, using="default", now=now_plus(10))
     ] == [job.pk]
 
 
 def test_the_real_clock():
     """G10: without a virtual clock the database's is written."""
-    job = ready(now=None, due_at=after(-99))
+    job = ready_job(now=None, due_at=now_plus(-99))
 
     run("run_now", job.pk, now=None)
 
-    assert row(job).due_at >= row(job).enqueued_at
+    assert job_row(job).due_at >= job_row(job).enqueued_at
 
 
 @committing
@@ -142,15 +142,15 @@ def test_the_real_clock():
 @every_call
 def test_a_claim_at_the_same_instant(verb):
     """Of the two one comes first, and the answer says which: never is a claimed job moved."""
-    jobs = [ready(queue=f"queue-{number}") for number in range(ROUNDS)]
+    jobs = [ready_job(queue=f"queue-{number}") for number in range(ROUNDS)]
 
     def ask(number):
         return claim(f"queue-{number}", 1, worker=WORKER, lease=9, using="default", now=NOW)
 
-    told, claims = race(ROUNDS, lambda number: run(verb, jobs[number].pk)[0], ask)
+    told, claims = race_in_rounds(ROUNDS, lambda number: run(verb, jobs[number].pk)[0], ask)
 
     for number, (job, answer, taken) in enumerate(zip(jobs, told, claims, strict=True)):
-        now = row(job)
+        now = job_row(job)
         if answer == "running":
             assert [each.job_id for each in taken] == [job.pk]
             assert (now.due_at, now.queue, now.priority) == (NOW, f"queue-{number}", 0)
@@ -165,21 +165,21 @@ def test_a_claim_at_the_same_instant(verb):
 @committing
 @every_call
 def test_it_waits_for_an_open_claim_and_finds_the_job_running(verb):
-    job = ready()
+    job = ready_job()
 
-    told = behind(
+    told = run_behind_transaction(
         lambda other: claim("default", 1, worker=WORKER, lease=9, using=other, now=NOW),
         lambda: run(verb, job.pk),
     )
 
     assert told == ["running"]
-    assert (row(job).due_at, row(job).queue) == (NOW, "default")
+    assert (job_row(job).due_at, job_row(job).queue) == (NOW, "default")
 
 
 @committing
 def test_a_claim_passes_over_what_is_open_and_then_obeys():
     needs_row_locks()
-    job = ready()
+    job = ready_job()
     with second_connection() as other, transaction.atomic(using=other):
         run("change", job.pk, using=other)
         assert claim("default", 1, worker=WORKER, lease=9, using="default", now=NOW) == []
@@ -190,15 +190,15 @@ def test_a_claim_passes_over_what_is_open_and_then_obeys():
 
 @committing
 def test_it_joins_the_callers_transaction():
-    job = ready()
-    before = contents()
+    job = ready_job()
+    before = snapshot_tables()
 
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         for verb in CALLS:
             run(verb, job.pk, actor="7 anna")
         raise ZeroDivisionError
 
-    assert contents() == before
+    assert snapshot_tables() == before
     assert not Action.objects.exists()
 
 

@@ -15,21 +15,21 @@ from django_backwave.models import Action, Job, Key, Tag
 from django_backwave.store.enqueue.unique import existing_jobs, keys
 from django_backwave.store.operate import actions
 from django_backwave.store.operate.run_again import run_again
-from tests.store.operate.support import keyed
-from tests.store.races import behind, race, together
+from tests.store.operate.support import newest_generation
+from tests.store.races import race_in_rounds, run_behind_transaction, run_concurrently
 from tests.support.factories import (
     LEASE,
     NOW,
     WORKER,
-    after,
     claim,
-    contents,
+    job_row,
+    make_report,
     new_job,
-    ready,
-    report,
-    row,
+    now_plus,
+    ready_job,
     second_connection,
-    send,
+    settle_reports,
+    snapshot_tables,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
@@ -44,12 +44,15 @@ def again(*jobs, now=NOW, using="default", **options):
 
 
 def everything():
-    return [*contents(), *(list(model.objects.order_by("pk").values()) for model in (Key, Tag, Action))]
+    return [
+        *snapshot_tables(),
+        *(list(model.objects.order_by("pk").values()) for model in (Key, Tag, Action)),
+    ]
 
 
 @pytest.mark.parametrize("state", sorted(TERMINAL))
 def test_settled_work_has_its_next_generation(state):
-    old = keyed(
+    old = newest_generation(
         state=state,
         queue="mail",
         priority=5,
@@ -60,31 +63,31 @@ def test_settled_work_has_its_next_generation(state):
         timeout_seconds=3.5,
         headers='{"tenant":"north"}',
         tags=(("customer", "7"), ("", "vip")),
-        expires=after(5),
+        expires=now_plus(5),
         schema="receipt/2",
     )
-    before = row(old)
+    before = job_row(old)
 
-    said = again(old, now=after(60))
+    said = again(old, now=now_plus(60))
 
     [new] = Job.objects.exclude(pk=old.pk)
     assert said == {old.pk: RunAgain(ENQUEUED, new.pk, 2)}
     assert (new.state, new.key, new.generation) == (JobState.READY, "receipt:7", 2)
-    assert (new.enqueued_at, new.due_at, new.expires_at) == (after(60), after(60), None)
+    assert (new.enqueued_at, new.due_at, new.expires_at) == (now_plus(60), now_plus(60), None)
     assert (new.attempt, new.failures, new.started_at, new.finished_at) == (0, 0, None, None)
     same = ("name", "queue", "priority", "payload", "headers", "schema", "max_attempts")
     numbers = ("backoff_base", "backoff_cap", "backoff_jitter", "lease_seconds", "timeout_seconds")
     for column in (*same, *numbers):
         assert getattr(new, column) == getattr(old, column), column
     assert sorted(Tag.objects.filter(job=new).values_list("key", "value")) == [("", "vip"), ("customer", "7")]
-    assert (row(old).state, row(old).payload) == (before.state, before.payload)
+    assert (job_row(old).state, job_row(old).payload) == (before.state, before.payload)
     assert (Key.objects.get().generation, Key.objects.get().job_id) == (2, new.pk)
 
 
 def test_the_payload_is_copied_to_the_letter():
     """What another JSON encoder would write differently must come out as it went in."""
     text = '{"args": [ 1e22, 0.10, "\\u00e9/\\/" ],"kwargs":{"z":1,"a":2}}'
-    old = keyed(payload=text)
+    old = newest_generation(payload=text)
 
     again(old)
 
@@ -94,7 +97,7 @@ def test_the_payload_is_copied_to_the_letter():
 
 
 def test_it_is_recorded_for_both_jobs():
-    old = keyed()
+    old = newest_generation()
 
     [said] = again(old, actor="7 anna").values()
 
@@ -105,13 +108,13 @@ def test_it_is_recorded_for_both_jobs():
 
 
 def test_without_an_actor_nothing_is_recorded():
-    again(keyed())
+    again(newest_generation())
 
     assert Action.objects.count() == 0
 
 
 def test_a_job_without_a_key_is_refused():
-    job = ready(state=JobState.SUCCEEDED)
+    job = ready_job(state=JobState.SUCCEEDED)
     before = everything()
 
     assert again(job, actor="7 anna") == {job.pk: RunAgain(NO_KEY)}
@@ -120,8 +123,8 @@ def test_a_job_without_a_key_is_refused():
 
 @pytest.mark.parametrize("state", [state for state in JobState if state not in TERMINAL and state != 2])
 def test_an_unfinished_generation_is_named(state):
-    old = keyed()
-    newer = keyed(state=state)
+    old = newest_generation()
+    newer = newest_generation(state=state)
     before = everything()
 
     assert again(old, newer, actor="7 anna") == dict.fromkeys([old.pk, newer.pk], RunAgain(BUSY, newer.pk, 2))
@@ -129,32 +132,35 @@ def test_an_unfinished_generation_is_named(state):
 
 
 def test_a_running_generation_is_named():
-    job = keyed(state=JobState.READY)
+    job = newest_generation(state=JobState.READY)
     claim("default", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
 
     assert again(job) == {job.pk: RunAgain(BUSY, job.pk, 1)}
 
 
 def test_an_older_generation_that_was_requeued_is_in_the_way():
-    old = keyed(state=JobState.DEAD_LETTERED)
-    newer = keyed()
+    old = newest_generation(state=JobState.DEAD_LETTERED)
+    newer = newest_generation()
     assert actions.requeue([old.pk], using="default", now=NOW) == {old.pk: RequeueResult.REQUEUED}
 
     assert again(newer) == {newer.pk: RunAgain(BUSY, old.pk, 1)}
 
 
 def test_what_was_run_again_holds_back_a_requeue():
-    old = keyed(state=JobState.DEAD_LETTERED)
+    old = newest_generation(state=JobState.DEAD_LETTERED)
     again(old)
 
     assert actions.requeue([old.pk], using="default", now=NOW) == {old.pk: RequeueResult.KEY_BUSY}
 
 
 def test_several_generations_at_once_are_one_more_run_of_the_newest():
-    first, second = keyed(payload='{"args":[1],"kwargs":{}}'), keyed(payload='{"args":[2],"kwargs":{}}')
-    other = keyed("receipt:8")
+    first, second = (
+        newest_generation(payload='{"args":[1],"kwargs":{}}'),
+        newest_generation(payload='{"args":[2],"kwargs":{}}'),
+    )
+    other = newest_generation("receipt:8")
 
-    said = again(first, second, other, ready(), actor="7 anna")
+    said = again(first, second, other, ready_job(), actor="7 anna")
 
     new = said[second.pk]
     assert (new.result, new.generation) == (ENQUEUED, 3)
@@ -165,7 +171,7 @@ def test_several_generations_at_once_are_one_more_run_of_the_newest():
 
 
 def test_the_same_key_in_two_queues_is_two_pieces_of_work():
-    here, there = keyed(queue="here"), keyed(queue="there", state=JobState.READY)
+    here, there = newest_generation(queue="here"), newest_generation(queue="there", state=JobState.READY)
 
     said = again(here, there)
 
@@ -173,7 +179,7 @@ def test_the_same_key_in_two_queues_is_two_pieces_of_work():
 
 
 def test_keys_compare_byte_for_byte():
-    lower, upper = keyed("order:a"), keyed("order:A", state=JobState.READY)
+    lower, upper = newest_generation("order:a"), newest_generation("order:A", state=JobState.READY)
 
     said = again(lower, upper)
 
@@ -186,8 +192,8 @@ def test_what_does_not_exist_is_left_out():
 
 
 def test_a_key_of_another_name_by_now():
-    old = keyed(window=Window.UNFINISHED, how=OnConflict.RETURN)
-    other = keyed(window=Window.UNFINISHED, how=OnConflict.RETURN, name="shop.other")
+    old = newest_generation(window=Window.UNFINISHED, how=OnConflict.RETURN)
+    other = newest_generation(window=Window.UNFINISHED, how=OnConflict.RETURN, name="shop.other")
     before = everything()
 
     assert again(old) == {old.pk: RunAgain(TAKEN, other.pk, 2)}
@@ -202,28 +208,28 @@ def test_a_key_of_another_name_by_now():
     ("window", "until"),
     [
         (Window.FOREVER, None),
-        (Window.UNFINISHED, after(1000)),
-        (Window.PENDING, after(1000)),
-        (3600.0, after(4600)),
+        (Window.UNFINISHED, now_plus(1000)),
+        (Window.PENDING, now_plus(1000)),
+        (3600.0, now_plus(4600)),
     ],
 )
 def test_the_key_is_remembered_as_long_as_before(window, until):
-    job = keyed(window=window)
+    job = newest_generation(window=window)
 
-    assert again(job, now=after(1000))[job.pk].result is ENQUEUED
+    assert again(job, now=now_plus(1000))[job.pk].result is ENQUEUED
 
     assert Key.objects.get().forget_at == until
 
 
 def test_an_unfinished_generation_is_in_the_way_after_its_window_too():
-    job = keyed(window=60.0, state=JobState.READY)
+    job = newest_generation(window=60.0, state=JobState.READY)
 
-    assert again(job, now=after(3600)) == {job.pk: RunAgain(BUSY, job.pk, 1)}
+    assert again(job, now=now_plus(3600)) == {job.pk: RunAgain(BUSY, job.pk, 1)}
 
 
 def test_the_newest_may_have_been_pruned():
-    old = keyed()
-    newest = keyed()
+    old = newest_generation()
+    newest = newest_generation()
     existing_jobs.record_final_states([newest.pk], using="default")
     newest.delete()
 
@@ -234,7 +240,7 @@ def test_the_newest_may_have_been_pruned():
 
 
 def test_the_callers_transaction_decides():
-    old = keyed()
+    old = newest_generation()
     before = everything()
 
     with pytest.raises(RuntimeError), transaction.atomic():
@@ -246,18 +252,18 @@ def test_the_callers_transaction_decides():
 
 def test_the_door_for_code():
     """The same, without a clock of one's own, with ids as strings; a handler that no code has is fine."""
-    old = keyed(now=None)
+    old = newest_generation(now=None)
 
     [said] = operations.run_again([str(old.pk)], actor="7 anna").values()
 
     assert said == operations.RunAgain(operations.RunAgainResult.ENQUEUED, said.job_id, 2)
-    assert row(Job(pk=said.job_id)).due_at >= old.enqueued_at
+    assert job_row(Job(pk=said.job_id)).due_at >= old.enqueued_at
     with pytest.raises(ValueError, match="A job's id is a UUID"):
         operations.run_again(["x"])
 
 
 def test_the_number_of_statements_does_not_grow(django_assert_max_num_queries):
-    jobs = [keyed(f"receipt:{n}", tags=(("", "vip"),)) for n in range(20)]
+    jobs = [newest_generation(f"receipt:{n}", tags=(("", "vip"),)) for n in range(20)]
 
     with django_assert_max_num_queries(25):
         said = again(*jobs, actor="7 anna")
@@ -270,12 +276,12 @@ def test_the_number_of_statements_does_not_grow(django_assert_max_num_queries):
 
 @committing
 def test_two_operators_at_once_make_one_generation():
-    olds = [keyed(f"k:{number}", now=None) for number in range(ROUNDS)]
+    olds = [newest_generation(f"k:{number}", now=None) for number in range(ROUNDS)]
 
     def press(number):
         return operations.run_again([olds[number].pk], actor="7 anna")[olds[number].pk]
 
-    for said in zip(*race(ROUNDS, press, press), strict=True):
+    for said in zip(*race_in_rounds(ROUNDS, press, press), strict=True):
         assert {each.result for each in said} == {ENQUEUED, BUSY}
         assert len({each.job_id for each in said}) == 1, "the other one is told which it is"
     assert Job.objects.count() == Job.objects.filter(generation__lte=2).count() == 2 * ROUNDS
@@ -283,9 +289,9 @@ def test_two_operators_at_once_make_one_generation():
 
 @committing
 def test_many_keys_in_any_order_are_no_deadlock():
-    jobs = [keyed(f"k:{n}", now=None) for n in range(10)]
+    jobs = [newest_generation(f"k:{n}", now=None) for n in range(10)]
 
-    said = together(lambda: again(*jobs, now=None), lambda: again(*reversed(jobs), now=None))
+    said = run_concurrently(lambda: again(*jobs, now=None), lambda: again(*reversed(jobs), now=None))
 
     for job in jobs:
         assert {each[job.pk].result for each in said} == {ENQUEUED, BUSY}
@@ -294,7 +300,7 @@ def test_many_keys_in_any_order_are_no_deadlock():
 
 @committing
 def test_an_enqueue_and_an_operator_make_one_generation():
-    old = keyed(now=None)
+    old = newest_generation(now=None)
 
     def enqueue():
         job = new_job(
@@ -302,7 +308,7 @@ def test_an_enqueue_and_an_operator_make_one_generation():
         )
         return keys.enqueue([job], using="default")[0].job_id
 
-    one, other = together(enqueue, lambda: again(old, now=None)[old.pk].job_id)
+    one, other = run_concurrently(enqueue, lambda: again(old, now=None)[old.pk].job_id)
 
     assert one == other
     assert Job.objects.count() == 2
@@ -310,9 +316,9 @@ def test_an_enqueue_and_an_operator_make_one_generation():
 
 @committing
 def test_a_requeue_and_an_operator_leave_one_unfinished():
-    olds = [keyed(f"k:{n}", now=None, state=JobState.DEAD_LETTERED) for n in range(ROUNDS)]
+    olds = [newest_generation(f"k:{n}", now=None, state=JobState.DEAD_LETTERED) for n in range(ROUNDS)]
 
-    requeued, run = race(
+    requeued, run = race_in_rounds(
         ROUNDS,
         lambda n: actions.requeue([olds[n].pk], using="default")[olds[n].pk],
         lambda n: again(olds[n], now=None)[olds[n].pk].result,
@@ -327,12 +333,12 @@ def test_a_requeue_and_an_operator_leave_one_unfinished():
 
 @committing
 def test_it_waits_for_an_enqueue_that_is_still_open():
-    old = keyed(now=None)
+    old = newest_generation(now=None)
 
     def begin(alias):
-        keyed(state=JobState.READY, now=None, using=alias)
+        newest_generation(state=JobState.READY, now=None, using=alias)
 
-    said = behind(begin, lambda: again(old, now=None))
+    said = run_behind_transaction(begin, lambda: again(old, now=None))
 
     newer = Job.objects.get(generation=2)
     assert said == {old.pk: RunAgain(BUSY, newer.pk, 2)}
@@ -340,7 +346,7 @@ def test_it_waits_for_an_enqueue_that_is_still_open():
 
 @committing
 def test_nobody_sees_it_before_the_commit():
-    old = keyed(now=None)
+    old = newest_generation(now=None)
 
     with second_connection() as other:
         with transaction.atomic():
@@ -351,12 +357,12 @@ def test_nobody_sees_it_before_the_commit():
 
 @committing
 def test_a_worker_takes_what_was_run_again():
-    old = keyed(now=None)
+    old = newest_generation(now=None)
     said = again(old, now=None)[old.pk]
 
     [taken] = claim("default", 9, worker=WORKER, lease=LEASE, using="default")
-    send(report(taken), now=None)
+    settle_reports(make_report(taken), now=None)
 
     assert taken.job_id == said.job_id
-    assert row(taken).state == JobState.SUCCEEDED
-    assert again(row(taken), now=None)[taken.job_id].generation == 3
+    assert job_row(taken).state == JobState.SUCCEEDED
+    assert again(job_row(taken), now=None)[taken.job_id].generation == 3

@@ -1,3 +1,3 @@
 """The fixtures of these tests."""
 
-from tests.support.query_plans import no_vacuum  # noqa: F401 - a fixture
+from tests.support.query_plans import no_autovacuum  # noqa: F401 - a fixture

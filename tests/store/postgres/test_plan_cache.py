@@ -17,9 +17,17 @@ from django_backwave.store.postgres import plan_cache
 from django_backwave.store.running.heartbeat import renew
 from django_backwave.store.settle.settle import settle_and_claim
 from django_backwave.worker.database.sessions import configure_worker_connection
-from tests.store.postgres.support import CROWD, kept
-from tests.support.factories import GRACE, WORKER, claim, ready, report, row, second_connection
-from tests.support.query_plans import TABLE, assert_indexed, buffers
+from tests.store.postgres.support import INSERT_MANY_JOBS, prepared_statements
+from tests.support.factories import (
+    UNROUTABLE_GRACE,
+    WORKER,
+    claim,
+    job_row,
+    make_report,
+    ready_job,
+    second_connection,
+)
+from tests.support.query_plans import JOB_TABLE, assert_indexed, buffers_read
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres"), pytest.mark.rest]
 
@@ -40,8 +48,10 @@ def own():
 def turn(using, *jobs, **options):
     """Settle these jobs, and claim the next."""
     order = ClaimRequest("default", 10, 10, 60.0, **options)
-    reports = [report(job) for job in jobs]
-    verdicts, taken = settle_and_claim(reports, order, worker=WORKER, unroutable_grace=GRACE, using=using)
+    reports = [make_report(job) for job in jobs]
+    verdicts, taken = settle_and_claim(
+        reports, order, worker=WORKER, unroutable_grace=UNROUTABLE_GRACE, using=using
+    )
     assert list(verdicts.values()) == [SettleVerdict.APPLIED] * len(jobs)
     return taken.jobs
 
@@ -49,7 +59,7 @@ def turn(using, *jobs, **options):
 def work(using, times=1):
     """Do all that is done over and over again, with one job each time."""
     for _ in range(times):
-        ready(now=None, queue="default")
+        ready_job(now=None, queue="default")
         assert list(scan(None, using=using).due) == list(scan(["default"], using=using).due) == ["default"]
         [job] = store_claim(ClaimRequest("default", 10, 10, 60.0), worker=WORKER, using=using).jobs
         keys = {job.key: None}
@@ -62,33 +72,33 @@ def test_a_project_that_sends_parameters_apart_has_its_own_way_only():
     with second_connection() as alias:
         work(owned(alias, server_side_binding=True), times=2)
 
-        assert len(kept(alias)) == 5
+        assert len(prepared_statements(alias)) == 5
 
 
 def test_cursors_that_send_parameters_apart_keep_no_plans():
     with second_connection() as alias:
         work(owned(alias, cursor_factory=psycopg.Cursor), times=2)
 
-        assert kept(alias) == {}
+        assert prepared_statements(alias) == {}
 
 
 def test_each_statement_is_planned_once(own):
     work(own, times=3)
 
-    assert sorted(name.rpartition("_")[0] for name in kept(own)) == [
+    assert sorted(name.rpartition("_")[0] for name in prepared_statements(own)) == [
         "backwave_claim",
         "backwave_renew",
         "backwave_scan",
         "backwave_scan",
         "backwave_settle_and_claim",
     ]
-    assert set(kept(own).values()) == {3}
+    assert set(prepared_statements(own).values()) == {3}
 
 
 def test_a_connection_of_the_project_keeps_none():
     work("default", times=3)
 
-    assert kept("default") == {}
+    assert prepared_statements("default") == {}
 
 
 def test_in_a_transaction_only_the_first_statement_has_one(own):
@@ -96,18 +106,18 @@ def test_in_a_transaction_only_the_first_statement_has_one(own):
         scan(None, using=own)
         scan(None, using=own)
 
-    assert list(kept(own).values()) == [1]
+    assert list(prepared_statements(own).values()) == [1]
 
 
 def test_a_new_connection_begins_anew(own):
     work(own)
-    before = kept(own)
+    before = prepared_statements(own)
     connections[own].close()
-    assert kept(own) == {}
+    assert prepared_statements(own) == {}
 
     work(own)
 
-    assert kept(own) == before
+    assert prepared_statements(own) == before
 
 
 def forget(own):
@@ -116,7 +126,7 @@ def forget(own):
 
 
 def take_names(own):
-    names = list(kept(own))
+    names = list(prepared_statements(own))
     connections[own].close()
     with connections[own].cursor() as cursor:
         for name in names:
@@ -125,7 +135,7 @@ def take_names(own):
 
 def alter(_, length=NAME_LENGTH + 1):
     with connection.cursor() as cursor:
-        cursor.execute(f'ALTER TABLE {TABLE} ALTER COLUMN name TYPE varchar({length}) COLLATE "C"')
+        cursor.execute(f'ALTER TABLE {JOB_TABLE} ALTER COLUMN name TYPE varchar({length}) COLLATE "C"')
 
 
 @pytest.mark.parametrize("happens", [forget, take_names, alter])
@@ -135,29 +145,29 @@ def test_what_it_cannot_rely_on_it_does_without(own, happens, request):
     happens(own)
     if happens is alter:
         request.addfinalizer(lambda: alter(own, NAME_LENGTH))
-    before = kept(own)
+    before = prepared_statements(own)
 
     work(own, times=2)
 
-    assert set(kept(own)) == set(before)
-    assert [used for name, used in kept(own).items() if "claim" in name] == [
+    assert set(prepared_statements(own)) == set(before)
+    assert [used for name, used in prepared_statements(own).items() if "claim" in name] == [
         used for name, used in before.items() if "claim" in name
     ]
 
 
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_transaction_whose_first_plan_is_gone_goes_on_as_one(own, commits):
-    sql = f"UPDATE {TABLE} SET priority = priority + %(by)s::int RETURNING priority"  # noqa: S608
-    job = ready()
+    sql = f"UPDATE {JOB_TABLE} SET priority = priority + %(by)s::int RETURNING priority"  # noqa: S608
+    job = ready_job()
     assert plan_cache.fetch("raised", sql, {"by": 1}, using=own) == [(1,)]
     forget(own)
 
     with transaction.atomic(using=own):
         assert plan_cache.fetch("raised", sql, {"by": 2}, using=own) == [(3,)]
-        assert row(job).priority == 1
+        assert job_row(job).priority == 1
         transaction.set_rollback(not commits, using=own)
 
-    assert row(job).priority == (3 if commits else 1)
+    assert job_row(job).priority == (3 if commits else 1)
 
 
 def test_an_error_of_a_kept_statement_is_told_as_ever(own):
@@ -167,7 +177,7 @@ def test_an_error_of_a_kept_statement_is_told_as_ever(own):
         plan_cache.fetch("divided", "SELECT 6 / %(by)s::int", {"by": 0}, using=own)
 
     assert plan_cache.fetch("divided", "SELECT 6 / %(by)s::int", {"by": 2}, using=own) == [(3,)]
-    assert len(kept(own)) == 1
+    assert len(prepared_statements(own)) == 1
 
 
 def test_parameters_are_numbered_and_percent_signs_stay(own):
@@ -183,7 +193,7 @@ def test_none_is_kept_where_the_project_refuses_them():
     with second_connection() as alias:
         work(owned(alias, prepare_threshold=None), times=2)
 
-        assert kept(alias) == {}
+        assert prepared_statements(alias) == {}
 
 
 def test_none_is_kept_where_the_planner_stays_as_it_is():
@@ -194,19 +204,19 @@ def test_none_is_kept_where_the_planner_stays_as_it_is():
         options["options"] = options["options"].replace("enable_seqscan=off", "enable_seqscan=on")
         work(alias, times=2)
 
-        assert kept(alias) == {}
+        assert prepared_statements(alias) == {}
 
 
 def test_a_number_asks_for_them_as_the_default_does():
     with second_connection() as alias:
         work(owned(alias, prepare_threshold=3))
 
-        assert len(kept(alias)) == 5
+        assert len(prepared_statements(alias)) == 5
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["from the head", "behind a place", "of many queues", "ahead"])
-@pytest.mark.usefixtures("no_vacuum")
+@pytest.mark.usefixtures("no_autovacuum")
 def test_a_plan_that_was_kept_of_an_empty_table_is_right_for_a_full_one(own, way):
     """The very first jobs of a project must not decide how fast those of its first busy day are."""
 
@@ -219,17 +229,17 @@ def test_a_plan_that_was_kept_of_an_empty_table_is_right_for_a_full_one(own, way
         return turn(own, *jobs, **more.get(way, {}))
 
     for _ in range(2):
-        ready(now=None, queue="default")
+        ready_job(now=None, queue="default")
         again(*claim("default", 1, worker=WORKER, lease=60.0, using=own))
-    assert set(kept(own).values()) == {2}
+    assert set(prepared_statements(own).values()) == {2}
     with connection.cursor() as cursor:
-        cursor.execute(CROWD)
+        cursor.execute(INSERT_MANY_JOBS)
     jobs = claim("default", 10, worker=WORKER, lease=60.0, using=own)
 
     root = explained(own, lambda: again(*jobs))
 
     assert_indexed(root, "django_backwave_job_pkey", "backwave_claim")
-    assert buffers(root) < 10 * 150
+    assert buffers_read(root) < 10 * 150
 
 
 def explained(own, call):

@@ -17,17 +17,17 @@ from django_backwave.store.running.heartbeat import register_worker, unregister_
 from tests.support.factories import (
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    contents,
-    lapsed,
-    reclaimed,
-    report,
-    row,
-    send,
+    attempts_of,
+    claim_again,
+    claimed_job,
+    job_row,
+    job_with_expired_lease,
+    make_report,
+    now_plus,
+    settle_reports,
+    snapshot_tables,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures("each_engine")]
@@ -47,111 +47,111 @@ def swept(job):
 
 def test_renewal_extends_from_now():
     """G3: a renewed lease runs its full length again, from the instant of the renewal."""
-    jobs = [claimed(), claimed()]
+    jobs = [claimed_job(), claimed_job()]
 
-    assert renew(*jobs, now=after(20)) == [Renewal.RENEWED] * 2
-    assert [row(job).lease_expires_at for job in jobs] == [after(20 + LEASE)] * 2
+    assert renew(*jobs, now=now_plus(20)) == [Renewal.RENEWED] * 2
+    assert [job_row(job).lease_expires_at for job in jobs] == [now_plus(20 + LEASE)] * 2
 
 
 def test_renewal_writes_nothing_but_the_lease():
     """A heartbeat changes the lease's end and the handler's start, and nothing else."""
-    job = claimed()
-    before = vars(row(job))
+    job = claimed_job()
+    before = vars(job_row(job))
 
-    renew(job, started_at=after(1), now=after(20))
+    renew(job, started_at=now_plus(1), now=now_plus(20))
 
-    after_it = vars(row(job))
+    after_it = vars(job_row(job))
     changed = {name for name in before if before[name] != after_it[name]}
     assert changed == {"_state", "lease_expires_at", "started_at"}
-    assert attempts(job) == []
+    assert attempts_of(job) == []
 
 
 def test_renewal_replaces_only_the_causes_that_it_is_given():
-    jobs = told, cleared, _ = claimed(), claimed(), claimed()
+    jobs = told, cleared, _ = claimed_job(), claimed_job(), claimed_job()
     Job.objects.update(cause="old")
 
     held, causes = {job.key: None for job in jobs}, {told.key: "new", cleared.key: ""}
     heartbeat.renew(held, causes=causes, worker=WORKER, lease=LEASE, using="default", now=NOW)
 
-    assert [row(job).cause for job in jobs] == ["new", "", "old"]
+    assert [job_row(job).cause for job in jobs] == ["new", "", "old"]
 
 
 @pytest.mark.parametrize(("own", "ends"), [(None, 30), (5, 5), (300, 300)])
 def test_each_job_keeps_its_own_lease_length(own, ends):
     """A job with a lease of its own is renewed by that; the others by the worker's."""
-    job, other = claimed(lease_seconds=own), claimed()
+    job, other = claimed_job(lease_seconds=own), claimed_job()
 
     renew(job, other, lease=30)
 
-    assert row(job).lease_expires_at == after(ends)
-    assert row(other).lease_expires_at == after(30)
+    assert job_row(job).lease_expires_at == now_plus(ends)
+    assert job_row(other).lease_expires_at == now_plus(30)
 
 
 def test_the_real_clock_renews():
     """G10: without a virtual clock the lease runs from the database's time."""
-    job, long = claimed(now=None), claimed(now=None, lease_seconds=1000)
-    ends = row(job).lease_expires_at
+    job, long = claimed_job(now=None), claimed_job(now=None, lease_seconds=1000)
+    ends = job_row(job).lease_expires_at
 
     assert renew(job, long, lease=120, now=None) == [Renewal.RENEWED] * 2
-    assert 59 < (row(job).lease_expires_at - ends).total_seconds() < 119
-    assert 800 < (row(long).lease_expires_at - row(job).lease_expires_at).total_seconds() < 890
+    assert 59 < (job_row(job).lease_expires_at - ends).total_seconds() < 119
+    assert 800 < (job_row(long).lease_expires_at - job_row(job).lease_expires_at).total_seconds() < 890
 
 
 def test_the_start_is_written_once():
     """The handler's start is written by the first heartbeat that knows it, and kept by the next."""
-    job = claimed()
+    job = claimed_job()
 
     starts = []
-    for started_at in (None, after(2), after(9), None):
-        renew(job, started_at=started_at, now=after(10))
-        starts.append(row(job).started_at)
+    for started_at in (None, now_plus(2), now_plus(9), None):
+        renew(job, started_at=started_at, now=now_plus(10))
+        starts.append(job_row(job).started_at)
 
-    assert starts == [None, after(2), after(2), after(2)]
+    assert starts == [None, now_plus(2), now_plus(2), now_plus(2)]
 
 
 def test_a_cancel_is_told():
     """G8: the heartbeat after a cancel request renews the lease and says so, each time."""
-    job, other = claimed(), claimed()
+    job, other = claimed_job(), claimed_job()
     assert cancel([job.job_id], using="default", now=NOW) == {job.job_id: CancelResult.ASKED_TO_STOP}
 
     for seconds in (5, 10):
-        told = renew(job, other, now=after(seconds))
+        told = renew(job, other, now=now_plus(seconds))
         assert told == [Renewal.CANCEL_REQUESTED, Renewal.RENEWED]
-    assert row(job).lease_expires_at == after(10 + LEASE)
+    assert job_row(job).lease_expires_at == now_plus(10 + LEASE)
 
 
 def test_a_lost_lease_is_told():
     """G9: expired, swept, reclaimed, settled and deleted are all lost; live ones are renewed."""
-    live, expired, settled, gone = claimed(), lapsed(), claimed(), claimed()
-    taken_back, again = lapsed(), lapsed()
-    foreign = claimed(worker=STRANGER)
+    live, expired, settled, gone = claimed_job(), job_with_expired_lease(), claimed_job(), claimed_job()
+    taken_back, again = job_with_expired_lease(), job_with_expired_lease()
+    foreign = claimed_job(worker=OTHER_WORKER)
     expire(jitter=float, using="default", now=NOW)
-    reclaimed(again)
-    expired = lapsed()
-    send(report(settled))
-    row(gone).delete()
+    claim_again(again)
+    expired = job_with_expired_lease()
+    settle_reports(make_report(settled))
+    job_row(gone).delete()
 
     told = renew(live, expired, settled, gone, taken_back, again, foreign)
 
     assert told == [Renewal.RENEWED] + [Renewal.LOST] * 6
-    assert row(taken_back).state == JobState.READY
+    assert job_row(taken_back).state == JobState.READY
 
 
 def test_a_renewal_never_revives():
     """G4: what is lost stays as it is, byte for byte."""
-    jobs = [lapsed(), claimed(worker=STRANGER), claimed()._replace(attempt=2)]
-    before = contents()
+    jobs = [job_with_expired_lease(), claimed_job(worker=OTHER_WORKER), claimed_job()._replace(attempt=2)]
+    before = snapshot_tables()
 
     assert renew(*jobs, started_at=NOW) == [Renewal.LOST] * 3
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 def test_old_and_new_attempt_in_one_heartbeat():
     """G9: a worker that holds a job anew while its old thread still runs hears of both."""
-    old = lapsed()
-    new = reclaimed(swept(old))
+    old = job_with_expired_lease()
+    new = claim_again(swept(old))
 
-    assert renew(old, new, now=after(1)) == [Renewal.LOST, Renewal.RENEWED]
+    assert renew(old, new, now=now_plus(1)) == [Renewal.LOST, Renewal.RENEWED]
 
 
 def test_nothing_held(django_assert_num_queries):
@@ -162,32 +162,34 @@ def test_nothing_held(django_assert_num_queries):
 
 def test_many_leases_cost_as_much_as_one(django_assert_max_num_queries):
     """G12: one guarded UPDATE renews all that have the same number and lease, and writes all their starts."""
-    jobs = [claimed() for _ in range(20)]
-    held = {job.key: None if at % 3 == 0 else after(at) for at, job in enumerate(jobs)}
+    jobs = [claimed_job() for _ in range(20)]
+    held = {job.key: None if at % 3 == 0 else now_plus(at) for at, job in enumerate(jobs)}
 
     with django_assert_max_num_queries(5):
-        renewals = heartbeat.renew(held, worker=WORKER, lease=LEASE, using="default", now=after(20))
+        renewals = heartbeat.renew(held, worker=WORKER, lease=LEASE, using="default", now=now_plus(20))
 
     assert renewals == dict.fromkeys(held, Renewal.RENEWED)
-    assert {row(job).lease_expires_at for job in jobs} == {after(20 + LEASE)}
-    assert [row(job).started_at for job in jobs] == list(held.values())
+    assert {job_row(job).lease_expires_at for job in jobs} == {now_plus(20 + LEASE)}
+    assert [job_row(job).started_at for job in jobs] == list(held.values())
 
 
 def test_what_differs_is_written_to_its_own_row():
     """Numbers, leases and progress that differ within one heartbeat stay apart."""
-    again = reclaimed(swept(lapsed()))
-    jobs = [claimed(), claimed(lease_seconds=300), claimed(), again]
-    held = {job.key: after(at) for at, job in enumerate(jobs)}
+    again = claim_again(swept(job_with_expired_lease()))
+    jobs = [claimed_job(), claimed_job(lease_seconds=300), claimed_job(), again]
+    held = {job.key: now_plus(at) for at, job in enumerate(jobs)}
     told = {jobs[2].key: "[1, 2]", again.key: "[2, 2]"}
 
     renewals = heartbeat.renew(
-        held, worker=WORKER, lease=LEASE, using="default", progress=told, now=after(10)
+        held, worker=WORKER, lease=LEASE, using="default", progress=told, now=now_plus(10)
     )
 
     assert renewals == dict.fromkeys(held, Renewal.RENEWED)
-    assert [row(job).lease_expires_at for job in jobs] == [after(10 + n) for n in (LEASE, 300, LEASE, LEASE)]
-    assert [row(job).started_at for job in jobs] == [after(at) for at in range(4)]
-    assert [row(job).progress for job in jobs] == [None, None, [1, 2], [2, 2]]
+    assert [job_row(job).lease_expires_at for job in jobs] == [
+        now_plus(10 + n) for n in (LEASE, 300, LEASE, LEASE)
+    ]
+    assert [job_row(job).started_at for job in jobs] == [now_plus(at) for at in range(4)]
+    assert [job_row(job).progress for job in jobs] == [None, None, [1, 2], [2, 2]]
 
 
 def test_unknown_keys_are_lost():
@@ -215,11 +217,11 @@ def say_hello(*, name=WORKER, now=NOW, **changes):
 def test_announce_writes_one_row_and_keeps_it_fresh():
     """A worker's row is written by its first heartbeat and says from then on when it was last seen."""
     say_hello()
-    say_hello(now=after(10), queues=None, names=["c"], concurrency=8)
+    say_hello(now=now_plus(10), queues=None, names=["c"], concurrency=8)
 
     [worker] = Worker.objects.all()
     assert (worker.name, worker.host, worker.pid) == (WORKER, "höst", 7)
-    assert (worker.started_at, worker.seen_at) == (NOW, after(10))
+    assert (worker.started_at, worker.seen_at) == (NOW, now_plus(10))
     assert (worker.queues, worker.names, worker.concurrency) == (None, ["c"], 8)
 
 
@@ -232,9 +234,9 @@ def test_announce_keeps_workers_apart():
 
 def test_withdraw_deletes_only_ones_own_row():
     """A worker that ends in order takes its row with it."""
-    say_hello(), say_hello(name=STRANGER)
+    say_hello(), say_hello(name=OTHER_WORKER)
 
     unregister_worker(WORKER, using="default")
     unregister_worker(WORKER, using="default")
 
-    assert [worker.name for worker in Worker.objects.all()] == [STRANGER]
+    assert [worker.name for worker in Worker.objects.all()] == [OTHER_WORKER]

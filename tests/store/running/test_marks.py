@@ -11,19 +11,19 @@ from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.running import marks
 from django_backwave.store.running.marks import PriorMarkState
-from tests.store.races import behind, locked, needs_row_locks
+from tests.store.races import needs_row_locks, rows_locked, run_behind_transaction
 from tests.support.factories import (
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     SUCCEEDED,
     WORKER,
-    after,
-    claimed,
-    reclaimed,
-    report,
-    row,
-    send,
+    claim_again,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
+    settle_reports,
 )
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -44,52 +44,52 @@ def stored():
 
 def lose(job):
     """Let the lease lapse, and return the next attempt."""
-    expire(jitter=lambda: 0.0, using="default", now=after(LEASE))
-    return reclaimed(job, worker=STRANGER, now=after(LEASE))
+    expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
+    return claim_again(job, worker=OTHER_WORKER, now=now_plus(LEASE))
 
 
 def test_begun_and_done():
-    job = claimed()
+    job = claimed_job()
 
     assert begin(job) == PriorMarkState(first=True)
     assert stored() == [("charge", 1, NOW, None, None)]
-    assert finish(job, now=after(2))
-    assert stored() == [("charge", 1, NOW, after(2), "R-1")]
+    assert finish(job, now=now_plus(2))
+    assert stored() == [("charge", 1, NOW, now_plus(2), "R-1")]
 
 
 def test_the_next_attempt_learns_what_was_done():
-    job = claimed()
+    job = claimed_job()
     begin(job)
     finish(job, result='{"receipt":"R-1"}')
     newer = lose(job)
 
-    marked = begin(newer, worker=STRANGER, now=after(LEASE))
+    marked = begin(newer, worker=OTHER_WORKER, now=now_plus(LEASE))
 
     assert marked == PriorMarkState(first=False, done=True, result={"receipt": "R-1"})
 
 
 def test_the_next_attempt_learns_what_was_only_begun():
-    job = claimed()
+    job = claimed_job()
     begin(job)
     newer = lose(job)
 
-    assert begin(newer, worker=STRANGER, now=after(LEASE)) == PriorMarkState(first=False)
-    assert finish(newer, worker=STRANGER, now=after(LEASE))
-    assert stored() == [("charge", 2, NOW, after(LEASE), "R-1")]
+    assert begin(newer, worker=OTHER_WORKER, now=now_plus(LEASE)) == PriorMarkState(first=False)
+    assert finish(newer, worker=OTHER_WORKER, now=now_plus(LEASE))
+    assert stored() == [("charge", 2, NOW, now_plus(LEASE), "R-1")]
 
 
 def test_what_is_done_stays_as_it_is():
-    job = claimed()
+    job = claimed_job()
     begin(job)
     finish(job)
 
-    assert finish(job, result='"R-2"', now=after(1))
+    assert finish(job, result='"R-2"', now=now_plus(1))
 
     assert stored() == [("charge", 1, NOW, NOW, "R-1")]
 
 
 def test_names_and_jobs_are_apart_byte_for_byte():
-    job, other = claimed(), claimed()
+    job, other = claimed_job(), claimed_job()
 
     assert [begin(job, name).first for name in ("a", "A", "a ", "ä", "a")] == [True] * 4 + [False]
     assert begin(other, "a").first
@@ -97,12 +97,12 @@ def test_names_and_jobs_are_apart_byte_for_byte():
 
 @pytest.mark.parametrize(
     "changes",
-    [{"worker": STRANGER}, {"now": after(LEASE)}],
+    [{"worker": OTHER_WORKER}, {"now": now_plus(LEASE)}],
     ids=["another worker", "lease over"],
 )
 def test_the_fence_refuses(changes):
     """G4."""
-    job = claimed()
+    job = claimed_job()
     assert begin(job, **changes) is None
     assert stored() == []
 
@@ -112,29 +112,29 @@ def test_the_fence_refuses(changes):
 
 
 def test_a_stale_attempt_writes_nothing():
-    job = claimed()
+    job = claimed_job()
     begin(job)
     lose(job)
     before = stored()
 
-    assert begin(job, "mail", now=after(LEASE)) is None
-    assert finish(job, now=after(LEASE)) is False
+    assert begin(job, "mail", now=now_plus(LEASE)) is None
+    assert finish(job, now=now_plus(LEASE)) is False
     assert stored() == before
 
 
 def test_an_ended_job_has_no_new_marks():
-    job = claimed()
-    send(report(job))
+    job = claimed_job()
+    settle_reports(make_report(job))
 
     assert begin(job) is None
 
 
 def test_the_fence_is_asked_after_the_wait_for_a_lock():
     needs_row_locks()
-    job = claimed()
+    job = claimed_job()
 
-    marked = behind(
-        lambda other: expire(jitter=lambda: 0.0, using=other, now=after(LEASE)), lambda: begin(job)
+    marked = run_behind_transaction(
+        lambda other: expire(jitter=lambda: 0.0, using=other, now=now_plus(LEASE)), lambda: begin(job)
     )
 
     assert marked is None
@@ -142,16 +142,16 @@ def test_the_fence_is_asked_after_the_wait_for_a_lock():
 
 
 def test_rows_of_others_that_are_locked_delay_nothing():
-    others = [claimed() for _ in range(3)]
-    job = claimed()
+    others = [claimed_job() for _ in range(3)]
+    job = claimed_job()
 
-    with locked(*others):
+    with rows_locked(*others):
         assert begin(job).first
         assert finish(job)
 
 
 def test_a_cancel_request_stops_no_mark():
-    job = claimed()
+    job = claimed_job()
     cancel([job.job_id], using="default", now=NOW)
 
     assert begin(job).first
@@ -159,17 +159,17 @@ def test_a_cancel_request_stops_no_mark():
 
 
 def test_marks_outlive_a_requeue_and_go_with_the_job():
-    job = claimed()
+    job = claimed_job()
     begin(job)
     finish(job)
     cancel([job.job_id], using="default", now=NOW)
-    expire(jitter=lambda: 0.0, using="default", now=after(LEASE))
-    assert row(job).job_state is JobState.CANCELLED
-    requeue([job.job_id], using="default", now=after(LEASE))
-    again = reclaimed(job, now=after(LEASE))
+    expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
+    assert job_row(job).job_state is JobState.CANCELLED
+    requeue([job.job_id], using="default", now=now_plus(LEASE))
+    again = claim_again(job, now=now_plus(LEASE))
 
-    assert begin(again, now=after(LEASE)).done
+    assert begin(again, now=now_plus(LEASE)).done
 
-    send(report(again, SUCCEEDED), now=after(LEASE))
-    assert prune(keep_done=0.0, keep_dead=None, using="default", now=after(LEASE + 9)) == 1
+    settle_reports(make_report(again, SUCCEEDED), now=now_plus(LEASE))
+    assert prune(keep_done=0.0, keep_dead=None, using="default", now=now_plus(LEASE + 9)) == 1
     assert stored() == []

@@ -21,24 +21,24 @@ from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.running import heartbeat
 from django_backwave.store.settle.atomic import CompletionState, LeaseGone, atomic_job_transaction
 from tests.app.models import Entry
-from tests.store.races import locked, race, send_until_answered
+from tests.store.races import race_in_rounds, rows_locked, settle_with_retries
 from tests.support.factories import (
     FAILED,
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     SUCCEEDED,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    contents,
+    attempts_of,
+    claim_again,
+    claimed_job,
+    job_row,
+    make_report,
     new_job,
-    ready,
-    reclaimed,
-    report,
-    row,
-    send,
+    now_plus,
+    ready_job,
+    settle_reports,
+    snapshot_tables,
 )
 
 pytestmark = pytest.mark.django_db
@@ -60,7 +60,7 @@ def said(done, message=""):
 
 
 def progress(job):
-    return Progress.read(row(job).progress)
+    return Progress.read(job_row(job).progress)
 
 
 # Tags.
@@ -71,9 +71,11 @@ def progress(job):
 )
 def test_tags_are_written_with_any_outcome(outcome):
     """G5."""
-    job, other = claimed(), claimed()
+    job, other = claimed_job(), claimed_job()
 
-    send(report(job, outcome, tags=BOTH), report(other, outcome, tags=(("customer", "8"),)))
+    settle_reports(
+        make_report(job, outcome, tags=BOTH), make_report(other, outcome, tags=(("customer", "8"),))
+    )
 
     assert tags(job) == [VIP, CUSTOMER]
     assert tags(other) == [("customer", "8")]
@@ -81,10 +83,10 @@ def test_tags_are_written_with_any_outcome(outcome):
 
 def test_tags_come_with_a_success_that_beats_a_cancel_and_with_the_cancel():
     """G8."""
-    won, lost = claimed(), claimed()
+    won, lost = claimed_job(), claimed_job()
     cancel([won.job_id, lost.job_id], using="default", now=NOW)
 
-    verdicts = send(report(won, tags=BOTH), report(lost, FAILED, tags=BOTH))
+    verdicts = settle_reports(make_report(won, tags=BOTH), make_report(lost, FAILED, tags=BOTH))
 
     assert verdicts == [SettleVerdict.APPLIED, SettleVerdict.CANCELLED]
     assert tags(won) == tags(lost) == [VIP, CUSTOMER]
@@ -92,29 +94,31 @@ def test_tags_come_with_a_success_that_beats_a_cancel_and_with_the_cancel():
 
 @pytest.mark.parametrize(
     "late",
-    [{"worker": STRANGER}, {"now": after(LEASE)}, {"attempt": 2}],
+    [{"worker": OTHER_WORKER}, {"now": now_plus(LEASE)}, {"attempt": 2}],
     ids=["another worker", "lapsed", "another attempt"],
 )
 def test_what_a_stale_attempt_says_is_dropped(late):
     """G4: neither tags nor progress nor anything else."""
-    job, live = claimed(), claimed(lease_seconds=999)
-    before = contents()
+    job, live = claimed_job(), claimed_job(lease_seconds=999)
+    before = snapshot_tables()
     given = {name: late[name] for name in ("worker", "now") if name in late}
     stale = job._replace(attempt=late.get("attempt", 1))
 
-    assert send(report(stale, tags=BOTH, progress=said(3)), **given) == [SettleVerdict.STALE]
-    assert contents() == before
+    assert settle_reports(make_report(stale, tags=BOTH, progress=said(3)), **given) == [SettleVerdict.STALE]
+    assert snapshot_tables() == before
     assert not Tag.objects.exists()
-    assert send(report(live, tags=BOTH)) == [SettleVerdict.APPLIED]
+    assert settle_reports(make_report(live, tags=BOTH)) == [SettleVerdict.APPLIED]
 
 
 def test_of_two_attempts_in_one_batch_only_the_live_one_tags():
     """G4: a batch can hold an attempt that is over and the one that came after it."""
-    job = claimed()
-    send(report(job, Snoozed(1)))
-    again = reclaimed(job, now=after(1))
+    job = claimed_job()
+    settle_reports(make_report(job, Snoozed(1)))
+    again = claim_again(job, now=now_plus(1))
 
-    verdicts = send(report(job, FAILED, tags=(VIP,)), report(again, tags=(CUSTOMER,)), now=after(2))
+    verdicts = settle_reports(
+        make_report(job, FAILED, tags=(VIP,)), make_report(again, tags=(CUSTOMER,)), now=now_plus(2)
+    )
 
     assert verdicts[1] is SettleVerdict.APPLIED
     assert tags(job) == [CUSTOMER]
@@ -122,19 +126,21 @@ def test_of_two_attempts_in_one_batch_only_the_live_one_tags():
 
 def test_a_tag_that_the_job_has_already_stays_one():
     """Given at enqueue, by the attempt before, and by this one."""
-    job = claimed(tags=BOTH)
-    send(report(job, Snoozed(1), tags=BOTH))
-    again = reclaimed(job, now=after(1))
+    job = claimed_job(tags=BOTH)
+    settle_reports(make_report(job, Snoozed(1), tags=BOTH))
+    again = claim_again(job, now=now_plus(1))
 
-    assert send(report(again, tags=(*BOTH, ("n", "1"))), now=after(2)) == [SettleVerdict.APPLIED]
+    assert settle_reports(make_report(again, tags=(*BOTH, ("n", "1"))), now=now_plus(2)) == [
+        SettleVerdict.APPLIED
+    ]
     assert tags(job) == [VIP, CUSTOMER, ("n", "1")]
 
 
 def test_tags_compare_byte_for_byte():
     words = (("k", "a"), ("k", "A"), ("K", "a"), ("k", "ä"), ("k", "💥"), ("", "a"))
-    job = claimed()
+    job = claimed_job()
 
-    send(report(job, tags=words))
+    settle_reports(make_report(job, tags=words))
 
     assert tags(job) == sorted(words)
     assert find_jobs_by_tag("k", "A", limit=9, using="default") == [job.job_id]
@@ -142,38 +148,40 @@ def test_tags_compare_byte_for_byte():
 
 
 def test_an_outcome_that_the_database_refuses_keeps_its_tags():
-    job = claimed()
+    job = claimed_job()
 
-    send(report(job, Succeeded('"\ud800"'), tags=BOTH))
+    settle_reports(make_report(job, Succeeded('"\ud800"'), tags=BOTH))
     assert tags(job) == [VIP, CUSTOMER]
-    assert attempts(job)[0].outcome == "failed"
+    assert attempts_of(job)[0].outcome == "failed"
 
 
 def test_a_leftover_history_row_costs_the_tags_and_keeps_no_job_running():
     """The way out when nothing else is taken: the state alone."""
-    job = claimed()
+    job = claimed_job()
     Attempt.objects.create(job_id=job.job_id, number=1, worker="hand", finished_at=NOW, outcome="failed")
 
-    assert send(report(job, tags=BOTH, progress=said(1))) == [SettleVerdict.REFUSED]
+    assert settle_reports(make_report(job, tags=BOTH, progress=said(1))) == [SettleVerdict.REFUSED]
     assert (tags(job), progress(job)) == ([], None)
 
 
 def test_a_report_sent_again_tags_nothing_twice():
-    job = claimed()
-    send(report(job, tags=BOTH))
-    before = contents()
+    job = claimed_job()
+    settle_reports(make_report(job, tags=BOTH))
+    before = snapshot_tables()
 
-    assert send(report(job, tags=(*BOTH, ("n", "2")), sent_before=True)) == [SettleVerdict.APPLIED]
-    assert contents() == before
+    assert settle_reports(make_report(job, tags=(*BOTH, ("n", "2")), sent_before=True)) == [
+        SettleVerdict.APPLIED
+    ]
+    assert snapshot_tables() == before
     assert tags(job) == [VIP, CUSTOMER]
 
 
 def test_a_job_that_snoozes_for_ever_keeps_the_newest_tags():
-    job = claimed()
+    job = claimed_job()
     for round_ in range(4):
         words = tuple(("n", f"{round_}-{n:02}") for n in range(40))
-        send(report(job, Snoozed(1), tags=words), now=after(2 * round_))
-        job = reclaimed(job, now=after(2 * round_ + 1))
+        settle_reports(make_report(job, Snoozed(1), tags=words), now=now_plus(2 * round_))
+        job = claim_again(job, now=now_plus(2 * round_ + 1))
 
     kept = [value for _, value in tags(job)]
     assert len(kept) == KEPT_TAGS
@@ -181,10 +189,10 @@ def test_a_job_that_snoozes_for_ever_keeps_the_newest_tags():
 
 
 def test_tags_go_with_the_job():
-    job = claimed(tags=BOTH)
-    send(report(job))
+    job = claimed_job(tags=BOTH)
+    settle_reports(make_report(job))
 
-    assert prune(keep_done=1.0, keep_dead=1.0, using="default", now=after(9)) == 1
+    assert prune(keep_done=1.0, keep_dead=1.0, using="default", now=now_plus(9)) == 1
     assert not Tag.objects.exists()
 
 
@@ -213,7 +221,7 @@ def complete(job, worker=WORKER, now=NOW):
         CompletionState(),
         job,
         worker=worker,
-        report=lambda: report(job, tags=BOTH, progress=said(10)),
+        report=lambda: make_report(job, tags=BOTH, progress=said(10)),
         using="default",
         now=now,
     ):
@@ -223,16 +231,18 @@ def complete(job, worker=WORKER, now=NOW):
 @committing
 def test_an_atomic_job_tags_in_its_own_transaction():
     """G7."""
-    job = claimed()
+    job = claimed_job()
     complete(job)
     assert (tags(job), progress(job).done) == ([VIP, CUSTOMER], 10)
 
 
 @committing
-@pytest.mark.parametrize("late", [{"worker": STRANGER}, {"now": after(LEASE)}], ids=["stranger", "lapsed"])
+@pytest.mark.parametrize(
+    "late", [{"worker": OTHER_WORKER}, {"now": now_plus(LEASE)}], ids=["stranger", "lapsed"]
+)
 def test_an_atomic_job_that_is_stale_tags_nothing(late):
     """G7."""
-    job = claimed()
+    job = claimed_job()
     with pytest.raises(LeaseGone):
         complete(job, **late)
     assert (tags(job), progress(job), Entry.objects.count()) == ([], None, 0)
@@ -242,12 +252,12 @@ def test_an_atomic_job_that_is_stale_tags_nothing(late):
 @pytest.mark.slow
 def test_two_settles_race_for_one_attempt():
     """G4: of the same attempt, reported twice at one instant, one is applied, with its own tags."""
-    jobs = [claimed() for _ in range(20)]
+    jobs = [claimed_job() for _ in range(20)]
 
     def end(word):
-        return lambda number: send_until_answered(report(jobs[number], tags=(("by", word),)))
+        return lambda number: settle_with_retries(make_report(jobs[number], tags=(("by", word),)))
 
-    for job, one, two in zip(jobs, *race(len(jobs), end("one"), end("two")), strict=True):
+    for job, one, two in zip(jobs, *race_in_rounds(len(jobs), end("one"), end("two")), strict=True):
         assert {one, two} == {SettleVerdict.APPLIED, SettleVerdict.STALE}
         assert tags(job) == [("by", "one" if one is SettleVerdict.APPLIED else "two")]
 
@@ -263,7 +273,7 @@ def renew(*jobs, worker=WORKER, now=NOW, **told):
 
 
 def test_progress_is_written_with_the_renewal_for_those_who_told():
-    one, two, three = claimed(), claimed(), claimed()
+    one, two, three = claimed_job(), claimed_job(), claimed_job()
 
     assert renew(one, two, three, job_0=3, job_2=5) == [Renewal.RENEWED] * 3
     assert [progress(one), progress(two), progress(three)] == [
@@ -275,64 +285,66 @@ def test_progress_is_written_with_the_renewal_for_those_who_told():
     assert [progress(job).done for job in (one, two, three)] == [3, 1, 5]
 
 
-@pytest.mark.parametrize("late", [{"worker": STRANGER}, {"now": after(LEASE)}], ids=["stranger", "lapsed"])
+@pytest.mark.parametrize(
+    "late", [{"worker": OTHER_WORKER}, {"now": now_plus(LEASE)}], ids=["stranger", "lapsed"]
+)
 def test_progress_of_a_stale_attempt_changes_nothing(late):
     """G4."""
-    job = claimed()
-    before = contents()
+    job = claimed_job()
+    before = snapshot_tables()
 
     assert renew(job, job_0=3, **late) == [Renewal.LOST]
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 def test_progress_of_an_attempt_that_was_taken_over_changes_nothing():
     """G4: the next attempt has begun, in the very same worker."""
-    job = claimed()
-    send(report(job, Snoozed(1)))
-    again = reclaimed(job, now=after(1))
-    renew(again, now=after(1), job_0=7)
+    job = claimed_job()
+    settle_reports(make_report(job, Snoozed(1)))
+    again = claim_again(job, now=now_plus(1))
+    renew(again, now=now_plus(1), job_0=7)
 
-    assert renew(job, now=after(2), job_0=3) == [Renewal.LOST]
+    assert renew(job, now=now_plus(2), job_0=3) == [Renewal.LOST]
     assert progress(job).done == 7
 
 
 @committing
 def test_progress_of_a_locked_row_waits():
-    job, free = claimed(now=None), claimed(now=None)
-    with locked(job):
+    job, free = claimed_job(now=None), claimed_job(now=None)
+    with rows_locked(job):
         assert renew(job, free, now=None, job_0=3, job_1=4) == [Renewal.UNKNOWN, Renewal.RENEWED]
     assert (progress(job), progress(free).done) == (None, 4)
 
 
 @pytest.mark.parametrize("outcome", [SUCCEEDED, FAILED], ids=["ok", "failed"])
 def test_the_last_progress_comes_with_the_outcome(outcome):
-    one, two, silent = claimed(), claimed(), claimed()
+    one, two, silent = claimed_job(), claimed_job(), claimed_job()
     renew(one, two, silent, job_0=1, job_1=1, job_2=1)
 
-    send(
-        report(one, outcome, progress=said(9)),
-        report(two, outcome, progress=said(8)),
-        report(silent, outcome),
+    settle_reports(
+        make_report(one, outcome, progress=said(9)),
+        make_report(two, outcome, progress=said(8)),
+        make_report(silent, outcome),
     )
     assert [progress(job).done for job in (one, two, silent)] == [9, 8, 1]
 
 
 def test_a_new_attempt_begins_without_progress():
     """And until then one can see how far the attempt before had come."""
-    job = claimed()
-    send(report(job, Snoozed(1), progress=said(9)))
+    job = claimed_job()
+    settle_reports(make_report(job, Snoozed(1), progress=said(9)))
     assert progress(job).done == 9
 
-    reclaimed(job, now=after(1))
+    claim_again(job, now=now_plus(1))
     assert progress(job) is None
 
 
 def test_a_requeued_job_begins_without_progress():
-    job = claimed(max_attempts=1)
-    send(report(job, FAILED, progress=said(9)))
+    job = claimed_job(max_attempts=1)
+    settle_reports(make_report(job, FAILED, progress=said(9)))
     requeue([job.job_id], using="default", now=NOW)
 
-    assert row(reclaimed(job)).progress is None
+    assert job_row(claim_again(job)).progress is None
 
 
 # Headers.
@@ -340,11 +352,11 @@ def test_a_requeued_job_begins_without_progress():
 
 def test_headers_come_out_as_they_went_in():
     headers = '{"tenant":"größe 💥","n":1e22,"deep":[{"a":null}]}'
-    job = ready(headers=headers, queue="q")
+    job = ready_job(headers=headers, queue="q")
 
     assert job.headers == {"tenant": "größe 💥", "n": 1e22, "deep": [{"a": None}]}
-    assert claimed(headers=headers).headers == headers
-    assert claimed().headers is None
+    assert claimed_job(headers=headers).headers == headers
+    assert claimed_job().headers is None
 
 
 # What the worker is told of its reports.
@@ -352,11 +364,13 @@ def test_headers_come_out_as_they_went_in():
 
 def test_a_verdict_tells_of_a_cancel_that_the_worker_had_not_heard_of():
     """G8: what is told of an outcome (log lines, signals) is what was written."""
-    jobs = [claimed() for _ in range(3)]
+    jobs = [claimed_job() for _ in range(3)]
     cancel([job.job_id for job in jobs[:2]], using="default", now=NOW)
 
-    verdicts = send(report(jobs[0], FAILED), report(jobs[1]), report(jobs[2], FAILED))
+    verdicts = settle_reports(
+        make_report(jobs[0], FAILED), make_report(jobs[1]), make_report(jobs[2], FAILED)
+    )
 
     assert verdicts == [SettleVerdict.CANCELLED, SettleVerdict.APPLIED, SettleVerdict.APPLIED]
-    states = [row(job).job_state for job in jobs]
+    states = [job_row(job).job_state for job in jobs]
     assert states == [JobState.CANCELLED, JobState.SUCCEEDED, JobState.READY]

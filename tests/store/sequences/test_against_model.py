@@ -14,7 +14,7 @@ from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.store.latches.queries import WAITS_FOR_OTHER_JOBS
 from django_backwave.store.maintenance import expire, retention
 from django_backwave.testing import run_jobs
-from tests.store.sequences.support import ERRORS, atomic, fates, limited, plain, sweep
+from tests.store.sequences.support import ERRORS, atomic, limited, plain, planned_errors, sweep
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.extra_on("mysql")]
 
@@ -62,9 +62,9 @@ class Model:
 
     def run(self):
         fate = self.random.choice([*ERRORS, None, None, None])
-        fates[:] = [fate] if fate else []
+        planned_errors[:] = [fate] if fate else []
         runs = run_jobs(limit=1, raise_errors=False)
-        fates.clear()
+        planned_errors.clear()
         assert bool(runs) == bool(self.heads("due"))
         for run in runs:
             assert run.result.id in self.heads("due")

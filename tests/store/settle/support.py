@@ -11,7 +11,7 @@ from django_backwave.models import Attempt
 
 
 @contextmanager
-def history_away() -> Iterator[None]:
+def history_table_missing() -> Iterator[None]:
     """Give the history's table another name for a while."""
     quote = connection.ops.quote_name
     table, away = quote(Attempt._meta.db_table), quote("history_away")

@@ -37,24 +37,30 @@ from django_backwave.store.settle.atomic import (
     atomic_job_transaction,
 )
 from tests.app.models import Entry
-from tests.store.races import PATIENCE, behind, locked, needs_row_locks, together
+from tests.store.races import (
+    WAIT_TIMEOUT,
+    needs_row_locks,
+    rows_locked,
+    run_behind_transaction,
+    run_concurrently,
+)
 from tests.support.factories import (
     ERROR,
     LEASE,
     NOW,
-    STRANGER,
+    OTHER_WORKER,
     WORKER,
-    after,
-    attempts,
+    attempt_outcomes,
+    attempts_of,
     claim,
-    claimed,
-    contents,
-    outcomes,
-    reclaimed,
-    report,
-    row,
+    claim_again,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
     second_connection,
-    send,
+    settle_reports,
+    snapshot_tables,
 )
 
 pytestmark = [
@@ -71,7 +77,7 @@ def complete(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"do
         gate,
         job,
         worker=worker,
-        report=lambda: report(job, Succeeded(output)),
+        report=lambda: make_report(job, Succeeded(output)),
         using="default",
         now=now,
     ):
@@ -88,22 +94,22 @@ def refused(job, error, during=bool, **options):
     assert not gate.written
     assert not connection.in_atomic_block
     assert list(Entry.objects.all()) == []
-    assert JobState.SUCCEEDED.value != row(job).state
+    assert JobState.SUCCEEDED.value != job_row(job).state
     return caught.value
 
 
 def test_the_writes_and_the_success_are_one():
-    job = claimed()
+    job = claimed_job()
 
     gate = complete(job)
 
     assert gate.written
     assert Entry.objects.count() == 1
-    done = row(job)
+    done = job_row(job)
     assert (done.job_state, done.output, done.worker, done.failures) == (JobState.SUCCEEDED, "done", "", 0)
     assert done.lease_expires_at is None
-    assert (done.started_at, done.finished_at) == (after(1), NOW)
-    [attempt] = attempts(job)
+    assert (done.started_at, done.finished_at) == (now_plus(1), NOW)
+    [attempt] = attempts_of(job)
     assert (attempt.number, attempt.outcome, attempt.worker) == (1, "succeeded", WORKER)
 
 
@@ -123,9 +129,9 @@ class TestOnPostgres:
         connection.close()
 
     def test_it_begins_with_its_level_and_completes_by_a_kept_plan(self, django_assert_num_queries):
-        complete(claimed())
+        complete(claimed_job())
         sql("SET default_transaction_isolation = 'serializable'")
-        job, levels = claimed(), []
+        job, levels = claimed_job(), []
 
         with django_assert_num_queries(5) as sent:  # with BEGIN, COMMIT and the handler's two
             complete(job, lambda: levels.extend(sql("SHOW transaction_isolation")))
@@ -134,24 +140,24 @@ class TestOnPostgres:
         assert "EXECUTE backwave_complete" in sent.captured_queries[3]["sql"]
 
     def test_a_session_that_has_lost_the_plan_keeps_the_handlers_work(self):
-        complete(claimed())
+        complete(claimed_job())
 
-        for job in (claimed(), claimed()):
+        for job in (claimed_job(), claimed_job()):
             complete(job, lambda: sql("DEALLOCATE ALL"))
-            assert outcomes(job) == [(1, "succeeded")]
+            assert attempt_outcomes(job) == [(1, "succeeded")]
         assert Entry.objects.count() == 3
 
     def test_a_session_that_has_the_plan_unexpectedly_does_too(self):
         """A pooler hands out a session in which another client has prepared it."""
-        complete(claimed())
+        complete(claimed_job())
         del plan_cache._prepared_names[connection.connection]
 
-        complete(job := claimed())
+        complete(job := claimed_job())
 
-        assert (outcomes(job), Entry.objects.count()) == ([(1, "succeeded")], 2)
+        assert (attempt_outcomes(job), Entry.objects.count()) == ([(1, "succeeded")], 2)
 
     def test_a_dead_connection_is_found_before_the_handler_runs(self):
-        job, [(pid,)], ran = claimed(), sql("SELECT pg_backend_pid()"), []
+        job, [(pid,)], ran = claimed_job(), sql("SELECT pg_backend_pid()"), []
         with second_connection() as alias, connections[alias].cursor() as cursor:
             cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
 
@@ -162,36 +168,36 @@ class TestOnPostgres:
 
 
 def test_an_exception_takes_both_back():
-    job = claimed()
-    before = contents()
+    job = claimed_job()
+    before = snapshot_tables()
 
     def fail():
         raise KeyError("no stock")
 
     refused(job, KeyError, fail)
 
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 @pytest.mark.parametrize(
     "changes",
-    [{"now": after(LEASE)}, {"worker": STRANGER}],
+    [{"now": now_plus(LEASE)}, {"worker": OTHER_WORKER}],
     ids=["lease over", "another worker"],
 )
 def test_the_fence_is_asked_as_a_whole(changes):
     """G4: and at SQLite's begin, where nobody can write in between."""
-    job = claimed()
-    before = contents()
+    job = claimed_job()
+    before = snapshot_tables()
 
     refused(job, LeaseGone, **changes)
 
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_lease_that_ends_within_is_over_by_the_databases_own_clock():
     """G4: PostgreSQL's ``now()`` would still show the time of BEGIN."""
-    job = claimed()
+    job = claimed_job()
 
     def ends():
         with second_connection() as other:
@@ -201,14 +207,14 @@ def test_a_lease_that_ends_within_is_over_by_the_databases_own_clock():
 
 
 def test_an_older_attempt_writes_nothing():
-    job = claimed()
-    expire(jitter=lambda: 0.0, using="default", now=after(LEASE))
-    newer = reclaimed(job, worker=WORKER, now=after(LEASE))
-    before = contents()
+    job = claimed_job()
+    expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
+    newer = claim_again(job, worker=WORKER, now=now_plus(LEASE))
+    before = snapshot_tables()
 
-    refused(job, LeaseGone, now=after(LEASE))
+    refused(job, LeaseGone, now=now_plus(LEASE))
 
-    assert contents() == before
+    assert snapshot_tables() == before
     assert newer.attempt == 2
 
 
@@ -216,24 +222,24 @@ def test_an_older_attempt_writes_nothing():
 
 
 def _swept(job, other):
-    assert expire(jitter=lambda: 0.0, using=other, now=after(LEASE))
+    assert expire(jitter=lambda: 0.0, using=other, now=now_plus(LEASE))
 
 
 def _swept_and_claimed(job, other):
     _swept(job, other)
-    assert claim(job.queue, 1, worker=STRANGER, lease=LEASE, using=other, now=after(LEASE))
+    assert claim(job.queue, 1, worker=OTHER_WORKER, lease=LEASE, using=other, now=now_plus(LEASE))
 
 
 def _claimed_by_the_same_worker(job, other):
     _swept(job, other)
-    [newer] = claim(job.queue, 1, worker=WORKER, lease=LEASE, using=other, now=after(LEASE))
+    [newer] = claim(job.queue, 1, worker=WORKER, lease=LEASE, using=other, now=now_plus(LEASE))
     assert newer.attempt == job.attempt + 1
 
 
 def _requeued(job, other):
     _swept(job, other)
-    requeue([job.job_id], using=other, now=after(LEASE))
-    assert row(job, other).job_state is JobState.READY
+    requeue([job.job_id], using=other, now=now_plus(LEASE))
+    assert job_row(job, other).job_state is JobState.READY
 
 
 RACES = {
@@ -249,51 +255,51 @@ RACES = {
 def test_who_loses_the_lease_within_writes_nothing(race):
     needs_row_locks()
     happens, options = RACES[race]
-    job = claimed(**options)
+    job = claimed_job(**options)
 
     with second_connection() as other:
 
         def during():
             happens(job, other)
             nonlocal theirs
-            theirs = row(job, other), outcomes(job)
+            theirs = job_row(job, other), attempt_outcomes(job)
 
         theirs = None
         refused(job, LeaseGone, during)
 
     assert theirs is not None
-    assert row(job).__dict__ | {"_state": 0} == theirs[0].__dict__ | {"_state": 0}
-    assert outcomes(job) == [(1, "abandoned")]
+    assert job_row(job).__dict__ | {"_state": 0} == theirs[0].__dict__ | {"_state": 0}
+    assert attempt_outcomes(job) == [(1, "abandoned")]
 
 
 def test_a_cancel_that_nobody_noticed_does_not_stop_the_success():
     """G8."""
     needs_row_locks()
-    job = claimed()
+    job = claimed_job()
 
     with second_connection() as other:
         complete(job, lambda: cancel([job.job_id], using=other, now=NOW))
 
-    assert row(job).job_state is JobState.SUCCEEDED
-    assert row(job).cancel_requested_at is not None
+    assert job_row(job).job_state is JobState.SUCCEEDED
+    assert job_row(job).cancel_requested_at is not None
     assert Entry.objects.count() == 1
 
 
 def test_a_heartbeat_goes_on_within():
     needs_row_locks()
-    job = claimed()
+    job = claimed_job()
 
     with second_connection() as other:
         beat = {job.key: None}
-        complete(job, lambda: renew(beat, worker=WORKER, lease=LEASE, using=other, now=after(30)))
+        complete(job, lambda: renew(beat, worker=WORKER, lease=LEASE, using=other, now=now_plus(30)))
 
-    assert row(job).job_state is JobState.SUCCEEDED
+    assert job_row(job).job_state is JobState.SUCCEEDED
 
 
 def test_the_completion_waits_for_the_sweep_and_is_refused():
     """The guard is asked again after the wait, by the row as it was committed."""
     needs_row_locks()
-    job = claimed()
+    job = claimed_job()
 
     def sweep(other):
         _swept(job, other)
@@ -302,22 +308,22 @@ def test_the_completion_waits_for_the_sweep_and_is_refused():
         with pytest.raises(LeaseGone):
             complete(job)
 
-    behind(sweep, finish)
+    run_behind_transaction(sweep, finish)
 
     assert list(Entry.objects.all()) == []
-    assert outcomes(job) == [(1, "abandoned")]
+    assert attempt_outcomes(job) == [(1, "abandoned")]
 
 
 def test_the_completion_waits_for_a_lock_that_changes_nothing():
     needs_row_locks()
-    job = claimed()
+    job = claimed_job()
 
     def lock(other):
         cancel([job.job_id], using=other, now=NOW)
 
-    behind(lock, lambda: complete(job))
+    run_behind_transaction(lock, lambda: complete(job))
 
-    assert row(job).job_state is JobState.SUCCEEDED
+    assert job_row(job).job_state is JobState.SUCCEEDED
 
 
 @pytest.mark.only_on("postgres", "mysql")
@@ -327,9 +333,9 @@ def test_a_lock_that_is_never_given_up_is_no_failure(monkeypatch):
     if connection.vendor == "mysql":
         with connection.cursor() as cursor:
             cursor.execute("SET SESSION innodb_lock_wait_timeout = 1")
-    job = claimed()
+    job = claimed_job()
 
-    with locked(job):
+    with rows_locked(job):
         refused(job, DatabaseBusy)
 
     complete(job)
@@ -339,7 +345,7 @@ def test_a_lock_that_is_never_given_up_is_no_failure(monkeypatch):
 @pytest.mark.only_on("postgres")
 def test_a_deadlock_that_ends_the_completion_is_no_failure():
     """An operator's request changes the job and the handler's rows, in the other order."""
-    job = claimed()
+    job = claimed_job()
     mine = Entry.objects.create(key="mine", value="new")
     waits = threading.Event()
 
@@ -348,7 +354,7 @@ def test_a_deadlock_that_ends_the_completion_is_no_failure():
         with connection.cursor() as cursor:
             cursor.execute("SET LOCAL deadlock_timeout = '500ms'")  # who notices it is its victim
         waits.set()
-        behind_job.wait(PATIENCE)
+        behind_job.wait(WAIT_TIMEOUT)
 
     behind_job = threading.Event()
 
@@ -356,7 +362,7 @@ def test_a_deadlock_that_ends_the_completion_is_no_failure():
         with transaction.atomic():
             with connection.cursor() as cursor:
                 cursor.execute("SET LOCAL deadlock_timeout = '60s'")
-            waits.wait(PATIENCE)
+            waits.wait(WAIT_TIMEOUT)
             Job.objects.select_for_update().get(pk=job.job_id)
             behind_job.set()
             Entry.objects.filter(pk=mine.pk).update(value="request")
@@ -365,23 +371,23 @@ def test_a_deadlock_that_ends_the_completion_is_no_failure():
         with pytest.raises(DatabaseBusy):
             complete(job, handler)
 
-    together(attempt, request)
+    run_concurrently(attempt, request)
 
     mine.refresh_from_db()
     assert (mine.value, Entry.objects.count()) == ("request", 1)
-    assert row(job).job_state is JobState.RUNNING
+    assert job_row(job).job_state is JobState.RUNNING
 
 
 def test_rows_of_others_that_are_locked_delay_nothing(monkeypatch):
     """Also on MySQL, which might walk an index over all running jobs and lock them."""
-    others = [claimed() for _ in range(3)]
-    job = claimed()
+    others = [claimed_job() for _ in range(3)]
+    job = claimed_job()
     monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT_MILLISECONDS", 200)
 
-    with locked(*others):
+    with rows_locked(*others):
         complete(job)
 
-    assert row(job).job_state is JobState.SUCCEEDED
+    assert job_row(job).job_state is JobState.SUCCEEDED
 
 
 # Beginning.
@@ -390,7 +396,7 @@ def test_rows_of_others_that_are_locked_delay_nothing(monkeypatch):
 @pytest.mark.only_on("sqlite")
 def test_a_busy_database_is_waited_for_and_then_no_failure(monkeypatch):
     """SQLite has one write lock, and it is not the handler's fault that somebody else holds it."""
-    job = claimed()
+    job = claimed_job()
     connection.close()
     monkeypatch.setitem(connection.settings_dict["OPTIONS"], "timeout", 0.2)
     with second_connection() as other, transaction.atomic(using=other):
@@ -402,7 +408,7 @@ def test_a_busy_database_is_waited_for_and_then_no_failure(monkeypatch):
 
 @pytest.mark.only_on("sqlite")
 def test_the_write_lock_is_taken_at_the_begin_whatever_the_settings_say(monkeypatch):
-    job = claimed()
+    job = claimed_job()
     connection.close()
     monkeypatch.setitem(connection.settings_dict["OPTIONS"], "transaction_mode", None)
     with second_connection() as other:
@@ -420,7 +426,7 @@ def test_the_write_lock_is_taken_at_the_begin_whatever_the_settings_say(monkeypa
 @pytest.mark.only_on("sqlite")
 def test_an_atomic_step_does_not_begin_under_another_workers_lease():
     step = atomic.atomic_step_transaction(
-        claimed(now=None), lambda _: True, worker=STRANGER, using="default", waits=bool
+        claimed_job(now=None), lambda _: True, worker=OTHER_WORKER, using="default", waits=bool
     )
 
     with pytest.raises(LeaseGone), step:
@@ -430,7 +436,7 @@ def test_an_atomic_step_does_not_begin_under_another_workers_lease():
 @pytest.mark.only_on("sqlite")
 def test_a_lease_that_ran_out_within_is_still_ours():
     """On SQLite nobody else could write meanwhile, not even the job's own heartbeat."""
-    job = claimed(now=None)
+    job = claimed_job(now=None)
 
     def outlast_the_lease():
         time.sleep(0.01)  # SQLite's clock counts milliseconds
@@ -439,7 +445,7 @@ def test_a_lease_that_ran_out_within_is_still_ours():
 
     complete(job, outlast_the_lease, now=None)
 
-    assert row(job).job_state is JobState.SUCCEEDED
+    assert job_row(job).job_state is JobState.SUCCEEDED
 
 
 @pytest.mark.only_on("sqlite")
@@ -461,9 +467,9 @@ def test_between_two_atomic_jobs_the_database_is_free_for_a_while(monkeypatch, t
     def run(seconds):
         now[0] += seconds
 
-    complete(claimed(), lambda: run(took))
+    complete(claimed_job(), lambda: run(took))
     run(later)
-    complete(claimed())
+    complete(claimed_job())
 
     assert slept[-1] == pytest.approx(pause)
 
@@ -472,7 +478,7 @@ def test_between_two_atomic_jobs_the_database_is_free_for_a_while(monkeypatch, t
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
 def test_a_stricter_level_of_the_connection_is_not_used(level):
     """Otherwise the job's own heartbeat would make its completion fail."""
-    job = claimed()
+    job = claimed_job()
     strict = {
         "postgresql": f"SET default_transaction_isolation = '{level.lower()}'",
         "mysql": f"SET SESSION TRANSACTION ISOLATION LEVEL {level}",
@@ -484,16 +490,16 @@ def test_a_stricter_level_of_the_connection_is_not_used(level):
 
         def during():
             Entry.objects.count()
-            renew({job.key: None}, worker=WORKER, lease=LEASE, using=other, now=after(30))
+            renew({job.key: None}, worker=WORKER, lease=LEASE, using=other, now=now_plus(30))
 
         complete(job, during)
     connection.close()
 
-    assert row(job).job_state is JobState.SUCCEEDED
+    assert job_row(job).job_state is JobState.SUCCEEDED
 
 
 def test_without_autocommit_there_is_nothing_to_commit():
-    job = claimed()
+    job = claimed_job()
     connection.ensure_connection()
     transaction.set_autocommit(False)
     try:
@@ -504,11 +510,11 @@ def test_without_autocommit_there_is_nothing_to_commit():
 
 
 def test_it_is_the_outermost_transaction():
-    job = claimed()
+    job = claimed_job()
     with pytest.raises(RuntimeError, match="durable"), transaction.atomic():
         complete(job)
 
-    assert row(job).job_state is JobState.RUNNING
+    assert job_row(job).job_state is JobState.RUNNING
 
 
 # What a handler may do to its transaction.
@@ -549,20 +555,20 @@ MISUSES = {
 @pytest.mark.parametrize("misuse", MISUSES)
 def test_who_spoils_the_transaction_fails_with_a_clear_error(misuse):
     does, error, words = MISUSES[misuse]
-    job = claimed()
-    before = contents()
+    job = claimed_job()
+    before = snapshot_tables()
 
     def run():
         assert words in str(refused(job, error, does))
 
-    together(run)  # in a thread, and so with connections, of its own
+    run_concurrently(run)  # in a thread, and so with connections, of its own
 
-    assert contents() == before
+    assert snapshot_tables() == before
     complete(job)
 
 
 def test_a_connection_that_was_exchanged_is_noticed():
-    job = claimed()
+    job = claimed_job()
 
     def exchange():
         connections["default"].connection.close()
@@ -572,15 +578,15 @@ def test_a_connection_that_was_exchanged_is_noticed():
         with pytest.raises(NotAtomic, match="closed the connection"):
             complete(job, exchange)
 
-    together(run)  # in a thread, and so with connections, of its own
+    run_concurrently(run)  # in a thread, and so with connections, of its own
 
-    assert row(job).job_state is JobState.RUNNING
+    assert job_row(job).job_state is JobState.RUNNING
     assert Entry.objects.count() == 0
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_savepoints_within_are_the_handlers_own():
-    job = claimed()
+    job = claimed_job()
 
     def during():
         with transaction.atomic():
@@ -601,8 +607,8 @@ def test_savepoints_within_are_the_handlers_own():
 @pytest.mark.parametrize("each_engine", ["own_engine"], indirect=True)  # only it checks before the COMMIT
 def test_a_deferred_constraint_fails_the_attempt_and_says_why():
     """It is that failure, whether the database speaks before COMMIT or in it."""
-    job = claimed()
-    before = contents()
+    job = claimed_job()
+    before = snapshot_tables()
     gate = CompletionState()
 
     with pytest.raises(IntegrityError) as caught:
@@ -612,15 +618,15 @@ def test_a_deferred_constraint_fails_the_attempt_and_says_why():
             gate=gate,
         )
 
-    assert contents() == before
+    assert snapshot_tables() == before
     assert gate.written is (connection.vendor == "sqlite"), "there alone it is COMMIT that refuses"
-    assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.APPLIED]
-    assert outcomes(job) == [(1, "failed")]
+    assert settle_reports(make_report(job, InDoubt(ERROR))) == [SettleVerdict.APPLIED]
+    assert attempt_outcomes(job) == [(1, "failed")]
     assert "constraint" in str(caught.value).lower()
 
 
 def test_an_error_after_the_commit_changes_nothing():
-    job = claimed()
+    job = claimed_job()
     gate = CompletionState()
 
     def later():
@@ -630,9 +636,9 @@ def test_an_error_after_the_commit_changes_nothing():
         complete(job, lambda: transaction.on_commit(later), gate=gate)
 
     assert gate.written
-    assert row(job).job_state is JobState.SUCCEEDED
-    assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.LANDED]
-    assert outcomes(job) == [(1, "succeeded")]
+    assert job_row(job).job_state is JobState.SUCCEEDED
+    assert settle_reports(make_report(job, InDoubt(ERROR))) == [SettleVerdict.LANDED]
+    assert attempt_outcomes(job) == [(1, "succeeded")]
     assert Entry.objects.count() == 1
 
 
@@ -640,42 +646,42 @@ def test_an_error_after_the_commit_changes_nothing():
 
 
 def test_a_doubt_about_a_commit_that_did_not_land_is_the_failure():
-    job = claimed()
+    job = claimed_job()
 
-    assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.APPLIED]
+    assert settle_reports(make_report(job, InDoubt(ERROR))) == [SettleVerdict.APPLIED]
 
-    assert (row(job).job_state, row(job).failures) == (JobState.READY, 1)
-    assert outcomes(job) == [(1, "failed")]
+    assert (job_row(job).job_state, job_row(job).failures) == (JobState.READY, 1)
+    assert attempt_outcomes(job) == [(1, "failed")]
 
 
 def test_a_doubt_about_a_commit_that_landed_is_settled_by_the_history():
-    job = claimed()
+    job = claimed_job()
     complete(job)
-    before = contents()
+    before = snapshot_tables()
 
-    assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.LANDED]
+    assert settle_reports(make_report(job, InDoubt(ERROR))) == [SettleVerdict.LANDED]
 
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 def test_a_doubt_about_a_commit_that_was_swept_is_stale():
-    job = claimed()
-    expire(jitter=lambda: 0.0, using="default", now=after(LEASE))
-    before = contents()
+    job = claimed_job()
+    expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
+    before = snapshot_tables()
 
-    assert send(report(job, InDoubt(ERROR)), now=after(LEASE)) == [SettleVerdict.STALE]
+    assert settle_reports(make_report(job, InDoubt(ERROR)), now=now_plus(LEASE)) == [SettleVerdict.STALE]
 
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 def test_a_doubt_waits_for_a_commit_that_is_still_under_way():
     needs_row_locks()
-    job = claimed()
+    job = claimed_job()
 
     with second_connection() as other:
         with transaction.atomic(using=other):
-            list(type(row(job)).objects.using(other).filter(pk=job.job_id).select_for_update())
-            assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.LOCKED]
+            list(type(job_row(job)).objects.using(other).filter(pk=job.job_id).select_for_update())
+            assert settle_reports(make_report(job, InDoubt(ERROR))) == [SettleVerdict.LOCKED]
             Attempt.objects.using(other).create(
                 job_id=job.job_id,
                 number=job.attempt,
@@ -683,4 +689,4 @@ def test_a_doubt_waits_for_a_commit_that_is_still_under_way():
                 outcome="succeeded",
                 finished_at=NOW,
             )
-        assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.LANDED]
+        assert settle_reports(make_report(job, InDoubt(ERROR))) == [SettleVerdict.LANDED]

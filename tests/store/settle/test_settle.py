@@ -27,25 +27,25 @@ from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
 from tests.store.races import needs_row_locks
-from tests.store.settle.support import history_away
+from tests.store.settle.support import history_table_missing
 from tests.support.factories import (
     ERROR,
     FAILED,
-    GRACE,
     LEASE,
     NOW,
     SUCCEEDED,
+    UNROUTABLE_GRACE,
     WORKER,
-    after,
-    attempts,
-    claimed,
-    contents,
-    outcomes,
-    reclaimed,
-    report,
-    row,
+    attempt_outcomes,
+    attempts_of,
+    claim_again,
+    claimed_job,
+    job_row,
+    make_report,
+    now_plus,
     second_connection,
-    send,
+    settle_reports,
+    snapshot_tables,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures("each_engine")]
@@ -133,7 +133,7 @@ CASES = {
     "unroutable again": Case(
         outcome=NO_ROUTE,
         started_after=None,
-        row={"failures": 1, "unroutable_since": after(-30)},
+        row={"failures": 1, "unroutable_since": now_plus(-30)},
         state=S.READY,
         attempt=None,
         due_in=30,
@@ -143,16 +143,16 @@ CASES = {
     "unroutable beyond the grace": Case(
         outcome=NO_ROUTE,
         started_after=None,
-        row={"failures": 1, "unroutable_since": after(-GRACE)},
+        row={"failures": 1, "unroutable_since": now_plus(-UNROUTABLE_GRACE)},
         state=S.QUARANTINED,
         attempt=None,
         cause="no handler",
-        unroutable_for=GRACE,
+        unroutable_for=UNROUTABLE_GRACE,
     ),
     "handed back unbegun after it was unroutable": Case(
         outcome=Released(),
         started_after=None,
-        row={"failures": 1, "unroutable_since": after(-30), "cause": "no handler"},
+        row={"failures": 1, "unroutable_since": now_plus(-30), "cause": "no handler"},
         state=S.READY,
         attempt=None,
         due_in=KEPT,
@@ -161,14 +161,14 @@ CASES = {
     ),
     "snoozed after it was unroutable": Case(
         outcome=Snoozed(9),
-        row={"failures": 1, "unroutable_since": after(-30)},
+        row={"failures": 1, "unroutable_since": now_plus(-30)},
         state=S.READY,
         attempt=A.SNOOZED,
         due_in=9,
     ),
     "succeeded after it was unroutable": Case(
         outcome=SUCCEEDED,
-        row={"failures": 1, "unroutable_since": after(-30)},
+        row={"failures": 1, "unroutable_since": now_plus(-30)},
         state=S.SUCCEEDED,
         attempt=A.SUCCEEDED,
     ),
@@ -178,11 +178,11 @@ every_case = pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 
 def settled(case, **columns):
     """Claim a job one second ago, report the case's outcome now, and return its row."""
-    job = claimed(now=after(-1), **case.job | columns)
+    job = claimed_job(now=now_plus(-1), **case.job | columns)
     job = job._replace(unroutable_for=None if job.unroutable_for is None else job.unroutable_for + 1)
-    [verdict] = send(report(job, case.outcome, started_after=case.started_after))
-    assert verdict is (CANCELLED if row(job).state == S.CANCELLED else APPLIED)
-    return row(job)
+    [verdict] = settle_reports(make_report(job, case.outcome, started_after=case.started_after))
+    assert verdict is (CANCELLED if job_row(job).state == S.CANCELLED else APPLIED)
+    return job_row(job)
 
 
 @every_case
@@ -190,10 +190,10 @@ def test_what_an_outcome_writes(case):
     """G5, G6: an outcome writes the job's state, failures, due time, cause and output."""
     job = settled(case)
 
-    due = after(-1) if case.due_in is KEPT else after(case.due_in)
+    due = now_plus(-1) if case.due_in is KEPT else now_plus(case.due_in)
     assert (job.state, job.failures, job.due_at) == (case.state, case.failures, due)
     assert (job.cause, job.output) == (case.cause, case.output)
-    since = None if case.unroutable_for is None else after(-case.unroutable_for)
+    since = None if case.unroutable_for is None else now_plus(-case.unroutable_for)
     assert job.unroutable_since == since
     assert job.finished_at == (NOW if case.state.is_terminal else None)
     assert (job.worker, job.lease_expires_at, job.attempt) == ("", None, 1)
@@ -206,18 +206,18 @@ def test_what_an_outcome_writes_when_cancel_was_requested(case):
 
     What its history calls cancelled is no failure.
     """
-    job = settled(case, cancel_requested_at=after(-9))
+    job = settled(case, cancel_requested_at=now_plus(-9))
 
     succeeded = case.state is S.SUCCEEDED
     assert job.state == (S.SUCCEEDED if succeeded else S.CANCELLED)
     assert job.cause == ("" if succeeded else "cancel requested")
-    assert (job.due_at, job.finished_at, job.failures) == (after(-1), NOW, case.job["failures"])
-    assert (job.output, job.cancel_requested_at) == (case.output, after(-9))
+    assert (job.due_at, job.finished_at, job.failures) == (now_plus(-1), NOW, case.job["failures"])
+    assert (job.output, job.cancel_requested_at) == (case.output, now_plus(-9))
     assert (job.worker, job.lease_expires_at) == ("", None)
     if case.attempt:
-        assert outcomes(job) == [(1, "succeeded" if succeeded else "cancelled")]
+        assert attempt_outcomes(job) == [(1, "succeeded" if succeeded else "cancelled")]
     else:
-        assert outcomes(job) == []
+        assert attempt_outcomes(job) == []
 
 
 @every_case
@@ -226,9 +226,9 @@ def test_the_history_of_an_outcome(case):
     job = settled(case)
 
     if case.attempt is None:
-        assert attempts(job) == []
+        assert attempts_of(job) == []
         return
-    [attempt] = attempts(job)
+    [attempt] = attempts_of(job)
     started = None if case.started_after is None else NOW
     assert (attempt.number, attempt.worker, attempt.outcome) == (1, WORKER, case.attempt)
     assert (attempt.started_at, attempt.finished_at, job.started_at) == (started, NOW, started)
@@ -240,11 +240,11 @@ def test_the_history_of_an_outcome(case):
 @pytest.mark.parametrize("each_engine", ["own_engine"], indirect=True)
 def test_a_batch_costs_the_same_however_many(django_assert_max_num_queries):
     """G12: a batch is one statement, or elsewhere few beside a guarded UPDATE for each job."""
-    jobs = [claimed() for _ in range(20)]
+    jobs = [claimed_job() for _ in range(20)]
     statements = 3 if is_postgres("default") else 20 + 5  # among them the test's savepoint
 
     with django_assert_max_num_queries(statements):
-        verdicts = send(*(report(job) for job in jobs))
+        verdicts = settle_reports(*(make_report(job) for job in jobs))
 
     assert verdicts == [APPLIED] * 20
     assert Job.objects.filter(state=S.SUCCEEDED).count() == Attempt.objects.count() == 20
@@ -252,37 +252,39 @@ def test_a_batch_costs_the_same_however_many(django_assert_max_num_queries):
 
 def test_alike_outcomes_of_a_batch_keep_their_own_starts():
     """G5: outcomes that are written together tell each handler's own start, and job and history agree."""
-    jobs, starts = [claimed() for _ in range(3)], [1.0, None, 2.5]
+    jobs, starts = [claimed_job() for _ in range(3)], [1.0, None, 2.5]
 
-    send(*(report(job, Released(), started_after=start) for job, start in zip(jobs, starts, strict=True)))
+    settle_reports(
+        *(make_report(job, Released(), started_after=start) for job, start in zip(jobs, starts, strict=True))
+    )
 
-    instants = [None if start is None else after(start) for start in starts]
-    assert [row(job).started_at for job in jobs] == instants
-    histories = [[each.started_at for each in attempts(job)] for job in jobs]
-    assert histories == [[after(1)], [], [after(2.5)]]
+    instants = [None if start is None else now_plus(start) for start in starts]
+    assert [job_row(job).started_at for job in jobs] == instants
+    histories = [[each.started_at for each in attempts_of(job)] for job in jobs]
+    assert histories == [[now_plus(1)], [], [now_plus(2.5)]]
 
 
 @committing
 def test_history_that_fails_takes_the_outcome_along():
     """G5: if the attempt's row cannot be written, nothing of the job's row changes."""
-    job = claimed()
-    before = contents()
+    job = claimed_job()
+    before = snapshot_tables()
 
-    with history_away(), pytest.raises(DatabaseError):
-        send(report(job))
+    with history_table_missing(), pytest.raises(DatabaseError):
+        settle_reports(make_report(job))
 
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 @committing
 def test_a_settle_that_rolls_back_wrote_nothing():
     """G5: outcome, history and everything else go with the transaction that they are part of."""
-    job = claimed()
-    before = contents()
+    job = claimed_job()
+    before = snapshot_tables()
     with transaction.atomic():
-        send(report(job))
+        settle_reports(make_report(job))
         transaction.set_rollback(True)
-    assert contents() == before
+    assert snapshot_tables() == before
 
 
 NUL = "row 7: \0 in the text"
@@ -291,10 +293,10 @@ LONE = '"\ud800"'  # half of a character, which no database takes
 
 def test_a_due_time_beyond_all_bounds_is_the_latest_there_is():
     """Only a row or an outcome made by hand says so; it must stop nobody."""
-    job = claimed()
+    job = claimed_job()
 
-    assert send(report(job, Snoozed(1e300))) == [APPLIED]
-    assert row(job).due_at == after(MAX_SECONDS)
+    assert settle_reports(make_report(job, Snoozed(1e300))) == [APPLIED]
+    assert job_row(job).due_at == now_plus(MAX_SECONDS)
 
 
 def fails(message):
@@ -304,144 +306,146 @@ def fails(message):
 @pytest.mark.parametrize("position", [0, 1, 2])
 def test_an_outcome_that_the_database_refuses(position):
     """A row that the database refuses is a failed attempt with that cause; the others go through."""
-    jobs = [claimed() for _ in range(3)]
+    jobs = [claimed_job() for _ in range(3)]
     given = [Succeeded('"🎉"')] * 3
     given[position] = Succeeded(LONE)
 
-    verdicts = send(*map(report, jobs, given))
+    verdicts = settle_reports(*map(make_report, jobs, given))
 
     assert verdicts.pop(position) is REFUSED
     assert verdicts == [APPLIED] * 2
     refused = jobs.pop(position)
-    assert [row(job).output for job in jobs] == ["🎉"] * 2
-    [attempt] = attempts(refused)
+    assert [job_row(job).output for job in jobs] == ["🎉"] * 2
+    [attempt] = attempts_of(refused)
     assert attempt.outcome == "failed"
     assert attempt.message.startswith("The database refused to store this attempt's outcome: ")
-    job = row(refused)
-    assert (job.state, job.failures, job.output, job.due_at) == (S.READY, 1, None, after(8))
+    job = job_row(refused)
+    assert (job.state, job.failures, job.output, job.due_at) == (S.READY, 1, None, now_plus(8))
     assert "The database refused" in job.cause
 
 
 def test_a_refused_outcome_uses_up_failures():
     """G6: an outcome that is refused each time ends among the dead letters, not in a loop."""
-    job = claimed(max_attempts=1)
+    job = claimed_job(max_attempts=1)
 
-    send(report(job, Succeeded(LONE)))
-    assert row(job).state == S.DEAD_LETTERED
+    settle_reports(make_report(job, Succeeded(LONE)))
+    assert job_row(job).state == S.DEAD_LETTERED
 
 
 def test_exception_text_with_nul_and_emoji():
     """An exception's text is stored as it is or, where the database refuses it, said to be refused."""
-    jobs = [claimed() for _ in range(3)]
+    jobs = [claimed_job() for _ in range(3)]
 
-    verdicts = send(*map(report, jobs, (fails("naïve 🎉"), fails(NUL), fails("fine"))))
+    verdicts = settle_reports(*map(make_report, jobs, (fails("naïve 🎉"), fails(NUL), fails("fine"))))
 
-    emoji, nul, fine = (attempts(job)[0].message for job in jobs)
+    emoji, nul, fine = (attempts_of(job)[0].message for job in jobs)
     assert (emoji, fine) == ("naïve 🎉", "fine")
     assert nul == NUL or nul.startswith("The database refused")
     assert verdicts == [APPLIED, APPLIED if nul == NUL else REFUSED, APPLIED]
-    assert [row(job).failures for job in jobs] == [1, 1, 1]
+    assert [job_row(job).failures for job in jobs] == [1, 1, 1]
 
 
 def test_a_stale_outcome_in_a_refused_batch():
     """G4: a batch that is settled one by one passes the same fence."""
-    good, old, bad = claimed(), claimed(), claimed()
+    good, old, bad = claimed_job(), claimed_job(), claimed_job()
 
-    verdicts = send(report(good), report(old._replace(attempt=9)), report(bad, Succeeded(LONE)))
+    verdicts = settle_reports(
+        make_report(good), make_report(old._replace(attempt=9)), make_report(bad, Succeeded(LONE))
+    )
 
     assert verdicts == [APPLIED, STALE, REFUSED]
-    assert attempts(old) == []
+    assert attempts_of(old) == []
 
 
 def test_a_lost_reply_is_found_in_the_history():
     """G5: an outcome that was applied, its reply lost, is applied and not written twice."""
-    job = claimed()
-    send(report(job))
-    before = contents()
+    job = claimed_job()
+    settle_reports(make_report(job))
+    before = snapshot_tables()
 
-    assert send(report(job, sent_before=True)) == [APPLIED]
-    assert contents() == before
+    assert settle_reports(make_report(job, sent_before=True)) == [APPLIED]
+    assert snapshot_tables() == before
 
 
 @pytest.mark.parametrize("cancelled", [False, True])
 def test_a_lost_reply_after_requeue_and_reclaim(cancelled):
     """G5: the history still tells what was applied when the job has long gone on."""
-    job = claimed(max_attempts=1)
+    job = claimed_job(max_attempts=1)
     if cancelled:
         Job.objects.update(cancel_requested_at=NOW)
-    send(report(job, FAILED))
+    settle_reports(make_report(job, FAILED))
     requeue([job.job_id], using="default", now=NOW)
-    new = reclaimed(job)
+    new = claim_again(job)
 
-    assert send(report(job, FAILED, sent_before=True)) == [CANCELLED if cancelled else APPLIED]
-    assert send(report(new)) == [APPLIED]
-    assert outcomes(job) == [(1, "cancelled" if cancelled else "failed"), (2, "succeeded")]
+    assert settle_reports(make_report(job, FAILED, sent_before=True)) == [CANCELLED if cancelled else APPLIED]
+    assert settle_reports(make_report(new)) == [APPLIED]
+    assert attempt_outcomes(job) == [(1, "cancelled" if cancelled else "failed"), (2, "succeeded")]
 
 
 def test_a_lost_report_that_was_never_applied():
     """G5: a write that did not arrive is simply written, and stale once its lease is over."""
-    job, late = claimed(), claimed()
+    job, late = claimed_job(), claimed_job()
 
-    assert send(report(job, sent_before=True)) == [APPLIED]
-    assert send(report(late, sent_before=True), now=after(LEASE)) == [STALE]
-    assert (len(attempts(job)), len(attempts(late))) == (1, 0)
+    assert settle_reports(make_report(job, sent_before=True)) == [APPLIED]
+    assert settle_reports(make_report(late, sent_before=True), now=now_plus(LEASE)) == [STALE]
+    assert (len(attempts_of(job)), len(attempts_of(late))) == (1, 0)
 
 
 def test_a_release_by_the_sweep_is_not_my_report():
-    job = claimed()
+    job = claimed_job()
     Job.objects.update(cause=SHUTDOWN_CAUSE)
-    expire(jitter=float, using="default", now=after(LEASE))
+    expire(jitter=float, using="default", now=now_plus(LEASE))
 
-    assert send(report(job, sent_before=True), now=after(LEASE)) == [STALE]
+    assert settle_reports(make_report(job, sent_before=True), now=now_plus(LEASE)) == [STALE]
 
 
 def test_another_workers_attempt_is_not_mine():
     """G5: the history answers for the worker that asks, and for no other."""
-    send(report(job := claimed()))
+    settle_reports(make_report(job := claimed_job()))
 
-    assert send(report(job, sent_before=True), worker="host:9:z") == [STALE]
+    assert settle_reports(make_report(job, sent_before=True), worker="host:9:z") == [STALE]
 
 
 @committing
 @pytest.mark.parametrize("commits", [True, False], ids=["commits", "rolls back"])
-@pytest.mark.parametrize("now", [NOW, after(LEASE)], ids=["live", "expired"])
+@pytest.mark.parametrize("now", [NOW, now_plus(LEASE)], ids=["live", "expired"])
 def test_a_lost_reply_while_the_commit_is_under_way(commits, now):
     """G5: while the first write may still commit, nothing is known; then its end decides."""
     needs_row_locks()
-    job = claimed()
-    again = report(job, sent_before=True)
+    job = claimed_job()
+    again = make_report(job, sent_before=True)
     with second_connection() as other, transaction.atomic(using=other):
-        assert send(report(job), using=other) == [APPLIED]
+        assert settle_reports(make_report(job), using=other) == [APPLIED]
 
-        assert send(again, now=now) == [LOCKED]
+        assert settle_reports(again, now=now) == [LOCKED]
         transaction.set_rollback(not commits, using=other)
 
     expected = APPLIED if commits or now == NOW else STALE
-    assert send(again, now=now) == [expected]
-    assert len(attempts(job)) == (expected is APPLIED)
+    assert settle_reports(again, now=now) == [expected]
+    assert len(attempts_of(job)) == (expected is APPLIED)
 
 
 def test_the_newest_attempts_are_kept():
     """A job keeps its newest hundred attempts, however often it ran."""
-    job = claimed(attempt=KEPT_ATTEMPTS)
+    job = claimed_job(attempt=KEPT_ATTEMPTS)
     Attempt.objects.bulk_create(
         Attempt(job_id=job.job_id, number=n, worker=WORKER, finished_at=NOW, outcome="snoozed")
         for n in range(1, KEPT_ATTEMPTS + 1)
     )
 
-    send(report(job, Snoozed(1)))
+    settle_reports(make_report(job, Snoozed(1)))
 
-    assert [each.number for each in attempts(job)] == [*range(2, KEPT_ATTEMPTS + 2)]
+    assert [each.number for each in attempts_of(job)] == [*range(2, KEPT_ATTEMPTS + 2)]
 
 
 def test_a_leftover_row_with_the_attempts_number_stops_nobody():
     """G2: a history row made by hand costs its job a failure, not its neighbours their outcomes."""
-    first, second = claimed(), claimed()
+    first, second = claimed_job(), claimed_job()
     Attempt.objects.create(
         job_id=first.job_id, number=first.attempt, worker="by hand", finished_at=NOW, outcome="failed"
     )
 
-    assert send(report(first), report(second)) == [REFUSED, APPLIED]
-    assert (row(first).failures, row(first).job_state) == (1, JobState.READY)
-    assert row(second).job_state is JobState.SUCCEEDED
-    assert [attempt.worker for attempt in attempts(first)] == ["by hand"]
+    assert settle_reports(make_report(first), make_report(second)) == [REFUSED, APPLIED]
+    assert (job_row(first).failures, job_row(first).job_state) == (1, JobState.READY)
+    assert job_row(second).job_state is JobState.SUCCEEDED
+    assert [attempt.worker for attempt in attempts_of(first)] == ["by hand"]

@@ -8,7 +8,15 @@ from uuid import UUID
 
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.outcome import CANCEL_CAUSE, EXPIRED_CAUSE
-from tests.stress.chaos.evidence import ActionRow, AttemptRow, Effect, Evidence, JobRow, Sent, by_job
+from tests.stress.chaos.evidence import (
+    ActionRow,
+    AttemptRow,
+    Evidence,
+    HandlerStart,
+    JobRow,
+    SentEvent,
+    by_job,
+)
 
 #: Jobs whose success is one transaction with a line in the ledger.
 ATOMIC = {"ledger", "ledger-block", "sale"}
@@ -23,10 +31,10 @@ TERMINAL = {"succeeded", "cancelled", "dead-lettered", "quarantined"}
 FAILURES = {"failed", "timed_out", "abandoned"}
 
 #: The most megabytes that a process of a worker may use. These handlers keep nothing.
-MEMORY = 250
+MAX_MEMORY_MB = 250
 
 
-def check(evidence: Evidence) -> list[str]:
+def find_violations(evidence: Evidence) -> list[str]:
     """Return a sentence for each thing that must not be; none is what everybody hopes for."""
     return [
         *enqueues(evidence),
@@ -112,7 +120,7 @@ def _may_be_dead(job: JobRow, attempts: list[AttemptRow]) -> bool:
 
 def effects(evidence: Evidence) -> Iterator[str]:
     """At least once: what has succeeded has begun, in that attempt and by that worker."""
-    begun: defaultdict[tuple[UUID, int], list[Effect]] = defaultdict(list)
+    begun: defaultdict[tuple[UUID, int], list[HandlerStart]] = defaultdict(list)
     for effect in evidence.effects:
         begun[effect.job, effect.attempt].append(effect)
     yield from _begun(evidence, begun)
@@ -126,7 +134,7 @@ def effects(evidence: Evidence) -> Iterator[str]:
                 yield f"{what} is {attempt.worker}'s, and ran in process {line.pid}"
 
 
-def _begun(evidence: Evidence, begun: dict[tuple[UUID, int], list[Effect]]) -> Iterator[str]:
+def _begun(evidence: Evidence, begun: dict[tuple[UUID, int], list[HandlerStart]]) -> Iterator[str]:
     jobs = {job.id: job for job in evidence.jobs}
     for (job_id, attempt), lines in begun.items():
         if len(lines) > 1:
@@ -191,7 +199,9 @@ def step_functions(evidence: Evidence) -> Iterator[str]:
 
 def events(evidence: Evidence) -> Iterator[str]:
     """G19: an event exists if and only if its sender has committed, and is received once, oldest first."""
-    received = [Sent(job=mark.job, value=str(mark.result)) for mark in evidence.marks if mark.step == "go"]
+    received = [
+        SentEvent(job=mark.job, value=str(mark.result)) for mark in evidence.marks if mark.step == "go"
+    ]
     found = Counter([*received, *evidence.events])
     passed_over: dict[tuple[str, UUID], str] = {}  # of one client, the events are in the order of their ids
     for transaction in evidence.transactions:
@@ -247,5 +257,5 @@ def workers(evidence: Evidence) -> Iterator[str]:
     """No worker is stuck at the end, and none has grown."""
     yield from evidence.ends
     for pid, megabytes in evidence.peaks.items():
-        if megabytes > MEMORY:
-            yield f"process {pid} of a worker has used {megabytes:.0f} MB, more than {MEMORY}"
+        if megabytes > MAX_MEMORY_MB:
+            yield f"process {pid} of a worker has used {megabytes:.0f} MB, more than {MAX_MEMORY_MB}"

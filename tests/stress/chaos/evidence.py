@@ -13,7 +13,7 @@ from tests.stress.chaos import journals
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Enqueued:
+class EnqueuedJob:
     """A job as a client's journal has it."""
 
     id: UUID
@@ -22,7 +22,7 @@ class Enqueued:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sent:
+class SentEvent:
     """An event, in a client's journal or in the table. No two have the same value."""
 
     job: UUID
@@ -36,12 +36,12 @@ class Transaction:
     client: str
     number: int
     outcome: str
-    jobs: tuple[Enqueued, ...]
-    events: tuple[Sent, ...] = ()
+    jobs: tuple[EnqueuedJob, ...]
+    events: tuple[SentEvent, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Effect:
+class HandlerStart:
     """The beginning of a handler, by the machine's clock."""
 
     job: UUID
@@ -118,19 +118,19 @@ class Evidence:
     """
 
     transactions: list[Transaction] = field(default_factory=list)
-    effects: list[Effect] = field(default_factory=list)
+    effects: list[HandlerStart] = field(default_factory=list)
     jobs: list[JobRow] = field(default_factory=list)
     attempts: list[AttemptRow] = field(default_factory=list)
     actions: list[ActionRow] = field(default_factory=list)
     ledger: list[tuple[UUID, int]] = field(default_factory=list)
     notes: list[StepNote] = field(default_factory=list)
     marks: list[MarkRow] = field(default_factory=list)
-    events: list[Sent] = field(default_factory=list)  # those that no job has received
+    events: list[SentEvent] = field(default_factory=list)  # those that no job has received
     ends: list[str] = field(default_factory=list)
     peaks: dict[int, float] = field(default_factory=dict)
 
 
-def collect(folder: Path) -> Evidence:
+def collect_evidence(folder: Path) -> Evidence:
     """Read the journals in a folder, and the tables; `ends` and `peaks` are for others to fill in."""
     return Evidence(
         transactions=[each for path in sorted(folder.glob("client-*.jsonl")) for each in transactions(path)],
@@ -156,28 +156,30 @@ def transactions(path: Path) -> list[Transaction]:
     begun: dict[int, Transaction] = {}
     for entry in journals.read(path):
         if "begin" in entry:
-            jobs = [Enqueued(id=UUID(job.pop("id")), **job) for job in entry["jobs"]]
+            jobs = [EnqueuedJob(id=UUID(job.pop("id")), **job) for job in entry["jobs"]]
             begun[entry["begin"]] = Transaction(
                 client=path.stem,
                 number=entry["begin"],
                 outcome="unknown" if entry["commit"] else "rolled back",
                 jobs=tuple(jobs),
-                events=tuple(Sent(job=UUID(e["job"]), value=e["value"]) for e in entry.get("events", ())),
+                events=tuple(
+                    SentEvent(job=UUID(e["job"]), value=e["value"]) for e in entry.get("events", ())
+                ),
             )
         elif entry["end"] in begun:
             begun[entry["end"]] = replace(begun[entry["end"]], outcome=entry["outcome"])
     return list(begun.values())
 
 
-def effects(path: Path) -> list[Effect]:
+def effects(path: Path) -> list[HandlerStart]:
     """Return what the handlers' journal tells."""
     return [
-        Effect(job=UUID(entry["job"]), attempt=entry["attempt"], pid=entry["pid"], at=entry["at"])
+        HandlerStart(job=UUID(entry["job"]), attempt=entry["attempt"], pid=entry["pid"], at=entry["at"])
         for entry in journals.read(path)
     ]
 
 
-def by_job[T: (Effect, AttemptRow, ActionRow)](rows: Iterable[T]) -> dict[UUID, list[T]]:
+def by_job[T: (HandlerStart, AttemptRow, ActionRow)](rows: Iterable[T]) -> dict[UUID, list[T]]:
     """Return rows by their job."""
     found: defaultdict[UUID, list[T]] = defaultdict(list)
     for row in rows:
@@ -238,10 +240,10 @@ def _marks() -> list[MarkRow]:
     ]
 
 
-def _events() -> list[Sent]:
+def _events() -> list[SentEvent]:
     from django_backwave.models import Event
 
-    return [Sent(job=event.job_id, value=event.value) for event in Event.objects.all()]
+    return [SentEvent(job=event.job_id, value=event.value) for event in Event.objects.all()]
 
 
 def _ledger() -> list[tuple[UUID, int]]:

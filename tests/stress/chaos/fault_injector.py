@@ -22,8 +22,8 @@ from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from tests.stress.chaos.process_fleet import LEASE, Fleet, Worker, kill
-from tests.stress.chaos.recovery_monitor import Watch
-from tests.support.processes import PATIENCE
+from tests.stress.chaos.recovery_monitor import RecoveryMonitor
+from tests.support.processes import WAIT_TIMEOUT
 from tests.support.tcp_proxy import Proxy, Way
 
 #: Seconds between two faults, on average and at most.
@@ -38,7 +38,7 @@ ACTOR = "monkey"
 SALE = b'UPDATE "chaos_stock"'
 
 #: Kind of fault → how often it is drawn, beside the others.
-ANYWHERE = {
+PORTABLE_FAULTS = {
     "kill a child": 4,
     "kill a supervisor": 1,
     "kill a whole worker": 1,
@@ -50,7 +50,7 @@ ANYWHERE = {
     "cancel jobs": 4,
     "requeue jobs": 1,
 }
-ON_POSTGRES = {
+POSTGRES_FAULTS = {
     "restart the server": 1,
     "crash the server": 1,
     "cut connections": 2,
@@ -71,17 +71,19 @@ SILENT = {
 ON_SQLITE = {"lock the database": 4}
 
 
-class Monkey:
+class FaultInjector:
     """Works on a fleet. ``done`` are the kinds of faults, ``kills`` when a process was killed."""
 
     def __init__(self, fleet: Fleet, seed: int, weights: dict[str, float] | None = None) -> None:
         self.done: list[str] = []
         self.kills: dict[int, float] = {}
-        self.watch = Watch(self._wait)
+        self.watch = RecoveryMonitor(self._wait)
         self._fleet = fleet
         self._stage = fleet.stage
         self._draw = random.Random(f"monkey-{seed}")
-        self._weights = weights or ANYWHERE | (ON_POSTGRES | SILENT if self._stage.server else ON_SQLITE)
+        self._weights = weights or PORTABLE_FAULTS | (
+            POSTGRES_FAULTS | SILENT if self._stage.server else ON_SQLITE
+        )
         self._to_undo: list[tuple[float, Callable[[], object]]] = []
 
     def run(self, seconds: float) -> None:
@@ -102,7 +104,7 @@ class Monkey:
         """Do harm each time that so many attempts have gone well, so that a slow machine gets work done."""
         for kind in self._kinds():
             own = random.Random(self._draw.getrandbits(64))
-            goal, end = self._attempts() + attempts, time.monotonic() + PATIENCE
+            goal, end = self._attempts() + attempts, time.monotonic() + WAIT_TIMEOUT
             self._wait(own.uniform(0.0, GAP))
             while self._attempts() < goal and not is_over() and time.monotonic() < end:
                 self._wait(0.1)
@@ -112,7 +114,7 @@ class Monkey:
         self._undo()
 
     def _attempts(self) -> int:
-        return sum(len(self._fleet.said(f"outcome={good}")) for good in ("succeeded", "snoozed"))
+        return sum(len(self._fleet.lines_with(f"outcome={good}")) for good in ("succeeded", "snoozed"))
 
     def _undo(self) -> None:
         for _, undo in self._to_undo:
@@ -350,12 +352,12 @@ class Monkey:
         if len(self._fleet.workers) < 2 or not self._calm_down():
             return None
         worker = draw.choice(self._fleet.workers)
-        proxy, end = self._stage.proxies[worker.number], time.monotonic() + PATIENCE
+        proxy, end = self._stage.proxies[worker.number], time.monotonic() + WAIT_TIMEOUT
         proxy.black_hole(way, word, after=SALE)
         while not proxy.swallowed.is_set():
             if time.monotonic() > end:
                 proxy.restore()
-                self.watch.complaints.append(f"{worker} has run no sale in {PATIENCE:.0f} seconds")
+                self.watch.complaints.append(f"{worker} has run no sale in {WAIT_TIMEOUT:.0f} seconds")
                 return None
             self._wait(0.05)
         return worker
@@ -388,10 +390,10 @@ class Monkey:
         """Let the other faults end, so that a delay has one cause; say whether all workers are there."""
         while self._to_undo:
             self._wait(0.05)
-        end = time.monotonic() + PATIENCE
+        end = time.monotonic() + WAIT_TIMEOUT
         while any(worker.ends_soon or not worker.children() for worker in self._fleet.workers):
             if time.monotonic() > end:
-                self.watch.complaints.append(f"a worker has not come back in {PATIENCE:.0f} seconds")
+                self.watch.complaints.append(f"a worker has not come back in {WAIT_TIMEOUT:.0f} seconds")
                 return False
             self._wait(0.05)
         return True

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from tests.stress.clusters.machines import program
+from tests.stress.clusters.machines import find_program
 from tests.support.ports import free_port
-from tests.support.postgres_server import UNPRIVILEGED, PostgresServer
+from tests.support.postgres_server import UNPRIVILEGED_USER, PostgresServer
 from tests.support.processes import Process
 
 # By default it would wait 15 seconds after each login that a fault has spoilt.
@@ -34,8 +34,8 @@ def pooler(server: PostgresServer, folder: Path, size: int) -> Iterator[int]:
     """Run one with so many connections before a server, and give its port."""
     file, port = folder / "pgbouncer.ini", free_port()
     file.write_text(CONFIGURATION.format(server=urlsplit(server.url("postgres")), port=port, size=size))
-    user = ["-u", UNPRIVILEGED] if os.geteuid() == 0 else []
-    process = Process([program("pgbouncer", "pgbouncer"), *user, str(file)], dict(os.environ))
+    user = ["-u", UNPRIVILEGED_USER] if os.geteuid() == 0 else []
+    process = Process([find_program("pgbouncer", "pgbouncer"), *user, str(file)], dict(os.environ))
     try:
         process.wait_for("process up")
         yield port

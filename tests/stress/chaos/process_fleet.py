@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from tests.stress.chaos.run_database import Stage
+from tests.stress.chaos.run_database import RunDatabase
 from tests.support.databases import child_environment
-from tests.support.processes import MANAGE, Process, alive, wait_until
+from tests.support.processes import MANAGE_PY, Process, is_alive, wait_until
 
 #: Seconds of a worker's lease, and what its handlers get to finish at a stop.
 LEASE, SHUTDOWN = 2.0, 1.0
@@ -43,7 +43,7 @@ _STARTED = re.compile(r"action=worker_started worker=[^:]+:(\d+):")
 class Seat:
     """One place for a process, which is filled again whenever it becomes empty."""
 
-    def __init__(self, number: int, stage: Stage) -> None:
+    def __init__(self, number: int, stage: RunDatabase) -> None:
         self.number = number
         self.environment = child_environment(**stage.environment(number))
         self.ends_soon = False  # whoever sent a signal that ends it says so
@@ -87,7 +87,7 @@ class Seat:
 class Worker(Seat):
     """A supervisor with children."""
 
-    def __init__(self, number: int, stage: Stage, processes: int, *, quiet: bool = False) -> None:
+    def __init__(self, number: int, stage: RunDatabase, processes: int, *, quiet: bool = False) -> None:
         self._processes = processes
         self.quiet = quiet
         self._read = 0  # so many lines of the process's
@@ -97,7 +97,7 @@ class Worker(Seat):
 
     def command(self) -> list[str]:
         own = ("--processes", str(self._processes), *(("--verbosity", "0") if self.quiet else OPTIONS))
-        return [sys.executable, str(MANAGE), "backwave_worker", *own]
+        return [sys.executable, str(MANAGE_PY), "backwave_worker", *own]
 
     def children(self) -> list[int]:
         """Return the processes of the children that have started and live."""
@@ -107,25 +107,25 @@ class Worker(Seat):
                 self._children.append(int(found[1]))
                 self.known.add(int(found[1]))
         self._read = end
-        self._children = [pid for pid in self._children if alive(pid)]
+        self._children = [pid for pid in self._children if is_alive(pid)]
         return self._children
 
     def successes(self) -> int:
         """Return how many jobs have succeeded on this seat."""
-        return sum(len(process.said("outcome=succeeded")) for process in self.all())
+        return sum(len(process.lines_with("outcome=succeeded")) for process in self.all())
 
     def _start(self) -> Process:
         self._read, self._children = 0, []
         return super()._start()
 
     def _excused(self) -> bool:
-        return any(self.process.said(words) for words in NOT_STARTED)
+        return any(self.process.lines_with(words) for words in NOT_STARTED)
 
 
 class Client(Seat):
     """A client, each time with a journal and a seed of its own."""
 
-    def __init__(self, number: int, stage: Stage, seed: int) -> None:
+    def __init__(self, number: int, stage: RunDatabase, seed: int) -> None:
         self._folder, self._seed, self._lives = stage.folder, seed, 0
         super().__init__(number, stage)
 
@@ -140,7 +140,14 @@ class Fleet:
     """All workers and clients of a run; use it as a context manager."""
 
     def __init__(
-        self, stage: Stage, *, workers: int, processes: int, clients: int, seed: int, quiet: bool = False
+        self,
+        stage: RunDatabase,
+        *,
+        workers: int,
+        processes: int,
+        clients: int,
+        seed: int,
+        quiet: bool = False,
     ) -> None:
         self.stage = stage
         self.workers = [Worker(number, stage, processes, quiet=quiet) for number in range(workers)]
@@ -168,7 +175,7 @@ class Fleet:
         for seat in (*self.workers, *self.clients):
             seat.tend()
         for pid in self.children():
-            self.peaks[pid] = max(self.peaks.get(pid, 0.0), memory(pid))
+            self.peaks[pid] = max(self.peaks.get(pid, 0.0), memory_megabytes(pid))
 
     def children(self) -> list[int]:
         """Return all workers' children that live."""
@@ -200,24 +207,26 @@ class Fleet:
                 continue
             if code:
                 worker.complaints.append(f"{worker} ended with {code} after SIGTERM")
-        left = [pid for worker in self.workers for pid in worker.known if alive(pid)]
+        left = [pid for worker in self.workers for pid in worker.known if is_alive(pid)]
         with suppress(AssertionError):
-            wait_until(lambda: not [pid for pid in left if alive(pid)])
-        self.workers[0].complaints += [f"process {pid} of a worker lives on" for pid in left if alive(pid)]
+            wait_until(lambda: not [pid for pid in left if is_alive(pid)])
+        self.workers[0].complaints += [f"process {pid} of a worker lives on" for pid in left if is_alive(pid)]
 
     def complaints(self) -> Iterator[str]:
         """Yield what the processes themselves did wrong."""
         for seat in self._seats():
             yield from seat.complaints
-        for line in self.said("action=child_died", " code="):
+        for line in self.lines_with("action=child_died", " code="):
             yield f"a child died of itself: {line.strip()}"
-        for line in self.said("Error"):
+        for line in self.lines_with("Error"):
             if line.startswith(MISTAKES):
                 yield f"a worker's code is wrong: {line.strip()}"
 
-    def said(self, *parts: str) -> list[str]:
+    def lines_with(self, *parts: str) -> list[str]:
         """Return all lines of all workers that hold all of these parts."""
-        return [line for worker in self.workers for process in worker.all() for line in process.said(*parts)]
+        return [
+            line for worker in self.workers for process in worker.all() for line in process.lines_with(*parts)
+        ]
 
     def write_logs(self, folder: Path) -> None:
         """Keep what every process has said."""
@@ -237,7 +246,7 @@ def kill(pid: int, number: signal.Signals) -> float:
     return at
 
 
-def memory(pid: int) -> float:
+def memory_megabytes(pid: int) -> float:
     """Return how many megabytes a process has in memory, 0 where nobody tells."""
     try:
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])

@@ -16,7 +16,7 @@ from django.db import Error, connection
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from tests.stress.chaos.process_fleet import Worker
-from tests.support.processes import PATIENCE
+from tests.support.processes import WAIT_TIMEOUT
 
 #: Seconds in which work must go on if the machine has a core for each process. A lease and a sweep take six.
 SOON = 20.0
@@ -24,10 +24,10 @@ SOON = 20.0
 
 def bound() -> float:
     """Return the seconds in which work must go on: the more, the more processes wait for a core."""
-    return min(PATIENCE, SOON * max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)))
+    return min(WAIT_TIMEOUT, SOON * max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)))
 
 
-class Watch:
+class RecoveryMonitor:
     """``delays``: the most seconds that work took to go on, by occasion; ``complaints``: where it didn't."""
 
     def __init__(self, wait: Callable[[float], None]) -> None:

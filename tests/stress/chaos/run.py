@@ -7,10 +7,10 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.stress.chaos.run_database import Stage, stage
+from tests.stress.chaos.run_database import RunDatabase, provide_database
 
 #: Seconds after the last fault in which every job must have ended.
-DRAIN = 90.0
+DRAIN_SECONDS = 90.0
 
 #: The pooler's connections for each process of the first worker: too few for its slots and its own threads.
 POOL = 4
@@ -38,23 +38,25 @@ class Outcome:
 
 def run(plan: Plan, folder: Path) -> Outcome:
     """Make a run in a folder; what every process said and wrote lies there afterwards."""
-    with stage(plan.database, folder, plan.workers + plan.clients, pool=POOL * plan.processes) as made:
+    with provide_database(
+        plan.database, folder, plan.workers + plan.clients, pool=POOL * plan.processes
+    ) as made:
         return _run(plan, made)
 
 
-def _run(plan: Plan, made: Stage) -> Outcome:
+def _run(plan: Plan, made: RunDatabase) -> Outcome:
     # These import models, for which Django must know the settings that the stage has made.
-    from tests.stress.chaos.checker import check
-    from tests.stress.chaos.evidence import collect
-    from tests.stress.chaos.fault_injector import Monkey
+    from tests.stress.chaos.checker import find_violations
+    from tests.stress.chaos.evidence import collect_evidence
+    from tests.stress.chaos.fault_injector import FaultInjector
     from tests.stress.chaos.models import Stock
     from tests.stress.chaos.process_fleet import Fleet
-    from tests.stress.chaos.run_statistics import figures
+    from tests.stress.chaos.run_statistics import format_statistics
 
     Stock.objects.create()
     fleet = Fleet(made, workers=plan.workers, processes=plan.processes, clients=plan.clients, seed=plan.seed)
     with fleet:
-        monkey = Monkey(fleet, plan.seed)
+        monkey = FaultInjector(fleet, plan.seed)
         try:
             monkey.run(plan.seconds)
             fleet.stop_clients()
@@ -62,16 +64,16 @@ def _run(plan: Plan, made: Stage) -> Outcome:
             fleet.stop_workers()
         finally:
             fleet.write_logs(made.folder)
-        evidence = collect(made.folder)
+        evidence = collect_evidence(made.folder)
         evidence.ends = list(fleet.complaints())
         evidence.peaks = fleet.peaks
-        stale = len(fleet.said("action=attempt_ended", "outcome=stale"))
-        told = figures(evidence, faults=monkey.done, kills=monkey.kills, stale=stale)
+        stale = len(fleet.lines_with("action=attempt_ended", "outcome=stale"))
+        told = format_statistics(evidence, faults=monkey.done, kills=monkey.kills, stale=stale)
     delays = sorted(monkey.watch.delays.items())
     went_on = "".join(f"\nwork went on within        {seconds:.1f} s {when}" for when, seconds in delays)
     return Outcome(
         figures=f"{told}{went_on}\ndrained after the faults   {drained:.1f} s",
-        complaints=[*monkey.watch.complaints, *check(evidence), *_empty(evidence.jobs)],
+        complaints=[*monkey.watch.complaints, *find_violations(evidence), *_empty(evidence.jobs)],
     )
 
 
@@ -93,7 +95,7 @@ def _drain(fleet, folder: Path) -> float:
     client = Client(folder / "client-last.jsonl", "last")
     forgotten = Job.objects.filter(name="flow").exclude(state__in=ended)
     forgotten = forgotten.exclude(pk__in=Event.objects.values("job_id"))
-    while Job.objects.exclude(state__in=ended).exists() and time.monotonic() - begin < DRAIN:
+    while Job.objects.exclude(state__in=ended).exists() and time.monotonic() - begin < DRAIN_SECONDS:
         fleet.tend()
         for job_id in list(forgotten.values_list("pk", flat=True)):
             client.transact([], [str(job_id)], commit=True)

@@ -16,7 +16,7 @@ from tests.support.tcp_proxy import Proxy
 CROWDED = CONFIGURATION + "max_connections = 100\n"
 
 
-class Stage:
+class RunDatabase:
     """Where the tables are, and how the processes reach them; ``server`` is None on SQLite."""
 
     def __init__(
@@ -59,9 +59,9 @@ class Stage:
 
 
 @contextmanager
-def stage(
+def provide_database(
     database: str, folder: Path, seats: int, settings: str = "tests.stress.chaos.settings", *, pool: int = 0
-) -> Iterator[Stage]:
+) -> Iterator[RunDatabase]:
     """Provide a database with our tables, for this process, too, and proxies in front of a server.
 
     With a ``pool``, the first seat reaches the server through a pooler with so many connections.
@@ -77,7 +77,7 @@ def stage(
             "BACKWAVE_TEST_DATABASE": database,
             "BACKWAVE_TEST_OTHER_NAME": str(folder / "other.sqlite3"),
         }
-        made = Stage(folder, server, proxies, settings, pool)
+        made = RunDatabase(folder, server, proxies, settings, pool)
         # A test that starts us may have named its own.
         for name in (
             "BACKWAVE_TEST_DATABASE_URL",

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from uuid import UUID
 
-from tests.stress.chaos.evidence import Effect, Evidence, by_job
+from tests.stress.chaos.evidence import Evidence, HandlerStart, by_job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +44,9 @@ class Figures:
         )
 
 
-def figures(evidence: Evidence, *, faults: Iterable[str], kills: Mapping[int, float], stale: int) -> Figures:
+def format_statistics(
+    evidence: Evidence, *, faults: Iterable[str], kills: Mapping[int, float], stale: int
+) -> Figures:
     """Return the figures. ``kills``: process → when it was killed, by the machine's clock."""
     return Figures(
         transactions=Counter(each.outcome for each in evidence.transactions),
@@ -53,7 +55,7 @@ def figures(evidence: Evidence, *, faults: Iterable[str], kills: Mapping[int, fl
         executions=len(evidence.effects),
         duplicates=_duplicates(evidence),
         stale=stale,
-        recovery=max(recoveries(evidence, kills).values(), default=None),
+        recovery=max(recovery_times(evidence, kills).values(), default=None),
         ledger=len(evidence.ledger),
         steps=Counter(mark.step for mark in evidence.marks),
         memory=max(evidence.peaks.values(), default=0.0),
@@ -66,7 +68,7 @@ def _duplicates(evidence: Evidence) -> int:
     return sum((effect.job, effect.attempt) in lost for effect in evidence.effects)
 
 
-def recoveries(evidence: Evidence, kills: Mapping[int, float]) -> dict[UUID, float]:
+def recovery_times(evidence: Evidence, kills: Mapping[int, float]) -> dict[UUID, float]:
     """Return the jobs that ran in a killed process, each with the longest time until it ran again."""
     lost = {(each.job, each.number) for each in evidence.attempts if each.outcome == "abandoned"}
     found: dict[UUID, float] = {}
@@ -78,7 +80,7 @@ def recoveries(evidence: Evidence, kills: Mapping[int, float]) -> dict[UUID, flo
     return found
 
 
-def _between(effect: Effect, again: Effect, kills: Mapping[int, float]) -> float:
+def _between(effect: HandlerStart, again: HandlerStart, kills: Mapping[int, float]) -> float:
     return again.at - kills[effect.pid]
 
 

@@ -16,7 +16,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.stress.chaos.run_database import Stage, stage
+from tests.stress.chaos.run_database import RunDatabase, provide_database
 
 #: Jobs per transaction, and how many may wait: the table's size shall not be what is measured.
 BATCH, BACKLOG = 500, 20_000
@@ -54,13 +54,13 @@ def main() -> int:
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory(prefix="backwave-soak-") as folder,
-        stage(options.database, Path(folder), seats=0) as made,
+        provide_database(options.database, Path(folder), seats=0) as made,
     ):
         samples = soak(made, options.jobs, options.every)
     return verdict(samples)
 
 
-def soak(made: Stage, jobs: int, every: float) -> list[Sample]:
+def soak(made: RunDatabase, jobs: int, every: float) -> list[Sample]:
     """Enqueue so many jobs while a worker with two processes runs them; return what was seen."""
     from tests.stress.chaos.process_fleet import Fleet
 
@@ -118,10 +118,12 @@ def _waiting() -> int:
 
 def _sample(seconds: float, enqueued: int, waiting: int) -> Sample:
     from django_backwave.models import Worker
-    from tests.stress.chaos.process_fleet import memory
+    from tests.stress.chaos.process_fleet import memory_megabytes
 
     # A quiet worker does not say who its children are; the table does.
-    largest = max((memory(pid) for pid in Worker.objects.values_list("pid", flat=True)), default=0.0)
+    largest = max(
+        (memory_megabytes(pid) for pid in Worker.objects.values_list("pid", flat=True)), default=0.0
+    )
     return Sample(seconds, enqueued - waiting, waiting, largest, _connections())
 
 

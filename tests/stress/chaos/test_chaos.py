@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.databases import chosen
-from tests.support.optional_programs import require
+from tests.support.databases import chosen_database
+from tests.support.optional_programs import require_program
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -24,15 +24,15 @@ SEED = os.environ.get("BACKWAVE_CHAOS_SEED", "6")
 @pytest.mark.only_on("sqlite", "postgres")
 def test_nothing_is_lost_or_done_twice_whatever_is_killed_and_when() -> None:
     """G1 to G8: in a process of its own, with its own database, that it may break."""
-    if chosen() == "postgres":
-        require("pgbouncer")
-        require("pgrep", package="procps")
+    if chosen_database() == "postgres":
+        require_program("pgbouncer")
+        require_program("pgrep", package="procps")
     command = [
         sys.executable,
         "-m",
         "tests.stress.chaos",
         "--database",
-        chosen(),
+        chosen_database(),
         "--seconds",
         SECONDS,
         "--seed",
@@ -43,6 +43,6 @@ def test_nothing_is_lost_or_done_twice_whatever_is_killed_and_when() -> None:
 
     assert ended.returncode == 0, ended.stdout + ended.stderr
     assert "longest recovery" in ended.stdout
-    if chosen() == "postgres":
+    if chosen_database() == "postgres":
         for occasion in ("requests were", "replies were", "worker was", "server was", "pooler was"):
             assert re.search(f"work went on .* {occasion}", ended.stdout)

@@ -10,21 +10,21 @@ import pytest
 
 from django_backwave.core.outcome import CANCEL_CAUSE, EXPIRED_CAUSE
 from tests.stress.chaos import journals
-from tests.stress.chaos.checker import MEMORY, check
+from tests.stress.chaos.checker import MAX_MEMORY_MB, find_violations
 from tests.stress.chaos.evidence import (
     ActionRow,
     AttemptRow,
-    Effect,
-    Enqueued,
+    EnqueuedJob,
     Evidence,
+    HandlerStart,
     JobRow,
     MarkRow,
-    Sent,
+    SentEvent,
     StepNote,
     Transaction,
     transactions,
 )
-from tests.stress.chaos.run_statistics import figures, recoveries
+from tests.stress.chaos.run_statistics import format_statistics, recovery_times
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 QUICK, LEDGER, GONE, DEAD, LATE, CALLED_OFF = (UUID(int=number) for number in range(1, 7))
@@ -41,27 +41,29 @@ def good() -> Evidence:
                 number=1,
                 outcome="committed",
                 jobs=(
-                    Enqueued(id=QUICK, kind="quick"),
-                    Enqueued(id=LEDGER, kind="ledger"),
-                    Enqueued(id=DEAD, kind="hopeless"),
+                    EnqueuedJob(id=QUICK, kind="quick"),
+                    EnqueuedJob(id=LEDGER, kind="ledger"),
+                    EnqueuedJob(id=DEAD, kind="hopeless"),
                 ),
             ),
-            Transaction(client="c", number=2, outcome="rolled back", jobs=(Enqueued(id=GONE, kind="quick"),)),
+            Transaction(
+                client="c", number=2, outcome="rolled back", jobs=(EnqueuedJob(id=GONE, kind="quick"),)
+            ),
             Transaction(
                 client="c",
                 number=3,
                 outcome="unknown",
                 jobs=(
-                    Enqueued(id=LATE, kind="quick", expires=True),
-                    Enqueued(id=CALLED_OFF, kind="slow"),
+                    EnqueuedJob(id=LATE, kind="quick", expires=True),
+                    EnqueuedJob(id=CALLED_OFF, kind="slow"),
                 ),
             ),
         ],
         effects=[
-            Effect(job=QUICK, attempt=1, pid=10, at=100.0),
-            Effect(job=QUICK, attempt=2, pid=20, at=103.0),
-            Effect(job=LEDGER, attempt=1, pid=20, at=103.5),
-            Effect(job=DEAD, attempt=1, pid=20, at=104.0),
+            HandlerStart(job=QUICK, attempt=1, pid=10, at=100.0),
+            HandlerStart(job=QUICK, attempt=2, pid=20, at=103.0),
+            HandlerStart(job=LEDGER, attempt=1, pid=20, at=103.5),
+            HandlerStart(job=DEAD, attempt=1, pid=20, at=104.0),
         ],
         jobs=[
             job(QUICK, "quick", "succeeded", attempt=2, failures=1),
@@ -106,7 +108,7 @@ def dropped(evidence: Evidence, key: UUID) -> None:
 
 
 def test_of_a_good_run_nobody_complains() -> None:
-    assert check(good()) == []
+    assert find_violations(good()) == []
 
 
 VIOLATIONS = {
@@ -184,7 +186,7 @@ VIOLATIONS = {
         f"attempt 2 of job {QUICK} is {BEN}'s, and ran in process 10",
     ),
     "an effect of no job": (
-        lambda e: e.effects.append(Effect(job=STRANGER, attempt=1, pid=10, at=1.0)),
+        lambda e: e.effects.append(HandlerStart(job=STRANGER, attempt=1, pid=10, at=1.0)),
         f"job {STRANGER} does not exist, and its handler has run",
     ),
     "an atomic effect twice": (
@@ -235,8 +237,8 @@ VIOLATIONS = {
     ),
     "a worker that is stuck": (lambda e: e.ends.append("worker 1 is stuck"), "worker 1 is stuck"),
     "a worker that grows": (
-        lambda e: e.peaks.update({10: MEMORY + 1}),
-        f"process 10 of a worker has used {MEMORY + 1} MB, more than {MEMORY}",
+        lambda e: e.peaks.update({10: MAX_MEMORY_MB + 1}),
+        f"process 10 of a worker has used {MAX_MEMORY_MB + 1} MB, more than {MAX_MEMORY_MB}",
     ),
 }
 
@@ -245,11 +247,11 @@ VIOLATIONS = {
 def test_each_violation_is_found(violate, complaint) -> None:
     evidence = good()
     violate(evidence)
-    assert [each for each in check(evidence) if complaint in each], check(evidence)
+    assert [each for each in find_violations(evidence) if complaint in each], find_violations(evidence)
 
 
 FLOW = UUID(int=7)
-OLDER, NEWER, REGRETTED, DOUBTED = (Sent(job=FLOW, value=value) for value in "abcd")
+OLDER, NEWER, REGRETTED, DOUBTED = (SentEvent(job=FLOW, value=value) for value in "abcd")
 
 
 def with_steps() -> Evidence:
@@ -257,13 +259,13 @@ def with_steps() -> Evidence:
     outcomes = {OLDER: "committed", NEWER: "committed", REGRETTED: "rolled back", DOUBTED: "unknown"}
     return Evidence(
         transactions=[
-            Transaction(client="c", number=1, outcome="committed", jobs=(Enqueued(id=FLOW, kind="flow"),)),
+            Transaction(client="c", number=1, outcome="committed", jobs=(EnqueuedJob(id=FLOW, kind="flow"),)),
             *(
                 Transaction(client="c", number=number, outcome=outcome, jobs=(), events=(event,))
                 for number, (event, outcome) in enumerate(outcomes.items(), 2)
             ),
         ],
-        effects=[Effect(job=FLOW, attempt=number, pid=10, at=10.0 * number) for number in (1, 2, 3)],
+        effects=[HandlerStart(job=FLOW, attempt=number, pid=10, at=10.0 * number) for number in (1, 2, 3)],
         jobs=[job(FLOW, "flow", "succeeded", attempt=3)],
         attempts=[
             AttemptRow(job=FLOW, number=number, worker=ANN, outcome=outcome)
@@ -292,10 +294,10 @@ def remarked(evidence: Evidence, step: str, **columns) -> None:
 
 def test_of_a_good_job_with_steps_nobody_complains() -> None:
     evidence = with_steps()
-    assert check(evidence) == []
+    assert find_violations(evidence) == []
 
     evidence.events.append(DOUBTED)
-    assert check(evidence) == []
+    assert find_violations(evidence) == []
 
 
 STEP_VIOLATIONS = {
@@ -326,7 +328,10 @@ STEP_VIOLATIONS = {
         lambda e: (remarked(e, "go", result=NEWER.value), changed(e.events, FLOW, value=OLDER.value)),
         "was received before the older a",
     ),
-    "nobody's event": (lambda e: e.events.append(Sent(job=FLOW, value="x")), "and no client tells of it"),
+    "nobody's event": (
+        lambda e: e.events.append(SentEvent(job=FLOW, value="x")),
+        "and no client tells of it",
+    ),
     "asleep for ever": (lambda e: changed(e.jobs, FLOW, state="ready"), "is ready: it has not ended"),
 }
 
@@ -335,7 +340,7 @@ STEP_VIOLATIONS = {
 def test_each_violation_of_steps_is_found(violate, complaint) -> None:
     evidence = with_steps()
     violate(evidence)
-    assert [each for each in check(evidence) if complaint in each], check(evidence)
+    assert [each for each in find_violations(evidence) if complaint in each], find_violations(evidence)
 
 
 def test_a_requeue_takes_a_cancel_back() -> None:
@@ -343,9 +348,9 @@ def test_a_requeue_takes_a_cancel_back() -> None:
     evidence.actions.append(ActionRow(job=CALLED_OFF, verb="requeue", result="requeued", at=AT))
     changed(evidence.jobs, CALLED_OFF, state="succeeded", attempt=1)
     evidence.attempts.append(AttemptRow(job=CALLED_OFF, number=1, worker=ANN, outcome="succeeded"))
-    evidence.effects.append(Effect(job=CALLED_OFF, attempt=1, pid=10, at=110.0))
+    evidence.effects.append(HandlerStart(job=CALLED_OFF, attempt=1, pid=10, at=110.0))
 
-    assert check(evidence) == []
+    assert find_violations(evidence) == []
 
 
 def test_a_transaction_without_an_outcome_may_be_either_way_unless_it_meant_to_roll_back(tmp_path) -> None:
@@ -368,15 +373,17 @@ def test_a_transaction_without_an_outcome_may_be_either_way_unless_it_meant_to_r
     assert (killed.client, killed.outcome, killed.jobs) == (
         "client-2",
         "unknown",
-        (Enqueued(id=QUICK, kind="quick"),),
+        (EnqueuedJob(id=QUICK, kind="quick"),),
     )
 
 
 def test_figures() -> None:
     evidence = good()
-    assert recoveries(evidence, {10: 100.5}) == {QUICK: 2.5}
+    assert recovery_times(evidence, {10: 100.5}) == {QUICK: 2.5}
 
-    told = str(figures(evidence, faults=["kill a child", "kill a child"], kills={10: 100.5}, stale=3))
+    told = str(
+        format_statistics(evidence, faults=["kill a child", "kill a child"], kills={10: 100.5}, stale=3)
+    )
 
     assert "committed 1, rolled back 1, unknown 1" in told
     assert "kill a child 2" in told

@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from tests.stress.clusters.cluster import NODES
-from tests.stress.clusters.haproxy_cluster import Proxied, ask
-from tests.stress.clusters.machines import program
+from tests.stress.clusters.haproxy_cluster import HAProxyCluster, query_value
+from tests.stress.clusters.machines import find_program
 from tests.support.ports import free_port
 
 CONFIGURATION = """[mariadbd]
@@ -33,12 +33,12 @@ wsrep_provider_options="gmcast.listen_addr=tcp://{address};ist.recv_addr=127.0.0
 """
 
 
-class Galera(Proxied):
+class Galera(HAProxyCluster):
     """The nodes start from copies of one folder, so a node that joins gets only what it has missed."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, unprivileged=True)  # Galera's script for joining fails as root
-        self._server = program("mariadbd", "mariadb-server and galera-4")
+        self._server = find_program("mariadbd", "mariadb-server and galera-4")
         members = [f"127.0.0.1:{free_port()}" for _ in NODES]
         for node, machine in enumerate(self.machines):
             ports = {"port": self.ports[node], "copies": free_port(), "changes": free_port()}
@@ -52,7 +52,11 @@ class Galera(Proxied):
     def _start_nodes(self) -> None:
         first, *others = self.machines
         first.run(
-            *(program("mariadb-install-db", "mariadb-server"), "--no-defaults", f"--datadir={first.data}"),
+            *(
+                find_program("mariadb-install-db", "mariadb-server"),
+                "--no-defaults",
+                f"--datadir={first.data}",
+            ),
             *("--innodb-log-file-size=16M", "--auth-root-authentication-method=normal", "--skip-test-db"),
         )
         self._boot(0, "--wsrep-new-cluster")
@@ -72,4 +76,4 @@ class Galera(Proxied):
     def _boot(self, node: int, *options: str) -> None:
         self.machines[node].start(self._server, "--defaults-file=my.cnf", *options)
         sql = "SHOW STATUS LIKE 'wsrep_local_state_comment'"
-        self.machines[node].wait_until(lambda: ask(self.ports[node], sql) == "Synced")
+        self.machines[node].wait_until(lambda: query_value(self.ports[node], sql) == "Synced")

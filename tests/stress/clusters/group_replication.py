@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.stress.clusters.cluster import NODES
-from tests.stress.clusters.haproxy_cluster import Proxied, ask, execute
-from tests.stress.clusters.machines import program
+from tests.stress.clusters.haproxy_cluster import HAProxyCluster, execute, query_value
+from tests.stress.clusters.machines import find_program
 
 # The communication stack MYSQL talks over the SQL port, which is bound to loopback.
 # With several writers, each numbers its rows in steps of 7 from its server id. If two ids differed by a
@@ -47,12 +47,12 @@ RECOVERY = (
 )
 
 
-class Group(Proxied):
+class GroupReplication(HAProxyCluster):
     """A group in single-primary mode."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
-        self._server = program("mysqld", "conda-forge's mysql-server", Path(sys.prefix, "mysql", "bin"))
+        self._server = find_program("mysqld", "conda-forge's mysql-server", Path(sys.prefix, "mysql", "bin"))
         members = ",".join(f"127.0.0.1:{port}" for port in self.ports)
         for node, port, machine in zip(NODES, self.ports, self.machines, strict=True):
             text = CONFIGURATION.format(
@@ -92,10 +92,10 @@ class Group(Proxied):
 
     def _boot(self, node: int, *options: str) -> None:
         self.machines[node].start(self._server, "--defaults-file=my.cnf", *options)
-        self.machines[node].wait_until(lambda: ask(self.ports[node], "SELECT 1"))
+        self.machines[node].wait_until(lambda: query_value(self.ports[node], "SELECT 1"))
 
     def _join(self, node: int) -> None:
         execute(self.ports[node], "START GROUP_REPLICATION")
         members = "performance_schema.replication_group_members"
         sql = f"SELECT member_state FROM {members} WHERE member_id = @@server_uuid"  # noqa: S608
-        self.machines[node].wait_until(lambda: ask(self.ports[node], sql) == "ONLINE")
+        self.machines[node].wait_until(lambda: query_value(self.ports[node], sql) == "ONLINE")

@@ -11,16 +11,16 @@ from typing import Any
 import pymysql
 
 from tests.stress.clusters.cluster import NODES, Cluster
-from tests.stress.clusters.machines import Machine, program
+from tests.stress.clusters.machines import Machine, find_program
 from tests.support.databases import parse_url
 from tests.support.ports import free_port
 
 #: What `docs/databases.md` shows, but for the addresses. A node without a quorum refuses to read a table.
-CHECK = """#!/bin/sh
+HEALTH_CHECK_SCRIPT = """#!/bin/sh
 [ "$(mariadb --defaults-file={login} -h "$HAPROXY_SERVER_ADDR" -P "$HAPROXY_SERVER_PORT" \\
     -Nse 'SELECT @@read_only FROM mysql.user LIMIT 1')" = 0 ]
 """
-PROXY = """global
+HAPROXY_CONFIGURATION = """global
     external-check
     insecure-fork-wanted
 listen writer
@@ -50,7 +50,7 @@ def execute(port: int, *statements: str) -> list[tuple[Any, ...]]:
         return list(cursor.fetchall())
 
 
-def ask(port: int, sql: str) -> Any:
+def query_value(port: int, sql: str) -> Any:
     """Return the last column of a query's first row, None if the server doesn't answer yet."""
     try:
         rows = execute(port, sql)
@@ -59,7 +59,7 @@ def ask(port: int, sql: str) -> Any:
     return rows[0][-1] if rows else None
 
 
-class Proxied(Cluster):
+class HAProxyCluster(Cluster):
     """A cluster in which several nodes could take writes."""
 
     database = "mysql"
@@ -67,8 +67,8 @@ class Proxied(Cluster):
     def __init__(self, folder: Path, *, unprivileged: bool = False) -> None:
         super().__init__(folder, unprivileged=unprivileged)
         self._proxy, self._port = Machine(folder / "proxy"), free_port()
-        self._haproxy = program("haproxy", "haproxy")
-        program("mariadb", "mariadb-client", "/usr/bin", "/bin")
+        self._haproxy = find_program("haproxy", "haproxy")
+        find_program("mariadb", "mariadb-client", "/usr/bin", "/bin")
 
     @abstractmethod
     def several_writers(self) -> AbstractContextManager[None]:
@@ -85,9 +85,9 @@ class Proxied(Cluster):
     def start(self) -> None:
         self._start_nodes()
         login = self._proxy.write("login.cnf", "[client]\nuser=root\n")
-        check = self._proxy.write("check", CHECK.format(login=login))
+        check = self._proxy.write("check", HEALTH_CHECK_SCRIPT.format(login=login))
         nodes = [f"127.0.0.1:{port}" for port in self.ports]
-        text = PROXY.format(address=f"127.0.0.1:{self._port}", check=check, nodes=nodes)
+        text = HAPROXY_CONFIGURATION.format(address=f"127.0.0.1:{self._port}", check=check, nodes=nodes)
         text += f"global\n    stats socket {self._proxy.folder / 'stats'}\n"
         self._proxy.start(self._haproxy, "-db", "-f", self._proxy.write("haproxy.cfg", text))
         self._proxy.wait_until(lambda: self.writer() == NODES[0])
@@ -95,11 +95,11 @@ class Proxied(Cluster):
 
     def bring_back(self, node: int) -> None:
         self._rejoin(node)
-        if ask(self.ports[node], "SELECT @@read_only") == 0:
+        if query_value(self.ports[node], "SELECT @@read_only") == 0:
             self._proxy.wait_until(lambda: self._is_up(node))
 
     def writer(self) -> int | None:
-        port = ask(self._port, "SELECT @@port")
+        port = query_value(self._port, "SELECT @@port")
         return self.ports.index(port) if port else None
 
     def settings(self) -> dict[str, Any]:

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.support.postgres_server import UNPRIVILEGED
-from tests.support.processes import alive, wait_until
+from tests.support.postgres_server import UNPRIVILEGED_USER
+from tests.support.processes import is_alive, wait_until
 
 # Waits until its standard input closes, which the kernel does however we end, and then cleans up.
 GUARD = """
@@ -24,7 +24,7 @@ rm -rf "$1"
 """
 
 
-def program(name: str, package: str, *folders: str | Path) -> str:
+def find_program(name: str, package: str, *folders: str | Path) -> str:
     """Return the path of a program, from `folders` if any are given; fail with what to install."""
     path = os.pathsep.join(map(str, folders or (os.environ["PATH"], "/usr/sbin")))
     if found := shutil.which(name, path=path):
@@ -53,7 +53,7 @@ class Machine:
         self._options["env"] = {"PATH": "/usr/sbin:/usr/bin:/bin", "HOME": str(folder)}
         folder.mkdir(mode=0o700)
         if unprivileged and os.geteuid() == 0:
-            user = pwd.getpwnam(UNPRIVILEGED)
+            user = pwd.getpwnam(UNPRIVILEGED_USER)
             os.chown(folder, user.pw_uid, user.pw_gid)
             self._options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
 
@@ -95,7 +95,7 @@ class Machine:
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
-        wait_until(lambda: not any(map(alive, pids)))
+        wait_until(lambda: not any(map(is_alive, pids)))
         while self._running:
             self._running.pop().wait()
         for file in [*self.folder.glob("*.pid"), self.data / "postmaster.pid"]:

@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 
 from tests.stress.clusters.cluster import NODES, Cluster
-from tests.stress.clusters.machines import program
+from tests.stress.clusters.machines import find_program
 from tests.support.ports import free_port
 
 #: What `docs/databases.md` shows.
@@ -24,9 +24,9 @@ class Patroni(Cluster):
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, unprivileged=True)
-        self._patroni, self._etcd = program("patroni", "patroni"), program("etcd", "etcd-server")
+        self._patroni, self._etcd = find_program("patroni", "patroni"), find_program("etcd", "etcd-server")
         folders = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
-        self._bin = Path(program("initdb", "postgresql", *folders)).parent
+        self._bin = Path(find_program("initdb", "postgresql", *folders)).parent
         self._api, self._clients, self._peers = (
             [f"127.0.0.1:{free_port()}" for _ in NODES] for _ in range(3)
         )

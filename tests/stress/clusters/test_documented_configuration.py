@@ -1,7 +1,7 @@
 """The page on clusters shows the configuration that the trials run."""
 
 from tests.docs.code_blocks import DOCS
-from tests.stress.clusters.haproxy_cluster import CHECK, PROXY
+from tests.stress.clusters.haproxy_cluster import HAPROXY_CONFIGURATION, HEALTH_CHECK_SCRIPT
 from tests.stress.clusters.patroni import FAILOVER
 
 PAGE = (DOCS / "databases.md").read_text()
@@ -10,8 +10,11 @@ PAGE = (DOCS / "databases.md").read_text()
 def test_the_page_shows_the_proxy_that_is_tested():
     nodes = [f"db{number}:3306" for number in (1, 2, 3)]
 
-    assert PROXY.format(address="127.0.0.1:3306", check="/etc/haproxy/check", nodes=nodes) in PAGE
-    assert CHECK.format(login="/etc/haproxy/login.cnf") in PAGE
+    assert (
+        HAPROXY_CONFIGURATION.format(address="127.0.0.1:3306", check="/etc/haproxy/check", nodes=nodes)
+        in PAGE
+    )
+    assert HEALTH_CHECK_SCRIPT.format(login="/etc/haproxy/login.cnf") in PAGE
 
 
 def test_the_page_shows_the_settings_of_patroni_that_are_tested():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.stress.clusters.verdict import faults, longest_pause
+from tests.stress.clusters.verdict import find_faults, longest_pause
 
 
 def good():
@@ -50,11 +50,11 @@ FAULTS = {
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_fault_is_noticed(name):
     notes, rows = good()
-    assert faults(notes, rows) == {}
+    assert find_faults(notes, rows) == {}
 
     FAULTS[name](notes, rows)
 
-    assert list(faults(notes, rows)) == [name]
+    assert list(find_faults(notes, rows)) == [name]
 
 
 def test_a_pause_is_not_ended_by_other_notes():

@@ -12,16 +12,16 @@ import pytest
 
 from tests.stress.clusters.cluster import NODES
 from tests.stress.clusters.galera import Galera
-from tests.stress.clusters.group_replication import Group
+from tests.stress.clusters.group_replication import GroupReplication
 from tests.stress.clusters.machines import guarded_folder
 from tests.stress.clusters.patroni import Patroni
 from tests.stress.clusters.project import Project
-from tests.stress.clusters.verdict import faults, longest_pause
+from tests.stress.clusters.verdict import find_faults, longest_pause
 from tests.support import guarantee_counts
 from tests.support.databases import SERVER_URLS, parse_url
 from tests.support.processes import wait_until
 
-CLUSTERS = {"patroni": Patroni, "galera": Galera, "mysql": Group}
+CLUSTERS = {"patroni": Patroni, "galera": Galera, "mysql": GroupReplication}
 ORDERS, LONGEST_PAUSE = 300, 60
 
 on_all = pytest.mark.parametrize("cluster", CLUSTERS, indirect=True)
@@ -80,9 +80,9 @@ def test_failover(cluster, project):
 
         assert old != new == cluster.writer()
         assert all(worker.running for worker in workers)
-        assert not any(worker.said("action=several_writers") for worker in workers)
+        assert not any(worker.lines_with("action=several_writers") for worker in workers)
         notes = project.notes()
-        assert faults(notes, rows) == {}
+        assert find_faults(notes, rows) == {}
 
     pause = longest_pause(notes, "part", "total", "tick")
     logged = Counter(re.findall(r"(?:WARNING|ERROR|CRITICAL) .*?action=(\w+)", "".join(map(str, workers))))
@@ -102,7 +102,7 @@ def test_one_writer_gets_no_warning(cluster, project):
         told = [project.writers() for _ in range(20)]
 
         assert told == [["note" if isinstance(cluster, Galera) else "ok"]] * 20
-        assert not worker.said("action=several_writers")
+        assert not worker.lines_with("action=several_writers")
 
 
 @where_all_nodes_can_write

@@ -13,7 +13,7 @@ PARTS, AT_ONCE = 3, 2
 type Note = dict[str, Any]
 
 
-def faults(notes: list[Note], rows: dict[str, list[Any]]) -> dict[str, list[Any]]:
+def find_faults(notes: list[Note], rows: dict[str, list[Any]]) -> dict[str, list[Any]]:
     """Return what has gone wrong, each kind with its cases."""
     orders = set(rows["orders"])
     entries = Counter(map(tuple, rows["entries"]))

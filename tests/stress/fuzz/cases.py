@@ -18,7 +18,7 @@ CASES = int(os.environ.get("BACKWAVE_FUZZ_CASES", "800"))
 SEED = os.environ.get("BACKWAVE_FUZZ_SEED")
 
 
-def bounds(share: float, **options) -> settings:
+def hypothesis_settings(share: float, **options) -> settings:
     """Return Hypothesis's settings for a test that gets this share of all cases."""
     return settings(
         max_examples=max(20, round(CASES * share)),
@@ -35,14 +35,14 @@ def fuzz[F: Callable](share: float) -> Callable[[F], F]:
     """Give a test its share of the cases, and the seed of the run; goes above ``given``."""
 
     def decorate(test: F) -> F:
-        test = bounds(share)(test)
+        test = hypothesis_settings(share)(test)
         return test if SEED is None else seed(int(SEED))(test)
 
     return decorate
 
 
 #: Text as people do not write it: NUL, lone surrogates, SQL, what other programs take for nothing.
-ODD = [
+ODD_STRINGS = [
     "",
     " ",
     "\0",
@@ -85,7 +85,7 @@ ODD = [
 ]
 
 surrogates = st.characters(categories=["Cs"])
-texts = st.sampled_from(ODD) | st.text(st.characters() | surrogates, max_size=300)
+texts = st.sampled_from(ODD_STRINGS) | st.text(st.characters() | surrogates, max_size=300)
 words = st.text(st.characters(exclude_categories=["Cs", "Cc"]), min_size=1, max_size=100)
 numbers = st.integers() | st.floats() | st.sampled_from([2**31, 2**63, -(2**63), 10**400, 0, True])
 scalars = st.none() | st.booleans() | numbers | texts

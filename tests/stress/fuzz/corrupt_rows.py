@@ -11,7 +11,7 @@ from django.db.models import Model
 from tests.client.arguments import malformed_tags
 
 EARLIER = datetime(2020, 1, 1, tzinfo=UTC)
-DEEP = "[" * 100_000
+DEEPLY_NESTED_JSON = "[" * 100_000
 TEXTS = ["''", "' '", "'{'", "'💥'", "'''; DROP TABLE jobs; --'"]
 PAYLOADS = [
     *TEXTS,
@@ -25,7 +25,7 @@ PAYLOADS = [
     """'{"args":[1e999],"kwargs":{}}'""",
     r"""'{"args":["\\ud800"],"kwargs":{}}'""".replace("\\\\", "\\"),
     r"""'{"args":["\\u0000"],"kwargs":{}}'""".replace("\\\\", "\\"),
-    f"'{DEEP}'",
+    f"'{DEEPLY_NESTED_JSON}'",
     # No more, or a column would have more values than there are laps.
     # tests/client/arguments tries each by itself.
     f"""'{{"args":[{",".join(malformed_tags.TAGS)}],"kwargs":["typed/1",{{}}]}}'""",
@@ -37,7 +37,7 @@ FLOATS = ["-1", "0", "1e-300", "1e300", "-1e300"]
 INSTANTS = ["'0001-01-01 00:00:00'", "'9999-12-31 23:59:59.999999'"]
 
 #: What only one vendor takes, by kind of column. SQLite's columns hold values of any type.
-OWN = {
+VENDOR_LITERALS = {
     "postgresql": {
         "instants": [
             "'-infinity'",
@@ -63,7 +63,7 @@ OWN = {
 }
 
 
-def write(model: type[Model], pk: Any, column: str, literal: str) -> bool:
+def write_literal(model: type[Model], pk: Any, column: str, literal: str) -> bool:
     """Write a literal into a column of a row; False if the database itself keeps that out."""
     quote = connection.ops.quote_name
     key = model._meta.pk

@@ -12,9 +12,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from django_backwave.models import Job
-from tests.admin.conftest import staff
-from tests.stress.fuzz.cases import ODD, fuzz, texts
-from tests.support.factories import claimed, ready
+from tests.admin.conftest import staff_client
+from tests.stress.fuzz.cases import ODD_STRINGS, fuzz, texts
+from tests.support.factories import claimed_job, ready_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -54,9 +54,9 @@ queries = st.dictionaries(
 
 @pytest.fixture
 def root(db):
-    ready(queue="mail")
-    claimed()
-    return staff("root", superuser=True)
+    ready_job(queue="mail")
+    claimed_job()
+    return staff_client("root", superuser=True)
 
 
 def polite(response) -> bool:
@@ -183,8 +183,8 @@ def test_operators_views_take_any_form(root):
 @pytest.mark.extra
 @pytest.mark.parametrize(
     "text",
-    [text for text in ODD if "\ud800" not in text],
-    ids=range(len([text for text in ODD if "\ud800" not in text])),
+    [text for text in ODD_STRINGS if "\ud800" not in text],
+    ids=range(len([text for text in ODD_STRINGS if "\ud800" not in text])),
 )
 def test_each_oddity_once_in_each_place(root, text):
     """What chance may not draw."""

@@ -9,8 +9,8 @@ from django.core.management import CommandError, call_command
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.stress.fuzz.cases import ODD, fuzz, texts
-from tests.support.factories import claimed, ready
+from tests.stress.fuzz.cases import ODD_STRINGS, fuzz, texts
+from tests.support.factories import claimed_job, ready_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -36,7 +36,7 @@ WORKER = (
 )
 
 numbers = st.integers().map(str) | st.floats().map(str) | st.integers(0, 400).map(str)
-values = st.sampled_from(ODD) | texts | numbers
+values = st.sampled_from(ODD_STRINGS) | texts | numbers
 
 
 def run(*arguments: str) -> None:
@@ -64,8 +64,8 @@ def _hostile(data):
 
 
 def test_commands_take_any_value_or_refuse_it():
-    ready()
-    claimed()
+    ready_job()
+    claimed_job()
     _hostile()
 
 
@@ -76,7 +76,7 @@ def test_a_worker_refuses_what_it_cannot_do(options):
     run("backwave_worker", *arguments, "--database=nowhere")
 
 
-@pytest.mark.parametrize("value", ODD, ids=range(len(ODD)))
+@pytest.mark.parametrize("value", ODD_STRINGS, ids=range(len(ODD_STRINGS)))
 def test_each_oddity_once_in_each_option(value):
     for command, options in OPTIONS.items():
         for option in options:

@@ -43,26 +43,26 @@ from django_backwave.store.maintenance.expire import expire, expire_waiting
 from django_backwave.store.maintenance.retention import count_prunable
 from django_backwave.testing import inline_worker, run_jobs
 from django_backwave.views import monitoring
-from tests.admin.conftest import staff
+from tests.admin.conftest import staff_client
 from tests.kept import story
 from tests.kept.handlers import step
 from tests.kept.rows import MODELS
-from tests.monitoring.support import TOKEN, counted, forget, scrape
+from tests.monitoring.support import TOKEN, add_to_tally, clear_caches, scrape_metrics
 from tests.stress.fuzz.cases import CASES, SEED
 from tests.stress.fuzz.corrupt_rows import (
     EARLIER,
     FLOATS,
     INSTANTS,
     NUMBERS,
-    OWN,
     PAYLOADS,
     TEXTS,
-    write,
+    VENDOR_LITERALS,
+    write_literal,
 )
-from tests.support.factories import STRANGER, WORKER, claimed, ready, report, send
-from tests.support.processes import journal, wait_until
+from tests.support.factories import OTHER_WORKER, WORKER, claimed_job, make_report, ready_job, settle_reports
+from tests.support.processes import read_journal, wait_until
 from tests.worker import support
-from tests.worker.support import chores
+from tests.worker.support import make_maintenance
 
 pytestmark = [pytest.mark.slow, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -98,7 +98,7 @@ def garbage(field):
     """Return literals for a column of the database of this run."""
     target = getattr(field, "target_field", field)
     values, own = next(each for kind, each in KINDS.items() if isinstance(target, kind))
-    return [*values, *OWN[connection.vendor].get(own, ()), *["NULL"] * field.null]
+    return [*values, *VENDOR_LITERALS[connection.vendor].get(own, ()), *["NULL"] * field.null]
 
 
 def key(job):
@@ -107,17 +107,17 @@ def key(job):
 
 def waiting():
     """Return a job that has been due for long."""
-    return ready(now=None, queue=QUEUE, due_at=EARLIER)
+    return ready_job(now=None, queue=QUEUE, due_at=EARLIER)
 
 
 def swept():
     """Return a job whose lease has lapsed long ago."""
-    return claimed(worker=STRANGER, now=EARLIER)
+    return claimed_job(worker=OTHER_WORKER, now=EARLIER)
 
 
 def ended():
     """Return a job that has ended long ago."""
-    return ready(state=JobState.SUCCEEDED.value, finished_at=EARLIER)
+    return ready_job(state=JobState.SUCCEEDED.value, finished_at=EARLIER)
 
 
 def page(model, view, *args):
@@ -125,7 +125,7 @@ def page(model, view, *args):
 
 
 def assert_shown(pages):
-    client = staff("root", superuser=True)
+    client = staff_client("root", superuser=True)
     assert {each: code for each in pages if (code := client.get(each).status_code) not in (200, 302)} == {}
 
 
@@ -137,8 +137,8 @@ def assert_shown(pages):
 def test_no_door_is_blocked_by_a_job(field):
     """Claims find the good job behind, and sweeps, reads and pages do not fail of garbage."""
     rows = [(key(make()), value) for value in garbage(field) for make in (waiting, swept, ended)]
-    bad = [job_id for job_id, value in rows if write(Job, job_id, field.column, value)]
-    good = ready(now=None, queue=QUEUE)
+    bad = [job_id for job_id, value in rows if write_literal(Job, job_id, field.column, value)]
+    good = ready_job(now=None, queue=QUEUE)
     assert bad, "the database keeps all of these out: think of others"
 
     pages = [page(Job, "changelist")]
@@ -151,7 +151,7 @@ def test_no_door_is_blocked_by_a_job(field):
     ran = []
     while jobs := claim(ClaimRequest(QUEUE, 10, 10, 60.0), worker=WORKER, using="default").jobs:
         ran += [job.job_id for job in jobs]
-        send(*map(report, jobs), now=None)
+        settle_reports(*map(make_report, jobs), now=None)
     assert good.pk in ran
     assert Job.objects.values_list("state", flat=True).get(pk=good.pk) == SUCCEEDED
 
@@ -187,14 +187,14 @@ def spoil(number):
             field, pk = fields[column], random.choice(pks)
             values = garbage(field)
             value = values[(lap + Random(f"{SEED} {field}").randrange(1000)) % len(values)]
-            if write(model, pk, field.column, value):
+            if write_literal(model, pk, field.column, value):
                 print(f"{field} of {pk} = {value[:50]}")  # noqa: T201 - pytest shows it with a failure
                 spoilt.append((model, pk))
     return spoilt
 
 
 def fill(clock):
-    story.tell(clock)
+    story.write_rows(clock)
     LimitRow.objects.exclude(pk__startswith="kept-").delete()  # those of other tests' handlers
 
 
@@ -227,7 +227,7 @@ def spoil_with_the_worst():
         (model, pk)
         for model, where, column, value in WORST
         for pk in model.objects.filter(**where).values_list("pk", flat=True)
-        if write(model, pk, column, value)
+        if write_literal(model, pk, column, value)
     ]
 
 
@@ -255,16 +255,16 @@ def test_all_go_on_beside_garbage_in_every_table(number, clock, monkeypatch, set
     assert last.state is JobState.SUCCEEDED
     assert not Outgoing.objects.filter(sequence="good").exists()
     assert Job.objects.filter(output="good schedule").exists()
-    forget()
+    clear_caches()
     monitoring._get_collector.cache_clear()
     assert "The database does not answer." not in monitoring.find_problems(THRESHOLDS)
-    assert scrape()["up default"] == 1
+    assert scrape_metrics()["up default"] == 1
     clock.advance(days=400)
     do_chores()
 
 
 def read_as_people_do(spoilt):
-    forget()
+    clear_caches()
     listed = [model for model in (*MODELS, Lease) if admin.site.is_registered(model)]
     pages = ["/admin/django_backwave/", "/backwave/metrics", *(page(model, "changelist") for model in listed)]
     assert_shown(pages + [page(model, "change", pk) for model, pk in spoilt if model in listed])
@@ -280,13 +280,13 @@ def work_as_a_worker_does():
     timetable = SchedulePoller(declared_schedules(), using="default")
     assert any(timetable.poll().next_due_in != 0 for _ in range(20)), "the schedules never come to rest"
     assert len(run_jobs(limit=100, raise_errors=False)) < 100
-    counted(1, "OSError", name=step.job_name)
+    add_to_tally(1, "OSError", name=step.job_name)
     tally.roll_up(using="default")
     do_chores()
 
 
 def do_chores():
-    worker = chores(keep_done=86_400.0, keep_dead=86_400.0, keep_received=86_400.0)
+    worker = make_maintenance(keep_done=86_400.0, keep_dead=86_400.0, keep_received=86_400.0)
     for chore in MAINTENANCE_TASKS:
         worker.run_batch(chore)
 
@@ -304,9 +304,9 @@ def test_a_worker_lives_and_runs_the_good_jobs_beside(tmp_path, clock):
         values = garbage(field)
         for value in values if EXHAUSTIVE else Random(f"{SEED} {field.column}").sample(values, 2):
             job = support.enqueue("write", file, f"{field.column} {value[:20]}", due_at=EARLIER)
-            write(Job, job.pk, field.column, value)
-            held = claimed(worker=STRANGER, now=EARLIER, name="tests.worker.handlers.write")
-            write(Job, held.job_id, field.column, value)
+            write_literal(Job, job.pk, field.column, value)
+            held = claimed_job(worker=OTHER_WORKER, now=EARLIER, name="tests.worker.handlers.write")
+            write_literal(Job, held.job_id, field.column, value)
     good = support.enqueue_many("write", [(file, f"good {number}") for number in range(20)])
 
     options = ("--poll", "0.1", "--shutdown-timeout", "1", "--exclude-queue", "messages")
@@ -317,8 +317,10 @@ def test_a_worker_lives_and_runs_the_good_jobs_beside(tmp_path, clock):
         process.send(signal.SIGTERM)
         assert process.wait(60) == 0, process
 
-    ran = sorted(line for line in journal(file) if line.startswith("good"))
+    ran = sorted(line for line in read_journal(file) if line.startswith("good"))
     assert ran == sorted(f"good {number}" for number in range(20))
     assert set(Job.objects.filter(pk__in=good).values_list("state", "failures")) == {(SUCCEEDED, 0)}
     # MariaDB ends deadlocks of its own making; the worker just tries again.
-    assert process.said("action=database_trouble") == process.said("action=database_trouble", "Deadlock")
+    assert process.lines_with("action=database_trouble") == process.lines_with(
+        "action=database_trouble", "Deadlock"
+    )

@@ -21,15 +21,24 @@ from django_backwave.store.maintenance.retention import prune, prune_workers
 from django_backwave.store.operate.pause import read_pauses
 from django_backwave.store.reads import lookups
 from django_backwave.store.running import marks
-from tests.admin.conftest import staff
-from tests.stress.fuzz.corrupt_rows import EARLIER, FLOATS, INSTANTS, NUMBERS, OWN, PAYLOADS, TEXTS, write
-from tests.support.factories import STRANGER, WORKER, claimed, ready, report, send
+from tests.admin.conftest import staff_client
+from tests.stress.fuzz.corrupt_rows import (
+    EARLIER,
+    FLOATS,
+    INSTANTS,
+    NUMBERS,
+    PAYLOADS,
+    TEXTS,
+    VENDOR_LITERALS,
+    write_literal,
+)
+from tests.support.factories import OTHER_WORKER, WORKER, claimed_job, make_report, ready_job, settle_reports
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 QUEUE = "others"
 
-#: What is written, by kind of field; and the vendor's own, by the names that ``OWN`` has for them.
+#: What is written, by kind of field; and the vendor's own, by their names in ``VENDOR_LITERALS``.
 KINDS = {
     InstantField: (INSTANTS, "instants"),
     JSONTextField: ([*PAYLOADS, "'{}'", "'[1]'", "'[[]]'"], "payload"),
@@ -42,7 +51,7 @@ KINDS = {
 
 def garbage(field):
     values, own = next(each for kind, each in KINDS.items() if isinstance(field, kind))
-    return [*values, *OWN[connection.vendor].get(own, ())]
+    return [*values, *VENDOR_LITERALS[connection.vendor].get(own, ())]
 
 
 def rows(job):
@@ -53,7 +62,7 @@ def rows(job):
         Attempt: lambda: Attempt.objects.create(
             job=job,
             number=100_000 + next(numbers),
-            worker=STRANGER,
+            worker=OTHER_WORKER,
             started_at=at,
             finished_at=at,
             outcome="failed",
@@ -91,16 +100,16 @@ CASES = [
 @pytest.mark.extra
 @pytest.mark.parametrize(("model", "column"), CASES, ids=lambda each: getattr(each, "__name__", each))
 def test_whoever_reads_them_goes_on(model, column):
-    job = ready(now=None, queue=QUEUE)
+    job = ready_job(now=None, queue=QUEUE)
     make = rows(job)[model]
     [field] = [field for field in model._meta.concrete_fields if field.column == column]
-    written = [write(model, make().pk, column, literal) for literal in garbage(field)]
+    written = [write_literal(model, make().pk, column, literal) for literal in garbage(field)]
     assert any(written), "the database keeps all of these out: think of others"
 
     Job.objects.update(attempt=1)
     _look(job)
     events.EventSweeper().sweep(using="default")
-    claimed(worker=STRANGER, now=EARLIER)
+    claimed_job(worker=OTHER_WORKER, now=EARLIER)
     assert QUEUE in scan(None, using="default").due
     [key] = [job.key for job in expire(jitter=lambda: 0.5, using="default")]
     assert read_pauses(using="default") is not None
@@ -108,7 +117,7 @@ def test_whoever_reads_them_goes_on(model, column):
     [taken] = claim(ClaimRequest(QUEUE, 10, 10, 60.0), worker=WORKER, using="default").jobs
     for number in range(3):
         assert marks.mark_effect_begun(taken.key, f"mail {number}", worker=WORKER, using="default")
-    send(report(taken), now=None)
+    settle_reports(make_report(taken), now=None)
     assert Job.objects.get(pk=job.pk).job_state is JobState.SUCCEEDED
     _look(job)
     assert prune(keep_done=0.0, keep_dead=0.0, using="default") == 1
@@ -121,7 +130,7 @@ def _look(job):
         with suppress(SystemExit):
             call_command(command, *options, stdout=StringIO(), stderr=StringIO())
     lookups.find_record(job.pk, using="default")
-    client = staff(f"root{Job.objects.count()}{id(job)}{job.state}", superuser=True)
+    client = staff_client(f"root{Job.objects.count()}{id(job)}{job.state}", superuser=True)
     models_ = ("job", "lease", "worker", "action", "pause")
     pages = [reverse(f"admin:django_backwave_{name}_changelist") for name in models_]
     pages.append(reverse("admin:django_backwave_job_change", args=[job.pk]))
@@ -136,21 +145,21 @@ def _look(job):
 @pytest.mark.parametrize(
     ("literal", "make"),
     [
-        ("'none'", ready),
-        ("5", claimed),
-        ("x'ff'", ready),
-        ("CAST(x'ff' AS TEXT)", claimed),
-        pytest.param("'none'", claimed, marks=pytest.mark.extra),
-        pytest.param("5", ready, marks=pytest.mark.extra),
-        pytest.param("x'ff'", claimed, marks=pytest.mark.extra),
-        pytest.param("CAST(x'ff' AS TEXT)", ready, marks=pytest.mark.extra),
+        ("'none'", ready_job),
+        ("5", claimed_job),
+        ("x'ff'", ready_job),
+        ("CAST(x'ff' AS TEXT)", claimed_job),
+        pytest.param("'none'", claimed_job, marks=pytest.mark.extra),
+        pytest.param("5", ready_job, marks=pytest.mark.extra),
+        pytest.param("x'ff'", claimed_job, marks=pytest.mark.extra),
+        pytest.param("CAST(x'ff' AS TEXT)", ready_job, marks=pytest.mark.extra),
     ],
 )
 def test_a_job_whose_id_is_none_gets_one(literal, make):
-    now = None if make is ready else EARLIER
-    bad = make(now=now, queue=QUEUE, due_at=EARLIER) if make is ready else make(now=now)
-    assert write(Job, bad.pk if make is ready else bad.job_id, "id", literal)
-    good = ready(now=None, queue=QUEUE)
+    now = None if make is ready_job else EARLIER
+    bad = make(now=now, queue=QUEUE, due_at=EARLIER) if make is ready_job else make(now=now)
+    assert write_literal(Job, bad.pk if make is ready_job else bad.job_id, "id", literal)
+    good = ready_job(now=None, queue=QUEUE)
     _look(good)
 
     expire(jitter=lambda: 0.5, using="default")

@@ -25,8 +25,19 @@ from django_backwave.models import Action, Attempt, Job
 from django_backwave.store.maintenance.expire import expire, expire_dead_worker, expire_waiting
 from django_backwave.store.operate import actions, change_jobs
 from django_backwave.store.running.heartbeat import renew
-from tests.stress.fuzz.cases import bounds
-from tests.support.factories import ERROR, LEASE, NOW, STRANGER, WORKER, claim, contents, ready, report, send
+from tests.stress.fuzz.cases import hypothesis_settings
+from tests.support.factories import (
+    ERROR,
+    LEASE,
+    NOW,
+    OTHER_WORKER,
+    WORKER,
+    claim,
+    make_report,
+    ready_job,
+    settle_reports,
+    snapshot_tables,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +56,7 @@ outcomes = st.sampled_from(
         Unroutable("no handler"),
     ]
 )
-workers = st.sampled_from([WORKER, STRANGER])
+workers = st.sampled_from([WORKER, OTHER_WORKER])
 
 
 class Life(RuleBasedStateMachine):
@@ -56,7 +67,7 @@ class Life(RuleBasedStateMachine):
         for model in (Action, Attempt, Job):
             model.objects.all().delete()
         self.now = NOW
-        self.job = ready(max_attempts=tries, expires=expires)
+        self.job = ready_job(max_attempts=tries, expires=expires)
         self.given: list[tuple[str, Claimed]] = []
         self.before = self.job
 
@@ -77,10 +88,10 @@ class Life(RuleBasedStateMachine):
         if not self.given:
             return
         worker, job = self.given[which % len(self.given)]
-        row, before = self.row(), contents()
+        row, before = self.row(), snapshot_tables()
         live = (row.state, row.worker, row.attempt) == (JobState.RUNNING.value, worker, job.attempt)
         live = live and row.lease_expires_at > self.now
-        [verdict] = send(report(job, outcome), worker=worker, now=self.now)
+        [verdict] = settle_reports(make_report(job, outcome), worker=worker, now=self.now)
         if live:
             cancelled = row.cancel_requested_at is not None and not isinstance(outcome, Succeeded)
             assert verdict is (SettleVerdict.CANCELLED if cancelled else SettleVerdict.APPLIED) or isinstance(
@@ -92,7 +103,7 @@ class Life(RuleBasedStateMachine):
             if isinstance(outcome, InDoubt) and recorded.exists():  # it is told what the history has
                 expected |= {SettleVerdict.APPLIED, SettleVerdict.CANCELLED}
             assert verdict in expected
-            assert contents() == before
+            assert snapshot_tables() == before
 
     @rule(which=st.integers(0, 20))
     def an_attempt_beats(self, which):
@@ -160,4 +171,4 @@ class Life(RuleBasedStateMachine):
 
 @pytest.mark.django_db
 def test_any_order_of_steps_is_a_life():
-    run_state_machine_as_test(Life, settings=bounds(0.03, stateful_step_count=30))
+    run_state_machine_as_test(Life, settings=hypothesis_settings(0.03, stateful_step_count=30))

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Self
 
-from tests.stress.clusters.machines import program
+from tests.stress.clusters.machines import find_program
 
 #: The database's address, on every wire.
 SERVER = "192.0.2.1"
@@ -79,15 +79,15 @@ class Host:
     def is_acknowledged(self, port: int) -> bool:
         """Say whether all that was sent from a port has been acknowledged."""
         _, unacknowledged, *_ = self._run(
-            program("ss", "iproute2"), "-Htn", "state", "established", f"sport = :{port}"
+            find_program("ss", "iproute2"), "-Htn", "state", "established", f"sport = :{port}"
         ).split()
         return unacknowledged == "0"
 
     def _drop(self, match: str) -> None:
-        self._run(program("nft", "nftables"), RULE.format(match=match))
+        self._run(find_program("nft", "nftables"), RULE.format(match=match))
 
     def _ip(self, words: str) -> None:
-        self._run(program("ip", "iproute2"), *words.split())
+        self._run(find_program("ip", "iproute2"), *words.split())
 
     def _run(self, *command: str) -> str:
         with self.inside():

@@ -11,8 +11,8 @@ from typing import Any
 import psycopg
 import pymysql
 
-from tests.stress.clusters.haproxy_cluster import ask
-from tests.stress.clusters.machines import Machine, program
+from tests.stress.clusters.haproxy_cluster import query_value
+from tests.stress.clusters.machines import Machine, find_program
 from tests.stress.network.hosts import SERVER, Host
 from tests.support.postgres_server import CONFIGURATION, PostgresServer
 
@@ -74,11 +74,11 @@ def mariadb(host: Host, folder: Path) -> Iterator[Server]:
     root = {"host": "127.0.0.1", "port": port, "user": "root", "autocommit": True}
     try:
         with host.inside():
-            install = program("mariadb-install-db", "mariadb-server")
+            install = find_program("mariadb-install-db", "mariadb-server")
             machine.run(install, *options, "--auth-root-authentication-method=normal", "--skip-test-db")
-            server = program("mariadbd", "mariadb-server")
+            server = find_program("mariadbd", "mariadb-server")
             machine.start(server, *options, f"--socket={machine.folder}/socket", "--skip-name-resolve")
-            machine.wait_until(lambda: ask(port, "SELECT 1"))
+            machine.wait_until(lambda: query_value(port, "SELECT 1"))
             with pymysql.connect(**root) as connection, connection.cursor() as cursor:
                 cursor.execute("CREATE DATABASE shop CHARACTER SET utf8mb4")
                 cursor.execute("CREATE USER shop")

@@ -92,7 +92,7 @@ def shop(request):
 
 def wait_for_successes(worker, count):
     began = time.monotonic()
-    wait_until(lambda: len(worker.said("outcome=succeeded")) == count, what=worker)
+    wait_until(lambda: len(worker.lines_with("outcome=succeeded")) == count, what=worker)
     print(f"work went on within {time.monotonic() - began:.0f} s ", end="")
 
 
@@ -102,7 +102,7 @@ def port_at_the_gate(worker):
 
 def outcomes(worker):
     """A handler's error must end its attempt. A lapsed lease would leave it waiting, and its slot taken."""
-    return [line.partition("outcome=")[2].split()[0] for line in worker.said("action=attempt_ended")]
+    return [line.partition("outcome=")[2].split()[0] for line in worker.lines_with("action=attempt_ended")]
 
 
 def test_a_machine_vanishes_in_the_middle_of_the_stock_job(shop):

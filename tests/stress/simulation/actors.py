@@ -13,12 +13,12 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Pause
 from django_backwave.store.enqueue import enqueue
 from django_backwave.store.operate import actions, change_jobs, discard, pause
-from tests.stress.simulation.clock import SECOND, at
-from tests.stress.simulation.database import ALIAS, Ended
+from tests.stress.simulation.clock import SECOND, instant_at
+from tests.stress.simulation.database import ALIAS, EndedCall
 from tests.stress.simulation.random_streams import Stream
-from tests.stress.simulation.steps import invite_senders
+from tests.stress.simulation.steps import schedule_senders
 from tests.stress.simulation.worker import Host
-from tests.stress.simulation.workload import HORIZON, QUEUES, Spec
+from tests.stress.simulation.workload import HORIZON, QUEUES, JobSpec
 from tests.stress.simulation.world import Call, Expected, World
 
 #: How many operators, strangers, outages and blows to one host a run may have at most.
@@ -29,7 +29,7 @@ class RolledBack(Expected):
     """A client has changed its mind within its transaction."""
 
 
-class Person:
+class Actor:
     """Somebody who calls the store and never dies of it."""
 
     alive, frozen_until = True, 0
@@ -46,7 +46,7 @@ class Person:
         self,
         kind: str,
         work: Callable[[Call], Any],
-        done: Callable[[Ended], None],
+        done: Callable[[EndedCall], None],
         *,
         slowly: bool = False,
     ) -> None:
@@ -71,10 +71,10 @@ class Person:
                 self._world.at(draw.between(0.0, 0.5), partial(host.wake, queue, lane, more=more))
 
 
-class Client(Person):
+class Client(Actor):
     """Who enqueues one job."""
 
-    def enqueue(self, spec: Spec) -> None:
+    def enqueue(self, spec: JobSpec) -> None:
         """Enqueue it, in a transaction that may be rolled back."""
         oracles, regret = self._world.oracles, self._world.faults.happens("rollback", spec.number)
 
@@ -97,7 +97,7 @@ class Client(Person):
                 if regret is not None:
                     raise RolledBack
 
-        def done(ended: Ended) -> None:
+        def done(ended: EndedCall) -> None:
             job = spec.job.id.hex
             if ended.error is None:
                 oracles.accepted.add(job)
@@ -109,7 +109,7 @@ class Client(Person):
         self.call("enqueue", work, done)
 
 
-class Operator(Person):
+class Operator(Actor):
     """Who does one thing to jobs or queues."""
 
     def act(self, draw: Stream) -> None:
@@ -120,7 +120,7 @@ class Operator(Person):
 
     def do(self, verb: str, ids: list[UUID], draw: Stream, *, slowly: bool = False) -> None:
         """Do one thing to these jobs."""
-        when = at(self._world.clock.micros + round(draw.between(-2.0, 15.0) * SECOND))
+        when = instant_at(self._world.clock.micros + round(draw.between(-2.0, 15.0) * SECOND))
         given: dict[str, Any] = {"actor": self.name, "using": ALIAS}
 
         def reschedule() -> None:
@@ -137,7 +137,7 @@ class Operator(Person):
             "pause-name": lambda: pause.pause(Pause.Kind.NAME, "new", **given),
         }
 
-        def done(ended: Ended) -> None:
+        def done(ended: EndedCall) -> None:
             if ended.error is None:
                 self._world.saw(f"operator: {verb}")
                 self.woken(None)
@@ -156,14 +156,14 @@ class Operator(Person):
         self.call("resume", work, lambda _: None)
 
 
-class Stranger(Person):
+class Stranger(Actor):
     """Who holds the lock of a job's row for a while, and writes nothing."""
 
     def hold(self, draw: Stream) -> None:
         """Hold a row; on SQLite, where rows have no locks, there is nothing to hold."""
         self.hold_job(draw.pick(self._world.specs), draw.between(0.1, 5.0))
 
-    def hold_job(self, spec: Spec, seconds: float) -> None:
+    def hold_job(self, spec: JobSpec, seconds: float) -> None:
         """Hold this job's row for so many seconds."""
 
         def work(call: Call) -> None:
@@ -183,7 +183,7 @@ VERBS = (
 )
 
 
-def _collide(world: World, hosts: list[Host], spec: Spec, seconds: float, draw: Stream) -> None:
+def _collide(world: World, hosts: list[Host], spec: JobSpec, seconds: float, draw: Stream) -> None:
     """Let somebody come to a job while its handler runs for so many seconds, or when it ends."""
     number = world.situations.get("somebody came to a running job", 0)
     world.saw("somebody came to a running job")
@@ -197,12 +197,12 @@ def _collide(world: World, hosts: list[Host], spec: Spec, seconds: float, draw: 
     world.at(after, partial(operator.do, verb, [spec.job.id], draw, slowly=draw.chance(0.7)))
 
 
-def invite(world: World, hosts: list[Host]) -> None:  # noqa: C901 - one loop for each kind of people
+def schedule_actors(world: World, hosts: list[Host]) -> None:  # noqa: C901 - one loop for each kind of people
     """Put everybody into the calendar."""
     for spec in world.specs:
         client = Client(world, f"client{spec.number}", hosts)
         world.at(spec.at, partial(client.enqueue, spec))
-    invite_senders(world, lambda name: Person(world, name, hosts))
+    schedule_senders(world, lambda name: Actor(world, name, hosts))
     for number in range(OPERATORS):
         if (draw := world.faults.happens("operator", number)) is not None:
             operator = Operator(world, f"operator{number}", hosts)

@@ -23,10 +23,10 @@ class Clock:
     @property
     def instant(self) -> datetime:
         """The instant, as databases and people write it."""
-        return at(self.micros)
+        return instant_at(self.micros)
 
 
-class OwnClock:
+class HostClock:
     """A host's monotonic clock: it may jump ahead, or stand still until true time has caught up."""
 
     def __init__(self, true: Clock) -> None:
@@ -51,11 +51,11 @@ class OwnClock:
         return own - (1000.0 + (self._true.micros + self._offset) / SECOND)
 
 
-def at(micros: int) -> datetime:
+def instant_at(micros: int) -> datetime:
     """Return the instant so many microseconds after the beginning."""
     return BEGINNING + timedelta(microseconds=micros)
 
 
 def micros_of(instant: datetime) -> int:
-    """Return what ``at`` was given."""
+    """Return what ``instant_at`` was given."""
     return (instant - BEGINNING) // timedelta(microseconds=1)

@@ -100,12 +100,14 @@ def _set_up() -> None:
 
 def opened(name: str) -> Any:
     """Return a database of this process; it is made at the first use."""
-    from tests.stress.simulation.database import InMemory, Postgres
+    from tests.stress.simulation.database import InMemorySQLite, Postgres
 
     if name not in _opened:
         for other in list(_opened):
             _opened.pop(other).close()  # they share an alias
-        _opened[name] = InMemory() if name == "sqlite" else Postgres(os.environ["BACKWAVE_TEST_POSTGRES_URL"])
+        _opened[name] = (
+            InMemorySQLite() if name == "sqlite" else Postgres(os.environ["BACKWAVE_TEST_POSTGRES_URL"])
+        )
     return _opened[name]
 
 
@@ -118,7 +120,7 @@ def _run(plan: Any) -> Any:
 
 def _one(options: argparse.Namespace) -> int:
     from tests.stress.simulation.faults import Plan
-    from tests.stress.simulation.report import failure
+    from tests.stress.simulation.report import describe_failure
     from tests.stress.simulation.runs import run
 
     if options.plan is not None:
@@ -133,11 +135,11 @@ def _one(options: argparse.Namespace) -> int:
         return 0
     if not options.verbose:
         _say(result.trace[-30:])
-    _say(failure(result, faults=minimised(result, opened(plan.database))))
+    _say(describe_failure(result, faults=minimise_faults(result, opened(plan.database))))
     return 1
 
 
-def minimised(result: Any, database: Any) -> list[str]:
+def minimise_faults(result: Any, database: Any) -> list[str]:
     """Return the smallest list of faults with which the same oracle speaks."""
     from tests.stress.simulation.runs import run
     from tests.stress.simulation.shrink import shrink
@@ -212,11 +214,11 @@ def _be_a_child() -> None:
 
 
 def _tell(result: Any, *, keep: bool, minimise: bool) -> None:
-    from tests.stress.simulation.report import failure
+    from tests.stress.simulation.report import describe_failure
 
-    faults = minimised(result, opened(result.plan.database)) if minimise else None
+    faults = minimise_faults(result, opened(result.plan.database)) if minimise else None
     _say(result.trace[-12:])
-    _say(failure(result, faults=faults))
+    _say(describe_failure(result, faults=faults))
     if keep:
         plan = replace(result.plan.with_only(faults or result.faults), name=result.violation.text)
         (PLANS / f"{plan.database}-{plan.seed}.json").write_text(plan.to_json())

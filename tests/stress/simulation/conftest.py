@@ -11,22 +11,26 @@ from typing import Any
 
 import pytest
 
-from tests.support.databases import chosen
+from tests.support.databases import chosen_database
 
 
 @pytest.fixture(scope="module")
-def simulated(django_db_blocker: Any) -> Iterator[Any]:
+def simulation_database(django_db_blocker: Any) -> Iterator[Any]:
     """Return the database that the simulator uses in this run."""
-    from tests.stress.simulation.database import InMemory, Postgres
+    from tests.stress.simulation.database import InMemorySQLite, Postgres
 
     with django_db_blocker.unblock():
-        database = InMemory() if chosen() == "sqlite" else Postgres(os.environ["BACKWAVE_TEST_POSTGRES_URL"])
+        database = (
+            InMemorySQLite()
+            if chosen_database() == "sqlite"
+            else Postgres(os.environ["BACKWAVE_TEST_POSTGRES_URL"])
+        )
         yield database
         database.close()
 
 
 @pytest.fixture
-def database(simulated: Any, django_db_blocker: Any) -> Iterator[Any]:
+def database(simulation_database: Any, django_db_blocker: Any) -> Iterator[Any]:
     """Let a test use it."""
     with django_db_blocker.unblock():
-        yield simulated
+        yield simulation_database

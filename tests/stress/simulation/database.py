@@ -80,17 +80,17 @@ class Dump(NamedTuple):
     ledger: frozenset[tuple[str, int]]
 
 
-EMPTY = Dump({}, {}, frozenset(), frozenset())
+EMPTY_DUMP = Dump({}, {}, frozenset(), frozenset())
 
 
-class Parked(NamedTuple):
+class PausedCall(NamedTuple):
     """A call has stopped: at a ``statement`` (a ``write``, if to jobs), ``committed``, or to ``sleep``."""
 
     why: str
     seconds: float = 0.0
 
 
-class Ended(NamedTuple):
+class EndedCall(NamedTuple):
     """A call is over, with its result or with what it raised."""
 
     value: Any
@@ -98,13 +98,13 @@ class Ended(NamedTuple):
 
 
 #: What a step of a call brings; None: it waits for a lock.
-type Answer = Parked | Ended | None
+type Answer = PausedCall | EndedCall | None
 
 #: Decides at each place what to raise there, if anything.
 type Passing = Callable[[str], BaseException | None]
 
 
-class Running(ABC):
+class RunningCall(ABC):
     """A call that has been started."""
 
     @abstractmethod
@@ -132,7 +132,7 @@ class Database(ABC):
         """Begin a run with nothing in it."""
 
     @abstractmethod
-    def start(self, work: Callable[[Running], Any], passing: Passing) -> tuple[Running, Answer]:
+    def start(self, work: Callable[[RunningCall], Any], passing: Passing) -> tuple[RunningCall, Answer]:
         """Begin a call."""
 
     @abstractmethod
@@ -154,7 +154,7 @@ class Database(ABC):
     def tell_time(self) -> None:  # noqa: B027 - on SQLite there is nothing to do
         """Let the database's clock show what the virtual one does, before anybody runs a statement."""
 
-    def free(self, running: Running) -> None:  # noqa: B027 - the same
+    def free(self, running: RunningCall) -> None:  # noqa: B027 - the same
         """Take back what a call used that is over."""
 
 
@@ -207,7 +207,7 @@ def _tables() -> list[str]:
 # SQLite.
 
 
-class _Inline(Running):
+class _Inline(RunningCall):
     """A call on SQLite: it is over as soon as it has begun."""
 
     def resume(self, error: BaseException | None) -> Answer:
@@ -218,7 +218,7 @@ class _Inline(Running):
     def sleep(self, seconds: float) -> None: ...
 
 
-class InMemory(Database):
+class InMemorySQLite(Database):
     """SQLite in memory: one connection, on which each call is one step."""
 
     name = "sqlite"
@@ -245,13 +245,13 @@ class InMemory(Database):
         for table in self._names:
             self._raw.execute(f'DELETE FROM "{table}"')  # noqa: S608
 
-    def start(self, work: Callable[[Running], Any], passing: Passing) -> tuple[Running, Answer]:
+    def start(self, work: Callable[[RunningCall], Any], passing: Passing) -> tuple[RunningCall, Answer]:
         self._passing = passing
         running = _Inline()
         try:
-            return running, Ended(work(running), None)
+            return running, EndedCall(work(running), None)
         except BaseException as error:
-            return running, Ended(None, error)
+            return running, EndedCall(None, error)
 
     def dump(self) -> Dump:
         jobs = {}
@@ -330,19 +330,19 @@ class _Stop(Exception):
     """The thread of a session shall end."""
 
 
-class _Session(Running):
+class _Session(RunningCall):
     """A thread with a connection of its own, which runs one call after the other, step by step."""
 
     def __init__(self, database: Postgres) -> None:
         self._database = database
         self._orders: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        self._answers: queue.SimpleQueue[Parked | Ended] = queue.SimpleQueue()
+        self._answers: queue.SimpleQueue[PausedCall | EndedCall] = queue.SimpleQueue()
         self.thread = threading.Thread(target=self._serve, daemon=True)
         self.pid = 0
         self.thread.start()
         self._answers.get(timeout=PATIENCE)
 
-    def begin(self, work: Callable[[Running], Any]) -> Answer:
+    def begin(self, work: Callable[[RunningCall], Any]) -> Answer:
         """Run a call up to where it parks first."""
         self._orders.put(work)
         return self.look()
@@ -365,7 +365,7 @@ class _Session(Running):
                 raise RuntimeError("A statement has neither answered nor is it waiting for a lock.")
 
     def sleep(self, seconds: float) -> None:
-        self._park(Parked("sleep", seconds))
+        self._park(PausedCall("sleep", seconds))
 
     def end(self) -> None:
         """Close the connection and end the thread."""
@@ -373,9 +373,9 @@ class _Session(Running):
         self.thread.join(PATIENCE)
 
     def _pause(self, why: str) -> None:
-        self._park(Parked(why))
+        self._park(PausedCall(why))
 
-    def _park(self, parked: Parked) -> None:
+    def _park(self, parked: PausedCall) -> None:
         self._answers.put(parked)
         error = self._orders.get()
         if error is not None:
@@ -386,12 +386,12 @@ class _Session(Running):
         connection.ensure_connection()
         self.pid = connection.connection.info.backend_pid
         _hook(connection, self._pause)
-        self._answers.put(Ended(None, None))
+        self._answers.put(EndedCall(None, None))
         while not isinstance(work := self._orders.get(), _Stop):
             try:
-                ended = Ended(work(self), None)
+                ended = EndedCall(work(self), None)
             except BaseException as error:
-                ended = Ended(None, error)
+                ended = EndedCall(None, error)
             self._answers.put(ended)
         connection.close()
 
@@ -430,11 +430,11 @@ class Postgres(Database):
             self._execute(f"SELECT pg_terminate_backend({session.pid:d}, 5000)")
         self._execute(f"TRUNCATE {self._names} RESTART IDENTITY")
 
-    def start(self, work: Callable[[Running], Any], passing: Passing) -> tuple[Running, Answer]:
+    def start(self, work: Callable[[RunningCall], Any], passing: Passing) -> tuple[RunningCall, Answer]:
         session = self._idle.pop() if self._idle else self._new()
         return session, session.begin(work)
 
-    def free(self, session: Running) -> None:
+    def free(self, session: RunningCall) -> None:
         if isinstance(session, _Session):
             self._idle.append(session)
 

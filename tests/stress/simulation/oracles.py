@@ -21,7 +21,7 @@ from django_backwave.core.outcome import (
 from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import FAILURES, PENDING, TERMINAL, TRANSITIONS, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
-from tests.stress.simulation.database import EMPTY, Dump, Ended, Row
+from tests.stress.simulation.database import EMPTY_DUMP, Dump, EndedCall, Row
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -81,7 +81,7 @@ class Oracles:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.dump: Dump = EMPTY
+        self.dump: Dump = EMPTY_DUMP
         self.accepted: set[str] = set()
         self.pruned: set[str] = set()
         self.rolled_back: set[str] = set()
@@ -364,7 +364,7 @@ class Oracles:
 
     # After each call, and at the end.
 
-    def ended(self, call: Call, ended: Ended) -> None:
+    def ended(self, call: Call, ended: EndedCall) -> None:
         """Take note of what a call has come to."""
         error = "" if ended.error is None else f" {type(ended.error).__name__}"
         if call.kind not in ("scan", "pauses") or error:

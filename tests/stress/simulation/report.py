@@ -9,7 +9,7 @@ from django_backwave.core.states import TRANSITIONS, JobState
 from tests.stress.simulation.runs import Result
 
 #: Every move of the table, but for those of WAITING, which test_graphs.py and test_limits.py demand.
-EDGES = frozenset(
+STATE_TRANSITIONS = frozenset(
     (old.value, new.value)
     for old, news in TRANSITIONS.items()
     for new in news
@@ -121,12 +121,12 @@ class Coverage:
             for name in databases
             for situation in sorted(SITUATIONS_OF[name] - self.situations[name].keys())
         ]
-        return gaps + [f"move: {_move(edge)}" for edge in sorted(EDGES - self.edges.keys())]
+        return gaps + [f"move: {_move(edge)}" for edge in sorted(STATE_TRANSITIONS - self.edges.keys())]
 
     def lines(self) -> Iterable[str]:
         """Yield a table of what was met."""
         yield f"{self.runs} runs, {self.faults} faults, {self.seconds / 3600:.1f} virtual hours"
-        for edge in sorted(EDGES):
+        for edge in sorted(STATE_TRANSITIONS):
             yield f"{self.edges[edge]:9} {_move(edge)}"
         yield f"{'sqlite':>9} {'postgres':>9}"
         for situation in sorted(SITUATIONS_OF["postgres"]):
@@ -134,7 +134,7 @@ class Coverage:
             yield f"{' '.join(counts)} {situation}"
 
 
-def failure(result: Result, *, faults: list[str] | None = None) -> Iterable[str]:
+def describe_failure(result: Result, *, faults: list[str] | None = None) -> Iterable[str]:
     """Yield what to tell of a run that failed; ``faults``: the minimised list."""
     assert result.violation is not None
     plan = result.plan

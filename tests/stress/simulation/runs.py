@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from uuid import UUID
 
 from django_backwave.core.states import GIVEN_UP
-from tests.stress.simulation.actors import Operator, invite
+from tests.stress.simulation.actors import Operator, schedule_actors
 from tests.stress.simulation.database import Database
 from tests.stress.simulation.faults import Plan
 from tests.stress.simulation.oracles import Violation
@@ -66,7 +66,7 @@ class _Course:
     def begin(self) -> None:
         count = self.world.streams.of("hosts").pick((1, 2, 3, 3, 4))
         self.hosts += [Host(self.world, index, self.hosts) for index in range(count)]
-        invite(self.world, self.hosts)
+        schedule_actors(self.world, self.hosts)
         for host in self.hosts:
             self.world.at(self.world.streams.of("arrival", host.index).between(0.0, 3.0), host.start)
         self.world.at(HORIZON + 0.001, self._calm)

@@ -16,7 +16,7 @@ from django_backwave.features.schedules.schedule import Schedule
 from django_backwave.features.schedules.store import enqueue as store
 from django_backwave.features.schedules.store import operate
 from tests.features.schedules.handlers import tick
-from tests.stress.simulation.actors import Person
+from tests.stress.simulation.actors import Actor
 from tests.stress.simulation.clock import SECOND, micros_of
 from tests.stress.simulation.database import ALIAS
 from tests.stress.simulation.workload import HORIZON
@@ -141,7 +141,7 @@ class Oracles:
 
 
 def _operate(world, number, draw):
-    operator, kind = Person(world, f"operator{number}", []), draw.pick(("paused", "override"))
+    operator, kind = Actor(world, f"operator{number}", []), draw.pick(("paused", "override"))
     operator.value, operator.began = draw.chance(0.5), world.clock.seconds
 
     def work(_):

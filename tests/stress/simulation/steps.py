@@ -253,7 +253,7 @@ def _failed(error):
     return Failed(info, final=str(error) == "give-up")
 
 
-def invite_senders(world, person):
+def schedule_senders(world, person):
     """Put senders into the calendar: none for some waits, and two for others. ``person`` makes one."""
     for spec in world.specs:
         for line in script(spec, world.streams) if spec.kind == "steps" else ():

@@ -10,7 +10,7 @@ from tests.stress.simulation.faults import Plan
 from tests.stress.simulation.oracles import ORACLES
 from tests.stress.simulation.runs import Result, run
 from tests.stress.simulation.sabotage import SABOTAGES, Sabotage
-from tests.support.databases import chosen
+from tests.support.databases import chosen_database
 
 pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 ENOUGH = 60
 
 #: Those of this run's database; where the simulator has none, all of them are skipped.
-HERE = [sabotage for sabotage in SABOTAGES if chosen() in sabotage.databases] or SABOTAGES
+HERE = [sabotage for sabotage in SABOTAGES if chosen_database() in sabotage.databases] or SABOTAGES
 
 
 def first_failure(database: Any, first: int) -> Result:
@@ -34,7 +34,7 @@ def first_failure(database: Any, first: int) -> Result:
 def test_an_oracle_notices(database: Any, sabotage: Sabotage) -> None:
     """What the sabotage breaks is told by the oracle that watches over it, and again in a replay."""
     with sabotage.broken():
-        first = dict(zip(("sqlite", "postgres"), sabotage.first, strict=True))[chosen()]
+        first = dict(zip(("sqlite", "postgres"), sabotage.first, strict=True))[chosen_database()]
         failed = first_failure(database, first)
         again = run(failed.plan, database)
 

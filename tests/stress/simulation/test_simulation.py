@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from tests.stress.simulation.command import PLANS, minimised
+from tests.stress.simulation.command import PLANS, minimise_faults
 from tests.stress.simulation.faults import Plan
 from tests.stress.simulation.random_streams import Streams
-from tests.stress.simulation.report import EDGES, SITUATIONS_OF, Coverage, failure
+from tests.stress.simulation.report import SITUATIONS_OF, STATE_TRANSITIONS, Coverage, describe_failure
 from tests.stress.simulation.runs import Result, run
 from tests.stress.simulation.shrink import shrink
-from tests.support.databases import chosen
+from tests.support.databases import chosen_database
 
 pytestmark = pytest.mark.rest
 
@@ -35,7 +35,7 @@ def test_no_oracle_finds_anything(database: Any, seed: int) -> None:
     """A run of each seed ends without a finding; if not, its seed and its last steps are told."""
     result = run(Plan(seed, database.name), database)
 
-    assert result.violation is None, "\n".join([*result.trace[-30:], *failure(result)])
+    assert result.violation is None, "\n".join([*result.trace[-30:], *describe_failure(result)])
 
 
 @pytest.mark.slow
@@ -43,14 +43,16 @@ def test_no_oracle_finds_anything(database: Any, seed: int) -> None:
 def test_what_was_found_once_is_found_no_more(database: Any) -> None:
     """Each plan of this database that has failed before is clean now."""
     kept = [
-        plan for path in sorted(PLANS.glob("*.json")) if (plan := Plan.of_file(path)).database == chosen()
+        plan
+        for path in sorted(PLANS.glob("*.json"))
+        if (plan := Plan.of_file(path)).database == chosen_database()
     ]
 
     results = [run(plan, database) for plan in kept]
 
     assert results
     for result in results:
-        assert result.violation is None, "\n".join([*result.trace[-30:], *failure(result)])
+        assert result.violation is None, "\n".join([*result.trace[-30:], *describe_failure(result)])
 
 
 @pytest.mark.slow
@@ -126,8 +128,8 @@ def test_a_failure_is_minimised_and_told(database: Any) -> None:
             for seed in range(60)
             if (result := run(Plan(seed, database.name), database)).violation is not None
         )
-        faults = minimised(result, database)
-        told = list(failure(result, faults=faults))
+        faults = minimise_faults(result, database)
+        told = list(describe_failure(result, faults=faults))
         again = run(result.plan.with_only(faults), database)
 
     assert told[0].startswith(f"FAILED sqlite seed {result.plan.seed}: legal-moves: ")
@@ -150,7 +152,7 @@ def test_coverage_names_what_was_never_met() -> None:
     """A situation of either database, or a move of the table, that no run has met is named."""
     coverage = Coverage()
     seen = dict.fromkeys(SITUATIONS_OF["sqlite"] - {"lease swept"}, 1)
-    edges = dict.fromkeys(EDGES - {(1, 2)}, 1)
+    edges = dict.fromkeys(STATE_TRANSITIONS - {(1, 2)}, 1)
     coverage.add(_result(seen, edges))
 
     assert coverage.missing() == ["sqlite: lease swept", "move: ready → running"]

@@ -11,7 +11,7 @@ from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.maintenance import expire
 from django_backwave.store.operate.pause import read_pauses
 from django_backwave.store.reads import lookups
-from tests.monitoring.why.support import serve
+from tests.monitoring.why.support import register_live_worker
 from tests.stress.simulation.database import ALIAS
 from tests.stress.simulation.faults import Plan
 from tests.stress.simulation.runs import run
@@ -27,7 +27,7 @@ FREE = {"any-moment", "behind", "slots-busy", "not-known"}
 def cross_check(now):
     """Ask about every job, let a worker that serves everything take what it can, and return the codes."""
     here = {"using": ALIAS, "now": now}
-    serve("witness", names=NAMES, **here)
+    register_live_worker("witness", names=NAMES, **here)
     said = {
         pk: explain_job(pk, **here).reasons[0] for pk in Job.objects.using(ALIAS).values_list("pk", flat=True)
     }

@@ -77,11 +77,11 @@ from django_backwave.store.running import heartbeat
 from django_backwave.store.settle import atomic, settle
 from django_backwave.worker.lanes import Lanes
 from tests.app.models import Entry
-from tests.stress.simulation.clock import OwnClock
-from tests.stress.simulation.database import ALIAS, Ended
+from tests.stress.simulation.clock import HostClock
+from tests.stress.simulation.database import ALIAS, EndedCall
 from tests.stress.simulation.limits import tasks
 from tests.stress.simulation.steps import Handler
-from tests.stress.simulation.workload import Spec, run_time
+from tests.stress.simulation.workload import JobSpec, run_time
 from tests.stress.simulation.world import Call, Expected, Refused, World
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ class Execution:
     """An attempt in the hands of a process."""
 
     job: Claimed
-    spec: Spec
+    spec: JobSpec
     switch: StopSwitch
     claimed_at: float
     lease_ends: float
@@ -372,7 +372,7 @@ class Process:
 
         self._call("complete", work, partial(self._completed, execution), (report,))
 
-    def _completed(self, execution: Execution, ended: Ended) -> None:
+    def _completed(self, execution: Execution, ended: EndedCall) -> None:
         error = ended.error
         if error is None:
             execution.completed = True
@@ -583,7 +583,7 @@ class Process:
             self.world.saw("woken for an event by the sweep")
             self.world.at(0.0, partial(self.host.wake, None), self)
 
-    def _pumped(self, commands: list[StoreCommand], ended: Ended, sent_at: float) -> None:
+    def _pumped(self, commands: list[StoreCommand], ended: EndedCall, sent_at: float) -> None:
         self._pumping = False
         for event in self._events(commands, ended, sent_at):
             if self.alive:
@@ -594,7 +594,7 @@ class Process:
             self._read_inbox()
             self._poller()
 
-    def _events(self, commands: list[StoreCommand], ended: Ended, sent_at: float) -> list[Event]:
+    def _events(self, commands: list[StoreCommand], ended: EndedCall, sent_at: float) -> list[Event]:
         now, value = self.now(), ended.value
         if ended.error is not None:
             return [CommandFailed(now, command) for command in commands]
@@ -664,7 +664,7 @@ class Process:
             self._rest()
             return
         if not held:
-            self._renewed(Ended({}, None), sent_at)
+            self._renewed(EndedCall({}, None), sent_at)
             return
         renew = partial(heartbeat.renew, held, worker=self.name, lease=self.options.lease, using=ALIAS)
         causes = self._shutdown_causes(keys)
@@ -677,7 +677,7 @@ class Process:
             if each.switch.reason is StopReason.SHUTDOWN and not each.ended
         }
 
-    def _renewed(self, ended: Ended, sent_at: float) -> None:
+    def _renewed(self, ended: EndedCall, sent_at: float) -> None:
         if ended.error is not None:
             self._rest()
             return
@@ -687,7 +687,7 @@ class Process:
         if self.alive:
             self._call("pauses", lambda _: pause.read_pauses(using=ALIAS), self._pauses_read)
 
-    def _pauses_read(self, ended: Ended) -> None:
+    def _pauses_read(self, ended: EndedCall) -> None:
         if ended.error is None:
             self._paused = ended.value.queues | ended.value.names
             self.feed(Paused(self.now(), ended.value.queues, ended.value.names))
@@ -722,7 +722,7 @@ class Host:
         self.queues = ("mail", "reports") if index and draw.chance(0.3) else None
         self.prunes = draw.chance(0.3)
         self.supervised = draw.chance(0.5)
-        self.clock = OwnClock(world.clock)
+        self.clock = HostClock(world.clock)
         self.cut_until = 0
         self.lost = False
         self.process: Process | None = None

@@ -7,7 +7,7 @@ from uuid import UUID
 
 from django_backwave.core.policy import Backoff
 from django_backwave.core.work import NewJob
-from tests.stress.simulation.clock import SECOND, at
+from tests.stress.simulation.clock import SECOND, instant_at
 from tests.stress.simulation.random_streams import Streams
 
 QUEUES = ("mail", "reports")
@@ -23,7 +23,7 @@ HORIZON = 32.0
 
 
 @dataclass(frozen=True, slots=True)
-class Spec:
+class JobSpec:
     """One job to be. ``at``: the second in which it is enqueued; ``tagged``: its handler tags it."""
 
     number: int
@@ -38,14 +38,14 @@ class Spec:
         return self.kind in ("atomic", "block")
 
 
-def workload(streams: Streams) -> list[Spec]:
+def workload(streams: Streams) -> list[JobSpec]:
     """Return the jobs of a run."""
     size = streams.of("workload")
     bursts = [size.between(0.0, HORIZON * 0.7) for _ in range(size.among(1, 4))]
     return [_spec(number, bursts, streams) for number in range(size.among(6, 26))]
 
 
-def _spec(number: int, bursts: list[float], streams: Streams) -> Spec:
+def _spec(number: int, bursts: list[float], streams: Streams) -> JobSpec:
     draw = streams.of("job", number)
     when = draw.pick(bursts) if draw.chance(0.7) else draw.between(0.0, HORIZON * 0.8)
     later = draw.between(0.0, 12.0) if draw.chance(0.2) else None
@@ -56,14 +56,14 @@ def _spec(number: int, bursts: list[float], streams: Streams) -> Spec:
         queue=draw.pick(QUEUES),
         priority=draw.pick((0, 0, 5, -3)),
         payload='{"args":[],"kwargs":{}}',
-        run_after=None if later is None else at(round((when + later) * SECOND)),
+        run_after=None if later is None else instant_at(round((when + later) * SECOND)),
         max_attempts=draw.pick((1, 2, 3, 3, 4)),
         backoff=Backoff(base=1.0, cap=4.0, jitter=0.5),
         lease_seconds=draw.pick((None, None, 2.0, 9.0)),
         timeout_seconds=draw.pick((None, None, None, 1.0, 4.0)),
-        expires=None if expires is None else at(round((when + expires) * SECOND)),
+        expires=None if expires is None else instant_at(round((when + expires) * SECOND)),
     )
-    return Spec(number, when, draw.pick(KINDS), draw.chance(0.3), job)
+    return JobSpec(number, when, draw.pick(KINDS), draw.chance(0.3), job)
 
 
 def job_id(number: int, streams: Streams) -> UUID:

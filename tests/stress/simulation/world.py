@@ -14,7 +14,7 @@ from django.db.transaction import TransactionManagementError
 
 from django_backwave.store.settle.atomic import DatabaseBusy, LeaseGone
 from tests.stress.simulation.clock import SECOND, Clock
-from tests.stress.simulation.database import Answer, Database, Ended, Parked, Running
+from tests.stress.simulation.database import Answer, Database, EndedCall, PausedCall, RunningCall
 from tests.stress.simulation.faults import Faults, Plan
 from tests.stress.simulation.graph import Graph
 from tests.stress.simulation.limits import Limits
@@ -23,7 +23,7 @@ from tests.stress.simulation.random_streams import Stream, Streams
 from tests.stress.simulation.sequences import Sequences
 from tests.stress.simulation.step_oracles import StepOracles
 from tests.stress.simulation.steps import with_steps
-from tests.stress.simulation.workload import HORIZON, Spec, workload
+from tests.stress.simulation.workload import HORIZON, JobSpec, workload
 
 if TYPE_CHECKING:
     from django_backwave.core.protocol import Report
@@ -76,14 +76,14 @@ class Call:
     owner: Owner
     kind: str
     work: Callable[[Call], Any]
-    done: Callable[[Ended], None]
+    done: Callable[[EndedCall], None]
     place: tuple[object, ...]
     attempts: dict[str, int] = field(default_factory=dict)
     paused: frozenset[str] = frozenset()
     reports: tuple[Report, ...] = ()
     claimed: set[str] = field(default_factory=set)
     ended: set[str] = field(default_factory=set)
-    running: Running | None = None
+    running: RunningCall | None = None
     pace: Stream | None = None
     slow: bool = False
     statements: int = 0
@@ -127,11 +127,11 @@ class World:
         self.graph = Graph(self)
         self.limits = Limits(self)
         self.sequences = Sequences(self)
-        self.by_id: dict[str, Spec] = {spec.job.id.hex: spec for spec in self.specs}
+        self.by_id: dict[str, JobSpec] = {spec.job.id.hex: spec for spec in self.specs}
         self.oracles = Oracles(self)
         self.violation: Violation | None = None
         self.finished = False
-        self.collide: Callable[[Spec, float, Stream], None] = lambda *_: None
+        self.collide: Callable[[JobSpec, float, Stream], None] = lambda *_: None
         self.outages: list[tuple[int, int]] = []
         self.calls: list[Call] = []
         self._blocked: list[Call] = []
@@ -224,14 +224,14 @@ class World:
             return
         if self._out_of_reach(call.owner) or self.faults.happens("refused", *call.place) is not None:
             self.saw("call refused")
-            self._answer(call, Ended(None, Refused("the connection was refused")))
+            self._answer(call, EndedCall(None, Refused("the connection was refused")))
             return
         late = self.faults.happens(call.late_kind, *call.place) if call.late_kind else None
         if late is None:
             self._begin(call)
             return
         self.saw("call carried out after it was given up")
-        self._answer(call, Ended(None, Unreachable("no answer in time")), after=late.between(0.2, 1.0))
+        self._answer(call, EndedCall(None, Unreachable("no answer in time")), after=late.between(0.2, 1.0))
         call.given_up = True
         call.breaks_at = call.dies_at = None
         call.dies_after = False
@@ -246,7 +246,7 @@ class World:
         self.database.tell_time()
         self.calls.append(call)
 
-        def work(running: Running) -> Any:
+        def work(running: RunningCall) -> Any:
             call.running = running
             return call.work(call)
 
@@ -256,7 +256,7 @@ class World:
 
     def _go_on(self, call: Call, answer: Answer) -> None:
         """Follow a call as far as it goes without a pause."""
-        while isinstance(answer, Parked):
+        while isinstance(answer, PausedCall):
             error = self._passing(call, answer.why)
             delay = 0.0 if error else self._delay(call, answer)
             if delay > 0.0:
@@ -311,7 +311,7 @@ class World:
                     self._go_on(call, answer)
                     moved = True
 
-    def _delay(self, call: Call, parked: Parked) -> float:
+    def _delay(self, call: Call, parked: PausedCall) -> float:
         if parked.why == "sleep":
             return parked.seconds
         if parked.why == "committed" or call.over or call.statements <= 1 or call.pace is None:
@@ -374,7 +374,7 @@ class World:
             if draw is not None:
                 self.collide(self.by_id[job], 0.1, draw)
 
-    def _over(self, call: Call, ended: Ended) -> None:
+    def _over(self, call: Call, ended: EndedCall) -> None:
         error = ended.error
         # If the connection breaks while Django rolls back to a savepoint, the next statement tells of it.
         is_broken = call.over and isinstance(error, TransactionManagementError)
@@ -384,7 +384,7 @@ class World:
         if not isinstance(error, Died) and not call.given_up:
             self._answer(call, ended)
 
-    def _answer(self, call: Call, ended: Ended, after: float = 0.0) -> None:
+    def _answer(self, call: Call, ended: EndedCall, after: float = 0.0) -> None:
         assert call.pace is not None
         delay = after + call.pace.between(0.0001, 0.003)
         self.at(delay, lambda: call.done(ended), call.owner)

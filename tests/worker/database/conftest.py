@@ -14,11 +14,11 @@ from django_backwave.core.outcome import Succeeded
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from django_backwave.worker.running.threads import HandlerThreads
-from tests.core.driver_harness import claimed
-from tests.support.processes import PATIENCE
+from tests.core.driver_harness import make_claimed
+from tests.support.processes import WAIT_TIMEOUT
 
 
-class Thread:
+class HandlerThread:
     """The one thread of a worker with a concurrency of 1; runs functions as handlers, one by one."""
 
     def __init__(self, monkeypatch):
@@ -32,9 +32,9 @@ class Thread:
         """Run a handler and return its outcome, once the thread is done with the cleaning up."""
         self._tasks["handler"] = BackWaveTask.unchecked(func=handler, job_name="handler", **options)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        job, host = claimed(name="handler"), SharedAttemptSettings("host:1:a", "default")
+        job, host = make_claimed(name="handler"), SharedAttemptSettings("host:1:a", "default")
         self._threads.submit(Execution(job, ResolvedHandler.for_name(job.name), host, switch, claimed_at=0.0))
-        return self._reports.get(timeout=PATIENCE).outcome
+        return self._reports.get(timeout=WAIT_TIMEOUT).outcome
 
     def run(self, handler):
         """Run a handler that must succeed."""
@@ -43,7 +43,7 @@ class Thread:
 
 
 @pytest.fixture
-def thread(monkeypatch):
-    thread = Thread(monkeypatch)
+def handler_thread(monkeypatch):
+    thread = HandlerThread(monkeypatch)
     yield thread
     thread.run(connections.close_all)

@@ -3,20 +3,20 @@
 import json
 
 from django_backwave.core.states import JobState
-from tests.support.factories import ready
+from tests.support.factories import ready_job
 from tests.worker.support import wait_for_state
 
-CROWDED = {"BACKWAVE_TEST_MODULES": "tests.worker.connection_handlers"}
+CONNECTION_HANDLERS = {"BACKWAVE_TEST_MODULES": "tests.worker.connection_handlers"}
 
 
-def crowd(folder, kinds, count, using="default"):
+def enqueue_competing_jobs(folder, kinds, count, using="default"):
     calls = [
         (kind, [str(folder / "journal"), f"{folder.name[-20:]} {kind} {n}"])
         for n in range(count)
         for kind in kinds
     ]
     return [
-        ready(now=None, name=kind, payload=json.dumps({"args": args, "kwargs": {}}), using=using)
+        ready_job(now=None, name=kind, payload=json.dumps({"args": args, "kwargs": {}}), using=using)
         for kind, args in calls
     ]
 

@@ -12,9 +12,9 @@ from django_backwave.management.database_check import find_handler_database
 from django_backwave.models import Job, Mark, Worker
 from django_backwave.worker.running.write_guard import writing_only_to
 from tests.app.models import Entry
-from tests.support.factories import ready
-from tests.worker.database_servers import ask
-from tests.worker.support import enqueue, outcomes, read, run_worker
+from tests.support.factories import ready_job
+from tests.worker.database_servers import query_column
+from tests.worker.support import attempt_history, enqueue, reload_job, run_worker
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
@@ -25,8 +25,8 @@ DIRECT = {"BACKWAVE_TEST_DIRECT": "yes", "BACKWAVE_TEST_MODULES": "tests.worker.
 def drain():
     process = run_worker("--drain", "--database", "direct", **DIRECT)
     assert process.code == 0, str(process)
-    assert process.said("action=worker_started", "database=direct")
-    assert not process.said("action=other_database")
+    assert process.lines_with("action=worker_started", "database=direct")
+    assert not process.lines_with("action=other_database")
 
 
 @pytest.mark.process
@@ -34,14 +34,14 @@ def drain():
 @pytest.mark.parametrize("handler", ["write", "block"])
 def test_what_a_handler_writes_by_its_own_alias_is_atomic_with_its_success(handler):
     """G7: the first attempt's writes, and what it has enqueued, are rolled back with it."""
-    job = ready(now=None, name=f"aliases.{handler}", backoff_base=1.0, backoff_cap=1.0, max_attempts=2)
+    job = ready_job(now=None, name=f"aliases.{handler}", backoff_base=1.0, backoff_cap=1.0, max_attempts=2)
     drain()
-    assert (outcomes(job), Entry.objects.count(), Job.objects.count()) == ([(1, "failed")], 0, 1)
+    assert (attempt_history(job), Entry.objects.count(), Job.objects.count()) == ([(1, "failed")], 0, 1)
 
     Job.objects.filter(pk=job.pk).update(due_at=job.enqueued_at)
     drain()
 
-    assert outcomes(job) == [(1, "failed"), (2, "succeeded")]
+    assert attempt_history(job) == [(1, "failed"), (2, "succeeded")]
     assert [entry.key for entry in Entry.objects.all()] == ["attempt 2"]
     later = Job.objects.get(name="aliases.later")
     assert later.job_state is JobState.SUCCEEDED
@@ -50,10 +50,10 @@ def test_what_a_handler_writes_by_its_own_alias_is_atomic_with_its_success(handl
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_a_mark_is_refused_in_a_transaction_of_the_handlers_alias():
-    job = ready(now=None, name="aliases.once")
+    job = ready_job(now=None, name="aliases.once")
     drain()
 
-    assert read(job).output == "refused"
+    assert reload_job(job).output == "refused"
     assert [(mark.name, mark.result) for mark in Mark.objects.all()] == [("charge", "charged")]
 
 
@@ -100,24 +100,24 @@ def test_a_worker_of_another_database_says_so():
     process = run_worker("--drain", "--database", "other")
 
     assert process.code == 0, str(process)
-    assert process.said("WARNING", "action=other_database", "database=other", "enqueued_to=default")
+    assert process.lines_with("WARNING", "action=other_database", "database=other", "enqueued_to=default")
 
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_an_atomic_job_on_a_shard_writes_there_or_not_at_all():
     *astray, child, explicit = (
-        ready(now=None, name=f"aliases.{handler}", using="other", max_attempts=1)
+        ready_job(now=None, name=f"aliases.{handler}", using="other", max_attempts=1)
         for handler in ("write", "block", "careless", "child", "explicit")
     )
 
     run_worker("--drain", "--database", "other", "--concurrency", "1", **DIRECT)
 
     for job in astray:
-        assert "is in database 'other', but its handler writes to 'default'" in read(job).cause
-    assert {read(job).job_state for job in (*astray, child)} == {JobState.DEAD_LETTERED}
+        assert "is in database 'other', but its handler writes to 'default'" in reload_job(job).cause
+    assert {reload_job(job).job_state for job in (*astray, child)} == {JobState.DEAD_LETTERED}
     assert (Entry.objects.count(), Job.objects.count()) == (0, 0)
-    assert outcomes(explicit) == [(1, "succeeded")]
+    assert attempt_history(explicit) == [(1, "succeeded")]
     assert Entry.objects.using("other").get().key == "beside 0"
 
 
@@ -128,7 +128,7 @@ def test_a_router_that_is_told_of_the_shard_keeps_everything_there():
 
     process = run_worker("--drain", DJANGO_SETTINGS_MODULE="tests.worker.sharded_settings", SHARD="other")
 
-    assert not process.said("action=other_database")
+    assert not process.lines_with("action=other_database")
     assert Job.objects.using("other").get(name__endswith="look_up").output is True
     assert (Entry.objects.count(), Job.objects.count()) == (0, 0)
 
@@ -138,6 +138,6 @@ def test_a_router_that_is_told_of_the_shard_keeps_everything_there():
 @pytest.mark.parametrize("start", ["", "\n ", "/* why */ ", "-- why\n", "WITH one AS (SELECT 1) "])
 def test_a_write_is_told_from_a_read_however_it_begins(start):
     with writing_only_to("other", "shop.job"):
-        assert ask("default", f"{start}SELECT 'update it'") == ["update it"]
+        assert query_column("default", f"{start}SELECT 'update it'") == ["update it"]
     with pytest.raises(NotAtomic), writing_only_to("other", "shop.job"):
-        ask("default", f"{start}delete from app_entry")  # noqa: S608
+        query_column("default", f"{start}delete from app_entry")  # noqa: S608

@@ -22,8 +22,8 @@ from django_backwave.worker.running.coroutines import _TrackingExecutor
 from tests.app.models import Entry
 from tests.support.factories import second_connection
 from tests.support.ports import free_port
-from tests.support.processes import PATIENCE
-from tests.worker.database_servers import ask
+from tests.support.processes import WAIT_TIMEOUT
+from tests.worker.database_servers import query_column
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -40,32 +40,32 @@ def remember(into, value):
     return handler
 
 
-def test_an_open_transaction_is_rolled_back(thread, caplog):
+def test_an_open_transaction_is_rolled_back(handler_thread, caplog):
     def leave_open():
         transaction.atomic().__enter__()
         Entry.objects.create(key="half", value="done")
 
-    thread.run(leave_open)
-    thread.run(lambda: Entry.objects.create(key="whole", value="done") and None)
+    handler_thread.run(leave_open)
+    handler_thread.run(lambda: Entry.objects.create(key="whole", value="done") and None)
 
     assert [entry.key for entry in Entry.objects.all()] == ["whole"]
     assert LEFT_OPEN in caplog.text
 
 
-def test_a_transaction_begun_behind_djangos_back_is_rolled_back(thread, caplog):
+def test_a_transaction_begun_behind_djangos_back_is_rolled_back(handler_thread, caplog):
     def leave_open():
         connection.set_autocommit(False)
         Entry.objects.create(key="half", value="done")
 
-    thread.run(leave_open)
+    handler_thread.run(leave_open)
     seen = []
-    thread.run(remember(seen, lambda: (connection.get_autocommit(), Entry.objects.count())))
+    handler_thread.run(remember(seen, lambda: (connection.get_autocommit(), Entry.objects.count())))
 
     assert seen == [(True, 0)]
     assert LEFT_OPEN in caplog.text
 
 
-def test_a_raw_begin_is_rolled_back(thread, caplog):
+def test_a_raw_begin_is_rolled_back(handler_thread, caplog):
     def leave_open():
         with connection.cursor() as cursor:
             cursor.execute("BEGIN")
@@ -73,14 +73,14 @@ def test_a_raw_begin_is_rolled_back(thread, caplog):
             insert = "INSERT INTO app_entry (\"key\", value) VALUES ('half', 'done')"
             cursor.execute(insert.replace('"', connection.ops.quote_name("x")[0]))
 
-    thread.run(leave_open)
-    thread.run(lambda: Entry.objects.create(key="whole", value="done") and None)
+    handler_thread.run(leave_open)
+    handler_thread.run(lambda: Entry.objects.create(key="whole", value="done") and None)
 
     assert [entry.key for entry in Entry.objects.all()] == ["whole"]
     assert LEFT_OPEN in caplog.text
 
 
-def test_language_time_zone_and_context_variables_are_those_of_a_fresh_thread(thread):
+def test_language_time_zone_and_context_variables_are_those_of_a_fresh_thread(handler_thread):
     def change():
         translation.activate("de")
         timezone.activate("Asia/Tokyo")
@@ -91,34 +91,34 @@ def test_language_time_zone_and_context_variables_are_those_of_a_fresh_thread(th
     def look():
         return translation.get_language(), timezone.get_current_timezone_name(), CALLED.get()
 
-    thread.run(remember(fresh, look))
-    thread.run(change)
-    thread.run(remember(seen, look))
+    handler_thread.run(remember(fresh, look))
+    handler_thread.run(change)
+    handler_thread.run(remember(seen, look))
 
     assert seen == fresh
     assert seen[0][2] == "by nobody"
 
 
-def test_jobs_of_a_thread_share_its_cache_client(thread):
+def test_jobs_of_a_thread_share_its_cache_client(handler_thread):
     """A job in an empty context would open a new client."""
     seen = []
     for _ in range(2):
-        thread.run(remember(seen, lambda: id(cache._connections[cache._alias])))
+        handler_thread.run(remember(seen, lambda: id(cache._connections[cache._alias])))
 
     assert seen[0] == seen[1]
 
 
-def test_a_connection_is_kept_also_when_requests_would_not_keep_it(thread):
+def test_a_connection_is_kept_also_when_requests_would_not_keep_it(handler_thread):
     """CONN_MAX_AGE is 0 here, and a new connection would cost more than most jobs."""
     assert connection.settings_dict["CONN_MAX_AGE"] == 0
     seen = []
     for _ in range(2):
-        thread.run(remember(seen, raw_connection))
+        handler_thread.run(remember(seen, raw_connection))
 
     assert seen[0] is seen[1]
 
 
-def test_a_connection_that_broke_is_replaced(thread, caplog):
+def test_a_connection_that_broke_is_replaced(handler_thread, caplog):
     """The job in which it breaks fails; the next one works, and nobody is blamed for a transaction."""
 
     def lose():
@@ -132,27 +132,27 @@ def test_a_connection_that_broke_is_replaced(thread, caplog):
                 cursor.execute(suicide)
         Entry.objects.count()
 
-    assert isinstance(thread.outcome(lose), Failed)
-    thread.run(lambda: Entry.objects.count() and None)
+    assert isinstance(handler_thread.outcome(lose), Failed)
+    handler_thread.run(lambda: Entry.objects.count() and None)
     assert LEFT_OPEN not in caplog.text
 
 
-def test_a_connection_that_a_handler_closed_is_opened_again(thread):
+def test_a_connection_that_a_handler_closed_is_opened_again(handler_thread):
     def close():
         Entry.objects.count()
         connection.close()
 
-    thread.run(close)
-    thread.run(lambda: Entry.objects.count() and None)
+    handler_thread.run(close)
+    handler_thread.run(lambda: Entry.objects.count() and None)
 
 
-def test_a_connection_that_died_while_its_thread_was_idle_is_replaced(thread):
+def test_a_connection_that_died_while_its_thread_was_idle_is_replaced(handler_thread):
     seen = []
-    thread.run(remember(seen, raw_connection))
+    handler_thread.run(remember(seen, raw_connection))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", 0.0)
         patch.setattr(type(connections["default"]), "is_usable", lambda self: False)
-        thread.run(remember(seen, raw_connection))
+        handler_thread.run(remember(seen, raw_connection))
 
     assert seen[0] is not seen[1]
 
@@ -160,7 +160,7 @@ def test_a_connection_that_died_while_its_thread_was_idle_is_replaced(thread):
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(("atomic", "outcome"), [(False, Failed), (True, Released)])
 def test_a_slot_that_gets_no_connection_runs_no_job_before_it_does(
-    thread, monkeypatch, caplog, atomic, outcome
+    handler_thread, monkeypatch, caplog, atomic, outcome
 ):
     """It would fail one after the other, or put them off, and faster than the other slots can do them."""
     monkeypatch.setattr(reset, "NO_CONNECTION_PAUSE_SECONDS", 0.0)
@@ -172,26 +172,28 @@ def test_a_slot_that_gets_no_connection_runs_no_job_before_it_does(
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(connections.settings["default"], "PORT", 1)
-        thread.run(lambda: connection.close())
-        assert isinstance(thread.outcome(refused, atomic=atomic), outcome)
-        assert thread.outcome(lambda: ran.append("too early")) == Released(1.0, NO_CONNECTION_CAUSE)
+        handler_thread.run(lambda: connection.close())
+        assert isinstance(handler_thread.outcome(refused, atomic=atomic), outcome)
+        assert handler_thread.outcome(lambda: ran.append("too early")) == Released(1.0, NO_CONNECTION_CAUSE)
         assert "action=no_connection" in caplog.text
 
-    thread.run(lambda: ran.append("after"))
+    handler_thread.run(lambda: ran.append("after"))
     assert ran == ["after"]
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(thread, monkeypatch):
-    monkeypatch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", PATIENCE)
+def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(handler_thread, monkeypatch):
+    monkeypatch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", WAIT_TIMEOUT)
     postgres, sessions = connection.vendor == "postgresql", []
     who = "SELECT pg_backend_pid()" if postgres else "SELECT CONNECTION_ID()"
-    thread.run(lambda: sessions.extend(ask("default", who)))
-    ask("default", ("SELECT pg_terminate_backend({}, 60000)" if postgres else "KILL {}").format(*sessions))
+    handler_thread.run(lambda: sessions.extend(query_column("default", who)))
+    query_column(
+        "default", ("SELECT pg_terminate_backend({}, 60000)" if postgres else "KILL {}").format(*sessions)
+    )
 
     with monkeypatch.context() as patch:
         patch.setitem(connections.settings["default"], "PORT", free_port())
-        assert thread.outcome(lambda: None, atomic=True) == Released(1.0, BUSY_CAUSE)
+        assert handler_thread.outcome(lambda: None, atomic=True) == Released(1.0, BUSY_CAUSE)
 
 
 @pytest.mark.only_on("postgres", "mysql")
@@ -199,21 +201,21 @@ def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(t
     ("error", "kept"), [(OperationalError("connection lost"), False), (IntegrityError("twice"), True)]
 )
 def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
-    thread, monkeypatch, error, kept
+    handler_thread, monkeypatch, error, kept
 ):
     monkeypatch.setattr(outages, "_last_error_at", float("-inf"))
-    monkeypatch.setattr(outages, "SAME_OUTAGE_SECONDS", PATIENCE)
+    monkeypatch.setattr(outages, "SAME_OUTAGE_SECONDS", WAIT_TIMEOUT)
     seen = []
-    thread.run(remember(seen, raw_connection))
+    handler_thread.run(remember(seen, raw_connection))
     for _ in range(2):
         outages.record_handler_error(error, "default")
-        thread.run(remember(seen, raw_connection))
+        handler_thread.run(remember(seen, raw_connection))
 
     assert (seen[0] is seen[1], seen[1] is seen[2]) == (kept, True)
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_handlers_follow_the_poller_to_a_new_connection(thread):
+def test_handlers_follow_the_poller_to_a_new_connection(handler_thread):
     seen, poller = [], connections["default"]
     poller.close()
     failover = outages.FailoverDetector(
@@ -223,43 +225,43 @@ def test_handlers_follow_the_poller_to_a_new_connection(thread):
         if reconnects:
             poller.close()
         failover.connect_and_detect_failover(poller)
-        thread.run(remember(seen, raw_connection))
+        handler_thread.run(remember(seen, raw_connection))
 
     assert seen[0] is seen[1] is not seen[2]
 
 
-def test_a_connection_makes_way_for_another_after_a_while(thread, monkeypatch):
+def test_a_connection_makes_way_for_another_after_a_while(handler_thread, monkeypatch):
     """Its name may lead to another server by now."""
     seen = []
-    thread.run(remember(seen, raw_connection))
+    handler_thread.run(remember(seen, raw_connection))
     monkeypatch.setattr(module, "MAX_AGE_SECONDS", -1.0)
-    thread.run(remember(seen, raw_connection))
-    thread.run(remember(seen, raw_connection))
+    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(remember(seen, raw_connection))
 
     assert seen[1] is not seen[2]
 
 
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.parametrize("read_only", [False, True])
-def test_a_connection_without_a_successor_stays_if_it_takes_writes(thread, monkeypatch, read_only):
+def test_a_connection_without_a_successor_stays_if_it_takes_writes(handler_thread, monkeypatch, read_only):
     demote = "SET SESSION {}TRANSACTION READ ONLY".format(
         "" if connection.vendor == "mysql" else "CHARACTERISTICS AS "
     )
     seen = []
-    thread.run(remember(seen, raw_connection))
+    handler_thread.run(remember(seen, raw_connection))
     if read_only:
-        thread.run(lambda: ask("default", demote))
+        handler_thread.run(lambda: query_column("default", demote))
 
     with monkeypatch.context() as patch:
         patch.setitem(connections.settings["default"], "PORT", free_port())
         module.expire_connections_opened_before(time.monotonic())
-        thread.run(remember(seen, lambda: connection.connection))
+        handler_thread.run(remember(seen, lambda: connection.connection))
 
     assert seen[1] is (None if read_only else seen[0])
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_connection_that_refuses_to_write_fails_one_job_only(thread):
+def test_a_connection_that_refuses_to_write_fails_one_job_only(handler_thread):
     """As one to a server that a switch-over has made read-only: it answers, and its name leads elsewhere."""
     demote = {
         "postgresql": "SET default_transaction_read_only = on",
@@ -276,20 +278,20 @@ def test_a_connection_that_refuses_to_write_fails_one_job_only(thread):
     def write():
         Entry.objects.create(key="x", value="y")
 
-    thread.run(switched_over)
-    assert isinstance(thread.outcome(write), Failed)
-    thread.run(write)
+    handler_thread.run(switched_over)
+    assert isinstance(handler_thread.outcome(write), Failed)
+    handler_thread.run(write)
 
 
-def test_a_failed_statement_costs_the_next_job_nothing(thread, caplog):
+def test_a_failed_statement_costs_the_next_job_nothing(handler_thread, caplog):
     caplog.set_level(logging.WARNING, logger="django_backwave")
 
     def fail():
         with connection.cursor() as cursor:
             cursor.execute("SELECT nothing FROM nowhere")
 
-    assert isinstance(thread.outcome(fail), Failed)
-    thread.run(lambda: Entry.objects.count() and None)
+    assert isinstance(handler_thread.outcome(fail), Failed)
+    handler_thread.run(lambda: Entry.objects.count() and None)
     assert caplog.text == ""
 
 
@@ -298,7 +300,7 @@ def raw_connection():
     return connection.connection
 
 
-def test_a_connection_that_was_closed_and_opened_again_is_cleaned_like_any_other(thread, caplog):
+def test_a_connection_that_was_closed_and_opened_again_is_cleaned_like_any_other(handler_thread, caplog):
     def close():
         Entry.objects.count()
         connection.close()
@@ -307,15 +309,15 @@ def test_a_connection_that_was_closed_and_opened_again_is_cleaned_like_any_other
         transaction.atomic().__enter__()
         Entry.objects.create(key="half", value="done")
 
-    thread.run(close)
-    thread.run(leave_open)
-    thread.run(lambda: Entry.objects.create(key="whole", value="done") and None)
+    handler_thread.run(close)
+    handler_thread.run(leave_open)
+    handler_thread.run(lambda: Entry.objects.create(key="whole", value="done") and None)
 
     assert [entry.key for entry in Entry.objects.all()] == ["whole"]
     assert LEFT_OPEN in caplog.text
 
 
-def test_a_connection_of_the_handlers_own_is_left_alone(thread, caplog):
+def test_a_connection_of_the_handlers_own_is_left_alone(handler_thread, caplog):
     """Only what an alias stands for is ours to clean."""
     kept, seen = [], []
 
@@ -324,16 +326,16 @@ def test_a_connection_of_the_handlers_own_is_left_alone(thread, caplog):
         own.set_autocommit(False)
         kept.append(own)
 
-    thread.run(remember(seen, raw_connection))
-    thread.run(keep)
-    thread.run(remember(seen, raw_connection))
-    thread.run(lambda: kept.pop().close())
+    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(keep)
+    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(lambda: kept.pop().close())
 
     assert seen[0] is seen[1]
     assert caplog.text == ""
 
 
-def test_a_connection_whose_alias_is_gone_stops_nobody(thread):
+def test_a_connection_whose_alias_is_gone_stops_nobody(handler_thread):
     kept = []
 
     def keep():
@@ -343,12 +345,12 @@ def test_a_connection_whose_alias_is_gone_stops_nobody(thread):
         kept.append(connections[name])
         del connections[name]
 
-    thread.run(keep)
-    thread.run(lambda: Entry.objects.count() and None)
-    thread.run(lambda: kept.pop().close())
+    handler_thread.run(keep)
+    handler_thread.run(lambda: Entry.objects.count() and None)
+    handler_thread.run(lambda: kept.pop().close())
 
 
-def test_a_connection_of_whose_opening_nobody_told_is_found_by_and_by(thread, caplog):
+def test_a_connection_of_whose_opening_nobody_told_is_found_by_and_by(handler_thread, caplog):
     def leave_open():
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(connection_created, "send", lambda **_: [])
@@ -358,8 +360,8 @@ def test_a_connection_of_whose_opening_nobody_told_is_found_by_and_by(thread, ca
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", 0.0)
-        thread.run(leave_open)
-    thread.run(lambda: Entry.objects.create(key="whole", value="done") and None)
+        handler_thread.run(leave_open)
+    handler_thread.run(lambda: Entry.objects.create(key="whole", value="done") and None)
 
     assert [entry.key for entry in Entry.objects.all()] == ["whole"]
     assert LEFT_OPEN in caplog.text
@@ -372,7 +374,7 @@ class Mute:
         raise OperationalError(2006, "Server has gone away")
 
 
-def test_a_connection_that_cannot_even_be_asked_costs_no_report(thread):
+def test_a_connection_that_cannot_even_be_asked_costs_no_report(handler_thread):
     """G2: the job has succeeded, and its thread goes on."""
     kept, seen = [], []
 
@@ -381,9 +383,9 @@ def test_a_connection_that_cannot_even_be_asked_costs_no_report(thread):
         kept.append(connection.connection)
         connection.connection = Mute()
 
-    thread.run(lose)
-    thread.run(remember(seen, raw_connection))
-    thread.run(lambda: kept[0].close())
+    handler_thread.run(lose)
+    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(lambda: kept[0].close())
 
     assert seen[0] is not kept[0]
 
@@ -460,7 +462,7 @@ def test_on_mysql_it_is_found_out_by_what_is_refused(monkeypatch):
 
 
 @pytest.mark.only_on("mysql")
-def test_a_silent_driver_whose_connection_was_killed_costs_no_report(thread):
+def test_a_silent_driver_whose_connection_was_killed_costs_no_report(handler_thread):
     """The server has dropped it while the handler was busy elsewhere; it succeeds all the same."""
     seen = []
 
@@ -473,8 +475,8 @@ def test_a_silent_driver_whose_connection_was_killed_costs_no_report(thread):
             cursor.execute("KILL CONNECTION %s", [number])
         other.close()
 
-    thread.run(lose)
-    thread.run(remember(seen, lambda: Entry.objects.count()))
+    handler_thread.run(lose)
+    handler_thread.run(remember(seen, lambda: Entry.objects.count()))
 
     assert seen == [0]
 
@@ -487,9 +489,9 @@ def test_what_a_blocking_call_of_a_coroutine_leaves_open_the_next_one_never_sees
         Entry.objects.create(key="half", value="done")
 
     with _TrackingExecutor(1) as threads:
-        threads.submit(leave_open).result(PATIENCE)
-        in_block = threads.submit(lambda: connection.in_atomic_block).result(PATIENCE)
-        threads.submit(connections.close_all).result(PATIENCE)
+        threads.submit(leave_open).result(WAIT_TIMEOUT)
+        in_block = threads.submit(lambda: connection.in_atomic_block).result(WAIT_TIMEOUT)
+        threads.submit(connections.close_all).result(WAIT_TIMEOUT)
 
     assert not in_block
     assert not Entry.objects.exists()
@@ -499,10 +501,10 @@ def test_what_a_blocking_call_of_a_coroutine_leaves_open_the_next_one_never_sees
 def test_a_connection_that_died_under_blocking_calls_is_replaced(monkeypatch):
     monkeypatch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", 0.0)
     with _TrackingExecutor(1) as threads:
-        before = threads.submit(raw_connection).result(PATIENCE)
+        before = threads.submit(raw_connection).result(WAIT_TIMEOUT)
         with monkeypatch.context() as patch:
             patch.setattr(type(connections["default"]), "is_usable", lambda self: False)
-            after = threads.submit(raw_connection).result(PATIENCE)
-        threads.submit(connections.close_all).result(PATIENCE)
+            after = threads.submit(raw_connection).result(WAIT_TIMEOUT)
+        threads.submit(connections.close_all).result(WAIT_TIMEOUT)
 
     assert before is not after

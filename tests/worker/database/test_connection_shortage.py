@@ -10,16 +10,16 @@ from django_backwave.core.outcome import NO_CONNECTION_CAUSE
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from tests.app.models import Entry
-from tests.support.factories import ready
-from tests.support.processes import journal, run_command, wait_until
-from tests.worker.connection_limit import rationed
+from tests.support.factories import ready_job
+from tests.support.processes import read_journal, run_command, wait_until
+from tests.worker.connection_limit import connection_limited_user
 from tests.worker.overrides import SHORT_LIVED_CONNECTIONS
 from tests.worker.support import (
-    Held,
+    BlockingJob,
+    attempt_history,
     enqueue,
-    outcomes,
-    read,
-    started,
+    reload_job,
+    start_blocking_job,
     wait_for_renewal,
     wait_for_state,
     worker,
@@ -53,19 +53,19 @@ def test_mixed_work_is_drained_with_five_connections(tmp_path):
     kinds, file = ("in_thread", "atomically", "on_loop", "in_runner"), tmp_path / "journal"
     keys = [f"{kind} {number}" for number in range(12) for kind in kinds]
     for key in keys:
-        ready(now=None, name=key.split()[0], payload=json.dumps({"args": [str(file), key], "kwargs": {}}))
+        ready_job(now=None, name=key.split()[0], payload=json.dumps({"args": [str(file), key], "kwargs": {}}))
 
     with (
-        rationed(5) as user,
+        connection_limited_user(5) as user,
         worker(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment) as process,
     ):
         done = Job.objects.filter(state=JobState.SUCCEEDED)
-        wait_until(lambda: done.exclude(name="counts").count() == len(keys), what=process.said)
+        wait_until(lambda: done.exclude(name="counts").count() == len(keys), what=process.lines_with)
         wait_until(done.filter(name="counts").exists)
 
-    assert sorted(journal(file)) == sorted(Entry.objects.values_list("key", flat=True)) == sorted(keys)
+    assert sorted(read_journal(file)) == sorted(Entry.objects.values_list("key", flat=True)) == sorted(keys)
     assert not Job.objects.filter(failures__gt=0).exists()
-    assert len(process.said(SHORT)) == 1
+    assert len(process.lines_with(SHORT)) == 1
 
 
 @pytest.mark.parametrize(
@@ -76,10 +76,10 @@ def test_mixed_work_is_drained_with_five_connections(tmp_path):
 def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, overrides):
     """With a short life, each of the worker's threads tries to replace its connection meanwhile."""
     with (
-        rationed(50) as user,
+        connection_limited_user(50) as user,
         settled_worker("--poll", "0.1", overrides=overrides, **user.environment) as process,
     ):
-        long = started(tmp_path / "long")
+        long = start_blocking_job(tmp_path / "long")
         user.allow(1)
         other = enqueue("look_up", "x", max_attempts=1)
         process.wait_for("WARNING", SHORT)
@@ -90,13 +90,13 @@ def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, overrides
         user.allow(50)
         wait_for_state(other, JobState.SUCCEEDED)
 
-    assert outcomes(long.job) == outcomes(other) == [(1, "succeeded")]
-    assert not process.said("action=heartbeat_failed") + process.said("action=database_trouble")
+    assert attempt_history(long.job) == attempt_history(other) == [(1, "succeeded")]
+    assert not process.lines_with("action=heartbeat_failed") + process.lines_with("action=database_trouble")
 
 
 def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_path):
-    with rationed(50) as user, settled_worker("--poll", "0.1", **user.environment) as process:
-        first = started(tmp_path / "first", "hold_a_connection")
+    with connection_limited_user(50) as user, settled_worker("--poll", "0.1", **user.environment) as process:
+        first = start_blocking_job(tmp_path / "first", "hold_a_connection")
         user.allow(1)
         jobs = [enqueue("look_up", "x", max_attempts=1) for _ in range(30)]
         process.wait_for(SHORT)
@@ -107,29 +107,29 @@ def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_pa
 
 def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path):
     with (
-        rationed(50) as user,
+        connection_limited_user(50) as user,
         settled_worker("--poll", "0.1", "--shutdown-timeout", "0", **user.environment) as process,
     ):
         wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
-        held = Held(tmp_path / "job", "hold_a_connection", max_attempts=1)
-        wait_until(lambda: read(held.job).started_at)
+        held = BlockingJob(tmp_path / "job", "hold_a_connection", max_attempts=1)
+        wait_until(lambda: reload_job(held.job).started_at)
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
-    assert outcomes(held.job) == [(1, "released")]
+    assert attempt_history(held.job) == [(1, "released")]
 
 
 def test_a_job_that_gets_no_connection_is_late_although_it_is_put_off(tmp_path):
-    with rationed(50) as user, settled_worker("--poll", "0.1", **user.environment):
+    with connection_limited_user(50) as user, settled_worker("--poll", "0.1", **user.environment):
         wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
         job = enqueue("write_and_enqueue", "x", due_in=-3600)
-        wait_until(lambda: read(job).cause == NO_CONNECTION_CAUSE)
+        wait_until(lambda: reload_job(job).cause == NO_CONNECTION_CAUSE)
 
         status = run_command("backwave_status", "--max-due-age", "600")
         assert status.code == 1
-        assert status.said("a job has been due for")
+        assert status.lines_with("a job has been due for")
 
         user.allow(50)
         assert wait_for_state(job, JobState.SUCCEEDED).failures == 0
@@ -138,7 +138,7 @@ def test_a_job_that_gets_no_connection_is_late_although_it_is_put_off(tmp_path):
 def test_threads_that_back_off_go_on_when_the_database_is_back():
     """Their own waits would last longer than the test's deadline."""
     with (
-        rationed(50) as user,
+        connection_limited_user(50) as user,
         settled_worker(
             overrides=HOUR_LONG_ERROR_BACKOFF,
             BACKWAVE_TEST_MODULES="tests.worker.connection_handlers",
@@ -156,11 +156,14 @@ def test_threads_that_back_off_go_on_when_the_database_is_back():
 
 
 def test_waiting_handlers_leave_the_workers_own_threads_the_connections_that_those_have_lost(tmp_path):
-    with rationed(50) as user, settled_worker(BACKWAVE_TEST_BEAT_EVERY="5", **user.environment) as process:
-        long = started(tmp_path / "long")
+    with (
+        connection_limited_user(50) as user,
+        settled_worker(BACKWAVE_TEST_BEAT_EVERY="5", **user.environment) as process,
+    ):
+        long = start_blocking_job(tmp_path / "long")
         user.allow(1)
-        waiting = [Held(tmp_path / str(number), "hold_a_connection") for number in range(4)]
-        wait_until(lambda: all(read(each.job).started_at for each in waiting))
+        waiting = [BlockingJob(tmp_path / str(number), "hold_a_connection") for number in range(4)]
+        wait_until(lambda: all(reload_job(each.job).started_at for each in waiting))
         process.wait_for(SHORT)
 
         user.allow(2)
@@ -176,13 +179,13 @@ def test_waiting_handlers_leave_the_workers_own_threads_the_connections_that_tho
 def test_a_handler_with_one_query_needs_one_connection_and_leaves_it_to_the_next(tmp_path, name):
     own = 3  # with the one that the scheduler keeps open
     with (
-        rationed(own + 1) as user,
+        connection_limited_user(own + 1) as user,
         worker(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment) as process,
     ):
         wait_until(Job.objects.filter(name="counts").exists)
-        held = started(tmp_path / "held", "hold_a_connection")
+        held = start_blocking_job(tmp_path / "held", "hold_a_connection")
         process.wait_for(SHORT)
-        jobs = [ready(now=None, name=each, max_attempts=1) for each in (name, "counts") * 4]
+        jobs = [ready_job(now=None, name=each, max_attempts=1) for each in (name, "counts") * 4]
         held.go()
 
         assert {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
@@ -190,17 +193,17 @@ def test_a_handler_with_one_query_needs_one_connection_and_leaves_it_to_the_next
 
 def test_a_running_handler_keeps_its_session_in_asgirefs_thread(tmp_path):
     with (
-        rationed(50) as user,
+        connection_limited_user(50) as user,
         settled_worker(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment),
     ):
         payload = json.dumps({"args": [str(tmp_path)], "kwargs": {}})
-        job = ready(now=None, name="keeps_session", payload=payload)
-        wait_until(lambda: journal(tmp_path / "journal"))
+        job = ready_job(now=None, name="keeps_session", payload=payload)
+        wait_until(lambda: read_journal(tmp_path / "journal"))
         user.allow(1)
-        waiting = [Held(tmp_path / str(number), "hold_a_connection") for number in range(3)]
-        wait_until(lambda: all(read(each.job).started_at for each in waiting))
+        waiting = [BlockingJob(tmp_path / str(number), "hold_a_connection") for number in range(3)]
+        wait_until(lambda: all(reload_job(each.job).started_at for each in waiting))
         atomic = enqueue("write_and_enqueue", "x")  # it asks for room before it is handed back
-        wait_until(lambda: read(atomic).cause == NO_CONNECTION_CAUSE)
+        wait_until(lambda: reload_job(atomic).cause == NO_CONNECTION_CAUSE)
         (tmp_path / "go").touch()
 
         before, after = wait_for_state(job, JobState.SUCCEEDED).output
@@ -209,10 +212,10 @@ def test_a_running_handler_keeps_its_session_in_asgirefs_thread(tmp_path):
 
 def test_receivers_and_a_first_atomic_job_use_the_spare_connection(tmp_path):
     with (
-        rationed(50) as user,
+        connection_limited_user(50) as user,
         settled_worker(BACKWAVE_TEST_MODULES="tests.worker.signal_receivers", **user.environment) as process,
     ):
-        first = started(tmp_path / "first", "hold_a_connection")
+        first = start_blocking_job(tmp_path / "first", "hold_a_connection")
         # Before a thread's first INSERT on MySQL, Django opens and closes a connection, which would be lost.
         wait_until(Entry.objects.exists)
         user.allow(1)

@@ -21,22 +21,22 @@ from django_backwave.store.database.notify import CHANNEL
 from django_backwave.worker.database import connect_retry, external_pooler, shared_connection
 from django_backwave.worker.database.shared_connection import SharedConnection
 from tests.support import processes
-from tests.support.factories import ready
+from tests.support.factories import ready_job
 from tests.support.postgres_server import PostgresServer
 from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
-from tests.worker.connection_limit import rationed
-from tests.worker.database.support import CROWDED, all_succeed, crowd
-from tests.worker.database_servers import alias_on, ask, environment, pgbouncer
+from tests.worker.connection_limit import connection_limited_user
+from tests.worker.database.support import CONNECTION_HANDLERS, all_succeed, enqueue_competing_jobs
+from tests.worker.database_servers import alias_on, pgbouncer, query_column, server_environment
 from tests.worker.overrides import SHORT_LIVED_CONNECTIONS
 from tests.worker.support import (
     SETTINGS,
     SHORT_LEASE,
-    Held,
+    BlockingJob,
+    attempt_history,
     enqueue,
-    outcomes,
-    read,
-    started,
+    reload_job,
+    start_blocking_job,
     wait_for_renewal,
     wait_for_state,
     worker,
@@ -64,8 +64,8 @@ def equipped(*arguments, overrides=None, **given):
 @pytest.mark.only_on("postgres", "mysql")
 class TestOnAServer:
     def test_after_a_burst_a_plain_worker_holds_two(self, tmp_path):
-        with rationed(50) as user, worker(**user.environment):
-            held = [started(tmp_path / str(number), "hold_a_connection") for number in range(10)]
+        with connection_limited_user(50) as user, worker(**user.environment):
+            held = [start_blocking_job(tmp_path / str(number), "hold_a_connection") for number in range(10)]
             assert len(user.sessions()) >= 12
             for each in held:
                 each.go()
@@ -75,28 +75,36 @@ class TestOnAServer:
 
     @pytest.mark.not_on("mysql")
     def test_with_all_features_it_holds_three(self, tmp_path):
-        with rationed(50) as user, equipped(**CROWDED, **user.environment) as process:
-            jobs = crowd(tmp_path, ("in_thread", "atomically", "on_loop", "in_runner"), 5)
-            assert all_succeed([*jobs, ready(now=None, name="in_own_loop")])
+        with (
+            connection_limited_user(50) as user,
+            equipped(**CONNECTION_HANDLERS, **user.environment) as process,
+        ):
+            jobs = enqueue_competing_jobs(tmp_path, ("in_thread", "atomically", "on_loop", "in_runner"), 5)
+            assert all_succeed([*jobs, ready_job(now=None, name="in_own_loop")])
             wait_until(Alert.objects.filter(looked_at__isnull=False).exists)
             operations.pause(name="counts")  # the schedule's job queries
 
             wait_until(lambda: len(user.sessions()) == 3, what=user.sessions)
-            assert not process.said("WARNING") + process.said("ERROR")
+            assert not process.lines_with("WARNING") + process.lines_with("ERROR")
 
     @pytest.mark.not_on("mysql")
     def test_alerts_and_logs_leave_the_handlers_the_fourth(self, tmp_path):
-        with rationed(4) as user, equipped(**CROWDED, **user.environment) as process:
-            assert all_succeed(crowd(tmp_path, ("in_thread", "atomically"), 20))
+        with (
+            connection_limited_user(4) as user,
+            equipped(**CONNECTION_HANDLERS, **user.environment) as process,
+        ):
+            assert all_succeed(enqueue_competing_jobs(tmp_path, ("in_thread", "atomically"), 20))
             seen = wait_until(Alert.objects.filter(looked_at__isnull=False).first)
             wait_until(lambda: Alert.objects.get().looked_at > seen.looked_at)
 
-            assert not process.said("action=figures_unavailable") + process.said("does not answer")
+            assert not process.lines_with("action=figures_unavailable") + process.lines_with(
+                "does not answer"
+            )
 
     def test_an_alert_function_that_hangs_loses_its_connection(self):
         connect_retry.install()
         go, asked = threading.Event(), threading.Event()
-        with rationed(5) as user:
+        with connection_limited_user(5) as user:
             is_ended = hasattr(connection.connection, "fileno")
 
             def hang():
@@ -118,25 +126,25 @@ class TestOnAServer:
             go.set()
 
     def test_a_full_second_database_fails_at_once(self):
-        with rationed(1) as user, closing(connection.copy()) as only:
+        with connection_limited_user(1) as user, closing(connection.copy()) as only:
             only.settings_dict |= {"USER": user.name, "PASSWORD": user.name}
-            with equipped(BACKWAVE_TEST_LEGACY=user.name, **CROWDED) as process:
+            with equipped(BACKWAVE_TEST_LEGACY=user.name, **CONNECTION_HANDLERS) as process:
                 assert all_succeed([enqueue("look_up", "x")])  # the checks have had their connection
                 wait_until(lambda: not user.sessions())
                 only.ensure_connection()
-                jobs = [ready(now=None, name="asks_legacy") for _ in range(12)]
+                jobs = [ready_job(now=None, name="asks_legacy") for _ in range(12)]
 
                 assert {wait_for_state(job, JobState.SUCCEEDED).output for job in jobs} == {"refused"}
-                assert not process.said(SHORT)
+                assert not process.lines_with(SHORT)
 
     def test_a_refused_login_fails_at_once(self, tmp_path):
-        with rationed(50) as user, worker(**user.environment) as process:
-            wait_for_renewal(started(tmp_path / "long").job)
+        with connection_limited_user(50) as user, worker(**user.environment) as process:
+            wait_for_renewal(start_blocking_job(tmp_path / "long").job)
             lock = "NOLOGIN" if connection.vendor == "postgresql" else "ACCOUNT LOCK"
-            ask("default", f"ALTER USER {user.name} {lock}")
+            query_column("default", f"ALTER USER {user.name} {lock}")
 
             wait_for_state(enqueue("look_up", "x", max_attempts=1), JobState.DEAD_LETTERED)
-            assert not process.said(SHORT)
+            assert not process.lines_with(SHORT)
 
     @pytest.mark.parametrize(
         "arguments",
@@ -145,10 +153,10 @@ class TestOnAServer:
     )
     def test_a_worker_waits_to_start_on_a_full_server(self, arguments):
         job = enqueue("look_up", "x")
-        with rationed(1) as user, closing(connection.copy()) as only:
+        with connection_limited_user(1) as user, closing(connection.copy()) as only:
             only.settings_dict |= {"USER": user.name, "PASSWORD": user.name}
             only.ensure_connection()
-            with processes.command(
+            with processes.running_command(
                 "backwave_worker", *arguments, DJANGO_SETTINGS_MODULE=SETTINGS, **user.environment
             ) as process:
                 process.wait_for("action=waiting_to_start")
@@ -186,31 +194,35 @@ class TestBehindAPooler:
             equipped(
                 *("--concurrency", "12", "--poll", "0.1"),
                 overrides=SHORT_LIVED_CONNECTIONS,
-                **CROWDED,
+                **CONNECTION_HANDLERS,
                 BACKWAVE_TEST_MAX_AGE=max_age,
-                **environment(server, port),
+                **server_environment(server, port),
             ) as process,
         ):
-            long = started(tmp_path / "long", "hold_a_connection", using="direct")
-            assert all_succeed(crowd(tmp_path, ("in_thread", "atomically", "on_loop"), 10, using="direct"))
+            long = start_blocking_job(tmp_path / "long", "hold_a_connection", using="direct")
+            assert all_succeed(
+                enqueue_competing_jobs(tmp_path, ("in_thread", "atomically", "on_loop"), 10, using="direct")
+            )
             wait_for_renewal(long.job)
             long.go()
 
             assert all_succeed([long.job])
-            assert not process.said("action=heartbeat_failed") + process.said("action=database_trouble")
+            assert not process.lines_with("action=heartbeat_failed") + process.lines_with(
+                "action=database_trouble"
+            )
 
     def test_the_heartbeat_gets_its_session_back_from_handlers_that_stand_in_line(self, server, tmp_path):
         with (
             alias_on(server, "direct"),
             pgbouncer(server, tmp_path, ignored="", mode="session", size=3) as port,
-            worker("--poll", "0.1", **environment(server, port)) as process,
+            worker("--poll", "0.1", **server_environment(server, port)) as process,
         ):
-            long = started(tmp_path / "long", "hold_a_connection", using="direct")
-            waiting = [Held(tmp_path / str(n), "hold_a_connection", using="direct") for n in range(3)]
-            wait_until(lambda: all(read(each.job).started_at for each in waiting))
+            long = start_blocking_job(tmp_path / "long", "hold_a_connection", using="direct")
+            waiting = [BlockingJob(tmp_path / str(n), "hold_a_connection", using="direct") for n in range(3)]
+            wait_until(lambda: all(reload_job(each.job).started_at for each in waiting))
             process.wait_for(SHORT, "the pooler has no free session")
             beats = "FROM pg_stat_activity WHERE application_name = 'backwave heartbeat'"
-            assert ask("direct", f"SELECT pg_terminate_backend(pid) {beats}") == [True]
+            assert query_column("direct", f"SELECT pg_terminate_backend(pid) {beats}") == [True]
             for _ in range(2):
                 wait_for_renewal(long.job)
             for each in (long, *waiting):
@@ -222,15 +234,15 @@ class TestBehindAPooler:
         with (
             alias_on(server, "direct"),
             Proxy(server.port) as proxy,
-            worker(**environment(server, proxy.port)) as process,
+            worker(**server_environment(server, proxy.port)) as process,
         ):
-            wait_for_renewal(started(tmp_path / "long", using="direct").job)
+            wait_for_renewal(start_blocking_job(tmp_path / "long", using="direct").job)
             proxy.refuse(b"\0user\0", answer=refusal("Alle Plätze sind belegt"))
             job = enqueue("look_up", "x", max_attempts=1, using="direct")
             process.wait_for(SHORT, "Alle Pl")
             proxy.refuse(b"\0nobody\0", answer=b"")
 
-            assert outcomes(wait_for_state(job, JobState.SUCCEEDED)) == [(1, "succeeded")]
+            assert attempt_history(wait_for_state(job, JobState.SUCCEEDED)) == [(1, "succeeded")]
 
     def test_a_first_query_that_the_pooler_gives_up_counts_as_a_full_server(self, server, tmp_path):
         with alias_on(server, "direct"), pgbouncer(server, tmp_path, ignored="", wait=1) as port:
@@ -347,12 +359,15 @@ def test_work_that_hangs_in_its_turn_holds_up_no_other(monkeypatch):
 @pytest.mark.only_on("postgres")
 def test_a_flood_of_notifications_delays_no_heartbeat(tmp_path):
     with worker(*SHORT_LEASE):
-        long = started(tmp_path / "long")
+        long = start_blocking_job(tmp_path / "long")
         ends = set()
         while len(ends) < 7:  # more than a lease
-            ask("default", f"SELECT pg_notify('{CHANNEL}', 'queue' || n % 50) FROM generate_series(1, 50) n")  # noqa: S608
-            ends.add(end := read(long.job).lease_expires_at)
+            query_column(
+                "default",
+                f"SELECT pg_notify('{CHANNEL}', 'queue' || n % 50) FROM generate_series(1, 50) n",  # noqa: S608
+            )
+            ends.add(end := reload_job(long.job).lease_expires_at)
             assert end is not None
         long.go()
 
-        assert outcomes(wait_for_state(long.job, JobState.SUCCEEDED)) == [(1, "succeeded")]
+        assert attempt_history(wait_for_state(long.job, JobState.SUCCEEDED)) == [(1, "succeeded")]

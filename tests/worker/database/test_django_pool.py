@@ -6,8 +6,8 @@ import pytest
 from django.db import connections
 
 from django_backwave.worker.database import django_pool
-from tests.worker.connection_limit import rationed
-from tests.worker.database.support import CROWDED, all_succeed, crowd
+from tests.worker.connection_limit import connection_limited_user
+from tests.worker.database.support import CONNECTION_HANDLERS, all_succeed, enqueue_competing_jobs
 from tests.worker.support import worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
@@ -17,9 +17,14 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("post
 @pytest.mark.parametrize("pool", [True, {"min_size": 11}], ids=["default", "large"])
 def test_the_pool_takes_none_of_a_small_servers_four_connections(tmp_path, pool):
     options = json.dumps({"pool": pool})
-    with rationed(4) as user, worker(BACKWAVE_TEST_OPTIONS=options, **CROWDED, **user.environment) as process:
-        assert all_succeed(crowd(tmp_path, ("in_thread", "atomically", "on_loop"), 5))
-        assert not process.said("action=heartbeat_failed") + process.said("action=database_trouble")
+    with (
+        connection_limited_user(4) as user,
+        worker(BACKWAVE_TEST_OPTIONS=options, **CONNECTION_HANDLERS, **user.environment) as process,
+    ):
+        assert all_succeed(enqueue_competing_jobs(tmp_path, ("in_thread", "atomically", "on_loop"), 5))
+        assert not process.lines_with("action=heartbeat_failed") + process.lines_with(
+            "action=database_trouble"
+        )
 
 
 def test_an_alias_that_was_copied_shares_the_pools_option(monkeypatch):

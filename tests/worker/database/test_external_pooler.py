@@ -17,9 +17,9 @@ from tests.features.runners import support as runners
 from tests.support.postgres_server import PostgresServer
 from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
-from tests.worker.database_servers import alias_on, ask, environment, pgbouncer
+from tests.worker.database_servers import alias_on, pgbouncer, query_column, server_environment
 from tests.worker.handlers import write_and_enqueue
-from tests.worker.support import enqueue, read, run_worker, wait_for_state, worker
+from tests.worker.support import enqueue, reload_job, run_worker, wait_for_state, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
 
@@ -61,12 +61,12 @@ def test_a_server_that_is_out_of_reach_says_nothing_of_a_pooler():
 def test_the_worker_works_without(server, pooler):
     job = enqueue("write", "/dev/null", "once", using="direct")
 
-    process = run_worker("--drain", **environment(server, pooler.port))
+    process = run_worker("--drain", **server_environment(server, pooler.port))
 
     assert process.code == 0
-    assert process.said("WARNING", "action=pooler_found", "database=default")
-    assert not process.said(REFUSAL)
-    assert read(job).job_state is JobState.SUCCEEDED
+    assert process.lines_with("WARNING", "action=pooler_found", "database=default")
+    assert not process.lines_with(REFUSAL)
+    assert reload_job(job).job_state is JobState.SUCCEEDED
 
 
 @pytest.mark.parametrize("ignored", ["", "options"], ids=["refuses", "ignores"])
@@ -75,14 +75,14 @@ def test_nobody_listens_through_pgbouncer(server, tmp_path, ignored):
     with alias_on(server, "pooled"), pgbouncer(server, tmp_path, ignored=ignored) as port:
         connections["pooled"].close()
         connections["pooled"].settings_dict["PORT"] = port
-        with worker("--poll", "0.1", **environment(server, port)) as process:
+        with worker("--poll", "0.1", **server_environment(server, port)) as process:
             process.wait_for("action=notify_unavailable", "error=pooler", 'BACKWAVE["NOTIFY"]')
             wait_for_state(enqueue("write", "/dev/null", "polled", using="pooled"), JobState.SUCCEEDED)
             with pytest.raises(OperationalError, match="behind a pooler"):
                 JobEndListener.try_open("pooled")
 
-            assert ask("pooled", "SELECT pg_listening_channels()") == []
-            assert process.said("action=pooler_found")
+            assert query_column("pooled", "SELECT pg_listening_channels()") == []
+            assert process.lines_with("action=pooler_found")
 
 
 @pytest.mark.parametrize(
@@ -100,10 +100,10 @@ def test_a_chain_of_atomic_jobs_with_keys_runs_through_pgbouncer(server, tmp_pat
                 links.append(link.enqueue(name))
                 assert link.enqueue(name).id == links[-1].id
 
-        process = run_worker("--drain", **environment(server, port))
+        process = run_worker("--drain", **server_environment(server, port))
 
         assert process.code == 0
-        assert not process.said("action=database_trouble")
+        assert not process.lines_with("action=database_trouble")
         assert {job.job_state for job in Job.objects.using("pooled")} == {JobState.SUCCEEDED}
         written = Entry.objects.using("pooled").filter(key__in=names).order_by("pk")
         assert [entry.key for entry in written] == names
@@ -114,8 +114,8 @@ def test_a_runner_sets_nothing_in_a_session_of_pgbouncer(server, tmp_path):
     name = "client_connection_check_interval"
     with alias_on(server, "direct"), pgbouncer(server, tmp_path, ignored="") as port:
         job = runners.enqueue("setting", name, using="direct")
-        with runners.worker(tmp_path, **environment(server, port)):
-            assert runners.output(job) == ["0", False]
+        with runners.worker(tmp_path, **server_environment(server, port)):
+            assert runners.wait_for_output(job) == ["0", False]
 
 
 @pytest.mark.parametrize(("workers_alias", "severity"), [("pooled", "note"), ("direct", "ok")])
@@ -130,7 +130,7 @@ def test_the_doctor_advises_a_direct_alias_only_if_workers_use_pgbouncer(
         connections["pooled"].close()
         connections["pooled"].settings_dict["PORT"] = port
         Worker.objects.using("direct").all().delete()  # of earlier tests on this server
-        with worker(**environment(server, port if workers_alias == "pooled" else server.port)):
+        with worker(**server_environment(server, port if workers_alias == "pooled" else server.port)):
             wait_until(Worker.objects.using("direct").exists)
             [answer] = [each for each in run_all_checks(known=[], using="pooled") if each.check == "pooler"]
 

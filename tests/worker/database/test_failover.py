@@ -16,9 +16,9 @@ from tests.support.databases import parse_url
 from tests.support.postgres_server import PostgresServer
 from tests.support.processes import run_command, wait_until
 from tests.support.tcp_proxy import Proxy
-from tests.worker.database_servers import alias_on, ask, environment
-from tests.worker.notify_support import worker as worker_that_must_be_woken
-from tests.worker.support import enqueue, outcomes, wait_for_state, worker
+from tests.worker.database_servers import alias_on, query_column, server_environment
+from tests.worker.notify_support import notified_worker
+from tests.worker.support import attempt_history, enqueue, wait_for_state, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
 
@@ -30,7 +30,7 @@ def pair():
         new.follow(old)
         connections["new"] = connections["old"].copy("new")
         connections["new"].settings_dict |= parse_url(new.url("postgres"))
-        yield SimpleNamespace(old=old, new=new, name=name, environment=environment(old, name.port))
+        yield SimpleNamespace(old=old, new=new, name=name, environment=server_environment(old, name.port))
         connections["new"].close()
         del connections["new"]
 
@@ -47,20 +47,20 @@ def order(key, using):
 def test_nobody_stays_with_an_old_primary_that_still_answers(pair, options):
     """The worker is idle at the switch, and none of its connections breaks."""
     given = pair.environment | {"BACKWAVE_TEST_OPTIONS": json.dumps(options)}
-    with worker_that_must_be_woken("--concurrency", "1", **given) as process:
+    with notified_worker("--concurrency", "1", **given) as process:
         order("before", "old")
-        wait_until(lambda: ask("new", "SELECT 1 FROM django_backwave_attempt"))
+        wait_until(lambda: query_column("new", "SELECT 1 FROM django_backwave_attempt"))
         pair.new.promote()
         pair.name.target = pair.new.port
-        ask("old", "ALTER SYSTEM SET default_transaction_read_only = on")
-        ask("old", "SELECT pg_reload_conf()")
+        query_column("old", "ALTER SYSTEM SET default_transaction_read_only = on")
+        query_column("old", "SELECT pg_reload_conf()")
 
         after = order("after", "new")
         order("notified", "new")
         process.wait_for(f"job={after.pk}")
 
-    assert (after.output, outcomes(after)) == (True, [(1, "succeeded")])
-    assert not process.said("action=commits_lost")
+    assert (after.output, attempt_history(after)) == (True, [(1, "succeeded")])
+    assert not process.lines_with("action=commits_lost")
 
 
 def test_commits_that_the_standby_never_got_are_told_of(pair):
@@ -75,8 +75,8 @@ def test_commits_that_the_standby_never_got_are_told_of(pair):
         process.wait_for("ERROR", "action=commits_lost", f"job={lost.pk}")
         assert order("after", "new").output is True
 
-    assert len(process.said("action=commits_lost")) == 1
-    assert process.said("action=") == process.lines, "a driver's message takes one line"
+    assert len(process.lines_with("action=commits_lost")) == 1
+    assert process.lines_with("action=") == process.lines, "a driver's message takes one line"
 
 
 def test_the_doctor_notes_an_asynchronous_standby(pair):
@@ -86,6 +86,6 @@ def test_the_doctor_notes_an_asynchronous_standby(pair):
     assert note.text.startswith("1 standby streams asynchronously")
     assert run_command("backwave_doctor", **pair.environment).code == 0
 
-    ask("old", "ALTER SYSTEM SET synchronous_standby_names = '*'")
-    ask("old", "SELECT pg_reload_conf()")
+    query_column("old", "ALTER SYSTEM SET synchronous_standby_names = '*'")
+    query_column("old", "SELECT pg_reload_conf()")
     wait_until(lambda: not list(check_standbys(using="old")))

@@ -13,22 +13,22 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.worker.processes import dead_workers
 from django_backwave.worker.processes.dead_workers import DeadWorkers
-from tests.store.races import locked, somebody_waits
+from tests.store.races import has_lock_waiters, rows_locked
 from tests.support.factories import second_connection
-from tests.support.processes import PATIENCE, journal, wait_until
+from tests.support.processes import WAIT_TIMEOUT, read_journal, wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker.database_servers import (
-    environment,
+    server_environment,
 )
 from tests.worker.overrides import LONG_TIMEOUTS, QUICK_WATCHDOG
 from tests.worker.support import (
     SHORT_LEASE,
+    attempt_history,
     enqueue,
     enqueue_many,
-    outcomes,
-    read,
-    started,
-    wait_for_lapse,
+    reload_job,
+    start_blocking_job,
+    wait_for_lease_expiry,
     wait_for_renewal,
     wait_for_state,
     worker,
@@ -44,49 +44,49 @@ pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
 def test_a_row_that_is_locked_delays_only_itself(tmp_path):
     """The other jobs' heartbeats go on, and the rest of its batch is written."""
     with worker("--poll", "0.1") as process:
-        blocked = started(tmp_path / "blocked")
-        other = started(tmp_path / "other")
-        with locked(blocked.job):
+        blocked = start_blocking_job(tmp_path / "blocked")
+        other = start_blocking_job(tmp_path / "other")
+        with rows_locked(blocked.job):
             wait_for_renewal(other.job)
             wait_for_renewal(other.job)
             blocked.go()
             other.go()
             wait_for_state(other.job, JobState.SUCCEEDED)
-            assert read(blocked.job).job_state is JobState.RUNNING
+            assert reload_job(blocked.job).job_state is JobState.RUNNING
         row = wait_for_state(blocked.job, JobState.SUCCEEDED)
         process.wait_for(f"job={blocked.job.pk}", "outcome=succeeded")
 
-    assert (row.attempt, outcomes(row)) == (1, [(1, "succeeded")])
-    assert not process.said("action=database_trouble")
+    assert (row.attempt, attempt_history(row)) == (1, [(1, "succeeded")])
+    assert not process.lines_with("action=database_trouble")
 
 
 @pytest.mark.only_on("sqlite")
 def test_a_database_that_somebody_locks_for_long_loses_no_result(tmp_path):
     """SQLite has one lock for all. Outcomes are kept until it is free."""
     with worker("--poll", "0.1", "--lease", "2") as process:
-        held = started(tmp_path / "job", lease_seconds=30.0)
+        held = start_blocking_job(tmp_path / "job", lease_seconds=30.0)
         with second_connection() as other, transaction.atomic(using=other):
             held.go()
             process.wait_for("action=database_trouble", "command=Settle", "database is locked")
         row = wait_for_state(held.job, JobState.SUCCEEDED)
 
-    assert (row.attempt, outcomes(row)) == (1, [(1, "succeeded")])
+    assert (row.attempt, attempt_history(row)) == (1, [(1, "succeeded")])
 
 
 @pytest.mark.only_on("postgres")
 def test_a_history_that_somebody_locks_for_many_leases_loses_no_result(tmp_path):
     """A migration that builds an index, say. The heartbeat goes on, so the job is still the worker's."""
     with worker("--poll", "0.1", "--lease", "2") as process:
-        held = started(tmp_path / "job", lease_seconds=5.0)
+        held = start_blocking_job(tmp_path / "job", lease_seconds=5.0)
         with second_connection() as other, transaction.atomic(using=other):
             with connections[other].cursor() as cursor:
                 cursor.execute(f"LOCK TABLE {Attempt._meta.db_table} IN SHARE MODE")
             held.go()
-            wait_until(lambda: len(process.said("action=database_trouble", "command=Settle")) >= 5)
+            wait_until(lambda: len(process.lines_with("action=database_trouble", "command=Settle")) >= 5)
             wait_for_renewal(held.job)
         row = wait_for_state(held.job, JobState.SUCCEEDED)
 
-    assert (row.attempt, outcomes(row)) == (1, [(1, "succeeded")])
+    assert (row.attempt, attempt_history(row)) == (1, [(1, "succeeded")])
 
 
 @pytest.mark.only_on("postgres")
@@ -94,16 +94,16 @@ def test_a_stop_reaches_handlers_while_the_database_answers_nobody(tmp_path):
     """G11: the poller waits for an answer, longer than the test would, and the time to stop in is running."""
     arguments = ("--poll", "0.1", "--shutdown-timeout", "1", "--lease", "1200")
     with worker(*arguments, overrides=LONG_TIMEOUTS) as process:
-        held = started(tmp_path / "job", "hold_obediently")
+        held = start_blocking_job(tmp_path / "job", "hold_obediently")
         with second_connection() as other, transaction.atomic(using=other):
             with connections[other].cursor() as cursor:
                 cursor.execute(f"LOCK TABLE {Job._meta.db_table}")
-            wait_until(somebody_waits)
+            wait_until(has_lock_waiters)
             process.send(signal.SIGTERM)
             assert process.wait() == 0
 
-    assert process.said("action=worker_stopped", "stuck=0"), str(process)
-    assert read(held.job).job_state is JobState.RUNNING  # nobody could write that it was handed back
+    assert process.lines_with("action=worker_stopped", "stuck=0"), str(process)
+    assert reload_job(held.job).job_state is JobState.RUNNING  # nobody could write that it was handed back
 
 
 # A server of these tests' own, that they may stop.
@@ -111,104 +111,108 @@ def test_a_stop_reaches_handlers_while_the_database_answers_nobody(tmp_path):
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("mode", [pytest.param("fast", marks=pytest.mark.extra), "immediate"])
-def test_a_server_that_restarts_under_a_worker_loses_nothing(tmp_path, server, own, mode):
+def test_a_server_that_restarts_under_a_worker_loses_nothing(tmp_path, server, server_alias, mode):
     """G2: results are kept and written as soon as it is back. "immediate" is a crash."""
     file = tmp_path / "journal"
-    with worker("--poll", "0.1", **environment(server)) as process:
-        held = started(tmp_path / "job", using=own)
-        connections[own].close()
+    with worker("--poll", "0.1", **server_environment(server)) as process:
+        held = start_blocking_job(tmp_path / "job", using=server_alias)
+        connections[server_alias].close()
         server.stop(mode)
         held.go()
         process.wait_for("action=database_trouble")
         server.start()
 
         row = wait_for_state(held.job, JobState.SUCCEEDED)
-        assert (row.attempt, outcomes(row)) == (1, [(1, "succeeded")])
-        after = enqueue("write", file, "after", using=own)
+        assert (row.attempt, attempt_history(row)) == (1, [(1, "succeeded")])
+        after = enqueue("write", file, "after", using=server_alias)
         wait_for_state(after, JobState.SUCCEEDED)
         process.wait_for("action=database_back")
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
-    assert journal(file) == ["after"]
-    assert not process.said("Traceback")
+    assert read_journal(file) == ["after"]
+    assert not process.lines_with("Traceback")
 
 
 @pytest.mark.only_on("postgres")
-def test_a_worker_that_is_cut_off_for_longer_than_its_lease_goes_on_afterwards(tmp_path, server, own):
+def test_a_worker_that_is_cut_off_for_longer_than_its_lease_goes_on_afterwards(
+    tmp_path, server, server_alias
+):
     """G2, G4, G9: its handler learns that the lease is lost, its late result is refused, nothing is lost."""
     file = tmp_path / "journal"
     with (
         Proxy(server.port) as proxy,
-        worker(*SHORT_LEASE, **environment(server, proxy.port)) as process,
+        worker(*SHORT_LEASE, **server_environment(server, proxy.port)) as process,
     ):
-        held = started(tmp_path / "job", "watch_lease", using=own)
+        held = start_blocking_job(tmp_path / "job", "watch_lease", using=server_alias)
         proxy.cut()
-        enqueue_many("write", [(file, str(number)) for number in range(20)], using=own)
+        enqueue_many("write", [(file, str(number)) for number in range(20)], using=server_alias)
         held.wait_for("ended 1")
         process.wait_for("action=database_trouble")
         process.wait_for("action=heartbeat_failed")
-        wait_for_lapse(held.job)
+        wait_for_lease_expiry(held.job)
         held.go()
         proxy.restore()
 
         wait_for_state(held.job, JobState.SUCCEEDED)
         process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale")
-        wait_until(lambda: len(journal(file)) == 20)
+        wait_until(lambda: len(read_journal(file)) == 20)
 
-    assert outcomes(held.job) == [(1, "abandoned"), (2, "succeeded")]
-    assert Counter(journal(file)) == {str(number): 1 for number in range(20)}
+    assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
+    assert Counter(read_journal(file)) == {str(number): 1 for number in range(20)}
 
 
 @pytest.mark.only_on("postgres")
-def test_a_worker_whose_connections_fall_silent_stops_its_handlers_by_its_own_clock(tmp_path, server, own):
+def test_a_worker_whose_connections_fall_silent_stops_its_handlers_by_its_own_clock(
+    tmp_path, server, server_alias
+):
     """G9, G10: nobody answers, and nobody tells; afterwards it goes on by itself."""
     with (
         Proxy(server.port) as proxy,
-        worker(*SHORT_LEASE, **environment(server, proxy.port)) as process,
+        worker(*SHORT_LEASE, **server_environment(server, proxy.port)) as process,
     ):
-        held = started(tmp_path / "job", "watch_lease", using=own)
+        held = start_blocking_job(tmp_path / "job", "watch_lease", using=server_alias)
         proxy.hold()
         held.wait_for("ended 1")
-        wait_for_lapse(held.job)
+        wait_for_lease_expiry(held.job)
         held.go()
         proxy.restore()
 
         row = wait_for_state(held.job, JobState.SUCCEEDED)
         process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale")
 
-    assert outcomes(row) == [(1, "abandoned"), (2, "succeeded")]
+    assert attempt_history(row) == [(1, "abandoned"), (2, "succeeded")]
 
 
 @pytest.mark.only_on("postgres")
-def test_a_worker_cuts_connections_over_which_nobody_answers(server, own):
+def test_a_worker_cuts_connections_over_which_nobody_answers(server, server_alias):
     """The network takes what is sent, so that no timeout of the client's side would ever end the wait."""
     with (
         Proxy(server.port) as proxy,
         worker(
             *("--poll", "0.1", "--lease", "1"),
             overrides=QUICK_WATCHDOG,
-            **environment(server, proxy.port),
+            **server_environment(server, proxy.port),
         ) as process,
     ):
         process.wait_for("action=worker_started")
-        wait_for_state(enqueue("write", "/dev/null", "before", using=own), JobState.SUCCEEDED)
+        wait_for_state(enqueue("write", "/dev/null", "before", using=server_alias), JobState.SUCCEEDED)
         proxy.freeze()
 
-        wait_for_state(enqueue("write", "/dev/null", "after", using=own), JobState.SUCCEEDED)
+        wait_for_state(enqueue("write", "/dev/null", "after", using=server_alias), JobState.SUCCEEDED)
         process.wait_for("action=connection_silent", "thread=poller")
 
 
 @pytest.mark.only_on("postgres")
-def test_a_supervisor_cuts_a_connection_over_which_nobody_answers(server, own, monkeypatch, caplog):
+def test_a_supervisor_cuts_a_connection_over_which_nobody_answers(server, server_alias, monkeypatch, caplog):
     """Else it would never settle a dead child any more."""
     monkeypatch.setattr(dead_workers, "UNRESPONSIVE_SECONDS", 0.5)
     with Proxy(server.port) as proxy:
-        connections[own].settings_dict |= {"PORT": str(proxy.port)}
-        left = DeadWorkers(using=own, lease=60.0, jitter=lambda: 0.0)
+        connections[server_alias].settings_dict |= {"PORT": str(proxy.port)}
+        left = DeadWorkers(using=server_alias, lease=60.0, jitter=lambda: 0.0)
         left.add("host:1:dead", 0.0, ordered=False)
         proxy.swallow(b"BEGIN", after=b"", forward=True)
-        answer = threading.Timer(PATIENCE, proxy.restore)
+        answer = threading.Timer(WAIT_TIMEOUT, proxy.restore)
         answer.start()
         left.end_due_leases(0.0)
         waited = not answer.is_alive()

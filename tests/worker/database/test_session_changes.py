@@ -13,7 +13,7 @@ from django_backwave.core.outcome import Failed
 from django_backwave.worker.database import connect_timeout, session_changes
 from django_backwave.worker.running.once import MarkWriter
 from tests.app.models import Entry
-from tests.worker.database_servers import ask
+from tests.worker.database_servers import query_column
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
@@ -21,7 +21,7 @@ servers = pytest.mark.only_on("postgres", "mysql")
 postgres, mysql = (partial(pytest.param, marks=pytest.mark.only_on(each)) for each in ("postgres", "mysql"))
 
 
-def sessions(thread, sql, params=None):
+def sessions(handler_thread, sql, params=None):
     """Return how many sessions three jobs have that each send a statement."""
     seen = []
 
@@ -31,7 +31,7 @@ def sessions(thread, sql, params=None):
         seen.append(connection.connection)
 
     for _ in range(3):
-        thread.run(handler)
+        handler_thread.run(handler)
     return len(set(map(id, seen)))
 
 
@@ -66,32 +66,34 @@ def sessions(thread, sql, params=None):
         ("SELECT attempt AS temperature, 'a@example.com' FROM django_backwave_job", 1),
     ],
 )
-def test_a_session_that_was_changed_serves_no_other_job(thread, sql, expected):
-    assert sessions(thread, sql) == expected
+def test_a_session_that_was_changed_serves_no_other_job(handler_thread, sql, expected):
+    assert sessions(handler_thread, sql) == expected
 
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(("is_local", "expected"), [(False, 3), (True, 1)])
-def test_a_parameter_may_say_whether_a_setting_is_local(thread, is_local, expected):
-    assert sessions(thread, "SELECT set_config(%s, %s, %s)", ["app.tenant", "a", is_local]) == expected
+def test_a_parameter_may_say_whether_a_setting_is_local(handler_thread, is_local, expected):
+    assert (
+        sessions(handler_thread, "SELECT set_config(%s, %s, %s)", ["app.tenant", "a", is_local]) == expected
+    )
 
 
 @pytest.mark.only_on("postgres")
-def test_what_each_session_or_django_tenants_sets_costs_no_connection(thread):
+def test_what_each_session_or_django_tenants_sets_costs_no_connection(handler_thread):
     def set_up(**_):
-        ask("default", "SET statement_timeout = 9000")
+        query_column("default", "SET statement_timeout = 9000")
 
-    thread.run(lambda: Entry.objects.exists() and None)
-    thread.run(lambda: connection.close())
+    handler_thread.run(lambda: Entry.objects.exists() and None)
+    handler_thread.run(lambda: connection.close())
     connection_created.connect(set_up)
     with mock.patch.object(type(connections["default"]), "set_schema", create=True):
-        assert sessions(thread, "SET search_path = public") == 1
+        assert sessions(handler_thread, "SET search_path = public") == 1
 
 
 def test_the_first_job_of_an_async_slot_is_watched_too():
     def in_the_slot_s_thread():
         connect_timeout.slot.set(connect_timeout.SlotIdentity())
-        ask("default", "CREATE TEMPORARY TABLE scratch (n int)")
+        query_column("default", "CREATE TEMPORARY TABLE scratch (n int)")
         connection.close()
         return session_changes.end_tracking()[1] == {connections["default"]}
 
@@ -99,7 +101,9 @@ def test_the_first_job_of_an_async_slot_is_watched_too():
 
 
 def session_id(using):
-    return ask(using, f"SELECT {'connection_id' if connection.vendor == 'mysql' else 'pg_backend_pid'}()")[0]
+    return query_column(
+        using, f"SELECT {'connection_id' if connection.vendor == 'mysql' else 'pg_backend_pid'}()"
+    )[0]
 
 
 def end_session(id):
@@ -113,7 +117,7 @@ def end_session(id):
 
 @servers
 @pytest.mark.parametrize("in_transaction", [False, True])
-def test_a_late_first_query_outlives_the_connection_of_a_mark(thread, monkeypatch, in_transaction):
+def test_a_late_first_query_outlives_the_connection_of_a_mark(handler_thread, monkeypatch, in_transaction):
     monkeypatch.setattr(session_changes, "LATE_FIRST_USE_SECONDS", 0.0)
 
     def write():
@@ -123,17 +127,17 @@ def test_a_late_first_query_outlives_the_connection_of_a_mark(thread, monkeypatc
         end_session(MarkWriter("default", "default", None).write(session_id))
         (transaction.atomic(write) if in_transaction else write)()
 
-    thread.run(handler)
+    handler_thread.run(handler)
 
 
 @servers
-def test_a_session_that_the_handler_has_used_is_not_replaced_behind_its_back(thread, monkeypatch):
+def test_a_session_that_the_handler_has_used_is_not_replaced_behind_its_back(handler_thread, monkeypatch):
     monkeypatch.setattr(session_changes, "LATE_FIRST_USE_SECONDS", 0.0)
 
     def handler():
         end_session(session_id("default"))
         Entry.objects.exists()
 
-    outcome = thread.outcome(handler)
+    outcome = handler_thread.outcome(handler)
     assert isinstance(outcome, Failed)
     assert OperationalError.__name__ in outcome.error.class_path

@@ -10,8 +10,8 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor_checks.schema import MODELS
 from django_backwave.worker.database import sessions
-from tests.worker.database_servers import ask
-from tests.worker.support import enqueue, read, run_worker
+from tests.worker.database_servers import query_column
+from tests.worker.support import enqueue, reload_job, run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -22,11 +22,11 @@ TENANT = "-c search_path=tenant"
 def tenant(monkeypatch):
     """Make a second schema with our tables."""
     monkeypatch.setattr(sessions, "_pooler_infos", {})
-    ask("default", "CREATE SCHEMA tenant")
+    query_column("default", "CREATE SCHEMA tenant")
     for table in (model._meta.db_table for model in MODELS):
-        ask("default", f"CREATE TABLE tenant.{table} (LIKE {table} INCLUDING ALL)")
+        query_column("default", f"CREATE TABLE tenant.{table} (LIKE {table} INCLUDING ALL)")
     yield
-    ask("default", "SET search_path = public; DROP SCHEMA tenant CASCADE")
+    query_column("default", "SET search_path = public; DROP SCHEMA tenant CASCADE")
 
 
 @pytest.mark.process
@@ -34,14 +34,14 @@ def tenant(monkeypatch):
 @pytest.mark.only_on("postgres")
 def test_a_worker_runs_the_jobs_of_the_schema_in_pgoptions(tenant):
     public = enqueue("write", "/dev/null", "public")
-    ask("default", "SET search_path = tenant")
+    query_column("default", "SET search_path = tenant")
     enqueue("write", "/dev/null", "tenant")
 
     assert run_worker("--drain", PGOPTIONS=TENANT).code == 0
 
     assert Job.objects.get().output == "tenant"
-    ask("default", "SET search_path = public")
-    assert read(public).job_state is JobState.READY
+    query_column("default", "SET search_path = public")
+    assert reload_job(public).job_state is JobState.READY
 
 
 @pytest.mark.only_on("postgres")
@@ -53,7 +53,10 @@ def test_our_parameters_go_behind_those_of_a_service_file(tenant, tmp_path, monk
     sessions.detect_pooler_info("default")
 
     with sessions.second_connection("default", lease=60.0) as ours:
-        assert ask(ours, "SHOW search_path") + ask(ours, "SHOW statement_timeout") == ["tenant", "30s"]
+        assert query_column(ours, "SHOW search_path") + query_column(ours, "SHOW statement_timeout") == [
+            "tenant",
+            "30s",
+        ]
 
 
 @pytest.mark.only_on("postgres")

@@ -20,14 +20,14 @@ from django_backwave.store.database import attempt_sessions
 from django_backwave.store.database.unresponsive import duplicate_socket, shutdown_socket
 from django_backwave.worker.database import lost_sessions, safeguards, sessions
 from tests.app.models import Account
-from tests.support.factories import claimed, ready
+from tests.support.factories import claimed_job, ready_job
 from tests.support.postgres_server import PostgresServer
-from tests.support.processes import journal, wait_until
+from tests.support.processes import read_journal, wait_until
 from tests.support.report import NEEDS_LINUX
 from tests.support.tcp_proxy import Proxy
-from tests.worker.connection_limit import rationed
+from tests.worker.connection_limit import connection_limited_user
 from tests.worker.database_servers import alias_on, pgbouncer
-from tests.worker.support import SHORT_LEASE, end_lease, outcomes, wait_for_state, worker
+from tests.worker.support import SHORT_LEASE, attempt_history, end_lease, wait_for_state, worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
 
@@ -35,11 +35,11 @@ SELLING = {"BACKWAVE_TEST_MODULES": "tests.worker.locking_handlers"}
 
 
 def sale(name, *args):
-    return ready(now=None, name=f"sell.{name}", payload=json.dumps({"args": args, "kwargs": {}}))
+    return ready_job(now=None, name=f"sell.{name}", payload=json.dumps({"args": args, "kwargs": {}}))
 
 
 def frozen(folder):
-    [line] = wait_until(lambda: journal(folder / "journal"))
+    [line] = wait_until(lambda: read_journal(folder / "journal"))
     return int(line.split()[1])
 
 
@@ -73,16 +73,16 @@ def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
         first.wait_for(f"job={job.pk}", "outcome=stale")
         wait_for_state(sale("strictly"), JobState.SUCCEEDED)
 
-    assert outcomes(job) == [(1, "abandoned"), (2, "succeeded")]
+    assert attempt_history(job) == [(1, "abandoned"), (2, "succeeded")]
     assert Account.objects.get().cents == 1
-    assert not first.said("ERROR")
+    assert not first.lines_with("ERROR")
 
 
 @pytest.mark.process
 def test_the_sweep_goes_on_if_it_may_not_end_a_session(tmp_path):
     Account.objects.create(cents=0)
     job = sale("atomic", str(tmp_path))
-    with worker(**SELLING) as first, rationed(9) as user:
+    with worker(**SELLING) as first, connection_limited_user(9) as user:
         frozen(tmp_path)
         end_lease(job)
         with worker("--queue", "other", **user.environment) as second:
@@ -114,7 +114,7 @@ def query(made, job=None, sql="SELECT 1"):
 
 
 def test_only_the_session_of_that_attempt_is_ended():
-    lapsed, other = claimed(), claimed()
+    lapsed, other = claimed_job(), claimed_job()
     with session() as its, session() as next_attempt, session() as another, session() as used_again:
         used_again.set_autocommit(False)
         query(used_again, lapsed)
@@ -132,7 +132,7 @@ def test_only_the_session_of_that_attempt_is_ended():
 
 
 def test_a_new_connection_ends_the_transaction_that_a_lost_one_has_left_on_the_server(caplog):
-    job, account = claimed(), Account.objects.create(cents=0)
+    job, account = claimed_job(), Account.objects.create(cents=0)
     with Proxy(int(connection.settings_dict["PORT"])) as proxy, closing(connection.copy("its")) as its:
         connections["its"] = its
         its.settings_dict["PORT"] = proxy.port
@@ -181,7 +181,7 @@ class OraclesConnection:
 
 @pytest.mark.only_on("mysql")
 def test_a_handler_can_connect_and_reconnect_with_oracles_driver():
-    job = claimed()
+    job = claimed_job()
     with closing(connection.copy()) as its:
         for _ in range(2):
             its.ensure_connection()
@@ -194,7 +194,7 @@ def test_a_handler_can_connect_and_reconnect_with_oracles_driver():
 
 
 def test_a_thread_that_reconnects_spares_the_transaction_of_its_sibling():
-    job = claimed()
+    job = claimed_job()
     with session() as sibling, session() as its:
         its.alias = "its"
         connections["its"] = its
@@ -216,7 +216,7 @@ def test_a_thread_that_reconnects_spares_the_transaction_of_its_sibling():
 def test_if_a_pooler_hides_the_lost_sessions_id_only_an_unshared_name_identifies_it(
     monkeypatch, other_user, is_ended
 ):
-    job = claimed()
+    job = claimed_job()
     monkeypatch.setattr(attempt_sessions, "session_id", lambda _: -1)
     monkeypatch.setattr(lost_sessions, "_handler_has_forked", other_user == "fork")
     with closing(connection.copy()) as left_over, session() as thread, session() as its:
@@ -240,7 +240,7 @@ def test_if_a_pooler_hides_the_lost_sessions_id_only_an_unshared_name_identifies
 
 @pytest.mark.only_on("mysql")
 def test_nothing_is_killed_through_a_proxy_with_session_ids_of_its_own(monkeypatch):
-    job = claimed()
+    job = claimed_job()
     with session() as its:
         its.set_autocommit(False)
         query(its, job)
@@ -255,7 +255,7 @@ def test_nothing_is_killed_through_a_proxy_with_session_ids_of_its_own(monkeypat
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("first", ["copy", "callproc", "raw"])
 def test_a_transaction_that_began_past_the_wrappers_is_named_at_its_next_statement(first):
-    job = claimed()
+    job = claimed_job()
     with session(application_name="shop") as made:
         made.set_autocommit(False)
         with made.cursor() as cursor:
@@ -272,7 +272,7 @@ def test_a_transaction_that_began_past_the_wrappers_is_named_at_its_next_stateme
 
 @pytest.mark.only_on("postgres")
 def test_a_name_that_the_handler_gives_its_transaction_stays():
-    job = claimed()
+    job = claimed_job()
     with session() as made:
         made.set_autocommit(False)
         query(made, job, "SELECT set_config('application_name', 'billing', true)")
@@ -281,7 +281,7 @@ def test_a_name_that_the_handler_gives_its_transaction_stays():
 
 
 def test_a_copy_of_the_database_on_the_same_server_ends_no_session():
-    job, copy = claimed(), connection.copy("copy")
+    job, copy = claimed_job(), connection.copy("copy")
     copy.settings_dict["NAME"] = "postgres" if connection.vendor == "postgresql" else "information_schema"
     connections["copy"] = copy
     with closing(copy), session() as its:
@@ -299,7 +299,7 @@ def test_a_copy_of_the_database_on_the_same_server_ends_no_session():
     ("given", "level"), [({}, "read committed"), ({"isolation_level": 4}, "serializable")]
 )
 def test_a_named_transaction_keeps_the_projects_settings(given, level):
-    job = claimed()
+    job = claimed_job()
     with session(application_name="shop", **given) as made:
         made.set_autocommit(False)
 
@@ -313,7 +313,7 @@ def test_a_named_transaction_keeps_the_projects_settings(given, level):
 @pytest.mark.process
 @pytest.mark.only_on("postgres")
 def test_behind_a_pooler_the_next_client_of_the_session_is_not_hit(tmp_path):
-    job = claimed()
+    job = claimed_job()
     with (
         PostgresServer() as server,
         alias_on(server, "direct"),
@@ -343,7 +343,7 @@ def test_a_transaction_of_the_workers_own_ends_by_itself_without_start_up_parame
         with session(own=sessions.PoolerInfo()) as own:
             assert query(own, sql=sql) == expected
         return
-    job = ready()
+    job = ready_job()
     with session(own=sessions.PoolerInfo(pooled=True)) as own:
         own.set_autocommit(False)
         query(own, sql=f"SELECT state FROM {Job._meta.db_table} FOR UPDATE")  # noqa: S608

@@ -19,7 +19,7 @@ from django_backwave.worker import heartbeat
 from django_backwave.worker.database import sqlite
 from django_backwave.worker.database.sqlite import PAUSE_PER_WAITED_SECOND, WriteLock, WriteThrottle
 from tests.support.processes import run_command
-from tests.worker.support import idle_worker
+from tests.worker.support import unstarted_worker
 
 #: Seconds until what must happen has happened.
 DEADLINE = 30.0
@@ -109,7 +109,7 @@ class Spy:
 
 @pytest.fixture
 def worker():
-    with idle_worker(lease=1.0) as worker:
+    with unstarted_worker(lease=1.0) as worker:
         yield worker
 
 
@@ -230,7 +230,7 @@ def test_a_project_s_test_drains_a_database_in_memory():
     process = run_command("test", "tests.worker.in_memory_tests", DJANGO_SETTINGS_MODULE=settings)
 
     assert process.code == 0, str(process)
-    assert process.said("Ran 1 test")
+    assert process.lines_with("Ran 1 test")
 
 
 @pytest.mark.django_db

@@ -7,10 +7,10 @@ from django.db import connection
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from tests.support.factories import ready
+from tests.support.factories import ready_job
 from tests.support.optional_programs import require_module
 from tests.support.processes import wait_until
-from tests.worker.project import FILES, Project, exit_code
+from tests.worker.project import FILES, Project, wait_for_exit_code
 from tests.worker.support import wait_for_state
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
@@ -73,8 +73,8 @@ def test_check_names_the_setting_that_keeps_our_queries_out_of_a_cache(tmp_path,
     with project_with(tmp_path, package, settings).manage("check") as process:
         process.wait_for("System check identified")
 
-        assert bool(process.said("django_backwave.W043")) is (hint is not None)
-        assert hint is None or process.said(hint)
+        assert bool(process.lines_with("django_backwave.W043")) is (hint is not None)
+        assert hint is None or process.lines_with(hint)
 
 
 @pytest.mark.only_on("postgres")
@@ -83,7 +83,7 @@ def test_with_that_setting_schedules_run_beside_cachalot(tmp_path):
     with project_with(tmp_path, "cachalot", settings).manage("backwave_worker") as worker:
         wait_for_the_schedule(worker)
 
-        assert not worker.said("W043")
+        assert not worker.lines_with("W043")
 
 
 @pytest.mark.only_on("postgres", "mysql")
@@ -93,12 +93,12 @@ def test_an_engine_with_a_pool_of_its_own_passes_nothing_on_between_jobs(tmp_pat
     with connection.cursor() as cursor:
         cursor.execute("SELECT @@wait_timeout" if connection.vendor == "mysql" else "SHOW statement_timeout")
         [timeout] = cursor.fetchone()
-    jobs = [ready(now=None, name="shop.jobs.scratch") for _ in range(8)]
+    jobs = [ready_job(now=None, name="shop.jobs.scratch") for _ in range(8)]
 
     with project.manage("backwave_worker", "--concurrency", "1") as worker:
         assert [wait_for_state(job, JobState.SUCCEEDED).output for job in jobs] == [timeout] * 8
         wait_for_the_schedule(worker)
         worker.send(signal.SIGTERM)
 
-        assert exit_code(worker) == 0
-        assert not worker.said("ERROR")
+        assert wait_for_exit_code(worker) == 0
+        assert not worker.lines_with("ERROR")

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.support.processes import journal, wait_until
+from tests.support.processes import read_journal, wait_until
 from tests.worker.support import run_worker, worker
 
 pytestmark = [
@@ -29,8 +29,8 @@ def test_functions_registered_with_atexit_run(tmp_path, arguments, environment, 
     process = run_worker("--drain", *arguments, **given, **environment)
 
     assert process.code == 0
-    assert journal(file) == ["goodbye"] * processes
-    assert len(process.said("action=worker_stopped")) == processes
+    assert read_journal(file) == ["goodbye"] * processes
+    assert len(process.lines_with("action=worker_stopped")) == processes
 
 
 def test_an_order_to_stop_that_comes_then_changes_nothing(tmp_path):
@@ -38,7 +38,7 @@ def test_an_order_to_stop_that_comes_then_changes_nothing(tmp_path):
     given = {"BACKWAVE_TEST_MODULES": "tests.worker.exit_hooks", "BACKWAVE_TEST_FAREWELL": str(file)}
 
     with worker("--drain", **given, BACKWAVE_TEST_LINGERS="yes") as process:
-        wait_until(lambda: journal(file))
+        wait_until(lambda: read_journal(file))
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
@@ -52,4 +52,4 @@ def test_nothing_that_an_import_has_left_holds_up_the_exit(tmp_path, what):
 
     process = run_worker("--drain", **given, BACKWAVE_TEST_LINGERS=what)
 
-    assert process.code == 0 or (what == "object" and process.said("Timeout"))
+    assert process.code == 0 or (what == "object" and process.lines_with("Timeout"))

@@ -12,10 +12,10 @@ from django.core.management import CommandError, call_command
 
 from django_backwave.core.states import JobState
 from tests.support import processes
-from tests.support.factories import ready
-from tests.support.processes import alive, wait_until
-from tests.worker.project import FILES, Project, exit_code, noticed, workers
-from tests.worker.support import outcomes, read, started, wait_for_state
+from tests.support.factories import ready_job
+from tests.support.processes import is_alive, wait_until
+from tests.worker.project import FILES, Project, touch_until_reloaded, wait_for_exit_code, worker_pids
+from tests.worker.support import attempt_history, reload_job, start_blocking_job, wait_for_state
 
 pytestmark = [
     pytest.mark.process,
@@ -32,20 +32,20 @@ def test_a_change_starts_the_worker_anew_and_hands_back_what_ran(tmp_path):
     # The reloader itself is killed at the end: the worker below it must notice.
     with reloading_worker(module) as process:
         assert process.wait_for("action=worker_started", "edited.first")
-        held = started(tmp_path / "held", "hold_obediently")
+        held = start_blocking_job(tmp_path / "held", "hold_obediently")
 
         module.write_text(module.read_text() + "\n\n@job\ndef second(): ...\n")
 
-        wait_until(lambda: noticed(process, module), what=process)
+        wait_until(lambda: touch_until_reloaded(process, module), what=process)
         process.wait_for("action=worker_started", "edited.second")
         held.wait_for("started 2")
         held.go()
         row = wait_for_state(held.job, JobState.SUCCEEDED)
-        [first, *_, second] = [pid_of(line) for line in process.said("action=worker_started")]
+        [first, *_, second] = [pid_of(line) for line in process.lines_with("action=worker_started")]
         assert first != second
-    assert (row.failures, outcomes(held.job)) == (0, [(1, "released"), (2, "succeeded")])
-    wait_until(lambda: not alive(second), what=f"the end of process {second}")
-    assert read(held.job).output == 2
+    assert (row.failures, attempt_history(held.job)) == (0, [(1, "released"), (2, "succeeded")])
+    wait_until(lambda: not is_alive(second), what=f"the end of process {second}")
+    assert reload_job(held.job).output == 2
 
 
 @pytest.mark.parametrize("mend", ["settings", pytest.param("new module", marks=pytest.mark.extra)])
@@ -55,18 +55,18 @@ def test_it_waits_for_the_mend_of_a_project_that_cannot_be_set_up(tmp_path, mend
     (settings := tmp_path / "own_settings.py").write_text(sound)
     with reloading_worker(module, settings="own_settings") as process:
         settings.write_text(sound + "import not_written_yet\n")
-        wait_until(lambda: process.said("changed, reloading") or os.utime(module), what=process)
+        wait_until(lambda: process.lines_with("changed, reloading") or os.utime(module), what=process)
         process.wait_for("No module named 'not_written_yet'")
         process.wait_for("Waiting for the code to change")
-        assert len(process.said("Waiting for the code to change")) == 1
-        starts = len(process.said("action=worker_started"))
+        assert len(process.lines_with("Waiting for the code to change")) == 1
+        starts = len(process.lines_with("action=worker_started"))
 
         if mend == "settings":
             settings.write_text(sound)
         else:
             (tmp_path / "not_written_yet.py").touch()
 
-        wait_until(lambda: len(process.said("action=worker_started")) > starts, what=process)
+        wait_until(lambda: len(process.lines_with("action=worker_started")) > starts, what=process)
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
@@ -78,14 +78,14 @@ def test_it_waits_for_the_mend_of_a_project_that_cannot_be_set_up(tmp_path, mend
 def test_it_starts_when_the_module_is_there_that_the_jobs_failed_to_import(tmp_path, missing):
     name = missing.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
     (module := tmp_path / "edited.py").write_text(f"import {name}\n")
-    with processes.command("backwave_worker", "--reload", **environment(module)) as process:
+    with processes.running_command("backwave_worker", "--reload", **environment(module)) as process:
         process.wait_for("Waiting for the code to change")
 
         (tmp_path / missing).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / missing).touch()
 
         process.wait_for("action=worker_started")
-        assert len(process.said("No module named 'new'")) == 1
+        assert len(process.lines_with("No module named 'new'")) == 1
 
 
 #: Writes the missing module itself, as a developer might just after the import has failed.
@@ -103,7 +103,7 @@ except ImportError:
 def test_a_mend_during_the_failed_start_is_not_missed(tmp_path):
     (module := tmp_path / "edited.py").write_text(MENDED_MEANWHILE)
     with reloading_worker(module) as process:
-        assert len(process.said("No module named 'new'")) == 1
+        assert len(process.lines_with("No module named 'new'")) == 1
 
 
 #: Takes a module away after the reloader has read the names of all modules, while it sorts them.
@@ -128,14 +128,16 @@ def test_a_module_that_vanishes_does_not_end_the_reloader(tmp_path):
     with reloading_worker(module) as process:
         process.wait_for("a module has vanished")
 
-        wait_until(lambda: noticed(process, module) or process.said("KeyError"), what=process)
+        wait_until(
+            lambda: touch_until_reloaded(process, module) or process.lines_with("KeyError"), what=process
+        )
 
-        assert process.said("KeyError") == []
+        assert process.lines_with("KeyError") == []
 
 
 def test_handlers_get_edited_templates_and_modules_that_they_import_late(tmp_path):
     def output(handler):
-        job = ready(now=None, name=f"shop.jobs.{handler}", payload='{"args": [], "kwargs": {}}')
+        job = ready_job(now=None, name=f"shop.jobs.{handler}", payload='{"args": [], "kwargs": {}}')
         return wait_for_state(job, JobState.SUCCEEDED).output
 
     project = Project(tmp_path)
@@ -157,10 +159,10 @@ def test_handlers_get_edited_templates_and_modules_that_they_import_late(tmp_pat
 
         project.edit("config/lazy.py", 'TEXT = "the new module"', process)
 
-        wait_until(lambda: workers(process)[1:], what=process)
+        wait_until(lambda: worker_pids(process)[1:], what=process)
         assert output("mail") == ["new template", "the new module"]
         project.edit("locale/de/LC_MESSAGES/django.mo", "", process)
-        wait_until(lambda: workers(process)[2:], what=process)
+        wait_until(lambda: worker_pids(process)[2:], what=process)
         project.write("shop/tasks.py", "from django_backwave import job\n@job\ndef new(): ...")
         process.wait_for("action=worker_started", "shop.tasks.new")
         process.send(signal.SIGTERM)
@@ -187,15 +189,15 @@ def test_it_waits_for_migrate(tmp_path):
 
 def test_ctrl_c_returns_when_the_worker_has_stopped(tmp_path):
     with Project(tmp_path).manage("backwave_worker", "--reload", "--poll", "0.1") as process:
-        held = started(tmp_path / "held", "hold_obediently")
+        held = start_blocking_job(tmp_path / "held", "hold_obediently")
 
         os.killpg(process.pid, signal.SIGINT)
 
-        assert exit_code(process) == 0
-        assert outcomes(held.job) == [(1, "released")]
-        assert not any(map(alive, workers(process)))
+        assert wait_for_exit_code(process) == 0
+        assert attempt_history(held.job) == [(1, "released")]
+        assert not any(map(is_alive, worker_pids(process)))
         process.wait()
-        assert not process.said("Traceback")
+        assert not process.lines_with("Traceback")
 
 
 @pytest.mark.extra

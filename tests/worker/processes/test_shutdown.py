@@ -16,17 +16,17 @@ from django_backwave.core.states import JobState
 from django_backwave.worker.processes import supervisor
 from tests.support import processes
 from tests.support.databases import child_environment
-from tests.support.processes import journal, wait_until
+from tests.support.processes import read_journal, wait_until
 from tests.support.tcp_proxy import Proxy
-from tests.worker.database_servers import environment
-from tests.worker.project import FILES, Project, exit_code, workers
+from tests.worker.database_servers import server_environment
+from tests.worker.project import FILES, Project, wait_for_exit_code, worker_pids
 from tests.worker.support import (
     SETTINGS,
-    Held,
+    BlockingJob,
+    attempt_history,
     enqueue,
-    outcomes,
-    read,
-    started,
+    reload_job,
+    start_blocking_job,
     wait_for_state,
     worker,
 )
@@ -50,7 +50,7 @@ alone_or_supervised = pytest.mark.parametrize("form", [[], ["--processes", "1"]]
 
 
 def program_in(folder):
-    return int(wait_until(lambda: journal(folder / "program"))[0])
+    return int(wait_until(lambda: read_journal(folder / "program"))[0])
 
 
 @pytest.mark.parametrize(
@@ -65,23 +65,23 @@ def program_in(folder):
 @pytest.mark.parametrize("stop", [signal.SIGHUP, pytest.param(signal.SIGQUIT, marks=EXTRA)])
 def test_no_signal_to_the_whole_group_costs_a_job(tmp_path, form, stop):
     with Project(tmp_path).manage("backwave_worker", "--poll", "0.1", *form) as process:
-        held = started(tmp_path / "held", "hold_obediently")
-        wait_until(lambda: "--with" not in form or process.said("serving"))
-        wait_until(lambda: "--processes" not in form or len(process.said("action=worker_started")) == 2)
+        held = start_blocking_job(tmp_path / "held", "hold_obediently")
+        wait_until(lambda: "--with" not in form or process.lines_with("serving"))
+        wait_until(lambda: "--processes" not in form or len(process.lines_with("action=worker_started")) == 2)
         for number in (signal.SIGUSR1, signal.SIGUSR2):
             os.killpg(process.pid, number)
         job = enqueue("run_program", tmp_path)
-        assert processes.alive(program_in(tmp_path))
+        assert processes.is_alive(program_in(tmp_path))
 
         os.killpg(process.pid, stop)
         process.wait_for("action=worker_stopping")
         held.go()
-        assert exit_code(process) == 0
-        assert not process.said("action=child_died") + process.said("action=child_not_started")
+        assert wait_for_exit_code(process) == 0
+        assert not process.lines_with("action=child_died") + process.lines_with("action=child_not_started")
 
-    assert outcomes(job) == [(1, "released")]
-    assert (read(job).failures, read(held.job).failures) == (0, 0)
-    assert read(held.job).job_state is not JobState.RUNNING
+    assert attempt_history(job) == [(1, "released")]
+    assert (reload_job(job).failures, reload_job(held.job).failures) == (0, 0)
+    assert reload_job(held.job).job_state is not JobState.RUNNING
 
 
 def test_a_signal_that_the_project_handles_or_ignores_stays_its_own(tmp_path):
@@ -107,20 +107,23 @@ signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup does
 @alone_or_supervised
 def test_a_second_sigterm_spares_a_last_attempt_and_only_that(tmp_path, form):
     with worker("--poll", "0.1", *form) as process:
-        last, other = started(tmp_path / "last", max_attempts=1), started(tmp_path / "other")
-        wait_until(lambda: read(other.job).started_at)
-        wait_until(lambda: process.send(signal.SIGTERM) or process.said("action=signal_ignored"))
+        last, other = (
+            start_blocking_job(tmp_path / "last", max_attempts=1),
+            start_blocking_job(tmp_path / "other"),
+        )
+        wait_until(lambda: reload_job(other.job).started_at)
+        wait_until(lambda: process.send(signal.SIGTERM) or process.lines_with("action=signal_ignored"))
         last.go()
         wait_for_state(last.job, JobState.SUCCEEDED)
 
-        process.insist(signal.SIGTERM)
+        process.send_until_exit(signal.SIGTERM)
         assert process.wait() == 128 + signal.SIGTERM
 
 
 def test_a_second_ctrl_c_spares_nothing(tmp_path):
     with worker("--poll", "0.1", "--shutdown-timeout", "600") as process:
-        started(tmp_path / "last", max_attempts=1)
-        process.insist(signal.SIGINT)
+        start_blocking_job(tmp_path / "last", max_attempts=1)
+        process.send_until_exit(signal.SIGINT)
         assert process.wait() == 128 + signal.SIGINT
 
 
@@ -137,7 +140,7 @@ def test_a_program_that_dies_of_sigterm_is_a_failure_only_outside_a_stop(tmp_pat
             os.kill(pid, signal.SIGTERM)
         assert process.wait() == 0
 
-    assert (read(job).job_state, outcomes(job)) == (JobState.READY, [(1, "released")])
+    assert (reload_job(job).job_state, attempt_history(job)) == (JobState.READY, [(1, "released")])
 
 
 def test_a_program_that_ends_otherwise_during_a_stop_is_a_failure(tmp_path):
@@ -149,13 +152,13 @@ def test_a_program_that_ends_otherwise_during_a_stop_is_a_failure(tmp_path):
         os.kill(program, signal.SIGKILL)
         assert process.wait() == 0
 
-    assert outcomes(job) == [(1, "failed")]
+    assert attempt_history(job) == [(1, "failed")]
 
 
 def test_what_a_handler_prints_reaches_a_pipe_at_once():
     enqueue("say_and_sleep")
     variables = child_environment(DJANGO_SETTINGS_MODULE=SETTINGS) | {"PYTHONUNBUFFERED": ""}
-    command = [sys.executable, str(processes.MANAGE), "backwave_worker"]
+    command = [sys.executable, str(processes.MANAGE_PY), "backwave_worker"]
     with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE) as process:
         try:
             os.set_blocking(process.stdout.fileno(), False)
@@ -166,7 +169,7 @@ def test_what_a_handler_prints_reaches_a_pipe_at_once():
 
 def stop_cleanly(process):
     process.send(signal.SIGTERM)
-    assert exit_code(process) == 0
+    assert wait_for_exit_code(process) == 0
 
 
 def test_the_default_stop_is_planned_to_end_before_a_hosts_kill_at_the_thirtieth_second():
@@ -182,17 +185,17 @@ def test_a_stop_hands_back_what_has_stopped_and_shows_where_the_rest_is_stuck(tm
     }
     arguments = ("--poll", "0.1", "--shutdown-timeout", "0", *form)
     with worker(*arguments, **LONG_GRACE, **lingers if form else {}) as process:
-        obedient = Held(tmp_path / "job", "hold_obediently").job
+        obedient = BlockingJob(tmp_path / "job", "hold_obediently").job
         jobs = [obedient, enqueue("hang_in_a_runner"), deaf := enqueue("sleep_for_ever")]
-        wait_until(lambda: all(read(job).started_at for job in jobs))
+        wait_until(lambda: all(reload_job(job).started_at for job in jobs))
         stop_cleanly(process)
 
     released = [(1, "released")]
-    assert [outcomes(job) for job in jobs] == [released, released, released if form else []]
-    assert read(deaf).cause == (CUT_OFF_MESSAGE if form else SHUTDOWN_CAUSE)
-    assert process.said("action=handler_stuck", f"job={deaf.pk}", "Its stack")
-    assert process.said("handlers.py", "in sleep_for_ever")
-    assert not process.said("action=hand_back_failed")
+    assert [attempt_history(job) for job in jobs] == [released, released, released if form else []]
+    assert reload_job(deaf).cause == (CUT_OFF_MESSAGE if form else SHUTDOWN_CAUSE)
+    assert process.lines_with("action=handler_stuck", f"job={deaf.pk}", "Its stack")
+    assert process.lines_with("handlers.py", "in sleep_for_ever")
+    assert not process.lines_with("action=hand_back_failed")
 
 
 def test_under_call_command_a_handler_outlives_its_worker_so_no_shutdown_is_recorded():
@@ -207,13 +210,13 @@ call_command("backwave_worker", "--poll", "0.1", "--shutdown-timeout", "0")
     variables = child_environment(DJANGO_SETTINGS_MODULE=SETTINGS)
     process = processes.Process([sys.executable, "-c", script], variables)
     try:
-        wait_until(lambda: read(deaf).started_at, what=process)
+        wait_until(lambda: reload_job(deaf).started_at, what=process)
         process.send(signal.SIGTERM)
         process.wait_for("action=worker_stopped", "stuck=1")
     finally:
         process.end()
 
-    assert (read(deaf).job_state, read(deaf).cause) == (JobState.RUNNING, "")
+    assert (reload_job(deaf).job_state, reload_job(deaf).cause) == (JobState.RUNNING, "")
 
 
 def test_a_supervisor_waits_past_the_time_to_stop_for_a_database_that_is_only_slow(tmp_path):
@@ -237,17 +240,19 @@ connection_created.connect(log_in_slowly)
     (project := Project(tmp_path)).write("shop/models.py", slow_logins)
     arguments = ("--processes", "1", "--shutdown-timeout", "0")
     with project.manage("backwave_worker", *arguments, **REAL, **LONG_GRACE) as process:
-        held = started(tmp_path / "job", max_attempts=1)
+        held = start_blocking_job(tmp_path / "job", max_attempts=1)
         stop_cleanly(process)
 
-    assert (read(held.job).job_state, outcomes(held.job)) == (JobState.READY, [(1, "released")])
-    assert not process.said("action=hand_back_failed")
+    assert (reload_job(held.job).job_state, attempt_history(held.job)) == (JobState.READY, [(1, "released")])
+    assert not process.lines_with("action=hand_back_failed")
 
 
 @pytest.mark.only_on("postgres")
 @alone_or_supervised
 @pytest.mark.parametrize("fault", ["hold", pytest.param("cut", marks=EXTRA)])
-def test_a_stop_does_not_wait_for_a_database_that_is_out_of_reach(tmp_path, server, own, form, fault):
+def test_a_stop_does_not_wait_for_a_database_that_is_out_of_reach(
+    tmp_path, server, server_alias, form, fault
+):
     """Each wait for the database is made longer than the test's patience."""
     endless_waits = """
 from django_backwave.worker.processes import dead_workers, supervisor
@@ -259,12 +264,12 @@ supervisor.MAX_JOB_RELEASE_SECONDS = dead_workers.UNRESPONSIVE_SECONDS = 600
     arguments = ("backwave_worker", "--shutdown-timeout", "0", *form)
     with (
         Proxy(server.port) as proxy,
-        project.manage(*arguments, **REAL, **options, **environment(server, proxy.port)) as process,
+        project.manage(*arguments, **REAL, **options, **server_environment(server, proxy.port)) as process,
     ):
-        started(tmp_path / "obedient", "hold_obediently", using=own)
-        started(tmp_path / "deaf", using=own)
+        start_blocking_job(tmp_path / "obedient", "hold_obediently", using=server_alias)
+        start_blocking_job(tmp_path / "deaf", using=server_alias)
         getattr(proxy, fault)()
         stop_cleanly(process)
-        assert not any(map(processes.alive, workers(process)))
+        assert not any(map(processes.is_alive, worker_pids(process)))
 
-    assert bool(process.said("WARNING", "action=hand_back_failed")) == bool(form)
+    assert bool(process.lines_with("WARNING", "action=hand_back_failed")) == bool(form)

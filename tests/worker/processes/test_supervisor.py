@@ -27,16 +27,16 @@ from django_backwave.worker.processes.dead_workers import DeadWorkers
 from django_backwave.worker.processes.supervisor import Supervisor
 from tests.support import processes
 from tests.support.databases import child_environment
-from tests.support.factories import claimed, ready, row
-from tests.support.processes import alive, journal, wait_until
-from tests.worker.project import noticed
+from tests.support.factories import claimed_job, job_row, ready_job
+from tests.support.processes import is_alive, read_journal, wait_until
+from tests.worker.project import touch_until_reloaded
 from tests.worker.support import (
     SETTINGS,
-    Held,
+    BlockingJob,
+    attempt_history,
     enqueue,
     enqueue_many,
-    outcomes,
-    read,
+    reload_job,
     run_worker,
     wait_for_state,
 )
@@ -58,7 +58,7 @@ UNRULY = {"BACKWAVE_TEST_MODULES": "tests.worker.supervisor_handlers"}
 def supervised(*arguments, children=2, **environment):
     """Run a worker with children, and wait until all of them have started."""
     arguments = ("backwave_worker", *(arguments or TWO))
-    with processes.command(*arguments, DJANGO_SETTINGS_MODULE=SETTINGS, **environment) as process:
+    with processes.running_command(*arguments, DJANGO_SETTINGS_MODULE=SETTINGS, **environment) as process:
         wait_until(lambda: len(pids(process)) >= children or not process.running, what=process)
         assert process.running, process
         yield process
@@ -66,12 +66,15 @@ def supervised(*arguments, children=2, **environment):
 
 def pids(process):
     """Return the processes of all workers that have started so far, in order."""
-    return [int(re.search(r"worker=[^:]+:(\d+):", line)[1]) for line in process.said("action=worker_started")]
+    return [
+        int(re.search(r"worker=[^:]+:(\d+):", line)[1])
+        for line in process.lines_with("action=worker_started")
+    ]
 
 
 def unruly(handler, *args, **options):
     payload = json.dumps({"args": args, "kwargs": {}})
-    return ready(now=None, name=f"tests.worker.supervisor_handlers.{handler}", payload=payload, **options)
+    return ready_job(now=None, name=f"tests.worker.supervisor_handlers.{handler}", payload=payload, **options)
 
 
 def waiting_for_the_lock(cursor):
@@ -93,7 +96,7 @@ def started_in(held):
 def test_children_are_workers_and_stop_in_order(tmp_path):
     """G11: what they hold goes back at the price of no failure."""
     with supervised(*TWO, "--shutdown-timeout", "0.2") as process:
-        held = [Held(tmp_path / str(n), "hold_obediently") for n in range(2)]
+        held = [BlockingJob(tmp_path / str(n), "hold_obediently") for n in range(2)]
         for each in held:
             each.wait_for("started 1")
         children = pids(process)
@@ -103,19 +106,19 @@ def test_children_are_workers_and_stop_in_order(tmp_path):
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
-    assert [outcomes(each.job) for each in held] == [[(1, "released")]] * 2
-    assert {read(each.job).failures for each in held} == {0}
-    assert process.said("action=supervisor_stopping", "reason=SIGTERM", "children=2")
-    assert process.said("action=supervisor_stopped", "code=0")
-    assert not process.said("action=child_died")
-    assert not [pid for pid in children if alive(pid)]
+    assert [attempt_history(each.job) for each in held] == [[(1, "released")]] * 2
+    assert {reload_job(each.job).failures for each in held} == {0}
+    assert process.lines_with("action=supervisor_stopping", "reason=SIGTERM", "children=2")
+    assert process.lines_with("action=supervisor_stopped", "code=0")
+    assert not process.lines_with("action=child_died")
+    assert not [pid for pid in children if is_alive(pid)]
     assert Worker.objects.count() == 0
 
 
 def test_a_signal_to_every_process_is_one_order(tmp_path):
     """As Ctrl-C sends it, and systemd by default: no child takes it for the second one."""
     with supervised(*TWO, "--shutdown-timeout", "0.2") as process:
-        held = Held(tmp_path / "job", "hold_obediently")
+        held = BlockingJob(tmp_path / "job", "hold_obediently")
         held.wait_for("started 1")
 
         for pid in (process.pid, *pids(process)):
@@ -123,50 +126,50 @@ def test_a_signal_to_every_process_is_one_order(tmp_path):
             os.kill(pid, signal.SIGTERM)  # a wrapper may pass on what it gets
         assert process.wait() == 0
 
-    assert outcomes(held.job) == [(1, "released")]
-    assert not process.said("action=worker_killed")
+    assert attempt_history(held.job) == [(1, "released")]
+    assert not process.lines_with("action=worker_killed")
 
 
 def test_a_second_signal_kills_all(tmp_path):
     with supervised() as process:
-        held = Held(tmp_path / "job")
+        held = BlockingJob(tmp_path / "job")
         held.wait_for("started 1")
         process.send(signal.SIGINT)
         process.wait_for("action=supervisor_stopping", "reason=SIGINT")
-        process.insist(signal.SIGINT)
+        process.send_until_exit(signal.SIGINT)
         assert process.wait() == 128 + signal.SIGINT
-        wait_until(lambda: not [pid for pid in pids(process) if alive(pid)])
+        wait_until(lambda: not [pid for pid in pids(process) if is_alive(pid)])
 
-    assert process.said("action=worker_killed", "reason=second_signal")
-    assert read(held.job).job_state is JobState.RUNNING
+    assert process.lines_with("action=worker_killed", "reason=second_signal")
+    assert reload_job(held.job).job_state is JobState.RUNNING
 
 
 def test_what_a_deaf_handler_held_is_handed_back_once_its_process_has_ended():
     """G11: only the end of the process proves that the handler has stopped."""
     with supervised(*ONE, "--shutdown-timeout", "0.1", children=1) as process:
         deaf = enqueue("sleep_for_ever")
-        wait_until(lambda: read(deaf).started_at)
+        wait_until(lambda: reload_job(deaf).started_at)
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
-    row = read(deaf)
+    row = reload_job(deaf)
     assert (row.job_state, row.failures, row.worker) == (JobState.READY, 0, "")
-    assert outcomes(deaf) == [(1, "released")]
-    assert process.said("action=handler_stuck", "until the supervisor hands it back")
-    assert process.said("action=released_after_end", f"job={deaf.pk}", "attempt=1", "next=ready")
+    assert attempt_history(deaf) == [(1, "released")]
+    assert process.lines_with("action=handler_stuck", "until the supervisor hands it back")
+    assert process.lines_with("action=released_after_end", f"job={deaf.pk}", "attempt=1", "next=ready")
 
 
 def test_a_handler_that_is_cut_off_before_its_first_heartbeat_has_its_row(tmp_path):
     arguments = (*TWO, "--shutdown-timeout", "0", "--lease", "3000")
     with supervised(*arguments, BACKWAVE_TEST_BEAT_EVERY="1000") as process:
         wait_until(lambda: Worker.objects.count() == 2)  # both have had their only heartbeat
-        held = Held(tmp_path / "job")
+        held = BlockingJob(tmp_path / "job")
         held.wait_for("started 1")
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
-    assert (read(held.job).job_state, read(held.job).failures) == (JobState.READY, 0)
-    assert outcomes(held.job) == [(1, "released")]
+    assert (reload_job(held.job).job_state, reload_job(held.job).failures) == (JobState.READY, 0)
+    assert attempt_history(held.job) == [(1, "released")]
 
 
 def test_children_are_recycled_after_so_many_jobs_and_nothing_is_lost(tmp_path):
@@ -175,9 +178,9 @@ def test_children_are_recycled_after_so_many_jobs_and_nothing_is_lost(tmp_path):
     process = run_worker(*TWO, "--drain", "--concurrency", "2", "--max-jobs", "6")
 
     assert process.code == 0, process
-    assert sorted(journal(tmp_path / "journal"), key=int) == [str(n) for n in range(20)]
+    assert sorted(read_journal(tmp_path / "journal"), key=int) == [str(n) for n in range(20)]
     # Of the last eight jobs each child may get four.
-    assert len(process.said("action=child_ended", "recycled=True")) >= 2
+    assert len(process.lines_with("action=child_ended", "recycled=True")) >= 2
     assert set(Job.objects.values_list("state", "failures")) == {(JobState.SUCCEEDED.value, 0)}
 
 
@@ -193,20 +196,20 @@ def test_a_child_that_has_grown_is_recycled_after_what_runs(tmp_path):
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
-    assert not process.said("action=child_died")
-    assert outcomes(big) == [(1, "succeeded")]
+    assert not process.lines_with("action=child_died")
+    assert attempt_history(big) == [(1, "succeeded")]
 
 
 def test_why_names_the_job_that_keeps_a_worker_from_being_recycled(tmp_path):
     arguments = ("--processes", "1", "--max-memory", "150", "--poll", "0.1")
     with supervised(*arguments, children=1, **UNRULY) as process:
-        long = Held(tmp_path / "long")
+        long = BlockingJob(tmp_path / "long")
         long.wait_for("started 1")
         unruly("hoard", 200)
         process.wait_for("action=memory_reached")
         wait_until(lambda: Worker.objects.get().concurrency == 1)
         waiting = enqueue("write", tmp_path / "journal", "mail")
-        wait_until(lambda: read(long.job).started_at)
+        wait_until(lambda: reload_job(long.job).started_at)
 
         [said] = why(waiting.pk).reasons
         assert (said.code, said.values["job"]) == ("slots-busy", str(long.job.pk))
@@ -227,10 +230,10 @@ def test_children_repeat_the_supervisors_command_line(tmp_path):
     finally:
         process.end()
 
-    assert len(process.said("action=worker_started")) == 2
-    assert len(process.said("action=child_ended", "recycled=False")) == 2
-    assert len(process.said("import time:", "django_backwave.worker.processes.supervisor")) == 3
-    assert journal(tmp_path / "journal") == ["done"]
+    assert len(process.lines_with("action=worker_started")) == 2
+    assert len(process.lines_with("action=child_ended", "recycled=False")) == 2
+    assert len(process.lines_with("import time:", "django_backwave.worker.processes.supervisor")) == 3
+    assert read_journal(tmp_path / "journal") == ["done"]
 
 
 @pytest.mark.extra
@@ -245,18 +248,18 @@ def test_a_change_of_code_starts_all_anew(tmp_path):
     }
     with supervised(*TWO, "--reload", **environment) as process:
         before = pids(process)
-        held = Held(tmp_path / "held", "hold_obediently")
+        held = BlockingJob(tmp_path / "held", "hold_obediently")
         held.wait_for("started 1")
         module.write_text(module.read_text() + "\n\n@job\ndef second(): ...\n")
 
-        wait_until(lambda: noticed(process, module), what=process)
+        wait_until(lambda: touch_until_reloaded(process, module), what=process)
         new = ("action=worker_started", "edited.second")
-        wait_until(lambda: len(process.said(*new)) == 2, what=process)
+        wait_until(lambda: len(process.lines_with(*new)) == 2, what=process)
         held.wait_for("started 2")
         held.go()
-        assert not [pid for pid in before if alive(pid)]
-    assert outcomes(held.job)[0] == (1, "released")
-    wait_until(lambda: not [pid for pid in pids(process) if alive(pid)])
+        assert not [pid for pid in before if is_alive(pid)]
+    assert attempt_history(held.job)[0] == (1, "released")
+    wait_until(lambda: not [pid for pid in pids(process) if is_alive(pid)])
 
 
 # Deaths.
@@ -265,9 +268,9 @@ def test_a_change_of_code_starts_all_anew(tmp_path):
 def test_a_killed_childs_job_runs_again_long_before_its_lease_ends(tmp_path):
     """G2, G6: its death proves that its code has stopped."""
     with supervised() as process:
-        held = Held(tmp_path / "job", "hold_the_first")
+        held = BlockingJob(tmp_path / "job", "hold_the_first")
         killed = started_in(held)
-        end = read(held.job).lease_expires_at
+        end = reload_job(held.job).lease_expires_at
         os.kill(killed, signal.SIGKILL)
 
         row = wait_for_state(held.job, JobState.SUCCEEDED)
@@ -277,8 +280,8 @@ def test_a_killed_childs_job_runs_again_long_before_its_lease_ends(tmp_path):
         wait_until(lambda: not Worker.objects.filter(pid=killed).exists())
 
     assert (row.attempt, row.failures) == (2, 1)
-    assert outcomes(held.job) == [(1, "abandoned"), (2, "succeeded")]
-    assert process.said("action=lease_expired", f"job={held.job.pk}", "attempt=1", "next=ready")
+    assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
+    assert process.lines_with("action=lease_expired", f"job={held.job.pk}", "attempt=1", "next=ready")
 
 
 def test_a_job_that_ends_its_process_without_an_order_has_failed():
@@ -288,7 +291,7 @@ def test_a_job_that_ends_its_process_without_an_order_has_failed():
         wait_for_state(poison, JobState.DEAD_LETTERED)
         process.wait_for("action=child_died", "code=0")
 
-    assert outcomes(poison) == [(1, "abandoned")]
+    assert attempt_history(poison) == [(1, "abandoned")]
 
 
 def test_a_drain_goes_on_after_a_death(tmp_path):
@@ -297,8 +300,8 @@ def test_a_drain_goes_on_after_a_death(tmp_path):
     process = run_worker(*TWO, "--drain")
 
     assert process.code == 0, process
-    assert read(poison).job_state is JobState.DEAD_LETTERED
-    assert outcomes(poison) == [(1, "abandoned"), (2, "abandoned")]
+    assert reload_job(poison).job_state is JobState.DEAD_LETTERED
+    assert attempt_history(poison) == [(1, "abandoned"), (2, "abandoned")]
 
 
 @contextmanager
@@ -332,7 +335,7 @@ def test_a_claim_that_commits_after_its_childs_death_is_found(tmp_path):
         process.wait_for("action=lease_expired", f"job={job.pk}", "attempt=1", "next=ready")
 
     assert (row.attempt, row.failures) == (2, 1)
-    assert journal(tmp_path / "journal") == ["done"], "the first attempt has never begun"
+    assert read_journal(tmp_path / "journal") == ["done"], "the first attempt has never begun"
 
 
 @pytest.mark.only_on("sqlite", "mysql")
@@ -349,7 +352,7 @@ def test_a_child_that_is_killed_within_its_claim_has_taken_nothing(tmp_path):
         process.wait_for("action=child_died", "signal=SIGKILL")
 
     assert (row.attempt, row.failures) == (1, 0)
-    assert journal(tmp_path / "journal") == ["done"]
+    assert read_journal(tmp_path / "journal") == ["done"]
 
 
 # Starts.
@@ -360,10 +363,10 @@ def test_a_first_child_that_does_not_start_ends_all():
     process = run_worker(*TWO, BACKWAVE_TEST_MODULES="tests.worker.failing_import")
 
     assert process.code == 1
-    assert len(process.said("this module is broken")) >= 1
-    assert len(process.said("'tests.worker.failing_import'", "failed while it was imported")) == 1
-    assert process.said("CRITICAL", "action=child_not_started", "code=1", "it is not tried again")
-    assert not process.said("action=worker_started")
+    assert len(process.lines_with("this module is broken")) >= 1
+    assert len(process.lines_with("'tests.worker.failing_import'", "failed while it was imported")) == 1
+    assert process.lines_with("CRITICAL", "action=child_not_started", "code=1", "it is not tried again")
+    assert not process.lines_with("action=worker_started")
 
 
 @pytest.mark.extra
@@ -380,7 +383,7 @@ def test_a_child_that_cannot_start_again_is_tried_ever_more_slowly_until_it_can(
         unfit.unlink()
 
         wait_until(lambda: len(pids(process)) == 3, what=process)
-        assert alive(second)
+        assert is_alive(second)
         done = enqueue("write", tmp_path / "journal", "done")
         wait_for_state(done, JobState.SUCCEEDED)
 
@@ -389,7 +392,7 @@ def test_more_memory_than_allowed_before_the_first_job_is_refused():
     process = run_worker("--max-memory", "5")
 
     assert process.code == 1
-    assert process.said(
+    assert process.lines_with(
         "CommandError: --max-memory 5 is too little: this process has", "before its first job"
     )
 
@@ -419,8 +422,8 @@ def test_without_the_option_there_is_no_supervisor_and_a_worker_ends_when_it_has
     process = run_worker("--max-memory", "150", "--poll", "0.1", **UNRULY)
 
     assert process.code == 0
-    assert read(big).output == process.pid
-    assert not process.said("action=supervisor")
+    assert reload_job(big).output == process.pid
+    assert not process.lines_with("action=supervisor")
 
 
 # The supervisor's own death.
@@ -429,18 +432,18 @@ def test_without_the_option_there_is_no_supervisor_and_a_worker_ends_when_it_has
 def test_no_child_outlives_a_killed_supervisor(tmp_path):
     """None goes on claiming, and what they held goes back."""
     with supervised(*TWO, "--shutdown-timeout", "0.2") as process:
-        held = Held(tmp_path / "job", "hold_obediently")
+        held = BlockingJob(tmp_path / "job", "hold_obediently")
         held.wait_for("started 1")
         children = pids(process)
 
         process.send(signal.SIGKILL)
         assert process.wait() == -signal.SIGKILL
-        wait_until(lambda: not [pid for pid in children if alive(pid)])
+        wait_until(lambda: not [pid for pid in children if is_alive(pid)])
         late = enqueue("write", tmp_path / "journal", "late")
 
-    assert len(process.said("action=worker_stopped")) == 2
-    assert outcomes(held.job) == [(1, "released")]
-    assert read(late).job_state is JobState.READY
+    assert len(process.lines_with("action=worker_stopped")) == 2
+    assert attempt_history(held.job) == [(1, "released")]
+    assert reload_job(late).job_state is JobState.READY
 
 
 # In this process: the supervisor alone, with children that are no workers.
@@ -460,7 +463,7 @@ def supervising(code, number=1, **options):
         yield one, codes
     finally:
         one.stop()
-        thread.join(processes.PATIENCE)
+        thread.join(processes.WAIT_TIMEOUT)
 
 
 def test_a_child_that_hears_no_order_is_killed(monkeypatch, caplog):
@@ -488,7 +491,7 @@ def test_a_child_that_makes_no_progress_may_end_what_has_a_longer_lease(monkeypa
     """C code that keeps the interpreter to itself is given one, and killed it would begin anew, for ever."""
     monkeypatch.setattr(supervisor, "FROZEN_GRACE_SECONDS", 0.1)
     monkeypatch.setattr(supervisor, "HUNG_AFTER_SECONDS", 0.1)
-    claimed(worker="host:1:busy", lease=600.0, now=None)
+    claimed_job(worker="host:1:busy", lease=600.0, now=None)
     with supervising("line.send(b'started host:1:busy\\n'); time.sleep(1); sys.exit(7)", lease=0.1):
         wait_until(lambda: "action=child_died worker=host:1:busy" in caplog.text)
     assert "action=child_died worker=host:1:busy code=7" in caplog.text
@@ -499,7 +502,7 @@ def test_what_a_dead_child_held_is_settled_after_an_outage_of_any_length(monkeyp
     monkeypatch.setattr(
         dead_workers, "configure_worker_connection", lambda *_, **__: None
     )  # this thread's is the tests'
-    job = claimed(worker="host:1:dead", lease=3600.0, now=None)
+    job = claimed_job(worker="host:1:dead", lease=3600.0, now=None)
     left = DeadWorkers(using="default", lease=60.0, jitter=lambda: 0.0)
     left.add("host:1:dead", 0.0, ordered=False)
     with monkeypatch.context() as outage:
@@ -509,7 +512,7 @@ def test_what_a_dead_child_held_is_settled_after_an_outage_of_any_length(monkeyp
 
     left.end_due_leases(63.0)
 
-    assert row(job).job_state is JobState.READY
+    assert job_row(job).job_state is JobState.READY
 
 
 def test_deaths_in_a_row_are_counted(monkeypatch, caplog):

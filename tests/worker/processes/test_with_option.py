@@ -14,11 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from django_backwave.core.states import JobState
-from tests.support.factories import ready
-from tests.support.processes import alive, wait_until
+from tests.support.factories import ready_job
+from tests.support.processes import is_alive, wait_until
 from tests.support.report import NEEDS_LINUX
-from tests.worker.project import FILES, Project, exit_code, workers
-from tests.worker.support import outcomes, started, wait_for_state
+from tests.worker.project import FILES, Project, wait_for_exit_code, worker_pids
+from tests.worker.support import attempt_history, start_blocking_job, wait_for_state
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
@@ -43,15 +43,19 @@ def program(process):
 
 def test_ctrl_c_stops_both(project):
     with project.serving("--reload", "--with", project.runserver) as process:
-        pids = [int(project.get()), *workers(process)]
+        pids = [int(project.get()), *worker_pids(process)]
 
         os.killpg(process.pid, signal.SIGINT)
 
-        assert exit_code(process) == 0
-        assert not any(map(alive, pids))
+        assert wait_for_exit_code(process) == 0
+        assert not any(map(is_alive, pids))
         process.wait()
-        assert process.said("action=worker_stopped")
-        assert not process.said("Traceback") + process.said("CRITICAL") + process.said("likely_mistake")
+        assert process.lines_with("action=worker_stopped")
+        assert (
+            not process.lines_with("Traceback")
+            + process.lines_with("CRITICAL")
+            + process.lines_with("likely_mistake")
+        )
 
 
 @pytest.mark.parametrize(
@@ -65,7 +69,7 @@ def test_at_sigterm_requests_and_jobs_are_finished_side_by_side(project, tmp_pat
         command = shlex.quote(str(project.write("start.sh", text, mode=0o755)))
     path = os.environ["PATH"] if sys.prefix == sys.base_prefix else os.defpath
     with ThreadPoolExecutor() as pool, project.serving("--with", command, PATH=path) as process:
-        held, answer = started(tmp_path / "held"), pool.submit(project.get, "slow")
+        held, answer = start_blocking_job(tmp_path / "held"), pool.submit(project.get, "slow")
         wait_until((project.folder / "asked").exists)
 
         process.send(signal.SIGTERM)
@@ -73,12 +77,12 @@ def test_at_sigterm_requests_and_jobs_are_finished_side_by_side(project, tmp_pat
         process.wait_for("Handling signal: term")  # while the job still runs
         held.go()
         process.wait_for("action=worker_stopped")
-        wait_until(lambda: not any(map(alive, workers(process))))
-        assert not process.said("action=supervisor_stopped")
+        wait_until(lambda: not any(map(is_alive, worker_pids(process))))
+        assert not process.lines_with("action=supervisor_stopped")
         project.write("answer", "")
-        assert exit_code(process) == 0
+        assert wait_for_exit_code(process) == 0
         assert not project.is_listening
-        assert (answer.result(), outcomes(held.job)) == ("finished", [(1, "succeeded")])
+        assert (answer.result(), attempt_history(held.job)) == ("finished", [(1, "succeeded")])
 
 
 @both_ways
@@ -86,13 +90,13 @@ def test_when_a_program_ends_the_workers_and_the_other_programs_stop_cleanly(pro
     ending = "sh -c 'until test -e end; do sleep 0.1; done; exit 7'"
     arguments = ["--with", SLEEPER, "--with", ending, "--shutdown-timeout", "0", *way]
     with project.manage("backwave_worker", *arguments) as process:
-        held = started(tmp_path / "held", "hold_obediently")
+        held = start_blocking_job(tmp_path / "held", "hold_obediently")
 
         project.write("end", "")
 
-        assert exit_code(process) == 7
-        assert outcomes(held.job) == [(1, "released")]
-        assert not any(map(alive, [program(process), *workers(process)]))
+        assert wait_for_exit_code(process) == 7
+        assert attempt_history(held.job) == [(1, "released")]
+        assert not any(map(is_alive, [program(process), *worker_pids(process)]))
         process.wait_for("CRITICAL action=companion_ended program=sh code=7")
 
 
@@ -100,20 +104,20 @@ def test_a_port_that_is_taken(project):
     taken = socket.create_server(("127.0.0.1", project.port))
     with taken, project.manage("backwave_worker", "--with", project.runserver) as process:
         assert process.wait() == 1
-        assert process.said("That port is already in use")
-        assert process.said("action=companion_ended program=runserver code=1")
-        assert len(process.said("kind=workers_not_reloaded", "Add --reload")) == 1
+        assert process.lines_with("That port is already in use")
+        assert process.lines_with("action=companion_ended program=runserver code=1")
+        assert len(process.lines_with("kind=workers_not_reloaded", "Add --reload")) == 1
 
 
 def test_a_worker_that_dies_is_replaced_and_the_site_stays_up(project):
     with project.serving("--processes", "2", "--with", project.gunicorn) as process:
         server = project.get()
 
-        os.kill(workers(process)[0], signal.SIGKILL)
+        os.kill(worker_pids(process)[0], signal.SIGKILL)
 
-        wait_until(lambda: len(workers(process)) == 3, what=process)
+        wait_until(lambda: len(worker_pids(process)) == 3, what=process)
         assert project.get() == server
-        assert len(process.said("Listening at")) == 1
+        assert len(process.lines_with("Listening at")) == 1
 
 
 def test_all_shards_have_one_program_which_stays_although_one_is_away(project, tmp_path):
@@ -125,29 +129,29 @@ def test_all_shards_have_one_program_which_stays_although_one_is_away(project, t
     with project.manage("backwave_worker", "--shard", "all", "--with", SLEEPER, **environment) as process:
         process.wait_for("action=worker_started", "database=default")
         process.wait_for("action=child_not_started", "shard=away")
-        assert alive(program(process))
+        assert is_alive(program(process))
 
         process.send(signal.SIGTERM)
 
-        assert exit_code(process) == 0
-        assert not alive(program(process))
-        assert len(process.said("program ")) == 1
+        assert wait_for_exit_code(process) == 0
+        assert not is_alive(program(process))
+        assert len(process.lines_with("program ")) == 1
 
 
 def test_without_a_database_nothing_starts(project, tmp_path):
     away = {"BACKWAVE_TEST_DATABASE_NAME": str(tmp_path / "no folder" / "away.sqlite3")}
     with project.manage("backwave_worker", "--with", SLEEPER, **away) as process:
         assert process.wait() == 1
-        assert process.said("cannot be reached")
-        assert not process.said("program ")
+        assert process.lines_with("cannot be reached")
+        assert not process.lines_with("program ")
 
 
 @pytest.mark.extra
 def test_the_program_ends_if_no_worker_can_start(project):
     project.write("shop/jobs.py", "def broken(")
     with project.manage("backwave_worker", "--with", SLEEPER) as process:
-        assert exit_code(process) == 1
-        assert not alive(program(process))
+        assert wait_for_exit_code(process) == 1
+        assert not is_alive(program(process))
 
 
 @on_linux
@@ -160,7 +164,7 @@ def test_the_program_gets_sigterm_if_the_command_is_killed(project, way):
         process.send(signal.SIGKILL)
 
         process.wait_for("got SIGTERM")
-        wait_until(lambda: not any(map(alive, workers(process))))
+        wait_until(lambda: not any(map(is_alive, worker_pids(process))))
 
 
 @on_linux
@@ -169,10 +173,10 @@ def test_a_second_signal_kills_the_program_with_its_children(project):
     with project.manage("backwave_worker", "--with", DEAF) as process:
         pid = program(process)
 
-        process.insist(signal.SIGTERM)
+        process.send_until_exit(signal.SIGTERM)
 
         assert process.code == 128 + signal.SIGTERM
-        wait_until(lambda: not alive(pid))
+        wait_until(lambda: not is_alive(pid))
 
 
 @on_linux
@@ -188,8 +192,8 @@ def test_a_program_that_ignores_sigterm_is_killed_in_the_end(project):
 
         process.send(signal.SIGTERM)
 
-        assert exit_code(process) == 1
-        wait_until(lambda: not alive(pid))
+        assert wait_for_exit_code(process) == 1
+        wait_until(lambda: not is_alive(pid))
         process.wait_for("action=companion_killed")
 
 
@@ -198,7 +202,7 @@ def test_a_script_that_the_system_cannot_start(project):
     project.write("start.sh", "#!/no/such/shell\n", mode=0o755)
     with project.manage("backwave_worker", "--with", "./start.sh") as process:
         assert process.wait() == 1
-        assert process.said("CommandError: --with can't start './start.sh'")
+        assert process.lines_with("CommandError: --with can't start './start.sh'")
 
 
 def test_debuggers_in_views_and_handlers_read_the_keyboard(project):
@@ -214,13 +218,13 @@ def test_debuggers_in_views_and_handlers_read_the_keyboard(project):
             os.write(keyboard, b"!answer = 60\ncontinue\n")
             assert answer.result(90) == "60"
 
-            job = ready(now=None, name="shop.jobs.debugged", payload='{"args": [], "kwargs": {}}')
+            job = ready_job(now=None, name="shop.jobs.debugged", payload='{"args": [], "kwargs": {}}')
             process.wait_for("jobs.py", "debugged()")
             os.write(keyboard, b"!answer = 70\ncontinue\n")
             assert wait_for_state(job, JobState.SUCCEEDED).output == 70
 
             os.write(keyboard, b"\x03")  # Ctrl-C
-            assert exit_code(process) == 0
+            assert wait_for_exit_code(process) == 0
     finally:
         os.close(keyboard), os.close(terminal)
 
@@ -232,20 +236,22 @@ def test_after_a_syntax_error_both_wait_for_the_mend(project, file):
 
         process.wait_for("Waiting for the code to change")
         process.wait_for("Exception in thread django-main-thread")
-        before = len(workers(process))
+        before = len(worker_pids(process))
         assert not project.is_listening
 
-        checks, path = len(process.said("Performing system checks")), project.write(file, FILES[file])
+        checks, path = len(process.lines_with("Performing system checks")), project.write(file, FILES[file])
 
         # runserver overlooks a change in the second before it first sees the file.
-        wait_until(lambda: process.said("Performing system checks")[checks:] or os.utime(path), what=process)
-        wait_until(lambda: project.get() and len(workers(process)) > before, what=process)
+        wait_until(
+            lambda: process.lines_with("Performing system checks")[checks:] or os.utime(path), what=process
+        )
+        wait_until(lambda: project.get() and len(worker_pids(process)) > before, what=process)
 
 
 def test_after_a_syntax_error_in_the_settings_all_ends_as_runserver_does(project):
     with project.serving("--reload", "--with", project.runserver) as process:
         project.edit("config/settings.py", "def broken(", process)
 
-        assert exit_code(process) == 1
-        assert not any(map(alive, workers(process)))
+        assert wait_for_exit_code(process) == 1
+        assert not any(map(is_alive, worker_pids(process)))
         process.wait_for("action=companion_ended program=runserver")

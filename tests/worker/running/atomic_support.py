@@ -11,9 +11,9 @@ from django_backwave.models import Job
 from django_backwave.store.enqueue.enqueue import insert_one
 from tests.app.models import Entry
 from tests.support.factories import new_job
-from tests.support.processes import PATIENCE
+from tests.support.processes import WAIT_TIMEOUT
 from tests.worker import support
-from tests.worker.support import SHORT_LEASE, freeze_past_the_lease, wait_for_lapse
+from tests.worker.support import SHORT_LEASE, freeze_past_the_lease, wait_for_lease_expiry
 
 MODULES = {"BACKWAVE_TEST_MODULES": "tests.worker.atomic_handlers"}
 
@@ -32,7 +32,7 @@ def enqueue(name, *args, **options):
     return Job.objects.get(pk=job.id)
 
 
-class Held(support.Held):
+class BlockingAtomicJob(support.BlockingJob):
     """A job that waits within its transaction for its file `go`."""
 
     def __init__(self, folder, name="atomic.hold", *args, **options):
@@ -42,20 +42,20 @@ class Held(support.Held):
 
 
 @contextmanager
-def frozen_within(folder, name="atomic.hold"):
+def worker_frozen_in_transaction(folder, name="atomic.hold"):
     """Give a worker that is stopped inside a job's transaction, and that job, whose lease is over."""
     one_lock = connection.vendor == "sqlite"  # the handler holds it, so the test cannot end the lease
     with worker(*SHORT_LEASE if one_lock else ("--poll", "0.1")) as frozen:
-        held = Held(folder, name, timeout_seconds=PATIENCE)
+        held = BlockingAtomicJob(folder, name, timeout_seconds=WAIT_TIMEOUT)
         held.wait_for("started 1")
         if one_lock:
             frozen.send(signal.SIGSTOP)
-            wait_for_lapse(held.job)
+            wait_for_lease_expiry(held.job)
         else:
             freeze_past_the_lease(frozen, held.job)
         yield frozen, held
 
 
-def written():
+def committed_attempts():
     """Return the attempts whose writes are in the database."""
     return [int(entry.key.split()[1]) for entry in Entry.objects.order_by("pk")]

@@ -18,7 +18,7 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.client import hooks
-from tests.core.driver_harness import claimed
+from tests.core.driver_harness import make_claimed
 
 NAME = "shop.send_receipt"
 HOOKS = "tests.client.hooks"
@@ -33,7 +33,7 @@ def attempt(monkeypatch, settings):
         task = BackWaveTask.unchecked(func=handler, job_name=NAME, **options)
         monkeypatch.setattr(registry, "resolve", {NAME: task}.get)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        job = claimed(name=NAME, headers=headers)
+        job = make_claimed(name=NAME, headers=headers)
         execution = Execution(
             job,
             ResolvedHandler.for_name(job.name),

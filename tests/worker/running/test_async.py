@@ -13,15 +13,15 @@ from django_backwave.models import Job
 from django_backwave.store.operate.actions import cancel
 from tests.app.models import Entry
 from tests.support import processes
-from tests.support.factories import ready
-from tests.support.processes import journal, wait_until
+from tests.support.factories import ready_job
+from tests.support.processes import read_journal, wait_until
 from tests.worker.support import (
     SETTINGS,
-    Held,
+    BlockingJob,
     _payload,
+    attempt_history,
     freeze_past_the_lease,
-    outcomes,
-    read,
+    reload_job,
     wait_for_state,
 )
 from tests.worker.support import enqueue as enqueue_sync
@@ -46,12 +46,12 @@ def drain() -> processes.Process:
 
 
 def enqueue(handler: str, *args: Any, **options: Any) -> Job:
-    return ready(now=None, name=f"{MODULE}.{handler}", payload=_payload(args), **options)
+    return ready_job(now=None, name=f"{MODULE}.{handler}", payload=_payload(args), **options)
 
 
-def holding(folder: Path, handler: str = "hold", *args: str) -> Held:
+def holding(folder: Path, handler: str = "hold", *args: str) -> BlockingJob:
     """Return a held async job whose handler runs, in the worker that runs already."""
-    held = Held.__new__(Held)
+    held = BlockingJob.__new__(BlockingJob)
     folder.mkdir()
     held.folder = folder
     held.job = enqueue(handler, folder, *args)
@@ -67,8 +67,8 @@ def test_async_and_sync_handlers_run_in_one_worker(tmp_path):
 
     assert drain().code == 0
 
-    assert [read(job).output for job in jobs] == [n + 1 for n in range(30)]
-    assert {read(job).job_state for job in plain} == {JobState.SUCCEEDED}
+    assert [reload_job(job).output for job in jobs] == [n + 1 for n in range(30)]
+    assert {reload_job(job).job_state for job in plain} == {JobState.SUCCEEDED}
 
 
 def test_a_failing_coroutine_is_a_failed_attempt():
@@ -77,8 +77,8 @@ def test_a_failing_coroutine_is_a_failed_attempt():
 
     process = drain()
 
-    assert (read(job).job_state, outcomes(job)) == (JobState.DEAD_LETTERED, [(1, "failed")])
-    assert process.said("ValueError: it cannot be done")
+    assert (reload_job(job).job_state, attempt_history(job)) == (JobState.DEAD_LETTERED, [(1, "failed")])
+    assert process.lines_with("ValueError: it cannot be done")
 
 
 def test_a_group_of_tasks_that_fails_when_it_is_cancelled_is_a_failed_attempt():
@@ -87,8 +87,8 @@ def test_a_group_of_tasks_that_fails_when_it_is_cancelled_is_a_failed_attempt():
 
     assert drain().code == 0
 
-    assert outcomes(job) == [(1, "failed")]
-    assert read(job).job_state is JobState.DEAD_LETTERED
+    assert attempt_history(job) == [(1, "failed")]
+    assert reload_job(job).job_state is JobState.DEAD_LETTERED
 
 
 def test_cancel_cancels_the_coroutine(tmp_path):
@@ -101,7 +101,7 @@ def test_cancel_cancels_the_coroutine(tmp_path):
         row = wait_for_state(held.job, JobState.CANCELLED)
     assert row.cause == "cancel requested"
     assert held.journal == ["started 1", "cancelled"]
-    assert outcomes(held.job) == [(1, "cancelled")]
+    assert attempt_history(held.job) == [(1, "cancelled")]
 
 
 def test_a_lost_lease_cancels_the_coroutine(tmp_path):
@@ -116,7 +116,7 @@ def test_a_lost_lease_cancels_the_coroutine(tmp_path):
             held.wait_for("cancelled")
             held.go()
             wait_for_state(held.job, JobState.SUCCEEDED)
-    assert outcomes(held.job) == [(1, "abandoned"), (2, "succeeded")]
+    assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
 
 
 def test_a_shutdown_hands_the_coroutine_back(tmp_path):
@@ -128,8 +128,8 @@ def test_a_shutdown_hands_the_coroutine_back(tmp_path):
 
         assert process.wait() == 0
     assert held.journal == ["started 1", "cancelled"]
-    assert (read(held.job).job_state, read(held.job).failures) == (JobState.READY, 0)
-    assert outcomes(held.job) == [(1, "released")]
+    assert (reload_job(held.job).job_state, reload_job(held.job).failures) == (JobState.READY, 0)
+    assert attempt_history(held.job) == [(1, "released")]
 
 
 def test_a_coroutine_has_stopped_only_when_its_thread_has(tmp_path):
@@ -140,10 +140,10 @@ def test_a_coroutine_has_stopped_only_when_its_thread_has(tmp_path):
         process.send(signal.SIGTERM)
 
         assert process.wait() == 0
-        assert process.said("action=handler_stuck", f"job={held.job.pk}")
+        assert process.lines_with("action=handler_stuck", f"job={held.job.pk}")
     assert held.journal == ["started 1", "cancelled"]
-    assert read(held.job).job_state is JobState.RUNNING
-    assert outcomes(held.job) == []
+    assert reload_job(held.job).job_state is JobState.RUNNING
+    assert attempt_history(held.job) == []
 
 
 def test_tasks_left_behind_are_cancelled_before_the_job_ends(tmp_path):
@@ -153,9 +153,9 @@ def test_tasks_left_behind_are_cancelled_before_the_job_ends(tmp_path):
     process = drain()
 
     assert process.code == 0
-    assert process.said("kind=unfinished_tasks", "leave_children.<locals>.child")
-    assert journal(tmp_path / "journal") == ["child left True", "child ended"]
-    assert read(job).job_state is JobState.SUCCEEDED
+    assert process.lines_with("kind=unfinished_tasks", "leave_children.<locals>.child")
+    assert read_journal(tmp_path / "journal") == ["child left True", "child ended"]
+    assert reload_job(job).job_state is JobState.SUCCEEDED
 
 
 def test_a_client_that_was_opened_in_a_context_of_its_own_outlives_the_handler():
@@ -165,8 +165,8 @@ def test_a_client_that_was_opened_in_a_context_of_its_own_outlives_the_handler()
     process = processes.run_command("backwave_worker", "--drain", "--concurrency", "1", **ENVIRONMENT)
 
     assert process.code == 0
-    assert [read(job).output for job in jobs] == ["answered"] * 3
-    assert not process.said("action=likely_mistake")
+    assert [reload_job(job).output for job in jobs] == ["answered"] * 3
+    assert not process.lines_with("action=likely_mistake")
 
 
 def test_a_system_exit_in_a_handlers_own_task_ends_no_thread():
@@ -175,7 +175,7 @@ def test_a_system_exit_in_a_handlers_own_task_ends_no_thread():
 
     assert drain().code == 0
 
-    assert (read(first).output, read(second).output) == ("alive", 3)
+    assert (reload_job(first).output, reload_job(second).output) == ("alive", 3)
 
 
 @pytest.mark.only_on("postgres", "mysql")  # SQLite has one writer at a time: the other would only wait
@@ -196,7 +196,7 @@ def test_a_transaction_left_open_is_rolled_back(tmp_path):
 
     process = drain()
 
-    assert process.said("action=transaction_left_open")
+    assert process.lines_with("action=transaction_left_open")
     assert not Entry.objects.exists()
 
 
@@ -208,7 +208,7 @@ def test_many_slots_are_used_again(tmp_path):
 
     assert process.code == 0
     wait_until(lambda: Entry.objects.count() == 40)
-    assert {read(job).job_state for job in jobs} == {JobState.SUCCEEDED}
+    assert {reload_job(job).job_state for job in jobs} == {JobState.SUCCEEDED}
 
 
 def test_a_broken_slot_ends_the_worker(tmp_path):
@@ -218,7 +218,7 @@ def test_a_broken_slot_ends_the_worker(tmp_path):
         held.go()
 
         assert process.wait() == 1
-        assert process.said("action=worker_broken", "thread=backwave-loop")
+        assert process.lines_with("action=worker_broken", "thread=backwave-loop")
 
 
 def test_a_call_in_another_thread_is_part_of_the_handler(tmp_path):
@@ -228,8 +228,8 @@ def test_a_call_in_another_thread_is_part_of_the_handler(tmp_path):
         stopping.send(signal.SIGTERM)
         with worker():
             assert stopping.wait() == 0
-            assert stopping.said("action=handler_stuck", f"job={held.job.pk}")
-            assert read(held.job).job_state is JobState.RUNNING
+            assert stopping.lines_with("action=handler_stuck", f"job={held.job.pk}")
+            assert reload_job(held.job).job_state is JobState.RUNNING
     assert held.journal == ["started 1"]
 
 
@@ -240,9 +240,9 @@ def test_a_cancel_waits_for_a_call_in_another_thread(tmp_path):
         cancel([held.job.pk], using="default")
         # The first heartbeat reads the request, and the second shows that the worker has acted on it.
         for _ in range(2):
-            beat = read(held.job).lease_expires_at
-            wait_until(lambda beat=beat: read(held.job).lease_expires_at != beat, what=process)
-        assert read(held.job).job_state is JobState.RUNNING
+            beat = reload_job(held.job).lease_expires_at
+            wait_until(lambda beat=beat: reload_job(held.job).lease_expires_at != beat, what=process)
+        assert reload_job(held.job).job_state is JobState.RUNNING
 
         held.go()
 
@@ -275,7 +275,7 @@ def test_a_handler_that_cancels_everybody_breaks_no_slot(tmp_path):
 
         for job in later:
             wait_for_state(job, JobState.SUCCEEDED)
-    assert read(wild).output == "alive"
+    assert reload_job(wild).output == "alive"
 
 
 def test_an_exception_that_takes_no_attributes_ends_no_worker():
@@ -285,5 +285,5 @@ def test_an_exception_that_takes_no_attributes_ends_no_worker():
     process = drain()
 
     assert process.code == 0
-    assert read(job).cause == "CardRefusedError: no money"
-    assert read(other).output == 3
+    assert reload_job(job).cause == "CardRefusedError: no money"
+    assert reload_job(other).output == 3

@@ -24,26 +24,33 @@ from django_backwave.worker.running.outcomes import BUSY_DELAY_SECONDS
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry
 from tests.store.races import needs_row_locks
-from tests.support.factories import NOW, WORKER, claimed, report, second_connection, send
-from tests.support.factories import row as read_again
-from tests.support.processes import PATIENCE, journal, wait_until
+from tests.support.factories import (
+    NOW,
+    WORKER,
+    claimed_job,
+    job_row,
+    make_report,
+    second_connection,
+    settle_reports,
+)
+from tests.support.processes import WAIT_TIMEOUT, read_journal, wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker import atomic_handlers as _atomics  # noqa: F401 - its handlers run in this process, too
 from tests.worker import support
 from tests.worker.running.atomic_support import (
-    Held,
+    BlockingAtomicJob,
+    committed_attempts,
     enqueue,
-    frozen_within,
     run_worker,
     worker,
-    written,
+    worker_frozen_in_transaction,
 )
 from tests.worker.support import (
     SHORT_LEASE,
+    attempt_history,
     end_lease,
     freeze_past_the_lease,
-    outcomes,
-    read,
+    reload_job,
     wait_for_state,
 )
 
@@ -51,7 +58,7 @@ pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pyte
 
 
 def status(job):
-    return read(job).job_state, outcomes(job), written()
+    return reload_job(job).job_state, attempt_history(job), committed_attempts()
 
 
 # Killed, frozen, cut off.
@@ -60,7 +67,7 @@ def status(job):
 @pytest.mark.extra_on("sqlite", "mysql")
 def test_a_worker_that_was_frozen_within_a_block_commits_nothing_of_it(tmp_path):
     """SQLite has one lock for all, so that there nobody takes over until it wakes up."""
-    with frozen_within(tmp_path / "job", "atomic.block") as (frozen, held):
+    with worker_frozen_in_transaction(tmp_path / "job", "atomic.block") as (frozen, held):
         if connection.vendor != "sqlite":
             assert run_worker("--drain").code == 0
             assert status(held.job) == (JobState.SUCCEEDED, [(1, "abandoned"), (2, "succeeded")], [2])
@@ -75,14 +82,14 @@ def test_a_worker_that_was_frozen_within_a_block_commits_nothing_of_it(tmp_path)
         assert status(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
     else:
         assert status(held.job) == (JobState.SUCCEEDED, [(1, "abandoned"), (2, "succeeded")], [2])
-        assert read(held.job).output == "attempt 2"
+        assert reload_job(held.job).output == "attempt 2"
 
 
 def test_a_cancel_that_the_handler_has_not_noticed_does_not_stop_its_success(tmp_path):
     """G8."""
     needs_row_locks()
     with worker("--poll", "0.1") as process:
-        held = Held(tmp_path / "job")
+        held = BlockingAtomicJob(tmp_path / "job")
         held.wait_for("started 1")
         cancel([held.job.pk], using="default")
         held.go()
@@ -95,7 +102,7 @@ def test_a_cancel_that_the_handler_has_not_noticed_does_not_stop_its_success(tmp
 def test_a_stop_lets_it_finish(tmp_path):
     """G11."""
     with worker("--poll", "0.1") as process:
-        held = Held(tmp_path / "job")
+        held = BlockingAtomicJob(tmp_path / "job")
         held.wait_for("started 1")
         process.send(signal.SIGTERM)
         process.wait_for("action=worker_stopping")
@@ -115,7 +122,7 @@ def test_a_commit_whose_reply_is_lost_is_resolved_by_the_history(tmp_path, lande
     with Proxy(url.port) as proxy:
         through = url._replace(netloc=url.netloc.replace(f":{url.port}", f":{proxy.port}")).geturl()
         with worker("--poll", "0.1", "--lease", "30", BACKWAVE_TEST_DATABASE_URL=through) as process:
-            held = Held(tmp_path / "job")
+            held = BlockingAtomicJob(tmp_path / "job")
             held.wait_for("started 1")
             proxy.swallow(b"COMMIT", after=b"SET CONSTRAINTS", forward=landed)
             held.go()
@@ -129,11 +136,11 @@ def test_a_commit_whose_reply_is_lost_is_resolved_by_the_history(tmp_path, lande
             else:
                 process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=failed")
                 # After a back-off of some seconds, and what is left of those after a lost database.
-                wait_until(lambda: read(held.job).job_state is JobState.SUCCEEDED)
+                wait_until(lambda: reload_job(held.job).job_state is JobState.SUCCEEDED)
 
     if landed:
         assert status(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
-        assert read(held.job).output == "attempt 1"
+        assert reload_job(held.job).output == "attempt 1"
     else:
         assert status(held.job) == (JobState.SUCCEEDED, [(1, "failed"), (2, "succeeded")], [2])
 
@@ -163,17 +170,20 @@ def test_each_end_writes_all_or_nothing_and_is_reported(tmp_path):
 
     process = run_worker("--drain")
 
-    found = {how: (read(job).job_state, read(job).cause[: len(ENDS[how][1])]) for how, job in jobs.items()}
+    found = {
+        how: (reload_job(job).job_state, reload_job(job).cause[: len(ENDS[how][1])])
+        for how, job in jobs.items()
+    }
     assert found == ENDS
     keys = set(Entry.objects.values_list("key", flat=True))
     succeeded = {how for how, (state, _) in ENDS.items() if state is JobState.SUCCEEDED}
     assert keys == {f"{jobs[how].pk} 1" for how in succeeded}
     for how, job in jobs.items():
         words = {"snooze": "snoozed"}.get(how, "succeeded" if how in succeeded else "failed")
-        assert outcomes(job) == [(1, words)], how
-    assert process.said(f"job={jobs['callback'].pk}", "outcome=succeeded", "note=error_after_commit")
-    assert process.said("RuntimeError: in a callback after the commit")
-    assert not process.said("action=transaction_left_open")
+        assert attempt_history(job) == [(1, words)], how
+    assert process.lines_with(f"job={jobs['callback'].pk}", "outcome=succeeded", "note=error_after_commit")
+    assert process.lines_with("RuntimeError: in a callback after the commit")
+    assert not process.lines_with("action=transaction_left_open")
 
 
 # After a block.
@@ -195,15 +205,15 @@ def test_what_comes_after_the_block_is_only_logged(tmp_path, then, words):
     process = run_worker("--drain")
 
     assert status(job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
-    assert read(job).output == "attempt 1"
-    assert process.said("WARNING", "action=after_completion", f"job={job.pk}")
-    assert process.said(words)
+    assert reload_job(job).output == "attempt 1"
+    assert process.lines_with("WARNING", "action=after_completion", f"job={job.pk}")
+    assert process.lines_with(words)
 
 
 @pytest.mark.only_on("postgres")
 def test_what_a_refused_block_would_have_recorded_is_told_to_nobody():
     """A foreign key is checked at the end of the block, when its output has been taken."""
-    job = claimed(name="atomic.forgive", now=None)
+    job = claimed_job(name="atomic.forgive", now=None)
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     execution = Execution(
         job, ResolvedHandler.for_name(job.name), SharedAttemptSettings(WORKER, "default"), switch, 0.0
@@ -216,13 +226,13 @@ def test_what_a_refused_block_would_have_recorded_is_told_to_nobody():
 
     task_finished.connect(receive)
     try:
-        [verdict] = send(execution.run(), now=None)
+        [verdict] = settle_reports(execution.run(), now=None)
         reporter.report_settled([(execution, verdict)], grace=0.0)
-        reporter.stop(PATIENCE)
+        reporter.stop(WAIT_TIMEOUT)
     finally:
         task_finished.disconnect(receive)
 
-    assert [read_again(job).output] == heard == ["of the handler"]
+    assert [job_row(job).output] == heard == ["of the handler"]
 
 
 @pytest.mark.extra_on("sqlite", "mysql")
@@ -235,13 +245,13 @@ def test_heartbeats_end_with_the_block_and_the_slot_does_not(tmp_path):
         assert row.lease_expires_at is None
         next_one = enqueue("atomic.end", tmp_path, "callback")
         time.sleep(5.2)  # the lease would be over by now
-        assert not process.said("action=lease_expired")
-        assert read(next_one).job_state is JobState.READY, "its slot is still taken"
+        assert not process.lines_with("action=lease_expired")
+        assert reload_job(next_one).job_state is JobState.READY, "its slot is still taken"
         (tmp_path / "job" / "end").touch()
         wait_for_state(next_one, JobState.SUCCEEDED)
 
-    assert outcomes(job) == [(1, "succeeded")]
-    assert journal(tmp_path / "job" / "journal")[1:] == ["after the block 1", "lost False"]
+    assert attempt_history(job) == [(1, "succeeded")]
+    assert read_journal(tmp_path / "job" / "journal")[1:] == ["after the block 1", "lost False"]
 
 
 # SQLite's one lock.
@@ -255,13 +265,13 @@ def test_atomic_jobs_of_a_process_take_turns(tmp_path):
     process = run_worker("--drain", "--concurrency", "4")
 
     # Not the attempt's number: on a slow machine a job gives up its slot after five seconds, unstarted.
-    assert [[outcome for _, outcome in outcomes(job)] for job in jobs] == [["succeeded"]] * 8
-    assert not process.said("database is locked")
+    assert [[outcome for _, outcome in attempt_history(job)] for job in jobs] == [["succeeded"]] * 8
+    assert not process.lines_with("database is locked")
 
 
 @pytest.mark.only_on("sqlite")
 def test_a_database_that_is_busy_at_the_begin_is_no_failure(tmp_path, monkeypatch, caplog):
-    job = claimed(name="atomic.end", payload=support._payload([tmp_path, "callback"]), now=None)
+    job = claimed_job(name="atomic.end", payload=support._payload([tmp_path, "callback"]), now=None)
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     execution = Execution(
         job, ResolvedHandler.for_name(job.name), SharedAttemptSettings(WORKER, "default"), switch, 0.0
@@ -276,24 +286,24 @@ def test_a_database_that_is_busy_at_the_begin_is_no_failure(tmp_path, monkeypatc
     assert report.outcome == Released(BUSY_DELAY_SECONDS, BUSY_CAUSE)
     assert report.started_after is None
     assert "action=atomic_put_off" in caplog.text
-    assert send(report, now=None) == [SettleVerdict.APPLIED]
-    row = read_again(job)
+    assert settle_reports(report, now=None) == [SettleVerdict.APPLIED]
+    row = job_row(job)
     assert (row.job_state, row.failures) == (JobState.READY, 0)
     assert row.due_at > job.claimed_at
-    assert journal(tmp_path / "journal") == []
+    assert read_journal(tmp_path / "journal") == []
 
 
 @pytest.fixture
 def waiting_for_its_turn(tmp_path, monkeypatch):
     """An atomic job while another one of this process has the database to itself, and its switch."""
     monkeypatch.setattr(atomic, "WAIT_CALLBACK_SECONDS", 0.01)
-    job = claimed(name="atomic.end", payload=support._payload([tmp_path, "callback"]), now=None)
+    job = claimed_job(name="atomic.end", payload=support._payload([tmp_path, "callback"]), now=None)
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     with atomic._get_writer_lock("default").hold(bool):
         yield Execution(
             job, ResolvedHandler.for_name(job.name), SharedAttemptSettings(WORKER, "default"), switch, 0.0
         )
-    assert journal(tmp_path / "journal") == []
+    assert read_journal(tmp_path / "journal") == []
 
 
 @pytest.mark.only_on("sqlite")
@@ -348,9 +358,9 @@ def test_a_mark_tells_the_next_attempt_how_far_the_effect_came(tmp_path, dies, e
         end_lease(job)
     assert run_worker("--drain", "--poll", "0.1").code == 0
 
-    assert journal(tmp_path / "journal") == expected
-    assert read(job).job_state is JobState.SUCCEEDED
-    assert read(job).output == (None if dies == "within" else {"receipt": "R-1"})
+    assert read_journal(tmp_path / "journal") == expected
+    assert reload_job(job).job_state is JobState.SUCCEEDED
+    assert reload_job(job).output == (None if dies == "within" else {"receipt": "R-1"})
     [mark] = Mark.objects.all()
     assert mark.done_at is not None
 
@@ -361,7 +371,7 @@ def test_an_exception_leaves_the_mark_begun(tmp_path):
 
     run_worker("--drain")
 
-    assert read(job).cause == "OSError: no answer"
+    assert reload_job(job).cause == "OSError: no answer"
     [mark] = Mark.objects.all()
     assert (mark.done_at, mark.result, mark.attempt) == (None, None, 1)
 
@@ -369,7 +379,7 @@ def test_an_exception_leaves_the_mark_begun(tmp_path):
 @pytest.mark.extra_on("sqlite", "mysql")
 def test_a_stale_attempt_marks_nothing(tmp_path):
     with worker("--poll", "0.1") as frozen:
-        held = Held(tmp_path / "job", "once.charge", "hold")
+        held = BlockingAtomicJob(tmp_path / "job", "once.charge", "hold")
         held.wait_for("started 1")
         freeze_past_the_lease(frozen, held.job)
         assert run_worker("--drain").code == 0
@@ -381,7 +391,7 @@ def test_a_stale_attempt_marks_nothing(tmp_path):
 
     assert Mark.objects.values().get() == before
     assert (before["attempt"], before["result"]) == (2, None)
-    assert outcomes(held.job) == [(1, "abandoned"), (2, "succeeded")]
+    assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
 
 
 @pytest.mark.extra_on("sqlite", "mysql")
@@ -390,8 +400,8 @@ def test_a_coroutine_has_marks_in_its_own_words(tmp_path):
 
     run_worker("--drain")
 
-    assert (read(job).job_state, read(job).output) == (JobState.SUCCEEDED, True)
-    assert journal(tmp_path / "journal") == []
+    assert (reload_job(job).job_state, reload_job(job).output) == (JobState.SUCCEEDED, True)
+    assert read_journal(tmp_path / "journal") == []
     assert Mark.objects.get().result is True
 
 
@@ -418,7 +428,7 @@ def test_a_mark_that_cannot_be_kept_is_refused_with_the_reason(tmp_path):
 
     run_worker("--drain")
 
-    causes = {how: read(job).cause[: len(REFUSALS[how])] for how, job in jobs.items()}
+    causes = {how: reload_job(job).cause[: len(REFUSALS[how])] for how, job in jobs.items()}
     assert causes == REFUSALS
     marked = set(Mark.objects.values_list("job_id", flat=True))
     assert marked == {jobs[how].pk for how in ("late transaction", "result", "large result")}
@@ -432,13 +442,13 @@ def test_a_block_that_outlasts_its_lease_is_not_told_to_stop():
 
     assert run_worker("--drain", *SHORT_LEASE).code == 0
 
-    assert outcomes(job) == [(1, "succeeded")]
+    assert attempt_history(job) == [(1, "succeeded")]
 
 
 @pytest.mark.only_on("sqlite")
 def test_a_commit_for_which_there_is_no_lock_is_no_failure(monkeypatch):
     """Without WAL a reader keeps it."""
-    job = claimed()
+    job = claimed_job()
     connection.close()
     options = connection.settings_dict["OPTIONS"]
     monkeypatch.setitem(options, "timeout", 0.1)
@@ -451,12 +461,12 @@ def test_a_commit_for_which_there_is_no_lock_is_no_failure(monkeypatch):
             with (
                 pytest.raises(atomic.DatabaseBusy, match="the commit was refused"),
                 atomic.atomic_job_transaction(
-                    gate, job, worker=WORKER, report=lambda: report(job), using="default", now=NOW
+                    gate, job, worker=WORKER, report=lambda: make_report(job), using="default", now=NOW
                 ),
             ):
                 Entry.objects.create(key="x", value="y")
             assert not gate.written
     finally:
         connection.close()
-    assert read(Job.objects.get(pk=job.job_id)).job_state is JobState.RUNNING
+    assert reload_job(Job.objects.get(pk=job.job_id)).job_state is JobState.RUNNING
     assert not Entry.objects.exists()

@@ -26,7 +26,7 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.errors import MAX_MESSAGE_LENGTH, MAX_TRACEBACK_LENGTH
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
-from tests.core.driver_harness import claimed
+from tests.core.driver_harness import make_claimed
 
 NAME = "shop.send_receipt"
 
@@ -44,7 +44,7 @@ def attempt(monkeypatch):
         for reason in told:
             switch.request_stop(reason)
         name = options.get("job_name", NAME)
-        job = claimed(name=name, payload=payload, timeout_seconds=timeout_seconds)
+        job = make_claimed(name=name, payload=payload, timeout_seconds=timeout_seconds)
         return Execution(
             job,
             ResolvedHandler.for_name(job.name),
@@ -94,7 +94,11 @@ def test_a_reason_that_comes_while_an_async_handler_is_being_placed_cancels_it()
 
     switch = Placed(lease_ends=60.0, clock=lambda: 0.0)
     attempt = Execution(
-        claimed(), ResolvedHandler(None), SharedAttemptSettings("host:1:a", "default"), switch, claimed_at=0.0
+        make_claimed(),
+        ResolvedHandler(None),
+        SharedAttemptSettings("host:1:a", "default"),
+        switch,
+        claimed_at=0.0,
     )
     attempt.request_stop(StopReason.CANCEL)
 
@@ -376,7 +380,7 @@ def test_who_is_to_stop_before_the_start_never_starts(attempt, told, lease, outc
 def test_an_unknown_name_is_no_failure(attempt, monkeypatch):
     """In a rolling deploy an old worker meets new names."""
     monkeypatch.setattr(registry, "resolve", {}.get)
-    job = claimed(name="shop.gone")
+    job = make_claimed(name="shop.gone")
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     report = Execution(
         job,

@@ -30,7 +30,10 @@ def test_a_loop_that_is_left_running_fails_no_other_job(kind):
     assert [job.cause for job in Job.objects.filter(state=JobState.DEAD_LETTERED)] == [
         "TimeoutError: no such button"
     ] * 3
-    assert (process.code, len(process.said("action=loop_left_running", f"name=leaving.{kind} "))) == (0, 3)
+    assert (process.code, len(process.lines_with("action=loop_left_running", f"name=leaving.{kind} "))) == (
+        0,
+        3,
+    )
     assert Entry.objects.exists() is (kind not in ("atomic", "block"))
 
 

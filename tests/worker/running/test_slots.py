@@ -14,8 +14,8 @@ from django_backwave.core.outcome import Released
 from django_backwave.worker.running.slots import Slots
 from django_backwave.worker.running.state import ResolvedHandler
 from django_backwave.worker.running.threads import AttemptQueue
-from tests.core.driver_harness import claimed, report
-from tests.support.processes import PATIENCE, wait_until
+from tests.core.driver_harness import make_claimed, make_report
+from tests.support.processes import WAIT_TIMEOUT, wait_until
 
 
 class Attempt:
@@ -25,7 +25,7 @@ class Attempt:
 
     def __init__(self, stage, number, *, is_async=False):
         self._stage = stage
-        self.job = claimed(number)
+        self.job = make_claimed(number)
         self.switch = StopSwitch(lease_ends=float("inf"), clock=time.monotonic)
         self.handler = ResolvedHandler(None, is_async)
         self.go = threading.Event()
@@ -33,19 +33,19 @@ class Attempt:
 
     def run(self):
         self._stage.enter(self)
-        assert self.go.wait(PATIENCE)
+        assert self.go.wait(WAIT_TIMEOUT)
         self._stage.leave(self)
-        return report(self.job)
+        return make_report(self.job)
 
     async def arun(self):
         self._stage.enter(self)
         while not self.go.is_set():
             await asyncio.sleep(0.001)
         self._stage.leave(self)
-        return report(self.job)
+        return make_report(self.job)
 
     def report_never_started(self):
-        return report(self.job, Released())
+        return make_report(self.job, Released())
 
 
 class Stage:
@@ -199,12 +199,12 @@ def test_under_races_each_attempt_either_runs_once_or_is_taken_back(kinds):
     barrier = threading.Barrier(3)
 
     def submit(some):
-        barrier.wait(PATIENCE)
+        barrier.wait(WAIT_TIMEOUT)
         for attempt in some:
             stage.slots.submit(attempt)
 
     def withdraw():
-        barrier.wait(PATIENCE)
+        barrier.wait(WAIT_TIMEOUT)
         for number in range(60):
             some = attempts[number::7]
             back.extend(stage.slots.withdraw(keys(some)))
@@ -213,7 +213,7 @@ def test_under_races_each_attempt_either_runs_once_or_is_taken_back(kinds):
         calls = [pool.submit(submit, attempts[::2]), pool.submit(submit, attempts[1::2])]
         calls.append(pool.submit(withdraw))
         for call in calls:
-            call.result(PATIENCE)
+            call.result(WAIT_TIMEOUT)
     stage.wait_for_ends(len(attempts) - len(back))
 
     ran = [attempt.job.key for attempt in stage.begun]
@@ -227,7 +227,7 @@ def test_handlers_that_wait_for_each_other_all_begin():
     """Only one thread is woken at a time, and each of them wakes the next."""
     together = threading.Barrier(20)
     stage = Stage(20)
-    stage.enter = lambda attempt: together.wait(PATIENCE)
+    stage.enter = lambda attempt: together.wait(WAIT_TIMEOUT)
     stage.leave = lambda attempt: None
     for _ in range(50):
         for attempt in stage.submit("s" * 20):
@@ -249,7 +249,7 @@ def test_no_work_is_left_lying_while_threads_sleep():
             some = [threading.Event() for _ in range(3)]
             for item in some:
                 work.put(item)
-            assert all(item.wait(PATIENCE) for item in some)
+            assert all(item.wait(WAIT_TIMEOUT) for item in some)
 
     for _ in range(4):
         threading.Thread(target=serve, daemon=True).start()  # as the handlers' own

@@ -14,10 +14,18 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from tests.app.models import Entry
 from tests.support import processes
-from tests.support.factories import ready
-from tests.support.processes import journal, wait_until
+from tests.support.factories import ready_job
+from tests.support.processes import read_journal, wait_until
 from tests.worker.overrides import LONG_TIMEOUTS, QUICK_WATCHDOG
-from tests.worker.support import SETTINGS, Held, _payload, outcomes, read, started, wait_for_state
+from tests.worker.support import (
+    SETTINGS,
+    BlockingJob,
+    _payload,
+    attempt_history,
+    reload_job,
+    start_blocking_job,
+    wait_for_state,
+)
 from tests.worker.support import enqueue as enqueue_plain
 
 pytestmark = [
@@ -49,12 +57,12 @@ def drain() -> processes.Process:
 
 def enqueue(handler: str, *args: Any, module: str = "timeout_handlers", **options: Any) -> Job:
     name = f"tests.worker.{module}.{handler}"
-    return ready(now=None, name=name, payload=_payload(args), backoff=SOON, **options)
+    return ready_job(now=None, name=name, payload=_payload(args), backoff=SOON, **options)
 
 
-def holding(folder: Path, handler: str, **options: Any) -> Held:
+def holding(folder: Path, handler: str, **options: Any) -> BlockingJob:
     """Return a job in a folder of its own, whose handler runs in the worker that runs already."""
-    held = Held.__new__(Held)
+    held = BlockingJob.__new__(BlockingJob)
     folder.mkdir()
     held.folder = folder
     held.job = enqueue(handler, folder, **options)
@@ -69,24 +77,24 @@ def only_attempt(job: Job) -> Attempt:
 @pytest.mark.sample
 def test_a_handler_that_stops_at_its_time_out_has_failed(tmp_path):
     with unhurried_worker() as process:
-        held = started(tmp_path / "job", "hold_obediently", timeout_seconds=0.3, max_attempts=1)
+        held = start_blocking_job(tmp_path / "job", "hold_obediently", timeout_seconds=0.3, max_attempts=1)
         row = wait_for_state(held.job, JobState.DEAD_LETTERED)
         process.wait_for("ERROR", "outcome=timed_out", "failures=1/1", "next=dead-lettered")
 
-    assert outcomes(held.job) == [(1, "timed_out")]
+    assert attempt_history(held.job) == [(1, "timed_out")]
     assert (row.failures, row.cause) == (1, "TimedOut: it ran for longer than its time-out of 0.3 s")
     attempt = only_attempt(held.job)
     assert attempt.error_class == "django_backwave.exceptions.TimedOut"
     assert "raise_if_stopped" in attempt.traceback, "it says where the handler was"
     assert attempt.started_at is not None
-    assert not process.said("action=handler_overdue")
+    assert not process.lines_with("action=handler_overdue")
 
 
 def test_a_handler_in_time_is_left_alone(tmp_path):
     job = enqueue_plain("write", tmp_path / "journal", "in time", timeout_seconds=30.0)
 
     assert drain().code == 0
-    assert outcomes(job) == [(1, "succeeded")]
+    assert attempt_history(job) == [(1, "succeeded")]
 
 
 def test_a_handler_that_does_not_stop_is_overlapped_and_its_result_refused(tmp_path):
@@ -102,8 +110,8 @@ def test_a_handler_that_does_not_stop_is_overlapped_and_its_result_refused(tmp_p
         assert process.wait() == 0
 
     assert held.journal[-1] == "ended 1 lease lost True"
-    assert outcomes(held.job) == [(1, "timed_out"), (2, "succeeded")]
-    assert (read(held.job).output, row.failures) == ("attempt 2", 1)
+    assert attempt_history(held.job) == [(1, "timed_out"), (2, "succeeded")]
+    assert (reload_job(held.job).output, row.failures) == ("attempt 2", 1)
     assert "still runs" in Attempt.objects.get(job_id=held.job.pk, number=1).message
 
 
@@ -129,7 +137,7 @@ def test_a_slot_is_free_again_when_its_handler_has_ended(tmp_path):
         wait_for_state(held.job, JobState.DEAD_LETTERED)
         held.go()
         process.wait_for("action=late_result_refused")
-        both = [started(tmp_path / f"{number}") for number in range(2)]
+        both = [start_blocking_job(tmp_path / f"{number}") for number in range(2)]
         for one in both:
             one.go()
             wait_for_state(one.job, JobState.SUCCEEDED)
@@ -141,7 +149,7 @@ def test_an_async_handler_is_cancelled(tmp_path):
         wait_for_state(held.job, JobState.DEAD_LETTERED)
 
     assert held.journal == ["started 1", "cancelled"]
-    assert outcomes(held.job) == [(1, "timed_out")]
+    assert attempt_history(held.job) == [(1, "timed_out")]
     assert "CancelledError" in only_attempt(held.job).traceback
 
 
@@ -155,12 +163,12 @@ def test_an_async_handler_whose_thread_goes_on_is_overdue(tmp_path):
         held.go()
         process.wait_for("action=late_result_refused", "outcome=timed_out")
 
-    assert outcomes(held.job) == [(1, "timed_out")]
+    assert attempt_history(held.job) == [(1, "timed_out")]
 
 
 def test_a_worker_with_too_many_stuck_slots_hands_back_and_ends_with_1(tmp_path):
     with worker("--concurrency", "3", "--shutdown-timeout", "0.2") as process:
-        well = started(tmp_path / "well", "hold_obediently")
+        well = start_blocking_job(tmp_path / "well", "hold_obediently")
         stuck = [
             holding(tmp_path / f"{number}", "ignore_the_first", timeout_seconds=0.5, max_attempts=1)
             for number in range(2)
@@ -168,10 +176,10 @@ def test_a_worker_with_too_many_stuck_slots_hands_back_and_ends_with_1(tmp_path)
         process.wait_for("CRITICAL", "action=worker_stuck", "overdue=2", "concurrency=3")
         assert process.wait() == 1
 
-    assert [read(held.job).job_state for held in stuck] == [JobState.DEAD_LETTERED] * 2
-    assert (read(well.job).job_state, read(well.job).failures) == (JobState.READY, 0)
-    assert outcomes(well.job) == [(1, "released")]
-    assert len(process.said("action=handler_stuck")) == 2
+    assert [reload_job(held.job).job_state for held in stuck] == [JobState.DEAD_LETTERED] * 2
+    assert (reload_job(well.job).job_state, reload_job(well.job).failures) == (JobState.READY, 0)
+    assert attempt_history(well.job) == [(1, "released")]
+    assert len(process.lines_with("action=handler_stuck")) == 2
 
 
 def test_a_stuck_worker_takes_nothing_more(tmp_path):
@@ -180,11 +188,11 @@ def test_a_stuck_worker_takes_nothing_more(tmp_path):
         waiting = enqueue_plain("write", tmp_path / "journal", "x")
         assert process.wait() == 1
 
-    assert (read(waiting).job_state, read(waiting).attempt) == (JobState.READY, 0)
+    assert (reload_job(waiting).job_state, reload_job(waiting).attempt) == (JobState.READY, 0)
 
 
 def test_a_drain_does_not_wait_for_an_overdue_handler(tmp_path):
-    held = Held.__new__(Held)
+    held = BlockingJob.__new__(BlockingJob)
     held.folder = tmp_path / "job"
     held.folder.mkdir()
     held.job = enqueue("ignore_the_first", held.folder, timeout_seconds=0.3, max_attempts=1)
@@ -192,8 +200,8 @@ def test_a_drain_does_not_wait_for_an_overdue_handler(tmp_path):
     process = drain()
 
     assert process.code == 0
-    assert process.said("action=handler_stuck")
-    assert outcomes(held.job) == [(1, "timed_out")]
+    assert process.lines_with("action=handler_stuck")
+    assert attempt_history(held.job) == [(1, "timed_out")]
 
 
 # Atomic jobs.
@@ -205,7 +213,7 @@ def test_a_time_out_in_an_atomic_job_rolls_back(tmp_path):
         held = holding(tmp_path / "job", "write_and_wait", timeout_seconds=0.5, max_attempts=1)
         wait_for_state(held.job, JobState.DEAD_LETTERED)
 
-    assert outcomes(held.job) == [(1, "timed_out")]
+    assert attempt_history(held.job) == [(1, "timed_out")]
     assert not Entry.objects.exists()
 
 
@@ -220,7 +228,7 @@ def test_an_atomic_job_that_does_not_stop_commits_nothing(tmp_path):
         process.wait_for("action=late_result_refused")
 
     assert list(Entry.objects.values_list("key", flat=True)) == [f"{held.folder} 2"]
-    assert outcomes(held.job) == [(1, "timed_out"), (2, "succeeded")]
+    assert attempt_history(held.job) == [(1, "timed_out"), (2, "succeeded")]
 
 
 @pytest.mark.only_on("sqlite")
@@ -237,9 +245,9 @@ def test_an_atomic_job_that_has_the_database_to_itself_may_succeed_late(tmp_path
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
-    assert outcomes(held.job) == [(1, "succeeded")]
+    assert attempt_history(held.job) == [(1, "succeeded")]
     assert Entry.objects.count() == 1
-    assert not process.said("action=attempt_ended", "outcome=timed_out")
+    assert not process.lines_with("action=attempt_ended", "outcome=timed_out")
 
 
 @pytest.mark.only_on("sqlite")
@@ -249,7 +257,7 @@ def test_an_atomic_job_that_never_ends_does_not_keep_the_database_for_ever(tmp_p
         held = holding(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
         assert process.wait() == 1
 
-    assert process.said("CRITICAL", "action=database_held", f"job={held.job.pk}")
+    assert process.lines_with("CRITICAL", "action=database_held", f"job={held.job.pk}")
     assert not Entry.objects.exists()
     enqueue_plain("write", tmp_path / "journal", "free")
 
@@ -283,8 +291,8 @@ def test_a_completed_block_ends_the_time_out(tmp_path):
         held.go()
         process.wait_for("action=attempt_ended", "outcome=succeeded")
 
-    assert not process.said("action=handler_overdue")
-    assert outcomes(held.job) == [(1, "succeeded")]
+    assert not process.lines_with("action=handler_overdue")
+    assert attempt_history(held.job) == [(1, "succeeded")]
 
 
 # Expiry.
@@ -298,23 +306,23 @@ def test_expired_jobs_never_run_and_hold_up_no_other(tmp_path):
     process = drain()
 
     assert process.code == 0
-    assert journal(file) == ["in time"]
-    assert {(row.job_state, row.cause, row.attempt) for row in map(read, late)} == {
+    assert read_journal(file) == ["in time"]
+    assert {(row.job_state, row.cause, row.attempt) for row in map(reload_job, late)} == {
         (JobState.CANCELLED, "expired", 0)
     }
-    assert read(early).job_state is JobState.SUCCEEDED
-    assert len(process.said("WARNING", "action=job_expired", "next=cancelled")) == 25
+    assert reload_job(early).job_state is JobState.SUCCEEDED
+    assert len(process.lines_with("WARNING", "action=job_expired", "next=cancelled")) == 25
 
 
 def test_a_job_that_waits_for_its_retry_expires(tmp_path):
     with worker("--poll", "0.1"):
         job = enqueue("retry", 3600, expires=600)
-        wait_until(lambda: read(job).failures == 1, what="the first failure")
+        wait_until(lambda: reload_job(job).failures == 1, what="the first failure")
         Job.objects.filter(pk=job.pk).update(expires_at=timezone.now())
         row = wait_for_state(job, JobState.CANCELLED)
 
     assert (row.cause, row.attempt, row.failures) == ("expired", 1, 1)
-    assert outcomes(job) == [(1, "failed")]
+    assert attempt_history(job) == [(1, "failed")]
 
 
 # Retries that the handler asks for.
@@ -325,11 +333,11 @@ def test_a_handler_says_when_to_try_again():
 
     process = drain()
 
-    row = read(job)
+    row = reload_job(job)
     assert (row.job_state, row.failures) == (JobState.READY, 1)
     assert row.cause == "Retry: the gateway asks for patience"
     assert 590 < (row.due_at - timezone.now()).total_seconds() <= 600
-    assert process.said("WARNING", "outcome=failed", "failures=1/3", 'next="in 600.0 s"')
+    assert process.lines_with("WARNING", "outcome=failed", "failures=1/3", 'next="in 600.0 s"')
 
 
 def test_it_is_dead_lettered_when_its_failures_are_used_up():
@@ -337,4 +345,7 @@ def test_it_is_dead_lettered_when_its_failures_are_used_up():
 
     drain()
 
-    assert (read(job).job_state, read(job).cause) == (JobState.DEAD_LETTERED, "Retry: again in 600 s")
+    assert (reload_job(job).job_state, reload_job(job).cause) == (
+        JobState.DEAD_LETTERED,
+        "Retry: again in 600 s",
+    )

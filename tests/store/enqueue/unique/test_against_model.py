@@ -29,8 +29,8 @@ from django_backwave.store.maintenance.retention import (
     prune_keys,
 )
 from django_backwave.store.operate.actions import cancel, requeue
-from tests.store.keyed_jobs import keyed, take
-from tests.support.factories import ERROR, LEASE, NOW, report, send
+from tests.store.keyed_jobs import claim_next, keyed_job
+from tests.support.factories import ERROR, LEASE, NOW, make_report, settle_reports
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -138,7 +138,7 @@ class Keys(RuleBasedStateMachine):
 
     def job(self, key, on_conflict, window):
         self.payloads += 1
-        return keyed(key, on_conflict, window, payload=str(self.payloads))
+        return keyed_job(key, on_conflict, window, payload=str(self.payloads))
 
     def told(self, key, on_conflict, window):
         """Say what an enqueue comes to."""
@@ -188,7 +188,7 @@ class Keys(RuleBasedStateMachine):
 
     @rule()
     def claim(self):
-        taken = take(now=self.now)
+        taken = claim_next(now=self.now)
         if taken:
             run = self.generation(taken.job_id)
             assert run.state is JobState.READY
@@ -206,7 +206,9 @@ class Keys(RuleBasedStateMachine):
             return
         run, taken = next(iter(self.running.values()))
         begun = begun or not isinstance(outcome, Released)
-        [verdict] = send(report(taken, outcome, started_after=1.0 if begun else None), now=self.now)
+        [verdict] = settle_reports(
+            make_report(taken, outcome, started_after=1.0 if begun else None), now=self.now
+        )
         if verdict is SettleVerdict.STALE:
             return  # its lease has lapsed, and a sweep is to come
         del self.running[run.job_id]

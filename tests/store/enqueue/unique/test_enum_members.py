@@ -14,9 +14,9 @@ from django_backwave.store.maintenance import retention
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.operate.run_again import run_again
 from tests.client.keyed_handlers import Size, keyless
-from tests.store.keyed_jobs import enqueue, keyed, land
-from tests.store.races import behind, needs_row_locks
-from tests.support.factories import NOW, after, second_connection
+from tests.store.keyed_jobs import enqueue, enqueue_one, keyed_job
+from tests.store.races import needs_row_locks, run_behind_transaction
+from tests.support.factories import NOW, now_plus, second_connection
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
@@ -31,7 +31,7 @@ def land_as_before(**options):
     others = list(Key.objects.filter(pk=ID))
     Key.objects.filter(pk=ID).delete()
     Key.objects.filter(pk=FORMER_ID).update(id=ID)
-    landed = land(**TEXT, **options)
+    landed = enqueue_one(**TEXT, **options)
     Key.objects.filter(pk=ID).update(id=FORMER_ID)
     Key.objects.bulk_create(others)
     return landed
@@ -77,14 +77,14 @@ def test_a_child_may_come_after_a_pruned_job_of_a_member():
     task = keyless.using(queue_name=Size.LARGE, key=Size.LARGE)
     parent = task.enqueue(7)
     Job.objects.update(state=JobState.SUCCEEDED, finished_at=NOW)
-    prune(after(9))
+    prune(now_plus(9))
 
     assert keyless.using(after=parent).enqueue(8).state is JobState.READY
     assert task.enqueue(7).state is JobState.SUCCEEDED
 
 
 def test_a_batch_may_have_both():
-    assert enqueue(keyed(**TEXT), keyed(**MEMBER), keyed("large", queue=Size.LARGE)) == [
+    assert enqueue(keyed_job(**TEXT), keyed_job(**MEMBER), keyed_job("large", queue=Size.LARGE)) == [
         (NEW, 1),
         (RETURN, 1),
         (RETURN, 1),
@@ -93,17 +93,17 @@ def test_a_batch_may_have_both():
 
 
 def test_both_rows_are_forgotten_when_the_window_is_over():
-    ended(land(**MEMBER, window=60.0))
+    ended(enqueue_one(**MEMBER, window=60.0))
 
-    prune(after(59))
+    prune(now_plus(59))
     assert Key.objects.count() == 2
-    prune(after(60))
+    prune(now_plus(60))
     assert Key.objects.count() == 0
 
 
 def test_a_text_costs_no_statement_for_a_twin():
     with CaptureQueriesContext(connection) as sent:
-        land(**TEXT)
+        enqueue_one(**TEXT)
 
     on_keys = [each for each in sent if Key._meta.db_table in each["sql"]]
     assert len(on_keys) == (1 if connection.features.can_return_columns_from_insert else 2)
@@ -113,49 +113,51 @@ def test_a_text_costs_no_statement_for_a_twin():
 def test_the_member_finds_a_stored_key_and_then_the_text_does(is_pruned):
     old = ended(land_as_before())
     if is_pruned:
-        prune(after(9))
+        prune(now_plus(9))
 
-    assert [land(**each, now=after(10)).job_id for each in (MEMBER, TEXT, MEMBER)] == [old.job_id] * 3
+    assert [enqueue_one(**each, now=now_plus(10)).job_id for each in (MEMBER, TEXT, MEMBER)] == [
+        old.job_id
+    ] * 3
     assert Job.objects.count() == (not is_pruned)
 
 
 def test_both_releases_take_turns_with_the_generations():
     options = {"on_conflict": "new_generation"}
     for number in (1, 3):
-        assert ended(land(**MEMBER, **options, now=after(number))).generation == number
-        assert ended(land_as_before(**options, now=after(number + 1))).generation == number + 1
+        assert ended(enqueue_one(**MEMBER, **options, now=now_plus(number))).generation == number
+        assert ended(land_as_before(**options, now=now_plus(number + 1))).generation == number + 1
 
 
 @pytest.mark.parametrize("later", ["member", "text"])
 def test_of_two_stored_keys_the_later_generation_and_the_longer_window_count(later):
     ids = {
-        "member": ended(land_as_before(window=60.0, now=after(later == "member"))).job_id,
-        "text": land(**TEXT, window=600.0, now=after(0.5)).job_id,
+        "member": ended(land_as_before(window=60.0, now=now_plus(later == "member"))).job_id,
+        "text": enqueue_one(**TEXT, window=600.0, now=now_plus(0.5)).job_id,
     }
     cancel([ids["text"]], using="default", now=NOW)
 
-    assert land(**MEMBER, window=60.0, now=after(2)).job_id == ids[later]
-    assert Key.objects.get(pk=ID).forget_at == after(600.5)
+    assert enqueue_one(**MEMBER, window=60.0, now=now_plus(2)).job_id == ids[later]
+    assert Key.objects.get(pk=ID).forget_at == now_plus(600.5)
 
 
 def test_a_stored_key_that_was_run_again_leads_to_the_new_job():
-    [again] = run_again([ended(land_as_before()).job_id], using="default", now=after(1)).values()
+    [again] = run_again([ended(land_as_before()).job_id], using="default", now=now_plus(1)).values()
 
-    assert land(**MEMBER, now=after(2)).job_id == again.job_id
+    assert enqueue_one(**MEMBER, now=now_plus(2)).job_id == again.job_id
 
 
 def test_a_copy_never_undoes_a_generation_that_read_the_clock_earlier():
-    ended(land(**MEMBER, now=after(2)))
-    second = ended(land(**TEXT, on_conflict="new_generation", now=after(1)))
+    ended(enqueue_one(**MEMBER, now=now_plus(2)))
+    second = ended(enqueue_one(**TEXT, on_conflict="new_generation", now=now_plus(1)))
 
-    assert land(**MEMBER, now=after(3)).job_id == second.job_id
+    assert enqueue_one(**MEMBER, now=now_plus(3)).job_id == second.job_id
 
 
 def test_a_key_that_spells_the_name_of_a_member_is_left_alone():
-    other = land(key="Size.LARGE")
+    other = enqueue_one(key="Size.LARGE")
 
     assert enqueue(key=Size.LARGE) == [(NEW, 1)]
-    assert land(key="Size.LARGE").job_id == other.job_id
+    assert enqueue_one(key="Size.LARGE").job_id == other.job_id
 
 
 @pytest.mark.django_db(transaction=True)
@@ -165,13 +167,16 @@ def test_the_member_waits_for_an_open_enqueue_of_the_earlier_release():
     row = Key.objects.get()
     Key.objects.all().delete()
 
-    assert behind(lambda other: row.save(using=other), lambda: land(**MEMBER)).job_id == old.job_id
+    assert (
+        run_behind_transaction(lambda other: row.save(using=other), lambda: enqueue_one(**MEMBER)).job_id
+        == old.job_id
+    )
 
 
 @pytest.mark.django_db(transaction=True)
 def test_a_key_is_locked_before_its_twin():
     needs_row_locks()
-    land(**MEMBER)
+    enqueue_one(**MEMBER)
 
     def lock_twin(execute, sql, *rest):
         if Key._meta.db_table in sql and not locked:
@@ -183,7 +188,7 @@ def test_a_key_is_locked_before_its_twin():
 
     locked = []
     with connection.execute_wrapper(lock_twin):
-        land(**MEMBER)
+        enqueue_one(**MEMBER)
 
     assert [row.pk for row in locked] == [FORMER_ID]
 

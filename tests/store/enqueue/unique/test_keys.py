@@ -27,17 +27,28 @@ from django_backwave.store.operate.change_jobs import change
 from tests.app.models import Invoice
 from tests.client.keyed_handlers import Size
 from tests.store.keyed_jobs import (
+    claim_and_settle,
+    claim_next,
     enqueue,
+    enqueue_expecting_conflict,
+    enqueue_one,
     generations,
-    keyed,
-    land,
-    refused,
-    remembered,
-    settle,
-    take,
+    key_row,
+    keyed_job,
 )
-from tests.support.factories import FAILED, LEASE, NOW, SUCCEEDED, WORKER, after, claim, report, row, send
-from tests.worker.support import chores
+from tests.support.factories import (
+    FAILED,
+    LEASE,
+    NOW,
+    SUCCEEDED,
+    WORKER,
+    claim,
+    job_row,
+    make_report,
+    now_plus,
+    settle_reports,
+)
+from tests.worker.support import make_maintenance
 
 pytestmark = pytest.mark.django_db
 
@@ -46,7 +57,7 @@ DAY = 24 * 3600.0
 
 
 def prune_at(seconds, **options):
-    return prune(**{"keep_done": 1.0, "keep_dead": 1.0} | options, using="default", now=after(seconds))
+    return prune(**{"keep_done": 1.0, "keep_dead": 1.0} | options, using="default", now=now_plus(seconds))
 
 
 # Generations.
@@ -63,31 +74,31 @@ def test_queue_and_key_name_the_work():
 def test_each_run_is_a_generation():
     for number in (1, 2, 3):
         assert enqueue(on_conflict="new_generation") == [(NEW, number)]
-        settle()
+        claim_and_settle()
     assert generations() == [(number, JobState.SUCCEEDED) for number in (1, 2, 3)]
 
 
 def test_the_row_of_a_key_tells_its_last_generation():
-    landed = land(window=60.0)
+    landed = enqueue_one(window=60.0)
 
-    key = remembered()
+    key = key_row()
     assert (key.queue, key.key, key.name) == ("default", "k", "shop.send_receipt")
     assert (key.generation, key.job_id) == (1, landed.job_id)
-    assert (key.enqueued_at, key.used_at, key.forget_at) == (NOW, NOW, after(60))
+    assert (key.enqueued_at, key.used_at, key.forget_at) == (NOW, NOW, now_plus(60))
     assert key.settled_as is None
 
-    settle()
-    second = land(window=60.0, on_conflict="new_generation", now=after(9))
+    claim_and_settle()
+    second = enqueue_one(window=60.0, on_conflict="new_generation", now=now_plus(9))
     key.refresh_from_db()
-    assert (key.generation, key.job_id, key.enqueued_at) == (2, second.job_id, after(9))
-    assert (key.forget_at, key.used_at) == (after(69), after(9))
+    assert (key.generation, key.job_id, key.enqueued_at) == (2, second.job_id, now_plus(9))
+    assert (key.forget_at, key.used_at) == (now_plus(69), now_plus(9))
 
 
 def test_return_leads_to_the_generation_that_exists_and_leaves_it_untouched():
-    first = land()
+    first = enqueue_one()
     before = Job.objects.values().get()
 
-    again = land(payload='{"args":[2],"kwargs":{}}', priority=9, tags=(("", "vip"),), now=after(5))
+    again = enqueue_one(payload='{"args":[2],"kwargs":{}}', priority=9, tags=(("", "vip"),), now=now_plus(5))
 
     assert again == first._replace(admission=RETURN, job=Job.objects.get())
     assert Job.objects.values().get() == before
@@ -96,34 +107,34 @@ def test_return_leads_to_the_generation_that_exists_and_leaves_it_untouched():
 
 @pytest.mark.parametrize("outcome", [SUCCEEDED, FAILED], ids=["succeeded", "dead-lettered"])
 def test_for_ever_also_a_settled_generation_is_returned(outcome):
-    first = land(max_attempts=1)
-    settle(outcome)
+    first = enqueue_one(max_attempts=1)
+    claim_and_settle(outcome)
 
-    again = land(now=after(DAY * 365))
+    again = enqueue_one(now=now_plus(DAY * 365))
 
     assert (again.admission, again.job_id, again.generation) == (RETURN, first.job_id, 1)
-    assert again.settled_as is row(Job(pk=first.job_id)).job_state
+    assert again.settled_as is job_row(Job(pk=first.job_id)).job_state
 
 
 def test_reject_names_the_generation_that_exists():
-    first = land()
+    first = enqueue_one()
 
-    assert refused(on_conflict="reject") == first._replace(admission=DUPLICATE)
+    assert enqueue_expecting_conflict(on_conflict="reject") == first._replace(admission=DUPLICATE)
 
 
 def test_a_new_generation_needs_one_that_is_settled():
-    first = land()
+    first = enqueue_one()
 
-    assert refused(on_conflict="new_generation") == first._replace(admission=BUSY)
-    take()
-    assert refused(on_conflict="new_generation").admission is BUSY
+    assert enqueue_expecting_conflict(on_conflict="new_generation") == first._replace(admission=BUSY)
+    claim_next()
+    assert enqueue_expecting_conflict(on_conflict="new_generation").admission is BUSY
 
 
 def test_a_job_that_is_handed_in_twice_is_led_to_itself():
     """As a prepared enqueue may be: its id tells nothing of whether it is new."""
-    job = keyed()
+    job = keyed_job()
     assert enqueue(job) == [(NEW, 1)]
-    assert enqueue(job, now=after(1)) == [(RETURN, 1)]
+    assert enqueue(job, now=now_plus(1)) == [(RETURN, 1)]
 
 
 # Replace.
@@ -131,10 +142,10 @@ def test_a_job_that_is_handed_in_twice_is_led_to_itself():
 
 def test_replace_writes_all_of_the_new_work_and_keeps_identity():
     """Payload, due time, policy, tags, expiry, headers and schema; id, generation and enqueue stay."""
-    first = land(tags=(("", "old"),), expires=after(50), headers='{"a":1}', schema="receipt/1")
+    first = enqueue_one(tags=(("", "old"),), expires=now_plus(50), headers='{"a":1}', schema="receipt/1")
     changes = {
         "payload": '{"args":[2],"kwargs":{}}',
-        "run_after": after(500),
+        "run_after": now_plus(500),
         "priority": 7,
         "max_attempts": 9,
         "lease_seconds": 33.0,
@@ -144,24 +155,24 @@ def test_replace_writes_all_of_the_new_work_and_keeps_identity():
         "expires": 900.0,
     }
 
-    told = land(on_conflict="replace", now=after(20), tags=(("", "new"),), **changes)
+    told = enqueue_one(on_conflict="replace", now=now_plus(20), tags=(("", "new"),), **changes)
 
     assert told == first._replace(admission=REPLACE)
     job = Job.objects.get()
     assert (job.pk, job.generation, job.key, job.enqueued_at) == (first.job_id, 1, "k", NOW)
     assert (job.payload, job.headers, job.schema) == ({"args": [2], "kwargs": {}}, {"b": 2}, "receipt/2")
-    assert (job.due_at, job.expires_at) == (after(500), after(920))
+    assert (job.due_at, job.expires_at) == (now_plus(500), now_plus(920))
     assert (job.priority, job.max_attempts, job.lease_seconds, job.timeout_seconds) == (7, 9, 33.0, 44.0)
     assert list(Tag.objects.values_list("job_id", "value")) == [(first.job_id, "new")]
-    assert (remembered().generation, remembered().enqueued_at) == (1, NOW)
+    assert (key_row().generation, key_row().enqueued_at) == (1, NOW)
 
 
 def test_replace_without_a_due_time_is_due_at_once():
-    land(run_after=after(500), expires=after(600))
+    enqueue_one(run_after=now_plus(500), expires=now_plus(600))
 
-    enqueue(on_conflict="replace", now=after(20))
+    enqueue(on_conflict="replace", now=now_plus(20))
 
-    assert (Job.objects.get().due_at, Job.objects.get().expires_at) == (after(20), after(600))
+    assert (Job.objects.get().due_at, Job.objects.get().expires_at) == (now_plus(20), now_plus(600))
 
 
 @pytest.mark.parametrize("at_once", [False, True], ids=["two enqueues", "one batch"])
@@ -169,43 +180,43 @@ def test_replace_without_a_due_time_is_due_at_once():
     ("new", "expires"),
     [
         ({}, 600),
-        ({"expires": after(900)}, 900),
-        ({"run_after": after(599)}, 1199),
-        ({"run_after": after(700)}, 1300),
+        ({"expires": now_plus(900)}, 900),
+        ({"run_after": now_plus(599)}, 1199),
+        ({"run_after": now_plus(700)}, 1300),
     ],
 )
 def test_replace_keeps_an_expiry_that_lets_the_new_work_run(at_once, new, expires):
-    jobs = [keyed(expires=after(600)), keyed(on_conflict="replace", **new)]
+    jobs = [keyed_job(expires=now_plus(600)), keyed_job(on_conflict="replace", **new)]
 
     for batch in [jobs] if at_once else [[job] for job in jobs]:
         keys.enqueue(batch, using="default", now=NOW)
 
-    assert Job.objects.get().expires_at == after(expires)
+    assert Job.objects.get().expires_at == now_plus(expires)
 
 
 def test_replace_of_what_waits_for_something_leaves_it_waiting():
-    job = land()
+    job = enqueue_one()
     Job.objects.update(state=JobState.WAITING)
 
-    assert land(on_conflict="replace").job_id == job.job_id
+    assert enqueue_one(on_conflict="replace").job_id == job.job_id
     assert Job.objects.get().state == JobState.WAITING
 
 
 def test_replace_of_what_no_worker_could_route_gives_it_a_new_start():
     enqueue()
-    settle(Unroutable("no such handler"), started_after=None)
+    claim_and_settle(Unroutable("no such handler"), started_after=None)
     assert Job.objects.get().unroutable_since is not None
 
-    assert enqueue(on_conflict="replace", now=after(99)) == [(REPLACE, 1)]
+    assert enqueue(on_conflict="replace", now=now_plus(99)) == [(REPLACE, 1)]
 
     assert (Job.objects.get().unroutable_since, Job.objects.get().cause) == (None, "")
 
 
 def test_a_settled_generation_is_not_replaced():
     enqueue()
-    settle()
+    claim_and_settle()
 
-    assert refused(on_conflict="replace").admission is DUPLICATE
+    assert enqueue_expecting_conflict(on_conflict="replace").admission is DUPLICATE
 
 
 # Never started.
@@ -216,27 +227,27 @@ def _claimed(_):
 
 
 def _released_unstarted(taken):
-    send(report(taken, Released(), started_after=None))
+    settle_reports(make_report(taken, Released(), started_after=None))
 
 
 def _released_started(taken):
-    send(report(taken, Released()))
+    settle_reports(make_report(taken, Released()))
 
 
 def _snoozed(taken):
-    send(report(taken, Snoozed(5.0)))
+    settle_reports(make_report(taken, Snoozed(5.0)))
 
 
 def _failed(taken):
-    send(report(taken, FAILED))
+    settle_reports(make_report(taken, FAILED))
 
 
 def _lapsed(_):
-    expire(jitter=float, using="default", now=after(LEASE))
+    expire(jitter=float, using="default", now=now_plus(LEASE))
 
 
 def _cut_off(_):
-    expire_dead_worker(WORKER, ordered=True, jitter=float, using="default", now=after(1))
+    expire_dead_worker(WORKER, ordered=True, jitter=float, using="default", now=now_plus(1))
 
 
 @pytest.mark.parametrize(
@@ -254,11 +265,11 @@ def _cut_off(_):
 def test_never_started_means_no_attempt_that_may_have_begun(happens, started):
     """A claim counts as a start, until it is handed back unbegun; an abandoned attempt may have begun."""
     enqueue()
-    happens(take())
+    happens(claim_next())
 
-    later = {"now": after(LEASE + 1)}
+    later = {"now": now_plus(LEASE + 1)}
     if started:
-        assert refused(on_conflict="replace", **later).admission is BUSY
+        assert enqueue_expecting_conflict(on_conflict="replace", **later).admission is BUSY
         assert enqueue(window="pending", **later) == [(NEW, 2)]
     else:
         assert enqueue(on_conflict="replace", **later) == [(REPLACE, 1)]
@@ -267,15 +278,15 @@ def test_never_started_means_no_attempt_that_may_have_begun(happens, started):
 
 def test_of_two_unfinished_generations_the_newest_is_returned():
     enqueue()
-    first = take()
-    assert enqueue(window="pending", now=after(1)) == [(NEW, 2)]
-    assert enqueue(now=after(2)) == [(RETURN, 2)]
-    cancel([remembered().job_id], using="default", now=after(3))
+    first = claim_next()
+    assert enqueue(window="pending", now=now_plus(1)) == [(NEW, 2)]
+    assert enqueue(now=now_plus(2)) == [(RETURN, 2)]
+    cancel([key_row().job_id], using="default", now=now_plus(3))
 
     # The newest is settled, and one before it is not.
-    assert enqueue(now=after(4)) == [(RETURN, 1)]
-    assert refused(on_conflict="new_generation", now=after(4)).job_id == first.job_id
-    assert enqueue(window="pending", now=after(5)) == [(NEW, 3)]
+    assert enqueue(now=now_plus(4)) == [(RETURN, 1)]
+    assert enqueue_expecting_conflict(on_conflict="new_generation", now=now_plus(4)).job_id == first.job_id
+    assert enqueue(window="pending", now=now_plus(5)) == [(NEW, 3)]
 
 
 # Windows.
@@ -285,9 +296,9 @@ def test_of_two_unfinished_generations_the_newest_is_returned():
 def test_unfinished(on_conflict):
     """Until it is settled, on_conflict decides; then any enqueue begins a new generation."""
     enqueue(window="unfinished")
-    taken = take()
+    taken = claim_next()
     assert enqueue(window="unfinished") == [(RETURN, 1)]
-    send(report(taken, SUCCEEDED))
+    settle_reports(make_report(taken, SUCCEEDED))
 
     assert enqueue(window="unfinished", on_conflict=on_conflict) == [(NEW, 2)]
 
@@ -296,20 +307,20 @@ def test_unfinished(on_conflict):
 def test_who_asks_again_does_not_come_to_a_job_that_has_expired(window):
     """No worker may have been there to cancel it: the work that is asked for now would never run."""
     enqueue(window=window, expires=60.0)
-    assert enqueue(window=window, now=after(59)) == [(RETURN, 1)]
+    assert enqueue(window=window, now=now_plus(59)) == [(RETURN, 1)]
 
-    assert enqueue(window=window, expires=60.0, now=after(60)) == [(NEW, 2)]
+    assert enqueue(window=window, expires=60.0, now=now_plus(60)) == [(NEW, 2)]
 
     assert generations() == [(1, JobState.CANCELLED), (2, JobState.READY)]
-    assert take(now=after(60)).generation == 2
+    assert claim_next(now=now_plus(60)).generation == 2
 
 
 def test_a_job_that_has_expired_is_in_nobodys_way():
     """It has ended, whether or not a worker has said so; for ever is for ever, and what is replaced lives."""
     enqueue(expires=60.0)
-    assert enqueue(on_conflict="new_generation", expires=1.0, now=after(60)) == [(NEW, 2)]
-    assert enqueue(on_conflict="replace", expires=5.0, now=after(61)) == [(REPLACE, 2)]
-    assert land(now=after(66)).settled_as is JobState.CANCELLED
+    assert enqueue(on_conflict="new_generation", expires=1.0, now=now_plus(60)) == [(NEW, 2)]
+    assert enqueue(on_conflict="replace", expires=5.0, now=now_plus(61)) == [(REPLACE, 2)]
+    assert enqueue_one(now=now_plus(66)).settled_as is JobState.CANCELLED
 
     assert generations() == [(1, JobState.CANCELLED), (2, JobState.CANCELLED)]
 
@@ -317,16 +328,16 @@ def test_a_job_that_has_expired_is_in_nobodys_way():
 def test_a_job_that_is_given_time_again_is_not_late():
     """Of one batch the first replaces what has expired, and the second comes to that."""
     enqueue(expires=60.0)
-    again = keyed(on_conflict="replace", expires=60.0)
+    again = keyed_job(on_conflict="replace", expires=60.0)
 
-    assert enqueue(again, keyed(), now=after(60)) == [(REPLACE, 1), (RETURN, 1)]
+    assert enqueue(again, keyed_job(), now=now_plus(60)) == [(REPLACE, 1), (RETURN, 1)]
 
 
 def test_a_window_of_time_counts_from_the_enqueue_of_the_last_generation():
     assert enqueue(window=60.0) == [(NEW, 1)]
-    assert enqueue(window=60.0, now=after(59)) == [(RETURN, 1)]
-    assert enqueue(window=60.0, now=after(60)) == [(NEW, 2)]
-    assert enqueue(window=60.0, now=after(119)) == [(RETURN, 2)]
+    assert enqueue(window=60.0, now=now_plus(59)) == [(RETURN, 1)]
+    assert enqueue(window=60.0, now=now_plus(60)) == [(NEW, 2)]
+    assert enqueue(window=60.0, now=now_plus(119)) == [(RETURN, 2)]
     assert generations() == [(1, JobState.READY), (2, JobState.READY)]
 
 
@@ -344,12 +355,12 @@ def test_a_window_of_time_is_told_by_the_databases_clock():
 
 
 def test_a_key_of_another_job_name_is_taken():
-    first = land(names=("shop.charge",))
+    first = enqueue_one(names=("shop.charge",))
 
     for on_conflict in ("return", "new_generation", "reject", "replace"):
-        assert refused(on_conflict=on_conflict) == first._replace(admission=TAKEN)
-    take()
-    assert refused().admission is TAKEN
+        assert enqueue_expecting_conflict(on_conflict=on_conflict) == first._replace(admission=TAKEN)
+    claim_next()
+    assert enqueue_expecting_conflict().admission is TAKEN
 
 
 def test_a_former_name_is_the_same_job():
@@ -365,21 +376,27 @@ def test_a_former_name_is_the_same_job():
 
 
 def test_many_with_keys_come_one_after_the_other():
-    told = enqueue(keyed("b"), keyed("a"), keyed("b"), keyed("b", queue="other"), keyed("a", "replace"))
+    told = enqueue(
+        keyed_job("b"),
+        keyed_job("a"),
+        keyed_job("b"),
+        keyed_job("b", queue="other"),
+        keyed_job("a", "replace"),
+    )
 
     assert told == [(NEW, 1), (NEW, 1), (RETURN, 1), (NEW, 1), (REPLACE, 1)]
     assert Job.objects.count() == Key.objects.count() == 3
 
 
 def test_many_with_mixed_states():
-    enqueue(keyed("settled"), now=NOW)
-    settle()
-    enqueue(keyed("running"))
-    take()
-    enqueue(keyed("pending"))
+    enqueue(keyed_job("settled"), now=NOW)
+    claim_and_settle()
+    enqueue(keyed_job("running"))
+    claim_next()
+    enqueue(keyed_job("pending"))
 
     def again(key):
-        return keyed(key, window="unfinished")
+        return keyed_job(key, window="unfinished")
 
     told = enqueue(again("fresh"), again("settled"), again("running"), again("pending"), again("settled"))
 
@@ -393,7 +410,7 @@ def test_one_that_is_refused_takes_all_back(on_conflict):
 
     with transaction.atomic():
         with pytest.raises(result.Refused) as caught:
-            enqueue(keyed("a"), keyed("there", on_conflict), keyed("b"), now=after(5))
+            enqueue(keyed_job("a"), keyed_job("there", on_conflict), keyed_job("b"), now=now_plus(5))
         assert (list(Job.objects.values()), list(Key.objects.values())) == before
         enqueue(key="c")  # the caller's transaction goes on
 
@@ -404,7 +421,7 @@ def test_one_that_is_refused_takes_all_back(on_conflict):
 @pytest.mark.parametrize(("on_conflict", "verdict"), [("reject", DUPLICATE), ("new_generation", BUSY)])
 def test_two_of_one_batch_may_be_in_each_others_way(on_conflict, verdict):
     with pytest.raises(result.Refused) as caught:
-        enqueue(keyed("a"), keyed("b", on_conflict), keyed("b", on_conflict))
+        enqueue(keyed_job("a"), keyed_job("b", on_conflict), keyed_job("b", on_conflict))
 
     assert (caught.value.number, caught.value.earlier) == (2, 1)
     assert caught.value.landed.admission is verdict
@@ -414,8 +431,8 @@ def test_two_of_one_batch_may_be_in_each_others_way(on_conflict, verdict):
 
 def test_the_last_of_one_batch_replaces_the_first():
     told = enqueue(
-        keyed("k", "replace", payload='{"args":[1],"kwargs":{}}', tags=(("", "one"),)),
-        keyed("k", "replace", payload='{"args":[2],"kwargs":{}}', tags=(("", "two"),)),
+        keyed_job("k", "replace", payload='{"args":[1],"kwargs":{}}', tags=(("", "one"),)),
+        keyed_job("k", "replace", payload='{"args":[2],"kwargs":{}}', tags=(("", "two"),)),
     )
 
     assert told == [(NEW, 1), (REPLACE, 1)]
@@ -426,7 +443,7 @@ def test_the_last_of_one_batch_replaces_the_first():
 def test_more_keys_than_one_statement_takes(monkeypatch):
     monkeypatch.setattr(key_rows, "BATCH_SIZE", 3)
     monkeypatch.setattr("django_backwave.store.enqueue.unique.generations.BATCH_SIZE", 3)
-    batch = [keyed(f"k{number}", queue=f"queue-{number % 2}") for number in range(10)]
+    batch = [keyed_job(f"k{number}", queue=f"queue-{number % 2}") for number in range(10)]
 
     assert enqueue(*batch) == [(NEW, 1)] * 10
     assert enqueue(*[job._replace(id=UUID(int=n + 1)) for n, job in enumerate(batch)]) == [(RETURN, 1)] * 10
@@ -434,7 +451,7 @@ def test_more_keys_than_one_statement_takes(monkeypatch):
 
 def test_every_job_of_this_door_has_a_key():
     with pytest.raises(ValueError, match="has no key"):
-        enqueue(keyed()._replace(intent=None))
+        enqueue(keyed_job()._replace(intent=None))
 
 
 # What names a key.
@@ -468,65 +485,65 @@ def test_queue_and_key_do_not_run_into_each_other():
 
 def test_a_pruned_job_is_remembered_by_its_key():
     """For ever: a repeat is led to it, and knows how it ended."""
-    first = land()
-    settle()
+    first = enqueue_one()
+    claim_and_settle()
     assert prune_at(9) == 1
 
-    again = land(now=after(DAY))
+    again = enqueue_one(now=now_plus(DAY))
 
     assert again == first._replace(admission=RETURN, settled_as=JobState.SUCCEEDED)
     assert not Job.objects.exists()
-    assert enqueue(on_conflict="new_generation", now=after(DAY)) == [(NEW, 2)]
-    assert remembered().settled_as is None
+    assert enqueue(on_conflict="new_generation", now=now_plus(DAY)) == [(NEW, 2)]
+    assert key_row().settled_as is None
 
 
 @pytest.mark.parametrize("end", [JobState.CANCELLED, JobState.DEAD_LETTERED])
 def test_it_is_remembered_how_it_ended(end):
-    job_id = land(max_attempts=1).job_id
+    job_id = enqueue_one(max_attempts=1).job_id
     if end is JobState.CANCELLED:
         cancel([job_id], using="default", now=NOW)
     else:
-        settle(FAILED)
+        claim_and_settle(FAILED)
     prune_at(9)
 
-    assert remembered().settled_as == end
-    assert refused(on_conflict="reject").settled_as is end
+    assert key_row().settled_as == end
+    assert enqueue_expecting_conflict(on_conflict="reject").settled_as is end
 
 
 def test_of_an_older_generation_nothing_is_remembered():
     enqueue()
-    settle()
-    enqueue(on_conflict="new_generation", now=after(5))
+    claim_and_settle()
+    enqueue(on_conflict="new_generation", now=now_plus(5))
     assert prune_at(9) == 1
 
     assert generations() == [(2, JobState.READY)]
-    assert remembered().settled_as is None
+    assert key_row().settled_as is None
 
 
 def test_a_job_that_another_app_protects_stays_the_keys_generation():
     """It may be sent back later, and then it is unfinished again."""
-    job_id = land().job_id
+    job_id = enqueue_one().job_id
     cancel([job_id], using="default", now=NOW)
     Invoice.objects.create(job_id=job_id)
     assert prune_at(9) == 0
-    assert retention.prune_keys(using="default", now=after(9)) == 0
+    assert retention.prune_keys(using="default", now=now_plus(9)) == 0
 
-    assert requeue([job_id], using="default", now=after(10)) == {job_id: RequeueResult.REQUEUED}
+    assert requeue([job_id], using="default", now=now_plus(10)) == {job_id: RequeueResult.REQUEUED}
     assert enqueue(window="unfinished") == [(RETURN, 1)]
-    assert refused(on_conflict="reject").settled_as is None
+    assert enqueue_expecting_conflict(on_conflict="reject").settled_as is None
 
 
 def test_a_generation_whose_row_was_deleted_by_hand_is_settled():
     enqueue()
     Job.objects.all().delete()
 
-    assert land().settled_as is None
+    assert enqueue_one().settled_as is None
     assert enqueue(on_conflict="new_generation") == [(NEW, 2)]
 
 
 def test_pruning_needs_no_row_of_the_key():
     enqueue()
-    settle()
+    claim_and_settle()
     Key.objects.all().delete()
 
     assert prune_at(9) == 1
@@ -547,79 +564,79 @@ def test_pruning_needs_no_row_of_the_key():
 )
 def test_a_key_is_forgotten_by_its_own_window(window, at, forgotten):
     enqueue(window=window)
-    settle()
+    claim_and_settle()
     prune_at(9)
 
-    assert retention.count_prunable_keys(using="default", now=after(at)) == forgotten
-    assert retention.prune_keys(using="default", now=after(at)) == forgotten
+    assert retention.count_prunable_keys(using="default", now=now_plus(at)) == forgotten
+    assert retention.prune_keys(using="default", now=now_plus(at)) == forgotten
     assert Key.objects.count() == 1 - forgotten
     if forgotten:
-        assert enqueue(window=window, now=after(at)) == [(NEW, 1)]
+        assert enqueue(window=window, now=now_plus(at)) == [(NEW, 1)]
 
 
 def test_no_key_is_forgotten_while_a_job_of_it_is_left():
     """Of no generation: a number would come twice."""
-    job_id = land(window="unfinished").job_id
-    settle()
-    enqueue(window="unfinished", now=after(1))
-    settle(now=after(1))
+    job_id = enqueue_one(window="unfinished").job_id
+    claim_and_settle()
+    enqueue(window="unfinished", now=now_plus(1))
+    claim_and_settle(now=now_plus(1))
     Job.objects.filter(pk=job_id).update(state=JobState.DEAD_LETTERED)
     assert prune_at(9, keep_dead=None) == 1
-    assert remembered().settled_as == JobState.SUCCEEDED
+    assert key_row().settled_as == JobState.SUCCEEDED
 
-    assert retention.prune_keys(using="default", now=after(99)) == 0
-    assert retention.prune_idle_keys(1.0, using="default", now=after(99)) == 0
+    assert retention.prune_keys(using="default", now=now_plus(99)) == 0
+    assert retention.prune_idle_keys(1.0, using="default", now=now_plus(99)) == 0
     assert prune_at(99) == 1
-    assert retention.prune_keys(using="default", now=after(99)) == 1
+    assert retention.prune_keys(using="default", now=now_plus(99)) == 1
 
 
 def test_the_longest_window_of_those_who_used_a_key_counts():
     enqueue(window="unfinished")
-    enqueue(window=50.0, now=after(1))
-    assert remembered().forget_at == after(50)
-    enqueue(window=20.0, now=after(2))
-    assert remembered().forget_at == after(50)
-    enqueue(now=after(3))
-    assert remembered().forget_at is None
-    enqueue(window=20.0, now=after(4), key="k")
-    assert remembered().forget_at is None
+    enqueue(window=50.0, now=now_plus(1))
+    assert key_row().forget_at == now_plus(50)
+    enqueue(window=20.0, now=now_plus(2))
+    assert key_row().forget_at == now_plus(50)
+    enqueue(now=now_plus(3))
+    assert key_row().forget_at is None
+    enqueue(window=20.0, now=now_plus(4), key="k")
+    assert key_row().forget_at is None
 
 
 def test_for_ever_ends_only_for_keys_that_nobody_asks_for():
-    enqueue(keyed("a"), keyed("b"), keyed("c", window=DAY * 30))
+    enqueue(keyed_job("a"), keyed_job("b"), keyed_job("c", window=DAY * 30))
     for _ in "abc":
-        settle()
+        claim_and_settle()
     prune_at(9)
-    enqueue(key="b", now=after(DAY))
+    enqueue(key="b", now=now_plus(DAY))
 
     idle = {"idle_for": DAY, "using": "default"}
-    assert retention.prune_idle_keys(**idle, now=after(DAY - 1)) == 0
-    assert retention.count_prunable_keys(**idle, now=after(DAY)) == 1
-    assert retention.prune_idle_keys(**idle, now=after(DAY)) == 1
+    assert retention.prune_idle_keys(**idle, now=now_plus(DAY - 1)) == 0
+    assert retention.count_prunable_keys(**idle, now=now_plus(DAY)) == 1
+    assert retention.prune_idle_keys(**idle, now=now_plus(DAY)) == 1
     assert sorted(Key.objects.values_list("key", flat=True)) == ["b", "c"]
     # A window of its own is kept, and ends like any other.
-    assert retention.prune_idle_keys(**idle, now=after(DAY * 30)) == 2
+    assert retention.prune_idle_keys(**idle, now=now_plus(DAY * 30)) == 2
 
 
 def test_slices(monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
-    enqueue(*(keyed(f"k{number}", window="unfinished") for number in range(5)))
+    enqueue(*(keyed_job(f"k{number}", window="unfinished") for number in range(5)))
     for _ in range(5):
-        settle()
+        claim_and_settle()
     prune_at(9)
 
-    assert retention.prune_keys(limit=3, using="default", now=after(9)) == 3
-    assert retention.prune_idle_keys(1.0, using="default", now=after(9)) == 2
+    assert retention.prune_keys(limit=3, using="default", now=now_plus(9)) == 3
+    assert retention.prune_idle_keys(1.0, using="default", now=now_plus(9)) == 2
 
 
 def test_workers_forget_by_themselves(monkeypatch):
     """With the jobs, slice by slice; a full slice is followed by the next at once."""
     monkeypatch.setattr(retention, "prune_keys", partial(retention.prune_keys, limit=2))
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
-    enqueue(*(keyed(f"k{number}", window="unfinished") for number in range(3)))
+    enqueue(*(keyed_job(f"k{number}", window="unfinished") for number in range(3)))
     for _ in range(3):
-        settle()
-    worker = chores(keep_done=1.0, keep_dead=1.0, keep_received=None)
+        claim_and_settle()
+    worker = make_maintenance(keep_done=1.0, keep_dead=1.0, keep_received=None)
 
     assert [worker.run_batch(PRUNE) for _ in range(3)] == [True, False, False]
     assert not Key.objects.exists()
@@ -628,7 +645,7 @@ def test_workers_forget_by_themselves(monkeypatch):
 def test_what_is_found_is_held_slice_by_slice(monkeypatch):
     """No statement grows with the batch."""
     monkeypatch.setattr(key_rows, "BATCH_SIZE", 2)
-    jobs = [keyed(f"k{number}") for number in range(5)]
+    jobs = [keyed_job(f"k{number}") for number in range(5)]
     enqueue(*jobs)
 
     again = [job._replace(id=UUID(int=n + 1)) for n, job in enumerate(jobs)]
@@ -639,30 +656,30 @@ def test_what_is_found_is_held_slice_by_slice(monkeypatch):
 
 
 def test_requeue_is_refused_while_another_generation_is_unfinished():
-    first = land().job_id
+    first = enqueue_one().job_id
     cancel([first], using="default", now=NOW)
-    second = land(on_conflict="new_generation").job_id
-    assert requeue([first], using="default", now=after(1)) == {first: RequeueResult.KEY_BUSY}
-    assert row(Job(pk=first)).state == JobState.CANCELLED
+    second = enqueue_one(on_conflict="new_generation").job_id
+    assert requeue([first], using="default", now=now_plus(1)) == {first: RequeueResult.KEY_BUSY}
+    assert job_row(Job(pk=first)).state == JobState.CANCELLED
 
-    cancel([second], using="default", now=after(2))
+    cancel([second], using="default", now=now_plus(2))
     # Of both the newest.
-    assert requeue([first, second], using="default", now=after(3)) == {
+    assert requeue([first, second], using="default", now=now_plus(3)) == {
         first: RequeueResult.KEY_BUSY,
         second: RequeueResult.REQUEUED,
     }
     # The other way round as well: an older one that is unfinished holds the key.
-    cancel([second], using="default", now=after(4))
-    assert requeue([first], using="default", now=after(5)) == {first: RequeueResult.REQUEUED}
-    assert requeue([second], using="default", now=after(6)) == {second: RequeueResult.KEY_BUSY}
-    assert remembered().used_at == after(6)
+    cancel([second], using="default", now=now_plus(4))
+    assert requeue([first], using="default", now=now_plus(5)) == {first: RequeueResult.REQUEUED}
+    assert requeue([second], using="default", now=now_plus(6)) == {second: RequeueResult.KEY_BUSY}
+    assert key_row().used_at == now_plus(6)
 
 
 def test_a_newer_generation_that_succeeded_is_in_nobodys_way():
-    first = land().job_id
+    first = enqueue_one().job_id
     cancel([first], using="default", now=NOW)
-    second = land(on_conflict="new_generation").job_id
-    settle()
+    second = enqueue_one(on_conflict="new_generation").job_id
+    claim_and_settle()
 
     assert requeue([first, second], using="default", now=NOW) == {
         first: RequeueResult.REQUEUED,
@@ -672,14 +689,14 @@ def test_a_newer_generation_that_succeeded_is_in_nobodys_way():
 
 def test_of_two_that_are_sent_back_only_the_newest_goes_if_it_ends_meanwhile(monkeypatch):
     """Whoever reads that it runs must not take it for one that will not be sent back."""
-    first = land().job_id
+    first = enqueue_one().job_id
     cancel([first], using="default", now=NOW)
-    second = land(on_conflict="new_generation", max_attempts=1).job_id
-    taken, lock = take(), key_locks.insert_or_lock
+    second = enqueue_one(on_conflict="new_generation", max_attempts=1).job_id
+    taken, lock = claim_next(), key_locks.insert_or_lock
 
     def lock_late(rows, using):
         lock(rows, using)
-        send(report(taken, FAILED), now=NOW)
+        settle_reports(make_report(taken, FAILED), now=NOW)
 
     monkeypatch.setattr(key_locks, "insert_or_lock", lock_late)
     told = requeue([first, second], using="default", now=NOW)
@@ -689,18 +706,18 @@ def test_of_two_that_are_sent_back_only_the_newest_goes_if_it_ends_meanwhile(mon
 
 
 def test_requeue_makes_up_for_a_key_that_was_deleted_by_hand():
-    job_id = land().job_id
+    job_id = enqueue_one().job_id
     cancel([job_id], using="default", now=NOW)
     Key.objects.all().delete()
 
-    assert requeue([job_id], using="default", now=after(1)) == {job_id: RequeueResult.REQUEUED}
-    assert (remembered().job_id, remembered().generation) == (job_id, 1)
+    assert requeue([job_id], using="default", now=now_plus(1)) == {job_id: RequeueResult.REQUEUED}
+    assert (key_row().job_id, key_row().generation) == (job_id, 1)
     assert enqueue() == [(RETURN, 1)]
 
 
 def test_the_queue_of_a_job_with_a_key_stays():
     """The key names work of that queue."""
-    job_id = land().job_id
+    job_id = enqueue_one().job_id
 
     assert change([job_id], queue="other", using="default", now=NOW) == {job_id: ChangeResult.KEYED}
     assert change([job_id], queue="other", priority=5, using="default", now=NOW) == {
@@ -738,10 +755,14 @@ def test_a_transaction_elsewhere_is_refused_before_any_sql(django_assert_num_que
     ("prepared", "options", "most"),
     [
         ([], {}, 5),  # the clock, the key, its row, the job; on PostgreSQL a notification
-        ([keyed()], {}, 7),  # the clock, the key, its row, its jobs; a savepoint around the lock of the job
-        ([keyed()], {"on_conflict": "replace"}, 11),  # as before; the job, its tags, a notification
         (
-            [keyed()],
+            [keyed_job()],
+            {},
+            7,
+        ),  # the clock, the key, its row, its jobs; a savepoint around the lock of the job
+        ([keyed_job()], {"on_conflict": "replace"}, 11),  # as before; the job, its tags, a notification
+        (
+            [keyed_job()],
             {"window": 60.0},
             7,
         ),  # the clock, the key, its row, its jobs; row and job, a notification
@@ -758,7 +779,7 @@ def test_an_enqueue_costs_a_few_statements(prepared, options, most, count_statem
 @pytest.mark.django_db(transaction=True)
 def test_many_cost_no_more_statements_than_one(count_statements):
     most = 20 if connection.features.max_query_params == 999 else 100  # Django 5.2 on SQLite
-    few, many = ([keyed(f"{size}-{n}") for n in range(size)] for size in (3, most))
+    few, many = ([keyed_job(f"{size}-{n}") for n in range(size)] for size in (3, most))
 
     assert count_statements(lambda: enqueue(*many)) == count_statements(lambda: enqueue(*few))
     again = [job._replace(id=UUID(int=n + 1)) for n, job in enumerate(many)]
@@ -794,8 +815,8 @@ def test_the_worker_that_claims_a_generation_knows_it():
 def test_the_rows_of_many_generations_are_not_read():
     """An enqueue looks at what is unfinished, and at the last."""
     for number in range(1, 31):
-        enqueue(on_conflict="new_generation", now=after(number))
-        settle(now=after(number))
+        enqueue(on_conflict="new_generation", now=now_plus(number))
+        claim_and_settle(now=now_plus(number))
     rows = []
 
     def count(instance, **_):
@@ -803,7 +824,7 @@ def test_the_rows_of_many_generations_are_not_read():
 
     post_init.connect(count, sender=Job)
     try:
-        assert enqueue(now=after(99)) == [(RETURN, 30)]
+        assert enqueue(now=now_plus(99)) == [(RETURN, 30)]
     finally:
         post_init.disconnect(count, sender=Job)
     assert rows == [30]
@@ -812,7 +833,7 @@ def test_the_rows_of_many_generations_are_not_read():
 @pytest.mark.parametrize("keys_at_once", [["a"], ["a", "b"]])
 def test_a_queue_that_is_an_enum_member_finds_its_generations(keys_at_once):
     def batch():
-        return [keyed(key, queue=Size.LARGE, on_conflict="replace") for key in keys_at_once]
+        return [keyed_job(key, queue=Size.LARGE, on_conflict="replace") for key in keys_at_once]
 
     enqueue(*batch())
 

@@ -23,18 +23,35 @@ from django_backwave.store.running.heartbeat import renew
 from tests.app.models import Entry
 from tests.store.keyed_jobs import (
     UNFINISHED,
+    claim_and_settle,
+    claim_next,
     enqueue,
+    enqueue_expecting_conflict,
+    enqueue_one,
     generations,
-    keyed,
-    land,
-    refused,
-    remembered,
-    settle,
-    take,
+    key_row,
+    keyed_job,
 )
-from tests.store.races import PATIENCE, behind, needs_row_locks, race, somebody_waits, together
+from tests.store.races import (
+    WAIT_TIMEOUT,
+    has_lock_waiters,
+    needs_row_locks,
+    race_in_rounds,
+    run_behind_transaction,
+    run_concurrently,
+)
 from tests.store.snapshots import use_repeatable_read
-from tests.support.factories import LEASE, NOW, SUCCEEDED, WORKER, after, report, row, second_connection, send
+from tests.support.factories import (
+    LEASE,
+    NOW,
+    SUCCEEDED,
+    WORKER,
+    job_row,
+    make_report,
+    now_plus,
+    second_connection,
+    settle_reports,
+)
 from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
@@ -52,13 +69,13 @@ class RolledBack(Exception):
 
 
 def delete_old(*, using="default"):
-    return prune(keep_done=1.0, keep_dead=1.0, using=using, now=after(9))
+    return prune(keep_done=1.0, keep_dead=1.0, using=using, now=now_plus(9))
 
 
 def sweep_away(*, using="default"):
     """Prune, then forget, as a worker does."""
     delete_old(using=using)
-    retention.prune_keys(using=using, now=after(9))
+    retention.prune_keys(using=using, now=now_plus(9))
 
 
 # Enqueue against enqueue.
@@ -69,11 +86,11 @@ def test_one_key_from_many_connections_is_one_job():
 
     def ask(number):
         with transaction.atomic():
-            landed = land(key=f"k{number}")
+            landed = enqueue_one(key=f"k{number}")
             Entry.objects.create(key=str(new_id()), value="")  # the transaction goes on
         return landed
 
-    told = race(ROUNDS, *[ask] * THREADS)
+    told = race_in_rounds(ROUNDS, *[ask] * THREADS)
 
     for landings in zip(*told, strict=True):
         assert sorted(end.admission.value for end in landings) == ["new", *["return"] * (THREADS - 1)]
@@ -83,7 +100,7 @@ def test_one_key_from_many_connections_is_one_job():
 
 
 def test_one_key_without_a_transaction_of_the_callers():
-    told = race(ROUNDS, *[lambda number: land(key=f"k{number}", now=None)] * THREADS)
+    told = race_in_rounds(ROUNDS, *[lambda number: enqueue_one(key=f"k{number}", now=None)] * THREADS)
 
     for landings in zip(*told, strict=True):
         assert [end.admission for end in landings].count(NEW) == 1
@@ -94,7 +111,7 @@ def test_a_new_generation_from_many_connections_is_one_job():
     """One runs it again; to the others the key is busy."""
     for number in range(ROUNDS):
         enqueue(key=f"k{number}")
-        settle()
+        claim_and_settle()
 
     def ask(number):
         try:
@@ -102,7 +119,7 @@ def test_a_new_generation_from_many_connections_is_one_job():
         except result.Refused as error:
             return error.landed.admission, error.landed.generation
 
-    for answers in zip(*race(ROUNDS, *[ask] * THREADS), strict=True):
+    for answers in zip(*race_in_rounds(ROUNDS, *[ask] * THREADS), strict=True):
         assert sorted(answers, key=str) == [*[(BUSY, 2)] * (THREADS - 1), (NEW, 2)]
 
 
@@ -112,9 +129,9 @@ def test_overlapping_batches_do_not_deadlock():
     def batch(order, number):
         numbers = [(n * order + number) % 17 for n in range(17)]
         with transaction.atomic():
-            return enqueue(*(keyed(f"{number}-{n}") for n in numbers if n % order))
+            return enqueue(*(keyed_job(f"{number}-{n}") for n in numbers if n % order))
 
-    told = race(
+    told = race_in_rounds(
         DEADLOCK_ROUNDS, *[lambda number, order=order: batch(order, number) for order in (2, 3, 5, 7, 11)]
     )
 
@@ -126,15 +143,15 @@ def test_overlapping_batches_do_not_deadlock():
 def test_a_batch_and_an_operator_do_not_deadlock():
     """Both lock their keys in one order, also on MariaDB, which sorts UUIDs from the end."""
     batch = [f"k{number}" for number in range(30)]
-    job_ids = [land(key=key).job_id for key in batch]
+    job_ids = [enqueue_one(key=key).job_id for key in batch]
 
     def ask(_):
-        return {verdict for verdict, _ in enqueue(*map(keyed, batch))}
+        return {verdict for verdict, _ in enqueue(*map(keyed_job, batch))}
 
     def operate(_):
         return set(run_now(job_ids, using="default", now=NOW).values())
 
-    told = race(DEADLOCK_ROUNDS, ask, ask, operate, operate)
+    told = race_in_rounds(DEADLOCK_ROUNDS, ask, ask, operate, operate)
 
     assert told == [
         *[[{RETURN}] * DEADLOCK_ROUNDS] * 2,
@@ -145,41 +162,41 @@ def test_a_batch_and_an_operator_do_not_deadlock():
 def test_to_cancel_work_and_ask_for_it_again_closes_no_circle():
     """An enqueue locks the key and then the job that waits, and so must who cancels it first."""
     needs_row_locks()
-    job_id = land().job_id
+    job_id = enqueue_one().job_id
     cancelled, awaited = Event(), Event()
 
     def begin_anew():
         with transaction.atomic():
             cancel([job_id], using="default", now=NOW)
             cancelled.set()
-            assert awaited.wait(PATIENCE)
+            assert awaited.wait(WAIT_TIMEOUT)
             return enqueue(on_conflict="new_generation")
 
     def ask():
-        assert cancelled.wait(PATIENCE)
+        assert cancelled.wait(WAIT_TIMEOUT)
         return enqueue()
 
     def tell():
-        assert cancelled.wait(PATIENCE)
-        wait_until(somebody_waits)
+        assert cancelled.wait(WAIT_TIMEOUT)
+        wait_until(has_lock_waiters)
         awaited.set()
 
-    assert together(begin_anew, ask, tell) == [[(NEW, 2)], [(RETURN, 2)], None]
+    assert run_concurrently(begin_anew, ask, tell) == [[(NEW, 2)], [(RETURN, 2)], None]
 
 
 def test_unrelated_keys_never_wait_for_each_other():
     """A key that exists is locked, and no gap beside it: MySQL would lock that for a secondary index."""
     needs_row_locks()
-    enqueue(*(keyed(key) for key in "abcdefgh"))
+    enqueue(*(keyed_job(key) for key in "abcdefgh"))
     barrier = Barrier(2)
 
     def ask(*order):
         with transaction.atomic():
             for key in order:
-                barrier.wait(PATIENCE)
+                barrier.wait(WAIT_TIMEOUT)
                 enqueue(key=key)
 
-    together(
+    run_concurrently(
         lambda: ask("b", "c5", "f", "a7", "c3", "h1"),
         lambda: ask("d", "a5", "h", "c7", "a3", "b1"),
     )
@@ -194,15 +211,15 @@ def test_a_rollback_forgets_the_key_and_one_of_those_who_waited_makes_the_job():
     def give_up():
         with suppress(RolledBack), transaction.atomic():
             enqueue(key="k")
-            barrier.wait(PATIENCE)
+            barrier.wait(WAIT_TIMEOUT)
             raise RolledBack
 
     def ask():
-        barrier.wait(PATIENCE)
+        barrier.wait(WAIT_TIMEOUT)
         with transaction.atomic():
             return enqueue(key="k")
 
-    _, *told = together(give_up, *[ask] * (THREADS - 1))
+    _, *told = run_concurrently(give_up, *[ask] * (THREADS - 1))
 
     assert sorted(told, key=str) == [[(NEW, 1)], *[[(RETURN, 1)]] * (THREADS - 2)]
     assert generations() == [(1, JobState.READY)]
@@ -210,7 +227,7 @@ def test_a_rollback_forgets_the_key_and_one_of_those_who_waited_makes_the_job():
 
 @pytest.mark.parametrize("window", ["forever", "unfinished", "pending", 60.0])
 def test_an_enqueue_behind_an_open_one_is_led_to_it(window):
-    told = behind(lambda other: enqueue(using=other), lambda: enqueue(window=window))
+    told = run_behind_transaction(lambda other: enqueue(using=other), lambda: enqueue(window=window))
 
     assert told == [(RETURN, 1)]
 
@@ -226,9 +243,9 @@ def test_what_was_found_before_its_start_cannot_start_before_the_commit(on_confl
     with transaction.atomic():
         enqueue(on_conflict=on_conflict, payload='{"args":[2],"kwargs":{}}')
         with second_connection() as other:
-            assert take(using=other) is None
+            assert claim_next(using=other) is None
 
-    taken = take()
+    taken = claim_next()
     assert taken.generation == 1
     assert ("[2]" in taken.payload) is (on_conflict == "replace")
 
@@ -243,7 +260,7 @@ def test_an_old_snapshot_ends_in_an_error_and_not_in_a_loop(monkeypatch):
             use_repeatable_read(cursor, snapshot_isolation=False)
         with transaction.atomic(using=old):
             assert Job.objects.using(old).count() == 1
-            take()
+            claim_next()
             with pytest.raises(OperationalError, match="reads an old snapshot"):
                 enqueue(using=old)
         assert enqueue(using=old) == [(RETURN, 1)]
@@ -255,7 +272,7 @@ def test_what_was_rolled_back_may_start_at_once():
         enqueue(on_conflict="replace", payload='{"args":[2],"kwargs":{}}')
         raise RolledBack
 
-    assert "[2]" not in take().payload
+    assert "[2]" not in claim_next().payload
 
 
 def _behind_asking(first, then, monkeypatch):
@@ -264,22 +281,22 @@ def _behind_asking(first, then, monkeypatch):
 
     def pause(_):
         asked.set()
-        assert answered.wait(PATIENCE)
+        assert answered.wait(WAIT_TIMEOUT)
 
     def commit_late():
         with transaction.atomic():
             first("default")
-            started.wait(PATIENCE)
-            assert asked.wait(PATIENCE)
+            started.wait(WAIT_TIMEOUT)
+            assert asked.wait(WAIT_TIMEOUT)
         answered.set()
 
     def come_second():
-        started.wait(PATIENCE)
+        started.wait(WAIT_TIMEOUT)
         return then()
 
     started = Barrier(2)
     monkeypatch.setattr("django_backwave.store.enqueue.unique.generations.sleep", pause)
-    _, told = together(commit_late, come_second)
+    _, told = run_concurrently(commit_late, come_second)
     return told
 
 
@@ -287,13 +304,13 @@ def _behind_asking(first, then, monkeypatch):
 def test_an_enqueue_behind_an_open_claim_finds_it_started(on_conflict, monkeypatch):
     """A claimed job counts as started, and is renewed even while the caller's transaction is open."""
     needs_row_locks()
-    landed = land()
+    landed = enqueue_one()
     taken = []
 
     def ask():
         with transaction.atomic():
             try:
-                told = land(on_conflict=on_conflict).admission
+                told = enqueue_one(on_conflict=on_conflict).admission
             except result.Refused as error:
                 told = error.landed.admission
             with second_connection("worker") as worker:
@@ -302,16 +319,16 @@ def test_an_enqueue_behind_an_open_claim_finds_it_started(on_conflict, monkeypat
                 return told, renewed
 
     if on_conflict in ("new_generation", "reject"):  # these hold nothing, and so wait for nothing
-        taken.append(take())
+        taken.append(claim_next())
         told = ask()
     elif connection.vendor == "mysql":  # it waits there without a lock, which it could not give back
-        told = _behind_asking(lambda other: taken.append(take(using=other)), ask, monkeypatch)
+        told = _behind_asking(lambda other: taken.append(claim_next(using=other)), ask, monkeypatch)
     else:
-        told = behind(lambda other: taken.append(take(using=other)), ask)
+        told = run_behind_transaction(lambda other: taken.append(claim_next(using=other)), ask)
 
     expected = {"return": RETURN, "new_generation": BUSY, "reject": DUPLICATE, "replace": BUSY}
     assert told == (expected[on_conflict], Renewal.RENEWED)
-    assert row(taken[0]).pk == landed.job_id
+    assert job_row(taken[0]).pk == landed.job_id
 
 
 def test_a_replacement_races_a_claim():
@@ -326,10 +343,10 @@ def test_a_replacement_races_a_claim():
         except result.Refused as error:
             return error.landed.admission
 
-    told, claims = race(ROUNDS, replace, lambda number: take(f"queue-{number}"))
+    told, claims = race_in_rounds(ROUNDS, replace, lambda number: claim_next(f"queue-{number}"))
 
     for number, (verdict, taken) in enumerate(zip(told, claims, strict=True)):
-        taken = taken or take(f"queue-{number}")  # a claim passes over what is being replaced
+        taken = taken or claim_next(f"queue-{number}")  # a claim passes over what is being replaced
         assert verdict in (REPLACE, BUSY)
         assert ("[2]" in taken.payload) is (verdict is REPLACE)
 
@@ -340,9 +357,9 @@ def test_a_replacement_races_a_claim():
 def test_the_pruner_passes_over_a_key_that_is_held():
     """It waits for nobody; what it leaves it takes the next time."""
     needs_row_locks()
-    enqueue(*(keyed(key) for key in "abc"))
+    enqueue(*(keyed_job(key) for key in "abc"))
     for _ in "abc":
-        settle()
+        claim_and_settle()
     with transaction.atomic():
         assert enqueue(key="b") == [(RETURN, 1)]
         with second_connection() as other:
@@ -350,40 +367,40 @@ def test_the_pruner_passes_over_a_key_that_is_held():
 
     assert generations("b") == [(1, JobState.SUCCEEDED)]
     assert delete_old() == 1
-    assert remembered("b").settled_as == JobState.SUCCEEDED
+    assert key_row("b").settled_as == JobState.SUCCEEDED
 
 
 def test_forgetting_passes_over_a_key_that_is_held():
     needs_row_locks()
-    enqueue(*(keyed(key, window="unfinished") for key in "abcde"))
+    enqueue(*(keyed_job(key, window="unfinished") for key in "abcde"))
     for _ in "abcde":
-        settle()
+        claim_and_settle()
     assert delete_old() == 5
     with transaction.atomic():
         assert enqueue(key="c", window="unfinished") == [(NEW, 2)]
         with second_connection() as other:
-            assert retention.prune_keys(using=other, now=after(9)) == 4
-            assert retention.prune_idle_keys(0.0, using=other, now=after(9)) == 0
+            assert retention.prune_keys(using=other, now=now_plus(9)) == 4
+            assert retention.prune_idle_keys(0.0, using=other, now=now_plus(9)) == 0
 
-    assert remembered("c").generation == 2
-    assert retention.prune_keys(using="default", now=after(9)) == 0
+    assert key_row("c").generation == 2
+    assert retention.prune_keys(using="default", now=now_plus(9)) == 0
 
 
 def test_an_enqueue_behind_an_open_prune_knows_how_it_ended():
     enqueue()
-    settle()
+    claim_and_settle()
 
-    landed = behind(lambda other: delete_old(using=other), land)
+    landed = run_behind_transaction(lambda other: delete_old(using=other), enqueue_one)
 
     assert (landed.admission, landed.settled_as) == (RETURN, JobState.SUCCEEDED)
 
 
 def test_an_enqueue_behind_an_open_forget_begins_anew():
     enqueue(window="unfinished")
-    settle()
+    claim_and_settle()
     delete_old()
 
-    told = behind(lambda other: retention.prune_keys(using=other, now=NOW), enqueue)
+    told = run_behind_transaction(lambda other: retention.prune_keys(using=other, now=NOW), enqueue)
 
     assert told == [(NEW, 1)]
     assert generations() == [(1, JobState.READY)]
@@ -392,12 +409,12 @@ def test_an_enqueue_behind_an_open_forget_begins_anew():
 @pytest.mark.slow
 def test_enqueues_race_the_pruner():
     """A key that is unique for ever leads to its generation, whatever of it is left."""
-    enqueue(*(keyed(f"k{number}") for number in range(ROUNDS)))
+    enqueue(*(keyed_job(f"k{number}") for number in range(ROUNDS)))
     for _ in range(ROUNDS):
-        settle()
+        claim_and_settle()
 
-    found, again, *_ = race(
-        ROUNDS, *[lambda number: land(key=f"k{number}")] * 2, *[lambda _: sweep_away()] * 2
+    found, again, *_ = race_in_rounds(
+        ROUNDS, *[lambda number: enqueue_one(key=f"k{number}")] * 2, *[lambda _: sweep_away()] * 2
     )
 
     for landed in (*found, *again):
@@ -408,11 +425,11 @@ def test_enqueues_race_the_pruner():
 @pytest.mark.slow
 def test_enqueues_race_a_forgetful_pruner():
     """A key whose window is over is forgotten, or has its next generation; never both, never two jobs."""
-    enqueue(*(keyed(f"k{number}", window="unfinished") for number in range(ROUNDS)))
+    enqueue(*(keyed_job(f"k{number}", window="unfinished") for number in range(ROUNDS)))
     for _ in range(ROUNDS):
-        settle()
+        claim_and_settle()
 
-    told = race(
+    told = race_in_rounds(
         ROUNDS,
         *[lambda number: enqueue(key=f"k{number}", window="unfinished")[0]] * 3,
         *[lambda _: sweep_away()] * 2,
@@ -421,7 +438,7 @@ def test_enqueues_race_a_forgetful_pruner():
     for number, answers in enumerate(zip(*told[:3], strict=True)):
         assert sorted(verdict.value for verdict, _ in answers) == ["new", "return", "return"]
         [generation] = {generation for _, generation in answers}
-        assert remembered(f"k{number}").generation == generation
+        assert key_row(f"k{number}").generation == generation
         unfinished = Job.objects.filter(key=f"k{number}", state__in=UNFINISHED)
         assert [job.generation for job in unfinished] == [generation]
 
@@ -431,7 +448,7 @@ def test_enqueues_race_a_forgetful_pruner():
 
 def test_a_requeue_races_a_new_generation():
     """One of both goes on; the other is told that the key is busy."""
-    firsts = [land(key=f"k{number}").job_id for number in range(ROUNDS)]
+    firsts = [enqueue_one(key=f"k{number}").job_id for number in range(ROUNDS)]
     cancel(firsts, using="default", now=NOW)
 
     def send_back(number):
@@ -443,7 +460,7 @@ def test_a_requeue_races_a_new_generation():
         except result.Refused as error:
             return error.landed.admission
 
-    told = race(ROUNDS, send_back, ask)
+    told = race_in_rounds(ROUNDS, send_back, ask)
 
     for number, (sent_back, asked) in enumerate(zip(*told, strict=True)):
         assert (sent_back, asked) in [(RequeueResult.REQUEUED, BUSY), (RequeueResult.KEY_BUSY, NEW)]
@@ -451,19 +468,21 @@ def test_a_requeue_races_a_new_generation():
 
 
 def test_an_enqueue_behind_an_open_requeue_finds_it_unfinished():
-    first = land().job_id
+    first = enqueue_one().job_id
     cancel([first], using="default", now=NOW)
 
-    told = behind(lambda other: requeue([first], using=other, now=NOW), lambda: enqueue(window="unfinished"))
+    told = run_behind_transaction(
+        lambda other: requeue([first], using=other, now=NOW), lambda: enqueue(window="unfinished")
+    )
 
     assert told == [(RETURN, 1)]
 
 
 def test_a_requeue_behind_an_open_enqueue_is_refused():
-    first = land().job_id
+    first = enqueue_one().job_id
     cancel([first], using="default", now=NOW)
 
-    told = behind(
+    told = run_behind_transaction(
         lambda other: enqueue(window="unfinished", using=other),
         lambda: requeue([first], using="default", now=NOW),
     )
@@ -478,7 +497,7 @@ def test_a_new_generation_races_the_end_of_the_last():
     """It begins once the last is settled, and is refused before that."""
     for number in range(ROUNDS):
         enqueue(key=f"k{number}", queue=f"queue-{number}")
-    running = [take(f"queue-{number}") for number in range(ROUNDS)]
+    running = [claim_next(f"queue-{number}") for number in range(ROUNDS)]
 
     def ask(number):
         try:
@@ -487,7 +506,9 @@ def test_a_new_generation_races_the_end_of_the_last():
         except result.Refused as error:
             return error.landed.admission, error.landed.generation
 
-    told, _ = race(ROUNDS, ask, lambda number: send(report(running[number], SUCCEEDED)))
+    told, _ = race_in_rounds(
+        ROUNDS, ask, lambda number: settle_reports(make_report(running[number], SUCCEEDED))
+    )
 
     assert set(told) <= {(BUSY, 1), (NEW, 2)}
     for number, (verdict, _) in enumerate(told):
@@ -498,9 +519,11 @@ def test_a_new_generation_races_the_end_of_the_last():
 
 def test_a_cancel_waits_for_whoever_was_led_to_the_job():
     """Then it cancels it, and a later enqueue is told so."""
-    first = land().job_id
+    first = enqueue_one().job_id
 
-    behind(lambda other: enqueue(using=other), lambda: cancel([first], using="default", now=NOW))
+    run_behind_transaction(
+        lambda other: enqueue(using=other), lambda: cancel([first], using="default", now=NOW)
+    )
 
     assert generations() == [(1, JobState.CANCELLED)]
-    assert refused(on_conflict="reject").settled_as is JobState.CANCELLED
+    assert enqueue_expecting_conflict(on_conflict="reject").settled_as is JobState.CANCELLED

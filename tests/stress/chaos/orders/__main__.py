@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.stress.chaos.run_database import stage
+from tests.stress.chaos.run_database import provide_database
 
 
 def main() -> int:
@@ -26,7 +26,7 @@ def main() -> int:
     }
     folder = Path(tempfile.mkdtemp(prefix="backwave-orders-"))
     print(f"seed {options.seed}; journals and logs stay in {folder} if something is wrong", flush=True)
-    with stage("postgres", folder, seats=2, settings="tests.stress.chaos.orders.settings") as made:
+    with provide_database("postgres", folder, seats=2, settings="tests.stress.chaos.orders.settings") as made:
         from tests.stress.chaos.orders.run import run  # it imports models, which need the stage's settings
 
         outcome = run(made, orders=options.orders, seed=options.seed, database_faults=options.database_faults)

@@ -19,7 +19,7 @@ from shop.jobs import fulfil_large_order
 from shop.models import Order
 
 from django_backwave import Backoff, send_event
-from tests.stress.chaos.orders.jobs import CURSED, TO_ANSWER, fulfil, manual
+from tests.stress.chaos.orders.jobs import FAULTY_ITEMS, TO_ANSWER, fulfil, manual
 from tests.stress.chaos.orders.oracles import Answer
 
 PROCESSES = {"manual": fulfil, "shop": fulfil_large_order}
@@ -86,7 +86,7 @@ def _connected() -> Iterator[None]:
 
 
 def _place(process: str, draw: random.Random) -> tuple[Order, Any]:
-    item = draw.choices(["lamp", *CURSED], weights=[16, 1, 2])[0]
+    item = draw.choices(["lamp", *FAULTY_ITEMS], weights=[16, 1, 2])[0]
     amount = gateway.CARD_LIMIT + 1 if draw.random() < 0.05 else 3900
     with transaction.atomic():
         order = Order.objects.create(email=f"{process}@example.com", item=item, amount=amount)

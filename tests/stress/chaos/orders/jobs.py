@@ -22,7 +22,7 @@ from shop import jobs as shop
 from shop.models import Entry, Order
 
 from django_backwave.features.steps.store import events
-from tests.docs.code_blocks import DOCS, blocks
+from tests.docs.code_blocks import DOCS, code_blocks
 from tests.stress.chaos import journals
 
 TO_ANSWER, TO_SHIP = timedelta(seconds=2), 0.5
@@ -33,7 +33,7 @@ HANG, LONG_HANG = 3.0, 7.0
 TROUBLES = {"none": 72, "refuses": 10, "loses the answer": 12, "hangs": 3, "is late": 2, "hangs long": 1}
 
 #: For an order of this item each call to the carrier hangs, or loses its answer.
-CURSED = {"anvil": "hangs", "piano": "loses the answer"}
+FAULTY_ITEMS = {"anvil": "hangs", "piano": "loses the answer"}
 
 
 def troubled(call: Callable[..., Any], *args: Any, **values: Any) -> Any:
@@ -42,7 +42,7 @@ def troubled(call: Callable[..., Any], *args: Any, **values: Any) -> Any:
     if settings.SABOTAGE and "key" in values:
         values["key"] = str(uuid4())
     trouble = _trouble(what, order)
-    trouble = CURSED.get(values.get("item", ""), trouble)
+    trouble = FAULTY_ITEMS.get(values.get("item", ""), trouble)
     if trouble != "none":
         journals.append(settings.TROUBLES_FILE, what=what, order=order, trouble=trouble)
     if trouble == "refuses":
@@ -90,7 +90,7 @@ manual: dict[str, Any] = {
         recall=lambda order: troubled(carrier.recall, order.pk),
     ),
 }
-[order_example] = (block.code for block in blocks(DOCS / "workflows.md") if "def fulfil" in block.code)
+[order_example] = (block.code for block in code_blocks(DOCS / "workflows.md") if "def fulfil" in block.code)
 exec(order_example, manual)  # noqa: S102
 fulfil = manual["fulfil"]
 

@@ -16,7 +16,7 @@ class Answer(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Story:
+class OrderHistory:
     """All that has happened to an order. ``moved``: cents, and ``ledger``: pieces, one for each effect."""
 
     order: int
@@ -33,7 +33,7 @@ class Story:
     answers: Sequence[Answer] = ()
 
 
-def ending(story: Story) -> str | None:
+def order_outcome(story: OrderHistory) -> str | None:
     """Name the way in which an order has ended, if that is a right one.
 
     A ship that has failed for good may have had its effect. The parcel must then have been recalled.
@@ -49,9 +49,9 @@ def ending(story: Story) -> str | None:
     return "refunded, parcel recalled" if story.parcels else "refunded"
 
 
-def complaints(story: Story) -> list[str]:
+def broken_rules(story: OrderHistory) -> list[str]:
     """Return the rules that an order has broken."""
-    end, taken = ending(story), story.taken
+    end, taken = order_outcome(story), story.taken
     accepted = [each for each in story.answers if each.told]
     maybe_sent = [each.event for each in story.answers if each.told is not False]
     broken = {

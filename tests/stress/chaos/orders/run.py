@@ -16,25 +16,25 @@ from django_backwave import JobState, operations
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
 from tests.stress.chaos import journals
-from tests.stress.chaos.fault_injector import ANYWHERE, ON_POSTGRES, Monkey
+from tests.stress.chaos.fault_injector import PORTABLE_FAULTS, POSTGRES_FAULTS, FaultInjector
 from tests.stress.chaos.orders import oracles
 from tests.stress.chaos.orders.customers import PROCESSES, Customers
 from tests.stress.chaos.process_fleet import Fleet
-from tests.stress.chaos.run import DRAIN, Outcome
-from tests.stress.chaos.run_database import Stage
+from tests.stress.chaos.run import DRAIN_SECONDS, Outcome
+from tests.stress.chaos.run_database import RunDatabase
 from tests.support.processes import wait_until
 
 #: No cancels: only the handler compensates, so a cancelled order is neither shipped nor refunded.
-ON_WORKERS = {kind: often for kind, often in ANYWHERE.items() if not kind.endswith(("jobs", "client"))}
+ON_WORKERS = {kind: often for kind, often in PORTABLE_FAULTS.items() if not kind.endswith(("jobs", "client"))}
 
 WORKERS = 2
 
 
-def run(stage: Stage, *, orders: int, seed: int, database_faults: bool) -> Outcome:
+def run(stage: RunDatabase, *, orders: int, seed: int, database_faults: bool) -> Outcome:
     """Make a run on a stage."""
     customers = Customers(seed)
     with Fleet(stage, workers=WORKERS, processes=2, clients=0, seed=seed) as fleet:
-        monkey = Monkey(fleet, seed, ON_WORKERS | (ON_POSTGRES if database_faults else {}))
+        monkey = FaultInjector(fleet, seed, ON_WORKERS | (POSTGRES_FAULTS if database_faults else {}))
         try:
             wait_until(lambda: len(fleet.children()) == 2 * WORKERS)
             with customers.coming(orders) as all_have_come:
@@ -46,16 +46,18 @@ def run(stage: Stage, *, orders: int, seed: int, database_faults: bool) -> Outco
         finally:
             fleet.write_logs(stage.folder)
         stories = list(_stories(customers))
-        wrong = [f"{text}: {story}" for story in stories for text in oracles.complaints(story)]
+        wrong = [f"{text}: {story}" for story in stories for text in oracles.broken_rules(story)]
         wrong += fleet.complaints()
-        wrong += fleet.said("action=step_failure_skipped")
+        wrong += fleet.lines_with("action=step_failure_skipped")
         # An early answer stays unreceived if the card is declined.
-        wrong += fleet.said("action=likely_mistake")
-        attempts = [line.partition("outcome=")[2].split()[0] for line in fleet.said("action=attempt_ended")]
+        wrong += fleet.lines_with("action=likely_mistake")
+        attempts = [
+            line.partition("outcome=")[2].split()[0] for line in fleet.lines_with("action=attempt_ended")
+        ]
     answers = [answer for story in stories for answer in story.answers]
     figures = {
         **{
-            name: _counted(oracles.ending(each) for each in stories if each.process == name)
+            name: _counted(oracles.order_outcome(each) for each in stories if each.process == name)
             for name in PROCESSES
         },
         "waits": _counted(story.taken or "timed out" for story in stories if not story.is_declined),
@@ -67,7 +69,7 @@ def run(stage: Stage, *, orders: int, seed: int, database_faults: bool) -> Outco
         "repeated keys": sum(each.get("charged", each.get("shipped")) is False for each in _calls()),
         "requeued": requeued,
     }
-    if not any(oracles.ending(story) == "refunded" for story in stories):
+    if not any(oracles.order_outcome(story) == "refunded" for story in stories):
         wrong.append("not one order was refunded")
     return Outcome(figures="\n".join(f"{name:22}{text}" for name, text in figures.items()), complaints=wrong)
 
@@ -83,7 +85,7 @@ def _calls() -> list[dict]:
 
 def _drain(fleet: Fleet) -> int:
     """Wait until every job has ended. Requeue dead letters once, as an operator would, and count them."""
-    requeued, end = set(), time.monotonic() + DRAIN
+    requeued, end = set(), time.monotonic() + DRAIN_SECONDS
     while time.monotonic() < end:
         fleet.tend()
         is_busy = Job.objects.filter(state__in=UNFINISHED).exists()
@@ -97,13 +99,13 @@ def _drain(fleet: Fleet) -> int:
     return len(requeued)
 
 
-def _stories(customers: Customers) -> Iterator[oracles.Story]:
+def _stories(customers: Customers) -> Iterator[oracles.OrderHistory]:
     calls = _calls()
     for order in Order.objects.prefetch_related("entries"):
         process = order.email.partition("@")[0]
         steps = {step.name: step for step in PROCESSES[process].get_result(str(order.process_job)).steps()}
         own = [call for call in calls if call["order"] == order.pk]
-        yield oracles.Story(
+        yield oracles.OrderHistory(
             order=order.pk,
             process=process,
             amount=order.amount,

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.stress.chaos.orders.oracles import Answer, Story, complaints, ending
+from tests.stress.chaos.orders.oracles import Answer, OrderHistory, broken_rules, order_outcome
 from tests.support.suite_parts import TESTS
 
 pytestmark = pytest.mark.rest
@@ -56,7 +56,7 @@ NEITHER, NOT_TAKEN = (
     "has not taken an answer that was accepted",
 )
 YES, NO = Answer("approved", True, True), Answer("withdrawn", True, True)
-REFUNDED = Story(order=1, process="shop", amount=5, moved=[5, -5], ledger=[1, -1])
+REFUNDED = OrderHistory(order=1, process="shop", amount=5, moved=[5, -5], ledger=[1, -1])
 SHIPPED = replace(REFUNDED, moved=[5], ledger=[1], parcels=1, taken="approved", answers=[YES])
 RECALLED = replace(SHIPPED, moved=[5, -5], ledger=[1, -1], ship_failed=True, is_recalled=True)
 
@@ -83,7 +83,9 @@ RECALLED = replace(SHIPPED, moved=[5, -5], ledger=[1, -1], ship_failed=True, is_
         (SHIPPED, {"answers": [YES._replace(told=False)]}, "has taken an answer that was refused"),
     ],
 )
-def test_an_oracle_tells_a_wrong_story_from_the_right_one(right: Story, change: dict, rule: str) -> None:
-    assert ending(right)
-    assert not list(complaints(right))
-    assert rule in complaints(replace(right, **change))
+def test_an_oracle_tells_a_wrong_story_from_the_right_one(
+    right: OrderHistory, change: dict, rule: str
+) -> None:
+    assert order_outcome(right)
+    assert not list(broken_rules(right))
+    assert rule in broken_rules(replace(right, **change))

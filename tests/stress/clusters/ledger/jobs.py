@@ -8,13 +8,13 @@ from datetime import timedelta
 from django_backwave import Backoff, Limit, job, schedule
 from tests.stress.clusters.ledger.models import Entry, Order
 from tests.stress.clusters.verdict import AT_ONCE
-from tests.support.processes import append
+from tests.support.processes import append_line
 
 QUICK = Backoff(base=0.2, cap=1)
 
 
 def note(what, **more):
-    append(os.environ["LEDGER_NOTES"], json.dumps({"what": what, "at": time.monotonic(), **more}))
+    append_line(os.environ["LEDGER_NOTES"], json.dumps({"what": what, "at": time.monotonic(), **more}))
 
 
 @job(atomic=True, backoff=QUICK)

@@ -93,7 +93,7 @@ def _claim(queue, using):
 
 
 def _end(job, using) -> None:
-    factories.send(factories.report(job), worker=using, now=None, using=using)
+    factories.settle_reports(factories.make_report(job), worker=using, now=None, using=using)
 
 
 def _is_ready(child) -> bool:
