@@ -32,7 +32,7 @@ def run(client, action, *job_ids, query="", **data):
     return client.post(admin_url("job", "changelist") + query, post, follow=True)
 
 
-def press(client, verb, job_id):
+def press_button(client, verb, job_id):
     return client.post(admin_url("job", verb, job_id), follow=True)
 
 
@@ -41,11 +41,11 @@ def offered(client):
     return [] if form is None else [name for name, _ in form.fields["action"].choices if name]
 
 
-def logged():
+def admin_log_entries():
     return [(entry.object_id, entry.change_message) for entry in LogEntry.objects.order_by("pk")]
 
 
-def done():
+def recorded_actions():
     return [
         (action.verb, action.job_id, action.actor, action.result) for action in Action.objects.order_by("pk")
     ]
@@ -67,11 +67,11 @@ def test_cancel_tells_what_happened_by_state(superuser):
     assert job_row(running).cancel_requested_at is not None
     assert job_row(running).state == JobState.RUNNING
     who = actor("root")
-    assert set(done()) == {
+    assert set(recorded_actions()) == {
         *(("cancel", job.pk, who, "cancelled") for job in pending),
         ("cancel", running.job_id, who, "asked to stop"),
     }
-    assert set(logged()) == {
+    assert set(admin_log_entries()) == {
         *((str(job.pk), "Cancelled.") for job in pending),
         (str(running.job_id), "Asked to stop."),
     }
@@ -85,8 +85,8 @@ def test_requeue_tells_what_happened_by_state(superuser):
     assert page_messages(response) == ["3 requeued, 1 cannot be requeued, 1 not found"]
     assert job_row(jobs[JobState.SUCCEEDED]).state == JobState.SUCCEEDED
     assert job_row(jobs[JobState.DEAD_LETTERED]).state == JobState.READY
-    assert {verb for verb, *_ in done()} == {"requeue"}
-    assert [message for _, message in logged()] == ["Requeued."] * 3
+    assert {verb for verb, *_ in recorded_actions()} == {"requeue"}
+    assert [message for _, message in admin_log_entries()] == ["Requeued."] * 3
 
 
 @pytest.mark.parametrize(
@@ -102,20 +102,20 @@ def test_requeue_tells_what_happened_by_state(superuser):
 def test_a_button_does_it_and_says_so(superuser, verb, state, said):
     job_id = claimed_job().job_id if state is JobState.RUNNING else ready_job(state=state).pk
 
-    response = press(superuser, verb, job_id)
+    response = press_button(superuser, verb, job_id)
 
     [message] = page_messages(response)
     assert message.startswith(said)
     assert response.redirect_chain == [(admin_url("job", "change", job_id), 302)]
     changed = not said.startswith("Nothing")
-    assert bool(done()) is bool(logged()) is changed
+    assert bool(recorded_actions()) is bool(admin_log_entries()) is changed
     if changed:
         assert actor("root") in response.content.decode()
 
 
 def test_a_cancelled_running_job_ends_cancelled(superuser):
     job = claimed_job()
-    press(superuser, "cancel", job.job_id)
+    press_button(superuser, "cancel", job.job_id)
 
     from tests.support.factories import FAILED
 
@@ -142,7 +142,7 @@ def test_buttons_obey_the_state(superuser, state, buttons):
 
 def test_no_second_cancel_is_offered(superuser):
     job = claimed_job()
-    page = press(superuser, "cancel", job.job_id).content.decode()
+    page = press_button(superuser, "cancel", job.job_id).content.decode()
 
     assert "asked to stop" in page
     assert "Cancel job" not in page
@@ -166,7 +166,7 @@ def test_each_operation_has_its_own_permission(viewer, canceller):
                 assert client.post(admin_url("job", verb, job.pk)).status_code == 403
                 run(client, verb, job.pk)
                 assert snapshot_tables() == before
-    assert (done(), logged()) == ([], [])
+    assert (recorded_actions(), admin_log_entries()) == ([], [])
 
     assert page_messages(run(canceller, "cancel", live.pk)) == ["1 cancelled"]
     assert page_messages(run(requeuer, "requeue", dead.pk)) == ["1 requeued"]
@@ -231,7 +231,7 @@ def test_a_row_that_moved_on_is_not_dropped_in_silence(superuser):
 
 def test_ids_that_are_none(superuser):
     assert run(superuser, "cancel", "nonsense").status_code == 400
-    assert press(superuser, "cancel", new_id()).redirect_chain[0][0] == "/admin/"
+    assert press_button(superuser, "cancel", new_id()).redirect_chain[0][0] == "/admin/"
 
 
 def test_the_filters_survive_a_button(superuser):
@@ -247,7 +247,7 @@ def test_the_filters_survive_a_button(superuser):
 
 def test_django_s_history_shows_it(superuser):
     job = ready_job()
-    press(superuser, "cancel", job.pk)
+    press_button(superuser, "cancel", job.pk)
 
     page = superuser.get(admin_url("job", "history", job.pk)).content.decode()
 
@@ -266,14 +266,14 @@ def test_with_atomic_requests():
         assert page_messages(run(superuser, "cancel", live.pk, running.job_id)) == [
             "1 cancelled, 1 asked to stop"
         ]
-        press(superuser, "requeue", dead.pk)
+        press_button(superuser, "requeue", dead.pk)
         for model in ("job", "lease", "worker", "action"):
             assert superuser.get(admin_url(model, "changelist")).status_code == 200
     finally:
         settings["ATOMIC_REQUESTS"] = False
 
     assert [job_row(job).state for job in (live, running, dead)] == [4, 2, 1]
-    assert len(done()) == len(logged()) == 3
+    assert len(recorded_actions()) == len(admin_log_entries()) == 3
 
 
 @pytest.mark.django_db(databases=["default", "other"])
@@ -281,7 +281,7 @@ def test_on_another_database(superuser):
     job = ready_job(using="other")
 
     with override_settings(BACKWAVE={"DATABASE": "other"}):
-        response = press(superuser, "cancel", job.pk)
+        response = press_button(superuser, "cancel", job.pk)
         assert page_messages(response)[0].startswith("The job was cancelled.")
         assert page_messages(run(superuser, "requeue", job.pk)) == ["1 requeued"]
 
@@ -289,4 +289,4 @@ def test_on_another_database(superuser):
     assert Action.objects.using("other").count() == 2
     assert not Action.objects.using("default").exists()
     assert not Job.objects.using("default").exists()
-    assert [message for _, message in logged()] == ["Cancelled.", "Requeued."]
+    assert [message for _, message in admin_log_entries()] == ["Cancelled.", "Requeued."]

@@ -46,7 +46,7 @@ def run_again(*results):
 
 
 @pytest.fixture(params=["run again", "the admin's copy"])
-def copy(request):
+def copy_job(request):
     """A function that copies a job, and returns the copy's result."""
 
     def copied(result):
@@ -60,7 +60,7 @@ def copy(request):
     return copied
 
 
-def succeeded():
+def run_and_get_succeeded_ids():
     return [run.result.id for run in run_jobs() if run.outcome == "succeeded"]
 
 
@@ -69,40 +69,40 @@ def prune(result):
 
 
 class TestAPrunedParent:
-    def test_does_not_matter_to_a_handler_that_never_reads_it(self, copy):
+    def test_does_not_matter_to_a_handler_that_never_reads_it(self, copy_job):
         paid = charge.enqueue(1)
         sent = receipt.using(after=paid).enqueue(1)
         run_jobs()
         prune(paid)
 
         for _ in range(2):  # the copy of a copy too
-            sent = copy(sent)
+            sent = copy_job(sent)
 
-            assert succeeded() == [sent.id]
+            assert run_and_get_succeeded_ids() == [sent.id]
             assert sent.parents().counts() == {JobState.SUCCEEDED: 1}
 
-    def test_fails_a_handler_that_reads_it(self, copy):
+    def test_fails_a_handler_that_reads_it(self, copy_job):
         paid = [charge.enqueue(order) for order in (1, 2)]
         old = report.using(after=paid).enqueue()
         run_jobs()
         prune(paid[0])
 
-        copy(old)
+        copy_job(old)
 
         with pytest.raises(ParentPruned, match=paid[0].id):
             run_jobs()
 
-    def test_does_not_end_the_wait_for_another_parent(self, copy):
+    def test_does_not_end_the_wait_for_another_parent(self, copy_job):
         paid, slow = charge.enqueue(1), charge.using(queue_name="slow").enqueue(2)
         old = receipt.using(after=[paid, slow]).enqueue(1)
         run_jobs(queue="default")
         old.cancel()
         prune(paid)
 
-        new = copy(old)
+        new = copy_job(old)
 
         assert run_jobs(queue="default") == []
-        assert succeeded() == [slow.id, new.id]
+        assert run_and_get_succeeded_ids() == [slow.id, new.id]
 
 
 def child_of_a_failure(end, if_failed, *, is_pruned):
@@ -136,7 +136,7 @@ class TestAParentThatHasNotSucceeded:
 
         answers = operations.run_again([unpaid.id, paid.id])
 
-        assert succeeded() == [str(answers[paid.id].job_id)]
+        assert run_and_get_succeeded_ids() == [str(answers[paid.id].job_id)]
         assert answers[unpaid.id].result is operations.RunAgainResult.PARENT_GONE
 
     @cancelling
@@ -145,14 +145,14 @@ class TestAParentThatHasNotSucceeded:
 
         submit_enqueue_form(superuser, admin_url("job", "enqueue", old.id))
 
-        assert succeeded() == [str(Job.objects.get(key=old.key, generation=2).pk)]
+        assert run_and_get_succeeded_ids() == [str(Job.objects.get(key=old.key, generation=2).pk)]
 
-    def test_does_not_matter_to_a_child_that_runs_anyway(self, copy, is_pruned):
-        new = copy(child_of_a_failure("cancel", "run_anyway", is_pruned=is_pruned))
+    def test_does_not_matter_to_a_child_that_runs_anyway(self, copy_job, is_pruned):
+        new = copy_job(child_of_a_failure("cancel", "run_anyway", is_pruned=is_pruned))
 
-        assert succeeded() == [new.id]
+        assert run_and_get_succeeded_ids() == [new.id]
 
-    def test_does_not_matter_to_a_child_that_an_operator_has_let_run_without_it(self, copy, is_pruned):
+    def test_does_not_matter_to_a_child_that_an_operator_has_let_run_without_it(self, copy_job, is_pruned):
         parent = charge.using(queue_name="slow").enqueue(1)
         old = receipt.using(after=parent).enqueue(1)
         operations.run_now([old.id])
@@ -161,9 +161,9 @@ class TestAParentThatHasNotSucceeded:
         if is_pruned:
             prune(parent)
 
-        new = copy(old)
+        new = copy_job(old)
 
-        assert succeeded() == [new.id]
+        assert run_and_get_succeeded_ids() == [new.id]
 
 
 def test_the_children_of_a_refused_job_are_refused_too(superuser):
@@ -181,19 +181,19 @@ def test_the_children_of_a_refused_job_are_refused_too(superuser):
     assert run_jobs() == []
 
 
-def test_a_copy_waits_for_the_requeue_of_a_dead_letter(copy):
+def test_a_copy_waits_for_the_requeue_of_a_dead_letter(copy_job):
     declined.append(1)
     parent = charge.enqueue(1)
     old = receipt.using(after=parent).enqueue(1)
     run_jobs()
     old.cancel()
 
-    new = copy(old)
+    new = copy_job(old)
     assert run_jobs() == []
 
     declined.clear()
     parent.requeue()
-    assert succeeded() == [parent.id, new.id]
+    assert run_and_get_succeeded_ids() == [parent.id, new.id]
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
@@ -216,7 +216,7 @@ class TestAWorkflowThatIsRunAgain:
 
         last_copy, second_copy, first_copy = run_again(last, second, first)
 
-        assert succeeded() == [first_copy, second_copy, last_copy]
+        assert run_and_get_succeeded_ids() == [first_copy, second_copy, last_copy]
         assert report.get_result(last_copy).output == [second_copy, left_out.id, first_copy]
 
     def test_a_child_may_have_the_lower_id(self):
@@ -228,7 +228,7 @@ class TestAWorkflowThatIsRunAgain:
 
         copies = run_again(parent, child)
 
-        assert succeeded() == copies
+        assert run_and_get_succeeded_ids() == copies
 
     @pytest.mark.parametrize("was_cancelled", [False, True])
     def test_the_childs_copy_does_not_run_if_the_parents_copy_fails(self, was_cancelled):
@@ -241,5 +241,5 @@ class TestAWorkflowThatIsRunAgain:
 
         _, child_copy = run_again(parent, child)
 
-        assert succeeded() == []
+        assert run_and_get_succeeded_ids() == []
         assert receipt.get_result(child_copy).state is JobState.WAITING

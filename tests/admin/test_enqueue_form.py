@@ -32,7 +32,7 @@ def no_calls():
     calls.clear()
 
 
-def new(name):
+def enqueue_form_url(name):
     return f"{admin_url('job', 'enqueue')}?job=tests.admin.form_handlers.{name}"
 
 
@@ -43,7 +43,11 @@ def test_each_field_gives_its_kind_of_value(superuser, settings):
     typed |= {"at": "2026-03-01 14:30", "size": "LARGE", "kind": "PDF", "entry": f"“{entry.pk}”"}
 
     response = submit_enqueue_form(
-        superuser, new("typed"), **typed, to='{"$object": ["Address", {"town": "Ulm"}]}', extra="[1, null]"
+        superuser,
+        enqueue_form_url("typed"),
+        **typed,
+        to='{"$object": ["Address", {"town": "Ulm"}]}',
+        extra="[1, null]",
     )
     run_jobs()
 
@@ -61,22 +65,24 @@ def test_each_field_gives_its_kind_of_value(superuser, settings):
 
 def test_a_type_comes_from_the_default_or_from_an_import_for_type_checkers(superuser):
     typed = {"notify": "False", "size": "7", "voucher": str(UUID(int=1)), "note": "None"}
-    superuser.post(new("reimport"), enqueue_form_data(superuser, new("reimport"), **typed))
+    superuser.post(
+        enqueue_form_url("reimport"), enqueue_form_data(superuser, enqueue_form_url("reimport"), **typed)
+    )
     run_jobs()
 
     assert calls == [(False, 7, UUID(int=1), None, None)]
 
 
 def test_a_call_with_an_unknown_type_is_shown_first(superuser):
-    data = enqueue_form_data(superuser, new("reimport"), options='[False, "False", None]')
+    data = enqueue_form_data(superuser, enqueue_form_url("reimport"), options='[False, "False", None]')
 
-    shown = superuser.post(new("reimport"), data)
+    shown = superuser.post(enqueue_form_url("reimport"), data)
     data["seen"] = shown.context["call"]["digest"]
-    superuser.post(new("reimport"), data | {"arg_options": "1"})
+    superuser.post(enqueue_form_url("reimport"), data | {"arg_options": "1"})
 
     assert 'reimport(options=[false, "False", null])' in unescape(shown.text)
     assert not Job.objects.exists()
-    superuser.post(new("reimport"), data)
+    superuser.post(enqueue_form_url("reimport"), data)
     assert Job.objects.get().payload["kwargs"] == {"options": [False, "False", None]}
 
 
@@ -97,14 +103,14 @@ def test_a_call_with_an_unknown_type_is_shown_first(superuser):
     ids=lambda text: text[:20],
 )
 def test_what_would_be_misread_is_refused(superuser, name, field, text, error):
-    response = submit_enqueue_form(superuser, new(name), **{field: text})
+    response = submit_enqueue_form(superuser, enqueue_form_url(name), **{field: text})
 
     assert error in response.context["form"].errors[f"arg_{field}"][0]
 
 
 def test_a_duration_is_read_and_no_member_is_offered_that_cannot_be_stored(superuser):
-    page = superuser.get(new("pause")).text
-    submit_enqueue_form(superuser, new("pause"), span="2 days, 1:30:00", gaps="[null]")
+    page = superuser.get(enqueue_form_url("pause")).text
+    submit_enqueue_form(superuser, enqueue_form_url("pause"), span="2 days, 1:30:00", gaps="[null]")
     run_jobs()
 
     assert ("LARGE" in page, "annotate this parameter with Size" in page) == (False, True)
@@ -112,8 +118,10 @@ def test_a_duration_is_read_and_no_member_is_offered_that_cannot_be_stored(super
 
 
 def test_defaults_are_left_to_the_handler(superuser):
-    assert '{"$object": ["Address", {"town": "…"}]}' in unescape(superuser.get(new("typed")).text)
-    submit_enqueue_form(superuser, new("typed"), count="0")
+    assert '{"$object": ["Address", {"town": "…"}]}' in unescape(
+        superuser.get(enqueue_form_url("typed")).text
+    )
+    submit_enqueue_form(superuser, enqueue_form_url("typed"), count="0")
 
     assert Job.objects.get().payload == {"args": [], "kwargs": {"count": 0}}
 
@@ -141,7 +149,11 @@ def test_defaults_are_left_to_the_handler(superuser):
 def test_what_could_be_misread_is_refused_at_its_field(superuser, settings, name, text, said):
     settings.TIME_ZONE = "Europe/Berlin"
 
-    errors = submit_enqueue_form(superuser, new("typed"), **{"count": "1", name: text}).context["form"].errors
+    errors = (
+        submit_enqueue_form(superuser, enqueue_form_url("typed"), **{"count": "1", name: text})
+        .context["form"]
+        .errors
+    )
 
     assert list(errors) == [f"arg_{name}"]
     assert said in errors[f"arg_{name}"][0]
@@ -149,12 +161,18 @@ def test_what_could_be_misread_is_refused_at_its_field(superuser, settings, name
 
 
 def test_arguments_by_position_and_further_ones(superuser):
-    gap = submit_enqueue_form(superuser, new("spread"), first="1", rest="[3]")
-    twice = submit_enqueue_form(superuser, new("spread"), named="a", more='{"named": "b"}')
+    gap = submit_enqueue_form(superuser, enqueue_form_url("spread"), first="1", rest="[3]")
+    twice = submit_enqueue_form(superuser, enqueue_form_url("spread"), named="a", more='{"named": "b"}')
     submit_enqueue_form(
-        superuser, new("spread"), first="1", second="5", rest="[3]", named="a", more='{"first": 0}'
+        superuser,
+        enqueue_form_url("spread"),
+        first="1",
+        second="5",
+        rest="[3]",
+        named="a",
+        more='{"first": 0}',
     )
-    submit_enqueue_form(superuser, new("spread"))
+    submit_enqueue_form(superuser, enqueue_form_url("spread"))
     run_jobs()
 
     assert list(gap.context["form"].errors) == ["arg_second"]
@@ -164,41 +182,44 @@ def test_arguments_by_position_and_further_ones(superuser):
 
 def test_a_plain_task_takes_json_if_its_backend_is_ours(superuser, settings):
     settings.BACKWAVE = {"MODULES": ["tests.admin.form_handlers"]}
-    assert "is ImmediateBackend" in submit_enqueue_form(superuser, new("plain"), count="3", day='""').text
+    assert (
+        "is ImmediateBackend"
+        in submit_enqueue_form(superuser, enqueue_form_url("plain"), count="3", day='""').text
+    )
     settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
 
-    submit_enqueue_form(superuser, new("plain"), count="3", day='"2026-03-01"')
+    submit_enqueue_form(superuser, enqueue_form_url("plain"), count="3", day='"2026-03-01"')
 
     assert Job.objects.get().payload["kwargs"] == {"count": 3, "day": "2026-03-01"}
 
 
 def test_a_second_click_makes_no_second_job_but_other_arguments_do(superuser, settings):
     settings.BACKWAVE = {"ON_ENQUEUE": ["tests.admin.form_handlers.trace"]}
-    form, heard = enqueue_form_data(superuser, new("typed"), count="1"), []
+    form, heard = enqueue_form_data(superuser, enqueue_form_url("typed"), count="1"), []
     task_enqueued.connect(receiver := lambda task_result, **_: heard.append(task_result.id))
 
-    first, second = (superuser.post(new("typed"), form) for _ in range(2))
+    first, second = (superuser.post(enqueue_form_url("typed"), form) for _ in range(2))
     task_enqueued.disconnect(receiver)
 
     assert first.url == second.url
     assert heard == [str(Job.objects.get().pk)]
     assert (Action.objects.count(), LogEntry.objects.count()) == (1, 1)
-    superuser.post(new("typed"), form | {"arg_count": "2"})
-    submit_enqueue_form(superuser, new("typed"), count="1")
+    superuser.post(enqueue_form_url("typed"), form | {"arg_count": "2"})
+    submit_enqueue_form(superuser, enqueue_form_url("typed"), count="1")
     assert Job.objects.count() == 3
 
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.django_db(transaction=True)
 def test_clicks_at_the_same_time_make_one_job(superuser):
-    form, together = enqueue_form_data(superuser, new("typed"), count="1"), Barrier(4)
+    form, together = enqueue_form_data(superuser, enqueue_form_url("typed"), count="1"), Barrier(4)
 
     def click(_):
         client = Client()
         client.cookies.load({name: each.value for name, each in superuser.cookies.items()})
         together.wait()
         try:
-            return client.post(new("typed"), form).url
+            return client.post(enqueue_form_url("typed"), form).url
         finally:
             connections.close_all()
 
@@ -210,11 +231,11 @@ def test_clicks_at_the_same_time_make_one_job(superuser):
 def test_it_says_what_a_key_has_done(superuser):
     old, waiting = form_handlers.keyed.enqueue(7), form_handlers.replacing.enqueue(1)
     form_handlers.rejecting.enqueue()
-    form = enqueue_form_data(superuser, new("replacing"), version="2")
+    form = enqueue_form_data(superuser, enqueue_form_url("replacing"), version="2")
 
-    returned = submit_enqueue_form(superuser, new("keyed"), order_id="7")
-    replaced = [superuser.post(new("replacing"), form, follow=True) for _ in range(2)]
-    refused = submit_enqueue_form(superuser, new("rejecting"))
+    returned = submit_enqueue_form(superuser, enqueue_form_url("keyed"), order_id="7")
+    replaced = [superuser.post(enqueue_form_url("replacing"), form, follow=True) for _ in range(2)]
+    refused = submit_enqueue_form(superuser, enqueue_form_url("rejecting"))
 
     assert str(returned.context["original"].pk) == old.id
     assert page_messages(returned) == ["Nothing was enqueued, because an earlier job has the key sync:7."]
@@ -256,12 +277,12 @@ def test_a_copy_keeps_options_and_tags_and_warns_of_what_could_run_twice(superus
 
 
 def test_json_must_fit_a_list_and_a_literal(superuser):
-    form = submit_enqueue_form(superuser, new("narrow"), ids='"pdf"', side="zzz").context["form"]
+    form = submit_enqueue_form(superuser, enqueue_form_url("narrow"), ids='"pdf"', side="zzz").context["form"]
     assert form.errors == {
         "arg_ids": ["This parameter takes several values. Put them in brackets."],
         "arg_side": ["Choose one of: a, b."],
     }
-    submit_enqueue_form(superuser, new("narrow"), ids="[1]", side="b")
+    submit_enqueue_form(superuser, enqueue_form_url("narrow"), ids="[1]", side="b")
     assert Job.objects.get().payload["kwargs"] == {"ids": [1], "side": "b"}
 
 
@@ -290,7 +311,7 @@ def test_permissions(monkeypatch):
     blind = staff_client("blind", "view_job", "enqueue_job")
     full = staff_client("full", "view_job", "view_payload", "enqueue_job")
 
-    assert [each.post(new("keyed")).status_code for each in (operator, blind)] == [403, 200]
+    assert [each.post(enqueue_form_url("keyed")).status_code for each in (operator, blind)] == [403, 200]
     assert [link in each.get(admin_url("job", "changelist")).text for each in (operator, blind)] == [
         False,
         True,
@@ -300,6 +321,6 @@ def test_permissions(monkeypatch):
     assert full.get(copy).status_code == 403
     monkeypatch.setattr(JobAdmin, "get_queryset", lambda self, request: Job.objects.none())
     assert full.get(copy).status_code == 404
-    assert submit_enqueue_form(full, new("keyed"), order_id="7").redirect_chain == [
+    assert submit_enqueue_form(full, enqueue_form_url("keyed"), order_id="7").redirect_chain == [
         (admin_url("job", "changelist"), 302)
     ]

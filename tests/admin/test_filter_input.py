@@ -21,15 +21,15 @@ from tests.support.factories import (
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def jobs(client, **query):
+def get_job_list(client, **query):
     return client.get(admin_url("job", "changelist"), query)
 
 
-def listed(response):
+def listed_jobs(response):
     return set(response.context["cl"].result_list)
 
 
-def dead(error, message=""):
+def dead_letter(error, message=""):
     job = claimed_job(max_attempts=1)
     settle_reports(make_report(job, Failed(ErrorInfo(class_path=error, message=message, traceback=""))))
     return job_row(job)
@@ -37,9 +37,9 @@ def dead(error, message=""):
 
 @pytest.mark.parametrize("state", ["dead_lettered", "DEAD_LETTERED", " dead lettered"])
 def test_a_state_may_be_spelt_in_any_way(superuser, state):
-    wanted, _ = dead("OSError"), ready_job()
+    wanted, _ = dead_letter("OSError"), ready_job()
 
-    assert listed(jobs(superuser, state=state, queue=f"“{wanted.queue}”")) == {wanted}
+    assert listed_jobs(get_job_list(superuser, state=state, queue=f"“{wanted.queue}”")) == {wanted}
 
 
 @pytest.mark.parametrize(
@@ -56,9 +56,9 @@ def test_a_state_may_be_spelt_in_any_way(superuser, state):
 def test_an_unusable_filter_finds_nothing_and_offers_nothing(superuser, query):
     ready_job()
 
-    response = jobs(superuser, **query)
+    response = get_job_list(superuser, **query)
 
-    assert listed(response) == set()
+    assert listed_jobs(response) == set()
     assert f"The filter by {next(iter(query))} can't use" in page_messages(response)[0]
     assert "Cancel all" not in response.text
     assert superuser.post(admin_url("job", "matching_cancel"), query_params=query).status_code == 400
@@ -67,30 +67,35 @@ def test_an_unusable_filter_finds_nothing_and_offers_nothing(superuser, query):
 def test_queues_are_offered_and_a_misspelt_one_is_pointed_out(superuser):
     ready_job(queue="parcels")
 
-    response = jobs(superuser, queue="Parcels")
+    response = get_job_list(superuser, queue="Parcels")
 
     assert page_messages(response) == ["“Parcels” is not a known name. Did you mean “parcels”?"]
     assert '<a href="?queue=parcels">parcels</a>' in response.text
-    assert listed(jobs(superuser, queue='""')) == set()
+    assert listed_jobs(get_job_list(superuser, queue='""')) == set()
 
 
 def test_the_search_takes_ids_out_of_what_was_pasted(superuser):
     one, two, other = ready_job(), ready_job(), ready_job(queue="other")
 
-    assert listed(jobs(superuser, q=f"action=attempt_ended job={one.pk} attempt=1")) == {one}
-    assert listed(jobs(superuser, q=f'["{one.pk}", "{two.pk.hex.upper()}"]')) == {one, two}
-    assert listed(jobs(superuser, q=f"…{one.pk.hex[-8:]} {two.pk}")) == {one, two}
-    assert listed(jobs(superuser, q=other.pk.hex[-8:], queue="default")) == set()
-    assert "a whole word or number" in jobs(superuser, q="<send").text
-    assert "up to 50 ids" in page_messages(jobs(superuser, q=" ".join(f"{n:08}" for n in range(51))))[0]
+    assert listed_jobs(get_job_list(superuser, q=f"action=attempt_ended job={one.pk} attempt=1")) == {one}
+    assert listed_jobs(get_job_list(superuser, q=f'["{one.pk}", "{two.pk.hex.upper()}"]')) == {one, two}
+    assert listed_jobs(get_job_list(superuser, q=f"…{one.pk.hex[-8:]} {two.pk}")) == {one, two}
+    assert listed_jobs(get_job_list(superuser, q=other.pk.hex[-8:], queue="default")) == set()
+    assert "a whole word or number" in get_job_list(superuser, q="<send").text
+    assert (
+        "up to 50 ids" in page_messages(get_job_list(superuser, q=" ".join(f"{n:08}" for n in range(51))))[0]
+    )
 
 
 def test_dead_letters_say_why_and_are_found_by_the_whole_class(viewer):
-    order, customer = dead("shop.models.Order.DoesNotExist", "s3cret"), dead("shop.Customer.DoesNotExist")
+    order, customer = (
+        dead_letter("shop.models.Order.DoesNotExist", "s3cret"),
+        dead_letter("shop.Customer.DoesNotExist"),
+    )
     crashed = job_row(job_with_expired_lease(max_attempts=1))
     expire(jitter=float, using="default", now=NOW)
 
-    page = jobs(viewer).text
+    page = get_job_list(viewer).text
 
     assert '<a href="?state=dead-lettered&amp;error=Order.DoesNotExist">' in page
     assert ">AttemptAbandoned</a>" in page
@@ -102,13 +107,13 @@ def test_dead_letters_say_why_and_are_found_by_the_whole_class(viewer):
         "AttemptAbandoned": {crashed},
     }
     for error in (*found, "DoesNotExist", "Order", "order.doesnotexist"):
-        assert listed(jobs(viewer, error=error)) == found.get(error, set()), error
+        assert listed_jobs(get_job_list(viewer, error=error)) == found.get(error, set()), error
     operations.requeue_matching(error="Order.DoesNotExist")
     assert Job.objects.get(state=JobState.READY) == order
 
 
 def test_requeue_all_finds_its_jobs_below_any_number_of_newer_ones(superuser, monkeypatch):
-    wanted, other = dead("shop.Timeout"), dead("shop.Declined")
+    wanted, other = dead_letter("shop.Timeout"), dead_letter("shop.Declined")
     for _ in range(10):
         ready_job()
     monkeypatch.setattr(bulk, "PAGE_SIZE", 3)

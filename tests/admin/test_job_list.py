@@ -40,11 +40,11 @@ pytestmark = [
 JOBS = admin_url("job", "changelist")
 
 
-def words(response):
+def visible_text(response):
     return " ".join(unescape(strip_tags(response.content.decode())).split())
 
 
-def listed(client, **query):
+def listed_ids(client, **query):
     return {str(job.pk) for job in client.get(JOBS, query).context["cl"].result_list}
 
 
@@ -52,11 +52,11 @@ def ids(*jobs):
     return {str(job.id) for job in jobs}
 
 
-def in_lane(lane, **changes):
+def job_in_lane(lane, **changes):
     return ready_job(state=JobState.WAITING, lane=lane, **changes)
 
 
-def dead(**options):
+def dead_letter(**options):
     job = enqueue_job(**options)
     finish_job(job, FATAL)
     return job
@@ -90,9 +90,11 @@ def test_arguments_and_messages_need_their_permission(superuser, page):
     job = job_with_secrets("dead")
     address = admin_url("job", page, *[job.pk] * (page == "discard"))
 
-    shown = words(superuser.get(address))
+    shown = visible_text(superuser.get(address))
     with CaptureQueriesContext(connection) as sent:
-        hidden = words(staff_client("operator", *VIEW_PERMISSIONS, "cancel_job", "requeue_job").get(address))
+        hidden = visible_text(
+            staff_client("operator", *VIEW_PERMISSIONS, "cancel_job", "requeue_job").get(address)
+        )
 
     assert [SECRETS["payload"] in shown, SECRETS["message"] in shown] == [True, True]
     assert ["OutOfStock" in hidden, "s3cret" in hidden] == [True, False]
@@ -105,15 +107,15 @@ def test_a_row_shows_no_secrets_of_a_job_whose_page_is_refused(superuser, monkey
     job_with_secrets("dead")
     monkeypatch.setattr(JobAdmin, "has_view_permission", lambda self, request, obj=None: obj is None)
 
-    assert "s3cret" not in words(superuser.get(JOBS))
+    assert "s3cret" not in visible_text(superuser.get(JOBS))
 
 
 def test_rows_say_what_they_wait_for_in_a_fixed_number_of_queries(viewer):
     def scene():
-        failed, fine = dead(), enqueue_job()
-        enqueue_job([fine, failed]), in_lane("mail/<b>"), dead().discard()
+        failed, fine = dead_letter(), enqueue_job()
+        enqueue_job([fine, failed]), job_in_lane("mail/<b>"), dead_letter().discard()
         with CaptureQueriesContext(connection) as sent:
-            return failed, words(viewer.get(JOBS)), len(sent)
+            return failed, visible_text(viewer.get(JOBS)), len(sent)
 
     operations.pause(queue="default")
     viewer.get(JOBS)
@@ -143,46 +145,50 @@ def test_ids_in_the_reasons_are_links_unless_the_job_is_gone(viewer):
 
 def test_counts_are_capped(viewer, monkeypatch):
     monkeypatch.setattr(reads, "MAX_COUNTED", 2)
-    enqueue_job(), enqueue_job(), enqueue_job(), dead(), dead()
+    enqueue_job(), enqueue_job(), enqueue_job(), dead_letter(), dead_letter()
 
     tabs = "0 waiting 2+ due 0 retrying 0 scheduled 0 running 0 succeeded 0 cancelled 2 dead"
-    assert tabs in words(viewer.get(JOBS))
+    assert tabs in visible_text(viewer.get(JOBS))
 
 
 def test_a_limited_login_learns_nothing_of_other_jobs(superuser, monkeypatch):
     (
-        enqueue_job(dead(tags=["secret"]), queue_name="mine"),
+        enqueue_job(dead_letter(tags=["secret"]), queue_name="mine"),
         enqueue_job(queue_name="mine"),
         enqueue_job(),
         enqueue_job(),
     )
     limit_to(monkeypatch, queue="mine")
 
-    text = words(superuser.get(JOBS))
+    text = visible_text(superuser.get(JOBS))
     assert "1 waiting 1 due 0 retrying 0 scheduled 0 running 0 succeeded 0 cancelled 0 dead" in text
     assert "after step" not in text
     hints = page_messages(superuser.get(JOBS, {"tag": "secrte", "error": "ValueErorr"}))
     assert [hint[:6] for hint in hints] == ["No rec", "No job"]
     monkeypatch.setattr(reads, "MAX_SCANNED", 1)
     monkeypatch.setattr("django_backwave.monitoring.reads.job_list.MAX_QUEUE_PRIORITY_PAIRS", 1)
-    assert re.search(r"1 waiting [01]\+ due", words(superuser.get(JOBS)))
+    assert re.search(r"1 waiting [01]\+ due", visible_text(superuser.get(JOBS)))
 
 
 # Filters.
 
 
 def test_each_way_to_wait_has_its_list(viewer, monkeypatch):
-    due, later, limited = enqueue_job(), ready_job(run_after=now_plus(60)), in_lane("mail/a")
-    behind, held = enqueue_job(due), enqueue_job(dead())
+    due, later, limited = enqueue_job(), ready_job(run_after=now_plus(60)), job_in_lane("mail/a")
+    behind, held = enqueue_job(due), enqueue_job(dead_letter())
     sweep()
     monkeypatch.setattr("django_backwave.admin.common.paging.MAX_SCANNED_ROWS", 2)
-    dead(), dead()  # a search among the newest jobs would find only these
+    dead_letter(), dead_letter()  # a search among the newest jobs would find only these
     expected = {"limited": [limited], "after": [behind, held], "held": [held], "due": [due], "later": [later]}
 
     for waits, jobs in expected.items():
-        assert listed(viewer, waits=waits) == ids(*jobs), waits
-    assert listed(viewer, state="waiting") == ids(limited, behind, held)
-    assert listed(viewer, waits="due", state="waiting") == listed(viewer, waits="limited", queue="x") == set()
+        assert listed_ids(viewer, waits=waits) == ids(*jobs), waits
+    assert listed_ids(viewer, state="waiting") == ids(limited, behind, held)
+    assert (
+        listed_ids(viewer, waits="due", state="waiting")
+        == listed_ids(viewer, waits="limited", queue="x")
+        == set()
+    )
     assert (
         "Choose one of: due, later, limited, after, held."
         in page_messages(viewer.get(JOBS, {"waits": "x"}))[0]
@@ -191,25 +197,27 @@ def test_each_way_to_wait_has_its_list(viewer, monkeypatch):
 
 def test_of_many_waiting_jobs_some_are_shown_but_a_search_misses_none(viewer, monkeypatch):
     monkeypatch.setattr(index_choice, "MAX_WAITING_IDS", 2)
-    jobs = [in_lane("mail/a") for _ in range(4)]
+    jobs = [job_in_lane("mail/a") for _ in range(4)]
 
     response = viewer.get(JOBS, {"waits": "limited"})
 
     assert len(response.context["cl"].result_list) == 2
     assert page_messages(response)[0].startswith("Only 2 of these jobs are shown.")
-    assert listed(viewer, waits="limited", name="send") == listed(viewer, state="waiting") == ids(*jobs)
+    assert (
+        listed_ids(viewer, waits="limited", name="send") == listed_ids(viewer, state="waiting") == ids(*jobs)
+    )
 
 
 def test_one_tenant_s_flood_is_cancelled(superuser):
-    flood = [in_lane("mail/a"), ready_job(lane="mail/a")]
-    others = [in_lane("mail/ab"), in_lane("mail/A"), in_lane("mail/")]
-    in_lane("mail2/a"), in_lane("mail.x/a")
-    assert listed(superuser, lane="mail") == ids(*flood, *others)
-    assert listed(superuser, lane="mail/a") == ids(*flood)
+    flood = [job_in_lane("mail/a"), ready_job(lane="mail/a")]
+    others = [job_in_lane("mail/ab"), job_in_lane("mail/A"), job_in_lane("mail/")]
+    job_in_lane("mail2/a"), job_in_lane("mail.x/a")
+    assert listed_ids(superuser, lane="mail") == ids(*flood, *others)
+    assert listed_ids(superuser, lane="mail/a") == ids(*flood)
 
     superuser.post(admin_url("job", "matching_cancel") + "?lane=mail/a")
 
-    assert listed(superuser, state="cancelled") == ids(*flood)
+    assert listed_ids(superuser, state="cancelled") == ids(*flood)
     assert sum(operations.cancel_matching(lane="mail").counts.values()) == len(others)
 
 
@@ -227,17 +235,17 @@ def test_cancel_all_takes_every_job_with_a_tag_but_only_for_who_may_see_tags(
 
 
 def test_the_time_is_that_of_the_list_in_the_user_s_zone(viewer, clock):
-    early, waits = dead(), enqueue_job()
+    early, waits = dead_letter(), enqueue_job()
     late = enqueue_job()
     clock.advance(seconds=3600)
     finish_job(late, FATAL)
     due_late = enqueue_job()
 
     with timezone.override("Europe/Berlin"):  # noon is 13:00 there
-        assert listed(viewer, since="2026-03-01 14:00") == ids(late, due_late)
-        assert listed(viewer, until="2026-03-01 13:00:00 UTC") == ids(early, waits)
-        assert listed(viewer, since="2026-03-01 14:00", state="dead-lettered") == ids(late)
-        assert listed(viewer, since="2026-03-01", until="2026-03-01T14:00", state="ready") == ids(waits)
+        assert listed_ids(viewer, since="2026-03-01 14:00") == ids(late, due_late)
+        assert listed_ids(viewer, until="2026-03-01 13:00:00 UTC") == ids(early, waits)
+        assert listed_ids(viewer, since="2026-03-01 14:00", state="dead-lettered") == ids(late)
+        assert listed_ids(viewer, since="2026-03-01", until="2026-03-01T14:00", state="ready") == ids(waits)
         for typed, rule in (
             ("01/03/2026", "year first"),
             ("0001-01-01", "year"),
@@ -257,7 +265,7 @@ def test_the_time_is_that_of_the_list_in_the_user_s_zone(viewer, clock):
     ],
 )
 def test_a_misspelt_error_or_tag_gets_a_hint_but_never_another_customer(superuser, query, hint):
-    dead(tags=["vip", "shop-1", ("customer", "7")])
+    dead_letter(tags=["vip", "shop-1", ("customer", "7")])
 
     assert [hint in each for each in page_messages(superuser.get(JOBS, query))] == [True] * bool(hint)
 
@@ -266,14 +274,14 @@ def test_a_misspelt_error_or_tag_gets_a_hint_but_never_another_customer(superuse
 
 
 def test_one_job_is_discarded_after_a_question(canceller, viewer):
-    job = dead()
+    job = dead_letter()
     enqueue_job(job)
     address = admin_url("job", "discard", job.id)
     assert address in canceller.get(admin_url("job", "change", job.id)).content.decode()
     assert address not in viewer.get(admin_url("job", "change", job.id)).content.decode()
     assert viewer.post(address).status_code == 403
 
-    assert "This also cancels 1 job that comes next" in words(canceller.get(address))
+    assert "This also cancels 1 job that comes next" in visible_text(canceller.get(address))
     assert (
         "The note must have 1 to 500"
         in page_messages(canceller.post(address, {"note": "x" * 501}, follow=True))[0]
@@ -281,12 +289,12 @@ def test_one_job_is_discarded_after_a_question(canceller, viewer):
     assert job_states(job) == "dead-lettered"
     page = canceller.post(address, {"note": "<b>paid</b>"}, follow=True)
 
-    assert re.search("and was discarded .* ago by canceller.*discarded: <b>paid</b>", words(page))
+    assert re.search("and was discarded .* ago by canceller.*discarded: <b>paid</b>", visible_text(page))
     assert page_messages(canceller.post(address, follow=True))[0].startswith("Nothing was changed")
 
 
 def test_ticked_jobs_are_discarded_after_a_question(canceller):
-    ticked, other = [dead(), enqueue_job()], dead()
+    ticked, other = [dead_letter(), enqueue_job()], dead_letter()
     form = {"action": "discard_selected", "index": 0, "_selected_action": sorted(ids(*ticked))}
 
     asked = canceller.post(JOBS, form)
@@ -305,10 +313,10 @@ def test_ticked_jobs_are_discarded_after_a_question(canceller):
 def test_discard_all_keeps_its_note_and_spares_what_died_after_the_question(superuser, monkeypatch, clock):
     monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_BATCHES", 1)
     monkeypatch.setattr("django_backwave.store.operate.bulk.BATCH_SIZE", 1)
-    dead(), clock.advance(seconds=1), dead(), clock.advance(seconds=1)
+    dead_letter(), clock.advance(seconds=1), dead_letter(), clock.advance(seconds=1)
     address = admin_url("job", "matching_discard") + "?state=dead-lettered&error=ValueError"
     form = form_data(superuser.get(address))
-    late = dead()
+    late = dead_letter()
 
     refused = superuser.post(address, form | {"note": "\0"})
     response = superuser.post(address, form_data(refused) | {"note": "paid"})
@@ -318,11 +326,13 @@ def test_discard_all_keeps_its_note_and_spares_what_died_after_the_question(supe
     assert "The note must be plain text" in page_messages(refused)[0]
     assert list(Action.objects.values_list("detail", flat=True)) == ["paid", "paid"]
     assert job_states(late) == "dead-lettered"
-    assert "0 jobs" in words(superuser.get(admin_url("job", "matching_requeue"), {"state": "cancelled"}))
+    assert "0 jobs" in visible_text(
+        superuser.get(admin_url("job", "matching_requeue"), {"state": "cancelled"})
+    )
 
 
 def test_a_page_from_before_a_discard_does_not_undo_it(superuser):
-    job = dead()
+    job = dead_letter()
     operations.discard([job.id])
     address = admin_url("job", "requeue", job.id)
     ticked = {"action": "requeue_selected", "index": 0, "_selected_action": [job.id]}
@@ -336,11 +346,11 @@ def test_a_page_from_before_a_discard_does_not_undo_it(superuser):
 
 
 def test_the_reasons_name_no_job_that_the_login_may_not_see(superuser, monkeypatch):
-    hidden, mine = dead(), enqueue_job(queue_name="mine")
+    hidden, mine = dead_letter(), enqueue_job(queue_name="mine")
     child = enqueue_job([hidden, mine], queue_name="mine")
     limit_to(monkeypatch, queue="mine")
 
-    page = words(superuser.get(admin_url("job", "change", child.id)))
+    page = visible_text(superuser.get(admin_url("job", "change", child.id)))
 
     assert "It depends on a job that you may not see." in page
     assert (f"the job {hidden.id}" in page, f"the job {mine.id}" in page) == (False, True)

@@ -42,12 +42,12 @@ def requeuer(db) -> Client:
     return staff_client("requeuer", *VIEW_PERMISSIONS, "requeue_job", "view_key")
 
 
-def listed(client, **query):
+def get_job_list(client, **query):
     response = client.get(admin_url("job", "changelist"), query)
     return response, [job.pk for job in response.context["cl"].result_list or ()]
 
 
-def press(client, job, verb="run_again", **form):
+def press_button(client, job, verb="run_again", **form):
     return client.post(admin_url("job", verb, job.pk), form, follow=True)
 
 
@@ -57,7 +57,7 @@ def run_selected(client, *jobs, action="run_again_selected"):
     return client.post(admin_url("job", "changelist"), post, follow=True)
 
 
-def everything():
+def snapshot_database():
     rows = [list(model.objects.order_by("pk").values()) for model in (Action, LogEntry)]
     known = Key.objects.order_by("pk").values_list("pk", "generation", "job_id", "forget_at", "settled_as")
     return [*snapshot_tables(), *rows, list(known)]
@@ -81,10 +81,10 @@ def test_jobs_are_found_by_their_whole_key(superuser):
     newest_generation("receipt:70")
     ready_job()
 
-    assert listed(superuser, key="receipt:7")[1] == [elsewhere.pk, second.pk, first.pk]
-    assert listed(superuser, key="receipt:7", queue="other")[1] == [elsewhere.pk]
-    assert listed(superuser, key="receipt:")[1] == []
-    assert listed(superuser, key="receipt:7", queue="receipt:7")[1] == []
+    assert get_job_list(superuser, key="receipt:7")[1] == [elsewhere.pk, second.pk, first.pk]
+    assert get_job_list(superuser, key="receipt:7", queue="other")[1] == [elsewhere.pk]
+    assert get_job_list(superuser, key="receipt:")[1] == []
+    assert get_job_list(superuser, key="receipt:7", queue="receipt:7")[1] == []
 
 
 def test_a_key_is_compared_byte_for_byte(superuser):
@@ -95,20 +95,20 @@ def test_a_key_is_compared_byte_for_byte(superuser):
     )
 
     for job in (lower, upper, padded):
-        assert listed(superuser, key=job.key)[1] == [job.pk]
+        assert get_job_list(superuser, key=job.key)[1] == [job.pk]
 
 
 def test_a_key_goes_together_with_other_filters(superuser):
     done = newest_generation(tags=(("", "vip"),))
     late = newest_generation(state=JobState.DEAD_LETTERED)
 
-    assert listed(superuser, key="receipt:7", state="dead-lettered")[1] == [late.pk]
-    assert listed(superuser, key="receipt:7", name="send")[1] == [late.pk, done.pk]
-    assert listed(superuser, key="receipt:7", name="other")[1] == []
-    assert listed(superuser, key="receipt:7", tag="vip")[1] == [done.pk]
-    assert listed(superuser, key="receipt:8", tag="vip")[1] == []
-    assert listed(superuser, key="receipt:7", q=str(done.pk))[1] == [done.pk]
-    assert listed(superuser, key="receipt:8", q=str(done.pk))[1] == []
+    assert get_job_list(superuser, key="receipt:7", state="dead-lettered")[1] == [late.pk]
+    assert get_job_list(superuser, key="receipt:7", name="send")[1] == [late.pk, done.pk]
+    assert get_job_list(superuser, key="receipt:7", name="other")[1] == []
+    assert get_job_list(superuser, key="receipt:7", tag="vip")[1] == [done.pk]
+    assert get_job_list(superuser, key="receipt:8", tag="vip")[1] == []
+    assert get_job_list(superuser, key="receipt:7", q=str(done.pk))[1] == [done.pk]
+    assert get_job_list(superuser, key="receipt:8", q=str(done.pk))[1] == []
 
 
 def test_the_list_says_which_generation_a_job_is(superuser):
@@ -116,7 +116,7 @@ def test_the_list_says_which_generation_a_job_is(superuser):
     newest_generation()
     ready_job()
 
-    text = listed(superuser)[0].content.decode()
+    text = get_job_list(superuser)[0].content.decode()
 
     assert re.findall(r'<span class="bw-below">generation (\d+)</span>', text) == ["2"]
 
@@ -126,7 +126,7 @@ def test_any_key_can_be_looked_for(superuser, key):
     job = newest_generation(key)
     newest_generation("other")
 
-    response, found = listed(superuser, key=key)
+    response, found = get_job_list(superuser, key=key)
     text = response.content.decode() + superuser.get(admin_url("job", "change", job.pk)).content.decode()
 
     assert found == [job.pk]
@@ -150,9 +150,9 @@ def test_no_count_is_full_and_each_page_is_as_dear(superuser):
         newest_generation(f"k:{number % 3}", state=JobState.SUCCEEDED)
 
     with CaptureQueriesContext(connections["default"]) as few:
-        listed(superuser, key="nothing")
+        get_job_list(superuser, key="nothing")
     with CaptureQueriesContext(connections["default"]) as many:
-        listed(superuser, key="k:1", queue="default")
+        get_job_list(superuser, key="k:1", queue="default")
 
     assert not uncapped_counts(each["sql"] for each in (*few, *many))
     assert len(many) <= len(few) + 3, "the time, the arguments, and the sessions' own"
@@ -162,7 +162,7 @@ def test_a_bound_is_told(superuser, monkeypatch):
     monkeypatch.setattr(filters, "MAX_KEY_FILTER_RESULTS", 2)
     _, second, third = (newest_generation() for _ in range(3))
 
-    response, found = listed(superuser, key="receipt:7", queue="default")
+    response, found = get_job_list(superuser, key="receipt:7", queue="default")
 
     assert found == [third.pk, second.pk]
     assert page_messages(response) == [
@@ -173,7 +173,7 @@ def test_a_bound_is_told(superuser, monkeypatch):
 def test_all_that_match_is_not_offered_by_key(superuser):
     newest_generation()
 
-    assert listed(superuser, key="receipt:7")[0].context["matching_links"] == []
+    assert get_job_list(superuser, key="receipt:7")[0].context["matching_links"] == []
 
 
 # A job's page.
@@ -296,13 +296,13 @@ def test_secrets_of_generations_are_not_read(requeuer):
     Job.objects.update(cause="s3cret", output="s3cret")
 
     with CaptureQueriesContext(connections["default"]) as queries:
-        shown = [page_of(requeuer, old)[1], listed(requeuer, key="receipt:7")[0].content.decode()]
+        shown = [page_of(requeuer, old)[1], get_job_list(requeuer, key="receipt:7")[0].content.decode()]
         shown.append(requeuer.get(admin_url("key", "changelist")).content.decode())
 
     for query in queries:
         for column in ("payload", "output", "cause", "headers"):
             assert f'"{column}"' not in query["sql"].replace("`", '"')
-    shown.append(press(requeuer, old).content.decode())
+    shown.append(press_button(requeuer, old).content.decode())
     assert not [text for text in shown if "s3cret" in text]
 
 
@@ -313,7 +313,7 @@ def test_the_button_runs_it_again_and_says_so(superuser):
     old = newest_generation(payload='{"args":[7],"kwargs":{}}')
     assert "Run again as a new generation" in buttons(page_of(superuser, old)[1])
 
-    response = press(superuser, old)
+    response = press_button(superuser, old)
 
     new = Job.objects.get(generation=2)
     [message] = page_messages(response)
@@ -337,34 +337,34 @@ def test_the_button_runs_it_again_and_says_so(superuser):
 def test_pressing_twice_makes_one(superuser):
     """As two operators do who look at the same page: the other one is told which generation it is."""
     old = newest_generation()
-    press(superuser, old)
-    before = everything()
+    press_button(superuser, old)
+    before = snapshot_database()
 
-    response = press(superuser, old)
+    response = press_button(superuser, old)
 
     new = Job.objects.get(generation=2)
     [message] = page_messages(response)
     assert message.startswith("Nothing was changed: generation 2 of the job's key is unfinished.")
     assert admin_url("job", "change", new.pk) in message
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 def test_a_job_without_a_key_is_refused_with_a_remedy(superuser):
     job = ready_job(state=JobState.SUCCEEDED)
-    before = everything()
+    before = snapshot_database()
 
-    assert page_messages(press(superuser, job)) == [
+    assert page_messages(press_button(superuser, job)) == [
         "Nothing was changed: the job has no key, so it has no generations. Requeue it, or enqueue the "
         "work again."
     ]
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 def test_a_key_of_other_jobs_by_now_is_named(superuser):
     old = newest_generation()
     Job.objects.filter(pk=old.pk).update(name="shop.former")
 
-    [message] = page_messages(press(superuser, old))
+    [message] = page_messages(press_button(superuser, old))
 
     assert message.startswith("Nothing was changed: the job's key now belongs to jobs with another name")
 
@@ -416,17 +416,17 @@ def test_nothing_is_offered_while_another_generation_is_unfinished(superuser):
 
 def test_it_needs_the_permission_to_requeue(viewer, canceller, staff_without_permissions, requeuer):
     old = newest_generation()
-    before = everything()
+    before = snapshot_database()
 
     for client in (viewer, canceller, staff_without_permissions, staff_client("blind", "requeue_job")):
-        for response in (press(client, old), client.get(admin_url("job", "run_again", old.pk))):
+        for response in (press_button(client, old), client.get(admin_url("job", "run_again", old.pk))):
             assert response.status_code == 403
     assert "Run again" not in page_of(viewer, old)[1]
     run_selected(canceller, old)
-    assert everything() == before
+    assert snapshot_database() == before
 
     assert "Run again" in page_of(requeuer, old)[1]
-    press(requeuer, old)
+    press_button(requeuer, old)
     assert Job.objects.count() == 2
 
 
@@ -434,7 +434,7 @@ def test_looking_does_nothing_and_strangers_and_forgeries_are_refused(superuser)
     old = newest_generation()
     forger = Client(enforce_csrf_checks=True)
     forger.force_login(User.objects.get())
-    before = everything()
+    before = snapshot_database()
 
     assert "charged once more" in superuser.get(admin_url("job", "run_again", old.pk)).content.decode()
     ticked = {"action": "run_again_selected", "index": 0, "_selected_action": [old.pk]}
@@ -444,7 +444,7 @@ def test_looking_does_nothing_and_strangers_and_forgeries_are_refused(superuser)
     for unknown in ("0190a0a0-0000-7000-8000-000000000000", "nonsense", "a_00b"):
         assert superuser.post(admin_url("job", "run_again", unknown)).status_code == 302
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 @pytest.mark.django_db(databases=["default", "other"])
@@ -454,8 +454,8 @@ def test_another_database(superuser, atomic, monkeypatch):
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", atomic)
 
     with override_settings(BACKWAVE={"DATABASE": "other"}, LANGUAGE_CODE="ar"):
-        press(superuser, old)
-        assert listed(superuser, key="receipt:7")[1][1] == old.pk
+        press_button(superuser, old)
+        assert get_job_list(superuser, key="receipt:7")[1][1] == old.pk
         assert superuser.get(admin_url("key", "changelist"), {"q": "receipt:7"}).context["cl"].result_list
 
     assert Job.objects.using("other").count() == 2
@@ -469,9 +469,9 @@ def test_another_database(superuser, atomic, monkeypatch):
 def test_a_requeue_is_refused_while_another_generation_is_unfinished(superuser):
     old = newest_generation(state=JobState.DEAD_LETTERED)
     newest_generation(state=JobState.READY)
-    before = everything()
+    before = snapshot_database()
 
-    assert page_messages(press(superuser, old, "requeue")) == [
+    assert page_messages(press_button(superuser, old, "requeue")) == [
         "Nothing was changed: another generation of the job's key is unfinished. Wait for that one, or "
         "cancel it first."
     ]
@@ -480,7 +480,7 @@ def test_a_requeue_is_refused_while_another_generation_is_unfinished(superuser):
     ]
     matching = superuser.post(admin_url("job", "matching_requeue") + "?queue=default", follow=True)
     assert page_messages(matching) == ["1 skipped because its key has an unfinished generation"]
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 def ask_for_selected(client, *jobs):
@@ -522,7 +522,7 @@ def test_there_is_no_warning_of_a_key_s_newest_job(superuser, ask):
     assert job_row(newest).state == (JobState.READY if ask is ask_for_selected else JobState.DEAD_LETTERED)
 
 
-def submit(client, page, *, untick=False):
+def submit_requeue(client, page, *, untick=False):
     """Send the form with a requeue's button, as a browser would."""
     [form] = [each for each in re.findall("<form.*?</form>", page.text, re.S) if ">Requeue" in each]
     fields = re.findall(r'type="hidden" name="(.*?)" value="(.*?)"', form)
@@ -542,12 +542,12 @@ def test_old_generations_are_left_out_unless_the_operator_wants_them(superuser, 
         newest_generation("other", state=state),
     )
 
-    assert page_messages(submit(superuser, ask(superuser, old, only))) == [
+    assert page_messages(submit_requeue(superuser, ask(superuser, old, only))) == [
         "1 requeued, 1 left out because its key has a newer job"
     ]
     assert (job_row(old).state, job_row(only).state) == (state, JobState.READY)
 
-    assert page_messages(submit(superuser, ask(superuser, old), untick=True)) == ["1 requeued"]
+    assert page_messages(submit_requeue(superuser, ask(superuser, old), untick=True)) == ["1 requeued"]
     assert "this one has its old arguments" in page_of(superuser, old)[1]
     assert "this one has its old arguments" not in page_of(superuser, newer)[1]
 
@@ -559,7 +559,7 @@ def test_the_child_of_a_job_that_is_left_out_waits_for_it_as_the_page_says(super
     newest_generation()
 
     page = ask_for_all(superuser)
-    submit(superuser, page)
+    submit_requeue(superuser, page)
 
     assert "children that are requeued then wait for them" in page.text
     assert (job_row(old).state, Job.objects.get(pk=child.id).state) == (
@@ -578,10 +578,10 @@ def test_a_page_from_before_the_newer_job_does_not_requeue_the_old_one(superuser
     page = ask(superuser, old)
     newest_generation()
 
-    assert "key has a newer job" in page_messages(submit(superuser, page))[0]
+    assert "key has a newer job" in page_messages(submit_requeue(superuser, page))[0]
     assert job_row(old).state == JobState.DEAD_LETTERED
 
-    submit(superuser, ask(superuser, old), untick=True)
+    submit_requeue(superuser, ask(superuser, old), untick=True)
     assert job_row(old).state == JobState.READY
 
 
@@ -589,7 +589,7 @@ def test_the_choice_to_leave_them_out_holds_for_every_slice(superuser, monkeypat
     monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_SCANS", 0)
     newest_generation(state=JobState.DEAD_LETTERED), newest_generation()
 
-    page = submit(superuser, ask_for_all(superuser))
+    page = submit_requeue(superuser, ask_for_all(superuser))
 
     assert "Not done yet" in page.text
     assert '<input type="hidden" name="spare_outdated"' in page.text
@@ -634,10 +634,10 @@ def test_the_form_says_beforehand_that_the_queue_stays(superuser):
 
     assert "A job with a key cannot change its queue." in text
     assert 'id="bw-queue"' not in text
-    assert page_messages(press(superuser, job, "move", priority="7", queue="default")) == [
+    assert page_messages(press_button(superuser, job, "move", priority="7", queue="default")) == [
         "The job's priority or queue was changed."
     ]
-    assert page_messages(press(superuser, job, "move", priority="7", queue="mail")) == [
+    assert page_messages(press_button(superuser, job, "move", priority="7", queue="mail")) == [
         "Nothing was changed: a job with a key can't change its queue."
     ]
     assert (job_row(job).priority, job_row(job).queue) == (7, "default")
@@ -710,7 +710,7 @@ def test_the_keys_cost_the_same_however_many_there_are(superuser):
 def test_keys_are_only_looked_at(superuser, viewer):
     job = newest_generation()
     pk = Key.objects.get().pk
-    before = everything()
+    before = snapshot_database()
 
     for address in (admin_url("key", "add"), admin_url("key", "delete", pk)):
         assert superuser.get(address).status_code == 403
@@ -724,7 +724,7 @@ def test_keys_are_only_looked_at(superuser, viewer):
     assert "receipt:7" in only
     assert str(job.pk) not in only
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 def test_an_empty_table_of_keys(superuser):
@@ -756,7 +756,7 @@ def test_rows_written_by_hand_stop_nobody(superuser, model, literal):
                 query = {} if "change/" in address or ("key/" in address and "key" in query) else query
                 assert superuser.get(address, query).status_code == 200, (field, address, query)
         if model is Job:
-            assert press(superuser, job).status_code == 200, field
+            assert press_button(superuser, job).status_code == 200, field
 
         Job.objects.all()._raw_delete("default")
         Key.objects.all()._raw_delete("default")

@@ -16,7 +16,7 @@ LINE = "2026-03-01T23:30:00.250Z WARNING shop: <script>s3cret-log</script>\n"
 
 
 @pytest.fixture(autouse=True)
-def logs(settings):
+def configure_logs(settings):
     def choose(value):
         settings.BACKWAVE = {**getattr(settings, "BACKWAVE", {}), "LOGS": value}
 
@@ -66,17 +66,17 @@ def test_the_latest_attempt_stands_above_the_facts_and_the_earlier_ones_below(su
         ("all", "dead", "below the level of your loggers"),
     ],
 )
-def test_the_page_says_why_a_log_is_missing(superuser, logs, kept, kind, words):
-    logs(kept)
+def test_the_page_says_why_a_log_is_missing(superuser, configure_logs, kept, kind, words):
+    configure_logs(kept)
     assert words in superuser.get(admin_url("job", "change", job_with_secrets(kind).pk)).text
 
 
-def test_the_page_follows_only_a_job_that_can_still_log(superuser, logs):
+def test_the_page_follows_only_a_job_that_can_still_log(superuser, configure_logs):
     def follows(job):
         return "data-every" in superuser.get(admin_url("job", "change", job.pk)).text
 
     running, dead = job_with_secrets("running"), job_with_secrets("dead")
     Job.objects.filter(pk=dead.pk).update(finished_at=dead.finished_at.replace(year=2020, day=1))
     assert (follows(running), follows(dead)) == (True, False)
-    logs("off")
+    configure_logs("off")
     assert not follows(running)

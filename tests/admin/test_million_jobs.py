@@ -126,7 +126,7 @@ def address(query):
     return admin_url("job", "changelist") + query.format(middle=middle.pk, instant=iso[0], tie=iso[1])
 
 
-def opened(client, page):
+def measure_page(client, page):
     """Return a page, its queries, and how much the database has looked at for it."""
     sent, answers = [], []
 
@@ -165,7 +165,7 @@ def assert_bounded(sent, looked_at, most=MOST_WORK):
 class TestMillion:
     @pytest.mark.parametrize("query", LISTS.values(), ids=LISTS)
     def test_a_list(self, superuser, query, record_property):
-        response, sent, looked_at = opened(superuser, address(query))
+        response, sent, looked_at = measure_page(superuser, address(query))
 
         record_property("looked at", looked_at)
         print(f"{connection.vendor} {query or 'all'}: {looked_at} steps, {len(sent)} queries")  # noqa: T201
@@ -186,7 +186,7 @@ class TestMillion:
     def test_a_tab_when_all_ready_jobs_are_due_later(self, superuser, state):
         Job.objects.filter(state=JobState.READY).update(due_at=F("due_at") + timedelta(days=36_500))
 
-        response, sent, looked_at = opened(superuser, address(f"?state={state}"))
+        response, sent, looked_at = measure_page(superuser, address(f"?state={state}"))
 
         assert_bounded(sent, looked_at)
         assert "<strong>1,000+</strong> scheduled" in response.text
@@ -210,14 +210,14 @@ class TestMillion:
         Attempt.objects.create(job=job, number=1, worker="w", finished_at=job.due_at, outcome="failed")
         register_live_worker(names=[job.name], now=now_plus(1e10))
 
-        response, sent, looked_at = opened(superuser, admin_url("job", "change", job.pk))
+        response, sent, looked_at = measure_page(superuser, admin_url("job", "change", job.pk))
 
         assert_bounded(sent, looked_at)
         assert len(sent) <= 33
         assert (response.context["page"].reasons[0].code == "behind") == (state is JobState.READY)
 
     def test_the_leases(self, superuser):
-        _, sent, looked_at = opened(superuser, admin_url("lease", "changelist"))
+        _, sent, looked_at = measure_page(superuser, admin_url("lease", "changelist"))
 
         assert_bounded(sent, looked_at)
         assert len(sent) <= 13

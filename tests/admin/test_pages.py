@@ -61,7 +61,7 @@ def job():
     return job
 
 
-def pages(job):
+def page_urls(job):
     """Return the address of every page that can be read."""
     return [
         *(admin_url(model, "changelist") for model in ("job", "lease", "worker", "action")),
@@ -79,7 +79,7 @@ def forbidden(job):
         yield admin_url(model, "delete", key)
 
 
-def everything():
+def snapshot_database():
     rows = [list(model.objects.order_by("pk").values()) for model in (Worker, Action, LogEntry)]
     return [*snapshot_tables(), *rows]
 
@@ -87,18 +87,18 @@ def everything():
 @pytest.mark.parametrize("client_name", ["superuser", "viewer", "canceller"])
 def test_who_may_view_sees_every_page(request, job, client_name):
     client = request.getfixturevalue(client_name)
-    before = everything()
+    before = snapshot_database()
 
-    for page in pages(job):
+    for page in page_urls(job):
         assert client.get(page).status_code == 200, page
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 def test_staff_without_permission_sees_nothing(staff_without_permissions, job):
-    before = everything()
+    before = snapshot_database()
 
-    for page in [*pages(job), admin_url("lease", "change", job.pk), admin_url("action", "change", 1)]:
+    for page in [*page_urls(job), admin_url("lease", "change", job.pk), admin_url("action", "change", 1)]:
         assert staff_without_permissions.get(page).status_code == 403, page
     for verb in ("cancel", "requeue"):
         assert staff_without_permissions.post(admin_url("job", verb, job.pk)).status_code == 403
@@ -109,26 +109,26 @@ def test_staff_without_permission_sees_nothing(staff_without_permissions, job):
         == 403
     )
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 def test_anonymous_is_sent_to_the_login(job):
-    client, before = Client(), everything()
+    client, before = Client(), snapshot_database()
 
-    for page in [*pages(job), *forbidden(job)]:
+    for page in [*page_urls(job), *forbidden(job)]:
         for response in (client.get(page), client.post(page)):
             assert response.status_code == 302, page
             assert response.url.startswith("/admin/login/")
     for verb in ("cancel", "requeue"):
         assert client.post(admin_url("job", verb, job.pk)).url.startswith("/admin/login/")
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 @pytest.mark.parametrize("client_name", ["superuser", "viewer"])
 def test_nobody_adds_changes_or_deletes_by_hand(request, job, client_name):
     client = request.getfixturevalue(client_name)
-    before = everything()
+    before = snapshot_database()
 
     for page in forbidden(job):
         assert client.get(page).status_code == 403, page
@@ -142,7 +142,7 @@ def test_nobody_adds_changes_or_deletes_by_hand(request, job, client_name):
     delete = {"action": "delete_selected", "_selected_action": [str(job.pk)], "post": "yes"}
     client.post(admin_url("job", "changelist"), delete)
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 @pytest.mark.parametrize("model", ["job", "lease", "worker", "action"])
@@ -178,7 +178,7 @@ def test_secrets_need_their_permission(viewer, canceller, superuser, kind):
     job = job_with_secrets(kind)
     actions.cancel([job.pk], actor="7 ann", using="default")
     addresses = [
-        *pages(job)[:-1],
+        *page_urls(job)[:-1],
         f"{admin_url('job', 'changelist')}?q={job.pk}",
         f"{admin_url('job', 'changelist')}?_popup=1",
         admin_url("lease", "change", job.pk),
@@ -362,7 +362,7 @@ def test_pages_in_a_time_zone(superuser, use_tz):
 def test_pages_in_another_language(superuser, job):
     """Every page renders in a language of another direction."""
     with override_settings(LANGUAGE_CODE="ar"):
-        for page in pages(job):
+        for page in page_urls(job):
             assert superuser.get(page).status_code == 200
 
 

@@ -27,7 +27,7 @@ def small_pages(monkeypatch):
     monkeypatch.setattr(JobAdmin, "list_per_page", 4)
 
 
-def fetch(client, address):
+def fetch_page(client, address):
     """Return the ids on a page, and where its two links lead."""
     response = client.get(address)
     assert response.status_code == 200
@@ -41,11 +41,11 @@ def fetch(client, address):
     return ids, links.get("prev"), links.get("next")
 
 
-def walk(client, query=""):
+def walk_pages(client, query=""):
     """Follow the links to the end and back to the beginning; return the pages there and back."""
     there, address = [], JOBS + query
     while True:
-        ids, _, following = fetch(client, address)
+        ids, _, following = fetch_page(client, address)
         there.append(ids)
         if following is None:
             break
@@ -53,7 +53,7 @@ def walk(client, query=""):
         assert len(there) < 50
     back = []
     while True:
-        ids, before, _ = fetch(client, address)
+        ids, before, _ = fetch_page(client, address)
         back.append(ids)
         if before is None:
             return there, back[::-1]
@@ -61,7 +61,7 @@ def walk(client, query=""):
         assert len(back) < 50
 
 
-def flat(pages):
+def flatten(pages):
     return [row for page in pages for row in page]
 
 
@@ -71,7 +71,7 @@ def by(key, *, reverse=True, **filters):
 
 
 @pytest.fixture
-def crowd(db):
+def jobs_of_each_kind(db):
     """Make a few jobs of each kind; many of them share an instant."""
     for number in range(3):
         for queue in ("mail", "reports"):
@@ -118,19 +118,19 @@ NARROW = {"?state=ready&name=receipt", "?state=cancelled&queue=mail", "?name=job
         for window in (50_000, 8, 5)
     ],
 )
-def test_every_row_once_there_and_back(superuser, crowd, monkeypatch, query, window):
+def test_every_row_once_there_and_back(superuser, jobs_of_each_kind, monkeypatch, query, window):
     """Whether or not the window ends a page early, no row is missed, and none comes twice."""
     monkeypatch.setattr(paging, "MAX_SCANNED_ROWS", window)
     key, reverse, filters = QUERIES[query]
 
-    there, back = walk(superuser, query)
+    there, back = walk_pages(superuser, query)
 
     expected = by(key, reverse=reverse, **filters)
-    assert flat(there) == expected
-    assert set(flat(back)) == set(expected)
+    assert flatten(there) == expected
+    assert set(flatten(back)) == set(expected)
     if window == 50_000:
         assert back[-1] == there[-1]
-        assert flat(back[1:]) == flat(there)[-len(flat(back[1:])) or len(expected) :]
+        assert flatten(back[1:]) == flatten(there)[-len(flatten(back[1:])) or len(expected) :]
 
 
 class Urgent(SimpleListFilter):
@@ -154,34 +154,34 @@ class Urgent(SimpleListFilter):
         *(pytest.param(each, marks=pytest.mark.extra) for each in ("", "&state=ready")),
     ],
 )
-def test_a_filter_of_the_project_s_own(superuser, crowd, monkeypatch, query):
+def test_a_filter_of_the_project_s_own(superuser, jobs_of_each_kind, monkeypatch, query):
     monkeypatch.setattr(JobAdmin, "list_filter", (*JobAdmin.list_filter, Urgent))
 
-    there, back = walk(superuser, f"?urgent=yes{query}")
+    there, back = walk_pages(superuser, f"?urgent=yes{query}")
 
     queues = ["mail"] if "mail" in query else ["mail", "reports"]
     urgent = Job.objects.filter(priority=5, queue__in=queues).values_list("pk", flat=True)
-    assert sorted(flat(there)) == sorted(urgent)
+    assert sorted(flatten(there)) == sorted(urgent)
     assert back == there
-    assert flat(walk(superuser, f"?{query}")[0]) != flat(there)
+    assert flatten(walk_pages(superuser, f"?{query}")[0]) != flatten(there)
 
 
-def test_the_way_back_ends_on_a_whole_first_page(superuser, crowd):
-    first, _, following = fetch(superuser, JOBS)
-    second, before, _ = fetch(superuser, JOBS + following)
+def test_the_way_back_ends_on_a_whole_first_page(superuser, jobs_of_each_kind):
+    first, _, following = fetch_page(superuser, JOBS)
+    second, before, _ = fetch_page(superuser, JOBS + following)
     newer = ready_job()
 
-    assert fetch(superuser, JOBS + before)[0] == first
-    assert fetch(superuser, JOBS)[0] == [newer.pk, *first[:3]]
+    assert fetch_page(superuser, JOBS + before)[0] == first
+    assert fetch_page(superuser, JOBS)[0] == [newer.pk, *first[:3]]
     assert len(second) == 4
 
 
-def test_too_many_tracks_fall_back_to_the_window(superuser, crowd, monkeypatch):
+def test_too_many_tracks_fall_back_to_the_window(superuser, jobs_of_each_kind, monkeypatch):
     monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MAX_QUEUE_PRIORITY_PAIRS", 3)
 
-    there, _ = walk(superuser, "?state=ready")
+    there, _ = walk_pages(superuser, "?state=ready")
 
-    assert flat(there) == by(lambda job: job.pk, state=1)
+    assert flatten(there) == by(lambda job: job.pk, state=1)
 
 
 def test_a_short_page_says_that_it_goes_on(superuser, monkeypatch):
@@ -193,21 +193,21 @@ def test_a_short_page_says_that_it_goes_on(superuser, monkeypatch):
     response = superuser.get(f"{JOBS}?name=rare")
     assert "0 found. You can search further." in response.content.decode()
     assert "Search further" in response.content.decode()
-    assert flat(walk(superuser, "?name=rare")[0]) == [hit.pk]
+    assert flatten(walk_pages(superuser, "?name=rare")[0]) == [hit.pk]
 
 
-def test_no_count_is_full(superuser, crowd, django_assert_max_num_queries):
+def test_no_count_is_full(superuser, jobs_of_each_kind, django_assert_max_num_queries):
     for query in QUERIES:
         with django_assert_max_num_queries(40) as queries:
             superuser.get(JOBS + query)
         assert not uncapped_counts(each["sql"] for each in queries.captured_queries)
 
 
-def test_search_by_the_whole_id(superuser, crowd):
+def test_search_by_the_whole_id(superuser, jobs_of_each_kind):
     job = ready_job()
 
     for text in (str(job.pk), job.pk.hex, f" {job.pk} "):
-        assert fetch(superuser, f"{JOBS}?q={text}")[0] == [job.pk]
+        assert fetch_page(superuser, f"{JOBS}?q={text}")[0] == [job.pk]
     response = superuser.get(f"{JOBS}?q=receipts")
     assert list(response.context["cl"].result_list) == []
     assert "a whole word or number" in response.content.decode()
@@ -235,12 +235,12 @@ def test_an_address_that_means_nothing_is_refused(superuser, query):
     ]
 
 
-def test_unused_parameters_of_django_do_no_harm(superuser, crowd):
+def test_unused_parameters_of_django_do_no_harm(superuser, jobs_of_each_kind):
     for query in ("p=3", "o=1.-2", "all=", "_facets=True", "_popup=1", "e=1"):
         assert superuser.get(f"{JOBS}?{query}").status_code == 200
 
 
-def test_queue_suggestions_come_from_ready_jobs_and_workers(superuser, crowd):
+def test_queue_suggestions_come_from_ready_jobs_and_workers(superuser, jobs_of_each_kind):
     ready_job(state=JobState.SUCCEEDED, queue="ended-only")
 
     page = superuser.get(JOBS).content.decode()
@@ -249,7 +249,7 @@ def test_queue_suggestions_come_from_ready_jobs_and_workers(superuser, crowd):
     assert '<option value="ended-only"' not in re.sub("<td.*?</td>", "", page)
 
 
-def test_autocomplete_and_popups_count_nothing(superuser, crowd, django_assert_max_num_queries):
+def test_autocomplete_and_popups_count_nothing(superuser, jobs_of_each_kind, django_assert_max_num_queries):
     """Another app's admin may point at jobs; its autocomplete shows one page, named without secrets."""
     paginator = site.get_model_admin(Job).get_paginator(
         RequestFactory().get("/"), Job.objects.order_by("pk"), 5
@@ -289,7 +289,7 @@ def test_leases_workers_and_actions_page_too(superuser, monkeypatch):
 
     seen, address = [], admin_url("lease", "changelist")
     while address:
-        ids, _, following = fetch(superuser, address)
+        ids, _, following = fetch_page(superuser, address)
         seen += ids
         address = following and admin_url("lease", "changelist") + following
 

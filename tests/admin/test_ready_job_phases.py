@@ -25,7 +25,7 @@ JOBS = admin_url("job", "changelist")
 FAILED = Failed(ErrorInfo(class_path="shop.OutOfStock", message="", traceback=""))
 
 
-def ended(outcome, **changes):
+def job_after_attempt(outcome, **changes):
     job = claimed_job(**changes)
     settle_reports(make_report(job, outcome))
     return job_row(job)
@@ -35,22 +35,26 @@ def ended(outcome, **changes):
 def jobs():
     return {
         "due": {ready_job(), ready_job(failures=1, attempt=1)},
-        "retrying": {ended(FAILED), ended(FAILED, priority=5), ended(Unroutable("no such handler"))},
+        "retrying": {
+            job_after_attempt(FAILED),
+            job_after_attempt(FAILED, priority=5),
+            job_after_attempt(Unroutable("no such handler")),
+        },
         "scheduled": {
             ready_job(run_after=now_plus(60)),
             ready_job(run_after=now_plus(60), queue="mail"),
-            ended(Snoozed(60)),
-            ended(Snoozed(60), failures=1),
+            job_after_attempt(Snoozed(60)),
+            job_after_attempt(Snoozed(60), failures=1),
         },
     }
 
 
-def tabs(client):
+def tab_counts(client):
     found = re.findall(r"<strong>([\d,+]+)</strong> (due|retrying|scheduled)<", client.get(JOBS).text)
     return [number for number, _label in found]
 
 
-def shown(client, **query):
+def listed_jobs(client, **query):
     return set(client.get(JOBS, query).context["cl"].result_list)
 
 
@@ -60,12 +64,12 @@ def test_each_phase_has_a_tab_and_a_list(viewer, jobs, monkeypatch, most_tracks)
     monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MAX_QUEUE_PRIORITY_PAIRS", most_tracks)
     claimed_job()
 
-    assert tabs(viewer) == ["2", "3", "4"]
+    assert tab_counts(viewer) == ["2", "3", "4"]
     for phase, expected in jobs.items():
-        assert shown(viewer, state=phase) == expected
+        assert listed_jobs(viewer, state=phase) == expected
         assert f'href="?state={phase}" aria-current="page"' in viewer.get(JOBS, {"state": phase}).text
-    assert shown(viewer, state="ready") == set().union(*jobs.values())
-    assert shown(viewer, state="retrying", waits="due") == set()
+    assert listed_jobs(viewer, state="ready") == set().union(*jobs.values())
+    assert listed_jobs(viewer, state="retrying", waits="due") == set()
 
 
 def test_a_jobs_page_has_the_badge_of_its_tab(viewer, jobs):
@@ -78,17 +82,17 @@ def test_a_jobs_page_has_the_badge_of_its_tab(viewer, jobs):
 def test_all_jobs_become_due_in_time(viewer, jobs, clock):
     clock.advance(days=1)
 
-    assert tabs(viewer) == ["9", "0", "0"]
+    assert tab_counts(viewer) == ["9", "0", "0"]
 
 
 def test_a_backlog_hides_no_retries_and_cut_off_counts_say_so(viewer, monkeypatch):
     monkeypatch.setattr(job_list, "MAX_COUNTED", 2)
     monkeypatch.setattr(job_list, "MAX_SCANNED", 2)
-    ended(FAILED, queue="a"), ended(FAILED, queue="b"), ready_job(queue="a")
+    job_after_attempt(FAILED, queue="a"), job_after_attempt(FAILED, queue="b"), ready_job(queue="a")
     for _ in range(5):
         ready_job(queue="a", run_after=now_plus(3600))
 
-    assert tabs(viewer) == ["1", "2+", "2+"]
+    assert tab_counts(viewer) == ["1", "2+", "2+"]
 
 
 @pytest.mark.only_on("postgres")
@@ -120,7 +124,7 @@ def test_a_login_that_sees_no_job_gets_no_counts(viewer, jobs, monkeypatch):
 
     monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Nothing)
 
-    assert tabs(viewer) == ["0", "0", "0"]
+    assert tab_counts(viewer) == ["0", "0", "0"]
 
 
 def test_a_projects_own_state_filter_keeps_its_meaning_of_retrying(superuser, jobs, monkeypatch):
@@ -135,7 +139,7 @@ def test_a_projects_own_state_filter_keeps_its_meaning_of_retrying(superuser, jo
 
     monkeypatch.setattr(JobAdmin, "list_filter", (OwnState,))
 
-    assert shown(superuser, state="retrying") == set(Job.objects.filter(failures__gt=0))
+    assert listed_jobs(superuser, state="retrying") == set(Job.objects.filter(failures__gt=0))
     assert "Cancel all" not in superuser.get(JOBS, {"state": "retrying"}).text
 
 
@@ -146,7 +150,7 @@ def test_hidden_jobs_are_not_counted(viewer, jobs, monkeypatch):
 
     monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Tenant)
 
-    assert tabs(viewer) == ["0", "0", "1"]
+    assert tab_counts(viewer) == ["0", "0", "1"]
 
 
 @pytest.mark.parametrize("phase", ["due", "retrying", "scheduled"])
@@ -177,4 +181,4 @@ def test_the_tabs_offer_a_projects_own_state_filter_only_stored_states(viewer, j
     counts = dict(re.findall(r'href="\?state=([\w-]+)"><strong>(\d+)', viewer.get(JOBS).text))
 
     assert counts == dict.fromkeys(states, "0") | {"ready": "9"}
-    assert len(shown(viewer, state="ready")) == 9
+    assert len(listed_jobs(viewer, state="ready")) == 9

@@ -46,11 +46,11 @@ def operator(db):
     return staff_client("operator", *VIEW_PERMISSIONS, "view_pause", "operate_job")
 
 
-def press(client, verb, job, **form):
+def press_button(client, verb, job, **form):
     return client.post(admin_url("job", verb, job.pk), FORMS[verb] | form, follow=True)
 
 
-def everything():
+def snapshot_database():
     rows = [list(model.objects.order_by("pk").values()) for model in (Action, Pause, LogEntry)]
     return [*snapshot_tables(), *rows]
 
@@ -62,11 +62,11 @@ def everything():
 def test_a_job_that_waits_is_moved(operator, state):
     job = ready_job(state=state, due_at=now_plus(9**9))
 
-    assert page_messages(press(operator, "reschedule", job)) == ["The job was rescheduled."]
+    assert page_messages(press_button(operator, "reschedule", job)) == ["The job was rescheduled."]
     assert job_row(job).due_at == LATER
-    assert page_messages(press(operator, "run_now", job)) == ["The job is due now."]
+    assert page_messages(press_button(operator, "run_now", job)) == ["The job is due now."]
     assert job_row(job).due_at < LATER
-    page = press(operator, "move", job)
+    page = press_button(operator, "move", job)
     assert page_messages(page) == ["The job's priority or queue was changed."]
     assert (job_row(job).priority, job_row(job).queue) == (7, "mail")
 
@@ -89,7 +89,7 @@ def test_a_job_that_waits_is_moved(operator, state):
 def test_a_job_is_moved_to_a_queue_with_a_comma(operator):
     job = ready_job()
 
-    press(operator, "move", job, queue="eu,us")
+    press_button(operator, "move", job, queue="eu,us")
 
     assert job_row(job).queue == "eu,us"
 
@@ -97,13 +97,15 @@ def test_a_job_is_moved_to_a_queue_with_a_comma(operator):
 @every_form
 def test_a_job_that_runs_or_has_ended_is_not(operator, verb):
     running, ended = claimed_job(), ready_job(state=JobState.SUCCEEDED)
-    before = everything()
+    before = snapshot_database()
 
-    assert page_messages(press(operator, verb, job_row(running))) == [
+    assert page_messages(press_button(operator, verb, job_row(running))) == [
         "Nothing was changed: the job is already running."
     ]
-    assert page_messages(press(operator, verb, ended)) == ["Nothing was changed: the job has finished."]
-    assert everything() == before
+    assert page_messages(press_button(operator, verb, ended)) == [
+        "Nothing was changed: the job has finished."
+    ]
+    assert snapshot_database() == before
     for job_id in (running.job_id, ended.pk):
         assert "Reschedule" not in operator.get(admin_url("job", "change", job_id)).content.decode()
 
@@ -125,19 +127,19 @@ def test_a_job_that_runs_or_has_ended_is_not(operator, verb):
 )
 def test_what_makes_no_sense_is_said_and_changes_nothing(operator, verb, form):
     job = ready_job()
-    before = everything()
+    before = snapshot_database()
 
-    [message] = page_messages(press(operator, verb, job, **form))
+    [message] = page_messages(press_button(operator, verb, job, **form))
 
     assert message
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 @pytest.mark.parametrize("year", ["0026", "2025"])
 def test_a_due_time_that_is_past_is_refused_as_it_was_read(operator, year):
     job = ready_job(due_at=LATER)
 
-    [message] = page_messages(press(operator, "reschedule", job, due_at=f"{year}-12-31T10:30"))
+    [message] = page_messages(press_button(operator, "reschedule", job, due_at=f"{year}-12-31T10:30"))
 
     assert f"That is {year}-12-31 10:30:00" in message
     assert job_row(job).due_at == LATER
@@ -158,12 +160,12 @@ def test_an_error_names_field_and_value_and_an_example_that_works(
     settings.LANGUAGE_CODE = language
     job = ready_job(queue="bulk")
 
-    page = press(operator, verb, job, **{field: typed})
+    page = press_button(operator, verb, job, **{field: typed})
 
     [message] = page_messages(page)
     assert message.startswith(f"{label} cannot be {typed!r}.")
     assert "<b>100%" not in page.content.decode()
-    press(operator, verb, job, **{field: message.rpartition("For example: ")[2]})
+    press_button(operator, verb, job, **{field: message.rpartition("For example: ")[2]})
     assert Action.objects.count() == 1
 
 
@@ -171,7 +173,7 @@ def test_what_somebody_else_has_changed_meanwhile_stays(operator):
     job = ready_job(queue="mail")
     Job.objects.filter(pk=job.pk).update(queue="bulk")
 
-    press(operator, "move", job, priority="7", queue="mail", shown_priority="0", shown_queue="mail")
+    press_button(operator, "move", job, priority="7", queue="mail", shown_priority="0", shown_queue="mail")
 
     assert (job_row(job).priority, job_row(job).queue) == (7, "bulk")
 
@@ -179,7 +181,7 @@ def test_what_somebody_else_has_changed_meanwhile_stays(operator):
 def test_only_what_was_changed_is_recorded(operator):
     job = ready_job()
 
-    press(operator, "move", job, priority="0")
+    press_button(operator, "move", job, priority="0")
 
     assert Action.objects.values_list("result", "queue").get() == ("changed", "mail")
 
@@ -192,7 +194,7 @@ def test_times_are_typed_in_the_project_s_zone(operator):
             page = operator.get(admin_url("job", "change", job.pk)).content.decode()
             assert 'value="2130-07-01T12:00:00"' in page
             assert "Europe/Berlin" in page or "CET" in page
-            press(operator, "reschedule", job, due_at="2130-07-01T12:00:00")
+            press_button(operator, "reschedule", job, due_at="2130-07-01T12:00:00")
         assert job_row(job).due_at == datetime(2130, 7, 1, 10, 0, tzinfo=UTC)
 
 
@@ -206,7 +208,7 @@ def test_requeue_may_keep_the_failures(superuser):
 # Who may.
 
 
-def addresses(job):
+def operation_requests(job):
     for verb, form in FORMS.items():
         yield admin_url("job", verb, job.pk), form
     for verb in ("pause", "resume"):
@@ -219,16 +221,16 @@ def addresses(job):
 def test_without_the_permission_nothing_is_offered_nor_done(request, name):
     client = request.getfixturevalue(name)
     job = ready_job()
-    before = everything()
+    before = snapshot_database()
 
-    for address, form in addresses(job):
+    for address, form in operation_requests(job):
         assert client.get(address).status_code == 403, address
         assert client.post(address, form).status_code == 403, address
     for page in (admin_url("job", "change", job.pk), admin_url("job", "changelist")):
         shown = client.get(page).content.decode()
         assert not re.search("Reschedule|Run now|Cancel all|Requeue all", shown)
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 def test_the_page_of_queues_has_a_permission_of_its_own(viewer, operator):
@@ -252,38 +254,38 @@ def test_the_page_of_queues_has_a_permission_of_its_own(viewer, operator):
 def test_operating_without_view_is_refused(db):
     client = staff_client("blind", "operate_job", "cancel_job", "requeue_job")
     job = ready_job()
-    before = everything()
+    before = snapshot_database()
 
-    for address, form in addresses(job):
+    for address, form in operation_requests(job):
         assert client.post(address, form).status_code == 403, address
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 def test_strangers_are_sent_to_the_login_and_forgeries_refused(superuser):
     from django.contrib.auth.models import User
 
     job = ready_job()
-    before = everything()
+    before = snapshot_database()
     forger = Client(enforce_csrf_checks=True)
     forger.force_login(User.objects.get(username="root"))
-    before = everything()
+    before = snapshot_database()
 
-    for address, form in addresses(job):
+    for address, form in operation_requests(job):
         assert Client().post(address, form).url.startswith("/admin/login/")
         assert forger.post(address, form).status_code == 403, address
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 def test_looking_does_nothing(superuser):
     job = ready_job()
-    before = everything()
+    before = snapshot_database()
 
-    for address, _ in addresses(job):
+    for address, _ in operation_requests(job):
         assert superuser.get(address).status_code in (200, 302), address
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 # Queues.
@@ -322,8 +324,8 @@ def test_what_is_typed_is_taken_without_the_spaces_around_it(operator):
     operator.post(admin_url("pause", "pause"), {"kind": "name", "typed": " shop.send\t"})
     operator.post(admin_url("pause", "pause"), {"kind": "queue", "target": "bulk "})
     moved, left = ready_job(), ready_job(queue="bulk ")
-    press(operator, "move", moved, queue=" mail ")
-    press(operator, "move", left, queue="bulk ", shown_queue="bulk ")
+    press_button(operator, "move", moved, queue=" mail ")
+    press_button(operator, "move", left, queue="bulk ", shown_queue="bulk ")
 
     assert set(Pause.objects.values_list("target", flat=True)) == {"mail", "shop.send", "bulk "}
     assert (job_row(moved).queue, job_row(left).queue) == ("mail", "bulk ")
@@ -361,7 +363,7 @@ def small(monkeypatch):
     monkeypatch.setattr(pages, "MAX_BATCHES", 2)
 
 
-def offered(client, query=""):
+def bulk_action_links(client, query=""):
     return dict(client.get(admin_url("job", "changelist") + query).context["matching_links"])
 
 
@@ -369,18 +371,21 @@ def test_the_list_offers_what_fits_its_filters(superuser, canceller):
     ready_job()
     cancel, requeue = admin_url("job", "matching_cancel"), admin_url("job", "matching_requeue")
 
-    assert offered(superuser, "?queue=mail") == {
+    assert bulk_action_links(superuser, "?queue=mail") == {
         "Cancel all…": f"{cancel}?queue=mail",
         "Requeue all…": f"{requeue}?queue=mail",
         "Discard all…": f"{admin_url('job', 'matching_discard')}?queue=mail",
     }
-    assert list(offered(superuser, "?state=ready")) == ["Cancel all…"]
-    assert list(offered(superuser, "?state=dead-lettered&name=x")) == ["Requeue all…", "Discard all…"]
-    assert list(offered(superuser, "?state=cancelled")) == ["Requeue all…"]
-    assert list(offered(superuser, "?waits=held")) == ["Cancel all…"]
-    assert list(offered(superuser, "?state=succeeded")) == []
-    assert list(offered(canceller)) == ["Cancel all…", "Discard all…"]
-    assert offered(superuser, "?q=0190a0a0-0000-7000-8000-000000000000") == {}
+    assert list(bulk_action_links(superuser, "?state=ready")) == ["Cancel all…"]
+    assert list(bulk_action_links(superuser, "?state=dead-lettered&name=x")) == [
+        "Requeue all…",
+        "Discard all…",
+    ]
+    assert list(bulk_action_links(superuser, "?state=cancelled")) == ["Requeue all…"]
+    assert list(bulk_action_links(superuser, "?waits=held")) == ["Cancel all…"]
+    assert list(bulk_action_links(superuser, "?state=succeeded")) == []
+    assert list(bulk_action_links(canceller)) == ["Cancel all…", "Discard all…"]
+    assert bulk_action_links(superuser, "?q=0190a0a0-0000-7000-8000-000000000000") == {}
 
 
 def test_the_number_is_stated_before_anything_is_done(superuser, monkeypatch):

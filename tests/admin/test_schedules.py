@@ -35,7 +35,7 @@ FORM = {"name": "report", "job": "tick", "when": "0 7 * * mon", "tz": "europe/be
 SAVE = {"_save": "0 7 * * mon Europe/Berlin"}
 
 
-def at(page, schedule_id="stored:report"):
+def schedule_url(page, schedule_id="stored:report"):
     return admin_url("schedule", page, *([] if page in ("add", "changelist") else [quote(schedule_id)]))
 
 
@@ -45,27 +45,29 @@ def text(response):
 
 
 def test_the_next_times_come_before_saving(superuser):
-    assert 'name="_save"' not in text(superuser.get(at("add")))
+    assert 'name="_save"' not in text(superuser.get(schedule_url("add")))
 
-    page = text(superuser.post(at("add"), FORM))
+    page = text(superuser.post(schedule_url("add"), FORM))
 
     assert "At 07:00 on Monday, Europe/Berlin" in page
     assert "<td>Mon</td><td>2026-03-30 07:00</td><td>+02:00</td><td>2026-03-30 05:00</td>" in page
     assert not Schedule.objects.exists()
-    assert page_messages(superuser.post(at("add"), FORM | SAVE, follow=True)) == ["The schedule is saved."]
+    assert page_messages(superuser.post(schedule_url("add"), FORM | SAVE, follow=True)) == [
+        "The schedule is saved."
+    ]
     assert "a schedule “report” already" in text(
-        preview_and_save(superuser, at("add"), FORM | {"when": "@daily"})
+        preview_and_save(superuser, schedule_url("add"), FORM | {"when": "@daily"})
     )
     assert Schedule.objects.get().rule == "0 7 * * mon Europe/Berlin"
 
 
 @pytest.mark.parametrize("edit", [{"when": "H 8 * * *"}, {"tz": "UTC"}, {"name": "other"}], ids=str)
 def test_a_time_that_was_edited_after_its_preview_is_previewed_again(superuser, edit):
-    form = previewed_form_data(superuser, at("add"), FORM | {"when": "H 7 * * *"}) | edit
+    form = previewed_form_data(superuser, schedule_url("add"), FORM | {"when": "H 7 * * *"}) | edit
 
-    assert "Not saved yet" in text(superuser.post(at("add"), form))
+    assert "Not saved yet" in text(superuser.post(schedule_url("add"), form))
     assert not Schedule.objects.exists()
-    assert preview_and_save(superuser, at("add"), form).status_code == 302
+    assert preview_and_save(superuser, schedule_url("add"), form).status_code == 302
 
 
 @pytest.mark.parametrize("page", ["edit", "time"])
@@ -73,14 +75,19 @@ def test_the_form_takes_an_interval_and_h(superuser, page):
     schedules.put("report", tick, "@daily", tz="UTC")
 
     for typed, when in [("Every 90 minutes", 1.5 * HOUR), ("H H * * *", "H H * * *")]:
-        preview_and_save(superuser, at(page), initial_form_data(superuser, at(page)) | {"when": typed})
+        preview_and_save(
+            superuser, schedule_url(page), initial_form_data(superuser, schedule_url(page)) | {"when": typed}
+        )
         assert [Schedule.objects.get().next_at] == schedules.upcoming(when, count=1, name="report")
 
 
 def test_a_misleading_step_is_shown_and_can_be_saved(superuser):
     form = FORM | {"when": "0 0 */90 * *", "tz": "EST"}
 
-    for page in (superuser.post(at("add"), form), preview_and_save(superuser, at("add"), form, follow=True)):
+    for page in (
+        superuser.post(schedule_url("add"), form),
+        preview_and_save(superuser, schedule_url("add"), form, follow=True),
+    ):
         assert "does not mean every 90 days" in text(page)
         assert "At 00:00 on day 1 of the month" in text(page)
     assert Schedule.objects.get().rule == "0 0 */90 * * EST"
@@ -105,7 +112,7 @@ def test_a_misleading_step_is_shown_and_can_be_saved(superuser):
     ],
 )
 def test_bad_input_is_named_and_kept(superuser, field, typed, said):
-    response = superuser.post(at("add"), FORM | SAVE | {field: typed})
+    response = superuser.post(schedule_url("add"), FORM | SAVE | {field: typed})
 
     assert said in text(response)
     assert response.context["form"][field].value() == typed
@@ -117,7 +124,12 @@ def test_an_untouched_form_changes_nothing(superuser, page):
     schedules.put("report", tick, HOUR, kwargs={"who": "Zoë"}, occurrence="at", overlap=True, catch_up=4)
     before = Schedule.objects.values().get()
 
-    assert preview_and_save(superuser, at(page), initial_form_data(superuser, at(page))).status_code == 302
+    assert (
+        preview_and_save(
+            superuser, schedule_url(page), initial_form_data(superuser, schedule_url(page))
+        ).status_code
+        == 302
+    )
     assert Schedule.objects.values().get() == before
 
 
@@ -125,30 +137,32 @@ def test_an_untouched_form_changes_nothing(superuser, page):
 def test_somebody_elses_change_is_not_overwritten_unseen(superuser, clock, page):
     schedules.put("report", tick, "@daily")
     form = previewed_form_data(
-        superuser, at(page), initial_form_data(superuser, at(page)) | {"when": "@yearly"}
+        superuser, schedule_url(page), initial_form_data(superuser, schedule_url(page)) | {"when": "@yearly"}
     )
     clock.advance(HOUR)
     schedules.put("report", tick, "@hourly", actor="ben")
 
-    response = superuser.post(at(page), form)
+    response = superuser.post(schedule_url(page), form)
 
     assert "ben changed this schedule at 2026-03-01 13:00:00" in text(response)
     assert Schedule.objects.get().changed_by == "ben"
-    superuser.post(at(page), form | {"version": response.context["form"]["version"].value()})
+    superuser.post(schedule_url(page), form | {"version": response.context["form"]["version"].value()})
     assert Schedule.objects.get().next_at.year == 2027
 
 
 def test_an_operator_changes_codes_time_and_takes_it_back(clock):
     ana = staff_client("ana", "view_schedule", "operate_job")
     declare_schedule()
-    assert "seen by no worker" in text(ana.get(at("changelist")))
+    assert "seen by no worker" in text(ana.get(schedule_url("changelist")))
 
     page = text(
-        preview_and_save(ana, at("time", "code:tick"), {"when": "15 * * * *", "tz": "UTC"}, follow=True)
+        preview_and_save(
+            ana, schedule_url("time", "code:tick"), {"when": "15 * * * *", "tz": "UTC"}, follow=True
+        )
     )
     run_schedulers_for(clock, HOUR, start_scheduler())
     for verb in ("take_back", "pause", "run_now", "resume"):
-        ana.post(at(verb, "code:tick"))
+        ana.post(schedule_url(verb, "code:tick"))
     run_schedulers_for(clock, HOUR, start_scheduler())
 
     assert "Code now says" in page
@@ -174,8 +188,8 @@ def test_each_page_needs_its_permissions_and_a_get_changes_nothing(page):
         client = staff_client(
             lacking, *{"view_schedule", "operate_job", "store_schedule", "view_payload"} - {lacking}
         )
-        assert client.post(at(page), FORM | SAVE).status_code == 403
-    shown = text(staff_client("ana", *needed).get(at(page), follow=True))
+        assert client.post(schedule_url(page), FORM | SAVE).status_code == 403
+    shown = text(staff_client("ana", *needed).get(schedule_url(page), follow=True))
 
     assert ("s3cret" in shown) == ("view_payload" in needed)
     assert (Action.objects.count(), Job.objects.count()) == (1, 0)
@@ -184,7 +198,7 @@ def test_each_page_needs_its_permissions_and_a_get_changes_nothing(page):
 def test_a_failing_run_now_keeps_its_message_secret():
     declare_task_schedule(unkeyable, "@daily")
     response = staff_client("ana", "view_schedule", "operate_job").post(
-        at("run_now", "code:unkeyable"), follow=True
+        schedule_url("run_now", "code:unkeyable"), follow=True
     )
 
     assert page_messages(response) == ["Nothing was changed: InvalidArguments"]
@@ -194,13 +208,17 @@ def test_any_name_stays_text_and_can_be_deleted(superuser):
     name = "<b>Zoë</b>/50%_3A?#/delete/"
     schedules.put(name, tick, "@daily")
 
-    for address in (at("changelist"), at("change", f"stored:{name}"), admin_url("action", "changelist")):
+    for address in (
+        schedule_url("changelist"),
+        schedule_url("change", f"stored:{name}"),
+        admin_url("action", "changelist"),
+    ):
         assert "&lt;b&gt;Zoë" in superuser.get(address).text
-    superuser.post(at("delete", f"stored:{name}"))
+    superuser.post(schedule_url("delete", f"stored:{name}"))
 
     assert (
         "No schedule is declared"
-        in page_messages(superuser.get(at("change", f"stored:{name}"), follow=True))[-1]
+        in page_messages(superuser.get(schedule_url("change", f"stored:{name}"), follow=True))[-1]
     )
 
 
@@ -212,15 +230,15 @@ def test_a_damaged_row_can_still_be_seen_and_paused(superuser, clock, column):
     start_scheduler()
 
     for page in ("changelist", "change", "edit", "time"):
-        assert "report" in text(superuser.get(at(page)))
-    superuser.post(at("pause"))
+        assert "report" in text(superuser.get(schedule_url(page)))
+    superuser.post(schedule_url("pause"))
     assert Schedule.objects.get().paused_at == clock.now
 
 
 def test_the_list_has_pages_and_a_search(superuser, django_assert_max_num_queries):
     def names(**query):
         with django_assert_max_num_queries(11):
-            context = superuser.get(at("changelist"), query).context
+            context = superuser.get(schedule_url("changelist"), query).context
         return [each.row.name for each in context["schedules"]], context["more"]
 
     for number in range(30):
@@ -238,7 +256,7 @@ def test_an_interval_is_shown_in_local_time_and_last_is_the_last_job(superuser, 
     declare_schedule(HOUR, overlap=False)
     run_schedulers_for(clock, 5 * HOUR, start_scheduler())
 
-    page = text(superuser.get(at("changelist")))
+    page = text(superuser.get(schedule_url("changelist")))
 
     assert 'title="2026-03-01 18:00 UTC">Sun 2026-03-01 23:30<' in page
     assert ("blocked" in page, "4 h ago" in page) == (True, True)
@@ -247,7 +265,7 @@ def test_an_interval_is_shown_in_local_time_and_last_is_the_last_job(superuser, 
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_schedule_whose_last_job_is_retrying_says_so(superuser, clock, overlap):
     def badges():
-        return re.findall('"bw-badge.*?>(.*?)<', text(superuser.get(at("changelist"))))
+        return re.findall('"bw-badge.*?>(.*?)<', text(superuser.get(schedule_url("changelist"))))
 
     declare_schedule(overlap=overlap)
     run_schedulers_for(clock, HOUR, start_scheduler())
@@ -255,7 +273,7 @@ def test_a_schedule_whose_last_job_is_retrying_says_so(superuser, clock, overlap
 
     Job.objects.update(failures=7, due_at=clock.now + HOUR / 2)
     assert badges() == ["last job is retrying", "retrying"]
-    assert "7/10 failed" in text(superuser.get(at("change", "code:tick")))
+    assert "7/10 failed" in text(superuser.get(schedule_url("change", "code:tick")))
     Job.objects.update(due_at=clock.now)
     assert badges() == ["last job is retrying", "due"]
     Job.objects.update(state=JobState.SUCCEEDED)
@@ -264,7 +282,7 @@ def test_a_schedule_whose_last_job_is_retrying_says_so(superuser, clock, overlap
 
 def last_jobs(client):
     """Return the title of the table of last jobs, and their ids."""
-    table = client.get(at("change", "code:tick")).context["last_jobs"]
+    table = client.get(schedule_url("change", "code:tick")).context["last_jobs"]
     return table and (table.title, [re.search('title="(.*?)"', row[0])[1] for row in table.rows])
 
 
@@ -294,6 +312,6 @@ def test_a_skipped_occurrence_is_not_the_last_time(superuser, clock):
     declare_schedule(overlap=False)
     run_schedulers_for(clock, 3 * HOUR, start_scheduler())
 
-    facts = dict(superuser.get(at("change", "code:tick")).context["schedule"].facts())
+    facts = dict(superuser.get(schedule_url("change", "code:tick")).context["schedule"].facts())
 
     assert facts["Last time"] == display.timestamp(Job.objects.get().enqueued_at)

@@ -18,27 +18,27 @@ def search(client, text, **query):
     return client.get(admin_url("job", "changelist"), {"q": text, **query})
 
 
-def found(client, text, **query):
+def found_ids(client, text, **query):
     return {str(job.pk) for job in search(client, text, **query).context["cl"].result_list}
 
 
-def with_(value):
+def enqueue_with_value(value):
     return spread.enqueue(None, value=value).id
 
 
 def test_a_number_is_found_as_a_whole(superuser):
     values = (4711, "4711", [1, {"a": 4711}], "order-4711.pdf", "a\n4711", Entry.objects.create(pk=4711))
-    wanted = {*map(with_, values), keyed.using(key="order:4711").enqueue(1).id}
+    wanted = {*map(enqueue_with_value, values), keyed.using(key="order:4711").enqueue(1).id}
     wanted |= {spread.using(tags=[tag]).enqueue(None).id for tag in ("4711", ("order", "4711"))}
     for other in (47110, 14711, 0.4711, 4711.5, "a4711", "9c1d2e3f-aaaa-4711-8bbb-0123456789ab"):
-        with_(other)
+        enqueue_with_value(other)
     keyed.using(tags=[("order", "47110")]).enqueue(47110)
 
-    assert found(superuser, "4711") == found(superuser, " “#4711” ") == wanted
-    assert found(superuser, "4711", state="ready") == wanted
-    assert found(superuser, "4711", state="succeeded") == set()
-    assert len(found(superuser, "value=4711")) == 2
-    assert len(found(superuser, "order=4711")) == 1
+    assert found_ids(superuser, "4711") == found_ids(superuser, " “#4711” ") == wanted
+    assert found_ids(superuser, "4711", state="ready") == wanted
+    assert found_ids(superuser, "4711", state="succeeded") == set()
+    assert len(found_ids(superuser, "value=4711")) == 2
+    assert len(found_ids(superuser, "order=4711")) == 1
 
 
 @pytest.mark.parametrize(
@@ -54,9 +54,9 @@ def test_a_number_is_found_as_a_whole(superuser):
     ],
 )
 def test_any_text_is_found(superuser, value, typed):
-    wanted, _ = with_(value), with_("Muller 😁 anax@example.com")
+    wanted, _ = enqueue_with_value(value), enqueue_with_value("Muller 😁 anax@example.com")
 
-    assert found(superuser, typed) == {wanted}
+    assert found_ids(superuser, typed) == {wanted}
 
 
 @pytest.mark.parametrize(
@@ -74,20 +74,20 @@ def test_any_text_is_found(superuser, value, typed):
     ids=lambda value: ascii(value)[:20],
 )
 def test_a_value_is_found_as_people_write_it(superuser, value, typed):
-    wanted, _ = with_(value), with_({"order_id": 4712})
+    wanted, _ = enqueue_with_value(value), enqueue_with_value({"order_id": 4712})
 
-    assert found(superuser, typed) == {wanted}
+    assert found_ids(superuser, typed) == {wanted}
 
 
 def test_a_name_is_found_as_the_list_shows_it(superuser):
-    wanted, _ = keyed.enqueue(7).id, with_(7)
+    wanted, _ = keyed.enqueue(7).id, enqueue_with_value(7)
 
-    assert found(superuser, "Keyed") == found(superuser, "keyed 7") == {wanted}
+    assert found_ids(superuser, "Keyed") == found_ids(superuser, "keyed 7") == {wanted}
     assert "<a " not in "".join(page_messages(search(superuser, "keye")))
 
 
 def test_the_packages_unused_queues_are_not_offered(superuser):
-    with_(7)
+    enqueue_with_value(7)
     page = search(superuser, "").text
 
     assert ("queue=default" in page, "queue=outbox" in page) == (True, False)
@@ -95,16 +95,16 @@ def test_the_packages_unused_queues_are_not_offered(superuser):
 
 def test_a_uuid_is_a_jobs_id_or_else_a_value(superuser):
     voucher = Voucher.objects.create()
-    first = with_(voucher)
-    with_(first)
+    first = enqueue_with_value(voucher)
+    enqueue_with_value(first)
 
-    assert found(superuser, str(voucher.pk)) == found(superuser, first) == {first}
-    assert found(superuser, str(uuid4())) == found(superuser, ".*") == set()
+    assert found_ids(superuser, str(voucher.pk)) == found_ids(superuser, first) == {first}
+    assert found_ids(superuser, str(uuid4())) == found_ids(superuser, ".*") == set()
 
 
 def test_the_search_is_bounded(superuser, monkeypatch):
     monkeypatch.setattr(paging, "MAX_SCANNED_ROWS", 2)
-    wanted, *_ = map(with_, (4711, 1, 2))
+    wanted, *_ = map(enqueue_with_value, (4711, 1, 2))
 
     first = search(superuser, "4711").context["cl"]
     further = superuser.get(admin_url("job", "changelist") + first.after_url).context["cl"]
@@ -113,13 +113,13 @@ def test_the_search_is_bounded(superuser, monkeypatch):
 
 
 def test_only_those_find_a_value_who_may_see_it(superuser, viewer, monkeypatch):
-    job = with_(12345678)
+    job = enqueue_with_value(12345678)
 
-    assert found(viewer, "12345678") == found(viewer, "value") == set()
-    assert found(viewer, "spread") == {job}
+    assert found_ids(viewer, "12345678") == found_ids(viewer, "value") == set()
+    assert found_ids(viewer, "spread") == {job}
     assert ["an argument" in search(each, "").text for each in (viewer, superuser)] == [False, True]
     monkeypatch.setattr(JobAdmin, "has_view_permission", lambda self, request, job=None: job is None)
-    assert (found(superuser, "12345678"), found(superuser, job[-8:])) == (set(), {job})
+    assert (found_ids(superuser, "12345678"), found_ids(superuser, job[-8:])) == (set(), {job})
     monkeypatch.undo()
     monkeypatch.setattr(JobAdmin, "get_queryset", lambda self, request: Job.objects.exclude(pk=job))
-    assert found(superuser, "12345678") == set()
+    assert found_ids(superuser, "12345678") == set()

@@ -49,7 +49,7 @@ MAIN, OTHER = "/admin/django_backwave/", "/admin-jobs/other/django_backwave/"
 
 
 @pytest.fixture
-def mount(settings):
+def mount_sites(settings):
     """Return a function that changes BACKWAVE, and includes the sites."""
 
     def mount(site=admin.site, **values):
@@ -69,7 +69,7 @@ def own_site(page=JobAdmin, kind=admin.AdminSite):
     return site
 
 
-def dead(**changes):
+def dead_letter(**changes):
     job = claimed_job(using="other", max_attempts=1, **changes)
     error = ErrorInfo(class_path="shop.OutOfStock", message="", traceback="")
     settle_reports(make_report(job, Failed(error)), using="other")
@@ -83,8 +83,8 @@ class FollowsTheShard:
     db_for_write = db_for_read
 
 
-def test_a_schedules_form_takes_no_instance_of_another_shard(superuser, mount, settings):
-    mount()
+def test_a_schedules_form_takes_no_instance_of_another_shard(superuser, mount_sites, settings):
+    mount_sites()
     settings.DATABASE_ROUTERS = ["tests.integration.shards.jobs.Router"]
     with on_shard("other"):
         schedules.put("touch", touch, "@daily", args=[Entry.objects.create(key="there")])
@@ -99,9 +99,9 @@ def test_a_schedules_form_takes_no_instance_of_another_shard(superuser, mount, s
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_schedules_are_operated_although_another_database_has_the_requests_transaction(
-    superuser, mount, monkeypatch
+    superuser, mount_sites, monkeypatch
 ):
-    mount()
+    mount_sites()
     with on_shard("other"):
         schedules.put("touch", touch, "@daily", args=[7])
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
@@ -119,12 +119,12 @@ def test_schedules_are_operated_although_another_database_has_the_requests_trans
     )
 
 
-def test_the_usual_database_has_a_site_while_the_router_names_a_shard(superuser, mount, settings):
+def test_the_usual_database_has_a_site_while_the_router_names_a_shard(superuser, mount_sites, settings):
     class ByRequest:
         def db_for_write(self, model, **hints):
             return "other" if model._meta.app_label == "django_backwave" else None
 
-    mount()
+    mount_sites()
     job, settings.DATABASE_ROUTERS = ready_job(), [ByRequest()]
     usual = "/admin-jobs/default/django_backwave/job/"
 
@@ -132,9 +132,9 @@ def test_the_usual_database_has_a_site_while_the_router_names_a_shard(superuser,
     assert str(job.pk) in superuser.get(usual).text
 
 
-def test_every_page_reads_only_its_database_and_links_stay_there(superuser, mount):
-    mount()
-    here, there = ready_job(), dead()
+def test_every_page_reads_only_its_database_and_links_stay_there(superuser, mount_sites):
+    mount_sites()
+    here, there = ready_job(), dead_letter()
     ready_job(using="other", key="order-7", generation=1)
     claimed_job(using="other")
     Limit.objects.using("other").create(key="gateway", at_once=1, spent_at=NOW)
@@ -167,8 +167,8 @@ def test_every_page_reads_only_its_database_and_links_stay_there(superuser, moun
         ("job/matching/cancel/?state=ready", {}),
     ],
 )
-def test_an_operation_changes_only_its_database(superuser, mount, page, form):
-    mount()
+def test_an_operation_changes_only_its_database(superuser, mount_sites, page, form):
+    mount_sites()
     there = ready_job(using="other")
     twin = ready_job(id=there.pk)
 
@@ -178,8 +178,8 @@ def test_an_operation_changes_only_its_database(superuser, mount, page, form):
     assert (job_row(there, "other").state, job_row(twin).state) == (JobState.CANCELLED, JobState.READY)
 
 
-def test_a_pause_and_a_limit_say_where_they_hold(superuser, mount):
-    mount()
+def test_a_pause_and_a_limit_say_where_they_hold(superuser, mount_sites):
+    mount_sites()
     Limit.objects.using("other").create(key="gateway", at_once=1, spent_at=NOW)
 
     paused = superuser.post(f"{OTHER}pause/pause/", {"kind": "queue", "target": "mail"}, follow=True)
@@ -192,9 +192,9 @@ def test_a_pause_and_a_limit_say_where_they_hold(superuser, mount):
     assert f'href="{OTHER}pause/"' in superuser.get(f"{MAIN}pause/").text
 
 
-def test_a_dead_delivery_is_requeued_without_shards(superuser, mount):
-    mount(OTHER_DATABASES=["other"])
-    delivery = dead(name=DELIVER, queue="outbox")
+def test_a_dead_delivery_is_requeued_without_shards(superuser, mount_sites):
+    mount_sites(OTHER_DATABASES=["other"])
+    delivery = dead_letter(name=DELIVER, queue="outbox")
     page = f"{OTHER}job/{delivery.pk}/"
 
     assert f'href="{page}change/"' in superuser.get(MAIN).text
@@ -207,19 +207,19 @@ def test_a_dead_delivery_is_requeued_without_shards(superuser, mount):
     assert f"{OTHER}schedule/" not in superuser.get(f"{MAIN}schedule/").text
 
 
-def test_an_outbox_needs_no_worker_while_it_is_empty(superuser, mount):
-    mount(OTHER_DATABASES=["other"])
+def test_an_outbox_needs_no_worker_while_it_is_empty(superuser, mount_sites):
+    mount_sites(OTHER_DATABASES=["other"])
     assert "All is well" in superuser.get(OTHER).text
 
 
-def test_users_and_their_log_stay_where_they_are_under_a_router(mount, settings):
+def test_users_and_their_log_stay_where_they_are_under_a_router(mount_sites, settings):
     class ByGroup(JobAdmin):
         def get_queryset(self, request):
             jobs = super().get_queryset(request)
             is_limited = Group.objects.filter(user=request.user).exists()
             return jobs.filter(queue="mail") if is_limited else jobs
 
-    mount(own_site(ByGroup))
+    mount_sites(own_site(ByGroup))
     settings.DATABASE_ROUTERS = [FollowsTheShard()]
     client = staff_client("ana", "view_job", "cancel_job")
     User.objects.get().groups.add(Group.objects.create(name="mail only"))
@@ -237,7 +237,7 @@ def test_users_and_their_log_stay_where_they_are_under_a_router(mount, settings)
 
 
 @pytest.mark.parametrize("method", ["has_permission", "admin_view"])
-def test_the_project_s_site_decides_who_gets_in(superuser, mount, method):
+def test_the_project_s_site_decides_who_gets_in(superuser, mount_sites, method):
     class Asks(admin.AdminSite):
         def has_permission(self, request):
             return super().has_permission(request) and "verified" in request.COOKIES
@@ -247,7 +247,7 @@ def test_the_project_s_site_decides_who_gets_in(superuser, mount, method):
             return Asks(self.name).admin_view(view, cacheable)
 
     site = own_site(kind=Asks if method == "has_permission" else Wraps)
-    mount(site)
+    mount_sites(site)
     job = ready_job(using="other")
 
     for page in (OTHER, f"{OTHER}job/", f"{OTHER}job/{job.pk}/cancel/"):
@@ -258,8 +258,8 @@ def test_the_project_s_site_decides_who_gets_in(superuser, mount, method):
     assert reverse("admin:index") == "/admin/"
 
 
-def test_a_site_has_no_login_and_no_other_app(superuser, mount):
-    mount()
+def test_a_site_has_no_login_and_no_other_app(superuser, mount_sites):
+    mount_sites()
     response = Client().post("/admin-jobs/other/login/?next=/x", {"username": "root", "password": "x"})
 
     assert (response.status_code, response.url) == (307, "/admin/login/?next=%2Fx")
@@ -270,12 +270,12 @@ def test_a_site_has_no_login_and_no_other_app(superuser, mount):
     assert staff_client("nobody").get(f"{OTHER}job/").status_code == 403
 
 
-def test_a_project_s_streamed_response_stays_on_the_database(superuser, mount):
+def test_a_project_s_streamed_response_stays_on_the_database(superuser, mount_sites):
     class Exports(JobAdmin):
         def changelist_view(self, request, extra_context=None):
             return StreamingHttpResponse(f"{Job.objects.count()} in {conf.jobs_database()}" for _ in "a")
 
-    mount(own_site(Exports))
+    mount_sites(own_site(Exports))
     ready_job(using="other")
     assert superuser.get(f"{OTHER}job/").getvalue() == b"1 in other"
 
@@ -291,12 +291,12 @@ def aliases_of_other(names):
             del connections.settings[name], connections[name]
 
 
-def test_odd_aliases_and_many(superuser, mount):
+def test_odd_aliases_and_many(superuser, mount_sites):
     odd, job = ["eu.west", "eu west", "eu:west", "eu/<west>", "zürich"], ready_job(using="other")
     names = [*odd, *(f"s{number}" for number in range(45))]
 
     with aliases_of_other(names):
-        mount(SHARDS=names)
+        mount_sites(SHARDS=names)
         page = superuser.get(f"{MAIN}job/").text
         links = {unescape(name): url for url, name in re.findall(r'href="(/admin-jobs/.*?)">(.*?)<', page)}
 
@@ -308,9 +308,9 @@ def test_odd_aliases_and_many(superuser, mount):
             assert f"{links[name]}{job.pk}/change/" in text
 
 
-def test_the_main_overview_covers_all_and_a_shard_s_only_itself(superuser, mount):
-    mount()
-    here, there = ready_job(queue="here", state=6, finished_at=NOW), dead()
+def test_the_main_overview_covers_all_and_a_shard_s_only_itself(superuser, mount_sites):
+    mount_sites()
+    here, there = ready_job(queue="here", state=6, finished_at=NOW), dead_letter()
 
     main, own = superuser.get(MAIN).text, superuser.get(OTHER).text
 
@@ -323,7 +323,7 @@ def test_the_main_overview_covers_all_and_a_shard_s_only_itself(superuser, mount
 
 def test_without_the_sites_pages_say_how_to_get_them(superuser, settings):
     settings.BACKWAVE = {"SHARDS": ["other"]}
-    job = dead()
+    job = dead_letter()
 
     overview = superuser.get(MAIN).text
     said = page_messages(superuser.get(f"{MAIN}job/{job.pk}/change/", follow=True))
@@ -344,8 +344,8 @@ def test_without_shards_and_sites_nothing_is_added(superuser, settings):
 
 
 @pytest.mark.parametrize("page", ["job/{}/change/", "job/?q=job={}"])
-def test_the_wrong_site_leads_to_the_right_one(superuser, mount, page):
-    mount()
+def test_the_wrong_site_leads_to_the_right_one(superuser, mount_sites, page):
+    mount_sites()
     here, there = ready_job(), ready_job(using="other")
 
     assert superuser.get(MAIN + page.format(there.pk)).url == f"{OTHER}job/{there.pk}/change/"
@@ -353,8 +353,8 @@ def test_the_wrong_site_leads_to_the_right_one(superuser, mount, page):
     assert superuser.get(OTHER + page.format(new_id()), follow=True).request["PATH_INFO"] == f"{OTHER}job/"
 
 
-def test_a_search_with_jobs_in_two_databases_shows_its_own_and_links_the_rest(superuser, mount):
-    mount()
+def test_a_search_with_jobs_in_two_databases_shows_its_own_and_links_the_rest(superuser, mount_sites):
+    mount_sites()
     here, there = ready_job(), ready_job(using="other")
 
     response = superuser.get(f"{MAIN}job/", {"q": f"{here.pk} {there.pk}"})
@@ -363,8 +363,8 @@ def test_a_search_with_jobs_in_two_databases_shows_its_own_and_links_the_rest(su
     assert f'href="{OTHER}job/?q={there.pk}"' in response.text
 
 
-def test_a_button_on_the_wrong_site_changes_nothing(superuser, mount):
-    mount()
+def test_a_button_on_the_wrong_site_changes_nothing(superuser, mount_sites):
+    mount_sites()
     job = ready_job(using="other")
 
     response = superuser.post(f"{MAIN}job/{job.pk}/cancel/", follow=True)
@@ -392,8 +392,8 @@ def broken(request, monkeypatch):
         yield
 
 
-def test_a_broken_shard_has_a_clear_page_and_holds_up_no_other(superuser, mount, broken):
-    mount()
+def test_a_broken_shard_has_a_clear_page_and_holds_up_no_other(superuser, mount_sites, broken):
+    mount_sites()
     job, began = ready_job(state=6, finished_at=NOW), time.monotonic()
 
     for response in (superuser.get(f"{OTHER}job/"), superuser.post(f"{OTHER}job/{job.pk}/cancel/")):
@@ -409,8 +409,8 @@ def test_a_broken_shard_has_a_clear_page_and_holds_up_no_other(superuser, mount,
     assert time.monotonic() - began < WAIT_TIMEOUT, "a page has waited for the connect_timeout"
 
 
-def test_shards_are_asked_at_once(superuser, mount, monkeypatch):
-    mount(SHARDS=["default", "other"])
+def test_shards_are_asked_at_once(superuser, mount_sites, monkeypatch):
+    mount_sites(SHARDS=["default", "other"])
     both, passed = threading.Barrier(2, timeout=WAIT_TIMEOUT), []
     monkeypatch.setattr(
         databases, "fail_if_unresponsive", lambda alias: nullcontext(passed.append(both.wait()))
@@ -422,8 +422,8 @@ def test_shards_are_asked_at_once(superuser, mount, monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_a_copy_stays_in_its_shard_and_takes_that_shards_rows(superuser, mount, monkeypatch):
-    mount()
+def test_a_copy_stays_in_its_shard_and_takes_that_shards_rows(superuser, mount_sites, monkeypatch):
+    mount_sites()
     first, second = (Entry.objects.using("other").create(key=key) for key in "ab")
     old = form_handlers.typed.enqueue(1, entry=first)
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)

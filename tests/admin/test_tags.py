@@ -35,7 +35,7 @@ def page(client, job):
     return client.get(admin_url("job", "change", job.pk)).content.decode()
 
 
-def listed(client, **query):
+def listed_ids(client, **query):
     response = client.get(admin_url("job", "changelist"), query)
     assert response.status_code == 200, response
     return [row.pk for row in response.context["cl"].result_list]
@@ -86,11 +86,11 @@ def test_how_progress_reads(viewer, job, progress, shown):
 def test_a_column_that_somebody_wrote_by_hand_breaks_no_page(superuser, job):
     Job.objects.filter(pk=job.pk).update(progress=["?"], headers=["?"])
     assert "<progress" not in page(superuser, job)
-    assert listed(superuser) == [job.pk]
+    assert listed_ids(superuser) == [job.pk]
 
 
 @pytest.fixture
-def tagged():
+def tagged_job_ids():
     tags = [(("", "vip"),), (("customer", "7"),), (("customer", "7"), ("", "vip")), ()]
     return [ready_job(tags=each, queue=f"queue-{n}").pk for n, each in enumerate(tags)]
 
@@ -107,24 +107,24 @@ def tagged():
         ("=vip", [2, 0]),
     ],
 )
-def test_jobs_are_found_by_a_tag(superuser, tagged, text, found):
-    assert listed(superuser, tag=text) == [tagged[n] for n in found]
+def test_jobs_are_found_by_a_tag(superuser, tagged_job_ids, text, found):
+    assert listed_ids(superuser, tag=text) == [tagged_job_ids[n] for n in found]
 
 
-def test_a_tag_goes_with_the_other_filters(superuser, tagged):
-    assert listed(superuser, tag="vip", queue="queue-2") == [tagged[2]]
-    assert listed(superuser, tag="vip", state="ready") == [tagged[2], tagged[0]]
-    assert listed(superuser, tag="vip", state="running") == []
-    assert listed(superuser, tag="vip", name="receipt") == [tagged[2], tagged[0]]
-    assert listed(superuser, tag="vip", name="label") == []
+def test_a_tag_goes_with_the_other_filters(superuser, tagged_job_ids):
+    assert listed_ids(superuser, tag="vip", queue="queue-2") == [tagged_job_ids[2]]
+    assert listed_ids(superuser, tag="vip", state="ready") == [tagged_job_ids[2], tagged_job_ids[0]]
+    assert listed_ids(superuser, tag="vip", state="running") == []
+    assert listed_ids(superuser, tag="vip", name="receipt") == [tagged_job_ids[2], tagged_job_ids[0]]
+    assert listed_ids(superuser, tag="vip", name="label") == []
 
 
-def test_a_common_tag_lists_the_newest_and_says_so(superuser, tagged, monkeypatch):
+def test_a_common_tag_lists_the_newest_and_says_so(superuser, tagged_job_ids, monkeypatch):
     """Whatever the number of jobs with it, so many are read."""
     monkeypatch.setattr(filters, "MAX_TAG_FILTER_RESULTS", 1)
 
     response = superuser.get(admin_url("job", "changelist"), {"tag": "vip"})
-    assert [row.pk for row in response.context["cl"].result_list] == [tagged[2]]
+    assert [row.pk for row in response.context["cl"].result_list] == [tagged_job_ids[2]]
     assert page_messages(response) == ["Only the newest 1 jobs with this tag are shown."]
 
 
@@ -134,10 +134,10 @@ def offers_tags(client):
     return re.search(r"\btags?\b", re.sub(r'(value|nonce)="[\w-]{20,}"', "", sidebar)) is not None
 
 
-def test_a_tag_is_not_offered_to_who_may_not_see_payloads(viewer, tagged):
+def test_a_tag_is_not_offered_to_who_may_not_see_payloads(viewer, tagged_job_ids):
     """Else it could be guessed letter by letter."""
     assert not offers_tags(viewer)
     assert viewer.get(admin_url("job", "changelist"), {"tag": "vip"}).status_code in (302, 400)
     seer = staff_client("seer", "view_job", "view_payload")
     assert offers_tags(seer)
-    assert listed(seer, tag="vip") == [tagged[2], tagged[0]]
+    assert listed_ids(seer, tag="vip") == [tagged_job_ids[2], tagged_job_ids[0]]

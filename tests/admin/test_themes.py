@@ -45,7 +45,7 @@ JAZZMIN = """
 """
 
 
-def themed(**templates):
+def override_templates(**templates):
     """Put these in the place of the admin's templates."""
     [engine] = copy.deepcopy(settings.TEMPLATES)
     theirs = {f"admin/{name}.html": text for name, text in templates.items()}
@@ -60,7 +60,7 @@ def themed(**templates):
 def test_a_job_s_page_offers_nothing_to_save(superuser):
     job = ready_job()
 
-    with themed(change_form=UNFOLD):
+    with override_templates(change_form=UNFOLD):
         page = superuser.get(admin_url("job", "change", job.pk)).content.decode()
 
     assert "Cancel job" in page
@@ -72,7 +72,7 @@ def test_the_list_leads_on(superuser, monkeypatch):
     for _ in range(3):
         ready_job()
 
-    with themed(change_list=GRAPPELLI):
+    with override_templates(change_list=GRAPPELLI):
         page = superuser.get(admin_url("job", "changelist")).content.decode()
 
     assert page.count('rel="next"') == page.count("Cancel all…") == 1
@@ -101,7 +101,7 @@ class Forms(HTMLParser):
 
 @pytest.mark.parametrize("templates", [{}, {"change_list": JAZZMIN}], ids=["django", "jazzmin"])
 def test_each_filter_keeps_the_others(superuser, templates):
-    with themed(**templates):
+    with override_templates(**templates):
         page = superuser.get(admin_url("job", "changelist") + "?state=ready&queue=mail").content.decode()
 
     sent = Forms(page).sent
@@ -115,7 +115,7 @@ def test_each_filter_keeps_the_others(superuser, templates):
 
 @pytest.mark.parametrize("templates", [{}, {"change_list": JAZZMIN}], ids=["django", "jazzmin"])
 def test_the_filters_have_one_button_and_rare_ones_are_folded_unless_in_use(superuser, templates):
-    with themed(**templates):
+    with override_templates(**templates):
         page = superuser.get(admin_url("job", "changelist") + "?until=2026-03-01").text
 
     shown, folded = (re.findall('<label for="bw-filter-(.*?)"', part) for part in page.split("More filters"))

@@ -28,17 +28,17 @@ def no_hurry(monkeypatch):
     monkeypatch.setattr(workflow, "MAX_SEARCH_SECONDS", 3600)
 
 
-def change(results, **columns):
+def update_jobs(results, **columns):
     Job.objects.filter(pk__in=[each.id for each in results]).update(**columns)
     return results
 
 
-def picture(client, result):
+def graph_html(client, result):
     page = client.get(admin_url("job", "change", result.id)).text
     return "".join(re.findall('<h2 id="bw-workflow">.*?</h2>(.*?)</section>', page, re.DOTALL))
 
 
-def behind(client, html):
+def ids_behind_counts(client, html):
     """Return the ids to which each count leads."""
     pages = [client.get(unescape(link)).context for link in re.findall('href="(.*?)"', html)]
     return [
@@ -55,22 +55,24 @@ def chain(length):
 
 
 def test_each_job_shows_the_whole_with_failures_first(viewer):
-    [fetch] = change([enqueue_job()], name="fetch", state=JobState.SUCCEEDED)
-    parts = change(enqueue_jobs(5, fetch), name="resize", state=JobState.SUCCEEDED)
-    dead = change(parts[3:], state=JobState.DEAD_LETTERED, finished_at="2026-03-01 12:00Z")
-    [audit] = change([enqueue_job(fetch)], name="audit")
-    [mail] = change([enqueue_job([fetch, *parts], if_failed="cancel")], name="mail", state=JobState.WAITING)
+    [fetch] = update_jobs([enqueue_job()], name="fetch", state=JobState.SUCCEEDED)
+    parts = update_jobs(enqueue_jobs(5, fetch), name="resize", state=JobState.SUCCEEDED)
+    dead = update_jobs(parts[3:], state=JobState.DEAD_LETTERED, finished_at="2026-03-01 12:00Z")
+    [audit] = update_jobs([enqueue_job(fetch)], name="audit")
+    [mail] = update_jobs(
+        [enqueue_job([fetch, *parts], if_failed="cancel")], name="mail", state=JobState.WAITING
+    )
 
-    html = picture(viewer, audit)
+    html = graph_html(viewer, audit)
 
     assert visible_text(html) == (
         "1 fetch 1 succeeded 2 resize 2 dead-lettered 3 succeeded this job audit 1 due "
         "3 mail after fetch , resize 1 waiting"
     )
     groups = ([fetch], dead, parts[:3], [audit], [mail])
-    assert behind(viewer, html) == [{each.id for each in group} for group in groups]
-    assert "If a parent fails, this job is cancelled." in picture(viewer, mail)
-    assert picture(viewer, enqueue_job()) == ""
+    assert ids_behind_counts(viewer, html) == [{each.id for each in group} for group in groups]
+    assert "If a parent fails, this job is cancelled." in graph_html(viewer, mail)
+    assert graph_html(viewer, enqueue_job()) == ""
 
 
 @pytest.mark.parametrize("side", ["parent", "child"])
@@ -81,14 +83,14 @@ def test_many_siblings_are_listed_by_the_relative_that_they_share(viewer, monkey
         enqueue_job(siblings)
     enqueue_jobs(1)
 
-    assert {each.id for each in siblings} in behind(viewer, picture(viewer, siblings[0]))
+    assert {each.id for each in siblings} in ids_behind_counts(viewer, graph_html(viewer, siblings[0]))
 
 
 def test_a_long_chain_keeps_this_job_and_the_failure_apart(viewer):
     jobs = chain(30)
-    change(jobs[:9], state=JobState.SUCCEEDED), change(jobs[9:10], state=JobState.DEAD_LETTERED)
+    update_jobs(jobs[:9], state=JobState.SUCCEEDED), update_jobs(jobs[9:10], state=JobState.DEAD_LETTERED)
 
-    assert visible_text(picture(viewer, jobs[-1])).replace("\N{EN DASH}", "-") == (
+    assert visible_text(graph_html(viewer, jobs[-1])).replace("\N{EN DASH}", "-") == (
         "1-9 step 9 succeeded 10 step 1 dead-lettered 11-28 step 18 waiting 29 step 1 waiting "
         "30 this job step 1 waiting"
     )
@@ -97,10 +99,10 @@ def test_a_long_chain_keeps_this_job_and_the_failure_apart(viewer):
 def test_of_many_names_the_failed_one_and_this_one_stay(viewer):
     jobs = enqueue_jobs(12, enqueue_job())
     for number, job in enumerate(jobs):
-        change([job], name=f"n{number:02}")
-    change(jobs[10:11], state=JobState.QUARANTINED)
+        update_jobs([job], name=f"n{number:02}")
+    update_jobs(jobs[10:11], state=JobState.QUARANTINED)
 
-    text = visible_text(picture(viewer, jobs[11]))
+    text = visible_text(graph_html(viewer, jobs[11]))
 
     assert " 2 n10 1 quarantined n00 " in text
     assert text.endswith("n06 1 waiting this job n11 1 waiting and 3 more")
@@ -109,11 +111,11 @@ def test_of_many_names_the_failed_one_and_this_one_stay(viewer):
 @pytest.mark.parametrize(("bound", "value"), [("MAX_JOBS", 3), ("MAX_SEARCH_SECONDS", -1)])
 def test_it_says_when_it_is_cut(viewer, monkeypatch, bound, value):
     middle = chain(7)[3]
-    assert "too large" not in picture(viewer, middle)
+    assert "too large" not in graph_html(viewer, middle)
 
     monkeypatch.setattr(workflow, bound, value)
 
-    assert "3 step 1 waiting The workflow is too large" in visible_text(picture(viewer, middle))
+    assert "3 step 1 waiting The workflow is too large" in visible_text(graph_html(viewer, middle))
 
 
 def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
@@ -122,13 +124,13 @@ def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
             return super().get_queryset(request).exclude(name="theirs")
 
     pruned, first, hidden, last = chain(4)
-    change([hidden], name="theirs")
+    update_jobs([hidden], name="theirs")
     Job.objects.filter(pk=pruned.id).delete()
     monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Tenant)
 
-    html = picture(viewer, first)
+    html = graph_html(viewer, first)
 
-    assert behind(viewer, html) == [{first.id}, {last.id}]
+    assert ids_behind_counts(viewer, html) == [{first.id}, {last.id}]
     assert "theirs" not in html
     assert "pruned or hidden" in html
 
@@ -136,13 +138,13 @@ def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
 @pytest.mark.parametrize("most_ids", [50, 1], ids=["by id", "by parent"])
 def test_ready_jobs_are_counted_by_phase(viewer, monkeypatch, most_ids):
     monkeypatch.setattr("django_backwave.admin.jobs.workflow_diagram.MAX_SEARCH_IDS", most_ids)
-    [fetch] = change([enqueue_job()], name="fetch", state=JobState.SUCCEEDED)
-    parts = change(enqueue_jobs(6, fetch), name="resize")
-    change(parts[:2], due_at="2999-01-01 00:00Z")
-    change(parts[2:4], due_at="2999-01-01 00:00Z", failures=1)
+    [fetch] = update_jobs([enqueue_job()], name="fetch", state=JobState.SUCCEEDED)
+    parts = update_jobs(enqueue_jobs(6, fetch), name="resize")
+    update_jobs(parts[:2], due_at="2999-01-01 00:00Z")
+    update_jobs(parts[2:4], due_at="2999-01-01 00:00Z", failures=1)
 
-    html = picture(viewer, fetch)
+    html = graph_html(viewer, fetch)
 
     assert visible_text(html).endswith("resize 2 due 2 retrying 2 scheduled")
     groups = ([fetch], parts[4:], parts[2:4], parts[:2])
-    assert behind(viewer, html) == [{each.id for each in group} for group in groups]
+    assert ids_behind_counts(viewer, html) == [{each.id for each in group} for group in groups]

@@ -32,7 +32,7 @@ def shop(inbox):
     return jobs.Shop(inbox)
 
 
-def many(task, count):
+def enqueue_jobs(task, count):
     enqueue_many(task, [((), {})] * count)
 
 
@@ -49,20 +49,20 @@ def test_a_healthy_week_sends_nothing(shop, admin_client, days):
     for day in range(days):
         # To save time, a step stands for several jobs of the batch.
         step = 20 if day else 2
-        many(jobs.letter, 120 // step), many(jobs.call, 10)
+        enqueue_jobs(jobs.letter, 120 // step), enqueue_jobs(jobs.call, 10)
         jobs.upload.enqueue("ada"), jobs.upload.enqueue("ada"), jobs.upload.enqueue("bob")
         jobs.archive.enqueue()  # its strict worker sends all letters first
-        many(jobs.migration, 2), jobs.index.enqueue()
+        enqueue_jobs(jobs.migration, 2), jobs.index.enqueue()
         shop.work()
         jobs.index.enqueue()  # it waits for the one that runs
         live(60, step=step)
         shop.work(), shop.look()
         assert "All is well" in admin_client.get(OVERVIEW_URL).text
         live(60, step=step)
-        many(jobs.flaky, 12), jobs.order.enqueue()
+        enqueue_jobs(jobs.flaky, 12), jobs.order.enqueue()
         live(4, step=2)
         shop.start()
-        operations.pause(queue="mail"), many(jobs.mail, 3)
+        operations.pause(queue="mail"), enqueue_jobs(jobs.mail, 3)
         live(30, step=10)
         operations.resume(queue="mail")
         live(26, step=13)
@@ -88,7 +88,7 @@ def all_dead(shop, _):
 @contextmanager
 def unserved(shop, _):
     worker = shop.workers.pop("newsletter")
-    many(jobs.letter, 2)
+    enqueue_jobs(jobs.letter, 2)
     yield
     shop.workers["newsletter"] = worker
 
@@ -111,14 +111,14 @@ def hung_under_a_limit(shop, _):
 
 
 def slots_blocked(shop, _):
-    many(jobs.order, 3)
+    enqueue_jobs(jobs.order, 3)
     return blocking(shop, jobs.order)
 
 
 def most_slots_blocked(shop, _):
     jobs.catalog.enqueue()
     shop.work()
-    many(jobs.letter.using(queue_name="catalog"), 12)
+    enqueue_jobs(jobs.letter.using(queue_name="catalog"), 12)
     return blocking(shop, jobs.letter)
 
 
@@ -143,7 +143,7 @@ def dead_parent(shop, _):
 def outgrown(shop, _):
     """Twenty jobs come each minute, and one is done at each step. Only the stream's start is enqueued."""
     for minute in range(2):
-        many(jobs.letter.using(run_after=shop.clock.now + timedelta(minutes=minute)), 20)
+        enqueue_jobs(jobs.letter.using(run_after=shop.clock.now + timedelta(minutes=minute)), 20)
     yield
     Job.objects.filter(name=jobs.letter.job_name, state=JobState.READY).delete()
 

@@ -26,7 +26,7 @@ pytestmark = [*WITH_BROKER, pytest.mark.not_on("sqlite", "mysql")]
 
 
 @pytest.fixture
-def opened(rabbit, settings, monkeypatch):
+def open_link(rabbit, settings, monkeypatch):
     """Open a link, with changes to the setting."""
     monkeypatch.setattr(sender, "CONFIRM_SILENCE_SECONDS", WAIT_TIMEOUT)
     rabbit.declare("good")
@@ -42,7 +42,7 @@ def opened(rabbit, settings, monkeypatch):
     return open
 
 
-def to(routing_key="good", exchange="", id="id", **fields):
+def message_to(routing_key="good", exchange="", id="id", **fields):
     return Outbound(id, exchange, routing_key, "{}", **fields)
 
 
@@ -50,14 +50,14 @@ def send(link, *messages):
     return link.send(messages, within=WAIT_TIMEOUT, waits=bool)
 
 
-def kinds(link, *messages):
+def send_and_get_error_types(link, *messages):
     return [error and type(error).__name__ for error in send(link, *messages)]
 
 
-def test_a_message_is_persistent_and_has_its_properties(opened, rabbit):
+def test_a_message_is_persistent_and_has_its_properties(open_link, rabbit):
     headers = {"n": 2**40, "more": [1.5, None, {"é": True}]}
-    with opened() as link:
-        assert send(link, to(type="paid", headers=headers)) == [None]
+    with open_link() as link:
+        assert send(link, message_to(type="paid", headers=headers)) == [None]
 
     [(got, body)] = rabbit.taken("good")
     assert (got.message_id, got.delivery_mode, got.type, got.headers, body) == (
@@ -69,7 +69,7 @@ def test_a_message_is_persistent_and_has_its_properties(opened, rabbit):
     )
 
 
-def test_exactly_the_wrong_messages_are_reported(opened, rabbit):
+def test_exactly_the_wrong_messages_are_reported(open_link, rabbit):
     rabbit.declare("full", **{"x-max-length": 0, "x-overflow": "reject-publish"})
     wrong = {
         1: ({"routing_key": "unbound"}, "MessageReturned"),
@@ -78,26 +78,32 @@ def test_exactly_the_wrong_messages_are_reported(opened, rabbit):
         4: ({"routing_key": "full"}, "BrokerUnavailable"),
     }
     cases = [wrong.get(number % 10, ({}, None)) for number in range(300)]
-    messages = [to(id=str(number), **fields) for number, (fields, _) in enumerate(cases)]
-    with opened() as link, ThreadPoolExecutor(20) as threads:
-        assert kinds(link, *messages) == [kind for _, kind in cases]
-        assert [kind for [kind] in threads.map(lambda each: kinds(link, each), messages)] == [
-            kind for _, kind in cases
-        ]
-        assert kinds(link, *[to("unbound")] * 20) == ["MessageReturned"] * 20, "copies of one id"
-        assert "404 NOT_FOUND - no exchange 'missing'" in str(send(link, to(exchange="missing"))[0])
+    messages = [message_to(id=str(number), **fields) for number, (fields, _) in enumerate(cases)]
+    with open_link() as link, ThreadPoolExecutor(20) as threads:
+        assert send_and_get_error_types(link, *messages) == [kind for _, kind in cases]
+        assert [
+            kind for [kind] in threads.map(lambda each: send_and_get_error_types(link, each), messages)
+        ] == [kind for _, kind in cases]
+        assert send_and_get_error_types(link, *[message_to("unbound")] * 20) == ["MessageReturned"] * 20, (
+            "copies of one id"
+        )
+        assert "404 NOT_FOUND - no exchange 'missing'" in str(send(link, message_to(exchange="missing"))[0])
 
     assert len(rabbit.taken("good")) == 2 * 180
 
 
-def test_a_request_has_its_properties_on_both_sides(opened, rabbit, caplog):
+def test_a_request_has_its_properties_on_both_sides(open_link, rabbit, caplog):
     options = {"correlation_id": "7", "reply_to": "answers", "content_encoding": "gzip"}
-    with opened() as link:
+    with open_link() as link:
         assert (
-            send(link, to(priority=3, expiration=600_000, **options), to("unbound", mandatory=False))
+            send(
+                link,
+                message_to(priority=3, expiration=600_000, **options),
+                message_to("unbound", mandatory=False),
+            )
             == [None] * 2
         )
-        assert "mandatory=False" in str(send(link, to("unbound"))[0])
+        assert "mandatory=False" in str(send(link, message_to("unbound"))[0])
     [(got, body)] = rabbit.taken("good")
     assert (got.priority, got.expiration, gzip.decompress(body)) == (3, "600000", b"{}")
 
@@ -129,11 +135,11 @@ def test_a_request_has_its_properties_on_both_sides(opened, rabbit, caplog):
         ),
     ],
 )
-def test_a_message_that_breaks_off_others_fails_alone_and_does_so_once(opened, rabbit, guilty):
+def test_a_message_that_breaks_off_others_fails_alone_and_does_so_once(open_link, rabbit, guilty):
     rabbit.declare("stream", **{"x-queue-type": "stream"})
-    messages = [to(id=str(number), **(guilty if number == 5 else {})) for number in range(10)]
-    with opened() as link:
-        first = kinds(link, *messages)
+    messages = [message_to(id=str(number), **(guilty if number == 5 else {})) for number in range(10)]
+    with open_link() as link:
+        first = send_and_get_error_types(link, *messages)
         if "routing_key" in guilty and not any(first):
             return  # other versions take it
         assert first == [None] * 5 + ["MessageRefused"] + [None] * 4
@@ -141,23 +147,23 @@ def test_a_message_that_breaks_off_others_fails_alone_and_does_so_once(opened, r
 
         wait_until(lambda: link.unavailable_since is None)
         connection = link.sender._pika
-        assert kinds(link, *messages) == first
+        assert send_and_get_error_types(link, *messages) == first
         assert (len(rabbit.taken("good")), link.sender._pika) == (9, connection)
 
 
-def test_channels_do_not_pile_up(opened, monkeypatch):
+def test_channels_do_not_pile_up(open_link, monkeypatch):
     monkeypatch.setattr(sender, "CLOSE_IDLE_CHANNELS_AT", 2)
-    with opened() as link:
+    with open_link() as link:
         for exchange in ("amq.direct", "amq.topic", "amq.fanout", "amq.match") * 2:
-            assert kinds(link, to(exchange=exchange)) == ["MessageReturned"]
+            assert send_and_get_error_types(link, message_to(exchange=exchange)) == ["MessageReturned"]
         assert len(link.sender._channels) == 2
 
 
 @pytest.mark.parametrize("trouble", ["cut", "swallowed confirm", "error in the thread"])
-def test_a_lost_connection_answers_everybody_and_comes_back(opened, rabbit, monkeypatch, trouble):
-    with Proxy(rabbit.port) as proxy, opened(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
+def test_a_lost_connection_answers_everybody_and_comes_back(open_link, rabbit, monkeypatch, trouble):
+    with Proxy(rabbit.port) as proxy, open_link(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
         proxy.swallow(b"fateful", after=b"", forward=True)
-        waiting = thread.submit(kinds, link, to(id="fateful"))
+        waiting = thread.submit(send_and_get_error_types, link, message_to(id="fateful"))
         assert proxy.swallowed.wait(WAIT_TIMEOUT)
         with monkeypatch.context() as patch:
             {
@@ -167,43 +173,43 @@ def test_a_lost_connection_answers_everybody_and_comes_back(opened, rabbit, monk
             }[trouble]()
             assert waiting.result(WAIT_TIMEOUT / 2) == ["BrokerUnavailable"]
             wait_until(lambda: link.unavailable_since)
-        assert kinds(link, to()) == ["BrokerUnavailable"]
+        assert send_and_get_error_types(link, message_to()) == ["BrokerUnavailable"]
 
         proxy.restore()
         wait_until(lambda: link.unavailable_since is None)
-        assert send(link, to()) == [None]
+        assert send(link, message_to()) == [None]
 
 
-def test_an_exchange_that_fell_silent_holds_one_slot_until_it_confirms(opened, rabbit, monkeypatch):
-    with Proxy(rabbit.port) as proxy, opened(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
+def test_an_exchange_that_fell_silent_holds_one_slot_until_it_confirms(open_link, rabbit, monkeypatch):
+    with Proxy(rabbit.port) as proxy, open_link(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
         first = link.sender._pika
         with monkeypatch.context() as patch:
             patch.setattr(sender, "CONFIRM_SILENCE_SECONDS", 0.1), proxy.freeze()
-            assert kinds(link, to()) == ["BrokerUnavailable"]
+            assert send_and_get_error_types(link, message_to()) == ["BrokerUnavailable"]
         wait_until(lambda: link.sender._pika is not first and link.unavailable_since is None)
         proxy.swallow(b"probe", after=b"", forward=True)
-        probe = thread.submit(send, link, to(id="probe"))
+        probe = thread.submit(send, link, message_to(id="probe"))
         assert proxy.swallowed.wait(WAIT_TIMEOUT)
 
-        assert "confirms nothing" in str(send(link, to())[0])
+        assert "confirms nothing" in str(send(link, message_to())[0])
         proxy.restore()
-        assert (probe.result(), send(link, to(), to())) == ([None], [None, None])
+        assert (probe.result(), send(link, message_to(), message_to())) == ([None], [None, None])
 
 
-def test_an_alarm_makes_the_link_away_until_it_ends(opened, rabbit):
-    with opened() as link:
+def test_an_alarm_makes_the_link_away_until_it_ends(open_link, rabbit):
+    with open_link() as link:
         with rabbit.alarm():
-            error = wait_until(lambda: send(link, to())[0])
+            error = wait_until(lambda: send(link, message_to())[0])
             assert (type(error), "alarm" in str(error), bool(link.unavailable_since)) == (
                 BrokerUnavailable,
                 1,
                 1,
             )
         wait_until(lambda: link.unavailable_since is None)
-        assert send(link, to()) == [None]
+        assert send(link, message_to()) == [None]
 
 
-def test_tls_checks_the_certificate_and_the_host_name(opened, rabbit):
+def test_tls_checks_the_certificate_and_the_host_name(open_link, rabbit):
     trusting = ssl.create_default_context(cafile=rabbit.folder / "cert.pem")
     trusting.verify_flags = ssl.VERIFY_DEFAULT
     for host, tls, words in [
@@ -211,8 +217,8 @@ def test_tls_checks_the_certificate_and_the_host_name(opened, rabbit):
         ("localhost", True, "CERTIFICATE_VERIFY_FAILED"),
         ("127.0.0.1", trusting, "mismatch"),
     ]:
-        with opened(HOST=host, PORT=rabbit.tls_port, TLS=tls) as link:
-            assert words in str(send(link, to())[0])
+        with open_link(HOST=host, PORT=rabbit.tls_port, TLS=tls) as link:
+            assert words in str(send(link, message_to())[0])
 
 
 def doctor():

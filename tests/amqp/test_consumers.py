@@ -36,7 +36,7 @@ pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
 QUORUM = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
 
 
-def stop(process, rabbit):
+def stop_consumer(process, rabbit):
     """Stop a consumer, and see that it has left nothing in the broker."""
     process.send(signal.SIGTERM)
     assert process.wait() == 0
@@ -56,7 +56,7 @@ def test_messages_sent_twice_have_one_effect_through_kills(rabbit):
         wait_until(lambda: len(set(recorded_payments())) == count and not rabbit.depth("payments")[0])
         first.send(signal.SIGTERM), first.wait()
         wait_until(lambda: rabbit.depth("payments") == (0, 1))
-        stop(second, rabbit)
+        stop_consumer(second, rabbit)
         wait_until_done()
 
     assert sorted(recorded_payments()) == list(range(count))
@@ -73,7 +73,7 @@ def test_poison_and_killers_hold_up_no_other(rabbit):
 
     with consumer() as process:
         wait_until(lambda: len(recorded_payments()) == 38)
-        stop(process, rabbit)
+        stop_consumer(process, rabbit)
     assert sorted(recorded_payments()) == [number for number in range(40) if number not in bad]
     jobs = Job.objects.order_by("pk")
     while (unfinished := jobs.exclude(state=JobState.DEAD_LETTERED)).exists():
@@ -110,7 +110,7 @@ def test_a_deploy_keeps_the_order(rabbit, tmp_path, timeout):
         wait_until(lambda: len(recorded_payments()) == 60)
         (tmp_path / "alive").unlink()
         wait_until((tmp_path / "alive").exists)
-        stop(process, rabbit)
+        stop_consumer(process, rabbit)
 
     assert (recorded_payments(), Job.objects.count()) == (list(range(60)), 0)
 
@@ -132,7 +132,7 @@ def test_it_goes_on_after_its_broker_queue_or_its_connection_was_gone(rabbit):
         process.wait_for("action=broker_away")
         rabbit.put("payments", [payment_message(1), payment_message(2)]), proxy.restore()
         wait_until(lambda: recorded_payments() == [1, 2])
-        stop(process, rabbit)
+        stop_consumer(process, rabbit)
 
 
 @pytest.mark.only_on("postgres", "mysql")
@@ -149,7 +149,7 @@ def test_it_waits_for_the_database_and_returns_nothing(rabbit):
             assert rabbit.depth("payments") == (0, 1)
             proxy.restore()
             wait_until(lambda: len(recorded_payments()) == 20)
-            stop(process, rabbit)
+            stop_consumer(process, rabbit)
 
     assert (recorded_payments(), Job.objects.count()) == (list(range(20)), 0)
 
@@ -246,7 +246,7 @@ def test_a_handler_that_ignores_its_time_out_ends_the_consumer_once(rabbit, tmp_
 
     with consumer() as process:
         wait_until(recorded_payments)
-        stop(process, rabbit)
+        stop_consumer(process, rabbit)
     assert (recorded_payments(), [each.timeout_seconds for each in Job.objects.all()]) == ([2], [1])
 
 

@@ -36,7 +36,7 @@ pytestmark = [
 ]
 
 
-async def book(message):
+async def create_entry(message):
     await Entry.objects.acreate(key=message.id, value=1)
 
 
@@ -76,11 +76,11 @@ def holding(function):
 @pytest.mark.parametrize(
     "handler",
     [
-        transaction.atomic(book),
-        passing_on(partial(passing_on(book))),
+        transaction.atomic(create_entry),
+        passing_on(partial(passing_on(create_entry))),
         passing_on(generate),
         Booking(),
-        dropping(book),
+        dropping(create_entry),
         sync_to_async(repr),
     ],
     ids=["atomic", "layers", "generator", "object", "without wraps", "sync_to_async"],
@@ -94,13 +94,20 @@ def test_a_body_that_would_never_run_is_refused_at_import(payments, handler):
     "decorator", [async_to_sync, running, holding, lambda f: passing_on(async_to_sync(f))]
 )
 def test_async_to_sync_keeps_a_coroutine_in_the_transaction(payments, decorator):
-    on_message("refunds")(decorator(book))
+    on_message("refunds")(decorator(create_entry))
     assert (receive("refunds", {}), recorded_payments()) == (True, [1])
 
 
 @pytest.mark.parametrize(
     "lazy",
-    [book, generate, agenerate, lambda m: [1, book(m)], lambda m: {"a": book(m)}, lambda m: map(print, [m])],
+    [
+        create_entry,
+        generate,
+        agenerate,
+        lambda m: [1, create_entry(m)],
+        lambda m: {"a": create_entry(m)},
+        lambda m: map(print, [m]),
+    ],
     ids=["coroutine", "generator", "async generator", "list", "dict", "map"],
 )
 def test_work_that_is_only_returned_is_a_failure(payments, lazy):
@@ -130,7 +137,7 @@ def under_asyncio_run(function):
     return lambda message: asyncio.run(run(message))
 
 
-@pytest.mark.parametrize("coroutine", [book, swallowing, lambda _: plain.aenqueue()])
+@pytest.mark.parametrize("coroutine", [create_entry, swallowing, lambda _: plain.aenqueue()])
 def test_a_write_by_another_connection_is_refused(payments, coroutine):
     payments.handle(under_asyncio_run(coroutine))
     payments.apply(make_delivery(1))
@@ -147,15 +154,15 @@ def plain():
 
 @job(takes_context=True)
 def with_a_block(context):
-    under_asyncio_run(book)(Message(id="before"))
+    under_asyncio_run(create_entry)(Message(id="before"))
     with context.atomic():
         under_asyncio_run(lambda _: Entry.objects.acount())(None)
-        under_asyncio_run(book)(Message(id="inside"))
+        under_asyncio_run(create_entry)(Message(id="inside"))
 
 
 @job(atomic=True)
 def writes_after_its_commit():
-    transaction.on_commit(lambda: under_asyncio_run(book)(Message(id="after")))
+    transaction.on_commit(lambda: under_asyncio_run(create_entry)(Message(id="after")))
 
 
 def test_only_writes_inside_the_transaction_are_refused():

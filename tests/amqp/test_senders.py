@@ -23,7 +23,7 @@ from tests.worker.support import enqueue, reload_job, run_worker, wait_for_state
 pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
 
 
-def arrived(rabbit, queue="orders"):
+def received_bodies(rabbit, queue="orders"):
     """Return the bodies of each id, in the order of the first copies."""
     found = defaultdict(list)
     for properties, body in rabbit.taken(queue):
@@ -55,7 +55,7 @@ def test_killed_workers_send_every_committed_message_and_no_other(rabbit):
     with worker():
         wait_until_done()
 
-    found = arrived(rabbit)
+    found = received_bodies(rabbit)
     assert {id: set(copies) for id, copies in found.items()} == {id: {n} for id, n in committed.items()}
     copies = sum(map(len, found.values())) - len(found)
     print(f"\n{2 * kills} kills: all {len(found)} committed messages arrived, with {copies} copies")
@@ -84,7 +84,7 @@ def test_sequences_keep_their_order_through_kills(rabbit):
             each.join()
         wait_until_done()
 
-    found = arrived(rabbit)
+    found = received_bodies(rabbit)
     assert {n: [id for id, copies in found.items() if copies[0] == n] for n in (0, 1)} == order
     assert not Outgoing.objects.exists()
 
@@ -103,7 +103,7 @@ def test_an_unbound_key_and_a_missing_exchange_are_reported_and_no_others(rabbit
     assert sorted(causes) == sorted(ids[at] for at in (20, 21, 62, 63))
     assert causes[ids[62]].startswith("MessageReturned: No broker queue is bound")
     assert causes[ids[63]].startswith("MessageRefused: 404 NOT_FOUND - no exchange 'missing'")
-    assert sorted(arrived(rabbit).items()) == sorted(
+    assert sorted(received_bodies(rabbit).items()) == sorted(
         (id, [m[2]]) for id, m in zip(ids, messages * 2, strict=True) if id not in causes
     )
 
@@ -146,7 +146,7 @@ def test_while_the_broker_is_stopped_requests_and_other_jobs_go_on(rabbit, tmp_p
         )
         print(f"all sent {time.monotonic() - back:.0f} s after the broker was back")
 
-    assert sorted(arrived(rabbit)) == sorted(ids)
+    assert sorted(received_bodies(rabbit)) == sorted(ids)
     assert not Attempt.objects.filter(outcome="failed").exists()
 
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.rest
 
 
 @pytest.fixture
-def module(monkeypatch, tmp_path):
+def make_module(monkeypatch, tmp_path):
     """Return a function that makes a module with a job; nothing of it outlives the test."""
     monkeypatch.setattr(registry._registry, "_tasks", {})
     monkeypatch.syspath_prepend(tmp_path)
@@ -44,7 +44,7 @@ def test_defaults_pass():
 
 
 @pytest.mark.parametrize(("timeout", "warns"), [(30, True), (90, False), (None, False)])
-def test_a_step_that_its_jobs_timeout_cuts_short_is_reported(module, timeout, warns):
+def test_a_step_that_its_jobs_timeout_cuts_short_is_reported(make_module, timeout, warns):
     job(takes_context=True, timeout=timeout, steps=["charge", Step("ship", timeout=60)])(deliver)
 
     assert ("django_backwave.W042" in {message.id for message in check_handlers()}) is warns
@@ -130,10 +130,10 @@ def test_values_that_can_be_used_pass(settings, given):
     assert check_settings() == []
 
 
-def test_duplicate_names_are_reported(settings, module):
+def test_duplicate_names_are_reported(settings, make_module):
     settings.BACKWAVE = {"MODULES": ["one_x", "two_x"]}
-    module("one_x", job_name="pay")
-    module("two_x", job_name="pay")
+    make_module("one_x", job_name="pay")
+    make_module("two_x", job_name="pay")
 
     [error] = check_handlers()
 
@@ -141,9 +141,9 @@ def test_duplicate_names_are_reported(settings, module):
     assert error.msg.startswith("Job name 'pay' is claimed by one_x.pay and by two_x.pay. Give one")
 
 
-def test_a_module_that_fails_is_reported(settings, module):
+def test_a_module_that_fails_is_reported(settings, make_module):
     settings.BACKWAVE = {"MODULES": ["one_x"]}
-    module("one_x", "1 / 0")
+    make_module("one_x", "1 / 0")
 
     [error] = check_handlers()
 
@@ -155,19 +155,19 @@ def test_a_module_that_fails_is_reported(settings, module):
 
 
 @pytest.mark.parametrize("mistake", ["def broken(", "django_backwave.job(no_such_option=1)(print)"])
-def test_runserver_watches_the_modules_that_have_failed(settings, module, mistake):
+def test_runserver_watches_the_modules_that_have_failed(settings, make_module, mistake):
     """That takes a private list of Django's, so this test is for each version of it."""
     settings.BACKWAVE = {"MODULES": ["one_x"]}
-    files = module("one_x", "import two_x"), module("two_x", mistake)
+    files = make_module("one_x", "import two_x"), make_module("two_x", mistake)
 
     assert [error.id for error in check_handlers()] == ["django_backwave.E004"]
 
     assert {file.with_suffix(".py").resolve() for file in files} <= autoreload.iter_all_python_module_files()
 
 
-def test_a_function_that_discovery_does_not_reach_is_reported(settings, module):
+def test_a_function_that_discovery_does_not_reach_is_reported(settings, make_module):
     """The hint is the very line to add."""
-    module("views_x")
+    make_module("views_x")
     __import__("views_x")
 
     [warning] = check_handlers()
@@ -194,11 +194,11 @@ BY_NAME = "from importlib import import_module; import_module('shop_x.receipts')
     ("line", "early"),
     [*((line, early) for line in IMPORTS for early in (True, False)), (BY_NAME, False)],
 )
-def test_what_a_module_of_jobs_imports_is_reached(settings, module, line, early):
+def test_what_a_module_of_jobs_imports_is_reached(settings, make_module, line, early):
     """Whoever imported it first, for checks run in no fixed order."""
     settings.BACKWAVE = {"MODULES": ["shop_x.jobs"]}
-    module("shop_x.receipts")
-    module("shop_x.jobs", line)
+    make_module("shop_x.receipts")
+    make_module("shop_x.jobs", line)
     if early:
         __import__("shop_x.receipts")
 
@@ -216,48 +216,50 @@ def test_what_a_module_of_jobs_imports_is_reached(settings, module, line, early)
         ("import typing\nif typing.TYPE_CHECKING:\n    import search_x.signals", False),
     ],
 )
-def test_a_job_of_another_package_is_reached_by_what_runs_at_the_start(settings, module, source, reached):
+def test_a_job_of_another_package_is_reached_by_what_runs_at_the_start(
+    settings, make_module, source, reached
+):
     settings.BACKWAVE = {"MODULES": ["cms_x.tasks"]}
-    module("search_x.tasks").with_name("signals.py").write_text("from .tasks import pay")
-    module("cms_x.tasks", source)
+    make_module("search_x.tasks").with_name("signals.py").write_text("from .tasks import pay")
+    make_module("cms_x.tasks", source)
     __import__("search_x.signals")
 
     assert [message.id for message in check_handlers()] == ([] if reached else ["django_backwave.W001"])
 
 
-def test_an_import_for_the_type_checker_reaches_nothing(settings, module):
+def test_an_import_for_the_type_checker_reaches_nothing(settings, make_module):
     settings.BACKWAVE = {"MODULES": ["shop_x.jobs"]}
-    module("shop_x.views")
-    module("shop_x.jobs", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from . import views")
+    make_module("shop_x.views")
+    make_module("shop_x.jobs", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from . import views")
     __import__("shop_x.views")
 
     assert [message.id for message in check_handlers()] == ["django_backwave.W001"]
 
 
-def test_a_module_beside_is_not_reached(settings, module):
+def test_a_module_beside_is_not_reached(settings, make_module):
     """An empty `__init__` of a package of jobs imports nothing."""
     settings.BACKWAVE = {"MODULES": ["shop_x"]}
-    module("shop_x.mail")
+    make_module("shop_x.mail")
     __import__("shop_x.mail")
 
     assert [message.id for message in check_handlers()] == ["django_backwave.W001"]
 
 
-def test_jobs_in_views_are_seen_though_nothing_has_imported_them(settings, module):
+def test_jobs_in_views_are_seen_though_nothing_has_imported_them(settings, make_module):
     settings.ROOT_URLCONF = "urls_x"
-    module("urls_x", "urlpatterns = []")
+    make_module("urls_x", "urlpatterns = []")
 
     assert [message.id for message in check_handlers()] == ["django_backwave.W001"]
 
 
-def test_a_broken_url_configuration_is_left_to_django(settings, module):
+def test_a_broken_url_configuration_is_left_to_django(settings, make_module):
     settings.ROOT_URLCONF = "urls_x"
-    module("urls_x", "1 / 0")
+    make_module("urls_x", "1 / 0")
 
     assert check_handlers() == []
 
 
-def test_a_module_without_source_is_no_obstacle(settings, module):
+def test_a_module_without_source_is_no_obstacle(settings, make_module):
     """Somebody may define a job in the shell."""
     exec(  # noqa: S102
         "def pay(): ...", namespace := {"__name__": "shell_x"}

@@ -28,7 +28,7 @@ def ids(messages: list[Any]) -> list[str]:
 
 
 @pytest.fixture
-def options(monkeypatch):
+def set_database_options(monkeypatch):
     """Return a function that changes the OPTIONS of the jobs' database, for the checks only."""
     connection = connections["default"]
 
@@ -51,8 +51,8 @@ def test_each_check_is_registered():
 
 
 @pytest.mark.parametrize("mode", [None, "DEFERRED", "EXCLUSIVE"])
-def test_sqlite_without_immediate_transactions_is_warned_of(options, mode):
-    options("sqlite", **({"transaction_mode": mode} if mode else {}))
+def test_sqlite_without_immediate_transactions_is_warned_of(set_database_options, mode):
+    set_database_options("sqlite", **({"transaction_mode": mode} if mode else {}))
 
     [message] = check_databases()
 
@@ -61,14 +61,14 @@ def test_sqlite_without_immediate_transactions_is_warned_of(options, mode):
 
 
 @pytest.mark.parametrize("mode", ["IMMEDIATE", "immediate"])
-def test_sqlite_with_immediate_transactions_passes(options, mode):
-    options("sqlite", transaction_mode=mode)
+def test_sqlite_with_immediate_transactions_passes(set_database_options, mode):
+    set_database_options("sqlite", transaction_mode=mode)
 
     assert check_databases() == []
 
 
-def test_an_unknown_vendor_is_warned_of(options):
-    options("cockroachdb")
+def test_an_unknown_vendor_is_warned_of(set_database_options):
+    set_database_options("cockroachdb")
 
     [warning] = check_databases()
 

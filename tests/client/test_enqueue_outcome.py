@@ -48,7 +48,7 @@ from tests.support.postgres_server import CONFIGURATION, PostgresServer
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
 
 
-def copied(value):
+def pickled_copy(value):
     """Return what another process would get of it."""
     return pickle.loads(pickle.dumps(value))  # noqa: S301 - our own
 
@@ -224,8 +224,8 @@ def test_a_receipt_can_be_pickled():
     done = handlers.send_receipt.enqueue(7)
     with django_backwave.atomic():
         pending = handlers.send_receipt.enqueue(7)
-        copy = copied(pending)
-    assert confirmed(copied(done)) == "committed"
+        copy = pickled_copy(pending)
+    assert confirmed(pickled_copy(done)) == "committed"
     assert (copy.receipt.confirmed, confirmed(pending)) == ("in_transaction", "committed")
 
 
@@ -428,7 +428,7 @@ def losing_statement(error=None, *, landed=True):
 def test_a_lost_insert(landed):
     with losing_statement(landed=landed), pytest.raises(EnqueueOutcomeUnknown) as caught:
         handlers.send_receipt.enqueue(7)
-    error = copied(caught.value)
+    error = pickled_copy(caught.value)
 
     assert error.disposition is Disposition.UNKNOWN
     assert str(error).startswith("The connection to 'default' was lost while 1 job was being enqueued, ")
@@ -474,16 +474,16 @@ def test_the_deadline_of_what_was_lost_counts_from_its_id(settings):
     assert 50 < made.total_seconds() < 60, "after that its job may be pruned, and prove nothing"
 
 
-def lost(*, landed):
+def lost_enqueue(*, landed):
     with losing_statement(landed=landed), pytest.raises(EnqueueOutcomeUnknown) as caught:
         handlers.send_receipt.enqueue(7)
     return caught.value.prepared[0]
 
 
 def test_a_job_that_was_pruned_early_is_neither_denied_nor_made_again():
-    pruned = lost(landed=True)
+    pruned = lost_enqueue(landed=True)
     run_jobs()
-    waiting = lost(landed=True)
+    waiting = lost_enqueue(landed=True)
     call_command("backwave_prune", "--done-days", "0")
 
     with pytest.raises(OperationExpired, match="backwave_prune has deleted"):
@@ -494,7 +494,7 @@ def test_a_job_that_was_pruned_early_is_neither_denied_nor_made_again():
 
 def test_a_prune_that_cannot_have_deleted_a_job_leaves_the_answer_certain():
     handlers.send_receipt.using(queue_name="other").enqueue(8)
-    prepared = lost(landed=False)
+    prepared = lost_enqueue(landed=False)
     call_command("backwave_prune", "--done-days", "0.5")
     call_command("backwave_prune", "--done-days", "0", "--queue", "other")
 
@@ -514,7 +514,7 @@ def test_an_error_after_the_write_does_not_say_that_it_was_not_applied(monkeypat
 # What errors say.
 
 
-def known(call):
+def error_disposition(call):
     """Return the disposition of the error that a call raises."""
     try:
         call()
@@ -532,7 +532,7 @@ def test_what_is_refused_is_known_not_to_be_applied():
     for kind, call in refusals.items():
         with pytest.raises(kind):
             call()
-        assert known(call) == "known_not_applied"
+        assert error_disposition(call) == "known_not_applied"
 
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
@@ -541,7 +541,7 @@ def test_a_foreign_transaction_is_known_not_to_be_applied():
         with pytest.raises(ForeignTransaction) as caught:
             handlers.send_receipt.enqueue(7)
         assert caught.value.disposition == "known_not_applied"
-        assert known(handlers.send_receipt.prepare(7).enqueue) == "known_not_applied"
+        assert error_disposition(handlers.send_receipt.prepare(7).enqueue) == "known_not_applied"
 
 
 def test_djangos_own_refusals_are_known_too(settings):
@@ -550,8 +550,8 @@ def test_djangos_own_refusals_are_known_too(settings):
     settings.TASKS = {"mine": {"BACKEND": "django_backwave.BackWaveBackend", "QUEUES": ["mail"]}}
     with pytest.raises(InvalidTask):
         task.enqueue(7)
-    assert known(lambda: task.enqueue(7)) == "known_not_applied"
-    assert known(lambda: enqueue_many(task, [((7,), {})])) == "known_not_applied"
+    assert error_disposition(lambda: task.enqueue(7)) == "known_not_applied"
+    assert error_disposition(lambda: enqueue_many(task, [((7,), {})])) == "known_not_applied"
 
 
 class Frozen(Exception):
@@ -576,7 +576,7 @@ class Frozen(Exception):
 )
 def test_errors_of_a_plain_insert(error, expected):
     with losing_statement(error, landed=False):
-        assert known(lambda: handlers.send_receipt.enqueue(7)) == expected
+        assert error_disposition(lambda: handlers.send_receipt.enqueue(7)) == expected
 
 
 def test_an_error_that_takes_no_attribute_passes_as_it_is():
@@ -592,8 +592,13 @@ def test_inside_a_transaction_nothing_that_was_lost_was_applied():
 
 def test_before_its_commit_a_batch_is_known_not_to_be_applied():
     with losing_statement():
-        assert known(lambda: enqueue_many(handlers.send_receipt, [((7,), {})])) == "known_not_applied"
-        assert known(lambda: handlers.send_receipt.using(key="k").enqueue(7)) == "known_not_applied"
+        assert (
+            error_disposition(lambda: enqueue_many(handlers.send_receipt, [((7,), {})]))
+            == "known_not_applied"
+        )
+        assert (
+            error_disposition(lambda: handlers.send_receipt.using(key="k").enqueue(7)) == "known_not_applied"
+        )
     assert Job.objects.count() == 0
 
 
@@ -603,7 +608,7 @@ def test_an_interruption_after_the_write():
 
     task_enqueued.connect(interrupt)
     try:
-        assert known(lambda: handlers.send_receipt.enqueue(7)) == "unknown"
+        assert error_disposition(lambda: handlers.send_receipt.enqueue(7)) == "unknown"
     finally:
         task_enqueued.disconnect(interrupt)
     assert Job.objects.count() == 1
@@ -635,7 +640,7 @@ def test_a_coroutine_that_is_cancelled_meanwhile_does_not_know(monkeypatch):
 
 def test_expired_errors_pickle():
     error = OperationExpired("late", Disposition.UNKNOWN)
-    copy = copied(error)
+    copy = pickled_copy(error)
     assert (str(copy), copy.disposition) == ("late", "unknown")
 
 

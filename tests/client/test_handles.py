@@ -37,11 +37,18 @@ def settle_next(queue="mail"):
 
 def signed(**changes):
     """Return a text that is signed as ours are, and says something else."""
-    values = {"id": handle().id, "queue": "q", "key": None, "generation": None, "name": "n", "schema": None}
+    values = {
+        "id": make_handle().id,
+        "queue": "q",
+        "key": None,
+        "generation": None,
+        "name": "n",
+        "schema": None,
+    }
     return Signer(salt=SALT).sign_object({**values, "version": 1, **changes})
 
 
-def handle(**changes):
+def make_handle(**changes):
     return replace(
         JobHandle(id="01930000-0000-7000-8000-000000000000", queue="mail", name="shop.send"), **changes
     )
@@ -86,17 +93,17 @@ class TestAsText:
         assert all(getattr(again, name) == getattr(found, name) for name in fields)
 
     def test_odd_words_survive(self):
-        found = handle(key='a "b": ü 中 \u2028', queue="with space", generation=3)
+        found = make_handle(key='a "b": ü 中 \u2028', queue="with space", generation=3)
         again = JobHandle.loads(found.dumps())
         assert (again.key, again.queue) == (found.key, found.queue)
 
     def test_equal_handles_are_equal_texts(self):
         """It carries no time stamp, so that it may serve as a key of a cache."""
-        assert handle().dumps() == handle().dumps()
+        assert make_handle().dumps() == make_handle().dumps()
 
     @pytest.mark.parametrize("place", [0, 5, -1])
     def test_a_changed_text_is_refused(self, place):
-        text = list(handle().dumps())
+        text = list(make_handle().dumps())
         text[place] = "A" if text[place] != "A" else "B"
         with pytest.raises(InvalidHandle, match="changed or cut off"):
             JobHandle.loads("".join(text))
@@ -106,7 +113,7 @@ class TestAsText:
         with pytest.raises(InvalidHandle, match="signature is invalid"):
             JobHandle.loads(text)
 
-    @pytest.mark.parametrize("text", [None, 7, b"bytes", handle()])
+    @pytest.mark.parametrize("text", [None, 7, b"bytes", make_handle()])
     def test_what_is_no_text_is_refused(self, text):
         with pytest.raises(InvalidHandle, match="read from the string that dumps"):
             JobHandle.loads(text)
@@ -118,15 +125,15 @@ class TestAsText:
     def test_another_signature_of_the_project_is_none(self):
         """What the project signs elsewhere, even with the same words in it, is no handle."""
         with pytest.raises(InvalidHandle):
-            JobHandle.loads(dumps({"id": handle().id}))
+            JobHandle.loads(dumps({"id": make_handle().id}))
 
     def test_another_secret_key(self, settings):
-        text = handle().dumps()
+        text = make_handle().dumps()
         settings.SECRET_KEY = "another"
         with pytest.raises(InvalidHandle, match="SECRET_KEY_FALLBACKS"):
             JobHandle.loads(text)
         settings.SECRET_KEY_FALLBACKS = ["only for tests"]
-        assert JobHandle.loads(text) == handle()
+        assert JobHandle.loads(text) == make_handle()
 
     @pytest.mark.parametrize("version", [2, 0, None, "1"])
     def test_an_unknown_version_says_so(self, version):
@@ -134,14 +141,14 @@ class TestAsText:
             JobHandle.loads(signed(version=version))
 
     def test_what_a_later_release_adds_within_a_version_is_ignored(self):
-        assert JobHandle.loads(signed(more="words")) == handle()
+        assert JobHandle.loads(signed(more="words")) == make_handle()
 
     @pytest.mark.parametrize(
         "changes",
         [
             {"id": "7"},
             {"id": None},
-            {"id": handle().id.upper() + " "},
+            {"id": make_handle().id.upper() + " "},
             {"queue": None},
             {"key": 7},
             {"generation": "1"},
@@ -161,17 +168,17 @@ class TestAsText:
 class TestTheValue:
     def test_it_is_frozen(self):
         with pytest.raises(FrozenInstanceError):
-            handle().id = "other"
+            make_handle().id = "other"
 
     def test_it_pickles(self):
-        found = handle(key="k", generation=2)
+        found = make_handle(key="k", generation=2)
         again = pickle.loads(pickle.dumps(found))  # noqa: S301
         assert (again, again.key) == (found, "k")
 
     def test_its_key_stays_out_of_logs(self):
-        found = handle(key="receipt:ann@example.org", generation=2)
+        found = make_handle(key="receipt:ann@example.org", generation=2)
         assert repr(found) == f"<JobHandle {found.id} shop.send, generation 2>"
-        assert str(handle()) == f"{found.id} shop.send"
+        assert str(make_handle()) == f"{found.id} shop.send"
 
 
 class TestGetResult:

@@ -26,7 +26,7 @@ def order():
 
 
 @pytest.fixture
-def copy():
+def order_in_other_database():
     """The row with the same primary key in the database "other"."""
     return Entry.objects.using("other").create(pk=1, key="order")
 
@@ -41,7 +41,7 @@ def company():
     return Account.objects.create(pk=1, cents=0)
 
 
-def as_0_4_0(task, row, key):
+def enqueue_as_0_4_0(task, row, key):
     """Enqueue under the longer key that 0.4.0 gave a row whose database differed from the first job's."""
     Key.objects.filter(key="bill:1").update(forget_at=None)
     return task.using(key=key).enqueue(row)
@@ -56,10 +56,10 @@ def gets_the_event(row):
 
 @pytest.mark.parametrize("is_declared", [True, False])
 @pytest.mark.parametrize("step", [1, -1], ids=["the view first", "the sweep first"])
-def test_a_replicas_row_is_billed_once(order, copy, request, is_declared, step):
+def test_a_replicas_row_is_billed_once(order, order_in_other_database, request, is_declared, step):
     if is_declared:
         request.getfixturevalue("replica")
-    first, second = (order, copy)[::step]
+    first, second = (order, order_in_other_database)[::step]
 
     billed = bill.enqueue(first)
 
@@ -67,53 +67,62 @@ def test_a_replicas_row_is_billed_once(order, copy, request, is_declared, step):
     assert Job.objects.count() == 1
 
 
-def test_also_where_another_model_has_the_plain_key(order, copy, company, replica):
-    found = enqueue_many(bill, [((each,), {}) for each in (company, copy, order)])
+def test_also_where_another_model_has_the_plain_key(order, order_in_other_database, company, replica):
+    found = enqueue_many(bill, [((each,), {}) for each in (company, order_in_other_database, order)])
 
     assert [each.key for each in found] == ["bill:1", "bill:1|app.Entry", "bill:1|app.Entry"]
-    assert gets_the_event(copy) == found[1].id
+    assert gets_the_event(order_in_other_database) == found[1].id
 
 
-def test_a_shards_row_is_another_one(order, copy, settings):
+def test_a_shards_row_is_another_one(order, order_in_other_database, settings):
     settings.BACKWAVE = {"SHARDS": ["other"]}
 
-    assert [at_home.enqueue(each).key for each in (order, copy)] == ["bill:1", "bill:1|app.Entry@other"]
+    assert [at_home.enqueue(each).key for each in (order, order_in_other_database)] == [
+        "bill:1",
+        "bill:1|app.Entry@other",
+    ]
 
 
-def test_a_row_of_a_shards_replica_counts_as_the_shards(order, copy, settings, monkeypatch):
+def test_a_row_of_a_shards_replica_counts_as_the_shards(
+    order, order_in_other_database, settings, monkeypatch
+):
     settings.BACKWAVE = {"SHARDS": ["other"]}
-    billed = [at_home.enqueue(each).id for each in (order, copy)]
+    billed = [at_home.enqueue(each).id for each in (order, order_in_other_database)]
     given = connections.settings["other"]
     with monkeypatch.context() as patch:
         patch.setitem(
             connections.settings, "standby", given | {"NAME": "standby", "TEST": {"MIRROR": "other"}}
         )
-        copy._state.db = "standby"
+        order_in_other_database._state.db = "standby"
 
-        assert at_home.enqueue(copy).id == billed[1]
+        assert at_home.enqueue(order_in_other_database).id == billed[1]
         del connections["standby"]
 
 
 class TestKeysOfTheReleaseBefore:
-    def test_a_replicas_key_beside_another_models_holds_for_both_rows(self, order, copy, company, replica):
+    def test_a_replicas_key_beside_another_models_holds_for_both_rows(
+        self, order, order_in_other_database, company, replica
+    ):
         bill.enqueue(company)
-        billed = as_0_4_0(bill, copy, "bill:1|app.Entry@other")
+        billed = enqueue_as_0_4_0(bill, order_in_other_database, "bill:1|app.Entry@other")
 
-        assert [bill.enqueue(each).id for each in (copy, order)] == [billed.id] * 2
-        assert [gets_the_event(each) for each in (copy, order)] == [billed.id] * 2
+        assert [bill.enqueue(each).id for each in (order_in_other_database, order)] == [billed.id] * 2
+        assert [gets_the_event(each) for each in (order_in_other_database, order)] == [billed.id] * 2
 
     @pytest.mark.parametrize("step", [1, -1], ids=["the long key is the copy's", "it is the order's"])
-    def test_each_of_two_databases_keeps_its_job(self, order, copy, step):
-        rows, key = (order, copy)[::step], "bill:1|app.Entry" + "@other" * (step == 1)
-        billed = [bill.enqueue(rows[0]).id, as_0_4_0(bill, rows[1], key).id]
+    def test_each_of_two_databases_keeps_its_job(self, order, order_in_other_database, step):
+        rows, key = (order, order_in_other_database)[::step], "bill:1|app.Entry" + "@other" * (step == 1)
+        billed = [bill.enqueue(rows[0]).id, enqueue_as_0_4_0(bill, rows[1], key).id]
 
         assert [gets_the_event(each) for each in rows] == billed
         run_jobs()
         assert [bill.enqueue(each).id for each in rows] == billed
 
-    def test_a_replicas_row_finds_its_primarys_key_beside_a_legacy_row(self, order, copy, monkeypatch):
-        bill.enqueue(copy)
-        billed = as_0_4_0(bill, order, "bill:1|app.Entry")
+    def test_a_replicas_row_finds_its_primarys_key_beside_a_legacy_row(
+        self, order, order_in_other_database, monkeypatch
+    ):
+        bill.enqueue(order_in_other_database)
+        billed = enqueue_as_0_4_0(bill, order, "bill:1|app.Entry")
         given = connections.settings["default"] | {"NAME": "standby", "TEST": {"MIRROR": "default"}}
         with monkeypatch.context() as patch:
             patch.setitem(connections.settings, "standby", given)
@@ -122,23 +131,29 @@ class TestKeysOfTheReleaseBefore:
             assert bill.enqueue(order).id == gets_the_event(order) == billed.id
             del connections["standby"]
 
-    def test_an_unfinished_job_keeps_its_key_and_then_both_rows_share_one(self, order, copy, replica):
+    def test_an_unfinished_job_keeps_its_key_and_then_both_rows_share_one(
+        self, order, order_in_other_database, replica
+    ):
         one_at_a_time = bill.using(unique_for="unfinished")
         one_at_a_time.enqueue(order).cancel()
-        waiting = as_0_4_0(one_at_a_time, copy, "bill:1|app.Entry@other")
+        waiting = enqueue_as_0_4_0(one_at_a_time, order_in_other_database, "bill:1|app.Entry@other")
 
-        assert one_at_a_time.enqueue(copy).id == waiting.id
+        assert one_at_a_time.enqueue(order_in_other_database).id == waiting.id
         run_jobs()
-        assert one_at_a_time.enqueue(copy).id == one_at_a_time.enqueue(order).id == gets_the_event(copy)
+        assert (
+            one_at_a_time.enqueue(order_in_other_database).id
+            == one_at_a_time.enqueue(order).id
+            == gets_the_event(order_in_other_database)
+        )
 
-    def test_a_window_lasts_to_its_end(self, order, copy, replica, clock):
+    def test_a_window_lasts_to_its_end(self, order, order_in_other_database, replica, clock):
         hourly = bill.using(unique_for=3600)
         hourly.enqueue(order)
         clock.advance(timedelta(minutes=50))
-        billed = as_0_4_0(hourly, copy, "bill:1|app.Entry@other")
+        billed = enqueue_as_0_4_0(hourly, order_in_other_database, "bill:1|app.Entry@other")
         run_jobs()
 
         clock.advance(timedelta(minutes=50))
-        assert hourly.enqueue(copy).id == billed.id
+        assert hourly.enqueue(order_in_other_database).id == billed.id
         clock.advance(timedelta(minutes=50))
-        assert hourly.enqueue(copy).key == "bill:1"
+        assert hourly.enqueue(order_in_other_database).key == "bill:1"

@@ -51,7 +51,7 @@ def key_of(task, *args, **kwargs):
     return task.enqueue(*args, **kwargs).key
 
 
-def defined(**options):
+def define_job(**options):
     """Define a job that nobody else knows."""
     return BackWaveTask(func=handlers.plain, name="defined-for-a-test", backend=DEFAULT_BACKEND, **options)
 
@@ -121,7 +121,7 @@ def test_an_argument_that_makes_no_key_is_refused(value, told, django_assert_num
     ids=["text", "sign", "number"],
 )
 def test_an_argument_that_does_not_fit_its_format_is_refused(text, value, django_assert_num_queries):
-    task = defined(key=text)
+    task = define_job(key=text)
     with django_assert_num_queries(0), pytest.raises(InvalidArguments, match="cannot be made"):
         task.enqueue(value)
 
@@ -165,7 +165,7 @@ def test_of_many_it_is_told_which():
 )
 def test_a_format_names_parameters_and_nothing_else(text, told):
     with pytest.raises(InvalidJob) as caught:
-        defined(key=text)
+        define_job(key=text)
 
     assert str(caught.value).startswith("key of tests.api.handlers.plain ")
     assert told in str(caught.value)
@@ -179,7 +179,7 @@ def test_a_format_names_parameters_and_nothing_else(text, told):
 )
 def test_a_function_is_a_plain_one_at_module_level(function):
     with pytest.raises(InvalidJob, match="must be a plain module-level function"):
-        defined(key=function)
+        define_job(key=function)
 
 
 @without_database
@@ -198,7 +198,7 @@ def test_a_function_is_a_plain_one_at_module_level(function):
 )
 def test_other_options_are_refused(option, value, told):
     with pytest.raises(InvalidJob) as caught:
-        defined(**{option: value})
+        define_job(**{option: value})
 
     assert str(caught.value).startswith(f"{option} of tests.api.handlers.plain must be ")
     assert told in str(caught.value)
@@ -493,7 +493,7 @@ def test_a_requeue_is_refused_while_another_generation_is_unfinished():
 
 
 @pytest.fixture
-def heard():
+def signalled_results():
     """Return the results with which `task_enqueued` was sent."""
     results = []
 
@@ -505,19 +505,19 @@ def heard():
     task_enqueued.disconnect(hear)
 
 
-def test_the_signal_is_sent_for_what_was_written_alone(heard):
+def test_the_signal_is_sent_for_what_was_written_alone(signalled_results):
     task = send_receipt.using(key="k")
     first = task.enqueue(1)
     task.enqueue(2)
-    assert heard == [(first.id, [1])]
+    assert signalled_results == [(first.id, [1])]
 
     task.using(on_conflict="replace").enqueue(3)
-    assert heard[1:] == [(first.id, [3])]
+    assert signalled_results[1:] == [(first.id, [3])]
 
     with pytest.raises(DuplicateKey):
         task.using(on_conflict="reject").enqueue(4)
     [second, _] = enqueue_many(keyed_handlers.receipt, [((5,), {}), ((5,), {})])
-    assert heard[2:] == [(second.id, [5])]
+    assert signalled_results[2:] == [(second.id, [5])]
 
 
 def test_a_rollback_forgets_the_key():

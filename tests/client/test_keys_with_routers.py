@@ -86,7 +86,7 @@ def as_stored_by_0_5_0(alias, **columns):
     Key.objects.filter(key="bill:1").update(owner=f"app.Entry@{alias}".removesuffix("@default"), **columns)
 
 
-def drops(caplog):
+def shared_key_warnings(caplog):
     return [message for message in caplog.messages if "kind=shared_key" in message]
 
 
@@ -100,7 +100,7 @@ class TestTenants:
         assert [each.created for each in first] == [True] * 3
         assert [each.id for each in repeats] == [each.id for each in first]
         assert (first[0].key, first[1].key) == ("bill:1", "bill:1|app.Entry@acme")
-        assert drops(caplog) == []
+        assert shared_key_warnings(caplog) == []
 
     @pytest.mark.parametrize("step", [1, -1])
     def test_the_router_may_leave_the_default_database_to_django(self, step):
@@ -203,7 +203,7 @@ class TestReplicas:
 
         for alias in ("acme", "globex", "default"):
             assert [enqueue(alias, read_from=alias + each).created for each in suffixes] == [True, False]
-        assert drops(caplog) == []
+        assert shared_key_warnings(caplog) == []
 
     def test_an_enqueue_does_not_need_one_that_is_up(self, settings):
         class FindsItsReplicaDown(WritesByTenant):
@@ -221,18 +221,18 @@ class TestReplicas:
         billed = enqueue("acme")
 
         assert {enqueue(alias, read_from="acme_replica").id for alias in ("acme", None)} == {billed.id}
-        assert drops(caplog) == []
+        assert shared_key_warnings(caplog) == []
 
     @pytest.mark.parametrize("routers", [[], [ByTenant()]], ids=["no router", "a silent router"])
     def test_if_nothing_says_so_the_drop_is_logged_once(self, settings, caplog, routers):
         settings.DATABASE_ROUTERS = routers
         billed = enqueue(None, read_from="acme")
         enqueue(None, read_from="acme")
-        assert drops(caplog) == []
+        assert shared_key_warnings(caplog) == []
 
         found = [enqueue(None, read_from=alias).id for alias in ("globex", "globex", "default")]
 
-        [line] = drops(caplog)
+        [line] = shared_key_warnings(caplog)
         assert found == [billed.id] * 3
         assert all(text in line for text in ("dropped", billed.id, "'acme'", "'globex'", "MIRROR"))
 
@@ -244,7 +244,7 @@ class TestStoredKeys:
         as_stored_by_0_5_0("acme")
 
         assert [enqueue(alias).id for alias in ("acme", "globex")] == [billed.id] * 2
-        assert len(drops(caplog)) == 1
+        assert len(shared_key_warnings(caplog)) == 1
 
     def test_a_replicas_key_holds_while_the_router_pins_reads_to_the_primary(self):
         billed = enqueue("acme", read_from="acme_replica")
@@ -274,7 +274,7 @@ class TestStoredKeys:
         as_stored_by_0_5_0(f"{alias}_replica")
 
         assert [enqueue(alias, read_from=alias + each).id for each in ("_replica", "")] == [billed.id] * 2
-        assert len(drops(caplog)) == 1
+        assert len(shared_key_warnings(caplog)) == 1
 
     def test_a_key_that_tenants_may_have_shared_holds_until_its_owners_next_job(self):
         one_at_a_time = bill.using(unique_for="unfinished")

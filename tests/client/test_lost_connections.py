@@ -58,7 +58,7 @@ class Line:
 
 
 @pytest.fixture
-def line(settings):
+def database_proxy(settings):
     direct = connections["default"]
     with Proxy(int(direct.settings_dict["PORT"])) as proxy:
         connection = direct.copy(CUT)
@@ -111,10 +111,10 @@ WAYS = {
 }
 
 
-def lose(line, way, landed, **options):
+def enqueue_and_disconnect(database_proxy, way, landed, **options):
     """Enqueue, lose the connection, and return the error, on a connection that works."""
     call, word, _ = WAYS[way]
-    thread = line.breaks(word, after=b"" if word == INSERT else INSERT, landed=landed, **options)
+    thread = database_proxy.breaks(word, after=b"" if word == INSERT else INSERT, landed=landed, **options)
     with pytest.raises(EnqueueOutcomeUnknown) as caught:
         call()
     thread.join(60)
@@ -124,8 +124,8 @@ def lose(line, way, landed, **options):
 
 @pytest.mark.parametrize("landed", [True, False])
 @pytest.mark.parametrize("way", WAYS)
-def test_a_replay_makes_each_job_once(line, settings, way, landed):
-    error = lose(line, way, landed)
+def test_a_replay_makes_each_job_once(database_proxy, settings, way, landed):
+    error = enqueue_and_disconnect(database_proxy, way, landed)
     settings.BACKWAVE = {}
 
     results = [each.enqueue() for each in error.prepared for _ in range(2)]
@@ -138,8 +138,8 @@ def test_a_replay_makes_each_job_once(line, settings, way, landed):
 
 @pytest.mark.parametrize("landed", [True, False])
 @pytest.mark.parametrize("way", WAYS)
-def test_the_verdict_is_right_and_stays(line, settings, way, landed):
-    error = lose(line, way, landed)
+def test_the_verdict_is_right_and_stays(database_proxy, settings, way, landed):
+    error = enqueue_and_disconnect(database_proxy, way, landed)
     settings.BACKWAVE = {}
     expected = Resolution.APPLIED if landed else Resolution.NOT_APPLIED
 
@@ -159,24 +159,24 @@ def test_the_verdict_is_right_and_stays(line, settings, way, landed):
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_the_alias_that_was_lost_serves_what_follows(line, way):
+def test_the_alias_that_was_lost_serves_what_follows(database_proxy, way):
     """A command has no end of a request, at which Django would drop the lost connection."""
-    error = lose(line, way, True)
+    error = enqueue_and_disconnect(database_proxy, way, True)
 
     assert all(each.enqueue().created for each in error.prepared)
     assert [each.resolve() for each in error.prepared] == [Resolution.APPLIED] * len(error.prepared)
 
 
 @pytest.mark.parametrize("call", ["prepare", "enqueue", "resolve"])
-def test_a_prepared_enqueue_can_be_asked_again_when_its_own_connection_was_lost(line, call):
+def test_a_prepared_enqueue_can_be_asked_again_when_its_own_connection_was_lost(database_proxy, call):
     kept = handlers.send_receipt.prepare(7)
     ask = {
         "prepare": lambda: handlers.send_receipt.prepare(7),
         "enqueue": kept.enqueue,
         "resolve": kept.resolve,
     }[call]
-    line.proxy.cut()
-    line.proxy.restore()
+    database_proxy.proxy.cut()
+    database_proxy.proxy.restore()
 
     with pytest.raises(OperationalError):
         ask()
@@ -184,21 +184,21 @@ def test_a_prepared_enqueue_can_be_asked_again_when_its_own_connection_was_lost(
 
 
 @pytest.mark.parametrize("way", ["plainly", "many", "in a block"])
-def test_the_error_says_what_happened_also_while_the_database_is_away(line, way):
+def test_the_error_says_what_happened_also_while_the_database_is_away(database_proxy, way):
     """Django connects again at the end of a block: that this fails, too, hides nothing."""
-    error = lose(line, way, True, back=False)
+    error = enqueue_and_disconnect(database_proxy, way, True, back=False)
     assert error.disposition is Disposition.UNKNOWN
     assert isinstance(error.__cause__, OperationalError)
     assert str(error).startswith("The connection to 'cut' was lost while ")
-    line.proxy.restore()
+    database_proxy.proxy.restore()
 
 
-def test_a_commit_of_djangos_own_is_resolved_by_who_keeps_the_prepared_enqueue(line, settings):
+def test_a_commit_of_djangos_own_is_resolved_by_who_keeps_the_prepared_enqueue(database_proxy, settings):
     kept = []
     for landed in (True, False):
-        line.proxy.swallowed.clear()
+        database_proxy.proxy.swallowed.clear()
         kept.append(handlers.send_receipt.prepare(7))
-        thread = line.breaks(b"COMMIT", after=INSERT, landed=landed)
+        thread = database_proxy.breaks(b"COMMIT", after=INSERT, landed=landed)
         with pytest.raises(OperationalError), transaction.atomic(using=CUT):
             kept[-1].enqueue()
         thread.join(60)
@@ -208,8 +208,8 @@ def test_a_commit_of_djangos_own_is_resolved_by_who_keeps_the_prepared_enqueue(l
 
 
 @pytest.mark.parametrize("block", [lambda: transaction.atomic(using=CUT), django_backwave.atomic])
-def test_a_transaction_that_has_lost_its_connection_is_known_not_to_be_applied(line, block):
-    thread = line.breaks(INSERT, landed=False)
+def test_a_transaction_that_has_lost_its_connection_is_known_not_to_be_applied(database_proxy, block):
+    thread = database_proxy.breaks(INSERT, landed=False)
     with pytest.raises(OperationalError), block():
         with pytest.raises(OperationalError) as caught:
             handlers.send_receipt.enqueue(7)
@@ -220,8 +220,8 @@ def test_a_transaction_that_has_lost_its_connection_is_known_not_to_be_applied(l
     assert Job.objects.count() == 0
 
 
-def test_a_block_without_an_enqueue_loses_its_commit_as_djangos_does(line):
-    thread = line.breaks(b"COMMIT", after=b'INSERT INTO "app_entry"', landed=False)
+def test_a_block_without_an_enqueue_loses_its_commit_as_djangos_does(database_proxy):
+    thread = database_proxy.breaks(b"COMMIT", after=b'INSERT INTO "app_entry"', landed=False)
     with pytest.raises(OperationalError) as caught, django_backwave.atomic():
         Entry.objects.using(CUT).create(key="order", value="7")
     thread.join(60)
@@ -229,8 +229,8 @@ def test_a_block_without_an_enqueue_loses_its_commit_as_djangos_does(line):
     assert caught.value.disposition == "unknown"
 
 
-def test_what_a_savepoint_took_back_is_not_in_doubt(line):
-    thread = line.breaks(b"COMMIT", after=INSERT, landed=True)
+def test_what_a_savepoint_took_back_is_not_in_doubt(database_proxy):
+    thread = database_proxy.breaks(b"COMMIT", after=INSERT, landed=True)
     with pytest.raises(EnqueueOutcomeUnknown) as caught, django_backwave.atomic():
         kept = handlers.send_receipt.enqueue(7)
         with pytest.raises(LookupError), transaction.atomic(using=CUT):
@@ -244,23 +244,23 @@ def test_what_a_savepoint_took_back_is_not_in_doubt(line):
     assert kept.receipt.confirmed in ("committed", "committed_durable")
 
 
-def test_a_server_that_cannot_be_reached_has_applied_nothing(line):
+def test_a_server_that_cannot_be_reached_has_applied_nothing(database_proxy):
     connections[CUT].close()
-    line.proxy.cut()
+    database_proxy.proxy.cut()
     with pytest.raises(OperationalError) as caught:
         handlers.send_receipt.enqueue(7)
     assert caught.value.disposition == "known_not_applied"
-    line.proxy.restore()
+    database_proxy.proxy.restore()
 
 
-def test_a_replacement_is_resolved_although_it_leaves_no_job_of_its_own(line, settings):
+def test_a_replacement_is_resolved_although_it_leaves_no_job_of_its_own(database_proxy, settings):
     handlers.send_receipt.using(key="k").enqueue(7)
     task = handlers.send_receipt.using(key="k", on_conflict="replace")
     errors = []
     for landed in (True, False):
-        line.proxy.swallowed.clear()
-        line.proxy.swallow(b"COMMIT", after=b'UPDATE "django_backwave_job"', forward=landed)
-        thread = threading.Thread(target=cut_after, args=(line.proxy, landed))
+        database_proxy.proxy.swallowed.clear()
+        database_proxy.proxy.swallow(b"COMMIT", after=b'UPDATE "django_backwave_job"', forward=landed)
+        thread = threading.Thread(target=cut_after, args=(database_proxy.proxy, landed))
         thread.start()
         with pytest.raises(EnqueueOutcomeUnknown) as caught:
             task.enqueue(8)

@@ -42,7 +42,7 @@ def _jobs_elsewhere(settings):
     settings.BACKWAVE = {"DATABASE": "other"}
 
 
-def carriers(*results):
+def outbox_rows(*results):
     return Job.objects.using("default").filter(pk__in=[each.id for each in results])
 
 
@@ -51,7 +51,7 @@ def deliver(**options):
 
 
 def deliver_only(result):
-    carriers(result).update(priority=50)
+    outbox_rows(result).update(priority=50)
     assert deliver(limit=1) == ["succeeded"]
 
 
@@ -64,7 +64,7 @@ def requeue(*results):
     operations.requeue([each.id for each in results], using="default")
 
 
-def ran(**options):
+def run_and_get_outputs(**options):
     return [each.result.output for each in run_jobs(**options)]
 
 
@@ -86,7 +86,7 @@ def test_the_last_replacement_wins_in_any_order_of_arrival(window):
         for number in order:
             deliver_only(results[number])
 
-        assert ran() == [2], order
+        assert run_and_get_outputs() == [2], order
         assert [each.wait(0) for each in results] == [2, 2, 2]
 
 
@@ -105,12 +105,12 @@ def test_a_dead_delivery_that_is_requeued_does_not_run_after_a_later_one(clock, 
     first, _ = task.enqueue(1), task.enqueue(2)
     fail_first_delivery()
     deliver()
-    assert ran() == [2]
+    assert run_and_get_outputs() == [2]
     clock.advance(days=6)
 
     requeue(first)
 
-    assert (deliver(), ran(), first.wait(0)) == (["succeeded"], [], 2)
+    assert (deliver(), run_and_get_outputs(), first.wait(0)) == (["succeeded"], [], 2)
 
 
 def test_the_key_is_remembered_while_an_earlier_enqueue_can_arrive(clock):
@@ -119,12 +119,12 @@ def test_the_key_is_remembered_while_an_earlier_enqueue_can_arrive(clock):
     clock.advance(seconds=1)
     price.enqueue(1)
     deliver_only(price.enqueue(2))
-    assert ran() == [2]
+    assert run_and_get_outputs() == [2]
     clock.advance(days=6)
     assert retention.prune(keep_done=1, keep_dead=1, using="other") == 1
     retention.prune_keys(using="other")
 
-    assert (deliver(), ran()) == (["succeeded"], [])
+    assert (deliver(), run_and_get_outputs()) == (["succeeded"], [])
     clock.advance(days=2)
     assert (retention.prune_keys(using="other"), retention.prune_keys(using="default")) == (1, 1)
 
@@ -134,7 +134,7 @@ def test_in_one_batch_the_last_call_wins():
     for each in reversed(results):
         deliver_only(each)
 
-    assert ran() == [2]
+    assert run_and_get_outputs() == [2]
 
 
 def test_the_clocks_of_the_callers_do_not_matter():
@@ -144,7 +144,7 @@ def test_the_clocks_of_the_callers_do_not_matter():
     deliver_only(price.enqueue(2))
     deliver_only(first)
 
-    assert ran() == [2]
+    assert run_and_get_outputs() == [2]
 
 
 @pytest.mark.parametrize("skew", [-60, 0, 60])
@@ -174,17 +174,17 @@ def test_only_the_same_arguments_run_again_after_a_direct_enqueue(clock):
     same, _ = price.enqueue("same"), price.enqueue("other")
     clock.advance(seconds=1)
     direct.enqueue("same")
-    assert ran() == ["same"]
+    assert run_and_get_outputs() == ["same"]
 
     deliver_only(same)
     deliver()
 
-    assert ran() == ["same"]
+    assert run_and_get_outputs() == ["same"]
 
 
 def test_an_enqueue_that_writes_no_new_work_overtakes_nothing(clock):
     old = direct.enqueue(0)
-    ran()
+    run_and_get_outputs()
     price.enqueue(1)
     clock.advance(seconds=1)
     operations.run_again([old.id])
@@ -192,7 +192,7 @@ def test_an_enqueue_that_writes_no_new_work_overtakes_nothing(clock):
 
     deliver()
 
-    assert ran() == [1]
+    assert run_and_get_outputs() == [1]
 
 
 @pytest.mark.parametrize(
@@ -210,7 +210,7 @@ def test_a_replacement_of_a_job_that_has_started_is_never_lost_silently(window, 
     later = price.using(unique_for=window).enqueue(2)
     deliver()
 
-    assert carriers(later).get().job_state is state
+    assert outbox_rows(later).get().job_state is state
 
 
 def test_of_overlapping_transactions_the_last_to_commit_wins():
@@ -231,12 +231,12 @@ def test_of_overlapping_transactions_the_last_to_commit_wins():
     helper.join()
     deliver()
 
-    assert ran() == commits[-1:]
+    assert run_and_get_outputs() == commits[-1:]
 
 
 def test_what_orders_an_enqueue_is_not_stored_where_an_older_worker_reads():
     intent = Intent("k", OnConflict.RETURN, Window.PENDING, frozenset("n"))
-    [text] = carriers(price.enqueue(1)).get().payload["args"]
+    [text] = outbox_rows(price.enqueue(1)).get().payload["args"]
 
     assert json.loads(text)["job"]["intent"] == ["price", "replace", "pending", [echo.job_name]]
     assert intent._replace(occurrence=NOW).__reduce__() == (Intent, intent[:4])
@@ -260,7 +260,7 @@ def test_real_workers_leave_each_product_its_last_price():
 # Jobs after others.
 
 
-def chain(length, **options):
+def enqueue_chain(length, **options):
     results = []
     for number in range(length):
         results.append(via.using(after=results[-1:], **options).enqueue(number))
@@ -274,24 +274,24 @@ def as_0_2_0_writes():
 @pytest.mark.process
 def test_one_drain_delivers_a_chain():
     with transaction.atomic():
-        chain(40)
+        enqueue_chain(40)
 
     assert run_command("backwave_worker", *WORKER, "--drain", **JOBS).code == 0
 
     assert Attempt.objects.using("default").count() == 40
-    assert ran() == list(range(40))
+    assert run_and_get_outputs() == list(range(40))
 
 
 @pytest.mark.parametrize("if_failed", ["wait", "cancel", "run_anyway"])
 def test_a_chain_waits_for_a_failed_delivery_and_goes_on_after_its_requeue(if_failed):
-    first, second, _ = chain(3, if_failed=if_failed)
+    first, second, _ = enqueue_chain(3, if_failed=if_failed)
     fail_first_delivery()
-    assert (deliver(until=timedelta(hours=1)), ran()) == ([], [])
+    assert (deliver(until=timedelta(hours=1)), run_and_get_outputs()) == ([], [])
     assert first.id in str(why(second))
 
     requeue(first)
 
-    assert (deliver(), ran()) == (["succeeded"] * 3, [0, 1, 2])
+    assert (deliver(), run_and_get_outputs()) == (["succeeded"] * 3, [0, 1, 2])
 
 
 def test_a_child_that_is_enqueued_after_the_failure_waits_too():
@@ -302,18 +302,18 @@ def test_a_child_that_is_enqueued_after_the_failure_waits_too():
 
     requeue(parent)
 
-    assert (deliver(), ran()) == (["succeeded"] * 2, [0, 1])
+    assert (deliver(), run_and_get_outputs()) == (["succeeded"] * 2, [0, 1])
 
 
 def test_a_cancelled_delivery_cancels_those_after_it():
-    results = chain(3, if_failed="run_anyway")
+    results = enqueue_chain(3, if_failed="run_anyway")
     operations.cancel([results[0].id], using="default")
     assert deliver() == []
-    assert {each.job_state for each in carriers(*results)} == {JobState.CANCELLED}
+    assert {each.job_state for each in outbox_rows(*results)} == {JobState.CANCELLED}
 
     requeue(*results)
 
-    assert (deliver(), ran()) == (["succeeded"] * 3, [0, 1, 2])
+    assert (deliver(), run_and_get_outputs()) == (["succeeded"] * 3, [0, 1, 2])
 
 
 def test_a_fan_in_waits_only_for_the_parents_that_are_on_their_way():
@@ -328,24 +328,24 @@ def test_a_fan_in_waits_only_for_the_parents_that_are_on_their_way():
         assert deliver() == ["succeeded"]
 
     assert len(statements) < 40
-    assert (Latch.objects.using("other").count(), ran()[-1]) == (42, "sum")
+    assert (Latch.objects.using("other").count(), run_and_get_outputs()[-1]) == (42, "sum")
 
 
 def test_a_chain_of_the_last_release_waits_for_a_failed_delivery_too(clock):
     with as_0_2_0_writes():
-        first, _ = chain(2, if_failed="run_anyway")
+        first, _ = enqueue_chain(2, if_failed="run_anyway")
     fail_first_delivery()
     assert set(deliver(until=timedelta(minutes=5))) == {"snoozed"}
 
     requeue(first)
 
-    assert (deliver(until=timedelta(minutes=5)), ran()) == (["succeeded"] * 2, [0, 1])
+    assert (deliver(until=timedelta(minutes=5)), run_and_get_outputs()) == (["succeeded"] * 2, [0, 1])
 
 
 @pytest.mark.parametrize(("cancel", "words"), [(True, "was cancelled"), (False, "was not delivered by")])
 def test_a_child_of_the_last_release_does_not_wait_for_ever(clock, cancel, words):
     with as_0_2_0_writes():
-        first, second = chain(2)
+        first, second = enqueue_chain(2)
     if cancel:
         operations.cancel([first.id], using="default")
     else:
@@ -353,4 +353,4 @@ def test_a_child_of_the_last_release_does_not_wait_for_ever(clock, cancel, words
 
     deliver()
 
-    assert words in carriers(second).get().cause
+    assert words in outbox_rows(second).get().cause

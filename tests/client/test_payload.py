@@ -44,12 +44,12 @@ def nested(levels: int):
     return value
 
 
-def types(value):
+def with_types(value):
     """Return a value's types beside it, for 1 == 1.0 == True."""
     if isinstance(value, dict):
-        return {key: types(item) for key, item in value.items()}
+        return {key: with_types(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [types(item) for item in value]
+        return [with_types(item) for item in value]
     return type(value), repr(value)
 
 
@@ -58,13 +58,13 @@ def types(value):
 def test_what_is_accepted_comes_back_equal(args, kwargs):
     text = encode_arguments(WHERE, args, kwargs)
 
-    assert types(decode_json(text)) == types({"args": args, "kwargs": kwargs})
+    assert with_types(decode_json(text)) == with_types({"args": args, "kwargs": kwargs})
 
 
 @given(JSON)
 @hypothesis_settings(deadline=None)
 def test_an_output_comes_back_equal(value):
-    assert types(decode_json(payload.encode_output(WHERE, value))) == types(value)
+    assert with_types(decode_json(payload.encode_output(WHERE, value))) == with_types(value)
 
 
 @pytest.mark.parametrize(

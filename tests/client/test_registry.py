@@ -19,13 +19,13 @@ def function(path: str):
     return made
 
 
-def task(path: str, name: str | None = None, aliases: tuple[str, ...] = ()) -> BackWaveTask:
+def make_task(path: str, name: str | None = None, aliases: tuple[str, ...] = ()) -> BackWaveTask:
     return BackWaveTask.unchecked(func=function(path), job_name=name or path, aliases=aliases)
 
 
 def test_a_task_is_found_by_its_name_and_its_aliases():
     registry = Registry()
-    pay = task("shop.jobs.pay", "pay", ("shop.pay", "shop.tasks.pay"))
+    pay = make_task("shop.jobs.pay", "pay", ("shop.pay", "shop.tasks.pay"))
 
     registry.register(pay)
 
@@ -38,7 +38,7 @@ def test_a_task_is_found_by_its_name_and_its_aliases():
 def test_the_same_function_may_register_again():
     """A copy with other options for one enqueue is no new definition."""
     registry = Registry()
-    pay = task("shop.jobs.pay")
+    pay = make_task("shop.jobs.pay")
     copy = BackWaveTask.unchecked(func=pay.func, job_name="shop.jobs.pay", priority=5)
 
     registry.register(pay)
@@ -50,9 +50,9 @@ def test_the_same_function_may_register_again():
 def test_a_reloaded_module_replaces_its_functions_under_all_their_names():
     """Nothing of the old function remains, not even a name that the new one has dropped."""
     registry = Registry()
-    registry.register(task("shop.jobs.pay", "pay", ("old",)))
-    registry.register(task("shop.jobs.ship"))
-    reloaded = task("shop.jobs.pay", "pay-order")
+    registry.register(make_task("shop.jobs.pay", "pay", ("old",)))
+    registry.register(make_task("shop.jobs.ship"))
+    reloaded = make_task("shop.jobs.pay", "pay-order")
 
     registry.register(reloaded)
 
@@ -64,11 +64,11 @@ def test_a_reloaded_module_replaces_its_functions_under_all_their_names():
 def test_two_functions_cannot_claim_one_name(aliases):
     """The message names both functions and says what to do; the registry stays as it was."""
     registry = Registry()
-    pay = task("shop.jobs.pay", "pay")
+    pay = make_task("shop.jobs.pay", "pay")
     registry.register(pay)
 
     with pytest.raises(DuplicateJobName) as caught:
-        registry.register(task("bar.jobs.pay", "bar" if aliases else "pay", aliases))
+        registry.register(make_task("bar.jobs.pay", "bar" if aliases else "pay", aliases))
 
     assert str(caught.value) == (
         "Job name 'pay' is claimed by shop.jobs.pay and by bar.jobs.pay. Give one of them another "

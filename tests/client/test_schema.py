@@ -38,7 +38,7 @@ def other(order_id: int) -> int:
 
 
 @pytest.fixture
-def code(monkeypatch):
+def deploy_version(monkeypatch):
     """Return a function that puts another version of the code in the place of the one before."""
 
     def deploy(**options):
@@ -48,7 +48,7 @@ def code(monkeypatch):
     return deploy
 
 
-def stored(schema: str | None) -> str:
+def stored_job_id(schema: str | None) -> str:
     """Return the id of a job of `receipt` that was stored with this schema."""
     result = handlers.echo.enqueue(7)
     Job.objects.filter(pk=result.id).update(name=HERE, schema=schema)
@@ -77,8 +77,8 @@ REFUSED = [
 
 @pytest.mark.django_db
 class TestWhatIsStored:
-    def test_each_job_has_the_schema_of_its_task(self, code):
-        task = code(schema="receipt/2", accepts=["receipt/1"])
+    def test_each_job_has_the_schema_of_its_task(self, deploy_version):
+        task = deploy_version(schema="receipt/2", accepts=["receipt/1"])
 
         one = task.enqueue(1)
         many = enqueue_many(task, [((2,), {}), ((3,), {})])
@@ -91,8 +91,8 @@ class TestWhatIsStored:
         assert handlers.echo.enqueue().schema is None
         assert Job.objects.get().schema is None
 
-    def test_it_survives_every_attempt_and_a_requeue(self, code):
-        task = code(schema="receipt/2")
+    def test_it_survives_every_attempt_and_a_requeue(self, deploy_version):
+        task = deploy_version(schema="receipt/2")
         result = task.enqueue(1)
         [taken] = claim("default", 1, worker=WORKER, lease=60.0, using="default")
         result.cancel()
@@ -104,17 +104,17 @@ class TestWhatIsStored:
 
         assert result.schema == "receipt/2"
 
-    def test_a_replaced_generation_has_the_schema_of_what_replaced_it(self, code):
-        first = code(schema="receipt/1", key="k").enqueue(1)
+    def test_a_replaced_generation_has_the_schema_of_what_replaced_it(self, deploy_version):
+        first = deploy_version(schema="receipt/1", key="k").enqueue(1)
 
-        again = code(schema="receipt/2", key="k", on_conflict="replace").enqueue(2)
+        again = deploy_version(schema="receipt/2", key="k", on_conflict="replace").enqueue(2)
 
         assert (again.id, again.schema) == (first.id, "receipt/2")
 
-    def test_a_generation_of_another_schema_is_returned_as_it_is(self, code):
+    def test_a_generation_of_another_schema_is_returned_as_it_is(self, deploy_version):
         """The handle says what it is; it is the output that must not be read wrongly."""
-        first = code(schema="receipt/1", key="k").enqueue(1)
-        task = code(schema="receipt/2", key="k")
+        first = deploy_version(schema="receipt/1", key="k").enqueue(1)
+        task = deploy_version(schema="receipt/2", key="k")
 
         again = task.enqueue(2)
 
@@ -132,9 +132,9 @@ class TestWhatIsStored:
 @pytest.mark.django_db
 class TestWhoReads:
     @pytest.mark.parametrize(("schema", "accepts", "of_job"), ACCEPTED)
-    def test_the_own_schema_and_those_that_are_accepted(self, code, schema, accepts, of_job):
-        task = code(schema=schema, accepts=accepts)
-        job_id = stored(of_job)
+    def test_the_own_schema_and_those_that_are_accepted(self, deploy_version, schema, accepts, of_job):
+        task = deploy_version(schema=schema, accepts=accepts)
+        job_id = stored_job_id(of_job)
 
         result = task.get_result(job_id)
         result.refresh()
@@ -143,9 +143,9 @@ class TestWhoReads:
         assert async_to_sync(task.aget_result)(job_id).id == job_id
 
     @pytest.mark.parametrize(("schema", "accepts", "of_job", "takes"), REFUSED)
-    def test_no_other_one(self, code, schema, accepts, of_job, takes):
-        task = code(schema=schema, accepts=accepts)
-        job_id = stored(of_job)
+    def test_no_other_one(self, deploy_version, schema, accepts, of_job, takes):
+        task = deploy_version(schema=schema, accepts=accepts)
+        job_id = stored_job_id(of_job)
         own = "without a schema" if of_job is None else f"with schema {of_job!r}"
 
         with pytest.raises(SchemaMismatch) as caught:
@@ -161,18 +161,18 @@ class TestWhoReads:
         assert (caught.value.schema, caught.value.expected) == (of_job, (schema, *accepts))
         assert isinstance(caught.value, BackWaveError)
 
-    def test_the_error_survives_pickling_and_carries_nothing_else(self, code):
-        task = code(schema="a")
+    def test_the_error_survives_pickling_and_carries_nothing_else(self, deploy_version):
+        task = deploy_version(schema="a")
         with pytest.raises(SchemaMismatch) as caught:
-            task.get_result(stored("b"))
+            task.get_result(stored_job_id("b"))
 
         again = pickle.loads(pickle.dumps(caught.value))  # noqa: S301 - our own bytes
 
         assert (str(again), again.schema, again.expected) == (str(caught.value), "b", ("a",))
         assert vars(caught.value) == {"schema": "b", "expected": ("a",)}
 
-    def test_an_unknown_job_and_another_tasks_job_are_told_first(self, code):
-        task = code(schema="a")
+    def test_an_unknown_job_and_another_tasks_job_are_told_first(self, deploy_version):
+        task = deploy_version(schema="a")
         foreign = job(schema="b")(other).enqueue(1)
 
         with pytest.raises(TaskResultDoesNotExist):
@@ -180,8 +180,8 @@ class TestWhoReads:
         with pytest.raises(TaskResultMismatch):
             task.get_result(foreign.id)
 
-    def test_a_result_is_not_refreshed_with_what_its_task_cannot_read(self, code):
-        result = code(schema="a").enqueue(1)
+    def test_a_result_is_not_refreshed_with_what_its_task_cannot_read(self, deploy_version):
+        result = deploy_version(schema="a").enqueue(1)
         [taken] = claim("default", 1, worker=WORKER, lease=60.0, using="default")
         settle_reports(make_report(taken, Succeeded('"in other units"')), now=None)
         Job.objects.update(schema="b")
@@ -193,10 +193,10 @@ class TestWhoReads:
 
         assert (result.schema, result.output, result.is_finished) == ("a", None, False)
 
-    def test_a_result_that_was_kept_over_a_deploy_asks_the_new_code(self, code):
+    def test_a_result_that_was_kept_over_a_deploy_asks_the_new_code(self, deploy_version):
         kept = pickle.dumps(handlers.echo.enqueue(1))
         result = pickle.loads(kept)  # noqa: S301 - our own bytes
-        object.__setattr__(result, "task", code(schema="new"))
+        object.__setattr__(result, "task", deploy_version(schema="new"))
 
         with pytest.raises(SchemaMismatch, match="stored without a schema"):
             result.refresh()
@@ -209,18 +209,18 @@ class TestWhoReads:
 
         assert result.schema == "b"
 
-    def test_the_backend_expects_nothing(self, code):
-        code(schema="a")
-        job_id = stored("b")
+    def test_the_backend_expects_nothing(self, deploy_version):
+        deploy_version(schema="a")
+        job_id = stored_job_id("b")
 
         result = default_backend().get_result(job_id)
 
         assert (result.schema, result.args) == ("b", [7])
         assert result.cancel() is CancelResult.CANCELLED
 
-    def test_a_handle_gives_no_output_of_another_schema(self, code):
+    def test_a_handle_gives_no_output_of_another_schema(self, deploy_version):
         """Another release has replaced the generation since, before it ran."""
-        result = code(schema="a").enqueue(1)
+        result = deploy_version(schema="a").enqueue(1)
         [taken] = claim("default", 1, worker=WORKER, lease=60.0, using="default")
         settle_reports(make_report(taken, Succeeded('"in other units"')), now=None)
         Job.objects.update(schema="b")
@@ -230,9 +230,9 @@ class TestWhoReads:
                 read()
             assert (caught.value.schema, caught.value.expected) == ("b", ("a",))
 
-    def test_pages_and_commands_read_jobs_of_any_schema(self, code, admin_client):
-        code(schema="a")
-        job_id = stored("b")
+    def test_pages_and_commands_read_jobs_of_any_schema(self, deploy_version, admin_client):
+        deploy_version(schema="a")
+        job_id = stored_job_id("b")
 
         page = admin_client.get(reverse("admin:django_backwave_job_change", args=[job_id]))
         call_command("backwave_status", stdout=(status := StringIO()))
@@ -240,9 +240,9 @@ class TestWhoReads:
         assert page.status_code == 200
         assert "default" in status.getvalue()
 
-    def test_operators_work_on_jobs_of_any_schema(self, code):
-        code(schema="a")
-        job_id = stored("b")
+    def test_operators_work_on_jobs_of_any_schema(self, deploy_version):
+        deploy_version(schema="a")
+        job_id = stored_job_id("b")
 
         assert list(operations.cancel([job_id]).values()) == [CancelResult.CANCELLED]
         assert len(operations.requeue([job_id])) == 1
@@ -260,22 +260,22 @@ class TestOptions:
             ({"accepts": (1,)}, "accepts of .* must be a string, got 1"),
         ],
     )
-    def test_what_cannot_be_stored_or_compared_is_refused(self, code, options, message):
+    def test_what_cannot_be_stored_or_compared_is_refused(self, deploy_version, options, message):
         with pytest.raises(InvalidJob, match=message):
-            code(**options)
+            deploy_version(**options)
 
-    def test_an_enqueue_cannot_change_it(self, code):
+    def test_an_enqueue_cannot_change_it(self, deploy_version):
         """It is the code's: whoever enqueues knows no more than the code does."""
         with pytest.raises(TypeError, match="schema"):
-            code(schema="a").using(schema="b")
+            deploy_version(schema="a").using(schema="b")
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("newer", ["cents", None])
-def test_neither_a_handle_nor_a_key_hands_out_an_output_of_another_schema(code, newer):
-    handle = code(schema="euros", key="{order_id}").enqueue(7).handle
+def test_neither_a_handle_nor_a_key_hands_out_an_output_of_another_schema(deploy_version, newer):
+    handle = deploy_version(schema="euros", key="{order_id}").enqueue(7).handle
     run_jobs()
-    again = code(schema=newer, key="{order_id}").enqueue(7)
+    again = deploy_version(schema=newer, key="{order_id}").enqueue(7)
 
     assert (again.id, again.schema) == (handle.id, "euros")
     for read in (
@@ -288,4 +288,8 @@ def test_neither_a_handle_nor_a_key_hands_out_an_output_of_another_schema(code, 
         with pytest.raises(SchemaMismatch, match="stored with schema 'euros'"):
             read()
     assert default_backend().get_result(handle.id).output == 7
-    assert code(schema=newer, accepts=["euros"], key="{order_id}").enqueue(7).output == handle.wait() == 7
+    assert (
+        deploy_version(schema=newer, accepts=["euros"], key="{order_id}").enqueue(7).output
+        == handle.wait()
+        == 7
+    )

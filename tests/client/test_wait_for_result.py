@@ -81,7 +81,7 @@ def wait(request):
     return request.param
 
 
-def step(outcome=None, *, later: float = 0.0, queue: str = "mail"):
+def run_next_attempt(outcome=None, *, later: float = 0.0, queue: str = "mail"):
     """Claim the next job of a queue, and end that attempt, unless it is to go on."""
     now = add_seconds(read("default"), later)
     [taken] = claim(queue, 1, worker=WORKER, lease=60.0, using="default", now=now)
@@ -93,35 +93,35 @@ def step(outcome=None, *, later: float = 0.0, queue: str = "mail"):
 class TestEnds:
     def test_the_output_of_a_success(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
-        world.at(3, lambda: step(Succeeded('{"sent":7}')))
+        world.at(3, lambda: run_next_attempt(Succeeded('{"sent":7}')))
         assert wait(job.handle, 60, world) == {"sent": 7}
         assert 3 <= world.now - 1000 <= 4
 
     def test_it_is_there_already(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
-        step(Succeeded("null"))
+        run_next_attempt(Succeeded("null"))
         assert wait(job.handle, 0, world) is None
         assert world.slept == []
 
     def test_a_failure_that_is_tried_again_ends_no_wait(self, wait):
         world, job = World(), handlers.send_receipt.using(max_attempts=3).enqueue(7)
-        world.at(1, lambda: step(FAILED))
-        world.at(5, lambda: step(Succeeded("42"), later=1000))
+        world.at(1, lambda: run_next_attempt(FAILED))
+        world.at(5, lambda: run_next_attempt(Succeeded("42"), later=1000))
         assert wait(job.handle, 60, world) == 42
         assert world.now - 1000 >= 5
 
     def test_a_lost_lease_ends_no_wait(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
-        world.at(1, step)
+        world.at(1, run_next_attempt)
         world.at(
             2, lambda: expire(jitter=lambda: 0.0, using="default", now=add_seconds(read("default"), 1000))
         )
-        world.at(5, lambda: step(Succeeded("42"), later=2000))
+        world.at(5, lambda: run_next_attempt(Succeeded("42"), later=2000))
         assert wait(job.handle, 60, world) == 42
 
     def test_used_up_failures(self, wait):
         world, job = World(), handlers.send_receipt.using(max_attempts=1).enqueue(7)
-        world.at(1, lambda: step(FAILED))
+        world.at(1, lambda: run_next_attempt(FAILED))
         with pytest.raises(JobFailed, match="is dead-lettered: ValueError: no stock") as caught:
             wait(job.handle, 60, world)
         result = caught.value.result
@@ -131,8 +131,8 @@ class TestEnds:
 
     def test_quarantine(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
-        world.at(1, lambda: step(Unroutable("who is that?")))
-        world.at(2, lambda: step(Unroutable("who is that?"), later=10_000))
+        world.at(1, lambda: run_next_attempt(Unroutable("who is that?")))
+        world.at(2, lambda: run_next_attempt(Unroutable("who is that?"), later=10_000))
         with pytest.raises(JobFailed, match=r"is quarantined: .*who is that") as caught:
             wait(job.handle, 60, world)
         assert caught.value.result.state is JobState.QUARANTINED
@@ -165,7 +165,7 @@ class TestEnds:
         seen = iter([JobState.CANCELLED])
         real = awaited.read_state
         monkeypatch.setattr(awaited, "read_state", lambda *a, **k: next(seen, None) or real(*a, **k))
-        world.at(1, lambda: step(Succeeded("42")))
+        world.at(1, lambda: run_next_attempt(Succeeded("42")))
         assert wait(job.handle, 60, world) == 42
 
     def test_an_unknown_id(self, wait):
@@ -174,7 +174,7 @@ class TestEnds:
 
     def test_the_time_is_up(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
-        world.at(1, step)
+        world.at(1, run_next_attempt)
         with pytest.raises(WaitTimeout, match=r"not ended within 2\.5 seconds: it was running") as caught:
             wait(job.handle, timedelta(seconds=2.5), world)
         assert world.now - 1000 == pytest.approx(2.5)
@@ -184,7 +184,7 @@ class TestEnds:
 
     def test_an_end_at_the_last_moment_is_seen(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
-        world.at(2.0, lambda: step(Succeeded("42")))
+        world.at(2.0, lambda: run_next_attempt(Succeeded("42")))
         assert wait(job.handle, 2.0, world) == 42
 
 
@@ -195,9 +195,9 @@ class TestGenerations:
 
     def two(self) -> tuple[JobHandle, JobHandle]:
         first = self.TASK.enqueue(7)
-        step(Succeeded('"the first"'))
+        run_next_attempt(Succeeded('"the first"'))
         second = self.TASK.enqueue(7)
-        step(Succeeded('"the second"'))
+        run_next_attempt(Succeeded('"the second"'))
         return first.handle, second.handle
 
     def test_each_handle_has_its_own_output(self, wait):
@@ -290,14 +290,14 @@ class TestRefused:
     def test_in_any_transaction_even_if_it_is_done(self, wait):
         """So that it does not depend on who is quicker."""
         job = handlers.send_receipt.enqueue(7)
-        step(Succeeded("null"))
+        run_next_attempt(Succeeded("null"))
         with transaction.atomic(), pytest.raises(CannotWait, match="ATOMIC_REQUESTS"):
             wait(job.handle, 5, World())
 
     @pytest.mark.django_db(databases=["default", "other"])
     def test_a_transaction_on_another_database_is_none_of_ours(self, wait):
         job = handlers.send_receipt.enqueue(7)
-        step(Succeeded("42"))
+        run_next_attempt(Succeeded("42"))
         with transaction.atomic(using="other"):
             assert wait(job.handle, 5, World()) == 42
 
@@ -384,7 +384,7 @@ class TestALostConnection:
             broken[0] = 1
 
         world.at(0.05, lose)
-        world.at(0.06, lambda: step(Succeeded("42")))
+        world.at(0.06, lambda: run_next_attempt(Succeeded("42")))
         assert waiting.wait(job.handle, 60, shell=world.shell) == 42
         assert broken == [0]
 

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.guarantee("G1"), pytest.mark.django_db(transaction=Tru
 two_databases = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
-def seen(using="default") -> int:
+def count_jobs(using="default") -> int:
     """Return how many jobs there are."""
     return Job.objects.using(using).count()
 
@@ -27,9 +27,9 @@ def test_a_job_is_seen_by_others_once_the_transaction_commits_and_not_before():
     with second_connection() as other:
         with transaction.atomic():
             add.enqueue(1)
-            assert (seen(), seen(other)) == (1, 0)
+            assert (count_jobs(), count_jobs(other)) == (1, 0)
 
-        assert seen(other) == 1
+        assert count_jobs(other) == 1
         assert Job.objects.using(other).get().state == JobState.READY
 
 
@@ -38,7 +38,7 @@ def test_a_transaction_that_rolls_back_leaves_no_job():
         add.enqueue(1)
         raise ZeroDivisionError
 
-    assert seen() == 0
+    assert count_jobs() == 0
 
 
 def test_a_savepoint_that_rolls_back_takes_its_job_along_and_no_other():
@@ -60,22 +60,22 @@ def test_the_job_and_the_callers_own_rows_share_one_fate():
         Entry.objects.create(key="order", value="")
         add.enqueue(1)
 
-    assert (Entry.objects.count(), seen()) == (1, 1)
+    assert (Entry.objects.count(), count_jobs()) == (1, 1)
 
 
 def test_without_a_transaction_the_job_is_there_when_enqueue_returns():
     with second_connection() as other:
         add.enqueue(1)
-        assert seen(other) == 1
+        assert count_jobs(other) == 1
 
 
 def test_many_are_enqueued_all_or_none():
     with pytest.raises(TypeError):
         enqueue_many(add, [((1,), {}), ((2,), {"no_such_argument": 3})])
-    assert seen() == 0
+    assert count_jobs() == 0
 
     enqueue_many(add, [((1,), {}), ((2,), {})])
-    assert seen() == 2
+    assert count_jobs() == 2
 
 
 def test_tags_belong_to_the_same_transaction():
@@ -84,7 +84,7 @@ def test_tags_belong_to_the_same_transaction():
         assert Tag.objects.count() == 1
         raise ZeroDivisionError
 
-    assert (seen(), Tag.objects.count()) == (0, 0)
+    assert (count_jobs(), Tag.objects.count()) == (0, 0)
 
 
 def test_nothing_waits_for_the_commit():
@@ -101,7 +101,7 @@ def test_a_transaction_on_another_database_alone_is_refused_by_name():
     ):
         add.enqueue(1)
 
-    assert seen() == 0
+    assert count_jobs() == 0
 
 
 @two_databases
@@ -109,7 +109,7 @@ def test_transactions_on_both_databases_are_fine():
     with transaction.atomic(using="other"), transaction.atomic():
         add.enqueue(1)
 
-    assert seen() == 1
+    assert count_jobs() == 1
 
 
 @two_databases
@@ -120,7 +120,7 @@ def test_who_really_wants_two_databases_says_so(settings):
         add.enqueue(1)
         raise ZeroDivisionError
 
-    assert seen() == 1, "and has given up this guarantee"
+    assert count_jobs() == 1, "and has given up this guarantee"
 
 
 @pytest.mark.process
@@ -134,5 +134,5 @@ def test_a_worker_runs_what_was_committed_and_nothing_else():
     process = run_worker("--drain")
 
     committed.refresh()
-    assert (process.code, committed.output, seen()) == (0, 3, 1)
+    assert (process.code, committed.output, count_jobs()) == (0, 3, 1)
     assert len(process.lines_with("action=attempt_ended")) == 1

@@ -28,25 +28,25 @@ from tests.worker.support import enqueue_many, worker
 pytestmark = [pytest.mark.guarantee("G3"), pytest.mark.django_db(transaction=True)]
 
 
-def take(worker_name, limit=1, now=NOW, queue="default"):
+def claim_jobs(worker_name, limit=1, now=NOW, queue="default"):
     return claim(queue, limit, worker=worker_name, lease=LEASE, using="default", now=now)
 
 
 def test_a_claimed_job_is_given_to_nobody_else():
     ready_job()
 
-    assert len(take(WORKER)) == 1
-    assert take(OTHER_WORKER) == []
-    assert take(WORKER) == [], "not to the same worker, either"
+    assert len(claim_jobs(WORKER)) == 1
+    assert claim_jobs(OTHER_WORKER) == []
+    assert claim_jobs(WORKER) == [], "not to the same worker, either"
 
 
 def test_a_lease_is_over_only_when_it_was_swept_and_then_it_is_a_new_attempt():
     job = claimed_job()
     end = now_plus(LEASE)
-    assert take(OTHER_WORKER, queue=job.queue, now=end) == [], "lapsed, and unswept"
+    assert claim_jobs(OTHER_WORKER, queue=job.queue, now=end) == [], "lapsed, and unswept"
 
     expire(jitter=lambda: 0.0, using="default", now=end)
-    [again] = take(OTHER_WORKER, queue=job.queue, now=end)
+    [again] = claim_jobs(OTHER_WORKER, queue=job.queue, now=end)
 
     assert (again.job_id, again.attempt) == (job.job_id, 2)
     assert job_row(job).worker == OTHER_WORKER
@@ -58,11 +58,11 @@ def test_many_workers_that_claim_at_once_share_the_jobs():
         ready_job()
 
     def some(name):
-        return lambda _: take(name, 3)
+        return lambda _: claim_jobs(name, 3)
 
     taken = race_in_rounds(5, *(some(f"host:{number}:x") for number in range(4)))
     keys = [job.key for rounds in taken for jobs in rounds for job in jobs]
-    rest = [job.key for job in take(WORKER, 100)]
+    rest = [job.key for job in claim_jobs(WORKER, 100)]
 
     assert len(set(keys)) == len(keys)
     assert len(keys) + len(rest) == 40
@@ -72,7 +72,7 @@ def test_many_workers_that_claim_at_once_share_the_jobs():
 def test_many_workers_that_race_for_one_job():
     for _ in range(5):
         job = ready_job()
-        taken = run_concurrently(*(lambda name=f"host:{number}:x": take(name) for number in range(4)))
+        taken = run_concurrently(*(lambda name=f"host:{number}:x": claim_jobs(name) for number in range(4)))
 
         assert sorted(map(len, taken)) == [0, 0, 0, 1]
         assert job_row(job).attempt == 1
@@ -83,10 +83,10 @@ def test_a_sweep_and_claims_that_race_end_in_one_lease():
         job = claimed_job(now=now_plus(-LEASE), queue="one")
         run_concurrently(
             lambda: expire(jitter=lambda: 0.0, using="default", now=NOW),
-            lambda: take("host:8:x", queue="one"),
-            lambda: take("host:9:x", queue="one"),
+            lambda: claim_jobs("host:8:x", queue="one"),
+            lambda: claim_jobs("host:9:x", queue="one"),
         )
-        take(WORKER, queue="one")
+        claim_jobs(WORKER, queue="one")
 
         assert (job_row(job).state, job_row(job).attempt) == (JobState.RUNNING, 2)
 
@@ -97,7 +97,7 @@ def test_a_job_that_somebody_has_locked_is_passed_over_and_holds_up_nobody():
     first, second = ready_job(), ready_job()
 
     with rows_locked(first):
-        [taken] = take(WORKER, 2)
+        [taken] = claim_jobs(WORKER, 2)
 
     assert taken.job_id == second.pk
 

@@ -42,7 +42,7 @@ class Crash(Exception):
 
 
 @pytest.fixture
-def crash():
+def crash_at():
     """Let whoever passes one of these points fail there."""
 
     def raise_it():
@@ -56,7 +56,7 @@ def crash():
     failpoint.disarm()
 
 
-def everything():
+def snapshot_database():
     return snapshot_tables(), list(Tag.objects.order_by("pk").values())
 
 
@@ -91,15 +91,15 @@ def test_a_history_that_cannot_be_written_takes_the_outcome_along(outcome):
 
 
 @pytest.mark.parametrize("point", ["settle: rows written", "settle: history written", "settle: tags written"])
-def test_a_settle_that_fails_between_two_writes_wrote_nothing(crash, point):
+def test_a_settle_that_fails_between_two_writes_wrote_nothing(crash_at, point):
     """Where it is one statement, there is no "between", and it is simply done."""
     job = claimed_job()
-    before = everything()
-    crash(point)
+    before = snapshot_database()
+    crash_at(point)
     try:
         settle_reports(make_report(job, tags=(("shop", "north"),)))
     except Crash:
-        assert everything() == before
+        assert snapshot_database() == before
     else:
         assert len(attempts_of(job)) == Tag.objects.count() == 1
 
@@ -109,15 +109,15 @@ def test_a_settle_that_fails_between_two_writes_wrote_nothing(crash, point):
 
 
 @pytest.mark.parametrize("point", ["expire: rows written", "expire: history written"])
-def test_a_sweep_that_fails_between_two_writes_wrote_nothing(crash, point):
+def test_a_sweep_that_fails_between_two_writes_wrote_nothing(crash_at, point):
     job = job_with_expired_lease()
-    before = everything()
-    crash(point)
+    before = snapshot_database()
+    crash_at(point)
 
     with pytest.raises(Crash):
         expire(jitter=lambda: 0.0, using="default", now=NOW)
 
-    assert everything() == before
+    assert snapshot_database() == before
     failpoint.disarm()
     expire(jitter=lambda: 0.0, using="default", now=NOW)
     assert [attempt.outcome for attempt in attempts_of(job)] == ["abandoned"]

@@ -36,7 +36,7 @@ from tests.worker.support import end_lease, enqueue, reload_job, worker
 pytestmark = [pytest.mark.guarantee("G6"), pytest.mark.django_db(transaction=True)]
 
 
-def abandon(job, at):
+def expire_and_sweep(job, at):
     """Let the lease of a job run out, and sweep it."""
     Job.objects.filter(pk=job.job_id).update(lease_expires_at=at)
     expire(jitter=lambda: 0.0, using="default", now=at)
@@ -91,7 +91,7 @@ def test_what_counts_against_the_bound(outcome, failures):
 
 
 def test_a_lapsed_lease_counts_as_a_failure():
-    swept = abandon(claimed_job(), NOW)
+    swept = expire_and_sweep(claimed_job(), NOW)
 
     assert (swept.state, swept.failures, swept.cause) == (JobState.READY, 1, "lease lapsed")
     assert attempt_outcomes(swept) == [(1, "abandoned")]
@@ -99,9 +99,9 @@ def test_a_lapsed_lease_counts_as_a_failure():
 
 def test_a_job_that_is_abandoned_again_and_again_is_dead_lettered():
     job = claimed_job(max_attempts=2)
-    abandon(job, NOW)
+    expire_and_sweep(job, NOW)
 
-    dead = abandon(claim_again(job), now_plus(1))
+    dead = expire_and_sweep(claim_again(job), now_plus(1))
 
     assert (dead.state, dead.failures) == (JobState.DEAD_LETTERED, 2)
     assert attempt_outcomes(job) == [(1, "abandoned"), (2, "abandoned")]
@@ -110,15 +110,18 @@ def test_a_job_that_is_abandoned_again_and_again_is_dead_lettered():
 def test_the_first_abandonment_is_due_at_once_and_later_ones_back_off():
     job = claimed_job(max_attempts=9, backoff=Backoff(base=8, cap=100, jitter=0))
 
-    assert abandon(job, NOW).due_at == NOW
-    assert abandon(claim_again(job), NOW).due_at == now_plus(16), "the second failure of base 8"
+    assert expire_and_sweep(job, NOW).due_at == NOW
+    assert expire_and_sweep(claim_again(job), NOW).due_at == now_plus(16), "the second failure of base 8"
 
 
 def test_an_abandonment_after_a_cancel_counts_and_ends_the_job():
     job = claimed_job()
     cancel([job.job_id], using="default", now=NOW)
 
-    assert (abandon(job, NOW).state, attempt_outcomes(job)) == (JobState.CANCELLED, [(1, "abandoned")])
+    assert (expire_and_sweep(job, NOW).state, attempt_outcomes(job)) == (
+        JobState.CANCELLED,
+        [(1, "abandoned")],
+    )
 
 
 @pytest.mark.process

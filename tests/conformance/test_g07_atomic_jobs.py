@@ -40,7 +40,7 @@ from tests.worker.running.atomic_support import (
 pytestmark = [pytest.mark.guarantee("G7"), pytest.mark.django_db(transaction=True)]
 
 
-def complete(job, during=lambda: None, *, worker_name=WORKER, now=NOW):
+def run_atomic_job(job, during=lambda: None, *, worker_name=WORKER, now=NOW):
     """Run an atomic job that writes an entry, and what comes `during` it."""
     gate = CompletionState()
     success = Succeeded('"done"')
@@ -60,7 +60,7 @@ def test_writes_and_success_are_seen_together():
             assert Entry.objects.using(other).count() == 0
             assert Job.objects.using(other).get().state == JobState.RUNNING
 
-        assert complete(job, look)
+        assert run_atomic_job(job, look)
         assert Entry.objects.using(other).count() == 1
         assert Job.objects.using(other).get().state == JobState.SUCCEEDED
     assert (job_row(job).output, attempt_outcomes(job)) == ("done", [(1, "succeeded")])
@@ -73,7 +73,7 @@ def test_a_handler_that_fails_leaves_none_of_its_writes():
         raise ValueError("no stock")
 
     with pytest.raises(ValueError, match="no stock"):
-        complete(job, fail)
+        run_atomic_job(job, fail)
 
     assert Entry.objects.count() == 0
     assert (job_row(job).state, attempt_outcomes(job)) == (JobState.RUNNING, [])
@@ -87,7 +87,7 @@ def test_without_the_lease_everything_is_rolled_back(case):
         claim_again(job, now=now_plus(LEASE))
 
     with pytest.raises(LeaseGone):
-        complete(
+        run_atomic_job(
             job,
             worker_name=OTHER_WORKER if case == "stranger" else WORKER,
             now=now_plus(LEASE) if case == "expired" else NOW,
@@ -107,7 +107,7 @@ def test_a_lease_that_is_taken_while_the_completion_waits_for_the_row_is_lost():
 
     def late():
         with pytest.raises(LeaseGone):
-            complete(job)
+            run_atomic_job(job)
         return True
 
     assert run_behind_transaction(take_over, late)

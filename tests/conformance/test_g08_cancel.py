@@ -47,7 +47,7 @@ from tests.worker.support import (
 pytestmark = [pytest.mark.guarantee("G8"), pytest.mark.django_db(transaction=True)]
 
 
-def ask(job, now=NOW):
+def cancel_job(job, now=NOW):
     """Request the cancel of a job, and return what that did."""
     [result] = cancel([job.pk if isinstance(job, Job) else job.job_id], using="default", now=now).values()
     return result
@@ -61,7 +61,7 @@ def claimable(now=NOW):
 def test_a_job_that_nobody_has_claimed_is_cancelled_at_once(state):
     job = ready_job(state=state.value)
 
-    assert ask(job) is CancelResult.CANCELLED
+    assert cancel_job(job) is CancelResult.CANCELLED
     assert (job_row(job).state, job_row(job).finished_at, job_row(job).cause) == (
         JobState.CANCELLED,
         NOW,
@@ -73,7 +73,7 @@ def test_a_job_that_nobody_has_claimed_is_cancelled_at_once(state):
 def test_a_running_job_is_flagged_and_its_next_heartbeat_learns_it():
     job = claimed_job()
 
-    assert ask(job) is CancelResult.ASKED_TO_STOP
+    assert cancel_job(job) is CancelResult.ASKED_TO_STOP
     assert (job_row(job).state, job_row(job).cancel_requested_at) == (JobState.RUNNING, NOW)
     learnt = renew({job.key: None}, worker=WORKER, lease=LEASE, using="default", now=now_plus(1))
     assert learnt == {job.key: Renewal.CANCEL_REQUESTED}
@@ -96,7 +96,7 @@ ENDS = {
 @pytest.mark.parametrize("outcome", ENDS.values(), ids=ENDS)
 def test_once_requested_every_outcome_but_a_success_writes_cancelled(outcome):
     job = claimed_job()
-    ask(job)
+    cancel_job(job)
 
     assert settle_reports(make_report(job, outcome)) == [SettleVerdict.CANCELLED]
     assert (job_row(job).state, job_row(job).cause) == (JobState.CANCELLED, "cancel requested")
@@ -106,7 +106,7 @@ def test_once_requested_every_outcome_but_a_success_writes_cancelled(outcome):
 
 def test_a_success_is_a_success():
     job = claimed_job()
-    ask(job)
+    cancel_job(job)
 
     assert settle_reports(make_report(job, SUCCEEDED)) == [SettleVerdict.APPLIED]
     assert job_row(job).state == JobState.SUCCEEDED
@@ -114,7 +114,7 @@ def test_a_success_is_a_success():
 
 def test_the_sweep_of_a_cancelled_job_writes_cancelled():
     job = job_with_expired_lease()
-    ask(job)
+    cancel_job(job)
 
     expire(jitter=lambda: 0.0, using="default", now=NOW)
 
@@ -123,7 +123,7 @@ def test_the_sweep_of_a_cancelled_job_writes_cancelled():
 
 def test_the_hand_back_of_a_cancelled_job_writes_cancelled():
     job = claimed_job()
-    ask(job)
+    cancel_job(job)
 
     release_unknown_leases([], worker=WORKER, using="default", now=NOW)
 
@@ -135,14 +135,14 @@ def test_no_finished_job_is_changed(state):
     job = ready_job(state=state.value, finished_at=NOW)
     before = snapshot_tables()
 
-    assert ask(job, now=now_plus(9)) is CancelResult.ALREADY_FINISHED
+    assert cancel_job(job, now=now_plus(9)) is CancelResult.ALREADY_FINISHED
     assert snapshot_tables() == before
 
 
 def test_a_second_request_keeps_the_time_of_the_first():
     job = claimed_job()
-    ask(job)
-    ask(job, now=now_plus(9))
+    cancel_job(job)
+    cancel_job(job, now=now_plus(9))
 
     assert job_row(job).cancel_requested_at == NOW
 
@@ -151,7 +151,7 @@ def test_a_claim_and_a_cancel_that_race_leave_no_job_that_runs_unasked():
     """One statement decides for each row, so that a job which moves from READY to RUNNING is not missed."""
     for _ in range(10):
         job = ready_job()
-        _, result = run_concurrently(claimable, lambda job=job: ask(job))
+        _, result = run_concurrently(claimable, lambda job=job: cancel_job(job))
         now = job_row(job)
 
         if result is CancelResult.CANCELLED:
@@ -181,7 +181,7 @@ def test_a_cancel_belongs_to_the_callers_transaction():
     job = ready_job()
     with second_connection() as other:
         with pytest.raises(ZeroDivisionError), transaction.atomic():
-            ask(job)
+            cancel_job(job)
             raise ZeroDivisionError
         assert Job.objects.using(other).get().state == JobState.READY
 
@@ -208,7 +208,7 @@ def test_a_handler_in_a_process_is_ended_though_it_never_asks(tmp_path):
         runner, child = runners.wait_for_pids(tmp_path / "stuck")
         wait_until(lambda: reload_job(job).progress)
 
-        assert ask(job, now=None) is CancelResult.ASKED_TO_STOP
+        assert cancel_job(job, now=None) is CancelResult.ASKED_TO_STOP
 
         assert wait_for_state(job, JobState.CANCELLED).failures == 0
         assert not is_alive(runner)

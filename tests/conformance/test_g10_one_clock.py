@@ -47,7 +47,7 @@ def take():
     return claim("default", 9, worker=WORKER, lease=LEASE, using="default")
 
 
-def due(by):
+def job_due_in(by):
     """Return a ready job that is due so long from now, by the database's clock."""
     job = ready_job(now=None)
     Job.objects.filter(pk=job.pk).update(due_at=clock.read("default") + by)
@@ -55,7 +55,7 @@ def due(by):
 
 
 def test_what_is_due_is_claimed_and_nothing_else():
-    past, _future = due(-HOUR), due(HOUR)
+    past, _future = job_due_in(-HOUR), job_due_in(HOUR)
 
     assert [job.job_id for job in take()] == [past.pk]
     assert 3500 < scan(None, using="default").due["default"] <= 3600
@@ -70,7 +70,7 @@ def test_a_job_is_due_at_the_instant_of_its_enqueue():
 @pytest.mark.needs("server_clock")
 @pytest.mark.usefixtures("wrong_clock")
 def test_a_host_whose_clock_is_wrong_claims_the_same():
-    past, _future = due(-HOUR), due(HOUR)
+    past, _future = job_due_in(-HOUR), job_due_in(HOUR)
 
     assert [job.job_id for job in take()] == [past.pk]
 

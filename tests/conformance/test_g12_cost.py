@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.django_db(transaction=Tr
 HISTORY = 3000
 
 
-def take(limit=1):
+def claim_jobs(limit=1):
     return claim("default", limit, worker=WORKER, lease=LEASE, using="default", now=NOW)
 
 
@@ -67,7 +67,7 @@ def crowd():
     gather_statistics()
 
 
-def sent(call):
+def statements_and_commits(call):
     """Return the statements of a call that touch the jobs, and how many transactions it committed."""
     with CaptureQueriesContext(connection) as queries:
         call()
@@ -81,14 +81,17 @@ def test_a_claim_is_one_statement():
     for _ in range(50):
         ready_job()
 
-    assert [len(sent(lambda limit=limit: take(limit))[0]) for limit in (1, 40)] == [1, 1]
+    assert [len(statements_and_commits(lambda limit=limit: claim_jobs(limit))[0]) for limit in (1, 40)] == [
+        1,
+        1,
+    ]
 
 
 def test_a_claim_of_many_takes_no_more_statements_than_a_claim_of_one():
     for _ in range(60):
         ready_job()
-    one, commits = sent(lambda: take(1))
-    many, commits_of_many = sent(lambda: take(50))
+    one, commits = statements_and_commits(lambda: claim_jobs(1))
+    many, commits_of_many = statements_and_commits(lambda: claim_jobs(50))
 
     assert len(one) == len(many) <= 6
     assert commits == commits_of_many <= 1
@@ -99,8 +102,8 @@ def test_a_settle_of_many_is_one_transaction(outcome):
     jobs = [claimed_job() for _ in range(51)]
     reports = [make_report(job, **({"outcome": outcome} if outcome else {})) for job in jobs]
 
-    _, commits = sent(lambda: settle_reports(reports[0]))
-    statements, commits_of_many = sent(lambda: settle_reports(*reports[1:]))
+    _, commits = statements_and_commits(lambda: settle_reports(reports[0]))
+    statements, commits_of_many = statements_and_commits(lambda: settle_reports(*reports[1:]))
 
     assert commits == commits_of_many <= 1
     assert Attempt.objects.count() == 51
@@ -112,7 +115,7 @@ CALLS = {
     "an idle poll": lambda: scan(None, using="default", now=NOW),
     "a claim of nothing": lambda: claim("empty", 10, worker=WORKER, lease=LEASE, using="default", now=NOW),
     "a sweep of nothing": lambda: expire(jitter=lambda: 0.0, using="default", now=NOW),
-    "a claim of one": take,
+    "a claim of one": claim_jobs,
 }
 
 

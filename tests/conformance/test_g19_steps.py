@@ -37,20 +37,20 @@ WAITING = StepRecord("approved:1", "receive", NOW, until=now_plus(999))
 RECEIVES = Snoozed(999, receives=True)
 
 
-def put(job, step=DONE, *, worker=WORKER, now=NOW):
+def write_step(job, step=DONE, *, worker=WORKER, now=NOW):
     return steps.write_step_mark(step, job.key, worker=worker, using="default", now=now)
 
 
 def test_only_the_attempt_with_the_live_lease_writes_a_mark():
     job, other = claimed_job(), claimed_job()
 
-    assert not put(job, worker=OTHER_WORKER)
-    assert not put(job._replace(attempt=2))
-    assert not put(job, now=now_plus(LEASE))
+    assert not write_step(job, worker=OTHER_WORKER)
+    assert not write_step(job._replace(attempt=2))
+    assert not write_step(job, now=now_plus(LEASE))
     assert not Mark.objects.exists()
-    assert put(job)
+    assert write_step(job)
     settle_reports(make_report(other))
-    assert not put(other)
+    assert not write_step(other)
     assert steps.load(job._replace(attempt=2).key, using="default") is None
 
     assert steps.load(job.key, using="default") == [DONE]
@@ -58,10 +58,10 @@ def test_only_the_attempt_with_the_live_lease_writes_a_mark():
 
 def test_a_finished_step_keeps_its_result():
     job = claimed_job()
-    put(job, DONE._replace(done=False, result=None))
-    put(job)
+    write_step(job, DONE._replace(done=False, result=None))
+    write_step(job)
 
-    assert put(job, DONE._replace(result="2"))
+    assert write_step(job, DONE._replace(result="2"))
 
     assert steps.load(job.key, using="default") == [DONE]
 
@@ -87,15 +87,15 @@ def test_a_step_whose_lease_is_lost_is_not_recorded_and_none_follows(plain_workf
     assert (plain_workflow.marks(), entry_keys(), plain_workflow.calls) == ([], [], {})
 
 
-def waiting():
+def job_awaiting_event():
     """Return a running job that has looked for its event, and found none."""
     job = claimed_job()
-    put(job, WAITING)
+    write_step(job, WAITING)
     return job
 
 
 def test_an_event_that_comes_before_the_settle_of_a_wait_wakes_the_job():
-    job = waiting()
+    job = job_awaiting_event()
     events.send(job.job_id, "approved", "1", using="default", now=NOW)
 
     settle_reports(make_report(job, RECEIVES))
@@ -104,7 +104,7 @@ def test_an_event_that_comes_before_the_settle_of_a_wait_wakes_the_job():
 
 
 def test_the_sender_wakes_the_job_after_its_commit_and_not_after_a_rollback():
-    job = waiting()
+    job = job_awaiting_event()
     settle_reports(make_report(job, RECEIVES))
     with suppress(KeyError), transaction.atomic():
         events.send(job.job_id, "approved", "1", using="default", now=NOW)
@@ -119,7 +119,7 @@ def test_the_sender_wakes_the_job_after_its_commit_and_not_after_a_rollback():
 
 
 def test_the_sweep_wakes_the_job_of_a_sender_that_has_died_after_its_commit():
-    job, sweeper = waiting(), events.EventSweeper()
+    job, sweeper = job_awaiting_event(), events.EventSweeper()
     with transaction.atomic():
         events.send(job.job_id, "approved", "1", using="default", now=NOW)
         connection.run_on_commit.clear()
@@ -133,7 +133,7 @@ def test_the_sweep_wakes_the_job_of_a_sender_that_has_died_after_its_commit():
 
 @pytest.mark.needs("row_locks")
 def test_an_open_transaction_of_a_sender_delays_no_heartbeat_settle_wake_or_claim():
-    job = waiting()
+    job = job_awaiting_event()
     with second_connection() as sender, transaction.atomic(using=sender):
         events.send(job.job_id, "approved", "1", using=sender, now=NOW)
 
@@ -143,7 +143,7 @@ def test_an_open_transaction_of_a_sender_delays_no_heartbeat_settle_wake_or_clai
         assert settle_reports(make_report(job, RECEIVES))[0].name == "APPLIED"
         again = claim_again(job)
         events.remove(events.oldest_event(job.job_id, ["approved"], using="default")[0], using="default")
-        assert put(again, WAITING._replace(done=True))
+        assert write_step(again, WAITING._replace(done=True))
 
     assert Event.objects.get().value == 1
 

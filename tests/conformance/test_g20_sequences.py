@@ -27,7 +27,7 @@ def in_thread():
         pool.submit(connections.close_all)
 
 
-def ran():
+def run_and_get_ids():
     return [run.result.id for run in run_jobs(raise_errors=False)]
 
 
@@ -36,7 +36,7 @@ def test_the_order_holds_across_handlers_queues_and_priorities():
     jobs += enqueue_many(plain.using(priority=100), [(("a",), {})] * 3)
 
     assert job_states(*jobs) == [job.state.label for job in jobs] == ["ready", *["waiting"] * 5]
-    assert ran() == [job.id for job in jobs]
+    assert run_and_get_ids() == [job.id for job in jobs]
     sweep()
     assert (SequenceEntry.objects.count(), JobSequence.objects.count()) == (0, 0)
 
@@ -61,7 +61,7 @@ def test_a_head_that_has_not_succeeded_holds_its_own_sequence_only(fate):
     head, second, other = plain.enqueue("a"), plain.enqueue("a"), plain.enqueue("b")
     planned_errors.append(fate)
 
-    assert ran() == [head.id, other.id]
+    assert run_and_get_ids() == [head.id, other.id]
     assert job_states(second, plain.enqueue("a")) == ["waiting", "waiting"]
 
 
@@ -76,14 +76,14 @@ def test_a_stale_report_frees_nothing(clock):
 def test_a_requeued_dead_letter_keeps_its_position_and_a_cancelled_job_goes_to_the_end():
     head, second, third = (plain.enqueue("a") for _ in range(3))
     planned_errors.append("dead")
-    ran()
+    run_and_get_ids()
     second.cancel()
     assert job_states(third) == ["waiting"]
 
     operations.requeue([second.id, head.id])
 
     assert job_states(head, second, third) == ["ready", "waiting", "waiting"]
-    assert ran() == [head.id, third.id, second.id]
+    assert run_and_get_ids() == [head.id, third.id, second.id]
 
 
 def test_a_cancel_and_a_discard_free_the_next_job_without_a_sweep():
@@ -92,7 +92,7 @@ def test_a_cancel_and_a_discard_free_the_next_job_without_a_sweep():
     first.cancel()
     assert job_states(second, third) == ["ready", "waiting"]
     planned_errors.append("dead")
-    ran()
+    run_and_get_ids()
     second.discard()
     assert job_states(third) == ["ready"]
 
@@ -156,7 +156,7 @@ def test_a_second_enqueue_comes_after_one_that_is_still_open(in_thread, commits)
         transaction.set_rollback(not commits)
 
     assert job_states(second.result(90)) == ["waiting" if commits else "ready"]
-    assert (first.id in ran()) == commits
+    assert (first.id in run_and_get_ids()) == commits
 
 
 @pytest.mark.needs("row_locks")
@@ -167,4 +167,4 @@ def test_an_open_enqueue_delays_no_earlier_job_and_is_not_forgotten(in_thread):
         assert len(in_thread(run_jobs).result(90)) == 3
         in_thread(sweep).result(90)
 
-    assert ran() == [last.id]
+    assert run_and_get_ids() == [last.id]

@@ -193,7 +193,7 @@ def impure_uses(within: str = "") -> Iterator[Use]:
                 yield use
 
 
-def listed(found: Iterator[Use] | list[Use]) -> list[str]:
+def format_uses(found: Iterator[Use] | list[Use]) -> list[str]:
     """Return uses as readable lines, each once."""
     return sorted({str(use) for use in found})
 
@@ -236,7 +236,7 @@ def test_core_imports_only_the_standard_library_and_itself() -> None:
         and (not origin.startswith(".") or origin.startswith(".."))
     ]
 
-    assert listed(found) == []
+    assert format_uses(found) == []
 
 
 def test_the_worker_hides_no_import_from_its_layers() -> None:
@@ -249,7 +249,7 @@ def test_the_worker_hides_no_import_from_its_layers() -> None:
         if origin.startswith("django_backwave.worker") and node not in tree.body
     ]
 
-    assert listed(hidden) == []
+    assert format_uses(hidden) == []
 
 
 def test_the_kernel_names_add_ons_only_in_its_list_of_hooks() -> None:
@@ -265,7 +265,7 @@ def test_the_kernel_names_add_ons_only_in_its_list_of_hooks() -> None:
         if f"{origin}.".startswith(above)
     ]
 
-    assert listed(found) == []
+    assert format_uses(found) == []
     assert all(map(add_ons.load_hook, add_ons.HOOKS))
 
 
@@ -277,7 +277,7 @@ def test_only_the_store_writes() -> None:
         and not (use.file.startswith(MAY_ASK) and use.name in ASKING_CALLS)
     ]
 
-    assert listed(found) == []
+    assert format_uses(found) == []
 
 
 def test_whatever_ends_a_job_goes_through_one_door() -> None:
@@ -325,7 +325,7 @@ def test_nothing_waits_for_a_commit() -> None:
 def test_clocks_and_chance_have_their_places() -> None:
     found = [use for use in impure_uses() if not use.file.startswith(tuple(IMPURE_EXCEPTIONS))]
 
-    assert listed(found) == []
+    assert format_uses(found) == []
 
 
 def test_only_the_system_package_asks_which_system_this_is() -> None:
@@ -354,7 +354,7 @@ def test_django_tasks_is_imported_in_one_place() -> None:
             if file != TASKS_MODULE and f"{name}.".startswith(tuple(f"{task}." for task in TASKS))
         ]
 
-    assert listed(found) == []
+    assert format_uses(found) == []
 
 
 @pytest.mark.parametrize("file", [*WRITING_EXCEPTIONS, *IMPURE_EXCEPTIONS])

@@ -938,7 +938,7 @@ def test_drain_is_over_once_its_only_queue_is_paused():
     assert only_command(bench.scanned(mail=0), Exit)
 
 
-def places(number):
+def queue_positions(number):
     return [QueuePosition(0, EPOCH, UUID(int=number))]
 
 
@@ -947,11 +947,11 @@ def test_a_claim_leaves_out_paused_names_and_goes_on_where_it_stopped():
     bench.paused(names=["b", "a"])
 
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a", "b"))]
-    [again] = bench.claimed(0, start_after=places(1))
-    assert again == Claim("mail", 10, 10, ("a", "b"), tuple(places(1)))
-    [again] = bench.claimed(0, start_after=places(2))
-    assert again.start_after == tuple(places(2))
-    assert bench.claimed(0, start_after=places(2)) == [], "that was the end of the queue"
+    [again] = bench.claimed(0, start_after=queue_positions(1))
+    assert again == Claim("mail", 10, 10, ("a", "b"), tuple(queue_positions(1)))
+    [again] = bench.claimed(0, start_after=queue_positions(2))
+    assert again.start_after == tuple(queue_positions(2))
+    assert bench.claimed(0, start_after=queue_positions(2)) == [], "that was the end of the queue"
 
 
 def test_a_queue_of_paused_names_costs_one_small_claim_a_poll():
@@ -960,22 +960,22 @@ def test_a_queue_of_paused_names_costs_one_small_claim_a_poll():
     bench.scanned()
     bench.until(Scan, within=0.1)
     bench.scanned(mail=0)
-    bench.claimed(0, start_after=places(1))
-    bench.claimed(0, start_after=places(1))
+    bench.claimed(0, start_after=queue_positions(1))
+    bench.claimed(0, start_after=queue_positions(1))
     for _ in range(5):
         before = bench.now
         bench.until(Scan, within=2.0)
         assert bench.now - before >= 0.7
-        assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a",), tuple(places(1)))]
-        assert bench.claimed(0, start_after=places(1)) == []
+        assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a",), tuple(queue_positions(1)))]
+        assert bench.claimed(0, start_after=queue_positions(1)) == []
 
 
 def test_after_a_while_it_is_looked_through_from_its_head_again():
     bench = DriverHarness(poll=1.0)
     bench.paused(names=["a"])
     bench.scanned(mail=0)
-    bench.claimed(0, start_after=places(1))
-    bench.claimed(0, start_after=places(1))
+    bench.claimed(0, start_after=queue_positions(1))
+    bench.claimed(0, start_after=queue_positions(1))
     bench.tick(MIN_RESTART_SECONDS)
 
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a",))]
@@ -986,9 +986,9 @@ def test_a_queue_that_never_ends_is_looked_through_from_its_head_again():
     bench = DriverHarness(concurrency=1)
     bench.paused(names=["a"])
     bench.scanned(mail=0)
-    bench.claimed(0, start_after=places(1))
+    bench.claimed(0, start_after=queue_positions(1))
     [job] = bench.new_jobs(1)
-    bench.claimed([job], start_after=places(1))
+    bench.claimed([job], start_after=queue_positions(1))
     bench.now += MIN_RESTART_SECONDS
     bench.finished(job)
 
@@ -1000,7 +1000,7 @@ def test_what_is_handed_back_is_not_hidden_by_how_far_the_claims_have_looked():
     bench.paused(names=["b"])
     bench.scanned(mail=0)
     [job] = bench.new_jobs(1)
-    bench.claimed([job], start_after=places(1))
+    bench.claimed([job], start_after=queue_positions(1))
     commands = bench.feed(Withdrawn(bench.now, [make_report(job, Released())]))
 
     assert only_command(commands, Claim) == Claim("mail", 1, 1, ("b",))
@@ -1015,8 +1015,10 @@ def test_a_long_look_is_not_begun_anew_before_its_end():
     for number in range(1, 9):
         now = START + number * MIN_RESTART_SECONDS
         command = pauses.build_claim("mail", 10, 10, now)
-        assert command.start_after == tuple(places(number - 1) if number > 1 else ())
-        assert pauses.record_answer(ClaimAnswered(now, command, [], now, start_after=tuple(places(number))))
+        assert command.start_after == tuple(queue_positions(number - 1) if number > 1 else ())
+        assert pauses.record_answer(
+            ClaimAnswered(now, command, [], now, start_after=tuple(queue_positions(number)))
+        )
 
 
 @pytest.mark.parametrize(
@@ -1028,7 +1030,7 @@ def test_the_longer_the_way_past_paused_names_the_more_rarely_it_is_gone(took, r
     pauses.update_from(Paused(START, frozenset(), frozenset({"a"})))
     for now in (START, START + took):
         command = pauses.build_claim("mail", 1, 1, now)
-        pauses.record_answer(ClaimAnswered(now, command, [], now, start_after=tuple(places(1))))
+        pauses.record_answer(ClaimAnswered(now, command, [], now, start_after=tuple(queue_positions(1))))
 
     assert pauses.build_claim("mail", 1, 1, now + rest - 0.1).start_after
     assert not pauses.build_claim("mail", 1, 1, now + rest).start_after
@@ -1038,9 +1040,9 @@ def test_places_are_forgotten_when_a_name_is_resumed_also_under_a_claim():
     bench = DriverHarness()
     bench.paused(names=["a", "b"])
     bench.scanned(mail=0)
-    bench.claimed(0, start_after=places(1))
+    bench.claimed(0, start_after=queue_positions(1))
     bench.paused(names=["a"])
-    bench.claimed(0, start_after=places(2))
+    bench.claimed(0, start_after=queue_positions(2))
     bench.until(Scan, within=0.1)
 
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a",))]
@@ -1053,8 +1055,8 @@ def test_drain_looks_to_the_end_past_paused_names():
     bench.until(Scan, within=0.1)
     bench.scanned(mail=0)
 
-    assert not commands_of_kind(bench.claimed(0, start_after=places(1)), Exit)
-    assert only_command(bench.claimed(0, start_after=places(1)), Exit)
+    assert not commands_of_kind(bench.claimed(0, start_after=queue_positions(1)), Exit)
+    assert only_command(bench.claimed(0, start_after=queue_positions(1)), Exit)
 
 
 def test_one_locked_row_after_a_lost_reply_stops_no_claims():

@@ -26,7 +26,7 @@ def intent(on_conflict="return", window="forever"):
     return Intent("k", OnConflict(on_conflict), until, NAMES)
 
 
-def current(standing=PENDING, *, name="send-receipt", newest=None, age=10.0):
+def current_generation(standing=PENDING, *, name="send-receipt", newest=None, age=10.0):
     return CurrentGeneration(name, standing, newest or standing, age)
 
 
@@ -45,7 +45,9 @@ def test_a_key_without_a_generation_begins_one(on_conflict, window):
     ],
 )
 def test_within_the_window_on_conflict_decides(on_conflict, pending, started, settled):
-    told = [decide_admission(intent(on_conflict), current(standing)) for standing in GenerationStage]
+    told = [
+        decide_admission(intent(on_conflict), current_generation(standing)) for standing in GenerationStage
+    ]
 
     assert told == [pending, started, settled]
 
@@ -63,16 +65,16 @@ def test_within_the_window_on_conflict_decides(on_conflict, pending, started, se
 )
 def test_after_the_window_any_enqueue_begins_a_generation(on_conflict, window, over):
     for standing in GenerationStage:
-        verdict = decide_admission(intent(on_conflict, window), current(standing, age=10.0))
+        verdict = decide_admission(intent(on_conflict, window), current_generation(standing, age=10.0))
         if standing in over:
             assert verdict is NEW
         else:
-            assert verdict is decide_admission(intent(on_conflict), current(standing))
+            assert verdict is decide_admission(intent(on_conflict), current_generation(standing))
 
 
 def test_an_older_generation_that_is_unfinished_holds_the_key_until_it_is_settled():
     """As after a requeue, or where a window let two run at once."""
-    older = current(STARTED, newest=SETTLED)
+    older = current_generation(STARTED, newest=SETTLED)
 
     assert decide_admission(intent("return"), older) is RETURN
     assert decide_admission(intent("new_generation"), older) is BUSY
@@ -83,11 +85,11 @@ def test_an_older_generation_that_is_unfinished_holds_the_key_until_it_is_settle
 @pytest.mark.parametrize("on_conflict", OnConflict)
 def test_another_jobs_key_is_taken_until_its_window_is_over(on_conflict):
     for standing in GenerationStage:
-        strange = current(standing, name="shop.charge")
+        strange = current_generation(standing, name="shop.charge")
         assert decide_admission(intent(on_conflict), strange) is TAKEN
         assert decide_admission(intent(on_conflict, 5.0), strange) is NEW
 
 
 def test_a_clock_that_was_read_before_the_generation_began_ends_no_window():
     """Whoever waits for a key has read the clock before."""
-    assert decide_admission(intent("return", 1.0), current(age=-5.0)) is RETURN
+    assert decide_admission(intent("return", 1.0), current_generation(age=-5.0)) is RETURN

@@ -158,7 +158,7 @@ class Claims:
         return self.watermarks.start_after(queue, self.now)
 
 
-def place(job):
+def queue_position(job):
     return QueuePosition(job.priority, job.due_at, job.job_id)
 
 
@@ -168,7 +168,7 @@ def test_a_full_claim_says_how_far_it_came_in_each_priority():
 
     jobs = claims.bring(9, 9, 0, 0, 0)
 
-    assert set(claims.start_after()) == {place(jobs[1]), place(jobs[4])}
+    assert set(claims.start_after()) == {queue_position(jobs[1]), queue_position(jobs[4])}
 
 
 def test_what_a_claim_did_not_come_to_stays_where_it_was():
@@ -176,7 +176,7 @@ def test_what_a_claim_did_not_come_to_stays_where_it_was():
     first = claims.bring(9, 0)
     second = claims.bring(9, 9)
 
-    assert set(claims.start_after()) == {place(first[1]), place(second[1])}
+    assert set(claims.start_after()) == {queue_position(first[1]), queue_position(second[1])}
 
 
 def test_a_short_claim_begins_at_the_head_again():
@@ -193,9 +193,12 @@ def test_each_queue_has_its_own():
     [report] = claims.bring(0, queue="reports")
     claims.bring(limit=1, queue="thumbnails")
 
-    assert (claims.start_after("mail"), claims.start_after("reports")) == ((place(mail),), (place(report),))
+    assert (claims.start_after("mail"), claims.start_after("reports")) == (
+        (queue_position(mail),),
+        (queue_position(report),),
+    )
     claims.bring(limit=1, queue="mail")
-    assert (claims.start_after("mail"), claims.start_after("reports")) == ((), (place(report),))
+    assert (claims.start_after("mail"), claims.start_after("reports")) == ((), (queue_position(report),))
 
 
 def test_a_claim_that_took_from_other_queues_too_begins_at_the_head_again():
@@ -238,7 +241,7 @@ def test_a_queue_is_claimed_from_its_head_again_after_a_while(took, seconds):
     assert claims.start_after() == ()
     [job] = claims.bring(0)
     claims.now += MIN_HINT_SECONDS / 2
-    assert claims.start_after() == (place(job),)
+    assert claims.start_after() == (queue_position(job),)
 
 
 # The driver's use of it.
@@ -270,7 +273,7 @@ def ahead_of_the_slots(count=10, concurrency=2, room=8, jobs=None, **options):
     return bench, jobs
 
 
-def withdrawn(bench, *jobs):
+def answer_withdraw(bench, *jobs):
     """Answer a Withdraw: these had not begun."""
     reports = [make_report(job, Released())._replace(started_after=None) for job in jobs]
     return bench.feed(Withdrawn(bench.now, reports))
@@ -429,7 +432,7 @@ def test_what_waits_too_long_is_handed_back_and_claimed_ahead_no_more():
 
     assert bench.now == pytest.approx(began + MAX_PREFETCH_WAIT_SECONDS)
     assert command.keys == {job.key for job in jobs}
-    settle = only_command(withdrawn(bench, *jobs[2:]), Settle)
+    settle = only_command(answer_withdraw(bench, *jobs[2:]), Settle)
     assert [each.job for each in settle.reports] == jobs[2:]
     assert bench.driver._prefetch.prefetch_limit == 0
 
@@ -471,7 +474,7 @@ def test_a_stop_hands_back_at_once_what_waits_and_starts_nothing_more():
 
     assert only_command(bench.stop(), Withdraw).keys == {job.key for job in jobs}
 
-    settle = only_command(withdrawn(bench, *jobs[2:]), Settle)
+    settle = only_command(answer_withdraw(bench, *jobs[2:]), Settle)
     assert {each.outcome for each in settle.reports} == {Released()}
     bench.settled()
     bench.finished(*jobs[:2])
@@ -481,7 +484,7 @@ def test_a_stop_hands_back_at_once_what_waits_and_starts_nothing_more():
 def test_a_withdrawal_that_finds_everything_begun_is_no_matter():
     bench, jobs = ahead_of_the_slots(count=3)
     bench.stop()
-    withdrawn(bench)
+    answer_withdraw(bench)
     bench.finished(*jobs)
 
     assert commands_of_kind(bench.settled(), Exit) == [Exit(())]
@@ -497,7 +500,7 @@ def test_a_pause_hands_back_what_waits_of_its_queue():
     command = only_command(bench.paused("reports"), Withdraw)
 
     assert command.keys == {job.key for job in jobs[5:]}
-    assert commands_of_kind(withdrawn(bench, *jobs[5:]), Withdraw) == []
+    assert commands_of_kind(answer_withdraw(bench, *jobs[5:]), Withdraw) == []
     assert bench.driver._prefetch.prefetch_limit == 8, "nothing was wrong about the guess"
 
 
@@ -557,7 +560,7 @@ def test_nothing_is_claimed_while_something_is_taken_back():
     commands += bench.woken("mail") + bench.tick(LINGER_SECONDS)
     assert commands_of_kind(commands, Claim) + commands_of_kind(commands, Scan) == []
 
-    assert {Claim, Scan} & {type(command) for command in withdrawn(bench, *jobs[5:])}
+    assert {Claim, Scan} & {type(command) for command in answer_withdraw(bench, *jobs[5:])}
 
 
 def test_there_is_one_withdrawal_at_a_time():
@@ -577,7 +580,7 @@ def test_a_withdrawal_begins_at_every_queues_head_again():
     assert bench.driver._watermarks.start_after("mail", bench.now) != ()
     bench.until(Withdraw, within=1.0)
 
-    withdrawn(bench, *jobs[2:])
+    answer_withdraw(bench, *jobs[2:])
 
     assert bench.driver._watermarks.start_after("mail", bench.now) == ()
 
@@ -613,7 +616,7 @@ def test_jobs_handed_back_unbegun_do_not_count_for_max_jobs():
     assert bench.driver.has_reached_max_jobs(), "ten here, and one before"
     bench.until(Withdraw, within=1.0)
 
-    withdrawn(bench, *jobs[2:])
+    answer_withdraw(bench, *jobs[2:])
     assert not bench.driver.has_reached_max_jobs()
     bench.settled()
     commands = bench.finished(*jobs[:2])

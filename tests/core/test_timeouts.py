@@ -30,7 +30,7 @@ from tests.core.driver_harness import DriverHarness, commands_of_kind, make_repo
 TIMEOUT = 30.0
 
 
-def begun(bench, count=1, timeout=TIMEOUT, **changes):
+def start_jobs(bench, count=1, timeout=TIMEOUT, **changes):
     """Start jobs whose handlers have begun, with a timeout."""
     jobs = bench.running(count, **changes)
     for job in jobs:
@@ -38,7 +38,7 @@ def begun(bench, count=1, timeout=TIMEOUT, **changes):
     return jobs
 
 
-def claiming(bench):
+def advance_to_claim(bench):
     """Let time pass until there is a claim under way, and return it."""
     for _ in range(20):
         for command in bench.open:
@@ -51,9 +51,9 @@ def claiming(bench):
     raise AssertionError(f"nothing is claimed: {bench.open}")
 
 
-def overdue(bench, count=1):
+def run_until_overdue(bench, count=1):
     """Let jobs run until each is reported for not having stopped."""
-    jobs = begun(bench, count)
+    jobs = start_jobs(bench, count)
     bench.tick(TIMEOUT)
     commands = bench.tick(TIMEOUT_GRACE)
     assert len(commands_of_kind(commands, ReportOverdue)) == count
@@ -62,7 +62,7 @@ def overdue(bench, count=1):
 
 def test_a_handler_is_told_once_when_its_time_is_over():
     bench = DriverHarness()
-    [job] = begun(bench)
+    [job] = start_jobs(bench)
 
     assert commands_of_kind(bench.tick(TIMEOUT - 0.001), StopHandler) == []
     assert commands_of_kind(bench.tick(0.001), StopHandler) == [StopHandler(job.key, StopReason.TIMEOUT)]
@@ -71,7 +71,7 @@ def test_a_handler_is_told_once_when_its_time_is_over():
 
 def test_the_worker_wakes_up_for_it():
     bench = DriverHarness(poll=1000.0)
-    [job] = begun(bench)
+    [job] = start_jobs(bench)
     began_at = bench.now
 
     assert bench.until(StopHandler, within=60) == StopHandler(job.key, StopReason.TIMEOUT)
@@ -82,7 +82,7 @@ def test_the_worker_wakes_up_for_it():
 
 def test_a_database_in_trouble_keeps_no_time_out_waiting():
     bench = DriverHarness()
-    [job] = begun(bench, timeout=0.1)
+    [job] = start_jobs(bench, timeout=0.1)
     bench.woken("mail")
     bench.tick(0.03)
     bench.failed(Claim)
@@ -112,7 +112,7 @@ def test_without_a_time_out_nothing_is_told():
 
 def test_who_stops_in_time_reports_by_himself():
     bench = DriverHarness()
-    [job] = begun(bench)
+    [job] = start_jobs(bench)
     bench.tick(TIMEOUT)
     bench.tick(TIMEOUT_GRACE - 1)
 
@@ -147,7 +147,7 @@ def test_who_does_not_stop_is_reported_once():
 
 def test_its_lease_is_kept_until_the_report_is_written():
     bench = DriverHarness()
-    [job] = overdue(bench)
+    [job] = run_until_overdue(bench)
     assert bench.driver.attempts_to_renew() == [job.key]
 
     bench.settled()
@@ -156,19 +156,19 @@ def test_its_lease_is_kept_until_the_report_is_written():
 
 def test_its_slot_is_kept_until_it_ends():
     bench = DriverHarness(concurrency=4)
-    [job] = overdue(bench)
+    [job] = run_until_overdue(bench)
     bench.settled()
-    assert claiming(bench).limit == 3
+    assert advance_to_claim(bench).limit == 3
     bench.claimed(3)
 
     bench.finished(job)
 
-    assert claiming(bench).limit == 1
+    assert advance_to_claim(bench).limit == 1
 
 
 def test_its_late_result_is_dropped():
     bench = DriverHarness()
-    [job] = overdue(bench)
+    [job] = run_until_overdue(bench)
     bench.settled()
 
     assert commands_of_kind(bench.finished(job), Settle) == []
@@ -178,7 +178,7 @@ def test_its_late_result_is_dropped():
 def test_its_late_result_is_dropped_also_before_the_report_is_written():
     """What was decided stays decided, however long the database takes."""
     bench = DriverHarness()
-    [job] = overdue(bench)
+    [job] = run_until_overdue(bench)
     bench.failed(Settle)
 
     bench.finished(job)
@@ -190,7 +190,7 @@ def test_its_late_result_is_dropped_also_before_the_report_is_written():
 
 def test_a_locked_row_is_tried_again():
     bench = DriverHarness()
-    overdue(bench)
+    run_until_overdue(bench)
     bench.settled(job_1=SettleVerdict.LOCKED)
 
     assert isinstance(bench.until(Settle, within=1).reports[0].outcome, TimedOut)
@@ -199,7 +199,7 @@ def test_a_locked_row_is_tried_again():
 def test_a_completed_block_ends_the_time_out():
     """G7: the code behind it runs under no lease, and for as long as it likes."""
     bench = DriverHarness()
-    [job] = begun(bench)
+    [job] = start_jobs(bench)
     bench.feed(AtomicCommitted(bench.now, job.key))
 
     bench.tick(TIMEOUT)
@@ -219,7 +219,7 @@ def late_success(bench, job):
 def test_a_success_that_came_first_withdraws_a_report_that_waits(kind):
     """G7: on SQLite the report cannot be written while the atomic job has the database to itself."""
     bench = DriverHarness()
-    [job] = overdue(bench)
+    [job] = run_until_overdue(bench)
     bench.failed(Settle)
 
     list(late_success(bench, job))[kind]()
@@ -232,7 +232,7 @@ def test_a_success_that_came_first_withdraws_a_report_that_waits(kind):
 @pytest.mark.parametrize("kind", [0, 1], ids=["block", "end"])
 def test_a_report_under_way_gets_its_verdict_from_the_fence(kind):
     bench = DriverHarness()
-    [job] = overdue(bench)
+    [job] = run_until_overdue(bench)
 
     list(late_success(bench, job))[kind]()
     bench.settled(job_1=SettleVerdict.STALE)
@@ -245,7 +245,7 @@ def test_a_report_under_way_gets_its_verdict_from_the_fence(kind):
 def test_a_lost_lease_does_not_end_the_time_out():
     """The slot is as stuck as any other."""
     bench = DriverHarness(concurrency=1)
-    [job] = begun(bench)
+    [job] = start_jobs(bench)
     bench.renewed({job: Renewal.LOST})
     bench.tick(TIMEOUT)
 
@@ -257,16 +257,16 @@ def test_a_lost_lease_does_not_end_the_time_out():
 
 def test_half_of_the_slots_are_not_too_many():
     bench = DriverHarness(concurrency=4)
-    overdue(bench, 2)
+    run_until_overdue(bench, 2)
     bench.settled()
 
-    assert claiming(bench).limit == 2
+    assert advance_to_claim(bench).limit == 2
 
 
 def test_more_than_half_of_the_slots_end_the_worker():
     bench = DriverHarness(concurrency=4, shutdown_timeout=25.0)
-    stuck = begun(bench, 3, lease_seconds=3600.0)
-    claiming(bench)
+    stuck = start_jobs(bench, 3, lease_seconds=3600.0)
+    advance_to_claim(bench)
     well = only_command(
         bench.claimed([job._replace(lease_seconds=3600.0) for job in bench.new_jobs(1)]), Start
     ).job
@@ -287,15 +287,15 @@ def test_more_than_half_of_the_slots_end_the_worker():
 
 def test_it_ends_at_once_when_nothing_else_runs():
     bench = DriverHarness(concurrency=1)
-    [job] = overdue(bench)
+    [job] = run_until_overdue(bench)
 
     assert only_command(bench.settled(), Exit).stuck == (job,)
 
 
 def test_a_claim_under_way_goes_back():
     bench = DriverHarness(concurrency=3)
-    begun(bench, 2)
-    claiming(bench)
+    start_jobs(bench, 2)
+    advance_to_claim(bench)
     bench.tick(TIMEOUT)
     bench.tick(TIMEOUT_GRACE)
 
@@ -308,10 +308,10 @@ def test_overdue_handlers_hold_up_no_end():
     """Neither `--drain` nor a stop waits for code that may never end and changes nothing any more."""
     for options in ({"drain": True}, {"max_jobs": 1}):
         bench = DriverHarness(concurrency=4, **options)
-        [job] = overdue(bench)
+        [job] = run_until_overdue(bench)
         commands = bench.settled()
         if "drain" in options:
-            claiming(bench)
+            advance_to_claim(bench)
             bench.claimed(0)
             bench.until(Scan, within=1)
             commands = bench.scanned()
@@ -320,7 +320,7 @@ def test_overdue_handlers_hold_up_no_end():
 
 def test_a_stop_with_an_overdue_handler_ends_at_once():
     bench = DriverHarness(concurrency=4)
-    [job] = overdue(bench)
+    [job] = run_until_overdue(bench)
     bench.settled()
 
     assert only_command(bench.stop(), Exit).stuck == (job,)
@@ -329,7 +329,7 @@ def test_a_stop_with_an_overdue_handler_ends_at_once():
 def test_who_was_told_of_a_shutdown_is_told_of_no_time_out():
     """G11: who stops for a shutdown has not failed."""
     bench = DriverHarness(shutdown_timeout=1.0)
-    begun(bench, timeout=2.0)
+    start_jobs(bench, timeout=2.0)
     bench.stop()
 
     assert only_command(bench.tick(1.0), StopHandler).reason is StopReason.SHUTDOWN
@@ -366,11 +366,11 @@ def test_a_draining_worker_goes_on_after_expired_jobs():
 def test_a_report_that_could_not_be_written_and_need_not_be_stops_no_claim(how):
     """The handler's own success came in between: there is nothing left that must be written first."""
     bench = DriverHarness()
-    [job] = overdue(bench)
+    [job] = run_until_overdue(bench)
     bench.failed(Settle)
     if how == "completed":
         bench.feed(AtomicCommitted(bench.now, job.key))
     else:
         bench.feed(Finished(bench.now, [make_report(job)._replace(settled=True)]))
 
-    claiming(bench)
+    advance_to_claim(bench)

@@ -53,7 +53,7 @@ def test_a_test_without_its_guarantee_ends_the_collection(marks, message):
         guarantee_of(item)
 
 
-def told(when: str, outcome: str, guarantee: str) -> SimpleNamespace:
+def phase_report(when: str, outcome: str, guarantee: str) -> SimpleNamespace:
     """Return what pytest reports of one phase of a test."""
     return SimpleNamespace(when=when, passed=outcome == "passed", user_properties=[("guarantee", guarantee)])
 
@@ -61,17 +61,17 @@ def told(when: str, outcome: str, guarantee: str) -> SimpleNamespace:
 @pytest.mark.parametrize(
     ("report", "skipped_for", "holds"),
     [
-        (told("call", "passed", "G4"), None, True),
-        (told("call", "failed", "G4"), None, False),
-        (told("setup", "passed", "G4"), None, False),
-        (told("setup", "skipped", "G4"), "needs row_locks", False),
+        (phase_report("call", "passed", "G4"), None, True),
+        (phase_report("call", "failed", "G4"), None, False),
+        (phase_report("setup", "passed", "G4"), None, False),
+        (phase_report("setup", "skipped", "G4"), "needs row_locks", False),
     ],
     ids=["passed", "failed", "only set up", "skipped"],
 )
 def test_a_guarantee_needs_a_test_that_passed(report, skipped_for, holds):
     run = guarantee_counts.GuaranteeCounts()
     for name in set(GUARANTEE_NAMES) - {"G4"}:
-        run.add(told("call", "passed", name), None)
+        run.add(phase_report("call", "passed", name), None)
     run.add(report, skipped_for)
 
     found = list(problems(run.content(), "sqlite"))

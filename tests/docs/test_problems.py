@@ -14,7 +14,7 @@ from tests.docs.code_blocks import DOCS, ROOT
 PAGE = (DOCS / "problems.md").read_text()
 
 
-def in_code(pattern: str, files: str = "**/*.py") -> set[str]:
+def find_in_source(pattern: str, files: str = "**/*.py") -> set[str]:
     """Return what a pattern finds in the package's source."""
     sources = (ROOT / "django_backwave").glob(files)
     return {found for source in sources for found in re.findall(pattern, source.read_text())}
@@ -28,7 +28,7 @@ def ids(text: str) -> list[str]:
     return re.findall(r"`([^`]+)`", text)
 
 
-def entries(heading: str) -> list[str]:
+def documented_ids(heading: str) -> list[str]:
     """Return the ids with which the items of a section's lists begin, sorted, and with any repeats."""
     return sorted(ids(" ".join(re.findall(r"^- ((?:`[^`]+`(?:, )?)+):", section(heading), re.MULTILINE))))
 
@@ -45,17 +45,17 @@ def test_every_rule_has_its_row_with_the_doctors_name_and_its_threshold() -> Non
         name: ([rule.check] if rule.check else [], spelt.get(rule.threshold, [rule.threshold]))
         for name, rule in RULES.items()
     }
-    [away] = in_code(r'rule or "([a-z-]+)"', "alerts/*.py")
+    [away] = find_in_source(r'rule or "([a-z-]+)"', "alerts/*.py")
 
     assert rules() == expected | {away: (["other-databases"], [])}
 
 
 def test_every_code_of_why_has_its_entry() -> None:
-    assert entries("Why a job waits") == sorted({key.partition("/")[0] for key in REASON_TEMPLATES})
+    assert documented_ids("Why a job waits") == sorted({key.partition("/")[0] for key in REASON_TEMPLATES})
 
 
 def test_every_system_check_has_its_entry() -> None:
-    assert entries("System checks") == sorted(in_code(r'"(django_backwave\.[EW]\d+)"'))
+    assert documented_ids("System checks") == sorted(find_in_source(r'"(django_backwave\.[EW]\d+)"'))
 
 
 def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
@@ -64,30 +64,30 @@ def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
         for group in all_check_groups(None, [], CheckLimits(), "default", None)
         for check in group.checks
     }
-    checks |= in_code(r'Group\(\("([a-z-]+)",\)', "monitoring/doctor.py")
-    checks |= in_code(r'_result\("([a-z-]+)"', "monitoring/bridge_checks.py")
+    checks |= find_in_source(r'Group\(\("([a-z-]+)",\)', "monitoring/doctor.py")
+    checks |= find_in_source(r'_result\("([a-z-]+)"', "monitoring/bridge_checks.py")
     of_rules = {check for names, _ in rules().values() for check in names}
 
-    assert entries("The doctor") == sorted(checks - of_rules)
+    assert documented_ids("The doctor") == sorted(checks - of_rules)
 
 
 def test_every_log_line_has_its_entry() -> None:
     actions = (
-        in_code(r'"action=(\w+)')
-        | in_code(r'LimitOverrideWarning\(\s*"(\w+)"', "operations/*.py")
+        find_in_source(r'"action=(\w+)')
+        | find_in_source(r'LimitOverrideWarning\(\s*"(\w+)"', "operations/*.py")
         | {IMPOSSIBLE_TENANT}
     )
 
-    assert entries("Log lines") == sorted(f"action={action}" for action in actions)
+    assert documented_ids("Log lines") == sorted(f"action={action}" for action in actions)
 
 
 def test_every_note_of_a_log_line_is_explained() -> None:
-    notes = in_code(r' (note=\w+)"')
+    notes = find_in_source(r' (note=\w+)"')
 
     assert set(re.findall(r"`(note=\w+)`", PAGE)) == notes
 
 
 def test_every_likely_mistake_has_its_entry() -> None:
-    kinds = in_code(r'\b(?:mistakes\.warn|mistakes\.log|_warn_or_raise_invalid_shard)\(\s*"(\w+)"')
+    kinds = find_in_source(r'\b(?:mistakes\.warn|mistakes\.log|_warn_or_raise_invalid_shard)\(\s*"(\w+)"')
 
-    assert entries("Likely mistakes") == sorted(f"kind={kind}" for kind in kinds)
+    assert documented_ids("Likely mistakes") == sorted(f"kind={kind}" for kind in kinds)

@@ -16,7 +16,7 @@ NAME = "shop.jobs.send_receipt"
 def anything(): ...
 
 
-def store(**columns):
+def store_job(**columns):
     if columns.get("state") == JobState.RUNNING:
         columns |= {"worker": "a worker", "attempt": 1, "lease_expires_at": timezone.now()}
     Job.objects.filter(pk=anything.enqueue().id).update(**columns)
@@ -34,17 +34,17 @@ def answer(word):
 
 @pytest.mark.parametrize("state", JobState, ids=lambda state: state.label)
 def test_a_handler_is_needed_while_a_job_of_its_name_is_unfinished(state):
-    store(name="shop.jobs.another")
-    store(name=NAME, state=state.value)
+    store_job(name="shop.jobs.another")
+    store_job(name=NAME, state=state.value)
 
     assert answer("state__in") == (not state.is_terminal)
 
 
 @pytest.mark.parametrize("state", JobState, ids=lambda state: state.label)
 def test_a_schema_is_needed_while_any_job_of_its_name_has_it(state):
-    store(name="shop.jobs.another", schema="receipt/1")
-    store(name=NAME, schema="receipt/2")
+    store_job(name="shop.jobs.another", schema="receipt/1")
+    store_job(name=NAME, schema="receipt/2")
     assert answer("schema=") is False
 
-    store(name=NAME, schema="receipt/1", state=state.value)
+    store_job(name=NAME, schema="receipt/1", state=state.value)
     assert answer("schema=") is True

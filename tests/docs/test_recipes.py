@@ -65,7 +65,7 @@ pytestmark = [
 
 
 @pytest.fixture
-def recipe(empty_registries):
+def load_recipe(empty_registries):
     def exec_module(title, **given):  # by this name `schedule()` knows an import
         names = {"__name__": "shop.jobs", "transaction": transaction, "timezone": timezone, **given}
         names |= {each.__name__: each for each in GIVEN} | {name: Mock() for name in CLIENTS + HELPERS}
@@ -92,8 +92,8 @@ def test_each_linked_recipe_has_a_test():
     assert [title for title in titles if name_of_test(title) not in globals()] == []
 
 
-def test_charge_an_order_once(recipe):
-    shop = recipe("Charge an order once")
+def test_charge_an_order_once(load_recipe):
+    shop = load_recipe("Charge an order once")
     shop.gateway.charge.side_effect = [ConnectionError, "ch_1"]
     results = [shop.charge.enqueue(7, 1999) for _ in range(2)]
 
@@ -103,8 +103,8 @@ def test_charge_an_order_once(recipe):
     assert (first, [each.wait(0) for each in results]) == (second, ["ch_1", "ch_1"])
 
 
-def test_a_declined_payment_is_not_repeated_and_the_next_one_is_charged(recipe):
-    shop = recipe("Charge an order once")
+def test_a_declined_payment_is_not_repeated_and_the_next_one_is_charged(load_recipe):
+    shop = load_recipe("Charge an order once")
     shop.gateway.charge.side_effect = [CardDeclined, "ch_2"]
     for payment_id in (1, 1, 2, 2):
         result = shop.charge.enqueue(payment_id, 1999)
@@ -132,17 +132,17 @@ def stock_model():
         editor.delete_model(Stock)
 
 
-def test_write_to_the_database_exactly_once(recipe, stock_model):
+def test_write_to_the_database_exactly_once(load_recipe, stock_model):
     stock_model.objects.create(item="tea", pieces=100)
-    recipe("Write to the database exactly once", Stock=stock_model).take_from_stock.enqueue("tea", 30)
+    load_recipe("Write to the database exactly once", Stock=stock_model).take_from_stock.enqueue("tea", 30)
 
     run_jobs()
 
     assert stock_model.objects.get().pieces == 70
 
 
-def test_a_nightly_report(recipe):
-    shop = recipe("A nightly report")
+def test_a_nightly_report(load_recipe):
+    shop = load_recipe("A nightly report")
     with virtual_clock(datetime(2027, 3, 27, 12, tzinfo=UTC)):
         run_schedules("shop.jobs.build_report", until=timedelta(days=2))
         run_jobs()
@@ -150,8 +150,8 @@ def test_a_nightly_report(recipe):
     assert shop.reports.build.call_args_list == [call(date(2027, 3, 27)), call(date(2027, 3, 28))]
 
 
-def test_run_now_shares_the_key_of_that_night(recipe):
-    shop, name = recipe("A nightly report"), "shop.jobs.build_report"
+def test_run_now_shares_the_key_of_that_night(load_recipe):
+    shop, name = load_recipe("A nightly report"), "shop.jobs.build_report"
     with virtual_clock(datetime(2027, 3, 1, 12, tzinfo=UTC)):
         run_schedules(name, until=timedelta(days=1), run=True)
         assert not schedules.run_now(name).created
@@ -162,8 +162,8 @@ def test_run_now_shares_the_key_of_that_night(recipe):
     assert shop.reports.build.call_args_list == [call(date(2027, 3, 1)), call(date(2027, 3, 2))]
 
 
-def test_an_api_with_a_rate_limit(recipe):
-    shop = recipe("An API with a rate limit")
+def test_an_api_with_a_rate_limit(load_recipe):
+    shop = load_recipe("An API with a rate limit")
     refused = Mock(status_code=429, headers={"Retry-After": "120"})
     shop.requests.get.side_effect = [refused, Mock(status_code=200), Mock(status_code=200)]
     with virtual_clock():
@@ -175,16 +175,16 @@ def test_an_api_with_a_rate_limit(recipe):
         assert [each.outcome for each in run_jobs(until=timedelta(seconds=20))] == ["succeeded"] * 2
 
 
-def test_a_batch_with_a_callback(recipe):
-    result = recipe("A batch with a callback").count_book(["one two", "three"])
+def test_a_batch_with_a_callback(load_recipe):
+    result = load_recipe("A batch with a callback").count_book(["one two", "three"])
 
     run_jobs()
 
     assert result.wait(0) == 3
 
 
-def test_a_dead_lettered_part_holds_the_callback(recipe):
-    result = recipe("A batch with a callback").count_book(["one two", None])
+def test_a_dead_lettered_part_holds_the_callback(load_recipe):
+    result = load_recipe("A batch with a callback").count_book(["one two", None])
 
     run_jobs(until=timedelta(days=1), raise_errors=False)
 
@@ -193,8 +193,8 @@ def test_a_dead_lettered_part_holds_the_callback(recipe):
     assert result.parents().counts() == {JobState.SUCCEEDED: 1, JobState.DEAD_LETTERED: 1}
 
 
-def test_debounce(recipe, monkeypatch):
-    shop = recipe("Debounce")
+def test_debounce(load_recipe, monkeypatch):
+    shop = load_recipe("Debounce")
     with virtual_clock() as clock:
         monkeypatch.setattr(timezone, "now", lambda: clock.now)
         for _ in range(3):
@@ -207,8 +207,8 @@ def test_debounce(recipe, monkeypatch):
     assert shop.search.update.call_args_list == [call(7), call(7)]
 
 
-def test_debounce_cancels_a_job_that_waits_for_a_retry(recipe):
-    shop = recipe("Debounce")
+def test_debounce_cancels_a_job_that_waits_for_a_retry(load_recipe):
+    shop = load_recipe("Debounce")
     shop.search.update.side_effect = [ConnectionError, None, None]
     shop.reindex.using(backoff=Backoff(base=600, cap=600, jitter=0)).enqueue(7)
     run_jobs(raise_errors=False)
@@ -219,15 +219,15 @@ def test_debounce_cancels_a_job_that_waits_for_a_retry(recipe):
 
 
 @pytest.fixture
-def packer(recipe, monkeypatch):
+def progress_recipe(load_recipe, monkeypatch):
     warehouse = SimpleNamespace(items_of=lambda order_id: ["tea", "cup", "pot"], pack=Mock())
     monkeypatch.setitem(sys.modules, "shop.warehouse", warehouse)
-    return recipe("A progress bar")
+    return load_recipe("A progress bar")
 
 
-def test_a_progress_bar(packer):
+def test_a_progress_bar(progress_recipe):
     template = Template(example("progress.md", "{% backwave_progress"))
-    result = packer.pack_parcel.enqueue(7)
+    result = progress_recipe.pack_parcel.enqueue(7)
 
     def shown():
         return template.render(Context({"order": SimpleNamespace(parcel_job=result.id)}))
@@ -236,7 +236,7 @@ def test_a_progress_bar(packer):
     run_jobs()
     result.refresh()
     assert 'data-state="succeeded"' in shown()
-    assert packer.pack.call_args_list == [call("tea"), call("cup"), call("pot")]
+    assert progress_recipe.pack.call_args_list == [call("tea"), call("cup"), call("pot")]
     assert (result.progress.done, result.progress.total) == (3, 3)
 
 
@@ -265,19 +265,22 @@ def run_with_a_failure(moment):
     return [each.outcome for each in run_jobs(until=timedelta(hours=1), raise_errors=False)]
 
 
-def test_a_cancel_stops_the_progress_bar(packer):
-    result = packer.pack_parcel.enqueue(7)
+def test_a_cancel_stops_the_progress_bar(progress_recipe):
+    result = progress_recipe.pack_parcel.enqueue(7)
 
-    assert (run_with_a_cancel(result, packer.pack), packer.pack.call_count) == (["cancelled"], 1)
+    assert (run_with_a_cancel(result, progress_recipe.pack), progress_recipe.pack.call_count) == (
+        ["cancelled"],
+        1,
+    )
 
 
 @pytest.fixture
-def importer(recipe):
+def import_recipe(load_recipe):
     def save_rows(rows):
         for row in rows:
             Account.objects.create(cents=row)
 
-    shop = recipe("A long import")
+    shop = load_recipe("A long import")
     shop.read_rows.return_value = [1, 2, 3, 4, 5]
     shop.save_rows.side_effect = save_rows
     return shop
@@ -287,24 +290,24 @@ def imported():
     return sorted(Account.objects.values_list("cents", flat=True))
 
 
-def test_a_long_import(importer, after_third_row):
-    result = importer.import_file.enqueue(7, chunk_size=2)
+def test_a_long_import(import_recipe, after_third_row):
+    result = import_recipe.import_file.enqueue(7, chunk_size=2)
 
     assert (run_with_a_failure(after_third_row), imported()) == (["failed", "succeeded"], [1, 2, 3, 4, 5])
     result.refresh()
     assert (result.progress.done, result.progress.total) == (5, 5)
 
 
-def test_a_cancelled_import_keeps_its_finished_chunks(importer, after_third_row):
-    result = importer.import_file.enqueue(7, chunk_size=2)
+def test_a_cancelled_import_keeps_its_finished_chunks(import_recipe, after_third_row):
+    result = import_recipe.import_file.enqueue(7, chunk_size=2)
 
     assert (run_with_a_cancel(result, after_third_row), imported()) == (["cancelled"], [1, 2, 3, 4])
 
 
 @pytest.mark.parametrize("read", [UnicodeError, csv.Error, [1] * 2001], ids=["encoding", "syntax", "size"])
-def test_a_bad_file_is_neither_imported_nor_retried(importer, read):
-    importer.read_rows.side_effect = [read]
-    importer.import_file.enqueue(7, chunk_size=2)
+def test_a_bad_file_is_neither_imported_nor_retried(import_recipe, read):
+    import_recipe.read_rows.side_effect = [read]
+    import_recipe.import_file.enqueue(7, chunk_size=2)
 
     [only] = run_jobs(until=timedelta(hours=1))
 
@@ -312,7 +315,7 @@ def test_a_bad_file_is_neither_imported_nor_retried(importer, read):
 
 
 @pytest.fixture
-def meeting(recipe, monkeypatch):
+def meeting_recipe(load_recipe, monkeypatch):
     """Return the recipe with the meeting 7, which begins in ten days; ``day(n)`` is n days from now."""
     with isolate_apps("tests.app"):
 
@@ -328,7 +331,7 @@ def meeting(recipe, monkeypatch):
     start = datetime(2027, 3, 1, 12, 0, 0, 123456, tzinfo=UTC)
     with virtual_clock(start) as clock:
         monkeypatch.setattr(timezone, "now", lambda: clock.now)
-        shop = recipe("A reminder at a date", Meeting=Meeting, day=lambda n: start + timedelta(days=n))
+        shop = load_recipe("A reminder at a date", Meeting=Meeting, day=lambda n: start + timedelta(days=n))
         Meeting.objects.create(pk=7, begins_at=shop.day(10))
         yield shop
     with connection.schema_editor() as editor:
@@ -336,46 +339,46 @@ def meeting(recipe, monkeypatch):
 
 
 @pytest.mark.parametrize("days", [[5], [3, 5], [8, 5], [5, 3, 5]], ids=["set", "later", "earlier", "back"])
-def test_a_reminder_at_a_date(meeting, days):
+def test_a_reminder_at_a_date(meeting_recipe, days):
     for day in days:
-        meeting.set_reminder(7, meeting.day(day))
+        meeting_recipe.set_reminder(7, meeting_recipe.day(day))
 
     for until, calls in ((4.99, []), (5, [call(7)]), (20, [call(7)])):
-        run_jobs(until=meeting.day(until))
-        assert meeting.send_reminder.call_args_list == calls
+        run_jobs(until=meeting_recipe.day(until))
+        assert meeting_recipe.send_reminder.call_args_list == calls
 
 
-def test_a_dropped_reminder_is_not_sent(meeting):
-    meeting.set_reminder(7, meeting.day(5))
-    meeting.set_reminder(7, None)
+def test_a_dropped_reminder_is_not_sent(meeting_recipe):
+    meeting_recipe.set_reminder(7, meeting_recipe.day(5))
+    meeting_recipe.set_reminder(7, None)
 
-    run_jobs(until=meeting.day(20))
+    run_jobs(until=meeting_recipe.day(20))
 
-    meeting.send_reminder.assert_not_called()
-
-
-def test_a_retry_does_not_repeat_a_reminder(meeting):
-    meeting.send_reminder.side_effect = TimeoutError
-    meeting.set_reminder(7, meeting.day(5))
-
-    run_jobs(until=meeting.day(20), raise_errors=False)
-
-    meeting.send_reminder.assert_called_once()
+    meeting_recipe.send_reminder.assert_not_called()
 
 
-def test_a_reminder_is_not_sent_after_the_meeting_has_begun(meeting):
-    meeting.set_reminder(7, meeting.day(5))
+def test_a_retry_does_not_repeat_a_reminder(meeting_recipe):
+    meeting_recipe.send_reminder.side_effect = TimeoutError
+    meeting_recipe.set_reminder(7, meeting_recipe.day(5))
+
+    run_jobs(until=meeting_recipe.day(20), raise_errors=False)
+
+    meeting_recipe.send_reminder.assert_called_once()
+
+
+def test_a_reminder_is_not_sent_after_the_meeting_has_begun(meeting_recipe):
+    meeting_recipe.set_reminder(7, meeting_recipe.day(5))
     [waiting] = enqueued_jobs()
     waiting.cancel()
-    run_jobs(until=meeting.day(11))
+    run_jobs(until=meeting_recipe.day(11))
     operations.requeue([waiting.id])
 
     assert [each.outcome for each in run_jobs()] == ["succeeded"]
-    meeting.send_reminder.assert_not_called()
+    meeting_recipe.send_reminder.assert_not_called()
 
 
-def test_a_webhook_that_comes_twice(recipe, rf):
-    shop = recipe("A webhook that comes twice")
+def test_a_webhook_that_comes_twice(load_recipe, rf):
+    shop = load_recipe("A webhook that comes twice")
     shop.verified_event.return_value = {"id": "evt_1"}
 
     assert [shop.webhook(rf.post("/")).status_code for _ in range(2)] == [204, 204]
@@ -384,8 +387,8 @@ def test_a_webhook_that_comes_twice(recipe, rf):
     assert shop.payments.apply.call_args_list == [call({"id": "evt_1"})]
 
 
-def test_webhooks_in_order(recipe):
-    shop = recipe("Webhooks in order")
+def test_webhooks_in_order(load_recipe):
+    shop = load_recipe("Webhooks in order")
     shop.deliver_webhook.using(run_after=timedelta(minutes=30)).enqueue(1, "paid")
     shop.deliver_webhook.enqueue(1, "shipped")
     shop.deliver_webhook.enqueue(2, "other")
@@ -395,8 +398,8 @@ def test_webhooks_in_order(recipe):
     assert [each.result.args[1] for each in runs] == ["other", "paid", "shipped"]
 
 
-def test_fair_turns_for_tenants(recipe):
-    shop = recipe("Fair turns for tenants")
+def test_fair_turns_for_tenants(load_recipe):
+    shop = load_recipe("Fair turns for tenants")
     for tenant in "aaaaab":
         shop.sync_contact.enqueue(tenant, 7)
 

@@ -45,7 +45,7 @@ OTHER_ENDS = {
 }
 
 
-def labelled():
+def jobs_by_label():
     jobs = Job.objects.filter(name__startswith="tests.kept.").exclude(name__endswith=".alarm")
     return {job.payload["args"][0]: job for job in jobs}
 
@@ -68,21 +68,21 @@ def test_a_released_database_is_migrated_and_its_work_goes_on(release):
             with transaction.atomic():
                 assert not first_time("bank", "payment-7")
         if has_steps := release not in ("0.1.0", "0.2.0"):
-            send_event(labelled()["waits"].pk, "approved", {"by": "ben"})
+            send_event(jobs_by_label()["waits"].pk, "approved", {"by": "ben"})
         if release not in ("0.1.0", "0.2.0", "0.3.0"):
             newer_keys_hold()
             newer_steps_go_on()
         if release not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0"):
-            assert "secret" not in labelled()
+            assert "secret" not in jobs_by_label()
             assert not reset.enqueue("twice", 7).created
-            assert labelled().keys() >= {"outdated", "newest"}
+            assert jobs_by_label().keys() >= {"outdated", "newest"}
 
         runs = run_jobs(until=story.HOUR * 0.6, raise_errors=False)
-        assert labelled()["paused"].job_state is JobState.READY
+        assert jobs_by_label()["paused"].job_state is JobState.READY
         operations.resume(queue="held")
         run_jobs()
 
-        jobs = labelled()
+        jobs = jobs_by_label()
         assert {label: job.job_state for label, job in jobs.items()} == {
             label: OTHER_ENDS.get(label, JobState.SUCCEEDED) for label in jobs
         }
@@ -117,7 +117,7 @@ def errors():
 
 
 def newer_keys_hold():
-    jobs = labelled()
+    jobs = jobs_by_label()
     for number, label in ((1, "replacement"), (2, "done by hand")):
         again = invoice.enqueue("twice", number)
         assert (again.created, again.id) == (False, str(jobs[label].pk))
@@ -133,7 +133,7 @@ def newer_keys_hold():
 
 
 def newer_steps_go_on():
-    waiting, refused = (labelled()[label].pk for label in ("open quote", "refused quote"))
+    waiting, refused = (jobs_by_label()[label].pk for label in ("open quote", "refused quote"))
     kinds = Mark.objects.filter(job_id=refused).values_list("name", "kind")
     assert dict(kinds) == {"/price": "step+", "/yes": "receive+", "/filed": "receive"}
 
@@ -154,8 +154,10 @@ def newer_steps_go_on():
 def newer_work_went_on(runs, clock):
     order = [run.result.args[0] for run in runs]
     assert order.index("parent") < order.index("child") < order.index("clean-up")
-    assert str(labelled()["doomed parent"].pk) in order  # its alarm
-    starts = {label: job.attempts.get().started_at for label, job in labelled().items() if " of 1" in label}
+    assert str(jobs_by_label()["doomed parent"].pk) in order  # its alarm
+    starts = {
+        label: job.attempts.get().started_at for label, job in jobs_by_label().items() if " of 1" in label
+    }
     assert starts["second of 1"] - starts["first of 1"] >= timedelta(seconds=60)
 
     sent = [message.body for run in runs for message in run.messages]
@@ -172,7 +174,7 @@ def sequences_keep_their_order(runs):
     for name in ("customer:7", "customer:8"):
         assert order.index(f"first of {name}") < order.index(f"second of {name}")
 
-    jobs = labelled()
+    jobs = jobs_by_label()
     operations.requeue([jobs["left its sequence"].pk])
     step.using(sequence="customer:9", queue_name="webhooks").enqueue("new in its sequence")
     assert run_jobs(queue="webhooks") == []
@@ -190,11 +192,11 @@ def test_the_sql_for_a_roll_back_makes_waiting_jobs_ready(clock):
     Job.objects.exclude(sequence=None).delete()  # the page says to let them finish first
 
     def made_ready_by(sql):
-        before = labelled()
+        before = jobs_by_label()
         with connection.cursor() as cursor:
             cursor.execute(sql)
         changed = {
-            label: job.job_state for label, job in labelled().items() if job.state != before[label].state
+            label: job.job_state for label, job in jobs_by_label().items() if job.state != before[label].state
         }
         assert set(changed.values()) == {JobState.READY}
         return changed.keys()

@@ -56,7 +56,7 @@ def command(*arguments: str) -> str:
     return out.getvalue()
 
 
-def refused(*arguments: str) -> tuple[list[str], str]:
+def refusal_output(*arguments: str) -> tuple[list[str], str]:
     """Return the lines that a refusal prints, and its last word."""
     lines = StringIO()
     with pytest.raises(CommandError) as caught:
@@ -65,7 +65,7 @@ def refused(*arguments: str) -> tuple[list[str], str]:
     return lines.getvalue().splitlines(), str(caught.value)
 
 
-def entry(**changes) -> ManifestEntry:
+def manifest_entry(**changes) -> ManifestEntry:
     values = {
         "aliases": (),
         "accepts": (),
@@ -120,7 +120,7 @@ class TestWithoutOptions:
 
         monkeypatch.setattr("django_backwave.management.commands.backwave_manifest.discover", discover)
 
-        assert refused() == ([], "The module 'shop.jobs' failed")
+        assert refusal_output() == ([], "The module 'shop.jobs' failed")
 
     def test_both_options_at_once_are_refused(self, tmp_path):
         with pytest.raises(CommandError, match="not allowed with argument"):
@@ -146,7 +146,7 @@ class TestFiles:
         command("--write", str(file))
         job(name="further")(key_of)
 
-        assert refused("--check", str(file)) == (
+        assert refusal_output("--check", str(file)) == (
             [],
             f"{file} is out of date, but shows no harm to stored jobs. "
             f"Run: manage.py backwave_manifest --write {file}",
@@ -158,7 +158,7 @@ class TestFiles:
         monkeypatch.setattr(registry._registry, "_tasks", {})
         job(name="receipt", aliases=["shop.receipt"], queue_name="mail", schema="receipt/3")(receipt)
 
-        lines, last = refused("--check", str(file))
+        lines, last = refusal_output("--check", str(file))
 
         assert [line.partition(".")[0] for line in lines] == [
             "receipt: jobs stored with schema 'receipt/2' are no longer accepted, and would be quarantined",
@@ -176,7 +176,7 @@ class TestFiles:
     def test_a_file_that_is_not_there(self, tmp_path):
         file = tmp_path / FILE
 
-        assert refused("--check", str(file)) == (
+        assert refusal_output("--check", str(file)) == (
             [],
             f"{file} cannot be read: No such file or directory. To create it, run: manage.py "
             f"backwave_manifest --write {file}",
@@ -185,7 +185,10 @@ class TestFiles:
     def test_a_place_that_cannot_be_written(self, tmp_path):
         file = tmp_path / "nowhere" / FILE
 
-        assert refused("--write", str(file)) == ([], f"{file} cannot be written: No such file or directory.")
+        assert refusal_output("--write", str(file)) == (
+            [],
+            f"{file} cannot be written: No such file or directory.",
+        )
 
     @pytest.mark.parametrize(
         ("content", "reason"),
@@ -211,13 +214,13 @@ class TestFiles:
         file = tmp_path / FILE
         if isinstance(content, dict):
             [(name, values)] = content.items()
-            whole = json.loads(manifest.dumps({name: entry()}))
+            whole = json.loads(manifest.dumps({name: manifest_entry()}))
             if isinstance(values, dict) and len(values) == 1 and values != {"queue": "mail"}:
                 values = whole["jobs"][name] | values
             content = json.dumps(whole | {"jobs": {name: values}})
         file.write_bytes(content.encode(errors="surrogateescape"))
 
-        lines, last = refused("--check", str(file))
+        lines, last = refusal_output("--check", str(file))
 
         assert lines == []
         assert last.startswith(f"{file} is not a manifest: ")
@@ -240,17 +243,17 @@ class TestBreaches:
     @pytest.mark.parametrize(
         "after",
         [
-            {"a": entry()},
-            {"a": entry(), "b": entry(signature="()")},
-            {"b": entry(aliases=("a",))},
-            {"a": entry(signature="(order_id, copies=...)")},
-            {"a": entry(schema="a/2", accepts=(None,))},
-            {"a": entry(key="order:{order_id}")},
-            {"a": entry(accepts=("a/2",))},
+            {"a": manifest_entry()},
+            {"a": manifest_entry(), "b": manifest_entry(signature="()")},
+            {"b": manifest_entry(aliases=("a",))},
+            {"a": manifest_entry(signature="(order_id, copies=...)")},
+            {"a": manifest_entry(schema="a/2", accepts=(None,))},
+            {"a": manifest_entry(key="order:{order_id}")},
+            {"a": manifest_entry(accepts=("a/2",))},
         ],
     )
     def test_what_stored_jobs_survive(self, after):
-        assert find_breaking_changes({"a": entry()}, after) == []
+        assert find_breaking_changes({"a": manifest_entry()}, after) == []
 
     @pytest.mark.parametrize(
         ("before", "after", "line"),
@@ -308,13 +311,13 @@ class TestBreaches:
     )
     def test_what_they_do_not(self, before, after, line):
         told = find_breaking_changes(
-            {"a": entry(**before)}, {} if after is None else {"a": entry(**before | after)}
+            {"a": manifest_entry(**before)}, {} if after is None else {"a": manifest_entry(**before | after)}
         )
 
         assert told == [line]
 
     def test_a_new_queue_is_a_new_place_for_keys(self):
-        before, after = entry(key="{order_id}"), entry(key="{order_id}", queue="post")
+        before, after = manifest_entry(key="{order_id}"), manifest_entry(key="{order_id}", queue="post")
 
         assert [line.partition(".")[0] for line in find_breaking_changes({"a": before}, {"a": after})] == [
             "a: the queue changes from 'mail' to 'post'",
@@ -323,24 +326,26 @@ class TestBreaches:
 
     def test_a_signature_counts_only_where_stored_jobs_would_reach_it(self):
         """Jobs of a schema that is gone never run: that is said, and nothing of their arguments."""
-        before = entry(schema="a/1")
-        after = entry(schema="a/2", signature="(other)")
+        before = manifest_entry(schema="a/1")
+        after = manifest_entry(schema="a/2", signature="(other)")
 
         [line] = find_breaking_changes({"a": before}, {"a": after})
 
         assert "schema 'a/1'" in line
 
     def test_each_of_its_names_must_lead_somewhere(self):
-        before = entry(aliases=("b", "c"))
+        before = manifest_entry(aliases=("b", "c"))
 
-        lines = find_breaking_changes({"a": before}, {"new": entry(aliases=("a", "c"))})
+        lines = find_breaking_changes({"a": before}, {"new": manifest_entry(aliases=("a", "c"))})
 
         assert [line.partition(":")[0] for line in lines] == ["b"]
 
     def test_names_that_lead_apart_are_compared_apart(self):
-        before = entry(aliases=("b",))
+        before = manifest_entry(aliases=("b",))
 
-        [line] = find_breaking_changes({"a": before}, {"a": entry(), "b": entry(signature="()")})
+        [line] = find_breaking_changes(
+            {"a": before}, {"a": manifest_entry(), "b": manifest_entry(signature="()")}
+        )
 
         assert line.startswith("b: not every call stored for (order_id) fits ()")
 

@@ -18,7 +18,7 @@ from tests.support.factories import ready_job
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def ended(state: JobState, days: float) -> Job:
+def finished_job(state: JobState, days: float) -> Job:
     """Return a job that ended some days ago, with an attempt."""
     job = ready_job(now=None)
     at = datetime.now(UTC) - timedelta(days=days)
@@ -35,8 +35,12 @@ def prune(*arguments: str) -> str:
 
 def test_the_settings_ages_are_the_defaults(settings):
     settings.BACKWAVE = {"KEEP_DONE": timedelta(days=7), "KEEP_DEAD": None}
-    old = ended(JobState.SUCCEEDED, days=8)
-    kept = [ended(JobState.CANCELLED, days=6), ended(JobState.DEAD_LETTERED, days=400), ready_job(now=None)]
+    old = finished_job(JobState.SUCCEEDED, days=8)
+    kept = [
+        finished_job(JobState.CANCELLED, days=6),
+        finished_job(JobState.DEAD_LETTERED, days=400),
+        ready_job(now=None),
+    ]
 
     assert prune() == "Deleted 1 job."
 
@@ -45,14 +49,14 @@ def test_the_settings_ages_are_the_defaults(settings):
 
 
 def test_ages_may_be_given():
-    ended(JobState.SUCCEEDED, days=2)
-    ended(JobState.QUARANTINED, days=2)
+    finished_job(JobState.SUCCEEDED, days=2)
+    finished_job(JobState.QUARANTINED, days=2)
 
     assert prune("--done-days", "1.125", "--dead-days", "1.5") == "Deleted 2 jobs."
 
 
 def test_a_dry_run_deletes_nothing():
-    ended(JobState.SUCCEEDED, days=8)
+    finished_job(JobState.SUCCEEDED, days=8)
 
     assert prune("--dry-run") == "Would delete 1 job."
     assert Job.objects.count() == 1
@@ -69,7 +73,7 @@ def test_it_goes_on_past_what_must_stay(monkeypatch):
 def test_it_goes_on_until_nothing_old_is_left(monkeypatch):
     monkeypatch.setattr(retention, "prune", partial(retention.prune, limit=2))
     for _ in range(5):
-        ended(JobState.SUCCEEDED, days=8)
+        finished_job(JobState.SUCCEEDED, days=8)
 
     assert prune() == "Deleted 5 jobs."
 

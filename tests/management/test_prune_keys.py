@@ -29,7 +29,7 @@ def prune(*arguments: str) -> str:
     return out.getvalue().strip()
 
 
-def left() -> list[str]:
+def remaining_keys() -> list[str]:
     return sorted(Key.objects.values_list("key", flat=True))
 
 
@@ -38,7 +38,7 @@ def test_what_is_over_is_forgotten_with_its_job():
 
     assert prune() == "Deleted 4 jobs. Forgot 2 keys."
 
-    assert left() == ["k0", "k3"]
+    assert remaining_keys() == ["k0", "k3"]
     assert prune() == "Deleted 0 jobs."
 
 
@@ -49,9 +49,9 @@ def test_for_ever_ends_when_nobody_has_asked_in_so_many_days():
 
     assert prune("--keys-idle-for", "9") == "Deleted 3 jobs."
     assert prune("--keys-idle-for", "7.5") == "Deleted 0 jobs. Forgot 1 key."
-    assert left() == ["k1", "k2"]
+    assert remaining_keys() == ["k1", "k2"]
     assert prune("--keys-idle-for", "0") == "Deleted 0 jobs. Forgot 1 key."
-    assert left() == ["k2"]
+    assert remaining_keys() == ["k2"]
 
 
 def test_a_key_with_a_job_is_never_forgotten():
@@ -69,7 +69,7 @@ def test_a_dry_run_counts_keys_of_which_no_job_is_left():
 
     assert prune("--dry-run") == "Would delete 0 jobs. Would forget 1 key."
     assert prune("--dry-run", "--keys-idle-for", "1") == "Would delete 0 jobs. Would forget 2 keys."
-    assert len(left()) == 2
+    assert len(remaining_keys()) == 2
 
 
 def test_slice_by_slice(monkeypatch):

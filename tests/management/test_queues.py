@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 
 
-def printed(*arguments):
+def command_output(*arguments):
     out = StringIO()
     with suppress(SystemExit):
         call_command(*arguments, stdout=out, stderr=out)
@@ -88,7 +88,7 @@ def test_an_excluded_queue_is_left_alone_and_counts_as_unserved():
         wait_until(Worker.objects.exists)
         notified = enqueue("write", os.devnull, "", queue="reports")
         wait_for_state(enqueue("write", os.devnull, "", queue="brand-new"), JobState.SUCCEEDED)
-        status = printed("backwave_status")
+        status = command_output("backwave_status")
 
     assert (reload_job(before).attempt, reload_job(notified).attempt) == (0, 0)
     assert "all except reports" in status
@@ -100,9 +100,9 @@ def test_prune_keeps_to_its_queues():
         echo.using(queue_name=queue, key="k").enqueue(1).cancel()
     Job.objects.update(finished_at=LONG_AGO)
 
-    assert printed("backwave_prune", "--queue=a, b", "--dry-run") == "Would delete 3 jobs.\n"
-    assert printed("backwave_prune", "--queue=a, b") == "Deleted 3 jobs.\n"
-    printed("backwave_prune", "--queue=a", "--keys-idle-for=0")
+    assert command_output("backwave_prune", "--queue=a, b", "--dry-run") == "Would delete 3 jobs.\n"
+    assert command_output("backwave_prune", "--queue=a, b") == "Deleted 3 jobs.\n"
+    command_output("backwave_prune", "--queue=a", "--keys-idle-for=0")
     assert Job.objects.get().queue == "c"
     assert {key.queue for key in Key.objects.all()} == {"b", "a, b", "c"}
 
@@ -114,13 +114,15 @@ def test_a_bound_of_the_status_hides_no_alarm(monkeypatch):
         ready_job(queue=queue, state=JobState.DEAD_LETTERED, finished_at=LONG_AGO)
     ready_job(queue="mail", name="last.in.line", now=None)
 
-    mail = printed("backwave_status").splitlines()[2].split()
+    mail = command_output("backwave_status").splitlines()[2].split()
     assert (mail[:3], mail[-2]) == (["mail", "3+", "3+"], "?")
-    assert "Queue mail: jobs due: 6+." in printed("backwave_status", "--max-due=5")
-    assert "jobs due" not in printed("backwave_status", "--max-due=7")
-    assert "billing: jobs dead-lettered or quarantined: 1." in printed("backwave_status", "--max-dead=0")
-    assert "job name last.in.line" in printed("backwave_status", "--require-served")
+    assert "Queue mail: jobs due: 6+." in command_output("backwave_status", "--max-due=5")
+    assert "jobs due" not in command_output("backwave_status", "--max-due=7")
+    assert "billing: jobs dead-lettered or quarantined: 1." in command_output(
+        "backwave_status", "--max-dead=0"
+    )
+    assert "job name last.in.line" in command_output("backwave_status", "--require-served")
     for more, due, at_least in (([], 3, ["ready", "due"]), (["--exact"], 7, [])):
-        queues = json.loads(printed("backwave_status", "--json", *more))["queues"]
+        queues = json.loads(command_output("backwave_status", "--json", *more))["queues"]
         found = [(each["due"], each["at_least"], each["dead_lettered"]) for each in queues]
         assert found == [(1, [], 1), (due, at_least, 6)]

@@ -13,7 +13,7 @@ from django_backwave.management.project_files import modules_in, project_folders
 from django_backwave.management.reloader import disable_template_cache
 
 
-def make(folder, *names):
+def create_files(folder, *names):
     for name in names:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).touch()
@@ -21,10 +21,10 @@ def make(folder, *names):
 
 
 def test_modules_are_found_at_any_depth_and_in_namespace_packages(tmp_path):
-    files = make(
+    files = create_files(
         tmp_path, "a.py", "b/__init__.py", "b/management/commands/c.py", "b/management/commands/d/e.py"
     )
-    make(tmp_path, ".#a.py", "a copy.py", "b/a.old.py")
+    create_files(tmp_path, ".#a.py", "a copy.py", "b/a.old.py")
     (tmp_path / "b" / "loop").symlink_to(tmp_path)
 
     assert sorted(modules_in([tmp_path, tmp_path / "b"])) == sorted(files)
@@ -45,8 +45,8 @@ def test_modules_are_found_at_any_depth_and_in_namespace_packages(tmp_path):
 def test_other_folders_inside_an_app_are_not_searched(tmp_path, settings, monkeypatch, names):
     monkeypatch.setattr(project_files, "MAX_FOLDER_ENTRIES", 3)
     settings.MEDIA_ROOT = tmp_path / "shop" / "uploads"
-    code = make(tmp_path / "shop", "__init__.py", "a.py", "b.py", "c.py")
-    make(tmp_path / "shop", *names)
+    code = create_files(tmp_path / "shop", "__init__.py", "a.py", "b.py", "c.py")
+    create_files(tmp_path / "shop", *names)
 
     assert sorted(modules_in([tmp_path])) == code
 

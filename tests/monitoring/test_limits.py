@@ -36,7 +36,7 @@ def six_hours_old(concurrency=10):
     register_live_worker(names=NAMES, concurrency=concurrency, limits=[])
 
 
-def said(client):
+def tool_reports(client):
     """Return what each tool makes of it."""
     metrics = scrape_metrics()
     code, status = call_backwave_command("status", "--json", "--max-due-age", "300")[:2]
@@ -66,21 +66,21 @@ LATE = {
 }
 
 
-def series(limit, cause):
+def metric_series(limit, cause):
     return f"limit_oldest_wait_seconds {cause} default {limit} default"
 
 
-def behind(gate):
+def expected_when_behind(gate):
     return {
         "scale by": 0,
-        "waits": [series(gate.partition("/")[0], "full")],
+        "waits": [metric_series(gate.partition("/")[0], "full")],
         "alarm": f"The queue default is behind its limit {gate}, which is full: a job has waited for 6 h.",
         "overview": ["behind limit-full"],
         "doctor": ["behind-limits"],
     }
 
 
-def on_purpose(*waits, **others):
+def expected_when_throttled(*waits, **others):
     return {"scale by": 0, "waits": list(waits), "alarm": "", "overview": [], "doctor": []} | others
 
 
@@ -90,7 +90,7 @@ def test_jobs_that_lack_a_slot_are_late(admin_client, task):
     start_jobs(2)
     six_hours_old(concurrency=2)
     Job.objects.filter(lane__endswith="c").update(due_at=now_plus(-HOURS - 0.001))
-    found = said(admin_client)
+    found = tool_reports(admin_client)
 
     assert (round(found["scale by"]), found["doctor"][0]) == (HOURS, "late-jobs")
     assert (found["overview"][0], found["alarm"].startswith(LATE["alarm"])) == ("late limit-turn", True)
@@ -102,7 +102,7 @@ def test_a_free_limit_that_nobody_fills_is_late(admin_client):
     enqueue_for_tenants(push, "a")
     six_hours_old()
 
-    assert said(admin_client) == LATE
+    assert tool_reports(admin_client) == LATE
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_jobs_behind_a_hung_holder_ask_for_no_workers(admin_client, task, tenant
     start_jobs()
     six_hours_old()
 
-    assert said(admin_client) == behind(gate)
+    assert tool_reports(admin_client) == expected_when_behind(gate)
     assert "behind its limit" in call_backwave_command("status")[1]
     assert re.search("default behind 0", visible_text(admin_client.get(OVERVIEW_URL).text))
 
@@ -125,7 +125,7 @@ def test_the_moment_between_two_holders_asks_for_no_workers(admin_client):
     settle_job(start_jobs()[0])
     six_hours_old()
 
-    assert said(admin_client) == behind("single") | {"overview": ["behind limit-turn"]}
+    assert tool_reports(admin_client) == expected_when_behind("single") | {"overview": ["behind limit-turn"]}
 
 
 def test_a_backlog_in_old_lanes_is_judged_by_its_new_limit(admin_client):
@@ -133,7 +133,7 @@ def test_a_backlog_in_old_lanes_is_judged_by_its_new_limit(admin_client):
     ManualWorker([redefined_task(resize, limit=Limit("new", at_once=1))]).start()
     six_hours_old()
 
-    assert said(admin_client) == behind("new")
+    assert tool_reports(admin_client) == expected_when_behind("new")
 
 
 def test_a_hung_holder_is_found_among_many_lanes(admin_client):
@@ -144,7 +144,7 @@ def test_a_hung_holder_is_found_among_many_lanes(admin_client):
     enqueue_for_tenants(export, range(1, 450))
     enqueue_for_tenants(resize, range(450))
 
-    assert said(admin_client) == behind("export/tenant:0")
+    assert tool_reports(admin_client) == expected_when_behind("export/tenant:0")
 
 
 def test_a_busy_tenant_is_no_alarm_and_hides_no_stuck_one(admin_client, clock):
@@ -160,7 +160,7 @@ def test_a_busy_tenant_is_no_alarm_and_hides_no_stuck_one(admin_client, clock):
     Job.objects.filter(lane__endswith="a").update(progress=progress)
     assert overview_lines(admin_client) == ["behind limit-full"]
     assert "export/tenant:b" in admin_client.get(OVERVIEW_URL).text
-    assert scrape_metrics()[series("export", "full")] == 601
+    assert scrape_metrics()[metric_series("export", "full")] == 601
 
     Job.objects.update(progress=progress)
     assert overview_lines(admin_client) == []
@@ -172,10 +172,10 @@ def test_a_stop_is_shown_like_a_pause(admin_client):
     operations.set_limit("in all", at_once=0)
     six_hours_old()
 
-    expected = on_purpose(
-        series("in all", "stopped"), overview=["paused limit-stopped"], doctor=["stopped-lanes"]
+    expected = expected_when_throttled(
+        metric_series("in all", "stopped"), overview=["paused limit-stopped"], doctor=["stopped-lanes"]
     )
-    assert said(admin_client) == expected
+    assert tool_reports(admin_client) == expected
     assert json.loads(call_backwave_command("status", "--json")[1])["lanes"][0]["limit"] == "in all"
 
 
@@ -184,7 +184,7 @@ def test_a_pace_is_no_alarm(admin_client):
     start_jobs()
     six_hours_old()
 
-    assert said(admin_client) == on_purpose(series("sms", "pace"))
+    assert tool_reports(admin_client) == expected_when_throttled(metric_series("sms", "pace"))
 
 
 def test_a_quick_pace_does_not_hide_that_slots_are_lacking(admin_client):
@@ -192,7 +192,7 @@ def test_a_quick_pace_does_not_hide_that_slots_are_lacking(admin_client):
     start_jobs()
     six_hours_old(concurrency=2)
 
-    assert said(admin_client) == LATE | {"overview": ["late limit-closed"]}
+    assert tool_reports(admin_client) == LATE | {"overview": ["late limit-closed"]}
 
 
 def test_a_closing_that_has_ended_does_not_either(admin_client, clock):
@@ -202,7 +202,7 @@ def test_a_closing_that_has_ended_does_not_either(admin_client, clock):
     clock.advance(seconds=1)
     six_hours_old(concurrency=1)
 
-    assert said(admin_client)["scale by"] == HOURS + 1
+    assert tool_reports(admin_client)["scale by"] == HOURS + 1
 
 
 def test_a_full_limit_without_workers_asks_for_one():
@@ -222,7 +222,7 @@ def test_a_first_job_that_starts_during_the_read_still_counts(monkeypatch):
         limits, "limit_states_for_jobs", lambda *args, **kwargs: start_jobs() and read(*args, **kwargs)
     )
 
-    assert scrape_metrics()[series("single", "full")] == HOURS
+    assert scrape_metrics()[metric_series("single", "full")] == HOURS
 
 
 def test_a_stopped_tenant_is_found_among_many_lanes():
@@ -231,7 +231,7 @@ def test_a_stopped_tenant_is_found_among_many_lanes():
     operations.set_limit("export", each="tenant:0", at_once=0)
     enqueue_for_tenants(export, range(1, 450))
 
-    assert scrape_metrics()[series("export", "stopped")] == HOURS
+    assert scrape_metrics()[metric_series("export", "stopped")] == HOURS
 
 
 def test_a_closing_is_no_alarm(admin_client):
@@ -240,7 +240,7 @@ def test_a_closing_is_no_alarm(admin_client):
     Job.objects.filter(attempt=1).delete()
     six_hours_old()
 
-    assert said(admin_client) == on_purpose(series("single", "closed"))
+    assert tool_reports(admin_client) == expected_when_throttled(metric_series("single", "closed"))
 
 
 @pytest.mark.parametrize("what", [{"queue": "default"}, {"name": "resize"}], ids=["queue", "name"])
@@ -250,4 +250,4 @@ def test_paused_jobs_do_not_count(admin_client, what):
     operations.pause(**what)
     six_hours_old()
 
-    assert said(admin_client) == on_purpose()
+    assert tool_reports(admin_client) == expected_when_throttled()

@@ -40,7 +40,7 @@ def served(db, clock):
     register_live_worker()
 
 
-def section(client, name, query=""):
+def section_text(client, name, query=""):
     return visible_text(
         re.search(f'id="bw-{name}">(.*?)</section>', client.get(OVERVIEW_URL + query).text, re.S)[1]
     )
@@ -51,7 +51,7 @@ def pause(seconds, **what):
     Pause.objects.update(at=now_plus(-seconds))
 
 
-def failing(earlier, lately, done=0, ago=59):
+def tally_failures(earlier, lately, done=0, ago=59):
     settle_reports(make_report(claimed_job(queue="default"), FAILED))
     add_to_tally(earlier, "ValueError", ago=ago), add_to_tally(lately, "ValueError"), add_to_tally(done)
 
@@ -64,7 +64,7 @@ def busy_beside_handed_back(cause):
     )
 
 
-def running(seconds, *, progress=None, usual=None):
+def waiting_and_running_jobs(seconds, *, progress=None, usual=None):
     """A job has waited for ten minutes, and another has run for so long."""
     claimed_job(queue="default"), Job.objects.update(started_at=now_plus(-seconds), timeout_seconds=10**6)
     if progress is not None:
@@ -89,11 +89,11 @@ CASES = {
         ["given-up given-up"],
     ),
     "quarantined": (lambda: ready_job(state=6, finished_at=NOW), ["given-up set-aside"]),
-    "keeps failing": (lambda: failing(9, 1), ["failing retry"]),
-    "one success": (lambda: failing(9, 1, done=1), []),
-    "nine failures": (lambda: failing(8, 1), []),
-    "has only begun to fail": (lambda: failing(99, 1, ago=29), []),
-    "has stopped failing": (lambda: failing(99, 0), []),
+    "keeps failing": (lambda: tally_failures(9, 1), ["failing retry"]),
+    "one success": (lambda: tally_failures(9, 1, done=1), []),
+    "nine failures": (lambda: tally_failures(8, 1), []),
+    "has only begun to fail": (lambda: tally_failures(99, 1, ago=29), []),
+    "has stopped failing": (lambda: tally_failures(99, 0), []),
     "late": (lambda: (ready_job(now=now_plus(-121)), ready_job(priority=5)), ["late behind"]),
     "due for two minutes": (lambda: ready_job(now=now_plus(-120)), []),
     "busy": (lambda: (ready_job(now=now_plus(-3 * 3600)), add_to_tally(1, ago=2)), []),
@@ -111,12 +111,12 @@ CASES = {
         lambda: (ready_job(now=now_plus(-600)), add_to_tally(1, queue="x")),
         ["late not-known"],
     ),
-    "a job has just started": (lambda: running(120), []),
-    "a job runs without a word": (lambda: running(121), ["late not-known"]),
-    "a job reports progress": (lambda: running(9999, progress=120), []),
-    "a job reported progress": (lambda: running(9999, progress=121), ["late not-known"]),
-    "a job takes its usual time": (lambda: running(720, usual=300), []),
-    "a job takes unusually long": (lambda: running(721, usual=300), ["late not-known"]),
+    "a job has just started": (lambda: waiting_and_running_jobs(120), []),
+    "a job runs without a word": (lambda: waiting_and_running_jobs(121), ["late not-known"]),
+    "a job reports progress": (lambda: waiting_and_running_jobs(9999, progress=120), []),
+    "a job reported progress": (lambda: waiting_and_running_jobs(9999, progress=121), ["late not-known"]),
+    "a job takes its usual time": (lambda: waiting_and_running_jobs(720, usual=300), []),
+    "a job takes unusually long": (lambda: waiting_and_running_jobs(721, usual=300), ["late not-known"]),
     "late in a paused queue": (lambda: (ready_job(now=now_plus(-999)), pause(3600, queue="default")), []),
     "late with a paused name": (lambda: (ready_job(now=now_plus(-999)), pause(1, name=JOB_NAME)), []),
     "late behind a paused name": (
@@ -193,7 +193,7 @@ def test_neither_many_queues_nor_dead_letters_hide_a_stuck_queue(superuser):
     ready_job(queue="zz", now=now_plus(-2 * 86400))
 
     assert overview_lines(superuser) == ["given-up given-up"] * 4 + ["late not-known"]
-    assert re.search("last hour zz late 1 oldest 2 d .* and 351 more$", section(superuser, "queues"))
+    assert re.search("last hour zz late 1 oldest 2 d .* and 351 more$", section_text(superuser, "queues"))
 
 
 def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
@@ -215,7 +215,7 @@ def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
     assert shown(follow(html, "Show fewer")) == (5, 12)
 
     monkeypatch.setattr(query_options, "MAX_EXPANDED_ROWS", 11)
-    assert section(superuser, "failures", "?more=failures").endswith("and 1 more · Show fewer")
+    assert section_text(superuser, "failures", "?more=failures").endswith("and 1 more · Show fewer")
 
 
 def test_a_job_and_its_error_have_one_row(superuser):
@@ -237,8 +237,8 @@ def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):
     pause(1, name=JOB_NAME)
 
     assert overview_lines(superuser) == ["given-up given-up", "unserved name-unknown", "paused name-paused"]
-    assert "default 2+" in section(superuser, "queues")
-    assert "2+ Requeue" in section(superuser, "failures")
+    assert "default 2+" in section_text(superuser, "queues")
+    assert "2+ Requeue" in section_text(superuser, "failures")
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
@@ -253,12 +253,15 @@ def test_the_numbers(superuser, settings, use_tz):
         ready_job(now=now_plus(seconds), priority=seconds % 2)
 
     for span, total in (("nonsense", "80"), (" Day", "185"), ("week", "1,185")):
-        assert re.findall(r"(\S+) in total", section(superuser, "work", f"?span={span}")) == [total, "20"]
-    assert "17:29: 80" in section(superuser, "work")
-    assert section(superuser, "queues").endswith(
+        assert re.findall(r"(\S+) in total", section_text(superuser, "work", f"?span={span}")) == [
+            total,
+            "20",
+        ]
+    assert "17:29: 80" in section_text(superuser, "work")
+    assert section_text(superuser, "queues").endswith(
         "default 2 oldest 20 s 3 0 0 0 1 0 0 80 20 ms on average 95 % under 512 ms"
     )
-    assert section(superuser, "failures").endswith(
+    assert section_text(superuser, "failures").endswith(
         "Timeout 100 20 % failed before: 0 % 20 ms before: 20 ms 95 % under 32 ms "
         "20 20 30 min 2026-03-01 17:00:00 0"
     )
@@ -281,7 +284,7 @@ def test_what_fails_or_is_slow_since_the_newest_worker_started(superuser, minute
     add_to_tally(2, "Timeout", name="broken", ago=5)
     tally.roll_up(using="default")
 
-    text = section(superuser, "failures", "?span=start")
+    text = section_text(superuser, "failures", "?span=start")
 
     assert 'href="?span=start"' in superuser.get(OVERVIEW_URL).text
     assert f"{since} Job and error" in text
@@ -295,7 +298,7 @@ def test_a_worker_that_has_just_started_has_the_present_minute(superuser):
     Worker.objects.update(started_at=now_plus(90))
     add_to_tally(7), add_to_tally(100, ago=1)
 
-    assert "7 in total" in section(superuser, "work", "?span=start")
+    assert "7 in total" in section_text(superuser, "work", "?span=start")
 
 
 @pytest.mark.parametrize("name", ["shop.charge", "<script>&\N{HEBREW LETTER ALEF}%s{}"])

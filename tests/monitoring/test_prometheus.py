@@ -28,7 +28,7 @@ pytestmark = [
 
 
 @pytest.fixture
-def ask(live_server, tmp_path, clock):
+def query_prometheus(live_server, tmp_path, clock):
     require_program("prometheus")
     targets = [{"targets": [live_server.url.removeprefix("http://")], "labels": {"pod": pod}} for pod in "ab"]
     scraping = {
@@ -66,7 +66,7 @@ def ask(live_server, tmp_path, clock):
         server.kill()
 
 
-def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask, settings):
+def test_each_panel_has_data_and_each_alert_sees_its_trouble(query_prometheus, settings):
     settings.BACKWAVE |= {"THRESHOLDS": {"max_due_age": 900}}
     (
         register_live_worker(queues=["default"]),
@@ -74,13 +74,15 @@ def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask, settings):
         ready_job(queue="mail", now=now_plus(-999)),
     )
     register_live_worker("gone", now=now_plus(-99)), claimed_job(worker="gone"), add_to_tally(1)
-    wait_until(lambda: ask("backwave_wait_seconds_count") == [1, 1])
+    wait_until(lambda: query_prometheus("backwave_wait_seconds_count") == [1, 1])
     add_to_tally(5), add_to_tally(5, "Timeout")
-    wait_until(lambda: ask("backwave_wait_seconds_count") == [11, 11])
+    wait_until(lambda: query_prometheus("backwave_wait_seconds_count") == [11, 11])
 
     def highest(panel):
         query = panel["targets"][0]["expr"].replace("$queue", ".*").replace("$database", ".*")
-        return wait_until(lambda: max(ask(query), default=0) > 0 and max(ask(query)), what=query)
+        return wait_until(
+            lambda: max(query_prometheus(query), default=0) > 0 and max(query_prometheus(query)), what=query
+        )
 
     (
         enqueue_for_tenants(single, "aa"),
@@ -99,6 +101,6 @@ def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask, settings):
     assert shown["Slots in use"] in (0.5, 1)  # before and after the scrape that sees the limit's job
     dead_letter_id(queue="other"), ready_job(queue="default", now=now_plus(-999))
     wait_until(
-        lambda: len(ask('count by (alertname) (ALERTS{database="default"})')) == 6,
-        what=lambda: ask("count by (alertname) (ALERTS)"),
+        lambda: len(query_prometheus('count by (alertname) (ALERTS{database="default"})')) == 6,
+        what=lambda: query_prometheus("count by (alertname) (ALERTS)"),
     )

@@ -38,7 +38,7 @@ def now():
     return database_clock.read("default")
 
 
-def start(queue, worker=WORKER, **options):
+def start_job(queue, worker=WORKER, **options):
     """Enqueue a job and start it. Return its claim."""
     enqueue_job(**{"queue_name": queue} | options)
     [job] = claim(queue, 1, worker=worker, lease=10**6, using="default", now=now())
@@ -57,7 +57,7 @@ def put_step(job_id, name, *, done):
     assert marks.write_step_mark(step, AttemptKey(job_id, 1), worker=worker, using="default", now=now())
 
 
-def announce(worker=WORKER, **options):
+def announce_worker(worker=WORKER, **options):
     register_live_worker(worker, names=NAMES, now=now(), **options)
 
 
@@ -79,52 +79,52 @@ def alarms(waiting):
 )
 @pytest.mark.parametrize("queue_of_hung", ["mail", "other"])
 def test_a_queue_stands_still_if_most_of_its_slots_do(clock, lively, hung, expected, queue_of_hung):
-    imports = [start("mail") for _ in range(lively)]
+    imports = [start_job("mail") for _ in range(lively)]
     for _ in range(hung):
-        start(queue_of_hung)
+        start_job(queue_of_hung)
     waiting = enqueue_job(queue_name="mail")
-    clock.advance(minutes=10), report_progress(imports), announce(concurrency=lively + hung)
+    clock.advance(minutes=10), report_progress(imports), announce_worker(concurrency=lively + hung)
 
     assert alarms(waiting) == expected
 
 
 @pytest.mark.parametrize(("lively", "expected"), [(1, []), (0, ["late"])])
 def test_silent_jobs_within_their_timeouts_do_not_outvote_one_that_moves(clock, lively, expected):
-    imports = [start("mail") for _ in range(lively)]
-    start("mail", timeout=3600), start("mail", timeout=3600)
+    imports = [start_job("mail") for _ in range(lively)]
+    start_job("mail", timeout=3600), start_job("mail", timeout=3600)
     waiting = enqueue_job(queue_name="mail")
-    clock.advance(minutes=10), report_progress(imports), announce(concurrency=lively + 2)
+    clock.advance(minutes=10), report_progress(imports), announce_worker(concurrency=lively + 2)
 
     assert alarms(waiting) == expected
 
 
 @pytest.mark.parametrize(("timeout", "expected"), [(3600, []), (None, ["behind-key"])])
 def test_a_replacement_may_wait_for_a_silent_job_within_its_timeout(clock, timeout, expected):
-    start("mail", **REPLACING, timeout=timeout)
+    start_job("mail", **REPLACING, timeout=timeout)
     waiting = enqueue_job(**REPLACING)
-    clock.advance(minutes=10), announce()
+    clock.advance(minutes=10), announce_worker()
 
     assert alarms(waiting) == expected
 
 
 def test_jobs_that_hang_on_a_worker_of_other_queues_do_not_count(clock):
-    lively = start("mail")
-    start("other", "second"), start("other", "second")
+    lively = start_job("mail")
+    start_job("other", "second"), start_job("other", "second")
     waiting = enqueue_job(queue_name="mail")
     clock.advance(minutes=10), report_progress([lively])
-    announce(concurrency=1), announce("second", queues=["other"])
+    announce_worker(concurrency=1), announce_worker("second", queues=["other"])
 
     assert alarms(waiting) == []
 
 
 def test_the_alarm_names_a_job_that_hangs_and_not_the_older_one_that_moves(clock):
-    lively = start("mail")
+    lively = start_job("mail")
     clock.advance(minutes=1)
-    hung = start("mail")
+    hung = start_job("mail")
     clock.advance(minutes=1)
-    start("mail")
+    start_job("mail")
     waiting = enqueue_job(queue_name="mail")
-    clock.advance(minutes=10), report_progress([lively]), announce(concurrency=3)
+    clock.advance(minutes=10), report_progress([lively]), announce_worker(concurrency=3)
 
     [concern] = concerns()
     assert f"no progress, the job {hung.job_id} (step) has run longest, for 11 min." in concern.text
@@ -137,7 +137,7 @@ def test_a_limit_stands_still_if_most_of_its_places_do(clock, lively, expected):
     operations.set_limit("single", at_once=3)
     holders = lanes.start_jobs()
     Job.objects.exclude(lease_expires_at=None).update(started_at=now(), lease_expires_at=now() + timedelta(1))
-    clock.advance(minutes=10), report_progress(holders[:lively]), announce(concurrency=10)
+    clock.advance(minutes=10), report_progress(holders[:lively]), announce_worker(concurrency=10)
 
     assert (len(holders), alarms(waiting)) == (3, expected)
 
@@ -154,7 +154,7 @@ def behind_limit():
 def test_a_finished_step_is_progress_and_a_begun_one_is_not(clock, behind_limit):
     running, waiting = behind_limit
     put_step(running, "first", done=True)
-    clock.advance(minutes=10), put_step(running, "second", done=False), announce()
+    clock.advance(minutes=10), put_step(running, "second", done=False), announce_worker()
     assert alarms(waiting) == ["behind-limit"]
 
     put_step(running, "second", done=True)
@@ -167,7 +167,7 @@ def test_an_unreadable_step_hides_no_other(clock, behind_limit):
     put_step(running, "first", done=True)
     with connection.cursor() as cursor:
         cursor.execute(f"UPDATE {Mark._meta.db_table} SET done_at = 'soon'")  # noqa: S608
-    clock.advance(minutes=10), put_step(running, "second", done=True), announce()
+    clock.advance(minutes=10), put_step(running, "second", done=True), announce_worker()
 
     assert alarms(waiting) == []
 
@@ -180,32 +180,32 @@ def key_waits():
 
 
 def test_a_replacement_behind_a_job_that_moves_has_only_max_due_age(clock):
-    older, waiting = start("mail", **REPLACING), enqueue_job(**REPLACING)
-    clock.advance(minutes=10), report_progress([older]), announce()
+    older, waiting = start_job("mail", **REPLACING), enqueue_job(**REPLACING)
+    clock.advance(minutes=10), report_progress([older]), announce_worker()
     assert (alarms(waiting), key_waits()) == ([], [600])
 
-    clock.advance(hours=3), report_progress([older]), announce()
+    clock.advance(hours=3), report_progress([older]), announce_worker()
     assert alarms(waiting) == ["behind-key"]
     assert "s3cret" not in concerns()[0].text
 
 
 def test_a_job_that_moves_does_not_hide_one_of_another_key_that_hangs(clock):
     another = REPLACING | {"key": "another"}
-    lively, _ = start("mail", **another), enqueue_job(**another)
+    lively, _ = start_job("mail", **another), enqueue_job(**another)
     clock.advance(minutes=1)
-    hung, _ = start("mail", **REPLACING), enqueue_job(**REPLACING)
-    clock.advance(minutes=10), report_progress([lively]), announce()
+    hung, _ = start_job("mail", **REPLACING), enqueue_job(**REPLACING)
+    clock.advance(minutes=10), report_progress([lively]), announce_worker()
 
     [concern] = concerns()
     assert f"has waited for 10 min for the job {hung.job_id}" in concern.text
 
 
 def test_a_wait_behind_a_key_hides_only_the_job_that_it_waits_for(clock):
-    start("mail", **REPLACING), enqueue_job(**REPLACING)
-    unrelated = start("mail")
+    start_job("mail", **REPLACING), enqueue_job(**REPLACING)
+    unrelated = start_job("mail")
     Job.objects.filter(pk=unrelated.job_id).update(name="push")
     Job.objects.update(timeout_seconds=None)
-    clock.advance(hours=4), announce(concurrency=10)
+    clock.advance(hours=4), announce_worker(concurrency=10)
 
     assert [(each.rule, each.subject) for each in concerns()] == [
         ("behind-key", "step"),
@@ -215,43 +215,43 @@ def test_a_wait_behind_a_key_hides_only_the_job_that_it_waits_for(clock):
 
 def test_a_wait_behind_a_key_does_not_hide_a_blocked_schedule_of_its_queue(clock):
     replacing = REPLACING | {"queue_name": "default"}
-    start("default", **replacing), enqueue_job(**replacing)
+    start_job("default", **replacing), enqueue_job(**replacing)
     declare_schedule(overlap=False)
     timetable = start_scheduler()
     clock.advance(HOUR), poll_schedules(timetable)
     claim("default", 1, worker=WORKER, lease=10**6, using="default", now=now())
-    clock.advance(2 * HOUR), poll_schedules(timetable), announce(concurrency=10)
+    clock.advance(2 * HOUR), poll_schedules(timetable), announce_worker(concurrency=10)
 
     assert {"behind-key", "schedule-blocked"} <= {each.rule for each in concerns()}
 
 
 def test_replacing_it_again_does_not_restart_the_wait(clock):
-    start("mail", **REPLACING)
+    start_job("mail", **REPLACING)
     for _ in range(10):
         waiting = enqueue_job(**REPLACING)
         clock.advance(minutes=1)
-    announce()
+    announce_worker()
 
     assert (alarms(waiting), key_waits()) == (["behind-key"], [600])
 
 
 def test_a_delayed_replacement_waits_only_from_its_due_time(clock):
-    start("mail", **REPLACING)
+    start_job("mail", **REPLACING)
     waiting = enqueue_job(**REPLACING, run_after=now() + timedelta(minutes=9))
-    clock.advance(minutes=10), announce()
+    clock.advance(minutes=10), announce_worker()
 
     assert (alarms(waiting), key_waits()) == ([], [60])
 
 
 def test_an_expired_replacement_does_not_wait(clock):
-    start("mail", **REPLACING), enqueue_job(**REPLACING, expires=60)
+    start_job("mail", **REPLACING), enqueue_job(**REPLACING, expires=60)
     clock.advance(minutes=10)
 
     assert key_waits() == []
 
 
 def test_a_replacement_also_waits_between_the_attempts_of_a_job_with_children(clock):
-    older = start("mail", **REPLACING)
+    older = start_job("mail", **REPLACING)
     enqueue_job(older.job_id), enqueue_job(**REPLACING), settle_job(older, FAILED), sweep()
     clock.advance(minutes=10)
 
@@ -264,7 +264,7 @@ STRICT = {"queues": ["high", "low"], "strict": True}
 
 
 @pytest.fixture
-def low(clock):
+def job_in_low_queue(clock):
     """Return a job of the queue low that has waited for ten minutes."""
     waiting = enqueue_job(queue_name="low")
     clock.advance(minutes=10)
@@ -275,18 +275,20 @@ def high_moves():
     add_to_tally(1, queue="high", now=now())
 
 
-def test_a_low_queue_waits_for_short_jobs_that_no_lease_shows(low):
-    enqueue_job(queue_name="high"), high_moves(), announce(**STRICT)
+def test_a_low_queue_waits_for_short_jobs_that_no_lease_shows(job_in_low_queue):
+    enqueue_job(queue_name="high"), high_moves(), announce_worker(**STRICT)
 
-    assert alarms(low) == []
-    assert [(each.code, each.values) for each in why(low).reasons] == [("strict-order", {"queue": "high"})]
+    assert alarms(job_in_low_queue) == []
+    assert [(each.code, each.values) for each in why(job_in_low_queue).reasons] == [
+        ("strict-order", {"queue": "high"})
+    ]
 
 
-def test_a_low_queue_keeps_its_max_due_age(low, settings):
+def test_a_low_queue_keeps_its_max_due_age(job_in_low_queue, settings):
     settings.BACKWAVE = settings.BACKWAVE | {"THRESHOLDS": {"queues": {"low": {"max_due_age": 300}}}}
-    enqueue_job(queue_name="high"), high_moves(), announce(**STRICT)
+    enqueue_job(queue_name="high"), high_moves(), announce_worker(**STRICT)
 
-    assert alarms(low) == ["late"]
+    assert alarms(job_in_low_queue) == ["late"]
 
 
 @pytest.mark.parametrize(
@@ -298,28 +300,33 @@ def test_a_low_queue_keeps_its_max_due_age(low, settings):
     ],
     ids=["not strict", "low comes first", "its slot is kept"],
 )
-def test_only_the_order_of_a_strict_worker_excuses_a_wait(low, worker):
-    enqueue_job(queue_name="high"), high_moves(), announce(**worker)
+def test_only_the_order_of_a_strict_worker_excuses_a_wait(job_in_low_queue, worker):
+    enqueue_job(queue_name="high"), high_moves(), announce_worker(**worker)
 
-    assert alarms(low) == ["late"]
-
-
-def test_a_high_queue_without_a_backlog_excuses_nothing(low):
-    high_moves(), announce(**STRICT)
-
-    assert alarms(low) == ["late"]
+    assert alarms(job_in_low_queue) == ["late"]
 
 
-def test_a_high_queue_that_stands_still_excuses_nothing(low):
-    enqueue_job(queue_name="high"), announce(**STRICT)
+def test_a_high_queue_without_a_backlog_excuses_nothing(job_in_low_queue):
+    high_moves(), announce_worker(**STRICT)
 
-    assert alarms(low) == ["late"]
+    assert alarms(job_in_low_queue) == ["late"]
 
 
-def test_a_worker_that_should_take_the_low_queue_is_not_excused_by_a_strict_one(low):
-    enqueue_job(queue_name="high"), high_moves(), announce(**STRICT), announce("second", queues=["low"])
+def test_a_high_queue_that_stands_still_excuses_nothing(job_in_low_queue):
+    enqueue_job(queue_name="high"), announce_worker(**STRICT)
 
-    assert alarms(low) == ["late"]
+    assert alarms(job_in_low_queue) == ["late"]
+
+
+def test_a_worker_that_should_take_the_low_queue_is_not_excused_by_a_strict_one(job_in_low_queue):
+    (
+        enqueue_job(queue_name="high"),
+        high_moves(),
+        announce_worker(**STRICT),
+        announce_worker("second", queues=["low"]),
+    )
+
+    assert alarms(job_in_low_queue) == ["late"]
 
 
 @pytest.mark.parametrize(
@@ -328,16 +335,16 @@ def test_a_worker_that_should_take_the_low_queue_is_not_excused_by_a_strict_one(
 )
 def test_a_strict_worker_that_hangs_is_not_excused_by_a_high_queue_that_moves(clock, queue, hung, expected):
     for _ in range(hung):
-        start(queue)
+        start_job(queue)
     waiting = enqueue_job(queue_name="low")
     clock.advance(minutes=10)
-    enqueue_job(queue_name="high"), high_moves(), announce(**STRICT, concurrency=3)
+    enqueue_job(queue_name="high"), high_moves(), announce_worker(**STRICT, concurrency=3)
 
     assert alarms(waiting) == expected
 
 
 def test_a_strict_worker_still_tells_the_times_of_its_schedules():
-    announce(**STRICT, rules={"code:tick": "0 3 * * * UTC"})
+    announce_worker(**STRICT, rules={"code:tick": "0 3 * * * UTC"})
     worker = Worker.objects.get()
 
     assert (worker.rule_of("code:tick"), worker.queues_before("low")) == ("0 3 * * * UTC", ["high"])

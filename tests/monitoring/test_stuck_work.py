@@ -135,7 +135,7 @@ SLOT_KEPT = "overview doctor"
 KEPT = [HandlerWithoutLease("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
 
 
-def ended(outcome, **options):
+def ended_scenario(outcome, **options):
     def make(scene):
         finish_job(job := enqueue_job(**options), outcome)
         return scene.wait(job)
@@ -242,7 +242,7 @@ def edited(**columns):
     return make
 
 
-def running(lease=10**6, cancel=False, **worker):
+def running_scenario(lease=10**6, cancel=False, **worker):
     def make(scene):
         scene.running(job := enqueue_job(), lease)
         Job.objects.update(started_at=time.read("default"))
@@ -255,7 +255,7 @@ def running(lease=10**6, cancel=False, **worker):
 
 def without_time_out(progress_after=None):
     def make(scene):
-        job = running()(scene)
+        job = running_scenario()(scene)
         at = time.add_seconds(Job.objects.get().started_at, progress_after or 0)
         progress = progress_after and {"done": 1, "total": None, "message": "", "at": at.isoformat()}
         Job.objects.update(timeout_seconds=None, **({"progress": progress} if progress else {}))
@@ -282,7 +282,7 @@ def reports(job):
     Job.objects.filter(pk=job.id).update(progress={"done": 1, "total": None, "message": "", "at": at})
 
 
-def start(scene, job):
+def start_job(scene, job):
     scene.running(job)
     Job.objects.filter(pk=job.id).update(started_at=time.read("default"))
     return job
@@ -290,7 +290,7 @@ def start(scene, job):
 
 def beside_progress(scene):
     """Ten minutes, so that only ``max_standstill`` is exceeded."""
-    lively, *_ = (start(scene, enqueue_job(queue_name="mail")) for _ in range(3))
+    lively, *_ = (start_job(scene, enqueue_job(queue_name="mail")) for _ in range(3))
     Job.objects.update(timeout_seconds=None)
     job = enqueue_job(queue_name="mail")
     scene.clock.advance(minutes=10), reports(lively)
@@ -300,7 +300,7 @@ def beside_progress(scene):
 def replacement(then=lambda: None, **options):
     def make(scene):
         keyed = {"queue_name": "mail", "key": "index", "on_conflict": "replace", "unique_for": "pending"}
-        start(scene, enqueue_job(**keyed))
+        start_job(scene, enqueue_job(**keyed))
         job = enqueue_job(**keyed, **{name: time.read("default") + span for name, span in options.items()})
         then()
         return scene.wait(job)
@@ -308,7 +308,7 @@ def replacement(then=lambda: None, **options):
     return make
 
 
-def in_sequence(then, **of_head):
+def sequence_scenario(then, **of_head):
     def make(scene):
         head = enqueue_job(
             sequence="a", **{name: time.read("default") + span for name, span in of_head.items()}
@@ -322,14 +322,14 @@ def in_sequence(then, **of_head):
 
 def under_strict(scene):
     """Four minutes, which is less than the ``max_due_age`` that health and status are given."""
-    batch, job = start(scene, enqueue_job(queue_name="high")), enqueue_job(queue_name="low")
+    batch, job = start_job(scene, enqueue_job(queue_name="high")), enqueue_job(queue_name="low")
     scene.clock.advance(minutes=4), reports(batch)
     scene.worker = {"queues": ["high", "low"], "strict": True, "concurrency": 1}
     return job
 
 
 def silent(scene):
-    job = running(worker="another")(scene)
+    job = running_scenario(worker="another")(scene)
     register_live_worker(now=time.add_seconds(time.read("default"), -99))
     return job
 
@@ -347,7 +347,7 @@ def failing_between_waits(scene):
     return job
 
 
-def child(what):
+def child_scenario(what):
     def make(scene):
         job = enqueue_job(parent := enqueue_job())
         what(scene, parent)
@@ -361,7 +361,7 @@ def discard_all(_):
     sweep()
 
 
-def in_lane(task, tenants, then=lambda started: None, *, start=True, **worker):
+def lane_scenario(task, tenants, then=lambda started: None, *, start=True, **worker):
     def make(scene):
         *_, last = lanes.enqueue_for_tenants(task, tenants)
         then(lanes.start_jobs(queue="default" if start else "other"))
@@ -380,13 +380,13 @@ def paced(scene):
 
 
 def stopped(scene):
-    job = in_lane(limited.single, "a", start=False)(scene)
+    job = lane_scenario(limited.single, "a", start=False)(scene)
     operations.set_limit("single", at_once=0)
     return job
 
 
 def behind_a_paused_name(scene):
-    job = in_lane(limited.single, "aaa")(scene)
+    job = lane_scenario(limited.single, "aaa")(scene)
     first = Job.objects.filter(state=0).earliest("pk")
     Job.objects.filter(pk=first.pk).update(name="other")
     operations.pause(name="other")
@@ -421,7 +421,7 @@ def undelivered(scene):
     return job
 
 
-def consumer(**doing):
+def consumer_scenario(**doing):
     def make(scene):
         settings.BACKWAVE = settings.BACKWAVE | {"RABBITMQ": {}}
         monkeypatch = scene.fixture("monkeypatch")
@@ -502,11 +502,13 @@ WAYS = {
     "due later": Way(
         lambda scene: scene.wait(enqueue_job(run_after=time.read("default") + LATER)), "", "later", QUIET
     ),
-    "snoozed": Way(ended(Snoozed(10**6)), "", "snoozed", QUIET),
+    "snoozed": Way(ended_scenario(Snoozed(10**6)), "", "snoozed", QUIET),
     "sleeps": Way(in_a_step("sleep"), "", "sleeping", QUIET),
     "awaits an event": Way(in_a_step("receive"), "", "receiving", QUIET),
     "woken, and not taken": Way(in_a_step("receive", event=True), "late", "not-known", clear=cancel),
-    "held back for a step": Way(ended(Unroutable(f"{HELD_BACK_CAUSE}'x'")), "late unroutable", "no-route"),
+    "held back for a step": Way(
+        ended_scenario(Unroutable(f"{HELD_BACK_CAUSE}'x'")), "late unroutable", "no-route"
+    ),
     "retried, between many waits": Way(failing_between_waits, "failing", "retry", FAILING),
     "retried": Way(failing, "failing", "retry", FAILING),
     "due later, unserved": Way(
@@ -537,7 +539,7 @@ WAYS = {
     "unknown name": Way(
         lambda scene: scene.wait(enqueue_job(), names=[]), "late unserved-name", "name-unknown"
     ),
-    "handed back": Way(ended(Unroutable("it does not fit")), "late unroutable", "no-route"),
+    "handed back": Way(ended_scenario(Unroutable("it does not fit")), "late unroutable", "no-route"),
     "handed back again and again": Way(handed_back(), "unroutable", "no-route", clear=cancel),
     "put off again and again": Way(handed_back(outcome=PUT_OFF), "late", "handed-back", clear=cancel),
     "put off, and claimed again": Way(handed_back(Scene.running, PUT_OFF), "late", "handed-back claimed"),
@@ -556,39 +558,47 @@ WAYS = {
     "paused name": Way(paused(name="step"), "paused", "name-paused", PAUSED),
     "behind a paused name": Way(behind_many_paused, "late", "not-known"),
     # Running.
-    "running": Way(running(), "", "running", QUIET),
+    "running": Way(running_scenario(), "", "running", QUIET),
     "hung": Way(without_time_out(), "no-progress", "running no-progress", HUNG),
     "hung after some progress": Way(without_time_out(60), "no-progress", "running no-progress", HUNG),
     "running, with progress": Way(without_time_out(5 * 3600), "", "running", QUIET),
     "running, with steps": Way(with_steps(5 * 3600), "", "running", QUIET),
     "hung after a step": Way(with_steps(60), "no-progress", "running no-progress", HUNG),
-    "asked to stop": Way(running(cancel=True), "", "stopping", QUIET),
+    "asked to stop": Way(running_scenario(cancel=True), "", "stopping", QUIET),
     "silent": Way(
         silent,
         "silent",
         "worker-silent",
         "overview doctor",
     ),
-    "lapsed": Way(running(lease=60, none=True), "lapsed no-worker", "lease-lapsed"),
+    "lapsed": Way(running_scenario(lease=60, none=True), "lapsed no-worker", "lease-lapsed"),
     # Given up, and after others.
-    "dead-lettered": Way(ended(FATAL), "given-up", "given-up", clear=discard_all),
+    "dead-lettered": Way(ended_scenario(FATAL), "given-up", "given-up", clear=discard_all),
     "quarantined": Way(
         edited(state=6), "given-up", "set-aside", clear=lambda job: operations.discard([job.id])
     ),
-    "after a running job": Way(child(Scene.running), "", "after", QUIET),
+    "after a running job": Way(child_scenario(Scene.running), "", "after", QUIET),
     "after a dead job": Way(
-        child(lambda _, job: finish_job(job, FATAL)), "given-up held", "after-dead", clear=discard_all
+        child_scenario(lambda _, job: finish_job(job, FATAL)),
+        "given-up held",
+        "after-dead",
+        clear=discard_all,
     ),
     "after a deleted job": Way(
-        child(lambda _, job: Job.objects.filter(pk=job.id).delete()), "stranded", "after-lost", clear=cancel
+        child_scenario(lambda _, job: Job.objects.filter(pk=job.id).delete()),
+        "stranded",
+        "after-lost",
+        clear=cancel,
     ),
     "after nothing": Way(
-        child(lambda _, job: (Latch.objects.all().delete(), finish_job(job))),
+        child_scenario(lambda _, job: (Latch.objects.all().delete(), finish_job(job))),
         "stranded",
         "waiting",
         clear=cancel,
     ),
-    "never told": Way(child(lambda _, job: job.cancel()), "untold", "after-untold", clear=lambda _: sweep()),
+    "never told": Way(
+        child_scenario(lambda _, job: job.cancel()), "untold", "after-untold", clear=lambda _: sweep()
+    ),
     # Behind an older job of its key.
     "replacement": Way(replacement(), "behind-key", "after behind-key", clear=cancel),
     "replacement, due later": Way(replacement(run_after=LATER), "", "after", QUIET),
@@ -600,22 +610,22 @@ WAYS = {
     ),
     # In a sequence.
     "behind a long job": Way(
-        in_sequence(Scene.running), "behind-sequence", "after behind-sequence", clear=cancel
+        sequence_scenario(Scene.running), "behind-sequence", "after behind-sequence", clear=cancel
     ),
     "behind a job that snoozes": Way(
-        in_sequence(lambda _, head: finish_job(head, Snoozed(10**5))),
+        sequence_scenario(lambda _, head: finish_job(head, Snoozed(10**5))),
         "behind-sequence",
         "after behind-sequence",
     ),
-    "behind a job for later": Way(in_sequence(lambda *_: None, run_after=LATER), "", "after", QUIET),
+    "behind a job for later": Way(sequence_scenario(lambda *_: None, run_after=LATER), "", "after", QUIET),
     "behind a dead letter": Way(
-        in_sequence(lambda _, head: finish_job(head, FATAL)),
+        sequence_scenario(lambda _, head: finish_job(head, FATAL)),
         "given-up held",
         "after-dead",
         clear=lambda job: (job.cancel(), discard_all(job)),
     ),
     "head, never freed": Way(
-        in_sequence(
+        sequence_scenario(
             lambda _, head: Job.objects.filter(pk=head.id).update(state=4, finished_at=head.enqueued_at)
         ),
         "untold",
@@ -623,9 +633,9 @@ WAYS = {
         clear=lambda _: sequences.sweep(),
     ),
     # Under a limit.
-    "turns": Way(in_lane(limited.resize, "a", start=False), "late", "limit-turn late"),
+    "turns": Way(lane_scenario(limited.resize, "a", start=False), "late", "limit-turn late"),
     "hung holder": Way(
-        in_lane(limited.single, "aa"), "behind-limit", "limit-full limit-turn limit-full", clear=cancel
+        lane_scenario(limited.single, "aa"), "behind-limit", "limit-full limit-turn limit-full", clear=cancel
     ),
     "hung holder, and a paused name": Way(
         behind_a_paused_name, "behind-limit", "limit-full limit-turn limit-full"
@@ -634,7 +644,7 @@ WAYS = {
     "pace": Way(paced, "", "limit-closed limit-turn", QUIET),
     "stopped": Way(stopped, "limit-stopped", "limit-stopped limit-turn", STOPPED),
     "closed": Way(
-        in_lane(limited.single, "aa", lambda jobs: settle_job(jobs[0], Snoozed(10**5, closes=True))),
+        lane_scenario(limited.single, "aa", lambda jobs: settle_job(jobs[0], Snoozed(10**5, closes=True))),
         "limit-stopped",
         "limit-closed limit-turn",
         "overview doctor max_paused",
@@ -645,7 +655,7 @@ WAYS = {
         "limit-unknown limit-turn",
     ),
     "unserved lane": Way(
-        in_lane(limited.single, "a", start=False, queues=["other"]),
+        lane_scenario(limited.single, "a", start=False, queues=["other"]),
         "late unserved-lane",
         "queue-unserved limit-turn",
     ),
@@ -654,10 +664,10 @@ WAYS = {
     "no link": Way(unsent(link_away_for=999), "unsent", "snoozed link-away"),
     "stuck sequence": Way(unsent("order-1"), "unsent", "later sequence-stuck"),
     "undelivered": Way(undelivered, "undelivered", "on-its-way snoozed undelivered"),
-    "no consumer": Way(consumer(), "no-consumer", clear=consume),
-    "consumer without RabbitMQ": Way(consumer(queues=[]), "no-consumer"),
-    "hung consumer": Way(consumer(busy_for=6 * 3600), "consumer-stuck", clear=consume),
-    "unacked messages": Way(consumer(unacked=1), "consumer-stuck"),
+    "no consumer": Way(consumer_scenario(), "no-consumer", clear=consume),
+    "consumer without RabbitMQ": Way(consumer_scenario(queues=[]), "no-consumer"),
+    "hung consumer": Way(consumer_scenario(busy_for=6 * 3600), "consumer-stuck", clear=consume),
+    "unacked messages": Way(consumer_scenario(unacked=1), "consumer-stuck"),
     # Schedules.
     "blocked schedule": Way(schedule(hangs), "schedule-blocked", "schedule-blocked claimed schedule-next"),
     "late schedule": Way(

@@ -38,7 +38,7 @@ ONE = TallyKey(MINUTE, JOB_NAME, "default", "succeeded", "", 5), (1, 0.0, 0.0)
 
 
 @pytest.fixture
-def keeper():
+def writer():
     return TallyWriter(SharedConnection("default", lease=60), write_lock=WriteLock("default"), log=Mock())
 
 
@@ -96,7 +96,7 @@ def test_failures_began_after_an_hour_without_one(agos, began):
         (Unroutable(""), None, {"unroutable_since": now_plus(-UNROUTABLE_GRACE)}, ("unroutable", "")),
     ],
 )
-def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row, expected):
+def test_it_counts_what_is_recorded_or_ends_a_job(writer, outcome, started, row, expected):
     job = claimed_job(due_at=now_plus(-3), **row)
     if job.name == "cancel":
         operations.cancel([job.job_id])
@@ -111,8 +111,8 @@ def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row,
         ended_at=1.1,
         claimed_at=worker_clock.monotonic(),
     )
-    keeper.count_settled([(execution, *settle_reports(ended))], grace=UNROUTABLE_GRACE)
-    keeper.write()
+    writer.count_settled([(execution, *settle_reports(ended))], grace=UNROUTABLE_GRACE)
+    writer.write()
     rows = Tally.objects.filter(span=Span.FRESH).values_list("outcome", "error", "minute", "bucket", "waited")
     assert list(rows) == ([(*expected, MINUTE, 7, 3)] if expected else [])
 
@@ -120,33 +120,33 @@ def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row,
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.parametrize("span", [Span.LOCK, Span.FRESH])
-def test_numbers_are_kept_while_a_row_is_locked(keeper, span):
+def test_numbers_are_kept_while_a_row_is_locked(writer, span):
     add_to_tally(1)
-    keeper.add_counts([ONE])
+    writer.add_counts([ONE])
     with second_connection() as other, transaction.atomic(using=other):
         Tally.objects.using(other).select_for_update().get(pk=Tally.objects.get(span=span).pk)
-        assert keeper.write() is (span is Span.LOCK)
+        assert writer.write() is (span is Span.LOCK)
     assert tally_totals() == {DONE: 1}
-    keeper.write()
+    writer.write()
     assert tally_totals() == {DONE: 2}
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_write_whose_answer_was_lost_is_not_repeated(keeper, monkeypatch):
+def test_a_write_whose_answer_was_lost_is_not_repeated(writer, monkeypatch):
     def lose(commit=connection.commit):
         commit()
         raise OperationalError("the connection is gone")
 
     add_to_tally(1)
-    keeper.add_counts([ONE])
+    writer.add_counts([ONE])
     with monkeypatch.context() as patch:
         patch.setattr(connection, "commit", lose)
-        keeper.write()
-    keeper.write()
+        writer.write()
+    writer.write()
     assert tally_totals() == {DONE: 2}
 
 
-def test_neighbours_in_a_batch_are_told_apart(keeper):
+def test_neighbours_in_a_batch_are_told_apart(writer):
     ends = []
     for name, queue, wait in ("aq1", "aq2", "bq4", "ar8"):
         job = claimed_job(name=name, queue=queue, due_at=now_plus(-int(wait)))
@@ -162,8 +162,8 @@ def test_neighbours_in_a_batch_are_told_apart(keeper):
                 *settle_reports(make_report(job)),
             )
         )
-    keeper.count_settled(ends, grace=UNROUTABLE_GRACE)
-    keeper.write()
+    writer.count_settled(ends, grace=UNROUTABLE_GRACE)
+    writer.write()
     rows = Tally.objects.filter(span=Span.FRESH, bucket=0).values_list(
         "name", "queue", "count", "seconds", "waited"
     )

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 NAME = "shop.send_receipt"
 
 
-def left(serves=bool, **changes):
+def job_left_behind(serves=bool, **changes):
     values = {"names": [NAME], "unable": (), "closed": ()} | changes
     return find_job_left_by_worker_fault(serves, **values, using="default")
 
@@ -46,16 +46,16 @@ def ended(outcome):
 def test_a_job_that_a_worker_could_not_start_counts_where_it_is_served(outcome):
     job = ended(outcome)
 
-    assert left() == (job.job_id, NAME)
-    assert left(serves=lambda queue: queue != "mail") is None
-    assert left(names=["other"]) is None
+    assert job_left_behind() == (job.job_id, NAME)
+    assert job_left_behind(serves=lambda queue: queue != "mail") is None
+    assert job_left_behind(names=["other"]) is None
 
 
 @pytest.mark.parametrize("outcome", [FAILED, Snoozed(1.0), Unroutable("its arguments do not fit")])
 def test_a_jobs_own_trouble_does_not_count(outcome):
     ended(outcome)
 
-    assert left() is None
+    assert job_left_behind() is None
 
 
 @pytest.mark.parametrize("pause", [{"queue": "mail"}, {"name": NAME}])
@@ -63,16 +63,16 @@ def test_a_paused_job_does_not_count(pause):
     ended(Released(1.0, NO_CONNECTION_CAUSE))
     operations.pause(**pause)
 
-    assert left() is None
+    assert job_left_behind() is None
 
 
 @pytest.mark.parametrize("row", [{}, {"state": WAITING, "lane": "crm"}])
 def test_a_due_job_that_the_worker_left_unclaimed_counts(row):
     ready_job(now=None, run_after=clock.add_seconds(clock.read("default"), 3600), **row)
     ready_job(now=None, state=WAITING)
-    assert left(unable=[NAME], closed=["default"]) is None
+    assert job_left_behind(unable=[NAME], closed=["default"]) is None
 
     job = ready_job(now=None, **row)
 
-    assert left() is None
-    assert left(unable=[NAME]) == left(closed=["default"]) == (job.pk, NAME)
+    assert job_left_behind() is None
+    assert job_left_behind(unable=[NAME]) == job_left_behind(closed=["default"]) == (job.pk, NAME)

@@ -31,7 +31,7 @@ class Crash(Exception):
     pass
 
 
-def everything():
+def snapshot_database():
     """Return every byte of our tables and of the business."""
     models = [*apps.get_app_config("django_backwave").get_models(), *apps.get_app_config("app").get_models()]
     return {model.__name__: list(model._base_manager.order_by("pk").values()) for model in models}
@@ -57,7 +57,7 @@ def test_a_point_that_does_not_exist_cannot_be_armed():
 def test_an_exception_between_two_writes_takes_all_back(point):
     """G5."""
     transaction, given = prepared(point)
-    before = everything()
+    before = snapshot_database()
 
     def crash():
         raise Crash
@@ -68,10 +68,10 @@ def test_an_exception_between_two_writes_takes_all_back(point):
             transaction.run(given)
     finally:
         failpoint.disarm()
-    assert everything() == before
+    assert snapshot_database() == before
 
     transaction.run(given)
-    assert everything() != before
+    assert snapshot_database() != before
 
 
 @pytest.mark.slow
@@ -87,17 +87,17 @@ def test_an_exception_between_two_writes_takes_all_back(point):
 def test_a_death_between_two_writes_takes_all_back(point):
     """G2, G5: as the kernel's memory killer brings it; the database is left to clean up by itself."""
     transaction, given = prepared(point)
-    before = everything()
+    before = snapshot_database()
 
     encoded = encode_for_command_line(given)
     code = f"from tests.store.multi_write_transactions import die_at; die_at({point!r}, {encoded!r})"
     child = run_command("shell", "--no-imports", "--command", code)
 
     assert child.code == -signal.SIGKILL, child
-    assert everything() == before
+    assert snapshot_database() == before
 
     def changes():
         transaction.run(given)  # which passes over what is locked until the server has cleaned up
-        return everything() != before
+        return snapshot_database() != before
 
     wait_until(changes)

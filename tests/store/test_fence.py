@@ -45,7 +45,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures(
 committing = pytest.mark.django_db(transaction=True)
 
 
-def settling(outcome):
+def settle_write(outcome):
     """Return a write that reports an outcome, and says whether it was refused."""
 
     def write(job, worker, now):
@@ -60,12 +60,12 @@ def heartbeat(job, worker, now):
 
 
 WRITES = {
-    "success": settling(SUCCEEDED),
-    "failure": settling(FAILED),
-    "cancelled": settling(Cancelled()),
-    "release": settling(Released()),
-    "snooze": settling(Snoozed(5)),
-    "unroutable": settling(Unroutable("unknown name")),
+    "success": settle_write(SUCCEEDED),
+    "failure": settle_write(FAILED),
+    "cancelled": settle_write(Cancelled()),
+    "release": settle_write(Released()),
+    "snooze": settle_write(Snoozed(5)),
+    "unroutable": settle_write(Unroutable("unknown name")),
     "heartbeat": heartbeat,
 }
 every_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)

@@ -118,7 +118,7 @@ every_condition = pytest.mark.parametrize("condition", CHECKS)
 
 
 @pytest.fixture(params=["whole", "broken"])
-def broken(request) -> bool:
+def condition_removed(request) -> bool:
     """Whether the test takes a condition away; if not, the check itself has to pass."""
     return request.param == "broken"
 
@@ -145,12 +145,12 @@ def portable(monkeypatch):
 @pytest.mark.only_on("postgres")
 @every_condition
 @pytest.mark.parametrize("write", [*BATCHES.values(), completes], ids=[*BATCHES, "complete"])
-def test_each_condition_of_the_batch_guard_counts(monkeypatch, condition, write, broken):
+def test_each_condition_of_the_batch_guard_counts(monkeypatch, condition, write, condition_removed):
     """G4: a batch whose guard lacks a condition lets through what that condition is there for."""
-    if broken:
+    if condition_removed:
         assert fence.GUARD.count(LINES[condition]) == 1
         monkeypatch.setattr(fence, "GUARD", fence.GUARD.replace(LINES[condition], ""))
-    with fresh_sql(), expect(failure=broken):
+    with fresh_sql(), expect(failure=condition_removed):
         run(CHECKS[condition], write)
 
 
@@ -167,7 +167,7 @@ def fresh_sql() -> Iterator[None]:
             cached.cache_clear()
 
 
-def without(condition, monkeypatch):
+def remove_condition(condition, monkeypatch):
     """Take one condition from the predicates that the ORM's guard is made of."""
     held_by, any_state = LeaseQuerySet.held_by, super(LeaseManager, Lease.objects).get_queryset
     target, name, replacement = {
@@ -194,43 +194,43 @@ ROW_WRITES = [
 
 @pytest.mark.parametrize(("condition", "write"), ROW_WRITES)
 @pytest.mark.usefixtures("portable")
-def test_each_condition_of_the_row_guard_counts(monkeypatch, condition, write, broken):
+def test_each_condition_of_the_row_guard_counts(monkeypatch, condition, write, condition_removed):
     """G4: a row's guard that lacks a condition lets through what that condition is there for."""
-    if broken:
-        without(condition, monkeypatch)
-    with expect(failure=broken):
+    if condition_removed:
+        remove_condition(condition, monkeypatch)
+    with expect(failure=condition_removed):
         run(CHECKS[condition], write)
 
 
 @every_condition
-def test_each_condition_tells_stale_from_locked(monkeypatch, condition, broken):
+def test_each_condition_tells_stale_from_locked(monkeypatch, condition, condition_removed):
     """G4: what is stale would be taken for locked, and tried for ever, without each condition."""
-    if broken and condition != "attempt":  # the attempt is compared outside of the query there
-        without(condition, monkeypatch)
-    with expect(failure=broken and condition != "attempt"):
+    if condition_removed and condition != "attempt":  # the attempt is compared outside of the query there
+        remove_condition(condition, monkeypatch)
+    with expect(failure=condition_removed and condition != "attempt"):
         run(CHECKS[condition], seems_held)
 
 
 @pytest.mark.parametrize("condition", ["worker", "expiry"])
-def test_each_condition_counts_in_a_hand_back(monkeypatch, condition, broken):
+def test_each_condition_counts_in_a_hand_back(monkeypatch, condition, condition_removed):
     """G4: a worker would hand back what is another's, or over, without these conditions."""
-    if broken:
-        without(condition, monkeypatch)
+    if condition_removed:
+        remove_condition(condition, monkeypatch)
 
     def hands_back(job, worker):
         before = snapshot_tables()
         release_unknown_leases([], worker=worker, using="default", now=NOW)
         return snapshot_tables() != before
 
-    with expect(failure=broken):
+    with expect(failure=condition_removed):
         run(CHECKS[condition], hands_back)
 
 
 @pytest.mark.parametrize("condition", ["worker", "attempt", "state"])
 @pytest.mark.only_on("sqlite", "mysql")
-def test_each_condition_counts_in_a_completion(monkeypatch, condition, broken):
+def test_each_condition_counts_in_a_completion(monkeypatch, condition, condition_removed):
     """G4: on SQLite the lease's end is asked about when the transaction begins."""
-    if broken:
-        without(condition, monkeypatch)
-    with expect(failure=broken):
+    if condition_removed:
+        remove_condition(condition, monkeypatch)
+    with expect(failure=condition_removed):
         run(CHECKS[condition], completes)

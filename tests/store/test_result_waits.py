@@ -69,7 +69,7 @@ def listening():
         yield Listening(alias)
 
 
-def wanted(job):
+def awaited_job(job):
     """Return a job once somebody waits for it."""
     assert mark_awaited(getattr(job, "job_id", None) or job.pk, using="default")
     return job
@@ -82,7 +82,7 @@ def ident(job):
 def cancelled_while_running(**changes):
     job = claimed_job(**changes)
     actions.cancel([job.job_id], using="default", now=NOW)
-    return wanted(job)
+    return awaited_job(job)
 
 
 def succeeded(job):
@@ -170,7 +170,7 @@ class TestWhatIsTold:
     def test_each_end_of_a_job_that_somebody_waits_for(self, listening, way):
         """Nobody waits any more then, until somebody says so again."""
         make, end = ENDS[way]
-        job = wanted(make())
+        job = awaited_job(make())
         end(job)
         assert Job.objects.get().job_state.is_terminal
         assert listening.read_payloads() == {ident(job)}
@@ -190,7 +190,7 @@ class TestWhatIsTold:
     def test_nothing_that_is_no_end(self, listening, way):
         """And the mark stays."""
         make, event = GOES_ON[way]
-        job = wanted(make())
+        job = awaited_job(make())
         event(job)
         assert not Job.objects.get().job_state.is_terminal
         assert listening.read_payloads() == set()
@@ -198,8 +198,8 @@ class TestWhatIsTold:
 
     def test_only_those_of_a_batch_for_which_somebody_waits(self, listening):
         jobs = [claimed_job() for _ in range(4)]
-        wanted(jobs[1])
-        wanted(jobs[3])
+        awaited_job(jobs[1])
+        awaited_job(jobs[3])
         settle_reports(
             make_report(jobs[0]),
             make_report(jobs[1]),
@@ -209,7 +209,7 @@ class TestWhatIsTold:
         assert listening.read_payloads() == {ident(jobs[1])}
 
     def test_nothing_of_what_is_rolled_back(self, listening):
-        job = wanted(ready_job())
+        job = awaited_job(ready_job())
         with transaction.atomic():
             actions.cancel([job.pk], using="default", now=NOW)
             transaction.set_rollback(True)
@@ -222,7 +222,7 @@ class TestWhatIsTold:
 def test_switched_off_no_statement_asks_for_a_notification(way, settings):
     """NOTIFY False is for databases that speak PostgreSQL's language and have none."""
     make, end = ENDS[way]
-    job = wanted(make())
+    job = awaited_job(make())
     settings.BACKWAVE = {"NOTIFY": False}
     with CaptureQueriesContext(connection) as queries:
         end(job)
@@ -234,7 +234,7 @@ def test_switched_off_no_statement_asks_for_a_notification(way, settings):
 def test_every_end_is_one_with_the_mark_as_well(way):
     """On every database, whether or not anybody can be told."""
     make, end = ENDS[way]
-    end(wanted(make()))
+    end(awaited_job(make()))
     assert Job.objects.get().job_state.is_terminal
 
 
@@ -272,7 +272,7 @@ class TestMark:
 
 
 @contextmanager
-def ears():
+def closing_listeners():
     """Give a list, and close what is in it at the end."""
     held: list[JobEndListener] = []
     try:
@@ -294,9 +294,9 @@ def connections_that_listen():
 @on_postgres
 class TestEars:
     def test_it_hears_of_its_job_and_of_no_other(self):
-        with ears() as held:
+        with closing_listeners() as held:
             held.append(ear := JobEndListener.try_open("default"))
-            mine, other = wanted(claimed_job()), wanted(claimed_job())
+            mine, other = awaited_job(claimed_job()), awaited_job(claimed_job())
             settle_reports(make_report(other))
             wait_until(lambda: not ear.has_received_end(mine.job_id))
             settle_reports(make_report(mine))
@@ -304,9 +304,9 @@ class TestEars:
 
     def test_another_jobs_end_does_not_wake_it(self):
         """It waits for as long as it was told, and is not woken by what others wait for."""
-        with ears() as held:
+        with closing_listeners() as held:
             held.append(ear := JobEndListener.try_open("default"))
-            other = wanted(claimed_job())
+            other = awaited_job(claimed_job())
             settle_reports(make_report(other))
             began = threading.Event()
             threading.Thread(target=lambda: (ear.wait_for(new_id(), 2.0), began.set())).start()
@@ -315,7 +315,7 @@ class TestEars:
 
     def test_there_are_so_many_and_no_more(self):
         """The others look from time to time; what is closed makes room."""
-        with ears() as held:
+        with closing_listeners() as held:
             held += [JobEndListener.try_open("default") for _ in range(MAX_LISTENERS)]
             assert JobEndListener.try_open("default") is None
             held[0].close()
@@ -334,15 +334,15 @@ class TestEars:
             with pytest.raises(OSError, match="no route"):
                 JobEndListener.try_open("default")
         monkeypatch.undo()
-        with ears() as held:
+        with closing_listeners() as held:
             held.append(JobEndListener.try_open("default"))
             assert held[0] is not None
 
     def test_it_is_no_connection_of_this_thread(self):
         """The thread's own can be closed, and a pool is left alone."""
-        with ears() as held:
+        with closing_listeners() as held:
             held.append(ear := JobEndListener.try_open("default"))
-            job = wanted(claimed_job())
+            job = awaited_job(claimed_job())
             connection.close()
             settle_reports(make_report(job))
             ear.wait_for(job.job_id, 20)

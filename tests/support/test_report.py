@@ -14,7 +14,7 @@ from tests.support.report import NEEDS_LINUX, CollectionCounts, Report, only_on_
 from tests.support.suite_parts import FIRST, PARTS, REST
 
 
-def finished(monkeypatch, folder, *, skip):
+def finish_run(monkeypatch, folder, *, skip):
     """Finish a run on SQLite that passed, and skipped one test; return it, and what the report says of it."""
     monkeypatch.setattr(report, "FOLDER", folder)
     listening, session = Report("sqlite", CollectionCounts()), SimpleNamespace(exitstatus=pytest.ExitCode.OK)
@@ -32,13 +32,13 @@ def finished(monkeypatch, folder, *, skip):
 def test_it_fails_and_says_why(monkeypatch, tmp_path):
     line = "1 skipped for a reason that tests/support/report.py does not allow: no time"
 
-    assert finished(monkeypatch, tmp_path, skip="Skipped: no time") == (1, 1, [line])
+    assert finish_run(monkeypatch, tmp_path, skip="Skipped: no time") == (1, 1, [line])
 
 
 def test_a_skip_about_another_database_is_none_of_it(monkeypatch, tmp_path):
     reason = only_on_reason(["postgres", "mysql"])
 
-    assert finished(monkeypatch, tmp_path, skip=f"Skipped: {reason}") == (0, 0, [])
+    assert finish_run(monkeypatch, tmp_path, skip=f"Skipped: {reason}") == (0, 0, [])
 
 
 def test_a_missing_program_skips_its_test_and_fails_only_the_whole_verification(monkeypatch, tmp_path):
@@ -47,7 +47,7 @@ def test_a_missing_program_skips_its_test_and_fails_only_the_whole_verification(
     reason = str(skipped.value)
     line = "1 skipped: needs no-such-program: install the Debian package tools"
 
-    assert finished(monkeypatch, tmp_path, skip=f"Skipped: {reason}") == (0, 0, [line])
+    assert finish_run(monkeypatch, tmp_path, skip=f"Skipped: {reason}") == (0, 0, [line])
     assert f"rest part: {line}" in problems((FIRST, REST), full=False, left_out=4, skipped={reason: 1})
 
 
@@ -55,7 +55,7 @@ def test_a_missing_program_skips_its_test_and_fails_only_the_whole_verification(
 def test_what_is_about_linux_may_be_skipped_elsewhere(monkeypatch, tmp_path, platform, status):
     monkeypatch.setattr(report.sys, "platform", platform)
 
-    assert finished(monkeypatch, tmp_path, skip=f"Skipped: {NEEDS_LINUX}")[0] == status
+    assert finish_run(monkeypatch, tmp_path, skip=f"Skipped: {NEEDS_LINUX}")[0] == status
 
 
 def problems(parts, *, full, **counts):

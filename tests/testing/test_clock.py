@@ -37,7 +37,7 @@ def clock() -> Iterator[Clock]:
         yield clock
 
 
-def only(**options: Any) -> Any:
+def run_only_job(**options: Any) -> Any:
     [run] = run_jobs(**{"raise_errors": False} | options)
     return run
 
@@ -85,7 +85,7 @@ class TestTheClock:
             assert Job.objects.get().due_at == inner.now
         assert run_jobs() == []
         note.enqueue(2)
-        assert only().result.args == [2]
+        assert run_only_job().result.args == [2]
 
     def test_without_one_time_is_real_again(self) -> None:
         with pytest.raises(ValueError, match="inside"), virtual_clock(START):
@@ -127,18 +127,18 @@ class TestRunJobs:
         clock.advance(minutes=59, seconds=59)
         assert run_jobs() == []
         clock.advance(seconds=1)
-        assert only().outcome == "succeeded"
+        assert run_only_job().outcome == "succeeded"
 
     def test_retries_back_off_by_all_that_chance_allows(self, clock: Clock) -> None:
         handlers.fail.enqueue()
 
-        assert only().result.state is JobState.READY
+        assert run_only_job().result.state is JobState.READY
         assert Job.objects.get().due_at == START + timedelta(seconds=10)
         clock.advance(seconds=10)
-        assert only().result.state is JobState.READY
+        assert run_only_job().result.state is JobState.READY
         assert Job.objects.get().due_at == START + timedelta(seconds=30)
         clock.advance(seconds=20)
-        assert only().result.state is JobState.DEAD_LETTERED
+        assert run_only_job().result.state is JobState.DEAD_LETTERED
 
     def test_until_runs_from_due_time_to_due_time(self, clock: Clock) -> None:
         handlers.fail.enqueue()
@@ -206,7 +206,7 @@ class TestRunJobs:
     def test_records_are_in_virtual_time(self, clock: Clock) -> None:
         handlers.tell.enqueue(1)
 
-        result = only().result
+        result = run_only_job().result
 
         assert {result.enqueued_at, result.started_at, result.finished_at, result.progress.at} == {START}
         attempt = Attempt.objects.get()
@@ -217,12 +217,12 @@ class TestSlowHandlers:
     def test_a_lease_is_renewed_meanwhile(self, clock: Clock) -> None:
         handlers.slow.using(timeout=3600).enqueue(600)
 
-        assert only().outcome == "succeeded"
+        assert run_only_job().outcome == "succeeded"
 
     def test_a_time_out_is_told(self, clock: Clock) -> None:
         handlers.slow.enqueue(31, "look")
 
-        run = only()
+        run = run_only_job()
 
         assert run.outcome == "timed_out"
         assert run.result.cause == "TimedOut: it ran for longer than its time-out of 30 s"
@@ -241,13 +241,13 @@ class TestSlowHandlers:
     def test_who_ends_soon_after_the_time_out_counts(self, clock: Clock) -> None:
         handlers.slow.enqueue(34)
 
-        assert only().outcome == "succeeded"
+        assert run_only_job().outcome == "succeeded"
 
     @pytest.mark.parametrize("then", ["return", "fail"])
     def test_who_does_not_stop_counts_as_timed_out(self, clock: Clock, then: str) -> None:
         handlers.slow.enqueue(36, then)
 
-        run = only()
+        run = run_only_job()
 
         assert run.outcome == "timed_out"
         assert "its code still runs" in run.result.cause
@@ -256,20 +256,20 @@ class TestSlowHandlers:
     def test_an_atomic_one(self, clock: Clock, fails: bool, outcome: str) -> None:
         handlers.slow_and_atomic.enqueue(fails)
 
-        assert only().outcome == outcome
+        assert run_only_job().outcome == outcome
         assert Entry.objects.count() == (0 if fails else 1)
 
     def test_a_cancel_is_learnt_of(self, clock: Clock) -> None:
         handlers.cancelled_meanwhile.enqueue()
 
-        run = only()
+        run = run_only_job()
 
         assert (run.outcome, run.result.state) == ("cancelled", JobState.CANCELLED)
 
     def test_a_coroutine_is_cancelled(self, clock: Clock) -> None:
         handlers.cancelled_in_a_coroutine.enqueue()
 
-        run = only()
+        run = run_only_job()
 
         assert (run.outcome, run.result.state) == ("cancelled", JobState.CANCELLED)
         assert seen == []

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 LATER = datetime(2040, 1, 1, tzinfo=UTC)
 
 
-def message(call: Any, *args: Any, **kwargs: Any) -> str:
+def failure_message(call: Any, *args: Any, **kwargs: Any) -> str:
     with pytest.raises(AssertionError) as caught:
         call(*args, **kwargs)
     return str(caught.value)
@@ -118,7 +118,7 @@ class TestAssertEnqueued:
         assert_enqueued(note.using(priority=10), 7)
         assert_enqueued(note.using(queue_name="mail", run_after=LATER, tags=["vip"]))
         assert_not_enqueued(note.using(tags=["vip", "late"]))
-        assert message(assert_enqueued, note.using(priority=11), 7) == (
+        assert failure_message(assert_enqueued, note.using(priority=11), 7) == (
             "No job tests.testing.handlers.note(7) with priority=11 waits to run. Of this task there are:\n"
             "  tests.testing.handlers.note(7): ready, queue='mail', priority=10, due at "
             "2040-01-01 00:00:00+00:00"
@@ -161,7 +161,7 @@ class TestAssertEnqueued:
         note.enqueue(8, more="x")
         add.enqueue(1)
 
-        assert message(assert_enqueued, note, 7) == (
+        assert failure_message(assert_enqueued, note, 7) == (
             "No job tests.testing.handlers.note(7) waits to run. Of this task there are:\n"
             "  tests.testing.handlers.note(7): succeeded, queue='default', priority=0\n"
             "  tests.testing.handlers.note(8, more='x'): ready, queue='default', priority=0"
@@ -170,18 +170,18 @@ class TestAssertEnqueued:
     def test_else_it_shows_the_others(self) -> None:
         add.enqueue(1)
 
-        assert message(assert_enqueued, note) == (
+        assert failure_message(assert_enqueued, note) == (
             "No job tests.testing.handlers.note waits to run. There are only:\n"
             "  tests.app.jobs.add(1): ready, queue='default', priority=0"
         )
 
     def test_or_that_there_is_nothing(self) -> None:
-        assert message(assert_enqueued, note, 1) == (
+        assert failure_message(assert_enqueued, note, 1) == (
             "No job tests.testing.handlers.note(1) waits to run. No job at all does."
         )
 
     def test_arguments_that_cannot_be(self) -> None:
-        assert message(assert_enqueued, add, 1, c=2) == (
+        assert failure_message(assert_enqueued, add, 1, c=2) == (
             "The arguments do not fit tests.app.jobs.add, so no job has them: "
             "got an unexpected keyword argument 'c'."
         )
@@ -202,7 +202,7 @@ class TestAssertNotEnqueued:
 
         assert_not_enqueued(note, 3)
         assert_not_enqueued(add)
-        assert message(assert_not_enqueued, note, 1) == (
+        assert failure_message(assert_not_enqueued, note, 1) == (
             "A job tests.testing.handlers.note(1) waits to run, and none should:\n"
             "  tests.testing.handlers.note(1): ready, queue='default', priority=0"
         )

@@ -35,7 +35,7 @@ def _nothing_seen() -> Iterator[None]:
     return
 
 
-def only(**options: Any) -> Any:
+def run_only_job(**options: Any) -> Any:
     """Run the one attempt that is due, and return it."""
     [run] = run_jobs(**{"raise_errors": False} | options)
     return run
@@ -49,7 +49,7 @@ def lasting(before: set[threading.Thread]) -> set[threading.Thread]:
     return {thread for thread in new if thread.is_alive()}
 
 
-def keys() -> set[str]:
+def entry_keys() -> set[str]:
     return set(Entry.objects.values_list("key", flat=True))
 
 
@@ -57,7 +57,7 @@ class TestWhatRuns:
     def test_it_returns_each_attempt_with_the_job_as_it_stood_after_it(self) -> None:
         job = add.enqueue(1, b=2)
 
-        run = only()
+        run = run_only_job()
 
         assert run.outcome == "succeeded"
         assert run.error is None
@@ -142,7 +142,7 @@ class TestWhatRuns:
         plain = handlers.plain.using(backend="default")
         plain.enqueue(1)
 
-        assert only().result.return_value == 2
+        assert run_only_job().result.return_value == 2
 
     def test_what_started_too_late_is_cancelled(self, backwave_clock: Clock) -> None:
         job = note.using(expires=60).enqueue(1)
@@ -169,7 +169,7 @@ class TestWhatRuns:
         )
         backwave_clock.advance(seconds=1)
 
-        run = only()
+        run = run_only_job()
 
         assert run.attempt == 2
         assert run.result.id == job.id
@@ -179,7 +179,7 @@ class TestWhatRuns:
         settings.BACKWAVE = {"ON_ENQUEUE": ["tests.testing.test_run_jobs.headers"]}
         handlers.tell.enqueue(7)
 
-        result = only().result
+        result = run_only_job().result
 
         assert seen == [(1, 0, {"from": "test"})]
         assert result.tags == (("value", "7"),)
@@ -198,7 +198,7 @@ class TestWhatRuns:
         handlers.language_and_cache.enqueue()
 
         with translation.override("de"):
-            run = only()
+            run = run_only_job()
 
         assert run.result.output == ["en-us", "from the test"]
 
@@ -349,7 +349,7 @@ class TestErrors:
     def test_a_handler_that_deletes_its_row(self) -> None:
         deleting.enqueue()
 
-        run = only()
+        run = run_only_job()
 
         assert run.outcome == "stale"
         assert run.result.state is JobState.RUNNING
@@ -373,13 +373,13 @@ class _Transactions:
     def test_it_is_in_autocommit_mode(self) -> None:
         handlers.state_of_the_connection.enqueue()
 
-        assert only().result.output == [False, True]
+        assert run_only_job().result.output == [False, True]
 
     def test_a_failed_handlers_writes_stay(self) -> None:
         handlers.fail.enqueue()
 
-        assert only().outcome == "failed"
-        assert keys() == {"written 0"}
+        assert run_only_job().outcome == "failed"
+        assert entry_keys() == {"written 0"}
 
     def test_an_error_of_the_database_spoils_nothing_else(self) -> None:
         handlers.clash.enqueue()
@@ -390,32 +390,32 @@ class _Transactions:
 
         assert survived.result.output == "survived"
         assert failed.outcome == "failed"
-        assert keys() == {"taken", "other", "third", "from the test"}
+        assert entry_keys() == {"taken", "other", "third", "from the test"}
 
     def test_only_a_transaction_of_its_own_is_rolled_back(self) -> None:
         handlers.roll_back.enqueue()
 
-        assert only().outcome == "failed"
-        assert keys() == {"before"}
+        assert run_only_job().outcome == "failed"
+        assert entry_keys() == {"before"}
 
     def test_durable_blocks_and_callbacks(self) -> None:
         handlers.durably.enqueue()
 
-        assert only().result.output == ["at once", "within", "committed"]
+        assert run_only_job().result.output == ["at once", "within", "committed"]
 
     def test_transactions_by_hand(self) -> None:
         handlers.by_hand.enqueue()
 
-        assert only().outcome == "succeeded"
-        assert keys() == {"kept"}
+        assert run_only_job().outcome == "succeeded"
+        assert entry_keys() == {"kept"}
 
     def test_what_a_handler_leaves_open_is_rolled_back(self, caplog: pytest.LogCaptureFixture) -> None:
         handlers.careless.enqueue()
 
-        run = only()
+        run = run_only_job()
 
         assert run.outcome == "succeeded"
-        assert keys() == set()
+        assert entry_keys() == set()
         assert (
             "action=transaction_left_open database=default: rolled back; a handler must commit or roll "
             "back its transaction" in caplog.text
@@ -429,22 +429,22 @@ class _Transactions:
 
         assert (kept.outcome, kept.result.output) == ("succeeded", "kept")
         assert (lost.outcome, lost.result.state) == ("failed", JobState.READY)
-        assert keys() == {"kept"}
+        assert entry_keys() == {"kept"}
 
     def test_a_callback_that_fails_after_the_commit(self) -> None:
         troubled_after_commit.enqueue()
 
-        run = only()
+        run = run_only_job()
 
         assert (run.outcome, run.result.state) == ("succeeded", JobState.SUCCEEDED)
         assert str(run.error) == "after the commit"
-        assert keys() == {"committed"}
+        assert entry_keys() == {"committed"}
 
     def test_rows_can_be_read_in_chunks(self) -> None:
         Entry.objects.bulk_create(Entry(key=str(number), value="") for number in range(5))
         in_chunks.enqueue()
 
-        assert only().result.output == 5
+        assert run_only_job().result.output == 5
 
     @pytest.mark.only_on("postgres", "mysql")
     def test_a_row_lock_needs_a_transaction(self) -> None:
@@ -456,10 +456,10 @@ class _Transactions:
     def test_an_atomic_block(self) -> None:
         handlers.block.enqueue()
 
-        run = only()
+        run = run_only_job()
 
         assert (run.outcome, run.result.output) == ("succeeded", 7)
-        assert keys() == {"block"}
+        assert entry_keys() == {"block"}
 
     def test_a_mark_survives_the_failure(self) -> None:
         handlers.marked.enqueue()
@@ -483,7 +483,7 @@ class _Transactions:
 
         assert first.result.output == [2, "default"]
         assert second.result.output == "async"
-        assert keys() == {"from the test", "async"}
+        assert entry_keys() == {"from the test", "async"}
 
     def test_an_async_handler_fails_and_marks(self) -> None:
         handlers.asynchronous_failure.enqueue()
@@ -504,7 +504,7 @@ class _Transactions:
 
         assert connection.in_atomic_block is in_transaction
         assert "close" not in vars(connection)
-        assert keys() == {"taken"}
+        assert entry_keys() == {"taken"}
 
     def test_an_enqueue_within_another_databases_transaction_is_refused_as_ever(self) -> None:
         elsewhere.enqueue()
@@ -568,7 +568,7 @@ class TestInATransaction(_Transactions):
     def test_a_deferred_constraint_speaks_at_the_handlers_commit(self) -> None:
         orphan.enqueue()
 
-        run = only()
+        run = run_only_job()
 
         assert isinstance(run.error, IntegrityError)
         assert connection.is_usable()
@@ -577,7 +577,7 @@ class TestInATransaction(_Transactions):
     def test_a_deferred_constraint_speaks_at_once_without_a_transaction(self) -> None:
         orphan_alone.enqueue()
 
-        run = only()
+        run = run_only_job()
 
         assert isinstance(run.error, IntegrityError)
         assert connection.is_usable()
@@ -650,7 +650,7 @@ class ATestCase(TestCase):
         run_jobs()
 
     def tearDown(self) -> None:
-        assert "for the whole class" in keys()
+        assert "for the whole class" in entry_keys()
 
     def test_it_runs_within_the_tests_transaction(self) -> None:
         with self.captureOnCommitCallbacks(execute=True) as callbacks:
@@ -665,7 +665,7 @@ class ATestCase(TestCase):
     def test_another_database_is_in_autocommit_mode_too(self) -> None:
         on_both.enqueue()
 
-        assert only().result.output == [False, False]
+        assert run_only_job().result.output == [False, False]
         assert Entry.objects.using("other").count() == 1
 
     async def test_from_a_coroutine(self) -> None:
@@ -705,8 +705,8 @@ class ATransactionTestCase(TransactionTestCase):
     def test_it_runs(self) -> None:
         handlers.atomically.enqueue("kept")
 
-        assert only().outcome == "succeeded"
-        assert keys() == {"kept"}
+        assert run_only_job().outcome == "succeeded"
+        assert entry_keys() == {"kept"}
 
     async def test_from_a_coroutine(self) -> None:
         await handlers.asynchronous.aenqueue("async")

@@ -247,7 +247,7 @@ def test_a_locked_table_is_trouble(client):
     assert client.get(HEALTH).status_code == 200
 
 
-def tag(job):
+def render_progress_tag(job):
     return Template("{% load backwave %}{% backwave_progress job %}").render(Context({"job": job}))
 
 
@@ -266,15 +266,15 @@ def test_progress_tells_the_state_and_no_secret(client, kind, state, percent):
     assert (answer["state"], answer["percent"], answer["finished"]) == (
         state,
         percent,
-        "data-url" not in tag(job),
+        "data-url" not in render_progress_tag(job),
     )
-    assert "s3cret" not in f"{answer}{tag(job)}"
+    assert "s3cret" not in f"{answer}{render_progress_tag(job)}"
 
 
 def test_progress_needs_a_fresh_signed_address(client, monkeypatch):
     job_id = claimed_job().job_id
     Job.objects.update(progress={"done": 1, "total": 4, "message": "<b>", "at": NOW.isoformat()})
-    html = tag(f" {job_id} ".upper())
+    html = render_progress_tag(f" {job_id} ".upper())
     assert 'value="25"' in html
     assert "&lt;b&gt;" in html
     address = re.search('data-url="(.*?)"', html)[1]
@@ -285,10 +285,10 @@ def test_progress_needs_a_fresh_signed_address(client, monkeypatch):
 
 
 def test_the_tag_says_what_is_wrong(settings):
-    assert tag(None) == ""
-    assert "No longer known" in tag(uuid4())
+    assert render_progress_tag(None) == ""
+    assert "No longer known" in render_progress_tag(uuid4())
     with pytest.raises(ValueError, match="got 7"):
-        tag(7)
+        render_progress_tag(7)
     settings.ROOT_URLCONF = ()  # Django takes patterns in place of a module
     with pytest.raises(ImproperlyConfigured, match="to your urlpatterns"):
-        tag(uuid4())
+        render_progress_tag(uuid4())

@@ -48,7 +48,7 @@ SETTING = contextvars.ContextVar("SETTING", default="nobody's")
 
 
 @pytest.fixture
-def heard():
+def received_signals():
     """Collect all signals, as (name, sender, arguments), while a test runs."""
     heard = []
     receivers = []
@@ -99,8 +99,8 @@ def run(monkeypatch, reporter):
     return run
 
 
-def names(heard):
-    return [name for name, _, _ in heard]
+def names(received_signals):
+    return [name for name, _, _ in received_signals]
 
 
 def fine():
@@ -113,10 +113,10 @@ def failing():
     raise ValueError("no stock")
 
 
-def test_a_success(run, heard):
+def test_a_success(run, received_signals):
     run(fine)
 
-    (started, sender, before), (finished, _, after_) = heard
+    (started, sender, before), (finished, _, after_) = received_signals
     assert (started, finished, sender) == ("started", "finished", BackWaveBackend)
     assert before["task_result"].status is TaskResultStatus.RUNNING
     assert before["task_result"].worker_ids == ["host:1:a"]
@@ -129,10 +129,10 @@ def test_a_success(run, heard):
     assert (before["exc"], after_["exc"]) == (None, None)
 
 
-def test_a_last_failure_is_told_within_its_exception(run, heard):
+def test_a_last_failure_is_told_within_its_exception(run, received_signals):
     run(failing, max_attempts=1)
 
-    name, sender, given = heard[-1]
+    name, sender, given = received_signals[-1]
     result = given["task_result"]
     assert (name, sender) == ("finished", BackWaveBackend)
     assert repr(given["exc"]) == "ValueError('no stock')"
@@ -155,11 +155,11 @@ def test_djangos_own_log_line_has_the_traceback(run, caplog):
     assert "in failing" in record.exc_text
 
 
-def test_a_failure_that_is_tried_again(run, heard):
+def test_a_failure_that_is_tried_again(run, received_signals):
     execution = run(failing, failures=1, max_attempts=5)
 
-    assert names(heard) == ["started", "retrying"]
-    _, sender, given = heard[-1]
+    assert names(received_signals) == ["started", "retrying"]
+    _, sender, given = received_signals[-1]
     assert sender is BackWaveBackend
     assert repr(given["error"]) == "ValueError('no stock')"
     assert (given["job_id"], given["name"], given["attempt"]) == (execution.job.job_id, NAME, 1)
@@ -169,44 +169,44 @@ def test_a_failure_that_is_tried_again(run, heard):
 
 
 @pytest.mark.parametrize(("handler", "word"), [(fine, "succeeded"), (failing, "failed")])
-def test_a_stale_outcome_is_told_as_that_and_nothing_else(run, heard, handler, word):
+def test_a_stale_outcome_is_told_as_that_and_nothing_else(run, received_signals, handler, word):
     """G4: no "finished", whatever the handler made of it."""
     run(handler, SettleVerdict.STALE, max_attempts=1)
 
-    assert names(heard) == ["started", "stale"]
-    assert heard[-1][2]["outcome"] == word
+    assert names(received_signals) == ["started", "stale"]
+    assert received_signals[-1][2]["outcome"] == word
 
 
-def test_a_cancel_that_the_worker_had_not_heard_of(run, heard):
+def test_a_cancel_that_the_worker_had_not_heard_of(run, received_signals):
     """G8: the row says CANCELLED, so that is what is told, and no retry."""
     run(failing, SettleVerdict.CANCELLED, max_attempts=5)
 
-    assert names(heard) == ["started", "finished"]
-    result = heard[-1][2]["task_result"]
+    assert names(received_signals) == ["started", "finished"]
+    result = received_signals[-1][2]["task_result"]
     assert (result.state, result.status) == (JobState.CANCELLED, TaskResultStatus.FAILED)
     assert (result.errors, result.cause) == ([], "cancel requested")
-    assert heard[-1][2]["exc"] is None
+    assert received_signals[-1][2]["exc"] is None
 
 
 def snoozing():
     raise Snooze(60)
 
 
-def test_a_snooze_is_no_end_and_no_retry(run, heard):
+def test_a_snooze_is_no_end_and_no_retry(run, received_signals):
     run(snoozing)
-    assert names(heard) == ["started"]
+    assert names(received_signals) == ["started"]
 
 
-def test_a_job_that_is_quarantined(run, heard):
+def test_a_job_that_is_quarantined(run, received_signals):
     """It never started, and its payload may be anything."""
     run(fine, payload='["?"]', unroutable_for=9.0)
 
-    assert names(heard) == ["finished"]
-    result = heard[0][2]["task_result"]
+    assert names(received_signals) == ["finished"]
+    result = received_signals[0][2]["task_result"]
     assert (result.state, result.args, result.started_at) == (JobState.QUARANTINED, [], None)
 
 
-def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(reporter, heard):
+def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(reporter, received_signals):
     job, now = make_claimed(max_attempts=1), clock.monotonic()
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     execution = Execution(
@@ -222,7 +222,7 @@ def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(
     reporter.report_settled([(execution, SettleVerdict.APPLIED)], grace=0.0)
 
     assert reporter.said()
-    [(name, _, given)] = heard
+    [(name, _, given)] = received_signals
     result = given["task_result"]
     assert name == "finished"
     assert result.finished_at - result.started_at >= timedelta(seconds=10)
@@ -230,13 +230,13 @@ def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(
 
 @pytest.mark.parametrize(("most", "signals"), [(3, ["started", "retrying"]), (1, ["started", "finished"])])
 def test_an_outcome_that_the_database_refuses_is_told_as_the_failure_that_it_became(
-    run, heard, caplog, most, signals
+    run, received_signals, caplog, most, signals
 ):
     run(fine, verdict=SettleVerdict.REFUSED, max_attempts=most)
 
-    assert names(heard) == signals
+    assert names(received_signals) == signals
     if most == 1:
-        result = heard[1][2]["task_result"]
+        result = received_signals[1][2]["task_result"]
         assert (result.state, result.output) == (JobState.DEAD_LETTERED, None)
     assert "outcome=failed" in caplog.text
     assert "note=refused_by_the_database" in caplog.text
@@ -244,37 +244,39 @@ def test_an_outcome_that_the_database_refuses_is_told_as_the_failure_that_it_bec
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(("most", "signals"), [(3, ["abandoned"]), (1, ["abandoned", "finished"])])
-def test_a_lapsed_lease(reporter, heard, most, signals):
+def test_a_lapsed_lease(reporter, received_signals, most, signals):
     """The sweep tells of it, and of the job's end if it was the last."""
     job = job_with_expired_lease(max_attempts=most)
 
     reporter.report_expired_leases(expire(jitter=lambda: 0.0, using="default", now=NOW))
 
     assert reporter.said()
-    assert names(heard) == signals
-    given = heard[0][2]
+    assert names(received_signals) == signals
+    given = received_signals[0][2]
     assert (given["job_id"], given["attempt"], given["worker"]) == (job.job_id, 1, WORKER)
     assert (given["name"], given["queue"]) == (job.name, job.queue)
     assert given["state"] is job_row(job).job_state
     if most == 1:
-        result = heard[1][2]["task_result"]
+        result = received_signals[1][2]["task_result"]
         assert result.state is JobState.DEAD_LETTERED
         assert result.errors[0].exception_class_path.endswith("AttemptAbandoned")
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_lease_that_ran_out_after_a_shutdown_is_signalled_although_no_failure_counts(reporter, heard):
+def test_a_lease_that_ran_out_after_a_shutdown_is_signalled_although_no_failure_counts(
+    reporter, received_signals
+):
     job = job_with_expired_lease()
     Job.objects.update(cause=SHUTDOWN_CAUSE)
 
     reporter.report_expired_leases(expire(jitter=float, using="default", now=NOW))
 
     assert reporter.said()
-    assert (names(heard), job_row(job).failures) == (["abandoned"], 0)
+    assert (names(received_signals), job_row(job).failures) == (["abandoned"], 0)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_supervisors_hand_back_sends_no_signal(reporter, heard):
+def test_a_supervisors_hand_back_sends_no_signal(reporter, received_signals):
     job_with_expired_lease()
 
     reporter.report_expired_leases(
@@ -282,14 +284,14 @@ def test_a_supervisors_hand_back_sends_no_signal(reporter, heard):
     )
 
     assert reporter.said()
-    assert not heard
+    assert not received_signals
 
 
 # Receivers.
 
 
 @pytest.mark.parametrize("error", [ValueError("broken"), SystemExit(3), KeyboardInterrupt()], ids=repr)
-def test_a_broken_receiver_harms_nothing(run, heard, reporter, error):
+def test_a_broken_receiver_harms_nothing(run, received_signals, reporter, error):
     def break_(**_):
         raise error
 
@@ -301,11 +303,11 @@ def test_a_broken_receiver_harms_nothing(run, heard, reporter, error):
     finally:
         job_retrying.disconnect(break_)
         task_started.disconnect(break_)
-    assert "retrying" in names(heard)
+    assert "retrying" in names(received_signals)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_receivers_use_the_database_and_leave_nothing_open(run, heard, reporter):
+def test_receivers_use_the_database_and_leave_nothing_open(run, received_signals, reporter):
     ends = queue.SimpleQueue()
 
     def write(**_):
@@ -323,7 +325,7 @@ def test_receivers_use_the_database_and_leave_nothing_open(run, heard, reporter)
     assert list(Entry.objects.values_list("key", flat=True)) == ["told"]
 
 
-def test_receivers_have_cache_clients_of_their_own(run, heard):
+def test_receivers_have_cache_clients_of_their_own(run, received_signals):
     """The handler's thread uses its own for the next job already."""
     seen = {}
 
@@ -348,7 +350,7 @@ def test_receivers_have_cache_clients_of_their_own(run, heard):
 
 
 @pytest.fixture
-def built(monkeypatch):
+def built_results(monkeypatch):
     """Count the results that are built for signals."""
     built = []
     for name in ("from_claim", "from_ended_attempt"):
@@ -377,38 +379,40 @@ def only_handler(monkeypatch):
     return use
 
 
-def test_no_result_is_built_while_nobody_listens(run, built, caplog):
+def test_no_result_is_built_while_nobody_listens(run, built_results, caplog):
     with caplog.at_level(logging.WARNING, tasks_logger.name):
         run(fine)
-    assert built == []
+    assert built_results == []
 
 
 @pytest.mark.parametrize("debug", [True, False])
-def test_no_result_is_built_for_lines_that_no_handler_writes(run, built, only_handler, settings, debug):
+def test_no_result_is_built_for_lines_that_no_handler_writes(
+    run, built_results, only_handler, settings, debug
+):
     """As with Django's own LOGGING in production."""
     settings.DEBUG = debug
     only_handler(logging.INFO, RequireDebugTrue())
 
     run(fine)
-    assert built == (["from_claim", "from_ended_attempt"] if debug else [])
+    assert built_results == (["from_claim", "from_ended_attempt"] if debug else [])
 
 
-def test_a_success_is_not_built_for_a_handler_of_errors(run, built, only_handler):
+def test_a_success_is_not_built_for_a_handler_of_errors(run, built_results, only_handler):
     only_handler(logging.ERROR)
     run(fine)
-    assert built == []
+    assert built_results == []
 
 
-def test_a_result_is_built_for_djangos_log_lines_if_their_level_is_on(run, built, caplog):
+def test_a_result_is_built_for_djangos_log_lines_if_their_level_is_on(run, built_results, caplog):
     with caplog.at_level(logging.INFO, tasks_logger.name):
         run(fine)
-    assert built == ["from_claim", "from_ended_attempt"]
+    assert built_results == ["from_claim", "from_ended_attempt"]
     assert len([record for record in caplog.records if record.name == tasks_logger.name]) == 2
 
 
-def test_a_result_is_built_when_somebody_listens(run, built, heard):
+def test_a_result_is_built_when_somebody_listens(run, built_results, received_signals):
     run(fine)
-    assert built == ["from_claim", "from_ended_attempt"]
+    assert built_results == ["from_claim", "from_ended_attempt"]
 
 
 def test_who_hears_of_starts_is_asked_once_for_each_claim(run, reporter, only_handler, request):
@@ -434,16 +438,16 @@ def test_who_hears_of_starts_is_asked_once_for_each_claim(run, reporter, only_ha
     assert len(starts) == 1
 
 
-def test_no_result_is_built_for_a_retry(run, built, only_handler):
+def test_no_result_is_built_for_a_retry(run, built_results, only_handler):
     only_handler(logging.ERROR)
     run(failing)
-    assert built == []
+    assert built_results == []
 
 
-def test_a_failure_is_built_for_a_handler_of_errors(run, built, only_handler):
+def test_a_failure_is_built_for_a_handler_of_errors(run, built_results, only_handler):
     only_handler(logging.ERROR)
     run(failing, max_attempts=1)
-    assert built == ["from_ended_attempt"]
+    assert built_results == ["from_ended_attempt"]
 
 
 # Levels.

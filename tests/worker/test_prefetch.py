@@ -32,7 +32,7 @@ SLOTS = 2
 FEW = ("--concurrency", str(SLOTS), "--poll", "0.1")
 
 
-def patient_worker(*arguments, hand_back_after=300.0, **environment):
+def prefetching_worker(*arguments, hand_back_after=300.0, **environment):
     """Run a worker that prefetches on slow machines too, and by default hands nothing back during a test."""
     overrides = {
         "django_backwave.core.driver.prefetch.START_WITHIN_SECONDS": 10.0,
@@ -77,7 +77,7 @@ class Crowd:
 
 
 @contextmanager
-def a_worker_that_holds_on(crowd, arguments=FEW, run=patient_worker):
+def worker_with_prefetched_jobs(crowd, arguments=FEW, run=prefetching_worker):
     """Run a worker until it has all slots full, and more in its hands."""
     with run(*arguments) as process:
         crowd.wait_until_held()
@@ -95,7 +95,7 @@ def assert_unharmed(rows):
 
 def test_quick_jobs_are_claimed_ahead_and_all_of_them_run_once(tmp_path):
     crowd = Crowd(tmp_path / "jobs")
-    with a_worker_that_holds_on(crowd) as process:
+    with worker_with_prefetched_jobs(crowd) as process:
         crowd.go()
         wait_until(lambda: set(crowd.states()) == {JobState.SUCCEEDED}, what=crowd.states)
         process.send(signal.SIGTERM)
@@ -114,7 +114,7 @@ def test_a_kill_costs_what_was_claimed_ahead_one_failure_and_nobody_its_last(tmp
     for number in range(10):  # one after the other in the queue
         crowd.holding += enqueue_many("hold", [(crowd.folder,)])
         last.append(_with_one_try(file, str(number)))
-    with a_worker_that_holds_on(crowd) as killed:
+    with worker_with_prefetched_jobs(crowd) as killed:
         wait_until(lambda: _succeeded(last) == len(read_journal(file)))  # what has ended is written
         killed.send(signal.SIGKILL)
         assert killed.wait() == -signal.SIGKILL
@@ -154,7 +154,7 @@ def test_what_waits_behind_a_handler_that_turns_slow_goes_to_another_worker(tmp_
     """And it costs nobody a failure. The slow worker does not take it a second time."""
     crowd = Crowd(tmp_path / "jobs", count=SLOTS)
     behind = enqueue_many("write", [(crowd.folder / "behind", str(number)) for number in range(20)])
-    with patient_worker(*FEW, hand_back_after=0.25) as slow:
+    with prefetching_worker(*FEW, hand_back_after=0.25) as slow:
         wait_until(lambda: len(crowd.started) == SLOTS)
         wait_until(lambda: any(row.attempt for row in _read(behind)), what="a claim ahead")
         wait_until(lambda: {row.job_state for row in _read(behind)} == {JobState.READY})
@@ -181,7 +181,7 @@ def test_what_waits_behind_a_handler_that_turns_slow_goes_to_another_worker(tmp_
 def test_a_stop_hands_back_at_once_what_waits_while_what_runs_goes_on(tmp_path):
     """G11."""
     crowd = Crowd(tmp_path / "jobs")
-    with a_worker_that_holds_on(crowd) as process:
+    with worker_with_prefetched_jobs(crowd) as process:
         process.send(signal.SIGTERM)
         crowd.wait_until_handed_back()
 
@@ -201,7 +201,7 @@ def test_a_stop_hands_back_at_once_what_waits_while_what_runs_goes_on(tmp_path):
 @pytest.mark.parametrize("what", [{"queue": "default"}, {"name": f"{HANDLERS}.hold"}], ids=["queue", "name"])
 def test_a_pause_hands_back_what_waits_while_what_runs_goes_on(tmp_path, what):
     crowd = Crowd(tmp_path / "jobs")
-    with a_worker_that_holds_on(crowd) as process:
+    with worker_with_prefetched_jobs(crowd) as process:
         operations.pause(**what, actor="7 anna")
         process.wait_for("action=pauses_changed")
         crowd.wait_until_handed_back()

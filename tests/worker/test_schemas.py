@@ -42,7 +42,7 @@ def must_not_run():
 
 
 @pytest.fixture
-def attempt(monkeypatch):
+def run_attempt(monkeypatch):
     """Return a function that runs an attempt at a job with a schema, and returns its report."""
 
     def run(function, schema, *, of_job, accepts=(), payload='{"args":[],"kwargs":{}}'):
@@ -73,8 +73,8 @@ def attempt(monkeypatch):
         (None, ("a",), "a"),
     ],
 )
-def test_what_the_code_takes_runs(attempt, function, schema, accepts, of_job):
-    report = attempt(function, schema, of_job=of_job, accepts=accepts)
+def test_what_the_code_takes_runs(run_attempt, function, schema, accepts, of_job):
+    report = run_attempt(function, schema, of_job=of_job, accepts=accepts)
 
     assert report.outcome == Succeeded('"ran"')
 
@@ -93,8 +93,8 @@ def test_what_the_code_takes_runs(attempt, function, schema, accepts, of_job):
         ("a", (), "A", "stored with schema 'A', but {} takes only jobs stored with schema 'a'; "),
     ],
 )
-def test_anything_else_is_unroutable_and_both_are_named(attempt, schema, accepts, of_job, reason):
-    report = attempt(must_not_run, schema, of_job=of_job, accepts=accepts)
+def test_anything_else_is_unroutable_and_both_are_named(run_attempt, schema, accepts, of_job, reason):
+    report = run_attempt(must_not_run, schema, of_job=of_job, accepts=accepts)
 
     assert isinstance(report.outcome, Unroutable)
     assert reason.format("tests.worker.test_schemas.must_not_run") in report.outcome.reason
@@ -102,8 +102,8 @@ def test_anything_else_is_unroutable_and_both_are_named(attempt, schema, accepts
     assert report.started_after is None
 
 
-def test_arguments_of_another_schema_are_not_even_looked_at(attempt):
-    report = attempt(must_not_run, "a", of_job="b", payload="{")
+def test_arguments_of_another_schema_are_not_even_looked_at(run_attempt):
+    report = run_attempt(must_not_run, "a", of_job="b", payload="{")
 
     assert isinstance(report.outcome, Unroutable)
     assert "schema 'b'" in report.outcome.reason
@@ -112,7 +112,7 @@ def test_arguments_of_another_schema_are_not_even_looked_at(attempt):
 # Real workers.
 
 
-def code(schema, *accepts, **environment):
+def version_environment(schema, *accepts, **environment):
     """Return what makes a worker one with this version of the code."""
     return {
         "BACKWAVE_TEST_MODULES": "tests.worker.schema_handlers",
@@ -137,12 +137,12 @@ def test_in_a_rolling_deploy_each_job_runs_where_it_is_understood(tmp_path):
     It is frozen then, for both would look when the job is due again, and which comes first is mere luck.
     """
     file = tmp_path / "journal"
-    with support.worker("--poll", "0.1", **code("receipt/1")) as old:
+    with support.worker("--poll", "0.1", **version_environment("receipt/1")) as old:
         new_job = stored("receipt/2", file)
         old.wait_for(f"job={new_job.pk}", "outcome=unroutable", "next=released")
         old.send(signal.SIGSTOP)
         try:
-            with support.worker("--poll", "0.1", **code("receipt/2", "receipt/1")):
+            with support.worker("--poll", "0.1", **version_environment("receipt/2", "receipt/1")):
                 row = wait_for_state(new_job, JobState.SUCCEEDED)
         finally:
             old.send(signal.SIGCONT)
@@ -159,7 +159,7 @@ def test_in_a_rolling_deploy_each_job_runs_where_it_is_understood(tmp_path):
 def test_what_no_worker_understands_is_quarantined_and_runs_after_a_fix(tmp_path):
     file = tmp_path / "journal"
     job = stored("receipt/1", file)
-    with support.worker("--poll", "0.1", **code("receipt/2", BACKWAVE_TEST_GRACE="0.5")):
+    with support.worker("--poll", "0.1", **version_environment("receipt/2", BACKWAVE_TEST_GRACE="0.5")):
         row = wait_for_state(job, JobState.QUARANTINED)
 
     assert row.cause == (
@@ -171,6 +171,6 @@ def test_what_no_worker_understands_is_quarantined_and_runs_after_a_fix(tmp_path
     assert read_journal(file) == []
 
     requeue([job.pk], using="default")
-    assert support.run_worker("--drain", **code("receipt/2", "receipt/1")).code == 0
+    assert support.run_worker("--drain", **version_environment("receipt/2", "receipt/1")).code == 0
     assert (reload_job(job).job_state, reload_job(job).output) == (JobState.SUCCEEDED, "read as receipt/2")
     assert read_journal(file) == ["receipt/2 ran receipt/1"]

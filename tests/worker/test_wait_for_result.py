@@ -29,7 +29,7 @@ on_postgres = pytest.mark.only_on("postgres")
 EARS = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND query LIKE %s"
 
 
-def handle(job: Job) -> JobHandle:
+def handle_of(job: Job) -> JobHandle:
     return JobHandle(id=str(job.pk), queue=job.queue, name=job.name)
 
 
@@ -40,7 +40,7 @@ def ear_pids() -> set[int]:
         return {pid for (pid,) in cursor.fetchall()}
 
 
-def ears() -> int:
+def count_listeners() -> int:
     """Return how many connections listen for ends."""
     return len(ear_pids())
 
@@ -53,18 +53,18 @@ def cut_ears() -> set[int]:
     return pids
 
 
-def listens(job: Job) -> bool:
+def has_listening_waiter(job: Job) -> bool:
     """Whether somebody waits for a job, and is told."""
-    return ears() > 0 and Job.objects.get(pk=job.pk).awaited is True
+    return count_listeners() > 0 and Job.objects.get(pk=job.pk).awaited is True
 
 
 @contextmanager
-def waiters(job: Job, count: int = 1):
+def waiting_threads(job: Job, count: int = 1):
     """Wait for a job in so many threads, and give what will be their answers."""
 
     def wait():
         try:
-            return handle(job).wait(WAIT_TIMEOUT * 2)
+            return handle_of(job).wait(WAIT_TIMEOUT * 2)
         finally:
             connections.close_all()
 
@@ -78,7 +78,7 @@ def _nobody_is_left():
     before = set(threading.enumerate())
     yield
     if connection.vendor == "postgresql":
-        wait_until(lambda: ears() == 0, what="connections that listen are left")
+        wait_until(lambda: count_listeners() == 0, what="connections that listen are left")
 
     def left():
         """A thread ends a moment after its connection."""
@@ -93,16 +93,16 @@ class TestOnEveryDatabase:
     @pytest.mark.sample
     def test_ends_and_what_ends_it_not(self, tmp_path):
         with worker():
-            assert handle(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
+            assert handle_of(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
 
             with pytest.raises(JobFailed, match="ValueError: no stock") as caught:
-                handle(enqueue("fail", "no stock", max_attempts=1)).wait(WAIT_TIMEOUT)
+                handle_of(enqueue("fail", "no stock", max_attempts=1)).wait(WAIT_TIMEOUT)
             assert caught.value.result.state is JobState.DEAD_LETTERED
 
             held = start_blocking_job(tmp_path / "held")
             with pytest.raises(WaitTimeout):
-                handle(held.job).wait(0.2)
-            with waiters(held.job, 2) as answers:
+                handle_of(held.job).wait(0.2)
+            with waiting_threads(held.job, 2) as answers:
                 held.go()
                 assert [answer.result(WAIT_TIMEOUT) for answer in answers] == [1, 1]
 
@@ -112,14 +112,14 @@ class TestOnEveryDatabase:
             job = enqueue("hold_then_fail", tmp_path, max_attempts=1)
             (tmp_path / "go").touch()
             with pytest.raises(JobFailed):
-                handle(job).wait(WAIT_TIMEOUT)
+                handle_of(job).wait(WAIT_TIMEOUT)
             Job.objects.filter(pk=job.pk).update(name=job.name.replace("hold_then_fail", "hold"))
             requeue([job.pk], using="default")
-            assert handle(job).wait(WAIT_TIMEOUT) == 2
+            assert handle_of(job).wait(WAIT_TIMEOUT) == 2
 
     def test_the_coroutine(self, tmp_path):
         async def both(*jobs: Job) -> list[object]:
-            return await asyncio.gather(*(handle(job).await_(WAIT_TIMEOUT) for job in jobs))
+            return await asyncio.gather(*(handle_of(job).await_(WAIT_TIMEOUT) for job in jobs))
 
         with worker():
             jobs = [enqueue("write", tmp_path / "journal", word) for word in ("one", "two")]
@@ -139,31 +139,31 @@ class TestNotification:
         with worker():
             for number in range(5):
                 held = start_blocking_job(tmp_path / str(number))
-                with waiters(held.job) as [answer]:
-                    wait_until(lambda job=held.job: listens(job))
+                with waiting_threads(held.job) as [answer]:
+                    wait_until(lambda job=held.job: has_listening_waiter(job))
                     held.go()
                     assert answer.result(WAIT_TIMEOUT) == 1
 
     def test_two_waiters_on_one_job(self, tmp_path):
         with worker():
             held = start_blocking_job(tmp_path / "held")
-            with waiters(held.job, 2) as answers:
-                wait_until(lambda: ears() == 2 and listens(held.job))
+            with waiting_threads(held.job, 2) as answers:
+                wait_until(lambda: count_listeners() == 2 and has_listening_waiter(held.job))
                 held.go()
                 assert [answer.result(WAIT_TIMEOUT) for answer in answers] == [1, 1]
 
     def test_a_cancel_is_told(self, tmp_path):
         job = enqueue("write", tmp_path / "journal", "never")
-        with waiters(job) as [answer]:
-            wait_until(lambda: listens(job))
+        with waiting_threads(job) as [answer]:
+            wait_until(lambda: has_listening_waiter(job))
             cancel([job.pk], using="default")
             with pytest.raises(JobCancelled):
                 answer.result(WAIT_TIMEOUT)
 
     def test_coroutines_are_told_too(self, tmp_path):
         async def wait(held: BlockingJob) -> object:
-            tasks = [asyncio.create_task(handle(held.job).await_(WAIT_TIMEOUT * 2)) for _ in range(3)]
-            while await sync_to_async(lambda: ears() < 3 or not listens(held.job))():
+            tasks = [asyncio.create_task(handle_of(held.job).await_(WAIT_TIMEOUT * 2)) for _ in range(3)]
+            while await sync_to_async(lambda: count_listeners() < 3 or not has_listening_waiter(held.job))():
                 await asyncio.sleep(0.01)
             held.go()
             return await asyncio.gather(*tasks)
@@ -176,7 +176,7 @@ class TestNotification:
         """Neither a connection nor a reader in the loop, at whatever point it is cancelled."""
 
         async def cancel_after(job: Job, seconds: float) -> None:
-            task = asyncio.create_task(handle(job).await_())
+            task = asyncio.create_task(handle_of(job).await_())
             await asyncio.sleep(seconds)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -195,8 +195,8 @@ class TestNotification:
 
     def test_a_cancelled_coroutine_leaves_nothing_behind_while_it_listens(self, tmp_path):
         async def cancel_it(job: Job) -> None:
-            task = asyncio.create_task(handle(job).await_())
-            while await sync_to_async(lambda: not listens(job))():
+            task = asyncio.create_task(handle_of(job).await_())
+            while await sync_to_async(lambda: not has_listening_waiter(job))():
                 await asyncio.sleep(0.01)
             await asyncio.sleep(0.01)
             task.cancel()
@@ -212,8 +212,8 @@ class TestWithoutNotification:
         monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 0.2)
         with worker():
             held = start_blocking_job(tmp_path / "held")
-            with waiters(held.job) as [answer]:
-                wait_until(lambda: listens(held.job))
+            with waiting_threads(held.job) as [answer]:
+                wait_until(lambda: has_listening_waiter(held.job))
                 Job.objects.update(awaited=None)  # so that nobody tells
                 held.go()
                 assert answer.result(WAIT_TIMEOUT) == 1
@@ -225,17 +225,17 @@ class TestWithoutNotification:
         monkeypatch.setattr(patience, "FIRST_RETRY_SECONDS", 0.1)
 
         def lose_and_go(held: BlockingJob) -> None:
-            wait_until(lambda: listens(held.job))
+            wait_until(lambda: has_listening_waiter(held.job))
             cut = cut_ears()
             wait_until(lambda: not cut & ear_pids())
-            wait_until(lambda: listens(held.job))
+            wait_until(lambda: has_listening_waiter(held.job))
             held.go()
 
         with worker():
             held = start_blocking_job(tmp_path / "held")
             with (
                 second_connection() as alias,
-                waiters(held.job) if way == "thread" else waiting(held.job) as [answer],
+                waiting_threads(held.job) if way == "thread" else waiting(held.job) as [answer],
             ):
                 assert alias
                 lose_and_go(held)
@@ -245,10 +245,10 @@ class TestWithoutNotification:
         settings.BACKWAVE = {"NOTIFY": False}
         with worker():
             held = start_blocking_job(tmp_path / "held")
-            with waiters(held.job) as [answer]:
+            with waiting_threads(held.job) as [answer]:
                 with pytest.raises(TimeoutError):
                     answer.result(0.5)
-                assert ears() == 0
+                assert count_listeners() == 0
                 held.go()
                 assert answer.result(WAIT_TIMEOUT) == 1
         assert Job.objects.get().awaited is None
@@ -257,7 +257,7 @@ class TestWithoutNotification:
         monkeypatch.setattr(awaited.JobEndListener, "try_open", lambda _: None)
         with worker():
             held = start_blocking_job(tmp_path / "held")
-            with waiters(held.job) as [answer]:
+            with waiting_threads(held.job) as [answer]:
                 with pytest.raises(TimeoutError):
                     answer.result(0.3)
                 held.go()
@@ -270,12 +270,12 @@ class TestWithoutNotification:
             settings.BACKWAVE = {"NOTIFY": "direct"}
             job = enqueue("write", tmp_path / "journal", "done", due_in=0.5)
             with worker():
-                assert handle(job).wait(WAIT_TIMEOUT) == "done"
+                assert handle_of(job).wait(WAIT_TIMEOUT) == "done"
 
     def test_another_alias_to_listen_over(self, tmp_path, settings):
         with second_connection("direct"), worker():
             settings.BACKWAVE = {"NOTIFY": "direct"}
-            assert handle(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
+            assert handle_of(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
 
 
 @contextmanager
@@ -284,7 +284,7 @@ def waiting(job: Job):
 
     def wait():
         try:
-            return async_to_sync(handle(job).await_)(WAIT_TIMEOUT * 2)
+            return async_to_sync(handle_of(job).await_)(WAIT_TIMEOUT * 2)
         finally:
             connections.close_all()
 

@@ -89,7 +89,7 @@ def waits(timeout):
     return show.get_result(Job.objects.get(name=show.job_name).pk).wait(timeout)
 
 
-def outputs():
+def run_and_get_outputs():
     return [run.result.output for run in run_jobs()]
 
 
@@ -116,14 +116,14 @@ def outputs():
     ],
 )
 def test_what_a_stored_value_arrives_as(annotation, stored, given):
-    assert repr(AnnotationShape().add(Hint(annotation, outputs)).coerce(stored)) == repr(given)
+    assert repr(AnnotationShape().add(Hint(annotation, run_and_get_outputs)).coerce(stored)) == repr(given)
 
 
 def test_a_member_arrives_as_itself_and_is_stored_as_its_value():
     show.enqueue(Status.OPEN, Level.HIGH, note="open", other=Status.OPEN)
 
     assert Job.objects.get().payload == {"args": ["open", 3], "kwargs": {"note": "open", "other": "open"}}
-    assert outputs() == [repr([Status.OPEN, (Level.HIGH,), "open", {"other": Status.OPEN}])]
+    assert run_and_get_outputs() == [repr([Status.OPEN, (Level.HIGH,), "open", {"other": Status.OPEN}])]
 
 
 def test_a_job_that_was_enqueued_with_primary_keys_gets_the_rows():
@@ -135,7 +135,7 @@ def test_a_job_that_was_enqueued_with_primary_keys_gets_the_rows():
     send_later.enqueue(str(entry.pk))
     send_later.enqueue(None)
 
-    assert outputs() == [["e", "a", "b"], ["e", "a", "b"], "e", None]
+    assert run_and_get_outputs() == [["e", "a", "b"], ["e", "a", "b"], "e", None]
 
 
 def test_so_does_one_that_named_the_primary_key():
@@ -143,7 +143,7 @@ def test_so_does_one_that_named_the_primary_key():
     send.enqueue(entry)
     Job.objects.update(payload={"args": [], "kwargs": {"entry_id": entry.pk}})
 
-    assert outputs() == [["e"]]
+    assert run_and_get_outputs() == [["e"]]
 
 
 def test_a_decorator_may_hand_arguments_in_unless_it_is_a_transaction():
@@ -151,7 +151,7 @@ def test_a_decorator_may_hand_arguments_in_unless_it_is_a_transaction():
     decorated.enqueue(entry.pk)
     in_transaction.enqueue(entry.pk)
 
-    assert outputs() == [["ana", entry.pk], "e"]
+    assert run_and_get_outputs() == [["ana", entry.pk], "e"]
 
 
 def test_a_job_whose_row_is_gone_can_just_end(caplog):

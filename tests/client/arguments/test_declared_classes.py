@@ -55,7 +55,7 @@ def send(value: {annotation}, other: {other} = None) -> Parcel: ...
 
 
 @pytest.fixture(params=["text", "evaluated"])
-def define(request, tmp_path, monkeypatch):
+def define_job(request, tmp_path, monkeypatch):
     """Return a function that imports a job whose parameter has some annotation."""
 
     def imported(annotation):
@@ -92,18 +92,18 @@ def define(request, tmp_path, monkeypatch):
         ("Status | Point | bytes | Entry | Level", ""),
     ],
 )
-def test_what_an_annotation_declares(define, annotation, names):
-    assert sorted(find_declared_classes(define(annotation)).classes) == names.split()
+def test_what_an_annotation_declares(define_job, annotation, names):
+    assert sorted(find_declared_classes(define_job(annotation)).classes) == names.split()
 
 
-def test_a_dataclass_that_is_a_mapping_passes_as_json(define):
-    task = define("list[Settings]")
+def test_a_dataclass_that_is_a_mapping_passes_as_json(define_job):
+    task = define_job("list[Settings]")
 
     assert encode_call(task, [Settings("dark")], {}).call.args == [{"theme": "dark"}]
 
 
-def test_a_class_that_is_defined_after_the_first_look_is_found(define):
-    task = define("Later")
+def test_a_class_that_is_defined_after_the_first_look_is_found(define_job):
+    task = define_job("Later")
     assert not declared_classes_named(task, "Address")
 
     sys.modules["annotated_job"].Later = Address

@@ -19,7 +19,7 @@ def key_of(tier, other):
     return str(tier)
 
 
-def holding(kind):
+def dataclass_with_list_of(kind):
     return make_dataclass("Plan", [("tiers", list[kind])])
 
 
@@ -36,14 +36,19 @@ def test_the_line_names_the_member_both_values_the_effect_and_the_remedy():
     [
         (lambda kind: manifest_text(None, tier=kind), False),
         (lambda kind: manifest_text("{other}", tier=kind), False),
-        (lambda kind: manifest_text("{other}", types=(holding(kind),)), False),
+        (lambda kind: manifest_text("{other}", types=(dataclass_with_list_of(kind),)), False),
         (lambda kind: manifest_text("{tier}", tier=kind | None), True),
         (lambda kind: manifest_text("{tier}", types=(kind,)), True),
-        (lambda kind: manifest_text(key_of, other=holding(kind)), True),
-        (lambda kind: manifest_text(key_of, types=(holding(kind), bytes)), True),
+        (lambda kind: manifest_text(key_of, other=dataclass_with_list_of(kind)), True),
+        (lambda kind: manifest_text(key_of, types=(dataclass_with_list_of(kind), bytes)), True),
         (lambda kind: manifest_text("{other}", default=kind.FREE), True),
         (lambda kind: manifest_text("{tier}", default=kind.FREE), False),
-        (lambda kind: manifest_text(key_of, default=({"plan": holding(kind)([kind.FREE])},)), True),
+        (
+            lambda kind: manifest_text(
+                key_of, default=({"plan": dataclass_with_list_of(kind)([kind.FREE])},)
+            ),
+            True,
+        ),
     ],
     ids=range(10),
 )

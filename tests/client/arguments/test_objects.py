@@ -19,7 +19,7 @@ from tests.client.arguments.handlers import show, show_named
 from tests.client.arguments.support import manifest_of, round_trip, task_with_types
 
 
-def changed(value, to):
+def decode_as_changed_class(value, to):
     return round_trip(value, task_with_types(type(value)), task_with_types(to))
 
 
@@ -57,7 +57,7 @@ def doubled(price, name):
     ids=["descriptor", "property", "setattr"],
 )
 def test_no_setter_converts_a_field_again(kind):
-    assert changed(kind(2), kind).cents == 200
+    assert decode_as_changed_class(kind(2), kind).cents == 200
 
 
 ELSEWHERE = WeakKeyDictionary()
@@ -88,10 +88,10 @@ def test_a_field_that_would_arrive_changed_is_refused(kind, told):
 
 def test_a_descriptor_that_came_after_the_enqueue():
     grown = make_dataclass("Price", [("cents", int, Cents())])
-    assert changed(make_dataclass("Price", [])(), grown).cents == grown().cents == 100
+    assert decode_as_changed_class(make_dataclass("Price", [])(), grown).cents == grown().cents == 100
 
     with pytest.raises(InvalidArguments, match="converted"):
-        changed(price_with()(2), price_with(__getattribute__=doubled))
+        decode_as_changed_class(price_with()(2), price_with(__getattribute__=doubled))
 
 
 @dataclass
@@ -111,24 +111,24 @@ def test_defaults_in_the_class_cached_properties_and_private_attributes_of_a_roo
     counter, tagged = Counter(), Tagged(1)
     tagged._tag = int(counter.text)
 
-    assert changed(counter, Counter) == counter
-    assert changed(tagged, Tagged)._tag == 7
+    assert decode_as_changed_class(counter, Counter) == counter
+    assert decode_as_changed_class(tagged, Tagged)._tag == 7
 
 
 def test_flags_keep_their_names_when_a_member_is_inserted():
     shifted = enum.Flag("Access", {"LIST": 1, "READ": 2, "WRITE": 4, "ALL": 7})
     before = enum.Flag("Access", {"READ": 1, "WRITE": 2, "ALL": 3})
 
-    assert changed(before.WRITE, shifted) is shifted.WRITE
-    assert changed(before.ALL, shifted) == shifted.READ | shifted.WRITE
+    assert decode_as_changed_class(before.WRITE, shifted) is shifted.WRITE
+    assert decode_as_changed_class(before.ALL, shifted) == shifted.READ | shifted.WRITE
 
 
 def test_flags_need_a_name_for_each_bit():
     mode = enum.IntFlag("Mode", {"READ": 1, "REST": 6})
 
-    assert changed(mode(7), mode) is mode(7)
+    assert decode_as_changed_class(mode(7), mode) is mode(7)
     with pytest.raises(InvalidArguments, match="bits that have no name"):
-        changed(mode(9), mode)
+        decode_as_changed_class(mode(9), mode)
 
 
 def test_flags_and_extra_values_are_spelled_out():
@@ -138,22 +138,25 @@ def test_flags_and_extra_values_are_spelled_out():
     assert format_value(args).endswith(", more=1)]")
 
 
-def model(config=None, **fields):
+def pydantic_model(config=None, **fields):
     return create_model("Bill", __config__=config or {"extra": "allow"}, **fields)
 
 
 @pytest.mark.parametrize(
     ("after", "told"),
     [
-        (model(amount=(int, 0)), "no field 'total'"),
-        (model(total=int, note=(str, "")), "'note' of Bill is stored as an extra"),
-        (model(total=int, text=(str, Field("", alias="note"))), "'text' of Bill is stored as an extra"),
-        (model({"extra": "ignore"}, total=int), "allows no extra value such as 'note'"),
+        (pydantic_model(amount=(int, 0)), "no field 'total'"),
+        (pydantic_model(total=int, note=(str, "")), "'note' of Bill is stored as an extra"),
+        (
+            pydantic_model(total=int, text=(str, Field("", alias="note"))),
+            "'text' of Bill is stored as an extra",
+        ),
+        (pydantic_model({"extra": "ignore"}, total=int), "allows no extra value such as 'note'"),
     ],
 )
 def test_extra_values_and_fields_are_kept_apart(after, told):
     with pytest.raises(InvalidArguments, match=told):
-        changed(model(total=int)(total=5, note="x"), after)
+        decode_as_changed_class(pydantic_model(total=int)(total=5, note="x"), after)
 
 
 def checked(fields, **config):
@@ -163,25 +166,27 @@ def checked(fields, **config):
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        (model(), model(tax=(int, Field("7", validate_default=True)))),
-        (model(), model({"validate_default": True}, tax=(int, "7"))),
-        (model(), model(tax=(int, Field(default_factory=lambda data: len(data))))),
+        (pydantic_model(), pydantic_model(tax=(int, Field("7", validate_default=True)))),
+        (pydantic_model(), pydantic_model({"validate_default": True}, tax=(int, "7"))),
+        (pydantic_model(), pydantic_model(tax=(int, Field(default_factory=lambda data: len(data))))),
         (checked([]), checked([("tax", int, "7")], validate_default=True)),
     ],
     ids=["field", "model", "factory", "dataclass"],
 )
 def test_a_new_default_that_needs_validation_counts_as_none(before, after):
     with pytest.raises(InvalidArguments, match=r"'tax' of Bill is not stored.*needs validation"):
-        changed(before(), after)
+        decode_as_changed_class(before(), after)
 
     [line] = manifest.find_breaking_changes(manifest_of(before), manifest_of(after))
     assert "may lack Bill.tax" in line
 
 
 def test_other_new_defaults_of_pydantic_are_taken():
-    after = model(lines=(list, Field(default_factory=list)), taxes=(dict, Field(default_factory=dict)))
+    after = pydantic_model(
+        lines=(list, Field(default_factory=list)), taxes=(dict, Field(default_factory=dict))
+    )
 
-    assert changed(model()(), after) == after()
+    assert decode_as_changed_class(pydantic_model()(), after) == after()
 
 
 def test_a_key_of_a_dict_cannot_keep_its_type():

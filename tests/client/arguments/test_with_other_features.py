@@ -46,7 +46,7 @@ def entry():
     return Entry.objects.create(key="first", value="old")
 
 
-def outputs():
+def run_and_get_outputs():
     return [run.result.output for run in run_jobs()]
 
 
@@ -60,7 +60,7 @@ def test_rows_are_read_anew_with_one_query_for_each_model():
     Entry.objects.filter(key="a").update(key="new")
 
     with CaptureQueriesContext(connection) as queries:
-        assert outputs() == ["[<Entry: new>, <Entry: b>, <Entry: c>, Box(content=<Entry: new>)]"]
+        assert run_and_get_outputs() == ["[<Entry: new>, <Entry: b>, <Entry: c>, Box(content=<Entry: new>)]"]
 
     assert len(reads_of("app_entry", queries)) == 1
 
@@ -69,7 +69,7 @@ def test_the_user_of_a_request_is_a_row():
     user = User.objects.create(username="ana")
     show.enqueue(SimpleLazyObject(lambda: user))
 
-    assert outputs() == ["<User: ana>"]
+    assert run_and_get_outputs() == ["<User: ana>"]
 
 
 def test_a_deleted_instance_is_refused(entry):
@@ -90,7 +90,7 @@ def test_a_missing_row_dead_letters_at_once_and_a_requeue_looks_again(entry):
 
     entry.save()
     show.get_backend().requeue(result.id)
-    assert outputs() == ["<Entry: first>"]
+    assert run_and_get_outputs() == ["<Entry: first>"]
 
 
 @pytest.mark.django_db(databases=["default", "other"])
@@ -134,7 +134,7 @@ def test_a_row_is_found_although_its_key_comes_back_in_another_form(entry, key_f
     entry.pk = str(entry.pk)
     show.enqueue(entry)
 
-    assert outputs() == ["<Entry: first>"]
+    assert run_and_get_outputs() == ["<Entry: first>"]
 
 
 def test_keys_in_a_repeated_hour_are_two_rows(entry, key_field):
@@ -203,7 +203,7 @@ def test_a_row_of_what_may_or_may_not_be_a_replica_is_refused(entry, settings):
 def test_turns_go_by_an_instance(entry):
     in_turns.enqueue(entry)
 
-    [(key, lane)] = outputs()
+    [(key, lane)] = run_and_get_outputs()
 
     assert (key, lane.rpartition("/")[2]) == ("first", f"tenant:{entry.pk}")
 
@@ -214,16 +214,16 @@ def test_a_retry_after_a_backoff_function_reads_the_row_again(entry, clock):
     Entry.objects.update(value="new")
 
     clock.advance(timedelta(hours=2))
-    assert outputs() == []
+    assert run_and_get_outputs() == []
     clock.advance(timedelta(hours=2))
-    assert outputs() == ["new"]
+    assert run_and_get_outputs() == ["new"]
 
 
 def test_rows_are_read_inside_the_hooks(entry, settings):
     settings.BACKWAVE = {"AROUND": ["tests.client.arguments.handlers.renaming"]}
     show.enqueue(entry)
 
-    assert outputs() == ["<Entry: in the hook>"]
+    assert run_and_get_outputs() == ["<Entry: in the hook>"]
 
 
 def test_no_damaged_tag_is_routed_and_none_imports_or_reads_anything(django_assert_num_queries):
@@ -251,7 +251,7 @@ def test_a_result_has_tags_that_enqueue_the_values_again(entry):
     assert (read.args, read.kwargs) == (first.args, first.kwargs)
     assert json.dumps(read.kwargs) == '{"day": {"$date": "2026-03-01"}}'
     show.enqueue(*read.args, **read.kwargs)
-    assert outputs() == ["[<Entry: first>, {'$date': 'x'}]"] * 2
+    assert run_and_get_outputs() == ["[<Entry: first>, {'$date': 'x'}]"] * 2
 
 
 def test_tags_of_a_class_that_the_job_does_not_declare_are_refused():
@@ -265,7 +265,7 @@ def test_prepared_many_and_after():
     assert pickle.loads(pickle.dumps(prepared)).enqueue().id == first.id  # noqa: S301
     enqueue_many(show.using(after=first), [((Decimal("9.90"),), {}), ((7,), {})])
 
-    assert sorted(outputs()) == ["7", "Box(content={1, 2})", "Decimal('9.90')"]
+    assert sorted(run_and_get_outputs()) == ["7", "Box(content={1, 2})", "Decimal('9.90')"]
 
 
 def test_a_value_and_its_text_give_one_key_and_replace_each_other():
@@ -275,7 +275,7 @@ def test_a_value_and_its_text_give_one_key_and_replace_each_other():
 
     assert first.key == f"receipt:{voucher.pk}:2026-03-01:{{x.pk}}"
     assert receipt.enqueue(*second.args).id == second.id == first.id
-    assert outputs() == ["Decimal('1')"]
+    assert run_and_get_outputs() == ["Decimal('1')"]
 
 
 def test_running_a_job_again_keeps_its_values(entry):
@@ -285,7 +285,7 @@ def test_running_a_job_again_keeps_its_values(entry):
 
     run_again([UUID(first.id)], using="default")
 
-    assert outputs() == ["<Entry: renamed>"]
+    assert run_and_get_outputs() == ["<Entry: renamed>"]
 
 
 @pytest.mark.django_db(databases=["default", "other"])
@@ -296,7 +296,7 @@ def test_a_row_of_another_database_goes_through_its_outbox(settings):
 
     run_jobs(database="other")
 
-    assert outputs() == ["<Entry: right>"]
+    assert run_and_get_outputs() == ["<Entry: right>"]
 
 
 def test_a_key_function_gets_values(entry):
@@ -341,7 +341,7 @@ def test_a_job_keeps_its_tenant_if_another_argument_no_longer_fits(
 def test_a_limited_job_after_another_runs_in_its_own_lane(entry):
     limited.using(after=show.enqueue()).enqueue(entry)
 
-    assert outputs()[1:] == [f"typed-tenants/{entry.pk}"]
+    assert run_and_get_outputs()[1:] == [f"typed-tenants/{entry.pk}"]
 
 
 def test_declared_and_stored_schedules(entry, clock):
@@ -349,7 +349,7 @@ def test_declared_and_stored_schedules(entry, clock):
     schedules.put("typed", show, "0 * * * *", kwargs={"value": [entry, Address("Elm")]})
     run_schedules(receipt.job_name, "typed", until=timedelta(minutes=61))
 
-    assert sorted(outputs()) == [
+    assert sorted(run_and_get_outputs()) == [
         "Decimal('1')",
         "[<Entry: first>, Address(street='Elm', floor=0)]",
     ]

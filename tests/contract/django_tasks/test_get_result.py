@@ -63,7 +63,7 @@ class Life:
 
 
 @pytest.fixture
-def life(backwave_backend, define_task):
+def enqueue_job(backwave_backend, define_task):
     """Return a function that enqueues a job with these options."""
     task = define_task("add")
     return lambda **options: Life(task, **options)
@@ -135,8 +135,8 @@ def test_a_result_lives_as_long_as_its_row(backwave_backend, define_task):
         (JobState.QUARANTINED, FAILED, "Task failed"),
     ],
 )
-def test_every_state_has_its_status(life, state, status, returned):
-    one = life(max_attempts=1)
+def test_every_state_has_its_status(enqueue_job, state, status, returned):
+    one = enqueue_job(max_attempts=1)
     if state is JobState.WAITING:  # which nothing leads to yet
         Job.objects.update(state=state)
     elif state is JobState.RUNNING:
@@ -163,9 +163,9 @@ def test_every_state_has_its_status(life, state, status, returned):
             one.result.return_value  # noqa: B018
 
 
-def test_every_failed_attempt_is_an_error_and_every_attempt_has_its_worker(life):
+def test_every_failed_attempt_is_an_error_and_every_attempt_has_its_worker(enqueue_job):
     """Attempts that were snoozed or handed back after their start had workers, but no errors."""
-    one = life(max_attempts=4)
+    one = enqueue_job(max_attempts=4)
     one.ends(BOOM, "a")
     one.lapses("b")
     one.ends(Snoozed(5), "c")
@@ -182,8 +182,8 @@ def test_every_failed_attempt_is_an_error_and_every_attempt_has_its_worker(life)
     assert all(error.traceback for error in one.result.errors)
 
 
-def test_first_and_last_start_and_end(life):
-    one = life()
+def test_first_and_last_start_and_end(enqueue_job):
+    one = enqueue_job()
     began = one.now
     one.ends(BOOM)
     one.ends(Succeeded("null"))
@@ -250,8 +250,8 @@ def test_what_is_ours_alone_has_twins_too(backwave_backend, define_task):
     ]
 
 
-def test_what_was_sent_back_has_not_finished(life):
-    one = life(max_attempts=1)
+def test_what_was_sent_back_has_not_finished(enqueue_job):
+    one = enqueue_job(max_attempts=1)
     one.ends(BOOM)
 
     actions.requeue([one.job.job_id], using="default", now=one.now)

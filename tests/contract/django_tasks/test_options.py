@@ -29,7 +29,7 @@ GIVEN = {
 DEFAULTS = {"max_attempts": 4, "backoff": Backoff(cap=60), "lease": timedelta(minutes=5), "timeout": 90}
 
 
-def alias(**options):
+def backend_settings(**options):
     return {"BACKEND": BACKWAVE_BACKEND, "QUEUES": [], "OPTIONS": options}
 
 
@@ -67,7 +67,7 @@ def test_a_value_that_cannot_be_used_is_told_when_it_is_given(backwave_backend, 
 
 
 def test_an_alias_has_defaults_for_its_jobs(settings, db, decorate):
-    settings.TASKS = {"default": alias(**DEFAULTS)}
+    settings.TASKS = {"default": backend_settings(**DEFAULTS)}
 
     decorate().enqueue(1)
     decorate("give", max_attempts=1, timeout=None).enqueue()
@@ -78,7 +78,7 @@ def test_an_alias_has_defaults_for_its_jobs(settings, db, decorate):
 
 
 def test_each_alias_has_its_own(settings, db):
-    settings.TASKS = {"default": alias(max_attempts=2), "slow": alias(max_attempts=9)}
+    settings.TASKS = {"default": backend_settings(max_attempts=2), "slow": backend_settings(max_attempts=9)}
     add = task(FUNCTIONS["add"])
 
     assert add.max_attempts == 2
@@ -88,7 +88,10 @@ def test_each_alias_has_its_own(settings, db):
 
 
 def test_a_task_of_another_vendor_gets_those_of_the_alias_that_it_is_sent_to(settings, db):
-    settings.TASKS = {"default": {"BACKEND": BACKEND_PATHS["dummy"]}, "ours": alias(max_attempts=2)}
+    settings.TASKS = {
+        "default": {"BACKEND": BACKEND_PATHS["dummy"]},
+        "ours": backend_settings(max_attempts=2),
+    }
 
     task(FUNCTIONS["add"]).using(backend="ours").enqueue(1)
 
@@ -98,7 +101,7 @@ def test_a_task_of_another_vendor_gets_those_of_the_alias_that_it_is_sent_to(set
 def test_options_of_another_vendor_are_not_read(settings, db):
     settings.TASKS = {
         "default": {"BACKEND": BACKEND_PATHS["dummy"], "OPTIONS": {"theirs": 1}},
-        "ours": alias(),
+        "ours": backend_settings(),
     }
 
     task(FUNCTIONS["add"]).using(backend="ours").enqueue(1)
@@ -121,7 +124,7 @@ def test_options_of_another_vendor_are_not_read(settings, db):
     ],
 )
 def test_wrong_options_of_an_alias_stop_the_import_of_its_jobs(settings, db, decorate, options, told):
-    settings.TASKS = {"default": alias(**options)}
+    settings.TASKS = {"default": backend_settings(**options)}
 
     with pytest.raises(InvalidTaskBackend, match=told):
         decorate()

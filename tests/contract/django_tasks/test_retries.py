@@ -13,7 +13,7 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
 
 @pytest.fixture
-def told():
+def signalled_results():
     """Collect the results that signals carry."""
     told = []
 
@@ -38,19 +38,19 @@ def run_again(transactional_db):
     return run_again
 
 
-def test_signals_count_the_attempts(run_again, backwave_backend, define_task, told):
+def test_signals_count_the_attempts(run_again, backwave_backend, define_task, signalled_results):
     """Monitors read attempts, workers and errors there, and they read no row."""
     result = define_task("fail").using(max_attempts=2).enqueue()
 
     run_again()
     run_again()
 
-    assert [(name, one.attempts, len(one.errors)) for name, one in told] == [
+    assert [(name, one.attempts, len(one.errors)) for name, one in signalled_results] == [
         ("started", 1, 0),
         ("started", 2, 1),
         ("finished", 2, 2),
     ]
-    _, again, end = (one for _, one in told)
+    _, again, end = (one for _, one in signalled_results)
     assert again.worker_ids == end.worker_ids == [WORKER, WORKER]
     assert again.started_at == end.started_at < again.last_attempted_at <= end.finished_at
     result.refresh()

@@ -25,7 +25,7 @@ BATCHED = ("-c", "1", "-I", "tests.features.runners.force_one_batch")
 
 
 @contextmanager
-def batch(tasks, folder, *signatures, **environment):
+def worker_with_batch(tasks, folder, *signatures, **environment):
     """Yield a worker whose runner has got these tasks at once, and their results."""
     with worker(*BATCHED, BACKWAVE_TEST_FOLDER_OF=str(folder), **environment) as process:
         wait_for_result(tasks.note.delay("warm"))
@@ -43,7 +43,7 @@ def job_of(sent):
     return Job.objects.get(tags__value=sent.id)
 
 
-def starts(tasks):
+def start_counts(tasks):
     return Counter(line for line in read_journal(tasks.JOURNAL) if line.startswith("task"))
 
 
@@ -56,15 +56,18 @@ def test_a_batch_keeps_the_number_of_tasks_for_each_child(tasks, tmp_path):
 
 
 def test_the_members_of_a_group_are_not_taken_for_lost(tasks, tmp_path):
-    with batch(tasks, tmp_path, group(tasks.add.s(each, each) for each in range(5))) as (_, [members]):
+    with worker_with_batch(tasks, tmp_path, group(tasks.add.s(each, each) for each in range(5))) as (
+        _,
+        [members],
+    ):
         assert list(map(wait_for_result, members)) == [0, 2, 4, 6, 8]
 
 
 def test_a_killed_worker_loses_one_task_of_a_slot_and_starts_none_twice(tasks, tmp_path):
     done = [tasks.note.s(f"task {each}").set(ignore_result=True) for each in "ab"]
     later = [tasks.note.s(f"task {each}") for each in "def"]
-    with batch(tasks, tmp_path, *done, tasks.sleeps.s("task c"), *later) as (process, sent):
-        wait_until(lambda: starts(tasks)["task c"])
+    with worker_with_batch(tasks, tmp_path, *done, tasks.sleeps.s("task c"), *later) as (process, sent):
+        wait_until(lambda: start_counts(tasks)["task c"])
         process.send(signal.SIGKILL)
         process.wait()
     for each in Job.objects.filter(state=JobState.RUNNING):
@@ -76,20 +79,26 @@ def test_a_killed_worker_loses_one_task_of_a_slot_and_starts_none_twice(tasks, t
     by_name = dict(zip("abcdef", sent, strict=True))
     assert [name for name, each in by_name.items() if job_of(each).state != JobState.SUCCEEDED] == ["c"]
     assert isinstance(by_name["c"].result, WorkerLostError)
-    assert starts(tasks) == {f"task {name}": 1 for name in "abcdef"}
+    assert start_counts(tasks) == {f"task {name}": 1 for name in "abcdef"}
 
 
 @pytest.mark.extra
 def test_a_task_that_kills_its_runner_spares_the_next(tasks, tmp_path):
-    with batch(tasks, tmp_path, tasks.dies.s("task a"), tasks.note.s("task b")) as (_, [first, second]):
+    with worker_with_batch(tasks, tmp_path, tasks.dies.s("task a"), tasks.note.s("task b")) as (
+        _,
+        [first, second],
+    ):
         assert wait_for_result(second) == "task b"
         assert isinstance(wait_for_result(first), WorkerLostError)
 
 
 @pytest.mark.parametrize("is_revoked", [False, pytest.param(True, marks=pytest.mark.extra)])
 def test_the_task_behind_a_slow_one_is_handed_back_as_not_started(tasks, tmp_path, is_revoked):
-    with batch(tasks, tmp_path, tasks.sleeps.s("task a"), tasks.note.s("task b")) as (process, [_, second]):
-        wait_until(lambda: starts(tasks)["task a"])
+    with worker_with_batch(tasks, tmp_path, tasks.sleeps.s("task a"), tasks.note.s("task b")) as (
+        process,
+        [_, second],
+    ):
+        wait_until(lambda: start_counts(tasks)["task a"])
         if is_revoked:
             second.revoke()
         process.send(signal.SIGTERM)
@@ -103,17 +112,17 @@ def test_the_task_behind_a_slow_one_is_handed_back_as_not_started(tasks, tmp_pat
             if is_revoked
             else wait_for_result(second) == "task b"
         )
-    assert starts(tasks)["task b"] == (not is_revoked)
+    assert start_counts(tasks)["task b"] == (not is_revoked)
 
 
 def test_a_revoke_stops_the_task_that_is_next_in_a_batch(tasks, tmp_path):
-    with batch(tasks, tmp_path, tasks.gated.s(), tasks.note.s("task b")) as (_, [first, second]):
+    with worker_with_batch(tasks, tmp_path, tasks.gated.s(), tasks.note.s("task b")) as (_, [first, second]):
         wait_until(lambda: read_journal(tasks.JOURNAL).count("gated") == 2)
         second.revoke()
         (tasks.FOLDER / first.id).touch()
         wait_for_state(job_of(second), JobState.CANCELLED)
 
-    assert starts(tasks) == {}
+    assert start_counts(tasks) == {}
 
 
 @contextmanager
@@ -125,6 +134,9 @@ def refuse_first_attempts_to_add(context):
 
 def test_a_task_that_a_hook_keeps_from_starting_is_tried_again(tasks, tmp_path):
     hook = {"BACKWAVE_TEST_AROUND": f"{__name__}.refuse_first_attempts_to_add"}
-    with batch(tasks, tmp_path, tasks.note.s("task a"), tasks.add.s(1, 2), **hook) as (_, [_, second]):
+    with worker_with_batch(tasks, tmp_path, tasks.note.s("task a"), tasks.add.s(1, 2), **hook) as (
+        _,
+        [_, second],
+    ):
         assert wait_for_result(second) == 3
     assert job_of(second).failures == 1

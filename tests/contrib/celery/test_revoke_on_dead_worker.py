@@ -23,7 +23,7 @@ from tests.worker.support import end_lease
 pytestmark = [pytest.mark.rest, pytest.mark.django_db]
 
 
-def start(*, silent_for):
+def start_first_task(*, silent_for):
     """Start the first task on a worker that was last seen so many seconds ago."""
     [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
     store.mark_started(job.key, worker="w", using="default")
@@ -37,7 +37,7 @@ def start(*, silent_for):
 )
 def test_a_terminate_is_reported_if_the_worker_is_silent(tasks, silent_for, terminate, state):
     sent = tasks.add.delay(1, 2)
-    job = start(silent_for=silent_for)
+    job = start_first_task(silent_for=silent_for)
 
     sent.revoke(terminate=terminate)
 
@@ -47,7 +47,7 @@ def test_a_terminate_is_reported_if_the_worker_is_silent(tasks, silent_for, term
 
 def test_a_frozen_worker_still_records_the_only_outcome(tasks, chord_member_states):
     sent = chord([tasks.add.s(1, 2)])(tasks.total.s()).parent[0]
-    job = start(silent_for=31)
+    job = start_first_task(silent_for=31)
 
     with mock.patch.object(signals.task_revoked, "send") as send:
         sent.revoke(terminate=True)
@@ -61,7 +61,7 @@ def test_a_frozen_worker_still_records_the_only_outcome(tasks, chord_member_stat
 
 def test_a_result_that_the_dead_worker_has_stored_stays(tasks):
     sent = tasks.add.delay(1, 2)
-    start(silent_for=31)
+    start_first_task(silent_for=31)
     sent.backend.mark_as_failure(sent.id, KeyError())
 
     sent.revoke(terminate=True)
@@ -71,7 +71,7 @@ def test_a_result_that_the_dead_worker_has_stored_stays(tasks):
 
 def test_a_result_backend_that_is_away_does_not_fail_the_revoke(tasks, caplog):
     sent = tasks.add.delay(1, 2)
-    start(silent_for=31)
+    start_first_task(silent_for=31)
 
     with mock.patch.object(tasks.app.backend, "_store_result", side_effect=OSError):
         sent.revoke(terminate=True)

@@ -46,7 +46,7 @@ def test_a_fifth_value_in_the_tracer_s_tuple_stops_the_worker_before_it_takes_a_
     assert f'pip install "{self_test.TESTED_VERSIONS}"' in said
 
 
-def changed(owner, name, new=lambda *_, **__: None):
+def patch_celery(owner, name, new=lambda *_, **__: None):
     return mock.patch.object(owner, name, new)
 
 
@@ -55,15 +55,21 @@ def changed(owner, name, new=lambda *_, **__: None):
     [
         (reshaped(lambda result, info, seconds, text: (result, info, text, seconds)), "task that succeeds"),
         (reshaped(lambda result, info, seconds, text: (result, None, seconds, text)), "task that fails"),
-        (changed(Request, "on_success", lambda self, failed, result, seconds: None), "task that succeeds"),
-        (changed(Request, "on_accepted", lambda self, pid: None), "task that succeeds"),
-        (changed(Request, "reject", lambda self, requeue: self._on_reject(requeue)), "task that is rejected"),
-        (changed(Request, "on_timeout"), "Request.on_timeout"),
-        (changed(Request, "_announce_revoked", lambda self, reason: None), "task that is revoked"),
-        (changed(Request, "__init__", lambda self, message: None), "Request ("),
-        (changed(trace, "setup_worker_optimizations", lambda app: None), "setup"),
-        (changed(_state, "_set_task_join_will_block", None), "setup"),
-        (changed(Signal, "_live_receivers", lambda self, sender: ([], [])), "setup"),
+        (
+            patch_celery(Request, "on_success", lambda self, failed, result, seconds: None),
+            "task that succeeds",
+        ),
+        (patch_celery(Request, "on_accepted", lambda self, pid: None), "task that succeeds"),
+        (
+            patch_celery(Request, "reject", lambda self, requeue: self._on_reject(requeue)),
+            "task that is rejected",
+        ),
+        (patch_celery(Request, "on_timeout"), "Request.on_timeout"),
+        (patch_celery(Request, "_announce_revoked", lambda self, reason: None), "task that is revoked"),
+        (patch_celery(Request, "__init__", lambda self, message: None), "Request ("),
+        (patch_celery(trace, "setup_worker_optimizations", lambda app: None), "setup"),
+        (patch_celery(_state, "_set_task_join_will_block", None), "setup"),
+        (patch_celery(Signal, "_live_receivers", lambda self, sender: ([], [])), "setup"),
     ],
 )
 def test_the_changed_part_is_named(change, part):

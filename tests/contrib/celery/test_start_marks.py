@@ -15,7 +15,7 @@ from tests.support.factories import WORKER, claimed_job, job_with_expired_lease,
 committing = pytest.mark.django_db(transaction=True)
 
 
-def start(job, using="default"):
+def mark_started(job, using="default"):
     return celery_marks.mark_started(job.key, worker=WORKER, using=using)
 
 
@@ -26,7 +26,7 @@ def test_only_the_holder_of_a_wanted_job_starts_it():
 
     assert not celery_marks.mark_started(job.key, worker="another", using="default")
     assert not celery_marks.mark_started(AttemptKey(job.job_id, 2), worker=WORKER, using="default")
-    assert [start(each) for each in (late, cancelled, job)] == [False, False, True]
+    assert [mark_started(each) for each in (late, cancelled, job)] == [False, False, True]
     assert celery_marks.last_started_attempts(
         [job.job_id, late.job_id, cancelled.job_id], using="default"
     ) == {job.job_id: 1}
@@ -35,7 +35,7 @@ def test_only_the_holder_of_a_wanted_job_starts_it():
 @pytest.mark.django_db
 def test_a_start_that_0_3_wrote_tells_of_two_successes():
     *earlier, last = (claimed_job(now=None) for _ in range(4))
-    assert all(map(start, earlier))
+    assert all(map(mark_started, earlier))
     names = json.dumps([f"{each.job_id.hex}/1" for each in earlier[:2]])
     assert marks.write_mark(last.key, celery_marks.STARTED, result=names, worker=WORKER, using="default")
 
@@ -48,7 +48,7 @@ def test_a_start_waits_for_an_open_cancel_and_yields_to_it():
     job = claimed_job(now=None)
 
     assert not run_behind_transaction(
-        lambda other: actions.cancel([job.job_id], using=other), lambda: start(job)
+        lambda other: actions.cancel([job.job_id], using=other), lambda: mark_started(job)
     )
 
 
@@ -58,14 +58,14 @@ def test_a_start_waits_for_an_open_cancel_and_yields_to_it():
 def test_a_session_keeps_the_plan_if_it_may_and_does_without_once_that_is_gone(options):
     with second_connection() as alias:
         connections[alias].settings_dict["OPTIONS"] |= options
-        assert start(claimed_job(now=None), alias)
-        assert not start(job_with_expired_lease(), alias)
+        assert mark_started(claimed_job(now=None), alias)
+        assert not mark_started(job_with_expired_lease(), alias)
         assert len(prepared_statements(alias)) == (not options)
 
         with connections[alias].cursor() as cursor:
             assert cursor.execute("SHOW enable_seqscan").fetchone() == ("on",)
             cursor.execute("DISCARD ALL")
-        assert start(claimed_job(now=None), alias)
+        assert mark_started(claimed_job(now=None), alias)
 
 
 @committing
@@ -81,9 +81,9 @@ def test_a_plan_of_a_small_table_is_right_for_a_full_one():
     job = claimed_job(now=None)
     with second_connection() as alias, connections[alias].cursor() as cursor:
         cursor.execute("ANALYZE django_backwave_job")
-        assert all(start(job, alias) for _ in range(10))
+        assert all(mark_started(job, alias) for _ in range(10))
         connection.cursor().execute(INSERT_MANY_JOBS)
         before = scanned(cursor)
 
-        assert start(job, alias)
+        assert mark_started(job, alias)
         assert scanned(cursor) - before < 20_000

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("pos
 
 
 @pytest.fixture
-def define(tasks):
+def define_task(tasks):
     """Gives the app a task named "extra", in place of the one before."""
 
     def define(function, **options):
@@ -39,7 +39,7 @@ def define(tasks):
     tasks.app.tasks.pop("extra", None)
 
 
-def retrying(define, unique_for, meanwhile=lambda: None, **options):
+def retrying(define_task, unique_for, meanwhile=lambda: None, **options):
     """Define a task with a key, whose retry goes on as a new job and fails."""
 
     def sync(self, page=1):
@@ -48,13 +48,13 @@ def retrying(define, unique_for, meanwhile=lambda: None, **options):
         meanwhile()
         self.retry(countdown=60, kwargs={"page": 2}, **options)
 
-    return define(sync, bind=True, backwave={"key": "sync", "unique_for": unique_for})
+    return define_task(sync, bind=True, backwave={"key": "sync", "unique_for": unique_for})
 
 
 @pytest.mark.parametrize("throw", [True, False])
 @pytest.mark.parametrize("unique_for", ["unfinished", "unless_failed"])
-def test_a_retry_that_goes_on_as_a_new_job_keeps_the_key(define, unique_for, throw):
-    sync = retrying(define, unique_for, throw=throw)
+def test_a_retry_that_goes_on_as_a_new_job_keeps_the_key(define_task, unique_for, throw):
+    sync = retrying(define_task, unique_for, throw=throw)
     sync.delay()
     run_jobs()
 
@@ -65,19 +65,19 @@ def test_a_retry_that_goes_on_as_a_new_job_keeps_the_key(define, unique_for, thr
 
 
 @pytest.mark.parametrize("unique_for", ["unfinished", "forever", 60])
-def test_a_retry_in_another_queue_has_no_key(define, unique_for):
-    retrying(define, unique_for, queue="mail").delay()
+def test_a_retry_in_another_queue_has_no_key(define_task, unique_for):
+    retrying(define_task, unique_for, queue="mail").delay()
     run_jobs()
 
     assert Job.objects.get(queue="mail").key is None
 
 
 @pytest.mark.parametrize("unique_for", ["forever", "unfinished", "pending", 60])
-def test_a_task_that_replaces_itself_is_no_duplicate(define, unique_for):
+def test_a_task_that_replaces_itself_is_no_duplicate(define_task, unique_for):
     def sync(self, page=1):
         return self.replace(self.s(page=2)) if page == 1 else page
 
-    sent = define(sync, bind=True, backwave={"key": "sync", "unique_for": unique_for}).delay()
+    sent = define_task(sync, bind=True, backwave={"key": "sync", "unique_for": unique_for}).delay()
     run_jobs()
 
     assert sent.result == 2
@@ -85,7 +85,7 @@ def test_a_task_that_replaces_itself_is_no_duplicate(define, unique_for):
 
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.django_db(transaction=True)
-def test_a_retry_does_not_wait_for_a_key_that_a_duplicate_holds(define):
+def test_a_retry_does_not_wait_for_a_key_that_a_duplicate_holds(define_task):
     sent, ended = Event(), Event()
 
     def duplicate():
@@ -98,7 +98,7 @@ def test_a_retry_does_not_wait_for_a_key_that_a_duplicate_holds(define):
         pool.submit(duplicate)
         assert sent.wait(90)
 
-    sync = retrying(define, "unfinished", meanwhile)
+    sync = retrying(define_task, "unfinished", meanwhile)
     sync.delay()
     with ThreadPoolExecutor(1) as pool:
         run_jobs()
@@ -120,11 +120,11 @@ def breaches(before, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")  # of queue=
-def test_the_manifest_has_a_tasks_own_signature_key_and_queue(define):
+def test_the_manifest_has_a_tasks_own_signature_key_and_queue(define_task):
     def export(self, order_id, copies=1): ...
 
     decorated = wraps(export)(lambda *args, **kwargs: export(*args, **kwargs))
-    define(decorated, bind=True, autoretry_for=(OSError,), queue="news", backwave={"key": "o{order_id}"})
+    define_task(decorated, bind=True, autoretry_for=(OSError,), queue="news", backwave={"key": "o{order_id}"})
 
     jobs = manifest()["jobs"]
 

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 
 @pytest.fixture
-def logs(db, settings):
+def configure_logs(db, settings):
     def choose(value):
         settings.BACKWAVE = {**getattr(settings, "BACKWAVE", {}), "LOGS": value}
 
@@ -122,8 +122,8 @@ def test_filters_that_change_or_drop_a_record_are_obeyed(db, monkeypatch, level)
 
 
 @pytest.mark.parametrize(("kept", "attempts"), [("all", ["one", "two"]), ("failed", ["one"])])
-def test_a_result_has_the_logs_of_its_attempts(logs, kept, attempts):
-    logs(kept)
+def test_a_result_has_the_logs_of_its_attempts(configure_logs, kept, attempts):
+    configure_logs(kept)
     result = handlers.with_steps.enqueue()
     run_jobs(until=timedelta(hours=1), raise_errors=False)
     assert [line.split()[-1] for line in result.log().splitlines()] == attempts
@@ -132,14 +132,16 @@ def test_a_result_has_the_logs_of_its_attempts(logs, kept, attempts):
         result.log(-1)
 
 
-def test_a_job_that_logs_nothing_costs_no_statement_more(logs):
+def test_a_job_that_logs_nothing_costs_no_statement_more(configure_logs):
     handlers.silent.enqueue()
     with CaptureQueriesContext(connection) as queries:
         run_jobs()
     assert not [each for each in queries if Log._meta.db_table in each["sql"]]
 
 
-def test_a_result_waits_for_the_last_lines_only_if_a_live_worker_has_just_ended_an_attempt(logs, monkeypatch):
+def test_a_result_waits_for_the_last_lines_only_if_a_live_worker_has_just_ended_an_attempt(
+    configure_logs, monkeypatch
+):
     monkeypatch.setattr(reads, "LOG_WRITE_SECONDS", 3600.0)
     monkeypatch.setattr(reads, "time", Mock(spec=time))
     result = handlers.says.enqueue("a")
@@ -215,7 +217,7 @@ def test_while_writes_fail_the_newest_logs_wait_and_the_loss_is_told(db, monkeyp
     assert Log.objects.get().text == "new\n"
 
 
-def test_logs_go_with_their_jobs_even_if_an_older_release_has_pruned_those(logs, monkeypatch):
+def test_logs_go_with_their_jobs_even_if_an_older_release_has_pruned_those(configure_logs, monkeypatch):
     monkeypatch.setattr(store, "PRUNE_BATCH_SIZE", 1)
     results = [handlers.says.enqueue(each) for each in "abcd"]
     run_jobs()

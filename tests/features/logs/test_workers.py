@@ -35,7 +35,7 @@ def drain(**environment):
     return process
 
 
-def said(result, attempt=None):
+def log_messages(result, attempt=None):
     return [line.partition(": ")[2] for line in result.log(attempt).splitlines()]
 
 
@@ -53,12 +53,12 @@ def test_each_kind_of_handler_gets_its_own_lines_and_no_others():
     handlers.silent.enqueue()
     drain(BACKWAVE_TEST_LOGS="all")
     for text, result in threads.items():
-        assert said(result) == [f"{each} {text}" for each in ("info", "library")]
+        assert log_messages(result) == [f"{each} {text}" for each in ("info", "library")]
     for text, result in loops.items():
-        assert said(result) == [f"loop {text}", f"thread {text}"]
+        assert log_messages(result) == [f"loop {text}", f"thread {text}"]
     for text, result in apart.items():
-        assert said(result) == [f"apart {text}"]
-    assert said(atomic) == ["before the rollback"]
+        assert log_messages(result) == [f"apart {text}"]
+    assert log_messages(atomic) == ["before the rollback"]
     assert Log.objects.count() == Job.objects.count() - 1
 
 
@@ -102,7 +102,7 @@ def test_the_projects_own_format_and_levels_stay():
     process = drain(BACKWAVE_TEST_LOGS="all", BACKWAVE_TEST_LOGGING=json.dumps(logging))
     assert process.lines_with(" a\n") == [f"own {result.id} library a\n"]
     assert process.lines_with("own - action=worker_started")
-    assert said(result) == ["library a"]
+    assert log_messages(result) == ["library a"]
 
 
 @pytest.mark.extra_on("postgres", "mysql")
@@ -112,11 +112,11 @@ def test_failed_shows_a_running_attempt_and_keeps_only_those_that_did_not_succee
         steps = handlers.with_steps.using(backoff=Backoff(base=0.01)).enqueue()
         steps.wait(processes.WAIT_TIMEOUT)
         quick.wait(processes.WAIT_TIMEOUT)
-        assert (said(steps, 1), said(steps, 2), said(quick)) == (["step one"], [], [])
-        wait_until(lambda: said(waiting) == ["before the wait"])
+        assert (log_messages(steps, 1), log_messages(steps, 2), log_messages(quick)) == (["step one"], [], [])
+        wait_until(lambda: log_messages(waiting) == ["before the wait"])
         (tmp_path / "go").touch()
         wait_for_state(row(waiting), JobState.SUCCEEDED)
-        wait_until(lambda: said(waiting) == [])
+        wait_until(lambda: log_messages(waiting) == [])
 
 
 @pytest.mark.extra_on("postgres", "mysql")
@@ -125,8 +125,8 @@ def test_a_runner_that_is_killed_loses_no_line():
     hung = handlers.hangs_apart.using(max_attempts=1, timeout=1).enqueue()
     flood = handlers.floods_apart.enqueue(20_000)
     drain(BACKWAVE_TEST_LOGS="all")
-    assert said(dead) == ["ä" * 3_000 + " last words"]
-    assert said(hung) == ["before the hang"]
+    assert log_messages(dead) == ["ä" * 3_000 + " last words"]
+    assert log_messages(hung) == ["before the hang"]
     lines = flood.log().splitlines()
     [left_out] = re.findall(r"\[… ([\d,]+) lines left out …\]", flood.log())
     assert len(lines) - 1 + int(left_out.replace(",", "")) == 20_000
@@ -144,8 +144,8 @@ def test_the_lines_of_a_killed_worker_stay_beside_those_of_the_next_attempt(tmp_
     (tmp_path / "go").touch()
     with worker():
         result.wait(processes.WAIT_TIMEOUT)
-        wait_until(lambda: said(result, 2) == ["before the wait", "after the wait"])
-    assert said(result, 1) == ["before the wait"]
+        wait_until(lambda: log_messages(result, 2) == ["before the wait", "after the wait"])
+    assert log_messages(result, 1) == ["before the wait"]
 
 
 @pytest.mark.only_on("postgres")
@@ -161,7 +161,7 @@ def test_a_locked_table_of_logs_delays_no_heartbeat_and_no_outcome_and_loses_not
             (tmp_path / "go").touch()
             assert wait_for_state(row(result), JobState.SUCCEEDED).attempt == 1
             other.rollback()
-            wait_until(lambda: said(result) == ["before the wait", "after the wait"])
+            wait_until(lambda: log_messages(result) == ["before the wait", "after the wait"])
     finally:
         other.close()
 
@@ -174,7 +174,7 @@ def test_sentry_and_opentelemetry_get_the_record_too(order, tmp_path):
     drain(BACKWAVE_TEST_LOGS="all", BACKWAVE_TEST_TRACKERS=order, BACKWAVE_TEST_JOURNAL=file)
     got = [line for line in read_journal(file) if "for all three" in line]
     assert sorted(got) == [f"{who} for all three {result.id}" for who in ("otel", "sentry")]
-    assert said(result) == ["for all three"]
+    assert log_messages(result) == ["for all three"]
 
 
 @once
@@ -187,7 +187,7 @@ def test_in_development_a_job_is_one_readable_line():
     assert ends == ["INFO info a", "WARNING library a", "failed , failures 1/1, next dead-lettered"]
     assert sum("Traceback" in line for line in lines) == 1
     assert not any("action=" in line or "Task id=" in line for line in lines)
-    assert said(bad) == ["info a", "library a"]
+    assert log_messages(bad) == ["info a", "library a"]
 
 
 @once

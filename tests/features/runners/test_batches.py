@@ -41,7 +41,7 @@ BATCHED = "tests.features.runners.force_one_batch"
 once = pytest.mark.only_on("sqlite")
 
 
-class Bench:
+class BatchHarness:
     """A worker with a runner that has had a job."""
 
     def __init__(self, folder, process):
@@ -93,16 +93,16 @@ class Bench:
 
 
 @contextmanager
-def bench(folder, *, slots=1, **environment):
+def batching_worker(folder, *, slots=1, **environment):
     modules = {"BACKWAVE_TEST_MODULES": f"{RUNNER_HANDLERS} {BATCHED}", "BACKWAVE_TEST_KILL_AFTER": "60"}
     with worker(folder, "--concurrency", str(slots), **modules | environment) as process:
-        made = Bench(folder, process)
+        made = BatchHarness(folder, process)
         wait_for_output(made.enqueue("warm"))
         yield made
 
 
 def test_each_job_of_a_batch_has_its_own_outcome(tmp_path):
-    with bench(tmp_path) as given:
+    with batching_worker(tmp_path) as given:
         jobs = given.batch(a="", b="fail", c="nothing", d="snooze", e="commit", f="tag", g="progress", h="")
         a, b, c, d, e, f, g, h = jobs
 
@@ -124,7 +124,7 @@ def test_each_job_of_a_batch_has_its_own_outcome(tmp_path):
 @once
 @main_start_method("fork")
 def test_a_batch_ends_before_a_job_that_needs_the_worker(tmp_path):
-    with bench(tmp_path) as given:
+    with batching_worker(tmp_path) as given:
         jobs = given.batch(a="", b="", c={"handler": "in_thread"}, d="", e="x" * 20_000, f="", g="")
         assert [wait_for_output(each) for each in jobs] == list("abcdefg")
 
@@ -134,7 +134,7 @@ def test_a_batch_ends_before_a_job_that_needs_the_worker(tmp_path):
 @once
 @main_start_method("fork")
 def test_a_death_fails_only_the_job_that_runs(tmp_path):
-    with bench(tmp_path) as given:
+    with batching_worker(tmp_path) as given:
         a, b, c = given.batch(a="", b="die", c="")
 
         assert "exited with code 3" in wait_for_attempt(b).message
@@ -147,7 +147,7 @@ def test_a_death_fails_only_the_job_that_runs(tmp_path):
 @once
 @main_start_method("fork")
 def test_a_follower_whose_permit_died_with_the_runner_is_handed_back(tmp_path):
-    with bench(tmp_path) as given:
+    with batching_worker(tmp_path) as given:
         a, b, c = given.batch(a="die with the next permit", b="", c="")
 
         assert "exited with code 4" in wait_for_attempt(a).message
@@ -160,7 +160,7 @@ def test_a_follower_whose_permit_died_with_the_runner_is_handed_back(tmp_path):
 @once
 @main_start_method("fork")
 def test_a_time_out_and_a_cancel_hit_only_their_own_job(tmp_path):
-    with bench(tmp_path, BACKWAVE_TEST_BATCH_WITHIN="0.2", BACKWAVE_TEST_KILL_AFTER="0.3") as given:
+    with batching_worker(tmp_path, BACKWAVE_TEST_BATCH_WITHIN="0.2", BACKWAVE_TEST_KILL_AFTER="0.3") as given:
         a, b, c, d, e, f = given.batch(
             a="", b={"what": "hang", "timeout_seconds": 0.5, "max_attempts": 2}, c="", d="", e="wait", f=""
         )
@@ -179,7 +179,7 @@ def test_a_time_out_and_a_cancel_hit_only_their_own_job(tmp_path):
 @once
 @main_start_method("fork")
 def test_a_slot_with_nothing_to_do_takes_the_followers_of_a_slow_job(tmp_path):
-    with bench(tmp_path, slots=2) as given:
+    with batching_worker(tmp_path, slots=2) as given:
         given.hold("one")
         given.hold("two")
         _, *others = given.prefetch(a="wait", b="", c="", d="", e="")
@@ -196,7 +196,7 @@ def test_a_slot_with_nothing_to_do_takes_the_followers_of_a_slow_job(tmp_path):
 @pytest.mark.parametrize("why", ["stop", "pause"])
 @main_start_method("fork")
 def test_followers_are_handed_back(tmp_path, why):
-    with bench(tmp_path, BACKWAVE_TEST_ANNOUNCE_EVERY="0.2") as given:
+    with batching_worker(tmp_path, BACKWAVE_TEST_ANNOUNCE_EVERY="0.2") as given:
         a, b, *followers = given.batch(a="", b="wait", c="", d="")
         given.wait_for("b")
         if why == "stop":

@@ -37,7 +37,7 @@ def test_sentences(when, said):
     assert parse_rule(when).explain() == said
 
 
-def values(listed, number=int):
+def parse_number_list(listed, number=int):
     """Read a list such as "1, 3 to 5 and 9"."""
     spans = (part.split(" to ") for part in re.split(", | and ", listed))
     return {each for span in spans for each in range(number(span[0]), number(span[-1]) + 1)}
@@ -55,8 +55,12 @@ def claimed_minutes(text):
             n for first, last in spans for n in range(minute_of_day(first), minute_of_day(last) + 1, step)
         }
     if at := re.fullmatch(r"At minutes? (.+) of (?:every hour|hours? (.+))", text):
-        return {hour * 60 + minute for hour in values(at[2] or "0 to 23") for minute in values(at[1])}
-    return values(text.removeprefix("At "), minute_of_day)
+        return {
+            hour * 60 + minute
+            for hour in parse_number_list(at[2] or "0 to 23")
+            for minute in parse_number_list(at[1])
+        }
+    return parse_number_list(text.removeprefix("At "), minute_of_day)
 
 
 def claims_day(text, day):
@@ -74,7 +78,9 @@ def claims_day(text, day):
             claimed = named.get(part) == day
         else:
             claimed = (
-                day.day in values(part) if part[0].isdigit() else day.weekday() in values(part, DAYS.index)
+                day.day in parse_number_list(part)
+                if part[0].isdigit()
+                else day.weekday() in parse_number_list(part, DAYS.index)
             )
         if claimed:
             return True
@@ -111,7 +117,7 @@ def test_a_sentence_claims_exactly_the_times_that_come(seed):
             continue
         read, said = read + 1, rule.explain()
         times, days, months = re.fullmatch(r"(.+?)(?: every day| on (.+?))?(?:, in (.+))?", said).groups()
-        months = values(months or "January to December", MONTHS.index)
+        months = parse_number_list(months or "January to December", MONTHS.index)
 
         def first_on(day, rule=rule):
             return rule.after(datetime.combine(day, time(), UTC) - timedelta(seconds=1))

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.usefixtures("clock"), pytest.mark.rest, pytest.mark.ex
 
 
 @pytest.fixture
-def module(tmp_path, monkeypatch):
+def make_module(tmp_path, monkeypatch):
     def load(name, *lines):
         head = ["from django_backwave import schedule", "from tests.features.schedules.handlers import tick"]
         (tmp_path / f"{name}.py").write_text("\n".join([*head, *lines]))
@@ -30,31 +30,31 @@ def module(tmp_path, monkeypatch):
         sys.modules.pop(file.stem, None)
 
 
-def test_a_module_declares_and_may_be_reloaded(module):
-    loaded = module("nightly", "made = schedule(tick, '0 3 * * *', tz='Europe/Berlin')")
+def test_a_module_declares_and_may_be_reloaded(make_module):
+    loaded = make_module("nightly", "made = schedule(tick, '0 3 * * *', tz='Europe/Berlin')")
     importlib.reload(loaded)
 
     assert declared_schedules() == {"code:tick": loaded.made}
     assert [each.isoformat() for each in loaded.made.upcoming(1)] == ["2026-03-02T03:00:00+01:00"]
 
 
-def test_a_crontab_without_a_zone_is_warned_of_if_celery_has_another(module, settings, caplog):
+def test_a_crontab_without_a_zone_is_warned_of_if_celery_has_another(make_module, settings, caplog):
     settings.CELERY_TIMEZONE = settings.TIME_ZONE
-    module("same", "schedule(tick, '0 3 * * *', name='same')")
+    make_module("same", "schedule(tick, '0 3 * * *', name='same')")
     settings.CELERY_TIMEZONE = "Asia/Tokyo"
-    module("named", "schedule(tick, '0 3 * * *', name='named', tz='UTC')")
-    module("copied", "schedule(tick, '0 3 * * *', name='copied')")
+    make_module("named", "schedule(tick, '0 3 * * *', name='named', tz='UTC')")
+    make_module("copied", "schedule(tick, '0 3 * * *', name='copied')")
 
     [line] = caplog.messages
     assert "'copied' counts in TIME_ZONE" in line
     assert "Asia/Tokyo" in line
 
 
-def test_a_name_is_declared_once(module):
+def test_a_name_is_declared_once(make_module):
     with pytest.raises(InvalidSchedule, match=r"twice, in one\. Give"):
-        module("one", "schedule(tick, '@daily')", "schedule(tick, '@hourly')")
+        make_module("one", "schedule(tick, '@daily')", "schedule(tick, '@hourly')")
     with pytest.raises(InvalidSchedule, match="twice, in one and two"):
-        module("two", "schedule(tick, '@daily')")
+        make_module("two", "schedule(tick, '@daily')")
 
 
 def test_a_call_at_run_time_is_refused():
@@ -68,11 +68,11 @@ def test_a_declaration_runs_no_code_of_the_project(settings):
     assert declare_task_schedule(unkeyable, "@daily").name == "unkeyable"
 
 
-def test_a_schedule_that_workers_would_not_import_is_reported(module):
+def test_a_schedule_that_workers_would_not_import_is_reported(make_module):
     def warnings():
         return [each.msg for each in check_handlers() if each.id == "django_backwave.W009"]
 
-    module("aside", "schedule(tick, '@daily')")
+    make_module("aside", "schedule(tick, '@daily')")
 
     assert warnings() == [
         "No worker finds the schedule 'tick': discovery does not import the module 'aside'."

@@ -49,14 +49,14 @@ class Host:
         Worker.objects.filter(pk=self.name).delete()
 
 
-def host(name, when, **options):
+def start_host(name, when, **options):
     declarations._declared.clear()
     if when:
         declare_schedule(when, **options)
     return Host(name)
 
 
-def live(clock, span, *hosts, step=20 * MINUTE):
+def run_hosts_for(clock, span, *hosts, step=20 * MINUTE):
     for _ in range(span // step):
         clock.advance(step)
         for each in hosts:
@@ -66,12 +66,12 @@ def live(clock, span, *hosts, step=20 * MINUTE):
 
 
 def three_that_disagree():
-    return [host(f"w{minute}", f"{minute} 3 * * *") for minute in (0, 40, 20)]
+    return [start_host(f"w{minute}", f"{minute} 3 * * *") for minute in (0, 40, 20)]
 
 
 def test_one_time_wins_when_workers_disagree_for_good(clock):
     hosts = three_that_disagree()
-    live(clock, 2 * DAY, *hosts, step=HOUR)
+    run_hosts_for(clock, 2 * DAY, *hosts, step=HOUR)
 
     assert enqueued_occurrences() == ["02 03:20", "03 03:20"]
     assert [each.told for each in hosts] == [["20 3 * * * UTC"]] * 2 + [[]]
@@ -79,9 +79,9 @@ def test_one_time_wins_when_workers_disagree_for_good(clock):
 
 def test_status_doctor_and_why_name_the_disagreement_once_a_deploy_would_be_over(clock):
     hosts = three_that_disagree()
-    live(clock, 14 * MINUTE, *hosts, step=7 * MINUTE)
+    run_hosts_for(clock, 14 * MINUTE, *hosts, step=7 * MINUTE)
     assert "disagree" not in call_backwave_command("status")[1]
-    live(clock, MINUTE, *hosts, step=MINUTE)
+    run_hosts_for(clock, MINUTE, *hosts, step=MINUTE)
     text = "All follow 20 3 * * * UTC, but some declare 0 3 * * * UTC on host, 40 3 * * * UTC on host."
     [doctor] = (each for each in run_all_checks(known=[], using="default") if each.check == "schedules")
 
@@ -98,46 +98,46 @@ def test_status_doctor_and_why_name_the_disagreement_once_a_deploy_would_be_over
 
 def test_a_restart_with_yet_another_time_does_not_reopen_the_dispute(clock):
     hosts = three_that_disagree()
-    live(clock, 15 * HOUR - 20 * MINUTE, *hosts)
+    run_hosts_for(clock, 15 * HOUR - 20 * MINUTE, *hosts)
     hosts[0].stop()
-    hosts[0] = host("again", "50 2 * * *")
-    live(clock, 2 * HOUR, *hosts, step=10 * MINUTE)
+    hosts[0] = start_host("again", "50 2 * * *")
+    run_hosts_for(clock, 2 * HOUR, *hosts, step=10 * MINUTE)
 
     assert enqueued_occurrences() == ["02 03:20"]
 
 
 @pytest.mark.parametrize("stops_after", [HOUR, 15 * HOUR - 20 * MINUTE], ids=["long before", "just before"])
 def test_when_the_winner_is_gone_the_other_time_counts_and_no_day_is_lost(clock, stops_after):
-    loser, winner = host("old", "0 3 * * *"), host("canary", "@yearly")
-    live(clock, stops_after, loser, winner)
+    loser, winner = start_host("old", "0 3 * * *"), start_host("canary", "@yearly")
+    run_hosts_for(clock, stops_after, loser, winner)
     winner.stop()
-    live(clock, 16 * HOUR - stops_after, loser)
+    run_hosts_for(clock, 16 * HOUR - stops_after, loser)
 
     assert enqueued_occurrences() == ["02 03:00"]
     assert Schedule.objects.values_list("rule", "disputed_since").get() == ("0 3 * * * UTC", None)
 
 
 def test_an_ordinary_deploy_leaves_no_dispute_for_the_next(clock):
-    first, second = host("first", "0 3 * * *"), host("second", "0 4 * * *")
+    first, second = start_host("first", "0 3 * * *"), start_host("second", "0 4 * * *")
     first.stop()
-    live(clock, HOUR, second)
-    host("third", "0 5 * * *")
+    run_hosts_for(clock, HOUR, second)
+    start_host("third", "0 5 * * *")
 
     assert Schedule.objects.values_list("rule", "disputed_since").get() == ("0 5 * * * UTC", clock.now)
 
 
 def test_a_worker_of_the_release_before_can_win(clock):
-    new = host("new", "0 3 * * *")
+    new = start_host("new", "0 3 * * *")
     declare_schedule("20 3 * * *")
     old = Host("old", tells=False)
-    live(clock, DAY, new, old, step=HOUR)
+    run_hosts_for(clock, DAY, new, old, step=HOUR)
 
     assert enqueued_occurrences() == ["02 03:20"]
 
 
 def test_the_winners_zone_names_the_occurrence(clock):
-    loser = host("berlin", "0 3 * * *", tz="Europe/Berlin")
-    live(clock, DAY, loser, host("tokyo", "0 3 * * *", tz="Asia/Tokyo"), step=HOUR)
+    loser = start_host("berlin", "0 3 * * *", tz="Europe/Berlin")
+    run_hosts_for(clock, DAY, loser, start_host("tokyo", "0 3 * * *", tz="Asia/Tokyo"), step=HOUR)
 
     assert enqueued_occurrences() == ["02 03:00"]
 
@@ -146,8 +146,8 @@ def test_the_winners_zone_names_the_occurrence(clock):
 
 
 def taken_out(clock):
-    host("first", "@hourly", catch_up=9).stop()
-    without = host("without", None)
+    start_host("first", "@hourly", catch_up=9).stop()
+    without = start_host("without", None)
     clock.advance(2 * HOUR)
     assert without.timetable.retire() == []
     clock.advance(MINUTE)
@@ -159,33 +159,33 @@ def test_a_schedule_that_is_put_back_waits_for_its_next_time(clock):
     assert [without.timetable.retire() for _ in range(2)] == [["code:tick"], []]
     without.stop()
     clock.advance(100 * DAY)
-    back = host("back", "30 * * * *", catch_up=9)
+    back = start_host("back", "30 * * * *", catch_up=9)
     assert enqueued_occurrences() == []
-    live(clock, HOUR, back)
+    run_hosts_for(clock, HOUR, back)
 
     assert enqueued_occurrences() == ["09 14:30"]
 
 
 @pytest.mark.parametrize(("minutes", "retired"), [(11, ["code:tick"]), (9, []), (60, [])])
 def test_a_new_worker_retires_only_if_others_have_run_before_it(clock, minutes, retired):
-    host("old", "@hourly").stop()
+    start_host("old", "@hourly").stop()
     clock.advance(DAY)
     add_to_tally(1, ago=minutes, now=clock.now)
 
-    assert host("new", None).timetable.retire(is_new=True) == retired
+    assert start_host("new", None).timetable.retire(is_new=True) == retired
 
 
 def test_an_outage_after_that_is_made_up_for_again(clock):
     taken_out(clock).timetable.retire()
-    host("back", "@hourly", catch_up=9).stop()
+    start_host("back", "@hourly", catch_up=9).stop()
     clock.advance(2 * HOUR)
-    host("after the outage", "@hourly", catch_up=9)
+    start_host("after the outage", "@hourly", catch_up=9)
 
     assert enqueued_occurrences() == ["01 15:00", "01 16:00"]
 
 
 def test_a_schedule_that_another_live_worker_declares_is_not_retired(clock):
-    slow, without = host("slow", "@hourly"), host("without", None)
+    slow, without = start_host("slow", "@hourly"), start_host("without", None)
     clock.advance(3 * HOUR)
     slow.announce()
 
@@ -216,36 +216,36 @@ def _registered(monkeypatch):
 
 
 def test_a_pause_and_an_override_follow_a_moved_job_once(clock):
-    host("old", "@hourly").stop()
+    start_host("old", "@hourly").stop()
     schedules.override("tick", "20 * * * *")
     schedules.pause("tick", actor="ana")
     new = after_the_move()
-    live(clock, HOUR, new)
+    run_hosts_for(clock, HOUR, new)
     assert (enqueued_occurrences(), Schedule.objects.get(pk="code:moved").paused_by) == ([], "ana")
     schedules.resume("moved")
-    live(clock, HOUR, after_the_move("restarted"))
+    run_hosts_for(clock, HOUR, after_the_move("restarted"))
 
     assert enqueued_occurrences() == ["01 13:20"]
 
 
 def test_old_and_new_workers_make_one_job_for_each_occurrence(clock):
-    old = host("old", "@hourly")
+    old = start_host("old", "@hourly")
     new = after_the_move()
-    live(clock, HOUR, new, old)
+    run_hosts_for(clock, HOUR, new, old)
     old.stop()
-    live(clock, 2 * HOUR, new, step=HOUR)
+    run_hosts_for(clock, 2 * HOUR, new, step=HOUR)
 
     assert enqueued_occurrences() == ["01 13:00", "01 14:00", "01 15:00"]
     assert list(Job.objects.order_by("pk").values_list("name", flat=True)) == ["tick", "moved", "moved"]
 
 
 def test_a_pause_during_the_deploy_stops_old_and_new_workers(clock):
-    old = host("old", "@hourly")
+    old = start_host("old", "@hourly")
     new = after_the_move()
     assert schedules.pause("moved")
-    live(clock, HOUR, new, old)
+    run_hosts_for(clock, HOUR, new, old)
     old.stop()
-    live(clock, HOUR, new)
+    run_hosts_for(clock, HOUR, new)
 
     assert enqueued_occurrences() == []
     assert schedules.run_now("moved").created
@@ -253,14 +253,14 @@ def test_a_pause_during_the_deploy_stops_old_and_new_workers(clock):
 
 @pytest.mark.parametrize("queue", ["default", "former"])
 def test_its_jobs_do_not_overlap_one_of_the_former_name(clock, queue):
-    old = host("old", "@hourly", overlap=False, task=tick.using(queue_name=queue))
-    live(clock, HOUR, old)
+    old = start_host("old", "@hourly", overlap=False, task=tick.using(queue_name=queue))
+    run_hosts_for(clock, HOUR, old)
     old.stop()
     new = after_the_move(overlap=False)
-    live(clock, HOUR, new)
+    run_hosts_for(clock, HOUR, new)
     assert not schedules.run_now("moved").created
     assert len(run_jobs()) == 1
-    live(clock, HOUR, new)
+    run_hosts_for(clock, HOUR, new)
 
     assert enqueued_occurrences() == ["01 13:00", "01 15:00"]
     assert Job.objects.get(state=JobState.READY).key == "schedule:code:moved"
@@ -268,41 +268,41 @@ def test_its_jobs_do_not_overlap_one_of_the_former_name(clock, queue):
 
 def test_a_roll_back_and_a_second_deploy_repeat_nothing(clock):
     options = {"when": "@hourly", "catch_up": 9}
-    for start in [lambda: host("old", **options), lambda: after_the_move(**options)] * 2:
+    for start in [lambda: start_host("old", **options), lambda: after_the_move(**options)] * 2:
         worker = start()
-        live(clock, HOUR, worker)
+        run_hosts_for(clock, HOUR, worker)
         worker.stop()
 
     assert enqueued_occurrences() == [f"01 {hour}:00" for hour in range(13, 17)]
 
 
 def test_a_roll_back_beside_new_workers_makes_one_job_for_each_occurrence(clock):
-    host("old", "@hourly").stop()
+    start_host("old", "@hourly").stop()
     new = after_the_move()
-    live(clock, HOUR, new)
-    old = host("rolled back", "@hourly")
-    live(clock, HOUR, old, new)
+    run_hosts_for(clock, HOUR, new)
+    old = start_host("rolled back", "@hourly")
+    run_hosts_for(clock, HOUR, old, new)
     new.stop()
-    live(clock, HOUR, old)
+    run_hosts_for(clock, HOUR, old)
 
     assert enqueued_occurrences() == ["01 13:00", "01 14:00", "01 15:00"]
 
 
 def test_pauses_and_resumes_follow_a_roll_back_and_a_second_deploy(clock):
-    host("old", "@hourly").stop()
+    start_host("old", "@hourly").stop()
     after_the_move().stop()
     schedules.pause("moved")
-    old = host("rolled back", "@hourly")
-    live(clock, HOUR, old)
+    old = start_host("rolled back", "@hourly")
+    run_hosts_for(clock, HOUR, old)
     schedules.resume("tick")
     old.stop()
-    live(clock, HOUR, after_the_move())
+    run_hosts_for(clock, HOUR, after_the_move())
 
     assert enqueued_occurrences() == ["01 14:00"]
 
 
 def test_new_workers_give_way_when_the_release_before_comes_back(clock):
-    host("old", "@hourly").stop()
+    start_host("old", "@hourly").stop()
     new = after_the_move()
     clock.advance(HOUR)
     Schedule.objects.filter(pk="code:tick").update(done_until=clock.now)  # it has enqueued for 13:00
@@ -313,12 +313,12 @@ def test_new_workers_give_way_when_the_release_before_comes_back(clock):
 
 
 def test_a_pause_from_a_move_under_the_release_before_does_not_come_back(clock):
-    host("old", "@hourly").stop()
+    start_host("old", "@hourly").stop()
     schedules.pause("tick")
     clock.advance(HOUR)
     Schedule.objects.create(
         id="code:moved", rule="0 * * * * UTC", since=clock.now, done_until=clock.now, next_at=clock.now + HOUR
     )
-    live(clock, HOUR, after_the_move())
+    run_hosts_for(clock, HOUR, after_the_move())
 
     assert enqueued_occurrences() == ["01 14:00"]

@@ -28,7 +28,7 @@ from tests.support.factories import NOW
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
-def put(when="@hourly", task=tick, **options):
+def put_schedule(when="@hourly", task=tick, **options):
     given = {"kwargs": {"who": "tick"}, "occurrence": "at:%d %H:%M", "overlap": True} | options
     return schedules.put("tick", task, when, **given)
 
@@ -37,7 +37,7 @@ def test_a_running_worker_follows_put_and_remove(clock):
     worker = start_scheduler()
     assert worker.poll().next_due_in is None
 
-    assert put(task="tick")
+    assert put_schedule(task="tick")
     run_schedulers_for(clock, 2 * HOUR, worker)
     assert [schedules.remove("tick"), schedules.remove("tick")] == [True, False]
     clock.advance(HOUR)
@@ -47,29 +47,29 @@ def test_a_running_worker_follows_put_and_remove(clock):
 
 
 def test_putting_it_again_replaces_the_former_name_of_its_job():
-    put()
+    put_schedule()
     Schedule.objects.update(job_name="former")
 
-    assert put()
+    assert put_schedule()
     assert Schedule.objects.get().job_name == "tick"
 
 
 def test_the_same_definition_writes_and_locks_nothing():
-    put("@hourly")
+    put_schedule("@hourly")
 
     with CaptureQueriesContext(connection) as statements:
-        assert not put("0  * * * *")
+        assert not put_schedule("0  * * * *")
 
     assert [(each["sql"][:6], "UPDATE" in each["sql"]) for each in statements] == [("SELECT", False)]
 
 
 def test_another_time_counts_from_now_and_other_arguments_lose_nothing(clock):
-    put()
+    put_schedule()
     clock.advance(1.75 * HOUR)
-    put("30 * * * *")
+    put_schedule("30 * * * *")
     worker = start_scheduler()
     clock.advance(HOUR)
-    put("30 * * * *", kwargs={"who": "ana"})
+    put_schedule("30 * * * *", kwargs={"who": "ana"})
     poll_schedules(worker)
 
     assert (enqueued_occurrences(), enqueued_occurrences("ana")) == ([], ["01 14:30"])
@@ -78,17 +78,22 @@ def test_another_time_counts_from_now_and_other_arguments_lose_nothing(clock):
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_put_belongs_to_the_callers_transaction():
     with transaction.atomic():
-        put()
+        put_schedule()
         transaction.set_rollback(True)
     with pytest.raises(ForeignTransaction), transaction.atomic(using="other"):
-        put()
+        put_schedule()
 
     assert not Schedule.objects.exists()
 
 
 @pytest.mark.django_db(transaction=True)
 def test_racing_puts_store_one():
-    assert sorted(run_concurrently(put, put, put, put)) == [False, False, False, True]
+    assert sorted(run_concurrently(put_schedule, put_schedule, put_schedule, put_schedule)) == [
+        False,
+        False,
+        False,
+        True,
+    ]
     assert Action.objects.get().result == "added"
 
 
@@ -103,17 +108,17 @@ def test_racing_puts_store_one():
 @pytest.mark.extra_on("postgres", "mysql")
 def test_only_registered_jobs_can_be_stored(task, said):
     with pytest.raises(InvalidSchedule, match=said):
-        put(task=task)
+        put_schedule(task=task)
 
 
 @pytest.mark.extra_on("postgres", "mysql")
 def test_the_packages_own_jobs_cannot_be_stored():
     with mock.patch.object(tick.func, "__module__", "django_backwave.x"), pytest.raises(InvalidSchedule):
-        put()
+        put_schedule()
 
 
 def test_a_stored_schedule_waits_for_a_worker_that_knows_its_job(clock):
-    put()
+    put_schedule()
     clock.advance(3 * HOUR)
     with mock.patch.object(registry, "names", return_value=["daily"]):
         start_scheduler()
@@ -125,7 +130,7 @@ def test_a_stored_schedule_waits_for_a_worker_that_knows_its_job(clock):
 
 
 def test_arguments_that_no_longer_fit_make_an_unroutable_job(clock):
-    put()
+    put_schedule()
     Schedule.objects.update(job_name="flaky")
 
     run_schedulers_for(clock, HOUR, start_scheduler())
@@ -133,7 +138,7 @@ def test_arguments_that_no_longer_fit_make_an_unroutable_job(clock):
     assert [run.outcome for run in run_jobs(raise_errors=False)] == ["unroutable"]
 
 
-@pytest.mark.parametrize("define", [declare_schedule, put])
+@pytest.mark.parametrize("define", [declare_schedule, put_schedule])
 @pytest.mark.extra_on("mysql")
 def test_an_override_outlasts_a_deploy_and_nothing_is_made_up_across_it(clock, define):
     define("0 * * * *", catch_up=9)
@@ -161,9 +166,9 @@ def test_an_override_keeps_the_zone_and_needs_no_worker_first(clock):
 
 
 def test_a_paused_schedule_can_be_run_now(clock):
-    put()
+    put_schedule()
     assert [schedules.pause("tick"), schedules.pause(" tick ")] == [True, False]
-    put("30 * * * *")
+    put_schedule("30 * * * *")
 
     assert schedules.run_now("tick").created
     run_schedulers_for(clock, 2 * HOUR, start_scheduler())
@@ -173,7 +178,7 @@ def test_a_paused_schedule_can_be_run_now(clock):
 
 def test_code_and_rows_have_separate_names(clock):
     declare_schedule(overlap=False)
-    put(overlap=False)
+    put_schedule(overlap=False)
     run_schedulers_for(clock, HOUR, start_scheduler())
 
     assert {job.key for job in Job.objects.all()} == {"schedule:code:tick", "schedule:stored:tick"}
@@ -197,7 +202,7 @@ def test_upcoming_gives_local_times():
 def test_run_schedules_runs_only_the_named_ones(clock):
     declare_task_schedule(daily, "0 12 * * *", occurrence="day:%F")
     declare_schedule()
-    put()
+    put_schedule()
 
     results = run_schedules("daily", until=3 * DAY)
 
@@ -207,7 +212,7 @@ def test_run_schedules_runs_only_the_named_ones(clock):
 
 @pytest.mark.extra_on("postgres", "mysql")
 def test_run_schedules_can_run_the_jobs_on_the_way():
-    put(overlap=False)
+    put_schedule(overlap=False)
 
     assert [each.output for each in run_schedules("tick", until=2 * HOUR, run=True)] == [
         "01 13:00",

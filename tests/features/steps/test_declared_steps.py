@@ -46,14 +46,14 @@ def ship_or_refund(workflow, ship, *causes):
     return code
 
 
-def declare(workflow, **options):
+def declare_ship_step(workflow, **options):
     workflow.deploy(steps=(Step("ship", **options), *(word for word in STEP_NAMES if word != "ship")))
 
 
 class TestOptions:
     @pytest.mark.parametrize(("own", "jobs"), [(2, 5), (5, 2), (3, 1)])
     def test_a_step_has_its_own_attempts(self, workflow, own, jobs):
-        declare(workflow, max_attempts=own)
+        declare_ship_step(workflow, max_attempts=own)
 
         code = ship_or_refund(workflow, lambda _: workflow.does("ship", OSError()), OSError)
         workflow.start(code, until=DAY, max_attempts=jobs)
@@ -65,7 +65,7 @@ class TestOptions:
         assert workflow.row.max_attempts == jobs
 
     def test_the_next_step_has_those_of_the_job_again(self, workflow):
-        declare(workflow, max_attempts=7)
+        declare_ship_step(workflow, max_attempts=7)
 
         workflow.start(ship_or_refund(workflow, lambda _: workflow.does("ship")), until=DAY, max_attempts=2)
 
@@ -80,7 +80,7 @@ class TestOptions:
             if obeys:
                 context.raise_if_stopped()
 
-        declare(workflow, **options)
+        declare_ship_step(workflow, **options)
         code = ship_or_refund(workflow, lambda context: lambda: hang(context), TimedOut, OSError)
         runs = workflow.start(code, until=DAY, timeout=100)
 
@@ -99,13 +99,13 @@ class TestOptions:
             context.step("ship", lambda: clock.advance(seconds=seconds) and None)
             context.step("mail", lambda: clock.advance(seconds=100) and None)
 
-        declare(plain_workflow, timeout=30)
+        declare_ship_step(plain_workflow, timeout=30)
         plain_workflow.start(code, max_attempts=1)
 
         assert plain_workflow.end == ("succeeded", None)
 
     def test_a_requeue_gives_it_all_its_tries_again(self, plain_workflow):
-        declare(plain_workflow, max_attempts=2)
+        declare_ship_step(plain_workflow, max_attempts=2)
         plain_workflow.start(
             lambda context: context.step("ship", plain_workflow.does("ship", OSError())), until=DAY
         )
@@ -119,7 +119,7 @@ class TestOptions:
         )
 
     def test_a_wait_takes_none(self, plain_workflow):
-        declare(plain_workflow, timeout=30)
+        declare_ship_step(plain_workflow, timeout=30)
 
         plain_workflow.start(lambda context: context.receive("ship", timeout=DAY))
 

@@ -217,7 +217,7 @@ def test_why_asks_for_no_event_that_has_come(plain_workflow, django_capture_on_c
     assert why(plain_workflow.result).reasons[0].code == "later"
 
 
-def address(view, workflow):
+def job_admin_url(view, workflow):
     return reverse(f"admin:django_backwave_job_{view}", args=[workflow.result.id])
 
 
@@ -237,9 +237,9 @@ def story(workflow):
 def test_the_page_shows_a_timeline_and_its_results_only_to_who_may_see_them(plain_workflow, superuser):
     story(plain_workflow)
 
-    page = superuser.get(address("change", plain_workflow)).text
+    page = superuser.get(job_admin_url("change", plain_workflow)).text
     table = page.partition('id="bw-steps"')[2].partition("</section>")[0]
-    hidden = staff_client("viewer", "view_job").get(address("change", plain_workflow)).text
+    hidden = staff_client("viewer", "view_job").get(job_admin_url("change", plain_workflow)).text
 
     shown = ["charge:&lt;b&gt;", "done", "&lt;i&gt;secret", "failed", "GiveUp: secret van", "waiting"]
     places = [table.index(text) for text in (*shown, "not received", "secret mail", "x…")]
@@ -255,7 +255,7 @@ def test_the_page_shows_a_timeline_and_its_results_only_to_who_may_see_them(plai
 @pytest.mark.extra_on("postgres", "mysql")
 def test_the_suffix_of_a_wait_is_shown_only_to_who_may_see_payloads(plain_workflow, superuser):
     plain_workflow.start(lambda context: context.sleep("pause:ana@example.com", DAY))
-    pages = reverse("admin:django_backwave_job_changelist"), address("change", plain_workflow)
+    pages = reverse("admin:django_backwave_job_changelist"), job_admin_url("change", plain_workflow)
 
     viewer = staff_client("viewer", "view_job")
 
@@ -264,14 +264,14 @@ def test_the_suffix_of_a_wait_is_shown_only_to_who_may_see_payloads(plain_workfl
 
 
 def send(browser, workflow, **form):
-    response = browser.post(address("send_event", workflow), {"name": "approved"} | form)
+    response = browser.post(job_admin_url("send_event", workflow), {"name": "approved"} | form)
     return [str(each) for each in get_messages(response.wsgi_request)][-1]
 
 
 @pytest.mark.extra_on("mysql")
 def test_an_operator_sends_the_event_once(plain_workflow, superuser):
     story(plain_workflow)
-    assert "Send event" in superuser.get(address("change", plain_workflow)).text
+    assert "Send event" in superuser.get(job_admin_url("change", plain_workflow)).text
 
     assert "put a string in straight double quotes" in send(superuser, plain_workflow, value="ana")
     assert "not valid JSON" in send(superuser, plain_workflow, value="NaN")
@@ -289,7 +289,7 @@ def test_sending_needs_the_permission_to_operate(plain_workflow):
     plain_workflow.start(receiver)
 
     response = staff_client("x", "view_job", "cancel_job").post(
-        address("send_event", plain_workflow), {"name": "approved"}
+        job_admin_url("send_event", plain_workflow), {"name": "approved"}
     )
 
     assert (response.status_code, Event.objects.count()) == (403, 0)

@@ -22,7 +22,7 @@ only_on_postgres = pytest.mark.skipif(chosen_database() != "postgres", reason="o
 RABBITMQ_PORT = int(os.environ.get("BACKWAVE_TEST_RABBITMQ_PORT", 0))
 
 
-def booked():
+def written_entries():
     return sorted(Entry.objects.values_list("what", flat=True))
 
 
@@ -37,7 +37,7 @@ def test_atomic_and_async_jobs_run_once_each(project):
     worker = project.worker("--drain", "--max-memory", "2000", "--heartbeat-file", "beat")
 
     assert worker.exit_code() == 0
-    assert booked() == names
+    assert written_entries() == names
 
 
 @pytest.mark.database
@@ -94,7 +94,7 @@ def test_a_job_comes_back_after_a_hard_kill(project):
     second = project.worker()
 
     assert wait_for_result(result).attempts == 2
-    assert booked() == ["second"]
+    assert written_entries() == ["second"]
     second.stop()
 
 
@@ -172,10 +172,10 @@ def test_the_consumer_takes_each_message_once(channel, project):
     for what in "aab":
         properties = pika.BasicProperties(message_id=what, content_type="application/json")
         channel.basic_publish("", jobs.QUEUE, json.dumps({"what": what}), properties)
-    wait_until(lambda: {*booked()} == {"a", "b"})
+    wait_until(lambda: {*written_entries()} == {"a", "b"})
 
     consumer.stop()
-    assert booked() == ["a", "b"]
+    assert written_entries() == ["a", "b"]
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")

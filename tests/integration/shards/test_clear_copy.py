@@ -24,7 +24,7 @@ from tests.support import factories
 pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def clear(*arguments):
+def run_clear_copy(*arguments):
     out = io.StringIO()
     call_command("backwave_clear_copy", *arguments, stdout=out, stderr=out)
     return out.getvalue()
@@ -51,7 +51,7 @@ def test_nothing_of_production_runs_or_can_be_requeued_by_a_filter(settings, mon
     jobs_cut_short.connect(tell := lambda job_ids, **_: told.extend(job_ids))
     request.addfinalizer(lambda: jobs_cut_short.disconnect(tell))
 
-    text = clear("--noinput")
+    text = run_clear_copy("--noinput")
 
     assert f"'eu' (database {connections['eu'].settings_dict['NAME']} on " in text
     assert (
@@ -74,10 +74,10 @@ def test_it_asks_for_one_word(monkeypatch, answer):
     monkeypatch.setattr("builtins.input", lambda _: answer)
 
     if answer == "copy":
-        clear()
+        run_clear_copy()
     else:
         with pytest.raises(CommandError, match="Nothing was changed"):
-            clear()
+            run_clear_copy()
 
     job.refresh()
     assert job.state is (JobState.CANCELLED if answer == "copy" else JobState.READY)
@@ -93,8 +93,8 @@ def test_it_changes_no_database_while_somebody_works_on_one(who):
         register_consumer("web1:1:a", queues=[], busy_for=None, unacked=0, using="asia")
 
     with pytest.raises(CommandError, match=r"'asia' .* may be production, because web1:1:a works on it"):
-        clear("--noinput")
+        run_clear_copy("--noinput")
 
     job.refresh()
     assert job.state is JobState.READY
-    assert "asia" not in clear("--noinput", "--database", "eu")
+    assert "asia" not in run_clear_copy("--noinput", "--database", "eu")

@@ -17,7 +17,7 @@ from tests.integration.shards.support import ALIASES, SHARDED
 pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def call(*arguments):
+def call_and_capture(*arguments):
     out, errors, code = io.StringIO(), io.StringIO(), 0
     try:
         call_command(*arguments, stdout=out, stderr=errors)
@@ -29,21 +29,21 @@ def call(*arguments):
 def test_the_status_has_each_shard_and_the_worst_exit_code():
     where.using(database="us").enqueue()
 
-    code, text, _ = call("backwave_status", "--shard", "all", "--json", "--max-due", "0")
+    code, text, _ = call_and_capture("backwave_status", "--shard", "all", "--json", "--max-due", "0")
     found = json.loads(text)["shards"]
 
     assert (code, list(found)) == (1, ["default", *ALIASES])
     assert [alias for alias, its in found.items() if its["problems"]] == ["us"]
-    assert call("backwave_status", "--shard", " eu, asia", "--max-due", "0")[0] == 0
-    assert call("backwave_status", "--max-due", "0")[2].startswith("us: ")
-    assert call("backwave_status")[1].startswith("The tables are of 'default'; --shard all")
+    assert call_and_capture("backwave_status", "--shard", " eu, asia", "--max-due", "0")[0] == 0
+    assert call_and_capture("backwave_status", "--max-due", "0")[2].startswith("us: ")
+    assert call_and_capture("backwave_status")[1].startswith("The tables are of 'default'; --shard all")
 
 
 def test_the_doctor_examines_each_shard():
     result = where.using(database="asia").enqueue()
     Job.objects.using("asia").filter(pk=result.id).update(name="gone")
 
-    code, text, _ = call("backwave_doctor", "--shard", "eu", "--shard", "asia", "--json")
+    code, text, _ = call_and_capture("backwave_doctor", "--shard", "eu", "--shard", "asia", "--json")
     found = {alias: "gone" in json.dumps(its) for alias, its in json.loads(text)["shards"].items()}
 
     assert (code > 0, found) == (True, {"eu": False, "asia": True})
@@ -52,7 +52,7 @@ def test_the_doctor_examines_each_shard():
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_shard_that_is_away_keeps_no_other_from_its_turn(shards):
     with shards.last_away():
-        code, text, errors = call("backwave_doctor", "--shard", "africa,eu")
+        code, text, errors = call_and_capture("backwave_doctor", "--shard", "africa,eu")
 
     assert (code, errors.startswith("africa: "), "== eu\n" in text) == (3, True, True)
 
@@ -60,10 +60,13 @@ def test_a_shard_that_is_away_keeps_no_other_from_its_turn(shards):
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_shard_that_is_away_is_an_outage_and_nothing_else(shards):
     away = "africa: The database does not answer."
-    assert "ok: other-databases" in call("backwave_doctor", "--verbosity", "2")[1]
+    assert "ok: other-databases" in call_and_capture("backwave_doctor", "--verbosity", "2")[1]
     with shards.last_away():
-        code, text, _ = call("backwave_doctor", "--json")
-        plain, alarm = call("backwave_status"), call("backwave_status", "--max-due-age", "60")
+        code, text, _ = call_and_capture("backwave_doctor", "--json")
+        plain, alarm = (
+            call_and_capture("backwave_status"),
+            call_and_capture("backwave_status", "--max-due-age", "60"),
+        )
 
     [found] = [each for each in json.loads(text)["checks"] if "africa" in each["text"]]
     assert (code, found["check"], found["text"]) == (1, "other-databases", away)
@@ -73,9 +76,9 @@ def test_a_shard_that_is_away_is_an_outage_and_nothing_else(shards):
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_the_doctor_names_a_silent_shard(shards):
-    call("backwave_status")  # the shard has only just answered
+    call_and_capture("backwave_status")  # the shard has only just answered
     with shards.last_silent():
-        code, text, _ = call("backwave_doctor", "--json", "--timeout", "1")
+        code, text, _ = call_and_capture("backwave_doctor", "--json", "--timeout", "1")
 
     found = [each["check"] for each in json.loads(text)["checks"] if "africa" in each["text"]]
     assert (code, found) == (1, ["other-databases"])
@@ -86,18 +89,18 @@ def test_a_dead_letter_of_a_shard_is_named(command):
     result = where.using(database="us").enqueue()
     Job.objects.using("us").update(state=JobState.DEAD_LETTERED.value, finished_at=timezone.now())
 
-    assert f"Ask backwave_why --database us about {result.id}." in call(*command)[1]
+    assert f"Ask backwave_why --database us about {result.id}." in call_and_capture(*command)[1]
 
 
 def test_why_says_how_to_ask_about_a_schedule_of_another_shard():
     with on_shard("us"):
         schedules.put("digest", where, "@daily")
 
-    text = call("backwave_why", "--schedule", "digest")[1]
+    text = call_and_capture("backwave_why", "--schedule", "digest")[1]
 
     assert ("--shard all" in text, "--database" in text) == (True, True)
-    assert "digest" in call("backwave_status", "--shard", "all")[1].partition("== us")[2]
-    assert "next time" in call("backwave_why", "--schedule", "digest", "--database", "us")[1]
+    assert "digest" in call_and_capture("backwave_status", "--shard", "all")[1].partition("== us")[2]
+    assert "next time" in call_and_capture("backwave_why", "--schedule", "digest", "--database", "us")[1]
 
 
 def test_a_prune_says_where_it_has_pruned():
@@ -105,8 +108,11 @@ def test_a_prune_says_where_it_has_pruned():
         where.using(database=alias).enqueue()
     run_jobs()
 
-    assert "Only in 'default'" in call("backwave_prune", "--done-days", "0")[1]
-    assert call("backwave_prune", "--done-days", "0", "--shard", "all")[1].count("Deleted 1 job.") == 2
+    assert "Only in 'default'" in call_and_capture("backwave_prune", "--done-days", "0")[1]
+    assert (
+        call_and_capture("backwave_prune", "--done-days", "0", "--shard", "all")[1].count("Deleted 1 job.")
+        == 2
+    )
 
 
 @pytest.mark.parametrize("command", ["worker", "status", "doctor", "prune"])
@@ -120,11 +126,11 @@ def test_a_prune_says_where_it_has_pruned():
 )
 def test_a_wrong_shard_is_refused(command, arguments, told):
     with pytest.raises(CommandError, match=told):
-        call(f"backwave_{command}", *arguments)
+        call_and_capture(f"backwave_{command}", *arguments)
 
 
 def test_a_worker_refuses_an_alias_that_leads_to_another_database_than_its_shard():
     with pytest.raises(CommandError, match="does not lead to the shard 'eu'"):
-        call("backwave_worker", "--shard", "eu", "--database", "us", "--drain")
+        call_and_capture("backwave_worker", "--shard", "eu", "--database", "us", "--drain")
     with pytest.raises(CommandError, match="Write --shard us"):
-        call("backwave_worker", "--database", "us", "--drain")
+        call_and_capture("backwave_worker", "--database", "us", "--drain")

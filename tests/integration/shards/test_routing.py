@@ -66,11 +66,11 @@ pytestmark = [
 ]
 
 
-def in_(alias):
+def task_on(alias):
     return where.using(database=alias)
 
 
-def within(*blocks):
+def enqueue_in_transactions(*blocks):
     """Enqueue inside transactions on these aliases, and inside these other blocks."""
     with ExitStack() as stack:
         for each in blocks:
@@ -83,7 +83,7 @@ def within(*blocks):
     [((), "default"), (("us",), "us"), (("default",), "default"), (("default", "asia"), "asia")],
 )
 def test_an_enqueue_follows_the_open_transaction(open_on, home):
-    result = within(*open_on)
+    result = enqueue_in_transactions(*open_on)
 
     assert (databases_with_job(result), result.database, result.handle.database) == ([home], home, home)
 
@@ -112,17 +112,19 @@ def test_a_callback_that_a_test_captures_enqueues_in_its_shard():
 
 def test_a_job_that_could_commit_without_its_transaction_is_refused(settings):
     with pytest.raises(ForeignTransaction, match="shards 'eu' and 'us'"):
-        within("eu", "us")
+        enqueue_in_transactions("eu", "us")
     with pytest.raises(ForeignTransaction, match="outbox='eu'"), transaction.atomic(using="eu"):
-        in_("us").enqueue()
+        task_on("us").enqueue()
     with pytest.raises(ForeignTransaction):
-        within(on_shard("us"), "eu")
+        enqueue_in_transactions(on_shard("us"), "eu")
     settings.BACKWAVE = {"SHARDS": ALIASES, "DATABASE": "eu"}
     with pytest.raises(ForeignTransaction):
-        within("eu", "us")
+        enqueue_in_transactions("eu", "us")
 
     assert enqueued_jobs() == []
-    assert [within(*each).database for each in ((), ("us",), (on_shard("us"), "eu", "us"))] == [
+    assert [
+        enqueue_in_transactions(*each).database for each in ((), ("us",), (on_shard("us"), "eu", "us"))
+    ] == [
         "eu",
         "us",
         "us",
@@ -130,13 +132,13 @@ def test_a_job_that_could_commit_without_its_transaction_is_refused(settings):
 
 
 def test_what_is_no_shard_is_refused_by_name():
-    for call in (lambda: on_shard("EU"), lambda: on_shard(None), in_("other").enqueue):
+    for call in (lambda: on_shard("EU"), lambda: on_shard(None), task_on("other").enqueue):
         with pytest.raises(InvalidShard, match="one of 'default', 'eu', 'us'"):
             call()
     with pytest.raises(InvalidJob, match="alias of DATABASES, got 'mars'"):
-        in_("mars")
+        task_on("mars")
     with pytest.raises(InvalidJob, match="in another shard"):
-        in_("us").using(after=in_("eu").enqueue()).enqueue()
+        task_on("us").using(after=task_on("eu").enqueue()).enqueue()
 
 
 def test_each_way_to_enqueue_keeps_its_shard():
@@ -144,16 +146,16 @@ def test_each_way_to_enqueue_keeps_its_shard():
         with on_shard("asia"):
             return await where.aenqueue()
 
-    text = in_("us").prepare().dumps()
+    text = task_on("us").prepare().dumps()
     with on_shard("eu"):
         repeated = PreparedEnqueue.loads(text).enqueue()
-    [one_of_many], keyed = enqueue_many(in_("eu"), [((), {})]), in_("us").using(key="k").enqueue()
+    [one_of_many], keyed = enqueue_many(task_on("eu"), [((), {})]), task_on("us").using(key="k").enqueue()
     found = [
         asyncio.run(from_a_coroutine()),
         repeated,
         one_of_many,
         keyed,
-        in_("us").using(key="k").enqueue(),
+        task_on("us").using(key="k").enqueue(),
     ]
 
     assert [(*databases_with_job(each), each.database) for each in found] == [
@@ -162,8 +164,8 @@ def test_each_way_to_enqueue_keeps_its_shard():
 
 
 def test_a_result_and_its_copies_ask_only_their_shard():
-    parent = in_("asia").enqueue()
-    child = in_("asia").using(after=parent).enqueue()
+    parent = task_on("asia").enqueue()
+    child = task_on("asia").using(after=parent).enqueue()
     with ExitStack() as stack:
         others = [stack.enter_context(CaptureQueriesContext(connections[each])) for each in ("default", "eu")]
         copy = pickle.loads(pickle.dumps(child))  # noqa: S301
@@ -179,7 +181,7 @@ def test_a_result_and_its_copies_ask_only_their_shard():
 
 
 def test_a_bare_id_is_found_in_any_shard():
-    first, second, missing = in_("us").enqueue(), in_("africa").enqueue(), str(new_id())
+    first, second, missing = task_on("us").enqueue(), task_on("africa").enqueue(), str(new_id())
 
     assert (where.get_result(second.id).database, why(second.id).database) == ("africa", "africa")
     assert len(operations.cancel([first.id, second.id, missing])) == 2
@@ -189,7 +191,7 @@ def test_a_bare_id_is_found_in_any_shard():
 
 
 def test_the_progress_of_a_job_is_read_in_its_shard():
-    result, template = in_("us").enqueue(), Template("{% load backwave %}{% backwave_progress job %}")
+    result, template = task_on("us").enqueue(), Template("{% load backwave %}{% backwave_progress job %}")
     pages = [template.render(Context({"job": each})) for each in (result, result.id)]
     run_jobs()
 
@@ -200,7 +202,7 @@ def test_the_progress_of_a_job_is_read_in_its_shard():
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_job_is_not_called_missing_while_a_shard_is_away(shards, settings):
     settings.BACKWAVE = {"SHARDS": ALIASES[::-1]}
-    result = in_("eu").enqueue()
+    result = task_on("eu").enqueue()
     with shards.last_away():
         assert where.get_result(result.id).database == "eu"
         with pytest.raises(OperationalError):
@@ -227,8 +229,12 @@ def test_a_router_names_the_shard_of_a_request(settings, usual):
 
     settings.BACKWAVE, settings.DATABASE_ROUTERS = {"SHARDS": ALIASES, "DATABASE": usual}, [ByRequest()]
 
-    assert [within(*each).database for each in ((), ("eu", "us"), ("asia",))] == ["us", "us", "asia"]
-    assert in_(usual or "default").enqueue().database == (usual or "default")
+    assert [enqueue_in_transactions(*each).database for each in ((), ("eu", "us"), ("asia",))] == [
+        "us",
+        "us",
+        "asia",
+    ]
+    assert task_on(usual or "default").enqueue().database == (usual or "default")
     if usual is None:
         ByRequest.shard = "other"
         with pytest.raises(InvalidShard, match="got 'other'"):
@@ -370,7 +376,7 @@ def test_the_outbox_leads_from_one_shard_to_another():
 
 
 def test_nothing_is_written_to_a_shard_that_was_removed(settings, clock):
-    prepared, result = in_("us").prepare(), in_("us").using(outbox="eu").enqueue()
+    prepared, result = task_on("us").prepare(), task_on("us").using(outbox="eu").enqueue()
     settings.BACKWAVE = {"SHARDS": ["eu"]}
 
     with pytest.raises(InvalidShard, match="got 'us'"):

@@ -42,7 +42,7 @@ def run(shards, *arguments, **environment):
     return processes.run_command(*arguments, deadline=deadline, **shards.environment | environment)
 
 
-def pids(process, alias):
+def worker_pids(process, alias):
     """Return the process ids of a shard's workers, the newest last."""
     lines = process.lines_with("action=worker_started", f"database={alias} ")
     return [int(re.search(r"worker=\S+?:(\d+)", line)[1]) for line in lines]
@@ -92,7 +92,7 @@ def killing(process):
     def kill():
         for alias in cycle(ALIASES):
             with suppress(ProcessLookupError):
-                os.kill(pids(process, alias)[-1], signal.SIGKILL)
+                os.kill(worker_pids(process, alias)[-1], signal.SIGKILL)
             if over.wait(2):
                 return
 
@@ -119,7 +119,9 @@ def are_done(aliases):
 def ledger(shards, *, each, away_for, children):
     """Pay orders while children are killed and the last shard is away for a time."""
     with serving(shards, "--processes", str(children), "--poll", "0.2") as process:
-        wait_until(lambda: all(len(pids(process, alias)) >= children for alias in ALIASES), what=process)
+        wait_until(
+            lambda: all(len(worker_pids(process, alias)) >= children for alias in ALIASES), what=process
+        )
         with ExitStack() as away:
             with killing(process):
                 for number in range(each):
@@ -184,9 +186,9 @@ def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_i
         for handler in (where, where_apart):
             assert handler.using(database="eu").enqueue().wait(processes.WAIT_TIMEOUT) == "eu"
         assert run(shards, "backwave_prune", "--shard", "eu").code == 0
-        os.kill(pids(process, "eu")[0], signal.SIGKILL)
+        os.kill(worker_pids(process, "eu")[0], signal.SIGKILL)
         alive.unlink(missing_ok=True)
-        wait_until(lambda: len(pids(process, "eu")) == 2 and alive.exists(), what=process)
+        wait_until(lambda: len(worker_pids(process, "eu")) == 2 and alive.exists(), what=process)
         shards.proxy.restore()
 
         assert late.wait(processes.WAIT_TIMEOUT) == LAST
@@ -204,9 +206,9 @@ def test_a_silent_shard_takes_no_slots_of_another_and_delays_no_restart(shards):
         with shards.last_silent():
             sent = [where.using(outbox="eu", database=LAST).enqueue() for _ in range(4)]
             process.wait_for("action=delivery_put_off")
-            os.kill(pids(process, LAST)[0], signal.SIGKILL)
+            os.kill(worker_pids(process, LAST)[0], signal.SIGKILL)
             process.wait_for("action=child_died", f"shard={LAST}")
-            os.kill(pids(process, "eu")[0], signal.SIGKILL)
+            os.kill(worker_pids(process, "eu")[0], signal.SIGKILL)
             assert where.using(database="eu").enqueue().wait(processes.WAIT_TIMEOUT) == "eu"
 
         assert [each.wait(processes.WAIT_TIMEOUT) for each in sent] == [LAST] * 4

@@ -64,7 +64,7 @@ def _no_schedules(monkeypatch):
     monkeypatch.setattr("django_backwave.features.schedules.declared._declared", {})
 
 
-def found(*, now=NOW, known=(NAME,), **limits):
+def data_findings(*, now=NOW, known=(NAME,), **limits):
     """Return what the doctor finds wrong with the data: check → (severity, text)."""
     results = run_all_checks(known=known, limits=CheckLimits(**limits), using="default", now=now)
     return {
@@ -74,7 +74,7 @@ def found(*, now=NOW, known=(NAME,), **limits):
     }
 
 
-def broken(job, **columns):
+def corrupt_job(job, **columns):
     """Write columns of a job's row by hand, past the constraint of the database if need be."""
     with unconstrained():
         Job.objects.filter(pk=job.job_id if hasattr(job, "job_id") else job.pk).update(**columns)
@@ -110,7 +110,7 @@ class unconstrained:  # noqa: N801 - it reads as what it says
             cursor.execute(self.SWITCH[connection.vendor][number])
 
 
-def done(job, outcome=SUCCEEDED, now=NOW):
+def settled_job(job, outcome=SUCCEEDED, now=NOW):
     """Settle a claimed job, and return its row."""
     settle_reports(make_report(job, outcome), now=now)
     return job_row(job)
@@ -120,7 +120,7 @@ def done(job, outcome=SUCCEEDED, now=NOW):
 
 
 def test_an_empty_database_is_healthy():
-    assert found() == {}
+    assert data_findings() == {}
 
 
 def test_every_check_answers_in_a_fixed_order():
@@ -182,7 +182,7 @@ def test_no_sequence_of_the_stores_own_doors_is_ever_reported(seed):
     for step in range(300):
         day.step()
         if step % 30 == 29:
-            told = found(now=day.now, due_age=1e9, dead=1000)
+            told = data_findings(now=day.now, due_age=1e9, dead=1000)
             rightly = {"unserved-queues", "lapsed-leases", "unroutable-jobs"}  # the day has all three
             assert told.keys() <= rightly, f"seed {seed}, step {step}"
             seen |= {JobState(state) for state in Job.objects.values_list("state", flat=True)}
@@ -279,12 +279,12 @@ def test_a_history_of_which_the_oldest_were_dropped_is_no_finding():
         settle_reports(make_report(job, Failed(ERROR, delay=1)), now=NOW)
         Job.objects.update(due_at=NOW)
         job = claim_again(job)
-    done(job)
+    settled_job(job)
 
     assert (len(attempts_of(job)), job_row(job).failures) == (KEPT_ATTEMPTS, KEPT_ATTEMPTS + 2)
-    assert found() == {}
-    broken(job, failures=KEPT_ATTEMPTS + 4)
-    assert list(found()) == ["failures"]
+    assert data_findings() == {}
+    corrupt_job(job, failures=KEPT_ATTEMPTS + 4)
+    assert list(data_findings()) == ["failures"]
 
 
 def test_a_row_that_moves_on_between_two_reads_is_no_finding(monkeypatch):
@@ -293,12 +293,12 @@ def test_a_row_that_moves_on_between_two_reads_is_no_finding(monkeypatch):
     real = rows._summarize_attempts
 
     def settled_meanwhile(job_ids, using):
-        done(job)
+        settled_job(job)
         return real(job_ids, using)
 
     monkeypatch.setattr(rows, "_summarize_attempts", settled_meanwhile)
 
-    assert found() == {}
+    assert data_findings() == {}
 
 
 def test_an_examination_writes_nothing():
@@ -307,7 +307,7 @@ def test_an_examination_writes_nothing():
     before = snapshot_tables()
 
     with CaptureQueriesContext(connection) as sent:
-        found()
+        data_findings()
 
     assert snapshot_tables() == before
     verbs = {query["sql"].split()[0].upper() for query in sent}
@@ -331,9 +331,9 @@ ENDED = {"finished_at": NOW}
 )
 def test_a_running_row_that_is_broken(columns, check):
     job = claimed_job()
-    broken(job, **columns)
+    corrupt_job(job, **columns)
 
-    [(name, (severity, text))] = found().items()
+    [(name, (severity, text))] = data_findings().items()
 
     assert (name, severity) == (check, Severity.ERROR)
     assert text.startswith("1 job ")
@@ -352,30 +352,30 @@ def test_a_running_row_that_is_broken(columns, check):
     ids=str,
 )
 def test_a_ready_row_that_is_broken(columns, check):
-    broken(job := ready_job(), **columns)
+    corrupt_job(job := ready_job(), **columns)
 
-    assert list(found()) == [check]
-    assert str(job.pk) in found()[check][1]
+    assert list(data_findings()) == [check]
+    assert str(job.pk) in data_findings()[check][1]
 
 
 @pytest.mark.parametrize("state", sorted(TERMINAL), ids=str)
 def test_a_finished_row_without_its_time(state):
     """Found wherever it lies: there is an index on it."""
-    job = done(claimed_job())
+    job = settled_job(claimed_job())
     Attempt.objects.update(outcome=AttemptOutcome.FAILED if state is JobState.DEAD_LETTERED else "succeeded")
     if state in (JobState.CANCELLED, JobState.QUARANTINED):
         Attempt.objects.all().delete()
-    broken(job, state=state.value, finished_at=None)
+    corrupt_job(job, state=state.value, finished_at=None)
 
-    assert list(found(rows=1, dead=1)) == ["finish-times"]
+    assert list(data_findings(rows=1, dead=1)) == ["finish-times"]
 
 
 def test_failures_that_no_attempt_has_had():
-    job = done(claimed_job(), FAILED)
-    assert found() == {}
-    broken(job, failures=2)
+    job = settled_job(claimed_job(), FAILED)
+    assert data_findings() == {}
+    corrupt_job(job, failures=2)
 
-    assert found() == {
+    assert data_findings() == {
         "failures": (
             Severity.ERROR,
             f"1 job with more failures than their history allows: {job.pk}.",
@@ -384,24 +384,24 @@ def test_failures_that_no_attempt_has_had():
 
 
 def test_a_hand_back_and_a_snooze_are_no_failures():
-    job = done(claimed_job(), Snoozed(1))
-    broken(job, failures=1)
+    job = settled_job(claimed_job(), Snoozed(1))
+    corrupt_job(job, failures=1)
 
-    assert list(found()) == ["failures"]
+    assert list(data_findings()) == ["failures"]
 
 
 def test_an_attempt_that_has_not_begun():
-    job = done(claimed_job(), FAILED)
-    broken(job, attempt=0)
+    job = settled_job(claimed_job(), FAILED)
+    corrupt_job(job, attempt=0)
 
-    assert list(found()) == ["attempt-numbers"]
+    assert list(data_findings()) == ["attempt-numbers"]
 
 
 def test_a_running_attempt_with_an_outcome():
     job = claimed_job()
     Attempt.objects.create(job_id=job.job_id, number=1, worker=WORKER, finished_at=NOW, outcome="released")
 
-    assert list(found()) == ["outcomes"]
+    assert list(data_findings()) == ["outcomes"]
 
 
 @pytest.mark.parametrize(
@@ -416,23 +416,23 @@ def test_a_running_attempt_with_an_outcome():
     ids=str,
 )
 def test_a_state_that_the_history_contradicts(outcome, columns):
-    broken(done(claimed_job(), outcome), **columns)
+    corrupt_job(settled_job(claimed_job(), outcome), **columns)
 
-    assert list(found(dead=1)) == ["outcomes"]
+    assert list(data_findings(dead=1)) == ["outcomes"]
 
 
 def test_a_success_whose_history_was_deleted():
-    done(claimed_job())
+    settled_job(claimed_job())
     Attempt.objects.all().delete()
 
-    assert list(found()) == ["outcomes"]
+    assert list(data_findings()) == ["outcomes"]
 
 
 def test_many_rows_are_counted_and_three_are_named():
     for _ in range(5):
-        broken(ready_job(), worker=WORKER)
+        corrupt_job(ready_job(), worker=WORKER)
 
-    [(_, text)] = found().values()
+    [(_, text)] = data_findings().values()
 
     assert text.startswith("5 jobs with a lease or a worker although not running: ")
     assert text.endswith(" and 2 more.")
@@ -444,8 +444,8 @@ def test_many_rows_are_counted_and_three_are_named():
 def test_leases_that_nobody_sweeps():
     for _ in range(3):
         job_with_expired_lease()
-    assert list(found(now=now_plus(120))) == []
-    [(check, (severity, text))] = found(now=now_plus(121), rows=2).items()
+    assert list(data_findings(now=now_plus(120))) == []
+    [(check, (severity, text))] = data_findings(now=now_plus(121), rows=2).items()
     assert (check, severity) == ("lapsed-leases", Severity.WARNING)
     assert text.endswith("ran out 2 min 1 s ago, and no worker has swept it.")
 
@@ -454,26 +454,26 @@ def test_late_jobs_are_told_of_each_queue():
     ready_job(queue="mail", now=now_plus(-7000))
     ready_job(queue="mail", now=now_plus(-10))
     ready_job(queue="reports", now=now_plus(-10))
-    serve(None)
+    register_live_worker(None)
 
-    assert found() == {
+    assert data_findings() == {
         "late-jobs": (
             Severity.WARNING,
             "The queue mail is late: a job has been due for 1 h 56 min.",
         )
     }
-    assert found(due_age=8000) == {}
+    assert data_findings(due_age=8000) == {}
 
 
 def test_queues_that_nobody_serves():
     ready_job(queue="mail", now=now_plus(-121))
     ready_job(queue="reports", now=now_plus(-61))
     ready_job(queue="later", now=now_plus(-119))
-    serve(["reports"])
+    register_live_worker(["reports"])
 
-    assert found()["unserved-queues"] == (Severity.WARNING, "No live worker serves the queue mail.")
-    serve(None)
-    assert list(found()) == ["late-jobs"]
+    assert data_findings()["unserved-queues"] == (Severity.WARNING, "No live worker serves the queue mail.")
+    register_live_worker(None)
+    assert list(data_findings()) == ["late-jobs"]
 
 
 def test_what_is_paused_is_neither_late_nor_unserved():
@@ -482,7 +482,7 @@ def test_what_is_paused_is_neither_late_nor_unserved():
     pause(Pause.Kind.QUEUE, "mail", using="default", now=NOW)
     pause(Pause.Kind.NAME, "old", using="default", now=NOW)
 
-    assert found(known=["old", NAME]) == {}
+    assert data_findings(known=["old", NAME]) == {}
 
 
 def test_names_that_nobody_knows_are_counted():
@@ -490,9 +490,9 @@ def test_names_that_nobody_knows_are_counted():
         ready_job(name="shop.gone")
     ready_job(name="shop.other")
     ready_job()
-    serve(None, names=["shop.other"])
+    register_live_worker(None, names=["shop.other"])
 
-    severity, text = found()["unknown-names"]
+    severity, text = data_findings()["unknown-names"]
 
     assert severity is Severity.WARNING
     assert text == (
@@ -511,20 +511,20 @@ def test_a_pause_that_may_have_been_forgotten():
     pause(Pause.Kind.QUEUE, "mail", using="default", now=now_plus(-3601))
     pause(Pause.Kind.NAME, "shop.old", using="default", now=now_plus(-3600))
 
-    assert found() == {"pauses": (Severity.WARNING, "The queue mail has been paused for 1 h.")}
+    assert data_findings() == {"pauses": (Severity.WARNING, "The queue mail has been paused for 1 h.")}
 
 
 def test_workers_that_say_nothing_any_more():
-    serve(None, now=now_plus(-30))
-    assert list(found()) == ["silent-workers"]
-    assert found()["silent-workers"][1] == "1 worker not seen for more than 30 s: host:1:a."
+    register_live_worker(None, now=now_plus(-30))
+    assert list(data_findings()) == ["silent-workers"]
+    assert data_findings()["silent-workers"][1] == "1 worker not seen for more than 30 s: host:1:a."
 
     for seconds in (29, 3601):
         Worker.objects.update(seen_at=now_plus(-seconds))
-        assert found() == {}
+        assert data_findings() == {}
 
 
-def serve(queues, *, names=(NAME,), now=NOW):
+def register_live_worker(queues, *, names=(NAME,), now=NOW):
     """Let a live worker serve these queues."""
     register_worker(
         name=WORKER, host="host", pid=1, started_at=NOW, queues=queues, names=list(names), concurrency=1,
@@ -540,7 +540,7 @@ def test_a_migration_that_is_not_applied():
     last = applied.exclude(name__startswith="squashed").order_by("name").last()
     last.delete()
 
-    assert found() == {"migrations": (Severity.ERROR, f"1 migration not applied: {last.name}.")}
+    assert data_findings() == {"migrations": (Severity.ERROR, f"1 migration not applied: {last.name}.")}
 
 
 def test_every_table_is_looked_at():
@@ -564,7 +564,7 @@ def test_an_index_that_is_not_there(model, name):
     with connection.schema_editor() as editor:
         editor.remove_index(model, index)
     try:
-        assert found() == {
+        assert data_findings() == {
             "schema": (
                 Severity.ERROR,
                 f"1 index or constraint missing or not valid: {name}.",
@@ -573,7 +573,7 @@ def test_an_index_that_is_not_there(model, name):
     finally:
         with connection.schema_editor() as editor:
             editor.add_index(model, index)
-    assert found() == {}
+    assert data_findings() == {}
 
 
 @pytest.mark.only_on("postgres")
@@ -581,13 +581,15 @@ def test_a_constraint_that_was_never_validated():
     with connection.cursor() as cursor:
         cursor.execute(f"ALTER TABLE {TABLE} ADD CONSTRAINT mine CHECK (priority > -1000) NOT VALID")
 
-    assert found() == {"schema": (Severity.ERROR, "1 index or constraint missing or not valid: mine.")}
+    assert data_findings() == {
+        "schema": (Severity.ERROR, "1 index or constraint missing or not valid: mine.")
+    }
 
 
 # The server.
 
 
-def answers(**limits):
+def results_by_check(**limits):
     results = run_all_checks(known=[], limits=CheckLimits(**limits), using="default")
     return {result.check: result for result in results}
 
@@ -595,8 +597,8 @@ def answers(**limits):
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize("check", ["dead-rows", "open-transactions", "clock"])
 def test_what_sqlite_cannot_tell_is_said_by_name(check):
-    assert answers()[check].severity is Severity.UNAVAILABLE
-    assert "SQLite" in answers()[check].text
+    assert results_by_check()[check].severity is Severity.UNAVAILABLE
+    assert "SQLite" in results_by_check()[check].text
 
 
 @committing
@@ -607,9 +609,9 @@ def test_a_write_lock_is_found_while_its_worker_still_counts_as_alive():
         using="default",
     )  # fmt: skip
     with second_connection() as other, connections[other].cursor() as cursor:
-        assert answers()["open-transactions"].severity is Severity.OK
+        assert results_by_check()["open-transactions"].severity is Severity.OK
         cursor.execute("BEGIN IMMEDIATE")  # so the doctor has kept no lock
-        result = answers(timeout=0.05)["open-transactions"]
+        result = results_by_check(timeout=0.05)["open-transactions"]
         cursor.execute("ROLLBACK")
 
     assert (result.severity, "An atomic job does that" in result.remedy) == (Severity.NOTE, True)
@@ -628,7 +630,7 @@ def test_no_statement_waits_for_the_write_lock_past_the_time_out():
 
     vars(connection.features).pop("supports_json_field", None)  # finding it out begins a transaction
     with connection.execute_wrapper(note):
-        answers(timeout=7)
+        results_by_check(timeout=7)
 
     assert waits == {7000}
 
@@ -661,14 +663,14 @@ def test_writers_that_take_turns_are_no_lasting_write_lock():
 @committing
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_transaction_that_stays_open():
-    assert answers()["open-transactions"].severity is Severity.OK
+    assert results_by_check()["open-transactions"].severity is Severity.OK
     with second_connection() as other, transaction.atomic(using=other):
         with connections[other].cursor() as cursor:
             cursor.execute("SELECT count(*) FROM django_backwave_job")
 
         def told():
             with fresh_transactions():
-                result = answers(transaction_age=0.0)["open-transactions"]
+                result = results_by_check(transaction_age=0.0)["open-transactions"]
             return result if result.severity is Severity.WARNING else None
 
         warning = wait_until(told)  # its age counts from a whole second on
@@ -686,11 +688,11 @@ def test_a_table_full_of_dead_rows():
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_stat_force_next_flush()")
 
-    told = answers(dead_rows=10)["dead-rows"]
+    told = results_by_check(dead_rows=10)["dead-rows"]
 
     assert told.severity is Severity.WARNING
     assert "of the jobs' table are dead rows" in told.text
-    assert answers()["dead-rows"].severity is Severity.OK
+    assert results_by_check()["dead-rows"].severity is Severity.OK
 
 
 @committing
@@ -705,24 +707,24 @@ def test_the_dead_rows_of_a_batch_get_time_for_a_vacuum():
         Job.objects.update(state=JobState.SUCCEEDED, finished_at=Now() - timedelta(seconds=ago))
         with connection.cursor() as cursor:
             cursor.execute("SELECT pg_stat_force_next_flush()")
-        found.append(answers(dead_rows=10)["dead-rows"].severity)
+        found.append(results_by_check(dead_rows=10)["dead-rows"].severity)
 
     assert found == [Severity.OK, Severity.WARNING]
 
 
 @pytest.mark.only_on("mysql")
 def test_a_long_history_list():
-    assert answers()["dead-rows"].severity is Severity.OK
-    assert "InnoDB's history list is" in answers(history_length=-1)["dead-rows"].text
+    assert results_by_check()["dead-rows"].severity is Severity.OK
+    assert "InnoDB's history list is" in results_by_check(history_length=-1)["dead-rows"].text
 
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_clocks_that_differ(monkeypatch):
-    assert answers()["clock"].severity is Severity.OK
+    assert results_by_check()["clock"].severity is Severity.OK
     monkeypatch.setattr(clock, "_host_now", lambda: datetime(2020, 1, 1, tzinfo=UTC))
 
-    assert answers()["clock"].severity is Severity.WARNING
-    assert "behind the database's" in answers()["clock"].text
+    assert results_by_check()["clock"].severity is Severity.WARNING
+    assert "behind the database's" in results_by_check()["clock"].text
 
 
 # Bounds.
@@ -745,7 +747,7 @@ def test_a_statement_that_takes_too_long_is_ended_and_told(monkeypatch):
         return iter(())
 
     monkeypatch.setattr(rows, "check_readable", slow)
-    told = answers(timeout=1.0)
+    told = results_by_check(timeout=1.0)
 
     assert told["unreadable-rows"].severity is Severity.WARNING
     assert told["unreadable-rows"].text.startswith("could not be made: ")
@@ -763,7 +765,7 @@ def test_on_postgres_the_transaction_is_read_only(monkeypatch):
 
     monkeypatch.setattr(rows, "check_readable", write)
 
-    assert "read-only" in answers()["unreadable-rows"].text
+    assert "read-only" in results_by_check()["unreadable-rows"].text
     assert not connection.in_atomic_block
     assert Job.objects.count() == 0
 
@@ -779,7 +781,7 @@ def test_no_lock_is_held_while_it_looks(monkeypatch):
         return iter(())
 
     monkeypatch.setattr(rows, "check_readable", write_elsewhere)
-    answers()
+    results_by_check()
 
     assert written == [1]
 
@@ -787,13 +789,13 @@ def test_no_lock_is_held_while_it_looks(monkeypatch):
 def test_only_so_many_rows_of_each_state_are_read():
     for _ in range(5):
         ready_job()
-        done(claimed_job())
+        settled_job(claimed_job())
         claimed_job()
     limits = CheckLimits(rows=2)
     with CaptureQueriesContext(connection) as few:
-        found(rows=2)
+        data_findings(rows=2)
     with CaptureQueriesContext(connection) as many:
-        found(rows=1000)
+        data_findings(rows=1000)
 
     assert len(few) == len(many)
     assert len(rows.sample_running_rows(limits, using="default")) == 2

@@ -68,7 +68,7 @@ def _at_now():
         yield
 
 
-def tried(outcome, **changes):
+def job_after_attempt(outcome, **changes):
     job = claimed_job(**changes)
     settle_reports(make_report(job, outcome))
     return job_row(job)
@@ -127,13 +127,13 @@ OPERABLE = {
     "after-cancelled": cancelled_by_its_parent,
     "cancelled": cancelled,
     "expired": expired,
-    "given-up": lambda: tried(FAILED, max_attempts=1),
+    "given-up": lambda: job_after_attempt(FAILED, max_attempts=1),
     "set-aside": quarantined,
     "discarded": discarded,
-    "due-too-late": lambda: tried(Snoozed(600), expires=60.0),
+    "due-too-late": lambda: job_after_attempt(Snoozed(600), expires=60.0),
     "later": lambda: ready_job(run_after=now_plus(600)),
-    "retry": lambda: tried(FAILED),
-    "snoozed": lambda: tried(Snoozed(600)),
+    "retry": lambda: job_after_attempt(FAILED),
+    "snoozed": lambda: job_after_attempt(Snoozed(600)),
     "sleeping": asleep,
     "queue-paused": lambda: paused(queue="default"),
     "name-paused": lambda: paused(name=JOB_NAME),
@@ -200,7 +200,7 @@ def test_obstacles_come_in_order_and_go_one_by_one():
 
 
 def test_a_job_that_workers_hand_back_is_not_just_due_later():
-    job = tried(Unroutable("no"))
+    job = job_after_attempt(Unroutable("no"))
     register_live_worker(names=[])
     assert reason_codes(job) == ["name-unknown", "no-route"]
     assert why_reasons(job)[1].until == now_plus(3600)
@@ -212,7 +212,9 @@ def test_a_job_that_workers_hand_back_is_not_just_due_later():
 
 def test_a_job_whose_runner_did_not_start_is_not_told_of_a_quarantine():
     register_live_worker()
-    [found] = why_reasons(tried(Unroutable(f"{NO_RUNNER_CAUSE}it exited with code 1", workers_fault=True)))
+    [found] = why_reasons(
+        job_after_attempt(Unroutable(f"{NO_RUNNER_CAUSE}it exited with code 1", workers_fault=True))
+    )
 
     assert (found.code, found.until, found.act) == ("no-route", None, True)
     assert "quarantined" not in found.remedy
@@ -220,10 +222,10 @@ def test_a_job_whose_runner_did_not_start_is_not_told_of_a_quarantine():
 
 def test_errors_are_named_by_class():
     register_live_worker()
-    assert reason_texts(tried(FAILED)) == [
+    assert reason_texts(job_after_attempt(FAILED)) == [
         "Failure 1 of 3 was ValueError, and the next attempt is due in 8 s."
     ]
-    dead = tried(FAILED, max_attempts=1)
+    dead = job_after_attempt(FAILED, max_attempts=1)
     assert why_reasons(dead, now_plus(9))[0].values == {"failures": 1, "error": "ValueError", "seconds": 9}
 
     operations.requeue([dead.pk])
@@ -234,7 +236,7 @@ def test_errors_are_named_by_class():
 @pytest.mark.parametrize(("keep", "until"), [(7200, now_plus(7200)), (None, None)])
 def test_a_dead_job_says_how_long_it_is_kept(settings, keep, until):
     settings.BACKWAVE = {"KEEP_DEAD": keep}
-    assert why_reasons(tried(FAILED, max_attempts=1), now_plus(9))[0].until == until
+    assert why_reasons(job_after_attempt(FAILED, max_attempts=1), now_plus(9))[0].until == until
 
 
 def test_a_dead_letter_names_the_shutdown_that_cut_it_off():

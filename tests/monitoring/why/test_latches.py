@@ -22,7 +22,7 @@ pytestmark = [
 ]
 
 
-def seen(result):
+def reasons_and_findings(result):
     """Return the codes of why(), and the doctor's findings."""
     register_live_worker(names=["step"], now=None)
     checks = [
@@ -36,11 +36,11 @@ def seen(result):
 def test_a_child_names_what_holds_it(clock):
     first, second = enqueue_job(), enqueue_job()
     child = enqueue_job([first, second])
-    assert seen(child) == ["after"]
+    assert reasons_and_findings(child) == ["after"]
     assert why(child).reasons[0].values == {"count": 2, "job": first.id, "name": "step", "state": "ready"}
 
     finish_job(second, FATAL)
-    assert seen(child) == ["after-dead", "after", "held-children"]
+    assert reasons_and_findings(child) == ["after-dead", "after", "held-children"]
     assert f"See the job {second.id}: if you requeue it" in call_backwave_command("why", child.id)[1]
     assert "waits for a failed job." in call_backwave_command("status")[1]
     assert (
@@ -49,28 +49,28 @@ def test_a_child_names_what_holds_it(clock):
     )
 
     second.requeue(), finish_job(second), first.cancel()
-    assert (seen(child), why(child).act) == (["after-untold"], False)
+    assert (reasons_and_findings(child), why(child).act) == (["after-untold"], False)
     clock.advance(minutes=3)
-    assert (seen(child), why(child).act) == (["after-untold", "untold-children"], True)
+    assert (reasons_and_findings(child), why(child).act) == (["after-untold", "untold-children"], True)
 
     sweep()
-    assert seen(child) == ["after-cancelled"]
+    assert reasons_and_findings(child) == ["after-cancelled"]
     child.requeue(), sweep()
-    assert seen(child) == ["after-dead", "held-children"]
+    assert reasons_and_findings(child) == ["after-dead", "held-children"]
 
 
 def test_the_end_of_a_chain_names_the_job_that_holds_everything_up():
     first = enqueue_job()
     second = enqueue_job(first)
     last = enqueue_job(enqueue_job([enqueue_job(second), enqueue_job(second)]), if_failed="run_anyway")
-    assert (seen(last), why(last).act) == (["after"], False)
+    assert (reasons_and_findings(last), why(last).act) == (["after"], False)
 
     finish_job(first, FATAL)
-    assert (seen(last), why(last).act) == (["after-dead", "after", "held-children"], True)
+    assert (reasons_and_findings(last), why(last).act) == (["after-dead", "after", "held-children"], True)
     assert f"Requeue the job {first.id}" in call_backwave_command("why", last.id)[1]
 
     Job.objects.filter(pk=first.id).delete()
-    assert seen(last) == ["after-lost", "after", "stranded-children"]
+    assert reasons_and_findings(last) == ["after-lost", "after", "stranded-children"]
     assert f"Use Run now on the job {second.id}" in call_backwave_command("why", last.id)[1]
 
 
@@ -78,19 +78,19 @@ def test_a_child_whose_parent_or_latch_was_deleted():
     child = enqueue_job(parent := enqueue_job())
 
     Job.objects.filter(pk=parent.id).delete()
-    assert seen(child) == ["after-lost", "stranded-children"]
+    assert reasons_and_findings(child) == ["after-lost", "stranded-children"]
     Latch.objects.all().delete()
-    assert seen(child) == ["waiting", "stranded-children"]
+    assert reasons_and_findings(child) == ["waiting", "stranded-children"]
 
     operations.run_now([child.id])
-    assert seen(child) == ["any-moment"]
+    assert reasons_and_findings(child) == ["any-moment"]
 
 
 def test_a_child_whose_latches_are_all_open():
     child = enqueue_job(enqueue_job())
     Latch.objects.update(ended_as=JobState.SUCCEEDED)
 
-    assert (seen(child), why(child).act) == (["after-untold", "stranded-children"], True)
+    assert (reasons_and_findings(child), why(child).act) == (["after-untold", "stranded-children"], True)
     assert "only one database node takes writes" in call_backwave_command("why", child.id)[1]
     assert "If several database nodes take writes" in call_backwave_command("doctor")[1]
 

@@ -27,7 +27,7 @@ pytestmark = [
 NAMES = ["push", "export", "text"]
 
 
-def seen(result, **worker):
+def reasons_and_findings(result, **worker):
     """Return the codes of why(), and the doctor's findings."""
     register_live_worker(names=NAMES, now=None, **worker)
     found = [
@@ -42,19 +42,19 @@ def seen(result, **worker):
 
 def test_each_cause_is_named():
     last = enqueue_for_tenants(push, "a" * 6)[-1]
-    assert seen(last) == ["limit-unknown", "limit-turn"]
+    assert reasons_and_findings(last) == ["limit-unknown", "limit-turn"]
     jobs = start_jobs()
-    assert seen(last) == ["limit-full", "limit-turn"]
+    assert reasons_and_findings(last) == ["limit-full", "limit-turn"]
     assert why(last).reasons[1].text == "2 jobs of the lane crm/a come first, and lanes take turns."
     operations.set_limit("crm", at_once=1)
-    assert seen(last) == ["limit-full", "limit-turn", "full-lanes"]
+    assert reasons_and_findings(last) == ["limit-full", "limit-turn", "full-lanes"]
     operations.set_limit("crm", at_once=0)
-    assert seen(last) == ["limit-stopped", "limit-turn"]
+    assert reasons_and_findings(last) == ["limit-stopped", "limit-turn"]
     operations.reset_limit("crm")
     settle_job(jobs[0], Snoozed(30, closes=True))
-    assert seen(last) == ["limit-closed", "limit-turn"]
+    assert reasons_and_findings(last) == ["limit-closed", "limit-turn"]
     assert (operations.open_limit("crm"), operations.open_limit("crm")) == (True, False)
-    assert seen(last) == ["limit-turn"]
+    assert reasons_and_findings(last) == ["limit-turn"]
     Worker.objects.update(limits=None)
     assert why(last).reasons[0].code == "old-workers"
 
@@ -62,11 +62,11 @@ def test_each_cause_is_named():
 def test_the_pace_and_a_queue_without_workers_are_named(clock):
     *_, last = (text.enqueue() for _ in range(3))
     start_jobs()
-    assert seen(last) == ["limit-closed", "limit-turn"]
+    assert reasons_and_findings(last) == ["limit-closed", "limit-turn"]
     assert why(last).reasons[0].text.startswith("The rate of the limit sms")
     clock.advance(seconds=7200)
 
-    assert seen(last, queues=["other"]) == ["queue-unserved", "limit-turn", "unserved-lanes"]
+    assert reasons_and_findings(last, queues=["other"]) == ["queue-unserved", "limit-turn", "unserved-lanes"]
 
 
 def test_the_status_lists_lanes():

@@ -28,56 +28,56 @@ pytestmark = [
 
 
 @pytest.fixture
-def other(monkeypatch):
+def second_alias(monkeypatch):
     monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 0.0)
     register_live_worker()
     with second_connection() as alias:
         yield alias
 
 
-def lock(job, using):
+def lock_row(job, using):
     Job.objects.using(using).filter(pk=job.pk).update(priority=0)
 
 
-def test_a_locked_row_is_reported_until_the_transaction_ends(other):
+def test_a_locked_row_is_reported_until_the_transaction_ends(second_alias):
     job, neighbour, gone = ready_job(), ready_job(queue="other"), job_row(job_with_expired_lease())
-    with transaction.atomic(using=other):
-        lock(job, other), lock(gone, other)
+    with transaction.atomic(using=second_alias):
+        lock_row(job, second_alias), lock_row(gone, second_alias)
         [found] = why_reasons(job)
         assert reason_codes(neighbour) == ["any-moment"]
         assert reason_codes(gone) == ["lease-lapsed", "locked"]
 
-    pid = connections[other].connection.info.backend_pid if connection.vendor == "postgresql" else None
+    pid = connections[second_alias].connection.info.backend_pid if connection.vendor == "postgresql" else None
     assert (found.code, found.values["pid"]) == ("locked", pid)
     assert reason_codes(job) == ["any-moment"]
 
 
-def test_asking_neither_reports_nor_leaves_a_lock_of_its_own(other):
+def test_asking_neither_reports_nor_leaves_a_lock_of_its_own(second_alias):
     own, free = ready_job(), ready_job(queue="free")
     with transaction.atomic():
-        lock(own, "default")
+        lock_row(own, "default")
         assert reason_codes(own) == reason_codes(free) == ["any-moment"]
-        assert len(claim("free", 1, worker=WORKER, lease=60, using=other, now=NOW)) == 1
+        assert len(claim("free", 1, worker=WORKER, lease=60, using=second_alias, now=NOW)) == 1
 
 
 @pytest.mark.only_on("postgres")
-def test_only_a_lasting_lock_that_stops_a_claim_counts(other, monkeypatch):
+def test_only_a_lasting_lock_that_stops_a_claim_counts(second_alias, monkeypatch):
     job = ready_job()
-    with transaction.atomic(using=other), connections[other].cursor() as cursor:
+    with transaction.atomic(using=second_alias), connections[second_alias].cursor() as cursor:
         cursor.execute("SELECT id FROM django_backwave_job FOR KEY SHARE")
         assert reason_codes(job) == ["any-moment"]
-        with transaction.atomic(using=other):
-            lock(job, other)
+        with transaction.atomic(using=second_alias):
+            lock_row(job, second_alias)
         assert reason_codes(job) == ["locked"]
         monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 3600.0)
         assert reason_codes(job) == ["any-moment"]
 
 
 @pytest.mark.only_on("postgres")
-def test_only_operators_see_the_connection(other):
+def test_only_operators_see_the_connection(second_alias):
     job = ready_job()
-    with transaction.atomic(using=other):
-        lock(job, other)
+    with transaction.atomic(using=second_alias):
+        lock_row(job, second_alias)
         viewer, operator = (
             user.get(admin_url("job", "change", job.pk)).content.decode()
             for user in (
@@ -87,10 +87,10 @@ def test_only_operators_see_the_connection(other):
         )
 
     assert "Another transaction has locked its row." in viewer
-    assert f"connection {connections[other].connection.info.backend_pid} " in operator
+    assert f"connection {connections[second_alias].connection.info.backend_pid} " in operator
 
 
-def test_a_locked_table_gives_a_partial_answer_and_spares_the_callers_transaction(other):
+def test_a_locked_table_gives_a_partial_answer_and_spares_the_callers_transaction(second_alias):
     job, postgres = ready_job(run_after=now_plus(60)), connection.vendor == "postgresql"
 
     def limit():
@@ -98,7 +98,11 @@ def test_a_locked_table_gives_a_partial_answer_and_spares_the_callers_transactio
             cursor.execute("SHOW statement_timeout" if postgres else "SHOW VARIABLES LIKE 'max_%_time'")
             return cursor.fetchall()
 
-    with transaction.atomic(), transaction.atomic(using=other), connections[other].cursor() as cursor:
+    with (
+        transaction.atomic(),
+        transaction.atomic(using=second_alias),
+        connections[second_alias].cursor() as cursor,
+    ):
         before = limit()
         cursor.execute(f"LOCK TABLE django_backwave_worker {'' if postgres else 'WRITE'}")
         assert reason_codes(job) == ["later", "no-answer"]

@@ -29,17 +29,17 @@ pytestmark = [
 ]
 
 
-def codes(name="tick"):
+def reason_codes(name="tick"):
     return [each.code for each in schedules.why(name).reasons]
 
 
-def alive(**changes):
+def register_scheduler(**changes):
     register_live_worker(
         **{"schedules": list(declarations.declared_schedules()), "names": ["tick"], "now": None} | changes
     )
 
 
-def condition():
+def condition_and_severity():
     [status] = json.loads(call_backwave_command("status", "--json")[1])["schedules"]
     [check] = [
         each
@@ -50,23 +50,26 @@ def condition():
 
 
 def test_obstacles_go_one_by_one(clock):
-    assert codes() == ["no-schedule"]
+    assert reason_codes() == ["no-schedule"]
     declare_schedule(overlap=False)
-    assert condition() == ("seen by no worker", "warning")
+    assert condition_and_severity() == ("seen by no worker", "warning")
     schedules.pause("tick", actor="ana")
-    assert (codes(), condition()) == (["schedule-paused", "no-worker"], ("paused", "ok"))
+    assert (reason_codes(), condition_and_severity()) == (["schedule-paused", "no-worker"], ("paused", "ok"))
     schedules.resume("tick")
-    alive(schedules=None)
-    assert codes() == ["schedule-unserved", "schedule-next"]
+    register_scheduler(schedules=None)
+    assert reason_codes() == ["schedule-unserved", "schedule-next"]
     assert call_backwave_command("status", "--require-served")[0] == 1
     clock.advance(minutes=65)
-    alive()
-    assert (codes(), condition()) == (["schedule-late", "schedule-next"], ("late", "warning"))
+    register_scheduler()
+    assert (reason_codes(), condition_and_severity()) == (
+        ["schedule-late", "schedule-next"],
+        ("late", "warning"),
+    )
     assert [call_backwave_command("status", "--max-due-age", most)[0] for most in ("299", "300")] == [1, 0]
     start_scheduler()
-    assert codes() == ["schedule-blocked", "any-moment", "schedule-next"]
+    assert reason_codes() == ["schedule-blocked", "any-moment", "schedule-next"]
     run_jobs()
-    assert (codes(), condition()) == (["schedule-next"], ("on time", "ok"))
+    assert (reason_codes(), condition_and_severity()) == (["schedule-next"], ("on time", "ok"))
     assert (
         "0 * * * * UTC  2026-03-01 13:00:00  2026-03-01 14:00:00  on time"
         in call_backwave_command("status")[1]
@@ -76,11 +79,15 @@ def test_obstacles_go_one_by_one(clock):
 def test_a_failure_is_named_by_its_class_only(clock):
     declare_task_schedule(unkeyable, "@hourly")
     run_schedulers_for(clock, 1.1 * HOUR, start_scheduler())
-    alive()
+    register_scheduler()
 
     code, said = call_backwave_command("why", "--schedule", "unkeyable")
 
-    assert (code, codes("unkeyable")[0], condition()) == (1, "schedule-failing", ("failing", "warning"))
+    assert (code, reason_codes("unkeyable")[0], condition_and_severity()) == (
+        1,
+        "schedule-failing",
+        ("failing", "warning"),
+    )
     assert "failing for 6 min: LookupError." in said
     assert "s3cret" not in said
 
@@ -89,7 +96,7 @@ def test_a_key_that_was_used_before(clock):
     declare_task_schedule(daily, "@daily", occurrence="day:%m")
     run_schedulers_for(clock, 2 * DAY, start_scheduler())
     run_jobs()
-    alive()
+    register_scheduler()
 
     answer = json.loads(call_backwave_command("why", "--schedule", "daily", "--json")[1])
 
@@ -103,15 +110,18 @@ def test_a_schedule_that_code_has_dropped_raises_no_alarm(clock):
     clock.advance(DAY)
     start_scheduler()
 
-    assert condition() == ("not in this code", "ok")
+    assert condition_and_severity() == ("not in this code", "ok")
     assert call_backwave_command("status", "--max-due-age", "1", "--require-served")[0] == 0
 
 
 def test_a_stored_job_that_no_worker_knows():
     schedules.put("tick", tick, "@daily")
-    alive(names=["other"])
+    register_scheduler(names=["other"])
 
-    assert (codes()[0], condition()) == ("schedule-unserved", ("no worker knows this job", "warning"))
+    assert (reason_codes()[0], condition_and_severity()) == (
+        "schedule-unserved",
+        ("no worker knows this job", "warning"),
+    )
 
 
 def test_the_bound_of_the_status_hides_no_late_schedule(clock, monkeypatch):
@@ -120,7 +130,7 @@ def test_the_bound_of_the_status_hides_no_late_schedule(clock, monkeypatch):
         schedules.put(name, tick, when)
     clock.advance(DAY)
 
-    assert condition() == ("late", "warning")
+    assert condition_and_severity() == ("late", "warning")
 
 
 @pytest.mark.parametrize("arguments", [(), ("01a2a9f7-6d74-715a-9713-8ce641ac56e9", "--schedule", "tick")])
@@ -143,7 +153,7 @@ def test_the_bound_of_the_status_hides_no_other_trouble(clock, monkeypatch, trou
     if trouble == "blocked":
         run_schedulers_for(clock, 2 * DAY, start_scheduler())
     schedules.put("a", tick, "* * * * *")
-    alive()
+    register_scheduler()
 
     found = json.loads(call_backwave_command("status", "--json")[1])["schedules"]
 
@@ -153,7 +163,7 @@ def test_the_bound_of_the_status_hides_no_other_trouble(clock, monkeypatch, trou
 def test_a_skipped_time_is_not_the_last_one(clock):
     declare_schedule(overlap=False)
     run_schedulers_for(clock, 5 * HOUR, start_scheduler())
-    alive()
+    register_scheduler()
 
     [found] = json.loads(call_backwave_command("status", "--json")[1])["schedules"]
 

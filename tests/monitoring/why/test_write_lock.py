@@ -42,7 +42,7 @@ def impatient(monkeypatch):
 
 
 @contextmanager
-def locked():
+def write_lock_held():
     with second_connection() as other, connections[other].cursor() as cursor:
         cursor.execute("BEGIN IMMEDIATE")
         try:
@@ -55,7 +55,7 @@ def test_the_lock_takes_the_place_of_the_advice_to_start_a_worker():
     job, gone = ready_job(), job_row(job_with_expired_lease())
     assert reason_codes(job) == ["no-worker"]
 
-    with locked():  # so asking has kept no lock
+    with write_lock_held():  # so asking has kept no lock
         assert reason_codes(job) == ["database-locked", "no-worker"]
         assert reason_codes(gone) == ["database-locked", "lease-lapsed"]
         for lock, other in (why_reasons(job), why_reasons(gone)):
@@ -68,7 +68,7 @@ def test_a_schedule_and_the_admin_name_it_too():
     schedules.put("digest", handlers.echo, "@daily")
     job, viewer = ready_job(), staff_client("viewer", *VIEW_PERMISSIONS)
 
-    with locked():
+    with write_lock_held():
         found = [each.code for each in schedules.why("digest").reasons]
         page = viewer.get(admin_url("job", "change", job.pk)).content.decode()
 
@@ -80,7 +80,7 @@ def test_beside_a_live_worker_it_asks_to_act_only_once_the_job_is_overdue():
     job, later = ready_job(), ready_job(run_after=now_plus(60))
     register_live_worker()
 
-    with locked():
+    with write_lock_held():
         [at_once], [overdue] = why_reasons(job), why_reasons(job, now_plus(20))
         wait, lock = why_reasons(later)
 
@@ -101,7 +101,7 @@ def test_full_slots_and_a_backlog_do_not_hide_it():
     assert reason_codes(job, now_plus(2)) == ["slots-busy", "behind"]
     assert all("don't help atomic jobs" in each.remedy for each in why_reasons(job, now_plus(2)))
 
-    with locked():
+    with write_lock_held():
         *others, lock = why_reasons(job, now_plus(2))
 
     assert (lock.code, "kill" in lock.remedy) == ("database-locked", False)
@@ -115,7 +115,7 @@ def test_beside_a_live_worker_it_is_named_for_all_that_is_unfinished():
     done.cancel()
     register_live_worker(now=None)
 
-    with locked():
+    with write_lock_held():
         last = [why_not(each).reasons[-1].code for each in (running.job_id, limited.id, child.id, done.id)]
         assert schedules.why("digest").reasons[-1].code == "database-locked"
 
@@ -138,13 +138,13 @@ def test_monitoring_names_it_first_once_no_worker_is_alive(settings):
         ]
 
     assert said() == [False] * 4
-    with locked():
+    with write_lock_held():
         assert said() == [True] * 4
         first, *others = call_backwave_command("doctor", "--timeout=0.05", "--max-due-age=0")[1].splitlines()
     assert first.startswith("warning: open-transactions:")
     assert ["Fix open-transactions first." in line for line in others if "late-jobs" in line] == [True]
     register_live_worker(now=None)
-    with locked():  # as by a healthy atomic job
+    with write_lock_held():  # as by a healthy atomic job
         assert said() == [False] * 4
 
 
@@ -156,7 +156,7 @@ def test_the_doctor_puts_it_before_other_remedies_and_hides_none():
         return next(each.remedy for each in results if each.check == "pauses")
 
     assert remedy() == "Resume the queue."
-    with locked():
+    with write_lock_held():
         assert remedy() == "Fix open-transactions first. If this remains: Resume the queue."
 
 
@@ -185,7 +185,7 @@ def test_an_operation_in_the_admin_says_that_it_met_a_lock(page):
     )
     address = admin_url(*(job.pk if each == "ID" else each for each in page))
 
-    with locked(), limit_lock_wait(0.05, "default"):
+    with write_lock_held(), limit_lock_wait(0.05, "default"):
         response = operator.post(address, {"kind": "queue", "target": "default"})
 
     assert response.status_code == 503

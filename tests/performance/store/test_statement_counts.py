@@ -33,7 +33,7 @@ def hourly(number): ...
 
 
 @contextmanager
-def costs(*, postgres, mysql, sqlite, using="default"):
+def assert_statement_count(*, postgres, mysql, sqlite, using="default"):
     """Hold the number of a block's statements."""
     with CaptureQueriesContext(connections[using]) as sent:
         yield
@@ -56,21 +56,21 @@ def either_time(request, settings):
 @pytest.mark.usefixtures("either_time", "in_request")
 class TestEnqueue:
     def test_a_plain_one(self):
-        with costs(postgres=1, mysql=1, sqlite=1):
+        with assert_statement_count(postgres=1, mysql=1, sqlite=1):
             result = step.enqueue()
 
         stored = Job.objects.get()
         assert stored.enqueued_at == stored.due_at == result.enqueued_at
 
     def test_with_an_expiry(self):
-        with costs(postgres=1, mysql=1, sqlite=1):
+        with assert_statement_count(postgres=1, mysql=1, sqlite=1):
             result = step.using(expires=0.000_001 + 86_400).enqueue()
 
         expires_at = clock.add_seconds(Job.objects.get().expires_at, 0)
         assert expires_at - clock.add_seconds(result.enqueued_at, 0) == timedelta(days=1, microseconds=1)
 
     def test_with_tags(self):
-        with costs(postgres=1, mysql=2, sqlite=2):
+        with assert_statement_count(postgres=1, mysql=2, sqlite=2):
             result = step.using(tags=["urgent", ("shop", "north")]).enqueue()
 
         result.refresh()
@@ -78,7 +78,7 @@ class TestEnqueue:
 
     @pytest.mark.parametrize("task", [render, hourly], ids=["for ever", "for an hour"])
     def test_with_a_new_key(self, task):
-        with costs(postgres=4, mysql=4, sqlite=4):
+        with assert_statement_count(postgres=4, mysql=4, sqlite=4):
             result = task.enqueue(1)
 
         assert result.enqueued_at == Job.objects.get().enqueued_at == Key.objects.get().enqueued_at
@@ -86,7 +86,7 @@ class TestEnqueue:
     def test_with_the_key_of_a_job_that_waits(self):
         first = render.enqueue(1)
 
-        with costs(postgres=5, mysql=5, sqlite=5):
+        with assert_statement_count(postgres=5, mysql=5, sqlite=5):
             again = render.enqueue(1)
 
         assert (again.id, again.created, again.args) == (first.id, False, [1])
@@ -94,7 +94,7 @@ class TestEnqueue:
     def test_with_the_key_of_a_job_that_has_succeeded(self):
         settle_job(start_job(render.enqueue(1)), Succeeded('"done"'))
 
-        with costs(postgres=5, mysql=5, sqlite=5):
+        with assert_statement_count(postgres=5, mysql=5, sqlite=5):
             again = render.enqueue(1)
 
         assert (again.output, again.worker_ids) == ("done", [WORKER])
@@ -102,20 +102,20 @@ class TestEnqueue:
     def test_the_next_generation(self):
         settle_job(start_job(render.enqueue(1)))
 
-        with costs(postgres=6, mysql=6, sqlite=6):
+        with assert_statement_count(postgres=6, mysql=6, sqlite=6):
             assert render.using(on_conflict="new_generation").enqueue(1).generation == 2
 
     def test_with_the_key_of_a_job_with_tags(self):
         render.using(tags=["urgent"]).enqueue(1)
 
-        with costs(postgres=6, mysql=6, sqlite=6):
+        with assert_statement_count(postgres=6, mysql=6, sqlite=6):
             assert render.enqueue(1).tags == ("urgent",)
 
     @pytest.mark.parametrize("parents", [1, 8])
     def test_after_jobs_that_wait(self, parents):
         after = [step.enqueue() for _ in range(parents)]
 
-        with costs(postgres=6, mysql=7, sqlite=7):
+        with assert_statement_count(postgres=6, mysql=7, sqlite=7):
             child = step.using(after=after).enqueue()
 
         assert child.state is JobState.WAITING
@@ -136,7 +136,7 @@ def test_an_atomic_job_with_one_read_and_one_write():
     run_atomic(start_job(enqueue_job()))  # which prepares the statement
     claimed = start_job(result := enqueue_job())
 
-    with costs(postgres=5, mysql=9, sqlite=7):
+    with assert_statement_count(postgres=5, mysql=9, sqlite=7):
         run_atomic(claimed)
 
     assert job_states(result) == "succeeded"
@@ -155,7 +155,7 @@ def test_the_end_of_a_link_of_a_chain():
 
         finish(start_job(first))  # which prepares the statement
         claimed = start_job(second)
-        with costs(postgres=8, mysql=14, sqlite=13, using=own):
+        with assert_statement_count(postgres=8, mysql=14, sqlite=13, using=own):
             finish(claimed)
 
     assert job_states(first, second, third) == "succeeded succeeded ready"

@@ -62,7 +62,7 @@ def claim(limit=9, slots=None, *, worker=WORKER, using="default", now=NOW, **opt
     return store_claim(request(limit, slots, **options), worker=worker, using=using, now=now)
 
 
-def turn(reports, request, *, worker=WORKER, using="default", now=NOW):
+def settle_then_claim(reports, request, *, worker=WORKER, using="default", now=NOW):
     """Settle and take; return the verdicts in the reports' order, and what was taken."""
     verdicts, taken = settle_and_claim(
         reports, request, worker=worker, unroutable_grace=UNROUTABLE_GRACE, using=using, now=now
@@ -208,7 +208,7 @@ def test_racing_workers_with_few_slots_never_get_the_same_job():
 on_postgres = pytest.mark.only_on("postgres")
 
 
-def place(job):
+def queue_position(job):
     return QueuePosition(job.priority, job.due_at, job.pk)
 
 
@@ -216,7 +216,7 @@ def place(job):
 def test_a_claim_looks_behind_the_places_that_earlier_ones_have_come_to():
     before, at, behind = (ready_job(due_at=now_plus(due)) for due in (-3, -2, -1))
 
-    assert ids(claim(start_after=(place(at),)).jobs) == [behind.pk]
+    assert ids(claim(start_after=(queue_position(at),)).jobs) == [behind.pk]
     assert ids(claim().jobs) == [before.pk, at.pk]
 
 
@@ -224,7 +224,7 @@ def test_a_claim_looks_behind_the_places_that_earlier_ones_have_come_to():
 def test_jobs_of_one_instant_are_told_apart_by_id_there():
     first, second, third = (ready_job(due_at=now_plus(-1)) for _ in range(3))
 
-    assert ids(claim(start_after=(place(second),)).jobs) == [third.pk]
+    assert ids(claim(start_after=(queue_position(second),)).jobs) == [third.pk]
     assert {job_row(job).job_state for job in (first, second)} == {JobState.READY}
 
 
@@ -274,7 +274,7 @@ def test_a_place_counts_for_the_first_queue_only():
     other = ready_job(queue="mail")
     [seen] = claim(1).jobs
 
-    taken = claim(9, start_after=(place(jobs[1]),), more_queues=("mail",))
+    taken = claim(9, start_after=(queue_position(jobs[1]),), more_queues=("mail",))
 
     hidden = [] if connection.vendor == "postgresql" else [jobs[1].pk]  # elsewhere a place is no hint
     assert seen.job_id == jobs[0].pk
@@ -287,7 +287,7 @@ def test_a_place_counts_for_its_own_priority():
     high, low = ready_job(priority=5, due_at=now_plus(-9)), ready_job(priority=-5, due_at=now_plus(-9))
     hidden, last = ready_job(due_at=now_plus(-9)), ready_job(due_at=now_plus(-1))
 
-    taken = claim(start_after=(place(hidden),))
+    taken = claim(start_after=(queue_position(hidden),))
 
     assert ids(taken.jobs) == [high.pk, last.pk, low.pk]
     assert job_row(hidden).job_state is JobState.READY
@@ -307,7 +307,7 @@ def test_slots_count_behind_a_place_too():
     hidden = ready_job(failures=1)
     hasty, patient = [ready_job(failures=1) for _ in range(2)], ready_job()
 
-    taken = claim(limit=9, slots=1, start_after=(place(hidden),))
+    taken = claim(limit=9, slots=1, start_after=(queue_position(hidden),))
 
     assert (ids(taken.jobs), taken.skipped) == ([hasty[0].pk, patient.pk], 1)
 
@@ -317,7 +317,7 @@ def test_while_names_are_left_alone_places_say_where_the_windows_begin():
     ready_job(name="a", due_at=now_plus(-3)), ready_job(name="a", due_at=now_plus(-2))
     first, second = ready_job(name="b", due_at=now_plus(-2)), ready_job(name="b", due_at=now_plus(-1))
 
-    taken = claim(start_after=(place(first),), skip_names=("a",))
+    taken = claim(start_after=(queue_position(first),), skip_names=("a",))
 
     assert ids(taken.jobs) == [second.pk]
     assert ids(claim(skip_names=("a",)).jobs) == [first.pk]
@@ -368,7 +368,7 @@ def test_a_turn_writes_and_claims_what_settle_and_take_do():
         parts.append((reports, request(4, 1, queue=queue)))
 
     (reports, wanted), (others, same) = parts
-    verdicts, taken = turn(list(reports), wanted)
+    verdicts, taken = settle_then_claim(list(reports), wanted)
     plain, took = settle_reports(*others), store_claim(same, worker=WORKER, using="default", now=NOW)
     results = [(verdicts, taken, reports), (plain, took, others)]
 
@@ -389,7 +389,7 @@ def test_an_attempt_already_settled_is_stale_in_a_turn():
     settle_reports(stale)
     before = snapshot_tables()
 
-    assert turn([stale], request())[0] == [STALE]
+    assert settle_then_claim([stale], request())[0] == [STALE]
     assert snapshot_tables() == before
 
 
@@ -397,7 +397,7 @@ def test_a_job_handed_back_in_a_turn_is_not_claimed_in_the_same():
     """Where both are one statement. Elsewhere it may be; in either case it is one worker's, or READY."""
     job = claimed_job(queue="default", now=now_plus(-1))
 
-    verdicts, taken = turn([make_report(job, Released())], request())
+    verdicts, taken = settle_then_claim([make_report(job, Released())], request())
 
     assert verdicts == [APPLIED]
     assert job_row(job).job_state is (JobState.RUNNING if taken.jobs else JobState.READY)
@@ -412,7 +412,7 @@ def test_a_turn_is_one_statement():
         ready_job(failures=number % 2)
 
     with CaptureQueriesContext(connection) as queries:
-        verdicts, taken = turn(
+        verdicts, taken = settle_then_claim(
             [make_report(job) for job in jobs],
             request(4, 1, start_after=(QueuePosition(0, now_plus(-9), jobs[0].job_id),)),
         )
@@ -428,7 +428,7 @@ def test_outside_a_transaction_it_is_nothing_but_that():
     job, _ = claimed_job(), ready_job()
 
     with CaptureQueriesContext(connection) as queries:
-        turn([make_report(job)], request())
+        settle_then_claim([make_report(job)], request())
 
     assert len(queries) == 1, [query["sql"] for query in queries]
 
@@ -441,7 +441,7 @@ def test_an_outcome_that_the_database_refuses_keeps_nobody_from_claiming(positio
     given[position] = Succeeded(LONE)
     due = [ready_job() for _ in range(2)]
 
-    verdicts, taken = turn([*map(make_report, jobs, given)], request())
+    verdicts, taken = settle_then_claim([*map(make_report, jobs, given)], request())
 
     assert verdicts.pop(position) is SettleVerdict.REFUSED
     assert verdicts == [APPLIED] * 2
@@ -461,7 +461,7 @@ def test_a_commit_in_doubt_is_looked_up_before_the_claim(landed):
         settle_reports(make_report(job))
     doubtful = make_report(job, InDoubt(FAILED.error))
 
-    verdicts, taken = turn([doubtful], request())
+    verdicts, taken = settle_then_claim([doubtful], request())
 
     assert verdicts == [SettleVerdict.LANDED if landed else APPLIED]
     assert attempt_outcomes(job) == [(1, "succeeded" if landed else "failed")]
@@ -476,10 +476,10 @@ def test_a_turn_that_fails_has_changed_nothing_that_it_has_not_told():
     before = snapshot_tables()
 
     with history_table_missing(), pytest.raises(DatabaseError):
-        turn([make_report(job)], request())
+        settle_then_claim([make_report(job)], request())
 
     assert snapshot_tables() == before
-    assert turn([make_report(job)], request())[0] == [APPLIED]
+    assert settle_then_claim([make_report(job)], request())[0] == [APPLIED]
 
 
 NO_CLAIMS = f"""
@@ -500,7 +500,7 @@ def test_a_claim_that_fails_takes_the_outcomes_along():
         cursor.execute(NO_CLAIMS)
 
     with pytest.raises(DatabaseError, match="no claims today"):
-        turn([make_report(job)], request())
+        settle_then_claim([make_report(job)], request())
 
     assert snapshot_tables() == before
 
@@ -512,18 +512,18 @@ def test_a_locked_row_delays_neither_the_others_nor_the_claim():
     held, due = ready_job(), ready_job()
 
     with rows_locked(stuck, held):
-        verdicts, taken = turn([make_report(good), make_report(stuck)], request())
+        verdicts, taken = settle_then_claim([make_report(good), make_report(stuck)], request())
 
     assert verdicts == [APPLIED, LOCKED]
     assert ids(taken.jobs) == [due.pk]
-    assert turn([make_report(stuck)], request())[0] == [APPLIED]
+    assert settle_then_claim([make_report(stuck)], request())[0] == [APPLIED]
 
 
 def test_a_turn_of_another_worker_writes_nothing():
     """G4: the fence stands in a turn as well; but what is due is for everybody."""
     job, due = claimed_job(), ready_job()
 
-    verdicts, taken = turn([make_report(job)], request(), worker=OTHER_WORKER)
+    verdicts, taken = settle_then_claim([make_report(job)], request(), worker=OTHER_WORKER)
 
     assert verdicts == [STALE]
     assert (job_row(job).job_state, job_row(job).worker) == (JobState.RUNNING, WORKER)
@@ -535,7 +535,7 @@ def test_after_the_end_of_the_lease_a_turn_writes_nothing():
     """G4: from the very instant."""
     job = claimed_job()
 
-    assert turn([make_report(job)], request(), now=now_plus(LEASE))[0] == [STALE]
+    assert settle_then_claim([make_report(job)], request(), now=now_plus(LEASE))[0] == [STALE]
 
 
 @committing
@@ -549,7 +549,7 @@ def test_racing_turns_settle_each_job_once_and_share_what_is_due():
         reports = []
 
         def one(_):
-            verdicts, taken = turn(reports, request(4, 2), worker=worker)
+            verdicts, taken = settle_then_claim(reports, request(4, 2), worker=worker)
             assert set(verdicts) <= {APPLIED}
             reports[:] = [make_report(job) for job in taken.jobs]
             return len(verdicts)

@@ -40,14 +40,14 @@ def hand_back(job, outcome=None):
     settle_reports(make_report(job, outcome or Released(), started_after=None))
 
 
-def again(job):
+def next_attempt(job):
     Job.objects.update(state=1, due_at=NOW, lane=None, finished_at=None)
     return claim_again(job)
 
 
 def claimed_twice():
     hand_back(job := claimed_job(max_attempts=9))
-    return again(job)
+    return next_attempt(job)
 
 
 UNSTARTED = {
@@ -74,7 +74,7 @@ def test_a_claim_takes_a_number_unless_it_is_known_not_to_have_started(way):
 
     assert job_row(job).start_number == starts
     assert {each.start_number for each in attempts_of(job)} <= {starts}
-    job = again(job)
+    job = next_attempt(job)
     assert (job.attempt, job.start_number) == (3, starts + 1)
 
 
@@ -97,7 +97,7 @@ def test_no_number_comes_again_that_an_older_worker_has_shown_its_handler():
     hand_back(job := claimed_job())
     Job.objects.update(attempt=F("attempt") + 1)  # its handler has seen 2
 
-    assert again(job).start_number == 3
+    assert next_attempt(job).start_number == 3
 
 
 @pytest.mark.parametrize(("older_claims", "number"), [(0, 1), (1, 3)])
@@ -112,10 +112,10 @@ def test_a_claim_from_a_lane_counts_likewise(older_claims, number):
 
 def test_the_result_and_the_page_begin_with_the_first_start(admin_client):
     hand_back(job := claimed_twice(), Unroutable("unknown"))
-    job = again(job)
+    job = next_attempt(job)
     marks.write_step_mark(StepRecord("pause", "sleep", NOW, until=NOW), job.key, worker=WORKER, **HERE)
     settle_reports(make_report(job, FAILED))
-    settle_reports(make_report(again(job)))
+    settle_reports(make_report(next_attempt(job)))
 
     page = admin_client.get(reverse("admin:django_backwave_job_change", args=[job.job_id])).text
 

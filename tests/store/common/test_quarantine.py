@@ -39,7 +39,7 @@ pytestmark = [
 ]
 
 
-def take(limit=10, now=NOW):
+def claim_ids(limit=10, now=NOW):
     return [job.job_id for job in claim("default", limit, worker=WORKER, lease=60, using="default", now=now)]
 
 
@@ -56,7 +56,7 @@ def test_a_job_that_cannot_be_read_is_quarantined_with_what_stood_there():
     write_literal(Job, bad.pk, "max_attempts", "'many'")
     write_literal(Job, bad.pk, "due_at", "5")
 
-    assert take() == [good.pk]
+    assert claim_ids() == [good.pk]
 
     job = job_row(bad)
     assert (job.job_state, job.finished_at, job.attempt) == (JobState.QUARANTINED, NOW, 0)
@@ -67,11 +67,11 @@ def test_a_job_that_cannot_be_read_is_quarantined_with_what_stood_there():
 def test_it_can_be_requeued():
     bad = ready_job()
     write_literal(Job, bad.pk, "priority", "'high'")
-    assert take() == []
+    assert claim_ids() == []
 
     actions.requeue([bad.pk], reset_failures=True, actor="ann", using="default", now=NOW)
 
-    assert take() == [bad.pk]
+    assert claim_ids() == [bad.pk]
 
 
 def test_many_at_once_hide_no_good_one():
@@ -80,7 +80,7 @@ def test_many_at_once_hide_no_good_one():
         write_literal(Job, ready_job(priority=100).pk, "backoff_base", "'long'")
     good = ready_job()
 
-    assert take(limit=1) == [good.pk]
+    assert claim_ids(limit=1) == [good.pk]
 
 
 def test_what_stood_there_is_repeated_in_part_only():
@@ -156,7 +156,7 @@ def test_other_errors_are_not_taken_for_it(monkeypatch):
     before = snapshot_tables()
 
     with pytest.raises(ZeroDivisionError):
-        take()
+        claim_ids()
 
     assert snapshot_tables() == before
 

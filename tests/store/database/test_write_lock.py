@@ -44,7 +44,7 @@ def waiting(context):
 
 
 @pytest.fixture(autouse=True)
-def file(tmp_path):
+def default_sqlite_file(tmp_path):
     """Make `default` a copy of the database, set up as `startproject` does it."""
     path = tmp_path / "db.sqlite3"
     connection.ensure_connection()
@@ -62,7 +62,7 @@ def file(tmp_path):
 
 
 @contextmanager
-def another_writer(file):
+def another_writer(default_sqlite_file):
     """Hold the write lock until a statement has waited for it, and give the statements that did.
 
     A slow machine can make a statement seem to have waited, but never the reverse.
@@ -82,13 +82,13 @@ def another_writer(file):
 
     with connection.cursor() as cursor:
         cursor.execute(f"PRAGMA busy_timeout={TIMEOUT * 1000:.0f}")
-    with closing(sqlite3.connect(file)) as other, connection.execute_wrapper(watch):
+    with closing(sqlite3.connect(default_sqlite_file)) as other, connection.execute_wrapper(watch):
         other.execute("BEGIN IMMEDIATE")
         yield waited
 
 
 @pytest.fixture
-def there():
+def existing_rows():
     """What the operations work on."""
     dead = claimed_job(max_attempts=1, name=add.job_name, backoff=Backoff(base=1, cap=1))
     settle_reports(make_report(dead, FAILED))
@@ -144,17 +144,17 @@ WRITES = {
 
 @pytest.mark.parametrize("around", [nullcontext, transaction.atomic], ids=["alone", "first in a transaction"])
 @pytest.mark.parametrize("name", WRITES)
-def test_a_write_waits_for_another_writer(file, there, name, around):
-    with another_writer(file) as waited, around():
-        WRITES[name](there)
+def test_a_write_waits_for_another_writer(default_sqlite_file, existing_rows, name, around):
+    with another_writer(default_sqlite_file) as waited, around():
+        WRITES[name](existing_rows)
 
     assert waited
 
 
-def test_a_prune_waits(file):
+def test_a_prune_waits(default_sqlite_file):
     settle_reports(make_report(claimed_job()))
 
-    with another_writer(file) as waited:
+    with another_writer(default_sqlite_file) as waited:
         call_command("backwave_prune", stdout=StringIO())
 
     assert waited
@@ -163,34 +163,39 @@ def test_a_prune_waits(file):
 
 @pytest.mark.parametrize("atomic_requests", [False, True])
 @pytest.mark.parametrize("page", ["button", "action", "pause", "schedule"])
-def test_the_admin_waits(file, there, monkeypatch, page, atomic_requests):
+def test_the_admin_waits(default_sqlite_file, existing_rows, monkeypatch, page, atomic_requests):
     """A request reads its session and its user before it comes to write."""
     client = staff_client("root", superuser=True)
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", atomic_requests)
-    ticked = {"action": "cancel_selected", "_selected_action": there.ready, "index": 0, "confirmed": "yes"}
+    ticked = {
+        "action": "cancel_selected",
+        "_selected_action": existing_rows.ready,
+        "index": 0,
+        "confirmed": "yes",
+    }
     address, form = {
-        "button": (admin_url("job", "cancel", there.ready[0]), {}),
+        "button": (admin_url("job", "cancel", existing_rows.ready[0]), {}),
         "action": (admin_url("job", "changelist"), ticked),
         "pause": (admin_url("pause", "pause"), {"kind": "queue", "typed": "default"}),
         "schedule": (admin_url("schedule", "pause", quote("stored:nightly")), {}),
     }[page]
 
-    with another_writer(file) as waited:
+    with another_writer(default_sqlite_file) as waited:
         assert client.post(address, form).status_code == 302
 
     assert waited
 
 
-def test_reads_take_no_write_lock(file, there, monkeypatch):
+def test_reads_take_no_write_lock(default_sqlite_file, existing_rows, monkeypatch):
     client = staff_client("root", superuser=True)
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
 
-    with another_writer(file) as waited, django_backwave.atomic():
-        there.waiting.refresh()
-        django_backwave.why(there.dead)
+    with another_writer(default_sqlite_file) as waited, django_backwave.atomic():
+        existing_rows.waiting.refresh()
+        django_backwave.why(existing_rows.dead)
         schedules.why("nightly")
         call_command("backwave_prune", "--dry-run", stdout=StringIO())
-        for address in (admin_url("job", "changelist"), admin_url("job", "change", there.dead)):
+        for address in (admin_url("job", "changelist"), admin_url("job", "change", existing_rows.dead)):
             assert client.get(address).status_code == 200
 
     assert waited == []
@@ -204,14 +209,14 @@ def test_a_test_case_counts_no_query_for_the_lock(django_assert_num_queries):
         enqueue_many(add, [((1,), {}), ((2,), {})])
 
 
-def test_a_wait_in_vain_leaves_no_transaction_open(file, there):
+def test_a_wait_in_vain_leaves_no_transaction_open(default_sqlite_file, existing_rows):
     with connection.cursor() as cursor:
         cursor.execute("PRAGMA busy_timeout=0")
 
-    with closing(sqlite3.connect(file)) as other:
+    with closing(sqlite3.connect(default_sqlite_file)) as other:
         other.execute("BEGIN IMMEDIATE")
         with pytest.raises(OperationalError, match="database is locked"):
-            operations.cancel(there.ready)
+            operations.cancel(existing_rows.ready)
 
     assert not connection.in_atomic_block
     assert not connection.connection.in_transaction

@@ -274,7 +274,7 @@ def test_separate_transaction_may_be_allowed(settings):
     assert job_row(job).state == JobState.READY
 
 
-def stored(job, column):
+def raw_timestamp(job, column):
     """Return an instant as it lies in the database, without Django's conversions."""
     at_utc = " AT TIME ZONE 'UTC'" if connection.vendor == "postgresql" else ""
     with connection.cursor() as cursor:
@@ -297,15 +297,15 @@ class TestZoneFiveHoursAway:
 
         insert_one(new_job(run_after=run_after), using="default", now=NOW)
 
-        assert stored(self, "due_at") == datetime(2026, 3, 1, 12)
-        assert stored(self, "enqueued_at") == datetime(2026, 3, 1, 12)
+        assert raw_timestamp(self, "due_at") == datetime(2026, 3, 1, 12)
+        assert raw_timestamp(self, "enqueued_at") == datetime(2026, 3, 1, 12)
 
     @pytest.mark.parametrize("now", [NOW, None], ids=["virtual", "real"])
     def test_insert_one_returns_the_true_instant(self, now):
         at = insert_one(new_job(), using="default", now=now)
 
         assert abs(at - (now or datetime.now(UTC))) < timedelta(minutes=1)
-        assert abs(stored(self, "enqueued_at").replace(tzinfo=UTC) - at) < timedelta(seconds=1)
+        assert abs(raw_timestamp(self, "enqueued_at").replace(tzinfo=UTC) - at) < timedelta(seconds=1)
 
     def test_a_job_is_due_at_its_instant(self):
         run_after = datetime(2026, 3, 1, 17, 0, tzinfo=ZoneInfo(KARACHI))
@@ -316,7 +316,7 @@ class TestZoneFiveHoursAway:
 
         assert early == []
         assert (taken.job_id, taken.due_at, taken.claimed_at) == (job.id, NOW, NOW)
-        assert stored(self, "lease_expires_at") == datetime(2026, 3, 1, 12, 1)
+        assert raw_timestamp(self, "lease_expires_at") == datetime(2026, 3, 1, 12, 1)
 
     def test_the_real_clock_says_due(self):
         insert_one(job := new_job(), using="default")

@@ -59,16 +59,16 @@ def command(*, digest="the work", plain=False, **changes):
     return EnqueueCommand(new_job(**changes), digest, now_plus(300), now_plus(300 + DAY), plain)
 
 
-def keyed(on_conflict=OnConflict.RETURN, key="k", **changes):
+def keyed_command(on_conflict=OnConflict.RETURN, key="k", **changes):
     intent = Intent(key, on_conflict, Window.FOREVER, frozenset({"shop.send_receipt"}))
     return command(intent=intent, **changes)
 
 
-def carried(given, *, using="default", now=NOW):
+def execute_prepared(given, *, using="default", now=NOW):
     return execute_prepared_enqueue(given, using=using, now=now)
 
 
-def resolved(given, *, timeout=WAIT_TIMEOUT, using="default", now=NOW):
+def resolve_prepared(given, *, timeout=WAIT_TIMEOUT, using="default", now=NOW):
     return resolve(given, timeout=timeout, using=using, now=now)
 
 
@@ -79,7 +79,7 @@ def open_insert(given, *, rolled_back=False):
         if given.plain:
             insert_one(given.job, using=using, now=NOW)
         else:
-            carried(given, using=using)
+            execute_prepared(given, using=using)
         transaction.set_rollback(rolled_back, using=using)
 
     return insert
@@ -90,7 +90,7 @@ def open_insert(given, *, rolled_back=False):
 
 def test_it_makes_one_job_however_often():
     given = command(tags=(("", "vip"),))
-    first, second = carried(given), carried(given)
+    first, second = execute_prepared(given), execute_prepared(given)
 
     assert (first.now, second.now) == (True, False)
     assert first.result == second.result
@@ -99,10 +99,10 @@ def test_it_makes_one_job_however_often():
     assert Operation.objects.get().created is True
 
 
-@pytest.mark.parametrize("job", [command, keyed])
+@pytest.mark.parametrize("job", [command, keyed_command])
 def test_callers_at_once_make_one_job(job):
     given = job()
-    found = run_concurrently(*[lambda: carried(given)] * 4)
+    found = run_concurrently(*[lambda: execute_prepared(given)] * 4)
 
     assert Job.objects.count() == 1
     assert sorted(each.now for each in found) == [False, False, False, True]
@@ -111,80 +111,83 @@ def test_callers_at_once_make_one_job(job):
 
 def test_it_waits_for_an_insert_that_is_open_elsewhere():
     given = command()
-    assert run_behind_transaction(open_insert(given), lambda: carried(given)).now is False
+    assert run_behind_transaction(open_insert(given), lambda: execute_prepared(given)).now is False
     assert Job.objects.count() == 1
 
 
 def test_it_does_the_work_of_an_insert_that_was_rolled_back():
     given = command()
-    assert run_behind_transaction(open_insert(given, rolled_back=True), lambda: carried(given)).now is True
+    assert (
+        run_behind_transaction(open_insert(given, rolled_back=True), lambda: execute_prepared(given)).now
+        is True
+    )
     assert Job.objects.count() == 1
 
 
 def test_it_goes_with_the_callers_transaction():
     given = command()
     with pytest.raises(LookupError), transaction.atomic():
-        carried(given)
+        execute_prepared(given)
         raise LookupError
     assert (Job.objects.count(), Operation.objects.count()) == (0, 0)
-    assert carried(given).now is True
+    assert execute_prepared(given).now is True
 
 
 def test_other_work_under_the_same_id_is_refused_and_harms_nothing():
     given = command()
-    carried(given)
+    execute_prepared(given)
     with transaction.atomic():
         with pytest.raises(OperationMismatch, match=f"Operation {given.job.id} was recorded with other work"):
-            carried(given._replace(digest="other work"))
-        carried(command())
+            execute_prepared(given._replace(digest="other work"))
+        execute_prepared(command())
     assert Job.objects.count() == 2
 
 
 def test_after_the_deadline_nothing_is_begun():
     given = command()
     with pytest.raises(OperationExpired, match="deadline 2026-03-01 12:05:00 UTC") as caught:
-        carried(given, now=now_plus(301))
+        execute_prepared(given, now=now_plus(301))
     assert caught.value.disposition is Disposition.UNKNOWN, "an earlier call may be on its way"
     assert (Job.objects.count(), Operation.objects.count()) == (0, 0)
 
 
 def test_after_the_deadline_what_was_done_is_found():
     given, plain = command(), command(plain=True)
-    first = carried(given)
+    first = execute_prepared(given)
     insert_one(plain.job, using="default", now=NOW)
 
-    assert carried(given, now=now_plus(301)).result == first.result
-    assert carried(plain, now=now_plus(301)).result.job_id == plain.job.id
+    assert execute_prepared(given, now=now_plus(301)).result == first.result
+    assert execute_prepared(plain, now=now_plus(301)).result.job_id == plain.job.id
 
 
 @pytest.mark.parametrize("on_conflict", OnConflict)
 def test_a_plain_enqueue_that_was_applied_counts(on_conflict):
-    given = keyed(on_conflict, plain=True)
+    given = keyed_command(on_conflict, plain=True)
     keys.enqueue([given.job], using="default", now=NOW)
 
-    found = carried(given, now=now_plus(1))
+    found = execute_prepared(given, now=now_plus(1))
 
     assert (found.result.admission, found.result.generation) == (Admission.NEW, 1)
     assert (Job.objects.count(), Key.objects.get().generation) == (1, 1)
-    assert carried(given, now=now_plus(2)).result._replace(enqueued_at=NOW) == found.result._replace(
+    assert execute_prepared(given, now=now_plus(2)).result._replace(enqueued_at=NOW) == found.result._replace(
         enqueued_at=NOW
     )
 
 
 def test_a_plain_enqueue_of_a_generation_that_has_ended_counts():
     """A new generation would be begun otherwise, under the same id."""
-    given = keyed(OnConflict.NEW_GENERATION, plain=True, queue="mail")
+    given = keyed_command(OnConflict.NEW_GENERATION, plain=True, queue="mail")
     keys.enqueue([given.job], using="default", now=NOW)
     [taken] = claim("mail", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
     settle_reports(make_report(taken))
 
-    assert carried(given, now=now_plus(1)).result.generation == 1
+    assert execute_prepared(given, now=now_plus(1)).result.generation == 1
     assert Job.objects.count() == 1
 
 
 def test_a_plain_enqueue_that_arrives_and_ends_meanwhile_counts(monkeypatch):
     """After this call has looked for its job, and before it has locked the key."""
-    given = keyed(OnConflict.NEW_GENERATION, plain=True, queue="mail")
+    given = keyed_command(OnConflict.NEW_GENERATION, plain=True, queue="mail")
     look = prepared_enqueues._find_job
 
     def look_too_early(job, using):
@@ -195,25 +198,28 @@ def test_a_plain_enqueue_that_arrives_and_ends_meanwhile_counts(monkeypatch):
 
     monkeypatch.setattr(prepared_enqueues, "_find_job", look_too_early)
     with transaction.atomic():
-        landed = carried(given, now=now_plus(1)).result
+        landed = execute_prepared(given, now=now_plus(1)).result
 
     assert (landed.job_id, landed.generation) == (given.job.id, 1)
     assert (Job.objects.count(), Key.objects.get().generation) == (1, 1)
-    assert resolved(given, now=now_plus(2)) is Resolution.APPLIED
+    assert resolve_prepared(given, now=now_plus(2)) is Resolution.APPLIED
 
 
 def test_a_plain_enqueue_that_is_still_open_counts():
     given = command(plain=True)
-    assert run_behind_transaction(open_insert(given), lambda: carried(given)).result.job_id == given.job.id
+    assert (
+        run_behind_transaction(open_insert(given), lambda: execute_prepared(given)).result.job_id
+        == given.job.id
+    )
     assert Job.objects.count() == 1
 
 
 def test_a_key_leads_to_the_generation_that_exists_every_time():
-    other = keyed()
-    carried(other)
-    given = keyed()
+    other = keyed_command()
+    execute_prepared(other)
+    given = keyed_command()
 
-    first, second = carried(given, now=now_plus(1)), carried(given, now=now_plus(2))
+    first, second = execute_prepared(given, now=now_plus(1)), execute_prepared(given, now=now_plus(2))
 
     assert first.result.job_id == second.result.job_id == other.job.id
     assert second.result.admission is Admission.RETURN
@@ -221,24 +227,24 @@ def test_a_key_leads_to_the_generation_that_exists_every_time():
 
 
 def test_an_enqueue_that_its_key_refuses_leaves_no_operation():
-    carried(keyed())
-    given = keyed(OnConflict.REJECT)
+    execute_prepared(keyed_command())
+    given = keyed_command(OnConflict.REJECT)
     for _ in range(2):
         with transaction.atomic(), pytest.raises(result.Refused):
-            carried(given, now=now_plus(1))
+            execute_prepared(given, now=now_plus(1))
     assert Operation.objects.count() == 1
 
 
 def test_a_generation_that_was_pruned_says_how_it_ended():
-    other, given = keyed(queue="mail"), keyed(queue="mail")
+    other, given = keyed_command(queue="mail"), keyed_command(queue="mail")
     keys.enqueue([other.job], using="default", now=NOW)
-    carried(given)
+    execute_prepared(given)
     [taken] = claim("mail", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
     settle_reports(make_report(taken))
     retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=now_plus(99))
 
     assert Job.objects.count() == 0
-    assert carried(given, now=now_plus(100)).result.settled_as is JobState.SUCCEEDED
+    assert execute_prepared(given, now=now_plus(100)).result.settled_as is JobState.SUCCEEDED
 
 
 # Resolving.
@@ -246,28 +252,28 @@ def test_a_generation_that_was_pruned_says_how_it_ended():
 
 def test_what_was_carried_out_is_applied():
     given = command()
-    carried(given)
-    assert resolved(given) is Resolution.APPLIED
-    assert resolved(given, now=now_plus(9 * DAY)) is Resolution.APPLIED
+    execute_prepared(given)
+    assert resolve_prepared(given) is Resolution.APPLIED
+    assert resolve_prepared(given, now=now_plus(9 * DAY)) is Resolution.APPLIED
 
 
 def test_what_was_not_never_will_be():
     given = command()
-    assert resolved(given) is Resolution.NOT_APPLIED
+    assert resolve_prepared(given) is Resolution.NOT_APPLIED
     with transaction.atomic():
         with pytest.raises(OperationExpired, match="resolved as not applied") as caught:
-            carried(given)
-        carried(command())
+            execute_prepared(given)
+        execute_prepared(command())
     assert caught.value.disposition is Disposition.KNOWN_NOT_APPLIED
-    assert resolved(given) is Resolution.NOT_APPLIED
+    assert resolve_prepared(given) is Resolution.NOT_APPLIED
     assert Job.objects.count() == 1
 
 
 @pytest.mark.parametrize("plain", [False, True])
 def test_it_waits_for_an_open_insert_and_finds_it(plain):
     given = command(plain=plain)
-    assert run_behind_transaction(open_insert(given), lambda: resolved(given)) is Resolution.APPLIED
-    assert resolved(given) is Resolution.APPLIED
+    assert run_behind_transaction(open_insert(given), lambda: resolve_prepared(given)) is Resolution.APPLIED
+    assert resolve_prepared(given) is Resolution.APPLIED
     assert job_row(given.job).job_state is JobState.READY
 
 
@@ -275,7 +281,7 @@ def test_it_waits_for_an_open_insert_and_finds_it(plain):
 def test_it_waits_for_an_open_insert_that_is_rolled_back(plain):
     given = command(plain=plain)
     insert = open_insert(given, rolled_back=True)
-    assert run_behind_transaction(insert, lambda: resolved(given)) is Resolution.NOT_APPLIED
+    assert run_behind_transaction(insert, lambda: resolve_prepared(given)) is Resolution.NOT_APPLIED
 
 
 @pytest.mark.parametrize("plain", [False, True])
@@ -283,8 +289,8 @@ def test_a_wait_that_times_out_says_unknown_and_changes_nothing(plain):
     given = command(plain=plain)
     with second_connection() as other, transaction.atomic(using=other):
         open_insert(given)(other)
-        assert resolved(given, timeout=0.05) is Resolution.UNKNOWN
-    assert resolved(given) is Resolution.APPLIED
+        assert resolve_prepared(given, timeout=0.05) is Resolution.UNKNOWN
+    assert resolve_prepared(given) is Resolution.APPLIED
 
 
 @pytest.mark.only_on("postgres", "mysql")
@@ -301,10 +307,10 @@ def test_a_shorter_time_out_of_the_projects_own_says_unknown_too():
         open_insert(given)(other)
         cursor.execute(bound.format(200))
         try:
-            assert resolved(given) is Resolution.UNKNOWN
+            assert resolve_prepared(given) is Resolution.UNKNOWN
         finally:
             cursor.execute(bound.format(0))
-    assert resolved(given) is Resolution.APPLIED
+    assert resolve_prepared(given) is Resolution.APPLIED
 
 
 def test_an_outage_is_raised_and_not_given_as_an_answer(monkeypatch):
@@ -315,20 +321,20 @@ def test_an_outage_is_raised_and_not_given_as_an_answer(monkeypatch):
     )
 
     with pytest.raises(OperationalError, match="gone away"):
-        resolved(command())
+        resolve_prepared(command())
 
 
 def test_the_patience_of_the_connection_is_as_before():
     given, blocked = command(), command()
-    before = patience()
-    resolved(given, timeout=3.0)
+    before = session_lock_timeout()
+    resolve_prepared(given, timeout=3.0)
     with second_connection() as other, transaction.atomic(using=other):
         open_insert(blocked)(other)
-        resolved(blocked, timeout=0.05)
-    assert patience() == before
+        resolve_prepared(blocked, timeout=0.05)
+    assert session_lock_timeout() == before
 
 
-def patience():
+def session_lock_timeout():
     ask = {
         "postgresql": "SHOW lock_timeout",
         "mysql": "SELECT @@innodb_lock_wait_timeout",
@@ -341,15 +347,15 @@ def patience():
 
 @pytest.mark.django_db(transaction=False)
 def test_in_the_transaction_of_a_test_it_leaves_the_patience_alone():
-    before = patience()
-    assert resolved(command(), timeout=3.0) is Resolution.NOT_APPLIED
-    assert patience() == before
+    before = session_lock_timeout()
+    assert resolve_prepared(command(), timeout=3.0) is Resolution.NOT_APPLIED
+    assert session_lock_timeout() == before
 
 
 def test_a_late_insert_fails():
     """The request of a plain enqueue may still be on its way when it is resolved."""
     given = command(plain=True)
-    assert resolved(given) is Resolution.NOT_APPLIED
+    assert resolve_prepared(given) is Resolution.NOT_APPLIED
     with pytest.raises(IntegrityError):
         insert_one(given.job, using="default", now=now_plus(1))
     with pytest.raises(IntegrityError):
@@ -359,9 +365,9 @@ def test_a_late_insert_fails():
 
 def test_a_late_replacement_fails():
     """It leaves no job of its own, but an operation."""
-    keys.enqueue([keyed().job], using="default", now=NOW)
-    given = keyed(OnConflict.REPLACE, plain=True, priority=9)
-    assert resolved(given) is Resolution.NOT_APPLIED
+    keys.enqueue([keyed_command().job], using="default", now=NOW)
+    given = keyed_command(OnConflict.REPLACE, plain=True, priority=9)
+    assert resolve_prepared(given) is Resolution.NOT_APPLIED
     with pytest.raises(IntegrityError):
         prepared_enqueues.enqueue_by_key([given.job], lambda _: given, using="default", now=now_plus(1))
     assert not Job.objects.filter(priority=9, state=JobState.READY).exists()
@@ -369,7 +375,7 @@ def test_a_late_replacement_fails():
 
 def test_the_row_that_stands_in_the_way_never_runs():
     given = command(plain=True, queue="mail")
-    resolved(given)
+    resolve_prepared(given)
 
     assert job_row(given.job).cause == "resolved as not applied: it was never enqueued"
     assert requeue([given.job.id], using="default", now=now_plus(1)) == {
@@ -382,7 +388,7 @@ def test_the_row_that_stands_in_the_way_never_runs():
 
 
 def test_the_doctor_finds_nothing_wrong_with_it():
-    resolved(command(plain=True))
+    resolve_prepared(command(plain=True))
     results = run_all_checks(
         limits=CheckLimits(), known=("shop.send_receipt",), using="default", now=now_plus(1)
     )
@@ -392,33 +398,33 @@ def test_the_doctor_finds_nothing_wrong_with_it():
 def test_inside_a_transaction_it_refuses():
     given = command()
     with transaction.atomic(), pytest.raises(CannotResolve, match="a rollback would undo the answer"):
-        resolved(given)
+        resolve_prepared(given)
     assert Operation.objects.count() == 0
 
 
 def test_other_work_under_the_same_id_cannot_be_resolved():
     given = command()
-    carried(given)
+    execute_prepared(given)
     with pytest.raises(OperationMismatch):
-        resolved(given._replace(digest="other work"))
+        resolve_prepared(given._replace(digest="other work"))
 
 
 def test_once_everything_may_be_pruned_nothing_there_says_nothing():
     given, plain = command(), command(plain=True)
     insert_one(plain.job, using="default", now=NOW)
 
-    assert resolved(given, now=now_plus(301 + DAY)) is Resolution.UNKNOWN
-    assert resolved(plain, now=now_plus(301 + DAY)) is Resolution.APPLIED
+    assert resolve_prepared(given, now=now_plus(301 + DAY)) is Resolution.UNKNOWN
+    assert resolve_prepared(plain, now=now_plus(301 + DAY)) is Resolution.APPLIED
     assert Operation.objects.count() == 0
 
 
 def test_the_row_that_stands_in_the_way_is_no_job_when_the_operation_is_gone():
     given = command(plain=True)
-    resolved(given)
+    resolve_prepared(given)
     prune_operations(using="default", now=now_plus(301 + DAY))
-    assert resolved(given, now=now_plus(302 + DAY)) is Resolution.UNKNOWN
+    assert resolve_prepared(given, now=now_plus(302 + DAY)) is Resolution.UNKNOWN
     with pytest.raises(OperationExpired):
-        carried(given, now=now_plus(302 + DAY))
+        execute_prepared(given, now=now_plus(302 + DAY))
 
 
 @pytest.mark.parametrize("plain", [False, True])
@@ -431,12 +437,12 @@ def test_an_enqueue_and_its_resolution_at_once_agree(plain):
             if plain:
                 insert_one(given[number].job, using="default", now=NOW)
             else:
-                carried(given[number])
+                execute_prepared(given[number])
         except (IntegrityError, OperationExpired):
             return False
         return True
 
-    enqueued, answers = race_in_rounds(10, enqueue, lambda number: resolved(given[number]))
+    enqueued, answers = race_in_rounds(10, enqueue, lambda number: resolve_prepared(given[number]))
 
     assert [answer is Resolution.APPLIED for answer in answers] == enqueued
     ready = Job.objects.filter(state=JobState.READY).values_list("pk", flat=True)
@@ -450,7 +456,7 @@ def test_an_enqueue_and_its_resolution_at_once_agree(plain):
 def test_a_job_is_kept_as_long_as_its_enqueue_can_be_repeated():
     """Else the repetition could not say how it has ended."""
     given = command()
-    carried(given)
+    execute_prepared(given)
     [taken] = claim(given.job.queue, 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
     settle_reports(make_report(taken))
     old = {"keep_done": 1.0, "keep_dead": 1.0, "using": "default"}
@@ -461,8 +467,8 @@ def test_a_job_is_kept_as_long_as_its_enqueue_can_be_repeated():
 
 
 def test_operations_are_pruned_a_day_after_their_deadline():
-    carried(command())
-    resolved(command())
+    execute_prepared(command())
+    resolve_prepared(command())
     assert prune_operations(using="default", now=now_plus(299 + DAY)) == 0
     assert prune_operations(using="default", now=now_plus(300 + DAY)) == 2
     assert Operation.objects.count() == 0
@@ -470,15 +476,15 @@ def test_operations_are_pruned_a_day_after_their_deadline():
 
 def test_a_slice_is_bounded_and_the_oldest_come_first():
     for seconds in (3, 1, 2):
-        carried(command()._replace(deadline=NOW + timedelta(seconds=seconds)))
+        execute_prepared(command()._replace(deadline=NOW + timedelta(seconds=seconds)))
     assert prune_operations(limit=2, using="default", now=now_plus(9 + DAY)) == 2
     assert Operation.objects.get().deadline == now_plus(3)
 
 
 def test_pruning_passes_over_an_operation_that_somebody_holds():
     given = command()
-    carried(given)
-    carried(command())
+    execute_prepared(given)
+    execute_prepared(command())
     needs_row_locks()
     with second_connection() as other, transaction.atomic(using=other):
         list(Operation.objects.using(other).filter(pk=given.job.id).select_for_update())
@@ -488,7 +494,7 @@ def test_pruning_passes_over_an_operation_that_somebody_holds():
 def test_what_it_costs():
     given = command()
     with CaptureQueriesContext(connection) as queries:
-        carried(given)
+        execute_prepared(given)
     assert sum("django_backwave" in query["sql"] for query in queries) == 4
 
 
@@ -496,7 +502,7 @@ def test_a_prune_by_hand_forgets_them_all(monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 1)
     monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=1))
     for _ in range(3):
-        carried(command())
+        execute_prepared(command())
     call_command("backwave_prune", stdout=StringIO())
     assert Operation.objects.count() == 0
 
@@ -506,7 +512,7 @@ def test_a_workers_prune_forgets_a_slice_and_says_when_there_is_more(monkeypatch
     monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=2))
     worker = make_maintenance(keep_done=None, keep_dead=None, keep_received=None)
     for _ in range(3):
-        carried(command())
+        execute_prepared(command())
     assert worker.run_batch(PRUNE) is True
     assert Operation.objects.count() == 1
     assert worker.run_batch(PRUNE) is False

@@ -24,7 +24,7 @@ pytestmark = [
 ]
 
 
-def ran():
+def run_and_get_ids():
     return [run.result.id for run in run_jobs()]
 
 
@@ -91,7 +91,7 @@ def test_refusals_come_before_any_sql(django_assert_num_queries):
         with django_assert_num_queries(0), pytest.raises(InvalidJob, match=said):
             call()
     with pytest.raises(TypeError, match=r"Write using\(after"):
-        job(after=ids)(ran)
+        job(after=ids)(run_and_get_ids)
 
 
 @pytest.mark.parametrize("key", [None, "k"])
@@ -112,7 +112,7 @@ def test_a_cancel_runs_down_a_chain_and_the_clean_up_still_runs(clock, how):
     clean_up = enqueue_job(chain[-1], if_failed="run_anyway")
     chain[0].cancel() if how == "cancel" else clock.advance(minutes=2)
 
-    assert ran() == [clean_up.id]
+    assert run_and_get_ids() == [clean_up.id]
     assert Job.objects.get(pk=chain[1].id).cause == f"after {chain[0].id}, which was cancelled"
 
 
@@ -124,7 +124,7 @@ def test_a_child_keeps_its_own_times(clock):
     )
     clock.advance(minutes=2)
 
-    assert ran() == [parent.id]
+    assert run_and_get_ids() == [parent.id]
     assert job_states(later, late) == "ready cancelled"
 
 
@@ -132,7 +132,7 @@ def test_a_chain_goes_on_after_its_dead_letter_is_requeued():
     parent = enqueue_job()
     child = enqueue_job(parent)
     finish_job(parent, FATAL)
-    assert ran() == []
+    assert run_and_get_ids() == []
 
     parent.requeue()
     finish_job(parent)
@@ -145,11 +145,11 @@ def test_a_cancelled_chain_runs_in_order_however_it_is_requeued(order):
     chain = [enqueue_job()]
     chain += [second := enqueue_job(chain[0], if_failed="cancel"), enqueue_job(second)]
     chain[0].cancel()
-    runs = ran()
+    runs = run_and_get_ids()
 
     for place in order:
         chain[place].requeue()
-        runs += ran()
+        runs += run_and_get_ids()
 
     assert runs == [each.id for each in chain]
 
@@ -159,11 +159,11 @@ def test_a_workflow_is_cancelled_and_requeued_by_its_tag():
     child = enqueue_job(parent, tags=[("order", "7")], if_failed="run_anyway")
 
     operations.cancel_matching(tag=("order", "7"))
-    assert ran() == [other.id]
+    assert run_and_get_ids() == [other.id]
     operations.requeue_matching(tag=("order", "7"), state=REQUEUEABLE)
 
     assert job_states(parent, child) == "ready waiting"
-    assert ran() == [parent.id, child.id]
+    assert run_and_get_ids() == [parent.id, child.id]
 
 
 def test_run_now_skips_the_wait_for_good_and_reschedule_does_not(clock):
@@ -172,13 +172,13 @@ def test_run_now_skips_the_wait_for_good_and_reschedule_does_not(clock):
     last = enqueue_job(child)
     finish_job(parent, FATAL)
     operations.reschedule([child.id], clock.now)
-    assert ran() == []
+    assert run_and_get_ids() == []
 
     operations.run_now([child.id])
     finish_job(child, FATAL)
     child.requeue()
 
-    assert ran() == [child.id, last.id]
+    assert run_and_get_ids() == [child.id, last.id]
 
 
 @pytest.mark.parametrize(

@@ -27,11 +27,11 @@ from tests.store.races import race_in_rounds
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
 
-def strict(after, **options):
+def child_cancelled_on_failure(after, **options):
     return enqueue_job(after, if_failed="cancel", **options)
 
 
-def fail(*jobs):
+def fail_and_sweep(*jobs):
     for job in jobs:
         finish_job(job, FATAL)
     sweep()
@@ -43,18 +43,18 @@ def answers(done, *jobs):
 
 def test_a_requeue_brings_back_what_the_failure_cancelled():
     parent = enqueue_job()
-    child = strict(parent, key="k")
+    child = child_cancelled_on_failure(parent, key="k")
     grandchild = enqueue_job(child)
-    both = strict([parent, grandchild])
+    both = child_cancelled_on_failure([parent, grandchild])
     clean_up = enqueue_job(both, if_failed="run_anyway")
-    fail(parent)
+    fail_and_sweep(parent)
     assert job_states(both, clean_up) == "cancelled ready"
 
     done = operations.requeue([parent.id], actor="ana")
 
     assert answers(done, parent, child, grandchild, both, clean_up) == "requeued " * 4 + "-"
     assert Action.objects.filter(actor="ana", verb="requeue").count() == 4
-    fail(parent)
+    fail_and_sweep(parent)
     assert job_states(child, grandchild, both) == "cancelled cancelled cancelled", "if_failed still counts"
     parent.requeue()
     for job in (parent, child, grandchild, both):
@@ -65,11 +65,11 @@ def test_a_requeue_brings_back_what_the_failure_cancelled():
 
 def test_what_ended_for_another_reason_stays_so_with_all_after_it(clock):
     parent = enqueue_job()
-    by_operator, expired = strict(parent), strict(parent, expires=60)
-    busy, redone = strict(parent, key="a"), strict(parent, key="b")
+    by_operator, expired = child_cancelled_on_failure(parent), child_cancelled_on_failure(parent, expires=60)
+    busy, redone = child_cancelled_on_failure(parent, key="a"), child_cancelled_on_failure(parent, key="b")
     behind = [enqueue_job(each) for each in (by_operator, expired, busy, redone)]
     by_operator.cancel()
-    fail(parent)
+    fail_and_sweep(parent)
     again = {"on_conflict": "new_generation"}
     enqueue_job(key="a", queue_name=busy.task.queue_name, **again)
     finish_job(enqueue_job(key="b", queue_name=redone.task.queue_name, **again))
@@ -82,10 +82,12 @@ def test_what_ended_for_another_reason_stays_so_with_all_after_it(clock):
 
 
 def test_a_child_keeps_its_time_and_its_expiry():
-    child = strict(parent := enqueue_job(), run_after=virtual_now() + timedelta(days=7), expires=30 * 86400)
+    child = child_cancelled_on_failure(
+        parent := enqueue_job(), run_after=virtual_now() + timedelta(days=7), expires=30 * 86400
+    )
     times = Job.objects.filter(pk=child.id).values_list("due_at", "expires_at")
     before = times.get()
-    fail(parent)
+    fail_and_sweep(parent)
 
     parent.requeue()
 
@@ -93,8 +95,8 @@ def test_a_child_keeps_its_time_and_its_expiry():
 
 
 def test_a_child_of_two_failed_parents_comes_back_with_the_second():
-    child = strict([first := enqueue_job(), second := enqueue_job()])
-    fail(first, second)
+    child = child_cancelled_on_failure([first := enqueue_job(), second := enqueue_job()])
+    fail_and_sweep(first, second)
 
     first.requeue()
     assert job_states(child) == "cancelled"
@@ -108,7 +110,7 @@ def test_a_wide_and_deep_workflow_comes_back_through_a_filter():
     last = enqueue_job(enqueue_jobs(1500, parent := enqueue_job(), if_failed="cancel"))
     for _ in range(30):
         last = enqueue_job(last)
-    fail(parent)
+    fail_and_sweep(parent)
 
     done = operations.requeue_matching(state=JobState.DEAD_LETTERED)
 
@@ -138,8 +140,8 @@ def test_it_catches_up_with_a_cancel_that_still_spreads(monkeypatch):
 @pytest.mark.django_db(transaction=True)
 def test_two_parents_that_are_requeued_at_once_bring_their_child_back():
     pairs = [(enqueue_job(), enqueue_job()) for _ in range(8)]
-    children = [strict(list(pair), key="k") for pair in pairs]
-    fail(*(parent for pair in pairs for parent in pair))
+    children = [child_cancelled_on_failure(list(pair), key="k") for pair in pairs]
+    fail_and_sweep(*(parent for pair in pairs for parent in pair))
 
     race_in_rounds(len(pairs), lambda n: pairs[n][0].requeue(), lambda n: pairs[n][1].requeue())
 
@@ -147,8 +149,8 @@ def test_two_parents_that_are_requeued_at_once_bring_their_child_back():
 
 
 def test_a_requeue_without_a_state_warns_only_of_what_was_stopped_on_purpose():
-    child, stopped = strict(parent := enqueue_job()), enqueue_job()
-    fail(parent)
+    child, stopped = child_cancelled_on_failure(parent := enqueue_job()), enqueue_job()
+    fail_and_sweep(parent)
     operations.requeue_matching(name="step")
     assert job_states(child) == "waiting"
     stopped.cancel()
@@ -177,9 +179,13 @@ def test_a_list_of_no_states_is_not_all_states(state):
 )
 def test_work_done_by_hand_lets_the_children_run(discard):
     parent, other = enqueue_job(), enqueue_job()
-    patient, cancelled, of_two = enqueue_job(parent), strict(parent), enqueue_job([parent, other])
+    patient, cancelled, of_two = (
+        enqueue_job(parent),
+        child_cancelled_on_failure(parent),
+        enqueue_job([parent, other]),
+    )
     grandchild = enqueue_job(cancelled)
-    fail(parent)
+    fail_and_sweep(parent)
     with pytest.raises(LikelyMistake, match=f"{parent.id} of step cancels the jobs that wait for it"):
         discard(parent)
     with pytest.raises(InvalidJob, match="done must be True, False or None"):
@@ -195,8 +201,8 @@ def test_work_done_by_hand_lets_the_children_run(discard):
 
 
 def test_a_child_of_two_dead_letters_runs_when_both_were_done_by_hand():
-    child = strict([first := enqueue_job(), second := enqueue_job()])
-    fail(first, second)
+    child = child_cancelled_on_failure([first := enqueue_job(), second := enqueue_job()])
+    fail_and_sweep(first, second)
 
     first.discard(done=True), sweep()
     assert job_states(child) == "cancelled"
@@ -212,8 +218,8 @@ class TestInTheAdmin:
         return staff_client("root", superuser=True)
 
     def test_a_requeue_tells_of_the_later_jobs(self, root):
-        enqueue_job(strict(parent := enqueue_job()))
-        fail(parent)
+        enqueue_job(child_cancelled_on_failure(parent := enqueue_job()))
+        fail_and_sweep(parent)
         form = {"action": "requeue_selected", "_selected_action": [parent.id]}
 
         assert page_messages(root.post(admin_url("job", "changelist"), form, follow=True)) == [
@@ -222,8 +228,8 @@ class TestInTheAdmin:
         ]
 
     def test_requeue_all_offers_to_leave_cancelled_jobs_out(self, root):
-        child, stopped = strict(parent := enqueue_job()), enqueue_job()
-        fail(parent)
+        child, stopped = child_cancelled_on_failure(parent := enqueue_job()), enqueue_job()
+        fail_and_sweep(parent)
         assert "spare_cancelled" not in root.get(admin_url("job", "matching_requeue")).text
         stopped.cancel()
         assert 'name="spare_cancelled" checked' in root.get(admin_url("job", "matching_requeue")).text
@@ -236,7 +242,7 @@ class TestInTheAdmin:
     @pytest.mark.parametrize(("form", "state"), [({"done": "on"}, "ready"), ({}, "cancelled")])
     def test_a_discard_asks_whether_the_work_was_done(self, root, form, state):
         child = enqueue_job(parent := enqueue_job())
-        fail(parent)
+        fail_and_sweep(parent)
         assert "This also cancels 1 job" in root.get(admin_url("job", "discard", parent.id)).text
 
         root.post(admin_url("job", "discard", parent.id), form), sweep()
@@ -247,7 +253,7 @@ class TestInTheAdmin:
         monkeypatch.setattr(bulk, "BATCH_SIZE", 1)
         monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_BATCHES", 1)
         child = enqueue_job(parent := enqueue_job())
-        fail(parent)
+        fail_and_sweep(parent)
 
         page = root.post(admin_url("job", "matching_discard"), {"done": "on"})
         sweep()

@@ -24,14 +24,14 @@ TAG = ("order", "7")
 DAY = 24 * 3600
 
 
-def dead(after=None, **options):
+def dead_letter(after=None, **options):
     job = enqueue_job(after, **options)
     finish_job(job, FATAL)
     return job
 
 
 def test_the_history_stays_and_an_action_says_who_and_why(clock):
-    job = dead()
+    job = dead_letter()
     job.refresh()
     cause, attempts = job.cause, list(Attempt.objects.values())
     clock.advance(seconds=60)
@@ -71,7 +71,7 @@ def test_only_what_was_given_up_is_discarded_and_only_once():
 
 
 def test_a_result_discards_its_job_and_no_reaction_follows():
-    job = dead(key="k")
+    job = dead_letter(key="k")
 
     with override_settings(BACKWAVE={"ON_DEAD_LETTER": "tests.store.latches.handlers.step"}):
         assert async_to_sync(job.adiscard)(note="n") is DiscardResult.DISCARDED
@@ -84,7 +84,7 @@ def test_a_result_discards_its_job_and_no_reaction_follows():
 @pytest.mark.parametrize("note", ["x" * 501, "a\0", "\ud800", 7])
 @pytest.mark.extra_on("postgres", "mysql")
 def test_a_bad_note_changes_nothing(note):
-    job = dead()
+    job = dead_letter()
 
     with pytest.raises(InvalidJob, match="The note must"):
         operations.discard([job.id], note=note)
@@ -130,8 +130,8 @@ def test_children_fare_as_after_a_cancel():
 )
 def test_only_a_requeue_by_id_runs_it_again(where):
     """It is the child of one job that is requeued, and the parent of another."""
-    first = dead(tags=[TAG])
-    middle = dead(first, if_failed="run_anyway", tags=[TAG])
+    first = dead_letter(tags=[TAG])
+    middle = dead_letter(first, if_failed="run_anyway", tags=[TAG])
     last = enqueue_job(middle, if_failed="run_anyway", tags=[TAG])
     last.cancel()
     middle.discard()
@@ -146,7 +146,7 @@ def test_only_a_requeue_by_id_runs_it_again(where):
 
 
 def test_a_requeued_parent_does_not_bring_back_a_discarded_child():
-    parent = dead(tags=[TAG])
+    parent = dead_letter(tags=[TAG])
     child = enqueue_job(parent, if_failed="cancel", tags=[TAG])
     sweep()
     Job.objects.filter(pk=child.id).update(state=JobState.QUARANTINED)
@@ -161,9 +161,9 @@ def test_all_that_match_are_discarded_in_slices(monkeypatch, clock):
     monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
     jobs = []
     for _ in range(3):
-        jobs.append(dead(tags=[TAG]))
+        jobs.append(dead_letter(tags=[TAG]))
         clock.advance(seconds=1)
-    others = dead(), enqueue_job(tags=[TAG])
+    others = dead_letter(), enqueue_job(tags=[TAG])
 
     first = operations.discard_matching(tag=TAG, error="ValueError", note="n", slices=1)
     rest = operations.discard_matching(tag=TAG, note="n", before=first.before)
@@ -180,7 +180,7 @@ def test_all_that_match_are_discarded_in_slices(monkeypatch, clock):
     [(30 * DAY, 29, "cancelled gone"), (30 * DAY, 31, "gone gone"), (None, 999, "cancelled gone")],
 )
 def test_it_is_kept_as_long_as_a_new_dead_letter(clock, keep_dead, days, left):
-    job, plain = dead(), enqueue_job()
+    job, plain = dead_letter(), enqueue_job()
     clock.advance(seconds=20 * DAY)
     job.discard()
     plain.cancel()
@@ -194,7 +194,7 @@ def test_it_is_kept_as_long_as_a_new_dead_letter(clock, keep_dead, days, left):
 
 @pytest.mark.django_db(transaction=True)
 def test_of_a_discard_and_a_requeue_of_all_exactly_one_wins():
-    jobs = [dead() for _ in range(8)]
+    jobs = [dead_letter() for _ in range(8)]
 
     discards, requeues = race_in_rounds(
         len(jobs),
@@ -208,7 +208,7 @@ def test_of_a_discard_and_a_requeue_of_all_exactly_one_wins():
 
 
 def test_a_job_that_is_discarded_after_the_slice_was_chosen_stays_so(monkeypatch):
-    job = dead()
+    job = dead_letter()
     monkeypatch.setattr(bulk, "_ancestors_to_requeue", lambda *_: job.discard() and [])
 
     assert not operations.requeue_matching(name="step").counts

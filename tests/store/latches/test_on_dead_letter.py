@@ -21,7 +21,7 @@ from tests.support.factories import FAILED, NOW, WORKER, make_report, settle_rep
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
-def alarms():
+def alert_job_arguments():
     return [each.payload["args"] for each in Job.objects.filter(name="alert")]
 
 
@@ -53,7 +53,7 @@ def test_an_unreadable_job_raises_its_alarm():
 
     claim("default")
 
-    assert alarms() == [[dead.id]]
+    assert alert_job_arguments() == [[dead.id]]
 
 
 def test_a_retry_a_cancel_and_a_success_raise_none():
@@ -63,7 +63,7 @@ def test_a_retry_a_cancel_and_a_success_raise_none():
     cancelled.cancel()
     settle_job(claimed, FATAL)
 
-    assert alarms() == []
+    assert alert_job_arguments() == []
 
 
 def test_the_setting_covers_every_death_once(settings):
@@ -73,7 +73,7 @@ def test_the_setting_covers_every_death_once(settings):
     finish_job(plain, FATAL), finish_job(own, FATAL)
     plain.requeue(), finish_job(plain, FATAL)
 
-    assert sorted(alarms()) == [[plain.id], [plain.id], [own.id]]
+    assert sorted(alert_job_arguments()) == [[plain.id], [plain.id], [own.id]]
 
 
 def test_both_reactions_come_and_a_dying_one_makes_no_loop(settings):
@@ -90,7 +90,7 @@ def test_a_damaged_reaction_costs_neither_the_outcome_nor_the_other(settings, ca
 
     finish_job(dead, FATAL)
 
-    assert alarms() == [[dead.id]]
+    assert alert_job_arguments() == [[dead.id]]
     assert "action=reaction_failed" in caplog.text
 
 
@@ -107,7 +107,7 @@ def test_a_damaged_reaction_costs_neither_the_outcome_nor_the_other(settings, ca
 )
 def test_a_wrong_reaction_is_refused_at_import(given, said):
     with pytest.raises(InvalidJob, match=said):
-        job(on_dead_letter=given)(alarms)
+        job(on_dead_letter=given)(alert_job_arguments)
 
 
 @pytest.mark.parametrize("path", ["nowhere.alert", "tests.store.latches.handlers.total", "os.getcwd", 7])

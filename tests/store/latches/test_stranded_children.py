@@ -27,7 +27,7 @@ def strand(*children, ended_as=JobState.SUCCEEDED):
     Latch.objects.filter(child_id__in=[each.id for each in children]).update(ended_as=ended_as, fresh=None)
 
 
-def step():
+def scan_once():
     return [str(pk) for pk in stranded_children.StrandedChildScan().step(using="default")]
 
 
@@ -40,10 +40,10 @@ def test_only_a_child_whose_latches_are_all_open_is_freed():
     Latch.objects.filter(child_id=unlatched.id).delete()
     Job.objects.filter(pk=in_lane.id).update(lane="limit")
 
-    assert sorted(step()) == [child.id, by_hand.id]
+    assert sorted(scan_once()) == [child.id, by_hand.id]
 
     assert job_states(child, by_hand, half, unlatched, in_lane) == "ready ready waiting waiting waiting"
-    assert step() == []
+    assert scan_once() == []
 
 
 def test_it_is_due_from_now_on_or_at_its_own_time():
@@ -52,7 +52,7 @@ def test_it_is_due_from_now_on_or_at_its_own_time():
     Job.objects.filter(pk=child.id).update(due_at=later - timedelta(days=1))
     strand(child, delayed)
 
-    step()
+    scan_once()
 
     assert job_states(child, delayed) == "ready ready"
     assert abs(Job.objects.get(pk=child.id).due_at - timezone.now()) < timedelta(minutes=10)
@@ -69,7 +69,7 @@ def test_after_a_failure_it_ends_as_its_sibling_did(if_failed, expected):
     strand(child, ended_as=JobState.DEAD_LETTERED)
     finish_job(parent, FATAL)
 
-    assert step() == [child.id]
+    assert scan_once() == [child.id]
     sweep()
 
     assert job_states(child, grandchild) == expected
@@ -84,7 +84,7 @@ def test_its_row_becomes_what_the_parents_end_makes_of_another(task, outcome):
     strand(child, ended_as=JobState.DEAD_LETTERED if outcome is FATAL else JobState.SUCCEEDED)
     finish_job(parent, outcome)
 
-    assert step() == [child.id]
+    assert scan_once() == [child.id]
 
     columns = Job.objects.values_list("state", "lane", "cause", "latching", "generation")
     assert columns.get(pk=child.id) == columns.get(pk=sibling.id)
@@ -97,7 +97,7 @@ def test_a_latch_that_is_shut_before_the_lock_holds_the_child(monkeypatch):
         stranded_children, "_free_or_cancel", lambda *args: strand(child, ended_as=None) or release(*args)
     )
 
-    assert (step(), job_states(child)) == ([], "waiting")
+    assert (scan_once(), job_states(child)) == ([], "waiting")
 
 
 @pytest.mark.only_on("postgres", "mysql")
@@ -106,9 +106,9 @@ def test_a_locked_child_is_left_for_the_next_walk():
 
     with second_connection() as other, transaction.atomic(using=other):
         Job.objects.using(other).select_for_update().get(pk=child.id)
-        assert step() == []
+        assert scan_once() == []
 
-    assert step() == [child.id]
+    assert scan_once() == [child.id]
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 7])
@@ -155,7 +155,7 @@ def test_a_worker_walks_seldom_and_says_what_it_has_freed(monkeypatch):
 
 def test_without_waiting_jobs_a_walk_is_two_reads():
     with CaptureQueriesContext(connection) as sent:
-        step()
+        scan_once()
 
     assert len(sent) == 2
 

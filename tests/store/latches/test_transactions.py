@@ -38,7 +38,7 @@ pytestmark = [
 ]
 
 
-def keyed():
+def enqueue_keyed_job():
     return enqueue_job(key="k", queue_name="pay")
 
 
@@ -60,7 +60,7 @@ def elsewhere(call):
 
 
 LATER = {
-    "enqueue": lambda parent: keyed(),
+    "enqueue": lambda parent: enqueue_keyed_job(),
     "cancel": lambda parent: parent.cancel(),
     "reschedule": lambda parent: operations.reschedule([parent.id], NOW),
 }
@@ -68,11 +68,11 @@ LATER = {
 
 @pytest.mark.parametrize("later", LATER)
 def test_a_child_of_a_keyed_parent_deadlocks_nobody(later):
-    parent = keyed()
+    parent = enqueue_keyed_job()
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
         child = enqueue_job(parent)
-        other = pool.submit(elsewhere, keyed)
+        other = pool.submit(elsewhere, enqueue_keyed_job)
         wait_until(lambda: somebody_else_waits() or other.done())
         LATER[later](parent)
     other.result(WAIT_TIMEOUT)
@@ -124,13 +124,13 @@ def test_an_operation_on_several_jobs_deadlocks_no_enqueues(operation, keys):
 
 
 def test_a_cancel_of_several_jobs_deadlocks_no_child_of_one():
-    ids = [keyed().id, enqueue_job().id]
+    ids = [enqueue_keyed_job().id, enqueue_job().id]
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
         enqueue_job(ids[1])
         other = pool.submit(elsewhere, lambda: operations.cancel(ids))
         wait_until(somebody_else_waits)
-        keyed()
+        enqueue_keyed_job()
 
     assert [result.value for result in other.result(WAIT_TIMEOUT).values()] == ["cancelled"] * 2
 
@@ -141,7 +141,7 @@ def somebody_else_waits():
 
 
 def test_a_parent_whose_key_is_held_is_neither_waited_for_nor_locked():
-    parent = keyed()
+    parent = enqueue_keyed_job()
 
     with second_connection() as other, transaction.atomic(using=other):
         lock_keys_of_pending_jobs([parent.id], using=other)

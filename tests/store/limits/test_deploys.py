@@ -31,7 +31,7 @@ pytestmark = [
 ]
 
 
-def moved(task, name="moved"):
+def renamed_task(task, name="moved"):
     limit = Limit(at_once=task.limit.at_once, each=task.limit.each)
     return redefined_task(task, job_name=name, aliases=(task.job_name, *task.aliases), limit=limit)
 
@@ -119,9 +119,9 @@ def test_a_limit_that_is_taken_out_and_put_back_keeps_its_operators_numbers():
 
 def test_a_moved_job_has_one_limit_for_its_old_and_new_lanes():
     enqueue_for_tenants(single, "aaa")
-    enqueue_for_tenants(moved(single), "bbb")
+    enqueue_for_tenants(renamed_task(single), "bbb")
 
-    assert sorted(tenants_of(one_by_one(ManualWorker([moved(single)]), 6))) == list("aaabbb")
+    assert sorted(tenants_of(one_by_one(ManualWorker([renamed_task(single)]), 6))) == list("aaabbb")
 
 
 @pytest.mark.parametrize("jobs", [["single"], None], ids=["this release", "0.2.0"])
@@ -130,20 +130,20 @@ def test_an_operators_stop_follows_a_moved_job_once(jobs, caplog):
     operations.set_limit("single", at_once=0, actor="ana")
     models.Limit.objects.update(jobs=jobs)
     enqueue_for_tenants(single, "aa")
-    enqueue_for_tenants(moved(single), "b")
-    assert ManualWorker([moved(single)]).start() == []
+    enqueue_for_tenants(renamed_task(single), "b")
+    assert ManualWorker([renamed_task(single)]).start() == []
     assert (models.Limit.objects.get(pk="moved").set_by, "left_limit" in caplog.text) == ("ana", False)
     ManualWorker([single]).start()  # a worker of the release before is restarted
     operations.reset_limit("moved")
 
-    assert len(ManualWorker([moved(single)]).start()) == 1
+    assert len(ManualWorker([renamed_task(single)]).start()) == 1
 
 
 def test_tenants_numbers_and_closings_follow_a_moved_job(clock):
     enqueue_for_tenants(export, "aabbbc")
     settle_job(ManualWorker([export]).start(1)[0], Snoozed(30, closes=True))
     operations.set_limit("export", each="tenant:b", at_once=2)
-    hand = ManualWorker([moved(export)])
+    hand = ManualWorker([renamed_task(export)])
     assert sorted(tenants_of(hand.start())) == list("bbc")
     clock.advance(seconds=30)
 
@@ -151,7 +151,7 @@ def test_tenants_numbers_and_closings_follow_a_moved_job(clock):
 
 
 def test_a_stop_follows_a_job_that_is_moved_back():
-    there = moved(single)
+    there = renamed_task(single)
     ManualWorker([single]).start()
     ManualWorker([there]).start()
     operations.set_limit("moved", at_once=0)
@@ -166,7 +166,9 @@ def test_a_stop_follows_a_job_that_is_moved_back():
     ids=["set", "reset", "open"],
 )
 @pytest.mark.parametrize(
-    "new", [moved(single), redefined_task(single, limit=Limit("moved", at_once=1))], ids=["moved", "renamed"]
+    "new",
+    [renamed_task(single), redefined_task(single, limit=Limit("moved", at_once=1))],
+    ids=["moved", "renamed"],
 )
 @pytest.mark.parametrize("here", ["old", "new"])
 def test_the_former_name_of_a_limit_gets_a_warning(monkeypatch, caplog, operate, new, here):

@@ -28,7 +28,7 @@ worker = partial(support.worker, BACKWAVE_TEST_MODULES="tests.store.limits.handl
 drain = partial(support.run_worker, "--drain", BACKWAVE_TEST_MODULES="tests.store.limits.handlers")
 
 
-def done():
+def succeeded_jobs():
     return Job.objects.filter(state=JobState.SUCCEEDED)
 
 
@@ -37,47 +37,49 @@ def most_at_once(jobs):
     return max(accumulate(change for _, change in steps))
 
 
-def sleepers(task, tenants, seconds=0.03):
+def enqueue_sleeping_jobs(task, tenants, seconds=0.03):
     enqueue_many(task, [((each, seconds), {}) for each in tenants])
 
 
 def test_a_backlog_obeys_the_limit_of_a_deploy_and_an_operators_stop_survives_a_move():
     former = redefined_task(renamed, job_name="former", aliases=(), limit=Limit(at_once=1))
     ManualWorker([former]).start()
-    sleepers(redefined_task(single, limit=None, turns="t:{tenant}"), "aabbcc")
-    sleepers(former, "abc")
-    sleepers(renamed, "abc")
+    enqueue_sleeping_jobs(redefined_task(single, limit=None, turns="t:{tenant}"), "aabbcc")
+    enqueue_sleeping_jobs(former, "abc")
+    enqueue_sleeping_jobs(renamed, "abc")
     operations.set_limit("former", at_once=0)
     assert drain().code == 0
-    assert (done().count(), most_at_once(done())) == (6, 1)
+    assert (succeeded_jobs().count(), most_at_once(succeeded_jobs())) == (6, 1)
     operations.reset_limit("renamed")
     drain()
 
-    assert (done().count(), most_at_once(done().exclude(name="single"))) == (12, 1)
+    assert (succeeded_jobs().count(), most_at_once(succeeded_jobs().exclude(name="single"))) == (12, 1)
 
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_three_workers_keep_both_limits_of_a_list():
     with worker(), worker(), worker():
         wait_until(lambda: Worker.objects.count() == 3)
-        sleepers(both, "a" * 30 + "bcd" * 15, 0.1)
-        wait_until(lambda: done().count() == 75)
+        enqueue_sleeping_jobs(both, "a" * 30 + "bcd" * 15, 0.1)
+        wait_until(lambda: succeeded_jobs().count() == 75)
 
-    assert most_at_once(done()) <= 5
-    assert most_at_once(done().filter(lane="per tenant/tenant:a")) == 2
+    assert most_at_once(succeeded_jobs()) <= 5
+    assert most_at_once(succeeded_jobs().filter(lane="per tenant/tenant:a")) == 2
 
 
 def test_a_flood_of_delayed_jobs_costs_another_tenant_a_few_starts():
     enqueue_for_tenants(resize.using(run_after=timezone.now()), "a" * 200 + "b")
     drain("--concurrency", "4")
 
-    assert done().count() == 201
-    assert done().filter(started_at__lt=done().get(lane="resize/b").started_at).count() < 10
+    assert succeeded_jobs().count() == 201
+    assert (
+        succeeded_jobs().filter(started_at__lt=succeeded_jobs().get(lane="resize/b").started_at).count() < 10
+    )
 
 
 def first_queues(count):
-    wait_until(lambda: done().count() >= count)
-    return Counter(done().order_by("started_at").values_list("queue", flat=True)[:count])
+    wait_until(lambda: succeeded_jobs().count() >= count)
+    return Counter(succeeded_jobs().order_by("started_at").values_list("queue", flat=True)[:count])
 
 
 def test_two_queues_of_one_worker_share_a_pace():
@@ -99,13 +101,13 @@ def workers_for(stack, queues):
 def test_a_queue_with_its_own_worker_gets_the_place_from_a_flood():
     with ExitStack() as stack:
         workers_for(stack, ["one", "two"])
-        sleepers(single.using(queue_name="one"), "a" * 2000)
-        wait_until(done().exists)
-        sleepers(single.using(queue_name="two"), "b" * 10)
-        wait_until(lambda: done().filter(queue="two").count() == 10)
+        enqueue_sleeping_jobs(single.using(queue_name="one"), "a" * 2000)
+        wait_until(succeeded_jobs().exists)
+        enqueue_sleeping_jobs(single.using(queue_name="two"), "b" * 10)
+        wait_until(lambda: succeeded_jobs().filter(queue="two").count() == 10)
 
-    assert done().count() < 1000
-    assert most_at_once(done()) == 1
+    assert succeeded_jobs().count() < 1000
+    assert most_at_once(succeeded_jobs()) == 1
 
 
 @pytest.mark.extra
@@ -116,10 +118,10 @@ def test_what_turns_between_workers_cost():
         for queues in [*rates] * max(1, SECONDS // 12):
             operations.set_limit("single", at_once=0)
             for queue in queues.split():
-                sleepers(single.using(queue_name=queue), "a" * 2 * count, 0.02)
+                enqueue_sleeping_jobs(single.using(queue_name=queue), "a" * 2 * count, 0.02)
             operations.reset_limit("single")
             shares.append(min(first_queues(count).values()))
-            starts = sorted(job.output[0] for job in done())[:count]
+            starts = sorted(job.output[0] for job in succeeded_jobs())[:count]
             rates[queues].append((count - 1) / (starts[-1] - starts[0]))
             operations.cancel_matching(name="single")
             wait_until(lambda: not Job.objects.filter(state=JobState.RUNNING).exists())

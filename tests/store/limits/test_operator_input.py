@@ -23,7 +23,7 @@ pytestmark = [
 
 
 @pytest.fixture
-def ana():
+def operator_client():
     start_jobs()
     return staff_client("ana", "view_limit", "view_job", "operate_job")
 
@@ -56,12 +56,12 @@ def test_opening_a_limit_opens_its_tenants():
     assert list(Action.objects.values_list("verb", "name")) == [("open_limit", "export")]
 
 
-def test_the_limits_page_opens_its_tenants(ana):
+def test_the_limits_page_opens_its_tenants(operator_client):
     address = admin_url("limit", "change", "export")
-    assert "Open now" not in ana.get(address).text
+    assert "Open now" not in operator_client.get(address).text
     closed_tenants()
-    assert "Open now" in ana.get(address).text
-    ana.post(address, {"_open": ""})
+    assert "Open now" in operator_client.get(address).text
+    operator_client.post(address, {"_open": ""})
 
     assert len(start_jobs()) == 2
 
@@ -117,7 +117,7 @@ def test_a_tenant_without_jobs_gets_its_numbers_and_a_warning_each_time(caplog):
     assert caplog.text.count("waits or has run lately.") == 2
 
 
-def test_the_admin_finds_a_tenant_as_the_function_does(ana):
+def test_the_admin_finds_a_tenant_as_the_function_does(operator_client):
     enqueue_for_tenants(export, ["acme"])
     address, found = (
         admin_url("limit", "change", "export"),
@@ -125,7 +125,7 @@ def test_the_admin_finds_a_tenant_as_the_function_does(ana):
     )
 
     def search(text):
-        page = ana.get(address, {"tenant": text}, follow=True)
+        page = operator_client.get(address, {"tenant": text}, follow=True)
         return page.redirect_chain[-1][0], " ".join(page_messages(page))
 
     assert search("export/tenant:acme") == (found, "")
@@ -135,28 +135,30 @@ def test_the_admin_finds_a_tenant_as_the_function_does(ana):
     assert [search(each)[0] for each in ("\0", "x" * 300)] == [address] * 2
 
 
-def test_the_admin_saves_no_numbers_for_an_impossible_tenant(ana):
-    page = ana.post(admin_url("limit", "change", quote("export/acme")), {"at_once": "0"})
+def test_the_admin_saves_no_numbers_for_an_impossible_tenant(operator_client):
+    page = operator_client.post(admin_url("limit", "change", quote("export/acme")), {"at_once": "0"})
 
     assert "are written as 'tenant:{tenant}'" in visible_text(page.text)
     assert not Action.objects.exists()
 
 
-def test_the_admin_counts_jobs_under_each_limit_of_a_list(ana):
+def test_the_admin_counts_jobs_under_each_limit_of_a_list(operator_client):
     *_, waiter = enqueue_for_tenants(both, "aaaaa")
     start_jobs()
-    page = ana.get(admin_url("limit", "change", quote("in all"))).text
+    page = operator_client.get(admin_url("limit", "change", quote("in all"))).text
 
     assert "Running 2 of 5" in visible_text(page)
     assert "Waiting 3" in visible_text(page)
     assert "Together with per tenant" in visible_text(page)
     operations.set_limit("in all", at_once=2)
     assert "Together with in all blocked now" in visible_text(
-        ana.get(admin_url("limit", "change", quote("per tenant"))).text
+        operator_client.get(admin_url("limit", "change", quote("per tenant"))).text
     )
     operations.reset_limit("in all")
     assert waiter.id in page
-    assert re.search(r"in all 2 of 5 \S \S 3 ", visible_text(ana.get(admin_url("limit", "changelist")).text))
+    assert re.search(
+        r"in all 2 of 5 \S \S 3 ", visible_text(operator_client.get(admin_url("limit", "changelist")).text)
+    )
 
 
 @pytest.mark.parametrize(("lane", "cancelled"), [("crm/a", [0]), ("crm", [0, 1]), ("cr", [])])

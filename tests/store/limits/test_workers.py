@@ -44,7 +44,7 @@ drain = partial(support.run_worker, "--drain", BACKWAVE_TEST_MODULES=HANDLERS)
 servers = pytest.mark.only_on("postgres", "mysql")
 
 
-def done():
+def succeeded_jobs():
     return Job.objects.filter(state=JobState.SUCCEEDED)
 
 
@@ -58,7 +58,7 @@ def test_a_drain_runs_all_that_the_places_let_through():
     export.using(after=results).enqueue()
 
     assert drain().code == 0
-    assert done().count() == 33
+    assert succeeded_jobs().count() == 33
 
 
 def test_a_drain_runs_what_a_clock_that_was_ahead_has_held_up():
@@ -70,7 +70,7 @@ def test_a_drain_runs_what_a_clock_that_was_ahead_has_held_up():
     Limit.objects.filter(pk="sms").update(spent_at=ahead, spent=1)
 
     assert drain().code == 0
-    assert done().count() == 3
+    assert succeeded_jobs().count() == 3
 
 
 def test_a_strict_worker_empties_the_first_queue_first():
@@ -79,16 +79,18 @@ def test_a_strict_worker_empties_the_first_queue_first():
             enqueue_for_tenants(task.using(queue_name=queue), "ab" * 3)
     drain("--strict", "--queue", "high", "--queue", "low", "--concurrency", "1", **UNHURRIED)
 
-    assert [job.queue for job in sorted(done(), key=lambda job: job.output)] == ["high"] * 12 + ["low"] * 12
+    assert [job.queue for job in sorted(succeeded_jobs(), key=lambda job: job.output)] == ["high"] * 12 + [
+        "low"
+    ] * 12
 
 
 def test_a_worker_comes_back_when_a_closing_ends():
     pull.enqueue(header="1")
     push.enqueue()
     with worker("--concurrency", "1"):
-        wait_until(lambda: done().count() == 2)
+        wait_until(lambda: succeeded_jobs().count() == 2)
 
-    assert min(job.finished_at for job in done()) >= Limit.objects.get(pk="crm").closed_until
+    assert min(job.finished_at for job in succeeded_jobs()) >= Limit.objects.get(pk="crm").closed_until
 
 
 @servers
@@ -110,7 +112,7 @@ def test_three_places_stay_three_while_workers_are_killed_and_frozen():
             while time.monotonic() < pause:
                 looks[Lease.objects.count()] += 1  # lapsed leases too
             workers[number].send(signal.SIGCONT)
-    print(f"{dict(faults)}, {done().count()} done, leases seen: {sorted(looks.items())}")
+    print(f"{dict(faults)}, {succeeded_jobs().count()} done, leases seen: {sorted(looks.items())}")
     assert max(looks) <= 3
 
     operations.cancel_matching(name="push")
@@ -142,9 +144,9 @@ def test_the_same_look_notices_workers_without_the_guard():
 def test_three_workers_keep_one_pace():
     with worker(), worker(), worker():
         enqueue_many(text, [((), {})] * 12 * SECONDS)
-        wait_until(lambda: done().count() == 12 * SECONDS, deadline=60 + SECONDS)
+        wait_until(lambda: succeeded_jobs().count() == 12 * SECONDS, deadline=60 + SECONDS)
 
-    starts = sorted(job.output for job in done())
+    starts = sorted(job.output for job in succeeded_jobs())
     shortest = min(last - first for first, last in zip(starts, starts[20:], strict=False))
     print(f"21 starts take at least {shortest:.4f} s; {len(starts) / (starts[-1] - starts[0]):.1f}/s")
     assert shortest >= 1
@@ -159,7 +161,7 @@ def test_a_flood_does_not_starve_another_tenant():
             waits.append((job.started_at - job.enqueued_at).total_seconds())
 
     print(f"behind {ROWS} jobs another tenant waits {median(waits):.2f} s, {max(waits):.2f} s at most")
-    assert done().count() < ROWS
+    assert succeeded_jobs().count() < ROWS
 
 
 @pytest.mark.extra
@@ -178,11 +180,11 @@ def test_the_rate_under_a_limit_that_never_binds(workers, lanes, delay):
             stack.enter_context(worker("--poll", "0.1", **environment))
         for task in [free, roomy] * max(1, SECONDS // 12):
             enqueue_for_tenants(task, [n % lanes for n in range(count)])
-            wait_until(lambda: time.sleep(0.2) or done().count() == count)
-            span = done().aggregate(first=Min("started_at"), last=Max("finished_at"))
+            wait_until(lambda: time.sleep(0.2) or succeeded_jobs().count() == count)
+            span = succeeded_jobs().aggregate(first=Min("started_at"), last=Max("finished_at"))
             rates[task].append(count / (span["last"] - span["first"]).total_seconds())
-            assert not done().exclude(attempt=1).exists()
-            done().delete()
+            assert not succeeded_jobs().exclude(attempt=1).exists()
+            succeeded_jobs().delete()
 
     plain, limited = map(median, rates.values())
     print(f"{workers} workers, {lanes} lanes: {limited:.0f}/s, {limited / plain:.0%} of {plain:.0f}/s")

@@ -51,7 +51,7 @@ AHEAD = now_plus(2 * DAY)
 NEW, RETURN, REPLACE = Admission.NEW, Admission.RETURN, Admission.REPLACE
 
 
-def heal(now=NOW):
+def correct_timestamps(now=NOW):
     walk = clock_rewind.TimestampCorrector(lease=20.0)
     count = walk.step(using="default", now=now)
     while walk.is_under_way:
@@ -63,7 +63,7 @@ def at(instant):
     return clock.use_virtual_clock(lambda _: instant)
 
 
-def announce(name, now):
+def announce_worker(name, now):
     values = {"host": "", "pid": 1, "queues": None, "names": [], "concurrency": 1, "version": ""}
     heartbeat.register_worker(name=name, started_at=now, using="default", now=now, **values)
 
@@ -82,7 +82,7 @@ def test_a_sweep_makes_a_job_due_that_was_enqueued_without_a_delay():
 def test_a_flush_is_due_at_once():
     flush = ready_job(now=AHEAD, name=FLUSH, run_after=now_plus(2 * DAY + 300))
 
-    assert (heal(), job_row(flush).due_at) == (1, NOW)
+    assert (correct_timestamps(), job_row(flush).due_at) == (1, NOW)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_a_delay_after_an_attempt_begins_anew_once(outcome, seconds):
     Job.objects.update(lease_expires_at=now_plus(3 * DAY))
     settle_reports(make_report(taken, outcome), now=AHEAD)
 
-    assert [heal(), heal()] == [1, 0]
+    assert [correct_timestamps(), correct_timestamps()] == [1, 0]
     assert job_row(taken).due_at == now_plus(seconds)
     assert job_row(taken).unroutable_since in (None, NOW)
     [attempt] = attempts_of(taken)
@@ -115,7 +115,7 @@ def test_an_instant_that_somebody_chose_stays():
     ]
     before = snapshot_tables()
 
-    assert (heal(), snapshot_tables()) == (0, before)
+    assert (correct_timestamps(), snapshot_tables()) == (0, before)
 
 
 def test_the_walk_reaches_every_job_in_slices(monkeypatch):
@@ -130,7 +130,7 @@ def test_the_walk_reaches_every_job_in_slices(monkeypatch):
                     ready_job(now=now, queue=queue, priority=priority, **place)
 
     assert clock_rewind.TimestampCorrector(lease=20.0).step(using="default", now=NOW) == 0
-    assert heal() == 48
+    assert correct_timestamps() == 48
     assert {each.due_at for each in Job.objects.all()} == {NOW}
 
 
@@ -139,24 +139,24 @@ def test_the_walk_reaches_every_job_in_slices(monkeypatch):
 
 def test_the_leases_of_a_dead_worker_run_once_more():
     usual, own = claimed_job(now=AHEAD), claimed_job(now=AHEAD, worker=OTHER_WORKER, lease_seconds=7.0)
-    announce(WORKER, AHEAD)
+    announce_worker(WORKER, AHEAD)
     with at(AHEAD):
         heartbeat.register_consumer("c", queues=[], busy_for=None, unacked=0, using="default")
 
-    assert [heal(), heal()] == [4, 0]
+    assert [correct_timestamps(), correct_timestamps()] == [4, 0]
     assert [job_row(each).lease_expires_at for each in (usual, own)] == [now_plus(LEASE), now_plus(7)]
     assert (Worker.objects.get().seen_at, Consumer.objects.get().seen_at) == (NOW, NOW)
 
 
 def test_a_live_lease_stays_however_long_it_is():
     claimed_job(lease=3 * DAY, worker=OTHER_WORKER)
-    announce(OTHER_WORKER, NOW)
+    announce_worker(OTHER_WORKER, NOW)
     claimed_job(lease_seconds=3 * DAY)
     claimed_job(lease=DAY)  # it was renewed after the correction, and its worker's row was not yet
-    announce(WORKER, AHEAD)
+    announce_worker(WORKER, AHEAD)
     before = snapshot_tables()
 
-    heal()
+    correct_timestamps()
 
     assert snapshot_tables() == before
 
@@ -165,12 +165,12 @@ def test_a_live_lease_stays_however_long_it_is():
 def test_a_locked_lease_is_corrected_by_the_next_walk():
     needs_row_locks()
     taken = claimed_job(now=AHEAD)
-    announce(WORKER, AHEAD)
+    announce_worker(WORKER, AHEAD)
     with second_connection() as other, transaction.atomic(other):
         Job.objects.using(other).select_for_update().get()
-        assert heal() == 0
+        assert correct_timestamps() == 0
 
-    heal()
+    correct_timestamps()
 
     assert job_row(taken).lease_expires_at == now_plus(LEASE)
 
@@ -182,7 +182,7 @@ def test_a_locked_lease_is_corrected_by_the_next_walk():
 def paced(): ...
 
 
-def starts(hand, instant):
+def count_starts_at(hand, instant):
     with at(instant):
         return len(hand.start())
 
@@ -193,11 +193,11 @@ def test_a_rate_goes_on_and_is_not_exceeded(step):
         paced.enqueue(), paced.enqueue()
         hand = ManualWorker([paced])
         hand.claim()
-    assert [starts(hand, now_plus(step)), starts(hand, now_plus(1))] == [1, 0]
+    assert [count_starts_at(hand, now_plus(step)), count_starts_at(hand, now_plus(1))] == [1, 0]
 
-    heal(now_plus(1))
+    correct_timestamps(now_plus(1))
 
-    assert [starts(hand, now_plus(1.1)), starts(hand, now_plus(1.25))] == [0, 1]
+    assert [count_starts_at(hand, now_plus(1.1)), count_starts_at(hand, now_plus(1.25))] == [0, 1]
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_a_closing_lasts_as_long_as_was_asked(spent, spent_at, closed_at):
     models.Limit.objects.create(key="crm", spent=spent, spent_at=spent_at)
     gates.close([("crm", 3 * DAY)], using="default", now=closed_at)
 
-    heal()
+    correct_timestamps()
 
     assert models.Limit.objects.get().closed_until == now_plus(3 * DAY)
 
@@ -270,7 +270,7 @@ def test_the_doctor_notes_rows_from_the_future():
     settle_reports(make_report(claimed_job(now=AHEAD)), now=AHEAD)
     ready_job(now=AHEAD, run_after=now_plus(3 * DAY))
     ready_job(run_after=now_plus(3 * DAY))
-    announce(WORKER, AHEAD)
+    announce_worker(WORKER, AHEAD)
     models.Limit.objects.create(key="crm", spent_at=AHEAD)
 
     assert told(NOW).severity is Severity.NOTE

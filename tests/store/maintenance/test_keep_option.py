@@ -51,11 +51,11 @@ def _own_registry(clock):
         yield
 
 
-def mail(**options):
+def mail_task(**options):
     return job(takes_context=True, **{"keep": 0, "name": 'mail "é"_%'} | options)(send)
 
 
-def other():
+def task_without_keep():
     return job(takes_context=True)(usual)
 
 
@@ -74,7 +74,7 @@ def prune(clock, made=None, **later):
         made._has_failed = True
 
 
-def left(using="default"):
+def remaining_ids(using="default"):
     return set(map(str, Job.objects.using(using).values_list("pk", flat=True)))
 
 
@@ -89,7 +89,7 @@ def tables_with(text, using="default"):
 
 
 def test_a_succeeded_job_goes_with_all_that_it_holds(clock):
-    sent, stays = mail().using(tags=[SECRET]).enqueue(SECRET), other().enqueue()
+    sent, stays = mail_task().using(tags=[SECRET]).enqueue(SECRET), task_without_keep().enqueue()
     run_jobs()
     Log.objects.create(id=ids.new_id(), job_id=sent.id, attempt=1, start_number=1, text=SECRET)
 
@@ -97,7 +97,7 @@ def test_a_succeeded_job_goes_with_all_that_it_holds(clock):
     assert (sent.wait(0), tables_with(SECRET)) == (SECRET, {"Job", "Log", "Tag"})
 
     prune(clock, seconds=2)
-    assert (left(), tables_with(SECRET)) == ({stays.id}, set())
+    assert (remaining_ids(), tables_with(SECRET)) == ({stays.id}, set())
     with pytest.raises(JobPruned, match="it ended succeeded, and was pruned"):
         sent.wait(0)
 
@@ -106,51 +106,51 @@ def test_a_succeeded_job_goes_with_all_that_it_holds(clock):
 
 
 def test_a_job_that_has_not_succeeded_stays_as_others_do(clock):
-    dead, cancelled = mail().enqueue(SECRET, fail=True), mail().enqueue(SECRET)
+    dead, cancelled = mail_task().enqueue(SECRET, fail=True), mail_task().enqueue(SECRET)
     operations.cancel([cancelled.id])
     run_jobs(raise_errors=False)
 
     prune(clock, days=6)
-    assert left() == {dead.id, cancelled.id}
+    assert remaining_ids() == {dead.id, cancelled.id}
     prune(clock, days=2)
-    assert left() == {dead.id}
+    assert remaining_ids() == {dead.id}
     prune(clock, days=23)
-    assert not left()
+    assert not remaining_ids()
 
 
 @pytest.mark.parametrize(("days", "keep_done"), [(2, 7 * 86400), (20, 7 * 86400), (2, None)])
 def test_its_time_counts_in_place_of_the_setting(clock, settings, days, keep_done):
     settings.BACKWAVE = {"KEEP_DONE": keep_done}
-    sent = mail(keep=timedelta(days=days)).enqueue(SECRET)
+    sent = mail_task(keep=timedelta(days=days)).enqueue(SECRET)
     run_jobs()
 
     prune(clock, days=days, seconds=-1)
-    assert left() == {sent.id}
+    assert remaining_ids() == {sent.id}
     prune(clock)
-    assert not left()
+    assert not remaining_ids()
 
 
 @pytest.mark.parametrize("value", [-1, True, "0", float("nan"), timedelta(days=-1), 1e30])
 @pytest.mark.not_on("postgres", "mysql")
 def test_a_wrong_time_is_refused(value):
     with pytest.raises(InvalidJob, match=r"keep of .*send must be from 0 to"):
-        mail(keep=value)
+        mail_task(keep=value)
 
 
 @pytest.mark.extra_on("mysql")
 def test_a_job_under_a_former_name_goes_too(clock):
-    sent = mail(aliases=["kept_under_its_former_name"]).enqueue(SECRET)
+    sent = mail_task(aliases=["kept_under_its_former_name"]).enqueue(SECRET)
     run_jobs()
     Job.objects.filter(pk=sent.id).update(name="kept_under_its_former_name")
 
     prune(clock)
 
-    assert not left()
+    assert not remaining_ids()
 
 
 def test_a_parent_stays_for_its_child(clock):
-    made, parent = pruner(), mail().enqueue(SECRET)
-    child = other().using(after=parent, run_after=clock.now + timedelta(hours=1)).enqueue()
+    made, parent = pruner(), mail_task().enqueue(SECRET)
+    child = task_without_keep().using(after=parent, run_after=clock.now + timedelta(hours=1)).enqueue()
     run_jobs()
 
     prune(clock, made, hours=2)
@@ -158,32 +158,32 @@ def test_a_parent_stays_for_its_child(clock):
     assert child.wait(0) == [SECRET]
 
     prune(clock, made)
-    assert left() == {child.id}
+    assert remaining_ids() == {child.id}
 
 
 def test_a_job_may_still_come_after_it(clock):
-    parent = mail().enqueue(SECRET)
+    parent = mail_task().enqueue(SECRET)
     run_jobs()
     prune(clock)
 
-    child = mail().using(after=parent.id).enqueue("next")
+    child = mail_task().using(after=parent.id).enqueue("next")
     run_jobs()
 
     assert child.wait(0) == "next"
 
 
 def test_its_key_still_prevents_a_duplicate(clock):
-    first = mail().using(key="k").enqueue(SECRET)
+    first = mail_task().using(key="k").enqueue(SECRET)
     run_jobs()
     prune(clock)
 
-    again = mail().using(key="k").enqueue("other")
+    again = mail_task().using(key="k").enqueue("other")
 
-    assert (again.id, again.state, left()) == (first.id, JobState.SUCCEEDED, set())
+    assert (again.id, again.state, remaining_ids()) == (first.id, JobState.SUCCEEDED, set())
 
 
 def test_a_prepared_enqueue_makes_no_second_job(clock):
-    prepared = mail().using(deadline=3600).prepare(SECRET)
+    prepared = mail_task().using(deadline=3600).prepare(SECRET)
     prepared.enqueue()
     run_jobs()
     prune(clock)
@@ -191,22 +191,31 @@ def test_a_prepared_enqueue_makes_no_second_job(clock):
 
     again = prepared.enqueue()
 
-    assert (again.id, again.state, again.created, left()) == (prepared.id, JobState.SUCCEEDED, True, set())
+    assert (again.id, again.state, again.created, remaining_ids()) == (
+        prepared.id,
+        JobState.SUCCEEDED,
+        True,
+        set(),
+    )
     assert prepared.resolve() is Resolution.APPLIED
 
 
 def test_an_enqueue_whose_answer_was_lost_is_known_as_applied(clock):
-    new = mail().prepare(SECRET)
+    new = mail_task().prepare(SECRET)
     insert_one(new.job, using="default")
     lost = to_prepared_enqueue(new.job, new.backend)
     run_jobs()
     prune(clock, minutes=2)
 
-    assert (lost.resolve(), lost.enqueue().state, left()) == (Resolution.APPLIED, JobState.SUCCEEDED, set())
+    assert (lost.resolve(), lost.enqueue().state, remaining_ids()) == (
+        Resolution.APPLIED,
+        JobState.SUCCEEDED,
+        set(),
+    )
 
 
 def test_a_worker_does_not_take_it_for_a_lost_commit(clock):
-    sent, log = mail().enqueue(SECRET), mock.Mock()
+    sent, log = mail_task().enqueue(SECRET), mock.Mock()
     run_jobs()
     prune(clock)
     failover = FailoverDetector(worker="w", using="default", keep_done=None, keep_dead=None, log=log)
@@ -220,27 +229,27 @@ def test_a_worker_does_not_take_it_for_a_lost_commit(clock):
 @pytest.mark.extra_on("mysql")
 def test_its_delivery_goes_from_the_outbox(clock, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
-    task = mail()
+    task = mail_task()
     sent = task.using(outbox="default").enqueue(SECRET)
-    stays = other().using(outbox="default").enqueue({"name": task.job_name})
+    stays = task_without_keep().using(outbox="default").enqueue({"name": task.job_name})
     run_jobs(database="default")
 
     prune(clock)
-    assert (left(), tables_with(SECRET)) == ({stays.id}, set())
+    assert (remaining_ids(), tables_with(SECRET)) == ({stays.id}, set())
     settings.BACKWAVE = {"DATABASE": "default"}
     with pytest.raises(InvalidJob, match="can't come after"):  # the job itself has not run yet
-        other().using(after=sent.id).enqueue()
+        task_without_keep().using(after=sent.id).enqueue()
 
     settings.BACKWAVE = {"DATABASE": "other"}
     run_jobs()
     prune(clock, pruner("other"))
-    assert (left("other"), tables_with(SECRET, "other")) == ({stays.id}, set())
+    assert (remaining_ids("other"), tables_with(SECRET, "other")) == ({stays.id}, set())
 
 
 @pytest.mark.extra_on("mysql")
 def test_an_earlier_enqueue_from_an_outbox_brings_back_no_old_work(clock, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
-    price = mail().using(key="price", on_conflict="replace", unique_for="pending")
+    price = mail_task().using(key="price", on_conflict="replace", unique_for="pending")
     price.using(outbox="default").enqueue("old")
     clock.advance(seconds=10)
     price.enqueue("new")
@@ -249,7 +258,7 @@ def test_an_earlier_enqueue_from_an_outbox_brings_back_no_old_work(clock, settin
 
     run_jobs(database="default")
 
-    assert not left("other")
+    assert not remaining_ids("other")
     prune(clock, pruner("other"), days=8)
     assert not Key.objects.using("other").exists()
 
@@ -258,17 +267,22 @@ def test_recent_jobs_go_at_once_from_a_long_history_and_older_ones_in_turn(clock
     monkeypatch.setattr(retention, "PAGE_SIZE", 2)
     monkeypatch.setattr(retention, "MAX_PAGES", 1)
     made, history = pruner(), []
-    for task, minutes in [(other(), 1)] * 4 + [(mail(), 60)] + [(other(), 1)] * 4 + [(mail(), 1)]:
+    for task, minutes in (
+        [(task_without_keep(), 1)] * 4
+        + [(mail_task(), 60)]
+        + [(task_without_keep(), 1)] * 4
+        + [(mail_task(), 1)]
+    ):
         history.append(task.enqueue(SECRET).id)
         run_jobs()
         clock.advance(minutes=minutes)
 
     prune(clock, made)
-    assert left() == set(history[:-1])
+    assert remaining_ids() == set(history[:-1])
 
     prune(clock, made)
     prune(clock, made)
-    assert left() == set(history[:-1]) - {history[4]}
+    assert remaining_ids() == set(history[:-1]) - {history[4]}
 
 
 @pytest.mark.extra_on("mysql")
@@ -276,17 +290,17 @@ def test_a_backlog_goes_slice_by_slice(clock, monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     for later in (60, 1):
         for _ in range(7):
-            mail().enqueue(SECRET)
+            mail_task().enqueue(SECRET)
         run_jobs()
         clock.advance(minutes=later)
 
     prune(clock)
 
-    assert not left()
+    assert not remaining_ids()
 
 
 def test_a_project_without_it_sends_no_statement_for_it(django_assert_num_queries):
-    other()
+    task_without_keep()
 
     with django_assert_num_queries(0):
         assert not keep_option.KeepOptionPruner().prune_next_batch(
@@ -312,8 +326,8 @@ def test_the_command_counts_and_deletes_them(clock):
         call_command("backwave_prune", *arguments, stdout=(out := StringIO()))
         return out.getvalue().strip()
 
-    mail().enqueue(SECRET)
-    other().enqueue()
+    mail_task().enqueue(SECRET)
+    task_without_keep().enqueue()
     run_jobs()
     clock.advance(minutes=2)
 
@@ -321,4 +335,4 @@ def test_the_command_counts_and_deletes_them(clock):
         "Would delete 1 job.",
         "Would delete 2 jobs.",
     )
-    assert (said(), len(left())) == ("Deleted 1 job.", 1)
+    assert (said(), len(remaining_ids())) == ("Deleted 1 job.", 1)

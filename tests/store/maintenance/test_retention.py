@@ -42,7 +42,7 @@ def prune(*, keep_done=DONE, keep_dead=DEAD, limit=100, now=NOW):
     return retention.prune(keep_done=keep_done, keep_dead=keep_dead, limit=limit, using="default", now=now)
 
 
-def ended(state, ago):
+def finished_job(state, ago):
     """Return a job with one attempt that ended some seconds ago."""
     job = ready_job(state=state, finished_at=now_plus(-ago))
     Attempt.objects.create(
@@ -51,7 +51,7 @@ def ended(state, ago):
     return job
 
 
-def left():
+def remaining_ids():
     return set(Job.objects.values_list("pk", flat=True))
 
 
@@ -73,7 +73,7 @@ def removed_app(*jobs):
 
 
 @pytest.fixture
-def heard():
+def connect_receiver():
     """Return a function that connects a receiver to a signal about jobs until the test ends."""
     with ExitStack() as stack:
 
@@ -88,24 +88,24 @@ def heard():
 def test_age_and_class_decide(state):
     """A job is deleted once it ended longer ago than its class is kept, and not an instant before."""
     keep = DONE if state in (JobState.SUCCEEDED, JobState.CANCELLED) else DEAD
-    ended(state, keep + 0.000001)
-    young = ended(state, keep)
+    finished_job(state, keep + 0.000001)
+    young = finished_job(state, keep)
 
     assert prune() == 1
-    assert left() == {young.pk}
+    assert remaining_ids() == {young.pk}
     assert prune(now=now_plus(0.000001)) == 1
 
 
 def test_a_class_may_be_kept_for_ever():
     """None keeps a class of jobs for ever, and only that one."""
-    done, dead = ended(JobState.SUCCEEDED, 10**6), ended(JobState.DEAD_LETTERED, 10**6)
+    done, dead = finished_job(JobState.SUCCEEDED, 10**6), finished_job(JobState.DEAD_LETTERED, 10**6)
 
     assert prune(keep_done=None, keep_dead=None) == 0
     assert prune(keep_dead=None) == 1
-    assert left() == {dead.pk}
-    ended(JobState.CANCELLED, 10**6)
+    assert remaining_ids() == {dead.pk}
+    finished_job(JobState.CANCELLED, 10**6)
     assert prune(keep_done=None) == 1
-    assert done.pk not in left()
+    assert done.pk not in remaining_ids()
 
 
 def test_what_has_not_ended_stays():
@@ -114,23 +114,23 @@ def test_what_has_not_ended_stays():
     running = claimed_job()
 
     assert prune(now=now_plus(10**8)) == 0
-    assert left() == {waiting.pk, due.pk, running.job_id}
+    assert remaining_ids() == {waiting.pk, due.pk, running.job_id}
 
 
 def test_bounded_oldest_first():
     """A prune deletes so many jobs at most, the oldest of a state before the others."""
-    jobs = [ended(JobState.SUCCEEDED, 200 + seconds) for seconds in (5, 9, 1, 7)]
-    dead = ended(JobState.QUARANTINED, 5000)
+    jobs = [finished_job(JobState.SUCCEEDED, 200 + seconds) for seconds in (5, 9, 1, 7)]
+    dead = finished_job(JobState.QUARANTINED, 5000)
 
     assert prune(limit=3) == 3
-    assert left() == {jobs[2].pk, dead.pk}
+    assert remaining_ids() == {jobs[2].pk, dead.pk}
     assert prune(limit=2) == 2
     assert prune(limit=2) == 0
 
 
 def test_attempts_go_with_exactly_their_jobs():
     """A job's history goes with it, and nobody else's."""
-    old, young = ended(JobState.SUCCEEDED, 101), ended(JobState.SUCCEEDED, 99)
+    old, young = finished_job(JobState.SUCCEEDED, 101), finished_job(JobState.SUCCEEDED, 99)
 
     prune()
 
@@ -139,7 +139,7 @@ def test_attempts_go_with_exactly_their_jobs():
 
 def test_what_hangs_on_a_job_goes_by_its_own_rule():
     """Another app's rows that point at a pruned job are treated as their on_delete says."""
-    old, young = ended(JobState.SUCCEEDED, 101), ended(JobState.SUCCEEDED, 99)
+    old, young = finished_job(JobState.SUCCEEDED, 101), finished_job(JobState.SUCCEEDED, 99)
     of_old, of_young = Export.objects.create(job=old), Export.objects.create(job=young)
 
     assert prune() == 1
@@ -151,7 +151,7 @@ def test_what_hangs_on_a_job_goes_by_its_own_rule():
 
 def test_signals_of_deletion_are_sent():
     """Whoever listens for deleted jobs hears of pruned ones: they go through Django's collector."""
-    ended(JobState.SUCCEEDED, 101)
+    finished_job(JobState.SUCCEEDED, 101)
     heard = []
 
     def listen(instance, **_):
@@ -173,13 +173,13 @@ def test_the_real_clock_prunes():
     Job.objects.filter(pk=young.pk).update(finished_at=young.enqueued_at)
 
     assert prune(now=None) == 1
-    assert left() == {young.pk}
+    assert remaining_ids() == {young.pk}
 
 
 def test_a_few_statements_a_slice(django_assert_max_num_queries):
     """G12: the number of statements grows with the classes, not with the jobs."""
     for _ in range(30):
-        ended(JobState.SUCCEEDED, 101)
+        finished_job(JobState.SUCCEEDED, 101)
 
     with django_assert_max_num_queries(34):
         assert prune() == 30
@@ -188,12 +188,12 @@ def test_a_few_statements_a_slice(django_assert_max_num_queries):
 @committing
 def test_a_locked_job_delays_no_prune():
     """A job whose row somebody has locked waits for the next prune; the others do not."""
-    stuck, free = ended(JobState.SUCCEEDED, 102), ended(JobState.SUCCEEDED, 101)
+    stuck, free = finished_job(JobState.SUCCEEDED, 102), finished_job(JobState.SUCCEEDED, 101)
 
     with rows_locked(stuck):
         assert prune() == 1
 
-    assert free.pk not in left()
+    assert free.pk not in remaining_ids()
     assert prune() == 1
     assert Attempt.objects.count() == 0
 
@@ -214,7 +214,7 @@ def test_silent_workers_are_forgotten():
 
 def test_ids_are_never_used_again():
     """A pruned job's id belongs to no later job."""
-    job = ended(JobState.SUCCEEDED, 101)
+    job = finished_job(JobState.SUCCEEDED, 101)
     prune()
 
     assert new_job().id > job.pk
@@ -222,41 +222,42 @@ def test_ids_are_never_used_again():
 
 def test_a_protected_job_stays_and_the_others_go():
     """A foreign key with PROTECT keeps its job, and stops no prune."""
-    kept, gone = ended(JobState.SUCCEEDED, 102), ended(JobState.SUCCEEDED, 101)
+    kept, gone = finished_job(JobState.SUCCEEDED, 102), finished_job(JobState.SUCCEEDED, 101)
     Invoice.objects.create(job_id=kept.pk)
 
     assert prune() == 1
 
-    assert kept.pk in left()
-    assert gone.pk not in left()
+    assert kept.pk in remaining_ids()
+    assert gone.pk not in remaining_ids()
 
 
 def test_protected_jobs_are_not_even_looked_at(django_assert_max_num_queries):
     """Else each prune would try them one by one, and never come to what is behind them."""
     for age in range(2, 42):
-        Invoice.objects.create(job_id=ended(JobState.SUCCEEDED, 100 + age).pk)
-    gone = ended(JobState.SUCCEEDED, 101)
+        Invoice.objects.create(job_id=finished_job(JobState.SUCCEEDED, 100 + age).pk)
+    gone = finished_job(JobState.SUCCEEDED, 101)
 
     assert count_prunable(keep_done=100.0, keep_dead=None, using="default", now=NOW) == 1
     with django_assert_max_num_queries(34):
         assert prune(limit=2) == 1
-    assert gone.pk not in left()
+    assert gone.pk not in remaining_ids()
 
 
 def test_a_worker_goes_through_protected_jobs_bit_by_bit(monkeypatch):
     """There may be millions, and it claims nothing meanwhile; the next prune goes on from there."""
     monkeypatch.setattr(retention, "PAGE_SIZE", 3)
     oldest, *_ = protecting = [
-        Invoice.objects.create(job_id=ended(JobState.SUCCEEDED, 150 - number // 4).pk) for number in range(12)
+        Invoice.objects.create(job_id=finished_job(JobState.SUCCEEDED, 150 - number // 4).pk)
+        for number in range(12)
     ]
-    gone, past = ended(JobState.SUCCEEDED, 101), {}
+    gone, past = finished_job(JobState.SUCCEEDED, 101), {}
 
     def go_on():
         return retention.prune(keep_done=DONE, keep_dead=None, past=past, looks=2, using="default", now=NOW)
 
     assert [go_on(), go_on()] == [0, 1], "four ended at the same instant, and are one window"
-    assert left() == {invoice.job_id for invoice in protecting}
-    assert gone.pk not in left()
+    assert remaining_ids() == {invoice.job_id for invoice in protecting}
+    assert gone.pk not in remaining_ids()
     oldest.delete()
     assert go_on() == 1, "behind the last one it begins anew"
 
@@ -265,7 +266,7 @@ def test_a_worker_goes_through_protected_jobs_bit_by_bit(monkeypatch):
 def test_a_prune_does_not_wait_for_rows_of_other_apps():
     """Their transaction may wait for what the prune has locked: the database would end one of the two."""
     needs_row_locks()
-    stuck, free = ended(JobState.SUCCEEDED, 102), ended(JobState.SUCCEEDED, 101)
+    stuck, free = finished_job(JobState.SUCCEEDED, 102), finished_job(JobState.SUCCEEDED, 101)
     Export.objects.create(job=stuck)
 
     with second_connection() as other, transaction.atomic(using=other):
@@ -273,8 +274,8 @@ def test_a_prune_does_not_wait_for_rows_of_other_apps():
         with transaction.atomic(), limit_lock_wait(5, using="default"):  # or it might wait for ever
             assert prune() == 1
 
-    assert left() == {stuck.pk}
-    assert free.pk not in left()
+    assert remaining_ids() == {stuck.pk}
+    assert free.pk not in remaining_ids()
     assert prune() == 1
 
 
@@ -283,7 +284,7 @@ def test_a_prune_ends_where_much_is_locked(monkeypatch):
     """As by a new index on the table of another app: its worker claims and settles nothing meanwhile."""
     needs_row_locks()
     for _ in range(5):
-        Export.objects.create(job=ended(JobState.SUCCEEDED, 101))
+        Export.objects.create(job=finished_job(JobState.SUCCEEDED, 101))
     tries, delete = [], retention._delete_locked_jobs
     monkeypatch.setattr(
         retention, "_delete_locked_jobs", lambda *given: tries.append(given) or delete(*given)
@@ -313,16 +314,16 @@ def lose_deadlocks(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
 @pytest.mark.parametrize(("times", "deleted"), [(1, 8), (retention.MAX_LOCK_TIMEOUTS, 0)])
 def test_a_lost_deadlock_counts_as_a_lock_time_out(monkeypatch, times, deleted):
     for _ in range(8):
-        ended(JobState.SUCCEEDED, 101)
+        finished_job(JobState.SUCCEEDED, 101)
     lose_deadlocks(monkeypatch, times)
 
     assert prune() == deleted
-    assert len(left()) == Attempt.objects.count() == 8 - deleted
+    assert len(remaining_ids()) == Attempt.objects.count() == 8 - deleted
 
 
 @committing
 def test_a_caller_whose_transaction_has_lost_a_deadlock_is_told(monkeypatch):
-    ended(JobState.SUCCEEDED, 101)
+    finished_job(JobState.SUCCEEDED, 101)
     lose_deadlocks(monkeypatch, 1)
 
     with pytest.raises(OperationalError, match="Deadlock"), transaction.atomic():
@@ -333,10 +334,10 @@ def test_a_caller_whose_transaction_has_lost_a_deadlock_is_told(monkeypatch):
 def test_a_foreign_key_that_django_does_not_know_keeps_its_job_alone(monkeypatch):
     """The table of an app that was removed, or that is not installed where the worker runs."""
     monkeypatch.setattr(retention, "RETRY_BATCH_SIZE", 3)
-    jobs = [ended(JobState.SUCCEEDED, 110 - number) for number in range(8)]
+    jobs = [finished_job(JobState.SUCCEEDED, 110 - number) for number in range(8)]
     with removed_app(jobs[4]):
         assert prune() == 7
-    assert left() == {jobs[4].pk}
+    assert remaining_ids() == {jobs[4].pk}
     assert Attempt.objects.get().job_id == jobs[4].pk
 
 
@@ -344,7 +345,7 @@ def test_a_foreign_key_that_django_does_not_know_keeps_its_job_alone(monkeypatch
 def test_a_worker_goes_bit_by_bit_through_jobs_that_such_a_key_holds(monkeypatch):
     """It tries each by itself, and claims and settles nothing meanwhile."""
     monkeypatch.setattr(retention, "MAX_REFUSALS", 3, raising=False)
-    jobs = [ended(JobState.SUCCEEDED, 110 - number) for number in range(5)]
+    jobs = [finished_job(JobState.SUCCEEDED, 110 - number) for number in range(5)]
     tries, delete = [], retention._delete_locked_jobs
     monkeypatch.setattr(
         retention, "_delete_locked_jobs", lambda *given: tries.append(given) or delete(*given)
@@ -363,34 +364,34 @@ def test_a_worker_goes_bit_by_bit_through_jobs_that_such_a_key_holds(monkeypatch
         assert go_on() == (0, 3), "behind the last one it begins anew"
 
 
-def test_what_one_job_in_the_way_leaves_of_a_slice_goes_as_well(monkeypatch, heard):
+def test_what_one_job_in_the_way_leaves_of_a_slice_goes_as_well(monkeypatch, connect_receiver):
     """The next prune looks behind this window, and comes back to it after all others."""
     monkeypatch.setattr(retention, "PAGE_SIZE", 6)
-    jobs = [ended(JobState.SUCCEEDED, 120 - number) for number in range(8)]
+    jobs = [finished_job(JobState.SUCCEEDED, 120 - number) for number in range(8)]
     kept = jobs[1]
 
     def refuse(instance, **_):
         if instance == kept:
             raise RestrictedError("another row keeps it", {kept})
 
-    heard(pre_delete, refuse)
+    connect_receiver(pre_delete, refuse)
 
     assert prune(limit=4) == 4
-    assert left() == {kept.pk, *(job.pk for job in jobs[5:])}
+    assert remaining_ids() == {kept.pk, *(job.pk for job in jobs[5:])}
 
 
-def test_a_worker_does_not_try_each_of_many_jobs_that_others_keep(monkeypatch, heard):
+def test_a_worker_does_not_try_each_of_many_jobs_that_others_keep(monkeypatch, connect_receiver):
     """RESTRICT is found out by trying, and it claims and settles nothing meanwhile."""
     monkeypatch.setattr(retention, "MAX_REFUSALS", 3)
     for _ in range(5):
-        ended(JobState.SUCCEEDED, 101)
+        finished_job(JobState.SUCCEEDED, 101)
     tried = []
 
     def refuse(instance, **_):
         tried.append(instance)
         raise RestrictedError("another row keeps it", {instance})
 
-    heard(pre_delete, refuse)
+    connect_receiver(pre_delete, refuse)
 
     assert retention.prune(keep_done=DONE, keep_dead=None, looks=9, using="default", now=NOW) == 0
     assert len(tried) == 3

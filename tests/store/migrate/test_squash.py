@@ -54,12 +54,12 @@ def schema():
     return found
 
 
-def recorded():
+def recorded_migrations():
     rows = MigrationRecorder(connections[OLD_ALIAS]).migration_qs.filter(app=APP)
     return sorted(rows.values_list("name", flat=True))
 
 
-def applied(printed):
+def applied_migrations(printed):
     return re.findall(rf"Applying {APP}\.(\w+)", printed)
 
 
@@ -86,15 +86,15 @@ def project(settings, tmp_path, monkeypatch):
 
 def test_both_ways_make_one_schema():
     with database_at("0001"):
-        assert applied(migrate()) == MIGRATION_NAMES[1:]
+        assert applied_migrations(migrate()) == MIGRATION_NAMES[1:]
         one_by_one = schema()
         # An earlier release knows only the old names, and wants each of them.
-        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
+        assert recorded_migrations() == [*MIGRATION_NAMES, SQUASHED]
     with database_at("zero"):
-        assert applied(migrate()) == [SQUASHED, *MIGRATION_NAMES[30:]]
+        assert applied_migrations(migrate()) == [SQUASHED, *MIGRATION_NAMES[30:]]
 
         assert schema() == one_by_one
-        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
+        assert recorded_migrations() == [*MIGRATION_NAMES, SQUASHED]
 
     jobs = " ".join(one_by_one["django_backwave_job"])
     assert "backwave_unfinished_key" in jobs
@@ -130,7 +130,7 @@ def test_a_new_database_goes_back_to_each_release_and_forth_again():
         assert schema() == newest
 
         assert f"Unapplying {APP}.{SQUASHED}" in migrate("zero")
-        assert (schema(), recorded()) == ({}, [])
+        assert (schema(), recorded_migrations()) == ({}, [])
 
 
 @pytest.mark.only_on("sqlite")
@@ -160,10 +160,10 @@ def test_a_projects_migration_may_depend_on_an_old_name(project, dependency, sta
     project(dependency)
     with database_at(start):
         call_command("migrate", "app", database=OLD_ALIAS, verbosity=0, skip_checks=True)
-        assert (SQUASHED in recorded()) == (start == "zero")
+        assert (SQUASHED in recorded_migrations()) == (start == "zero")
         migrate()
 
-        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
+        assert recorded_migrations() == [*MIGRATION_NAMES, SQUASHED]
 
 
 @pytest.mark.only_on("sqlite")
@@ -176,8 +176,8 @@ def test_a_projects_migration_may_run_between_two_replaced_ones(project):
 
         assert re.search(r"0009_\w+\.\.\. OK\s+Applying app.0001_initial... OK\s+Applying \S+0010_", output)
         assert schema() == whole
-        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
-        assert applied(migrate()) == []
+        assert recorded_migrations() == [*MIGRATION_NAMES, SQUASHED]
+        assert applied_migrations(migrate()) == []
 
 
 @pytest.mark.only_on("sqlite")
@@ -187,7 +187,7 @@ def test_going_back_takes_along_a_migration_that_a_project_makes_today(project):
         call_command("migrate", "app", database=OLD_ALIAS, verbosity=0, skip_checks=True)
 
         assert "Unapplying app.0001_initial" in migrate("0024")
-        assert applied(migrate()) == MIGRATION_NAMES[24:]
+        assert applied_migrations(migrate()) == MIGRATION_NAMES[24:]
 
 
 def interrupted(after):
@@ -222,7 +222,7 @@ def test_an_interrupted_installation_goes_on(statement):
         migrate()
 
         assert schema() == whole
-        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
+        assert recorded_migrations() == [*MIGRATION_NAMES, SQUASHED]
 
 
 @pytest.mark.only_on("mysql")
@@ -261,4 +261,4 @@ def test_tables_with_other_columns_do_not_pass_for_an_interrupted_installation()
 
         with pytest.raises(DatabaseError, match="already exists"):
             migrate()
-        assert recorded() == []
+        assert recorded_migrations() == []

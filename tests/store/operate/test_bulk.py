@@ -27,7 +27,7 @@ def small(monkeypatch):
     monkeypatch.setattr(bulk, "PAGE_SIZE", 5)
 
 
-def steps(step, where, **options):
+def run_all_slices(step, where, **options):
     """Go to the end; return what each step did."""
     made, before = [], None
     while True:
@@ -39,7 +39,7 @@ def steps(step, where, **options):
         assert len(made) < 99, "it does not end"
 
 
-def fill(count, **options):
+def insert_jobs(count, **options):
     jobs = [new_job(**options) for _ in range(count)]
     insert_many(jobs, using="default", now=NOW)
     return [job.id for job in jobs]
@@ -47,13 +47,13 @@ def fill(count, **options):
 
 @pytest.mark.usefixtures("small")
 def test_every_job_that_matches_is_cancelled_from_the_newest_on_and_no_other():
-    pending = fill(4, queue="mail")
-    others = fill(9, queue="other")
+    pending = insert_jobs(4, queue="mail")
+    others = insert_jobs(9, queue="other")
     running = claimed_job(queue="mail-2")
     Job.objects.filter(pk=running.job_id).update(queue="mail")
     done = ready_job(queue="mail", state=JobState.SUCCEEDED)
 
-    made = steps(bulk.cancel_batch, MAIL, actor="7 anna")
+    made = run_all_slices(bulk.cancel_batch, MAIL, actor="7 anna")
 
     assert [job_id for results in made for job_id in results] == [
         running.job_id, *(sorted(pending[2:])), *sorted(pending[:2])
@@ -71,30 +71,30 @@ def test_requeue_sends_back_what_may_be_and_meets_each_job_once():
     dead = [ready_job(queue="mail", state=JobState.DEAD_LETTERED, failures=3).pk for _ in range(5)]
     ready_job(queue="mail", state=JobState.SUCCEEDED)
 
-    made = steps(bulk.requeue_batch, MAIL, reset_failures=False)
+    made = run_all_slices(bulk.requeue_batch, MAIL, reset_failures=False)
 
     assert [result for results in made for result in results.values()] == [RequeueResult.REQUEUED] * 5
     assert set(Job.objects.filter(pk__in=dead).values_list("state", "failures")) == {(JobState.READY, 3)}
-    steps(bulk.cancel_batch, MAIL)
-    steps(bulk.requeue_batch, MAIL)
+    run_all_slices(bulk.cancel_batch, MAIL)
+    run_all_slices(bulk.requeue_batch, MAIL)
     assert set(Job.objects.filter(pk__in=dead).values_list("state", "failures")) == {(JobState.READY, 0)}
 
 
 def test_a_slice_is_a_thousand_jobs_in_one_transaction():
-    fill(2300, queue="mail")
+    insert_jobs(2300, queue="mail")
 
     first = bulk.cancel_batch(MAIL, using="default", actor="7 anna")
     assert len(first.results) == 1000
     assert Job.objects.filter(state=JobState.CANCELLED).count() == Action.objects.count() == 1000
-    assert [len(results) for results in steps(bulk.cancel_batch, MAIL)] == [1000, 300]
+    assert [len(results) for results in run_all_slices(bulk.cancel_batch, MAIL)] == [1000, 300]
     assert not Job.objects.filter(state=JobState.READY).exists()
 
 
 @pytest.mark.usefixtures("small")
 def test_what_is_enqueued_meanwhile_is_left_alone():
-    fill(3, queue="mail")
+    insert_jobs(3, queue="mail")
     first = bulk.cancel_batch(MAIL, using="default")
-    late = fill(3, queue="mail")
+    late = insert_jobs(3, queue="mail")
 
     second = bulk.cancel_batch(MAIL, before=first.before, using="default")
 
@@ -104,17 +104,17 @@ def test_what_is_enqueued_meanwhile_is_left_alone():
 
 @pytest.mark.usefixtures("small")
 def test_whoever_is_interrupted_begins_anew():
-    fill(7, queue="mail")
+    insert_jobs(7, queue="mail")
     bulk.cancel_batch(MAIL, using="default")
 
-    steps(bulk.cancel_batch, MAIL)
+    run_all_slices(bulk.cancel_batch, MAIL)
 
     assert Job.objects.filter(state=JobState.CANCELLED).count() == 7
 
 
 def test_the_filter_is_checked_again_under_the_locks(monkeypatch):
     """Between the look and the lock an operator has moved one of the jobs to another queue."""
-    moved, stays = fill(2, queue="mail")
+    moved, stays = insert_jobs(2, queue="mail")
     cancel = actions.cancel
 
     def late(job_ids, **options):
@@ -131,7 +131,7 @@ def test_the_filter_is_checked_again_under_the_locks(monkeypatch):
 
 def test_a_state_is_checked_again_too(monkeypatch):
     """Who asks for what is ready does not stop what has begun to run since."""
-    [job_id] = fill(1, queue="mail")
+    [job_id] = insert_jobs(1, queue="mail")
     cancel = actions.cancel
 
     def late(job_ids, **options):
@@ -150,7 +150,7 @@ def test_a_state_is_checked_again_too(monkeypatch):
 def test_a_slice_that_fails_has_done_nothing():
     from django_backwave.store.database import failpoint
 
-    fill(3, queue="mail")
+    insert_jobs(3, queue="mail")
     before = snapshot_tables()
 
     def fail():
@@ -168,8 +168,8 @@ def test_a_slice_that_fails_has_done_nothing():
 
 
 def test_counting_ends_at_its_bounds(monkeypatch):
-    fill(12, queue="mail")
-    fill(3, queue="other")
+    insert_jobs(12, queue="mail")
+    insert_jobs(3, queue="other")
 
     def count(where):
         counted = bulk.count(where, using="default")
@@ -188,14 +188,14 @@ def test_counting_ends_at_its_bounds(monkeypatch):
 
 @pytest.mark.usefixtures("small")
 def test_nothing_matches():
-    assert steps(bulk.cancel_batch, MAIL) == [{}]
-    fill(12, queue="other")
-    assert steps(bulk.cancel_batch, MAIL) == [{}, {}, {}]
+    assert run_all_slices(bulk.cancel_batch, MAIL) == [{}]
+    insert_jobs(12, queue="other")
+    assert run_all_slices(bulk.cancel_batch, MAIL) == [{}, {}, {}]
 
 
 @committing
 def test_each_step_is_one_transaction_also_for_who_has_none():
-    fill(3, queue="mail")
+    insert_jobs(3, queue="mail")
     with transaction.atomic():
         bulk.cancel_batch(MAIL, using="default")
         transaction.set_rollback(True)

@@ -39,11 +39,11 @@ ENQUEUED, NO_KEY, BUSY, TAKEN, _ = RunAgainResult
 ROUNDS = 20
 
 
-def again(*jobs, now=NOW, using="default", **options):
+def run_jobs_again(*jobs, now=NOW, using="default", **options):
     return run_again([job.pk for job in jobs], using=using, now=now, **options)
 
 
-def everything():
+def snapshot_database():
     return [
         *snapshot_tables(),
         *(list(model.objects.order_by("pk").values()) for model in (Key, Tag, Action)),
@@ -68,7 +68,7 @@ def test_settled_work_has_its_next_generation(state):
     )
     before = job_row(old)
 
-    said = again(old, now=now_plus(60))
+    said = run_jobs_again(old, now=now_plus(60))
 
     [new] = Job.objects.exclude(pk=old.pk)
     assert said == {old.pk: RunAgain(ENQUEUED, new.pk, 2)}
@@ -89,7 +89,7 @@ def test_the_payload_is_copied_to_the_letter():
     text = '{"args": [ 1e22, 0.10, "\\u00e9/\\/" ],"kwargs":{"z":1,"a":2}}'
     old = newest_generation(payload=text)
 
-    again(old)
+    run_jobs_again(old)
 
     [taken, *_] = claim("default", 9, worker=WORKER, lease=LEASE, using="default", now=NOW)
     assert taken.payload == text
@@ -99,7 +99,7 @@ def test_the_payload_is_copied_to_the_letter():
 def test_it_is_recorded_for_both_jobs():
     old = newest_generation()
 
-    [said] = again(old, actor="7 anna").values()
+    [said] = run_jobs_again(old, actor="7 anna").values()
 
     assert list(Action.objects.order_by("pk").values_list("verb", "actor", "job_id", "result")) == [
         ("run_again", "7 anna", old.pk, f"generation 2, job {said.job_id}"),
@@ -108,34 +108,36 @@ def test_it_is_recorded_for_both_jobs():
 
 
 def test_without_an_actor_nothing_is_recorded():
-    again(newest_generation())
+    run_jobs_again(newest_generation())
 
     assert Action.objects.count() == 0
 
 
 def test_a_job_without_a_key_is_refused():
     job = ready_job(state=JobState.SUCCEEDED)
-    before = everything()
+    before = snapshot_database()
 
-    assert again(job, actor="7 anna") == {job.pk: RunAgain(NO_KEY)}
-    assert everything() == before
+    assert run_jobs_again(job, actor="7 anna") == {job.pk: RunAgain(NO_KEY)}
+    assert snapshot_database() == before
 
 
 @pytest.mark.parametrize("state", [state for state in JobState if state not in TERMINAL and state != 2])
 def test_an_unfinished_generation_is_named(state):
     old = newest_generation()
     newer = newest_generation(state=state)
-    before = everything()
+    before = snapshot_database()
 
-    assert again(old, newer, actor="7 anna") == dict.fromkeys([old.pk, newer.pk], RunAgain(BUSY, newer.pk, 2))
-    assert everything() == before
+    assert run_jobs_again(old, newer, actor="7 anna") == dict.fromkeys(
+        [old.pk, newer.pk], RunAgain(BUSY, newer.pk, 2)
+    )
+    assert snapshot_database() == before
 
 
 def test_a_running_generation_is_named():
     job = newest_generation(state=JobState.READY)
     claim("default", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
 
-    assert again(job) == {job.pk: RunAgain(BUSY, job.pk, 1)}
+    assert run_jobs_again(job) == {job.pk: RunAgain(BUSY, job.pk, 1)}
 
 
 def test_an_older_generation_that_was_requeued_is_in_the_way():
@@ -143,12 +145,12 @@ def test_an_older_generation_that_was_requeued_is_in_the_way():
     newer = newest_generation()
     assert actions.requeue([old.pk], using="default", now=NOW) == {old.pk: RequeueResult.REQUEUED}
 
-    assert again(newer) == {newer.pk: RunAgain(BUSY, old.pk, 1)}
+    assert run_jobs_again(newer) == {newer.pk: RunAgain(BUSY, old.pk, 1)}
 
 
 def test_what_was_run_again_holds_back_a_requeue():
     old = newest_generation(state=JobState.DEAD_LETTERED)
-    again(old)
+    run_jobs_again(old)
 
     assert actions.requeue([old.pk], using="default", now=NOW) == {old.pk: RequeueResult.KEY_BUSY}
 
@@ -160,7 +162,7 @@ def test_several_generations_at_once_are_one_more_run_of_the_newest():
     )
     other = newest_generation("receipt:8")
 
-    said = again(first, second, other, ready_job(), actor="7 anna")
+    said = run_jobs_again(first, second, other, ready_job(), actor="7 anna")
 
     new = said[second.pk]
     assert (new.result, new.generation) == (ENQUEUED, 3)
@@ -173,7 +175,7 @@ def test_several_generations_at_once_are_one_more_run_of_the_newest():
 def test_the_same_key_in_two_queues_is_two_pieces_of_work():
     here, there = newest_generation(queue="here"), newest_generation(queue="there", state=JobState.READY)
 
-    said = again(here, there)
+    said = run_jobs_again(here, there)
 
     assert [said[job.pk].result for job in (here, there)] == [ENQUEUED, BUSY]
 
@@ -181,7 +183,7 @@ def test_the_same_key_in_two_queues_is_two_pieces_of_work():
 def test_keys_compare_byte_for_byte():
     lower, upper = newest_generation("order:a"), newest_generation("order:A", state=JobState.READY)
 
-    said = again(lower, upper)
+    said = run_jobs_again(lower, upper)
 
     assert [said[job.pk].result for job in (lower, upper)] == [ENQUEUED, BUSY]
 
@@ -194,13 +196,13 @@ def test_what_does_not_exist_is_left_out():
 def test_a_key_of_another_name_by_now():
     old = newest_generation(window=Window.UNFINISHED, how=OnConflict.RETURN)
     other = newest_generation(window=Window.UNFINISHED, how=OnConflict.RETURN, name="shop.other")
-    before = everything()
+    before = snapshot_database()
 
-    assert again(old) == {old.pk: RunAgain(TAKEN, other.pk, 2)}
-    assert everything() == before
+    assert run_jobs_again(old) == {old.pk: RunAgain(TAKEN, other.pk, 2)}
+    assert snapshot_database() == before
 
     renamed = frozenset({"shop.send_receipt", "shop.other"})
-    [said] = again(old, names=lambda _name: renamed).values()
+    [said] = run_jobs_again(old, names=lambda _name: renamed).values()
     assert (said.result, said.generation) == (ENQUEUED, 3)
 
 
@@ -216,7 +218,7 @@ def test_a_key_of_another_name_by_now():
 def test_the_key_is_remembered_as_long_as_before(window, until):
     job = newest_generation(window=window)
 
-    assert again(job, now=now_plus(1000))[job.pk].result is ENQUEUED
+    assert run_jobs_again(job, now=now_plus(1000))[job.pk].result is ENQUEUED
 
     assert Key.objects.get().forget_at == until
 
@@ -224,7 +226,7 @@ def test_the_key_is_remembered_as_long_as_before(window, until):
 def test_an_unfinished_generation_is_in_the_way_after_its_window_too():
     job = newest_generation(window=60.0, state=JobState.READY)
 
-    assert again(job, now=now_plus(3600)) == {job.pk: RunAgain(BUSY, job.pk, 1)}
+    assert run_jobs_again(job, now=now_plus(3600)) == {job.pk: RunAgain(BUSY, job.pk, 1)}
 
 
 def test_the_newest_may_have_been_pruned():
@@ -233,7 +235,7 @@ def test_the_newest_may_have_been_pruned():
     existing_jobs.record_final_states([newest.pk], using="default")
     newest.delete()
 
-    [said] = again(old).values()
+    [said] = run_jobs_again(old).values()
 
     assert (said.result, said.generation) == (ENQUEUED, 3)
     assert Key.objects.get().settled_as is None
@@ -241,13 +243,13 @@ def test_the_newest_may_have_been_pruned():
 
 def test_the_callers_transaction_decides():
     old = newest_generation()
-    before = everything()
+    before = snapshot_database()
 
     with pytest.raises(RuntimeError), transaction.atomic():
-        assert again(old, actor="7 anna")[old.pk].result is ENQUEUED
+        assert run_jobs_again(old, actor="7 anna")[old.pk].result is ENQUEUED
         raise RuntimeError
 
-    assert everything() == before
+    assert snapshot_database() == before
 
 
 def test_the_door_for_code():
@@ -266,7 +268,7 @@ def test_the_number_of_statements_does_not_grow(django_assert_max_num_queries):
     jobs = [newest_generation(f"receipt:{n}", tags=(("", "vip"),)) for n in range(20)]
 
     with django_assert_max_num_queries(25):
-        said = again(*jobs, actor="7 anna")
+        said = run_jobs_again(*jobs, actor="7 anna")
 
     assert {each.result for each in said.values()} == {ENQUEUED}
 
@@ -291,7 +293,9 @@ def test_two_operators_at_once_make_one_generation():
 def test_many_keys_in_any_order_are_no_deadlock():
     jobs = [newest_generation(f"k:{n}", now=None) for n in range(10)]
 
-    said = run_concurrently(lambda: again(*jobs, now=None), lambda: again(*reversed(jobs), now=None))
+    said = run_concurrently(
+        lambda: run_jobs_again(*jobs, now=None), lambda: run_jobs_again(*reversed(jobs), now=None)
+    )
 
     for job in jobs:
         assert {each[job.pk].result for each in said} == {ENQUEUED, BUSY}
@@ -308,7 +312,7 @@ def test_an_enqueue_and_an_operator_make_one_generation():
         )
         return keys.enqueue([job], using="default")[0].job_id
 
-    one, other = run_concurrently(enqueue, lambda: again(old, now=None)[old.pk].job_id)
+    one, other = run_concurrently(enqueue, lambda: run_jobs_again(old, now=None)[old.pk].job_id)
 
     assert one == other
     assert Job.objects.count() == 2
@@ -321,7 +325,7 @@ def test_a_requeue_and_an_operator_leave_one_unfinished():
     requeued, run = race_in_rounds(
         ROUNDS,
         lambda n: actions.requeue([olds[n].pk], using="default")[olds[n].pk],
-        lambda n: again(olds[n], now=None)[olds[n].pk].result,
+        lambda n: run_jobs_again(olds[n], now=None)[olds[n].pk].result,
     )
 
     assert set(zip(requeued, run, strict=True)) <= {
@@ -338,7 +342,7 @@ def test_it_waits_for_an_enqueue_that_is_still_open():
     def begin(alias):
         newest_generation(state=JobState.READY, now=None, using=alias)
 
-    said = run_behind_transaction(begin, lambda: again(old, now=None))
+    said = run_behind_transaction(begin, lambda: run_jobs_again(old, now=None))
 
     newer = Job.objects.get(generation=2)
     assert said == {old.pk: RunAgain(BUSY, newer.pk, 2)}
@@ -350,7 +354,7 @@ def test_nobody_sees_it_before_the_commit():
 
     with second_connection() as other:
         with transaction.atomic():
-            said = again(old, now=None)[old.pk]
+            said = run_jobs_again(old, now=None)[old.pk]
             assert Job.objects.using(other).count() == 1
         assert Job.objects.using(other).filter(pk=said.job_id).exists()
 
@@ -358,11 +362,11 @@ def test_nobody_sees_it_before_the_commit():
 @committing
 def test_a_worker_takes_what_was_run_again():
     old = newest_generation(now=None)
-    said = again(old, now=None)[old.pk]
+    said = run_jobs_again(old, now=None)[old.pk]
 
     [taken] = claim("default", 9, worker=WORKER, lease=LEASE, using="default")
     settle_reports(make_report(taken), now=None)
 
     assert taken.job_id == said.job_id
     assert job_row(taken).state == JobState.SUCCEEDED
-    assert again(job_row(taken), now=None)[taken.job_id].generation == 3
+    assert run_jobs_again(job_row(taken), now=None)[taken.job_id].generation == 3

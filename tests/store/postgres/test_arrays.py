@@ -28,7 +28,7 @@ HOSTILE = [
 storable = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]))
 
 
-def through(text: str, kind: str) -> list:
+def parsed_by_postgres(text: str, kind: str) -> list:
     """Return the elements of an array as PostgreSQL reads it from its text."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -42,11 +42,11 @@ def through(text: str, kind: str) -> list:
 class TestRoundTrip:
     @pytest.mark.parametrize("kind", ["text", "varchar"])
     def test_hostile_texts(self, kind):
-        assert through(arrays.strings([*HOSTILE, None, "last"]), kind) == [*HOSTILE, None, "last"]
+        assert parsed_by_postgres(arrays.strings([*HOSTILE, None, "last"]), kind) == [*HOSTILE, None, "last"]
 
     @pytest.mark.parametrize("value", HOSTILE[:-1], ids=ascii)
     def test_each_hostile_text_by_itself(self, value):
-        assert through(arrays.strings([value]), "text") == [value]
+        assert parsed_by_postgres(arrays.strings([value]), "text") == [value]
 
     @pytest.mark.parametrize(
         "write", [arrays.strings, arrays.numbers, arrays.booleans, arrays.timestamps, arrays.uuids]
@@ -59,7 +59,7 @@ class TestRoundTrip:
             "timestamps": "timestamptz",
             "uuids": "uuid",
         }
-        assert through(write([]), kind[write.__name__]) == []
+        assert parsed_by_postgres(write([]), kind[write.__name__]) == []
 
     def test_nothing_but_null(self):
         for write, kind in (
@@ -67,11 +67,11 @@ class TestRoundTrip:
             (arrays.numbers, "float8"),
             (arrays.timestamps, "timestamptz"),
         ):
-            assert through(write([None]), kind) == [None]
+            assert parsed_by_postgres(write([None]), kind) == [None]
 
     def test_numbers(self):
         exact = [0, -1, 2**31 - 1, None, -(2**31)]
-        assert through(arrays.numbers(exact), "int") == exact
+        assert parsed_by_postgres(arrays.numbers(exact), "int") == exact
 
     def test_floats_to_the_last_bit(self):
         values = [
@@ -86,11 +86,11 @@ class TestRoundTrip:
             math.inf,
             -math.inf,
         ]
-        back = through(arrays.numbers(values), "float8")
+        back = parsed_by_postgres(arrays.numbers(values), "float8")
         assert [each.hex() for each in back] == [each.hex() for each in values]
 
     def test_flags(self):
-        assert through(arrays.booleans([True, False, True]), "bool") == [True, False, True]
+        assert parsed_by_postgres(arrays.booleans([True, False, True]), "bool") == [True, False, True]
 
     def test_instants_to_the_microsecond_from_any_zone(self):
         instants = [
@@ -102,11 +102,11 @@ class TestRoundTrip:
             datetime(9999, 12, 31, 23, 59, 59, 999_999, tzinfo=UTC),
             datetime(1, 1, 2, tzinfo=UTC),
         ]
-        assert through(arrays.timestamps(instants), "timestamptz") == instants
+        assert parsed_by_postgres(arrays.timestamps(instants), "timestamptz") == instants
 
     def test_uuids(self):
         ids = [UUID(int=0), UUID(int=1), UUID(int=2**128 - 1), *(new_id() for _ in range(9))]
-        assert through(arrays.uuids(ids), "uuid") == ids
+        assert parsed_by_postgres(arrays.uuids(ids), "uuid") == ids
 
 
 @on_postgres
@@ -116,12 +116,12 @@ class TestAnything(TestCase):
     @few
     @given(st.lists(st.none() | storable))
     def test_texts(self, values):
-        assert through(arrays.strings(values), "text") == values
+        assert parsed_by_postgres(arrays.strings(values), "text") == values
 
     @few
     @given(st.lists(st.none() | st.floats(allow_nan=False)))
     def test_floats(self, values):
-        back = through(arrays.numbers(values), "float8")
+        back = parsed_by_postgres(arrays.numbers(values), "float8")
         assert [each and each.hex() for each in back] == [each and each.hex() for each in values]
 
 

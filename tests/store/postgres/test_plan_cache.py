@@ -32,20 +32,20 @@ from tests.support.query_plans import JOB_TABLE, assert_indexed, buffers_read
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres"), pytest.mark.rest]
 
 
-def owned(alias, **options):
+def as_worker_connection(alias, **options):
     connections[alias].settings_dict["OPTIONS"] = {**connections[alias].settings_dict["OPTIONS"], **options}
     configure_worker_connection(alias, lease=60)
     return alias
 
 
 @pytest.fixture
-def own():
+def poller_alias():
     """Give an alias to which this thread has a connection as the poller has one."""
     with second_connection() as alias:
-        yield owned(alias)
+        yield as_worker_connection(alias)
 
 
-def turn(using, *jobs, **options):
+def settle_then_claim(using, *jobs, **options):
     """Settle these jobs, and claim the next."""
     order = ClaimRequest("default", 10, 10, 60.0, **options)
     reports = [make_report(job) for job in jobs]
@@ -56,7 +56,7 @@ def turn(using, *jobs, **options):
     return taken.jobs
 
 
-def work(using, times=1):
+def run_hot_statements(using, times=1):
     """Do all that is done over and over again, with one job each time."""
     for _ in range(times):
         ready_job(now=None, queue="default")
@@ -64,64 +64,64 @@ def work(using, times=1):
         [job] = store_claim(ClaimRequest("default", 10, 10, 60.0), worker=WORKER, using=using).jobs
         keys = {job.key: None}
         assert renew(keys, worker=WORKER, lease=60, using=using) == {job.key: Renewal.RENEWED}
-        assert turn(using, job) == []
+        assert settle_then_claim(using, job) == []
 
 
 def test_a_project_that_sends_parameters_apart_has_its_own_way_only():
     """EXECUTE takes none, so the worker's connections bind them as Django does by default."""
     with second_connection() as alias:
-        work(owned(alias, server_side_binding=True), times=2)
+        run_hot_statements(as_worker_connection(alias, server_side_binding=True), times=2)
 
         assert len(prepared_statements(alias)) == 5
 
 
 def test_cursors_that_send_parameters_apart_keep_no_plans():
     with second_connection() as alias:
-        work(owned(alias, cursor_factory=psycopg.Cursor), times=2)
+        run_hot_statements(as_worker_connection(alias, cursor_factory=psycopg.Cursor), times=2)
 
         assert prepared_statements(alias) == {}
 
 
-def test_each_statement_is_planned_once(own):
-    work(own, times=3)
+def test_each_statement_is_planned_once(poller_alias):
+    run_hot_statements(poller_alias, times=3)
 
-    assert sorted(name.rpartition("_")[0] for name in prepared_statements(own)) == [
+    assert sorted(name.rpartition("_")[0] for name in prepared_statements(poller_alias)) == [
         "backwave_claim",
         "backwave_renew",
         "backwave_scan",
         "backwave_scan",
         "backwave_settle_and_claim",
     ]
-    assert set(prepared_statements(own).values()) == {3}
+    assert set(prepared_statements(poller_alias).values()) == {3}
 
 
 def test_a_connection_of_the_project_keeps_none():
-    work("default", times=3)
+    run_hot_statements("default", times=3)
 
     assert prepared_statements("default") == {}
 
 
-def test_in_a_transaction_only_the_first_statement_has_one(own):
-    with transaction.atomic(using=own):
-        scan(None, using=own)
-        scan(None, using=own)
+def test_in_a_transaction_only_the_first_statement_has_one(poller_alias):
+    with transaction.atomic(using=poller_alias):
+        scan(None, using=poller_alias)
+        scan(None, using=poller_alias)
 
-    assert list(prepared_statements(own).values()) == [1]
-
-
-def test_a_new_connection_begins_anew(own):
-    work(own)
-    before = prepared_statements(own)
-    connections[own].close()
-    assert prepared_statements(own) == {}
-
-    work(own)
-
-    assert prepared_statements(own) == before
+    assert list(prepared_statements(poller_alias).values()) == [1]
 
 
-def forget(own):
-    with connections[own].cursor() as cursor:
+def test_a_new_connection_begins_anew(poller_alias):
+    run_hot_statements(poller_alias)
+    before = prepared_statements(poller_alias)
+    connections[poller_alias].close()
+    assert prepared_statements(poller_alias) == {}
+
+    run_hot_statements(poller_alias)
+
+    assert prepared_statements(poller_alias) == before
+
+
+def forget(poller_alias):
+    with connections[poller_alias].cursor() as cursor:
         cursor.execute("DEALLOCATE ALL")
 
 
@@ -139,59 +139,59 @@ def alter(_, length=NAME_LENGTH + 1):
 
 
 @pytest.mark.parametrize("happens", [forget, take_names, alter])
-def test_what_it_cannot_rely_on_it_does_without(own, happens, request):
+def test_what_it_cannot_rely_on_it_does_without(poller_alias, happens, request):
     """A pooler gives transactions other sessions; a migration changes what a statement returns."""
-    work(own)
-    happens(own)
+    run_hot_statements(poller_alias)
+    happens(poller_alias)
     if happens is alter:
-        request.addfinalizer(lambda: alter(own, NAME_LENGTH))
-    before = prepared_statements(own)
+        request.addfinalizer(lambda: alter(poller_alias, NAME_LENGTH))
+    before = prepared_statements(poller_alias)
 
-    work(own, times=2)
+    run_hot_statements(poller_alias, times=2)
 
-    assert set(prepared_statements(own)) == set(before)
-    assert [used for name, used in prepared_statements(own).items() if "claim" in name] == [
+    assert set(prepared_statements(poller_alias)) == set(before)
+    assert [used for name, used in prepared_statements(poller_alias).items() if "claim" in name] == [
         used for name, used in before.items() if "claim" in name
     ]
 
 
 @pytest.mark.parametrize("commits", [True, False])
-def test_a_transaction_whose_first_plan_is_gone_goes_on_as_one(own, commits):
+def test_a_transaction_whose_first_plan_is_gone_goes_on_as_one(poller_alias, commits):
     sql = f"UPDATE {JOB_TABLE} SET priority = priority + %(by)s::int RETURNING priority"  # noqa: S608
     job = ready_job()
-    assert plan_cache.fetch("raised", sql, {"by": 1}, using=own) == [(1,)]
-    forget(own)
+    assert plan_cache.fetch("raised", sql, {"by": 1}, using=poller_alias) == [(1,)]
+    forget(poller_alias)
 
-    with transaction.atomic(using=own):
-        assert plan_cache.fetch("raised", sql, {"by": 2}, using=own) == [(3,)]
+    with transaction.atomic(using=poller_alias):
+        assert plan_cache.fetch("raised", sql, {"by": 2}, using=poller_alias) == [(3,)]
         assert job_row(job).priority == 1
-        transaction.set_rollback(not commits, using=own)
+        transaction.set_rollback(not commits, using=poller_alias)
 
     assert job_row(job).priority == (3 if commits else 1)
 
 
-def test_an_error_of_a_kept_statement_is_told_as_ever(own):
-    plan_cache.fetch("divided", "SELECT 6 / %(by)s::int", {"by": 1}, using=own)
+def test_an_error_of_a_kept_statement_is_told_as_ever(poller_alias):
+    plan_cache.fetch("divided", "SELECT 6 / %(by)s::int", {"by": 1}, using=poller_alias)
 
     with pytest.raises(DatabaseError, match="division by zero"):
-        plan_cache.fetch("divided", "SELECT 6 / %(by)s::int", {"by": 0}, using=own)
+        plan_cache.fetch("divided", "SELECT 6 / %(by)s::int", {"by": 0}, using=poller_alias)
 
-    assert plan_cache.fetch("divided", "SELECT 6 / %(by)s::int", {"by": 2}, using=own) == [(3,)]
-    assert len(prepared_statements(own)) == 1
+    assert plan_cache.fetch("divided", "SELECT 6 / %(by)s::int", {"by": 2}, using=poller_alias) == [(3,)]
+    assert len(prepared_statements(poller_alias)) == 1
 
 
-def test_parameters_are_numbered_and_percent_signs_stay(own):
+def test_parameters_are_numbered_and_percent_signs_stay(poller_alias):
     sql = "SELECT %(b)s::int %% 4, %(a)s::text, %(b)s::int"
-    for alias in (own, "default"):
+    for alias in (poller_alias, "default"):
         assert plan_cache.fetch("modulo", sql, {"a": "100%s", "b": 7, "c": 1}, using=alias) == [
             (3, "100%s", 7)
         ]
-    assert plan_cache.fetch("nothing", "SELECT 'x%%'", {}, using=own) == [("x%",)]
+    assert plan_cache.fetch("nothing", "SELECT 'x%%'", {}, using=poller_alias) == [("x%",)]
 
 
 def test_none_is_kept_where_the_project_refuses_them():
     with second_connection() as alias:
-        work(owned(alias, prepare_threshold=None), times=2)
+        run_hot_statements(as_worker_connection(alias, prepare_threshold=None), times=2)
 
         assert prepared_statements(alias) == {}
 
@@ -199,17 +199,17 @@ def test_none_is_kept_where_the_project_refuses_them():
 def test_none_is_kept_where_the_planner_stays_as_it_is():
     """A pooler that is told to ignore startup parameters swallows them."""
     with second_connection() as alias:
-        owned(alias)
+        as_worker_connection(alias)
         options = connections[alias].settings_dict["OPTIONS"]
         options["options"] = options["options"].replace("enable_seqscan=off", "enable_seqscan=on")
-        work(alias, times=2)
+        run_hot_statements(alias, times=2)
 
         assert prepared_statements(alias) == {}
 
 
 def test_a_number_asks_for_them_as_the_default_does():
     with second_connection() as alias:
-        work(owned(alias, prepare_threshold=3))
+        run_hot_statements(as_worker_connection(alias, prepare_threshold=3))
 
         assert len(prepared_statements(alias)) == 5
 
@@ -217,7 +217,7 @@ def test_a_number_asks_for_them_as_the_default_does():
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["from the head", "behind a place", "of many queues", "ahead"])
 @pytest.mark.usefixtures("no_autovacuum")
-def test_a_plan_that_was_kept_of_an_empty_table_is_right_for_a_full_one(own, way):
+def test_a_plan_that_was_kept_of_an_empty_table_is_right_for_a_full_one(poller_alias, way):
     """The very first jobs of a project must not decide how fast those of its first busy day are."""
 
     def again(*jobs):
@@ -226,37 +226,37 @@ def test_a_plan_that_was_kept_of_an_empty_table_is_right_for_a_full_one(own, way
             "behind a place": {"start_after": (QueuePosition(last.priority, last.due_at, last.job_id),)},
             "of many queues": {"more_queues": ("other", "third")},
         }
-        return turn(own, *jobs, **more.get(way, {}))
+        return settle_then_claim(poller_alias, *jobs, **more.get(way, {}))
 
     for _ in range(2):
         ready_job(now=None, queue="default")
-        again(*claim("default", 1, worker=WORKER, lease=60.0, using=own))
-    assert set(prepared_statements(own).values()) == {2}
+        again(*claim("default", 1, worker=WORKER, lease=60.0, using=poller_alias))
+    assert set(prepared_statements(poller_alias).values()) == {2}
     with connection.cursor() as cursor:
         cursor.execute(INSERT_MANY_JOBS)
-    jobs = claim("default", 10, worker=WORKER, lease=60.0, using=own)
+    jobs = claim("default", 10, worker=WORKER, lease=60.0, using=poller_alias)
 
-    root = explained(own, lambda: again(*jobs))
+    root = explained(poller_alias, lambda: again(*jobs))
 
     assert_indexed(root, "django_backwave_job_pkey", "backwave_claim")
     assert buffers_read(root) < 10 * 150
 
 
-def explained(own, call):
+def explained(poller_alias, call):
     """Return the plan of the statement that a call sends, once it has sent it."""
     sent = []
 
     def explain(execute, sql, params, many, context):
         if sql.startswith("EXECUTE") and not sent:
             sent.append(sql)
-            with transaction.atomic(using=own), connections[own].cursor() as cursor:
+            with transaction.atomic(using=poller_alias), connections[poller_alias].cursor() as cursor:
                 cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", params)
                 [[told]] = cursor.fetchall()
                 sent.append(told)
-                transaction.set_rollback(True, using=own)
+                transaction.set_rollback(True, using=poller_alias)
         return execute(sql, params, many, context)
 
-    with connections[own].execute_wrapper(explain):
+    with connections[poller_alias].execute_wrapper(explain):
         call()
     [result] = json.loads(sent[1]) if isinstance(sent[1], str) else sent[1]
     return result["Plan"]

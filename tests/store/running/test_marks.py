@@ -29,15 +29,15 @@ from tests.support.factories import (
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def begin(job, name="charge", *, worker=WORKER, now=NOW):
+def mark_begun(job, name="charge", *, worker=WORKER, now=NOW):
     return marks.mark_effect_begun(job.key, name, worker=worker, using="default", now=now)
 
 
-def finish(job, name="charge", result='"R-1"', *, worker=WORKER, now=NOW):
+def mark_done(job, name="charge", result='"R-1"', *, worker=WORKER, now=NOW):
     return marks.write_mark(job.key, name, done=True, result=result, worker=worker, using="default", now=now)
 
 
-def stored():
+def stored_marks():
     rows = Mark.objects.order_by("pk")
     return [(each.name, each.attempt, each.begun_at, each.done_at, each.result) for each in rows]
 
@@ -51,48 +51,48 @@ def lose(job):
 def test_begun_and_done():
     job = claimed_job()
 
-    assert begin(job) == PriorMarkState(first=True)
-    assert stored() == [("charge", 1, NOW, None, None)]
-    assert finish(job, now=now_plus(2))
-    assert stored() == [("charge", 1, NOW, now_plus(2), "R-1")]
+    assert mark_begun(job) == PriorMarkState(first=True)
+    assert stored_marks() == [("charge", 1, NOW, None, None)]
+    assert mark_done(job, now=now_plus(2))
+    assert stored_marks() == [("charge", 1, NOW, now_plus(2), "R-1")]
 
 
 def test_the_next_attempt_learns_what_was_done():
     job = claimed_job()
-    begin(job)
-    finish(job, result='{"receipt":"R-1"}')
+    mark_begun(job)
+    mark_done(job, result='{"receipt":"R-1"}')
     newer = lose(job)
 
-    marked = begin(newer, worker=OTHER_WORKER, now=now_plus(LEASE))
+    marked = mark_begun(newer, worker=OTHER_WORKER, now=now_plus(LEASE))
 
     assert marked == PriorMarkState(first=False, done=True, result={"receipt": "R-1"})
 
 
 def test_the_next_attempt_learns_what_was_only_begun():
     job = claimed_job()
-    begin(job)
+    mark_begun(job)
     newer = lose(job)
 
-    assert begin(newer, worker=OTHER_WORKER, now=now_plus(LEASE)) == PriorMarkState(first=False)
-    assert finish(newer, worker=OTHER_WORKER, now=now_plus(LEASE))
-    assert stored() == [("charge", 2, NOW, now_plus(LEASE), "R-1")]
+    assert mark_begun(newer, worker=OTHER_WORKER, now=now_plus(LEASE)) == PriorMarkState(first=False)
+    assert mark_done(newer, worker=OTHER_WORKER, now=now_plus(LEASE))
+    assert stored_marks() == [("charge", 2, NOW, now_plus(LEASE), "R-1")]
 
 
 def test_what_is_done_stays_as_it_is():
     job = claimed_job()
-    begin(job)
-    finish(job)
+    mark_begun(job)
+    mark_done(job)
 
-    assert finish(job, result='"R-2"', now=now_plus(1))
+    assert mark_done(job, result='"R-2"', now=now_plus(1))
 
-    assert stored() == [("charge", 1, NOW, NOW, "R-1")]
+    assert stored_marks() == [("charge", 1, NOW, NOW, "R-1")]
 
 
 def test_names_and_jobs_are_apart_byte_for_byte():
     job, other = claimed_job(), claimed_job()
 
-    assert [begin(job, name).first for name in ("a", "A", "a ", "ä", "a")] == [True] * 4 + [False]
-    assert begin(other, "a").first
+    assert [mark_begun(job, name).first for name in ("a", "A", "a ", "ä", "a")] == [True] * 4 + [False]
+    assert mark_begun(other, "a").first
 
 
 @pytest.mark.parametrize(
@@ -103,30 +103,30 @@ def test_names_and_jobs_are_apart_byte_for_byte():
 def test_the_fence_refuses(changes):
     """G4."""
     job = claimed_job()
-    assert begin(job, **changes) is None
-    assert stored() == []
+    assert mark_begun(job, **changes) is None
+    assert stored_marks() == []
 
-    begin(job)
-    assert finish(job, **changes) is False
-    assert stored() == [("charge", 1, NOW, None, None)]
+    mark_begun(job)
+    assert mark_done(job, **changes) is False
+    assert stored_marks() == [("charge", 1, NOW, None, None)]
 
 
 def test_a_stale_attempt_writes_nothing():
     job = claimed_job()
-    begin(job)
+    mark_begun(job)
     lose(job)
-    before = stored()
+    before = stored_marks()
 
-    assert begin(job, "mail", now=now_plus(LEASE)) is None
-    assert finish(job, now=now_plus(LEASE)) is False
-    assert stored() == before
+    assert mark_begun(job, "mail", now=now_plus(LEASE)) is None
+    assert mark_done(job, now=now_plus(LEASE)) is False
+    assert stored_marks() == before
 
 
 def test_an_ended_job_has_no_new_marks():
     job = claimed_job()
     settle_reports(make_report(job))
 
-    assert begin(job) is None
+    assert mark_begun(job) is None
 
 
 def test_the_fence_is_asked_after_the_wait_for_a_lock():
@@ -134,11 +134,11 @@ def test_the_fence_is_asked_after_the_wait_for_a_lock():
     job = claimed_job()
 
     marked = run_behind_transaction(
-        lambda other: expire(jitter=lambda: 0.0, using=other, now=now_plus(LEASE)), lambda: begin(job)
+        lambda other: expire(jitter=lambda: 0.0, using=other, now=now_plus(LEASE)), lambda: mark_begun(job)
     )
 
     assert marked is None
-    assert stored() == []
+    assert stored_marks() == []
 
 
 def test_rows_of_others_that_are_locked_delay_nothing():
@@ -146,30 +146,30 @@ def test_rows_of_others_that_are_locked_delay_nothing():
     job = claimed_job()
 
     with rows_locked(*others):
-        assert begin(job).first
-        assert finish(job)
+        assert mark_begun(job).first
+        assert mark_done(job)
 
 
 def test_a_cancel_request_stops_no_mark():
     job = claimed_job()
     cancel([job.job_id], using="default", now=NOW)
 
-    assert begin(job).first
-    assert finish(job)
+    assert mark_begun(job).first
+    assert mark_done(job)
 
 
 def test_marks_outlive_a_requeue_and_go_with_the_job():
     job = claimed_job()
-    begin(job)
-    finish(job)
+    mark_begun(job)
+    mark_done(job)
     cancel([job.job_id], using="default", now=NOW)
     expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
     assert job_row(job).job_state is JobState.CANCELLED
     requeue([job.job_id], using="default", now=now_plus(LEASE))
     again = claim_again(job, now=now_plus(LEASE))
 
-    assert begin(again, now=now_plus(LEASE)).done
+    assert mark_begun(again, now=now_plus(LEASE)).done
 
     settle_reports(make_report(again, SUCCEEDED), now=now_plus(LEASE))
     assert prune(keep_done=0.0, keep_dead=None, using="default", now=now_plus(LEASE + 9)) == 1
-    assert stored() == []
+    assert stored_marks() == []

@@ -49,17 +49,17 @@ BOTH = (VIP, CUSTOMER)
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
-def tags(job):
+def stored_tags(job):
     return sorted(
         Tag.objects.filter(job_id=getattr(job, "job_id", None) or job.id).values_list("key", "value")
     )
 
 
-def said(done, message=""):
+def encoded_progress(done, message=""):
     return Progress(done, 10, message).encoded(AT)
 
 
-def progress(job):
+def stored_progress(job):
     return Progress.read(job_row(job).progress)
 
 
@@ -77,8 +77,8 @@ def test_tags_are_written_with_any_outcome(outcome):
         make_report(job, outcome, tags=BOTH), make_report(other, outcome, tags=(("customer", "8"),))
     )
 
-    assert tags(job) == [VIP, CUSTOMER]
-    assert tags(other) == [("customer", "8")]
+    assert stored_tags(job) == [VIP, CUSTOMER]
+    assert stored_tags(other) == [("customer", "8")]
 
 
 def test_tags_come_with_a_success_that_beats_a_cancel_and_with_the_cancel():
@@ -89,7 +89,7 @@ def test_tags_come_with_a_success_that_beats_a_cancel_and_with_the_cancel():
     verdicts = settle_reports(make_report(won, tags=BOTH), make_report(lost, FAILED, tags=BOTH))
 
     assert verdicts == [SettleVerdict.APPLIED, SettleVerdict.CANCELLED]
-    assert tags(won) == tags(lost) == [VIP, CUSTOMER]
+    assert stored_tags(won) == stored_tags(lost) == [VIP, CUSTOMER]
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,9 @@ def test_what_a_stale_attempt_says_is_dropped(late):
     given = {name: late[name] for name in ("worker", "now") if name in late}
     stale = job._replace(attempt=late.get("attempt", 1))
 
-    assert settle_reports(make_report(stale, tags=BOTH, progress=said(3)), **given) == [SettleVerdict.STALE]
+    assert settle_reports(make_report(stale, tags=BOTH, progress=encoded_progress(3)), **given) == [
+        SettleVerdict.STALE
+    ]
     assert snapshot_tables() == before
     assert not Tag.objects.exists()
     assert settle_reports(make_report(live, tags=BOTH)) == [SettleVerdict.APPLIED]
@@ -121,7 +123,7 @@ def test_of_two_attempts_in_one_batch_only_the_live_one_tags():
     )
 
     assert verdicts[1] is SettleVerdict.APPLIED
-    assert tags(job) == [CUSTOMER]
+    assert stored_tags(job) == [CUSTOMER]
 
 
 def test_a_tag_that_the_job_has_already_stays_one():
@@ -133,7 +135,7 @@ def test_a_tag_that_the_job_has_already_stays_one():
     assert settle_reports(make_report(again, tags=(*BOTH, ("n", "1"))), now=now_plus(2)) == [
         SettleVerdict.APPLIED
     ]
-    assert tags(job) == [VIP, CUSTOMER, ("n", "1")]
+    assert stored_tags(job) == [VIP, CUSTOMER, ("n", "1")]
 
 
 def test_tags_compare_byte_for_byte():
@@ -142,7 +144,7 @@ def test_tags_compare_byte_for_byte():
 
     settle_reports(make_report(job, tags=words))
 
-    assert tags(job) == sorted(words)
+    assert stored_tags(job) == sorted(words)
     assert find_jobs_by_tag("k", "A", limit=9, using="default") == [job.job_id]
     assert find_jobs_by_tag("k", "Ä", limit=9, using="default") == []
 
@@ -151,7 +153,7 @@ def test_an_outcome_that_the_database_refuses_keeps_its_tags():
     job = claimed_job()
 
     settle_reports(make_report(job, Succeeded('"\ud800"'), tags=BOTH))
-    assert tags(job) == [VIP, CUSTOMER]
+    assert stored_tags(job) == [VIP, CUSTOMER]
     assert attempts_of(job)[0].outcome == "failed"
 
 
@@ -160,8 +162,10 @@ def test_a_leftover_history_row_costs_the_tags_and_keeps_no_job_running():
     job = claimed_job()
     Attempt.objects.create(job_id=job.job_id, number=1, worker="hand", finished_at=NOW, outcome="failed")
 
-    assert settle_reports(make_report(job, tags=BOTH, progress=said(1))) == [SettleVerdict.REFUSED]
-    assert (tags(job), progress(job)) == ([], None)
+    assert settle_reports(make_report(job, tags=BOTH, progress=encoded_progress(1))) == [
+        SettleVerdict.REFUSED
+    ]
+    assert (stored_tags(job), stored_progress(job)) == ([], None)
 
 
 def test_a_report_sent_again_tags_nothing_twice():
@@ -173,7 +177,7 @@ def test_a_report_sent_again_tags_nothing_twice():
         SettleVerdict.APPLIED
     ]
     assert snapshot_tables() == before
-    assert tags(job) == [VIP, CUSTOMER]
+    assert stored_tags(job) == [VIP, CUSTOMER]
 
 
 def test_a_job_that_snoozes_for_ever_keeps_the_newest_tags():
@@ -183,7 +187,7 @@ def test_a_job_that_snoozes_for_ever_keeps_the_newest_tags():
         settle_reports(make_report(job, Snoozed(1), tags=words), now=now_plus(2 * round_))
         job = claim_again(job, now=now_plus(2 * round_ + 1))
 
-    kept = [value for _, value in tags(job)]
+    kept = [value for _, value in stored_tags(job)]
     assert len(kept) == KEPT_TAGS
     assert [value[0] for value in (kept[0], kept[-1])] == ["1", "3"]
 
@@ -200,7 +204,7 @@ def test_tags_of_many_new_jobs():
     jobs = [new_job(tags=BOTH), new_job(), new_job(tags=(VIP,))]
 
     insert_many(jobs, using="default", now=NOW)
-    assert [tags(job) for job in jobs] == [[VIP, CUSTOMER], [], [VIP]]
+    assert [stored_tags(job) for job in jobs] == [[VIP, CUSTOMER], [], [VIP]]
     assert find_jobs_by_tag(*VIP, limit=9, using="default") == [jobs[2].id, jobs[0].id]
     assert find_jobs_by_tag(*VIP, limit=1, using="default") == [jobs[2].id]
 
@@ -221,7 +225,7 @@ def complete(job, worker=WORKER, now=NOW):
         CompletionState(),
         job,
         worker=worker,
-        report=lambda: make_report(job, tags=BOTH, progress=said(10)),
+        report=lambda: make_report(job, tags=BOTH, progress=encoded_progress(10)),
         using="default",
         now=now,
     ):
@@ -233,7 +237,7 @@ def test_an_atomic_job_tags_in_its_own_transaction():
     """G7."""
     job = claimed_job()
     complete(job)
-    assert (tags(job), progress(job).done) == ([VIP, CUSTOMER], 10)
+    assert (stored_tags(job), stored_progress(job).done) == ([VIP, CUSTOMER], 10)
 
 
 @committing
@@ -245,7 +249,7 @@ def test_an_atomic_job_that_is_stale_tags_nothing(late):
     job = claimed_job()
     with pytest.raises(LeaseGone):
         complete(job, **late)
-    assert (tags(job), progress(job), Entry.objects.count()) == ([], None, 0)
+    assert (stored_tags(job), stored_progress(job), Entry.objects.count()) == ([], None, 0)
 
 
 @committing
@@ -259,7 +263,7 @@ def test_two_settles_race_for_one_attempt():
 
     for job, one, two in zip(jobs, *race_in_rounds(len(jobs), end("one"), end("two")), strict=True):
         assert {one, two} == {SettleVerdict.APPLIED, SettleVerdict.STALE}
-        assert tags(job) == [("by", "one" if one is SettleVerdict.APPLIED else "two")]
+        assert stored_tags(job) == [("by", "one" if one is SettleVerdict.APPLIED else "two")]
 
 
 # Progress.
@@ -267,7 +271,9 @@ def test_two_settles_race_for_one_attempt():
 
 def renew(*jobs, worker=WORKER, now=NOW, **told):
     held = {job.key: None for job in jobs}
-    given = {job.key: said(told.get(f"job_{n}", 1)) for n, job in enumerate(jobs) if f"job_{n}" in told}
+    given = {
+        job.key: encoded_progress(told.get(f"job_{n}", 1)) for n, job in enumerate(jobs) if f"job_{n}" in told
+    }
     renewals = heartbeat.renew(held, worker=worker, lease=LEASE, progress=given, using="default", now=now)
     return [renewals[job.key] for job in jobs]
 
@@ -276,13 +282,13 @@ def test_progress_is_written_with_the_renewal_for_those_who_told():
     one, two, three = claimed_job(), claimed_job(), claimed_job()
 
     assert renew(one, two, three, job_0=3, job_2=5) == [Renewal.RENEWED] * 3
-    assert [progress(one), progress(two), progress(three)] == [
+    assert [stored_progress(one), stored_progress(two), stored_progress(three)] == [
         Progress(3, 10, "", AT),
         None,
         Progress(5, 10, "", AT),
     ]
     renew(one, two, three, job_1=1)
-    assert [progress(job).done for job in (one, two, three)] == [3, 1, 5]
+    assert [stored_progress(job).done for job in (one, two, three)] == [3, 1, 5]
 
 
 @pytest.mark.parametrize(
@@ -305,7 +311,7 @@ def test_progress_of_an_attempt_that_was_taken_over_changes_nothing():
     renew(again, now=now_plus(1), job_0=7)
 
     assert renew(job, now=now_plus(2), job_0=3) == [Renewal.LOST]
-    assert progress(job).done == 7
+    assert stored_progress(job).done == 7
 
 
 @committing
@@ -313,7 +319,7 @@ def test_progress_of_a_locked_row_waits():
     job, free = claimed_job(now=None), claimed_job(now=None)
     with rows_locked(job):
         assert renew(job, free, now=None, job_0=3, job_1=4) == [Renewal.UNKNOWN, Renewal.RENEWED]
-    assert (progress(job), progress(free).done) == (None, 4)
+    assert (stored_progress(job), stored_progress(free).done) == (None, 4)
 
 
 @pytest.mark.parametrize("outcome", [SUCCEEDED, FAILED], ids=["ok", "failed"])
@@ -322,26 +328,26 @@ def test_the_last_progress_comes_with_the_outcome(outcome):
     renew(one, two, silent, job_0=1, job_1=1, job_2=1)
 
     settle_reports(
-        make_report(one, outcome, progress=said(9)),
-        make_report(two, outcome, progress=said(8)),
+        make_report(one, outcome, progress=encoded_progress(9)),
+        make_report(two, outcome, progress=encoded_progress(8)),
         make_report(silent, outcome),
     )
-    assert [progress(job).done for job in (one, two, silent)] == [9, 8, 1]
+    assert [stored_progress(job).done for job in (one, two, silent)] == [9, 8, 1]
 
 
 def test_a_new_attempt_begins_without_progress():
     """And until then one can see how far the attempt before had come."""
     job = claimed_job()
-    settle_reports(make_report(job, Snoozed(1), progress=said(9)))
-    assert progress(job).done == 9
+    settle_reports(make_report(job, Snoozed(1), progress=encoded_progress(9)))
+    assert stored_progress(job).done == 9
 
     claim_again(job, now=now_plus(1))
-    assert progress(job) is None
+    assert stored_progress(job) is None
 
 
 def test_a_requeued_job_begins_without_progress():
     job = claimed_job(max_attempts=1)
-    settle_reports(make_report(job, FAILED, progress=said(9)))
+    settle_reports(make_report(job, FAILED, progress=encoded_progress(9)))
     requeue([job.job_id], using="default", now=NOW)
 
     assert job_row(claim_again(job)).progress is None

@@ -70,7 +70,7 @@ pytestmark = [
 ]
 
 
-def complete(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"done"'):
+def run_atomic_job(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"done"'):
     """Run an atomic job that writes an entry, and return its gate."""
     gate = gate or CompletionState()
     with atomic_job_transaction(
@@ -86,11 +86,11 @@ def complete(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"do
     return gate
 
 
-def refused(job, error, during=bool, **options):
+def assert_fails_and_rolls_back(job, error, during=bool, **options):
     """Run an atomic job that must end in this error, and see that it has left nothing."""
     gate = CompletionState()
     with pytest.raises(error) as caught:
-        complete(job, during, gate=gate, **options)
+        run_atomic_job(job, during, gate=gate, **options)
     assert not gate.written
     assert not connection.in_atomic_block
     assert list(Entry.objects.all()) == []
@@ -101,7 +101,7 @@ def refused(job, error, during=bool, **options):
 def test_the_writes_and_the_success_are_one():
     job = claimed_job()
 
-    gate = complete(job)
+    gate = run_atomic_job(job)
 
     assert gate.written
     assert Entry.objects.count() == 1
@@ -129,30 +129,30 @@ class TestOnPostgres:
         connection.close()
 
     def test_it_begins_with_its_level_and_completes_by_a_kept_plan(self, django_assert_num_queries):
-        complete(claimed_job())
+        run_atomic_job(claimed_job())
         sql("SET default_transaction_isolation = 'serializable'")
         job, levels = claimed_job(), []
 
         with django_assert_num_queries(5) as sent:  # with BEGIN, COMMIT and the handler's two
-            complete(job, lambda: levels.extend(sql("SHOW transaction_isolation")))
+            run_atomic_job(job, lambda: levels.extend(sql("SHOW transaction_isolation")))
 
         assert levels == [("read committed",)]
         assert "EXECUTE backwave_complete" in sent.captured_queries[3]["sql"]
 
     def test_a_session_that_has_lost_the_plan_keeps_the_handlers_work(self):
-        complete(claimed_job())
+        run_atomic_job(claimed_job())
 
         for job in (claimed_job(), claimed_job()):
-            complete(job, lambda: sql("DEALLOCATE ALL"))
+            run_atomic_job(job, lambda: sql("DEALLOCATE ALL"))
             assert attempt_outcomes(job) == [(1, "succeeded")]
         assert Entry.objects.count() == 3
 
     def test_a_session_that_has_the_plan_unexpectedly_does_too(self):
         """A pooler hands out a session in which another client has prepared it."""
-        complete(claimed_job())
+        run_atomic_job(claimed_job())
         del plan_cache._prepared_names[connection.connection]
 
-        complete(job := claimed_job())
+        run_atomic_job(job := claimed_job())
 
         assert (attempt_outcomes(job), Entry.objects.count()) == ([(1, "succeeded")], 2)
 
@@ -162,7 +162,7 @@ class TestOnPostgres:
             cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
 
         with pytest.raises(DatabaseBusy):
-            complete(job, lambda: ran.append(1))
+            run_atomic_job(job, lambda: ran.append(1))
 
         assert not ran
 
@@ -174,7 +174,7 @@ def test_an_exception_takes_both_back():
     def fail():
         raise KeyError("no stock")
 
-    refused(job, KeyError, fail)
+    assert_fails_and_rolls_back(job, KeyError, fail)
 
     assert snapshot_tables() == before
 
@@ -189,7 +189,7 @@ def test_the_fence_is_asked_as_a_whole(changes):
     job = claimed_job()
     before = snapshot_tables()
 
-    refused(job, LeaseGone, **changes)
+    assert_fails_and_rolls_back(job, LeaseGone, **changes)
 
     assert snapshot_tables() == before
 
@@ -203,7 +203,7 @@ def test_a_lease_that_ends_within_is_over_by_the_databases_own_clock():
         with second_connection() as other:
             Job.objects.using(other).update(lease_expires_at=clock.current_time(other))
 
-    refused(job, LeaseGone, ends, now=None)
+    assert_fails_and_rolls_back(job, LeaseGone, ends, now=None)
 
 
 def test_an_older_attempt_writes_nothing():
@@ -212,7 +212,7 @@ def test_an_older_attempt_writes_nothing():
     newer = claim_again(job, worker=WORKER, now=now_plus(LEASE))
     before = snapshot_tables()
 
-    refused(job, LeaseGone, now=now_plus(LEASE))
+    assert_fails_and_rolls_back(job, LeaseGone, now=now_plus(LEASE))
 
     assert snapshot_tables() == before
     assert newer.attempt == 2
@@ -265,7 +265,7 @@ def test_who_loses_the_lease_within_writes_nothing(race):
             theirs = job_row(job, other), attempt_outcomes(job)
 
         theirs = None
-        refused(job, LeaseGone, during)
+        assert_fails_and_rolls_back(job, LeaseGone, during)
 
     assert theirs is not None
     assert job_row(job).__dict__ | {"_state": 0} == theirs[0].__dict__ | {"_state": 0}
@@ -278,7 +278,7 @@ def test_a_cancel_that_nobody_noticed_does_not_stop_the_success():
     job = claimed_job()
 
     with second_connection() as other:
-        complete(job, lambda: cancel([job.job_id], using=other, now=NOW))
+        run_atomic_job(job, lambda: cancel([job.job_id], using=other, now=NOW))
 
     assert job_row(job).job_state is JobState.SUCCEEDED
     assert job_row(job).cancel_requested_at is not None
@@ -291,7 +291,7 @@ def test_a_heartbeat_goes_on_within():
 
     with second_connection() as other:
         beat = {job.key: None}
-        complete(job, lambda: renew(beat, worker=WORKER, lease=LEASE, using=other, now=now_plus(30)))
+        run_atomic_job(job, lambda: renew(beat, worker=WORKER, lease=LEASE, using=other, now=now_plus(30)))
 
     assert job_row(job).job_state is JobState.SUCCEEDED
 
@@ -306,7 +306,7 @@ def test_the_completion_waits_for_the_sweep_and_is_refused():
 
     def finish():
         with pytest.raises(LeaseGone):
-            complete(job)
+            run_atomic_job(job)
 
     run_behind_transaction(sweep, finish)
 
@@ -321,7 +321,7 @@ def test_the_completion_waits_for_a_lock_that_changes_nothing():
     def lock(other):
         cancel([job.job_id], using=other, now=NOW)
 
-    run_behind_transaction(lock, lambda: complete(job))
+    run_behind_transaction(lock, lambda: run_atomic_job(job))
 
     assert job_row(job).job_state is JobState.SUCCEEDED
 
@@ -336,9 +336,9 @@ def test_a_lock_that_is_never_given_up_is_no_failure(monkeypatch):
     job = claimed_job()
 
     with rows_locked(job):
-        refused(job, DatabaseBusy)
+        assert_fails_and_rolls_back(job, DatabaseBusy)
 
-    complete(job)
+    run_atomic_job(job)
     connection.close()
 
 
@@ -369,7 +369,7 @@ def test_a_deadlock_that_ends_the_completion_is_no_failure():
 
     def attempt():
         with pytest.raises(DatabaseBusy):
-            complete(job, handler)
+            run_atomic_job(job, handler)
 
     run_concurrently(attempt, request)
 
@@ -385,7 +385,7 @@ def test_rows_of_others_that_are_locked_delay_nothing(monkeypatch):
     monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT_MILLISECONDS", 200)
 
     with rows_locked(*others):
-        complete(job)
+        run_atomic_job(job)
 
     assert job_row(job).job_state is JobState.SUCCEEDED
 
@@ -400,10 +400,10 @@ def test_a_busy_database_is_waited_for_and_then_no_failure(monkeypatch):
     connection.close()
     monkeypatch.setitem(connection.settings_dict["OPTIONS"], "timeout", 0.2)
     with second_connection() as other, transaction.atomic(using=other):
-        refused(job, DatabaseBusy)
+        assert_fails_and_rolls_back(job, DatabaseBusy)
     connection.close()
 
-    complete(job)
+    run_atomic_job(job)
 
 
 @pytest.mark.only_on("sqlite")
@@ -418,7 +418,7 @@ def test_the_write_lock_is_taken_at_the_begin_whatever_the_settings_say(monkeypa
             with pytest.raises(DatabaseError, match="locked"):
                 cancel([job.job_id], using=other, now=NOW)
 
-        complete(job, during)
+        run_atomic_job(job, during)
     assert connection.transaction_mode is None
     connection.close()
 
@@ -443,7 +443,7 @@ def test_a_lease_that_ran_out_within_is_still_ours():
         Lease.objects.filter(pk=job.job_id).update(lease_expires_at=datetime.now(UTC))
         time.sleep(0.01)
 
-    complete(job, outlast_the_lease, now=None)
+    run_atomic_job(job, outlast_the_lease, now=None)
 
     assert job_row(job).job_state is JobState.SUCCEEDED
 
@@ -467,9 +467,9 @@ def test_between_two_atomic_jobs_the_database_is_free_for_a_while(monkeypatch, t
     def run(seconds):
         now[0] += seconds
 
-    complete(claimed_job(), lambda: run(took))
+    run_atomic_job(claimed_job(), lambda: run(took))
     run(later)
-    complete(claimed_job())
+    run_atomic_job(claimed_job())
 
     assert slept[-1] == pytest.approx(pause)
 
@@ -492,7 +492,7 @@ def test_a_stricter_level_of_the_connection_is_not_used(level):
             Entry.objects.count()
             renew({job.key: None}, worker=WORKER, lease=LEASE, using=other, now=now_plus(30))
 
-        complete(job, during)
+        run_atomic_job(job, during)
     connection.close()
 
     assert job_row(job).job_state is JobState.SUCCEEDED
@@ -503,7 +503,7 @@ def test_without_autocommit_there_is_nothing_to_commit():
     connection.ensure_connection()
     transaction.set_autocommit(False)
     try:
-        refused(job, NotAtomic)
+        assert_fails_and_rolls_back(job, NotAtomic)
     finally:
         transaction.rollback()
         transaction.set_autocommit(True)
@@ -512,7 +512,7 @@ def test_without_autocommit_there_is_nothing_to_commit():
 def test_it_is_the_outermost_transaction():
     job = claimed_job()
     with pytest.raises(RuntimeError, match="durable"), transaction.atomic():
-        complete(job)
+        run_atomic_job(job)
 
     assert job_row(job).job_state is JobState.RUNNING
 
@@ -559,12 +559,12 @@ def test_who_spoils_the_transaction_fails_with_a_clear_error(misuse):
     before = snapshot_tables()
 
     def run():
-        assert words in str(refused(job, error, does))
+        assert words in str(assert_fails_and_rolls_back(job, error, does))
 
     run_concurrently(run)  # in a thread, and so with connections, of its own
 
     assert snapshot_tables() == before
-    complete(job)
+    run_atomic_job(job)
 
 
 def test_a_connection_that_was_exchanged_is_noticed():
@@ -576,7 +576,7 @@ def test_a_connection_that_was_exchanged_is_noticed():
 
     def run():
         with pytest.raises(NotAtomic, match="closed the connection"):
-            complete(job, exchange)
+            run_atomic_job(job, exchange)
 
     run_concurrently(run)  # in a thread, and so with connections, of its own
 
@@ -599,7 +599,7 @@ def test_savepoints_within_are_the_handlers_own():
         with transaction.atomic(using="other"):
             Entry.objects.using("other").create(key="elsewhere", value="")
 
-    complete(job, during)
+    run_atomic_job(job, during)
 
     assert set(Entry.objects.values_list("key", flat=True)) == {str(job.job_id), "kept"}
 
@@ -612,7 +612,7 @@ def test_a_deferred_constraint_fails_the_attempt_and_says_why():
     gate = CompletionState()
 
     with pytest.raises(IntegrityError) as caught:
-        complete(
+        run_atomic_job(
             job,
             lambda: Permission.objects.create(codename="x", name="x", content_type_id=987_654),
             gate=gate,
@@ -633,7 +633,7 @@ def test_an_error_after_the_commit_changes_nothing():
         raise ProgrammingError("after the commit")
 
     with pytest.raises(ProgrammingError):
-        complete(job, lambda: transaction.on_commit(later), gate=gate)
+        run_atomic_job(job, lambda: transaction.on_commit(later), gate=gate)
 
     assert gate.written
     assert job_row(job).job_state is JobState.SUCCEEDED
@@ -656,7 +656,7 @@ def test_a_doubt_about_a_commit_that_did_not_land_is_the_failure():
 
 def test_a_doubt_about_a_commit_that_landed_is_settled_by_the_history():
     job = claimed_job()
-    complete(job)
+    run_atomic_job(job)
     before = snapshot_tables()
 
     assert settle_reports(make_report(job, InDoubt(ERROR))) == [SettleVerdict.LANDED]

@@ -32,7 +32,7 @@ STRANGER = UUID(int=99)
 ANN, BEN = "host:10:a", "host:20:b"
 
 
-def good() -> Evidence:
+def clean_evidence() -> Evidence:
     """Return the evidence of a run in which a worker was killed, and nothing went wrong."""
     return Evidence(
         transactions=[
@@ -89,7 +89,7 @@ def job(job_id: UUID, kind: str, state: str, **columns) -> JobRow:
     return JobRow(id=job_id, kind=kind, state=state, **values | columns)
 
 
-def changed(rows: list, key: UUID, **columns) -> None:
+def change_last_row(rows: list, key: UUID, **columns) -> None:
     """Change the last row of a job in place."""
     names = ("id", "job")
     [*_, place] = [n for n, row in enumerate(rows) if key in (getattr(row, name, None) for name in names)]
@@ -108,7 +108,7 @@ def dropped(evidence: Evidence, key: UUID) -> None:
 
 
 def test_of_a_good_run_nobody_complains() -> None:
-    assert find_violations(good()) == []
+    assert find_violations(clean_evidence()) == []
 
 
 VIOLATIONS = {
@@ -126,15 +126,15 @@ VIOLATIONS = {
         f"job {STRANGER} exists, and no client tells of it",
     ),
     "never ended": (
-        lambda e: changed(e.jobs, QUICK, state="ready"),
+        lambda e: change_last_row(e.jobs, QUICK, state="ready"),
         "is ready: it has not ended",
     ),
     "a lease is left": (
-        lambda e: changed(e.jobs, QUICK, state="running", leased=True, worker=ANN),
+        lambda e: change_last_row(e.jobs, QUICK, state="running", leased=True, worker=ANN),
         f"is running, and still leased to {ANN}",
     ),
     "quarantined": (
-        lambda e: changed(e.jobs, DEAD, state="quarantined"),
+        lambda e: change_last_row(e.jobs, DEAD, state="quarantined"),
         "is quarantined, and every worker knows its name",
     ),
     "two rows for one attempt": (
@@ -142,15 +142,15 @@ VIOLATIONS = {
         f"job {QUICK} (quick) has 2 rows for attempt 2",
     ),
     "a row for an attempt that never was": (
-        lambda e: changed(e.jobs, QUICK, attempt=1),
+        lambda e: change_last_row(e.jobs, QUICK, attempt=1),
         "has had 1 attempts, and a row for attempt 2",
     ),
     "an attempt number that fell": (
-        lambda e: changed(e.jobs, QUICK, attempt=1),
+        lambda e: change_last_row(e.jobs, QUICK, attempt=1),
         "has had 1 attempts, and attempt 2 has run",
     ),
     "a success without a row": (
-        lambda e: changed(e.attempts, QUICK, outcome="released"),
+        lambda e: change_last_row(e.attempts, QUICK, outcome="released"),
         "has succeeded in attempt 2, and the history has successes []",
     ),
     "two successes": (
@@ -158,15 +158,15 @@ VIOLATIONS = {
         "the history has successes [1, 2]",
     ),
     "a success that was overwritten": (
-        lambda e: changed(e.attempts, DEAD, outcome="succeeded"),
+        lambda e: change_last_row(e.attempts, DEAD, outcome="succeeded"),
         "is dead-lettered, and attempt 1 has succeeded",
     ),
     "failures that do not add up": (
-        lambda e: changed(e.jobs, QUICK, failures=2),
+        lambda e: change_last_row(e.jobs, QUICK, failures=2),
         "counts 2 failures, and the history has 1",
     ),
     "dead too early": (
-        lambda e: changed(e.jobs, QUICK, state="dead-lettered", cause="?"),
+        lambda e: change_last_row(e.jobs, QUICK, state="dead-lettered", cause="?"),
         "is dead-lettered after 1 of 25 failures: ?",
     ),
     "attempts of no job": (
@@ -182,7 +182,7 @@ VIOLATIONS = {
         f"attempt 2 of job {QUICK} has begun 2 times",
     ),
     "two workers with one attempt": (
-        lambda e: changed(e.effects, QUICK, pid=10),
+        lambda e: change_last_row(e.effects, QUICK, pid=10),
         f"attempt 2 of job {QUICK} is {BEN}'s, and ran in process 10",
     ),
     "an effect of no job": (
@@ -196,9 +196,9 @@ VIOLATIONS = {
     "an atomic effect of a stale attempt": (
         lambda e: (
             e.ledger.append((LEDGER, 1)),
-            changed(e.jobs, LEDGER, attempt=2),
-            changed(e.attempts, LEDGER, number=2),
-            changed(e.effects, LEDGER, attempt=2),
+            change_last_row(e.jobs, LEDGER, attempt=2),
+            change_last_row(e.attempts, LEDGER, number=2),
+            change_last_row(e.effects, LEDGER, attempt=2),
             e.ledger.append((LEDGER, 2)),
         ),
         f"the ledger has a line of attempt 1 of job {LEDGER}, which has not succeeded",
@@ -212,11 +212,11 @@ VIOLATIONS = {
         f"job {CALLED_OFF} (slow) is cancelled, and nobody has asked for that",
     ),
     "expired without a date": (
-        lambda e: changed(e.jobs, CALLED_OFF, cause=EXPIRED_CAUSE),
+        lambda e: change_last_row(e.jobs, CALLED_OFF, cause=EXPIRED_CAUSE),
         f"job {CALLED_OFF} (slow) is cancelled, and nobody has asked for that: 'expired'",
     ),
     "cancelled at once, and alive": (
-        lambda e: changed(e.jobs, CALLED_OFF, state="succeeded"),
+        lambda e: change_last_row(e.jobs, CALLED_OFF, state="succeeded"),
         f"job {CALLED_OFF} (slow) was cancelled at once, and is succeeded",
     ),
     "asked to stop, and dead": (
@@ -245,7 +245,7 @@ VIOLATIONS = {
 
 @pytest.mark.parametrize(("violate", "complaint"), VIOLATIONS.values(), ids=VIOLATIONS)
 def test_each_violation_is_found(violate, complaint) -> None:
-    evidence = good()
+    evidence = clean_evidence()
     violate(evidence)
     assert [each for each in find_violations(evidence) if complaint in each], find_violations(evidence)
 
@@ -288,7 +288,7 @@ def with_steps() -> Evidence:
     )
 
 
-def remarked(evidence: Evidence, step: str, **columns) -> None:
+def change_mark(evidence: Evidence, step: str, **columns) -> None:
     evidence.marks[:] = [replace(mark, **columns) if mark.step == step else mark for mark in evidence.marks]
 
 
@@ -303,21 +303,27 @@ def test_of_a_good_job_with_steps_nobody_complains() -> None:
 STEP_VIOLATIONS = {
     "a step left out": (lambda e: e.marks.pop(2), "has succeeded, and its step pause is not done"),
     "a mark past the fence": (
-        lambda e: remarked(e, "work", at=30.5),
+        lambda e: change_mark(e, "work", at=30.5),
         "was recorded by attempt 2, after attempt 3 began",
     ),
-    "a short sleep": (lambda e: remarked(e, "pause", at=30.25), "has ended after 0.750 of 1 seconds"),
+    "a short sleep": (lambda e: change_mark(e, "pause", at=30.25), "has ended after 0.750 of 1 seconds"),
     "a finished step again": (
         lambda e: e.notes.append(replace(e.notes[0], attempt=3)),
         "was done in attempt 2, and ran again in attempt 3",
     ),
-    "a result that changed": (lambda e: remarked(e, "work", result=1), "gave attempt 3 the result 2, which"),
+    "a result that changed": (
+        lambda e: change_mark(e, "work", result=1),
+        "gave attempt 3 the result 2, which",
+    ),
     "a result without a mark": (lambda e: e.marks.pop(0), "gave attempt 3 the result 2, which"),
     "a step that never ran": (lambda e: e.notes.pop(2), "is done, and has not run in attempt 2"),
     "a write twice": (lambda e: e.ledger.append((FLOW, 2)), "the ledger has 2 lines of attempt 2"),
     "a write without its mark": (lambda e: e.ledger.append((FLOW, 1)), "the ledger has a line of attempt 1"),
     "a mark without its write": (lambda e: e.ledger.clear(), "its atomic step, and the ledger has no line"),
-    "too many failures": (lambda e: changed(e.jobs, FLOW, failures=2), "2 failures, and the history has 1"),
+    "too many failures": (
+        lambda e: change_last_row(e.jobs, FLOW, failures=2),
+        "2 failures, and the history has 1",
+    ),
     "a lost event": (lambda e: e.events.clear(), "was committed, and is received or kept 0 times"),
     "received, and kept": (
         lambda e: e.events.append(OLDER),
@@ -325,14 +331,17 @@ STEP_VIOLATIONS = {
     ),
     "rolled back, and there": (lambda e: e.events.append(REGRETTED), "was rolled back, and is received or"),
     "the newer event first": (
-        lambda e: (remarked(e, "go", result=NEWER.value), changed(e.events, FLOW, value=OLDER.value)),
+        lambda e: (
+            change_mark(e, "go", result=NEWER.value),
+            change_last_row(e.events, FLOW, value=OLDER.value),
+        ),
         "was received before the older a",
     ),
     "nobody's event": (
         lambda e: e.events.append(SentEvent(job=FLOW, value="x")),
         "and no client tells of it",
     ),
-    "asleep for ever": (lambda e: changed(e.jobs, FLOW, state="ready"), "is ready: it has not ended"),
+    "asleep for ever": (lambda e: change_last_row(e.jobs, FLOW, state="ready"), "is ready: it has not ended"),
 }
 
 
@@ -344,9 +353,9 @@ def test_each_violation_of_steps_is_found(violate, complaint) -> None:
 
 
 def test_a_requeue_takes_a_cancel_back() -> None:
-    evidence = good()
+    evidence = clean_evidence()
     evidence.actions.append(ActionRow(job=CALLED_OFF, verb="requeue", result="requeued", at=AT))
-    changed(evidence.jobs, CALLED_OFF, state="succeeded", attempt=1)
+    change_last_row(evidence.jobs, CALLED_OFF, state="succeeded", attempt=1)
     evidence.attempts.append(AttemptRow(job=CALLED_OFF, number=1, worker=ANN, outcome="succeeded"))
     evidence.effects.append(HandlerStart(job=CALLED_OFF, attempt=1, pid=10, at=110.0))
 
@@ -378,7 +387,7 @@ def test_a_transaction_without_an_outcome_may_be_either_way_unless_it_meant_to_r
 
 
 def test_figures() -> None:
-    evidence = good()
+    evidence = clean_evidence()
     assert recovery_times(evidence, {10: 100.5}) == {QUICK: 2.5}
 
     told = str(

@@ -23,27 +23,27 @@ def good():
     return [{"ref": "a", "at": at, **note} for at, note in enumerate(notes)], rows
 
 
-def noted(what, **more):
+def add_note(what, **more):
     return lambda notes, _: notes.append({"what": what, "ref": "a", "at": 99, **more})
 
 
-def stored(table, row):
+def add_row(table, row):
     return lambda _, rows: rows[table].append(row)
 
 
 FAULTS = {
-    "lost orders": noted("ordered", ref="b"),
-    "entries too many": stored("entries", ["a", "paid"]),
+    "lost orders": add_note("ordered", ref="b"),
+    "entries too many": add_row("entries", ["a", "paid"]),
     "entries missing": lambda _, rows: rows["entries"].pop(),
-    "not succeeded": stored("not succeeded", "pay"),
+    "not succeeded": add_row("not succeeded", "pay"),
     "children missing": lambda notes, _: notes.pop(4),
-    "children early": noted("total", at=2.5),
-    "attempts run twice": noted("part", number=0, attempt=1),
-    "marked blocks run twice": noted("label"),
-    "over the limit": noted("in"),
-    "keys with two jobs": stored("keys", "once:1"),
-    "occurrences with two jobs": stored("occurrences", "noon"),
-    "edits that no job saw": stored("versions", ["a", 2]),
+    "children early": add_note("total", at=2.5),
+    "attempts run twice": add_note("part", number=0, attempt=1),
+    "marked blocks run twice": add_note("label"),
+    "over the limit": add_note("in"),
+    "keys with two jobs": add_row("keys", "once:1"),
+    "occurrences with two jobs": add_row("occurrences", "noon"),
+    "edits that no job saw": add_row("versions", ["a", 2]),
 }
 
 

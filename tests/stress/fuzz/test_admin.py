@@ -53,13 +53,13 @@ queries = st.dictionaries(
 
 
 @pytest.fixture
-def root(db):
+def superuser(db):
     ready_job(queue="mail")
     claimed_job()
     return staff_client("root", superuser=True)
 
 
-def polite(response) -> bool:
+def is_no_server_error(response) -> bool:
     return response.status_code < 500
 
 
@@ -69,11 +69,11 @@ def _lists(client, data):
     model = data.draw(st.sampled_from(MODELS))
     query = urlencode(data.draw(queries), doseq=True)
     address = reverse(f"admin:django_backwave_{model}_changelist")
-    assert polite(client.get(f"{address}?{query}"))
+    assert is_no_server_error(client.get(f"{address}?{query}"))
 
 
-def test_lists_take_any_query(root):
-    _lists(root)
+def test_lists_take_any_query(superuser):
+    _lists(superuser)
 
 
 @fuzz(0.03)
@@ -86,11 +86,11 @@ def _pages(client, data):
         address = reverse(f"admin:django_backwave_{model}_{page}", args=[key])
     except NoReverseMatch:
         return  # no address has that
-    assert polite(client.get(f"{address}?{query}"))
+    assert is_no_server_error(client.get(f"{address}?{query}"))
 
 
-def test_pages_take_any_key(root):
-    _pages(root)
+def test_pages_take_any_key(superuser):
+    _pages(superuser)
 
 
 forms = st.fixed_dictionaries(
@@ -114,12 +114,12 @@ forms = st.fixed_dictionaries(
 def _actions(client, data):
     address = reverse("admin:django_backwave_job_changelist")
     query = urlencode(data.draw(queries), doseq=True)
-    assert polite(client.post(f"{address}?{query}", data.draw(forms), follow=False))
+    assert is_no_server_error(client.post(f"{address}?{query}", data.draw(forms), follow=False))
 
 
-def test_actions_take_any_selection(root):
+def test_actions_take_any_selection(superuser):
     jobs = Job.objects.count()
-    _actions(root)
+    _actions(superuser)
     assert Job.objects.count() == jobs
 
 
@@ -171,13 +171,13 @@ def _operator(client, data):
         query = urlencode(data.draw(queries), doseq=True)
         send = data.draw(st.sampled_from([client.get, client.post]))
         if send == client.get:
-            assert polite(client.get(f"{address}?{query}"))
+            assert is_no_server_error(client.get(f"{address}?{query}"))
         else:
-            assert polite(client.post(f"{address}?{query}", data.draw(fields)))
+            assert is_no_server_error(client.post(f"{address}?{query}", data.draw(fields)))
 
 
-def test_operators_views_take_any_form(root):
-    _operator(root)
+def test_operators_views_take_any_form(superuser):
+    _operator(superuser)
 
 
 @pytest.mark.extra
@@ -186,10 +186,10 @@ def test_operators_views_take_any_form(root):
     [text for text in ODD_STRINGS if "\ud800" not in text],
     ids=range(len([text for text in ODD_STRINGS if "\ud800" not in text])),
 )
-def test_each_oddity_once_in_each_place(root, text):
+def test_each_oddity_once_in_each_place(superuser, text):
     """What chance may not draw."""
     text = text.encode(errors="replace").decode()
     for model in MODELS:
         address = reverse(f"admin:django_backwave_{model}_changelist")
         for parameter in ("q", "state", "queue", "name", "tag", "lane", "since", "before", "after", "start"):
-            assert polite(root.get(f"{address}?{urlencode({parameter: text})}"))
+            assert is_no_server_error(superuser.get(f"{address}?{urlencode({parameter: text})}"))

@@ -52,7 +52,7 @@ def usable() -> None:
         assert cursor.fetchone() == (1,)
 
 
-def attempt(call: Callable[[], Any]) -> tuple[Any, Exception | None]:
+def result_or_refusal(call: Callable[[], Any]) -> tuple[Any, Exception | None]:
     """Return what a call gives, or its refusal, which is none of a database's; nothing else may happen."""
     try:
         return call(), None
@@ -67,8 +67,8 @@ def attempt(call: Callable[[], Any]) -> tuple[Any, Exception | None]:
 @fuzz(0.4)
 @given(options=options, number=numbers, args=st.lists(json_values | anything, max_size=3))
 def test_enqueue_refuses_or_writes_what_was_asked(options, number, args):
-    task, refusal = attempt(lambda: echo.using(**options, backoff=backoff(number)))
-    result, refusal = (None, refusal) if refusal else attempt(lambda: task.enqueue(*args))
+    task, refusal = result_or_refusal(lambda: echo.using(**options, backoff=backoff(number)))
+    result, refusal = (None, refusal) if refusal else result_or_refusal(lambda: task.enqueue(*args))
     assert Job.objects.count() == (0 if refusal else 1)
     if refusal:
         return
@@ -93,7 +93,7 @@ calls = st.lists(
 @fuzz(0.1)
 @given(calls=calls | anything)
 def test_enqueue_many_writes_all_or_none(calls):
-    results, refusal = attempt(lambda: enqueue_many(echo, calls))
+    results, refusal = result_or_refusal(lambda: enqueue_many(echo, calls))
     assert Job.objects.count() == (0 if refusal else len(results))
     Job.objects.all().delete()
 
@@ -102,7 +102,7 @@ def test_enqueue_many_writes_all_or_none(calls):
 @given(queue=words, tags=st.lists(words.map(str.strip).filter(bool), max_size=3))
 def test_names_come_out_byte_for_byte(queue, tags):
     """Emoji, trailing spaces, upper and lower case, on every database."""
-    result, refusal = attempt(lambda: echo.using(queue_name=queue, tags=tags).enqueue())
+    result, refusal = result_or_refusal(lambda: echo.using(queue_name=queue, tags=tags).enqueue())
     if refusal:
         return
     assert list(Job.objects.filter(queue=queue).values_list("pk", "queue")) == [(UUID(result.id), queue)]
@@ -123,4 +123,4 @@ def test_operations_refuse_what_they_do_not_know(value, other):
         lambda: operations.resume(name=value),
         lambda: operations.cancel_matching(queue=value, name=other),
     ):
-        attempt(call)
+        result_or_refusal(call)

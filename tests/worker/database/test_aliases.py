@@ -58,7 +58,7 @@ def test_a_mark_is_refused_in_a_transaction_of_the_handlers_alias():
 
 
 @pytest.fixture
-def second():
+def second_alias():
     """Give a second alias for the jobs' database."""
     connections["second"] = connections["default"].copy("second")
     yield "second"
@@ -67,9 +67,9 @@ def second():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_two_aliases_for_one_database_are_found_out(second):
+def test_two_aliases_for_one_database_are_found_out(second_alias):
     assert find_handler_database("default", name="host:1:a") == "default"
-    assert find_handler_database(second, name="host:1:a") == "default"
+    assert find_handler_database(second_alias, name="host:1:a") == "default"
     assert not Worker.objects.exists()
 
 
@@ -82,14 +82,14 @@ def test_two_databases_are_told_apart():
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_database_of_the_handlers_that_cannot_be_reached_is_told(second, settings):
+def test_a_database_of_the_handlers_that_cannot_be_reached_is_told(second_alias, settings):
     other = connections["other"]
     connections["other"] = connections["default"].copy("other")
     connections["other"].settings_dict["PORT"] = 1
     settings.BACKWAVE = {"DATABASE": "other"}
     try:
         with pytest.raises(CommandError, match="Handlers use database 'other', which cannot be reached: "):
-            find_handler_database(second, name="host:1:a")
+            find_handler_database(second_alias, name="host:1:a")
     finally:
         connections["other"] = other
 

@@ -31,7 +31,7 @@ CALLED = contextvars.ContextVar("CALLED", default="by nobody")
 LEFT_OPEN = "action=transaction_left_open database=default"
 
 
-def remember(into, value):
+def recording_handler(into, value):
     """Return a handler that notes a value that it reads in the thread."""
 
     def handler():
@@ -59,7 +59,7 @@ def test_a_transaction_begun_behind_djangos_back_is_rolled_back(handler_thread, 
 
     handler_thread.run(leave_open)
     seen = []
-    handler_thread.run(remember(seen, lambda: (connection.get_autocommit(), Entry.objects.count())))
+    handler_thread.run(recording_handler(seen, lambda: (connection.get_autocommit(), Entry.objects.count())))
 
     assert seen == [(True, 0)]
     assert LEFT_OPEN in caplog.text
@@ -91,9 +91,9 @@ def test_language_time_zone_and_context_variables_are_those_of_a_fresh_thread(ha
     def look():
         return translation.get_language(), timezone.get_current_timezone_name(), CALLED.get()
 
-    handler_thread.run(remember(fresh, look))
+    handler_thread.run(recording_handler(fresh, look))
     handler_thread.run(change)
-    handler_thread.run(remember(seen, look))
+    handler_thread.run(recording_handler(seen, look))
 
     assert seen == fresh
     assert seen[0][2] == "by nobody"
@@ -103,7 +103,7 @@ def test_jobs_of_a_thread_share_its_cache_client(handler_thread):
     """A job in an empty context would open a new client."""
     seen = []
     for _ in range(2):
-        handler_thread.run(remember(seen, lambda: id(cache._connections[cache._alias])))
+        handler_thread.run(recording_handler(seen, lambda: id(cache._connections[cache._alias])))
 
     assert seen[0] == seen[1]
 
@@ -113,7 +113,7 @@ def test_a_connection_is_kept_also_when_requests_would_not_keep_it(handler_threa
     assert connection.settings_dict["CONN_MAX_AGE"] == 0
     seen = []
     for _ in range(2):
-        handler_thread.run(remember(seen, raw_connection))
+        handler_thread.run(recording_handler(seen, raw_connection))
 
     assert seen[0] is seen[1]
 
@@ -148,11 +148,11 @@ def test_a_connection_that_a_handler_closed_is_opened_again(handler_thread):
 
 def test_a_connection_that_died_while_its_thread_was_idle_is_replaced(handler_thread):
     seen = []
-    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(recording_handler(seen, raw_connection))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", 0.0)
         patch.setattr(type(connections["default"]), "is_usable", lambda self: False)
-        handler_thread.run(remember(seen, raw_connection))
+        handler_thread.run(recording_handler(seen, raw_connection))
 
     assert seen[0] is not seen[1]
 
@@ -206,10 +206,10 @@ def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
     monkeypatch.setattr(outages, "_last_error_at", float("-inf"))
     monkeypatch.setattr(outages, "SAME_OUTAGE_SECONDS", WAIT_TIMEOUT)
     seen = []
-    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(recording_handler(seen, raw_connection))
     for _ in range(2):
         outages.record_handler_error(error, "default")
-        handler_thread.run(remember(seen, raw_connection))
+        handler_thread.run(recording_handler(seen, raw_connection))
 
     assert (seen[0] is seen[1], seen[1] is seen[2]) == (kept, True)
 
@@ -225,7 +225,7 @@ def test_handlers_follow_the_poller_to_a_new_connection(handler_thread):
         if reconnects:
             poller.close()
         failover.connect_and_detect_failover(poller)
-        handler_thread.run(remember(seen, raw_connection))
+        handler_thread.run(recording_handler(seen, raw_connection))
 
     assert seen[0] is seen[1] is not seen[2]
 
@@ -233,10 +233,10 @@ def test_handlers_follow_the_poller_to_a_new_connection(handler_thread):
 def test_a_connection_makes_way_for_another_after_a_while(handler_thread, monkeypatch):
     """Its name may lead to another server by now."""
     seen = []
-    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(recording_handler(seen, raw_connection))
     monkeypatch.setattr(module, "MAX_AGE_SECONDS", -1.0)
-    handler_thread.run(remember(seen, raw_connection))
-    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(recording_handler(seen, raw_connection))
+    handler_thread.run(recording_handler(seen, raw_connection))
 
     assert seen[1] is not seen[2]
 
@@ -248,14 +248,14 @@ def test_a_connection_without_a_successor_stays_if_it_takes_writes(handler_threa
         "" if connection.vendor == "mysql" else "CHARACTERISTICS AS "
     )
     seen = []
-    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(recording_handler(seen, raw_connection))
     if read_only:
         handler_thread.run(lambda: query_column("default", demote))
 
     with monkeypatch.context() as patch:
         patch.setitem(connections.settings["default"], "PORT", free_port())
         module.expire_connections_opened_before(time.monotonic())
-        handler_thread.run(remember(seen, lambda: connection.connection))
+        handler_thread.run(recording_handler(seen, lambda: connection.connection))
 
     assert seen[1] is (None if read_only else seen[0])
 
@@ -326,9 +326,9 @@ def test_a_connection_of_the_handlers_own_is_left_alone(handler_thread, caplog):
         own.set_autocommit(False)
         kept.append(own)
 
-    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(recording_handler(seen, raw_connection))
     handler_thread.run(keep)
-    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(recording_handler(seen, raw_connection))
     handler_thread.run(lambda: kept.pop().close())
 
     assert seen[0] is seen[1]
@@ -384,7 +384,7 @@ def test_a_connection_that_cannot_even_be_asked_costs_no_report(handler_thread):
         connection.connection = Mute()
 
     handler_thread.run(lose)
-    handler_thread.run(remember(seen, raw_connection))
+    handler_thread.run(recording_handler(seen, raw_connection))
     handler_thread.run(lambda: kept[0].close())
 
     assert seen[0] is not kept[0]
@@ -476,7 +476,7 @@ def test_a_silent_driver_whose_connection_was_killed_costs_no_report(handler_thr
         other.close()
 
     handler_thread.run(lose)
-    handler_thread.run(remember(seen, lambda: Entry.objects.count()))
+    handler_thread.run(recording_handler(seen, lambda: Entry.objects.count()))
 
     assert seen == [0]
 

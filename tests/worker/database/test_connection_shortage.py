@@ -41,7 +41,7 @@ HOUR_LONG_ERROR_BACKOFF = {
 
 
 @contextmanager
-def settled_worker(*arguments, **environment):
+def worker_after_first_poll(*arguments, **environment):
     """Run a worker until its scheduler has looked. A first look may take a slot's connection for itself."""
     modules = environment.pop("BACKWAVE_TEST_MODULES", "") + " tests.worker.log_schedule_polls"
     with worker(*arguments, BACKWAVE_TEST_MODULES=modules, **environment) as process:
@@ -77,7 +77,7 @@ def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, overrides
     """With a short life, each of the worker's threads tries to replace its connection meanwhile."""
     with (
         connection_limited_user(50) as user,
-        settled_worker("--poll", "0.1", overrides=overrides, **user.environment) as process,
+        worker_after_first_poll("--poll", "0.1", overrides=overrides, **user.environment) as process,
     ):
         long = start_blocking_job(tmp_path / "long")
         user.allow(1)
@@ -95,7 +95,10 @@ def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, overrides
 
 
 def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_path):
-    with connection_limited_user(50) as user, settled_worker("--poll", "0.1", **user.environment) as process:
+    with (
+        connection_limited_user(50) as user,
+        worker_after_first_poll("--poll", "0.1", **user.environment) as process,
+    ):
         first = start_blocking_job(tmp_path / "first", "hold_a_connection")
         user.allow(1)
         jobs = [enqueue("look_up", "x", max_attempts=1) for _ in range(30)]
@@ -108,7 +111,7 @@ def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_pa
 def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path):
     with (
         connection_limited_user(50) as user,
-        settled_worker("--poll", "0.1", "--shutdown-timeout", "0", **user.environment) as process,
+        worker_after_first_poll("--poll", "0.1", "--shutdown-timeout", "0", **user.environment) as process,
     ):
         wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
@@ -121,7 +124,7 @@ def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path
 
 
 def test_a_job_that_gets_no_connection_is_late_although_it_is_put_off(tmp_path):
-    with connection_limited_user(50) as user, settled_worker("--poll", "0.1", **user.environment):
+    with connection_limited_user(50) as user, worker_after_first_poll("--poll", "0.1", **user.environment):
         wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
         job = enqueue("write_and_enqueue", "x", due_in=-3600)
@@ -139,7 +142,7 @@ def test_threads_that_back_off_go_on_when_the_database_is_back():
     """Their own waits would last longer than the test's deadline."""
     with (
         connection_limited_user(50) as user,
-        settled_worker(
+        worker_after_first_poll(
             overrides=HOUR_LONG_ERROR_BACKOFF,
             BACKWAVE_TEST_MODULES="tests.worker.connection_handlers",
             **user.environment,
@@ -158,7 +161,7 @@ def test_threads_that_back_off_go_on_when_the_database_is_back():
 def test_waiting_handlers_leave_the_workers_own_threads_the_connections_that_those_have_lost(tmp_path):
     with (
         connection_limited_user(50) as user,
-        settled_worker(BACKWAVE_TEST_BEAT_EVERY="5", **user.environment) as process,
+        worker_after_first_poll(BACKWAVE_TEST_BEAT_EVERY="5", **user.environment) as process,
     ):
         long = start_blocking_job(tmp_path / "long")
         user.allow(1)
@@ -194,7 +197,7 @@ def test_a_handler_with_one_query_needs_one_connection_and_leaves_it_to_the_next
 def test_a_running_handler_keeps_its_session_in_asgirefs_thread(tmp_path):
     with (
         connection_limited_user(50) as user,
-        settled_worker(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment),
+        worker_after_first_poll(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment),
     ):
         payload = json.dumps({"args": [str(tmp_path)], "kwargs": {}})
         job = ready_job(now=None, name="keeps_session", payload=payload)
@@ -213,7 +216,9 @@ def test_a_running_handler_keeps_its_session_in_asgirefs_thread(tmp_path):
 def test_receivers_and_a_first_atomic_job_use_the_spare_connection(tmp_path):
     with (
         connection_limited_user(50) as user,
-        settled_worker(BACKWAVE_TEST_MODULES="tests.worker.signal_receivers", **user.environment) as process,
+        worker_after_first_poll(
+            BACKWAVE_TEST_MODULES="tests.worker.signal_receivers", **user.environment
+        ) as process,
     ):
         first = start_blocking_job(tmp_path / "first", "hold_a_connection")
         # Before a thread's first INSERT on MySQL, Django opens and closes a connection, which would be lost.

@@ -50,7 +50,7 @@ ALERTS_AND_TALLY_EACH_SECOND = {
 }
 
 
-def equipped(*arguments, overrides=None, **given):
+def worker_with_all_features(*arguments, overrides=None, **given):
     return processes.worker(
         *arguments,
         DJANGO_SETTINGS_MODULE="tests.worker.all_features_settings",
@@ -77,7 +77,7 @@ class TestOnAServer:
     def test_with_all_features_it_holds_three(self, tmp_path):
         with (
             connection_limited_user(50) as user,
-            equipped(**CONNECTION_HANDLERS, **user.environment) as process,
+            worker_with_all_features(**CONNECTION_HANDLERS, **user.environment) as process,
         ):
             jobs = enqueue_competing_jobs(tmp_path, ("in_thread", "atomically", "on_loop", "in_runner"), 5)
             assert all_succeed([*jobs, ready_job(now=None, name="in_own_loop")])
@@ -91,7 +91,7 @@ class TestOnAServer:
     def test_alerts_and_logs_leave_the_handlers_the_fourth(self, tmp_path):
         with (
             connection_limited_user(4) as user,
-            equipped(**CONNECTION_HANDLERS, **user.environment) as process,
+            worker_with_all_features(**CONNECTION_HANDLERS, **user.environment) as process,
         ):
             assert all_succeed(enqueue_competing_jobs(tmp_path, ("in_thread", "atomically"), 20))
             seen = wait_until(Alert.objects.filter(looked_at__isnull=False).first)
@@ -128,7 +128,7 @@ class TestOnAServer:
     def test_a_full_second_database_fails_at_once(self):
         with connection_limited_user(1) as user, closing(connection.copy()) as only:
             only.settings_dict |= {"USER": user.name, "PASSWORD": user.name}
-            with equipped(BACKWAVE_TEST_LEGACY=user.name, **CONNECTION_HANDLERS) as process:
+            with worker_with_all_features(BACKWAVE_TEST_LEGACY=user.name, **CONNECTION_HANDLERS) as process:
                 assert all_succeed([enqueue("look_up", "x")])  # the checks have had their connection
                 wait_until(lambda: not user.sessions())
                 only.ensure_connection()
@@ -191,7 +191,7 @@ class TestBehindAPooler:
         with (
             alias_on(server, "direct"),
             pgbouncer(server, tmp_path, ignored="", mode=mode, size=5) as port,
-            equipped(
+            worker_with_all_features(
                 *("--concurrency", "12", "--poll", "0.1"),
                 overrides=SHORT_LIVED_CONNECTIONS,
                 **CONNECTION_HANDLERS,

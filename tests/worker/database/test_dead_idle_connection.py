@@ -48,7 +48,7 @@ def end_session(session):
 
 
 @pytest.fixture
-def spare(monkeypatch):
+def idle_connection(monkeypatch):
     """Connect as a worker does. Give the raw connection that a slot has given up, and its session's id."""
     connection.ensure_connection()
     backend = type(connections["default"])
@@ -64,16 +64,16 @@ def spare(monkeypatch):
     slot_connections.close_idle(spares=True)
 
 
-def test_a_live_connection_is_taken_over(spare):
-    _, session = spare
+def test_a_live_connection_is_taken_over(idle_connection):
+    _, session = idle_connection
 
     with closing(connection.copy()) as taker:
         assert session_of(taker) == session
 
 
 @pytest.mark.parametrize("during_the_wait", [False, True], ids=["idle", "lent during the wait"])
-def test_a_dead_connection_is_closed_and_a_new_one_is_opened(spare, monkeypatch, during_the_wait):
-    raw, session = spare
+def test_a_dead_connection_is_closed_and_a_new_one_is_opened(idle_connection, monkeypatch, during_the_wait):
+    raw, session = idle_connection
     end_session(session)
     raw.close = Mock(wraps=raw.close)  # not by monkeypatch: mysqlclient can't delete an attribute
     if during_the_wait:  # the first round finds nothing idle, and it is not this slot's turn to connect

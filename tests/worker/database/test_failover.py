@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pyte
 
 
 @pytest.fixture
-def pair():
+def primary_and_standby():
     """Give two servers with the aliases "old" and "new", and a proxy that stands for their common name."""
     with PostgresServer() as old, PostgresServer() as new, alias_on(old, "old"), Proxy(old.port) as name:
         new.follow(old)
@@ -35,7 +35,7 @@ def pair():
         del connections["new"]
 
 
-def order(key, using):
+def commit_order_and_wait(key, using):
     """Commit a row with a job that looks for it, and return the job once it has succeeded."""
     with transaction.atomic(using=using):
         Entry.objects.using(using).create(key=key)
@@ -44,47 +44,47 @@ def order(key, using):
 
 
 @pytest.mark.parametrize("options", [{}, {"pool": True}], ids=["plain", "pool"])
-def test_nobody_stays_with_an_old_primary_that_still_answers(pair, options):
+def test_nobody_stays_with_an_old_primary_that_still_answers(primary_and_standby, options):
     """The worker is idle at the switch, and none of its connections breaks."""
-    given = pair.environment | {"BACKWAVE_TEST_OPTIONS": json.dumps(options)}
+    given = primary_and_standby.environment | {"BACKWAVE_TEST_OPTIONS": json.dumps(options)}
     with notified_worker("--concurrency", "1", **given) as process:
-        order("before", "old")
+        commit_order_and_wait("before", "old")
         wait_until(lambda: query_column("new", "SELECT 1 FROM django_backwave_attempt"))
-        pair.new.promote()
-        pair.name.target = pair.new.port
+        primary_and_standby.new.promote()
+        primary_and_standby.name.target = primary_and_standby.new.port
         query_column("old", "ALTER SYSTEM SET default_transaction_read_only = on")
         query_column("old", "SELECT pg_reload_conf()")
 
-        after = order("after", "new")
-        order("notified", "new")
+        after = commit_order_and_wait("after", "new")
+        commit_order_and_wait("notified", "new")
         process.wait_for(f"job={after.pk}")
 
     assert (after.output, attempt_history(after)) == (True, [(1, "succeeded")])
     assert not process.lines_with("action=commits_lost")
 
 
-def test_commits_that_the_standby_never_got_are_told_of(pair):
-    with worker("--poll", "0.1", **pair.environment) as process:
-        pair.new.promote()
-        lost = order("lost", "old")
+def test_commits_that_the_standby_never_got_are_told_of(primary_and_standby):
+    with worker("--poll", "0.1", **primary_and_standby.environment) as process:
+        primary_and_standby.new.promote()
+        lost = commit_order_and_wait("lost", "old")
         process.wait_for(f"job={lost.pk}", "outcome=succeeded")
-        pair.old.stop("immediate")
+        primary_and_standby.old.stop("immediate")
         process.wait_for("action=database_trouble", "connection failed")
-        pair.name.target = pair.new.port
+        primary_and_standby.name.target = primary_and_standby.new.port
 
         process.wait_for("ERROR", "action=commits_lost", f"job={lost.pk}")
-        assert order("after", "new").output is True
+        assert commit_order_and_wait("after", "new").output is True
 
     assert len(process.lines_with("action=commits_lost")) == 1
     assert process.lines_with("action=") == process.lines, "a driver's message takes one line"
 
 
-def test_the_doctor_notes_an_asynchronous_standby(pair):
+def test_the_doctor_notes_an_asynchronous_standby(primary_and_standby):
     [note] = wait_until(lambda: list(check_standbys(using="old")))
 
     assert note.severity is Severity.NOTE
     assert note.text.startswith("1 standby streams asynchronously")
-    assert run_command("backwave_doctor", **pair.environment).code == 0
+    assert run_command("backwave_doctor", **primary_and_standby.environment).code == 0
 
     query_column("old", "ALTER SYSTEM SET synchronous_standby_names = '*'")
     query_column("old", "SELECT pg_reload_conf()")

@@ -186,7 +186,7 @@ def test_a_heartbeat_comes_again_soon_after_it_met_a_locked_row(worker, monkeypa
 
 
 @pytest.fixture
-def ticking(monkeypatch):
+def manual_clock(monkeypatch):
     """A clock that a test moves."""
     now = [100.0]
     monkeypatch.setattr(sqlite.clock, "monotonic", lambda: now[0])
@@ -195,17 +195,17 @@ def ticking(monkeypatch):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("sqlite")
-def test_it_rests_as_long_as_it_had_the_lock_and_longer_after_a_wait(ticking):
+def test_it_rests_as_long_as_it_had_the_lock_and_longer_after_a_wait(manual_clock):
     resting = WriteThrottle("default")
 
     def write():
         with transaction.atomic(), connection.cursor() as cursor:
-            ticking[0] += 0.02
+            manual_clock[0] += 0.02
             cursor.execute("SELECT 1")
-        ticking[0] += 5.0  # what is done with the answer
+        manual_clock[0] += 5.0  # what is done with the answer
 
     with resting.measure_writes():
-        ticking[0] += 5.0
+        manual_clock[0] += 5.0
     assert resting.pause_seconds() == 0.0  # nothing was written
 
     with resting.measure_writes():
@@ -214,7 +214,7 @@ def test_it_rests_as_long_as_it_had_the_lock_and_longer_after_a_wait(ticking):
 
     def slow_begin(run, sql, params, many, context):
         if sql.startswith("BEGIN"):
-            ticking[0] += 0.1
+            manual_clock[0] += 0.1
         return run(sql, params, many, context)
 
     with resting.measure_writes(), connections["default"].execute_wrapper(slow_begin):

@@ -55,16 +55,16 @@ UNRULY = {"BACKWAVE_TEST_MODULES": "tests.worker.supervisor_handlers"}
 
 
 @contextmanager
-def supervised(*arguments, children=2, **environment):
+def supervised_workers(*arguments, children=2, **environment):
     """Run a worker with children, and wait until all of them have started."""
     arguments = ("backwave_worker", *(arguments or TWO))
     with processes.running_command(*arguments, DJANGO_SETTINGS_MODULE=SETTINGS, **environment) as process:
-        wait_until(lambda: len(pids(process)) >= children or not process.running, what=process)
+        wait_until(lambda: len(started_worker_pids(process)) >= children or not process.running, what=process)
         assert process.running, process
         yield process
 
 
-def pids(process):
+def started_worker_pids(process):
     """Return the processes of all workers that have started so far, in order."""
     return [
         int(re.search(r"worker=[^:]+:(\d+):", line)[1])
@@ -72,7 +72,7 @@ def pids(process):
     ]
 
 
-def unruly(handler, *args, **options):
+def enqueue_faulty_job(handler, *args, **options):
     payload = json.dumps({"args": args, "kwargs": {}})
     return ready_job(now=None, name=f"tests.worker.supervisor_handlers.{handler}", payload=payload, **options)
 
@@ -95,11 +95,11 @@ def started_in(held):
 @pytest.mark.sample
 def test_children_are_workers_and_stop_in_order(tmp_path):
     """G11: what they hold goes back at the price of no failure."""
-    with supervised(*TWO, "--shutdown-timeout", "0.2") as process:
+    with supervised_workers(*TWO, "--shutdown-timeout", "0.2") as process:
         held = [BlockingJob(tmp_path / str(n), "hold_obediently") for n in range(2)]
         for each in held:
             each.wait_for("started 1")
-        children = pids(process)
+        children = started_worker_pids(process)
         assert len({process.pid, *children}) == 3
         wait_until(lambda: Worker.objects.count() == 2)
 
@@ -117,11 +117,11 @@ def test_children_are_workers_and_stop_in_order(tmp_path):
 
 def test_a_signal_to_every_process_is_one_order(tmp_path):
     """As Ctrl-C sends it, and systemd by default: no child takes it for the second one."""
-    with supervised(*TWO, "--shutdown-timeout", "0.2") as process:
+    with supervised_workers(*TWO, "--shutdown-timeout", "0.2") as process:
         held = BlockingJob(tmp_path / "job", "hold_obediently")
         held.wait_for("started 1")
 
-        for pid in (process.pid, *pids(process)):
+        for pid in (process.pid, *started_worker_pids(process)):
             os.kill(pid, signal.SIGINT)
             os.kill(pid, signal.SIGTERM)  # a wrapper may pass on what it gets
         assert process.wait() == 0
@@ -131,14 +131,14 @@ def test_a_signal_to_every_process_is_one_order(tmp_path):
 
 
 def test_a_second_signal_kills_all(tmp_path):
-    with supervised() as process:
+    with supervised_workers() as process:
         held = BlockingJob(tmp_path / "job")
         held.wait_for("started 1")
         process.send(signal.SIGINT)
         process.wait_for("action=supervisor_stopping", "reason=SIGINT")
         process.send_until_exit(signal.SIGINT)
         assert process.wait() == 128 + signal.SIGINT
-        wait_until(lambda: not [pid for pid in pids(process) if is_alive(pid)])
+        wait_until(lambda: not [pid for pid in started_worker_pids(process) if is_alive(pid)])
 
     assert process.lines_with("action=worker_killed", "reason=second_signal")
     assert reload_job(held.job).job_state is JobState.RUNNING
@@ -146,7 +146,7 @@ def test_a_second_signal_kills_all(tmp_path):
 
 def test_what_a_deaf_handler_held_is_handed_back_once_its_process_has_ended():
     """G11: only the end of the process proves that the handler has stopped."""
-    with supervised(*ONE, "--shutdown-timeout", "0.1", children=1) as process:
+    with supervised_workers(*ONE, "--shutdown-timeout", "0.1", children=1) as process:
         deaf = enqueue("sleep_for_ever")
         wait_until(lambda: reload_job(deaf).started_at)
         process.send(signal.SIGTERM)
@@ -161,7 +161,7 @@ def test_what_a_deaf_handler_held_is_handed_back_once_its_process_has_ended():
 
 def test_a_handler_that_is_cut_off_before_its_first_heartbeat_has_its_row(tmp_path):
     arguments = (*TWO, "--shutdown-timeout", "0", "--lease", "3000")
-    with supervised(*arguments, BACKWAVE_TEST_BEAT_EVERY="1000") as process:
+    with supervised_workers(*arguments, BACKWAVE_TEST_BEAT_EVERY="1000") as process:
         wait_until(lambda: Worker.objects.count() == 2)  # both have had their only heartbeat
         held = BlockingJob(tmp_path / "job")
         held.wait_for("started 1")
@@ -187,12 +187,12 @@ def test_children_are_recycled_after_so_many_jobs_and_nothing_is_lost(tmp_path):
 def test_a_child_that_has_grown_is_recycled_after_what_runs(tmp_path):
     """Its own jobs are waited for, and others go on in a fresh process."""
     arguments = ("--processes", "1", "--max-memory", "150", "--poll", "0.1")
-    with supervised(*arguments, children=1, **UNRULY) as process:
-        big = unruly("hoard", 200)
+    with supervised_workers(*arguments, children=1, **UNRULY) as process:
+        big = enqueue_faulty_job("hoard", 200)
         large = wait_for_state(big, JobState.SUCCEEDED).output
         process.wait_for("action=memory_reached", f":{large}:", "limit=150")
         process.wait_for("action=child_ended", f":{large}:", "recycled=True")
-        wait_until(lambda: len(pids(process)) == 2, what=process)
+        wait_until(lambda: len(started_worker_pids(process)) == 2, what=process)
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
@@ -202,10 +202,10 @@ def test_a_child_that_has_grown_is_recycled_after_what_runs(tmp_path):
 
 def test_why_names_the_job_that_keeps_a_worker_from_being_recycled(tmp_path):
     arguments = ("--processes", "1", "--max-memory", "150", "--poll", "0.1")
-    with supervised(*arguments, children=1, **UNRULY) as process:
+    with supervised_workers(*arguments, children=1, **UNRULY) as process:
         long = BlockingJob(tmp_path / "long")
         long.wait_for("started 1")
-        unruly("hoard", 200)
+        enqueue_faulty_job("hoard", 200)
         process.wait_for("action=memory_reached")
         wait_until(lambda: Worker.objects.get().concurrency == 1)
         waiting = enqueue("write", tmp_path / "journal", "mail")
@@ -246,8 +246,8 @@ def test_a_change_of_code_starts_all_anew(tmp_path):
         "BACKWAVE_TEST_MODULES": "edited",
         "PYTHONPATH": os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")]),
     }
-    with supervised(*TWO, "--reload", **environment) as process:
-        before = pids(process)
+    with supervised_workers(*TWO, "--reload", **environment) as process:
+        before = started_worker_pids(process)
         held = BlockingJob(tmp_path / "held", "hold_obediently")
         held.wait_for("started 1")
         module.write_text(module.read_text() + "\n\n@job\ndef second(): ...\n")
@@ -259,7 +259,7 @@ def test_a_change_of_code_starts_all_anew(tmp_path):
         held.go()
         assert not [pid for pid in before if is_alive(pid)]
     assert attempt_history(held.job)[0] == (1, "released")
-    wait_until(lambda: not [pid for pid in pids(process) if is_alive(pid)])
+    wait_until(lambda: not [pid for pid in started_worker_pids(process) if is_alive(pid)])
 
 
 # Deaths.
@@ -267,7 +267,7 @@ def test_a_change_of_code_starts_all_anew(tmp_path):
 
 def test_a_killed_childs_job_runs_again_long_before_its_lease_ends(tmp_path):
     """G2, G6: its death proves that its code has stopped."""
-    with supervised() as process:
+    with supervised_workers() as process:
         held = BlockingJob(tmp_path / "job", "hold_the_first")
         killed = started_in(held)
         end = reload_job(held.job).lease_expires_at
@@ -276,7 +276,7 @@ def test_a_killed_childs_job_runs_again_long_before_its_lease_ends(tmp_path):
         row = wait_for_state(held.job, JobState.SUCCEEDED)
         assert datetime.now(UTC) < end
         process.wait_for("ERROR", "action=child_died", f":{killed}:", "signal=SIGKILL", "deaths=1")
-        wait_until(lambda: len(pids(process)) == 3, what=process)
+        wait_until(lambda: len(started_worker_pids(process)) == 3, what=process)
         wait_until(lambda: not Worker.objects.filter(pid=killed).exists())
 
     assert (row.attempt, row.failures) == (2, 1)
@@ -286,8 +286,8 @@ def test_a_killed_childs_job_runs_again_long_before_its_lease_ends(tmp_path):
 
 def test_a_job_that_ends_its_process_without_an_order_has_failed():
     """G6: the exit code 0 is no report of an ordered stop, or such a job would loop for ever."""
-    with supervised(*ONE, children=1, **UNRULY) as process:
-        poison = unruly("leave", max_attempts=1)
+    with supervised_workers(*ONE, children=1, **UNRULY) as process:
+        poison = enqueue_faulty_job("leave", max_attempts=1)
         wait_for_state(poison, JobState.DEAD_LETTERED)
         process.wait_for("action=child_died", "code=0")
 
@@ -316,8 +316,8 @@ def both_held_up(process):
 @pytest.mark.only_on("postgres")
 def test_a_claim_that_commits_after_its_childs_death_is_found(tmp_path):
     """The server carries on with what it was sent, and nobody is there to take the jobs."""
-    with supervised() as process:
-        children = pids(process)
+    with supervised_workers() as process:
+        children = started_worker_pids(process)
         announced = Worker.objects.filter(pid__in=children)
         wait_until(lambda: announced.count() == 2)
         # Who has not prepared its claim waits for the lock with that, and then with nothing that commits.
@@ -346,7 +346,7 @@ def test_a_child_that_is_killed_within_its_claim_has_taken_nothing(tmp_path):
         "BACKWAVE_TEST_KILL_AT": "claim: group taken",
         "BACKWAVE_TEST_KILLED": str(tmp_path / "killed"),
     }
-    with supervised(*ONE, children=1, **environment) as process:
+    with supervised_workers(*ONE, children=1, **environment) as process:
         job = enqueue("write", tmp_path / "journal", "done")
         row = wait_for_state(job, JobState.SUCCEEDED)
         process.wait_for("action=child_died", "signal=SIGKILL")
@@ -373,8 +373,8 @@ def test_a_first_child_that_does_not_start_ends_all():
 def test_a_child_that_cannot_start_again_is_tried_ever_more_slowly_until_it_can(tmp_path):
     """As after a deploy that broke the code on the disk, with workers that still run the old one."""
     unfit = tmp_path / "unfit"
-    with supervised(**UNRULY, BACKWAVE_TEST_UNFIT=str(unfit)) as process:
-        first, second = pids(process)
+    with supervised_workers(**UNRULY, BACKWAVE_TEST_UNFIT=str(unfit)) as process:
+        first, second = started_worker_pids(process)
         unfit.touch()
         os.kill(first, signal.SIGKILL)
         process.wait_for("action=child_died", "signal=SIGKILL", "deaths=1", "restart_in=1.0")
@@ -382,7 +382,7 @@ def test_a_child_that_cannot_start_again_is_tried_ever_more_slowly_until_it_can(
         assert 1.0 <= float(re.search(r"restart_in=([\d.]+)", waiting)[1]) <= 2.0
         unfit.unlink()
 
-        wait_until(lambda: len(pids(process)) == 3, what=process)
+        wait_until(lambda: len(started_worker_pids(process)) == 3, what=process)
         assert is_alive(second)
         done = enqueue("write", tmp_path / "journal", "done")
         wait_for_state(done, JobState.SUCCEEDED)
@@ -418,7 +418,7 @@ def test_a_bad_value_is_refused(option, value, rule):
 
 def test_without_the_option_there_is_no_supervisor_and_a_worker_ends_when_it_has_grown():
     """With 0, so that a service manager starts a fresh one."""
-    big = unruly("hoard", 200)
+    big = enqueue_faulty_job("hoard", 200)
     process = run_worker("--max-memory", "150", "--poll", "0.1", **UNRULY)
 
     assert process.code == 0
@@ -431,10 +431,10 @@ def test_without_the_option_there_is_no_supervisor_and_a_worker_ends_when_it_has
 
 def test_no_child_outlives_a_killed_supervisor(tmp_path):
     """None goes on claiming, and what they held goes back."""
-    with supervised(*TWO, "--shutdown-timeout", "0.2") as process:
+    with supervised_workers(*TWO, "--shutdown-timeout", "0.2") as process:
         held = BlockingJob(tmp_path / "job", "hold_obediently")
         held.wait_for("started 1")
-        children = pids(process)
+        children = started_worker_pids(process)
 
         process.send(signal.SIGKILL)
         assert process.wait() == -signal.SIGKILL
@@ -452,7 +452,7 @@ SAY = "import os, socket, sys, time\nline = socket.socket(fileno=int(os.environ[
 
 
 @contextmanager
-def supervising(code, number=1, **options):
+def supervisor_in_thread(code, number=1, **options):
     """Run a supervisor in a thread, over children that run this code."""
     options = {"using": "default", "lease": 60.0, "shutdown_timeout": 0.0} | options
     one = Supervisor(number, [sys.executable, "-c", SAY + code], **options)
@@ -469,7 +469,7 @@ def supervising(code, number=1, **options):
 def test_a_child_that_hears_no_order_is_killed(monkeypatch, caplog):
     monkeypatch.setattr(supervisor, "max_stop_seconds", lambda _: 0.1)
     monkeypatch.setattr(supervisor, "KILL_GRACE_SECONDS", 0.1)
-    with supervising("line.send(b'started host:1:deaf\\n'); time.sleep(60)") as (one, codes):
+    with supervisor_in_thread("line.send(b'started host:1:deaf\\n'); time.sleep(60)") as (one, codes):
         wait_until(lambda: one._any_child_started)
         one.stop()
         wait_until(lambda: codes)
@@ -482,7 +482,7 @@ def test_a_child_that_makes_no_progress_is_killed_and_replaced(monkeypatch, capl
     """Such as one whose handler is in code that never lets another thread run."""
     monkeypatch.setattr(supervisor, "FROZEN_GRACE_SECONDS", 0.1)
     monkeypatch.setattr(supervisor, "HUNG_AFTER_SECONDS", 0.1)
-    with supervising("line.send(b'started host:1:frozen\\n'); time.sleep(60)", lease=0.1):
+    with supervisor_in_thread("line.send(b'started host:1:frozen\\n'); time.sleep(60)", lease=0.1):
         wait_until(lambda: "action=child_died worker=host:1:frozen signal=SIGKILL" in caplog.text)
     assert "action=child_frozen worker=host:1:frozen" in caplog.text
 
@@ -492,7 +492,7 @@ def test_a_child_that_makes_no_progress_may_end_what_has_a_longer_lease(monkeypa
     monkeypatch.setattr(supervisor, "FROZEN_GRACE_SECONDS", 0.1)
     monkeypatch.setattr(supervisor, "HUNG_AFTER_SECONDS", 0.1)
     claimed_job(worker="host:1:busy", lease=600.0, now=None)
-    with supervising("line.send(b'started host:1:busy\\n'); time.sleep(1); sys.exit(7)", lease=0.1):
+    with supervisor_in_thread("line.send(b'started host:1:busy\\n'); time.sleep(1); sys.exit(7)", lease=0.1):
         wait_until(lambda: "action=child_died worker=host:1:busy" in caplog.text)
     assert "action=child_died worker=host:1:busy code=7" in caplog.text
 
@@ -517,7 +517,7 @@ def test_what_a_dead_child_held_is_settled_after_an_outage_of_any_length(monkeyp
 
 def test_deaths_in_a_row_are_counted(monkeypatch, caplog):
     monkeypatch.setattr(supervisor, "RESTART_BACKOFF", Backoff(base=1.0, cap=1.0, jitter=0.0))
-    with supervising("line.send(b'started host:1:weak\\n'); sys.exit(7)"):
+    with supervisor_in_thread("line.send(b'started host:1:weak\\n'); sys.exit(7)"):
         wait_until(lambda: "deaths=3" in caplog.text)
     assert "action=child_died worker=host:1:weak code=7 deaths=2 restart_in=1.0" in caplog.text
 
@@ -525,7 +525,7 @@ def test_deaths_in_a_row_are_counted(monkeypatch, caplog):
 def test_what_fails_after_the_last_word_of_a_worker_is_no_death(caplog):
     """Such as a library's function at the end of the process: it concerns no job."""
     caplog.set_level("INFO", "django_backwave.worker")
-    with supervising("line.send(b'started host:1:late\\nended\\n'); sys.exit(3)"):
+    with supervisor_in_thread("line.send(b'started host:1:late\\nended\\n'); sys.exit(3)"):
         wait_until(lambda: "action=child_ended worker=host:1:late" in caplog.text)
     assert "action=child_died" not in caplog.text
 
@@ -537,7 +537,7 @@ def test_the_waits_between_deaths_in_a_row():
 
 def test_a_child_that_has_lived_for_long_dies_for_the_first_time_again(monkeypatch, caplog):
     monkeypatch.setattr(supervisor, "STABLE_AFTER_SECONDS", 0.0)
-    with supervising("line.send(b'started host:1:old\\n'); sys.exit(1)"):
+    with supervisor_in_thread("line.send(b'started host:1:old\\n'); sys.exit(1)"):
         wait_until(lambda: caplog.text.count("deaths=1") == 2)
     assert "deaths=2" not in caplog.text
 
@@ -569,7 +569,7 @@ def test_the_heartbeat_file_is_touched_while_every_child_makes_progress(tmp_path
 @pytest.mark.extra
 def test_children_beat_into_the_heartbeat_file(tmp_path):
     file = tmp_path / "alive"
-    with supervised(*TWO, "--heartbeat-file", str(file)):
+    with supervised_workers(*TWO, "--heartbeat-file", str(file)):
         first = wait_until(lambda: file.exists() and file.stat().st_mtime_ns)
         wait_until(lambda: file.stat().st_mtime_ns > first)
         wait_until(lambda: file.stat().st_mtime_ns > first + 10**9)

@@ -37,7 +37,7 @@ def project(tmp_path):
     return Project(tmp_path / "my project")
 
 
-def program(process):
+def wait_for_program_pid(process):
     return int(process.wait_for("program ").split()[-1])
 
 
@@ -96,7 +96,7 @@ def test_when_a_program_ends_the_workers_and_the_other_programs_stop_cleanly(pro
 
         assert wait_for_exit_code(process) == 7
         assert attempt_history(held.job) == [(1, "released")]
-        assert not any(map(is_alive, [program(process), *worker_pids(process)]))
+        assert not any(map(is_alive, [wait_for_program_pid(process), *worker_pids(process)]))
         process.wait_for("CRITICAL action=companion_ended program=sh code=7")
 
 
@@ -129,12 +129,12 @@ def test_all_shards_have_one_program_which_stays_although_one_is_away(project, t
     with project.manage("backwave_worker", "--shard", "all", "--with", SLEEPER, **environment) as process:
         process.wait_for("action=worker_started", "database=default")
         process.wait_for("action=child_not_started", "shard=away")
-        assert is_alive(program(process))
+        assert is_alive(wait_for_program_pid(process))
 
         process.send(signal.SIGTERM)
 
         assert wait_for_exit_code(process) == 0
-        assert not is_alive(program(process))
+        assert not is_alive(wait_for_program_pid(process))
         assert len(process.lines_with("program ")) == 1
 
 
@@ -151,7 +151,7 @@ def test_the_program_ends_if_no_worker_can_start(project):
     project.write("shop/jobs.py", "def broken(")
     with project.manage("backwave_worker", "--with", SLEEPER) as process:
         assert wait_for_exit_code(process) == 1
-        assert not is_alive(program(process))
+        assert not is_alive(wait_for_program_pid(process))
 
 
 @on_linux
@@ -159,7 +159,7 @@ def test_the_program_ends_if_no_worker_can_start(project):
 def test_the_program_gets_sigterm_if_the_command_is_killed(project, way):
     telling = "sh -c 'trap \"echo got SIGTERM; exit\" TERM; echo program $$; while sleep 0.1; do :; done'"
     with project.manage("backwave_worker", "--with", telling, *way) as process:
-        process.wait_for("action=worker_started"), program(process)
+        process.wait_for("action=worker_started"), wait_for_program_pid(process)
 
         process.send(signal.SIGKILL)
 
@@ -171,7 +171,7 @@ def test_the_program_gets_sigterm_if_the_command_is_killed(project, way):
 @pytest.mark.extra
 def test_a_second_signal_kills_the_program_with_its_children(project):
     with project.manage("backwave_worker", "--with", DEAF) as process:
-        pid = program(process)
+        pid = wait_for_program_pid(process)
 
         process.send_until_exit(signal.SIGTERM)
 
@@ -188,7 +188,7 @@ def test_a_program_that_ignores_sigterm_is_killed_in_the_end(project):
     )
     project.write("config/settings.py", FILES["config/settings.py"] + hurry)
     with project.manage("backwave_worker", "--reload", "--with", DEAF) as process:
-        pid = program(process)
+        pid = wait_for_program_pid(process)
 
         process.send(signal.SIGTERM)
 

@@ -25,7 +25,7 @@ HOOKS = "tests.client.hooks"
 
 
 @pytest.fixture
-def attempt(monkeypatch, settings):
+def run_attempt(monkeypatch, settings):
     """Return a function that runs a handler within hooks, and returns its outcome and what the hooks say."""
 
     def run(handler, *names, told=None, headers='{"tenant":"acme"}', **options):
@@ -62,9 +62,9 @@ async def note_tenant_async():
 
 
 @pytest.mark.parametrize("handler", [note_tenant, note_tenant_async])
-def test_they_are_entered_in_order_around_the_handler(attempt, handler):
+def test_they_are_entered_in_order_around_the_handler(run_attempt, handler):
     """In its own thread, and in its context: what a hook sets the handler sees."""
-    outcome, log = attempt(handler, "outer", "inner")
+    outcome, log = run_attempt(handler, "outer", "inner")
 
     assert outcome == Succeeded('"done"')
     assert log == [
@@ -77,15 +77,15 @@ def test_they_are_entered_in_order_around_the_handler(attempt, handler):
     assert hooks.TENANT.get() == "nobody"
 
 
-def test_a_handler_that_takes_the_context_gets_the_same_one(attempt):
+def test_a_handler_that_takes_the_context_gets_the_same_one(run_attempt):
     def handler(context):
         return context.headers
 
-    assert attempt(handler, "outer", takes_context=True)[0] == Succeeded('{"tenant":"acme"}')
+    assert run_attempt(handler, "outer", takes_context=True)[0] == Succeeded('{"tenant":"acme"}')
 
 
-def test_async_handlers_take_both_kinds(attempt):
-    outcome, log = attempt(note_tenant_async, "asynchronous", "inner", "Both")
+def test_async_handlers_take_both_kinds(run_attempt):
+    outcome, log = run_attempt(note_tenant_async, "asynchronous", "inner", "Both")
 
     assert outcome == Succeeded('"done"')
     assert [entry if isinstance(entry, str) else entry[0] for entry in log] == [
@@ -96,11 +96,11 @@ def test_async_handlers_take_both_kinds(attempt):
         "inner out",
         "async out",
     ]
-    assert attempt(note_tenant, "Both")[1][0] == "sync"
+    assert run_attempt(note_tenant, "Both")[1][0] == "sync"
 
 
-def test_an_asynchronous_one_around_a_plain_function_is_a_failure_that_says_so(attempt):
-    outcome, log = attempt(note_tenant, "asynchronous")
+def test_an_asynchronous_one_around_a_plain_function_is_a_failure_that_says_so(run_attempt):
+    outcome, log = run_attempt(note_tenant, "asynchronous")
 
     assert isinstance(outcome, Failed)
     assert "'tests.client.hooks.asynchronous'" in outcome.error.message
@@ -117,8 +117,8 @@ async def failing_async():
 
 
 @pytest.mark.parametrize("handler", [failing, failing_async])
-def test_they_see_the_handlers_exception(attempt, handler):
-    outcome, log = attempt(handler, "outer")
+def test_they_see_the_handlers_exception(run_attempt, handler):
+    outcome, log = run_attempt(handler, "outer")
 
     assert outcome.error.class_path == "builtins.ValueError"
     assert log == [("outer in", 1), ("outer saw", "ValueError"), ("outer out", 1)]
@@ -134,9 +134,9 @@ def test_they_see_the_handlers_exception(attempt, handler):
         ("no_manager", "'tests.client.hooks.no_manager'"),
     ],
 )
-def test_one_that_fails_is_the_attempts_failure(attempt, handler, name, message):
+def test_one_that_fails_is_the_attempts_failure(run_attempt, handler, name, message):
     """And not the worker's: nothing is raised; and those before it are left in order."""
-    outcome, log = attempt(handler, "outer", name)
+    outcome, log = run_attempt(handler, "outer", name)
 
     assert isinstance(outcome, Failed)
     assert message in outcome.error.message
@@ -147,23 +147,23 @@ def test_one_that_fails_is_the_attempts_failure(attempt, handler, name, message)
 
 
 @pytest.mark.parametrize("handler", [failing, failing_async])
-def test_none_turns_a_failure_into_a_success(attempt, handler):
-    outcome, log = attempt(handler, "outer", "swallows")
+def test_none_turns_a_failure_into_a_success(run_attempt, handler):
+    outcome, log = run_attempt(handler, "outer", "swallows")
 
     assert outcome.error.message == "no stock"
     assert "swallowed ValueError" in log
 
 
-def test_none_swallows_a_stop(attempt):
+def test_none_swallows_a_stop(run_attempt):
     """G8."""
 
     def handler(context):
         context._switch.request_stop(StopReason.CANCEL)
         raise Stopped(StopReason.CANCEL)
 
-    outcome, log = attempt(handler, "swallows", takes_context=True)
+    outcome, log = run_attempt(handler, "swallows", takes_context=True)
     assert (outcome, log) == (Cancelled(), ["swallowed Stopped"])
 
 
-def test_they_are_not_entered_for_an_attempt_that_never_starts(attempt):
-    assert attempt(note_tenant, "outer", told=StopReason.CANCEL) == (Cancelled(), [])
+def test_they_are_not_entered_for_an_attempt_that_never_starts(run_attempt):
+    assert run_attempt(note_tenant, "outer", told=StopReason.CANCEL) == (Cancelled(), [])

@@ -49,7 +49,7 @@ def enqueue(handler: str, *args: Any, **options: Any) -> Job:
     return ready_job(now=None, name=f"{MODULE}.{handler}", payload=_payload(args), **options)
 
 
-def holding(folder: Path, handler: str = "hold", *args: str) -> BlockingJob:
+def start_blocking_coroutine(folder: Path, handler: str = "hold", *args: str) -> BlockingJob:
     """Return a held async job whose handler runs, in the worker that runs already."""
     held = BlockingJob.__new__(BlockingJob)
     folder.mkdir()
@@ -94,7 +94,7 @@ def test_a_group_of_tasks_that_fails_when_it_is_cancelled_is_a_failed_attempt():
 def test_cancel_cancels_the_coroutine(tmp_path):
     """G8: a running async handler is cancelled at its next heartbeat."""
     with worker():
-        held = holding(tmp_path / "a")
+        held = start_blocking_coroutine(tmp_path / "a")
 
         cancel([held.job.pk], using="default")
 
@@ -107,7 +107,7 @@ def test_cancel_cancels_the_coroutine(tmp_path):
 def test_a_lost_lease_cancels_the_coroutine(tmp_path):
     """G9: a worker that was frozen past its lease cancels the handler, and nothing of it is recorded."""
     with worker("--poll", "0.1") as frozen:
-        held = holding(tmp_path / "a")
+        held = start_blocking_coroutine(tmp_path / "a")
         freeze_past_the_lease(frozen, held.job)
         with worker():
             held.wait_for("started 2")
@@ -122,7 +122,7 @@ def test_a_lost_lease_cancels_the_coroutine(tmp_path):
 def test_a_shutdown_hands_the_coroutine_back(tmp_path):
     """G11."""
     with worker("--shutdown-timeout", "0.2") as process:
-        held = holding(tmp_path / "a")
+        held = start_blocking_coroutine(tmp_path / "a")
 
         process.send(signal.SIGTERM)
 
@@ -135,7 +135,7 @@ def test_a_shutdown_hands_the_coroutine_back(tmp_path):
 def test_a_coroutine_has_stopped_only_when_its_thread_has(tmp_path):
     """G11: cancelled, but its thread still runs: never handed back, the lease lapses."""
     with worker("--shutdown-timeout", "0.2") as process:
-        held = holding(tmp_path / "a", "hold_in_thread")
+        held = start_blocking_coroutine(tmp_path / "a", "hold_in_thread")
 
         process.send(signal.SIGTERM)
 
@@ -182,7 +182,7 @@ def test_a_system_exit_in_a_handlers_own_task_ends_no_thread():
 def test_a_handlers_transaction_takes_in_nobody_elses_writes(tmp_path):
     """Each slot has a connection of its own: what another handler writes stands, whatever is rolled back."""
     with worker():
-        held = holding(tmp_path / "a", "write_in_transaction", "rolled back")
+        held = start_blocking_coroutine(tmp_path / "a", "write_in_transaction", "rolled back")
         other = enqueue("write", tmp_path, "kept")
         wait_for_state(other, JobState.SUCCEEDED)
         held.go()
@@ -214,7 +214,7 @@ def test_many_slots_are_used_again(tmp_path):
 def test_a_broken_slot_ends_the_worker(tmp_path):
     """G2: what breaks outside of a handler must not leave a job held for ever."""
     with worker("--concurrency", "2") as process:
-        held = holding(tmp_path / "a", "break_the_slot")
+        held = start_blocking_coroutine(tmp_path / "a", "break_the_slot")
         held.go()
 
         assert process.wait() == 1
@@ -224,7 +224,7 @@ def test_a_broken_slot_ends_the_worker(tmp_path):
 def test_a_call_in_another_thread_is_part_of_the_handler(tmp_path):
     """G11: what `asyncio.to_thread` began runs on after the cancellation, so nobody else may begin."""
     with worker("--lease", "30", "--shutdown-timeout", "0") as stopping:
-        held = holding(tmp_path / "a", "charge_in_thread")
+        held = start_blocking_coroutine(tmp_path / "a", "charge_in_thread")
         stopping.send(signal.SIGTERM)
         with worker():
             assert stopping.wait() == 0
@@ -236,7 +236,7 @@ def test_a_call_in_another_thread_is_part_of_the_handler(tmp_path):
 def test_a_cancel_waits_for_a_call_in_another_thread(tmp_path):
     """G8: a job is CANCELLED when its code has stopped, and not while it may still charge."""
     with worker() as process:
-        held = holding(tmp_path / "a", "charge_in_thread")
+        held = start_blocking_coroutine(tmp_path / "a", "charge_in_thread")
         cancel([held.job.pk], using="default")
         # The first heartbeat reads the request, and the second shows that the worker has acted on it.
         for _ in range(2):
@@ -253,7 +253,7 @@ def test_a_cancel_waits_for_a_call_in_another_thread(tmp_path):
 def test_a_handler_may_take_its_time_to_clean_up(tmp_path):
     """G8: it is cancelled once, not again at each heartbeat."""
     with worker():
-        held = holding(tmp_path / "a", "clean_up_slowly")
+        held = start_blocking_coroutine(tmp_path / "a", "clean_up_slowly")
 
         cancel([held.job.pk], using="default")
 
@@ -265,7 +265,7 @@ def test_a_handler_that_cancels_everybody_breaks_no_slot(tmp_path):
     """G2: slots go on, whoever cancels them."""
     with worker():
         for number in range(2):
-            held = holding(tmp_path / f"{number}")
+            held = start_blocking_coroutine(tmp_path / f"{number}")
             held.go()
             wait_for_state(held.job, JobState.SUCCEEDED)
         wild = enqueue("cancel_everybody")

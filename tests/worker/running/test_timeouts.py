@@ -46,7 +46,7 @@ def worker(*arguments: str) -> Any:
     return processes.worker(*arguments, **ENVIRONMENT)
 
 
-def unhurried_worker(*arguments: str) -> Any:
+def worker_with_long_timeouts(*arguments: str) -> Any:
     """Run a worker that never calls a handler overdue, however late the machine lets it stop."""
     return processes.worker(*arguments, overrides=LONG_TIMEOUTS, **ENVIRONMENT)
 
@@ -60,7 +60,7 @@ def enqueue(handler: str, *args: Any, module: str = "timeout_handlers", **option
     return ready_job(now=None, name=name, payload=_payload(args), backoff=SOON, **options)
 
 
-def holding(folder: Path, handler: str, **options: Any) -> BlockingJob:
+def start_job_in_folder(folder: Path, handler: str, **options: Any) -> BlockingJob:
     """Return a job in a folder of its own, whose handler runs in the worker that runs already."""
     held = BlockingJob.__new__(BlockingJob)
     folder.mkdir()
@@ -76,7 +76,7 @@ def only_attempt(job: Job) -> Attempt:
 
 @pytest.mark.sample
 def test_a_handler_that_stops_at_its_time_out_has_failed(tmp_path):
-    with unhurried_worker() as process:
+    with worker_with_long_timeouts() as process:
         held = start_blocking_job(tmp_path / "job", "hold_obediently", timeout_seconds=0.3, max_attempts=1)
         row = wait_for_state(held.job, JobState.DEAD_LETTERED)
         process.wait_for("ERROR", "outcome=timed_out", "failures=1/1", "next=dead-lettered")
@@ -99,7 +99,7 @@ def test_a_handler_in_time_is_left_alone(tmp_path):
 
 def test_a_handler_that_does_not_stop_is_overlapped_and_its_result_refused(tmp_path):
     with worker("--concurrency", "4") as process:
-        held = holding(tmp_path / "job", "ignore_the_first", timeout_seconds=0.3)
+        held = start_job_in_folder(tmp_path / "job", "ignore_the_first", timeout_seconds=0.3)
         process.wait_for("ERROR", "action=handler_overdue", f"job={held.job.pk}", "attempt=1", "timeout=0.3")
         process.wait_for("WARNING", "outcome=timed_out", "attempt=1", 'next="in ')
         row = wait_for_state(held.job, JobState.SUCCEEDED)
@@ -117,7 +117,9 @@ def test_a_handler_that_does_not_stop_is_overlapped_and_its_result_refused(tmp_p
 
 def test_the_log_and_the_history_show_where_an_overdue_handler_is_stuck(tmp_path):
     with worker("--concurrency", "4") as process:
-        held = holding(tmp_path / "secret", "ignore_the_first", timeout_seconds=0.3, max_attempts=1)
+        held = start_job_in_folder(
+            tmp_path / "secret", "ignore_the_first", timeout_seconds=0.3, max_attempts=1
+        )
         wait_for_state(held.job, JobState.DEAD_LETTERED)
         process.wait_for("action=handler_overdue", "Its stack")
         process.wait_for("File ", "in ignore_the_first")
@@ -132,7 +134,7 @@ def test_the_log_and_the_history_show_where_an_overdue_handler_is_stuck(tmp_path
 
 def test_a_slot_is_free_again_when_its_handler_has_ended(tmp_path):
     with worker("--concurrency", "2") as process:
-        held = holding(tmp_path / "job", "ignore_the_first", timeout_seconds=0.3, max_attempts=1)
+        held = start_job_in_folder(tmp_path / "job", "ignore_the_first", timeout_seconds=0.3, max_attempts=1)
         process.wait_for("action=handler_overdue")
         wait_for_state(held.job, JobState.DEAD_LETTERED)
         held.go()
@@ -144,8 +146,10 @@ def test_a_slot_is_free_again_when_its_handler_has_ended(tmp_path):
 
 
 def test_an_async_handler_is_cancelled(tmp_path):
-    with unhurried_worker():
-        held = holding(tmp_path / "job", "hold", module="async_handlers", timeout_seconds=0.3, max_attempts=1)
+    with worker_with_long_timeouts():
+        held = start_job_in_folder(
+            tmp_path / "job", "hold", module="async_handlers", timeout_seconds=0.3, max_attempts=1
+        )
         wait_for_state(held.job, JobState.DEAD_LETTERED)
 
     assert held.journal == ["started 1", "cancelled"]
@@ -155,7 +159,7 @@ def test_an_async_handler_is_cancelled(tmp_path):
 
 def test_an_async_handler_whose_thread_goes_on_is_overdue(tmp_path):
     with worker() as process:
-        held = holding(
+        held = start_job_in_folder(
             tmp_path / "job", "hold_in_thread", module="async_handlers", timeout_seconds=0.3, max_attempts=1
         )
         process.wait_for("action=handler_overdue")
@@ -170,7 +174,9 @@ def test_a_worker_with_too_many_stuck_slots_hands_back_and_ends_with_1(tmp_path)
     with worker("--concurrency", "3", "--shutdown-timeout", "0.2") as process:
         well = start_blocking_job(tmp_path / "well", "hold_obediently")
         stuck = [
-            holding(tmp_path / f"{number}", "ignore_the_first", timeout_seconds=0.5, max_attempts=1)
+            start_job_in_folder(
+                tmp_path / f"{number}", "ignore_the_first", timeout_seconds=0.5, max_attempts=1
+            )
             for number in range(2)
         ]
         process.wait_for("CRITICAL", "action=worker_stuck", "overdue=2", "concurrency=3")
@@ -184,7 +190,7 @@ def test_a_worker_with_too_many_stuck_slots_hands_back_and_ends_with_1(tmp_path)
 
 def test_a_stuck_worker_takes_nothing_more(tmp_path):
     with worker("--concurrency", "1") as process:
-        holding(tmp_path / "stuck", "ignore_the_first", timeout_seconds=0.3, max_attempts=1)
+        start_job_in_folder(tmp_path / "stuck", "ignore_the_first", timeout_seconds=0.3, max_attempts=1)
         waiting = enqueue_plain("write", tmp_path / "journal", "x")
         assert process.wait() == 1
 
@@ -209,8 +215,8 @@ def test_a_drain_does_not_wait_for_an_overdue_handler(tmp_path):
 
 def test_a_time_out_in_an_atomic_job_rolls_back(tmp_path):
     """G7."""
-    with unhurried_worker():
-        held = holding(tmp_path / "job", "write_and_wait", timeout_seconds=0.5, max_attempts=1)
+    with worker_with_long_timeouts():
+        held = start_job_in_folder(tmp_path / "job", "write_and_wait", timeout_seconds=0.5, max_attempts=1)
         wait_for_state(held.job, JobState.DEAD_LETTERED)
 
     assert attempt_history(held.job) == [(1, "timed_out")]
@@ -221,7 +227,7 @@ def test_a_time_out_in_an_atomic_job_rolls_back(tmp_path):
 def test_an_atomic_job_that_does_not_stop_commits_nothing(tmp_path):
     """G7: the retry's writes are there once, and those of the first attempt are not."""
     with worker() as process:
-        held = holding(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
+        held = start_job_in_folder(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
         process.wait_for("action=handler_overdue")
         wait_for_state(held.job, JobState.SUCCEEDED)
         held.go()
@@ -235,7 +241,7 @@ def test_an_atomic_job_that_does_not_stop_commits_nothing(tmp_path):
 def test_an_atomic_job_that_has_the_database_to_itself_may_succeed_late(tmp_path):
     """G7: nobody can write its timeout meanwhile, so what it commits stands."""
     with worker("--concurrency", "4") as process:
-        held = holding(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
+        held = start_job_in_folder(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
         process.wait_for("action=handler_overdue")
         held.go()
         process.wait_for("action=attempt_ended", "outcome=succeeded")
@@ -254,7 +260,7 @@ def test_an_atomic_job_that_has_the_database_to_itself_may_succeed_late(tmp_path
 def test_an_atomic_job_that_never_ends_does_not_keep_the_database_for_ever(tmp_path):
     """Nobody else can write, web requests neither, and only the end of its process helps."""
     with processes.worker("--concurrency", "4", overrides=QUICK_WATCHDOG, **ENVIRONMENT) as process:
-        held = holding(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
+        held = start_job_in_folder(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
         assert process.wait() == 1
 
     assert process.lines_with("CRITICAL", "action=database_held", f"job={held.job.pk}")
@@ -265,8 +271,8 @@ def test_an_atomic_job_that_never_ends_does_not_keep_the_database_for_ever(tmp_p
 @pytest.mark.only_on("sqlite")
 def test_an_atomic_job_has_half_its_lease_on_sqlite(tmp_path):
     """It holds the only write lock, so outlasting its lease would cost other jobs theirs."""
-    with unhurried_worker("--lease", "10"):
-        held = holding(tmp_path / "job", "write_and_wait", max_attempts=1)
+    with worker_with_long_timeouts("--lease", "10"):
+        held = start_job_in_folder(tmp_path / "job", "write_and_wait", max_attempts=1)
         row = wait_for_state(held.job, JobState.DEAD_LETTERED)
 
     assert row.cause == "TimedOut: it ran for longer than its time-out of 5 s"
@@ -276,7 +282,7 @@ def test_an_atomic_job_has_half_its_lease_on_sqlite(tmp_path):
 @pytest.mark.only_on("postgres", "mysql")
 def test_an_atomic_job_has_no_time_out_of_itself_elsewhere(tmp_path):
     with worker("--lease", "8"):
-        held = holding(tmp_path / "job", "write_and_wait", max_attempts=1)
+        held = start_job_in_folder(tmp_path / "job", "write_and_wait", max_attempts=1)
         processes.wait_until(lambda: (timezone.now() - held.job.enqueued_at).total_seconds() > 5)
         held.go()
         wait_for_state(held.job, JobState.SUCCEEDED)
@@ -285,7 +291,7 @@ def test_an_atomic_job_has_no_time_out_of_itself_elsewhere(tmp_path):
 def test_a_completed_block_ends_the_time_out(tmp_path):
     """G7."""
     with worker() as process:
-        held = holding(tmp_path / "job", "complete_and_wait", timeout_seconds=0.3)
+        held = start_job_in_folder(tmp_path / "job", "complete_and_wait", timeout_seconds=0.3)
         wait_for_state(held.job, JobState.SUCCEEDED)
         wait_until(lambda: (timezone.now() - held.job.enqueued_at).total_seconds() > 2)
         held.go()

@@ -37,7 +37,7 @@ def land_as_before(**options):
     return landed
 
 
-def ended(landed):
+def enqueue_and_finish(landed):
     cancel([landed.job_id], using="default", now=NOW)
     return landed
 
@@ -93,7 +93,7 @@ def test_a_batch_may_have_both():
 
 
 def test_both_rows_are_forgotten_when_the_window_is_over():
-    ended(enqueue_one(**MEMBER, window=60.0))
+    enqueue_and_finish(enqueue_one(**MEMBER, window=60.0))
 
     prune(now_plus(59))
     assert Key.objects.count() == 2
@@ -111,7 +111,7 @@ def test_a_text_costs_no_statement_for_a_twin():
 
 @pytest.mark.parametrize("is_pruned", [False, True])
 def test_the_member_finds_a_stored_key_and_then_the_text_does(is_pruned):
-    old = ended(land_as_before())
+    old = enqueue_and_finish(land_as_before())
     if is_pruned:
         prune(now_plus(9))
 
@@ -124,14 +124,16 @@ def test_the_member_finds_a_stored_key_and_then_the_text_does(is_pruned):
 def test_both_releases_take_turns_with_the_generations():
     options = {"on_conflict": "new_generation"}
     for number in (1, 3):
-        assert ended(enqueue_one(**MEMBER, **options, now=now_plus(number))).generation == number
-        assert ended(land_as_before(**options, now=now_plus(number + 1))).generation == number + 1
+        assert enqueue_and_finish(enqueue_one(**MEMBER, **options, now=now_plus(number))).generation == number
+        assert (
+            enqueue_and_finish(land_as_before(**options, now=now_plus(number + 1))).generation == number + 1
+        )
 
 
 @pytest.mark.parametrize("later", ["member", "text"])
 def test_of_two_stored_keys_the_later_generation_and_the_longer_window_count(later):
     ids = {
-        "member": ended(land_as_before(window=60.0, now=now_plus(later == "member"))).job_id,
+        "member": enqueue_and_finish(land_as_before(window=60.0, now=now_plus(later == "member"))).job_id,
         "text": enqueue_one(**TEXT, window=600.0, now=now_plus(0.5)).job_id,
     }
     cancel([ids["text"]], using="default", now=NOW)
@@ -141,14 +143,16 @@ def test_of_two_stored_keys_the_later_generation_and_the_longer_window_count(lat
 
 
 def test_a_stored_key_that_was_run_again_leads_to_the_new_job():
-    [again] = run_again([ended(land_as_before()).job_id], using="default", now=now_plus(1)).values()
+    [again] = run_again(
+        [enqueue_and_finish(land_as_before()).job_id], using="default", now=now_plus(1)
+    ).values()
 
     assert enqueue_one(**MEMBER, now=now_plus(2)).job_id == again.job_id
 
 
 def test_a_copy_never_undoes_a_generation_that_read_the_clock_earlier():
-    ended(enqueue_one(**MEMBER, now=now_plus(2)))
-    second = ended(enqueue_one(**TEXT, on_conflict="new_generation", now=now_plus(1)))
+    enqueue_and_finish(enqueue_one(**MEMBER, now=now_plus(2)))
+    second = enqueue_and_finish(enqueue_one(**TEXT, on_conflict="new_generation", now=now_plus(1)))
 
     assert enqueue_one(**MEMBER, now=now_plus(3)).job_id == second.job_id
 
