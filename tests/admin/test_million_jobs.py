@@ -73,7 +73,6 @@ FILL = {
 
 @pytest.fixture(scope="module")
 def million(django_db_setup, django_db_blocker):
-    """Fill the table, and leave it empty."""
     with django_db_blocker.unblock(), filled_job_table(FILL):
         yield
 

@@ -7,9 +7,12 @@ from typing import Any
 
 from django.db import connection, transaction
 
+from tests.support.fresh_databases import require_fresh_database
+
 
 def measure_database_work(call: Callable[[], Any]) -> int:
     """Return how much a call had the database look at. Numbers of one database can be compared."""
+    require_fresh_database()
     if connection.vendor == "sqlite":
         return _steps(call)
     with transaction.atomic():

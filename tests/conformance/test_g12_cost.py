@@ -120,6 +120,7 @@ CALLS = {
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
+@pytest.mark.fresh_database
 def test_what_has_ended_costs_nothing(call):
     """The database looks at about as much with thousands of finished jobs as without them."""
     for _ in range(2):
@@ -133,6 +134,7 @@ def test_what_has_ended_costs_nothing(call):
     assert measure_database_work(call) <= 2 * alone + 100
 
 
+@pytest.mark.fresh_database
 def test_what_has_ended_adds_nothing_to_a_settle():
     first, second = claimed_job(), claimed_job()
     gather_statistics()

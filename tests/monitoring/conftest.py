@@ -5,7 +5,6 @@ import pytest
 from django_backwave.views import monitoring
 from tests.admin.conftest import superuser  # noqa: F401
 from tests.monitoring.support import TOKEN, clear_caches
-from tests.support.query_plans import no_autovacuum  # noqa: F401
 
 
 @pytest.fixture(autouse=True)

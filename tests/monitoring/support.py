@@ -16,6 +16,7 @@ from django_backwave.models import Job, Tally
 from django_backwave.monitoring import health
 from django_backwave.store import tally
 from tests.monitoring.why.support import JOB_NAME
+from tests.support.databases import chosen_database
 from tests.support.factories import NOW, claimed_job, make_report, second_connection, settle_reports
 
 FULL_SIZE = bool(os.environ.get("BACKWAVE_TEST_FULL"))
@@ -26,7 +27,9 @@ BEARER = {"Authorization": f"Bearer {TOKEN}"}
 OVERVIEW_URL = "/admin/django_backwave/"
 
 #: The doctor's checks that the virtual clock and other tests on the same server set off.
-SERVER_WIDE_CHECKS = {"clock", "open-transactions", "dead-rows"}
+SERVER_WIDE_CHECKS = {"clock", "open-transactions"}
+if chosen_database() == "mysql":  # InnoDB has one history list for all databases
+    SERVER_WIDE_CHECKS.add("dead-rows")
 
 
 def clear_caches():

@@ -25,6 +25,7 @@ pytestmark = [
     pytest.mark.usefixtures("clock"),
     pytest.mark.rest,
     pytest.mark.extra_on("postgres", "mysql"),
+    pytest.mark.fresh_database("postgres"),
 ]
 
 NAMES = ["both", "export", "push", "resize", "single", "text"]

@@ -13,7 +13,12 @@ from django_backwave.store import tally
 from tests.monitoring.support import FULL_SIZE, OVERVIEW_URL
 from tests.monitoring.why.support import register_live_worker
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.extra_on("mysql")]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.slow,
+    pytest.mark.extra_on("mysql"),
+    pytest.mark.fresh_database,
+]
 
 #: The numbers up to {0}, an id, and an instant of the last three hours.
 DIALECTS = {

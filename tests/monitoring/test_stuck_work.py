@@ -72,6 +72,7 @@ pytestmark = [
     pytest.mark.django_db(databases=["default", "other"]),
     pytest.mark.rest,
     pytest.mark.extra_on("postgres", "mysql"),
+    pytest.mark.fresh_database("postgres"),
 ]
 
 TOOLS = ("overview", "health", "status", "doctor", "why")

@@ -12,12 +12,14 @@ import os
 import shutil
 import tempfile
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from tests.support.databases import chosen_database
+from tests.support.fresh_databases import use_fresh_database
 from tests.support.postgres_server import PostgresServer
 from tests.support.suite_parts import PARTS
 
@@ -26,6 +28,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     """Declare what `tests/support/run_suite.py` passes."""
     parser.addoption("--part", choices=PARTS, help="run one of the parts in tests/support/suite_parts.py")
     parser.addoption("--report", type=Path, help="write the report of tests/support/report.py to this file")
+
+
+@pytest.fixture(autouse=True)
+def fresh_database_if_marked(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Implement the marker `fresh_database`.
+
+    A fixture of this plugin runs before pytest-django begins the test's transaction, unlike a conftest's.
+    """
+    marker = request.node.get_closest_marker("fresh_database")
+    if marker is None or (marker.args and chosen_database() not in marker.args):
+        yield
+        return
+    request.getfixturevalue("django_db_setup")
+    with request.getfixturevalue("django_db_blocker").unblock(), use_fresh_database():
+        yield
 
 
 def pytest_collection_finish() -> None:

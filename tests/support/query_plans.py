@@ -10,6 +10,7 @@ from django.db import connection, transaction
 
 from django_backwave.models import Job
 from django_backwave.store.postgres import plan_cache
+from tests.support.fresh_databases import require_fresh_database
 
 JOB_TABLE = Job._meta.db_table
 FULL_TABLE_SCAN = ("Seq Scan", JOB_TABLE)
@@ -22,16 +23,6 @@ def planner_settings(request, db):
         with connection.cursor() as cursor:
             for parameter, value in plan_cache.PLANNER_SETTINGS.items():
                 cursor.execute(f"SET LOCAL {parameter} = {value}")
-
-
-@pytest.fixture
-def no_autovacuum():
-    """Keep autovacuum from telling the planner how full the table is, and from removing dead rows."""
-    table = Job._meta.db_table
-    with connection.cursor() as cursor:
-        cursor.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
-        yield
-        cursor.execute(f"ALTER TABLE {table} RESET (autovacuum_enabled)")
 
 
 def job_table_statements(call, *args, **options):
@@ -57,6 +48,7 @@ def capture_statements(call):
 
 def explain_analyze(sql, params):
     """Run a statement, undo it, and return the plan that it ran by."""
+    require_fresh_database()
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SHOW plan_cache_mode")
         if cursor.fetchone() == ("force_generic_plan",) and isinstance(params, dict):  # by plans.fetch

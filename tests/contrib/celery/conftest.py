@@ -11,7 +11,6 @@ from django_backwave import apps
 from django_backwave.base import internal_signals
 from django_backwave.client import discovery, registry
 from django_backwave.features.schedules import declared as declarations
-from tests.support.query_plans import no_autovacuum  # noqa: F401
 
 
 @pytest.fixture(scope="session")

@@ -71,7 +71,7 @@ def test_a_session_keeps_the_plan_if_it_may_and_does_without_once_that_is_gone(o
 @committing
 @pytest.mark.slow
 @pytest.mark.only_on("postgres")
-@pytest.mark.usefixtures("no_autovacuum")
+@pytest.mark.fresh_database
 def test_a_plan_of_a_small_table_is_right_for_a_full_one():
     def scanned(cursor):
         sql = "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'django_backwave_job'"

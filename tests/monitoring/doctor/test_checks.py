@@ -52,7 +52,12 @@ from tests.support.factories import (
 )
 from tests.support.processes import wait_until
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+    pytest.mark.fresh_database("postgres"),
+]
 committing = pytest.mark.django_db(transaction=True)
 
 NAME = new_job().name
@@ -680,7 +685,6 @@ def test_a_transaction_that_stays_open():
 
 @committing
 @pytest.mark.only_on("postgres")
-@pytest.mark.usefixtures("no_autovacuum")
 def test_a_table_full_of_dead_rows():
     job = ready_job()
     for number in range(20):
@@ -697,7 +701,6 @@ def test_a_table_full_of_dead_rows():
 
 @committing
 @pytest.mark.only_on("postgres")
-@pytest.mark.usefixtures("no_autovacuum")
 def test_the_dead_rows_of_a_batch_get_time_for_a_vacuum():
     for _ in range(20):
         ready_job()

@@ -26,7 +26,11 @@ from tests.worker.support import (
     worker,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.extra_on("postgres", "mysql"),
+    pytest.mark.fresh_database("postgres"),
+]
 
 
 def broken() -> Job:

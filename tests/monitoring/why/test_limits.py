@@ -22,6 +22,7 @@ pytestmark = [
     pytest.mark.usefixtures("clock"),
     pytest.mark.rest,
     pytest.mark.extra_on("mysql"),
+    pytest.mark.fresh_database("postgres"),
 ]
 
 NAMES = ["push", "export", "text"]

@@ -19,6 +19,7 @@ from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.maintenance.sweep_precheck import find_pending_work
 from django_backwave.store.running.heartbeat import renew
 from tests.store.maintenance.support import SWEEP_QUERY_BUILDERS
+from tests.support.bulk_jobs import filled_job_table
 from tests.support.factories import (
     NOW,
     WORKER,
@@ -38,7 +39,7 @@ from tests.support.query_plans import (
     plan_nodes,
 )
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.fresh_database]
 
 on_postgres = pytest.mark.only_on("postgres")
 on_sqlite = pytest.mark.only_on("sqlite")
@@ -68,18 +69,15 @@ CROWD = f"""
 
 
 @pytest.fixture(scope="module")
-def crowd(django_db_setup, django_db_blocker):
+def large_job_table(django_db_setup, django_db_blocker):
     """Fill the table with 100,000 jobs, 30,000 of them due in the future at a higher priority."""
-    with django_db_blocker.unblock(), connection.cursor() as cursor:
-        cursor.execute(CROWD)
-        cursor.execute(f"VACUUM ANALYZE {JOB_TABLE}")
+    with django_db_blocker.unblock(), filled_job_table({"postgresql": CROWD}):
         yield
-        cursor.execute(f"TRUNCATE {JOB_TABLE}")
 
 
 @on_postgres
 @pytest.mark.slow
-@pytest.mark.usefixtures("crowd", "planner_settings")
+@pytest.mark.usefixtures("large_job_table", "planner_settings")
 class TestPostgres:
     def test_the_crowd_is_there(self):
         assert Job.objects.count() == 100_000

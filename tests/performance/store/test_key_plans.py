@@ -17,9 +17,15 @@ from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
 from tests.store.keyed_jobs import enqueue, enqueue_one, keyed_job
 from tests.support.factories import NOW, now_plus
+from tests.support.fresh_databases import use_fresh_database
 from tests.support.query_plans import buffers_read, capture_statements, explain_analyze, plan_nodes
 
-pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.usefixtures("crowd")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.slow,
+    pytest.mark.usefixtures("large_job_table"),
+    pytest.mark.fresh_database,
+]
 
 TABLES = tuple(model._meta.db_table for model in (Job, Key, Attempt))
 on_postgres = pytest.mark.only_on("postgres")
@@ -54,18 +60,18 @@ ATTEMPTS = """
 
 
 @pytest.fixture(scope="module")
-def crowd(django_db_setup, django_db_blocker):
+def large_job_table(django_db_setup, django_db_blocker):
     """Fill the tables with 100,000 jobs and as many keys."""
     if connection.vendor != "postgresql":
         yield
         return
     states = {state.name.lower(): state.value for state in JobState}
-    with django_db_blocker.unblock(), connection.cursor() as cursor:
-        for sql, table in zip((JOBS, KEYS, ATTEMPTS), TABLES, strict=True):
-            cursor.execute(sql.format(table=table, jobs=TABLES[0], **states))
-            cursor.execute(f"VACUUM ANALYZE {table}")
+    with django_db_blocker.unblock(), use_fresh_database():
+        with connection.cursor() as cursor:
+            for sql, table in zip((JOBS, KEYS, ATTEMPTS), TABLES, strict=True):
+                cursor.execute(sql.format(table=table, jobs=TABLES[0], **states))
+                cursor.execute(f"VACUUM ANALYZE {table}")
         yield
-        cursor.execute(f"TRUNCATE {', '.join(TABLES)}")
 
 
 def statements(call):
@@ -113,19 +119,17 @@ class TestPostgres:
 
     def test_an_enqueue_reads_none_of_the_generations_that_have_ended(self):
         """One per minute, kept for a week."""
-        # Its own key, because the rollback leaves index entries that later tests would read past.
-        minutely = {"key": "minutely", "window": "unfinished"}
-        enqueue_one(**minutely)
-        ended = Job.objects.get(key="minutely")
+        enqueue_one(window="unfinished")
+        ended = Job.objects.get(key="k")
         ended.state, ended.finished_at = JobState.SUCCEEDED, NOW
         copies = []
         for number in range(2, 10_000):
             ended.pk, ended.generation = new_id(), number
             copies.append(copy(ended))
         Job.objects.bulk_create(copies)
-        assert_quick(lambda: enqueue(**minutely), KEY, "backwave_unfinished_key", JOB)
-        cancel([enqueue_one(**minutely).job_id], using="default", now=NOW)
-        last = Job.objects.filter(key="minutely").latest("generation")
+        assert_quick(lambda: enqueue(window="unfinished"), KEY, "backwave_unfinished_key", JOB)
+        cancel([enqueue_one(window="unfinished").job_id], using="default", now=NOW)
+        last = Job.objects.filter(key="k").latest("generation")
         assert_quick(lambda: requeue([last.pk], using="default", now=NOW), "backwave_unfinished_key", JOB)
 
     def test_many_find_theirs(self):

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from django.db import connection
 
 from django_backwave.core.states import JobState
 from django_backwave.store.claim.claim import claim
 from django_backwave.store.common import paused_names
 from django_backwave.store.common.claim_types import ClaimRequest
+from tests.support.bulk_jobs import filled_job_table
 from tests.support.factories import WORKER, ready_job
 from tests.support.query_plans import (
     JOB_TABLE,
@@ -19,7 +19,12 @@ from tests.support.query_plans import (
     plan_nodes,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres"), pytest.mark.slow]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.only_on("postgres"),
+    pytest.mark.slow,
+    pytest.mark.fresh_database,
+]
 
 # All of one instant, as `enqueue_many` writes them.
 PAUSED = f"""
@@ -32,13 +37,9 @@ PAUSED = f"""
 
 
 @pytest.fixture(scope="module")
-def crowd(django_db_setup, django_db_blocker):
-    """Fill the table, and leave it empty."""
-    with django_db_blocker.unblock(), connection.cursor() as cursor:
-        cursor.execute(PAUSED)
-        cursor.execute(f"VACUUM ANALYZE {JOB_TABLE}")
+def large_job_table(django_db_setup, django_db_blocker):
+    with django_db_blocker.unblock(), filled_job_table({"postgresql": PAUSED}):
         yield
-        cursor.execute(f"TRUNCATE {JOB_TABLE}")
 
 
 def request(start_after=()):
@@ -46,7 +47,7 @@ def request(start_after=()):
     return ClaimRequest("paused", 10, 10, 60, ("paused",), start_after)
 
 
-@pytest.mark.usefixtures("crowd", "planner_settings")
+@pytest.mark.usefixtures("large_job_table", "planner_settings")
 def test_a_claim_without_paused_names_at_the_head_of_its_queue():
     """100,000 paused jobs stand first: each claim reads one window of them, and goes on behind it."""
     calls = job_table_statements(claim, request(), worker=WORKER)

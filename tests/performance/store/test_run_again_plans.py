@@ -15,7 +15,12 @@ from django_backwave.store.reads import generations
 from tests.support.bulk_jobs import JOB_TABLE, filled_job_table
 from tests.support.query_plans import capture_statements
 
-pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres", "sqlite"), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.only_on("postgres", "sqlite"),
+    pytest.mark.rest,
+    pytest.mark.fresh_database,
+]
 
 # One in three has no key, one in three a key of its own, one in three a key that all of these share.
 COLUMNS = """id, name, queue, priority, payload, enqueued_at, due_at, max_attempts, backoff_base, backoff_cap,
@@ -46,8 +51,7 @@ READS_ALL = re.compile(rf"'Seq Scan'[^{{}}]*'Relation Name': '{JOB_TABLE}'|SCAN 
 
 
 @pytest.fixture(scope="module")
-def crowd(django_db_setup, django_db_blocker):
-    """Fill the table, and leave it empty."""
+def large_job_table(django_db_setup, django_db_blocker):
     with django_db_blocker.unblock(), filled_job_table(FILL):
         yield
 
@@ -65,7 +69,7 @@ def plans(call):
                 yield json.dumps([list(map(str, told)) for told in cursor.fetchall()])
 
 
-@pytest.mark.usefixtures("crowd")
+@pytest.mark.usefixtures("large_job_table")
 @pytest.mark.parametrize("question", QUESTIONS.values(), ids=QUESTIONS)
 def test_a_question_goes_along_the_keys_index(question):
     told = list(plans(question))
@@ -78,7 +82,7 @@ def test_a_question_goes_along_the_keys_index(question):
             assert "TEMP B-TREE" not in plan
 
 
-@pytest.mark.usefixtures("crowd")
+@pytest.mark.usefixtures("large_job_table")
 def test_running_again_reads_no_more_than_its_keys():
     job = Job.objects.get(key="own:4")
 

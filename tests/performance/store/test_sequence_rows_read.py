@@ -11,7 +11,7 @@ from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.store import sequences
 from tests.store.sequences.support import job_states, plain
 
-pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.extra]
+pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.extra, pytest.mark.fresh_database]
 
 READ = {
     "postgresql": "SELECT relname, seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables",

@@ -16,6 +16,7 @@ from django_backwave.models import Job
 from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.settle.settle import settle_and_claim
+from tests.support.bulk_jobs import filled_job_table
 from tests.support.factories import UNROUTABLE_GRACE, WORKER, claim, make_report, settle_reports
 from tests.support.query_plans import (
     JOB_TABLE,
@@ -31,6 +32,7 @@ pytestmark = [
     pytest.mark.only_on("postgres"),
     pytest.mark.slow,
     pytest.mark.usefixtures("planner_settings"),
+    pytest.mark.fresh_database,
 ]
 
 INDEXES = ("django_backwave_job_pkey", "backwave_claim")
@@ -45,17 +47,14 @@ FRESH = f"""
 
 
 @pytest.fixture(scope="module")
-def fresh(django_db_setup, django_db_blocker):
-    """Fill the table with 10,000 jobs of which none has ever run, and leave it empty."""
-    with django_db_blocker.unblock(), connection.cursor() as cursor:
-        cursor.execute(FRESH)
-        cursor.execute(f"VACUUM ANALYZE {JOB_TABLE}")
+def unstarted_jobs(django_db_setup, django_db_blocker):
+    """Fill the table with 10,000 jobs of which none has ever run."""
+    with django_db_blocker.unblock(), filled_job_table({"postgresql": FRESH}):
         yield
-        cursor.execute(f"TRUNCATE {JOB_TABLE}")
 
 
 @pytest.fixture
-def jobs(fresh):
+def jobs(unstarted_jobs):
     """Claim fifty jobs."""
     return claim("fresh", 50, worker=WORKER, lease=60, using="default")
 
@@ -127,7 +126,7 @@ def test_the_statistics_know_of_no_running_job():
     assert Job.objects.filter(state=JobState.RUNNING).count() == 50
 
 
-@pytest.mark.usefixtures("fresh")
+@pytest.mark.usefixtures("unstarted_jobs")
 def test_a_claim_behind_a_place_does_not_even_look_at_what_is_before_it():
     """Nine tenths of the queue stand there; to filter them out would cost what the hint is to spare."""
     last = Job.objects.order_by("due_at", "pk")[9000]

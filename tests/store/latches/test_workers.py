@@ -129,6 +129,7 @@ def test_parents_with_different_outputs_end_in_a_few_statements(django_assert_ma
 
 @pytest.mark.slow
 @pytest.mark.only_on("postgres", "sqlite")
+@pytest.mark.fresh_database
 def test_telling_one_child_reads_no_other_latches():
     enqueue_job(enqueue_jobs(3000))
     enqueue_jobs(3000, enqueue_job())
@@ -153,6 +154,7 @@ def test_telling_one_child_reads_no_other_latches():
 
 
 @pytest.mark.only_on("postgres")
+@pytest.mark.fresh_database
 def test_freeing_one_child_walks_no_other_waiting_jobs_by_old_statistics():
     enqueue_jobs(1000, queue_name="others")
     with connection.cursor() as cursor:

@@ -230,6 +230,7 @@ def entries_read(act):
 
 
 @pytest.mark.only_on("postgres")
+@pytest.mark.fresh_database
 def test_nobody_reads_the_jobs_of_a_full_lane():
     enqueue_for_tenants(export, "a" * 3000)
     hand = ManualWorker()
@@ -243,6 +244,7 @@ def test_nobody_reads_the_jobs_of_a_full_lane():
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(("slow", "grows"), [(0, False), (10**6, True)])
+@pytest.mark.fresh_database
 def test_an_old_snapshot_does_not_make_each_start_slower(monkeypatch, slow, grows):
     monkeypatch.setattr(lane_rotation, "SLOW_START_SECONDS", slow)
     enqueue_for_tenants(resize, "a" * 300)

@@ -216,7 +216,7 @@ def test_a_number_asks_for_them_as_the_default_does():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["from the head", "behind a place", "of many queues", "ahead"])
-@pytest.mark.usefixtures("no_autovacuum")
+@pytest.mark.fresh_database
 def test_a_plan_that_was_kept_of_an_empty_table_is_right_for_a_full_one(poller_alias, way):
     """The very first jobs of a project must not decide how fast those of its first busy day are."""
 
