@@ -10,6 +10,7 @@ from django_backwave.client.context import JobContext, StopSwitch
 from django_backwave.client.notes import AttemptAnnotations
 from django_backwave.core.work import Claimed
 from tests.api import handlers
+from tests.support.factories import build_claimed
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -40,22 +41,11 @@ def make_claimed(**changes) -> Claimed:
         "backoff_base": 1.0,
         "backoff_cap": 9.0,
         "backoff_jitter": 0.2,
-        "lease_seconds": None,
-        "timeout_seconds": None,
-        "headers": None,
-        "schema": None,
-        "logical_key": None,
-        "latching": None,
-        "sequence": None,
-        "lane": None,
-        "unstarted": None,
-        "generation": None,
         "due_at": NOW,
         "enqueued_at": NOW - timedelta(hours=1),
         "claimed_at": NOW,
-        "unroutable_for": None,
     }
-    return Claimed(**values | changes)
+    return build_claimed(**values | changes)
 
 
 def make_context(

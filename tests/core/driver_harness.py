@@ -37,6 +37,7 @@ from django_backwave.core.protocol import (
     Woken,
 )
 from django_backwave.core.work import Claimed
+from tests.support.factories import build_claimed
 
 EPOCH = datetime(2026, 3, 1, tzinfo=UTC)
 START = 1000.0  # of the monotonic clock, whose zero means nothing
@@ -46,34 +47,8 @@ STORE_COMMANDS = (Scan, Claim, Settle, MaintenanceTask, ReleaseUnknown)
 
 def make_claimed(number: int = 1, **changes: Any) -> Claimed:
     """Return the job with this number as a claim hands it out."""
-    values: dict[str, Any] = {
-        "job_id": UUID(int=number),
-        "name": "shop.send_receipt",
-        "queue": "mail",
-        "priority": 0,
-        "payload": '{"args":[],"kwargs":{}}',
-        "attempt": 1,
-        "failures": 0,
-        "max_attempts": 10,
-        "backoff_base": 2.0,
-        "backoff_cap": 300.0,
-        "backoff_jitter": 0.2,
-        "lease_seconds": None,
-        "timeout_seconds": None,
-        "headers": None,
-        "schema": None,
-        "logical_key": None,
-        "latching": None,
-        "sequence": None,
-        "lane": None,
-        "unstarted": None,
-        "generation": None,
-        "due_at": EPOCH,
-        "enqueued_at": EPOCH,
-        "claimed_at": EPOCH,
-        "unroutable_for": None,
-    }
-    return Claimed(**values | changes)
+    values = {"job_id": UUID(int=number), "due_at": EPOCH, "enqueued_at": EPOCH, "claimed_at": EPOCH}
+    return build_claimed(**values | changes)
 
 
 def make_report(job: Claimed, outcome: Outcome | None = None) -> Report:

@@ -63,6 +63,27 @@ def new_job(**changes: Any) -> NewJob:
     return NewJob(**values | changes)
 
 
+def build_claimed(**changes: Any) -> Claimed:
+    """Return a claimed job without a database. Each other column is NULL, also a new option's."""
+    values: dict[str, Any] = {
+        "job_id": UUID(int=1),
+        "name": "shop.send_receipt",
+        "queue": "mail",
+        "priority": 0,
+        "payload": '{"args":[],"kwargs":{}}',
+        "attempt": 1,
+        "failures": 0,
+        "max_attempts": 10,
+        "backoff_base": 2.0,
+        "backoff_cap": 300.0,
+        "backoff_jitter": 0.2,
+        "due_at": NOW,
+        "enqueued_at": NOW,
+        "claimed_at": NOW,
+    }
+    return Claimed(**dict.fromkeys(Claimed._fields) | Claimed._field_defaults | values | changes)
+
+
 def ready_job(*, now: datetime | None = NOW, using: str = "default", **changes: Any) -> Job:
     """Return a READY job's row, due at `now`; `changes` are of `NewJob` or of the row."""
     job = new_job(**{name: changes.pop(name) for name in _NEW_JOB & changes.keys()})
