@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from tests.support.suite_parts import TESTS
+from tests.support.first_part import TESTS
 
 pytestmark = pytest.mark.rest
 

@@ -23,7 +23,7 @@ def test_each_guarantee_has_one_file_and_each_file_a_guarantee():
     "reason", ["only on postgres", "no time today", "needs patience", "needs row_locks, luck"]
 )
 def test_a_skip_for_another_reason_is_a_problem(reason):
-    [problem] = problems({"passed": dict.fromkeys(GUARANTEE_NAMES, 1), "reasons": {reason: 1}}, "sqlite")
+    [problem] = problems([{"passed": dict.fromkeys(GUARANTEE_NAMES, 1), "reasons": {reason: 1}}], "sqlite")
 
     assert problem.endswith(f"skipped for no capability that it lacks: {reason}")
 
@@ -74,5 +74,5 @@ def test_a_guarantee_needs_a_test_that_passed(report, skipped_for, holds):
         run.add(phase_report("call", "passed", name), None)
     run.add(report, skipped_for)
 
-    found = list(problems(run.content(), "sqlite"))
+    found = list(problems([run.content()], "sqlite"))
     assert found == ([] if holds else ["no test of tests/conformance passed for G4"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any
 
 import pytest
@@ -36,10 +37,10 @@ class GuaranteeCounts:
         return {"passed": dict(self._passed), "reasons": dict(self._reasons)}
 
 
-def problems(content: dict[str, Any], database: str) -> Iterator[str]:
-    """Yield what keeps a run from showing that each guarantee holds on its database."""
-    for reason, count in content["reasons"].items():
+def problems(runs: list[dict[str, Any]], database: str) -> Iterator[str]:
+    """Yield what keeps the runs on a database from showing that each guarantee holds there."""
+    for reason, count in chain.from_iterable(run["reasons"].items() for run in runs):
         if not may_skip(reason, database):
             yield f"{count} tests of tests/conformance skipped for no capability that it lacks: {reason}"
-    if missing := [name for name in GUARANTEE_NAMES if not content["passed"].get(name)]:
+    if missing := [name for name in GUARANTEE_NAMES if not any(run["passed"].get(name) for run in runs)]:
         yield f"no test of tests/conformance passed for {', '.join(missing)}"

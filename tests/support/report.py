@@ -35,6 +35,9 @@ NEEDS_LINUX = "needs Linux"
 # Like the reasons of `tests/support/optional_programs.py`, accepted in a single run and not by `.ci/run`.
 NEEDS_RABBITMQ = "needs RabbitMQ: install the program rabbitmq-server"
 
+# Accepted in any run: MySQL and older versions of MariaDB lack it.
+NEEDS_SNAPSHOT_ISOLATION = "needs innodb_snapshot_isolation"
+
 # Accepted in any run: the matrix also has the oldest Celery.
 NEEDS_NEW_CELERY = "needs Celery 5.7"
 
@@ -195,7 +198,7 @@ def is_allowed_skip(reason: str, database: str) -> bool:
     """Say whether a skip is accepted in a single run: for what this database or machine lacks."""
     if may_skip(reason, database) or is_missing_program(reason):
         return True
-    if reason in ("MySQL has no switch that turns the check off", NEEDS_NEW_CELERY):
+    if reason in ("MySQL has no switch that turns the check off", NEEDS_NEW_CELERY, NEEDS_SNAPSHOT_ISOLATION):
         return True
     if reason.startswith("only on "):
         return database not in reason.removeprefix("only on ").split(", ")
@@ -213,13 +216,13 @@ def problems(database: str, parts: Mapping[str, dict[str, Any]], *, full: bool) 
     """Yield what keeps the reports from proving that `database` was tested; if `full`, with every test."""
     for part in PARTS if full else (FIRST, REST):
         yield from (f"{part} part: {problem}" for problem in _problems(database, parts.get(part)))
-    if first := parts.get(FIRST):
-        there = first["chosen"] + first["left_out"]
+    if rest := parts.get(REST):  # the first part doesn't collect all tests
+        there = rest["chosen"] + rest["left_out"]
         chosen = sum(content["chosen"] for content in parts.values())
-        chosen += 0 if EXTRA in parts else first["extra"]
+        chosen += 0 if EXTRA in parts else rest["extra"]
         if chosen != there:
             yield f"the parts have {chosen} tests, and there are {there}"
-        yield from guarantee_counts.problems(first["conformance"], database)
+        yield from guarantee_counts.problems([content["conformance"] for content in parts.values()], database)
 
 
 def _problems(database: str, content: dict[str, Any] | None) -> Iterator[str]:

@@ -17,8 +17,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from tests.support.first_part import TESTS
 from tests.support.report import missing_programs, read_report, report_path
-from tests.support.suite_parts import FIRST, PARTS, TESTS
+from tests.support.suite_parts import FIRST, PARTS
 
 DATABASES = ("sqlite", "postgres", "mysql")
 
@@ -40,7 +41,6 @@ def run(part: str, database: str, file: Path, arguments: Sequence[str]) -> Repor
 
 def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iterator[str]:
     """Yield the last lines: how each run ended, and what was left out."""
-    left = 0
     for (part, database), report in reports.items():
         if report is None:
             yield f"{part} on {database}: FAILED, pytest ended without a report"
@@ -50,19 +50,18 @@ def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iter
         # With the reason, because a log may be cut down to its last lines.
         yield from (f"  failed: {name}: {reason}" for name, reason in report["failures"].items())
         yield from (f"  {line}" for line in missing_programs(report["skipped"]))
-        left += report["left_out"]
     if {part for part, _ in reports} == {FIRST}:
-        yield f"Left out: {left} slower tests and repeats on PostgreSQL, and MariaDB."
+        yield "Left out: most features' details, the slower tests, most repeats on PostgreSQL, and MariaDB."
         yield "  `make test-rest test-extra` runs them. They skip the tests whose programs are missing."
         yield "  `.ci/run` also checks style, types and docs, and runs the simulator."
 
 
 def compile_tests() -> None:
-    """Collect the tests once, a share on each core, so that Python and pytest cache the compiled modules."""
+    """Collect the first part once, a share on each core, so that the compiled modules are cached."""
     print("Compiling the tests. This happens once.", flush=True)
     folders = sorted(file.parent for file in TESTS.glob("*/__init__.py"))
     count = min(MOST_PROCESSES, _cores())
-    collect = [sys.executable, "-m", "pytest", "--collect-only"]
+    collect = [sys.executable, "-m", "pytest", "--collect-only", f"--part={FIRST}"]
     processes = [
         subprocess.Popen([*collect, *folders[start::count]], cwd=TESTS.parent, stdout=subprocess.DEVNULL)
         for start in range(count)

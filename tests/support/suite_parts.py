@@ -1,22 +1,20 @@
 """Which test belongs to which part, and on which databases it runs; `run_suite.py` runs the parts.
 
-first   `make test`: all tests that hold a guarantee, each feature's main quick ones, and the samples
+first   `make test`: the guarantees' tests, the quick ones and the samples, in the modules of `first_part.py`
 rest    `make test-rest`, and so `.ci/run`: all others, but for the next part
 extra   `make test-extra`, and so `.ci/run --full`: tests marked `extra` or `extra_on`
 
 Plain `pytest` runs the first part without its slow tests.
 
 A *repeat* is a run on a server of a test that SQLite runs too.
-The marks of a test decide all of it; pyproject.toml says what each one means.
+pyproject.toml says what each mark means.
 """
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
-TESTS = Path(__file__).resolve().parents[1]
+from tests.support.first_part import is_listed_for_first_part
 
 FIRST, REST, EXTRA = "first", "rest", "extra"
 
@@ -40,6 +38,11 @@ def needs_database(item: pytest.Function) -> bool:
 
 def part_of(item: pytest.Function, database: str) -> str:
     """Return the part that has a test on a database."""
+    part = _part_by_marks(item, database)
+    return REST if part == FIRST and not is_listed_for_first_part(item.path, database) else part
+
+
+def _part_by_marks(item: pytest.Function, database: str) -> str:
     marked = item.get_closest_marker
     repeat = database != "sqlite" and runs_on(item, "sqlite")
     slow = marked("slow") and not marked("sample")

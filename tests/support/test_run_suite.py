@@ -15,7 +15,6 @@ ONE_FAILURE = {
     "passed": 7,
     "skipped": {},
     "failures": {"a": "assert 1 == 2"},
-    "left_out": 5,
 }
 
 
@@ -26,7 +25,7 @@ def test_the_last_lines_name_what_was_left_out():
 
     assert lines[:2] == [
         "first on sqlite: ok, 7 passed",
-        "Left out: 5 slower tests and repeats on PostgreSQL, and MariaDB.",
+        "Left out: most features' details, the slower tests, most repeats on PostgreSQL, and MariaDB.",
     ]
     assert "make test-rest" in lines[2]
 

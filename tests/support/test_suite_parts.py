@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.conftest import has_no_test_selection
+from tests.support.first_part import TESTS, first_part_paths
 from tests.support.suite_parts import EXTRA, FIRST, REST, is_quick, needs_database, part_of, runs_on
 
 pytestmark = pytest.mark.not_on("postgres", "mysql")
@@ -15,9 +16,9 @@ pytestmark = pytest.mark.not_on("postgres", "mysql")
 DATABASES = ("sqlite", "postgres", "mysql")
 
 
-def marked(marks):
+def marked(marks, module="store/test_fence.py"):
     markers = {mark: SimpleNamespace(args=args) for mark, args in {"django_db": (), **marks}.items()}
-    return SimpleNamespace(get_closest_marker=markers.get)
+    return SimpleNamespace(get_closest_marker=markers.get, path=TESTS / module)
 
 
 @pytest.mark.parametrize(
@@ -101,3 +102,13 @@ def test_the_marker_asks_for_a_database(request):
 
 def test_a_fixture_asks_for_a_database(request, admin_user):
     assert needs_database(request.node)
+
+
+@pytest.mark.parametrize("marks", [{}, {"first": ()}, {"guarantee": (1,), "extra_on": DATABASES}])
+def test_a_module_that_the_first_part_does_not_list_runs_in_the_rest(marks):
+    assert {part_of(marked(marks, "test_unlisted.py"), database) for database in DATABASES} == {REST}
+
+
+@pytest.mark.parametrize("database", DATABASES)
+def test_every_path_of_the_first_part_exists(database):
+    assert [path for path in first_part_paths(database) if not path.exists()] == []

@@ -58,7 +58,8 @@ def test_conformance(cluster, tmp_path):
 
     assert subprocess.call(command, env=os.environ | server) == 0
     assert (
-        list(guarantee_counts.problems(json.loads(report.read_text())["conformance"], cluster.database)) == []
+        list(guarantee_counts.problems([json.loads(report.read_text())["conformance"]], cluster.database))
+        == []
     )
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from tests.stress.chaos.orders.oracles import Answer, OrderHistory, broken_rules, order_outcome
-from tests.support.suite_parts import TESTS
+from tests.support.first_part import TESTS
 
 pytestmark = pytest.mark.rest
 
