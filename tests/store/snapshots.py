@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.support.report import NEEDS_SNAPSHOT_ISOLATION
+
 
 def use_repeatable_read(cursor, *, snapshot_isolation):
     """Change the cursor's session. MariaDB 11.8 has snapshot isolation by default, and 10.11 as an option."""
@@ -9,5 +11,5 @@ def use_repeatable_read(cursor, *, snapshot_isolation):
     if cursor.fetchone():
         cursor.execute("SET innodb_snapshot_isolation = %s", [snapshot_isolation])
     elif snapshot_isolation:
-        pytest.skip("This server has no innodb_snapshot_isolation.")
+        pytest.skip(NEEDS_SNAPSHOT_ISOLATION)
     cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
