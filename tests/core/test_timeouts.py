@@ -97,9 +97,11 @@ def test_the_time_counts_from_the_begin_and_not_from_the_claim():
     [job] = bench.running()
     bench.tick(3600)
 
-    bench.feed(TimeoutStarted(bench.now, job.key, TIMEOUT))
+    started_at = bench.now
+    bench.feed(TimeoutStarted(started_at, job.key, TIMEOUT))
 
     assert bench.until(StopHandler, within=60).key == job.key
+    assert bench.now == started_at + TIMEOUT
 
 
 def test_without_a_time_out_nothing_is_told():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import threading
 from contextlib import contextmanager
 
@@ -39,7 +40,7 @@ from tests.support.factories import (
     second_connection,
     settle_reports,
 )
-from tests.support.processes import wait_until
+from tests.support.processes import WAIT_TIMEOUT, wait_until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
@@ -278,8 +279,8 @@ def closing_listeners():
     try:
         yield held
     finally:
-        for ear in held:
-            ear.close()
+        for listener in held:
+            listener.close()
 
 
 def connections_that_listen():
@@ -292,24 +293,25 @@ def connections_that_listen():
 
 
 @on_postgres
-class TestEars:
+class TestJobEndListener:
     def test_it_hears_of_its_job_and_of_no_other(self):
         with closing_listeners() as held:
-            held.append(ear := JobEndListener.try_open("default"))
+            held.append(listener := JobEndListener.try_open("default"))
             mine, other = awaited_job(claimed_job()), awaited_job(claimed_job())
             settle_reports(make_report(other))
-            wait_until(lambda: not ear.has_received_end(mine.job_id))
+            assert select.select([listener], [], [], WAIT_TIMEOUT)[0]
+            assert not listener.has_received_end(mine.job_id)
             settle_reports(make_report(mine))
-            ear.wait_for(mine.job_id, 20)  # what was not for it is behind it
+            wait_until(lambda: listener.has_received_end(mine.job_id))
 
     def test_another_jobs_end_does_not_wake_it(self):
         """It waits for as long as it was told, and is not woken by what others wait for."""
         with closing_listeners() as held:
-            held.append(ear := JobEndListener.try_open("default"))
+            held.append(listener := JobEndListener.try_open("default"))
             other = awaited_job(claimed_job())
             settle_reports(make_report(other))
             began = threading.Event()
-            threading.Thread(target=lambda: (ear.wait_for(new_id(), 2.0), began.set())).start()
+            threading.Thread(target=lambda: (listener.wait_for(new_id(), 2.0), began.set())).start()
             assert not began.wait(0.05)
             assert began.wait(20)
 
@@ -341,8 +343,8 @@ class TestEars:
     def test_it_is_no_connection_of_this_thread(self):
         """The thread's own can be closed, and a pool is left alone."""
         with closing_listeners() as held:
-            held.append(ear := JobEndListener.try_open("default"))
+            held.append(listener := JobEndListener.try_open("default"))
             job = awaited_job(claimed_job())
             connection.close()
             settle_reports(make_report(job))
-            ear.wait_for(job.job_id, 20)
+            wait_until(lambda: listener.has_received_end(job.job_id))

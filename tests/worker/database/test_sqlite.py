@@ -76,8 +76,8 @@ def test_who_has_waited_long_enough_goes_on_without_the_lock(write_lock, monkeyp
 def test_the_lock_is_freed_by_an_error(write_lock):
     with pytest.raises(ZeroDivisionError), write_lock.hold():
         raise ZeroDivisionError
-    with write_lock.hold():
-        pass
+
+    assert not write_lock._lock.locked()
 
 
 @pytest.mark.django_db

@@ -49,10 +49,11 @@ def test_a_task_that_a_handler_leaves_is_named():
 
 
 @pytest.mark.parametrize("how", ["apart", "cancelled", "failed"])
-def test_a_task_that_loses_no_work_is_no_mistake(how):
+def test_a_task_that_loses_no_work_is_no_mistake(how, caplog):
     starts_a_task.enqueue(how)
 
     assert run_jobs(raise_errors=False)
+    assert "likely_mistake" not in caplog.text
 
 
 @pytest.mark.parametrize("sql", ["COMMIT", " rollback;"])
