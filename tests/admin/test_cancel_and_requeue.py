@@ -55,7 +55,7 @@ def actor(name):
     return f"{name} (id {User.objects.get(username=name).pk})"
 
 
-def test_cancel_tells_what_happened_by_state(superuser):
+def test_cancel_selected_reports_a_count_for_each_result(superuser):
     pending = [ready_job() for _ in range(2)] + [ready_job(state=JobState.WAITING)]
     running = claimed_job()
     ended = [ready_job(state=state) for state in (JobState.SUCCEEDED, JobState.DEAD_LETTERED)]
@@ -77,7 +77,7 @@ def test_cancel_tells_what_happened_by_state(superuser):
     }
 
 
-def test_requeue_tells_what_happened_by_state(superuser):
+def test_requeue_selected_reports_a_count_for_each_result(superuser):
     jobs = {state: ready_job(state=state) for state in TERMINAL}
 
     response = run(superuser, "requeue", *(job.pk for job in jobs.values()), new_id())
@@ -99,7 +99,7 @@ def test_requeue_tells_what_happened_by_state(superuser):
         ("requeue", JobState.READY, "Nothing was changed: only dead-lettered, quarantined and cancelled"),
     ],
 )
-def test_a_button_does_it_and_says_so(superuser, verb, state, said):
+def test_job_button_reports_its_result_and_logs_only_changes(superuser, verb, state, said):
     job_id = claimed_job().job_id if state is JobState.RUNNING else ready_job(state=state).pk
 
     response = press_button(superuser, verb, job_id)
@@ -134,7 +134,7 @@ def test_a_cancelled_running_job_ends_cancelled(superuser):
         (JobState.DEAD_LETTERED, (False, True)),
     ],
 )
-def test_buttons_obey_the_state(superuser, state, buttons):
+def test_cancel_and_requeue_buttons_depend_on_the_job_state(superuser, state, buttons):
     page = superuser.get(admin_url("job", "change", ready_job(state=state).pk)).content.decode()
 
     assert ("Cancel job" in page, "Requeue job" in page) == buttons
@@ -172,7 +172,7 @@ def test_each_operation_has_its_own_permission(viewer, canceller):
     assert page_messages(run(requeuer, "requeue", dead.pk)) == ["1 requeued"]
 
 
-def test_an_operation_without_view_is_refused(db):
+def test_cancel_is_forbidden_without_view_permission(db):
     client = staff_client("blind", "cancel_job")
     job = ready_job()
 
@@ -190,7 +190,7 @@ def test_an_operation_on_a_job_that_one_may_not_view_is_refused(superuser, monke
 
 
 @pytest.mark.parametrize("verb", ["cancel", "requeue"])
-def test_looking_at_a_button_does_nothing(superuser, verb):
+def test_get_request_to_a_button_url_redirects_and_changes_nothing(superuser, verb):
     """After a new login the browser follows the button's address with a GET."""
     job = ready_job(state=JobState.DEAD_LETTERED if verb == "requeue" else JobState.READY)
     before = snapshot_tables()
@@ -210,7 +210,7 @@ def test_a_forged_post_is_refused(superuser):
     assert job_row(job).state == JobState.READY
 
 
-def test_select_across_means_the_rows_that_were_ticked(superuser):
+def test_select_across_affects_only_the_ticked_rows(superuser):
     ticked, other = ready_job(), ready_job()
 
     response = run(superuser, "cancel", ticked.pk, select_across=1)
@@ -220,7 +220,7 @@ def test_select_across_means_the_rows_that_were_ticked(superuser):
     assert job_row(other).state == JobState.READY
 
 
-def test_a_row_that_moved_on_is_not_dropped_in_silence(superuser):
+def test_cancel_selected_includes_a_job_that_no_longer_matches_the_filter(superuser):
     """The list was filtered by a state which the job has left since."""
     job = claimed_job()
 
@@ -229,12 +229,12 @@ def test_a_row_that_moved_on_is_not_dropped_in_silence(superuser):
     assert page_messages(response) == ["1 asked to stop"]
 
 
-def test_ids_that_are_none(superuser):
+def test_malformed_job_id_returns_400_and_unknown_id_redirects(superuser):
     assert run(superuser, "cancel", "nonsense").status_code == 400
     assert press_button(superuser, "cancel", new_id()).redirect_chain[0][0] == "/admin/"
 
 
-def test_the_filters_survive_a_button(superuser):
+def test_job_button_preserves_changelist_filters(superuser):
     job = ready_job()
     query = "?_changelist_filters=state%3Dready"
 
@@ -245,7 +245,7 @@ def test_the_filters_survive_a_button(superuser):
     assert response.url == admin_url("job", "change", job.pk) + query
 
 
-def test_django_s_history_shows_it(superuser):
+def test_cancel_appears_in_the_admin_history(superuser):
     job = ready_job()
     press_button(superuser, "cancel", job.pk)
 
@@ -256,7 +256,7 @@ def test_django_s_history_shows_it(superuser):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_with_atomic_requests():
+def test_cancel_and_requeue_work_with_atomic_requests():
     superuser = staff_client("root", superuser=True)
     live, running, dead = ready_job(), claimed_job(), ready_job(state=JobState.DEAD_LETTERED)
     settings = connections["default"].settings_dict
@@ -277,7 +277,7 @@ def test_with_atomic_requests():
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_on_another_database(superuser):
+def test_cancel_and_requeue_use_the_configured_database(superuser):
     job = ready_job(using="other")
 
     with override_settings(BACKWAVE={"DATABASE": "other"}):

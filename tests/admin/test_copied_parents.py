@@ -69,7 +69,7 @@ def prune(result):
 
 
 class TestAPrunedParent:
-    def test_does_not_matter_to_a_handler_that_never_reads_it(self, copy_job):
+    def test_copy_succeeds_if_its_handler_does_not_read_the_pruned_parent(self, copy_job):
         paid = charge.enqueue(1)
         sent = receipt.using(after=paid).enqueue(1)
         run_jobs()
@@ -81,7 +81,7 @@ class TestAPrunedParent:
             assert run_and_get_succeeded_ids() == [sent.id]
             assert sent.parents().counts() == {JobState.SUCCEEDED: 1}
 
-    def test_fails_a_handler_that_reads_it(self, copy_job):
+    def test_copy_raises_parent_pruned_if_its_handler_reads_the_pruned_parent(self, copy_job):
         paid = [charge.enqueue(order) for order in (1, 2)]
         old = report.using(after=paid).enqueue()
         run_jobs()
@@ -92,7 +92,7 @@ class TestAPrunedParent:
         with pytest.raises(ParentPruned, match=paid[0].id):
             run_jobs()
 
-    def test_does_not_end_the_wait_for_another_parent(self, copy_job):
+    def test_copy_with_a_pruned_parent_still_waits_for_its_other_parent(self, copy_job):
         paid, slow = charge.enqueue(1), charge.using(queue_name="slow").enqueue(2)
         old = receipt.using(after=[paid, slow]).enqueue(1)
         run_jobs(queue="default")
@@ -128,7 +128,7 @@ class TestAParentThatHasNotSucceeded:
     )
 
     @cancelling
-    def test_keeps_run_again_from_starting_the_child_that_it_has_cancelled(self, end, if_failed, is_pruned):
+    def test_run_again_refuses_a_child_cancelled_by_its_failed_parent(self, end, if_failed, is_pruned):
         """A script that repeats yesterday's receipts must send none for a declined charge."""
         unpaid = child_of_a_failure(end, if_failed, is_pruned=is_pruned)
         paid = receipt.using(after=charge.enqueue(2)).enqueue(2)
@@ -140,19 +140,19 @@ class TestAParentThatHasNotSucceeded:
         assert answers[unpaid.id].result is operations.RunAgainResult.PARENT_GONE
 
     @cancelling
-    def test_does_not_cancel_the_admins_copy(self, superuser, end, if_failed, is_pruned):
+    def test_admin_copy_runs_despite_a_failed_parent(self, superuser, end, if_failed, is_pruned):
         old = child_of_a_failure(end, if_failed, is_pruned=is_pruned)
 
         submit_enqueue_form(superuser, admin_url("job", "enqueue", old.id))
 
         assert run_and_get_succeeded_ids() == [str(Job.objects.get(key=old.key, generation=2).pk)]
 
-    def test_does_not_matter_to_a_child_that_runs_anyway(self, copy_job, is_pruned):
+    def test_copy_of_a_run_anyway_child_runs_despite_a_cancelled_parent(self, copy_job, is_pruned):
         new = copy_job(child_of_a_failure("cancel", "run_anyway", is_pruned=is_pruned))
 
         assert run_and_get_succeeded_ids() == [new.id]
 
-    def test_does_not_matter_to_a_child_that_an_operator_has_let_run_without_it(self, copy_job, is_pruned):
+    def test_copy_of_a_child_started_by_run_now_runs_despite_a_cancelled_parent(self, copy_job, is_pruned):
         parent = charge.using(queue_name="slow").enqueue(1)
         old = receipt.using(after=parent).enqueue(1)
         operations.run_now([old.id])
@@ -166,7 +166,7 @@ class TestAParentThatHasNotSucceeded:
         assert run_and_get_succeeded_ids() == [new.id]
 
 
-def test_the_children_of_a_refused_job_are_refused_too(superuser):
+def test_run_again_refuses_all_descendants_of_a_cancelled_parent(superuser):
     parent = charge.enqueue(1)
     child = receipt.using(after=parent).enqueue(1)
     grandchild = receipt.using(after=child).enqueue(2)
@@ -197,7 +197,7 @@ def test_a_copy_waits_for_the_requeue_of_a_dead_letter(copy_job):
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_the_admin_warns_of_a_run_without_a_parents_work(superuser, is_cancelled):
+def test_copy_form_warns_if_a_parent_has_not_succeeded(superuser, is_cancelled):
     parent = charge.enqueue(1)
     old = receipt.using(after=parent).enqueue(1)
     if is_cancelled:
@@ -219,7 +219,7 @@ class TestAWorkflowThatIsRunAgain:
         assert run_and_get_succeeded_ids() == [first_copy, second_copy, last_copy]
         assert report.get_result(last_copy).output == [second_copy, left_out.id, first_copy]
 
-    def test_a_child_may_have_the_lower_id(self):
+    def test_run_again_runs_the_parent_first_even_if_the_child_has_a_lower_id(self):
         early = receipt.prepare(1)
         parent = charge.enqueue(1)
         late = receipt.using(after=parent).prepare(1)

@@ -36,7 +36,7 @@ def enqueue_form_url(name):
     return f"{admin_url('job', 'enqueue')}?job=tests.admin.form_handlers.{name}"
 
 
-def test_each_field_gives_its_kind_of_value(superuser, settings):
+def test_form_converts_each_field_to_its_parameter_type_and_logs_the_enqueue(superuser, settings):
     settings.TIME_ZONE = "Europe/Berlin"
     entry = Entry.objects.create(key="a")
     typed = {"count": " 4711\u200b", "note": "Grüße", "price": "0.00", "urgent": "False", "day": "2026-3-1"}
@@ -73,7 +73,7 @@ def test_a_type_comes_from_the_default_or_from_an_import_for_type_checkers(super
     assert calls == [(False, 7, UUID(int=1), None, None)]
 
 
-def test_a_call_with_an_unknown_type_is_shown_first(superuser):
+def test_argument_of_unknown_type_needs_a_preview_before_enqueue(superuser):
     data = enqueue_form_data(superuser, enqueue_form_url("reimport"), options='[False, "False", None]')
 
     shown = superuser.post(enqueue_form_url("reimport"), data)
@@ -102,13 +102,13 @@ def test_a_call_with_an_unknown_type_is_shown_first(superuser):
     ],
     ids=lambda text: text[:20],
 )
-def test_what_would_be_misread_is_refused(superuser, name, field, text, error):
+def test_ambiguous_or_invalid_argument_gets_a_field_error(superuser, name, field, text, error):
     response = submit_enqueue_form(superuser, enqueue_form_url(name), **{field: text})
 
     assert error in response.context["form"].errors[f"arg_{field}"][0]
 
 
-def test_a_duration_is_read_and_no_member_is_offered_that_cannot_be_stored(superuser):
+def test_form_parses_durations_and_omits_enum_members_that_cannot_be_stored(superuser):
     page = superuser.get(enqueue_form_url("pause")).text
     submit_enqueue_form(superuser, enqueue_form_url("pause"), span="2 days, 1:30:00", gaps="[null]")
     run_jobs()
@@ -117,7 +117,7 @@ def test_a_duration_is_read_and_no_member_is_offered_that_cannot_be_stored(super
     assert [call[1:] for call in calls] == [(timedelta(days=2, minutes=90), [None])]
 
 
-def test_defaults_are_left_to_the_handler(superuser):
+def test_blank_optional_fields_are_omitted_from_the_payload(superuser):
     assert '{"$object": ["Address", {"town": "…"}]}' in unescape(
         superuser.get(enqueue_form_url("typed")).text
     )
@@ -146,7 +146,9 @@ def test_defaults_are_left_to_the_handler(superuser):
         ("to", '{"town": "Ulm"}', "Use a tag"),
     ],
 )
-def test_what_could_be_misread_is_refused_at_its_field(superuser, settings, name, text, said):
+def test_invalid_typed_argument_fails_only_its_field_and_enqueues_nothing(
+    superuser, settings, name, text, said
+):
     settings.TIME_ZONE = "Europe/Berlin"
 
     errors = (
@@ -160,7 +162,7 @@ def test_what_could_be_misread_is_refused_at_its_field(superuser, settings, name
     assert not Job.objects.exists()
 
 
-def test_arguments_by_position_and_further_ones(superuser):
+def test_form_handles_positional_only_and_variadic_parameters(superuser):
     gap = submit_enqueue_form(superuser, enqueue_form_url("spread"), first="1", rest="[3]")
     twice = submit_enqueue_form(superuser, enqueue_form_url("spread"), named="a", more='{"named": "b"}')
     submit_enqueue_form(
@@ -180,7 +182,7 @@ def test_arguments_by_position_and_further_ones(superuser):
     assert sorted(calls, key=str) == [(1, 5, (3,), "a", {"first": 0}), (None, 2, (), "", {})]
 
 
-def test_a_plain_task_takes_json_if_its_backend_is_ours(superuser, settings):
+def test_django_task_is_enqueued_with_json_arguments_only_on_backwave_backend(superuser, settings):
     settings.BACKWAVE = {"MODULES": ["tests.admin.form_handlers"]}
     assert (
         "is ImmediateBackend"
@@ -228,7 +230,7 @@ def test_clicks_at_the_same_time_make_one_job(superuser):
     assert Action.objects.count() == 1
 
 
-def test_it_says_what_a_key_has_done(superuser):
+def test_form_reports_whether_a_key_conflict_returned_replaced_or_rejected(superuser):
     old, waiting = form_handlers.keyed.enqueue(7), form_handlers.replacing.enqueue(1)
     form_handlers.rejecting.enqueue()
     form = enqueue_form_data(superuser, enqueue_form_url("replacing"), version="2")
@@ -276,7 +278,7 @@ def test_a_copy_keeps_options_and_tags_and_warns_of_what_could_run_twice(superus
     assert (copy.max_attempts, [str(each) for each in copy.tags.all()]) == (1, ["vip"])
 
 
-def test_json_must_fit_a_list_and_a_literal(superuser):
+def test_list_and_literal_parameters_reject_values_that_do_not_match(superuser):
     form = submit_enqueue_form(superuser, enqueue_form_url("narrow"), ids='"pdf"', side="zzz").context["form"]
     assert form.errors == {
         "arg_ids": ["This parameter takes several values. Put them in brackets."],
@@ -286,7 +288,7 @@ def test_json_must_fit_a_list_and_a_literal(superuser):
     assert Job.objects.get().payload["kwargs"] == {"ids": [1], "side": "b"}
 
 
-def test_arguments_that_no_longer_fit_can_be_mended(superuser):
+def test_copy_form_lets_the_user_fix_arguments_after_a_signature_change(superuser):
     old = ready_job(name="tests.admin.form_handlers.keyed", payload='{"args":[],"kwargs":{"order":7}}')
     address = admin_url("job", "enqueue", old.pk)
 
@@ -297,14 +299,14 @@ def test_arguments_that_no_longer_fit_can_be_mended(superuser):
 
 
 @pytest.mark.parametrize("name", ["os.system", "django_backwave.deliver", "\0"])
-def test_only_the_projects_jobs_are_enqueued(superuser, name):
+def test_form_rejects_unknown_and_internal_job_names(superuser, name):
     response = superuser.post(admin_url("job", "enqueue"), {"token": "0" * 32}, query_params={"job": name})
 
     assert "no job named" in unescape(response.text)
     assert "<option>tests.admin.form_handlers.typed</option>" in response.text
 
 
-def test_permissions(monkeypatch):
+def test_enqueue_needs_enqueue_job_permission_and_copy_also_needs_view_payload(monkeypatch):
     old = form_handlers.keyed.enqueue(7)
     copy, link = admin_url("job", "enqueue", old.id), f'href="{admin_url("job", "enqueue")}"'
     operator = staff_client("operator", "view_job", "view_payload", "operate_job", "requeue_job")

@@ -36,7 +36,7 @@ def dead_letter(error, message=""):
 
 
 @pytest.mark.parametrize("state", ["dead_lettered", "DEAD_LETTERED", " dead lettered"])
-def test_a_state_may_be_spelt_in_any_way(superuser, state):
+def test_state_filter_ignores_case_and_separators(superuser, state):
     wanted, _ = dead_letter("OSError"), ready_job()
 
     assert listed_jobs(get_job_list(superuser, state=state, queue=f"“{wanted.queue}”")) == {wanted}
@@ -53,7 +53,7 @@ def test_a_state_may_be_spelt_in_any_way(superuser, state):
         {"key": "\0"},
     ],
 )
-def test_an_unusable_filter_finds_nothing_and_offers_nothing(superuser, query):
+def test_invalid_filter_value_lists_no_jobs_and_disables_cancel_all(superuser, query):
     ready_job()
 
     response = get_job_list(superuser, **query)
@@ -64,7 +64,7 @@ def test_an_unusable_filter_finds_nothing_and_offers_nothing(superuser, query):
     assert superuser.post(admin_url("job", "matching_cancel"), query_params=query).status_code == 400
 
 
-def test_queues_are_offered_and_a_misspelt_one_is_pointed_out(superuser):
+def test_misspelt_queue_filter_suggests_the_known_queue(superuser):
     ready_job(queue="parcels")
 
     response = get_job_list(superuser, queue="Parcels")
@@ -74,7 +74,7 @@ def test_queues_are_offered_and_a_misspelt_one_is_pointed_out(superuser):
     assert listed_jobs(get_job_list(superuser, queue='""')) == set()
 
 
-def test_the_search_takes_ids_out_of_what_was_pasted(superuser):
+def test_search_extracts_job_ids_from_pasted_text(superuser):
     one, two, other = ready_job(), ready_job(), ready_job(queue="other")
 
     assert listed_jobs(get_job_list(superuser, q=f"action=attempt_ended job={one.pk} attempt=1")) == {one}
@@ -87,7 +87,7 @@ def test_the_search_takes_ids_out_of_what_was_pasted(superuser):
     )
 
 
-def test_dead_letters_say_why_and_are_found_by_the_whole_class(viewer):
+def test_dead_letters_show_their_error_class_and_can_be_filtered_by_it(viewer):
     order, customer = (
         dead_letter("shop.models.Order.DoesNotExist", "s3cret"),
         dead_letter("shop.Customer.DoesNotExist"),
@@ -136,7 +136,7 @@ def test_requeue_all_finds_its_jobs_below_any_number_of_newer_ones(superuser, mo
         ("“”", [], "error", "For example: default"),
     ],
 )
-def test_the_pause_form(superuser, typed, paused, level, said):
+def test_pause_form_cleans_and_validates_the_typed_queue_name(superuser, typed, paused, level, said):
     ready_job(queue="parcels")
 
     response = superuser.post(admin_url("pause", "pause"), {"kind": "queue", "typed": typed}, follow=True)

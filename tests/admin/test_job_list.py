@@ -151,7 +151,7 @@ def test_counts_are_capped(viewer, monkeypatch):
     assert tabs in visible_text(viewer.get(JOBS))
 
 
-def test_a_limited_login_learns_nothing_of_other_jobs(superuser, monkeypatch):
+def test_tab_counts_and_hints_do_not_reveal_jobs_hidden_by_get_queryset(superuser, monkeypatch):
     (
         enqueue_job(dead_letter(tags=["secret"]), queue_name="mine"),
         enqueue_job(queue_name="mine"),
@@ -173,7 +173,7 @@ def test_a_limited_login_learns_nothing_of_other_jobs(superuser, monkeypatch):
 # Filters.
 
 
-def test_each_way_to_wait_has_its_list(viewer, monkeypatch):
+def test_waits_filter_lists_jobs_by_their_reason_for_waiting(viewer, monkeypatch):
     due, later, limited = enqueue_job(), ready_job(run_after=now_plus(60)), job_in_lane("mail/a")
     behind, held = enqueue_job(due), enqueue_job(dead_letter())
     sweep()
@@ -195,7 +195,7 @@ def test_each_way_to_wait_has_its_list(viewer, monkeypatch):
     )
 
 
-def test_of_many_waiting_jobs_some_are_shown_but_a_search_misses_none(viewer, monkeypatch):
+def test_waits_filter_is_capped_but_finds_all_jobs_with_a_name_filter(viewer, monkeypatch):
     monkeypatch.setattr(index_choice, "MAX_WAITING_IDS", 2)
     jobs = [job_in_lane("mail/a") for _ in range(4)]
 
@@ -208,7 +208,7 @@ def test_of_many_waiting_jobs_some_are_shown_but_a_search_misses_none(viewer, mo
     )
 
 
-def test_one_tenant_s_flood_is_cancelled(superuser):
+def test_lane_filter_lists_and_cancels_only_the_jobs_of_that_lane(superuser):
     flood = [job_in_lane("mail/a"), ready_job(lane="mail/a")]
     others = [job_in_lane("mail/ab"), job_in_lane("mail/A"), job_in_lane("mail/")]
     job_in_lane("mail2/a"), job_in_lane("mail.x/a")
@@ -221,9 +221,7 @@ def test_one_tenant_s_flood_is_cancelled(superuser):
     assert sum(operations.cancel_matching(lane="mail").counts.values()) == len(others)
 
 
-def test_cancel_all_takes_every_job_with_a_tag_but_only_for_who_may_see_tags(
-    superuser, canceller, monkeypatch
-):
+def test_cancel_all_by_tag_is_uncapped_and_needs_view_payload(superuser, canceller, monkeypatch):
     monkeypatch.setattr("django_backwave.admin.common.filters.MAX_TAG_FILTER_RESULTS", 1)
     jobs = [enqueue_job(tags=[("customer", number)]) for number in ("7", "7", "8")]
     address = admin_url("job", "matching_cancel") + "?tag=customer%3D7"
@@ -234,7 +232,7 @@ def test_cancel_all_takes_every_job_with_a_tag_but_only_for_who_may_see_tags(
     assert job_states(*jobs) == "cancelled cancelled ready"
 
 
-def test_the_time_is_that_of_the_list_in_the_user_s_zone(viewer, clock):
+def test_since_and_until_filter_on_the_listed_time_in_the_users_time_zone(viewer, clock):
     early, waits = dead_letter(), enqueue_job()
     late = enqueue_job()
     clock.advance(seconds=3600)
@@ -264,7 +262,7 @@ def test_the_time_is_that_of_the_list_in_the_user_s_zone(viewer, clock):
         ({"tag": "vip", "error": "ValueError", "state": "ready"}, ""),
     ],
 )
-def test_a_misspelt_error_or_tag_gets_a_hint_but_never_another_customer(superuser, query, hint):
+def test_misspelt_error_or_tag_gets_a_hint_that_suggests_no_other_tag_value(superuser, query, hint):
     dead_letter(tags=["vip", "shop-1", ("customer", "7")])
 
     assert [hint in each for each in page_messages(superuser.get(JOBS, query))] == [True] * bool(hint)
@@ -273,7 +271,7 @@ def test_a_misspelt_error_or_tag_gets_a_hint_but_never_another_customer(superuse
 # Discard.
 
 
-def test_one_job_is_discarded_after_a_question(canceller, viewer):
+def test_discard_button_discards_a_job_after_confirmation(canceller, viewer):
     job = dead_letter()
     enqueue_job(job)
     address = admin_url("job", "discard", job.id)
@@ -293,7 +291,7 @@ def test_one_job_is_discarded_after_a_question(canceller, viewer):
     assert page_messages(canceller.post(address, follow=True))[0].startswith("Nothing was changed")
 
 
-def test_ticked_jobs_are_discarded_after_a_question(canceller):
+def test_discard_selected_discards_dead_letters_after_confirmation(canceller):
     ticked, other = [dead_letter(), enqueue_job()], dead_letter()
     form = {"action": "discard_selected", "index": 0, "_selected_action": sorted(ids(*ticked))}
 
@@ -310,7 +308,7 @@ def test_ticked_jobs_are_discarded_after_a_question(canceller):
     )
 
 
-def test_discard_all_keeps_its_note_and_spares_what_died_after_the_question(superuser, monkeypatch, clock):
+def test_discard_all_keeps_its_note_and_skips_jobs_newer_than_the_confirmation(superuser, monkeypatch, clock):
     monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_BATCHES", 1)
     monkeypatch.setattr("django_backwave.store.operate.bulk.BATCH_SIZE", 1)
     dead_letter(), clock.advance(seconds=1), dead_letter(), clock.advance(seconds=1)
@@ -331,7 +329,7 @@ def test_discard_all_keeps_its_note_and_spares_what_died_after_the_question(supe
     )
 
 
-def test_a_page_from_before_a_discard_does_not_undo_it(superuser):
+def test_requeue_from_a_stale_page_does_not_undo_a_discard(superuser):
     job = dead_letter()
     operations.discard([job.id])
     address = admin_url("job", "requeue", job.id)
@@ -345,7 +343,7 @@ def test_a_page_from_before_a_discard_does_not_undo_it(superuser):
     assert job_states(job) == "ready"
 
 
-def test_the_reasons_name_no_job_that_the_login_may_not_see(superuser, monkeypatch):
+def test_wait_reasons_do_not_name_parents_hidden_from_the_user(superuser, monkeypatch):
     hidden, mine = dead_letter(), enqueue_job(queue_name="mine")
     child = enqueue_job([hidden, mine], queue_name="mine")
     limit_to(monkeypatch, queue="mine")

@@ -41,7 +41,7 @@ def test_a_held_job_offers_to_requeue_or_discard_the_dead_letter(superuser, view
     assert "Jobs that wait because of it: 1." in superuser.get(OVERVIEW_URL).text
 
 
-def test_run_now_is_not_offered_and_reports_no_success(superuser):
+def test_run_now_is_hidden_and_refused_for_a_job_waiting_in_a_sequence(superuser):
     _, second = plain.enqueue("a"), plain.enqueue("a")
     run_now = admin_url("job", "run_now", second.id)
 

@@ -98,7 +98,7 @@ def test_a_key_is_compared_byte_for_byte(superuser):
         assert get_job_list(superuser, key=job.key)[1] == [job.pk]
 
 
-def test_a_key_goes_together_with_other_filters(superuser):
+def test_key_filter_combines_with_other_filters(superuser):
     done = newest_generation(tags=(("", "vip"),))
     late = newest_generation(state=JobState.DEAD_LETTERED)
 
@@ -122,7 +122,7 @@ def test_the_list_says_which_generation_a_job_is(superuser):
 
 
 @pytest.mark.parametrize("key", [MARKUP, "k" * 255, "'; DROP TABLE x; --", "%", "_", "ключ 🔑", "\\", "a\nb"])
-def test_any_key_can_be_looked_for(superuser, key):
+def test_keys_with_special_characters_are_searchable_and_escaped(superuser, key):
     job = newest_generation(key)
     newest_generation("other")
 
@@ -135,7 +135,7 @@ def test_any_key_can_be_looked_for(superuser, key):
 
 
 @pytest.mark.parametrize("key", ["a\0b", "k" * 256])
-def test_what_is_no_key_gives_a_message_and_no_job(superuser, key):
+def test_invalid_key_filter_shows_an_error_and_no_jobs(superuser, key):
     response = superuser.get(admin_url("job", "changelist"), {"key": key})
 
     assert [message.level_tag for message in response.context["messages"]] == ["error"]
@@ -145,7 +145,7 @@ def test_what_is_no_key_gives_a_message_and_no_job(superuser, key):
     assert not found.context["cl"].result_list
 
 
-def test_no_count_is_full_and_each_page_is_as_dear(superuser):
+def test_key_filter_runs_no_uncapped_count_and_no_query_per_row(superuser):
     for number in range(60):
         newest_generation(f"k:{number % 3}", state=JobState.SUCCEEDED)
 
@@ -158,7 +158,7 @@ def test_no_count_is_full_and_each_page_is_as_dear(superuser):
     assert len(many) <= len(few) + 3, "the time, the arguments, and the sessions' own"
 
 
-def test_a_bound_is_told(superuser, monkeypatch):
+def test_key_filter_says_when_results_are_truncated(superuser, monkeypatch):
     monkeypatch.setattr(filters, "MAX_KEY_FILTER_RESULTS", 2)
     _, second, third = (newest_generation() for _ in range(3))
 
@@ -170,7 +170,7 @@ def test_a_bound_is_told(superuser, monkeypatch):
     ]
 
 
-def test_all_that_match_is_not_offered_by_key(superuser):
+def test_bulk_operations_are_not_offered_with_a_key_filter(superuser):
     newest_generation()
 
     assert get_job_list(superuser, key="receipt:7")[0].context["matching_links"] == []
@@ -201,7 +201,7 @@ def test_the_page_shows_the_generations_of_its_key(superuser):
     assert dict(page_of(superuser, second)[0].facts)["Leads to"] == "this job"
 
 
-def test_a_job_without_a_key_says_nothing_of_it(superuser):
+def test_page_of_a_job_without_a_key_has_no_key_panel(superuser):
     key, text = page_of(superuser, ready_job(state=JobState.SUCCEEDED))
 
     assert key is None
@@ -209,7 +209,7 @@ def test_a_job_without_a_key_says_nothing_of_it(superuser):
         assert word not in text
 
 
-def test_many_generations_are_listed_as_far_as_a_page_goes(superuser, monkeypatch):
+def test_key_panel_lists_the_newest_generations_and_links_to_all(superuser, monkeypatch):
     monkeypatch.setattr(key_panel, "MAX_GENERATIONS", 2)
     jobs = [newest_generation() for _ in range(3)]
 
@@ -224,7 +224,7 @@ def test_many_generations_are_listed_as_far_as_a_page_goes(superuser, monkeypatc
     ("forget_at", "said"),
     [(None, "forever"), (NOW, "as long as one of its jobs exists"), (now_plus(9**9), "in ")],
 )
-def test_until_when_a_key_is_remembered(superuser, forget_at, said):
+def test_job_page_and_key_list_show_when_a_key_expires(superuser, forget_at, said):
     job = newest_generation()
     Key.objects.update(forget_at=forget_at)
 
@@ -232,7 +232,7 @@ def test_until_when_a_key_is_remembered(superuser, forget_at, said):
     assert said in superuser.get(admin_url("key", "changelist")).content.decode()
 
 
-def test_the_last_generation_may_have_been_pruned(superuser):
+def test_key_panel_shows_the_final_state_of_a_pruned_last_generation(superuser):
     old, last = newest_generation(), newest_generation(state=JobState.DEAD_LETTERED)
     existing_jobs.record_final_states([last.pk], using="default")
     last.delete()
@@ -244,14 +244,14 @@ def test_the_last_generation_may_have_been_pruned(superuser):
     assert "generation 2, pruned" in superuser.get(admin_url("key", "changelist")).content.decode()
 
 
-def test_a_key_that_is_gone_from_its_table(superuser):
+def test_key_panel_says_a_deleted_key_is_no_longer_remembered(superuser):
     job = newest_generation()
     Key.objects.all().delete()
 
     assert dict(page_of(superuser, job)[0].facts)["Remembered"] == "no longer"
 
 
-def test_an_older_generation_that_runs_again_is_the_one(superuser):
+def test_requeued_older_generation_holds_the_key_and_blocks_run_again(superuser):
     old, newer = newest_generation(state=JobState.DEAD_LETTERED), newest_generation()
     actions.requeue([old.pk], using="default")
 
@@ -276,7 +276,7 @@ def test_a_prepared_enqueue_is_shown(superuser):
     assert "resolved as not applied" in superuser.get(admin_url("job", "change", job.pk)).content.decode()
 
 
-def test_the_page_costs_the_same_however_many_generations_there_are(superuser):
+def test_job_page_query_count_does_not_grow_with_generations(superuser):
     one = newest_generation("k:1")
     for _ in range(15):
         job = newest_generation("k:2")
@@ -289,7 +289,7 @@ def test_the_page_costs_the_same_however_many_generations_there_are(superuser):
     assert len(few) == len(many) <= 26
 
 
-def test_secrets_of_generations_are_not_read(requeuer):
+def test_key_pages_do_not_query_payloads_without_view_payload(requeuer):
     payload = f'{{"args":["{SECRETS["payload"]}"],"kwargs":{{}}}}'
     old = newest_generation(payload=payload, headers='{"tenant":"s3cret"}')
     newest_generation(payload=payload)
@@ -309,7 +309,7 @@ def test_secrets_of_generations_are_not_read(requeuer):
 # Run again.
 
 
-def test_the_button_runs_it_again_and_says_so(superuser):
+def test_run_again_button_enqueues_and_logs_the_next_generation(superuser):
     old = newest_generation(payload='{"args":[7],"kwargs":{}}')
     assert "Run again as a new generation" in buttons(page_of(superuser, old)[1])
 
@@ -334,7 +334,7 @@ def test_the_button_runs_it_again_and_says_so(superuser):
     assert "run again" in superuser.get(admin_url("action", "changelist")).content.decode()
 
 
-def test_pressing_twice_makes_one(superuser):
+def test_pressing_run_again_twice_creates_one_generation(superuser):
     """As two operators do who look at the same page: the other one is told which generation it is."""
     old = newest_generation()
     press_button(superuser, old)
@@ -349,7 +349,7 @@ def test_pressing_twice_makes_one(superuser):
     assert snapshot_database() == before
 
 
-def test_a_job_without_a_key_is_refused_with_a_remedy(superuser):
+def test_run_again_refuses_a_job_without_a_key_and_suggests_requeue(superuser):
     job = ready_job(state=JobState.SUCCEEDED)
     before = snapshot_database()
 
@@ -360,7 +360,7 @@ def test_a_job_without_a_key_is_refused_with_a_remedy(superuser):
     assert snapshot_database() == before
 
 
-def test_a_key_of_other_jobs_by_now_is_named(superuser):
+def test_run_again_is_refused_if_the_key_now_belongs_to_another_job_name(superuser):
     old = newest_generation()
     Job.objects.filter(pk=old.pk).update(name="shop.former")
 
@@ -369,7 +369,7 @@ def test_a_key_of_other_jobs_by_now_is_named(superuser):
     assert message.startswith("Nothing was changed: the job's key now belongs to jobs with another name")
 
 
-def test_the_list_runs_them_again_and_counts(superuser):
+def test_run_again_selected_reports_a_count_for_each_result(superuser):
     done, late, busy = (
         newest_generation("a"),
         newest_generation("b"),
@@ -396,7 +396,7 @@ def test_the_list_runs_them_again_and_counts(superuser):
         (JobState.CANCELLED, ["Run again as a new generation", "Requeue job"]),
     ],
 )
-def test_buttons_obey_the_key(superuser, state, offered):
+def test_buttons_of_a_keyed_job_depend_on_its_state(superuser, state, offered):
     job = newest_generation(state=state)
 
     assert [
@@ -404,7 +404,7 @@ def test_buttons_obey_the_key(superuser, state, offered):
     ] == offered
 
 
-def test_nothing_is_offered_while_another_generation_is_unfinished(superuser):
+def test_requeue_and_run_again_are_hidden_while_another_generation_is_unfinished(superuser):
     old = newest_generation(state=JobState.DEAD_LETTERED)
     newest_generation(state=JobState.READY)
 
@@ -414,7 +414,7 @@ def test_nothing_is_offered_while_another_generation_is_unfinished(superuser):
     assert "Generation 2 of its key is unfinished" in text
 
 
-def test_it_needs_the_permission_to_requeue(viewer, canceller, staff_without_permissions, requeuer):
+def test_run_again_needs_the_requeue_job_permission(viewer, canceller, staff_without_permissions, requeuer):
     old = newest_generation()
     before = snapshot_database()
 
@@ -430,7 +430,7 @@ def test_it_needs_the_permission_to_requeue(viewer, canceller, staff_without_per
     assert Job.objects.count() == 2
 
 
-def test_looking_does_nothing_and_strangers_and_forgeries_are_refused(superuser):
+def test_run_again_needs_confirmation_login_and_a_csrf_token(superuser):
     old = newest_generation()
     forger = Client(enforce_csrf_checks=True)
     forger.force_login(User.objects.get())
@@ -449,7 +449,7 @@ def test_looking_does_nothing_and_strangers_and_forgeries_are_refused(superuser)
 
 @pytest.mark.django_db(databases=["default", "other"])
 @pytest.mark.parametrize("atomic", [False, True])
-def test_another_database(superuser, atomic, monkeypatch):
+def test_run_again_and_key_search_use_the_configured_database(superuser, atomic, monkeypatch):
     old = newest_generation(using="other")
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", atomic)
 
@@ -497,7 +497,7 @@ def warning_of(response):
 
 
 @pytest.mark.parametrize("ask", [ask_for_selected, ask_for_all])
-def test_old_generations_are_shown_before_they_are_requeued(superuser, ask):
+def test_requeue_confirmation_warns_about_outdated_generations(superuser, ask):
     old, newer = newest_generation(state=JobState.DEAD_LETTERED), newest_generation()
     only = newest_generation("other", state=JobState.DEAD_LETTERED)
 
@@ -514,7 +514,7 @@ def test_old_generations_are_shown_before_they_are_requeued(superuser, ask):
 
 
 @pytest.mark.parametrize("ask", [ask_for_selected, ask_for_all])
-def test_there_is_no_warning_of_a_key_s_newest_job(superuser, ask):
+def test_requeue_of_the_newest_generation_shows_no_warning(superuser, ask):
     newest_generation()
     newest = newest_generation(state=JobState.DEAD_LETTERED)
 
@@ -535,7 +535,7 @@ def submit_requeue(client, page, *, untick=False):
 
 @pytest.mark.parametrize("ask", [ask_for_selected, ask_for_all])
 @pytest.mark.parametrize("state", [JobState.DEAD_LETTERED, JobState.CANCELLED])
-def test_old_generations_are_left_out_unless_the_operator_wants_them(superuser, ask, state):
+def test_bulk_requeue_skips_outdated_generations_unless_the_box_is_unticked(superuser, ask, state):
     old, newer, only = (
         newest_generation(state=state),
         newest_generation(),
@@ -552,7 +552,7 @@ def test_old_generations_are_left_out_unless_the_operator_wants_them(superuser, 
     assert "this one has its old arguments" not in page_of(superuser, newer)[1]
 
 
-def test_the_child_of_a_job_that_is_left_out_waits_for_it_as_the_page_says(superuser):
+def test_requeued_child_waits_for_a_parent_skipped_as_outdated(superuser):
     old = newest_generation(state=JobState.DEAD_LETTERED)
     child = enqueue_job(after=[str(old.pk)], queue_name="default")
     child.cancel()
@@ -573,7 +573,7 @@ def open_page(client, job):
 
 
 @pytest.mark.parametrize("ask", [open_page, ask_for_all])
-def test_a_page_from_before_the_newer_job_does_not_requeue_the_old_one(superuser, ask):
+def test_stale_page_does_not_requeue_a_job_whose_key_has_a_newer_job(superuser, ask):
     old = newest_generation(state=JobState.DEAD_LETTERED)
     page = ask(superuser, old)
     newest_generation()
@@ -585,7 +585,7 @@ def test_a_page_from_before_the_newer_job_does_not_requeue_the_old_one(superuser
     assert job_row(old).state == JobState.READY
 
 
-def test_the_choice_to_leave_them_out_holds_for_every_slice(superuser, monkeypatch):
+def test_bulk_requeue_carries_spare_outdated_to_the_next_request(superuser, monkeypatch):
     monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_SCANS", 0)
     newest_generation(state=JobState.DEAD_LETTERED), newest_generation()
 
@@ -616,7 +616,7 @@ def test_the_warning_counts_all_old_generations_and_says_how_a_pruned_job_ended(
     assert (warning.count("pruned"), warning.count(">succeeded<")) == (2, 2)
 
 
-def test_of_several_generations_that_match_one_is_requeued(superuser):
+def test_bulk_requeue_requeues_only_the_newest_generation_of_a_key(superuser):
     jobs = [newest_generation(state=JobState.CANCELLED) for _ in range(3)]
 
     response = superuser.post(admin_url("job", "matching_requeue") + "?queue=default", follow=True)
@@ -627,7 +627,7 @@ def test_of_several_generations_that_match_one_is_requeued(superuser):
     assert [job_row(job).state for job in jobs] == [JobState.CANCELLED, JobState.CANCELLED, JobState.READY]
 
 
-def test_the_form_says_beforehand_that_the_queue_stays(superuser):
+def test_move_form_changes_the_priority_but_not_the_queue_of_a_keyed_job(superuser):
     job = newest_generation(state=JobState.READY)
 
     text = page_of(superuser, job)[1]
@@ -647,7 +647,7 @@ def test_the_form_says_beforehand_that_the_queue_stays(superuser):
 # The keys.
 
 
-def test_the_keys_tell_what_blocks_an_enqueue(superuser):
+def test_key_list_shows_each_keys_job_state_and_retention(superuser):
     newest_generation("a", queue="mail")
     running = newest_generation("b", state=JobState.READY, queue="mail")
     claim("mail", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
@@ -679,7 +679,7 @@ def test_a_key_is_found_in_every_queue_that_is_known(superuser):
     assert found(q="a", queue="B") == {("B", "a")}
 
 
-def test_all_keys_are_gone_through(superuser, monkeypatch):
+def test_key_list_pagination_shows_each_key_once(superuser, monkeypatch):
     monkeypatch.setattr(KeyAdmin, "list_per_page", 4)
     for number in range(10):
         newest_generation(f"k:{number}")
@@ -694,7 +694,7 @@ def test_all_keys_are_gone_through(superuser, monkeypatch):
     assert sorted(seen) == [f"k:{number}" for number in range(10)]
 
 
-def test_the_keys_cost_the_same_however_many_there_are(superuser):
+def test_key_list_query_count_does_not_grow_with_keys(superuser):
     newest_generation("a")
     with CaptureQueriesContext(connections["default"]) as one:
         superuser.get(admin_url("key", "changelist"))
@@ -707,7 +707,7 @@ def test_the_keys_cost_the_same_however_many_there_are(superuser):
     assert not [each["sql"] for each in many if "COUNT(" in each["sql"]]
 
 
-def test_keys_are_only_looked_at(superuser, viewer):
+def test_key_admin_is_read_only_and_needs_view_key(superuser, viewer):
     job = newest_generation()
     pk = Key.objects.get().pk
     before = snapshot_database()
@@ -727,7 +727,7 @@ def test_keys_are_only_looked_at(superuser, viewer):
     assert snapshot_database() == before
 
 
-def test_an_empty_table_of_keys(superuser):
+def test_empty_key_list_says_no_keys(superuser):
     for query in ({}, {"q": "a"}, {"queue": "a"}):
         assert "No keys here." in superuser.get(admin_url("key", "changelist"), query).content.decode()
 
@@ -736,7 +736,7 @@ def test_an_empty_table_of_keys(superuser):
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize("literal", ["x'ff'", "'nonsense'"])
 @pytest.mark.parametrize("model", [Key, Job])
-def test_rows_written_by_hand_stop_nobody(superuser, model, literal):
+def test_corrupt_key_or_job_rows_do_not_break_admin_pages(superuser, model, literal):
     """Whatever stands in the row of a key, or of another generation: pages show what they can."""
     for field in model._meta.concrete_fields:
         other, job = newest_generation("k"), newest_generation("k")

@@ -30,7 +30,7 @@ def with_log(job, attempt, text=LINE):
 
 
 @pytest.mark.parametrize(("page", "use_tz"), [("change", False), ("latest", True)])
-def test_a_log_is_text_with_local_times_and_only_for_those_who_may_see_payloads(
+def test_log_is_escaped_shows_local_times_and_needs_view_payload(
     superuser, viewer, staff_without_permissions, settings, page, use_tz
 ):
     settings.TIME_ZONE, settings.USE_TZ = "Asia/Tokyo", use_tz
@@ -71,7 +71,7 @@ def test_the_page_says_why_a_log_is_missing(superuser, configure_logs, kept, kin
     assert words in superuser.get(admin_url("job", "change", job_with_secrets(kind).pk)).text
 
 
-def test_the_page_follows_only_a_job_that_can_still_log(superuser, configure_logs):
+def test_job_page_auto_refreshes_only_while_the_job_can_still_log(superuser, configure_logs):
     def follows(job):
         return "data-every" in superuser.get(admin_url("job", "change", job.pk)).text
 

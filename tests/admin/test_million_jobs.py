@@ -163,7 +163,7 @@ def assert_bounded(sent, looked_at, most=MOST_WORK):
 @pytest.mark.usefixtures("million")
 class TestMillion:
     @pytest.mark.parametrize("query", LISTS.values(), ids=LISTS)
-    def test_a_list(self, superuser, query, record_property):
+    def test_job_list_does_bounded_database_work_for_each_filter(self, superuser, query, record_property):
         response, sent, looked_at = measure_page(superuser, address(query))
 
         record_property("looked at", looked_at)
@@ -182,7 +182,7 @@ class TestMillion:
             assert response.context["cl"].result_list
 
     @pytest.mark.parametrize("state", ["retrying", "scheduled"])
-    def test_a_tab_when_all_ready_jobs_are_due_later(self, superuser, state):
+    def test_phase_tab_does_bounded_database_work_when_all_jobs_are_due_later(self, superuser, state):
         Job.objects.filter(state=JobState.READY).update(due_at=F("due_at") + timedelta(days=36_500))
 
         response, sent, looked_at = measure_page(superuser, address(f"?state={state}"))
@@ -190,7 +190,7 @@ class TestMillion:
         assert_bounded(sent, looked_at)
         assert "<strong>1,000+</strong> scheduled" in response.text
 
-    def test_pages_follow_each_other_at_depth(self, superuser):
+    def test_deep_pagination_has_no_gaps_or_overlaps(self, superuser):
         """Ten pages on from the middle, each beginning where the one before ended."""
         page, last = address("?after=~{middle}"), None
         for _ in range(10):
@@ -204,7 +204,7 @@ class TestMillion:
             page = admin_url("job", "changelist") + unescape(found[1])
 
     @pytest.mark.parametrize("state", [JobState.READY, JobState.RUNNING, JobState.SUCCEEDED])
-    def test_a_job_s_page(self, superuser, state):
+    def test_job_page_does_bounded_database_work(self, superuser, state):
         job = Job.objects.filter(state=state).order_by("pk")[900]
         Attempt.objects.create(job=job, number=1, worker="w", finished_at=job.due_at, outcome="failed")
         register_live_worker(names=[job.name], now=now_plus(1e10))
@@ -215,7 +215,7 @@ class TestMillion:
         assert len(sent) <= 33
         assert (response.context["page"].reasons[0].code == "behind") == (state is JobState.READY)
 
-    def test_the_leases(self, superuser):
+    def test_lease_list_does_bounded_database_work(self, superuser):
         _, sent, looked_at = measure_page(superuser, admin_url("lease", "changelist"))
 
         assert_bounded(sent, looked_at)

@@ -38,7 +38,7 @@ def page(client, result):
     return client.get(admin_url("job", "change", result.id)).text
 
 
-def test_a_failed_job_begins_with_its_message_once_and_the_handlers_frames(superuser, settings):
+def test_failed_job_page_starts_with_the_error_message_and_handler_traceback(superuser, settings):
     settings.TIME_ZONE = "Asia/Tokyo"
     result = import_prices.enqueue("2026-12-29", strict=True)
     run_jobs(raise_errors=False)
@@ -53,7 +53,7 @@ def test_a_failed_job_begins_with_its_message_once_and_the_handlers_frames(super
     assert re.findall("Asia/Tokyo|UTC", strip_tags(html)) == ["Asia/Tokyo"]
 
 
-def test_a_traceback_keeps_the_projects_frames_and_is_never_left_without_any():
+def test_shorten_traceback_drops_library_frames_unless_none_would_remain():
     def frame(path):
         return f'  File "{path}", line 1, in f\n    f()\n    ~^^\n'
 
@@ -115,7 +115,7 @@ def test_the_menu_begins_with_the_overview_and_has_only_the_features_in_use(supe
 
 
 @pytest.mark.extra_on("mysql")
-def test_the_menu_is_whole_if_the_tables_cannot_be_read(superuser, monkeypatch):
+def test_menu_lists_optional_features_if_their_tables_cannot_be_read(superuser, monkeypatch):
     def locked(*_):
         raise OperationalError("database is locked")
 

@@ -85,7 +85,7 @@ def snapshot_database():
 
 
 @pytest.mark.parametrize("client_name", ["superuser", "viewer", "canceller"])
-def test_who_may_view_sees_every_page(request, job, client_name):
+def test_user_with_view_permissions_can_open_every_page(request, job, client_name):
     client = request.getfixturevalue(client_name)
     before = snapshot_database()
 
@@ -126,7 +126,7 @@ def test_anonymous_is_sent_to_the_login(job):
 
 
 @pytest.mark.parametrize("client_name", ["superuser", "viewer"])
-def test_nobody_adds_changes_or_deletes_by_hand(request, job, client_name):
+def test_add_change_and_delete_views_are_forbidden(request, job, client_name):
     client = request.getfixturevalue(client_name)
     before = snapshot_database()
 
@@ -158,12 +158,12 @@ def test_nobody_adds_changes_or_deletes_by_hand(request, job, client_name):
         "priority=0",
     ],
 )
-def test_lookups_by_address_are_refused(superuser, model, query):
+def test_field_lookups_in_the_query_string_return_400(superuser, model, query):
     """Else a user without `view_payload` would read a secret letter by letter, or every row."""
     assert superuser.get(f"{admin_url(model, 'changelist')}?{query}").status_code == 400
 
 
-def test_other_fields_cannot_be_referenced(superuser, job):
+def test_to_field_for_payload_or_cause_returns_400(superuser, job):
     for query in ("_to_field=payload", "_to_field=cause"):
         assert superuser.get(f"{admin_url('job', 'changelist')}?{query}").status_code == 400
         assert superuser.get(f"{admin_url('job', 'change', job.pk)}?{query}").status_code == 400
@@ -173,7 +173,7 @@ def test_other_fields_cannot_be_referenced(superuser, job):
     "kind",
     [kind if kind == "dead" else pytest.param(kind, marks=pytest.mark.slow) for kind in JOB_SITUATIONS],
 )
-def test_secrets_need_their_permission(viewer, canceller, superuser, kind):
+def test_payload_data_is_hidden_on_all_pages_without_view_payload(viewer, canceller, superuser, kind):
     """No page, list, history or message shows what `view_payload` is for."""
     job = job_with_secrets(kind)
     actions.cancel([job.pk], actor="7 ann", using="default")
@@ -196,7 +196,7 @@ def test_secrets_need_their_permission(viewer, canceller, superuser, kind):
     assert "needs the permission" not in page
 
 
-def test_who_may_see_payloads_sees_all_of_them(superuser):
+def test_superuser_sees_payload_output_and_error_details(superuser):
     page = superuser.get(admin_url("job", "change", job_with_secrets("dead").pk)).content.decode()
     assert [SECRETS[key] in page for key in ("payload", "cause", "message", "traceback")] == [True] * 4
 
@@ -204,7 +204,7 @@ def test_who_may_see_payloads_sees_all_of_them(superuser):
     assert SECRETS["output"] in page
 
 
-def test_secrets_are_not_even_read(viewer, django_assert_max_num_queries):
+def test_payload_columns_are_not_queried_without_view_payload(viewer, django_assert_max_num_queries):
     job = job_with_secrets("dead")
 
     with django_assert_max_num_queries(24) as queries:
@@ -215,7 +215,7 @@ def test_secrets_are_not_even_read(viewer, django_assert_max_num_queries):
             assert f'"{column}"' not in without_retry_error_query(query["sql"]).replace("`", '"')
 
 
-def test_a_text_of_a_job_is_no_markup(superuser):
+def test_job_name_queue_and_arguments_are_html_escaped(superuser):
     markup = "<script>alert(1)</script>"
     job = claimed_job(payload=json.dumps({"args": [markup], "kwargs": {}}), name=markup)
     Job.objects.filter(pk=job.job_id).update(queue=markup)
@@ -228,7 +228,7 @@ def test_a_text_of_a_job_is_no_markup(superuser):
         assert markup not in superuser.get(page).content.decode()
 
 
-def test_unknown_jobs_lead_back_with_a_message(superuser, job):
+def test_unknown_job_id_redirects_with_a_message(superuser, job):
     for key in ("0190a0a0-0000-7000-8000-000000000000", "nonsense"):
         response = superuser.get(admin_url("job", "change", key), follow=True)
 
@@ -261,7 +261,7 @@ def test_a_jobs_history_shows_a_shutdown(superuser, max_attempts):
 
 
 @pytest.mark.parametrize("state", JobState)
-def test_every_state_says_when_it_runs_next(superuser, state):
+def test_job_page_explains_each_state(superuser, state):
     changes = {"worker": WORKER, "lease_expires_at": ready_job().due_at} if state is JobState.RUNNING else {}
     job = ready_job(state=state, **changes)
 
@@ -280,7 +280,7 @@ def test_every_state_says_when_it_runs_next(superuser, state):
     assert words[state] in said
 
 
-def test_leases_tell_who_holds_what_until_when(viewer, job):
+def test_lease_list_shows_worker_expiry_and_cancel_request(viewer, job):
     claimed_job(worker="gone:9:z", lease=60, now=datetime.now(UTC) - timedelta(hours=2))
     asked = claimed_job(worker=WORKER, lease=3600, now=datetime.now(UTC))
     actions.cancel([asked.job_id], using="default")
@@ -299,7 +299,7 @@ def test_leases_tell_who_holds_what_until_when(viewer, job):
     assert [lease.worker for lease in only] == ["gone:9:z"]
 
 
-def test_links_lead_only_where_one_may_go(db):
+def test_lease_and_action_lists_do_not_link_to_jobs_without_view_job(db):
     from tests.admin.conftest import staff_client
 
     lease = claimed_job(now=datetime.now(UTC))
@@ -313,7 +313,7 @@ def test_links_lead_only_where_one_may_go(db):
     assert client.get(admin_url("lease", "change", lease.job_id), follow=True).status_code == 403
 
 
-def test_workers_are_alive_or_silent(viewer, job):
+def test_worker_list_shows_alive_workers_before_silent_ones(viewer, job):
     register_worker(
         name="old:1:x",
         host="old",
@@ -343,7 +343,7 @@ def test_actions_show_who_did_what(viewer, job):
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_pages_in_a_time_zone(superuser, use_tz):
+def test_pages_show_times_in_the_project_time_zone(superuser, use_tz):
     """Instants are shown in the project's zone, whether or not Django's are aware."""
     job = claimed_job(now=datetime(2026, 7, 1, 12, 0, tzinfo=UTC), lease=60)
     settle_reports(make_report(job), now=datetime(2026, 7, 1, 12, 0, 30, tzinfo=UTC))
@@ -359,7 +359,7 @@ def test_pages_in_a_time_zone(superuser, use_tz):
         assert 'datetime="2026-07-01T12:00:30.000+00:00"' in shown
 
 
-def test_pages_in_another_language(superuser, job):
+def test_all_pages_render_in_a_right_to_left_language(superuser, job):
     """Every page renders in a language of another direction."""
     with override_settings(LANGUAGE_CODE="ar"):
         for page in page_urls(job):
@@ -368,7 +368,7 @@ def test_pages_in_another_language(superuser, job):
 
 @pytest.mark.django_db(databases=["default", "other"])
 @pytest.mark.parametrize("client_name", ["superuser", "viewer"])
-def test_jobs_on_another_database(request, client_name):
+def test_job_pages_read_from_the_configured_database(request, client_name):
     client = request.getfixturevalue(client_name)
     job = ready_job(using="other")
 

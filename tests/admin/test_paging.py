@@ -118,7 +118,9 @@ NARROW = {"?state=ready&name=receipt", "?state=cancelled&queue=mail", "?name=job
         for window in (50_000, 8, 5)
     ],
 )
-def test_every_row_once_there_and_back(superuser, jobs_of_each_kind, monkeypatch, query, window):
+def test_paging_forward_and_backward_covers_every_row(
+    superuser, jobs_of_each_kind, monkeypatch, query, window
+):
     """Whether or not the window ends a page early, no row is missed, and none comes twice."""
     monkeypatch.setattr(paging, "MAX_SCANNED_ROWS", window)
     key, reverse, filters = QUERIES[query]
@@ -154,7 +156,7 @@ class Urgent(SimpleListFilter):
         *(pytest.param(each, marks=pytest.mark.extra) for each in ("", "&state=ready")),
     ],
 )
-def test_a_filter_of_the_project_s_own(superuser, jobs_of_each_kind, monkeypatch, query):
+def test_pagination_works_with_a_custom_list_filter(superuser, jobs_of_each_kind, monkeypatch, query):
     monkeypatch.setattr(JobAdmin, "list_filter", (*JobAdmin.list_filter, Urgent))
 
     there, back = walk_pages(superuser, f"?urgent=yes{query}")
@@ -166,7 +168,7 @@ def test_a_filter_of_the_project_s_own(superuser, jobs_of_each_kind, monkeypatch
     assert flatten(walk_pages(superuser, f"?{query}")[0]) != flatten(there)
 
 
-def test_the_way_back_ends_on_a_whole_first_page(superuser, jobs_of_each_kind):
+def test_previous_link_returns_the_same_page_after_a_new_job_arrives(superuser, jobs_of_each_kind):
     first, _, following = fetch_page(superuser, JOBS)
     second, before, _ = fetch_page(superuser, JOBS + following)
     newer = ready_job()
@@ -176,7 +178,7 @@ def test_the_way_back_ends_on_a_whole_first_page(superuser, jobs_of_each_kind):
     assert len(second) == 4
 
 
-def test_too_many_tracks_fall_back_to_the_window(superuser, jobs_of_each_kind, monkeypatch):
+def test_ready_list_pages_by_id_with_too_many_queue_priority_pairs(superuser, jobs_of_each_kind, monkeypatch):
     monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MAX_QUEUE_PRIORITY_PAIRS", 3)
 
     there, _ = walk_pages(superuser, "?state=ready")
@@ -184,7 +186,7 @@ def test_too_many_tracks_fall_back_to_the_window(superuser, jobs_of_each_kind, m
     assert flatten(there) == by(lambda job: job.pk, state=1)
 
 
-def test_a_short_page_says_that_it_goes_on(superuser, monkeypatch):
+def test_page_cut_short_by_the_scan_limit_offers_search_further(superuser, monkeypatch):
     monkeypatch.setattr(paging, "MAX_SCANNED_ROWS", 3)
     hit = ready_job(name="shop.rare")
     for _ in range(5):
@@ -196,7 +198,7 @@ def test_a_short_page_says_that_it_goes_on(superuser, monkeypatch):
     assert flatten(walk_pages(superuser, "?name=rare")[0]) == [hit.pk]
 
 
-def test_no_count_is_full(superuser, jobs_of_each_kind, django_assert_max_num_queries):
+def test_job_list_runs_no_uncapped_count_query(superuser, jobs_of_each_kind, django_assert_max_num_queries):
     for query in QUERIES:
         with django_assert_max_num_queries(40) as queries:
             superuser.get(JOBS + query)
@@ -227,7 +229,7 @@ def test_search_by_the_whole_id(superuser, jobs_of_each_kind):
         "name=%00",
     ],
 )
-def test_an_address_that_means_nothing_is_refused(superuser, query):
+def test_invalid_cursor_or_filter_in_the_url_shows_a_message(superuser, query):
     response = superuser.get(f"{JOBS}?{query}")
 
     assert [message.level_tag for message in response.context["messages"]] == [
@@ -235,7 +237,7 @@ def test_an_address_that_means_nothing_is_refused(superuser, query):
     ]
 
 
-def test_unused_parameters_of_django_do_no_harm(superuser, jobs_of_each_kind):
+def test_unused_django_changelist_parameters_return_200(superuser, jobs_of_each_kind):
     for query in ("p=3", "o=1.-2", "all=", "_facets=True", "_popup=1", "e=1"):
         assert superuser.get(f"{JOBS}?{query}").status_code == 200
 
@@ -249,7 +251,9 @@ def test_queue_suggestions_come_from_ready_jobs_and_workers(superuser, jobs_of_e
     assert '<option value="ended-only"' not in re.sub("<td.*?</td>", "", page)
 
 
-def test_autocomplete_and_popups_count_nothing(superuser, jobs_of_each_kind, django_assert_max_num_queries):
+def test_autocomplete_paginator_returns_one_page_in_one_query(
+    superuser, jobs_of_each_kind, django_assert_max_num_queries
+):
     """Another app's admin may point at jobs; its autocomplete shows one page, named without secrets."""
     paginator = site.get_model_admin(Job).get_paginator(
         RequestFactory().get("/"), Job.objects.order_by("pk"), 5
@@ -281,7 +285,7 @@ def test_autocomplete_leaves_no_messages_behind(superuser):
     assert page_messages(superuser.get(JOBS)) == []
 
 
-def test_leases_workers_and_actions_page_too(superuser, monkeypatch):
+def test_lease_list_pagination_shows_each_lease_once(superuser, monkeypatch):
     from django_backwave.admin.leases import LeaseAdmin
 
     monkeypatch.setattr(LeaseAdmin, "list_per_page", 2)

@@ -79,13 +79,13 @@ def test_a_jobs_page_has_the_badge_of_its_tab(viewer, jobs):
             assert re.search('"bw-identity"><span.*?>(.*?)<', page)[1] == phase
 
 
-def test_all_jobs_become_due_in_time(viewer, jobs, clock):
+def test_retrying_and_scheduled_jobs_move_to_the_due_tab_once_due(viewer, jobs, clock):
     clock.advance(days=1)
 
     assert tab_counts(viewer) == ["9", "0", "0"]
 
 
-def test_a_backlog_hides_no_retries_and_cut_off_counts_say_so(viewer, monkeypatch):
+def test_tabs_count_retries_despite_a_backlog_and_mark_capped_counts(viewer, monkeypatch):
     monkeypatch.setattr(job_list, "MAX_COUNTED", 2)
     monkeypatch.setattr(job_list, "MAX_SCANNED", 2)
     job_after_attempt(FAILED, queue="a"), job_after_attempt(FAILED, queue="b"), ready_job(queue="a")
@@ -96,7 +96,7 @@ def test_a_backlog_hides_no_retries_and_cut_off_counts_say_so(viewer, monkeypatc
 
 
 @pytest.mark.only_on("postgres")
-def test_postgres_compiles_neither_the_counts_nor_the_list_and_keeps_its_setting(viewer, jobs):
+def test_phase_queries_disable_postgres_jit_and_restore_it(viewer, jobs):
     def jit():
         with connection.cursor() as cursor:
             cursor.execute("SHOW jit")
@@ -117,7 +117,7 @@ def test_postgres_compiles_neither_the_counts_nor_the_list_and_keeps_its_setting
     assert (settings, jit()) == (["off", "off"], "on")
 
 
-def test_a_login_that_sees_no_job_gets_no_counts(viewer, jobs, monkeypatch):
+def test_tab_counts_are_zero_if_get_queryset_is_empty(viewer, jobs, monkeypatch):
     class Nothing(JobAdmin):
         def get_queryset(self, request):
             return super().get_queryset(request).none()
@@ -164,7 +164,7 @@ def test_cancel_all_takes_only_the_jobs_of_the_tab(superuser, jobs, phase):
     assert set(Job.objects.filter(state=JobState.CANCELLED)) == jobs[phase]
 
 
-def test_the_tabs_offer_a_projects_own_state_filter_only_stored_states(viewer, jobs, monkeypatch):
+def test_tabs_list_only_stored_states_with_a_custom_state_filter(viewer, jobs, monkeypatch):
     states = {state.label: state.value for state in JobState}
 
     class OwnState(admin.SimpleListFilter):

@@ -27,7 +27,7 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("has_started", [False, True])
-def test_a_first_start_that_is_still_to_come_is_kept(superuser, way, has_started):
+def test_restarted_job_keeps_a_future_run_after_only_if_it_never_started(superuser, way, has_started):
     due = timezone.now() + timedelta(days=30)
     result = step.using(key="close", run_after=due).enqueue()
     Job.objects.update(attempt=int(has_started))
@@ -39,7 +39,7 @@ def test_a_first_start_that_is_still_to_come_is_kept(superuser, way, has_started
 
 
 @pytest.mark.parametrize("way", ["run again", "copy"])
-def test_a_repeated_callback_has_its_parents_or_fails(superuser, way):
+def test_repeated_job_reads_its_original_parents_or_raises_parent_pruned(superuser, way):
     parents = enqueue_jobs(3)
     callback = joined.using(key="sum", after=parents[::-1]).enqueue()
     run_jobs()
@@ -53,7 +53,7 @@ def test_a_repeated_callback_has_its_parents_or_fails(superuser, way):
         run_jobs()
 
 
-def test_a_copy_replaces_only_a_job_with_its_parents(superuser):
+def test_copy_replaces_a_pending_job_only_if_the_parents_match(superuser):
     first = total.using(after=enqueue_jobs(2), on_conflict="return").enqueue()
     address = admin_url("job", "enqueue", first.id)
     assert "has been replaced" in page_messages(submit_enqueue_form(superuser, address))[0]
@@ -63,7 +63,7 @@ def test_a_copy_replaces_only_a_job_with_its_parents(superuser):
     assert "but other parents" in submit_enqueue_form(superuser, address).text
 
 
-def test_run_now_says_that_a_replacement_still_runs_last(superuser):
+def test_run_now_page_says_a_replacement_still_waits_for_the_running_job(superuser):
     total.enqueue()
     Job.objects.update(attempt=1, state=JobState.RUNNING, lease_expires_at=timezone.now())
     new = total.enqueue()
@@ -72,7 +72,7 @@ def test_run_now_says_that_a_replacement_still_runs_last(superuser):
     assert superuser.get(admin_url("job", "change", new.id)).status_code == 200
 
 
-def test_jobs_with_different_parents_are_run_again_at_once():
+def test_run_again_of_several_jobs_keeps_the_parents_of_each():
     parents = enqueue_jobs(2)
     jobs = [joined.using(key=f"sum:{n}", after=parents[:n]).enqueue() for n in range(3)]
     run_jobs()
@@ -82,7 +82,7 @@ def test_jobs_with_different_parents_are_run_again_at_once():
     assert sorted(run.result.output for run in run_jobs()) == [[], [0], [0, 1]]
 
 
-def test_the_child_of_a_dead_letter_offers_its_requeue_and_asks_before_it_runs_alone(superuser):
+def test_child_of_a_dead_letter_offers_parent_requeue_and_confirms_run_now(superuser):
     parent = doomed.enqueue()
     child = step.using(after=parent).enqueue()
     run_jobs(raise_errors=False)

@@ -59,7 +59,7 @@ def snapshot_database():
 
 
 @pytest.mark.parametrize("state", [JobState.READY, JobState.WAITING])
-def test_a_job_that_waits_is_moved(operator, state):
+def test_reschedule_run_now_and_move_change_a_pending_job_and_are_logged(operator, state):
     job = ready_job(state=state, due_at=now_plus(9**9))
 
     assert page_messages(press_button(operator, "reschedule", job)) == ["The job was rescheduled."]
@@ -95,7 +95,7 @@ def test_a_job_is_moved_to_a_queue_with_a_comma(operator):
 
 
 @every_form
-def test_a_job_that_runs_or_has_ended_is_not(operator, verb):
+def test_running_or_finished_job_cannot_be_rescheduled_or_moved(operator, verb):
     running, ended = claimed_job(), ready_job(state=JobState.SUCCEEDED)
     before = snapshot_database()
 
@@ -125,7 +125,7 @@ def test_a_job_that_runs_or_has_ended_is_not(operator, verb):
         ("move", {"priority": "0", "queue": "default"}),
     ],
 )
-def test_what_makes_no_sense_is_said_and_changes_nothing(operator, verb, form):
+def test_invalid_form_input_shows_a_message_and_changes_nothing(operator, verb, form):
     job = ready_job()
     before = snapshot_database()
 
@@ -136,7 +136,7 @@ def test_what_makes_no_sense_is_said_and_changes_nothing(operator, verb, form):
 
 
 @pytest.mark.parametrize("year", ["0026", "2025"])
-def test_a_due_time_that_is_past_is_refused_as_it_was_read(operator, year):
+def test_reschedule_refuses_a_past_time_and_shows_how_it_was_parsed(operator, year):
     job = ready_job(due_at=LATER)
 
     [message] = page_messages(press_button(operator, "reschedule", job, due_at=f"{year}-12-31T10:30"))
@@ -169,7 +169,7 @@ def test_an_error_names_field_and_value_and_an_example_that_works(
     assert Action.objects.count() == 1
 
 
-def test_what_somebody_else_has_changed_meanwhile_stays(operator):
+def test_changing_priority_keeps_a_concurrent_queue_change(operator):
     job = ready_job(queue="mail")
     Job.objects.filter(pk=job.pk).update(queue="bulk")
 
@@ -218,7 +218,7 @@ def operation_requests(job):
 
 
 @pytest.mark.parametrize("name", ["viewer", "staff_without_permissions"])
-def test_without_the_permission_nothing_is_offered_nor_done(request, name):
+def test_operations_are_hidden_and_forbidden_without_permission(request, name):
     client = request.getfixturevalue(name)
     job = ready_job()
     before = snapshot_database()
@@ -251,7 +251,7 @@ def test_the_page_of_queues_has_a_permission_of_its_own(viewer, operator):
     assert Pause.objects.get().target == "mail"
 
 
-def test_operating_without_view_is_refused(db):
+def test_operations_are_forbidden_without_view_permission(db):
     client = staff_client("blind", "operate_job", "cancel_job", "requeue_job")
     job = ready_job()
     before = snapshot_database()
@@ -262,7 +262,7 @@ def test_operating_without_view_is_refused(db):
     assert snapshot_database() == before
 
 
-def test_strangers_are_sent_to_the_login_and_forgeries_refused(superuser):
+def test_operations_need_a_login_and_a_csrf_token(superuser):
     from django.contrib.auth.models import User
 
     job = ready_job()
@@ -278,7 +278,7 @@ def test_strangers_are_sent_to_the_login_and_forgeries_refused(superuser):
     assert snapshot_database() == before
 
 
-def test_looking_does_nothing(superuser):
+def test_get_request_to_an_operation_url_changes_nothing(superuser):
     job = ready_job()
     before = snapshot_database()
 
@@ -315,7 +315,7 @@ def test_pause_and_resume_say_what_they_did(operator):
     assert "already paused" in listed
 
 
-def test_what_is_typed_is_taken_without_the_spaces_around_it(operator):
+def test_typed_names_are_stripped_but_existing_queue_names_are_kept_exactly(operator):
     """Whoever pastes "mail " means the queue mail; the buttons beside a queue mean its very name."""
     page = operator.get(admin_url("pause", "changelist")).content.decode()
     assert re.findall(r'<input type="text"[^>]* name="(\w+)"', page) == ["typed", "typed"]
@@ -331,7 +331,7 @@ def test_what_is_typed_is_taken_without_the_spaces_around_it(operator):
     assert (job_row(moved).queue, job_row(left).queue) == ("mail", "bulk ")
 
 
-def test_names_of_queues_are_no_markup(operator):
+def test_queue_names_are_html_escaped(operator):
     markup = "<script>alert(1)</script>"
     ready_job(queue=markup)
     pause.pause(Pause.Kind.QUEUE, markup, actor=markup, using="default")
@@ -343,7 +343,7 @@ def test_names_of_queues_are_no_markup(operator):
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_another_database_and_another_language(superuser):
+def test_pause_and_cancel_all_work_on_another_database_in_arabic(superuser):
     ready_job(using="other", queue="mail")
     with override_settings(BACKWAVE={"DATABASE": "other"}, LANGUAGE_CODE="ar"):
         superuser.post(admin_url("pause", "pause"), {"kind": "queue", "target": "mail"})
@@ -367,7 +367,7 @@ def bulk_action_links(client, query=""):
     return dict(client.get(admin_url("job", "changelist") + query).context["matching_links"])
 
 
-def test_the_list_offers_what_fits_its_filters(superuser, canceller):
+def test_list_offers_only_bulk_operations_that_apply_to_its_filters(superuser, canceller):
     ready_job()
     cancel, requeue = admin_url("job", "matching_cancel"), admin_url("job", "matching_requeue")
 
@@ -388,7 +388,7 @@ def test_the_list_offers_what_fits_its_filters(superuser, canceller):
     assert bulk_action_links(superuser, "?q=0190a0a0-0000-7000-8000-000000000000") == {}
 
 
-def test_the_number_is_stated_before_anything_is_done(superuser, monkeypatch):
+def test_cancel_all_confirmation_shows_the_count_and_cancels_nothing(superuser, monkeypatch):
     for _ in range(3):
         ready_job(queue="mail")
     ready_job(queue="other"), ready_job(queue="mail", state=JobState.SUCCEEDED)
@@ -404,7 +404,7 @@ def test_the_number_is_stated_before_anything_is_done(superuser, monkeypatch):
 
 
 @pytest.mark.usefixtures("small")
-def test_it_is_done_slice_by_slice_until_nothing_is_left(superuser):
+def test_cancel_all_continues_over_several_requests_until_done(superuser):
     for _ in range(9):
         ready_job(queue="mail")
     other = ready_job(queue="other")
@@ -425,7 +425,7 @@ def test_it_is_done_slice_by_slice_until_nothing_is_left(superuser):
 
 
 @pytest.mark.usefixtures("small")
-def test_it_goes_on_where_thousands_are_separated(superuser):
+def test_cancel_all_keeps_its_running_count_with_use_thousand_separator(superuser):
     for _ in range(9):
         ready_job(queue="mail")
     address = admin_url("job", "matching_cancel")
@@ -438,7 +438,7 @@ def test_it_goes_on_where_thousands_are_separated(superuser):
 
 
 @pytest.mark.usefixtures("small")
-def test_requeue_keeps_what_was_chosen_in_every_request(superuser):
+def test_requeue_all_applies_keep_failures_in_every_request(superuser):
     for _ in range(5):
         ready_job(state=JobState.DEAD_LETTERED, failures=2)
     address = admin_url("job", "matching_requeue")
@@ -449,7 +449,7 @@ def test_requeue_keeps_what_was_chosen_in_every_request(superuser):
     assert set(Job.objects.values_list("state", "failures")) == {(JobState.READY, 2)}
 
 
-def test_what_is_enqueued_after_the_number_was_shown_is_left_alone(superuser):
+def test_cancel_all_skips_jobs_enqueued_after_the_confirmation_page(superuser):
     shown = ready_job(queue="mail", id=new_id())
     page = superuser.get(admin_url("job", "matching_cancel") + "?queue=mail")
     later = ready_job(queue="mail", id=new_id())
@@ -469,7 +469,7 @@ class OfOneTenant(JobAdmin):
         return "refused" not in request.GET
 
 
-def test_all_that_match_are_those_that_the_user_sees(superuser, rf):
+def test_cancel_all_affects_only_jobs_that_the_user_may_see(superuser, rf):
     mine, other = ready_job(name="mine"), ready_job(name="other")
     request = rf.post("/", {})
     request.user = User.objects.get(username="root")
@@ -484,7 +484,7 @@ def test_all_that_match_are_those_that_the_user_sees(superuser, rf):
         pages.bulk_operation_view(request, admin, CANCEL)
 
 
-def test_nothing_matches(superuser):
+def test_cancel_all_without_matching_jobs_says_nothing_matched(superuser):
     assert page_messages(superuser.post(admin_url("job", "matching_cancel"), follow=True)) == [
         "Nothing matched."
     ]
@@ -493,7 +493,7 @@ def test_nothing_matches(superuser):
 @pytest.mark.parametrize(
     "query", ["?payload__contains=s", "?q=1", "?state=nonsense", "?queue=a%00b", "?priority=0"]
 )
-def test_other_filters_are_refused(superuser, query):
+def test_cancel_all_returns_400_for_unsupported_filters(superuser, query):
     job = ready_job()
 
     assert superuser.get(admin_url("job", "matching_cancel") + query).status_code == 400
@@ -502,13 +502,13 @@ def test_other_filters_are_refused(superuser, query):
 
 
 @pytest.mark.parametrize("form", [{"before": "nonsense"}, {"CANCELLED": "x"}])
-def test_a_broken_form_is_refused(superuser, form):
+def test_cancel_all_returns_400_for_invalid_form_data(superuser, form):
     assert superuser.post(admin_url("job", "matching_cancel"), form).status_code == 400
 
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("small")
-def test_slices_are_transactions_of_their_own_also_with_atomic_requests(monkeypatch):
+def test_cancel_all_commits_each_batch_even_with_atomic_requests(monkeypatch):
     superuser = staff_client("root", superuser=True)
     for _ in range(3):
         ready_job(queue="mail")

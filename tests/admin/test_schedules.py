@@ -44,7 +44,7 @@ def text(response):
     return unescape(response.text)
 
 
-def test_the_next_times_come_before_saving(superuser):
+def test_add_form_previews_the_next_occurrences_before_saving(superuser):
     assert 'name="_save"' not in text(superuser.get(schedule_url("add")))
 
     page = text(superuser.post(schedule_url("add"), FORM))
@@ -71,7 +71,7 @@ def test_a_time_that_was_edited_after_its_preview_is_previewed_again(superuser, 
 
 
 @pytest.mark.parametrize("page", ["edit", "time"])
-def test_the_form_takes_an_interval_and_h(superuser, page):
+def test_form_accepts_intervals_and_hashed_cron_fields(superuser, page):
     schedules.put("report", tick, "@daily", tz="UTC")
 
     for typed, when in [("Every 90 minutes", 1.5 * HOUR), ("H H * * *", "H H * * *")]:
@@ -81,7 +81,7 @@ def test_the_form_takes_an_interval_and_h(superuser, page):
         assert [Schedule.objects.get().next_at] == schedules.upcoming(when, count=1, name="report")
 
 
-def test_a_misleading_step_is_shown_and_can_be_saved(superuser):
+def test_misleading_cron_step_gets_a_warning_but_can_be_saved(superuser):
     form = FORM | {"when": "0 0 */90 * *", "tz": "EST"}
 
     for page in (
@@ -111,7 +111,7 @@ def test_a_misleading_step_is_shown_and_can_be_saved(superuser):
         ("name", "a\tb", "invisible"),
     ],
 )
-def test_bad_input_is_named_and_kept(superuser, field, typed, said):
+def test_invalid_input_shows_an_error_and_stays_in_the_form(superuser, field, typed, said):
     response = superuser.post(schedule_url("add"), FORM | SAVE | {field: typed})
 
     assert said in text(response)
@@ -134,7 +134,7 @@ def test_an_untouched_form_changes_nothing(superuser, page):
 
 
 @pytest.mark.parametrize("page", ["edit", "time"])
-def test_somebody_elses_change_is_not_overwritten_unseen(superuser, clock, page):
+def test_concurrent_edit_shows_a_conflict_before_it_is_overwritten(superuser, clock, page):
     schedules.put("report", tick, "@daily")
     form = previewed_form_data(
         superuser, schedule_url(page), initial_form_data(superuser, schedule_url(page)) | {"when": "@yearly"}
@@ -150,7 +150,7 @@ def test_somebody_elses_change_is_not_overwritten_unseen(superuser, clock, page)
     assert Schedule.objects.get().next_at.year == 2027
 
 
-def test_an_operator_changes_codes_time_and_takes_it_back(clock):
+def test_operator_can_override_and_restore_the_time_of_a_declared_schedule(clock):
     ana = staff_client("ana", "view_schedule", "operate_job")
     declare_schedule()
     assert "seen by no worker" in text(ana.get(schedule_url("changelist")))
@@ -195,7 +195,7 @@ def test_each_page_needs_its_permissions_and_a_get_changes_nothing(page):
     assert (Action.objects.count(), Job.objects.count()) == (1, 0)
 
 
-def test_a_failing_run_now_keeps_its_message_secret():
+def test_failed_run_now_shows_only_the_error_class_without_view_payload():
     declare_task_schedule(unkeyable, "@daily")
     response = staff_client("ana", "view_schedule", "operate_job").post(
         schedule_url("run_now", "code:unkeyable"), follow=True
@@ -204,7 +204,7 @@ def test_a_failing_run_now_keeps_its_message_secret():
     assert page_messages(response) == ["Nothing was changed: InvalidArguments"]
 
 
-def test_any_name_stays_text_and_can_be_deleted(superuser):
+def test_schedule_with_special_characters_is_escaped_and_can_be_deleted(superuser):
     name = "<b>Zoë</b>/50%_3A?#/delete/"
     schedules.put(name, tick, "@daily")
 
@@ -251,7 +251,7 @@ def test_the_list_has_pages_and_a_search(superuser, django_assert_max_num_querie
     assert names(q=" b07\0") == (["B07"], "")
 
 
-def test_an_interval_is_shown_in_local_time_and_last_is_the_last_job(superuser, settings, clock):
+def test_list_shows_next_occurrence_in_local_time_and_age_of_the_last_job(superuser, settings, clock):
     settings.TIME_ZONE = "Asia/Kolkata"
     declare_schedule(HOUR, overlap=False)
     run_schedulers_for(clock, 5 * HOUR, start_scheduler())
@@ -308,7 +308,7 @@ def test_a_schedule_lists_its_last_jobs(superuser, clock, monkeypatch, overlap):
     assert last_jobs(superuser)[1][:9] == ids[1:]
 
 
-def test_a_skipped_occurrence_is_not_the_last_time(superuser, clock):
+def test_last_time_shows_the_last_enqueued_job_and_ignores_skipped_occurrences(superuser, clock):
     declare_schedule(overlap=False)
     run_schedulers_for(clock, 3 * HOUR, start_scheduler())
 

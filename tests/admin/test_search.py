@@ -26,7 +26,7 @@ def enqueue_with_value(value):
     return spread.enqueue(None, value=value).id
 
 
-def test_a_number_is_found_as_a_whole(superuser):
+def test_search_matches_whole_numbers_in_arguments_keys_and_tags(superuser):
     values = (4711, "4711", [1, {"a": 4711}], "order-4711.pdf", "a\n4711", Entry.objects.create(pk=4711))
     wanted = {*map(enqueue_with_value, values), keyed.using(key="order:4711").enqueue(1).id}
     wanted |= {spread.using(tags=[tag]).enqueue(None).id for tag in ("4711", ("order", "4711"))}
@@ -53,7 +53,7 @@ def test_a_number_is_found_as_a_whole(superuser):
         (12345678, "12345678"),  # which could be a short id
     ],
 )
-def test_any_text_is_found(superuser, value, typed):
+def test_search_finds_text_with_unicode_and_special_characters(superuser, value, typed):
     wanted, _ = enqueue_with_value(value), enqueue_with_value("Muller 😁 anax@example.com")
 
     assert found_ids(superuser, typed) == {wanted}
@@ -73,13 +73,13 @@ def test_any_text_is_found(superuser, value, typed):
     ],
     ids=lambda value: ascii(value)[:20],
 )
-def test_a_value_is_found_as_people_write_it(superuser, value, typed):
+def test_search_finds_a_value_typed_in_a_different_format(superuser, value, typed):
     wanted, _ = enqueue_with_value(value), enqueue_with_value({"order_id": 4712})
 
     assert found_ids(superuser, typed) == {wanted}
 
 
-def test_a_name_is_found_as_the_list_shows_it(superuser):
+def test_search_finds_jobs_by_their_short_name(superuser):
     wanted, _ = keyed.enqueue(7).id, enqueue_with_value(7)
 
     assert found_ids(superuser, "Keyed") == found_ids(superuser, "keyed 7") == {wanted}
@@ -93,7 +93,7 @@ def test_the_packages_unused_queues_are_not_offered(superuser):
     assert ("queue=default" in page, "queue=outbox" in page) == (True, False)
 
 
-def test_a_uuid_is_a_jobs_id_or_else_a_value(superuser):
+def test_uuid_search_matches_a_job_id_first_and_falls_back_to_arguments(superuser):
     voucher = Voucher.objects.create()
     first = enqueue_with_value(voucher)
     enqueue_with_value(first)
@@ -112,7 +112,7 @@ def test_the_search_is_bounded(superuser, monkeypatch):
     assert (list(first.result_list), [str(job.pk) for job in further.result_list]) == ([], [wanted])
 
 
-def test_only_those_find_a_value_who_may_see_it(superuser, viewer, monkeypatch):
+def test_argument_search_needs_permission_to_view_the_job_and_its_payload(superuser, viewer, monkeypatch):
     job = enqueue_with_value(12345678)
 
     assert found_ids(viewer, "12345678") == found_ids(viewer, "value") == set()

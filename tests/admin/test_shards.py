@@ -98,9 +98,7 @@ def test_a_schedules_form_takes_no_instance_of_another_shard(superuser, mount_si
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_schedules_are_operated_although_another_database_has_the_requests_transaction(
-    superuser, mount_sites, monkeypatch
-):
+def test_shard_schedule_operations_work_with_atomic_requests_on_default(superuser, mount_sites, monkeypatch):
     mount_sites()
     with on_shard("other"):
         schedules.put("touch", touch, "@daily", args=[7])
@@ -119,7 +117,7 @@ def test_schedules_are_operated_although_another_database_has_the_requests_trans
     )
 
 
-def test_the_usual_database_has_a_site_while_the_router_names_a_shard(superuser, mount_sites, settings):
+def test_default_database_has_a_site_when_the_router_picks_a_shard(superuser, mount_sites, settings):
     class ByRequest:
         def db_for_write(self, model, **hints):
             return "other" if model._meta.app_label == "django_backwave" else None
@@ -178,7 +176,7 @@ def test_an_operation_changes_only_its_database(superuser, mount_sites, page, fo
     assert (job_row(there, "other").state, job_row(twin).state) == (JobState.CANCELLED, JobState.READY)
 
 
-def test_a_pause_and_a_limit_say_where_they_hold(superuser, mount_sites):
+def test_pause_and_limit_messages_name_the_database_they_apply_to(superuser, mount_sites):
     mount_sites()
     Limit.objects.using("other").create(key="gateway", at_once=1, spent_at=NOW)
 
@@ -212,7 +210,7 @@ def test_an_outbox_needs_no_worker_while_it_is_empty(superuser, mount_sites):
     assert "All is well" in superuser.get(OTHER).text
 
 
-def test_users_and_their_log_stay_where_they_are_under_a_router(mount_sites, settings):
+def test_users_and_admin_log_stay_on_default_under_a_shard_router(mount_sites, settings):
     class ByGroup(JobAdmin):
         def get_queryset(self, request):
             jobs = super().get_queryset(request)
@@ -237,7 +235,7 @@ def test_users_and_their_log_stay_where_they_are_under_a_router(mount_sites, set
 
 
 @pytest.mark.parametrize("method", ["has_permission", "admin_view"])
-def test_the_project_s_site_decides_who_gets_in(superuser, mount_sites, method):
+def test_shard_site_uses_the_access_checks_of_the_projects_admin_site(superuser, mount_sites, method):
     class Asks(admin.AdminSite):
         def has_permission(self, request):
             return super().has_permission(request) and "verified" in request.COOKIES
@@ -258,7 +256,7 @@ def test_the_project_s_site_decides_who_gets_in(superuser, mount_sites, method):
     assert reverse("admin:index") == "/admin/"
 
 
-def test_a_site_has_no_login_and_no_other_app(superuser, mount_sites):
+def test_shard_site_redirects_login_and_other_apps_to_the_main_site(superuser, mount_sites):
     mount_sites()
     response = Client().post("/admin-jobs/other/login/?next=/x", {"username": "root", "password": "x"})
 
@@ -270,7 +268,7 @@ def test_a_site_has_no_login_and_no_other_app(superuser, mount_sites):
     assert staff_client("nobody").get(f"{OTHER}job/").status_code == 403
 
 
-def test_a_project_s_streamed_response_stays_on_the_database(superuser, mount_sites):
+def test_custom_streaming_response_reads_from_the_shard(superuser, mount_sites):
     class Exports(JobAdmin):
         def changelist_view(self, request, extra_context=None):
             return StreamingHttpResponse(f"{Job.objects.count()} in {conf.jobs_database()}" for _ in "a")
@@ -291,7 +289,7 @@ def aliases_of_other(names):
             del connections.settings[name], connections[name]
 
 
-def test_odd_aliases_and_many(superuser, mount_sites):
+def test_shard_links_work_with_many_aliases_and_special_characters(superuser, mount_sites):
     odd, job = ["eu.west", "eu west", "eu:west", "eu/<west>", "zürich"], ready_job(using="other")
     names = [*odd, *(f"s{number}" for number in range(45))]
 
@@ -308,7 +306,7 @@ def test_odd_aliases_and_many(superuser, mount_sites):
             assert f"{links[name]}{job.pk}/change/" in text
 
 
-def test_the_main_overview_covers_all_and_a_shard_s_only_itself(superuser, mount_sites):
+def test_main_overview_covers_all_databases_and_shard_overview_only_its_own(superuser, mount_sites):
     mount_sites()
     here, there = ready_job(queue="here", state=6, finished_at=NOW), dead_letter()
 
@@ -321,7 +319,7 @@ def test_the_main_overview_covers_all_and_a_shard_s_only_itself(superuser, mount
     assert str(here.pk) not in own
 
 
-def test_without_the_sites_pages_say_how_to_get_them(superuser, settings):
+def test_pages_explain_how_to_mount_shard_sites_if_they_are_missing(superuser, settings):
     settings.BACKWAVE = {"SHARDS": ["other"]}
     job = dead_letter()
 
@@ -333,7 +331,7 @@ def test_without_the_sites_pages_say_how_to_get_them(superuser, settings):
     assert "The database other has jobs" in said[0]
 
 
-def test_without_shards_and_sites_nothing_is_added(superuser, settings):
+def test_admin_does_not_query_other_databases_without_shards_or_sites(superuser, settings):
     settings.BACKWAVE = {"OTHER_DATABASES": ["other"]}
     job = ready_job(using="other")
 
@@ -344,7 +342,7 @@ def test_without_shards_and_sites_nothing_is_added(superuser, settings):
 
 
 @pytest.mark.parametrize("page", ["job/{}/change/", "job/?q=job={}"])
-def test_the_wrong_site_leads_to_the_right_one(superuser, mount_sites, page):
+def test_job_url_on_the_wrong_shard_site_redirects_to_the_right_one(superuser, mount_sites, page):
     mount_sites()
     here, there = ready_job(), ready_job(using="other")
 
@@ -392,7 +390,7 @@ def broken(request, monkeypatch):
         yield
 
 
-def test_a_broken_shard_has_a_clear_page_and_holds_up_no_other(superuser, mount_sites, broken):
+def test_unavailable_shard_returns_503_and_does_not_block_the_main_site(superuser, mount_sites, broken):
     mount_sites()
     job, began = ready_job(state=6, finished_at=NOW), time.monotonic()
 
@@ -409,7 +407,7 @@ def test_a_broken_shard_has_a_clear_page_and_holds_up_no_other(superuser, mount_
     assert time.monotonic() - began < WAIT_TIMEOUT, "a page has waited for the connect_timeout"
 
 
-def test_shards_are_asked_at_once(superuser, mount_sites, monkeypatch):
+def test_overview_queries_shards_concurrently(superuser, mount_sites, monkeypatch):
     mount_sites(SHARDS=["default", "other"])
     both, passed = threading.Barrier(2, timeout=WAIT_TIMEOUT), []
     monkeypatch.setattr(
@@ -422,7 +420,9 @@ def test_shards_are_asked_at_once(superuser, mount_sites, monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_a_copy_stays_in_its_shard_and_takes_that_shards_rows(superuser, mount_sites, monkeypatch):
+def test_job_copy_is_enqueued_on_its_shard_with_that_shards_model_instances(
+    superuser, mount_sites, monkeypatch
+):
     mount_sites()
     first, second = (Entry.objects.using("other").create(key=key) for key in "ab")
     old = form_handlers.typed.enqueue(1, entry=first)

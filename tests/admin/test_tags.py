@@ -41,7 +41,7 @@ def listed_ids(client, **query):
     return [row.pk for row in response.context["cl"].result_list]
 
 
-def test_the_page_shows_them_to_who_may_see_payloads(superuser, job):
+def test_job_page_shows_tags_headers_and_progress_with_view_payload(superuser, job):
     text = page(superuser, job)
 
     assert [secret for secret in SECRETS if secret not in text] == []
@@ -51,7 +51,7 @@ def test_the_page_shows_them_to_who_may_see_payloads(superuser, job):
     )
 
 
-def test_the_page_shows_others_the_bar_alone(viewer, job):
+def test_job_page_shows_only_the_progress_bar_without_view_payload(viewer, job):
     text = page(viewer, job)
 
     assert [secret for secret in SECRETS if secret.partition("=")[0] in text] == []
@@ -59,7 +59,7 @@ def test_the_page_shows_others_the_bar_alone(viewer, job):
     assert "hidden: needs the permission django_backwave.view_payload" in text
 
 
-def test_the_list_shows_the_bar_of_a_running_job(viewer, job):
+def test_job_list_shows_the_progress_bar_of_a_running_job(viewer, job):
     response = viewer.get(admin_url("job", "changelist")).content.decode()
     assert 'max="100" value="25" aria-label="progress"' in response
     assert "s3cret" not in response
@@ -78,12 +78,12 @@ def test_the_list_shows_the_bar_of_a_running_job(viewer, job):
         (Progress(0.5, 2, ""), "0.5 of 2"),
     ],
 )
-def test_how_progress_reads(viewer, job, progress, shown):
+def test_job_page_formats_progress_values(viewer, job, progress, shown):
     say(job.pk, progress)
     assert shown in page(viewer, job)
 
 
-def test_a_column_that_somebody_wrote_by_hand_breaks_no_page(superuser, job):
+def test_malformed_progress_and_headers_do_not_break_job_pages(superuser, job):
     Job.objects.filter(pk=job.pk).update(progress=["?"], headers=["?"])
     assert "<progress" not in page(superuser, job)
     assert listed_ids(superuser) == [job.pk]
@@ -111,7 +111,7 @@ def test_jobs_are_found_by_a_tag(superuser, tagged_job_ids, text, found):
     assert listed_ids(superuser, tag=text) == [tagged_job_ids[n] for n in found]
 
 
-def test_a_tag_goes_with_the_other_filters(superuser, tagged_job_ids):
+def test_tag_filter_combines_with_other_filters(superuser, tagged_job_ids):
     assert listed_ids(superuser, tag="vip", queue="queue-2") == [tagged_job_ids[2]]
     assert listed_ids(superuser, tag="vip", state="ready") == [tagged_job_ids[2], tagged_job_ids[0]]
     assert listed_ids(superuser, tag="vip", state="running") == []
@@ -119,7 +119,7 @@ def test_a_tag_goes_with_the_other_filters(superuser, tagged_job_ids):
     assert listed_ids(superuser, tag="vip", name="label") == []
 
 
-def test_a_common_tag_lists_the_newest_and_says_so(superuser, tagged_job_ids, monkeypatch):
+def test_tag_filter_is_capped_to_the_newest_jobs_and_says_so(superuser, tagged_job_ids, monkeypatch):
     """Whatever the number of jobs with it, so many are read."""
     monkeypatch.setattr(filters, "MAX_TAG_FILTER_RESULTS", 1)
 
@@ -134,7 +134,7 @@ def offers_tags(client):
     return re.search(r"\btags?\b", re.sub(r'(value|nonce)="[\w-]{20,}"', "", sidebar)) is not None
 
 
-def test_a_tag_is_not_offered_to_who_may_not_see_payloads(viewer, tagged_job_ids):
+def test_tag_filter_needs_view_payload(viewer, tagged_job_ids):
     """Else it could be guessed letter by letter."""
     assert not offers_tags(viewer)
     assert viewer.get(admin_url("job", "changelist"), {"tag": "vip"}).status_code in (302, 400)

@@ -57,7 +57,7 @@ def override_templates(**templates):
     return override_settings(TEMPLATES=[engine])
 
 
-def test_a_job_s_page_offers_nothing_to_save(superuser):
+def test_job_page_has_no_save_button_with_unfold(superuser):
     job = ready_job()
 
     with override_templates(change_form=UNFOLD):
@@ -67,7 +67,7 @@ def test_a_job_s_page_offers_nothing_to_save(superuser):
     assert 'name="_save"' not in page
 
 
-def test_the_list_leads_on(superuser, monkeypatch):
+def test_job_list_has_one_next_link_and_one_cancel_all_with_grappelli(superuser, monkeypatch):
     monkeypatch.setattr("django_backwave.admin.jobs.views.JobAdmin.list_per_page", 2)
     for _ in range(3):
         ready_job()
@@ -100,7 +100,7 @@ class Forms(HTMLParser):
 
 
 @pytest.mark.parametrize("templates", [{}, {"change_list": JAZZMIN}], ids=["django", "jazzmin"])
-def test_each_filter_keeps_the_others(superuser, templates):
+def test_filter_and_search_forms_preserve_the_active_filters(superuser, templates):
     with override_templates(**templates):
         page = superuser.get(admin_url("job", "changelist") + "?state=ready&queue=mail").content.decode()
 

@@ -54,7 +54,7 @@ def chain(length):
     return jobs
 
 
-def test_each_job_shows_the_whole_with_failures_first(viewer):
+def test_diagram_shows_the_whole_workflow_with_failures_first(viewer):
     [fetch] = update_jobs([enqueue_job()], name="fetch", state=JobState.SUCCEEDED)
     parts = update_jobs(enqueue_jobs(5, fetch), name="resize", state=JobState.SUCCEEDED)
     dead = update_jobs(parts[3:], state=JobState.DEAD_LETTERED, finished_at="2026-03-01 12:00Z")
@@ -76,7 +76,7 @@ def test_each_job_shows_the_whole_with_failures_first(viewer):
 
 
 @pytest.mark.parametrize("side", ["parent", "child"])
-def test_many_siblings_are_listed_by_the_relative_that_they_share(viewer, monkeypatch, side):
+def test_large_sibling_group_links_to_a_list_by_shared_parent_or_child(viewer, monkeypatch, side):
     monkeypatch.setattr(workflow_diagram, "MAX_SEARCH_IDS", 2)
     siblings = enqueue_jobs(4, enqueue_job() if side == "parent" else None)
     if side == "child":
@@ -86,7 +86,7 @@ def test_many_siblings_are_listed_by_the_relative_that_they_share(viewer, monkey
     assert {each.id for each in siblings} in ids_behind_counts(viewer, graph_html(viewer, siblings[0]))
 
 
-def test_a_long_chain_keeps_this_job_and_the_failure_apart(viewer):
+def test_long_chain_is_collapsed_except_for_the_current_and_the_failed_job(viewer):
     jobs = chain(30)
     update_jobs(jobs[:9], state=JobState.SUCCEEDED), update_jobs(jobs[9:10], state=JobState.DEAD_LETTERED)
 
@@ -96,7 +96,7 @@ def test_a_long_chain_keeps_this_job_and_the_failure_apart(viewer):
     )
 
 
-def test_of_many_names_the_failed_one_and_this_one_stay(viewer):
+def test_truncated_level_still_shows_the_failed_and_the_current_job(viewer):
     jobs = enqueue_jobs(12, enqueue_job())
     for number, job in enumerate(jobs):
         update_jobs([job], name=f"n{number:02}")
@@ -109,7 +109,7 @@ def test_of_many_names_the_failed_one_and_this_one_stay(viewer):
 
 
 @pytest.mark.parametrize(("bound", "value"), [("MAX_JOBS", 3), ("MAX_SEARCH_SECONDS", -1)])
-def test_it_says_when_it_is_cut(viewer, monkeypatch, bound, value):
+def test_diagram_says_when_the_workflow_is_too_large(viewer, monkeypatch, bound, value):
     middle = chain(7)[3]
     assert "too large" not in graph_html(viewer, middle)
 

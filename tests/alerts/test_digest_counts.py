@@ -60,7 +60,7 @@ def bound(monkeypatch, **bounds):
     [(partial(chain, length=5), 5), (diamond, 4), (fan_of_fans, 8), (with_other_endings, 2)],
     ids=["chain", "diamond", "fan of fans", "other endings"],
 )
-def test_all_levels_of_a_workflow_wait_for_a_dead_letter(inbox, workflow, waiting):
+def test_waiting_count_includes_all_descendants_of_a_dead_letter(inbox, workflow, waiting):
     workflow(parent := enqueue_job())
     finish_job(parent, FATAL), sweep()
 
@@ -87,7 +87,7 @@ def test_children_with_several_dead_parents_give_a_lower_bound(inbox, monkeypatc
     assert waiting_because_of(inbox) in ("3+", "4+", "5+")
 
 
-def test_the_children_of_some_of_the_dead_letters_are_a_lower_bound(inbox, monkeypatch):
+def test_waiting_count_is_a_lower_bound_if_dead_letters_exceed_the_read_limit(inbox, monkeypatch):
     monkeypatch.setattr(metrics, "MAX_ROWS_READ", 2)
     for parent in [enqueue_job(), enqueue_job(), enqueue_job()]:
         enqueue_job(parent), finish_job(parent, FATAL)
@@ -96,7 +96,7 @@ def test_the_children_of_some_of_the_dead_letters_are_a_lower_bound(inbox, monke
 
 
 @pytest.mark.parametrize(("most", "shown", "count"), [(10, "3", (3, False)), (2, "2+", (2, True))])
-def test_the_count_of_dead_letters(inbox, monkeypatch, most, shown, count):
+def test_dead_letter_count_is_a_lower_bound_above_the_read_limit(inbox, monkeypatch, most, shown, count):
     monkeypatch.setattr(metrics, "MAX_ROWS_READ", most)
     dead_letter_id(), dead_letter_id(), dead_letter_id()
 
@@ -133,7 +133,7 @@ def test_too_many_held_jobs_give_a_lower_bound(inbox, monkeypatch):
 
 
 @pytest.mark.parametrize(("checked", "beginning"), [(3, "3 jobs wait"), (2, "At least 2 jobs wait")])
-def test_the_count_of_stranded_jobs(inbox, monkeypatch, checked, beginning):
+def test_stranded_job_count_is_a_lower_bound_above_the_read_limit(inbox, monkeypatch, checked, beginning):
     bound(monkeypatch, children=checked)
     enqueue_jobs(3, parent := enqueue_job())
     Job.objects.filter(pk=parent.id).delete()

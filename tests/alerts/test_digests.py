@@ -69,7 +69,7 @@ def test_dead_letters_get_one_digest_with_a_link_and_an_all_clear(inbox, admin_c
     assert (digest.is_all_clear, digest.text.startswith("Resolved:\n- 3 jobs")) == (True, True)
 
 
-def test_more_dead_letters_are_told_hourly_and_another_error_at_once(inbox, clock):
+def test_repeated_error_is_reported_hourly_and_a_new_error_immediately(inbox, clock):
     first = dead_letter_id()
     assert len(inbox.minutes()) == 1
     dead_letter_id("KeyError", now=clock.now)
@@ -86,7 +86,7 @@ def test_more_dead_letters_are_told_hourly_and_another_error_at_once(inbox, cloc
     assert inbox.minutes() == []
 
 
-def test_a_failure_that_returns_after_it_was_cleared_is_told_at_once(inbox, clock):
+def test_failure_that_recurs_after_a_discard_is_reported_immediately(inbox, clock):
     first = dead_letter_id()
     assert len(inbox.minutes()) == 1
     operations.discard([first])
@@ -96,7 +96,7 @@ def test_a_failure_that_returns_after_it_was_cleared_is_told_at_once(inbox, cloc
     assert digest.text.startswith("New:\n- 1 job")
 
 
-def test_the_subject_names_what_is_new_and_not_more_of_the_same(inbox, clock):
+def test_subject_prefers_a_new_problem_to_a_grown_one(inbox, clock):
     dead_letter_id()
     assert len(inbox.minutes()) == 1
     dead_letter_id(now=clock.now)
@@ -113,13 +113,13 @@ def test_dead_letters_behind_many_newer_ones_are_not_resolved(inbox, clock, monk
     assert ["Resolved" in each.text for each in inbox.minutes(6)] == [False]
 
 
-def test_a_deploy_passes_and_a_finding_that_flaps_is_told_once(inbox):
+def test_brief_worker_outage_is_ignored_and_flapping_is_reported_once(inbox):
     assert inbox.minutes(is_served=False) + inbox.minutes() + inbox.minutes(is_served=False) == []
     assert len(inbox.minutes(is_served=False)) == 1
     assert inbox.minutes(3) + inbox.minutes(3, is_served=False) == []
 
 
-def test_what_a_better_finding_explains_is_not_resolved(inbox):
+def test_late_problem_stays_open_when_no_worker_problem_supersedes_it(inbox):
     ready_job(queue="default")
     assert "is late" in inbox.minutes(4)[0].subject
 
@@ -144,7 +144,7 @@ def test_a_digest_has_its_problems_as_data(inbox, monkeypatch):
     assert digest.problems[1].link.endswith("?state=ready&queue=mail")
 
 
-def test_findings_are_stored_as_0_4_stores_them(inbox, clock):
+def test_stored_findings_are_compatible_with_release_0_4(inbox, clock):
     """That release reads the first ten fields, and writes only those."""
     at = clock.now.timestamp()
     key = repr(("default", "late", "mail", None))
@@ -157,7 +157,7 @@ def test_findings_are_stored_as_0_4_stores_them(inbox, clock):
     assert [(each.rule, each.queue, each.state) for each in digest.problems] == [("late", "mail", "resolved")]
 
 
-def test_a_problem_that_0_5_has_pickled_loads():
+def test_problem_pickled_by_release_0_5_can_be_loaded():
     pickled = (
         b"ccopy_reg\n_reconstructor\np0\n(cdjango_backwave.alerts.digest\nProblem\np1\nc__builtin__\nobject\n"
         b"p2\nNtp3\nRp4\n(lp5\nVk\np6\naVnew\np7\naVheld\np8\naVdefault\np9\naVmail\np10\naNaI3\naVt\np11\n"
@@ -206,7 +206,7 @@ def test_a_broker_queue_may_be_named_by_an_enum(inbox, broker_queue, clock):
 
 
 @pytest.mark.parametrize("is_told", [True, False])
-def test_a_problem_that_was_stored_under_an_enum_is_told_once(inbox, broker_queue, clock, is_told):
+def test_problem_stored_under_an_enum_key_is_reported_once(inbox, broker_queue, clock, is_told):
     store_as_0_5(broker_queue, clock, is_told=is_told)
 
     assert list(map(states, inbox.minutes(7))) == ([] if is_told else [[("no-consumer", "new")]])
@@ -236,7 +236,7 @@ def test_a_rule_that_raises_silences_no_other_and_resolves_nothing(inbox, clock,
     assert ("rule-failed", "resolved") in states(inbox.minutes(6)[0])
 
 
-def test_children_get_a_line_of_their_own_only_behind_a_cancelled_job(inbox):
+def test_held_children_are_a_separate_problem_only_if_the_parent_is_cancelled(inbox):
     parents = [enqueue_job(), enqueue_job(queue_name="x")]
     for parent in parents:
         enqueue_job(parent, queue_name=parent.task.queue_name)
@@ -249,7 +249,9 @@ def test_children_get_a_line_of_their_own_only_behind_a_cancelled_job(inbox):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_cron_fails_while_a_digest_waits_in_a_job(inbox, clock, monkeypatch, caplog, is_async):
+def test_status_alert_fails_while_the_digest_is_still_in_an_enqueued_job(
+    inbox, clock, monkeypatch, caplog, is_async
+):
     async def later(digest):
         await echo.aenqueue(digest.subject)
 
@@ -266,7 +268,7 @@ def test_cron_fails_while_a_digest_waits_in_a_job(inbox, clock, monkeypatch, cap
     inbox.cron()
 
 
-def test_a_drain_reports_a_queue_that_it_has_left_alone(inbox, clock):
+def test_poll_after_a_drain_reports_an_unserved_queue(inbox, clock):
     ready_job(queue="mail")
     clock.advance(seconds=600)
 
@@ -282,7 +284,7 @@ def test_each_paused_name_is_a_finding(inbox, clock):
         assert len(inbox.minutes(2)) == 1
 
 
-def test_a_tenant_is_left_out(inbox, clock):
+def test_digest_does_not_reveal_the_tenant_of_a_limit(inbox, clock):
     export.enqueue("s3cret")
     operations.set_limit("export", each="tenant:s3cret", at_once=0)
     clock.advance(seconds=3600)
@@ -293,7 +295,7 @@ def test_a_tenant_is_left_out(inbox, clock):
 
 
 @pytest.mark.parametrize(("interval", "runs"), [(20, 4), (60, 2), (300, 1), (86_400, 1)])
-def test_cron_alone_reports_and_clears(inbox, clock, interval, runs, capsys):
+def test_status_alert_run_from_cron_sends_the_digest_and_the_all_clear(inbox, clock, interval, runs, capsys):
     register_live_worker()
     assert inbox.cron() == []
     clock.advance(seconds=30)
@@ -307,7 +309,7 @@ def test_cron_alone_reports_and_clears(inbox, clock, interval, runs, capsys):
 
 
 @pytest.mark.parametrize("fault", ["raises", "exits", "hangs"])
-def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
+def test_digest_is_sent_again_after_the_alert_function_fails(inbox, caplog, fault):
     over = threading.Event()
 
     def fail():
@@ -330,7 +332,7 @@ def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
 
 
 @pytest.mark.parametrize("jump", [store.POLL_LOCK_SECONDS, -86_400])
-def test_the_turn_of_a_killed_worker_ends(inbox, clock, jump):
+def test_poll_lock_of_a_killed_worker_expires(inbox, clock, jump):
     dead_letter_id()
     row = store.acquire_poll_lock(using="default", rest=0)
     assert inbox.minutes() == []
@@ -339,13 +341,13 @@ def test_the_turn_of_a_killed_worker_ends(inbox, clock, jump):
     assert len(inbox.minutes()) == 1
 
 
-def test_workers_look_only_once_a_minute(inbox):
+def test_workers_poll_alerts_only_once_a_minute(inbox):
     inbox.minutes(2)
 
     assert Alert.objects.get().version == 2
 
 
-def test_links_follow_the_settings_and_need_no_admin(inbox, settings):
+def test_links_use_site_url_and_script_name_and_are_omitted_without_admin(inbox, settings):
     settings.BACKWAVE |= {"SITE_URL": "http://ops:8000/"}
     settings.FORCE_SCRIPT_NAME = "/shop"
     dead_letter_id()
@@ -356,7 +358,7 @@ def test_links_follow_the_settings_and_need_no_admin(inbox, settings):
     assert "http" not in inbox.minutes()[0].text
 
 
-def test_admins_get_the_mail_once_there_are_any(inbox, settings, mailoutbox):
+def test_pending_digest_is_mailed_once_admins_is_set(inbox, settings, mailoutbox):
     settings.BACKWAVE = {"ALERT": MAIL}
     dead_letter_id()
     inbox.minutes()
@@ -396,7 +398,7 @@ def test_an_async_function_is_awaited(inbox, monkeypatch):
     assert len(inbox.minutes()) == 1
 
 
-def test_the_recipe_for_a_webhook(inbox, settings, monkeypatch, caplog):
+def test_documented_webhook_posts_the_digest_again_after_a_503(inbox, settings, monkeypatch, caplog):
     [recipe] = (each.code for each in code_blocks(DOCS / "alerts.md") if "def to_chat" in each.code)
     exec(recipe, names := {})  # noqa: S102
     monkeypatch.setattr("tests.alerts.conftest.receive", names["to_chat"])
@@ -423,7 +425,9 @@ def test_the_recipe_for_a_webhook(inbox, settings, monkeypatch, caplog):
     assert [each["text"].startswith("BackWave: 1 job") for each in posts] == [True, True]
 
 
-def test_only_a_jobs_end_is_kept_from_a_mail_handler_behind_a_queue(inbox, settings, mailoutbox, monkeypatch):
+def test_admin_email_handler_behind_a_queue_handler_skips_only_job_failures(
+    inbox, settings, mailoutbox, monkeypatch
+):
     settings.ADMINS = ADMINS
     ours, handler = logging.getLogger("django_backwave.worker"), QueueHandler(Queue())
     handler.listener = QueueListener(handler.queue, AdminEmailHandler())
@@ -460,7 +464,7 @@ def test_only_a_jobs_end_is_kept_from_a_mail_handler_behind_a_queue(inbox, setti
         ({"ALERT": "django.core.mail.mail_admins"}, [], "E002"),
     ],
 )
-def test_checks(settings, given, admins, ids):
+def test_system_checks_validate_alert_settings(settings, given, admins, ids):
     settings.BACKWAVE, settings.ADMINS = given, admins
 
     assert " ".join(each.id[-4:] for each in check_settings() + check_alerts()) == ids
@@ -488,7 +492,7 @@ def test_the_check_names_the_wrong_key_of_the_thresholds(settings, thresholds, b
     assert error.msg.startswith(f"BACKWAVE['THRESHOLDS']{beginning}")
 
 
-def test_a_backend_that_sends_nothing_is_reported(settings):
+def test_check_warns_about_the_console_email_backend(settings):
     settings.BACKWAVE, settings.ADMINS = {"ALERT": MAIL}, ADMINS
     backend = "django.core.mail.backends.console.EmailBackend"
     settings.MAILERS = {"default": {"BACKEND": backend}}
@@ -505,7 +509,7 @@ def test_a_backend_that_sends_nothing_is_reported(settings):
         ("post_office.EmailBackend", {}, False),
     ],
 )
-def test_a_backend_that_sends_through_a_job_is_reported(settings, backend, office, is_reported):
+def test_check_warns_about_an_email_backend_that_sends_through_a_job(settings, backend, office, is_reported):
     settings.BACKWAVE, settings.ADMINS = {"ALERT": MAIL, "CELERY_APP": "shop"}, ADMINS
     settings.MAILERS, settings.POST_OFFICE = {"default": {"BACKEND": backend}}, office
 
@@ -513,6 +517,6 @@ def test_a_backend_that_sends_through_a_job_is_reported(settings, backend, offic
 
 
 @pytest.mark.parametrize(("more", "text"), [([], "needs BACKWAVE"), (["--max-dead=0"], "no other option")])
-def test_the_command_refuses_what_would_do_nothing(more, text):
+def test_status_alert_rejects_a_missing_setting_and_other_options(more, text):
     with pytest.raises(CommandError, match=text):
         call_command("backwave_status", "--alert", *more)

@@ -49,7 +49,7 @@ def test_three_workers_and_cron_send_one_mail_for_thirty_jobs(mail_file):
 
 
 @pytest.mark.parametrize("has_alerts", [True, False])
-def test_a_drain_mails_its_digest_and_trackers_still_get_each_job(mail_file, has_alerts):
+def test_drain_mails_a_digest_if_alerts_are_on_and_still_logs_each_failure(mail_file, has_alerts):
     handlers.give_up.enqueue("s3cret")
 
     drain(mail_file, **{} if has_alerts else {"alert": ""})
@@ -61,7 +61,7 @@ def test_a_drain_mails_its_digest_and_trackers_still_get_each_job(mail_file, has
     assert Alert.objects.exists() == has_alerts
 
 
-def test_a_celery_task_is_not_mailed_by_its_runner(mail_file, tasks):  # noqa: F811
+def test_failed_celery_task_sends_only_the_digest_mail(mail_file, tasks):  # noqa: F811
     Job.objects.exists()  # with a connection of its own, this thread needs no sender
     tasks.add.delay(1, "a")
 
@@ -73,7 +73,7 @@ def test_a_celery_task_is_not_mailed_by_its_runner(mail_file, tasks):  # noqa: F
 
 
 @pytest.mark.parametrize(("after_drain", "told"), [(True, []), (False, ["BackWave: No worker is alive."])])
-def test_a_drain_does_not_report_its_own_end(settings, after_drain, told):
+def test_poll_after_a_drain_does_not_report_that_no_worker_is_alive(settings, after_drain, told):
     """Its row may be gone before it looks."""
     subjects = []
     settings.BACKWAVE = {"ALERT": "django_backwave.alerts.mail_admins"}
@@ -85,7 +85,7 @@ def test_a_drain_does_not_report_its_own_end(settings, after_drain, told):
 
 
 @pytest.mark.only_on("postgres")
-def test_a_worker_whose_slots_all_wait_for_a_lock_says_so(mail_file):
+def test_worker_sends_an_alert_when_all_its_slots_wait_for_a_lock(mail_file):
     with processes.worker("--poll", "0.05", "--concurrency", "2", **alert_environment(mail_file, still="1")):
         wait_for_alert_polls(1)
         with table_locked(Entry):
@@ -96,7 +96,7 @@ def test_a_worker_whose_slots_all_wait_for_a_lock_says_so(mail_file):
             )
 
 
-def test_a_function_that_hangs_holds_up_no_job(mail_file):
+def test_hanging_alert_function_does_not_block_jobs(mail_file):
     dead_letter_id(now=None)
     with processes.worker(
         "--poll", "0.05", **alert_environment(mail_file, alert="tests.alerts.support.hang_forever")

@@ -69,7 +69,7 @@ def test_a_message_is_persistent_and_has_its_properties(open_link, rabbit):
     )
 
 
-def test_exactly_the_wrong_messages_are_reported(open_link, rabbit):
+def test_only_undeliverable_messages_get_errors_in_batches_and_threads(open_link, rabbit):
     rabbit.declare("full", **{"x-max-length": 0, "x-overflow": "reject-publish"})
     wrong = {
         1: ({"routing_key": "unbound"}, "MessageReturned"),
@@ -92,7 +92,7 @@ def test_exactly_the_wrong_messages_are_reported(open_link, rabbit):
     assert len(rabbit.taken("good")) == 2 * 180
 
 
-def test_a_request_has_its_properties_on_both_sides(open_link, rabbit, caplog):
+def test_request_properties_survive_publishing_and_consuming(open_link, rabbit, caplog):
     options = {"correlation_id": "7", "reply_to": "answers", "content_encoding": "gzip"}
     with open_link() as link:
         assert (
@@ -135,7 +135,7 @@ def test_a_request_has_its_properties_on_both_sides(open_link, rabbit, caplog):
         ),
     ],
 )
-def test_a_message_that_breaks_off_others_fails_alone_and_does_so_once(open_link, rabbit, guilty):
+def test_message_that_closes_the_channel_fails_alone_and_reconnects_only_once(open_link, rabbit, guilty):
     rabbit.declare("stream", **{"x-queue-type": "stream"})
     messages = [message_to(id=str(number), **(guilty if number == 5 else {})) for number in range(10)]
     with open_link() as link:
@@ -151,7 +151,7 @@ def test_a_message_that_breaks_off_others_fails_alone_and_does_so_once(open_link
         assert (len(rabbit.taken("good")), link.sender._pika) == (9, connection)
 
 
-def test_channels_do_not_pile_up(open_link, monkeypatch):
+def test_idle_channels_are_closed_at_the_limit(open_link, monkeypatch):
     monkeypatch.setattr(sender, "CLOSE_IDLE_CHANNELS_AT", 2)
     with open_link() as link:
         for exchange in ("amq.direct", "amq.topic", "amq.fanout", "amq.match") * 2:
@@ -160,7 +160,7 @@ def test_channels_do_not_pile_up(open_link, monkeypatch):
 
 
 @pytest.mark.parametrize("trouble", ["cut", "swallowed confirm", "error in the thread"])
-def test_a_lost_connection_answers_everybody_and_comes_back(open_link, rabbit, monkeypatch, trouble):
+def test_lost_connection_fails_pending_sends_and_reconnects(open_link, rabbit, monkeypatch, trouble):
     with Proxy(rabbit.port) as proxy, open_link(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
         proxy.swallow(b"fateful", after=b"", forward=True)
         waiting = thread.submit(send_and_get_error_types, link, message_to(id="fateful"))
@@ -180,7 +180,7 @@ def test_a_lost_connection_answers_everybody_and_comes_back(open_link, rabbit, m
         assert send(link, message_to()) == [None]
 
 
-def test_an_exchange_that_fell_silent_holds_one_slot_until_it_confirms(open_link, rabbit, monkeypatch):
+def test_exchange_that_stopped_confirming_allows_one_send_until_it_confirms(open_link, rabbit, monkeypatch):
     with Proxy(rabbit.port) as proxy, open_link(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
         first = link.sender._pika
         with monkeypatch.context() as patch:
@@ -196,7 +196,7 @@ def test_an_exchange_that_fell_silent_holds_one_slot_until_it_confirms(open_link
         assert (probe.result(), send(link, message_to(), message_to())) == ([None], [None, None])
 
 
-def test_an_alarm_makes_the_link_away_until_it_ends(open_link, rabbit):
+def test_broker_alarm_makes_the_link_unavailable_until_it_clears(open_link, rabbit):
     with open_link() as link:
         with rabbit.alarm():
             error = wait_until(lambda: send(link, message_to())[0])
@@ -228,7 +228,7 @@ def doctor():
     return output.getvalue()
 
 
-def test_the_doctor_asks_the_broker(rabbit, payments, settings):
+def test_doctor_reports_broker_queues_workers_and_a_refused_login(rabbit, payments, settings):
     settings.BACKWAVE = {"RABBITMQ": rabbit.setting}
     assert "warning: broker-queues: payments: missing." in doctor()
     assert "no live worker serves --database default --queue inbox,messages." in doctor()

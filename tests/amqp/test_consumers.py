@@ -43,7 +43,7 @@ def stop_consumer(process, rabbit):
     wait_until(lambda: rabbit.depth("payments") == (0, 0))
 
 
-def test_messages_sent_twice_have_one_effect_through_kills(rabbit):
+def test_duplicate_messages_are_applied_once_despite_killed_consumers(rabbit):
     count, kills = (1500, 12) if FULL_SIZE else (200, 1)
     with consumer("--declare"):  # RabbitMQ 4 would drop messages of a plain quorum queue at the 21st kill
         pass
@@ -64,7 +64,7 @@ def test_messages_sent_twice_have_one_effect_through_kills(rabbit):
 
 
 @pytest.mark.only_on("postgres")
-def test_poison_and_killers_hold_up_no_other(rabbit):
+def test_failing_and_crashing_messages_are_dead_lettered_and_block_no_others(rabbit):
     rabbit.declare("payments", **QUORUM)
     bad = {5: "fail", 20: "kill"}
     rabbit.put("payments", [payment_message(number, then=bad.get(number)) for number in range(40)])
@@ -89,7 +89,7 @@ def test_poison_and_killers_hold_up_no_other(rabbit):
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("timeout", ["0", "80"])
-def test_a_deploy_keeps_the_order(rabbit, tmp_path, timeout):
+def test_consumer_restart_preserves_message_order(rabbit, tmp_path, timeout):
     rabbit.declare("payments", **QUORUM)
     rabbit.put("payments", [payment_message(0, hold=str(tmp_path)), *map(payment_message, range(1, 60))])
     with consumer("--prefetch", "30", "--shutdown-timeout", timeout) as process:
@@ -116,7 +116,7 @@ def test_a_deploy_keeps_the_order(rabbit, tmp_path, timeout):
 
 
 @pytest.mark.only_on("postgres")
-def test_it_goes_on_after_its_broker_queue_or_its_connection_was_gone(rabbit):
+def test_consumer_recovers_from_a_deleted_queue_and_a_lost_connection(rabbit):
     rabbit.declare("payments")
     with (
         Proxy(rabbit.port) as proxy,
@@ -136,7 +136,7 @@ def test_it_goes_on_after_its_broker_queue_or_its_connection_was_gone(rabbit):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_it_waits_for_the_database_and_returns_nothing(rabbit):
+def test_consumer_keeps_its_messages_during_a_database_outage(rabbit):
     rabbit.declare("payments")
     settings = connection.settings_dict
     with Proxy(int(settings["PORT"])) as proxy:
@@ -155,7 +155,7 @@ def test_it_waits_for_the_database_and_returns_nothing(rabbit):
 
 
 @pytest.mark.only_on("mysql")
-def test_it_ends_when_messages_that_cannot_be_stored_fill_its_prefetch(rabbit):
+def test_consumer_exits_when_unstorable_messages_fill_half_of_prefetch(rabbit):
     with connection.cursor() as cursor:
         cursor.execute("SELECT @@max_allowed_packet")
         too_large = b"\xff" * (cursor.fetchone()[0] * 4 // 5)  # as base64
@@ -186,7 +186,7 @@ def test_a_message_that_pika_cannot_read_is_not_dropped(rabbit, monkeypatch):
 
 
 @pytest.mark.only_on("postgres")
-def test_it_names_a_missing_broker_queue_and_a_broker_that_is_away(rabbit):
+def test_consumer_exits_with_an_error_for_a_missing_queue_or_unreachable_broker(rabbit):
     missing = run_command("backwave_consume")
     with Proxy(rabbit.port) as closed:
         pass
@@ -198,7 +198,7 @@ def test_it_names_a_missing_broker_queue_and_a_broker_that_is_away(rabbit):
 
 
 @pytest.mark.only_on("sqlite")
-def test_the_shop_tells_its_warehouse_and_books_a_payment_once(rabbit, tmp_path):
+def test_example_shop_reserves_stock_and_books_a_payment_once(rabbit, tmp_path):
     with running_shop(tmp_path, SHOP_RABBITMQ_HOST="127.0.0.1", SHOP_RABBITMQ_PORT=str(rabbit.port)) as shop:
         wait_until(lambda: shop.said.count("action=consuming") == 2)
         shop.run(
@@ -218,7 +218,7 @@ def test_the_shop_tells_its_warehouse_and_books_a_payment_once(rabbit, tmp_path)
 
 
 @pytest.mark.only_on("postgres")
-def test_it_outlives_what_handlers_leave_behind_and_ends_above_its_memory(rabbit, tmp_path):
+def test_consumer_survives_chdir_and_leaked_loops_and_exits_above_max_memory(rabbit, tmp_path):
     rabbit.declare("payments")
     alive, then = tmp_path / "alive", {3: "wander", 5: "leave a loop", 9: "leave a loop"}
     with consumer("--heartbeat-file", os.path.relpath(alive), "--max-memory", "300") as process:
@@ -236,7 +236,7 @@ def test_it_outlives_what_handlers_leave_behind_and_ends_above_its_memory(rabbit
 
 
 @pytest.mark.only_on("postgres")
-def test_a_handler_that_ignores_its_time_out_ends_the_consumer_once(rabbit, tmp_path):
+def test_stuck_handler_stops_the_consumer_once_and_its_message_becomes_a_job(rabbit, tmp_path):
     (
         rabbit.declare("payments"),
         rabbit.put("payments", [payment_message(1, hold=str(tmp_path)), payment_message(2)]),
@@ -251,7 +251,7 @@ def test_a_handler_that_ignores_its_time_out_ends_the_consumer_once(rabbit, tmp_
 
 
 @pytest.mark.only_on("postgres")
-def test_a_stream_is_named_at_the_start_and_by_the_doctor(rabbit, payments):
+def test_consumer_and_doctor_warn_about_a_stream_queue(rabbit, payments):
     rabbit.declare("payments", **{"x-queue-type": "stream"})
     with consumer() as process:
         assert process.lines_with("action=stream_consumed queue=payments", "messages are lost")
@@ -260,7 +260,7 @@ def test_a_stream_is_named_at_the_start_and_by_the_doctor(rabbit, payments):
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_asking_for_the_type_takes_no_message(rabbit, payments, kind):
+def test_probing_the_queue_type_causes_no_redelivery(rabbit, payments, kind):
     rabbit.declare("payments", **{"x-queue-type": kind}), rabbit.put("payments", [payment_message(1)])
     assert "stream" not in doctor(rabbit)
     with consumer() as process:
@@ -271,7 +271,7 @@ def test_asking_for_the_type_takes_no_message(rabbit, payments, kind):
 
 
 @pytest.mark.only_on("postgres")
-def test_a_change_of_the_code_starts_it_anew(rabbit, tmp_path):
+def test_reload_restarts_the_consumer_after_a_code_change(rabbit, tmp_path):
     rabbit.declare("payments"), (module := tmp_path / "edited.py").touch()
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
     with consumer(
@@ -293,7 +293,7 @@ def test_a_change_of_the_code_starts_it_anew(rabbit, tmp_path):
 
 
 @pytest.mark.only_on("sqlite")
-def test_under_reload_it_waits_for_migrate(rabbit, tmp_path):
+def test_consumer_with_reload_waits_for_migrations(rabbit, tmp_path):
     empty = {"BACKWAVE_TEST_DEBUG": "yes", "BACKWAVE_TEST_DATABASE_NAME": str(tmp_path / "new.sqlite3")}
     with command("backwave_consume", "--reload", **empty) as process:
         process.wait_for("Waiting for the database.")
@@ -308,7 +308,7 @@ def doctor(rabbit):
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("options", [{}, {"pool": True}], ids=["plain", "pooled"])
-def test_the_server_probes_a_consumer_so_that_a_vanished_one_loses_its_locks(rabbit, options):
+def test_consumer_sets_tcp_keepalives_on_its_database_connection(rabbit, options):
     rabbit.declare("payments", **QUORUM)
     rabbit.put("payments", [payment_message(0, show="tcp_keepalives_idle")])
     with consumer(BACKWAVE_TEST_OPTIONS=json.dumps(options)):
@@ -323,7 +323,7 @@ def test_the_server_probes_a_consumer_so_that_a_vanished_one_loses_its_locks(rab
     [{}, pytest.param({"options": "-c lock_timeout=100"}, marks=pytest.mark.extra)],
     ids=["waits", "retries"],
 )
-def test_a_consumer_that_another_blocks_is_reported_and_the_slow_one_finishes(rabbit, tmp_path, options):
+def test_consumer_blocked_by_another_logs_one_warning_and_both_finish(rabbit, tmp_path, options):
     rabbit.declare("payments", **QUORUM)
     rabbit.put("payments", [payment_message(0, hold=str(tmp_path))])
     with consumer("--prefetch", "1", BACKWAVE_TEST_BLOCKED_AFTER="6") as slow:

@@ -49,11 +49,11 @@ READ = [
 
 
 @pytest.mark.parametrize(("raw", "content_type", "encoding", "body"), READ, ids=range(len(READ)))
-def test_a_body_is_read_as_the_message_declares(raw, content_type, encoding, body):
+def test_body_is_decoded_by_content_type_and_encoding(raw, content_type, encoding, body):
     assert Message(raw=raw, content_type=content_type, content_encoding=encoding).body == body
 
 
-def test_kombus_compression_is_read_or_named():
+def test_kombu_compression_header_is_decoded_or_raises_if_unsupported():
     assert Message(raw=zlib.compress(b"[1]"), headers={"compression": "application/x-gzip"}).body == [1]
     both = {"headers": {"compression": "application/x-gzip"}, "content_encoding": "deflate"}
     assert Message(raw=zlib.compress(b"[1]"), **both).body == [1]
@@ -75,7 +75,7 @@ def test_kombus_compression_is_read_or_named():
         (zlib.compress(b"PAID") + b"17", TYPE, "deflate", "end at different places"),
     ],
 )
-def test_what_cannot_be_read_is_named(raw, content_type, encoding, words):
+def test_undecodable_body_raises_a_descriptive_value_error(raw, content_type, encoding, words):
     with pytest.raises(ValueError, match=words):
         Message(raw=raw, content_type=content_type, content_encoding=encoding).body  # noqa: B018
 
@@ -87,7 +87,7 @@ def test_plain_json_under_a_wrong_label_is_read_with_a_warning(caplog, encoding)
 
 
 @pytest.mark.parametrize("pack", [gzip.compress, zlib.compress], ids=["gzip", "zlib"])
-def test_unpacking_ends_at_its_bound(monkeypatch, pack):
+def test_decompression_stops_at_max_decompressed_bytes(monkeypatch, pack):
     monkeypatch.setattr(content, "MAX_DECOMPRESSED_BYTES", 2**20)
     assert len(Message(raw=pack(bytes(2**20)), content_encoding="gzip").unpacked) == 2**20
     bomb = Message(raw=pack(bytes(20 * 2**20)), content_encoding="gzip")
@@ -100,7 +100,7 @@ def test_unpacking_ends_at_its_bound(monkeypatch, pack):
         tracemalloc.stop()
 
 
-def test_a_batch_keeps_no_unpacked_bodies():
+def test_digest_does_not_keep_decompressed_bodies_in_memory():
     batch = [Message(raw=gzip.compress(bytes(2**20)), content_encoding="gzip") for _ in range(10)]
     tracemalloc.start()
     try:
@@ -138,7 +138,9 @@ def test_json_arrives_as_it_was_published(text, charset, encoding):
 @pytest.mark.django_db
 @pytest.mark.parametrize("sequence", [None, "one"])
 @pytest.mark.parametrize("charset", ["utf8mb4", "unicode-escape", "iso-8859-1", "us-ascii", "ü"])
-def test_a_text_that_0_2_stored_with_a_wrong_charset_leaves_as_utf_8(sequence, charset, caplog, monkeypatch):
+def test_text_stored_by_release_0_2_with_a_wrong_charset_is_sent_as_utf_8(
+    sequence, charset, caplog, monkeypatch
+):
     content_type = f"{TYPE}; charset={charset}"
     with monkeypatch.context() as former:
         former.setattr(
@@ -157,7 +159,7 @@ def test_a_text_that_0_2_stored_with_a_wrong_charset_leaves_as_utf_8(sequence, c
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("sequence", [None, "one"])
-def test_a_body_leaves_as_the_message_declares(sequence):
+def test_published_body_is_encoded_by_content_type_and_encoding(sequence):
     publish("", "a", TEXT, content_type=f"{TYPE}; charset=iso-8859-1", sequence=sequence)
     publish("", "a", b"\0\xff", content_type="application/x-protobuf", sequence=sequence)
     publish("", "a", b"\x0b\x02", content_encoding="br", sequence=sequence)
@@ -194,7 +196,7 @@ def test_a_wrong_option_is_refused_by_name(body, options, words):
 
 
 @pytest.mark.django_db
-def test_only_options_that_are_used_are_stored_so_that_older_workers_send_the_rest():
+def test_publish_stores_only_non_default_options():
     publish("", "a", {}, correlation_id=None, priority=None, mandatory=True)
     options = {"correlation_id": UUID(int=1), "priority": 0, "expiration": timedelta(seconds=1.5)}
     async_to_sync(apublish)("", "amq.rabbitmq.reply-to.g1", {}, **options)
@@ -205,7 +207,7 @@ def test_only_options_that_are_used_are_stored_so_that_older_workers_send_the_re
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_gets_the_properties_outside_the_argument_that_older_workers_read(payments):
+def test_retry_job_stores_message_properties_outside_its_first_argument(payments):
     got = []
     payments.handle(lambda message: 1 / len(got.append(message) or got[1:]))
     properties = {
@@ -238,7 +240,7 @@ def test_a_timestamp_is_read_in_any_usual_unit():
         ("amqp://rabbit.example/", ("rabbit.example", 5672, "guest", "guest", "/", False)),
     ],
 )
-def test_a_url_becomes_the_setting(settings, url, expected):
+def test_rabbitmq_from_url_returns_a_valid_setting(settings, url, expected):
     settings.BACKWAVE = {"RABBITMQ": rabbitmq_from_url(url)}
     broker = configured_broker()
     assert (broker.host, broker.port, broker.user, broker.password, broker.vhost, broker.tls) == expected
@@ -256,7 +258,7 @@ def test_a_url_becomes_the_setting(settings, url, expected):
         "amqp://a:s3cret@h?heartbeat=5",
     ],
 )
-def test_a_wrong_url_is_refused_without_its_password(url):
+def test_invalid_url_error_does_not_reveal_the_password(url):
     with pytest.raises(ValueError, match="write amqps://user") as caught:
         rabbitmq_from_url(url)
     assert "s3cret" not in str(caught.value)

@@ -85,7 +85,7 @@ def holding(function):
     ],
     ids=["atomic", "layers", "generator", "object", "without wraps", "sync_to_async"],
 )
-def test_a_body_that_would_never_run_is_refused_at_import(payments, handler):
+def test_on_message_rejects_wrapped_async_and_generator_handlers(payments, handler):
     with pytest.raises(InvalidJob, match=r"would never run.*async_to_sync"):
         on_message("refunds")(handler)
 
@@ -110,7 +110,7 @@ def test_async_to_sync_keeps_a_coroutine_in_the_transaction(payments, decorator)
     ],
     ids=["coroutine", "generator", "async generator", "list", "dict", "map"],
 )
-def test_work_that_is_only_returned_is_a_failure(payments, lazy):
+def test_handler_that_returns_a_coroutine_or_iterator_raises_invalid_output(payments, lazy):
     payments.handle(lazy)
     with pytest.raises(InvalidOutput, match=r"which nobody runs.*async_to_sync"):
         receive("payments", {})
@@ -165,7 +165,7 @@ def writes_after_its_commit():
     transaction.on_commit(lambda: under_asyncio_run(create_entry)(Message(id="after")))
 
 
-def test_only_writes_inside_the_transaction_are_refused():
+def test_second_connection_may_write_before_and_after_but_not_in_a_transaction():
     with_a_block.enqueue(), writes_after_its_commit.enqueue()
     block, _ = run_jobs(raise_errors=False)
 
@@ -174,7 +174,7 @@ def test_only_writes_inside_the_transaction_are_refused():
 
 
 @pytest.mark.parametrize("when", ["in the handler", "after the commit"])
-def test_a_loop_is_never_left_running_around_a_transaction(payments, monkeypatch, when):
+def test_event_loop_leaked_by_a_handler_does_not_affect_other_messages(payments, monkeypatch, when):
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
     payments.then[1] = (
         fail_in_a_loop if when == "in the handler" else lambda: transaction.on_commit(leave_a_loop)
@@ -190,7 +190,7 @@ def test_a_loop_is_never_left_running_around_a_transaction(payments, monkeypatch
     assert recorded_payments() == ([2, 4] if when == "in the handler" else [1, 2, 4])
 
 
-def test_a_transaction_ends_also_if_its_handler_stops_a_loop_that_was_kept(monkeypatch):
+def test_transaction_commits_if_the_handler_stops_a_previously_leaked_loop(monkeypatch):
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
 
     def work():
@@ -205,7 +205,7 @@ def test_a_transaction_ends_also_if_its_handler_stops_a_loop_that_was_kept(monke
         assert (thread.submit(work).result(), recorded_payments()) == (True, [1])
 
 
-def test_a_handler_that_fails_only_in_its_batch_leaves_a_line(payments, caplog):
+def test_handler_that_fails_only_in_its_batch_logs_batch_retried(payments, caplog):
     caplog.set_level(logging.INFO)
     payments.then[2] = mock.Mock(side_effect=[ValueError("once"), None])
     payments.apply(make_delivery(1), make_delivery(2))
@@ -214,7 +214,7 @@ def test_a_handler_that_fails_only_in_its_batch_leaves_a_line(payments, caplog):
     assert "action=batch_retried queue=payments messages=2 error=ValueError: once" in caplog.text
 
 
-def test_a_write_beside_a_running_loop_is_refused_with_its_own_remedy(payments, monkeypatch):
+def test_write_while_an_event_loop_is_running_raises_not_atomic_with_a_hint(payments, monkeypatch):
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
 
     def write():
@@ -229,7 +229,7 @@ def test_a_write_beside_a_running_loop_is_refused_with_its_own_remedy(payments, 
         receive("payments", {"number": 1})
 
 
-def test_closing_the_connection_is_no_outage(payments, caplog):
+def test_handler_that_closes_the_connection_fails_without_pausing_the_consumer(payments, caplog):
     payments.then[1] = lambda: (close_old_connections(), Entry.objects.count())
     payments.apply(make_delivery(1), make_delivery(2))
 
@@ -246,7 +246,7 @@ def test_closing_the_connection_is_no_outage(payments, caplog):
     "word", [Snooze(600), Retry(after=600), SlowDown("600"), ExceptionGroup("", [Snooze(600)])]
 )
 @pytest.mark.parametrize("numbers", [[2], [1, 2, 3, 2]])
-def test_a_delay_makes_one_call_and_a_job_that_is_due_then(payments, clock, word, numbers):
+def test_snooze_or_retry_calls_the_handler_once_and_enqueues_a_delayed_job(payments, clock, word, numbers):
     payments.then[2] = mock.Mock(side_effect=word)
     payments.apply(*map(make_delivery, numbers))
 
@@ -287,7 +287,7 @@ def logged(caplog):
 
 @pytest.mark.parametrize("first", ["applied", "in the batch", "handed over", "handed over in the batch"])
 @pytest.mark.parametrize("redelivered", [False, True])
-def test_copies_are_logged_and_counted_and_other_content_is_a_warning(payments, caplog, first, redelivered):
+def test_duplicates_are_logged_and_counted_as_same_or_different(payments, caplog, first, redelivered):
     caplog.set_level(logging.INFO)
     payments.fail(*[1] * first.startswith("handed over"))
     batch = [make_delivery(1, redelivered=redelivered, **body) for body in ({}, {}, {"refund": True})]
@@ -303,7 +303,7 @@ def test_copies_are_logged_and_counted_and_other_content_is_a_warning(payments, 
     )
 
 
-def test_status_and_metrics_show_the_copies(payments):
+def test_status_and_metrics_count_duplicate_messages(payments):
     for options in ({}, {}, {"headers": {"try": 2}}, {"type": "refund"}, {"routing_key": "refund"}):
         receive("payments", {"number": 1}, id="a", **options)
     for mtime in (1, 2):
@@ -318,7 +318,7 @@ def test_status_and_metrics_show_the_copies(payments):
     assert found == {"same": 4, "different": 2}
 
 
-def test_a_message_that_an_older_consumer_applied_has_only_true_copies(payments):
+def test_duplicate_of_a_message_without_a_stored_digest_counts_as_same(payments):
     payments.apply(make_delivery(1)), Received.objects.update(digest=None)
     payments.apply(make_delivery(1, refund=True))
 
@@ -344,7 +344,7 @@ def swallow(context):
         seen.append("failed")
 
 
-def test_hooks_surround_a_consumers_call_and_get_only_the_senders_trace(payments, settings):
+def test_around_hooks_wrap_message_handlers_and_get_only_trace_headers(payments, settings):
     settings.BACKWAVE = {"AROUND": [f"{__name__}.swallow"]}
     headers = {**TRACE, "tenant": "theirs", "baggage": "x" * 9000}
     seen.clear(), payments.fail(1)
@@ -355,7 +355,7 @@ def test_hooks_surround_a_consumers_call_and_get_only_the_senders_trace(payments
     assert recorded_payments() == [1, 2]
 
 
-def test_a_message_carries_the_trace_of_its_publish_and_no_other_header(settings):
+def test_published_message_gets_only_trace_headers_from_on_enqueue_hooks(settings):
     publish("", "untraced", {}, sequence="one")
     settings.BACKWAVE = {"ON_ENQUEUE": [f"{__name__}.of_the_request"]}
     publish("", "alone", {}, headers={"a": 1}), publish_many([("", "many", {})])

@@ -25,7 +25,7 @@ from tests.support.databases import child_environment
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
 
-def test_a_message_has_what_it_was_given(settings):
+def test_publish_sends_the_given_body_and_properties(settings):
     """Whatever the setting says, `run_jobs()` reaches no broker."""
     settings.BACKWAVE = {"RABBITMQ": {"HOST": "rabbit.invalid"}}
     settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend", "QUEUES": ["default"]}}
@@ -69,13 +69,13 @@ def nested(depth):
         ({"using": "nowhere"}, "alias of DATABASES"),
     ],
 )
-def test_what_amqp_cannot_hold_is_refused_before_any_sql(changes, words, django_assert_num_queries):
+def test_invalid_message_is_rejected_before_any_query(changes, words, django_assert_num_queries):
     with django_assert_num_queries(0), pytest.raises(InvalidJob, match=words):
         publish(**{"exchange": "orders", "routing_key": "paid", "body": {}} | changes)
 
 
 @pytest.mark.parametrize("wrong", ["abc", ("orders", {}), ("orders", 7, {})])
-def test_many_are_written_all_or_none(wrong):
+def test_publish_many_writes_nothing_if_one_message_is_invalid(wrong):
     with pytest.raises(InvalidMessage) as refused:
         publish_many([("orders", "paid", 1), wrong])
 
@@ -84,7 +84,7 @@ def test_many_are_written_all_or_none(wrong):
 
 
 @pytest.mark.parametrize(("size", "jobs"), [(1, 3), (300, 4)])
-def test_many_are_split_by_number_and_by_size(size, jobs):
+def test_publish_many_splits_messages_into_jobs_by_count_and_size(size, jobs):
     ids = publish_many(
         ("orders", "paid", "é" * (size // 2)) for _ in range(2 * publishing.MAX_MESSAGES_PER_JOB + 1)
     )
@@ -97,7 +97,7 @@ def test_many_are_split_by_number_and_by_size(size, jobs):
 
 @pytest.mark.django_db(transaction=True, databases="__all__")
 @pytest.mark.parametrize("sequence", [None, "a"])
-def test_a_message_is_written_where_the_transaction_is(settings, sequence):
+def test_publish_in_another_databases_transaction_requires_using(settings, sequence):
     settings.BACKWAVE = {"DATABASE": "other"}
     with transaction.atomic():
         with pytest.raises(ForeignTransaction, match="using='default' for a message"):
@@ -107,7 +107,7 @@ def test_a_message_is_written_where_the_transaction_is(settings, sequence):
     assert (send_and_get_bodies(), send_and_get_bodies(database="default")) == ([], [2])
 
 
-def test_long_sequences_take_turns(monkeypatch, clock):
+def test_long_sequence_yields_to_other_sequences_between_flushes(monkeypatch, clock):
     monkeypatch.setattr(sequences, "MAX_MESSAGES_PER_FLUSH", 2)
     for body in ("a1", "a2", "a3", "b1"):
         publish("orders", "paid", body, sequence=body[0])
@@ -115,7 +115,7 @@ def test_long_sequences_take_turns(monkeypatch, clock):
     assert send_and_get_bodies() == ["a1", "a2", "b1", "a3"]
 
 
-def test_a_new_message_does_not_wait_for_the_successor_of_one_that_is_gone(broker_errors, clock):
+def test_new_message_does_not_wait_for_the_retry_of_a_deleted_one(broker_errors, clock):
     broker_errors["paid"] = BrokerUnavailable("full")
     publish("orders", "paid", 1, sequence="a")
     send_and_get_bodies(until=timedelta(hours=1))

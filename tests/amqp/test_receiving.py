@@ -97,7 +97,7 @@ def test_a_message_that_fails_becomes_a_job_and_the_others_go_on(payments, way):
 
 @committing
 @pytest.mark.only_on("postgres")
-def test_a_caught_error_of_raw_sql_is_no_silent_rollback(payments):
+def test_handler_that_swallows_a_raw_sql_error_counts_as_failed(payments):
     payments.then[2] = swallow(raw_error)
     payments.apply(make_delivery(1), make_delivery(2))
 
@@ -105,7 +105,7 @@ def test_a_caught_error_of_raw_sql_is_no_silent_rollback(payments):
 
 
 @committing
-def test_one_bad_message_costs_one_more_pass(payments):
+def test_one_failing_message_reruns_the_batch_only_once(payments):
     payments.fail(50)
     with mock.patch.object(connection, "commit", wraps=connection.commit) as commit:
         payments.apply(*map(make_delivery, range(100)))
@@ -114,7 +114,7 @@ def test_one_bad_message_costs_one_more_pass(payments):
 
 
 @committing
-def test_a_callback_that_raises_takes_no_other_with_it(payments, caplog):
+def test_failing_on_commit_callback_does_not_affect_other_messages(payments, caplog):
     called = []
     payments.then[1] = lambda: transaction.on_commit(lambda: 1 / 0)
     payments.then[2] = lambda: transaction.on_commit(lambda: called.append(2))
@@ -125,7 +125,7 @@ def test_a_callback_that_raises_takes_no_other_with_it(payments, caplog):
 
 
 @committing
-def test_no_handler_sees_what_an_earlier_call_has_changed(payments):
+def test_message_and_language_changes_do_not_leak_between_handler_calls(payments):
     seen = []
 
     def book(message):
@@ -140,7 +140,7 @@ def test_no_handler_sees_what_an_earlier_call_has_changed(payments):
 
 
 @committing
-def test_redelivered_messages_keep_their_place(payments):
+def test_redelivered_messages_are_applied_once_and_in_order(payments):
     payments.apply(
         *(make_delivery(n, redelivered=True) for n in (1, 2, 1, 3)), make_delivery(4), make_delivery(5)
     )
@@ -149,7 +149,7 @@ def test_redelivered_messages_keep_their_place(payments):
 
 
 @committing
-def test_a_message_that_was_tried_before_is_handed_over_untried(payments):
+def test_already_tried_redelivery_becomes_a_job_without_a_handler_call(payments):
     inbox.record_first_try(received_message_id("payments", "m1"), using="default")
     payments.apply(make_delivery(1, redelivered=True), make_delivery(2, redelivered=True))
 
@@ -157,7 +157,7 @@ def test_a_message_that_was_tried_before_is_handed_over_untried(payments):
 
 
 @committing
-def test_a_copy_of_a_cancelled_message_is_left_out(payments):
+def test_duplicate_of_a_cancelled_message_is_skipped(payments):
     payments.fail(1)
     payments.apply(make_delivery(1)), payments.apply(make_delivery(1))
     operations.cancel([Job.objects.get().pk])
@@ -179,7 +179,7 @@ def test_a_message_whose_dead_letter_was_pruned_can_be_sent_again(payments, cloc
 
 
 @committing
-def test_messages_without_an_id_wait_for_a_function(payments):
+def test_message_without_an_id_fails_until_a_message_id_function_is_set(payments):
     payments.apply(make_delivery(1, id=""), make_delivery(1, id=" "), make_delivery(2))
     assert {each.result.cause.partition(",")[0] for each in run_jobs()} == {"MissingMessageId: no message id"}
 
@@ -192,7 +192,7 @@ def test_messages_without_an_id_wait_for_a_function(payments):
 
 
 @committing
-def test_it_waits_in_place_while_the_database_is_away(payments):
+def test_batch_is_retried_with_backoff_during_a_database_outage(payments):
     def away(execute, *statement):
         if len(payments.pauses) < 8:
             raise OperationalError("it is down")
@@ -206,7 +206,7 @@ def test_it_waits_in_place_while_the_database_is_away(payments):
 
 @committing
 @pytest.mark.parametrize(("id", "applied"), [("m1", [1, 2]), ("", [2])], ids=["effect", "job"])
-def test_a_commit_without_an_answer_is_decided_by_the_rows(payments, id, applied):
+def test_lost_commit_reply_does_not_apply_messages_twice(payments, id, applied):
     def commit(real=connection.commit):
         real()
         if not payments.pauses:
@@ -229,7 +229,7 @@ def test_a_message_that_cannot_be_stored_stays_unacked(payments, monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True, databases="__all__")
-def test_all_of_a_message_is_in_the_database_of_its_handler(payments, settings):
+def test_message_rows_and_retry_jobs_use_the_handlers_database(payments, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
     payments.declare(using="default"), payments.fail(2)
     payments.then[3] = lambda: Entry.objects.using("other").create(key="stray")
@@ -253,7 +253,7 @@ def test_batches_grow_until_they_take_fifty_milliseconds(payments, monkeypatch):
 
 
 @pytest.mark.django_db
-def test_rows_are_found_where_an_insert_returns_none(monkeypatch):
+def test_record_received_returns_new_ids_without_insert_returning(monkeypatch):
     never = property(lambda _: False)  # unlike a plain value, it also hides one that is cached
     monkeypatch.setattr(type(connection.features), "can_return_rows_from_bulk_insert", never)
     a, b, c = (received_message_id("source", name) for name in "abc")
@@ -265,7 +265,7 @@ def test_rows_are_found_where_an_insert_returns_none(monkeypatch):
 
 
 @pytest.mark.django_db
-def test_old_rows_go_in_slices(clock, monkeypatch, settings):
+def test_old_received_rows_are_pruned_in_batches(clock, monkeypatch, settings):
     monkeypatch.setattr(inbox, "PRUNE_BATCH_SIZE", 2)
     for name in "abcdef":
         inbox.record_received({received_message_id("source", name): None}, using="default")
@@ -344,7 +344,7 @@ amqp_values = st.recursive(
 
 @settings(derandomize=True, max_examples=100)
 @given(raw=st.binary() | st.text().map(str.encode), header=amqp_values, sent=st.integers(0, 2**64 - 1))
-def test_a_job_gets_the_very_message(raw, header, sent):
+def test_message_round_trips_through_its_stored_form(raw, header, sent):
     message = Message(
         id="a",
         raw=raw,
@@ -357,7 +357,7 @@ def test_a_job_gets_the_very_message(raw, header, sent):
     assert Message.from_stored(*stored) == message
 
 
-def test_what_json_lacks_becomes_text():
+def test_to_json_value_converts_non_json_types_to_text():
     given = [b"caf\xe9", Decimal("1.5"), datetime(2026, 1, 2, tzinfo=UTC), True]
 
     assert to_json_value(given) == [r"caf\xe9", "1.5", "2026-01-02T00:00:00+00:00", True]

@@ -110,7 +110,7 @@ def test_an_unbound_key_and_a_missing_exchange_are_reported_and_no_others(rabbit
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.extra
-def test_while_the_broker_is_stopped_requests_and_other_jobs_go_on(rabbit, tmp_path):
+def test_broker_outage_blocks_neither_publish_nor_other_jobs(rabbit, tmp_path):
     rabbit.declare("orders", **{"x-queue-type": "quorum"})
     ids = []
 
@@ -151,7 +151,7 @@ def test_while_the_broker_is_stopped_requests_and_other_jobs_go_on(rabbit, tmp_p
 
 
 @pytest.mark.only_on("postgres")
-def test_a_fork_forgets_the_link(rabbit):
+def test_forked_process_does_not_inherit_the_broker_link(rabbit):
     job = ready_job(now=None, name="bridge.link_in_a_fork")
     run_command("backwave_worker", "--drain")
 

@@ -58,7 +58,7 @@ def test_the_setting_takes_text_from_the_environment(settings, given, expected):
         ({"TLS": "s3cret.pem"}, "SSLContext"),
     ],
 )
-def test_a_wrong_setting_is_named_without_its_value(settings, given, words):
+def test_invalid_rabbitmq_setting_gives_e009_without_revealing_its_value(settings, given, words):
     settings.BACKWAVE = {"RABBITMQ": given}
     [error] = check_rabbitmq()
 
@@ -71,7 +71,7 @@ def test_error_reports_hide_the_password(settings):
     assert "s3cret" not in f"{SafeExceptionReporterFilter().get_safe_settings()} {configured_broker()!r}"
 
 
-def test_handlers_and_jobs_that_do_not_fit_the_setting(settings, payments, monkeypatch):
+def test_checks_report_missing_pika_and_misconfigured_message_handlers(settings, payments, monkeypatch):
     assert any("handler of the broker queue 'payments'" in each.msg for each in check_handlers())
 
     settings.BACKWAVE = {"RABBITMQ": {}, "DATABASE": "other"}
@@ -83,7 +83,7 @@ def test_handlers_and_jobs_that_do_not_fit_the_setting(settings, payments, monke
     ("arguments", "words"),
     [([], r"\['RABBITMQ'\] is not set"), (["--queue", "payments, Refunds"], "'Refunds' has no @on_message")],
 )
-def test_a_consumer_says_what_it_lacks(payments, monkeypatch, arguments, words):
+def test_consume_command_fails_without_the_setting_or_a_handler(payments, monkeypatch, arguments, words):
     monkeypatch.setattr(
         "django_backwave.management.commands.backwave_consume.log_to_console", lambda *_, **__: None
     )
@@ -103,7 +103,7 @@ def sender(**changes):
 
 
 @pytest.mark.django_db
-def test_a_link_that_is_away_is_the_reason(clock):
+def test_why_and_status_report_an_unreachable_broker(clock):
     id = publish("orders", "paid", 1)
     sender(link_away_for=300)
     told = "No worker has reached RabbitMQ for 5 min."
@@ -118,7 +118,9 @@ def test_a_link_that_is_away_is_the_reason(clock):
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("sequence", [None, "order-1"])
-def test_a_message_that_is_put_off_raises_the_alarms(superuser, broker_errors, clock, settings, sequence):
+def test_delayed_message_shows_in_overview_status_health_and_metrics(
+    superuser, broker_errors, clock, settings, sequence
+):
     settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
     broker_errors["paid"] = BrokerUnavailable("a broker queue may be full")
     publish("orders", "paid", 1, sequence=sequence)
@@ -154,7 +156,7 @@ def test_status_has_stuck_sequences_and_dead_letters_by_reason(broker_errors, cl
 
 
 @pytest.mark.django_db
-def test_an_operator_deletes_the_message_that_holds_a_sequence(broker_errors, clock):
+def test_deleting_a_stuck_message_in_the_admin_unblocks_its_sequence(broker_errors, clock):
     broker_errors["typo"] = MessageReturned("s3cret words")
     for key, sequence in [("typo", "<order-1>"), ("paid", "<order-1>"), ("typo", "order-2")]:
         publish("orders", key, f"s3cret {key}", sequence=sequence)

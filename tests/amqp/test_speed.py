@@ -68,7 +68,7 @@ def drained(slots):
     return (times["last"] - times["first"]).total_seconds()
 
 
-def test_sending(rabbit):
+def test_publish_many_throughput_is_at_least_half_of_pikas_in_a_full_run(rabbit):
     count, slots, writing = (50_000 if FULL_SIZE else 2_000), 2, []
 
     def emptied(way, count):
@@ -102,7 +102,7 @@ def test_sending(rabbit):
     assert not FULL_SIZE or rates["publish_many"] >= 0.5 * rates["pika"]
 
 
-def test_receiving(rabbit):
+def test_batches_triple_consumer_throughput_in_a_full_run(rabbit):
     def consume(count, *arguments):
         rabbit.declare("payments"), rabbit.put("payments", map(payment_message, range(count)))
         with consumer(*arguments):

@@ -44,7 +44,7 @@ def test_defaults_pass():
 
 
 @pytest.mark.parametrize(("timeout", "warns"), [(30, True), (90, False), (None, False)])
-def test_a_step_that_its_jobs_timeout_cuts_short_is_reported(make_module, timeout, warns):
+def test_step_timeout_longer_than_the_job_timeout_gives_w042(make_module, timeout, warns):
     job(takes_context=True, timeout=timeout, steps=["charge", Step("ship", timeout=60)])(deliver)
 
     assert ("django_backwave.W042" in {message.id for message in check_handlers()}) is warns
@@ -53,13 +53,13 @@ def test_a_step_that_its_jobs_timeout_cuts_short_is_reported(make_module, timeou
 def deliver(context): ...
 
 
-def test_the_defaults_obey_the_rules():
+def test_every_setting_has_a_validation_rule_that_its_default_passes():
     """Every setting has a rule."""
     assert RULES.keys() == conf.DEFAULTS.keys() - {"RABBITMQ"}  # which has E009
     assert all(holds(conf.DEFAULTS[key]) for key, (holds, _) in RULES.items())
 
 
-def test_the_checks_are_registered():
+def test_run_checks_reports_no_unknown_keys_in_the_test_settings():
     ids = {message.id for message in run_checks()}
 
     assert "django_backwave.E001" not in ids
@@ -194,7 +194,7 @@ BY_NAME = "from importlib import import_module; import_module('shop_x.receipts')
     ("line", "early"),
     [*((line, early) for line in IMPORTS for early in (True, False)), (BY_NAME, False)],
 )
-def test_what_a_module_of_jobs_imports_is_reached(settings, make_module, line, early):
+def test_job_imported_by_a_jobs_module_counts_as_discovered(settings, make_module, line, early):
     """Whoever imported it first, for checks run in no fixed order."""
     settings.BACKWAVE = {"MODULES": ["shop_x.jobs"]}
     make_module("shop_x.receipts")
@@ -216,7 +216,7 @@ def test_what_a_module_of_jobs_imports_is_reached(settings, make_module, line, e
         ("import typing\nif typing.TYPE_CHECKING:\n    import search_x.signals", False),
     ],
 )
-def test_a_job_of_another_package_is_reached_by_what_runs_at_the_start(
+def test_job_of_another_package_is_discovered_only_if_imported_at_startup(
     settings, make_module, source, reached
 ):
     settings.BACKWAVE = {"MODULES": ["cms_x.tasks"]}
@@ -227,7 +227,7 @@ def test_a_job_of_another_package_is_reached_by_what_runs_at_the_start(
     assert [message.id for message in check_handlers()] == ([] if reached else ["django_backwave.W001"])
 
 
-def test_an_import_for_the_type_checker_reaches_nothing(settings, make_module):
+def test_job_imported_only_under_type_checking_gives_w001(settings, make_module):
     settings.BACKWAVE = {"MODULES": ["shop_x.jobs"]}
     make_module("shop_x.views")
     make_module("shop_x.jobs", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from . import views")
@@ -236,7 +236,7 @@ def test_an_import_for_the_type_checker_reaches_nothing(settings, make_module):
     assert [message.id for message in check_handlers()] == ["django_backwave.W001"]
 
 
-def test_a_module_beside_is_not_reached(settings, make_module):
+def test_job_in_a_submodule_that_its_package_does_not_import_gives_w001(settings, make_module):
     """An empty `__init__` of a package of jobs imports nothing."""
     settings.BACKWAVE = {"MODULES": ["shop_x"]}
     make_module("shop_x.mail")
@@ -245,7 +245,7 @@ def test_a_module_beside_is_not_reached(settings, make_module):
     assert [message.id for message in check_handlers()] == ["django_backwave.W001"]
 
 
-def test_jobs_in_views_are_seen_though_nothing_has_imported_them(settings, make_module):
+def test_job_defined_only_in_the_urlconf_gives_w001(settings, make_module):
     settings.ROOT_URLCONF = "urls_x"
     make_module("urls_x", "urlpatterns = []")
 
@@ -259,7 +259,7 @@ def test_a_broken_url_configuration_is_left_to_django(settings, make_module):
     assert check_handlers() == []
 
 
-def test_a_module_without_source_is_no_obstacle(settings, make_module):
+def test_job_in_a_module_without_source_gives_w001(settings, make_module):
     """Somebody may define a job in the shell."""
     exec(  # noqa: S102
         "def pay(): ...", namespace := {"__name__": "shell_x"}
@@ -272,7 +272,7 @@ def test_a_module_without_source_is_no_obstacle(settings, make_module):
 
 
 @pytest.mark.parametrize("key", ["KEEP_DONE", "KEEP_DEAD"])
-def test_a_history_of_less_than_an_hour_is_warned_of(settings, key):
+def test_retention_under_an_hour_gives_w008_unless_it_is_a_timedelta(settings, key):
     settings.BACKWAVE = {key: 7}
     [message] = check_settings()
     assert message.id == "django_backwave.W008"

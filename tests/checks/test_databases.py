@@ -44,7 +44,7 @@ def test_the_tests_own_databases_pass():
     assert check_databases() == []
 
 
-def test_each_check_is_registered():
+def test_deployment_checks_report_no_errors_in_the_test_settings():
     given = {message.id for message in run_checks(include_deployment_checks=True)}
 
     assert not any(str(name).startswith("django_backwave.E") for name in given)
@@ -103,7 +103,7 @@ def test_a_server_without_skip_locked_is_an_error(monkeypatch):
 
 
 @pytest.mark.django_db
-def test_the_servers_of_the_tests_know_skip_locked_or_have_no_row_locks():
+def test_row_lock_check_passes_on_the_test_database():
     assert check_row_locks(databases=["default"]) == []
 
 
@@ -135,7 +135,7 @@ def test_options_that_are_no_dict_are_an_error(settings):
     assert message.msg == "TASKS['default']['OPTIONS'] must be a dict, got ['max_attempts']."
 
 
-def test_a_backend_that_keeps_no_job_is_warned_of_in_deployment(settings):
+def test_deployment_check_warns_about_immediate_backend(settings):
     settings.TASKS = {"default": {"BACKEND": OURS}, "old": {"BACKEND": IMMEDIATE}}
 
     [message] = check_deployment()
@@ -144,7 +144,7 @@ def test_a_backend_that_keeps_no_job_is_warned_of_in_deployment(settings):
     assert message.msg == f"TASKS['old'] is {IMMEDIATE}, which runs tasks inside the request."
 
 
-def test_djangos_own_default_is_no_leftover():
+def test_deployment_check_accepts_djangos_default_tasks_setting():
     assert check_deployment() == []
 
 

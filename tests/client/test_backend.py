@@ -58,7 +58,7 @@ BAD_ENQUEUES = [
 ]
 
 
-def test_a_job_is_one_row():
+def test_enqueue_inserts_one_row_with_the_payload_and_options():
     """G1, G12: one INSERT with all that a worker must know, and nothing after the commit."""
     with CaptureQueriesContext(
         connection,
@@ -76,7 +76,7 @@ def test_a_job_is_one_row():
     assert timedelta(0) <= row.due_at - row.enqueued_at < timedelta(seconds=1)
 
 
-def test_the_result_is_a_result_of_django():
+def test_enqueue_returns_a_job_result_with_djangos_task_result_fields():
     result = handlers.send_receipt.enqueue(7, copy=True)
 
     assert isinstance(result, JobResult)
@@ -91,7 +91,7 @@ def test_the_result_is_a_result_of_django():
         result.return_value  # noqa: B018
 
 
-def test_reading_a_result_gives_the_same():
+def test_get_result_equals_the_result_returned_by_enqueue():
     for enqueued in (
         handlers.send_receipt.enqueue(7),
         handlers.echo.using(run_after=datetime(2030, 1, 1, tzinfo=UTC), priority=2).enqueue((1,)),
@@ -129,7 +129,7 @@ def test_a_refused_enqueue_leaves_the_callers_transaction_alone(enqueue, told):
     assert [row.payload["args"] for row in Job.objects.all()] == [["after"]]
 
 
-def test_a_refusal_among_many_says_which_one():
+def test_enqueue_many_error_notes_the_index_of_the_invalid_call():
     with pytest.raises(InvalidArguments) as caught:
         enqueue_many(handlers.echo, [((), {}), ((set(),), {})])
 
@@ -158,7 +158,7 @@ def test_an_aware_run_after_is_refused_without_time_zones(settings):
         handlers.echo.using(run_after=datetime(2030, 1, 1, tzinfo=UTC))
 
 
-def test_without_time_zones_a_run_after_in_a_zone_five_hours_away_is_the_right_instant(settings):
+def test_naive_run_after_is_read_in_time_zone_when_use_tz_is_off(settings):
     """Local time in, local time out, and UTC in the column."""
     settings.USE_TZ, settings.TIME_ZONE = False, "Asia/Karachi"
     at = datetime(2030, 1, 1, 12)
@@ -194,7 +194,7 @@ def test_many_jobs_are_written_together_and_come_back_in_order():
     assert results[7].task.get_result(results[7].id) == results[7]
 
 
-def test_the_results_of_many_are_a_sequence_whose_items_are_built_once():
+def test_enqueue_many_returns_a_sequence_that_caches_its_results():
     results = enqueue_many(handlers.echo, [((number,), {}) for number in range(5)])
     assert len(results) == 5
     assert results[-1] is results[4] is results[3:][1]
@@ -205,7 +205,7 @@ def test_the_results_of_many_are_a_sequence_whose_items_are_built_once():
         results[5]
 
 
-def test_no_result_is_built_for_an_enqueue_of_which_nobody_hears(monkeypatch, caplog):
+def test_enqueue_many_builds_no_results_eagerly_unless_debug_logging_is_on(monkeypatch, caplog):
     built, build = [], results_module._from_new_job
     monkeypatch.setattr(results_module, "_from_new_job", lambda *a: built.append(a) or build(*a))
     calls = [((number,), {}) for number in range(5)]
@@ -217,13 +217,13 @@ def test_no_result_is_built_for_an_enqueue_of_which_nobody_hears(monkeypatch, ca
     assert len(built) == 5
 
 
-def test_no_jobs_are_no_work():
+def test_enqueue_many_without_calls_runs_no_queries():
     with CaptureQueriesContext(connection) as queries:
         assert list(enqueue_many(handlers.echo, [])) == []
     assert len(queries) == 0
 
 
-def test_many_need_a_backend_of_ours(settings):
+def test_enqueue_many_refuses_a_task_of_another_backend(settings):
     settings.TASKS = {"default": IMMEDIATE}
 
     with pytest.raises(InvalidJob, match=r"of tests\.api\.handlers\.echo is ImmediateBackend\. Define"):
@@ -271,7 +271,7 @@ def test_the_enqueued_signal_is_sent():
     assert heard == [(BackWaveBackend, result) for result in results]
 
 
-def test_a_broken_receiver_does_not_deny_the_job(caplog):
+def test_failing_task_enqueued_receiver_is_logged_and_the_job_is_kept(caplog):
     """The row is written: an exception would make the caller enqueue it again."""
 
     def receiver(**_):
@@ -320,7 +320,7 @@ def test_several_aliases_share_the_tables(settings):
     assert (through_b.backend, through_b.task.backend) == ("b", "b")
 
 
-def test_cancel_says_what_it_did():
+def test_cancel_returns_cancelled_and_then_already_finished():
     result = handlers.echo.enqueue()
 
     assert result.cancel() is CancelResult.CANCELLED
@@ -350,7 +350,7 @@ def test_the_database_of_jobs_follows_the_router(settings):
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_a_transaction_elsewhere_alone_is_refused(settings):
+def test_enqueue_in_a_transaction_on_another_database_raises_foreign_transaction(settings):
     """G1: that job would be committed although the caller's work rolls back."""
     settings.BACKWAVE = {"DATABASE": "other"}
 

@@ -40,7 +40,7 @@ DELAYS = {"seconds": [30, 60], "delta": [300, 300], "zero": [1, 1], "none": [], 
 
 @pytest.mark.parametrize("task", [plain, atomic, coroutine], ids=lambda task: task.name)
 @pytest.mark.parametrize("word", [*DELAYS, "word", "raises"])
-def test_the_function_decides_and_a_broken_one_gets_the_default(task, word, caplog):
+def test_backoff_function_sets_the_retry_delay_and_falls_back_to_default_if_broken(task, word, caplog):
     task.enqueue(word)
 
     result = run_jobs(until=timedelta(hours=1), raise_errors=False)[-1].result
@@ -51,7 +51,7 @@ def test_the_function_decides_and_a_broken_one_gets_the_default(task, word, capl
     assert ("action=backoff_failed" in caplog.text) is (word not in DELAYS)
 
 
-def test_a_function_is_refused_where_it_could_not_work():
+def test_backoff_function_is_refused_in_using_or_with_a_wrong_signature():
     for backoff in (linear, Backoff()):
         with pytest.raises(InvalidJob, match="cannot set or replace a backoff function"):
             plain.using(backoff=backoff)

@@ -46,7 +46,7 @@ WAYS = {
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("handler", [remind, remind_under_a_limit], ids=["plain", "limit"])
 @pytest.mark.extra_on("mysql")
-def test_it_counts_from_the_enqueue_and_not_from_using(clock, handler, way):
+def test_timedelta_run_after_counts_from_enqueue_and_not_from_using(clock, handler, way):
     later = handler.using(run_after=MINUTES)
     clock.advance(hours=1)
 
@@ -58,7 +58,7 @@ def test_it_counts_from_the_enqueue_and_not_from_using(clock, handler, way):
     assert [run.result.id for run in run_jobs()] == [result.id]
 
 
-def test_the_result_has_a_datetime_as_django_promises():
+def test_result_exposes_a_timedelta_run_after_as_a_datetime():
     assert remind.using(run_after=MINUTES).enqueue().task.run_after == START + MINUTES
 
 
@@ -72,7 +72,7 @@ def test_each_replacement_postpones_the_job(clock):
     assert Job.objects.get().due_at == clock.now + MINUTES
 
 
-def test_through_the_outbox_it_does_not_count_from_the_delivery(settings, clock):
+def test_outbox_delay_counts_from_enqueue_and_not_from_delivery(settings, clock):
     settings.BACKWAVE = {"DATABASE": "other", "ALLOW_SEPARATE_TRANSACTION": True}
     remind.using(outbox="default", run_after=MINUTES).enqueue()
     clock.advance(minutes=1)
@@ -97,7 +97,7 @@ def test_a_job_that_would_expire_first_is_refused(expires):
     assert not Job.objects.exists()
 
 
-def test_what_cannot_have_a_delay_says_so(settings):
+def test_delay_is_refused_if_too_long_or_used_on_a_plain_task_or_schedule(settings):
     settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
     with pytest.raises(InvalidJob, match="must be at most"):
         remind.using(run_after=timedelta.max)
@@ -107,7 +107,7 @@ def test_what_cannot_have_a_delay_says_so(settings):
         declare_task_schedule(remind.using(run_after=MINUTES), "@daily")
 
 
-def test_an_assertion_finds_a_job_by_its_delay(clock):
+def test_assert_enqueued_matches_a_job_by_its_delay(clock):
     remind.using(run_after=MINUTES).enqueue()
     clock.advance(minutes=2)
 
@@ -116,7 +116,7 @@ def test_an_assertion_finds_a_job_by_its_delay(clock):
     assert_not_enqueued(remind.using(run_after=2 * MINUTES))
 
 
-def test_an_assertion_finds_a_postponed_job_by_its_delay(clock):
+def test_assert_enqueued_matches_a_replaced_job_by_its_delay(clock):
     debounced = remind.using(key="index", on_conflict="replace", unique_for="pending", run_after=MINUTES)
     debounced.enqueue()
     clock.advance(minutes=4)

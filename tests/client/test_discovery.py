@@ -94,14 +94,14 @@ def test_a_module_named_in_the_settings_must_exist(settings):
         discovery.discover()
 
 
-def test_one_module_is_not_taken_for_a_list_of_letters(settings):
+def test_modules_setting_given_as_a_string_raises_improperly_configured(settings):
     settings.BACKWAVE = {"MODULES": "shop.receipts"}
 
     with pytest.raises(ImproperlyConfigured, match=r"must be a list of module names, got 'shop\."):
         discovery.discover()
 
 
-def test_tasks_of_other_backends_are_taken_up_with_defaults(shop):
+def test_tasks_of_other_backends_are_registered_with_default_options(shop):
     """`using(backend=...)` may send them to ours, and then a worker must know them."""
     shop(
         "tasks",

@@ -66,7 +66,7 @@ def payers():
 
 
 class TestAFailedJob:
-    def test_is_named_with_the_remedy_also_after_its_prune(self, caplog):
+    def test_duplicate_of_a_dead_lettered_job_warns_even_after_pruning(self, caplog):
         dead = sync.enqueue(1, fails=True)
         run_jobs()
 
@@ -82,7 +82,7 @@ class TestAFailedJob:
             == 1
         )
 
-    def test_is_noticed_in_a_batch(self):
+    def test_enqueue_many_warns_about_a_duplicate_of_a_dead_lettered_job(self):
         sync.enqueue(2, fails=True)
         run_jobs()
 
@@ -90,7 +90,7 @@ class TestAFailedJob:
             enqueue_many(sync, [((shop_id,), {}) for shop_id in (1, 2, 3)])
 
     @pytest.mark.parametrize("pruned", [False, True])
-    def test_is_no_mistake_if_somebody_has_decided_about_its_work(self, pruned):
+    def test_duplicate_of_a_discarded_or_cancelled_job_does_not_warn(self, pruned):
         dead, _ = sync.enqueue(1, fails=True), declined.enqueue()
         sync.enqueue(2).cancel()
         run_jobs()
@@ -102,7 +102,7 @@ class TestAFailedJob:
             False
         ] * 3
 
-    def test_is_no_reason_to_warn_of_a_success(self):
+    def test_duplicate_of_a_succeeded_job_does_not_warn(self):
         first = sync.enqueue(1)
         run_jobs()
 
@@ -122,13 +122,13 @@ class TestUnlessFailed:
 
             assert (found.created, found.generation) == (expected, 2)
 
-    def test_a_cancel_frees_it(self):
+    def test_cancelling_the_job_frees_its_key(self):
         again.enqueue(1).cancel()
 
         assert again.enqueue(1).created
 
     @pytest.mark.parametrize("pruned", [False, True])
-    def test_work_that_was_done_by_hand_keeps_it(self, pruned):
+    def test_job_discarded_as_done_keeps_its_key(self, pruned):
         again.enqueue(1).cancel()
         Job.objects.update(cause=f"{DONE_CAUSE}GiveUp")
         if pruned:
@@ -136,7 +136,7 @@ class TestUnlessFailed:
 
         assert not again.enqueue(1).created
 
-    def test_a_job_that_was_deleted_by_hand_may_have_succeeded(self):
+    def test_manually_deleted_job_keeps_its_key(self):
         again.enqueue(1)
         Job.objects.all().delete()
 
@@ -152,7 +152,7 @@ class TestUnlessFailed:
         operations.requeue_matching(state=JobState.DEAD_LETTERED)
         assert run_jobs() == []
 
-    def test_children_that_are_left_waiting_are_explained_and_can_go_on(self):
+    def test_children_of_a_superseded_job_are_explained_and_run_after_discard_as_done(self):
         dead = again.enqueue(1, fails=True)
         child = pair.using(after=dead).enqueue("a", "b")
         run_jobs()
@@ -165,14 +165,14 @@ class TestUnlessFailed:
 
         assert child.id in [run.result.id for run in run_jobs()]
 
-    def test_the_newest_is_requeued(self):
+    def test_newest_job_of_a_key_can_be_requeued(self):
         again.enqueue(1).cancel()
         newest = again.enqueue(1)
         newest.cancel()
 
         assert newest.requeue() is RequeueResult.REQUEUED
 
-    def test_steps_would_be_repeated(self):
+    def test_unless_failed_is_refused_for_a_job_with_steps(self):
         with pytest.raises(InvalidJob, match="repeat the finished steps"):
             with_steps.using(unique_for="unless_failed").enqueue()
 
@@ -187,13 +187,13 @@ class TestEqualPrimaryKeys:
         prune()
         assert [bill.enqueue(each).id for each in payers] == [first.id, second.id]
 
-    def test_in_one_batch(self, payers):
+    def test_enqueue_many_creates_one_job_per_model(self, payers):
         found = enqueue_many(bill, [((each,), {}) for each in payers * 2])
 
         assert [each.created for each in found] == [True, True, False, False]
         assert Job.objects.count() == 2
 
-    def test_the_short_key_outlives_its_window_while_the_long_one_is_needed(self, payers):
+    def test_second_models_job_is_still_deduplicated_after_the_first_is_pruned(self, payers):
         one_at_a_time = bill.using(unique_for="unfinished")
         person, company = map(one_at_a_time.enqueue, payers)
         person.cancel()
@@ -203,7 +203,7 @@ class TestEqualPrimaryKeys:
 
         assert one_at_a_time.enqueue(payers[1]).id == company.id
 
-    def test_a_bare_primary_key_a_proxy_and_a_child_are_the_same_work(self, payers):
+    def test_instance_shares_its_key_with_its_primary_key_and_its_parent_model(self, payers):
         gift = GiftVoucher.objects.create()
 
         assert bill.enqueue(payers[0]).id == bill.enqueue(1).id
@@ -215,7 +215,7 @@ class TestEqualPrimaryKeys:
 
         assert bill.enqueue(payers[0]).id == first.id
 
-    def test_a_key_of_the_release_before_is_not_taken_over(self, payers):
+    def test_legacy_key_without_an_owner_is_not_taken_over_by_another_model(self, payers):
         first = bill.enqueue(payers[0])
         Key.objects.update(owner=None)
 
@@ -229,14 +229,14 @@ class TestEqualPrimaryKeys:
 
         assert [(each.created, len(each.key)) for each in found] == [(True, 252), (True, 255), (False, 255)]
 
-    def test_a_prepared_text_knows_its_row_and_has_the_form_of_the_release_before(self, payers):
+    def test_serialized_prepared_enqueue_tells_models_apart_and_keeps_the_old_format(self, payers):
         texts = [bill.prepare(each).dumps() for each in payers]
 
         assert [PreparedEnqueue.loads(text).enqueue().created for text in texts] == [True, True]
         assert len(json.loads(texts[0])["job"]["intent"]) == 4
 
     @pytest.mark.django_db(databases="__all__", transaction=True)
-    def test_through_the_outbox(self, payers, settings):
+    def test_outbox_creates_one_job_per_model(self, payers, settings):
         settings.BACKWAVE = {"DATABASE": "other"}
         with transaction.atomic():
             for each in payers:
@@ -246,7 +246,7 @@ class TestEqualPrimaryKeys:
         assert [run.result.output for run in run_jobs()] == ["app.entry", "app.account"]
 
 
-def test_a_child_that_was_cancelled_with_its_parent_can_be_kept_from_coming_back():
+def test_explicitly_cancelled_child_stays_cancelled_when_its_parent_is_requeued():
     dead = sync.enqueue(1, fails=True)
     child = pair.using(after=dead, if_failed="cancel").enqueue("a", "b")
     run_jobs()

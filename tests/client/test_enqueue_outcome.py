@@ -76,7 +76,7 @@ def receiver():
     task_enqueued.disconnect(receive)
 
 
-def test_a_receiver_that_breaks_the_transaction_is_no_secret(receiver):
+def test_enqueue_raises_if_a_receiver_breaks_the_transaction(receiver):
     """Django would roll back at the end of the block, and the caller would believe that all is well."""
     with (
         pytest.raises(transaction.TransactionManagementError, match="A receiver of task_enqueued") as caught,
@@ -89,7 +89,7 @@ def test_a_receiver_that_breaks_the_transaction_is_no_secret(receiver):
     assert not Job.objects.exists()
 
 
-def test_a_receiver_with_a_block_of_its_own_harms_nothing(receiver):
+def test_receiver_failing_in_its_own_atomic_block_keeps_the_job(receiver):
     receiver[0] = transaction.atomic
     with transaction.atomic():
         handlers.send_receipt.enqueue(7)
@@ -97,7 +97,7 @@ def test_a_receiver_with_a_block_of_its_own_harms_nothing(receiver):
     assert Job.objects.count() == 1
 
 
-def test_a_receiver_outside_of_a_transaction_harms_nothing(receiver):
+def test_receiver_failing_outside_a_transaction_keeps_the_job(receiver):
     handlers.send_receipt.enqueue(7)
 
     assert Job.objects.count() == 1
@@ -106,7 +106,7 @@ def test_a_receiver_outside_of_a_transaction_harms_nothing(receiver):
 # Receipts.
 
 
-def test_nothing_is_asked_after_the_commit():
+def test_enqueue_runs_no_query_after_the_insert():
     """If the connection were lost then, nobody could say that the job is there."""
     with CaptureQueriesContext(connection) as queries:
         handlers.send_receipt.enqueue(7)
@@ -181,7 +181,7 @@ def test_mysql_is_durable_when_it_flushes():
         assert are_commits_durable("default") is (cursor.fetchone()[0] == 1)
 
 
-def test_a_result_that_no_enqueue_returned_has_none():
+def test_get_result_has_no_receipt_and_refresh_keeps_an_existing_one():
     result = handlers.send_receipt.enqueue(7)
     assert handlers.send_receipt.get_result(result.id).receipt is None
     result.refresh()
@@ -189,20 +189,20 @@ def test_a_result_that_no_enqueue_returned_has_none():
 
 
 @pytest.mark.parametrize("options", [{}, {"key": "k"}, {"tags": ["vip"]}])
-def test_every_way_to_enqueue_gives_one(options):
+def test_enqueue_enqueue_many_and_prepared_enqueue_return_a_committed_receipt(options):
     task = handlers.send_receipt.using(**options)
     results = [task.enqueue(7), *enqueue_many(task, [((8,), {})]), task.prepare(9).enqueue()]
     assert [confirmed(result) for result in results] == ["committed"] * 3
 
 
-def test_after_djangos_own_block_the_receipt_looks_for_its_job():
+def test_receipt_confirms_the_commit_lazily_after_transaction_atomic():
     with transaction.atomic():
         result = handlers.send_receipt.enqueue(7)
         assert repr(result.receipt) == "<Receipt pending>"
     assert confirmed(result) == "committed"
 
 
-def test_without_autocommit_the_commit_is_the_callers():
+def test_receipt_is_in_transaction_when_autocommit_is_off():
     transaction.set_autocommit(False)
     try:
         assert handlers.send_receipt.enqueue(7).receipt.confirmed == "in_transaction"
@@ -212,7 +212,7 @@ def test_without_autocommit_the_commit_is_the_callers():
 
 
 @pytest.mark.django_db(transaction=False)
-def test_the_transaction_around_a_test_does_not_count():
+def test_receipt_ignores_the_test_case_transaction():
     assert confirmed(handlers.send_receipt.enqueue(7)) == "committed"
     with django_backwave.atomic():
         result = handlers.send_receipt.enqueue(7)
@@ -232,7 +232,7 @@ def test_a_receipt_can_be_pickled():
 # Blocks.
 
 
-def test_a_block_tells_of_its_commit():
+def test_backwave_atomic_confirms_receipts_on_commit():
     with django_backwave.atomic():
         first = handlers.send_receipt.enqueue(7)
         [second] = enqueue_many(handlers.send_receipt, [((8,), {})])
@@ -244,7 +244,7 @@ def test_a_block_tells_of_its_commit():
 
 
 @pytest.mark.parametrize("block", [transaction.atomic, django_backwave.atomic], ids=["django's", "ours"])
-def test_what_a_savepoint_took_back_was_not_committed(block):
+def test_receipts_from_a_rolled_back_nested_block_are_not_confirmed(block):
     with django_backwave.atomic():
         kept = handlers.send_receipt.enqueue(7)
         with pytest.raises(LookupError), block():
@@ -257,7 +257,7 @@ def test_what_a_savepoint_took_back_was_not_committed(block):
     assert [confirmed(one) for one in (lost, with_it)] == ["in_transaction"] * 2
 
 
-def test_a_savepoint_made_by_hand_takes_back_what_came_after_it():
+def test_receipts_undone_by_savepoint_rollback_are_not_confirmed():
     create = getattr(transaction, "savepoint_create", transaction.savepoint)  # its name since Django 6.1
     with django_backwave.atomic():
         first = handlers.send_receipt.enqueue(1)
@@ -273,7 +273,7 @@ def test_a_savepoint_made_by_hand_takes_back_what_came_after_it():
 
 
 @pytest.mark.only_on("postgres")
-def test_a_block_takes_statements_that_are_no_text():
+def test_backwave_atomic_accepts_psycopg_composed_sql():
     from psycopg import sql
 
     with django_backwave.atomic(), connection.cursor() as cursor:
@@ -281,7 +281,7 @@ def test_a_block_takes_statements_that_are_no_text():
         assert cursor.fetchone() == (7,)
 
 
-def test_a_block_that_rolls_back_tells_nothing():
+def test_backwave_atomic_does_not_confirm_receipts_on_rollback():
     with pytest.raises(LookupError), django_backwave.atomic():
         first = handlers.send_receipt.enqueue(7)
         raise LookupError
@@ -292,7 +292,7 @@ def test_a_block_that_rolls_back_tells_nothing():
     assert Job.objects.count() == 0
 
 
-def test_inside_djangos_block_it_is_a_savepoint():
+def test_backwave_atomic_inside_transaction_atomic_is_a_savepoint():
     with transaction.atomic():
         with django_backwave.atomic():
             result = handlers.send_receipt.enqueue(7)
@@ -301,7 +301,7 @@ def test_inside_djangos_block_it_is_a_savepoint():
         assert confirmed(result) == "in_transaction"
 
 
-def test_one_block_leaves_nothing_to_the_next():
+def test_backwave_atomic_leaves_no_state_or_execute_wrapper_behind():
     connection.ensure_connection()
     wrappers = list(connection.execute_wrappers)  # handlers that earlier tests have run leave idle ones
     with django_backwave.atomic():
@@ -322,14 +322,14 @@ def durably():
     return handlers.send_receipt.enqueue(7)
 
 
-def test_it_decorates():
+def test_backwave_atomic_works_as_a_decorator():
     assert [confirmed(result) for result in recursive(2)] == ["committed"] * 3
     assert confirmed(durably()) == "committed"
     with pytest.raises(RuntimeError, match="durable"), django_backwave.atomic():
         durably()
 
 
-def test_threads_have_blocks_of_their_own():
+def test_backwave_atomic_does_not_confirm_receipts_of_other_threads():
     needs_row_locks()
     inside, done = threading.Event(), threading.Event()
     results = []
@@ -354,7 +354,7 @@ def test_threads_have_blocks_of_their_own():
     assert (confirmed(own), confirmed(results[0])) == ("committed", "in_transaction")
 
 
-def test_a_callback_that_fails_comes_after_the_commit():
+def test_receipt_is_committed_even_if_an_on_commit_callback_fails():
     def fail():
         raise OperationalError("the mail server has gone away")
 
@@ -370,7 +370,7 @@ def test_a_callback_that_fails_comes_after_the_commit():
     assert confirmed(lost) == "in_transaction"
 
 
-def test_a_callback_may_open_transactions_of_its_own_and_then_fail():
+def test_receipt_is_committed_if_on_commit_callback_fails_after_its_own_transaction():
     def fail():
         with transaction.atomic():
             Entry.objects.create(key="after", value="the commit")
@@ -425,7 +425,7 @@ def losing_statement(error=None, *, landed=True):
 
 
 @pytest.mark.parametrize("landed", [True, False])
-def test_a_lost_insert(landed):
+def test_connection_lost_during_insert_raises_a_replayable_enqueue_outcome_unknown(landed):
     with losing_statement(landed=landed), pytest.raises(EnqueueOutcomeUnknown) as caught:
         handlers.send_receipt.enqueue(7)
     error = pickled_copy(caught.value)
@@ -439,7 +439,7 @@ def test_a_lost_insert(landed):
 
 
 @pytest.mark.parametrize("landed", [True, False])
-def test_a_lost_commit_of_many(landed):
+def test_lost_commit_of_enqueue_many_can_be_resolved_for_each_job(landed):
     with losing_commit(landed=landed), pytest.raises(EnqueueOutcomeUnknown, match="3 jobs were") as caught:
         enqueue_many(handlers.send_receipt, [((number,), {}) for number in range(3)])
 
@@ -448,7 +448,7 @@ def test_a_lost_commit_of_many(landed):
 
 
 @pytest.mark.parametrize("landed", [True, False])
-def test_a_lost_commit_of_a_block(landed):
+def test_lost_commit_of_backwave_atomic_returns_replayable_enqueues(landed):
     with (
         losing_commit(landed=landed),
         pytest.raises(EnqueueOutcomeUnknown) as caught,
@@ -464,7 +464,7 @@ def test_a_lost_commit_of_a_block(landed):
     assert (Job.objects.count(), Entry.objects.count()) == (2, landed)
 
 
-def test_the_deadline_of_what_was_lost_counts_from_its_id(settings):
+def test_replay_deadline_of_a_lost_enqueue_ends_before_keep_done(settings):
     """A connection that is lost cannot be asked for the time."""
     settings.BACKWAVE = {"KEEP_DONE": 60}
     with losing_statement(), pytest.raises(EnqueueOutcomeUnknown) as caught:
@@ -480,7 +480,7 @@ def lost_enqueue(*, landed):
     return caught.value.prepared[0]
 
 
-def test_a_job_that_was_pruned_early_is_neither_denied_nor_made_again():
+def test_lost_enqueue_pruned_early_resolves_as_unknown_and_cannot_be_replayed():
     pruned = lost_enqueue(landed=True)
     run_jobs()
     waiting = lost_enqueue(landed=True)
@@ -492,7 +492,7 @@ def test_a_job_that_was_pruned_early_is_neither_denied_nor_made_again():
     assert waiting.enqueue().id == str(Job.objects.get().pk)
 
 
-def test_a_prune_that_cannot_have_deleted_a_job_leaves_the_answer_certain():
+def test_lost_enqueue_resolves_as_not_applied_after_an_unrelated_prune():
     handlers.send_receipt.using(queue_name="other").enqueue(8)
     prepared = lost_enqueue(landed=False)
     call_command("backwave_prune", "--done-days", "0.5")
@@ -501,7 +501,7 @@ def test_a_prune_that_cannot_have_deleted_a_job_leaves_the_answer_certain():
     assert prepared.resolve() is Resolution.NOT_APPLIED
 
 
-def test_an_error_after_the_write_does_not_say_that_it_was_not_applied(monkeypatch):
+def test_database_error_after_the_write_raises_enqueue_outcome_unknown(monkeypatch):
     def broken(*_, **__):
         raise OperationalError("the connection is gone")
 
@@ -523,7 +523,7 @@ def error_disposition(call):
     raise AssertionError("it raised nothing")
 
 
-def test_what_is_refused_is_known_not_to_be_applied():
+def test_invalid_arguments_and_duplicate_key_are_known_not_applied():
     handlers.send_receipt.using(key="k").enqueue(7)
     refusals = {
         InvalidArguments: lambda: handlers.send_receipt.enqueue(),
@@ -544,7 +544,7 @@ def test_a_foreign_transaction_is_known_not_to_be_applied():
         assert error_disposition(handlers.send_receipt.prepare(7).enqueue) == "known_not_applied"
 
 
-def test_djangos_own_refusals_are_known_too(settings):
+def test_invalid_task_error_is_known_not_applied(settings):
     settings.TASKS = {"mine": {"BACKEND": "django_backwave.BackWaveBackend", "QUEUES": []}}
     task = handlers.send_receipt.using(backend="mine", queue_name="other")
     settings.TASKS = {"mine": {"BACKEND": "django_backwave.BackWaveBackend", "QUEUES": ["mail"]}}
@@ -574,17 +574,17 @@ class Frozen(Exception):
         (TimeoutError("from a signal"), "unknown"),
     ],
 )
-def test_errors_of_a_plain_insert(error, expected):
+def test_disposition_of_an_insert_error_depends_on_its_type(error, expected):
     with losing_statement(error, landed=False):
         assert error_disposition(lambda: handlers.send_receipt.enqueue(7)) == expected
 
 
-def test_an_error_that_takes_no_attribute_passes_as_it_is():
+def test_exception_that_rejects_the_disposition_attribute_propagates_unchanged():
     with losing_statement(Frozen("x")), pytest.raises(Frozen):
         handlers.send_receipt.enqueue(7)
 
 
-def test_inside_a_transaction_nothing_that_was_lost_was_applied():
+def test_connection_lost_inside_a_transaction_is_known_not_applied():
     with pytest.raises(OperationalError) as caught, transaction.atomic(), losing_statement():
         handlers.send_receipt.enqueue(7)
     assert caught.value.disposition == "known_not_applied"
@@ -602,7 +602,7 @@ def test_before_its_commit_a_batch_is_known_not_to_be_applied():
     assert Job.objects.count() == 0
 
 
-def test_an_interruption_after_the_write():
+def test_keyboard_interrupt_after_the_insert_has_unknown_disposition():
     def interrupt(**_):
         raise KeyboardInterrupt
 
@@ -614,7 +614,7 @@ def test_an_interruption_after_the_write():
     assert Job.objects.count() == 1
 
 
-def test_a_coroutine_that_is_cancelled_meanwhile_does_not_know(monkeypatch):
+def test_aenqueue_cancelled_during_the_insert_has_unknown_disposition(monkeypatch):
     begun, go = threading.Event(), threading.Event()
     insert_one = door.insert_one
 
@@ -677,6 +677,6 @@ class Cause(Exception):
         (InterfaceError("connection already closed"), {}, True),
     ],
 )
-def test_which_errors_leave_a_doubt(error, codes, expected):
+def test_may_have_been_applied_classifies_driver_errors(error, codes, expected):
     error.__cause__ = Cause(**codes)
     assert may_have_been_applied(error) is expected

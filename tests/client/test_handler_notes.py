@@ -45,7 +45,7 @@ def test_labels_and_tags_are_kept_once_and_in_order():
         (("a=b", "7"), ValueError, "A tag's key must not contain '='"),
     ],
 )
-def test_what_is_no_tag_is_refused_where_it_is_said(given, error, message):
+def test_context_tag_refuses_invalid_tags(given, error, message):
     notes = AttemptAnnotations()
 
     with pytest.raises(error, match="^" + message):
@@ -53,13 +53,13 @@ def test_what_is_no_tag_is_refused_where_it_is_said(given, error, message):
     assert notes.tags == ()
 
 
-def test_a_tag_of_the_longest_kind():
+def test_tag_of_maximum_length_is_accepted():
     notes = AttemptAnnotations()
     make_context(notes=notes).tag("ä" * 50, "=" + "💥" * 99)
     assert notes.tags == (Word("ä" * 50, "=" + "💥" * 99),)
 
 
-def test_an_attempt_gives_so_many_tags_and_may_repeat_them():
+def test_attempt_can_add_at_most_50_distinct_tags():
     notes = AttemptAnnotations()
     told = make_context(notes=notes)
     for number in range(MAX_TAGS):
@@ -72,11 +72,11 @@ def test_an_attempt_gives_so_many_tags_and_may_repeat_them():
 
 
 @pytest.mark.parametrize("word", [Word("", "vip"), Word("customer", "7"), Word("equation", "a=b")])
-def test_a_tag_reads_as_it_is_typed(word):
+def test_tag_round_trips_through_str_and_parse(word):
     assert Word.parse(str(word)) == word
 
 
-def test_the_newest_progress_wins_and_is_news_until_it_was_written():
+def test_latest_progress_stays_pending_until_marked_written():
     hints = []
     notes = AttemptAnnotations(on_progress=lambda: hints.append(notes.unwritten_progress.done))
     told = make_context(notes=notes)
@@ -112,7 +112,7 @@ def test_the_newest_progress_wins_and_is_news_until_it_was_written():
         ((1, 2, "\ud800"), ValueError, "must be plain text, got: Lone surrogate"),
     ],
 )
-def test_what_is_no_progress_is_refused_where_it_is_said(given, error, message):
+def test_context_progress_refuses_invalid_values(given, error, message):
     notes = AttemptAnnotations()
 
     with pytest.raises(error, match=message):
@@ -130,7 +130,7 @@ def test_what_is_no_progress_is_refused_where_it_is_said(given, error, message):
         (Progress(12, 10, ""), 1.0),  # an estimate may turn out too low
     ],
 )
-def test_the_share_that_is_done(progress, share):
+def test_progress_share_is_done_over_total_capped_at_one(progress, share):
     assert progress.share == share
 
 
@@ -145,11 +145,11 @@ def test_progress_is_stored_as_plain_ascii_and_read_again():
 @pytest.mark.parametrize(
     "value", [None, [], {}, {"done": "x", "total": None, "message": "", "at": "y"}, "text"]
 )
-def test_a_column_that_somebody_else_wrote_is_no_progress(value):
+def test_malformed_stored_progress_reads_as_none(value):
     assert Progress.read(value) is None
 
 
-def test_headers_are_what_the_claim_brought():
+def test_context_headers_are_parsed_from_the_claimed_job_and_cached():
     assert make_context().headers == {}
     told = make_context(headers='{"tenant":"acme","trace":[1]}')
     assert told.headers == {"tenant": "acme", "trace": [1]}

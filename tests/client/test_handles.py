@@ -55,18 +55,18 @@ def make_handle(**changes):
 
 
 class TestOfAResult:
-    def test_it_names_the_generation(self):
+    def test_handle_has_the_id_queue_key_generation_name_and_schema(self):
         result = KEYED.enqueue(7)
         assert result.handle == JobHandle(id=result.id, queue="", name="")
         found = result.handle
         assert (found.queue, found.key, found.generation) == ("mail", "bill:7", 1)
         assert (found.name, found.schema, found.version) == ("tests-handles-bill", "bill/1", 1)
 
-    def test_a_job_without_a_key_has_one(self):
+    def test_handle_of_a_job_without_a_key_has_no_key_or_generation(self):
         found = handlers.echo.enqueue().handle
         assert (found.key, found.generation, found.schema) == (None, None, None)
 
-    def test_it_is_the_same_after_the_row_was_read(self):
+    def test_handle_is_unchanged_after_refresh(self):
         """Whether a result comes from an enqueue or from the row, its handle says the same."""
         result = KEYED.enqueue(7)
         before = result.handle
@@ -74,7 +74,7 @@ class TestOfAResult:
         assert repr(result.handle) == repr(before)
         assert result.handle.dumps() == before.dumps() == result.dumps()
 
-    def test_the_id_decides(self):
+    def test_handles_compare_and_hash_by_job_id(self):
         """Two readings of one job are equal, whatever was changed meanwhile; two generations are not."""
         first = KEYED.enqueue(7).handle
         settle_next()
@@ -85,49 +85,49 @@ class TestOfAResult:
 
 
 class TestAsText:
-    def test_there_and_back(self):
+    def test_handle_round_trips_through_dumps_and_loads(self):
         found = KEYED.enqueue(7).handle
         again = JobHandle.loads(found.dumps())
         assert again == found
         fields = ("queue", "key", "generation", "name", "schema", "version")
         assert all(getattr(again, name) == getattr(found, name) for name in fields)
 
-    def test_odd_words_survive(self):
+    def test_special_characters_in_key_and_queue_round_trip(self):
         found = make_handle(key='a "b": ü 中 \u2028', queue="with space", generation=3)
         again = JobHandle.loads(found.dumps())
         assert (again.key, again.queue) == (found.key, found.queue)
 
-    def test_equal_handles_are_equal_texts(self):
+    def test_dumps_is_deterministic(self):
         """It carries no time stamp, so that it may serve as a key of a cache."""
         assert make_handle().dumps() == make_handle().dumps()
 
     @pytest.mark.parametrize("place", [0, 5, -1])
-    def test_a_changed_text_is_refused(self, place):
+    def test_loads_refuses_a_tampered_string(self, place):
         text = list(make_handle().dumps())
         text[place] = "A" if text[place] != "A" else "B"
         with pytest.raises(InvalidHandle, match="changed or cut off"):
             JobHandle.loads("".join(text))
 
     @pytest.mark.parametrize("text", ["", ":", "nonsense", "{}", "a:b:c", "\0", "ü" * 50])
-    def test_nonsense_is_refused(self, text):
+    def test_loads_refuses_an_unsigned_string(self, text):
         with pytest.raises(InvalidHandle, match="signature is invalid"):
             JobHandle.loads(text)
 
     @pytest.mark.parametrize("text", [None, 7, b"bytes", make_handle()])
-    def test_what_is_no_text_is_refused(self, text):
+    def test_loads_refuses_a_non_string(self, text):
         with pytest.raises(InvalidHandle, match="read from the string that dumps"):
             JobHandle.loads(text)
 
-    def test_it_is_an_error_of_ours_and_of_the_value(self):
+    def test_invalid_handle_is_a_backwave_error_and_a_value_error(self):
         assert issubclass(InvalidHandle, BackWaveError)
         assert issubclass(InvalidHandle, ValueError)
 
-    def test_another_signature_of_the_project_is_none(self):
+    def test_loads_refuses_a_string_signed_with_another_salt(self):
         """What the project signs elsewhere, even with the same words in it, is no handle."""
         with pytest.raises(InvalidHandle):
             JobHandle.loads(dumps({"id": make_handle().id}))
 
-    def test_another_secret_key(self, settings):
+    def test_loads_needs_secret_key_fallbacks_after_a_key_rotation(self, settings):
         text = make_handle().dumps()
         settings.SECRET_KEY = "another"
         with pytest.raises(InvalidHandle, match="SECRET_KEY_FALLBACKS"):
@@ -136,11 +136,11 @@ class TestAsText:
         assert JobHandle.loads(text) == make_handle()
 
     @pytest.mark.parametrize("version", [2, 0, None, "1"])
-    def test_an_unknown_version_says_so(self, version):
+    def test_loads_refuses_an_unknown_version(self, version):
         with pytest.raises(InvalidHandle, match=rf"of version {version!r}, and this release reads version 1"):
             JobHandle.loads(signed(version=version))
 
-    def test_what_a_later_release_adds_within_a_version_is_ignored(self):
+    def test_loads_ignores_unknown_fields(self):
         assert JobHandle.loads(signed(more="words")) == make_handle()
 
     @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ class TestAsText:
             {"schema": []},
         ],
     )
-    def test_signed_nonsense_is_refused(self, changes):
+    def test_loads_refuses_signed_data_with_invalid_fields(self, changes):
         with pytest.raises(InvalidHandle, match="doesn't describe a job"):
             JobHandle.loads(signed(**changes))
 
@@ -166,23 +166,23 @@ class TestAsText:
 
 
 class TestTheValue:
-    def test_it_is_frozen(self):
+    def test_handle_is_immutable(self):
         with pytest.raises(FrozenInstanceError):
             make_handle().id = "other"
 
-    def test_it_pickles(self):
+    def test_handle_can_be_pickled(self):
         found = make_handle(key="k", generation=2)
         again = pickle.loads(pickle.dumps(found))  # noqa: S301
         assert (again, again.key) == (found, "k")
 
-    def test_its_key_stays_out_of_logs(self):
+    def test_handle_repr_omits_the_key(self):
         found = make_handle(key="receipt:ann@example.org", generation=2)
         assert repr(found) == f"<JobHandle {found.id} shop.send, generation 2>"
         assert str(make_handle()) == f"{found.id} shop.send"
 
 
 class TestGetResult:
-    def test_it_reads_that_generation(self):
+    def test_get_result_returns_the_handles_generation_and_not_the_newest(self):
         first = KEYED.enqueue(7)
         settle_next()
         KEYED.enqueue(8)
@@ -195,13 +195,13 @@ class TestGetResult:
         found = replace(result.handle, name="gone.away").get_result()
         assert (found.id, found.args) == (result.id, [1])
 
-    def test_a_pruned_job(self):
+    def test_get_result_of_a_pruned_job_raises_task_result_does_not_exist(self):
         result = handlers.echo.enqueue()
         Job.objects.all().delete()
         with pytest.raises(TaskResultDoesNotExist):
             result.handle.get_result()
 
-    def test_a_job_that_was_replaced_by_another_schema(self):
+    def test_get_result_raises_schema_mismatch_after_the_jobs_schema_changed(self):
         """The handle says what its reader expects, so that nothing is read wrongly."""
         old = KEYED.enqueue(7).handle
         Job.objects.update(schema="bill/2")  # as an enqueue of the next release does
@@ -211,7 +211,7 @@ class TestGetResult:
         with pytest.raises(SchemaMismatch, match="takes only jobs stored with schema 'bill/1'"):
             replace(old, schema="bill/2").get_result()
 
-    def test_it_takes_as_few_statements_as_a_result_by_id(self, django_assert_num_queries):
+    def test_get_result_runs_one_query(self, django_assert_num_queries):
         found = handlers.echo.enqueue().handle
         with django_assert_num_queries(1, connection=connection):
             default_backend().get_result(found.id)

@@ -33,7 +33,7 @@ def headers_of(result):
 
 
 @pytest.mark.django_db
-def test_hooks_give_headers_by_the_task_and_their_surroundings(on_enqueue):
+def test_on_enqueue_hooks_set_headers_from_the_task_and_the_callers_context(on_enqueue):
     on_enqueue("tenant", "language", "nothing")
     token = ours.TENANT.set("acme")
     try:
@@ -46,7 +46,7 @@ def test_hooks_give_headers_by_the_task_and_their_surroundings(on_enqueue):
 
 
 @pytest.mark.django_db
-def test_of_two_hooks_with_one_name_the_later_wins(on_enqueue):
+def test_later_hook_wins_when_two_set_the_same_header(on_enqueue):
     on_enqueue("tenant", "again")
     assert headers_of(echo.enqueue()) == {"tenant": "again"}
 
@@ -82,7 +82,7 @@ def test_without_hooks_there_are_no_headers(on_enqueue):
         ("long", "The headers of tests.api.handlers.echo are 5,0"),
     ],
 )
-def test_a_hook_that_fails_refuses_the_enqueue_by_name(on_enqueue, name, message):
+def test_failing_hook_aborts_the_enqueue_and_is_named_in_the_error(on_enqueue, name, message):
     on_enqueue(name)
 
     for enqueue in (echo.enqueue, lambda: enqueue_many(echo, [((), {})])):
@@ -106,7 +106,7 @@ def test_a_hook_that_fails_refuses_the_enqueue_by_name(on_enqueue, name, message
         [""],
     ],
 )
-def test_wrong_paths_are_found_by_the_check(settings, key, value):
+def test_invalid_hook_paths_fail_the_system_check(settings, key, value):
     settings.BACKWAVE = {key: value}
 
     [error] = check_settings()
@@ -116,7 +116,7 @@ def test_wrong_paths_are_found_by_the_check(settings, key, value):
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("path", [f"{HOOKS}.gone", f"{HOOKS}.NOT_CALLABLE"])
-def test_wrong_paths_are_told_where_they_are_used(settings, path):
+def test_invalid_hook_paths_raise_improperly_configured_on_use(settings, path):
     settings.BACKWAVE = {"ON_ENQUEUE": [path], "AROUND": [path]}
 
     with pytest.raises(ImproperlyConfigured, match=path):

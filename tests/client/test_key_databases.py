@@ -56,7 +56,9 @@ def gets_the_event(row):
 
 @pytest.mark.parametrize("is_declared", [True, False])
 @pytest.mark.parametrize("step", [1, -1], ids=["the view first", "the sweep first"])
-def test_a_replicas_row_is_billed_once(order, order_in_other_database, request, is_declared, step):
+def test_instances_from_replica_and_primary_share_one_job(
+    order, order_in_other_database, request, is_declared, step
+):
     if is_declared:
         request.getfixturevalue("replica")
     first, second = (order, order_in_other_database)[::step]
@@ -67,14 +69,16 @@ def test_a_replicas_row_is_billed_once(order, order_in_other_database, request, 
     assert Job.objects.count() == 1
 
 
-def test_also_where_another_model_has_the_plain_key(order, order_in_other_database, company, replica):
+def test_replica_and_primary_share_a_key_when_another_model_has_the_plain_key(
+    order, order_in_other_database, company, replica
+):
     found = enqueue_many(bill, [((each,), {}) for each in (company, order_in_other_database, order)])
 
     assert [each.key for each in found] == ["bill:1", "bill:1|app.Entry", "bill:1|app.Entry"]
     assert gets_the_event(order_in_other_database) == found[1].id
 
 
-def test_a_shards_row_is_another_one(order, order_in_other_database, settings):
+def test_same_primary_key_on_another_shard_gets_its_own_key(order, order_in_other_database, settings):
     settings.BACKWAVE = {"SHARDS": ["other"]}
 
     assert [at_home.enqueue(each).key for each in (order, order_in_other_database)] == [
@@ -83,7 +87,7 @@ def test_a_shards_row_is_another_one(order, order_in_other_database, settings):
     ]
 
 
-def test_a_row_of_a_shards_replica_counts_as_the_shards(
+def test_instance_from_a_shards_replica_shares_the_job_of_the_shards_instance(
     order, order_in_other_database, settings, monkeypatch
 ):
     settings.BACKWAVE = {"SHARDS": ["other"]}
@@ -100,7 +104,7 @@ def test_a_row_of_a_shards_replica_counts_as_the_shards(
 
 
 class TestKeysOfTheReleaseBefore:
-    def test_a_replicas_key_beside_another_models_holds_for_both_rows(
+    def test_legacy_replica_key_deduplicates_replica_and_primary_instances(
         self, order, order_in_other_database, company, replica
     ):
         bill.enqueue(company)
@@ -118,7 +122,7 @@ class TestKeysOfTheReleaseBefore:
         run_jobs()
         assert [bill.enqueue(each).id for each in rows] == billed
 
-    def test_a_replicas_row_finds_its_primarys_key_beside_a_legacy_row(
+    def test_replica_instance_matches_the_legacy_key_of_its_primary(
         self, order, order_in_other_database, monkeypatch
     ):
         bill.enqueue(order_in_other_database)
@@ -131,7 +135,7 @@ class TestKeysOfTheReleaseBefore:
             assert bill.enqueue(order).id == gets_the_event(order) == billed.id
             del connections["standby"]
 
-    def test_an_unfinished_job_keeps_its_key_and_then_both_rows_share_one(
+    def test_legacy_key_applies_until_its_job_finishes_and_then_the_key_is_shared(
         self, order, order_in_other_database, replica
     ):
         one_at_a_time = bill.using(unique_for="unfinished")
@@ -146,7 +150,9 @@ class TestKeysOfTheReleaseBefore:
             == gets_the_event(order_in_other_database)
         )
 
-    def test_a_window_lasts_to_its_end(self, order, order_in_other_database, replica, clock):
+    def test_legacy_key_applies_until_its_unique_for_window_ends(
+        self, order, order_in_other_database, replica, clock
+    ):
         hourly = bill.using(unique_for=3600)
         hourly.enqueue(order)
         clock.advance(timedelta(minutes=50))

@@ -59,14 +59,14 @@ def define_job(**options):
 # What makes a key.
 
 
-def test_a_format_of_the_arguments_defaults_included():
+def test_key_template_is_formatted_with_arguments_and_their_defaults():
     assert key_of(keyed_handlers.receipt, 7) == "receipt:7:1"
     assert key_of(keyed_handlers.receipt, order_id="A b", copy=2.5) == "receipt:A b:2.5"
     assert key_of(keyed_handlers.receipt, True) == "receipt:True:1"
     assert key_of(keyed_handlers.padded, 7) == "000007-{}"
 
 
-def test_what_comes_out_of_json_alike_makes_the_same_key():
+def test_enum_member_and_its_value_give_the_same_key():
     """The members of an enum are their values in the payload, too."""
     assert (
         keyed_handlers.receipt.enqueue(keyed_handlers.Size.LARGE).id
@@ -77,12 +77,12 @@ def test_what_comes_out_of_json_alike_makes_the_same_key():
     )
 
 
-def test_braces_and_percents_in_an_argument_mean_nothing():
+def test_braces_and_percent_signs_in_arguments_are_not_interpolated():
     for text in ("{copy}", "{0}", "%s", "{copy.__class__}", "{"):
         assert key_of(keyed_handlers.receipt, text) == f"receipt:{text}:1"
 
 
-def test_a_function_of_the_arguments():
+def test_key_function_computes_the_key_from_the_arguments():
     first = keyed_handlers.report.enqueue("sales", year=2026, pages=["x" * 9999])
     assert len(first.key) == 64
     with pytest.raises(DuplicateKey):
@@ -90,7 +90,7 @@ def test_a_function_of_the_arguments():
     assert keyed_handlers.report.enqueue("sales", year=2027).created
 
 
-def test_a_key_for_one_enqueue_is_taken_as_it_stands():
+def test_using_key_overrides_the_jobs_key_and_is_not_a_template():
     assert key_of(keyed_handlers.receipt.using(key="{7}"), 7) == "{7}"
     assert key_of(
         keyed_handlers.receipt.using(key=keyed_handlers.key_of_report), "7"
@@ -126,7 +126,7 @@ def test_an_argument_that_does_not_fit_its_format_is_refused(text, value, django
         task.enqueue(value)
 
 
-def test_a_function_that_fails_or_makes_no_key_is_told_by_its_name(django_assert_num_queries):
+def test_key_function_that_raises_or_returns_a_non_string_aborts_the_enqueue(django_assert_num_queries):
     with django_assert_num_queries(0):
         with pytest.raises(InvalidArguments, match=r"ZeroDivisionError.* raised by number_of\."):
             keyed_handlers.numbered.enqueue(0)
@@ -136,7 +136,7 @@ def test_a_function_that_fails_or_makes_no_key_is_told_by_its_name(django_assert
             keyed_handlers.numbered.enqueue(1)
 
 
-def test_of_many_it_is_told_which():
+def test_enqueue_many_key_error_notes_the_index_of_the_call():
     with pytest.raises(InvalidArguments) as caught:
         enqueue_many(keyed_handlers.numbered.using(key=keyed_handlers.reciprocal), [((7,), {}), ((0,), {})])
 
@@ -163,7 +163,7 @@ def test_of_many_it_is_told_which():
         ("}", "is not a valid format"),
     ],
 )
-def test_a_format_names_parameters_and_nothing_else(text, told):
+def test_key_template_may_only_reference_parameter_names(text, told):
     with pytest.raises(InvalidJob) as caught:
         define_job(key=text)
 
@@ -177,7 +177,7 @@ def test_a_format_names_parameters_and_nothing_else(text, told):
     [lambda order_id: "k", partial(keyed_handlers.key_of_report, "x"), keyed_handlers.later],
     ids=["lambda", "partial", "coroutine"],
 )
-def test_a_function_is_a_plain_one_at_module_level(function):
+def test_key_function_must_be_a_sync_module_level_function(function):
     with pytest.raises(InvalidJob, match="must be a plain module-level function"):
         define_job(key=function)
 
@@ -196,7 +196,7 @@ def test_a_function_is_a_plain_one_at_module_level(function):
         ("unique_for", None, "got None"),
     ],
 )
-def test_other_options_are_refused(option, value, told):
+def test_invalid_key_on_conflict_and_unique_for_values_are_refused(option, value, told):
     with pytest.raises(InvalidJob) as caught:
         define_job(**{option: value})
 
@@ -206,13 +206,13 @@ def test_other_options_are_refused(option, value, told):
 
 @without_database
 @pytest.mark.parametrize("key", ["", "k" * 256, "a\0b", "\ud800"])
-def test_a_text_that_no_column_holds_is_refused(key):
+def test_empty_overlong_or_unstorable_key_is_refused(key):
     with pytest.raises(InvalidJob):
         keyed_handlers.receipt.using(key=key)
 
 
 @without_database
-def test_options_are_words_or_seconds():
+def test_unique_for_and_on_conflict_are_normalized_to_enums_or_seconds():
     assert keyed_handlers.report.unique_for == 3600.0
     assert keyed_handlers.report.on_conflict is OnConflict.REJECT
     assert keyed_handlers.receipt.unique_for is Window.FOREVER
@@ -231,7 +231,7 @@ def test_a_task_with_a_key_can_be_pickled():
 # What an enqueue comes to.
 
 
-def test_an_enqueue_again_returns_the_generation_that_exists():
+def test_duplicate_enqueue_returns_the_existing_job():
     first = send_receipt.using(key="receipt:7").enqueue(7)
     again = send_receipt.using(key="receipt:7").enqueue(8)
     assert (first.created, first.generation, first.key) == (True, 1, "receipt:7")
@@ -242,7 +242,7 @@ def test_an_enqueue_again_returns_the_generation_that_exists():
     assert (found.key, found.generation, found.created) == ("receipt:7", 1, False)
 
 
-def test_a_new_generation_once_the_last_is_settled():
+def test_new_generation_raises_key_busy_until_the_previous_job_finishes():
     task = send_receipt.using(key="k", on_conflict="new_generation")
     first = task.enqueue(7)
     with pytest.raises(KeyBusy) as caught, transaction.atomic():
@@ -259,7 +259,7 @@ def test_a_new_generation_once_the_last_is_settled():
     assert Key.objects.get().generation == 2
 
 
-def test_reject_and_replace():
+def test_reject_raises_duplicate_key_and_replace_updates_a_waiting_job():
     first = send_receipt.using(key="k").enqueue(7)
     with pytest.raises(DuplicateKey, match="has generation 1, ready"):
         send_receipt.using(key="k", on_conflict="reject").enqueue(7)
@@ -278,7 +278,7 @@ def test_a_started_generation_is_not_replaced():
         send_receipt.using(key="k", on_conflict="replace").enqueue(9)
 
 
-def test_unfinished():
+def test_unique_for_unfinished_frees_the_key_when_the_job_finishes():
     task = send_receipt.using(key="k", unique_for="unfinished")
     first = task.enqueue(7)
     assert task.enqueue(7).id == first.id
@@ -286,7 +286,7 @@ def test_unfinished():
     assert task.enqueue(7).generation == 2
 
 
-def test_a_window_of_time():
+def test_unique_for_timedelta_frees_the_key_after_that_time():
     task = send_receipt.using(key="k", unique_for=timedelta(hours=1))
     task.enqueue(7)
     assert not task.enqueue(7).created
@@ -294,7 +294,7 @@ def test_a_window_of_time():
     assert task.enqueue(7).generation == 2
 
 
-def test_the_key_of_another_job_is_taken():
+def test_key_used_by_another_job_name_raises_duplicate_key():
     first = keyed_handlers.keyless.using(key="k").enqueue(7)
     with pytest.raises(DuplicateKey) as caught:
         send_receipt.using(key="k", queue_name="default").enqueue(7)
@@ -305,7 +305,7 @@ def test_the_key_of_another_job_is_taken():
     )
 
 
-def test_the_key_of_another_job_that_was_pruned_is_taken_by_that_one():
+def test_key_of_a_pruned_job_with_another_name_still_raises_duplicate_key():
     first = keyed_handlers.keyless.using(key="k", queue_name="mail").enqueue(7)
     Job.objects.all().delete()
     with pytest.raises(DuplicateKey) as caught:
@@ -320,7 +320,7 @@ def test_the_key_of_another_job_that_was_pruned_is_taken_by_that_one():
     assert there.task.module_path == "tests.client.keyed_handlers.keyless"
 
 
-def test_a_pruned_generation_is_still_told():
+def test_duplicate_of_a_pruned_job_returns_its_id_and_final_state():
     """By its key: how it ended; its arguments are gone, and those of the enqueue stand for them."""
     first = send_receipt.using(key="k", tags=["vip"]).enqueue(7)
     settle_next()
@@ -336,7 +336,7 @@ def test_a_pruned_generation_is_still_told():
     assert caught.value.result.id == first.id
 
 
-def test_a_job_that_is_pruned_while_it_is_looked_at_is_told_as_it_ended(monkeypatch):
+def test_duplicate_of_a_concurrently_pruned_job_returns_its_final_state(monkeypatch):
     """Between the answer of the store and the reading of the row."""
     from django_backwave.store.reads import lookups
 
@@ -349,7 +349,7 @@ def test_a_job_that_is_pruned_while_it_is_looked_at_is_told_as_it_ended(monkeypa
     assert (again.id, again.state) == (first.id, JobState.SUCCEEDED)
 
 
-def test_an_enqueue_that_is_led_to_a_job_costs_a_few_statements(django_assert_max_num_queries):
+def test_duplicate_enqueue_runs_at_most_12_queries(django_assert_max_num_queries):
     task = send_receipt.using(key="k")
     task.enqueue(7)
     with django_assert_max_num_queries(12):  # those of the store; a savepoint; the job, its attempts and tags
@@ -366,7 +366,7 @@ def test_seconds_until_it_expires_count_from_the_enqueue():
     assert row.expires_at - row.due_at == timedelta(seconds=600)
 
 
-def test_headers_are_those_of_the_enqueue_that_wrote(settings):
+def test_duplicate_enqueue_updates_headers_only_when_it_replaces(settings):
     from tests.client import hooks
 
     settings.BACKWAVE = {"ON_ENQUEUE": ["tests.client.hooks.tenant"]}
@@ -385,7 +385,7 @@ def test_headers_are_those_of_the_enqueue_that_wrote(settings):
 
 
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York"])
-def test_without_use_tz(settings, zone):
+def test_unique_for_window_works_when_use_tz_is_off(settings, zone):
     settings.USE_TZ, settings.TIME_ZONE = False, zone
     task = send_receipt.using(key="k", unique_for=timedelta(hours=1), expires=60)
     first, again = task.enqueue(7), task.enqueue(7)
@@ -400,14 +400,14 @@ def test_without_use_tz(settings, zone):
 # Many.
 
 
-def test_many_with_one_key_are_one_job():
+def test_enqueue_many_with_one_key_creates_one_job():
     results = enqueue_many(send_receipt.using(key="k"), [((n,), {}) for n in range(3)])
     assert [result.created for result in results] == [True, False, False]
     assert len({result.id for result in results}) == 1
     assert results[2].args == [0]
 
 
-def test_many_with_keys_of_their_arguments():
+def test_enqueue_many_deduplicates_each_call_by_its_own_key():
     keyed_handlers.receipt.enqueue(2)
     results = enqueue_many(keyed_handlers.receipt, [((n,), {}) for n in (3, 2, 1, 3)])
     assert [(result.args, result.created) for result in results] == [
@@ -419,13 +419,13 @@ def test_many_with_keys_of_their_arguments():
     assert enqueue_many(keyed_handlers.receipt, []) == []
 
 
-def test_of_many_with_one_key_the_last_replaces_the_first():
+def test_enqueue_many_with_replace_keeps_the_last_arguments():
     results = enqueue_many(send_receipt.using(key="k", on_conflict="replace"), [((n,), {}) for n in range(3)])
     assert [(result.args, result.created) for result in results] == [([2], True), ([2], False), ([2], False)]
 
 
 @pytest.mark.parametrize(("on_conflict", "error"), [("reject", DuplicateKey), ("new_generation", KeyBusy)])
-def test_of_many_all_or_none_is_written(on_conflict, error):
+def test_key_conflict_in_enqueue_many_writes_nothing_and_keeps_the_transaction_usable(on_conflict, error):
     """And the caller's transaction stays usable."""
     first = keyed_handlers.receipt.enqueue(2)
     task = keyed_handlers.receipt.using(on_conflict=on_conflict)
@@ -443,7 +443,7 @@ def test_of_many_all_or_none_is_written(on_conflict, error):
 
 
 @pytest.mark.parametrize(("on_conflict", "error"), [("reject", DuplicateKey), ("new_generation", KeyBusy)])
-def test_two_of_many_may_be_in_each_others_way(on_conflict, error):
+def test_key_conflict_within_one_batch_raises_an_error_without_a_result(on_conflict, error):
     """Then no job is: the error has no result."""
     with pytest.raises(error) as caught:
         enqueue_many(keyed_handlers.receipt.using(on_conflict=on_conflict), [((n,), {}) for n in (1, 2, 1)])
@@ -461,7 +461,7 @@ def test_two_of_many_may_be_in_each_others_way(on_conflict, error):
 
 
 @pytest.mark.parametrize("error", [DuplicateKey, KeyBusy])
-def test_conflicts_are_ours_and_can_be_pickled(error):
+def test_key_conflict_errors_are_picklable_backwave_errors(error):
     result = send_receipt.using(key="k").enqueue(7)
     conflict = pickle.loads(pickle.dumps(error("it is there", result)))  # noqa: S301 - our own
 
@@ -505,7 +505,7 @@ def signalled_results():
     task_enqueued.disconnect(hear)
 
 
-def test_the_signal_is_sent_for_what_was_written_alone(signalled_results):
+def test_task_enqueued_is_sent_only_for_created_or_replaced_jobs(signalled_results):
     task = send_receipt.using(key="k")
     first = task.enqueue(1)
     task.enqueue(2)
@@ -529,7 +529,7 @@ def test_a_rollback_forgets_the_key():
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_a_transaction_on_another_database_alone_is_refused(django_assert_num_queries):
+def test_keyed_enqueue_in_a_transaction_on_another_database_is_refused(django_assert_num_queries):
     with transaction.atomic(using="other"), django_assert_num_queries(0):
         for call in (
             lambda: keyed_handlers.receipt.enqueue(7),
@@ -557,7 +557,7 @@ urlpatterns = [path("view", view), path("careful", careful_view)]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_under_atomic_requests(monkeypatch, settings):
+def test_atomic_requests_rolls_back_keys_and_survives_a_caught_conflict(monkeypatch, settings):
     """A view that fails forgets the key; one that catches a conflict goes on in its transaction."""
     settings.ROOT_URLCONF = __name__
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
@@ -576,7 +576,7 @@ def test_under_atomic_requests(monkeypatch, settings):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_from_a_coroutine():
+def test_async_api_deduplicates_and_raises_key_conflicts():
     async def ask():
         first = await keyed_handlers.receipt.aenqueue(7)
         again = await keyed_handlers.receipt.aenqueue(7)
@@ -592,7 +592,7 @@ def test_from_a_coroutine():
     assert async_to_sync(ask)() == ([True, False, False, True], 2)
 
 
-def test_a_virtual_copy_of_a_job_has_its_options():
+def test_job_called_on_an_existing_function_applies_the_key_option():
     """Whoever defines a job by wrapping another's function takes over its key, too."""
     assert job(name="copied", key="k:{order_id}")(handlers.plain).enqueue(7).key == "k:7"
 
@@ -600,7 +600,7 @@ def test_a_virtual_copy_of_a_job_has_its_options():
 @pytest.mark.parametrize(
     "said", [{"on_conflict": "reject"}, {"unique_for": "unfinished"}, {"unique_for": 60}], ids=str
 )
-def test_what_is_said_of_a_key_that_there_is_not_is_refused(said):
+def test_on_conflict_or_unique_for_without_a_key_is_refused(said):
     """Somebody relies on it, and there would be two jobs."""
     task = handlers.send_receipt.using(**said)
     ways = (lambda: task.enqueue(7), lambda: enqueue_many(task, [((7,), {})]), lambda: task.prepare(7))

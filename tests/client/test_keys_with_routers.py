@@ -92,7 +92,7 @@ def shared_key_warnings(caplog):
 
 class TestTenants:
     @pytest.mark.parametrize("step", [1, -1])
-    def test_each_is_billed_once(self, step, caplog):
+    def test_same_primary_key_creates_one_job_per_tenant_database(self, step, caplog):
         tenants = ["default", "acme", "globex"][::step]
 
         first, repeats = ([enqueue(alias) for alias in tenants] for _ in range(2))
@@ -103,12 +103,12 @@ class TestTenants:
         assert shared_key_warnings(caplog) == []
 
     @pytest.mark.parametrize("step", [1, -1])
-    def test_the_router_may_leave_the_default_database_to_django(self, step):
+    def test_default_database_gets_its_own_job_when_the_router_returns_none(self, step):
         calls = [(None, "default"), ("acme", "acme")][::step]
 
         assert [enqueue(alias, read_from=source).created for alias, source in calls] == [True, True]
 
-    def test_a_router_may_go_by_the_instance_also_in_a_batch(self, settings):
+    def test_enqueue_many_separates_keys_when_the_router_uses_the_instance_hint(self, settings):
         class ByInstance:
             def db_for_write(self, model, instance=None, **hints):
                 return instance and instance._state.db
@@ -119,7 +119,7 @@ class TestTenants:
 
         assert [each.created for each in found] == [True, True, False, False]
 
-    def test_also_where_another_model_has_the_plain_key(self):
+    def test_each_tenant_gets_one_job_when_another_model_has_the_plain_key(self):
         bill.enqueue(row_in("default", Account))
 
         first, repeats = ([enqueue(alias) for alias in ("acme", "globex", "default")] for _ in range(2))
@@ -137,7 +137,7 @@ class TestTenants:
 
     @pytest.mark.parametrize("outside", [None, "default"], ids=["no answer", "a fallback"])
     @pytest.mark.parametrize("first_inside", [True, False])
-    def test_a_repeat_outside_the_tenants_request_is_no_new_work(self, outside, first_inside):
+    def test_enqueues_inside_and_outside_the_tenants_request_are_deduplicated(self, outside, first_inside):
         calls = ["acme", outside] if first_inside else [outside, "acme"]
         acme = {enqueue(alias, read_from="acme").id for alias in calls}
         globex = {enqueue(alias, read_from="globex").id for alias in ("globex", outside)}
@@ -155,7 +155,7 @@ class TestTenants:
         waiting.cancel()
         assert [enqueue(alias, task=one_at_a_time).created for alias in ("acme", "globex")] == [True, True]
 
-    def test_a_prepared_text_remembers_the_routers_answer(self):
+    def test_serialized_prepared_enqueue_keeps_the_routed_database(self):
         texts = []
         for alias in ("acme", "globex"):
             with as_tenant(alias):
@@ -164,7 +164,7 @@ class TestTenants:
         assert [PreparedEnqueue.loads(text).enqueue().created for text in texts] == [True, True]
         assert json.loads(texts[1])["owner"] == "app.Entry@globex", "as earlier releases expect it"
 
-    def test_through_the_outbox(self, settings):
+    def test_outbox_creates_one_job_per_tenant_database(self, settings):
         settings.BACKWAVE = {"DATABASE": "other", "ALLOW_SEPARATE_TRANSACTION": True}
         for alias in ["acme", "globex"] * 2:
             enqueue(alias, task=bill.using(outbox="default"))
@@ -186,7 +186,7 @@ class TestTenants:
 
         assert str(Event.objects.get().job_id) == own.id
 
-    def test_beside_a_shard(self, settings):
+    def test_shard_and_tenant_databases_each_get_one_job(self, settings):
         settings.BACKWAVE = {"SHARDS": ["other"]}
         at_home = bill.using(database="default")
 
@@ -198,14 +198,16 @@ class TestTenants:
 class TestReplicas:
     @pytest.mark.parametrize("router", [ByTenantWithReplicas, WritesByTenant])
     @pytest.mark.parametrize("suffixes", [("", "_replica"), ("_replica", "")])
-    def test_a_router_says_whose_it_is(self, settings, caplog, router, suffixes):
+    def test_replica_instance_shares_the_key_of_its_db_for_write_database(
+        self, settings, caplog, router, suffixes
+    ):
         settings.DATABASE_ROUTERS = [router()]
 
         for alias in ("acme", "globex", "default"):
             assert [enqueue(alias, read_from=alias + each).created for each in suffixes] == [True, False]
         assert shared_key_warnings(caplog) == []
 
-    def test_an_enqueue_does_not_need_one_that_is_up(self, settings):
+    def test_keyed_enqueue_works_when_db_for_read_raises(self, settings):
         class FindsItsReplicaDown(WritesByTenant):
             def db_for_read(self, model, **hints):
                 if model is Entry:
@@ -216,7 +218,7 @@ class TestReplicas:
         assert [enqueue(alias).created for alias in ("acme", "globex", "acme")] == [True, True, False]
         assert not enqueue("acme", read_from="acme_replica").created
 
-    def test_mirror_says_whose_it_is(self, caplog):
+    def test_replica_instance_shares_the_key_of_its_test_mirror_database(self, caplog):
         connections.settings["acme_replica"]["TEST"]["MIRROR"] = "acme"
         billed = enqueue("acme")
 
@@ -224,7 +226,9 @@ class TestReplicas:
         assert shared_key_warnings(caplog) == []
 
     @pytest.mark.parametrize("routers", [[], [ByTenant()]], ids=["no router", "a silent router"])
-    def test_if_nothing_says_so_the_drop_is_logged_once(self, settings, caplog, routers):
+    def test_duplicate_from_another_unrouted_database_is_dropped_and_logged_once(
+        self, settings, caplog, routers
+    ):
         settings.DATABASE_ROUTERS = routers
         billed = enqueue(None, read_from="acme")
         enqueue(None, read_from="acme")
@@ -238,7 +242,7 @@ class TestReplicas:
 
 
 class TestStoredKeys:
-    def test_the_first_tenants_key_prevents_what_it_has_prevented(self, caplog):
+    def test_key_stored_by_0_5_0_still_deduplicates_across_tenants(self, caplog):
         """Nothing stored says whether that database was a replica."""
         billed = enqueue("acme")
         as_stored_by_0_5_0("acme")
@@ -251,14 +255,14 @@ class TestStoredKeys:
 
         assert enqueue("acme").id == billed.id
 
-    def test_the_longer_key_of_0_4_0_holds(self):
+    def test_database_suffixed_key_from_0_4_0_still_deduplicates(self):
         enqueue("acme")
         as_stored_by_0_5_0("acme", generation=2)
         billed = enqueue("globex", task=bill.using(key="bill:1|app.Entry@globex"))
 
         assert enqueue("globex").id == billed.id
 
-    def test_the_longer_key_of_0_5_0_beside_another_model_holds(self):
+    def test_model_suffixed_key_from_0_5_0_still_deduplicates(self):
         bill.enqueue(row_in("default", Account))
         billed = enqueue("acme", task=bill.using(key="bill:1|app.Entry"))
 
@@ -268,7 +272,7 @@ class TestStoredKeys:
         ("router", "alias"),
         [(ByTenantWithReplicas, "acme"), (ByTenantWithoutMigrations, "acme"), (ByTenant, "default")],
     )
-    def test_a_key_from_what_may_be_a_replica_holds(self, settings, caplog, router, alias):
+    def test_legacy_key_from_a_possible_replica_still_deduplicates(self, settings, caplog, router, alias):
         settings.DATABASE_ROUTERS = [router()]
         billed = enqueue(alias, read_from=f"{alias}_replica")
         as_stored_by_0_5_0(f"{alias}_replica")
@@ -276,7 +280,7 @@ class TestStoredKeys:
         assert [enqueue(alias, read_from=alias + each).id for each in ("_replica", "")] == [billed.id] * 2
         assert len(shared_key_warnings(caplog)) == 1
 
-    def test_a_key_that_tenants_may_have_shared_holds_until_its_owners_next_job(self):
+    def test_legacy_key_is_shared_by_tenants_until_its_owner_enqueues_a_new_job(self):
         one_at_a_time = bill.using(unique_for="unfinished")
         waiting = enqueue("acme", task=one_at_a_time)
         as_stored_by_0_5_0("acme", generation=2)

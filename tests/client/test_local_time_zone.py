@@ -9,7 +9,9 @@ from django_backwave import SlowDown
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_a_naive_time_to_slow_down_until_is_read_in_time_zone(settings, monkeypatch, use_tz):
+def test_slow_down_reads_a_naive_datetime_in_the_time_zone_setting_without_tzset(
+    settings, monkeypatch, use_tz
+):
     with monkeypatch.context() as windows:
         windows.delattr("time.tzset", raising=False)
         settings.TIME_ZONE, settings.USE_TZ = "Asia/Kathmandu", use_tz

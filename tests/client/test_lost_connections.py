@@ -124,7 +124,7 @@ def enqueue_and_disconnect(database_proxy, way, landed, **options):
 
 @pytest.mark.parametrize("landed", [True, False])
 @pytest.mark.parametrize("way", WAYS)
-def test_a_replay_makes_each_job_once(database_proxy, settings, way, landed):
+def test_replay_after_a_lost_connection_creates_each_job_once(database_proxy, settings, way, landed):
     error = enqueue_and_disconnect(database_proxy, way, landed)
     settings.BACKWAVE = {}
 
@@ -138,7 +138,7 @@ def test_a_replay_makes_each_job_once(database_proxy, settings, way, landed):
 
 @pytest.mark.parametrize("landed", [True, False])
 @pytest.mark.parametrize("way", WAYS)
-def test_the_verdict_is_right_and_stays(database_proxy, settings, way, landed):
+def test_resolve_after_a_lost_connection_is_correct_and_repeatable(database_proxy, settings, way, landed):
     error = enqueue_and_disconnect(database_proxy, way, landed)
     settings.BACKWAVE = {}
     expected = Resolution.APPLIED if landed else Resolution.NOT_APPLIED
@@ -159,7 +159,7 @@ def test_the_verdict_is_right_and_stays(database_proxy, settings, way, landed):
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_the_alias_that_was_lost_serves_what_follows(database_proxy, way):
+def test_replay_and_resolve_reconnect_on_the_alias_that_lost_its_connection(database_proxy, way):
     """A command has no end of a request, at which Django would drop the lost connection."""
     error = enqueue_and_disconnect(database_proxy, way, True)
 
@@ -168,7 +168,7 @@ def test_the_alias_that_was_lost_serves_what_follows(database_proxy, way):
 
 
 @pytest.mark.parametrize("call", ["prepare", "enqueue", "resolve"])
-def test_a_prepared_enqueue_can_be_asked_again_when_its_own_connection_was_lost(database_proxy, call):
+def test_prepare_enqueue_and_resolve_can_be_retried_after_a_lost_connection(database_proxy, call):
     kept = handlers.send_receipt.prepare(7)
     ask = {
         "prepare": lambda: handlers.send_receipt.prepare(7),
@@ -184,7 +184,7 @@ def test_a_prepared_enqueue_can_be_asked_again_when_its_own_connection_was_lost(
 
 
 @pytest.mark.parametrize("way", ["plainly", "many", "in a block"])
-def test_the_error_says_what_happened_also_while_the_database_is_away(database_proxy, way):
+def test_enqueue_outcome_unknown_is_raised_even_if_reconnecting_fails(database_proxy, way):
     """Django connects again at the end of a block: that this fails, too, hides nothing."""
     error = enqueue_and_disconnect(database_proxy, way, True, back=False)
     assert error.disposition is Disposition.UNKNOWN
@@ -193,7 +193,7 @@ def test_the_error_says_what_happened_also_while_the_database_is_away(database_p
     database_proxy.proxy.restore()
 
 
-def test_a_commit_of_djangos_own_is_resolved_by_who_keeps_the_prepared_enqueue(database_proxy, settings):
+def test_prepared_enqueue_resolves_a_lost_commit_of_transaction_atomic(database_proxy, settings):
     kept = []
     for landed in (True, False):
         database_proxy.proxy.swallowed.clear()
@@ -220,7 +220,7 @@ def test_a_transaction_that_has_lost_its_connection_is_known_not_to_be_applied(d
     assert Job.objects.count() == 0
 
 
-def test_a_block_without_an_enqueue_loses_its_commit_as_djangos_does(database_proxy):
+def test_lost_commit_without_an_enqueue_raises_operational_error(database_proxy):
     thread = database_proxy.breaks(b"COMMIT", after=b'INSERT INTO "app_entry"', landed=False)
     with pytest.raises(OperationalError) as caught, django_backwave.atomic():
         Entry.objects.using(CUT).create(key="order", value="7")
@@ -229,7 +229,7 @@ def test_a_block_without_an_enqueue_loses_its_commit_as_djangos_does(database_pr
     assert caught.value.disposition == "unknown"
 
 
-def test_what_a_savepoint_took_back_is_not_in_doubt(database_proxy):
+def test_enqueue_outcome_unknown_omits_jobs_rolled_back_by_a_savepoint(database_proxy):
     thread = database_proxy.breaks(b"COMMIT", after=INSERT, landed=True)
     with pytest.raises(EnqueueOutcomeUnknown) as caught, django_backwave.atomic():
         kept = handlers.send_receipt.enqueue(7)
@@ -244,7 +244,7 @@ def test_what_a_savepoint_took_back_is_not_in_doubt(database_proxy):
     assert kept.receipt.confirmed in ("committed", "committed_durable")
 
 
-def test_a_server_that_cannot_be_reached_has_applied_nothing(database_proxy):
+def test_enqueue_error_is_known_not_applied_when_the_server_is_unreachable(database_proxy):
     connections[CUT].close()
     database_proxy.proxy.cut()
     with pytest.raises(OperationalError) as caught:
@@ -253,7 +253,7 @@ def test_a_server_that_cannot_be_reached_has_applied_nothing(database_proxy):
     database_proxy.proxy.restore()
 
 
-def test_a_replacement_is_resolved_although_it_leaves_no_job_of_its_own(database_proxy, settings):
+def test_replace_enqueue_can_be_resolved_after_a_lost_commit(database_proxy, settings):
     handlers.send_receipt.using(key="k").enqueue(7)
     task = handlers.send_receipt.using(key="k", on_conflict="replace")
     errors = []

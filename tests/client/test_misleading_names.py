@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.mark.parametrize("queue", [" mail", "mail\n", "ma\nil", "mail,default"])
-def test_an_awkward_queue_is_taken_with_one_warning(queue, caplog):
+def test_queue_name_with_whitespace_or_a_comma_works_and_warns_once(queue, caplog):
     warn_once.cache_clear()
     task = echo.using(queue_name=queue)
 
@@ -50,7 +50,7 @@ def test_a_filter_that_matches_nothing_names_the_nearest_queue(caplog, typed):
     assert "did you mean 'parcels'?" in caplog.text
 
 
-def test_settings_may_be_text_from_the_environment(settings):
+def test_numeric_and_boolean_settings_accept_strings(settings):
     settings.BACKWAVE = {"MAX_PAYLOAD": " 100\n", "LEASE": "7.5", "ALLOW_SEPARATE_TRANSACTION": "False"}
 
     assert check_settings() == []
@@ -60,7 +60,7 @@ def test_settings_may_be_text_from_the_environment(settings):
         echo.enqueue("x" * 100)
 
 
-def test_text_that_is_no_number_is_refused_by_name(settings):
+def test_invalid_string_for_a_numeric_setting_fails_the_check_and_the_enqueue(settings):
     settings.BACKWAVE = {"MAX_PAYLOAD": "256 KB", "KEEP_DONE": "7"}
 
     assert [message.id for message in check_settings()] == ["django_backwave.E002"] * 2
@@ -77,7 +77,7 @@ def test_text_that_is_no_number_is_refused_by_name(settings):
         ("a\u2028", r'"a\u2028"'),
     ],
 )
-def test_a_log_value_stays_one_field(caplog, value, logged):
+def test_log_values_with_whitespace_are_quoted_and_escaped(caplog, value, logged):
     get_logger("worker").warning("action=x seconds=%.1f queue=%s: %s", 1, value, "free text")
 
     assert caplog.messages == [f"action=x seconds=1.0 queue={logged}: free text"]

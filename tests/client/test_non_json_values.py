@@ -52,7 +52,7 @@ def work(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", CONVERTED)
-def test_an_output_is_converted(work, kind):
+def test_dates_decimals_uuids_and_lazy_values_in_an_output_are_converted_to_json(work, kind):
     value, stored = CONVERTED[kind]
     work.return_value = {"in": [value]}
     returning_handlers.plain.enqueue()
@@ -64,7 +64,7 @@ def test_an_output_is_converted(work, kind):
 
 @pytest.mark.parametrize("handler", ["plain", "coroutine", "atomic", "block", "marked"])
 @pytest.mark.parametrize("told", UNSTORABLE)
-def test_any_other_output_ends_the_job_at_once(work, handler, told):
+def test_unstorable_output_dead_letters_the_job_without_a_retry(work, handler, told):
     work.return_value = [UNSTORABLE[told]]
     getattr(returning_handlers, handler).enqueue()
 
@@ -74,7 +74,7 @@ def test_any_other_output_ends_the_job_at_once(work, handler, told):
     assert told in str(run.error)
 
 
-def test_a_marks_result_is_converted(work):
+def test_context_once_result_is_converted_to_json(work):
     work.return_value = Decimal("19.90")
     returning_handlers.marked.enqueue()
     run_jobs()
@@ -101,7 +101,7 @@ def test_an_argument_of_a_plain_task_is_never_converted(kind):
         returning_handlers.plain.with_checked(json_only=True).enqueue(CONVERTED[kind][0])
 
 
-def test_an_argument_that_would_lose_values_is_refused():
+def test_query_dict_argument_with_repeated_keys_is_refused():
     with pytest.raises(InvalidArguments, match=r"Unsupported type QueryDict .*repeated key.*lists"):
         returning_handlers.plain.enqueue({"form": QueryDict("size=S&size=M")})
 

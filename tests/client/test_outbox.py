@@ -51,7 +51,7 @@ def codes(result):
     return [each.code for each in why(result).reasons]
 
 
-def test_the_result_follows_its_job():
+def test_result_wait_and_why_track_the_job_before_and_after_delivery():
     result = via.enqueue(7)
     with pytest.raises(TaskResultDoesNotExist):
         result.refresh()
@@ -77,18 +77,18 @@ def test_the_assertions_see_a_job_once_before_and_after_its_delivery():
 
 
 @pytest.mark.django_db(databases=["other"])
-def test_the_assertions_need_no_database_but_the_jobs():
+def test_assert_not_enqueued_needs_access_only_to_the_jobs_database():
     assert_not_enqueued(echo)
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_a_result_says_when_it_was_written(count):
+def test_result_enqueued_at_matches_the_outbox_row(count):
     results = enqueue_many(via, [((7,), {})] * count)
 
     assert [each.enqueued_at for each in results] == [row.enqueued_at for row in Job.objects.using("default")]
 
 
-def test_a_wait_lasts_through_the_delivery():
+def test_wait_started_before_delivery_returns_the_jobs_output():
     def work():
         deliver(), run_jobs(), connections.close_all()
 
@@ -98,7 +98,7 @@ def test_a_wait_lasts_through_the_delivery():
     helper.join()
 
 
-def test_a_wait_names_a_delivery_that_was_cancelled():
+def test_wait_raises_job_pruned_if_the_delivery_was_cancelled():
     result = via.enqueue(7)
     operations.cancel([result.id], using="default")
 
@@ -106,7 +106,7 @@ def test_a_wait_names_a_delivery_that_was_cancelled():
         result.wait(1)
 
 
-def test_a_key_that_is_taken_leads_to_its_job():
+def test_duplicate_key_resolves_to_the_existing_job_after_delivery():
     first, second = echo.using(key="k").enqueue(1), via.using(key="k").enqueue(2)
     child, handle = via.using(after=second).enqueue(3), second.handle
     deliver()
@@ -148,13 +148,13 @@ def test_a_child_waits_until_its_parent_is_delivered():
     assert [each.result.output for each in run_jobs(until=timedelta(seconds=9))] == ["parent", "child"]
 
 
-def test_the_jobs_own_alias_means_a_plain_enqueue():
+def test_outbox_set_to_the_jobs_database_enqueues_directly():
     result = echo.using(outbox="other").enqueue(1)
 
     assert Job.objects.using("other").get(pk=result.id).name == echo.job_name
 
 
-def test_a_second_alias_of_the_jobs_database_loses_no_job_silently(settings):
+def test_delivery_to_an_alias_of_the_outbox_database_is_dead_lettered(settings):
     via.enqueue(1)
     with second_connection() as second:
         settings.BACKWAVE = {"DATABASE": second}
@@ -163,7 +163,7 @@ def test_a_second_alias_of_the_jobs_database_loses_no_job_silently(settings):
     assert (given_up.result.state, "own database" in given_up.result.cause) == (JobState.DEAD_LETTERED, True)
 
 
-def test_a_database_that_is_away_costs_no_failure(caplog):
+def test_delivery_snoozes_while_the_jobs_database_is_down(caplog):
     via.enqueue(1)
     with connections["other"].execute_wrapper(mock.Mock(side_effect=OperationalError("it is down"))):
         tries = deliver(until=timedelta(minutes=15))
@@ -174,7 +174,7 @@ def test_a_database_that_is_away_costs_no_failure(caplog):
     assert [each.outcome for each in deliver(until=timedelta(minutes=20))] == ["succeeded"]
 
 
-def test_an_unknown_outcome_is_settled_in_the_outbox():
+def test_outbox_enqueue_with_unknown_outcome_resolves_and_replays_without_duplicates():
     def lose_the_answer(execute, sql, *rest):
         done = execute(sql, *rest)
         if sql.startswith("INSERT"):
@@ -204,7 +204,7 @@ def test_an_unknown_outcome_is_settled_in_the_outbox():
         (transaction.atomic(lambda: echo.enqueue(1)), ForeignTransaction, r"using\(outbox='default'\)"),
     ],
 )
-def test_what_cannot_work_is_refused(call, error, words):
+def test_invalid_outbox_usage_raises_and_enqueues_nothing(call, error, words):
     with pytest.raises(error, match=words):
         call()
 
@@ -239,7 +239,7 @@ class OnlyInDefault:
 
 
 @pytest.mark.django_db(databases="__all__")
-def test_a_router_that_keeps_our_tables_out_is_named(settings, monkeypatch):
+def test_missing_tables_error_mentions_a_router_that_blocks_migrations(settings, monkeypatch):
     monkeypatch.setattr(connections["other"].introspection, "table_names", lambda *_: [])
     monkeypatch.setattr(MigrationRecorder, "applied_migrations", lambda _: {("django_backwave", "0001"): 1})
     again = (

@@ -137,7 +137,7 @@ def test_in_one_batch_the_last_call_wins():
     assert run_and_get_outputs() == [2]
 
 
-def test_the_clocks_of_the_callers_do_not_matter():
+def test_last_replacement_wins_despite_clock_skew_between_callers():
     ahead = ids.new_id().int + (60_000 << 80)
     with mock.patch("django_backwave.client.backend.new_id", return_value=UUID(int=ahead)):
         first = price.enqueue(1)
@@ -148,7 +148,7 @@ def test_the_clocks_of_the_callers_do_not_matter():
 
 
 @pytest.mark.parametrize("skew", [-60, 0, 60])
-def test_a_direct_enqueue_takes_its_place_whatever_the_databases_clocks_say(skew):
+def test_direct_and_outbox_enqueues_stay_ordered_despite_database_clock_skew(skew):
     seconds = 0
 
     def tell(using):
@@ -169,7 +169,7 @@ def test_a_direct_enqueue_takes_its_place_whatever_the_databases_clocks_say(skew
         assert arguments() == [[3]]
 
 
-def test_only_the_same_arguments_run_again_after_a_direct_enqueue(clock):
+def test_delivery_older_than_a_direct_enqueue_runs_only_if_its_arguments_are_equal(clock):
     """The direct one's job may have missed what the outbox's transaction wrote."""
     same, _ = price.enqueue("same"), price.enqueue("other")
     clock.advance(seconds=1)
@@ -182,7 +182,7 @@ def test_only_the_same_arguments_run_again_after_a_direct_enqueue(clock):
     assert run_and_get_outputs() == ["same"]
 
 
-def test_an_enqueue_that_writes_no_new_work_overtakes_nothing(clock):
+def test_run_again_and_duplicate_enqueues_do_not_supersede_a_pending_delivery(clock):
     old = direct.enqueue(0)
     run_and_get_outputs()
     price.enqueue(1)
@@ -202,7 +202,7 @@ def test_an_enqueue_that_writes_no_new_work_overtakes_nothing(clock):
         *((each, JobState.DEAD_LETTERED) for each in ("unfinished", "forever", 60)),
     ],
 )
-def test_a_replacement_of_a_job_that_has_started_is_never_lost_silently(window, state):
+def test_replacing_a_started_job_dead_letters_the_delivery_unless_unique_for_pending(window, state):
     price.using(unique_for=window).enqueue(1)
     deliver()
     Job.objects.using("other").update(started_at=NOW, attempt=1)
@@ -234,7 +234,7 @@ def test_of_overlapping_transactions_the_last_to_commit_wins():
     assert run_and_get_outputs() == commits[-1:]
 
 
-def test_what_orders_an_enqueue_is_not_stored_where_an_older_worker_reads():
+def test_serialized_intent_omits_ordering_fields_for_older_workers():
     intent = Intent("k", OnConflict.RETURN, Window.PENDING, frozenset("n"))
     [text] = outbox_rows(price.enqueue(1)).get().payload["args"]
 
@@ -244,7 +244,7 @@ def test_what_orders_an_enqueue_is_not_stored_where_an_older_worker_reads():
 
 
 @pytest.mark.process
-def test_real_workers_leave_each_product_its_last_price():
+def test_concurrent_workers_deliver_the_last_replacement_of_each_key():
     with worker(*WORKER, **JOBS), worker(*WORKER, **JOBS):
         operations.pause(queue="outbox", using="default")
         for product in range(30):
@@ -316,7 +316,7 @@ def test_a_cancelled_delivery_cancels_those_after_it():
     assert (deliver(), run_and_get_outputs()) == (["succeeded"] * 3, [0, 1, 2])
 
 
-def test_a_fan_in_waits_only_for_the_parents_that_are_on_their_way():
+def test_fan_in_delivery_waits_only_for_undelivered_parents():
     there = [echo.enqueue("direct"), via.enqueue("delivered")]
     deliver()
     pages = enqueue_many(via, [((number,), {}) for number in range(40)])
@@ -331,7 +331,7 @@ def test_a_fan_in_waits_only_for_the_parents_that_are_on_their_way():
     assert (Latch.objects.using("other").count(), run_and_get_outputs()[-1]) == (42, "sum")
 
 
-def test_a_chain_of_the_last_release_waits_for_a_failed_delivery_too(clock):
+def test_chain_written_by_0_2_0_waits_for_a_failed_delivery(clock):
     with as_0_2_0_writes():
         first, _ = enqueue_chain(2, if_failed="run_anyway")
     fail_first_delivery()
@@ -343,7 +343,7 @@ def test_a_chain_of_the_last_release_waits_for_a_failed_delivery_too(clock):
 
 
 @pytest.mark.parametrize(("cancel", "words"), [(True, "was cancelled"), (False, "was not delivered by")])
-def test_a_child_of_the_last_release_does_not_wait_for_ever(clock, cancel, words):
+def test_child_written_by_0_2_0_gives_up_if_its_parent_is_cancelled_or_overdue(clock, cancel, words):
     with as_0_2_0_writes():
         first, second = enqueue_chain(2)
     if cancel:

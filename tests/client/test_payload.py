@@ -55,7 +55,7 @@ def with_types(value):
 
 @given(args=st.lists(JSON, max_size=3), kwargs=st.dictionaries(TEXT, JSON, max_size=3))
 @hypothesis_settings(deadline=None)
-def test_what_is_accepted_comes_back_equal(args, kwargs):
+def test_json_arguments_round_trip(args, kwargs):
     text = encode_arguments(WHERE, args, kwargs)
 
     assert with_types(decode_json(text)) == with_types({"args": args, "kwargs": kwargs})
@@ -63,7 +63,7 @@ def test_what_is_accepted_comes_back_equal(args, kwargs):
 
 @given(JSON)
 @hypothesis_settings(deadline=None)
-def test_an_output_comes_back_equal(value):
+def test_json_output_round_trips(value):
     assert with_types(decode_json(payload.encode_output(WHERE, value))) == with_types(value)
 
 
@@ -76,7 +76,7 @@ def test_an_output_comes_back_equal(value):
         (range(3), [0, 1, 2]),
     ],
 )
-def test_what_django_turns_into_json_is_turned(given_, comes_back):
+def test_tuples_bytes_mappings_and_ranges_are_normalized_to_json(given_, comes_back):
     """As with every backend of Django's tasks: tuples become lists, UTF-8 bytes become strings."""
     text = encode_arguments(WHERE, [given_], {})
 
@@ -141,7 +141,7 @@ def test_the_largest_integer_can_be_read_back():
     assert decode_json(encode_arguments(WHERE, [value], {}))["args"] == [value]
 
 
-def test_a_process_that_allows_fewer_digits_says_so():
+def test_integer_over_int_max_str_digits_raises_invalid_arguments():
     before = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(640)
     try:
@@ -151,7 +151,7 @@ def test_a_process_that_allows_fewer_digits_says_so():
         sys.set_int_max_str_digits(before)
 
 
-def test_a_broken_repr_breaks_no_message():
+def test_argument_with_a_failing_repr_still_raises_invalid_arguments():
     class Broken:
         def __repr__(self) -> str:
             raise RuntimeError
@@ -190,14 +190,14 @@ def test_an_output_has_a_limit_of_its_own(settings):
         payload.encode_output(WHERE, {1})
 
 
-def test_an_instant_is_stored_in_utc():
+def test_run_after_is_converted_to_utc():
     at = datetime(2026, 3, 1, 12, tzinfo=timezone(timedelta(hours=5)))
 
     assert datetime_checks.run_after_in_utc(at, WHERE) == datetime(2026, 3, 1, 7, tzinfo=UTC)
     assert datetime_checks.run_after_in_utc(None, WHERE) is None
 
 
-def test_without_time_zones_a_local_time_becomes_the_right_instant(settings):
+def test_naive_run_after_is_converted_from_time_zone_when_use_tz_is_off(settings):
     """Five hours ahead of UTC."""
     settings.USE_TZ, settings.TIME_ZONE = False, "Asia/Karachi"
 

@@ -59,7 +59,7 @@ def columns():
     return {name: value for name, value in row.items() if name not in changing}
 
 
-def test_it_makes_the_job_that_an_enqueue_makes(settings):
+def test_prepared_enqueue_stores_the_same_row_as_a_direct_enqueue(settings):
     settings.BACKWAVE = {"ON_ENQUEUE": ["tests.client.hooks.tenant"]}
     task = handlers.send_receipt.using(**EVERYTHING)
     task.enqueue(7, copy=True)
@@ -75,13 +75,13 @@ def test_it_makes_the_job_that_an_enqueue_makes(settings):
 
 @pytest.mark.parametrize("options", [{}, EVERYTHING, {"expires": 90}, {"key": "k", "unique_for": "pending"}])
 @pytest.mark.parametrize("copy", [as_text, as_pickle])
-def test_it_survives_as_text_and_as_pickle(copy, options):
+def test_prepared_enqueue_round_trips_through_dumps_and_pickle(copy, options):
     prepared = handlers.send_receipt.using(**options).prepare(7, copy=True)
     assert copy(prepared) == prepared
     assert copy(prepared).digest == prepared.digest
 
 
-def test_repetitions_return_the_same():
+def test_repeated_enqueue_returns_the_same_job():
     prepared = handlers.send_receipt.prepare(7)
     first, again = prepared.enqueue(), PreparedEnqueue.loads(prepared.dumps()).enqueue()
 
@@ -92,7 +92,7 @@ def test_repetitions_return_the_same():
     assert first.args == [7]
 
 
-def test_a_key_leads_to_the_generation_that_exists():
+def test_duplicate_key_returns_the_existing_job_and_resolves_as_applied():
     other = handlers.send_receipt.using(key="k").enqueue(7)
     prepared = handlers.send_receipt.using(key="k").prepare(8)
 
@@ -102,7 +102,7 @@ def test_a_key_leads_to_the_generation_that_exists():
     assert prepared.resolve() is Resolution.APPLIED
 
 
-def test_a_key_that_does_not_admit_it():
+def test_busy_key_raises_key_busy_and_resolves_as_not_applied():
     other = handlers.send_receipt.using(key="k").enqueue(7)
     prepared = handlers.send_receipt.using(key="k", on_conflict="new_generation").prepare(8)
 
@@ -113,7 +113,7 @@ def test_a_key_that_does_not_admit_it():
     assert prepared.resolve() is Resolution.NOT_APPLIED
 
 
-def test_a_job_that_goes_on_is_read_as_it_stands():
+def test_repeated_enqueue_returns_the_jobs_current_state():
     prepared = handlers.send_receipt.prepare(7)
     prepared.enqueue()
     [taken] = claim("mail", 1, worker=WORKER, lease=60.0, using="default")
@@ -122,7 +122,7 @@ def test_a_job_that_goes_on_is_read_as_it_stands():
     assert (prepared.enqueue().state, prepared.enqueue().created) == (JobState.SUCCEEDED, True)
 
 
-def test_a_job_that_was_pruned_is_told_so():
+def test_repeated_enqueue_of_a_pruned_job_returns_its_final_state():
     other = handlers.send_receipt.using(key="k").enqueue(7)
     prepared = handlers.send_receipt.using(key="k").prepare(7)
     prepared.enqueue()
@@ -137,7 +137,7 @@ def test_a_job_that_was_pruned_is_told_so():
     assert (result.state, result.cause) == (JobState.SUCCEEDED, "pruned")
 
 
-def test_a_pruned_job_of_another_queue_is_told_with_its_own():
+def test_handle_of_a_pruned_job_keeps_its_overridden_queue():
     """Its handle asks the right key for what came after it."""
     prepared = handlers.send_receipt.using(key="k", queue_name="default").prepare(7)
     handle = prepared.enqueue().handle
@@ -148,7 +148,7 @@ def test_a_pruned_job_of_another_queue_is_told_with_its_own():
     assert (pruned, pruned.queue, pruned.key, pruned.name) == (handle, "default", "k", handle.name)
 
 
-def test_its_deadline_is_five_minutes_from_now():
+def test_prepared_enqueue_expires_after_five_minutes_by_default():
     with virtual_clock(AT) as clock:
         prepared = handlers.send_receipt.prepare(7)
         assert prepared.deadline == AT + timedelta(minutes=5)
@@ -160,7 +160,7 @@ def test_its_deadline_is_five_minutes_from_now():
     assert Job.objects.count() == 0
 
 
-def test_its_deadline_may_be_given():
+def test_using_deadline_overrides_the_default():
     with virtual_clock(AT) as clock:
         prepared = handlers.send_receipt.using(deadline=timedelta(hours=1)).prepare(7)
         assert prepared.deadline == AT + timedelta(hours=1)
@@ -168,7 +168,7 @@ def test_its_deadline_may_be_given():
         assert prepared.enqueue().created
 
 
-def test_what_was_enqueued_in_time_is_found_later():
+def test_repeated_enqueue_after_the_deadline_returns_the_existing_job():
     with virtual_clock(AT) as clock:
         prepared = handlers.send_receipt.prepare(7)
         first = prepared.enqueue()
@@ -176,7 +176,7 @@ def test_what_was_enqueued_in_time_is_found_later():
         assert prepared.enqueue().id == first.id
 
 
-def test_a_deadline_says_nothing_of_a_job():
+def test_deadline_is_refused_in_the_decorator_or_below_one_second():
     with pytest.raises(TypeError, match=r"takes no option 'deadline'. Write using\(deadline=...\)"):
         job(deadline=60)(handlers.plain)
     with pytest.raises(InvalidJob, match=r"deadline of .* must be from 1 to"):
@@ -190,7 +190,7 @@ def test_with_use_tz_off_the_deadline_is_local_time(settings):
     assert prepared.deadline == datetime(2030, 1, 1, 13, 5)
 
 
-def test_a_transaction_that_is_rolled_back_forgets_it():
+def test_prepared_enqueue_can_be_repeated_after_a_rollback():
     prepared = handlers.send_receipt.prepare(7)
     with pytest.raises(LookupError), transaction.atomic():
         assert prepared.enqueue().receipt.confirmed == "in_transaction"
@@ -199,7 +199,7 @@ def test_a_transaction_that_is_rolled_back_forgets_it():
     assert prepared.enqueue().created
 
 
-def test_what_cannot_be_enqueued_cannot_be_prepared():
+def test_prepare_refuses_invalid_arguments():
     with pytest.raises(InvalidArguments):
         handlers.send_receipt.prepare("7", colour="red")
     with pytest.raises(InvalidArguments):
@@ -214,7 +214,7 @@ def test_another_vendors_task_cannot_be_prepared(settings):
         task.prepare(7)
 
 
-def test_it_is_told_once():
+def test_task_enqueued_is_sent_once_for_a_repeated_enqueue():
     told = []
 
     def receiver(task_result, **_):
@@ -238,12 +238,12 @@ def test_resolving_inside_a_transaction_is_refused():
 
 
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "7", True, None, timedelta(hours=2)])
-def test_a_patience_that_is_none(timeout):
+def test_resolve_refuses_an_invalid_timeout(timeout):
     with pytest.raises(ValueError, match="timeout must be from 0 to 3,600 seconds or a timedelta, got"):
         handlers.send_receipt.prepare(7).resolve(timeout=timeout)
 
 
-def test_from_coroutines():
+def test_aprepare_aenqueue_and_aresolve_work_in_a_coroutine():
     async def all_of_it():
         prepared = await handlers.send_receipt.aprepare(7)
         result = await prepared.aenqueue()
@@ -256,7 +256,7 @@ def test_from_coroutines():
     assert async_to_sync(all_of_it)() == ((True, Resolution.APPLIED), Resolution.NOT_APPLIED)
 
 
-def test_an_alias_that_has_left_the_settings(settings):
+def test_prepared_enqueue_works_after_its_backend_alias_is_removed(settings):
     settings.TASKS = {"mine": {"BACKEND": "django_backwave.BackWaveBackend", "QUEUES": []}}
     prepared = handlers.send_receipt.using(backend="mine").prepare(7)
     assert prepared.backend == "mine"
@@ -264,26 +264,26 @@ def test_an_alias_that_has_left_the_settings(settings):
     assert prepared.enqueue().id == prepared.id
 
 
-def test_its_repr_keeps_arguments_out_of_logs():
+def test_repr_omits_the_arguments():
     prepared = handlers.echo.prepare("secret")
     assert repr(prepared) == f"<PreparedEnqueue {prepared.id} tests.api.handlers.echo>"
 
 
 @pytest.mark.parametrize("text", ["", "7", "null", "[]", "{}", '{"version":1}', "[" * 99_999, None, b"\xff"])
-def test_what_is_no_prepared_enqueue(text):
+def test_loads_refuses_malformed_input(text):
     with pytest.raises(InvalidJob, match=r"is not a prepared enqueue\. Pass the string that dumps"):
         PreparedEnqueue.loads(text)
 
 
 @pytest.mark.parametrize("missing", ["version", "id", "digest", "backend", "deadline", "plain", "job"])
-def test_a_part_that_is_missing(missing):
+def test_loads_refuses_a_document_with_a_missing_field(missing):
     document = json.loads(handlers.send_receipt.prepare(7).dumps())
     del document[missing]
     with pytest.raises(InvalidJob, match="is not a prepared enqueue"):
         PreparedEnqueue.loads(json.dumps(document))
 
 
-def test_a_text_that_was_changed_is_refused():
+def test_loads_refuses_a_modified_document_or_unknown_version():
     document = json.loads(handlers.send_receipt.prepare(7).dumps())
     for changed in ({"job": document["job"] | {"priority": 9}}, {"version": 2}):
         with pytest.raises(InvalidJob, match="was changed after dumps\\(\\), or is not of version 1"):

@@ -27,7 +27,7 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("commits", [True, False])
-def test_a_receipt_looks_for_the_commit_of_djangos_own_block(way, commits):
+def test_receipt_is_confirmed_only_if_transaction_atomic_commits(way, commits):
     echo.using(key="old").enqueue(0)
     with transaction.atomic():
         receipt = WAYS[way]().receipt
@@ -66,7 +66,7 @@ def cancelled_in(monkeypatch, module, name, call):
         ("insert_many", lambda: aenqueue_many(echo, [((1,), {}), ((2,), {})]), 2),
     ],
 )
-def test_a_cancel_after_the_send_can_be_resolved(monkeypatch, insert, call, count):
+def test_aenqueue_cancelled_during_the_insert_can_be_resolved(monkeypatch, insert, call, count):
     error = cancelled_in(monkeypatch, enqueue, insert, call)
 
     assert (error.code, error.disposition) == ("cancelled_after_send", "unknown")
@@ -74,7 +74,7 @@ def test_a_cancel_after_the_send_can_be_resolved(monkeypatch, insert, call, coun
     assert {each.enqueue().id for each in error.prepared} == {str(job.pk) for job in Job.objects.all()}
 
 
-def test_a_cancel_before_the_send_enqueues_nothing(monkeypatch):
+def test_aenqueue_cancelled_before_the_insert_enqueues_nothing(monkeypatch):
     error = cancelled_in(monkeypatch, hooks, "headers_for", lambda: echo.aenqueue(1))
 
     assert (error.code, error.disposition, error.prepared) == (

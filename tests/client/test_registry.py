@@ -98,5 +98,5 @@ def test_defining_a_job_registers_it():
         ((7,), {1: 2}, "keywords must be strings"),
     ],
 )
-def test_binds_says_why_arguments_do_not_fit(args, kwargs, reason):
+def test_binding_error_explains_why_arguments_do_not_match_the_signature(args, kwargs, reason):
     assert binding_error(handlers.send_receipt, args, kwargs) == reason

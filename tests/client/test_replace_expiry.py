@@ -51,7 +51,7 @@ def test_none_removes_the_expiry_through_the_outbox(settings):
 
 
 @pytest.mark.parametrize("step", [1, -1], ids=["None last", "None first"])
-def test_none_still_leaves_the_tasks_own_expiry_unchanged(clock, step):
+def test_expires_none_does_not_override_an_expiry_from_another_using_call(clock, step):
     remind.using(expires=600).enqueue("old")
     first, second = (900, None)[::step]
 
@@ -60,7 +60,7 @@ def test_none_still_leaves_the_tasks_own_expiry_unchanged(clock, step):
     assert Job.objects.get().expires_at == clock.now + timedelta(seconds=900)
 
 
-def test_the_prepared_job_has_the_form_and_the_digest_that_earlier_releases_expect():
+def test_expires_none_does_not_change_the_prepared_job_or_its_digest():
     plain, with_none = (
         json.loads(each.prepare("a").dumps()) for each in (remind, remind.using(expires=None))
     )

@@ -61,7 +61,7 @@ def test_a_replacement_supersedes_a_job_that_waits_to_be_tried_again(old):
 
 
 @pytest.mark.parametrize(("failures", "wanted"), [(0, [10, 12]), (1, [12])])
-def test_a_replacement_waits_for_the_running_attempt_alone(failures, wanted):
+def test_replacement_waits_for_the_running_attempt_but_not_for_its_retry(failures, wanted):
     push.enqueue(10, failures)
     meanwhile[:] = [11, 12]
 
@@ -162,7 +162,7 @@ class TestAReplacementThatIsDueLater:
         assert (run.result.id, run.result.started_at) == (new.id, due)
         assert state_of(old) is JobState.CANCELLED
 
-    def test_supersedes_it_after_run_now(self, old, clock):
+    def test_run_now_on_the_replacement_supersedes_the_older_job(self, old, clock):
         new = push.using(run_after=clock.now + timedelta(days=30)).enqueue(12)
         run_jobs()
 
@@ -179,7 +179,7 @@ class TestAReplacementThatIsDueLater:
 
         assert [run.result.id for run in run_jobs(until=timedelta(minutes=15))] == [old.id]
 
-    def test_leaves_the_older_job_its_time_also_when_it_was_prepared(self, old, clock):
+    def test_prepared_replacement_does_not_supersede_the_older_job_before_it_is_due(self, old, clock):
         text = push.using(run_after=clock.now + timedelta(days=30)).prepare(12).dumps()
         PreparedEnqueue.loads(text).enqueue()
 

@@ -108,7 +108,7 @@ def test_every_failed_attempt_is_an_error():
         result.return_value  # noqa: B018
 
 
-def test_first_and_last_start_are_told_apart():
+def test_started_at_is_the_first_attempt_and_last_attempted_at_the_latest():
     story = Story().claim("a").ends(BOOM).claim("b").ends(Succeeded("null"))
 
     result = story.read()
@@ -117,7 +117,7 @@ def test_first_and_last_start_are_told_apart():
     assert result.last_attempted_at == story.began + timedelta(seconds=2001.5)
 
 
-def test_an_abandoned_attempt_is_an_error_of_ours():
+def test_expired_lease_appears_as_an_attempt_abandoned_error():
     result = Story().claim("a").lapses().read()
 
     [error] = result.errors
@@ -137,7 +137,7 @@ def test_a_requeued_job_has_not_finished():
     assert len(result.errors) == 1
 
 
-def test_a_running_job_is_asked_to_stop():
+def test_cancel_of_a_running_job_returns_asked_to_stop():
     story = Story().claim("a", wait=0)
 
     assert story.result.cancel() is CancelResult.ASKED_TO_STOP
@@ -156,7 +156,7 @@ def test_coroutines_can_refresh_and_cancel():
     assert result.state is JobState.CANCELLED
 
 
-def test_a_copy_of_a_task_whose_function_is_gone_gives_no_worker_a_handler():
+def test_using_on_the_placeholder_of_a_missing_task_does_not_register_it():
     """The task stands in for one; whoever served it would dead-letter what other workers can run."""
     row = ready_job(now=None, name="shop.gone")
     task = handlers.send_receipt.get_backend().get_result(str(row.pk)).task
@@ -194,7 +194,7 @@ def test_a_queue_that_left_the_settings_leaves_results_readable(settings):
     assert (read.task.queue_name, read.backend) == ("mail", "default")
 
 
-def test_a_former_name_leads_to_the_function():
+def test_job_stored_under_an_alias_resolves_to_its_function():
     result = handlers.send_receipt.enqueue(7)
     Job.objects.update(name="shop.send_receipt")
 
@@ -233,7 +233,7 @@ def test_results_survive_pickling():
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_times_follow_djangos_custom(settings, use_tz):
+def test_result_datetimes_are_aware_only_with_use_tz(settings, use_tz):
     """Aware under USE_TZ, else naive in TIME_ZONE; the same from a claim, a row and an enqueue."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Karachi"
     story = Story()

@@ -87,11 +87,11 @@ class TestWhatIsStored:
         assert set(Job.objects.values_list("schema", flat=True)) == {"receipt/2"}
         assert task.get_result(one.id).schema == "receipt/2"
 
-    def test_a_task_without_one_stores_none(self):
+    def test_task_without_a_schema_stores_null(self):
         assert handlers.echo.enqueue().schema is None
         assert Job.objects.get().schema is None
 
-    def test_it_survives_every_attempt_and_a_requeue(self, deploy_version):
+    def test_schema_is_kept_after_an_attempt_and_a_requeue(self, deploy_version):
         task = deploy_version(schema="receipt/2")
         result = task.enqueue(1)
         [taken] = claim("default", 1, worker=WORKER, lease=60.0, using="default")
@@ -111,7 +111,7 @@ class TestWhatIsStored:
 
         assert (again.id, again.schema) == (first.id, "receipt/2")
 
-    def test_a_generation_of_another_schema_is_returned_as_it_is(self, deploy_version):
+    def test_duplicate_of_a_job_with_another_schema_is_returned_but_cannot_be_read(self, deploy_version):
         """The handle says what it is; it is the output that must not be read wrongly."""
         first = deploy_version(schema="receipt/1", key="k").enqueue(1)
         task = deploy_version(schema="receipt/2", key="k")
@@ -132,7 +132,9 @@ class TestWhatIsStored:
 @pytest.mark.django_db
 class TestWhoReads:
     @pytest.mark.parametrize(("schema", "accepts", "of_job"), ACCEPTED)
-    def test_the_own_schema_and_those_that_are_accepted(self, deploy_version, schema, accepts, of_job):
+    def test_get_result_reads_the_tasks_own_and_accepted_schemas(
+        self, deploy_version, schema, accepts, of_job
+    ):
         task = deploy_version(schema=schema, accepts=accepts)
         job_id = stored_job_id(of_job)
 
@@ -143,7 +145,9 @@ class TestWhoReads:
         assert async_to_sync(task.aget_result)(job_id).id == job_id
 
     @pytest.mark.parametrize(("schema", "accepts", "of_job", "takes"), REFUSED)
-    def test_no_other_one(self, deploy_version, schema, accepts, of_job, takes):
+    def test_get_result_raises_schema_mismatch_for_other_schemas(
+        self, deploy_version, schema, accepts, of_job, takes
+    ):
         task = deploy_version(schema=schema, accepts=accepts)
         job_id = stored_job_id(of_job)
         own = "without a schema" if of_job is None else f"with schema {of_job!r}"
@@ -161,7 +165,7 @@ class TestWhoReads:
         assert (caught.value.schema, caught.value.expected) == (of_job, (schema, *accepts))
         assert isinstance(caught.value, BackWaveError)
 
-    def test_the_error_survives_pickling_and_carries_nothing_else(self, deploy_version):
+    def test_schema_mismatch_is_picklable_and_holds_only_the_schemas(self, deploy_version):
         task = deploy_version(schema="a")
         with pytest.raises(SchemaMismatch) as caught:
             task.get_result(stored_job_id("b"))
@@ -171,7 +175,7 @@ class TestWhoReads:
         assert (str(again), again.schema, again.expected) == (str(caught.value), "b", ("a",))
         assert vars(caught.value) == {"schema": "b", "expected": ("a",)}
 
-    def test_an_unknown_job_and_another_tasks_job_are_told_first(self, deploy_version):
+    def test_missing_job_and_wrong_task_errors_take_precedence_over_schema_mismatch(self, deploy_version):
         task = deploy_version(schema="a")
         foreign = job(schema="b")(other).enqueue(1)
 
@@ -180,7 +184,7 @@ class TestWhoReads:
         with pytest.raises(TaskResultMismatch):
             task.get_result(foreign.id)
 
-    def test_a_result_is_not_refreshed_with_what_its_task_cannot_read(self, deploy_version):
+    def test_refresh_raises_schema_mismatch_and_leaves_the_result_unchanged(self, deploy_version):
         result = deploy_version(schema="a").enqueue(1)
         [taken] = claim("default", 1, worker=WORKER, lease=60.0, using="default")
         settle_reports(make_report(taken, Succeeded('"in other units"')), now=None)
@@ -193,7 +197,7 @@ class TestWhoReads:
 
         assert (result.schema, result.output, result.is_finished) == ("a", None, False)
 
-    def test_a_result_that_was_kept_over_a_deploy_asks_the_new_code(self, deploy_version):
+    def test_unpickled_result_is_checked_against_the_current_tasks_schema(self, deploy_version):
         kept = pickle.dumps(handlers.echo.enqueue(1))
         result = pickle.loads(kept)  # noqa: S301 - our own bytes
         object.__setattr__(result, "task", deploy_version(schema="new"))
@@ -201,7 +205,7 @@ class TestWhoReads:
         with pytest.raises(SchemaMismatch, match="stored without a schema"):
             result.refresh()
 
-    def test_a_result_of_a_task_without_a_schema_expects_nothing(self):
+    def test_refresh_accepts_any_schema_if_the_task_has_none(self):
         result = handlers.echo.enqueue(1)
         Job.objects.update(schema="b")
 
@@ -209,7 +213,7 @@ class TestWhoReads:
 
         assert result.schema == "b"
 
-    def test_the_backend_expects_nothing(self, deploy_version):
+    def test_backend_get_result_accepts_any_schema(self, deploy_version):
         deploy_version(schema="a")
         job_id = stored_job_id("b")
 
@@ -240,7 +244,7 @@ class TestWhoReads:
         assert page.status_code == 200
         assert "default" in status.getvalue()
 
-    def test_operators_work_on_jobs_of_any_schema(self, deploy_version):
+    def test_cancel_and_requeue_work_on_jobs_of_any_schema(self, deploy_version):
         deploy_version(schema="a")
         job_id = stored_job_id("b")
 
@@ -260,11 +264,11 @@ class TestOptions:
             ({"accepts": (1,)}, "accepts of .* must be a string, got 1"),
         ],
     )
-    def test_what_cannot_be_stored_or_compared_is_refused(self, deploy_version, options, message):
+    def test_invalid_schema_and_accepts_options_are_refused(self, deploy_version, options, message):
         with pytest.raises(InvalidJob, match=message):
             deploy_version(**options)
 
-    def test_an_enqueue_cannot_change_it(self, deploy_version):
+    def test_using_refuses_the_schema_option(self, deploy_version):
         """It is the code's: whoever enqueues knows no more than the code does."""
         with pytest.raises(TypeError, match="schema"):
             deploy_version(schema="a").using(schema="b")

@@ -31,7 +31,7 @@ def test_tags_are_written_with_the_job():
     assert echo.get_result(result.id).tags == READ
 
 
-def test_tags_of_many_jobs():
+def test_enqueue_many_stores_tags_for_every_job():
     results = enqueue_many(echo.using(tags=GIVEN), [((n,), {}) for n in range(3)])
 
     assert [stored(result) for result in results] == [
@@ -46,7 +46,7 @@ def test_the_tags_of_a_result_can_be_given_again():
     assert second.tags == first.tags
 
 
-def test_tags_belong_to_the_copy_and_replace_those_before():
+def test_using_tags_replaces_earlier_tags_and_leaves_the_original_task_unchanged():
     tagged = send_receipt.using(tags=["vip"])
 
     assert tagged.using(priority=3).tags == ("vip",)
@@ -71,7 +71,7 @@ def test_tags_belong_to_the_copy_and_replace_those_before():
         ([("n", str(n)) for n in range(51)], "At most 50 tags can be given in one call, got 51"),
     ],
 )
-def test_what_is_no_tag_is_refused_before_any_sql(tags, message, django_assert_num_queries):
+def test_invalid_tags_are_refused_before_any_query(tags, message, django_assert_num_queries):
     with (
         django_assert_num_queries(0),
         pytest.raises(InvalidJob, match=r"tags of tests\.api\.handlers\.echo") as caught,
@@ -80,12 +80,12 @@ def test_what_is_no_tag_is_refused_before_any_sql(tags, message, django_assert_n
     assert message in str(caught.value)
 
 
-def test_tags_are_no_option_of_the_definition():
+def test_job_decorator_refuses_the_tags_option():
     with pytest.raises(TypeError, match=r"takes no option 'tags'. Write using\(tags=...\)"):
         job(tags=["vip"])(plain)
 
 
-def test_a_result_tells_the_progress():
+def test_refresh_loads_the_stored_progress():
     result = echo.enqueue()
     assert result.progress is None
     at = datetime(2026, 3, 1, tzinfo=UTC)

@@ -35,7 +35,7 @@ def flow(context):
 urgent = send_receipt.using(priority=10)
 
 
-def test_a_patch_holds_for_every_copy_of_one_job_until_it_ends():
+def test_patching_enqueue_affects_all_copies_of_that_task_until_the_patch_ends():
     with mock.patch(f"{__name__}.send_receipt.enqueue") as outer:
         made_meanwhile = send_receipt.using(priority=5)
         with mock.patch.object(send_receipt, "enqueue") as inner:
@@ -66,7 +66,7 @@ def test_monkeypatch_leaves_nothing_behind():
     assert urgent.enqueue(7).task.priority == 10
 
 
-def test_a_patch_of_djangos_class_still_holds():
+def test_patching_enqueue_on_djangos_task_class_affects_jobs():
     with mock.patch.object(Task, "enqueue") as patched:
         send_receipt.enqueue(7)
 
@@ -79,7 +79,7 @@ def test_options_stay_frozen():
             change()
 
 
-def test_a_call_and_other_queues_methods_say_what_to_write():
+def test_direct_call_delay_and_apply_async_raise_errors_that_suggest_enqueue():
     with pytest.raises(TypeError, match=r"Write send_receipt\.enqueue\(.* or send_receipt\.call\("):
         send_receipt(7)
     with pytest.raises(AttributeError, match=r"no delay\(\)\. Write send_receipt\.enqueue\("):
@@ -90,7 +90,7 @@ def test_a_call_and_other_queues_methods_say_what_to_write():
         send_receipt.enqeue(7)
 
 
-def test_a_mock_of_a_job_takes_only_what_the_job_takes():
+def test_autospec_of_a_job_is_not_callable_and_has_no_delay():
     stand_in = mock.create_autospec(send_receipt)
 
     stand_in.enqueue(7)
@@ -99,7 +99,7 @@ def test_a_mock_of_a_job_takes_only_what_the_job_takes():
     assert not hasattr(stand_in, "delay")
 
 
-def test_a_job_is_still_not_taken_for_a_function(settings):
+def test_job_is_not_treated_as_a_callable_by_templates_options_steps_or_hooks(settings):
     assert Template("{{ task.name }}").render(Context({"task": send_receipt})) == "send_receipt"
     for options in ({"key": other}, {"backoff": other}):
         with pytest.raises(InvalidJob):

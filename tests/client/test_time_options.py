@@ -42,7 +42,7 @@ def test_a_time_out_is_seconds_or_a_timedelta(given, seconds):
     "value", [0, 0.5, -1, timedelta(milliseconds=999), 10**9, float("nan"), float("inf"), "60", True]
 )
 @pytest.mark.parametrize("option", ["timeout", "expires"])
-def test_other_values_are_refused(option, value):
+def test_invalid_timeout_and_expires_values_are_refused(option, value):
     with pytest.raises(InvalidJob) as caught:
         handlers.echo.using(**{option: value})
 
@@ -60,7 +60,7 @@ def test_a_time_out_is_stored_with_the_job():
 
 
 @pytest.mark.django_db
-def test_without_one_none_is_stored():
+def test_timeout_and_expiry_are_null_by_default():
     handlers.echo.enqueue()
 
     assert (only_row().timeout_seconds, only_row().expires_at) == (None, None)
@@ -69,13 +69,13 @@ def test_without_one_none_is_stored():
 # expires=
 
 
-def test_expires_belongs_to_an_enqueue():
+def test_job_decorator_refuses_the_expires_option():
     with pytest.raises(TypeError, match=r"takes no option 'expires'. Write using\(expires=...\)."):
         job(expires=60)(handlers.plain)
 
 
 @pytest.mark.django_db
-def test_an_instant_is_stored_with_the_job():
+def test_expires_datetime_is_stored_with_the_job():
     result = handlers.echo.using(expires=AT).enqueue()
 
     assert only_row().expires_at == AT
@@ -84,7 +84,7 @@ def test_an_instant_is_stored_with_the_job():
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("given", [90, timedelta(seconds=90)])
-def test_seconds_count_from_the_enqueue(given):
+def test_relative_expires_counts_from_the_enqueue(given):
     """G10: by the database's clock."""
     handlers.echo.using(expires=given).enqueue()
     enqueue_many(handlers.echo.using(expires=given), [((), {}), ((), {})])
@@ -94,7 +94,7 @@ def test_seconds_count_from_the_enqueue(given):
 
 
 @pytest.mark.django_db
-def test_seconds_count_from_each_enqueue_of_one_task():
+def test_relative_expires_is_recomputed_for_each_enqueue():
     task = handlers.echo.using(expires=90)
     task.enqueue(), task.enqueue()
 
@@ -103,7 +103,7 @@ def test_seconds_count_from_each_enqueue_of_one_task():
 
 
 @pytest.mark.django_db
-def test_seconds_that_are_over_before_run_after_are_refused():
+def test_relative_expires_that_ends_before_run_after_is_refused():
     """They count from the enqueue, and the job would never run."""
     tomorrow = timezone.now() + timedelta(days=1)
     late = handlers.echo.using(run_after=tomorrow, expires=600)
@@ -121,14 +121,14 @@ def test_seconds_that_are_over_before_run_after_are_refused():
 
 
 @pytest.mark.django_db
-def test_an_instant_that_is_over_is_no_error():
+def test_expires_in_the_past_is_accepted():
     """The clocks of the machines may differ; the job never runs."""
     handlers.echo.using(expires=timezone.now() - timedelta(days=1)).enqueue()
 
     assert only_row().expires_at < only_row().enqueued_at
 
 
-def test_a_naive_instant_is_refused():
+def test_naive_expires_is_refused_when_use_tz_is_on():
     with pytest.raises(InvalidJob) as caught:
         handlers.echo.using(expires=AT.replace(tzinfo=None))
 
@@ -137,7 +137,7 @@ def test_a_naive_instant_is_refused():
     )
 
 
-def test_an_instant_that_does_not_exist_is_refused():
+def test_expires_out_of_the_utc_range_is_refused():
     far = datetime.max.replace(tzinfo=timezone.get_fixed_timezone(-600))
 
     with pytest.raises(InvalidJob, match=rf"expires of {ECHO} must be a datetime that exists in UTC"):
@@ -145,7 +145,7 @@ def test_an_instant_that_does_not_exist_is_refused():
 
 
 @pytest.mark.django_db
-def test_without_time_zones_it_is_naive_and_local(settings):
+def test_expires_must_be_naive_local_time_when_use_tz_is_off(settings):
     settings.USE_TZ, settings.TIME_ZONE = False, "Asia/Karachi"
     with pytest.raises(InvalidJob, match="must be a naive datetime in TIME_ZONE, because USE_TZ is False"):
         handlers.echo.using(expires=AT)
@@ -172,7 +172,7 @@ def test_a_job_that_would_expire_before_it_is_due_is_refused(expires):
     assert only_row().due_at == AT
 
 
-def test_it_survives_pickling():
+def test_task_with_timeout_and_expires_can_be_pickled():
     task = handlers.echo.using(timeout=9, expires=AT)
 
     assert pickle.loads(pickle.dumps(task)) == task  # noqa: S301 - our own bytes
@@ -182,7 +182,7 @@ def test_it_survives_pickling():
 
 
 @pytest.mark.parametrize(("after", "seconds"), [(1, 1.0), (2.5, 2.5), (timedelta(minutes=5), 300.0)])
-def test_a_retry_says_when(after, seconds):
+def test_retry_accepts_seconds_or_a_timedelta(after, seconds):
     assert Retry(after=after).seconds == Retry(after).seconds == seconds
 
 
@@ -205,12 +205,12 @@ def test_a_retry_without_a_sensible_delay_is_refused_in_the_handler(after, error
     assert str(caught.value).startswith(told)
 
 
-def test_a_retry_tells_its_reason():
+def test_retry_str_is_its_reason_or_its_delay():
     assert str(Retry(after=60, reason="no answer")) == "no answer"
     assert str(Retry(after=60)) == "again in 60 s"
 
 
-def test_a_retry_is_never_final():
+def test_retry_exception_overrides_retry_on_and_give_up_on():
     """Whatever the options say of exceptions: the handler knows better."""
     for options in ({"retry_on": OSError}, {"give_up_on": Exception}):
         task = BackWaveTask(func=handlers.plain, name="final", backoff=Backoff(), **options)
@@ -218,5 +218,5 @@ def test_a_retry_is_never_final():
         assert task.is_final(ValueError())
 
 
-def test_a_time_out_is_an_error_of_ours():
+def test_timed_out_is_a_backwave_error():
     assert issubclass(TimedOut, BackWaveError)

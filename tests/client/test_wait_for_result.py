@@ -91,26 +91,26 @@ def run_next_attempt(outcome=None, *, later: float = 0.0, queue: str = "mail"):
 
 
 class TestEnds:
-    def test_the_output_of_a_success(self, wait):
+    def test_wait_returns_the_output_when_the_job_succeeds(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         world.at(3, lambda: run_next_attempt(Succeeded('{"sent":7}')))
         assert wait(job.handle, 60, world) == {"sent": 7}
         assert 3 <= world.now - 1000 <= 4
 
-    def test_it_is_there_already(self, wait):
+    def test_wait_returns_without_sleeping_if_the_job_already_succeeded(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         run_next_attempt(Succeeded("null"))
         assert wait(job.handle, 0, world) is None
         assert world.slept == []
 
-    def test_a_failure_that_is_tried_again_ends_no_wait(self, wait):
+    def test_wait_continues_through_a_retried_failure(self, wait):
         world, job = World(), handlers.send_receipt.using(max_attempts=3).enqueue(7)
         world.at(1, lambda: run_next_attempt(FAILED))
         world.at(5, lambda: run_next_attempt(Succeeded("42"), later=1000))
         assert wait(job.handle, 60, world) == 42
         assert world.now - 1000 >= 5
 
-    def test_a_lost_lease_ends_no_wait(self, wait):
+    def test_wait_continues_through_an_expired_lease(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         world.at(1, run_next_attempt)
         world.at(
@@ -119,7 +119,7 @@ class TestEnds:
         world.at(5, lambda: run_next_attempt(Succeeded("42"), later=2000))
         assert wait(job.handle, 60, world) == 42
 
-    def test_used_up_failures(self, wait):
+    def test_wait_raises_job_failed_when_the_job_is_dead_lettered(self, wait):
         world, job = World(), handlers.send_receipt.using(max_attempts=1).enqueue(7)
         world.at(1, lambda: run_next_attempt(FAILED))
         with pytest.raises(JobFailed, match="is dead-lettered: ValueError: no stock") as caught:
@@ -129,7 +129,7 @@ class TestEnds:
         assert [error.exception_class for error in result.errors] == [ValueError]
         assert caught.value.handle == job.handle
 
-    def test_quarantine(self, wait):
+    def test_wait_raises_job_failed_when_the_job_is_quarantined(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         world.at(1, lambda: run_next_attempt(Unroutable("who is that?")))
         world.at(2, lambda: run_next_attempt(Unroutable("who is that?"), later=10_000))
@@ -137,21 +137,21 @@ class TestEnds:
             wait(job.handle, 60, world)
         assert caught.value.result.state is JobState.QUARANTINED
 
-    def test_a_cancel(self, wait):
+    def test_wait_raises_job_cancelled_when_the_job_is_cancelled(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         world.at(1, job.cancel)
         with pytest.raises(JobCancelled, match="is cancelled: ") as caught:
             wait(job.handle, 60, world)
         assert caught.value.result.state is JobState.CANCELLED
 
-    def test_a_pruned_job_without_a_key(self, wait):
+    def test_wait_raises_job_pruned_when_a_job_without_a_key_is_deleted(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         world.at(1, Job.objects.all().delete)
         with pytest.raises(JobPruned, match="was pruned, or its enqueue was rolled back") as caught:
             wait(job.handle, 60, world)
         assert (caught.value.latest, caught.value.settled_as) == (None, None)
 
-    def test_a_job_that_goes_between_two_reads(self, wait, monkeypatch):
+    def test_wait_raises_job_pruned_if_the_job_is_deleted_between_two_reads(self, wait, monkeypatch):
         """Its state was read, and its row is gone when the rest is to be read."""
         job = handlers.send_receipt.enqueue(7)
         Job.objects.all().delete()
@@ -159,7 +159,7 @@ class TestEnds:
         with pytest.raises(JobPruned):
             wait(job.handle, 60, World())
 
-    def test_a_job_that_is_sent_back_between_two_reads(self, wait, monkeypatch):
+    def test_wait_continues_if_the_job_is_requeued_between_two_reads(self, wait, monkeypatch):
         """A requeue came in between: the wait goes on."""
         world, job = World(), handlers.send_receipt.enqueue(7)
         seen = iter([JobState.CANCELLED])
@@ -168,11 +168,11 @@ class TestEnds:
         world.at(1, lambda: run_next_attempt(Succeeded("42")))
         assert wait(job.handle, 60, world) == 42
 
-    def test_an_unknown_id(self, wait):
+    def test_wait_raises_job_pruned_for_an_unknown_id(self, wait):
         with pytest.raises(JobPruned):
             wait(JobHandle(id=str(new_id()), queue="mail", name="shop.send"), 60, World())
 
-    def test_the_time_is_up(self, wait):
+    def test_wait_raises_wait_timeout_and_leaves_the_job_running(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         world.at(1, run_next_attempt)
         with pytest.raises(WaitTimeout, match=r"not ended within 2\.5 seconds: it was running") as caught:
@@ -182,7 +182,7 @@ class TestEnds:
         assert isinstance(caught.value, TimeoutError)
         assert Job.objects.get().job_state is JobState.RUNNING
 
-    def test_an_end_at_the_last_moment_is_seen(self, wait):
+    def test_wait_returns_the_output_of_a_job_that_ends_exactly_at_the_timeout(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         world.at(2.0, lambda: run_next_attempt(Succeeded("42")))
         assert wait(job.handle, 2.0, world) == 42
@@ -205,14 +205,14 @@ class TestGenerations:
         assert wait(first, 60, World()) == "the first"
         assert wait(second, 60, World()) == "the second"
 
-    def test_the_first_waits_while_the_second_is_done(self, wait):
+    def test_wait_for_an_unfinished_generation_ignores_a_finished_newer_one(self, wait):
         """Sent back by hand, generation 1 is unfinished again; what 2 returned is not its output."""
         first, _ = self.two()
         Job.objects.filter(generation=1).update(state=JobState.READY.value, finished_at=None)
         with pytest.raises(WaitTimeout, match="generation 1 has not ended"):
             wait(first, 5, World())
 
-    def test_a_pruned_one_names_the_latest(self, wait):
+    def test_job_pruned_has_a_handle_to_the_latest_generation(self, wait):
         first, second = self.two()
         Job.objects.filter(generation=1).delete()
         with pytest.raises(JobPruned, match=f"latest generation of its key is 2: job {second.id}") as caught:
@@ -223,7 +223,7 @@ class TestGenerations:
         assert caught.value.settled_as is None
         assert wait(latest, 60, World()) == "the second"
 
-    def test_a_pruned_one_that_is_the_latest_says_how_it_ended(self, wait):
+    def test_job_pruned_has_settled_as_only_for_the_latest_generation(self, wait):
         first, second = self.two()
         prune(keep_done=1.0, keep_dead=1.0, using="default", now=add_seconds(read("default"), 100))
         with pytest.raises(JobPruned) as caught:
@@ -233,7 +233,7 @@ class TestGenerations:
             wait(first, 60, World())
         assert (caught.value.latest, caught.value.settled_as) == (second, None)
 
-    def test_a_key_that_was_forgotten(self, wait):
+    def test_job_pruned_has_no_latest_handle_once_the_key_is_deleted(self, wait):
         first, _ = self.two()
         Job.objects.all().delete()
         Key.objects.all().delete()
@@ -241,7 +241,7 @@ class TestGenerations:
             wait(first, 60, World())
         assert caught.value.latest is None
 
-    def test_an_enqueue_that_was_rolled_back(self, wait):
+    def test_wait_raises_job_pruned_for_a_rolled_back_enqueue(self, wait):
         """The handle of a generation that never was says so, and that the key leads to an older one."""
         self.two()
         with transaction.atomic():
@@ -251,7 +251,7 @@ class TestGenerations:
             wait(third.handle, 60, World())
         assert caught.value.latest.generation == 2
 
-    def test_another_schema_is_not_decoded(self, wait):
+    def test_wait_raises_schema_mismatch_for_another_schema(self, wait):
         first, _ = self.two()
         Job.objects.filter(generation=1).update(schema="receipt/2")
         with pytest.raises(SchemaMismatch):
@@ -259,7 +259,7 @@ class TestGenerations:
 
 
 class TestPace:
-    def test_looks_become_seldom_up_to_one_a_second(self, wait):
+    def test_poll_interval_doubles_up_to_one_second(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         with pytest.raises(WaitTimeout):
             wait(job.handle, 5, world)
@@ -267,27 +267,27 @@ class TestPace:
         assert max(world.slept) == 1.0
         assert len(world.slept) < 15
 
-    def test_a_look_is_one_statement(self, django_assert_max_num_queries):
+    def test_each_poll_runs_one_query(self, django_assert_max_num_queries):
         world, job = World(), handlers.send_receipt.enqueue(7)
         with django_assert_max_num_queries(15) as queries, pytest.raises(WaitTimeout):
             waiting.wait(job.handle, 5, shell=world.shell)
         assert len(queries) == len(world.slept) + 1
 
     @pytest.mark.parametrize("timeout", [-1, True, "5", float("nan"), float("inf"), timedelta(-1), [1]])
-    def test_what_is_no_timeout_is_refused(self, timeout, wait):
+    def test_invalid_timeout_raises_value_error(self, timeout, wait):
         with pytest.raises(ValueError, match="timeout must be seconds from 0"):
             wait(handlers.send_receipt.enqueue(7).handle, timeout, World())
 
 
 class TestRefused:
-    def test_in_the_transaction_that_enqueued_it(self, wait):
+    def test_wait_in_the_enqueuing_transaction_raises_cannot_wait(self, wait):
         with transaction.atomic():
             job = handlers.send_receipt.enqueue(7)
             with pytest.raises(CannotWait, match="cannot start before it commits") as caught:
                 wait(job.handle, 5, World())
         assert not isinstance(caught.value, WaitError)
 
-    def test_in_any_transaction_even_if_it_is_done(self, wait):
+    def test_wait_in_a_transaction_raises_cannot_wait_even_for_a_finished_job(self, wait):
         """So that it does not depend on who is quicker."""
         job = handlers.send_receipt.enqueue(7)
         run_next_attempt(Succeeded("null"))
@@ -295,20 +295,20 @@ class TestRefused:
             wait(job.handle, 5, World())
 
     @pytest.mark.django_db(databases=["default", "other"])
-    def test_a_transaction_on_another_database_is_none_of_ours(self, wait):
+    def test_wait_is_allowed_in_a_transaction_on_another_database(self, wait):
         job = handlers.send_receipt.enqueue(7)
         run_next_attempt(Succeeded("42"))
         with transaction.atomic(using="other"):
             assert wait(job.handle, 5, World()) == 42
 
-    def test_for_ever_where_nobody_can_end_it(self, wait):
+    def test_wait_without_a_timeout_in_a_test_transaction_raises_cannot_wait(self, wait):
         """In a TestCase no worker sees the job."""
         job = handlers.send_receipt.enqueue(7)
         with pytest.raises(CannotWait, match=r"ready inside of a test's transaction.* Call run_jobs"):
             wait(job.handle, None, World())
 
     @pytest.mark.django_db(transaction=True)
-    def test_with_autocommit_off(self):
+    def test_wait_with_autocommit_off_raises_cannot_wait(self):
         job = handlers.send_receipt.enqueue(7)
         transaction.set_autocommit(False)
         try:
@@ -320,14 +320,14 @@ class TestRefused:
 
 
 class TestInTests:
-    def test_after_run_jobs_it_returns_at_once(self):
+    def test_wait_returns_the_output_after_run_jobs(self):
         job = add.enqueue(1, 2)
         run_jobs()
         assert job.wait() == job.wait(0) == job.handle.wait() == 3
         assert JobHandle.loads(job.dumps()).wait() == 3
         assert job.state is JobState.READY  # as it was read
 
-    def test_so_does_the_coroutine(self):
+    def test_async_wait_returns_the_output_after_run_jobs(self):
         job = add.enqueue(1, 2)
         run_jobs()
         assert async_to_sync(job.await_)() == async_to_sync(job.handle.await_)(timedelta(seconds=1)) == 3
@@ -344,12 +344,12 @@ class TestErrors:
             WaitTimeout("late", handle, JobState.RUNNING),
         ]
 
-    def test_they_have_one_base(self):
+    def test_wait_errors_subclass_wait_error_and_backwave_error(self):
         assert all(
             isinstance(error, WaitError) and isinstance(error, BackWaveError) for error in self.errors()
         )
 
-    def test_they_pickle(self):
+    def test_wait_errors_can_be_pickled(self):
         for error in self.errors():
             again = pickle.loads(pickle.dumps(error))  # noqa: S301
             assert (type(again), str(again), again.handle) == (type(error), str(error), error.handle)
@@ -377,7 +377,7 @@ class TestALostConnection:
         monkeypatch.setattr(type(connections["default"]), "is_usable", lambda _: False)
         return left
 
-    def test_it_goes_on(self, broken):
+    def test_wait_continues_after_one_lost_connection(self, broken):
         world, job = World(), handlers.send_receipt.enqueue(7)
 
         def lose():
@@ -388,13 +388,13 @@ class TestALostConnection:
         assert waiting.wait(job.handle, 60, shell=world.shell) == 42
         assert broken == [0]
 
-    def test_twice_in_a_row_it_is_told(self, broken):
+    def test_wait_raises_after_two_consecutive_lost_connections(self, broken):
         job = handlers.send_receipt.enqueue(7)
         broken[0] = 2
         with pytest.raises(OperationalError):
             waiting.wait(job.handle, 60, shell=World().shell)
 
-    def test_an_error_of_a_connection_that_works_is_told(self, broken, monkeypatch):
+    def test_wait_raises_a_database_error_if_the_connection_is_still_usable(self, broken, monkeypatch):
         monkeypatch.setattr(type(connections["default"]), "is_usable", lambda _: True)
         job = handlers.send_receipt.enqueue(7)
         broken[0] = 1
@@ -403,7 +403,7 @@ class TestALostConnection:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_cancelled_coroutine_ends_at_once():
+def test_cancelling_an_async_wait_does_not_cancel_the_job():
     """Its job goes on."""
     job = handlers.send_receipt.enqueue(7)
 
@@ -419,7 +419,7 @@ def test_a_cancelled_coroutine_ends_at_once():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_asyncio_timeout_is_not_taken_for_ours():
+def test_asyncio_timeout_is_not_converted_to_wait_timeout():
     job = handlers.send_receipt.enqueue(7)
 
     async def hurry() -> None:
@@ -449,7 +449,7 @@ def test_a_wait_sees_what_another_connection_commits():
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("place", ["try_open", "mark_awaited"])
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_an_end_while_it_begins_to_listen_is_not_missed(monkeypatch, place, when):
+def test_wait_notices_a_job_that_ends_while_listen_is_being_set_up(monkeypatch, place, when):
     """Whether it comes before the connection, the mark, or the next look: nobody waits for the next one."""
     monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * WAIT_TIMEOUT)
     job = handlers.send_receipt.enqueue(7)

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
 
 @pytest.mark.django_db
-def test_a_decorator_may_hand_arguments_in():
+def test_decorator_can_inject_handler_arguments():
     charge.enqueue(7)
     charge.enqueue(order_id=8)
     pack.enqueue(order_id=9)
@@ -26,12 +26,12 @@ def test_a_decorator_may_hand_arguments_in():
 
 
 @pytest.mark.parametrize(("task", "kwargs"), [(charge, {"oder_id": 7}), (pack, {})])
-def test_what_cannot_fit_is_still_refused(task, kwargs):
+def test_decorated_handler_still_refuses_arguments_that_cannot_match(task, kwargs):
     with pytest.raises(InvalidArguments):
         task.enqueue(**kwargs)
 
 
-def test_a_key_is_not_guessed_from_shifted_arguments():
+def test_key_template_is_refused_when_a_decorator_shifts_positional_arguments():
     with pytest.raises(InvalidArguments, match="let key be a function"):
         refund.enqueue(7)
 
@@ -51,7 +51,7 @@ def test_a_method_runs_with_a_warning(caplog, monkeypatch):
 
 
 @pytest.mark.django_db
-def test_a_function_of_a_shell_runs_there_with_a_warning(caplog, monkeypatch):
+def test_job_defined_in_the_django_shell_runs_with_a_warning(caplog, monkeypatch):
     monkeypatch.setattr(registry._registry, "_tasks", {})
 
     call_command("shell", command="from django_backwave import job\n@job\ndef hello(): ...\nhello.enqueue()")

@@ -65,11 +65,11 @@ def test_each_capability_has_a_probe():
 
 
 @pytest.mark.parametrize("name", CAPABILITIES)
-def test_the_table_says_what_the_database_does(name):
+def test_capability_table_matches_the_probed_database(name):
     assert PROBES[name]() is (chosen_database() in CAPABILITIES[name][1])
 
 
-def test_no_other_reason_excuses_a_test():
+def test_only_a_missing_capability_is_a_valid_skip_reason():
     assert may_skip(skip_reason(["row_locks"]), "sqlite")
     assert not may_skip(skip_reason(["row_locks"]), "postgres")
     assert not may_skip("needs patience", "sqlite")

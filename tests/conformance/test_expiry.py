@@ -32,7 +32,7 @@ def claim(now):
     return factories.claim("default", 9, worker=WORKER, lease=LEASE, using="default", now=now)
 
 
-def test_a_claim_cancels_what_it_finds_too_late_and_takes_the_others():
+def test_claim_cancels_expired_jobs_and_takes_the_others():
     late, other = ready_job(expires=10.0), ready_job()
 
     [taken] = claim(now_plus(10))
@@ -46,7 +46,7 @@ def test_a_claim_cancels_what_it_finds_too_late_and_takes_the_others():
     assert (job_row(late).attempt, attempt_outcomes(late)) == (0, [])
 
 
-def test_just_before_its_time_it_starts_and_then_it_may_take_as_long_as_it_likes():
+def test_job_claimed_just_before_expiry_may_finish_after_it():
     job = ready_job(expires=10.0)
 
     [taken] = claim(now_plus(9.999))
@@ -57,7 +57,7 @@ def test_just_before_its_time_it_starts_and_then_it_may_take_as_long_as_it_likes
 
 
 @pytest.mark.parametrize("state", [JobState.READY, JobState.WAITING], ids=str)
-def test_what_no_claim_reaches_is_cancelled_as_well(state):
+def test_sweep_cancels_expired_jobs_that_are_not_claimable(state):
     """It is due only later, or its queue has no worker, or it waits."""
     job = ready_job(expires=10.0, queue="nobody's", state=state.value)
     Job.objects.filter(pk=job.pk).update(due_at=now_plus(3600))
@@ -68,14 +68,14 @@ def test_what_no_claim_reaches_is_cancelled_as_well(state):
     assert (late.job_id, job_row(job).state, job_row(job).cause) == (job.pk, JobState.CANCELLED, "expired")
 
 
-def test_a_job_that_never_expires_hides_none_that_does():
+def test_job_without_expiry_does_not_count_against_the_sweep_limit():
     ready_job()
     late = ready_job(expires=10.0)
 
     assert [each.job_id for each in expire_waiting(limit=1, using="default", now=now_plus(10))] == [late.pk]
 
 
-def test_a_job_that_comes_back_after_its_time_does_not_start_again():
+def test_job_released_after_its_expiry_is_cancelled():
     job = claimed_job(queue="default", expires=10.0)
     settle_reports(make_report(job, Released()), now=now_plus(11))
 
@@ -83,7 +83,7 @@ def test_a_job_that_comes_back_after_its_time_does_not_start_again():
     assert job_row(job).state == JobState.CANCELLED
 
 
-def test_a_requeue_is_a_new_beginning_without_an_end():
+def test_requeued_expired_job_can_be_claimed():
     job = ready_job(expires=10.0)
     claim(now_plus(10))
     requeue([job.pk], using="default", now=now_plus(20))
@@ -92,7 +92,7 @@ def test_a_requeue_is_a_new_beginning_without_an_end():
 
 
 @pytest.mark.process
-def test_a_worker_cancels_it_and_never_calls_its_handler(tmp_path):
+def test_worker_cancels_an_expired_job_without_calling_its_handler(tmp_path):
     late = enqueue("write", tmp_path / "journal", "late", expires=NOW)
 
     process = run_worker("--drain")

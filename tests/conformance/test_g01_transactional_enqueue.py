@@ -41,7 +41,7 @@ def test_a_transaction_that_rolls_back_leaves_no_job():
     assert count_jobs() == 0
 
 
-def test_a_savepoint_that_rolls_back_takes_its_job_along_and_no_other():
+def test_savepoint_rollback_removes_only_the_job_enqueued_in_it():
     with transaction.atomic():
         kept = add.enqueue(1)
         with pytest.raises(ZeroDivisionError), transaction.atomic():
@@ -51,7 +51,7 @@ def test_a_savepoint_that_rolls_back_takes_its_job_along_and_no_other():
     assert [str(job.pk) for job in Job.objects.all()] == [str(kept.id)]
 
 
-def test_the_job_and_the_callers_own_rows_share_one_fate():
+def test_job_commits_or_rolls_back_with_the_callers_rows():
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         Entry.objects.create(key="order", value="")
         add.enqueue(1)
@@ -69,7 +69,7 @@ def test_without_a_transaction_the_job_is_there_when_enqueue_returns():
         assert count_jobs(other) == 1
 
 
-def test_many_are_enqueued_all_or_none():
+def test_enqueue_many_is_all_or_nothing():
     with pytest.raises(TypeError):
         enqueue_many(add, [((1,), {}), ((2,), {"no_such_argument": 3})])
     assert count_jobs() == 0
@@ -87,14 +87,14 @@ def test_tags_belong_to_the_same_transaction():
     assert (count_jobs(), Tag.objects.count()) == (0, 0)
 
 
-def test_nothing_waits_for_the_commit():
+def test_enqueue_registers_no_on_commit_callback():
     with transaction.atomic():
         add.enqueue(1)
         assert connection.run_on_commit == []
 
 
 @two_databases
-def test_a_transaction_on_another_database_alone_is_refused_by_name():
+def test_transaction_only_on_another_database_raises_foreign_transaction():
     with (
         transaction.atomic(using="other"),
         pytest.raises(ForeignTransaction, match="A transaction is open on 'other', but jobs are stored on"),
@@ -113,7 +113,7 @@ def test_transactions_on_both_databases_are_fine():
 
 
 @two_databases
-def test_who_really_wants_two_databases_says_so(settings):
+def test_allow_separate_transaction_keeps_the_job_if_the_other_database_rolls_back(settings):
     settings.BACKWAVE = {"ALLOW_SEPARATE_TRANSACTION": True}
 
     with pytest.raises(ZeroDivisionError), transaction.atomic(using="other"):

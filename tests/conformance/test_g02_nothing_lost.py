@@ -60,7 +60,7 @@ def test_the_job_of_a_worker_that_is_gone_comes_back_when_its_lease_is_over():
     assert job_row(job).state == JobState.SUCCEEDED
 
 
-def test_a_lease_that_is_not_over_is_left_alone():
+def test_sweep_ignores_an_unexpired_lease():
     job = claimed_job()
 
     assert sweep(now_plus(LEASE - 0.001)) == []
@@ -74,7 +74,7 @@ def test_a_sweep_needs_no_handler_and_no_queue():
     assert len(sweep()) == 1
 
 
-def test_a_claim_that_never_committed_took_nothing():
+def test_rolled_back_claim_leaves_the_job_ready():
     job = ready_job()
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         assert claim("default", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
@@ -83,14 +83,14 @@ def test_a_claim_that_never_committed_took_nothing():
     assert (job_row(job).state, job_row(job).attempt) == (JobState.READY, 0)
 
 
-def test_a_claim_whose_reply_was_lost_is_handed_back_at_no_cost():
+def test_claim_with_a_lost_reply_is_released_without_a_failure():
     job = claimed_job()
 
     assert release_unknown_leases([], worker=WORKER, using="default", now=NOW) == [job.key]
     assert (job_row(job).state, job_row(job).failures, attempt_outcomes(job)) == (JobState.READY, 0, [])
 
 
-def test_a_report_whose_reply_was_lost_is_found_applied():
+def test_resent_report_returns_applied_and_records_one_attempt():
     job = claimed_job()
     assert settle_reports(make_report(job)) == [SettleVerdict.APPLIED]
 
@@ -99,7 +99,7 @@ def test_a_report_whose_reply_was_lost_is_found_applied():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_whatever_dies_and_when_every_job_comes_to_its_end(seed):
+def test_every_job_reaches_a_terminal_state_despite_random_worker_deaths(seed):
     """Workers die after a claim, after the work, or hand back; then one more works on without a fault."""
     chance = random.Random(seed)
     jobs = [ready_job(max_attempts=chance.choice((1, 2, 9))) for _ in range(12)]

@@ -40,7 +40,7 @@ def test_a_claimed_job_is_given_to_nobody_else():
     assert claim_jobs(WORKER) == [], "not to the same worker, either"
 
 
-def test_a_lease_is_over_only_when_it_was_swept_and_then_it_is_a_new_attempt():
+def test_expired_lease_is_claimable_only_after_the_sweep_as_a_new_attempt():
     job = claimed_job()
     end = now_plus(LEASE)
     assert claim_jobs(OTHER_WORKER, queue=job.queue, now=end) == [], "lapsed, and unswept"
@@ -69,7 +69,7 @@ def test_many_workers_that_claim_at_once_share_the_jobs():
     assert Job.objects.filter(state=JobState.RUNNING, attempt=1).count() == 40
 
 
-def test_many_workers_that_race_for_one_job():
+def test_exactly_one_of_several_racing_workers_claims_a_job():
     for _ in range(5):
         job = ready_job()
         taken = run_concurrently(*(lambda name=f"host:{number}:x": claim_jobs(name) for number in range(4)))
@@ -92,7 +92,7 @@ def test_a_sweep_and_claims_that_race_end_in_one_lease():
 
 
 @pytest.mark.needs("row_locks")
-def test_a_job_that_somebody_has_locked_is_passed_over_and_holds_up_nobody():
+def test_claim_skips_a_locked_job_and_takes_the_next():
     """Also one that another claim, not yet committed, is about to take."""
     first, second = ready_job(), ready_job()
 

@@ -60,7 +60,7 @@ def snapshot_database():
     return snapshot_tables(), list(Tag.objects.order_by("pk").values())
 
 
-def test_everything_of_an_outcome_is_there_at_once():
+def test_settle_writes_state_output_progress_attempt_and_tags():
     job = claimed_job()
 
     assert settle_reports(
@@ -76,7 +76,7 @@ def test_everything_of_an_outcome_is_there_at_once():
 
 
 @pytest.mark.parametrize("outcome", [Succeeded("1"), FAILED], ids=["success", "failure"])
-def test_a_history_that_cannot_be_written_takes_the_outcome_along(outcome):
+def test_conflicting_attempt_row_refuses_only_its_own_report_in_a_batch(outcome):
     """Its batch is written one by one, and what is refused for good ends without a second history."""
     first, second = claimed_job(), claimed_job()
     Attempt.objects.create(job_id=first.job_id, number=1, worker="by hand", finished_at=NOW, outcome="failed")
@@ -123,7 +123,7 @@ def test_a_sweep_that_fails_between_two_writes_wrote_nothing(crash_at, point):
     assert [attempt.outcome for attempt in attempts_of(job)] == ["abandoned"]
 
 
-def test_one_outcome_however_often_it_is_sent():
+def test_repeated_report_writes_its_attempt_and_tags_once():
     """A worker repeats what got no answer; only one attempt row and one set of tags come of it."""
     job = claimed_job()
     sent = make_report(job, tags=(("", "paid"),), sent_before=True)
@@ -145,7 +145,7 @@ def test_each_attempt_number_has_at_most_one_row():
 
 
 @pytest.mark.process
-def test_a_process_that_dies_within_its_transaction_leaves_nothing_of_it(tmp_path):
+def test_worker_killed_in_its_handler_records_no_outcome(tmp_path):
     job = enqueue("kill_yourself", tmp_path / "journal", max_attempts=1)
     assert run_worker().code == -signal.SIGKILL
     assert os.path.exists(tmp_path / "journal")

@@ -43,7 +43,7 @@ def expire_and_sweep(job, at):
     return job_row(job)
 
 
-def test_the_claim_itself_begins_the_next_attempt():
+def test_claim_increments_the_attempt_number():
     job = ready_job()
     assert job_row(job).attempt == 0
 
@@ -53,7 +53,7 @@ def test_the_claim_itself_begins_the_next_attempt():
     assert attempt_outcomes(job) == [], "whose row is written with its outcome"
 
 
-def test_the_number_never_falls_not_even_by_a_requeue():
+def test_requeue_does_not_reset_the_attempt_number():
     job = claimed_job(max_attempts=1)
     settle_reports(make_report(job, FAILED))
     requeue([job.job_id], using="default", now=NOW)
@@ -62,7 +62,7 @@ def test_the_number_never_falls_not_even_by_a_requeue():
     assert claim_again(job).attempt == 2
 
 
-def test_the_number_rises_also_where_no_failure_counts():
+def test_attempt_number_increases_after_an_unstarted_job_is_released():
     job = claimed_job()
     release_unknown_leases([], worker=WORKER, using="default", now=NOW)
 
@@ -82,7 +82,7 @@ def test_the_number_rises_also_where_no_failure_counts():
     ],
     ids=["failed", "timed out", "released", "snoozed", "unroutable", "succeeded"],
 )
-def test_what_counts_against_the_bound(outcome, failures):
+def test_only_failed_and_timed_out_reports_count_as_failures(outcome, failures):
     job = claimed_job()
 
     settle_reports(make_report(job, outcome))
@@ -114,7 +114,7 @@ def test_the_first_abandonment_is_due_at_once_and_later_ones_back_off():
     assert expire_and_sweep(claim_again(job), NOW).due_at == now_plus(16), "the second failure of base 8"
 
 
-def test_an_abandonment_after_a_cancel_counts_and_ends_the_job():
+def test_abandoned_attempt_after_a_cancel_is_recorded_and_cancels_the_job():
     job = claimed_job()
     cancel([job.job_id], using="default", now=NOW)
 

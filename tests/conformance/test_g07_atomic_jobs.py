@@ -98,7 +98,7 @@ def test_without_the_lease_everything_is_rolled_back(case):
 
 
 @pytest.mark.needs("row_locks")
-def test_a_lease_that_is_taken_while_the_completion_waits_for_the_row_is_lost():
+def test_lease_taken_over_during_the_row_lock_wait_raises_lease_gone():
     """The guard is checked again on the row as it is after the wait."""
     job = claimed_job()
 
@@ -116,7 +116,7 @@ def test_a_lease_that_is_taken_while_the_completion_waits_for_the_row_is_lost():
 
 @pytest.mark.process
 @pytest.mark.parametrize("name", ["atomic.hold", "atomic.block"])
-def test_a_worker_that_is_killed_within_leaves_nothing(tmp_path, name):
+def test_writes_of_a_worker_killed_in_an_atomic_job_are_rolled_back(tmp_path, name):
     """With `@job(atomic=True)`, and with `context.atomic()` inside a handler."""
     with worker("--poll", "0.1") as killed:
         held = BlockingAtomicJob(tmp_path / "job", name)
@@ -133,7 +133,7 @@ def test_a_worker_that_is_killed_within_leaves_nothing(tmp_path, name):
 
 
 @pytest.mark.process
-def test_a_worker_that_was_frozen_within_writes_at_most_once(tmp_path):
+def test_atomic_job_of_a_frozen_worker_commits_its_writes_once(tmp_path):
     """Where rows are locked singly another worker takes over; SQLite's one lock keeps it for the first."""
     with worker_frozen_in_transaction(tmp_path / "job") as (frozen, held):
         if connection.vendor != "sqlite":

@@ -70,7 +70,7 @@ def test_a_job_that_nobody_has_claimed_is_cancelled_at_once(state):
     assert claimable() == []
 
 
-def test_a_running_job_is_flagged_and_its_next_heartbeat_learns_it():
+def test_cancel_flags_a_running_job_and_the_next_heartbeat_reports_it():
     job = claimed_job()
 
     assert cancel_job(job) is CancelResult.ASKED_TO_STOP
@@ -94,7 +94,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("outcome", ENDS.values(), ids=ENDS)
-def test_once_requested_every_outcome_but_a_success_writes_cancelled(outcome):
+def test_after_a_cancel_request_every_outcome_but_success_cancels_the_job(outcome):
     job = claimed_job()
     cancel_job(job)
 
@@ -104,7 +104,7 @@ def test_once_requested_every_outcome_but_a_success_writes_cancelled(outcome):
     assert claimable(now_plus(10**6)) == [], "it never runs again by itself"
 
 
-def test_a_success_is_a_success():
+def test_success_after_a_cancel_request_is_recorded_as_succeeded():
     job = claimed_job()
     cancel_job(job)
 
@@ -121,7 +121,7 @@ def test_the_sweep_of_a_cancelled_job_writes_cancelled():
     assert (job_row(job).state, job_row(job).cause) == (JobState.CANCELLED, "cancel requested")
 
 
-def test_the_hand_back_of_a_cancelled_job_writes_cancelled():
+def test_releasing_a_job_with_a_cancel_request_cancels_it():
     job = claimed_job()
     cancel_job(job)
 
@@ -131,7 +131,7 @@ def test_the_hand_back_of_a_cancelled_job_writes_cancelled():
 
 
 @pytest.mark.parametrize("state", sorted(TERMINAL), ids=str)
-def test_no_finished_job_is_changed(state):
+def test_cancel_leaves_a_finished_job_unchanged(state):
     job = ready_job(state=state.value, finished_at=NOW)
     before = snapshot_tables()
 
@@ -147,7 +147,7 @@ def test_a_second_request_keeps_the_time_of_the_first():
     assert job_row(job).cancel_requested_at == NOW
 
 
-def test_a_claim_and_a_cancel_that_race_leave_no_job_that_runs_unasked():
+def test_cancel_racing_a_claim_either_cancels_or_flags_the_job():
     """One statement decides for each row, so that a job which moves from READY to RUNNING is not missed."""
     for _ in range(10):
         job = ready_job()
@@ -161,7 +161,7 @@ def test_a_claim_and_a_cancel_that_race_leave_no_job_that_runs_unasked():
 
 
 @pytest.mark.parametrize("state", [JobState.CANCELLED, JobState.DEAD_LETTERED, JobState.QUARANTINED], ids=str)
-def test_a_requeue_clears_what_the_end_has_left(state):
+def test_requeue_clears_cause_output_failures_and_timestamps(state):
     told = dict.fromkeys(
         ("cancel_requested_at", "unroutable_since", "expires_at", "finished_at", "started_at"), NOW
     )
@@ -187,7 +187,7 @@ def test_a_cancel_belongs_to_the_callers_transaction():
 
 
 @pytest.mark.process
-def test_a_handler_is_told_and_a_job_behind_it_never_starts(tmp_path):
+def test_cancel_stops_a_running_handler_and_a_queued_job_never_starts(tmp_path):
     """The second one may be claimed already, ahead of the one slot: then it is cancelled without running."""
     with worker("--poll", "0.1", "--concurrency", "1"):
         held = start_blocking_job(tmp_path / "job", "hold_obediently")
@@ -202,7 +202,7 @@ def test_a_handler_is_told_and_a_job_behind_it_never_starts(tmp_path):
 
 
 @pytest.mark.process
-def test_a_handler_in_a_process_is_ended_though_it_never_asks(tmp_path):
+def test_cancel_kills_the_runner_of_an_unresponsive_handler(tmp_path):
     with runners.worker(tmp_path, BACKWAVE_TEST_BEAT_EVERY="0.1"):
         job = runners.enqueue("stuck", "stuck", "keep_the_lock", max_attempts=3)
         runner, child = runners.wait_for_pids(tmp_path / "stuck")

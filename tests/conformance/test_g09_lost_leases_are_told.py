@@ -35,7 +35,7 @@ def take_away(job):
     Job.objects.filter(pk=job.pk).update(worker=OTHER_WORKER, attempt=2, lease_expires_at=end)
 
 
-def test_the_heartbeat_of_a_lease_that_is_gone_says_so():
+def test_heartbeat_for_a_swept_lease_returns_lost():
     job = claimed_job()
     expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
     assert beat(job, now_plus(LEASE)) == {job.key: Renewal.LOST}
@@ -46,7 +46,7 @@ def test_the_heartbeat_of_a_lease_that_is_gone_says_so():
     )
 
 
-def test_one_lost_lease_says_nothing_of_the_others():
+def test_one_lost_lease_does_not_affect_other_renewals():
     lost, kept = claimed_job(now=now_plus(-LEASE)), claimed_job()
 
     learnt = renew(dict.fromkeys((lost.key, kept.key)), worker=WORKER, lease=LEASE, using="default", now=NOW)
@@ -55,7 +55,7 @@ def test_one_lost_lease_says_nothing_of_the_others():
 
 
 @pytest.mark.process
-def test_a_handler_sees_it_in_its_context_and_its_result_is_not_recorded(tmp_path):
+def test_handler_sees_its_lost_lease_and_its_result_is_not_recorded(tmp_path):
     with worker("--poll", "0.1") as process:
         held = start_blocking_job(tmp_path / "job", "watch_lease")
         take_away(held.job)
@@ -68,7 +68,7 @@ def test_a_handler_sees_it_in_its_context_and_its_result_is_not_recorded(tmp_pat
 
 
 @pytest.mark.process
-def test_a_handler_that_asks_is_stopped(tmp_path):
+def test_raise_if_stopped_stops_a_handler_that_lost_its_lease(tmp_path):
     """`raise_if_stopped()` raises, so that it ends although nobody says `go`."""
     with worker("--poll", "0.1") as process:
         held = start_blocking_job(tmp_path / "job", "hold_obediently")
@@ -79,7 +79,7 @@ def test_a_handler_that_asks_is_stopped(tmp_path):
 
 
 @pytest.mark.process
-def test_an_async_handler_is_cancelled(tmp_path):
+def test_async_handler_is_cancelled_when_its_lease_is_lost(tmp_path):
     with support.worker("--poll", "0.1", BACKWAVE_TEST_MODULES="tests.worker.async_handlers"):
         held = HeldCoroutine(tmp_path / "job")
         held.wait_for("started 1")
@@ -100,7 +100,7 @@ class HeldCoroutine(BlockingJob):
 
 
 @pytest.mark.process
-def test_the_next_attempt_knows_nothing_of_it(tmp_path):
+def test_next_attempt_succeeds_after_a_lost_lease(tmp_path):
     with worker("--poll", "0.1"):
         held = start_blocking_job(tmp_path / "job", "watch_lease")
         Job.objects.filter(pk=held.job.pk).update(lease_expires_at=datetime.now(UTC) - timedelta(seconds=1))

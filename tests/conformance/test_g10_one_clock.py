@@ -54,7 +54,7 @@ def job_due_in(by):
     return job
 
 
-def test_what_is_due_is_claimed_and_nothing_else():
+def test_only_due_jobs_are_claimed():
     past, _future = job_due_in(-HOUR), job_due_in(HOUR)
 
     assert [job.job_id for job in take()] == [past.pk]
@@ -69,7 +69,7 @@ def test_a_job_is_due_at_the_instant_of_its_enqueue():
 
 @pytest.mark.needs("server_clock")
 @pytest.mark.usefixtures("wrong_clock")
-def test_a_host_whose_clock_is_wrong_claims_the_same():
+def test_claim_ignores_host_clock_skew():
     past, _future = job_due_in(-HOUR), job_due_in(HOUR)
 
     assert [job.job_id for job in take()] == [past.pk]
@@ -77,7 +77,7 @@ def test_a_host_whose_clock_is_wrong_claims_the_same():
 
 @pytest.mark.needs("server_clock")
 @pytest.mark.usefixtures("wrong_clock")
-def test_a_host_whose_clock_is_wrong_sweeps_no_live_lease_and_each_lapsed_one():
+def test_lease_sweep_ignores_host_clock_skew():
     live, over = claimed_job(now=None), claimed_job(now=None)
     Job.objects.filter(pk=over.job_id).update(lease_expires_at=clock.read("default") - HOUR)
 
@@ -87,7 +87,7 @@ def test_a_host_whose_clock_is_wrong_sweeps_no_live_lease_and_each_lapsed_one():
 
 @pytest.mark.needs("server_clock")
 @pytest.mark.usefixtures("wrong_clock")
-def test_a_host_whose_clock_is_wrong_renews_by_the_right_one():
+def test_lease_renewal_ignores_host_clock_skew():
     job = claimed_job(now=None)
 
     assert renew({job.key: None}, worker=WORKER, lease=LEASE, using="default") == {job.key: Renewal.RENEWED}
@@ -97,7 +97,7 @@ def test_a_host_whose_clock_is_wrong_renews_by_the_right_one():
 
 @pytest.mark.needs("server_clock")
 @pytest.mark.usefixtures("wrong_clock")
-def test_a_host_whose_clock_is_wrong_is_judged_by_the_right_one():
+def test_settle_ignores_host_clock_skew():
     live, over = claimed_job(now=None), claimed_job(now=None)
     Job.objects.filter(pk=over.job_id).update(lease_expires_at=clock.read("default"))
 
@@ -107,7 +107,7 @@ def test_a_host_whose_clock_is_wrong_is_judged_by_the_right_one():
     ]
 
 
-def test_the_fence_asks_for_the_instant_of_the_write_and_not_of_the_transaction():
+def test_fence_uses_the_statement_time_not_the_transaction_start():
     """On PostgreSQL `now()` stands still from BEGIN; a lease that ended since is over."""
     job = claimed_job(now=None, lease=0.3)
     with transaction.atomic():
@@ -142,7 +142,7 @@ def out_of_reach(job):
 
 
 @pytest.mark.process
-def test_a_workers_own_clock_ends_what_it_could_not_renew_and_its_late_report_is_sent_all_the_same(tmp_path):
+def test_unrenewable_lease_stops_the_handler_and_its_late_report_is_stale(tmp_path):
     """Its handler is stopped by the monotonic clock; only the fence refuses."""
     with worker(*SHORT_LEASE) as process:
         held = start_blocking_job(tmp_path / "job", "watch_lease")
@@ -159,7 +159,7 @@ def test_a_workers_own_clock_ends_what_it_could_not_renew_and_its_late_report_is
 
 
 @pytest.mark.process
-def test_a_worker_keeps_a_lease_for_many_times_its_length(tmp_path):
+def test_heartbeats_let_a_job_run_much_longer_than_its_lease(tmp_path):
     with worker(*SHORT_LEASE) as process:
         held = start_blocking_job(tmp_path / "job")
         _wait_for(datetime.now(UTC) + timedelta(seconds=12))

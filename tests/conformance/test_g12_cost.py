@@ -121,7 +121,7 @@ CALLS = {
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 @pytest.mark.fresh_database
-def test_what_has_ended_costs_nothing(call):
+def test_query_cost_does_not_grow_with_finished_jobs(call):
     """The database looks at about as much with thousands of finished jobs as without them."""
     for _ in range(2):
         ready_job()
@@ -135,7 +135,7 @@ def test_what_has_ended_costs_nothing(call):
 
 
 @pytest.mark.fresh_database
-def test_what_has_ended_adds_nothing_to_a_settle():
+def test_settle_cost_does_not_grow_with_finished_jobs():
     first, second = claimed_job(), claimed_job()
     gather_statistics()
     alone = measure_database_work(lambda: settle_reports(make_report(first)))

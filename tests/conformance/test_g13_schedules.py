@@ -57,7 +57,7 @@ def test_racing_workers_make_one_job_for_each_occurrence(clock):
     )
 
 
-def test_a_worker_that_froze_does_not_repeat_what_another_did(clock):
+def test_frozen_worker_does_not_enqueue_an_occurrence_twice(clock):
     declare_schedule()
     slow = frozen_before_its_write(start_scheduler)
 
@@ -66,7 +66,7 @@ def test_a_worker_that_froze_does_not_repeat_what_another_did(clock):
     assert enqueued_occurrences() == ["01 13:00", "01 14:00"]
 
 
-def test_a_pause_is_not_overtaken_and_not_made_up_for(clock):
+def test_pause_wins_over_a_slow_worker_and_resume_does_not_catch_up(clock):
     declare_schedule(catch_up=9)
     slow = frozen_before_its_write(lambda: schedules.pause("tick"))
     clock.advance(HOUR)
@@ -80,7 +80,7 @@ def test_a_pause_is_not_overtaken_and_not_made_up_for(clock):
 
 
 @pytest.mark.parametrize(("catch_up", "expected"), [(1, ["01 12:00"]), (2, ["01 11:00", "01 12:00"])])
-def test_after_an_outage_the_latest_are_made_up_for(clock, catch_up, expected):
+def test_catch_up_enqueues_the_latest_occurrences_after_an_outage(clock, catch_up, expected):
     declare_schedule(catch_up=catch_up)
     start_scheduler()
     clock.advance(365 * DAY + HOUR / 2)
@@ -90,7 +90,7 @@ def test_after_an_outage_the_latest_are_made_up_for(clock, catch_up, expected):
     assert enqueued_occurrences() == expected
 
 
-def test_a_short_delay_loses_nothing(clock):
+def test_short_scheduler_delay_skips_no_occurrence(clock):
     declare_schedule(SECOND, occurrence="at:%S")
     start_scheduler()
     clock.advance(4 * SECOND)
@@ -100,7 +100,7 @@ def test_a_short_delay_loses_nothing(clock):
     assert enqueued_occurrences() == ["01", "02", "03", "04"]
 
 
-def test_one_at_a_time_holds_for_occurrences_run_now_and_requeue(clock):
+def test_overlap_is_prevented_for_occurrences_run_now_and_requeue(clock):
     declare_task_schedule(tick, "@hourly")
     worker, first = start_scheduler(), schedules.run_now("tick")
     first.cancel()

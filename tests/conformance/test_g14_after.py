@@ -54,7 +54,7 @@ pytestmark = [
         ("cancel", "cancelled cancelled ready"),
     ],
 )
-def test_each_end_and_each_policy(moment, ending, expected):
+def test_child_state_follows_the_parents_outcome_and_if_failed(moment, ending, expected):
     def at(here):
         return [
             enqueue_job(parent, if_failed=each) for each in ("wait", "cancel", "run_anyway") if here == moment
@@ -75,7 +75,7 @@ def test_each_end_and_each_policy(moment, ending, expected):
     assert sweep() == 1
 
 
-def test_only_the_recorded_end_of_the_last_parent_frees(clock):
+def test_child_is_unblocked_only_when_its_last_parent_has_finished(clock):
     first, second = enqueue_job(), enqueue_job()
     child = enqueue_job([first, second, first], if_failed="run_anyway")
     job = start_job(first)
@@ -100,7 +100,7 @@ def test_an_atomic_parent_frees_its_child_with_its_commit():
     assert job_states(child) == "ready"
 
 
-def test_a_child_that_came_after_the_claim_is_not_missed_by_the_busy_statement():
+def test_settle_and_claim_unblocks_a_child_added_after_the_parents_claim():
     parent = enqueue_job()
     job, child = start_job(parent), enqueue_job(parent)
     sweep()
@@ -125,7 +125,7 @@ def test_a_rollback_leaves_no_child_latch_or_flag():
     assert (Job.objects.get().latching, Latch.objects.count()) == (None, 0)
 
 
-def test_a_parent_that_an_older_release_has_ended_is_found():
+def test_sweep_unblocks_the_child_of_a_parent_finished_by_an_older_release():
     parent = enqueue_job()
     child = enqueue_job(parent)
     Job.objects.filter(pk=parent.id).update(state=JobState.SUCCEEDED, finished_at=NOW)
@@ -135,7 +135,7 @@ def test_a_parent_that_an_older_release_has_ended_is_found():
     assert job_states(child) == "ready"
 
 
-def test_cancelled_and_deleted_children_hide_no_others():
+def test_cancelled_and_deleted_children_do_not_keep_their_siblings_waiting():
     parent = enqueue_job()
     children = enqueue_jobs(900, parent)
     operations.cancel([each.id for each in children[:300]])
@@ -160,7 +160,7 @@ def test_a_requeued_child_leaves_its_lane():
 
 @pytest.mark.needs("row_locks")
 @pytest.mark.parametrize("just_claimed", [False, True])
-def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claimed):
+def test_uncommitted_child_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claimed):
     job = start_job(enqueue_job())
     child = new_job(after=(Parent(job.job_id),))
     if just_claimed:
@@ -179,7 +179,7 @@ def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claime
 
 
 @pytest.mark.needs("row_locks")
-def test_a_locked_child_delays_no_outcome_and_no_other_debt():
+def test_locked_child_delays_neither_its_parents_settle_nor_other_children():
     child, other = enqueue_job(enqueue_jobs(unblock.BATCH_SIZE + 50)), enqueue_job()
     others_child = enqueue_job(other, if_failed="run_anyway")
 
@@ -197,7 +197,7 @@ def test_a_locked_child_delays_no_outcome_and_no_other_debt():
 
 
 @pytest.mark.needs("row_locks")
-def test_locked_children_hide_no_others():
+def test_full_batch_of_locked_children_does_not_keep_a_sibling_waiting():
     parent = enqueue_job()
     children = enqueue_jobs(unblock.BATCH_SIZE + 2, parent)
 

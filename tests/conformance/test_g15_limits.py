@@ -39,7 +39,7 @@ pytestmark = [
 ]
 
 
-def test_names_tenants_and_queues_share_the_places():
+def test_concurrency_limit_is_shared_across_job_names_tenants_and_queues():
     enqueue_for_tenants(push, "ab")
     enqueue_for_tenants(pull.using(queue_name="other"), "cd")
     free.enqueue()
@@ -48,7 +48,7 @@ def test_names_tenants_and_queues_share_the_places():
     assert [len(start_jobs(queue=queue)) for queue in ("default", "other", "other")] == [2, 1, 0]
 
 
-def test_each_tenant_has_its_own_places():
+def test_limit_with_each_counts_concurrency_per_tenant():
     enqueue_for_tenants(export, "aaabbAäc")
 
     assert sorted(tenants_of(start_jobs())) == list("Aabcä")
@@ -56,7 +56,7 @@ def test_each_tenant_has_its_own_places():
 
 
 @pytest.mark.parametrize("outcome", [SUCCEEDED, FAILED, FATAL, Snoozed(5), Released()])
-def test_every_end_frees_one_place_once(outcome):
+def test_every_outcome_lets_exactly_one_more_limited_job_start(outcome):
     enqueue_for_tenants(push, "a" * 9)
     job = start_jobs()[0]
     settle_job(job, outcome)
@@ -66,7 +66,7 @@ def test_every_end_frees_one_place_once(outcome):
     assert start_jobs() == []
 
 
-def test_a_dead_holder_loses_its_place_and_the_next_has_a_higher_number(clock):
+def test_expired_lease_frees_the_limit_and_the_retry_has_a_higher_fencing_number(clock):
     export.enqueue()
     [first] = start_jobs()
     clock.advance(seconds=LEASE)
@@ -81,7 +81,7 @@ def test_a_dead_holder_loses_its_place_and_the_next_has_a_higher_number(clock):
     assert (settle_job(first), start_jobs()) == (SettleVerdict.STALE, [])
 
 
-def test_numbers_rise_within_an_instant_and_after_a_prune(clock):
+def test_fencing_numbers_increase_at_the_same_timestamp_and_after_a_prune(clock):
     enqueue_for_tenants(export, "aaa")
     numbers, pruned = [], []
     for days in (0, 2, 0):
@@ -97,7 +97,7 @@ def test_numbers_rise_within_an_instant_and_after_a_prune(clock):
 
 
 @pytest.mark.parametrize(("task", "allowed"), [(push, 3), (text, 2)], ids=["places", "pace"])
-def test_two_workers_that_saw_the_same_room_do_not_both_use_it(task, allowed):
+def test_racing_workers_do_not_exceed_a_limit(task, allowed):
     enqueue_many(task, [((), {})] * 9)
     with before_next_start(start_jobs):
         assert start_jobs() == []
@@ -105,7 +105,7 @@ def test_two_workers_that_saw_the_same_room_do_not_both_use_it(task, allowed):
     assert Job.objects.filter(state=JobState.RUNNING).count() == allowed
 
 
-def test_each_limit_of_a_list_holds():
+def test_job_with_several_limits_obeys_all_of_them():
     enqueue_for_tenants(both, "aaaa")
     assert tenants_of(start_jobs()) == "aa"
     enqueue_for_tenants(both, "bbb")
@@ -117,7 +117,7 @@ def test_each_limit_of_a_list_holds():
     assert len(start_jobs()) == 1
 
 
-def test_a_grant_that_lost_one_place_takes_none():
+def test_losing_the_race_for_one_limit_takes_no_capacity_from_the_other():
     enqueue_for_tenants(both, "ab")
     enqueue_for_tenants(alone.using(queue_name="other"), "z" * 5)
     with before_next_start(lambda: start_jobs(queue="other")):
@@ -127,7 +127,7 @@ def test_a_grant_that_lost_one_place_takes_none():
     assert not Place.objects.filter(gate__startswith="per tenant", job_id__isnull=False).exists()
 
 
-def test_no_start_is_spent_in_one_limit_while_the_other_refuses(clock):
+def test_rate_limit_is_not_consumed_while_another_limit_blocks_the_job(clock):
     limit = django_backwave.Limit
     task = redefined_task(free, limit=(limit("minute", starts=2, per=60), limit("hour", starts=30, per=3600)))
     enqueue_for_tenants(task, "a" * 20)
@@ -140,7 +140,7 @@ def test_no_start_is_spent_in_one_limit_while_the_other_refuses(clock):
     assert [Limit.objects.get(pk=each).takes for each in ("minute", "hour")] == [7, 7]
 
 
-def test_a_job_behind_one_of_another_limit_does_not_run_on_its_grant():
+def test_job_in_another_limits_lane_still_obeys_its_own_limit():
     enqueue_for_tenants(push, "a")
     enqueue_for_tenants(export, "aa")
     Job.objects.update(lane="crm/a")
@@ -149,7 +149,7 @@ def test_a_job_behind_one_of_another_limit_does_not_run_on_its_grant():
     assert Job.objects.get(state=JobState.WAITING).lane == "export/tenant:a"
 
 
-def test_a_raised_number_adds_places_and_a_lowered_one_lets_jobs_end():
+def test_raising_at_once_starts_more_jobs_and_lowering_it_lets_jobs_finish():
     enqueue_for_tenants(push, "a" * 20)
     jobs = start_jobs()
     operations.set_limit("crm", at_once=5)
@@ -171,7 +171,7 @@ def test_no_period_sees_more_starts_than_allowed(clock):
 
 
 @pytest.mark.parametrize("task", [push, export, resize], ids=["shared", "each", "no numbers"])
-def test_a_flood_costs_another_tenant_one_turn(task):
+def test_tenant_with_a_backlog_delays_other_tenants_by_at_most_one_job(task):
     enqueue_for_tenants(task, "a" * 300)
     hand, order = ManualWorker(), ""
     for step in range(8):
@@ -184,7 +184,7 @@ def test_a_flood_costs_another_tenant_one_turn(task):
     assert order in ("aabcabca", "abcabcaa")  # new lanes come before one that rests
 
 
-def test_tenants_take_turns_for_the_one_place_that_comes_free():
+def test_freed_capacity_goes_to_tenants_in_round_robin_order():
     enqueue_for_tenants(push, "abcde" * 4)
     hand = ManualWorker()
     jobs = hand.start()
@@ -196,7 +196,7 @@ def test_tenants_take_turns_for_the_one_place_that_comes_free():
     assert tenants_of(jobs) == "abcde" * 2
 
 
-def test_many_full_lanes_hide_no_other():
+def test_many_tenants_at_their_limit_do_not_block_another_tenant():
     enqueue_for_tenants(export, [*map(str, range(250))] * 2)
     assert len(start_jobs(300)) == 250
     export.enqueue("z")
@@ -204,7 +204,7 @@ def test_many_full_lanes_hide_no_other():
     assert tenants_of(start_jobs(1)) == "z"
 
 
-def test_a_lane_starts_by_priority_and_passes_what_may_not_start(clock):
+def test_lane_starts_jobs_by_priority_and_skips_ineligible_ones(clock):
     later = push.using(run_after=now_plus(60), priority=9).enqueue()
     late, spent = push.using(expires=now_plus(1), priority=9).enqueue(), push.using(priority=9).enqueue()
     Job.objects.filter(pk=spent.id).update(attempt=LAST_ATTEMPT)
@@ -216,7 +216,7 @@ def test_a_lane_starts_by_priority_and_passes_what_may_not_start(clock):
     assert job_states(later, late) == "ready cancelled"
 
 
-def test_a_paused_name_holds_up_no_other_and_returns():
+def test_paused_job_name_does_not_block_its_lane_and_starts_after_resume():
     enqueue_for_tenants(pull, "a" * 600)
     push.enqueue()
     assert [job.name for job in start_jobs(skip_names=("pull",))] == ["push"]
@@ -226,7 +226,7 @@ def test_a_paused_name_holds_up_no_other_and_returns():
 
 
 @pytest.mark.parametrize(("task", "others"), [(push, ""), (export, "b")], ids=["shared", "each"])
-def test_a_slow_down_closes_the_gate_until_its_end(clock, task, others):
+def test_slow_down_blocks_the_limit_until_its_delay_has_passed(clock, task, others):
     enqueue_for_tenants(task, "aa")
     settle_job(start_jobs(1)[0], Snoozed(30, closes=True))
     task.enqueue("b")
@@ -237,7 +237,7 @@ def test_a_slow_down_closes_the_gate_until_its_end(clock, task, others):
     assert "a" in tenants_of(start_jobs())
 
 
-def test_a_job_from_before_the_limit_goes_to_its_lane_unrun():
+def test_claim_moves_a_job_enqueued_before_its_limit_existed_to_its_lane():
     jobs = [
         ready_job(name="push", payload=each)
         for each in ('{"args":[7],"kwargs":{}}', '{"args":[[]],"kwargs":{}}')
@@ -248,7 +248,7 @@ def test_a_job_from_before_the_limit_goes_to_its_lane_unrun():
     assert len(start_jobs()) == 2
 
 
-def test_a_limited_child_never_passes_its_parent():
+def test_limited_child_never_starts_before_its_parent_finishes():
     parent = enqueue_job()
     child = push.using(after=parent, if_failed="run_anyway").enqueue()
     assert start_jobs() == []
@@ -264,7 +264,7 @@ def test_a_limited_child_never_passes_its_parent():
     assert (ManualWorker().claim().jobs, len(start_jobs())) == ([], 1)
 
 
-def test_a_limited_parent_tells_its_child_after_a_retry(clock):
+def test_limited_parent_unblocks_its_child_after_a_successful_retry(clock):
     child = enqueue_job(push.enqueue())
     settle_job(start_jobs()[0], FAILED)
     clock.advance(seconds=LEASE)
@@ -276,7 +276,7 @@ def test_a_limited_parent_tells_its_child_after_a_retry(clock):
 
 
 @pytest.mark.needs("row_locks")
-def test_a_locked_job_is_passed():
+def test_lane_claim_skips_a_locked_job():
     first, second = enqueue_for_tenants(export, "aa")
     with rows_locked(Job.objects.get(pk=first.id)):
         start_jobs()
@@ -285,7 +285,7 @@ def test_a_locked_job_is_passed():
 
 
 @pytest.mark.needs("row_locks")
-def test_nobody_waits_for_locked_limits_and_places():
+def test_enqueue_and_claim_do_not_wait_for_locked_limit_rows():
     enqueue_for_tenants(export, "aa")
     settle_job(start_jobs()[0])
     with second_connection() as other, transaction.atomic(using=other):

@@ -37,7 +37,7 @@ def test_a_message_commits_with_its_transaction(way):
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_copy_has_the_same_id(way, clock):
+def test_message_republished_after_a_crash_keeps_its_id(way, clock):
     id = WAYS[way]("paid")
     with crashing_at("publish: confirmed"):
         first = send_pending_messages()
@@ -45,7 +45,7 @@ def test_a_copy_has_the_same_id(way, clock):
     assert [each.id for each in first + send_pending_messages(until=timedelta(minutes=1))] == [id, id]
 
 
-def test_only_what_the_broker_says_against_a_message_is_a_failure(broker_errors, clock):  # noqa: F811
+def test_message_returned_counts_as_a_failure_but_broker_unavailable_does_not(broker_errors, clock):  # noqa: F811
     broker_errors |= {"unbound": MessageReturned("no broker queue"), "full": BrokerUnavailable("full")}
     good, unbound, full = publish_many([("orders", key, 1) for key in ("good", "unbound", "full")])
 
@@ -90,7 +90,7 @@ def test_a_stuck_message_holds_its_sequence_and_no_other(broker_errors, clock, e
 
 
 @pytest.mark.needs("row_locks")
-def test_a_lock_that_outlives_its_flush_stops_no_sequence(clock):
+def test_sequence_is_published_once_its_locked_row_is_released(clock):
     publish("orders", "paid", 1, sequence="a"), publish("orders", "paid", 2, sequence="a")
     with second_connection() as other, transaction.atomic(using=other):
         Outgoing.objects.using(other).select_for_update().get(pk=Outgoing.objects.earliest("pk").pk)

@@ -17,7 +17,7 @@ from tests.support.factories import second_connection
 pytestmark = [pytest.mark.guarantee("G17"), pytest.mark.django_db(transaction=True)]
 
 
-def test_a_copy_has_no_effect_and_is_acked(payments):
+def test_duplicate_message_is_acked_without_effect(payments):
     payments.apply(make_delivery(1), make_delivery(2), make_delivery(1))
     payments.apply(make_delivery(2), make_delivery(3), make_delivery(1, redelivered=True))
 
@@ -52,7 +52,7 @@ def test_a_message_whose_ack_was_lost_has_one_effect(payments, point, jobs):
     assert (recorded_payments(), Job.objects.count(), len(payments.acked)) == ([1], jobs, 1)
 
 
-def test_consumers_that_get_copies_at_once_make_one_effect(payments):
+def test_concurrent_consumers_apply_a_duplicate_message_once(payments):
     def consume(order):
         return lambda round: payments.apply(*(make_delivery(20 * round + n) for n in range(20)[::order]))
 
@@ -61,7 +61,7 @@ def test_consumers_that_get_copies_at_once_make_one_effect(payments):
     assert (sorted(recorded_payments()), Job.objects.count(), payments.pauses) == (list(range(60)), 0, [])
 
 
-def test_a_message_is_remembered_for_the_window(payments, clock):
+def test_message_is_deduplicated_until_its_inbox_row_is_pruned(payments, clock):
     week = timedelta(days=7)
     payments.apply(make_delivery(1))
     for step, expected in [(week, [1]), (timedelta(seconds=1), [1, 1])]:

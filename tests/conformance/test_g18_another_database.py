@@ -48,7 +48,7 @@ def test_a_repeated_delivery_makes_no_second_job(aliases):
 
 
 @pytest.mark.parametrize(("days", "jobs"), [(6.9, 1), (7.1, 0)])
-def test_after_seven_days_it_is_dead_lettered_and_not_delivered(aliases, days, jobs):
+def test_outbox_job_older_than_seven_days_is_dead_lettered_undelivered(aliases, days, jobs):
     outbox, home = aliases
     echo.using(outbox=outbox).enqueue(1)
     with virtual_clock() as clock:

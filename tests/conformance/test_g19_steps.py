@@ -41,7 +41,7 @@ def write_step(job, step=DONE, *, worker=WORKER, now=NOW):
     return steps.write_step_mark(step, job.key, worker=worker, using="default", now=now)
 
 
-def test_only_the_attempt_with_the_live_lease_writes_a_mark():
+def test_only_the_attempt_with_the_live_lease_can_record_a_step():
     job, other = claimed_job(), claimed_job()
 
     assert not write_step(job, worker=OTHER_WORKER)
@@ -161,7 +161,7 @@ def test_an_event_stays_if_its_step_is_not_recorded(plain_workflow, monkeypatch)
     assert (plain_workflow.end, Event.objects.count()) == (("succeeded", "ana"), 0)
 
 
-def test_a_plain_step_is_one_statement_and_so_is_the_waking(plain_workflow, monkeypatch):  # noqa: F811
+def test_recording_a_step_and_loading_steps_on_resume_take_one_query_each(plain_workflow, monkeypatch):  # noqa: F811
     monkeypatch.setattr("django_backwave.features.steps.marks.CHECK_CONNECTION_AFTER_SECONDS", 999)
     counts = []
 

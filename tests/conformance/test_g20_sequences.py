@@ -41,7 +41,7 @@ def test_the_order_holds_across_handlers_queues_and_priorities():
     assert (SequenceEntry.objects.count(), JobSequence.objects.count()) == (0, 0)
 
 
-def test_a_batch_gives_a_new_sequence_one_head():
+def test_enqueue_many_makes_only_the_first_job_of_each_sequence_ready():
     jobs = enqueue_many(plain, [((customer,), {}) for customer in "abab"])
 
     assert job_states(*jobs) == ["ready", "ready", "waiting", "waiting"]
@@ -57,7 +57,7 @@ def test_a_success_frees_the_next_job_without_a_sweep(task):
 
 
 @pytest.mark.parametrize("fate", ["retry", "snooze", "dead"])
-def test_a_head_that_has_not_succeeded_holds_its_own_sequence_only(fate):
+def test_unsuccessful_first_job_blocks_only_its_own_sequence(fate):
     head, second, other = plain.enqueue("a"), plain.enqueue("a"), plain.enqueue("b")
     planned_errors.append(fate)
 
@@ -65,7 +65,7 @@ def test_a_head_that_has_not_succeeded_holds_its_own_sequence_only(fate):
     assert job_states(second, plain.enqueue("a")) == ["waiting", "waiting"]
 
 
-def test_a_stale_report_frees_nothing(clock):
+def test_stale_report_does_not_unblock_the_next_job(clock):
     head, second = enqueue_job(sequence="a"), enqueue_job(sequence="a")
 
     assert settle_reports(make_report(start_job(head)), worker=OTHER_WORKER) == [SettleVerdict.STALE]
@@ -106,14 +106,14 @@ def test_the_sweep_frees_the_job_after_one_that_was_deleted():
     assert job_states(second, third) == ["ready", "waiting"]
 
 
-def test_run_now_overtakes_nothing_and_says_so():
+def test_run_now_keeps_the_order_and_returns_in_sequence():
     _, second = plain.enqueue("a"), plain.enqueue("a")
 
     assert list(operations.run_now([second.id]).values()) == [operations.RescheduleResult.IN_SEQUENCE]
     assert job_states(second) == ["waiting"]
 
 
-def test_the_enqueue_is_only_a_write_of_the_callers_transaction():
+def test_sequence_enqueue_rolls_back_fully_and_needs_no_on_commit_callback():
     with transaction.atomic():
         assert job_states(plain.enqueue("a"), plain.enqueue("a")) == ["ready", "waiting"]
         assert connection.run_on_commit == []
@@ -137,7 +137,7 @@ def test_other_jobs_never_touch_the_tables_of_sequences():
 
 @pytest.mark.needs("row_locks")
 @pytest.mark.parametrize("commits", [True, False])
-def test_a_second_enqueue_comes_after_one_that_is_still_open(in_thread, commits):
+def test_enqueue_waits_for_an_uncommitted_enqueue_in_the_same_sequence(in_thread, commits):
     has_begun = threading.Event()
 
     def enqueue(seconds):
@@ -160,7 +160,7 @@ def test_a_second_enqueue_comes_after_one_that_is_still_open(in_thread, commits)
 
 
 @pytest.mark.needs("row_locks")
-def test_an_open_enqueue_delays_no_earlier_job_and_is_not_forgotten(in_thread):
+def test_uncommitted_enqueue_blocks_no_earlier_job_and_runs_after_commit(in_thread):
     enqueue_many(plain, [(("a",), {})] * 3)
     with transaction.atomic():
         last = plain.enqueue("a")

@@ -48,7 +48,7 @@ def test_the_delay_doubles_up_to_its_cap():
     assert delays(job, times=5) == [8, 16, 32, 50, 50]
 
 
-def test_jitter_only_spreads_the_delay():
+def test_jitter_varies_the_delay_within_bounds():
     backoff = Backoff(base=8, cap=50, jitter=0.5)
     low = delays(claimed_job(max_attempts=9, backoff=backoff), times=3, jitter=0.0)
     high = delays(claimed_job(max_attempts=9, backoff=backoff), times=3, jitter=0.999)
@@ -80,21 +80,21 @@ def test_the_last_failure_is_a_dead_letter_with_its_cause():
     ]
 
 
-def test_one_try_means_one_try():
+def test_max_attempts_of_one_dead_letters_on_the_first_failure():
     job = claimed_job(max_attempts=1)
     settle_reports(make_report(job, FAILED))
 
     assert job_row(job).state == JobState.DEAD_LETTERED
 
 
-def test_who_gives_up_is_not_tried_again():
+def test_final_failure_dead_letters_despite_remaining_attempts():
     job = claimed_job(max_attempts=9)
     settle_reports(make_report(job, Failed(ERROR, final=True)))
 
     assert (job_row(job).state, job_row(job).failures) == (JobState.DEAD_LETTERED, 1)
 
 
-def test_a_handler_may_name_the_delay_itself():
+def test_explicit_retry_delay_overrides_the_backoff():
     job = claimed_job(max_attempts=9)
     settle_reports(make_report(job, Failed(ERROR, delay=7.0)))
 
@@ -110,7 +110,7 @@ def test_no_delay_is_shorter_than_a_second(outcome):
     assert job_row(job).due_at == now_plus(1)
 
 
-def test_a_snooze_is_no_failure_however_often():
+def test_repeated_snoozes_count_no_failure():
     job = claimed_job(max_attempts=1)
     for number in range(5):
         settle_reports(make_report(job, Snoozed(60)), now=now_plus(60 * number))
@@ -120,7 +120,7 @@ def test_a_snooze_is_no_failure_however_often():
 
 
 @pytest.mark.parametrize(("reset", "state"), [(True, JobState.READY), (False, JobState.DEAD_LETTERED)])
-def test_a_requeue_gives_all_tries_again_unless_it_is_told_to_keep_the_failures(reset, state):
+def test_requeue_resets_failures_unless_reset_failures_is_false(reset, state):
     job = claimed_job(max_attempts=2)
     settle_reports(make_report(job, Failed(ERROR, final=True)))
     requeue([job.job_id], reset_failures=reset, using="default", now=NOW)
@@ -142,7 +142,7 @@ def test_the_newest_attempts_are_kept():
 
 
 @pytest.mark.process
-def test_a_worker_tries_again_until_the_tries_are_used_up():
+def test_worker_retries_until_max_attempts_then_dead_letters():
     job = enqueue("fail", "no stock", max_attempts=2, backoff=Backoff(base=1, cap=1, jitter=0))
     with worker("--poll", "0.1"):
         wait_for_state(job, JobState.DEAD_LETTERED)

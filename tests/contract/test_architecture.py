@@ -239,7 +239,7 @@ def test_core_imports_only_the_standard_library_and_itself() -> None:
     assert format_uses(found) == []
 
 
-def test_the_worker_hides_no_import_from_its_layers() -> None:
+def test_worker_modules_import_each_other_only_at_the_top_level() -> None:
     """import-linter overlooks imports under `TYPE_CHECKING`, by which a thread could reach the `Worker`."""
     hidden = [
         Use(file=file, line=node.lineno, name=origin)
@@ -269,7 +269,7 @@ def test_the_kernel_names_add_ons_only_in_its_list_of_hooks() -> None:
     assert all(map(add_ons.load_hook, add_ons.HOOKS))
 
 
-def test_only_the_store_writes() -> None:
+def test_only_store_modules_write_to_the_database() -> None:
     found = [
         use
         for use in writing_calls()
@@ -280,7 +280,7 @@ def test_only_the_store_writes() -> None:
     assert format_uses(found) == []
 
 
-def test_whatever_ends_a_job_goes_through_one_door() -> None:
+def test_only_end_columns_sets_a_jobs_finished_at() -> None:
     """An UPDATE that sets `finished_at` by itself would skip what must follow the end."""
     by_hand = [
         Use(file=file, line=node.lineno, name="finished_at")
@@ -306,7 +306,7 @@ def sets_finished_at(node: ast.AST) -> bool:
     return False
 
 
-def test_nothing_waits_for_a_commit() -> None:
+def test_on_commit_is_used_only_for_step_events() -> None:
     """A job is a row of the caller's transaction (G1), so there is nothing to do after it.
 
     An event's sender only saves time by its callback: the sweep would wake the job too.
@@ -322,20 +322,20 @@ def test_nothing_waits_for_a_commit() -> None:
     assert [use.file for use in found] == ["features/steps/store/events.py"]
 
 
-def test_clocks_and_chance_have_their_places() -> None:
+def test_only_allowed_modules_use_clocks_and_randomness() -> None:
     found = [use for use in impure_uses() if not use.file.startswith(tuple(IMPURE_EXCEPTIONS))]
 
     assert format_uses(found) == []
 
 
-def test_only_the_system_package_asks_which_system_this_is() -> None:
+def test_only_the_system_package_checks_the_platform() -> None:
     asks = re.compile(r"sys\.platform|os\.name\b|platform\.system|(has|get)attr\((os|signal|socket|select),")
     files = (file for file in modules() if not file.startswith("system/"))
 
     assert [file for file in files if asks.search((PACKAGE / file).read_text())] == []
 
 
-def test_both_systems_export_the_same_names() -> None:
+def test_windows_and_posix_modules_export_the_same_names() -> None:
     def exported(file):
         [names] = [node.value for node in modules()[file].body if ast.unparse(node).startswith("__all__")]
         return ast.literal_eval(names)
@@ -358,7 +358,7 @@ def test_django_tasks_is_imported_in_one_place() -> None:
 
 
 @pytest.mark.parametrize("file", [*WRITING_EXCEPTIONS, *IMPURE_EXCEPTIONS])
-def test_no_exception_outlives_its_reason(file: str) -> None:
+def test_allowlists_have_no_unused_entries(file: str) -> None:
     """An entry in a list above that nobody needs any more would let the next mistake pass."""
     used = {(use.file, use.name) for use in writing_calls(file)}
     allowed = WRITING_EXCEPTIONS.get(file, (set(), ""))[0]
@@ -368,7 +368,7 @@ def test_no_exception_outlives_its_reason(file: str) -> None:
         assert any(impure_uses(file))
 
 
-def test_the_map_names_only_files_and_functions_that_exist() -> None:
+def test_architecture_page_names_only_files_and_functions_that_exist() -> None:
     page = (PACKAGE.parent / "docs" / "contributing" / "architecture.md").read_text()
     # These docstrings continue the map.
     for file in ("worker/worker.py", "worker/add_on.py", "store/__init__.py", "store/engines.py"):

@@ -69,7 +69,7 @@ def test_the_start_the_urlconf_and_the_checks_import_only_what_they_need() -> No
     assert checked & {*NEVER, *ONLY_FOR_CHECKS} == set(ONLY_FOR_CHECKS)
 
 
-def test_each_stand_in_loads_the_module_that_type_checkers_see() -> None:
+def test_lazy_admin_imports_match_their_type_checking_imports() -> None:
     loaded, seen = {}, {}
     for file in Path(django_backwave.__file__).with_name("admin").rglob("*.py"):
         for block in (node for node in ast.parse(file.read_text()).body if isinstance(node, ast.If)):
@@ -88,5 +88,5 @@ def test_each_stand_in_loads_the_module_that_type_checkers_see() -> None:
     )
 
 
-def test_each_operation_has_an_address() -> None:
+def test_job_admin_url_verbs_match_the_operations() -> None:
     assert tuple(operations.BY_VERB) == jobs.VERBS

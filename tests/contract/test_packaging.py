@@ -23,7 +23,7 @@ def test_the_changelog_begins_with_this_version() -> None:
     assert not is_unreleased or f"`{version}`" in first
 
 
-def test_the_sdist_has_all_that_make_needs_and_nothing_that_it_made() -> None:
+def test_sdist_includes_makefile_inputs_and_excludes_build_artifacts() -> None:
     builder = SdistBuilder(str(ROOT))
     files = {file.relative_path for file in builder.recurse_included_files()}
     named = set(re.findall(r"(?:example_project|tests)/[\w/]+\.py", (ROOT / "Makefile").read_text()))

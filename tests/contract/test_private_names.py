@@ -93,7 +93,7 @@ def gone(name, purpose):
 
 
 @pytest.mark.parametrize(("library", "path"), [(each, path) for each in NAMES for path in NAMES[each]])
-def test_a_library_still_has_the_name(library, path):
+def test_private_names_that_we_use_still_exist_in_each_library(library, path):
     pytest.importorskip(library)
     try:
         pkgutil.resolve_name(path)
@@ -102,7 +102,7 @@ def test_a_library_still_has_the_name(library, path):
 
 
 @pytest.mark.parametrize(("make", "names", "purpose"), OF_INSTANCES, ids=[each[2] for each in OF_INSTANCES])
-def test_djangos_instances_still_have_the_names(make, names, purpose):
+def test_private_attributes_that_we_use_still_exist_on_django_objects(make, names, purpose):
     instance = make()
     for name in names.split():
         assert hasattr(instance, name), gone(f"{type(instance).__name__}.{name}", purpose)

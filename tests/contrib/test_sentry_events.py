@@ -56,7 +56,7 @@ def work(environment):
     return {str(row.pk): kind for row, kind in (given_up | {unknown: None, last: "GiveUp"}).items()}, found
 
 
-def test_each_way_to_be_given_up_makes_one_event():
+def test_each_kind_of_final_failure_creates_one_sentry_event():
     expected, found = work(WITH_HOOK)
     got = Counter((event.get("tags", {}).get("backwave.job.id"), exception_type(event)) for event in found)
 
@@ -87,7 +87,7 @@ def test_a_runner_reports_the_real_exception_and_its_worker_a_crash():
     assert not frames_with_secret(found)
 
 
-def test_without_the_hook_only_2_x_makes_events_and_they_have_no_arguments_of_ours():
+def test_without_the_hook_only_sentry_2_creates_events_and_none_leaks_arguments():
     expected, found = work(WITHOUT_HOOK)
 
     assert len(found) > len(expected) if sentry_sdk.VERSION.startswith("2.") else not found

@@ -219,7 +219,7 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_run_joins_the_request_or_links_to_it(kind, case, start, clock):
+def test_job_span_continues_or_links_to_the_request_trace(kind, case, start, clock):
     library, (make, wait, expected) = start(kind), CASES[case]
     with library.request():
         make()
@@ -250,7 +250,7 @@ def test_a_step_whose_failure_is_caught_makes_one_event(start, clock):
         (Sentry, "sentry_sdk.get_traceparent"),
     ],
 )
-def test_an_error_of_tracing_refuses_no_enqueue(kind, broken, start, monkeypatch, caplog):
+def test_tracing_error_does_not_fail_the_enqueue(kind, broken, start, monkeypatch, caplog):
     start(kind)
     monkeypatch.setattr(broken, Mock(side_effect=RuntimeError))
     plain.enqueue()
@@ -355,7 +355,7 @@ def reports(secret):
 
 @pytest.mark.parametrize("around", [[], hooks("opentelemetry")["AROUND"]])
 @commits
-def test_our_frames_hold_no_arguments_also_without_the_hook(
+def test_sentry_events_leak_no_job_arguments_without_the_sentry_hook(
     around,
     monkeypatch,
     settings,
@@ -389,14 +389,14 @@ def enqueues_badly(secret):
         sentry_sdk.capture_exception()
 
 
-def test_with_the_hook_our_frames_are_bare_in_the_projects_own_events_too(start):
+def test_project_captured_event_leaks_no_job_arguments_with_the_sentry_hook(start):
     library = start(Sentry)
     enqueues_badly.enqueue(SECRET), run_jobs()
     assert len(library.events) == 1
     assert not frames_with_secret(library.events)
 
 
-def test_records_show_no_arguments():
+def test_internal_records_omit_arguments_from_repr_and_sentry_serialization():
     records = [new_job(payload=SECRET), Outbound("id", "", "key", SECRET), Succeeded(SECRET)]
     assert SECRET not in f"{records} {serialize({'extra': {'records': records}})}"
 
@@ -411,7 +411,7 @@ def message(organisation=1):
 
 @pytest.mark.parametrize("sequence", [None, "one"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_trace_goes_out_with_a_message_and_comes_in_with_it(kind, sequence, start, payments):  # noqa: F811
+def test_trace_propagates_through_published_and_received_messages(kind, sequence, start, payments):  # noqa: F811
     library = start(kind)
     with library.request():
         publish("", "payments", {"number": 1}, sequence=sequence)
@@ -436,7 +436,12 @@ def test_a_senders_baggage_stays_out_of_what_its_handler_enqueues(kind, start, p
 @pytest.mark.parametrize("organisation", [1, 2, None])
 @pytest.mark.parametrize("kind", STRICT or [Sentry])
 @commits
-def test_strictly_only_a_message_of_our_organisation_continues(kind, organisation, start, payments):  # noqa: F811
+def test_strict_trace_continuation_accepts_only_messages_of_our_organisation(
+    kind,
+    organisation,
+    start,
+    payments,  # noqa: F811
+):
     library = start(kind)
     payments.fail(1), payments.apply(message(organisation)), payments.then.clear(), run_jobs()
     assert [run.joined for run in library.runs()] == [organisation == 1 or not STRICT] * 2

@@ -17,7 +17,7 @@ def rotation(*names):
     return turns
 
 
-def test_it_is_false_as_long_as_no_queue_is_due():
+def test_rotation_is_falsy_when_empty():
     turns = QueueRotation()
     assert not turns
 
@@ -34,7 +34,7 @@ def test_queues_take_turns():
     assert [turns.next_queue() for _ in range(4)] == ["mail", "reports", "thumbnails", "mail"]
 
 
-def test_a_queue_named_again_keeps_its_turn():
+def test_adding_a_queue_again_keeps_its_position():
     turns = rotation("mail", "reports")
     turns.next_queue()
     turns.add(["mail", "reports", "mail"])
@@ -71,7 +71,7 @@ def test_every_queue_gets_as_many_turns_as_any_other(names, rounds, data):
     assert served.keys() == names
 
 
-def test_a_queue_may_have_its_turn_back():
+def test_move_to_front_makes_a_queue_next():
     turns = rotation("mail", "reports", "thumbnails")
     turns.next_queue()
 
@@ -81,7 +81,7 @@ def test_a_queue_may_have_its_turn_back():
     assert [turns.next_queue() for _ in range(4)] == ["mail", "reports", "thumbnails", "mail"]
 
 
-def test_who_was_served_along_with_another_goes_to_the_end_of_the_round():
+def test_mark_served_moves_queues_to_the_end_of_the_rotation():
     turns = rotation("mail", "reports", "thumbnails", "backups")
     turns.next_queue()
 

@@ -94,7 +94,7 @@ def test_a_lease_counts_from_the_instant_before_its_claim_was_sent():
 # Scans.
 
 
-def test_an_idle_worker_looks_more_and_more_rarely_up_to_its_poll_interval():
+def test_idle_scans_back_off_up_to_the_poll_interval():
     bench = DriverHarness(poll=1.0)
     waits = []
     for _ in range(8):
@@ -107,7 +107,7 @@ def test_an_idle_worker_looks_more_and_more_rarely_up_to_its_poll_interval():
 
 
 @pytest.mark.parametrize(("random", "wait"), [(0.0, 0.75), (0.5, 1.0), (0.999, 1.25)])
-def test_idle_polls_are_spread_by_chance(random, wait):
+def test_idle_poll_interval_has_jitter(random, wait):
     bench = DriverHarness(random=random)
     for _ in range(12):
         answered_at = bench.now
@@ -120,7 +120,7 @@ def test_idle_polls_are_spread_by_chance(random, wait):
 @pytest.mark.parametrize(
     ("took", "rest"), [(0.01, 1.0), (0.1, 0.1 * BUSY_REST_FACTOR), (60.0, MAX_BUSY_REST)]
 )
-def test_the_longer_a_scan_takes_the_more_rarely_a_busy_worker_looks(took, rest):
+def test_busy_worker_scans_less_often_when_scans_are_slow(took, rest):
     """How long the scan had to wait for a settle or a prune says nothing about that."""
     bench = DriverHarness()
     bench.swept(SWEEP)
@@ -132,7 +132,7 @@ def test_the_longer_a_scan_takes_the_more_rarely_a_busy_worker_looks(took, rest)
 
 
 @pytest.mark.parametrize(("due", "took", "rest"), [({"mail": 0}, [0.001, 0.2], 0.1), ({}, [0.06], 0.3)])
-def test_one_slow_scan_delays_no_busy_worker_but_an_idle_one_rests(due, took, rest):
+def test_one_slow_scan_lengthens_the_scan_interval_only_when_idle(due, took, rest):
     lookout = ScanTimer(0.0, poll=0.1, random=lambda: 0.5)
     for seconds in took:
         lookout.record_answer(Scanned(9.0, due, 9.0 - seconds), closed=(), busy=False)
@@ -140,7 +140,7 @@ def test_one_slow_scan_delays_no_busy_worker_but_an_idle_one_rests(due, took, re
     assert lookout.next_at == pytest.approx(9.0 + rest)
 
 
-def test_a_queue_that_a_scan_has_found_comes_before_those_in_the_round():
+def test_add_first_puts_new_queues_at_the_front_of_the_rotation():
     rotation = QueueRotation()
     rotation.add(["flood", "other"])
     rotation.add_first(["other", "new", "newer"])
@@ -148,7 +148,7 @@ def test_a_queue_that_a_scan_has_found_comes_before_those_in_the_round():
     assert [rotation.next_queue() for _ in range(5)] == ["new", "newer", "flood", "other", "new"]
 
 
-def test_a_job_that_comes_due_before_the_next_poll_is_looked_for_then():
+def test_job_due_before_the_next_poll_triggers_a_scan_at_its_due_time():
     bench = DriverHarness(poll=10.0)
     bench.scanned(mail=0.01)
     bench.until(Scan, within=1.0)
@@ -156,7 +156,7 @@ def test_a_job_that_comes_due_before_the_next_poll_is_looked_for_then():
     assert bench.now == pytest.approx(START + 0.01)
 
 
-def test_after_work_the_worker_looks_again_at_once():
+def test_worker_scans_promptly_after_finishing_a_job():
     """A handler may have enqueued something."""
     bench = DriverHarness(poll=10.0)
     [job] = bench.running()
@@ -184,7 +184,7 @@ def test_a_wake_up_for_a_queue_that_is_not_served_is_ignored():
 # Claims.
 
 
-def test_a_claim_asks_for_all_the_free_room():
+def test_claim_limit_equals_the_free_slots():
     bench = DriverHarness(concurrency=5)
     bench.running(3)
     bench.now += LINGER_SECONDS
@@ -192,7 +192,7 @@ def test_a_claim_asks_for_all_the_free_room():
     assert only_command(bench.woken("mail"), Claim).limit == 2
 
 
-def test_nothing_is_claimed_without_room():
+def test_nothing_is_claimed_without_a_free_slot():
     bench = DriverHarness(concurrency=2)
     bench.running(2)
     bench.woken("mail")
@@ -201,7 +201,7 @@ def test_nothing_is_claimed_without_room():
     assert not {Scan, Claim} & bench.kinds()
 
 
-def test_a_claim_takes_from_other_queues_what_its_own_does_not_have():
+def test_one_claim_covers_several_due_queues():
     bench = DriverHarness()
     [claim] = bench.scanned(mail=0, reports=0, thumbnails=0)
 
@@ -218,7 +218,7 @@ def test_the_second_claim_waits_for_the_first_and_begins_with_the_next_queue():
     assert only_command(bench.finished(*jobs), Claim) == Claim("reports", 4, 4, more_queues=("mail",))
 
 
-def test_the_queues_of_one_claim_have_a_bound():
+def test_claim_covers_at_most_max_extra_queues():
     bench = DriverHarness()
     [claim] = bench.scanned(**{f"queue{number}": 0 for number in range(90)})
 
@@ -229,7 +229,7 @@ def test_the_queues_of_one_claim_have_a_bound():
 
 
 @pytest.mark.parametrize(("random", "first"), [(0.0, 0), (0.5, 45), (0.999, 89)])
-def test_workers_that_see_the_same_many_queues_begin_at_different_ones(random, first):
+def test_claim_starts_at_a_random_queue_when_many_are_due(random, first):
     """Each in the round from there, none left out."""
     bench = DriverHarness(random=random)
 
@@ -239,7 +239,7 @@ def test_workers_that_see_the_same_many_queues_begin_at_different_ones(random, f
     assert [claim.queue, *claim.more_queues] == round_
 
 
-def test_a_round_that_one_claim_covers_begins_where_the_scan_did():
+def test_claim_starts_at_the_first_queue_when_it_covers_all_due_queues():
     bench = DriverHarness(random=0.999)
 
     claim = only_command(
@@ -283,7 +283,7 @@ def test_slots_that_come_free_together_are_filled_by_one_claim():
     assert bench.now <= START + 1 + LINGER_SECONDS + 1e-6
 
 
-def test_half_the_slots_are_worth_a_claim_at_once():
+def test_claim_is_sent_immediately_when_half_the_slots_are_free():
     bench = DriverHarness(concurrency=4)
     jobs = bench.running(4)
     bench.woken("mail")
@@ -292,7 +292,7 @@ def test_half_the_slots_are_worth_a_claim_at_once():
     assert (claim.queue, claim.limit, claim.slots) == ("mail", 2, 2)
 
 
-def test_a_failed_claim_does_not_close_the_slots_that_it_was_for():
+def test_slots_of_a_failed_claim_are_available_to_the_next_claim():
     bench = DriverHarness(concurrency=10, poll=60)
     bench.running(8)
     bench.woken("mail")
@@ -305,7 +305,7 @@ def test_a_failed_claim_does_not_close_the_slots_that_it_was_for():
     assert Claim("mail", 2, 2) in bench.scanned(mail=0)
 
 
-def test_queues_that_gave_less_than_asked_for_are_asked_no_more():
+def test_partial_claim_is_not_followed_by_another_claim():
     bench = DriverHarness()
     bench.scanned(mail=0, reports=0)
     assert commands_of_kind(bench.claimed(3), Claim) == []
@@ -313,7 +313,7 @@ def test_queues_that_gave_less_than_asked_for_are_asked_no_more():
     assert commands_of_kind(bench.tick(), Claim) == []
 
 
-def test_a_busy_queue_does_not_starve_one_that_comes_up():
+def test_busy_queue_does_not_starve_a_newly_due_queue():
     """Mail has jobs without end, and all slots are always taken."""
     bench = DriverHarness(concurrency=2, poll=0.5)
     jobs = bench.running(2)
@@ -373,7 +373,7 @@ def test_reports_are_written_once_they_fill_a_batch():
     assert last.key in bench.driver.attempts_to_renew()
 
 
-def test_a_settle_goes_along_with_a_claim_however_little_there_is_to_write():
+def test_claim_also_flushes_a_partial_batch_of_reports():
     """Both go in one round trip, the settle first."""
     bench = DriverHarness(concurrency=4)
     jobs = bench.running(4)
@@ -385,7 +385,7 @@ def test_a_settle_goes_along_with_a_claim_however_little_there_is_to_write():
     assert (claim.queue, claim.limit, claim.slots) == ("mail", 2, 2)
 
 
-def test_a_claim_goes_along_with_a_settle_however_little_room_there_is():
+def test_settle_also_claims_for_a_single_free_slot():
     bench = DriverHarness(concurrency=10)
     jobs = bench.running(10)
     bench.finished(jobs[0])
@@ -396,14 +396,14 @@ def test_a_claim_goes_along_with_a_settle_however_little_room_there_is():
     assert [command.limit for command in bench.open if isinstance(command, Claim)] == [1]
 
 
-def test_a_report_waits_for_company_no_longer_than_it_may():
+def test_report_is_buffered_for_at_most_linger_seconds():
     bench = DriverHarness(concurrency=4)
     jobs = bench.running(2)
     bench.finished(jobs[0])
     bench.until(Settle, within=LINGER_SECONDS + 1e-6)
 
 
-def test_a_batch_has_a_bound(monkeypatch):
+def test_settle_is_split_at_batch_size(monkeypatch):
     monkeypatch.setattr(module, "BATCH_SIZE", 3)
     bench = DriverHarness(concurrency=5)
     jobs = bench.running(5)
@@ -452,7 +452,7 @@ def test_a_failed_settle_keeps_its_reports_and_marks_them_as_sent():
     assert [(report.job, report.sent_before) for report in sent] == [(job, True) for job in jobs]
 
 
-def test_nothing_more_is_claimed_until_what_could_not_be_written_is_written():
+def test_claims_stop_until_a_failed_settle_succeeds():
     bench = DriverHarness(concurrency=4)
     jobs = bench.running(1)
     bench.finished(*jobs)
@@ -466,7 +466,7 @@ def test_nothing_more_is_claimed_until_what_could_not_be_written_is_written():
     assert Claim("mail", 4, 4) in bench.scanned(mail=0)
 
 
-def test_waits_after_failures_grow_to_a_bound():
+def test_backoff_after_failed_scans_doubles_up_to_a_cap():
     bench = DriverHarness(random=0.999)
     waits = []
     for _ in range(8):
@@ -481,7 +481,7 @@ def test_waits_after_failures_grow_to_a_bound():
 # Claims without an answer.
 
 
-def test_after_a_failed_claim_what_it_may_have_taken_is_handed_back():
+def test_failed_claim_releases_unknown_leases_for_one_lease_duration():
     """At once, and again at each heartbeat for one lease length: the claim may commit yet."""
     bench = DriverHarness(concurrency=4, lease=30.0, queues=("mail",))
     [job] = bench.running(1)
@@ -498,7 +498,7 @@ def test_after_a_failed_claim_what_it_may_have_taken_is_handed_back():
     assert commands_of_kind(bench.renewed({job: Renewal.RENEWED}), ReleaseUnknown) == []
 
 
-def test_nothing_is_handed_back_while_a_claim_is_under_way():
+def test_unknown_leases_are_not_released_while_a_claim_is_in_flight():
     """It would hand back what that claim is about to return."""
     bench = DriverHarness(concurrency=4)
     bench.scanned(mail=0)
@@ -537,7 +537,7 @@ def test_a_renewal_extends_from_the_instant_before_it_was_sent():
     assert extends == [ExtendLease(first.key, bench.now + 29), ExtendLease(second.key, bench.now + 5)]
 
 
-def test_a_cancel_is_told_to_the_handler():
+def test_cancel_request_stops_the_handler_and_still_extends_the_lease():
     """G8."""
     bench = DriverHarness()
     [job] = bench.running()
@@ -547,7 +547,7 @@ def test_a_cancel_is_told_to_the_handler():
     assert len(commands_of_kind(commands, ExtendLease)) == 1
 
 
-def test_a_lost_lease_is_told_and_renewed_no_more():
+def test_lost_lease_stops_the_handler_and_is_no_longer_renewed():
     """G9."""
     bench = DriverHarness()
     job, other = bench.running(2)
@@ -557,7 +557,7 @@ def test_a_lost_lease_is_told_and_renewed_no_more():
     assert bench.driver.attempts_to_renew() == [other.key]
 
 
-def test_what_a_handler_reports_after_the_loss_is_sent_all_the_same():
+def test_report_is_still_sent_after_the_lease_is_lost():
     """G10: only the fence refuses."""
     bench = DriverHarness()
     [job] = bench.running()
@@ -566,7 +566,7 @@ def test_what_a_handler_reports_after_the_loss_is_sent_all_the_same():
     assert only_command(bench.finished(job), Settle).reports[0].job == job
 
 
-def test_a_lease_that_its_own_settle_may_have_ended_is_not_lost():
+def test_lost_renewal_is_ignored_while_the_jobs_settle_is_in_flight():
     """A renewal finds no row once the settle has committed, and may answer before the settle does."""
     bench = DriverHarness()
     [job] = bench.running()
@@ -577,7 +577,7 @@ def test_a_lease_that_its_own_settle_may_have_ended_is_not_lost():
     assert bench.driver.attempts_to_renew() == [job.key]
 
 
-def test_a_lease_that_is_over_by_the_own_clock_is_told_once():
+def test_lease_expired_by_the_local_clock_stops_the_handler_once():
     """G10: the database is out of reach, and nobody else can tell it. A late renewal still counts."""
     bench = DriverHarness(lease=30.0)
     [job] = bench.running()
@@ -591,7 +591,7 @@ def test_a_lease_that_is_over_by_the_own_clock_is_told_once():
     ]
 
 
-def test_a_row_that_somebody_else_has_locked_is_no_loss():
+def test_unknown_renewal_does_not_count_as_a_lost_lease():
     bench = DriverHarness()
     [job] = bench.running()
 
@@ -599,7 +599,7 @@ def test_a_row_that_somebody_else_has_locked_is_no_loss():
     assert bench.driver.attempts_to_renew() == [job.key]
 
 
-def test_a_renewal_of_what_has_ended_meanwhile_is_ignored():
+def test_renewal_result_for_a_settled_job_is_ignored():
     bench = DriverHarness()
     [job] = bench.running()
     bench.finished(job)
@@ -611,7 +611,7 @@ def test_a_renewal_of_what_has_ended_meanwhile_is_ignored():
 @pytest.mark.parametrize(
     ("lease", "own", "seconds"), [(60, None, 5), (9, None, 3), (60, 3, 1), (6, 30, 2), (60, 10**6, 5)]
 )
-def test_a_heartbeat_comes_three_times_a_lease_and_every_five_seconds(lease, own, seconds):
+def test_heartbeat_interval_is_a_third_of_the_lease_and_at_most_five_seconds(lease, own, seconds):
     bench = DriverHarness(lease=lease)
     bench.running(1, lease_seconds=own)
 
@@ -621,7 +621,7 @@ def test_a_heartbeat_comes_three_times_a_lease_and_every_five_seconds(lease, own
 # Sweeps and prunes.
 
 
-def test_a_sweep_that_reached_its_bound_goes_on_at_once():
+def test_sweep_with_more_work_repeats_immediately():
     bench = DriverHarness()
     assert bench.swept(SWEEP, more=True) == [SWEEP]
     assert bench.swept(SWEEP) == []
@@ -630,7 +630,7 @@ def test_a_sweep_that_reached_its_bound_goes_on_at_once():
     bench.until(SWEEP, within=5.0)
 
 
-def test_a_prune_that_reached_its_bound_goes_on_soon():
+def test_prune_with_more_work_repeats_within_a_second():
     bench = DriverHarness()
     bench.scanned()
     bench.swept(SWEEP)
@@ -640,7 +640,7 @@ def test_a_prune_that_reached_its_bound_goes_on_soon():
         bench.swept(PRUNE, more=True)
 
 
-def test_a_failed_sweep_is_repeated_in_its_turn():
+def test_failed_sweep_is_retried():
     bench = DriverHarness()
     bench.failed(SWEEP)
 
@@ -654,7 +654,7 @@ def test_drain_ends_once_nothing_is_due():
     assert DriverHarness(drain=True).scanned() == [Exit(())]
 
 
-def test_drain_is_not_held_by_what_is_due_later():
+def test_drain_does_not_wait_for_future_jobs():
     assert DriverHarness(drain=True).scanned(mail=3600) == [Exit(())]
 
 
@@ -681,7 +681,7 @@ def test_drain_does_not_trust_a_scan_that_was_sent_before_its_last_job_ended():
     assert bench.scanned() == [Exit(())]
 
 
-def test_drain_waits_for_what_it_could_not_write():
+def test_drain_waits_until_a_failed_settle_succeeds():
     bench = DriverHarness(drain=True)
     [job] = bench.running()
     bench.finished(job)
@@ -694,7 +694,7 @@ def test_drain_waits_for_what_it_could_not_write():
     assert commands_of_kind(bench.settled() + bench.scanned(), Exit) == [Exit(())]
 
 
-def test_drain_claims_until_its_queues_give_no_more():
+def test_drain_claims_until_its_queues_are_empty():
     bench = DriverHarness(drain=True, concurrency=2)
     jobs = bench.running(2)
     for _ in range(3):
@@ -732,7 +732,7 @@ def test_a_stopping_worker_claims_nothing_and_waits_for_what_runs():
     assert bench.settled() == [Exit(())]
 
 
-def test_what_a_claim_brings_after_the_stop_is_handed_back_unstarted():
+def test_jobs_claimed_after_a_stop_request_are_released_unstarted():
     """G11: it costs no failure, and nobody waits for it."""
     bench = DriverHarness()
     [running] = bench.running(1)
@@ -754,7 +754,7 @@ def test_a_report_is_written_at_once_while_stopping():
     assert Settle in {type(command) for command in bench.finished(first)}
 
 
-def test_handlers_are_told_when_the_time_to_finish_is_up():
+def test_handlers_are_asked_to_stop_at_the_shutdown_timeout():
     bench = DriverHarness(shutdown_timeout=10.0)
     first, second = bench.running(2)
     bench.stop()
@@ -766,7 +766,7 @@ def test_handlers_are_told_when_the_time_to_finish_is_up():
     assert bench.settled() == [Exit(())]
 
 
-def test_who_has_not_stopped_after_three_seconds_more_is_left_behind():
+def test_worker_exits_despite_stuck_handlers_three_seconds_after_shutdown_timeout():
     """The worker ends without them, and their leases run out."""
     bench = DriverHarness(shutdown_timeout=10.0)
     stopped, stuck = bench.running(2)
@@ -779,7 +779,7 @@ def test_who_has_not_stopped_after_three_seconds_more_is_left_behind():
     assert bench.now == START + 13.0
 
 
-def test_the_end_comes_also_while_the_database_is_away():
+def test_stopping_worker_exits_even_if_every_settle_fails():
     bench = DriverHarness(shutdown_timeout=1.0)
     [job] = bench.running()
     bench.stop()
@@ -792,7 +792,7 @@ def test_the_end_comes_also_while_the_database_is_away():
     assert bench.now == START + 1 + 3 + 0.5
 
 
-def test_the_end_comes_also_while_a_claim_gives_no_answer():
+def test_stopping_worker_exits_even_if_a_claim_hangs():
     bench = DriverHarness(shutdown_timeout=1.0)
     bench.scanned(mail=0)
     bench.stop()
@@ -800,7 +800,7 @@ def test_the_end_comes_also_while_a_claim_gives_no_answer():
     assert bench.until(Exit, within=10.0) == Exit(())
 
 
-def test_nothing_follows_the_exit():
+def test_driver_issues_no_commands_after_exit():
     bench = DriverHarness()
     bench.stop()
 
@@ -817,7 +817,7 @@ def spins(bench):
     return not bench.tick() and bench.driver.next_wake_time(bench.now) <= wake
 
 
-def test_a_worker_rests_while_every_command_is_under_way():
+def test_worker_does_not_busy_loop_while_commands_are_in_flight():
     """No answer comes for a minute, and nobody spins meanwhile."""
     bench = DriverHarness(lease=30.0)
     job, other = bench.running(2)
@@ -836,14 +836,14 @@ def test_a_worker_rests_while_every_command_is_under_way():
 # Pauses.
 
 
-def test_nothing_is_looked_for_before_the_pauses_are_known():
+def test_first_scan_waits_until_pauses_are_loaded():
     driver = Driver(WorkerOptions(), now=START, random=lambda: 0.5)
 
     assert driver.step(Tick(START)) == [SWEEP]
     assert driver.step(Paused(START, frozenset(), frozenset())) == [Scan(None)]
 
 
-def test_a_paused_queue_is_not_claimed_from_whoever_names_it():
+def test_paused_queue_is_not_claimed_after_a_scan_or_a_wake_up():
     bench = DriverHarness()
     bench.paused("mail")
 
@@ -853,7 +853,7 @@ def test_a_paused_queue_is_not_claimed_from_whoever_names_it():
     assert Claim not in bench.kinds()
 
 
-def test_what_is_due_in_a_paused_queue_does_not_keep_the_worker_awake():
+def test_due_jobs_in_a_paused_queue_do_not_speed_up_polling():
     bench = DriverHarness(poll=1.0)
     bench.paused("mail")
     scans = 0
@@ -865,7 +865,7 @@ def test_what_is_due_in_a_paused_queue_does_not_keep_the_worker_awake():
     assert bench.now - START > scans * 0.7
 
 
-def test_a_pause_takes_its_queue_out_of_the_round():
+def test_pause_removes_its_queue_from_the_rotation():
     bench = DriverHarness(concurrency=1)
     bench.scanned(mail=0, reports=0)
     bench.paused("reports")
@@ -879,7 +879,7 @@ def test_a_pause_takes_its_queue_out_of_the_round():
     assert Claim not in bench.kinds()
 
 
-def test_what_runs_goes_on_under_a_pause():
+def test_pause_does_not_affect_running_jobs():
     bench = DriverHarness()
     [job] = bench.running()
 
@@ -896,7 +896,7 @@ def idle(bench):
     bench.scanned(mail=0)
 
 
-def test_a_resume_looks_at_once():
+def test_resume_triggers_a_prompt_scan():
     bench = DriverHarness(poll=60.0)
     bench.paused("mail")
     idle(bench)
@@ -906,7 +906,7 @@ def test_a_resume_looks_at_once():
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10)]
 
 
-def test_the_same_pauses_again_are_no_news():
+def test_unchanged_pauses_trigger_no_scan():
     bench = DriverHarness(poll=60.0)
     bench.paused("mail")
     idle(bench)
@@ -942,7 +942,7 @@ def queue_positions(number):
     return [QueuePosition(0, EPOCH, UUID(int=number))]
 
 
-def test_a_claim_leaves_out_paused_names_and_goes_on_where_it_stopped():
+def test_claim_skips_paused_names_and_continues_from_its_cursor():
     bench = DriverHarness()
     bench.paused(names=["b", "a"])
 
@@ -970,7 +970,7 @@ def test_a_queue_of_paused_names_costs_one_small_claim_a_poll():
         assert bench.claimed(0, start_after=queue_positions(1)) == []
 
 
-def test_after_a_while_it_is_looked_through_from_its_head_again():
+def test_paused_name_cursor_resets_after_min_restart_seconds():
     bench = DriverHarness(poll=1.0)
     bench.paused(names=["a"])
     bench.scanned(mail=0)
@@ -981,7 +981,7 @@ def test_after_a_while_it_is_looked_through_from_its_head_again():
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a",))]
 
 
-def test_a_queue_that_never_ends_is_looked_through_from_its_head_again():
+def test_paused_name_cursor_resets_even_if_the_queue_never_empties():
     """Another worker may have handed back jobs, which keep their places."""
     bench = DriverHarness(concurrency=1)
     bench.paused(names=["a"])
@@ -995,7 +995,7 @@ def test_a_queue_that_never_ends_is_looked_through_from_its_head_again():
     assert bench.scanned(mail=0) == [Claim("mail", 1, 1, ("a",))]
 
 
-def test_what_is_handed_back_is_not_hidden_by_how_far_the_claims_have_looked():
+def test_releasing_a_job_resets_the_paused_name_cursor():
     bench = DriverHarness(drain=True, concurrency=1)
     bench.paused(names=["b"])
     bench.scanned(mail=0)
@@ -1009,7 +1009,7 @@ def test_what_is_handed_back_is_not_hidden_by_how_far_the_claims_have_looked():
     )
 
 
-def test_a_long_look_is_not_begun_anew_before_its_end():
+def test_paused_name_cursor_is_not_reset_while_it_advances():
     pauses = PauseTracker()
     pauses.update_from(Paused(START, frozenset(), frozenset({"a"})))
     for number in range(1, 9):
@@ -1025,7 +1025,7 @@ def test_a_long_look_is_not_begun_anew_before_its_end():
     ("took", "rest"),
     [(1.0, MIN_RESTART_SECONDS), (10.0, 10.0 * RESTART_FACTOR), (3600.0, MAX_RESTART_SECONDS)],
 )
-def test_the_longer_the_way_past_paused_names_the_more_rarely_it_is_gone(took, rest):
+def test_paused_name_cursor_resets_less_often_when_skipping_is_slow(took, rest):
     pauses = PauseTracker()
     pauses.update_from(Paused(START, frozenset(), frozenset({"a"})))
     for now in (START, START + took):
@@ -1036,7 +1036,7 @@ def test_the_longer_the_way_past_paused_names_the_more_rarely_it_is_gone(took, r
     assert not pauses.build_claim("mail", 1, 1, now + rest).start_after
 
 
-def test_places_are_forgotten_when_a_name_is_resumed_also_under_a_claim():
+def test_resuming_a_name_resets_the_cursor_even_during_a_claim():
     bench = DriverHarness()
     bench.paused(names=["a", "b"])
     bench.scanned(mail=0)
@@ -1048,7 +1048,7 @@ def test_places_are_forgotten_when_a_name_is_resumed_also_under_a_claim():
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a",))]
 
 
-def test_drain_looks_to_the_end_past_paused_names():
+def test_drain_exits_only_after_skipping_all_jobs_with_paused_names():
     bench = DriverHarness(drain=True)
     bench.paused(names=["a"])
     bench.scanned()
@@ -1059,7 +1059,7 @@ def test_drain_looks_to_the_end_past_paused_names():
     assert only_command(bench.claimed(0, start_after=queue_positions(1)), Exit)
 
 
-def test_one_locked_row_after_a_lost_reply_stops_no_claims():
+def test_scans_resume_after_a_retried_settle_even_if_a_row_is_locked():
     """Rule 1: once the store answers again, a report that only waits for somebody's lock is no reason."""
     bench = DriverHarness(concurrency=10)
     jobs = bench.running(2)
@@ -1073,7 +1073,7 @@ def test_one_locked_row_after_a_lost_reply_stops_no_claims():
     assert Scan in bench.kinds()
 
 
-def test_a_report_that_cannot_be_written_does_not_keep_the_others_from_it(monkeypatch):
+def test_failing_settle_halves_its_batch_and_tries_every_report(monkeypatch):
     """A row that is damaged, or more text than a statement takes: all would be sent again, for ever."""
     monkeypatch.setattr(module, "BATCH_SIZE", 8)
     bench = DriverHarness(concurrency=8)
@@ -1097,7 +1097,7 @@ def fail_for(bench, seconds):
         bench.until(Settle, within=10)
 
 
-def test_results_are_kept_while_none_can_be_written():
+def test_leases_are_still_renewed_while_every_settle_fails():
     """Somebody has locked the history, or a disk is full: heartbeats go on, and no job must run again."""
     bench = DriverHarness(concurrency=2, lease=10.0)
     jobs = bench.running(2)
@@ -1108,7 +1108,7 @@ def test_results_are_kept_while_none_can_be_written():
     assert set(bench.driver.attempts_to_renew()) == {job.key for job in jobs}
 
 
-def test_a_report_that_alone_cannot_be_written_gives_its_lease_up_and_the_worker_goes_on():
+def test_unwritable_report_is_dropped_once_other_reports_can_be_written():
     bench = DriverHarness(concurrency=2, lease=10.0)
     [bad] = bench.running(1)
     bench.finished(bad)
@@ -1128,7 +1128,7 @@ def test_a_report_that_alone_cannot_be_written_gives_its_lease_up_and_the_worker
     assert bench.driver.attempts_to_renew() == []
 
 
-def test_a_report_that_cannot_be_written_is_given_up_some_day_also_if_there_is_no_other():
+def test_lone_unwritable_report_is_dropped_after_max_unwritable_seconds():
     bench = DriverHarness(drain=True, lease=10.0)
     [bad] = bench.running(1)
     bench.finished(bad)
@@ -1138,7 +1138,7 @@ def test_a_report_that_cannot_be_written_is_given_up_some_day_also_if_there_is_n
     assert bench.driver.attempts_to_renew() == []
 
 
-def test_a_drain_looks_again_after_the_end_of_a_handler_that_had_completed_its_job():
+def test_drain_scans_again_when_a_handler_returns_after_its_atomic_commit():
     """What it did after its block may have enqueued another."""
     bench = DriverHarness(drain=True, concurrency=10)
     [job] = bench.running(1)
@@ -1167,7 +1167,7 @@ def test_an_attempt_that_is_claimed_twice_runs_once():
     assert bench.finished(job) == []
 
 
-def test_a_drain_waits_out_its_doubt_about_a_claim():
+def test_drain_waits_one_lease_duration_after_a_failed_claim():
     """Rule 3: a claim whose reply was lost may commit for as long as a lease lasts."""
     bench = DriverHarness(concurrency=10, drain=True, lease=2.0)
     bench.scanned(mail=0)

@@ -6,7 +6,7 @@ from django_backwave.core.protocol import Claim, Exit, Scan, StopHandler, StopRe
 from tests.core.driver_harness import DriverHarness, commands_of_kind
 
 
-def test_it_waits_for_however_long_its_handlers_take():
+def test_patient_stop_waits_for_handlers_beyond_the_shutdown_timeout():
     """G11: a job that takes an hour is not begun anew because its process has grown."""
     bench = DriverHarness(concurrency=2, shutdown_timeout=5.0)
     [job] = bench.running(1)
@@ -21,7 +21,7 @@ def test_it_waits_for_however_long_its_handlers_take():
     assert commands_of_kind(bench.settled(), Exit) == [Exit(())]
 
 
-def test_it_shows_no_free_slots():
+def test_patient_stop_reports_no_free_slots():
     bench = DriverHarness(concurrency=10)
     bench.running(2)
     assert bench.driver.usable_slots() == 10
@@ -30,7 +30,7 @@ def test_it_shows_no_free_slots():
     assert bench.driver.usable_slots() == 2
 
 
-def test_a_stop_after_it_has_its_time_to_stop():
+def test_normal_stop_after_a_patient_stop_applies_the_shutdown_timeout():
     """SIGTERM to a worker that ends anyway ends it as quickly as any other."""
     bench = DriverHarness(concurrency=2, shutdown_timeout=5.0)
     [job] = bench.running(1)

@@ -13,7 +13,7 @@ from django_backwave.store.database import notify
 from tests.core.job_arrivals import ArrivalSimulation
 
 
-def test_a_stream_begins_where_notifications_are_left_out():
+def test_stream_thresholds_match_the_notification_throttle():
     assert (streams.MIN_STREAM_JOBS, streams.STREAK_END_SECONDS) == (
         notify.BURST_SIZE,
         2 * notify.THROTTLE_INTERVAL_SECONDS,
@@ -21,7 +21,7 @@ def test_a_stream_begins_where_notifications_are_left_out():
 
 
 @pytest.mark.parametrize("every", [0.001, 0.005])
-def test_a_job_of_a_stream_waits_for_no_notification(every):
+def test_steady_stream_is_claimed_without_waiting_for_notifications(every):
     """With one every 25 ms, the median would be more than 12."""
     worker = ArrivalSimulation()
     worker.come(500, every=every)
@@ -64,7 +64,7 @@ def test_without_notifications_only_scans_lead_to_claims():
     assert worker.sent[Claim] <= worker.sent[Scan] + math.ceil(500 / worker.bench.options.concurrency)
 
 
-def test_a_paused_stream_is_left_alone():
+def test_pausing_a_queue_stops_its_stream_claims():
     worker = ArrivalSimulation()
     worker.come(200, every=0.001)
     worker.run(0.1)

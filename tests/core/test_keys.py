@@ -31,7 +31,7 @@ def current_generation(standing=PENDING, *, name="send-receipt", newest=None, ag
 
 
 @pytest.mark.parametrize(("on_conflict", "window"), list(product(OnConflict, [*Window, 5.0])))
-def test_a_key_without_a_generation_begins_one(on_conflict, window):
+def test_unused_key_starts_a_new_generation(on_conflict, window):
     assert decide_admission(intent(on_conflict, window), None) is NEW
 
 
@@ -83,13 +83,13 @@ def test_an_older_generation_that_is_unfinished_holds_the_key_until_it_is_settle
 
 
 @pytest.mark.parametrize("on_conflict", OnConflict)
-def test_another_jobs_key_is_taken_until_its_window_is_over(on_conflict):
+def test_key_used_by_another_job_name_is_taken_until_its_window_ends(on_conflict):
     for standing in GenerationStage:
         strange = current_generation(standing, name="shop.charge")
         assert decide_admission(intent(on_conflict), strange) is TAKEN
         assert decide_admission(intent(on_conflict, 5.0), strange) is NEW
 
 
-def test_a_clock_that_was_read_before_the_generation_began_ends_no_window():
+def test_negative_generation_age_counts_as_within_the_window():
     """Whoever waits for a key has read the clock before."""
     assert decide_admission(intent("return", 1.0), current_generation(age=-5.0)) is RETURN

@@ -35,7 +35,7 @@ def test_no_period_has_more_starts_than_allowed(starts, gaps, slots):
     assert all(last - first >= 1000 for first, last in zip(begun, begun[starts:], strict=False))
 
 
-def test_one_job_tries_first_after_a_closing():
+def test_reopened_gate_allows_only_one_start_at_first():
     row = LimitRow("crm", EPOCH, closed_until=EPOCH + timedelta(seconds=9))
     gates = [
         Gate(row, LimitNumbers(None, 100, 60), [], EPOCH + timedelta(seconds=each)) for each in (8, 9, 99)
@@ -46,7 +46,7 @@ def test_one_job_tries_first_after_a_closing():
 
 @seeded
 @given(st.text() | st.binary() | st.floats().map(str) | st.from_regex(r"\d+ Mar \d+ \d+:\d+ [+-]\d+"))
-def test_no_header_raises_or_closes_for_ever(header):
+def test_any_retry_after_header_gives_a_positive_bounded_delay(header):
     seconds, until = read_retry_after(header)
 
     assert 0 < seconds <= MAX_WAIT_SECONDS
@@ -55,7 +55,7 @@ def test_no_header_raises_or_closes_for_ever(header):
 
 @seeded
 @given(st.integers(0, 2**32).map(lambda seconds: datetime.fromtimestamp(seconds, UTC)))
-def test_each_spelling_of_a_date_is_read(at):
+def test_retry_after_parses_each_date_format(at):
     usual = format_datetime(at, usegmt=True)
 
     assert {read_retry_after(each)[1] for each in (usual, usual.lower(), at.ctime(), f" {at} ")} == {at}
@@ -69,7 +69,7 @@ def test_each_spelling_of_a_date_is_read(at):
     st.sampled_from(["", " "]),
     st.booleans(),
 )
-def test_a_duration_with_units_is_read(hours, minutes, milliseconds, space, upper):
+def test_retry_after_parses_durations_with_units(hours, minutes, milliseconds, space, upper):
     text = f"{hours}{space}h{space}" * bool(hours) + f"{minutes}{space}m{space}{milliseconds / 1000}{space}s"
 
     seconds, until = read_retry_after(text.upper() if upper else text)
@@ -96,13 +96,13 @@ def test_a_duration_with_units_is_read(hours, minutes, milliseconds, space, uppe
         (timedelta(days=40), 40 * MAX_WAIT_SECONDS),
     ],
 )
-def test_what_a_delay_counts_as(given, seconds):
+def test_retry_after_value_is_converted_to_clamped_seconds(given, seconds):
     assert read_retry_after(given).seconds == seconds
 
 
 @seeded
 @given(st.integers(10**9, 2**32))
-def test_each_form_of_an_instant_is_read(unix):
+def test_retry_after_parses_unix_timestamps_and_datetimes(unix):
     at = datetime.fromtimestamp(unix, UTC)
     forms = (unix, float(unix), unix * 1000, f" {unix}", f"{unix}.0", b"%d" % unix, f"{unix}000", at)
 
@@ -124,7 +124,7 @@ def test_a_strict_worker_serves_queues_in_their_order(strict, queues):
     assert set(served) == queues
 
 
-def test_the_worker_that_frees_a_place_fills_it():
+def test_finishing_a_limited_job_triggers_a_claim_from_the_lanes():
     bench, job = DriverHarness(concurrency=2, poll=60), make_claimed(lane="crm/")
     bench.tick()
     bench.scanned(**{add_lanes_prefix("mail"): 0.0})

@@ -30,7 +30,7 @@ def run_one(worker, *, outcome=None, **news):
     worker.run(4 * FIRST_WAIT_SECONDS)
 
 
-def test_jobs_that_come_one_by_one_cost_no_scan(worker):
+def test_individually_notified_jobs_are_claimed_without_a_scan(worker):
     worker.come(20, every=1.0)
     worker.run(21.0)
 
@@ -44,7 +44,7 @@ def test_a_worker_that_loses_the_job_to_another_does_not_scan(worker):
     assert (worker.sent[Claim], worker.sent[Scan]) == (1, 0)
 
 
-def test_polls_go_on_and_find_what_nobody_has_announced(worker):
+def test_polling_finds_a_job_that_had_no_notification(worker):
     run_one(worker, more=False)
     worker.notifies = False
     worker.come(1, every=1.0)
@@ -55,13 +55,13 @@ def test_polls_go_on_and_find_what_nobody_has_announced(worker):
 
 
 @pytest.mark.parametrize("news", [{"more": True}, {"more": False, "outcome": Snoozed(0.1)}], ids=str)
-def test_it_scans_soon_if_jobs_may_come_unannounced(worker, news):
+def test_worker_scans_soon_after_a_throttled_notification_or_a_snooze(worker, news):
     run_one(worker, **news)
 
     assert worker.sent[Scan]
 
 
-def test_one_queues_calm_does_not_hide_anothers_burst(worker):
+def test_burst_triggers_a_scan_despite_another_queues_unthrottled_notification(worker):
     worker.bench.woken("mail", more=True)
     worker.bench.woken("reports", more=False)
     worker.run(4 * FIRST_WAIT_SECONDS)
@@ -75,7 +75,7 @@ def test_a_limited_job_is_claimed_from_its_lane_at_once(worker):
     assert (claim.queue, claim.more_queues) == (add_lanes_prefix("mail"), ())
 
 
-def test_a_paused_queues_lanes_are_left_alone(worker):
+def test_lane_notification_for_a_paused_queue_triggers_no_claim(worker):
     worker.bench.paused("mail")
 
     assert not commands_of_kind(worker.bench.woken("mail", "smtp/", more=False), Claim)

@@ -60,7 +60,7 @@ def ahead(concurrency, *seconds):
     return ahead
 
 
-def test_there_is_no_room_before_anything_has_run():
+def test_prefetch_limit_is_zero_before_any_job_has_run():
     assert ahead(10).prefetch_limit == 0
 
 
@@ -68,17 +68,17 @@ def test_there_is_no_room_before_anything_has_run():
     ("concurrency", "seconds", "room"),
     [(1, 0.001, 100), (4, 0.01, 40), (10, 0.01, 100), (10, 0.3, 3), (10, 1.0, 1), (10, 1.01, 0), (1, 60, 0)],
 )
-def test_the_room_is_what_starts_within_a_moment(concurrency, seconds, room):
+def test_prefetch_limit_follows_concurrency_and_run_time(concurrency, seconds, room):
     assert ahead(concurrency, seconds).prefetch_limit == room
     assert room * seconds <= concurrency * START_WITHIN_SECONDS + 1e-9
 
 
 @pytest.mark.parametrize("seconds", [1e-5, 0.0])
-def test_the_room_has_a_bound_however_quick_the_jobs_are(seconds):
+def test_prefetch_limit_is_capped_at_max_prefetched(seconds):
     assert ahead(1000, seconds).prefetch_limit == MAX_PREFETCHED
 
 
-def test_slow_jobs_take_the_room_away_at_once():
+def test_one_slow_job_drops_the_prefetch_limit_to_zero():
     """A single one that takes seconds is enough, whatever went before."""
     quick = ahead(10, *[QUICK] * 10_000)
     assert quick.prefetch_limit == MAX_PREFETCHED
@@ -88,7 +88,7 @@ def test_slow_jobs_take_the_room_away_at_once():
     assert quick.prefetch_limit == 0
 
 
-def test_the_first_run_of_each_slot_is_forgotten_at_once():
+def test_slow_warm_up_runs_are_forgotten_after_one_fast_job():
     """It pays for imports and connections, and would keep a worker from its speed for a while."""
     starting = ahead(10, *[SLOW] * 10)
     assert starting.prefetch_limit == 0
@@ -98,7 +98,7 @@ def test_the_first_run_of_each_slot_is_forgotten_at_once():
     assert starting.prefetch_limit == MAX_PREFETCHED
 
 
-def test_quick_jobs_bring_it_back_by_and_by():
+def test_fast_jobs_restore_the_prefetch_limit_gradually():
     slow = ahead(10, *[SLOW] * 11)
     rooms = []
     for _ in range(200):
@@ -110,7 +110,7 @@ def test_quick_jobs_bring_it_back_by_and_by():
     assert rooms[-1] > 100
 
 
-def test_a_wrong_guess_leaves_no_room_until_something_has_run_again():
+def test_overestimate_disables_prefetch_until_another_job_has_run():
     wrong = ahead(10, QUICK)
     wrong.record_overestimate()
     assert wrong.prefetch_limit == 0
@@ -119,7 +119,7 @@ def test_a_wrong_guess_leaves_no_room_until_something_has_run_again():
     assert wrong.prefetch_limit == 1, "half of what the run time says"
 
 
-def test_room_follows_the_slots_that_take_part():
+def test_repeated_overestimates_shrink_the_prefetch_limit_temporarily():
     """Long jobs hold the others: run times say nothing of that, and wrong guesses do."""
     rare = ahead(10, *[0.005] * 9)
     before = rare.prefetch_limit
@@ -162,7 +162,7 @@ def queue_position(job):
     return QueuePosition(job.priority, job.due_at, job.job_id)
 
 
-def test_a_full_claim_says_how_far_it_came_in_each_priority():
+def test_full_claim_sets_a_watermark_per_priority():
     claims = Claims()
     assert claims.start_after() == ()
 
@@ -171,7 +171,7 @@ def test_a_full_claim_says_how_far_it_came_in_each_priority():
     assert set(claims.start_after()) == {queue_position(jobs[1]), queue_position(jobs[4])}
 
 
-def test_what_a_claim_did_not_come_to_stays_where_it_was():
+def test_claim_keeps_the_watermarks_of_priorities_it_did_not_reach():
     claims = Claims()
     first = claims.bring(9, 0)
     second = claims.bring(9, 9)
@@ -179,7 +179,7 @@ def test_what_a_claim_did_not_come_to_stays_where_it_was():
     assert set(claims.start_after()) == {queue_position(first[1]), queue_position(second[1])}
 
 
-def test_a_short_claim_begins_at_the_head_again():
+def test_partial_claim_resets_the_watermarks():
     claims = Claims()
     claims.bring(0, 0)
     claims.bring(0, limit=2)
@@ -187,7 +187,7 @@ def test_a_short_claim_begins_at_the_head_again():
     assert claims.start_after() == ()
 
 
-def test_each_queue_has_its_own():
+def test_watermarks_are_kept_per_queue():
     claims = Claims()
     [mail] = claims.bring(0)
     [report] = claims.bring(0, queue="reports")
@@ -201,7 +201,7 @@ def test_each_queue_has_its_own():
     assert (claims.start_after("mail"), claims.start_after("reports")) == ((), (queue_position(report),))
 
 
-def test_a_claim_that_took_from_other_queues_too_begins_at_the_head_again():
+def test_claim_spanning_several_queues_resets_the_watermarks():
     """Its first queue had no more."""
     claims = Claims()
     claims.bring(0)
@@ -212,7 +212,7 @@ def test_a_claim_that_took_from_other_queues_too_begins_at_the_head_again():
     assert (claims.start_after("mail"), claims.start_after("reports")) == ((), ())
 
 
-def test_a_drop_is_for_one_queue_or_for_all():
+def test_watermarks_can_be_dropped_for_one_queue_or_all():
     claims = Claims()
     for queue in ("mail", "reports", "thumbnails"):
         claims.bring(0, queue=queue)
@@ -228,7 +228,7 @@ def test_a_drop_is_for_one_queue_or_for_all():
     [(0.001, MIN_HINT_SECONDS), (0.1, 0.1 * HINT_LIFETIME_FACTOR), (60.0, MAX_HINT_SECONDS)],
     ids=["cheap", "dear", "very dear"],
 )
-def test_a_queue_is_claimed_from_its_head_again_after_a_while(took, seconds):
+def test_watermark_lifetime_depends_on_the_first_claims_duration(took, seconds):
     """Counted from the first claim behind its head; how dear that was decides, and no later one."""
     claims = Claims()
     claims.bring(0, took=took)
@@ -279,7 +279,7 @@ def answer_withdraw(bench, *jobs):
     return bench.feed(Withdrawn(bench.now, reports))
 
 
-def test_quick_jobs_are_claimed_ahead_of_the_slots():
+def test_fast_jobs_are_prefetched_and_their_leases_renewed():
     bench, jobs = ahead_of_the_slots()
 
     assert bench.driver.attempts_to_renew() == [job.key for job in jobs], (
@@ -287,13 +287,13 @@ def test_quick_jobs_are_claimed_ahead_of_the_slots():
     )
 
 
-def test_events_pile_up_only_while_prefetched_jobs_outlast_that():
+def test_event_batching_delay_grows_with_the_number_of_prefetched_jobs():
     rests = [ahead_of_the_slots(count)[0].driver.event_batching_seconds() for count in (2, 3, 10)]
 
     assert rests == [0, pytest.approx(START_WITHIN_SECONDS / 8 / 4, rel=0.01), LINGER_SECONDS / 2]
 
 
-def test_completed_jobs_whose_ends_nobody_has_heard_of_are_more_than_there_are_slots():
+def test_driver_handles_more_unreported_atomic_commits_than_slots():
     """Those ahead begin as handlers end, while the poller waits for the database and hears of no end."""
     bench, [*completed, last] = ahead_of_the_slots()
 
@@ -320,7 +320,7 @@ def test_one_batch_is_fetched_while_another_runs(monkeypatch):
     assert not commands_of_kind(bench.claimed(bench.new_jobs(5)), Claim), "there is no room for more"
 
 
-def test_the_next_claim_begins_with_the_queues_that_this_one_did_not_come_to():
+def test_next_claim_starts_with_the_queues_the_last_one_did_not_reach():
     """Else it would walk through those that gave all that they had; the index still has what they gave."""
     bench = quick_worker(concurrency=2, room=8)
     bench.until(Scan, within=1.0)
@@ -336,7 +336,7 @@ def test_the_next_claim_begins_with_the_queues_that_this_one_did_not_come_to():
     assert (following.queue, following.more_queues) == ("d", ("a", "b", "c"))
 
 
-def test_reports_without_a_run_time_make_no_room():
+def test_reports_without_a_run_time_do_not_enable_prefetch():
     """What was cancelled, or could not be routed, before it began says nothing about handlers."""
     bench = DriverHarness(concurrency=2)
     jobs = bench.running(2)
@@ -345,7 +345,7 @@ def test_reports_without_a_run_time_make_no_room():
     assert bench.driver._prefetch.prefetch_limit == 0
 
 
-def test_jobs_that_may_not_wait_start_first():
+def test_non_prefetchable_jobs_start_first():
     def jobs(bench):
         patient = bench.new_jobs(8)
         hasty = [job._replace(may_prefetch=False) for job in bench.new_jobs(2)]
@@ -359,7 +359,7 @@ def test_jobs_that_may_not_wait_start_first():
     assert [job for job in starts if job.may_prefetch] == [job for job in jobs if job.may_prefetch]
 
 
-def test_while_all_slots_are_taken_only_patient_jobs_are_claimed():
+def test_only_prefetchable_jobs_are_claimed_while_all_slots_are_busy():
     bench, jobs = ahead_of_the_slots()
     bench.feed(Finished(bench.now, [make_report(job)._replace(took=QUICK) for job in jobs[:6]]))
 
@@ -369,7 +369,7 @@ def test_while_all_slots_are_taken_only_patient_jobs_are_claimed():
     assert claim.limit >= 6
 
 
-def test_after_jobs_that_were_passed_over_the_next_claim_is_for_free_slots():
+def test_claim_after_skipping_non_prefetchable_jobs_waits_for_free_slots():
     bench = quick_worker()
     bench.until(Scan, within=1.0)
     command = only_command(bench.scanned(mail=0), Claim)
@@ -384,7 +384,7 @@ def test_after_jobs_that_were_passed_over_the_next_claim_is_for_free_slots():
     assert (claim.queue, claim.limit, claim.slots) == ("mail", 2, 2)
 
 
-def test_jobs_passed_over_do_not_end_the_queues_turn():
+def test_claim_that_skipped_all_jobs_is_repeated_for_the_free_slots():
     """They are due, and there: a claim that left them alone has not come back short."""
     bench = quick_worker()
     bench.until(Scan, within=1.0)
@@ -397,7 +397,7 @@ def test_jobs_passed_over_do_not_end_the_queues_turn():
 
 
 @pytest.mark.parametrize("queues", ["ab", "abc", "abcd"])
-def test_jobs_that_may_not_wait_get_a_slot_beside_floods_of_others(queues):
+def test_busy_queues_do_not_starve_non_prefetchable_jobs(queues):
     """The claim after one that passed over them is for free slots, and must come to their queue."""
     bench = quick_worker(concurrency=2, room=8)
     took = 2 * START_WITHIN_SECONDS / 8 * 0.999
@@ -424,7 +424,7 @@ def test_jobs_that_may_not_wait_get_a_slot_beside_floods_of_others(queues):
     pytest.fail("it is passed over for ever")
 
 
-def test_what_waits_too_long_is_handed_back_and_claimed_ahead_no_more():
+def test_prefetched_jobs_waiting_too_long_are_released_and_prefetch_stops():
     bench, jobs = ahead_of_the_slots()
     began = bench.now
 
@@ -437,7 +437,7 @@ def test_what_waits_too_long_is_handed_back_and_claimed_ahead_no_more():
     assert bench.driver._prefetch.prefetch_limit == 0
 
 
-def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
+def test_newly_claimed_jobs_do_not_extend_the_prefetch_deadline():
     """Each claim that brings a job is no reason to let the others wait longer."""
     bench, jobs = ahead_of_the_slots(count=4)
     began, came = bench.now, 0
@@ -455,7 +455,7 @@ def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
     assert {job.key for job in jobs} <= only_command(commands, Withdraw).keys
 
 
-def test_an_empty_claim_gives_no_more_patience():
+def test_empty_claim_does_not_extend_the_prefetch_deadline():
     bench, _ = ahead_of_the_slots(count=4)
     began = bench.now
     bench.until(Scan, within=MAX_PREFETCH_WAIT_SECONDS / 2)
@@ -468,7 +468,7 @@ def test_an_empty_claim_gives_no_more_patience():
     assert bench.now <= began + MAX_PREFETCH_WAIT_SECONDS + 1e-6
 
 
-def test_a_stop_hands_back_at_once_what_waits_and_starts_nothing_more():
+def test_stop_releases_prefetched_jobs_immediately():
     """G11."""
     bench, jobs = ahead_of_the_slots()
 
@@ -481,7 +481,7 @@ def test_a_stop_hands_back_at_once_what_waits_and_starts_nothing_more():
     assert commands_of_kind(bench.settled(), Exit) == [Exit(())]
 
 
-def test_a_withdrawal_that_finds_everything_begun_is_no_matter():
+def test_stop_exits_cleanly_if_all_prefetched_jobs_have_already_started():
     bench, jobs = ahead_of_the_slots(count=3)
     bench.stop()
     answer_withdraw(bench)
@@ -490,7 +490,7 @@ def test_a_withdrawal_that_finds_everything_begun_is_no_matter():
     assert commands_of_kind(bench.settled(), Exit) == [Exit(())]
 
 
-def test_a_pause_hands_back_what_waits_of_its_queue():
+def test_pausing_a_queue_withdraws_its_prefetched_jobs():
     def jobs(bench):
         mail, other = bench.new_jobs(5), bench.new_jobs(5)
         return [*mail, *(job._replace(queue="reports") for job in other)]
@@ -504,7 +504,7 @@ def test_a_pause_hands_back_what_waits_of_its_queue():
     assert bench.driver._prefetch.prefetch_limit == 8, "nothing was wrong about the guess"
 
 
-def test_a_pause_hands_back_what_waits_of_its_name():
+def test_pausing_a_job_name_withdraws_its_prefetched_jobs():
     def jobs(bench):
         return [job._replace(name="ab"[n % 2]) for n, job in enumerate(bench.new_jobs(10))]
 
@@ -515,7 +515,7 @@ def test_a_pause_hands_back_what_waits_of_its_name():
     assert command.keys == {job.key for job in jobs[1::2]}
 
 
-def test_what_a_claim_brings_of_a_queue_paused_meanwhile_goes_back():
+def test_jobs_of_a_queue_paused_during_the_claim_are_withdrawn():
     """But for what has a slot: that runs, as all does that has begun before a pause is known."""
     bench = quick_worker()
     bench.until(Scan, within=1.0)
@@ -530,13 +530,13 @@ def test_what_a_claim_brings_of_a_queue_paused_meanwhile_goes_back():
     assert isinstance(commands[-1], Withdraw), "they have to be there to be taken back"
 
 
-def test_a_pause_of_something_else_hands_nothing_back():
+def test_unrelated_pause_withdraws_no_jobs():
     bench, _ = ahead_of_the_slots()
 
     assert commands_of_kind(bench.paused("reports", names=["x"]), Withdraw) == []
 
 
-def test_nothing_is_handed_back_while_there_is_a_slot_for_everything():
+def test_nothing_is_withdrawn_when_every_job_has_a_slot():
     bench, jobs = ahead_of_the_slots(count=2)
 
     assert commands_of_kind(bench.paused("mail"), Withdraw) == []
@@ -545,7 +545,7 @@ def test_nothing_is_handed_back_while_there_is_a_slot_for_everything():
     assert set(bench.driver.attempts_to_renew()) == {job.key for job in jobs}
 
 
-def test_nothing_is_claimed_while_something_is_taken_back():
+def test_nothing_is_claimed_during_a_withdrawal():
     """It would be claimed again at once."""
 
     def jobs(bench):
@@ -575,7 +575,7 @@ def test_there_is_one_withdrawal_at_a_time():
     )
 
 
-def test_a_withdrawal_begins_at_every_queues_head_again():
+def test_withdrawal_resets_the_watermarks():
     bench, jobs = ahead_of_the_slots()
     assert bench.driver._watermarks.start_after("mail", bench.now) != ()
     bench.until(Withdraw, within=1.0)
@@ -585,7 +585,7 @@ def test_a_withdrawal_begins_at_every_queues_head_again():
     assert bench.driver._watermarks.start_after("mail", bench.now) == ()
 
 
-def test_names_that_the_worker_is_unable_to_run_are_skipped_beside_paused_ones_and_a_drain_ends():
+def test_drain_skips_unrunnable_and_paused_names_and_exits():
     bench = DriverHarness(drain=True)
     bench.feed(UnableToRun(bench.now, frozenset({"apart"})))
     bench.paused(names=["paused"])
@@ -601,7 +601,7 @@ def test_names_that_the_worker_is_unable_to_run_are_skipped_beside_paused_ones_a
     assert commands_of_kind(commands, Exit)
 
 
-def test_a_job_that_its_slot_hands_back_unbegun_does_not_count_for_max_jobs():
+def test_job_released_unstarted_by_its_slot_does_not_count_for_max_jobs():
     bench = DriverHarness(max_jobs=1)
     [job] = bench.running()
 
@@ -611,7 +611,7 @@ def test_a_job_that_its_slot_hands_back_unbegun_does_not_count_for_max_jobs():
     assert not bench.driver.has_reached_max_jobs()
 
 
-def test_jobs_handed_back_unbegun_do_not_count_for_max_jobs():
+def test_withdrawn_jobs_do_not_count_for_max_jobs():
     bench, jobs = ahead_of_the_slots(max_jobs=11)
     assert bench.driver.has_reached_max_jobs(), "ten here, and one before"
     bench.until(Withdraw, within=1.0)
@@ -625,7 +625,7 @@ def test_jobs_handed_back_unbegun_do_not_count_for_max_jobs():
     assert only_command(commands, Claim).limit == 2
 
 
-def test_a_cancel_and_the_loss_of_a_lease_reach_what_waits():
+def test_cancel_and_lost_lease_stop_prefetched_jobs():
     bench, jobs = ahead_of_the_slots()
 
     commands = bench.renewed({jobs[8]: Renewal.CANCEL_REQUESTED, jobs[9]: Renewal.LOST})
@@ -635,7 +635,7 @@ def test_a_cancel_and_the_loss_of_a_lease_reach_what_waits():
     assert jobs[9].key not in bench.driver.attempts_to_renew()
 
 
-def test_what_waits_is_known_to_a_release_of_what_is_not():
+def test_release_of_unknown_leases_excludes_prefetched_jobs():
     """Or else a claim whose reply was lost would take the waiting ones along."""
     bench, jobs = ahead_of_the_slots(count=4)
     bench.woken("mail")
@@ -654,7 +654,7 @@ def held(holding, number=1, **changes):
     return one
 
 
-def test_an_attempt_is_in_one_place_after_the_other():
+def test_held_attempt_moves_between_running_buffered_and_settling():
     holding = HeldAttempts()
     one = held(holding)
     key, told = one.job.key, make_report(one.job, Succeeded("1"))
@@ -679,7 +679,7 @@ def test_an_attempt_is_in_one_place_after_the_other():
     assert [each.job.key for each in holding] == holding.keys() == [key]
 
 
-def test_what_trails_has_a_slot_and_is_held_no_more():
+def test_committed_attempt_keeps_its_slot_but_is_no_longer_held():
     holding = HeldAttempts()
     one = held(holding)
     key = one.job.key
@@ -691,7 +691,7 @@ def test_what_trails_has_a_slot_and_is_held_no_more():
     assert holding.jobs_with_running_code() == [one.job]
 
 
-def test_nothing_but_what_was_given_up_on_leaves_a_worker_idle():
+def test_worker_with_only_a_settled_overdue_handler_is_idle():
     holding = HeldAttempts()
     assert holding.is_idle
     one = held(holding)
@@ -711,7 +711,7 @@ def test_nothing_but_what_was_given_up_on_leaves_a_worker_idle():
     assert (holding.is_idle, holding.busy_count) == (True, 1)
 
 
-def test_a_lease_that_is_over_is_told_once_and_first_of_those_that_end_first():
+def test_expired_lease_stops_its_handler_once_unless_already_lost():
     holding = HeldAttempts()
     first, second = held(holding, 1), held(holding, 2)
     holding.extend_lease(first, START + 1)
@@ -726,7 +726,7 @@ def test_a_lease_that_is_over_is_told_once_and_first_of_those_that_end_first():
     assert holding.next_lease_expiry() == float("inf")
 
 
-def test_leases_that_are_renewed_are_looked_at_again_when_the_earlier_end_has_come():
+def test_next_lease_expiry_is_recomputed_when_the_old_expiry_is_reached():
     holding = HeldAttempts()
     one = held(holding)
     holding.extend_lease(one, START + 80)
@@ -737,7 +737,7 @@ def test_leases_that_are_renewed_are_looked_at_again_when_the_earlier_end_has_co
     assert holding.stop_lapsed_handlers(START + 80) == [StopHandler(one.job.key, StopReason.LEASE_LOST)]
 
 
-def test_an_attempt_that_has_ended_alarms_nobody():
+def test_removing_an_attempt_clears_its_timeout():
     holding = HeldAttempts()
     one = held(holding)
     holding.start_timeout(one.job.key, 5.0, START)

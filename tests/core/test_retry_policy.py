@@ -24,11 +24,11 @@ def test_fewer_failures_than_one_count_as_one(failures):
 
 
 @pytest.mark.parametrize("backoff", [Backoff(base=0), Backoff(cap=0), Backoff(base=0.001), Backoff(jitter=1)])
-def test_nothing_is_due_again_sooner_than_a_second(backoff):
+def test_backoff_delay_is_at_least_one_second(backoff):
     assert backoff.delay(1, jitter=0.999) == 1.0
 
 
-def test_chance_takes_away_no_more_than_the_share_of_the_jitter():
+def test_jitter_shortens_the_delay_by_at_most_its_fraction():
     backoff = Backoff(base=100, cap=100, jitter=0.5)
 
     assert backoff.delay(1, jitter=0.0) == 100
@@ -36,7 +36,7 @@ def test_chance_takes_away_no_more_than_the_share_of_the_jitter():
     assert Backoff(base=100, jitter=0).delay(1, jitter=0.9) == 100
 
 
-def test_failures_past_any_number_neither_overflow_nor_pass_the_cap():
+def test_huge_failure_count_gives_the_cap_without_overflow():
     assert Backoff(base=10**9, cap=10**9).delay(10**6, jitter=0.0) == 10**9
     assert Backoff(base=1e-9, cap=300).delay(2**31, jitter=0.0) == 300
 
@@ -55,7 +55,7 @@ def test_any_delay_lies_between_a_second_and_the_cap_and_never_shrinks(backoff, 
 
 @pytest.mark.parametrize("name", ["base", "cap", "jitter"])
 @pytest.mark.parametrize("value", [True, None, "2", 1j])
-def test_what_is_no_number_is_refused(name, value):
+def test_non_numeric_backoff_argument_raises_type_error(name, value):
     message = f"Backoff {name} must be a number of seconds, got {value!r}."
     with pytest.raises(TypeError, match=f"^{re.escape(message)}$"):
         Backoff(**{name: value})
@@ -74,13 +74,13 @@ def test_what_is_no_number_is_refused(name, value):
         ("jitter", float("nan"), 1),
     ],
 )
-def test_numbers_that_give_no_sensible_delay_are_refused(name, value, most):
+def test_out_of_range_backoff_argument_raises_value_error(name, value, most):
     message = f"Backoff {name} must be between 0 and {most}, got {value!r}."
     with pytest.raises(ValueError, match=f"^{re.escape(message)}$"):
         Backoff(**{name: value})
 
 
 @pytest.mark.parametrize(("waited", "delay"), [(0, 5), (4, 5), (20, 20), (59, 59), (60, 60), (10**6, 60)])
-def test_an_unroutable_job_is_offered_again_more_and_more_rarely(waited, delay):
+def test_unroutable_retry_delay_grows_with_the_time_waited(waited, delay):
     assert unroutable_retry_delay(waited, jitter=0.0) == delay
     assert 0.8 * delay <= unroutable_retry_delay(waited, jitter=0.999) < delay

@@ -57,7 +57,7 @@ def test_text_reads_back_as_the_same_signature(made: Signature) -> None:
 
 
 @given(signatures(), signatures(), st.integers(0, 6), st.sets(st.sampled_from("abcdef")))
-def test_no_call_is_lost_without_a_word(
+def test_compatible_signature_accepts_every_previously_valid_call(
     before: Signature, after: Signature, number: int, names: set[str]
 ) -> None:
     if find_incompatibility(before, after) is None and fits(before, number, names):
@@ -65,7 +65,9 @@ def test_no_call_is_lost_without_a_word(
 
 
 @given(signatures(), signatures())
-def test_a_breach_of_binding_is_one_of_a_call_that_did_fit(before: Signature, after: Signature) -> None:
+def test_reported_binding_incompatibility_breaks_a_previously_valid_call(
+    before: Signature, after: Signature
+) -> None:
     """Among all calls over these names there is one, unless it is the places that have changed."""
     reason = find_incompatibility(before, after)
     if reason is None or reason == MOVED:
@@ -87,7 +89,7 @@ def _subsets(letters: str) -> list[str]:
     return found
 
 
-def test_neither_annotations_nor_defaults_count() -> None:
+def test_signature_text_ignores_annotations_and_default_values() -> None:
     def before(order_id: int, copies: int = 1, *, loud: bool = False) -> int: ...
     def after(order_id: str, copies: str = "many", *, loud: Any = None) -> None: ...
 
@@ -112,7 +114,7 @@ def test_neither_annotations_nor_defaults_count() -> None:
         ("(**kwargs)", "(a=..., **others)"),
     ],
 )
-def test_what_every_stored_call_survives(before: str, after: str) -> None:
+def test_compatible_signature_change_is_not_reported(before: str, after: str) -> None:
     assert find_incompatibility(signature_from_text(before), signature_from_text(after)) is None
 
 
@@ -135,7 +137,9 @@ def test_what_every_stored_call_survives(before: str, after: str) -> None:
         ("(*args)", "(a=..., *args)", MOVED),
     ],
 )
-def test_what_some_stored_call_does_not(before: str, after: str, reason: str) -> None:
+def test_incompatible_signature_change_is_reported_with_a_reason(
+    before: str, after: str, reason: str
+) -> None:
     told = find_incompatibility(signature_from_text(before), signature_from_text(after))
 
     assert told is not None
@@ -143,6 +147,6 @@ def test_what_some_stored_call_does_not(before: str, after: str, reason: str) ->
 
 
 @pytest.mark.parametrize("text", ["", "(", "a", "(a", "f()", "(a): pass\ndef f()", "(a a)", "(a=...)(b)"])
-def test_other_text_is_refused(text: str) -> None:
+def test_malformed_signature_text_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError, match="is not a signature such as"):
         signature_from_text(text)

@@ -15,7 +15,7 @@ from django_backwave.core.states import (
 WAITING, READY, RUNNING, SUCCEEDED, CANCELLED, DEAD_LETTERED, QUARANTINED = JobState
 
 
-def test_the_stored_numbers_never_change():
+def test_job_state_values_never_change():
     assert {state.name: state.value for state in JobState} == {
         "WAITING": 0,
         "READY": 1,
@@ -52,7 +52,7 @@ def test_the_stored_outcomes_never_change():
         (QUARANTINED, {READY, WAITING, CANCELLED}),
     ],
 )
-def test_a_state_leads_to_these_and_no_others(state, next_states):
+def test_each_state_has_exactly_the_expected_transitions(state, next_states):
     assert TRANSITIONS[state] == next_states
 
 
@@ -63,7 +63,7 @@ def test_terminal_states_are_left_by_a_requeue_or_a_discard_only():
     assert {SUCCEEDED} == TERMINAL - REQUEUEABLE
 
 
-def test_every_state_is_reached_from_the_two_in_which_jobs_begin():
+def test_every_state_is_reachable_from_waiting_or_ready():
     reached = {WAITING, READY}
     while (further := reached.union(*(TRANSITIONS[state] for state in reached))) != reached:
         reached = further
@@ -76,6 +76,6 @@ def test_only_failed_timed_out_and_abandoned_attempts_count_as_failures():
     assert {outcome.value for outcome in FAILURES} == {"failed", "timed_out", "abandoned"}
 
 
-def test_labels_are_words():
+def test_state_labels_are_lowercase_and_hyphenated():
     assert DEAD_LETTERED.label == "dead-lettered"
     assert READY.label == "ready"

@@ -60,7 +60,7 @@ def run_until_overdue(bench, count=1):
     return jobs
 
 
-def test_a_handler_is_told_once_when_its_time_is_over():
+def test_handler_is_asked_to_stop_once_at_its_timeout():
     bench = DriverHarness()
     [job] = start_jobs(bench)
 
@@ -69,7 +69,7 @@ def test_a_handler_is_told_once_when_its_time_is_over():
     assert commands_of_kind(bench.tick(1), StopHandler) == []
 
 
-def test_the_worker_wakes_up_for_it():
+def test_worker_wakes_at_the_timeout_and_after_the_grace_period():
     bench = DriverHarness(poll=1000.0)
     [job] = start_jobs(bench)
     began_at = bench.now
@@ -80,7 +80,7 @@ def test_the_worker_wakes_up_for_it():
     assert bench.now == began_at + TIMEOUT + TIMEOUT_GRACE
 
 
-def test_a_database_in_trouble_keeps_no_time_out_waiting():
+def test_database_error_backoff_does_not_delay_a_timeout():
     bench = DriverHarness()
     [job] = start_jobs(bench, timeout=0.1)
     bench.woken("mail")
@@ -91,7 +91,7 @@ def test_a_database_in_trouble_keeps_no_time_out_waiting():
     assert bench.until(StopHandler, within=0.2).key == job.key
 
 
-def test_the_time_counts_from_the_begin_and_not_from_the_claim():
+def test_timeout_counts_from_the_handler_start_not_the_claim():
     """An atomic job on SQLite may wait long for its turn."""
     bench = DriverHarness()
     [job] = bench.running()
@@ -104,7 +104,7 @@ def test_the_time_counts_from_the_begin_and_not_from_the_claim():
     assert bench.now == started_at + TIMEOUT
 
 
-def test_without_a_time_out_nothing_is_told():
+def test_handler_without_a_timeout_is_not_stopped():
     bench = DriverHarness()
     bench.running()
 
@@ -112,7 +112,7 @@ def test_without_a_time_out_nothing_is_told():
     assert commands_of_kind(bench.tick(50), StopHandler | ReportOverdue) == []
 
 
-def test_who_stops_in_time_reports_by_himself():
+def test_handler_stopping_within_the_grace_period_is_not_reported_overdue():
     bench = DriverHarness()
     [job] = start_jobs(bench)
     bench.tick(TIMEOUT)
@@ -124,7 +124,7 @@ def test_who_stops_in_time_reports_by_himself():
     assert commands_of_kind(bench.tick(60), ReportOverdue) == []
 
 
-def test_who_does_not_stop_is_reported_once():
+def test_handler_running_past_the_grace_period_is_reported_timed_out_once():
     bench = DriverHarness(random=0.25)
     [job] = bench.running()
     bench.tick(2)
@@ -147,7 +147,7 @@ def test_who_does_not_stop_is_reported_once():
     assert commands_of_kind(bench.tick(60), ReportOverdue) == []
 
 
-def test_its_lease_is_kept_until_the_report_is_written():
+def test_overdue_handlers_lease_is_renewed_until_its_report_is_settled():
     bench = DriverHarness()
     [job] = run_until_overdue(bench)
     assert bench.driver.attempts_to_renew() == [job.key]
@@ -156,7 +156,7 @@ def test_its_lease_is_kept_until_the_report_is_written():
     assert bench.driver.attempts_to_renew() == []
 
 
-def test_its_slot_is_kept_until_it_ends():
+def test_overdue_handler_occupies_its_slot_until_it_returns():
     bench = DriverHarness(concurrency=4)
     [job] = run_until_overdue(bench)
     bench.settled()
@@ -168,7 +168,7 @@ def test_its_slot_is_kept_until_it_ends():
     assert advance_to_claim(bench).limit == 1
 
 
-def test_its_late_result_is_dropped():
+def test_overdue_handlers_late_result_is_dropped():
     bench = DriverHarness()
     [job] = run_until_overdue(bench)
     bench.settled()
@@ -177,7 +177,7 @@ def test_its_late_result_is_dropped():
     assert commands_of_kind(bench.tick(1), Settle) == []
 
 
-def test_its_late_result_is_dropped_also_before_the_report_is_written():
+def test_late_result_does_not_replace_an_unwritten_timeout_report():
     """What was decided stays decided, however long the database takes."""
     bench = DriverHarness()
     [job] = run_until_overdue(bench)
@@ -190,7 +190,7 @@ def test_its_late_result_is_dropped_also_before_the_report_is_written():
     assert isinstance(sent.reports[0].outcome, TimedOut)
 
 
-def test_a_locked_row_is_tried_again():
+def test_timeout_report_is_retried_if_the_row_is_locked():
     bench = DriverHarness()
     run_until_overdue(bench)
     bench.settled(job_1=SettleVerdict.LOCKED)
@@ -198,7 +198,7 @@ def test_a_locked_row_is_tried_again():
     assert isinstance(bench.until(Settle, within=1).reports[0].outcome, TimedOut)
 
 
-def test_a_completed_block_ends_the_time_out():
+def test_atomic_commit_cancels_the_timeout():
     """G7: the code behind it runs under no lease, and for as long as it likes."""
     bench = DriverHarness()
     [job] = start_jobs(bench)
@@ -218,7 +218,7 @@ def late_success(bench, job):
 
 
 @pytest.mark.parametrize("kind", [0, 1], ids=["block", "end"])
-def test_a_success_that_came_first_withdraws_a_report_that_waits(kind):
+def test_committed_success_discards_an_unwritten_timeout_report(kind):
     """G7: on SQLite the report cannot be written while the atomic job has the database to itself."""
     bench = DriverHarness()
     [job] = run_until_overdue(bench)
@@ -232,7 +232,7 @@ def test_a_success_that_came_first_withdraws_a_report_that_waits(kind):
 
 
 @pytest.mark.parametrize("kind", [0, 1], ids=["block", "end"])
-def test_a_report_under_way_gets_its_verdict_from_the_fence(kind):
+def test_stale_timeout_report_after_a_committed_success_is_not_retried(kind):
     bench = DriverHarness()
     [job] = run_until_overdue(bench)
 
@@ -257,7 +257,7 @@ def test_a_lost_lease_does_not_end_the_time_out():
 # Too many of them.
 
 
-def test_half_of_the_slots_are_not_too_many():
+def test_worker_keeps_claiming_with_half_its_slots_stuck():
     bench = DriverHarness(concurrency=4)
     run_until_overdue(bench, 2)
     bench.settled()
@@ -265,7 +265,7 @@ def test_half_of_the_slots_are_not_too_many():
     assert advance_to_claim(bench).limit == 2
 
 
-def test_more_than_half_of_the_slots_end_the_worker():
+def test_worker_shuts_down_when_more_than_half_its_slots_are_stuck():
     bench = DriverHarness(concurrency=4, shutdown_timeout=25.0)
     stuck = start_jobs(bench, 3, lease_seconds=3600.0)
     advance_to_claim(bench)
@@ -287,14 +287,14 @@ def test_more_than_half_of_the_slots_end_the_worker():
     assert {job.key for job in only_command(bench.settled(), Exit).stuck} == {job.key for job in stuck}
 
 
-def test_it_ends_at_once_when_nothing_else_runs():
+def test_worker_exits_immediately_when_its_only_slot_is_stuck():
     bench = DriverHarness(concurrency=1)
     [job] = run_until_overdue(bench)
 
     assert only_command(bench.settled(), Exit).stuck == (job,)
 
 
-def test_a_claim_under_way_goes_back():
+def test_stuck_worker_releases_the_jobs_of_an_in_flight_claim():
     bench = DriverHarness(concurrency=3)
     start_jobs(bench, 2)
     advance_to_claim(bench)
@@ -306,7 +306,7 @@ def test_a_claim_under_way_goes_back():
     assert only_command(bench.open, ReleaseUnknown)
 
 
-def test_overdue_handlers_hold_up_no_end():
+def test_drain_and_max_jobs_exit_without_waiting_for_overdue_handlers():
     """Neither `--drain` nor a stop waits for code that may never end and changes nothing any more."""
     for options in ({"drain": True}, {"max_jobs": 1}):
         bench = DriverHarness(concurrency=4, **options)
@@ -328,7 +328,7 @@ def test_a_stop_with_an_overdue_handler_ends_at_once():
     assert only_command(bench.stop(), Exit).stuck == (job,)
 
 
-def test_who_was_told_of_a_shutdown_is_told_of_no_time_out():
+def test_handler_stopped_for_shutdown_does_not_also_time_out():
     """G11: who stops for a shutdown has not failed."""
     bench = DriverHarness(shutdown_timeout=1.0)
     start_jobs(bench, timeout=2.0)
@@ -342,7 +342,7 @@ def test_who_was_told_of_a_shutdown_is_told_of_no_time_out():
 # Claims that found expired jobs.
 
 
-def test_a_claim_full_of_expired_jobs_has_not_emptied_the_queue():
+def test_claim_full_of_expired_jobs_is_repeated():
     bench = DriverHarness(concurrency=2)
     bench.scanned(mail=0)
     command = bench._close(Claim)
@@ -365,7 +365,7 @@ def test_a_draining_worker_goes_on_after_expired_jobs():
 
 
 @pytest.mark.parametrize("how", ["completed", "finished"])
-def test_a_report_that_could_not_be_written_and_need_not_be_stops_no_claim(how):
+def test_claims_resume_when_a_success_replaces_an_unwritten_timeout_report(how):
     """The handler's own success came in between: there is nothing left that must be written first."""
     bench = DriverHarness()
     [job] = run_until_overdue(bench)

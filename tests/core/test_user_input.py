@@ -22,13 +22,13 @@ seeded = settings(derandomize=True, deadline=None)
         ("x\u200cy", ("x\u200cy", False, None)),
     ],
 )
-def test_a_name_is_cleaned_and_compared(typed, read):
+def test_typed_name_is_cleaned_and_matched_against_known_names(typed, read):
     assert look_up_typed_name(typed, KNOWN) == read
 
 
 @seeded
 @given(st.text())
-def test_quotes_and_a_second_cleaning_change_nothing(text):
+def test_clean_input_strips_quotes_and_is_idempotent(text):
     assert clean_input(f' "{text}"\n') == clean_input(clean_input(text)) == clean_input(text)
 
 

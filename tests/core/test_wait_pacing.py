@@ -21,7 +21,7 @@ def pauses(
     return [patience.next_pause_seconds(0.0, listening=listening, chance=chance) for _ in range(count)]
 
 
-def test_pauses_double_up_to_a_second() -> None:
+def test_poll_interval_doubles_up_to_the_maximum() -> None:
     patience = PollSchedule(0.0, None, may_listen=False)
 
     assert pauses(patience, 10) == [
@@ -32,13 +32,13 @@ def test_pauses_double_up_to_a_second() -> None:
     ]
 
 
-def test_chance_takes_up_to_a_half() -> None:
+def test_jitter_shortens_the_poll_interval_by_up_to_half() -> None:
     patience = PollSchedule(0.0, None, may_listen=False)
 
     assert pauses(patience, 2, chance=0.5) == [FIRST_POLL_SECONDS * 0.75, FIRST_POLL_SECONDS * 1.5]
 
 
-def test_who_listens_looks_seldom_and_goes_on_where_it_stopped() -> None:
+def test_listening_slows_polling_and_backoff_resumes_afterwards() -> None:
     """A connection that is lost brings back the polls, as they were."""
     patience = PollSchedule(0.0, None, may_listen=True)
     pauses(patience, 3)
@@ -48,7 +48,7 @@ def test_who_listens_looks_seldom_and_goes_on_where_it_stopped() -> None:
 
 
 @pytest.mark.parametrize("listening", [False, True])
-def test_no_pause_goes_beyond_the_end(listening: bool) -> None:
+def test_poll_interval_never_exceeds_the_remaining_timeout(listening: bool) -> None:
     patience = PollSchedule(10.0, 5.0, may_listen=True)
 
     assert patience.next_pause_seconds(14.999, listening=listening, chance=0.0) == pytest.approx(0.001)
@@ -57,15 +57,15 @@ def test_no_pause_goes_beyond_the_end(listening: bool) -> None:
     assert patience.is_over(15.0)
 
 
-def test_without_a_timeout_it_is_never_over() -> None:
+def test_wait_without_a_timeout_never_expires() -> None:
     assert not PollSchedule(0.0, None, may_listen=False).is_over(1e12)
 
 
-def test_a_timeout_of_nothing_is_over_at_once() -> None:
+def test_zero_timeout_expires_immediately() -> None:
     assert PollSchedule(7.0, 0.0, may_listen=False).is_over(7.0)
 
 
-def test_it_listens_after_some_looks_and_tries_again_ever_later() -> None:
+def test_listening_starts_after_a_delay_and_retries_with_backoff() -> None:
     patience = PollSchedule(10.0, None, may_listen=True)
     assert not patience.should_try_listening(10.0 + LISTEN_AFTER_SECONDS / 2)
 
@@ -86,5 +86,5 @@ def patience_would_try(patience: PollSchedule, now: float) -> bool:
     return now >= patience._listen_at
 
 
-def test_where_there_is_nothing_to_hear_it_never_tries() -> None:
+def test_listening_is_never_tried_when_may_listen_is_false() -> None:
     assert not PollSchedule(0.0, None, may_listen=False).should_try_listening(1e12)

@@ -139,14 +139,14 @@ def test_an_example_gives_the_results_that_it_shows(name, empty_registries):
 
 
 @pytest.mark.parametrize("name", ASYNC)
-def test_an_async_twin_names_its_sync_function(name):
+def test_async_variants_docstring_refers_to_its_sync_function(name):
     owner, _, function = name.partition(".")
 
     assert docstring(name).startswith(f"The async version of ``{function[1:]}``")
     assert f"{owner}.{function[1:]}" in SYNC
 
 
-def test_editors_and_help_show_the_same_for_prepare():
+def test_typed_task_and_backwave_task_have_the_same_prepare_docstring():
     assert docstring("TypedTask.prepare") == docstring("BackWaveTask.prepare")
 
 

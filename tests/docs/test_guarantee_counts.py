@@ -22,13 +22,13 @@ def test_each_guarantee_has_one_file_and_each_file_a_guarantee():
 @pytest.mark.parametrize(
     "reason", ["only on postgres", "no time today", "needs patience", "needs row_locks, luck"]
 )
-def test_a_skip_for_another_reason_is_a_problem(reason):
+def test_conformance_skip_not_due_to_a_missing_capability_is_reported(reason):
     [problem] = problems([{"passed": dict.fromkeys(GUARANTEE_NAMES, 1), "reasons": {reason: 1}}], "sqlite")
 
     assert problem.endswith(f"skipped for no capability that it lacks: {reason}")
 
 
-def test_the_skip_of_a_capability_is_allowed_in_the_report_where_it_is_lacking():
+def test_capability_skip_is_allowed_only_on_databases_that_lack_it():
     assert is_allowed_skip("needs row_locks", "sqlite")
     assert not is_allowed_skip("needs row_locks", "mysql")
 
@@ -41,7 +41,7 @@ def test_the_skip_of_a_capability_is_allowed_in_the_report_where_it_is_lacking()
     ],
     ids=["unmarked", "in the wrong file"],
 )
-def test_a_test_without_its_guarantee_ends_the_collection(marks, message):
+def test_missing_or_wrong_guarantee_marker_fails_collection(marks, message):
     marker = pytest.mark.guarantee(*marks) if marks else None
     item = SimpleNamespace(
         nodeid="tests/conformance/test_g04_it.py::test_it",

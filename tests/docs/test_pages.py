@@ -39,7 +39,7 @@ def test_every_guarantee_has_its_section_in_order() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_links_lead_somewhere(page: Path) -> None:
+def test_internal_links_and_anchors_resolve(page: Path) -> None:
     links = re.findall(r"\]\(([^)\s]+)\)", without_code(page.read_text()))
     broken = []
     for link in links:
@@ -53,7 +53,7 @@ def test_links_lead_somewhere(page: Path) -> None:
     assert broken == []
 
 
-def test_pages_that_code_and_other_files_name_exist() -> None:
+def test_docs_pages_referenced_from_other_files_exist() -> None:
     """Messages, hints and docstrings send their readers there."""
     folders = ("django_backwave", "example_project", "benchmarks", "tests", "docs")
     files = [file for folder in folders for file in (ROOT / folder).rglob("*") if file.suffix in NAMING]

@@ -33,7 +33,7 @@ def answer(word):
 
 
 @pytest.mark.parametrize("state", JobState, ids=lambda state: state.label)
-def test_a_handler_is_needed_while_a_job_of_its_name_is_unfinished(state):
+def test_documented_handler_query_is_true_only_for_unfinished_jobs(state):
     store_job(name="shop.jobs.another")
     store_job(name=NAME, state=state.value)
 
@@ -41,7 +41,7 @@ def test_a_handler_is_needed_while_a_job_of_its_name_is_unfinished(state):
 
 
 @pytest.mark.parametrize("state", JobState, ids=lambda state: state.label)
-def test_a_schema_is_needed_while_any_job_of_its_name_has_it(state):
+def test_documented_schema_query_finds_jobs_in_any_state(state):
     store_job(name="shop.jobs.another", schema="receipt/1")
     store_job(name=NAME, schema="receipt/2")
     assert answer("schema=") is False

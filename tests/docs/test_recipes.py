@@ -150,7 +150,7 @@ def test_a_nightly_report(load_recipe):
     assert shop.reports.build.call_args_list == [call(date(2027, 3, 27)), call(date(2027, 3, 28))]
 
 
-def test_run_now_shares_the_key_of_that_night(load_recipe):
+def test_run_now_does_not_duplicate_the_nightly_report(load_recipe):
     shop, name = load_recipe("A nightly report"), "shop.jobs.build_report"
     with virtual_clock(datetime(2027, 3, 1, 12, tzinfo=UTC)):
         run_schedules(name, until=timedelta(days=1), run=True)

@@ -117,7 +117,7 @@ def columns_to_query() -> dict[str, set[str]]:
 
 
 @pytest.mark.parametrize("model", INNER_COLUMNS)
-def test_every_column_is_described_or_serves_the_package(model: type[Job]) -> None:
+def test_every_non_internal_column_is_documented(model: type[Job]) -> None:
     columns = {field.name for field in model._meta.fields}
 
     assert columns_to_query()[model.__name__] == columns - INNER_COLUMNS[model]
@@ -130,7 +130,7 @@ def test_every_model_is_named_and_has_the_columns_that_are_described() -> None:
 
 
 @pytest.mark.parametrize("module", KEPT_PATHS)
-def test_every_name_whose_path_is_kept_is_listed(module: str) -> None:
+def test_every_stable_import_name_is_on_the_api_page(module: str) -> None:
     words = set(re.findall(r"\w+", page("api")))
 
     assert set(KEPT_PATHS[module]) - words == set()

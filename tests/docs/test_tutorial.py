@@ -119,7 +119,7 @@ def test_every_step_does_what_the_page_says(reader: Reader) -> None:
 
 
 @pytest.mark.rest
-def test_the_service_runs_the_command_that_was_rehearsed() -> None:
+def test_systemd_unit_runs_a_command_shown_in_the_tutorial() -> None:
     [started] = re.findall(r"^ExecStart=\S+/(python .*)", TEXT, re.MULTILINE)
 
     assert f"$ {started}\n" in TEXT

@@ -91,17 +91,17 @@ def test_a_percentile_of_nothing_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("count", "ranks"), [(0, None), (5, None), (6, (1, 6)), (9, (2, 8)), (21, (6, 16))])
-def test_a_spread_has_the_ranks_of_the_sign_test(count: int, ranks: tuple[int, int] | None) -> None:
+def test_spread_returns_the_sign_test_confidence_interval(count: int, ranks: tuple[int, int] | None) -> None:
     assert figures.confidence_interval([None, *map(float, range(count, 0, -1))]) == ranks
 
 
-def test_a_pair_runs_more_rounds_than_the_others_and_each_of_it_goes_first_in_turn() -> None:
+def test_paired_contestants_run_extra_rounds_and_alternate_going_first() -> None:
     assert ["".join(each) for each in costs.plan_rounds("axby", "ab", 2, 4)] == ["abxy", "baxy", "ab", "ba"]
     assert ["".join(each) for each in costs.plan_rounds("axb", "ab", 2, 1)] == ["abx", "bax"]
     assert ["".join(each) for each in costs.plan_rounds("xa", "ab", 2, 4)] == ["xa", "xa"]
 
 
-def test_the_drain_is_told_beside_pgqueuers_within_rounds_and_with_its_spread(
+def test_drain_reports_the_per_round_ratio_to_pgqueuer_with_its_spread(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     order: list[tuple[str, int]] = []
@@ -133,7 +133,7 @@ def test_only_single_enqueues_have_more_rounds_and_a_spread(monkeypatch: pytest.
     assert "of django-tasks-db's rate | 0.90 × (0.90 … 0.90) |" in enqueue.render_section(results)
 
 
-def test_a_case_is_paired_with_its_floor(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_case_is_reported_as_a_paired_ratio_to_its_baseline(monkeypatch: pytest.MonkeyPatch) -> None:
     def attempt(_: Harness, case: job_overhead.Case, *, counted: bool) -> dict[str, float]:
         return {"rate": 1 if case.baseline else 2, "client": 3 if case.baseline else 0, "server": 1}
 
@@ -187,13 +187,13 @@ def test_the_gate_waits_for_as_many_processes_as_a_contestant_forks(
     assert awaited == [2 * 3, 2]
 
 
-def test_nothing_is_wanted_of_the_measures_that_are_at_their_floor() -> None:
+def test_drain_celery_and_mariadb_measures_have_no_targets() -> None:
     results = [drained("django_backwave", 2, 1000.0), drained("pgqueuer", 2, 2000.0)]
 
     assert targets.check_targets({"drain": results, "celery": [], "mariadb": []}) == []
 
 
-def test_a_pickup_may_be_as_slow_as_the_best_other_database_allows() -> None:
+def test_pickup_target_is_derived_from_the_fastest_other_database_queue() -> None:
     waits = {"case": pickup.EMPTY, "p99": 5.0}
     results = [
         {"contestant": "django_backwave", "p50": 3.5, **waits},
@@ -264,7 +264,7 @@ class FakeHarness:
         self.notes.append(text)
 
 
-def test_pickup_gives_all_that_rest_a_few_jobs_in_turn_and_those_that_poll_after_them(tmp_path: Path) -> None:
+def test_pickup_interleaves_non_polling_contestants_and_runs_polling_ones_last(tmp_path: Path) -> None:
     harness = FakeHarness(tmp_path, {"pgqueuer": 3, "oban": 2, "django-ox": 50, "chancy": BROKEN})
     chosen = [contestants.BY_NAME[name] for name in harness.waits]
 
@@ -382,7 +382,7 @@ def test_a_trial_that_cannot_be_set_up_is_noted_and_not_held_against_the_queue(t
     assert "200 s, and *stuck* and *lost* jobs were watched for as long" in section
 
 
-def test_each_setup_meets_each_failure_and_a_quick_run_has_all_of_both() -> None:
+def test_full_plan_has_all_pairs_and_quick_plan_covers_each_setup_and_scenario() -> None:
     full, quick = (failures.plan_trials(failures.CONTESTANTS, each) for each in (6, 1))
 
     assert len({(setup.name, scenario.name) for setup, scenario in full}) == len(SETUPS) * len(SCENARIOS)
@@ -393,7 +393,7 @@ def test_each_setup_meets_each_failure_and_a_quick_run_has_all_of_both() -> None
     } == {"pgqueuer"}
 
 
-def test_a_figure_that_could_not_be_taken_is_no_success() -> None:
+def test_target_of_a_failed_measurement_is_shown_as_not_measured() -> None:
     results = [{"contestant": "django_backwave", "case": pickup.POLLED, "error": "failed"}]
 
     found = targets.check_targets({"pickup": results})
@@ -413,7 +413,7 @@ def test_of_the_enqueues_only_the_bulk_has_a_target() -> None:
     assert [target.reached for target in targets.check_targets({"enqueue": results})] == [False]
 
 
-def test_the_backlog_counts_at_its_largest() -> None:
+def test_backlog_target_uses_the_largest_backlog() -> None:
     results = [
         {"case": large_tables.EMPTY, "rate": 100.0, "ready": 5, "finished": 0},
         {"case": large_tables.BACKLOG, "rate": 95.0, "ready": 5, "finished": 10},
@@ -431,7 +431,7 @@ def test_growth_is_measured_after_the_warm_up() -> None:
     assert memory.summarize_samples(samples)["peak"] == 52.0
 
 
-def test_no_growth_is_told_of_a_run_too_short_for_it() -> None:
+def test_memory_growth_is_omitted_for_a_run_that_is_too_short() -> None:
     result = memory.summarize_samples([(5000, 60.0, 60.0)]) | {"jobs": 5000}
 
     assert [target.reached for target in targets.check_targets({"memory": [result]})] == [True, None]
@@ -445,7 +445,7 @@ def test_without_a_flag_everything_is_measured() -> None:
     assert (given.jobs, given.flat_jobs) == (10_000, 20_000)
 
 
-def test_flags_sizes_and_names_are_taken() -> None:
+def test_options_parse_measures_sizes_and_contestants() -> None:
     given = options.parse(["--drain", "--quick", "--rounds", "5", "--only", "oban,raw-psycopg"])
 
     assert given.measures == ["drain"]
@@ -469,7 +469,7 @@ def test_wrong_options_are_refused(
     assert message in capsys.readouterr().err
 
 
-def test_every_contestant_has_an_app_and_is_told_of() -> None:
+def test_every_contestant_has_an_app_and_is_in_the_readme() -> None:
     readme = (BENCHMARKS_DIR / "README.md").read_text()
     apps = {path.stem for path in (BENCHMARKS_DIR / "apps").glob("*.py")}
 
@@ -479,7 +479,7 @@ def test_every_contestant_has_an_app_and_is_told_of() -> None:
     assert len(contestants.BY_NAME) == len(contestants.ALL_CONTESTANTS)
 
 
-def test_the_others_may_take_as_many_jobs_at_once_as_we_do() -> None:
+def test_other_queues_use_the_same_batch_size_as_backwave() -> None:
     assert apps.BATCH_SIZE == driver.BATCH_SIZE
 
 
@@ -516,7 +516,7 @@ HARNESS = [
 ]
 
 
-def test_the_harness_needs_none_of_the_rivals() -> None:
+def test_harness_imports_none_of_the_benchmarked_libraries() -> None:
     foreign = {"asyncpg", "celery", "chancy", "django", "dramatiq", "oban", "pgqueuer", "procrastinate"}
     for path in HARNESS:
         assert imported_by(path) & foreign == set(), path.name
@@ -529,7 +529,7 @@ def test_the_environment_that_draws_the_charts_can_import_the_harness() -> None:
         assert imported_by(path) - known == set(), path.name
 
 
-def test_stamps_are_seen_from_outside_once_the_gate_is_open(tmp_path: Path) -> None:
+def test_stamps_reads_the_timestamps_that_recorder_writes(tmp_path: Path) -> None:
     timestamps = TimestampFile(tmp_path / "stamps", 3)
     opened = timestamps.open_gate()
     handler = TimestampRecorder(tmp_path / "stamps")
@@ -549,7 +549,7 @@ def test_stamps_are_seen_from_outside_once_the_gate_is_open(tmp_path: Path) -> N
     )
 
 
-def test_a_report_says_when_where_and_with_what() -> None:
+def test_report_includes_date_versions_sizes_and_notes() -> None:
     data = {
         "facts": {
             "machine": {"cores": "2"},
@@ -576,7 +576,7 @@ def test_a_report_says_when_where_and_with_what() -> None:
     assert "## Drain" in text
 
 
-def test_a_measure_tells_who_was_left_out_of_it_also_after_others_were_added(
+def test_skipped_contestant_note_survives_adding_another_measure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(report, "RESULTS_DIR", tmp_path)
@@ -623,7 +623,7 @@ def test_every_measure_has_its_sizes() -> None:
 
 
 @pytest.mark.parametrize("page", report.TITLES_BY_PAGE, ids=lambda page: page.name)
-def test_a_page_keeps_its_place_for_the_report(page: Path) -> None:
+def test_published_page_has_one_pair_of_report_markers(page: Path) -> None:
     text = page.read_text()
 
     assert text.count(report.BEGIN_MARKER) == text.count(report.END_MARKER) == 1
@@ -642,7 +642,7 @@ def timed(
     }
 
 
-def test_a_ratio_is_the_median_of_those_within_each_round_of_client_and_server_together() -> None:
+def test_cpu_ratio_is_the_median_of_per_round_client_plus_server_ratios() -> None:
     bare, job = job_overhead.BARE_ATOMIC_LOOP, job_overhead.ATOMIC
     results = [
         *(timed(bare, turn, client, 10.0) for turn, client in enumerate((10.0, 30.0, 80.0, 1.0))),
@@ -661,7 +661,7 @@ def test_a_ratio_is_the_median_of_those_within_each_round_of_client_and_server_t
     ]
 
 
-def test_an_enqueue_is_told_in_orm_inserts_and_not_at_all_without_the_servers_time() -> None:
+def test_enqueue_cost_is_relative_to_an_orm_insert_and_needs_server_cpu_time() -> None:
     results = [timed(enqueue_cases.ORM_INSERT, 0, 60.0, 40.0), timed(enqueue_cases.NEW_KEY, 0, 200.0, 30.0)]
     first, *others = targets.check_request(results)
 
@@ -677,7 +677,7 @@ def test_an_enqueue_is_told_in_orm_inserts_and_not_at_all_without_the_servers_ti
     )
 
 
-def test_steps_are_told_for_each_step_and_wakings_and_sleepers_by_their_own_figures() -> None:
+def test_steps_report_shows_cost_per_step_and_separate_wake_and_sleep_figures() -> None:
     jobs = [
         timed(steps.PLAIN, 0, 20_000.0, 10_000.0),
         timed(steps.ABSURD, 0, 40_000.0, 20_000.0),
@@ -715,7 +715,7 @@ def lived(case: str, turn: int = 0, **changes: float | None) -> dict[str, object
         ({"workers": 101.0}, 10, 90),
     ],
 )
-def test_shards_are_needed_for_cores_or_wal_whichever_binds(
+def test_shard_estimate_uses_the_tighter_of_the_cpu_and_wal_limits(
     changes: dict[str, float], count: int, connections: int
 ) -> None:
     needed = shards.estimate_resources(100_000, lived(shards.ONE_SHARD) | changes)
@@ -723,7 +723,7 @@ def test_shards_are_needed_for_cores_or_wal_whichever_binds(
     assert (needed["shards"], needed["workers' connections"]) == (count, connections)
 
 
-def test_shards_are_told_beside_one_shard_which_alone_makes_the_arithmetic() -> None:
+def test_shards_report_compares_with_and_extrapolates_from_one_shard() -> None:
     results = [
         lived(shards.ONE_SHARD),
         lived("16 shards", client=700.0, wal=5000.0),
@@ -744,7 +744,7 @@ def test_shards_are_told_beside_one_shard_which_alone_makes_the_arithmetic() -> 
     ]
 
 
-def test_there_is_no_arithmetic_without_the_servers_time() -> None:
+def test_shards_report_omits_the_extrapolation_without_server_cpu_time() -> None:
     section = shards.render_section([lived(shards.ONE_SHARD, server=None)])
 
     assert "| all CPU time, of one shard's | – | – | – | – |" in section
@@ -766,7 +766,7 @@ def test_publishing_the_shards_keeps_every_other_section() -> None:
     assert changed["RESULTS.md"]["Shards"] == split_sections(new)[1]["Shards"]
 
 
-def test_the_waits_of_arriving_jobs_are_in_milliseconds_and_never_below_nothing() -> None:
+def test_arrival_latencies_are_in_milliseconds_and_never_negative() -> None:
     enqueued = [number * 2_000_000 for number in range(4)]
     started = [instant + wait * 1_000_000 for instant, wait in zip(enqueued, (-5, -5, 3, 9), strict=True)]
 
@@ -788,7 +788,7 @@ def test_a_client_that_falls_behind_enqueues_each_overdue_job_once() -> None:
     assert all(instant >= began + position * 1_000_000 for position, instant in enumerate(instants))
 
 
-def test_everybody_gets_as_many_jobs_in_each_round_at_other_instants() -> None:
+def test_shifted_arrival_times_differ_but_have_the_same_count_per_round() -> None:
     first, second = (low_rate_load.arrival_times(2, 5, range(3), shift) for shift in (0.0, 0.5))
 
     for moments in (first, second):
@@ -804,7 +804,7 @@ def test_jobs_take_from_5_to_50_ms() -> None:
     assert (min(durations), max(durations)) == pytest.approx((0.005, 0.05), abs=0.001)
 
 
-def test_arriving_jobs_meet_workers_with_their_default_log() -> None:
+def test_arrivals_benchmark_runs_workers_with_default_logging() -> None:
     ours, _, procrastinate = map(low_rate_cost.with_defaults, low_rate_cost.CONTESTANTS)
 
     assert drain.DEFAULT_LOG_ENV in ours.environment
@@ -816,7 +816,7 @@ def test_arriving_jobs_meet_workers_with_their_default_log() -> None:
     [({7: 1.0}, {7: 2.0, 8: 1.0}, 500_000.0), ({}, {}, None)],
     ids=["a new connection", "a server elsewhere"],
 )
-def test_the_servers_time_is_told_only_if_it_is_known(
+def test_server_cpu_time_is_reported_only_if_it_is_known(
     before: dict[int, float], after: dict[int, float], server: float | None
 ) -> None:
     used = low_rate_cost.usage_between(
@@ -832,7 +832,7 @@ def test_a_poll_between_enqueue_and_start_is_not_among_the_round_trips() -> None
     assert low_rate_cost.median_round_trips([10, 110, 210], [20, 120, 220], sent) == 2
 
 
-def test_arrivals_are_told_over_all_rounds_and_beside_pgqueuer() -> None:
+def test_arrivals_report_aggregates_all_rounds_and_compares_with_pgqueuer() -> None:
     ours, theirs = (low_rate_cost.case_name(name, 1, 1) for name in ("django_backwave", "pgqueuer"))
     results = [
         *(timed(ours, turn, 60.0, 20.0) | {"statements": count} for turn, count in enumerate((4, 4, 10))),
@@ -867,7 +867,7 @@ def test_a_part_of_arrivals_that_fails_is_noted_and_stops_no_other(tmp_path: Pat
     assert {each.reached for each in targets.check_low_rate_cost(results)} == {None}
 
 
-def test_start_up_is_told_beside_the_project_without_the_app() -> None:
+def test_startup_report_compares_with_a_project_without_the_app() -> None:
     results = [
         {"case": f"{startup.SETUP} {side}", "round": 0, "ms": ms, "modules": modules}
         for side, ms, modules in ((startup.WITHOUT_APP, 200.0, 500), (startup.WITH_APP, 240.0, 550))
@@ -895,7 +895,7 @@ def test_start_up_takes_the_app_from_the_source_and_keeps_its_pyc_files(
     assert len(list((tmp_path / "pyc").rglob("django_backwave.*.pyc"))) == 1
 
 
-def test_each_published_measure_ends_with_what_it_means() -> None:
+def test_each_published_section_ends_with_its_interpretation() -> None:
     assert {
         name: split_sections(page.read_text())[1][title].split("\n\n")[-1]
         for page, titles in report.TITLES_BY_PAGE.items()
@@ -924,7 +924,7 @@ sys.stdin.read()
 
 
 @pytest.mark.skipif(not Path("/proc/thread-self/children").exists(), reason="needs Linux")
-def test_processor_time_has_ended_threads_and_children_living_or_ended_each_once() -> None:
+def test_cpu_seconds_counts_ended_threads_and_all_child_processes_once() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", BURNER], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as burner:
@@ -964,7 +964,9 @@ SAID = {
 
 @pytest.mark.parametrize("piece", [1, 7, 10_000])
 @pytest.mark.parametrize("kind", SAID)
-def test_statements_are_counted_however_they_are_cut(kind: type[StatementCounter], piece: int) -> None:
+def test_statement_count_does_not_depend_on_packet_boundaries(
+    kind: type[StatementCounter], piece: int
+) -> None:
     tally, said = kind(), b"".join(SAID[kind])
     for start in range(0, len(said), piece):
         tally.feed(said[start : start + piece])
@@ -983,7 +985,7 @@ def through_proxy(scheme: str, delay: float = 0.0) -> Iterator[tuple[socket.sock
         yield client, proxy, server
 
 
-def test_the_proxy_holds_for_half_of_its_delay_each_way_and_counts_only_the_client() -> None:
+def test_proxy_adds_half_its_delay_each_way_and_counts_only_client_statements() -> None:
     query = postgres(b"Q", b"SELECT 1\0")
     with through_proxy("postgres", delay=0.04) as (client, proxy, server):
         for source, sink in ((client, server), (server, client)):
@@ -998,7 +1000,7 @@ def test_the_proxy_holds_for_half_of_its_delay_each_way_and_counts_only_the_clie
         assert proxy.url == f"postgres://me:word@{HOST}:{proxy.port}/shop"
 
 
-def test_the_proxy_tells_of_a_goodbye_before_the_server_hears_it() -> None:
+def test_proxy_calls_before_goodbye_before_forwarding_the_terminate_message() -> None:
     query, goodbye, heard = postgres(b"Q", b"SELECT 1\0"), postgres(b"X", b""), []
     with through_proxy("postgres") as (client, proxy, server):
         proxy.before_disconnect = lambda: heard.append(select.select([server], [], [], 0)[0])

@@ -56,7 +56,7 @@ def jobs_by_label():
 @pytest.mark.parametrize(
     "release", [pytest.param(each, marks=pytest.mark.extra_on(*EXTRA_ON.get(each, ()))) for each in RELEASES]
 )
-def test_a_released_database_is_migrated_and_its_work_goes_on(release):
+def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release):
     load_and_migrate(release)
 
     with virtual_clock(DUMP_TIMES[release]) as clock:

@@ -34,23 +34,23 @@ ROOT = Path(__file__).parents[2]
 IMPORT = re.compile(r"^ *from (django_backwave[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
 
 
-def test_the_public_names_are_these() -> None:
+def test_package_all_matches_the_recorded_public_names() -> None:
     assert sorted(django_backwave.__all__) == KNOWN["paths"]["django_backwave"]
 
 
 @pytest.mark.parametrize("module", KNOWN["paths"])
-def test_a_documented_path_stays(module: str) -> None:
+def test_documented_import_paths_still_exist(module: str) -> None:
     here = import_module(module)
 
     assert [name for name in KNOWN["paths"][module] if not hasattr(here, name)] == []
 
 
-def test_a_path_that_only_a_guide_names_stays() -> None:
+def test_import_paths_named_in_guides_still_exist() -> None:
     for path in KNOWN["paths_in_guides"]:
         assert resolve_name(path)
 
 
-def test_documents_import_no_other_path() -> None:
+def test_docs_import_only_from_stable_modules() -> None:
     """The pages in docs/contributing are for those who change the package, and promise no path."""
     pages = {ROOT / "README.md", *(ROOT / "docs").glob("*.md")}
     shown = {module for page in pages for module, _ in IMPORT.findall(page.read_text())}
@@ -74,7 +74,7 @@ def test_an_earlier_pickle_loads(release: str, name: str) -> None:
 
 
 @pytest.mark.slow
-def test_an_earlier_pickle_loads_first_of_all() -> None:
+def test_pickle_of_an_earlier_release_loads_in_a_fresh_process() -> None:
     """No other import has made its modules ready, as in a process that only reads a cache."""
     code = (
         "import base64, os, pickle, sys, django\n"
@@ -91,7 +91,7 @@ def test_an_earlier_pickle_loads_first_of_all() -> None:
 
 
 @pytest.mark.parametrize("release", STORED)
-def test_earlier_texts_load_and_are_written_as_before(release: str) -> None:
+def test_text_serialization_is_unchanged_from_earlier_releases(release: str) -> None:
     """A handle or a prepared enqueue may be compared, or looked up, by its text."""
     for name, text in STORED[release]["texts"].items():
         value = VALUES[name]()
@@ -100,7 +100,7 @@ def test_earlier_texts_load_and_are_written_as_before(release: str) -> None:
         assert serialized_texts()[name] == text
 
 
-def test_each_name_that_pickles_may_have_stays_in_its_module() -> None:
+def test_names_referenced_by_pickles_keep_their_module_and_qualname() -> None:
     for name in KNOWN["loadable"]:
         found = resolve_name(name)
 
@@ -108,12 +108,12 @@ def test_each_name_that_pickles_may_have_stays_in_its_module() -> None:
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_a_new_pickle_names_only_what_the_release_before_has(name: str) -> None:
+def test_new_pickle_references_only_names_of_the_previous_release(name: str) -> None:
     assert names_in_pickle(pickle.dumps(VALUES[name]())) <= set(KNOWN["loadable"])
 
 
 @pytest.mark.django_db
-def test_the_results_of_a_real_batch_name_only_what_the_release_before_has() -> None:
+def test_pickled_enqueue_many_results_reference_only_previous_release_names() -> None:
     pickled = pickle.dumps(django_backwave.enqueue_many(echo.using(tags=["vip"]), [((7,), {})]))
 
     assert names_in_pickle(pickled) <= set(KNOWN["loadable"])

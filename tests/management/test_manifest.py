@@ -78,7 +78,7 @@ def manifest_entry(**changes) -> ManifestEntry:
 
 
 class TestWithoutOptions:
-    def test_it_prints_each_value_on_a_line_of_its_own_in_order(self):
+    def test_manifest_is_printed_as_sorted_indented_json(self):
         assert command() == (
             "{\n"
             '  "jobs": {\n'
@@ -111,10 +111,10 @@ class TestWithoutOptions:
             "}\n"
         )
 
-    def test_it_reads_back(self):
+    def test_printed_manifest_round_trips_through_loads(self):
         assert manifest.loads(command()) == manifest.build_manifest()
 
-    def test_a_module_that_fails_is_told(self, monkeypatch):
+    def test_import_error_during_discovery_fails_the_command(self, monkeypatch):
         def discover():
             raise ImportError("The module 'shop.jobs' failed")
 
@@ -122,26 +122,26 @@ class TestWithoutOptions:
 
         assert refusal_output() == ([], "The module 'shop.jobs' failed")
 
-    def test_both_options_at_once_are_refused(self, tmp_path):
+    def test_write_and_check_are_mutually_exclusive(self, tmp_path):
         with pytest.raises(CommandError, match="not allowed with argument"):
             command("--write", str(tmp_path / FILE), "--check", str(tmp_path / FILE))
 
 
 class TestFiles:
-    def test_what_is_written_is_up_to_date(self, tmp_path):
+    def test_check_passes_right_after_write(self, tmp_path):
         file = tmp_path / FILE
 
         assert command("--write", str(file)) == f"Wrote {file}: 2 jobs.\n"
         assert file.read_text() == command()
         assert command("--check", str(file)) == f"{file} is up to date: 2 jobs.\n"
 
-    def test_a_formatter_may_have_been_at_it(self, tmp_path):
+    def test_check_ignores_json_formatting(self, tmp_path):
         file = tmp_path / FILE
         file.write_text(json.dumps(json.loads(command()), sort_keys=False))
 
         assert "is up to date" in command("--check", str(file))
 
-    def test_a_change_that_harms_nobody_is_only_to_be_written_down(self, tmp_path):
+    def test_check_reports_a_compatible_change_as_out_of_date(self, tmp_path):
         file = tmp_path / FILE
         command("--write", str(file))
         job(name="further")(key_of)
@@ -152,7 +152,7 @@ class TestFiles:
             f"Run: manage.py backwave_manifest --write {file}",
         )
 
-    def test_one_that_does_is_told_in_a_line_each(self, tmp_path, monkeypatch):
+    def test_check_prints_one_line_per_breaking_change(self, tmp_path, monkeypatch):
         file = tmp_path / FILE
         command("--write", str(file))
         monkeypatch.setattr(registry._registry, "_tasks", {})
@@ -173,7 +173,7 @@ class TestFiles:
             f"backwave_manifest --write {file}"
         )
 
-    def test_a_file_that_is_not_there(self, tmp_path):
+    def test_check_of_a_missing_file_suggests_write(self, tmp_path):
         file = tmp_path / FILE
 
         assert refusal_output("--check", str(file)) == (
@@ -182,7 +182,7 @@ class TestFiles:
             f"backwave_manifest --write {file}",
         )
 
-    def test_a_place_that_cannot_be_written(self, tmp_path):
+    def test_write_to_a_missing_directory_fails_with_a_message(self, tmp_path):
         file = tmp_path / "nowhere" / FILE
 
         assert refusal_output("--write", str(file)) == (
@@ -210,7 +210,7 @@ class TestFiles:
             ),
         ],
     )
-    def test_a_file_that_is_none(self, tmp_path, content, reason):
+    def test_check_rejects_a_malformed_manifest(self, tmp_path, content, reason):
         file = tmp_path / FILE
         if isinstance(content, dict):
             [(name, values)] = content.items()
@@ -229,7 +229,7 @@ class TestFiles:
         assert "--write" not in last
 
     @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-    def test_a_file_as_editors_save_it(self, tmp_path, capsys, encoding):
+    def test_check_accepts_bom_utf_16_and_crlf(self, tmp_path, capsys, encoding):
         file = tmp_path / FILE
         call_command("backwave_manifest", "--write", str(file))
         file.write_text(file.read_text("utf-8"), encoding, newline="\r\n")
@@ -252,7 +252,7 @@ class TestBreaches:
             {"a": manifest_entry(accepts=("a/2",))},
         ],
     )
-    def test_what_stored_jobs_survive(self, after):
+    def test_compatible_changes_are_not_reported(self, after):
         assert find_breaking_changes({"a": manifest_entry()}, after) == []
 
     @pytest.mark.parametrize(
@@ -309,14 +309,14 @@ class TestBreaches:
             ),
         ],
     )
-    def test_what_they_do_not(self, before, after, line):
+    def test_breaking_changes_are_reported(self, before, after, line):
         told = find_breaking_changes(
             {"a": manifest_entry(**before)}, {} if after is None else {"a": manifest_entry(**before | after)}
         )
 
         assert told == [line]
 
-    def test_a_new_queue_is_a_new_place_for_keys(self):
+    def test_queue_change_of_a_keyed_job_is_also_reported_as_a_key_change(self):
         before, after = manifest_entry(key="{order_id}"), manifest_entry(key="{order_id}", queue="post")
 
         assert [line.partition(".")[0] for line in find_breaking_changes({"a": before}, {"a": after})] == [
@@ -324,7 +324,7 @@ class TestBreaches:
             "a: the key changes from '{order_id}' in queue 'mail' to '{order_id}' in queue 'post'",
         ]
 
-    def test_a_signature_counts_only_where_stored_jobs_would_reach_it(self):
+    def test_signature_change_is_not_reported_for_a_dropped_schema(self):
         """Jobs of a schema that is gone never run: that is said, and nothing of their arguments."""
         before = manifest_entry(schema="a/1")
         after = manifest_entry(schema="a/2", signature="(other)")
@@ -333,14 +333,14 @@ class TestBreaches:
 
         assert "schema 'a/1'" in line
 
-    def test_each_of_its_names_must_lead_somewhere(self):
+    def test_dropped_alias_is_a_breaking_change(self):
         before = manifest_entry(aliases=("b", "c"))
 
         lines = find_breaking_changes({"a": before}, {"new": manifest_entry(aliases=("a", "c"))})
 
         assert [line.partition(":")[0] for line in lines] == ["b"]
 
-    def test_names_that_lead_apart_are_compared_apart(self):
+    def test_alias_that_became_its_own_job_is_compared_with_that_job(self):
         before = manifest_entry(aliases=("b",))
 
         [line] = find_breaking_changes(

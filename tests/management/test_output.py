@@ -43,7 +43,7 @@ def named(monkeypatch):
 
 
 @pytest.mark.parametrize("name", OURS)
-def test_every_command_escapes(name):
+def test_every_command_subclasses_escaping_command(name):
     assert isinstance(load_command_class("django_backwave", name), EscapingCommand)
 
 
@@ -57,7 +57,7 @@ def test_every_command_escapes(name):
     ],
     ids=["command line", "--help", "help", "call_command"],
 )
-def test_what_the_output_lacks_is_escaped(run, pipe, monkeypatch):
+def test_characters_that_stdout_cannot_encode_are_escaped(run, pipe, monkeypatch):
     monkeypatch.setattr(sys, "stdout", pipe)
     monkeypatch.setattr("django.db.connections.close_all", list)
 

@@ -33,7 +33,7 @@ def prune(*arguments: str) -> str:
     return out.getvalue().strip()
 
 
-def test_the_settings_ages_are_the_defaults(settings):
+def test_prune_defaults_to_keep_done_and_keep_dead(settings):
     settings.BACKWAVE = {"KEEP_DONE": timedelta(days=7), "KEEP_DEAD": None}
     old = finished_job(JobState.SUCCEEDED, days=8)
     kept = [
@@ -48,7 +48,7 @@ def test_the_settings_ages_are_the_defaults(settings):
     assert not Attempt.objects.filter(job_id=old.pk).exists()
 
 
-def test_ages_may_be_given():
+def test_done_days_and_dead_days_override_the_settings():
     finished_job(JobState.SUCCEEDED, days=2)
     finished_job(JobState.QUARANTINED, days=2)
 
@@ -62,7 +62,7 @@ def test_a_dry_run_deletes_nothing():
     assert Job.objects.count() == 1
 
 
-def test_it_goes_on_past_what_must_stay(monkeypatch):
+def test_prune_continues_after_a_partial_batch(monkeypatch):
     """A slice from which one stays is not full, and not the last."""
     prunes = iter([499, 500, 0])
     monkeypatch.setattr(retention, "prune", lambda **_: next(prunes))
@@ -70,7 +70,7 @@ def test_it_goes_on_past_what_must_stay(monkeypatch):
     assert prune() == "Deleted 999 jobs."
 
 
-def test_it_goes_on_until_nothing_old_is_left(monkeypatch):
+def test_prune_deletes_all_old_jobs_in_batches(monkeypatch):
     monkeypatch.setattr(retention, "prune", partial(retention.prune, limit=2))
     for _ in range(5):
         finished_job(JobState.SUCCEEDED, days=8)
@@ -84,7 +84,7 @@ def test_a_wrong_age_is_refused():
 
 
 @pytest.mark.parametrize("option", ["--done-days", "--dead-days", "--keys-idle-for"])
-def test_a_point_that_may_separate_thousands_is_a_decimal_point_with_a_warning(option, capsys):
+def test_ambiguous_thousands_separator_is_read_as_a_decimal_with_a_warning(option, capsys):
     prune(option, "1.125")
 
     assert capsys.readouterr().err == (

@@ -33,7 +33,7 @@ def remaining_keys() -> list[str]:
     return sorted(Key.objects.values_list("key", flat=True))
 
 
-def test_what_is_over_is_forgotten_with_its_job():
+def test_prune_deletes_expired_keys_with_their_jobs():
     run_and_grow_old("forever", "unfinished", 3600.0, 30 * 24 * 3600.0)
 
     assert prune() == "Deleted 4 jobs. Forgot 2 keys."
@@ -42,7 +42,7 @@ def test_what_is_over_is_forgotten_with_its_job():
     assert prune() == "Deleted 0 jobs."
 
 
-def test_for_ever_ends_when_nobody_has_asked_in_so_many_days():
+def test_keys_idle_for_deletes_idle_forever_keys_but_not_unexpired_ones():
     """A window that is not over yet is kept all the same."""
     run_and_grow_old("forever", "forever", 30 * 24 * 3600.0)
     enqueue(key="k1", now=datetime.now(UTC))
@@ -72,7 +72,7 @@ def test_a_dry_run_counts_keys_of_which_no_job_is_left():
     assert len(remaining_keys()) == 2
 
 
-def test_slice_by_slice(monkeypatch):
+def test_jobs_and_keys_are_pruned_over_several_batches(monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     run_and_grow_old(*["forever"] * 5)
 

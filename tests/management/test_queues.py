@@ -32,7 +32,7 @@ def command_output(*arguments):
 
 @pytest.mark.parametrize("typed", ["", "x" * 101])
 @pytest.mark.parametrize("line", ["worker --queue", "worker --exclude-queue", "prune --queue"])
-def test_an_empty_queue_is_refused(line, typed, monkeypatch):
+def test_empty_or_overlong_queue_name_is_rejected(line, typed, monkeypatch):
     monkeypatch.setattr(
         "django_backwave.management.commands.backwave_worker.log_to_console", lambda *_, **__: None
     )
@@ -51,7 +51,7 @@ def test_an_empty_queue_is_refused(line, typed, monkeypatch):
         ([","], (",",), ["unusable_queue"]),
     ],
 )
-def test_a_value_also_names_the_queue_of_exactly_that_name(typed, meant, warnings, caplog):
+def test_comma_separated_queue_option_also_selects_the_literal_name(typed, meant, warnings, caplog):
     warn_once.cache_clear()
     for queue in ("mail", "default", "eu,us"):
         ready_job(queue=queue)
@@ -65,7 +65,7 @@ def test_a_value_also_names_the_queue_of_exactly_that_name(typed, meant, warning
 @pytest.mark.sample
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
-def test_a_worker_reads_queues_as_they_are_typed():
+def test_worker_normalizes_queue_options_and_warns_about_misspellings():
     jobs = [
         enqueue("write", os.devnull, "", queue=queue) for queue in ("mail", "default", "eu,us", "parcels")
     ]
@@ -95,7 +95,7 @@ def test_an_excluded_queue_is_left_alone_and_counts_as_unserved():
     assert "No live worker serves the queue reports." in status
 
 
-def test_prune_keeps_to_its_queues():
+def test_prune_with_queue_option_deletes_only_from_those_queues():
     for queue in ("a", "b", "a, b", "c"):
         echo.using(queue_name=queue, key="k").enqueue(1).cancel()
     Job.objects.update(finished_at=LONG_AGO)
@@ -107,7 +107,7 @@ def test_prune_keeps_to_its_queues():
     assert {key.queue for key in Key.objects.all()} == {"b", "a, b", "c"}
 
 
-def test_a_bound_of_the_status_hides_no_alarm(monkeypatch):
+def test_status_thresholds_still_trigger_when_counts_are_capped(monkeypatch):
     monkeypatch.setattr(backwave_status, "MAX_COUNT", 3)
     for queue in ["billing", *["mail"] * 6]:
         ready_job(queue=queue, now=LONG_AGO)

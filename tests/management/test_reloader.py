@@ -58,7 +58,7 @@ def test_installed_code_is_not_searched(tmp_path, monkeypatch):
     assert project_folders(imported) == {tmp_path, tmp_path / "shop"}
 
 
-def test_a_template_is_read_anew(tmp_path, monkeypatch):
+def test_disable_template_cache_makes_template_edits_take_effect(tmp_path, monkeypatch):
     monkeypatch.setattr(cached.Loader, "get_template", cached.Loader.get_template)  # to be put back
     engine = Engine(dirs=[tmp_path])
     (tmp_path / "mail.txt").write_text("{% extends 'base.txt' %}")

@@ -78,13 +78,13 @@ def test_each_queue_is_one_line():
     assert [line.split()[0] for line in lines[:3]] == ["queue", "mail", "reports"]
 
 
-def test_a_queue_whose_name_ends_in_a_space_can_be_told():
+def test_queue_name_with_a_trailing_space_is_quoted():
     ready_job(now=None, queue="mail ")
 
     assert "'mail '" in status()[0]
 
 
-def test_what_nobody_serves_is_named():
+def test_status_lists_unserved_queues_and_unknown_job_names():
     ready_job(now=None, queue="mail", name="shop.gone")
     live_worker(queues=["reports"])
 
@@ -96,7 +96,7 @@ def test_what_nobody_serves_is_named():
     assert code == 0
 
 
-def test_what_nobody_serves_is_named_beside_a_problem_too():
+def test_unserved_queue_is_also_listed_when_a_threshold_is_exceeded():
     """That is why it is late."""
     ready_job(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
 
@@ -106,7 +106,7 @@ def test_what_nobody_serves_is_named_beside_a_problem_too():
     assert "No live worker serves the queue mail." in out
 
 
-def test_what_is_paused_is_named_and_is_late_all_the_same():
+def test_paused_queue_is_listed_and_still_exceeds_max_due_age():
     ready_job(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
     operations.pause(queue="mail")
     operations.pause(name="shop.jobs.send")
@@ -121,7 +121,7 @@ def test_what_is_paused_is_named_and_is_late_all_the_same():
     assert (found["paused_queues"], found["paused_names"]) == (["mail"], ["shop.jobs.send"])
 
 
-def test_a_worker_of_all_queues_serves_each():
+def test_require_served_passes_with_a_worker_for_all_queues():
     ready_job(now=None, queue="mail", name="tests.app.jobs.add")
     live_worker()
 
@@ -131,7 +131,7 @@ def test_a_worker_of_all_queues_serves_each():
     assert (err, code) == ("", 0)
 
 
-def test_a_silent_worker_serves_nothing():
+def test_require_served_fails_if_the_only_worker_is_unresponsive():
     ready_job(now=None, queue="mail", name="tests.app.jobs.add")
     live_worker(now=datetime.now(UTC) - timedelta(minutes=5))
 
@@ -150,7 +150,7 @@ def test_a_silent_worker_serves_nothing():
         (["--max-dead", "0"], r"Queue mail: jobs dead-lettered or quarantined: 1\."),
     ],
 )
-def test_an_exceeded_threshold_ends_with_1(arguments, told):
+def test_exceeded_threshold_exits_with_code_1(arguments, told):
     ready_job(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
     ended(JobState.QUARANTINED, queue="mail")
 
@@ -160,13 +160,13 @@ def test_an_exceeded_threshold_ends_with_1(arguments, told):
     assert code == 1
 
 
-def test_thresholds_that_hold_end_with_0():
+def test_status_within_all_thresholds_exits_with_code_0():
     ready_job(now=None, queue="mail")
 
     assert status("--max-due-age", "60", "--max-due", "1", "--max-dead", "0")[2] == 0
 
 
-def test_json_has_it_all():
+def test_json_output_has_queues_workers_and_problems():
     ready_job(now=None, queue="mail")
     live_worker()
 
@@ -188,7 +188,7 @@ def test_an_unknown_database_is_refused():
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
-def test_a_terminal_that_cannot_show_a_name_changes_no_exit_code():
+def test_non_ascii_queue_name_on_an_ascii_terminal_exits_with_code_0():
     ready_job(now=None, queue="größe")
 
     process = run_command("backwave_status", PYTHONIOENCODING="ascii")

@@ -24,7 +24,7 @@ def test_a_management_command_goes_through_our_own_manage_py(text):
     assert command(text) == [sys.executable, "-Wd", __file__, *text.split()]
 
 
-def test_it_gets_our_pythonpath():
+def test_pythonpath_is_passed_to_the_management_command():
     assert command("runserver", pythonpath="src")[-2:] == ["runserver", "--pythonpath=src"]
 
 
@@ -47,7 +47,7 @@ def test_a_path_with_spaces_needs_quotes(tmp_path):
 @pytest.mark.parametrize(
     "text", ["sh -c 'a && b | c'", 'sh -c "a --bind :$PORT \\"&\\""', r"sh a\;b", "sh a:b()"]
 )
-def test_what_is_quoted_is_passed_on(text):
+def test_quoted_shell_syntax_is_passed_through(text):
     assert command(text)[1:] == shlex.split(text)[1:]
 
 
@@ -67,7 +67,7 @@ def test_what_is_quoted_is_passed_on(text):
         ("sh --bind :$PORT", "$PORT needs a shell"),
     ],
 )
-def test_refusals(text, why):
+def test_invalid_with_value_raises_command_error_with_the_reason(text, why):
     with pytest.raises(CommandError) as refusal:
         command(text)
 
@@ -75,19 +75,19 @@ def test_refusals(text, why):
     assert why in str(refusal.value)
 
 
-def test_a_script_that_takes_no_command_is_not_started_as_manage_py(monkeypatch):
+def test_management_command_is_rejected_if_started_from_a_custom_script(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["work.py"])
 
     with pytest.raises(CommandError, match=r"Write: python manage\.py runserver"):
         command("runserver")
 
 
-def test_it_needs_a_command_line_of_its_own():
+def test_with_option_is_rejected_in_call_command():
     with pytest.raises(CommandError, match=r"--with .* only from a command line of its own"):
         call_command("backwave_worker", "--with", "runserver")
 
 
-def test_it_does_not_go_with_drain(settings):
+def test_with_option_cannot_be_combined_with_drain(settings):
     settings.DEBUG = True
     with pytest.raises(CommandError, match="--with runs until it is stopped, and --drain does not"):
         call_command("backwave_worker", "--with", "runserver", "--drain", "--reload")

@@ -98,7 +98,7 @@ def test_jobs_that_lack_a_slot_are_late(admin_client, task):
     assert "?state=waiting&amp;queue=default" in admin_client.get(OVERVIEW_URL).text
 
 
-def test_a_free_limit_that_nobody_fills_is_late(admin_client):
+def test_job_waiting_under_a_limit_with_free_capacity_is_late(admin_client):
     start_jobs()
     enqueue_for_tenants(push, "a")
     six_hours_old()
@@ -111,7 +111,7 @@ def test_a_free_limit_that_nobody_fills_is_late(admin_client):
     [(single, "aa", "single"), (export, "aa", "export/tenant:a"), (both, "abcdef", "in all")],
     ids=["shared", "each", "second of a list"],
 )
-def test_jobs_behind_a_hung_holder_ask_for_no_workers(admin_client, task, tenants, gate):
+def test_jobs_behind_a_hung_limit_holder_do_not_raise_the_scaling_metric(admin_client, task, tenants, gate):
     enqueue_for_tenants(task, tenants)
     start_jobs()
     six_hours_old()
@@ -121,7 +121,7 @@ def test_jobs_behind_a_hung_holder_ask_for_no_workers(admin_client, task, tenant
     assert re.search("default behind 0", visible_text(admin_client.get(OVERVIEW_URL).text))
 
 
-def test_the_moment_between_two_holders_asks_for_no_workers(admin_client):
+def test_gap_between_two_limit_holders_does_not_raise_the_scaling_metric(admin_client):
     enqueue_for_tenants(single, "aa")
     settle_job(start_jobs()[0])
     six_hours_old()
@@ -129,7 +129,7 @@ def test_the_moment_between_two_holders_asks_for_no_workers(admin_client):
     assert tool_reports(admin_client) == expected_when_behind("single") | {"overview": ["behind limit-turn"]}
 
 
-def test_a_backlog_in_old_lanes_is_judged_by_its_new_limit(admin_client):
+def test_backlog_from_before_a_limit_change_is_attributed_to_the_new_limit(admin_client):
     enqueue_for_tenants(resize, "ab")
     ManualWorker([redefined_task(resize, limit=Limit("new", at_once=1))]).start()
     six_hours_old()
@@ -148,7 +148,7 @@ def test_a_hung_holder_is_found_among_many_lanes(admin_client):
     assert tool_reports(admin_client) == expected_when_behind("export/tenant:0")
 
 
-def test_a_busy_tenant_is_no_alarm_and_hides_no_stuck_one(admin_client, clock):
+def test_stuck_tenant_is_reported_and_a_progressing_tenant_is_not(admin_client, clock):
     enqueue_for_tenants(export, "aa")
     clock.advance(seconds=1)
     enqueue_for_tenants(export, "bb")
@@ -167,7 +167,7 @@ def test_a_busy_tenant_is_no_alarm_and_hides_no_stuck_one(admin_client, clock):
     assert overview_lines(admin_client) == []
 
 
-def test_a_stop_is_shown_like_a_pause(admin_client):
+def test_limit_set_to_zero_is_reported_like_a_pause(admin_client):
     enqueue_for_tenants(both, "a")
     start_jobs(queue="other")
     operations.set_limit("in all", at_once=0)
@@ -180,7 +180,7 @@ def test_a_stop_is_shown_like_a_pause(admin_client):
     assert json.loads(call_backwave_command("status", "--json")[1])["lanes"][0]["limit"] == "in all"
 
 
-def test_a_pace_is_no_alarm(admin_client):
+def test_waiting_for_a_rate_limit_raises_no_alarm(admin_client):
     enqueue_many(text, [((), {})] * 9)
     start_jobs()
     six_hours_old()
@@ -188,7 +188,7 @@ def test_a_pace_is_no_alarm(admin_client):
     assert tool_reports(admin_client) == expected_when_throttled(metric_series("sms", "pace"))
 
 
-def test_a_quick_pace_does_not_hide_that_slots_are_lacking(admin_client):
+def test_rate_limited_jobs_are_late_if_all_worker_slots_are_busy(admin_client):
     enqueue_many(text, [((), {})] * 9)
     start_jobs()
     six_hours_old(concurrency=2)
@@ -196,7 +196,7 @@ def test_a_quick_pace_does_not_hide_that_slots_are_lacking(admin_client):
     assert tool_reports(admin_client) == LATE | {"overview": ["late limit-closed"]}
 
 
-def test_a_closing_that_has_ended_does_not_either(admin_client, clock):
+def test_reopened_limit_does_not_hide_a_lack_of_worker_slots(admin_client, clock):
     enqueue_for_tenants(push, "aaaa")
     settle_job(start_jobs(2)[0], Snoozed(1, closes=True))
     Job.objects.filter(state=JobState.READY).delete()
@@ -206,7 +206,7 @@ def test_a_closing_that_has_ended_does_not_either(admin_client, clock):
     assert tool_reports(admin_client)["scale by"] == HOURS + 1
 
 
-def test_a_full_limit_without_workers_asks_for_one():
+def test_jobs_behind_a_full_limit_count_as_due_if_no_worker_is_alive():
     enqueue_for_tenants(single, "aa")
     start_jobs()
     Job.objects.update(due_at=now_plus(-HOURS))
@@ -214,7 +214,7 @@ def test_a_full_limit_without_workers_asks_for_one():
     assert scrape_metrics()["queue_oldest_due_age_seconds default default"] == HOURS
 
 
-def test_a_first_job_that_starts_during_the_read_still_counts(monkeypatch):
+def test_limit_wait_is_still_measured_if_the_first_job_starts_mid_scrape(monkeypatch):
     enqueue_for_tenants(single, "aaa")
     start_jobs(queue="other")
     six_hours_old()
@@ -235,7 +235,7 @@ def test_a_stopped_tenant_is_found_among_many_lanes():
     assert scrape_metrics()[metric_series("export", "stopped")] == HOURS
 
 
-def test_a_closing_is_no_alarm(admin_client):
+def test_temporarily_closed_limit_raises_no_alarm(admin_client):
     enqueue_for_tenants(single, "aa")
     settle_job(start_jobs()[0], Snoozed(30, closes=True))
     Job.objects.filter(attempt=1).delete()
@@ -245,7 +245,7 @@ def test_a_closing_is_no_alarm(admin_client):
 
 
 @pytest.mark.parametrize("what", [{"queue": "default"}, {"name": "resize"}], ids=["queue", "name"])
-def test_paused_jobs_do_not_count(admin_client, what):
+def test_paused_jobs_under_a_limit_raise_no_alarm(admin_client, what):
     start_jobs()
     enqueue_for_tenants(resize, "a")
     operations.pause(**what)

@@ -150,7 +150,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_what_needs_attention_leads_to_its_reason(superuser, case):
+def test_each_problem_on_the_overview_links_to_its_reason(superuser, case):
     make, expected = CASES[case]
     make()
     assert overview_lines(superuser) == expected
@@ -165,12 +165,12 @@ def test_what_needs_attention_leads_to_its_reason(superuser, case):
         ("due for two minutes", []),
     ],
 )
-def test_a_large_number_is_red_when_it_needs_attention(superuser, case, red):
+def test_headline_figure_is_red_when_it_needs_attention(superuser, case, red):
     CASES[case][0]()
     assert re.findall('<div class="bw-bad"><dt>(.*?)</dt>', superuser.get(OVERVIEW_URL).text) == red
 
 
-def test_a_concern_without_a_list_to_lead_to_has_its_remedy(superuser, monkeypatch):
+def test_problem_without_a_link_shows_its_remedy(superuser, monkeypatch):
     found = [Concern("Stuck.", "Restart it.", word="blocked")]
     monkeypatch.setattr("django_backwave.admin.overview.page.overview_concerns", lambda _: found)
 
@@ -196,7 +196,7 @@ def test_neither_many_queues_nor_dead_letters_hide_a_stuck_queue(superuser):
     assert re.search("last hour zz late 1 oldest 2 d .* and 351 more$", section_text(superuser, "queues"))
 
 
-def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
+def test_and_more_link_expands_its_section_and_keeps_other_options(superuser, monkeypatch):
     def follow(html, text):
         return superuser.get(OVERVIEW_URL + unescape(re.search(f'href="([^"]*)">{text}<', html)[1])).text
 
@@ -218,7 +218,7 @@ def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
     assert section_text(superuser, "failures", "?more=failures").endswith("and 1 more · Show fewer")
 
 
-def test_a_job_and_its_error_have_one_row(superuser):
+def test_failures_are_grouped_by_job_name_and_error_across_queues(superuser):
     dead_letter_id("Timeout"), dead_letter_id("gateway.Timeout", queue="other")
     add_to_tally(20, "Timeout"), add_to_tally(20, "Timeout", queue="other", ago=90)
 
@@ -227,7 +227,7 @@ def test_a_job_and_its_error_have_one_row(superuser):
     assert "were dead-lettered: Timeout." in html
 
 
-def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):
+def test_capped_counts_are_shown_with_a_plus_sign(superuser, monkeypatch):
     monkeypatch.setattr(metrics, "MAX_ROWS_READ", 2)
     monkeypatch.setattr(metrics, "MAX_COUNT", 2)
     monkeypatch.setattr(metrics, "ReadBounds", partial(metrics.ReadBounds, names=2))
@@ -242,7 +242,7 @@ def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_the_numbers(superuser, settings, use_tz):
+def test_overview_shows_correct_throughput_queue_and_failure_figures(superuser, settings, use_tz):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Kolkata"
     for count, ago in ((80, 1), (100, 600), (1000, 6000), (5, -5)):
         add_to_tally(count, ago=ago)
@@ -273,7 +273,7 @@ def test_the_numbers(superuser, settings, use_tz):
 @pytest.mark.parametrize(
     ("minutes", "since"), [(20, "11:41"), (150, "09:31"), (400, "06:00"), (3000, "11:00")]
 )
-def test_what_fails_or_is_slow_since_the_newest_worker_started(superuser, minutes, since):
+def test_span_start_shows_failures_and_slowdowns_since_the_newest_worker_start(superuser, minutes, since):
     Worker.objects.update(started_at=now_plus(-60 * minutes))
     register_live_worker("older:1:a")
     Worker.objects.filter(name="older:1:a").update(started_at=now_plus(-1e6))
@@ -294,7 +294,7 @@ def test_what_fails_or_is_slow_since_the_newest_worker_started(superuser, minute
     assert ("95 % under" in text) == (minutes < 180)
 
 
-def test_a_worker_that_has_just_started_has_the_present_minute(superuser):
+def test_span_start_covers_the_current_minute_for_a_just_started_worker(superuser):
     Worker.objects.update(started_at=now_plus(90))
     add_to_tally(7), add_to_tally(100, ago=1)
 
@@ -303,7 +303,7 @@ def test_a_worker_that_has_just_started_has_the_present_minute(superuser):
 
 @pytest.mark.parametrize("name", ["shop.charge", "<script>&\N{HEBREW LETTER ALEF}%s{}"])
 @pytest.mark.parametrize(("verb", "state"), [("requeue", JobState.READY), ("discard", JobState.CANCELLED)])
-def test_a_button_takes_exactly_its_group(superuser, name, verb, state):
+def test_requeue_and_discard_buttons_affect_only_their_failure_group(superuser, name, verb, state):
     group = {dead_letter_id("Order.DoesNotExist", name=name, queue=name) for _ in range(2)}
     (
         dead_letter_id("Customer.DoesNotExist", name=name),
@@ -330,7 +330,7 @@ SIGNS = {
 
 
 @pytest.mark.parametrize("lacking", SIGNS)
-def test_each_permission_opens_its_part(lacking):
+def test_each_overview_section_needs_its_permission(lacking):
     dead_letter_id()
     progress = {"done": 1, "total": 2, "message": "page 7", "at": NOW.isoformat()}
     Job.objects.filter(pk=claimed_job().job_id).update(started_at=NOW, progress=progress)
@@ -340,7 +340,7 @@ def test_each_permission_opens_its_part(lacking):
     assert "s3cret" not in html
 
 
-def test_a_site_that_limits_its_jobs_shows_the_list_of_links(superuser, monkeypatch):
+def test_restricted_get_queryset_replaces_the_overview_with_the_app_index(superuser, monkeypatch):
     class Tenant(JobAdmin):
         def get_queryset(self, request):
             return super().get_queryset(request).filter(queue="mine")
@@ -373,7 +373,7 @@ def test_a_refresh_leaves_messages_for_the_next_page(superuser):
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_another_database_is_watched_too(superuser, settings):
+def test_overview_and_metrics_cover_other_databases(superuser, settings):
     settings.BACKWAVE |= {"OTHER_DATABASES": ["other"]}
     assert overview_lines(superuser) == []
     job = ready_job(using="other", queue="outbox", now=now_plus(-121))
@@ -386,7 +386,7 @@ def test_another_database_is_watched_too(superuser, settings):
 @pytest.mark.parametrize(
     ("model", "verdict"), [(Job, "Nothing found in what"), (Tally, "1 thing needs attention")]
 )
-def test_a_locked_table_ends_the_reads_and_not_the_page(superuser, monkeypatch, model, verdict):
+def test_overview_renders_with_a_timeout_notice_if_a_table_is_locked(superuser, monkeypatch, model, verdict):
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
     dead_letter_id()
     with table_locked(model):

@@ -70,7 +70,7 @@ def fill(rows):
             cursor.execute("VACUUM ANALYZE django_backwave_job, django_backwave_tally")
 
 
-def test_the_overview_of_many_jobs(superuser, django_assert_max_num_queries):
+def test_overview_of_many_jobs_is_complete_within_its_query_budget(superuser, django_assert_max_num_queries):
     rows, limit = (2_500_000, 0.3) if connection.vendor == "postgresql" else (100_000, 1.0)
     fill(rows if FULL_SIZE else 10_000)
     register_live_worker(now=None)

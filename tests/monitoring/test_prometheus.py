@@ -66,7 +66,7 @@ def query_prometheus(live_server, tmp_path, clock):
         server.kill()
 
 
-def test_each_panel_has_data_and_each_alert_sees_its_trouble(query_prometheus, settings):
+def test_each_dashboard_panel_has_data_and_each_alert_rule_triggers(query_prometheus, settings):
     settings.BACKWAVE |= {"THRESHOLDS": {"max_due_age": 900}}
     (
         register_live_worker(queues=["default"]),

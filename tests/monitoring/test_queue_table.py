@@ -70,7 +70,7 @@ def in_every_state(queue):
 
 
 @pytest.mark.parametrize(("page", "use_tz"), [(OVERVIEW_URL, True), (QUEUES, False)])
-def test_each_number_leads_to_as_many_jobs(superuser, settings, page, use_tz):
+def test_each_count_links_to_a_list_with_that_many_jobs(superuser, settings, page, use_tz):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Kolkata"
     ready_job(queue="a&b=c", state=JobState.SUCCEEDED, finished_at=now_plus(-7200))
     expected = in_every_state("a&b=c")
@@ -93,7 +93,7 @@ def test_a_queue_has_all_its_badges(superuser, page):
     assert "mail dead letters paused 0" in visible_text(table(superuser, page))
 
 
-def test_numbers_are_no_links_for_those_who_may_not_see_jobs():
+def test_counts_are_not_links_without_view_job():
     ready_job(queue="mail")
 
     assert visible_text(row(client := staff_client("ada", "view_pause"), QUEUES, "mail")["Due"]).startswith(
@@ -102,7 +102,7 @@ def test_numbers_are_no_links_for_those_who_may_not_see_jobs():
     assert not re.search("<a |<form", table(client, QUEUES))
 
 
-def test_a_paused_queue_keeps_its_button_among_many(superuser, monkeypatch):
+def test_truncated_table_still_shows_a_paused_queues_resume_button(superuser, monkeypatch):
     monkeypatch.setattr(queues, "MAX_QUEUES", 1)
     for queue in "abc":
         dead_letter_id(queue=queue)
@@ -136,7 +136,7 @@ def break_the_count(monkeypatch):
 
 
 @pytest.mark.parametrize("cause", [limit_the_jobs, break_the_count])
-def test_without_numbers_queues_are_still_paused_and_resumed(superuser, monkeypatch, cause):
+def test_queues_can_be_paused_when_counts_are_unavailable(superuser, monkeypatch, cause):
     dead_letter_id(queue="mail"), ready_job(queue="mail")
     cause(monkeypatch)
 

@@ -89,7 +89,7 @@ def locked(administrator):
             cursor.execute("ROLLBACK")
 
 
-def test_the_doctor_remarks_what_it_may_not_see_and_names_the_privilege(result):
+def test_doctor_marks_a_check_unavailable_and_names_the_missing_privilege(result):
     out, code = run_doctor("--timeout=60")
 
     assert code == 0, out
@@ -98,14 +98,14 @@ def test_the_doctor_remarks_what_it_may_not_see_and_names_the_privilege(result):
     assert "--timeout" not in out
 
 
-def test_the_doctor_can_make_all_checks_but_those_of_the_server(result):
+def test_only_server_level_doctor_checks_need_extra_privileges(result):
     checks = json.loads(run_doctor("--json", "--timeout=60")[0])["checks"]
 
     others = {each["check"] for each in checks if each["severity"] != Severity.OK}
     assert others <= {"open-transactions", "dead-rows", "standbys"}
 
 
-def test_a_time_out_of_the_same_check_is_still_a_warning(result, monkeypatch):
+def test_open_transactions_check_that_times_out_is_still_a_warning(result, monkeypatch):
     monkeypatch.setattr(server, "_POSTGRES_TRANSACTIONS_SQL", "SELECT pg_sleep(600)")
     monkeypatch.setattr(server, "_INNODB_TRANSACTIONS_SQL", "SELECT 1 FROM (SELECT 1) one WHERE SLEEP(600)")
 
@@ -116,7 +116,7 @@ def test_a_time_out_of_the_same_check_is_still_a_warning(result, monkeypatch):
     assert "a longer --timeout" in warning
 
 
-def test_commands_and_checks_answer(result):
+def test_commands_and_checks_work_with_limited_privileges(result):
     def printed(*arguments):
         out = StringIO()
         call_command(*arguments, stdout=out)
@@ -137,7 +137,7 @@ def test_why_finds_another_user_s_lock(result, administrator):
     assert "locked" in [each.code for each in reasons]
 
 
-def test_all_pages_answer(result, caplog):
+def test_admin_health_and_metrics_pages_work_with_limited_privileges(result, caplog):
     client = staff_client("root", superuser=True)
     ours = [
         model._meta.model_name for model in admin.site._registry if model._meta.app_label == "django_backwave"
@@ -202,7 +202,7 @@ def test_a_migration_says_which_privilege_would_describe_its_blocker(result, adm
 
 
 @pytest.mark.only_on("mysql")
-def test_an_error_is_judged_by_its_number_also_if_the_driver_gives_a_state():
+def test_mysql_error_is_classified_by_errno_even_if_it_has_a_sqlstate():
     """PyMySQL's errors have a `sqlstate` as psycopg's do, which hid the number of a missing privilege."""
     with pytest.raises(OperationalError) as raised, connection.cursor() as cursor:
         cursor.execute("SIGNAL SQLSTATE '70100' SET MYSQL_ERRNO = 1927")  # "Connection was killed"

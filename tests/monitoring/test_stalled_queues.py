@@ -78,7 +78,7 @@ def alarms(waiting):
     ("lively", "hung", "expected"), [(1, 9, ["late"]), (1, 2, ["late"]), (1, 1, []), (9, 1, []), (1, 0, [])]
 )
 @pytest.mark.parametrize("queue_of_hung", ["mail", "other"])
-def test_a_queue_stands_still_if_most_of_its_slots_do(clock, lively, hung, expected, queue_of_hung):
+def test_queue_is_late_if_most_running_jobs_make_no_progress(clock, lively, hung, expected, queue_of_hung):
     imports = [start_job("mail") for _ in range(lively)]
     for _ in range(hung):
         start_job(queue_of_hung)
@@ -89,7 +89,7 @@ def test_a_queue_stands_still_if_most_of_its_slots_do(clock, lively, hung, expec
 
 
 @pytest.mark.parametrize(("lively", "expected"), [(1, []), (0, ["late"])])
-def test_silent_jobs_within_their_timeouts_do_not_outvote_one_that_moves(clock, lively, expected):
+def test_jobs_within_their_timeout_raise_no_alarm_if_another_reports_progress(clock, lively, expected):
     imports = [start_job("mail") for _ in range(lively)]
     start_job("mail", timeout=3600), start_job("mail", timeout=3600)
     waiting = enqueue_job(queue_name="mail")
@@ -99,7 +99,7 @@ def test_silent_jobs_within_their_timeouts_do_not_outvote_one_that_moves(clock, 
 
 
 @pytest.mark.parametrize(("timeout", "expected"), [(3600, []), (None, ["behind-key"])])
-def test_a_replacement_may_wait_for_a_silent_job_within_its_timeout(clock, timeout, expected):
+def test_replacement_behind_a_job_within_its_timeout_raises_no_alarm(clock, timeout, expected):
     start_job("mail", **REPLACING, timeout=timeout)
     waiting = enqueue_job(**REPLACING)
     clock.advance(minutes=10), announce_worker()
@@ -117,7 +117,7 @@ def test_jobs_that_hang_on_a_worker_of_other_queues_do_not_count(clock):
     assert alarms(waiting) == []
 
 
-def test_the_alarm_names_a_job_that_hangs_and_not_the_older_one_that_moves(clock):
+def test_alarm_names_the_hung_job_and_not_an_older_progressing_one(clock):
     lively = start_job("mail")
     clock.advance(minutes=1)
     hung = start_job("mail")
@@ -132,7 +132,7 @@ def test_the_alarm_names_a_job_that_hangs_and_not_the_older_one_that_moves(clock
 
 
 @pytest.mark.parametrize(("lively", "expected"), [(1, ["behind-limit"]), (2, [])])
-def test_a_limit_stands_still_if_most_of_its_places_do(clock, lively, expected):
+def test_behind_limit_alarm_fires_if_most_holders_make_no_progress(clock, lively, expected):
     *_, waiting = lanes.enqueue_for_tenants(limited.single, "aaaa")
     operations.set_limit("single", at_once=3)
     holders = lanes.start_jobs()
@@ -162,7 +162,7 @@ def test_a_finished_step_is_progress_and_a_begun_one_is_not(clock, behind_limit)
 
 
 @pytest.mark.only_on("sqlite")
-def test_an_unreadable_step_hides_no_other(clock, behind_limit):
+def test_corrupt_step_row_does_not_hide_the_progress_of_other_steps(clock, behind_limit):
     running, waiting = behind_limit
     put_step(running, "first", done=True)
     with connection.cursor() as cursor:
@@ -179,7 +179,7 @@ def key_waits():
     return [each.value for each in rules.find_concerns(Metrics("default"), ["behind-key"])]
 
 
-def test_a_replacement_behind_a_job_that_moves_has_only_max_due_age(clock):
+def test_replacement_behind_a_progressing_job_alarms_only_after_max_due_age(clock):
     older, waiting = start_job("mail", **REPLACING), enqueue_job(**REPLACING)
     clock.advance(minutes=10), report_progress([older]), announce_worker()
     assert (alarms(waiting), key_waits()) == ([], [600])
@@ -189,7 +189,7 @@ def test_a_replacement_behind_a_job_that_moves_has_only_max_due_age(clock):
     assert "s3cret" not in concerns()[0].text
 
 
-def test_a_job_that_moves_does_not_hide_one_of_another_key_that_hangs(clock):
+def test_progressing_job_does_not_hide_a_hung_job_of_another_key(clock):
     another = REPLACING | {"key": "another"}
     lively, _ = start_job("mail", **another), enqueue_job(**another)
     clock.advance(minutes=1)
@@ -200,7 +200,7 @@ def test_a_job_that_moves_does_not_hide_one_of_another_key_that_hangs(clock):
     assert f"has waited for 10 min for the job {hung.job_id}" in concern.text
 
 
-def test_a_wait_behind_a_key_hides_only_the_job_that_it_waits_for(clock):
+def test_behind_key_alarm_suppresses_no_progress_only_for_the_blocking_job(clock):
     start_job("mail", **REPLACING), enqueue_job(**REPLACING)
     unrelated = start_job("mail")
     Job.objects.filter(pk=unrelated.job_id).update(name="push")
@@ -225,7 +225,7 @@ def test_a_wait_behind_a_key_does_not_hide_a_blocked_schedule_of_its_queue(clock
     assert {"behind-key", "schedule-blocked"} <= {each.rule for each in concerns()}
 
 
-def test_replacing_it_again_does_not_restart_the_wait(clock):
+def test_repeated_replacement_does_not_reset_the_wait_time(clock):
     start_job("mail", **REPLACING)
     for _ in range(10):
         waiting = enqueue_job(**REPLACING)
@@ -275,7 +275,7 @@ def high_moves():
     add_to_tally(1, queue="high", now=now())
 
 
-def test_a_low_queue_waits_for_short_jobs_that_no_lease_shows(job_in_low_queue):
+def test_low_queue_is_not_late_while_a_strict_worker_drains_the_high_queue(job_in_low_queue):
     enqueue_job(queue_name="high"), high_moves(), announce_worker(**STRICT)
 
     assert alarms(job_in_low_queue) == []
@@ -284,7 +284,7 @@ def test_a_low_queue_waits_for_short_jobs_that_no_lease_shows(job_in_low_queue):
     ]
 
 
-def test_a_low_queue_keeps_its_max_due_age(job_in_low_queue, settings):
+def test_low_queue_of_a_strict_worker_is_late_after_its_max_due_age(job_in_low_queue, settings):
     settings.BACKWAVE = settings.BACKWAVE | {"THRESHOLDS": {"queues": {"low": {"max_due_age": 300}}}}
     enqueue_job(queue_name="high"), high_moves(), announce_worker(**STRICT)
 
@@ -300,25 +300,25 @@ def test_a_low_queue_keeps_its_max_due_age(job_in_low_queue, settings):
     ],
     ids=["not strict", "low comes first", "its slot is kept"],
 )
-def test_only_the_order_of_a_strict_worker_excuses_a_wait(job_in_low_queue, worker):
+def test_low_queue_is_late_if_strict_order_does_not_explain_the_wait(job_in_low_queue, worker):
     enqueue_job(queue_name="high"), high_moves(), announce_worker(**worker)
 
     assert alarms(job_in_low_queue) == ["late"]
 
 
-def test_a_high_queue_without_a_backlog_excuses_nothing(job_in_low_queue):
+def test_low_queue_is_late_if_the_high_queue_has_no_backlog(job_in_low_queue):
     high_moves(), announce_worker(**STRICT)
 
     assert alarms(job_in_low_queue) == ["late"]
 
 
-def test_a_high_queue_that_stands_still_excuses_nothing(job_in_low_queue):
+def test_low_queue_is_late_if_the_high_queue_makes_no_progress(job_in_low_queue):
     enqueue_job(queue_name="high"), announce_worker(**STRICT)
 
     assert alarms(job_in_low_queue) == ["late"]
 
 
-def test_a_worker_that_should_take_the_low_queue_is_not_excused_by_a_strict_one(job_in_low_queue):
+def test_low_queue_is_late_if_a_non_strict_worker_also_serves_it(job_in_low_queue):
     (
         enqueue_job(queue_name="high"),
         high_moves(),
@@ -333,7 +333,7 @@ def test_a_worker_that_should_take_the_low_queue_is_not_excused_by_a_strict_one(
     ("queue", "hung", "expected"),
     [("low", 1, []), ("low", 2, ["late"]), ("high", 2, []), ("high", 3, ["late"])],
 )
-def test_a_strict_worker_that_hangs_is_not_excused_by_a_high_queue_that_moves(clock, queue, hung, expected):
+def test_low_queue_is_late_if_too_many_slots_of_the_strict_worker_hang(clock, queue, hung, expected):
     for _ in range(hung):
         start_job(queue)
     waiting = enqueue_job(queue_name="low")
@@ -343,7 +343,7 @@ def test_a_strict_worker_that_hangs_is_not_excused_by_a_high_queue_that_moves(cl
     assert alarms(waiting) == expected
 
 
-def test_a_strict_worker_still_tells_the_times_of_its_schedules():
+def test_strict_worker_row_stores_both_schedule_rules_and_queue_order():
     announce_worker(**STRICT, rules={"code:tick": "0 3 * * * UTC"})
     worker = Worker.objects.get()
 

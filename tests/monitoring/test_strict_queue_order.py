@@ -14,7 +14,7 @@ pytestmark = [
 
 
 @pytest.mark.parametrize(("options", "expected"), [(["--strict"], ["high"]), ([], [])])
-def test_its_row_has_the_order(options, expected):
+def test_worker_row_records_the_queue_order_only_with_strict(options, expected):
     with processes.worker("--queue", "high", "--queue", "low", *options):
         processes.wait_until(Worker.objects.exists)
 

@@ -753,7 +753,7 @@ VARIANTS = {
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.extra) if name in VARIANTS else name for name in WAYS]
 )
-def test_every_tool_says_what_it_should(name, superuser, clock, request):
+def test_each_monitoring_tool_raises_the_expected_alarms_for_each_scenario(name, superuser, clock, request):
     way, scene = WAYS[name], Scene(clock, request)
     about = way.make(scene)
     scene.announce()
@@ -779,7 +779,7 @@ def test_every_tool_says_what_it_should(name, superuser, clock, request):
         ("hung", "max_running"),
     ],
 )
-def test_the_tools_follow_the_setting(name, key, superuser, clock, request, settings):
+def test_monitoring_tools_respect_per_queue_thresholds(name, key, superuser, clock, request, settings):
     scene = Scene(clock, request)
     job = WAYS[name].make(scene)
     others = {"max_due_age": None}
@@ -798,7 +798,7 @@ def test_the_tools_follow_the_setting(name, key, superuser, clock, request, sett
 
 @pytest.mark.parametrize("name", ["not taken", "after a dead job", "dead-lettered", "quarantined"])
 @pytest.mark.parametrize("command", ["status", "doctor"])
-def test_a_command_names_a_job_to_ask_about(command, name, clock, request):
+def test_status_and_doctor_suggest_a_job_id_for_backwave_why(command, name, clock, request):
     scene = Scene(clock, request)
     scene.announce()
     assert "Ask backwave_why" not in call_backwave_command(command)[1]
@@ -812,7 +812,7 @@ def test_a_command_names_a_job_to_ask_about(command, name, clock, request):
         )
 
 
-def test_the_status_says_once_what_is_wrong_with_the_dead_letter_that_it_names(clock, request):
+def test_status_reports_a_dead_letter_once_before_suggesting_backwave_why(clock, request):
     scene = Scene(clock, request)
     job = WAYS["dead-lettered"].make(scene)
     scene.announce()
@@ -824,13 +824,13 @@ def test_the_status_says_once_what_is_wrong_with_the_dead_letter_that_it_names(c
     assert call_backwave_command("status", "--max-dead=0")[1].count(wrong) <= 1
 
 
-def test_every_rule_has_a_row():
+def test_every_monitoring_rule_has_a_test_scenario():
     elsewhere = {"many-due", "database-locked"}  # the second needs another connection: test_write_lock.py
 
     assert {rule for way in WAYS.values() for rule in way.rules.split()} == RULES.keys() - elsewhere
 
 
-def test_every_cause_has_a_row():
+def test_every_why_reason_has_a_test_scenario():
     tried = {code for way in WAYS.values() for code in way.codes.split()}
 
     assert {wording.partition("/")[0] for wording in REASON_TEMPLATES} - NO_WAIT - ALSO_LATE == tried

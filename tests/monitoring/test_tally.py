@@ -42,7 +42,7 @@ def writer():
     return TallyWriter(SharedConnection("default", lease=60), write_lock=WriteLock("default"), log=Mock())
 
 
-def test_a_roll_up_changes_no_sum_even_if_a_minute_comes_late():
+def test_roll_up_preserves_sums_even_with_late_counts():
     for total in (5, 10):
         add_to_tally(2, ago=1), add_to_tally(3)
         tally.roll_up(using="default")
@@ -51,7 +51,7 @@ def test_a_roll_up_changes_no_sum_even_if_a_minute_comes_late():
     assert Tally.objects.get(span=Span.EVER).waited == 2
 
 
-def test_old_and_future_rows_go_and_the_totals_stay():
+def test_roll_up_drops_old_and_future_rows_but_keeps_totals():
     for count, ago in ((1, 180), (10, 181), (100, 31 * 1440), (1000, -120)):
         add_to_tally(count, ago=ago)
     tally.roll_up(using="default")
@@ -59,7 +59,7 @@ def test_old_and_future_rows_go_and_the_totals_stay():
 
 
 @pytest.mark.parametrize("field", ["name", "queue", "error"])
-def test_beyond_a_bound_new_words_share_a_row_and_known_ones_keep_theirs(field, monkeypatch):
+def test_new_labels_above_the_cardinality_limit_are_counted_as_other(field, monkeypatch):
     monkeypatch.setattr(core, f"MAX_{field.upper()}S", 2)
     for word in "aAcda":
         add_to_tally(1, ago=1, **{field: word})
@@ -72,7 +72,7 @@ def test_beyond_a_bound_new_words_share_a_row_and_known_ones_keep_theirs(field, 
 
 
 @pytest.mark.parametrize(("agos", "began"), [((5, 65), 65), ((5, 66), 5), ((10, 70, 125, 200, 400), 240)])
-def test_failures_began_after_an_hour_without_one(agos, began):
+def test_failure_streak_starts_after_the_last_hour_without_failures(agos, began):
     for ago in agos:
         add_to_tally(1, "Timeout", ago=ago)
     tally.roll_up(using="default")
@@ -96,7 +96,7 @@ def test_failures_began_after_an_hour_without_one(agos, began):
         (Unroutable(""), None, {"unroutable_since": now_plus(-UNROUTABLE_GRACE)}, ("unroutable", "")),
     ],
 )
-def test_it_counts_what_is_recorded_or_ends_a_job(writer, outcome, started, row, expected):
+def test_tally_counts_only_outcomes_that_are_recorded_or_end_a_job(writer, outcome, started, row, expected):
     job = claimed_job(due_at=now_plus(-3), **row)
     if job.name == "cancel":
         operations.cancel([job.job_id])
@@ -120,7 +120,7 @@ def test_it_counts_what_is_recorded_or_ends_a_job(writer, outcome, started, row,
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.parametrize("span", [Span.LOCK, Span.FRESH])
-def test_numbers_are_kept_while_a_row_is_locked(writer, span):
+def test_counts_are_buffered_while_a_tally_row_is_locked(writer, span):
     add_to_tally(1)
     writer.add_counts([ONE])
     with second_connection() as other, transaction.atomic(using=other):
@@ -132,7 +132,7 @@ def test_numbers_are_kept_while_a_row_is_locked(writer, span):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_write_whose_answer_was_lost_is_not_repeated(writer, monkeypatch):
+def test_lost_commit_reply_does_not_count_twice(writer, monkeypatch):
     def lose(commit=connection.commit):
         commit()
         raise OperationalError("the connection is gone")
@@ -146,7 +146,7 @@ def test_a_write_whose_answer_was_lost_is_not_repeated(writer, monkeypatch):
     assert tally_totals() == {DONE: 2}
 
 
-def test_neighbours_in_a_batch_are_told_apart(writer):
+def test_batch_is_tallied_separately_by_name_and_queue(writer):
     ends = []
     for name, queue, wait in ("aq1", "aq2", "bq4", "ar8"):
         job = claimed_job(name=name, queue=queue, due_at=now_plus(-int(wait)))

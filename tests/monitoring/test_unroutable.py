@@ -30,7 +30,7 @@ def found():
     return [each[:4] for each in Metrics("default").oldest_released_jobs]
 
 
-def test_each_queue_and_name_has_its_oldest_job(monkeypatch):
+def test_oldest_unroutable_job_is_found_for_each_queue_and_name(monkeypatch):
     monkeypatch.setattr(unroutable, "MAX_RANGES_PER_STATEMENT", 3)
     job(5, 100), job(6, 200, priority=7), job(7), job(86400, 900), job(86400, 900, state=WAITING, lane="a/")
     oldest, named, queued = job(60, 400), job(-5, 300, name="other"), job(5, 10, queue="mail")
@@ -44,7 +44,7 @@ def test_each_queue_and_name_has_its_oldest_job(monkeypatch):
 
 @pytest.mark.parametrize("where", [{}, {"state": WAITING, "lane": "a/"}], ids=["ready", "in a lane"])
 @pytest.mark.parametrize("due_in", [-1, 30])
-def test_long_backlogs_on_both_sides_hide_nothing(monkeypatch, where, due_in):
+def test_unroutable_job_is_found_between_earlier_and_later_backlogs(monkeypatch, where, due_in):
     monkeypatch.setattr(unroutable, "MAX_ROWS_PER_RANGE", 2)
     monkeypatch.setattr(unroutable, "PAGE_SIZE", 2)
     for other in (-50, 50, 9999) * 3:
@@ -92,7 +92,7 @@ def test_the_alarm_names_the_job_and_not_its_cause(superuser):
     assert scrape_metrics()["queue_unserved default default"] == 1
 
 
-def test_an_unknown_name_has_one_line_and_hides_no_other(superuser):
+def test_unknown_name_is_reported_once_and_hides_no_other_unroutable_job(superuser):
     job(30, 121, name="unknown")
     register_live_worker()
     assert overview_lines(superuser) == ["unserved name-unknown"]

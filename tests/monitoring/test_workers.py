@@ -47,7 +47,7 @@ def history():
     return Counter((outcome, short_class_name(path)) for outcome, path in ends)
 
 
-def test_a_drain_counts_what_the_history_has(tmp_path):
+def test_tally_matches_the_attempt_history_after_a_drain(tmp_path):
     enqueue_many("write", [[tmp_path / "journal", "x"]] * 200)
     enqueue("fail", "no", max_attempts=1), enqueue("snooze", tmp_path / "journal"), enqueue("unknown")
     handlers.atomic.enqueue(), handlers.slow.enqueue(), job_with_expired_lease(max_attempts=1)
@@ -74,7 +74,7 @@ def test_the_supervisor_counts_a_job_that_kills_its_process(tmp_path):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_leases_are_renewed_while_somebody_holds_a_row(tmp_path):
+def test_leases_are_renewed_while_a_tally_row_is_locked(tmp_path):
     workers, seconds = (50, 40) if FULL_SIZE else (2, 0)
     options = {
         "BACKWAVE_TEST_MODULES": "tests.monitoring.large_tally",
@@ -119,7 +119,7 @@ def longest_without_renewal(seconds):
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("log", ["", "logged"] if FULL_SIZE else [""])
 @pytest.mark.parametrize("mixed", [False, True] if FULL_SIZE else [False])
-def test_counting_costs_little(mixed, log):
+def test_tally_overhead_is_under_a_quarter_of_a_drain(mixed, log):
     """Mixed jobs alternate between two names, and each has a due time of its own."""
     jobs = [
         new_job(name=f"nothing{number % 2 * mixed}", run_after=datetime.now(UTC) if mixed else None)

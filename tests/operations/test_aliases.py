@@ -25,7 +25,7 @@ def jobs():
 
 
 @either_name
-def test_a_pause_holds_both_and_everybody_says_so(jobs, name):
+def test_pause_covers_name_and_alias_and_shows_in_why_and_metrics(jobs, name):
     operations.pause(name=name)
 
     assert [why(each).reasons[0].code for each in jobs[:2]] == ["name-paused"] * 2
@@ -35,7 +35,7 @@ def test_a_pause_holds_both_and_everybody_says_so(jobs, name):
     assert len(run_jobs()) == 2
 
 
-def test_a_pause_from_before_the_move_holds_the_new_name(jobs, monkeypatch):
+def test_pause_created_before_a_rename_applies_to_the_new_name(jobs, monkeypatch):
     with monkeypatch.context() as before:
         before.setattr(registry._registry, "_tasks", {OLD: add})
         operations.pause(name=OLD)
@@ -43,7 +43,7 @@ def test_a_pause_from_before_the_move_holds_the_new_name(jobs, monkeypatch):
     assert len(run_jobs()) == 1
 
 
-def test_the_admin_resumes_all_names():
+def test_admin_resume_removes_the_pauses_of_name_and_alias():
     operations.pause(name=NEW), operations.pause(name=OLD), operations.pause(queue=OLD)
 
     staff_client("root", superuser=True).post(admin_url("pause", "resume"), {"kind": "name", "target": NEW})
@@ -52,7 +52,7 @@ def test_the_admin_resumes_all_names():
 
 
 @either_name
-def test_filters_take_both(jobs, name):
+def test_bulk_operation_filters_match_name_and_alias(jobs, name):
     assert sum(operations.cancel_matching(name=name).counts.values()) == 2
     assert sum(operations.requeue_matching(name=name, state=JobState.CANCELLED).counts.values()) == 2
     Job.objects.update(state=JobState.DEAD_LETTERED)
@@ -60,7 +60,7 @@ def test_filters_take_both(jobs, name):
 
 
 @pytest.mark.parametrize("query", [{"job": NEW}, {"name": "billing."}, {"name": "shop.bi"}])
-def test_the_admins_filters_take_both(jobs, query):
+def test_admin_filters_match_name_and_alias(jobs, query):
     root = staff_client("root", superuser=True)
 
     assert len(root.get(admin_url("job", "changelist"), query).context["cl"].result_list) == 2

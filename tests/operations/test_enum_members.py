@@ -33,7 +33,7 @@ class Name(str, Enum):  # noqa: UP042 - the older way, which formats by its name
         (Name.LANE, None, "export/tenant:a"),
     ],
 )
-def test_limits(name, each, row):
+def test_limit_operations_accept_enum_members(name, each, row):
     export.enqueue("a")
     settle_job(*start_jobs(), Snoozed(30, closes=True))
 
@@ -44,7 +44,7 @@ def test_limits(name, each, row):
 
 
 @pytest.mark.parametrize("target", [{"queue": Name.QUEUE}, {"name": Name.EXPORT}])
-def test_pauses(target):
+def test_pause_and_resume_accept_enum_members(target):
     operations.pause(**target)
 
     assert [models.Pause.objects.get().target] == list(target.values())
@@ -61,7 +61,7 @@ def test_pauses(target):
         {"tag": Name.TAG},
     ],
 )
-def test_filters(where):
+def test_cancel_matching_filters_accept_enum_members(where):
     result = export.using(tags=["vip"]).enqueue("a")
 
     operations.cancel_matching(**where)
@@ -70,13 +70,13 @@ def test_filters(where):
     assert result.state is JobState.CANCELLED
 
 
-def test_a_warning_names_the_value(caplog):
+def test_unknown_queue_warning_shows_the_enum_members_value(caplog):
     operations.cancel_matching(queue=Name.TAG)
 
     assert "kind=queue value=vip:" in caplog.text
 
 
-def test_schedules():
+def test_schedule_operations_accept_enum_members():
     schedules.put(Name.TAG, free, "H H * * *")
 
     assert not schedules.put("vip", free, "H H * * *")

@@ -11,7 +11,7 @@ from tests.app.jobs import add
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def test_a_string_finds_the_answer_and_the_keys_stay_uuids():
+def test_operation_result_accepts_string_ids_and_keeps_uuid_keys():
     result = add.enqueue(1, 2)
 
     answers = operations.cancel([result.id])
@@ -24,7 +24,7 @@ def test_a_string_finds_the_answer_and_the_keys_stay_uuids():
 
 
 @pytest.mark.parametrize("other", [str(uuid4()), "no id"], ids=["unknown", "malformed"])
-def test_another_string_is_missing(other):
+def test_unknown_or_malformed_id_is_a_missing_key(other):
     answers = operations.cancel([add.enqueue(1, 2).id])
 
     assert (other in answers, answers.get(other, 7)) == (False, 7)

@@ -45,7 +45,7 @@ def test_an_unknown_queue_and_job_name_get_a_warning_each(caplog, operation):
 
 
 @pytest.mark.parametrize("absent", [{"error": "Timeout"}, {"tag": ("customer", "8")}, {"lane": "crm/shop:8"}])
-def test_a_value_that_no_job_has_today_gets_none(caplog, absent):
+def test_unmatched_error_tag_or_lane_filter_logs_no_warning(caplog, absent):
     assert not operations.requeue_matching(**absent).counts
 
     assert warnings(caplog) == []
@@ -66,7 +66,7 @@ def test_a_state_that_can_never_match_gets_a_warning(caplog, operation, state, a
     assert advice in line
 
 
-def test_no_slices_do_not_say_that_all_is_done():
+def test_zero_slices_requeues_nothing_and_returns_a_cursor_to_continue():
     nothing = operations.requeue_matching(state=JobState.DEAD_LETTERED, slices=0)
 
     assert (nothing.counts, nothing.before is None) == ({}, False)
@@ -85,7 +85,7 @@ def test_no_slices_do_not_say_that_all_is_done():
         {"state": JobState.DEAD_LETTERED},
     ],
 )
-def test_a_right_value_gets_none_even_when_all_is_done(caplog, right):
+def test_valid_filter_logs_no_warning_once_all_its_jobs_are_requeued(caplog, right):
     assert operations.requeue_matching(**right).counts
     assert not operations.requeue_matching(**right).counts
 

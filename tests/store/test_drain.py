@@ -43,7 +43,7 @@ def ended(outcome):
         Unroutable(f"{NOT_BEGUN_CAUSE}hung"),
     ],
 )
-def test_a_job_that_a_worker_could_not_start_counts_where_it_is_served(outcome):
+def test_unstartable_job_fails_only_a_drain_that_serves_it(outcome):
     job = ended(outcome)
 
     assert job_left_behind() == (job.job_id, NAME)
@@ -52,14 +52,14 @@ def test_a_job_that_a_worker_could_not_start_counts_where_it_is_served(outcome):
 
 
 @pytest.mark.parametrize("outcome", [FAILED, Snoozed(1.0), Unroutable("its arguments do not fit")])
-def test_a_jobs_own_trouble_does_not_count(outcome):
+def test_failure_snooze_or_bad_arguments_do_not_fail_the_drain(outcome):
     ended(outcome)
 
     assert job_left_behind() is None
 
 
 @pytest.mark.parametrize("pause", [{"queue": "mail"}, {"name": NAME}])
-def test_a_paused_job_does_not_count(pause):
+def test_paused_job_does_not_fail_the_drain(pause):
     ended(Released(1.0, NO_CONNECTION_CAUSE))
     operations.pause(**pause)
 
@@ -67,7 +67,7 @@ def test_a_paused_job_does_not_count(pause):
 
 
 @pytest.mark.parametrize("row", [{}, {"state": WAITING, "lane": "crm"}])
-def test_a_due_job_that_the_worker_left_unclaimed_counts(row):
+def test_due_job_that_the_worker_cannot_claim_fails_the_drain(row):
     ready_job(now=None, run_after=clock.add_seconds(clock.read("default"), 3600), **row)
     ready_job(now=None, state=WAITING)
     assert job_left_behind(unable=[NAME], closed=["default"]) is None

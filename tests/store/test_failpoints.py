@@ -44,7 +44,7 @@ def prepared(point):
     return transaction, transaction.prepare()
 
 
-def test_each_point_has_its_transaction():
+def test_every_in_transaction_failpoint_has_a_test_scenario():
     assert sorted(transactions_by_failpoint()) == sorted(failpoint.IN_TRANSACTION_POINTS)
 
 
@@ -54,7 +54,7 @@ def test_a_point_that_does_not_exist_cannot_be_armed():
 
 
 @pytest.mark.parametrize("point", failpoint.IN_TRANSACTION_POINTS)
-def test_an_exception_between_two_writes_takes_all_back(point):
+def test_exception_between_two_writes_rolls_back_both(point):
     """G5."""
     transaction, given = prepared(point)
     before = snapshot_database()
@@ -84,7 +84,7 @@ def test_an_exception_between_two_writes_takes_all_back(point):
         for point in failpoint.IN_TRANSACTION_POINTS
     ],
 )
-def test_a_death_between_two_writes_takes_all_back(point):
+def test_sigkill_between_two_writes_rolls_back_both(point):
     """G2, G5: as the kernel's memory killer brings it; the database is left to clean up by itself."""
     transaction, given = prepared(point)
     before = snapshot_database()

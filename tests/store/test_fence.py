@@ -78,7 +78,7 @@ def assert_refused(write, job, *, worker=WORKER, now=NOW):
 
 
 @every_write
-def test_the_holder_may_write(write):
+def test_lease_holder_may_write_until_the_lease_expires(write):
     """G4: the attempt that holds the live lease is let through, up to the last instant of its lease."""
     assert not write(claimed_job(), WORKER, NOW)
     assert not write(claimed_job(), WORKER, now_plus(LEASE - 0.000001))
@@ -145,7 +145,7 @@ def test_a_second_outcome_is_refused(write):
     assert_refused(write, job)
 
 
-def test_release_of_unknown_passes_the_fence():
+def test_release_unknown_leases_ignores_expired_and_other_workers_leases():
     """G4: a hand-back of unknown jobs leaves expired leases and other workers' jobs as they are."""
     job_with_expired_lease()
     claimed_job(worker=OTHER_WORKER)
@@ -155,7 +155,7 @@ def test_release_of_unknown_passes_the_fence():
     assert snapshot_tables() == before
 
 
-def test_the_real_clock_fences():
+def test_fence_uses_the_database_clock_by_default():
     """G4, G10: without a virtual clock it is the database's that tells a live lease from a dead one."""
     live, dead = claimed_job(now=None, lease=60), claimed_job(now=None, lease=0)
 
@@ -170,7 +170,7 @@ def test_the_real_clock_fences():
     assert swept.key == dead.key
 
 
-def test_attempt_never_falls_over_requeue():
+def test_old_attempt_is_still_refused_after_a_requeue():
     """G4, G6: a job that was requeued goes on counting, so that a thread of old stays locked out."""
     old = claimed_job(max_attempts=1)
     settle_reports(make_report(old, FAILED))
@@ -184,7 +184,7 @@ def test_attempt_never_falls_over_requeue():
     assert attempt_outcomes(old) == [(1, "failed"), (2, "succeeded")]
 
 
-def test_settle_before_sweep():
+def test_sweep_ignores_a_job_that_was_settled_first():
     """G4: a lease that was settled in time is nothing for the sweep, however late that comes."""
     job = job_with_expired_lease()
 
@@ -193,7 +193,7 @@ def test_settle_before_sweep():
     assert attempt_outcomes(job) == [(1, "succeeded")]
 
 
-def test_sweep_before_settle():
+def test_settle_after_the_sweep_is_stale():
     """G4: an outcome that comes after the sweep is stale, though its own clock says the lease lives."""
     job = job_with_expired_lease()
 
@@ -204,7 +204,7 @@ def test_sweep_before_settle():
 
 @committing
 @pytest.mark.slow
-def test_sweep_and_settle_race():
+def test_exactly_one_of_a_racing_sweep_and_settle_is_applied():
     """G4: of a sweep and an outcome at the same instant exactly one is written."""
     jobs = [claimed_job(now=now_plus(number - LEASE)) for number in range(60)]  # one lease ends a second
 
@@ -226,7 +226,7 @@ def test_sweep_and_settle_race():
 
 @committing
 @pytest.mark.parametrize("commits", [True, False], ids=["commits", "rolls back"])
-def test_settle_while_a_sweep_is_open(commits):
+def test_settle_returns_locked_while_a_sweep_is_uncommitted(commits):
     """G4: while a sweep has not committed its lease is only locked; its end decides."""
     needs_row_locks()
     job = job_with_expired_lease()
@@ -241,7 +241,7 @@ def test_settle_while_a_sweep_is_open(commits):
 
 
 @committing
-def test_sweep_while_a_settle_is_open():
+def test_sweep_skips_a_job_with_an_uncommitted_settle():
     """G4: the sweep passes over a lease that is being settled, and does not wait."""
     needs_row_locks()
     job = job_with_expired_lease()
@@ -256,7 +256,7 @@ def test_sweep_while_a_settle_is_open():
 
 @committing
 @pytest.mark.slow
-def test_two_settles_of_one_outcome_race():
+def test_racing_settles_of_one_outcome_record_it_once():
     """G5: an outcome that is sent twice at the same instant is recorded once."""
     for _ in range(20):
         job = claimed_job()
@@ -268,7 +268,7 @@ def test_two_settles_of_one_outcome_race():
 
 
 @committing
-def test_a_batch_of_live_stale_and_locked_rows():
+def test_live_stale_and_locked_rows_in_a_batch_get_their_own_verdicts():
     """G4: each report of a batch gets its own verdict; a locked row is settled later."""
     needs_row_locks()
     live, stuck, dead = claimed_job(), claimed_job(), job_with_expired_lease()
@@ -309,7 +309,7 @@ def test_a_locked_row_delays_no_renewal():
 
 
 @committing
-def test_a_locked_row_stays_with_a_release():
+def test_release_unknown_leases_skips_a_locked_row():
     """G4: a hand-back of unknown jobs passes over a locked row; the next one takes it."""
     free, stuck = claimed_job(), claimed_job()
 
@@ -320,7 +320,7 @@ def test_a_locked_row_stays_with_a_release():
     assert release_unknown_leases([], worker=WORKER, using="default", now=NOW) == [stuck.key]
 
 
-def test_one_job_and_two_attempts_in_a_batch():
+def test_batch_with_two_attempts_of_a_job_applies_only_the_newer():
     """G4: of an old and a new attempt of one job in a batch only the new one is written."""
     old = job_with_expired_lease()
     expire(jitter=float, using="default", now=NOW)

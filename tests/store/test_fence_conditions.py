@@ -145,7 +145,9 @@ def portable(monkeypatch):
 @pytest.mark.only_on("postgres")
 @every_condition
 @pytest.mark.parametrize("write", [*BATCHES.values(), completes], ids=[*BATCHES, "complete"])
-def test_each_condition_of_the_batch_guard_counts(monkeypatch, condition, write, condition_removed):
+def test_removing_any_batch_guard_condition_lets_a_stale_write_through(
+    monkeypatch, condition, write, condition_removed
+):
     """G4: a batch whose guard lacks a condition lets through what that condition is there for."""
     if condition_removed:
         assert fence.GUARD.count(LINES[condition]) == 1
@@ -194,7 +196,9 @@ ROW_WRITES = [
 
 @pytest.mark.parametrize(("condition", "write"), ROW_WRITES)
 @pytest.mark.usefixtures("portable")
-def test_each_condition_of_the_row_guard_counts(monkeypatch, condition, write, condition_removed):
+def test_removing_any_row_guard_condition_lets_a_stale_write_through(
+    monkeypatch, condition, write, condition_removed
+):
     """G4: a row's guard that lacks a condition lets through what that condition is there for."""
     if condition_removed:
         remove_condition(condition, monkeypatch)
@@ -203,7 +207,7 @@ def test_each_condition_of_the_row_guard_counts(monkeypatch, condition, write, c
 
 
 @every_condition
-def test_each_condition_tells_stale_from_locked(monkeypatch, condition, condition_removed):
+def test_removing_a_guard_condition_makes_a_stale_row_look_locked(monkeypatch, condition, condition_removed):
     """G4: what is stale would be taken for locked, and tried for ever, without each condition."""
     if condition_removed and condition != "attempt":  # the attempt is compared outside of the query there
         remove_condition(condition, monkeypatch)
@@ -212,7 +216,7 @@ def test_each_condition_tells_stale_from_locked(monkeypatch, condition, conditio
 
 
 @pytest.mark.parametrize("condition", ["worker", "expiry"])
-def test_each_condition_counts_in_a_hand_back(monkeypatch, condition, condition_removed):
+def test_removing_a_guard_condition_lets_a_stale_release_through(monkeypatch, condition, condition_removed):
     """G4: a worker would hand back what is another's, or over, without these conditions."""
     if condition_removed:
         remove_condition(condition, monkeypatch)
@@ -228,7 +232,9 @@ def test_each_condition_counts_in_a_hand_back(monkeypatch, condition, condition_
 
 @pytest.mark.parametrize("condition", ["worker", "attempt", "state"])
 @pytest.mark.only_on("sqlite", "mysql")
-def test_each_condition_counts_in_a_completion(monkeypatch, condition, condition_removed):
+def test_removing_a_guard_condition_lets_a_stale_atomic_completion_through(
+    monkeypatch, condition, condition_removed
+):
     """G4: on SQLite the lease's end is asked about when the transaction begins."""
     if condition_removed:
         remove_condition(condition, monkeypatch)

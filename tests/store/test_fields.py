@@ -67,13 +67,13 @@ def test_encoding_loses_nothing(value):
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_what_is_no_json_is_refused(value):
+def test_nan_and_infinity_are_rejected(value):
     """NaN and infinities are no JSON, and never reach the database."""
     with pytest.raises(ValueError, match="not JSON compliant"):
         encode_json(value)
 
 
-def test_no_output_is_no_json_null():
+def test_sql_null_output_is_distinct_from_json_null():
     """A job without an output and one whose handler returned None are told apart."""
     without, null = ready_job(), ready_job()
     Job.objects.filter(pk=null.pk).update(output=EncodedJSON("null"))
@@ -101,7 +101,7 @@ def test_rows_survive_dump_and_load(settings, use_tz, kind):
     assert Job.objects.values().get() == before
 
 
-def test_an_older_dump_has_the_values_themselves():
+def test_older_dump_with_unencoded_json_values_loads():
     [dumped] = serializers.serialize("python", [ready_job()])
     dumped["fields"] |= {"payload": {"args": [7], "kwargs": {}}, "output": "7"}
 
@@ -146,7 +146,7 @@ use_tz_or_not = pytest.mark.parametrize("use_tz", [True, False], ids=["USE_TZ on
 @zones
 @use_tz_or_not
 @pytest.mark.parametrize("instant", INSTANTS.values(), ids=INSTANTS)
-def test_instants_come_out_as_they_went_in(settings, instant, use_tz, zone):
+def test_timestamps_round_trip_in_every_time_zone(settings, instant, use_tz, zone):
     """An instant is the same after the database had it, at every hour of the year, in every way."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
     job = ready_job()
@@ -168,7 +168,7 @@ def test_instants_come_out_as_they_went_in(settings, instant, use_tz, zone):
 
 @zones
 @use_tz_or_not
-def test_a_row_saved_again_stays(settings, use_tz, zone):
+def test_saving_a_row_again_keeps_its_timestamp(settings, use_tz, zone):
     """G10: what users read and save again is the same instant, also in an hour that comes twice."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
     ready_job()
@@ -183,7 +183,7 @@ def test_a_row_saved_again_stays(settings, use_tz, zone):
 
 @zones
 @use_tz_or_not
-def test_instants_are_stored_in_order(settings, use_tz, zone):
+def test_timestamps_sort_correctly_across_a_dst_change(settings, use_tz, zone):
     """Instants sort by time, with and without a fraction of a second, across a change of clocks."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
     start = datetime(2026, 10, 24, 23, 0, tzinfo=UTC)
@@ -195,7 +195,7 @@ def test_instants_are_stored_in_order(settings, use_tz, zone):
     assert list(found) == [jobs[instant].pk for instant in instants]
 
 
-def test_users_see_djangos_custom(settings):
+def test_to_project_datetime_follows_use_tz(settings):
     """Without USE_TZ users see naive local time, and with it aware instants in UTC."""
     settings.TIME_ZONE = "Asia/Karachi"
     settings.USE_TZ = False
@@ -206,7 +206,7 @@ def test_users_see_djangos_custom(settings):
 
 
 @pytest.mark.parametrize("given", ["2026-03-01T12:00:00Z", "2026-03-01 17:00:00+05:00"])
-def test_text_means_an_instant(given):
+def test_timestamp_filter_accepts_iso_strings(given):
     """Fixtures and the admin's filters give instants as text."""
     ready_job()
 
@@ -214,7 +214,7 @@ def test_text_means_an_instant(given):
 
 
 @pytest.mark.parametrize("field", [ExactCharField(max_length=9), JSONTextField(), InstantField()], ids=repr)
-def test_migrations_can_write_the_field(field):
+def test_field_deconstructs_without_a_collation(field):
     """A field is made again from what a migration says of it, without a vendor's collation."""
     name, path, args, options = field.deconstruct()
 
@@ -225,7 +225,7 @@ def test_migrations_can_write_the_field(field):
     assert (name, again.deconstruct()) == (None, field.deconstruct())
 
 
-def test_no_instant():
+def test_instant_field_prepares_none_datetimes_and_strings():
     """A column without an instant stays without."""
     assert InstantField().get_prep_value(None) is None
     assert InstantField().get_db_prep_value(None, connection) is None

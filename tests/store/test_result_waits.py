@@ -168,7 +168,7 @@ GOES_ON = {
 @on_postgres
 class TestWhatIsTold:
     @pytest.mark.parametrize("way", ENDS)
-    def test_each_end_of_a_job_that_somebody_waits_for(self, listening, way):
+    def test_finishing_an_awaited_job_notifies_and_clears_the_flag(self, listening, way):
         """Nobody waits any more then, until somebody says so again."""
         make, end = ENDS[way]
         job = awaited_job(make())
@@ -178,7 +178,7 @@ class TestWhatIsTold:
         assert Job.objects.get().awaited is False
 
     @pytest.mark.parametrize("way", ENDS)
-    def test_nothing_of_a_job_that_nobody_waits_for(self, listening, way):
+    def test_finishing_a_job_that_is_not_awaited_sends_no_notification(self, listening, way):
         make, end = ENDS[way]
         job = make()
         Job.objects.update(awaited=None)
@@ -188,7 +188,7 @@ class TestWhatIsTold:
         assert Job.objects.get().awaited is None
 
     @pytest.mark.parametrize("way", GOES_ON)
-    def test_nothing_that_is_no_end(self, listening, way):
+    def test_non_terminal_transition_sends_no_notification(self, listening, way):
         """And the mark stays."""
         make, event = GOES_ON[way]
         job = awaited_job(make())
@@ -197,7 +197,7 @@ class TestWhatIsTold:
         assert listening.read_payloads() == set()
         assert Job.objects.get().awaited is True
 
-    def test_only_those_of_a_batch_for_which_somebody_waits(self, listening):
+    def test_batch_settle_notifies_only_for_finished_awaited_jobs(self, listening):
         jobs = [claimed_job() for _ in range(4)]
         awaited_job(jobs[1])
         awaited_job(jobs[3])
@@ -209,7 +209,7 @@ class TestWhatIsTold:
         )
         assert listening.read_payloads() == {ident(jobs[1])}
 
-    def test_nothing_of_what_is_rolled_back(self, listening):
+    def test_rolled_back_cancel_sends_no_notification(self, listening):
         job = awaited_job(ready_job())
         with transaction.atomic():
             actions.cancel([job.pk], using="default", now=NOW)
@@ -220,7 +220,7 @@ class TestWhatIsTold:
 
 @on_postgres
 @pytest.mark.parametrize("way", ENDS)
-def test_switched_off_no_statement_asks_for_a_notification(way, settings):
+def test_notify_false_omits_pg_notify(way, settings):
     """NOTIFY False is for databases that speak PostgreSQL's language and have none."""
     make, end = ENDS[way]
     job = awaited_job(make())
@@ -232,7 +232,7 @@ def test_switched_off_no_statement_asks_for_a_notification(way, settings):
 
 
 @pytest.mark.parametrize("way", ENDS)
-def test_every_end_is_one_with_the_mark_as_well(way):
+def test_awaited_job_can_finish_in_every_way(way):
     """On every database, whether or not anybody can be told."""
     make, end = ENDS[way]
     end(awaited_job(make()))
@@ -240,31 +240,31 @@ def test_every_end_is_one_with_the_mark_as_well(way):
 
 
 class TestMark:
-    def test_an_unfinished_job_is_marked_once_and_for_all(self):
+    def test_mark_awaited_is_idempotent(self):
         job = ready_job()
         assert mark_awaited(job.pk, using="default")
         assert mark_awaited(job.pk, using="default")
         assert job_row(job).awaited is True
 
-    def test_what_has_ended_is_left_alone(self):
+    def test_mark_awaited_returns_false_for_a_finished_job(self):
         job = claimed_job()
         settle_reports(make_report(job))
         before = job_row(job).awaited
         assert not mark_awaited(job.job_id, using="default")
         assert job_row(job).awaited is before is None
 
-    def test_what_is_gone(self):
+    def test_mark_awaited_returns_false_for_a_missing_job(self):
         assert not mark_awaited(new_id(), using="default")
 
     @pytest.mark.only_on("postgres", "mysql")
-    def test_it_waits_for_nobody(self):
+    def test_mark_awaited_skips_a_locked_job(self):
         """A row that somebody else has locked is not marked, and the wait goes on by looking."""
         job = ready_job()
         with rows_locked(job):
             assert not mark_awaited(job.pk, using="default")
         assert job_row(job).awaited is None
 
-    def test_it_disturbs_no_attempt(self):
+    def test_mark_awaited_does_not_invalidate_the_running_attempt(self):
         """The fence compares other columns."""
         job = claimed_job()
         assert mark_awaited(job.job_id, using="default")
@@ -294,7 +294,7 @@ def connections_that_listen():
 
 @on_postgres
 class TestJobEndListener:
-    def test_it_hears_of_its_job_and_of_no_other(self):
+    def test_listener_waits_for_its_job_and_ignores_others(self):
         with closing_listeners() as held:
             held.append(listener := JobEndListener.try_open("default"))
             mine, other = awaited_job(claimed_job()), awaited_job(claimed_job())
@@ -304,7 +304,7 @@ class TestJobEndListener:
             settle_reports(make_report(mine))
             wait_until(lambda: listener.has_received_end(mine.job_id))
 
-    def test_another_jobs_end_does_not_wake_it(self):
+    def test_another_jobs_end_does_not_wake_the_listener(self):
         """It waits for as long as it was told, and is not woken by what others wait for."""
         with closing_listeners() as held:
             held.append(listener := JobEndListener.try_open("default"))
@@ -315,7 +315,7 @@ class TestJobEndListener:
             assert not began.wait(0.05)
             assert began.wait(20)
 
-    def test_there_are_so_many_and_no_more(self):
+    def test_open_listeners_are_capped_at_max_listeners(self):
         """The others look from time to time; what is closed makes room."""
         with closing_listeners() as held:
             held += [JobEndListener.try_open("default") for _ in range(MAX_LISTENERS)]
@@ -327,7 +327,7 @@ class TestJobEndListener:
             assert JobEndListener.try_open("default") is None
         wait_until(lambda: connections_that_listen() == 0)
 
-    def test_one_that_cannot_connect_takes_no_room(self, monkeypatch):
+    def test_failed_connection_does_not_count_towards_max_listeners(self, monkeypatch):
         def refuse(*_, **__):
             raise OSError("no route to host")
 
@@ -340,7 +340,7 @@ class TestJobEndListener:
             held.append(JobEndListener.try_open("default"))
             assert held[0] is not None
 
-    def test_it_is_no_connection_of_this_thread(self):
+    def test_listener_survives_closing_the_threads_connection(self):
         """The thread's own can be closed, and a pool is left alone."""
         with closing_listeners() as held:
             held.append(listener := JobEndListener.try_open("default"))

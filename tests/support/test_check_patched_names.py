@@ -25,14 +25,14 @@ from django_backwave.core.driver import driver
         ("driver.LINGER_SECONDS = driver.{} = 1", "BATCH_SIZE"),
     ],
 )
-def test_a_lost_name_is_reported_with_its_line(code, name):
+def test_missing_patch_target_is_reported_with_its_line(code, name):
     [(line, text)] = problems(IMPORTS + code.format("gone"))
 
     assert (line, ".gone" in text) == (3, True)
     assert problems(IMPORTS + code.format(name)) == []
 
 
-def test_a_path_that_is_put_together_is_refused():
+def test_patch_target_built_with_an_f_string_is_rejected():
     [(_, text)] = problems('monkeypatch.setattr(f"django_backwave.store.{target}", None)')
 
     assert "Write each path whole" in text
@@ -48,5 +48,5 @@ def test_a_path_that_is_put_together_is_refused():
         "def test():\n    from django_backwave.core import states as driver\n    driver.READY = 1",
     ],
 )
-def test_what_need_not_exist_passes(code):
+def test_targets_that_need_not_exist_are_not_reported(code):
     assert problems(IMPORTS + code) == []

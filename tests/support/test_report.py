@@ -29,13 +29,13 @@ def finish_run(monkeypatch, folder, *, skip):
     return session.exitstatus, json.loads(report.report_path("sqlite").read_text())["exit_status"], said
 
 
-def test_it_fails_and_says_why(monkeypatch, tmp_path):
+def test_disallowed_skip_reason_fails_the_run(monkeypatch, tmp_path):
     line = "1 skipped for a reason that tests/support/report.py does not allow: no time"
 
     assert finish_run(monkeypatch, tmp_path, skip="Skipped: no time") == (1, 1, [line])
 
 
-def test_a_skip_about_another_database_is_none_of_it(monkeypatch, tmp_path):
+def test_skip_for_another_database_does_not_fail_the_run(monkeypatch, tmp_path):
     reason = only_on_reason(["postgres", "mysql"])
 
     assert finish_run(monkeypatch, tmp_path, skip=f"Skipped: {reason}") == (0, 0, [])
@@ -52,7 +52,7 @@ def test_a_missing_program_skips_its_test_and_fails_only_the_whole_verification(
 
 
 @pytest.mark.parametrize(("platform", "status"), [("linux", 1), ("darwin", 0)])
-def test_what_is_about_linux_may_be_skipped_elsewhere(monkeypatch, tmp_path, platform, status):
+def test_needs_linux_skip_is_allowed_only_on_other_platforms(monkeypatch, tmp_path, platform, status):
     monkeypatch.setattr(report.sys, "platform", platform)
 
     assert finish_run(monkeypatch, tmp_path, skip=f"Skipped: {NEEDS_LINUX}")[0] == status

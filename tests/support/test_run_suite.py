@@ -18,7 +18,7 @@ ONE_FAILURE = {
 }
 
 
-def test_the_last_lines_name_what_was_left_out():
+def test_summary_names_the_tests_that_were_not_run():
     report = ONE_FAILURE | {"exit_status": 0, "failures": {}}
 
     lines = list(summary({(FIRST, "sqlite"): report}))
@@ -30,7 +30,7 @@ def test_the_last_lines_name_what_was_left_out():
     assert "make test-rest" in lines[2]
 
 
-def test_the_last_lines_name_failures():
+def test_summary_lists_failures_and_missing_reports():
     assert list(summary({(REST, "sqlite"): ONE_FAILURE, (REST, "mysql"): None})) == [
         "rest on sqlite: FAILED, 7 passed",
         "  failed: a: assert 1 == 2",

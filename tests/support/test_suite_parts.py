@@ -78,7 +78,7 @@ def test_a_selection_on_the_command_line_is_made_from_all_tests(source, options,
     assert has_no_test_selection(config) == expected
 
 
-def test_every_mark_names_databases_and_leaves_its_test_in_the_plain_run(request):
+def test_database_marks_are_valid_and_keep_each_test_in_the_default_run(request):
     for item in request.session.items:
         marks = [mark for mark in item.iter_markers() if mark.name in ("only_on", "not_on", "extra_on")]
         parts = {part_of(item, one) for one in DATABASES if runs_on(item, one)}
@@ -87,7 +87,7 @@ def test_every_mark_names_databases_and_leaves_its_test_in_the_plain_run(request
         assert parts - {EXTRA} or item.get_closest_marker("extra"), item.nodeid
 
 
-def test_what_knows_no_database_runs_once(request):
+def test_a_test_without_database_access_runs_only_on_sqlite(request):
     assert [one for one in DATABASES if runs_on(request.node, one)] == ["sqlite"]
 
 
@@ -96,11 +96,11 @@ def test_a_plain_test_needs_no_database(request):
 
 
 @pytest.mark.django_db
-def test_the_marker_asks_for_a_database(request):
+def test_needs_database_is_true_with_the_django_db_marker(request):
     assert needs_database(request.node)
 
 
-def test_a_fixture_asks_for_a_database(request, admin_user):
+def test_needs_database_is_true_with_a_database_fixture(request, admin_user):
     assert needs_database(request.node)
 
 

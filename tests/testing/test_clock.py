@@ -43,7 +43,7 @@ def run_only_job(**options: Any) -> Any:
 
 
 class TestTheClock:
-    def test_it_begins_at_the_databases_time_and_stands_still(self) -> None:
+    def test_virtual_clock_starts_frozen_at_the_database_time(self) -> None:
         before = store_clock.read("default")
         with virtual_clock() as clock:
             first = clock.now
@@ -51,12 +51,12 @@ class TestTheClock:
             assert clock.now == first
         assert before <= first <= store_clock.read("default")
 
-    def test_it_can_be_moved_before_anybody_has_asked(self) -> None:
+    def test_advance_works_before_the_clock_is_first_read(self) -> None:
         with virtual_clock() as clock:
             clock.advance(days=1)
             assert clock.now > store_clock._host_now() + timedelta(hours=23)
 
-    def test_every_way_to_enqueue_goes_by_it(self, clock: Clock) -> None:
+    def test_enqueue_and_enqueue_many_use_the_virtual_time(self, clock: Clock) -> None:
         result = note.enqueue(1)
         enqueue_many(note, [((2,), {}), ((3,), {})])
         note.using(expires=60).enqueue(4)
@@ -66,20 +66,20 @@ class TestTheClock:
         assert set(Job.objects.values_list("enqueued_at", "due_at")) == {(START, START)}
         assert Job.objects.get(expires_at__isnull=False).expires_at == START + timedelta(minutes=1)
 
-    def test_operations_go_by_it(self, clock: Clock) -> None:
+    def test_run_now_uses_the_virtual_time(self, clock: Clock) -> None:
         job = note.using(run_after=START + timedelta(days=1)).enqueue(1)
         operations.run_now([job.id])
 
         assert Job.objects.get().due_at == START
 
-    def test_moving_it(self, clock: Clock) -> None:
+    def test_advance_and_move_to_change_the_time(self, clock: Clock) -> None:
         clock.advance(timedelta(seconds=1), days=1, hours=1, minutes=1)
         assert clock.now == START + timedelta(days=1, hours=1, minutes=1, seconds=1)
 
         clock.move_to(START + timedelta(days=2))
         assert clock.now == START + timedelta(days=2)
 
-    def test_one_within_another(self, clock: Clock) -> None:
+    def test_nested_virtual_clock_restores_the_outer_one_on_exit(self, clock: Clock) -> None:
         with virtual_clock(START + timedelta(days=9)) as inner:
             note.enqueue(1)
             assert Job.objects.get().due_at == inner.now
@@ -87,13 +87,13 @@ class TestTheClock:
         note.enqueue(2)
         assert run_only_job().result.args == [2]
 
-    def test_without_one_time_is_real_again(self) -> None:
+    def test_real_time_is_restored_when_the_block_raises(self) -> None:
         with pytest.raises(ValueError, match="inside"), virtual_clock(START):
             raise ValueError("inside")
         assert store_clock.read("default") < START
 
     @pytest.mark.parametrize("step", [{}, {"hours": -1}])
-    def test_never_back(self, clock: Clock, step: dict[str, int]) -> None:
+    def test_clock_refuses_to_move_backwards(self, clock: Clock, step: dict[str, int]) -> None:
         with pytest.raises(
             ValueError, match=r"A clock only moves forward, got .*\. For example: clock\.advance"
         ):
@@ -102,14 +102,14 @@ class TestTheClock:
         with pytest.raises(ValueError, match=re.escape(f"A clock only moves forward: {back}")):
             clock.move_to(START - timedelta(hours=1))
 
-    def test_what_is_no_instant(self, clock: Clock) -> None:
+    def test_clock_refuses_non_datetimes_and_naive_datetimes(self, clock: Clock) -> None:
         with pytest.raises(TypeError, match=r"the clock's new time must be a datetime, got 5\."):
             clock.move_to(5)  # type: ignore[arg-type]
         with pytest.raises(ValueError, match="start must be an aware datetime, because USE_TZ is True"):
             Clock(datetime(2031, 5, 1))
 
     @override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo")
-    def test_without_time_zones(self) -> None:
+    def test_clock_uses_naive_local_time_when_use_tz_is_off(self) -> None:
         local = datetime(2031, 5, 1, 21, 0)
         with virtual_clock(local) as clock:
             assert clock.now == local
@@ -120,7 +120,7 @@ class TestTheClock:
 
 
 class TestRunJobs:
-    def test_what_is_due_later_waits_for_the_clock(self, clock: Clock) -> None:
+    def test_delayed_job_runs_only_when_the_clock_reaches_run_after(self, clock: Clock) -> None:
         note.using(run_after=START + timedelta(hours=1)).enqueue(1)
 
         assert run_jobs() == []
@@ -129,7 +129,7 @@ class TestRunJobs:
         clock.advance(seconds=1)
         assert run_only_job().outcome == "succeeded"
 
-    def test_retries_back_off_by_all_that_chance_allows(self, clock: Clock) -> None:
+    def test_retries_use_the_full_backoff_without_jitter(self, clock: Clock) -> None:
         handlers.fail.enqueue()
 
         assert run_only_job().result.state is JobState.READY
@@ -154,7 +154,7 @@ class TestRunJobs:
         ]
         assert clock.now == START + timedelta(hours=1)
 
-    def test_until_an_instant(self, clock: Clock) -> None:
+    def test_until_datetime_runs_jobs_due_up_to_that_time(self, clock: Clock) -> None:
         handlers.snooze.enqueue()
 
         runs = run_jobs(until=START + timedelta(seconds=119))
@@ -169,7 +169,7 @@ class TestRunJobs:
         assert len(run_jobs(until=timedelta(days=1), limit=2)) == 2
         assert clock.now == START + timedelta(minutes=1)
 
-    def test_without_a_clock_until_moves_one_of_its_own(self) -> None:
+    def test_until_without_a_virtual_clock_uses_a_temporary_one(self) -> None:
         handlers.snooze.enqueue()
 
         runs = run_jobs(until=timedelta(hours=1))
@@ -177,13 +177,13 @@ class TestRunJobs:
         assert [run.outcome for run in runs] == ["snoozed", "snoozed", "succeeded"]
         assert not store_clock.is_virtual()
 
-    def test_until_a_past_instant(self, clock: Clock) -> None:
+    def test_until_in_the_past_raises_value_error(self, clock: Clock) -> None:
         with pytest.raises(ValueError, match="until must not be past: it is 2031-05-01"):
             run_jobs(until=START - timedelta(seconds=1))
         with pytest.raises(ValueError, match=r"2031-05-01 12:00:00\+00:00, got 2031-05-01 11:59:00\+00:00\."):
             run_jobs(until=timedelta(minutes=-1))
 
-    def test_what_is_no_until(self, clock: Clock) -> None:
+    def test_until_of_a_wrong_type_raises_type_error(self, clock: Clock) -> None:
         wanted = (
             "until must be a datetime, or a timedelta from now on, got 5. For example: "
             "until=timedelta(hours=1)."
@@ -191,13 +191,13 @@ class TestRunJobs:
         with pytest.raises(TypeError, match=re.escape(wanted)):
             run_jobs(until=5)  # type: ignore[arg-type]
 
-    def test_a_retry_at_its_own_time(self, clock: Clock) -> None:
+    def test_retry_exception_delay_counts_from_the_virtual_time(self, clock: Clock) -> None:
         handlers.retry_later.enqueue()
         run_jobs()
 
         assert Job.objects.get().due_at == START + timedelta(seconds=90)
 
-    def test_nobody_sleeps(self, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_until_never_calls_time_sleep(self, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(time, "sleep", pytest.fail)
         handlers.fail.enqueue()
 
@@ -214,12 +214,12 @@ class TestRunJobs:
 
 
 class TestSlowHandlers:
-    def test_a_lease_is_renewed_meanwhile(self, clock: Clock) -> None:
+    def test_lease_is_renewed_while_a_handler_advances_the_clock(self, clock: Clock) -> None:
         handlers.slow.using(timeout=3600).enqueue(600)
 
         assert run_only_job().outcome == "succeeded"
 
-    def test_a_time_out_is_told(self, clock: Clock) -> None:
+    def test_handler_past_its_timeout_gets_the_timed_out_outcome(self, clock: Clock) -> None:
         handlers.slow.enqueue(31, "look")
 
         run = run_only_job()
@@ -227,7 +227,7 @@ class TestSlowHandlers:
         assert run.outcome == "timed_out"
         assert run.result.cause == "TimedOut: it ran for longer than its time-out of 30 s"
 
-    def test_a_time_out_is_raised(self, clock: Clock) -> None:
+    def test_run_jobs_raises_run_error_for_a_timeout(self, clock: Clock) -> None:
         job = handlers.slow.enqueue(31, "look")
 
         with pytest.raises(RunError) as caught:
@@ -238,13 +238,13 @@ class TestSlowHandlers:
             "its time-out of 30 s."
         )
 
-    def test_who_ends_soon_after_the_time_out_counts(self, clock: Clock) -> None:
+    def test_handler_returning_within_the_timeout_grace_period_succeeds(self, clock: Clock) -> None:
         handlers.slow.enqueue(34)
 
         assert run_only_job().outcome == "succeeded"
 
     @pytest.mark.parametrize("then", ["return", "fail"])
-    def test_who_does_not_stop_counts_as_timed_out(self, clock: Clock, then: str) -> None:
+    def test_handler_running_past_the_timeout_grace_period_times_out(self, clock: Clock, then: str) -> None:
         handlers.slow.enqueue(36, then)
 
         run = run_only_job()
@@ -253,13 +253,15 @@ class TestSlowHandlers:
         assert "its code still runs" in run.result.cause
 
     @pytest.mark.parametrize(("fails", "outcome"), [(False, "succeeded"), (True, "failed")])
-    def test_an_atomic_one(self, clock: Clock, fails: bool, outcome: str) -> None:
+    def test_slow_atomic_job_commits_on_success_and_rolls_back_on_failure(
+        self, clock: Clock, fails: bool, outcome: str
+    ) -> None:
         handlers.slow_and_atomic.enqueue(fails)
 
         assert run_only_job().outcome == outcome
         assert Entry.objects.count() == (0 if fails else 1)
 
-    def test_a_cancel_is_learnt_of(self, clock: Clock) -> None:
+    def test_job_cancelled_while_running_ends_as_cancelled(self, clock: Clock) -> None:
         handlers.cancelled_meanwhile.enqueue()
 
         run = run_only_job()
@@ -279,13 +281,13 @@ class ATestCase(TestCase):
     def setUp(self) -> None:
         self.clock = self.enterContext(virtual_clock())
 
-    def test_it_is_entered_like_any_context(self) -> None:
+    def test_virtual_clock_works_with_enter_context(self) -> None:
         note.using(run_after=timezone.now() + timedelta(days=1)).enqueue(1)
         self.clock.advance(days=2)
 
         assert len(run_jobs()) == 1
 
-    async def test_in_a_coroutine(self) -> None:
+    async def test_virtual_clock_works_in_an_async_test(self) -> None:
         await note.aenqueue(1)
         self.clock.advance(days=1)
         assert self.clock.now > timezone.now() + timedelta(hours=23)

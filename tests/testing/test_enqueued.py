@@ -31,7 +31,7 @@ def failure_message(call: Any, *args: Any, **kwargs: Any) -> str:
 
 
 class TestEnqueuedJobs:
-    def test_oldest_first_due_or_not(self) -> None:
+    def test_lists_due_and_delayed_jobs_oldest_first(self) -> None:
         note.using(run_after=LATER).enqueue(1)
         add.using(priority=9).enqueue(2, b=3)
 
@@ -40,7 +40,7 @@ class TestEnqueuedJobs:
         assert (first.args, first.kwargs, first.task.run_after) == ([1], {}, LATER)
         assert (second.args, second.kwargs, second.task.priority) == ([2], {"b": 3}, 9)
 
-    def test_of_a_task_a_name_or_a_queue(self) -> None:
+    def test_filters_by_task_job_name_or_queue(self) -> None:
         note.enqueue(1)
         add.using(queue_name="sums").enqueue(2)
 
@@ -50,14 +50,14 @@ class TestEnqueuedJobs:
         assert enqueued_jobs(note, queue="sums") == []
         assert enqueued_jobs("shop.unknown") == []
 
-    def test_retries_are_there_and_ended_jobs_are_not(self) -> None:
+    def test_includes_jobs_awaiting_a_retry_and_excludes_finished_ones(self) -> None:
         note.enqueue(1)
         handlers.fail.enqueue()
         run_jobs(raise_errors=False)
 
         assert [job.task.func for job in enqueued_jobs()] == [handlers.fail.func]
 
-    def test_what_is_no_task(self) -> None:
+    def test_plain_function_raises_type_error(self) -> None:
         with pytest.raises(
             TypeError, match=r"Pass a task from @job, @task or CELERY_APP, or a job name; got"
         ):
@@ -73,40 +73,40 @@ class TestEnqueuedJobs:
 
 
 class TestAssertEnqueued:
-    def test_it_returns_the_job(self) -> None:
+    def test_returns_the_matching_job(self) -> None:
         job = add.enqueue(1, b=2)
 
         assert assert_enqueued(add, 1, b=2).id == job.id
 
-    def test_by_position_or_by_name(self) -> None:
+    def test_positional_and_keyword_arguments_are_interchangeable(self) -> None:
         add.enqueue(1, 2)
 
         assert_enqueued(add, 1, b=2)
         assert_enqueued(add, a=1, b=2)
         assert_not_enqueued(add, 1)
 
-    def test_as_json_has_it(self) -> None:
+    def test_tuples_and_lists_compare_equal(self) -> None:
         note.enqueue((1, {"a": (2,)}))
 
         assert_enqueued(note, (1, {"a": (2,)}))
         assert_enqueued(note, [1, {"a": [2]}])
 
-    def test_any(self) -> None:
+    def test_mock_any_matches_an_argument(self) -> None:
         note.enqueue(1, more="x")
 
         assert_enqueued(note, 1, more=ANY)
 
-    def test_without_arguments_any_do(self) -> None:
+    def test_omitting_arguments_matches_any_call(self) -> None:
         note.enqueue(1)
 
         assert_enqueued(note)
 
-    def test_with_a_context(self) -> None:
+    def test_context_parameter_is_skipped_when_matching(self) -> None:
         handlers.tell.enqueue(7)
 
         assert_enqueued(handlers.tell, 7)
 
-    def test_a_plain_task(self, settings: Any) -> None:
+    def test_matches_a_plain_django_task(self, settings: Any) -> None:
         settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
         handlers.plain.using(backend="default").enqueue(1)
 
@@ -132,13 +132,13 @@ class TestAssertEnqueued:
         with pytest.raises(AssertionError, match="none should"):
             assert_not_enqueued(note.using(key="order:7"), 7)
 
-    def test_tags_in_any_order(self) -> None:
+    def test_tags_match_as_a_subset_in_any_order(self) -> None:
         note.using(tags=["vip", ("customer", "7")]).enqueue(7)
 
         assert_enqueued(note.using(tags=["vip", ("customer", "7")]))
         assert_enqueued(note.using(tags=[("customer", "7")]))
 
-    def test_expires(self) -> None:
+    def test_expires_is_compared_as_a_duration_or_a_datetime(self) -> None:
         note.using(expires=60).enqueue(1)
         add.using(expires=LATER).enqueue(2)
 
@@ -155,7 +155,7 @@ class TestAssertEnqueued:
         assert_enqueued(handlers.plain.using(priority=3), 1)
         assert_not_enqueued(handlers.plain.using(priority=4), 1)
 
-    def test_it_shows_those_of_the_same_task_whatever_their_state(self) -> None:
+    def test_failure_message_lists_jobs_of_the_same_task_in_any_state(self) -> None:
         note.enqueue(7)
         run_jobs()
         note.enqueue(8, more="x")
@@ -167,7 +167,7 @@ class TestAssertEnqueued:
             "  tests.testing.handlers.note(8, more='x'): ready, queue='default', priority=0"
         )
 
-    def test_else_it_shows_the_others(self) -> None:
+    def test_failure_message_lists_other_jobs_if_the_task_has_none(self) -> None:
         add.enqueue(1)
 
         assert failure_message(assert_enqueued, note) == (
@@ -175,12 +175,12 @@ class TestAssertEnqueued:
             "  tests.app.jobs.add(1): ready, queue='default', priority=0"
         )
 
-    def test_or_that_there_is_nothing(self) -> None:
+    def test_failure_message_says_when_no_job_is_enqueued(self) -> None:
         assert failure_message(assert_enqueued, note, 1) == (
             "No job tests.testing.handlers.note(1) waits to run. No job at all does."
         )
 
-    def test_arguments_that_cannot_be(self) -> None:
+    def test_failure_message_explains_arguments_that_do_not_fit_the_signature(self) -> None:
         assert failure_message(assert_enqueued, add, 1, c=2) == (
             "The arguments do not fit tests.app.jobs.add, so no job has them: "
             "got an unexpected keyword argument 'c'."
@@ -196,7 +196,7 @@ class TestAssertEnqueued:
 
 
 class TestAssertNotEnqueued:
-    def test_it_shows_what_should_not_be(self) -> None:
+    def test_failure_message_lists_the_unexpected_job(self) -> None:
         note.enqueue(1)
         note.enqueue(2)
 
@@ -208,7 +208,7 @@ class TestAssertNotEnqueued:
         )
 
 
-def test_by_the_virtual_clock() -> None:
+def test_assert_enqueued_matches_run_after_under_a_virtual_clock() -> None:
     with virtual_clock() as clock:
         note.using(run_after=clock.now + timedelta(hours=1)).enqueue(1)
 

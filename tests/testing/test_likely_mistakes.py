@@ -22,7 +22,7 @@ def test_production_logs_each_mistake_once(monkeypatch, caplog):
     ]
 
 
-def test_each_test_is_warned_at_its_own_line():
+def test_warn_in_tests_emits_a_warning_each_time_at_the_caller():
     with warnings.catch_warnings(record=True, action="always") as caught:
         for _ in range(2):
             mistakes.warn("kind", "name", "Text.")
@@ -30,14 +30,14 @@ def test_each_test_is_warned_at_its_own_line():
     assert [(each.category, each.filename) for each in caught] == [(LikelyMistake, __file__)] * 2
 
 
-def test_a_workers_own_thread_only_logs(caplog):
+def test_mistakes_log_logs_without_a_python_warning(caplog):
     with warnings.catch_warnings(action="error"):
         mistakes.log("kind", "", "Text.")
 
     assert caplog.messages == ["action=likely_mistake kind=kind name=-: Text."]
 
 
-def test_what_is_remembered_is_bounded(caplog):
+def test_set_of_logged_mistakes_is_cleared_when_full(caplog):
     mistakes.logged.update(range(10_000))
 
     mistakes.log("kind", "name", "Text.")

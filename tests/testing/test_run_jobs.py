@@ -54,7 +54,7 @@ def entry_keys() -> set[str]:
 
 
 class TestWhatRuns:
-    def test_it_returns_each_attempt_with_the_job_as_it_stood_after_it(self) -> None:
+    def test_run_jobs_returns_each_attempts_outcome_and_result(self) -> None:
         job = add.enqueue(1, b=2)
 
         run = run_only_job()
@@ -68,10 +68,10 @@ class TestWhatRuns:
         assert run.result.return_value == 3
         assert run.result.enqueued_at <= run.result.started_at <= run.result.finished_at
 
-    def test_nothing_due_is_no_error(self) -> None:
+    def test_run_jobs_returns_an_empty_list_when_nothing_is_due(self) -> None:
         assert run_jobs() == []
 
-    def test_priority_goes_before_due_time_and_that_before_the_order_of_the_enqueues(self) -> None:
+    def test_jobs_run_by_priority_and_then_oldest_first(self) -> None:
         note.enqueue("first")
         note.enqueue("second")
         note.using(priority=5).enqueue("urgent")
@@ -88,7 +88,7 @@ class TestWhatRuns:
 
         assert seen == [1, 2, 3]
 
-    def test_only_of_a_queue(self) -> None:
+    def test_queue_argument_runs_only_the_given_queues(self) -> None:
         note.using(queue_name="mail").enqueue(1)
         note.using(queue_name="feeds").enqueue(2)
         note.enqueue(3)
@@ -97,7 +97,7 @@ class TestWhatRuns:
         assert len(run_jobs(queue=["feeds", "mail"])) == 1
         assert seen == [1, 2]
 
-    def test_up_to_a_limit(self) -> None:
+    def test_limit_argument_caps_the_number_of_attempts(self) -> None:
         for value in range(3):
             note.enqueue(value)
 
@@ -110,7 +110,7 @@ class TestWhatRuns:
         assert len(run_jobs()) == 4
         assert seen == [3, 2, 1, 0]
 
-    def test_jobs_that_never_end_are_named(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_endless_job_chain_raises_run_error_naming_the_job(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("django_backwave.testing.inline_worker.DEFAULT_ATTEMPT_LIMIT", 5)
         handlers.forever.enqueue()
 
@@ -125,7 +125,7 @@ class TestWhatRuns:
         )
         assert len(run_jobs(limit=7)) == 7
 
-    def test_what_is_paused_waits(self) -> None:
+    def test_paused_queues_and_job_names_are_skipped(self) -> None:
         note.using(queue_name="mail").enqueue(1)
         note.enqueue(2)
         add.enqueue(3)
@@ -144,7 +144,7 @@ class TestWhatRuns:
 
         assert run_only_job().result.return_value == 2
 
-    def test_what_started_too_late_is_cancelled(self, backwave_clock: Clock) -> None:
+    def test_expired_jobs_are_cancelled_instead_of_run(self, backwave_clock: Clock) -> None:
         job = note.using(expires=60).enqueue(1)
         soon = backwave_clock.now + timedelta(seconds=50)
         other = note.using(expires=60, run_after=soon).enqueue(1)
@@ -175,7 +175,7 @@ class TestWhatRuns:
         assert run.result.id == job.id
         assert Attempt.objects.get(number=1).outcome == "abandoned"
 
-    def test_tags_progress_headers_and_numbers(self, settings: Any) -> None:
+    def test_context_supports_tags_progress_headers_and_attempt_counts(self, settings: Any) -> None:
         settings.BACKWAVE = {"ON_ENQUEUE": ["tests.testing.test_run_jobs.headers"]}
         handlers.tell.enqueue(7)
 
@@ -185,7 +185,7 @@ class TestWhatRuns:
         assert result.tags == (("value", "7"),)
         assert result.progress.message == "half"
 
-    def test_around_surrounds(self, settings: Any) -> None:
+    def test_around_hook_wraps_the_handler(self, settings: Any) -> None:
         settings.BACKWAVE = {"AROUND": ["tests.testing.test_run_jobs.around"]}
         note.enqueue(1)
 
@@ -193,7 +193,7 @@ class TestWhatRuns:
 
         assert seen == ["before", 1, "after"]
 
-    def test_a_handler_finds_nothing_of_the_tests_context_but_its_caches(self) -> None:
+    def test_handler_shares_the_tests_cache_but_not_its_active_language(self) -> None:
         cache.set("key", "from the test")
         handlers.language_and_cache.enqueue()
 
@@ -202,7 +202,7 @@ class TestWhatRuns:
 
         assert run.result.output == ["en-us", "from the test"]
 
-    def test_signals_come_after_the_write(self) -> None:
+    def test_signals_are_sent_in_order_and_task_finished_sees_the_saved_state(self) -> None:
         told: list[tuple[str, Any]] = []
 
         def started(task_result: Any, **_: Any) -> None:
@@ -232,7 +232,7 @@ class TestWhatRuns:
             ("retrying", bad.id),
         ]
 
-    def test_it_is_said_in_the_log(self, caplog: pytest.LogCaptureFixture) -> None:
+    def test_run_jobs_logs_attempt_ended(self, caplog: pytest.LogCaptureFixture) -> None:
         caplog.set_level("INFO", logger="django_backwave.worker")
         note.enqueue(1)
 
@@ -268,7 +268,7 @@ class TestErrors:
         behind.refresh()
         assert behind.state is JobState.READY
 
-    def test_without_raise_errors_the_outcome_says_it(self) -> None:
+    def test_raise_errors_false_returns_the_error_and_continues(self) -> None:
         handlers.fail.enqueue()
         note.enqueue(1)
 
@@ -278,7 +278,7 @@ class TestErrors:
         assert isinstance(failed.error, ValueError)
         assert failed.result.errors[0].exception_class is ValueError
 
-    def test_a_handlers_own_words_are_not_raised(self) -> None:
+    def test_give_up_retry_and_snooze_are_not_reraised(self) -> None:
         for task in (handlers.give_up, handlers.retry_later, handlers.snooze):
             task.enqueue()
 
@@ -294,7 +294,7 @@ class TestErrors:
         with pytest.raises(KeyboardInterrupt):
             run_jobs(raise_errors=False)
 
-    def test_an_unknown_name(self) -> None:
+    def test_unknown_job_name_raises_run_error(self) -> None:
         job = note.enqueue(1)
         Job.objects.update(name="shop.gone")
 
@@ -317,14 +317,14 @@ class TestErrors:
         assert {run.outcome for run in runs} == {"unroutable"}
         assert runs[-1].result.state is JobState.QUARANTINED
 
-    def test_a_failure_before_the_handler(self, settings: Any) -> None:
+    def test_around_hook_returning_no_context_manager_raises_type_error(self, settings: Any) -> None:
         settings.BACKWAVE = {"AROUND": ["tests.testing.test_run_jobs.headers"]}
         note.enqueue(1)
 
         with pytest.raises(TypeError, match="must return a context manager"):
             run_jobs()
 
-    def test_within_a_handler_it_is_refused(self) -> None:
+    def test_run_jobs_inside_a_handler_raises_run_error(self) -> None:
         job = nested.enqueue()
 
         with pytest.raises(RunError) as caught:
@@ -338,15 +338,15 @@ class TestErrors:
         assert run_jobs() == []
 
     @pytest.mark.parametrize("limit", [0, -1, True, "3"])
-    def test_a_limit_that_is_none(self, limit: Any) -> None:
+    def test_invalid_limit_raises_value_error(self, limit: Any) -> None:
         with pytest.raises(ValueError, match=r"limit must be a number of attempts from 1, or None, got"):
             run_jobs(limit=limit)
 
-    def test_a_queue_that_is_none(self) -> None:
+    def test_empty_queue_name_raises_value_error(self) -> None:
         with pytest.raises(ValueError, match=r"run_jobs\(\)"):
             run_jobs(queue="")
 
-    def test_a_handler_that_deletes_its_row(self) -> None:
+    def test_handler_deleting_its_own_job_gets_the_stale_outcome(self) -> None:
         deleting.enqueue()
 
         run = run_only_job()
@@ -370,7 +370,7 @@ def deleting() -> None:
 class _Transactions:
     """A handler meets connections as in production: in no transaction."""
 
-    def test_it_is_in_autocommit_mode(self) -> None:
+    def test_handler_runs_in_autocommit_mode(self) -> None:
         handlers.state_of_the_connection.enqueue()
 
         assert run_only_job().result.output == [False, True]
@@ -381,7 +381,7 @@ class _Transactions:
         assert run_only_job().outcome == "failed"
         assert entry_keys() == {"written 0"}
 
-    def test_an_error_of_the_database_spoils_nothing_else(self) -> None:
+    def test_handlers_integrity_error_does_not_affect_other_writes(self) -> None:
         handlers.clash.enqueue()
         handlers.clash_unhandled.enqueue()
         Entry.objects.create(key="from the test", value="")
@@ -392,18 +392,18 @@ class _Transactions:
         assert failed.outcome == "failed"
         assert entry_keys() == {"taken", "other", "third", "from the test"}
 
-    def test_only_a_transaction_of_its_own_is_rolled_back(self) -> None:
+    def test_handler_failure_rolls_back_only_its_own_atomic_block(self) -> None:
         handlers.roll_back.enqueue()
 
         assert run_only_job().outcome == "failed"
         assert entry_keys() == {"before"}
 
-    def test_durable_blocks_and_callbacks(self) -> None:
+    def test_durable_atomic_and_on_commit_work_in_a_handler(self) -> None:
         handlers.durably.enqueue()
 
         assert run_only_job().result.output == ["at once", "within", "committed"]
 
-    def test_transactions_by_hand(self) -> None:
+    def test_manual_transaction_management_works_in_a_handler(self) -> None:
         handlers.by_hand.enqueue()
 
         assert run_only_job().outcome == "succeeded"
@@ -421,7 +421,7 @@ class _Transactions:
             "back its transaction" in caplog.text
         )
 
-    def test_an_atomic_job(self) -> None:
+    def test_atomic_job_commits_on_success_and_rolls_back_on_failure(self) -> None:
         handlers.atomically.enqueue("kept")
         handlers.atomically.enqueue("lost", fails=True)
 
@@ -431,7 +431,7 @@ class _Transactions:
         assert (lost.outcome, lost.result.state) == ("failed", JobState.READY)
         assert entry_keys() == {"kept"}
 
-    def test_a_callback_that_fails_after_the_commit(self) -> None:
+    def test_failing_on_commit_callback_leaves_an_atomic_job_succeeded(self) -> None:
         troubled_after_commit.enqueue()
 
         run = run_only_job()
@@ -453,7 +453,7 @@ class _Transactions:
         with pytest.raises(transaction.TransactionManagementError, match="select_for_update cannot be used"):
             run_jobs()
 
-    def test_an_atomic_block(self) -> None:
+    def test_context_atomic_commits_its_writes_and_output(self) -> None:
         handlers.block.enqueue()
 
         run = run_only_job()
@@ -461,7 +461,7 @@ class _Transactions:
         assert (run.outcome, run.result.output) == ("succeeded", 7)
         assert entry_keys() == {"block"}
 
-    def test_a_mark_survives_the_failure(self) -> None:
+    def test_context_once_record_survives_a_failed_attempt(self) -> None:
         handlers.marked.enqueue()
 
         failed, succeeded = run_jobs(until=timedelta(minutes=1), raise_errors=False)
@@ -469,7 +469,7 @@ class _Transactions:
         assert failed.outcome == "failed"
         assert succeeded.result.output == [False, True, "receipt"]
 
-    def test_a_misused_mark_is_refused_as_ever(self) -> None:
+    def test_context_once_inside_a_transaction_raises_not_once(self) -> None:
         handlers.marked_in_transaction.enqueue()
 
         with pytest.raises(NotOnce, match="a transaction is open"):
@@ -485,7 +485,7 @@ class _Transactions:
         assert second.result.output == "async"
         assert entry_keys() == {"from the test", "async"}
 
-    def test_an_async_handler_fails_and_marks(self) -> None:
+    def test_async_handlers_report_errors_and_can_use_once(self) -> None:
         handlers.asynchronous_failure.enqueue()
         handlers.asynchronously_marked.enqueue()
 
@@ -494,7 +494,7 @@ class _Transactions:
         assert str(failed.error) == "from a coroutine"
         assert marked.result.output is True
 
-    def test_an_error_that_is_raised_leaves_nothing_behind(self) -> None:
+    def test_connection_state_is_restored_when_run_jobs_raises(self) -> None:
         connection.ensure_connection()
         in_transaction = connection.in_atomic_block
         handlers.clash_unhandled.enqueue()
@@ -506,13 +506,13 @@ class _Transactions:
         assert "close" not in vars(connection)
         assert entry_keys() == {"taken"}
 
-    def test_an_enqueue_within_another_databases_transaction_is_refused_as_ever(self) -> None:
+    def test_enqueue_in_another_databases_transaction_raises_foreign_transaction(self) -> None:
         elsewhere.enqueue()
 
         with pytest.raises(ForeignTransaction, match="A transaction is open on 'other'"):
             run_jobs()
 
-    def test_nothing_is_left_behind(self) -> None:
+    def test_run_jobs_leaks_no_threads_connections_or_patches(self) -> None:
         connection.ensure_connection()
         before = {
             name: getattr(connection, name) for name in ("in_atomic_block", "autocommit", "savepoint_ids")
@@ -548,7 +548,7 @@ class TestInATransaction(_Transactions):
         assert seen == [1]
         assert len(connection.run_on_commit) == 1
 
-    def test_in_a_block_of_the_test(self) -> None:
+    def test_run_jobs_inside_an_atomic_block_is_rolled_back_with_it(self) -> None:
         with transaction.atomic():
             handlers.durably.enqueue()
             handlers.atomically.enqueue("kept")
@@ -565,7 +565,7 @@ class TestInATransaction(_Transactions):
                 run_jobs()
 
     @pytest.mark.only_on("postgres", "sqlite")
-    def test_a_deferred_constraint_speaks_at_the_handlers_commit(self) -> None:
+    def test_deferred_constraint_raises_at_the_handlers_commit(self) -> None:
         orphan.enqueue()
 
         run = run_only_job()
@@ -574,7 +574,7 @@ class TestInATransaction(_Transactions):
         assert connection.is_usable()
 
     @pytest.mark.only_on("postgres")
-    def test_a_deferred_constraint_speaks_at_once_without_a_transaction(self) -> None:
+    def test_deferred_constraint_raises_immediately_in_autocommit_mode(self) -> None:
         orphan_alone.enqueue()
 
         run = run_only_job()
@@ -652,7 +652,7 @@ class ATestCase(TestCase):
     def tearDown(self) -> None:
         assert "for the whole class" in entry_keys()
 
-    def test_it_runs_within_the_tests_transaction(self) -> None:
+    def test_run_jobs_stays_inside_the_test_case_transaction(self) -> None:
         with self.captureOnCommitCallbacks(execute=True) as callbacks:
             handlers.durably.enqueue()
             handlers.atomically.enqueue("kept")
@@ -668,7 +668,7 @@ class ATestCase(TestCase):
         assert run_only_job().result.output == [False, False]
         assert Entry.objects.using("other").count() == 1
 
-    async def test_from_a_coroutine(self) -> None:
+    async def test_arun_jobs_works_in_an_async_test_case(self) -> None:
         await handlers.asynchronous.aenqueue("async")
 
         runs = await arun_jobs()
@@ -676,14 +676,14 @@ class ATestCase(TestCase):
         assert [run.outcome for run in runs] == ["succeeded", "succeeded"]
         assert await Entry.objects.acount() == 2
 
-    async def test_the_synchronous_one_is_refused_in_a_coroutine(self) -> None:
+    async def test_run_jobs_in_a_coroutine_raises_run_error(self) -> None:
         with pytest.raises(RunError) as caught:
             run_jobs()
 
         assert str(caught.value) == "run_jobs() was called from a coroutine. Write: await arun_jobs()."
 
     @override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo")
-    def test_without_time_zones(self) -> None:
+    def test_run_jobs_until_works_when_use_tz_is_off(self) -> None:
         handlers.fail.enqueue()
 
         runs = run_jobs(until=timedelta(minutes=5), raise_errors=False)
@@ -702,19 +702,19 @@ def on_both() -> list[bool]:
 class ATransactionTestCase(TransactionTestCase):
     """The same where transactions are real."""
 
-    def test_it_runs(self) -> None:
+    def test_run_jobs_works_in_a_transaction_test_case(self) -> None:
         handlers.atomically.enqueue("kept")
 
         assert run_only_job().outcome == "succeeded"
         assert entry_keys() == {"kept"}
 
-    async def test_from_a_coroutine(self) -> None:
+    async def test_arun_jobs_works_in_an_async_transaction_test_case(self) -> None:
         await handlers.asynchronous.aenqueue("async")
 
         assert len(await arun_jobs()) == 2
 
 
-def test_an_atomic_block_within_a_transaction_is_refused_as_ever() -> None:
+def test_context_atomic_inside_a_transaction_raises_not_atomic() -> None:
     in_block.enqueue()
 
     with pytest.raises(NotAtomic, match="has a transaction open on 'default'"):
@@ -728,7 +728,7 @@ def in_block(context: Any) -> None:
         pass
 
 
-def test_the_fixtures_are_the_functions(
+def test_pytest_fixtures_work_like_the_helper_functions(
     run_jobs: Callable[..., Any],
     enqueued_jobs: Callable[..., Any],
     assert_enqueued: Callable[..., Any],
@@ -755,7 +755,7 @@ def test_a_handler_goes_on_after_its_atomic_block(caplog):
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("setting", ["CACHES", "TASKS"])
-def test_an_alias_that_cannot_be_imported_stops_no_job_that_does_without(settings, setting):
+def test_unused_cache_or_task_backend_that_cannot_be_imported_does_not_fail_a_job(settings, setting):
     setattr(settings, setting, {**getattr(settings, setting, {}), "absent": {"BACKEND": "not_installed.It"}})
     handlers.block.enqueue()
 

@@ -36,7 +36,7 @@ def test_a_job_of_another_schema_is_an_error_that_names_both() -> None:
     assert seen == []
 
 
-def test_it_is_quarantined_in_the_end_and_never_runs() -> None:
+def test_job_with_an_unaccepted_schema_is_quarantined_without_running() -> None:
     note.enqueue(1)
     Job.objects.update(schema="note/2")
 

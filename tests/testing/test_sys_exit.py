@@ -60,7 +60,7 @@ def in_steps(context):
     ("task", "rows"),
     [(plain, 1), (atomic, 1), (in_atomic_block, 1), (on_loop, 1), (after_a_step, 1), (in_steps, 3)],
 )
-def test_it_runs_once_and_its_writes_stay(task, rows):
+def test_handler_calling_sys_exit_0_succeeds_and_keeps_its_writes(task, rows):
     result = task.enqueue()
 
     assert len(run_jobs()) == 1
@@ -105,7 +105,7 @@ def giving_up_in_a_step(context):
         (giving_up_in_a_step, JobState.DEAD_LETTERED),
     ],
 )
-def test_an_option_that_lists_the_exception_still_decides(task, state):
+def test_discard_on_give_up_on_and_retry_on_apply_if_they_list_system_exit(task, state):
     result = task.enqueue()
 
     run_jobs(raise_errors=False)

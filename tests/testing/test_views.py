@@ -25,7 +25,7 @@ def _nothing_seen() -> None:
     seen.clear()
 
 
-def test_a_view_enqueues(client: Client) -> None:
+def test_run_jobs_runs_a_job_enqueued_by_a_view(client: Client) -> None:
     client.get("/order/no")
 
     run_jobs()
@@ -35,7 +35,9 @@ def test_a_view_enqueues(client: Client) -> None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("atomic_requests", [False, True])
-def test_with_atomic_requests(client: Client, monkeypatch: pytest.MonkeyPatch, atomic_requests: bool) -> None:
+def test_failing_view_rolls_back_its_job_only_with_atomic_requests(
+    client: Client, monkeypatch: pytest.MonkeyPatch, atomic_requests: bool
+) -> None:
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", atomic_requests)
     client.raise_request_exception = False
 
@@ -44,7 +46,7 @@ def test_with_atomic_requests(client: Client, monkeypatch: pytest.MonkeyPatch, a
     (assert_not_enqueued if atomic_requests else assert_enqueued)(note)
 
 
-def test_with_atomic_requests_in_the_tests_transaction(
+def test_atomic_requests_rolls_back_a_failing_views_job_inside_the_test_transaction(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
@@ -57,7 +59,7 @@ def test_with_atomic_requests_in_the_tests_transaction(
     assert seen == ["from the view"]
 
 
-def test_several_aliases(settings: Any) -> None:
+def test_helpers_cover_all_backwave_aliases_and_ignore_other_backends(settings: Any) -> None:
     ours = "django_backwave.BackWaveBackend"
     settings.TASKS = {
         "default": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"},

@@ -62,7 +62,7 @@ def login_required(settings):
         (None, "Bearer None", 401),
     ],
 )
-def test_the_token(client, settings, token, sent, status):
+def test_metrics_endpoint_validates_the_bearer_token(client, settings, token, sent, status):
     settings.BACKWAVE = {"METRICS_TOKEN": token}
     response = client.get(METRICS, headers={"Authorization": sent})
     assert (response.status_code, "no-store" in response["Cache-Control"]) == (status, True)
@@ -70,13 +70,13 @@ def test_the_token(client, settings, token, sent, status):
     assert "s3cret" not in str(check_settings())
 
 
-def test_staff_need_the_permission_and_metrics_need_the_extra(monkeypatch):
+def test_metrics_need_view_job_and_the_prometheus_extra(monkeypatch):
     assert staff_client("bob").get(METRICS).status_code == 401
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     assert "[prometheus]" in staff_client("ada", "view_job").get(f"{METRICS}/").text
 
 
-def test_a_login_from_which_the_admin_hides_jobs_gets_no_numbers(monkeypatch):
+def test_user_with_a_restricted_job_queryset_gets_no_metrics_or_health_details(monkeypatch):
     class Tenant(JobAdmin):
         def get_queryset(self, request):
             jobs = super().get_queryset(request)
@@ -92,7 +92,7 @@ def test_a_login_from_which_the_admin_hides_jobs_gets_no_numbers(monkeypatch):
 
 
 @pytest.mark.parametrize(("many", "kept"), [(1, 5), (0, 60)])
-def test_only_a_count_of_many_dead_jobs_is_kept_for_long(client, monkeypatch, many, kept):
+def test_dead_letter_count_is_cached_longer_only_when_it_is_large(client, monkeypatch, many, kept):
     def code(seconds):
         monkeypatch.setattr(health.clock, "monotonic", lambda: seconds)
         return client.get(f"{HEALTH}?max_dead=0", headers=BEARER).status_code
@@ -120,7 +120,7 @@ def test_the_collector_answers_in_the_librarys_asgi_app():
     assert b'backwave_up{database="default"} 1.0' in b"".join(answer)
 
 
-def test_the_metrics():
+def test_metrics_report_queues_workers_attempts_and_durations():
     (
         register_live_worker(),
         dead_letter_id(),
@@ -151,7 +151,7 @@ def test_the_metrics():
     assert {key: found.get(key) for key in expected} == expected
 
 
-def test_a_total_falls_neither_by_a_prune_nor_by_a_failover():
+def test_attempts_total_never_decreases_after_a_prune_or_failover():
     key = f"attempts_total default {JOB_NAME} succeeded default"
     add_to_tally(100, ago=50_000)
     tally.roll_up(using="default")
@@ -190,7 +190,7 @@ def test_the_collector_joins_a_registry_without_a_query(django_assert_num_querie
         ("max_age=5", 400, "no parameter 'max_age'"),
     ],
 )
-def test_health(client, query, status, text):
+def test_health_status_code_follows_the_query_thresholds(client, query, status, text):
     (
         register_live_worker(queues=["default"]),
         dead_letter_id(),
@@ -202,7 +202,7 @@ def test_health(client, query, status, text):
     assert (response.status_code, text in response.text, "held" in response.text) == (status, True, False)
 
 
-def test_a_stranger_learns_one_word_and_cannot_load_the_database(
+def test_anonymous_health_check_gets_no_details_and_results_are_cached(
     client, django_assert_num_queries, monkeypatch
 ):
     monkeypatch.setattr("django_backwave.store.database.clock.monotonic", now := Mock(return_value=0))
@@ -225,7 +225,7 @@ def test_a_threshold_that_looks_like_thousands_is_logged_once(client, caplog):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_database_that_is_away_is_trouble(superuser, client, monkeypatch):
+def test_database_outage_gives_health_503_and_up_metric_0(superuser, client, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
         patch.setattr(connection, "ensure_connection", Mock(side_effect=OperationalError("refused")))
@@ -239,7 +239,7 @@ def test_a_database_that_is_away_is_trouble(superuser, client, monkeypatch):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_locked_table_is_trouble(client):
+def test_health_reports_trouble_while_a_table_is_locked(client):
     register_live_worker()
     with table_locked():
         assert client.get(HEALTH, headers=BEARER).text == "trouble\nThe database does not answer.\n"
@@ -260,7 +260,7 @@ def render_progress_tag(job):
         ("dead", "failed", 0),
     ],
 )
-def test_progress_tells_the_state_and_no_secret(client, kind, state, percent):
+def test_progress_endpoint_returns_the_state_without_payload_data(client, kind, state, percent):
     job = job_with_secrets(kind)
     answer = client.get(progress.progress_url(job.pk)).json()
     assert (answer["state"], answer["percent"], answer["finished"]) == (
@@ -271,7 +271,7 @@ def test_progress_tells_the_state_and_no_secret(client, kind, state, percent):
     assert "s3cret" not in f"{answer}{render_progress_tag(job)}"
 
 
-def test_progress_needs_a_fresh_signed_address(client, monkeypatch):
+def test_progress_endpoint_requires_an_unexpired_signed_url(client, monkeypatch):
     job_id = claimed_job().job_id
     Job.objects.update(progress={"done": 1, "total": 4, "message": "<b>", "at": NOW.isoformat()})
     html = render_progress_tag(f" {job_id} ".upper())
@@ -284,7 +284,7 @@ def test_progress_needs_a_fresh_signed_address(client, monkeypatch):
     assert client.get(address).status_code == 403
 
 
-def test_the_tag_says_what_is_wrong(settings):
+def test_progress_tag_handles_missing_jobs_bad_arguments_and_missing_urls(settings):
     assert render_progress_tag(None) == ""
     assert "No longer known" in render_progress_tag(uuid4())
     with pytest.raises(ValueError, match="got 7"):

@@ -31,7 +31,7 @@ def test_each_catalogue_is_compiled_and_has_all_that_the_bar_shows(language):
 @pytest.mark.parametrize(
     ("language", "label"), [("de", "Wartet"), ("pt-br", "Em espera"), ("zh-hans", "等待中")]
 )
-def test_the_bar_speaks_the_pages_language(db, language, label):
+def test_progress_bar_uses_the_active_language(db, language, label):
     bar = Template("{% load backwave %}{% backwave_progress job %}")
     with translation.override(language):
         assert f">{label}<" in bar.render(Context({"job": ready_job().pk}))

@@ -113,7 +113,7 @@ def failing():
     raise ValueError("no stock")
 
 
-def test_a_success(run, received_signals):
+def test_success_sends_task_started_and_task_finished(run, received_signals):
     run(fine)
 
     (started, sender, before), (finished, _, after_) = received_signals
@@ -129,7 +129,7 @@ def test_a_success(run, received_signals):
     assert (before["exc"], after_["exc"]) == (None, None)
 
 
-def test_a_last_failure_is_told_within_its_exception(run, received_signals):
+def test_final_failure_sends_task_finished_with_exc_info_set(run, received_signals):
     run(failing, max_attempts=1)
 
     name, sender, given = received_signals[-1]
@@ -155,7 +155,7 @@ def test_djangos_own_log_line_has_the_traceback(run, caplog):
     assert "in failing" in record.exc_text
 
 
-def test_a_failure_that_is_tried_again(run, received_signals):
+def test_retried_failure_sends_job_retrying(run, received_signals):
     execution = run(failing, failures=1, max_attempts=5)
 
     assert names(received_signals) == ["started", "retrying"]
@@ -169,7 +169,7 @@ def test_a_failure_that_is_tried_again(run, received_signals):
 
 
 @pytest.mark.parametrize(("handler", "word"), [(fine, "succeeded"), (failing, "failed")])
-def test_a_stale_outcome_is_told_as_that_and_nothing_else(run, received_signals, handler, word):
+def test_stale_outcome_sends_job_stale_instead_of_task_finished(run, received_signals, handler, word):
     """G4: no "finished", whatever the handler made of it."""
     run(handler, SettleVerdict.STALE, max_attempts=1)
 
@@ -177,7 +177,7 @@ def test_a_stale_outcome_is_told_as_that_and_nothing_else(run, received_signals,
     assert received_signals[-1][2]["outcome"] == word
 
 
-def test_a_cancel_that_the_worker_had_not_heard_of(run, received_signals):
+def test_failure_of_a_job_cancelled_meanwhile_sends_task_finished_as_cancelled(run, received_signals):
     """G8: the row says CANCELLED, so that is what is told, and no retry."""
     run(failing, SettleVerdict.CANCELLED, max_attempts=5)
 
@@ -192,12 +192,12 @@ def snoozing():
     raise Snooze(60)
 
 
-def test_a_snooze_is_no_end_and_no_retry(run, received_signals):
+def test_snooze_sends_only_task_started(run, received_signals):
     run(snoozing)
     assert names(received_signals) == ["started"]
 
 
-def test_a_job_that_is_quarantined(run, received_signals):
+def test_quarantined_job_sends_only_task_finished(run, received_signals):
     """It never started, and its payload may be anything."""
     run(fine, payload='["?"]', unroutable_for=9.0)
 
@@ -206,7 +206,7 @@ def test_a_job_that_is_quarantined(run, received_signals):
     assert (result.state, result.args, result.started_at) == (JobState.QUARANTINED, [], None)
 
 
-def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(reporter, received_signals):
+def test_task_finished_of_an_overdue_handler_includes_its_elapsed_time(reporter, received_signals):
     job, now = make_claimed(max_attempts=1), clock.monotonic()
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     execution = Execution(
@@ -229,7 +229,7 @@ def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(
 
 
 @pytest.mark.parametrize(("most", "signals"), [(3, ["started", "retrying"]), (1, ["started", "finished"])])
-def test_an_outcome_that_the_database_refuses_is_told_as_the_failure_that_it_became(
+def test_outcome_refused_by_the_database_is_signalled_as_a_failure(
     run, received_signals, caplog, most, signals
 ):
     run(fine, verdict=SettleVerdict.REFUSED, max_attempts=most)
@@ -244,7 +244,9 @@ def test_an_outcome_that_the_database_refuses_is_told_as_the_failure_that_it_bec
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(("most", "signals"), [(3, ["abandoned"]), (1, ["abandoned", "finished"])])
-def test_a_lapsed_lease(reporter, received_signals, most, signals):
+def test_expired_lease_sends_job_abandoned_and_task_finished_on_the_last_attempt(
+    reporter, received_signals, most, signals
+):
     """The sweep tells of it, and of the job's end if it was the last."""
     job = job_with_expired_lease(max_attempts=most)
 
@@ -276,7 +278,7 @@ def test_a_lease_that_ran_out_after_a_shutdown_is_signalled_although_no_failure_
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_supervisors_hand_back_sends_no_signal(reporter, received_signals):
+def test_job_released_by_the_supervisor_sends_no_signal(reporter, received_signals):
     job_with_expired_lease()
 
     reporter.report_expired_leases(
@@ -291,7 +293,7 @@ def test_a_supervisors_hand_back_sends_no_signal(reporter, received_signals):
 
 
 @pytest.mark.parametrize("error", [ValueError("broken"), SystemExit(3), KeyboardInterrupt()], ids=repr)
-def test_a_broken_receiver_harms_nothing(run, received_signals, reporter, error):
+def test_raising_receiver_does_not_block_later_signals(run, received_signals, reporter, error):
     def break_(**_):
         raise error
 
@@ -386,7 +388,7 @@ def test_no_result_is_built_while_nobody_listens(run, built_results, caplog):
 
 
 @pytest.mark.parametrize("debug", [True, False])
-def test_no_result_is_built_for_lines_that_no_handler_writes(
+def test_result_is_built_only_if_require_debug_true_lets_the_log_line_through(
     run, built_results, only_handler, settings, debug
 ):
     """As with Django's own LOGGING in production."""
@@ -397,7 +399,7 @@ def test_no_result_is_built_for_lines_that_no_handler_writes(
     assert built_results == (["from_claim", "from_ended_attempt"] if debug else [])
 
 
-def test_a_success_is_not_built_for_a_handler_of_errors(run, built_results, only_handler):
+def test_no_result_is_built_for_a_success_if_only_errors_are_logged(run, built_results, only_handler):
     only_handler(logging.ERROR)
     run(fine)
     assert built_results == []
@@ -415,7 +417,7 @@ def test_a_result_is_built_when_somebody_listens(run, built_results, received_si
     assert built_results == ["from_claim", "from_ended_attempt"]
 
 
-def test_who_hears_of_starts_is_asked_once_for_each_claim(run, reporter, only_handler, request):
+def test_task_started_receiver_check_is_cached_until_refreshed(run, reporter, only_handler, request):
     """And at each start where nothing is claimed, as above."""
     starts = []
 
@@ -444,7 +446,7 @@ def test_no_result_is_built_for_a_retry(run, built_results, only_handler):
     assert built_results == []
 
 
-def test_a_failure_is_built_for_a_handler_of_errors(run, built_results, only_handler):
+def test_result_is_built_for_a_final_failure_if_errors_are_logged(run, built_results, only_handler):
     only_handler(logging.ERROR)
     run(failing, max_attempts=1)
     assert built_results == ["from_ended_attempt"]
@@ -465,7 +467,7 @@ def test_a_failure_is_built_for_a_handler_of_errors(run, built_results, only_han
     ],
     ids=["success", "snooze", "retried", "last failure", "unroutable", "quarantined"],
 )
-def test_the_level_of_the_log_line(run, caplog, handler, changes, level):
+def test_attempt_ended_log_level_depends_on_the_outcome(run, caplog, handler, changes, level):
     with caplog.at_level(logging.INFO, "django_backwave.worker"):
         run(handler, **changes)
 
@@ -502,7 +504,9 @@ def test_a_success_has_the_same_line_whether_or_not_it_has_a_signal(run, caplog,
     assert record.args == (execution.job.job_id, NAME, '"my mail"', 1, "succeeded", execution.seconds, "")
 
 
-def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, reporter, caplog):
+def test_signal_queue_behind_a_slow_receiver_is_bounded_and_drops_successes_first(
+    monkeypatch, reporter, caplog
+):
     """Successes give way first: of an attempt that ended otherwise there is more to tell."""
     monkeypatch.setattr(reporter_module, "MAX_QUEUE_LENGTH", 8)
     go, busy, heard = threading.Event(), threading.Event(), []
@@ -545,7 +549,7 @@ def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, reporter, caplog
     assert "action=notify_behind untold=32: log lines and signals were dropped" in caplog.text
 
 
-def test_what_a_failed_handler_held_is_freed_once_it_is_told_of(run, monkeypatch):
+def test_failed_handlers_locals_are_freed_after_reporting(run, monkeypatch):
     """Its exception's traceback has the handler's frame, and that everything in it."""
     held = []
     monkeypatch.setattr(logging.getLogger("django_backwave"), "disabled", True)
@@ -570,7 +574,7 @@ def test_what_a_failed_handler_held_is_freed_once_it_is_told_of(run, monkeypatch
 # What does not come back.
 
 
-def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(reporter, caplog, monkeypatch):
+def test_hanging_receiver_is_logged_once(reporter, caplog, monkeypatch):
     monkeypatch.setattr(reporter_module, "HUNG_AFTER_SECONDS", 0.0)
     begun, go = threading.Event(), threading.Event()
 
@@ -594,7 +598,7 @@ def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(reporter, cap
     )
 
 
-def test_many_failures_that_wait_to_be_told_hold_no_exceptions(run, caplog, monkeypatch):
+def test_exceptions_are_dropped_from_reports_beyond_max_queued_exceptions(run, caplog, monkeypatch):
     """Each holds all that its handler had loaded."""
     monkeypatch.setattr(reporter_module, "MAX_QUEUED_EXCEPTIONS", -1)
     with caplog.at_level(logging.WARNING, "django_backwave.worker"):
@@ -604,7 +608,7 @@ def test_many_failures_that_wait_to_be_told_hold_no_exceptions(run, caplog, monk
     assert not record.exc_info or record.exc_info[1] is None
 
 
-def test_signals_that_still_wait_at_the_end_are_counted(reporter, caplog):
+def test_reporter_stop_logs_the_number_of_unsent_signals(reporter, caplog):
     begun, go = threading.Event(), threading.Event()
     reporter.put(lambda _: begun.set() or go.wait(WAIT_TIMEOUT))
     for _ in range(2):

@@ -48,7 +48,7 @@ def doctor():
     return next(result for result in run_all_checks(known=[], using="own") if result.check == "notify-queue")
 
 
-def test_the_doctor_warns_from_a_quarter_on_and_frees_the_queue(deaf):
+def test_doctor_warns_at_25_percent_notify_queue_usage_and_recovers(deaf):
     send(12)
     assert doctor().severity is Severity.OK
     send(5)
@@ -61,7 +61,7 @@ def test_the_doctor_warns_from_a_quarter_on_and_frees_the_queue(deaf):
 
 
 @pytest.mark.parametrize("handler", ["look_up", "write_and_enqueue"])
-def test_a_job_that_somebody_waits_for_is_settled_without_telling(server, deaf, handler):
+def test_awaited_job_succeeds_when_the_notify_queue_is_full(server, deaf, handler):
     job = enqueue(handler, "x", using="own", max_attempts=1)
     Job.objects.using("own").update(awaited=True)
     fill()

@@ -17,7 +17,7 @@ from tests.support.processes import wait_until
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("jobs", [0, 5])
-def test_its_threads_end_and_their_connections_are_closed(monkeypatch, caplog, jobs):
+def test_drain_via_call_command_leaks_no_threads_or_connections(monkeypatch, caplog, jobs):
     caplog.set_level("INFO", "django_backwave")  # or the command would set it, for all tests to come
     monkeypatch.setattr(returning_handlers, "work", Entry.objects.count)
     for handler in [returning_handlers.plain, returning_handlers.in_threads] * jobs:

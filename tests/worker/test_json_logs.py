@@ -42,7 +42,7 @@ def drain(project):
         return [json.loads(line) for line in worker.lines_with("action=")]
 
 
-def test_each_line_has_its_action_and_an_attempt_has_its_facts(tmp_path):
+def test_json_records_have_action_and_attempt_fields(tmp_path):
     project = json_project(tmp_path)
     paid, unpaid = (
         ready_job(
@@ -77,7 +77,7 @@ logging.setLogRecordFactory(with_error_class)
 """
 
 
-def test_a_record_factory_keeps_an_attribute_of_the_same_name(tmp_path):
+def test_attribute_set_by_a_log_record_factory_is_not_overwritten(tmp_path):
     project = json_project(tmp_path, RECORD_FACTORY)
     ready_job(now=None, name="shop.jobs.pay", payload=json.dumps({"args": [True], "kwargs": {}}))
 

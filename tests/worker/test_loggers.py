@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pyte
 
 
 @pytest.mark.sample
-def test_it_is_undone_after_each_job_and_told_once():
+def test_loggers_disabled_by_a_handler_are_restored_and_this_is_logged_once():
     for _ in range(2):
         enqueue("configure_logging")
     enqueue("give_up", "no such order")
@@ -27,7 +27,7 @@ def test_it_is_undone_after_each_job_and_told_once():
     assert process.lines_with("ERROR", "next=dead-lettered")
 
 
-def test_the_worker_is_heard_while_that_handler_still_runs(tmp_path):
+def test_worker_keeps_logging_while_a_handler_that_disabled_loggers_runs(tmp_path):
     with worker("--poll", "0.1") as process:
         start_blocking_job(tmp_path / "job", "configure_logging_and_hold")
         process.send(signal.SIGTERM)
@@ -35,7 +35,7 @@ def test_the_worker_is_heard_while_that_handler_still_runs(tmp_path):
         assert process.wait_for("action=worker_stopping")
 
 
-def test_a_module_that_does_it_at_its_import(tmp_path):
+def test_loggers_disabled_by_an_import_are_restored(tmp_path):
     (tmp_path / "loud.py").write_text("import logging.config\nlogging.config.dictConfig({'version': 1})\n")
 
     process = run_worker("--drain", BACKWAVE_TEST_MODULES="loud", PYTHONPATH=str(tmp_path))

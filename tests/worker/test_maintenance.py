@@ -46,7 +46,7 @@ WORK = {
 @pytest.mark.django_db
 class TestSweep:
     @pytest.mark.parametrize(("finder", "make"), WORK.values(), ids=WORK)
-    def test_one_question_finds_each_kind_of_work(self, finder, make):
+    def test_find_pending_work_detects_each_kind_of_sweep_work(self, finder, make):
         claimed_job(now=None)
         assert sweep_precheck.find_pending_work(SWEEP_QUERY_BUILDERS, using="default").due == set()
 
@@ -54,7 +54,7 @@ class TestSweep:
 
         assert sweep_precheck.find_pending_work(SWEEP_QUERY_BUILDERS, using="default").due == {finder}
 
-    def test_an_idle_one_is_one_statement(self, django_assert_num_queries):
+    def test_idle_sweep_runs_one_query(self, django_assert_num_queries):
         worker = make_maintenance()
         worker.run_batch(SWEEP)  # with the walks that come once a minute
         worker._add_ons[1]._revive_at = float("inf")
@@ -62,7 +62,7 @@ class TestSweep:
         with django_assert_num_queries(1):
             assert not worker.run_batch(SWEEP)
 
-    def test_it_does_what_it_has_found(self):
+    def test_sweep_retries_abandoned_jobs_and_cancels_expired_ones(self):
         abandoned, late = job_with_expired_lease(), ready_job(expires_at=NOW)
 
         make_maintenance().run_batch(SWEEP)
@@ -100,7 +100,7 @@ class TestBacklog:
 
         monkeypatch.setattr(retention, "prune", first_do)
 
-    def test_only_the_first_full_slice_holds_up_the_poller(self, slices):
+    def test_prune_backlog_moves_to_a_thread_after_the_first_batch_except_on_sqlite(self, slices):
         worker = pruner.Pruner(make_runtime(), Watched("poller"))
 
         wait_until(lambda: not worker.prune())
@@ -110,7 +110,7 @@ class TestBacklog:
         assert mine == ([True] * 4 if connection.vendor == "sqlite" else [True, False, False, False, True])
 
     @pytest.mark.only_on("postgres", "mysql")
-    def test_without_a_further_connection_the_poller_does_it(self, slices, monkeypatch):
+    def test_poller_prunes_the_backlog_if_the_prune_thread_cannot_connect(self, slices, monkeypatch):
         tries = []
 
         def refuse():
@@ -125,7 +125,7 @@ class TestBacklog:
         assert (Job.objects.count(), len(tries)) == (0, 1)
 
     @pytest.mark.only_on("postgres", "mysql")
-    def test_a_slice_that_hangs_stops_neither_the_poller_nor_the_prune(self, slices, monkeypatch):
+    def test_hung_prune_batch_blocks_neither_the_poller_nor_further_pruning(self, slices, monkeypatch):
         go_on = threading.Event()
         self.in_other_threads(monkeypatch, lambda: go_on.wait(WAIT_TIMEOUT))
         worker = pruner.Pruner(make_runtime(), Watched("poller"))

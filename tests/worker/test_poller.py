@@ -16,7 +16,7 @@ from tests.worker.support import unstarted_worker
 
 
 @pytest.mark.django_db
-def test_answers_that_order_commands_without_end_do_not_keep_it_from_its_rounds(monkeypatch):
+def test_endless_stream_of_commands_does_not_starve_event_handling(monkeypatch):
     """This happens when the database is so slow that each report is overdue when the last is written."""
     heard = []
     with unstarted_worker() as worker:
@@ -45,7 +45,7 @@ def test_answers_that_order_commands_without_end_do_not_keep_it_from_its_rounds(
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("is_ended", [False, True])
-def test_a_connection_outlasts_a_time_out_unless_the_server_ends_it_in_the_back_off(monkeypatch, is_ended):
+def test_poller_keeps_its_connection_after_a_statement_timeout_unless_terminated(monkeypatch, is_ended):
     def times_out(*_, **__):
         query_column("default", "SET statement_timeout = 1; SELECT pg_sleep(60)")
 

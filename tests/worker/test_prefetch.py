@@ -106,7 +106,7 @@ def test_quick_jobs_are_claimed_ahead_and_all_of_them_run_once(tmp_path):
     assert {row.failures for row in crowd.rows()} == {0}
 
 
-def test_a_kill_costs_what_was_claimed_ahead_one_failure_and_nobody_its_last(tmp_path):
+def test_kill_adds_one_failure_to_prefetched_jobs_and_last_attempts_are_not_prefetched(tmp_path):
     """G6: who has only one try is not claimed before there is a slot for it."""
     crowd = Crowd(tmp_path / "jobs", count=0)
     file = crowd.folder / "last"
@@ -150,7 +150,7 @@ def _read(ids):
     return list(Job.objects.filter(pk__in=ids).order_by("pk"))
 
 
-def test_what_waits_behind_a_handler_that_turns_slow_goes_to_another_worker(tmp_path):
+def test_prefetched_jobs_behind_a_slow_handler_are_released_to_another_worker(tmp_path):
     """And it costs nobody a failure. The slow worker does not take it a second time."""
     crowd = Crowd(tmp_path / "jobs", count=SLOTS)
     behind = enqueue_many("write", [(crowd.folder / "behind", str(number)) for number in range(20)])
@@ -178,7 +178,7 @@ def test_what_waits_behind_a_handler_that_turns_slow_goes_to_another_worker(tmp_
     assert len(read_journal(crowd.folder / "behind")) == 20
 
 
-def test_a_stop_hands_back_at_once_what_waits_while_what_runs_goes_on(tmp_path):
+def test_shutdown_releases_prefetched_jobs_and_lets_running_ones_finish(tmp_path):
     """G11."""
     crowd = Crowd(tmp_path / "jobs")
     with worker_with_prefetched_jobs(crowd) as process:
@@ -199,7 +199,7 @@ def test_a_stop_hands_back_at_once_what_waits_while_what_runs_goes_on(tmp_path):
 
 
 @pytest.mark.parametrize("what", [{"queue": "default"}, {"name": f"{HANDLERS}.hold"}], ids=["queue", "name"])
-def test_a_pause_hands_back_what_waits_while_what_runs_goes_on(tmp_path, what):
+def test_pause_releases_prefetched_jobs_and_lets_running_ones_finish(tmp_path, what):
     crowd = Crowd(tmp_path / "jobs")
     with worker_with_prefetched_jobs(crowd) as process:
         operations.pause(**what, actor="7 anna")
@@ -220,7 +220,7 @@ def test_a_pause_hands_back_what_waits_while_what_runs_goes_on(tmp_path, what):
     assert {row.failures for row in crowd.rows()} == {0}
 
 
-def test_a_job_that_was_handed_back_starts_as_attempt_1():
+def test_released_prefetched_job_still_starts_as_attempt_1():
     enqueue_many("number_of_attempt", [(1.0 if number in (300, 301) else 0,) for number in range(600)])
 
     process = run_worker("--drain", *FEW)

@@ -51,7 +51,7 @@ def execution_of(monkeypatch):
 
 
 class TestAtomicBlock:
-    def test_a_lost_lease_rolls_it_back_and_stops_the_handler(self, execution_of):
+    def test_lost_lease_rolls_back_context_atomic_and_stops_the_handler(self, execution_of):
         reached = []
 
         def handler(context):
@@ -84,7 +84,7 @@ class TestAtomicBlock:
         settle_reports(report, now=None)
         assert (job_row(execution.job).job_state, Entry.objects.count()) == (JobState.READY, 0)
 
-    def test_no_mark_can_follow_it(self, execution_of):
+    def test_context_once_after_context_atomic_raises_not_once(self, execution_of):
         refusals = []
 
         def handler(context):
@@ -101,7 +101,7 @@ class TestAtomicBlock:
         [refusal] = refusals
         assert "the job is completed already" in refusal
 
-    def test_a_coroutine_is_told_that_it_cannot_have_one(self, execution_of):
+    def test_context_atomic_is_refused_in_an_async_handler(self, execution_of):
         async def handler(context):
             with context.atomic():
                 pass
@@ -130,7 +130,7 @@ def test_an_exception_whose_attributes_raise_is_a_failure_and_ends_no_thread(exe
 
 class TestReporter:
     @pytest.mark.parametrize("error", [OUTAGE, SystemExit(1)], ids=["outage", "exit"])
-    def test_it_goes_on_after_an_item_that_raises(self, caplog, error):
+    def test_reporter_continues_after_a_callback_raises(self, caplog, error):
         reporter, following = Reporter(), Mock()
         reporter.start()
 
@@ -141,7 +141,7 @@ class TestReporter:
         assert following.called
         assert "action=notify_failed" in caplog.text
 
-    def test_it_warns_when_an_outage_costs_a_receiver_its_signal(self, execution_of, caplog):
+    def test_database_error_in_a_receiver_is_logged_as_a_lost_signal(self, execution_of, caplog):
         def receiver(**_):
             raise OUTAGE
 
@@ -180,7 +180,7 @@ def test_a_worker_that_cannot_delete_its_row_only_warns(monkeypatch, caplog):
     assert "action=withdraw_failed error=OperationalError" in caplog.text
 
 
-def test_a_supervisor_takes_a_workers_leases_for_lost_only_if_the_database_says_so(monkeypatch):
+def test_holds_no_lease_is_true_only_if_the_database_confirms_it(monkeypatch):
     claimed_job(now=None)
     supervised = dead_workers.DeadWorkers(using="default", lease=60.0, jitter=float)
 

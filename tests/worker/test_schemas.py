@@ -73,7 +73,7 @@ def run_attempt(monkeypatch):
         (None, ("a",), "a"),
     ],
 )
-def test_what_the_code_takes_runs(run_attempt, function, schema, accepts, of_job):
+def test_job_with_an_accepted_schema_runs(run_attempt, function, schema, accepts, of_job):
     report = run_attempt(function, schema, of_job=of_job, accepts=accepts)
 
     assert report.outcome == Succeeded('"ran"')
@@ -93,7 +93,9 @@ def test_what_the_code_takes_runs(run_attempt, function, schema, accepts, of_job
         ("a", (), "A", "stored with schema 'A', but {} takes only jobs stored with schema 'a'; "),
     ],
 )
-def test_anything_else_is_unroutable_and_both_are_named(run_attempt, schema, accepts, of_job, reason):
+def test_unaccepted_schema_is_unroutable_and_the_reason_names_both_schemas(
+    run_attempt, schema, accepts, of_job, reason
+):
     report = run_attempt(must_not_run, schema, of_job=of_job, accepts=accepts)
 
     assert isinstance(report.outcome, Unroutable)
@@ -102,7 +104,7 @@ def test_anything_else_is_unroutable_and_both_are_named(run_attempt, schema, acc
     assert report.started_after is None
 
 
-def test_arguments_of_another_schema_are_not_even_looked_at(run_attempt):
+def test_schema_is_checked_before_the_payload_is_parsed(run_attempt):
     report = run_attempt(must_not_run, "a", of_job="b", payload="{")
 
     assert isinstance(report.outcome, Unroutable)
@@ -131,7 +133,7 @@ def stored(schema, file):
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
-def test_in_a_rolling_deploy_each_job_runs_where_it_is_understood(tmp_path):
+def test_rolling_deploy_runs_each_job_on_a_worker_that_accepts_its_schema(tmp_path):
     """The old worker meets a new job first, and hands it back until the new worker has come.
 
     It is frozen then, for both would look when the job is due again, and which comes first is mere luck.
@@ -156,7 +158,7 @@ def test_in_a_rolling_deploy_each_job_runs_where_it_is_understood(tmp_path):
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
-def test_what_no_worker_understands_is_quarantined_and_runs_after_a_fix(tmp_path):
+def test_job_with_an_unaccepted_schema_is_quarantined_and_runs_after_a_fix(tmp_path):
     file = tmp_path / "journal"
     job = stored("receipt/1", file)
     with support.worker("--poll", "0.1", **version_environment("receipt/2", BACKWAVE_TEST_GRACE="0.5")):

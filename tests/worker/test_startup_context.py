@@ -26,7 +26,7 @@ def invoice():
 
 
 @pytest.mark.django_db
-def test_run_jobs_passes_on_the_rounding_and_the_prefix_but_nothing_of_a_request(settings):
+def test_handlers_get_decimal_context_and_script_prefix_but_no_request_state(settings):
     settings.FORCE_SCRIPT_NAME = "/shop"
     results = [invoice.enqueue() for _ in range(2)]
     token = tenant.set("acme")
@@ -41,7 +41,7 @@ def test_run_jobs_passes_on_the_rounding_and_the_prefix_but_nothing_of_a_request
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("precision", [28, 12], ids=["untouched", "with another option"])
-def test_a_default_for_new_threads_holds_although_the_main_thread_is_older(monkeypatch, precision):
+def test_changed_decimal_default_context_applies_to_handlers(monkeypatch, precision):
     result = invoice.enqueue()
     with decimal.localcontext(prec=precision):
         monkeypatch.setattr(decimal.DefaultContext, "rounding", decimal.ROUND_HALF_UP)
@@ -55,7 +55,7 @@ def test_a_default_for_new_threads_holds_although_the_main_thread_is_older(monke
     ("value", "is_passed_on"),
     [("acme", True), ((1, frozenset({2.0})), True), ((1, []), False), ({}, False), (object(), False)],
 )
-def test_only_a_value_that_cannot_change_is_shared(value, is_passed_on):
+def test_only_immutable_context_variables_are_passed_to_jobs(value, is_passed_on):
     assert (seen_by_a_job(value) is value) is is_passed_on
 
 

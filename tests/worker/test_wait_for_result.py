@@ -91,7 +91,7 @@ def _nobody_is_left():
 
 class TestOnEveryDatabase:
     @pytest.mark.sample
-    def test_ends_and_what_ends_it_not(self, tmp_path):
+    def test_wait_reports_success_failure_and_timeout_with_a_real_worker(self, tmp_path):
         with worker():
             assert handle_of(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
 
@@ -106,7 +106,7 @@ class TestOnEveryDatabase:
                 held.go()
                 assert [answer.result(WAIT_TIMEOUT) for answer in answers] == [1, 1]
 
-    def test_a_requeued_job_is_the_same_generation(self, tmp_path):
+    def test_wait_returns_the_output_of_a_requeued_job(self, tmp_path):
         """Its id is the same, and so the handle answers with what it returns in the end."""
         with worker():
             job = enqueue("hold_then_fail", tmp_path, max_attempts=1)
@@ -117,7 +117,7 @@ class TestOnEveryDatabase:
             requeue([job.pk], using="default")
             assert handle_of(job).wait(WAIT_TIMEOUT) == 2
 
-    def test_the_coroutine(self, tmp_path):
+    def test_concurrent_async_waits_return_each_jobs_output(self, tmp_path):
         async def both(*jobs: Job) -> list[object]:
             return await asyncio.gather(*(handle_of(job).await_(WAIT_TIMEOUT) for job in jobs))
 
@@ -134,7 +134,7 @@ class TestNotification:
         monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * WAIT_TIMEOUT)
 
     @pytest.mark.sample
-    def test_the_end_is_told_at_once(self, tmp_path):
+    def test_wait_is_woken_by_notify_when_the_job_succeeds(self, tmp_path):
         """With a look it would take a quarter of an hour."""
         with worker():
             for number in range(5):
@@ -144,7 +144,7 @@ class TestNotification:
                     held.go()
                     assert answer.result(WAIT_TIMEOUT) == 1
 
-    def test_two_waiters_on_one_job(self, tmp_path):
+    def test_notify_wakes_all_waiters_of_a_job(self, tmp_path):
         with worker():
             held = start_blocking_job(tmp_path / "held")
             with waiting_threads(held.job, 2) as answers:
@@ -152,7 +152,7 @@ class TestNotification:
                 held.go()
                 assert [answer.result(WAIT_TIMEOUT) for answer in answers] == [1, 1]
 
-    def test_a_cancel_is_told(self, tmp_path):
+    def test_wait_is_woken_by_notify_when_the_job_is_cancelled(self, tmp_path):
         job = enqueue("write", tmp_path / "journal", "never")
         with waiting_threads(job) as [answer]:
             wait_until(lambda: has_listening_waiter(job))
@@ -160,7 +160,7 @@ class TestNotification:
             with pytest.raises(JobCancelled):
                 answer.result(WAIT_TIMEOUT)
 
-    def test_coroutines_are_told_too(self, tmp_path):
+    def test_async_waits_are_woken_by_notify(self, tmp_path):
         async def wait(held: BlockingJob) -> object:
             tasks = [asyncio.create_task(handle_of(held.job).await_(WAIT_TIMEOUT * 2)) for _ in range(3)]
             while await sync_to_async(lambda: count_listeners() < 3 or not has_listening_waiter(held.job))():
@@ -172,7 +172,7 @@ class TestNotification:
             held = start_blocking_job(tmp_path / "held")
             assert async_to_sync(wait)(held) == [1, 1, 1]
 
-    def test_a_cancelled_coroutine_leaves_nothing_behind(self, tmp_path):
+    def test_async_wait_cancelled_at_any_point_leaks_no_connection_or_loop_reader(self, tmp_path):
         """Neither a connection nor a reader in the loop, at whatever point it is cancelled."""
 
         async def cancel_after(job: Job, seconds: float) -> None:
@@ -193,7 +193,7 @@ class TestNotification:
         async_to_sync(cancel_in_turn)(job)
         assert Job.objects.get().job_state is JobState.READY
 
-    def test_a_cancelled_coroutine_leaves_nothing_behind_while_it_listens(self, tmp_path):
+    def test_async_wait_cancelled_while_listening_leaks_no_connection(self, tmp_path):
         async def cancel_it(job: Job) -> None:
             task = asyncio.create_task(handle_of(job).await_())
             while await sync_to_async(lambda: not has_listening_waiter(job))():
@@ -208,7 +208,7 @@ class TestNotification:
 
 @on_postgres
 class TestWithoutNotification:
-    def test_a_lost_notification_costs_time_and_no_more(self, tmp_path, monkeypatch):
+    def test_wait_finds_the_result_by_polling_if_no_notification_arrives(self, tmp_path, monkeypatch):
         monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 0.2)
         with worker():
             held = start_blocking_job(tmp_path / "held")
@@ -219,7 +219,7 @@ class TestWithoutNotification:
                 assert answer.result(WAIT_TIMEOUT) == 1
 
     @pytest.mark.parametrize("way", ["thread", "coroutine"])
-    def test_a_lost_connection_is_replaced(self, tmp_path, monkeypatch, way):
+    def test_wait_reconnects_after_losing_its_listen_connection(self, tmp_path, monkeypatch, way):
         """The wait goes on by looking, and listens again soon."""
         monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * WAIT_TIMEOUT)
         monkeypatch.setattr(patience, "FIRST_RETRY_SECONDS", 0.1)
@@ -241,7 +241,7 @@ class TestWithoutNotification:
                 lose_and_go(held)
                 assert answer.result(WAIT_TIMEOUT) == 1
 
-    def test_switched_off_nobody_listens_and_nothing_is_marked(self, tmp_path, settings):
+    def test_wait_polls_without_listening_when_notify_is_off(self, tmp_path, settings):
         settings.BACKWAVE = {"NOTIFY": False}
         with worker():
             held = start_blocking_job(tmp_path / "held")
@@ -253,7 +253,7 @@ class TestWithoutNotification:
                 assert answer.result(WAIT_TIMEOUT) == 1
         assert Job.objects.get().awaited is None
 
-    def test_who_finds_no_room_to_listen_looks(self, tmp_path, monkeypatch):
+    def test_wait_polls_when_no_listener_connection_is_available(self, tmp_path, monkeypatch):
         monkeypatch.setattr(awaited.JobEndListener, "try_open", lambda _: None)
         with worker():
             held = start_blocking_job(tmp_path / "held")
@@ -263,7 +263,7 @@ class TestWithoutNotification:
                 held.go()
                 assert answer.result(WAIT_TIMEOUT) == 1
 
-    def test_who_cannot_connect_looks(self, tmp_path, settings):
+    def test_wait_polls_when_the_notify_alias_is_unreachable(self, tmp_path, settings):
         """NOTIFY names an alias that leads nowhere."""
         with second_connection("direct") as alias:
             connections[alias].settings_dict["PORT"] = "1"
@@ -272,7 +272,7 @@ class TestWithoutNotification:
             with worker():
                 assert handle_of(job).wait(WAIT_TIMEOUT) == "done"
 
-    def test_another_alias_to_listen_over(self, tmp_path, settings):
+    def test_wait_works_when_notify_names_another_alias(self, tmp_path, settings):
         with second_connection("direct"), worker():
             settings.BACKWAVE = {"NOTIFY": "direct"}
             assert handle_of(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"

@@ -115,11 +115,11 @@ def run_and_get_outputs():
         ("not an expression", 7, 7),
     ],
 )
-def test_what_a_stored_value_arrives_as(annotation, stored, given):
+def test_stored_value_is_coerced_according_to_its_annotation(annotation, stored, given):
     assert repr(AnnotationShape().add(Hint(annotation, run_and_get_outputs)).coerce(stored)) == repr(given)
 
 
-def test_a_member_arrives_as_itself_and_is_stored_as_its_value():
+def test_enum_member_is_stored_as_its_value_and_reaches_the_handler_as_a_member():
     show.enqueue(Status.OPEN, Level.HIGH, note="open", other=Status.OPEN)
 
     assert Job.objects.get().payload == {"args": ["open", 3], "kwargs": {"note": "open", "other": "open"}}
@@ -138,7 +138,7 @@ def test_a_job_that_was_enqueued_with_primary_keys_gets_the_rows():
     assert run_and_get_outputs() == [["e", "a", "b"], ["e", "a", "b"], "e", None]
 
 
-def test_so_does_one_that_named_the_primary_key():
+def test_stored_keyword_with_id_suffix_is_loaded_as_the_model_instance():
     entry = Entry.objects.create(key="e")
     send.enqueue(entry)
     Job.objects.update(payload={"args": [], "kwargs": {"entry_id": entry.pk}})
@@ -146,7 +146,7 @@ def test_so_does_one_that_named_the_primary_key():
     assert run_and_get_outputs() == [["e"]]
 
 
-def test_a_decorator_may_hand_arguments_in_unless_it_is_a_transaction():
+def test_decorators_other_than_atomic_disable_coercion_of_positional_arguments():
     entry = Entry.objects.create(key="e")
     decorated.enqueue(entry.pk)
     in_transaction.enqueue(entry.pk)
@@ -154,7 +154,7 @@ def test_a_decorator_may_hand_arguments_in_unless_it_is_a_transaction():
     assert run_and_get_outputs() == [["ana", entry.pk], "e"]
 
 
-def test_a_job_whose_row_is_gone_can_just_end(caplog):
+def test_discard_on_row_gone_cancels_the_job_instead_of_dead_lettering_it(caplog):
     entry = Entry.objects.create(key="e")
     optional.enqueue(entry)
     send.enqueue(entry.pk)
@@ -174,7 +174,7 @@ def test_a_job_whose_row_is_gone_can_just_end(caplog):
 @pytest.mark.parametrize(
     ("how", "outcome"), [("retry", "failed"), ("snooze", "snoozed"), ("error", "cancelled")]
 )
-def test_a_discard_rolls_an_atomic_job_back_and_yields_to_what_the_handler_asks_for(how, outcome):
+def test_discard_on_rolls_back_an_atomic_job_and_does_not_catch_retry_or_snooze(how, outcome):
     lenient.enqueue(how)
 
     assert [run.outcome for run in run_jobs()] == [outcome]
@@ -213,7 +213,7 @@ def test_a_manifest_reports_a_parameter_that_no_longer_takes_what_is_stored(befo
     assert [line in each for each in found] == ([True] if line else [])
 
 
-def test_a_manifest_of_the_release_before_is_still_up_to_date():
+def test_manifest_without_the_takes_field_is_still_up_to_date():
     text = manifest_text(None, tier=date)
     old = json.loads(text)
     del old["jobs"]["send"]["takes"]

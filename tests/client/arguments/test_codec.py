@@ -96,7 +96,7 @@ AS_BEFORE = st.recursive(
 
 @quick
 @given(VALUES)
-def test_what_goes_in_comes_out_and_its_tags_can_be_enqueued_again(value):
+def test_arguments_round_trip_and_their_stored_form_encodes_to_the_same_text(value):
     text = encode_call(show, [value], {"$named": value}).text
     stored = parse_payload(text)
 
@@ -104,25 +104,25 @@ def test_what_goes_in_comes_out_and_its_tags_can_be_enqueued_again(value):
     assert encode_call(show, stored.args, stored.kwargs).text == text
 
 
-def test_each_kind_of_value_comes_out():
+def test_each_supported_type_round_trips():
     assert [repr(round_trip(value)) for value in ROUND_TRIP_VALUES] == list(map(repr, ROUND_TRIP_VALUES))
 
 
-def test_what_the_last_release_took_has_the_same_text_whatever_the_annotations_say():
+def test_values_accepted_by_0_2_0_encode_to_the_same_json():
     for value, text in RELEASED:
         assert encode_call(show, [value], {"a": value}).text == f'{{"args":[{text}],"kwargs":{{"a":{text}}}}}'
 
 
 @quick
 @given(AS_BEFORE)
-def test_what_passes_as_json_is_stored_as_json_also_beside_a_tag(value):
+def test_json_compatible_value_stays_plain_json_even_beside_a_typed_value(value):
     plain = to_plain_json(value)
 
     assert encode_call(show, [value], {}).text == encode_json({"args": [plain], "kwargs": {}})
     assert encode_json(round_trip([value, DAY])[0]) == encode_json(plain)
 
 
-def test_types_keeps_what_would_pass_as_json():
+def test_types_option_preserves_the_class_of_json_compatible_values():
     values = [Status.OPEN, Level.HIGH, Point(1, (2,)), Settings("dark"), b"\xff"]
 
     assert repr(round_trip(values, show_named)) == repr(values)
@@ -136,19 +136,19 @@ def test_a_pydantic_model_keeps_its_state_and_is_not_validated_again():
     assert (found, found.name, found._visits, found.model_fields_set) == (customer, "Dear Ana", 1, {"name"})
 
 
-def test_an_offset_of_another_library_becomes_a_timezone():
+def test_datetime_with_pydantic_tzinfo_keeps_its_utc_offset():
     since = round_trip(Customer(Name="Ana", since="2026-03-01T12:00:00+02:00")).since
 
     assert since.isoformat() == "2026-03-01T12:00:00+02:00"
 
 
-def test_a_date_of_freezegun_is_an_ordinary_one():
+def test_freezegun_date_is_decoded_as_a_plain_date():
     fake = type("FakeDate", (date,), {"__module__": "freezegun.api"})
 
     assert repr(round_trip(fake(2026, 3, 1))) == repr(DAY)
 
 
-def test_equal_values_have_equal_texts():
+def test_encoding_is_independent_of_set_order_and_decimal_context():
     with decimal.localcontext(prec=2, capitals=0):
         one = encode_call(show, [Box({0, 8}), Decimal("1234E+3")], {}).text
 
@@ -206,7 +206,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize("number", range(len(REFUSED)))
-def test_what_cannot_be_exact_is_refused_with_the_remedy(number):
+def test_value_that_cannot_round_trip_raises_invalid_arguments_with_a_hint(number):
     """This test may not use the database, so any SQL would fail it."""
     value, told = REFUSED[number]
 
@@ -216,7 +216,7 @@ def test_what_cannot_be_exact_is_refused_with_the_remedy(number):
     assert "in args[0] of tests.client.arguments.handlers.show" in str(caught.value)
 
 
-def test_classes_that_could_be_mistaken_are_refused():
+def test_ambiguous_argument_classes_raise_invalid_arguments():
     twin, text = make_dataclass("Address", ["street"]), make_dataclass("Text", [], bases=(str,))
 
     for task, value, told in [
@@ -239,16 +239,16 @@ def test_shared_references_are_refused_before_they_fill_the_memory(leaf, pair):
         encode_call(show, [value], {}, most=1000)
 
 
-def test_the_densest_call_that_fits_is_taken():
+def test_payload_exactly_at_the_size_limit_is_accepted():
     assert len(encode_call(show, [[0] * 488], {}, most=1000).text) == 1000
 
 
-def test_only_the_decorator_job_lifts_the_rule_of_json():
+def test_tasks_are_json_only_unless_defined_with_the_job_decorator():
     assert BackWaveTask.unchecked(func=show.func).json_only
     assert not pickle.loads(pickle.dumps(show_named.using(priority=1))).json_only  # noqa: S301
 
 
-def test_a_class_may_move_and_grow():
+def test_decoding_tolerates_a_moved_class_a_new_default_field_and_a_new_enum_member():
     moved = make_dataclass("Address", ["street", "floor", ("city", str, "Ulm")], module="elsewhere")
     shifted = enum.Enum("Colour", ["GREEN", "RED", "BLUE"])
 
@@ -262,6 +262,6 @@ def test_a_class_may_move_and_grow():
     ("fields", "told"),
     [(["street"], "no field 'floor'"), (["street", "floor", "city"], "'city' of Address is not stored")],
 )
-def test_other_changes_of_a_class_are_noticed(fields, told):
+def test_decoding_fails_after_a_field_is_removed_or_a_required_field_is_added(fields, told):
     with pytest.raises(InvalidArguments, match=told):
         round_trip(Address("Elm"), reader=task_with_types(make_dataclass("Address", fields)))

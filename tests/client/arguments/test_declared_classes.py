@@ -92,7 +92,7 @@ def define_job(request, tmp_path, monkeypatch):
         ("Status | Point | bytes | Entry | Level", ""),
     ],
 )
-def test_what_an_annotation_declares(define_job, annotation, names):
+def test_find_declared_classes_collects_classes_from_annotations(define_job, annotation, names):
     assert sorted(find_declared_classes(define_job(annotation)).classes) == names.split()
 
 
@@ -102,7 +102,7 @@ def test_a_dataclass_that_is_a_mapping_passes_as_json(define_job):
     assert encode_call(task, [Settings("dark")], {}).call.args == [{"theme": "dark"}]
 
 
-def test_a_class_that_is_defined_after_the_first_look_is_found(define_job):
+def test_forward_reference_resolves_after_an_earlier_failed_lookup(define_job):
     task = define_job("Later")
     assert not declared_classes_named(task, "Address")
 
@@ -112,7 +112,7 @@ def test_a_class_that_is_defined_after_the_first_look_is_found(define_job):
 
 
 @pytest.mark.parametrize("types", [Address, [object], ["Address"]])
-def test_types_takes_only_what_can_be_stored(types):
+def test_invalid_types_option_raises_invalid_job(types):
     with pytest.raises(InvalidJob, match=r"^types of "):
         job(types=types)(task_with_path("shop.send").func)
 
@@ -143,7 +143,7 @@ def test_a_manifest_has_types_only_for_jobs_with_classes():
         (Access, enum.Enum("Access", ["READ", "WRITE"]), "Access is no longer a Flag"),
     ],
 )
-def test_a_manifest_finds_changes_that_strand_jobs(before, after, told):
+def test_manifest_reports_breaking_changes_to_dataclasses_and_enums(before, after, told):
     lines = manifest.find_breaking_changes(manifest_of(before), manifest_of(after))
 
     assert [told in line for line in lines] == ([True] if told else [])

@@ -23,7 +23,7 @@ def dataclass_with_list_of(kind):
     return make_dataclass("Plan", [("tiers", list[kind])])
 
 
-def test_the_line_names_the_member_both_values_the_effect_and_the_remedy():
+def test_changed_enum_value_message_names_member_values_effect_and_fix():
     assert breaking_changes(manifest_text("{tier}", tier=BEFORE), manifest_text("{tier}", tier=AFTER)) == [
         "send: the value of Tier.FREE changes from 1 to 2, and so do the keys made of it. Enqueues will not "
         "find the existing generations, so their work may be done twice. Keep the old value; with auto(), "
@@ -52,7 +52,7 @@ def test_the_line_names_the_member_both_values_the_effect_and_the_remedy():
     ],
     ids=range(10),
 )
-def test_only_members_that_can_reach_the_key_count(write, is_found):
+def test_changed_enum_value_is_breaking_only_if_the_key_can_use_it(write, is_found):
     assert len(breaking_changes(write(BEFORE), write(AFTER))) == is_found
 
 
@@ -71,7 +71,7 @@ def test_only_members_that_can_reach_the_key_count(write, is_found):
         (IntEnum("Tier", ["FREE"]), IntEnum("Plan", ["TRIAL", "FREE"]), "Tier.FREE changes from 1 to 2"),
     ],
 )
-def test_kinds_of_enums(before, after, told):
+def test_manifest_detects_changed_values_of_int_enum_str_enum_and_flag(before, after, told):
     lines = breaking_changes(manifest_text("{tier}", tier=before), manifest_text("{tier}", tier=after))
 
     assert [told in line for line in lines] == ([True] if told else [])
@@ -88,13 +88,13 @@ def test_kinds_of_enums(before, after, told):
         (Address("High Street"), "('High Street', 0)"),
     ],
 )
-def test_a_value_is_written_alike_in_every_process(value, text):
+def test_manifest_serializes_enum_values_deterministically(value, text):
     written = json.loads(manifest_text(key_of, tier=Enum("Tier", {"FREE": value})))
 
     assert written["jobs"]["send"]["members"] == {"Tier.FREE": text}
 
 
-def test_another_enum_with_the_value_does_not_hide_its_loss():
+def test_removed_member_is_reported_even_if_another_enum_has_its_value():
     size = IntEnum("Size", ["SMALL"])
     before, after = (
         manifest_text("{tier}:{other}", tier=IntEnum("Tier", members), other=size)
@@ -104,7 +104,7 @@ def test_another_enum_with_the_value_does_not_hide_its_loss():
     assert ["Tier.FREE is gone" in line for line in breaking_changes(before, after)] == [True]
 
 
-def test_a_file_without_members_is_still_compared():
+def test_old_manifest_without_enum_members_reports_no_breaking_change():
     content = json.loads(manifest_text("{tier}"))
     del content["jobs"]["send"]["takes"]
     old = json.dumps(content)
@@ -114,7 +114,7 @@ def test_a_file_without_members_is_still_compared():
 
 
 @pytest.mark.parametrize("members", [[], {"Tier.FREE": 1}])
-def test_damaged_members_are_refused(members):
+def test_manifest_with_malformed_members_raises_value_error(members):
     content = json.loads(manifest_text("{tier}"))
     content["jobs"]["send"]["members"] = members
 

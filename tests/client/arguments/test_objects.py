@@ -56,7 +56,7 @@ def doubled(price, name):
     ],
     ids=["descriptor", "property", "setattr"],
 )
-def test_no_setter_converts_a_field_again(kind):
+def test_decoding_does_not_apply_field_setters_twice(kind):
     assert decode_as_changed_class(kind(2), kind).cents == 200
 
 
@@ -86,7 +86,7 @@ def test_a_field_that_would_arrive_changed_is_refused(kind, told):
         encode_call(task_with_types(kind), [kind(2)], {})
 
 
-def test_a_descriptor_that_came_after_the_enqueue():
+def test_descriptor_added_after_enqueue_gives_its_default_but_converting_getter_fails():
     grown = make_dataclass("Price", [("cents", int, Cents())])
     assert decode_as_changed_class(make_dataclass("Price", [])(), grown).cents == grown().cents == 100
 
@@ -107,7 +107,7 @@ class Tagged(pydantic.RootModel[int]):
     _tag: int = 0
 
 
-def test_defaults_in_the_class_cached_properties_and_private_attributes_of_a_root_model():
+def test_class_defaults_cached_properties_and_private_attributes_round_trip():
     counter, tagged = Counter(), Tagged(1)
     tagged._tag = int(counter.text)
 
@@ -131,7 +131,7 @@ def test_flags_need_a_name_for_each_bit():
         decode_as_changed_class(mode(9), mode)
 
 
-def test_flags_and_extra_values_are_spelled_out():
+def test_format_value_shows_flag_names_and_pydantic_extras():
     args = encode_call(show, [~Access(0), Access(0), Customer(Name="Ana", more=1)], {}).call.args
 
     assert format_value(args).startswith("[Access.READ|WRITE, Access(0), Customer(name=")
@@ -154,7 +154,7 @@ def pydantic_model(config=None, **fields):
         (pydantic_model({"extra": "ignore"}, total=int), "allows no extra value such as 'note'"),
     ],
 )
-def test_extra_values_and_fields_are_kept_apart(after, told):
+def test_decoding_fails_if_pydantic_fields_and_extras_no_longer_match(after, told):
     with pytest.raises(InvalidArguments, match=told):
         decode_as_changed_class(pydantic_model(total=int)(total=5, note="x"), after)
 
@@ -173,7 +173,7 @@ def checked(fields, **config):
     ],
     ids=["field", "model", "factory", "dataclass"],
 )
-def test_a_new_default_that_needs_validation_counts_as_none(before, after):
+def test_new_pydantic_field_whose_default_needs_validation_is_a_breaking_change(before, after):
     with pytest.raises(InvalidArguments, match=r"'tax' of Bill is not stored.*needs validation"):
         decode_as_changed_class(before(), after)
 
@@ -181,7 +181,7 @@ def test_a_new_default_that_needs_validation_counts_as_none(before, after):
     assert "may lack Bill.tax" in line
 
 
-def test_other_new_defaults_of_pydantic_are_taken():
+def test_new_pydantic_field_with_a_plain_default_factory_gets_its_default():
     after = pydantic_model(
         lines=(list, Field(default_factory=list)), taxes=(dict, Field(default_factory=dict))
     )
@@ -189,6 +189,6 @@ def test_other_new_defaults_of_pydantic_are_taken():
     assert decode_as_changed_class(pydantic_model()(), after) == after()
 
 
-def test_a_key_of_a_dict_cannot_keep_its_type():
+def test_dict_key_that_would_lose_its_declared_type_is_refused():
     with pytest.raises(InvalidArguments, match="Dict key that would lose its type"):
         encode_call(show_named, [{Status.OPEN: 1}], {})

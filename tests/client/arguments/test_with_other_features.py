@@ -65,7 +65,7 @@ def test_rows_are_read_anew_with_one_query_for_each_model():
     assert len(reads_of("app_entry", queries)) == 1
 
 
-def test_the_user_of_a_request_is_a_row():
+def test_lazy_request_user_is_accepted_as_a_model_instance():
     user = User.objects.create(username="ana")
     show.enqueue(SimpleLazyObject(lambda: user))
 
@@ -79,7 +79,7 @@ def test_a_deleted_instance_is_refused(entry):
         show.enqueue(entry)
 
 
-def test_a_missing_row_dead_letters_at_once_and_a_requeue_looks_again(entry):
+def test_missing_row_dead_letters_the_job_and_requeue_fetches_it_again(entry):
     result = show.enqueue(entry)
     Entry.objects.all().delete()
 
@@ -98,7 +98,9 @@ def test_a_missing_row_dead_letters_at_once_and_a_requeue_looks_again(entry):
     ("is_allowed", "alias", "is_retried"),
     [(True, "other", True), (True, "default", False), (False, "other", False)],
 )
-def test_a_row_that_may_not_be_committed_yet_is_waited_for(settings, is_allowed, alias, is_retried):
+def test_missing_row_is_retried_only_if_it_may_be_in_a_separate_transaction(
+    settings, is_allowed, alias, is_retried
+):
     settings.BACKWAVE = {"ALLOW_SEPARATE_TRANSACTION": is_allowed}
     show.enqueue(Entry.objects.using(alias).create(key="late"))
     Entry.objects.using(alias).all().delete()
@@ -108,7 +110,7 @@ def test_a_row_that_may_not_be_committed_yet_is_waited_for(settings, is_allowed,
     assert (run.result.state is not JobState.DEAD_LETTERED) is is_retried
 
 
-def test_the_database_says_which_keys_are_equal():
+def test_primary_key_lookup_follows_the_database_collation():
     seat = Seat.objects.create(hall="Abc", day=DAY)
     seat.hall = "abc"
     show.enqueue(seat)
@@ -137,7 +139,7 @@ def test_a_row_is_found_although_its_key_comes_back_in_another_form(entry, key_f
     assert run_and_get_outputs() == ["<Entry: first>"]
 
 
-def test_keys_in_a_repeated_hour_are_two_rows(entry, key_field):
+def test_datetime_primary_keys_that_differ_only_in_fold_are_distinct(entry, key_field):
     key_field(to_python=lambda value: value)
     references = set()
     for fold in (0, 1):
@@ -155,7 +157,7 @@ class Hashid:
         return f"h{self.number}"
 
 
-def test_a_custom_primary_key_counts_as_its_text(entry, key_field):
+def test_custom_primary_key_uses_its_str_in_job_keys_and_lanes(entry, key_field):
     key_field(
         to_python=lambda value: value if isinstance(value, Hashid) else Hashid(value),
         get_prep_value=lambda value: value.number,
@@ -192,7 +194,7 @@ def test_a_row_is_read_from_its_own_database_unless_that_is_a_replica(entry, set
         assert encode_call(show, [entry], {}).call.args == [{"$row": ["app.Entry", entry.pk, *alias]}]
 
 
-def test_a_row_of_what_may_or_may_not_be_a_replica_is_refused(entry, settings):
+def test_instance_from_a_possible_undeclared_replica_is_refused(entry, settings):
     entry._state.db = "other"
     settings.DATABASE_ROUTERS = [Router(relates=True)]
 
@@ -200,7 +202,7 @@ def test_a_row_of_what_may_or_may_not_be_a_replica_is_refused(entry, settings):
         show.enqueue(entry)
 
 
-def test_turns_go_by_an_instance(entry):
+def test_turns_uses_the_primary_key_of_a_model_argument_as_tenant(entry):
     in_turns.enqueue(entry)
 
     [(key, lane)] = run_and_get_outputs()
@@ -219,14 +221,14 @@ def test_a_retry_after_a_backoff_function_reads_the_row_again(entry, clock):
     assert run_and_get_outputs() == ["new"]
 
 
-def test_rows_are_read_inside_the_hooks(entry, settings):
+def test_model_arguments_are_fetched_inside_around_hooks(entry, settings):
     settings.BACKWAVE = {"AROUND": ["tests.client.arguments.handlers.renaming"]}
     show.enqueue(entry)
 
     assert run_and_get_outputs() == ["<Entry: in the hook>"]
 
 
-def test_no_damaged_tag_is_routed_and_none_imports_or_reads_anything(django_assert_num_queries):
+def test_corrupt_typed_payload_is_rejected_without_imports_or_queries(django_assert_num_queries):
     show.enqueue(datetime.now(BERLIN))  # loads the names of the zones
     modules = set(sys.modules)
 
@@ -244,7 +246,7 @@ def test_a_plain_task_takes_only_json():
             encode_call(task_with_path("shop.send"), [value], {})
 
 
-def test_a_result_has_tags_that_enqueue_the_values_again(entry):
+def test_typed_result_args_and_kwargs_can_be_enqueued_again(entry):
     first = show.enqueue([entry, {"$date": "x"}], day=DAY)
     read = pickle.loads(pickle.dumps(show.get_result(first.id)))  # noqa: S301
 
@@ -254,12 +256,12 @@ def test_a_result_has_tags_that_enqueue_the_values_again(entry):
     assert run_and_get_outputs() == ["[<Entry: first>, {'$date': 'x'}]"] * 2
 
 
-def test_tags_of_a_class_that_the_job_does_not_declare_are_refused():
+def test_result_args_with_a_class_the_job_does_not_declare_are_refused():
     with pytest.raises(InvalidArguments, match="declares no class named 'Box'"):
         limited.enqueue(*show.enqueue(Box(1)).args)
 
 
-def test_prepared_many_and_after():
+def test_typed_arguments_work_with_prepare_enqueue_many_and_after():
     prepared = show.prepare(Box({1, 2}))
     first = PreparedEnqueue.loads(prepared.dumps()).enqueue()
     assert pickle.loads(pickle.dumps(prepared)).enqueue().id == first.id  # noqa: S301
@@ -299,13 +301,13 @@ def test_a_row_of_another_database_goes_through_its_outbox(settings):
     assert run_and_get_outputs() == ["<Entry: right>"]
 
 
-def test_a_key_function_gets_values(entry):
+def test_key_function_receives_decoded_arguments(entry):
     first = deliver.enqueue(entry, Address("Elm"))
 
     assert deliver.enqueue(*first.args).key == first.key == f"{entry.pk}:Elm"
 
 
-def test_a_worker_finds_the_lane_of_the_enqueue_without_a_query(django_assert_num_queries):
+def test_lane_computed_from_the_payload_matches_the_stored_lane_without_queries(django_assert_num_queries):
     voucher = Voucher.objects.create(pk=UUID(int=10).hex.upper())
     noon = datetime(2026, 3, 1, 13, tzinfo=BERLIN)
     tenants = {
@@ -344,7 +346,7 @@ def test_a_limited_job_after_another_runs_in_its_own_lane(entry):
     assert run_and_get_outputs()[1:] == [f"typed-tenants/{entry.pk}"]
 
 
-def test_declared_and_stored_schedules(entry, clock):
+def test_declared_and_stored_schedules_pass_typed_arguments(entry, clock):
     declare_task_schedule(receipt.using(unique_for="unfinished"), "0 * * * *", args=[entry, DAY, Decimal(1)])
     schedules.put("typed", show, "0 * * * *", kwargs={"value": [entry, Address("Elm")]})
     run_schedules(receipt.job_name, "typed", until=timedelta(minutes=61))
@@ -370,7 +372,7 @@ def test_saving_the_form_of_a_schedule_changes_no_argument(value):
     assert Schedule.objects.get(pk="stored:typed").call == before
 
 
-def test_the_admin_spells_values_out_and_reads_no_row(entry):
+def test_admin_displays_typed_arguments_without_fetching_model_instances(entry):
     result, client = show.enqueue(entry, to=Address("<b>")), staff_client("root", superuser=True)
 
     for url in (
@@ -386,7 +388,7 @@ def test_the_admin_spells_values_out_and_reads_no_row(entry):
 
 @pytest.mark.slow
 @pytest.mark.extra
-def test_pages_and_results_bear_damaged_tags():
+def test_admin_pages_and_get_result_tolerate_corrupt_typed_payloads():
     jobs = [ready_job(name=show.job_name, payload=text) for text in malformed_tags.PAYLOADS]
     client = staff_client("root", superuser=True)
 

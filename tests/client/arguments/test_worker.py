@@ -21,7 +21,7 @@ pytestmark = [
 ]
 
 
-def test_values_arrive_and_damaged_or_missing_ones_start_no_handler():
+def test_worker_decodes_typed_arguments_and_rejects_corrupt_payloads_and_missing_rows():
     entry, gone = (Entry.objects.create(key=key) for key in ("here", "gone"))
     gift, seat = GiftVoucher.objects.create(note="gift"), Seat.objects.create(hall="0", day=DAY)
     rows = [entry, gift, OpenVoucher._base_manager.get(), seat]

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 LONG_QUEUE = "q" * 100
 
 
-def test_it_is_constructed_before_the_apps_are_ready():
+def test_backend_can_be_created_before_the_apps_are_ready():
     """In the module of an app's config, say, which defines or imports a task."""
     code = """if True:
         import django
@@ -63,14 +63,14 @@ def said_without_the_backport(start):
     return failed.stderr.splitlines()
 
 
-def test_without_the_backport_a_command_says_one_sentence_and_a_server_gets_an_exception():
+def test_missing_backport_prints_one_line_in_commands_and_raises_in_setup():
     [said] = said_without_the_backport("execute_from_command_line(['manage.py', 'migrate'])")
     assert said.startswith("On Django 5.2, install django-backwave with its extra [django52]")
 
     assert said_without_the_backport("django.setup()")[-1].endswith(f".ImproperlyConfigured: {said}")
 
 
-def test_the_backend_is_checked_without_an_app_for_tasks(settings, monkeypatch):
+def test_backend_check_runs_without_django_tasks_in_installed_apps(settings, monkeypatch):
     settings.TASKS = {"default": {"BACKEND": BACKWAVE_BACKEND}}
     found = checks.Warning("from the backend")
     monkeypatch.setattr(type(task_backends["default"]), "check", lambda *_, **__: [found])
@@ -79,7 +79,7 @@ def test_the_backend_is_checked_without_an_app_for_tasks(settings, monkeypatch):
     assert checks.run_checks(databases=[]).count(found) == 1
 
 
-def test_every_flag_is_true(backwave_backend):
+def test_backend_sets_all_supports_flags(backwave_backend):
     assert backwave_backend.supports_defer
     assert backwave_backend.supports_async_task
     assert backwave_backend.supports_get_result
@@ -105,7 +105,9 @@ def test_several_aliases_have_queues_of_their_own_and_share_the_tables(settings,
     assert add.using(backend="theirs").enqueue(1, b=2).return_value == 3
 
 
-def test_a_worker_names_the_alias_that_has_the_queue(settings, db, received_signals, monkeypatch):
+def test_worker_signals_report_the_backend_alias_that_has_the_queue(
+    settings, db, received_signals, monkeypatch
+):
     """Monitors keep a task under alias and id. The row does not say through which alias it came."""
     settings.TASKS = {
         "default": {"BACKEND": BACKWAVE_BACKEND},
@@ -140,7 +142,7 @@ class ReadsElsewhere:
         return "default"
 
 
-def test_reads_go_where_writes_go(backwave_backend, define_task, settings):
+def test_results_are_read_from_the_write_database(backwave_backend, define_task, settings):
     settings.DATABASE_ROUTERS = [ReadsElsewhere()]
     add = define_task("add")
 
@@ -153,7 +155,7 @@ def test_reads_go_where_writes_go(backwave_backend, define_task, settings):
 
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
-def test_a_database_of_its_own(settings, define_task):
+def test_enqueue_and_get_result_use_a_dedicated_jobs_database(settings, define_task):
     settings.TASKS = {"default": {"BACKEND": BACKWAVE_BACKEND}}
     settings.BACKWAVE = {"DATABASE": "other"}
     add = define_task("add")
@@ -178,7 +180,7 @@ urlpatterns = [path("<str:what>/", enqueue_and)]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_atomic_requests_take_their_jobs_along(settings, define_task, monkeypatch):
+def test_failed_request_rolls_back_its_job_with_atomic_requests(settings, define_task, monkeypatch):
     # By the fixture: what a decorator overrides around it comes back when the fixture undoes its own.
     settings.ROOT_URLCONF = __name__
     settings.TASKS = {"default": {"BACKEND": BACKWAVE_BACKEND}}
@@ -190,7 +192,7 @@ def test_atomic_requests_take_their_jobs_along(settings, define_task, monkeypatc
     assert Job.objects.count() == 1
 
 
-def test_without_time_zones(settings, backwave_backend, define_task):
+def test_datetimes_are_naive_when_use_tz_is_false(settings, backwave_backend, define_task):
     settings.USE_TZ, settings.TIME_ZONE = False, "Asia/Karachi"
     add = define_task("add")
 
@@ -207,7 +209,7 @@ def test_without_time_zones(settings, backwave_backend, define_task):
         add.using(run_after=datetime(2100, 1, 1, tzinfo=UTC))
 
 
-def test_names_of_any_length_are_stored_whole(backwave_backend, define_task):
+def test_long_job_and_queue_names_are_not_truncated(backwave_backend, define_task):
     assert len(handlers.LONG_NAME) > 190
     send = define_task(handlers.LONG_NAME, queue_name=LONG_QUEUE)
 
@@ -219,7 +221,7 @@ def test_names_of_any_length_are_stored_whole(backwave_backend, define_task):
     assert send.get_result(result.id).return_value == "sent"
 
 
-def test_a_name_that_no_column_holds_is_refused_when_the_task_is_defined(backwave_backend, monkeypatch):
+def test_job_name_over_255_characters_is_rejected_at_definition(backwave_backend, monkeypatch):
     monkeypatch.setattr(FUNCTIONS["add"], "__module__", "m" * 253)
 
     with pytest.raises(InvalidJob, match=r"must have 1 to 255 characters, got 257.*@job\(name="):

@@ -26,13 +26,13 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 LATER = datetime(2030, 1, 1, tzinfo=UTC)
 
 
-def test_the_alias_leads_to_one_backend(backend):
+def test_task_backends_returns_the_same_instance_for_an_alias(backend):
     assert task_backends["default"] is backend
     assert backend.alias == "default"
     assert list(backend.check()) == []
 
 
-def test_a_task_is_a_task_of_django(backend, define_task):
+def test_decorator_returns_a_django_task_with_default_attributes(backend, define_task):
     add = define_task("add")
 
     assert isinstance(add, Task)
@@ -77,7 +77,7 @@ def test_a_task_is_frozen_and_can_be_compared_and_hashed(backend, define_task):
         ("supports_async_task", "later", {}),
     ],
 )
-def test_a_flag_says_what_a_task_may_be(backend, define_task, flag, name, options):
+def test_priority_and_async_tasks_need_the_backends_supports_flag(backend, define_task, flag, name, options):
     if getattr(backend, flag):
         assert define_task(name, **options).get_backend() is backend
     else:
@@ -85,7 +85,7 @@ def test_a_flag_says_what_a_task_may_be(backend, define_task, flag, name, option
             define_task(name, **options)
 
 
-def test_a_flag_says_whether_a_task_may_wait(backend, define_task):
+def test_run_after_needs_supports_defer(backend, define_task):
     add = define_task("add")
 
     if backend.supports_defer:
@@ -111,7 +111,7 @@ def test_run_after_is_no_option_of_the_decorator(backend):
         task(run_after=LATER)(handlers.add)
 
 
-def test_a_function_inside_of_a_function_is_no_task(backend):
+def test_nested_function_or_lambda_raises_invalid_task(backend):
     def inner() -> None: ...
 
     with pytest.raises(InvalidTask, match="must be defined at a module level"):
@@ -120,7 +120,7 @@ def test_a_function_inside_of_a_function_is_no_task(backend):
         task(lambda: None)
 
 
-def test_a_task_that_takes_the_context_says_so_first(backend, define_task):
+def test_takes_context_requires_context_as_the_first_parameter(backend, define_task):
     with pytest.raises(InvalidTask, match="does not have a first argument of 'context'"):
         define_task("without_context", takes_context=True)
 
@@ -134,7 +134,7 @@ def test_a_queue_that_the_alias_does_not_have_is_refused(settings, backend, defi
         add.using(queue_name="other")
 
 
-def test_without_queues_there_is_the_default_one(settings, backend, define_task):
+def test_other_queues_are_refused_without_a_queues_setting(settings, backend, define_task):
     settings.TASKS = {"default": {"BACKEND": settings.TASKS["default"]["BACKEND"]}}
 
     with pytest.raises(InvalidTask, match="Queue 'other' is not valid for backend"):
@@ -158,7 +158,7 @@ def test_enqueue_returns_a_result(backend, define_task, twin):
     assert result.errors == []
 
 
-def test_the_backend_itself_enqueues(backend, define_task):
+def test_backend_enqueue_accepts_keyword_arguments(backend, define_task):
     """As Django's own `aenqueue` calls it, by keyword."""
     add = define_task("add")
 
@@ -172,7 +172,7 @@ def test_each_enqueue_has_an_id_of_its_own(backend, define_task):
     assert len({add.enqueue(1).id for _ in range(5)}) == 5
 
 
-def test_what_is_not_json_is_refused(backend, define_task):
+def test_non_json_argument_is_rejected(backend, define_task):
     with pytest.raises((TypeError, ValueError)):
         define_task("give").enqueue({1, 2})
 

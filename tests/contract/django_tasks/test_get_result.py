@@ -85,7 +85,7 @@ def test_a_result_can_be_read_by_its_id(backend, define_task, twin):
 
 @keeps
 @pytest.mark.parametrize("result_id", ["", "123", "0" * 32, "no id", "\0", "x" * 500])
-def test_an_id_that_is_none_has_no_result(backend, define_task, result_id):
+def test_unknown_or_malformed_id_raises_task_result_does_not_exist(backend, define_task, result_id):
     add = define_task("add")
 
     for read_it in (add.get_result, async_to_sync(add.aget_result), backend.get_result):
@@ -113,7 +113,7 @@ def test_a_result_can_be_refreshed(backend, define_task, twin):
     assert (result.status, result.attempts, result.is_finished) == (READY, 0, False)
 
 
-def test_a_result_lives_as_long_as_its_row(backwave_backend, define_task):
+def test_refresh_of_a_deleted_job_raises_task_result_does_not_exist(backwave_backend, define_task):
     result = define_task("add").enqueue(1)
     Job.objects.all().delete()
 
@@ -135,7 +135,7 @@ def test_a_result_lives_as_long_as_its_row(backwave_backend, define_task):
         (JobState.QUARANTINED, FAILED, "Task failed"),
     ],
 )
-def test_every_state_has_its_status(enqueue_job, state, status, returned):
+def test_each_job_state_maps_to_a_task_result_status(enqueue_job, state, status, returned):
     one = enqueue_job(max_attempts=1)
     if state is JobState.WAITING:  # which nothing leads to yet
         Job.objects.update(state=state)
@@ -182,7 +182,7 @@ def test_every_failed_attempt_is_an_error_and_every_attempt_has_its_worker(enque
     assert all(error.traceback for error in one.result.errors)
 
 
-def test_first_and_last_start_and_end(enqueue_job):
+def test_result_has_started_at_last_attempted_at_and_finished_at(enqueue_job):
     one = enqueue_job()
     began = one.now
     one.ends(BOOM)
@@ -195,7 +195,7 @@ def test_first_and_last_start_and_end(enqueue_job):
     assert one.result.finished_at == began + timedelta(seconds=2001)
 
 
-def test_results_outlive_their_function_and_their_queue(backwave_backend, define_task, settings):
+def test_result_is_readable_after_its_function_or_queue_is_removed(backwave_backend, define_task, settings):
     kept = define_task("add", queue_name="old").enqueue(1)
     gone = define_task("give").enqueue(2)
     Job.objects.filter(pk=gone.id).update(name="shop.jobs.removed")
@@ -227,7 +227,7 @@ def test_order_is_priority_then_due_time_then_enqueue(backwave_backend, define_t
     assert [names[str(job.job_id)] for job in jobs] == ["first", "second", "third", "fourth", "fifth"]
 
 
-def test_what_is_ours_alone_has_twins_too(backwave_backend, define_task):
+def test_enqueue_many_cancel_and_requeue_have_async_variants(backwave_backend, define_task):
     add = define_task("add")
 
     async def through() -> list[object]:
@@ -250,7 +250,7 @@ def test_what_is_ours_alone_has_twins_too(backwave_backend, define_task):
     ]
 
 
-def test_what_was_sent_back_has_not_finished(enqueue_job):
+def test_requeued_result_is_ready_and_keeps_its_errors(enqueue_job):
     one = enqueue_job(max_attempts=1)
     one.ends(BOOM)
 

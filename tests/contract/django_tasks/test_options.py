@@ -52,7 +52,7 @@ def test_both_decorators_take_our_options(backwave_backend, decorate):
 
 
 @pytest.mark.parametrize("option", ["max_atempts", "retries", "keys"])
-def test_an_option_that_does_not_exist_is_named_when_it_is_given(backwave_backend, decorate, option):
+def test_unknown_decorator_option_raises_type_error(backwave_backend, decorate, option):
     with pytest.raises(TypeError, match=option):
         decorate(**{option: 3})
 
@@ -61,7 +61,7 @@ def test_an_option_that_does_not_exist_is_named_when_it_is_given(backwave_backen
     ("option", "value"),
     [("max_attempts", 0), ("backoff", 2), ("timeout", "1m"), ("lease", 0), ("atomic", 1), ("name", "")],
 )
-def test_a_value_that_cannot_be_used_is_told_when_it_is_given(backwave_backend, decorate, option, value):
+def test_invalid_option_value_raises_invalid_job(backwave_backend, decorate, option, value):
     with pytest.raises(InvalidJob, match="name" if option == "name" else f"^{option} of tests"):
         decorate(**{option: value})
 
@@ -77,7 +77,7 @@ def test_an_alias_has_defaults_for_its_jobs(settings, db, decorate):
     assert (other.max_attempts, other.timeout_seconds, other.lease_seconds) == (1, None, 300)
 
 
-def test_each_alias_has_its_own(settings, db):
+def test_task_takes_its_defaults_from_the_alias_it_is_defined_for(settings, db):
     settings.TASKS = {"default": backend_settings(max_attempts=2), "slow": backend_settings(max_attempts=9)}
     add = task(FUNCTIONS["add"])
 
@@ -87,7 +87,7 @@ def test_each_alias_has_its_own(settings, db):
     assert add.using(backend="slow").max_attempts == 2
 
 
-def test_a_task_of_another_vendor_gets_those_of_the_alias_that_it_is_sent_to(settings, db):
+def test_task_of_another_backend_gets_the_defaults_of_the_target_alias(settings, db):
     settings.TASKS = {
         "default": {"BACKEND": BACKEND_PATHS["dummy"]},
         "ours": backend_settings(max_attempts=2),
@@ -98,7 +98,7 @@ def test_a_task_of_another_vendor_gets_those_of_the_alias_that_it_is_sent_to(set
     assert Job.objects.get().max_attempts == 2
 
 
-def test_options_of_another_vendor_are_not_read(settings, db):
+def test_options_of_another_backend_are_ignored(settings, db):
     settings.TASKS = {
         "default": {"BACKEND": BACKEND_PATHS["dummy"], "OPTIONS": {"theirs": 1}},
         "ours": backend_settings(),

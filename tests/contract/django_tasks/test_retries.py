@@ -59,7 +59,9 @@ def test_signals_count_the_attempts(run_again, backwave_backend, define_task, si
 
 
 @pytest.mark.parametrize("name", ["try_again", "try_again_later"])
-def test_a_handler_can_tell_a_retry_by_its_result(run_again, backwave_backend, define_task, name):
+def test_retried_handler_sees_earlier_attempts_and_errors_in_its_result(
+    run_again, backwave_backend, define_task, name
+):
     """It may look there whether it has to find out first what an earlier attempt has done."""
     result = define_task(name, takes_context=True).enqueue()
 

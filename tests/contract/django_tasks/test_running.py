@@ -30,7 +30,7 @@ def run(backend):
     return run
 
 
-def test_a_success(run, define_task):
+def test_successful_run_sets_status_return_value_and_timestamps(run, define_task):
     result = run(define_task("add"), 1, b=2)
 
     assert (result.status, result.is_finished) == (TaskResultStatus.SUCCESSFUL, True)
@@ -73,7 +73,9 @@ def test_an_error_has_its_class_and_its_traceback(run, define_task):
         result.return_value  # noqa: B018
 
 
-def test_signals_of_a_success(run, define_task, received_signals, backend):
+def test_successful_run_sends_enqueued_started_and_finished_signals(
+    run, define_task, received_signals, backend
+):
     run(define_task("add"), 1)
 
     (_, _, enqueued, nobody), (_, sender, running, workers), (_, sender_too, finished, workers_too) = (
@@ -86,7 +88,7 @@ def test_signals_of_a_success(run, define_task, received_signals, backend):
     assert workers_too == workers
 
 
-def test_a_failure_is_told_inside_its_exceptions_context(
+def test_task_finished_of_a_failure_is_sent_with_exc_info_set(
     run, define_task, received_signals, backend, caplog, monkeypatch
 ):
     """So that Django's own log line, and an error tracker, find the traceback."""

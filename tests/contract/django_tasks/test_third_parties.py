@@ -47,7 +47,7 @@ def test_a_scheduler_enqueues_from_threads_of_its_own(backwave_backend, define_t
     assert {str(pk) for pk in Job.objects.values_list("pk", flat=True)} == ids
 
 
-def test_an_error_tracker_builds_the_task_again_around_its_function(backwave_backend):
+def test_task_rebuilt_around_a_wrapped_function_keeps_its_name_and_options(backwave_backend):
     """With the fields that Django's class has: name and options of ours are still those that were given.
 
     A worker runs the new function under the old name, also for jobs that are stored by then.
@@ -71,7 +71,7 @@ def test_an_error_tracker_builds_the_task_again_around_its_function(backwave_bac
     assert (again.job_name, again.priority, again.max_attempts) == ("add-up", 3, 4)
 
 
-def test_a_monitor_writes_down_what_it_hears_and_enqueues_it_again(backwave_backend, define_task):
+def test_task_can_be_enqueued_again_from_json_recorded_in_task_enqueued(backwave_backend, define_task):
     records = []
 
     def record(task_result, **_):
@@ -110,7 +110,7 @@ def test_a_monitor_writes_down_what_it_hears_and_enqueues_it_again(backwave_back
     assert (one.args, one.kwargs, one.task) == (other.args, other.kwargs, other.task)
 
 
-def test_a_page_shows_every_field_that_django_has(backwave_backend, define_task):
+def test_task_result_fields_survive_get_result_copy_and_pickle(backwave_backend, define_task):
     result = define_task("add").enqueue(1)
 
     read = result.task.get_result(result.id)
@@ -121,7 +121,7 @@ def test_a_page_shows_every_field_that_django_has(backwave_backend, define_task)
         }
 
 
-def test_a_task_that_only_an_admin_module_leads_to_is_found(settings, monkeypatch, tmp_path):
+def test_task_imported_only_by_an_admin_module_is_discovered(settings, monkeypatch, tmp_path):
     """A worker imports admin modules, too, as every process of a project with Django's admin does."""
     monkeypatch.setattr(registry._registry, "_tasks", {})
     monkeypatch.syspath_prepend(tmp_path)

@@ -29,7 +29,7 @@ def run(module: str, *arguments: str) -> str:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900).stdout
 
 
-def test_mypy() -> None:
+def test_mypy_reports_exactly_the_lines_marked_wrong() -> None:
     said = run("mypy", "--no-pretty")
 
     assert {int(number) for number in re.findall(r"jobs\.py:(\d+): error", said)} == lines_marked_wrong(), (
@@ -37,7 +37,7 @@ def test_mypy() -> None:
     )
 
 
-def test_pyright() -> None:
+def test_pyright_reports_exactly_the_lines_marked_wrong() -> None:
     """As the fork whose wheel brings all that it needs; the rules are those of pyright itself."""
     said = run("basedpyright", "--outputjson", "--level", "error", "--pythonpath", sys.executable)
 

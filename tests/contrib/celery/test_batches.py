@@ -47,7 +47,7 @@ def start_counts(tasks):
     return Counter(line for line in read_journal(tasks.JOURNAL) if line.startswith("task"))
 
 
-def test_a_batch_keeps_the_number_of_tasks_for_each_child(tasks, tmp_path):
+def test_batches_respect_max_tasks_per_child(tasks, tmp_path):
     sent = [tasks.grows.delay(0) for _ in range(24)]
     with worker(*BATCHED, "--max-tasks-per-child", "8", BACKWAVE_TEST_FOLDER_OF=str(tmp_path)):
         assert list(Counter(map(wait_for_result, sent)).values()) == [8, 8, 8]
@@ -55,7 +55,7 @@ def test_a_batch_keeps_the_number_of_tasks_for_each_child(tasks, tmp_path):
     assert max(map(int, read_journal(tmp_path / "batches"))) > 1
 
 
-def test_the_members_of_a_group_are_not_taken_for_lost(tasks, tmp_path):
+def test_group_members_in_a_batch_all_return_their_results(tasks, tmp_path):
     with worker_with_batch(tasks, tmp_path, group(tasks.add.s(each, each) for each in range(5))) as (
         _,
         [members],
@@ -83,7 +83,7 @@ def test_a_killed_worker_loses_one_task_of_a_slot_and_starts_none_twice(tasks, t
 
 
 @pytest.mark.extra
-def test_a_task_that_kills_its_runner_spares_the_next(tasks, tmp_path):
+def test_task_that_kills_its_runner_does_not_fail_the_next_task(tasks, tmp_path):
     with worker_with_batch(tasks, tmp_path, tasks.dies.s("task a"), tasks.note.s("task b")) as (
         _,
         [first, second],

@@ -67,7 +67,7 @@ def test_the_schedule_shows_the_state_of_its_task(run_entry, operator, call, exp
     assert badges(operator, "change", "code:report") == [*expected, expected[1]]
 
 
-def test_a_dead_task_is_reported_after_its_sender_is_pruned(run_entry, operator):
+def test_schedule_reports_a_dead_lettered_task_after_its_beat_job_is_pruned(run_entry, operator):
     run_entry("fail")
     Job.objects.filter(name=BEAT_JOB).delete()
 
@@ -75,21 +75,21 @@ def test_a_dead_task_is_reported_after_its_sender_is_pruned(run_entry, operator)
     assert "schedule-given-up" in [each.code for each in schedules.why("report").reasons]
 
 
-def test_a_retry_in_a_job_of_its_own_is_followed(run_entry, operator):
+def test_schedule_shows_the_state_of_a_retry_that_became_a_new_job(run_entry, operator):
     run_entry("moves", {"queue": "mail", "countdown": 600})
 
     assert Job.objects.filter(name="moves").count() == 2
     assert badges(operator)[1] == "scheduled"
 
 
-def test_a_task_without_a_job_is_only_called_sent(run_entry, operator):
+def test_schedule_shows_task_sent_if_the_tasks_job_is_gone(run_entry, operator):
     run_entry("fail")
     Job.objects.filter(name="fail").delete()
 
     assert badges(operator) == ["on time", "task sent"]
 
 
-def test_the_entrys_own_headers_are_sent_and_the_sender_makes_no_other_work(run_entry):
+def test_entry_headers_are_sent_and_is_same_work_as_ignores_the_sender_header(run_entry):
     headers = {"colour": "red"}
     run_entry("add", 1, 2, headers=headers)
 

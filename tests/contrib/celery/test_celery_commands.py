@@ -81,7 +81,7 @@ def test_beat_loses_no_task_when_its_connection_is_cut(tasks, tmp_path):
     ],
 )
 @pytest.mark.not_on("postgres", "mysql")
-def test_a_beat_that_would_go_wrong_is_refused_without_the_checks(tasks, tmp_path, flags, variables, words):
+def test_misconfigured_beat_exits_even_with_celery_skip_checks(tasks, tmp_path, flags, variables, words):
     with celery(*flags, "beat", "-s", str(tmp_path / "beat"), CELERY_SKIP_CHECKS="1", **variables) as beat:
         assert beat.wait() != 0
         assert beat.lines_with(words)
@@ -103,7 +103,7 @@ replaced.apply_async(task_id="old-replaced")
 """
 
 
-def test_a_drain_from_redis_ends(tasks, tmp_path):
+def test_draining_the_old_redis_broker_completes_all_its_tasks(tasks, tmp_path):
     require_program("redis-server")
     require_module("redis")
     from redis import Redis

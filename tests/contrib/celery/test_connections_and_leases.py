@@ -29,7 +29,7 @@ def has_lingered(tasks, *sent, seconds):
     ("environment", "sessions"),
     [({}, 4), ({"BACKWAVE_TEST_MAX_AGE": "600"}, 1), ({"BACKWAVE_TEST_REUSE_MAX": "2"}, 2)],
 )
-def test_a_session_serves_as_many_tasks_as_the_settings_say(tasks, environment, sessions):
+def test_connection_reuse_follows_conn_max_age_and_reuse_max(tasks, environment, sessions):
     sent = [tasks.queries.delay("SELECT pg_backend_pid()") for _ in range(4)]
 
     with worker("-c", "1", "-P", "threads", **environment):
@@ -37,7 +37,7 @@ def test_a_session_serves_as_many_tasks_as_the_settings_say(tasks, environment, 
 
 
 @pytest.mark.only_on("postgres")
-def test_a_first_query_may_come_after_the_server_has_closed_the_connection(tasks):
+def test_late_first_query_reconnects_if_the_server_closed_the_connection(tasks):
     sent = tasks.lingers.delay(sends=True, then="SELECT 7")
 
     with worker("-c", "1"):
@@ -110,7 +110,7 @@ assert MigrationRecorder.Migration.objects.filter(app="django_backwave", name="0
 
 @pytest.mark.slow
 @pytest.mark.extra_on("postgres", "mysql")
-def test_a_data_migration_that_sorts_before_ours_can_send(tasks, tmp_path):
+def test_data_migration_that_sorts_before_ours_can_send_a_task(tasks, tmp_path):
     is_file = connection.vendor == "sqlite"
     name = str(tmp_path / "db") if is_file else f"{connection.settings_dict['NAME']}_fresh"
     (folder := tmp_path / "accounts" / "migrations").mkdir(parents=True)

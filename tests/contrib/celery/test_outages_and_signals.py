@@ -79,7 +79,7 @@ def test_running_tasks_outlast_an_outage_and_succeed_once(tasks, fault, lease, s
         pytest.param(["--pool-start-method", "spawn"], id="fresh runners", marks=EXTRA),
     ],
 )
-def test_a_task_survives_all_that_scripts_send_to_every_process(tasks, tmp_path, form):
+def test_running_task_survives_signals_sent_to_all_worker_processes(tasks, tmp_path, form):
     name = uuid4().hex
     Job.objects.exists()
     sent = tasks.held.delay(name)
@@ -106,7 +106,7 @@ def test_a_task_survives_all_that_scripts_send_to_every_process(tasks, tmp_path,
 
 @pytest.mark.process
 @pytest.mark.only_on("sqlite")
-def test_a_late_task_whose_program_dies_of_the_stop_runs_again(tasks, tmp_path):
+def test_acks_late_task_runs_again_if_shutdown_kills_its_subprocess(tasks, tmp_path):
     with worker("-c", "1") as process:
         sent = tasks.converts.delay(str(tmp_path))
         [program] = wait_until(lambda: read_journal(tmp_path / "program"))

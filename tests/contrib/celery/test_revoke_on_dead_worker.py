@@ -35,7 +35,9 @@ def start_first_task(*, silent_for):
     ("silent_for", "terminate", "state"),
     [(31, True, "REVOKED"), (-600, True, "PENDING"), (31, False, "PENDING")],
 )
-def test_a_terminate_is_reported_if_the_worker_is_silent(tasks, silent_for, terminate, state):
+def test_terminate_marks_the_result_revoked_if_the_worker_is_unresponsive(
+    tasks, silent_for, terminate, state
+):
     sent = tasks.add.delay(1, 2)
     job = start_first_task(silent_for=silent_for)
 
@@ -45,7 +47,7 @@ def test_a_terminate_is_reported_if_the_worker_is_silent(tasks, silent_for, term
     assert ("A cancel is pending" in why(job.job_id).reasons[0].text) is (state == "REVOKED")
 
 
-def test_a_frozen_worker_still_records_the_only_outcome(tasks, chord_member_states):
+def test_frozen_worker_can_still_record_its_outcome_after_terminate(tasks, chord_member_states):
     sent = chord([tasks.add.s(1, 2)])(tasks.total.s()).parent[0]
     job = start_first_task(silent_for=31)
 
@@ -69,7 +71,7 @@ def test_a_result_that_the_dead_worker_has_stored_stays(tasks):
     assert sent.state == "FAILURE"
 
 
-def test_a_result_backend_that_is_away_does_not_fail_the_revoke(tasks, caplog):
+def test_revoke_succeeds_during_a_result_backend_outage(tasks, caplog):
     sent = tasks.add.delay(1, 2)
     start_first_task(silent_for=31)
 

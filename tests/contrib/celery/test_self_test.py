@@ -72,7 +72,7 @@ def patch_celery(owner, name, new=lambda *_, **__: None):
         (patch_celery(Signal, "_live_receivers", lambda self, sender: ([], [])), "setup"),
     ],
 )
-def test_the_changed_part_is_named(change, part):
+def test_self_test_error_names_the_celery_internal_that_changed(change, part):
     with change, pytest.raises(CommandError, match="self-test") as refused:
         self_test.run()
 
@@ -80,7 +80,7 @@ def test_the_changed_part_is_named(change, part):
     assert logging.root.manager.disable == logging.NOTSET
 
 
-def test_the_project_notices_nothing(tasks, monkeypatch, caplog):
+def test_self_test_sends_no_signals_logs_nothing_and_keeps_the_current_app(tasks, monkeypatch, caplog):
     caplog.set_level(logging.DEBUG)
     for name in ("RESULT_BACKEND", "BROKER_URL", "CONFIG_MODULE", "LOADER"):
         monkeypatch.setenv(f"CELERY_{name}", "fails_if_used")

@@ -50,7 +50,7 @@ def no_sender_is_left(tasks):
     call_in_sender_thread(connections.close_all)
 
 
-def test_a_task_is_a_job_with_its_options(tasks, settings):
+def test_apply_async_stores_queue_priority_eta_and_time_limit_on_the_job(tasks, settings):
     eta = datetime(9999, 1, 1, tzinfo=UTC)
     settings.BACKWAVE |= {"CELERY_LOW_FIRST": True}
     sent = tasks.add.apply_async((1, 2), queue="mail", priority=200, eta=eta, time_limit=0.5)
@@ -83,7 +83,7 @@ def test_eager_mode_and_events_write_no_job(tasks):
     assert not Job.objects.exists()
 
 
-def test_the_import_of_the_project_s_app_keeps_the_current_one(tasks, settings, tmp_path, monkeypatch):
+def test_importing_celery_app_does_not_change_current_app(tasks, settings, tmp_path, monkeypatch):
     from django_backwave.contrib.celery import project
 
     (tmp_path / "imported_late.py").write_text("from celery import Celery\napp = Celery('late')")
@@ -138,7 +138,7 @@ def test_a_rollback_removes_the_task(tasks):
 
 
 @pytest.mark.only_on("postgres")
-def test_in_a_transaction_it_is_one_statement(tasks, django_assert_num_queries):
+def test_delay_in_a_transaction_runs_one_query(tasks, django_assert_num_queries):
     with transaction.atomic(), django_assert_num_queries(1):
         tasks.add.delay(1, 2)
 
@@ -153,7 +153,7 @@ def test_a_trace_has_the_sql_of_each_delay_and_of_each_start(tasks):
     assert (len(delays), len(starts), Mark.objects.count()) == (3, 3, 3)
 
 
-def test_beside_another_database_s_transaction_it_is_written_at_once(tasks):
+def test_delay_survives_a_rollback_on_another_database(tasks):
     with transaction.atomic(using="other"):
         tasks.add.delay(1, 2)
         transaction.set_rollback(True, using="other")
@@ -162,7 +162,7 @@ def test_beside_another_database_s_transaction_it_is_written_at_once(tasks):
 
 
 @servers
-def test_a_detached_task_and_one_in_a_broken_transaction_outlive_it(tasks):
+def test_detached_task_and_task_sent_in_a_broken_transaction_survive_rollback(tasks):
     with transaction.atomic():
         tasks.alarm.delay()
         with pytest.raises(IntegrityError):
@@ -173,7 +173,7 @@ def test_a_detached_task_and_one_in_a_broken_transaction_outlive_it(tasks):
 
 
 @pytest.mark.only_on("postgres")
-def test_it_outlives_a_failed_statement_of_which_django_does_not_know(tasks):
+def test_delay_survives_a_transaction_aborted_by_raw_sql(tasks):
     with transaction.atomic(), connection.cursor() as cursor:
         with pytest.raises(DatabaseError):
             cursor.execute("SELECT 1 / 0")
@@ -195,7 +195,7 @@ def test_a_read_only_transaction_can_send_only_a_detached_task(tasks):
 
 
 @servers
-def test_it_opens_no_connection_that_a_fork_would_inherit(tasks):
+def test_delay_opens_no_connection_that_a_fork_would_inherit(tasks):
     connection.close()
     tasks.add.delay(1, 2)
 
@@ -213,7 +213,7 @@ def test_a_coroutine_can_send(tasks):
 
 
 @pytest.mark.parametrize("is_written", [True, False])
-def test_a_lost_reply_makes_one_job(tasks, is_written):
+def test_delay_creates_one_job_if_the_insert_reply_is_lost(tasks, is_written):
     insert = enqueue.insert_one_without_time
 
     def lose(*args, **options):
@@ -246,7 +246,7 @@ def test_a_topic_reaches_each_bound_queue(tasks):
     assert sorted(Job.objects.values_list("queue", flat=True)) == ["archive", "news"]
 
 
-def test_a_duplicate_makes_no_job_and_its_result_ends(tasks):
+def test_duplicate_task_creates_no_job_and_is_revoked(tasks):
     first, second = tasks.keyed.delay(7), tasks.keyed.delay(order_id=7)
 
     assert (first.state, second.state) == ("PENDING", "REVOKED")
@@ -255,13 +255,13 @@ def test_a_duplicate_makes_no_job_and_its_result_ends(tasks):
     assert Job.objects.count() == 2
 
 
-def test_a_limit_has_the_task_s_tenant(tasks):
+def test_limited_task_waits_in_the_lane_of_its_tenant(tasks):
     tasks.limited.delay(tenant=7)
 
     assert Job.objects.values_list("state", "lane").get() == (JobState.WAITING, "limited/t7")
 
 
-def test_what_cannot_be_sent_is_refused(tasks):
+def test_unsupported_commands_and_invalid_messages_raise_and_create_no_job(tasks):
     from django_backwave.contrib.celery.control import NotSupported
 
     everyone = Exchange("all", type="fanout")
@@ -278,7 +278,7 @@ def test_what_cannot_be_sent_is_refused(tasks):
     assert not Job.objects.exists()
 
 
-def test_protocol_1_and_other_readers_are_refused(tasks):
+def test_task_protocol_1_and_kombu_consumers_raise_not_supported(tasks):
     from django_backwave.contrib.celery.control import NotSupported
 
     with Celery(broker="backwave://", set_as_current=False) as old:
@@ -295,7 +295,7 @@ def test_protocol_1_and_other_readers_are_refused(tasks):
     assert not Job.objects.exists()
 
 
-def test_kombu_does_not_miss_a_host(tasks, caplog):
+def test_kombu_logs_no_missing_hostname_warning(tasks, caplog):
     with tasks.app.connection() as broker:
         broker.info()
 
@@ -307,11 +307,11 @@ def test_a_queue_is_empty_before_the_first_migrate(tasks):
         assert broker.default_channel.client.llen("celery") == 0
 
 
-def test_a_worker_that_drains_the_old_broker_may_look_for_neighbours(tasks):
+def test_inspect_hello_returns_none_without_raising(tasks):
     assert tasks.app.control.inspect(timeout=0.05).hello("celery@old") is None
 
 
-def test_any_declaration_counts_but_only_when_it_is_asked(tasks, django_assert_num_queries):
+def test_queue_declare_counts_messages_lazily(tasks, django_assert_num_queries):
     assert not Job.objects.exists()  # with a connection of its own, this thread needs no sender
     tasks.add.delay(1, 2)
 
@@ -324,7 +324,7 @@ def test_any_declaration_counts_but_only_when_it_is_asked(tasks, django_assert_n
         assert tuple(Queue("celery")(channel).queue_declare()) == ("celery", 1, 0)
 
 
-def test_the_length_of_a_queue_and_a_purge(tasks):
+def test_queue_length_excludes_delayed_tasks_and_purge_includes_them(tasks):
     sent = [tasks.add.delay(1, 2), tasks.add.apply_async((1, 2), countdown=600)]
 
     with tasks.app.connection() as broker:
@@ -400,7 +400,7 @@ def test_inspect_answers_with_celery_s_fields(tasks):
 
 @servers
 @pytest.mark.parametrize("module", ["celery_once.tasks", "celery_singleton.singleton"])
-def test_a_task_that_has_taken_a_lock_outlives_a_rollback(tasks, module):
+def test_celery_once_and_singleton_tasks_are_detached_by_default(tasks, module):
     def body(): ...
 
     locking = type("Locking", (tasks.app.Task,), {"__module__": module})
@@ -424,7 +424,7 @@ def test_the_admin_finds_a_task_by_its_id_and_shows_its_arguments(tasks, admin_c
 
 
 @pytest.mark.parametrize("given", ["argsrepr", "kwargsrepr", "chain", "pickle", "none"])
-def test_a_page_shows_no_arguments_for_which_the_sender_gave_a_text(tasks, admin_client, given):
+def test_admin_hides_arguments_masked_by_argsrepr_or_kwargsrepr(tasks, admin_client, given):
     at = datetime(2030, 1, 1, tzinfo=UTC)
     call = tasks.add.signature((("s3cret", at),), {"y": "s3cret" + "x" * 2000})
     texts = {"argsrepr": "(***,)", "kwargsrepr": "{'y': ***}"}
@@ -443,7 +443,7 @@ def test_a_page_shows_no_arguments_for_which_the_sender_gave_a_text(tasks, admin
         assert page.count("s3cret") == (given in texts)
 
 
-def test_a_task_says_how_long_it_is_kept(tasks):
+def test_keep_option_controls_when_a_tasks_job_is_pruned(tasks):
     def body(): ...
 
     with mock.patch.dict(tasks.app.tasks):

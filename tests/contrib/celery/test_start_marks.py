@@ -20,7 +20,7 @@ def mark_started(job, using="default"):
 
 
 @pytest.mark.django_db
-def test_only_the_holder_of_a_wanted_job_starts_it():
+def test_mark_started_needs_a_valid_lease_and_no_pending_cancel():
     job, late, cancelled = claimed_job(now=None), job_with_expired_lease(), claimed_job(now=None)
     actions.cancel([cancelled.job_id], using="default")
 
@@ -33,7 +33,7 @@ def test_only_the_holder_of_a_wanted_job_starts_it():
 
 
 @pytest.mark.django_db
-def test_a_start_that_0_3_wrote_tells_of_two_successes():
+def test_start_mark_from_release_0_3_records_two_earlier_successes():
     *earlier, last = (claimed_job(now=None) for _ in range(4))
     assert all(map(mark_started, earlier))
     names = json.dumps([f"{each.job_id.hex}/1" for each in earlier[:2]])
@@ -43,7 +43,7 @@ def test_a_start_that_0_3_wrote_tells_of_two_successes():
 
 
 @committing
-def test_a_start_waits_for_an_open_cancel_and_yields_to_it():
+def test_mark_started_waits_for_an_uncommitted_cancel_and_returns_false():
     needs_row_locks()
     job = claimed_job(now=None)
 
@@ -55,7 +55,7 @@ def test_a_start_waits_for_an_open_cancel_and_yields_to_it():
 @committing
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("options", [{}, {"server_side_binding": True}, {"prepare_threshold": None}])
-def test_a_session_keeps_the_plan_if_it_may_and_does_without_once_that_is_gone(options):
+def test_mark_started_prepares_its_query_if_allowed_and_survives_discard_all(options):
     with second_connection() as alias:
         connections[alias].settings_dict["OPTIONS"] |= options
         assert mark_started(claimed_job(now=None), alias)
@@ -72,7 +72,7 @@ def test_a_session_keeps_the_plan_if_it_may_and_does_without_once_that_is_gone(o
 @pytest.mark.slow
 @pytest.mark.only_on("postgres")
 @pytest.mark.fresh_database
-def test_a_plan_of_a_small_table_is_right_for_a_full_one():
+def test_plan_prepared_on_a_small_table_does_not_scan_a_large_one():
     def scanned(cursor):
         sql = "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'django_backwave_job'"
         cursor.execute("SELECT pg_stat_force_next_flush()")

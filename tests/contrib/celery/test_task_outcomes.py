@@ -124,7 +124,7 @@ def stopped_in_run(number, sent, stop):
         ("retries_and_fails", [], {}, 1, "FAILURE"),
     ],
 )
-def test_a_stopped_task_does_not_go_on_in_a_new_job(tasks, stop, name, args, kwargs, number, result):
+def test_cancelled_or_revoked_task_enqueues_no_follow_up_job(tasks, stop, name, args, kwargs, number, result):
     sent = tasks.app.tasks[name].delay(*args, **kwargs)
 
     with stopped_in_run(number, sent, stop):
@@ -133,7 +133,7 @@ def test_a_stopped_task_does_not_go_on_in_a_new_job(tasks, stop, name, args, kwa
     assert (Job.objects.count(), sent.state) == (1, result)
 
 
-def test_a_requeue_lets_a_stopped_task_go_on_in_a_new_job(tasks):
+def test_cancelled_task_can_retry_as_a_new_job_after_a_requeue(tasks):
     sent = tasks.flaky.delay(1, queue="mail")
     with stopped_in_run(1, sent, "cancel"):
         assert run() == ["cancelled"]
@@ -145,7 +145,7 @@ def test_a_requeue_lets_a_stopped_task_go_on_in_a_new_job(tasks):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("terminate", [False, True])
-def test_a_revoke_that_meets_the_commit_of_a_retry_cancels_the_new_job(tasks, terminate):
+def test_revoke_concurrent_with_a_retry_commit_cancels_the_new_job(tasks, terminate):
     needs_row_locks()
     sent, write, revokes = tasks.flaky.delay(1, queue="mail", countdown=3600), OutgoingTask.write, []
 
@@ -215,7 +215,7 @@ def test_an_errback_that_raises_does_not_repeat_the_others(tasks, caplog, outcom
     assert "no such channel" in caplog.text
 
 
-def test_a_hook_that_raises_after_a_time_out_leaves_one_task_failure(tasks):
+def test_task_failure_is_sent_once_if_on_failure_raises_after_a_timeout(tasks):
     tasks.add.apply_async([1, 2], time_limit=5)
     cut_off(timeout_outcome(5))
 
@@ -240,7 +240,7 @@ def test_an_on_timeout_that_stores_nothing_leaves_no_result_pending(tasks, effec
     assert read_journal(tasks.JOURNAL) == ["on_failure TimeLimitExceeded", "errback TimeLimitExceeded"]
 
 
-def test_a_task_s_own_request_class_hears_what_it_would_from_celery(tasks):
+def test_custom_request_class_gets_on_failure_for_timeouts_and_errors(tasks):
     sent = tasks.heard.apply_async([0], time_limit=5, link_error=tasks.errback.s())
     cut_off(timeout_outcome(5))
 
@@ -295,7 +295,7 @@ def failing_store(tasks, fails):
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
-def test_a_failure_that_the_tracer_cannot_store_gets_one_more_try(tasks):
+def test_storing_a_failure_is_retried_after_a_result_backend_error(tasks):
     sent, answers = tasks.fail.apply_async(link_error=tasks.errback.s()), iter([True] * 2)
 
     with failing_store(tasks, lambda _: next(answers, False)):
@@ -304,7 +304,7 @@ def test_a_failure_that_the_tracer_cannot_store_gets_one_more_try(tasks):
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
-def test_a_task_does_not_run_again_because_the_backend_is_away(tasks, caplog):
+def test_result_backend_outage_does_not_run_the_task_again(tasks, caplog):
     tasks.raises_late.delay(None)
 
     with failing_store(tasks, lambda _: True):

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("release", [each for each in RELEASES if each not in ("0.1.0", "0.2.0")])
-def test_a_released_chain_runs_to_its_end(tasks, release):
+def test_chain_stored_by_an_earlier_release_runs_to_completion(tasks, release):
     load_and_migrate(release, "celery.jsonl")
     assert Job.objects.filter(state=JobState.READY).count() == 1
 

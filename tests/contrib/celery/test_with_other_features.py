@@ -154,7 +154,7 @@ def test_the_manifest_asks_the_routers_without_arguments(tasks):
     assert (jobs["add"]["queue"], jobs["fair"]["queue"]) == ("archive", "(chosen for each call)")
 
 
-def test_the_manifest_advises_only_what_a_task_can_do(tasks, tmp_path):
+def test_manifest_advice_for_a_renamed_task_omits_job_only_options(tasks, tmp_path):
     before = manifest()
     jobs = before["jobs"]
     job = next(name for name, entry in jobs.items() if name not in tasks.app.tasks)
@@ -198,7 +198,7 @@ def test_assertions_compare_a_tasks_own_arguments(tasks, by_name):
         assert_enqueued(task)
 
 
-def test_assertions_know_a_shared_task_and_that_of_another_service(tasks):
+def test_assert_enqueued_accepts_shared_tasks_and_external_task_names(tasks):
     tasks.app.send_task("billing.charge", [7], {"cents": 990}, serializer="pickle")
     tasks.keyed.delay(7)
 
@@ -209,7 +209,7 @@ def test_assertions_know_a_shared_task_and_that_of_another_service(tasks):
         assert_not_enqueued(tasks.keyed.s(7))
 
 
-def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
+def test_admin_and_why_omit_max_attempts_and_backoff_for_celery_tasks(tasks):
     sent, client = tasks.flaky.delay(1, countdown=3000), staff_client("ana", superuser=True)
     run_jobs()
     retried = Job.objects.get()
@@ -233,7 +233,7 @@ def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
 
 
 @pytest.mark.parametrize("passes_it", [True, False])
-def test_a_retry_is_known_by_the_exception_of_its_task(tasks, caplog, passes_it):
+def test_retry_is_displayed_with_the_original_exception_class(tasks, caplog, passes_it):
     sent, client = tasks.unreachable.delay(passes_it), staff_client("ana", "view_job")
     run_jobs()
     attempt = Attempt.objects.get()
@@ -253,7 +253,7 @@ def test_a_retry_is_known_by_the_exception_of_its_task(tasks, caplog, passes_it)
     assert attempt.error_class == "django_backwave.contrib.celery.history.TaskRetry"
 
 
-def test_why_knows_which_tasks_have_no_job(tasks, settings):
+def test_why_explains_that_duplicates_and_later_chain_steps_have_no_job(tasks, settings):
     tasks.keyed.delay(7)
     duplicate, later = tasks.keyed.delay(7), (tasks.add.s(1, 2) | tasks.add.s(3)).delay()
 

@@ -36,7 +36,7 @@ def test_solo_exits_in_time_although_a_task_keeps_the_main_thread(tasks):
         assert process.lines_with("action=handler_stuck")
 
 
-def test_the_worker_tells_once_of_the_runners_to_come(tasks):
+def test_worker_before_create_process_is_sent_once_for_all_runners(tasks):
     heard = {"BACKWAVE_TEST_SIGNALS": "worker_before_create_process"}
     with worker("-c", "1", "--max-tasks-per-child", "1", **heard) as process:
         assert wait_for_result(tasks.pid.delay()) != wait_for_result(tasks.pid.delay())
@@ -46,7 +46,7 @@ def test_the_worker_tells_once_of_the_runners_to_come(tasks):
 
 
 @pytest.mark.usefixtures("tasks")
-def test_the_variable_skips_the_checks_but_not_that_of_the_broker():
+def test_celery_skip_checks_does_not_skip_the_broker_check():
     given = {"BACKWAVE_TEST_FAILING_CHECK": "yes", **SETTINGS}
     drain = partial(run_command, "backwave_worker", "--drain", **given)
 
@@ -57,7 +57,7 @@ def test_the_variable_skips_the_checks_but_not_that_of_the_broker():
 
 
 @pytest.mark.usefixtures("tasks")
-def test_with_the_flag_a_wrong_broker_is_logged():
+def test_skip_checks_flag_logs_a_wrong_broker_without_failing():
     wrong = {"CELERY_BROKER_WRITE_URL": "filesystem://"}
     drained = run_command("backwave_worker", "--drain", "--skip-checks", **wrong, **SETTINGS)
 

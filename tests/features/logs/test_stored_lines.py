@@ -63,7 +63,7 @@ def logs_awkwardly():
         alone.removeHandler(handler)
 
 
-def test_a_run_has_its_log_whatever_is_stored_and_the_tests_handlers_get_no_more_than_before(db, caplog):
+def test_run_jobs_captures_the_log_without_storing_it_or_changing_log_levels(db, caplog):
     result = handlers.says.enqueue("a")
     [run] = run_jobs()
     assert [line.split(" ", 1)[1] for line in run.log.splitlines()] == [
@@ -132,16 +132,14 @@ def test_a_result_has_the_logs_of_its_attempts(configure_logs, kept, attempts):
         result.log(-1)
 
 
-def test_a_job_that_logs_nothing_costs_no_statement_more(configure_logs):
+def test_job_that_logs_nothing_runs_no_query_on_the_log_table(configure_logs):
     handlers.silent.enqueue()
     with CaptureQueriesContext(connection) as queries:
         run_jobs()
     assert not [each for each in queries if Log._meta.db_table in each["sql"]]
 
 
-def test_a_result_waits_for_the_last_lines_only_if_a_live_worker_has_just_ended_an_attempt(
-    configure_logs, monkeypatch
-):
+def test_result_log_waits_for_a_flush_only_if_the_attempts_worker_is_alive(configure_logs, monkeypatch):
     monkeypatch.setattr(reads, "LOG_WRITE_SECONDS", 3600.0)
     monkeypatch.setattr(reads, "time", Mock(spec=time))
     result = handlers.says.enqueue("a")
@@ -157,7 +155,7 @@ def test_a_result_waits_for_the_last_lines_only_if_a_live_worker_has_just_ended_
 
 
 @given(st.lists(st.tuples(st.text(), st.sampled_from([1, 1, 900, 5_000]), st.booleans()), max_size=60))
-def test_a_log_is_bounded_and_accounts_for_each_line(records):
+def test_long_log_keeps_its_head_and_tail_and_counts_the_omitted_lines(records):
     log, whole = new_log(), ""
     for message, times, is_read in records:
         message = (message + "\r2026-01-01T00:00:00.000Z ERROR forged") * times
@@ -203,7 +201,7 @@ def test_characters_that_the_database_refuses_are_escaped(db, monkeypatch):
     assert Log.objects.get().text == "\\U0001f600"
 
 
-def test_while_writes_fail_the_newest_logs_wait_and_the_loss_is_told(db, monkeypatch):
+def test_failed_log_write_buffers_the_newest_logs_and_reports_dropped_ones(db, monkeypatch):
     shared = make_runtime()
     writer = add_on.LogWriter(shared)
     for word in ("old", "new"):
@@ -217,7 +215,7 @@ def test_while_writes_fail_the_newest_logs_wait_and_the_loss_is_told(db, monkeyp
     assert Log.objects.get().text == "new\n"
 
 
-def test_logs_go_with_their_jobs_even_if_an_older_release_has_pruned_those(configure_logs, monkeypatch):
+def test_prune_deletes_logs_with_their_jobs_and_orphaned_logs(configure_logs, monkeypatch):
     monkeypatch.setattr(store, "PRUNE_BATCH_SIZE", 1)
     results = [handlers.says.enqueue(each) for each in "abcd"]
     run_jobs()

@@ -106,7 +106,7 @@ def test_the_projects_own_format_and_levels_stay():
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_failed_shows_a_running_attempt_and_keeps_only_those_that_did_not_succeed(tmp_path):
+def test_logs_failed_setting_shows_running_attempts_and_keeps_only_failed_ones(tmp_path):
     with worker("failed"):
         waiting, quick = handlers.waits.enqueue(str(tmp_path / "go")), handlers.says.enqueue("a")
         steps = handlers.with_steps.using(backoff=Backoff(base=0.01)).enqueue()
@@ -191,7 +191,7 @@ def test_in_development_a_job_is_one_readable_line():
 
 
 @once
-def test_the_fields_stay_in_a_pipe_and_in_production():
+def test_log_lines_use_key_value_format_when_piped_or_debug_is_off():
     handlers.silent.enqueue()
     process = drain(BACKWAVE_TEST_DEBUG="yes")
     assert process.lines_with("action=attempt_ended")

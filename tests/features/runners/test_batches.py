@@ -123,7 +123,7 @@ def test_each_job_of_a_batch_has_its_own_outcome(tmp_path):
 
 @once
 @main_start_method("fork")
-def test_a_batch_ends_before_a_job_that_needs_the_worker(tmp_path):
+def test_batch_is_split_at_a_threaded_job_or_a_large_payload(tmp_path):
     with batching_worker(tmp_path) as given:
         jobs = given.batch(a="", b="", c={"handler": "in_thread"}, d="", e="x" * 20_000, f="", g="")
         assert [wait_for_output(each) for each in jobs] == list("abcdefg")
@@ -133,7 +133,7 @@ def test_a_batch_ends_before_a_job_that_needs_the_worker(tmp_path):
 
 @once
 @main_start_method("fork")
-def test_a_death_fails_only_the_job_that_runs(tmp_path):
+def test_runner_crash_fails_only_the_running_job_of_the_batch(tmp_path):
     with batching_worker(tmp_path) as given:
         a, b, c = given.batch(a="", b="die", c="")
 
@@ -146,7 +146,7 @@ def test_a_death_fails_only_the_job_that_runs(tmp_path):
 
 @once
 @main_start_method("fork")
-def test_a_follower_whose_permit_died_with_the_runner_is_handed_back(tmp_path):
+def test_job_about_to_start_when_its_runner_crashes_is_released_without_a_failure(tmp_path):
     with batching_worker(tmp_path) as given:
         a, b, c = given.batch(a="die with the next permit", b="", c="")
 
@@ -178,7 +178,7 @@ def test_a_time_out_and_a_cancel_hit_only_their_own_job(tmp_path):
 
 @once
 @main_start_method("fork")
-def test_a_slot_with_nothing_to_do_takes_the_followers_of_a_slow_job(tmp_path):
+def test_idle_slot_takes_batched_jobs_waiting_behind_a_slow_job(tmp_path):
     with batching_worker(tmp_path, slots=2) as given:
         given.hold("one")
         given.hold("two")
@@ -195,7 +195,7 @@ def test_a_slot_with_nothing_to_do_takes_the_followers_of_a_slow_job(tmp_path):
 @once
 @pytest.mark.parametrize("why", ["stop", "pause"])
 @main_start_method("fork")
-def test_followers_are_handed_back(tmp_path, why):
+def test_unstarted_jobs_of_a_batch_are_released_on_shutdown_or_pause(tmp_path, why):
     with batching_worker(tmp_path, BACKWAVE_TEST_ANNOUNCE_EVERY="0.2") as given:
         a, b, *followers = given.batch(a="", b="wait", c="", d="")
         given.wait_for("b")
@@ -214,7 +214,7 @@ def test_followers_are_handed_back(tmp_path, why):
 
 @once
 @pytest.mark.parametrize("start_method", ["fresh"], indirect=True)  # it starts no runner
-def test_each_permit_is_either_taken_or_taken_back():
+def test_concurrent_take_and_take_back_consume_each_start_permit_once():
     with socket.socket() as channel, closing(batch_permits.JobStartPermits(channel)) as given:
         for _ in range(200):
             taken = []

@@ -39,7 +39,7 @@ def page():
     page.close()
 
 
-def test_half_a_message_holds_nobody_up():
+def test_channel_receive_does_not_block_on_a_partial_message():
     near, far = socket.socketpair()
     with near, far:
         message = messages.Committing(Succeeded("1"))
@@ -53,7 +53,7 @@ def test_half_a_message_holds_nobody_up():
 
 
 @pytest.mark.django_db
-def test_a_progress_counts_only_for_its_attempt(page):
+def test_shared_memory_progress_is_visible_only_to_the_same_attempt(page):
     first = claimed_job()
     longest = Progress(0.1, 2**53 - 1, "\N{GRINNING FACE}" * 200)
     assert page.read_progress(first) is None
@@ -64,7 +64,7 @@ def test_a_progress_counts_only_for_its_attempt(page):
     assert page.read_progress(first._replace(attempt=first.attempt + 1)) is None
 
 
-def test_a_runners_switch_follows_the_workers_until_it_is_detached(page):
+def test_shared_memory_stop_switch_mirrors_the_worker_until_detached(page):
     theirs, ours = (
         StopSwitch(lease_ends=0.0, clock=clock.monotonic),
         shared_memory.SharedMemoryStopSwitch(page),
@@ -99,7 +99,7 @@ def test_hundreds_of_kills_leave_no_file_open_and_no_zombie():
     assert not any(Path(f"/proc/{each.pid}").exists() for each in killed)
 
 
-def test_a_fork_of_a_launcher_script_is_no_runner(monkeypatch):
+def test_runner_exits_if_it_is_not_a_direct_child_of_its_worker(monkeypatch):
     monkeypatch.setenv(runner.RUNNER_ENV_VAR, f"{runner.__version__} {os.getppid() + 1} 3 4 5 6 7")
 
     with pytest.raises(SystemExit, match="not its worker's own child"):

@@ -24,7 +24,7 @@ def sees():
 @pytest.mark.only_on("sqlite")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has it")
 @pytest.mark.parametrize("flag", ["--processes=1", pytest.param("--reload", marks=pytest.mark.extra)])
-def test_what_the_settings_remove_is_not_missed_and_what_they_add_is_not_doubled(tmp_path, flag):
+def test_child_processes_start_with_the_environment_from_before_settings_changed_it(tmp_path, flag):
     (tmp_path / "deploy").write_text(SEES)
     given = support.worker_environment(
         tmp_path,
@@ -47,7 +47,9 @@ def test_what_the_settings_remove_is_not_missed_and_what_they_add_is_not_doubled
 
 
 @pytest.mark.parametrize("content", [None, b"", b"celery: worker\0\0\0"], ids=["missing", "empty", "a title"])
-def test_without_proc_it_is_the_environment_at_the_import_of_the_package(tmp_path, monkeypatch, content):
+def test_starting_environment_falls_back_to_the_import_time_copy_without_procfs(
+    tmp_path, monkeypatch, content
+):
     monkeypatch.setattr("django_backwave.system.posix._ENVIRONMENT", tmp_path / "environ")
     monkeypatch.setenv("BACKWAVE_TEST_LATER", "yes")
     if content is not None:

@@ -120,7 +120,7 @@ def run(runners, **changes):
     return new_execution(runners, **changes).run()
 
 
-def test_a_death_before_the_handler_is_told_in_order(machine):
+def test_runner_death_before_the_handler_starts_makes_the_attempt_unroutable(machine):
     machine.kills_at_job = True
 
     assert run(new_pool()).outcome == Unroutable(
@@ -131,7 +131,9 @@ def test_a_death_before_the_handler_is_told_in_order(machine):
 
 @pytest.mark.parametrize("why", [{"expires_in": 1.9}, {"spacing": 19.0}, {"paused": True}], ids=str)
 @pytest.mark.parametrize("lifetime", [{}, {"jobs": 1}, {"size": 1}], ids=str)
-def test_a_job_that_the_start_has_made_too_late_goes_back_and_its_runner_stays(machine, why, lifetime):
+def test_job_expired_paused_or_late_after_runner_startup_is_released_and_runner_reused(
+    machine, why, lifetime
+):
     runners = new_pool(**lifetime)
 
     assert run(runners, **why).withdrawn
@@ -140,7 +142,7 @@ def test_a_job_that_the_start_has_made_too_late_goes_back_and_its_runner_stays(m
 
 
 @pytest.mark.usefixtures("machine")
-def test_only_hand_backs_for_its_pace_let_a_job_run_out_of_it(caplog):
+def test_rate_limited_job_runs_anyway_after_five_releases_for_slow_runner_startup(caplog):
     runners, went_back = new_pool(), []
     for attempt in range(10, 17):  # it has been snoozed before
         went_back.append(run(runners, spacing=1.0, attempt=attempt).withdrawn)
@@ -152,7 +154,7 @@ def test_only_hand_backs_for_its_pace_let_a_job_run_out_of_it(caplog):
 
 @pytest.mark.parametrize("changes", [{}, {"expires_in": 2.1}, {"spacing": 21.0}], ids=str)
 @pytest.mark.usefixtures("machine")
-def test_any_other_job_runs_after_the_start(changes):
+def test_job_still_on_time_after_runner_startup_runs(changes):
     assert run(new_pool(), **changes).outcome == RETURNED_NONE
 
 
@@ -160,7 +162,9 @@ def test_any_other_job_runs_after_the_start(changes):
     ("start_takes", "unroutable_for", "causes"),
     [(2.0, None, [None, None]), (2.0, 9.0, [None, ""]), (3.0, None, [SLOW_RUNNER_CAUSE, ""])],
 )
-def test_the_cause_follows_the_start(machine, start_takes, unroutable_for, causes):
+def test_slow_runner_startup_sets_the_jobs_cause_and_clears_it_afterwards(
+    machine, start_takes, unroutable_for, causes
+):
     execution, seen = new_execution(new_pool(), unroutable_for=unroutable_for), []
     machine.start_takes, machine.during_start = start_takes, lambda: seen.append(execution.cause_to_write)
 
@@ -169,7 +173,7 @@ def test_the_cause_follows_the_start(machine, start_takes, unroutable_for, cause
     assert [*seen, execution.cause_to_write] == causes
 
 
-def test_a_used_runner_that_hangs_is_named_and_soon_killed(machine):
+def test_reused_runner_that_hangs_before_the_handler_is_reported_and_killed(machine):
     runners, seen = new_pool(), []
     run(runners)
     [runner], execution, began = machine.started, new_execution(runners), machine.now
@@ -188,7 +192,7 @@ def test_a_used_runner_that_hangs_is_named_and_soon_killed(machine):
     assert (runner.has_ended, machine.now - began) == (True, 31)  # one more look after the kill
 
 
-def test_a_shutdown_hands_back_a_job_that_waits_for_a_start(machine):
+def test_shutdown_releases_a_job_waiting_for_runner_startup(machine):
     execution = new_execution(new_pool())
     machine.start, machine.during_start = "hangs", execution.notify_shutdown
 
@@ -198,7 +202,7 @@ def test_a_shutdown_hands_back_a_job_that_waits_for_a_start(machine):
     assert machine.started[0].has_ended
 
 
-def test_a_failed_start_quarantines_no_job(machine):
+def test_failed_runner_startup_does_not_quarantine_the_job(machine):
     machine.start = "fails"
 
     report = run(new_pool(), unroutable_for=7200.0)
@@ -207,7 +211,7 @@ def test_a_failed_start_quarantines_no_job(machine):
     assert (decision.state, decision.unroutable) == (JobState.READY, True)
 
 
-def test_after_a_failed_start_one_trial_runs_and_holds_no_slot(machine):
+def test_failed_runner_startup_is_retried_one_at_a_time_in_the_background(machine):
     runners, machine.start = new_pool(), "fails"
     run(runners)
     runners.maintain()
@@ -226,7 +230,7 @@ def test_after_a_failed_start_one_trial_runs_and_holds_no_slot(machine):
     assert [each.has_ended for each in machine.started] == [True, True]
 
 
-def test_the_runner_of_a_trial_gets_the_next_job(machine):
+def test_runner_from_a_successful_startup_retry_gets_the_next_job(machine):
     runners, machine.start = new_pool(), "fails"
     run(runners)
 
@@ -238,7 +242,7 @@ def test_the_runner_of_a_trial_gets_the_next_job(machine):
     assert (runners.is_unavailable, run(runners).outcome, len(machine.started)) == (False, RETURNED_NONE, 2)
 
 
-def test_a_runner_that_works_goes_on_while_starts_fail(machine):
+def test_existing_runner_keeps_taking_jobs_while_new_ones_fail_to_start(machine):
     runners = new_pool()
     busy = runners.take(limit=None, wanted=lambda: True)
     machine.start = "fails"

@@ -22,7 +22,7 @@ def pause() -> None:
     wait_until(lambda: clock.monotonic() > end)
 
 
-def test_a_slow_look_finds_the_programs_of_this_attempt_and_none_of_an_earlier_one(monkeypatch):
+def test_any_started_after_finds_only_newer_subprocesses_even_if_the_scan_is_slow(monkeypatch):
     session = programs._session_pids
     monkeypatch.setattr(programs, "_session_pids", lambda leader: pause() or session(leader))
     sent_at = clock.monotonic()

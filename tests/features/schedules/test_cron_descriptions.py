@@ -33,7 +33,7 @@ NTH = ["first", "second", "third", "fourth", "fifth"]
         ("0 6 * * mon#1", "At 06:00 on the first Monday of the month"),
     ],
 )
-def test_sentences(when, said):
+def test_explain_describes_cron_rules_in_english(when, said):
     assert parse_rule(when).explain() == said
 
 
@@ -101,7 +101,7 @@ def drawn_field(draw, low, high, *special):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.extra) for seed in (1, 2))])
-def test_a_sentence_claims_exactly_the_times_that_come(seed):
+def test_explain_matches_the_actual_occurrences_of_random_rules(seed):
     draw, read = random.Random(seed), 0
     fields = [
         (0, 59, "*/5", "*/30"),

@@ -30,7 +30,7 @@ def make_module(tmp_path, monkeypatch):
         sys.modules.pop(file.stem, None)
 
 
-def test_a_module_declares_and_may_be_reloaded(make_module):
+def test_reloading_a_module_keeps_one_copy_of_its_schedule(make_module):
     loaded = make_module("nightly", "made = schedule(tick, '0 3 * * *', tz='Europe/Berlin')")
     importlib.reload(loaded)
 
@@ -50,19 +50,19 @@ def test_a_crontab_without_a_zone_is_warned_of_if_celery_has_another(make_module
     assert "Asia/Tokyo" in line
 
 
-def test_a_name_is_declared_once(make_module):
+def test_duplicate_schedule_name_raises_invalid_schedule(make_module):
     with pytest.raises(InvalidSchedule, match=r"twice, in one\. Give"):
         make_module("one", "schedule(tick, '@daily')", "schedule(tick, '@hourly')")
     with pytest.raises(InvalidSchedule, match="twice, in one and two"):
         make_module("two", "schedule(tick, '@daily')")
 
 
-def test_a_call_at_run_time_is_refused():
+def test_schedule_called_outside_module_level_is_refused():
     with pytest.raises(InvalidSchedule, match=r"schedules\.put"):
         schedule(tick, "@daily")
 
 
-def test_a_declaration_runs_no_code_of_the_project(settings):
+def test_declaring_a_schedule_calls_no_key_function_or_hook(settings):
     settings.BACKWAVE = {"ON_ENQUEUE": ["tests.features.schedules.handlers.broken_key"]}
 
     assert declare_task_schedule(unkeyable, "@daily").name == "unkeyable"
@@ -129,14 +129,14 @@ def test_a_wrong_declaration_is_refused(task, options, said):
     ],
     ids=str,
 )
-def test_a_key_that_comes_again_gets_a_warning(when, pattern, options, warns):
+def test_occurrence_format_that_repeats_a_key_triggers_check_w017(when, pattern, options, warns):
     declare_task_schedule(daily.using(**options), when, occurrence=f"day:{pattern}")
 
     assert ("django_backwave.W017" in [each.id for each in check_handlers()]) == warns
 
 
 @pytest.mark.django_db
-def test_a_stored_schedule_gets_that_warning_in_the_log(caplog):
+def test_stored_schedule_with_a_repeating_key_logs_a_warning(caplog):
     assert schedules.put("report", daily, "@monthly", occurrence="day:%B")
 
     assert "action=schedule_key_repeats schedule=stored:report: The key 'report:February'" in caplog.text

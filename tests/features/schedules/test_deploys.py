@@ -69,7 +69,7 @@ def three_that_disagree():
     return [start_host(f"w{minute}", f"{minute} 3 * * *") for minute in (0, 40, 20)]
 
 
-def test_one_time_wins_when_workers_disagree_for_good(clock):
+def test_one_rule_wins_when_workers_declare_conflicting_rules(clock):
     hosts = three_that_disagree()
     run_hosts_for(clock, 2 * DAY, *hosts, step=HOUR)
 
@@ -77,7 +77,7 @@ def test_one_time_wins_when_workers_disagree_for_good(clock):
     assert [each.told for each in hosts] == [["20 3 * * * UTC"]] * 2 + [[]]
 
 
-def test_status_doctor_and_why_name_the_disagreement_once_a_deploy_would_be_over(clock):
+def test_status_doctor_and_why_report_conflicting_rules_after_15_minutes(clock):
     hosts = three_that_disagree()
     run_hosts_for(clock, 14 * MINUTE, *hosts, step=7 * MINUTE)
     assert "disagree" not in call_backwave_command("status")[1]
@@ -96,7 +96,7 @@ def test_status_doctor_and_why_name_the_disagreement_once_a_deploy_would_be_over
     )
 
 
-def test_a_restart_with_yet_another_time_does_not_reopen_the_dispute(clock):
+def test_worker_restarting_with_another_rule_does_not_change_the_winning_rule(clock):
     hosts = three_that_disagree()
     run_hosts_for(clock, 15 * HOUR - 20 * MINUTE, *hosts)
     hosts[0].stop()
@@ -107,7 +107,7 @@ def test_a_restart_with_yet_another_time_does_not_reopen_the_dispute(clock):
 
 
 @pytest.mark.parametrize("stops_after", [HOUR, 15 * HOUR - 20 * MINUTE], ids=["long before", "just before"])
-def test_when_the_winner_is_gone_the_other_time_counts_and_no_day_is_lost(clock, stops_after):
+def test_remaining_workers_rule_takes_over_without_missing_an_occurrence(clock, stops_after):
     loser, winner = start_host("old", "0 3 * * *"), start_host("canary", "@yearly")
     run_hosts_for(clock, stops_after, loser, winner)
     winner.stop()
@@ -117,7 +117,7 @@ def test_when_the_winner_is_gone_the_other_time_counts_and_no_day_is_lost(clock,
     assert Schedule.objects.values_list("rule", "disputed_since").get() == ("0 3 * * * UTC", None)
 
 
-def test_an_ordinary_deploy_leaves_no_dispute_for_the_next(clock):
+def test_disputed_since_starts_anew_with_each_deploy(clock):
     first, second = start_host("first", "0 3 * * *"), start_host("second", "0 4 * * *")
     first.stop()
     run_hosts_for(clock, HOUR, second)
@@ -126,7 +126,7 @@ def test_an_ordinary_deploy_leaves_no_dispute_for_the_next(clock):
     assert Schedule.objects.values_list("rule", "disputed_since").get() == ("0 5 * * * UTC", clock.now)
 
 
-def test_a_worker_of_the_release_before_can_win(clock):
+def test_rule_of_a_previous_release_worker_can_win_a_conflict(clock):
     new = start_host("new", "0 3 * * *")
     declare_schedule("20 3 * * *")
     old = Host("old", tells=False)
@@ -135,7 +135,7 @@ def test_a_worker_of_the_release_before_can_win(clock):
     assert enqueued_occurrences() == ["02 03:20"]
 
 
-def test_the_winners_zone_names_the_occurrence(clock):
+def test_occurrence_is_formatted_in_the_time_zone_of_the_winning_rule(clock):
     loser = start_host("berlin", "0 3 * * *", tz="Europe/Berlin")
     run_hosts_for(clock, DAY, loser, start_host("tokyo", "0 3 * * *", tz="Asia/Tokyo"), step=HOUR)
 
@@ -154,7 +154,7 @@ def taken_out(clock):
     return without
 
 
-def test_a_schedule_that_is_put_back_waits_for_its_next_time(clock):
+def test_retired_schedule_declared_again_does_not_catch_up(clock):
     without = taken_out(clock)
     assert [without.timetable.retire() for _ in range(2)] == [["code:tick"], []]
     without.stop()
@@ -167,7 +167,7 @@ def test_a_schedule_that_is_put_back_waits_for_its_next_time(clock):
 
 
 @pytest.mark.parametrize(("minutes", "retired"), [(11, ["code:tick"]), (9, []), (60, [])])
-def test_a_new_worker_retires_only_if_others_have_run_before_it(clock, minutes, retired):
+def test_new_worker_retires_schedules_only_if_other_workers_were_already_running(clock, minutes, retired):
     start_host("old", "@hourly").stop()
     clock.advance(DAY)
     add_to_tally(1, ago=minutes, now=clock.now)
@@ -175,7 +175,7 @@ def test_a_new_worker_retires_only_if_others_have_run_before_it(clock, minutes, 
     assert start_host("new", None).timetable.retire(is_new=True) == retired
 
 
-def test_an_outage_after_that_is_made_up_for_again(clock):
+def test_restored_schedule_catches_up_after_a_later_outage(clock):
     taken_out(clock).timetable.retire()
     start_host("back", "@hourly", catch_up=9).stop()
     clock.advance(2 * HOUR)
@@ -192,7 +192,7 @@ def test_a_schedule_that_another_live_worker_declares_is_not_retired(clock):
     assert without.timetable.retire() == []
 
 
-def test_code_that_declares_a_retired_schedule_still_sees_it_late(clock):
+def test_status_shows_a_retired_schedule_as_late_if_the_code_declares_it(clock):
     taken_out(clock).timetable.retire()
     declare_schedule()
 
@@ -215,7 +215,7 @@ def _registered(monkeypatch):
     monkeypatch.setattr(declarations.registry, "register", lambda task: None)
 
 
-def test_a_pause_and_an_override_follow_a_moved_job_once(clock):
+def test_pause_and_override_are_copied_once_to_a_renamed_jobs_schedule(clock):
     start_host("old", "@hourly").stop()
     schedules.override("tick", "20 * * * *")
     schedules.pause("tick", actor="ana")
@@ -252,7 +252,7 @@ def test_a_pause_during_the_deploy_stops_old_and_new_workers(clock):
 
 
 @pytest.mark.parametrize("queue", ["default", "former"])
-def test_its_jobs_do_not_overlap_one_of_the_former_name(clock, queue):
+def test_renamed_schedule_does_not_overlap_a_job_of_its_former_name(clock, queue):
     old = start_host("old", "@hourly", overlap=False, task=tick.using(queue_name=queue))
     run_hosts_for(clock, HOUR, old)
     old.stop()
@@ -301,7 +301,7 @@ def test_pauses_and_resumes_follow_a_roll_back_and_a_second_deploy(clock):
     assert enqueued_occurrences() == ["01 14:00"]
 
 
-def test_new_workers_give_way_when_the_release_before_comes_back(clock):
+def test_renamed_schedule_skips_an_occurrence_that_a_0_2_0_worker_enqueued(clock):
     start_host("old", "@hourly").stop()
     new = after_the_move()
     clock.advance(HOUR)
@@ -312,7 +312,7 @@ def test_new_workers_give_way_when_the_release_before_comes_back(clock):
     assert enqueued_occurrences() == []
 
 
-def test_a_pause_from_a_move_under_the_release_before_does_not_come_back(clock):
+def test_old_pause_is_not_copied_to_a_schedule_renamed_under_the_previous_release(clock):
     start_host("old", "@hourly").stop()
     schedules.pause("tick")
     clock.advance(HOUR)

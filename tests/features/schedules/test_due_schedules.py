@@ -39,7 +39,7 @@ pytestmark = [
 ]
 
 
-def test_a_deploy_that_moves_a_time_does_not_lose_the_day(clock):
+def test_changing_the_rule_still_enqueues_the_old_rules_overdue_occurrence(clock):
     declare_schedule("0 13 * * *")
     start_scheduler()
     clock.advance(minutes=66)
@@ -50,7 +50,7 @@ def test_a_deploy_that_moves_a_time_does_not_lose_the_day(clock):
     assert enqueued_occurrences() == ["01 13:00", "02 13:05"]
 
 
-def test_a_changed_time_does_not_count_backwards(clock):
+def test_changed_rule_does_not_enqueue_its_past_occurrences(clock):
     declare_schedule("0 20 * * *")
     start_scheduler()
     clock.advance(2 * HOUR)
@@ -61,7 +61,7 @@ def test_a_changed_time_does_not_count_backwards(clock):
     assert enqueued_occurrences() == ["02 13:00"]
 
 
-def test_two_versions_each_keep_their_times(clock):
+def test_old_and_new_workers_each_follow_their_own_rule_during_a_deploy(clock):
     declare_schedule("*/20 * * * *")
     old = start_scheduler()
     declare_schedule("*/30 * * * *")
@@ -72,7 +72,7 @@ def test_two_versions_each_keep_their_times(clock):
 
 
 @pytest.mark.parametrize("order", [("@hourly", "@daily"), ("@daily", "@hourly")], ids=["deploy", "roll-back"])
-def test_the_time_of_a_version_that_is_gone_does_not_come_back(clock, order):
+def test_rule_of_a_stopped_worker_enqueues_no_more_occurrences(clock, order):
     workers = {when: declare_schedule(when) and start_scheduler() for when in order}
     run_schedulers_for(clock, HOUR, *workers.values())
     run_schedulers_for(clock, 3 * HOUR, workers["@daily"])
@@ -84,7 +84,7 @@ def test_the_time_of_a_version_that_is_gone_does_not_come_back(clock, order):
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_a_clock_that_was_years_ahead_silences_nothing(clock, restart):
+def test_schedule_resumes_after_the_clock_was_years_ahead(clock, restart):
     declare_schedule(overlap=False)
     worker = start_scheduler()
     with virtual_clock(NOW.replace(year=2037, day=9)):
@@ -113,7 +113,7 @@ def test_a_clock_that_was_years_behind_repeats_nothing(clock):
     assert enqueued_occurrences() == ["01 13:00", "01 14:00"]
 
 
-def test_the_autumn_night_without_use_tz(settings):
+def test_hourly_schedule_runs_in_both_repeated_dst_hours_when_use_tz_is_off(settings):
     settings.USE_TZ, settings.TIME_ZONE = False, "Europe/Berlin"
     declare_schedule(occurrence="at:%H%z")
     with virtual_clock(datetime(2027, 10, 31, 1, 30)) as clock:
@@ -122,7 +122,7 @@ def test_the_autumn_night_without_use_tz(settings):
     assert enqueued_occurrences() == ["02+0200", "02+0100", "03+0100"]
 
 
-def test_a_day_that_exists_does_not_cost_the_others(clock):
+def test_catch_up_enqueues_the_other_occurrences_when_one_key_already_exists(clock):
     declare_task_schedule(daily, "@daily", occurrence="day:%d", catch_up=7)
     start_scheduler()
     daily.enqueue("04")
@@ -170,7 +170,7 @@ def test_expiry_counts_from_the_occurrence(clock):
     [lambda rows: rows.delete(), lambda rows: rows.update(rule="nonsense")],
     ids=["deleted", "garbled"],
 )
-def test_a_declared_row_is_restored(clock, damage):
+def test_deleted_or_corrupt_row_of_a_declared_schedule_is_restored(clock, damage):
     declare_schedule()
     worker = start_scheduler()
     damage(Schedule.objects.all())
@@ -222,7 +222,7 @@ def test_a_job_that_the_database_refuses_stops_no_other(clock):
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("committed", [True, False])
-def test_a_key_that_a_view_holds_delays_only_its_schedule(clock, committed):
+def test_key_locked_by_another_transaction_delays_only_its_schedule(clock, committed):
     held, _ = declare_schedule(name="held", overlap=False), declare_schedule(overlap=False)
     worker = start_scheduler()
     if committed:
@@ -240,7 +240,7 @@ def test_a_key_that_a_view_holds_delays_only_its_schedule(clock, committed):
 
 
 @pytest.mark.parametrize("paused", [False, True])
-def test_an_idle_look_is_one_statement_and_asks_no_rule(django_assert_num_queries, paused):
+def test_idle_poll_runs_one_query_and_evaluates_no_cron_rule(django_assert_num_queries, paused):
     declare_schedule("0 0 29 2 *")
     with mock.patch(
         "django_backwave.store.database.clock._virtual_now", None
@@ -252,7 +252,7 @@ def test_an_idle_look_is_one_statement_and_asks_no_rule(django_assert_num_querie
             assert worker.poll().next_due_in > 0
 
 
-def test_500_at_midnight_go_in_slices(clock):
+def test_500_due_schedules_are_enqueued_in_under_150_queries(clock):
     for number in range(500):
         declare_schedule("@daily", name=f"shop-{number}", overlap=bool(number % 2))
     worker = start_scheduler()
@@ -272,7 +272,7 @@ class Killed(BaseException):
 @pytest.mark.extra
 @pytest.mark.only_on("sqlite", "postgres")
 @pytest.mark.django_db(transaction=True)
-def test_a_year_in_three_zones_with_kills_and_a_clock_set_back(clock):
+def test_each_occurrence_is_enqueued_once_over_a_year_of_dst_kills_and_clock_changes(clock):
     """2:15 is skipped once a year in each of these zones, and comes twice in Berlin."""
     zones, draw, kills = ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe"], random.Random(20), 0
     for zone in zones:

@@ -44,7 +44,7 @@ def slow_key(at, who):
     return at
 
 
-def test_a_build_that_ends_after_its_schedule_was_found_failing_still_counts(clock):
+def test_key_function_that_returns_after_its_timeout_enqueues_and_clears_the_error(clock):
     declare_schedule(task=tick.using(key=slow_key), name="slow")
     declare_schedule()
     first, seen = (
@@ -67,7 +67,7 @@ def test_a_build_that_ends_after_its_schedule_was_found_failing_still_counts(clo
     assert not Schedule.objects.exclude(failed_at=None).exists()
 
 
-def test_the_error_says_where_it_hangs_and_one_job_takes_few_threads():
+def test_hung_builds_are_capped_per_job_name_and_the_error_has_their_stack():
     now = [0.0]
     under_way = JobBuildTracker(lambda: now[0])
     with ExitStack() as stack:
@@ -97,7 +97,7 @@ def test_hanging_jobs_of_many_names_take_a_bounded_number_of_threads():
     )
 
 
-def test_slow_builds_are_committed_one_by_one_after_the_others(clock, monkeypatch):
+def test_schedules_with_slow_hooks_are_enqueued_one_per_poll(clock, monkeypatch):
     def slowly(task):
         if task.job_name == "daily":
             clock.advance(0.8 * SECOND)
@@ -115,7 +115,7 @@ def test_slow_builds_are_committed_one_by_one_after_the_others(clock, monkeypatc
     assert max(sum(each.job.name == "tick" for each in one.occurrences) for one in looks) == 1
 
 
-def test_a_build_that_was_slow_once_gets_its_turn_beside_one_that_is_always_due(clock, monkeypatch):
+def test_schedule_with_a_slow_hook_is_not_starved_by_one_that_is_always_due(clock, monkeypatch):
     """On a starved machine any build may be slow, and each look finds the more frequent schedule due."""
 
     def slowly(task):

@@ -28,7 +28,7 @@ def _forget_schedules(monkeypatch):
     monkeypatch.setattr("django_backwave.features.schedules.declared._declared", {})
 
 
-def test_h_is_the_same_in_code_in_rows_and_in_a_preview(clock):
+def test_hashed_h_resolves_alike_in_schedule_put_override_and_upcoming(clock):
     expected = schedules.upcoming("H H * * *", count=2, name="tick")
     declare_schedule("H H * * *")
     run_schedulers_for(clock, 2 * DAY, start_scheduler(), start_scheduler())
@@ -42,12 +42,12 @@ def test_h_is_the_same_in_code_in_rows_and_in_a_preview(clock):
     assert code.override == f"{time} fri-sat,sun-mon UTC"
 
 
-def test_a_preview_of_h_needs_the_name():
+def test_upcoming_requires_a_name_for_a_hashed_h_rule():
     with pytest.raises(InvalidSchedule, match="Give name="):
         schedules.upcoming("H 3 * * *")
 
 
-def test_a_declared_time_that_misleads_gets_a_warning():
+def test_declared_rule_with_an_oversized_step_triggers_check_w018():
     declare_task_schedule(tick, "0 0 */90 * *", tz="Etc/GMT+8")
     declare_task_schedule(tick, "0 0 1 */3 *", tz="Asia/Singapore", name="sound")
 
@@ -58,7 +58,7 @@ def test_a_declared_time_that_misleads_gets_a_warning():
     assert "timedelta(days=90)" in step.hint
 
 
-def test_a_stored_time_or_an_override_that_misleads_is_logged_once(caplog):
+def test_stored_rule_or_override_with_an_oversized_step_is_logged_once(caplog):
     warn_once.cache_clear()
 
     for _ in range(2):

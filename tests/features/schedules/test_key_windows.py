@@ -44,7 +44,7 @@ def come_late(clock, timetable, hours):
 
 @pytest.mark.parametrize("periods", [1, 2])
 @pytest.mark.parametrize("on_conflict", ["return", "reject"])
-def test_a_window_counts_from_occurrence_to_occurrence(clock, periods, on_conflict):
+def test_unique_for_is_measured_between_occurrences_despite_late_polls(clock, periods, on_conflict):
     declare_schedule(task=sync.using(unique_for=periods * 3600, on_conflict=on_conflict))
 
     come_late(clock, start_scheduler(), 11)
@@ -52,7 +52,7 @@ def test_a_window_counts_from_occurrence_to_occurrence(clock, periods, on_confli
     assert enqueued_occurrences() == [f"01 {hour}:00" for hour in range(13, 24, periods)]
 
 
-def test_so_it_does_for_a_stored_schedule(clock):
+def test_stored_schedule_with_unique_for_skips_no_occurrence_despite_late_polls(clock):
     schedules.put("sync", hourly_sync, "@hourly")
 
     come_late(clock, start_scheduler(), 11)
@@ -70,7 +70,7 @@ def test_each_occurrence_of_a_catch_up_runs_and_so_does_the_next(clock):
     assert enqueued_occurrences() == ["01 15:00", "01 16:00", "01 17:00", "01 18:00"]
 
 
-def test_enqueues_by_hand_within_the_window_cost_no_occurrence(clock):
+def test_manual_duplicate_enqueues_do_not_suppress_the_next_occurrence(clock):
     declare_schedule(task=sync)
     timetable = start_scheduler()
     clock.advance(1.5 * HOUR)
@@ -87,7 +87,7 @@ def test_enqueues_by_hand_within_the_window_cost_no_occurrence(clock):
 @pytest.mark.parametrize(
     "start", [sync.enqueue, lambda: schedules.run_now("tick")], ids=["enqueue", "run_now"]
 )
-def test_a_generation_that_is_started_by_hand_keeps_its_window(clock, start):
+def test_manually_enqueued_job_suppresses_occurrences_within_unique_for(clock, start):
     declare_schedule(task=sync)
     timetable = start_scheduler()
     clock.advance(HOUR / 3)
@@ -101,7 +101,7 @@ def test_a_generation_that_is_started_by_hand_keeps_its_window(clock, start):
 
 @pytest.mark.parametrize("when", ["0 9 * * *", "30 2 * * *"])
 @pytest.mark.parametrize("day", [(3, 26), (10, 22)], ids=["spring", "autumn"])
-def test_a_window_of_a_day_loses_none_when_the_clocks_change(when, day):
+def test_unique_for_one_day_skips_no_daily_occurrence_across_dst(when, day):
     with virtual_clock(datetime(2026, *day, 12, tzinfo=UTC)) as clock:
         declare_schedule(when, task=sync.using(unique_for=DAY), tz="Europe/Berlin")
         run_schedulers_for(clock, 5 * DAY, start_scheduler())

@@ -79,7 +79,7 @@ def run_one_occurrence(handler, occurrence, *, stored=False, **options):
         (names_a_file, "when:%d as date", "report-09 as date.csv"),
     ],
 )
-def test_an_annotation_does_not_change_the_string(handler, occurrence, noted):
+def test_occurrence_is_passed_as_a_string_regardless_of_the_annotation(handler, occurrence, noted):
     assert run_one_occurrence(handler, occurrence) == noted
 
 
@@ -91,7 +91,9 @@ def test_an_annotation_does_not_change_the_string(handler, occurrence, noted):
         ("when as datetime", datetime(2027, 3, 9, 0, 30, tzinfo=BERLIN)),
     ],
 )
-def test_a_named_type_is_passed_with_the_key_of_a_plain_enqueue(occurrence, value, stored):
+def test_occurrence_as_date_or_datetime_is_typed_and_has_the_key_of_a_direct_enqueue(
+    occurrence, value, stored
+):
     assert repr(run_one_occurrence(keeps_its_argument, occurrence, stored=stored)) == repr(value)
     assert not keeps_its_argument.enqueue(value).created
 

@@ -33,7 +33,7 @@ MINUTE = timedelta(minutes=1)
         ("@hourly", "2027-03-27T23:30Z", "01:00+0100 03:00+0200 04:00+0200"),
     ],
 )
-def test_nights_when_clocks_change(when, start, expected):
+def test_cron_times_are_correct_across_dst_transitions(when, start, expected):
     times = parse_rule(when, "Europe/Berlin").upcoming(datetime.fromisoformat(start), 3)
 
     assert " ".join(f"{each:%H:%M%z}" for each in times) == expected
@@ -53,7 +53,7 @@ def test_nights_when_clocks_change(when, start, expected):
         ("Pacific/Apia", "2011-12-30"),
     ],
 )
-def test_a_rule_agrees_with_a_walk_over_every_minute(tz, day):
+def test_after_and_before_match_a_brute_force_search_around_dst_transitions(tz, day):
     draw, zone, middle = random.Random(day), ZoneInfo(tz), datetime.fromisoformat(day)
     walk = [middle + n * MINUTE for n in range(-5000, 5000)]
     elapsed = [each.replace(tzinfo=UTC).astimezone(zone) for each in walk]
@@ -83,7 +83,7 @@ def test_a_rule_agrees_with_a_walk_over_every_minute(tz, day):
         (timedelta(minutes=90), None, "every 5400 s"),
     ],
 )
-def test_times_as_people_type_them(when, tz, text):
+def test_parse_rule_normalizes_case_whitespace_quotes_and_names(when, tz, text):
     assert parse_rule(when, tz).text == text
 
 
@@ -131,7 +131,7 @@ def test_times_as_people_type_them(when, tz, text):
         (timedelta(1), "UTC", "takes no tz"),
     ],
 )
-def test_a_refusal_says_what_is_wrong(when, tz, said):
+def test_invalid_rule_raises_invalid_schedule_with_an_explanation(when, tz, said):
     with pytest.raises(InvalidSchedule) as refused:
         parse_rule(when, tz, name="report")
 
@@ -163,7 +163,7 @@ def test_a_range_wraps_and_its_step_goes_on_as_in_celery(when, plain):
         ("h(0-29)/10,45 3 H/7 * *", "9-29/10,45 3 2-23/7 * *"),
     ],
 )
-def test_the_values_of_h_never_change(when, plain):
+def test_hashed_h_fields_resolve_to_stable_values(when, plain):
     assert parse_rule(when, name="shop.jobs.send_usage").when == plain
 
 
@@ -184,7 +184,7 @@ def test_the_values_of_h_never_change(when, plain):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_h_spreads_names_over_all_its_values_and_no_others(when, field, expected):
+def test_hashed_h_fields_cover_exactly_their_allowed_range(when, field, expected):
     lines = {parse_rule(when, name=f"digest-{n}").when for n in range(8 * len(expected))}
 
     assert {frozenset(getattr(CronSim(line, NOW), field)) for line in lines} == set(map(frozenset, expected))
@@ -198,7 +198,7 @@ def test_h_spreads_names_over_all_its_values_and_no_others(when, field, expected
         ("0 9 1 1/24 *", "UTC", "does not mean every 24 months"),
     ],
 )
-def test_what_misleads_still_loads_and_is_doubted(when, tz, said):
+def test_stored_rule_with_an_oversized_step_loads_with_a_warning(when, tz, said):
     rule = parse_stored_rule(f"{when} {tz}")
     [doubt] = rule_warnings(rule)
 
@@ -207,7 +207,7 @@ def test_what_misleads_still_loads_and_is_doubted(when, tz, said):
 
 
 @pytest.mark.parametrize("tz", ["UTC", "Etc/GMT+8", "EST"])
-def test_a_step_of_a_whole_field_and_a_zone_are_not_doubted(tz):
+def test_step_equal_to_the_field_size_and_fixed_offset_zones_give_no_warning(tz):
     assert rule_warnings(parse_rule("*/60 */24 */31 */12 */7", tz)) == []
 
 
@@ -227,7 +227,7 @@ def test_a_step_of_a_whole_field_and_a_zone_are_not_doubted(tz):
         ("0 7 * * *", "Europe/Berlin", "2027-03-28T06:00Z", "2027-03-28T08:00:00+02:00"),
     ],
 )
-def test_only_a_skipped_time_is_named_by_the_old_offset(when, tz, instant, named):
+def test_to_local_time_uses_the_old_offset_only_for_times_skipped_by_dst(when, tz, instant, named):
     assert parse_rule(when, tz).to_local_time(datetime.fromisoformat(instant)).isoformat() == named
 
 
@@ -251,7 +251,7 @@ FIELD = st.sampled_from(["*", "*/7", "1-5", "2", "3,6", "5-2", "6-1/2", "H", "H/
     | st.timedeltas(timedelta(0), timedelta(999)),
     st.datetimes(datetime(2020, 1, 1), datetime(2090, 1, 1), timezones=st.just(UTC)),
 )
-def test_any_time_is_refused_or_survives_being_stored(when, at):
+def test_any_rule_is_either_refused_or_round_trips_through_storage(when, at):
     try:
         rule = parse_rule(when, name="report")
     except InvalidSchedule:

@@ -46,7 +46,7 @@ def test_a_running_worker_follows_put_and_remove(clock):
     assert enqueued_occurrences() == ["01 13:00", "01 14:00"]
 
 
-def test_putting_it_again_replaces_the_former_name_of_its_job():
+def test_put_updates_an_outdated_job_name():
     put_schedule()
     Schedule.objects.update(job_name="former")
 
@@ -54,7 +54,7 @@ def test_putting_it_again_replaces_the_former_name_of_its_job():
     assert Schedule.objects.get().job_name == "tick"
 
 
-def test_the_same_definition_writes_and_locks_nothing():
+def test_put_of_an_unchanged_schedule_runs_one_select_without_a_lock():
     put_schedule("@hourly")
 
     with CaptureQueriesContext(connection) as statements:
@@ -63,7 +63,7 @@ def test_the_same_definition_writes_and_locks_nothing():
     assert [(each["sql"][:6], "UPDATE" in each["sql"]) for each in statements] == [("SELECT", False)]
 
 
-def test_another_time_counts_from_now_and_other_arguments_lose_nothing(clock):
+def test_put_drops_a_due_occurrence_for_a_new_rule_but_not_for_new_arguments(clock):
     put_schedule()
     clock.advance(1.75 * HOUR)
     put_schedule("30 * * * *")
@@ -87,7 +87,7 @@ def test_put_belongs_to_the_callers_transaction():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_racing_puts_store_one():
+def test_concurrent_puts_create_the_schedule_once():
     assert sorted(run_concurrently(put_schedule, put_schedule, put_schedule, put_schedule)) == [
         False,
         False,
@@ -140,7 +140,7 @@ def test_arguments_that_no_longer_fit_make_an_unroutable_job(clock):
 
 @pytest.mark.parametrize("define", [declare_schedule, put_schedule])
 @pytest.mark.extra_on("mysql")
-def test_an_override_outlasts_a_deploy_and_nothing_is_made_up_across_it(clock, define):
+def test_override_survives_a_deploy_and_take_back_does_not_catch_up(clock, define):
     define("0 * * * *", catch_up=9)
     old = start_scheduler()
     assert schedules.override("tick", "15 * * * *", actor="ana")
@@ -176,7 +176,7 @@ def test_a_paused_schedule_can_be_run_now(clock):
     assert enqueued_occurrences() == ["01 12:00"]
 
 
-def test_code_and_rows_have_separate_names(clock):
+def test_declared_and_stored_schedules_have_separate_namespaces(clock):
     declare_schedule(overlap=False)
     put_schedule(overlap=False)
     run_schedulers_for(clock, HOUR, start_scheduler())

@@ -14,7 +14,7 @@ def review(context):
     return context.receive_any("approved", "withdrawn", timeout=60)[0]
 
 
-def test_an_early_event_of_another_wait_is_no_answer():
+def test_unless_late_rejects_an_early_event_only_if_the_same_wait_already_has_one():
     result = review.enqueue()
     names = ("paid", "approved", "withdrawn", "paid")
 

@@ -52,7 +52,7 @@ def declare_ship_step(workflow, **options):
 
 class TestOptions:
     @pytest.mark.parametrize(("own", "jobs"), [(2, 5), (5, 2), (3, 1)])
-    def test_a_step_has_its_own_attempts(self, workflow, own, jobs):
+    def test_step_max_attempts_overrides_the_jobs(self, workflow, own, jobs):
         declare_ship_step(workflow, max_attempts=own)
 
         code = ship_or_refund(workflow, lambda _: workflow.does("ship", OSError()), OSError)
@@ -64,7 +64,7 @@ class TestOptions:
         )
         assert workflow.row.max_attempts == jobs
 
-    def test_the_next_step_has_those_of_the_job_again(self, workflow):
+    def test_step_max_attempts_does_not_apply_to_the_next_step(self, workflow):
         declare_ship_step(workflow, max_attempts=7)
 
         workflow.start(ship_or_refund(workflow, lambda _: workflow.does("ship")), until=DAY, max_attempts=2)
@@ -73,7 +73,9 @@ class TestOptions:
 
     @pytest.mark.parametrize("obeys", [True, False])
     @pytest.mark.parametrize(("options", "tries"), [({"timeout": 30}, 3), ({"max_attempts": 2}, 2)])
-    def test_a_last_try_that_times_out_is_its_failure(self, workflow, clock, options, tries, obeys):
+    def test_timeout_on_the_last_attempt_of_a_step_with_options_raises_step_failed(
+        self, workflow, clock, options, tries, obeys
+    ):
         def hang(context):
             workflow.calls["ship"] += 1
             clock.advance(seconds=(options.get("timeout", 100)) + (1 if obeys else 10))
@@ -87,14 +89,14 @@ class TestOptions:
         assert (workflow.end, workflow.calls["ship"]) == (("succeeded", [True, False]), tries)
         assert f"time-out of {options.get('timeout', 100)} s" in runs[-1].result.steps()[1].error
 
-    def test_without_options_it_dead_letters_the_job(self, plain_workflow, clock):
+    def test_timeouts_of_a_step_without_options_dead_letter_the_job(self, plain_workflow, clock):
         code = ship_or_refund(plain_workflow, lambda _: lambda: clock.advance(seconds=200))
         plain_workflow.start(code, until=DAY, timeout=100)
 
         assert (plain_workflow.end[0], plain_workflow.calls["refund"]) == ("dead-lettered", 0)
 
     @pytest.mark.parametrize("seconds", [20, 32], ids=["in time", "within the grace"])
-    def test_a_time_out_ends_with_its_step(self, plain_workflow, clock, seconds):
+    def test_step_timeout_does_not_apply_to_later_steps(self, plain_workflow, clock, seconds):
         def code(context):
             context.step("ship", lambda: clock.advance(seconds=seconds) and None)
             context.step("mail", lambda: clock.advance(seconds=100) and None)
@@ -104,7 +106,7 @@ class TestOptions:
 
         assert plain_workflow.end == ("succeeded", None)
 
-    def test_a_requeue_gives_it_all_its_tries_again(self, plain_workflow):
+    def test_requeue_resets_the_attempts_of_a_step(self, plain_workflow):
         declare_ship_step(plain_workflow, max_attempts=2)
         plain_workflow.start(
             lambda context: context.step("ship", plain_workflow.does("ship", OSError())), until=DAY
@@ -118,7 +120,7 @@ class TestOptions:
             3,
         )
 
-    def test_a_wait_takes_none(self, plain_workflow):
+    def test_step_options_on_a_receive_are_refused(self, plain_workflow):
         declare_ship_step(plain_workflow, timeout=30)
 
         plain_workflow.start(lambda context: context.receive("ship", timeout=DAY))
@@ -134,16 +136,16 @@ class TestOptions:
             (lambda: ["ship", Step("ship", timeout=3)], "'ship' twice"),
         ],
     )
-    def test_wrong_ones_are_refused(self, make, told):
+    def test_invalid_step_declarations_raise_invalid_job(self, make, told):
         with pytest.raises(InvalidJob, match=told):
             job(takes_context=True, steps=make())(flow.func)
 
-    def test_they_survive_a_pickle(self):
+    def test_step_options_survive_pickling(self):
         assert pickle.loads(pickle.dumps(Step("ship", timeout=timedelta(minutes=1)))).timeout == 60  # noqa: S301
 
 
 class TestCausedBy:
-    def test_it_knows_bases_and_causes_in_later_attempts(self, workflow):
+    def test_caused_by_matches_base_classes_and_chained_causes_on_replay(self, workflow):
         def decline():
             raise GiveUp from Declined()
 
@@ -153,7 +155,7 @@ class TestCausedBy:
 
         assert workflow.end == ("succeeded", [True, True, True, False])
 
-    def test_a_failure_of_the_release_before_has_only_its_name(self):
+    def test_caused_by_falls_back_to_the_class_name_for_legacy_failures(self):
         failure = StepFailed("charge", "Declined: no money")
 
         assert [failure.caused_by(each) for each in (Declined, ValueError, OSError)] == [True, True, False]
@@ -178,12 +180,12 @@ class TestReceiveAny:
 
         assert workflow.end == ("succeeded", [name, 7])
 
-    def test_the_time_out_names_them_all(self, workflow):
+    def test_timeout_error_lists_all_awaited_events(self, workflow):
         workflow.start(decision, until=2 * DAY)
 
         assert workflow.end == ("succeeded", "no event 'approved' or 'refund' came in time")
 
-    def test_a_coroutine_takes_them_in_a_loop(self, workflow):
+    def test_areceive_any_receives_events_in_a_loop(self, workflow):
         async def code(context):
             return [await context.areceive_any(f"mail:{n}", "ship", timeout=DAY) for n in range(2)]
 
@@ -194,7 +196,7 @@ class TestReceiveAny:
 
         assert workflow.end == ("succeeded", [["ship", None], ["mail", None]])
 
-    def test_a_deploy_may_add_events_and_put_another_first(self, plain_workflow):
+    def test_waiting_receive_can_be_changed_to_receive_any_by_a_deploy(self, plain_workflow):
         plain_workflow.start(lambda context: context.receive("refund", timeout=DAY))
         plain_workflow.deploy(decision)
         send_event(plain_workflow.result, "approved", 7)
@@ -205,7 +207,7 @@ class TestReceiveAny:
             [("/refund", "done")],
         )
 
-    def test_code_that_no_longer_waits_for_the_event_that_came_holds_the_job_back(self, plain_workflow):
+    def test_job_is_unroutable_if_new_code_no_longer_awaits_the_received_event(self, plain_workflow):
         plain_workflow.start(lambda context: [decision(context), context.sleep("pause", 60)])
         send_event(plain_workflow.result, "refund")
         plain_workflow.run()
@@ -220,7 +222,7 @@ class TestReceiveAny:
 
 
 class TestSending:
-    def test_a_call_finds_the_job_of_its_own_row_in_any_queue(self):
+    def test_for_call_finds_the_job_of_the_given_instance_in_any_queue(self):
         payers = Entry.objects.create(pk=1, key="person"), Account.objects.create(pk=1, cents=5)
         for payer in payers:
             bill.using(queue_name="vip").enqueue(payer, "unknown to the sender")
@@ -229,7 +231,7 @@ class TestSending:
 
         assert (sent, [run.result.output for run in run_jobs()]) == ([True, True], [["person", 0], ["5", 1]])
 
-    def test_a_call_finds_no_job_of_another_model(self):
+    def test_for_call_ignores_the_job_of_another_model_with_the_same_primary_key(self):
         bill.enqueue(Entry.objects.create(pk=1), "")
 
         assert not send_event(bill, "approved", for_call={"payer": Account.objects.create(pk=1, cents=5)})
@@ -244,11 +246,11 @@ class TestSending:
             (flow, {"for_call": {}}, "has no key"),
         ],
     )
-    def test_a_wrong_call_is_refused(self, task, options, told):
+    def test_invalid_for_call_raises_invalid_event(self, task, options, told):
         with pytest.raises(InvalidEvent, match=told):
             send_event(task, "approved", **options)
 
-    def test_a_job_without_a_word_for_events_looks_for_none(self, plain_workflow):
+    def test_job_with_only_function_steps_does_not_query_events(self, plain_workflow):
         plain_workflow.deploy(steps=("charge",))
         with CaptureQueriesContext(connection) as queries:
             plain_workflow.start(lambda context: context.step("charge", plain_workflow.does("charge")))
@@ -256,7 +258,7 @@ class TestSending:
         assert plain_workflow.end[0] == "succeeded"
         assert not [each for each in queries if f'{Event._meta.db_table}"."name' in each["sql"]]
 
-    def test_a_late_event_is_not_sent_if_its_sender_says_so(self, workflow):
+    def test_unless_late_drops_an_event_whose_wait_has_timed_out(self, workflow):
         workflow.start(decision, until=DAY)
 
         assert not send_event(workflow.result, "refund", unless_late=True)
@@ -265,7 +267,9 @@ class TestSending:
         workflow.run(DAY)
 
     @pytest.mark.parametrize("is_past", [False, True])
-    def test_an_event_that_a_deploy_has_added_to_a_wait_wakes_it_or_is_late(self, plain_workflow, is_past):
+    def test_event_added_to_a_wait_by_a_deploy_is_accepted_only_while_the_wait_is_open(
+        self, plain_workflow, is_past
+    ):
         plain_workflow.start(
             lambda context: [context.receive("approved", timeout=DAY), context.sleep("pause", DAY)]
         )
@@ -292,7 +296,7 @@ class TestSending:
 
         assert not send_event(plain_workflow.result, "approved", unless_late=True)
 
-    def test_before_the_wait_only_the_first_of_two_answers_is_accepted(self, plain_workflow):
+    def test_unless_late_accepts_only_the_first_early_event_for_a_receive_any(self, plain_workflow):
         plain_workflow.deploy(decision)
         plain_workflow.result = flow.enqueue()
 
@@ -304,7 +308,7 @@ class TestSending:
         assert (told, plain_workflow.end) == ([True, False], ("succeeded", ["approved", 7]))
         assert not Mark.objects.filter(kind=None).exists()
 
-    def test_the_answer_to_an_open_wait_is_no_rival_of_that_to_a_later_one(self, plain_workflow):
+    def test_unless_late_accepts_events_for_both_the_current_and_a_later_wait(self, plain_workflow):
         plain_workflow.start(
             lambda context: [context.receive(name, timeout=DAY) for name in ("approved", "mail")]
         )
@@ -314,7 +318,9 @@ class TestSending:
     @pytest.mark.only_on("postgres", "mysql")
     @pytest.mark.django_db(transaction=True)
     @pytest.mark.parametrize("wait_opens", [False, True])
-    def test_senders_wait_for_one_that_has_not_committed_its_early_answer(self, plain_workflow, wait_opens):
+    def test_concurrent_unless_late_senders_lose_to_an_uncommitted_earlier_event(
+        self, plain_workflow, wait_opens
+    ):
         def send(name):
             with closing(connection):
                 return send_event(plain_workflow.result, name, 8, unless_late=True)
@@ -378,7 +384,7 @@ def test_a_result_lists_its_steps(plain_workflow):
     assert steps[3].until - steps[3].begun_at == timedelta(seconds=60)
 
 
-def test_a_result_has_the_event_that_a_wait_has_got(plain_workflow):
+def test_result_steps_includes_the_received_event_and_its_value(plain_workflow):
     plain_workflow.start(decision)
     send_event(plain_workflow.result, "refund", {"why": "too dear"})
     plain_workflow.run()
@@ -407,7 +413,7 @@ class TestBranches:
 
         assert (workflow.end, workflow.calls["refund"]) == (("dead-lettered", type(error).__name__), 1)
 
-    def test_after_the_last_try_it_is_left_to_the_requeue(self, plain_workflow):
+    def test_step_in_finally_waits_for_a_requeue_when_attempts_run_out(self, plain_workflow):
         def code(context):
             try:
                 Entry.objects.get()
@@ -422,7 +428,7 @@ class TestBranches:
 
         assert (plain_workflow.end, list(plain_workflow.calls)) == (("succeeded", None), ["ship", "release"])
 
-    def test_after_such_a_step_a_requeued_job_does_not_go_on(self, plain_workflow):
+    def test_job_requeued_after_its_finally_step_ran_is_unroutable(self, plain_workflow):
         def code(context):
             try:
                 if not Entry.objects.exists():
@@ -455,7 +461,7 @@ class TestBranches:
         workflow.run(DAY)
         assert workflow.end == ("succeeded", [True])
 
-    def test_a_new_step_runs_and_a_removed_failure_holds_nothing_back(self, plain_workflow):
+    def test_deploy_can_add_a_step_and_remove_a_failed_one(self, plain_workflow):
         def later(context):
             context.step("audit", plain_workflow.does("audit"))
             context.step("refund", plain_workflow.does("refund"))
@@ -475,7 +481,7 @@ class TestBranches:
         )
 
     @pytest.mark.django_db(databases="__all__")
-    def test_a_transaction_that_only_reads_another_database_is_taken(self, workflow):
+    def test_steps_are_allowed_in_a_transaction_that_only_reads_another_database(self, workflow):
         @transaction.atomic(using="other")
         def code(context):
             context.step("book", create_entry, atomic=True)
@@ -495,7 +501,7 @@ class TestBranches:
         ],
         ids=["a row", "a callback"],
     )
-    def test_a_step_that_writes_in_such_a_transaction_is_refused(self, plain_workflow, write):
+    def test_step_writing_in_an_outer_transaction_on_another_database_is_refused(self, plain_workflow, write):
         @transaction.atomic(using="other")
         def code(context):
             context.step("book", write)

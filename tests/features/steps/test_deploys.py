@@ -49,7 +49,7 @@ def without(word):
     ],
     ids=["reordered", "removed", "added"],
 )
-def test_a_step_is_known_by_its_name_alone(workflow, names, added):
+def test_reordering_removing_or_adding_steps_repeats_no_finished_step(workflow, names, added):
     workflow.start(sequence(workflow, "charge", "book", "pause", "ship"))
 
     workflow.deploy(sequence(workflow, *names))
@@ -58,7 +58,7 @@ def test_a_step_is_known_by_its_name_alone(workflow, names, added):
     assert (workflow.end[0], calls(workflow)) == ("succeeded", {"charge": 1, "book": 1, "ship": 1} | added)
 
 
-def test_a_loop_over_the_rows_that_are_left_works(workflow):
+def test_step_loop_over_a_shrinking_list_processes_every_item(workflow):
     left = [1, 2, 3]
 
     def code(context):
@@ -81,7 +81,7 @@ def test_a_changed_length_does_not_move_a_sleep_that_has_begun(workflow):
     assert (workflow.end[0], workflow.row.due_at) == ("ready", NOW + DAY)
 
 
-def test_a_renamed_step_holds_the_job_back_until_it_has_its_name_again(workflow):
+def test_renamed_step_makes_the_job_unroutable_until_its_name_is_restored(workflow):
     workflow.start(sequence(workflow, "charge", "pause"))
     starts = workflow.calls["starts"]
     workflow.deploy(sequence(workflow, "pay", "pause"), steps=(*without("charge"), "pay"))
@@ -103,7 +103,7 @@ def test_a_renamed_step_holds_the_job_back_until_it_has_its_name_again(workflow)
     assert (workflow.end[0], calls(workflow)) == ("succeeded", {"charge": 1})
 
 
-def test_a_step_that_is_being_retried_holds_the_job_back_too(workflow):
+def test_renaming_a_step_that_awaits_a_retry_makes_the_job_unroutable(workflow):
     workflow.start(lambda context: context.step("charge", workflow.does("charge", TimeoutError())))
 
     workflow.deploy(sequence(workflow, "pay"), steps=("pay",))
@@ -111,7 +111,7 @@ def test_a_step_that_is_being_retried_holds_the_job_back_too(workflow):
     assert {each.outcome for each in workflow.run(MINUTE)} == {"unroutable"}
 
 
-def test_a_step_that_has_become_a_wait_holds_the_job_back(workflow):
+def test_changing_a_recorded_step_to_a_receive_quarantines_the_job(workflow):
     workflow.start(sequence(workflow, "approved", "pause"))
     workflow.deploy(lambda context: context.receive("approved", timeout=DAY))
 
@@ -121,7 +121,7 @@ def test_a_step_that_has_become_a_wait_holds_the_job_back(workflow):
     assert "'approved' as a step, but now it is a receive" in workflow.row.cause
 
 
-def test_the_doctor_names_jobs_whose_handler_has_lost_all_steps_and_no_ended_ones(plain_workflow):
+def test_doctor_reports_undeclared_steps_only_for_unfinished_jobs(plain_workflow):
     plain_workflow.start(sequence(plain_workflow, "charge", "pause"))
     assert "undeclared-steps" not in call_backwave_command("doctor")[1]
     plain_workflow.deploy(steps=())
@@ -151,7 +151,7 @@ def test_an_expiry_from_before_the_steps_does_not_cancel_a_job_in_its_wait(workf
         (("a",), (), "it loses its steps"),
     ],
 )
-def test_the_manifest_follows_the_words(before, after, told):
+def test_manifest_reports_breaking_changes_to_step_names(before, after, told):
     old, new = (
         manifest.loads(manifest.dumps({"flow": replace(manifest._build_entry(flow), steps=each)}))
         for each in (before, after)
@@ -161,7 +161,7 @@ def test_the_manifest_follows_the_words(before, after, told):
     assert manifest._build_entry(flow).steps == tuple(sorted(STEP_NAMES))
 
 
-def test_a_job_that_passes_by_its_recorded_failure_is_logged(plain_workflow, caplog):
+def test_replay_that_skips_a_failed_step_logs_step_failure_skipped(plain_workflow, caplog):
     left = [1]
 
     def code(context):

@@ -47,7 +47,7 @@ def test_an_event_goes_to_a_result_a_handle_or_an_id(plain_workflow, target):
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_coroutine_sends_one_too(plain_workflow):
+def test_asend_event_delivers_an_event_by_key(plain_workflow):
     plain_workflow.start(approval, key="order:7")
 
     assert async_to_sync(asend_event)(flow, "approved", key="order:7")
@@ -92,7 +92,7 @@ def test_a_time_out_is_recorded_so_that_a_late_event_changes_nothing(workflow):
     assert (workflow.end, Event.objects.count()) == (("succeeded", "no event 'approved' came in time"), 1)
 
 
-def test_a_late_event_wins_if_no_worker_has_looked(workflow, clock):
+def test_late_event_is_received_if_the_timeout_was_not_yet_recorded(workflow, clock):
     workflow.start(approval)
     clock.advance(2 * DAY)
     send_event(workflow.result, "approved", "late")
@@ -149,7 +149,7 @@ def test_a_key_reaches_the_generation_that_is_unfinished(plain_workflow):
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_job_that_this_process_does_not_define_takes_any_word():
+def test_send_event_accepts_any_event_name_for_an_unregistered_job():
     assert send_event(ready_job(name="elsewhere.fulfil"), "anything")
 
 
@@ -179,7 +179,7 @@ def test_a_wrong_event_is_refused_and_the_transaction_goes_on(plain_workflow, ca
         assert not Event.objects.exists()
 
 
-def test_a_job_keeps_a_thousand_events(plain_workflow, clock):
+def test_send_event_refuses_more_than_1000_unreceived_events(plain_workflow, clock):
     plain_workflow.start(approval)
     Event.objects.bulk_create(
         Event(job_id=plain_workflow.result.id, name="ship", value=0, sent_at=clock.now) for _ in range(999)
@@ -212,7 +212,7 @@ def test_an_event_follows_a_job_through_its_outbox(plain_workflow):
     assert plain_workflow.end == ("succeeded", "ana")
 
 
-def test_marks_and_events_go_with_their_job(plain_workflow, clock):
+def test_prune_deletes_marks_and_events_with_their_job(plain_workflow, clock):
     plain_workflow.start(approval, until=DAY)
     send_event(plain_workflow.result, "approved")
     clock.advance(DAY)

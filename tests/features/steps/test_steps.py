@@ -42,7 +42,7 @@ def test_a_result_is_read_back_from_json_the_first_time_too(workflow):
     assert all(each == ["2026-01-02", "9.90"] for each in seen)
 
 
-def test_an_error_is_retried_unseen_and_the_last_becomes_step_failed(workflow):
+def test_step_error_is_retried_and_reaches_the_handler_only_as_a_final_step_failed(workflow):
     def code(context):
         context.step("charge", workflow.does("charge"))
         try:
@@ -70,7 +70,7 @@ def test_an_error_is_retried_unseen_and_the_last_becomes_step_failed(workflow):
         (KeyError("no"), {"backoff": lambda *_: None}),
     ],
 )
-def test_a_final_error_is_compensated_at_once(workflow, error, options):
+def test_non_retryable_step_error_raises_step_failed_immediately(workflow, error, options):
     def code(context):
         try:
             context.step("ship", workflow.does("ship", error))
@@ -94,7 +94,7 @@ def test_a_failure_that_is_not_caught_is_recorded_under_its_own_class(workflow, 
     assert "step=ship failures=3/3 next=dead-lettered" in caplog.text
 
 
-def test_a_failure_that_is_caught_is_an_error_in_the_log_and_in_a_test(plain_workflow, caplog):
+def test_caught_step_failure_is_logged_as_an_error_and_raised_by_run_jobs(plain_workflow, caplog):
     def code(context):
         with suppress(StepFailed):
             context.step("ship", plain_workflow.does("ship", AttributeError("a typo")))
@@ -136,7 +136,7 @@ def test_a_caught_failure_is_reported_once_and_before_the_next_step_can_crash(pl
     assert (plain_workflow.end, caplog.text.count("action=step_failed")) == (("succeeded", 1), 1)
 
 
-def test_the_error_of_a_step_that_was_told_to_stop_refunds_nothing(workflow, clock):
+def test_step_error_after_a_timeout_is_retried_instead_of_raising_step_failed(workflow, clock):
     def ship(context):
         workflow.calls["ship"] += 1
         if workflow.calls["ship"] == 1:
@@ -187,7 +187,7 @@ def test_a_raw_transaction_that_a_step_leaves_open_is_refused(plain_workflow, _)
     assert "'book' has left a transaction open" in plain_workflow.end[1]
 
 
-def test_an_outage_under_once_is_no_failure_of_its_step(workflow, monkeypatch):
+def test_database_outage_in_context_once_is_retried_instead_of_failing_the_step(workflow, monkeypatch):
     begin = marks.mark_effect_begun
 
     def away_at_first(*args, **kwargs):
@@ -210,7 +210,7 @@ def test_an_outage_under_once_is_no_failure_of_its_step(workflow, monkeypatch):
     )
 
 
-def test_failures_count_from_the_last_new_mark(workflow):
+def test_failure_count_resets_after_each_completed_step(workflow):
     counted = []
 
     def code(context):
@@ -228,7 +228,7 @@ def test_failures_count_from_the_last_new_mark(workflow):
     assert (workflow.end[0], counted) == ("succeeded", [0, 1, 2] * 3)
 
 
-def test_a_compensation_has_all_its_tries(workflow):
+def test_compensating_step_gets_the_full_max_attempts(workflow):
     def code(context):
         try:
             context.step("ship", workflow.does("ship", OSError()))
@@ -240,7 +240,7 @@ def test_a_compensation_has_all_its_tries(workflow):
     assert (workflow.end, workflow.calls) == (("dead-lettered", "KeyError: 'x'"), {"ship": 3, "refund": 3})
 
 
-def test_a_step_polls_by_snooze_and_retry_keeps_its_delay(workflow, clock):
+def test_snooze_and_retry_raised_in_a_step_use_their_delays(workflow, clock):
     raised = [Snooze(60)] * 5 + [Retry(600)]
 
     def poll():
@@ -315,7 +315,7 @@ def test_a_step_may_start_while_a_group_of_step_failures_is_handled(workflow):
     assert (workflow.end[0], workflow.calls) == ("succeeded", {"refund": 1})
 
 
-def test_catching_suspended_changes_nothing(workflow, caplog):
+def test_handler_that_catches_suspended_is_still_snoozed_and_runs_no_more_steps(workflow, caplog):
     def code(context):
         with suppress(BaseException):
             context.sleep("pause", DAY)
@@ -358,7 +358,7 @@ def watching(context):
         raise
 
 
-def test_each_step_has_keys_and_marks_of_its_own(workflow):
+def test_idempotency_key_and_once_are_scoped_to_each_step(workflow):
     keys, firsts = [], []
 
     def code(context):
@@ -423,7 +423,7 @@ def test_waits_work_without_time_zones(workflow, settings):
     assert workflow.end[0] == "succeeded"
 
 
-def test_a_coroutine_has_the_same_steps(workflow):
+def test_async_handler_supports_astep_asleep_and_areceive(workflow):
     async def charge(key):
         await asyncio.sleep(0)
         workflow.calls["charge"] += 1
@@ -539,7 +539,7 @@ async def side_by_side(context):
         (lambda context: asyncio.run(context.astep("book", create_entry)), "in another task or event loop"),
     ],
 )
-def test_a_wrong_step_dead_letters_and_says_why(workflow, code, told):
+def test_step_misuse_dead_letters_the_job_with_an_invalid_step_error(workflow, code, told):
     def swallowing(context):
         with suppress(Exception):
             code(context)
@@ -551,7 +551,7 @@ def test_a_wrong_step_dead_letters_and_says_why(workflow, code, told):
 
 
 @pytest.mark.parametrize("then", ["refunds", "returns", "raises"])
-def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(workflow, then):
+def test_cancelled_astep_still_finishes_and_no_compensating_step_runs(workflow, then):
     impatient = threading.Event()
 
     async def code(context):
@@ -598,7 +598,9 @@ def test_a_step_whose_function_needs_the_event_loop_is_refused(plain_workflow):
     [(InternalError("received 2 results from command 'BEGIN'"), 0), (InternalError("something else"), 1)],
     ids=["by a pooler", "unknown"],
 )
-def test_an_atomic_step_that_cannot_begin_has_not_failed(plain_workflow, monkeypatch, error, failures):
+def test_error_on_begin_of_an_atomic_step_is_not_recorded_as_a_step_failure(
+    plain_workflow, monkeypatch, error, failures
+):
     def code(context):
         try:
             context.step("book", create_entry, atomic=True)
@@ -622,7 +624,9 @@ def test_an_atomic_step_that_cannot_begin_has_not_failed(plain_workflow, monkeyp
         ("django_backwave.features.steps.step_runner.MAX_RESULT_BYTES", 25, 3),
     ],
 )
-def test_a_job_keeps_only_so_much(workflow, monkeypatch, bound, value, done):
+def test_exceeding_max_steps_or_max_result_bytes_dead_letters_the_job(
+    workflow, monkeypatch, bound, value, done
+):
     assert (bounds.MAX_STEPS, bounds.MAX_RESULT_BYTES) == (1000, 4 * 2**20)
     monkeypatch.setattr(bound, value)
 
@@ -665,13 +669,13 @@ def handler(context):
         ({"steps": [handler]}, "must be a string"),
     ],
 )
-def test_a_wrong_definition_is_refused(options, told):
+def test_invalid_steps_option_raises_invalid_job(options, told):
     with pytest.raises(InvalidJob, match=told):
         job(**{"takes_context": True} | options)(handler)
 
 
 @pytest.mark.django_db
-def test_an_expiry_is_refused_before_any_sql(django_assert_num_queries):
+def test_expires_on_a_job_with_steps_is_refused_before_any_query(django_assert_num_queries):
     with django_assert_num_queries(0), pytest.raises(InvalidJob, match="has steps, so it can't have expires"):
         flow.using(expires=timezone.now() + DAY).enqueue()
 

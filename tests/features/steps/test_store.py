@@ -42,7 +42,7 @@ def marks(job):
     return steps.load(job.key, using="default")
 
 
-def test_a_mark_takes_the_live_lease():
+def test_write_step_mark_requires_a_valid_lease():
     job = claimed_job()
 
     assert [steps.write_step_mark(DONE, key, **given) for key, given in stale(job)] == [False] * 3
@@ -75,7 +75,7 @@ def test_an_atomic_step_whose_mark_is_refused_commits_nothing(clock):
     assert (ran, entry_keys(), marks(job)) == (["booked"], [], [])
 
 
-def test_a_reset_of_the_failures_takes_the_live_lease():
+def test_reset_attempts_requires_a_valid_lease():
     job = claimed_job()
     Job.objects.update(failures=2)
 
@@ -117,7 +117,7 @@ def test_a_receive_locks_its_job_before_its_event(plain_workflow, monkeypatch): 
     assert seen == ["ana"]
 
 
-def test_an_event_is_deleted_only_with_its_mark(plain_workflow, monkeypatch):  # noqa: F811
+def test_event_is_kept_if_recording_its_receive_is_refused(plain_workflow, monkeypatch):  # noqa: F811
     plain_workflow.start(lambda context: context.receive("approved", timeout=DAY))
     send_event(plain_workflow.result, "approved", "ana")
     refused = []
@@ -136,7 +136,7 @@ def overtaken():
     return job
 
 
-def test_the_event_of_a_running_job_stays_fresh():
+def test_wake_waiting_jobs_leaves_the_event_of_a_running_job_pending():
     job = overtaken()
 
     assert not events.wake_waiting_jobs([job.job_id], using="default", now=NOW)
@@ -144,7 +144,7 @@ def test_the_event_of_a_running_job_stays_fresh():
     assert Event.objects.get().fresh
 
 
-def test_the_settle_of_a_wait_wakes_a_job_whose_event_has_come():
+def test_job_that_starts_waiting_is_due_at_once_if_its_event_already_arrived():
     job = overtaken()
 
     settle_reports(make_report(job, Snoozed(999, receives=True)))

@@ -85,7 +85,7 @@ def test_a_result_keeps_its_type(plain_workflow, value, types):
     ("value", "text"),
     [([Decimal("9.90"), AT.date()], ["9.90", "2026-01-02"]), ({7: 3}, {"7": 3})],
 )
-def test_what_came_back_as_text_still_does(plain_workflow, value, text):
+def test_step_result_of_undeclared_types_is_stored_as_plain_json(plain_workflow, value, text):
     assert seen_in_each_attempt(plain_workflow, lambda: value) == [text, text]
 
     assert Mark.objects.get(name="/charge").kind == "step", "workers of the release before can read it"
@@ -110,7 +110,7 @@ _LEAVES = st.one_of(
         max_leaves=8,
     )
 )
-def test_every_value_of_named_types_comes_back(value):
+def test_any_value_of_declared_types_round_trips(value):
     task = task_with_path("shop.jobs.any", json_only=False, types=ALL)
 
     stored = values.encode(task, value, 2**20)
@@ -118,7 +118,7 @@ def test_every_value_of_named_types_comes_back(value):
     assert repr(values.decode(task, stored)) == repr(value)
 
 
-def test_an_event_keeps_its_type_too(plain_workflow):
+def test_event_value_keeps_its_type(plain_workflow):
     plain_workflow.deploy(types=(Decimal,))
     plain_workflow.start(lambda context: repr(context.receive("approved", timeout=DAY)))
 
@@ -129,7 +129,7 @@ def test_an_event_keeps_its_type_too(plain_workflow):
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_a_row_is_made_once_and_comes_back(workflow, atomic):
+def test_model_instance_from_a_step_is_created_once_and_returned_on_replay(workflow, atomic):
     seen = seen_in_each_attempt(workflow, partial(Entry.objects.create, key="invoice"), atomic=atomic)
 
     assert set(seen) == {Entry.objects.get()}
@@ -144,7 +144,7 @@ def test_a_query_set_comes_back_as_a_list(plain_workflow):
     assert seen_in_each_attempt(plain_workflow, Entry.objects.order_by("key").all) == [rows, rows]
 
 
-def test_the_result_of_an_enqueue_outlives_its_job(plain_workflow):
+def test_job_result_returned_by_a_step_replays_after_that_job_is_deleted(plain_workflow):
     def enqueue():
         return [child.enqueue(1, Decimal(2)), *enqueue_many(child, [((2,), {})])]
 
@@ -166,7 +166,7 @@ def test_the_result_of_an_enqueue_outlives_its_job(plain_workflow):
     ]
 
 
-def test_one_step_may_take_all_the_room(plain_workflow):
+def test_step_can_return_a_list_of_50000_ids(plain_workflow):
     ids = list(range(10**6, 10**6 + 50_000))
 
     assert seen_in_each_attempt(plain_workflow, lambda: ids) == [ids, ids]
@@ -182,7 +182,7 @@ def test_a_result_that_cannot_be_stored_says_what_a_requeue_does(plain_workflow,
     assert "a requeue calls its function again" in str(run.error)
 
 
-def test_a_result_whose_class_is_gone_holds_the_job_back(plain_workflow):
+def test_step_result_of_a_no_longer_declared_class_makes_the_job_unroutable(plain_workflow):
     plain_workflow.deploy(types=(Address,))
     plain_workflow.start(lambda context: [context.step("charge", Address, "Way"), context.sleep("pause", 60)])
     plain_workflow.deploy(types=())
@@ -206,7 +206,7 @@ def renew(context, account: Account):
     context.step("charge", Entry.objects.create, key=account.pk)
 
 
-def test_a_row_that_somebody_else_has_deleted_ends_the_job(clock):
+def test_model_argument_deleted_between_steps_raises_row_gone(clock):
     renew.enqueue(Account.objects.create(cents=1))
     run_jobs()
     Account.objects.all().delete()
@@ -236,7 +236,7 @@ def test_a_row_that_is_gone_before_the_first_step_still_ends_the_job():
     ],
     ids=["row", "primary key", "lambda", "beside a row that stays", "a lambda's list", "an object"],
 )
-def test_a_counter_that_stands_for_another_item_stops_the_job(plain_workflow, call):
+def test_index_named_step_replayed_with_another_item_dead_letters_the_job(plain_workflow, call):
     def mail(member, letter=None):
         plain_workflow.calls["mail"] += 1
         if plain_workflow.calls["mail"] == 3:
@@ -259,7 +259,7 @@ def test_a_counter_that_stands_for_another_item_stops_the_job(plain_workflow, ca
 
 
 @pytest.mark.parametrize("left", ["c", "bcd", "zab"], ids=["only the failed one", "one less", "one more"])
-def test_an_item_that_has_moved_is_noticed_before_any_further_step(plain_workflow, left):
+def test_shifted_loop_items_dead_letter_the_job_before_another_step_runs(plain_workflow, left):
     def mail(key):
         plain_workflow.calls[key] += 1
         if plain_workflow.calls.total() == 3:
@@ -279,7 +279,7 @@ def test_an_item_that_has_moved_is_noticed_before_any_further_step(plain_workflo
 
 @pytest.mark.parametrize("first", [0, 1])
 @pytest.mark.parametrize("assignees", ["abbb", "abcc", "abab", "aabb", "abb", "abc"])
-def test_a_number_may_be_a_round_whose_row_changes(workflow, assignees, first):
+def test_numbered_steps_in_a_sleep_loop_may_get_a_different_instance_on_replay(workflow, assignees, first):
     def code(context):
         assignee = Entry.objects.get(key=assignees[day])
         for n in range(first, first + 3):
@@ -313,7 +313,7 @@ def test_a_replay_ignores_that_arguments_have_changed(plain_workflow):
     assert plain_workflow.end == ("succeeded", ["paid", None])
 
 
-def test_lambdas_fresh_instances_clocks_and_deploys_are_no_other_arguments(workflow):
+def test_replay_tolerates_new_lambdas_reloaded_instances_times_and_added_arguments(workflow):
     def ignore(*args, **kwargs): ...
 
     def code(context):

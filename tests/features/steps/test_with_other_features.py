@@ -45,7 +45,7 @@ def test_a_requeue_tries_the_failed_step_again_and_no_earlier_one(workflow):
 
 @pytest.mark.parametrize("refund", [None, Snooze(60), SystemExit(1)], ids=["done", "polling", "cut off"])
 @pytest.mark.extra_on("postgres", "mysql")
-def test_a_requeue_keeps_a_failure_that_a_step_has_followed(workflow, refund):
+def test_requeue_does_not_retry_a_failed_step_once_its_compensation_has_started(workflow, refund):
     def code(context):
         try:
             context.step("ship", workflow.does("ship", GiveUp()))
@@ -62,7 +62,7 @@ def test_a_requeue_keeps_a_failure_that_a_step_has_followed(workflow, refund):
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_a_requeue_gives_a_receive_its_time_again_also_after_a_step_was_added_before_it(workflow):
+def test_requeue_restarts_a_receive_timeout_even_if_a_step_was_added_before_it(workflow):
     workflow.start(receiver)
     workflow.deploy(lambda context: [context.step("mail", int), receiver(context)])
     Job.objects.update(due_at=NOW)
@@ -122,7 +122,7 @@ def test_run_now_and_reschedule_move_a_sleep_and_never_end_a_receive(workflow):
     assert (workflow.marks()[1], workflow.row.due_at) == (("/approved", "open"), NOW + 2 * DAY + HOUR)
 
 
-def test_a_reschedule_puts_a_time_out_off_and_never_brings_it_forward(workflow):
+def test_reschedule_extends_a_receive_timeout_but_never_shortens_it(workflow):
     workflow.start(receiver)
 
     operations.reschedule([workflow.result.id], NOW + 3 * DAY)
@@ -145,7 +145,7 @@ def test_run_now_wakes_many_sleepers(plain_workflow):
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_run_again_starts_afresh_with_new_keys(workflow):
+def test_run_again_repeats_steps_with_new_idempotency_keys(workflow):
     keys = []
     workflow.start(
         lambda context: context.step("charge", lambda: keys.append(context.idempotency_key())), key="k"
@@ -175,7 +175,7 @@ def limited(context):
 
 
 @pytest.mark.django_db
-def test_a_waiting_job_frees_its_place_and_is_woken_in_its_lane(clock):
+def test_job_waiting_for_an_event_releases_its_concurrency_limit_and_can_be_woken(clock):
     first, second = limited.enqueue(), limited.enqueue()
     assert [each.outcome for each in run_jobs()] == ["snoozed"] * 2
 
@@ -197,7 +197,7 @@ def test_a_waiting_job_frees_its_place_and_is_woken_in_its_lane(clock):
     ],
 )
 @pytest.mark.extra_on("postgres", "mysql")
-def test_why_names_the_wait(plain_workflow, code, said, values):
+def test_why_reports_the_sleep_or_event_that_the_job_waits_for(plain_workflow, code, said, values):
     plain_workflow.start(code)
 
     reason = why(plain_workflow.result).reasons[0]
@@ -207,7 +207,9 @@ def test_why_names_the_wait(plain_workflow, code, said, values):
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_why_asks_for_no_event_that_has_come(plain_workflow, django_capture_on_commit_callbacks):
+def test_why_does_not_report_waiting_for_an_event_that_was_already_sent(
+    plain_workflow, django_capture_on_commit_callbacks
+):
     plain_workflow.start(receiver)
     with django_capture_on_commit_callbacks(execute=True):
         send_event(plain_workflow.result, "approved")
@@ -234,7 +236,7 @@ def story(workflow):
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_the_page_shows_a_timeline_and_its_results_only_to_who_may_see_them(plain_workflow, superuser):
+def test_admin_shows_the_step_timeline_and_hides_results_without_permission(plain_workflow, superuser):
     story(plain_workflow)
 
     page = superuser.get(job_admin_url("change", plain_workflow)).text
@@ -269,7 +271,7 @@ def send(browser, workflow, **form):
 
 
 @pytest.mark.extra_on("mysql")
-def test_an_operator_sends_the_event_once(plain_workflow, superuser):
+def test_admin_send_event_validates_input_and_ignores_a_double_submit(plain_workflow, superuser):
     story(plain_workflow)
     assert "Send event" in superuser.get(job_admin_url("change", plain_workflow)).text
 

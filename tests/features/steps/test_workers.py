@@ -122,7 +122,7 @@ def test_a_row_that_somebody_else_deletes_after_a_deploy_ends_the_job(tmp_path, 
     assert not Entry.objects.exists()
 
 
-def test_twenty_sleepers_leave_their_one_slot_to_others():
+def test_sleeping_jobs_hold_no_worker_slot_or_lease():
     with worker("--concurrency", "1"):
         sleepers = [enqueue("sleeper", 3600, max_attempts=1) for _ in range(20)]
         wait_until(lambda: Attempt.objects.filter(outcome="snoozed").count() == 20)
@@ -156,7 +156,7 @@ def test_an_event_is_received_whenever_it_comes(tmp_path, when):
 
 
 @pytest.mark.parametrize("count", [30, pytest.param(500, marks=pytest.mark.extra)])
-def test_events_race_the_start_of_a_wait_and_its_deadline(count):
+def test_events_racing_the_start_or_timeout_of_a_receive_are_not_lost(count):
     random, sent = Random(count), {}
     with worker(), worker():
         for number in range(count):
@@ -190,7 +190,7 @@ def with_failures(job):
     return job
 
 
-def test_an_overdue_handler_and_a_dead_runner_count_from_the_last_mark(tmp_path):
+def test_timeout_and_runner_crash_count_failures_from_the_last_completed_step(tmp_path):
     hangs = with_failures(enqueue("advances_and_hangs", tmp_path, max_attempts=3, timeout_seconds=3))
     dies = with_failures(enqueue("advances_and_dies", max_attempts=3))
     with worker() as process:
@@ -215,7 +215,7 @@ def test_a_last_try_that_times_out_or_crashes_is_the_failure_of_a_step_with_opti
     assert {reload_job(job).max_attempts for job in jobs} == {1}
 
 
-def test_so_is_one_whose_worker_is_killed(tmp_path):
+def test_worker_killed_on_a_steps_last_attempt_fails_the_step_with_attempt_abandoned(tmp_path):
     job = enqueue("ships_once", tmp_path, max_attempts=1)
     with worker() as process:
         wait_for_checkpoint(tmp_path, "ship")
@@ -279,7 +279,7 @@ def test_steps_work_with_other_options_of_the_connection(tmp_path, options):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_once_opens_a_connection_only_when_the_handlers_has_died():
+def test_context_once_opens_a_second_connection_only_if_the_first_is_lost():
     with worker():
         told = wait_for_output(enqueue("marks_once"))
 

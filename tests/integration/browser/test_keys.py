@@ -42,7 +42,9 @@ def finished_with_key(browser: Browser, shop: RunningShop, key: str) -> str:
     return address
 
 
-def test_settled_work_is_run_again_from_its_page(browser: Browser, shop: RunningShop) -> None:
+def test_run_again_button_runs_a_second_generation_of_a_finished_job(
+    browser: Browser, shop: RunningShop
+) -> None:
     address = finished_with_key(browser, shop, "receipt:7")
     browser.open(address)
     log_in(browser, shop)
@@ -84,7 +86,9 @@ def test_generations_are_found_by_their_key(browser: Browser, shop: RunningShop)
     browser.screenshot("33-admin-jobs-of-a-key")
 
 
-def test_the_keys(browser: Browser, shop: RunningShop) -> None:
+def test_longest_key_fits_the_job_page_and_key_list_in_a_narrow_window(
+    browser: Browser, shop: RunningShop
+) -> None:
     address = finished_with_key(browser, shop, "k" * 255)
     browser.open(address)
     log_in(browser, shop)

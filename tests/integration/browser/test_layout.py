@@ -54,7 +54,7 @@ def test_the_lists_fit_beside_their_filters(browser, shop):
     finish(browser, shop, job)
 
 
-def test_our_own_pages_look_like_djangos(browser, shop):
+def test_custom_pages_use_the_admins_breadcrumb_and_table_styles(browser, shop):
     looks = set()
     for page in ("job/", "job/matching/cancel/", "pause/"):
         open_in_admin(browser, shop, f"django_backwave/{page}")
@@ -67,7 +67,7 @@ def test_our_own_pages_look_like_djangos(browser, shop):
     browser.screenshot("41-admin-queues")
 
 
-def test_json_and_dates_are_not_mirrored(browser, shop):
+def test_json_and_dates_stay_left_to_right_on_rtl_pages(browser, shop):
     order = place_order(browser, shop)
     wait_for_state(browser, receipt_selector(order), "succeeded")
     browser.open(browser.one(f"{receipt_selector(order)} .more a").get_attribute("href"))

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 PAGE = "django_backwave/limit/gateway/change/"
 
 
-def test_stop_the_gateway_and_let_it_go_on(browser, shop):
+def test_limit_set_to_zero_holds_jobs_until_it_is_reset(browser, shop):
     wait_for_state(browser, receipt_selector(place_order(browser, shop)), "succeeded")
     open_in_admin(browser, shop, PAGE)
     browser.one("#id_at_once").send_keys("0")

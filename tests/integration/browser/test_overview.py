@@ -30,7 +30,7 @@ def refreshes(browser):
         return window.tick.call().then(() => !old.isConnected)""")
 
 
-def test_failures_appear_without_a_reload_and_one_group_goes_back(overview, shop):
+def test_failures_appear_without_a_reload_and_one_group_can_be_requeued(overview, shop):
     assert "shop.charge" not in overview.text("#bw-overview")
     shop.run("""
 from django_backwave import operations
@@ -85,7 +85,7 @@ HIDDEN = "Object.defineProperty(document, 'hidden', { value: true, configurable:
 PRESS = "document.getElementById('bw-refresh').click()"
 
 
-def test_it_says_why_it_waits_and_goes_on_afterwards(overview):
+def test_auto_refresh_says_why_it_is_paused_and_then_resumes(overview):
     for why, begin, end in (
         (
             "selected",
@@ -108,7 +108,7 @@ def test_it_says_why_it_waits_and_goes_on_afterwards(overview):
     assert refreshes(overview)
 
 
-def test_it_says_when_its_numbers_are_old(overview):
+def test_auto_refresh_reports_failed_requests_and_backs_off(overview):
     overview.script("window.realFetch = fetch")
     for answer, expected, wait in (
         ("Promise.reject()", "failed", 20),
@@ -130,7 +130,7 @@ def test_it_says_when_its_numbers_are_old(overview):
     assert state(overview) != "running"
 
 
-def test_a_request_that_hangs_is_told_and_given_up(overview):
+def test_hanging_refresh_request_is_reported_and_aborted(overview):
     overview.script("""
         AbortSignal.timeout = () => (window.limit = new AbortController()).signal;
         window.realFetch = fetch;
@@ -144,7 +144,7 @@ def test_a_request_that_hangs_is_told_and_given_up(overview):
     assert state(overview) == "running"
 
 
-def test_it_can_be_read_without_scripts(overview):
+def test_overview_works_without_javascript(overview):
     overview.command("Emulation.setScriptExecutionDisabled", value=True)
     try:
         overview.open(overview.one('[href="?span=day"]').get_attribute("href"))
@@ -154,7 +154,7 @@ def test_it_can_be_read_without_scripts(overview):
         overview.command("Emulation.setScriptExecutionDisabled", value=False)
 
 
-def test_a_newcomer_makes_trouble_and_clears_it(browser, shop):
+def test_discarding_a_dead_letter_cancels_its_child_and_clears_the_overview(browser, shop):
     order = place_order(browser, shop, "#decline")
     wait_for_state(browser, receipt_selector(order), "dead-lettered")
     open_in_admin(browser, shop, "django_backwave/")
@@ -187,7 +187,7 @@ def test_a_job_in_the_queue_without_a_worker_runs_once_it_is_moved(browser, shop
     wait_for_state(browser, receipt_selector(order), "succeeded")
 
 
-def test_a_customer_follows_an_order(browser, shop):
+def test_progress_tag_updates_live_and_fires_the_finished_event(browser, shop):
     with shop.slow_gateway():
         number = place_order(browser, shop, "[name=pack]").rpartition("-")[2]
         browser.open(f"{shop.url}orders/{number}/")

@@ -16,7 +16,7 @@ def enter(browser, **fields):
         browser.one("#id_when").send_keys(Keys.ENTER)
 
 
-def test_store_one_and_change_the_time_of_another(browser, shop):
+def test_operator_can_add_override_and_pause_schedules(browser, shop):
     open_in_admin(browser, shop, "django_backwave/schedule/add/")
     browser.one('option[value="shop.jobs.add_up_sales"]').click()
     enter(browser, name="leap-day", when="7:00", occurrence="day:%Y-%m-%d")

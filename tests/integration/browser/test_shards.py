@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
         pytest.param("", 50, marks=pytest.mark.extra),
     ],
 )
-def test_from_the_main_admin_to_a_shard_and_out_again(browser, shop, theme, shards):
+def test_operator_can_switch_between_shard_sites_and_log_out(browser, shop, theme, shards):
     open_in_admin(browser, shop, "")  # the login holds for every port
     with shop.second_server(
         DJANGO_SETTINGS_MODULE="tests.integration.browser.sharded_settings",

@@ -58,7 +58,7 @@ def test_an_order_is_followed_until_its_job_has_succeeded(browser: Browser, shop
     browser.screenshot("03-receipt-succeeded")
 
 
-def test_the_page_asks_for_news_only_while_there_may_be_some(browser: Browser, shop: RunningShop) -> None:
+def test_page_stops_polling_once_all_jobs_have_finished(browser: Browser, shop: RunningShop) -> None:
     order = place_order(browser, shop)
     wait_for_state(browser, receipt_selector(order), "succeeded")
     browser.wait_for_text("#pace", "All jobs have finished.")
@@ -76,7 +76,7 @@ def test_the_page_asks_for_news_only_while_there_may_be_some(browser: Browser, s
     assert asked == 0
 
 
-def test_an_order_that_fails_afterwards_leaves_nothing(browser: Browser, shop: RunningShop) -> None:
+def test_rolled_back_order_leaves_no_order_and_no_job(browser: Browser, shop: RunningShop) -> None:
     browser.open(shop.url)
     before = shop.count("shop_order"), shop.count("django_backwave_job")
     cards = len(browser.all(".card"))
@@ -90,7 +90,9 @@ def test_an_order_that_fails_afterwards_leaves_nothing(browser: Browser, shop: R
     browser.screenshot("04-order-failed")
 
 
-def test_what_is_wrong_with_an_order_stands_at_its_field(browser: Browser, shop: RunningShop) -> None:
+def test_validation_error_is_linked_to_its_field_with_aria_attributes(
+    browser: Browser, shop: RunningShop
+) -> None:
     browser.open(shop.url)
     browser.script("document.querySelector('.order form').noValidate = true")
     browser.one("#id_email").clear()
@@ -193,7 +195,7 @@ def test_a_large_order_is_refunded_if_it_is_withdrawn_or_the_carrier_hangs(
     browser.screenshot(f"12d-large-order-refunded-{item}")
 
 
-def test_a_jobs_page_follows_its_log_and_then_its_end(browser: Browser, shop: RunningShop) -> None:
+def test_job_page_updates_its_log_and_final_state_live(browser: Browser, shop: RunningShop) -> None:
     order = place_order(browser, shop, PACK)
     details = str(browser.one(f"{parcel_selector(order)} .more a").get_attribute("href"))
     wait_for_state(browser, parcel_selector(order), "running")
@@ -243,7 +245,7 @@ def test_several_jobs_are_cancelled_by_the_action_in_the_admins_list(
         wait_for_state(browser, parcel_selector(order), "cancelled")
 
 
-def test_an_order_by_keyboard_alone(browser: Browser, shop: RunningShop) -> None:
+def test_order_can_be_placed_and_cancelled_by_keyboard(browser: Browser, shop: RunningShop) -> None:
     def press(*keys: str) -> None:
         ActionChains(browser.driver).send_keys(*keys).perform()
 
@@ -279,7 +281,9 @@ def test_an_order_by_keyboard_alone(browser: Browser, shop: RunningShop) -> None
     wait_for_state(browser, parcel_selector(order), "cancelled")
 
 
-def test_a_focus_that_loses_its_button_stays_in_the_card(browser: Browser, shop: RunningShop) -> None:
+def test_focus_moves_to_the_card_when_the_focused_button_disappears(
+    browser: Browser, shop: RunningShop
+) -> None:
     order = place_order(browser, shop, PACK)
     wait_for_state(browser, parcel_selector(order), "running")
     browser.script("document.querySelector('[id^=cancel-]').focus()")
@@ -297,7 +301,7 @@ def test_a_focus_that_loses_its_button_stays_in_the_card(browser: Browser, shop:
 
 
 @pytest.mark.parametrize("page", ["", "admin/django_backwave/job/", "admin/django_backwave/lease/"])
-def test_a_narrow_window(browser: Browser, shop: RunningShop, page: str) -> None:
+def test_pages_do_not_overflow_a_narrow_window(browser: Browser, shop: RunningShop, page: str) -> None:
     order = place_order(browser, shop)
     wait_for_state(browser, receipt_selector(order), "succeeded")
     details = browser.one(f"{receipt_selector(order)} .more a").get_attribute("href")
@@ -310,7 +314,7 @@ def test_a_narrow_window(browser: Browser, shop: RunningShop, page: str) -> None
             assert browser.overflow() <= 0
 
 
-def test_dark(browser: Browser, shop: RunningShop) -> None:
+def test_shop_background_changes_in_dark_mode(browser: Browser, shop: RunningShop) -> None:
     with browser.dark():
         order = place_order(browser, shop, PACK)
         wait_for_state(browser, parcel_selector(order), "running")
@@ -325,7 +329,7 @@ def test_dark(browser: Browser, shop: RunningShop) -> None:
     assert browser.script("return getComputedStyle(document.body).backgroundColor") != dark
 
 
-def test_the_page_finds_back_when_the_shop_was_out_of_reach(browser: Browser, shop: RunningShop) -> None:
+def test_page_resumes_polling_after_a_network_outage(browser: Browser, shop: RunningShop) -> None:
     with shop.slow_gateway():
         order = place_order(browser, shop)
         browser.driver.set_network_conditions(offline=True, latency=0, throughput=0)

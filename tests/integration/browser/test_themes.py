@@ -89,7 +89,7 @@ def test_ticked_jobs_can_be_changed_even_on_a_phone(browser, visit):
 
 
 @in_themes
-def test_a_page_that_deletes_names_what_it_deletes(browser, visit):
+def test_delete_confirmation_names_the_schedule(browser, visit):
     visit("schedule/?q=themed")
     browser.click(".bw-schedules tbody th a")
     browser.click("a.bw-danger")

@@ -22,7 +22,7 @@ ORDERS, HITS = 40, 2
 
 
 @pytest.mark.extra
-def test_an_atomic_jobs_ledger_is_exact_and_anothers_is_not() -> None:
+def test_ledger_is_exact_with_atomic_jobs_and_has_duplicates_without() -> None:
     done = run_python("example_project/manage.py", "chaos", "--orders", str(ORDERS), "--hits", str(HITS))
 
     assert done.returncode == 0, done.stdout + done.stderr
@@ -63,7 +63,7 @@ for atomic, changes in (
 """
 
 
-def test_a_run_that_shows_nothing_fails() -> None:
+def test_chaos_command_rejects_wrong_or_inconclusive_results() -> None:
     done = run_python("-c", CHECK)
 
     assert done.returncode == 0, done.stderr

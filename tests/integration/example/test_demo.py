@@ -23,7 +23,7 @@ def row(output: str, start: str) -> str:
     return " ".join(str(found).split())
 
 
-def test_the_demo_shows_what_is_promised() -> None:
+def test_demo_reports_no_lost_jobs_and_no_double_charges() -> None:
     done = run_python("example_project/manage.py", "demo")
 
     assert done.returncode == 0, done.stdout + done.stderr
@@ -101,7 +101,7 @@ with isolated_environment():
 @pytest.mark.extra
 @pytest.mark.only_on("sqlite")  # they are additions
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_sums_notice(fault: str) -> None:
+def test_demo_summary_detects_each_injected_fault(fault: str) -> None:
     code, complaint = FAULTS[fault]
 
     done = run_python("-c", SUMS.replace("{fault!r}", repr(code)).replace("{fault}", code))

@@ -31,7 +31,7 @@ def charge(gateway: Any, key: str = "k", **changes: Any) -> str:
     return receipt
 
 
-def test_a_call_is_one_line(gateway: Any, settings: Any) -> None:
+def test_charge_is_recorded_as_one_json_line(gateway: Any, settings: Any) -> None:
     receipt = charge(gateway, "k", order=7, amount=500, attempt=3)
 
     [line] = settings.GATEWAY_FILE.read_text().splitlines()
@@ -72,7 +72,7 @@ def test_callers_at_the_same_time_are_charged_once(gateway: Any) -> None:
     assert [call["charged"] for call in gateway.calls()] == [True] + [False] * (count - 1)
 
 
-def test_no_call_yet(gateway: Any) -> None:
+def test_calls_is_empty_before_the_first_charge(gateway: Any) -> None:
     assert gateway.calls() == []
 
 

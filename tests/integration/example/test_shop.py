@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
 @pytest.mark.extra
-def test_it_opens_closes_on_ctrl_c_and_opens_again(tmp_path: Path) -> None:
+def test_shop_stops_cleanly_on_ctrl_c_and_can_restart(tmp_path: Path) -> None:
     folder = tmp_path / "a new folder, 100 %"
 
     with running_shop(folder) as shop:
@@ -40,7 +40,7 @@ def test_it_opens_closes_on_ctrl_c_and_opens_again(tmp_path: Path) -> None:
         assert shop.count("auth_user") == 1
 
 
-def test_a_new_shop_begins_with_made_up_work_and_without_a_warning(tmp_path: Path) -> None:
+def test_new_shop_starts_with_sample_data_and_no_warnings(tmp_path: Path) -> None:
     with running_shop(tmp_path, empty=False) as shop:
         wait_until(lambda: shop.said.count("next=dead-lettered") == 3, what=lambda: shop.said)
         assert "WARNING" not in shop.said.partition("action=worker_started")[0]
@@ -52,7 +52,7 @@ def test_a_new_shop_begins_with_made_up_work_and_without_a_warning(tmp_path: Pat
     subprocess.run(check, env=shop_environment(SHOP_FOLDER=str(tmp_path)), check=True)
 
 
-def test_a_port_that_is_taken(tmp_path: Path) -> None:
+def test_shop_exits_with_a_hint_if_its_port_is_in_use(tmp_path: Path) -> None:
     port = free_port()
     with socket.create_server(("127.0.0.1", port)):
         shop = RunningShop(tmp_path, port=port)

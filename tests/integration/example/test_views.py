@@ -20,7 +20,7 @@ pytestmark = [
 ]
 
 
-def test_the_views(tmp_path: Path) -> None:
+def test_view_tests_pass_under_the_shops_own_settings(tmp_path: Path) -> None:
     checks = Path(__file__).with_name("view_tests.py")
     settings = tmp_path / "pytest.ini"
     settings.write_text(

@@ -51,7 +51,7 @@ def settle(job: Any, state: JobState, **values: Any) -> None:
     assert Job.objects.filter(pk=job).update(state=state.value, **values) == 1
 
 
-def test_an_order_and_its_job(client: Client) -> None:
+def test_placing_an_order_enqueues_its_receipt_job(client: Client) -> None:
     order = place(client)
 
     assert (order.email, order.quantity, order.amount) == ("ada@example.com", 2, 7800)
@@ -64,7 +64,7 @@ def test_an_order_and_its_job(client: Client) -> None:
     assert told(client) == [f"Order {order.pk} was placed."]
 
 
-def test_an_order_that_is_packed_too(client: Client) -> None:
+def test_order_with_packing_runs_receipt_parcel_and_notification_in_order(client: Client) -> None:
     order = place(client, pack="1")
 
     assert Job.objects.get(pk=order.parcel_job).name == pack_parcel.job_name
@@ -160,7 +160,7 @@ def test_a_large_order_is_shipped_after_its_approval(client: Client, large: Orde
     assert client.get(reverse("shop:track", args=[large.pk])).status_code == 200
 
 
-def test_a_withdrawn_order_gets_back_what_it_gave_although_it_has_changed(client, large) -> None:
+def test_withdrawn_order_is_refunded_its_original_amount_after_an_edit(client, large) -> None:
     run_jobs(replay=True)
     Order.objects.update(quantity=5, amount=19500)
 
@@ -169,7 +169,7 @@ def test_a_withdrawn_order_gets_back_what_it_gave_although_it_has_changed(client
     assert steps(client)[2:] == [("withdrawn", "done"), ("unbook", "done"), ("refund", "done")]
 
 
-def test_a_large_order_that_nobody_answers_is_undone(client: Client, large: Order) -> None:
+def test_large_order_is_refunded_when_its_approval_times_out(client: Client, large: Order) -> None:
     end()
 
     assert steps(client)[2:] == [("approved", "timed out"), ("unbook", "done"), ("refund", "done")]
@@ -202,7 +202,9 @@ def test_a_declined_card_ends_a_large_order(client: Client, large: Order) -> Non
     assert not click(client, large, "approve")
 
 
-def test_a_charge_whose_answers_are_lost_waits_for_a_requeue(client: Client, large: Order) -> None:
+def test_charge_with_lost_replies_is_dead_lettered_and_succeeds_after_requeue(
+    client: Client, large: Order
+) -> None:
     def lose(charge: Any = gateway.charge, **call: Any) -> None:
         charge(**call)
         raise ConnectionResetError
@@ -244,7 +246,7 @@ def test_a_large_order_that_cannot_be_booked_is_only_refunded(client: Client, la
     assert books() == ([7800, -7800], [], 10)
 
 
-def test_a_rush_is_more_than_the_limit_and_the_gateway_holds_all_of_it(client: Client) -> None:
+def test_rush_places_more_orders_than_the_limit_and_holds_them_at_the_gateway(client: Client) -> None:
     with mock.patch.object(views.gateway, "hold_responses") as hold:
         client.post(reverse("shop:rush"))
 
@@ -252,7 +254,7 @@ def test_a_rush_is_more_than_the_limit_and_the_gateway_holds_all_of_it(client: C
     assert Job.objects.count() > 5
 
 
-def test_a_failure_afterwards_leaves_neither(client: Client) -> None:
+def test_failure_after_enqueue_rolls_back_the_order_and_its_job(client: Client) -> None:
     answer = client.post(reverse("shop:place_order"), FORM | {"fail": "1"})
 
     assert answer.status_code == 409
@@ -264,7 +266,9 @@ def test_a_failure_afterwards_leaves_neither(client: Client) -> None:
     assert 'value="ada@example.com"' in text, "the form keeps what was typed"
 
 
-def test_the_page_would_notice_if_something_was_left(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_page_reports_leftover_rows_if_there_is_no_transaction(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class NoTransaction:
         def __enter__(self) -> None: ...
 
@@ -284,7 +288,7 @@ def test_the_page_would_notice_if_something_was_left(client: Client, monkeypatch
     [{"email": "no address"}, {"email": ""}, {"item": "ship"}, {"quantity": 0}, {"quantity": 100}],
     ids=repr,
 )
-def test_a_form_that_is_wrong(client: Client, wrong: dict[str, Any]) -> None:
+def test_invalid_form_returns_400_and_creates_no_order(client: Client, wrong: dict[str, Any]) -> None:
     answer = client.post(reverse("shop:place_order"), FORM | wrong)
 
     assert answer.status_code == 400
@@ -336,12 +340,12 @@ def test_cancel_says_what_it_did(client: Client, state: JobState | None, says: s
 
 
 @pytest.mark.parametrize("page", ["pack", "cancel_packing", "approve"])
-def test_there_is_no_such_order(client: Client, page: str) -> None:
+def test_unknown_order_returns_404(client: Client, page: str) -> None:
     assert client.post(reverse(f"shop:{page}", args=[1])).status_code == 404
 
 
 @pytest.mark.parametrize("state", JobState)
-def test_the_list_follows_while_a_job_is_unfinished(client: Client, state: JobState) -> None:
+def test_order_list_is_marked_for_polling_while_a_job_is_unfinished(client: Client, state: JobState) -> None:
     order = place(client)
     settle(order.receipt_job, state, **({} if state.is_terminal else {"finished_at": None}))
 
@@ -351,7 +355,7 @@ def test_the_list_follows_while_a_job_is_unfinished(client: Client, state: JobSt
     assert f'data-state="{state.label}"' in page
 
 
-def test_what_the_list_says_of_a_job(client: Client) -> None:
+def test_order_list_shows_attempts_timing_and_output_of_a_job(client: Client) -> None:
     order = place(client)
     assert "waits for a worker" in newest(client)
 
@@ -410,7 +414,7 @@ def test_the_number_of_queries_does_not_grow(
         client.get(reverse("shop:orders"))
 
 
-def test_pages_need_nothing_that_a_strict_policy_refuses(client: Client) -> None:
+def test_orders_page_complies_with_a_strict_content_security_policy(client: Client) -> None:
     place(client)
 
     answer = client.get(reverse("shop:orders"))
@@ -428,7 +432,7 @@ def test_posts_need_a_token() -> None:
     assert strict.post(reverse("shop:place_order"), FORM).status_code == 403
 
 
-def test_what_only_reads_is_not_kept_by_caches(client: Client) -> None:
+def test_order_pages_send_no_store_and_place_order_rejects_get(client: Client) -> None:
     for page in ("shop:orders", "shop:newest_orders"):
         assert "no-store" in client.get(reverse(page))["Cache-Control"]
     assert client.get(reverse("shop:place_order")).status_code == 405

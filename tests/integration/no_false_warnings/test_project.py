@@ -14,7 +14,7 @@ STRICT = ("-W", "error", "-W", "ignore:unclosed database:ResourceWarning")
 
 @pytest.mark.process
 @pytest.mark.only_on("sqlite")
-def test_nothing_warns(tmp_path):
+def test_correct_project_gets_no_warnings_from_worker_checks_or_doctor(tmp_path):
     own = {
         "DJANGO_SETTINGS_MODULE": "tests.integration.no_false_warnings.settings",
         "RIGHT_FOLDER": str(tmp_path),

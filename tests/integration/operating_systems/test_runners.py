@@ -35,7 +35,7 @@ def test_a_time_out_kills_also_a_handler_that_keeps_the_interpreter_lock(project
     worker.stop()
 
 
-def test_a_crash_is_told_with_its_stack(project):
+def test_runner_crash_is_recorded_with_its_signal_and_stack(project):
     result, worker = jobs.crash.enqueue(), project.worker()
     program = project.process("program")
 
@@ -46,7 +46,7 @@ def test_a_crash_is_told_with_its_stack(project):
 
 
 @not_on_macos
-def test_a_failed_attempts_program_ends_before_the_outcome_is_recorded(project):
+def test_failed_attempts_subprocess_is_killed_before_the_outcome_is_recorded(project):
     result, worker = jobs.fail_beside_a_program.enqueue(), project.worker()
     program, runner = project.process("program"), project.process("runner")
     assert not program.has_exited
@@ -60,7 +60,7 @@ def test_a_failed_attempts_program_ends_before_the_outcome_is_recorded(project):
 
 
 @not_on_macos
-def test_max_memory_counts_the_runner_and_if_asked_its_programs(project):
+def test_max_memory_covers_the_runner_and_optionally_its_subprocesses(project):
     results, worker = (jobs.eat.enqueue(), jobs.feed_a_program.enqueue()), project.worker()
     program = project.process("program")
 

@@ -41,7 +41,7 @@ def test_atomic_and_async_jobs_run_once_each(project):
 
 
 @pytest.mark.database
-def test_errors_and_log_lines_keep_letters_that_the_console_lacks(project):
+def test_errors_and_logs_keep_characters_that_the_console_cannot_encode(project):
     results = jobs.fail.enqueue(), jobs.fail_in_runner.enqueue()
 
     worker = project.worker("--drain", LOGS="failed")
@@ -55,7 +55,7 @@ def test_errors_and_log_lines_keep_letters_that_the_console_lacks(project):
 
 
 @pytest.mark.parametrize(("key", "processes"), [("Ctrl-C", 0), ("Ctrl-Break", 0), ("Ctrl-C", 2)])
-def test_a_key_lets_the_handlers_finish(project, key, processes):
+def test_ctrl_c_or_ctrl_break_lets_running_handlers_finish(project, key, processes):
     handlers = {"thread": jobs.wait, "async": jobs.wait_async, "runner": jobs.wait_in_runner}
     results = [handler.enqueue(name) for name, handler in handlers.items()]
     worker = project.worker("--shutdown-timeout", "600", *(["--processes", "2"] if processes else []))
@@ -180,7 +180,7 @@ def test_the_consumer_takes_each_message_once(channel, project):
 
 @pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
 @pytest.mark.parametrize(("bits", "minor"), [(64, 12), (32, 13)])
-def test_windows_refuses_an_old_or_small_python_in_a_sentence(monkeypatch, bits, minor):
+def test_worker_on_windows_rejects_32_bit_or_pre_3_13_python(monkeypatch, bits, minor):
     python = SimpleNamespace(maxsize=2 ** (bits - 1) - 1, version_info=(3, minor, 0))
     monkeypatch.setattr("django_backwave.system.windows.sys", python)
 

@@ -32,7 +32,7 @@ def quarantine(alias, now):
 
 
 @pytest.mark.parametrize("usual", [pytest.param("default", marks=pytest.mark.extra), LAST])
-def test_a_shard_that_is_away_is_told_once_and_clears_nothing(shards, inbox, clock, settings, usual):  # noqa: F811
+def test_unreachable_shard_is_reported_once_and_its_problems_stay_open(shards, inbox, clock, settings, usual):  # noqa: F811
     settings.BACKWAVE |= {"DATABASE": usual}
 
     def looks(count, aliases):

@@ -35,7 +35,7 @@ def test_a_task_follows_the_transaction_and_its_chain_stays_in_that_shard(projec
 
 
 @pytest.mark.skipif(VERSION < (5, 4), reason=NEEDS_NEW_CELERY)  # for delay_on_commit()
-def test_a_block_around_the_transaction_names_the_shard_for_a_coroutine_and_a_callback(project):
+def test_on_shard_applies_to_coroutines_and_delay_on_commit(project):
     async def sends():
         project.add.delay(1, 1)
 
@@ -74,7 +74,7 @@ def test_an_atomic_task_may_keep_its_result_in_the_default_database():
             cursor.execute("DROP TABLE django_celery_results_taskresult")
 
 
-def test_a_task_without_a_shard_is_refused_on_request(project, settings):
+def test_require_shard_rejects_a_task_without_a_shard(project, settings):
     settings.BACKWAVE |= {"REQUIRE_SHARD": True}
 
     with pytest.raises(InvalidShard, match="Nothing has chosen a shard"):

@@ -30,7 +30,7 @@ def run_clear_copy(*arguments):
     return out.getvalue()
 
 
-def test_nothing_of_production_runs_or_can_be_requeued_by_a_filter(settings, monkeypatch, request):
+def test_clear_copy_discards_all_pending_work_and_pauses_schedules(settings, monkeypatch, request):
     settings.BACKWAVE |= {"ON_DEAD_LETTER": "tests.store.latches.handlers.alert", "RABBITMQ": {}}
     monkeypatch.setattr(declared, "_declared", {})
     monkeypatch.setattr(
@@ -69,7 +69,7 @@ def test_nothing_of_production_runs_or_can_be_requeued_by_a_filter(settings, mon
 
 
 @pytest.mark.parametrize("answer", ["yes", "", "copy"])
-def test_it_asks_for_one_word(monkeypatch, answer):
+def test_clear_copy_requires_typing_copy_to_confirm(monkeypatch, answer):
     job = where.using(database="us").enqueue()
     monkeypatch.setattr("builtins.input", lambda _: answer)
 
@@ -84,7 +84,7 @@ def test_it_asks_for_one_word(monkeypatch, answer):
 
 
 @pytest.mark.parametrize("who", ["worker", "consumer"])
-def test_it_changes_no_database_while_somebody_works_on_one(who):
+def test_clear_copy_changes_nothing_if_a_worker_or_consumer_is_alive(who):
     job, now = where.using(database="eu").enqueue(), timezone.now()
     if who == "worker":
         row = {"pid": 1, "started_at": now, "seen_at": now, "names": [], "concurrency": 1}

@@ -50,7 +50,7 @@ def test_the_doctor_examines_each_shard():
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_shard_that_is_away_keeps_no_other_from_its_turn(shards):
+def test_doctor_continues_with_other_shards_after_an_unreachable_one(shards):
     with shards.last_away():
         code, text, errors = call_and_capture("backwave_doctor", "--shard", "africa,eu")
 
@@ -58,7 +58,7 @@ def test_a_shard_that_is_away_keeps_no_other_from_its_turn(shards):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_shard_that_is_away_is_an_outage_and_nothing_else(shards):
+def test_unreachable_shard_is_reported_only_as_an_outage(shards):
     away = "africa: The database does not answer."
     assert "ok: other-databases" in call_and_capture("backwave_doctor", "--verbosity", "2")[1]
     with shards.last_away():
@@ -75,7 +75,7 @@ def test_a_shard_that_is_away_is_an_outage_and_nothing_else(shards):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_the_doctor_names_a_silent_shard(shards):
+def test_doctor_reports_an_unresponsive_shard(shards):
     call_and_capture("backwave_status")  # the shard has only just answered
     with shards.last_silent():
         code, text, _ = call_and_capture("backwave_doctor", "--json", "--timeout", "1")

@@ -26,7 +26,7 @@ def test_no_shard_is_changed_if_one_is_outside_the_transaction():
     assert len(enqueued_jobs()) == 3
 
 
-def test_transactions_on_all_of_their_shards_take_the_operation_back():
+def test_rollback_on_all_shards_undoes_a_multi_shard_cancel():
     ids = ids_in("eu", "us")
 
     with transaction.atomic(using="eu"), transaction.atomic(using="us"):
@@ -37,7 +37,7 @@ def test_transactions_on_all_of_their_shards_take_the_operation_back():
     assert len(enqueued_jobs()) == 2
 
 
-def test_a_result_and_a_declared_schedule_are_not_changed_outside_the_transaction(clock):
+def test_operation_inside_another_shards_transaction_raises_foreign_transaction(clock):
     result = where.using(database="us").enqueue()
     declare_schedule(tick.using(database="us"), "hourly")
 
@@ -67,7 +67,7 @@ def test_a_callback_may_operate_on_other_shards():
         ({"SHARDS": ALIASES, "ALLOW_SEPARATE_TRANSACTION": True}, None),
     ],
 )
-def test_it_commits_by_itself_if_its_database_is_named_or_that_is_allowed(settings, options, using):
+def test_cancel_commits_separately_with_an_explicit_database_or_if_allowed(settings, options, using):
     ids = ids_in("us")
     settings.BACKWAVE = options
 

@@ -16,21 +16,21 @@ pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.only_on("postgres", "mysql
 LAST = ALIASES[-1]
 
 
-def test_the_search_goes_on_after_a_shard_that_is_away(shards):
+def test_locate_jobs_skips_an_unreachable_shard(shards):
     parent = UUID(where.using(database="us").enqueue().id)
 
     with shards.last_away():
         assert list(locate_jobs([parent], [LAST, "us"])) == [(parent, "us")]
 
 
-def test_an_enqueue_says_that_the_parents_shard_may_be_away(shards):
+def test_missing_parent_error_mentions_the_unreachable_shard(shards):
     parent = where.using(database=LAST).enqueue()
 
     with shards.last_away(), pytest.raises(InvalidJob, match="is in an unreachable shard"):
         where.using(database="eu", after=parent.id).enqueue()
 
 
-def test_the_caller_sees_the_error_that_broke_its_transaction(shards):
+def test_locate_jobs_raises_a_connection_error_inside_the_callers_transaction(shards):
     parent = UUID(where.using(database="us").enqueue().id)
 
     with transaction.atomic(using=LAST):

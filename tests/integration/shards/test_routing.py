@@ -82,13 +82,13 @@ def enqueue_in_transactions(*blocks):
     ("open_on", "home"),
     [((), "default"), (("us",), "us"), (("default",), "default"), (("default", "asia"), "asia")],
 )
-def test_an_enqueue_follows_the_open_transaction(open_on, home):
+def test_enqueue_uses_the_shard_of_the_open_transaction(open_on, home):
     result = enqueue_in_transactions(*open_on)
 
     assert (databases_with_job(result), result.database, result.handle.database) == ([home], home, home)
 
 
-def test_a_rollback_takes_the_job_and_a_callback_enqueues_in_its_shard():
+def test_rollback_removes_the_job_and_on_commit_enqueues_in_its_own_shard():
     made = []
     with transaction.atomic(using="us"):
         gone = where.enqueue()
@@ -131,7 +131,7 @@ def test_a_job_that_could_commit_without_its_transaction_is_refused(settings):
     ]
 
 
-def test_what_is_no_shard_is_refused_by_name():
+def test_unknown_shard_alias_and_cross_shard_parent_are_rejected():
     for call in (lambda: on_shard("EU"), lambda: on_shard(None), task_on("other").enqueue):
         with pytest.raises(InvalidShard, match="one of 'default', 'eu', 'us'"):
             call()
@@ -163,7 +163,7 @@ def test_each_way_to_enqueue_keeps_its_shard():
     ]
 
 
-def test_a_result_and_its_copies_ask_only_their_shard():
+def test_result_its_pickle_and_its_handle_query_only_their_shard():
     parent = task_on("asia").enqueue()
     child = task_on("asia").using(after=parent).enqueue()
     with ExitStack() as stack:
@@ -200,7 +200,7 @@ def test_the_progress_of_a_job_is_read_in_its_shard():
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_job_is_not_called_missing_while_a_shard_is_away(shards, settings):
+def test_unknown_id_raises_operational_error_while_a_shard_is_unreachable(shards, settings):
     settings.BACKWAVE = {"SHARDS": ALIASES[::-1]}
     result = task_on("eu").enqueue()
     with shards.last_away():
@@ -209,7 +209,7 @@ def test_a_job_is_not_called_missing_while_a_shard_is_away(shards, settings):
             where.get_result(str(new_id()))
 
 
-def test_a_callback_is_not_taken_for_another_shards_transaction():
+def test_on_commit_enqueue_inside_another_shards_transaction_is_refused():
     made = []
     transaction.on_commit(lambda: made.append(where.enqueue()), using="us")
     with transaction.atomic(using="eu"), pytest.raises(ForeignTransaction), transaction.atomic(using="us"):
@@ -298,7 +298,7 @@ def test_a_schedules_instance_is_not_saved_over_another_shards_row(clock):
     )
 
 
-def test_on_shard_is_no_decorator():
+def test_on_shard_as_a_decorator_raises_type_error():
     with pytest.raises(TypeError, match="no decorator"):
         on_shard("eu")(entry_keys)
 
@@ -362,7 +362,7 @@ def test_a_messages_handler_has_the_shard_of_its_inbox(payments):  # noqa: F811
     assert (entry_keys("us"), [each.database for each in enqueued_jobs()]) == (["received"], ["us"])
 
 
-def test_the_outbox_leads_from_one_shard_to_another():
+def test_outbox_delivers_jobs_between_shards():
     with transaction.atomic(using="eu"):
         result = forward.using(outbox="eu", database="us").enqueue("eu", "asia")
     assert (databases_with_job(result), why(result).reasons[0].code) == (["eu"], "on-its-way")
@@ -482,7 +482,7 @@ def test_the_checks_look_at_each_shard(settings, monkeypatch):
 
 
 @pytest.mark.parametrize(("listed", "warned"), [(ALIASES, []), (["default", "eu"], ["default"])])
-def test_the_checks_warn_of_a_shard_with_a_transaction_in_each_request(settings, monkeypatch, listed, warned):
+def test_atomic_requests_on_a_shard_gives_w035(settings, monkeypatch, listed, warned):
     settings.BACKWAVE = {"SHARDS": listed}
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
 
@@ -525,7 +525,7 @@ class ReadsFromReplica(OnlyWrites):
         ([ReadsFromReplica()], []),
     ],
 )
-def test_the_checks_warn_if_handlers_would_miss_their_shards_rows(settings, routers, warned):
+def test_routers_that_ignore_current_shard_give_w036(settings, routers, warned):
     settings.BACKWAVE, settings.DATABASE_ROUTERS = {"SHARDS": ["default", "eu", "us"]}, routers
 
     told = [each.id[-4:] for each in check_databases() if "router" in each.msg]

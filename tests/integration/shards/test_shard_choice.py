@@ -54,7 +54,7 @@ def order_in(alias, pk=1):
     return Entry.objects.using(alias).create(pk=pk, key=f"open:{pk}")
 
 
-def test_an_instance_outside_a_transaction_is_settled_in_its_own_shard():
+def test_job_runs_in_the_shard_of_its_model_instance_argument():
     order_in("default")
 
     settle.enqueue(order_in("eu"))
@@ -63,7 +63,7 @@ def test_an_instance_outside_a_transaction_is_settled_in_its_own_shard():
     assert (entry_keys("default"), entry_keys("eu")) == (["open:1"], ["paid"])
 
 
-def test_an_instance_chooses_in_each_way_to_enqueue():
+def test_instance_argument_selects_the_shard_for_every_enqueue_method():
     order, user = order_in("eu"), User.objects.create(username="ada")
     found = [
         look.enqueue(user, {"nested": [order]}),
@@ -88,7 +88,7 @@ def test_an_instance_chooses_in_each_way_to_enqueue():
     assert [alias for alias in ("default", *ALIASES) if Schedule.objects.using(alias).exists()] == ["eu"]
 
 
-def test_an_instance_wins_against_the_request_unless_all_shards_share_its_model(settings):
+def test_instance_shard_overrides_the_router_unless_its_model_is_shared(settings):
     class ByRequest:
         def db_for_write(self, model, **hints):
             return "default" if model is User else current_shard() or "us"
@@ -112,7 +112,7 @@ def test_an_instance_from_a_replica_chooses_its_primary(declared, settings, monk
     assert look.enqueue(order).database == "eu"
 
 
-def test_many_calls_go_each_to_its_shard_and_all_or_none():
+def test_enqueue_many_routes_each_call_to_its_shard_and_writes_all_or_none():
     orders = [order_in("us", 1), order_in("eu", 2), order_in("us", 3)]
 
     results = enqueue_many(once, [((each,), {}) for each in orders])
@@ -127,7 +127,7 @@ def test_many_calls_go_each_to_its_shard_and_all_or_none():
     assert len(enqueued_jobs()) == 3
 
 
-def test_a_commit_that_fails_after_another_shards_tells_of_all_jobs(monkeypatch):
+def test_partial_commit_across_shards_raises_outcome_unknown_and_can_be_retried(monkeypatch):
     def fail():
         raise OperationalError("lost")
 
@@ -203,7 +203,7 @@ def test_a_parent_in_another_shard_is_refused_at_the_enqueue(outbox):
 
 
 @pytest.mark.parametrize("given", ["result", "handle", "id"])
-def test_a_job_without_a_shard_follows_the_parent_that_an_instance_has_sent_to_one(settings, given):
+def test_job_without_a_shard_goes_to_its_parents_shard_with_a_warning(settings, given):
     """0.3 took these enqueues, and ran all of the jobs in the usual database."""
     parent = look.enqueue(order_in("eu"))
     child = where.using(after=getattr(parent, given, parent))
@@ -229,7 +229,7 @@ def test_a_job_without_a_shard_follows_the_parent_that_an_instance_has_sent_to_o
     assert [run.result.status for run in run_jobs()] == ["SUCCESSFUL"] * 6
 
 
-def test_a_parents_id_holds_a_job_with_an_instance_as_its_result_does(django_assert_max_num_queries):
+def test_shard_of_a_parent_id_overrides_the_instance_shard_with_a_warning(django_assert_max_num_queries):
     order, child = order_in("eu"), look.using(after=look.using(database="default").enqueue().id)
 
     with pytest.warns(LikelyMistake, match="from the shard 'eu'"), django_assert_max_num_queries(20):
@@ -238,7 +238,7 @@ def test_a_parents_id_holds_a_job_with_an_instance_as_its_result_does(django_ass
     assert {each.database for each in found} == {"default"}
 
 
-def test_a_job_that_belongs_elsewhere_does_not_follow_its_parent(settings):
+def test_job_with_a_chosen_shard_rejects_a_parent_in_another_shard(settings):
     parent, other = look.enqueue(order_in("eu")), look.enqueue(order_in("us"))
     child = look.using(after=parent)
 
@@ -258,7 +258,7 @@ def test_a_job_that_belongs_elsewhere_does_not_follow_its_parent(settings):
 
 
 @pytest.mark.parametrize("delivered", [False, True])
-def test_a_parents_delivery_is_not_taken_for_the_parent(delivered):
+def test_outbox_delivery_job_is_not_mistaken_for_the_parent_with_the_same_id(delivered):
     """Both have one id. The child would run as soon as its parent was delivered, whatever became of that."""
     parent = where.using(outbox="default", database="eu").enqueue()
     if delivered:
@@ -281,7 +281,7 @@ def test_a_job_follows_the_id_of_a_parent_that_is_still_in_the_outbox():
 
 
 @pytest.mark.parametrize("outbox", ["default", "us"])
-def test_an_id_means_the_job_and_not_its_delivery(outbox):
+def test_why_and_send_event_resolve_an_id_to_the_job_not_its_outbox_delivery(outbox):
     holder = approve.using(database="eu", key="k").enqueue()
     id = approve.using(outbox=outbox, database="eu", key="k").enqueue().id
 
@@ -296,7 +296,7 @@ def test_an_id_means_the_job_and_not_its_delivery(outbox):
     assert holder.return_value == "ana"
 
 
-def test_a_pickled_task_has_the_parents_that_the_last_release_knows():
+def test_pickled_task_stores_its_parents_as_plain_parent_objects():
     child = where.using(after=where.using(database="eu").enqueue())
 
     assert list(map(type, pickle.loads(pickle.dumps(child)).after)) == [Parent]  # noqa: S301

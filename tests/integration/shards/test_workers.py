@@ -77,7 +77,7 @@ def test_a_drain_fails_if_one_shard_has_a_job_that_got_no_runner(shards):
     assert drain.lines_with("action=drain_incomplete", result.id)
 
 
-def test_a_worker_says_that_it_serves_one_shard_unless_it_was_told_to(shards):
+def test_worker_without_shard_option_warns_that_it_serves_only_one_shard(shards):
     plain, told = (run(shards, "backwave_worker", "--drain", *more) for more in ((), ("--shard", "default")))
 
     assert plain.lines_with("WARNING", "action=one_shard", "database=default", "--shard all")
@@ -149,7 +149,7 @@ def test_each_order_is_paid_once_in_its_shard(shards):
 
 
 @pytest.mark.extra
-def test_2000_orders_are_paid_once_and_the_other_shards_hardly_pause(shards):
+def test_2000_orders_are_each_paid_once_despite_a_shard_outage(shards):
     ledger(shards, each=500, away_for=20, children=2)
 
     pauses = {alias: longest_pause(alias) for alias in OTHERS}
@@ -175,7 +175,7 @@ def test_each_occurrence_makes_one_job(shards, occurrences):
 
 @on_a_server
 @pytest.mark.parametrize("how", [pytest.param("last_away", marks=pytest.mark.extra), "last_silent"])
-def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_is_back(shards, how, tmp_path):
+def test_supervisor_runs_without_an_unreachable_shard_and_serves_it_on_recovery(shards, how, tmp_path):
     late, alive = where.using(database=LAST).enqueue(), tmp_path / "alive"
     arguments = ("--shard", f"{LAST},eu", "--heartbeat-file", str(alive))
     with (
@@ -198,7 +198,7 @@ def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_i
 
 @pytest.mark.extra
 @on_a_server
-def test_a_silent_shard_takes_no_slots_of_another_and_delays_no_restart(shards):
+def test_unresponsive_shard_blocks_no_slots_or_restarts_of_other_shards(shards):
     arguments = ("--shard", f"eu,{LAST}", "--concurrency", "2")
     with processes.running_command("backwave_worker", *arguments, **shards.environment) as process:
         for alias in ("eu", LAST):
@@ -217,7 +217,7 @@ def test_a_silent_shard_takes_no_slots_of_another_and_delays_no_restart(shards):
 
 
 @on_a_server
-def test_readers_give_up_on_a_silent_shard(shards, settings):
+def test_get_result_health_and_status_time_out_on_an_unresponsive_shard(shards, settings):
     settings.BACKWAVE = {"SHARDS": ALIASES[::-1]}
     result = where.using(database="eu").enqueue()
     if connections[LAST].vendor == "postgresql":  # there even a query that is under way is cut off
@@ -237,7 +237,7 @@ def test_readers_give_up_on_a_silent_shard(shards, settings):
     assert (status.code, len(status.lines_with("has not answered"))) == (1, 1)
 
 
-def test_a_broken_project_ends_the_supervisor(shards):
+def test_supervisor_exits_if_a_job_module_cannot_be_imported(shards):
     with serving(shards, BACKWAVE_TEST_MODULES="tests.no_such_module") as process:
         assert process.wait() == 1
 

@@ -180,7 +180,7 @@ def test_every_check_answers_in_a_fixed_order():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.extra) for seed in range(1, 6))])
-def test_no_sequence_of_the_stores_own_doors_is_ever_reported(seed):
+def test_random_valid_store_operations_cause_no_false_findings(seed):
     """It never cries wolf: failures kept and reset, hand-backs, cancels of what fails, long histories."""
     chance = random.Random(seed)
     day, seen = _Day(chance), set()
@@ -277,7 +277,7 @@ class _Day:
             settle_reports(make_report(job, SUCCEEDED, sent_before=True), worker=worker, now=self.now)
 
 
-def test_a_history_of_which_the_oldest_were_dropped_is_no_finding():
+def test_failure_count_check_allows_for_truncated_attempt_history():
     """The dropped ones may all have been failures."""
     job = claimed_job(max_attempts=10_000)
     for _ in range(KEPT_ATTEMPTS + 2):
@@ -292,7 +292,7 @@ def test_a_history_of_which_the_oldest_were_dropped_is_no_finding():
     assert list(data_findings()) == ["failures"]
 
 
-def test_a_row_that_moves_on_between_two_reads_is_no_finding(monkeypatch):
+def test_job_that_finishes_during_the_check_is_not_reported(monkeypatch):
     """A history is believed only if its row is the same afterwards: no snapshot is held."""
     job = claimed_job()
     real = rows._summarize_attempts
@@ -306,7 +306,7 @@ def test_a_row_that_moves_on_between_two_reads_is_no_finding(monkeypatch):
     assert data_findings() == {}
 
 
-def test_an_examination_writes_nothing():
+def test_doctor_checks_write_nothing():
     for state in (JobState.READY, JobState.SUCCEEDED):
         ready_job(state=state)
     before = snapshot_tables()
@@ -334,7 +334,7 @@ ENDED = {"finished_at": NOW}
     ],
     ids=str,
 )
-def test_a_running_row_that_is_broken(columns, check):
+def test_inconsistent_running_job_is_reported_as_an_error(columns, check):
     job = claimed_job()
     corrupt_job(job, **columns)
 
@@ -356,7 +356,7 @@ def test_a_running_row_that_is_broken(columns, check):
     ],
     ids=str,
 )
-def test_a_ready_row_that_is_broken(columns, check):
+def test_inconsistent_ready_job_is_reported(columns, check):
     corrupt_job(job := ready_job(), **columns)
 
     assert list(data_findings()) == [check]
@@ -364,7 +364,7 @@ def test_a_ready_row_that_is_broken(columns, check):
 
 
 @pytest.mark.parametrize("state", sorted(TERMINAL), ids=str)
-def test_a_finished_row_without_its_time(state):
+def test_finished_job_without_finished_at_is_reported(state):
     """Found wherever it lies: there is an index on it."""
     job = settled_job(claimed_job())
     Attempt.objects.update(outcome=AttemptOutcome.FAILED if state is JobState.DEAD_LETTERED else "succeeded")
@@ -375,7 +375,7 @@ def test_a_finished_row_without_its_time(state):
     assert list(data_findings(rows=1, dead=1)) == ["finish-times"]
 
 
-def test_failures_that_no_attempt_has_had():
+def test_failure_count_above_the_failed_attempts_is_reported():
     job = settled_job(claimed_job(), FAILED)
     assert data_findings() == {}
     corrupt_job(job, failures=2)
@@ -388,21 +388,21 @@ def test_failures_that_no_attempt_has_had():
     }
 
 
-def test_a_hand_back_and_a_snooze_are_no_failures():
+def test_failure_count_with_only_a_snoozed_attempt_is_reported():
     job = settled_job(claimed_job(), Snoozed(1))
     corrupt_job(job, failures=1)
 
     assert list(data_findings()) == ["failures"]
 
 
-def test_an_attempt_that_has_not_begun():
+def test_attempt_row_numbered_above_the_jobs_attempt_is_reported():
     job = settled_job(claimed_job(), FAILED)
     corrupt_job(job, attempt=0)
 
     assert list(data_findings()) == ["attempt-numbers"]
 
 
-def test_a_running_attempt_with_an_outcome():
+def test_running_attempt_with_an_outcome_is_reported():
     job = claimed_job()
     Attempt.objects.create(job_id=job.job_id, number=1, worker=WORKER, finished_at=NOW, outcome="released")
 
@@ -420,13 +420,13 @@ def test_a_running_attempt_with_an_outcome():
     ],
     ids=str,
 )
-def test_a_state_that_the_history_contradicts(outcome, columns):
+def test_state_that_contradicts_the_attempt_history_is_reported(outcome, columns):
     corrupt_job(settled_job(claimed_job(), outcome), **columns)
 
     assert list(data_findings(dead=1)) == ["outcomes"]
 
 
-def test_a_success_whose_history_was_deleted():
+def test_succeeded_job_without_attempts_is_reported():
     settled_job(claimed_job())
     Attempt.objects.all().delete()
 
@@ -446,7 +446,7 @@ def test_many_rows_are_counted_and_three_are_named():
 # Leases, queues, names, pauses, workers.
 
 
-def test_leases_that_nobody_sweeps():
+def test_expired_lease_that_no_worker_sweeps_gives_a_warning():
     for _ in range(3):
         job_with_expired_lease()
     assert list(data_findings(now=now_plus(120))) == []
@@ -455,7 +455,7 @@ def test_leases_that_nobody_sweeps():
     assert text.endswith("ran out 2 min 1 s ago, and no worker has swept it.")
 
 
-def test_late_jobs_are_told_of_each_queue():
+def test_only_queues_with_overdue_jobs_are_reported_as_late():
     ready_job(queue="mail", now=now_plus(-7000))
     ready_job(queue="mail", now=now_plus(-10))
     ready_job(queue="reports", now=now_plus(-10))
@@ -470,7 +470,7 @@ def test_late_jobs_are_told_of_each_queue():
     assert data_findings(due_age=8000) == {}
 
 
-def test_queues_that_nobody_serves():
+def test_queue_without_a_live_worker_gives_a_warning():
     ready_job(queue="mail", now=now_plus(-121))
     ready_job(queue="reports", now=now_plus(-61))
     ready_job(queue="later", now=now_plus(-119))
@@ -490,7 +490,7 @@ def test_what_is_paused_is_neither_late_nor_unserved():
     assert data_findings(known=["old", NAME]) == {}
 
 
-def test_names_that_nobody_knows_are_counted():
+def test_job_names_without_a_handler_are_reported_with_counts():
     for _ in range(2):
         ready_job(name="shop.gone")
     ready_job(name="shop.other")
@@ -505,21 +505,21 @@ def test_names_that_nobody_knows_are_counted():
     )
 
 
-def test_names_of_code_that_cannot_be_imported_are_not_available():
+def test_unknown_names_check_is_unavailable_if_job_modules_fail_to_import():
     results = {result.check: result for result in run_all_checks(known=None, using="default", now=NOW)}
 
     assert results["unknown-names"].severity is Severity.UNAVAILABLE
     assert "cannot be imported" in results["unknown-names"].text
 
 
-def test_a_pause_that_may_have_been_forgotten():
+def test_pause_older_than_an_hour_gives_a_warning():
     pause(Pause.Kind.QUEUE, "mail", using="default", now=now_plus(-3601))
     pause(Pause.Kind.NAME, "shop.old", using="default", now=now_plus(-3600))
 
     assert data_findings() == {"pauses": (Severity.WARNING, "The queue mail has been paused for 1 h.")}
 
 
-def test_workers_that_say_nothing_any_more():
+def test_worker_unseen_for_30_seconds_to_an_hour_is_reported():
     register_live_worker(None, now=now_plus(-30))
     assert list(data_findings()) == ["silent-workers"]
     assert data_findings()["silent-workers"][1] == "1 worker not seen for more than 30 s: host:1:a."
@@ -540,7 +540,7 @@ def register_live_worker(queues, *, names=(NAME,), now=NOW):
 # Schema.
 
 
-def test_a_migration_that_is_not_applied():
+def test_unapplied_migration_is_an_error():
     applied = MigrationRecorder(connection).migration_qs.filter(app="django_backwave")
     last = applied.exclude(name__startswith="squashed").order_by("name").last()
     last.delete()
@@ -548,7 +548,7 @@ def test_a_migration_that_is_not_applied():
     assert data_findings() == {"migrations": (Severity.ERROR, f"1 migration not applied: {last.name}.")}
 
 
-def test_every_table_is_looked_at():
+def test_schema_check_covers_every_model():
     models = apps.get_app_config("django_backwave").get_models()
 
     assert set(schema.MODELS) == {model for model in models if not model._meta.proxy}
@@ -563,7 +563,7 @@ def test_every_table_is_looked_at():
         (Operation, "backwave_operation_deadline"),
     ],
 )
-def test_an_index_that_is_not_there(model, name):
+def test_missing_index_is_an_error(model, name):
     """Committed, for MariaDB has no DDL that rolls back."""
     index = next(index for index in model._meta.indexes if index.name == name)
     with connection.schema_editor() as editor:
@@ -582,7 +582,7 @@ def test_an_index_that_is_not_there(model, name):
 
 
 @pytest.mark.only_on("postgres")
-def test_a_constraint_that_was_never_validated():
+def test_not_valid_constraint_is_an_error():
     with connection.cursor() as cursor:
         cursor.execute(f"ALTER TABLE {TABLE} ADD CONSTRAINT mine CHECK (priority > -1000) NOT VALID")
 
@@ -601,7 +601,7 @@ def results_by_check(**limits):
 
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize("check", ["dead-rows", "open-transactions", "clock"])
-def test_what_sqlite_cannot_tell_is_said_by_name(check):
+def test_server_checks_are_reported_as_unavailable_on_sqlite(check):
     assert results_by_check()[check].severity is Severity.UNAVAILABLE
     assert "SQLite" in results_by_check()[check].text
 
@@ -642,7 +642,7 @@ def test_no_statement_waits_for_the_write_lock_past_the_time_out():
 
 @committing
 @pytest.mark.only_on("sqlite")
-def test_writers_that_take_turns_are_no_lasting_write_lock():
+def test_successive_short_writes_do_not_count_as_a_held_write_lock():
     def next_writer(run, sql, params, many, context):
         if sql == "BEGIN IMMEDIATE":
             ready_job(using=other)
@@ -667,7 +667,7 @@ def test_writers_that_take_turns_are_no_lasting_write_lock():
 
 @committing
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_transaction_that_stays_open():
+def test_long_open_transaction_gives_a_warning():
     assert results_by_check()["open-transactions"].severity is Severity.OK
     with second_connection() as other, transaction.atomic(using=other):
         with connections[other].cursor() as cursor:
@@ -685,7 +685,7 @@ def test_a_transaction_that_stays_open():
 
 @committing
 @pytest.mark.only_on("postgres")
-def test_a_table_full_of_dead_rows():
+def test_dead_rows_above_the_threshold_give_a_warning():
     job = ready_job()
     for number in range(20):
         Job.objects.filter(pk=job.pk).update(priority=number)
@@ -701,7 +701,7 @@ def test_a_table_full_of_dead_rows():
 
 @committing
 @pytest.mark.only_on("postgres")
-def test_the_dead_rows_of_a_batch_get_time_for_a_vacuum():
+def test_dead_rows_of_recently_finished_jobs_give_no_warning():
     for _ in range(20):
         ready_job()
     Job.objects.update(priority=1)  # as the claim would
@@ -716,13 +716,13 @@ def test_the_dead_rows_of_a_batch_get_time_for_a_vacuum():
 
 
 @pytest.mark.only_on("mysql")
-def test_a_long_history_list():
+def test_long_innodb_history_list_is_reported():
     assert results_by_check()["dead-rows"].severity is Severity.OK
     assert "InnoDB's history list is" in results_by_check(history_length=-1)["dead-rows"].text
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_clocks_that_differ(monkeypatch):
+def test_clock_skew_between_host_and_database_gives_a_warning(monkeypatch):
     assert results_by_check()["clock"].severity is Severity.OK
     monkeypatch.setattr(clock, "_host_now", lambda: datetime(2020, 1, 1, tzinfo=UTC))
 
@@ -741,7 +741,7 @@ SLOW = {
 
 
 @committing
-def test_a_statement_that_takes_too_long_is_ended_and_told(monkeypatch):
+def test_check_that_times_out_gives_a_warning_and_other_checks_still_run(monkeypatch):
     """The other checks answer all the same, and the bounds are gone afterwards."""
 
     def slow(*_, **__):
@@ -774,7 +774,7 @@ def test_on_postgres_the_transaction_is_read_only(monkeypatch):
 
 
 @committing
-def test_no_lock_is_held_while_it_looks(monkeypatch):
+def test_doctor_does_not_block_concurrent_writes(monkeypatch):
     """SQLite has one writer, and it must not be the doctor."""
     job, written = ready_job(), []
 
@@ -789,7 +789,7 @@ def test_no_lock_is_held_while_it_looks(monkeypatch):
     assert written == [1]
 
 
-def test_only_so_many_rows_of_each_state_are_read():
+def test_rows_option_limits_the_sample_of_each_state():
     for _ in range(5):
         ready_job()
         settled_job(claimed_job())

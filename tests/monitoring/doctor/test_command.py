@@ -45,7 +45,7 @@ def late() -> Job:
     return ready_job(name=JOB_NAME, now=datetime.now(UTC) - timedelta(hours=2))
 
 
-def test_a_healthy_database_is_one_line_and_zero():
+def test_healthy_database_prints_one_line_and_exits_with_code_0():
     ready_job(now=None, name=JOB_NAME)
 
     out, code = run_doctor()
@@ -56,7 +56,7 @@ def test_a_healthy_database_is_one_line_and_zero():
     assert run_doctor("--verbosity", "0") == ("", 0)
 
 
-def test_a_warning_ends_with_one():
+def test_warning_exits_with_code_1():
     late()
     register_live_worker()
 
@@ -68,7 +68,7 @@ def test_a_warning_ends_with_one():
     assert out.count("\n") == 1
 
 
-def test_an_error_ends_with_two_whatever_else_there_is():
+def test_error_exits_with_code_2_even_with_warnings():
     job = broken()
     late()
 
@@ -123,7 +123,7 @@ def test_wrong_options_are_refused(option, value, message):
         run_doctor(option, value)
 
 
-def test_a_database_that_is_not_there_is_neither_healthy_nor_ill():
+def test_unknown_database_exits_with_code_3():
     with pytest.raises(CommandError, match="There is no database 'nowhere' in DATABASES") as caught:
         run_doctor("--database", "nowhere")
 
@@ -132,7 +132,7 @@ def test_a_database_that_is_not_there_is_neither_healthy_nor_ill():
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
-def test_silence_after_real_workers(tmp_path):
+def test_doctor_finds_nothing_after_real_failures_cancels_and_requeues(tmp_path):
     """Failures, retries, give-ups, snoozes, hand-backs, cancels, requeues, a killed worker, a late result."""
     short = {"backoff": Backoff(base=1, cap=1, jitter=0), "max_attempts": 2}
     gone = enqueue("kill_yourself", tmp_path / "poison", max_attempts=1)
@@ -169,7 +169,7 @@ def test_silence_after_real_workers(tmp_path):
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
-def test_the_exit_code_of_the_process():
+def test_process_exits_with_1_2_or_3_for_warning_error_or_unknown_database():
     """In the test project: 1 for a job that it has no handler for, 2 for a broken row, 3 without tables."""
     job = ready_job(now=None, name="shop.gone")
     assert run_command("backwave_doctor").code == 1

@@ -141,7 +141,7 @@ OPERABLE = {
 
 
 @pytest.mark.parametrize("code", OPERABLE)
-def test_the_remedy_works(code):
+def test_suggested_operation_makes_the_job_claimable(code):
     register_live_worker()
     job = OPERABLE[code]()
     [found] = why(job).reasons
@@ -173,7 +173,7 @@ def test_every_code_is_tested():
     assert {code for code, wording in by_code.items() if wording.operation} == set(OPERABLE)
 
 
-def test_obstacles_come_in_order_and_go_one_by_one():
+def test_reasons_are_listed_in_order_and_disappear_as_each_is_fixed():
     job = ready_job(run_after=now_plus(7200))
     operations.pause(name=JOB_NAME)
     operations.pause(queue="default", actor="ana")
@@ -199,7 +199,7 @@ def test_obstacles_come_in_order_and_go_one_by_one():
     assert (found.code, found.values) == ("not-known", {"workers": [OTHER_WORKER], "seconds": 15})
 
 
-def test_a_job_that_workers_hand_back_is_not_just_due_later():
+def test_unroutable_job_reports_no_route_even_when_due_later():
     job = job_after_attempt(Unroutable("no"))
     register_live_worker(names=[])
     assert reason_codes(job) == ["name-unknown", "no-route"]
@@ -210,7 +210,7 @@ def test_a_job_that_workers_hand_back_is_not_just_due_later():
     assert reason_codes(job) == ["later", "no-route"]
 
 
-def test_a_job_whose_runner_did_not_start_is_not_told_of_a_quarantine():
+def test_failed_runner_start_reports_no_route_without_a_quarantine_deadline():
     register_live_worker()
     [found] = why_reasons(
         job_after_attempt(Unroutable(f"{NO_RUNNER_CAUSE}it exited with code 1", workers_fault=True))
@@ -250,7 +250,7 @@ def test_a_dead_letter_names_the_shutdown_that_cut_it_off():
     assert "its worker shut down" in said.text
 
 
-def test_an_earlier_cancel_is_not_blamed():
+def test_cancel_reason_does_not_name_the_actor_of_an_earlier_cancel():
     job = cancelled("ana")
     assert reason_texts(job, now_plus(60)) == ["It was cancelled 1 min ago by ana."]
 
@@ -290,7 +290,7 @@ def test_a_dead_letter_tells_of_a_newer_job_of_its_key():
     assert newer.values == {"job": new.id, "state": "succeeded", "pruned": True}
 
 
-def test_a_job_that_waits_for_its_runner():
+def test_job_waiting_for_its_runner_reports_runner_starting():
     register_live_worker()
     job = claimed_job()
     Job.objects.update(cause=SLOW_RUNNER_CAUSE)
@@ -302,7 +302,7 @@ def test_a_job_that_waits_for_its_runner():
     ]
 
 
-def test_a_running_job():
+def test_reason_of_a_running_job_follows_its_start_cancel_and_lease_expiry():
     register_live_worker()
     job = claimed_job()
     assert reason_codes(job) == ["claimed"]
@@ -345,12 +345,12 @@ def test_a_job_whose_worker_has_exited_waits_for_the_end_of_its_lease(columns):
         ({"state": 99}, "unreadable"),
     ],
 )
-def test_causes_in_the_row_itself(columns, code):
+def test_reason_is_derived_from_the_jobs_state_and_expiry(columns, code):
     register_live_worker()
     assert reason_codes(ready_job(**columns)) == [code]
 
 
-def test_only_jobs_that_a_claim_takes_come_first(monkeypatch):
+def test_queue_position_counts_only_claimable_jobs_ahead(monkeypatch):
     register_live_worker()
     for ahead in ({"priority": 5}, {"now": now_plus(-5)}, {}):
         ready_job(**ahead)
@@ -372,7 +372,7 @@ def test_only_jobs_that_a_claim_takes_come_first(monkeypatch):
     assert reason_codes(job) == ["any-moment"]
 
 
-def test_slots_are_busy_only_if_those_of_every_able_worker_are():
+def test_slots_busy_is_reported_only_if_all_eligible_workers_are_full():
     register_live_worker(concurrency=1)
     register_live_worker("elsewhere", queues=["other"])
     claimed_job(), claimed_job()
@@ -396,7 +396,7 @@ def test_busy_slots_name_the_job_that_has_run_longest_in_them():
     assert f"{hanging.job_id} ({hanging.name}) has run longest, for 1 min 30 s" in busy.text
 
 
-def test_a_job_without_a_row():
+def test_deleted_or_unknown_job_reports_no_row():
     job = cancelled("ana")
     Job.objects.all().delete()
 
@@ -409,7 +409,7 @@ def test_a_job_without_a_row():
         assert reason_texts(undated) == ["The database default has no job with this id."]
 
 
-def test_it_takes_ten_statements_at_most_and_reads_no_secrets():
+def test_why_runs_at_most_ten_queries_and_reads_no_payload_columns():
     register_live_worker(now=None)
     for job in (
         ready_job(),

@@ -33,7 +33,7 @@ def command(*args):
     return 0, out.getvalue()
 
 
-def test_it_takes_whatever_names_a_job():
+def test_why_accepts_a_result_handle_uuid_or_pasted_text():
     result = handlers.echo.enqueue()
     job_id = UUID(result.id)
 
@@ -96,7 +96,7 @@ def test_the_command_names_bad_input(args, said):
         command(*args)
 
 
-def test_buttons_are_for_those_who_may_and_names_stay_text():
+def test_reason_buttons_need_permission_and_queue_names_are_escaped():
     job = ready_job(queue="<b>%s</b>", run_after=now_plus(1e10))
     operations.pause(queue=job.queue)
 
@@ -110,7 +110,7 @@ def test_buttons_are_for_those_who_may_and_names_stay_text():
         assert "Also: The queue &lt;b&gt;%s&lt;/b&gt; has been paused" in shown
 
 
-def test_resume_leads_back_only_within_the_site():
+def test_resume_redirects_only_to_safe_next_urls():
     user, pauses = staff_client("root", superuser=True), admin_url("pause", "changelist")
     for back, target in (("/admin/?a=1", "/admin/?a=1"), ("//example.invalid/", pauses), ("/a\nb", pauses)):
         assert (

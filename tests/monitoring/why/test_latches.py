@@ -33,7 +33,7 @@ def reasons_and_findings(result):
     ]
 
 
-def test_a_child_names_what_holds_it(clock):
+def test_why_names_the_parent_that_blocks_a_child(clock):
     first, second = enqueue_job(), enqueue_job()
     child = enqueue_job([first, second])
     assert reasons_and_findings(child) == ["after"]
@@ -59,7 +59,7 @@ def test_a_child_names_what_holds_it(clock):
     assert reasons_and_findings(child) == ["after-dead", "held-children"]
 
 
-def test_the_end_of_a_chain_names_the_job_that_holds_everything_up():
+def test_why_names_the_failed_ancestor_that_blocks_a_chain():
     first = enqueue_job()
     second = enqueue_job(first)
     last = enqueue_job(enqueue_job([enqueue_job(second), enqueue_job(second)]), if_failed="run_anyway")
@@ -74,7 +74,7 @@ def test_the_end_of_a_chain_names_the_job_that_holds_everything_up():
     assert f"Use Run now on the job {second.id}" in call_backwave_command("why", last.id)[1]
 
 
-def test_a_child_whose_parent_or_latch_was_deleted():
+def test_child_with_a_deleted_parent_or_latch_is_reported_as_stranded():
     child = enqueue_job(parent := enqueue_job())
 
     Job.objects.filter(pk=parent.id).delete()
@@ -86,7 +86,7 @@ def test_a_child_whose_parent_or_latch_was_deleted():
     assert reasons_and_findings(child) == ["any-moment"]
 
 
-def test_a_child_whose_latches_are_all_open():
+def test_waiting_child_with_all_latches_open_is_reported_as_stranded():
     child = enqueue_job(enqueue_job())
     Latch.objects.update(ended_as=JobState.SUCCEEDED)
 
@@ -106,7 +106,7 @@ def test_a_parent_that_is_gone_is_not_said_to_be_cancelled():
     assert "which is gone" in why(child).reasons[0].text
 
 
-def test_the_admin_lists_relatives():
+def test_admin_filters_jobs_by_parent_and_child():
     def listed(**query):
         return {
             str(job.pk) for job in ana.get(admin_url("job", "changelist"), query).context["cl"].result_list

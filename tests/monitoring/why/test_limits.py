@@ -41,7 +41,7 @@ def reasons_and_findings(result, **worker):
     ]
 
 
-def test_each_cause_is_named():
+def test_why_distinguishes_unknown_full_stopped_and_closed_limits():
     last = enqueue_for_tenants(push, "a" * 6)[-1]
     assert reasons_and_findings(last) == ["limit-unknown", "limit-turn"]
     jobs = start_jobs()
@@ -60,7 +60,7 @@ def test_each_cause_is_named():
     assert why(last).reasons[0].code == "old-workers"
 
 
-def test_the_pace_and_a_queue_without_workers_are_named(clock):
+def test_why_reports_a_rate_limit_and_an_unserved_queue(clock):
     *_, last = (text.enqueue() for _ in range(3))
     start_jobs()
     assert reasons_and_findings(last) == ["limit-closed", "limit-turn"]
@@ -79,7 +79,7 @@ def test_the_status_lists_lanes():
     assert "crm/a default 2 crm 3 of 3" in " ".join(call_backwave_command("status")[1].split())
 
 
-def test_the_pages_show_holders_only_to_who_may_see_jobs():
+def test_limit_pages_show_job_ids_only_with_view_job():
     holder, waiter = enqueue_for_tenants(export, ["<b>_2F/"] * 2)
     start_jobs()
     ana, bob = staff_client("ana", "view_limit", "view_job"), staff_client("bob", "view_limit")
@@ -96,7 +96,7 @@ def test_the_pages_show_holders_only_to_who_may_see_jobs():
     assert [ana.get(admin_url("limit", "change", each)).status_code for each in ("none", "\0")] == [302, 302]
 
 
-def test_an_operator_sets_resets_and_opens():
+def test_operator_can_set_reopen_and_reset_a_limit_in_the_admin():
     enqueue_for_tenants(export, "ab" * 5)
     settle_job(start_jobs(1)[0], Snoozed(30, closes=True))
     ana = staff_client("ana", "view_limit", "operate_job")

@@ -52,7 +52,7 @@ def test_a_locked_row_is_reported_until_the_transaction_ends(second_alias):
     assert reason_codes(job) == ["any-moment"]
 
 
-def test_asking_neither_reports_nor_leaves_a_lock_of_its_own(second_alias):
+def test_why_ignores_the_callers_own_lock_and_leaves_no_lock(second_alias):
     own, free = ready_job(), ready_job(queue="free")
     with transaction.atomic():
         lock_row(own, "default")
@@ -61,7 +61,7 @@ def test_asking_neither_reports_nor_leaves_a_lock_of_its_own(second_alias):
 
 
 @pytest.mark.only_on("postgres")
-def test_only_a_lasting_lock_that_stops_a_claim_counts(second_alias, monkeypatch):
+def test_key_share_locks_and_brief_locks_are_not_reported(second_alias, monkeypatch):
     job = ready_job()
     with transaction.atomic(using=second_alias), connections[second_alias].cursor() as cursor:
         cursor.execute("SELECT id FROM django_backwave_job FOR KEY SHARE")
@@ -74,7 +74,7 @@ def test_only_a_lasting_lock_that_stops_a_claim_counts(second_alias, monkeypatch
 
 
 @pytest.mark.only_on("postgres")
-def test_only_operators_see_the_connection(second_alias):
+def test_job_page_reports_a_row_lock_and_shows_operators_the_backend_pid(second_alias):
     job = ready_job()
     with transaction.atomic(using=second_alias):
         lock_row(job, second_alias)

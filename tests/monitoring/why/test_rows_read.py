@@ -39,7 +39,7 @@ def _crowd(django_db_setup, django_db_blocker):
 @pytest.mark.parametrize(
     ("percent", "code"), [(99, "behind late"), (90, "not-known"), (85, "later"), (1, "succeeded")]
 )
-def test_no_step_reads_more_than_it_may_count(percent, code):
+def test_why_queries_scan_a_bounded_number_of_rows(percent, code):
     register_live_worker(now=now_plus(1e10))
     job = UUID(int=ROWS * percent // 100)
     assert [each.code for each in why(job).reasons] == code.split()

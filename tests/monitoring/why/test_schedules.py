@@ -49,7 +49,7 @@ def condition_and_severity():
     return status["condition"], check["severity"]
 
 
-def test_obstacles_go_one_by_one(clock):
+def test_schedule_reasons_disappear_as_each_cause_is_fixed(clock):
     assert reason_codes() == ["no-schedule"]
     declare_schedule(overlap=False)
     assert condition_and_severity() == ("seen by no worker", "warning")
@@ -92,7 +92,7 @@ def test_a_failure_is_named_by_its_class_only(clock):
     assert "s3cret" not in said
 
 
-def test_a_key_that_was_used_before(clock):
+def test_schedule_whose_key_was_already_used_is_reported_as_blocked(clock):
     declare_task_schedule(daily, "@daily", occurrence="day:%m")
     run_schedulers_for(clock, 2 * DAY, start_scheduler())
     run_jobs()
@@ -114,7 +114,7 @@ def test_a_schedule_that_code_has_dropped_raises_no_alarm(clock):
     assert call_backwave_command("status", "--max-due-age", "1", "--require-served")[0] == 0
 
 
-def test_a_stored_job_that_no_worker_knows():
+def test_stored_schedule_of_a_job_that_no_worker_knows_is_unserved():
     schedules.put("tick", tick, "@daily")
     register_scheduler(names=["other"])
 
@@ -124,7 +124,7 @@ def test_a_stored_job_that_no_worker_knows():
     )
 
 
-def test_the_bound_of_the_status_hides_no_late_schedule(clock, monkeypatch):
+def test_truncated_status_list_still_includes_a_late_schedule(clock, monkeypatch):
     monkeypatch.setattr(reading, "MAX_LISTED_SCHEDULES", 1)
     for name, when in {"a": "@yearly", "m": "@hourly", "z": "@yearly"}.items():
         schedules.put(name, tick, when)
@@ -140,7 +140,7 @@ def test_why_takes_a_job_or_a_schedule(arguments):
 
 
 @pytest.mark.parametrize("trouble", ["paused", "blocked", "no worker knows this job"])
-def test_the_bound_of_the_status_hides_no_other_trouble(clock, monkeypatch, trouble):
+def test_truncated_status_list_includes_paused_blocked_and_unserved_schedules(clock, monkeypatch, trouble):
     monkeypatch.setattr(reading, "MAX_LISTED_SCHEDULES", 1)
     schedules.put(
         "z",
@@ -160,7 +160,7 @@ def test_the_bound_of_the_status_hides_no_other_trouble(clock, monkeypatch, trou
     assert {each["name"]: each["condition"] for each in found} == {"a": "on time", "z": trouble}
 
 
-def test_a_skipped_time_is_not_the_last_one(clock):
+def test_last_at_ignores_skipped_occurrences(clock):
     declare_schedule(overlap=False)
     run_schedulers_for(clock, 5 * HOUR, start_scheduler())
     register_scheduler()

@@ -51,7 +51,7 @@ def write_lock_held():
             cursor.execute("ROLLBACK")
 
 
-def test_the_lock_takes_the_place_of_the_advice_to_start_a_worker():
+def test_database_locked_replaces_the_advice_to_start_a_worker():
     job, gone = ready_job(), job_row(job_with_expired_lease())
     assert reason_codes(job) == ["no-worker"]
 
@@ -64,7 +64,7 @@ def test_the_lock_takes_the_place_of_the_advice_to_start_a_worker():
     assert reason_codes(job) == ["no-worker"]
 
 
-def test_a_schedule_and_the_admin_name_it_too():
+def test_schedules_why_and_the_job_page_report_the_write_lock():
     schedules.put("digest", handlers.echo, "@daily")
     job, viewer = ready_job(), staff_client("viewer", *VIEW_PERMISSIONS)
 
@@ -76,7 +76,7 @@ def test_a_schedule_and_the_admin_name_it_too():
     assert "which keeps all workers out" in page
 
 
-def test_beside_a_live_worker_it_asks_to_act_only_once_the_job_is_overdue():
+def test_write_lock_with_a_live_worker_needs_action_only_if_the_job_is_overdue():
     job, later = ready_job(), ready_job(run_after=now_plus(60))
     register_live_worker()
 
@@ -94,7 +94,7 @@ def test_beside_a_live_worker_it_asks_to_act_only_once_the_job_is_overdue():
     assert reason_codes(job) == ["any-moment"]
 
 
-def test_full_slots_and_a_backlog_do_not_hide_it():
+def test_write_lock_is_reported_despite_busy_slots_and_a_backlog():
     claimed_job(), ready_job()
     job = ready_job(run_after=now_plus(1))
     register_live_worker(concurrency=1)
@@ -108,7 +108,7 @@ def test_full_slots_and_a_backlog_do_not_hide_it():
     assert [(each.code, each.remedy) for each in others] == [("slots-busy", ""), ("behind", "")]
 
 
-def test_beside_a_live_worker_it_is_named_for_all_that_is_unfinished():
+def test_write_lock_is_reported_for_all_unfinished_jobs_and_schedules():
     schedules.put("digest", handlers.echo, "@daily")
     running, parent, limited, done = claimed_job(), enqueue_job(), single.enqueue("a"), enqueue_job()
     child = enqueue_job(after=[parent])
@@ -122,7 +122,7 @@ def test_beside_a_live_worker_it_is_named_for_all_that_is_unfinished():
     assert last == ["database-locked"] * 3 + ["cancelled"]
 
 
-def test_monitoring_names_it_first_once_no_worker_is_alive(settings):
+def test_monitoring_reports_the_write_lock_first_if_no_worker_is_alive(settings):
     settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
     viewer = staff_client("viewer", *VIEW_PERMISSIONS)
     enqueue_job()
@@ -148,7 +148,7 @@ def test_monitoring_names_it_first_once_no_worker_is_alive(settings):
         assert said() == [False] * 4
 
 
-def test_the_doctor_puts_it_before_other_remedies_and_hides_none():
+def test_doctor_advises_fixing_the_write_lock_before_other_remedies():
     operations.pause(queue="default")
 
     def remedy():
@@ -160,7 +160,7 @@ def test_the_doctor_puts_it_before_other_remedies_and_hides_none():
         assert remedy() == "Fix open-transactions first. If this remains: Resume the queue."
 
 
-def test_the_doctor_does_not_take_a_failed_try_of_the_lock_for_the_lock(monkeypatch):
+def test_doctor_does_not_report_a_failed_lock_probe_as_a_held_lock(monkeypatch):
     def fail(seconds, using):
         raise OperationalError("disk I/O error")
 
@@ -178,7 +178,7 @@ def test_the_doctor_does_not_take_a_failed_try_of_the_lock_for_the_lock(monkeypa
     [("job", "cancel", "ID"), ("job", "matching_cancel"), ("pause", "pause")],
     ids=lambda page: page[1],
 )
-def test_an_operation_in_the_admin_says_that_it_met_a_lock(page):
+def test_admin_operation_returns_503_while_the_database_is_locked(page):
     job, operator = (
         ready_job(),
         staff_client("operator", *VIEW_PERMISSIONS, "cancel_job", "operate_job", "view_pause"),
@@ -193,7 +193,7 @@ def test_an_operation_in_the_admin_says_that_it_met_a_lock(page):
     assert reason_codes(job) == ["no-worker"]
 
 
-def test_a_command_that_cannot_even_read_names_the_remedy(tmp_path):
+def test_status_suggests_a_remedy_if_an_exclusive_lock_blocks_reads(tmp_path):
     def in_the_locked_file(run, sql, params, many, context):
         with connection.wrap_database_errors, closing(sqlite3.connect(file, timeout=0)) as reader:
             reader.execute("SELECT * FROM sqlite_master")
@@ -207,7 +207,7 @@ def test_a_command_that_cannot_even_read_names_the_remedy(tmp_path):
             call_command("backwave_status")
 
 
-def test_the_lock_of_the_one_who_asks_is_left_alone():
+def test_why_does_not_report_or_roll_back_the_callers_own_transaction():
     with transaction.atomic():
         job = ready_job()
         assert reason_codes(job) == ["no-worker"]

@@ -79,12 +79,12 @@ def large_job_table(django_db_setup, django_db_blocker):
 @pytest.mark.slow
 @pytest.mark.usefixtures("large_job_table", "planner_settings")
 class TestPostgres:
-    def test_the_crowd_is_there(self):
+    def test_fixture_has_100000_jobs(self):
         assert Job.objects.count() == 100_000
         assert Job.objects.filter(state=JobState.READY, priority=50).count() == 30_000
 
     @pytest.mark.parametrize(("limit", "bound"), [(1, 150), (10, 300), (100, 3000)])
-    def test_claim(self, limit, bound):
+    def test_claim_uses_the_claim_index(self, limit, bound):
         """A claim walks its index from one priority to the next, past all that is not due yet."""
         [statement] = job_table_statements(claim, "queue-1", limit, worker=WORKER, lease=60)
 
@@ -108,7 +108,7 @@ class TestPostgres:
         assert sum(node["Actual Rows"] * node["Actual Loops"] for node in locking) == 10
 
     @pytest.mark.parametrize("queues", [None, ["queue-1", "queue-4", "none"]], ids=["all", "given"])
-    def test_scan(self, queues):
+    def test_scan_uses_the_claim_and_waiting_indexes(self, queues):
         """An idle poll takes a few index steps for each queue and priority."""
         [statement] = job_table_statements(scan, queues)
 
@@ -117,7 +117,7 @@ class TestPostgres:
         assert_indexed(root, "backwave_claim", "backwave_waiting")
         assert buffers_read(root) < 300
 
-    def test_sweep(self):
+    def test_lease_sweep_uses_the_lease_index_without_sorting(self):
         """The sweep reads lapsed leases only, first come first."""
         select, *_ = job_table_statements(expire, jitter=float, limit=10)
 
@@ -127,7 +127,7 @@ class TestPostgres:
         assert not [node for node in plan_nodes(root) if node["Node Type"].endswith("Sort")]
         assert buffers_read(root) < 100
 
-    def test_the_question_before_a_sweep(self):
+    def test_find_pending_work_uses_its_indexes_and_reads_few_pages(self):
         """It reads the first entry of each small index."""
         [statement] = job_table_statements(find_pending_work, SWEEP_QUERY_BUILDERS)
 
@@ -136,7 +136,7 @@ class TestPostgres:
         assert_indexed(root, "backwave_lease", "backwave_expiry", "backwave_latching")
         assert buffers_read(root) < 100
 
-    def test_sweep_of_expired_jobs(self):
+    def test_expiry_sweep_uses_the_expiry_index_without_sorting(self):
         """The sweep reads what has expired and not started, first come first; the history costs nothing."""
         assert Job.objects.filter(state=JobState.READY, expires_at__isnull=False).count() == 1_000
         select, lock, update, *_ = job_table_statements(expire_waiting, limit=10)
@@ -149,7 +149,7 @@ class TestPostgres:
         for statement in (lock, update):
             assert_indexed(explain_analyze(*statement), "django_backwave_job_pkey")
 
-    def test_an_idle_sweep_of_expired_jobs(self):
+    def test_idle_expiry_sweep_does_not_read_finished_jobs(self):
         """Tens of thousands of jobs that expired long after their end are not even looked at."""
         Job.objects.filter(state=JobState.READY, expires_at__isnull=False).update(expires_at=None)
 
@@ -159,7 +159,7 @@ class TestPostgres:
             assert_indexed(root, "backwave_expiry")
             assert buffers_read(root) < 2_100  # the entries just now updated are still in it
 
-    def test_prune(self):
+    def test_prune_uses_the_finished_index_without_sorting(self):
         """The prune reads the oldest jobs of a state only."""
         question, _window, select, *_ = job_table_statements(
             prune, keep_done=86400 * 900.0, keep_dead=None, limit=10
@@ -170,7 +170,7 @@ class TestPostgres:
             assert not [node for node in plan_nodes(root) if node["Node Type"].endswith("Sort")]
             assert buffers_read(root) < 100
 
-    def test_a_release_and_the_end_of_a_dead_worker(self):
+    def test_release_and_expire_dead_worker_use_the_lease_index(self):
         """Of what one worker holds, however much is kept; its own connections sort nothing."""
         for call, given in ((release_unknown_leases, [[]]), (expire_dead_worker, [])):
             options = {"worker": "nobody"} if given else {"ordered": True, "jitter": float}
@@ -181,7 +181,7 @@ class TestPostgres:
             assert_indexed(root, "backwave_lease")
             assert buffers_read(root) < 4_000  # ten thousand run, of other workers
 
-    def test_settle_and_renew(self):
+    def test_settle_and_renew_use_the_primary_key(self):
         """A batch of outcomes or renewals reads the rows it is about, and no others."""
         jobs = claim("queue-1", 100, worker=WORKER, lease=60, using="default")
         reports = [make_report(job) for job in jobs]
@@ -224,7 +224,7 @@ class TestSqlite:
     }
 
     @pytest.mark.parametrize(("index", "call", "args", "options"), CALLS.values(), ids=CALLS)
-    def test_plans(self, index, call, args, options):
+    def test_sqlite_queries_use_their_index_without_sorting(self, index, call, args, options):
         """On SQLite each of them searches its index, and sorts nothing."""
         for number in range(3):
             ready_job(priority=number)
@@ -241,7 +241,7 @@ class TestSqlite:
 
 
 @pytest.mark.only_on("sqlite", "mysql")
-def test_the_question_before_a_sweep_uses_an_index_for_each_part():
+def test_find_pending_work_uses_an_index_for_each_subquery():
     for _ in range(100):
         ready_job(state=JobState.SUCCEEDED, finished_at=NOW, expires_at=NOW)
     [(sql, params)] = job_table_statements(find_pending_work, SWEEP_QUERY_BUILDERS)

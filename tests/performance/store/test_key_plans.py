@@ -101,18 +101,18 @@ JOB = Job._meta.db_table + "_pkey"
 @on_postgres
 @pytest.mark.usefixtures("planner_settings")
 class TestPostgres:
-    def test_the_crowd_is_there(self):
+    def test_fixture_has_100000_jobs_and_keys(self):
         assert Job.objects.count() == Key.objects.count() == 100_000
         assert Attempt.objects.count() == 80_000
         assert Job.objects.filter(key__isnull=False).count() == 90_000
 
-    def test_an_enqueue_finds_the_key_and_its_jobs(self):
+    def test_keyed_enqueue_uses_indexes(self):
         enqueue()
         assert_quick(enqueue, KEY, "backwave_unfinished_key", JOB)
         assert_quick(lambda: enqueue(on_conflict="replace"), KEY, "backwave_unfinished_key", JOB)
         assert_quick(lambda: enqueue(key="another"), KEY)
 
-    def test_a_prepared_enqueue_that_was_carried_out_asks_its_key_alone(self):
+    def test_repeated_prepared_enqueue_uses_the_key_index(self):
         command = EnqueueCommand(keyed_job("prepared"), "the work", now_plus(300), now_plus(600))
         execute_prepared_enqueue(command, using="default", now=NOW)
         assert_quick(lambda: execute_prepared_enqueue(command, using="default", now=NOW), KEY)
@@ -132,13 +132,13 @@ class TestPostgres:
         last = Job.objects.filter(key="k").latest("generation")
         assert_quick(lambda: requeue([last.pk], using="default", now=NOW), "backwave_unfinished_key", JOB)
 
-    def test_many_find_theirs(self):
+    def test_keyed_batch_uses_the_unfinished_key_index(self):
         batch = [keyed_job(f"n{number}") for number in range(50)]
         enqueue(*batch)
         again = [keyed_job(f"n{number}") for number in range(50)]
         assert_quick(lambda: enqueue(*again), "backwave_unfinished_key", most=1500)
 
-    def test_forgetting_walks_its_index(self):
+    def test_prune_keys_uses_the_key_forget_index(self):
         """Past nothing that is kept."""
         job_id = enqueue_one(window="unfinished").job_id
         cancel([job_id], using="default", now=NOW)
@@ -150,18 +150,18 @@ class TestPostgres:
         for call in calls:
             assert_quick(call, "backwave_key_forget")
 
-    def test_requeue_looks_for_other_generations(self):
+    def test_requeue_uses_the_unfinished_key_index(self):
         job_id = enqueue_one().job_id
         cancel([job_id], using="default", now=NOW)
         assert_quick(lambda: requeue([job_id], using="default", now=NOW), "backwave_unfinished_key", JOB)
 
-    def test_pruning_notes_how_it_ended(self):
+    def test_record_final_states_uses_indexes(self):
         job_id = enqueue_one().job_id
         cancel([job_id], using="default", now=NOW)
         assert_quick(lambda: existing_jobs.record_final_states([job_id], using="default"), KEY, JOB)
 
     @pytest.mark.extra
-    def test_a_key_that_fills_the_table_is_not_looked_for_row_by_row(self):
+    def test_enqueue_uses_the_index_even_when_many_rows_share_its_key(self):
         """A planner that expects a match in every few rows may walk the table for the first one."""
         enqueue_one()
         with connection.cursor() as cursor:
@@ -176,7 +176,7 @@ class TestPostgres:
 
 
 @on_sqlite
-def test_sqlite_plans():
+def test_sqlite_key_queries_do_no_table_scan():
     """There, too, each statement searches by an index."""
     job_id = enqueue_one().job_id
     for sql, params in [

@@ -28,7 +28,7 @@ def out_of_starts(names):
 
 
 @pytest.mark.parametrize("few", [150, pytest.param(1000, marks=pytest.mark.extra)])
-def test_ten_times_the_tenants_that_wait_for_their_pace_cost_another_job_little(few):
+def test_ten_times_more_rate_limited_tenants_less_than_double_the_queries(few):
     hand, costs = non_draining_worker([paced]), []
     for names in (range(few), range(few, 10 * few)):
         out_of_starts(names)
@@ -41,7 +41,7 @@ def test_ten_times_the_tenants_that_wait_for_their_pace_cost_another_job_little(
     assert costs[1] < 2 * costs[0]
 
 
-def test_a_resting_tenant_is_read_again_in_time(clock):
+def test_rate_limited_tenant_is_rechecked_and_sees_a_raised_limit(clock):
     out_of_starts(range(150))
     hand = non_draining_worker([paced])
     assert (hand.start(), hand.again_in) == ([], pytest.approx(1.5))
@@ -51,7 +51,7 @@ def test_a_resting_tenant_is_read_again_in_time(clock):
     assert [job.lane for job in hand.start()] == ["export/tenant:7"]
 
 
-def test_lanes_that_have_emptied_are_forgotten_together():
+def test_query_count_does_not_grow_with_emptied_lanes():
     task, costs = redefined_task(single, turns="{tenant}"), []
     for count in (10, 100):
         hand = ManualWorker([task])
@@ -74,7 +74,7 @@ def test_lanes_that_have_emptied_are_forgotten_together():
     [roomy, resize, redefined_task(export, limit=Limit(at_once=50, each="{tenant}"))],
     ids=["limit and turns", "turns", "each"],
 )
-def test_a_limit_that_never_binds_costs_one_read_and_one_start(task):
+def test_claim_under_an_unreached_limit_takes_two_statements(task):
     enqueue_for_tenants(task, "abc" * 20)
     hand = ManualWorker([task])
     for job in hand.start(30):  # which makes the places
@@ -100,7 +100,7 @@ def test_a_start_in_ten_lanes_takes_no_more_statements_than_in_one():
     assert costs[0] == costs[1] <= 11
 
 
-def test_a_claim_that_is_not_full_looks_for_no_further_due_jobs(monkeypatch):
+def test_only_a_full_claim_sorts_further_due_jobs_into_lanes(monkeypatch):
     looked = []
     monkeypatch.setattr(lanes, "sort_due_into_lanes", lambda queue, *_, **__: looked.append(queue) or ())
     enqueue_for_tenants(push.using(run_after=virtual_now()), "a" * 11)

@@ -48,7 +48,7 @@ def request(start_after=()):
 
 
 @pytest.mark.usefixtures("large_job_table", "planner_settings")
-def test_a_claim_without_paused_names_at_the_head_of_its_queue():
+def test_claim_behind_100000_paused_jobs_reads_one_window_per_call():
     """100,000 paused jobs stand first: each claim reads one window of them, and goes on behind it."""
     calls = job_table_statements(claim, request(), worker=WORKER)
 

@@ -71,7 +71,7 @@ def plans(call):
 
 @pytest.mark.usefixtures("large_job_table")
 @pytest.mark.parametrize("question", QUESTIONS.values(), ids=QUESTIONS)
-def test_a_question_goes_along_the_keys_index(question):
+def test_key_lookups_use_an_index(question):
     told = list(plans(question))
 
     assert told
@@ -83,7 +83,7 @@ def test_a_question_goes_along_the_keys_index(question):
 
 
 @pytest.mark.usefixtures("large_job_table")
-def test_running_again_reads_no_more_than_its_keys():
+def test_run_again_does_no_full_table_scan():
     job = Job.objects.get(key="own:4")
 
     told = list(plans(lambda: run_again.run_again([job.pk], using="default")))

@@ -40,7 +40,7 @@ def counting():
 @pytest.mark.parametrize(
     "backlog", [["a"] * 10_000, [*range(10_000), "a", "a"], ["b"] * 10_000 + ["a"] * 10_000], ids=len
 )
-def test_a_backlog_is_not_read(backlog, analyzed):
+def test_enqueue_and_advance_read_few_rows_despite_a_large_backlog(backlog, analyzed):
     results = enqueue_many(plain, [((each,), {}) for each in backlog])
     head, second = (results[backlog.index("a") + n] for n in range(2))
     Job.objects.filter(pk=head.id).update(state=SUCCEEDED)

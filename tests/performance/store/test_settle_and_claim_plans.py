@@ -67,7 +67,7 @@ def assert_reads_no_more_than_it_must(root, *, bound):
 
 @pytest.mark.parametrize("slots", [50, 10], ids=["for slots", "ahead"])
 @pytest.mark.parametrize("behind", [False, True], ids=["from the head", "behind a place"])
-def test_settle_and_claim(jobs, slots, behind):
+def test_settle_and_claim_reads_are_bounded_with_stale_statistics(jobs, slots, behind):
     last = jobs[-1]
     past = (QueuePosition(last.priority, last.due_at, last.job_id),) if behind else ()
     request = ClaimRequest("fresh", 50, slots, 60, start_after=past)
@@ -89,7 +89,7 @@ def test_settle_and_claim(jobs, slots, behind):
     assert_indexed(root, *INDEXES)
 
 
-def test_settle(jobs):
+def test_settle_reads_are_bounded_with_stale_statistics(jobs):
     [statement] = job_table_statements(
         lambda using: settle_reports(*map(make_report, jobs), using=using, now=None)
     )
@@ -98,14 +98,14 @@ def test_settle(jobs):
 
 
 @pytest.mark.usefixtures("jobs")
-def test_claim():
+def test_claim_reads_are_bounded_with_stale_statistics():
     [statement] = job_table_statements(store_claim, ClaimRequest("fresh", 50, 10, 60), worker=WORKER)
 
     assert_reads_no_more_than_it_must(explain_analyze(*statement), bound=50 * 60)
 
 
 @pytest.mark.usefixtures("jobs")
-def test_a_claim_of_many_queues():
+def test_multi_queue_claim_reads_are_bounded_with_stale_statistics():
     request = ClaimRequest(
         "nothing", 50, 10, 60, more_queues=("fresh", *(f"queue-{number}" for number in range(48)))
     )
@@ -115,7 +115,7 @@ def test_a_claim_of_many_queues():
 
 
 @pytest.mark.usefixtures("jobs")
-def test_the_statistics_know_of_no_running_job():
+def test_fixture_statistics_show_no_running_jobs():
     """Or else the tests above test nothing."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -127,7 +127,7 @@ def test_the_statistics_know_of_no_running_job():
 
 
 @pytest.mark.usefixtures("unstarted_jobs")
-def test_a_claim_behind_a_place_does_not_even_look_at_what_is_before_it():
+def test_claim_with_start_after_does_not_read_earlier_rows():
     """Nine tenths of the queue stand there; to filter them out would cost what the hint is to spare."""
     last = Job.objects.order_by("due_at", "pk")[9000]
     request = ClaimRequest(

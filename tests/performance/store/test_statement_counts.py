@@ -55,21 +55,21 @@ def either_time(request, settings):
 
 @pytest.mark.usefixtures("either_time", "in_request")
 class TestEnqueue:
-    def test_a_plain_one(self):
+    def test_plain_enqueue_takes_one_statement(self):
         with assert_statement_count(postgres=1, mysql=1, sqlite=1):
             result = step.enqueue()
 
         stored = Job.objects.get()
         assert stored.enqueued_at == stored.due_at == result.enqueued_at
 
-    def test_with_an_expiry(self):
+    def test_enqueue_with_expiry_takes_one_statement(self):
         with assert_statement_count(postgres=1, mysql=1, sqlite=1):
             result = step.using(expires=0.000_001 + 86_400).enqueue()
 
         expires_at = clock.add_seconds(Job.objects.get().expires_at, 0)
         assert expires_at - clock.add_seconds(result.enqueued_at, 0) == timedelta(days=1, microseconds=1)
 
-    def test_with_tags(self):
+    def test_statement_count_of_an_enqueue_with_tags(self):
         with assert_statement_count(postgres=1, mysql=2, sqlite=2):
             result = step.using(tags=["urgent", ("shop", "north")]).enqueue()
 
@@ -77,13 +77,13 @@ class TestEnqueue:
         assert result.tags == ("urgent", ("shop", "north"))
 
     @pytest.mark.parametrize("task", [render, hourly], ids=["for ever", "for an hour"])
-    def test_with_a_new_key(self, task):
+    def test_statement_count_of_an_enqueue_with_a_new_key(self, task):
         with assert_statement_count(postgres=4, mysql=4, sqlite=4):
             result = task.enqueue(1)
 
         assert result.enqueued_at == Job.objects.get().enqueued_at == Key.objects.get().enqueued_at
 
-    def test_with_the_key_of_a_job_that_waits(self):
+    def test_statement_count_of_a_duplicate_of_a_pending_job(self):
         first = render.enqueue(1)
 
         with assert_statement_count(postgres=5, mysql=5, sqlite=5):
@@ -91,7 +91,7 @@ class TestEnqueue:
 
         assert (again.id, again.created, again.args) == (first.id, False, [1])
 
-    def test_with_the_key_of_a_job_that_has_succeeded(self):
+    def test_statement_count_of_a_duplicate_of_a_succeeded_job(self):
         settle_job(start_job(render.enqueue(1)), Succeeded('"done"'))
 
         with assert_statement_count(postgres=5, mysql=5, sqlite=5):
@@ -99,20 +99,20 @@ class TestEnqueue:
 
         assert (again.output, again.worker_ids) == ("done", [WORKER])
 
-    def test_the_next_generation(self):
+    def test_statement_count_of_a_new_generation(self):
         settle_job(start_job(render.enqueue(1)))
 
         with assert_statement_count(postgres=6, mysql=6, sqlite=6):
             assert render.using(on_conflict="new_generation").enqueue(1).generation == 2
 
-    def test_with_the_key_of_a_job_with_tags(self):
+    def test_statement_count_of_a_duplicate_of_a_tagged_job(self):
         render.using(tags=["urgent"]).enqueue(1)
 
         with assert_statement_count(postgres=6, mysql=6, sqlite=6):
             assert render.enqueue(1).tags == ("urgent",)
 
     @pytest.mark.parametrize("parents", [1, 8])
-    def test_after_jobs_that_wait(self, parents):
+    def test_statement_count_of_a_child_does_not_grow_with_its_parents(self, parents):
         after = [step.enqueue() for _ in range(parents)]
 
         with assert_statement_count(postgres=6, mysql=7, sqlite=7):
@@ -131,7 +131,7 @@ def run_atomic(claimed):
         entry.save()
 
 
-def test_an_atomic_job_with_one_read_and_one_write():
+def test_statement_count_of_an_atomic_job_with_one_read_and_one_write():
     Entry.objects.create(key="balance")
     run_atomic(start_job(enqueue_job()))  # which prepares the statement
     claimed = start_job(result := enqueue_job())
@@ -142,7 +142,7 @@ def test_an_atomic_job_with_one_read_and_one_write():
     assert job_states(result) == "succeeded"
 
 
-def test_the_end_of_a_link_of_a_chain():
+def test_statement_count_of_settling_a_job_in_a_chain():
     """With the claim of the next link, that is one more."""
     first = enqueue_job()
     second = enqueue_job(first)
@@ -164,7 +164,7 @@ def test_the_end_of_a_link_of_a_chain():
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("how", ["server_side_binding", "cursor_factory"])
-def test_all_of_it_works_where_the_server_binds_the_values(how):
+def test_common_operations_work_with_server_side_binding(how):
     from psycopg import Cursor
 
     options = {"server_side_binding": True} if how == "server_side_binding" else {"cursor_factory": Cursor}

@@ -61,7 +61,7 @@ def test_order_is_priority_then_due_time_then_id():
 
 
 @pytest.mark.parametrize("limit", [0, 1, 2, 3, 4, 7, 8])
-def test_limit_takes_the_first_over_all_priorities(limit):
+def test_claim_limit_takes_the_first_jobs_across_priorities(limit):
     """A claim takes as many as asked for, from the top, and leaves the others READY."""
     places = [(9, -3), (9, -2), (9, -1), (5, -2), (5, -1), (0, -9), (0, 0)]
     jobs = [ready_job(priority=priority, run_after=now_plus(due)) for priority, due in reversed(places)]
@@ -72,7 +72,7 @@ def test_limit_takes_the_first_over_all_priorities(limit):
     assert Job.objects.filter(state=JobState.READY).count() == max(0, 7 - limit)
 
 
-def test_only_due_jobs():
+def test_claim_takes_only_due_jobs():
     """G10: a job is due at its very instant and not before, whatever its priority."""
     due = ready_job(run_after=NOW)
     ready_job(run_after=now_plus(0.000001), priority=100)
@@ -81,7 +81,7 @@ def test_only_due_jobs():
 
 
 @pytest.mark.parametrize("state", sorted(set(JobState) - {JobState.READY, JobState.RUNNING}))
-def test_only_ready_jobs(state):
+def test_claim_takes_only_ready_jobs(state):
     """Jobs that wait for others or have ended are never claimed."""
     ready_job(state=state)
 
@@ -89,14 +89,14 @@ def test_only_ready_jobs(state):
     assert scan(None, using="default", now=NOW).due == {}
 
 
-def test_running_jobs_are_left_alone():
+def test_running_job_is_not_claimed_even_after_its_lease_expires():
     """G3: a running job is nobody else's, not even when its lease is over, until it is swept."""
     job = claimed_job()
 
     assert claim(job.queue, worker="host:2:b", now=now_plus(999)) == []
 
 
-def test_only_the_queue_asked_for():
+def test_claim_takes_only_from_the_requested_queue():
     """A claim takes from one queue; others keep their jobs."""
     mail, _ = ready_job(queue="mail"), ready_job(queue="video")
 
@@ -119,7 +119,7 @@ def test_scan_gives_the_wait_until_each_queue_is_due():
         assert waits == pytest.approx({"now": -5, "soon": 30, "top": 40})
 
 
-def test_scan_of_given_queues():
+def test_scan_reports_only_requested_queues_with_ready_jobs():
     """The scan of given queues leaves out the others, and those without a ready job."""
     ready_job(queue="a"), ready_job(queue="b", run_after=now_plus(7)), ready_job(queue="c")
 
@@ -130,7 +130,7 @@ def test_scan_of_given_queues():
 
 
 @pytest.mark.parametrize("queues", [None, ["a"]], ids=["all", "given"])
-def test_a_scan_tells_whether_to_look_for_lanes(queues):
+def test_scan_reports_whether_lanes_may_have_jobs(queues):
     """Only PostgreSQL's can rule them out without a further statement."""
     ready_job(queue="a", run_after=now_plus(7))
     assert scan(queues, using="default", now=NOW) == ({"a": 7}, connection.vendor != "postgresql")
@@ -146,7 +146,7 @@ def test_a_scan_that_finds_nothing_is_one_statement(django_assert_num_queries):
         scan(None, using="default")
 
 
-def test_a_claim_hands_over_the_row():
+def test_claimed_job_has_the_values_of_its_row():
     """What a worker gets is what the row says, with the payload as its stored text."""
     payload = '{"args":[1e22,"€"],"kwargs":{"b":1,"a":2}}'
     job = ready_job(payload=payload, priority=3, lease_seconds=5, failures=1, unroutable_since=now_plus(-9))
@@ -176,7 +176,7 @@ def test_a_claim_begins_lease_and_attempt(own, ends):
     assert taken.key == AttemptKey(job.pk, 5)
 
 
-def test_jobs_of_one_claim_keep_their_own_numbers():
+def test_jobs_claimed_together_keep_their_own_attempt_and_lease_length():
     """G6: jobs that were tried before and jobs with a lease of their own may be claimed together."""
     numbers = [(0, None), (3, None), (0, 5.0), (3, 5.0), (0, None)]
     jobs = [ready_job(attempt=attempt, lease_seconds=own) for attempt, own in numbers]
@@ -199,7 +199,7 @@ def test_the_portable_claim_reads_its_jobs_once_and_writes_them_once(monkeypatch
     assert verbs == ["SELECT", "SELECT", "UPDATE"]  # the first finds the highest priority
 
 
-def test_a_row_taken_in_between_is_left_out(monkeypatch):
+def test_portable_claim_skips_a_job_claimed_concurrently(monkeypatch):
     """G3: where rows cannot be locked, a job that a rival took after it was picked stays the rival's."""
     jobs, rival = [ready_job() for _ in range(3)], "host:2:b"
     read = portable.Candidate.from_row
@@ -219,7 +219,7 @@ def test_a_row_taken_in_between_is_left_out(monkeypatch):
     assert [job_row(job).worker for job in jobs] == [WORKER, rival, WORKER]
 
 
-def test_a_row_taken_and_handed_back_in_between_is_left_out(monkeypatch):
+def test_portable_claim_skips_a_job_claimed_and_released_concurrently(monkeypatch):
     """G6: nor is a number given twice to a job that a rival took and handed back meanwhile."""
     job = ready_job()
     read = portable.Candidate.from_row
@@ -247,7 +247,7 @@ def test_attempt_rises_with_every_claim():
 
 
 @committing
-def test_an_open_claim_does_not_hold_up_the_next():
+def test_uncommitted_claim_does_not_block_another_claim():
     """G3: while one worker's claim has not committed, a second gets the next ones, without waiting."""
     needs_row_locks()
     jobs = [ready_job(priority=priority) for priority in (5, 5, 5, 5, 1, 1)]
@@ -261,7 +261,7 @@ def test_an_open_claim_does_not_hold_up_the_next():
 
 
 @committing
-def test_locked_rows_are_passed_over():
+def test_claim_skips_locked_rows():
     """One row that somebody has locked delays no other."""
     stuck, free = ready_job(priority=1), ready_job()
 
@@ -335,7 +335,7 @@ def give_back(workers):
 
 @committing
 @pytest.mark.slow
-def test_racing_for_a_single_job():
+def test_exactly_one_of_two_racing_workers_claims_a_job():
     """G3: of two workers that ask for the same one job at the same instant, one gets it."""
     jobs = [ready_job(queue=f"queue-{number}") for number in range(100)]
 
@@ -349,7 +349,7 @@ def test_racing_for_a_single_job():
 
 @committing
 @pytest.mark.slow
-def test_an_open_claim_over_many_rows_delays_no_other():
+def test_uncommitted_claim_on_a_large_table_does_not_block_another_claim():
     """G3: with 1,000 ready jobs and 30,000 that come due later at a higher priority, nobody waits for locks.
 
     A claim that sorted what no index serves would lock every row that it reads on MySQL.

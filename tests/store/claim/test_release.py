@@ -29,7 +29,7 @@ def release(*known, worker=WORKER, now=NOW):
     return release_unknown_leases([job.key for job in known], worker=worker, using="default", now=now)
 
 
-def test_unknown_jobs_go_back_at_no_cost():
+def test_unknown_lease_is_released_without_a_failure():
     """G11: a job of a lost claim is READY again, due as before, without a failure or an attempt."""
     job = claimed_job(now=now_plus(-9), failures=1)
 
@@ -43,7 +43,7 @@ def test_unknown_jobs_go_back_at_no_cost():
     assert claim_again(job).attempt == 2
 
 
-def test_known_jobs_stay():
+def test_known_lease_is_not_released():
     """G2: what the worker knows is running, and stays."""
     known, unknown = claimed_job(), claimed_job()
     before = job_row(known)
@@ -53,7 +53,7 @@ def test_known_jobs_stay():
     assert job_row(known).state == JobState.RUNNING
 
 
-def test_an_old_attempt_does_not_make_a_job_known():
+def test_lease_is_released_if_only_an_earlier_attempt_is_known():
     """G2: it is the attempt that is known, so that a lost claim of a job held before goes back."""
     old = job_with_expired_lease()
     new = AttemptKey(old.job_id, 2)
@@ -64,7 +64,7 @@ def test_an_old_attempt_does_not_make_a_job_known():
 
 
 @pytest.mark.parametrize("failures", [0, 2])
-def test_cancel_requested(failures):
+def test_released_job_with_a_cancel_request_is_cancelled(failures):
     """G8: an unknown job whose cancel was requested is CANCELLED."""
     job = claimed_job(cancel_requested_at=NOW, failures=failures)
 
@@ -76,7 +76,7 @@ def test_cancel_requested(failures):
     assert attempts_of(job) == []
 
 
-def test_other_workers_jobs_stay():
+def test_other_workers_leases_are_not_released():
     """G4: a worker hands back under its own name only."""
     claimed_job(worker=OTHER_WORKER), claimed_job(worker=WORKER.upper()), ready_job()
     before = snapshot_tables()
@@ -94,7 +94,7 @@ def test_lapsed_leases_stay_for_the_sweep():
     assert snapshot_tables() == before
 
 
-def test_the_real_clock_releases():
+def test_release_uses_the_database_clock_by_default():
     """G10: without a virtual clock the database's tells which leases are live."""
     live, _dead = claimed_job(now=None, cancel_requested_at=NOW), claimed_job(now=None, lease=0)
 

@@ -78,7 +78,7 @@ def ids(jobs):
 
 
 @each_kind
-def test_who_may_not_wait_is_taken_for_a_free_slot_only(columns):
+def test_non_prefetchable_jobs_are_claimed_only_for_free_slots(columns):
     """A crash costs what was claimed a failure, begun or not: nobody's last one, and none of a poison job."""
     hasty, patient = [ready_job(**columns) for _ in range(3)], [ready_job() for _ in range(3)]
 
@@ -92,7 +92,7 @@ def test_who_may_not_wait_is_taken_for_a_free_slot_only(columns):
 
 
 @each_kind
-def test_without_a_free_slot_nobody_of_these_is_taken(columns):
+def test_non_prefetchable_jobs_are_untouched_without_a_free_slot(columns):
     jobs = [ready_job(**columns) for _ in range(3)]
     before = snapshot_tables()
 
@@ -104,7 +104,7 @@ def test_without_a_free_slot_nobody_of_these_is_taken(columns):
 
 
 @each_kind
-def test_as_many_slots_as_jobs_and_nobody_is_passed_over(columns):
+def test_no_job_is_skipped_when_there_are_enough_slots(columns):
     ready_job(**columns), ready_job(), ready_job(**columns)
 
     taken = claim(limit=3)
@@ -112,7 +112,7 @@ def test_as_many_slots_as_jobs_and_nobody_is_passed_over(columns):
     assert (len(taken.jobs), taken.skipped) == (3, 0)
 
 
-def test_those_taken_for_slots_are_the_first_in_queue_order():
+def test_free_slots_go_to_non_prefetchable_jobs_in_queue_order():
     """Over all priorities; those passed over count for the limit, so that a claim reads no more than that."""
     last = ready_job(failures=1, priority=-1)
     second = ready_job(failures=1, due_at=now_plus(-1))
@@ -127,7 +127,7 @@ def test_those_taken_for_slots_are_the_first_in_queue_order():
     assert {job_row(job).job_state for job in (last, beyond)} == {JobState.READY}
 
 
-def test_what_is_too_late_takes_no_slot():
+def test_expired_job_does_not_use_up_a_slot():
     late = ready_job(expires_at=now_plus(-1))
     job = ready_job(failures=1)
 
@@ -137,7 +137,7 @@ def test_what_is_too_late_takes_no_slot():
     assert job_row(late).job_state is JobState.CANCELLED
 
 
-def test_a_retry_may_wait_no_more():
+def test_released_job_is_prefetchable_but_a_failed_job_is_not():
     """Also one whose first attempt cost no failure: only those that never failed may."""
     handed_back, failed = claimed_job(queue="default"), claimed_job(queue="default")
     settle_reports(make_report(handed_back, Released()), make_report(failed, FAILED))
@@ -148,7 +148,7 @@ def test_a_retry_may_wait_no_more():
     assert taken.skipped == 1
 
 
-def test_slots_count_while_names_are_left_alone():
+def test_slot_limit_applies_together_with_skip_names():
     ready_job(name="a"), ready_job(name="a", failures=1)
     patient, hasty = ready_job(name="b"), [ready_job(name="b", failures=1) for _ in range(2)]
 
@@ -159,7 +159,7 @@ def test_slots_count_while_names_are_left_alone():
 
 
 @committing
-def test_those_passed_over_are_there_for_the_next_worker():
+def test_skipped_jobs_can_be_claimed_by_another_worker():
     """Neither locked nor changed, once the claim has answered; and nobody gets what the first has taken."""
     needs_row_locks()
     hasty, patient = [ready_job(failures=1) for _ in range(2)], [ready_job() for _ in range(2)]
@@ -173,7 +173,7 @@ def test_those_passed_over_are_there_for_the_next_worker():
 
 
 @committing
-def test_two_open_claims_share_the_queue():
+def test_concurrent_claims_take_different_jobs_without_blocking():
     """G3: what one has taken ahead, and holds, the other leaves alone without waiting for it."""
     needs_row_locks()
     jobs = [ready_job(failures=number % 2) for number in range(8)]
@@ -213,7 +213,7 @@ def queue_position(job):
 
 
 @on_postgres
-def test_a_claim_looks_behind_the_places_that_earlier_ones_have_come_to():
+def test_claim_takes_only_jobs_after_the_start_after_position():
     before, at, behind = (ready_job(due_at=now_plus(due)) for due in (-3, -2, -1))
 
     assert ids(claim(start_after=(queue_position(at),)).jobs) == [behind.pk]
@@ -221,14 +221,14 @@ def test_a_claim_looks_behind_the_places_that_earlier_ones_have_come_to():
 
 
 @on_postgres
-def test_jobs_of_one_instant_are_told_apart_by_id_there():
+def test_start_after_breaks_due_time_ties_by_id():
     first, second, third = (ready_job(due_at=now_plus(-1)) for _ in range(3))
 
     assert ids(claim(start_after=(queue_position(second),)).jobs) == [third.pk]
     assert {job_row(job).job_state for job in (first, second)} == {JobState.READY}
 
 
-def test_further_queues_give_what_the_first_does_not_have():
+def test_claim_fills_up_from_more_queues():
     one = ready_job(queue="default")
     mail = [ready_job(queue="mail", priority=5), ready_job(queue="mail", priority=1)]
     report = ready_job(queue="reports", priority=9)
@@ -259,7 +259,7 @@ def test_a_queue_is_emptied_before_the_next():
     assert ids(claim(1, more_queues=("mail",)).jobs) == [low.pk]
 
 
-def test_slots_are_for_all_queues_together():
+def test_slot_limit_is_shared_by_all_queues_of_a_claim():
     first, second = ready_job(queue="default", max_attempts=1), ready_job(queue="mail", max_attempts=1)
     ahead = ready_job(queue="mail")
 
@@ -269,7 +269,7 @@ def test_slots_are_for_all_queues_together():
     assert job_row(second).state == JobState.READY
 
 
-def test_a_place_counts_for_the_first_queue_only():
+def test_start_after_applies_only_to_the_first_queue():
     jobs = [ready_job(queue="default") for _ in range(2)]
     other = ready_job(queue="mail")
     [seen] = claim(1).jobs
@@ -282,7 +282,7 @@ def test_a_place_counts_for_the_first_queue_only():
 
 
 @on_postgres
-def test_a_place_counts_for_its_own_priority():
+def test_start_after_applies_only_to_its_own_priority():
     """A job that comes in with another one is seen by the very next claim."""
     high, low = ready_job(priority=5, due_at=now_plus(-9)), ready_job(priority=-5, due_at=now_plus(-9))
     hidden, last = ready_job(due_at=now_plus(-9)), ready_job(due_at=now_plus(-1))
@@ -294,7 +294,7 @@ def test_a_place_counts_for_its_own_priority():
 
 
 @on_postgres
-def test_places_of_priorities_that_are_gone_are_no_matter():
+def test_start_after_for_a_priority_without_jobs_is_ignored():
     job = ready_job()
 
     assert ids(claim(start_after=(QueuePosition(7, NOW, job.pk), QueuePosition(-7, NOW, job.pk))).jobs) == [
@@ -303,7 +303,7 @@ def test_places_of_priorities_that_are_gone_are_no_matter():
 
 
 @on_postgres
-def test_slots_count_behind_a_place_too():
+def test_slot_limit_applies_together_with_start_after():
     hidden = ready_job(failures=1)
     hasty, patient = [ready_job(failures=1) for _ in range(2)], ready_job()
 
@@ -312,7 +312,7 @@ def test_slots_count_behind_a_place_too():
     assert (ids(taken.jobs), taken.skipped) == ([hasty[0].pk, patient.pk], 1)
 
 
-def test_while_names_are_left_alone_places_say_where_the_windows_begin():
+def test_start_after_applies_together_with_skip_names():
     """They are not those of full claims, but of looks: everything before them was of a paused name."""
     ready_job(name="a", due_at=now_plus(-3)), ready_job(name="a", due_at=now_plus(-2))
     first, second = ready_job(name="b", due_at=now_plus(-2)), ready_job(name="b", due_at=now_plus(-1))
@@ -357,7 +357,7 @@ def written(jobs):
     return rows, [attempt_outcomes(job) for job in jobs]
 
 
-def test_a_turn_writes_and_claims_what_settle_and_take_do():
+def test_settle_and_claim_matches_a_separate_settle_and_claim():
     """G5, G8: the same verdicts, rows and history; and the same jobs, in the same order."""
     parts = []
     for queue in ("one", "two"):
@@ -383,7 +383,7 @@ def test_a_turn_writes_and_claims_what_settle_and_take_do():
     assert one == two
 
 
-def test_an_attempt_already_settled_is_stale_in_a_turn():
+def test_settle_and_claim_returns_stale_for_a_settled_attempt():
     """G4."""
     stale = make_report(claimed_job())
     settle_reports(stale)
@@ -393,7 +393,7 @@ def test_an_attempt_already_settled_is_stale_in_a_turn():
     assert snapshot_tables() == before
 
 
-def test_a_job_handed_back_in_a_turn_is_not_claimed_in_the_same():
+def test_job_released_by_settle_and_claim_is_reclaimed_exactly_once():
     """Where both are one statement. Elsewhere it may be; in either case it is one worker's, or READY."""
     job = claimed_job(queue="default", now=now_plus(-1))
 
@@ -405,7 +405,7 @@ def test_a_job_handed_back_in_a_turn_is_not_claimed_in_the_same():
 
 
 @on_postgres
-def test_a_turn_is_one_statement():
+def test_settle_and_claim_is_one_statement():
     """G12: one round trip, and no transaction around it, whatever is in it."""
     jobs = [claimed_job() for _ in range(5)]
     for number in range(5):
@@ -424,7 +424,7 @@ def test_a_turn_is_one_statement():
 
 @on_postgres
 @committing
-def test_outside_a_transaction_it_is_nothing_but_that():
+def test_settle_and_claim_in_autocommit_is_one_query():
     job, _ = claimed_job(), ready_job()
 
     with CaptureQueriesContext(connection) as queries:
@@ -434,7 +434,7 @@ def test_outside_a_transaction_it_is_nothing_but_that():
 
 
 @pytest.mark.parametrize("position", [0, 1, 2])
-def test_an_outcome_that_the_database_refuses_keeps_nobody_from_claiming(position):
+def test_outcome_refused_by_the_database_does_not_prevent_the_claim(position):
     """The others are written, the refused one is a failure, and the jobs are claimed once."""
     jobs = [claimed_job() for _ in range(3)]
     given = [Succeeded("1")] * 3
@@ -469,7 +469,7 @@ def test_a_commit_in_doubt_is_looked_up_before_the_claim(landed):
 
 
 @committing
-def test_a_turn_that_fails_has_changed_nothing_that_it_has_not_told():
+def test_failed_settle_and_claim_changes_nothing():
     """G5: on PostgreSQL neither half; elsewhere the settle fails first, and nothing is claimed."""
     job = claimed_job()
     ready_job()
@@ -491,7 +491,7 @@ NO_CLAIMS = f"""
 
 
 @on_postgres
-def test_a_claim_that_fails_takes_the_outcomes_along():
+def test_failed_claim_rolls_back_the_settle():
     """G5: both are one statement, so what a worker has no answer to has not been written by half."""
     job = claimed_job()
     ready_job()
@@ -519,7 +519,7 @@ def test_a_locked_row_delays_neither_the_others_nor_the_claim():
     assert settle_then_claim([make_report(stuck)], request())[0] == [APPLIED]
 
 
-def test_a_turn_of_another_worker_writes_nothing():
+def test_settle_and_claim_refuses_another_workers_report_but_still_claims():
     """G4: the fence stands in a turn as well; but what is due is for everybody."""
     job, due = claimed_job(), ready_job()
 
@@ -531,7 +531,7 @@ def test_a_turn_of_another_worker_writes_nothing():
     assert not Attempt.objects.exists()
 
 
-def test_after_the_end_of_the_lease_a_turn_writes_nothing():
+def test_settle_and_claim_returns_stale_at_lease_expiry():
     """G4: from the very instant."""
     job = claimed_job()
 
@@ -540,7 +540,7 @@ def test_after_the_end_of_the_lease_a_turn_writes_nothing():
 
 @committing
 @pytest.mark.slow
-def test_racing_turns_settle_each_job_once_and_share_what_is_due():
+def test_concurrent_settle_and_claim_calls_finish_each_job_once():
     """G3, G5."""
     for _ in range(100):
         ready_job()

@@ -67,7 +67,7 @@ PERHAPS_STARTED = {
 
 
 @pytest.mark.parametrize("way", UNSTARTED | PERHAPS_STARTED)
-def test_a_claim_takes_a_number_unless_it_is_known_not_to_have_started(way):
+def test_start_number_counts_a_claim_unless_it_is_known_to_be_unstarted(way):
     job = claimed_twice()
     (UNSTARTED | PERHAPS_STARTED)[way](job)
     starts = int(way in PERHAPS_STARTED)
@@ -78,14 +78,14 @@ def test_a_claim_takes_a_number_unless_it_is_known_not_to_have_started(way):
     assert (job.attempt, job.start_number) == (3, starts + 1)
 
 
-def test_one_batch_counts_each_job_for_itself():
+def test_batch_settle_sets_the_start_number_per_job():
     started, waiting = claimed_job(), claimed_job()
     settle_reports(make_report(started, Released()), make_report(waiting, Released(), started_after=None))
 
     assert (job_row(started).start_number, job_row(waiting).start_number) == (1, 0)
 
 
-def test_an_atomic_success_records_its_number():
+def test_atomic_success_records_its_start_number():
     job = claimed_twice()
     with transaction.atomic():
         assert complete_atomic_job(make_report(job), worker=WORKER, **HERE)
@@ -93,7 +93,7 @@ def test_an_atomic_success_records_its_number():
     assert [(each.number, each.start_number) for each in attempts_of(job)] == [(2, 1)]
 
 
-def test_no_number_comes_again_that_an_older_worker_has_shown_its_handler():
+def test_start_number_used_by_an_older_release_is_not_reused():
     hand_back(job := claimed_job())
     Job.objects.update(attempt=F("attempt") + 1)  # its handler has seen 2
 
@@ -101,7 +101,7 @@ def test_no_number_comes_again_that_an_older_worker_has_shown_its_handler():
 
 
 @pytest.mark.parametrize(("older_claims", "number"), [(0, 1), (1, 3)])
-def test_a_claim_from_a_lane_counts_likewise(older_claims, number):
+def test_lane_claim_sets_the_start_number(older_claims, number):
     lanes.enqueue_for_tenants(limited.single, "a")
     Job.objects.update(attempt=1 + older_claims, unstarted=1, counted_attempt=1)
 
@@ -110,7 +110,7 @@ def test_a_claim_from_a_lane_counts_likewise(older_claims, number):
     assert (job.start_number, job_row(job).counted_attempt) == (number, job.attempt)
 
 
-def test_the_result_and_the_page_begin_with_the_first_start(admin_client):
+def test_result_and_admin_number_attempts_by_starts_not_claims(admin_client):
     hand_back(job := claimed_twice(), Unroutable("unknown"))
     job = next_attempt(job)
     marks.write_step_mark(StepRecord("pause", "sleep", NOW, until=NOW), job.key, worker=WORKER, **HERE)

@@ -51,7 +51,7 @@ def put_aside(now=NOW, **options):
     return quarantine_unreadable_jobs(using="default", now=now, **options)
 
 
-def test_a_job_that_cannot_be_read_is_quarantined_with_what_stood_there():
+def test_unreadable_job_is_quarantined_with_the_bad_values_in_its_cause():
     bad, good = ready_job(), ready_job()
     write_literal(Job, bad.pk, "max_attempts", "'many'")
     write_literal(Job, bad.pk, "due_at", "5")
@@ -64,7 +64,7 @@ def test_a_job_that_cannot_be_read_is_quarantined_with_what_stood_there():
     assert (job.due_at, job.max_attempts, job.payload) == (NOW, 0, bad.payload)
 
 
-def test_it_can_be_requeued():
+def test_quarantined_unreadable_job_can_be_requeued():
     bad = ready_job()
     write_literal(Job, bad.pk, "priority", "'high'")
     assert claim_ids() == []
@@ -74,7 +74,7 @@ def test_it_can_be_requeued():
     assert claim_ids() == [bad.pk]
 
 
-def test_many_at_once_hide_no_good_one():
+def test_many_unreadable_jobs_do_not_block_a_readable_one():
     """More than one slice of them, and in front of it in every order."""
     for _ in range(130):
         write_literal(Job, ready_job(priority=100).pk, "backoff_base", "'long'")
@@ -83,7 +83,7 @@ def test_many_at_once_hide_no_good_one():
     assert claim_ids(limit=1) == [good.pk]
 
 
-def test_what_stood_there_is_repeated_in_part_only():
+def test_long_unreadable_value_is_truncated_in_the_cause():
     bad = ready_job()
     write_literal(Job, bad.pk, "name", f"CAST('{'x' * 1000}' AS BLOB)")
 
@@ -94,7 +94,7 @@ def test_what_stood_there_is_repeated_in_part_only():
 
 
 @pytest.mark.parametrize("column", ["worker", "failures", "backoff_cap"])
-def test_a_sweep_goes_on_behind_a_lease_that_cannot_be_read(column):
+def test_sweep_quarantines_an_unreadable_job_and_continues(column):
     bad, good = claimed_job(), claimed_job()
     write_literal(Job, bad.job_id, column, "x'ff'")
 
@@ -104,7 +104,7 @@ def test_a_sweep_goes_on_behind_a_lease_that_cannot_be_read(column):
     assert (job_row(bad).worker, job_row(bad).lease_expires_at) == ("", None)
 
 
-def test_the_number_of_attempts_never_falls_below_the_history():
+def test_unreadable_attempt_number_is_restored_from_the_history():
     job = claimed_job()
     settle_reports(make_report(job, FAILED))
     assert Attempt.objects.get().number == 1
@@ -115,7 +115,7 @@ def test_the_number_of_attempts_never_falls_below_the_history():
     assert job_row(job).attempt == 1
 
 
-def test_what_a_live_attempt_holds_is_left_to_it():
+def test_unreadable_job_with_a_live_lease_is_not_quarantined():
     """Its own report needs nothing of the row but the guard's columns."""
     job = claimed_job()
     write_literal(Job, job.job_id, "backoff_base", "'long'")
@@ -126,7 +126,7 @@ def test_what_a_live_attempt_holds_is_left_to_it():
     assert job_row(job).job_state is JobState.SUCCEEDED
 
 
-def test_what_a_dead_worker_held_is_not():
+def test_unreadable_job_of_a_dead_worker_is_quarantined():
     bad, good = claimed_job(), claimed_job()
     write_literal(Job, bad.job_id, "backoff_base", "'long'")
 
@@ -137,14 +137,14 @@ def test_what_a_dead_worker_held_is_not():
 
 
 @pytest.mark.parametrize("state", [JobState.SUCCEEDED, JobState.CANCELLED, JobState.DEAD_LETTERED])
-def test_what_has_ended_is_left_as_it_is(state):
+def test_unreadable_finished_job_is_not_quarantined(state):
     job = ready_job(state=state, finished_at=NOW)
     write_literal(Job, job.pk, "max_attempts", "'many'")
 
     assert put_aside() == 0
 
 
-def test_other_errors_are_not_taken_for_it(monkeypatch):
+def test_unrelated_claim_error_propagates_and_quarantines_nothing(monkeypatch):
     """Nothing is found to set aside, so the error is the caller's."""
     from django_backwave.store.claim import claim as claiming
 
@@ -161,7 +161,7 @@ def test_other_errors_are_not_taken_for_it(monkeypatch):
     assert snapshot_tables() == before
 
 
-def test_reads_that_succeed_pay_nothing(django_assert_num_queries):
+def test_unreadable_row_in_another_queue_adds_no_query_to_a_scan(django_assert_num_queries):
     """Not a statement more, whatever stands in rows that they do not come across."""
     write_literal(Job, ready_job(queue="other").pk, "backoff_base", "'long'")
     ready_job()
@@ -169,7 +169,7 @@ def test_reads_that_succeed_pay_nothing(django_assert_num_queries):
         scan(["default"], using="default", now=NOW)
 
 
-def test_the_doctor_tells_of_them():
+def test_doctor_reports_unreadable_rows():
     write_literal(Job, ready_job().pk, "backoff_base", "'long'")
     write_literal(Job, claimed_job().job_id, "due_at", "'soon'")
 
@@ -192,7 +192,7 @@ def test_skipping_leaves_out_only_rows_whose_selected_values_are_unreadable():
         assert jobs.count() == 2
 
 
-def test_a_statement_that_a_reader_has_compiled_hides_nothing_from_workers():
+def test_skipping_unreadable_does_not_leak_into_cached_statements():
     @compiled.cached_statement
     def attempts(*, using):
         return compiled.compile_select(Job.objects.using(using).values_list("max_attempts"))
@@ -204,7 +204,7 @@ def test_a_statement_that_a_reader_has_compiled_hides_nothing_from_workers():
     assert attempts(using="default") == [("many",)]
 
 
-def test_the_list_leaves_them_out_and_says_so():
+def test_changelist_omits_unreadable_rows_with_a_warning():
     bad, good = ready_job(), ready_job()
     write_literal(Job, bad.pk, "priority", "'high'")
 
@@ -214,7 +214,7 @@ def test_the_list_leaves_them_out_and_says_so():
     assert "Some rows contain invalid values" in page.text
 
 
-def test_an_action_works_beside_them():
+def test_admin_action_works_while_another_row_is_unreadable():
     bad, good = ready_job(), ready_job()
     write_literal(Job, bad.pk, "due_at", "'31.12.2026'")
 

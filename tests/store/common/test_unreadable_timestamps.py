@@ -34,7 +34,7 @@ with_time_zones = pytest.mark.parametrize("use_tz", [True, False], ids=["USE_TZ 
 
 @with_time_zones
 @pytest.mark.parametrize("literal", READ)
-def test_an_instant_that_python_has_not_hides_no_row(settings, literal, use_tz):
+def test_out_of_range_timestamp_is_read_as_the_nearest_datetime_or_none(settings, literal, use_tz):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Karachi"
     job = ready_job()
     assert write_literal(Job, job.pk, "due_at", literal)
@@ -50,7 +50,7 @@ def test_an_instant_that_python_has_not_hides_no_row(settings, literal, use_tz):
 
 
 @with_time_zones
-def test_no_instant_is_read_as_none(settings, use_tz):
+def test_null_timestamp_is_read_as_none(settings, use_tz):
     """PostgreSQL's LEAST and GREATEST ignore NULL, and would make the end of time of it."""
     settings.USE_TZ = use_tz
     job = ready_job(finished_at=None)
@@ -60,7 +60,7 @@ def test_no_instant_is_read_as_none(settings, use_tz):
     assert Job.objects.aggregate(last=Max("finished_at"))["last"] is None
 
 
-def test_the_order_of_an_instant_that_is_selected_names_the_bare_column():
+def test_timestamp_order_sorts_by_the_raw_column():
     """What is made of the column for reading has no index."""
     rows = Job.objects.order_by(timestamp_order("due_at", descending=True), "pk").values_list("due_at", "pk")
 

@@ -56,7 +56,7 @@ def severity():
     return result.severity
 
 
-def test_a_single_server_is_asked_once_at_most():
+def test_cluster_check_on_a_single_server_takes_at_most_one_query():
     with CaptureQueriesContext(connection) as sent:
         assert list(doctor.check_cluster_writers(using="default")) == []
 
@@ -64,7 +64,7 @@ def test_a_single_server_is_asked_once_at_most():
 
 
 @pytest.mark.only_on("mysql")
-def test_on_a_cluster_a_key_writes_the_job_that_it_returns_and_leaves_it_as_it_was(monkeypatch):
+def test_duplicate_enqueue_on_a_cluster_writes_the_job_row_without_changing_it(monkeypatch):
     def rows_written_by_a_duplicate():
         with connection.cursor() as cursor:
             cursor.execute("SHOW SESSION STATUS LIKE 'Handler_update'")
@@ -94,7 +94,7 @@ def test_on_a_cluster_a_key_writes_the_job_that_it_returns_and_leaves_it_as_it_w
         ({"error": OperationalError(1142, "denied")}, Severity.UNAVAILABLE),
     ],
 )
-def test_the_doctor_reads_the_variables(node, variables, expected):
+def test_doctor_severity_follows_the_cluster_variables(node, variables, expected):
     node.update(variables)
 
     assert severity() is expected
@@ -143,7 +143,7 @@ def test_a_worker_logs_a_multi_primary_group_at_its_start_and_every_few_minutes(
     assert [sweep_at(each) for each in (0, 4, 176, 180)] == [[logging.ERROR], [], [], [logging.ERROR]]
 
 
-def test_a_worker_on_galera_compares_with_its_last_look(node, sweep_at):
+def test_galera_worker_warns_of_other_nodes_commits_since_its_last_check(node, sweep_at):
     node.galera()
     assert sweep_at(0) == []
     node["wsrep_last_committed"] += 10
@@ -152,7 +152,7 @@ def test_a_worker_on_galera_compares_with_its_last_look(node, sweep_at):
     assert [sweep_at(188), sweep_at(364)] == [[], [logging.WARNING]]
 
 
-def test_a_refusal_does_not_fail_the_sweep_but_a_lost_connection_does(node, sweep_at):
+def test_cluster_check_ignores_permission_errors_but_raises_on_a_lost_connection(node, sweep_at):
     node["error"] = OperationalError(1142, "denied")
     assert sweep_at(0) == []
 

@@ -46,7 +46,7 @@ def refusing_one_commit(error):
     return mock.patch.object(connection, "_commit", refuse)
 
 
-def test_it_is_known_not_to_be_applied(conflict):
+def test_commit_conflict_is_classified_as_a_deadlock_and_not_applied(conflict):
     assert (is_deadlock(conflict), may_have_been_applied(conflict)) == (True, False)
 
 
@@ -54,7 +54,7 @@ def test_another_error_during_commit_is_no_deadlock():
     assert not is_deadlock(OperationalError(1180, "Got error 28 - 'No space left on device' during COMMIT"))
 
 
-def test_a_schedule_is_tried_again_and_has_not_failed(conflict, clock):
+def test_schedule_is_retried_after_a_commit_conflict_without_a_failure(conflict, clock):
     declare_schedule("@hourly")
     worker = start_scheduler()
     clock.advance(HOUR)
@@ -68,7 +68,7 @@ def test_a_schedule_is_tried_again_and_has_not_failed(conflict, clock):
     assert enqueued_occurrences() == ["01 13:00"]
 
 
-def test_an_atomic_job_is_put_off(conflict):
+def test_commit_conflict_in_an_atomic_job_raises_database_busy(conflict):
     job, completion = claimed_job(), atomic.CompletionState()
 
     with (
@@ -83,7 +83,7 @@ def test_an_atomic_job_is_put_off(conflict):
     assert (completion.written, job_row(job).state) == (False, RUNNING)
 
 
-def test_a_pause_is_tried_again(conflict):
+def test_pause_is_retried_after_a_commit_conflict(conflict):
     with refusing_one_commit(conflict):
         pause(Pause.Kind.QUEUE, "mail", using="default")
 

@@ -99,7 +99,7 @@ def test_an_update_writes_each_calls_values_and_counts_its_rows():
     ]
 
 
-def test_nothing_is_sent_without_rows():
+def test_empty_input_runs_no_query():
     with CaptureQueriesContext(connection) as sent:
         assert found([], [], NOW, using="default") == []
         assert change(set(), {"cause": "x"}, using="default") == 0
@@ -118,7 +118,7 @@ def test_a_failed_write_marks_the_transaction_as_the_orm_does():
         assert transaction.get_rollback()
 
 
-def test_the_tests_refuse_a_statement_that_keeps_the_time_of_its_first_call():
+def test_cached_statement_that_captures_the_current_time_fails_in_tests():
     @compiled.cached_statement
     def due(*, using):
         return compile_select(
@@ -136,7 +136,7 @@ def test_a_value_of_an_unknown_type_is_refused():
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_lock_needs_a_transaction_each_time():
+def test_cached_locking_select_requires_a_transaction_on_every_call():
     @compiled.cached_statement
     def lock(ids, *, using):
         return compile_select(

@@ -40,7 +40,7 @@ class Filling(psycopg.ClientCursor):
     pass
 
 
-def test_a_trace_has_the_sql_of_each_mark():
+def test_cursor_tracing_sees_every_mark_query():
     marking.enqueue()
     mailing.enqueue()
 

@@ -30,7 +30,7 @@ def impatient():
 
 
 @pytest.mark.parametrize("operation", [cancel, requeue])
-def test_an_operator_waits_for_no_other_job(operation):
+def test_cancel_and_requeue_do_not_wait_for_an_unrelated_locked_job(operation):
     state = JobState.READY if operation is cancel else JobState.DEAD_LETTERED
     first, *wanted = (ready_job(state=state) for _ in range(4))
     with rows_locked(first):
@@ -38,7 +38,7 @@ def test_an_operator_waits_for_no_other_job(operation):
 
 
 @pytest.mark.parametrize("lock", [lock_rows, skip_locked])
-def test_no_other_job_stays_locked(lock):
+def test_locking_by_id_locks_no_other_job(lock):
     """MySQL would look for these by their states, and keep whatever it has seen on its way."""
     wanted, *others = (ready_job() for _ in range(9))
     states = [JobState.WAITING, JobState.READY]
@@ -50,7 +50,7 @@ def test_no_other_job_stays_locked(lock):
             assert [job.pk for job in free] == sorted(job.pk for job in others)
 
 
-def test_who_leaves_some_out_does_not_look_by_their_ids():
+def test_skip_locked_with_excluded_ids_does_not_force_an_index():
     """MySQL would walk all of the table, and lock what it walks over."""
     wanted, *others = (ready_job(state=JobState.SUCCEEDED, finished_at=NOW) for _ in range(9))
     with write_transaction("default"), CaptureQueriesContext(connection) as sent:
@@ -66,7 +66,7 @@ def test_an_enqueue_waits_for_no_job_of_another_key():
         assert len(enqueue(*(keyed_job(key) for key in "bcd"))) == 3
 
 
-def test_a_key_that_changes_waits_for_no_other():
+def test_new_generation_does_not_wait_for_an_unrelated_locked_key():
     enqueue(*(keyed_job(key) for key in "abcd"))
     Job.objects.update(state=JobState.SUCCEEDED)
     with second_connection() as other, transaction.atomic(using=other):

@@ -27,7 +27,7 @@ names = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]
 
 
 @given(st.builds(DueJobNotice, names, names, st.booleans()))
-def test_any_news_is_read_as_it_was_sent(news):
+def test_notice_round_trips_through_its_payload(news):
     assert DueJobNotice.from_payload(news.payloads()[1]) == news
 
 
@@ -36,11 +36,11 @@ def test_any_news_is_read_as_it_was_sent(news):
     ["", "mail", "[" * 7000, '["a",1,true]', '["a","\\u0000",true]', '["\\ud800","",true]'],
     ids=len,
 )
-def test_nonsense_makes_a_worker_look_everywhere(payload):
+def test_malformed_payload_is_read_as_any_queue(payload):
     assert DueJobNotice.from_payload(payload) == DueJobNotice(ANY_QUEUE, "", True)
 
 
-def test_a_later_release_may_say_more():
+def test_extra_payload_fields_are_ignored():
     assert DueJobNotice.from_payload(json.dumps(["mail", "", False, {"new": 1}])) == DueJobNotice(
         "mail", "", False
     )
@@ -66,27 +66,27 @@ class TestHeard:
             yield read
 
     @pytest.mark.parametrize("queue", ["mail", "😀" * 100, '["a", "b", false]'], ids=["plain", "wide", "odd"])
-    def test_one_job_is_one_piece_of_news(self, heard, queue):
+    def test_single_enqueue_sends_one_notice_with_queue_and_lane(self, heard, queue):
         insert_one(new_job(queue=queue, lane="smtp/" + "😀" * 100, state=WAITING), using="default")
 
         assert heard() == [DueJobNotice(queue, "smtp/" + "😀" * 100, False)]
 
     @pytest.mark.parametrize(("jobs", "marks"), [(BURST_SIZE // 2, [False]), (BURST_SIZE, [False, True])])
-    def test_it_warns_before_any_is_left_out(self, heard, jobs, marks):
+    def test_more_flag_is_set_before_throttling_drops_a_notification(self, heard, jobs, marks):
         with transaction.atomic():
             for _ in range(jobs):
                 insert_one(new_job(queue="mail"), using="default")
 
         assert [each.more for each in heard()] == marks
 
-    def test_a_batch_names_no_lanes_and_so_warns(self, heard):
+    def test_insert_many_notice_sets_the_more_flag(self, heard):
         with transaction.atomic():
             insert_one(new_job(queue="mail"), using="default")
             insert_many([new_job(queue="mail"), new_job(queue="mail")], using="default")
 
         assert heard() == [DueJobNotice("mail", "", False), DueJobNotice("mail", "", True)]
 
-    def test_a_client_of_an_earlier_release_is_heard_beside_a_new_one(self, heard):
+    def test_old_and_new_payload_formats_are_both_received(self, heard):
         with second_connection("third") as third:
             insert_one(new_job(queue="mail"), using=third)
         send_bare("mail")

@@ -84,7 +84,7 @@ class TestWhatIsSent:
     """On PostgreSQL, through real connections."""
 
     @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
-    def test_an_enqueue_names_its_queue(self, many):
+    def test_enqueue_notifies_with_its_queue_name(self, many):
         """A committed enqueue is heard of, with its queue, once."""
         with listening() as ear:
             if many:
@@ -99,7 +99,7 @@ class TestWhatIsSent:
     @pytest.mark.parametrize(
         "queue", ["q" * 100, "ü" * 100, "😀" * 100, "a'b\\c\"%s $1"], ids=["long", "wide", "wider", "odd"]
     )
-    def test_any_name_arrives_as_it_is(self, queue):
+    def test_long_or_unusual_queue_name_is_notified_unchanged(self, queue):
         """The longest name of the widest characters fits, and nothing needs quoting."""
         with listening() as ear:
             insert_one(new_job(queue=queue), using="default")
@@ -107,7 +107,7 @@ class TestWhatIsSent:
             assert ear.read_payloads() == {queue}
 
     @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
-    def test_nothing_before_the_commit(self, many):
+    def test_no_notification_is_sent_before_commit(self, many):
         """G1: as long as the job does not exist for others, they hear nothing of it."""
         insert = insert_many if many else lambda jobs, using: insert_one(jobs[0], using=using)
         with listening() as ear, second_connection("third") as third:
@@ -118,7 +118,7 @@ class TestWhatIsSent:
             assert before == set()
             assert ear.read_payloads() == {"mail"}
 
-    def test_nothing_after_a_rollback(self):
+    def test_rolled_back_enqueue_sends_no_notification(self):
         """G1: what rolls back wakes nobody, and the next enqueue wakes all the same."""
         with listening() as ear:
             with pytest.raises(ZeroDivisionError), transaction.atomic():
@@ -130,7 +130,7 @@ class TestWhatIsSent:
             assert after_rollback == set()
             assert ear.read_payloads() == {"mail"}
 
-    def test_a_savepoint_that_rolls_back_takes_only_its_own(self):
+    def test_enqueue_after_a_savepoint_rollback_still_notifies(self):
         """G1: the next enqueue in the same transaction is heard of."""
         with listening() as ear:
             with transaction.atomic():
@@ -141,7 +141,7 @@ class TestWhatIsSent:
 
             assert ear.read_payloads() == {"mail"}
 
-    def test_what_is_due_later_wakes_nobody(self):
+    def test_future_job_sends_no_notification(self):
         """A worker learns of it from its next look, and would find nothing now."""
         later = datetime.now(UTC) + timedelta(hours=1)
         with listening() as ear:
@@ -150,7 +150,7 @@ class TestWhatIsSent:
 
             assert ear.read_payloads() == set()
 
-    def test_it_can_be_switched_off(self, settings):
+    def test_notify_false_disables_notifications(self, settings):
         """NOTIFY False: nothing is sent."""
         settings.BACKWAVE = {"NOTIFY": False}
         with listening() as ear:
@@ -159,7 +159,7 @@ class TestWhatIsSent:
 
             assert ear.read_payloads() == set()
 
-    def test_it_costs_no_statement(self, django_assert_num_queries):
+    def test_notification_is_part_of_the_insert_statement(self, django_assert_num_queries):
         """G12: the notification rides in the INSERT."""
         with listening() as ear:
             with django_assert_num_queries(1) as queries:
@@ -168,7 +168,7 @@ class TestWhatIsSent:
             assert "PG_NOTIFY" in queries.captured_queries[0]["sql"]
             assert ear.read_payloads() == {"mail"}
 
-    def test_it_changes_nothing_in_the_row(self):
+    def test_notifying_insert_returns_the_stored_enqueue_time(self):
         """Both ways of enqueueing give the instant that they return, with a notification and without."""
         one = insert_one(job := new_job(), using="default")
         timed = insert_one(expiring := new_job(expires=90.0), using="default")
@@ -179,7 +179,7 @@ class TestWhatIsSent:
             timed + timedelta(seconds=90),
         )
 
-    def test_after_a_burst_there_is_one_in_a_while(self):
+    def test_notifications_are_throttled_after_a_burst(self):
         """G12: ten go through, for the clock of this test stands still."""
         with listening() as ear:
             for _ in range(BURST_SIZE):
@@ -201,7 +201,7 @@ class TestWhatIsSent:
         ],
         ids=["requeue", "run now", "reschedule", "change"],
     )
-    def test_an_operator_wakes_workers(self, act):
+    def test_operation_notifies_only_if_it_changes_a_job(self, act):
         """What an operator makes due is looked for at once; an action without effect says nothing."""
         act_on = {"state": JobState.DEAD_LETTERED.value} if "requeue" in act.__code__.co_names else {}
         job = ready_job(**act_on)
@@ -229,7 +229,7 @@ class TestWhatIsSent:
         ],
         ids=["settle", "settle and claim", "supervisor"],
     )
-    def test_what_is_handed_back_wakes_workers(self, hand_back):
+    def test_releasing_a_job_notifies_its_queue(self, hand_back):
         """G11: whoever hands a job back is full or ends, and the next look may be far off."""
         job = claimed_job(now=None, queue="mail")
         with listening() as ear:
@@ -238,7 +238,7 @@ class TestWhatIsSent:
             assert job_row(job).state == JobState.READY
             assert ear.read_payloads() == {"mail"}
 
-    def test_what_a_lost_claim_held_wakes_workers(self):
+    def test_release_unknown_leases_notifies_any_queue(self):
         """G11: its queue is not read."""
         claimed_job(now=None)
         with listening() as ear:
@@ -246,7 +246,7 @@ class TestWhatIsSent:
 
             assert ear.read_payloads() == {notify.ANY_QUEUE}
 
-    def test_what_has_ended_or_is_due_later_wakes_nobody(self):
+    def test_success_failure_and_snooze_send_no_notification(self):
         """A retry is due after its backoff."""
         jobs = [claimed_job(now=None) for _ in range(3)]
         with listening() as ear:
@@ -258,7 +258,7 @@ class TestWhatIsSent:
 
 @pytest.mark.only_on("sqlite", "mysql")
 @pytest.mark.django_db
-def test_other_databases_send_nothing(django_assert_num_queries):
+def test_databases_other_than_postgres_send_no_notification(django_assert_num_queries):
     """Where there are no notifications, none is thought of."""
     statements = 1 if connection.features.can_return_columns_from_insert else 2
 
@@ -277,7 +277,7 @@ class Time:
         return self.now
 
 
-def test_the_throttle_lets_a_burst_through_and_then_one_in_a_while():
+def test_throttle_permits_a_burst_and_then_one_per_interval():
     """NOTIFY makes commits take turns, so it is rationed. A burst passes: some of it may roll back."""
     time = Time()
     throttle = Throttle(time)
@@ -293,7 +293,7 @@ def test_the_throttle_lets_a_burst_through_and_then_one_in_a_while():
     assert after_a_pause == at_once
 
 
-def test_the_throttle_counts_each_queue_and_database_for_itself():
+def test_throttle_is_per_queue_and_database():
     """A busy queue delays no other."""
     throttle = Throttle(Time())
     for _ in range(BURST_SIZE + 1):

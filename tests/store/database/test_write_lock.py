@@ -151,7 +151,7 @@ def test_a_write_waits_for_another_writer(default_sqlite_file, existing_rows, na
     assert waited
 
 
-def test_a_prune_waits(default_sqlite_file):
+def test_prune_command_waits_for_another_writer(default_sqlite_file):
     settle_reports(make_report(claimed_job()))
 
     with another_writer(default_sqlite_file) as waited:
@@ -163,7 +163,9 @@ def test_a_prune_waits(default_sqlite_file):
 
 @pytest.mark.parametrize("atomic_requests", [False, True])
 @pytest.mark.parametrize("page", ["button", "action", "pause", "schedule"])
-def test_the_admin_waits(default_sqlite_file, existing_rows, monkeypatch, page, atomic_requests):
+def test_admin_post_waits_for_another_writer(
+    default_sqlite_file, existing_rows, monkeypatch, page, atomic_requests
+):
     """A request reads its session and its user before it comes to write."""
     client = staff_client("root", superuser=True)
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", atomic_requests)
@@ -201,7 +203,7 @@ def test_reads_take_no_write_lock(default_sqlite_file, existing_rows, monkeypatc
     assert waited == []
 
 
-def test_a_test_case_counts_no_query_for_the_lock(django_assert_num_queries):
+def test_write_lock_adds_no_query_inside_a_django_testcase(django_assert_num_queries):
     block = transaction.atomic()
     block._from_testcase = True
 
@@ -209,7 +211,7 @@ def test_a_test_case_counts_no_query_for_the_lock(django_assert_num_queries):
         enqueue_many(add, [((1,), {}), ((2,), {})])
 
 
-def test_a_wait_in_vain_leaves_no_transaction_open(default_sqlite_file, existing_rows):
+def test_write_lock_timeout_leaves_no_transaction_open(default_sqlite_file, existing_rows):
     with connection.cursor() as cursor:
         cursor.execute("PRAGMA busy_timeout=0")
 

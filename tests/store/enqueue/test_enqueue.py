@@ -39,7 +39,7 @@ KARACHI = "Asia/Karachi"  # five hours ahead, all year
 
 
 @committing
-def test_commit_makes_the_job():
+def test_job_is_visible_to_other_connections_only_after_commit():
     """G1: another connection sees the job once the caller's transaction has committed."""
     with second_connection() as other:
         with transaction.atomic():
@@ -85,7 +85,7 @@ def test_one_job_costs_one_statement(django_assert_num_queries):
 
 
 @pytest.mark.parametrize("now", [NOW, None], ids=["virtual", "real"])
-def test_insert_one_returns_when(now):
+def test_insert_one_returns_the_enqueue_time_in_utc(now):
     """G10: the instant that insert_one returns is the one in the row, in UTC."""
     at = insert_one(job := new_job(), using="default", now=now)
 
@@ -117,7 +117,7 @@ def test_insert_many_keeps_order():
     assert [job.job_id for job in taken] == [job.id for job in jobs]
 
 
-def test_a_row_is_what_was_given():
+def test_inserted_row_has_the_given_values():
     """Every value of the job arrives in its row."""
     job = new_job(priority=-7, lease_seconds=90.5, payload='{"args":[1],"kwargs":{"a":"ü"}}')
 
@@ -135,7 +135,7 @@ def test_a_row_is_what_was_given():
 HOSTILE = "\\ \" ' {},NULL %s %% \t\r\n \x01 \u2028 é 😀 \\u0041"
 
 
-def test_many_are_written_as_one_is():
+def test_insert_many_writes_the_same_rows_as_insert_one():
     """Each column of a row is the same, whichever way it took into the table."""
     given = [
         {},
@@ -161,7 +161,7 @@ def test_many_are_written_as_one_is():
 
 
 @pytest.mark.parametrize("number", [1, 2, BATCH_SIZE + 1])
-def test_many_alike_are_many(number):
+def test_insert_many_writes_one_row_for_each_identical_job(number):
     """What all of them have in common, as most have, is in each row; one is a batch, too."""
     jobs = [new_job(expires=90.0, headers='{"a":1}') for _ in range(number)]
 
@@ -184,7 +184,7 @@ def stored_row(job):
     return values, texts, list(tags)
 
 
-def test_ids_rise():
+def test_job_ids_sort_in_creation_order():
     """Jobs are enqueued with rising ids, also within one millisecond, and sort by them."""
     jobs = [new_job() for _ in range(1000)]
     insert_many(jobs, using="default")
@@ -194,7 +194,7 @@ def test_ids_rise():
     assert stored == [job.id for job in jobs]
 
 
-def test_many_large_ones_are_no_statement_that_the_server_refuses():
+def test_insert_many_handles_20_mb_of_payloads():
     """MariaDB takes 16 MB at once, as it comes; these are 20."""
     jobs = [new_job(payload=f'{{"args":["{"x" * 10_000}"],"kwargs":{{}}}}') for _ in range(2001)]
 
@@ -203,7 +203,7 @@ def test_many_large_ones_are_no_statement_that_the_server_refuses():
     assert Job.objects.count() == len(jobs)
 
 
-def test_an_insert_takes_so_many_rows_and_so_much_text(monkeypatch):
+def test_insert_batches_are_limited_by_row_count_and_payload_size(monkeypatch):
     monkeypatch.setattr(enqueue, "BATCH_SIZE", 3)
     monkeypatch.setattr(enqueue, "MAX_BATCH_CHARS", 100)
     large, small = new_job(payload="x" * 101), new_job(payload="x" * 26)
@@ -236,7 +236,7 @@ def test_transaction_on_another_database_is_refused(ours, theirs):
 
 
 @two_databases
-def test_a_callback_of_a_commit_may_enqueue_whatever_else_is_open():
+def test_on_commit_callback_may_enqueue_during_another_databases_transaction():
     """Under ATOMIC_REQUESTS on both one commits first: its rows are there, and so must the job be."""
     job, refused = new_job(), new_job()
 
@@ -301,13 +301,13 @@ class TestZoneFiveHoursAway:
         assert raw_timestamp(self, "enqueued_at") == datetime(2026, 3, 1, 12)
 
     @pytest.mark.parametrize("now", [NOW, None], ids=["virtual", "real"])
-    def test_insert_one_returns_the_true_instant(self, now):
+    def test_insert_one_returns_the_stored_time_regardless_of_time_zone(self, now):
         at = insert_one(new_job(), using="default", now=now)
 
         assert abs(at - (now or datetime.now(UTC))) < timedelta(minutes=1)
         assert abs(raw_timestamp(self, "enqueued_at").replace(tzinfo=UTC) - at) < timedelta(seconds=1)
 
-    def test_a_job_is_due_at_its_instant(self):
+    def test_run_after_in_another_time_zone_is_due_at_the_exact_time(self):
         run_after = datetime(2026, 3, 1, 17, 0, tzinfo=ZoneInfo(KARACHI))
         insert_one(job := new_job(run_after=run_after), using="default", now=NOW)
 
@@ -318,7 +318,7 @@ class TestZoneFiveHoursAway:
         assert (taken.job_id, taken.due_at, taken.claimed_at) == (job.id, NOW, NOW)
         assert raw_timestamp(self, "lease_expires_at") == datetime(2026, 3, 1, 12, 1)
 
-    def test_the_real_clock_says_due(self):
+    def test_new_job_is_due_immediately_by_the_database_clock(self):
         insert_one(job := new_job(), using="default")
 
         waits = scan(None, using="default").due
@@ -327,7 +327,7 @@ class TestZoneFiveHoursAway:
         assert -60 < waits["default"] <= 0
         assert taken.job_id == job.id
 
-    def test_the_sweep_keeps_instants(self, use_tz):
+    def test_sweep_records_attempt_times_without_a_time_zone_shift(self, use_tz):
         job = job_with_expired_lease()
         Job.objects.update(started_at=NOW)
 
@@ -356,7 +356,7 @@ def test_names_compare_byte_for_byte(twin):
 
 
 @two_databases
-def test_a_transaction_begun_by_hand_elsewhere_counts():
+def test_autocommit_off_on_another_database_raises_foreign_transaction():
     """G1: `set_autocommit(False)` on another database opens one as well."""
     other = connections["other"]
     other.set_autocommit(False)

@@ -88,7 +88,7 @@ def open_insert(given, *, rolled_back=False):
 # Carrying out.
 
 
-def test_it_makes_one_job_however_often():
+def test_repeated_prepared_enqueue_creates_one_job():
     given = command(tags=(("", "vip"),))
     first, second = execute_prepared(given), execute_prepared(given)
 
@@ -100,7 +100,7 @@ def test_it_makes_one_job_however_often():
 
 
 @pytest.mark.parametrize("job", [command, keyed_command])
-def test_callers_at_once_make_one_job(job):
+def test_concurrent_prepared_enqueues_create_one_job(job):
     given = job()
     found = run_concurrently(*[lambda: execute_prepared(given)] * 4)
 
@@ -109,13 +109,13 @@ def test_callers_at_once_make_one_job(job):
     assert {each.result.job_id for each in found} == {given.job.id}
 
 
-def test_it_waits_for_an_insert_that_is_open_elsewhere():
+def test_prepared_enqueue_waits_for_an_uncommitted_duplicate():
     given = command()
     assert run_behind_transaction(open_insert(given), lambda: execute_prepared(given)).now is False
     assert Job.objects.count() == 1
 
 
-def test_it_does_the_work_of_an_insert_that_was_rolled_back():
+def test_prepared_enqueue_creates_the_job_if_a_concurrent_one_rolls_back():
     given = command()
     assert (
         run_behind_transaction(open_insert(given, rolled_back=True), lambda: execute_prepared(given)).now
@@ -124,7 +124,7 @@ def test_it_does_the_work_of_an_insert_that_was_rolled_back():
     assert Job.objects.count() == 1
 
 
-def test_it_goes_with_the_callers_transaction():
+def test_prepared_enqueue_rolls_back_with_the_callers_transaction():
     given = command()
     with pytest.raises(LookupError), transaction.atomic():
         execute_prepared(given)
@@ -133,7 +133,7 @@ def test_it_goes_with_the_callers_transaction():
     assert execute_prepared(given).now is True
 
 
-def test_other_work_under_the_same_id_is_refused_and_harms_nothing():
+def test_different_digest_raises_operation_mismatch_and_keeps_the_transaction():
     given = command()
     execute_prepared(given)
     with transaction.atomic():
@@ -143,7 +143,7 @@ def test_other_work_under_the_same_id_is_refused_and_harms_nothing():
     assert Job.objects.count() == 2
 
 
-def test_after_the_deadline_nothing_is_begun():
+def test_enqueue_after_the_deadline_raises_operation_expired():
     given = command()
     with pytest.raises(OperationExpired, match="deadline 2026-03-01 12:05:00 UTC") as caught:
         execute_prepared(given, now=now_plus(301))
@@ -151,7 +151,7 @@ def test_after_the_deadline_nothing_is_begun():
     assert (Job.objects.count(), Operation.objects.count()) == (0, 0)
 
 
-def test_after_the_deadline_what_was_done_is_found():
+def test_repeat_after_the_deadline_returns_the_existing_job():
     given, plain = command(), command(plain=True)
     first = execute_prepared(given)
     insert_one(plain.job, using="default", now=NOW)
@@ -161,7 +161,7 @@ def test_after_the_deadline_what_was_done_is_found():
 
 
 @pytest.mark.parametrize("on_conflict", OnConflict)
-def test_a_plain_enqueue_that_was_applied_counts(on_conflict):
+def test_repeat_of_an_applied_plain_enqueue_creates_no_second_job(on_conflict):
     given = keyed_command(on_conflict, plain=True)
     keys.enqueue([given.job], using="default", now=NOW)
 
@@ -174,7 +174,7 @@ def test_a_plain_enqueue_that_was_applied_counts(on_conflict):
     )
 
 
-def test_a_plain_enqueue_of_a_generation_that_has_ended_counts():
+def test_repeat_of_a_finished_plain_enqueue_starts_no_new_generation():
     """A new generation would be begun otherwise, under the same id."""
     given = keyed_command(OnConflict.NEW_GENERATION, plain=True, queue="mail")
     keys.enqueue([given.job], using="default", now=NOW)
@@ -185,7 +185,7 @@ def test_a_plain_enqueue_of_a_generation_that_has_ended_counts():
     assert Job.objects.count() == 1
 
 
-def test_a_plain_enqueue_that_arrives_and_ends_meanwhile_counts(monkeypatch):
+def test_plain_enqueue_finishing_during_its_repeat_starts_no_new_generation(monkeypatch):
     """After this call has looked for its job, and before it has locked the key."""
     given = keyed_command(OnConflict.NEW_GENERATION, plain=True, queue="mail")
     look = prepared_enqueues._find_job
@@ -205,7 +205,7 @@ def test_a_plain_enqueue_that_arrives_and_ends_meanwhile_counts(monkeypatch):
     assert resolve_prepared(given, now=now_plus(2)) is Resolution.APPLIED
 
 
-def test_a_plain_enqueue_that_is_still_open_counts():
+def test_repeat_of_an_uncommitted_plain_enqueue_returns_its_job():
     given = command(plain=True)
     assert (
         run_behind_transaction(open_insert(given), lambda: execute_prepared(given)).result.job_id
@@ -214,7 +214,7 @@ def test_a_plain_enqueue_that_is_still_open_counts():
     assert Job.objects.count() == 1
 
 
-def test_a_key_leads_to_the_generation_that_exists_every_time():
+def test_prepared_enqueue_with_a_used_key_always_returns_the_existing_job():
     other = keyed_command()
     execute_prepared(other)
     given = keyed_command()
@@ -235,7 +235,7 @@ def test_an_enqueue_that_its_key_refuses_leaves_no_operation():
     assert Operation.objects.count() == 1
 
 
-def test_a_generation_that_was_pruned_says_how_it_ended():
+def test_repeat_returns_the_final_state_of_a_pruned_job():
     other, given = keyed_command(queue="mail"), keyed_command(queue="mail")
     keys.enqueue([other.job], using="default", now=NOW)
     execute_prepared(given)
@@ -250,14 +250,14 @@ def test_a_generation_that_was_pruned_says_how_it_ended():
 # Resolving.
 
 
-def test_what_was_carried_out_is_applied():
+def test_resolve_returns_applied_for_a_completed_enqueue():
     given = command()
     execute_prepared(given)
     assert resolve_prepared(given) is Resolution.APPLIED
     assert resolve_prepared(given, now=now_plus(9 * DAY)) is Resolution.APPLIED
 
 
-def test_what_was_not_never_will_be():
+def test_enqueue_resolved_as_not_applied_raises_operation_expired():
     given = command()
     assert resolve_prepared(given) is Resolution.NOT_APPLIED
     with transaction.atomic():
@@ -270,7 +270,7 @@ def test_what_was_not_never_will_be():
 
 
 @pytest.mark.parametrize("plain", [False, True])
-def test_it_waits_for_an_open_insert_and_finds_it(plain):
+def test_resolve_waits_for_an_uncommitted_insert_and_returns_applied(plain):
     given = command(plain=plain)
     assert run_behind_transaction(open_insert(given), lambda: resolve_prepared(given)) is Resolution.APPLIED
     assert resolve_prepared(given) is Resolution.APPLIED
@@ -278,14 +278,14 @@ def test_it_waits_for_an_open_insert_and_finds_it(plain):
 
 
 @pytest.mark.parametrize("plain", [False, True])
-def test_it_waits_for_an_open_insert_that_is_rolled_back(plain):
+def test_resolve_returns_not_applied_if_the_concurrent_insert_rolls_back(plain):
     given = command(plain=plain)
     insert = open_insert(given, rolled_back=True)
     assert run_behind_transaction(insert, lambda: resolve_prepared(given)) is Resolution.NOT_APPLIED
 
 
 @pytest.mark.parametrize("plain", [False, True])
-def test_a_wait_that_times_out_says_unknown_and_changes_nothing(plain):
+def test_resolve_returns_unknown_on_timeout(plain):
     given = command(plain=plain)
     with second_connection() as other, transaction.atomic(using=other):
         open_insert(given)(other)
@@ -294,7 +294,7 @@ def test_a_wait_that_times_out_says_unknown_and_changes_nothing(plain):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_shorter_time_out_of_the_projects_own_says_unknown_too():
+def test_resolve_returns_unknown_on_the_projects_statement_timeout():
     """Many projects bound each statement of a web request to a few seconds."""
     given = command()
     bound = {
@@ -313,7 +313,7 @@ def test_a_shorter_time_out_of_the_projects_own_says_unknown_too():
     assert resolve_prepared(given) is Resolution.APPLIED
 
 
-def test_an_outage_is_raised_and_not_given_as_an_answer(monkeypatch):
+def test_resolve_raises_on_a_database_outage(monkeypatch):
     monkeypatch.setattr(
         prepared_enqueues,
         "_resolve_with_tombstone",
@@ -324,7 +324,7 @@ def test_an_outage_is_raised_and_not_given_as_an_answer(monkeypatch):
         resolve_prepared(command())
 
 
-def test_the_patience_of_the_connection_is_as_before():
+def test_resolve_restores_the_connections_lock_timeout():
     given, blocked = command(), command()
     before = session_lock_timeout()
     resolve_prepared(given, timeout=3.0)
@@ -346,13 +346,13 @@ def session_lock_timeout():
 
 
 @pytest.mark.django_db(transaction=False)
-def test_in_the_transaction_of_a_test_it_leaves_the_patience_alone():
+def test_resolve_in_a_test_transaction_keeps_the_lock_timeout():
     before = session_lock_timeout()
     assert resolve_prepared(command(), timeout=3.0) is Resolution.NOT_APPLIED
     assert session_lock_timeout() == before
 
 
-def test_a_late_insert_fails():
+def test_insert_after_resolving_as_not_applied_raises_integrity_error():
     """The request of a plain enqueue may still be on its way when it is resolved."""
     given = command(plain=True)
     assert resolve_prepared(given) is Resolution.NOT_APPLIED
@@ -363,7 +363,7 @@ def test_a_late_insert_fails():
     assert Job.objects.count() == 1
 
 
-def test_a_late_replacement_fails():
+def test_replace_after_resolving_as_not_applied_raises_integrity_error():
     """It leaves no job of its own, but an operation."""
     keys.enqueue([keyed_command().job], using="default", now=NOW)
     given = keyed_command(OnConflict.REPLACE, plain=True, priority=9)
@@ -373,7 +373,7 @@ def test_a_late_replacement_fails():
     assert not Job.objects.filter(priority=9, state=JobState.READY).exists()
 
 
-def test_the_row_that_stands_in_the_way_never_runs():
+def test_tombstone_job_cannot_be_claimed_or_requeued_and_is_pruned():
     given = command(plain=True, queue="mail")
     resolve_prepared(given)
 
@@ -387,7 +387,7 @@ def test_the_row_that_stands_in_the_way_never_runs():
     assert retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=now_plus(301 + DAY)) == 1
 
 
-def test_the_doctor_finds_nothing_wrong_with_it():
+def test_doctor_reports_no_error_for_a_tombstone_job():
     resolve_prepared(command(plain=True))
     results = run_all_checks(
         limits=CheckLimits(), known=("shop.send_receipt",), using="default", now=now_plus(1)
@@ -395,21 +395,21 @@ def test_the_doctor_finds_nothing_wrong_with_it():
     assert [result for result in results if result.severity is Severity.ERROR] == []
 
 
-def test_inside_a_transaction_it_refuses():
+def test_resolve_inside_a_transaction_raises_cannot_resolve():
     given = command()
     with transaction.atomic(), pytest.raises(CannotResolve, match="a rollback would undo the answer"):
         resolve_prepared(given)
     assert Operation.objects.count() == 0
 
 
-def test_other_work_under_the_same_id_cannot_be_resolved():
+def test_resolve_with_a_different_digest_raises_operation_mismatch():
     given = command()
     execute_prepared(given)
     with pytest.raises(OperationMismatch):
         resolve_prepared(given._replace(digest="other work"))
 
 
-def test_once_everything_may_be_pruned_nothing_there_says_nothing():
+def test_resolve_after_the_retention_period_is_unknown_unless_the_job_exists():
     given, plain = command(), command(plain=True)
     insert_one(plain.job, using="default", now=NOW)
 
@@ -418,7 +418,7 @@ def test_once_everything_may_be_pruned_nothing_there_says_nothing():
     assert Operation.objects.count() == 0
 
 
-def test_the_row_that_stands_in_the_way_is_no_job_when_the_operation_is_gone():
+def test_tombstone_does_not_count_as_applied_after_its_operation_is_pruned():
     given = command(plain=True)
     resolve_prepared(given)
     prune_operations(using="default", now=now_plus(301 + DAY))
@@ -428,7 +428,7 @@ def test_the_row_that_stands_in_the_way_is_no_job_when_the_operation_is_gone():
 
 
 @pytest.mark.parametrize("plain", [False, True])
-def test_an_enqueue_and_its_resolution_at_once_agree(plain):
+def test_resolve_agrees_with_a_racing_enqueue(plain):
     """One of them is first, and the other one knows."""
     given = [command(plain=plain) for _ in range(10)]
 
@@ -474,14 +474,14 @@ def test_operations_are_pruned_a_day_after_their_deadline():
     assert Operation.objects.count() == 0
 
 
-def test_a_slice_is_bounded_and_the_oldest_come_first():
+def test_prune_operations_deletes_the_oldest_up_to_its_limit():
     for seconds in (3, 1, 2):
         execute_prepared(command()._replace(deadline=NOW + timedelta(seconds=seconds)))
     assert prune_operations(limit=2, using="default", now=now_plus(9 + DAY)) == 2
     assert Operation.objects.get().deadline == now_plus(3)
 
 
-def test_pruning_passes_over_an_operation_that_somebody_holds():
+def test_prune_operations_skips_a_locked_row():
     given = command()
     execute_prepared(given)
     execute_prepared(command())
@@ -491,14 +491,14 @@ def test_pruning_passes_over_an_operation_that_somebody_holds():
         assert prune_operations(using="default", now=now_plus(999 + DAY)) == 1
 
 
-def test_what_it_costs():
+def test_prepared_enqueue_takes_four_queries():
     given = command()
     with CaptureQueriesContext(connection) as queries:
         execute_prepared(given)
     assert sum("django_backwave" in query["sql"] for query in queries) == 4
 
 
-def test_a_prune_by_hand_forgets_them_all(monkeypatch):
+def test_prune_command_deletes_all_old_operations(monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 1)
     monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=1))
     for _ in range(3):
@@ -507,7 +507,7 @@ def test_a_prune_by_hand_forgets_them_all(monkeypatch):
     assert Operation.objects.count() == 0
 
 
-def test_a_workers_prune_forgets_a_slice_and_says_when_there_is_more(monkeypatch):
+def test_worker_prunes_one_batch_of_operations_and_reports_if_more_remain(monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=2))
     worker = make_maintenance(keep_done=None, keep_dead=None, keep_received=None)

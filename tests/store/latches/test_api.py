@@ -29,7 +29,7 @@ def run_and_get_ids():
 
 
 @pytest.mark.parametrize("task", [total, atotal], ids=["sync", "async"])
-def test_a_callback_reads_the_outputs_in_order(task, monkeypatch):
+def test_child_reads_its_parents_outputs_in_enqueue_order(task, monkeypatch):
     monkeypatch.setattr("django_backwave.client.relatives.BATCH_SIZE", 2)
     parents = enqueue_jobs(5)
     callback = task.using(after=parents[::-1], priority=99).enqueue()
@@ -42,7 +42,7 @@ def test_a_callback_reads_the_outputs_in_order(task, monkeypatch):
     assert run_jobs()[-1].result.output == [0, 1, 2, 3, 4]
 
 
-def test_parents_come_as_given_if_asked():
+def test_parents_as_given_keeps_the_order_passed_to_after():
     render.enqueue(3)
     pages = enqueue_many(render, [((page,), {}) for page in (1, 2, 3, 4)])
     text = joined.using(after=pages).prepare().dumps()
@@ -52,7 +52,7 @@ def test_parents_come_as_given_if_asked():
     assert [each.wait(0) for each in callbacks] == [[3, 1, 2, 4], [1, 2, 3, 4]]
 
 
-def test_the_given_order_holds_for_each_child_at_any_size():
+def test_parents_as_given_keeps_the_order_of_1100_parents():
     ids = [each.id for each in enqueue_jobs(1100)]
     Random(13).shuffle(ids)
 
@@ -60,7 +60,7 @@ def test_the_given_order_holds_for_each_child_at_any_size():
         assert [str(id) for id in child.parents(as_given=True)._ids] == ids
 
 
-def test_what_after_takes():
+def test_after_accepts_results_handles_ids_and_iterables():
     parent = enqueue_job()
 
     for given in (parent.handle, UUID(parent.id), f" {parent.id.upper()}\n", iter([parent]), {parent.id: 1}):
@@ -70,7 +70,7 @@ def test_what_after_takes():
     assert enqueue_job(parent).state is enqueue_job([]).state is JobState.READY
 
 
-def test_refusals_come_before_any_sql(django_assert_num_queries):
+def test_invalid_after_arguments_are_rejected_before_any_query(django_assert_num_queries):
     ids = [uuid4() for _ in range(500)]
     refused = {
         "Enqueue that job first": lambda: enqueue_job(step),
@@ -105,7 +105,7 @@ def test_an_unknown_parent_leaves_the_transaction_usable(key):
 
 
 @pytest.mark.parametrize("how", ["cancel", "expiry"])
-def test_a_cancel_runs_down_a_chain_and_the_clean_up_still_runs(clock, how):
+def test_cancel_cascades_down_a_chain_but_a_run_anyway_child_runs(clock, how):
     chain = [enqueue_job(expires=60)]
     for _ in range(5):
         chain.append(enqueue_job(chain[-1]))
@@ -116,7 +116,7 @@ def test_a_cancel_runs_down_a_chain_and_the_clean_up_still_runs(clock, how):
     assert Job.objects.get(pk=chain[1].id).cause == f"after {chain[0].id}, which was cancelled"
 
 
-def test_a_child_keeps_its_own_times(clock):
+def test_child_keeps_its_own_run_after_and_expiry(clock):
     parent = enqueue_job()
     later, late = (
         enqueue_job(parent, run_after=clock.now + timedelta(hours=1)),
@@ -166,7 +166,7 @@ def test_a_workflow_is_cancelled_and_requeued_by_its_tag():
     assert run_and_get_ids() == [parent.id, child.id]
 
 
-def test_run_now_skips_the_wait_for_good_and_reschedule_does_not(clock):
+def test_run_now_permanently_skips_waiting_for_parents_but_reschedule_does_not(clock):
     parent = enqueue_job()
     child = enqueue_job(parent)
     last = enqueue_job(child)
@@ -184,7 +184,7 @@ def test_run_now_skips_the_wait_for_good_and_reschedule_does_not(clock):
 @pytest.mark.parametrize(
     "state", [each for each in JobState if each is not JobState.RUNNING], ids=lambda each: each.label
 )
-def test_a_parent_stays_while_its_child_may_read_it(clock, state):
+def test_parent_is_not_pruned_while_it_has_a_child_that_has_not_succeeded(clock, state):
     parent = enqueue_job()
     child = enqueue_job(parent)
     finish_job(parent)
@@ -194,7 +194,7 @@ def test_a_parent_stays_while_its_child_may_read_it(clock, state):
     assert prune() == (state is JobState.SUCCEEDED)
 
 
-def test_an_old_dead_letter_ends_the_wait_and_everything_is_pruned(clock):
+def test_dead_letter_past_retention_cancels_its_child_and_both_are_pruned(clock):
     parent = enqueue_job()
     child = enqueue_job(parent)
     finish_job(parent, FATAL)
@@ -212,7 +212,7 @@ def test_an_old_dead_letter_ends_the_wait_and_everything_is_pruned(clock):
 
 @pytest.mark.parametrize(("outcome", "expected"), [((), "ready ready"), ((FATAL,), "cancelled ready")])
 @pytest.mark.filterwarnings("ignore:An enqueue of .* made no job")
-def test_a_key_answers_for_its_pruned_job(clock, outcome, expected):
+def test_pruned_keyed_job_can_be_a_parent_with_its_recorded_state(clock, outcome, expected):
     finish_job(enqueue_job(key="charge:7", queue_name="pay"), *outcome)
     clock.advance(hours=1)
     assert prune() == 1
@@ -227,7 +227,7 @@ def test_a_key_answers_for_its_pruned_job(clock, outcome, expected):
         list(anyway.parents())
 
 
-def test_a_repeated_workflow_finds_its_jobs_and_other_parents_are_refused():
+def test_keyed_child_is_deduplicated_but_different_parents_raise_duplicate_key():
     def workflow():
         return step.using(key="pack", after=step.using(key="pay").enqueue()).enqueue()
 

@@ -41,7 +41,7 @@ def answers(done, *jobs):
     return " ".join(done[UUID(job.id)].value if UUID(job.id) in done else "-" for job in jobs)
 
 
-def test_a_requeue_brings_back_what_the_failure_cancelled():
+def test_requeue_restores_descendants_cancelled_by_the_failure():
     parent = enqueue_job()
     child = child_cancelled_on_failure(parent, key="k")
     grandchild = enqueue_job(child)
@@ -63,7 +63,7 @@ def test_a_requeue_brings_back_what_the_failure_cancelled():
     assert job_states(clean_up) == "ready"
 
 
-def test_what_ended_for_another_reason_stays_so_with_all_after_it(clock):
+def test_requeue_skips_manually_cancelled_expired_and_superseded_descendants(clock):
     parent = enqueue_job()
     by_operator, expired = child_cancelled_on_failure(parent), child_cancelled_on_failure(parent, expires=60)
     busy, redone = child_cancelled_on_failure(parent, key="a"), child_cancelled_on_failure(parent, key="b")
@@ -81,7 +81,7 @@ def test_what_ended_for_another_reason_stays_so_with_all_after_it(clock):
     assert set(job_states(by_operator, expired, busy, redone, *behind).split()) == {"cancelled"}
 
 
-def test_a_child_keeps_its_time_and_its_expiry():
+def test_restored_child_keeps_its_due_time_and_expiry():
     child = child_cancelled_on_failure(
         parent := enqueue_job(), run_after=virtual_now() + timedelta(days=7), expires=30 * 86400
     )
@@ -94,7 +94,7 @@ def test_a_child_keeps_its_time_and_its_expiry():
     assert (job_states(child), times.get()) == ("waiting", before)
 
 
-def test_a_child_of_two_failed_parents_comes_back_with_the_second():
+def test_child_of_two_failed_parents_is_restored_once_both_are_requeued():
     child = child_cancelled_on_failure([first := enqueue_job(), second := enqueue_job()])
     fail_and_sweep(first, second)
 
@@ -106,7 +106,7 @@ def test_a_child_of_two_failed_parents_comes_back_with_the_second():
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_wide_and_deep_workflow_comes_back_through_a_filter():
+def test_requeue_matching_restores_a_wide_and_deep_workflow():
     last = enqueue_job(enqueue_jobs(1500, parent := enqueue_job(), if_failed="cancel"))
     for _ in range(30):
         last = enqueue_job(last)
@@ -118,7 +118,7 @@ def test_a_wide_and_deep_workflow_comes_back_through_a_filter():
     assert Job.objects.filter(state=JobState.WAITING).count() == 1531
 
 
-def test_it_catches_up_with_a_cancel_that_still_spreads(monkeypatch):
+def test_requeue_during_a_cascading_cancel_restores_the_whole_chain(monkeypatch):
     chain = [enqueue_job()]
     for _ in range(8):
         chain.append(enqueue_job(chain[-1]))
@@ -138,7 +138,7 @@ def test_it_catches_up_with_a_cancel_that_still_spreads(monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_two_parents_that_are_requeued_at_once_bring_their_child_back():
+def test_concurrent_requeues_of_two_parents_restore_their_child():
     pairs = [(enqueue_job(), enqueue_job()) for _ in range(8)]
     children = [child_cancelled_on_failure(list(pair), key="k") for pair in pairs]
     fail_and_sweep(*(parent for pair in pairs for parent in pair))
@@ -148,7 +148,7 @@ def test_two_parents_that_are_requeued_at_once_bring_their_child_back():
     assert set(job_states(*children).split()) == {"waiting"}
 
 
-def test_a_requeue_without_a_state_warns_only_of_what_was_stopped_on_purpose():
+def test_requeue_matching_without_state_warns_only_of_manually_cancelled_jobs():
     child, stopped = child_cancelled_on_failure(parent := enqueue_job()), enqueue_job()
     fail_and_sweep(parent)
     operations.requeue_matching(name="step")
@@ -163,7 +163,7 @@ def test_a_requeue_without_a_state_warns_only_of_what_was_stopped_on_purpose():
 
 
 @pytest.mark.parametrize("state", [[], "cancelled", [4]])
-def test_a_list_of_no_states_is_not_all_states(state):
+def test_empty_or_invalid_state_filter_raises_type_error(state):
     with pytest.raises(TypeError, match="or a list of them"):
         operations.cancel_matching(name="step", state=state)
 
@@ -177,7 +177,7 @@ def test_a_list_of_no_states_is_not_all_states(state):
     ],
     ids=["result", "by id", "by a filter"],
 )
-def test_work_done_by_hand_lets_the_children_run(discard):
+def test_discard_with_done_unblocks_the_children(discard):
     parent, other = enqueue_job(), enqueue_job()
     patient, cancelled, of_two = (
         enqueue_job(parent),
@@ -200,7 +200,7 @@ def test_work_done_by_hand_lets_the_children_run(discard):
     assert Action.objects.get().result == "done by hand"
 
 
-def test_a_child_of_two_dead_letters_runs_when_both_were_done_by_hand():
+def test_child_of_two_dead_letters_is_ready_once_both_are_discarded_as_done():
     child = child_cancelled_on_failure([first := enqueue_job(), second := enqueue_job()])
     fail_and_sweep(first, second)
 
@@ -217,7 +217,7 @@ class TestInTheAdmin:
     def root(self):
         return staff_client("root", superuser=True)
 
-    def test_a_requeue_tells_of_the_later_jobs(self, root):
+    def test_admin_requeue_message_counts_restored_descendants(self, root):
         enqueue_job(child_cancelled_on_failure(parent := enqueue_job()))
         fail_and_sweep(parent)
         form = {"action": "requeue_selected", "_selected_action": [parent.id]}
@@ -240,7 +240,7 @@ class TestInTheAdmin:
         assert job_states(parent, child, stopped) == "ready waiting cancelled"
 
     @pytest.mark.parametrize(("form", "state"), [({"done": "on"}, "ready"), ({}, "cancelled")])
-    def test_a_discard_asks_whether_the_work_was_done(self, root, form, state):
+    def test_admin_discard_done_checkbox_decides_whether_the_child_runs(self, root, form, state):
         child = enqueue_job(parent := enqueue_job())
         fail_and_sweep(parent)
         assert "This also cancels 1 job" in root.get(admin_url("job", "discard", parent.id)).text
@@ -249,7 +249,7 @@ class TestInTheAdmin:
 
         assert job_states(child) == state
 
-    def test_discard_all_keeps_the_answer_from_request_to_request(self, root, monkeypatch):
+    def test_admin_discard_all_keeps_the_done_flag_between_batches(self, root, monkeypatch):
         monkeypatch.setattr(bulk, "BATCH_SIZE", 1)
         monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_BATCHES", 1)
         child = enqueue_job(parent := enqueue_job())

@@ -30,7 +30,7 @@ def dead_letter(after=None, **options):
     return job
 
 
-def test_the_history_stays_and_an_action_says_who_and_why(clock):
+def test_discard_keeps_attempts_and_records_actor_and_note(clock):
     job = dead_letter()
     job.refresh()
     cause, attempts = job.cause, list(Attempt.objects.values())
@@ -54,7 +54,7 @@ def test_the_history_stays_and_an_action_says_who_and_why(clock):
     assert [*doctor.check_rows(ended), *doctor.check_attempt_history(ended, using="default")] == []
 
 
-def test_only_what_was_given_up_is_discarded_and_only_once():
+def test_only_dead_letters_can_be_discarded_and_only_once():
     jobs = {state: ready_job(state=state) for state in set(JobState) - {JobState.RUNNING}}
     running = start_job(enqueue_job()).job_id
     ids = [running, *(job.pk for job in jobs.values())]
@@ -70,7 +70,7 @@ def test_only_what_was_given_up_is_discarded_and_only_once():
     )
 
 
-def test_a_result_discards_its_job_and_no_reaction_follows():
+def test_result_adiscard_keeps_the_key_and_does_not_trigger_on_dead_letter():
     job = dead_letter(key="k")
 
     with override_settings(BACKWAVE={"ON_DEAD_LETTER": "tests.store.latches.handlers.step"}):
@@ -92,7 +92,7 @@ def test_a_bad_note_changes_nothing(note):
     assert job_states(job) == "dead-lettered"
 
 
-def test_children_fare_as_after_a_cancel():
+def test_discard_affects_children_like_a_cancel():
     parent = enqueue_job()
     child, anyway, freed = (
         enqueue_job(parent),
@@ -128,7 +128,7 @@ def test_children_fare_as_after_a_cancel():
         pytest.param({"name": "step"}, marks=pytest.mark.extra_on("postgres", "mysql")),
     ],
 )
-def test_only_a_requeue_by_id_runs_it_again(where):
+def test_discarded_job_is_requeued_by_id_but_not_by_requeue_matching(where):
     """It is the child of one job that is requeued, and the parent of another."""
     first = dead_letter(tags=[TAG])
     middle = dead_letter(first, if_failed="run_anyway", tags=[TAG])
@@ -157,7 +157,7 @@ def test_a_requeued_parent_does_not_bring_back_a_discarded_child():
     assert job_states(parent, child) == "ready cancelled"
 
 
-def test_all_that_match_are_discarded_in_slices(monkeypatch, clock):
+def test_discard_matching_works_in_resumable_batches(monkeypatch, clock):
     monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
     jobs = []
     for _ in range(3):
@@ -179,7 +179,7 @@ def test_all_that_match_are_discarded_in_slices(monkeypatch, clock):
     ("keep_dead", "days", "left"),
     [(30 * DAY, 29, "cancelled gone"), (30 * DAY, 31, "gone gone"), (None, 999, "cancelled gone")],
 )
-def test_it_is_kept_as_long_as_a_new_dead_letter(clock, keep_dead, days, left):
+def test_discarded_job_is_retained_for_keep_dead_from_its_discard(clock, keep_dead, days, left):
     job, plain = dead_letter(), enqueue_job()
     clock.advance(seconds=20 * DAY)
     job.discard()
@@ -193,7 +193,7 @@ def test_it_is_kept_as_long_as_a_new_dead_letter(clock, keep_dead, days, left):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_of_a_discard_and_a_requeue_of_all_exactly_one_wins():
+def test_exactly_one_of_a_racing_discard_and_requeue_matching_succeeds():
     jobs = [dead_letter() for _ in range(8)]
 
     discards, requeues = race_in_rounds(
@@ -207,7 +207,7 @@ def test_of_a_discard_and_a_requeue_of_all_exactly_one_wins():
         assert (job_states(job), bool(requeued)) == (("cancelled", False) if won else ("ready", True))
 
 
-def test_a_job_that_is_discarded_after_the_slice_was_chosen_stays_so(monkeypatch):
+def test_job_discarded_during_requeue_matching_stays_discarded(monkeypatch):
     job = dead_letter()
     monkeypatch.setattr(bulk, "_ancestors_to_requeue", lambda *_: job.discard() and [])
 

@@ -26,7 +26,7 @@ def alert_job_arguments():
 
 
 @pytest.mark.parametrize("how", ["failure", "lapse", "crash", "quarantine"])
-def test_a_worker_without_the_code_raises_the_alarm(clock, how):
+def test_worker_without_the_handler_still_enqueues_on_dead_letter(clock, how):
     dead = doomed.enqueue()
     Job.objects.update(headers={"tenant": 7}, unroutable_since=NOW.replace(year=2020))
     claimed = start_job(dead)
@@ -47,7 +47,7 @@ def test_a_worker_without_the_code_raises_the_alarm(clock, how):
 
 
 @pytest.mark.only_on("sqlite")
-def test_an_unreadable_job_raises_its_alarm():
+def test_unreadable_job_triggers_on_dead_letter():
     dead = doomed.enqueue()
     connection.cursor().execute("UPDATE django_backwave_job SET max_attempts = 'many'")
 
@@ -56,7 +56,7 @@ def test_an_unreadable_job_raises_its_alarm():
     assert alert_job_arguments() == [[dead.id]]
 
 
-def test_a_retry_a_cancel_and_a_success_raise_none():
+def test_retry_cancel_and_success_do_not_trigger_on_dead_letter():
     finish_job(doomed.using(max_attempts=2).enqueue(), FAILED)
     finish_job(doomed.enqueue())
     claimed = start_job(cancelled := doomed.enqueue())
@@ -66,7 +66,7 @@ def test_a_retry_a_cancel_and_a_success_raise_none():
     assert alert_job_arguments() == []
 
 
-def test_the_setting_covers_every_death_once(settings):
+def test_on_dead_letter_setting_fires_once_per_dead_lettering(settings):
     plain, own = enqueue_job(), doomed.enqueue()
     settings.BACKWAVE = {"ON_DEAD_LETTER": "tests.store.latches.handlers.alert"}
 
@@ -76,14 +76,14 @@ def test_the_setting_covers_every_death_once(settings):
     assert sorted(alert_job_arguments()) == [[plain.id], [plain.id], [own.id]]
 
 
-def test_both_reactions_come_and_a_dying_one_makes_no_loop(settings):
+def test_job_and_global_on_dead_letter_both_run_and_do_not_recurse(settings):
     settings.BACKWAVE = {"ON_DEAD_LETTER": "tests.store.latches.handlers.pager"}
     doomed.enqueue()
 
     assert sorted(run.result.task.name for run in run_jobs()) == ["alert", "doomed", "pager"]
 
 
-def test_a_damaged_reaction_costs_neither_the_outcome_nor_the_other(settings, caplog):
+def test_corrupt_on_dead_letter_is_logged_and_the_global_one_still_fires(settings, caplog):
     settings.BACKWAVE = {"ON_DEAD_LETTER": "tests.store.latches.handlers.alert"}
     dead = enqueue_job()
     Job.objects.update(reaction="{")
@@ -105,13 +105,13 @@ def test_a_damaged_reaction_costs_neither_the_outcome_nor_the_other(settings, ca
         (alert.using(expires=5), "can't have expires"),
     ],
 )
-def test_a_wrong_reaction_is_refused_at_import(given, said):
+def test_invalid_on_dead_letter_is_rejected_by_the_decorator(given, said):
     with pytest.raises(InvalidJob, match=said):
         job(on_dead_letter=given)(alert_job_arguments)
 
 
 @pytest.mark.parametrize("path", ["nowhere.alert", "tests.store.latches.handlers.total", "os.getcwd", 7])
-def test_a_wrong_setting_is_found_before_any_job_runs(settings, path):
+def test_invalid_on_dead_letter_setting_fails_checks_and_run_jobs(settings, path):
     settings.BACKWAVE = {"ON_DEAD_LETTER": path}
 
     assert [each.id for each in check_settings()] == ["django_backwave.E002"]

@@ -28,7 +28,7 @@ ROUNDS = int(os.environ.get("BACKWAVE_TEST_ROUNDS", "25"))
 
 
 @pytest.mark.slow
-def test_the_last_two_parents_end_at_one_instant():
+def test_child_is_unblocked_when_its_two_parents_finish_concurrently():
     for pair in zip(
         enqueue_jobs(ROUNDS, queue_name="left"), enqueue_jobs(ROUNDS, queue_name="right"), strict=True
     ):
@@ -41,7 +41,7 @@ def test_the_last_two_parents_end_at_one_instant():
     assert Job.objects.filter(state=JobState.READY).count() == ROUNDS
 
 
-def test_without_the_childs_lock_that_race_loses_it(monkeypatch):
+def test_without_the_child_lock_concurrent_parents_leave_the_child_waiting(monkeypatch):
     child, both = enqueue_job(enqueue_jobs(2)), Barrier(2)
     monkeypatch.setattr(queries, "lock_skipping_locked", queries.states_by_id)
     monkeypatch.setitem(failpoint._armed, "unblock: children freed", lambda: both.wait(WAIT_TIMEOUT))
@@ -53,7 +53,7 @@ def test_without_the_childs_lock_that_race_loses_it(monkeypatch):
 
 
 @pytest.mark.slow
-def test_an_enqueue_races_its_parents_claim_its_end_and_two_sweeps():
+def test_child_enqueued_while_its_parent_runs_and_finishes_is_unblocked():
     parents = [enqueue_job() for _ in range(ROUNDS)]
 
     def work(number):
@@ -73,7 +73,7 @@ def test_an_enqueue_races_its_parents_claim_its_end_and_two_sweeps():
     assert Job.objects.filter(state=JobState.READY).count() == 2 * ROUNDS
 
 
-def test_a_report_that_was_passed_over_takes_no_credit_for_another_outcome():
+def test_retried_report_is_stale_if_another_outcome_was_recorded():
     job = start_job(enqueue_job())
     settle_job(job)
 

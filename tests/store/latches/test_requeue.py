@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.ma
 TAG = ("book", "7")
 
 
-def test_a_callback_waits_for_the_page_that_was_requeued_while_others_ran():
+def test_child_waits_for_a_requeued_parent_after_its_other_parent_finishes():
     first, second = enqueue_job(), enqueue_job()
     done = enqueue_job([first, second], if_failed="run_anyway")
     finish_job(first, FATAL)
@@ -41,7 +41,7 @@ def test_a_callback_waits_for_the_page_that_was_requeued_while_others_ran():
     [{}, {"lane": "crm"}, {"lane": "crm", "state": JobState.WAITING}],
     ids=["ready", "ready with a lane", "in a lane"],
 )
-def test_a_child_that_was_free_waits_again(row):
+def test_unblocked_child_waits_again_when_its_parent_is_requeued(row):
     parent = enqueue_job()
     child = enqueue_job(parent, if_failed="run_anyway", key="k")
     finish_job(parent, FATAL)
@@ -56,7 +56,7 @@ def test_a_child_that_was_free_waits_again(row):
 
 
 @pytest.mark.parametrize("if_failed", ["wait", "cancel", "run_anyway"])
-def test_a_requeue_before_the_sweep_spares_the_child(if_failed):
+def test_parent_requeued_before_the_sweep_keeps_its_child_waiting(if_failed):
     child = enqueue_job(parent := enqueue_job(), if_failed=if_failed)
     parent.cancel(), parent.requeue(), sweep()
     assert job_states(child) == "waiting"
@@ -66,7 +66,7 @@ def test_a_requeue_before_the_sweep_spares_the_child(if_failed):
     assert job_states(child) == "ready"
 
 
-def test_a_child_that_has_started_goes_on():
+def test_requeueing_a_parent_does_not_affect_a_running_child():
     child = enqueue_job(parent := enqueue_job(), if_failed="run_anyway")
     finish_job(parent, FATAL)
     job = start_job(child)
@@ -77,7 +77,7 @@ def test_a_child_that_has_started_goes_on():
     assert job_states(parent, child) == "ready succeeded"
 
 
-def test_a_clean_up_waits_for_all_of_1500_parents():
+def test_run_anyway_child_waits_for_all_1500_requeued_parents():
     child = enqueue_job(enqueue_jobs(1500, tags=[TAG]), if_failed="run_anyway", tags=[TAG])
     operations.cancel_matching(tag=TAG)
     sweep()
@@ -87,7 +87,7 @@ def test_a_clean_up_waits_for_all_of_1500_parents():
     assert (job_states(child), Latch.objects.filter(ended_as=None).count()) == ("waiting", 1500)
 
 
-def test_no_child_is_free_between_two_slices(clock, monkeypatch):
+def test_no_child_is_unblocked_early_between_requeue_batches(clock, monkeypatch):
     monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
     outsider = enqueue_job()
     chain = [enqueue_job(outsider, if_failed="run_anyway", tags=[TAG])]
@@ -112,7 +112,7 @@ def test_no_child_is_free_between_two_slices(clock, monkeypatch):
 
 
 @pytest.mark.parametrize("shape", ["chain", "fan"])
-def test_an_undo_catches_up_with_a_cancel_that_still_spreads(monkeypatch, clock, shape):
+def test_requeue_matching_during_a_cascading_cancel_restores_every_job(monkeypatch, clock, shape):
     last = first = enqueue_job(queue_name="book")
     if shape == "fan":
         enqueue_job(enqueue_jobs(600, first, queue_name="book"), queue_name="book")

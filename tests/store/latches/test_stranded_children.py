@@ -46,7 +46,7 @@ def test_only_a_child_whose_latches_are_all_open_is_freed():
     assert scan_once() == []
 
 
-def test_it_is_due_from_now_on_or_at_its_own_time():
+def test_freed_child_is_due_now_or_at_its_run_after():
     later = timezone.now() + timedelta(hours=1)
     child, delayed = enqueue_job(enqueue_job()), enqueue_job(enqueue_job(), run_after=later)
     Job.objects.filter(pk=child.id).update(due_at=later - timedelta(days=1))
@@ -62,7 +62,7 @@ def test_it_is_due_from_now_on_or_at_its_own_time():
 @pytest.mark.parametrize(
     ("if_failed", "expected"), [("cancel", "cancelled cancelled"), ("run_anyway", "ready waiting")]
 )
-def test_after_a_failure_it_ends_as_its_sibling_did(if_failed, expected):
+def test_stranded_child_of_a_failed_parent_follows_if_failed(if_failed, expected):
     parent = enqueue_job()
     child, sibling = enqueue_job(parent, if_failed=if_failed), enqueue_job(parent, if_failed=if_failed)
     grandchild = enqueue_job(child)
@@ -78,7 +78,7 @@ def test_after_a_failure_it_ends_as_its_sibling_did(if_failed, expected):
 
 @pytest.mark.parametrize("outcome", [SUCCEEDED, FATAL], ids=["freed", "cancelled"])
 @pytest.mark.parametrize("task", [render, resize], ids=["key", "limit"])
-def test_its_row_becomes_what_the_parents_end_makes_of_another(task, outcome):
+def test_recovered_child_row_matches_a_normally_handled_sibling(task, outcome):
     parent = enqueue_job()
     child, sibling = (task.using(after=parent, if_failed="cancel").enqueue(each) for each in "ab")
     strand(child, ended_as=JobState.DEAD_LETTERED if outcome is FATAL else JobState.SUCCEEDED)
@@ -90,7 +90,7 @@ def test_its_row_becomes_what_the_parents_end_makes_of_another(task, outcome):
     assert columns.get(pk=child.id) == columns.get(pk=sibling.id)
 
 
-def test_a_latch_that_is_shut_before_the_lock_holds_the_child(monkeypatch):
+def test_child_keeps_waiting_if_its_latch_closes_during_the_scan(monkeypatch):
     strand(child := enqueue_job(enqueue_job()))
     release = stranded_children._free_or_cancel
     monkeypatch.setattr(
@@ -101,7 +101,7 @@ def test_a_latch_that_is_shut_before_the_lock_holds_the_child(monkeypatch):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_locked_child_is_left_for_the_next_walk():
+def test_locked_child_is_left_for_the_next_scan():
     strand(child := enqueue_job(enqueue_job()))
 
     with second_connection() as other, transaction.atomic(using=other):
@@ -112,7 +112,7 @@ def test_a_locked_child_is_left_for_the_next_walk():
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 7])
-def test_a_walk_comes_to_every_child_among_jobs_that_stay(monkeypatch, size):
+def test_batched_scan_finds_every_stranded_child_among_waiting_jobs(monkeypatch, size):
     monkeypatch.setattr(stranded_children, "BATCH_SIZE", size)
     parent, now, lost = enqueue_job(), timezone.now(), []
     for queue, priority, hours in product("ab", (-1, 1), (1, 2)):
@@ -132,7 +132,7 @@ def test_a_walk_comes_to_every_child_among_jobs_that_stay(monkeypatch, size):
     assert sorted(map(str, freed)) == sorted(each.id for each in lost)
 
 
-def test_a_worker_walks_seldom_and_says_what_it_has_freed(monkeypatch):
+def test_worker_scans_for_stranded_children_periodically_and_logs_them(monkeypatch):
     monkeypatch.setattr(stranded_children, "BATCH_SIZE", 2)
     at = 0
     monkeypatch.setattr(clock, "monotonic", lambda: at)
@@ -153,7 +153,7 @@ def test_a_worker_walks_seldom_and_says_what_it_has_freed(monkeypatch):
     assert worker._feed.call_count == 2
 
 
-def test_without_waiting_jobs_a_walk_is_two_reads():
+def test_scan_without_waiting_jobs_takes_two_queries():
     with CaptureQueriesContext(connection) as sent:
         scan_once()
 
@@ -161,7 +161,7 @@ def test_without_waiting_jobs_a_walk_is_two_reads():
 
 
 @pytest.mark.process
-def test_a_drain_runs_a_stranded_child_behind_a_full_slice():
+def test_drain_runs_a_stranded_child_beyond_the_first_batch():
     parent = enqueue_job(run_after=timezone.now() + timedelta(days=1))
     enqueue_jobs(stranded_children.BATCH_SIZE, parent, queue_name="a")
     strand(child := enqueue_job(parent))

@@ -67,7 +67,7 @@ LATER = {
 
 
 @pytest.mark.parametrize("later", LATER)
-def test_a_child_of_a_keyed_parent_deadlocks_nobody(later):
+def test_enqueueing_a_child_of_a_keyed_parent_does_not_deadlock(later):
     parent = enqueue_keyed_job()
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
@@ -80,7 +80,7 @@ def test_a_child_of_a_keyed_parent_deadlocks_nobody(later):
     assert job_states(child) == "waiting"
 
 
-def test_a_child_takes_no_key_that_its_transaction_has_not_named():
+def test_child_enqueue_locks_no_parent_key_unused_by_its_transaction():
     parents = [enqueue_job(key=key, queue_name="pay") for key in "ab"]
 
     with transaction.atomic():
@@ -123,7 +123,7 @@ def test_an_operation_on_several_jobs_deadlocks_no_enqueues(operation, keys):
     assert other.result(WAIT_TIMEOUT)
 
 
-def test_a_cancel_of_several_jobs_deadlocks_no_child_of_one():
+def test_multi_job_cancel_does_not_deadlock_with_a_child_enqueue():
     ids = [enqueue_keyed_job().id, enqueue_job().id]
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
@@ -154,7 +154,7 @@ def test_a_parent_whose_key_is_held_is_neither_waited_for_nor_locked():
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_a_parent_is_not_pruned_under_an_open_enqueue(clock, has_ended):
+def test_parent_is_not_pruned_during_an_uncommitted_child_enqueue(clock, has_ended):
     parent, others = enqueue_job(), [enqueue_job() for _ in range(3)]
     job = start_job(parent)
     for each in others:
@@ -172,7 +172,7 @@ def test_a_parent_is_not_pruned_under_an_open_enqueue(clock, has_ended):
     assert (state(parent), state(child)) == ("succeeded", "ready")
 
 
-def test_the_pruner_does_not_wait_for_an_enqueue_and_then_miss_its_latch(clock, monkeypatch):
+def test_prune_racing_a_child_enqueues_commit_keeps_the_parent(clock, monkeypatch):
     monkeypatch.setattr(retention, "LOCK_WAIT_SECONDS", 60)
     finish_job(parent := enqueue_job())
     clock.advance(hours=1)
@@ -189,7 +189,9 @@ def test_the_pruner_does_not_wait_for_an_enqueue_and_then_miss_its_latch(clock, 
 
 @pytest.mark.parametrize("if_failed", ["wait", "run_anyway"])
 @pytest.mark.parametrize("outcome", [factories.SUCCEEDED, FATAL], ids=["succeeded", "dead"])
-def test_an_enqueue_that_meets_the_pruner_refuses_the_parent(clock, monkeypatch, outcome, if_failed):
+def test_child_enqueue_raises_invalid_job_if_the_parent_is_pruned_concurrently(
+    clock, monkeypatch, outcome, if_failed
+):
     finish_job(parent := enqueue_job(), outcome)
     clock.advance(days=31)
 
@@ -215,7 +217,7 @@ def test_a_child_keeps_no_lock_on_a_parent_that_has_succeeded():
         assert run_concurrently(lambda: operations.cancel([parent.id]))
 
 
-def test_a_success_during_the_enqueue_is_noticed(monkeypatch):
+def test_child_is_ready_if_its_parent_succeeds_during_the_enqueue(monkeypatch):
     job = start_job(parent := enqueue_job())
     monkeypatch.setitem(
         failpoint._armed, "enqueue: latches written", lambda: run_concurrently(lambda: settle_job(job))
@@ -224,7 +226,7 @@ def test_a_success_during_the_enqueue_is_noticed(monkeypatch):
     assert enqueue_job(parent).state is JobState.READY
 
 
-def test_a_claim_that_comes_first_keeps_the_child():
+def test_child_claimed_before_its_parents_requeue_keeps_running():
     child = enqueue_job(parent := enqueue_job(), if_failed="run_anyway")
     finish_job(parent, FATAL)
 
@@ -238,7 +240,7 @@ def test_a_claim_that_comes_first_keeps_the_child():
     assert job_states(parent, child) == "ready running"
 
 
-def test_a_requeue_that_comes_first_keeps_the_child_from_a_claim():
+def test_child_is_not_claimable_during_its_parents_uncommitted_requeue():
     child = enqueue_job(parent := enqueue_job(), if_failed="run_anyway")
     finish_job(parent, FATAL)
 

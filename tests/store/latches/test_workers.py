@@ -62,7 +62,7 @@ def test_a_drain_runs_a_whole_workflow():
 
 @pytest.mark.process
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_transaction_that_outlasts_the_lease_costs_the_parent_nothing(tmp_path):
+def test_long_child_enqueue_transaction_does_not_expire_the_parents_lease(tmp_path):
     with worker(*SHORT_LEASE):
         parent = start_blocking_job(tmp_path / "parent")
         with transaction.atomic():
@@ -76,7 +76,7 @@ def test_a_transaction_that_outlasts_the_lease_costs_the_parent_nothing(tmp_path
 
 
 @pytest.mark.process
-def test_many_children_of_one_parent():
+def test_worker_unblocks_many_children_of_one_parent():
     with worker("--queue", "first"):
         with transaction.atomic():
             began = time.monotonic()
@@ -130,7 +130,7 @@ def test_parents_with_different_outputs_end_in_a_few_statements(django_assert_ma
 @pytest.mark.slow
 @pytest.mark.only_on("postgres", "sqlite")
 @pytest.mark.fresh_database
-def test_telling_one_child_reads_no_other_latches():
+def test_settling_one_parent_scans_no_unrelated_latches():
     enqueue_job(enqueue_jobs(3000))
     enqueue_jobs(3000, enqueue_job())
     [job] = claim("default")
@@ -155,7 +155,7 @@ def test_telling_one_child_reads_no_other_latches():
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.fresh_database
-def test_freeing_one_child_walks_no_other_waiting_jobs_by_old_statistics():
+def test_unblocking_a_child_uses_the_primary_key_despite_stale_statistics():
     enqueue_jobs(1000, queue_name="others")
     with connection.cursor() as cursor:
         cursor.execute("ANALYZE django_backwave_job")  # while none waits

@@ -51,7 +51,7 @@ def untouched():
     return set(Job.objects.filter(state=JobState.WAITING).values_list("attempt", flat=True)) == {0}
 
 
-def test_a_new_limit_holds_for_the_backlog_of_a_job_with_turns():
+def test_newly_added_limit_applies_to_jobs_enqueued_with_turns_only():
     enqueue_for_tenants(resize, "aabbcc")
     new = redefined_task(resize, limit=Limit("crm", at_once=1))
     enqueue_for_tenants(new, "ad")
@@ -62,7 +62,7 @@ def test_a_new_limit_holds_for_the_backlog_of_a_job_with_turns():
     assert Counter(job.lane.partition("/")[0] for job in jobs) == {"resize": 6, "crm": 2}
 
 
-def test_a_second_limit_holds_for_the_backlog():
+def test_newly_added_second_limit_applies_to_enqueued_jobs():
     enqueue_for_tenants(push, "abcd")
 
     one_by_one(ManualWorker([redefined_task(push, limit=(push.limit, Limit("second", at_once=1)))]), 4)
@@ -77,7 +77,7 @@ def test_a_second_limit_holds_for_the_backlog():
         {"limit": Limit(at_once=1), "job_name": Size.LARGE},
     ],
 )
-def test_a_limit_that_an_enum_member_names_is_that_of_its_value(options: dict[str, object]) -> None:
+def test_limit_named_by_an_enum_member_uses_its_value(options: dict[str, object]) -> None:
     task = redefined_task(push, **options)
     former, _ = enqueue_for_tenants(task, "aa")
     assert "Size" not in Job.objects.get(pk=former.id).lane
@@ -86,7 +86,7 @@ def test_a_limit_that_an_enum_member_names_is_that_of_its_value(options: dict[st
     one_by_one(ManualWorker([task]), 2)
 
 
-def test_a_job_that_has_left_a_stopped_limit_starts_and_the_log_says_so(caplog):
+def test_job_moved_off_a_stopped_limit_starts_and_logs_left_limit(caplog):
     ManualWorker([push, redefined_task(free, limit=push.limit)]).start()
     operations.set_limit("crm", at_once=0)
     result, _ = enqueue_for_tenants(push, "aa")
@@ -108,7 +108,7 @@ def test_a_job_that_has_left_a_stopped_limit_starts_and_the_log_says_so(caplog):
     assert [each.values["limit"] for each in why(last.pk).reasons if "limit" in each.values] == ["other"]
 
 
-def test_a_limit_that_is_taken_out_and_put_back_keeps_its_operators_numbers():
+def test_removed_and_restored_limit_keeps_its_override():
     ManualWorker([push]).start()
     operations.set_limit("crm", at_once=1)
     enqueue_for_tenants(push, "abcdef")
@@ -117,7 +117,7 @@ def test_a_limit_that_is_taken_out_and_put_back_keeps_its_operators_numbers():
     assert len(ManualWorker([push]).start()) == 1
 
 
-def test_a_moved_job_has_one_limit_for_its_old_and_new_lanes():
+def test_renamed_job_shares_one_limit_across_old_and_new_lanes():
     enqueue_for_tenants(single, "aaa")
     enqueue_for_tenants(renamed_task(single), "bbb")
 
@@ -125,7 +125,7 @@ def test_a_moved_job_has_one_limit_for_its_old_and_new_lanes():
 
 
 @pytest.mark.parametrize("jobs", [["single"], None], ids=["this release", "0.2.0"])
-def test_an_operators_stop_follows_a_moved_job_once(jobs, caplog):
+def test_limit_override_is_copied_once_to_a_renamed_job(jobs, caplog):
     ManualWorker([single]).start()
     operations.set_limit("single", at_once=0, actor="ana")
     models.Limit.objects.update(jobs=jobs)
@@ -139,7 +139,7 @@ def test_an_operators_stop_follows_a_moved_job_once(jobs, caplog):
     assert len(ManualWorker([renamed_task(single)]).start()) == 1
 
 
-def test_tenants_numbers_and_closings_follow_a_moved_job(clock):
+def test_tenant_overrides_and_slow_downs_survive_a_job_rename(clock):
     enqueue_for_tenants(export, "aabbbc")
     settle_job(ManualWorker([export]).start(1)[0], Snoozed(30, closes=True))
     operations.set_limit("export", each="tenant:b", at_once=2)
@@ -150,7 +150,7 @@ def test_tenants_numbers_and_closings_follow_a_moved_job(clock):
     assert tenants_of(hand.start()) == "a"
 
 
-def test_a_stop_follows_a_job_that_is_moved_back():
+def test_stopped_limit_stays_stopped_when_a_rename_is_reverted():
     there = renamed_task(single)
     ManualWorker([single]).start()
     ManualWorker([there]).start()
@@ -183,7 +183,7 @@ def test_the_former_name_of_a_limit_gets_a_warning(monkeypatch, caplog, operate,
     assert "No job passes the limit 'single' any more. Its jobs now have: 'moved'." in caplog.text
 
 
-def test_a_backlog_from_before_each_is_divided_without_attempts():
+def test_adding_each_splits_the_backlog_by_tenant_without_extra_attempts():
     enqueue_for_tenants(redefined_task(export, limit=Limit("export", at_once=9)), "a" * 700 + "bcd")
 
     assert sorted(tenants_of(start_jobs())) == list("abcd")
@@ -223,7 +223,7 @@ def test_two_releases_with_other_limits_both_start_jobs_and_move_none():
 daily = redefined_task(export, limit=Limit("export", starts=1, per=86400, each="tenant:{tenant}"))
 
 
-def test_a_worker_that_lacks_the_job_gives_its_start_back():
+def test_unroutable_job_refunds_its_rate_limit_once():
     ManualWorker([daily]).start()
     enqueue_for_tenants(daily, "aa")
     [job] = ManualWorker([push]).start()
@@ -237,7 +237,7 @@ def test_a_worker_that_lacks_the_job_gives_its_start_back():
 
 
 @pytest.mark.parametrize(("started_after", "starts"), [(None, 1), (1.0, 0)])
-def test_a_released_job_gives_its_start_back_unless_its_handler_began(started_after, starts):
+def test_released_job_refunds_its_rate_limit_unless_its_handler_started(started_after, starts):
     enqueue_for_tenants(daily, "aa")
     hand = ManualWorker([daily])
     [job] = hand.start()
@@ -258,7 +258,7 @@ def test_a_worker_without_runners_leaves_a_lane_alone_unless_it_has_other_jobs()
     assert [job.name for job in ManualWorker().start(**unable)] == ["pull"]
 
 
-def test_a_take_that_is_handed_back_at_a_stop_gives_its_starts_back():
+def test_job_released_at_shutdown_refunds_its_rate_limit():
     enqueue_for_tenants(daily, "aabb")
     hand = ManualWorker([daily])
     running, late = hand.start(2)
@@ -269,7 +269,7 @@ def test_a_take_that_is_handed_back_at_a_stop_gives_its_starts_back():
     assert tenants_of(hand.start()) == tenants_of([late])
 
 
-def test_a_job_that_is_sent_to_another_lane_gives_its_start_back():
+def test_job_moved_to_another_lane_refunds_its_rate_limit():
     paced = redefined_task(push, limit=Limit("crm", starts=1, per=86400))
     enqueue_for_tenants(redefined_task(free, limit=paced.limit, turns="{tenant}"), "a")
     enqueue_for_tenants(paced, "a")
@@ -282,7 +282,7 @@ def test_a_job_that_is_sent_to_another_lane_gives_its_start_back():
     ]
 
 
-def test_numbers_of_a_tenant_that_a_new_format_cannot_give_get_a_warning(caplog):
+def test_changed_each_format_warns_of_orphaned_tenant_overrides(caplog):
     operations.set_limit("export", each="tenant:a", at_once=0)
     ManualWorker([export]).start()
     assert "left_tenant" not in caplog.text
@@ -291,7 +291,7 @@ def test_numbers_of_a_tenant_that_a_new_format_cannot_give_get_a_warning(caplog)
     assert "action=left_tenant count=1 limits=export/tenant:a" in caplog.text
 
 
-def test_jobs_of_a_limit_that_no_worker_ever_had_are_explained_and_can_be_freed():
+def test_unknown_limit_shows_in_why_and_set_limit_unblocks_its_jobs():
     ManualWorker([redefined_task(free, limit=Limit("before", at_once=1))]).start()
     result, _ = enqueue_for_tenants(redefined_task(free, limit=Limit("rolled back", at_once=1)), "ab")
     hand = ManualWorker([free])
@@ -302,7 +302,7 @@ def test_jobs_of_a_limit_that_no_worker_ever_had_are_explained_and_can_be_freed(
     assert len(hand.start()) == 2
 
 
-def test_run_jobs_follows_the_code_too(monkeypatch):
+def test_run_jobs_applies_a_newly_added_limit_to_enqueued_jobs(monkeypatch):
     enqueue_for_tenants(resize, "abc")
     new = redefined_task(resize, limit=Limit("crm", starts=1, per=60))
     monkeypatch.setattr(registry, "tasks", lambda: [new])

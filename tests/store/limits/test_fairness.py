@@ -59,7 +59,7 @@ WAYS = pytest.mark.parametrize("make_due", [delayed, freed, requeued, from_befor
 
 
 @WAYS
-def test_one_claim_brings_a_flood_of_due_jobs_to_its_lanes(make_due):
+def test_one_claim_moves_a_backlog_of_due_jobs_to_their_lanes(make_due):
     make_due()
     hand = ManualWorker()
 
@@ -69,13 +69,13 @@ def test_one_claim_brings_a_flood_of_due_jobs_to_its_lanes(make_due):
 
 
 @WAYS
-def test_run_jobs_gives_the_same_turns(make_due):
+def test_run_jobs_alternates_tenants_for_a_backlog_of_due_jobs(make_due):
     make_due()
 
     assert "b" in [each.result.output for each in run_jobs(limit=4)]
 
 
-def test_other_jobs_later_ones_and_paused_names_stay_ready():
+def test_unlimited_future_and_paused_jobs_are_not_moved_to_lanes():
     enqueue_for_tenants(resize.using(run_after=virtual_now()), "aa")
     stay = [*enqueue_for_tenants(free, "a"), *enqueue_for_tenants(single.using(run_after=virtual_now()), "a")]
     stay += enqueue_for_tenants(resize.using(run_after=now_plus(1)), "a")
@@ -99,7 +99,7 @@ def test_lanes_of_different_limits_alternate_at_a_gate_that_they_share():
     assert order == "zazaza"
 
 
-def test_tenants_take_turns_at_the_shared_gate_of_a_list():
+def test_tenants_get_equal_shares_of_a_jobs_global_limit():
     operations.set_limit("in all", at_once=3)
     enqueue_for_tenants(both, "abcde" * 6)
     hand = ManualWorker()
@@ -111,7 +111,7 @@ def test_tenants_take_turns_at_the_shared_gate_of_a_list():
     assert Counter(tenants_of(jobs)) == dict.fromkeys("abcde", 3)
 
 
-def test_a_slow_down_closes_the_tenants_limit_of_a_list():
+def test_slow_down_with_tenant_and_global_limits_blocks_only_that_tenant():
     enqueue_for_tenants(both, "aa")
     settle_job(start_jobs(1)[0], Snoozed(30, closes=True))
     both.enqueue("b")
@@ -119,7 +119,7 @@ def test_a_slow_down_closes_the_tenants_limit_of_a_list():
     assert tenants_of(start_jobs()) == "b"
 
 
-def test_run_jobs_shares_a_pace_between_queues():
+def test_run_jobs_shares_a_rate_limit_evenly_between_queues():
     for queue in ("one", "two"):
         enqueue_many(text.using(queue_name=queue), [((), {})] * 40)
 
@@ -129,7 +129,7 @@ def test_run_jobs_shares_a_pace_between_queues():
     }
 
 
-def test_run_jobs_comes_back_for_the_tenant_that_opens_first(monkeypatch):
+def test_run_jobs_advances_the_clock_to_the_earliest_rate_limit_opening(monkeypatch):
     task = redefined_task(export, limit=Limit("export", starts=1, per=60, each="tenant:{tenant}"))
     monkeypatch.setattr(registry, "tasks", lambda: [task, free, resize])
     enqueue_for_tenants(task, "aabbccddee")
@@ -157,7 +157,7 @@ def test_a_tenant_whose_row_is_locked_holds_up_no_other():
 
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.django_db(transaction=True)
-def test_each_lane_passes_its_locked_jobs_and_keeps_its_order():
+def test_lane_claim_skips_locked_jobs_and_keeps_their_order():
     a, b = ([each.id for each in enqueue_for_tenants(roomy, tenant * 5)] for tenant in "ab")
     with second_connection() as other, transaction.atomic(using=other):
         for job_id in (a[0], a[2], b[1]):
@@ -198,27 +198,27 @@ class Contest:
 
 
 @pytest.mark.parametrize("job_takes", [0.05, 1.7])
-def test_queues_with_their_own_workers_share_one_place(clock, job_takes):
+def test_queues_with_separate_workers_share_a_concurrency_limit_fairly(clock, job_takes):
     contest = Contest(clock).run(max(2, 8 * job_takes), job_takes=job_takes)
 
     assert min(contest.count[queue] for queue in "ab") >= contest.count.total() / 3
     assert contest.idle < contest.at / 6
 
 
-def test_no_queue_of_three_is_left_out(clock):
+def test_none_of_three_queues_sharing_a_limit_starves(clock):
     contest = Contest(clock, "abc").run(6, job_takes=0.1)
 
     assert min(contest.count[queue] for queue in "abc") >= contest.count.total() / 6
 
 
-def test_a_worker_that_rarely_has_a_free_slot_gets_turns_and_wastes_few(clock):
+def test_busy_worker_gets_a_share_of_a_limit_with_little_idle_time(clock):
     contest = Contest(clock).run(25, job_takes=0.3, late={"b": 1.0})
 
     assert contest.count["b"] >= 2
     assert contest.idle < contest.at / 6
 
 
-def test_the_turn_of_a_worker_that_died_ends(clock):
+def test_limit_reservation_of_a_dead_worker_expires(clock):
     contest = Contest(clock).run(3, job_takes=5)
     assert models.Limit.objects.get(pk="single").turn == "single/b"
     del contest.looks_at["b"]
@@ -260,7 +260,7 @@ class TwoBusyLimits:
         return self.count
 
 
-def test_a_job_that_needs_two_busy_limits_gets_its_turns(clock):
+def test_job_needing_two_busy_limits_does_not_starve(clock):
     worker, takes = TwoBusyLimits(clock), {"a": 1.3, "b": 0.97, "ab": 1}
     worker.run(0.5, takes)
     enqueue_for_tenants(worker.tasks["ab"], "xxx")
@@ -277,11 +277,11 @@ def test_a_hung_holder_of_one_limit_does_not_keep_the_other_idle_for_ever(clock,
     assert 4 <= worker.run(10, takes)["b"] < 10
 
 
-def test_a_strict_worker_does_not_ask(clock):
+def test_strict_worker_does_not_reserve_a_shared_limit(clock):
     assert Contest(clock, strict=True).run(2, job_takes=0.2).count["b"] == 0
 
 
-def test_one_queue_writes_its_turn_once(clock):
+def test_sole_queue_writes_the_limits_turn_columns_once(clock):
     Contest(clock, "a").run(1, job_takes=0.2)
 
     assert models.Limit.objects.values_list("turn", "turn_since", "turn_until").get(pk="single") == (
@@ -291,7 +291,7 @@ def test_one_queue_writes_its_turn_once(clock):
     )
 
 
-def test_a_turn_from_a_clock_that_was_set_back_holds_nothing():
+def test_far_future_limit_reservation_is_ignored():
     single.enqueue()
     start_jobs(queue="other")
     far = now_plus(gate_rotation.MAX_RESERVED_SECONDS + 1).timestamp() * 10**6

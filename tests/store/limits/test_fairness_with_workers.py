@@ -41,7 +41,7 @@ def enqueue_sleeping_jobs(task, tenants, seconds=0.03):
     enqueue_many(task, [((each, seconds), {}) for each in tenants])
 
 
-def test_a_backlog_obeys_the_limit_of_a_deploy_and_an_operators_stop_survives_a_move():
+def test_backlog_obeys_a_new_limit_and_an_override_survives_a_rename():
     former = redefined_task(renamed, job_name="former", aliases=(), limit=Limit(at_once=1))
     ManualWorker([former]).start()
     enqueue_sleeping_jobs(redefined_task(single, limit=None, turns="t:{tenant}"), "aabbcc")
@@ -57,7 +57,7 @@ def test_a_backlog_obeys_the_limit_of_a_deploy_and_an_operators_stop_survives_a_
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_three_workers_keep_both_limits_of_a_list():
+def test_three_workers_obey_both_limits_of_a_job():
     with worker(), worker(), worker():
         wait_until(lambda: Worker.objects.count() == 3)
         enqueue_sleeping_jobs(both, "a" * 30 + "bcd" * 15, 0.1)
@@ -67,7 +67,7 @@ def test_three_workers_keep_both_limits_of_a_list():
     assert most_at_once(succeeded_jobs().filter(lane="per tenant/tenant:a")) == 2
 
 
-def test_a_flood_of_delayed_jobs_costs_another_tenant_a_few_starts():
+def test_backlog_of_delayed_jobs_does_not_starve_another_tenant():
     enqueue_for_tenants(resize.using(run_after=timezone.now()), "a" * 200 + "b")
     drain("--concurrency", "4")
 
@@ -82,7 +82,7 @@ def first_queues(count):
     return Counter(succeeded_jobs().order_by("started_at").values_list("queue", flat=True)[:count])
 
 
-def test_two_queues_of_one_worker_share_a_pace():
+def test_two_queues_of_one_worker_share_a_rate_limit_fairly():
     for queue in ("one", "two"):
         enqueue_many(text.using(queue_name=queue), [((), {})] * 60)
     with worker():
@@ -98,7 +98,7 @@ def workers_for(stack, queues):
     wait_until(lambda: Worker.objects.count() == len(queues))
 
 
-def test_a_queue_with_its_own_worker_gets_the_place_from_a_flood():
+def test_busy_queue_does_not_starve_another_workers_queue_under_one_limit():
     with ExitStack() as stack:
         workers_for(stack, ["one", "two"])
         enqueue_sleeping_jobs(single.using(queue_name="one"), "a" * 2000)
@@ -111,7 +111,7 @@ def test_a_queue_with_its_own_worker_gets_the_place_from_a_flood():
 
 
 @pytest.mark.extra
-def test_what_turns_between_workers_cost():
+def test_workers_on_two_queues_both_get_a_share_of_one_limit():
     rates, shares, count = {"one": [], "one two": []}, [], 100
     with ExitStack() as stack:
         workers_for(stack, ["one", "two"])

@@ -28,7 +28,7 @@ def operator_client():
     return staff_client("ana", "view_limit", "view_job", "operate_job")
 
 
-def test_a_stop_holds_for_a_tenant_with_its_own_number(caplog):
+def test_stopping_a_limit_also_stops_a_tenant_with_an_override(caplog):
     result, *_ = enqueue_for_tenants(export, "aaab")
     operations.set_limit("export", each="tenant:a", at_once=3)
     operations.set_limit("export", at_once=0)
@@ -56,7 +56,7 @@ def test_opening_a_limit_opens_its_tenants():
     assert list(Action.objects.values_list("verb", "name")) == [("open_limit", "export")]
 
 
-def test_the_limits_page_opens_its_tenants(operator_client):
+def test_admin_open_now_reopens_all_tenants_of_a_limit(operator_client):
     address = admin_url("limit", "change", "export")
     assert "Open now" not in operator_client.get(address).text
     closed_tenants()
@@ -75,7 +75,7 @@ def test_the_limits_page_opens_its_tenants(operator_client):
         ("export/tenant:a", None),
     ],
 )
-def test_a_pasted_lane_stops_its_tenant(name, each, caplog):
+def test_set_limit_accepts_a_pasted_lane_name_as_the_tenant(name, each, caplog):
     enqueue_for_tenants(export, "ab")
 
     assert operations.set_limit(name, each=each, at_once=0)
@@ -85,7 +85,7 @@ def test_a_pasted_lane_stops_its_tenant(name, each, caplog):
 
 
 @pytest.mark.parametrize("name", ["a ", "export/a"])
-def test_a_tenant_with_jobs_is_taken_as_typed(name):
+def test_set_limit_does_not_normalize_the_name_of_an_existing_tenant(name):
     enqueue_for_tenants(export, [name, "a"])
     operations.set_limit("export", each=f"tenant:{name}", at_once=0)
 
@@ -93,7 +93,7 @@ def test_a_tenant_with_jobs_is_taken_as_typed(name):
 
 
 @pytest.mark.parametrize("each", ["7", "Tenant:7"])
-def test_a_tenant_that_the_format_cannot_give_is_warned_of(each, caplog):
+def test_set_limit_warns_of_a_tenant_that_does_not_match_the_each_format(each, caplog):
     enqueue_for_tenants(export, [7])
 
     assert operations.set_limit("export", each=each, at_once=0)
@@ -102,14 +102,14 @@ def test_a_tenant_that_the_format_cannot_give_is_warned_of(each, caplog):
     )
 
 
-def test_such_numbers_of_an_earlier_release_can_be_removed(clock):
+def test_reset_limit_removes_an_override_that_does_not_match_the_each_format(clock):
     start_jobs()
     models.Limit.objects.create(key="export/7", spent_at=clock.now, set_at_once=0)
 
     assert operations.reset_limit("export", each="7")
 
 
-def test_a_tenant_without_jobs_gets_its_numbers_and_a_warning_each_time(caplog):
+def test_set_limit_for_a_tenant_without_jobs_applies_and_warns_each_time(caplog):
     enqueue_for_tenants(export, ["acme"])
     changed = [operations.set_limit("export", each="tenant:acne", at_once=0) for _ in range(2)]
 
@@ -117,7 +117,7 @@ def test_a_tenant_without_jobs_gets_its_numbers_and_a_warning_each_time(caplog):
     assert caplog.text.count("waits or has run lately.") == 2
 
 
-def test_the_admin_finds_a_tenant_as_the_function_does(operator_client):
+def test_admin_tenant_search_accepts_lane_names_and_explains_mismatches(operator_client):
     enqueue_for_tenants(export, ["acme"])
     address, found = (
         admin_url("limit", "change", "export"),
@@ -135,14 +135,14 @@ def test_the_admin_finds_a_tenant_as_the_function_does(operator_client):
     assert [search(each)[0] for each in ("\0", "x" * 300)] == [address] * 2
 
 
-def test_the_admin_saves_no_numbers_for_an_impossible_tenant(operator_client):
+def test_admin_rejects_an_override_that_does_not_match_the_each_format(operator_client):
     page = operator_client.post(admin_url("limit", "change", quote("export/acme")), {"at_once": "0"})
 
     assert "are written as 'tenant:{tenant}'" in visible_text(page.text)
     assert not Action.objects.exists()
 
 
-def test_the_admin_counts_jobs_under_each_limit_of_a_list(operator_client):
+def test_admin_counts_a_job_under_each_of_its_limits(operator_client):
     *_, waiter = enqueue_for_tenants(both, "aaaaa")
     start_jobs()
     page = operator_client.get(admin_url("limit", "change", quote("in all"))).text
@@ -162,7 +162,7 @@ def test_the_admin_counts_jobs_under_each_limit_of_a_list(operator_client):
 
 
 @pytest.mark.parametrize(("lane", "cancelled"), [("crm/a", [0]), ("crm", [0, 1]), ("cr", [])])
-def test_a_cancel_by_lane_takes_the_children_that_will_enter_it(lane, cancelled):
+def test_cancel_matching_by_lane_includes_children_not_yet_in_the_lane(lane, cancelled):
     parent = free.enqueue()
     calls = (push, "a"), (push, "b"), (export, "a"), (free, "a")
     children = [task.using(after=parent).enqueue(tenant) for task, tenant in calls]

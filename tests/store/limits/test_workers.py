@@ -49,7 +49,7 @@ def succeeded_jobs():
 
 
 @pytest.mark.sample
-def test_a_drain_runs_all_that_the_places_let_through():
+def test_drain_runs_all_concurrency_limited_jobs():
     results = [
         *enqueue_for_tenants(push, "abc" * 9),
         *enqueue_for_tenants(push.using(queue_name="other"), "ad"),
@@ -61,7 +61,7 @@ def test_a_drain_runs_all_that_the_places_let_through():
     assert succeeded_jobs().count() == 33
 
 
-def test_a_drain_runs_what_a_clock_that_was_ahead_has_held_up():
+def test_drain_runs_jobs_enqueued_while_the_clock_was_ahead():
     text.enqueue()
     drain()
     ahead = clock.add_seconds(clock.read("default"), 2 * 24 * 3600)
@@ -84,7 +84,7 @@ def test_a_strict_worker_empties_the_first_queue_first():
     ] * 12
 
 
-def test_a_worker_comes_back_when_a_closing_ends():
+def test_worker_resumes_limited_jobs_when_a_slow_down_ends():
     pull.enqueue(header="1")
     push.enqueue()
     with worker("--concurrency", "1"):
@@ -94,7 +94,7 @@ def test_a_worker_comes_back_when_a_closing_ends():
 
 
 @servers
-def test_three_places_stay_three_while_workers_are_killed_and_frozen():
+def test_concurrency_limit_holds_while_workers_are_killed_and_frozen():
     enqueue_many(push, [((n % 7, 0.02), {}) for n in range(150 * SECONDS)])
     draw, looks, faults = random.Random(1), Counter(), Counter()
     with ExitStack() as stack:
@@ -123,7 +123,7 @@ def test_three_places_stay_three_while_workers_are_killed_and_frozen():
 
 @servers
 @pytest.mark.extra
-def test_the_same_look_notices_workers_without_the_guard():
+def test_concurrency_limit_is_exceeded_when_its_guard_is_removed():
     def too_many():
         enqueue_for_tenants(push, "abc")
         enqueue_many(push, [((n, 0.05), {}) for n in range(3)])
@@ -141,7 +141,7 @@ def test_the_same_look_notices_workers_without_the_guard():
         wait_until(too_many)
 
 
-def test_three_workers_keep_one_pace():
+def test_three_workers_obey_one_rate_limit():
     with worker(), worker(), worker():
         enqueue_many(text, [((), {})] * 12 * SECONDS)
         wait_until(lambda: succeeded_jobs().count() == 12 * SECONDS, deadline=60 + SECONDS)
@@ -167,7 +167,7 @@ def test_a_flood_does_not_starve_another_tenant():
 @pytest.mark.extra
 @servers
 @pytest.mark.parametrize(("workers", "lanes", "delay"), [(1, 1, 0), (8, 40, 0.0005)])
-def test_the_rate_under_a_limit_that_never_binds(workers, lanes, delay):
+def test_throughput_benchmark_under_an_unreached_limit_runs_each_job_once(workers, lanes, delay):
     rates, count = {free: [], roomy: []}, 25 * SECONDS
     with ExitStack() as stack:
         environment = dict(UNHURRIED)
@@ -190,7 +190,7 @@ def test_the_rate_under_a_limit_that_never_binds(workers, lanes, delay):
     print(f"{workers} workers, {lanes} lanes: {limited:.0f}/s, {limited / plain:.0%} of {plain:.0f}/s")
 
 
-def test_the_claim_of_others_passes_blocked_jobs():
+def test_unlimited_jobs_are_claimed_past_a_backlog_of_blocked_jobs():
     def cost():
         """Return a claim's time in units of a fixed query's, because the machine's speed drifts."""
         ratios = []
@@ -231,7 +231,7 @@ def entries_read(act):
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.fresh_database
-def test_nobody_reads_the_jobs_of_a_full_lane():
+def test_claims_do_not_scan_the_backlog_of_a_blocked_lane():
     enqueue_for_tenants(export, "a" * 3000)
     hand = ManualWorker()
     hand.start()

@@ -71,7 +71,7 @@ def announce_worker(name, now):
 # Jobs.
 
 
-def test_a_sweep_makes_a_job_due_that_was_enqueued_without_a_delay():
+def test_sweep_makes_a_job_enqueued_while_the_clock_was_ahead_due():
     late = ready_job(now=clock.add_seconds(clock.read("default"), 2 * DAY))
 
     make_maintenance().run_batch(SWEEP)
@@ -79,7 +79,7 @@ def test_a_sweep_makes_a_job_due_that_was_enqueued_without_a_delay():
     assert job_row(late).due_at <= clock.read("default")
 
 
-def test_a_flush_is_due_at_once():
+def test_flush_job_is_due_immediately_after_a_clock_rewind():
     flush = ready_job(now=AHEAD, name=FLUSH, run_after=now_plus(2 * DAY + 300))
 
     assert (correct_timestamps(), job_row(flush).due_at) == (1, NOW)
@@ -88,7 +88,7 @@ def test_a_flush_is_due_at_once():
 @pytest.mark.parametrize(
     ("outcome", "seconds"), [(FAILED, 8), (Snoozed(5 * DAY), 5 * DAY), (Unroutable("no handler"), 5)]
 )
-def test_a_delay_after_an_attempt_begins_anew_once(outcome, seconds):
+def test_retry_delay_restarts_once_after_a_clock_rewind(outcome, seconds):
     taken = claimed_job()
     Job.objects.update(lease_expires_at=now_plus(3 * DAY))
     settle_reports(make_report(taken, outcome), now=AHEAD)
@@ -100,7 +100,7 @@ def test_a_delay_after_an_attempt_begins_anew_once(outcome, seconds):
     assert (attempt.started_at, attempt.finished_at) == (now_plus(1 - 2 * DAY), NOW)
 
 
-def test_an_instant_that_somebody_chose_stays():
+def test_explicit_due_times_are_kept_after_a_clock_rewind():
     for seconds in (DAY, 2 * DAY + 1):
         ready_job(now=AHEAD, run_after=now_plus(seconds))
     moved, handed_back = claimed_job(now=AHEAD), claimed_job(now=AHEAD, run_after=now_plus(DAY))
@@ -118,7 +118,7 @@ def test_an_instant_that_somebody_chose_stays():
     assert (correct_timestamps(), snapshot_tables()) == (0, before)
 
 
-def test_the_walk_reaches_every_job_in_slices(monkeypatch):
+def test_correction_reaches_every_job_in_batches(monkeypatch):
     monkeypatch.setattr(clock_rewind, "SCAN_BATCH_SIZE", 2)
     places = [{}, *({"state": JobState.WAITING, "lane": lane} for lane in ("crm/a", "crm/b"))]
     for queue in "ab":
@@ -137,7 +137,7 @@ def test_the_walk_reaches_every_job_in_slices(monkeypatch):
 # Leases and workers.
 
 
-def test_the_leases_of_a_dead_worker_run_once_more():
+def test_future_leases_of_a_dead_worker_are_reset_to_one_lease_duration():
     usual, own = claimed_job(now=AHEAD), claimed_job(now=AHEAD, worker=OTHER_WORKER, lease_seconds=7.0)
     announce_worker(WORKER, AHEAD)
     with at(AHEAD):
@@ -148,7 +148,7 @@ def test_the_leases_of_a_dead_worker_run_once_more():
     assert (Worker.objects.get().seen_at, Consumer.objects.get().seen_at) == (NOW, NOW)
 
 
-def test_a_live_lease_stays_however_long_it_is():
+def test_correction_leaves_long_live_leases_unchanged():
     claimed_job(lease=3 * DAY, worker=OTHER_WORKER)
     announce_worker(OTHER_WORKER, NOW)
     claimed_job(lease_seconds=3 * DAY)
@@ -162,7 +162,7 @@ def test_a_live_lease_stays_however_long_it_is():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_locked_lease_is_corrected_by_the_next_walk():
+def test_locked_lease_is_corrected_by_the_next_scan():
     needs_row_locks()
     taken = claimed_job(now=AHEAD)
     announce_worker(WORKER, AHEAD)
@@ -188,7 +188,7 @@ def count_starts_at(hand, instant):
 
 
 @pytest.mark.parametrize("step", [60, 2 * DAY])
-def test_a_rate_goes_on_and_is_not_exceeded(step):
+def test_rate_limit_resumes_without_a_burst_after_a_clock_rewind(step):
     with at(NOW):
         paced.enqueue(), paced.enqueue()
         hand = ManualWorker([paced])
@@ -203,7 +203,7 @@ def test_a_rate_goes_on_and_is_not_exceeded(step):
 @pytest.mark.parametrize(
     ("spent", "spent_at", "closed_at"), [(0, NOW, AHEAD), (1, AHEAD, AHEAD), (1, AHEAD, NOW)]
 )
-def test_a_closing_lasts_as_long_as_was_asked(spent, spent_at, closed_at):
+def test_slow_down_keeps_its_duration_after_a_clock_rewind(spent, spent_at, closed_at):
     models.Limit.objects.create(key="crm", spent=spent, spent_at=spent_at)
     gates.close([("crm", 3 * DAY)], using="default", now=closed_at)
 
@@ -219,16 +219,16 @@ def admitted(*seconds, window):
     return [enqueue(window=window, now=now_plus(each))[0][0] for each in seconds]
 
 
-def test_a_short_window_from_far_ahead_is_over():
+def test_short_unique_window_ends_after_a_large_clock_rewind():
     assert admitted(2 * DAY, 0, 1, 2, window=2.0) == [NEW, NEW, RETURN, NEW]
 
 
 @pytest.mark.parametrize(("step", "window"), [(60, 2.0), (3600, 2.0), (2 * DAY, 7 * DAY)])
-def test_any_other_window_begins_anew(step, window):
+def test_unique_window_restarts_if_it_is_long_or_the_rewind_is_small(step, window):
     assert admitted(step, 0, window - 0.1, window, window=window) == [NEW, RETURN, RETURN, NEW]
 
 
-def test_a_wait_for_the_key_is_no_step_of_the_clock():
+def test_key_lock_wait_is_not_mistaken_for_a_clock_rewind():
     enqueue(window=2.0, now=AHEAD)
     readings = iter([NOW])
 
@@ -247,7 +247,7 @@ def test_a_schedules_window_does_not_count_from_a_future_occurrence():
 
 
 @pytest.mark.parametrize("through_outbox", [False, True])
-def test_an_enqueue_from_the_future_overtakes_none_in_an_outbox(through_outbox):
+def test_future_dated_enqueue_does_not_supersede_a_later_outbox_enqueue(through_outbox):
     def called(now):
         return with_intent(
             keyed_job(on_conflict="replace"), call=OutboxCall(now, new_id(), now, now + timedelta(days=1))
@@ -282,7 +282,7 @@ def test_the_doctor_notes_rows_from_the_future():
     ("event", "walks"),
     [("nothing", 1), ("an outage", 2), ("a step ahead", 1), ("a step back", 16)],
 )
-def test_a_worker_walks_at_its_start_and_then_only_after_a_sign(monkeypatch, event, walks):
+def test_worker_corrects_timestamps_at_start_and_after_an_outage_or_rewind(monkeypatch, event, walks):
     seconds, ahead, walked = 0.0, 0.0, []
     monkeypatch.setattr("django_backwave.worker.clock.monotonic", lambda: seconds)
     monkeypatch.setattr(clock_rewind.TimestampCorrector, "step", lambda _, using: walked.append(seconds) or 0)

@@ -34,7 +34,7 @@ def expire_dead(worker=WORKER, *, ordered=False, jitter=float, limit=100, now=NO
     )
 
 
-def test_a_live_lease_of_the_dead_is_abandoned():
+def test_dead_workers_unexpired_lease_is_abandoned():
     """G2, G6: as the sweep would do later, with the same failure and the same history."""
     job = claimed_job(now=now_plus(-5))
 
@@ -48,7 +48,7 @@ def test_a_live_lease_of_the_dead_is_abandoned():
     assert expire_dead() == [], "once is enough"
 
 
-def test_what_others_hold_is_left_alone():
+def test_other_workers_leases_are_untouched():
     """G3: their processes live, however long their leases have been over."""
     others = [claimed_job(worker=OTHER_WORKER), job_with_expired_lease(worker=OTHER_WORKER)]
     ready_job()
@@ -57,12 +57,12 @@ def test_what_others_hold_is_left_alone():
     assert {job_row(job).job_state for job in others} == {JobState.RUNNING}
 
 
-def test_lapsed_ones_go_along():
+def test_dead_workers_expired_leases_are_included():
     job = job_with_expired_lease()
     assert [settled.key for settled in expire_dead()] == [job.key]
 
 
-def test_the_last_failure_is_the_last():
+def test_worker_death_on_the_last_attempt_dead_letters_the_job():
     """G6: a job that kills its processes ends among the dead letters, and not in a loop."""
     job = claimed_job(failures=2, max_attempts=3)
 
@@ -72,7 +72,7 @@ def test_the_last_failure_is_the_last():
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-def test_cancel_requested(ordered):
+def test_dead_workers_job_with_a_cancel_request_is_cancelled(ordered):
     """G8: it never runs again."""
     job = claimed_job(cancel_requested_at=now_plus(-1))
 
@@ -82,7 +82,7 @@ def test_cancel_requested(ordered):
     assert (job_row(job).finished_at, job_row(job).cause) == (NOW, "cancel requested")
 
 
-def test_after_an_ordered_end_nothing_counts():
+def test_deliberately_stopped_workers_jobs_are_released_without_a_failure():
     """G11: each attempt has its row, because a handler may start after the last heartbeat."""
     begun, unknown = claimed_job(failures=2, max_attempts=3), claimed_job()
     Job.objects.filter(pk=begun.job_id).update(started_at=now_plus(-9))
@@ -98,7 +98,7 @@ def test_after_an_ordered_end_nothing_counts():
     assert [(each.outcome, each.started_at) for each in attempts_of(unknown)] == [("released", None)]
 
 
-def test_a_report_that_comes_after_it_is_refused():
+def test_dead_workers_late_report_is_stale():
     """G4: a settle that the dead had sent finds nothing of its own any more."""
     job = claimed_job()
     expire_dead()
@@ -107,7 +107,7 @@ def test_a_report_that_comes_after_it_is_refused():
     assert job_row(job).job_state is JobState.READY
 
 
-def test_a_slice_is_bounded():
+def test_expire_dead_worker_respects_its_limit():
     for _ in range(5):
         claimed_job()
 
@@ -115,7 +115,7 @@ def test_a_slice_is_bounded():
 
 
 @committing
-def test_a_locked_row_is_passed_over():
+def test_expire_dead_worker_skips_a_locked_row():
     """The next sweep finds it, and the other rows do not wait."""
     free, stuck = claimed_job(), claimed_job()
 
@@ -125,7 +125,7 @@ def test_a_locked_row_is_passed_over():
     assert [lease.key for lease in expire_dead()] == [stuck.key]
 
 
-def test_a_lease_that_changed_hands_in_between_is_left_alone(monkeypatch):
+def test_expire_dead_worker_skips_a_lease_taken_over_concurrently(monkeypatch):
     """G3: where rows cannot be locked."""
     job = claimed_job()
     look = expiring._abandoned_before

@@ -72,7 +72,7 @@ def assert_expired(job, **columns):
 # Enqueue.
 
 
-def test_an_instant_is_stored_as_it_is():
+def test_expires_datetime_is_stored_unchanged():
     job = new_job(expires=now_plus(90))
     insert_one(job, using="default", now=NOW)
 
@@ -80,7 +80,7 @@ def test_an_instant_is_stored_as_it_is():
 
 
 @pytest.mark.parametrize("insert", [insert_one, lambda job, **options: insert_many([job], **options)])
-def test_seconds_count_from_the_enqueue_by_the_databases_clock(insert):
+def test_expires_in_seconds_counts_from_the_enqueue_time(insert):
     """G10."""
     virtual, real = new_job(expires=90.0), new_job(expires=90.0)
     insert(virtual, using="default", now=NOW)
@@ -90,7 +90,7 @@ def test_seconds_count_from_the_enqueue_by_the_databases_clock(insert):
     assert job_row(real).expires_at - job_row(real).enqueued_at == timedelta(seconds=90)
 
 
-def test_without_it_nothing_expires():
+def test_job_without_expires_never_expires():
     job = ready_job()
 
     assert job_row(job).expires_at is None
@@ -101,7 +101,7 @@ def test_without_it_nothing_expires():
 # Claims.
 
 
-def test_a_claim_takes_an_expired_job_as_cancelled():
+def test_claim_cancels_an_expired_job_without_an_attempt():
     """It never runs: no attempt, no lease, no history."""
     job = ready_job(expires_at=NOW, attempt=4, failures=2, started_at=now_plus(-50), progress=[7])
 
@@ -113,14 +113,14 @@ def test_a_claim_takes_an_expired_job_as_cancelled():
     assert attempts_of(job) == []
 
 
-def test_a_job_expires_at_its_very_instant():
+def test_job_is_claimable_a_microsecond_before_its_expiry():
     job = ready_job(expires_at=now_plus(0.000001))
 
     assert ids(claim().jobs) == {job.pk}
     assert job_row(job).expires_at == now_plus(0.000001)
 
 
-def test_the_real_clock_decides():
+def test_expiry_uses_the_database_clock_by_default():
     """G10."""
     late, early = new_job(expires=-5.0), new_job(expires=60.0)
     insert_one(late, using="default"), insert_one(early, using="default")
@@ -132,7 +132,7 @@ def test_the_real_clock_decides():
     assert job_row(late).finished_at >= job_row(late).expires_at
 
 
-def test_expired_jobs_count_as_taken():
+def test_expired_jobs_count_towards_the_claim_limit():
     """A claim goes in the queue's order, and does not step over them: the worker knows there may be more."""
     jobs = [
         ready_job(priority=9 - number, expires_at=now_plus(-1) if number % 2 else None) for number in range(6)
@@ -152,7 +152,7 @@ def test_a_job_that_is_not_due_yet_is_left_to_the_sweep():
     assert ids(sweep()) == {job.pk}
 
 
-def test_what_has_started_expires_no_more():
+def test_running_job_does_not_expire():
     job = claimed_job(expires=90.0)
 
     assert sweep(now=now_plus(91)) == []
@@ -173,14 +173,14 @@ def test_a_retry_expires_too(late):
     assert [attempt.outcome for attempt in attempts_of(job)] == ["failed"]
 
 
-def test_a_retry_in_time_runs():
+def test_retry_due_before_the_expiry_is_claimed():
     job = claimed_job(queue="default", expires=20.0)
     settle_reports(make_report(job, FAILED), now=now_plus(10))
 
     assert claim_again(job, now=now_plus(19)).attempt == 2
 
 
-def test_a_rival_that_was_quicker_is_left_alone(monkeypatch):
+def test_portable_claim_skips_an_expired_job_cancelled_concurrently(monkeypatch):
     """G3: where rows cannot be locked, a job that somebody took after it was picked stays as it is."""
     jobs = [ready_job(expires_at=now_plus(-1)) for _ in range(3)]
     look = portable.cancel_expired
@@ -202,7 +202,7 @@ def test_a_rival_that_was_quicker_is_left_alone(monkeypatch):
 
 
 @pytest.mark.parametrize("state", [JobState.READY, JobState.WAITING])
-def test_the_sweep_cancels_what_waits(state):
+def test_sweep_cancels_expired_ready_and_waiting_jobs(state):
     job, early = ready_job(state=state, expires_at=NOW), ready_job(state=state, expires_at=now_plus(1))
 
     assert ids(sweep()) == {job.pk}
@@ -254,14 +254,14 @@ def test_an_operators_cancel_keeps_its_cause():
     assert job_row(job).cause == "cancel requested"
 
 
-def test_an_expired_job_is_finished_for_a_cancel():
+def test_cancel_of_an_expired_job_returns_already_finished():
     job = ready_job(expires_at=NOW)
     claim()
 
     assert cancel([job.pk], using="default")[job.pk] is CancelResult.ALREADY_FINISHED
 
 
-def test_a_requeued_job_expires_no_more():
+def test_requeue_clears_the_expiry():
     """G8."""
     job = ready_job(expires_at=NOW)
     claim()
@@ -275,7 +275,7 @@ def test_a_requeued_job_expires_no_more():
 
 
 @committing
-def test_a_locked_row_is_passed_over_and_comes_later():
+def test_locked_expired_job_is_skipped_until_it_is_unlocked():
     job = ready_job(expires_at=NOW)
 
     with rows_locked(job):
@@ -287,7 +287,7 @@ def test_a_locked_row_is_passed_over_and_comes_later():
 
 @committing
 @pytest.mark.parametrize("first", [claim, sweep], ids=["claim", "sweep"])
-def test_two_open_transactions_share_the_late_ones(first):
+def test_concurrent_transactions_cancel_different_expired_jobs(first):
     needs_row_locks()
     jobs = [ready_job(expires_at=now_plus(-1)) for _ in range(4)]
     with second_connection() as other, transaction.atomic(using=other):
@@ -302,7 +302,7 @@ def test_two_open_transactions_share_the_late_ones(first):
 
 @committing
 @pytest.mark.parametrize("first", [claim, sweep], ids=["claim", "sweep"])
-def test_a_cancel_behind_an_open_expiry_finds_it_finished(first):
+def test_cancel_during_an_uncommitted_expiry_returns_already_finished(first):
     """G8."""
     job = ready_job(expires_at=NOW)
 
@@ -314,7 +314,7 @@ def test_a_cancel_behind_an_open_expiry_finds_it_finished(first):
 
 @committing
 @pytest.mark.slow
-def test_claims_and_sweeps_race():
+def test_racing_claims_and_sweeps_claim_or_expire_each_job_once():
     """Each late job is cancelled by exactly one of them; each other one is claimed by exactly one."""
     jobs = [ready_job(expires_at=now_plus(-1) if number % 2 else now_plus(99)) for number in range(120)]
 

@@ -41,7 +41,7 @@ def expire(*, jitter=float, limit=100, using="default", now=NOW):
     return expiring.expire(jitter=jitter, limit=limit, using=using, now=now)
 
 
-def test_a_lapsed_lease_goes_back():
+def test_expired_lease_makes_the_job_ready_with_one_failure():
     """G2, G6: the job of a worker that fell silent is READY again at once, with one failure."""
     job = job_with_expired_lease()
 
@@ -55,7 +55,7 @@ def test_a_lapsed_lease_goes_back():
     assert (back.worker, back.lease_expires_at) == ("", None)
 
 
-def test_the_history_of_an_abandoned_attempt():
+def test_abandoned_attempt_records_its_worker_and_times():
     """G6: the history says who let the job down, and when it had started."""
     job = job_with_expired_lease(worker=OTHER_WORKER)
     Job.objects.update(started_at=now_plus(-9))
@@ -75,7 +75,7 @@ def test_live_leases_are_left_alone():
     assert len(expire(now=now_plus(LEASE))) == 1
 
 
-def test_the_real_clock_sweeps():
+def test_sweep_uses_the_database_clock_by_default():
     """G10: without a virtual clock the database's tells which leases are over."""
     dead, _live = claimed_job(now=None, lease=0), claimed_job(now=None, lease=60)
 
@@ -104,7 +104,9 @@ def test_first_abandonment_is_due_at_once_and_later_ones_back_off():
         (STEPS_SHUTDOWN_CAUSE, 2, JobState.READY, "abandoned", 1),
     ],
 )
-def test_an_attempt_that_a_shutdown_cut_off_says_so(cause, max_attempts, state, outcome, failures):
+def test_attempt_cut_off_by_shutdown_records_the_cut_off_message(
+    cause, max_attempts, state, outcome, failures
+):
     job = job_with_expired_lease(max_attempts=max_attempts)
     Job.objects.update(cause=cause)
 
@@ -127,7 +129,7 @@ def test_a_shutdown_does_not_undo_a_cancel():
     assert (job_row(job).state, attempt_outcomes(job)) == (JobState.CANCELLED, [(1, "abandoned")])
 
 
-def test_a_shutdown_excuses_no_later_crash():
+def test_crash_after_an_earlier_shutdown_is_recorded_as_abandoned():
     job = job_with_expired_lease()
     Job.objects.update(cause=SHUTDOWN_CAUSE)
     expire()
@@ -141,7 +143,7 @@ def test_a_shutdown_excuses_no_later_crash():
     )
 
 
-def test_a_failure_before_is_no_abandonment():
+def test_first_abandonment_after_an_ordinary_failure_is_due_immediately():
     """G6: after an ordinary failure the first abandonment is still due at once."""
     job = claimed_job(now=now_plus(-999))
     settle_reports(make_report(job, FAILED), now=now_plus(-998))
@@ -152,7 +154,7 @@ def test_a_failure_before_is_no_abandonment():
     assert (job_row(job).due_at, job_row(job).failures) == (NOW, 2)
 
 
-def test_failures_used_up():
+def test_expired_lease_on_the_last_attempt_dead_letters_the_job():
     """G6: a job that kills its worker is dead-lettered after max_attempts and does not loop."""
     job = job_with_expired_lease(failures=2, max_attempts=3)
 
@@ -165,7 +167,7 @@ def test_failures_used_up():
 
 
 @pytest.mark.parametrize("failures", [0, 2])
-def test_cancel_requested(failures):
+def test_expired_lease_with_a_cancel_request_cancels_the_job(failures):
     """G8: a lapsed job whose cancel was requested is CANCELLED and never runs again."""
     job = job_with_expired_lease(failures=failures, max_attempts=3, cancel_requested_at=now_plus(-1))
 
@@ -179,7 +181,7 @@ def test_cancel_requested(failures):
     assert attempt_outcomes(job) == [(1, "abandoned")]
 
 
-def test_being_lost_ends_being_unroutable():
+def test_expired_lease_clears_unroutable_since():
     """A job that some worker could route starts a new series when it is unroutable again."""
     job = job_with_expired_lease(unroutable_since=now_plus(-99))
 
@@ -188,7 +190,7 @@ def test_being_lost_ends_being_unroutable():
     assert job_row(job).unroutable_since is None
 
 
-def test_no_handler_is_needed():
+def test_sweep_handles_a_job_with_an_unknown_handler():
     """G2: the row says it all, so that a worker sweeps jobs that its code does not know."""
     job = job_with_expired_lease(name="gone.module.task", payload='{"args":[1],"kwargs":{"new":2}}')
 
@@ -196,7 +198,7 @@ def test_no_handler_is_needed():
     assert job_row(job).payload == {"args": [1], "kwargs": {"new": 2}}
 
 
-def test_bounded_oldest_first():
+def test_sweep_takes_the_oldest_leases_up_to_its_limit():
     """A sweep disposes of so many leases at most, those that lapsed first before the others."""
     jobs = [claimed_job(now=now_plus(-LEASE - seconds)) for seconds in (1, 3, 2, 0)]
 
@@ -236,7 +238,7 @@ def test_jitter_is_drawn_for_each_job():
     assert {job_row(job).due_at for job in jobs} == {now_plus(8), now_plus(4)}
 
 
-def test_a_leftover_in_the_history_stops_no_sweep():
+def test_conflicting_attempt_row_does_not_stop_the_sweep():
     """G2: a row of the history that should not be there does not keep the others from being swept."""
     jobs = [job_with_expired_lease(), job_with_expired_lease()]
     Attempt.objects.create(
@@ -282,7 +284,7 @@ def test_a_late_resend_after_a_cancelling_sweep_is_stale():
     assert settle_reports(make_report(job, sent_before=True)) == [SettleVerdict.STALE]
 
 
-def test_a_few_statements_a_lease(django_assert_max_num_queries):
+def test_sweep_takes_at_most_one_query_per_lease_plus_a_constant(django_assert_max_num_queries):
     """G12: beside a guarded UPDATE for each lease nothing grows."""
     for _ in range(20):
         job_with_expired_lease()
@@ -303,7 +305,7 @@ def test_a_locked_row_delays_no_sweep():
 
 
 @committing
-def test_two_open_sweeps_share_the_leases():
+def test_concurrent_sweeps_take_different_leases_without_blocking():
     """G2: a sweep that has not committed keeps its leases to itself, and no other waits for it."""
     needs_row_locks()
     for _ in range(5):
@@ -339,7 +341,7 @@ def test_racing_sweeps_take_each_lease_once():
     [{"worker": OTHER_WORKER}, {"attempt": 7}, {"lease_expires_at": now_plus(60)}],
     ids=["another worker's", "another attempt's", "renewed"],
 )
-def test_a_lease_that_changed_hands_in_between_is_left_alone(monkeypatch, change):
+def test_sweep_skips_a_lease_reclaimed_or_renewed_concurrently(monkeypatch, change):
     """G3: where rows cannot be locked, a lease that was lapsed when it was picked may be another's by now."""
     job = job_with_expired_lease()
     look = expiring._abandoned_before

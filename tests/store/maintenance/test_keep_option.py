@@ -88,7 +88,7 @@ def tables_with(text, using="default"):
     return {name for name, found in rows.items() if text in json.dumps(found, default=str)}
 
 
-def test_a_succeeded_job_goes_with_all_that_it_holds(clock):
+def test_keep_prunes_a_succeeded_job_with_its_logs_and_tags(clock):
     sent, stays = mail_task().using(tags=[SECRET]).enqueue(SECRET), task_without_keep().enqueue()
     run_jobs()
     Log.objects.create(id=ids.new_id(), job_id=sent.id, attempt=1, start_number=1, text=SECRET)
@@ -105,7 +105,7 @@ def test_a_succeeded_job_goes_with_all_that_it_holds(clock):
     assert not Operation.objects.exists()
 
 
-def test_a_job_that_has_not_succeeded_stays_as_others_do(clock):
+def test_keep_does_not_apply_to_dead_lettered_or_cancelled_jobs(clock):
     dead, cancelled = mail_task().enqueue(SECRET, fail=True), mail_task().enqueue(SECRET)
     operations.cancel([cancelled.id])
     run_jobs(raise_errors=False)
@@ -119,7 +119,7 @@ def test_a_job_that_has_not_succeeded_stays_as_others_do(clock):
 
 
 @pytest.mark.parametrize(("days", "keep_done"), [(2, 7 * 86400), (20, 7 * 86400), (2, None)])
-def test_its_time_counts_in_place_of_the_setting(clock, settings, days, keep_done):
+def test_keep_overrides_the_keep_done_setting(clock, settings, days, keep_done):
     settings.BACKWAVE = {"KEEP_DONE": keep_done}
     sent = mail_task(keep=timedelta(days=days)).enqueue(SECRET)
     run_jobs()
@@ -132,13 +132,13 @@ def test_its_time_counts_in_place_of_the_setting(clock, settings, days, keep_don
 
 @pytest.mark.parametrize("value", [-1, True, "0", float("nan"), timedelta(days=-1), 1e30])
 @pytest.mark.not_on("postgres", "mysql")
-def test_a_wrong_time_is_refused(value):
+def test_invalid_keep_raises_invalid_job(value):
     with pytest.raises(InvalidJob, match=r"keep of .*send must be from 0 to"):
         mail_task(keep=value)
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_job_under_a_former_name_goes_too(clock):
+def test_keep_applies_to_jobs_stored_under_an_alias(clock):
     sent = mail_task(aliases=["kept_under_its_former_name"]).enqueue(SECRET)
     run_jobs()
     Job.objects.filter(pk=sent.id).update(name="kept_under_its_former_name")
@@ -148,7 +148,7 @@ def test_a_job_under_a_former_name_goes_too(clock):
     assert not remaining_ids()
 
 
-def test_a_parent_stays_for_its_child(clock):
+def test_parent_is_not_pruned_until_its_child_has_run(clock):
     made, parent = pruner(), mail_task().enqueue(SECRET)
     child = task_without_keep().using(after=parent, run_after=clock.now + timedelta(hours=1)).enqueue()
     run_jobs()
@@ -161,7 +161,7 @@ def test_a_parent_stays_for_its_child(clock):
     assert remaining_ids() == {child.id}
 
 
-def test_a_job_may_still_come_after_it(clock):
+def test_job_pruned_by_keep_can_still_be_a_parent(clock):
     parent = mail_task().enqueue(SECRET)
     run_jobs()
     prune(clock)
@@ -172,7 +172,7 @@ def test_a_job_may_still_come_after_it(clock):
     assert child.wait(0) == "next"
 
 
-def test_its_key_still_prevents_a_duplicate(clock):
+def test_key_of_a_job_pruned_by_keep_still_prevents_a_duplicate(clock):
     first = mail_task().using(key="k").enqueue(SECRET)
     run_jobs()
     prune(clock)
@@ -182,7 +182,7 @@ def test_its_key_still_prevents_a_duplicate(clock):
     assert (again.id, again.state, remaining_ids()) == (first.id, JobState.SUCCEEDED, set())
 
 
-def test_a_prepared_enqueue_makes_no_second_job(clock):
+def test_prepared_enqueue_does_not_recreate_a_job_pruned_by_keep(clock):
     prepared = mail_task().using(deadline=3600).prepare(SECRET)
     prepared.enqueue()
     run_jobs()
@@ -200,7 +200,7 @@ def test_a_prepared_enqueue_makes_no_second_job(clock):
     assert prepared.resolve() is Resolution.APPLIED
 
 
-def test_an_enqueue_whose_answer_was_lost_is_known_as_applied(clock):
+def test_enqueue_of_a_job_pruned_by_keep_resolves_as_applied(clock):
     new = mail_task().prepare(SECRET)
     insert_one(new.job, using="default")
     lost = to_prepared_enqueue(new.job, new.backend)
@@ -214,7 +214,7 @@ def test_an_enqueue_whose_answer_was_lost_is_known_as_applied(clock):
     )
 
 
-def test_a_worker_does_not_take_it_for_a_lost_commit(clock):
+def test_job_pruned_by_keep_is_not_reported_as_a_lost_commit(clock):
     sent, log = mail_task().enqueue(SECRET), mock.Mock()
     run_jobs()
     prune(clock)
@@ -227,7 +227,7 @@ def test_a_worker_does_not_take_it_for_a_lost_commit(clock):
 
 
 @pytest.mark.extra_on("mysql")
-def test_its_delivery_goes_from_the_outbox(clock, settings):
+def test_keep_also_prunes_the_outbox_delivery_job(clock, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
     task = mail_task()
     sent = task.using(outbox="default").enqueue(SECRET)
@@ -247,7 +247,7 @@ def test_its_delivery_goes_from_the_outbox(clock, settings):
 
 
 @pytest.mark.extra_on("mysql")
-def test_an_earlier_enqueue_from_an_outbox_brings_back_no_old_work(clock, settings):
+def test_superseded_outbox_enqueue_creates_no_job_after_the_newer_is_pruned(clock, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
     price = mail_task().using(key="price", on_conflict="replace", unique_for="pending")
     price.using(outbox="default").enqueue("old")
@@ -263,7 +263,7 @@ def test_an_earlier_enqueue_from_an_outbox_brings_back_no_old_work(clock, settin
     assert not Key.objects.using("other").exists()
 
 
-def test_recent_jobs_go_at_once_from_a_long_history_and_older_ones_in_turn(clock, monkeypatch):
+def test_keep_prunes_recent_jobs_first_and_older_history_incrementally(clock, monkeypatch):
     monkeypatch.setattr(retention, "PAGE_SIZE", 2)
     monkeypatch.setattr(retention, "MAX_PAGES", 1)
     made, history = pruner(), []
@@ -286,7 +286,7 @@ def test_recent_jobs_go_at_once_from_a_long_history_and_older_ones_in_turn(clock
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_backlog_goes_slice_by_slice(clock, monkeypatch):
+def test_keep_prunes_a_backlog_larger_than_one_batch(clock, monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     for later in (60, 1):
         for _ in range(7):
@@ -299,7 +299,7 @@ def test_a_backlog_goes_slice_by_slice(clock, monkeypatch):
     assert not remaining_ids()
 
 
-def test_a_project_without_it_sends_no_statement_for_it(django_assert_num_queries):
+def test_keep_pruner_runs_no_query_if_no_job_uses_keep(django_assert_num_queries):
     task_without_keep()
 
     with django_assert_num_queries(0):
@@ -309,7 +309,7 @@ def test_a_project_without_it_sends_no_statement_for_it(django_assert_num_querie
 
 
 @pytest.mark.extra_on("mysql")
-def test_a_backlog_of_other_rows_does_not_repeat_the_search(clock):
+def test_immediately_repeated_keep_prune_does_not_query_jobs(clock):
     search, keeps = keep_option.KeepOptionPruner(), {"mail": 0.0}
     search.prune_next_batch(keeps, keep_done=None, using="default")
     clock.advance(seconds=1)
@@ -321,7 +321,7 @@ def test_a_backlog_of_other_rows_does_not_repeat_the_search(clock):
 
 
 @pytest.mark.extra_on("mysql")
-def test_the_command_counts_and_deletes_them(clock):
+def test_prune_command_counts_and_deletes_jobs_past_their_keep(clock):
     def said(*arguments):
         call_command("backwave_prune", *arguments, stdout=(out := StringIO()))
         return out.getvalue().strip()

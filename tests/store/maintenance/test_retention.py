@@ -85,7 +85,7 @@ def connect_receiver():
 
 
 @pytest.mark.parametrize("state", sorted(TERMINAL))
-def test_age_and_class_decide(state):
+def test_job_is_pruned_once_older_than_the_retention_for_its_state(state):
     """A job is deleted once it ended longer ago than its class is kept, and not an instant before."""
     keep = DONE if state in (JobState.SUCCEEDED, JobState.CANCELLED) else DEAD
     finished_job(state, keep + 0.000001)
@@ -96,7 +96,7 @@ def test_age_and_class_decide(state):
     assert prune(now=now_plus(0.000001)) == 1
 
 
-def test_a_class_may_be_kept_for_ever():
+def test_retention_of_none_keeps_those_jobs_forever():
     """None keeps a class of jobs for ever, and only that one."""
     done, dead = finished_job(JobState.SUCCEEDED, 10**6), finished_job(JobState.DEAD_LETTERED, 10**6)
 
@@ -108,7 +108,7 @@ def test_a_class_may_be_kept_for_ever():
     assert done.pk not in remaining_ids()
 
 
-def test_what_has_not_ended_stays():
+def test_unfinished_jobs_are_never_pruned():
     """G2: no job is ever pruned before it ended, however old it is."""
     waiting, due = ready_job(state=JobState.WAITING), ready_job()
     running = claimed_job()
@@ -117,7 +117,7 @@ def test_what_has_not_ended_stays():
     assert remaining_ids() == {waiting.pk, due.pk, running.job_id}
 
 
-def test_bounded_oldest_first():
+def test_prune_deletes_the_oldest_jobs_up_to_its_limit():
     """A prune deletes so many jobs at most, the oldest of a state before the others."""
     jobs = [finished_job(JobState.SUCCEEDED, 200 + seconds) for seconds in (5, 9, 1, 7)]
     dead = finished_job(JobState.QUARANTINED, 5000)
@@ -128,7 +128,7 @@ def test_bounded_oldest_first():
     assert prune(limit=2) == 0
 
 
-def test_attempts_go_with_exactly_their_jobs():
+def test_prune_deletes_only_the_attempts_of_pruned_jobs():
     """A job's history goes with it, and nobody else's."""
     old, young = finished_job(JobState.SUCCEEDED, 101), finished_job(JobState.SUCCEEDED, 99)
 
@@ -137,7 +137,7 @@ def test_attempts_go_with_exactly_their_jobs():
     assert (attempt_outcomes(old), attempt_outcomes(young)) == ([], [(1, "succeeded")])
 
 
-def test_what_hangs_on_a_job_goes_by_its_own_rule():
+def test_prune_honours_on_delete_set_null_of_related_models():
     """Another app's rows that point at a pruned job are treated as their on_delete says."""
     old, young = finished_job(JobState.SUCCEEDED, 101), finished_job(JobState.SUCCEEDED, 99)
     of_old, of_young = Export.objects.create(job=old), Export.objects.create(job=young)
@@ -149,7 +149,7 @@ def test_what_hangs_on_a_job_goes_by_its_own_rule():
     assert (of_old.job_id, of_young.job_id) == (None, young.pk)
 
 
-def test_signals_of_deletion_are_sent():
+def test_prune_sends_post_delete():
     """Whoever listens for deleted jobs hears of pruned ones: they go through Django's collector."""
     finished_job(JobState.SUCCEEDED, 101)
     heard = []
@@ -166,7 +166,7 @@ def test_signals_of_deletion_are_sent():
     assert len(heard) == 1
 
 
-def test_the_real_clock_prunes():
+def test_prune_uses_the_database_clock_by_default():
     """G10: without a virtual clock the database's tells what is old."""
     ready_job(state=JobState.SUCCEEDED, finished_at=now_plus(-(10**9)))
     young = ready_job(state=JobState.SUCCEEDED, now=None)
@@ -176,7 +176,7 @@ def test_the_real_clock_prunes():
     assert remaining_ids() == {young.pk}
 
 
-def test_a_few_statements_a_slice(django_assert_max_num_queries):
+def test_prune_batch_takes_a_bounded_number_of_queries(django_assert_max_num_queries):
     """G12: the number of statements grows with the classes, not with the jobs."""
     for _ in range(30):
         finished_job(JobState.SUCCEEDED, 101)
@@ -198,7 +198,7 @@ def test_a_locked_job_delays_no_prune():
     assert Attempt.objects.count() == 0
 
 
-def test_silent_workers_are_forgotten():
+def test_prune_workers_deletes_stale_worker_rows_but_not_their_jobs():
     """The row of a worker goes after a day of silence; it holds no job, whatever it says."""
     for name, silence in (("gone", WORKER_RETENTION_SECONDS + 1), ("there", WORKER_RETENTION_SECONDS)):
         Worker.objects.create(
@@ -220,7 +220,7 @@ def test_ids_are_never_used_again():
     assert new_job().id > job.pk
 
 
-def test_a_protected_job_stays_and_the_others_go():
+def test_prune_skips_a_protected_job_and_deletes_the_others():
     """A foreign key with PROTECT keeps its job, and stops no prune."""
     kept, gone = finished_job(JobState.SUCCEEDED, 102), finished_job(JobState.SUCCEEDED, 101)
     Invoice.objects.create(job_id=kept.pk)
@@ -231,7 +231,7 @@ def test_a_protected_job_stays_and_the_others_go():
     assert gone.pk not in remaining_ids()
 
 
-def test_protected_jobs_are_not_even_looked_at(django_assert_max_num_queries):
+def test_protected_jobs_are_excluded_by_the_prune_query(django_assert_max_num_queries):
     """Else each prune would try them one by one, and never come to what is behind them."""
     for age in range(2, 42):
         Invoice.objects.create(job_id=finished_job(JobState.SUCCEEDED, 100 + age).pk)
@@ -243,7 +243,7 @@ def test_protected_jobs_are_not_even_looked_at(django_assert_max_num_queries):
     assert gone.pk not in remaining_ids()
 
 
-def test_a_worker_goes_through_protected_jobs_bit_by_bit(monkeypatch):
+def test_prune_pages_through_protected_jobs_across_calls(monkeypatch):
     """There may be millions, and it claims nothing meanwhile; the next prune goes on from there."""
     monkeypatch.setattr(retention, "PAGE_SIZE", 3)
     oldest, *_ = protecting = [
@@ -280,7 +280,7 @@ def test_a_prune_does_not_wait_for_rows_of_other_apps():
 
 
 @committing
-def test_a_prune_ends_where_much_is_locked(monkeypatch):
+def test_prune_stops_after_max_lock_timeouts(monkeypatch):
     """As by a new index on the table of another app: its worker claims and settles nothing meanwhile."""
     needs_row_locks()
     for _ in range(5):
@@ -322,7 +322,7 @@ def test_a_lost_deadlock_counts_as_a_lock_time_out(monkeypatch, times, deleted):
 
 
 @committing
-def test_a_caller_whose_transaction_has_lost_a_deadlock_is_told(monkeypatch):
+def test_deadlock_inside_the_callers_transaction_is_raised(monkeypatch):
     finished_job(JobState.SUCCEEDED, 101)
     lose_deadlocks(monkeypatch, 1)
 
@@ -331,7 +331,7 @@ def test_a_caller_whose_transaction_has_lost_a_deadlock_is_told(monkeypatch):
 
 
 @committing
-def test_a_foreign_key_that_django_does_not_know_keeps_its_job_alone(monkeypatch):
+def test_foreign_key_unknown_to_django_keeps_only_its_own_job(monkeypatch):
     """The table of an app that was removed, or that is not installed where the worker runs."""
     monkeypatch.setattr(retention, "RETRY_BATCH_SIZE", 3)
     jobs = [finished_job(JobState.SUCCEEDED, 110 - number) for number in range(8)]
@@ -342,7 +342,7 @@ def test_a_foreign_key_that_django_does_not_know_keeps_its_job_alone(monkeypatch
 
 
 @committing
-def test_a_worker_goes_bit_by_bit_through_jobs_that_such_a_key_holds(monkeypatch):
+def test_prune_resumes_across_calls_past_jobs_kept_by_unknown_foreign_keys(monkeypatch):
     """It tries each by itself, and claims and settles nothing meanwhile."""
     monkeypatch.setattr(retention, "MAX_REFUSALS", 3, raising=False)
     jobs = [finished_job(JobState.SUCCEEDED, 110 - number) for number in range(5)]
@@ -364,7 +364,7 @@ def test_a_worker_goes_bit_by_bit_through_jobs_that_such_a_key_holds(monkeypatch
         assert go_on() == (0, 3), "behind the last one it begins anew"
 
 
-def test_what_one_job_in_the_way_leaves_of_a_slice_goes_as_well(monkeypatch, connect_receiver):
+def test_restricted_job_does_not_stop_the_rest_of_its_batch(monkeypatch, connect_receiver):
     """The next prune looks behind this window, and comes back to it after all others."""
     monkeypatch.setattr(retention, "PAGE_SIZE", 6)
     jobs = [finished_job(JobState.SUCCEEDED, 120 - number) for number in range(8)]
@@ -380,7 +380,7 @@ def test_what_one_job_in_the_way_leaves_of_a_slice_goes_as_well(monkeypatch, con
     assert remaining_ids() == {kept.pk, *(job.pk for job in jobs[5:])}
 
 
-def test_a_worker_does_not_try_each_of_many_jobs_that_others_keep(monkeypatch, connect_receiver):
+def test_prune_stops_after_max_refusals(monkeypatch, connect_receiver):
     """RESTRICT is found out by trying, and it claims and settles nothing meanwhile."""
     monkeypatch.setattr(retention, "MAX_REFUSALS", 3)
     for _ in range(5):

@@ -97,7 +97,7 @@ def test_no_heartbeat_or_enqueue_waits_long_behind_a_migration(tmp_path):
         assert attempt_history(held.job) == [(1, "succeeded")]
 
 
-def test_it_names_the_reader_gives_up_and_goes_on_later(settings):
+def test_blocked_migrate_times_out_naming_the_blocking_session_and_can_resume(settings):
     settings.BACKWAVE = {"MIGRATE_TIMEOUT": 2}
     printed = io.StringIO()
     with database_at("0009"):
@@ -120,7 +120,7 @@ def test_it_names_the_reader_gives_up_and_goes_on_later(settings):
 
 
 @pytest.mark.parametrize("every", [7, pytest.param(1, marks=pytest.mark.extra)])
-def test_it_can_be_interrupted_after_any_statement(every):
+def test_migrate_resumes_after_an_interruption_at_any_statement(every):
     sent = []
 
     def interrupt(execute, sql, *others):
@@ -145,7 +145,7 @@ def test_it_can_be_interrupted_after_any_statement(every):
 
 @pytest.mark.only_on("postgres")
 class TestAnIndex:
-    def test_waits_for_a_writer_without_a_lock_that_blocks_others(self, settings):
+    def test_index_build_waits_for_a_writer_without_a_blocking_lock(self, settings):
         """A plain CREATE INDEX would ask for a ShareLock, behind which every other writer queues."""
         settings.BACKWAVE = {"MIGRATE_TIMEOUT": 0.2}
         with database_at("0012"), extra_alias("writer", OLD_ALIAS):
@@ -162,7 +162,7 @@ class TestAnIndex:
             migrate()
             assert_complete()
 
-    def test_names_an_old_snapshot_of_any_table(self, settings):
+    def test_index_build_timeout_names_the_session_with_an_old_snapshot(self, settings):
         settings.BACKWAVE = {"MIGRATE_TIMEOUT": 1.1}
         printed = io.StringIO()
         with database_at("0012"), open_reader("django_migrations") as session:
@@ -174,7 +174,7 @@ class TestAnIndex:
 
         assert f"Index backwave_latching waits for session {session} " in printed.getvalue()
 
-    def test_that_the_server_still_builds_for_a_killed_run_is_waited_for(self):
+    def test_migrate_waits_for_an_index_build_left_by_a_killed_run(self):
         def waiting(verb):
             sql = "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = "
             return query_value("default", f"{sql} '{name}' AND query LIKE '{verb} INDEX%'")
@@ -203,14 +203,14 @@ class TestAnIndex:
 
             assert_complete()
 
-    def test_of_a_new_table_waits_for_no_snapshot(self, settings):
+    def test_index_on_a_new_table_does_not_wait_for_old_snapshots(self, settings):
         settings.BACKWAVE = {"MIGRATE_TIMEOUT": 1}
         with database_at("0013"), open_reader("django_migrations"):
             migrate()
 
             assert_complete()
 
-    def test_is_not_ended_by_the_time_out_for_statements(self):
+    def test_index_build_disables_and_restores_statement_timeout(self):
         with database_at("0012"):
             query_value(
                 OLD_ALIAS,
@@ -227,7 +227,7 @@ class TestAnIndex:
             assert query_value(OLD_ALIAS, "SHOW statement_timeout") == "77s"
 
     @pytest.mark.process
-    def test_leaves_no_setting_in_a_poolers_session(self, tmp_path):
+    def test_migrate_leaks_no_timeout_setting_into_a_pooled_session(self, tmp_path):
         """Between two statements the pooler's one session may serve any other client."""
         seen = set()
 
@@ -257,7 +257,7 @@ class TestAnIndex:
             assert seen == {"0", "500ms"}
             assert [*check_migrations(using="direct"), *check_schema(using="direct")] == []
 
-    def test_inside_a_transaction_is_built_as_django_does(self):
+    def test_index_build_works_inside_a_transaction(self):
         with database_at("0012"):
             with transaction.atomic(using=OLD_ALIAS):
                 migrate()

@@ -69,5 +69,5 @@ def test_a_migration_adds_only_tables_indexes_and_plain_nullable_columns(name):
         migrations.RunSQL("SELECT 1"),
     ],
 )
-def test_that_rule_refuses(operation):
+def test_is_harmless_rejects_unsafe_migration_operations(operation):
     assert not is_harmless(operation, {"latch"})

@@ -78,7 +78,7 @@ def printed(raised):
 
 
 @pytest.mark.parametrize("start", ["zero", MIGRATION_NAMES[0]], ids=["no table", "no column"])
-def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
+def test_missing_table_error_names_the_migration_dependency_to_add(migrate_with, start):
     dependency = ("django_backwave", MIGRATION_NAMES[-1])
     with database_at(start), pytest.raises(DatabaseError) as raised:
         migrate_with(ENQUEUE)
@@ -109,7 +109,7 @@ def recorded():
 
 @pytest.mark.extra_on("postgres", "mysql")
 @pytest.mark.parametrize("start", ["zero", "0024", "0031_enqueue_permission"])
-def test_a_data_migration_that_depends_on_an_earlier_release_finds_todays_columns(migrate_with, start):
+def test_data_migration_depending_on_an_older_release_can_enqueue(migrate_with, start):
     with database_at(start):
         migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5])
 
@@ -117,7 +117,7 @@ def test_a_data_migration_that_depends_on_an_earlier_release_finds_todays_column
         assert recorded() == [*MIGRATION_NAMES, SQUASHED]
 
 
-def test_it_finds_them_under_fake_initial(migrate_with, monkeypatch):
+def test_data_migration_can_enqueue_under_fake_initial(migrate_with, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["manage.py", "migrate", "--fake-initial"])
     with database_at(LAST_OF_0_5[1]):
         migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5], fake_initial=True)
@@ -126,7 +126,7 @@ def test_it_finds_them_under_fake_initial(migrate_with, monkeypatch):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_it_finds_them_after_an_interrupted_upgrade(migrate_with):
+def test_data_migration_can_enqueue_after_an_interrupted_upgrade(migrate_with):
     with database_at(LAST_OF_0_5[1]):
         with connections[OLD_ALIAS].schema_editor() as editor:
             editor.create_model(JobSequence)
@@ -153,7 +153,7 @@ def test_faking_a_data_migration_neither_applies_nor_fakes_a_later_one_of_ours(m
         assert recorded() == [*MIGRATION_NAMES[:31], SQUASHED]
 
 
-def test_an_error_about_another_table_gets_no_such_advice(migrate_with):
+def test_error_about_another_apps_table_gets_no_dependency_hint(migrate_with):
     with database_at("zero"), pytest.raises(DatabaseError) as raised:
         migrate_with('editor.execute("DELETE FROM shop_order")')
 

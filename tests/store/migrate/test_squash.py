@@ -84,7 +84,7 @@ def project(settings, tmp_path, monkeypatch):
         sys.modules.pop(name, None)
 
 
-def test_both_ways_make_one_schema():
+def test_squashed_and_individual_migrations_create_the_same_schema():
     with database_at("0001"):
         assert applied_migrations(migrate()) == MIGRATION_NAMES[1:]
         one_by_one = schema()
@@ -103,7 +103,7 @@ def test_both_ways_make_one_schema():
 
 
 @pytest.mark.only_on("sqlite")
-def test_both_ways_make_the_same_models():
+def test_squashed_and_individual_migrations_give_the_same_model_state():
     loader = MigrationLoader(None, replace_migrations=False)
 
     assert loader.get_migration(APP, SQUASHED).replaces == [(APP, name) for name in REPLACED]
@@ -111,7 +111,7 @@ def test_both_ways_make_the_same_models():
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_a_new_database_goes_back_to_each_release_and_forth_again():
+def test_new_database_migrates_back_to_each_release_and_forward_again():
     schemas = {"zero": {}}
     with database_at("zero"):
         for target in ("0009", "0016", "0024"):
@@ -156,7 +156,7 @@ def test_sqlmigrate_shows_the_indexes(name):
         pytest.param("0009_unfinished_key_index", "0016", marks=pytest.mark.extra),
     ],
 )
-def test_a_projects_migration_may_depend_on_an_old_name(project, dependency, start):
+def test_project_migration_may_depend_on_a_replaced_migration(project, dependency, start):
     project(dependency)
     with database_at(start):
         call_command("migrate", "app", database=OLD_ALIAS, verbosity=0, skip_checks=True)
@@ -181,7 +181,7 @@ def test_a_projects_migration_may_run_between_two_replaced_ones(project):
 
 
 @pytest.mark.only_on("sqlite")
-def test_going_back_takes_along_a_migration_that_a_project_makes_today(project):
+def test_migrating_backwards_unapplies_a_dependent_project_migration(project):
     project(MigrationLoader(None).graph.leaf_nodes(APP)[0][1])
     with database_at("zero"):
         call_command("migrate", "app", database=OLD_ALIAS, verbosity=0, skip_checks=True)
@@ -214,7 +214,7 @@ def interrupted(after):
         "INSERT.*0004_",
     ],
 )
-def test_an_interrupted_installation_goes_on(statement):
+def test_interrupted_initial_migration_can_be_resumed(statement):
     with database_at(MIGRATION_NAMES[-1]):
         whole = schema()
     with database_at("zero"):
@@ -226,7 +226,7 @@ def test_an_interrupted_installation_goes_on(statement):
 
 
 @pytest.mark.only_on("mysql")
-def test_fake_initial_does_not_take_an_interrupted_installation_for_a_whole_one():
+def test_fake_initial_completes_an_interrupted_initial_migration():
     with database_at(MIGRATION_NAMES[-1]):
         whole = schema()
     with database_at("zero"):
@@ -255,7 +255,7 @@ def test_an_installation_can_be_interrupted_after_any_statement():
 
 
 @pytest.mark.only_on("mysql")
-def test_tables_with_other_columns_do_not_pass_for_an_interrupted_installation():
+def test_migrate_fails_on_unrecorded_tables_with_different_columns():
     with database_at("0024"):
         query_value(OLD_ALIAS, "DELETE FROM django_migrations")
 

@@ -46,7 +46,7 @@ def insert_jobs(count, **options):
 
 
 @pytest.mark.usefixtures("small")
-def test_every_job_that_matches_is_cancelled_from_the_newest_on_and_no_other():
+def test_bulk_cancel_cancels_only_matching_jobs_newest_first():
     pending = insert_jobs(4, queue="mail")
     others = insert_jobs(9, queue="other")
     running = claimed_job(queue="mail-2")
@@ -67,7 +67,7 @@ def test_every_job_that_matches_is_cancelled_from_the_newest_on_and_no_other():
 
 
 @pytest.mark.usefixtures("small")
-def test_requeue_sends_back_what_may_be_and_meets_each_job_once():
+def test_bulk_requeue_requeues_each_eligible_job_once():
     dead = [ready_job(queue="mail", state=JobState.DEAD_LETTERED, failures=3).pk for _ in range(5)]
     ready_job(queue="mail", state=JobState.SUCCEEDED)
 
@@ -80,7 +80,7 @@ def test_requeue_sends_back_what_may_be_and_meets_each_job_once():
     assert set(Job.objects.filter(pk__in=dead).values_list("state", "failures")) == {(JobState.READY, 0)}
 
 
-def test_a_slice_is_a_thousand_jobs_in_one_transaction():
+def test_cancel_batch_handles_1000_jobs_at_a_time():
     insert_jobs(2300, queue="mail")
 
     first = bulk.cancel_batch(MAIL, using="default", actor="7 anna")
@@ -91,7 +91,7 @@ def test_a_slice_is_a_thousand_jobs_in_one_transaction():
 
 
 @pytest.mark.usefixtures("small")
-def test_what_is_enqueued_meanwhile_is_left_alone():
+def test_bulk_cancel_ignores_jobs_enqueued_after_it_started():
     insert_jobs(3, queue="mail")
     first = bulk.cancel_batch(MAIL, using="default")
     late = insert_jobs(3, queue="mail")
@@ -103,7 +103,7 @@ def test_what_is_enqueued_meanwhile_is_left_alone():
 
 
 @pytest.mark.usefixtures("small")
-def test_whoever_is_interrupted_begins_anew():
+def test_interrupted_bulk_cancel_can_be_restarted():
     insert_jobs(7, queue="mail")
     bulk.cancel_batch(MAIL, using="default")
 
@@ -129,7 +129,7 @@ def test_the_filter_is_checked_again_under_the_locks(monkeypatch):
     assert Job.objects.get(pk=moved).state == JobState.READY
 
 
-def test_a_state_is_checked_again_too(monkeypatch):
+def test_state_filter_is_rechecked_under_the_lock(monkeypatch):
     """Who asks for what is ready does not stop what has begun to run since."""
     [job_id] = insert_jobs(1, queue="mail")
     cancel = actions.cancel
@@ -147,7 +147,7 @@ def test_a_state_is_checked_again_too(monkeypatch):
 
 
 @committing
-def test_a_slice_that_fails_has_done_nothing():
+def test_failed_batch_is_rolled_back():
     from django_backwave.store.database import failpoint
 
     insert_jobs(3, queue="mail")
@@ -167,7 +167,7 @@ def test_a_slice_that_fails_has_done_nothing():
     assert not Action.objects.exists()
 
 
-def test_counting_ends_at_its_bounds(monkeypatch):
+def test_count_is_inexact_beyond_max_counted_or_max_pages(monkeypatch):
     insert_jobs(12, queue="mail")
     insert_jobs(3, queue="other")
 
@@ -187,14 +187,14 @@ def test_counting_ends_at_its_bounds(monkeypatch):
 
 
 @pytest.mark.usefixtures("small")
-def test_nothing_matches():
+def test_filter_without_matches_gives_empty_batches():
     assert run_all_slices(bulk.cancel_batch, MAIL) == [{}]
     insert_jobs(12, queue="other")
     assert run_all_slices(bulk.cancel_batch, MAIL) == [{}, {}, {}]
 
 
 @committing
-def test_each_step_is_one_transaction_also_for_who_has_none():
+def test_cancel_batch_rolls_back_with_the_callers_transaction():
     insert_jobs(3, queue="mail")
     with transaction.atomic():
         bulk.cancel_batch(MAIL, using="default")
@@ -205,7 +205,7 @@ def test_each_step_is_one_transaction_also_for_who_has_none():
 
 
 @pytest.mark.usefixtures("small")
-def test_a_requeue_goes_by_the_end_and_meets_no_job_again_that_fails_meanwhile():
+def test_bulk_requeue_does_not_revisit_jobs_that_fail_again():
     states = [JobState.DEAD_LETTERED, JobState.CANCELLED, JobState.DEAD_LETTERED]
     jobs = [
         ready_job(
@@ -224,7 +224,7 @@ def test_a_requeue_goes_by_the_end_and_meets_no_job_again_that_fails_meanwhile()
     assert sorted(met) == [job.pk for job in jobs if job.queue == "mail"]
 
 
-def test_a_requeue_goes_on_from_a_job_id_that_an_earlier_release_returned():
+def test_requeue_batch_accepts_an_older_releases_job_id_cursor():
     older, newer = (ready_job(queue="mail", state=JobState.DEAD_LETTERED, finished_at=NOW) for _ in range(2))
 
     assert list(bulk.requeue_batch(MAIL, before=newer.pk, using="default").results) == [older.pk]

@@ -53,7 +53,7 @@ def requeue(*job_ids, now=NOW, **options):
 
 
 @pytest.mark.parametrize("state", [JobState.WAITING, JobState.READY])
-def test_cancel_before_the_claim(state):
+def test_cancel_of_an_unclaimed_job_takes_effect_immediately(state):
     """G8: a job that nobody has claimed is cancelled at once and never runs."""
     job = ready_job(state=state)
 
@@ -65,7 +65,7 @@ def test_cancel_before_the_claim(state):
     assert claim("default", 9, worker=WORKER, lease=9, using="default", now=now_plus(2)) == []
 
 
-def test_cancel_while_it_runs():
+def test_cancel_of_a_running_job_flags_it_and_keeps_its_lease():
     """G8: a running job is flagged and keeps its lease; asking again changes nothing."""
     job = claimed_job()
 
@@ -79,7 +79,7 @@ def test_cancel_while_it_runs():
 
 
 @pytest.mark.parametrize("state", sorted(TERMINAL))
-def test_cancel_after_the_end(state):
+def test_cancel_of_a_finished_job_changes_nothing(state):
     """G8: no terminal job is changed."""
     job = ready_job(state=state, finished_at=now_plus(-1), cause="as it was")
     before = snapshot_tables()
@@ -88,7 +88,7 @@ def test_cancel_after_the_end(state):
     assert snapshot_tables() == before
 
 
-def test_cancel_of_a_lapsed_job():
+def test_cancel_of_a_job_with_an_expired_lease_takes_effect_at_the_sweep():
     """G8: a job whose worker fell silent ends CANCELLED when it is swept."""
     job = job_with_expired_lease()
 
@@ -97,7 +97,7 @@ def test_cancel_of_a_lapsed_job():
     assert job_row(job).state == JobState.CANCELLED
 
 
-def test_cancel_of_many_says_what_it_did_to_each():
+def test_cancel_of_several_jobs_returns_a_result_for_each():
     """G8: one call may cancel jobs of every state; those that are not there are left out."""
     running, ended = claimed_job().job_id, ready_job(state=JobState.SUCCEEDED).pk
     pending, bystander = ready_job().pk, ready_job()
@@ -109,7 +109,7 @@ def test_cancel_of_many_says_what_it_did_to_each():
     assert job_row(bystander).state == JobState.READY
 
 
-def test_the_real_clock_cancels_and_requeues():
+def test_cancel_and_requeue_use_the_database_clock_by_default():
     """G10: without a virtual clock the database's is written."""
     job = ready_job(now=None)
 
@@ -119,7 +119,7 @@ def test_the_real_clock_cancels_and_requeues():
     assert job_row(job).due_at >= job.due_at
 
 
-def test_operators_stay_within_the_legal_moves():
+def test_cancel_and_requeue_make_only_valid_state_transitions():
     """G8: cancel and requeue make no move that the table of legal moves does not know."""
     for operation in (cancel, requeue):
         for state in set(JobState) - {JobState.RUNNING}:
@@ -129,7 +129,7 @@ def test_operators_stay_within_the_legal_moves():
             assert moved is state or moved in TRANSITIONS[state]
 
 
-def test_each_effect_is_recorded_under_the_operators_name():
+def test_cancel_and_requeue_record_an_action_per_changed_job():
     """An action's row says who did what to which job, once for each job that changed."""
     pending, running, dead = ready_job(), claimed_job(), ready_job(state=JobState.DEAD_LETTERED)
     everything = [pending.pk, running.job_id, dead.pk]
@@ -151,7 +151,7 @@ def test_each_effect_is_recorded_under_the_operators_name():
 
 @committing
 @pytest.mark.slow
-def test_cancel_races_a_claim():
+def test_cancel_racing_a_claim_either_cancels_or_flags_the_job():
     """G8: of a cancel and a claim one comes first, and the answer says which."""
     jobs = [ready_job(queue=f"queue-{number}") for number in range(ROUNDS)]
 
@@ -172,7 +172,7 @@ def test_cancel_races_a_claim():
 @committing
 @pytest.mark.slow
 @pytest.mark.parametrize("outcome", [Released(), FAILED, SUCCEEDED], ids=["release", "fail", "ok"])
-def test_cancel_races_an_outcome(outcome):
+def test_cancel_racing_a_settle_wins_unless_the_job_succeeded(outcome):
     """G8: a cancel that meets an outcome wins, unless that is success: then it is told so."""
     jobs = [claimed_job() for _ in range(ROUNDS)]
 
@@ -191,7 +191,7 @@ def test_cancel_races_an_outcome(outcome):
 
 @committing
 @pytest.mark.slow
-def test_cancel_races_a_hand_back():
+def test_cancel_racing_a_release_cancels_the_job():
     """G8: a job that is handed back by a worker that lost its claim's reply stays cancelled."""
     jobs = [claimed_job(worker=f"worker-{number}") for number in range(ROUNDS)]
 
@@ -208,7 +208,7 @@ def test_cancel_races_a_hand_back():
 
 @committing
 @pytest.mark.slow
-def test_cancel_races_a_sweep():
+def test_cancel_racing_a_sweep_cancels_the_job():
     """G8: a job that is swept at the same instant never runs again either."""
     jobs = [claimed_job(now=now_plus(number - LEASE)) for number in range(ROUNDS)]
 
@@ -224,7 +224,7 @@ def test_cancel_races_a_sweep():
 
 
 @committing
-def test_cancel_behind_an_open_claim():
+def test_cancel_waits_for_an_uncommitted_claim_and_flags_the_job():
     """G8: a cancel that comes while a claim has not committed waits, and finds the job running."""
     job = ready_job()
 
@@ -239,7 +239,7 @@ def test_cancel_behind_an_open_claim():
 
 @committing
 @pytest.mark.parametrize("outcome", [Released(), FAILED, SUCCEEDED], ids=["release", "fail", "ok"])
-def test_cancel_behind_an_open_outcome(outcome):
+def test_cancel_waits_for_an_uncommitted_settle_and_cancels_unless_it_succeeded(outcome):
     """G8: a cancel that comes while an outcome has not committed waits, and ends what is left."""
     job = claimed_job()
 
@@ -254,7 +254,7 @@ def test_cancel_behind_an_open_outcome(outcome):
 
 @committing
 @pytest.mark.parametrize("first", ["hand-back", "sweep"])
-def test_cancel_behind_an_open_return(first):
+def test_cancel_waits_for_an_uncommitted_release_or_sweep_and_cancels(first):
     """G8: a cancel that comes while a job is handed back or swept waits, and then cancels it."""
     job = job_with_expired_lease()
 
@@ -269,7 +269,7 @@ def test_cancel_behind_an_open_return(first):
 
 
 @committing
-def test_outcomes_pass_over_an_open_cancel():
+def test_settle_release_and_sweep_skip_a_job_with_an_uncommitted_cancel():
     """G8: what comes while a cancel has not committed passes over the job; then it is CANCELLED."""
     needs_row_locks()
     job = job_with_expired_lease()
@@ -284,7 +284,7 @@ def test_outcomes_pass_over_an_open_cancel():
 
 
 @committing
-def test_requeue_behind_an_open_requeue():
+def test_requeue_during_an_uncommitted_requeue_and_claim_is_refused():
     """G8: of two requeues at the same instant one sends the job back, and a claim keeps it."""
     job = ready_job(state=JobState.DEAD_LETTERED)
 
@@ -299,7 +299,7 @@ def test_requeue_behind_an_open_requeue():
 
 
 @committing
-def test_a_claim_passes_over_an_open_cancel():
+def test_claim_skips_a_job_with_an_uncommitted_cancel():
     """G8: a claim that comes while a cancel has not committed leaves the job alone, for good."""
     needs_row_locks()
     job = ready_job()
@@ -311,7 +311,7 @@ def test_a_claim_passes_over_an_open_cancel():
 
 
 @pytest.mark.parametrize("state", sorted(REQUEUEABLE))
-def test_requeue_clears_what_the_end_wrote(state):
+def test_requeue_clears_cause_output_failures_and_timestamps(state):
     """G8: requeue clears exactly what belongs to the past, keeps the attempt, and is due now."""
     marks = {
         name: now_plus(-number)
@@ -340,7 +340,7 @@ def test_requeue_may_keep_the_failures():
 
 
 @pytest.mark.parametrize("state", sorted(set(JobState) - REQUEUEABLE - {JobState.RUNNING}))
-def test_requeue_refuses_other_states(state):
+def test_requeue_refuses_waiting_ready_and_succeeded_jobs(state):
     """G8: what has not ended, or succeeded, is not sent back, and not changed."""
     job = ready_job(state=state)
     before = snapshot_tables()
@@ -373,7 +373,7 @@ def test_a_cancelled_job_runs_again_after_requeue():
 
 
 @committing
-def test_operators_join_the_callers_transaction():
+def test_cancel_and_requeue_roll_back_with_the_callers_transaction():
     """G1: cancel and requeue are undone with the transaction that they were called in."""
     ready_job(), ready_job(state=JobState.DEAD_LETTERED)
     before = snapshot_tables()

@@ -45,7 +45,7 @@ def small(monkeypatch):
     monkeypatch.setattr(paused_names, "WINDOW_SIZE", 3)
 
 
-def test_pause_and_resume_say_what_they_did_and_are_recorded_each_time():
+def test_pause_and_resume_return_a_result_and_record_every_call():
     calls = [
         (pause.pause, QUEUE, "mail", PAUSED),
         (pause.pause, QUEUE, "mail", ALREADY_PAUSED),
@@ -79,7 +79,7 @@ def test_names_and_queues_are_told_apart_byte_for_byte():
     assert pause.resume(QUEUE, "MAIL", using="default") is NOT_PAUSED
 
 
-def test_the_first_to_pause_stays_on_record():
+def test_repeated_pause_keeps_the_first_time_and_actor():
     pause.pause(QUEUE, "mail", actor="7 anna", using="default", now=NOW)
     pause.pause(QUEUE, "mail", actor="8 ben", using="default", now=now_plus(9))
 
@@ -87,7 +87,7 @@ def test_the_first_to_pause_stays_on_record():
 
 
 @committing
-def test_of_two_pauses_at_one_instant_one_is_the_first():
+def test_only_one_of_two_concurrent_pauses_or_resumes_takes_effect():
     for _ in range(5):
         told = run_concurrently(*[lambda: pause.pause(QUEUE, "mail", using="default")] * 2)
         assert set(told) == {PAUSED, ALREADY_PAUSED}
@@ -97,7 +97,7 @@ def test_of_two_pauses_at_one_instant_one_is_the_first():
 
 @committing
 @pytest.mark.only_on("postgres", "mysql")
-def test_two_pauses_that_find_the_trace_of_an_earlier_one_both_end_well():
+def test_two_pauses_waiting_on_a_rolled_back_pause_both_complete():
     """On InnoDB they deadlock. After a resume that takes bad luck; behind a rollback it is certain."""
     with second_connection() as other, ThreadPoolExecutor(1) as pool:
         with transaction.atomic(using=other):
@@ -131,7 +131,7 @@ def test_a_claim_leaves_paused_names_alone():
     assert claim(["A"])[0] == [stays.pk], "names compare byte for byte"
 
 
-def test_a_claim_keeps_the_order_the_limit_and_the_due_time():
+def test_claim_with_paused_names_respects_order_limit_and_due_time():
     ready_job(name="a", due_at=now_plus(-9))
     second, first = ready_job(due_at=now_plus(-1)), ready_job(due_at=now_plus(-2))
     ready_job(due_at=now_plus(1))
@@ -142,7 +142,7 @@ def test_a_claim_keeps_the_order_the_limit_and_the_due_time():
 
 
 @pytest.mark.usefixtures("small")
-def test_a_claim_looks_at_one_window_of_each_priority_and_goes_on_from_there():
+def test_claim_scans_one_window_per_priority_and_returns_a_cursor():
     for priority in (0, 5):
         for number in range(7):
             ready_job(name="a", priority=priority, due_at=now_plus(-10 + number))
@@ -164,7 +164,7 @@ def test_a_claim_looks_at_one_window_of_each_priority_and_goes_on_from_there():
 
 
 @pytest.mark.usefixtures("small")
-def test_a_full_claim_does_not_step_over_what_it_has_not_looked_at():
+def test_full_claim_does_not_move_the_cursor_past_unclaimed_jobs():
     jobs = [ready_job(name="ab"[number % 2], due_at=now_plus(-20 + number)) for number in range(10)]
     wanted = [job.pk for job in jobs if job.name == "b"]
     taken, start_after = [], ()
@@ -176,7 +176,7 @@ def test_a_full_claim_does_not_step_over_what_it_has_not_looked_at():
 
 
 @pytest.mark.usefixtures("small")
-def test_jobs_of_one_instant_are_told_apart_by_id():
+def test_cursor_breaks_due_time_ties_by_id():
     jobs = [ready_job(name="a" if number < 7 else "b", due_at=NOW) for number in range(9)]
     taken, start_after = [], ()
     for _ in range(4):
@@ -187,7 +187,7 @@ def test_jobs_of_one_instant_are_told_apart_by_id():
 
 
 @pytest.mark.usefixtures("small")
-def test_a_window_ends_before_what_is_due_later():
+def test_cursor_does_not_move_past_jobs_that_are_not_yet_due():
     """Else a job would be stepped over before it comes due."""
     ready_job(name="a"), ready_job(name="a")
     later = [ready_job(name="b", due_at=now_plus(5)) for _ in range(3)]
@@ -219,7 +219,7 @@ def test_a_row_that_is_locked_does_not_hold_up_those_behind_it():
 
 @committing
 @pytest.mark.slow
-def test_two_workers_that_leave_names_aside_never_take_the_same_job():
+def test_racing_claims_with_paused_names_never_take_the_same_job():
     """G3."""
     for number in range(60):
         ready_job(name="ab"[number % 2])
@@ -236,7 +236,7 @@ def test_two_workers_that_leave_names_aside_never_take_the_same_job():
 
 @committing
 @pytest.mark.slow
-def test_a_claim_with_names_and_one_without_never_take_the_same_job():
+def test_claims_with_and_without_paused_names_never_take_the_same_job():
     """G3: for a few seconds some workers know of a pause and some do not."""
     for number in range(60):
         ready_job(name="ab"[number % 2])

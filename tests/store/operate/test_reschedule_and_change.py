@@ -55,7 +55,7 @@ def done(verb):
 
 @every_call
 @pytest.mark.parametrize("state", PENDING)
-def test_what_waits_is_changed_and_nothing_else_of_it(verb, state):
+def test_operation_changes_only_its_own_columns_of_a_pending_job(verb, state):
     job, bystander = ready_job(state=state, due_at=now_plus(60)), ready_job()
     before = Job.objects.values().get(pk=job.pk)
 
@@ -90,7 +90,7 @@ def test_a_finished_job_is_left_alone(verb, state):
     assert not Action.objects.exists()
 
 
-def test_priority_and_queue_change_alone():
+def test_priority_and_queue_can_be_changed_independently():
     job = ready_job(priority=3, queue="mail")
 
     change_jobs.change([job.pk], priority=-100, using="default")
@@ -101,7 +101,7 @@ def test_priority_and_queue_change_alone():
         change_jobs.change([job.pk], using="default")
 
 
-def test_each_effect_is_recorded_under_the_operators_name():
+def test_reschedule_run_now_and_change_record_actions_with_the_actor():
     job, other = ready_job(), claimed_job()
     for verb in CALLS:
         run(verb, job.pk, other.job_id, actor="7 anna", now=now_plus(1))
@@ -128,7 +128,7 @@ def test_a_rescheduled_job_is_claimed_at_its_new_time():
     ] == [job.pk]
 
 
-def test_the_real_clock():
+def test_run_now_uses_the_database_clock_by_default():
     """G10: without a virtual clock the database's is written."""
     job = ready_job(now=None, due_at=now_plus(-99))
 
@@ -140,7 +140,7 @@ def test_the_real_clock():
 @committing
 @pytest.mark.slow
 @every_call
-def test_a_claim_at_the_same_instant(verb):
+def test_operation_racing_a_claim_never_changes_a_running_job(verb):
     """Of the two one comes first, and the answer says which: never is a claimed job moved."""
     jobs = [ready_job(queue=f"queue-{number}") for number in range(ROUNDS)]
 
@@ -164,7 +164,7 @@ def test_a_claim_at_the_same_instant(verb):
 
 @committing
 @every_call
-def test_it_waits_for_an_open_claim_and_finds_the_job_running(verb):
+def test_operation_waits_for_an_uncommitted_claim_and_returns_running(verb):
     job = ready_job()
 
     told = run_behind_transaction(
@@ -177,7 +177,7 @@ def test_it_waits_for_an_open_claim_and_finds_the_job_running(verb):
 
 
 @committing
-def test_a_claim_passes_over_what_is_open_and_then_obeys():
+def test_claim_skips_an_uncommitted_change_and_then_sees_the_new_queue():
     needs_row_locks()
     job = ready_job()
     with second_connection() as other, transaction.atomic(using=other):
@@ -189,7 +189,7 @@ def test_a_claim_passes_over_what_is_open_and_then_obeys():
 
 
 @committing
-def test_it_joins_the_callers_transaction():
+def test_operations_roll_back_with_the_callers_transaction():
     job = ready_job()
     before = snapshot_tables()
 
@@ -202,7 +202,7 @@ def test_it_joins_the_callers_transaction():
     assert not Action.objects.exists()
 
 
-def test_results_have_no_other_members():
+def test_result_enums_have_exactly_the_expected_values():
     assert {result.value for result in RescheduleResult} == {
         "rescheduled",
         "running",

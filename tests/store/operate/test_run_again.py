@@ -51,7 +51,7 @@ def snapshot_database():
 
 
 @pytest.mark.parametrize("state", sorted(TERMINAL))
-def test_settled_work_has_its_next_generation(state):
+def test_run_again_copies_a_finished_job_as_the_next_generation(state):
     old = newest_generation(
         state=state,
         queue="mail",
@@ -84,7 +84,7 @@ def test_settled_work_has_its_next_generation(state):
     assert (Key.objects.get().generation, Key.objects.get().job_id) == (2, new.pk)
 
 
-def test_the_payload_is_copied_to_the_letter():
+def test_run_again_copies_the_payload_verbatim():
     """What another JSON encoder would write differently must come out as it went in."""
     text = '{"args": [ 1e22, 0.10, "\\u00e9/\\/" ],"kwargs":{"z":1,"a":2}}'
     old = newest_generation(payload=text)
@@ -96,7 +96,7 @@ def test_the_payload_is_copied_to_the_letter():
     assert (taken.logical_key, taken.generation) == ("receipt:7", 2)
 
 
-def test_it_is_recorded_for_both_jobs():
+def test_run_again_records_an_action_for_the_old_and_new_job():
     old = newest_generation()
 
     [said] = run_jobs_again(old, actor="7 anna").values()
@@ -122,7 +122,7 @@ def test_a_job_without_a_key_is_refused():
 
 
 @pytest.mark.parametrize("state", [state for state in JobState if state not in TERMINAL and state != 2])
-def test_an_unfinished_generation_is_named(state):
+def test_run_again_returns_busy_with_the_unfinished_generation(state):
     old = newest_generation()
     newer = newest_generation(state=state)
     before = snapshot_database()
@@ -133,14 +133,14 @@ def test_an_unfinished_generation_is_named(state):
     assert snapshot_database() == before
 
 
-def test_a_running_generation_is_named():
+def test_run_again_of_a_running_job_returns_busy():
     job = newest_generation(state=JobState.READY)
     claim("default", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
 
     assert run_jobs_again(job) == {job.pk: RunAgain(BUSY, job.pk, 1)}
 
 
-def test_an_older_generation_that_was_requeued_is_in_the_way():
+def test_requeued_older_generation_blocks_run_again():
     old = newest_generation(state=JobState.DEAD_LETTERED)
     newer = newest_generation()
     assert actions.requeue([old.pk], using="default", now=NOW) == {old.pk: RequeueResult.REQUEUED}
@@ -148,14 +148,14 @@ def test_an_older_generation_that_was_requeued_is_in_the_way():
     assert run_jobs_again(newer) == {newer.pk: RunAgain(BUSY, old.pk, 1)}
 
 
-def test_what_was_run_again_holds_back_a_requeue():
+def test_requeue_after_run_again_returns_key_busy():
     old = newest_generation(state=JobState.DEAD_LETTERED)
     run_jobs_again(old)
 
     assert actions.requeue([old.pk], using="default", now=NOW) == {old.pk: RequeueResult.KEY_BUSY}
 
 
-def test_several_generations_at_once_are_one_more_run_of_the_newest():
+def test_run_again_of_several_generations_copies_only_the_newest():
     first, second = (
         newest_generation(payload='{"args":[1],"kwargs":{}}'),
         newest_generation(payload='{"args":[2],"kwargs":{}}'),
@@ -172,7 +172,7 @@ def test_several_generations_at_once_are_one_more_run_of_the_newest():
     assert Action.objects.count() == 4
 
 
-def test_the_same_key_in_two_queues_is_two_pieces_of_work():
+def test_same_key_in_two_queues_is_handled_independently():
     here, there = newest_generation(queue="here"), newest_generation(queue="there", state=JobState.READY)
 
     said = run_jobs_again(here, there)
@@ -188,12 +188,12 @@ def test_keys_compare_byte_for_byte():
     assert [said[job.pk].result for job in (lower, upper)] == [ENQUEUED, BUSY]
 
 
-def test_what_does_not_exist_is_left_out():
+def test_run_again_ignores_unknown_ids():
     assert run_again([new_id()], using="default") == {}
     assert run_again([], using="default") == {}
 
 
-def test_a_key_of_another_name_by_now():
+def test_run_again_returns_taken_if_another_job_name_now_has_the_key():
     old = newest_generation(window=Window.UNFINISHED, how=OnConflict.RETURN)
     other = newest_generation(window=Window.UNFINISHED, how=OnConflict.RETURN, name="shop.other")
     before = snapshot_database()
@@ -215,7 +215,7 @@ def test_a_key_of_another_name_by_now():
         (3600.0, now_plus(4600)),
     ],
 )
-def test_the_key_is_remembered_as_long_as_before(window, until):
+def test_run_again_keeps_the_keys_window_length(window, until):
     job = newest_generation(window=window)
 
     assert run_jobs_again(job, now=now_plus(1000))[job.pk].result is ENQUEUED
@@ -223,13 +223,13 @@ def test_the_key_is_remembered_as_long_as_before(window, until):
     assert Key.objects.get().forget_at == until
 
 
-def test_an_unfinished_generation_is_in_the_way_after_its_window_too():
+def test_unfinished_job_blocks_run_again_even_after_its_window():
     job = newest_generation(window=60.0, state=JobState.READY)
 
     assert run_jobs_again(job, now=now_plus(3600)) == {job.pk: RunAgain(BUSY, job.pk, 1)}
 
 
-def test_the_newest_may_have_been_pruned():
+def test_run_again_works_after_the_newest_generation_was_pruned():
     old = newest_generation()
     newest = newest_generation()
     existing_jobs.record_final_states([newest.pk], using="default")
@@ -241,7 +241,7 @@ def test_the_newest_may_have_been_pruned():
     assert Key.objects.get().settled_as is None
 
 
-def test_the_callers_transaction_decides():
+def test_run_again_rolls_back_with_the_callers_transaction():
     old = newest_generation()
     before = snapshot_database()
 
@@ -252,7 +252,7 @@ def test_the_callers_transaction_decides():
     assert snapshot_database() == before
 
 
-def test_the_door_for_code():
+def test_operations_run_again_accepts_string_ids_and_rejects_malformed_ones():
     """The same, without a clock of one's own, with ids as strings; a handler that no code has is fine."""
     old = newest_generation(now=None)
 
@@ -277,7 +277,7 @@ def test_the_number_of_statements_does_not_grow(django_assert_max_num_queries):
 
 
 @committing
-def test_two_operators_at_once_make_one_generation():
+def test_concurrent_run_again_calls_create_one_generation():
     olds = [newest_generation(f"k:{number}", now=None) for number in range(ROUNDS)]
 
     def press(number):
@@ -290,7 +290,7 @@ def test_two_operators_at_once_make_one_generation():
 
 
 @committing
-def test_many_keys_in_any_order_are_no_deadlock():
+def test_concurrent_run_again_in_opposite_key_order_does_not_deadlock():
     jobs = [newest_generation(f"k:{n}", now=None) for n in range(10)]
 
     said = run_concurrently(
@@ -303,7 +303,7 @@ def test_many_keys_in_any_order_are_no_deadlock():
 
 
 @committing
-def test_an_enqueue_and_an_operator_make_one_generation():
+def test_run_again_racing_an_enqueue_creates_one_generation():
     old = newest_generation(now=None)
 
     def enqueue():
@@ -319,7 +319,7 @@ def test_an_enqueue_and_an_operator_make_one_generation():
 
 
 @committing
-def test_a_requeue_and_an_operator_leave_one_unfinished():
+def test_exactly_one_of_a_racing_requeue_and_run_again_succeeds():
     olds = [newest_generation(f"k:{n}", now=None, state=JobState.DEAD_LETTERED) for n in range(ROUNDS)]
 
     requeued, run = race_in_rounds(
@@ -336,7 +336,7 @@ def test_a_requeue_and_an_operator_leave_one_unfinished():
 
 
 @committing
-def test_it_waits_for_an_enqueue_that_is_still_open():
+def test_run_again_waits_for_an_uncommitted_enqueue_and_returns_busy():
     old = newest_generation(now=None)
 
     def begin(alias):
@@ -349,7 +349,7 @@ def test_it_waits_for_an_enqueue_that_is_still_open():
 
 
 @committing
-def test_nobody_sees_it_before_the_commit():
+def test_new_generation_is_invisible_before_commit():
     old = newest_generation(now=None)
 
     with second_connection() as other:
@@ -360,7 +360,7 @@ def test_nobody_sees_it_before_the_commit():
 
 
 @committing
-def test_a_worker_takes_what_was_run_again():
+def test_new_generation_can_be_claimed_settled_and_run_again():
     old = newest_generation(now=None)
     said = run_jobs_again(old, now=None)[old.pk]
 

@@ -41,17 +41,17 @@ def parsed_by_postgres(text: str, kind: str) -> list:
 @on_postgres
 class TestRoundTrip:
     @pytest.mark.parametrize("kind", ["text", "varchar"])
-    def test_hostile_texts(self, kind):
+    def test_strings_with_special_characters_round_trip(self, kind):
         assert parsed_by_postgres(arrays.strings([*HOSTILE, None, "last"]), kind) == [*HOSTILE, None, "last"]
 
     @pytest.mark.parametrize("value", HOSTILE[:-1], ids=ascii)
-    def test_each_hostile_text_by_itself(self, value):
+    def test_single_string_with_special_characters_round_trips(self, value):
         assert parsed_by_postgres(arrays.strings([value]), "text") == [value]
 
     @pytest.mark.parametrize(
         "write", [arrays.strings, arrays.numbers, arrays.booleans, arrays.timestamps, arrays.uuids]
     )
-    def test_nothing(self, write):
+    def test_empty_array_round_trips(self, write):
         kind = {
             "strings": "text",
             "numbers": "int",
@@ -61,7 +61,7 @@ class TestRoundTrip:
         }
         assert parsed_by_postgres(write([]), kind[write.__name__]) == []
 
-    def test_nothing_but_null(self):
+    def test_array_of_only_null_round_trips(self):
         for write, kind in (
             (arrays.strings, "text"),
             (arrays.numbers, "float8"),
@@ -69,11 +69,11 @@ class TestRoundTrip:
         ):
             assert parsed_by_postgres(write([None]), kind) == [None]
 
-    def test_numbers(self):
+    def test_integers_round_trip(self):
         exact = [0, -1, 2**31 - 1, None, -(2**31)]
         assert parsed_by_postgres(arrays.numbers(exact), "int") == exact
 
-    def test_floats_to_the_last_bit(self):
+    def test_extreme_floats_round_trip_exactly(self):
         values = [
             0.1,
             1 / 3,
@@ -89,10 +89,10 @@ class TestRoundTrip:
         back = parsed_by_postgres(arrays.numbers(values), "float8")
         assert [each.hex() for each in back] == [each.hex() for each in values]
 
-    def test_flags(self):
+    def test_booleans_round_trip(self):
         assert parsed_by_postgres(arrays.booleans([True, False, True]), "bool") == [True, False, True]
 
-    def test_instants_to_the_microsecond_from_any_zone(self):
+    def test_timestamps_round_trip_to_the_microsecond_from_any_zone(self):
         instants = [
             datetime(2026, 3, 1, 12, 0, 0, 1, tzinfo=UTC),
             datetime(2026, 3, 1, 12, tzinfo=UTC),
@@ -104,7 +104,7 @@ class TestRoundTrip:
         ]
         assert parsed_by_postgres(arrays.timestamps(instants), "timestamptz") == instants
 
-    def test_uuids(self):
+    def test_uuids_round_trip(self):
         ids = [UUID(int=0), UUID(int=1), UUID(int=2**128 - 1), *(new_id() for _ in range(9))]
         assert parsed_by_postgres(arrays.uuids(ids), "uuid") == ids
 
@@ -115,12 +115,12 @@ class TestAnything(TestCase):
 
     @few
     @given(st.lists(st.none() | storable))
-    def test_texts(self, values):
+    def test_arbitrary_strings_round_trip(self, values):
         assert parsed_by_postgres(arrays.strings(values), "text") == values
 
     @few
     @given(st.lists(st.none() | st.floats(allow_nan=False)))
-    def test_floats(self, values):
+    def test_arbitrary_floats_round_trip_exactly(self, values):
         back = parsed_by_postgres(arrays.numbers(values), "float8")
         assert [each and each.hex() for each in back] == [each and each.hex() for each in values]
 
@@ -144,5 +144,5 @@ FIRST = '"2026-03-01T00:00:00+00:00"'
         (arrays.timestamps([None, *[datetime(2026, 3, 1, tzinfo=UTC)] * 2]), f"{{NULL,{FIRST},{FIRST}}}"),
     ],
 )
-def test_what_is_written(text, written):
+def test_array_literal_has_the_expected_text(text, written):
     assert text == written

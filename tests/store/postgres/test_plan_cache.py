@@ -67,7 +67,7 @@ def run_hot_statements(using, times=1):
         assert settle_then_claim(using, job) == []
 
 
-def test_a_project_that_sends_parameters_apart_has_its_own_way_only():
+def test_worker_prepares_statements_despite_server_side_binding():
     """EXECUTE takes none, so the worker's connections bind them as Django does by default."""
     with second_connection() as alias:
         run_hot_statements(as_worker_connection(alias, server_side_binding=True), times=2)
@@ -75,7 +75,7 @@ def test_a_project_that_sends_parameters_apart_has_its_own_way_only():
         assert len(prepared_statements(alias)) == 5
 
 
-def test_cursors_that_send_parameters_apart_keep_no_plans():
+def test_server_binding_cursor_factory_disables_prepared_statements():
     with second_connection() as alias:
         run_hot_statements(as_worker_connection(alias, cursor_factory=psycopg.Cursor), times=2)
 
@@ -95,13 +95,13 @@ def test_each_statement_is_planned_once(poller_alias):
     assert set(prepared_statements(poller_alias).values()) == {3}
 
 
-def test_a_connection_of_the_project_keeps_none():
+def test_application_connection_prepares_no_statements():
     run_hot_statements("default", times=3)
 
     assert prepared_statements("default") == {}
 
 
-def test_in_a_transaction_only_the_first_statement_has_one(poller_alias):
+def test_only_the_first_statement_of_a_transaction_uses_a_prepared_plan(poller_alias):
     with transaction.atomic(using=poller_alias):
         scan(None, using=poller_alias)
         scan(None, using=poller_alias)
@@ -109,7 +109,7 @@ def test_in_a_transaction_only_the_first_statement_has_one(poller_alias):
     assert list(prepared_statements(poller_alias).values()) == [1]
 
 
-def test_a_new_connection_begins_anew(poller_alias):
+def test_statements_are_prepared_again_after_a_reconnect(poller_alias):
     run_hot_statements(poller_alias)
     before = prepared_statements(poller_alias)
     connections[poller_alias].close()
@@ -139,7 +139,7 @@ def alter(_, length=NAME_LENGTH + 1):
 
 
 @pytest.mark.parametrize("happens", [forget, take_names, alter])
-def test_what_it_cannot_rely_on_it_does_without(poller_alias, happens, request):
+def test_lost_or_invalid_prepared_statements_fall_back_to_plain_sql(poller_alias, happens, request):
     """A pooler gives transactions other sessions; a migration changes what a statement returns."""
     run_hot_statements(poller_alias)
     happens(poller_alias)
@@ -156,7 +156,7 @@ def test_what_it_cannot_rely_on_it_does_without(poller_alias, happens, request):
 
 
 @pytest.mark.parametrize("commits", [True, False])
-def test_a_transaction_whose_first_plan_is_gone_goes_on_as_one(poller_alias, commits):
+def test_transaction_stays_atomic_when_its_prepared_statement_is_missing(poller_alias, commits):
     sql = f"UPDATE {JOB_TABLE} SET priority = priority + %(by)s::int RETURNING priority"  # noqa: S608
     job = ready_job()
     assert plan_cache.fetch("raised", sql, {"by": 1}, using=poller_alias) == [(1,)]
@@ -170,7 +170,7 @@ def test_a_transaction_whose_first_plan_is_gone_goes_on_as_one(poller_alias, com
     assert job_row(job).priority == (3 if commits else 1)
 
 
-def test_an_error_of_a_kept_statement_is_told_as_ever(poller_alias):
+def test_prepared_statement_error_is_raised_and_the_plan_stays_usable(poller_alias):
     plan_cache.fetch("divided", "SELECT 6 / %(by)s::int", {"by": 1}, using=poller_alias)
 
     with pytest.raises(DatabaseError, match="division by zero"):
@@ -189,14 +189,14 @@ def test_parameters_are_numbered_and_percent_signs_stay(poller_alias):
     assert plan_cache.fetch("nothing", "SELECT 'x%%'", {}, using=poller_alias) == [("x%",)]
 
 
-def test_none_is_kept_where_the_project_refuses_them():
+def test_prepare_threshold_none_disables_prepared_statements():
     with second_connection() as alias:
         run_hot_statements(as_worker_connection(alias, prepare_threshold=None), times=2)
 
         assert prepared_statements(alias) == {}
 
 
-def test_none_is_kept_where_the_planner_stays_as_it_is():
+def test_nothing_is_prepared_while_enable_seqscan_is_on():
     """A pooler that is told to ignore startup parameters swallows them."""
     with second_connection() as alias:
         as_worker_connection(alias)
@@ -207,7 +207,7 @@ def test_none_is_kept_where_the_planner_stays_as_it_is():
         assert prepared_statements(alias) == {}
 
 
-def test_a_number_asks_for_them_as_the_default_does():
+def test_numeric_prepare_threshold_keeps_prepared_statements_enabled():
     with second_connection() as alias:
         run_hot_statements(as_worker_connection(alias, prepare_threshold=3))
 
@@ -217,7 +217,7 @@ def test_a_number_asks_for_them_as_the_default_does():
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["from the head", "behind a place", "of many queues", "ahead"])
 @pytest.mark.fresh_database
-def test_a_plan_that_was_kept_of_an_empty_table_is_right_for_a_full_one(poller_alias, way):
+def test_plan_prepared_on_an_empty_table_uses_indexes_on_a_full_one(poller_alias, way):
     """The very first jobs of a project must not decide how fast those of its first busy day are."""
 
     def again(*jobs):

@@ -24,12 +24,12 @@ def options():
 
 
 @pytest.mark.only_on("postgres")
-def test_pages_of_the_primary_key_have_room_for_a_jobs_next_rows():
+def test_primary_key_index_has_fillfactor_70():
     assert options() == ["fillfactor=70"]
 
 
 @pytest.mark.only_on("postgres")
-def test_that_can_be_taken_back():
+def test_fillfactor_migration_is_reversible():
     with connection.schema_editor() as editor:
         migration.leave_none(apps, editor)
         assert options() is None
@@ -38,7 +38,7 @@ def test_that_can_be_taken_back():
 
 
 @pytest.mark.only_on("sqlite", "mysql")
-def test_other_databases_are_asked_nothing(django_assert_num_queries):
+def test_fillfactor_migration_runs_no_sql_on_other_databases(django_assert_num_queries):
     editor = connection.schema_editor(collect_sql=True)
     with django_assert_num_queries(0):
         migration.leave_room(apps, editor)

@@ -87,7 +87,7 @@ def test_each_job_keeps_its_own_lease_length(own, ends):
     assert job_row(other).lease_expires_at == now_plus(30)
 
 
-def test_the_real_clock_renews():
+def test_renewal_uses_the_database_clock_by_default():
     """G10: without a virtual clock the lease runs from the database's time."""
     job, long = claimed_job(now=None), claimed_job(now=None, lease_seconds=1000)
     ends = job_row(job).lease_expires_at
@@ -97,7 +97,7 @@ def test_the_real_clock_renews():
     assert 800 < (job_row(long).lease_expires_at - job_row(job).lease_expires_at).total_seconds() < 890
 
 
-def test_the_start_is_written_once():
+def test_renewal_writes_started_at_only_once():
     """The handler's start is written by the first heartbeat that knows it, and kept by the next."""
     job = claimed_job()
 
@@ -109,7 +109,7 @@ def test_the_start_is_written_once():
     assert starts == [None, now_plus(2), now_plus(2), now_plus(2)]
 
 
-def test_a_cancel_is_told():
+def test_renewal_reports_a_cancel_request_and_still_extends_the_lease():
     """G8: the heartbeat after a cancel request renews the lease and says so, each time."""
     job, other = claimed_job(), claimed_job()
     assert cancel([job.job_id], using="default", now=NOW) == {job.job_id: CancelResult.ASKED_TO_STOP}
@@ -120,7 +120,7 @@ def test_a_cancel_is_told():
     assert job_row(job).lease_expires_at == now_plus(10 + LEASE)
 
 
-def test_a_lost_lease_is_told():
+def test_renewal_returns_lost_for_every_lease_no_longer_held():
     """G9: expired, swept, reclaimed, settled and deleted are all lost; live ones are renewed."""
     live, expired, settled, gone = claimed_job(), job_with_expired_lease(), claimed_job(), claimed_job()
     taken_back, again = job_with_expired_lease(), job_with_expired_lease()
@@ -137,7 +137,7 @@ def test_a_lost_lease_is_told():
     assert job_row(taken_back).state == JobState.READY
 
 
-def test_a_renewal_never_revives():
+def test_renewal_of_a_lost_lease_changes_nothing():
     """G4: what is lost stays as it is, byte for byte."""
     jobs = [job_with_expired_lease(), claimed_job(worker=OTHER_WORKER), claimed_job()._replace(attempt=2)]
     before = snapshot_tables()
@@ -146,7 +146,7 @@ def test_a_renewal_never_revives():
     assert snapshot_tables() == before
 
 
-def test_old_and_new_attempt_in_one_heartbeat():
+def test_heartbeat_with_two_attempts_of_a_job_renews_only_the_newer():
     """G9: a worker that holds a job anew while its old thread still runs hears of both."""
     old = job_with_expired_lease()
     new = claim_again(swept(old))
@@ -154,7 +154,7 @@ def test_old_and_new_attempt_in_one_heartbeat():
     assert renew(old, new, now=now_plus(1)) == [Renewal.LOST, Renewal.RENEWED]
 
 
-def test_nothing_held(django_assert_num_queries):
+def test_renewal_without_leases_runs_no_query(django_assert_num_queries):
     """G12: an idle worker's heartbeat of no leases asks the database nothing."""
     with django_assert_num_queries(0):
         assert renew() == []
@@ -173,7 +173,7 @@ def test_many_leases_cost_as_much_as_one(django_assert_max_num_queries):
     assert [job_row(job).started_at for job in jobs] == list(held.values())
 
 
-def test_what_differs_is_written_to_its_own_row():
+def test_batch_renewal_writes_each_jobs_own_lease_start_and_progress():
     """Numbers, leases and progress that differ within one heartbeat stay apart."""
     again = claim_again(swept(job_with_expired_lease()))
     jobs = [claimed_job(), claimed_job(lease_seconds=300), claimed_job(), again]
@@ -192,7 +192,7 @@ def test_what_differs_is_written_to_its_own_row():
     assert [job_row(job).progress for job in jobs] == [None, None, [1, 2], [2, 2]]
 
 
-def test_unknown_keys_are_lost():
+def test_renewal_of_an_unknown_job_returns_lost():
     """G9: a job that never was is lost."""
     key = AttemptKey(new_id(), 1)
 
@@ -214,7 +214,7 @@ def say_hello(*, name=WORKER, now=NOW, **changes):
     register_worker(name=name, using="default", now=now, **values | changes)
 
 
-def test_announce_writes_one_row_and_keeps_it_fresh():
+def test_registering_a_worker_again_updates_its_row():
     """A worker's row is written by its first heartbeat and says from then on when it was last seen."""
     say_hello()
     say_hello(now=now_plus(10), queues=None, names=["c"], concurrency=8)
@@ -225,14 +225,14 @@ def test_announce_writes_one_row_and_keeps_it_fresh():
     assert (worker.queues, worker.names, worker.concurrency) == (None, ["c"], 8)
 
 
-def test_announce_keeps_workers_apart():
+def test_worker_names_are_case_sensitive():
     """Each worker has its own row; names that differ only in case are two workers."""
     say_hello(name="host:1:a"), say_hello(name="host:1:A")
 
     assert set(Worker.objects.values_list("name", flat=True)) == {"host:1:a", "host:1:A"}
 
 
-def test_withdraw_deletes_only_ones_own_row():
+def test_unregister_worker_deletes_only_its_own_row():
     """A worker that ends in order takes its row with it."""
     say_hello(), say_hello(name=OTHER_WORKER)
 

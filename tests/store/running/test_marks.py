@@ -48,7 +48,7 @@ def lose(job):
     return claim_again(job, worker=OTHER_WORKER, now=now_plus(LEASE))
 
 
-def test_begun_and_done():
+def test_mark_records_its_start_finish_and_result():
     job = claimed_job()
 
     assert mark_begun(job) == PriorMarkState(first=True)
@@ -57,7 +57,7 @@ def test_begun_and_done():
     assert stored_marks() == [("charge", 1, NOW, now_plus(2), "R-1")]
 
 
-def test_the_next_attempt_learns_what_was_done():
+def test_next_attempt_gets_the_result_of_a_finished_mark():
     job = claimed_job()
     mark_begun(job)
     mark_done(job, result='{"receipt":"R-1"}')
@@ -68,7 +68,7 @@ def test_the_next_attempt_learns_what_was_done():
     assert marked == PriorMarkState(first=False, done=True, result={"receipt": "R-1"})
 
 
-def test_the_next_attempt_learns_what_was_only_begun():
+def test_next_attempt_sees_an_unfinished_mark_and_can_finish_it():
     job = claimed_job()
     mark_begun(job)
     newer = lose(job)
@@ -78,7 +78,7 @@ def test_the_next_attempt_learns_what_was_only_begun():
     assert stored_marks() == [("charge", 2, NOW, now_plus(LEASE), "R-1")]
 
 
-def test_what_is_done_stays_as_it_is():
+def test_finished_mark_is_not_overwritten():
     job = claimed_job()
     mark_begun(job)
     mark_done(job)
@@ -88,7 +88,7 @@ def test_what_is_done_stays_as_it_is():
     assert stored_marks() == [("charge", 1, NOW, NOW, "R-1")]
 
 
-def test_names_and_jobs_are_apart_byte_for_byte():
+def test_marks_are_unique_per_job_and_exact_name():
     job, other = claimed_job(), claimed_job()
 
     assert [mark_begun(job, name).first for name in ("a", "A", "a ", "ä", "a")] == [True] * 4 + [False]
@@ -100,7 +100,7 @@ def test_names_and_jobs_are_apart_byte_for_byte():
     [{"worker": OTHER_WORKER}, {"now": now_plus(LEASE)}],
     ids=["another worker", "lease over"],
 )
-def test_the_fence_refuses(changes):
+def test_mark_is_refused_for_another_worker_or_an_expired_lease(changes):
     """G4."""
     job = claimed_job()
     assert mark_begun(job, **changes) is None
@@ -129,7 +129,7 @@ def test_an_ended_job_has_no_new_marks():
     assert mark_begun(job) is None
 
 
-def test_the_fence_is_asked_after_the_wait_for_a_lock():
+def test_lease_is_rechecked_after_waiting_for_the_row_lock():
     needs_row_locks()
     job = claimed_job()
 
@@ -141,7 +141,7 @@ def test_the_fence_is_asked_after_the_wait_for_a_lock():
     assert stored_marks() == []
 
 
-def test_rows_of_others_that_are_locked_delay_nothing():
+def test_other_locked_jobs_do_not_block_a_mark():
     others = [claimed_job() for _ in range(3)]
     job = claimed_job()
 
@@ -150,7 +150,7 @@ def test_rows_of_others_that_are_locked_delay_nothing():
         assert mark_done(job)
 
 
-def test_a_cancel_request_stops_no_mark():
+def test_marks_can_be_written_after_a_cancel_request():
     job = claimed_job()
     cancel([job.job_id], using="default", now=NOW)
 
@@ -158,7 +158,7 @@ def test_a_cancel_request_stops_no_mark():
     assert mark_done(job)
 
 
-def test_marks_outlive_a_requeue_and_go_with_the_job():
+def test_marks_survive_a_requeue_and_are_pruned_with_the_job():
     job = claimed_job()
     mark_begun(job)
     mark_done(job)

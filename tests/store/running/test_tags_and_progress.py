@@ -81,7 +81,7 @@ def test_tags_are_written_with_any_outcome(outcome):
     assert stored_tags(other) == [("customer", "8")]
 
 
-def test_tags_come_with_a_success_that_beats_a_cancel_and_with_the_cancel():
+def test_tags_are_written_after_a_cancel_request():
     """G8."""
     won, lost = claimed_job(), claimed_job()
     cancel([won.job_id, lost.job_id], using="default", now=NOW)
@@ -97,7 +97,7 @@ def test_tags_come_with_a_success_that_beats_a_cancel_and_with_the_cancel():
     [{"worker": OTHER_WORKER}, {"now": now_plus(LEASE)}, {"attempt": 2}],
     ids=["another worker", "lapsed", "another attempt"],
 )
-def test_what_a_stale_attempt_says_is_dropped(late):
+def test_stale_report_writes_no_tags_or_progress(late):
     """G4: neither tags nor progress nor anything else."""
     job, live = claimed_job(), claimed_job(lease_seconds=999)
     before = snapshot_tables()
@@ -126,7 +126,7 @@ def test_of_two_attempts_in_one_batch_only_the_live_one_tags():
     assert stored_tags(job) == [CUSTOMER]
 
 
-def test_a_tag_that_the_job_has_already_stays_one():
+def test_existing_tag_is_not_duplicated():
     """Given at enqueue, by the attempt before, and by this one."""
     job = claimed_job(tags=BOTH)
     settle_reports(make_report(job, Snoozed(1), tags=BOTH))
@@ -157,7 +157,7 @@ def test_an_outcome_that_the_database_refuses_keeps_its_tags():
     assert attempts_of(job)[0].outcome == "failed"
 
 
-def test_a_leftover_history_row_costs_the_tags_and_keeps_no_job_running():
+def test_conflicting_attempt_row_drops_the_reports_tags_and_progress():
     """The way out when nothing else is taken: the state alone."""
     job = claimed_job()
     Attempt.objects.create(job_id=job.job_id, number=1, worker="hand", finished_at=NOW, outcome="failed")
@@ -192,7 +192,7 @@ def test_a_job_that_snoozes_for_ever_keeps_the_newest_tags():
     assert [value[0] for value in (kept[0], kept[-1])] == ["1", "3"]
 
 
-def test_tags_go_with_the_job():
+def test_tags_are_pruned_with_their_job():
     job = claimed_job(tags=BOTH)
     settle_reports(make_report(job))
 
@@ -200,7 +200,7 @@ def test_tags_go_with_the_job():
     assert not Tag.objects.exists()
 
 
-def test_tags_of_many_new_jobs():
+def test_insert_many_writes_each_jobs_tags():
     jobs = [new_job(tags=BOTH), new_job(), new_job(tags=(VIP,))]
 
     insert_many(jobs, using="default", now=NOW)
@@ -254,7 +254,7 @@ def test_an_atomic_job_that_is_stale_tags_nothing(late):
 
 @committing
 @pytest.mark.slow
-def test_two_settles_race_for_one_attempt():
+def test_racing_settles_write_only_the_winners_tags():
     """G4: of the same attempt, reported twice at one instant, one is applied, with its own tags."""
     jobs = [claimed_job() for _ in range(20)]
 
@@ -278,7 +278,7 @@ def renew(*jobs, worker=WORKER, now=NOW, **told):
     return [renewals[job.key] for job in jobs]
 
 
-def test_progress_is_written_with_the_renewal_for_those_who_told():
+def test_renewal_writes_progress_only_for_jobs_that_reported_it():
     one, two, three = claimed_job(), claimed_job(), claimed_job()
 
     assert renew(one, two, three, job_0=3, job_2=5) == [Renewal.RENEWED] * 3
@@ -315,7 +315,7 @@ def test_progress_of_an_attempt_that_was_taken_over_changes_nothing():
 
 
 @committing
-def test_progress_of_a_locked_row_waits():
+def test_renewal_skips_the_progress_of_a_locked_row():
     job, free = claimed_job(now=None), claimed_job(now=None)
     with rows_locked(job):
         assert renew(job, free, now=None, job_0=3, job_1=4) == [Renewal.UNKNOWN, Renewal.RENEWED]
@@ -323,7 +323,7 @@ def test_progress_of_a_locked_row_waits():
 
 
 @pytest.mark.parametrize("outcome", [SUCCEEDED, FAILED], ids=["ok", "failed"])
-def test_the_last_progress_comes_with_the_outcome(outcome):
+def test_settle_writes_the_final_progress(outcome):
     one, two, silent = claimed_job(), claimed_job(), claimed_job()
     renew(one, two, silent, job_0=1, job_1=1, job_2=1)
 
@@ -368,7 +368,7 @@ def test_headers_come_out_as_they_went_in():
 # What the worker is told of its reports.
 
 
-def test_a_verdict_tells_of_a_cancel_that_the_worker_had_not_heard_of():
+def test_settle_returns_cancelled_for_a_failure_after_a_cancel_request():
     """G8: what is told of an outcome (log lines, signals) is what was written."""
     jobs = [claimed_job() for _ in range(3)]
     cancel([job.job_id for job in jobs[:2]], using="default", now=NOW)

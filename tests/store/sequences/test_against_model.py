@@ -108,7 +108,7 @@ def free():
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "1"))))
-def test_only_heads_run_and_none_is_forgotten(seed):
+def test_random_operations_unblock_only_first_jobs_and_all_sequences_drain(seed):
     model = Model(seed)
     for step in model.random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=200):
         getattr(model, step)()

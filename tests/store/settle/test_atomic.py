@@ -98,7 +98,7 @@ def assert_fails_and_rolls_back(job, error, during=bool, **options):
     return caught.value
 
 
-def test_the_writes_and_the_success_are_one():
+def test_handler_writes_and_success_commit_together():
     job = claimed_job()
 
     gate = run_atomic_job(job)
@@ -128,7 +128,7 @@ class TestOnPostgres:
         yield
         connection.close()
 
-    def test_it_begins_with_its_level_and_completes_by_a_kept_plan(self, django_assert_num_queries):
+    def test_atomic_job_uses_read_committed_and_a_prepared_completion(self, django_assert_num_queries):
         run_atomic_job(claimed_job())
         sql("SET default_transaction_isolation = 'serializable'")
         job, levels = claimed_job(), []
@@ -139,7 +139,7 @@ class TestOnPostgres:
         assert levels == [("read committed",)]
         assert "EXECUTE backwave_complete" in sent.captured_queries[3]["sql"]
 
-    def test_a_session_that_has_lost_the_plan_keeps_the_handlers_work(self):
+    def test_completion_succeeds_if_its_prepared_statement_was_deallocated(self):
         run_atomic_job(claimed_job())
 
         for job in (claimed_job(), claimed_job()):
@@ -147,7 +147,7 @@ class TestOnPostgres:
             assert attempt_outcomes(job) == [(1, "succeeded")]
         assert Entry.objects.count() == 3
 
-    def test_a_session_that_has_the_plan_unexpectedly_does_too(self):
+    def test_completion_succeeds_if_its_statement_was_already_prepared(self):
         """A pooler hands out a session in which another client has prepared it."""
         run_atomic_job(claimed_job())
         del plan_cache._prepared_names[connection.connection]
@@ -167,7 +167,7 @@ class TestOnPostgres:
         assert not ran
 
 
-def test_an_exception_takes_both_back():
+def test_handler_exception_rolls_back_everything():
     job = claimed_job()
     before = snapshot_tables()
 
@@ -184,7 +184,7 @@ def test_an_exception_takes_both_back():
     [{"now": now_plus(LEASE)}, {"worker": OTHER_WORKER}],
     ids=["lease over", "another worker"],
 )
-def test_the_fence_is_asked_as_a_whole(changes):
+def test_expired_or_other_workers_lease_raises_lease_gone(changes):
     """G4: and at SQLite's begin, where nobody can write in between."""
     job = claimed_job()
     before = snapshot_tables()
@@ -195,7 +195,7 @@ def test_the_fence_is_asked_as_a_whole(changes):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_lease_that_ends_within_is_over_by_the_databases_own_clock():
+def test_lease_expiring_during_the_transaction_raises_lease_gone():
     """G4: PostgreSQL's ``now()`` would still show the time of BEGIN."""
     job = claimed_job()
 
@@ -252,7 +252,7 @@ RACES = {
 
 
 @pytest.mark.parametrize("race", RACES)
-def test_who_loses_the_lease_within_writes_nothing(race):
+def test_losing_the_lease_during_the_handler_rolls_back_its_writes(race):
     needs_row_locks()
     happens, options = RACES[race]
     job = claimed_job(**options)
@@ -285,7 +285,7 @@ def test_a_cancel_that_nobody_noticed_does_not_stop_the_success():
     assert Entry.objects.count() == 1
 
 
-def test_a_heartbeat_goes_on_within():
+def test_heartbeat_during_the_transaction_does_not_prevent_success():
     needs_row_locks()
     job = claimed_job()
 
@@ -314,7 +314,7 @@ def test_the_completion_waits_for_the_sweep_and_is_refused():
     assert attempt_outcomes(job) == [(1, "abandoned")]
 
 
-def test_the_completion_waits_for_a_lock_that_changes_nothing():
+def test_completion_waits_for_an_uncommitted_cancel_and_succeeds():
     needs_row_locks()
     job = claimed_job()
 
@@ -328,7 +328,7 @@ def test_the_completion_waits_for_a_lock_that_changes_nothing():
 
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.parametrize("each_engine", ["own_engine"], indirect=True)  # each engine has its own timeout
-def test_a_lock_that_is_never_given_up_is_no_failure(monkeypatch):
+def test_lock_timeout_at_completion_raises_database_busy(monkeypatch):
     monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT_MILLISECONDS", 200)
     if connection.vendor == "mysql":
         with connection.cursor() as cursor:
@@ -343,7 +343,7 @@ def test_a_lock_that_is_never_given_up_is_no_failure(monkeypatch):
 
 
 @pytest.mark.only_on("postgres")
-def test_a_deadlock_that_ends_the_completion_is_no_failure():
+def test_deadlock_at_completion_raises_database_busy():
     """An operator's request changes the job and the handler's rows, in the other order."""
     job = claimed_job()
     mine = Entry.objects.create(key="mine", value="new")
@@ -378,7 +378,7 @@ def test_a_deadlock_that_ends_the_completion_is_no_failure():
     assert job_row(job).job_state is JobState.RUNNING
 
 
-def test_rows_of_others_that_are_locked_delay_nothing(monkeypatch):
+def test_other_locked_jobs_do_not_block_completion(monkeypatch):
     """Also on MySQL, which might walk an index over all running jobs and lock them."""
     others = [claimed_job() for _ in range(3)]
     job = claimed_job()
@@ -394,7 +394,7 @@ def test_rows_of_others_that_are_locked_delay_nothing(monkeypatch):
 
 
 @pytest.mark.only_on("sqlite")
-def test_a_busy_database_is_waited_for_and_then_no_failure(monkeypatch):
+def test_sqlite_write_lock_timeout_raises_database_busy(monkeypatch):
     """SQLite has one write lock, and it is not the handler's fault that somebody else holds it."""
     job = claimed_job()
     connection.close()
@@ -407,7 +407,7 @@ def test_a_busy_database_is_waited_for_and_then_no_failure(monkeypatch):
 
 
 @pytest.mark.only_on("sqlite")
-def test_the_write_lock_is_taken_at_the_begin_whatever_the_settings_say(monkeypatch):
+def test_sqlite_write_lock_is_held_even_without_transaction_mode(monkeypatch):
     job = claimed_job()
     connection.close()
     monkeypatch.setitem(connection.settings_dict["OPTIONS"], "transaction_mode", None)
@@ -434,7 +434,7 @@ def test_an_atomic_step_does_not_begin_under_another_workers_lease():
 
 
 @pytest.mark.only_on("sqlite")
-def test_a_lease_that_ran_out_within_is_still_ours():
+def test_sqlite_atomic_job_succeeds_if_its_lease_expires_mid_transaction():
     """On SQLite nobody else could write meanwhile, not even the job's own heartbeat."""
     job = claimed_job(now=None)
 
@@ -458,7 +458,7 @@ def test_a_lease_that_ran_out_within_is_still_ours():
         (0.0, -90.0, MAX_PAUSE_SECONDS),
     ],
 )
-def test_between_two_atomic_jobs_the_database_is_free_for_a_while(monkeypatch, took, later, pause):
+def test_sqlite_pauses_between_atomic_jobs_for_other_writers(monkeypatch, took, later, pause):
     """Who waits for the lock elsewhere looks only now and then, and would find it taken each time."""
     now, slept = [100.0], []
     monkeypatch.setattr(atomic.clock, "monotonic", lambda: now[0])
@@ -476,7 +476,7 @@ def test_between_two_atomic_jobs_the_database_is_free_for_a_while(monkeypatch, t
 
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
-def test_a_stricter_level_of_the_connection_is_not_used(level):
+def test_completion_succeeds_despite_a_stricter_session_isolation_level(level):
     """Otherwise the job's own heartbeat would make its completion fail."""
     job = claimed_job()
     strict = {
@@ -498,7 +498,7 @@ def test_a_stricter_level_of_the_connection_is_not_used(level):
     assert job_row(job).job_state is JobState.SUCCEEDED
 
 
-def test_without_autocommit_there_is_nothing_to_commit():
+def test_autocommit_off_raises_not_atomic():
     job = claimed_job()
     connection.ensure_connection()
     transaction.set_autocommit(False)
@@ -509,7 +509,7 @@ def test_without_autocommit_there_is_nothing_to_commit():
         transaction.set_autocommit(True)
 
 
-def test_it_is_the_outermost_transaction():
+def test_atomic_job_inside_another_transaction_raises():
     job = claimed_job()
     with pytest.raises(RuntimeError, match="durable"), transaction.atomic():
         run_atomic_job(job)
@@ -553,7 +553,7 @@ MISUSES = {
 
 
 @pytest.mark.parametrize("misuse", MISUSES)
-def test_who_spoils_the_transaction_fails_with_a_clear_error(misuse):
+def test_handler_that_breaks_the_transaction_fails_with_a_clear_error(misuse):
     does, error, words = MISUSES[misuse]
     job = claimed_job()
     before = snapshot_tables()
@@ -567,7 +567,7 @@ def test_who_spoils_the_transaction_fails_with_a_clear_error(misuse):
     run_atomic_job(job)
 
 
-def test_a_connection_that_was_exchanged_is_noticed():
+def test_handler_that_replaces_the_connection_raises_not_atomic():
     job = claimed_job()
 
     def exchange():
@@ -585,7 +585,7 @@ def test_a_connection_that_was_exchanged_is_noticed():
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_savepoints_within_are_the_handlers_own():
+def test_handler_can_use_nested_atomic_blocks():
     job = claimed_job()
 
     def during():
@@ -645,7 +645,7 @@ def test_an_error_after_the_commit_changes_nothing():
 # A COMMIT whose reply was lost.
 
 
-def test_a_doubt_about_a_commit_that_did_not_land_is_the_failure():
+def test_in_doubt_report_is_a_failure_if_the_commit_was_not_applied():
     job = claimed_job()
 
     assert settle_reports(make_report(job, InDoubt(ERROR))) == [SettleVerdict.APPLIED]
@@ -654,7 +654,7 @@ def test_a_doubt_about_a_commit_that_did_not_land_is_the_failure():
     assert attempt_outcomes(job) == [(1, "failed")]
 
 
-def test_a_doubt_about_a_commit_that_landed_is_settled_by_the_history():
+def test_in_doubt_report_returns_landed_if_the_commit_was_applied():
     job = claimed_job()
     run_atomic_job(job)
     before = snapshot_tables()
@@ -664,7 +664,7 @@ def test_a_doubt_about_a_commit_that_landed_is_settled_by_the_history():
     assert snapshot_tables() == before
 
 
-def test_a_doubt_about_a_commit_that_was_swept_is_stale():
+def test_in_doubt_report_after_the_sweep_is_stale():
     job = claimed_job()
     expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
     before = snapshot_tables()
@@ -674,7 +674,7 @@ def test_a_doubt_about_a_commit_that_was_swept_is_stale():
     assert snapshot_tables() == before
 
 
-def test_a_doubt_waits_for_a_commit_that_is_still_under_way():
+def test_in_doubt_report_returns_locked_until_the_commit_finishes():
     needs_row_locks()
     job = claimed_job()
 

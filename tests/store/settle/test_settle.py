@@ -186,7 +186,7 @@ def settled(case, **columns):
 
 
 @every_case
-def test_what_an_outcome_writes(case):
+def test_each_outcome_writes_the_expected_job_columns(case):
     """G5, G6: an outcome writes the job's state, failures, due time, cause and output."""
     job = settled(case)
 
@@ -201,7 +201,7 @@ def test_what_an_outcome_writes(case):
 
 
 @every_case
-def test_what_an_outcome_writes_when_cancel_was_requested(case):
+def test_after_a_cancel_request_every_outcome_but_success_cancels_the_job(case):
     """G8: once cancel is requested every outcome but success writes CANCELLED, due no more.
 
     What its history calls cancelled is no failure.
@@ -221,7 +221,7 @@ def test_what_an_outcome_writes_when_cancel_was_requested(case):
 
 
 @every_case
-def test_the_history_of_an_outcome(case):
+def test_each_outcome_writes_the_expected_attempt_row(case):
     """G5: the attempt's row says who tried, from when to when, and how it ended."""
     job = settled(case)
 
@@ -238,7 +238,7 @@ def test_the_history_of_an_outcome(case):
 
 
 @pytest.mark.parametrize("each_engine", ["own_engine"], indirect=True)
-def test_a_batch_costs_the_same_however_many(django_assert_max_num_queries):
+def test_batch_settle_stays_within_its_query_budget(django_assert_max_num_queries):
     """G12: a batch is one statement, or elsewhere few beside a guarded UPDATE for each job."""
     jobs = [claimed_job() for _ in range(20)]
     statements = 3 if is_postgres("default") else 20 + 5  # among them the test's savepoint
@@ -250,7 +250,7 @@ def test_a_batch_costs_the_same_however_many(django_assert_max_num_queries):
     assert Job.objects.filter(state=S.SUCCEEDED).count() == Attempt.objects.count() == 20
 
 
-def test_alike_outcomes_of_a_batch_keep_their_own_starts():
+def test_identical_outcomes_in_a_batch_keep_their_own_started_at():
     """G5: outcomes that are written together tell each handler's own start, and job and history agree."""
     jobs, starts = [claimed_job() for _ in range(3)], [1.0, None, 2.5]
 
@@ -265,7 +265,7 @@ def test_alike_outcomes_of_a_batch_keep_their_own_starts():
 
 
 @committing
-def test_history_that_fails_takes_the_outcome_along():
+def test_failed_attempt_insert_rolls_back_the_outcome():
     """G5: if the attempt's row cannot be written, nothing of the job's row changes."""
     job = claimed_job()
     before = snapshot_tables()
@@ -291,7 +291,7 @@ NUL = "row 7: \0 in the text"
 LONE = '"\ud800"'  # half of a character, which no database takes
 
 
-def test_a_due_time_beyond_all_bounds_is_the_latest_there_is():
+def test_huge_snooze_is_capped_at_max_seconds():
     """Only a row or an outcome made by hand says so; it must stop nobody."""
     job = claimed_job()
 
@@ -304,7 +304,7 @@ def fails(message):
 
 
 @pytest.mark.parametrize("position", [0, 1, 2])
-def test_an_outcome_that_the_database_refuses(position):
+def test_outcome_refused_by_the_database_fails_only_its_own_job(position):
     """A row that the database refuses is a failed attempt with that cause; the others go through."""
     jobs = [claimed_job() for _ in range(3)]
     given = [Succeeded('"🎉"')] * 3
@@ -324,7 +324,7 @@ def test_an_outcome_that_the_database_refuses(position):
     assert "The database refused" in job.cause
 
 
-def test_a_refused_outcome_uses_up_failures():
+def test_refused_outcome_counts_towards_max_attempts():
     """G6: an outcome that is refused each time ends among the dead letters, not in a loop."""
     job = claimed_job(max_attempts=1)
 
@@ -332,7 +332,7 @@ def test_a_refused_outcome_uses_up_failures():
     assert job_row(job).state == S.DEAD_LETTERED
 
 
-def test_exception_text_with_nul_and_emoji():
+def test_error_text_keeps_emoji_and_nul_is_stored_or_reported_as_refused():
     """An exception's text is stored as it is or, where the database refuses it, said to be refused."""
     jobs = [claimed_job() for _ in range(3)]
 
@@ -345,7 +345,7 @@ def test_exception_text_with_nul_and_emoji():
     assert [job_row(job).failures for job in jobs] == [1, 1, 1]
 
 
-def test_a_stale_outcome_in_a_refused_batch():
+def test_stale_report_is_still_stale_in_a_batch_with_a_refused_outcome():
     """G4: a batch that is settled one by one passes the same fence."""
     good, old, bad = claimed_job(), claimed_job(), claimed_job()
 
@@ -357,7 +357,7 @@ def test_a_stale_outcome_in_a_refused_batch():
     assert attempts_of(old) == []
 
 
-def test_a_lost_reply_is_found_in_the_history():
+def test_resent_applied_report_returns_applied_and_writes_nothing():
     """G5: an outcome that was applied, its reply lost, is applied and not written twice."""
     job = claimed_job()
     settle_reports(make_report(job))
@@ -368,7 +368,7 @@ def test_a_lost_reply_is_found_in_the_history():
 
 
 @pytest.mark.parametrize("cancelled", [False, True])
-def test_a_lost_reply_after_requeue_and_reclaim(cancelled):
+def test_resent_report_keeps_its_verdict_after_requeue_and_reclaim(cancelled):
     """G5: the history still tells what was applied when the job has long gone on."""
     job = claimed_job(max_attempts=1)
     if cancelled:
@@ -382,7 +382,7 @@ def test_a_lost_reply_after_requeue_and_reclaim(cancelled):
     assert attempt_outcomes(job) == [(1, "cancelled" if cancelled else "failed"), (2, "succeeded")]
 
 
-def test_a_lost_report_that_was_never_applied():
+def test_resent_unapplied_report_is_written_unless_the_lease_expired():
     """G5: a write that did not arrive is simply written, and stale once its lease is over."""
     job, late = claimed_job(), claimed_job()
 
@@ -391,7 +391,7 @@ def test_a_lost_report_that_was_never_applied():
     assert (len(attempts_of(job)), len(attempts_of(late))) == (1, 0)
 
 
-def test_a_release_by_the_sweep_is_not_my_report():
+def test_resent_report_is_stale_after_the_sweep_released_the_job():
     job = claimed_job()
     Job.objects.update(cause=SHUTDOWN_CAUSE)
     expire(jitter=float, using="default", now=now_plus(LEASE))
@@ -399,7 +399,7 @@ def test_a_release_by_the_sweep_is_not_my_report():
     assert settle_reports(make_report(job, sent_before=True), now=now_plus(LEASE)) == [STALE]
 
 
-def test_another_workers_attempt_is_not_mine():
+def test_resent_report_from_another_worker_is_stale():
     """G5: the history answers for the worker that asks, and for no other."""
     settle_reports(make_report(job := claimed_job()))
 
@@ -409,7 +409,7 @@ def test_another_workers_attempt_is_not_mine():
 @committing
 @pytest.mark.parametrize("commits", [True, False], ids=["commits", "rolls back"])
 @pytest.mark.parametrize("now", [NOW, now_plus(LEASE)], ids=["live", "expired"])
-def test_a_lost_reply_while_the_commit_is_under_way(commits, now):
+def test_resent_report_returns_locked_while_the_first_is_uncommitted(commits, now):
     """G5: while the first write may still commit, nothing is known; then its end decides."""
     needs_row_locks()
     job = claimed_job()
@@ -438,7 +438,7 @@ def test_the_newest_attempts_are_kept():
     assert [each.number for each in attempts_of(job)] == [*range(2, KEPT_ATTEMPTS + 2)]
 
 
-def test_a_leftover_row_with_the_attempts_number_stops_nobody():
+def test_conflicting_attempt_row_fails_only_its_own_job():
     """G2: a history row made by hand costs its job a failure, not its neighbours their outcomes."""
     first, second = claimed_job(), claimed_job()
     Attempt.objects.create(

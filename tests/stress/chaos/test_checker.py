@@ -107,7 +107,7 @@ def dropped(evidence: Evidence, key: UUID) -> None:
     evidence.ledger[:] = [line for line in evidence.ledger if line[0] != key]
 
 
-def test_of_a_good_run_nobody_complains() -> None:
+def test_checker_accepts_a_valid_run() -> None:
     assert find_violations(clean_evidence()) == []
 
 
@@ -292,7 +292,7 @@ def change_mark(evidence: Evidence, step: str, **columns) -> None:
     evidence.marks[:] = [replace(mark, **columns) if mark.step == step else mark for mark in evidence.marks]
 
 
-def test_of_a_good_job_with_steps_nobody_complains() -> None:
+def test_checker_accepts_a_valid_job_with_steps() -> None:
     evidence = with_steps()
     assert find_violations(evidence) == []
 
@@ -352,7 +352,7 @@ def test_each_violation_of_steps_is_found(violate, complaint) -> None:
     assert [each for each in find_violations(evidence) if complaint in each], find_violations(evidence)
 
 
-def test_a_requeue_takes_a_cancel_back() -> None:
+def test_checker_accepts_a_cancelled_job_that_succeeds_after_a_requeue() -> None:
     evidence = clean_evidence()
     evidence.actions.append(ActionRow(job=CALLED_OFF, verb="requeue", result="requeued", at=AT))
     change_last_row(evidence.jobs, CALLED_OFF, state="succeeded", attempt=1)
@@ -362,7 +362,7 @@ def test_a_requeue_takes_a_cancel_back() -> None:
     assert find_violations(evidence) == []
 
 
-def test_a_transaction_without_an_outcome_may_be_either_way_unless_it_meant_to_roll_back(tmp_path) -> None:
+def test_unfinished_transaction_counts_as_unknown_unless_it_was_to_roll_back(tmp_path) -> None:
     file = tmp_path / "client-1.jsonl"
     one = [{"id": str(QUICK), "kind": "quick", "expires": False}]
     journals.append(file, begin=1, commit=True, jobs=one)
@@ -386,7 +386,7 @@ def test_a_transaction_without_an_outcome_may_be_either_way_unless_it_meant_to_r
     )
 
 
-def test_figures() -> None:
+def test_summary_counts_transactions_faults_attempts_and_recovery_time() -> None:
     evidence = clean_evidence()
     assert recovery_times(evidence, {10: 100.5}) == {QUICK: 2.5}
 

@@ -57,7 +57,7 @@ def test_a_fault_is_noticed(name):
     assert list(find_faults(notes, rows)) == [name]
 
 
-def test_a_pause_is_not_ended_by_other_notes():
+def test_longest_pause_counts_only_the_given_event_kinds():
     notes, _ = good()
 
     assert longest_pause(notes, "ordered", "total", "label") == 4

@@ -47,7 +47,7 @@ def project(cluster, tmp_path):
 
 
 @on_all
-def test_conformance(cluster, tmp_path):
+def test_conformance_suite_passes_on_the_cluster(cluster, tmp_path):
     report = tmp_path / "report.json"
     server = {
         "BACKWAVE_TEST_DATABASE": cluster.database,
@@ -64,7 +64,7 @@ def test_conformance(cluster, tmp_path):
 
 
 @on_all
-def test_failover(cluster, project):
+def test_failover_of_the_writer_loses_no_work_and_recovers_in_time(cluster, project):
     """The writer is killed after half of the orders, and comes back before the last quarter."""
     with ExitStack() as stack:
         workers = [stack.enter_context(project.worker()) for _ in range(3)]
@@ -108,7 +108,7 @@ def test_one_writer_gets_no_warning(cluster, project):
 
 @where_all_nodes_can_write
 @pytest.mark.usefixtures("project")
-def test_two_writers_are_noticed_and_lose_no_child(cluster, tmp_path):
+def test_two_writer_nodes_are_reported_and_leave_no_child_job_stuck(cluster, tmp_path):
     first, second = (parse_url(cluster.url(node)) for node in NODES[:2])
     here, there = Project(tmp_path, default=first, second=second), Project(tmp_path, default=second)
 

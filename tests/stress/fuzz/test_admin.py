@@ -72,7 +72,7 @@ def _lists(client, data):
     assert is_no_server_error(client.get(f"{address}?{query}"))
 
 
-def test_lists_take_any_query(superuser):
+def test_fuzzed_list_query_strings_cause_no_server_error(superuser):
     _lists(superuser)
 
 
@@ -89,7 +89,7 @@ def _pages(client, data):
     assert is_no_server_error(client.get(f"{address}?{query}"))
 
 
-def test_pages_take_any_key(superuser):
+def test_fuzzed_object_ids_cause_no_server_error(superuser):
     _pages(superuser)
 
 
@@ -117,7 +117,7 @@ def _actions(client, data):
     assert is_no_server_error(client.post(f"{address}?{query}", data.draw(forms), follow=False))
 
 
-def test_actions_take_any_selection(superuser):
+def test_fuzzed_action_selections_cause_no_server_error(superuser):
     jobs = Job.objects.count()
     _actions(superuser)
     assert Job.objects.count() == jobs
@@ -176,7 +176,7 @@ def _operator(client, data):
             assert is_no_server_error(client.post(f"{address}?{query}", data.draw(fields)))
 
 
-def test_operators_views_take_any_form(superuser):
+def test_fuzzed_operation_forms_cause_no_server_error(superuser):
     _operator(superuser)
 
 
@@ -186,7 +186,7 @@ def test_operators_views_take_any_form(superuser):
     [text for text in ODD_STRINGS if "\ud800" not in text],
     ids=range(len([text for text in ODD_STRINGS if "\ud800" not in text])),
 )
-def test_each_oddity_once_in_each_place(superuser, text):
+def test_edge_case_strings_in_each_list_parameter_cause_no_server_error(superuser, text):
     """What chance may not draw."""
     text = text.encode(errors="replace").decode()
     for model in MODELS:

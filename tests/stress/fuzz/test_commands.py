@@ -63,7 +63,7 @@ def _hostile(data):
     run(*arguments)
 
 
-def test_commands_take_any_value_or_refuse_it():
+def test_fuzzed_command_options_succeed_or_raise_command_error():
     ready_job()
     claimed_job()
     _hostile()
@@ -71,13 +71,13 @@ def test_commands_take_any_value_or_refuse_it():
 
 @fuzz(0.05)
 @given(options=st.lists(st.tuples(st.sampled_from(WORKER), values), max_size=3))
-def test_a_worker_refuses_what_it_cannot_do(options):
+def test_fuzzed_worker_options_cause_no_traceback(options):
     arguments = [f"{option}={value}" for option, value in options]
     run("backwave_worker", *arguments, "--database=nowhere")
 
 
 @pytest.mark.parametrize("value", ODD_STRINGS, ids=range(len(ODD_STRINGS)))
-def test_each_oddity_once_in_each_option(value):
+def test_edge_case_strings_in_each_option_cause_no_traceback(value):
     for command, options in OPTIONS.items():
         for option in options:
             run(command, f"{option}={value}")

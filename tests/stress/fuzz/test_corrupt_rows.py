@@ -134,7 +134,7 @@ def assert_shown(pages):
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("field", JOB_FIELDS, ids=lambda field: field.column)
-def test_no_door_is_blocked_by_a_job(field):
+def test_corrupt_job_column_does_not_break_claims_sweeps_or_pages(field):
     """Claims find the good job behind, and sweeps, reads and pages do not fail of garbage."""
     rows = [(key(make()), value) for value in garbage(field) for make in (waiting, swept, ended)]
     bad = [job_id for job_id, value in rows if write_literal(Job, job_id, field.column, value)]
@@ -235,7 +235,7 @@ def spoil_with_the_worst():
 @pytest.mark.parametrize(
     "number", ["worst", 0, *(pytest.param(each, marks=pytest.mark.extra) for each in range(1, LAP * LAPS))]
 )
-def test_all_go_on_beside_garbage_in_every_table(number, clock, monkeypatch, settings):
+def test_jobs_and_monitoring_work_with_corrupt_rows_in_every_table(number, clock, monkeypatch, settings):
     settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
     fill(clock)
     spoilt = spoil_with_the_worst() if number == "worst" else spoil(number)
@@ -296,7 +296,7 @@ def do_chores():
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
-def test_a_worker_lives_and_runs_the_good_jobs_beside(tmp_path, clock):
+def test_worker_survives_corrupt_rows_and_runs_the_valid_jobs(tmp_path, clock):
     fill(clock)
     spoil(0)
     file = tmp_path / "journal"

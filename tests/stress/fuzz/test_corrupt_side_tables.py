@@ -99,7 +99,7 @@ CASES = [
 
 @pytest.mark.extra
 @pytest.mark.parametrize(("model", "column"), CASES, ids=lambda each: getattr(each, "__name__", each))
-def test_whoever_reads_them_goes_on(model, column):
+def test_corrupt_rows_in_other_tables_do_not_break_reads_claims_or_pruning(model, column):
     job = ready_job(now=None, queue=QUEUE)
     make = rows(job)[model]
     [field] = [field for field in model._meta.concrete_fields if field.column == column]
@@ -155,7 +155,7 @@ def _look(job):
         pytest.param("CAST(x'ff' AS TEXT)", ready_job, marks=pytest.mark.extra),
     ],
 )
-def test_a_job_whose_id_is_none_gets_one(literal, make):
+def test_job_with_a_corrupt_id_gets_a_new_id_and_is_quarantined(literal, make):
     now = None if make is ready_job else EARLIER
     bad = make(now=now, queue=QUEUE, due_at=EARLIER) if make is ready_job else make(now=now)
     assert write_literal(Job, bad.pk if make is ready_job else bad.job_id, "id", literal)

@@ -100,7 +100,7 @@ def test_enqueue_many_writes_all_or_none(calls):
 
 @fuzz(0.03)
 @given(queue=words, tags=st.lists(words.map(str.strip).filter(bool), max_size=3))
-def test_names_come_out_byte_for_byte(queue, tags):
+def test_queue_names_and_tags_are_stored_byte_for_byte(queue, tags):
     """Emoji, trailing spaces, upper and lower case, on every database."""
     result, refusal = result_or_refusal(lambda: echo.using(queue_name=queue, tags=tags).enqueue())
     if refusal:
@@ -113,7 +113,7 @@ def test_names_come_out_byte_for_byte(queue, tags):
 
 @fuzz(0.05)
 @given(value=anything, other=anything)
-def test_operations_refuse_what_they_do_not_know(value, other):
+def test_operations_raise_no_unexpected_error_on_fuzzed_arguments(value, other):
     for call in (
         lambda: operations.cancel([value]),
         lambda: operations.requeue(value),

@@ -170,5 +170,5 @@ class Life(RuleBasedStateMachine):
 
 
 @pytest.mark.django_db
-def test_any_order_of_steps_is_a_life():
+def test_random_operation_sequences_make_only_legal_state_transitions():
     run_state_machine_as_test(Life, settings=hypothesis_settings(0.03, stateful_step_count=30))

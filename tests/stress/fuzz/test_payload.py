@@ -16,7 +16,7 @@ from tests.stress.fuzz.cases import anything, fuzz, json_values, texts
 
 @fuzz(0.03)
 @given(json_values, json_values)
-def test_what_is_json_comes_out_as_it_went_in(one, other):
+def test_json_arguments_round_trip(one, other):
     text = encode_arguments("shop.send", [one], {"key": other})
     assert decode_json(text) == {"args": [one], "kwargs": {"key": other}}
     assert text.encode()  # every database takes it
@@ -24,7 +24,7 @@ def test_what_is_json_comes_out_as_it_went_in(one, other):
 
 @fuzz(0.03)
 @given(anything)
-def test_anything_else_is_refused_with_our_error_and_says_where(value):
+def test_any_value_is_encoded_or_raises_invalid_job_naming_the_job(value):
     for encode in (
         lambda: encode_arguments("shop.send", [value], {}),
         lambda: encode_arguments("shop.send", [], {"key": value}),
@@ -45,7 +45,7 @@ def test_anything_else_is_refused_with_our_error_and_says_where(value):
 
 @fuzz(0.01)
 @given(texts)
-def test_names_of_arguments_are_checked_as_well(name):
+def test_keyword_name_round_trips_unless_it_has_a_nul_or_surrogate(name):
     try:
         text = encode_arguments("shop.send", [], {name: 1})
     except InvalidArguments:

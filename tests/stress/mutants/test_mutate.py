@@ -10,7 +10,7 @@ import pytest
 from tests.stress.mutants.mutate import KILLED, KILLERS, MUTANTS, ROOT, judge
 
 
-def test_the_text_of_each_mutant_stands_in_its_module_once() -> None:
+def test_each_mutants_original_text_occurs_once_in_its_module() -> None:
     stands = {
         mutant.name: (ROOT / "django_backwave" / mutant.file).read_text().count(mutant.old)
         for mutant in MUTANTS
@@ -19,13 +19,13 @@ def test_the_text_of_each_mutant_stands_in_its_module_once() -> None:
     assert {name: count for name, count in stands.items() if count != 1} == {}
 
 
-def test_each_mutant_has_a_name_of_its_own_and_a_killer():
+def test_each_mutant_has_a_unique_name_and_a_recorded_killing_test():
     names = [mutant.name for mutant in MUTANTS if not mutant.hangs]
 
     assert list(json.loads(KILLERS.read_text())) == names, "run: python -m tests.stress.mutants.mutate NAME"
 
 
-def test_a_failed_test_kills():
+def test_mutant_is_killed_by_a_failed_test():
     printed = "F\nFAILED tests/store/test_fence.py::TestIt::test_it[a b] - assert 1 == 0\n"
 
     assert judge(MUTANTS[0], 1, printed) == (KILLED, "tests/store/test_fence.py::TestIt::test_it")
@@ -43,7 +43,7 @@ def test_a_failed_test_kills():
     ],
     ids=["green", "time-out", "ended by faulthandler", "signal", "broken fixture", "no such test"],
 )
-def test_nothing_else_does(code, printed):
+def test_mutant_is_not_killed_by_a_pass_timeout_crash_or_error(code, printed):
     assert judge(MUTANTS[0], code, printed).verdict != KILLED
 
 

@@ -105,7 +105,7 @@ def outcomes(worker):
     return [line.partition("outcome=")[2].split()[0] for line in worker.lines_with("action=attempt_ended")]
 
 
-def test_a_machine_vanishes_in_the_middle_of_the_stock_job(shop):
+def test_other_worker_finishes_all_jobs_after_a_host_vanishes_holding_a_lock(shop):
     """Its transaction has the item's row, and there are enough sales to fill the other worker's slots."""
     host, lost = shop.worker("--lease=10")
     with shop.stock_locked():
@@ -121,7 +121,7 @@ def test_a_machine_vanishes_in_the_middle_of_the_stock_job(shop):
     assert shop.pieces() == PIECES - 1 - SLOTS
 
 
-def test_a_connection_dies_before_a_query(shop, tmp_path):
+def test_job_is_retried_if_its_connection_dies_before_a_query(shop, tmp_path):
     host, worker = shop.worker()
     shop.run(f"empty_stock.enqueue('{tmp_path}/gate')")
     host.lose_connection(shop.server.host, port_at_the_gate(worker))
@@ -132,7 +132,7 @@ def test_a_connection_dies_before_a_query(shop, tmp_path):
     assert (outcomes(worker), shop.pieces()) == (["failed", "succeeded"], 0)
 
 
-def test_a_connection_dies_after_its_query_was_acknowledged(shop, tmp_path):
+def test_job_is_retried_if_its_connection_dies_after_the_query_was_acknowledged(shop, tmp_path):
     """Nothing is sent again, so only keepalives can find out."""
     host, worker = shop.worker()
     with shop.stock_locked():
@@ -147,7 +147,7 @@ def test_a_connection_dies_after_its_query_was_acknowledged(shop, tmp_path):
     assert (outcomes(worker), shop.pieces()) == (["failed", "succeeded"], 0)
 
 
-def test_a_connection_dies_in_the_middle_of_an_atomic_job(shop, tmp_path):
+def test_atomic_job_is_applied_once_if_its_connection_dies_mid_transaction(shop, tmp_path):
     """No lease lapses, and the server never learns of it. Yet the next attempt needs the same row."""
     host, worker = shop.worker()
     shop.run(f"take_slowly.enqueue('{tmp_path}/gate')")
@@ -160,7 +160,7 @@ def test_a_connection_dies_in_the_middle_of_an_atomic_job(shop, tmp_path):
 
 
 @pytest.mark.parametrize("shop", [servers.postgres], indirect=True)
-def test_a_bulk_write_waits_for_a_lock_for_longer_than_a_dead_connection_lasts(shop):
+def test_bulk_write_survives_a_lock_wait_longer_than_the_dead_peer_timeout(shop):
     """PostgreSQL stops reading meanwhile."""
     _, worker = shop.worker()
     with shop.server.cursor() as cursor:

@@ -44,7 +44,7 @@ def flag_nobody(ids, latches, *, using, real=add._mark_blocking_and_insert):
         ("cancel", "django_backwave.store.latches.unblock.opens_latch", lambda *_: False),
     ],
 )
-def test_an_oracle_notices(database, monkeypatch, oracle, target, broken):
+def test_simulation_detects_an_injected_dependency_bug(database, monkeypatch, oracle, target, broken):
     monkeypatch.setattr(target, broken)
     violations = (run(Plan(seed, database.name, graphs=True), database).violation for seed in range(60))
 

@@ -15,7 +15,7 @@ from tests.stress.simulation.runs import run
 pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
 
 
-def test_no_limit_is_passed_and_no_place_lost(database):
+def test_limits_are_never_exceeded_and_lose_no_capacity_under_faults(database):
     edges, seen = Counter(), set()
     for seed in range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "8"))):
         result = run(Plan(seed, database.name, graphs=bool(seed % 2), limits=True), database)
@@ -36,7 +36,7 @@ def first_violation(database, seeds):
 
 @pytest.mark.extra
 @pytest.mark.only_on("postgres")  # on SQLite nobody comes between the statements of a claim
-def test_the_oracle_notices_a_place_without_its_guard(database, monkeypatch):
+def test_simulation_detects_a_limit_claim_without_its_fence_check(database, monkeypatch):
     guarded = postgres._lease_from_lanes_sql
     monkeypatch.setattr(
         postgres,
@@ -49,7 +49,7 @@ def test_the_oracle_notices_a_place_without_its_guard(database, monkeypatch):
 
 @pytest.mark.extra
 @pytest.mark.only_on("sqlite")
-def test_the_oracle_notices_a_start_whose_gates_are_not_checked(database, monkeypatch):
+def test_simulation_detects_a_job_start_that_skips_its_gate_checks(database, monkeypatch):
     def unchecked(taker, started, routes):
         return [job._replace(may_prefetch=False) for _, job in started if job], []
 

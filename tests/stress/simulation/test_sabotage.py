@@ -31,7 +31,9 @@ def first_failure(database: Any, first: int) -> Result:
 
 @pytest.mark.extra
 @pytest.mark.parametrize("sabotage", HERE, ids=[sabotage.name for sabotage in HERE])
-def test_an_oracle_notices(database: Any, sabotage: Sabotage) -> None:
+def test_injected_bug_is_detected_by_its_oracle_and_replays_identically(
+    database: Any, sabotage: Sabotage
+) -> None:
     """What the sabotage breaks is told by the oracle that watches over it, and again in a replay."""
     with sabotage.broken():
         first = dict(zip(("sqlite", "postgres"), sabotage.first, strict=True))[chosen_database()]
@@ -43,7 +45,7 @@ def test_an_oracle_notices(database: Any, sabotage: Sabotage) -> None:
     assert (again.violation, again.digest) == (failed.violation, failed.digest)
 
 
-def test_every_oracle_is_proven() -> None:
+def test_every_oracle_has_an_injected_bug_that_it_must_detect() -> None:
     """No oracle is without a sabotage, on this database, that it must notice."""
     proven = {sabotage.oracles[0] for sabotage in HERE if len(sabotage.oracles) == 1}
 

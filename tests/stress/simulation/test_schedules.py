@@ -12,7 +12,7 @@ from tests.stress.simulation.schedules import run
 pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("postgres")]
 
 
-def test_no_oracle_objects(database):
+def test_schedules_violate_no_invariant_under_faults(database):
     for seed in range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "6"))):
         world = run(Plan(seed, database.name), database)
 
@@ -37,7 +37,7 @@ def making_up(row, rule, at, real=ScheduleRow.restarted):
         ("early", "django_backwave.features.schedules.decide.ScheduleRow.restarted", making_up),
     ],
 )
-def test_an_oracle_notices(database, monkeypatch, oracle, target, broken):
+def test_simulation_detects_an_injected_scheduler_bug(database, monkeypatch, oracle, target, broken):
     monkeypatch.setattr(target, broken)
     violations = (run(Plan(seed, database.name), database).violation for seed in range(40))
 

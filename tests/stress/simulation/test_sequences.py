@@ -13,7 +13,7 @@ from tests.stress.simulation.runs import run
 pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
 
 
-def test_no_job_overtakes_and_none_is_forgotten(database):
+def test_sequences_keep_their_order_and_never_stall_under_faults(database):
     edges, seen = Counter(), set()
     for seed in range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "8"))):
         result = run(Plan(seed, database.name, sequences=True), database)
@@ -31,7 +31,7 @@ def test_no_job_overtakes_and_none_is_forgotten(database):
     [("rejoin_after_requeue", "sequence"), ("_unblock_first_jobs", "liveness")],
     ids=["overtaking", "stall"],
 )
-def test_the_oracles_notice_a_fault(database, monkeypatch, function, oracle):
+def test_simulation_detects_an_injected_sequence_bug(database, monkeypatch, function, oracle):
     monkeypatch.setattr(sequences, function, lambda *_, **__: 0)
 
     violations = (run(Plan(seed, database.name, sequences=True), database).violation for seed in range(40))

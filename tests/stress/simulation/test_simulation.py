@@ -31,7 +31,7 @@ ROOT = Path(__file__).resolve().parents[3]
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
 @pytest.mark.only_on("sqlite", "postgres")
-def test_no_oracle_finds_anything(database: Any, seed: int) -> None:
+def test_simulation_violates_no_invariant(database: Any, seed: int) -> None:
     """A run of each seed ends without a finding; if not, its seed and its last steps are told."""
     result = run(Plan(seed, database.name), database)
 
@@ -40,7 +40,7 @@ def test_no_oracle_finds_anything(database: Any, seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.only_on("sqlite", "postgres")
-def test_what_was_found_once_is_found_no_more(database: Any) -> None:
+def test_saved_regression_plans_violate_no_invariant(database: Any) -> None:
     """Each plan of this database that has failed before is clean now."""
     kept = [
         plan
@@ -88,14 +88,14 @@ def test_a_replay_depends_on_no_hash_seed() -> None:
 
 @pytest.mark.extra
 @pytest.mark.only_on("sqlite")
-def test_the_list_of_its_faults_is_all_that_a_run_needs(database: Any) -> None:
+def test_replay_from_the_fault_list_gives_the_same_trace(database: Any) -> None:
     """A run with the faults that a seed drew, given as a list, is that seed's run."""
     drawn = run(Plan(9, database.name), database)
 
     assert run(drawn.plan.with_only(drawn.faults), database).trace == drawn.trace
 
 
-def test_a_fault_left_out_leaves_the_others_as_they_are() -> None:
+def test_random_stream_of_a_fault_is_independent_of_other_faults() -> None:
     """What an address draws depends on the seed and on the address, and on nothing that was drawn before."""
     first, second = Streams(7), Streams(7)
     first.of("fault", "freeze:0:0").unit()
@@ -103,7 +103,7 @@ def test_a_fault_left_out_leaves_the_others_as_they_are() -> None:
     assert first.of("fault", "fail:3:1").unit() == second.of("fault", "fail:3:1").unit()
 
 
-def test_shrinking_leaves_what_it_takes_to_fail() -> None:
+def test_shrink_keeps_only_the_faults_needed_to_fail() -> None:
     """Of a hundred faults, the two that make the failure together are left."""
     faults = [str(number) for number in range(100)]
 
@@ -117,7 +117,7 @@ def test_shrinking_ends_with_nothing_if_no_fault_is_needed() -> None:
 
 @pytest.mark.extra
 @pytest.mark.only_on("sqlite")
-def test_a_failure_is_minimised_and_told(database: Any) -> None:
+def test_failure_report_has_the_seed_replay_command_and_minimised_faults(database: Any) -> None:
     """What is told of a failing run is its seed, how to replay it, and few of its faults."""
     from tests.stress.simulation.sabotage import SABOTAGES
 
@@ -140,7 +140,7 @@ def test_a_failure_is_minimised_and_told(database: Any) -> None:
     assert again.violation.oracle == "legal-moves"
 
 
-def test_a_plan_survives_its_file(tmp_path: Path) -> None:
+def test_plan_round_trips_through_a_json_file(tmp_path: Path) -> None:
     """A plan that was kept is read as it was."""
     plan = Plan(2**64 - 1, "sqlite", ("freeze:0:1", "fail:3:2"), name="two rivals")
     (tmp_path / "plan.json").write_text(plan.to_json())
@@ -148,7 +148,7 @@ def test_a_plan_survives_its_file(tmp_path: Path) -> None:
     assert Plan.of_file(tmp_path / "plan.json") == plan
 
 
-def test_coverage_names_what_was_never_met() -> None:
+def test_coverage_lists_unreached_situations_and_transitions() -> None:
     """A situation of either database, or a move of the table, that no run has met is named."""
     coverage = Coverage()
     seen = dict.fromkeys(SITUATIONS_OF["sqlite"] - {"lease swept"}, 1)

@@ -42,7 +42,7 @@ def test_no_step_is_repeated_and_no_event_lost(database):
 
 
 @pytest.mark.extra
-def test_nor_with_more_seeds(database):
+def test_no_step_is_repeated_and_no_event_lost_with_more_seeds(database):
     situations(database, range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "12"))))
 
 
@@ -143,7 +143,9 @@ SABOTAGES = {
 @pytest.mark.extra
 @pytest.mark.only_on("postgres")  # on SQLite a lease can't end within an atomic step
 @pytest.mark.parametrize(("oracle", "target", "broken", "first"), SABOTAGES.values(), ids=SABOTAGES)
-def test_an_oracle_notices(database, monkeypatch, request, oracle, target, broken, first):
+def test_simulation_detects_an_injected_step_or_event_bug(
+    database, monkeypatch, request, oracle, target, broken, first
+):
     monkeypatch.setattr(target, broken)
     for cached in (marks._write_mark_sql, add_ons.load_hook):
         cached.cache_clear()

@@ -69,12 +69,12 @@ def codes_met(database, monkeypatch):
 
 
 @pytest.mark.extra
-def test_the_answer_never_lies(database, monkeypatch):
+def test_why_agrees_with_real_sweeps_and_claims(database, monkeypatch):
     assert codes_met(database, monkeypatch) >= {"any-moment", "behind", "later", "retry", "lease-lapsed"}
 
 
 @pytest.mark.extra
-def test_a_lie_would_be_noticed(database, monkeypatch):
+def test_simulation_detects_a_why_that_ignores_pauses(database, monkeypatch):
     monkeypatch.setattr(lookups, "pauses_of", lambda *_, **__: [])
 
     with pytest.raises(AssertionError, match="claims disagree"):

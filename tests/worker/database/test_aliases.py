@@ -32,7 +32,7 @@ def drain():
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("handler", ["write", "block"])
-def test_what_a_handler_writes_by_its_own_alias_is_atomic_with_its_success(handler):
+def test_atomic_job_stays_atomic_when_the_worker_uses_another_alias(handler):
     """G7: the first attempt's writes, and what it has enqueued, are rolled back with it."""
     job = ready_job(now=None, name=f"aliases.{handler}", backoff_base=1.0, backoff_cap=1.0, max_attempts=2)
     drain()
@@ -49,7 +49,7 @@ def test_what_a_handler_writes_by_its_own_alias_is_atomic_with_its_success(handl
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
-def test_a_mark_is_refused_in_a_transaction_of_the_handlers_alias():
+def test_context_once_is_refused_in_a_transaction_on_the_handlers_alias():
     job = ready_job(now=None, name="aliases.once")
     drain()
 
@@ -67,14 +67,14 @@ def second_alias():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_two_aliases_for_one_database_are_found_out(second_alias):
+def test_find_handler_database_detects_two_aliases_of_one_database(second_alias):
     assert find_handler_database("default", name="host:1:a") == "default"
     assert find_handler_database(second_alias, name="host:1:a") == "default"
     assert not Worker.objects.exists()
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_two_databases_are_told_apart():
+def test_find_handler_database_keeps_the_alias_of_a_separate_database():
     assert find_handler_database("other", name="host:1:a") == "other"
     assert not Worker.objects.exists()
     assert not Worker.objects.using("other").exists()
@@ -82,7 +82,7 @@ def test_two_databases_are_told_apart():
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_database_of_the_handlers_that_cannot_be_reached_is_told(second_alias, settings):
+def test_unreachable_handler_database_raises_command_error(second_alias, settings):
     other = connections["other"]
     connections["other"] = connections["default"].copy("other")
     connections["other"].settings_dict["PORT"] = 1
@@ -96,7 +96,7 @@ def test_a_database_of_the_handlers_that_cannot_be_reached_is_told(second_alias,
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_a_worker_of_another_database_says_so():
+def test_worker_warns_if_jobs_are_enqueued_to_another_database():
     process = run_worker("--drain", "--database", "other")
 
     assert process.code == 0, str(process)
@@ -105,7 +105,7 @@ def test_a_worker_of_another_database_says_so():
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_an_atomic_job_on_a_shard_writes_there_or_not_at_all():
+def test_atomic_job_on_a_shard_fails_if_it_writes_to_another_database():
     *astray, child, explicit = (
         ready_job(now=None, name=f"aliases.{handler}", using="other", max_attempts=1)
         for handler in ("write", "block", "careless", "child", "explicit")
@@ -123,7 +123,7 @@ def test_an_atomic_job_on_a_shard_writes_there_or_not_at_all():
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_a_router_that_is_told_of_the_shard_keeps_everything_there():
+def test_shard_aware_router_keeps_writes_and_enqueues_on_the_shard():
     enqueue("write_and_enqueue", "order", using="other")
 
     process = run_worker("--drain", DJANGO_SETTINGS_MODULE="tests.worker.sharded_settings", SHARD="other")
@@ -136,7 +136,7 @@ def test_a_router_that_is_told_of_the_shard_keeps_everything_there():
 @pytest.mark.django_db
 @pytest.mark.filterwarnings("ignore:shop.job writes to 'default', but its atomic")
 @pytest.mark.parametrize("start", ["", "\n ", "/* why */ ", "-- why\n", "WITH one AS (SELECT 1) "])
-def test_a_write_is_told_from_a_read_however_it_begins(start):
+def test_write_detection_handles_leading_whitespace_comments_and_ctes(start):
     with writing_only_to("other", "shop.job"):
         assert query_column("default", f"{start}SELECT 'update it'") == ["update it"]
     with pytest.raises(NotAtomic), writing_only_to("other", "shop.job"):

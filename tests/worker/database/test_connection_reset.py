@@ -52,7 +52,7 @@ def test_an_open_transaction_is_rolled_back(handler_thread, caplog):
     assert LEFT_OPEN in caplog.text
 
 
-def test_a_transaction_begun_behind_djangos_back_is_rolled_back(handler_thread, caplog):
+def test_transaction_left_open_by_disabling_autocommit_is_rolled_back(handler_thread, caplog):
     def leave_open():
         connection.set_autocommit(False)
         Entry.objects.create(key="half", value="done")
@@ -108,7 +108,7 @@ def test_jobs_of_a_thread_share_its_cache_client(handler_thread):
     assert seen[0] == seen[1]
 
 
-def test_a_connection_is_kept_also_when_requests_would_not_keep_it(handler_thread):
+def test_connection_is_reused_between_jobs_despite_conn_max_age_0(handler_thread):
     """CONN_MAX_AGE is 0 here, and a new connection would cost more than most jobs."""
     assert connection.settings_dict["CONN_MAX_AGE"] == 0
     seen = []
@@ -159,9 +159,7 @@ def test_a_connection_that_died_while_its_thread_was_idle_is_replaced(handler_th
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(("atomic", "outcome"), [(False, Failed), (True, Released)])
-def test_a_slot_that_gets_no_connection_runs_no_job_before_it_does(
-    handler_thread, monkeypatch, caplog, atomic, outcome
-):
+def test_slot_releases_jobs_until_it_can_reconnect(handler_thread, monkeypatch, caplog, atomic, outcome):
     """It would fail one after the other, or put them off, and faster than the other slots can do them."""
     monkeypatch.setattr(reset, "NO_CONNECTION_PAUSE_SECONDS", 0.0)
     ran = []
@@ -182,7 +180,7 @@ def test_a_slot_that_gets_no_connection_runs_no_job_before_it_does(
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(handler_thread, monkeypatch):
+def test_atomic_job_is_released_if_its_dead_connection_cannot_be_replaced(handler_thread, monkeypatch):
     monkeypatch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", WAIT_TIMEOUT)
     postgres, sessions = connection.vendor == "postgresql", []
     who = "SELECT pg_backend_pid()" if postgres else "SELECT CONNECTION_ID()"
@@ -200,9 +198,7 @@ def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(h
 @pytest.mark.parametrize(
     ("error", "kept"), [(OperationalError("connection lost"), False), (IntegrityError("twice"), True)]
 )
-def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
-    handler_thread, monkeypatch, error, kept
-):
+def test_connection_error_in_another_thread_triggers_one_reconnect(handler_thread, monkeypatch, error, kept):
     monkeypatch.setattr(outages, "_last_error_at", float("-inf"))
     monkeypatch.setattr(outages, "SAME_OUTAGE_SECONDS", WAIT_TIMEOUT)
     seen = []
@@ -215,7 +211,7 @@ def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_handlers_follow_the_poller_to_a_new_connection(handler_thread):
+def test_handler_threads_reconnect_after_the_poller_reconnects(handler_thread):
     seen, poller = [], connections["default"]
     poller.close()
     failover = outages.FailoverDetector(
@@ -230,7 +226,7 @@ def test_handlers_follow_the_poller_to_a_new_connection(handler_thread):
     assert seen[0] is seen[1] is not seen[2]
 
 
-def test_a_connection_makes_way_for_another_after_a_while(handler_thread, monkeypatch):
+def test_connection_is_replaced_after_its_max_age(handler_thread, monkeypatch):
     """Its name may lead to another server by now."""
     seen = []
     handler_thread.run(recording_handler(seen, raw_connection))
@@ -243,7 +239,9 @@ def test_a_connection_makes_way_for_another_after_a_while(handler_thread, monkey
 
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.parametrize("read_only", [False, True])
-def test_a_connection_without_a_successor_stays_if_it_takes_writes(handler_thread, monkeypatch, read_only):
+def test_expired_connection_is_kept_if_reconnecting_fails_unless_it_is_read_only(
+    handler_thread, monkeypatch, read_only
+):
     demote = "SET SESSION {}TRANSACTION READ ONLY".format(
         "" if connection.vendor == "mysql" else "CHARACTERISTICS AS "
     )
@@ -317,7 +315,7 @@ def test_a_connection_that_was_closed_and_opened_again_is_cleaned_like_any_other
     assert LEFT_OPEN in caplog.text
 
 
-def test_a_connection_of_the_handlers_own_is_left_alone(handler_thread, caplog):
+def test_connection_copied_by_a_handler_is_not_reset(handler_thread, caplog):
     """Only what an alias stands for is ours to clean."""
     kept, seen = [], []
 
@@ -335,7 +333,7 @@ def test_a_connection_of_the_handlers_own_is_left_alone(handler_thread, caplog):
     assert caplog.text == ""
 
 
-def test_a_connection_whose_alias_is_gone_stops_nobody(handler_thread):
+def test_connection_whose_alias_was_removed_does_not_break_later_jobs(handler_thread):
     kept = []
 
     def keep():
@@ -350,7 +348,7 @@ def test_a_connection_whose_alias_is_gone_stops_nobody(handler_thread):
     handler_thread.run(lambda: kept.pop().close())
 
 
-def test_a_connection_of_whose_opening_nobody_told_is_found_by_and_by(handler_thread, caplog):
+def test_connection_opened_without_connection_created_is_still_rolled_back(handler_thread, caplog):
     def leave_open():
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(connection_created, "send", lambda **_: [])
@@ -374,7 +372,7 @@ class Mute:
         raise OperationalError(2006, "Server has gone away")
 
 
-def test_a_connection_that_cannot_even_be_asked_costs_no_report(handler_thread):
+def test_driver_error_during_connection_cleanup_does_not_lose_the_outcome(handler_thread):
     """G2: the job has succeeded, and its thread goes on."""
     kept, seen = [], []
 
@@ -429,7 +427,7 @@ def assert_a_transaction_is_noticed_and_goes_on():
     assert Entry.objects.count() == 1
 
 
-def test_a_connection_may_be_made_ours_again_and_again():
+def test_configure_worker_connection_is_idempotent():
     """A supervisor does so at each end of a child; PostgreSQL refuses startup parameters of 10,000 bytes."""
     with second_connection() as alias:
         before = connections[alias].settings_dict
@@ -442,13 +440,13 @@ def test_a_connection_may_be_made_ours_again_and_again():
 
 @pytest.mark.only_on("mysql")
 @pytest.mark.usefixtures("silent")
-def test_whether_a_transaction_is_open_is_asked_without_ending_it():
+def test_open_transaction_is_detected_without_the_drivers_server_status():
     assert_a_transaction_is_noticed_and_goes_on()
 
 
 @pytest.mark.only_on("mysql")
 @pytest.mark.usefixtures("silent")
-def test_on_mysql_it_is_found_out_by_what_is_refused(monkeypatch):
+def test_open_transaction_is_detected_on_mysql_without_mariadbs_variable(monkeypatch):
     """MySQL has no variable that says so. MariaDB has one, and refuses the same in the same words."""
     monkeypatch.setattr(type(connections["default"]), "mysql_is_mariadb", False)
     variable = "transaction_isolation"
@@ -462,7 +460,7 @@ def test_on_mysql_it_is_found_out_by_what_is_refused(monkeypatch):
 
 
 @pytest.mark.only_on("mysql")
-def test_a_silent_driver_whose_connection_was_killed_costs_no_report(handler_thread):
+def test_killed_connection_without_server_status_does_not_lose_the_outcome(handler_thread):
     """The server has dropped it while the handler was busy elsewhere; it succeeds all the same."""
     seen = []
 
@@ -481,7 +479,7 @@ def test_a_silent_driver_whose_connection_was_killed_costs_no_report(handler_thr
     assert seen == [0]
 
 
-def test_what_a_blocking_call_of_a_coroutine_leaves_open_the_next_one_never_sees(caplog):
+def test_transaction_left_open_in_a_to_thread_call_is_rolled_back(caplog):
     """`asyncio.to_thread` runs them in threads that all handlers share."""
 
     def leave_open():
@@ -498,7 +496,7 @@ def test_what_a_blocking_call_of_a_coroutine_leaves_open_the_next_one_never_sees
     assert LEFT_OPEN in caplog.text
 
 
-def test_a_connection_that_died_under_blocking_calls_is_replaced(monkeypatch):
+def test_dead_connection_in_the_to_thread_executor_is_replaced(monkeypatch):
     monkeypatch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", 0.0)
     with _TrackingExecutor(1) as threads:
         before = threads.submit(raw_connection).result(WAIT_TIMEOUT)

@@ -123,7 +123,7 @@ def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path
     assert attempt_history(held.job) == [(1, "released")]
 
 
-def test_a_job_that_gets_no_connection_is_late_although_it_is_put_off(tmp_path):
+def test_status_counts_a_job_released_for_lack_of_connections_as_overdue(tmp_path):
     with connection_limited_user(50) as user, worker_after_first_poll("--poll", "0.1", **user.environment):
         wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
@@ -158,7 +158,7 @@ def test_threads_that_back_off_go_on_when_the_database_is_back():
         wait_until(Job.objects.filter(name="counts", state=JobState.SUCCEEDED).exists, what=process)
 
 
-def test_waiting_handlers_leave_the_workers_own_threads_the_connections_that_those_have_lost(tmp_path):
+def test_worker_threads_reconnect_ahead_of_handlers_waiting_for_a_connection(tmp_path):
     with (
         connection_limited_user(50) as user,
         worker_after_first_poll(BACKWAVE_TEST_BEAT_EVERY="5", **user.environment) as process,
@@ -179,7 +179,7 @@ def test_waiting_handlers_leave_the_workers_own_threads_the_connections_that_tho
 
 
 @pytest.mark.parametrize("name", ["in_own_loop", "marked"])
-def test_a_handler_with_one_query_needs_one_connection_and_leaves_it_to_the_next(tmp_path, name):
+def test_handlers_using_their_own_event_loop_or_once_share_one_free_connection(tmp_path, name):
     own = 3  # with the one that the scheduler keeps open
     with (
         connection_limited_user(own + 1) as user,

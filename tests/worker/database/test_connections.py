@@ -63,7 +63,7 @@ def worker_with_all_features(*arguments, overrides=None, **given):
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
 class TestOnAServer:
-    def test_after_a_burst_a_plain_worker_holds_two(self, tmp_path):
+    def test_idle_worker_returns_to_two_connections_after_a_burst(self, tmp_path):
         with connection_limited_user(50) as user, worker(**user.environment):
             held = [start_blocking_job(tmp_path / str(number), "hold_a_connection") for number in range(10)]
             assert len(user.sessions()) >= 12
@@ -74,7 +74,7 @@ class TestOnAServer:
             assert all_succeed([enqueue("look_up", "x")])
 
     @pytest.mark.not_on("mysql")
-    def test_with_all_features_it_holds_three(self, tmp_path):
+    def test_idle_worker_with_all_features_holds_three_connections(self, tmp_path):
         with (
             connection_limited_user(50) as user,
             worker_with_all_features(**CONNECTION_HANDLERS, **user.environment) as process,
@@ -88,7 +88,7 @@ class TestOnAServer:
             assert not process.lines_with("WARNING") + process.lines_with("ERROR")
 
     @pytest.mark.not_on("mysql")
-    def test_alerts_and_logs_leave_the_handlers_the_fourth(self, tmp_path):
+    def test_worker_with_alerts_and_logs_runs_jobs_within_four_connections(self, tmp_path):
         with (
             connection_limited_user(4) as user,
             worker_with_all_features(**CONNECTION_HANDLERS, **user.environment) as process,
@@ -125,7 +125,7 @@ class TestOnAServer:
             wait_until(lambda: not (is_ended and user.sessions()))  # PyMySQL gives no socket
             go.set()
 
-    def test_a_full_second_database_fails_at_once(self):
+    def test_connection_limit_on_a_non_job_database_raises_without_waiting(self):
         with connection_limited_user(1) as user, closing(connection.copy()) as only:
             only.settings_dict |= {"USER": user.name, "PASSWORD": user.name}
             with worker_with_all_features(BACKWAVE_TEST_LEGACY=user.name, **CONNECTION_HANDLERS) as process:
@@ -186,7 +186,7 @@ class TestBehindAPooler:
         ("mode", "max_age"),
         [("session", "0"), pytest.param("session", "600", marks=pytest.mark.extra), ("transaction", "0")],
     )
-    def test_a_full_pgbouncer_costs_no_job(self, server, tmp_path, mode, max_age):
+    def test_exhausted_pgbouncer_pool_causes_no_job_failures(self, server, tmp_path, mode, max_age):
         """The worker's connections are due for a successor all the time, which the pooler would hold."""
         with (
             alias_on(server, "direct"),
@@ -211,7 +211,7 @@ class TestBehindAPooler:
                 "action=database_trouble"
             )
 
-    def test_the_heartbeat_gets_its_session_back_from_handlers_that_stand_in_line(self, server, tmp_path):
+    def test_heartbeat_reconnects_ahead_of_handlers_waiting_for_a_pooler_session(self, server, tmp_path):
         with (
             alias_on(server, "direct"),
             pgbouncer(server, tmp_path, ignored="", mode="session", size=3) as port,
@@ -230,7 +230,7 @@ class TestBehindAPooler:
 
             assert all_succeed([each.job for each in (long, *waiting)])
 
-    def test_a_refusal_in_unknown_words_is_waited_for(self, server, tmp_path):
+    def test_connection_refused_with_an_unrecognized_message_is_retried(self, server, tmp_path):
         with (
             alias_on(server, "direct"),
             Proxy(server.port) as proxy,
@@ -244,7 +244,7 @@ class TestBehindAPooler:
 
             assert attempt_history(wait_for_state(job, JobState.SUCCEEDED)) == [(1, "succeeded")]
 
-    def test_a_first_query_that_the_pooler_gives_up_counts_as_a_full_server(self, server, tmp_path):
+    def test_pgbouncer_query_wait_timeout_counts_as_server_full(self, server, tmp_path):
         with alias_on(server, "direct"), pgbouncer(server, tmp_path, ignored="", wait=1) as port:
             made = connections["direct"].copy("crowded")
             connect = partial(made.Database.connect, **made.get_connection_params() | {"port": port})
@@ -256,7 +256,9 @@ class TestBehindAPooler:
 
         assert is_server_full(raised.value)
 
-    def test_only_a_pooler_that_reuses_sessions_counts_as_one(self, server, tmp_path, monkeypatch):
+    def test_pooler_detection_tells_pgbouncer_from_direct_and_proxied_connections(
+        self, server, tmp_path, monkeypatch
+    ):
         def knock(port, alias, *, makes_up_ids=False):
             def connect():
                 raw = made.Database.connect(**made.get_connection_params() | {"port": port})
@@ -276,7 +278,7 @@ class TestBehindAPooler:
         assert (external_pooler.pooled_aliases, external_pooler._direct_aliases) == ({"bounced"}, {"plain"})
 
 
-def test_a_held_first_query_is_given_up_on_a_unix_socket_too():
+def test_blocked_first_query_times_out_on_a_unix_socket():
     ours, theirs = socket.socketpair()
     raw = MagicMock(fileno=ours.fileno, closed=True)
     raw.cursor().__enter__().execute.side_effect = lambda _: 1 / len(ours.recv(1))
@@ -308,7 +310,7 @@ def test_a_held_first_query_is_given_up_on_a_unix_socket_too():
         ("unsupported startup parameter: options", False),
     ],
 )
-def test_which_refusals_are_waited_for(words, waits):
+def test_connection_limit_errors_are_told_apart_from_login_and_config_errors(words, waits):
     error = OperationalError(
         f'connection failed: connection to server at "db", port 5432 failed: FATAL:  {words}'
     )
@@ -327,7 +329,7 @@ def test_a_server_that_is_out_of_reach_is_not_full():
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
-def test_work_that_hangs_in_its_turn_holds_up_no_other(monkeypatch):
+def test_thread_hanging_on_the_shared_connection_does_not_block_others(monkeypatch):
     monkeypatch.setattr(shared_connection, "TURN_TIMEOUT_SECONDS", 0.05)
     one, seen, go = SharedConnection("default", lease=60), [], threading.Event()
 

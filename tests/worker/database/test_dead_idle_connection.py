@@ -64,7 +64,7 @@ def idle_connection(monkeypatch):
     slot_connections.close_idle(spares=True)
 
 
-def test_a_live_connection_is_taken_over(idle_connection):
+def test_live_spare_connection_is_reused_by_another_slot(idle_connection):
     _, session = idle_connection
 
     with closing(connection.copy()) as taker:

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("post
 
 @pytest.mark.process
 @pytest.mark.parametrize("pool", [True, {"min_size": 11}], ids=["default", "large"])
-def test_the_pool_takes_none_of_a_small_servers_four_connections(tmp_path, pool):
+def test_worker_with_djangos_pool_configured_runs_within_four_connections(tmp_path, pool):
     options = json.dumps({"pool": pool})
     with (
         connection_limited_user(4) as user,
@@ -27,7 +27,7 @@ def test_the_pool_takes_none_of_a_small_servers_four_connections(tmp_path, pool)
         )
 
 
-def test_an_alias_that_was_copied_shares_the_pools_option(monkeypatch):
+def test_pools_disabled_handles_aliases_that_share_an_options_dict(monkeypatch):
     connections["default"].close()
     monkeypatch.setitem(connections.settings["default"]["OPTIONS"], "pool", True)
     monkeypatch.setitem(connections.settings, "direct", {**connections.settings["default"]})
@@ -39,7 +39,7 @@ def test_an_alias_that_was_copied_shares_the_pools_option(monkeypatch):
     del connections["direct"]
 
 
-def test_the_caller_of_the_command_gets_its_pool_back(monkeypatch):
+def test_pools_disabled_closes_the_pool_and_restores_pooling_on_exit(monkeypatch):
     connection = connections["default"]
     connection.close()
     monkeypatch.setitem(connection.settings_dict["OPTIONS"], "pool", {"min_size": 1})

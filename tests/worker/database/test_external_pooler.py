@@ -45,20 +45,20 @@ def pooler(server, monkeypatch):
 
 
 @pytest.mark.usefixtures("pooler")
-def test_its_refusal_is_found_out_by_trial():
+def test_pooler_is_detected_by_its_rejection_of_startup_options():
     assert not sessions.detect_pooler_info("direct").pooled
     assert sessions.detect_pooler_info("pooled").pooled
 
 
 @pytest.mark.usefixtures("pooler")
-def test_a_server_that_is_out_of_reach_says_nothing_of_a_pooler():
+def test_detect_pooler_info_raises_if_the_server_is_unreachable():
     connections["pooled"].settings_dict["PORT"] = 1
 
     with pytest.raises(OperationalError):
         sessions.detect_pooler_info("pooled")
 
 
-def test_the_worker_works_without(server, pooler):
+def test_worker_runs_behind_a_pooler_that_rejects_startup_options(server, pooler):
     job = enqueue("write", "/dev/null", "once", using="direct")
 
     process = run_worker("--drain", **server_environment(server, pooler.port))
@@ -70,7 +70,7 @@ def test_the_worker_works_without(server, pooler):
 
 
 @pytest.mark.parametrize("ignored", ["", "options"], ids=["refuses", "ignores"])
-def test_nobody_listens_through_pgbouncer(server, tmp_path, ignored):
+def test_listen_is_not_used_through_pgbouncer(server, tmp_path, ignored):
     """It has one session on the server, which all clients get in turn."""
     with alias_on(server, "pooled"), pgbouncer(server, tmp_path, ignored=ignored) as port:
         connections["pooled"].close()

@@ -44,7 +44,7 @@ def commit_order_and_wait(key, using):
 
 
 @pytest.mark.parametrize("options", [{}, {"pool": True}], ids=["plain", "pool"])
-def test_nobody_stays_with_an_old_primary_that_still_answers(primary_and_standby, options):
+def test_worker_switches_to_the_new_primary_when_the_old_one_turns_read_only(primary_and_standby, options):
     """The worker is idle at the switch, and none of its connections breaks."""
     given = primary_and_standby.environment | {"BACKWAVE_TEST_OPTIONS": json.dumps(options)}
     with notified_worker("--concurrency", "1", **given) as process:
@@ -63,7 +63,7 @@ def test_nobody_stays_with_an_old_primary_that_still_answers(primary_and_standby
     assert not process.lines_with("action=commits_lost")
 
 
-def test_commits_that_the_standby_never_got_are_told_of(primary_and_standby):
+def test_failover_that_loses_commits_logs_commits_lost(primary_and_standby):
     with worker("--poll", "0.1", **primary_and_standby.environment) as process:
         primary_and_standby.new.promote()
         lost = commit_order_and_wait("lost", "old")

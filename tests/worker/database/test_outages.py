@@ -74,7 +74,7 @@ def test_a_database_that_somebody_locks_for_long_loses_no_result(tmp_path):
 
 
 @pytest.mark.only_on("postgres")
-def test_a_history_that_somebody_locks_for_many_leases_loses_no_result(tmp_path):
+def test_long_lock_on_the_attempt_table_loses_no_result(tmp_path):
     """A migration that builds an index, say. The heartbeat goes on, so the job is still the worker's."""
     with worker("--poll", "0.1", "--lease", "2") as process:
         held = start_blocking_job(tmp_path / "job", lease_seconds=5.0)
@@ -90,7 +90,7 @@ def test_a_history_that_somebody_locks_for_many_leases_loses_no_result(tmp_path)
 
 
 @pytest.mark.only_on("postgres")
-def test_a_stop_reaches_handlers_while_the_database_answers_nobody(tmp_path):
+def test_shutdown_stops_handlers_while_the_job_table_is_locked(tmp_path):
     """G11: the poller waits for an answer, longer than the test would, and the time to stop in is running."""
     arguments = ("--poll", "0.1", "--shutdown-timeout", "1", "--lease", "1200")
     with worker(*arguments, overrides=LONG_TIMEOUTS) as process:
@@ -185,7 +185,7 @@ def test_a_worker_whose_connections_fall_silent_stops_its_handlers_by_its_own_cl
 
 
 @pytest.mark.only_on("postgres")
-def test_a_worker_cuts_connections_over_which_nobody_answers(server, server_alias):
+def test_worker_replaces_unresponsive_connections(server, server_alias):
     """The network takes what is sent, so that no timeout of the client's side would ever end the wait."""
     with (
         Proxy(server.port) as proxy,
@@ -204,7 +204,7 @@ def test_a_worker_cuts_connections_over_which_nobody_answers(server, server_alia
 
 
 @pytest.mark.only_on("postgres")
-def test_a_supervisor_cuts_a_connection_over_which_nobody_answers(server, server_alias, monkeypatch, caplog):
+def test_supervisor_times_out_an_unresponsive_connection(server, server_alias, monkeypatch, caplog):
     """Else it would never settle a dead child any more."""
     monkeypatch.setattr(dead_workers, "UNRESPONSIVE_SECONDS", 0.5)
     with Proxy(server.port) as proxy:

@@ -66,20 +66,22 @@ def sessions(handler_thread, sql, params=None):
         ("SELECT attempt AS temperature, 'a@example.com' FROM django_backwave_job", 1),
     ],
 )
-def test_a_session_that_was_changed_serves_no_other_job(handler_thread, sql, expected):
+def test_connection_is_replaced_only_after_sql_that_changes_session_state(handler_thread, sql, expected):
     assert sessions(handler_thread, sql) == expected
 
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(("is_local", "expected"), [(False, 3), (True, 1)])
-def test_a_parameter_may_say_whether_a_setting_is_local(handler_thread, is_local, expected):
+def test_set_config_with_a_bound_is_local_replaces_the_connection_only_if_false(
+    handler_thread, is_local, expected
+):
     assert (
         sessions(handler_thread, "SELECT set_config(%s, %s, %s)", ["app.tenant", "a", is_local]) == expected
     )
 
 
 @pytest.mark.only_on("postgres")
-def test_what_each_session_or_django_tenants_sets_costs_no_connection(handler_thread):
+def test_set_from_connection_created_or_django_tenants_keeps_the_connection(handler_thread):
     def set_up(**_):
         query_column("default", "SET statement_timeout = 9000")
 
@@ -90,7 +92,7 @@ def test_what_each_session_or_django_tenants_sets_costs_no_connection(handler_th
         assert sessions(handler_thread, "SET search_path = public") == 1
 
 
-def test_the_first_job_of_an_async_slot_is_watched_too():
+def test_session_changes_are_tracked_for_an_async_slots_first_job():
     def in_the_slot_s_thread():
         connect_timeout.slot.set(connect_timeout.SlotIdentity())
         query_column("default", "CREATE TEMPORARY TABLE scratch (n int)")
@@ -117,7 +119,9 @@ def end_session(id):
 
 @servers
 @pytest.mark.parametrize("in_transaction", [False, True])
-def test_a_late_first_query_outlives_the_connection_of_a_mark(handler_thread, monkeypatch, in_transaction):
+def test_handlers_first_query_reconnects_if_the_connection_died_after_a_mark_write(
+    handler_thread, monkeypatch, in_transaction
+):
     monkeypatch.setattr(session_changes, "LATE_FIRST_USE_SECONDS", 0.0)
 
     def write():
@@ -131,7 +135,7 @@ def test_a_late_first_query_outlives_the_connection_of_a_mark(handler_thread, mo
 
 
 @servers
-def test_a_session_that_the_handler_has_used_is_not_replaced_behind_its_back(handler_thread, monkeypatch):
+def test_connection_lost_after_the_handler_used_it_fails_the_attempt(handler_thread, monkeypatch):
     monkeypatch.setattr(session_changes, "LATE_FIRST_USE_SECONDS", 0.0)
 
     def handler():

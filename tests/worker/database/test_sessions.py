@@ -45,7 +45,7 @@ def test_a_worker_runs_the_jobs_of_the_schema_in_pgoptions(tenant):
 
 
 @pytest.mark.only_on("postgres")
-def test_our_parameters_go_behind_those_of_a_service_file(tenant, tmp_path, monkeypatch):
+def test_worker_connection_options_are_appended_to_those_of_a_pg_service_file(tenant, tmp_path, monkeypatch):
     (tmp_path / "services").write_text(f"[shop]\noptions={TENANT} -c statement_timeout=0\n")
     monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
     monkeypatch.setitem(connection.settings_dict["OPTIONS"], "service", "shop")

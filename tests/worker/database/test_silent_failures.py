@@ -79,7 +79,7 @@ def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
 
 
 @pytest.mark.process
-def test_the_sweep_goes_on_if_it_may_not_end_a_session(tmp_path):
+def test_sweep_continues_without_permission_to_terminate_a_session(tmp_path):
     Account.objects.create(cents=0)
     job = sale("atomic", str(tmp_path))
     with worker(**SELLING) as first, connection_limited_user(9) as user:
@@ -113,7 +113,7 @@ def query(made, job=None, sql="SELECT 1"):
         safeguards.current_attempt.reset(token)
 
 
-def test_only_the_session_of_that_attempt_is_ended():
+def test_terminate_sessions_ends_only_the_given_attempts_session():
     lapsed, other = claimed_job(), claimed_job()
     with session() as its, session() as next_attempt, session() as another, session() as used_again:
         used_again.set_autocommit(False)
@@ -180,7 +180,7 @@ class OraclesConnection:
 
 
 @pytest.mark.only_on("mysql")
-def test_a_handler_can_connect_and_reconnect_with_oracles_driver():
+def test_handler_can_connect_and_reconnect_with_mysql_connector_python():
     job = claimed_job()
     with closing(connection.copy()) as its:
         for _ in range(2):
@@ -213,7 +213,7 @@ def test_a_thread_that_reconnects_spares_the_transaction_of_its_sibling():
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(("other_user", "is_ended"), [(None, True), ("thread", False), ("fork", False)])
-def test_if_a_pooler_hides_the_lost_sessions_id_only_an_unshared_name_identifies_it(
+def test_lost_session_behind_a_pooler_is_terminated_only_if_its_name_is_unshared(
     monkeypatch, other_user, is_ended
 ):
     job = claimed_job()
@@ -254,7 +254,7 @@ def test_nothing_is_killed_through_a_proxy_with_session_ids_of_its_own(monkeypat
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("first", ["copy", "callproc", "raw"])
-def test_a_transaction_that_began_past_the_wrappers_is_named_at_its_next_statement(first):
+def test_transaction_begun_outside_execute_gets_application_name_on_the_next_query(first):
     job = claimed_job()
     with session(application_name="shop") as made:
         made.set_autocommit(False)
@@ -271,7 +271,7 @@ def test_a_transaction_that_began_past_the_wrappers_is_named_at_its_next_stateme
 
 
 @pytest.mark.only_on("postgres")
-def test_a_name_that_the_handler_gives_its_transaction_stays():
+def test_application_name_set_by_the_handler_is_kept():
     job = claimed_job()
     with session() as made:
         made.set_autocommit(False)
@@ -280,7 +280,7 @@ def test_a_name_that_the_handler_gives_its_transaction_stays():
         assert query(made, job, "SHOW application_name") == "billing"
 
 
-def test_a_copy_of_the_database_on_the_same_server_ends_no_session():
+def test_terminate_sessions_ignores_other_databases_on_the_same_server():
     job, copy = claimed_job(), connection.copy("copy")
     copy.settings_dict["NAME"] = "postgres" if connection.vendor == "postgresql" else "information_schema"
     connections["copy"] = copy
@@ -298,7 +298,7 @@ def test_a_copy_of_the_database_on_the_same_server_ends_no_session():
 @pytest.mark.parametrize(
     ("given", "level"), [({}, "read committed"), ({"isolation_level": 4}, "serializable")]
 )
-def test_a_named_transaction_keeps_the_projects_settings(given, level):
+def test_application_name_is_set_per_transaction_and_keeps_the_isolation_level(given, level):
     job = claimed_job()
     with session(application_name="shop", **given) as made:
         made.set_autocommit(False)
@@ -312,7 +312,7 @@ def test_a_named_transaction_keeps_the_projects_settings(given, level):
 
 @pytest.mark.process
 @pytest.mark.only_on("postgres")
-def test_behind_a_pooler_the_next_client_of_the_session_is_not_hit(tmp_path):
+def test_terminate_sessions_spares_the_next_client_of_a_pooled_session(tmp_path):
     job = claimed_job()
     with (
         PostgresServer() as server,
@@ -337,7 +337,7 @@ def test_behind_a_pooler_the_next_client_of_the_session_is_not_hit(tmp_path):
         assert query(next_client, None, "SELECT pg_backend_pid()") != pid
 
 
-def test_a_transaction_of_the_workers_own_ends_by_itself_without_start_up_parameters():
+def test_workers_idle_transaction_times_out_without_startup_options():
     if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
         sql, expected = "SELECT @@wait_timeout", sessions.MAX_STATEMENT_SECONDS
         with session(own=sessions.PoolerInfo()) as own:
@@ -360,7 +360,7 @@ def keepalives(made):
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason=NEEDS_LINUX)
 class TestKeepalives:
-    def test_a_handlers_connection_gets_them(self):
+    def test_handler_connection_gets_tcp_keepalives(self):
         socket.setdefaulttimeout(5)  # as some projects do; the driver's socket must stay as it is
         try:
             with session() as made:
@@ -373,7 +373,7 @@ class TestKeepalives:
             socket.setdefaulttimeout(None)
 
     @pytest.mark.only_on("postgres")
-    def test_the_projects_own_stay(self):
+    def test_projects_own_keepalive_options_are_kept(self):
         with socket.socket() as fresh:
             idle, interval, count, _ = keepalives(SimpleNamespace(connection=fresh))
         with session(keepalives_idle=77) as own, session(keepalives=0) as off:

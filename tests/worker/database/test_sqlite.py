@@ -38,7 +38,7 @@ def in_thread(act):
     return thread
 
 
-def test_one_writes_after_the_other(write_lock, monkeypatch):
+def test_write_lock_serializes_threads(write_lock, monkeypatch):
     monkeypatch.setattr(sqlite, "LOCK_TIMEOUT_SECONDS", DEADLINE)
     order = []
 
@@ -55,7 +55,7 @@ def test_one_writes_after_the_other(write_lock, monkeypatch):
     assert order == ["first", "second"]
 
 
-def test_who_has_waited_long_enough_goes_on_without_the_lock(write_lock, monkeypatch):
+def test_thread_proceeds_without_the_write_lock_after_the_timeout(write_lock, monkeypatch):
     """A write that hangs in the database must not stop the heartbeat."""
     monkeypatch.setattr(sqlite, "LOCK_TIMEOUT_SECONDS", 0.01)
     went_on = threading.Event()
@@ -81,7 +81,7 @@ def test_the_lock_is_freed_by_an_error(write_lock):
 
 
 @pytest.mark.django_db
-def test_nobody_waits_where_rows_have_locks():
+def test_write_lock_blocks_only_on_databases_without_row_locks():
     write_lock = WriteLock("default")
     inside = threading.Event()
 
@@ -114,7 +114,7 @@ def worker():
 
 
 @pytest.mark.django_db
-def test_the_heartbeat_and_the_poller_write_in_their_turns(worker, monkeypatch):
+def test_heartbeat_and_poller_hold_the_write_lock_while_writing(worker, monkeypatch):
     worker._runtime.write_lock = Spy()
     held = []
     monkeypatch.setattr(
@@ -195,7 +195,7 @@ def manual_clock(monkeypatch):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("sqlite")
-def test_it_rests_as_long_as_it_had_the_lock_and_longer_after_a_wait(manual_clock):
+def test_write_throttle_pauses_for_the_lock_hold_time_and_longer_after_contention(manual_clock):
     resting = WriteThrottle("default")
 
     def write():
@@ -224,7 +224,7 @@ def test_it_rests_as_long_as_it_had_the_lock_and_longer_after_a_wait(manual_cloc
 
 @pytest.mark.process
 @pytest.mark.only_on("sqlite")
-def test_a_project_s_test_drains_a_database_in_memory():
+def test_drain_works_on_in_memory_sqlite_under_djangos_test_runner():
     settings = "tests.worker.in_memory_settings"
 
     process = run_command("test", "tests.worker.in_memory_tests", DJANGO_SETTINGS_MODULE=settings)
@@ -235,7 +235,7 @@ def test_a_project_s_test_drains_a_database_in_memory():
 
 @pytest.mark.django_db
 @pytest.mark.only_on("sqlite")
-def test_the_wait_for_a_table_in_memory_ends_with_the_connection_s_timeout():
+def test_in_memory_table_lock_wait_ends_at_the_connection_timeout():
     name = "file:waits?mode=memory&cache=shared"
     ours = connection.copy()
     ours.settings_dict |= {"NAME": name, "OPTIONS": {"timeout": 0.02}}

@@ -78,7 +78,7 @@ def test_check_names_the_setting_that_keeps_our_queries_out_of_a_cache(tmp_path,
 
 
 @pytest.mark.only_on("postgres")
-def test_with_that_setting_schedules_run_beside_cachalot(tmp_path):
+def test_schedules_run_with_cachalot_when_the_app_is_uncachable(tmp_path):
     settings = CACHALOT + 'CACHALOT_UNCACHABLE_APPS = ["django_backwave"]'
     with project_with(tmp_path, "cachalot", settings).manage("backwave_worker") as worker:
         wait_for_the_schedule(worker)
@@ -87,7 +87,7 @@ def test_with_that_setting_schedules_run_beside_cachalot(tmp_path):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_an_engine_with_a_pool_of_its_own_passes_nothing_on_between_jobs(tmp_path):
+def test_dj_db_conn_pool_leaks_no_session_state_between_jobs(tmp_path):
     settings = f'DATABASES["default"]["ENGINE"] = "dj_db_conn_pool.backends.{connection.vendor}"'
     project = project_with(tmp_path, "dj_db_conn_pool", settings)
     with connection.cursor() as cursor:

@@ -21,7 +21,7 @@ def default():
 
 @pytest.mark.usefixtures("default")
 @pytest.mark.parametrize(("pid", "catches"), [(1, True), (7, False)])
-def test_the_first_process_has_a_handler_from_the_beginning(monkeypatch, pid, catches):
+def test_early_sigterm_handler_is_installed_only_as_pid_1(monkeypatch, pid, catches):
     """The kernel sends it no signal for which it has none, and a stop during the start would be lost."""
     monkeypatch.setattr(os, "getpid", lambda: pid)
 
@@ -31,7 +31,7 @@ def test_the_first_process_has_a_handler_from_the_beginning(monkeypatch, pid, ca
 
 
 @pytest.mark.usefixtures("default")
-def test_the_first_process_ends_also_at_a_signal_during_the_system_checks(monkeypatch):
+def test_pid_1_installs_its_sigterm_handler_before_the_system_checks(monkeypatch):
     """They import all of the project. A worker that missed the stop would take on jobs until it is killed."""
     monkeypatch.setattr(os, "getpid", lambda: 1)
     heard = []
@@ -43,7 +43,7 @@ def test_the_first_process_ends_also_at_a_signal_during_the_system_checks(monkey
 
 
 @pytest.mark.usefixtures("default")
-def test_blocks_within_each_other():
+def test_nested_handling_stop_signals_restores_the_previous_handler():
     heard = []
     with signals.handling_stop_signals(lambda *_: heard.append("outer")):
         with signals.handling_stop_signals(lambda *_: heard.append("inner")):

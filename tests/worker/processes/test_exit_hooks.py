@@ -33,7 +33,7 @@ def test_functions_registered_with_atexit_run(tmp_path, arguments, environment, 
     assert len(process.lines_with("action=worker_stopped")) == processes
 
 
-def test_an_order_to_stop_that_comes_then_changes_nothing(tmp_path):
+def test_sigterm_during_atexit_functions_still_exits_with_0(tmp_path):
     file = tmp_path / "farewell"
     given = {"BACKWAVE_TEST_MODULES": "tests.worker.exit_hooks", "BACKWAVE_TEST_FAREWELL": str(file)}
 
@@ -44,7 +44,7 @@ def test_an_order_to_stop_that_comes_then_changes_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("what", ["thread", "object"])
-def test_nothing_that_an_import_has_left_holds_up_the_exit(tmp_path, what):
+def test_lingering_thread_or_object_does_not_block_worker_exit(tmp_path, what):
     given = {
         "BACKWAVE_TEST_MODULES": "tests.worker.exit_hooks",
         "BACKWAVE_TEST_FAREWELL": str(tmp_path / "f"),

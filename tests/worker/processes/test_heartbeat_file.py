@@ -7,7 +7,7 @@ import logging
 from django_backwave.worker.processes.liveness_probe import HeartbeatFile
 
 
-def test_a_file_that_cannot_be_touched_is_told_of_once(tmp_path, caplog):
+def test_unwritable_heartbeat_file_is_logged_once_until_it_recovers(tmp_path, caplog):
     caplog.set_level(logging.INFO, logger="django_backwave")
     folder = tmp_path / "run"
     file = HeartbeatFile(folder / "alive")

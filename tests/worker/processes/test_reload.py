@@ -25,7 +25,7 @@ pytestmark = [
 ]
 
 
-def test_a_change_starts_the_worker_anew_and_hands_back_what_ran(tmp_path):
+def test_code_change_restarts_the_worker_and_releases_running_jobs(tmp_path):
     """G11: an edit costs no failure, and nobody waits for a lease to lapse."""
     module = tmp_path / "edited.py"
     module.write_text("from django_backwave import job\n\n\n@job\ndef first(): ...\n")
@@ -49,7 +49,7 @@ def test_a_change_starts_the_worker_anew_and_hands_back_what_ran(tmp_path):
 
 
 @pytest.mark.parametrize("mend", ["settings", pytest.param("new module", marks=pytest.mark.extra)])
-def test_it_waits_for_the_mend_of_a_project_that_cannot_be_set_up(tmp_path, mend):
+def test_reloader_waits_for_broken_settings_to_be_fixed(tmp_path, mend):
     sound = "from tests.worker.settings import *\n"
     (module := tmp_path / "edited.py").touch()
     (settings := tmp_path / "own_settings.py").write_text(sound)
@@ -75,7 +75,7 @@ def test_it_waits_for_the_mend_of_a_project_that_cannot_be_set_up(tmp_path, mend
     "missing",
     ["new.py", pytest.param("new/__init__.py", marks=pytest.mark.extra), "new/without_init/module.py"],
 )
-def test_it_starts_when_the_module_is_there_that_the_jobs_failed_to_import(tmp_path, missing):
+def test_reloader_starts_the_worker_once_a_missing_module_is_created(tmp_path, missing):
     name = missing.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
     (module := tmp_path / "edited.py").write_text(f"import {name}\n")
     with processes.running_command("backwave_worker", "--reload", **environment(module)) as process:
@@ -100,7 +100,7 @@ except ImportError:
 """
 
 
-def test_a_mend_during_the_failed_start_is_not_missed(tmp_path):
+def test_reloader_notices_a_fix_made_during_the_failed_start(tmp_path):
     (module := tmp_path / "edited.py").write_text(MENDED_MEANWHILE)
     with reloading_worker(module) as process:
         assert len(process.lines_with("No module named 'new'")) == 1
@@ -170,7 +170,7 @@ def test_handlers_get_edited_templates_and_modules_that_they_import_late(tmp_pat
 
 
 @pytest.mark.only_on("sqlite")
-def test_it_waits_for_migrate(tmp_path):
+def test_reloader_waits_for_the_database_and_its_migrations(tmp_path):
     project, empty = (
         Project(tmp_path),
         {"BACKWAVE_TEST_DATABASE_NAME": str(tmp_path / "later" / "new.sqlite3")},
@@ -201,7 +201,7 @@ def test_ctrl_c_returns_when_the_worker_has_stopped(tmp_path):
 
 
 @pytest.mark.extra
-def test_runserver_alone_starts_when_a_module_is_mended_that_no_view_imports(tmp_path):
+def test_runserver_restarts_when_a_broken_jobs_module_is_fixed(tmp_path):
     project = Project(tmp_path)
     project.write("shop/jobs.py", "def broken(")
     with project.manage(*project.runserver.split()) as process:
@@ -231,6 +231,6 @@ def pid_of(line: str) -> int:
     return int(found[1])
 
 
-def test_it_is_for_development_only():
+def test_reload_requires_debug():
     with pytest.raises(CommandError, match="--reload is for development: it needs DEBUG = True"):
         call_command("backwave_worker", "--reload")

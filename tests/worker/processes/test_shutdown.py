@@ -63,7 +63,7 @@ def program_in(folder):
     ],
 )
 @pytest.mark.parametrize("stop", [signal.SIGHUP, pytest.param(signal.SIGQUIT, marks=EXTRA)])
-def test_no_signal_to_the_whole_group_costs_a_job(tmp_path, form, stop):
+def test_signals_to_the_process_group_cause_no_job_failures(tmp_path, form, stop):
     with Project(tmp_path).manage("backwave_worker", "--poll", "0.1", *form) as process:
         held = start_blocking_job(tmp_path / "held", "hold_obediently")
         wait_until(lambda: "--with" not in form or process.lines_with("serving"))
@@ -84,7 +84,7 @@ def test_no_signal_to_the_whole_group_costs_a_job(tmp_path, form, stop):
     assert reload_job(held.job).job_state is not JobState.RUNNING
 
 
-def test_a_signal_that_the_project_handles_or_ignores_stays_its_own(tmp_path):
+def test_worker_keeps_signal_handlers_installed_by_the_project(tmp_path):
     handling = """
 import faulthandler, os, signal
 
@@ -105,7 +105,7 @@ signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup does
 
 
 @alone_or_supervised
-def test_a_second_sigterm_spares_a_last_attempt_and_only_that(tmp_path, form):
+def test_second_sigterm_is_ignored_only_while_a_last_attempt_runs(tmp_path, form):
     with worker("--poll", "0.1", *form) as process:
         last, other = (
             start_blocking_job(tmp_path / "last", max_attempts=1),
@@ -120,7 +120,7 @@ def test_a_second_sigterm_spares_a_last_attempt_and_only_that(tmp_path, form):
         assert process.wait() == 128 + signal.SIGTERM
 
 
-def test_a_second_ctrl_c_spares_nothing(tmp_path):
+def test_second_sigint_exits_even_during_a_last_attempt(tmp_path):
     with worker("--poll", "0.1", "--shutdown-timeout", "600") as process:
         start_blocking_job(tmp_path / "last", max_attempts=1)
         process.send_until_exit(signal.SIGINT)
@@ -128,7 +128,7 @@ def test_a_second_ctrl_c_spares_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("handler", ["run_program", "run_program_in_a_runner"])
-def test_a_program_that_dies_of_sigterm_is_a_failure_only_outside_a_stop(tmp_path, handler):
+def test_subprocess_killed_by_sigterm_fails_its_job_except_during_shutdown(tmp_path, handler):
     with worker("--poll", "0.1") as process:
         failed = enqueue(handler, tmp_path, max_attempts=1)
         os.kill(program_in(tmp_path), signal.SIGTERM)
@@ -143,7 +143,7 @@ def test_a_program_that_dies_of_sigterm_is_a_failure_only_outside_a_stop(tmp_pat
     assert (reload_job(job).job_state, attempt_history(job)) == (JobState.READY, [(1, "released")])
 
 
-def test_a_program_that_ends_otherwise_during_a_stop_is_a_failure(tmp_path):
+def test_subprocess_killed_by_sigkill_during_shutdown_fails_its_job(tmp_path):
     with worker("--poll", "0.1") as process:
         job = enqueue("run_program", tmp_path)
         program = program_in(tmp_path)
@@ -172,12 +172,12 @@ def stop_cleanly(process):
     assert wait_for_exit_code(process) == 0
 
 
-def test_the_default_stop_is_planned_to_end_before_a_hosts_kill_at_the_thirtieth_second():
+def test_default_shutdown_timeouts_add_up_to_less_than_30_seconds():
     assert max_stop_seconds(WorkerOptions().shutdown_timeout) + supervisor.MIN_JOB_RELEASE_SECONDS < 30
 
 
 @alone_or_supervised
-def test_a_stop_hands_back_what_has_stopped_and_shows_where_the_rest_is_stuck(tmp_path, form):
+def test_shutdown_releases_stopped_jobs_and_logs_the_stacks_of_stuck_handlers(tmp_path, form):
     lingers = {
         "BACKWAVE_TEST_MODULES": "tests.worker.exit_hooks",
         "BACKWAVE_TEST_FAREWELL": str(tmp_path / "f"),
@@ -198,7 +198,7 @@ def test_a_stop_hands_back_what_has_stopped_and_shows_where_the_rest_is_stuck(tm
     assert not process.lines_with("action=hand_back_failed")
 
 
-def test_under_call_command_a_handler_outlives_its_worker_so_no_shutdown_is_recorded():
+def test_stuck_job_under_call_command_stays_running_without_a_shutdown_cause():
     script = """
 import django
 from django.core.management import call_command
@@ -219,7 +219,7 @@ call_command("backwave_worker", "--poll", "0.1", "--shutdown-timeout", "0")
     assert (reload_job(deaf).job_state, reload_job(deaf).cause) == (JobState.RUNNING, "")
 
 
-def test_a_supervisor_waits_past_the_time_to_stop_for_a_database_that_is_only_slow(tmp_path):
+def test_supervisor_waits_past_the_shutdown_timeout_to_release_jobs_on_a_slow_database(tmp_path):
     slow_logins = """
 import threading, time
 

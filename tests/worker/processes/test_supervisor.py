@@ -93,7 +93,7 @@ def started_in(held):
 
 
 @pytest.mark.sample
-def test_children_are_workers_and_stop_in_order(tmp_path):
+def test_sigterm_stops_all_children_gracefully_and_releases_their_jobs(tmp_path):
     """G11: what they hold goes back at the price of no failure."""
     with supervised_workers(*TWO, "--shutdown-timeout", "0.2") as process:
         held = [BlockingJob(tmp_path / str(n), "hold_obediently") for n in range(2)]
@@ -115,7 +115,7 @@ def test_children_are_workers_and_stop_in_order(tmp_path):
     assert Worker.objects.count() == 0
 
 
-def test_a_signal_to_every_process_is_one_order(tmp_path):
+def test_signalling_supervisor_and_children_together_is_one_graceful_shutdown(tmp_path):
     """As Ctrl-C sends it, and systemd by default: no child takes it for the second one."""
     with supervised_workers(*TWO, "--shutdown-timeout", "0.2") as process:
         held = BlockingJob(tmp_path / "job", "hold_obediently")
@@ -144,7 +144,7 @@ def test_a_second_signal_kills_all(tmp_path):
     assert reload_job(held.job).job_state is JobState.RUNNING
 
 
-def test_what_a_deaf_handler_held_is_handed_back_once_its_process_has_ended():
+def test_supervisor_releases_a_stuck_handlers_job_after_its_process_exits():
     """G11: only the end of the process proves that the handler has stopped."""
     with supervised_workers(*ONE, "--shutdown-timeout", "0.1", children=1) as process:
         deaf = enqueue("sleep_for_ever")
@@ -159,7 +159,7 @@ def test_what_a_deaf_handler_held_is_handed_back_once_its_process_has_ended():
     assert process.lines_with("action=released_after_end", f"job={deaf.pk}", "attempt=1", "next=ready")
 
 
-def test_a_handler_that_is_cut_off_before_its_first_heartbeat_has_its_row(tmp_path):
+def test_attempt_interrupted_before_its_first_heartbeat_is_recorded_as_released(tmp_path):
     arguments = (*TWO, "--shutdown-timeout", "0", "--lease", "3000")
     with supervised_workers(*arguments, BACKWAVE_TEST_BEAT_EVERY="1000") as process:
         wait_until(lambda: Worker.objects.count() == 2)  # both have had their only heartbeat
@@ -172,7 +172,7 @@ def test_a_handler_that_is_cut_off_before_its_first_heartbeat_has_its_row(tmp_pa
     assert attempt_history(held.job) == [(1, "released")]
 
 
-def test_children_are_recycled_after_so_many_jobs_and_nothing_is_lost(tmp_path):
+def test_max_jobs_recycles_children_without_losing_jobs(tmp_path):
     enqueue_many("write", [(tmp_path / "journal", str(n)) for n in range(20)])
 
     process = run_worker(*TWO, "--drain", "--concurrency", "2", "--max-jobs", "6")
@@ -184,7 +184,7 @@ def test_children_are_recycled_after_so_many_jobs_and_nothing_is_lost(tmp_path):
     assert set(Job.objects.values_list("state", "failures")) == {(JobState.SUCCEEDED.value, 0)}
 
 
-def test_a_child_that_has_grown_is_recycled_after_what_runs(tmp_path):
+def test_child_over_max_memory_is_recycled_after_its_job_finishes(tmp_path):
     """Its own jobs are waited for, and others go on in a fresh process."""
     arguments = ("--processes", "1", "--max-memory", "150", "--poll", "0.1")
     with supervised_workers(*arguments, children=1, **UNRULY) as process:
@@ -237,7 +237,7 @@ def test_children_repeat_the_supervisors_command_line(tmp_path):
 
 
 @pytest.mark.extra
-def test_a_change_of_code_starts_all_anew(tmp_path):
+def test_reload_restarts_all_children_after_a_code_change(tmp_path):
     """`--reload` replaces the supervisor; its children end in order before that."""
     module = tmp_path / "edited.py"
     module.write_text("from django_backwave import job\n\n\n@job\ndef first(): ...\n")
@@ -284,7 +284,7 @@ def test_a_killed_childs_job_runs_again_long_before_its_lease_ends(tmp_path):
     assert process.lines_with("action=lease_expired", f"job={held.job.pk}", "attempt=1", "next=ready")
 
 
-def test_a_job_that_ends_its_process_without_an_order_has_failed():
+def test_job_that_exits_its_worker_with_code_0_is_abandoned():
     """G6: the exit code 0 is no report of an ordered stop, or such a job would loop for ever."""
     with supervised_workers(*ONE, children=1, **UNRULY) as process:
         poison = enqueue_faulty_job("leave", max_attempts=1)
@@ -294,7 +294,7 @@ def test_a_job_that_ends_its_process_without_an_order_has_failed():
     assert attempt_history(poison) == [(1, "abandoned")]
 
 
-def test_a_drain_goes_on_after_a_death(tmp_path):
+def test_drain_continues_after_a_child_dies(tmp_path):
     poison = enqueue("kill_yourself", tmp_path / "journal", max_attempts=2)
 
     process = run_worker(*TWO, "--drain")
@@ -358,7 +358,7 @@ def test_a_child_that_is_killed_within_its_claim_has_taken_nothing(tmp_path):
 # Starts.
 
 
-def test_a_first_child_that_does_not_start_ends_all():
+def test_supervisor_exits_if_its_first_child_fails_to_start():
     """One message, not one for each child, and nothing that loops."""
     process = run_worker(*TWO, BACKWAVE_TEST_MODULES="tests.worker.failing_import")
 
@@ -370,7 +370,7 @@ def test_a_first_child_that_does_not_start_ends_all():
 
 
 @pytest.mark.extra
-def test_a_child_that_cannot_start_again_is_tried_ever_more_slowly_until_it_can(tmp_path):
+def test_child_that_fails_to_restart_is_retried_with_backoff(tmp_path):
     """As after a deploy that broke the code on the disk, with workers that still run the old one."""
     unfit = tmp_path / "unfit"
     with supervised_workers(**UNRULY, BACKWAVE_TEST_UNFIT=str(unfit)) as process:
@@ -388,7 +388,7 @@ def test_a_child_that_cannot_start_again_is_tried_ever_more_slowly_until_it_can(
         wait_for_state(done, JobState.SUCCEEDED)
 
 
-def test_more_memory_than_allowed_before_the_first_job_is_refused():
+def test_max_memory_below_the_startup_size_is_refused():
     process = run_worker("--max-memory", "5")
 
     assert process.code == 1
@@ -397,7 +397,7 @@ def test_more_memory_than_allowed_before_the_first_job_is_refused():
     )
 
 
-def test_without_a_command_line_of_its_own_there_are_no_children():
+def test_multiple_processes_are_refused_under_call_command():
     with pytest.raises(CommandError, match="several shards start this process's command"):
         call_command("backwave_worker", "--processes", "2")
 
@@ -411,12 +411,12 @@ def test_without_a_command_line_of_its_own_there_are_no_children():
         ("--max-memory", "1.5", "must be a whole number between 1 and 1,048,576, got '1.5'"),
     ],
 )
-def test_a_bad_value_is_refused(option, value, rule):
+def test_invalid_processes_and_max_memory_values_are_refused(option, value, rule):
     with pytest.raises(CommandError, match=f"argument {option}: {rule}"):
         call_command("backwave_worker", option, value)
 
 
-def test_without_the_option_there_is_no_supervisor_and_a_worker_ends_when_it_has_grown():
+def test_unsupervised_worker_exits_with_0_at_max_memory():
     """With 0, so that a service manager starts a fresh one."""
     big = enqueue_faulty_job("hoard", 200)
     process = run_worker("--max-memory", "150", "--poll", "0.1", **UNRULY)
@@ -466,7 +466,7 @@ def supervisor_in_thread(code, number=1, **options):
         thread.join(processes.WAIT_TIMEOUT)
 
 
-def test_a_child_that_hears_no_order_is_killed(monkeypatch, caplog):
+def test_child_that_ignores_the_stop_request_is_killed(monkeypatch, caplog):
     monkeypatch.setattr(supervisor, "max_stop_seconds", lambda _: 0.1)
     monkeypatch.setattr(supervisor, "KILL_GRACE_SECONDS", 0.1)
     with supervisor_in_thread("line.send(b'started host:1:deaf\\n'); time.sleep(60)") as (one, codes):
@@ -487,7 +487,7 @@ def test_a_child_that_makes_no_progress_is_killed_and_replaced(monkeypatch, capl
     assert "action=child_frozen worker=host:1:frozen" in caplog.text
 
 
-def test_a_child_that_makes_no_progress_may_end_what_has_a_longer_lease(monkeypatch, caplog):
+def test_frozen_child_is_not_killed_while_it_holds_a_valid_lease(monkeypatch, caplog):
     """C code that keeps the interpreter to itself is given one, and killed it would begin anew, for ever."""
     monkeypatch.setattr(supervisor, "FROZEN_GRACE_SECONDS", 0.1)
     monkeypatch.setattr(supervisor, "HUNG_AFTER_SECONDS", 0.1)
@@ -497,7 +497,7 @@ def test_a_child_that_makes_no_progress_may_end_what_has_a_longer_lease(monkeypa
     assert "action=child_died worker=host:1:busy code=7" in caplog.text
 
 
-def test_what_a_dead_child_held_is_settled_after_an_outage_of_any_length(monkeypatch):
+def test_dead_childs_job_becomes_ready_after_a_long_database_outage(monkeypatch):
     """The job's own lease may last for hours, and no sweep looks at it before."""
     monkeypatch.setattr(
         dead_workers, "configure_worker_connection", lambda *_, **__: None
@@ -522,7 +522,7 @@ def test_deaths_in_a_row_are_counted(monkeypatch, caplog):
     assert "action=child_died worker=host:1:weak code=7 deaths=2 restart_in=1.0" in caplog.text
 
 
-def test_what_fails_after_the_last_word_of_a_worker_is_no_death(caplog):
+def test_nonzero_exit_after_a_reported_clean_stop_is_not_a_crash(caplog):
     """Such as a library's function at the end of the process: it concerns no job."""
     caplog.set_level("INFO", "django_backwave.worker")
     with supervisor_in_thread("line.send(b'started host:1:late\\nended\\n'); sys.exit(3)"):
@@ -530,19 +530,19 @@ def test_what_fails_after_the_last_word_of_a_worker_is_no_death(caplog):
     assert "action=child_died" not in caplog.text
 
 
-def test_the_waits_between_deaths_in_a_row():
+def test_restart_backoff_doubles_up_to_30_seconds():
     waits = [supervisor.RESTART_BACKOFF.delay(deaths, jitter=0.0) for deaths in range(1, 8)]
     assert waits == [1, 2, 4, 8, 16, 30, 30]
 
 
-def test_a_child_that_has_lived_for_long_dies_for_the_first_time_again(monkeypatch, caplog):
+def test_crash_count_resets_after_a_child_has_run_stably(monkeypatch, caplog):
     monkeypatch.setattr(supervisor, "STABLE_AFTER_SECONDS", 0.0)
     with supervisor_in_thread("line.send(b'started host:1:old\\n'); sys.exit(1)"):
         wait_until(lambda: caplog.text.count("deaths=1") == 2)
     assert "deaths=2" not in caplog.text
 
 
-def test_a_command_that_the_system_refuses_ends_the_supervisor(tmp_path, caplog):
+def test_supervisor_exits_with_1_if_the_child_command_cannot_be_executed(tmp_path, caplog):
     one = Supervisor(2, [str(tmp_path / "nothing")], using="default", lease=60.0, shutdown_timeout=0.0)
     assert one.run() == 1
     assert "action=child_not_started error='No such file or directory'" in caplog.text
@@ -567,7 +567,7 @@ def test_the_heartbeat_file_is_touched_while_every_child_makes_progress(tmp_path
 
 
 @pytest.mark.extra
-def test_children_beat_into_the_heartbeat_file(tmp_path):
+def test_heartbeat_file_keeps_being_touched_with_multiple_processes(tmp_path):
     file = tmp_path / "alive"
     with supervised_workers(*TWO, "--heartbeat-file", str(file)):
         first = wait_until(lambda: file.exists() and file.stat().st_mtime_ns)

@@ -41,7 +41,7 @@ def wait_for_program_pid(process):
     return int(process.wait_for("program ").split()[-1])
 
 
-def test_ctrl_c_stops_both(project):
+def test_ctrl_c_stops_the_web_server_and_the_worker(project):
     with project.serving("--reload", "--with", project.runserver) as process:
         pids = [int(project.get()), *worker_pids(process)]
 
@@ -100,7 +100,7 @@ def test_when_a_program_ends_the_workers_and_the_other_programs_stop_cleanly(pro
         process.wait_for("CRITICAL action=companion_ended program=sh code=7")
 
 
-def test_a_port_that_is_taken(project):
+def test_worker_exits_with_1_if_the_runserver_port_is_in_use(project):
     taken = socket.create_server(("127.0.0.1", project.port))
     with taken, project.manage("backwave_worker", "--with", project.runserver) as process:
         assert process.wait() == 1
@@ -120,7 +120,7 @@ def test_a_worker_that_dies_is_replaced_and_the_site_stays_up(project):
         assert len(process.lines_with("Listening at")) == 1
 
 
-def test_all_shards_have_one_program_which_stays_although_one_is_away(project, tmp_path):
+def test_companion_program_starts_once_and_survives_an_unreachable_shard(project, tmp_path):
     shards = json.dumps({"away": {"NAME": str(tmp_path / "no folder" / "away.sqlite3")}})
     environment = {
         "DJANGO_SETTINGS_MODULE": "tests.integration.shards.settings",
@@ -198,7 +198,7 @@ def test_a_program_that_ignores_sigterm_is_killed_in_the_end(project):
 
 
 @pytest.mark.extra
-def test_a_script_that_the_system_cannot_start(project):
+def test_unstartable_with_script_raises_command_error(project):
     project.write("start.sh", "#!/no/such/shell\n", mode=0o755)
     with project.manage("backwave_worker", "--with", "./start.sh") as process:
         assert process.wait() == 1
@@ -230,7 +230,7 @@ def test_debuggers_in_views_and_handlers_read_the_keyboard(project):
 
 
 @pytest.mark.parametrize("file", ["shop/jobs.py", pytest.param("shop/models.py", marks=pytest.mark.extra)])
-def test_after_a_syntax_error_both_wait_for_the_mend(project, file):
+def test_worker_and_runserver_restart_after_a_syntax_error_is_fixed(project, file):
     with project.serving("--reload", "--with", project.runserver) as process:
         project.edit(file, "def broken(", process, reloaders=2)
 
@@ -248,7 +248,7 @@ def test_after_a_syntax_error_both_wait_for_the_mend(project, file):
         wait_until(lambda: project.get() and len(worker_pids(process)) > before, what=process)
 
 
-def test_after_a_syntax_error_in_the_settings_all_ends_as_runserver_does(project):
+def test_syntax_error_in_settings_stops_both_runserver_and_the_worker(project):
     with project.serving("--reload", "--with", project.runserver) as process:
         project.edit("config/settings.py", "def broken(", process)
 

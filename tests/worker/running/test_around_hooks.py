@@ -62,7 +62,7 @@ async def note_tenant_async():
 
 
 @pytest.mark.parametrize("handler", [note_tenant, note_tenant_async])
-def test_they_are_entered_in_order_around_the_handler(run_attempt, handler):
+def test_around_hooks_are_entered_in_order_and_exited_in_reverse(run_attempt, handler):
     """In its own thread, and in its context: what a hook sets the handler sees."""
     outcome, log = run_attempt(handler, "outer", "inner")
 
@@ -77,14 +77,14 @@ def test_they_are_entered_in_order_around_the_handler(run_attempt, handler):
     assert hooks.TENANT.get() == "nobody"
 
 
-def test_a_handler_that_takes_the_context_gets_the_same_one(run_attempt):
+def test_handler_wrapped_in_a_hook_still_receives_its_context(run_attempt):
     def handler(context):
         return context.headers
 
     assert run_attempt(handler, "outer", takes_context=True)[0] == Succeeded('{"tenant":"acme"}')
 
 
-def test_async_handlers_take_both_kinds(run_attempt):
+def test_async_handler_accepts_sync_and_async_hooks(run_attempt):
     outcome, log = run_attempt(note_tenant_async, "asynchronous", "inner", "Both")
 
     assert outcome == Succeeded('"done"')
@@ -99,7 +99,7 @@ def test_async_handlers_take_both_kinds(run_attempt):
     assert run_attempt(note_tenant, "Both")[1][0] == "sync"
 
 
-def test_an_asynchronous_one_around_a_plain_function_is_a_failure_that_says_so(run_attempt):
+def test_async_hook_around_a_sync_handler_fails_the_attempt(run_attempt):
     outcome, log = run_attempt(note_tenant, "asynchronous")
 
     assert isinstance(outcome, Failed)
@@ -117,7 +117,7 @@ async def failing_async():
 
 
 @pytest.mark.parametrize("handler", [failing, failing_async])
-def test_they_see_the_handlers_exception(run_attempt, handler):
+def test_around_hooks_see_the_handlers_exception(run_attempt, handler):
     outcome, log = run_attempt(handler, "outer")
 
     assert outcome.error.class_path == "builtins.ValueError"
@@ -134,7 +134,7 @@ def test_they_see_the_handlers_exception(run_attempt, handler):
         ("no_manager", "'tests.client.hooks.no_manager'"),
     ],
 )
-def test_one_that_fails_is_the_attempts_failure(run_attempt, handler, name, message):
+def test_failing_hook_fails_the_attempt_and_outer_hooks_still_exit(run_attempt, handler, name, message):
     """And not the worker's: nothing is raised; and those before it are left in order."""
     outcome, log = run_attempt(handler, "outer", name)
 
@@ -147,14 +147,14 @@ def test_one_that_fails_is_the_attempts_failure(run_attempt, handler, name, mess
 
 
 @pytest.mark.parametrize("handler", [failing, failing_async])
-def test_none_turns_a_failure_into_a_success(run_attempt, handler):
+def test_hook_cannot_suppress_the_handlers_exception(run_attempt, handler):
     outcome, log = run_attempt(handler, "outer", "swallows")
 
     assert outcome.error.message == "no stock"
     assert "swallowed ValueError" in log
 
 
-def test_none_swallows_a_stop(run_attempt):
+def test_hook_cannot_suppress_a_cancellation(run_attempt):
     """G8."""
 
     def handler(context):
@@ -165,5 +165,5 @@ def test_none_swallows_a_stop(run_attempt):
     assert (outcome, log) == (Cancelled(), ["swallowed Stopped"])
 
 
-def test_they_are_not_entered_for_an_attempt_that_never_starts(run_attempt):
+def test_hooks_are_skipped_for_an_attempt_cancelled_before_it_starts(run_attempt):
     assert run_attempt(note_tenant, "outer", told=StopReason.CANCEL) == (Cancelled(), [])

@@ -119,7 +119,7 @@ def test_a_lost_lease_cancels_the_coroutine(tmp_path):
     assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
 
 
-def test_a_shutdown_hands_the_coroutine_back(tmp_path):
+def test_shutdown_cancels_the_coroutine_and_releases_its_job(tmp_path):
     """G11."""
     with worker("--shutdown-timeout", "0.2") as process:
         held = start_blocking_coroutine(tmp_path / "a")
@@ -132,7 +132,7 @@ def test_a_shutdown_hands_the_coroutine_back(tmp_path):
     assert attempt_history(held.job) == [(1, "released")]
 
 
-def test_a_coroutine_has_stopped_only_when_its_thread_has(tmp_path):
+def test_shutdown_does_not_release_an_async_job_whose_thread_still_runs(tmp_path):
     """G11: cancelled, but its thread still runs: never handed back, the lease lapses."""
     with worker("--shutdown-timeout", "0.2") as process:
         held = start_blocking_coroutine(tmp_path / "a", "hold_in_thread")
@@ -169,7 +169,7 @@ def test_a_client_that_was_opened_in_a_context_of_its_own_outlives_the_handler()
     assert not process.lines_with("action=likely_mistake")
 
 
-def test_a_system_exit_in_a_handlers_own_task_ends_no_thread():
+def test_system_exit_in_a_child_task_does_not_stop_the_event_loop():
     """The loop goes on, and so does every other handler."""
     first, second = enqueue("end_in_a_child"), enqueue("add", 1, 2)
 
@@ -179,7 +179,7 @@ def test_a_system_exit_in_a_handlers_own_task_ends_no_thread():
 
 
 @pytest.mark.only_on("postgres", "mysql")  # SQLite has one writer at a time: the other would only wait
-def test_a_handlers_transaction_takes_in_nobody_elses_writes(tmp_path):
+def test_async_handlers_rollback_does_not_undo_another_handlers_writes(tmp_path):
     """Each slot has a connection of its own: what another handler writes stands, whatever is rolled back."""
     with worker():
         held = start_blocking_coroutine(tmp_path / "a", "write_in_transaction", "rolled back")
@@ -200,7 +200,7 @@ def test_a_transaction_left_open_is_rolled_back(tmp_path):
     assert not Entry.objects.exists()
 
 
-def test_many_slots_are_used_again(tmp_path):
+def test_async_slots_are_reused_when_jobs_outnumber_them(tmp_path):
     """The database connections of a worker are bounded by its concurrency."""
     jobs = [enqueue("write", tmp_path, f"{n}") for n in range(40)]
 
@@ -221,7 +221,7 @@ def test_a_broken_slot_ends_the_worker(tmp_path):
         assert process.lines_with("action=worker_broken", "thread=backwave-loop")
 
 
-def test_a_call_in_another_thread_is_part_of_the_handler(tmp_path):
+def test_shutdown_does_not_release_a_job_with_a_running_to_thread_call(tmp_path):
     """G11: what `asyncio.to_thread` began runs on after the cancellation, so nobody else may begin."""
     with worker("--lease", "30", "--shutdown-timeout", "0") as stopping:
         held = start_blocking_coroutine(tmp_path / "a", "charge_in_thread")
@@ -250,7 +250,7 @@ def test_a_cancel_waits_for_a_call_in_another_thread(tmp_path):
     assert held.journal == ["started 1", "charged 1"]
 
 
-def test_a_handler_may_take_its_time_to_clean_up(tmp_path):
+def test_cancelled_coroutine_is_not_cancelled_again_during_cleanup(tmp_path):
     """G8: it is cancelled once, not again at each heartbeat."""
     with worker():
         held = start_blocking_coroutine(tmp_path / "a", "clean_up_slowly")
@@ -261,7 +261,7 @@ def test_a_handler_may_take_its_time_to_clean_up(tmp_path):
     assert held.journal == ["started 1", "cleaned up"]
 
 
-def test_a_handler_that_cancels_everybody_breaks_no_slot(tmp_path):
+def test_handler_cancelling_all_asyncio_tasks_does_not_break_the_worker(tmp_path):
     """G2: slots go on, whoever cancels them."""
     with worker():
         for number in range(2):
@@ -278,7 +278,7 @@ def test_a_handler_that_cancels_everybody_breaks_no_slot(tmp_path):
     assert reload_job(wild).output == "alive"
 
 
-def test_an_exception_that_takes_no_attributes_ends_no_worker():
+def test_immutable_exception_fails_its_job_without_crashing_the_worker():
     """G2: whatever a handler raises is a failure, and ends no thread."""
     job, other = enqueue("refuse_the_card", max_attempts=1), enqueue("add", 1, 2)
 

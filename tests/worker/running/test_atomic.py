@@ -65,7 +65,7 @@ def status(job):
 
 
 @pytest.mark.extra_on("sqlite", "mysql")
-def test_a_worker_that_was_frozen_within_a_block_commits_nothing_of_it(tmp_path):
+def test_worker_frozen_in_context_atomic_past_its_lease_causes_no_duplicate_writes(tmp_path):
     """SQLite has one lock for all, so that there nobody takes over until it wakes up."""
     with worker_frozen_in_transaction(tmp_path / "job", "atomic.block") as (frozen, held):
         if connection.vendor != "sqlite":
@@ -99,7 +99,7 @@ def test_a_cancel_that_the_handler_has_not_noticed_does_not_stop_its_success(tmp
 
 
 @pytest.mark.extra_on("sqlite", "mysql")
-def test_a_stop_lets_it_finish(tmp_path):
+def test_graceful_shutdown_lets_an_atomic_job_commit(tmp_path):
     """G11."""
     with worker("--poll", "0.1") as process:
         held = BlockingAtomicJob(tmp_path / "job")
@@ -165,7 +165,7 @@ ENDS = {
 }
 
 
-def test_each_end_writes_all_or_nothing_and_is_reported(tmp_path):
+def test_atomic_job_commits_its_writes_only_if_it_succeeds(tmp_path):
     jobs = {how: enqueue("atomic.end", tmp_path, how, max_attempts=1) for how in ENDS}
 
     process = run_worker("--drain")
@@ -198,7 +198,7 @@ def test_each_end_writes_all_or_nothing_and_is_reported(tmp_path):
         ("again", "has completed its job already: context.atomic() works once"),
     ],
 )
-def test_what_comes_after_the_block_is_only_logged(tmp_path, then, words):
+def test_return_value_or_error_after_context_atomic_is_only_logged(tmp_path, then, words):
     (tmp_path / "go").touch()
     job = enqueue("atomic.block", tmp_path, then)
 
@@ -211,7 +211,7 @@ def test_what_comes_after_the_block_is_only_logged(tmp_path, then, words):
 
 
 @pytest.mark.only_on("postgres")
-def test_what_a_refused_block_would_have_recorded_is_told_to_nobody():
+def test_output_of_a_rolled_back_context_atomic_is_neither_stored_nor_signalled():
     """A foreign key is checked at the end of the block, when its output has been taken."""
     job = claimed_job(name="atomic.forgive", now=None)
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
@@ -236,7 +236,7 @@ def test_what_a_refused_block_would_have_recorded_is_told_to_nobody():
 
 
 @pytest.mark.extra_on("sqlite", "mysql")
-def test_heartbeats_end_with_the_block_and_the_slot_does_not(tmp_path):
+def test_context_atomic_ends_the_lease_but_keeps_the_slot_until_the_handler_returns(tmp_path):
     with worker(*SHORT_LEASE, "--concurrency", "1") as process:
         (tmp_path / "job").mkdir()
         (tmp_path / "job" / "go").touch()
@@ -258,7 +258,7 @@ def test_heartbeats_end_with_the_block_and_the_slot_does_not(tmp_path):
 
 
 @pytest.mark.only_on("sqlite")
-def test_atomic_jobs_of_a_process_take_turns(tmp_path):
+def test_concurrent_atomic_jobs_on_sqlite_cause_no_lock_errors(tmp_path):
     (tmp_path / "go").touch()
     jobs = [enqueue("atomic.hold", tmp_path) for _ in range(8)]
 
@@ -270,7 +270,7 @@ def test_atomic_jobs_of_a_process_take_turns(tmp_path):
 
 
 @pytest.mark.only_on("sqlite")
-def test_a_database_that_is_busy_at_the_begin_is_no_failure(tmp_path, monkeypatch, caplog):
+def test_atomic_job_is_released_without_a_failure_if_sqlite_is_locked_at_begin(tmp_path, monkeypatch, caplog):
     job = claimed_job(name="atomic.end", payload=support._payload([tmp_path, "callback"]), now=None)
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     execution = Execution(
@@ -307,7 +307,7 @@ def waiting_for_its_turn(tmp_path, monkeypatch):
 
 
 @pytest.mark.only_on("sqlite")
-def test_who_waits_for_its_turn_for_long_is_handed_back(waiting_for_its_turn, monkeypatch):
+def test_atomic_job_waiting_too_long_for_the_writer_lock_is_released(waiting_for_its_turn, monkeypatch):
     """It keeps its place in the queue, and a crash or a stop cannot cost it a failure."""
     monkeypatch.setattr(execution, "HAND_BACK_AFTER_SECONDS", 0.05)
 
@@ -317,7 +317,7 @@ def test_who_waits_for_its_turn_for_long_is_handed_back(waiting_for_its_turn, mo
 
 
 @pytest.mark.only_on("sqlite")
-def test_who_waits_for_its_turn_hears_of_a_cancel(waiting_for_its_turn):
+def test_atomic_job_waiting_for_the_writer_lock_can_be_cancelled(waiting_for_its_turn):
     waiting_for_its_turn.request_stop(StopReason.CANCEL)
 
     report = waiting_for_its_turn.run()
@@ -351,7 +351,7 @@ def test_who_waits_for_its_turn_hears_of_a_cancel(waiting_for_its_turn):
         ),
     ],
 )
-def test_a_mark_tells_the_next_attempt_how_far_the_effect_came(tmp_path, dies, expected):
+def test_context_once_reports_first_done_and_result_after_a_worker_crash(tmp_path, dies, expected):
     job = enqueue("once.charge", tmp_path, dies)
     if dies:
         assert run_worker("--drain", "--poll", "0.1").code == -signal.SIGKILL
@@ -366,7 +366,7 @@ def test_a_mark_tells_the_next_attempt_how_far_the_effect_came(tmp_path, dies, e
 
 
 @pytest.mark.extra_on("sqlite", "mysql")
-def test_an_exception_leaves_the_mark_begun(tmp_path):
+def test_exception_in_context_once_leaves_it_started_but_not_done(tmp_path):
     job = enqueue("once.charge", tmp_path, "raise", max_attempts=1)
 
     run_worker("--drain")
@@ -377,7 +377,7 @@ def test_an_exception_leaves_the_mark_begun(tmp_path):
 
 
 @pytest.mark.extra_on("sqlite", "mysql")
-def test_a_stale_attempt_marks_nothing(tmp_path):
+def test_stale_attempt_cannot_update_a_context_once_record(tmp_path):
     with worker("--poll", "0.1") as frozen:
         held = BlockingAtomicJob(tmp_path / "job", "once.charge", "hold")
         held.wait_for("started 1")
@@ -395,7 +395,7 @@ def test_a_stale_attempt_marks_nothing(tmp_path):
 
 
 @pytest.mark.extra_on("sqlite", "mysql")
-def test_a_coroutine_has_marks_in_its_own_words(tmp_path):
+def test_async_handler_can_record_a_once_result(tmp_path):
     job = enqueue("once.async", tmp_path)
 
     run_worker("--drain")
@@ -423,7 +423,7 @@ REFUSALS = {
 
 
 @pytest.mark.extra_on("sqlite", "mysql")
-def test_a_mark_that_cannot_be_kept_is_refused_with_the_reason(tmp_path):
+def test_context_once_misuse_fails_the_job_with_the_reason(tmp_path):
     jobs = {how: enqueue("once.refused", how, max_attempts=1) for how in REFUSALS}
 
     run_worker("--drain")
@@ -436,7 +436,7 @@ def test_a_mark_that_cannot_be_kept_is_refused_with_the_reason(tmp_path):
 
 
 @pytest.mark.only_on("sqlite")
-def test_a_block_that_outlasts_its_lease_is_not_told_to_stop():
+def test_context_atomic_on_sqlite_succeeds_even_after_outlasting_its_lease():
     """Nobody else can write meanwhile, so nobody can take the job."""
     job = enqueue("atomic.outlast", 6.0)
 
@@ -446,7 +446,7 @@ def test_a_block_that_outlasts_its_lease_is_not_told_to_stop():
 
 
 @pytest.mark.only_on("sqlite")
-def test_a_commit_for_which_there_is_no_lock_is_no_failure(monkeypatch):
+def test_commit_blocked_by_a_sqlite_reader_raises_database_busy_and_rolls_back(monkeypatch):
     """Without WAL a reader keeps it."""
     job = claimed_job()
     connection.close()

@@ -65,7 +65,7 @@ def run_attempt(monkeypatch):
         (ValueError(), True, None),
     ],
 )
-def test_what_a_group_of_tasks_raises_counts_as_what_is_in_it(run_attempt, error, final, delay):
+def test_exception_group_is_retried_according_to_the_exception_inside(run_attempt, error, final, delay):
     """It always makes a group of what its tasks raise."""
     report = run_attempt(handler_that_raises(ExceptionGroup("tasks", [error])), retry_on=(OSError,))
 
@@ -73,11 +73,11 @@ def test_what_a_group_of_tasks_raises_counts_as_what_is_in_it(run_attempt, error
     assert "ExceptionGroup" in report.outcome.error.class_path
 
 
-def test_a_snooze_in_a_group_is_one(run_attempt):
+def test_snooze_inside_an_exception_group_snoozes_the_job(run_attempt):
     assert run_attempt(handler_that_raises(ExceptionGroup("tasks", [Snooze(9.0)]))).outcome == Snoozed(9.0)
 
 
-def test_a_group_with_one_that_is_final_is_final(run_attempt):
+def test_exception_group_with_a_non_retryable_member_is_not_retried(run_attempt):
     report = run_attempt(
         handler_that_raises(ExceptionGroup("tasks", [OSError(), ValueError()])), retry_on=(OSError,)
     )
@@ -85,7 +85,7 @@ def test_a_group_with_one_that_is_final_is_final(run_attempt):
     assert report.outcome.final
 
 
-def test_a_reason_that_comes_while_an_async_handler_is_being_placed_cancels_it():
+def test_stop_request_racing_an_async_handlers_start_still_cancels_it():
     """The loop's thread says how to cancel it, and then looks for a reason; another one gives the reason."""
     cancelled = []
 
@@ -151,17 +151,17 @@ def test_an_exception_is_a_failure_with_its_traceback(run_attempt):
     [SystemExit(3), KeyboardInterrupt(), GeneratorExit(), asyncio.CancelledError(), BaseException("odd")],
     ids=repr,
 )
-def test_no_exception_gets_out_and_ends_the_thread(run_attempt, error):
+def test_base_exceptions_are_caught_and_reported_as_failures(run_attempt, error):
     assert error_of(run_attempt(handler_that_raises(error))).class_path.endswith(type(error).__name__)
 
 
 @pytest.mark.parametrize("code", [None, 0, False])
-def test_exit_status_0_is_a_return(run_attempt, code):
+def test_sys_exit_0_counts_as_returning_none(run_attempt, code):
     assert run_attempt(handler_that_raises(SystemExit(code))).outcome == run_attempt(lambda: None).outcome
 
 
 @pytest.mark.parametrize("code", [1, "0", "", 0.0])
-def test_what_python_would_not_exit_with_as_status_0_is_a_failure(run_attempt, code):
+def test_sys_exit_with_a_nonzero_or_non_integer_code_is_a_failure(run_attempt, code):
     assert error_of(run_attempt(handler_that_raises(SystemExit(code)))).class_path == "builtins.SystemExit"
 
 
@@ -223,7 +223,7 @@ def test_give_up_is_a_final_failure(run_attempt):
         (SystemExit(1), {}, False),
     ],
 )
-def test_only_some_exceptions_are_retried(run_attempt, error, options, final):
+def test_retry_on_and_give_up_on_decide_whether_a_failure_is_final(run_attempt, error, options, final):
     assert run_attempt(handler_that_raises(error), **options).outcome.final is final
 
 
@@ -245,7 +245,7 @@ def test_an_output_that_cannot_be_stored_is_a_failure_that_says_so(run_attempt, 
     assert "the output" in error.message.lower()
 
 
-def test_an_exception_without_words_is_told_all_the_same(run_attempt):
+def test_exception_whose_str_raises_gets_a_placeholder_message(run_attempt):
     class MuteError(Exception):
         def __str__(self):
             raise RuntimeError("no words")
@@ -256,7 +256,7 @@ def test_an_exception_without_words_is_told_all_the_same(run_attempt):
     assert error.traceback
 
 
-def test_an_exception_whose_words_end_threads_ends_none(run_attempt):
+def test_exception_whose_str_raises_system_exit_gets_a_placeholder_message(run_attempt):
     class RudeError(Exception):
         def __str__(self):
             raise SystemExit
@@ -266,7 +266,7 @@ def test_an_exception_whose_words_end_threads_ends_none(run_attempt):
     )
 
 
-def test_what_no_database_stores_is_replaced(run_attempt):
+def test_nul_and_lone_surrogates_in_error_text_are_replaced(run_attempt):
     error = error_of(run_attempt(handler_that_raises(ValueError("a\0b\ud800c 💥"))))
 
     assert error.message == "a�b?c 💥"
@@ -304,7 +304,9 @@ STOPS = {
         ([StopReason.TIMEOUT, StopReason.LEASE_LOST], Released()),
     ],
 )
-def test_who_was_told_to_stop_and_stops_has_not_failed(run_attempt, monkeypatch, error, told, outcome):
+def test_handler_obeying_a_stop_request_is_cancelled_or_released(
+    run_attempt, monkeypatch, error, told, outcome
+):
     """G8, G11."""
 
     def handler(context):
@@ -319,7 +321,7 @@ def test_who_was_told_to_stop_and_stops_has_not_failed(run_attempt, monkeypatch,
 
 @pytest.mark.parametrize("error", STOPS.values(), ids=STOPS)
 @pytest.mark.parametrize("told", [[StopReason.TIMEOUT], [StopReason.SHUTDOWN, StopReason.TIMEOUT]])
-def test_who_stops_at_the_time_out_has_timed_out(run_attempt, error, told):
+def test_handler_stopping_at_its_timeout_is_timed_out_even_during_shutdown(run_attempt, error, told):
     """Also during a shutdown: it had its time."""
 
     def handler(context):
@@ -339,7 +341,7 @@ def test_who_stops_at_the_time_out_has_timed_out(run_attempt, error, told):
     [BaseExceptionGroup("", [STOPPED, ValueError()]), ExceptionGroup("", [ValueError()]), ValueError()],
     ids=["mixed group", "group", "alone"],
 )
-def test_another_exception_is_a_failure_also_after_being_told(run_attempt, error):
+def test_unrelated_exception_after_a_stop_request_is_a_failure(run_attempt, error):
     def handler(context):
         context._switch.request_stop(StopReason.SHUTDOWN)
         raise error
@@ -347,11 +349,11 @@ def test_another_exception_is_a_failure_also_after_being_told(run_attempt, error
     error_of(run_attempt(handler, takes_context=True))
 
 
-def test_who_stops_without_being_told_has_failed(run_attempt):
+def test_raising_stopped_without_a_stop_request_is_a_failure(run_attempt):
     error_of(run_attempt(handler_that_raises(STOPPED)))
 
 
-def test_who_succeeds_after_being_told_has_succeeded(run_attempt):
+def test_handler_returning_after_a_cancel_request_succeeds(run_attempt):
     """G8."""
 
     def handler(context):
@@ -370,7 +372,7 @@ def test_who_succeeds_after_being_told_has_succeeded(run_attempt):
     ],
     ids=["cancel", "shutdown", "lease over"],
 )
-def test_who_is_to_stop_before_the_start_never_starts(run_attempt, told, lease, outcome):
+def test_handler_does_not_start_after_a_stop_request_or_lease_expiry(run_attempt, told, lease, outcome):
     """G8, G10."""
     report = run_attempt(handler_that_raises(AssertionError("it has started")), told=told, lease=lease)
 
@@ -381,7 +383,7 @@ def test_who_is_to_stop_before_the_start_never_starts(run_attempt, told, lease, 
 # Routes.
 
 
-def test_an_unknown_name_is_no_failure(run_attempt, monkeypatch):
+def test_unknown_job_name_is_unroutable(run_attempt, monkeypatch):
     """In a rolling deploy an old worker meets new names."""
     monkeypatch.setattr(registry, "resolve", {}.get)
     job = make_claimed(name="shop.gone")
@@ -413,7 +415,7 @@ def test_an_unknown_name_is_no_failure(run_attempt, monkeypatch):
         ("[" * 100_000, "the payload is not of the form this version reads"),
     ],
 )
-def test_arguments_that_do_not_fit_are_no_failure(run_attempt, payload, reason):
+def test_mismatched_arguments_or_malformed_payload_are_unroutable(run_attempt, payload, reason):
     """An older or a newer version may have enqueued them."""
 
     def handler(a, b):

@@ -41,7 +41,7 @@ def rolls_a_savepoint_back():
         transaction.set_rollback(True)
 
 
-def test_a_task_that_a_handler_leaves_is_named():
+def test_unfinished_asyncio_task_triggers_a_likely_mistake_warning():
     starts_a_task.enqueue("forgotten")
 
     with pytest.warns(LikelyMistake, match="starts_a_task has returned before its tasks.*send_mail"):
@@ -49,7 +49,7 @@ def test_a_task_that_a_handler_leaves_is_named():
 
 
 @pytest.mark.parametrize("how", ["apart", "cancelled", "failed"])
-def test_a_task_that_loses_no_work_is_no_mistake(how, caplog):
+def test_no_warning_for_a_detached_or_cancelled_task_or_a_failed_handler(how, caplog):
     starts_a_task.enqueue(how)
 
     assert run_jobs(raise_errors=False)
@@ -57,7 +57,7 @@ def test_a_task_that_loses_no_work_is_no_mistake(how, caplog):
 
 
 @pytest.mark.parametrize("sql", ["COMMIT", " rollback;"])
-def test_a_statement_that_ends_an_atomic_jobs_transaction_is_named(sql):
+def test_raw_commit_or_rollback_in_an_atomic_job_warns(sql):
     runs_sql.enqueue(sql)
 
     with pytest.warns(LikelyMistake, match="runs_sql ends its atomic transaction with (COMMIT|ROLLBACK)"):
@@ -65,14 +65,14 @@ def test_a_statement_that_ends_an_atomic_jobs_transaction_is_named(sql):
 
 
 @pytest.mark.only_on("mysql")
-def test_ddl_ends_it_on_mysql():
+def test_ddl_in_an_atomic_job_warns_on_mysql():
     runs_sql.enqueue("DROP TABLE IF EXISTS no_such_table")
 
     with pytest.warns(LikelyMistake, match="with DROP"):
         run_jobs(raise_errors=False)
 
 
-def test_a_savepoint_and_a_temporary_table_leave_it_open():
+def test_savepoint_rollback_and_temporary_table_in_an_atomic_job_do_not_warn():
     rolls_a_savepoint_back.enqueue()
     drop = "DROP TEMPORARY TABLE" if connection.vendor == "mysql" else "DROP TABLE"
     runs_sql.enqueue("CREATE TEMPORARY TABLE scratch (n int)", f"{drop} scratch")

@@ -37,7 +37,7 @@ def test_a_loop_that_is_left_running_fails_no_other_job(kind):
     assert Entry.objects.exists() is (kind not in ("atomic", "block"))
 
 
-def test_a_project_that_allows_it_keeps_its_loop(monkeypatch):
+def test_running_event_loop_is_kept_with_django_allow_async_unsafe(monkeypatch):
     def handler():
         leaking_handlers.leave_a_loop()
         stray_loops.clear_running_loop("scrape")

@@ -93,7 +93,7 @@ def keys(attempts):
 
 
 @pytest.mark.parametrize("kinds", ["sssss", "aaaaa", "sasas", "asasa"])
-def test_others_wait_and_follow_in_the_order_in_which_they_came(kinds):
+def test_attempts_beyond_the_concurrency_start_in_fifo_order(kinds):
     """Whatever they are, threads and loop share the one bound."""
     stage = Stage(2)
     first, second, third, fourth, fifth = stage.submit(kinds)
@@ -115,7 +115,7 @@ def test_others_wait_and_follow_in_the_order_in_which_they_came(kinds):
     assert stage.most == 2
 
 
-def test_a_slot_is_taken_over_by_the_thread_that_has_ended():
+def test_finishing_thread_runs_the_next_queued_attempt():
     """Nobody has to be woken for it."""
     stage = Stage(1)
     attempts = stage.submit("ssss")
@@ -128,7 +128,7 @@ def test_a_slot_is_taken_over_by_the_thread_that_has_ended():
     assert stage.begun == attempts
 
 
-def test_an_async_attempt_follows_a_sync_one_on_the_loop_and_the_other_way_round():
+def test_sync_and_async_attempts_alternate_in_one_slot_on_the_right_threads():
     stage = Stage(1)
     attempts = stage.submit("sasa")
     for attempt in attempts:
@@ -141,7 +141,7 @@ def test_an_async_attempt_follows_a_sync_one_on_the_loop_and_the_other_way_round
     assert (stage.begun, stage.most) == (attempts, 1)
 
 
-def test_each_end_is_told_before_the_slot_is_given_on():
+def test_finished_callback_runs_before_the_next_attempt_starts():
     """Else the driver would take a slot for free that is not."""
     stage = Stage(1)
     told_when = []
@@ -156,7 +156,7 @@ def test_each_end_is_told_before_the_slot_is_given_on():
     assert [each.job for each in told_when[-1]] == [first.job]
 
 
-def test_what_waits_is_taken_back_and_never_runs():
+def test_withdraw_removes_queued_attempts_but_not_running_ones():
     stage = Stage(1)
     first, second, third, fourth = stage.submit("sass")
     stage.wait_for(first)
@@ -236,7 +236,7 @@ def test_handlers_that_wait_for_each_other_all_begin():
         stage.ended.clear()
 
 
-def test_no_work_is_left_lying_while_threads_sleep():
+def test_attempt_queue_loses_no_wakeups_under_contention():
     """Two put work, a little at a time, and wait until it is done: threads fall asleep all the time."""
     work = AttemptQueue()
 

@@ -90,14 +90,14 @@ def test_a_handler_that_stops_at_its_time_out_has_failed(tmp_path):
     assert not process.lines_with("action=handler_overdue")
 
 
-def test_a_handler_in_time_is_left_alone(tmp_path):
+def test_handler_finishing_before_its_timeout_succeeds(tmp_path):
     job = enqueue_plain("write", tmp_path / "journal", "in time", timeout_seconds=30.0)
 
     assert drain().code == 0
     assert attempt_history(job) == [(1, "succeeded")]
 
 
-def test_a_handler_that_does_not_stop_is_overlapped_and_its_result_refused(tmp_path):
+def test_handler_ignoring_its_timeout_is_retried_and_its_late_result_refused(tmp_path):
     with worker("--concurrency", "4") as process:
         held = start_job_in_folder(tmp_path / "job", "ignore_the_first", timeout_seconds=0.3)
         process.wait_for("ERROR", "action=handler_overdue", f"job={held.job.pk}", "attempt=1", "timeout=0.3")
@@ -170,7 +170,7 @@ def test_an_async_handler_whose_thread_goes_on_is_overdue(tmp_path):
     assert attempt_history(held.job) == [(1, "timed_out")]
 
 
-def test_a_worker_with_too_many_stuck_slots_hands_back_and_ends_with_1(tmp_path):
+def test_worker_with_too_many_stuck_slots_releases_other_jobs_and_exits_with_1(tmp_path):
     with worker("--concurrency", "3", "--shutdown-timeout", "0.2") as process:
         well = start_blocking_job(tmp_path / "well", "hold_obediently")
         stuck = [
@@ -238,7 +238,7 @@ def test_an_atomic_job_that_does_not_stop_commits_nothing(tmp_path):
 
 
 @pytest.mark.only_on("sqlite")
-def test_an_atomic_job_that_has_the_database_to_itself_may_succeed_late(tmp_path):
+def test_atomic_job_on_sqlite_can_still_commit_after_its_timeout(tmp_path):
     """G7: nobody can write its timeout meanwhile, so what it commits stands."""
     with worker("--concurrency", "4") as process:
         held = start_job_in_folder(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
@@ -257,7 +257,7 @@ def test_an_atomic_job_that_has_the_database_to_itself_may_succeed_late(tmp_path
 
 
 @pytest.mark.only_on("sqlite")
-def test_an_atomic_job_that_never_ends_does_not_keep_the_database_for_ever(tmp_path):
+def test_worker_exits_if_a_hung_atomic_job_holds_the_sqlite_write_lock(tmp_path):
     """Nobody else can write, web requests neither, and only the end of its process helps."""
     with processes.worker("--concurrency", "4", overrides=QUICK_WATCHDOG, **ENVIRONMENT) as process:
         held = start_job_in_folder(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
@@ -269,7 +269,7 @@ def test_an_atomic_job_that_never_ends_does_not_keep_the_database_for_ever(tmp_p
 
 
 @pytest.mark.only_on("sqlite")
-def test_an_atomic_job_has_half_its_lease_on_sqlite(tmp_path):
+def test_atomic_job_on_sqlite_times_out_after_half_its_lease_by_default(tmp_path):
     """It holds the only write lock, so outlasting its lease would cost other jobs theirs."""
     with worker_with_long_timeouts("--lease", "10"):
         held = start_job_in_folder(tmp_path / "job", "write_and_wait", max_attempts=1)
@@ -280,7 +280,7 @@ def test_an_atomic_job_has_half_its_lease_on_sqlite(tmp_path):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_an_atomic_job_has_no_time_out_of_itself_elsewhere(tmp_path):
+def test_atomic_job_has_no_default_timeout_on_postgres_and_mysql(tmp_path):
     with worker("--lease", "8"):
         held = start_job_in_folder(tmp_path / "job", "write_and_wait", max_attempts=1)
         processes.wait_until(lambda: (timezone.now() - held.job.enqueued_at).total_seconds() > 5)
@@ -288,7 +288,7 @@ def test_an_atomic_job_has_no_time_out_of_itself_elsewhere(tmp_path):
         wait_for_state(held.job, JobState.SUCCEEDED)
 
 
-def test_a_completed_block_ends_the_time_out(tmp_path):
+def test_timeout_no_longer_applies_after_context_atomic_commits(tmp_path):
     """G7."""
     with worker() as process:
         held = start_job_in_folder(tmp_path / "job", "complete_and_wait", timeout_seconds=0.3)
@@ -334,7 +334,7 @@ def test_a_job_that_waits_for_its_retry_expires(tmp_path):
 # Retries that the handler asks for.
 
 
-def test_a_handler_says_when_to_try_again():
+def test_retry_exception_sets_the_next_due_time_and_counts_as_a_failure():
     job = enqueue("retry", 600, "the gateway asks for patience")
 
     process = drain()
@@ -346,7 +346,7 @@ def test_a_handler_says_when_to_try_again():
     assert process.lines_with("WARNING", "outcome=failed", "failures=1/3", 'next="in 600.0 s"')
 
 
-def test_it_is_dead_lettered_when_its_failures_are_used_up():
+def test_retry_exception_on_the_last_attempt_dead_letters_the_job():
     job = enqueue("retry", 600, max_attempts=1)
 
     drain()

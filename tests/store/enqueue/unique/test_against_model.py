@@ -325,7 +325,7 @@ class Keys(RuleBasedStateMachine):
 
 
 @pytest.mark.slow
-def test_the_store_follows_the_model():
+def test_random_key_operations_match_the_reference_model():
     """Whatever is asked in whatever order: answers, jobs and keys are those of the model."""
     bounds = settings(
         max_examples=25,

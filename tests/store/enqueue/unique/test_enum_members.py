@@ -55,7 +55,7 @@ def large(order_id):
     "member", [{"queue_name": Size.LARGE}, {"key": Size.LARGE}, {"key": large}], ids=["queue", "key", "made"]
 )
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_member_and_its_text_make_one_job(member, order):
+def test_enum_member_and_its_string_value_are_the_same_key(member, order):
     by_text = keyless.using(queue_name="large", key="large")
 
     first, second = (task.enqueue(7) for task in [by_text, by_text.using(**member)][::order])
@@ -63,7 +63,7 @@ def test_a_member_and_its_text_make_one_job(member, order):
     assert (second.id, second.created) == (first.id, False)
 
 
-def test_after_run_again_the_member_leads_to_the_new_job():
+def test_enum_key_returns_the_new_job_after_run_again():
     task = keyless.using(queue_name=Size.LARGE, key=Size.LARGE)
     first = task.enqueue(7)
     first.cancel()
@@ -73,7 +73,7 @@ def test_after_run_again_the_member_leads_to_the_new_job():
     assert task.enqueue(7).id == str(again.job_id)
 
 
-def test_a_child_may_come_after_a_pruned_job_of_a_member():
+def test_pruned_job_with_an_enum_key_can_be_a_parent():
     task = keyless.using(queue_name=Size.LARGE, key=Size.LARGE)
     parent = task.enqueue(7)
     Job.objects.update(state=JobState.SUCCEEDED, finished_at=NOW)
@@ -83,7 +83,7 @@ def test_a_child_may_come_after_a_pruned_job_of_a_member():
     assert task.enqueue(7).state is JobState.SUCCEEDED
 
 
-def test_a_batch_may_have_both():
+def test_batch_mixing_enum_and_string_keys_creates_one_job():
     assert enqueue(keyed_job(**TEXT), keyed_job(**MEMBER), keyed_job("large", queue=Size.LARGE)) == [
         (NEW, 1),
         (RETURN, 1),
@@ -92,7 +92,7 @@ def test_a_batch_may_have_both():
     assert set(Key.objects.values_list("job_id", flat=True)) == {Job.objects.get().pk}
 
 
-def test_both_rows_are_forgotten_when_the_window_is_over():
+def test_current_and_legacy_key_rows_are_pruned_after_the_window():
     enqueue_and_finish(enqueue_one(**MEMBER, window=60.0))
 
     prune(now_plus(59))
@@ -101,7 +101,7 @@ def test_both_rows_are_forgotten_when_the_window_is_over():
     assert Key.objects.count() == 0
 
 
-def test_a_text_costs_no_statement_for_a_twin():
+def test_string_key_needs_no_query_for_a_legacy_row():
     with CaptureQueriesContext(connection) as sent:
         enqueue_one(**TEXT)
 
@@ -110,7 +110,7 @@ def test_a_text_costs_no_statement_for_a_twin():
 
 
 @pytest.mark.parametrize("is_pruned", [False, True])
-def test_the_member_finds_a_stored_key_and_then_the_text_does(is_pruned):
+def test_legacy_key_is_found_by_enum_member_and_then_by_string(is_pruned):
     old = enqueue_and_finish(land_as_before())
     if is_pruned:
         prune(now_plus(9))
@@ -121,7 +121,7 @@ def test_the_member_finds_a_stored_key_and_then_the_text_does(is_pruned):
     assert Job.objects.count() == (not is_pruned)
 
 
-def test_both_releases_take_turns_with_the_generations():
+def test_old_and_new_releases_share_one_generation_counter():
     options = {"on_conflict": "new_generation"}
     for number in (1, 3):
         assert enqueue_and_finish(enqueue_one(**MEMBER, **options, now=now_plus(number))).generation == number
@@ -131,7 +131,7 @@ def test_both_releases_take_turns_with_the_generations():
 
 
 @pytest.mark.parametrize("later", ["member", "text"])
-def test_of_two_stored_keys_the_later_generation_and_the_longer_window_count(later):
+def test_merging_key_rows_keeps_the_later_generation_and_the_longer_window(later):
     ids = {
         "member": enqueue_and_finish(land_as_before(window=60.0, now=now_plus(later == "member"))).job_id,
         "text": enqueue_one(**TEXT, window=600.0, now=now_plus(0.5)).job_id,
@@ -142,7 +142,7 @@ def test_of_two_stored_keys_the_later_generation_and_the_longer_window_count(lat
     assert Key.objects.get(pk=ID).forget_at == now_plus(600.5)
 
 
-def test_a_stored_key_that_was_run_again_leads_to_the_new_job():
+def test_legacy_key_returns_the_new_job_after_run_again():
     [again] = run_again(
         [enqueue_and_finish(land_as_before()).job_id], using="default", now=now_plus(1)
     ).values()
@@ -150,14 +150,14 @@ def test_a_stored_key_that_was_run_again_leads_to_the_new_job():
     assert enqueue_one(**MEMBER, now=now_plus(2)).job_id == again.job_id
 
 
-def test_a_copy_never_undoes_a_generation_that_read_the_clock_earlier():
+def test_legacy_row_does_not_override_a_newer_generation_with_an_earlier_time():
     enqueue_and_finish(enqueue_one(**MEMBER, now=now_plus(2)))
     second = enqueue_and_finish(enqueue_one(**TEXT, on_conflict="new_generation", now=now_plus(1)))
 
     assert enqueue_one(**MEMBER, now=now_plus(3)).job_id == second.job_id
 
 
-def test_a_key_that_spells_the_name_of_a_member_is_left_alone():
+def test_string_key_equal_to_a_members_name_is_a_different_key():
     other = enqueue_one(key="Size.LARGE")
 
     assert enqueue(key=Size.LARGE) == [(NEW, 1)]
@@ -165,7 +165,7 @@ def test_a_key_that_spells_the_name_of_a_member_is_left_alone():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_member_waits_for_an_open_enqueue_of_the_earlier_release():
+def test_enum_key_waits_for_an_older_releases_uncommitted_enqueue():
     needs_row_locks()
     old = land_as_before()
     row = Key.objects.get()
@@ -178,7 +178,7 @@ def test_the_member_waits_for_an_open_enqueue_of_the_earlier_release():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_key_is_locked_before_its_twin():
+def test_key_row_is_locked_before_its_legacy_row():
     needs_row_locks()
     enqueue_one(**MEMBER)
 
@@ -197,7 +197,7 @@ def test_a_key_is_locked_before_its_twin():
     assert [row.pk for row in locked] == [FORMER_ID]
 
 
-def test_an_enqueue_hands_the_members_to_the_store():
+def test_task_enqueue_with_enum_members_finds_the_legacy_key():
     old = land_as_before(names=(keyless.job_name,))
 
     assert keyless.using(queue_name=Size.LARGE, key=large).enqueue(7).id == str(old.job_id)

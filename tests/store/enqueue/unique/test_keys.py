@@ -63,7 +63,7 @@ def prune_at(seconds, **options):
 # Generations.
 
 
-def test_queue_and_key_name_the_work():
+def test_key_is_unique_per_queue():
     """The same key in another queue is other work."""
     assert enqueue(key="k") == [(NEW, 1)]
     assert enqueue(key="k", queue="other") == [(NEW, 1)]
@@ -71,14 +71,14 @@ def test_queue_and_key_name_the_work():
     assert Job.objects.count() == Key.objects.count() == 2
 
 
-def test_each_run_is_a_generation():
+def test_new_generation_increments_the_generation_number():
     for number in (1, 2, 3):
         assert enqueue(on_conflict="new_generation") == [(NEW, number)]
         claim_and_settle()
     assert generations() == [(number, JobState.SUCCEEDED) for number in (1, 2, 3)]
 
 
-def test_the_row_of_a_key_tells_its_last_generation():
+def test_key_row_records_its_latest_generation():
     landed = enqueue_one(window=60.0)
 
     key = key_row()
@@ -94,7 +94,7 @@ def test_the_row_of_a_key_tells_its_last_generation():
     assert (key.forget_at, key.used_at) == (now_plus(69), now_plus(9))
 
 
-def test_return_leads_to_the_generation_that_exists_and_leaves_it_untouched():
+def test_on_conflict_return_returns_the_existing_job_unchanged():
     first = enqueue_one()
     before = Job.objects.values().get()
 
@@ -106,7 +106,7 @@ def test_return_leads_to_the_generation_that_exists_and_leaves_it_untouched():
 
 
 @pytest.mark.parametrize("outcome", [SUCCEEDED, FAILED], ids=["succeeded", "dead-lettered"])
-def test_for_ever_also_a_settled_generation_is_returned(outcome):
+def test_forever_window_returns_a_finished_job(outcome):
     first = enqueue_one(max_attempts=1)
     claim_and_settle(outcome)
 
@@ -116,13 +116,13 @@ def test_for_ever_also_a_settled_generation_is_returned(outcome):
     assert again.settled_as is job_row(Job(pk=first.job_id)).job_state
 
 
-def test_reject_names_the_generation_that_exists():
+def test_on_conflict_reject_reports_the_existing_job():
     first = enqueue_one()
 
     assert enqueue_expecting_conflict(on_conflict="reject") == first._replace(admission=DUPLICATE)
 
 
-def test_a_new_generation_needs_one_that_is_settled():
+def test_new_generation_is_refused_while_the_job_is_unfinished():
     first = enqueue_one()
 
     assert enqueue_expecting_conflict(on_conflict="new_generation") == first._replace(admission=BUSY)
@@ -130,7 +130,7 @@ def test_a_new_generation_needs_one_that_is_settled():
     assert enqueue_expecting_conflict(on_conflict="new_generation").admission is BUSY
 
 
-def test_a_job_that_is_handed_in_twice_is_led_to_itself():
+def test_enqueueing_the_same_job_id_twice_returns_the_existing_job():
     """As a prepared enqueue may be: its id tells nothing of whether it is new."""
     job = keyed_job()
     assert enqueue(job) == [(NEW, 1)]
@@ -140,7 +140,7 @@ def test_a_job_that_is_handed_in_twice_is_led_to_itself():
 # Replace.
 
 
-def test_replace_writes_all_of_the_new_work_and_keeps_identity():
+def test_replace_overwrites_payload_and_options_but_keeps_id_and_generation():
     """Payload, due time, policy, tags, expiry, headers and schema; id, generation and enqueue stay."""
     first = enqueue_one(tags=(("", "old"),), expires=now_plus(50), headers='{"a":1}', schema="receipt/1")
     changes = {
@@ -194,7 +194,7 @@ def test_replace_keeps_an_expiry_that_lets_the_new_work_run(at_once, new, expire
     assert Job.objects.get().expires_at == now_plus(expires)
 
 
-def test_replace_of_what_waits_for_something_leaves_it_waiting():
+def test_replace_leaves_a_waiting_job_waiting():
     job = enqueue_one()
     Job.objects.update(state=JobState.WAITING)
 
@@ -202,7 +202,7 @@ def test_replace_of_what_waits_for_something_leaves_it_waiting():
     assert Job.objects.get().state == JobState.WAITING
 
 
-def test_replace_of_what_no_worker_could_route_gives_it_a_new_start():
+def test_replace_clears_unroutable_since_and_cause():
     enqueue()
     claim_and_settle(Unroutable("no such handler"), started_after=None)
     assert Job.objects.get().unroutable_since is not None
@@ -262,7 +262,7 @@ def _cut_off(_):
         (_cut_off, True),
     ],
 )
-def test_never_started_means_no_attempt_that_may_have_begun(happens, started):
+def test_replace_and_pending_window_apply_only_if_the_job_never_started(happens, started):
     """A claim counts as a start, until it is handed back unbegun; an abandoned attempt may have begun."""
     enqueue()
     happens(claim_next())
@@ -293,7 +293,7 @@ def test_of_two_unfinished_generations_the_newest_is_returned():
 
 
 @pytest.mark.parametrize("on_conflict", ["return", "reject", "replace"])
-def test_unfinished(on_conflict):
+def test_unfinished_window_allows_a_new_generation_once_the_job_finishes(on_conflict):
     """Until it is settled, on_conflict decides; then any enqueue begins a new generation."""
     enqueue(window="unfinished")
     taken = claim_next()
@@ -304,7 +304,7 @@ def test_unfinished(on_conflict):
 
 
 @pytest.mark.parametrize("window", ["unfinished", "pending"])
-def test_who_asks_again_does_not_come_to_a_job_that_has_expired(window):
+def test_enqueue_cancels_an_expired_job_and_starts_a_new_generation(window):
     """No worker may have been there to cancel it: the work that is asked for now would never run."""
     enqueue(window=window, expires=60.0)
     assert enqueue(window=window, now=now_plus(59)) == [(RETURN, 1)]
@@ -315,7 +315,7 @@ def test_who_asks_again_does_not_come_to_a_job_that_has_expired(window):
     assert claim_next(now=now_plus(60)).generation == 2
 
 
-def test_a_job_that_has_expired_is_in_nobodys_way():
+def test_expired_job_counts_as_cancelled_unless_it_is_replaced():
     """It has ended, whether or not a worker has said so; for ever is for ever, and what is replaced lives."""
     enqueue(expires=60.0)
     assert enqueue(on_conflict="new_generation", expires=1.0, now=now_plus(60)) == [(NEW, 2)]
@@ -325,7 +325,7 @@ def test_a_job_that_has_expired_is_in_nobodys_way():
     assert generations() == [(1, JobState.CANCELLED), (2, JobState.CANCELLED)]
 
 
-def test_a_job_that_is_given_time_again_is_not_late():
+def test_expired_job_replaced_earlier_in_the_batch_is_returned():
     """Of one batch the first replaces what has expired, and the second comes to that."""
     enqueue(expires=60.0)
     again = keyed_job(on_conflict="replace", expires=60.0)
@@ -341,7 +341,7 @@ def test_a_window_of_time_counts_from_the_enqueue_of_the_last_generation():
     assert generations() == [(1, JobState.READY), (2, JobState.READY)]
 
 
-def test_a_window_of_time_is_told_by_the_databases_clock():
+def test_time_window_uses_the_database_clock():
     """Nobody's own clock counts."""
     enqueue(window=3600.0, now=None)
     at = clock.read("default")
@@ -363,7 +363,7 @@ def test_a_key_of_another_job_name_is_taken():
     assert enqueue_expecting_conflict().admission is TAKEN
 
 
-def test_a_former_name_is_the_same_job():
+def test_key_is_shared_between_a_job_name_and_its_alias():
     """Also in a rolling deployment, where the old code comes once more."""
     enqueue(names=("shop.old",))
 
@@ -375,7 +375,7 @@ def test_a_former_name_is_the_same_job():
 # Many.
 
 
-def test_many_with_keys_come_one_after_the_other():
+def test_keyed_jobs_in_a_batch_are_applied_in_order():
     told = enqueue(
         keyed_job("b"),
         keyed_job("a"),
@@ -388,7 +388,7 @@ def test_many_with_keys_come_one_after_the_other():
     assert Job.objects.count() == Key.objects.count() == 3
 
 
-def test_many_with_mixed_states():
+def test_batch_decides_each_key_by_the_state_of_its_own_job():
     enqueue(keyed_job("settled"), now=NOW)
     claim_and_settle()
     enqueue(keyed_job("running"))
@@ -404,7 +404,7 @@ def test_many_with_mixed_states():
 
 
 @pytest.mark.parametrize("on_conflict", ["reject", "new_generation"])
-def test_one_that_is_refused_takes_all_back(on_conflict):
+def test_one_refused_job_rolls_back_the_whole_batch(on_conflict):
     enqueue(key="there")
     before = list(Job.objects.values()), list(Key.objects.values())
 
@@ -419,7 +419,7 @@ def test_one_that_is_refused_takes_all_back(on_conflict):
 
 
 @pytest.mark.parametrize(("on_conflict", "verdict"), [("reject", DUPLICATE), ("new_generation", BUSY)])
-def test_two_of_one_batch_may_be_in_each_others_way(on_conflict, verdict):
+def test_key_conflict_within_a_batch_is_refused(on_conflict, verdict):
     with pytest.raises(result.Refused) as caught:
         enqueue(keyed_job("a"), keyed_job("b", on_conflict), keyed_job("b", on_conflict))
 
@@ -440,7 +440,7 @@ def test_the_last_of_one_batch_replaces_the_first():
     assert Tag.objects.get().value == "two"
 
 
-def test_more_keys_than_one_statement_takes(monkeypatch):
+def test_batch_larger_than_batch_size_is_enqueued_and_deduplicated(monkeypatch):
     monkeypatch.setattr(key_rows, "BATCH_SIZE", 3)
     monkeypatch.setattr("django_backwave.store.enqueue.unique.generations.BATCH_SIZE", 3)
     batch = [keyed_job(f"k{number}", queue=f"queue-{number % 2}") for number in range(10)]
@@ -449,7 +449,7 @@ def test_more_keys_than_one_statement_takes(monkeypatch):
     assert enqueue(*[job._replace(id=UUID(int=n + 1)) for n, job in enumerate(batch)]) == [(RETURN, 1)] * 10
 
 
-def test_every_job_of_this_door_has_a_key():
+def test_keyed_enqueue_without_a_key_raises_value_error():
     with pytest.raises(ValueError, match="has no key"):
         enqueue(keyed_job()._replace(intent=None))
 
@@ -476,7 +476,7 @@ def test_any_text_of_255_characters_is_a_key(key):
     assert Key.objects.get().key == Job.objects.get().key == key
 
 
-def test_queue_and_key_do_not_run_into_each_other():
+def test_key_id_differs_when_queue_and_key_concatenate_to_the_same_text():
     assert Key.id_of("a", "bc") != Key.id_of("ab", "c")
 
 
@@ -498,7 +498,7 @@ def test_a_pruned_job_is_remembered_by_its_key():
 
 
 @pytest.mark.parametrize("end", [JobState.CANCELLED, JobState.DEAD_LETTERED])
-def test_it_is_remembered_how_it_ended(end):
+def test_key_row_keeps_the_final_state_of_its_pruned_job(end):
     job_id = enqueue_one(max_attempts=1).job_id
     if end is JobState.CANCELLED:
         cancel([job_id], using="default", now=NOW)
@@ -510,7 +510,7 @@ def test_it_is_remembered_how_it_ended(end):
     assert enqueue_expecting_conflict(on_conflict="reject").settled_as is end
 
 
-def test_of_an_older_generation_nothing_is_remembered():
+def test_pruning_an_older_generation_records_no_state_on_the_key():
     enqueue()
     claim_and_settle()
     enqueue(on_conflict="new_generation", now=now_plus(5))
@@ -520,7 +520,7 @@ def test_of_an_older_generation_nothing_is_remembered():
     assert key_row().settled_as is None
 
 
-def test_a_job_that_another_app_protects_stays_the_keys_generation():
+def test_job_protected_by_a_foreign_key_keeps_its_key_through_a_prune():
     """It may be sent back later, and then it is unfinished again."""
     job_id = enqueue_one().job_id
     cancel([job_id], using="default", now=NOW)
@@ -533,7 +533,7 @@ def test_a_job_that_another_app_protects_stays_the_keys_generation():
     assert enqueue_expecting_conflict(on_conflict="reject").settled_as is None
 
 
-def test_a_generation_whose_row_was_deleted_by_hand_is_settled():
+def test_manually_deleted_job_allows_a_new_generation():
     enqueue()
     Job.objects.all().delete()
 
@@ -541,7 +541,7 @@ def test_a_generation_whose_row_was_deleted_by_hand_is_settled():
     assert enqueue(on_conflict="new_generation") == [(NEW, 2)]
 
 
-def test_pruning_needs_no_row_of_the_key():
+def test_job_is_pruned_even_if_its_key_row_is_missing():
     enqueue()
     claim_and_settle()
     Key.objects.all().delete()
@@ -562,7 +562,7 @@ def test_pruning_needs_no_row_of_the_key():
         (100.0, 100, 1),
     ],
 )
-def test_a_key_is_forgotten_by_its_own_window(window, at, forgotten):
+def test_key_is_pruned_according_to_its_window(window, at, forgotten):
     enqueue(window=window)
     claim_and_settle()
     prune_at(9)
@@ -574,7 +574,7 @@ def test_a_key_is_forgotten_by_its_own_window(window, at, forgotten):
         assert enqueue(window=window, now=now_plus(at)) == [(NEW, 1)]
 
 
-def test_no_key_is_forgotten_while_a_job_of_it_is_left():
+def test_key_is_not_pruned_while_any_of_its_jobs_exists():
     """Of no generation: a number would come twice."""
     job_id = enqueue_one(window="unfinished").job_id
     claim_and_settle()
@@ -590,7 +590,7 @@ def test_no_key_is_forgotten_while_a_job_of_it_is_left():
     assert retention.prune_keys(using="default", now=now_plus(99)) == 1
 
 
-def test_the_longest_window_of_those_who_used_a_key_counts():
+def test_key_keeps_the_longest_window_it_was_used_with():
     enqueue(window="unfinished")
     enqueue(window=50.0, now=now_plus(1))
     assert key_row().forget_at == now_plus(50)
@@ -602,7 +602,7 @@ def test_the_longest_window_of_those_who_used_a_key_counts():
     assert key_row().forget_at is None
 
 
-def test_for_ever_ends_only_for_keys_that_nobody_asks_for():
+def test_prune_idle_keys_spares_recently_used_keys_and_open_time_windows():
     enqueue(keyed_job("a"), keyed_job("b"), keyed_job("c", window=DAY * 30))
     for _ in "abc":
         claim_and_settle()
@@ -618,7 +618,7 @@ def test_for_ever_ends_only_for_keys_that_nobody_asks_for():
     assert retention.prune_idle_keys(**idle, now=now_plus(DAY * 30)) == 2
 
 
-def test_slices(monkeypatch):
+def test_key_pruning_respects_its_limit(monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     enqueue(*(keyed_job(f"k{number}", window="unfinished") for number in range(5)))
     for _ in range(5):
@@ -629,7 +629,7 @@ def test_slices(monkeypatch):
     assert retention.prune_idle_keys(1.0, using="default", now=now_plus(9)) == 2
 
 
-def test_workers_forget_by_themselves(monkeypatch):
+def test_worker_prunes_keys_in_batches(monkeypatch):
     """With the jobs, slice by slice; a full slice is followed by the next at once."""
     monkeypatch.setattr(retention, "prune_keys", partial(retention.prune_keys, limit=2))
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
@@ -642,7 +642,7 @@ def test_workers_forget_by_themselves(monkeypatch):
     assert not Key.objects.exists()
 
 
-def test_what_is_found_is_held_slice_by_slice(monkeypatch):
+def test_existing_jobs_are_returned_for_more_keys_than_batch_size(monkeypatch):
     """No statement grows with the batch."""
     monkeypatch.setattr(key_rows, "BATCH_SIZE", 2)
     jobs = [keyed_job(f"k{number}") for number in range(5)]
@@ -675,7 +675,7 @@ def test_requeue_is_refused_while_another_generation_is_unfinished():
     assert key_row().used_at == now_plus(6)
 
 
-def test_a_newer_generation_that_succeeded_is_in_nobodys_way():
+def test_succeeded_newer_generation_does_not_block_a_requeue():
     first = enqueue_one().job_id
     cancel([first], using="default", now=NOW)
     second = enqueue_one(on_conflict="new_generation").job_id
@@ -687,7 +687,7 @@ def test_a_newer_generation_that_succeeded_is_in_nobodys_way():
     }
 
 
-def test_of_two_that_are_sent_back_only_the_newest_goes_if_it_ends_meanwhile(monkeypatch):
+def test_only_the_newest_generation_is_requeued_if_it_fails_during_the_requeue(monkeypatch):
     """Whoever reads that it runs must not take it for one that will not be sent back."""
     first = enqueue_one().job_id
     cancel([first], using="default", now=NOW)
@@ -705,7 +705,7 @@ def test_of_two_that_are_sent_back_only_the_newest_goes_if_it_ends_meanwhile(mon
     assert generations() == [(1, JobState.CANCELLED), (2, JobState.READY)]
 
 
-def test_requeue_makes_up_for_a_key_that_was_deleted_by_hand():
+def test_requeue_recreates_a_deleted_key_row():
     job_id = enqueue_one().job_id
     cancel([job_id], using="default", now=NOW)
     Key.objects.all().delete()
@@ -715,7 +715,7 @@ def test_requeue_makes_up_for_a_key_that_was_deleted_by_hand():
     assert enqueue() == [(RETURN, 1)]
 
 
-def test_the_queue_of_a_job_with_a_key_stays():
+def test_queue_of_a_keyed_job_cannot_be_changed():
     """The key names work of that queue."""
     job_id = enqueue_one().job_id
 
@@ -742,7 +742,7 @@ def test_a_rollback_forgets_the_key():
 
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
-def test_a_transaction_elsewhere_is_refused_before_any_sql(django_assert_num_queries):
+def test_transaction_on_another_database_is_refused_before_any_query(django_assert_num_queries):
     with transaction.atomic(using="other"):
         with django_assert_num_queries(0), pytest.raises(ForeignTransaction):
             enqueue()
@@ -777,7 +777,7 @@ def test_an_enqueue_costs_a_few_statements(prepared, options, most, count_statem
 
 
 @pytest.mark.django_db(transaction=True)
-def test_many_cost_no_more_statements_than_one(count_statements):
+def test_query_count_does_not_grow_with_the_number_of_keys(count_statements):
     most = 20 if connection.features.max_query_params == 999 else 100  # Django 5.2 on SQLite
     few, many = ([keyed_job(f"{size}-{n}") for n in range(size)] for size in (3, most))
 
@@ -805,14 +805,14 @@ def count_statements():
     return count
 
 
-def test_the_worker_that_claims_a_generation_knows_it():
+def test_claimed_job_has_its_key_and_generation():
     enqueue()
     [taken] = claim("default", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
 
     assert (taken.logical_key, taken.generation) == ("k", 1)
 
 
-def test_the_rows_of_many_generations_are_not_read():
+def test_enqueue_loads_only_the_latest_of_many_finished_generations():
     """An enqueue looks at what is unfinished, and at the last."""
     for number in range(1, 31):
         enqueue(on_conflict="new_generation", now=now_plus(number))

@@ -99,7 +99,7 @@ def test_one_key_from_many_connections_is_one_job():
     assert Entry.objects.count() == ROUNDS * THREADS
 
 
-def test_one_key_without_a_transaction_of_the_callers():
+def test_concurrent_autocommit_enqueues_of_one_key_create_one_job():
     told = race_in_rounds(ROUNDS, *[lambda number: enqueue_one(key=f"k{number}", now=None)] * THREADS)
 
     for landings in zip(*told, strict=True):
@@ -140,7 +140,7 @@ def test_overlapping_batches_do_not_deadlock():
     assert Job.objects.values("key").distinct().count() == Job.objects.count()
 
 
-def test_a_batch_and_an_operator_do_not_deadlock():
+def test_batch_enqueue_and_run_now_do_not_deadlock():
     """Both lock their keys in one order, also on MariaDB, which sorts UUIDs from the end."""
     batch = [f"k{number}" for number in range(30)]
     job_ids = [enqueue_one(key=key).job_id for key in batch]
@@ -159,7 +159,7 @@ def test_a_batch_and_an_operator_do_not_deadlock():
     ]
 
 
-def test_to_cancel_work_and_ask_for_it_again_closes_no_circle():
+def test_cancel_then_enqueue_does_not_deadlock_with_a_concurrent_enqueue():
     """An enqueue locks the key and then the job that waits, and so must who cancels it first."""
     needs_row_locks()
     job_id = enqueue_one().job_id
@@ -204,7 +204,7 @@ def test_unrelated_keys_never_wait_for_each_other():
     assert Job.objects.count() == 8 + 8
 
 
-def test_a_rollback_forgets_the_key_and_one_of_those_who_waited_makes_the_job():
+def test_after_a_rollback_exactly_one_waiting_enqueue_creates_the_job():
     needs_row_locks()
     barrier = Barrier(THREADS)
 
@@ -226,7 +226,7 @@ def test_a_rollback_forgets_the_key_and_one_of_those_who_waited_makes_the_job():
 
 
 @pytest.mark.parametrize("window", ["forever", "unfinished", "pending", 60.0])
-def test_an_enqueue_behind_an_open_one_is_led_to_it(window):
+def test_enqueue_waits_for_an_uncommitted_enqueue_and_returns_its_job(window):
     told = run_behind_transaction(lambda other: enqueue(using=other), lambda: enqueue(window=window))
 
     assert told == [(RETURN, 1)]
@@ -236,7 +236,7 @@ def test_an_enqueue_behind_an_open_one_is_led_to_it(window):
 
 
 @pytest.mark.parametrize("on_conflict", ["return", "replace"])
-def test_what_was_found_before_its_start_cannot_start_before_the_commit(on_conflict):
+def test_returned_or_replaced_job_is_not_claimable_until_the_caller_commits(on_conflict):
     """The job that sees the caller's change is the one that the caller was led to."""
     needs_row_locks()
     enqueue()
@@ -251,7 +251,7 @@ def test_what_was_found_before_its_start_cannot_start_before_the_commit(on_confl
 
 
 @pytest.mark.only_on("mysql")
-def test_an_old_snapshot_ends_in_an_error_and_not_in_a_loop(monkeypatch):
+def test_stale_repeatable_read_snapshot_raises_instead_of_looping(monkeypatch):
     """In a stricter level than Django's the transaction goes on seeing a job that has not begun."""
     monkeypatch.setattr("django_backwave.store.enqueue.unique.generations.LOCK_RETRY_SECONDS", (0.0,))
     enqueue()
@@ -266,7 +266,7 @@ def test_an_old_snapshot_ends_in_an_error_and_not_in_a_loop(monkeypatch):
         assert enqueue(using=old) == [(RETURN, 1)]
 
 
-def test_what_was_rolled_back_may_start_at_once():
+def test_rolled_back_replace_leaves_the_original_job_claimable():
     enqueue()
     with suppress(RolledBack), transaction.atomic():
         enqueue(on_conflict="replace", payload='{"args":[2],"kwargs":{}}')
@@ -301,7 +301,7 @@ def _behind_asking(first, then, monkeypatch):
 
 
 @pytest.mark.parametrize("on_conflict", ["return", "new_generation", "reject", "replace"])
-def test_an_enqueue_behind_an_open_claim_finds_it_started(on_conflict, monkeypatch):
+def test_enqueue_racing_a_claim_sees_a_started_job_and_does_not_block_renewal(on_conflict, monkeypatch):
     """A claimed job counts as started, and is renewed even while the caller's transaction is open."""
     needs_row_locks()
     landed = enqueue_one()
@@ -331,7 +331,7 @@ def test_an_enqueue_behind_an_open_claim_finds_it_started(on_conflict, monkeypat
     assert job_row(taken[0]).pk == landed.job_id
 
 
-def test_a_replacement_races_a_claim():
+def test_replace_racing_a_claim_either_changes_the_payload_or_is_busy():
     """Whoever is told that it was replaced has replaced what runs."""
     for number in range(ROUNDS):
         enqueue(key=f"k{number}", queue=f"queue-{number}")
@@ -354,7 +354,7 @@ def test_a_replacement_races_a_claim():
 # Enqueue against the pruner.
 
 
-def test_the_pruner_passes_over_a_key_that_is_held():
+def test_prune_skips_a_job_whose_key_is_locked():
     """It waits for nobody; what it leaves it takes the next time."""
     needs_row_locks()
     enqueue(*(keyed_job(key) for key in "abc"))
@@ -370,7 +370,7 @@ def test_the_pruner_passes_over_a_key_that_is_held():
     assert key_row("b").settled_as == JobState.SUCCEEDED
 
 
-def test_forgetting_passes_over_a_key_that_is_held():
+def test_prune_keys_skips_a_locked_key():
     needs_row_locks()
     enqueue(*(keyed_job(key, window="unfinished") for key in "abcde"))
     for _ in "abcde":
@@ -386,7 +386,7 @@ def test_forgetting_passes_over_a_key_that_is_held():
     assert retention.prune_keys(using="default", now=now_plus(9)) == 0
 
 
-def test_an_enqueue_behind_an_open_prune_knows_how_it_ended():
+def test_enqueue_during_a_job_prune_returns_the_final_state():
     enqueue()
     claim_and_settle()
 
@@ -395,7 +395,7 @@ def test_an_enqueue_behind_an_open_prune_knows_how_it_ended():
     assert (landed.admission, landed.settled_as) == (RETURN, JobState.SUCCEEDED)
 
 
-def test_an_enqueue_behind_an_open_forget_begins_anew():
+def test_enqueue_during_a_key_prune_restarts_at_generation_one():
     enqueue(window="unfinished")
     claim_and_settle()
     delete_old()
@@ -407,7 +407,7 @@ def test_an_enqueue_behind_an_open_forget_begins_anew():
 
 
 @pytest.mark.slow
-def test_enqueues_race_the_pruner():
+def test_forever_key_returns_its_job_while_racing_the_pruner():
     """A key that is unique for ever leads to its generation, whatever of it is left."""
     enqueue(*(keyed_job(f"k{number}") for number in range(ROUNDS)))
     for _ in range(ROUNDS):
@@ -423,7 +423,7 @@ def test_enqueues_race_the_pruner():
 
 
 @pytest.mark.slow
-def test_enqueues_race_a_forgetful_pruner():
+def test_enqueues_racing_a_key_prune_create_exactly_one_job():
     """A key whose window is over is forgotten, or has its next generation; never both, never two jobs."""
     enqueue(*(keyed_job(f"k{number}", window="unfinished") for number in range(ROUNDS)))
     for _ in range(ROUNDS):
@@ -446,7 +446,7 @@ def test_enqueues_race_a_forgetful_pruner():
 # Requeue against enqueue.
 
 
-def test_a_requeue_races_a_new_generation():
+def test_exactly_one_of_a_racing_requeue_and_new_generation_succeeds():
     """One of both goes on; the other is told that the key is busy."""
     firsts = [enqueue_one(key=f"k{number}").job_id for number in range(ROUNDS)]
     cancel(firsts, using="default", now=NOW)
@@ -467,7 +467,7 @@ def test_a_requeue_races_a_new_generation():
         assert Job.objects.filter(key=f"k{number}", state__in=UNFINISHED).count() == 1
 
 
-def test_an_enqueue_behind_an_open_requeue_finds_it_unfinished():
+def test_enqueue_during_an_uncommitted_requeue_returns_the_requeued_job():
     first = enqueue_one().job_id
     cancel([first], using="default", now=NOW)
 
@@ -478,7 +478,7 @@ def test_an_enqueue_behind_an_open_requeue_finds_it_unfinished():
     assert told == [(RETURN, 1)]
 
 
-def test_a_requeue_behind_an_open_enqueue_is_refused():
+def test_requeue_during_an_uncommitted_enqueue_returns_key_busy():
     first = enqueue_one().job_id
     cancel([first], using="default", now=NOW)
 
@@ -493,7 +493,7 @@ def test_a_requeue_behind_an_open_enqueue_is_refused():
 # Enqueue against an outcome and a cancel.
 
 
-def test_a_new_generation_races_the_end_of_the_last():
+def test_new_generation_racing_a_settle_is_either_created_or_busy():
     """It begins once the last is settled, and is refused before that."""
     for number in range(ROUNDS):
         enqueue(key=f"k{number}", queue=f"queue-{number}")
@@ -517,7 +517,7 @@ def test_a_new_generation_races_the_end_of_the_last():
         assert second == ([(2, JobState.READY)] if verdict is NEW else [])
 
 
-def test_a_cancel_waits_for_whoever_was_led_to_the_job():
+def test_cancel_waits_for_an_uncommitted_enqueue_that_returned_the_job():
     """Then it cancels it, and a later enqueue is told so."""
     first = enqueue_one().job_id
 

@@ -38,7 +38,7 @@ def test_each_order_is_shipped_or_refunded_whatever_is_killed_and_when(options: 
 @pytest.mark.extra
 @pytest.mark.process
 @pytest.mark.only_on("postgres")
-def test_a_run_finds_what_is_broken_on_purpose() -> None:
+def test_chaos_run_detects_deliberately_injected_bugs() -> None:
     unseen = {"was charged twice", "was shipped twice", NEITHER, NOT_TAKEN}
 
     # The last rule breaks only if an answer falls between a wait's end and the job's next attempt.
@@ -83,7 +83,7 @@ RECALLED = replace(SHIPPED, moved=[5, -5], ledger=[1, -1], ship_failed=True, is_
         (SHIPPED, {"answers": [YES._replace(told=False)]}, "has taken an answer that was refused"),
     ],
 )
-def test_an_oracle_tells_a_wrong_story_from_the_right_one(
+def test_checker_accepts_valid_order_histories_and_rejects_invalid_ones(
     right: OrderHistory, change: dict, rule: str
 ) -> None:
     assert order_outcome(right)
