@@ -54,7 +54,7 @@ def make_handle(**changes):
     )
 
 
-class TestOfAResult:
+class TestHandleOfAResult:
     def test_handle_has_the_id_queue_key_generation_name_and_schema(self):
         result = KEYED.enqueue(7)
         assert result.handle == JobHandle(id=result.id, queue="", name="")
@@ -165,7 +165,7 @@ class TestAsText:
             JobHandle.loads(Signer(salt=SALT).sign_object([1, 2]))
 
 
-class TestTheValue:
+class TestHandleAsAValue:
     def test_handle_is_immutable(self):
         with pytest.raises(FrozenInstanceError):
             make_handle().id = "other"

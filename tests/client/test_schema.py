@@ -130,7 +130,7 @@ class TestWhatIsStored:
 
 
 @pytest.mark.django_db
-class TestWhoReads:
+class TestReadingResults:
     @pytest.mark.parametrize(("schema", "accepts", "of_job"), ACCEPTED)
     def test_get_result_reads_the_tasks_own_and_accepted_schemas(
         self, deploy_version, schema, accepts, of_job

@@ -90,7 +90,7 @@ def run_next_attempt(outcome=None, *, later: float = 0.0, queue: str = "mail"):
     return taken
 
 
-class TestEnds:
+class TestWaitOutcomes:
     def test_wait_returns_the_output_when_the_job_succeeds(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         world.at(3, lambda: run_next_attempt(Succeeded('{"sent":7}')))

@@ -166,7 +166,7 @@ GOES_ON = {
 
 
 @on_postgres
-class TestWhatIsTold:
+class TestEndNotifications:
     @pytest.mark.parametrize("way", ENDS)
     def test_finishing_an_awaited_job_notifies_and_clears_the_flag(self, listening, way):
         """Nobody waits any more then, until somebody says so again."""

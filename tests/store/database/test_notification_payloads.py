@@ -48,7 +48,7 @@ def test_extra_payload_fields_are_ignored():
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.django_db(transaction=True)
-class TestHeard:
+class TestReceivedNotifications:
     @pytest.fixture
     def heard(self, monkeypatch):
         """Return a function that gives all news so far, in one read as a busy worker would get it."""

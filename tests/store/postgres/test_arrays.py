@@ -110,7 +110,7 @@ class TestRoundTrip:
 
 
 @on_postgres
-class TestAnything(TestCase):
+class TestGeneratedValues(TestCase):
     few = settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.differing_executors])
 
     @few
