@@ -24,10 +24,13 @@ from django_backwave.store.migrate import blockers
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import admin_url, staff_client
 from tests.app.jobs import add
-from tests.monitoring.doctor.conftest import vacuumed_tables  # noqa: F401 - a fixture
 from tests.monitoring.doctor.support import register_live_worker, run_doctor
 
-pytestmark = [pytest.mark.only_on("postgres", "mysql"), pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.only_on("postgres", "mysql"),
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.fresh_database("postgres"),
+]
 
 PASSWORD = "only-for-tests"
 PRIVILEGE = {"postgresql": "pg_read_all_stats", "mysql": "PROCESS"}
