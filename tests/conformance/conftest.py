@@ -38,6 +38,6 @@ def guarantee_of(item: pytest.Item) -> str:
 
 
 def guarantee_in_file_name(stem: str) -> str:
-    """Return the guarantee that a file is named for: G4 for `test_g04_fence`, else its word."""
+    """Return the guarantee that a file is named for: G4 for `test_g04_the_fence`, else its word."""
     numbered = re.match(r"test_g(\d\d)_", stem)
     return f"G{int(numbered[1])}" if numbered else stem.removeprefix("test_")
