@@ -47,6 +47,7 @@ MAIL = "django_backwave.alerts.mail_admins"
 ADMINS = ["ada@example.com" if django.VERSION >= (6, 0) else ("Ada", "ada@example.com")]
 
 
+@pytest.mark.sample
 def test_dead_letters_get_one_digest_with_a_link_and_an_all_clear(inbox, admin_client, settings):
     assert inbox.minutes(2) == []
     ids = [dead_letter_id() for _ in range(3)]

@@ -44,6 +44,7 @@ def test_defaults_pass():
 
 
 @pytest.mark.parametrize(("timeout", "warns"), [(30, True), (90, False), (None, False)])
+@pytest.mark.sample
 def test_step_timeout_longer_than_the_job_timeout_gives_w042(make_module, timeout, warns):
     job(takes_context=True, timeout=timeout, steps=["charge", Step("ship", timeout=60)])(deliver)
 

@@ -219,6 +219,7 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.sample
 def test_job_span_continues_or_links_to_the_request_trace(kind, case, start, clock):
     library, (make, wait, expected) = start(kind), CASES[case]
     with library.request():

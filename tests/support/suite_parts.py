@@ -54,7 +54,7 @@ def _part_by_marks(item: pytest.Function, database: str) -> str:
         return EXTRA
     if repeat:
         return FIRST if marked("first") and not marked("slow") else REST
-    return REST if slow or marked("rest") else FIRST
+    return REST if slow or (marked("rest") and not marked("sample")) else FIRST
 
 
 def is_quick(item: pytest.Function, database: str) -> bool:

@@ -29,6 +29,7 @@ def marked(marks, module="store/test_fence.py"):
         ({"first": (), "slow": ()}, [REST, REST, REST]),
         ({"first": (), "slow": (), "extra": ()}, [EXTRA, EXTRA, EXTRA]),
         ({"rest": ()}, [REST, REST, REST]),
+        ({"rest": (), "sample": ()}, [FIRST, REST, REST]),
         ({"slow": (), "sample": ()}, [FIRST, REST, REST]),
         ({"slow": (), "guarantee": (1,)}, [FIRST, FIRST, FIRST]),
         ({"extra_on": ("sqlite",), "slow": ()}, [EXTRA, REST, REST]),

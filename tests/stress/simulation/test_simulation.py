@@ -27,7 +27,6 @@ SEEDS = range(2)
 ROOT = Path(__file__).resolve().parents[3]
 
 
-@pytest.mark.sample
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
 @pytest.mark.only_on("sqlite", "postgres")
