@@ -83,11 +83,14 @@ class InlineAttempt(Execution):
         """Return the current time. A virtual clock is read without a query, so async code can call this."""
         return super().now() if clock.current_virtual_clock() is None else store_clock.read(self.using)
 
+    def monotonic(self) -> float:
+        """Return the current time on the clock of ``deadline``, which only a virtual clock moves."""
+        return (self.started_at or 0.0) + self._elapsed_seconds()
+
     def set_step_timeout(self, seconds: float | None) -> None:
         """Set the current step's deadline, ``seconds`` from now on the virtual clock. None removes it."""
         if not self.switch.was_requested(StopReason.TIMEOUT):
-            now = (self.started_at or 0.0) + self._elapsed_seconds()
-            self.step_deadline = None if seconds is None else Deadline(seconds, now + seconds)
+            self.step_deadline = None if seconds is None else Deadline(seconds, self.monotonic() + seconds)
 
     def before_step_is_recorded(self) -> None:
         """Raise Stopped before recording a step, if a worker would already have timed the handler out."""
@@ -96,7 +99,7 @@ class InlineAttempt(Execution):
 
     def _is_past_deadline(self, grace: float = 0.0) -> bool:
         # Allow half a microsecond for rounding errors. The virtual clock's smallest step is one microsecond.
-        return (self.started_at or 0.0) + self._elapsed_seconds() > self.deadline.ends_at + grace - 5e-7
+        return self.monotonic() > self.deadline.ends_at + grace - 5e-7
 
     def _build_report(self, outcome: Outcome, *, settled: bool = False) -> Report:
         # Without jitter the backoff is always the longest, so a test knows how far to advance the clock.

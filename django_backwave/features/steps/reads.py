@@ -5,10 +5,12 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import Q, TextField, Value
+from django.db.models import Case, Q, TextField, Value, When
 from django.db.models.functions import Coalesce, Left
 
+from django_backwave.core.jsontext import decode_json
 from django_backwave.core.steps import MAX_PENDING_EVENTS, MAX_STEPS, StepKind
+from django_backwave.features.steps.loop_position import LoopPosition, LoopRows
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models.fields import select_raw_text
@@ -24,6 +26,15 @@ class Wait(NamedTuple):
     kind: str
     until: datetime | None
     events: list[str]
+
+
+class LoopSummary(NamedTuple):
+    """How far a loop has come. The two texts name rows by their keys, which may be private."""
+
+    done: int
+    total: int
+    last_finished: str
+    failed_at: str
 
 
 def current_waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
@@ -58,8 +69,28 @@ def read_steps_and_events(job_id: UUID, *, secrets: bool, using: str) -> tuple[l
         )
 
     marks = steps.order_by_last_write(steps.step_marks([job_id], using)).defer("result", "error")
+    position = Case(When(kind=StepKind.EACH, then=select_raw_text("result")), output_field=TextField())
+    described = marks.annotate(
+        text=excerpt("error", "result"), failed=Q(error__isnull=False), position=position
+    )
     sent = events.pending_events(job_id, using).defer("value")
     return (
-        list(marks.annotate(text=excerpt("error", "result"), failed=Q(error__isnull=False))[:MAX_STEPS]),
+        list(described[:MAX_STEPS]),
         list(sent.annotate(text=excerpt("value"))[:MAX_PENDING_EVENTS]),
     )
+
+
+def summarize_loop(mark: Any) -> LoopSummary | None:
+    """Summarize a mark from ``read_steps_and_events``. Return None if it is no loop, or can't be read."""
+    if mark.kind != StepKind.EACH:
+        return None
+    try:
+        position, detail = LoopPosition.decode(mark.position), decode_json(mark.detail)
+        return LoopSummary(
+            position.done,
+            position.expected_total(int(detail["total"]), is_complete=bool(mark.done_at) and not mark.failed),
+            last_finished=str(LoopRows(detail["model"], [position.after])) if position.after else "",
+            failed_at=str(detail.get("failed_at", "")),
+        )
+    except (LookupError, OverflowError, RecursionError, TypeError, ValueError):
+        return None

@@ -7,6 +7,7 @@ from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import PREFIX, StepInfo, StepKind, kind_from_stored
 from django_backwave.features.steps import values
+from django_backwave.features.steps.loop_position import LoopPosition
 from django_backwave.features.steps.store import marks as store
 from django_backwave.models import Job
 from django_backwave.models.fields import select_raw_text
@@ -26,12 +27,18 @@ def steps_of(job_id: UUID, *, using: str) -> list[StepInfo]:
             begun_at=to_project_datetime(mark.begun_at),
             done_at=mark.done_at and to_project_datetime(mark.done_at),
             until=mark.until and to_project_datetime(mark.until),
-            result=values.decode_keeping_tags(mark.text or "null"),
+            result=_public_result(mark),
             event=store.to_step_record(mark).event,
             error=mark.error,
         )
         for mark in marks.order_by("pk")
     ]
+
+
+def _public_result(mark: Any) -> Any:
+    if mark.kind == StepKind.EACH:
+        return LoopPosition.decode(mark.text).done
+    return values.decode_keeping_tags(mark.text or "null")
 
 
 def step_state(mark: Any, *, failed: bool, goes_on: bool) -> Any:
