@@ -9,9 +9,13 @@ import warnings
 from collections.abc import Hashable
 from contextvars import ContextVar
 from importlib.util import find_spec
+from typing import TYPE_CHECKING
 
 from django_backwave.exceptions import LikelyMistake
 from django_backwave.logs import get_logger
+
+if TYPE_CHECKING:
+    from django_backwave.core.work import Claimed
 
 logger = get_logger("mistakes")
 
@@ -21,6 +25,9 @@ in_tests = False
 
 #: The name of the job whose handler runs in this context.
 running_job_name: ContextVar[str] = ContextVar("backwave_running_job", default="")
+
+#: That job itself, so that an enqueue can tell that it has only found its caller.
+calling_job: ContextVar["Claimed | None"] = ContextVar("backwave_calling_job", default=None)
 
 #: The mistakes that this process has already logged, so that each is logged only once.
 logged: set[Hashable] = set()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django.db import connection
 
 from django_backwave import mistakes
 from django_backwave.client.jobs import as_backwave_task
+from django_backwave.client.registry import signature_of
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission, Window
 from django_backwave.core.states import GIVEN_UP
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def warn(task: AnyTask, job: NewJob, outcome: EnqueueResult, existing_job: JobResult) -> None:
-    """Warn if an enqueue returned an existing job that is a dead letter, or belongs to another tenant.
+    """Warn if an enqueue returned a dead letter, another tenant's job, or the job that made the enqueue.
 
     Cancelled and discarded jobs cause no warning, because a person or ``discard_on`` ended them on purpose.
     """
@@ -37,6 +38,31 @@ def warn(task: AnyTask, job: NewJob, outcome: EnqueueResult, existing_job: JobRe
         mistakes.warn("failed_key", job.name, text, about=existing_job.id)
     elif other := _other_tenant_warning(job, existing_job):
         mistakes.warn("shared_key", job.name, f"{prefix}, {other}", about=existing_job.id)
+    elif _is_caller_with_other_arguments(task, job, outcome):
+        text = (
+            f"{prefix}, which made this enqueue itself, with other arguments. To work through a table, use "
+            "context.each(). Otherwise put the arguments that differ into the key."
+        )
+        # No Python warning, which would fail the tests of projects that drop such enqueues on purpose.
+        mistakes.log("own_key", job.name, text)
+
+
+def _is_caller_with_other_arguments(task: AnyTask, job: NewJob, outcome: EnqueueResult) -> bool:
+    caller = mistakes.calling_job.get()
+    if caller is None or caller.job_id != outcome.job_id:
+        return False
+    return bool(_arguments_by_name(task, caller.payload) != _arguments_by_name(task, job.payload))
+
+
+def _arguments_by_name(task: AnyTask, payload: str) -> Any:
+    """Return stored arguments in a form that doesn't depend on how the call was spelt."""
+    call, context = decode_json(payload), [None] if task.takes_context else []
+    try:
+        bound = signature_of(task.func).bind_partial(*context, *call["args"], **call["kwargs"])
+    except TypeError:  # a decorator takes other arguments than the function that it wraps
+        return call
+    bound.apply_defaults()
+    return bound.arguments
 
 
 def _remedy_text(task: AnyTask, unique_for: Window | float, existing_job: JobResult) -> str:
