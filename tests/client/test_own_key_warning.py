@@ -1,0 +1,44 @@
+"""A handler whose enqueue only returns its own job is told so in the log."""
+
+import pytest
+
+from django_backwave import job
+from django_backwave.testing import run_jobs
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.filterwarnings("error")]
+
+next_calls = []
+
+
+@job(takes_context=True, key="bill:{day}")
+def bill(context, day, after=0):
+    if next_calls:
+        bill.enqueue(**next_calls.pop())
+
+
+@pytest.mark.parametrize(
+    ("call", "is_logged"),
+    [
+        ({"day": "monday", "after": 500}, True),
+        ({"day": "monday"}, False),
+        ({"day": "monday", "after": 0}, False),
+        ({"day": "tuesday", "after": 500}, False),
+    ],
+)
+def test_only_the_own_key_with_other_arguments_is_logged(caplog, call, is_logged):
+    next_calls[:] = [call]
+    bill.enqueue("monday")
+    bill.enqueue("tuesday")
+
+    run_jobs()
+
+    assert ("kind=own_key" in caplog.text) == is_logged
+
+
+def test_an_enqueue_after_the_handler_has_ended_is_not_logged(caplog):
+    bill.enqueue("monday")
+    run_jobs()
+
+    bill.enqueue("monday", after=500)
+
+    assert "kind=own_key" not in caplog.text
