@@ -25,6 +25,7 @@ from benchmarks.measures import (
     forks,
     job_overhead,
     large_tables,
+    loops,
     low_rate_cost,
     memory,
     pickup,
@@ -146,6 +147,13 @@ def measure_steps(
     )
 
 
+def measure_loops(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
+    """Measure django_backwave alone."""
+    return loops.measure(harness, inserts=args.loop_inserts, rows=args.loop_rows, rounds=args.loop_rounds)
+
+
 def measure_sequences(
     harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
 ) -> list[dict[str, Any]]:
@@ -235,6 +243,7 @@ MEASURES: Mapping[str, Measure] = {
     "celery": measure_celery,
     "forks": measure_forks,
     "steps": measure_steps,
+    "loops": measure_loops,
     "sequences": measure_sequences,
     "arrival": measure_steady_latency,
     "mariadb": measure_mariadb,

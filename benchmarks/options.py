@@ -31,6 +31,7 @@ MEASURES = {
     "Celery's own worker",
     "steps": "what a step costs here and in django-absurd, what it costs to wake a job, and what sleeping "
     "jobs cost an idle worker",
+    "loops": "what a row of context.each() costs in CPU time and memory, compared with a hand-written loop",
     "sequences": "how fast jobs are finished that must run in order, compared with procrastinate's locks",
     "arrival": "how long jobs wait when they arrive in a steady stream, compared with pgqueuer, with a "
     "network delay of 1 ms to the database",
@@ -71,6 +72,9 @@ SIZES = {
     "step-jobs": (5, 2, "jobs of 100 steps each, for --steps"),
     "wakings": (50, 10, "jobs that are woken, for --steps"),
     "sleepers": (10_000, 200, "jobs that sleep, for --steps"),
+    "loop-inserts": (10_000, 500, "rows of a loop with one insert per row, for --loops"),
+    "loop-rounds": (7, 1, "rounds of that loop"),
+    "loop-rows": (1_000_000, 5_000, "rows of the larger loop without work, for --loops"),
     "sequence-jobs": (
         1_000,
         50,
@@ -107,6 +111,7 @@ SIZES_BY_MEASURE = {
     "celery": ("tasks", "rounds"),
     "forks": ("fork-tasks", "rounds"),
     "steps": ("step-jobs", "wakings", "sleepers", "idle-seconds", "rounds"),
+    "loops": ("loop-inserts", "loop-rounds", "loop-rows"),
     "sequences": ("concurrency", "sequence-jobs", "rounds"),
     "arrival": ("concurrency", "arrival-rate", "arrival-seconds", "rounds"),
     "mariadb": ("concurrency", "empty-jobs", "mariadb-jobs", "rounds"),

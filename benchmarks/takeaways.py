@@ -32,6 +32,7 @@ TAKEAWAYS = {
     "more memory with one slot, but much less with four.",
     "steps": "A step costs about as much as a query, a job with many steps takes longer to wake, and "
     "sleeping jobs cost almost nothing.",
+    "loops": "A loop's cost per row is small beside one query, and its memory doesn't grow with the table.",
     "sequences": "One sequence runs one job at a time, so its rate is low however many workers you have, and "
     "many sequences run side by side.",
     "arrival": "Even in a steady, heavy stream of jobs, a job waits only milliseconds before it starts.",

@@ -16,6 +16,7 @@ from benchmarks.measures import (
     forks,
     job_overhead,
     large_tables,
+    loops,
     low_rate_cost,
     pickup,
     runners,
@@ -75,6 +76,10 @@ MAX_IDLE_CORE_FRACTION = 0.01
 MAX_LATENCY_RATIO = 1.2
 #: A job's CPU time in the long sequence, as a multiple of that in the short one.
 MAX_LONG_SEQUENCE_RATIO = 1.2
+#: The CPU time of a loop with one insert per row, as a multiple of a hand-written loop's.
+MAX_LOOP_CPU_RATIO = 1.2
+#: A loop's peak memory over the large table, as a multiple of that over the small one.
+MAX_LOOP_MEMORY_RATIO = 1.05
 MIN_SQLITE_RATE = 1500.0
 MAX_MEMORY_MB, MAX_MEMORY_GROWTH = 70.0, 0.02
 
@@ -270,6 +275,16 @@ def check_steps(results: Results) -> Iterator[Target]:
     )
 
 
+def check_loops(results: Results) -> Iterator[Target]:
+    """Check a loop's CPU time against a hand-written loop's, and its memory over a larger table."""
+    each, hand_written = (loops.case_name(loop, loops.INSERT) for loop in (loops.EACH, loops.HAND_WRITTEN))
+    cost = costs.median_ratio(results, each, hand_written)
+    yield Target.at_most("loops: of a hand-written loop's CPU time", MAX_LOOP_CPU_RATIO, cost, format_ratio)
+    large, small = (loops.case_name(loops.EACH, work) for work in (loops.LARGE_TABLE, loops.SMALL_TABLE))
+    growth = costs.median_ratio(results, large, small, lambda result: result.get("peak"))
+    yield Target.at_most("loops: memory with ten times the rows", MAX_LOOP_MEMORY_RATIO, growth, format_ratio)
+
+
 def check_sequences(results: Results) -> Iterator[Target]:
     """Check the cost of a longer backlog, and the rates against procrastinate's."""
     growth = costs.median_ratio(results, sequences.LONG_SEQUENCE, sequences.SHORT_SEQUENCE)
@@ -377,6 +392,7 @@ CHECKS_BY_MEASURE = {
     "runners": check_runners,
     "forks": check_forks,
     "steps": check_steps,
+    "loops": check_loops,
     "sequences": check_sequences,
     "arrival": check_steady_latency,
     "flat": check_large_tables,

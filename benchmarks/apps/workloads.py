@@ -13,7 +13,7 @@ from django.db import connection, transaction
 
 from benchmarks.apps import concurrency, sequence_length
 from benchmarks.apps.django_tasks import connect
-from benchmarks.project import workloads
+from benchmarks.project import loops, workloads
 from benchmarks.project.models import ACCOUNT_COUNT, Account, increment_balance
 from benchmarks.timestamps import JOB_COUNT_ENV, record_run
 from django_backwave import enqueue_many as backwave_enqueue_many
@@ -46,6 +46,8 @@ def enqueue_many(numbers: list[int]) -> None:
         enqueue_chain(numbers)
     elif JOB_KIND == "ordered":
         backwave_enqueue_many(workloads.ordered, [((n, n // sequence_length()), {}) for n in numbers])
+    elif JOB_KIND.endswith("_loop"):
+        backwave_enqueue_many(getattr(loops, JOB_KIND), [((number,), {}) for number in numbers])
     elif JOB_KIND == "limited":
         backwave_enqueue_many(workloads.limited, [((n, n % workloads.TENANT_COUNT), {}) for n in numbers])
     else:

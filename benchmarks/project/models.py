@@ -1,4 +1,4 @@
-"""The application's own table, for jobs that read and write. Only `apps.workloads` creates it."""
+"""The application's own tables, for jobs that read and write. Only `apps.workloads` creates them."""
 
 from __future__ import annotations
 
@@ -15,6 +15,15 @@ class Account(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+class Charge(models.Model):
+    """A row that a loop inserts. It has no foreign key, so that the insert is as cheap as it can be."""
+
+    account_id = models.BigIntegerField()
+
+    def __str__(self) -> str:
+        return str(self.account_id)
 
 
 def increment_balance(number: int) -> None:

@@ -9,7 +9,7 @@ from django.tasks import task
 from benchmarks.timestamps import record_run
 
 if "BENCH_JOB" in os.environ:  # so that a worker of django_backwave knows them
-    from benchmarks.project import workloads  # noqa: F401
+    from benchmarks.project import loops, workloads  # noqa: F401
 
 
 @task()
