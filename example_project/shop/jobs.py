@@ -67,6 +67,20 @@ def add_up_sales(day: str) -> dict[str, int]:
 nightly = schedule(add_up_sales, "0 3 * * *", occurrence="day:%Y-%m-%d", catch_up=7)
 
 
+@job(queue_name="stock", key="restock:{day}", takes_context=True, steps=["restock"])
+def restock(context: JobContext, day: date, pieces: int = 100) -> int:
+    """Add a day's delivery to the stock of every item, and return the number of items.
+
+    The loop's position commits with its rows, so each item gets its pieces exactly once, however many items
+    there are and wherever a worker dies (G21).
+    """
+
+    def add_pieces(stock: Stock) -> None:
+        Stock.objects.filter(pk=stock.pk).update(pieces=F("pieces") + pieces)
+
+    return context.each("restock", Stock.objects.all(), add_pieces, atomic=True)
+
+
 # Packing a parcel takes this many steps of 0.1 seconds.
 PACKING_STEPS = int(os.environ.get("SHOP_STEPS", "300"))
 

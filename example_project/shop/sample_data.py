@@ -18,12 +18,13 @@ from django_backwave import schedules
 from django_backwave.core.tally import TallyKey, minute_of
 from django_backwave.store import tally
 from shop import jobs
-from shop.models import Order
+from shop.models import Order, Stock
+from shop.views import PRICES
 
 
 @transaction.atomic
 def create_sample_data() -> None:
-    """Enqueue orders, a declined card, a workflow that gets stuck, and a report."""
+    """Enqueue orders, a declined card, a workflow that gets stuck, a loop, and a report."""
     today = timezone.localdate()
     for number, name in enumerate(("ana", "ben", "chen", "dara", "eli"), start=1):
         order = Order.objects.create(email=f"{name}@example.com", item="book", amount=1250)
@@ -31,6 +32,9 @@ def create_sample_data() -> None:
         packed = jobs.pack_parcel.using(after=paid).enqueue(order.pk, steps=600 if number == 5 else 5)
         jobs.tell_customer.using(after=[paid, packed]).enqueue(order)
         Order.objects.filter(pk=order.pk).update(receipt_job=paid.id, parcel_job=packed.id)
+    for item in PRICES:
+        Stock.objects.get_or_create(item=item, defaults={"pieces": 0})
+    jobs.restock.enqueue(today)
     jobs.import_prices.enqueue(today)
     jobs.tell_buyers.using(
         queue_name=jobs.QUEUE_WITHOUT_WORKER, run_after=timezone.now() + timedelta(days=30)
