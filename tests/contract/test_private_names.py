@@ -19,6 +19,7 @@ from django.utils.functional import SimpleLazyObject
 
 import django_backwave
 from django_backwave.compat import TASKS_PACKAGE, task_finished
+from django_backwave.models import Job
 
 PACKAGE = Path(django_backwave.__file__).parent
 
@@ -32,6 +33,8 @@ NAMES = {
         "django.core.management.commands.migrate:Command.handle": "its variables executor and options",
         "django.db.migrations:Migration.apply": "patched on our migrations: short locks",
         "django.db.models:QuerySet._raw_delete": "deleting without reading the rows",
+        "django.db.models.query:ModelIterable": "refusing a loop over values()",
+        "django.db.models.sql.where:WhereNode.contains_over_clause": "refusing a loop over a Window",
         "django.db.models.sql:Query.get_compiler": "statements that are compiled once",
         "django.db.models.sql:Query.get_select_mask": "leaving out unreadable rows",
         "django.db.models.sql:Query.is_sliced": "leaving out unreadable rows",
@@ -71,6 +74,13 @@ OF_INSTANCES = [
     (lambda: SimpleLazyObject(list), "_wrapped", "request.user as an argument"),
     (ThreadPoolExecutor, "_max_workers _threads", "closing the connections of an executor's threads"),
     (transaction.atomic, "_from_testcase", "telling a test's transaction from the application's"),
+    (Job.objects.all, "_db _hints _iterable_class", "a loop's database, and the type of its rows"),
+    (
+        lambda: Job.objects.all().query,
+        "alias_map annotations combinator distinct_fields extra_order_by order_by select_for_update "
+        "select_for_update_skip_locked standard_ordering where",
+        "whether a loop can page through a queryset",
+    ),
     (lambda: task_finished, "receivers", "building no result that nobody receives"),
     (
         lambda: connections["default"],

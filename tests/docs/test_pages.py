@@ -15,7 +15,7 @@ pytestmark = pytest.mark.rest
 
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.rglob("*.md"))]
 NAMING = (".py", ".html", ".txt", ".yml", ".md")
-GUARANTEES = [f"G{number}" for number in range(1, 21)]
+GUARANTEES = [f"G{number}" for number in range(1, 22)]
 
 
 def name_of(page: Path) -> str:

@@ -12,7 +12,7 @@ import pytest
 from tests.conformance.capabilities import may_skip
 
 #: What the files of `tests/conformance` hold.
-GUARANTEE_NAMES = [*(f"G{number}" for number in range(1, 21)), "retries", "expiry", "capabilities"]
+GUARANTEE_NAMES = [*(f"G{number}" for number in range(1, 22)), "retries", "expiry", "capabilities"]
 
 
 class GuaranteeCounts:

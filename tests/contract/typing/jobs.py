@@ -7,6 +7,8 @@ from datetime import date, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, assert_type
 
+from django.contrib.auth.models import Group, User
+
 from django_backwave import Backoff, JobContext, JobHandle, JobResult, job
 
 if TYPE_CHECKING:
@@ -100,3 +102,32 @@ def wrong() -> None:
 
 async def wrong_in_a_coroutine() -> None:
     await add.aenqueue("1")  # wrong
+
+
+def mail_user(user: User) -> None: ...
+
+
+def mail_users(users: list[User]) -> None: ...
+
+
+async def amail_user(user: User) -> None: ...
+
+
+def loops(context: JobContext) -> None:
+    assert_type(context.each("mail", User.objects.filter(is_active=True), mail_user, atomic=True), int)
+    context.each("mail", User.objects, lambda user: assert_type(user, User))
+    context.each_batch("mail", User.objects.all(), mail_users, batch_size=10)
+    context.each("mail", Group.objects.all(), mail_user)  # wrong
+    context.each("mail", Group.objects, mail_user)  # wrong
+    context.each("mail", User.objects.all(), mail_users)  # wrong
+    context.each("mail", User.objects.values("pk"), mail_user)  # wrong
+    context.each("mail", User.objects.all(), greet.enqueue)  # wrong
+    context.each_batch("mail", Group.objects.all(), mail_users)  # wrong
+    context.each_batch("mail", User.objects.all(), mail_user)  # wrong
+
+
+async def loops_in_a_coroutine(context: JobContext) -> None:
+    assert_type(await context.aeach("mail", User.objects.all(), amail_user), int)
+    await context.aeach_batch("mail", User.objects.all(), mail_users)
+    await context.aeach("mail", Group.objects.all(), amail_user)  # wrong
+    await context.aeach_batch("mail", Group.objects.all(), mail_users)  # wrong

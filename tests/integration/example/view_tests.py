@@ -436,3 +436,13 @@ def test_order_pages_send_no_store_and_place_order_rejects_get(client: Client) -
     for page in ("shop:orders", "shop:newest_orders"):
         assert "no-store" in client.get(reverse(page))["Cache-Control"]
     assert client.get(reverse("shop:place_order")).status_code == 405
+
+
+def test_a_delivery_is_added_once_to_each_item() -> None:
+    Stock.objects.bulk_create(Stock(item=item, pieces=1) for item in views.PRICES)
+    today = timezone.localdate()
+    for _ in range(2):
+        jobs.restock.enqueue(today)
+        run_jobs(replay=True)
+
+    assert [stock.pieces for stock in Stock.objects.all()] == [101, 101, 101]

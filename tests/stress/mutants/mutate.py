@@ -702,6 +702,32 @@ STEPS = [
     )
 ]
 
+LOOPS = [
+    Mutant(f"loop {name}", f"features/steps/{file}.py", old, new, SQLITE, ("../conformance/test_g21_loops",))
+    for name, file, old, new in (
+        (
+            "batch outside its position's transaction",
+            "loops",
+            "step, atomic=self._atomic)",
+            "step, atomic=False)",
+        ),
+        (
+            "resumed from its start",
+            "loops",
+            "LoopPosition.decode(step.result)\n        is_resumed",
+            "LoopPosition()\n        is_resumed",
+        ),
+        ("position moved back by an error", "loops", "result=None, detail=detail", "detail=detail"),
+        ("position erased by an error", "store/marks", 'del values["result"]', "pass"),
+        ("position past unfinished rows", "loops", "len(keys), keys[-1])", "len(keys), list(page)[-1])"),
+        ("commits half of a row", "loops", "if self._atomic or not finished", "if not finished"),
+        ("repeats the rows before an error", "loops", "if self._atomic or not finished", "if True"),
+        ("resumed with a whole batch", "loops", "if was_interrupted else 0", "if False else 0"),
+        ("ignores a stop within a batch", "loops", "until or self._is_asked_to_stop()", "until"),
+        ("without its last row", "keyset", '"lte", last', '"lt", last'),
+    )
+]
+
 SEQUENCES = [
     Mutant(f"sequence {name}", "store/sequences.py", old, new, POSTGRES, (tests,))
     for name, old, new, tests in (
@@ -742,6 +768,7 @@ MUTANTS = [
     *RUNNERS,
     *CELERY,
     *STEPS,
+    *LOOPS,
     *SEQUENCES,
 ]
 
