@@ -24,6 +24,7 @@ from django_backwave.monitoring.doctor_checks import CheckLimits, orphans
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.testing import run_jobs
 from tests.features.logs import handlers
+from tests.support.factories import claimed_job
 from tests.worker.support import make_runtime
 
 logger = logging.getLogger(__name__)
@@ -205,7 +206,7 @@ def test_failed_log_write_buffers_the_newest_logs_and_reports_dropped_ones(db, m
     shared = make_runtime()
     writer = add_on.LogWriter(shared)
     for word in ("old", "new"):
-        new_log(writer.schedule_write).add(f"{word}\n")
+        AttemptLog(claimed_job(), writer.schedule_write, keeps_all=True).add(f"{word}\n")
     with monkeypatch.context() as failing:
         failing.setattr(add_on, "MAX_BUFFERED_CHARACTERS", 600)
         failing.setattr(store, "write", Mock(side_effect=OSError("away")))

@@ -43,6 +43,15 @@ def write(rows: Sequence[Log], *, using: str) -> None:
             remove(list(logs.values_list("pk", flat=True)[KEPT_ATTEMPTS:]), using=using)
 
 
+def remove_if_job_deleted(ids: Collection[UUID], *, using: str) -> None:
+    """Delete those of some newly committed logs whose job is gone.
+
+    ``operations.delete()`` likewise looks for logs after its commit, so whichever comes second sees both.
+    """
+    logs = _annotate_has_job(using).filter(pk__in=ids).values_list("pk", "has_job")
+    remove([pk for pk, has_job in logs if not has_job], using=using)
+
+
 def remove(ids: Collection[UUID], *, using: str) -> None:
     """Delete logs by their ids."""
     for batch in batched(ids, PRUNE_BATCH_SIZE):
