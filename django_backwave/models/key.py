@@ -19,6 +19,7 @@ class Key(models.Model):
 
     Attributes:
         id: A hash of queue and key, which makes the pair unique, byte for byte, on every database.
+        key: The key's text, or "" after ``operations.delete()``. The id still keeps the key taken.
         forget_at: When the key stops being unique, according to ``unique_for``, or None for never.
         settled_as: The final state of the latest generation, set when its job is pruned. Until then this row
             is kept, even after ``forget_at``.

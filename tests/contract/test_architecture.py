@@ -309,7 +309,8 @@ def sets_finished_at(node: ast.AST) -> bool:
 def test_on_commit_is_used_only_for_step_events() -> None:
     """A job is a row of the caller's transaction (G1), so there is nothing to do after it.
 
-    An event's sender only saves time by its callback: the sweep would wake the job too.
+    An event's sender only saves time by its callback: the sweep would wake the job too. So does a
+    deletion: the next prune would remove a late log too.
     """
     found = [
         Use(file=file, line=node.lineno, name="on_commit")
@@ -319,7 +320,7 @@ def test_on_commit_is_used_only_for_step_events() -> None:
         or (isinstance(node, ast.alias) and node.name == "on_commit")
     ]
 
-    assert [use.file for use in found] == ["features/steps/store/events.py"]
+    assert [use.file for use in found] == ["features/steps/store/events.py", "store/maintenance/delete.py"]
 
 
 def test_only_allowed_modules_use_clocks_and_randomness() -> None:

@@ -149,14 +149,18 @@ def _fetch_instance_or_raise(reference: ModelReference, alias: str) -> Model:
 
 def model_and_database_label(row: Model) -> str:
     """Return an instance's model and database, as in ``shop.Order@eu``; "" if its primary key is a UUID."""
-    model: Any = row._meta.concrete_model
     if isinstance(_normalized_pk_of_instance(row), UUID):
         return ""
-    # With multi-table inheritance, a child instance counts as the same row as its parent.
-    while getattr(model._meta.pk.remote_field, "parent_link", False):
-        model = model._meta.pk.related_model._meta.concrete_model
     alias = database_to_fetch_from(row)
-    return str(model._meta.label) + ("" if alias == DEFAULT_DB_ALIAS else f"@{alias}")
+    return root_model(row.__class__)._meta.label + ("" if alias == DEFAULT_DB_ALIAS else f"@{alias}")
+
+
+def root_model(model: type[Model]) -> type[Model]:
+    """Return the model that owns a model's primary key. A proxy's or child's instance is a row of that."""
+    root: Any = model._meta.concrete_model
+    while getattr(root._meta.pk.remote_field, "parent_link", False):
+        root = root._meta.pk.related_model._meta.concrete_model
+    return cast("type[Model]", root)
 
 
 def instance_write_database(row: Model) -> str | None:

@@ -152,6 +152,12 @@ def _detach_from_chord(task_id: str, links: dict[str, Any], backend: Any) -> Non
             del options["chord"]
 
 
+def decode_stored_body(text: str) -> Any:
+    """Return a stored message's args, kwargs and links. Raises if ``accept_content`` refuses the body."""
+    message = Message.loads(text, name="", queue="")
+    return message.to_kombu_message(project.accepted_content_types(project.app())).payload
+
+
 def task_id_tag(task_id: object) -> str:
     """Return a task's id as the value of its job's tag."""
     return to_storable_text(str(task_id))[:TAG_VALUE_LENGTH]

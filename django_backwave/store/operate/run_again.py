@@ -119,8 +119,8 @@ def _queue_and_key(job: Job) -> QueueAndKey:
 
 def _read_key_rows(jobs: Iterable[Job], using: str) -> dict[QueueAndKey, Key]:
     """Return the rows of the jobs' keys."""
-    ids = {Key.id_of(*_queue_and_key(job)) for job in jobs if job.key is not None}
-    return {(row.queue, row.key): row for row in Key.objects.using(using).filter(pk__in=ids)}
+    ids = {Key.id_of(*_queue_and_key(job)): _queue_and_key(job) for job in jobs if job.key is not None}
+    return {ids[row.pk]: row for row in Key.objects.using(using).filter(pk__in=ids)}
 
 
 def _unfinished_generations(jobs: Iterable[Job], using: str) -> dict[QueueAndKey, tuple[UUID, int]]:

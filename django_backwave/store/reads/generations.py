@@ -66,7 +66,10 @@ def jobs_by_id(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Job]:
 
 def key_row(queue: str, key: str, *, using: str) -> Key | None:
     """Return a key's row, or None if there is none."""
-    return next(iter(Key.objects.using(using).filter(pk=Key.id_of(queue, key)).readable()), None)
+    row = next(iter(Key.objects.using(using).filter(pk=Key.id_of(queue, key)).readable()), None)
+    if row is not None and not row.key:  # ``operations.delete()`` has cleared the text
+        row.key = key
+    return row
 
 
 def operation_of(job_id: UUID, *, using: str) -> Operation | None:

@@ -45,11 +45,13 @@ def lock_legacy_rows(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, 
         (Key(**first_generation_values(key_id, firsts[key_id], at)) for key_id in ids), using
     )
     own, by_text = {job.id for job in jobs}, {(row.queue, row.key): row for row in rows}
-    found = (
+    found = [
         twin
         for batch in batched(ids, key_rows.BATCH_SIZE)
         for twin in Key.objects.using(using).filter(pk__in=batch)
-    )
+    ]
+    for twin in found:  # ``operations.delete()`` may have cleared the text
+        twin.key = twin.key or require_intent(firsts[twin.pk]).key
     # A row with another queue or key is no twin. It belongs to the literal string "Queue.MAIL", for example,
     # or to a former value of the member.
     twins = [twin for twin in found if (twin.queue, twin.key) in by_text]
