@@ -214,6 +214,12 @@ REASON_TEMPLATES = {
         act=True,
         operation="requeue",
     ),
+    "set-aside/encryption": ReasonTemplate(
+        _("It was quarantined %(time)s ago, because no worker had the encryption key of its secret."),
+        _("Add that key to the workers' BACKWAVE['ENCRYPTION_KEYS'], then requeue it."),
+        act=True,
+        operation="requeue",
+    ),
     "set-aside/step": ReasonTemplate(
         _("It was quarantined %(time)s ago, because it has recorded a step that the workers' code lacks."),
         _("Its cause names the step. Put that back into steps=, then requeue it."),
@@ -522,6 +528,11 @@ REASON_TEMPLATES = {
     "no-route/runner": ReasonTemplate(
         _("Workers have handed it back for %(time)s, because it got no runner."),
         _("Read its cause, and look for action=runner_not_started in the workers' logs."),
+        act=True,
+    ),
+    "no-route/encryption": ReasonTemplate(
+        _("Workers have handed it back for %(time)s, because they lack the encryption key of its secret."),
+        _("Add that key to their BACKWAVE['ENCRYPTION_KEYS'] before %(until)s, or it is quarantined."),
         act=True,
     ),
     "no-route/step": ReasonTemplate(

@@ -3,6 +3,10 @@
 import json
 from typing import Any
 
+#: The key under which stored JSON has an encrypted ``Secret``, and the text that is shown in its place.
+SECRET_TAG = "$secret"  # noqa: S105
+SECRET_PLACEHOLDER = "Secret(…)"  # noqa: S105
+
 _decoder = json.JSONDecoder()
 _encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 

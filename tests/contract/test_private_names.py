@@ -72,6 +72,7 @@ NAMES = {
 OF_INSTANCES = [
     (lambda: AdminSite("names"), "_actions _global_actions _registry", "an admin site for each shard"),
     (lambda: SimpleLazyObject(list), "_wrapped", "request.user as an argument"),
+    (lambda: django_backwave.__spec__, "_initializing", "annotations in a module that is half imported"),
     (ThreadPoolExecutor, "_max_workers _threads", "closing the connections of an executor's threads"),
     (transaction.atomic, "_from_testcase", "telling a test's transaction from the application's"),
     (Job.objects.all, "_db _hints _iterable_class", "a loop's database, and the type of its rows"),

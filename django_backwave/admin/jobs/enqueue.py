@@ -9,6 +9,7 @@ from django.contrib import messages
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext as _
 
 from django_backwave import shards
@@ -19,6 +20,7 @@ from django_backwave.admin.common.links import admin_url, job_link
 from django_backwave.admin.jobs.operations import actor_of
 from django_backwave.base.ids import new_id
 from django_backwave.client import key_results
+from django_backwave.client.arguments.declared_classes import declares_secret
 from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.backend_lookup import backend_for
 from django_backwave.client.jobs import BackWaveTask
@@ -141,6 +143,8 @@ def _build_enqueue_command(
     # trace id changes with each request, so a second submission would not be recognized as a repeat.
     typed = [task.job_name, *(form.data.get(name) for name in form.fields)]
     digest = hashlib.sha256(ascii(typed).encode()).hexdigest()
+    if declares_secret[task.func, task.types]:  # the digest is stored, and must not confirm a guessed secret
+        digest = salted_hmac("django_backwave.enqueue_form", digest, algorithm="sha256").hexdigest()
     job_id = UUID(int=form.cleaned_data["token"].int ^ int(digest[:15], 16))
     return command._replace(job=command.job._replace(id=job_id, **inherited), digest=digest)
 

@@ -7,20 +7,35 @@ an import.
 from __future__ import annotations
 
 import inspect
+import re
+import sys
 import typing
 from collections.abc import Iterable
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
+from django_backwave import conf
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
 from django_backwave.client.arguments.scalars import codec_for_class
-from django_backwave.client.arguments.type_hints import Hint, UnresolvedName, split_hint, type_hints_of
+from django_backwave.client.arguments.type_hints import (
+    Hint,
+    UnresolvedName,
+    module_source,
+    split_hint,
+    type_hints_of,
+)
 from django_backwave.client.payload import short_repr
 from django_backwave.exceptions import InvalidJob
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
+
+#: The module whose only class is ``Secret``. Its ``__module__`` identifies that class without an import.
+SECRET_MODULE = "django_backwave.base.secret"  # noqa: S105
+
+#: Bounds ``declares_secret``, because an error tracker may wrap a handler anew for each enqueue.
+_MAX_DECISIONS = 10_000
 
 
 class DeclaredClasses:
@@ -44,6 +59,12 @@ class DeclaredClasses:
                 self._seen[key] = hint
                 self.add(split_hint(hint), exact=exact)
                 self._add_class(hint.value, exact=exact)
+
+    def modules(self) -> set[str]:
+        """Return the names of the modules in which the visited annotations and aliases are written."""
+        hints = self._seen.values()
+        aliases = (hint.value for hint in hints if isinstance(hint.value, typing.TypeAliasType))
+        return {hint.module for hint in hints} | {alias.__module__ or "" for alias in aliases}
 
     def _add_class(self, cls: Any, *, exact: bool) -> None:
         if objects.is_enum_or_data_class(cls):
@@ -92,6 +113,47 @@ def declared_classes_named(task: BackWaveTask, name: str) -> set[type]:
     if found is None or (found.unresolved and name not in found.classes):
         found = _declared_cache[key] = find_declared_classes(task)
     return found.classes.get(name, set())
+
+
+class _SecretDecisions(dict[tuple[Any, tuple[type, ...]], bool]):
+    def __missing__(self, key: tuple[Any, tuple[type, ...]]) -> bool:
+        owner, types = key
+        if hasattr(owner, "__wrapped__"):
+            inner = inspect.unwrap(owner), types
+            found, is_final = self[inner], inner in self
+        else:
+            annotations = type_hints_of(owner) if inspect.isroutine(owner) else {}
+            hints = [hint for name, hint in annotations.items() if name != "return"]
+            found, is_final = _find_secret([*hints, *map(Hint, types)])
+        if len(self) >= _MAX_DECISIONS:
+            self.clear()
+        if is_final:
+            self[key] = found
+        return found
+
+
+#: ``declares_secret[handler, classes]`` says whether ``Secret`` is in a handler's annotations or in the
+#: classes' fields. The handler may be None. This is a dict, so that asking costs a job no function call.
+declares_secret = _SecretDecisions()
+
+
+def _find_secret(hints: list[Hint]) -> tuple[bool, bool]:
+    """Return whether the annotations have ``Secret`` in them, and whether that answer is final."""
+    if not hints or not (conf.value("ENCRYPTION_KEYS") or _may_import_secret(hints)):
+        return False, True
+    from django_backwave.client.arguments.secret_annotations import find_secret
+
+    return find_secret(hints)
+
+
+def _may_import_secret(hints: list[Hint]) -> bool:
+    """Whether the project has imported ``Secret``, or these annotations' modules may, for type checkers."""
+    visited = DeclaredClasses()
+    visited.add(hints, exact=False)  # evaluating "django_backwave.Secret" imports it
+    sources = (module_source(name) for name in visited.modules() if not name.startswith("django_backwave."))
+    return SECRET_MODULE in sys.modules or any(
+        "TYPE_CHECKING" in source and re.search(r"\bSecret\b", source) for source in sources
+    )
 
 
 def declared_argument_types(task: BackWaveTask) -> tuple[type, ...]:

@@ -87,13 +87,14 @@ def _evaluate_node(node: ast.expr, hint: Hint) -> Iterator[Hint | UnresolvedName
         if isinstance(node, ast.Name | ast.Attribute):
             yield UnresolvedName(hint.module, ast.unparse(node))
         else:
-            for part in _type_subexpressions(node):
+            for part in type_subexpressions(node):
                 yield from _evaluate_node(part, hint)
     else:
         yield Hint(value, hint.owner)
 
 
-def _type_subexpressions(node: ast.expr) -> list[ast.expr]:
+def type_subexpressions(node: ast.expr) -> list[ast.expr]:
+    """Return the parts of an expression that may be types."""
     parts = [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
     if isinstance(node, ast.Subscript):
         head = ast.unparse(node.value).rpartition(".")[2]
@@ -113,3 +114,11 @@ def eval_namespace(hint: Hint) -> dict[str, Any]:
     parameters = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
     # Module names override the class body, so that the field ``date: date = None`` doesn't hide its type.
     return {**body, **module, **parameters}
+
+
+def module_source(name: str) -> str:
+    """Return the source code of an imported module, or "" if there is none."""
+    try:
+        return inspect.getsource(sys.modules[name])
+    except (KeyError, OSError, TypeError):
+        return ""

@@ -93,7 +93,7 @@ def _patch_call_handlers() -> None:
             # Call the project's handlers before storing the record, because their filters may remove secrets.
             original(self, record)
         if log is not None and record.levelno >= logging.INFO and not _is_attempt_lifecycle_record(record):
-            log.add(text.format_record(_apply_handler_filters(self, record)))
+            log.add(text.format_record(_apply_handler_filters(self, record), job.payload if job else ""))
 
     logging.Logger.callHandlers = call_handlers  # type: ignore[method-assign]
 

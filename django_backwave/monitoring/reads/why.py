@@ -37,6 +37,7 @@ from django_backwave.core.outcome import (
     EXPIRED_CAUSE,
     HELD_BACK_CAUSE,
     NO_CONNECTION_CAUSE,
+    NO_ENCRYPTION_KEY_CAUSE,
     NO_RUNNER_CAUSE,
     SLOW_RUNNER_CAUSE,
     SUPERSEDED_CAUSE,
@@ -256,6 +257,7 @@ class _JobExplainer:
         texts = (
             EXPIRED_CAUSE,
             HELD_BACK_CAUSE,
+            NO_ENCRYPTION_KEY_CAUSE,
             NO_RUNNER_CAUSE,
             SLOW_RUNNER_CAUSE,
             NO_CONNECTION_CAUSE,
@@ -337,12 +339,7 @@ class _JobExplainer:
         job, seconds = self.job, self._seconds_since(self.job.finished_at)
         if job.state == JobState.QUARANTINED:
             unreadable = job.unroutable_since is None
-            if unreadable:
-                kind = "/unreadable"
-            elif self._known_cause_prefix == HELD_BACK_CAUSE:
-                kind = "/step"
-            else:
-                kind = ""
+            kind = "/unreadable" if unreadable else self._unroutable_wording()
             return build_reason(f"set-aside{kind}", unreadable=unreadable, seconds=seconds)
         keep = conf.seconds_or_none("KEEP_DEAD")
         until = None if keep is None or seconds is None else clock.add_seconds(self.at, keep - seconds)
@@ -522,8 +519,12 @@ class _JobExplainer:
             yield build_reason("no-route/runner", seconds=seconds)
         else:
             until = clock.add_seconds(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
-            wording = "no-route/step" if self._known_cause_prefix == HELD_BACK_CAUSE else "no-route"
-            yield build_reason(wording, until=until, seconds=seconds)
+            yield build_reason(f"no-route{self._unroutable_wording()}", until=until, seconds=seconds)
+
+    def _unroutable_wording(self) -> str:
+        """Return the suffix of the message that says why workers can't run the job; "" for the usual one."""
+        suffixes = {HELD_BACK_CAUSE: "/step", NO_ENCRYPTION_KEY_CAUSE: "/encryption"}
+        return suffixes.get(self._known_cause_prefix or "", "")
 
     def _explain_exhausted_attempts(self) -> Iterator[Reason]:
         if self.job.attempt >= LAST_ATTEMPT:

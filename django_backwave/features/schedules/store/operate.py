@@ -3,7 +3,9 @@
 from collections.abc import Callable
 from datetime import datetime
 
+from django_backwave import conf
 from django_backwave.core.bounds import ACTOR_LENGTH
+from django_backwave.core.jsontext import SECRET_TAG
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import ScheduleNotFound
 from django_backwave.features.schedules.crontab import parse_stored_rule
@@ -31,6 +33,8 @@ def put(new: ScheduleRow, *, guard: ChangeCheck | None = None, actor: str, using
     refuse_foreign_transaction(using)
     definition = {column: getattr(new, column) for column in _DEFINITION_COLUMNS}
     found = schedules.read_rows(schedules.by_ids([new.id], using=using))
+    if new.call and SECRET_TAG in new.call and conf.value("ENCRYPTION_KEYS"):
+        definition["call"] = _call_to_store(new.call, found[0].call if found else None)
     if found and not guard and found[0]._replace(**definition) == found[0]:
         return False
     with write_transaction(using):
@@ -49,6 +53,13 @@ def put(new: ScheduleRow, *, guard: ChangeCheck | None = None, actor: str, using
         detail = f"{before}{after.job_name}, {after.rule}"
         _record_action(row.id, "store", "added" if is_new else "changed", detail, actor=actor, using=using)
     return True
+
+
+def _call_to_store(new: str, stored: str | None) -> str:
+    """Return a call whose secrets are encrypted with the first key: the stored one, if it is the same."""
+    from django_backwave.base import encryption
+
+    return encryption.rotate_call(stored if stored and encryption.are_equal_calls(new, stored) else new)
 
 
 def remove(schedule_id: str, *, actor: str, using: str) -> bool:
