@@ -13,6 +13,8 @@ from importlib import import_module
 from django.utils.module_loading import import_string
 
 from django_backwave import conf
+from django_backwave.client import registry
+from django_backwave.client.arguments.declared_classes import declares_secret
 
 #: What these modules import at their top needs no entry of its own.
 _MODULES = (
@@ -28,6 +30,7 @@ _MODULES = (
     "monitoring.why",
     "operations",
     "schedules",
+    "signals",
     # Modules that functions and the hooks of add_ons.py import when they are called.
     "client.duplicate_warning",
     "client.key_results",
@@ -40,8 +43,11 @@ _MODULES = (
     "features.steps.step_runner",
     "monitoring.reads.job_list",
     "monitoring.reads.why",
+    "operations.argument_matching",
     "operations.limit_names",
+    "operations.payload_scan",
     "store.enqueue.prepared_enqueues",
+    "store.maintenance.delete",
     "store.operate.bulk",
     "store.operate.change_jobs",
     "store.operate.cross_shard",
@@ -71,6 +77,8 @@ _CELERY_MODULES = (
     "contrib.celery.transport",
 )
 
+_ENCRYPTION_MODULES = ("base.encryption", "client.arguments.secret_wrapping")
+
 _RABBITMQ_MODULES = ("amqp.rabbit.link", "amqp.rabbit.queue_inspection")
 
 
@@ -79,6 +87,10 @@ def preload_package() -> None:
     _import_modules(_MODULES)
     if conf.has_celery():
         _import_modules(_CELERY_MODULES)
+    if conf.value("ENCRYPTION_KEYS"):
+        _import_modules(_ENCRYPTION_MODULES)
+    for task in registry.tasks():  # this decision may read source files, which a deploy replaces too
+        _ = declares_secret[task.func, task.types]
     if conf.value("RABBITMQ"):
         with suppress(ImportError):  # whatever needs pika reports that it is missing
             _import_modules(_RABBITMQ_MODULES)

@@ -40,7 +40,8 @@ print(*sys.modules)
 
 #: Only web requests, `migrate` and the start of a command import these.
 NOT_FOR_JOBS = ("admin", "amqp.consuming", "checks", "contrib.prometheus", "store.migrate")
-INTEGRATIONS = ("amqp.rabbit", "contrib")
+ENCRYPTION = ("base.encryption", "base.secret", "client.arguments.secret_")
+INTEGRATIONS = ("amqp.rabbit", "contrib", *ENCRYPTION)
 
 
 def modules_loaded_by(command, folder, **backwave_settings):
@@ -87,6 +88,7 @@ def test_configured_integrations_are_preloaded_but_celery_beat_is_not(command, t
         command,
         tmp_path,
         CELERY_APP="celery_project",
+        ENCRYPTION_KEYS=["A" * 43 + "="],
         RABBITMQ={"HOST": "127.0.0.1"},
         ON_ENQUEUE=["django_backwave.contrib.opentelemetry.on_enqueue"],
     )
