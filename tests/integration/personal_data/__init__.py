@@ -1,0 +1,1 @@
+"""Finding and deleting jobs, and secret arguments. Both span many folders of the package."""

@@ -1,0 +1,132 @@
+"""Handlers with personal data and secrets. Tests get this module from the fixture `jobs`."""
+
+import json
+import logging
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import wraps
+from urllib.parse import quote_plus
+
+from django_backwave import GiveUp, Limit, Secret, Step, StepFailed, job
+from tests.integration.personal_data.support import MARKER
+
+logger = logging.getLogger(__name__)
+
+#: What the handlers have received.
+seen = []
+
+
+@dataclass
+class Contact:
+    phone: str
+
+
+@dataclass(frozen=True)
+class Login:
+    user: str
+    password: Secret
+
+
+@job(types=[Contact])
+def note(*args, **kwargs):
+    seen.append(args)
+
+
+@job
+def react(job_id): ...
+
+
+@job(on_dead_letter=react)
+def fail(text):
+    raise GiveUp(text)
+
+
+@job(limit=Limit(at_once=1, each="{text}"))
+def echo_per_tenant(text):
+    return text
+
+
+@job(takes_context=True, key="k:{text}", sequence="s:{text}", steps=["copy", MARKER], on_dead_letter=react)
+def write_everywhere(context, text):
+    context.tag(text, text)
+    context.progress(1, 2, text)
+    logger.warning("calling %s", text)
+    context.step(f"copy:{text}", lambda: text)
+    context.receive(MARKER, timeout=600)
+    raise GiveUp(text)
+
+
+def add_header(task):
+    return {"person": MARKER}
+
+
+@job
+def connect(account: int, token: Secret):
+    seen.append(token.reveal())
+    return len(token.reveal())
+
+
+@job
+def log_in(login: Login):
+    seen.append(login.password.reveal())
+
+
+@job(key="{token}")
+def keyed_by_secret(token: Secret): ...
+
+
+@job(sequence="{token}")
+def sequenced_by_secret(token: Secret): ...
+
+
+@job(turns="{token}")
+def taking_turns_by_secret(token: Secret): ...
+
+
+def with_client(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        return function("client", *args, **kwargs)
+
+    return wrapper
+
+
+@job
+@with_client
+def decorated(client, token: Secret):
+    seen.append(token.reveal())
+
+
+@job
+@with_client
+def decorated_optional(client, token: Secret | None = None):
+    seen.append(token.reveal())
+
+
+def spill(token):
+    text = token.reveal()
+    logger.warning("sending %s %r %s", text, text.encode(), json.dumps(text))
+    raise GiveUp(f"refused {text!r} at /?token={quote_plus(text)}")
+
+
+@job
+def leak(token: Secret):
+    spill(token)
+
+
+@job
+async def leak_async(token: Secret):
+    spill(token)
+
+
+@job(process=True)
+def leak_in_process(token: Secret):
+    spill(token)
+
+
+@job(takes_context=True, steps=["make", Step("spill", max_attempts=1)], types=[Login])
+def leak_in_step(context, token: Secret):
+    login = context.step("make", lambda: Login("ana", token.reveal()))
+    with suppress(StepFailed):
+        context.step("spill", spill, login.password)
+    spill(login.password)

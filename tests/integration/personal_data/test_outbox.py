@@ -1,0 +1,62 @@
+"""Personal data in the copies of jobs that an outbox keeps."""
+
+import pytest
+from django.db import transaction
+
+from django_backwave import operations
+from django_backwave.exceptions import ForeignTransaction
+from django_backwave.operations import DeleteResult
+from django_backwave.testing import run_jobs
+from tests.integration.personal_data.support import MARKER, columns_with_marker
+
+pytestmark = [pytest.mark.django_db(transaction=True, databases=["default", "other"]), pytest.mark.rest]
+
+
+@pytest.fixture(autouse=True)
+def watched_outbox(jobs, settings):
+    settings.BACKWAVE |= {"OTHER_DATABASES": ["other"]}
+
+
+@pytest.mark.parametrize("is_delivered", [True, False])
+def test_job_is_found_and_deleted_with_its_delivery(jobs, is_delivered):
+    task = jobs.note.using(outbox="other")
+    task.using(key=MARKER).enqueue(MARKER)
+    task.using(tags=[MARKER]).enqueue()
+    task.enqueue("ben")
+    if is_delivered:
+        run_jobs(database="other")
+
+    results = operations.delete(operations.find(MARKER, tag=MARKER), cancel=True)
+
+    assert list(results.values()) == [DeleteResult.DELETED] * 2
+    run_jobs(database="other")
+    run_jobs()
+    assert jobs.seen == [("ben",)]
+    assert columns_with_marker() == columns_with_marker("other") == set()
+
+
+def test_parent_stays_for_a_child_that_is_still_in_the_outbox(jobs):
+    parent = jobs.note.enqueue()
+    run_jobs()
+    child = jobs.note.using(outbox="other", after=parent).enqueue()
+
+    assert operations.delete([parent.id])[parent.id] is DeleteResult.NEEDED
+    assert operations.delete([parent.id, child.id], cancel=True)[parent.id] is DeleteResult.DELETED
+
+
+def test_nothing_is_deleted_if_one_database_is_outside_the_transaction(jobs):
+    ids = [jobs.note.enqueue(MARKER).id, jobs.note.using(outbox="other").enqueue(MARKER).id]
+
+    with transaction.atomic(using="other"), pytest.raises(ForeignTransaction):
+        operations.delete(ids, cancel=True)
+
+    assert len(operations.find(MARKER)) == 2
+
+
+def test_secret_is_encrypted_in_both_databases(jobs):
+    jobs.connect.using(outbox="other").enqueue(7, MARKER)
+    run_jobs(database="other")
+    run_jobs()
+
+    assert jobs.seen == [MARKER]
+    assert columns_with_marker() == columns_with_marker("other") == set()

@@ -1,0 +1,246 @@
+"""A value whose annotation says `Secret` is encrypted or refused, however the annotation is written."""
+
+import random
+import sys
+from importlib import import_module
+
+import pytest
+
+from django_backwave.exceptions import InvalidArguments, MissingEncryptionKey
+from django_backwave.models import Job
+from django_backwave.testing import run_jobs
+from tests.integration.personal_data.support import MARKER, use_keys
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+
+IMPORTS = {
+    "evaluated": "from django_backwave import Secret",
+    "postponed": "from __future__ import annotations\nfrom django_backwave import Secret",
+    "type checking": (
+        "from __future__ import annotations\nimport typing\n"
+        "if typing.TYPE_CHECKING:\n    from django_backwave import Secret"
+    ),
+}
+
+CLASSES = """
+from collections import OrderedDict, deque
+from dataclasses import dataclass
+from datetime import date
+from typing import *
+from uuid import uuid4
+from django.utils.translation import gettext_lazy
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    user: str
+    password: Secret
+
+@dataclass(frozen=True)
+class AdminLogin(Login): ...
+
+@dataclass
+class Box[T]:
+    content: T
+
+@dataclass
+class SecretBox(Box["Secret"]): ...
+
+class Pair(NamedTuple):
+    user: str
+    password: Secret
+
+class Options(TypedDict):
+    user: str
+    password: NotRequired[Secret]
+
+class MoreOptions(Options): ...
+
+Json = Union[str, list["Json"], Dict[str, "Json"]]
+type Token = Secret
+type Tree = Secret | list[Tree]
+type Many[T] = list[T]
+Bounded = TypeVar("Bounded", bound="Secret")
+ApiKey = NewType("ApiKey", "Secret")
+"""
+
+#: Parameters and a call, in which S is the secret. The string "open" must stay readable.
+ENCRYPTED = [
+    ("a: str, b: Secret", "'open', S"),
+    ("a: str, *, b: Secret", "b=S, a='open'"),
+    ("a: str, /, **b: Secret", "'open', a=S"),
+    ("a: str, *b: Secret", "'open', S, S"),
+    ("*a: *tuple[str, Secret]", "'open', S"),
+    ("*a: Unpack[tuple[str, Secret]]", "'open', S"),
+    ("**a: Unpack[Options]", "user='open', password=S"),
+    ("a: 'Secret'", "S"),
+    ("a: str | Secret", "S"),
+    ("a: list[Optional[Secret]]", "[S, None]"),
+    ("a: list[Secret | int | date]", "[S, 1, date.today()]"),
+    ("a: list[str] | list[Secret]", "[S]"),
+    ("a: Annotated[Secret, 'help']", "S"),
+    ("a: Sequence[Secret]", "deque([S])"),
+    ("a: deque[Secret]", "[S]"),
+    ("a: tuple[str, Secret]", "('open', S)"),
+    ("a: tuple[str, Secret]", "(S,)"),
+    ("a: tuple[Secret, ...]", "(S, S)"),
+    ("a: OrderedDict[str, List[Secret]]", "OrderedDict(open=[S])"),
+    ("a: MoreOptions", "{'user': 'open', 'password': S}"),
+    ("a: Login", "Login('open', S)"),
+    ("a: list[AdminLogin]", "[AdminLogin('open', S)]"),
+    ("a: Box[Secret], b: Box[str]", "Box(S), Box('open')"),
+    ("a: Box[Box[frozenset[Secret]]]", "Box(Box(frozenset([S])))"),
+    ("a: SecretBox", "SecretBox(S)"),
+    ("a: Pair", "Pair('open', S)"),
+    ("a: Pair", "['open', S]"),
+    ("a", "[Pair('open', S)]"),
+    ("a: Token, b: ApiKey, c: Bounded", "S, S, S"),
+    ("a: Many[Secret], b: Many[str]", "[S], ['open']"),
+    ("a: Json, b: Secret", "['open'], S"),
+    ("a: tuple[str, *tuple[Secret, ...]]", "('ana', S, S)"),
+    ("a: Tree", "[" * 30 + "S" + "]" * 30),
+]
+
+REFUSED = [
+    ("a: Secret", "S.encode()"),
+    ("a: Secret | None", "123456"),
+    ("a: Secret", "uuid4()"),
+    ("a: Secret", "gettext_lazy(S)"),
+    ("a: Secret | str", "[S]"),
+    ("a: list[Secret]", "S"),
+    ("a: set[Secret]", "{S}"),
+    ("a: Iterable[Secret]", "{S: 1}"),
+    ("a: Iterable[Secret]", "{1: S}.values()"),
+    ("a: dict[Secret, int]", "{S: 1}"),
+    ("a: Login", "{'user': 'ana', 'password': S}"),
+    ("a: Login", "Login('ana', S.encode())"),
+    ("a: 'Missing[Secret]'", "[S]"),
+    ("a: Secret, b", "S, range(10**12)"),
+]
+
+
+@pytest.fixture
+def define(write_module):
+    """A function that defines a handler and a call of it, and returns a function that enqueues that call."""
+
+    def define(header, parameters, call):
+        source = (
+            f"{header}\nfrom django_backwave import job\nS = {MARKER!r}\n"
+            f"@job\ndef handler({parameters}):\n    return repr(locals())\n"
+            f"def enqueue():\n    return handler.enqueue({call})\n"
+        )
+        return import_module(write_module(source)).enqueue
+
+    return define
+
+
+def assert_only_secrets_are_encrypted(result, call):
+    run_jobs()
+    row = Job.objects.get(pk=result.id)
+    assert MARKER not in f"{row.payload} {row.output}"
+    assert "Secret(…)" in row.output
+    assert str(row.payload).count("'open'") == row.output.count("'open'") == call.count("open")
+
+
+@pytest.mark.parametrize("style", IMPORTS)
+@pytest.mark.parametrize(("parameters", "call"), ENCRYPTED)
+def test_annotated_string_is_encrypted_and_its_neighbours_are_not(define, style, parameters, call):
+    assert_only_secrets_are_encrypted(define(IMPORTS[style] + CLASSES, parameters, call)(), call)
+
+
+@pytest.mark.parametrize(("parameters", "call"), REFUSED)
+def test_value_that_cannot_be_encrypted_is_refused_without_showing_it(define, parameters, call):
+    with pytest.raises(InvalidArguments, match=r"args\[\d\]") as refusal:
+        define(IMPORTS["evaluated"] + CLASSES, parameters, call)()
+
+    assert MARKER not in str(refusal.value)
+    assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_secret_in_randomly_nested_containers_is_encrypted(define, seed):
+    layers = [
+        ("list[%s]", "[%s]"),
+        ("Many[%s]", "[%s]"),
+        ("Box[%s]", "Box(%s)"),
+        ("tuple[str, %s]", "('open', %s)"),
+        ("Mapping[str, %s]", "{'key': %s}"),
+        ("Union[int, %s, None]", "%s"),
+        ("Annotated[%s, 1]", "%s"),
+    ]
+    chance, annotation, call = random.Random(seed), "Secret", "S"
+    for around_annotation, around_call in chance.choices(layers, k=6):
+        annotation, call = around_annotation % annotation, around_call % call
+    header = chance.choice(list(IMPORTS.values())) + CLASSES
+
+    assert_only_secrets_are_encrypted(define(header, f"a: {annotation}", call)(), call)
+
+
+def test_unvalidated_pydantic_fields_and_private_attributes_are_encrypted(define):
+    header = (
+        "import pydantic\nfrom django_backwave import Secret\n"
+        "class Login(pydantic.BaseModel, arbitrary_types_allowed=True):\n"
+        f"    user: str\n    password: Secret\n    _pin: Secret = {MARKER!r}"
+    )
+    call = "Login.model_construct(user='open', password=S)"
+
+    assert_only_secrets_are_encrypted(define(header, "a: Login", call)(), call)
+
+
+def for_type_checkers(statement):
+    return f"from __future__ import annotations\nfrom typing import *\nif TYPE_CHECKING:\n    {statement}"
+
+
+@pytest.mark.parametrize(
+    ("statement", "annotation"),
+    [
+        ("from django_backwave import Secret as Token", "Token"),
+        ("import django_backwave", "django_backwave.Secret"),
+        ("import django_backwave as jobs", "jobs.Secret | None"),
+        ("from django_backwave import *", "Secret"),
+        ("from django_backwave import Secret; Token = Secret | None", "Token"),
+        ("from django_backwave import Secret; from not_installed import Other", "Secret | Other"),
+    ],
+)
+def test_secret_imported_for_type_checkers_is_recognized_even_without_keys(
+    define, settings, statement, annotation
+):
+    use_keys(settings)
+
+    with pytest.raises(MissingEncryptionKey):
+        define(for_type_checkers(statement), f"a: {annotation}", "S")()
+
+
+def test_alias_from_a_module_that_only_type_checkers_import_is_recognized(define, write_module):
+    types = write_module("from django_backwave import Secret as Token")
+
+    assert_only_secrets_are_encrypted(
+        define(for_type_checkers(f"from {types} import Token"), "a: Token", "S")(), "S"
+    )
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_projects_own_class_named_secret_is_left_alone(define, write_module, settings, has_keys):
+    types = write_module("class Secret(str): ...")
+    if not has_keys:
+        use_keys(settings)
+
+    result = define(for_type_checkers(f"from {types} import Secret"), "a: Secret", "S")()
+
+    assert result.args == [MARKER]
+    assert (types in sys.modules) is has_keys
+
+
+def test_class_defined_after_the_handlers_first_enqueue_is_recognized(write_module):
+    source = """
+        from typing import TypedDict
+        from django_backwave import Secret, job
+        @job
+        def handler(options: "Options | None"):
+            return repr(options)
+        handler.enqueue(None)
+        class Options(TypedDict):
+            password: Secret
+    """
+    handler = import_module(write_module(source)).handler
+
+    assert_only_secrets_are_encrypted(handler.enqueue({"password": MARKER}), "S")
