@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from django_backwave import conf
-from django_backwave.amqp import current_link, sequences
+from django_backwave.amqp import current_link, reads, sequences
 from django_backwave.amqp.broker_settings import configured_broker
 from django_backwave.amqp.store import inbox
 from django_backwave.core.bridge import MESSAGES
@@ -30,6 +30,7 @@ class MessagesAddOn(AddOn):
         self._link = link_from_settings(runtime.heartbeat_timer.beat_now)
         self._keep_received = conf.seconds_or_none("KEEP_RECEIVED")
         self._revive_cursor = ""  # the sequence name after which the next search for unsent messages begins
+        self._is_first_search = True
         self._revive_at = clock.monotonic() + MISSING_FLUSH_CHECK_SECONDS * clock.random()
 
     @contextmanager
@@ -50,6 +51,11 @@ class MessagesAddOn(AddOn):
             self._revive_cursor = sequences.enqueue_missing_flushes(
                 after=self._revive_cursor, using=self.runtime.using
             )
+            if self._is_first_search and self._revive_cursor:
+                # Also search a random part, because a short-lived worker never gets to the later sequences.
+                start = reads.pick_random_sequence(using=self.runtime.using)
+                sequences.enqueue_missing_flushes(after=start, using=self.runtime.using)
+            self._is_first_search = False
         return SweepResult()
 
     def prune(self) -> bool:

@@ -16,6 +16,7 @@ from django_backwave.models import Job, Outgoing, Worker
 from django_backwave.models.fields import timestamp_order
 from django_backwave.reasons import Reason
 from django_backwave.store.common.pending_jobs import ready_jobs
+from django_backwave.store.common.random_rows import rows_from_random_id
 from django_backwave.store.database import clock
 from django_backwave.store.reads import generations, tally
 from django_backwave.store.reads.failures import last_error_class_subquery
@@ -158,6 +159,12 @@ def find_sequences_without_job(older_than: float, *, after: str, using: str) -> 
             return found, ""
         after = seen[-1][0]
     return found, after
+
+
+def pick_random_sequence(*, using: str) -> str:
+    """Return the sequence of a random unsent message, or "" if there is none."""
+    rows = rows_from_random_id(Outgoing.objects.using(using).only("sequence").readable())
+    return rows.values_list("sequence", flat=True).first() or ""
 
 
 def _oldest_outgoing_rows(using: str, most: int = MAX_ROWS_PER_READ) -> Sequence[Outgoing]:

@@ -46,9 +46,12 @@ class Maintenance:
     ) -> None:
         """``feed`` passes an event directly to the driver, bypassing the poller's queue."""
         self._runtime, self._feed, self._poller = runtime, feed, poller
-        self._latches, self._add_ons = LatchSweeper(), add_ons
-        self._sequences = sequences.SequenceSweeper(thorough=runtime.options.drain)
-        self._stranded_scan, self._next_stranded_scan_at = stranded_children.StrandedChildScan(), -math.inf
+        self._latches, self._add_ons = LatchSweeper(random_start=True), add_ons
+        self._sequences = sequences.SequenceSweeper(thorough=False)
+        self._has_sequences = False
+        self._started_count_at_idle_scan: int | None = None
+        self._stranded_scan = stranded_children.StrandedChildScan(with_random_batch=not runtime.options.drain)
+        self._next_stranded_scan_at = -math.inf
         self._clock_watch = ClockWatch(runtime)
         self._multi_writer_check = MultiWriterCheck(runtime.using, log=runtime.reporter.log)
         self._pruner = Pruner(runtime, poller)
@@ -63,14 +66,31 @@ class Maintenance:
 
     def run_batch(self, task: MaintenanceTask) -> bool:
         """Run one batch of a maintenance task, and return whether there may be more to do."""
-        return {SWEEP: self._sweep, PRUNE: self._prune}[task]()
+        tasks: dict[MaintenanceTask, Callable[[], bool]] = {SWEEP: self._sweep, PRUNE: self._prune}
+        return tasks[task]()
 
-    def sweep_if_draining(self) -> None:
-        """Sweep before each scan of ``--drain``, which must not exit while a sweep would make jobs due."""
-        if self._runtime.options.drain and self._sweep():
+    def sweep_before_drain_scan(self, started_if_idle: int | None) -> None:
+        """Sweep before each scan of ``--drain``, which must not exit while a sweep would make jobs due.
+
+        ``started_if_idle`` is the number of jobs that the worker has started, or None while it is busy.
+        """
+        needs_another_scan = self._sweep(with_sequences=False)
+        if self._has_sequences and started_if_idle is not None and not needs_another_scan:
+            # Checking all sequences is costly, so put it off until a scan has led to no further job.
+            has_run_jobs = started_if_idle != self._started_count_at_idle_scan
+            self._started_count_at_idle_scan = started_if_idle
+            needs_another_scan = has_run_jobs or self._sweep_all_sequences()
+        if needs_another_scan:
             self._feed(Woken(clock.monotonic(), None))
 
-    def _sweep(self) -> bool:
+    def _sweep_all_sequences(self) -> bool:
+        sweeper = sequences.SequenceSweeper(thorough=True, on_batch=self._reassure_watchdog)
+        return sweeper.sweep(using=self._runtime.using).unblocked
+
+    def _reassure_watchdog(self) -> None:
+        self._poller.round_at = clock.monotonic()
+
+    def _sweep(self, *, with_sequences: bool = True) -> bool:
         """End expired leases, cancel expired jobs, unblock children, and let each add-on sweep."""
         runtime = self._runtime
         self._include_sequences_once_permitted()
@@ -93,7 +113,8 @@ class Maintenance:
             if sweep_queries in due or freed
             else SweepResult(False, False)
         )
-        if sequences.sweep_querysets in due:
+        self._has_sequences = sequences.sweep_querysets in due
+        if self._has_sequences and with_sequences:
             advanced = self._sequences.sweep(using=runtime.using)
             swept = SweepResult(
                 unblocked=swept.unblocked or advanced.unblocked, more=swept.more or advanced.more
@@ -162,7 +183,7 @@ class Maintenance:
             # it instead of failing too.
             self._next_stranded_scan_at = clock.monotonic() + STRANDED_SCAN_SECONDS
             freed = self._stranded_scan.step(using=runtime.using)
-            self._poller.round_at = clock.monotonic()
+            self._reassure_watchdog()
             if self._stranded_scan.is_under_way:
                 self._next_stranded_scan_at = clock.monotonic() + (
                     0.0 if runtime.options.drain else STRANDED_BATCH_SECONDS

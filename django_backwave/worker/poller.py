@@ -216,7 +216,7 @@ class Poller(Watched):
         match command:
             case Scan(queues):
                 # Sweep first, or ``--drain`` would exit before the sweep has made jobs due.
-                self._maintenance.sweep_if_draining()
+                self._sweep_if_draining()
                 due, may_have_lanes = scan(queues, using=using)
                 # The driver treats a queue's lanes, where its limited jobs wait, as one more queue.
                 due |= self._lanes.scan(queues, may_have_lanes=may_have_lanes)
@@ -245,6 +245,12 @@ class Poller(Watched):
                 return MaintenanceDone(clock.monotonic(), command, more=more)
             case MaintenanceTask():  # one bounded batch of the sweep or of the prune
                 return MaintenanceDone(clock.monotonic(), command, more=self._maintenance.run_batch(command))
+
+    def _sweep_if_draining(self) -> None:
+        if self._runtime.options.drain:
+            self._maintenance.sweep_before_drain_scan(
+                self._attempts.query_driver(Driver.started_count_if_idle)
+            )
 
     def _finish_claim(
         self, command: Claim, request: ClaimRequest, result: ClaimResult, sent_at: float

@@ -14,14 +14,15 @@ from django.db import connections
 from django.db.models import QuerySet
 
 from django_backwave.core.latches import opens_latch
-from django_backwave.core.states import REQUEUEABLE, JobState
+from django_backwave.core.states import REQUEUEABLE, WAITING, JobState
 from django_backwave.models import Job, Latch
 from django_backwave.models.fields import timestamp_order
 from django_backwave.models.readable import require_readable
 from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.common.quarantine import quarantining_unreadable
+from django_backwave.store.common.random_rows import rows_from_random_id
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import force_index, write_transaction
+from django_backwave.store.database.locking import UNUSED_ID, force_index, write_transaction
 from django_backwave.store.latches import queries, unblock
 
 #: The number of waiting jobs that one statement checks.
@@ -51,7 +52,9 @@ class IndexPosition(NamedTuple):
 class StrandedChildScan:
     """Finds children that still wait although all their parents have ended, a batch of jobs at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, with_random_batch: bool = False) -> None:
+        """``with_random_batch``: the first step also checks random children, as no other may follow."""
+        self._needs_random_batch = with_random_batch
         self._last: IndexPosition | None = None
 
     @property
@@ -68,8 +71,17 @@ class StrandedChildScan:
                 found += _find_stranded_children(jobs, using)
                 if last := _end_of_batch(jobs, using):
                     break
-        self._last = last
+        if last and self._needs_random_batch:
+            found += _find_stranded_children(_pick_random_children(using), using)
+        self._last, self._needs_random_batch = last, False
         return [pk for ids in batched(found, unblock.BATCH_SIZE) for pk in _free_or_cancel(ids, using, now)]
+
+
+def _pick_random_children(using: str) -> QuerySet[Job]:
+    latches = rows_from_random_id(Latch.objects.using(using).only("child_id").readable())
+    states = queries.states_by_id(latches.values_list("child_id", flat=True)[: queries.BATCH_SIZE], using)
+    # The unused id keeps the list from being empty, for which the ORM compiles no SQL.
+    return queries.jobs_by_id([UNUSED_ID, *(pk for pk, state in states.items() if state == WAITING)], using)
 
 
 def _waiting_jobs_after(last: IndexPosition | None, using: str) -> list[QuerySet[Job]]:

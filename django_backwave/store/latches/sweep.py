@@ -4,7 +4,8 @@ Such a parent has ended with ``latching`` still set. That happens after a cancel
 if a child was locked, if there are thousands of children, and with workers of a release without latches.
 """
 
-from collections.abc import Collection
+import random
+from collections.abc import Callable, Collection
 from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -29,18 +30,41 @@ class SweepResult(NamedTuple):
 
 
 class Pager:
-    """Pages through rows by id, so that rows that keep matching can't hide the rows after them."""
+    """Pages through rows by id, so that rows that keep matching can't hide the rows after them.
 
-    def __init__(self, size: int) -> None:
-        self._size = size
+    If every worker read the pages in the same order, short-lived workers would never reach the later ones.
+    So with ``pick_start``, the first call also reads the page after the id that this function picks among the
+    remaining rows, and later calls continue from there. Such a pager skips rows in its first pass.
+    """
+
+    def __init__(self, size: int, pick_start: Callable[[QuerySet[Any]], Any] | None = None) -> None:
+        self._size, self._pick_start = size, pick_start
         self.last_id: Any = None
 
     def next(self, found: QuerySet[Any], column: str) -> dict[Any, Any]:
         """Return the next page as a mapping from id to ``column``."""
+        page = self._read_page(found, column)
+        pick_start, self._pick_start = self._pick_start, None
+        if pick_start is not None and self.last_id is not None:
+            remaining_ids = found.filter(pk__gt=self.last_id).order_by("pk").values_list("pk", flat=True)
+            self.last_id = pick_start(remaining_ids) or self.last_id
+            page |= self._read_page(found, column)
+        return page
+
+    def _read_page(self, found: QuerySet[Any], column: str) -> dict[Any, Any]:
         rest = found if self.last_id is None else found.filter(pk__gt=self.last_id)
         page = dict(rest.order_by("pk").values_list("pk", column)[: self._size])
         self.last_id = list(page)[-1] if len(page) == self._size else None
         return page
+
+
+def _pick_random_page_start(ids: QuerySet[Any]) -> Any:
+    """Return the id before a random page, or None for the first page.
+
+    This counts the rows, because job ids come in bursts, and a random id would hardly ever fall into one.
+    """
+    offset = random.randrange(0, ids.count() or 1, queries.BATCH_SIZE)  # noqa: S311
+    return ids[offset - 1 : offset].first() if offset else None
 
 
 def sweep_queries(at: Expression, using: str) -> list[QuerySet[Any]]:
@@ -58,9 +82,10 @@ def _fresh_latches(using: str) -> Readable[Latch]:
 class LatchSweeper:
     """Unblocks children that their parents' ends left waiting, and remembers its position between batches."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, random_start: bool = False) -> None:
         self._fresh = Pager(queries.BATCH_SIZE)
-        self._blocking = Pager(queries.BATCH_SIZE)
+        # Only this pager needs a random start. The others' rows stop matching once they are swept.
+        self._blocking = Pager(queries.BATCH_SIZE, _pick_random_page_start if random_start else None)
         self._to_unblock = Pager(unblock.BATCH_SIZE)
         # True if the current pass over the MUST_UNBLOCK jobs left latches shut, or cancelled children that
         # may have children of their own.

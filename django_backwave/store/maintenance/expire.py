@@ -25,9 +25,10 @@ from django_backwave.core.outcome import (
 from django_backwave.core.states import GIVEN_UP, READY, WAITING, AttemptOutcome, JobState
 from django_backwave.core.tally import TallyKey, error_class_of, minute_of
 from django_backwave.core.work import AttemptKey
-from django_backwave.models import Attempt, Job, Lease
+from django_backwave.models import Attempt, Job, JobSequence, Lease
 from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.models.readable import has_valid_types, require_readable
+from django_backwave.store import sequences
 from django_backwave.store.common import end_columns
 from django_backwave.store.common.end_columns import ExpiredJob, cancel_expired
 from django_backwave.store.common.quarantine import quarantining_unreadable
@@ -36,6 +37,7 @@ from django_backwave.store.common.settlements import trim_attempts
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import is_postgres, skip_locked, write_transaction
+from django_backwave.store.database.privileges import is_read_denied
 
 #: The most leases that one sweep ends.
 BATCH_SIZE = 100
@@ -188,6 +190,7 @@ def expire_waiting(*, limit: int = BATCH_SIZE, using: str, now: datetime | None 
     Claims cancel the expired jobs that they find. This function covers the jobs that no claim reaches.
     """
     expired: list[ExpiredJob] = []
+    sequence_names: dict[UUID, str] = {}
     for rows in expired_job_queries(clock.statement_time(using, now), using):
         ids = list(rows.values_list("pk", flat=True)[: limit - len(expired)])
         if not ids:  # the usual case, which needs no transaction
@@ -195,8 +198,14 @@ def expire_waiting(*, limit: int = BATCH_SIZE, using: str, now: datetime | None 
         with write_transaction(using):
             # Lock by primary key only, because MySQL would lock every row of the index range that it scans.
             free = skip_locked(Job.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using)
-            still = [job_id for job_id, state in free.values_list("pk", "state") if state in (READY, WAITING)]
+            locked = list(free.values_list("pk", "state", "sequence"))
+            still = [job_id for job_id, state, _ in locked if state in (READY, WAITING)]
             expired += cancel_expired(still, at=clock.read(using, now), using=using)
+            sequence_names |= {job_id: name for job_id, _, name in locked if name}
+    # Advance only now, so as not to free a job that this batch was about to cancel.
+    if sequence_names and not is_read_denied(JobSequence, using=using):
+        with write_transaction(using):
+            sequences.advance_after_cancel(sequence_names, using=using, now=now)
     return expired
 
 

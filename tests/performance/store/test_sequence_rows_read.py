@@ -4,11 +4,14 @@ from contextlib import contextmanager
 
 import pytest
 from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from django_backwave import enqueue_many
-from django_backwave.core.states import SUCCEEDED
+from django_backwave.core.states import CANCELLED, SUCCEEDED, WAITING
 from django_backwave.models import Job, JobSequence, SequenceEntry
+from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store import sequences
+from tests.store.sequences.bulk_rows import fill_sequences
 from tests.store.sequences.support import job_states, plain
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.extra, pytest.mark.fresh_database]
@@ -51,3 +54,54 @@ def test_enqueue_and_advance_read_few_rows_despite_a_large_backlog(backlog, anal
         sequences.advance_sequences(["c:a"], using="default")
     assert job_states(second) == ["ready"]
     assert sum(counts) < 200
+
+
+def analyze_tables():
+    for model in (Job, JobSequence, SequenceEntry) if connection.vendor == "postgresql" else ():
+        connection.cursor().execute(f"ANALYZE {model._meta.db_table}")
+
+
+@pytest.mark.parametrize("size", [10_000, 100_000])
+def test_one_bounded_sweep_frees_the_newest_job_among_many_sequences(size, record_property):
+    fill_sequences([f"other:{number}" for number in range(size)])
+    analyze_tables()
+    head, second = plain.enqueue("a"), plain.enqueue("a")
+    Job.objects.filter(pk=head.id).update(state=SUCCEEDED)
+    sweeper = sequences.SequenceSweeper(thorough=False)
+
+    with counting() as first_sweep:
+        sweeper.sweep(using="default")
+    assert job_states(second) == ["ready"]
+    sweeper.sweep(using="default")
+    with CaptureQueriesContext(connection) as idle_sweep:
+        sweeper.sweep(using="default")
+
+    record_property("rows", sum(first_sweep))
+    assert sum(first_sweep) < 40_000
+    assert len(idle_sweep) == 2
+
+
+def test_entries_of_many_cancelled_jobs_are_read_in_bounded_batches(record_property):
+    fill_sequences(["c:a"] * 100_000, state=CANCELLED)
+    analyze_tables()
+
+    with counting() as enqueue:
+        plain.enqueue("a")
+    with counting() as cleanup:
+        sequences.SequenceSweeper(thorough=False).sweep(using="default")
+
+    record_property("rows", (sum(enqueue), sum(cleanup)))
+    assert sum(enqueue) < 10_000
+    assert sum(cleanup) < 40_000
+    assert SequenceEntry.objects.count() < 99_100
+
+
+def test_monitoring_reads_a_bounded_sample_of_a_long_sequence(record_property):
+    fill_sequences(["c:a"] * 50_000, state=WAITING)
+    analyze_tables()
+
+    with counting() as counts:
+        assert Metrics("default").sequence_waits
+
+    record_property("rows", sum(counts))
+    assert sum(counts) < 20_000

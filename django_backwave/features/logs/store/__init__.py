@@ -10,8 +10,9 @@ from typing import Any
 from uuid import UUID
 
 from django.db import DatabaseError
-from django.db.models import Exists, OuterRef
+from django.db.models import Exists, OuterRef, QuerySet
 
+from django_backwave.base.ids import random_id_between
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.models import Job, Log
 from django_backwave.store.database.errors import is_data_rejected
@@ -65,6 +66,12 @@ def _annotate_has_job(using: str) -> Any:
 def count_orphans_among_oldest(most: int, *, using: str) -> int:
     """Count how many of the ``most`` oldest logs have no job, because an older release has pruned it."""
     return list(_annotate_has_job(using).order_by("pk").values_list("has_job", flat=True)[:most]).count(False)
+
+
+def pick_random_prune_start(ids: QuerySet[Any]) -> UUID | None:
+    """Return a job id with a random time between the first and the last of these sorted ids."""
+    first, last = ids.first(), ids.last()
+    return random_id_between(first, last) if first and last else None
 
 
 def prune_batch(pager: Pager, *, using: str) -> int:
