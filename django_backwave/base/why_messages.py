@@ -236,6 +236,15 @@ REASON_TEMPLATES = {
         _("It cannot be requeued while the job %(job)s, which has the same key, is unfinished."),
         _("Wait for that job, or cancel it."),
     ),
+    "key-busy/sequence": ReasonTemplate(
+        _("It cannot be requeued, because the job %(job)s has the same key and waits behind it."),
+        _("Discard this job, and its sequence continues."),
+        act=True,
+    ),
+    "key-newer/sequence": ReasonTemplate(
+        _("Its key's newest job is %(job)s (%(state)s). Running this one again repeats the old arguments."),
+        _("If they are stale, discard this job. That cancels its children, but its sequence continues."),
+    ),
     "key-newer": ReasonTemplate(
         _("Its key's newest job is %(job)s (%(state)s). Running this one again repeats the old arguments."),
         _("If they are stale, discard this job instead. That cancels the jobs that wait for it."),
@@ -310,7 +319,10 @@ REASON_TEMPLATES = {
     ),
     "behind-sequence": ReasonTemplate(
         _("A job of %(name)s has waited for %(time)s in its sequence, whose first job is now %(job)s."),
-        _("Check whether that job hangs or keeps failing, or the backlog is long. More workers won't help."),
+        _(
+            "Check whether that job hangs or keeps failing, or the sequence is long. If the queue is busy, "
+            "add workers, or give the sequence's jobs a higher priority."
+        ),
         act=True,
     ),
     "after-dead/sequence": ReasonTemplate(
@@ -318,6 +330,16 @@ REASON_TEMPLATES = {
         _("Requeue or discard the job %(job)s, and the others follow by themselves."),
         act=True,
         operation="requeue_parent",
+    ),
+    "after-dead/sequence/key": ReasonTemplate(
+        _("Its sequence is held up by %(name)s, which is %(state)s."),
+        _("Discard the job %(job)s, and the others follow. A newer job of its key prevents a requeue."),
+        act=True,
+    ),
+    "after-dead/key": ReasonTemplate(
+        _("It is held up by %(name)s, which is %(state)s. A newer job of its key prevents a requeue."),
+        _("Discard the job %(job)s. If you discard it as done, this one follows. Otherwise it is cancelled."),
+        act=True,
     ),
     "after-dead/far": ReasonTemplate(
         _("The jobs before it are held up by %(name)s, which is %(state)s."),

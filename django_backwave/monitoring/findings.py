@@ -281,10 +281,10 @@ def find_late_jobs(metrics: Metrics) -> Iterator[Concern]:
         postponed = [
             each.job_id for each in metrics.released_routable_jobs if (each.queue, each.age) == (queue, age)
         ]
-        known = in_lane or postponed
+        known = next(iter(in_lane or postponed), metrics.job_id_by_wait.get((queue, age)))
         found = _late_job_concern(metrics, queue, age)._replace(
             query={"state": "waiting" if in_lane else "ready", "queue": queue},
-            example=_constant_job_id_getter(known[0])
+            example=_constant_job_id_getter(known)
             if known
             else partial(_example_waiting_job, metrics, queue),
             is_progressing=metrics.stall_detector.is_queue_progressing(queue, age)

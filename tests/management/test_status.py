@@ -98,7 +98,7 @@ def test_status_lists_unserved_queues_and_unknown_job_names():
 
 def test_unserved_queue_is_also_listed_when_a_threshold_is_exceeded():
     """That is why it is late."""
-    ready_job(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
+    ready_job(now=datetime.now(UTC) - timedelta(hours=2), queue="mail")
 
     out, err, _ = status("--max-due-age", "60")
 
@@ -107,7 +107,7 @@ def test_unserved_queue_is_also_listed_when_a_threshold_is_exceeded():
 
 
 def test_paused_queue_is_listed_and_still_exceeds_max_due_age():
-    ready_job(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
+    ready_job(now=datetime.now(UTC) - timedelta(hours=2), queue="mail")
     operations.pause(queue="mail")
     operations.pause(name="shop.jobs.send")
 
@@ -151,7 +151,7 @@ def test_require_served_fails_if_the_only_worker_is_unresponsive():
     ],
 )
 def test_exceeded_threshold_exits_with_code_1(arguments, told):
-    ready_job(now=None, queue="mail", run_after=datetime.now(UTC) - timedelta(hours=2))
+    ready_job(now=datetime.now(UTC) - timedelta(hours=2), queue="mail")
     ended(JobState.QUARANTINED, queue="mail")
 
     _, err, code = status(*arguments)

@@ -33,7 +33,7 @@ HOURS = 6 * 3600
 
 
 def six_hours_old(concurrency=10):
-    Job.objects.update(due_at=now_plus(-HOURS))
+    Job.objects.update(due_at=now_plus(-HOURS), enqueued_at=now_plus(-2 * HOURS))
     register_live_worker(names=NAMES, concurrency=concurrency, limits=[])
 
 
@@ -209,7 +209,7 @@ def test_reopened_limit_does_not_hide_a_lack_of_worker_slots(admin_client, clock
 def test_jobs_behind_a_full_limit_count_as_due_if_no_worker_is_alive():
     enqueue_for_tenants(single, "aa")
     start_jobs()
-    Job.objects.update(due_at=now_plus(-HOURS))
+    Job.objects.update(due_at=now_plus(-HOURS), enqueued_at=now_plus(-2 * HOURS))
 
     assert scrape_metrics()["queue_oldest_due_age_seconds default default"] == HOURS
 

@@ -87,7 +87,7 @@ def test_each_dashboard_panel_has_data_and_each_alert_rule_triggers(query_promet
     (
         enqueue_for_tenants(single, "aa"),
         start_jobs(),
-        Job.objects.filter(name="single").update(due_at=now_plus(-999)),
+        Job.objects.filter(name="single").update(due_at=now_plus(-999), enqueued_at=now_plus(-999)),
     )
     operations.pause(name="old"), Pause.objects.update(at=now_plus(-9999))
     dashboard = json.loads((DOCS / "monitoring" / "grafana.json").read_text())

@@ -29,6 +29,7 @@ from django_backwave.core.outcome import (
     Snoozed,
     Unroutable,
 )
+from django_backwave.core.states import READY, WAITING
 from django_backwave.core.steps import StepRecord
 from django_backwave.core.tally import TallyKey, minute_of
 from django_backwave.exceptions import BrokerUnavailable
@@ -65,6 +66,7 @@ from tests.store.latches.support import FATAL, enqueue_job, finish_job, settle_j
 from tests.store.limits import handlers as limited
 from tests.store.limits import support as lanes
 from tests.store.sequences import support as sequences
+from tests.store.sequences.bulk_rows import fill_sequences
 from tests.support.commands import call_backwave_command
 from tests.support.factories import FAILED, WORKER, claim
 
@@ -822,6 +824,29 @@ def test_status_reports_a_dead_letter_once_before_suggesting_backwave_why(clock,
     assert job.id in ask
     assert wrong == f"Queue {job.task.queue_name}: jobs dead-lettered or quarantined: 1."
     assert call_backwave_command("status", "--max-dead=0")[1].count(wrong) <= 1
+
+
+@pytest.mark.parametrize("queue", ["a-crowd", "default"])
+@pytest.mark.parametrize("name", ["behind a long job", "behind a job that snoozes", "head, never freed"])
+def test_a_crowd_of_older_healthy_jobs_hides_no_stuck_sequence(name, queue, superuser, clock, request):
+    way, scene = WAYS[name], Scene(clock, request)
+    fill_sequences(["crowd"] * 1100, state=WAITING, queue=queue)
+    Job.objects.filter(pk=Job.objects.earliest("pk").pk).update(state=READY, due_at=clock.now + LATER)
+    clock.advance(seconds=1)
+    about = way.make(scene)
+    scene.announce()
+
+    assert alarms(superuser, about) == (set(TOOLS), set(way.rules.split()), way.codes.split())
+
+
+def test_a_job_that_was_just_enqueued_for_a_past_time_raises_no_alarm(superuser, clock, request):
+    past = clock.now - timedelta(hours=19)
+    jobs = [enqueue_job(run_after=past, sequence="a") for _ in range(2)]
+    jobs.append(limited.resize.using(run_after=past).enqueue("a"))
+    Scene(clock, request).announce()
+
+    for job in jobs:
+        assert alarms(superuser, job)[:2] == (set(), set())
 
 
 def test_every_monitoring_rule_has_a_test_scenario():

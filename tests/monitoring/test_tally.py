@@ -97,7 +97,7 @@ def test_failure_streak_starts_after_the_last_hour_without_failures(agos, began)
     ],
 )
 def test_tally_counts_only_outcomes_that_are_recorded_or_end_a_job(writer, outcome, started, row, expected):
-    job = claimed_job(due_at=now_plus(-3), **row)
+    job = claimed_job(due_at=now_plus(-9), enqueued_at=now_plus(-3), **row)
     if job.name == "cancel":
         operations.cancel([job.job_id])
     ended = make_report(job, outcome, started_after=started)
@@ -149,7 +149,7 @@ def test_lost_commit_reply_does_not_count_twice(writer, monkeypatch):
 def test_batch_is_tallied_separately_by_name_and_queue(writer):
     ends = []
     for name, queue, wait in ("aq1", "aq2", "bq4", "ar8"):
-        job = claimed_job(name=name, queue=queue, due_at=now_plus(-int(wait)))
+        job = claimed_job(name=name, queue=queue, due_at=now_plus(-int(wait)), enqueued_at=now_plus(-(10**4)))
         times = {
             "started_at": 0,
             "ended_at": 0.0005,

@@ -17,6 +17,7 @@ from django_backwave.base.why_messages import build_reason
 from django_backwave.core.latches import BLOCKING, BY_HAND, ORDER
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job, Key, Latch
+from django_backwave.monitoring.reads import backdated
 from django_backwave.reasons import Reason
 from django_backwave.store.latches import queries
 
@@ -53,9 +54,14 @@ def find_waits(running: Iterable[UUID], at: datetime, *, most_parents: int, usin
     ]
 
 
-def waits_of_job(job_id: UUID, at: datetime, *, using: str) -> list[KeyWait]:
-    """Return this job's waits for older jobs with the same key."""
-    return _waits_from_latches(_same_key_ordering_latches(using).filter(child_id=job_id), at, using)
+def waits_of_jobs(job_ids: Iterable[UUID], at: datetime, *, using: str) -> list[KeyWait]:
+    """Return these jobs' waits for older jobs with the same key."""
+    latches = _same_key_ordering_latches(using)
+    return [
+        wait
+        for batch in batched(job_ids, queries.BATCH_SIZE)
+        for wait in _waits_from_latches(latches.filter(child_id__in=batch), at, using)
+    ]
 
 
 def _same_key_ordering_latches(using: str) -> QuerySet[Latch]:
@@ -82,7 +88,7 @@ def _waits_from_latches(latches: QuerySet[Latch], at: datetime, using: str) -> l
     waits = []
     for job_id, older_id, older_start in pairs:
         if job := jobs.get(job_id):
-            since = to_utc(job.due_at)
+            since = backdated.waiting_since(job.due_at, job.enqueued_at, at)
             # Each enqueue that replaces the job resets its due_at, so a frequently enqueued key would never
             # look late. Measure from the first enqueue instead, or from the older job's start if later.
             if job_id in undelayed and older_start is not None:

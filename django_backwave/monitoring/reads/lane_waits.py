@@ -7,21 +7,23 @@ from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from functools import cache, partial
-from itertools import islice
+from itertools import batched, islice
 from uuid import UUID
 
-from django.db.models import Count
+from django.db.models import Count, F, OuterRef, Subquery
 
 from django_backwave.base.durations import seconds_between
 from django_backwave.base.timestamps import to_utc
 from django_backwave.base.why_messages import build_reason
 from django_backwave.core.limits import Gate, LaneHead, lane_of, limit_of
 from django_backwave.models import Lease, Limit
-from django_backwave.monitoring.reads import limits
+from django_backwave.monitoring.reads import backdated, limits
 from django_backwave.monitoring.reads.stalls import StallDetector
 from django_backwave.reasons import Reason
-from django_backwave.store.common.pending_jobs import jobs_in_lane
+from django_backwave.store.common.pending_jobs import jobs_in_lane, waiting_jobs
+from django_backwave.store.database.locking import force_index
 from django_backwave.store.engines import get_engine
+from django_backwave.store.latches import queries
 from django_backwave.store.limits.lanes import PAGE_SIZE, queues_with_waiting_jobs
 from django_backwave.store.operate.pause import Pauses
 from django_backwave.store.reads import lookups
@@ -35,6 +37,9 @@ MAX_PAUSED_JOBS_SKIPPED = 200
 
 #: If there are too many lanes to list, the lanes of this many longest-running jobs are added to the sample.
 LONGEST_RUNNING_SAMPLE = 20
+
+#: The maximum number of lanes that are searched for a longer wait behind a backdated first job.
+MAX_BACKDATED_LANES = 50
 
 #: A limit counts as the cause of a wait if its rate was used up, or a job started, within this many seconds.
 RECENT_USE_SECONDS = 60.0
@@ -94,7 +99,35 @@ def find_longest_waits(at: datetime, paused: Pauses, *, using: str) -> list[Lane
         for queue, head in held:
             if limit_of(head.lane) in shared:
                 heads += ((queue, each) for each in _first_unpaused_job(queue, head, paused, at, using))
-    return _longest_waits_of_first_jobs(heads, at, using)
+    return _longest_waits_of_first_jobs(_correct_backdated_heads(heads, paused, at, using), at, using)
+
+
+def _correct_backdated_heads(
+    heads: list[tuple[str, LaneHead]], paused: Pauses, at: datetime, using: str
+) -> list[tuple[str, LaneHead]]:
+    """Replace each backdated first job by its lane's longest wait, with the wait's start as ``due_at``."""
+    same_range = {column: OuterRef(column) for column in ("queue", "lane", "priority")}
+    second_job = waiting_jobs(using).filter(**same_range)
+    by_id, to_search = {head.job_id: (queue, head) for queue, head in heads}, []
+    for ids in batched(list(by_id), queries.BATCH_SIZE):
+        rows = queries.jobs_by_id(ids, using).filter(enqueued_at__gt=F("due_at"))
+        for job_id, priority, enqueued_at, second_id in rows.values_list(
+            "pk", "priority", "enqueued_at", Subquery(second_job.values("pk")[1:2])
+        ):
+            queue, head = by_id[job_id]
+            by_id[job_id] = queue, head._replace(due_at=backdated.waiting_since(head.due_at, enqueued_at, at))
+            if second_id is not None:
+                to_search.append((second_id, job_id, priority))
+    # Ids rise with the time of the enqueue, so this prefers the lanes with the oldest second jobs.
+    for _, job_id, priority in sorted(to_search)[:MAX_BACKDATED_LANES]:
+        queue, head = by_id[job_id]
+        jobs = jobs_in_lane(queue, head.lane, using).filter(priority=priority)
+        most = backdated.rows_per_range(len(to_search))
+        with force_index("backwave_waiting", using):
+            wait = backdated.find_longest_wait(jobs, at, most=most, skip_names=paused.names)
+        if wait and wait.since < head.due_at:
+            by_id[job_id] = queue, LaneHead(head.lane, wait.job_id, wait.name, wait.since)
+    return list(by_id.values())
 
 
 def _first_unpaused_job(

@@ -4,7 +4,7 @@ Every query is bounded, and ``Metrics.read`` gives each a timeout.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime
 from functools import cached_property
 from itertools import chain
@@ -29,6 +29,7 @@ from django_backwave.models import Consumer, Job, Lease, Tally, Worker
 from django_backwave.models.fields import timestamp_order
 from django_backwave.models.readable import Readable, is_unreadable_error, skipping_unreadable
 from django_backwave.monitoring.reads import (
+    backdated,
     backlog,
     key_waits,
     lane_waits,
@@ -36,6 +37,7 @@ from django_backwave.monitoring.reads import (
     sequences,
     stuck_children,
     unroutable,
+    waiting_sample,
 )
 from django_backwave.monitoring.reads.backlog import Backlog, QueueCounts
 from django_backwave.monitoring.reads.key_waits import KeyWait
@@ -50,6 +52,7 @@ from django_backwave.store.database.errors import (
     is_statement_timeout,
     one_line_message,
 )
+from django_backwave.store.database.locking import force_index
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.latches.queries import WAITS_FOR_OTHER_JOBS
 from django_backwave.store.limits.lanes import queues_with_waiting_jobs
@@ -97,6 +100,8 @@ class Metrics:
         self.is_main = is_main or using == conf.jobs_database() or bool(shards.alias_if_sharded(using))
         self._backlogs: dict[str, Backlog] = {}
         self._schedules: list[Status] | None = None
+        # By queue and seconds, the longest waits that were found behind backdated jobs.
+        self.job_id_by_wait: dict[tuple[str, float], UUID] = {}
         self.lacks_tables = False  # True for a secondary database without this package's tables
         self.failed = False
         self.timed_out = False
@@ -222,8 +227,30 @@ class Metrics:
 
     @cached_property
     def ready_queues(self) -> dict[str, tuple[float, list[int]]]:
-        """For each queue with ready jobs: the seconds since its oldest job came due, and its priorities."""
-        return backlog.read_queue_due_ages(self.at, using=self.using)
+        """For each queue with ready jobs: its longest wait in seconds, and its priorities."""
+        found = backlog.read_queue_due_ages(self.at, using=self.using)
+        due = [(queue, each) for queue, (age, priorities) in found.items() if age > 0 for each in priorities]
+        queues = backdated.find_queues_led_by_backdated_jobs(due, using=self.using)
+        most = backdated.rows_per_range(sum(queue in queues for queue, _ in due))
+        for queue in queues:
+            priorities = found[queue][1]
+            ages = [self._search_longest_wait(queue, each, most) for each in priorities]
+            found[queue] = max(ages), priorities
+        return found
+
+    def _search_longest_wait(
+        self, queue: str, priority: int, most: int, skip_names: Collection[str] = ()
+    ) -> float:
+        """Return the longest wait of ready jobs that may be backdated, or 0 if none of them is due."""
+        jobs = ready_jobs(self.using).filter(queue=queue, priority=priority)
+        with force_index("backwave_claim", self.using):
+            wait = backdated.find_longest_wait(jobs, self.at, most=most, skip_names=skip_names)
+        if wait is None:
+            return 0.0
+        age = seconds_between(wait.since, self.at)
+        if wait.name not in self.paused.names:
+            self.job_id_by_wait[queue, age] = wait.job_id
+        return age
 
     @cached_property
     def _unpaused_due_ages(self) -> dict[str, float | None]:
@@ -248,8 +275,12 @@ class Metrics:
             jobs = ready_jobs(self.using).filter(queue=queue, priority=priority, due_at__lte=self.at)
             dues = jobs.order_by(timestamp_order("due_at")).values_list("due_at", flat=True)
             end = next(iter(dues[MAX_COUNT : MAX_COUNT + 1]), None)
-            first = dues.filter(due_at__lte=end or self.at).exclude(name__in=self.paused.names)[:1]
-            found += (seconds_between(due_at, self.at) for due_at in first)
+            first = dues.filter(due_at__lte=end or self.at).exclude(name__in=self.paused.names)
+            for due_at, enqueued_at in first.values_list("due_at", "enqueued_at")[:1]:
+                found.append(backdated.seconds_waited(due_at, enqueued_at, self.at))
+                if seconds_between(due_at, enqueued_at) > 0:
+                    most = backdated.rows_per_range(len(self.ready_queues))
+                    found.append(self._search_longest_wait(queue, priority, most, self.paused.names))
             is_all &= end is None
         return max(found) if is_all or len(found) > 1 else None
 
@@ -403,11 +434,21 @@ class Metrics:
         return stuck_children.count_jobs_behind_failures(most=self._bounds.waiting, using=self.using)
 
     @cached_property
+    def _waiting_sample(self) -> waiting_sample.WaitingSample:
+        """The jobs that the rules for parents, keys and sequences examine."""
+        most = self._bounds.children
+        sample = waiting_sample.sample_waiting_jobs(self._waiting_queues, most=most, using=self.using)
+        if not sample.more:
+            return sample
+        next_jobs = sequences.sample_next_jobs(self.leases, most=most, using=self.using)
+        return sample._replace(jobs=list(dict.fromkeys(sample.jobs + next_jobs)))
+
+    @cached_property
     def stuck_child_jobs(self) -> stuck_children.StuckChildJobs:
         """The jobs that still wait, although their parents have ended or are gone."""
         if not self._waiting_queues:
             return stuck_children.StuckChildJobs([], {})
-        return stuck_children.find_stuck_child_jobs(self.at, most=self._bounds.children, using=self.using)
+        return stuck_children.find_stuck_child_jobs(self._waiting_sample, self.at, using=self.using)
 
     @cached_property
     def key_waits(self) -> list[KeyWait]:
@@ -415,16 +456,18 @@ class Metrics:
         if not self._waiting_queues:
             return []
         running = (each.id for each in self.lease_rows)
-        return key_waits.find_waits(running, self.at, most_parents=self._bounds.children, using=self.using)
+        found = key_waits.find_waits(running, self.at, most_parents=self._bounds.children, using=self.using)
+        # The parents of other workflows may have filled that search, so also start from the waiting jobs.
+        keyed = {job.id for job in self._waiting_sample.jobs if job.key is not None and not job.sequence}
+        unexamined = keyed.difference(wait.job_id for wait in found)
+        return found + key_waits.waits_of_jobs(unexamined, self.at, using=self.using)
 
     @cached_property
     def sequence_waits(self) -> list[sequences.SequenceWait]:
         """The due jobs that wait for an earlier job of their sequence."""
         if not self._waiting_queues:
             return []
-        return sequences.find_waits(
-            waiting_jobs(self.using), self.at, most=self._bounds.children, using=self.using
-        )
+        return sequences.find_waits(self._waiting_sample.jobs, self.at, using=self.using)
 
     # Schedules, RabbitMQ and the outbox.
 

@@ -13,8 +13,9 @@ from django_backwave.base.durations import seconds_between
 from django_backwave.core.latches import BLOCKING, HOLD, IfFailed, if_failed_values_affected_by
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, TERMINAL, WAITING
 from django_backwave.models import Job
-from django_backwave.monitoring.reads import sequences
+from django_backwave.monitoring.reads import backdated, sequences
 from django_backwave.monitoring.reads.backlog import QueueCounts
+from django_backwave.monitoring.reads.waiting_sample import WaitingSample
 from django_backwave.store.latches import queries
 from django_backwave.store.reads.queues import BoundedCount
 
@@ -34,13 +35,13 @@ class StuckChildJobs(NamedTuple):
     more: bool = False
 
 
-def find_stuck_child_jobs(at: datetime, *, most: int, using: str) -> StuckChildJobs:
-    """Check the first ``most`` jobs that wait for others, and return those that nothing blocks any more."""
+def find_stuck_child_jobs(sampled: WaitingSample, at: datetime, *, using: str) -> StuckChildJobs:
+    """Return those of the sampled jobs that nothing blocks any more."""
     waiting = Job.objects.using(using).filter(queries.WAITS_FOR_OTHER_JOBS)
-    first = list(waiting.order_by("queue").values_list("pk", "sequence")[: most + 1])
-    first, more = first[:most], len(first) > most
-    unnotified = sequences.next_jobs_still_waiting({name for _, name in first if name}, at, using=using)
-    ids = [pk for pk, name in first if not name]
+    names = {job.sequence for job in sampled.jobs if job.sequence}
+    unnotified = sequences.next_jobs_still_waiting(names, at, using=using)
+    enqueued_at = {job.id: job.enqueued_at for job in sampled.jobs if not job.sequence}
+    ids = list(enqueued_at)
     if not ids:
         return StuckChildJobs([], unnotified)
     shut = queries.shut_latches(using).alias(state=queries.related_job_column("parent_id"))
@@ -60,11 +61,12 @@ def find_stuck_child_jobs(at: datetime, *, most: int, using: str) -> StuckChildJ
         child_state=queries.related_job_column("child_id"),
     )
     rows = ends.filter(child_state=WAITING).values_list("child_id", "end", "child_due_at")
-    for child, end, due_at in rows[:most]:
+    for child, end, due_at in rows[: max(len(ids), queries.BATCH_SIZE)]:
         # A child that was enqueued or requeued after its parent's end has waited only since then.
-        seconds = min(seconds_between(end or due_at, at), seconds_between(due_at, at))
+        waited = backdated.seconds_waited(due_at, enqueued_at[child], at)
+        seconds = min(seconds_between(end or due_at, at), waited)
         unnotified[child] = max(seconds, unnotified.get(child, seconds))
-    return StuckChildJobs(sorted(stranded), unnotified, more)
+    return StuckChildJobs(sorted(stranded), unnotified, sampled.more)
 
 
 def count_jobs_behind_failures(*, most: int, using: str, by: Collection[int] = REQUEUEABLE) -> QueueCounts:

@@ -14,11 +14,11 @@ from uuid import UUID
 from django.db import connections
 from django.db.models.expressions import RawSQL
 
-from django_backwave.base.durations import seconds_between
 from django_backwave.core.policy import MAX_UNROUTABLE_DELAY
 from django_backwave.core.states import READY, RUNNING, WAITING
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField, safe_timestamp_sql
+from django_backwave.monitoring.reads import backdated
 from django_backwave.monitoring.reads.wait_verdicts import UNROUTABLE_IN_LANE_SECONDS
 from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.database import clock
@@ -104,9 +104,17 @@ def find_oldest_released_jobs(
     ranges = list(islice(chain([running], _ready_job_index_ranges(heads, times), in_lanes), MAX_RANGES))
     rows_per_range = min(MAX_ROWS_PER_RANGE, MAX_ROWS // len(ranges))
     found = [
-        ReleasedJob(queue, name, max(0.0, seconds_between(due or since, at)), job_id, since is not None)
+        ReleasedJob(
+            queue,
+            name,
+            max(0.0, backdated.seconds_waited(due or since, enqueued_at, at)),
+            job_id,
+            since is not None,
+        )
         for batch in batched(ranges, MAX_RANGES_PER_STATEMENT)
-        for queue, name, due, since, job_id in _query_released_jobs(batch, rows_per_range, times, using)
+        for queue, name, due, since, enqueued_at, job_id in _query_released_jobs(
+            batch, rows_per_range, times, using
+        )
     ]
     oldest = dict[tuple[str, str, bool], ReleasedJob]()
     for each in sorted(found, key=lambda each: (-each.age, each.queue, each.name)):
@@ -159,7 +167,8 @@ def _query_released_jobs(
     hint = "FORCE INDEX ({})" if connection.vendor == "mysql" else ""
     rows = " UNION ALL ".join(
         f"""SELECT * FROM (
-            SELECT id, queue, name, state, lane, due_at, started_at, first_due_at, unroutable_since
+            SELECT id, queue, name, state, lane, due_at, started_at, first_due_at, unroutable_since,
+                   enqueued_at
               FROM {table} {hint.format(each.index_name)}
              WHERE {each.where} ORDER BY {each.order} LIMIT {each.most or rows_per_range:d}) part
             WHERE first_due_at IS NOT NULL OR unroutable_since IS NOT NULL"""
@@ -169,16 +178,18 @@ def _query_released_jobs(
     since = ", ".join(
         safe_timestamp_sql(each, connection.vendor) for each in ("first_due_at", "unroutable_since")
     )
+    greatest = "MAX" if connection.vendor == "sqlite" else "GREATEST"
     # Exclude running jobs whose handler has started. They are no longer being returned, but they keep
     # ``first_due_at`` and ``unroutable_since`` until the attempt ends.
     ids = f"""SELECT id FROM (
         SELECT id, ROW_NUMBER() OVER (
-               PARTITION BY queue, name, unroutable_since IS NULL ORDER BY COALESCE({since}), id) AS place
+               PARTITION BY queue, name, unroutable_since IS NULL
+               ORDER BY {greatest}(COALESCE({since}), enqueued_at), id) AS place
           FROM ({rows}) jobs
          WHERE COALESCE({since}) IS NOT NULL
            AND due_at <= %s AND (lane IS NULL OR due_at > %s)
            AND (state <> {RUNNING} OR started_at IS NULL)) ranked WHERE place = 1"""
     params = [*chain.from_iterable(each.params for each in ranges), times.end, times.lately]
     jobs = Job.objects.using(using).filter(pk__in=RawSQL(ids, params))  # noqa: S611
-    columns = ("queue", "name", "first_due_at", "unroutable_since")
+    columns = ("queue", "name", "first_due_at", "unroutable_since", "enqueued_at")
     return jobs.values_list(*columns, "pk")

@@ -52,6 +52,7 @@ from django_backwave.models.fields import timestamp_order
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.models.readable import skipping_unreadable
 from django_backwave.monitoring.reads import (
+    backdated,
     discarded,
     key_waits,
     lane_waits,
@@ -60,6 +61,7 @@ from django_backwave.monitoring.reads import (
     locks,
     sequences,
     wait_verdicts,
+    waiting_sample,
 )
 from django_backwave.monitoring.reads.lane_waits import WaitCause
 from django_backwave.monitoring.reads.stalls import StallDetector
@@ -202,7 +204,7 @@ class _JobExplainer:
             yield from self._explain_long_wait()
 
     def _explain_long_wait(self) -> Iterator[Reason]:
-        job, seconds = self.job, seconds_between(self.job.due_at, self.at)
+        job, seconds = self.job, self._seconds_waited
         queue_progresses = partial(self._stall_detector.is_queue_progressing, job.queue)
         is_long = partial(wait_verdicts.is_wait_too_long, job.queue)
         since = seconds_between(job.enqueued_at, self.at)
@@ -221,6 +223,10 @@ class _JobExplainer:
                     seconds, is_progressing=queue_progresses(seconds)
                 ):
                     yield build_reason("late", queue=job.queue, seconds=seconds)
+
+    @property
+    def _seconds_waited(self) -> float:
+        return backdated.seconds_waited(self.job.due_at, self.job.enqueued_at, self.at)
 
     def _seconds_since(self, timestamp: datetime | None) -> float | None:
         return seconds_since(timestamp, self.at)
@@ -286,14 +292,21 @@ class _JobExplainer:
                 "cancelled/superseded", actor=None, seconds=self._seconds_since(job.finished_at)
             )
             return
+        blocks_own_key = (
+            job.state in GIVEN_UP
+            and job.sequence
+            and sequences.is_key_held_by_successor(job.pk, using=self.using)
+        )
         if is_discarded:
             yield self._discarded_reason()
+        elif blocks_own_key:  # the usual remedy is a requeue, which would be refused
+            yield replace(self._dead_letter_reason(), remedy="", operation=None)
         else:
             yield self._cancelled_reason() if job.state == JobState.CANCELLED else self._dead_letter_reason()
         if job.key is not None:
             other = generations.newest_unfinished(job.queue, job.key, using=self.using)
             if other is not None and other.pk != job.pk:  # this job itself may just have been requeued
-                yield build_reason("key-busy", job=str(other.pk))
+                yield build_reason("key-busy/sequence" if blocks_own_key else "key-busy", job=str(other.pk))
             elif (key := generations.key_row(job.queue, job.key, using=self.using)) and key.job_id != job.pk:
                 yield self._newer_job_with_key_reason(key)
 
@@ -302,6 +315,8 @@ class _JobExplainer:
         state = other.state if other else key.settled_as
         label = JobState(state).label if state is not None and state in STATE_LABELS else None
         wording = "key-newer/superseded" if key.supersedes else "key-newer"
+        if self.job.sequence and not key.supersedes:
+            wording = "key-newer/sequence"
         explanation = build_reason(wording, job=str(key.job_id), state=label, pruned=other is None)
         # The remedy advises a discard, which only applies to dead letters.
         return explanation if self.job.state in GIVEN_UP else replace(explanation, remedy="")
@@ -375,8 +390,8 @@ class _JobExplainer:
 
     def _explain_sequence_wait(self) -> Iterator[Reason]:
         """Yield a reason if the job has waited too long for an earlier job of its sequence."""
-        own = Job.objects.using(self.using).filter(pk=self.job.pk)
-        for wait in sequences.find_waits(own, self.at, most=1, using=self.using) if self.job.sequence else ():
+        own = waiting_sample.read_waiting_jobs([self.job.pk], using=self.using) if self.job.sequence else []
+        for wait in sequences.find_waits(own, self.at, using=self.using):
             is_progressing = self._stall_detector.is_blocking_job_progressing(
                 wait.head.job_id, wait.queue, wait.age
             )
@@ -391,7 +406,9 @@ class _JobExplainer:
     def _explain_key_wait(self) -> Iterator[Reason]:
         """Yield a reason if the job isn't paused and has waited too long for an older job with its key."""
         waits = (
-            key_waits.waits_of_job(self.job.pk, self.at, using=self.using) if self.job.key is not None else []
+            key_waits.waits_of_jobs([self.job.pk], self.at, using=self.using)
+            if self.job.key is not None
+            else []
         )
         if not waits or any(self._explain_pauses()):
             return
@@ -512,7 +529,10 @@ class _JobExplainer:
         if self.job.lane is not None and overdue >= wait_verdicts.UNROUTABLE_IN_LANE_SECONDS:
             return
         if (seconds := self._seconds_since(self.job.unroutable_since)) is None:
-            late = self._seconds_since(self.job.first_due_at)
+            first_due_at = self.job.first_due_at
+            late = self._seconds_since(
+                first_due_at and backdated.waiting_since(first_due_at, self.job.enqueued_at, self.at)
+            )
             if late is not None and self._known_cause_prefix in (NO_CONNECTION_CAUSE, BUSY_CAUSE):
                 yield build_reason("handed-back", seconds=late)
         elif self._known_cause_prefix in (NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE):
@@ -538,7 +558,7 @@ class _JobExplainer:
         live = Lease.objects.using(self.using).live(self.at).order_by(timestamp_order("lease_expires_at"))
         columns = ("id", "worker", "name", "started_at")
         leases = list(live.values_list(*columns, named=True)[:MAX_COUNTED])
-        seconds = seconds_between(self.job.due_at, self.at)
+        seconds = self._seconds_waited
         stalled = (
             ()
             if self._stall_detector.is_queue_progressing(self.job.queue, seconds)

@@ -3,6 +3,7 @@
 import json
 import signal
 from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -127,7 +128,9 @@ def test_status_counts_a_job_released_for_lack_of_connections_as_overdue(tmp_pat
     with connection_limited_user(50) as user, worker_after_first_poll("--poll", "0.1", **user.environment):
         wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
-        job = enqueue("write_and_enqueue", "x", due_in=-3600)
+        job = enqueue(
+            "write_and_enqueue", "x", due_in=-3600, enqueued_at=datetime.now(UTC) - timedelta(hours=1)
+        )
         wait_until(lambda: reload_job(job).cause == NO_CONNECTION_CAUSE)
 
         status = run_command("backwave_status", "--max-due-age", "600")
