@@ -33,6 +33,7 @@ def cancel_matching(
     enqueued_before: datetime | None = None,
     tag: Tag | None = None,
     lane: str | None = None,
+    sequence: str | None = None,
     actor: str = "",
     using: str | None = None,
     before: UUID | None = None,
@@ -49,6 +50,7 @@ def cancel_matching(
         enqueued_before: Only jobs enqueued before this datetime.
         tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
         lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
+        sequence: Only jobs in the sequence with exactly this name, such as "customer:7".
         actor: Who requests the change. If given, the change is recorded as an Action.
         using: The database alias. Default: the jobs' database.
         before: The ``before`` of an earlier result, to continue from there.
@@ -61,7 +63,9 @@ def cancel_matching(
     """
     from django_backwave.store.operate import bulk
 
-    where = conditions.build_job_filter(queue, name, state, enqueued_before, tag, lane, or_laneless=True)
+    where = conditions.build_job_filter(
+        queue, name, state, enqueued_before, tag, lane, or_laneless=True, sequence=sequence
+    )
     using = placement.database_for_operation(using, "cancel_matching()")
     only: bulk.IdFilter = partial(conditions.filter_ids_by_lane, lane, using=using) if lane else list
     run_batch = partial(bulk.cancel_batch, where, only=only, actor=actor, using=using)
@@ -80,6 +84,7 @@ def requeue_matching(
     enqueued_before: datetime | None = None,
     tag: Tag | None = None,
     lane: str | None = None,
+    sequence: str | None = None,
     error: str | None = None,
     reset_failures: bool = True,
     actor: str = "",
@@ -99,6 +104,7 @@ def requeue_matching(
         enqueued_before: Only jobs enqueued before this datetime.
         tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
         lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
+        sequence: Only jobs in the sequence with exactly this name, such as "customer:7".
         error: Only jobs whose last attempt raised this class, such as "Order.DoesNotExist".
         reset_failures: Whether each job gets all of its attempts again, or only those that it had left.
         actor: Who requests the change. If given, the change is recorded as an Action.
@@ -116,7 +122,9 @@ def requeue_matching(
     """
     from django_backwave.store.operate import bulk
 
-    where = conditions.build_job_filter(queue, name, state, enqueued_before, tag, lane, error)
+    where = conditions.build_job_filter(
+        queue, name, state, enqueued_before, tag, lane, error, sequence=sequence
+    )
     using = placement.database_for_operation(using, "requeue_matching()")
     run_batch = partial(
         bulk.requeue_batch,
@@ -142,6 +150,7 @@ def discard_matching(
     enqueued_before: datetime | None = None,
     tag: Tag | None = None,
     lane: str | None = None,
+    sequence: str | None = None,
     error: str | None = None,
     note: str = "",
     done: bool | None = None,
@@ -153,6 +162,7 @@ def discard_matching(
     """Discard every dead-lettered or quarantined job that matches all given filters; return the counts.
 
     Give at least one filter. The job that ended last comes first. After an interruption, call it again.
+    The later jobs of a discarded job's sequence run, whatever ``done`` is.
 
     Args:
         queue: Only jobs in this queue.
@@ -161,6 +171,7 @@ def discard_matching(
         enqueued_before: Only jobs enqueued before this datetime.
         tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
         lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
+        sequence: Only jobs in the sequence with exactly this name, such as "customer:7".
         error: Only jobs whose last attempt raised this class, such as "Order.DoesNotExist".
         note: Why the jobs are discarded; it is kept in the Action.
         done: True if the work was done by hand, so that their children run. False cancels the children.
@@ -177,7 +188,9 @@ def discard_matching(
     """
     from django_backwave.store.operate import bulk
 
-    where = conditions.build_job_filter(queue, name, state, enqueued_before, tag, lane, error)
+    where = conditions.build_job_filter(
+        queue, name, state, enqueued_before, tag, lane, error, sequence=sequence
+    )
     if others := conditions.parse_states(state) - GIVEN_UP:
         raise ValueError(
             f"state must be DEAD_LETTERED or QUARANTINED, because no other job can be discarded; got "

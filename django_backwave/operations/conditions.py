@@ -11,7 +11,7 @@ from django_backwave.client.datetime_checks import check_datetime
 from django_backwave.client.name_checks import check_job_name, check_queue, check_short_string
 from django_backwave.client.notes import Tag, parse_tags
 from django_backwave.client.payload import short_repr
-from django_backwave.core.bounds import LANE_LENGTH
+from django_backwave.core.bounds import KEY_LENGTH, LANE_LENGTH
 from django_backwave.core.states import JobState
 from django_backwave.core.user_input import as_plain_string
 
@@ -37,6 +37,7 @@ def build_job_filter(
     lane: str | None,
     error: str | None = None,
     or_laneless: bool = False,
+    sequence: str | None = None,
 ) -> Q:
     """Return the condition that a job matches all given filters. Raises TypeError or ValueError."""
     # Imported here, because ``operations`` may be imported before the models are ready.
@@ -50,6 +51,10 @@ def build_job_filter(
     names = None if name is None else discovery.name_and_aliases(check_job_name(name, "the condition"))
     values = {"queue": queue, "name__in": names, "state__in": numbers, "enqueued_at__lt": earlier}
     given: dict[str, object] = {key: value for key, value in values.items() if value is not None}
+    if sequence is not None:
+        given["sequence"] = check_short_string(
+            sequence, "The sequence", KEY_LENGTH, 'For example: "customer:7".'
+        )
     if tag is not None:
         given["pk__in"] = tagged_ids_subquery(*parse_tags([tag])[0])
     where = Q(**given) if error is None else Q(**given) & failed_with(error)
@@ -61,7 +66,9 @@ def build_job_filter(
         limited = filter(lanes.limits_by_job_name(registry.tasks()).__contains__, registry.names())
         where &= inside | Q(lane=None, name__in=list(limited)) if or_laneless else inside
     if not where:
-        raise ValueError("Give at least one condition: queue, name, state, enqueued_before, tag or lane.")
+        raise ValueError(
+            "Give at least one condition: queue, name, state, enqueued_before, tag, lane or sequence."
+        )
     return where
 
 

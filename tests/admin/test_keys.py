@@ -473,7 +473,7 @@ def test_a_requeue_is_refused_while_another_generation_is_unfinished(superuser):
 
     assert page_messages(press_button(superuser, old, "requeue")) == [
         "Nothing was changed: another generation of the job's key is unfinished. Wait for that one, or "
-        "cancel it first."
+        "cancel it first. If it waits behind this job in a sequence, discard this job instead."
     ]
     assert page_messages(run_selected(superuser, old, action="requeue_selected")) == [
         "1 skipped because its key has an unfinished generation"

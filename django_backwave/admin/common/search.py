@@ -1,4 +1,4 @@
-"""Free-text search in the names, arguments, keys and tags of jobs. This search can't use an index.
+"""Free-text search in the names, arguments, keys, sequences and tags of jobs. It can't use an index.
 
 MySQL aborts a regex that backtracks too much, so every pattern starts with literal text and avoids ``.*``.
 """
@@ -81,7 +81,7 @@ def _payload_key_or_tag_contains(text: str) -> Q:
     )
     # Use a subquery with LIMIT 1 in place of EXISTS, for which PostgreSQL may read the tags of all jobs.
     is_tagged = Q(IsNull(Subquery(tags.values("pk")[:1]), False))
-    return of_job | of_task | _contains_word("key", text) | is_tagged
+    return of_job | of_task | _contains_word("key", text) | _contains_word("sequence", text) | is_tagged
 
 
 def _contains_word(column: Any, text: str) -> Q:

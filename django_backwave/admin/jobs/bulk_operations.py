@@ -36,6 +36,7 @@ from django_backwave.admin.common.filters import (
 from django_backwave.admin.common.links import admin_url
 from django_backwave.admin.jobs import confirm, outdated_generations
 from django_backwave.admin.jobs.access import BaseJobAdmin
+from django_backwave.admin.jobs.continuing_sequences import find_continuing_sequences
 from django_backwave.admin.jobs.operations import (
     CANCEL,
     DISCARD,
@@ -49,7 +50,7 @@ from django_backwave.admin.jobs.operations import (
     write_admin_log,
 )
 from django_backwave.admin.jobs.time_filters import SinceFilter, UntilFilter, parse_timestamp
-from django_backwave.admin.jobs.wait_filters import WAIT_LABELS, LaneFilter, WaitsFilter
+from django_backwave.admin.jobs.wait_filters import WAIT_LABELS, LaneFilter, SequenceFilter, WaitsFilter
 from django_backwave.base.ids import new_id
 from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.conf import jobs_database
@@ -78,6 +79,7 @@ SUPPORTED_FILTERS = {
         (ExactNameFilter, gettext_lazy("Name")),
         (ErrorFilter, gettext_lazy("Error")),
         (LaneFilter, gettext_lazy("Lane")),
+        (SequenceFilter, gettext_lazy("Sequence")),
         (TagFilter, gettext_lazy("Tag")),
         (SinceFilter, gettext_lazy("Due or finished since")),
         (UntilFilter, gettext_lazy("Due or finished before")),
@@ -106,8 +108,9 @@ _PAGE_TEXTS = {
     DISCARD.verb: (
         gettext_lazy("Discard all that match"),
         gettext_lazy(
-            "Dead-lettered and quarantined jobs are closed without running, and the jobs that wait for them "
-            "are cancelled, unless you say below that the work was done by hand. All others stay as they are."
+            "Dead-lettered and quarantined jobs are closed without running. Their children are cancelled, "
+            "unless you say below that the work was done by hand. The later jobs of their sequences run in "
+            "either case. All others stay as they are."
         ),
         gettext_lazy("Discard them all"),
     ),
@@ -253,6 +256,7 @@ def _render_page(
         "verb": operation.verb,
         "jobs": confirm.job_table_rows(request, model_admin, total.examples) if total else [],
         "old": outdated_generations.outdated_jobs_table(request, model_admin, total.keyed) if total else None,
+        "sequences": find_continuing_sequences(request, model_admin, total.sequences) if total else None,
         "shows_all": total and total.exact and total.number == len(total.examples),
         "counts": _(", ").join(describe_result_counts(operation, counts)) if counts else "",
         "hidden": {result.name: counts[result] for result in operation.result_messages if counts[result]}

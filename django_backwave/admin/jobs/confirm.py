@@ -14,6 +14,7 @@ from django_backwave.admin.common.links import job_link
 from django_backwave.admin.common.table import Table
 from django_backwave.admin.jobs import list_cells
 from django_backwave.admin.jobs.access import BaseJobAdmin
+from django_backwave.admin.jobs.continuing_sequences import find_continuing_sequences
 from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, RUN_NOW, Operation
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MAX_PARENTS, NOTE_LENGTH
@@ -50,7 +51,7 @@ def confirmation_page(
     The form posts to the current URL, with the ``hidden`` fields. ``old`` is a table of those selected jobs
     whose unique key has since been used by a newer job.
     """
-    count = len(job_ids)
+    count, sequences = len(job_ids), None
     if operation is DISCARD:
         title = ngettext("Discard %(count)d job?", "Discard %(count)d jobs?", count)
         effect = _(
@@ -58,6 +59,9 @@ def confirmation_page(
             "counts as a dead letter, and Requeue all leaves it alone."
         )
         warning, button = _cancelled_children_warning(job_ids), _("Discard")
+        selected = model_admin.get_queryset(request).filter(pk__in=job_ids).values_list("sequence", "state")
+        names = [name for name, state in selected if name and state in GIVEN_UP]
+        sequences = find_continuing_sequences(request, model_admin, names)
     elif operation is REQUEUE:
         title = ngettext("Requeue %(count)d job?", "Requeue %(count)d jobs?", count)
         effect = _(
@@ -92,6 +96,7 @@ def confirmation_page(
         jobs=job_table_rows(request, model_admin, job_ids),
         longest_note=NOTE_LENGTH if operation is DISCARD else None,
         old=old,
+        sequences=sequences,
         verb=operation.verb,
         hidden=hidden,
         back=back,

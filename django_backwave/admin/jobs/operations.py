@@ -212,7 +212,7 @@ REQUEUE = Operation(
         ),
         RequeueResult.KEY_BUSY: gettext_lazy(
             "Nothing was changed: another generation of the job's key is unfinished. Wait for that one, or "
-            "cancel it first."
+            "cancel it first. If it waits behind this job in a sequence, discard this job instead."
         ),
         RequeueResult.DISCARDED: gettext_lazy(
             "Nothing was changed: the job has been discarded. To run it all the same, requeue it again."

@@ -161,11 +161,11 @@ class JobAdmin(BaseJobAdmin):
     def get_search_help_text(self, request: HttpRequest) -> Any:
         """Mention arguments, keys and tags only to users who may search them."""
         if request.user.has_perm(VIEW_PAYLOAD):
-            return _("Paste job ids or a log line, or type a name, an argument, a key or a tag.")
+            return _("Paste job ids or a log line, or type a name, an argument, a key, a sequence or a tag.")
         return self.search_help_text
 
     def text_search_condition(self, request: HttpRequest, search_term: str) -> Q:
-        """Return the condition that searches names and, with ``view_payload``, arguments, keys and tags."""
+        """Return the condition that searches names and, with ``view_payload``, the jobs' other values."""
         return search.search_condition(search_term, secrets=request.user.has_perm(VIEW_PAYLOAD))
 
     def get_pagination_plan(self, filter_values: dict[str, str | None]) -> PaginationPlan:

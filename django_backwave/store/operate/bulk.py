@@ -63,6 +63,7 @@ class MatchCount:
     exact: bool
     examples: tuple[UUID, ...] = field(default=(), compare=False)
     keyed: tuple[UUID, ...] = field(default=(), compare=False)  # the matching jobs with a key, if requested
+    sequences: frozenset[str] = field(default=frozenset(), compare=False)  # the jobs' sequences, if requested
 
 
 def cancel_batch(
@@ -232,18 +233,29 @@ def count_requeueable(matching: Q, *, state: JobState | None = None, using: str)
 def count_discardable(matching: Q, *, state: JobState | None = None, using: str) -> MatchCount:
     """Count the matching dead letters, up to ``MAX_COUNTED``."""
     return _count_page_by_page(
-        matching, _job_pages_by_finish_time(_selected_states(state, GIVEN_UP), None, using)
+        matching,
+        _job_pages_by_finish_time(_selected_states(state, GIVEN_UP), None, using),
+        with_sequences=True,
     )
 
 
 def _count_page_by_page(
-    matching: Q, pages: Iterator[tuple[list[QuerySet[Job]], object]], *, with_keyed: bool = False
+    matching: Q,
+    pages: Iterator[tuple[list[QuerySet[Job]], object]],
+    *,
+    with_keyed: bool = False,
+    with_sequences: bool = False,
 ) -> MatchCount:
     number, examples, keyed = 0, list[UUID](), list[UUID]()
+    sequences = set[str]()
 
     def so_far(*, exact: bool) -> MatchCount:
         return MatchCount(
-            number=min(number, MAX_COUNTED), exact=exact, examples=tuple(examples), keyed=tuple(keyed)
+            number=min(number, MAX_COUNTED),
+            exact=exact,
+            examples=tuple(examples),
+            keyed=tuple(keyed),
+            sequences=frozenset(sequences),
         )
 
     for seen, (querysets, end) in enumerate(pages, start=1):
@@ -252,6 +264,8 @@ def _count_page_by_page(
             ids = cast("Readable[Job]", queryset).only("pk").readable().values_list("pk", flat=True)
             examples += ids[: min(found, MAX_EXAMPLES - len(examples))]  # an empty slice costs no query
             keyed += ids.filter(key__isnull=False)[: found if with_keyed else 0]
+            if with_sequences:
+                sequences.update(filter(None, queryset.values_list("sequence", flat=True)[:found]))
             number += found
             if number > MAX_COUNTED:
                 return so_far(exact=False)
