@@ -88,6 +88,7 @@ IMPURE_EXCEPTIONS = {
     "amqp/consuming/": "a message has no row yet, and so no instant from the database",
     "base/ids.py": "makes the ids of jobs",
     "management/reloader.py": "compares the times of files, which the host gives them, with that of a start",
+    "store/common/random_rows.py": "picks the page at which a new worker begins to sweep",
     "store/database/clock.py": "asks for the time where the database is a file and its clock is ours",
     "system/": "bounds its waits for processes",
     "worker/": "the shell that feeds the pure driver with time and chance",

@@ -20,7 +20,7 @@ pytestmark = [
 
 
 def job(due_in, since=None, **columns):
-    pk = ready_job().pk
+    pk = ready_job(now=now_plus(-86400)).pk
     columns = {"queue": "default", "name": JOB_NAME, "unroutable_since": since and now_plus(-since)} | columns
     Job.objects.filter(pk=pk).update(due_at=now_plus(due_in), **columns)
     return pk

@@ -66,7 +66,7 @@ def find_queues_led_by_backdated_jobs(ranges: Iterable[tuple[str, int]], *, usin
     for batch in batched(ranges, MAX_RANGES_PER_STATEMENT):
         with force_index("backwave_claim", using), connection.cursor() as cursor:
             cursor.execute(" UNION ALL ".join([select] * len(batch)), list(chain.from_iterable(batch)))
-            found.update(queue for (queue,) in cursor.fetchall())
+            found |= {queue for (queue,) in cursor.fetchall()}
     return found
 
 

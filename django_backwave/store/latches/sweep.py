@@ -4,7 +4,7 @@ Such a parent has ended with ``latching`` still set. That happens after a cancel
 if a child was locked, if there are thousands of children, and with workers of a release without latches.
 """
 
-import random
+import math
 from collections.abc import Callable, Collection
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ from django_backwave.core.states import CANCELLED, PENDING, TERMINAL
 from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
 from django_backwave.store.common.quarantine import quarantining_unreadable
+from django_backwave.store.common.random_rows import random_below
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import skip_locked, write_transaction
 from django_backwave.store.latches import generation_order, queries, unblock
@@ -63,7 +64,8 @@ def _pick_random_page_start(ids: QuerySet[Any]) -> Any:
 
     This counts the rows, because job ids come in bursts, and a random id would hardly ever fall into one.
     """
-    offset = random.randrange(0, ids.count() or 1, queries.BATCH_SIZE)  # noqa: S311
+    page_count = math.ceil(ids.count() / queries.BATCH_SIZE)
+    offset = random_below(page_count or 1) * queries.BATCH_SIZE
     return ids[offset - 1 : offset].first() if offset else None
 
 
