@@ -95,6 +95,10 @@ class AddOn:
     def close(self) -> None:
         """Called when the threads have ended."""
 
+    def left_due_work(self) -> bool:
+        """Return whether ``--drain`` must exit with an error, because the add-on could not do its work."""
+        return False
+
     # Called in the poller's thread, on its connection. No job is claimed meanwhile, so do only one bounded
     # batch. An exception fails the whole sweep or prune, including later add-ons, and the poller retries it.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import re
 
@@ -100,7 +101,8 @@ def test_every_option_of_a_command_is_described(name: str) -> None:
 
 def options(command: BaseCommand) -> set[str]:
     parser = command.create_parser("manage.py", "it")
-    return {option for action in parser._actions for option in action.option_strings if option[:2] == "--"}
+    shown = [action for action in parser._actions if action.help != argparse.SUPPRESS]
+    return {option for action in shown for option in action.option_strings if option[:2] == "--"}
 
 
 def test_every_state_and_outcome_is_described() -> None:

@@ -5,6 +5,7 @@
 - ``crontab/`` parses rules. ``decide.py``, which is pure, computes which occurrences need a job.
 - ``add_on.py`` gives a worker the thread of ``scheduler.py``, which polls through ``due_schedules.py``.
   ``builds_in_progress.py`` detects a key function or a hook that hangs in that thread.
+  ``drain.py`` decides when the scheduler of a worker with ``--drain`` is done.
 - ``store/`` has all writes, and ``reads.py`` reports the status of schedules.
   ``beat_tasks.py`` finds the Celery tasks that the schedules' jobs have sent.
 

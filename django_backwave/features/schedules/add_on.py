@@ -3,8 +3,9 @@
 from typing import Any
 
 from django_backwave import conf
+from django_backwave.features.schedules.drain import DrainCatchUp
 from django_backwave.features.schedules.scheduler import Scheduler
-from django_backwave.worker.add_on import AddOn
+from django_backwave.worker.add_on import AddOn, SweepResult
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
 
@@ -12,16 +13,27 @@ from django_backwave.worker.runtime import Runtime
 class SchedulesAddOn(AddOn):
     """Runs the scheduler's thread.
 
-    A worker with ``--drain`` runs no scheduler. Nor does a worker of another database than the one that new
-    jobs go to, because each occurrence would then get a job in both databases.
+    The management command passes ``schedules``, which says whether to run it. A worker of another database
+    than the one that new jobs go to never does, because each occurrence would then get a job in both.
     """
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
         self._rules: dict[str, str] | None = None
-        if not runtime.options.drain and conf.jobs_database() in (runtime.using, runtime.handlers_using):
-            scheduler = Scheduler(runtime)
+        self._catch_up: DrainCatchUp | None = None
+        is_wanted = runtime.given.get("schedules", not runtime.options.drain)
+        if is_wanted and conf.jobs_database() in (runtime.using, runtime.handlers_using):
+            self._catch_up = DrainCatchUp(runtime.reporter) if runtime.options.drain else None
+            scheduler = Scheduler(runtime, self._catch_up)
             self.threads, self._rules = [scheduler], scheduler.rules
+
+    def sweep(self) -> SweepResult:
+        """Make a drain scan again for as long as the scheduler may still enqueue jobs."""
+        return SweepResult(woke=self._catch_up is not None and not self._catch_up.has_ended)
+
+    def left_due_work(self) -> bool:
+        """Whether the drain has given up on a schedule that may be due."""
+        return self._catch_up is not None and self._catch_up.has_given_up
 
     def announced(self) -> dict[str, Any]:
         """Return the ids and rules of the schedules that the code declares, to store in the worker's row."""

@@ -96,6 +96,8 @@ class SchedulePoller:
         self._lost_disputes: dict[str, str] = {}  # schedule id -> the rule followed in place of the code's
         self._workers: list[Worker] | None = None  # the live workers, if this poll has read them
         self._builds = builds or JobBuildTracker()
+        self._first_poll_at = NEVER
+        self.has_caught_up = False  # whether all that was due at the first poll has been processed
 
     def copy_for_new_thread(self) -> Self:
         """Return a copy that continues in another thread. The original must not poll again."""
@@ -134,12 +136,16 @@ class SchedulePoller:
         served = store.served_schedules(ids, names, without=list(self._postponed_until), using=self._using)
         found = store.earliest_due_time(served)
         if found is None and not self._declared and not self._postponed_until:
+            self.has_caught_up = True
             return PollResult(next_due_in=None)
         first, at = found or (NEVER, clock.read(self._using))
         if self._at - at > MAX_CLOCK_JUMP:
             return self._reset_for_clock_change(at)
         self._at = at
         due = self._due | self._postponed_until
+        if not self.has_caught_up:
+            is_blocked = any(when <= at + LOCKED_RECHECK_DELAY for when in self._postponed_until.values())
+            self.has_caught_up = not is_blocked and min([first, *due.values()]) > min(self._first_poll_at, at)
         ready = {id for id, when in due.items() if when <= at}
         self._postponed_until = {id: when for id, when in self._postponed_until.items() if id not in ready}
         if first <= at:
@@ -152,6 +158,7 @@ class SchedulePoller:
         """Reset all cached state: at the first poll, and after the clock has gone far back."""
         rewound = store.reset_after_clock_jump(at, using=self._using)
         self._at, self._seen, self._postponed_until = at, {}, {}
+        self._first_poll_at = at
         self._due = dict.fromkeys(self._declared, at - MAX_CLOCK_JUMP)
         return PollResult(rewound=rewound)
 

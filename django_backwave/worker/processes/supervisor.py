@@ -24,7 +24,12 @@ from django_backwave.core.policy import Backoff
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.processes import signals
-from django_backwave.worker.processes.child import ChildProcess, CleanExit, format_exit_code
+from django_backwave.worker.processes.child import (
+    REPEATED_DRAIN_VARIABLE,
+    ChildProcess,
+    CleanExit,
+    format_exit_code,
+)
 from django_backwave.worker.processes.companion_programs import Companions
 from django_backwave.worker.processes.dead_workers import DeadWorkers
 from django_backwave.worker.processes.dead_workers_thread import DeadWorkersThread
@@ -230,11 +235,17 @@ class Supervisor:
         for seat in self._seats:
             if seat.child is None and not seat.closed and seat.start_at <= now:
                 try:
-                    seat.child = ChildProcess(self._command, seat.shard)
+                    seat.child = ChildProcess(self._command, seat.shard, self._child_variables(seat))
                 except OSError as error:  # the system is out of processes or memory
                     self._handle_child_death(seat, f"error={error.strerror!r}", now)
             if not (self._any_child_started or (self._has_several_shards and self._loaded)):
                 break
+
+    def _child_variables(self, seat: _ChildRestartState) -> dict[str, str]:
+        variables = {}
+        if seat.drained:
+            variables[REPEATED_DRAIN_VARIABLE] = "1"
+        return variables
 
     def _check_child(self, seat: _ChildRestartState, child: ChildProcess, now: float) -> None:
         """Read a child's messages, and handle its exit if it has exited."""
