@@ -25,6 +25,7 @@ from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.child import (
+    DEADLINE_VARIABLE,
     REPEATED_DRAIN_VARIABLE,
     ChildProcess,
     CleanExit,
@@ -100,6 +101,7 @@ class Supervisor:
         heartbeat_file: Path | None = None,
         parent: int | None = None,
         companions: Companions | None = None,
+        deadline: float = math.inf,
         jitter: Callable[[], float] = clock.random,
     ) -> None:
         """Create the supervisor, without starting any child.
@@ -115,6 +117,7 @@ class Supervisor:
         self._frozen_after = lease + FROZEN_GRACE_SECONDS
         self._shutdown_timeout = shutdown_timeout
         self._drain = drain
+        self._deadline = deadline
         self._heartbeat_file = heartbeat_file and HeartbeatFile(heartbeat_file)
         self._parent = parent
         self._companions = companions or Companions()
@@ -215,7 +218,10 @@ class Supervisor:
                 self._check_child(seat, seat.child, now)
         if now >= self._probe_at:
             self._probe_databases()
-        if self._kill_at is None:
+        # Read the clock again, because a child may have exited for the deadline since ``now``.
+        if self._kill_at is None and clock.monotonic() >= self._deadline:
+            self._stop_once_children_have_exited(now)
+        elif self._kill_at is None:
             self._restart_drain_if_needed()
             self._start_due_children(now)
         elif now >= self._kill_at:
@@ -223,6 +229,15 @@ class Supervisor:
         self._touch_heartbeat_file(now)
 
     # Starting and stopping children.
+
+    def _stop_once_children_have_exited(self, now: float) -> None:
+        """Wait for the children, which know the deadline. A stop would cut off their long jobs."""
+        for seat in self._seats:
+            seat.closed = True
+        if not self._children():
+            if any(seat.deaths for seat in self._seats):  # a child has died, and was not replaced
+                self._code = self._code or 1
+            self._begin_stop(now)
 
     def _restart_drain_if_needed(self) -> None:
         """Drain all shards again if any ran jobs, which may have enqueued jobs on a drained shard."""
@@ -245,6 +260,8 @@ class Supervisor:
         variables = {}
         if seat.drained:
             variables[REPEATED_DRAIN_VARIABLE] = "1"
+        if self._deadline < math.inf:
+            variables[DEADLINE_VARIABLE] = str(self._deadline)
         return variables
 
     def _check_child(self, seat: _ChildRestartState, child: ChildProcess, now: float) -> None:
