@@ -30,7 +30,7 @@ from django_backwave.logs import get_logger
 from django_backwave.store import result_waits
 from django_backwave.store.common import pruned_outcomes
 from django_backwave.store.database import clock
-from django_backwave.store.database.notify import alias_to_listen, why_cannot_listen
+from django_backwave.store.database.notify import alias_to_listen, uses_psycopg3
 from django_backwave.store.database.open_transactions import caller_has_transaction
 from django_backwave.store.reads import outbox
 
@@ -287,7 +287,8 @@ class _JobResultWaiter:
 def _listening_alias(using: str) -> str | None:
     """Return the database alias on which to LISTEN for the job's end, or None if polling is the only way."""
     alias = alias_to_listen(using)
-    return None if alias is None or why_cannot_listen(alias) else alias
+    # Listening takes one more connection in each web process, which sites with psycopg2 have not planned for.
+    return alias if alias is not None and uses_psycopg3(alias) else None
 
 
 def _latest_generation(handle: JobHandle, using: str) -> tuple[JobHandle | None, JobState | None]:

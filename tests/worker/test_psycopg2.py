@@ -1,0 +1,55 @@
+"""With psycopg2, workers listen for notifications, and `wait()` doesn't."""
+
+from functools import partial
+
+import pytest
+from django.db import connection
+from django.db.backends.postgresql import psycopg_any
+
+from django_backwave import JobState
+from django_backwave.client import waits
+from tests.support.psycopg2_worker import psycopg2_worker
+from tests.support.tcp_proxy import Proxy
+from tests.worker.support import enqueue, wait_for_state
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.only_on("postgres"),
+    pytest.mark.process,
+    pytest.mark.slow,
+]
+
+notified_worker = partial(psycopg2_worker, DJANGO_SETTINGS_MODULE="tests.worker.notify_settings")
+
+
+def run_jobs_one_by_one():
+    for number in range(3):
+        wait_for_state(enqueue("write", "/dev/null", "woken", queue=f"new{number}"), JobState.SUCCEEDED)
+
+
+def test_enqueues_wake_the_worker_before_and_after_a_lost_connection():
+    with notified_worker("--poll", "900") as process:
+        run_jobs_one_by_one()
+        assert not process.lines_with("action=notify_unavailable")
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
+                "WHERE application_name = 'backwave heartbeat' AND datname = current_database()"
+            )
+            assert cursor.fetchall()
+        run_jobs_one_by_one()
+
+
+def test_the_worker_polls_if_it_gets_no_connection_to_listen_on():
+    with Proxy(int(connection.settings_dict["PORT"])) as proxy:
+        proxy.cut()
+        with notified_worker("--poll", "0.1", BACKWAVE_TEST_PORT=str(proxy.port)) as process:
+            process.wait_for("action=notify_unavailable", "database=listening")
+            run_jobs_one_by_one()
+
+
+def test_wait_opens_no_connection_to_listen_on(monkeypatch):
+    assert waits._listening_alias("default") == "default"
+    monkeypatch.setattr(psycopg_any, "is_psycopg3", False)
+
+    assert waits._listening_alias("default") is None
