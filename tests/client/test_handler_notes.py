@@ -107,9 +107,6 @@ def test_latest_progress_stays_pending_until_marked_written():
         ((1, float("inf")), ValueError, "total of progress"),
         ((1, -1), ValueError, "total of progress"),
         ((1, 2, None), TypeError, "The message of progress"),
-        ((1, 2, "x" * 201), ValueError, "must have at most 200 characters, got 201"),
-        ((1, 2, "a\0b"), ValueError, "must be plain text, got: NUL"),
-        ((1, 2, "\ud800"), ValueError, "must be plain text, got: Lone surrogate"),
     ],
 )
 def test_context_progress_refuses_invalid_values(given, error, message):

@@ -15,8 +15,8 @@ from django_backwave.contrib.celery import project
 from django_backwave.core.bounds import TAG_VALUE_LENGTH
 from django_backwave.core.celery import SENDER_HEADER
 from django_backwave.core.jsontext import decode_json
+from django_backwave.core.storable_text import to_storable_text
 from django_backwave.models import Job
-from django_backwave.worker.running.errors import to_storable_text
 
 #: Prefixes of the headers that differ in each retry, and don't affect the work to be done.
 _VOLATILE_HEADER_PREFIXES = (

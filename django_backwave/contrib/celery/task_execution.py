@@ -42,6 +42,7 @@ from django_backwave.contrib.celery.soft_limit import soft_limit
 from django_backwave.core.bounds import MAX_SECONDS
 from django_backwave.core.celery import retry_message
 from django_backwave.core.outcome import EXPIRED_CAUSE, dotted_class_path
+from django_backwave.core.storable_text import to_storable_text
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_database_error, may_have_been_applied, one_line_message
@@ -51,7 +52,7 @@ from django_backwave.worker import clock
 from django_backwave.worker.database import session_changes
 from django_backwave.worker.database.connections import drop_broken_connections
 from django_backwave.worker.database.reconnect import drop_if_unusable_after
-from django_backwave.worker.running.errors import is_caused_by_stop_signal, to_storable_text
+from django_backwave.worker.running.errors import is_caused_by_stop_signal
 from django_backwave.worker.running.outcomes import EndAsCancelled
 
 logger = get_logger("celery")

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from uuid import UUID
 
 from django_backwave.base.ids import new_id
+from django_backwave.core.storable_text import to_storable_text
 from django_backwave.core.work import Claimed
 from django_backwave.models import Log
-from django_backwave.worker.running.errors import to_storable_text
 
 #: The most characters that are kept from the beginning and from the end of a log.
 HEAD_LENGTH = 8_000

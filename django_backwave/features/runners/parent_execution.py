@@ -21,6 +21,7 @@ from django_backwave.core.outcome import (
     timeout_outcome,
 )
 from django_backwave.core.protocol import Report, StopReason
+from django_backwave.core.storable_text import to_storable_text
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import FailedInProcess, ProcessDied, Stopped
 from django_backwave.features.runners import messages
@@ -38,7 +39,7 @@ from django_backwave.worker import clock
 from django_backwave.worker.database import connections, sessions
 from django_backwave.worker.processes.memory import MEGABYTE
 from django_backwave.worker.running import outcomes
-from django_backwave.worker.running.errors import describe_error, to_storable_text
+from django_backwave.worker.running.errors import describe_error
 from django_backwave.worker.running.execution import Execution, NotItsTurn
 
 logger = get_logger("worker")
