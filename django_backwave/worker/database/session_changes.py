@@ -20,19 +20,21 @@ from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.worker import clock
 from django_backwave.worker.database import connect_timeout
 from django_backwave.worker.database.connections import drop_if_dead, open_in_this_thread
+from django_backwave.worker.database.sql_text import render_sql, split_statements
 
 #: If an attempt's first query comes later than this, the server may have closed the idle connection.
 LATE_FIRST_USE_SECONDS = 1.0
 
-#: Matches a statement whose effect outlasts its transaction, even after leading comments. ``SQL('`` is how
-#: ``str()`` of a composed psycopg statement begins. This package's own ``PREPARE backwave_...`` and
-#: ``SET innodb_lock_wait...`` don't match.
+#: Matches a statement whose effect outlasts its transaction, even after simple comments. This package's own
+#: ``PREPARE backwave_...`` and ``SET innodb_lock_wait...`` don't match. The group ``mysql`` has statements
+#: whose effect ends with the transaction on PostgreSQL, but not on MariaDB and MySQL.
 _SESSION_CHANGING_STATEMENT = re.compile(
-    r"""(?:^|;|SQL\(['"]) (?: \s | --[^\n]* | /\*.{0,2000}?\*/ )*+
-        (?: SET\s+(?!\s|LOCAL\b|TRANSACTION\b|CONSTRAINTS\b|innodb_lock_wait)(?P<path>search_path)?
+    r"""(?:^|;) (?: \s | --[^\n]* | /\*.{0,2000}?\*/ )*+
+        (?: SET\b\s*+(?!LOCAL\s|TRANSACTION\b|CONSTRAINTS\b|innodb_lock_wait)(?P<path>search_path)?
           | CREATE\s+(?:OR\s+REPLACE\s+)?(?:(?:LOCAL|GLOBAL)\s+)?TEMP
           | PREPARE\s+(?!\s|backwave_) | DECLARE\b | RESET\b | DISCARD\b
-          | LISTEN\b | LOCK\s+TABLES\b | USE\b | ATTACH\b )""",
+          | LISTEN\b | LOCK\s+TABLES\b | USE\b | ATTACH\b
+          | (?P<mysql> SET\s+LOCAL\b | LOCK\s+TABLE\b ) )""",
     re.IGNORECASE | re.VERBOSE | re.DOTALL,
 )
 
@@ -159,12 +161,10 @@ def _ensure_live_connection(connection: Any) -> None:
 def _detect_session_change(
     run: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
 ) -> Any:
-    if (
-        _thread.is_tracking
-        and not _thread.is_untracked
-        and _changes_session(str(sql), params, context["connection"])
-    ):
-        _thread.unreusable.add(context["connection"])
+    if _thread.is_tracking and not _thread.is_untracked:
+        text = sql if isinstance(sql, str) else render_sql(sql, context)
+        if text is None or _changes_session(text, params, context["connection"]):
+            _thread.unreusable.add(context["connection"])
     return run(sql, params, many, context)
 
 
@@ -180,10 +180,20 @@ def _changes_session(sql: str, params: Any, connection: Any) -> bool:
     has_temp = text.count("temp") > text.count("attempt")  # most of the store's statements say "attempt"
     if (has_temp or "@" in text) and _SESSION_CHANGING_CLAUSE.search(text):
         return True
-    is_several = ";" in text or text.startswith(("sql(", "composed("))
-    found = _SESSION_CHANGING_STATEMENT.search(sql) if is_several else _SESSION_CHANGING_STATEMENT.match(sql)
+    if "/*" in sql or "--" in sql or "#" in sql:
+        # Keep the original text too, because a quoted body, as that of DO, may hold statements.
+        sql = ";".join([*split_statements(sql, connection.vendor), sql])
+    if ";" in sql:
+        return any(_outlasts_job(each, connection) for each in _SESSION_CHANGING_STATEMENT.finditer(sql))
+    found = _SESSION_CHANGING_STATEMENT.match(sql)
+    return found is not None and _outlasts_job(found, connection)
+
+
+def _outlasts_job(statement: re.Match[str], connection: Any) -> bool:
+    if statement["mysql"]:
+        return bool(connection.vendor == "mysql")
     # Ignore ``SET search_path`` under django-tenants, which sets the path again for each query.
-    return found is not None and not (found["path"] and hasattr(connection, "set_schema"))
+    return not (statement["path"] and hasattr(connection, "set_schema"))
 
 
 def _is_set_config_local(text: str, params: Any) -> bool:

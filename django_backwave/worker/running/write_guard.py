@@ -1,6 +1,9 @@
 """Refuses the writes of an atomic handler that would commit outside its transaction (G7, G17).
 
 The guard doesn't see COPY, SQL functions that write, or queries in threads that the handler starts itself.
+
+It refuses only a string that begins with a write. Other forms, such as bytes, composed SQL or a second
+statement, are only logged, because jobs that succeed with earlier releases must keep succeeding.
 """
 
 import asyncio
@@ -18,6 +21,7 @@ from django_backwave import conf, mistakes, shards
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import NotAtomic
 from django_backwave.worker.database.connections import connections_of_all_threads
+from django_backwave.worker.database.sql_text import render_sql, split_statements
 
 #: Matches a statement that writes. Comments or common table expressions may come first.
 _WRITE_STATEMENT = re.compile(
@@ -42,8 +46,18 @@ type Execute = Callable[..., Any]
 
 
 def is_write(sql: Any) -> bool:
-    """Whether a statement changes rows."""
+    """Whether a string begins with a statement that changes rows."""
     return bool(_WRITE_STATEMENT.match(str(sql)))
+
+
+def _parse_statements(sql: Any, context: dict[str, Any]) -> list[str]:
+    return split_statements(render_sql(sql, context) or "", context["connection"].vendor)
+
+
+def _has_write_in_any_form(sql: Any, context: dict[str, Any]) -> bool:
+    if isinstance(sql, str) and sql.startswith("SELECT") and ";" not in sql:
+        return False  # saves parsing the ORM's reads, which can be very long
+    return any(map(is_write, _parse_statements(sql, context)))
 
 
 def _is_celery_result_query(sql: Any) -> bool:
@@ -72,26 +86,46 @@ class _GuardedTransaction:
         self.refused.append(NotAtomic(text))
         raise self.refused[-1]
 
-    def warn_if_sql_ends_transaction(self, sql: str) -> None:
-        if _ENDS_TRANSACTION.match(sql) or (
-            self.connection.vendor == "mysql" and _ENDS_TRANSACTION_ON_MYSQL.match(sql)
+    def warn_if_sql_ends_transaction(self, sql: Any, context: dict[str, Any]) -> None:
+        is_plain = isinstance(sql, str) and sql.lstrip()[:1].isalpha()
+        # Take only the first statement, because a later END may belong to the body of a trigger.
+        statement = sql if is_plain else _parse_statements(sql, context)[0]
+        if _ENDS_TRANSACTION.match(statement) or (
+            self.connection.vendor == "mysql" and _ENDS_TRANSACTION_ON_MYSQL.match(statement)
         ):
-            mistakes.warn(
-                "ended_transaction",
+            text = (
+                f"{self.name} ends its atomic transaction with {statement.split()[0].upper()}, so its writes "
+                "can be repeated or lost. Leave that statement out, or move it to a job that isn't atomic."
+            )
+            if is_plain:
+                mistakes.warn("ended_transaction", self.name, text)
+            else:
+                mistakes.log("ended_transaction", self.name, text)
+
+    def log_if_write(self, sql: Any, context: dict[str, Any]) -> None:
+        """Log a write on another connection than the transaction's, in a form that ``is_write`` misses."""
+        if _has_write_in_any_form(sql, context):
+            mistakes.log(
+                "outside_transaction",
                 self.name,
-                f"{self.name} ends its atomic transaction with {sql.split()[0].upper()}, so its writes can "
-                "be repeated or lost. Leave that statement out, or move it to a job that isn't atomic.",
+                f"{self.name} writes to {context['connection'].alias!r} outside its atomic transaction, so "
+                f"that write can be repeated. Write by the handler's own connection to {self.using!r}, or "
+                "make the write safe to repeat.",
             )
 
-    def warn_if_write_to_default(self, sql: str) -> None:
+    def warn_if_write_to_default(self, sql: Any, context: dict[str, Any]) -> None:
         """Warn about a write to "default" if the job's transaction is on a separate database for jobs."""
-        if self.using != DEFAULT_DB_ALIAS and is_write(sql) and not _is_celery_result_query(sql):
+        if _is_celery_result_query(sql):
+            return
+        if is_write(sql):
             mistakes.warn(
                 "outside_transaction",
                 self.name,
                 f"{self.name} writes to 'default', but its atomic transaction is on the jobs' database, "
                 f"{self.using!r}, so that write can be repeated. Make it safe to repeat, without atomic.",
             )
+        else:
+            self.log_if_write(sql, context)
 
     def refuse_write_to_other_database(
         self, run: Execute, sql: Any, params: Any, many: bool, context: dict[str, Any]
@@ -106,6 +140,7 @@ class _GuardedTransaction:
                     else f"Let the router of this worker's process send jobs and data to {self.using!r}."
                 )
             )
+        self.log_if_write(sql, context)
         return run(sql, params, many, context)
 
 
@@ -163,17 +198,19 @@ def _check_statement_in_atomic_job(
     if transaction is None or not transaction.is_open:
         return run(sql, params, many, context)
     if connection is transaction.connection:
-        transaction.warn_if_sql_ends_transaction(str(sql))
+        transaction.warn_if_sql_ends_transaction(sql, context)
     elif connection.alias == transaction.using and (is_write(sql) or sql in _SQLITE_LOCK_STATEMENTS):
         transaction.refuse(
             f"This handler writes to {transaction.using!r} by a second connection, which would commit "
             f"outside its transaction, and again at each attempt. {_second_connection_advice()} "
             "For a write that should commit by itself, use another alias."
         )
+    elif connection.alias == transaction.using:
+        transaction.log_if_write(sql, context)
     elif transaction.is_forbidden_alias(connection.alias, sql):
         return transaction.refuse_write_to_other_database(run, sql, params, many, context)
     elif connection.alias == DEFAULT_DB_ALIAS:
-        transaction.warn_if_write_to_default(str(sql))
+        transaction.warn_if_write_to_default(sql, context)
     return run(sql, params, many, context)
 
 

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 from django.db import OperationalError, connection, connections, transaction
 from django.db.backends.signals import connection_created
+from psycopg.sql import SQL, Identifier
 
 from django_backwave.core.outcome import Failed
 from django_backwave.worker.database import connect_timeout, session_changes
@@ -60,6 +61,21 @@ def sessions(handler_thread, sql, params=None):
         postgres("PREPARE plan AS SELECT 1", 3),
         postgres("DECLARE kept CURSOR WITH HOLD FOR SELECT 1", 3),
         postgres("RESET ALL", 3),
+        postgres(SQL("\n SET search_path TO {}").format(Identifier("public")), 3),
+        postgres(SQL("SET ") + SQL("LOCAL search_path TO public"), 1),
+        postgres(SQL("UPDATE django_backwave_job ") + SQL("SET failures = 0"), 1),
+        postgres(b"SET search_path TO public", 3),
+        postgres("/* a /* nested */ comment */ SET/**/app.tenant = 'a'", 3),
+        postgres(f"/* {'x' * 3000} */ SET app.tenant = 'a'", 3, id="long comment"),
+        postgres("DO $$ BEGIN PERFORM 1; -- why\nSET app.tenant = 'a'; END $$", 3),
+        postgres("SET LOCAL app.user_id = 1; SET app.tenant = 'a'", 3),
+        postgres("LOCK TABLE django_backwave_job", 1),
+        mysql("LOCK TABLE django_backwave_job READ", 3),
+        mysql("SET LOCAL time_zone = '+09:00'", 3),
+        mysql("# why\nSET time_zone = '+09:00'", 3),
+        mysql("/*!40103 SET time_zone = '+09:00' */", 3),
+        mysql(b"SET@total = 1", 3),
+        mysql("# SET nothing\nSELECT 1", 1),
         mysql("PREPARE plan FROM 'SELECT 1'", 3),
         mysql("SELECT 1 INTO @total", 3),
         mysql("SELECT @total := 1", 3),

@@ -1,0 +1,108 @@
+"""The worker understands each form of statement that the drivers take."""
+
+import json
+import random
+from contextlib import closing
+from functools import partial
+
+import pytest
+from django.db import connection, connections
+from psycopg.sql import SQL, Identifier
+
+from django_backwave import JobState, mistakes
+from django_backwave.worker.database.sql_text import split_statements
+from django_backwave.worker.running.write_guard import writing_only_to
+from tests.app.models import Entry
+from tests.support.factories import ready_job
+from tests.support.psycopg2_worker import psycopg2_worker
+from tests.worker.support import SETTINGS, wait_for_state
+
+pytestmark = pytest.mark.rest
+
+postgres, mysql = (partial(pytest.param, marks=pytest.mark.only_on(each)) for each in ("postgres", "mysql"))
+
+#: Pieces of SQL, each with the words that remain of it.
+PIECES = {
+    "SET": ["SET"],
+    ";": [";"],
+    "'a;--/*'": ["?"],
+    '"it\'s;"': ["?"],
+    "-- it's; /*\n": [],
+    "/* it's;\n-- */": [],
+}
+VENDOR_PIECES = {
+    "postgresql": {"/* /* ; */ ' */": [], "$a$ $$;' $a$": ["?"], r"E'\';'": ["?"], r"'\'": ["?"], "#": ["#"]},
+    "mysql": {"# it's;\n": [], "/*M!100100 USE */": ["USE"], r"'\';'": ["?"], "`;`": ["?"], "1--1": ["1--1"]},
+    "sqlite": {"/* /* */": [], r"'\'": ["?"]},
+}
+
+
+@pytest.mark.parametrize("vendor", VENDOR_PIECES)
+def test_splitting_random_sql_removes_exactly_the_comments_and_quotes(vendor):
+    pieces, generator = PIECES | VENDOR_PIECES[vendor], random.Random(1)
+    for _ in range(500):
+        chosen = generator.choices(list(pieces), k=8)
+
+        statements = split_statements(" ".join(chosen), vendor)
+
+        assert len(statements) == chosen.count(";") + 1
+        assert ";".join(statements).split() == [word for each in chosen for word in pieces[each]]
+
+
+@pytest.mark.parametrize("opening", ["'", '"', "/*", "$a$", "--"])
+def test_an_unclosed_quote_or_comment_reaches_to_the_end(opening):
+    assert len(split_statements(f"SELECT {opening}" + "; /* " * 100_000, "postgresql")) == 1
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("jobs_alias", ["default", "other"])
+@pytest.mark.parametrize(
+    ("sql", "writes"),
+    [
+        ("DELETE/**/FROM app_entry", True),
+        ("SELECT '; DELETE FROM app_entry'", False),
+        postgres(SQL("\nDELETE FROM {}").format(Identifier("app_entry")), True),
+        postgres(SQL("SELECT 1 FROM {} FOR ").format(Identifier("app_entry")) + SQL("UPDATE "), False),
+        postgres(b"DELETE FROM app_entry", True),
+        postgres("SELECT 1; DELETE FROM app_entry", True),
+        mysql("# why\nDELETE FROM app_entry", True),
+    ],
+)
+def test_an_unusual_write_outside_an_atomic_job_is_logged_and_runs(caplog, jobs_alias, sql, writes):
+    mistakes.logged.clear()
+    Entry.objects.create(key="a", value="b")
+    outside = connection.copy() if jobs_alias == "default" else connections["default"]
+
+    with writing_only_to(jobs_alias, "shop.job"), closing(outside), outside.cursor() as cursor:
+        cursor.execute(sql)
+
+    assert ("kind=outside_transaction" in caplog.text) is writes
+    assert Entry.objects.exists() is not writes
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("sql", [postgres(SQL("COMMIT")), mysql("# why\nCOMMIT")])
+def test_an_unusual_commit_in_an_atomic_job_is_logged(caplog, sql):
+    mistakes.logged.clear()
+
+    with writing_only_to("default", "shop.job"), connection.cursor() as cursor:
+        cursor.execute(sql)
+
+    assert "ends its atomic transaction with COMMIT" in caplog.text
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.only_on("postgres")
+@pytest.mark.process
+def test_a_search_path_composed_with_psycopg2_does_not_reach_the_next_job():
+    payload = json.dumps({"args": ["\n SET search_path TO {}"], "kwargs": {}})
+    jobs = [ready_job(now=None, name="execute-composed", payload=payload) for _ in range(2)]
+
+    with psycopg2_worker(
+        "--concurrency=1",
+        DJANGO_SETTINGS_MODULE=SETTINGS,
+        BACKWAVE_TEST_MODULES="tests.worker.database.composed_sql_handlers",
+    ):
+        paths = [wait_for_state(each, JobState.SUCCEEDED).output for each in jobs]
+
+    assert "tenant" not in paths
