@@ -15,6 +15,7 @@ from django_backwave.core.user_input import ambiguous_number_warning
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.monitoring.health import find_problems
 from django_backwave.monitoring.rules import thresholds_from_options
+from django_backwave.views import error_reports
 from django_backwave.views.common import read_only_endpoint
 
 logger = get_logger("monitoring")
@@ -88,8 +89,13 @@ def health(request: HttpRequest) -> HttpResponse:
         unit = "jobs" if name == "max_dead" else "seconds"
         if warning := ambiguous_number_warning(str(given.get(name)), unit):
             warn_once(logger, "action=doubtful_number parameter=%s: %s", name, warning)
+    # Each set of thresholds is a separate check, or one monitor's success would count as another's recovery.
+    check = tuple(form.cleaned_data.items())
     if found := find_problems(thresholds_from_options(form.cleaned_data)):
-        return _text_response(503, "trouble", *(found if trusted else ()))
+        response = _text_response(503, "trouble", *(found if trusted else ()))
+        error_reports.record_failure(check, request, response)
+        return response
+    error_reports.record_success(check)
     return _text_response(200, "ok")
 
 

@@ -42,6 +42,7 @@ NAMES = {
         "django.db.models.sql:UpdateQuery.add_update_values": "statements that are compiled once",
         "django.db.transaction:mark_for_rollback_on_error": "statements that are compiled once",
         "django.template.loaders.cached:Loader.get_template": "patched under --reload: no cached templates",
+        "django.utils.log:log_response": "a health check that keeps failing is logged as a warning",
         "django.utils.autoreload:_error_files": "runserver starts again once a module of jobs is mended",
         f"{CONNECTION}.ensure_connection": "patched on a worker's connections: waiting for a free one",
         f"{CONNECTION}.get_new_connection": "patched on each engine in a worker: waiting at a full server",
