@@ -10,7 +10,7 @@ from enum import Enum
 from typing import NamedTuple
 from uuid import UUID
 
-from django_backwave.core.outcome import DATA_REFUSED, Failed, Outcome, Released
+from django_backwave.core.outcome import DATA_REFUSED, Cancelled, Failed, Outcome, Released
 from django_backwave.core.work import AttemptKey, Claimed
 
 
@@ -37,7 +37,7 @@ class Report(NamedTuple):
     @property
     def was_logged(self) -> bool:
         """Whether the handler has logged and stored this failure itself."""
-        return isinstance(self.outcome, Failed) and self.outcome.reported
+        return isinstance(self.outcome, Failed | Cancelled) and self.outcome.reported
 
     @property
     def is_expected(self) -> bool:

@@ -23,6 +23,7 @@ from celery.exceptions import Ignore, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
 from django.db import connections
 
+from django_backwave import conf
 from django_backwave.base.internal_signals import reporting_attempt
 from django_backwave.client.context import Completion, JobContext
 from django_backwave.contrib.celery import (
@@ -354,7 +355,10 @@ class _TaskAttempt:
         if self._rejection.requeue_requested:
             raise TaskRejected(1, reason=f"rejected: {one_line_message(error)}")
         if state in (states.FAILURE, states.REJECTED):
-            self._context._notes.expected = isinstance(error, tuple(self._task.throws))
+            notes = self._context._notes
+            notes.expected = isinstance(error, tuple(self._task.throws))
+            if notes.expected and state == states.FAILURE:
+                notes.discards = bool(conf.value("CELERY_DISCARD_THROWS"))
             self._dead_letter_job(error)
         if state == states.IGNORED and self._follow_ups.has_retry_or_replacement:
             untraced_outcomes.clear_revoked_state(self.request)
