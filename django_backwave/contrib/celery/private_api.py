@@ -1,5 +1,6 @@
 """Contains all use of Celery's private API. ``self_test.py`` tests it when a worker starts."""
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from inspect import signature
@@ -83,6 +84,12 @@ def announce_revoked(request: Any, reason: str) -> None:
     """Store REVOKED and send ``task_revoked``. ``reason`` is "revoked", "expired" or "terminated"."""
     terminated = reason == "terminated"
     request._announce_revoked(reason, terminated, 9 if terminated else None, reason == "expired")
+
+
+def remote_commands() -> dict[str, Any]:
+    """Return the functions that ``@control_command`` and ``@inspect_command`` have registered, by name."""
+    control = sys.modules.get("celery.worker.control")  # whoever has registered one has imported this
+    return {} if control is None else dict(control.Panel.data)
 
 
 def receivers_of(signal: Any) -> list[Any]:
