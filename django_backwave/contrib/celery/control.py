@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import batched
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -19,6 +20,7 @@ from kombu.utils import json
 from kombu.utils.encoding import ensure_bytes
 
 from django_backwave import shards
+from django_backwave.base.timestamps import to_utc
 from django_backwave.client import discovery, placement
 from django_backwave.conf import jobs_database
 from django_backwave.contrib.celery import project, silent_workers
@@ -81,24 +83,50 @@ def count_due_tasks(queue: str) -> int:
 
 
 def _count_due_in_shard(queue: str) -> int:
-    if Job._meta.db_table not in connections[jobs_database()].introspection.table_names():
-        return 0  # a project's own system check may ask before the first migrate
-    return _due_jobs(queue).count()
+    return _due_jobs(queue).count() if _has_job_table() else 0
+
+
+def _has_job_table() -> bool:
+    """Whether the table exists. A project's own system check may ask before the first migrate."""
+    return Job._meta.db_table in connections[jobs_database()].introspection.table_names()
 
 
 def list_due_messages(queue: str) -> list[bytes]:
     """Return a queue's due tasks in the format of Celery's Redis list, the newest first."""
-    stored = (
-        {
-            "body": b64encode(ensure_bytes(each.body)).decode(),
-            "content-type": each.content_type,
-            "headers": each.headers,
-            "properties": each.properties | {"body_encoding": "base64"},
-        }
+    return [
+        _to_redis_message(job)
         for due in _call_on_each_shard(lambda: _due_jobs(queue).order_by("-pk"))
-        for each in map(Message.from_job, due.iterator())
-    )
-    return [json.dumps(each).encode() for each in stored]
+        for job in due.iterator()
+    ]
+
+
+def get_due_message(queue: str, index: int) -> bytes | None:
+    """Return one due task as Redis's LINDEX does: 0 is the newest, -1 the oldest, and None is no task."""
+    newest_first = index >= 0
+    offset = index if newest_first else -index - 1
+    # By the id alone, the database might walk its primary key through all finished jobs.
+    order = ("enqueued_at", "pk")
+
+    def read_first_jobs() -> list[Job]:
+        jobs = _due_jobs(queue).order_by(*order)
+        return list((jobs.reverse() if newest_first else jobs)[: offset + 1]) if _has_job_table() else []
+
+    found = [job for jobs in _call_on_each_shard(read_first_jobs) for job in jobs]
+    found.sort(key=attrgetter(*order), reverse=newest_first)
+    return _to_redis_message(found[offset]) if offset < len(found) else None
+
+
+def _to_redis_message(job: Job) -> bytes:
+    message = Message.from_job(job)
+    stored = {
+        "body": b64encode(ensure_bytes(message.body)).decode(),
+        "content-type": message.content_type,
+        "headers": message.headers,
+        "properties": message.properties | {"body_encoding": "base64"},
+        # pretix computes a queue's delay from this key, and counts from 1970 without it.
+        "created": to_utc(max(job.enqueued_at, job.due_at)).timestamp(),
+    }
+    return str(json.dumps(stored)).encode()
 
 
 def purge(queue: str) -> int:

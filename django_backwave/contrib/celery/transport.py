@@ -20,9 +20,9 @@ def _lazy_module(module: str) -> Any:
     return import_module(f"django_backwave.contrib.celery.{module}")
 
 
-def _call_control_function(function_name: str, argument: Any) -> Any:
+def _call_control_function(function_name: str, *arguments: Any) -> Any:
     return _lazy_module("connection").call_outside_event_loop(
-        partial(getattr(_lazy_module("control"), function_name), argument)
+        partial(getattr(_lazy_module("control"), function_name), *arguments)
     )
 
 
@@ -137,6 +137,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
         """Imitates the Redis client, from which projects read a queue's length and its messages."""
         return SimpleNamespace(
             llen=partial(_call_control_function, "count_due_tasks"),
+            lindex=partial(_call_control_function, "get_due_message"),
             lrange=lambda queue, first, last: _call_control_function("list_due_messages", queue)[
                 first : last + 1 or None
             ],

@@ -338,6 +338,21 @@ def test_queue_length_excludes_delayed_tasks_and_purge_includes_them(tasks):
     assert [each.state for each in sent] == ["REVOKED", "REVOKED"]
 
 
+def test_lindex_counts_due_tasks_from_either_end(tasks):
+    tasks.add.apply_async((1, 2), countdown=600)
+    oldest, newest = (tasks.add.delay(1, 2).id for _ in range(2))
+
+    with tasks.app.connection() as broker:
+        client = broker.default_channel.client
+        found = [json.loads(client.lindex("celery", index)) for index in (0, 1, -1, -2)]
+        assert [client.lindex("celery", 2), client.lindex("celery", -3), client.lindex("news", -1)] == [
+            None
+        ] * 3
+
+    assert [each["headers"]["id"] for each in found] == [newest, oldest, oldest, newest]
+    assert found[0]["created"] == pytest.approx(Job.objects.latest("pk").due_at.timestamp(), abs=60)
+
+
 def test_a_purge_warns_of_the_delayed_tasks_that_it_cancels(tasks, caplog):
     tasks.add.delay(1, 2)
     assert (tasks.app.control.purge(), caplog.messages) == (1, [])
