@@ -147,7 +147,7 @@ def _claim_sql(
                  WHERE j.state = {READY} AND j.queue = {queue} AND j.priority = level.priority
                    AND j.due_at <= {statement} AND j.attempt < {LAST_ATTEMPT}{condition}
                  ORDER BY j.due_at, j.id LIMIT %(limit)s
-                   FOR NO KEY UPDATE SKIP LOCKED) due
+                   FOR NO KEY UPDATE OF j SKIP LOCKED) due
              LIMIT %(limit)s
         ){_LIMIT_TO_FREE_SLOTS if prefetches else ""}, claimed AS (
         UPDATE {table} j

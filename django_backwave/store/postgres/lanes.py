@@ -170,7 +170,7 @@ def _lease_from_lanes_sql(now_sql: str, statement_time: str, *, paced: bool, hin
     # ``filled`` is an upsert that never inserts, because the places exist and are locked. An UPDATE with a
     # join would get a plan that compares each grant with every other.
     unpaused = "AND j.name <> ALL(%(without)s::varchar[])"
-    limit = "cardinality(turn.grants) FOR NO KEY UPDATE SKIP LOCKED"
+    limit = "cardinality(turn.grants) FOR NO KEY UPDATE OF j SKIP LOCKED"
     first = _first_jobs_sql("j.id", unpaused, limit, statement_time, hinted=hinted)
     lock_rate_limits = _LOCK_RATE_LIMITS if paced else ""
     lease_end = f"{_SHARED_NOW} + make_interval(secs => {clock.LEASE_SECONDS_SQL})"
@@ -178,7 +178,7 @@ def _lease_from_lanes_sql(now_sql: str, statement_time: str, *, paced: bool, hin
         WITH moment AS MATERIALIZED (SELECT {now_sql} AS at){lock_rate_limits}, lost AS MATERIALIZED (
             SELECT g.nth FROM {_GRANT_PLACES}
              WHERE (SELECT true FROM {_PLACES} p WHERE p.id = g.place AND p.fence = g.seen
-                       FOR NO KEY UPDATE SKIP LOCKED) IS NULL
+                       FOR NO KEY UPDATE OF p SKIP LOCKED) IS NULL
             {_LOST_RATE_LIMITS if paced else ""}
         ), won AS MATERIALIZED (
             SELECT g.* FROM unnest(%(lanes)s::varchar[]) WITH ORDINALITY AS g(lane, nth)
@@ -222,7 +222,7 @@ _LOCK_RATE_LIMITS = f""", pace AS MATERIALIZED (
             SELECT g.* FROM unnest(%(gates)s::varchar[], %(takes)s::bigint[], %(levels)s::float8[],
                    %(rates)s::float8[]) AS g(key, takes, level, rate)
              WHERE (SELECT true FROM {_LIMITS} l WHERE l.key = g.key AND l.takes = g.takes
-                       FOR NO KEY UPDATE SKIP LOCKED)
+                       FOR NO KEY UPDATE OF l SKIP LOCKED)
         )"""
 
 _CONSUME_RATE_LIMITS = f""", spent AS (

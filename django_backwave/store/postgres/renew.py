@@ -53,7 +53,7 @@ def _renew_sql(jobs: str, now_sql: str, *, with_progress: bool) -> str:
              CROSS JOIN LATERAL (
                 SELECT 1 FROM {jobs} j
                  WHERE {fence.GUARD.format(instant=now_sql)}
-                   FOR NO KEY UPDATE SKIP LOCKED) held
+                   FOR NO KEY UPDATE OF j SKIP LOCKED) held
         )
         UPDATE {jobs} j
            SET lease_expires_at =

@@ -100,7 +100,7 @@ def _settle_sql(
                   FROM {jobs} j
                  WHERE {fence.GUARD.format(instant=now_sql)}
                    {"" if with_parents else "AND j.latching IS NULL"}
-                   FOR NO KEY UPDATE SKIP LOCKED) held
+                   FOR NO KEY UPDATE OF j SKIP LOCKED) held
         ), settled AS (
             UPDATE {jobs} j
                SET state = CASE WHEN m.cancelled THEN {CANCELLED} ELSE m.state END,

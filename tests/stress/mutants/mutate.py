@@ -169,8 +169,12 @@ CLAIM = [
             "j.priority = level.priority",
         ),
         ("before it is due", "AND j.due_at <= {statement}", ""),
-        ("that waits for locked rows", "FOR NO KEY UPDATE SKIP LOCKED) due", "FOR NO KEY UPDATE) due"),
-        ("without a lock", "FOR NO KEY UPDATE SKIP LOCKED) due", ") due"),
+        (
+            "that waits for locked rows",
+            "FOR NO KEY UPDATE OF j SKIP LOCKED) due",
+            "FOR NO KEY UPDATE OF j) due",
+        ),
+        ("without a lock", "FOR NO KEY UPDATE OF j SKIP LOCKED) due", ") due"),
         ("without an attempt", "ELSE j.attempt + 1 END", "ELSE j.attempt END"),
     )
 ] + [
