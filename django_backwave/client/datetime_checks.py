@@ -67,8 +67,8 @@ def check_run_after(run_after: Any, where: str) -> None:
     """Raise InvalidJob if a run_after is neither None nor a datetime."""
     if run_after is not None and not isinstance(run_after, datetime):
         raise InvalidJob(
-            f"run_after of {where} must be a datetime, got {short_repr(run_after)}. For a delay, give @job a "
-            "timedelta, or add one to django.utils.timezone.now()."
+            f"run_after of {where} must be a datetime, got {short_repr(run_after)}. For a delay, write "
+            "using(run_after=timezone.now() + timedelta(seconds=60))."
         )
 
 

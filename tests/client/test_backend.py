@@ -365,6 +365,6 @@ def test_enqueue_in_a_transaction_on_another_database_raises_foreign_transaction
 
 def test_a_delay_must_be_a_timedelta():
     with pytest.raises(
-        InvalidJob, match=r"must be a datetime, got 3600\. For a delay, give @job a timedelta"
+        InvalidJob, match=r"must be a datetime, got 3600\. For a delay, write using\(run_after="
     ):
         handlers.echo.using(run_after=3600)

@@ -242,5 +242,5 @@ def test_a_local_time_out_of_range_is_refused(settings, at):
 
 @pytest.mark.parametrize("at", [date(2026, 3, 1), 60, "2026-03-01"])
 def test_a_run_after_must_be_a_datetime(at):
-    with pytest.raises(InvalidJob, match=r"must be a datetime, got .* For a delay, give @job a timedelta"):
+    with pytest.raises(InvalidJob, match=r"must be a datetime, got .* For a delay, write using\(run_after="):
         datetime_checks.check_run_after(at, WHERE)
