@@ -76,7 +76,9 @@ def test_hung_builds_are_capped_per_job_name_and_the_error_has_their_stack():
         with pytest.raises(StillBuilding):
             stack.enter_context(under_way.track("next", "digest"))
         now[0] = builds_in_progress.BUILD_TIMEOUT_SECONDS
-        with pytest.raises(KeyOrHookHangs, match=r"(?s)digest has not returned for 30 s.*test_hanging_hooks\.py"):
+        with pytest.raises(
+            KeyOrHookHangs, match=r"(?s)digest has not returned for 30 s.*test_hanging_hooks\.py"
+        ):
             stack.enter_context(under_way.track("next", "digest"))
         with under_way.track("other", "report"):
             assert under_way.seconds_in_build(threading.current_thread()) == 30
