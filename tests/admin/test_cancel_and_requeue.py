@@ -36,7 +36,7 @@ def press_button(client, verb, job_id):
     return client.post(admin_url("job", verb, job_id), follow=True)
 
 
-def offered(client):
+def offered_action_names(client):
     form = client.get(admin_url("job", "changelist")).context["action_form"]
     return [] if form is None else [name for name, _ in form.fields["action"].choices if name]
 
@@ -51,7 +51,7 @@ def recorded_actions():
     ]
 
 
-def actor(name):
+def actor_label(name):
     return f"{name} (id {User.objects.get(username=name).pk})"
 
 
@@ -66,7 +66,7 @@ def test_cancel_selected_reports_a_count_for_each_result(superuser):
     assert {job_row(job).state for job in pending} == {JobState.CANCELLED}
     assert job_row(running).cancel_requested_at is not None
     assert job_row(running).state == JobState.RUNNING
-    who = actor("root")
+    who = actor_label("root")
     assert set(recorded_actions()) == {
         *(("cancel", job.pk, who, "cancelled") for job in pending),
         ("cancel", running.job_id, who, "asked to stop"),
@@ -110,7 +110,7 @@ def test_job_button_reports_its_result_and_logs_only_changes(superuser, verb, st
     changed = not said.startswith("Nothing")
     assert bool(recorded_actions()) is bool(admin_log_entries()) is changed
     if changed:
-        assert actor("root") in response.content.decode()
+        assert actor_label("root") in response.content.decode()
 
 
 def test_a_cancelled_running_job_ends_cancelled(superuser):
@@ -152,7 +152,7 @@ def test_each_operation_has_its_own_permission(viewer, canceller):
     requeuer = staff_client("requeuer", *VIEW_PERMISSIONS, "requeue_job")
     live, dead = ready_job(), ready_job(state=JobState.DEAD_LETTERED)
 
-    assert [offered(client) for client in (viewer, canceller, requeuer)] == [
+    assert [offered_action_names(client) for client in (viewer, canceller, requeuer)] == [
         [],
         ["cancel_selected", "discard_selected"],
         ["requeue_selected", "run_again_selected"],

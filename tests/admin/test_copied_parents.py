@@ -34,7 +34,7 @@ def report(context):
 
 
 @pytest.fixture(autouse=True)
-def nothing_declined():
+def clear_declined_charges():
     declined.clear()
 
 
@@ -64,7 +64,7 @@ def run_and_get_succeeded_ids():
     return [run.result.id for run in run_jobs() if run.outcome == "succeeded"]
 
 
-def prune(result):
+def delete_job(result):
     Job.objects.filter(pk=result.id).delete()
 
 
@@ -73,7 +73,7 @@ class TestAPrunedParent:
         paid = charge.enqueue(1)
         sent = receipt.using(after=paid).enqueue(1)
         run_jobs()
-        prune(paid)
+        delete_job(paid)
 
         for _ in range(2):  # the copy of a copy too
             sent = copy_job(sent)
@@ -85,7 +85,7 @@ class TestAPrunedParent:
         paid = [charge.enqueue(order) for order in (1, 2)]
         old = report.using(after=paid).enqueue()
         run_jobs()
-        prune(paid[0])
+        delete_job(paid[0])
 
         copy_job(old)
 
@@ -97,7 +97,7 @@ class TestAPrunedParent:
         old = receipt.using(after=[paid, slow]).enqueue(1)
         run_jobs(queue="default")
         old.cancel()
-        prune(paid)
+        delete_job(paid)
 
         new = copy_job(old)
 
@@ -117,7 +117,7 @@ def child_of_a_failure(end, if_failed, *, is_pruned):
         parent.discard(done=False)
         run_jobs()
     if is_pruned:
-        prune(parent)
+        delete_job(parent)
     return child
 
 
@@ -159,7 +159,7 @@ class TestAParentThatHasNotSucceeded:
         parent.cancel()
         run_jobs()
         if is_pruned:
-            prune(parent)
+            delete_job(parent)
 
         new = copy_job(old)
 

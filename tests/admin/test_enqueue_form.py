@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mys
 
 
 @pytest.fixture(autouse=True)
-def no_calls():
+def clear_recorded_calls():
     calls.clear()
 
 

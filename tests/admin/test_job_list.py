@@ -48,7 +48,7 @@ def listed_ids(client, **query):
     return {str(job.pk) for job in client.get(JOBS, query).context["cl"].result_list}
 
 
-def ids(*jobs):
+def job_ids(*jobs):
     return {str(job.id) for job in jobs}
 
 
@@ -62,7 +62,7 @@ def dead_letter(**options):
     return job
 
 
-def limit_to(monkeypatch, **condition):
+def restrict_admin_queryset(monkeypatch, **condition):
     everything = JobAdmin.get_queryset
     monkeypatch.setattr(JobAdmin, "visible", lambda *_: Q(**condition))
     monkeypatch.setattr(JobAdmin, "get_queryset", lambda *args: everything(*args).filter(**condition))
@@ -158,7 +158,7 @@ def test_tab_counts_and_hints_do_not_reveal_jobs_hidden_by_get_queryset(superuse
         enqueue_job(),
         enqueue_job(),
     )
-    limit_to(monkeypatch, queue="mine")
+    restrict_admin_queryset(monkeypatch, queue="mine")
 
     text = visible_text(superuser.get(JOBS))
     assert "1 waiting 1 due 0 retrying 0 scheduled 0 running 0 succeeded 0 cancelled 0 dead" in text
@@ -182,8 +182,8 @@ def test_waits_filter_lists_jobs_by_their_reason_for_waiting(viewer, monkeypatch
     expected = {"limited": [limited], "after": [behind, held], "held": [held], "due": [due], "later": [later]}
 
     for waits, jobs in expected.items():
-        assert listed_ids(viewer, waits=waits) == ids(*jobs), waits
-    assert listed_ids(viewer, state="waiting") == ids(limited, behind, held)
+        assert listed_ids(viewer, waits=waits) == job_ids(*jobs), waits
+    assert listed_ids(viewer, state="waiting") == job_ids(limited, behind, held)
     assert (
         listed_ids(viewer, waits="due", state="waiting")
         == listed_ids(viewer, waits="limited", queue="x")
@@ -204,7 +204,9 @@ def test_waits_filter_is_capped_but_finds_all_jobs_with_a_name_filter(viewer, mo
     assert len(response.context["cl"].result_list) == 2
     assert page_messages(response)[0].startswith("Only 2 of these jobs are shown.")
     assert (
-        listed_ids(viewer, waits="limited", name="send") == listed_ids(viewer, state="waiting") == ids(*jobs)
+        listed_ids(viewer, waits="limited", name="send")
+        == listed_ids(viewer, state="waiting")
+        == job_ids(*jobs)
     )
 
 
@@ -212,12 +214,12 @@ def test_lane_filter_lists_and_cancels_only_the_jobs_of_that_lane(superuser):
     flood = [job_in_lane("mail/a"), ready_job(lane="mail/a")]
     others = [job_in_lane("mail/ab"), job_in_lane("mail/A"), job_in_lane("mail/")]
     job_in_lane("mail2/a"), job_in_lane("mail.x/a")
-    assert listed_ids(superuser, lane="mail") == ids(*flood, *others)
-    assert listed_ids(superuser, lane="mail/a") == ids(*flood)
+    assert listed_ids(superuser, lane="mail") == job_ids(*flood, *others)
+    assert listed_ids(superuser, lane="mail/a") == job_ids(*flood)
 
     superuser.post(admin_url("job", "matching_cancel") + "?lane=mail/a")
 
-    assert listed_ids(superuser, state="cancelled") == ids(*flood)
+    assert listed_ids(superuser, state="cancelled") == job_ids(*flood)
     assert sum(operations.cancel_matching(lane="mail").counts.values()) == len(others)
 
 
@@ -240,10 +242,12 @@ def test_since_and_until_filter_on_the_listed_time_in_the_users_time_zone(viewer
     due_late = enqueue_job()
 
     with timezone.override("Europe/Berlin"):  # noon is 13:00 there
-        assert listed_ids(viewer, since="2026-03-01 14:00") == ids(late, due_late)
-        assert listed_ids(viewer, until="2026-03-01 13:00:00 UTC") == ids(early, waits)
-        assert listed_ids(viewer, since="2026-03-01 14:00", state="dead-lettered") == ids(late)
-        assert listed_ids(viewer, since="2026-03-01", until="2026-03-01T14:00", state="ready") == ids(waits)
+        assert listed_ids(viewer, since="2026-03-01 14:00") == job_ids(late, due_late)
+        assert listed_ids(viewer, until="2026-03-01 13:00:00 UTC") == job_ids(early, waits)
+        assert listed_ids(viewer, since="2026-03-01 14:00", state="dead-lettered") == job_ids(late)
+        assert listed_ids(viewer, since="2026-03-01", until="2026-03-01T14:00", state="ready") == job_ids(
+            waits
+        )
         for typed, rule in (
             ("01/03/2026", "year first"),
             ("0001-01-01", "year"),
@@ -293,7 +297,7 @@ def test_discard_button_discards_a_job_after_confirmation(canceller, viewer):
 
 def test_discard_selected_discards_dead_letters_after_confirmation(canceller):
     ticked, other = [dead_letter(), enqueue_job()], dead_letter()
-    form = {"action": "discard_selected", "index": 0, "_selected_action": sorted(ids(*ticked))}
+    form = {"action": "discard_selected", "index": 0, "_selected_action": sorted(job_ids(*ticked))}
 
     asked = canceller.post(JOBS, form)
     assert not Action.objects.exists()
@@ -346,7 +350,7 @@ def test_requeue_from_a_stale_page_does_not_undo_a_discard(superuser):
 def test_wait_reasons_do_not_name_parents_hidden_from_the_user(superuser, monkeypatch):
     hidden, mine = dead_letter(), enqueue_job(queue_name="mine")
     child = enqueue_job([hidden, mine], queue_name="mine")
-    limit_to(monkeypatch, queue="mine")
+    restrict_admin_queryset(monkeypatch, queue="mine")
 
     page = visible_text(superuser.get(admin_url("job", "change", child.id)))
 

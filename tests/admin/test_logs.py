@@ -24,7 +24,7 @@ def configure_logs(settings):
     return choose
 
 
-def with_log(job, attempt, text=LINE):
+def add_log_to_job(job, attempt, text=LINE):
     Log.objects.create(id=new_id(), job=job, attempt=attempt, start_number=attempt, text=text)
     return job
 
@@ -34,7 +34,7 @@ def test_log_is_escaped_shows_local_times_and_needs_view_payload(
     superuser, viewer, staff_without_permissions, settings, page, use_tz
 ):
     settings.TIME_ZONE, settings.USE_TZ = "Asia/Tokyo", use_tz
-    address = admin_url("job", page, with_log(job_with_secrets("running"), 1).pk)
+    address = admin_url("job", page, add_log_to_job(job_with_secrets("running"), 1).pk)
     html = superuser.get(address).text
     assert "shop: &lt;script&gt;s3cret-log&lt;/script&gt;" in html
     assert '>08:30:00.250</time> <span class="bw-level bw-warn">WARNING</span>' in html
@@ -45,7 +45,9 @@ def test_log_is_escaped_shows_local_times_and_needs_view_payload(
 
 
 def test_the_latest_attempt_stands_above_the_facts_and_the_earlier_ones_below(superuser):
-    job = with_log(with_log(job_with_secrets("running again"), 1, "first words\n"), 2, "second words\n")
+    job = add_log_to_job(
+        add_log_to_job(job_with_secrets("running again"), 1, "first words\n"), 2, "second words\n"
+    )
     html = superuser.get(admin_url("job", "change", job.pk)).text
     assert re.findall('second words|id="bw-facts"|first words', html) == [
         "second words",

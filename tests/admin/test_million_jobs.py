@@ -72,7 +72,7 @@ FILL = {
 
 
 @pytest.fixture(scope="module")
-def million(django_db_setup, django_db_blocker):
+def million_job_table(django_db_setup, django_db_blocker):
     with django_db_blocker.unblock(), filled_job_table(FILL):
         yield
 
@@ -115,7 +115,7 @@ LISTS = {
 }
 
 
-def address(query):
+def job_list_url(query):
     rows = Job.objects.filter(state=JobState.SUCCEEDED)
     middle = Job.objects.order_by("pk").filter(name="shop.job_7")[10_000]
     ties = Job.objects.filter(worker="", state=JobState.SUCCEEDED, pk__gt=middle.pk)
@@ -144,7 +144,7 @@ def measure_page(client, page):
     return response, sent, looked_at
 
 
-def assert_bounded(sent, looked_at, most=MOST_WORK):
+def assert_reads_are_bounded(sent, looked_at, most=MOST_WORK):
     """Assert that every count is capped, and that nothing reads the whole table."""
     if connection.vendor == "sqlite":
         assert looked_at <= most
@@ -160,15 +160,15 @@ def assert_bounded(sent, looked_at, most=MOST_WORK):
                 assert node["Actual Rows"] * node["Actual Loops"] <= 60_000, sql
 
 
-@pytest.mark.usefixtures("million")
+@pytest.mark.usefixtures("million_job_table")
 class TestMillion:
     @pytest.mark.parametrize("query", LISTS.values(), ids=LISTS)
     def test_job_list_does_bounded_database_work_for_each_filter(self, superuser, query, record_property):
-        response, sent, looked_at = measure_page(superuser, address(query))
+        response, sent, looked_at = measure_page(superuser, job_list_url(query))
 
         record_property("looked at", looked_at)
         print(f"{connection.vendor} {query or 'all'}: {looked_at} steps, {len(sent)} queries")  # noqa: T201
-        assert_bounded(sent, looked_at, MOST_SEARCH if query == LISTS["nothing"] else MOST_WORK)
+        assert_reads_are_bounded(sent, looked_at, MOST_SEARCH if query == LISTS["nothing"] else MOST_WORK)
         tracks = (
             2 * 21
             if connection.vendor == "sqlite" and re.search("ready|state=(due|retrying|scheduled)", query)
@@ -185,14 +185,14 @@ class TestMillion:
     def test_phase_tab_does_bounded_database_work_when_all_jobs_are_due_later(self, superuser, state):
         Job.objects.filter(state=JobState.READY).update(due_at=F("due_at") + timedelta(days=36_500))
 
-        response, sent, looked_at = measure_page(superuser, address(f"?state={state}"))
+        response, sent, looked_at = measure_page(superuser, job_list_url(f"?state={state}"))
 
-        assert_bounded(sent, looked_at)
+        assert_reads_are_bounded(sent, looked_at)
         assert "<strong>1,000+</strong> scheduled" in response.text
 
     def test_deep_pagination_has_no_gaps_or_overlaps(self, superuser):
         """Ten pages on from the middle, each beginning where the one before ended."""
-        page, last = address("?after=~{middle}"), None
+        page, last = job_list_url("?after=~{middle}"), None
         for _ in range(10):
             response = superuser.get(page)
             ids = [job.pk for job in response.context["cl"].result_list]
@@ -211,12 +211,12 @@ class TestMillion:
 
         response, sent, looked_at = measure_page(superuser, admin_url("job", "change", job.pk))
 
-        assert_bounded(sent, looked_at)
+        assert_reads_are_bounded(sent, looked_at)
         assert len(sent) <= 33
         assert (response.context["page"].reasons[0].code == "behind") == (state is JobState.READY)
 
     def test_lease_list_does_bounded_database_work(self, superuser):
         _, sent, looked_at = measure_page(superuser, admin_url("lease", "changelist"))
 
-        assert_bounded(sent, looked_at)
+        assert_reads_are_bounded(sent, looked_at)
         assert len(sent) <= 13

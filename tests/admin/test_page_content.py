@@ -34,7 +34,7 @@ def waits(context, how):
     context.sleep("nap", 3600) if how == "sleep" else context.receive("paid", timeout=3600)
 
 
-def page(client, result):
+def get_job_page(client, result):
     return client.get(admin_url("job", "change", result.id)).text
 
 
@@ -42,7 +42,7 @@ def test_failed_job_page_starts_with_the_error_message_and_handler_traceback(sup
     settings.TIME_ZONE = "Asia/Tokyo"
     result = import_prices.enqueue("2026-12-29", strict=True)
     run_jobs(raise_errors=False)
-    html = page(superuser, result)
+    html = get_job_page(superuser, result)
     assert html.count("2026/12/29") == 1
     assert html.index("2026/12/29") < html.index("in import_prices") < html.index('id="bw-facts"')
     assert "execution.py" not in html
@@ -85,11 +85,11 @@ def test_ready_jobs_say_what_they_wait_for_and_can_be_run_now(superuser):
         assert re.findall('"bw-badge.*?>(.*?)<', row) == [word]
     child = import_prices.using(after=due).enqueue("")
     for result in (results["retry"], child):
-        assert page(superuser, result).split("<details")[0].count(">Run now") == 1
-    assert ">Run now<" not in page(superuser, due)
+        assert get_job_page(superuser, result).split("<details")[0].count(">Run now") == 1
+    assert ">Run now<" not in get_job_page(superuser, due)
 
 
-def menu(client, address="/admin/"):
+def admin_menu_labels(client, address="/admin/"):
     [ours] = [
         app for app in client.get(address).context["available_apps"] if app["app_label"] == "django_backwave"
     ]
@@ -101,16 +101,16 @@ def test_the_menu_begins_with_the_overview_and_has_only_the_features_in_use(supe
         return strip_tags(superuser.get(admin_url("job", "changelist"), query).text)
 
     usual = ["Overview", "Actions", "Jobs", "Leases", "Queues and pauses", "Workers"]
-    assert menu(superuser) == usual
+    assert admin_menu_labels(superuser) == usual
     assert superuser.get(admin_url("key", "changelist")).status_code == 200
     assert admin_url("schedule", "add") in superuser.get("/admin/django_backwave/").text
     assert not re.search("By (key|lane|tag|parent)", filters())
     assert "By tag" in filters(tag="vip")
     import_prices.using(key="prices").enqueue("")
     with CaptureQueriesContext(connection) as queries:
-        assert menu(superuser, "/admin/auth/user/") == usual
+        assert admin_menu_labels(superuser, "/admin/auth/user/") == usual
     assert not [each for each in queries if Key._meta.db_table in each["sql"]]
-    assert "Keys" in menu(superuser)
+    assert "Keys" in admin_menu_labels(superuser)
     assert "By key" in filters()
 
 
@@ -120,4 +120,4 @@ def test_menu_lists_optional_features_if_their_tables_cannot_be_read(superuser, 
         raise OperationalError("database is locked")
 
     monkeypatch.setattr(used_features, "time_limit", locked)
-    assert {"Keys", "Limits", "Schedules"} <= set(menu(superuser))
+    assert {"Keys", "Limits", "Schedules"} <= set(admin_menu_labels(superuser))

@@ -71,7 +71,7 @@ def page_urls(job):
     ]
 
 
-def forbidden(job):
+def forbidden_urls(job):
     """Return addresses where something would be added, changed or deleted."""
     keys = {"job": job.pk, "lease": job.pk, "worker": WORKER, "action": Action.objects.get().pk}
     for model, key in keys.items():
@@ -115,7 +115,7 @@ def test_staff_without_permission_sees_nothing(staff_without_permissions, job):
 def test_anonymous_is_sent_to_the_login(job):
     client, before = Client(), snapshot_database()
 
-    for page in [*page_urls(job), *forbidden(job)]:
+    for page in [*page_urls(job), *forbidden_urls(job)]:
         for response in (client.get(page), client.post(page)):
             assert response.status_code == 302, page
             assert response.url.startswith("/admin/login/")
@@ -130,7 +130,7 @@ def test_add_change_and_delete_views_are_forbidden(request, job, client_name):
     client = request.getfixturevalue(client_name)
     before = snapshot_database()
 
-    for page in forbidden(job):
+    for page in forbidden_urls(job):
         assert client.get(page).status_code == 403, page
         assert client.post(page, {"post": "yes"}).status_code == 403, page
     for page in (

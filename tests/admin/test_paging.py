@@ -65,7 +65,7 @@ def flatten(pages):
     return [row for page in pages for row in page]
 
 
-def by(key, *, reverse=True, **filters):
+def job_ids_sorted_by(key, *, reverse=True, **filters):
     rows = Job.objects.filter(**filters)
     return [job.pk for job in sorted(rows, key=lambda job: (key(job), job.pk), reverse=reverse)]
 
@@ -127,7 +127,7 @@ def test_paging_forward_and_backward_covers_every_row(
 
     there, back = walk_pages(superuser, query)
 
-    expected = by(key, reverse=reverse, **filters)
+    expected = job_ids_sorted_by(key, reverse=reverse, **filters)
     assert flatten(there) == expected
     assert set(flatten(back)) == set(expected)
     if window == 50_000:
@@ -135,7 +135,7 @@ def test_paging_forward_and_backward_covers_every_row(
         assert flatten(back[1:]) == flatten(there)[-len(flatten(back[1:])) or len(expected) :]
 
 
-class Urgent(SimpleListFilter):
+class UrgentListFilter(SimpleListFilter):
     """What a project may add to the filters."""
 
     title = parameter_name = "urgent"
@@ -157,7 +157,7 @@ class Urgent(SimpleListFilter):
     ],
 )
 def test_pagination_works_with_a_custom_list_filter(superuser, jobs_of_each_kind, monkeypatch, query):
-    monkeypatch.setattr(JobAdmin, "list_filter", (*JobAdmin.list_filter, Urgent))
+    monkeypatch.setattr(JobAdmin, "list_filter", (*JobAdmin.list_filter, UrgentListFilter))
 
     there, back = walk_pages(superuser, f"?urgent=yes{query}")
 
@@ -183,7 +183,7 @@ def test_ready_list_pages_by_id_with_too_many_queue_priority_pairs(superuser, jo
 
     there, _ = walk_pages(superuser, "?state=ready")
 
-    assert flatten(there) == by(lambda job: job.pk, state=1)
+    assert flatten(there) == job_ids_sorted_by(lambda job: job.pk, state=1)
 
 
 def test_page_cut_short_by_the_scan_limit_offers_search_further(superuser, monkeypatch):

@@ -358,7 +358,7 @@ def test_pause_and_cancel_all_work_on_another_database_in_arabic(superuser):
 
 
 @pytest.fixture
-def small(monkeypatch):
+def small_bulk_batches(monkeypatch):
     monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
     monkeypatch.setattr(pages, "MAX_BATCHES", 2)
 
@@ -403,7 +403,7 @@ def test_cancel_all_confirmation_shows_the_count_and_cancels_nothing(superuser, 
     assert Job.objects.filter(state=JobState.CANCELLED).count() == 0
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_bulk_batches")
 def test_cancel_all_continues_over_several_requests_until_done(superuser):
     for _ in range(9):
         ready_job(queue="mail")
@@ -424,7 +424,7 @@ def test_cancel_all_continues_over_several_requests_until_done(superuser):
     assert Action.objects.filter(verb="cancel").count() == LogEntry.objects.count() == 9
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_bulk_batches")
 def test_cancel_all_keeps_its_running_count_with_use_thousand_separator(superuser):
     for _ in range(9):
         ready_job(queue="mail")
@@ -437,7 +437,7 @@ def test_cancel_all_keeps_its_running_count_with_use_thousand_separator(superuse
     assert form_data(second)["CANCELLED"] == "1008"
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_bulk_batches")
 def test_requeue_all_applies_keep_failures_in_every_request(superuser):
     for _ in range(5):
         ready_job(state=JobState.DEAD_LETTERED, failures=2)
@@ -459,7 +459,7 @@ def test_cancel_all_skips_jobs_enqueued_after_the_confirmation_page(superuser):
     assert (job_row(shown).state, job_row(later).state) == (JobState.CANCELLED, JobState.READY)
 
 
-class OfOneTenant(JobAdmin):
+class SingleTenantJobAdmin(JobAdmin):
     """What a project may make of the list: each user sees some jobs, and only some may cancel."""
 
     def get_queryset(self, request):
@@ -474,7 +474,7 @@ def test_cancel_all_affects_only_jobs_that_the_user_may_see(superuser, rf):
     request = rf.post("/", {})
     request.user = User.objects.get(username="root")
     request.session, request._messages = {}, CookieStorage(request)
-    admin = OfOneTenant(Job, site)
+    admin = SingleTenantJobAdmin(Job, site)
 
     pages.bulk_operation_view(request, admin, CANCEL)
 
@@ -507,7 +507,7 @@ def test_cancel_all_returns_400_for_invalid_form_data(superuser, form):
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_bulk_batches")
 def test_cancel_all_commits_each_batch_even_with_atomic_requests(monkeypatch):
     superuser = staff_client("root", superuser=True)
     for _ in range(3):

@@ -39,15 +39,15 @@ def schedule_url(page, schedule_id="stored:report"):
     return admin_url("schedule", page, *([] if page in ("add", "changelist") else [quote(schedule_id)]))
 
 
-def text(response):
+def response_text(response):
     assert response.status_code == 200
     return unescape(response.text)
 
 
 def test_add_form_previews_the_next_occurrences_before_saving(superuser):
-    assert 'name="_save"' not in text(superuser.get(schedule_url("add")))
+    assert 'name="_save"' not in response_text(superuser.get(schedule_url("add")))
 
-    page = text(superuser.post(schedule_url("add"), FORM))
+    page = response_text(superuser.post(schedule_url("add"), FORM))
 
     assert "At 07:00 on Monday, Europe/Berlin" in page
     assert "<td>Mon</td><td>2026-03-30 07:00</td><td>+02:00</td><td>2026-03-30 05:00</td>" in page
@@ -55,7 +55,7 @@ def test_add_form_previews_the_next_occurrences_before_saving(superuser):
     assert page_messages(superuser.post(schedule_url("add"), FORM | SAVE, follow=True)) == [
         "The schedule is saved."
     ]
-    assert "a schedule “report” already" in text(
+    assert "a schedule “report” already" in response_text(
         preview_and_save(superuser, schedule_url("add"), FORM | {"when": "@daily"})
     )
     assert Schedule.objects.get().rule == "0 7 * * mon Europe/Berlin"
@@ -65,7 +65,7 @@ def test_add_form_previews_the_next_occurrences_before_saving(superuser):
 def test_a_time_that_was_edited_after_its_preview_is_previewed_again(superuser, edit):
     form = previewed_form_data(superuser, schedule_url("add"), FORM | {"when": "H 7 * * *"}) | edit
 
-    assert "Not saved yet" in text(superuser.post(schedule_url("add"), form))
+    assert "Not saved yet" in response_text(superuser.post(schedule_url("add"), form))
     assert not Schedule.objects.exists()
     assert preview_and_save(superuser, schedule_url("add"), form).status_code == 302
 
@@ -88,8 +88,8 @@ def test_misleading_cron_step_gets_a_warning_but_can_be_saved(superuser):
         superuser.post(schedule_url("add"), form),
         preview_and_save(superuser, schedule_url("add"), form, follow=True),
     ):
-        assert "does not mean every 90 days" in text(page)
-        assert "At 00:00 on day 1 of the month" in text(page)
+        assert "does not mean every 90 days" in response_text(page)
+        assert "At 00:00 on day 1 of the month" in response_text(page)
     assert Schedule.objects.get().rule == "0 0 */90 * * EST"
 
 
@@ -114,7 +114,7 @@ def test_misleading_cron_step_gets_a_warning_but_can_be_saved(superuser):
 def test_invalid_input_shows_an_error_and_stays_in_the_form(superuser, field, typed, said):
     response = superuser.post(schedule_url("add"), FORM | SAVE | {field: typed})
 
-    assert said in text(response)
+    assert said in response_text(response)
     assert response.context["form"][field].value() == typed
     assert not Schedule.objects.exists()
 
@@ -144,7 +144,7 @@ def test_concurrent_edit_shows_a_conflict_before_it_is_overwritten(superuser, cl
 
     response = superuser.post(schedule_url(page), form)
 
-    assert "ben changed this schedule at 2026-03-01 13:00:00" in text(response)
+    assert "ben changed this schedule at 2026-03-01 13:00:00" in response_text(response)
     assert Schedule.objects.get().changed_by == "ben"
     superuser.post(schedule_url(page), form | {"version": response.context["form"]["version"].value()})
     assert Schedule.objects.get().next_at.year == 2027
@@ -153,9 +153,9 @@ def test_concurrent_edit_shows_a_conflict_before_it_is_overwritten(superuser, cl
 def test_operator_can_override_and_restore_the_time_of_a_declared_schedule(clock):
     ana = staff_client("ana", "view_schedule", "operate_job")
     declare_schedule()
-    assert "seen by no worker" in text(ana.get(schedule_url("changelist")))
+    assert "seen by no worker" in response_text(ana.get(schedule_url("changelist")))
 
-    page = text(
+    page = response_text(
         preview_and_save(
             ana, schedule_url("time", "code:tick"), {"when": "15 * * * *", "tz": "UTC"}, follow=True
         )
@@ -189,7 +189,7 @@ def test_each_page_needs_its_permissions_and_a_get_changes_nothing(page):
             lacking, *{"view_schedule", "operate_job", "store_schedule", "view_payload"} - {lacking}
         )
         assert client.post(schedule_url(page), FORM | SAVE).status_code == 403
-    shown = text(staff_client("ana", *needed).get(schedule_url(page), follow=True))
+    shown = response_text(staff_client("ana", *needed).get(schedule_url(page), follow=True))
 
     assert ("s3cret" in shown) == ("view_payload" in needed)
     assert (Action.objects.count(), Job.objects.count()) == (1, 0)
@@ -230,7 +230,7 @@ def test_a_damaged_row_can_still_be_seen_and_paused(superuser, clock, column):
     start_scheduler()
 
     for page in ("changelist", "change", "edit", "time"):
-        assert "report" in text(superuser.get(schedule_url(page)))
+        assert "report" in response_text(superuser.get(schedule_url(page)))
     superuser.post(schedule_url("pause"))
     assert Schedule.objects.get().paused_at == clock.now
 
@@ -256,7 +256,7 @@ def test_list_shows_next_occurrence_in_local_time_and_age_of_the_last_job(superu
     declare_schedule(HOUR, overlap=False)
     run_schedulers_for(clock, 5 * HOUR, start_scheduler())
 
-    page = text(superuser.get(schedule_url("changelist")))
+    page = response_text(superuser.get(schedule_url("changelist")))
 
     assert 'title="2026-03-01 18:00 UTC">Sun 2026-03-01 23:30<' in page
     assert ("blocked" in page, "4 h ago" in page) == (True, True)
@@ -265,7 +265,7 @@ def test_list_shows_next_occurrence_in_local_time_and_age_of_the_last_job(superu
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_schedule_whose_last_job_is_retrying_says_so(superuser, clock, overlap):
     def badges():
-        return re.findall('"bw-badge.*?>(.*?)<', text(superuser.get(schedule_url("changelist"))))
+        return re.findall('"bw-badge.*?>(.*?)<', response_text(superuser.get(schedule_url("changelist"))))
 
     declare_schedule(overlap=overlap)
     run_schedulers_for(clock, HOUR, start_scheduler())
@@ -273,7 +273,7 @@ def test_a_schedule_whose_last_job_is_retrying_says_so(superuser, clock, overlap
 
     Job.objects.update(failures=7, due_at=clock.now + HOUR / 2)
     assert badges() == ["last job is retrying", "retrying"]
-    assert "7/10 failed" in text(superuser.get(schedule_url("change", "code:tick")))
+    assert "7/10 failed" in response_text(superuser.get(schedule_url("change", "code:tick")))
     Job.objects.update(due_at=clock.now)
     assert badges() == ["last job is retrying", "due"]
     Job.objects.update(state=JobState.SUCCEEDED)

@@ -14,12 +14,12 @@ from tests.app.models import Entry, Voucher
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
 
-def search(client, text, **query):
+def search_job_list(client, text, **query):
     return client.get(admin_url("job", "changelist"), {"q": text, **query})
 
 
 def found_ids(client, text, **query):
-    return {str(job.pk) for job in search(client, text, **query).context["cl"].result_list}
+    return {str(job.pk) for job in search_job_list(client, text, **query).context["cl"].result_list}
 
 
 def enqueue_with_value(value):
@@ -83,12 +83,12 @@ def test_search_finds_jobs_by_their_short_name(superuser):
     wanted, _ = keyed.enqueue(7).id, enqueue_with_value(7)
 
     assert found_ids(superuser, "Keyed") == found_ids(superuser, "keyed 7") == {wanted}
-    assert "<a " not in "".join(page_messages(search(superuser, "keye")))
+    assert "<a " not in "".join(page_messages(search_job_list(superuser, "keye")))
 
 
 def test_the_packages_unused_queues_are_not_offered(superuser):
     enqueue_with_value(7)
-    page = search(superuser, "").text
+    page = search_job_list(superuser, "").text
 
     assert ("queue=default" in page, "queue=outbox" in page) == (True, False)
 
@@ -106,7 +106,7 @@ def test_the_search_is_bounded(superuser, monkeypatch):
     monkeypatch.setattr(paging, "MAX_SCANNED_ROWS", 2)
     wanted, *_ = map(enqueue_with_value, (4711, 1, 2))
 
-    first = search(superuser, "4711").context["cl"]
+    first = search_job_list(superuser, "4711").context["cl"]
     further = superuser.get(admin_url("job", "changelist") + first.after_url).context["cl"]
 
     assert (list(first.result_list), [str(job.pk) for job in further.result_list]) == ([], [wanted])
@@ -117,7 +117,7 @@ def test_argument_search_needs_permission_to_view_the_job_and_its_payload(superu
 
     assert found_ids(viewer, "12345678") == found_ids(viewer, "value") == set()
     assert found_ids(viewer, "spread") == {job}
-    assert ["an argument" in search(each, "").text for each in (viewer, superuser)] == [False, True]
+    assert ["an argument" in search_job_list(each, "").text for each in (viewer, superuser)] == [False, True]
     monkeypatch.setattr(JobAdmin, "has_view_permission", lambda self, request, job=None: job is None)
     assert (found_ids(superuser, "12345678"), found_ids(superuser, job[-8:])) == (set(), {job})
     monkeypatch.undo()

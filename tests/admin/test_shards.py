@@ -63,7 +63,7 @@ def mount_sites(settings):
     all_sites.intersection_update(before)  # or their pages would hide jobs in other tests
 
 
-def own_site(page=JobAdmin, kind=admin.AdminSite):
+def make_admin_site(page=JobAdmin, kind=admin.AdminSite):
     site = kind("ops")
     site.register(Job, page)
     return site
@@ -76,7 +76,7 @@ def dead_letter(**changes):
     return job_row(job, "other")
 
 
-class FollowsTheShard:
+class CurrentShardRouter:
     def db_for_read(self, model, **hints):
         return current_shard() or "default"
 
@@ -217,8 +217,8 @@ def test_users_and_admin_log_stay_on_default_under_a_shard_router(mount_sites, s
             is_limited = Group.objects.filter(user=request.user).exists()
             return jobs.filter(queue="mail") if is_limited else jobs
 
-    mount_sites(own_site(ByGroup))
-    settings.DATABASE_ROUTERS = [FollowsTheShard()]
+    mount_sites(make_admin_site(ByGroup))
+    settings.DATABASE_ROUTERS = [CurrentShardRouter()]
     client = staff_client("ana", "view_job", "cancel_job")
     User.objects.get().groups.add(Group.objects.create(name="mail only"))
     job, hidden = ready_job(using="other", queue="mail"), ready_job(using="other")
@@ -244,7 +244,7 @@ def test_shard_site_uses_the_access_checks_of_the_projects_admin_site(superuser,
         def admin_view(self, view, cacheable=False):
             return Asks(self.name).admin_view(view, cacheable)
 
-    site = own_site(kind=Asks if method == "has_permission" else Wraps)
+    site = make_admin_site(kind=Asks if method == "has_permission" else Wraps)
     mount_sites(site)
     job = ready_job(using="other")
 
@@ -273,13 +273,13 @@ def test_custom_streaming_response_reads_from_the_shard(superuser, mount_sites):
         def changelist_view(self, request, extra_context=None):
             return StreamingHttpResponse(f"{Job.objects.count()} in {conf.jobs_database()}" for _ in "a")
 
-    mount_sites(own_site(Exports))
+    mount_sites(make_admin_site(Exports))
     ready_job(using="other")
     assert superuser.get(f"{OTHER}job/").getvalue() == b"1 in other"
 
 
 @contextmanager
-def aliases_of_other(names):
+def extra_database_aliases(names):
     for name in names:
         connections.settings[name], connections[name] = connections.settings["other"], connections["other"]
     try:
@@ -293,7 +293,7 @@ def test_shard_links_work_with_many_aliases_and_special_characters(superuser, mo
     odd, job = ["eu.west", "eu west", "eu:west", "eu/<west>", "zürich"], ready_job(using="other")
     names = [*odd, *(f"s{number}" for number in range(45))]
 
-    with aliases_of_other(names):
+    with extra_database_aliases(names):
         mount_sites(SHARDS=names)
         page = superuser.get(f"{MAIN}job/").text
         links = {unescape(name): url for url, name in re.findall(r'href="(/admin-jobs/.*?)">(.*?)<', page)}
@@ -372,7 +372,7 @@ def test_a_button_on_the_wrong_site_changes_nothing(superuser, mount_sites):
 
 
 @pytest.fixture(params=["away", "silent"])
-def broken(request, monkeypatch):
+def unreachable_shard(request, monkeypatch):
     """Make "other" a PostgreSQL server that refuses connections, or takes them and says nothing."""
     pytest.importorskip("psycopg")
     monkeypatch.setattr(unresponsive, "PROBE_TIMEOUT_SECONDS", 1.0)
@@ -390,7 +390,9 @@ def broken(request, monkeypatch):
         yield
 
 
-def test_unavailable_shard_returns_503_and_does_not_block_the_main_site(superuser, mount_sites, broken):
+def test_unavailable_shard_returns_503_and_does_not_block_the_main_site(
+    superuser, mount_sites, unreachable_shard
+):
     mount_sites()
     job, began = ready_job(state=6, finished_at=NOW), time.monotonic()
 

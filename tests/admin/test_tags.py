@@ -22,16 +22,16 @@ def job():
     job = claimed_job(
         headers='{"h":"s3cret-header"}', tags=(("", "s3cret-label"), ("s3cret-key", "s3cret-value"))
     )
-    say(job.job_id, Progress(3, 12, "s3cret-message"))
+    store_progress(job.job_id, Progress(3, 12, "s3cret-message"))
     return Job.objects.get(pk=job.job_id)
 
 
-def say(job_id, progress):
+def store_progress(job_id, progress):
     at = NOW.isoformat()
     Job.objects.filter(pk=job_id).update(progress=progress._asdict() | {"at": at})
 
 
-def page(client, job):
+def get_job_page(client, job):
     return client.get(admin_url("job", "change", job.pk)).content.decode()
 
 
@@ -42,7 +42,7 @@ def listed_ids(client, **query):
 
 
 def test_job_page_shows_tags_headers_and_progress_with_view_payload(superuser, job):
-    text = page(superuser, job)
+    text = get_job_page(superuser, job)
 
     assert [secret for secret in SECRETS if secret not in text] == []
     assert (
@@ -52,7 +52,7 @@ def test_job_page_shows_tags_headers_and_progress_with_view_payload(superuser, j
 
 
 def test_job_page_shows_only_the_progress_bar_without_view_payload(viewer, job):
-    text = page(viewer, job)
+    text = get_job_page(viewer, job)
 
     assert [secret for secret in SECRETS if secret.partition("=")[0] in text] == []
     assert 'value="25"' in text
@@ -79,13 +79,13 @@ def test_job_list_shows_the_progress_bar_of_a_running_job(viewer, job):
     ],
 )
 def test_job_page_formats_progress_values(viewer, job, progress, shown):
-    say(job.pk, progress)
-    assert shown in page(viewer, job)
+    store_progress(job.pk, progress)
+    assert shown in get_job_page(viewer, job)
 
 
 def test_malformed_progress_and_headers_do_not_break_job_pages(superuser, job):
     Job.objects.filter(pk=job.pk).update(progress=["?"], headers=["?"])
-    assert "<progress" not in page(superuser, job)
+    assert "<progress" not in get_job_page(superuser, job)
     assert listed_ids(superuser) == [job.pk]
 
 
@@ -128,7 +128,7 @@ def test_tag_filter_is_capped_to_the_newest_jobs_and_says_so(superuser, tagged_j
     assert page_messages(response) == ["Only the newest 1 jobs with this tag are shown."]
 
 
-def offers_tags(client):
+def has_tag_filter(client):
     """Look for the word, and not for its letters: the page has random tokens."""
     sidebar = client.get(admin_url("job", "changelist")).text.partition("changelist-filter")[2]
     return re.search(r"\btags?\b", re.sub(r'(value|nonce)="[\w-]{20,}"', "", sidebar)) is not None
@@ -136,8 +136,8 @@ def offers_tags(client):
 
 def test_tag_filter_needs_view_payload(viewer, tagged_job_ids):
     """Else it could be guessed letter by letter."""
-    assert not offers_tags(viewer)
+    assert not has_tag_filter(viewer)
     assert viewer.get(admin_url("job", "changelist"), {"tag": "vip"}).status_code in (302, 400)
     seer = staff_client("seer", "view_job", "view_payload")
-    assert offers_tags(seer)
+    assert has_tag_filter(seer)
     assert listed_ids(seer, tag="vip") == [tagged_job_ids[2], tagged_job_ids[0]]

@@ -78,7 +78,7 @@ def test_job_list_has_one_next_link_and_one_cancel_all_with_grappelli(superuser,
     assert page.count('rel="next"') == page.count("Cancel all…") == 1
 
 
-class Forms(HTMLParser):
+class FormFieldParser(HTMLParser):
     """Collects what each form of a page sends; a form within another is none to a browser."""
 
     def __init__(self, page):
@@ -104,7 +104,7 @@ def test_filter_and_search_forms_preserve_the_active_filters(superuser, template
     with override_templates(**templates):
         page = superuser.get(admin_url("job", "changelist") + "?state=ready&queue=mail").content.decode()
 
-    sent = Forms(page).sent
+    sent = FormFieldParser(page).sent
     assert [field for field in sent["bw-filters"] if field[1]] == [("queue", "mail")]
     assert ("name", "") in sent["bw-filters"]
     assert '<select form="bw-filters" name="state"' in page
@@ -148,7 +148,7 @@ def test_a_subclass_keeps_its_own_filter_beside_the_form(superuser, monkeypatch)
 
     assert list(response.context["cl"].result_list) == [urgent]
     assert "Only urgent jobs" in response.text
-    assert ("urgent", "yes") in Forms(response.text).sent["bw-filters"]
+    assert ("urgent", "yes") in FormFieldParser(response.text).sent["bw-filters"]
     assert response.text.count('<button type="submit" form="bw-filters"') == 1
 
 

@@ -24,7 +24,7 @@ pytestmark = [
 
 
 @pytest.fixture(autouse=True)
-def no_hurry(monkeypatch):
+def long_search_timeout(monkeypatch):
     monkeypatch.setattr(workflow, "MAX_SEARCH_SECONDS", 3600)
 
 
@@ -38,7 +38,7 @@ def graph_html(client, result):
     return "".join(re.findall('<h2 id="bw-workflow">.*?</h2>(.*?)</section>', page, re.DOTALL))
 
 
-def ids_behind_counts(client, html):
+def ids_linked_from_counts(client, html):
     """Return the ids to which each count leads."""
     pages = [client.get(unescape(link)).context for link in re.findall('href="(.*?)"', html)]
     return [
@@ -47,7 +47,7 @@ def ids_behind_counts(client, html):
     ]
 
 
-def chain(length):
+def enqueue_chain(length):
     jobs = [enqueue_job()]
     for _ in range(length - 1):
         jobs.append(enqueue_job(jobs[-1]))
@@ -70,7 +70,7 @@ def test_diagram_shows_the_whole_workflow_with_failures_first(viewer):
         "3 mail after fetch , resize 1 waiting"
     )
     groups = ([fetch], dead, parts[:3], [audit], [mail])
-    assert ids_behind_counts(viewer, html) == [{each.id for each in group} for group in groups]
+    assert ids_linked_from_counts(viewer, html) == [{each.id for each in group} for group in groups]
     assert "If a parent fails, this job is cancelled." in graph_html(viewer, mail)
     assert graph_html(viewer, enqueue_job()) == ""
 
@@ -83,11 +83,11 @@ def test_large_sibling_group_links_to_a_list_by_shared_parent_or_child(viewer, m
         enqueue_job(siblings)
     enqueue_jobs(1)
 
-    assert {each.id for each in siblings} in ids_behind_counts(viewer, graph_html(viewer, siblings[0]))
+    assert {each.id for each in siblings} in ids_linked_from_counts(viewer, graph_html(viewer, siblings[0]))
 
 
 def test_long_chain_is_collapsed_except_for_the_current_and_the_failed_job(viewer):
-    jobs = chain(30)
+    jobs = enqueue_chain(30)
     update_jobs(jobs[:9], state=JobState.SUCCEEDED), update_jobs(jobs[9:10], state=JobState.DEAD_LETTERED)
 
     assert visible_text(graph_html(viewer, jobs[-1])).replace("\N{EN DASH}", "-") == (
@@ -110,7 +110,7 @@ def test_truncated_level_still_shows_the_failed_and_the_current_job(viewer):
 
 @pytest.mark.parametrize(("bound", "value"), [("MAX_JOBS", 3), ("MAX_SEARCH_SECONDS", -1)])
 def test_diagram_says_when_the_workflow_is_too_large(viewer, monkeypatch, bound, value):
-    middle = chain(7)[3]
+    middle = enqueue_chain(7)[3]
     assert "too large" not in graph_html(viewer, middle)
 
     monkeypatch.setattr(workflow, bound, value)
@@ -123,14 +123,14 @@ def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
         def get_queryset(self, request):
             return super().get_queryset(request).exclude(name="theirs")
 
-    pruned, first, hidden, last = chain(4)
+    pruned, first, hidden, last = enqueue_chain(4)
     update_jobs([hidden], name="theirs")
     Job.objects.filter(pk=pruned.id).delete()
     monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Tenant)
 
     html = graph_html(viewer, first)
 
-    assert ids_behind_counts(viewer, html) == [{first.id}, {last.id}]
+    assert ids_linked_from_counts(viewer, html) == [{first.id}, {last.id}]
     assert "theirs" not in html
     assert "pruned or hidden" in html
 
@@ -147,4 +147,4 @@ def test_ready_jobs_are_counted_by_phase(viewer, monkeypatch, most_ids):
 
     assert visible_text(html).endswith("resize 2 due 2 retrying 2 scheduled")
     groups = ([fetch], parts[4:], parts[2:4], parts[:2])
-    assert ids_behind_counts(viewer, html) == [{each.id for each in group} for group in groups]
+    assert ids_linked_from_counts(viewer, html) == [{each.id for each in group} for group in groups]

@@ -7,7 +7,7 @@ from django_backwave.alerts.poll import poll_alerts
 from tests.monitoring.why.support import register_live_worker
 
 
-class Inbox:
+class AlertInbox:
     """Is the function in ALERT, and looks as a worker or cron does."""
 
     def __init__(self, clock):
@@ -48,7 +48,7 @@ receive = None
 def inbox(clock, settings, monkeypatch):
     settings.ALLOWED_HOSTS = ["localhost", "10.0.0.1", "web.internal", ".shop.example.com"]
     settings.BACKWAVE = getattr(settings, "BACKWAVE", {}) | {"ALERT": f"{__name__}.receive"}
-    monkeypatch.setattr(f"{__name__}.receive", made := Inbox(clock))
+    monkeypatch.setattr(f"{__name__}.receive", made := AlertInbox(clock))
     return made
 
 

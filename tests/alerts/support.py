@@ -26,11 +26,11 @@ class FastAlertsConfig(AppConfig):
         )
         if "BACKWAVE_TEST_STILL" in os.environ:
             decide.REPORT_AFTER_SECONDS = 0
-        after_setup_logger.connect(_add_handlers)
-        _add_handlers(logging.root)
+        after_setup_logger.connect(_add_log_handlers)
+        _add_log_handlers(logging.root)
 
 
-def _add_handlers(logger, **_):
+def _add_log_handlers(logger, **_):
     logger.handlers = [logging.StreamHandler(), AdminEmailHandler(), ErrorTrackerHandler(logging.ERROR)]
     logger.handlers[1].setLevel(logging.ERROR)
 

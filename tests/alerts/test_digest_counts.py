@@ -40,18 +40,18 @@ def with_other_endings(parent):
     enqueue_job(enqueue_job(parent), if_failed="run_anyway")
 
 
-def problem(inbox, rule):
+def next_problem_for_rule(inbox, rule):
     *_, digest = inbox.minutes(2)
     [found] = (each for each in digest.problems if each.rule == rule)
     assert found.text in digest.text
     return found
 
 
-def waiting_because_of(inbox):
-    return re.search(r"wait because of it: (.*)\.", problem(inbox, "given-up").text)[1]
+def blocked_jobs_text(inbox):
+    return re.search(r"wait because of it: (.*)\.", next_problem_for_rule(inbox, "given-up").text)[1]
 
 
-def bound(monkeypatch, **bounds):
+def set_read_bounds(monkeypatch, **bounds):
     monkeypatch.setattr(metrics, "ReadBounds", partial(ReadBounds, **bounds))
 
 
@@ -64,7 +64,7 @@ def test_waiting_count_includes_all_descendants_of_a_dead_letter(inbox, workflow
     workflow(parent := enqueue_job())
     finish_job(parent, FATAL), sweep()
 
-    assert waiting_because_of(inbox) == str(waiting)
+    assert blocked_jobs_text(inbox) == str(waiting)
     assert Job.objects.filter(state=JobState.WAITING).count() == waiting
 
 
@@ -73,7 +73,7 @@ def test_a_long_chain_gives_a_lower_bound(inbox, monkeypatch):
     chain(parent := enqueue_job(), 5)
     finish_job(parent, FATAL)
 
-    assert waiting_because_of(inbox) == "3+"
+    assert blocked_jobs_text(inbox) == "3+"
 
 
 def test_children_with_several_dead_parents_give_a_lower_bound(inbox, monkeypatch):
@@ -84,7 +84,7 @@ def test_children_with_several_dead_parents_give_a_lower_bound(inbox, monkeypatc
     for parent in parents:
         finish_job(parent, FATAL)
 
-    assert waiting_because_of(inbox) in ("3+", "4+", "5+")
+    assert blocked_jobs_text(inbox) in ("3+", "4+", "5+")
 
 
 def test_waiting_count_is_a_lower_bound_if_dead_letters_exceed_the_read_limit(inbox, monkeypatch):
@@ -92,7 +92,7 @@ def test_waiting_count_is_a_lower_bound_if_dead_letters_exceed_the_read_limit(in
     for parent in [enqueue_job(), enqueue_job(), enqueue_job()]:
         enqueue_job(parent), finish_job(parent, FATAL)
 
-    assert waiting_because_of(inbox) == "2+"
+    assert blocked_jobs_text(inbox) == "2+"
 
 
 @pytest.mark.parametrize(("most", "shown", "count"), [(10, "3", (3, False)), (2, "2+", (2, True))])
@@ -100,12 +100,12 @@ def test_dead_letter_count_is_a_lower_bound_above_the_read_limit(inbox, monkeypa
     monkeypatch.setattr(metrics, "MAX_ROWS_READ", most)
     dead_letter_id(), dead_letter_id(), dead_letter_id()
 
-    found = problem(inbox, "given-up")
+    found = next_problem_for_rule(inbox, "given-up")
 
     assert (found.text.split()[0], (found.count, found.at_least)) == (shown, count)
 
 
-def held_by_a_cancelled_job(number):
+def enqueue_children_of_cancelled_job(number):
     held = enqueue_jobs(number, parent := enqueue_job())
     operations.cancel([parent.id])
     Latch.objects.update(if_failed=HOLD), Job.objects.filter(pk=parent.id).update(latching=BLOCKING)
@@ -113,9 +113,9 @@ def held_by_a_cancelled_job(number):
 
 
 def test_the_jobs_behind_held_jobs_are_counted(inbox):
-    chain(held_by_a_cancelled_job(2), 3)
+    chain(enqueue_children_of_cancelled_job(2), 3)
 
-    found = problem(inbox, "held")
+    found = next_problem_for_rule(inbox, "held")
 
     assert found.text == (
         "2 jobs of the queue default wait for a failed job. Further jobs that wait behind them: 3."
@@ -124,28 +124,28 @@ def test_the_jobs_behind_held_jobs_are_counted(inbox):
 
 
 def test_too_many_held_jobs_give_a_lower_bound(inbox, monkeypatch):
-    bound(monkeypatch, waiting=2)
-    held_by_a_cancelled_job(5)
+    set_read_bounds(monkeypatch, waiting=2)
+    enqueue_children_of_cancelled_job(5)
 
-    found = problem(inbox, "held")
+    found = next_problem_for_rule(inbox, "held")
 
     assert (found.text.split()[0], found.count, found.at_least) == ("3+", 3, True)
 
 
 @pytest.mark.parametrize(("checked", "beginning"), [(3, "3 jobs wait"), (2, "At least 2 jobs wait")])
 def test_stranded_job_count_is_a_lower_bound_above_the_read_limit(inbox, monkeypatch, checked, beginning):
-    bound(monkeypatch, children=checked)
+    set_read_bounds(monkeypatch, children=checked)
     enqueue_jobs(3, parent := enqueue_job())
     Job.objects.filter(pk=parent.id).delete()
 
-    assert problem(inbox, "stranded").text.startswith(beginning)
+    assert next_problem_for_rule(inbox, "stranded").text.startswith(beginning)
 
 
 def test_the_count_of_failures_has_no_bound(inbox):
     for ago in (0, 40):
         add_to_tally(100_000, "ValueError", ago=ago)
 
-    found = problem(inbox, "failing")
+    found = next_problem_for_rule(inbox, "failing")
 
     assert found.text.startswith("200,000 of 200,000 attempts")
     assert (found.count, found.at_least) == (200_000, False)

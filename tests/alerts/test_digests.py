@@ -186,14 +186,14 @@ def broker_queue(request, inbox, settings, monkeypatch):
     return request.param
 
 
-def store_as_0_5(broker_queue, clock, *, is_told):
+def store_alert_in_0_5_format(broker_queue, clock, *, is_told):
     at = clock.now.timestamp()
     old = ["default", "No consumer.", "", at, at, 0.0, False, not is_told, at if is_told else None, False]
     key = repr(("default", "no-consumer", None, broker_queue))
     Alert.objects.create(pk=1, findings=json.dumps({key: old}))
 
 
-def states(digest):
+def problem_states(digest):
     return sorted((each.rule, each.state) for each in digest.problems)
 
 
@@ -203,38 +203,38 @@ def test_a_broker_queue_may_be_named_by_an_enum(inbox, broker_queue, clock):
     assert digest.problems[0].key == repr(("default", "no-consumer", None, "payments"))
 
     dead_letter_id(now=clock.now)
-    assert list(map(states, inbox.minutes())) == [[("given-up", "new"), ("no-consumer", "open")]]
+    assert list(map(problem_states, inbox.minutes())) == [[("given-up", "new"), ("no-consumer", "open")]]
 
 
 @pytest.mark.parametrize("is_told", [True, False])
 def test_problem_stored_under_an_enum_key_is_reported_once(inbox, broker_queue, clock, is_told):
-    store_as_0_5(broker_queue, clock, is_told=is_told)
+    store_alert_in_0_5_format(broker_queue, clock, is_told=is_told)
 
-    assert list(map(states, inbox.minutes(7))) == ([] if is_told else [[("no-consumer", "new")]])
+    assert list(map(problem_states, inbox.minutes(7))) == ([] if is_told else [[("no-consumer", "new")]])
 
 
 def test_a_problem_that_was_stored_under_an_enum_is_resolved(inbox, broker_queue, clock, monkeypatch):
-    store_as_0_5(broker_queue, clock, is_told=True)
+    store_alert_in_0_5_format(broker_queue, clock, is_told=True)
     monkeypatch.setattr(receivers, "_receivers", {})
 
-    assert list(map(states, inbox.minutes(6))) == [[("no-consumer", "resolved")]]
+    assert list(map(problem_states, inbox.minutes(6))) == [[("no-consumer", "resolved")]]
     assert Alert.objects.get().findings == "{}"
 
 
 @pytest.mark.parametrize("error", [RuntimeError, ValueError])
 def test_a_rule_that_raises_silences_no_other_and_resolves_nothing(inbox, clock, caplog, error):
     ready_job(queue="default"), operations.pause(queue="mail")
-    assert list(map(states, inbox.minutes(4))) == [[("late", "new")]]
+    assert list(map(problem_states, inbox.minutes(4))) == [[("late", "new")]]
     broken = rules.RULES["late"]._replace(find=mock.Mock(side_effect=error("s3cret")))
 
     with mock.patch.dict(rules.RULES, late=broken):
         clock.advance(hours=1)
         [digest] = inbox.minutes(7)
 
-    assert states(digest) == [("late", "open"), ("paused", "new"), ("rule-failed", "new")]
+    assert problem_states(digest) == [("late", "open"), ("paused", "new"), ("rule-failed", "new")]
     assert f"The rule late can't be checked: {error.__name__}." in digest.text
     assert ("s3cret" in repr(digest), "action=rule_failed" in caplog.text) == (False, True)
-    assert ("rule-failed", "resolved") in states(inbox.minutes(6)[0])
+    assert ("rule-failed", "resolved") in problem_states(inbox.minutes(6)[0])
 
 
 def test_held_children_are_a_separate_problem_only_if_the_parent_is_cancelled(inbox):

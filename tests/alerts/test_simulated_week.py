@@ -76,7 +76,7 @@ def test_a_healthy_week_sends_nothing(shop, admin_client, days):
 
 
 @contextmanager
-def all_dead(shop, _):
+def kill_all_workers(shop, _):
     jobs.upload.enqueue("ada")
     shop.live(1)
     shop.workers = {}
@@ -94,45 +94,45 @@ def unserved(shop, _):
 
 
 @contextmanager
-def blocking(shop, task):
+def hanging_handler(shop, task):
     shop.blocked.add(task.job_name)
     yield
     shop.blocked.clear()
 
 
-def hung(shop, _):
+def hang_handler(shop, _):
     jobs.upload.enqueue("ada")
-    return blocking(shop, jobs.upload)
+    return hanging_handler(shop, jobs.upload)
 
 
-def hung_under_a_limit(shop, _):
+def hang_limited_handler(shop, _):
     jobs.upload.enqueue("ada"), jobs.upload.enqueue("ada")
-    return blocking(shop, jobs.upload)
+    return hanging_handler(shop, jobs.upload)
 
 
-def slots_blocked(shop, _):
+def block_all_slots(shop, _):
     enqueue_jobs(jobs.order, 3)
-    return blocking(shop, jobs.order)
+    return hanging_handler(shop, jobs.order)
 
 
-def most_slots_blocked(shop, _):
+def block_most_slots(shop, _):
     jobs.catalog.enqueue()
     shop.work()
     enqueue_jobs(jobs.letter.using(queue_name="catalog"), 12)
-    return blocking(shop, jobs.letter)
+    return hanging_handler(shop, jobs.letter)
 
 
 @contextmanager
-def hung_with_a_replacement(shop, _):
+def hang_handler_with_replacement(shop, _):
     jobs.index.enqueue()
     shop.work()
     jobs.index.enqueue()
-    with blocking(shop, jobs.index):
+    with hanging_handler(shop, jobs.index):
         yield
 
 
 @contextmanager
-def dead_parent(shop, _):
+def fail_parent_job(shop, _):
     parent = jobs.charge.enqueue()
     jobs.mail.using(after=[parent]).enqueue()
     yield
@@ -140,7 +140,7 @@ def dead_parent(shop, _):
 
 
 @contextmanager
-def outgrown(shop, _):
+def overload_workers(shop, _):
     """Twenty jobs come each minute, and one is done at each step. Only the stream's start is enqueued."""
     for minute in range(2):
         enqueue_jobs(jobs.letter.using(run_after=shop.clock.now + timedelta(minutes=minute)), 20)
@@ -148,21 +148,21 @@ def outgrown(shop, _):
     Job.objects.filter(name=jobs.letter.job_name, state=JobState.READY).delete()
 
 
-def blocked_schedule(shop, _):
+def hang_scheduled_job(shop, _):
     declare_task_schedule(jobs.poll, "* * * * *", name="often")
     shop.start()
-    return blocking(shop, jobs.poll)
+    return hanging_handler(shop, jobs.poll)
 
 
 @contextmanager
-def forgotten_pause(shop, _):
+def leave_queue_paused(shop, _):
     operations.pause(queue="sync")
     yield
     operations.resume(queue="sync")
 
 
 @contextmanager
-def rabbitmq_away(shop, request):
+def make_rabbitmq_unreachable(shop, request):
     errors = request.getfixturevalue("broker_errors")
     errors["paid"] = BrokerUnavailable("it is away")
     publish("orders", "paid", 1)
@@ -171,7 +171,7 @@ def rabbitmq_away(shop, request):
 
 
 @contextmanager
-def shard_away(shop, request):
+def make_shard_unreachable(shop, request):
     request.getfixturevalue("settings").BACKWAVE |= {"SHARDS": ["other"]}
     with mock.patch.dict(connections.settings["other"], NAME="/missing/shard"):
         yield
@@ -180,30 +180,38 @@ def shard_away(shop, request):
 
 #: By their rows in docs/alerts.md: what happens, its rule, and a part of the digest's text.
 INCIDENTS = {
-    "A job fails permanently": (dead_parent, "given-up", "GiveUp. Jobs that wait because of it: 1."),
-    "All workers are dead": (all_dead, "no-worker", "No worker is alive"),
+    "A job fails permanently": (fail_parent_job, "given-up", "GiveUp. Jobs that wait because of it: 1."),
+    "All workers are dead": (kill_all_workers, "no-worker", "No worker is alive"),
     "No worker serves a queue": (unserved, "unserved", "serves the queue newsletter"),
-    "All slots are blocked": (slots_blocked, "late", "(week.order) has run longest"),
+    "All slots are blocked": (block_all_slots, "late", "(week.order) has run longest"),
     "Most slots are blocked, and the rest make progress": (
-        most_slots_blocked,
+        block_most_slots,
         "late",
         "(week.letter) has run longest",
     ),
-    "Jobs come faster than workers do them": (outgrown, "late", "The queue newsletter is late"),
-    "A handler hangs, and no job waits for it": (hung, "no-progress", "(week.upload)"),
-    "A handler hangs, and jobs wait for its limit": (hung_under_a_limit, "behind-limit", "limit week.upload"),
-    "A handler hangs, and its replacement waits": (hung_with_a_replacement, "behind-key", "of week.index"),
-    "A schedule's job hangs": (blocked_schedule, "schedule-blocked", "The schedule often"),
-    "A pause is forgotten": (forgotten_pause, "paused", "The queue sync has been paused"),
-    "RabbitMQ is away": (rabbitmq_away, "unsent", "RabbitMQ"),
-    "A shard is away": (shard_away, "database-away", "Database other"),
+    "Jobs come faster than workers do them": (overload_workers, "late", "The queue newsletter is late"),
+    "A handler hangs, and no job waits for it": (hang_handler, "no-progress", "(week.upload)"),
+    "A handler hangs, and jobs wait for its limit": (
+        hang_limited_handler,
+        "behind-limit",
+        "limit week.upload",
+    ),
+    "A handler hangs, and its replacement waits": (
+        hang_handler_with_replacement,
+        "behind-key",
+        "of week.index",
+    ),
+    "A schedule's job hangs": (hang_scheduled_job, "schedule-blocked", "The schedule often"),
+    "A pause is forgotten": (leave_queue_paused, "paused", "The queue sync has been paused"),
+    "RabbitMQ is away": (make_rabbitmq_unreachable, "unsent", "RabbitMQ"),
+    "A shard is away": (make_shard_unreachable, "database-away", "Database other"),
 }
 
 #: The minutes of those that have no row, because few projects can meet them.
 UNLISTED = {"RabbitMQ is away": 5, "A shard is away": 2}
 
 
-def promised():
+def documented_alert_delays():
     """Return the minutes within which the docs say that each incident is told."""
     rows = re.findall(r"^\| (.*?) \| `.*?` \| (\d+) min", (DOCS / "alerts.md").read_text(), re.MULTILINE)
     return {name: int(minutes) for name, minutes in rows}
@@ -214,7 +222,7 @@ def test_an_incident_sends_one_digest_and_one_all_clear(shop, name, request):
     def business():
         jobs.order.enqueue(), jobs.mail.enqueue()
 
-    (incident, rule, text), within = INCIDENTS[name], (promised() | UNLISTED)[name]
+    (incident, rule, text), within = INCIDENTS[name], (documented_alert_delays() | UNLISTED)[name]
     shop.live(2, each_step=business)
     with incident(shop, request):
         began, quiet = shop.minute, max(0, within - 6)
@@ -233,4 +241,4 @@ def test_an_incident_sends_one_digest_and_one_all_clear(shop, name, request):
 
 
 def test_the_docs_list_these_incidents():
-    assert [*promised(), *UNLISTED] == list(INCIDENTS)
+    assert [*documented_alert_delays(), *UNLISTED] == list(INCIDENTS)

@@ -27,7 +27,7 @@ pytestmark = [
 ]
 
 
-def drain(mail_file, **more):
+def run_draining_worker(mail_file, **more):
     process = processes.run_command(
         "backwave_worker", "--drain", **alert_environment(mail_file, look_every="600", **more)
     )
@@ -52,7 +52,7 @@ def test_three_workers_and_cron_send_one_mail_for_thirty_jobs(mail_file):
 def test_drain_mails_a_digest_if_alerts_are_on_and_still_logs_each_failure(mail_file, has_alerts):
     handlers.give_up.enqueue("s3cret")
 
-    drain(mail_file, **{} if has_alerts else {"alert": ""})
+    run_draining_worker(mail_file, **{} if has_alerts else {"alert": ""})
 
     assert {each.partition(":")[0] for each in read_journal(mail_file)} == {
         "BackWave" if has_alerts else "ERROR"
@@ -65,7 +65,7 @@ def test_failed_celery_task_sends_only_the_digest_mail(mail_file, tasks):  # noq
     Job.objects.exists()  # with a connection of its own, this thread needs no sender
     tasks.add.delay(1, "a")
 
-    drain(mail_file, base="tests.contrib.celery.settings")
+    run_draining_worker(mail_file, base="tests.contrib.celery.settings")
 
     [mail] = read_journal(mail_file)
     assert mail.startswith("BackWave: 1 job of add")

@@ -26,7 +26,7 @@ pytestmark = [*WITH_BROKER, pytest.mark.not_on("sqlite", "mysql")]
 
 
 @pytest.fixture
-def open_link(rabbit, settings, monkeypatch):
+def open_broker_link(rabbit, settings, monkeypatch):
     """Open a link, with changes to the setting."""
     monkeypatch.setattr(sender, "CONFIRM_SILENCE_SECONDS", WAIT_TIMEOUT)
     rabbit.declare("good")
@@ -46,18 +46,18 @@ def message_to(routing_key="good", exchange="", id="id", **fields):
     return Outbound(id, exchange, routing_key, "{}", **fields)
 
 
-def send(link, *messages):
+def send_messages(link, *messages):
     return link.send(messages, within=WAIT_TIMEOUT, waits=bool)
 
 
 def send_and_get_error_types(link, *messages):
-    return [error and type(error).__name__ for error in send(link, *messages)]
+    return [error and type(error).__name__ for error in send_messages(link, *messages)]
 
 
-def test_a_message_is_persistent_and_has_its_properties(open_link, rabbit):
+def test_a_message_is_persistent_and_has_its_properties(open_broker_link, rabbit):
     headers = {"n": 2**40, "more": [1.5, None, {"é": True}]}
-    with open_link() as link:
-        assert send(link, message_to(type="paid", headers=headers)) == [None]
+    with open_broker_link() as link:
+        assert send_messages(link, message_to(type="paid", headers=headers)) == [None]
 
     [(got, body)] = rabbit.taken("good")
     assert (got.message_id, got.delivery_mode, got.type, got.headers, body) == (
@@ -69,7 +69,7 @@ def test_a_message_is_persistent_and_has_its_properties(open_link, rabbit):
     )
 
 
-def test_only_undeliverable_messages_get_errors_in_batches_and_threads(open_link, rabbit):
+def test_only_undeliverable_messages_get_errors_in_batches_and_threads(open_broker_link, rabbit):
     rabbit.declare("full", **{"x-max-length": 0, "x-overflow": "reject-publish"})
     wrong = {
         1: ({"routing_key": "unbound"}, "MessageReturned"),
@@ -79,7 +79,7 @@ def test_only_undeliverable_messages_get_errors_in_batches_and_threads(open_link
     }
     cases = [wrong.get(number % 10, ({}, None)) for number in range(300)]
     messages = [message_to(id=str(number), **fields) for number, (fields, _) in enumerate(cases)]
-    with open_link() as link, ThreadPoolExecutor(20) as threads:
+    with open_broker_link() as link, ThreadPoolExecutor(20) as threads:
         assert send_and_get_error_types(link, *messages) == [kind for _, kind in cases]
         assert [
             kind for [kind] in threads.map(lambda each: send_and_get_error_types(link, each), messages)
@@ -87,23 +87,25 @@ def test_only_undeliverable_messages_get_errors_in_batches_and_threads(open_link
         assert send_and_get_error_types(link, *[message_to("unbound")] * 20) == ["MessageReturned"] * 20, (
             "copies of one id"
         )
-        assert "404 NOT_FOUND - no exchange 'missing'" in str(send(link, message_to(exchange="missing"))[0])
+        assert "404 NOT_FOUND - no exchange 'missing'" in str(
+            send_messages(link, message_to(exchange="missing"))[0]
+        )
 
     assert len(rabbit.taken("good")) == 2 * 180
 
 
-def test_request_properties_survive_publishing_and_consuming(open_link, rabbit, caplog):
+def test_request_properties_survive_publishing_and_consuming(open_broker_link, rabbit, caplog):
     options = {"correlation_id": "7", "reply_to": "answers", "content_encoding": "gzip"}
-    with open_link() as link:
+    with open_broker_link() as link:
         assert (
-            send(
+            send_messages(
                 link,
                 message_to(priority=3, expiration=600_000, **options),
                 message_to("unbound", mandatory=False),
             )
             == [None] * 2
         )
-        assert "mandatory=False" in str(send(link, message_to("unbound"))[0])
+        assert "mandatory=False" in str(send_messages(link, message_to("unbound"))[0])
     [(got, body)] = rabbit.taken("good")
     assert (got.priority, got.expiration, gzip.decompress(body)) == (3, "600000", b"{}")
 
@@ -135,10 +137,12 @@ def test_request_properties_survive_publishing_and_consuming(open_link, rabbit, 
         ),
     ],
 )
-def test_message_that_closes_the_channel_fails_alone_and_reconnects_only_once(open_link, rabbit, guilty):
+def test_message_that_closes_the_channel_fails_alone_and_reconnects_only_once(
+    open_broker_link, rabbit, guilty
+):
     rabbit.declare("stream", **{"x-queue-type": "stream"})
     messages = [message_to(id=str(number), **(guilty if number == 5 else {})) for number in range(10)]
-    with open_link() as link:
+    with open_broker_link() as link:
         first = send_and_get_error_types(link, *messages)
         if "routing_key" in guilty and not any(first):
             return  # other versions take it
@@ -151,17 +155,21 @@ def test_message_that_closes_the_channel_fails_alone_and_reconnects_only_once(op
         assert (len(rabbit.taken("good")), link.sender._pika) == (9, connection)
 
 
-def test_idle_channels_are_closed_at_the_limit(open_link, monkeypatch):
+def test_idle_channels_are_closed_at_the_limit(open_broker_link, monkeypatch):
     monkeypatch.setattr(sender, "CLOSE_IDLE_CHANNELS_AT", 2)
-    with open_link() as link:
+    with open_broker_link() as link:
         for exchange in ("amq.direct", "amq.topic", "amq.fanout", "amq.match") * 2:
             assert send_and_get_error_types(link, message_to(exchange=exchange)) == ["MessageReturned"]
         assert len(link.sender._channels) == 2
 
 
 @pytest.mark.parametrize("trouble", ["cut", "swallowed confirm", "error in the thread"])
-def test_lost_connection_fails_pending_sends_and_reconnects(open_link, rabbit, monkeypatch, trouble):
-    with Proxy(rabbit.port) as proxy, open_link(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
+def test_lost_connection_fails_pending_sends_and_reconnects(open_broker_link, rabbit, monkeypatch, trouble):
+    with (
+        Proxy(rabbit.port) as proxy,
+        open_broker_link(PORT=proxy.port) as link,
+        ThreadPoolExecutor(1) as thread,
+    ):
         proxy.swallow(b"fateful", after=b"", forward=True)
         waiting = thread.submit(send_and_get_error_types, link, message_to(id="fateful"))
         assert proxy.swallowed.wait(WAIT_TIMEOUT)
@@ -177,39 +185,45 @@ def test_lost_connection_fails_pending_sends_and_reconnects(open_link, rabbit, m
 
         proxy.restore()
         wait_until(lambda: link.unavailable_since is None)
-        assert send(link, message_to()) == [None]
+        assert send_messages(link, message_to()) == [None]
 
 
-def test_exchange_that_stopped_confirming_allows_one_send_until_it_confirms(open_link, rabbit, monkeypatch):
-    with Proxy(rabbit.port) as proxy, open_link(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
+def test_exchange_that_stopped_confirming_allows_one_send_until_it_confirms(
+    open_broker_link, rabbit, monkeypatch
+):
+    with (
+        Proxy(rabbit.port) as proxy,
+        open_broker_link(PORT=proxy.port) as link,
+        ThreadPoolExecutor(1) as thread,
+    ):
         first = link.sender._pika
         with monkeypatch.context() as patch:
             patch.setattr(sender, "CONFIRM_SILENCE_SECONDS", 0.1), proxy.freeze()
             assert send_and_get_error_types(link, message_to()) == ["BrokerUnavailable"]
         wait_until(lambda: link.sender._pika is not first and link.unavailable_since is None)
         proxy.swallow(b"probe", after=b"", forward=True)
-        probe = thread.submit(send, link, message_to(id="probe"))
+        probe = thread.submit(send_messages, link, message_to(id="probe"))
         assert proxy.swallowed.wait(WAIT_TIMEOUT)
 
-        assert "confirms nothing" in str(send(link, message_to())[0])
+        assert "confirms nothing" in str(send_messages(link, message_to())[0])
         proxy.restore()
-        assert (probe.result(), send(link, message_to(), message_to())) == ([None], [None, None])
+        assert (probe.result(), send_messages(link, message_to(), message_to())) == ([None], [None, None])
 
 
-def test_broker_alarm_makes_the_link_unavailable_until_it_clears(open_link, rabbit):
-    with open_link() as link:
+def test_broker_alarm_makes_the_link_unavailable_until_it_clears(open_broker_link, rabbit):
+    with open_broker_link() as link:
         with rabbit.alarm():
-            error = wait_until(lambda: send(link, message_to())[0])
+            error = wait_until(lambda: send_messages(link, message_to())[0])
             assert (type(error), "alarm" in str(error), bool(link.unavailable_since)) == (
                 BrokerUnavailable,
                 1,
                 1,
             )
         wait_until(lambda: link.unavailable_since is None)
-        assert send(link, message_to()) == [None]
+        assert send_messages(link, message_to()) == [None]
 
 
-def test_tls_checks_the_certificate_and_the_host_name(open_link, rabbit):
+def test_tls_checks_the_certificate_and_the_host_name(open_broker_link, rabbit):
     trusting = ssl.create_default_context(cafile=rabbit.folder / "cert.pem")
     trusting.verify_flags = ssl.VERIFY_DEFAULT
     for host, tls, words in [
@@ -217,11 +231,11 @@ def test_tls_checks_the_certificate_and_the_host_name(open_link, rabbit):
         ("localhost", True, "CERTIFICATE_VERIFY_FAILED"),
         ("127.0.0.1", trusting, "mismatch"),
     ]:
-        with open_link(HOST=host, PORT=rabbit.tls_port, TLS=tls) as link:
-            assert words in str(send(link, message_to())[0])
+        with open_broker_link(HOST=host, PORT=rabbit.tls_port, TLS=tls) as link:
+            assert words in str(send_messages(link, message_to())[0])
 
 
-def doctor():
+def run_doctor_command():
     output = StringIO()
     with pytest.raises(SystemExit):
         call_command("backwave_doctor", verbosity=2, stdout=output)
@@ -230,13 +244,13 @@ def doctor():
 
 def test_doctor_reports_broker_queues_workers_and_a_refused_login(rabbit, payments, settings):
     settings.BACKWAVE = {"RABBITMQ": rabbit.setting}
-    assert "warning: broker-queues: payments: missing." in doctor()
-    assert "no live worker serves --database default --queue inbox,messages." in doctor()
+    assert "warning: broker-queues: payments: missing." in run_doctor_command()
+    assert "no live worker serves --database default --queue inbox,messages." in run_doctor_command()
 
     inspect_queues(configured_broker(), ["payments"], declare=True), register_live_worker(now=None)
-    assert "payments: 0 messages, 0 consumers." in doctor()
-    assert "ok: bridge-workers" in doctor()
+    assert "payments: 0 messages, 0 consumers." in run_doctor_command()
+    assert "ok: bridge-workers" in run_doctor_command()
 
     settings.BACKWAVE = {"RABBITMQ": rabbit.setting | {"PASSWORD": "s3cret"}}
-    told = doctor()
+    told = run_doctor_command()
     assert ("ACCESS_REFUSED" in told, "s3cret" in told) == (True, False)

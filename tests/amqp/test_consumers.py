@@ -255,14 +255,14 @@ def test_consumer_and_doctor_warn_about_a_stream_queue(rabbit, payments):
     rabbit.declare("payments", **{"x-queue-type": "stream"})
     with consumer() as process:
         assert process.lines_with("action=stream_consumed queue=payments", "messages are lost")
-    assert "payments: a stream gives a consumer only" in doctor(rabbit)
+    assert "payments: a stream gives a consumer only" in broker_check_text(rabbit)
 
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 def test_probing_the_queue_type_causes_no_redelivery(rabbit, payments, kind):
     rabbit.declare("payments", **{"x-queue-type": kind}), rabbit.put("payments", [payment_message(1)])
-    assert "stream" not in doctor(rabbit)
+    assert "stream" not in broker_check_text(rabbit)
     with consumer() as process:
         wait_until(recorded_payments)
     assert (process.lines_with("stream"), Received.objects.count()) == ([], 1), (
@@ -301,7 +301,7 @@ def test_consumer_with_reload_waits_for_migrations(rabbit, tmp_path):
         assert process.wait() == 0
 
 
-def doctor(rabbit):
+def broker_check_text(rabbit):
     with override_settings(BACKWAVE={"RABBITMQ": rabbit.setting}):
         return " ".join(each.text for each in _check_broker())
 

@@ -53,11 +53,11 @@ class Booking:
         pass
 
 
-def passing_on(function):
+def passthrough_decorator(function):
     return wraps(function)(lambda message: function(message))
 
 
-def dropping(function):
+def result_dropping_decorator(function):
     def wrapper(message):
         function(message)
 
@@ -77,10 +77,10 @@ def holding(function):
     "handler",
     [
         transaction.atomic(create_entry),
-        passing_on(partial(passing_on(create_entry))),
-        passing_on(generate),
+        passthrough_decorator(partial(passthrough_decorator(create_entry))),
+        passthrough_decorator(generate),
         Booking(),
-        dropping(create_entry),
+        result_dropping_decorator(create_entry),
         sync_to_async(repr),
     ],
     ids=["atomic", "layers", "generator", "object", "without wraps", "sync_to_async"],
@@ -91,7 +91,7 @@ def test_on_message_rejects_wrapped_async_and_generator_handlers(payments, handl
 
 
 @pytest.mark.parametrize(
-    "decorator", [async_to_sync, running, holding, lambda f: passing_on(async_to_sync(f))]
+    "decorator", [async_to_sync, running, holding, lambda f: passthrough_decorator(async_to_sync(f))]
 )
 def test_async_to_sync_keeps_a_coroutine_in_the_transaction(payments, decorator):
     on_message("refunds")(decorator(create_entry))
@@ -127,7 +127,7 @@ async def swallowing(message):
         return
 
 
-def under_asyncio_run(function):
+def wrap_in_asyncio_run(function):
     async def run(message):
         try:
             await function(message)
@@ -139,7 +139,7 @@ def under_asyncio_run(function):
 
 @pytest.mark.parametrize("coroutine", [create_entry, swallowing, lambda _: plain.aenqueue()])
 def test_a_write_by_another_connection_is_refused(payments, coroutine):
-    payments.handle(under_asyncio_run(coroutine))
+    payments.handle(wrap_in_asyncio_run(coroutine))
     payments.apply(make_delivery(1))
 
     with pytest.raises(NotAtomic, match=r"by a second connection.*async_to_sync"):
@@ -154,15 +154,15 @@ def plain():
 
 @job(takes_context=True)
 def with_a_block(context):
-    under_asyncio_run(create_entry)(Message(id="before"))
+    wrap_in_asyncio_run(create_entry)(Message(id="before"))
     with context.atomic():
-        under_asyncio_run(lambda _: Entry.objects.acount())(None)
-        under_asyncio_run(create_entry)(Message(id="inside"))
+        wrap_in_asyncio_run(lambda _: Entry.objects.acount())(None)
+        wrap_in_asyncio_run(create_entry)(Message(id="inside"))
 
 
 @job(atomic=True)
 def writes_after_its_commit():
-    transaction.on_commit(lambda: under_asyncio_run(create_entry)(Message(id="after")))
+    transaction.on_commit(lambda: wrap_in_asyncio_run(create_entry)(Message(id="after")))
 
 
 def test_second_connection_may_write_before_and_after_but_not_in_a_transaction():
@@ -281,7 +281,7 @@ def test_running_a_dead_letter_again_calls_the_handler(payments):
 # Copies.
 
 
-def logged(caplog):
+def duplicate_message_log_lines(caplog):
     return [each.message.partition(":")[0] for each in caplog.records if "action=cop" in each.message]
 
 
@@ -294,7 +294,7 @@ def test_duplicates_are_logged_and_counted_as_same_or_different(payments, caplog
     for part in [batch] if first.endswith("batch") else [batch[:1], batch[1:]]:
         payments.apply(*part)
 
-    assert logged(caplog) == [
+    assert duplicate_message_log_lines(caplog) == [
         f"action={action} queue=payments message=m1" for action in ("copy_left_out", "copy_differs")
     ]
     assert (tally.duplicate_message_counts(using="default"), len(payments.acked)) == (

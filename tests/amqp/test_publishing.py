@@ -42,8 +42,8 @@ def test_publish_sends_the_given_body_and_properties(settings):
     assert Job.objects.get(pk=id).queue == "messages"
 
 
-def nested(depth):
-    return {"a": nested(depth - 1)} if depth else 1
+def nested_dict(depth):
+    return {"a": nested_dict(depth - 1)} if depth else 1
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def nested(depth):
         ({"headers": {"a": [2**63]}}, "64 bits"),
         ({"headers": {"a": {"b" * 256: 1}}}, "header name"),
         ({"headers": {"CC": "ada@example.com"}}, "list of routing keys"),
-        ({"headers": nested(11)}, "nested deeper"),
+        ({"headers": nested_dict(11)}, "nested deeper"),
         ({"headers": {"a": "x" * 20_000}}, "16,384 bytes"),
         ({"sequence": ""}, "1 to 200 characters"),
         ({"sequence": 17}, "must be a string"),

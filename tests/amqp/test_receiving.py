@@ -36,11 +36,11 @@ pytestmark = [pytest.mark.rest, pytest.mark.extra_on("mysql")]
 committing = pytest.mark.django_db(transaction=True)
 
 
-def handed_over():
+def message_ids_in_jobs():
     return [row.payload["args"][0]["id"] for row in Job.objects.order_by("pk")]
 
 
-def swallow(statement):
+def suppress_database_error(statement):
     def run():
         with suppress(DatabaseError):
             statement()
@@ -48,12 +48,12 @@ def swallow(statement):
     return run
 
 
-def raw_error():
+def execute_failing_sql():
     with connection.cursor() as cursor:
         cursor.execute("SELECT * FROM no_such_table")
 
 
-def raw_rollback():
+def execute_raw_rollback():
     with connection.cursor() as cursor:
         cursor.execute("ROLLBACK")
         cursor.execute("BEGIN")
@@ -75,9 +75,9 @@ WAYS_TO_FAIL = {
     "raises what has no text": lambda: mock.Mock(side_effect=Unspeakable)(),
     "exits": sys.exit,
     "breaks a constraint": lambda: [Entry.objects.create(key="twice") for _ in range(2)],
-    "catches that": swallow(lambda: [Entry.objects.create(key="twice") for _ in range(2)]),
+    "catches that": suppress_database_error(lambda: [Entry.objects.create(key="twice") for _ in range(2)]),
     "asks for a rollback": lambda: transaction.set_rollback(True),
-    "loses the transaction": raw_rollback,
+    "loses the transaction": execute_raw_rollback,
     "leaves a block open": lambda: transaction.atomic().__enter__(),
     "closes the connection": lambda: connection.close(),
 }
@@ -88,7 +88,7 @@ WAYS_TO_FAIL = {
 def test_a_message_that_fails_becomes_a_job_and_the_others_go_on(payments, way):
     payments.then[2] = WAYS_TO_FAIL[way]
     payments.apply(make_delivery(1), make_delivery(2), make_delivery(3), make_delivery(2))
-    assert (recorded_payments(), handed_over(), len(payments.acked)) == ([1, 3], ["m2"], 4)
+    assert (recorded_payments(), message_ids_in_jobs(), len(payments.acked)) == ([1, 3], ["m2"], 4)
 
     payments.then.clear()
     run_jobs()
@@ -98,10 +98,10 @@ def test_a_message_that_fails_becomes_a_job_and_the_others_go_on(payments, way):
 @committing
 @pytest.mark.only_on("postgres")
 def test_handler_that_swallows_a_raw_sql_error_counts_as_failed(payments):
-    payments.then[2] = swallow(raw_error)
+    payments.then[2] = suppress_database_error(execute_failing_sql)
     payments.apply(make_delivery(1), make_delivery(2))
 
-    assert (recorded_payments(), handed_over()) == ([1], ["m2"])
+    assert (recorded_payments(), message_ids_in_jobs()) == ([1], ["m2"])
 
 
 @committing
@@ -120,7 +120,7 @@ def test_failing_on_commit_callback_does_not_affect_other_messages(payments, cap
     payments.then[2] = lambda: transaction.on_commit(lambda: called.append(2))
     payments.apply(make_delivery(1), make_delivery(2))
 
-    assert (recorded_payments(), called, len(payments.acked), handed_over()) == ([1, 2], [2], 2, [])
+    assert (recorded_payments(), called, len(payments.acked), message_ids_in_jobs()) == ([1, 2], [2], 2, [])
     assert "action=after_commit_failed" in caplog.text
 
 
@@ -145,7 +145,7 @@ def test_redelivered_messages_are_applied_once_and_in_order(payments):
         *(make_delivery(n, redelivered=True) for n in (1, 2, 1, 3)), make_delivery(4), make_delivery(5)
     )
 
-    assert (recorded_payments(), handed_over(), len(payments.acked)) == ([1, 2, 3, 4, 5], [], 6)
+    assert (recorded_payments(), message_ids_in_jobs(), len(payments.acked)) == ([1, 2, 3, 4, 5], [], 6)
 
 
 @committing
@@ -153,7 +153,7 @@ def test_already_tried_redelivery_becomes_a_job_without_a_handler_call(payments)
     inbox.record_first_try(received_message_id("payments", "m1"), using="default")
     payments.apply(make_delivery(1, redelivered=True), make_delivery(2, redelivered=True))
 
-    assert (payments.calls, handed_over()) == ([2], ["m1"])
+    assert (payments.calls, message_ids_in_jobs()) == ([2], ["m1"])
 
 
 @committing
@@ -165,7 +165,7 @@ def test_duplicate_of_a_cancelled_message_is_skipped(payments):
 
     payments.apply(make_delivery(1))
 
-    assert (recorded_payments(), handed_over(), len(payments.acked)) == ([], ["m1"], 3)
+    assert (recorded_payments(), message_ids_in_jobs(), len(payments.acked)) == ([], ["m1"], 3)
 
 
 @committing
@@ -188,7 +188,7 @@ def test_message_without_an_id_fails_until_a_message_id_function_is_set(payments
     assert [each.result.output for each in run_jobs()] == ["applied", "a copy"]
     payments.apply(make_delivery(1, id="another"), Delivery(Message(id="x", raw=b"\xff not JSON")))
 
-    assert (recorded_payments(), handed_over()[2:], len(payments.acked)) == ([2, 1], ["x"], 5)
+    assert (recorded_payments(), message_ids_in_jobs()[2:], len(payments.acked)) == ([2, 1], ["x"], 5)
 
 
 @committing
@@ -201,7 +201,7 @@ def test_batch_is_retried_with_backoff_during_a_database_outage(payments):
     with connection.execute_wrapper(away):
         payments.apply(make_delivery(1, redelivered=True), make_delivery(2))
 
-    assert (recorded_payments(), handed_over(), payments.pauses[-3:]) == ([1, 2], [], [5.0] * 3)
+    assert (recorded_payments(), message_ids_in_jobs(), payments.pauses[-3:]) == ([1, 2], [], [5.0] * 3)
 
 
 @committing

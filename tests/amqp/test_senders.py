@@ -31,7 +31,7 @@ def received_bodies(rabbit, queue="orders"):
     return found
 
 
-def kill_at(point, times, *arguments):
+def kill_worker_at_failpoint(point, times, *arguments):
     killed = run_command("backwave_worker", "--poll", "0.1", *arguments, BACKWAVE_TEST_DIE=f"{point} {times}")
     assert killed.code == -signal.SIGKILL, killed
     end_leases()
@@ -50,7 +50,7 @@ def test_killed_workers_send_every_committed_message_and_no_other(rabbit):
             committed[id] = number
     Job.objects.update(max_attempts=100)
     for point in ("publish: written", "publish: confirmed") * kills:
-        kill_at(point, 25)
+        kill_worker_at_failpoint(point, 25)
 
     with worker():
         wait_until_done()
@@ -78,7 +78,7 @@ def test_sequences_keep_their_order_through_kills(rabbit):
     for each in writers:
         each.start()
     for point in ("publish: written", "publish: confirmed") * (5 if FULL_SIZE else 1):
-        kill_at(point, 10)
+        kill_worker_at_failpoint(point, 10)
     with worker(), worker():
         for each in writers:
             each.join()

@@ -26,7 +26,7 @@ from tests.monitoring.why.support import register_live_worker
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def ids(messages):
+def check_ids(messages):
     return [each.id.removeprefix("django_backwave.") for each in messages]
 
 
@@ -62,7 +62,7 @@ def test_invalid_rabbitmq_setting_gives_e009_without_revealing_its_value(setting
     settings.BACKWAVE = {"RABBITMQ": given}
     [error] = check_rabbitmq()
 
-    assert (ids([error]), words in error.msg, "s3cret" in str(error)) == (["E009"], True, False)
+    assert (check_ids([error]), words in error.msg, "s3cret" in str(error)) == (["E009"], True, False)
 
 
 def test_error_reports_hide_the_password(settings):
@@ -76,7 +76,7 @@ def test_checks_report_missing_pika_and_misconfigured_message_handlers(settings,
 
     settings.BACKWAVE = {"RABBITMQ": {}, "DATABASE": "other"}
     monkeypatch.setattr("django_backwave.checks.rabbitmq.find_spec", lambda _: None)
-    assert ids([*check_rabbitmq(), *check_receiver_databases()]) == ["E010", "W012"]
+    assert check_ids([*check_rabbitmq(), *check_receiver_databases()]) == ["E010", "W012"]
 
 
 @pytest.mark.parametrize(
@@ -91,28 +91,28 @@ def test_consume_command_fails_without_the_setting_or_a_handler(payments, monkey
         call_command("backwave_consume", *arguments)
 
 
-def status(*arguments):
+def run_status_command(*arguments):
     output = StringIO()
     with suppress(SystemExit):
         call_command("backwave_status", *arguments, stdout=output, stderr=output)
     return output.getvalue()
 
 
-def sender(**changes):
+def register_sending_worker(**changes):
     register_live_worker(names=[PUBLISH, FLUSH], now=None, **changes)
 
 
 @pytest.mark.django_db
 def test_why_and_status_report_an_unreachable_broker(clock):
     id = publish("orders", "paid", 1)
-    sender(link_away_for=300)
+    register_sending_worker(link_away_for=300)
     told = "No worker has reached RabbitMQ for 5 min."
 
     assert [(each.code, each.act, told in each.text) for each in why(id).reasons] == [
         ("link-away", True, True)
     ]
-    assert told in status()
-    sender(worker="another")
+    assert told in run_status_command()
+    register_sending_worker(worker="another")
     assert [each.code for each in why(id).reasons] == ["any-moment"]
 
 
@@ -125,13 +125,13 @@ def test_delayed_message_shows_in_overview_status_health_and_metrics(
     broker_errors["paid"] = BrokerUnavailable("a broker queue may be full")
     publish("orders", "paid", 1, sequence=sequence)
     send_and_get_bodies(until=timedelta(minutes=10))
-    sender(), clear_caches()
+    register_sending_worker(), clear_caches()
     job, page = Job.objects.latest("pk"), superuser.get(OVERVIEW_URL).text
 
     assert "A message to RabbitMQ has been unsent for 10 min." in visible_text(page)
     assert admin_url("job", "change", job.pk) in page
     assert ("sequence-stuck" in [each.code for each in why(job).reasons]) == bool(sequence)
-    assert "unsent for 600 s" in status("--max-due-age", "300")
+    assert "unsent for 600 s" in run_status_command("--max-due-age", "300")
     assert "unsent for 600 s" in superuser.get("/backwave/health?max_due_age=300", headers=BEARER).text
     assert scrape_metrics()["messages_oldest_age_seconds default"] == 600
     clear_caches()
@@ -143,7 +143,7 @@ def test_status_has_stuck_sequences_and_dead_letters_by_reason(broker_errors, cl
     publish("orders", "paid", 1), publish("orders", "paid", 2, sequence="order-1")
     send_and_get_bodies(until=timedelta(hours=3))
 
-    assert json.loads(status("--json"))["messages"] == {
+    assert json.loads(run_status_command("--json"))["messages"] == {
         "in_sequences": 1,
         "oldest_age": 10_800,
         "link_away_for": None,
@@ -151,8 +151,8 @@ def test_status_has_stuck_sequences_and_dead_letters_by_reason(broker_errors, cl
         "dead_lettered": {PUBLISH: {"MessageReturned": 1}},
         "copies": {},
     }
-    assert "sequence order-1 has waited for 3 h: MessageReturned." in status()
-    assert f"Dead-lettered of {PUBLISH}: 1 MessageReturned." in status()
+    assert "sequence order-1 has waited for 3 h: MessageReturned." in run_status_command()
+    assert f"Dead-lettered of {PUBLISH}: 1 MessageReturned." in run_status_command()
 
 
 @pytest.mark.django_db

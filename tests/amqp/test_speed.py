@@ -20,7 +20,7 @@ ROUNDS = 5 if FULL_SIZE else 1
 BODY = {"order": 123_456, "item": "lamp", "quantity": 2, "email": "ada@example.com"}
 
 
-def medians(**ways):
+def measure_median_rates(**ways):
     """Run the ways in turn, and return the median of each one's rates."""
     rounds = [{name: way() for name, way in ways.items()} for _ in range(ROUNDS)]
     found = {name: statistics.median(each[name] for each in rounds) for name in ways}
@@ -28,7 +28,7 @@ def medians(**ways):
     return found
 
 
-def bare_pika(rabbit, count, in_flight):
+def publish_with_plain_pika(rabbit, count, in_flight):
     """Publish as we do, persistent and mandatory with confirms, from pika's own loop."""
     unconfirmed, times, body = set(), [], json.dumps(BODY).encode()
     tags = iter(range(1, count + 1))
@@ -60,7 +60,7 @@ def bare_pika(rabbit, count, in_flight):
     return count / (times[1] - times[0])
 
 
-def drained(slots):
+def measure_drain_seconds(slots):
     """Return the seconds from the first handler's start to the last job's end."""
     assert run_command("backwave_worker", "--drain", "--concurrency", str(slots)).code == 0
     times = Attempt.objects.aggregate(first=Min("started_at"), last=Max("finished_at"))
@@ -85,17 +85,20 @@ def test_publish_many_throughput_is_at_least_half_of_pikas_in_a_full_run(rabbit)
         began = time.monotonic()
         publish_many([("", "orders", BODY)] * count)
         writing.append(count / (time.monotonic() - began))
-        return count / drained(slots)
+        return count / measure_drain_seconds(slots)
 
     def single(count):
         for _ in range(count):
             publish("", "orders", BODY)
-        return count / drained(50)
+        return count / measure_drain_seconds(50)
 
-    rates = medians(
-        pika=emptied(lambda count: bare_pika(rabbit, count, slots * publishing.MAX_MESSAGES_PER_JOB), count),
+    rates = measure_median_rates(
+        pika=emptied(
+            lambda count: publish_with_plain_pika(rabbit, count, slots * publishing.MAX_MESSAGES_PER_JOB),
+            count,
+        ),
         publish_many=emptied(many, count),
-        pika_with_50=emptied(lambda count: bare_pika(rabbit, count, 50), count // 10),
+        pika_with_50=emptied(lambda count: publish_with_plain_pika(rabbit, count, 50), count // 10),
         publish=emptied(single, count // 10),
     )
     print(f"the call of publish_many: {statistics.median(writing):,.0f} a second")
@@ -111,7 +114,7 @@ def test_batches_triple_consumer_throughput_in_a_full_run(rabbit):
         rabbit.clear(), Received.objects.all().delete(), Entry.objects.all().delete()
         return count / (times["last"] - times["first"]).total_seconds()
 
-    rates = medians(
+    rates = measure_median_rates(
         batches=lambda: consume(10_000 if FULL_SIZE else 300),
         single_transactions=lambda: consume(2_000 if FULL_SIZE else 50, "--batch", "1"),
     )

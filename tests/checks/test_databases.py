@@ -23,7 +23,7 @@ IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
 OURS = "django_backwave.BackWaveBackend"
 
 
-def ids(messages: list[Any]) -> list[str]:
+def check_ids(messages: list[Any]) -> list[str]:
     return [message.id.removeprefix("django_backwave.") for message in messages]
 
 
@@ -56,7 +56,7 @@ def test_sqlite_without_immediate_transactions_is_warned_of(set_database_options
 
     [message] = check_databases()
 
-    assert ids([message]) == ["W003"]
+    assert check_ids([message]) == ["W003"]
     assert '"transaction_mode": "IMMEDIATE"' in message.hint
 
 
@@ -72,11 +72,11 @@ def test_an_unknown_vendor_is_warned_of(set_database_options):
 
     [warning] = check_databases()
 
-    assert (ids([warning]), warning.is_serious()) == (["W034"], False)
+    assert (check_ids([warning]), warning.is_serious()) == (["W034"], False)
     assert "'cockroachdb' is not supported" in warning.msg
 
 
-class NoMigrations:
+class NoMigrationsRouter:
     """A router that keeps our tables out of the database that it sends our writes to."""
 
     def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool | None:
@@ -84,11 +84,11 @@ class NoMigrations:
 
 
 def test_a_router_that_allows_no_tables_is_an_error(settings):
-    settings.DATABASE_ROUTERS = [NoMigrations()]
+    settings.DATABASE_ROUTERS = [NoMigrationsRouter()]
 
     [message] = check_databases()
 
-    assert ids([message]) == ["E006"]
+    assert check_ids([message]) == ["E006"]
     assert "the routers allow no migration of django_backwave there" in message.msg
 
 
@@ -97,7 +97,7 @@ def test_a_server_without_skip_locked_is_an_error(monkeypatch):
     monkeypatch.setattr(features, "has_select_for_update", True)
     monkeypatch.setattr(features, "has_select_for_update_skip_locked", False)
 
-    assert ids(check_row_locks(databases=["default"])) == ["E007"]
+    assert check_ids(check_row_locks(databases=["default"])) == ["E007"]
     assert check_row_locks(databases=["other"]) == []
     assert check_row_locks(databases=None) == []
 
@@ -117,7 +117,7 @@ def test_wrong_options_of_our_backend_are_errors(settings):
 
     unknown, wrong = check_options()
 
-    assert ids([unknown, wrong]) == ["E005", "E005"]
+    assert check_ids([unknown, wrong]) == ["E005", "E005"]
     assert unknown.msg == (
         "TASKS['default']['OPTIONS'] has the unknown option 'retries'. The options are: max_attempts, "
         "backoff, lease, timeout."
@@ -140,7 +140,7 @@ def test_deployment_check_warns_about_immediate_backend(settings):
 
     [message] = check_deployment()
 
-    assert ids([message]) == ["W005"]
+    assert check_ids([message]) == ["W005"]
     assert message.msg == f"TASKS['old'] is {IMMEDIATE}, which runs tasks inside the request."
 
 
@@ -150,7 +150,7 @@ def test_deployment_check_accepts_djangos_default_tasks_setting():
 
 def test_with_django_tenants_the_app_must_be_shared(settings, monkeypatch):
     """Its router allows a shared app no migration while a command runs in a tenant's schema."""
-    settings.DATABASE_ROUTERS = [NoMigrations()]
+    settings.DATABASE_ROUTERS = [NoMigrationsRouter()]
     monkeypatch.setattr(connections["default"], "schema_name", "acme", raising=False)
 
     settings.SHARED_APPS = ["customers"]

@@ -28,7 +28,7 @@ def make_stop_switch(clock: ManualClock, lease: float = 60.0) -> StopSwitch:
     return StopSwitch(lease_ends=clock.now + lease, clock=clock)
 
 
-def make_claimed(**changes) -> Claimed:
+def make_claimed_job(**changes) -> Claimed:
     values = {
         "job_id": UUID(int=7),
         "name": "send-receipt",
@@ -52,7 +52,7 @@ def make_context(
     clock: ManualClock | None = None, notes: AttemptAnnotations | None = None, **changes
 ) -> JobContext:
     return JobContext(
-        claimed=make_claimed(**changes),
+        claimed=make_claimed_job(**changes),
         task=handlers.send_receipt,
         worker="host:1:a",
         switch=make_stop_switch(clock or ManualClock()),

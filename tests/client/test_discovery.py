@@ -13,7 +13,7 @@ from django_backwave.client import discovery, registry
 
 
 @pytest.fixture(autouse=True)
-def fresh(monkeypatch):
+def isolate_job_discovery(monkeypatch):
     """Let nothing that a test registers or discovers outlive it."""
     monkeypatch.setattr(discovery, "_discovered_modules", None)
     monkeypatch.setattr(registry._registry, "_tasks", dict(registry._registry._tasks))

@@ -53,7 +53,7 @@ def with_steps(context): ...
 again = sync.using(unique_for="unless_failed")
 
 
-def prune():
+def prune_all_jobs():
     later = clock.read("default") + timedelta(days=40)
     retention.prune(keep_done=1, keep_dead=1, using="default", now=later)
     retention.prune_keys(using="default", now=later)
@@ -61,7 +61,7 @@ def prune():
 
 
 @pytest.fixture
-def payers():
+def rows_with_same_pk():
     return Entry.objects.create(pk=1, key="person"), Account.objects.create(pk=1, cents=0)
 
 
@@ -72,7 +72,7 @@ class TestAFailedJob:
 
         with pytest.warns(LikelyMistake, match=f"{dead.id}, which is dead-lettered.*requeue.*unless_failed"):
             assert sync.enqueue(1).id == dead.id
-        prune()
+        prune_all_jobs()
         with pytest.warns(LikelyMistake, match="new_generation") as caught:
             sync.prepare(1).enqueue()
 
@@ -96,7 +96,7 @@ class TestAFailedJob:
         run_jobs()
         dead.discard()
         if pruned:
-            prune()
+            prune_all_jobs()
 
         assert [each.created for each in (sync.enqueue(1), sync.enqueue(2), declined.enqueue())] == [
             False
@@ -117,7 +117,7 @@ class TestUnlessFailed:
         for expected in (True, False):
             run_jobs()
             if pruned:
-                prune()
+                prune_all_jobs()
             found = again.enqueue(1)
 
             assert (found.created, found.generation) == (expected, 2)
@@ -132,7 +132,7 @@ class TestUnlessFailed:
         again.enqueue(1).cancel()
         Job.objects.update(cause=f"{DONE_CAUSE}GiveUp")
         if pruned:
-            prune()
+            prune_all_jobs()
 
         assert not again.enqueue(1).created
 
@@ -178,49 +178,49 @@ class TestUnlessFailed:
 
 
 class TestEqualPrimaryKeys:
-    def test_each_model_gets_one_job_and_the_first_keeps_the_plain_key(self, payers):
-        first, second, *repeats = map(bill.enqueue, payers * 2)
+    def test_each_model_gets_one_job_and_the_first_keeps_the_plain_key(self, rows_with_same_pk):
+        first, second, *repeats = map(bill.enqueue, rows_with_same_pk * 2)
 
         assert [first.key, second.key] == ["bill:1", "bill:1|app.Account"]
         assert [each.id for each in repeats] == [first.id, second.id]
         assert [run.result.output for run in run_jobs()] == ["app.entry", "app.account"]
-        prune()
-        assert [bill.enqueue(each).id for each in payers] == [first.id, second.id]
+        prune_all_jobs()
+        assert [bill.enqueue(each).id for each in rows_with_same_pk] == [first.id, second.id]
 
-    def test_enqueue_many_creates_one_job_per_model(self, payers):
-        found = enqueue_many(bill, [((each,), {}) for each in payers * 2])
+    def test_enqueue_many_creates_one_job_per_model(self, rows_with_same_pk):
+        found = enqueue_many(bill, [((each,), {}) for each in rows_with_same_pk * 2])
 
         assert [each.created for each in found] == [True, True, False, False]
         assert Job.objects.count() == 2
 
-    def test_second_models_job_is_still_deduplicated_after_the_first_is_pruned(self, payers):
+    def test_second_models_job_is_still_deduplicated_after_the_first_is_pruned(self, rows_with_same_pk):
         one_at_a_time = bill.using(unique_for="unfinished")
-        person, company = map(one_at_a_time.enqueue, payers)
+        person, company = map(one_at_a_time.enqueue, rows_with_same_pk)
         person.cancel()
         later = clock.read("default") + timedelta(days=40)
         retention.prune(keep_done=1, keep_dead=1, using="default", now=later)
         retention.prune_keys(using="default", now=later)
 
-        assert one_at_a_time.enqueue(payers[1]).id == company.id
+        assert one_at_a_time.enqueue(rows_with_same_pk[1]).id == company.id
 
-    def test_instance_shares_its_key_with_its_primary_key_and_its_parent_model(self, payers):
+    def test_instance_shares_its_key_with_its_primary_key_and_its_parent_model(self, rows_with_same_pk):
         gift = GiftVoucher.objects.create()
 
-        assert bill.enqueue(payers[0]).id == bill.enqueue(1).id
+        assert bill.enqueue(rows_with_same_pk[0]).id == bill.enqueue(1).id
         assert bill.enqueue(gift).id == bill.enqueue(Voucher.objects.get()).id
 
-    def test_a_renamed_model_keeps_its_keys(self, payers):
-        first = bill.enqueue(payers[0])
+    def test_a_renamed_model_keeps_its_keys(self, rows_with_same_pk):
+        first = bill.enqueue(rows_with_same_pk[0])
         Key.objects.update(owner="app.Former")
 
-        assert bill.enqueue(payers[0]).id == first.id
+        assert bill.enqueue(rows_with_same_pk[0]).id == first.id
 
-    def test_legacy_key_without_an_owner_is_not_taken_over_by_another_model(self, payers):
-        first = bill.enqueue(payers[0])
+    def test_legacy_key_without_an_owner_is_not_taken_over_by_another_model(self, rows_with_same_pk):
+        first = bill.enqueue(rows_with_same_pk[0])
         Key.objects.update(owner=None)
 
-        bill.enqueue(payers[1])
-        assert bill.enqueue(payers[0]).id == first.id
+        bill.enqueue(rows_with_same_pk[1])
+        assert bill.enqueue(rows_with_same_pk[0]).id == first.id
 
     def test_a_long_key_stays_within_the_limit(self):
         person, user = Entry.objects.create(pk=1, key="a"), User.objects.create(pk=1)
@@ -229,17 +229,17 @@ class TestEqualPrimaryKeys:
 
         assert [(each.created, len(each.key)) for each in found] == [(True, 252), (True, 255), (False, 255)]
 
-    def test_serialized_prepared_enqueue_tells_models_apart_and_keeps_the_old_format(self, payers):
-        texts = [bill.prepare(each).dumps() for each in payers]
+    def test_serialized_prepared_enqueue_tells_models_apart_and_keeps_the_old_format(self, rows_with_same_pk):
+        texts = [bill.prepare(each).dumps() for each in rows_with_same_pk]
 
         assert [PreparedEnqueue.loads(text).enqueue().created for text in texts] == [True, True]
         assert len(json.loads(texts[0])["job"]["intent"]) == 4
 
     @pytest.mark.django_db(databases="__all__", transaction=True)
-    def test_outbox_creates_one_job_per_model(self, payers, settings):
+    def test_outbox_creates_one_job_per_model(self, rows_with_same_pk, settings):
         settings.BACKWAVE = {"DATABASE": "other"}
         with transaction.atomic():
-            for each in payers:
+            for each in rows_with_same_pk:
                 bill.using(outbox="default").enqueue(each)
         run_jobs(database="default")
 

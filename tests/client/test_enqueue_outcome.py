@@ -53,7 +53,7 @@ def pickled_copy(value):
     return pickle.loads(pickle.dumps(value))  # noqa: S301 - our own
 
 
-def confirmed(result):
+def receipt_confirmation(result):
     """Return what a receipt says, whatever disk the tests have."""
     return str(result.receipt.confirmed).removesuffix("_durable")
 
@@ -62,7 +62,7 @@ def confirmed(result):
 
 
 @pytest.fixture
-def receiver():
+def failing_enqueue_receiver():
     """Have a receiver of enqueues that writes what is there already, within the block that it is given."""
     block = [nullcontext]
 
@@ -76,7 +76,7 @@ def receiver():
     task_enqueued.disconnect(receive)
 
 
-def test_enqueue_raises_if_a_receiver_breaks_the_transaction(receiver):
+def test_enqueue_raises_if_a_receiver_breaks_the_transaction(failing_enqueue_receiver):
     """Django would roll back at the end of the block, and the caller would believe that all is well."""
     with (
         pytest.raises(transaction.TransactionManagementError, match="A receiver of task_enqueued") as caught,
@@ -89,15 +89,15 @@ def test_enqueue_raises_if_a_receiver_breaks_the_transaction(receiver):
     assert not Job.objects.exists()
 
 
-def test_receiver_failing_in_its_own_atomic_block_keeps_the_job(receiver):
-    receiver[0] = transaction.atomic
+def test_receiver_failing_in_its_own_atomic_block_keeps_the_job(failing_enqueue_receiver):
+    failing_enqueue_receiver[0] = transaction.atomic
     with transaction.atomic():
         handlers.send_receipt.enqueue(7)
 
     assert Job.objects.count() == 1
 
 
-def test_receiver_failing_outside_a_transaction_keeps_the_job(receiver):
+def test_receiver_failing_outside_a_transaction_keeps_the_job(failing_enqueue_receiver):
     handlers.send_receipt.enqueue(7)
 
     assert Job.objects.count() == 1
@@ -185,21 +185,21 @@ def test_get_result_has_no_receipt_and_refresh_keeps_an_existing_one():
     result = handlers.send_receipt.enqueue(7)
     assert handlers.send_receipt.get_result(result.id).receipt is None
     result.refresh()
-    assert (confirmed(result), result.created) == ("committed", True)
+    assert (receipt_confirmation(result), result.created) == ("committed", True)
 
 
 @pytest.mark.parametrize("options", [{}, {"key": "k"}, {"tags": ["vip"]}])
 def test_enqueue_enqueue_many_and_prepared_enqueue_return_a_committed_receipt(options):
     task = handlers.send_receipt.using(**options)
     results = [task.enqueue(7), *enqueue_many(task, [((8,), {})]), task.prepare(9).enqueue()]
-    assert [confirmed(result) for result in results] == ["committed"] * 3
+    assert [receipt_confirmation(result) for result in results] == ["committed"] * 3
 
 
 def test_receipt_confirms_the_commit_lazily_after_transaction_atomic():
     with transaction.atomic():
         result = handlers.send_receipt.enqueue(7)
         assert repr(result.receipt) == "<Receipt pending>"
-    assert confirmed(result) == "committed"
+    assert receipt_confirmation(result) == "committed"
 
 
 def test_receipt_is_in_transaction_when_autocommit_is_off():
@@ -213,11 +213,11 @@ def test_receipt_is_in_transaction_when_autocommit_is_off():
 
 @pytest.mark.django_db(transaction=False)
 def test_receipt_ignores_the_test_case_transaction():
-    assert confirmed(handlers.send_receipt.enqueue(7)) == "committed"
+    assert receipt_confirmation(handlers.send_receipt.enqueue(7)) == "committed"
     with django_backwave.atomic():
         result = handlers.send_receipt.enqueue(7)
-        assert confirmed(result) == "in_transaction"
-    assert confirmed(result) == "committed"
+        assert receipt_confirmation(result) == "in_transaction"
+    assert receipt_confirmation(result) == "committed"
 
 
 def test_a_receipt_can_be_pickled():
@@ -225,8 +225,8 @@ def test_a_receipt_can_be_pickled():
     with django_backwave.atomic():
         pending = handlers.send_receipt.enqueue(7)
         copy = pickled_copy(pending)
-    assert confirmed(pickled_copy(done)) == "committed"
-    assert (copy.receipt.confirmed, confirmed(pending)) == ("in_transaction", "committed")
+    assert receipt_confirmation(pickled_copy(done)) == "committed"
+    assert (copy.receipt.confirmed, receipt_confirmation(pending)) == ("in_transaction", "committed")
 
 
 # Blocks.
@@ -238,8 +238,8 @@ def test_backwave_atomic_confirms_receipts_on_commit():
         [second] = enqueue_many(handlers.send_receipt, [((8,), {})])
         with transaction.atomic(), django_backwave.atomic(savepoint=False):
             third = handlers.send_receipt.prepare(9).enqueue()
-        assert {confirmed(one) for one in (first, second, third)} == {"in_transaction"}
-    assert {confirmed(one) for one in (first, second, third)} == {"committed"}
+        assert {receipt_confirmation(one) for one in (first, second, third)} == {"in_transaction"}
+    assert {receipt_confirmation(one) for one in (first, second, third)} == {"committed"}
     assert Job.objects.count() == 3
 
 
@@ -253,8 +253,8 @@ def test_receipts_from_a_rolled_back_nested_block_are_not_confirmed(block):
                 with_it = handlers.send_receipt.enqueue(8)
             raise LookupError
         also_kept = handlers.send_receipt.enqueue(9)
-    assert [confirmed(one) for one in (kept, also_kept)] == ["committed"] * 2
-    assert [confirmed(one) for one in (lost, with_it)] == ["in_transaction"] * 2
+    assert [receipt_confirmation(one) for one in (kept, also_kept)] == ["committed"] * 2
+    assert [receipt_confirmation(one) for one in (lost, with_it)] == ["in_transaction"] * 2
 
 
 def test_receipts_undone_by_savepoint_rollback_are_not_confirmed():
@@ -265,7 +265,7 @@ def test_receipts_undone_by_savepoint_rollback_are_not_confirmed():
         second = handlers.send_receipt.enqueue(2)
         transaction.savepoint_rollback(savepoint)
         third = handlers.send_receipt.enqueue(3)
-    assert [confirmed(each) for each in (first, second, third)] == [
+    assert [receipt_confirmation(each) for each in (first, second, third)] == [
         "committed",
         "in_transaction",
         "committed",
@@ -288,7 +288,7 @@ def test_backwave_atomic_does_not_confirm_receipts_on_rollback():
     with django_backwave.atomic():
         second = handlers.send_receipt.enqueue(7)
         transaction.set_rollback(True)
-    assert [confirmed(one) for one in (first, second)] == ["in_transaction"] * 2
+    assert [receipt_confirmation(one) for one in (first, second)] == ["in_transaction"] * 2
     assert Job.objects.count() == 0
 
 
@@ -298,7 +298,7 @@ def test_backwave_atomic_inside_transaction_atomic_is_a_savepoint():
             result = handlers.send_receipt.enqueue(7)
         with pytest.raises(RuntimeError, match="durable"):
             django_backwave.atomic(durable=True).__enter__()
-        assert confirmed(result) == "in_transaction"
+        assert receipt_confirmation(result) == "in_transaction"
 
 
 def test_backwave_atomic_leaves_no_state_or_execute_wrapper_behind():
@@ -308,7 +308,7 @@ def test_backwave_atomic_leaves_no_state_or_execute_wrapper_behind():
         handlers.send_receipt.enqueue(7)
     with transaction.atomic():
         result = handlers.send_receipt.enqueue(7)
-        assert confirmed(result) == "in_transaction"
+        assert receipt_confirmation(result) == "in_transaction"
     assert connection.execute_wrappers == wrappers
 
 
@@ -323,8 +323,8 @@ def durably():
 
 
 def test_backwave_atomic_works_as_a_decorator():
-    assert [confirmed(result) for result in recursive(2)] == ["committed"] * 3
-    assert confirmed(durably()) == "committed"
+    assert [receipt_confirmation(result) for result in recursive(2)] == ["committed"] * 3
+    assert receipt_confirmation(durably()) == "committed"
     with pytest.raises(RuntimeError, match="durable"), django_backwave.atomic():
         durably()
 
@@ -351,7 +351,7 @@ def test_backwave_atomic_does_not_confirm_receipts_of_other_threads():
         inside.set()
         assert done.wait(60)
     thread.join(60)
-    assert (confirmed(own), confirmed(results[0])) == ("committed", "in_transaction")
+    assert (receipt_confirmation(own), receipt_confirmation(results[0])) == ("committed", "in_transaction")
 
 
 def test_receipt_is_committed_even_if_an_on_commit_callback_fails():
@@ -361,13 +361,13 @@ def test_receipt_is_committed_even_if_an_on_commit_callback_fails():
     with pytest.raises(OperationalError) as caught, django_backwave.atomic():
         transaction.on_commit(fail)
         result = handlers.send_receipt.enqueue(7)
-    assert confirmed(result) == "committed"
+    assert receipt_confirmation(result) == "committed"
     assert not hasattr(caught.value, "disposition")
 
     # It leaves nothing behind that a lost commit could be taken for.
-    with losing_commit(landed=False), pytest.raises(EnqueueOutcomeUnknown), django_backwave.atomic():
+    with disconnect_on_commit(landed=False), pytest.raises(EnqueueOutcomeUnknown), django_backwave.atomic():
         lost = handlers.send_receipt.enqueue(8)
-    assert confirmed(lost) == "in_transaction"
+    assert receipt_confirmation(lost) == "in_transaction"
 
 
 def test_receipt_is_committed_if_on_commit_callback_fails_after_its_own_transaction():
@@ -379,7 +379,7 @@ def test_receipt_is_committed_if_on_commit_callback_fails_after_its_own_transact
     with pytest.raises(ValueError, match="gone away") as caught, django_backwave.atomic():
         transaction.on_commit(fail)
         result = handlers.send_receipt.enqueue(7)
-    assert confirmed(result) == "committed"
+    assert receipt_confirmation(result) == "committed"
     assert not hasattr(caught.value, "disposition")
 
 
@@ -396,7 +396,7 @@ def test_a_commit_that_a_constraint_refuses_is_known_not_to_be_applied():
 
 
 @contextmanager
-def losing_commit(*, landed):
+def disconnect_on_commit(*, landed):
     """Let the next COMMIT be sent and its answer be lost, or the COMMIT itself."""
     commit = connection._commit
 
@@ -410,7 +410,7 @@ def losing_commit(*, landed):
 
 
 @contextmanager
-def losing_statement(error=None, *, landed=True):
+def disconnect_on_insert(error=None, *, landed=True):
     """Let each INSERT of a job be carried out, or not, and its answer be lost."""
 
     def lose(execute, sql, *rest):
@@ -426,7 +426,7 @@ def losing_statement(error=None, *, landed=True):
 
 @pytest.mark.parametrize("landed", [True, False])
 def test_connection_lost_during_insert_raises_a_replayable_enqueue_outcome_unknown(landed):
-    with losing_statement(landed=landed), pytest.raises(EnqueueOutcomeUnknown) as caught:
+    with disconnect_on_insert(landed=landed), pytest.raises(EnqueueOutcomeUnknown) as caught:
         handlers.send_receipt.enqueue(7)
     error = pickled_copy(caught.value)
 
@@ -440,7 +440,10 @@ def test_connection_lost_during_insert_raises_a_replayable_enqueue_outcome_unkno
 
 @pytest.mark.parametrize("landed", [True, False])
 def test_lost_commit_of_enqueue_many_can_be_resolved_for_each_job(landed):
-    with losing_commit(landed=landed), pytest.raises(EnqueueOutcomeUnknown, match="3 jobs were") as caught:
+    with (
+        disconnect_on_commit(landed=landed),
+        pytest.raises(EnqueueOutcomeUnknown, match="3 jobs were") as caught,
+    ):
         enqueue_many(handlers.send_receipt, [((number,), {}) for number in range(3)])
 
     expected = Resolution.APPLIED if landed else Resolution.NOT_APPLIED
@@ -450,7 +453,7 @@ def test_lost_commit_of_enqueue_many_can_be_resolved_for_each_job(landed):
 @pytest.mark.parametrize("landed", [True, False])
 def test_lost_commit_of_backwave_atomic_returns_replayable_enqueues(landed):
     with (
-        losing_commit(landed=landed),
+        disconnect_on_commit(landed=landed),
         pytest.raises(EnqueueOutcomeUnknown) as caught,
         django_backwave.atomic(),
     ):
@@ -467,23 +470,23 @@ def test_lost_commit_of_backwave_atomic_returns_replayable_enqueues(landed):
 def test_replay_deadline_of_a_lost_enqueue_ends_before_keep_done(settings):
     """A connection that is lost cannot be asked for the time."""
     settings.BACKWAVE = {"KEEP_DONE": 60}
-    with losing_statement(), pytest.raises(EnqueueOutcomeUnknown) as caught:
+    with disconnect_on_insert(), pytest.raises(EnqueueOutcomeUnknown) as caught:
         handlers.send_receipt.enqueue(7)
     [prepared] = caught.value.prepared
     made = prepared.deadline - Job.objects.get().enqueued_at
     assert 50 < made.total_seconds() < 60, "after that its job may be pruned, and prove nothing"
 
 
-def lost_enqueue(*, landed):
-    with losing_statement(landed=landed), pytest.raises(EnqueueOutcomeUnknown) as caught:
+def enqueue_with_unknown_outcome(*, landed):
+    with disconnect_on_insert(landed=landed), pytest.raises(EnqueueOutcomeUnknown) as caught:
         handlers.send_receipt.enqueue(7)
     return caught.value.prepared[0]
 
 
 def test_lost_enqueue_pruned_early_resolves_as_unknown_and_cannot_be_replayed():
-    pruned = lost_enqueue(landed=True)
+    pruned = enqueue_with_unknown_outcome(landed=True)
     run_jobs()
-    waiting = lost_enqueue(landed=True)
+    waiting = enqueue_with_unknown_outcome(landed=True)
     call_command("backwave_prune", "--done-days", "0")
 
     with pytest.raises(OperationExpired, match="backwave_prune has deleted"):
@@ -494,7 +497,7 @@ def test_lost_enqueue_pruned_early_resolves_as_unknown_and_cannot_be_replayed():
 
 def test_lost_enqueue_resolves_as_not_applied_after_an_unrelated_prune():
     handlers.send_receipt.using(queue_name="other").enqueue(8)
-    prepared = lost_enqueue(landed=False)
+    prepared = enqueue_with_unknown_outcome(landed=False)
     call_command("backwave_prune", "--done-days", "0.5")
     call_command("backwave_prune", "--done-days", "0", "--queue", "other")
 
@@ -575,23 +578,23 @@ class Frozen(Exception):
     ],
 )
 def test_disposition_of_an_insert_error_depends_on_its_type(error, expected):
-    with losing_statement(error, landed=False):
+    with disconnect_on_insert(error, landed=False):
         assert error_disposition(lambda: handlers.send_receipt.enqueue(7)) == expected
 
 
 def test_exception_that_rejects_the_disposition_attribute_propagates_unchanged():
-    with losing_statement(Frozen("x")), pytest.raises(Frozen):
+    with disconnect_on_insert(Frozen("x")), pytest.raises(Frozen):
         handlers.send_receipt.enqueue(7)
 
 
 def test_connection_lost_inside_a_transaction_is_known_not_applied():
-    with pytest.raises(OperationalError) as caught, transaction.atomic(), losing_statement():
+    with pytest.raises(OperationalError) as caught, transaction.atomic(), disconnect_on_insert():
         handlers.send_receipt.enqueue(7)
     assert caught.value.disposition == "known_not_applied"
 
 
 def test_before_its_commit_a_batch_is_known_not_to_be_applied():
-    with losing_statement():
+    with disconnect_on_insert():
         assert (
             error_disposition(lambda: enqueue_many(handlers.send_receipt, [((7,), {})]))
             == "known_not_applied"

@@ -29,13 +29,13 @@ def bill(amount: int) -> int:
 KEYED = bill.using(key="bill:7", on_conflict="new_generation")
 
 
-def settle_next(queue="mail"):
+def complete_next_job(queue="mail"):
     """Run the next job of a queue to its success."""
     [taken] = claim(queue, 1, worker=WORKER, lease=60.0, using="default")
     settle_reports(make_report(taken), now=None)
 
 
-def signed(**changes):
+def make_signed_handle_text(**changes):
     """Return a text that is signed as ours are, and says something else."""
     values = {
         "id": make_handle().id,
@@ -77,7 +77,7 @@ class TestHandleOfAResult:
     def test_handles_compare_and_hash_by_job_id(self):
         """Two readings of one job are equal, whatever was changed meanwhile; two generations are not."""
         first = KEYED.enqueue(7).handle
-        settle_next()
+        complete_next_job()
         second = KEYED.enqueue(7).handle
         assert first == replace(first, queue="elsewhere", schema=None)
         assert hash(first) == hash(replace(first, queue="elsewhere"))
@@ -138,10 +138,10 @@ class TestAsText:
     @pytest.mark.parametrize("version", [2, 0, None, "1"])
     def test_loads_refuses_an_unknown_version(self, version):
         with pytest.raises(InvalidHandle, match=rf"of version {version!r}, and this release reads version 1"):
-            JobHandle.loads(signed(version=version))
+            JobHandle.loads(make_signed_handle_text(version=version))
 
     def test_loads_ignores_unknown_fields(self):
-        assert JobHandle.loads(signed(more="words")) == make_handle()
+        assert JobHandle.loads(make_signed_handle_text(more="words")) == make_handle()
 
     @pytest.mark.parametrize(
         "changes",
@@ -158,7 +158,7 @@ class TestAsText:
     )
     def test_loads_refuses_signed_data_with_invalid_fields(self, changes):
         with pytest.raises(InvalidHandle, match="doesn't describe a job"):
-            JobHandle.loads(signed(**changes))
+            JobHandle.loads(make_signed_handle_text(**changes))
 
     def test_signed_json_that_is_no_object_is_refused(self):
         with pytest.raises(InvalidHandle, match="version None"):
@@ -184,7 +184,7 @@ class TestHandleAsAValue:
 class TestGetResult:
     def test_get_result_returns_the_handles_generation_and_not_the_newest(self):
         first = KEYED.enqueue(7)
-        settle_next()
+        complete_next_job()
         KEYED.enqueue(8)
         found = JobHandle.loads(first.dumps()).get_result()
         assert (found.id, found.generation, found.args) == (first.id, 1, [7])

@@ -21,20 +21,20 @@ HOOKS = "tests.client.hooks"
 
 
 @pytest.fixture
-def on_enqueue(settings):
+def set_enqueue_hooks(settings):
     def use(*names):
         settings.BACKWAVE = {"ON_ENQUEUE": [f"{HOOKS}.{name}" for name in names]}
 
     return use
 
 
-def headers_of(result):
+def stored_headers(result):
     return Job.objects.get(pk=result.id).headers
 
 
 @pytest.mark.django_db
-def test_on_enqueue_hooks_set_headers_from_the_task_and_the_callers_context(on_enqueue):
-    on_enqueue("tenant", "language", "nothing")
+def test_on_enqueue_hooks_set_headers_from_the_task_and_the_callers_context(set_enqueue_hooks):
+    set_enqueue_hooks("tenant", "language", "nothing")
     token = ours.TENANT.set("acme")
     try:
         with translation.override("de"):
@@ -42,18 +42,18 @@ def test_on_enqueue_hooks_set_headers_from_the_task_and_the_callers_context(on_e
     finally:
         ours.TENANT.reset(token)
 
-    assert headers_of(result) == {"tenant": "acme", "language": "de", "job": "send-receipt"}
+    assert stored_headers(result) == {"tenant": "acme", "language": "de", "job": "send-receipt"}
 
 
 @pytest.mark.django_db
-def test_later_hook_wins_when_two_set_the_same_header(on_enqueue):
-    on_enqueue("tenant", "again")
-    assert headers_of(echo.enqueue()) == {"tenant": "again"}
+def test_later_hook_wins_when_two_set_the_same_header(set_enqueue_hooks):
+    set_enqueue_hooks("tenant", "again")
+    assert stored_headers(echo.enqueue()) == {"tenant": "again"}
 
 
 @pytest.mark.django_db
-def test_many_jobs_get_the_same_headers_and_each_hook_is_asked_once(on_enqueue, monkeypatch):
-    on_enqueue("language")
+def test_many_jobs_get_the_same_headers_and_each_hook_is_asked_once(set_enqueue_hooks, monkeypatch):
+    set_enqueue_hooks("language")
     asked = []
     hooks._import_hooks.cache_clear()
     monkeypatch.setattr(ours, "language", lambda task: asked.append(task) or {"n": len(asked)})
@@ -61,15 +61,15 @@ def test_many_jobs_get_the_same_headers_and_each_hook_is_asked_once(on_enqueue, 
     results = enqueue_many(echo, [((n,), {}) for n in range(3)])
 
     hooks._import_hooks.cache_clear()
-    assert [headers_of(result) for result in results] == [{"n": 1}] * 3
+    assert [stored_headers(result) for result in results] == [{"n": 1}] * 3
     assert asked == [echo]
 
 
 @pytest.mark.django_db
-def test_without_hooks_there_are_no_headers(on_enqueue):
-    assert headers_of(echo.enqueue()) is None
-    on_enqueue("nothing")
-    assert headers_of(echo.enqueue()) is None
+def test_without_hooks_there_are_no_headers(set_enqueue_hooks):
+    assert stored_headers(echo.enqueue()) is None
+    set_enqueue_hooks("nothing")
+    assert stored_headers(echo.enqueue()) is None
 
 
 @pytest.mark.django_db
@@ -82,8 +82,8 @@ def test_without_hooks_there_are_no_headers(on_enqueue):
         ("long", "The headers of tests.api.handlers.echo are 5,0"),
     ],
 )
-def test_failing_hook_aborts_the_enqueue_and_is_named_in_the_error(on_enqueue, name, message):
-    on_enqueue(name)
+def test_failing_hook_aborts_the_enqueue_and_is_named_in_the_error(set_enqueue_hooks, name, message):
+    set_enqueue_hooks(name)
 
     for enqueue in (echo.enqueue, lambda: enqueue_many(echo, [((), {})])):
         with pytest.raises(InvalidJob) as caught:

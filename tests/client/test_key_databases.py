@@ -47,7 +47,7 @@ def enqueue_as_0_4_0(task, row, key):
     return task.using(key=key).enqueue(row)
 
 
-def gets_the_event(row):
+def send_event_and_get_job_id(row):
     assert send_event(bill, "paid", for_call={"order": row})
     found = str(Event.objects.get().job_id)
     Event.objects.all().delete()
@@ -65,7 +65,7 @@ def test_instances_from_replica_and_primary_share_one_job(
 
     billed = bill.enqueue(first)
 
-    assert bill.enqueue(second).id == gets_the_event(second) == billed.id
+    assert bill.enqueue(second).id == send_event_and_get_job_id(second) == billed.id
     assert Job.objects.count() == 1
 
 
@@ -75,7 +75,7 @@ def test_replica_and_primary_share_a_key_when_another_model_has_the_plain_key(
     found = enqueue_many(bill, [((each,), {}) for each in (company, order_in_other_database, order)])
 
     assert [each.key for each in found] == ["bill:1", "bill:1|app.Entry", "bill:1|app.Entry"]
-    assert gets_the_event(order_in_other_database) == found[1].id
+    assert send_event_and_get_job_id(order_in_other_database) == found[1].id
 
 
 def test_same_primary_key_on_another_shard_gets_its_own_key(order, order_in_other_database, settings):
@@ -111,14 +111,16 @@ class TestKeysOfTheReleaseBefore:
         billed = enqueue_as_0_4_0(bill, order_in_other_database, "bill:1|app.Entry@other")
 
         assert [bill.enqueue(each).id for each in (order_in_other_database, order)] == [billed.id] * 2
-        assert [gets_the_event(each) for each in (order_in_other_database, order)] == [billed.id] * 2
+        assert [send_event_and_get_job_id(each) for each in (order_in_other_database, order)] == [
+            billed.id
+        ] * 2
 
     @pytest.mark.parametrize("step", [1, -1], ids=["the long key is the copy's", "it is the order's"])
     def test_each_of_two_databases_keeps_its_job(self, order, order_in_other_database, step):
         rows, key = (order, order_in_other_database)[::step], "bill:1|app.Entry" + "@other" * (step == 1)
         billed = [bill.enqueue(rows[0]).id, enqueue_as_0_4_0(bill, rows[1], key).id]
 
-        assert [gets_the_event(each) for each in rows] == billed
+        assert [send_event_and_get_job_id(each) for each in rows] == billed
         run_jobs()
         assert [bill.enqueue(each).id for each in rows] == billed
 
@@ -132,7 +134,7 @@ class TestKeysOfTheReleaseBefore:
             patch.setitem(connections.settings, "standby", given)
             order._state.db = "standby"
 
-            assert bill.enqueue(order).id == gets_the_event(order) == billed.id
+            assert bill.enqueue(order).id == send_event_and_get_job_id(order) == billed.id
             del connections["standby"]
 
     def test_legacy_key_applies_until_its_job_finishes_and_then_the_key_is_shared(
@@ -147,7 +149,7 @@ class TestKeysOfTheReleaseBefore:
         assert (
             one_at_a_time.enqueue(order_in_other_database).id
             == one_at_a_time.enqueue(order).id
-            == gets_the_event(order_in_other_database)
+            == send_event_and_get_job_id(order_in_other_database)
         )
 
     def test_legacy_key_applies_until_its_unique_for_window_ends(

@@ -40,14 +40,14 @@ without_database = pytest.mark.django_db(databases=[])
 send_receipt = handlers.send_receipt
 
 
-def settle_next(queue="mail"):
+def complete_next_job(queue="mail"):
     """Run the next job of a queue to its success."""
     [taken] = claim(queue, 1, worker=WORKER, lease=60.0, using="default")
     settle_reports(make_report(taken), now=None)
     return taken
 
 
-def key_of(task, *args, **kwargs):
+def enqueue_and_get_key(task, *args, **kwargs):
     return task.enqueue(*args, **kwargs).key
 
 
@@ -60,10 +60,10 @@ def define_job(**options):
 
 
 def test_key_template_is_formatted_with_arguments_and_their_defaults():
-    assert key_of(keyed_handlers.receipt, 7) == "receipt:7:1"
-    assert key_of(keyed_handlers.receipt, order_id="A b", copy=2.5) == "receipt:A b:2.5"
-    assert key_of(keyed_handlers.receipt, True) == "receipt:True:1"
-    assert key_of(keyed_handlers.padded, 7) == "000007-{}"
+    assert enqueue_and_get_key(keyed_handlers.receipt, 7) == "receipt:7:1"
+    assert enqueue_and_get_key(keyed_handlers.receipt, order_id="A b", copy=2.5) == "receipt:A b:2.5"
+    assert enqueue_and_get_key(keyed_handlers.receipt, True) == "receipt:True:1"
+    assert enqueue_and_get_key(keyed_handlers.padded, 7) == "000007-{}"
 
 
 def test_enum_member_and_its_value_give_the_same_key():
@@ -79,7 +79,7 @@ def test_enum_member_and_its_value_give_the_same_key():
 
 def test_braces_and_percent_signs_in_arguments_are_not_interpolated():
     for text in ("{copy}", "{0}", "%s", "{copy.__class__}", "{"):
-        assert key_of(keyed_handlers.receipt, text) == f"receipt:{text}:1"
+        assert enqueue_and_get_key(keyed_handlers.receipt, text) == f"receipt:{text}:1"
 
 
 def test_key_function_computes_the_key_from_the_arguments():
@@ -91,12 +91,12 @@ def test_key_function_computes_the_key_from_the_arguments():
 
 
 def test_using_key_overrides_the_jobs_key_and_is_not_a_template():
-    assert key_of(keyed_handlers.receipt.using(key="{7}"), 7) == "{7}"
-    assert key_of(
+    assert enqueue_and_get_key(keyed_handlers.receipt.using(key="{7}"), 7) == "{7}"
+    assert enqueue_and_get_key(
         keyed_handlers.receipt.using(key=keyed_handlers.key_of_report), "7"
     ) == keyed_handlers.key_of_report("7")
-    assert key_of(keyed_handlers.keyless.using(key="k"), 7) == "k"
-    assert key_of(keyed_handlers.keyless, 7) is None
+    assert enqueue_and_get_key(keyed_handlers.keyless.using(key="k"), 7) == "k"
+    assert enqueue_and_get_key(keyed_handlers.keyless, 7) is None
 
 
 @pytest.mark.parametrize(
@@ -252,7 +252,7 @@ def test_new_generation_raises_key_busy_until_the_previous_job_finishes():
         f"Key 'k' of queue 'mail' has generation 1, ready: job {first.id}. on_conflict='new_generation' "
         "needs one that is settled. error.result is that job."
     )
-    settle_next()
+    complete_next_job()
     second = task.enqueue(9)
     assert (second.created, second.generation) == (True, 2)
     assert second.id != first.id
@@ -266,7 +266,7 @@ def test_reject_raises_duplicate_key_and_replace_updates_a_waiting_job():
     replaced = send_receipt.using(key="k", on_conflict="replace", priority=5).enqueue(9)
     assert (replaced.id, replaced.args, replaced.created) == (first.id, [9], False)
     assert Job.objects.get().priority == 5
-    settle_next()
+    complete_next_job()
     with pytest.raises(DuplicateKey, match="succeeded"):
         send_receipt.using(key="k", on_conflict="replace").enqueue(9)
 
@@ -282,7 +282,7 @@ def test_unique_for_unfinished_frees_the_key_when_the_job_finishes():
     task = send_receipt.using(key="k", unique_for="unfinished")
     first = task.enqueue(7)
     assert task.enqueue(7).id == first.id
-    settle_next()
+    complete_next_job()
     assert task.enqueue(7).generation == 2
 
 
@@ -323,7 +323,7 @@ def test_key_of_a_pruned_job_with_another_name_still_raises_duplicate_key():
 def test_duplicate_of_a_pruned_job_returns_its_id_and_final_state():
     """By its key: how it ended; its arguments are gone, and those of the enqueue stand for them."""
     first = send_receipt.using(key="k", tags=["vip"]).enqueue(7)
-    settle_next()
+    complete_next_job()
     assert prune(keep_done=0.0, keep_dead=0.0, using="default") == 1
 
     again = send_receipt.using(key="k").enqueue(8)
@@ -341,7 +341,7 @@ def test_duplicate_of_a_concurrently_pruned_job_returns_its_final_state(monkeypa
     from django_backwave.store.reads import lookups
 
     first = send_receipt.using(key="k").enqueue(7)
-    settle_next()
+    complete_next_job()
     monkeypatch.setattr(lookups, "find_records", lambda *_, **__: {})
 
     again = send_receipt.using(key="k").enqueue(7)
@@ -546,14 +546,14 @@ def view(request):
     return HttpResponse(f"{result.created} {result.generation}")
 
 
-def careful_view(request):
+def view_catching_conflict(request):
     try:
         keyed_handlers.receipt.using(on_conflict="reject").enqueue(7)
     except DuplicateKey as conflict:
         return HttpResponse(f"{conflict.result.generation} of {Job.objects.count()}")
 
 
-urlpatterns = [path("view", view), path("careful", careful_view)]
+urlpatterns = [path("view", view), path("careful", view_catching_conflict)]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -633,4 +633,4 @@ def test_an_f_string_without_its_f_is_refused(placeholder):
     ],
 )
 def test_json_and_other_braces_in_a_key_stay(key):
-    assert key_of(keyed_handlers.receipt.using(key=key), 7) == key
+    assert enqueue_and_get_key(keyed_handlers.receipt.using(key=key), 7) == key

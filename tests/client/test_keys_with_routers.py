@@ -50,7 +50,7 @@ class ByTenantWithoutMigrations(ByTenant):
 
 
 @pytest.fixture(autouse=True)
-def databases(settings):
+def tenant_database_aliases(settings):
     """Aliases of further databases. An enqueue never connects to the database of an instance."""
     aliases = ["acme", "globex", "acme_replica", "globex_replica", "default_replica"]
     given = connections.settings["other"]
@@ -63,7 +63,7 @@ def databases(settings):
 
 
 @contextmanager
-def as_tenant(alias):
+def activate_tenant(alias):
     token = tenant.set(alias)
     try:
         yield
@@ -71,17 +71,17 @@ def as_tenant(alias):
         tenant.reset(token)
 
 
-def row_in(alias, model=Entry):
+def instance_in_database(alias, model=Entry):
     return ModelReference(model, 1, alias).deferred_instance()
 
 
-def enqueue(alias, *, read_from=None, task=bill):
+def enqueue_as_tenant(alias, *, read_from=None, task=bill):
     """Enqueue row 1 in a tenant's request, or outside any if the alias is None."""
-    with as_tenant(alias):
-        return task.enqueue(row_in(read_from or alias))
+    with activate_tenant(alias):
+        return task.enqueue(instance_in_database(read_from or alias))
 
 
-def as_stored_by_0_5_0(alias, **columns):
+def store_key_owner_in_0_5_0_format(alias, **columns):
     """Give the plain key the owner that 0.4.0 and 0.5.0 stored, which says nothing of routers."""
     Key.objects.filter(key="bill:1").update(owner=f"app.Entry@{alias}".removesuffix("@default"), **columns)
 
@@ -95,7 +95,7 @@ class TestTenants:
     def test_same_primary_key_creates_one_job_per_tenant_database(self, step, caplog):
         tenants = ["default", "acme", "globex"][::step]
 
-        first, repeats = ([enqueue(alias) for alias in tenants] for _ in range(2))
+        first, repeats = ([enqueue_as_tenant(alias) for alias in tenants] for _ in range(2))
 
         assert [each.created for each in first] == [True] * 3
         assert [each.id for each in repeats] == [each.id for each in first]
@@ -106,7 +106,7 @@ class TestTenants:
     def test_default_database_gets_its_own_job_when_the_router_returns_none(self, step):
         calls = [(None, "default"), ("acme", "acme")][::step]
 
-        assert [enqueue(alias, read_from=source).created for alias, source in calls] == [True, True]
+        assert [enqueue_as_tenant(alias, read_from=source).created for alias, source in calls] == [True, True]
 
     def test_enqueue_many_separates_keys_when_the_router_uses_the_instance_hint(self, settings):
         class ByInstance:
@@ -115,14 +115,16 @@ class TestTenants:
 
         settings.DATABASE_ROUTERS = [ByInstance()]
 
-        found = enqueue_many(bill, [((row_in(alias),), {}) for alias in ["acme", "globex"] * 2])
+        found = enqueue_many(bill, [((instance_in_database(alias),), {}) for alias in ["acme", "globex"] * 2])
 
         assert [each.created for each in found] == [True, True, False, False]
 
     def test_each_tenant_gets_one_job_when_another_model_has_the_plain_key(self):
-        bill.enqueue(row_in("default", Account))
+        bill.enqueue(instance_in_database("default", Account))
 
-        first, repeats = ([enqueue(alias) for alias in ("acme", "globex", "default")] for _ in range(2))
+        first, repeats = (
+            [enqueue_as_tenant(alias) for alias in ("acme", "globex", "default")] for _ in range(2)
+        )
 
         assert (first[0].key, Job.objects.count()) == ("bill:1|app.Entry", 4)
         assert [each.id for each in repeats] == [each.id for each in first]
@@ -130,7 +132,7 @@ class TestTenants:
     def test_a_replacement_leaves_another_tenants_job_alone(self):
         debounced = bill.using(on_conflict="replace", unique_for="pending")
 
-        found = [enqueue(alias, task=debounced) for alias in ["acme", "globex"] * 2]
+        found = [enqueue_as_tenant(alias, task=debounced) for alias in ["acme", "globex"] * 2]
 
         assert [each.id for each in found[2:]] == [each.id for each in found[:2]]
         assert Job.objects.count() == 2
@@ -139,27 +141,30 @@ class TestTenants:
     @pytest.mark.parametrize("first_inside", [True, False])
     def test_enqueues_inside_and_outside_the_tenants_request_are_deduplicated(self, outside, first_inside):
         calls = ["acme", outside] if first_inside else [outside, "acme"]
-        acme = {enqueue(alias, read_from="acme").id for alias in calls}
-        globex = {enqueue(alias, read_from="globex").id for alias in ("globex", outside)}
+        acme = {enqueue_as_tenant(alias, read_from="acme").id for alias in calls}
+        globex = {enqueue_as_tenant(alias, read_from="globex").id for alias in ("globex", outside)}
 
         assert (len(acme), len(globex)) == (1, 1)
         assert Job.objects.count() == (2 if first_inside else 1), "a key from outside may be a replica's"
 
     def test_a_job_made_outside_the_request_under_another_tenants_key_prevents_a_repeat(self):
         one_at_a_time = bill.using(unique_for="unfinished")
-        enqueue("acme", task=one_at_a_time).cancel()
-        waiting = enqueue(None, read_from="globex", task=one_at_a_time)
+        enqueue_as_tenant("acme", task=one_at_a_time).cancel()
+        waiting = enqueue_as_tenant(None, read_from="globex", task=one_at_a_time)
 
-        assert enqueue("globex", task=one_at_a_time).id == waiting.id
+        assert enqueue_as_tenant("globex", task=one_at_a_time).id == waiting.id
 
         waiting.cancel()
-        assert [enqueue(alias, task=one_at_a_time).created for alias in ("acme", "globex")] == [True, True]
+        assert [enqueue_as_tenant(alias, task=one_at_a_time).created for alias in ("acme", "globex")] == [
+            True,
+            True,
+        ]
 
     def test_serialized_prepared_enqueue_keeps_the_routed_database(self):
         texts = []
         for alias in ("acme", "globex"):
-            with as_tenant(alias):
-                texts.append(bill.prepare(row_in(alias)).dumps())
+            with activate_tenant(alias):
+                texts.append(bill.prepare(instance_in_database(alias)).dumps())
 
         assert [PreparedEnqueue.loads(text).enqueue().created for text in texts] == [True, True]
         assert json.loads(texts[1])["owner"] == "app.Entry@globex", "as earlier releases expect it"
@@ -167,7 +172,7 @@ class TestTenants:
     def test_outbox_creates_one_job_per_tenant_database(self, settings):
         settings.BACKWAVE = {"DATABASE": "other", "ALLOW_SEPARATE_TRANSACTION": True}
         for alias in ["acme", "globex"] * 2:
-            enqueue(alias, task=bill.using(outbox="default"))
+            enqueue_as_tenant(alias, task=bill.using(outbox="default"))
 
         run_jobs(database="default")
 
@@ -176,13 +181,13 @@ class TestTenants:
     @pytest.mark.parametrize("beside_another_model", [False, True])
     def test_an_event_reaches_only_the_tenants_own_job(self, beside_another_model):
         if beside_another_model:
-            fulfil.enqueue(row_in("default", Account))
-        enqueue("acme", task=fulfil)
+            fulfil.enqueue(instance_in_database("default", Account))
+        enqueue_as_tenant("acme", task=fulfil)
 
-        with as_tenant("globex"):
-            assert not send_event(fulfil, "paid", for_call={"order": row_in("globex")})
-            own = fulfil.enqueue(row_in("globex"))
-            assert send_event(fulfil, "paid", for_call={"order": row_in("globex")})
+        with activate_tenant("globex"):
+            assert not send_event(fulfil, "paid", for_call={"order": instance_in_database("globex")})
+            own = fulfil.enqueue(instance_in_database("globex"))
+            assert send_event(fulfil, "paid", for_call={"order": instance_in_database("globex")})
 
         assert str(Event.objects.get().job_id) == own.id
 
@@ -190,7 +195,7 @@ class TestTenants:
         settings.BACKWAVE = {"SHARDS": ["other"]}
         at_home = bill.using(database="default")
 
-        found = [enqueue(alias, task=at_home) for alias in ["other", "acme", "globex"] * 2]
+        found = [enqueue_as_tenant(alias, task=at_home) for alias in ["other", "acme", "globex"] * 2]
 
         assert [each.created for each in found] == [True] * 3 + [False] * 3
 
@@ -204,7 +209,10 @@ class TestReplicas:
         settings.DATABASE_ROUTERS = [router()]
 
         for alias in ("acme", "globex", "default"):
-            assert [enqueue(alias, read_from=alias + each).created for each in suffixes] == [True, False]
+            assert [enqueue_as_tenant(alias, read_from=alias + each).created for each in suffixes] == [
+                True,
+                False,
+            ]
         assert shared_key_warnings(caplog) == []
 
     def test_keyed_enqueue_works_when_db_for_read_raises(self, settings):
@@ -215,14 +223,20 @@ class TestReplicas:
 
         settings.DATABASE_ROUTERS = [FindsItsReplicaDown()]
 
-        assert [enqueue(alias).created for alias in ("acme", "globex", "acme")] == [True, True, False]
-        assert not enqueue("acme", read_from="acme_replica").created
+        assert [enqueue_as_tenant(alias).created for alias in ("acme", "globex", "acme")] == [
+            True,
+            True,
+            False,
+        ]
+        assert not enqueue_as_tenant("acme", read_from="acme_replica").created
 
     def test_replica_instance_shares_the_key_of_its_test_mirror_database(self, caplog):
         connections.settings["acme_replica"]["TEST"]["MIRROR"] = "acme"
-        billed = enqueue("acme")
+        billed = enqueue_as_tenant("acme")
 
-        assert {enqueue(alias, read_from="acme_replica").id for alias in ("acme", None)} == {billed.id}
+        assert {enqueue_as_tenant(alias, read_from="acme_replica").id for alias in ("acme", None)} == {
+            billed.id
+        }
         assert shared_key_warnings(caplog) == []
 
     @pytest.mark.parametrize("routers", [[], [ByTenant()]], ids=["no router", "a silent router"])
@@ -230,11 +244,11 @@ class TestReplicas:
         self, settings, caplog, routers
     ):
         settings.DATABASE_ROUTERS = routers
-        billed = enqueue(None, read_from="acme")
-        enqueue(None, read_from="acme")
+        billed = enqueue_as_tenant(None, read_from="acme")
+        enqueue_as_tenant(None, read_from="acme")
         assert shared_key_warnings(caplog) == []
 
-        found = [enqueue(None, read_from=alias).id for alias in ("globex", "globex", "default")]
+        found = [enqueue_as_tenant(None, read_from=alias).id for alias in ("globex", "globex", "default")]
 
         [line] = shared_key_warnings(caplog)
         assert found == [billed.id] * 3
@@ -244,29 +258,29 @@ class TestReplicas:
 class TestStoredKeys:
     def test_key_stored_by_0_5_0_still_deduplicates_across_tenants(self, caplog):
         """Nothing stored says whether that database was a replica."""
-        billed = enqueue("acme")
-        as_stored_by_0_5_0("acme")
+        billed = enqueue_as_tenant("acme")
+        store_key_owner_in_0_5_0_format("acme")
 
-        assert [enqueue(alias).id for alias in ("acme", "globex")] == [billed.id] * 2
+        assert [enqueue_as_tenant(alias).id for alias in ("acme", "globex")] == [billed.id] * 2
         assert len(shared_key_warnings(caplog)) == 1
 
     def test_a_replicas_key_holds_while_the_router_pins_reads_to_the_primary(self):
-        billed = enqueue("acme", read_from="acme_replica")
+        billed = enqueue_as_tenant("acme", read_from="acme_replica")
 
-        assert enqueue("acme").id == billed.id
+        assert enqueue_as_tenant("acme").id == billed.id
 
     def test_database_suffixed_key_from_0_4_0_still_deduplicates(self):
-        enqueue("acme")
-        as_stored_by_0_5_0("acme", generation=2)
-        billed = enqueue("globex", task=bill.using(key="bill:1|app.Entry@globex"))
+        enqueue_as_tenant("acme")
+        store_key_owner_in_0_5_0_format("acme", generation=2)
+        billed = enqueue_as_tenant("globex", task=bill.using(key="bill:1|app.Entry@globex"))
 
-        assert enqueue("globex").id == billed.id
+        assert enqueue_as_tenant("globex").id == billed.id
 
     def test_model_suffixed_key_from_0_5_0_still_deduplicates(self):
-        bill.enqueue(row_in("default", Account))
-        billed = enqueue("acme", task=bill.using(key="bill:1|app.Entry"))
+        bill.enqueue(instance_in_database("default", Account))
+        billed = enqueue_as_tenant("acme", task=bill.using(key="bill:1|app.Entry"))
 
-        assert enqueue("acme").id == billed.id
+        assert enqueue_as_tenant("acme").id == billed.id
 
     @pytest.mark.parametrize(
         ("router", "alias"),
@@ -274,18 +288,23 @@ class TestStoredKeys:
     )
     def test_legacy_key_from_a_possible_replica_still_deduplicates(self, settings, caplog, router, alias):
         settings.DATABASE_ROUTERS = [router()]
-        billed = enqueue(alias, read_from=f"{alias}_replica")
-        as_stored_by_0_5_0(f"{alias}_replica")
+        billed = enqueue_as_tenant(alias, read_from=f"{alias}_replica")
+        store_key_owner_in_0_5_0_format(f"{alias}_replica")
 
-        assert [enqueue(alias, read_from=alias + each).id for each in ("_replica", "")] == [billed.id] * 2
+        assert [enqueue_as_tenant(alias, read_from=alias + each).id for each in ("_replica", "")] == [
+            billed.id
+        ] * 2
         assert len(shared_key_warnings(caplog)) == 1
 
     def test_legacy_key_is_shared_by_tenants_until_its_owner_enqueues_a_new_job(self):
         one_at_a_time = bill.using(unique_for="unfinished")
-        waiting = enqueue("acme", task=one_at_a_time)
-        as_stored_by_0_5_0("acme", generation=2)
-        assert enqueue("globex", task=one_at_a_time).id == waiting.id
+        waiting = enqueue_as_tenant("acme", task=one_at_a_time)
+        store_key_owner_in_0_5_0_format("acme", generation=2)
+        assert enqueue_as_tenant("globex", task=one_at_a_time).id == waiting.id
 
         waiting.cancel()
 
-        assert [enqueue(alias, task=one_at_a_time).created for alias in ("acme", "globex")] == [True, True]
+        assert [enqueue_as_tenant(alias, task=one_at_a_time).created for alias in ("acme", "globex")] == [
+            True,
+            True,
+        ]

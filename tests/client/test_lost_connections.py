@@ -28,7 +28,7 @@ INSERT = b'INSERT INTO "django_backwave_job"'
 
 
 @dataclass
-class Line:
+class BreakableConnection:
     """The line over which jobs are enqueued."""
 
     proxy: Proxy
@@ -67,7 +67,7 @@ def database_proxy(settings):
         settings.BACKWAVE = {"DATABASE": CUT}
         try:
             with connection.cursor():
-                yield Line(proxy)
+                yield BreakableConnection(proxy)
         finally:
             connection.close()
             del connections[CUT]
@@ -81,7 +81,7 @@ def tagged():
     handlers.send_receipt.using(tags=["vip"]).enqueue(7)
 
 
-def with_a_key():
+def enqueue_with_key():
     handlers.send_receipt.using(key="receipt:7", on_conflict="new_generation").enqueue(7)
 
 
@@ -93,7 +93,7 @@ def prepared():
     handlers.send_receipt.prepare(7).enqueue()
 
 
-def in_a_block():
+def enqueue_in_atomic_block():
     with django_backwave.atomic():
         Entry.objects.using(CUT).create(key="order", value="7")
         handlers.send_receipt.enqueue(7)
@@ -104,10 +104,10 @@ def in_a_block():
 WAYS = {
     "plainly": (plainly, INSERT, 1),
     "tagged": (tagged, INSERT, 1),
-    "with a key": (with_a_key, b"COMMIT", 1),
+    "with a key": (enqueue_with_key, b"COMMIT", 1),
     "many": (many, b"COMMIT", 2),
     "prepared": (prepared, b"COMMIT", 1),
-    "in a block": (in_a_block, b"COMMIT", 3),
+    "in a block": (enqueue_in_atomic_block, b"COMMIT", 3),
 }
 
 
@@ -260,7 +260,7 @@ def test_replace_enqueue_can_be_resolved_after_a_lost_commit(database_proxy, set
     for landed in (True, False):
         database_proxy.proxy.swallowed.clear()
         database_proxy.proxy.swallow(b"COMMIT", after=b'UPDATE "django_backwave_job"', forward=landed)
-        thread = threading.Thread(target=cut_after, args=(database_proxy.proxy, landed))
+        thread = threading.Thread(target=disconnect_around_commit, args=(database_proxy.proxy, landed))
         thread.start()
         with pytest.raises(EnqueueOutcomeUnknown) as caught:
             task.enqueue(8)
@@ -273,7 +273,7 @@ def test_replace_enqueue_can_be_resolved_after_a_lost_commit(database_proxy, set
     assert errors[0].enqueue().created is False
 
 
-def cut_after(proxy, landed):
+def disconnect_around_commit(proxy, landed):
     """Cut the line when a replacement was committed, or before."""
     try:
         wait_until(proxy.swallowed.is_set)

@@ -39,15 +39,15 @@ via = echo.using(outbox="default")
 
 
 @pytest.fixture(autouse=True)
-def _jobs_elsewhere(settings):
+def _store_jobs_in_other_database(settings):
     settings.BACKWAVE = {"DATABASE": "other"}
 
 
-def deliver(**options):
+def deliver_outbox(**options):
     return run_jobs(database="default", **options)
 
 
-def codes(result):
+def reason_codes(result):
     return [each.code for each in why(result).reasons]
 
 
@@ -57,10 +57,10 @@ def test_result_wait_and_why_track_the_job_before_and_after_delivery():
         result.refresh()
     with pytest.raises(WaitTimeout):
         result.wait(0.01)
-    assert codes(result) == ["on-its-way", "no-worker"]
+    assert reason_codes(result) == ["on-its-way", "no-worker"]
 
-    deliver()
-    assert codes(result) == ["no-worker"]
+    deliver_outbox()
+    assert reason_codes(result) == ["no-worker"]
     run_jobs()
 
     assert result.wait(0) == 7
@@ -73,7 +73,7 @@ def test_the_assertions_see_a_job_once_before_and_after_its_delivery():
         assert_not_enqueued(echo, 8)
         with pytest.raises(AssertionError, match="none should"):
             assert_not_enqueued(echo)
-        deliver()
+        deliver_outbox()
 
 
 @pytest.mark.django_db(databases=["other"])
@@ -90,7 +90,7 @@ def test_result_enqueued_at_matches_the_outbox_row(count):
 
 def test_wait_started_before_delivery_returns_the_jobs_output():
     def work():
-        deliver(), run_jobs(), connections.close_all()
+        deliver_outbox(), run_jobs(), connections.close_all()
 
     result, helper = via.enqueue(7), threading.Timer(0.1, work)
     helper.start()
@@ -109,7 +109,7 @@ def test_wait_raises_job_pruned_if_the_delivery_was_cancelled():
 def test_duplicate_key_resolves_to_the_existing_job_after_delivery():
     first, second = echo.using(key="k").enqueue(1), via.using(key="k").enqueue(2)
     child, handle = via.using(after=second).enqueue(3), second.handle
-    deliver()
+    deliver_outbox()
     assert why(second).reasons[0].values["job"] == first.id
 
     assert [each.result.output for each in run_jobs()] == [1, 3]
@@ -126,7 +126,7 @@ def test_options_headers_and_batches_arrive(settings):
     settings.BACKWAVE |= {"ON_ENQUEUE": [f"{__name__}.tenant"], "MAX_PAYLOAD": 1000}
     task = via.using(priority=5, tags=["vip"], expires=3600)
     results = enqueue_many(task, [(('"' * 450,), {}), ((2,), {})])
-    deliver()
+    deliver_outbox()
 
     rows = Job.objects.using("other").order_by("pk")
     assert [(str(row.pk), row.priority, row.headers) for row in rows] == [
@@ -144,7 +144,7 @@ def test_a_child_waits_until_its_parent_is_delivered():
     via.using(after=parent).enqueue("child")
     Job.objects.using("default").filter(pk=parent.id).update(priority=-1)
 
-    assert [each.outcome for each in deliver(until=timedelta(seconds=5))] == ["succeeded"] * 2
+    assert [each.outcome for each in deliver_outbox(until=timedelta(seconds=5))] == ["succeeded"] * 2
     assert [each.result.output for each in run_jobs(until=timedelta(seconds=9))] == ["parent", "child"]
 
 
@@ -158,7 +158,7 @@ def test_delivery_to_an_alias_of_the_outbox_database_is_dead_lettered(settings):
     via.enqueue(1)
     with second_connection() as second:
         settings.BACKWAVE = {"DATABASE": second}
-        [given_up] = deliver()
+        [given_up] = deliver_outbox()
 
     assert (given_up.result.state, "own database" in given_up.result.cause) == (JobState.DEAD_LETTERED, True)
 
@@ -166,12 +166,12 @@ def test_delivery_to_an_alias_of_the_outbox_database_is_dead_lettered(settings):
 def test_delivery_snoozes_while_the_jobs_database_is_down(caplog):
     via.enqueue(1)
     with connections["other"].execute_wrapper(mock.Mock(side_effect=OperationalError("it is down"))):
-        tries = deliver(until=timedelta(minutes=15))
+        tries = deliver_outbox(until=timedelta(minutes=15))
 
     assert {each.outcome for each in tries} == {"snoozed"}
     assert len(tries) > 10
     assert "action=delivery_put_off" in caplog.text
-    assert [each.outcome for each in deliver(until=timedelta(minutes=20))] == ["succeeded"]
+    assert [each.outcome for each in deliver_outbox(until=timedelta(minutes=20))] == ["succeeded"]
 
 
 def test_outbox_enqueue_with_unknown_outcome_resolves_and_replays_without_duplicates():
@@ -190,7 +190,7 @@ def test_outbox_enqueue_with_unknown_outcome_resolves_and_replays_without_duplic
 
     assert prepared.resolve() is Resolution.APPLIED
     prepared.enqueue()
-    assert (len(deliver()), len(run_jobs())) == (1, 1)
+    assert (len(deliver_outbox()), len(run_jobs())) == (1, 1)
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_killed_workers_deliver_each_committed_job_once():
     assert not process.lines_with("action=other_database") + process.lines_with("action=unknown_name")
 
 
-class OnlyInDefault:
+class MigrateOnlyDefaultRouter:
     def allow_migrate(self, db, app_label, **hints):
         return app_label != "django_backwave" or db == "default"
 
@@ -248,7 +248,7 @@ def test_missing_tables_error_mentions_a_router_that_blocks_migrations(settings,
     with pytest.raises(CommandError, match=f"Run: manage.py {again}"):
         require_usable_database("other")
 
-    settings.DATABASE_ROUTERS = [OnlyInDefault()]
+    settings.DATABASE_ROUTERS = [MigrateOnlyDefaultRouter()]
     with pytest.raises(
         CommandError, match=f"A router keeps django_backwave out of it.*allow_migrate.*{again}"
     ):

@@ -38,7 +38,7 @@ WORKER, JOBS = ("--database", "default", "--queue", "outbox"), {"BACKWAVE_TEST_J
 
 
 @pytest.fixture(autouse=True)
-def _jobs_elsewhere(settings):
+def _store_jobs_in_other_database(settings):
     settings.BACKWAVE = {"DATABASE": "other"}
 
 
@@ -46,21 +46,21 @@ def outbox_rows(*results):
     return Job.objects.using("default").filter(pk__in=[each.id for each in results])
 
 
-def deliver(**options):
+def deliver_outbox(**options):
     return [each.outcome for each in run_jobs(database="default", raise_errors=False, **options)]
 
 
-def deliver_only(result):
+def deliver_one_outbox_row(result):
     outbox_rows(result).update(priority=50)
-    assert deliver(limit=1) == ["succeeded"]
+    assert deliver_outbox(limit=1) == ["succeeded"]
 
 
 def fail_first_delivery():
     with mock.patch.object(PreparedEnqueue, "enqueue", side_effect=InvalidJob("not now")):
-        deliver(limit=1)
+        deliver_outbox(limit=1)
 
 
-def requeue(*results):
+def requeue_deliveries(*results):
     operations.requeue([each.id for each in results], using="default")
 
 
@@ -84,7 +84,7 @@ def test_the_last_replacement_wins_in_any_order_of_arrival(window):
     for order in permutations(range(3)):
         results = [price.using(key=str(order), unique_for=window).enqueue(value) for value in range(3)]
         for number in order:
-            deliver_only(results[number])
+            deliver_one_outbox_row(results[number])
 
         assert run_and_get_outputs() == [2], order
         assert [each.wait(0) for each in results] == [2, 2, 2]
@@ -104,13 +104,13 @@ def test_a_dead_delivery_that_is_requeued_does_not_run_after_a_later_one(clock, 
     task = price.using(unique_for=window, on_conflict=on_conflict)
     first, _ = task.enqueue(1), task.enqueue(2)
     fail_first_delivery()
-    deliver()
+    deliver_outbox()
     assert run_and_get_outputs() == [2]
     clock.advance(days=6)
 
-    requeue(first)
+    requeue_deliveries(first)
 
-    assert (deliver(), run_and_get_outputs(), first.wait(0)) == (["succeeded"], [], 2)
+    assert (deliver_outbox(), run_and_get_outputs(), first.wait(0)) == (["succeeded"], [], 2)
 
 
 def test_the_key_is_remembered_while_an_earlier_enqueue_can_arrive(clock):
@@ -118,13 +118,13 @@ def test_the_key_is_remembered_while_an_earlier_enqueue_can_arrive(clock):
     direct.enqueue(0)
     clock.advance(seconds=1)
     price.enqueue(1)
-    deliver_only(price.enqueue(2))
+    deliver_one_outbox_row(price.enqueue(2))
     assert run_and_get_outputs() == [2]
     clock.advance(days=6)
     assert retention.prune(keep_done=1, keep_dead=1, using="other") == 1
     retention.prune_keys(using="other")
 
-    assert (deliver(), run_and_get_outputs()) == (["succeeded"], [])
+    assert (deliver_outbox(), run_and_get_outputs()) == (["succeeded"], [])
     clock.advance(days=2)
     assert (retention.prune_keys(using="other"), retention.prune_keys(using="default")) == (1, 1)
 
@@ -132,7 +132,7 @@ def test_the_key_is_remembered_while_an_earlier_enqueue_can_arrive(clock):
 def test_in_one_batch_the_last_call_wins():
     results = enqueue_many(price, [((value,), {}) for value in range(3)])
     for each in reversed(results):
-        deliver_only(each)
+        deliver_one_outbox_row(each)
 
     assert run_and_get_outputs() == [2]
 
@@ -141,8 +141,8 @@ def test_last_replacement_wins_despite_clock_skew_between_callers():
     ahead = ids.new_id().int + (60_000 << 80)
     with mock.patch("django_backwave.client.backend.new_id", return_value=UUID(int=ahead)):
         first = price.enqueue(1)
-    deliver_only(price.enqueue(2))
-    deliver_only(first)
+    deliver_one_outbox_row(price.enqueue(2))
+    deliver_one_outbox_row(first)
 
     assert run_and_get_outputs() == [2]
 
@@ -163,9 +163,9 @@ def test_direct_and_outbox_enqueues_stay_ordered_despite_database_clock_skew(ske
         direct.enqueue(2)
         seconds += 1
         price.enqueue(3)
-        deliver_only(first)
+        deliver_one_outbox_row(first)
         assert arguments() == [[2]]
-        deliver()
+        deliver_outbox()
         assert arguments() == [[3]]
 
 
@@ -176,8 +176,8 @@ def test_delivery_older_than_a_direct_enqueue_runs_only_if_its_arguments_are_equ
     direct.enqueue("same")
     assert run_and_get_outputs() == ["same"]
 
-    deliver_only(same)
-    deliver()
+    deliver_one_outbox_row(same)
+    deliver_outbox()
 
     assert run_and_get_outputs() == ["same"]
 
@@ -190,7 +190,7 @@ def test_run_again_and_duplicate_enqueues_do_not_supersede_a_pending_delivery(cl
     operations.run_again([old.id])
     direct.using(on_conflict="return").enqueue(2)
 
-    deliver()
+    deliver_outbox()
 
     assert run_and_get_outputs() == [1]
 
@@ -204,11 +204,11 @@ def test_run_again_and_duplicate_enqueues_do_not_supersede_a_pending_delivery(cl
 )
 def test_replacing_a_started_job_dead_letters_the_delivery_unless_unique_for_pending(window, state):
     price.using(unique_for=window).enqueue(1)
-    deliver()
+    deliver_outbox()
     Job.objects.using("other").update(started_at=NOW, attempt=1)
 
     later = price.using(unique_for=window).enqueue(2)
-    deliver()
+    deliver_outbox()
 
     assert outbox_rows(later).get().job_state is state
 
@@ -229,7 +229,7 @@ def test_of_overlapping_transactions_the_last_to_commit_wins():
         done.wait(0.3)  # its chance to get past
         commits.append(1)
     helper.join()
-    deliver()
+    deliver_outbox()
 
     assert run_and_get_outputs() == commits[-1:]
 
@@ -267,7 +267,7 @@ def enqueue_chain(length, **options):
     return results
 
 
-def as_0_2_0_writes():
+def emulate_0_2_0_outbox():
     return mock.patch.object(outbox.outbox, "outstanding_deliveries", return_value={})
 
 
@@ -286,71 +286,71 @@ def test_one_drain_delivers_a_chain():
 def test_a_chain_waits_for_a_failed_delivery_and_goes_on_after_its_requeue(if_failed):
     first, second, _ = enqueue_chain(3, if_failed=if_failed)
     fail_first_delivery()
-    assert (deliver(until=timedelta(hours=1)), run_and_get_outputs()) == ([], [])
+    assert (deliver_outbox(until=timedelta(hours=1)), run_and_get_outputs()) == ([], [])
     assert first.id in str(why(second))
 
-    requeue(first)
+    requeue_deliveries(first)
 
-    assert (deliver(), run_and_get_outputs()) == (["succeeded"] * 3, [0, 1, 2])
+    assert (deliver_outbox(), run_and_get_outputs()) == (["succeeded"] * 3, [0, 1, 2])
 
 
 def test_a_child_that_is_enqueued_after_the_failure_waits_too():
     parent = via.enqueue(0)
     fail_first_delivery()
     via.using(after=parent, if_failed="run_anyway").enqueue(1)
-    assert deliver() == []
+    assert deliver_outbox() == []
 
-    requeue(parent)
+    requeue_deliveries(parent)
 
-    assert (deliver(), run_and_get_outputs()) == (["succeeded"] * 2, [0, 1])
+    assert (deliver_outbox(), run_and_get_outputs()) == (["succeeded"] * 2, [0, 1])
 
 
 def test_a_cancelled_delivery_cancels_those_after_it():
     results = enqueue_chain(3, if_failed="run_anyway")
     operations.cancel([results[0].id], using="default")
-    assert deliver() == []
+    assert deliver_outbox() == []
     assert {each.job_state for each in outbox_rows(*results)} == {JobState.CANCELLED}
 
-    requeue(*results)
+    requeue_deliveries(*results)
 
-    assert (deliver(), run_and_get_outputs()) == (["succeeded"] * 3, [0, 1, 2])
+    assert (deliver_outbox(), run_and_get_outputs()) == (["succeeded"] * 3, [0, 1, 2])
 
 
 def test_fan_in_delivery_waits_only_for_undelivered_parents():
     there = [echo.enqueue("direct"), via.enqueue("delivered")]
-    deliver()
+    deliver_outbox()
     pages = enqueue_many(via, [((number,), {}) for number in range(40)])
     via.using(after=there + list(pages), key="sum").enqueue("sum")
     assert Latch.objects.using("default").count() == 40
-    assert deliver(limit=40) == ["succeeded"] * 40
+    assert deliver_outbox(limit=40) == ["succeeded"] * 40
 
     with CaptureQueriesContext(connections["other"]) as statements:
-        assert deliver() == ["succeeded"]
+        assert deliver_outbox() == ["succeeded"]
 
     assert len(statements) < 40
     assert (Latch.objects.using("other").count(), run_and_get_outputs()[-1]) == (42, "sum")
 
 
 def test_chain_written_by_0_2_0_waits_for_a_failed_delivery(clock):
-    with as_0_2_0_writes():
+    with emulate_0_2_0_outbox():
         first, _ = enqueue_chain(2, if_failed="run_anyway")
     fail_first_delivery()
-    assert set(deliver(until=timedelta(minutes=5))) == {"snoozed"}
+    assert set(deliver_outbox(until=timedelta(minutes=5))) == {"snoozed"}
 
-    requeue(first)
+    requeue_deliveries(first)
 
-    assert (deliver(until=timedelta(minutes=5)), run_and_get_outputs()) == (["succeeded"] * 2, [0, 1])
+    assert (deliver_outbox(until=timedelta(minutes=5)), run_and_get_outputs()) == (["succeeded"] * 2, [0, 1])
 
 
 @pytest.mark.parametrize(("cancel", "words"), [(True, "was cancelled"), (False, "was not delivered by")])
 def test_child_written_by_0_2_0_gives_up_if_its_parent_is_cancelled_or_overdue(clock, cancel, words):
-    with as_0_2_0_writes():
+    with emulate_0_2_0_outbox():
         first, second = enqueue_chain(2)
     if cancel:
         operations.cancel([first.id], using="default")
     else:
         clock.move_to(ids.timestamp_of_id(UUID(second.id)) + timedelta(days=8))
 
-    deliver()
+    deliver_outbox()
 
     assert words in outbox_rows(second).get().cause

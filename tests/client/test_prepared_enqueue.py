@@ -52,7 +52,7 @@ def as_pickle(prepared):
     return pickle.loads(pickle.dumps(prepared))  # noqa: S301 - our own
 
 
-def columns():
+def stable_job_columns():
     """Return what the one job's row says of what is to be done."""
     changing = ("id", "enqueued_at", "generation")
     [row] = Job.objects.values()
@@ -63,13 +63,13 @@ def test_prepared_enqueue_stores_the_same_row_as_a_direct_enqueue(settings):
     settings.BACKWAVE = {"ON_ENQUEUE": ["tests.client.hooks.tenant"]}
     task = handlers.send_receipt.using(**EVERYTHING)
     task.enqueue(7, copy=True)
-    plainly = columns()
+    plainly = stable_job_columns()
     tags = sorted(Job.objects.get().tags.values_list("key", "value"))
     Job.objects.all().delete()
 
     PreparedEnqueue.loads(task.using(key="other").prepare(7, copy=True).dumps()).enqueue()
 
-    assert columns() == plainly | {"key": "other"}
+    assert stable_job_columns() == plainly | {"key": "other"}
     assert sorted(Job.objects.get().tags.values_list("key", "value")) == tags
 
 

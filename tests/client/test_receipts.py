@@ -37,7 +37,7 @@ def test_receipt_is_confirmed_only_if_transaction_atomic_commits(way, commits):
     assert receipt.confirmed.startswith("committed" if commits else "in_transaction")
 
 
-def cancelled_in(monkeypatch, module, name, call):
+def cancel_coroutine_during_call(monkeypatch, module, name, call):
     """Cancel a coroutine while its thread is in this function; return the error once the thread is done."""
     reached, go, real = threading.Event(), threading.Event(), getattr(module, name)
 
@@ -67,7 +67,7 @@ def cancelled_in(monkeypatch, module, name, call):
     ],
 )
 def test_aenqueue_cancelled_during_the_insert_can_be_resolved(monkeypatch, insert, call, count):
-    error = cancelled_in(monkeypatch, enqueue, insert, call)
+    error = cancel_coroutine_during_call(monkeypatch, enqueue, insert, call)
 
     assert (error.code, error.disposition) == ("cancelled_after_send", "unknown")
     assert [each.resolve() for each in error.prepared] == ["applied"] * count
@@ -75,7 +75,7 @@ def test_aenqueue_cancelled_during_the_insert_can_be_resolved(monkeypatch, inser
 
 
 def test_aenqueue_cancelled_before_the_insert_enqueues_nothing(monkeypatch):
-    error = cancelled_in(monkeypatch, hooks, "headers_for", lambda: echo.aenqueue(1))
+    error = cancel_coroutine_during_call(monkeypatch, hooks, "headers_for", lambda: echo.aenqueue(1))
 
     assert (error.code, error.disposition, error.prepared) == (
         "cancelled_before_send",

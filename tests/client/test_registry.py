@@ -12,7 +12,7 @@ from django_backwave.exceptions import DuplicateJobName
 from tests.api import handlers
 
 
-def function(path: str):
+def make_function_at_path(path: str):
     """Return a new function that seems to be defined at a module path."""
     made = types.FunctionType((lambda: None).__code__, {})
     made.__module__, _, made.__qualname__ = path.rpartition(".")
@@ -20,7 +20,7 @@ def function(path: str):
 
 
 def make_task(path: str, name: str | None = None, aliases: tuple[str, ...] = ()) -> BackWaveTask:
-    return BackWaveTask.unchecked(func=function(path), job_name=name or path, aliases=aliases)
+    return BackWaveTask.unchecked(func=make_function_at_path(path), job_name=name or path, aliases=aliases)
 
 
 def test_a_task_is_found_by_its_name_and_its_aliases():

@@ -40,7 +40,7 @@ def report():
 
 
 @pytest.fixture(autouse=True)
-def nothing_pushed():
+def clear_pushed_values():
     pushed.clear()
 
 

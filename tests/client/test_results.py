@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 BOOM = Failed(ErrorInfo(class_path="builtins.ValueError", message="boom", traceback="Tr: boom\n"))
 
 
-class Story:
+class JobLifecycle:
     """One job of `send_receipt` and what happens to it, on a clock that only moves when told to."""
 
     def __init__(self, **options) -> None:
@@ -68,7 +68,7 @@ def test_every_state_has_a_status():
 
 
 def test_a_success_has_its_output_and_times():
-    story = Story().claim("a").ends(Succeeded('{"sent":[1,2]}'))
+    story = JobLifecycle().claim("a").ends(Succeeded('{"sent":[1,2]}'))
 
     result = story.read()
 
@@ -82,7 +82,7 @@ def test_a_success_has_its_output_and_times():
 
 
 def test_a_running_job_names_its_worker():
-    result = Story().claim("a").read()
+    result = JobLifecycle().claim("a").read()
 
     assert (result.state, result.status) == (JobState.RUNNING, TaskResultStatus.RUNNING)
     assert (result.worker_ids, result.attempts) == (["a"], 1)
@@ -91,7 +91,7 @@ def test_a_running_job_names_its_worker():
 
 def test_every_failed_attempt_is_an_error():
     """Attempts that were snoozed or handed back are no failures, but they had workers."""
-    story = Story(max_attempts=3)
+    story = JobLifecycle(max_attempts=3)
     for worker, outcome in (("a", BOOM), ("b", Snoozed(5)), ("c", Released()), ("d", BOOM)):
         story.claim(worker).ends(outcome)
     result = story.read()
@@ -109,7 +109,7 @@ def test_every_failed_attempt_is_an_error():
 
 
 def test_started_at_is_the_first_attempt_and_last_attempted_at_the_latest():
-    story = Story().claim("a").ends(BOOM).claim("b").ends(Succeeded("null"))
+    story = JobLifecycle().claim("a").ends(BOOM).claim("b").ends(Succeeded("null"))
 
     result = story.read()
 
@@ -118,7 +118,7 @@ def test_started_at_is_the_first_attempt_and_last_attempted_at_the_latest():
 
 
 def test_expired_lease_appears_as_an_attempt_abandoned_error():
-    result = Story().claim("a").lapses().read()
+    result = JobLifecycle().claim("a").lapses().read()
 
     [error] = result.errors
     assert error.exception_class is AttemptAbandoned
@@ -127,7 +127,7 @@ def test_expired_lease_appears_as_an_attempt_abandoned_error():
 
 
 def test_a_requeued_job_has_not_finished():
-    story = Story(max_attempts=1).claim("a").ends(BOOM)
+    story = JobLifecycle(max_attempts=1).claim("a").ends(BOOM)
     assert story.read().state is JobState.DEAD_LETTERED
 
     requeue([story.job.job_id], using="default", now=story.now)
@@ -138,7 +138,7 @@ def test_a_requeued_job_has_not_finished():
 
 
 def test_cancel_of_a_running_job_returns_asked_to_stop():
-    story = Story().claim("a", wait=0)
+    story = JobLifecycle().claim("a", wait=0)
 
     assert story.result.cancel() is CancelResult.ASKED_TO_STOP
     assert story.read().state is JobState.RUNNING
@@ -224,7 +224,7 @@ def test_a_pruned_job_has_no_result():
 
 
 def test_results_survive_pickling():
-    result = Story(priority=3).claim("a").ends(Succeeded("[1]")).read()
+    result = JobLifecycle(priority=3).claim("a").ends(Succeeded("[1]")).read()
 
     again = pickle.loads(pickle.dumps(result))  # noqa: S301 - our own bytes
 
@@ -236,7 +236,7 @@ def test_results_survive_pickling():
 def test_result_datetimes_are_aware_only_with_use_tz(settings, use_tz):
     """Aware under USE_TZ, else naive in TIME_ZONE; the same from a claim, a row and an enqueue."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Karachi"
-    story = Story()
+    story = JobLifecycle()
     enqueued_at = story.result.enqueued_at
 
     result = story.claim("a", wait=0).ends(Succeeded("null")).read()

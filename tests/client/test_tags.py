@@ -19,14 +19,14 @@ GIVEN = ["vip", ("customer", "7"), ("customer", "12"), "vip"]
 READ = ("vip", ("customer", "12"), ("customer", "7"))
 
 
-def stored(result):
+def stored_tags(result):
     return sorted(Tag.objects.filter(job_id=result.id).values_list("key", "value"))
 
 
 def test_tags_are_written_with_the_job():
     result = echo.using(tags=GIVEN).enqueue(1)
 
-    assert stored(result) == [("", "vip"), ("customer", "12"), ("customer", "7")]
+    assert stored_tags(result) == [("", "vip"), ("customer", "12"), ("customer", "7")]
     assert result.tags == READ
     assert echo.get_result(result.id).tags == READ
 
@@ -34,7 +34,7 @@ def test_tags_are_written_with_the_job():
 def test_enqueue_many_stores_tags_for_every_job():
     results = enqueue_many(echo.using(tags=GIVEN), [((n,), {}) for n in range(3)])
 
-    assert [stored(result) for result in results] == [
+    assert [stored_tags(result) for result in results] == [
         [("", "vip"), ("customer", "12"), ("customer", "7")]
     ] * 3
     assert {result.tags for result in results} == {READ}
@@ -54,7 +54,7 @@ def test_using_tags_replaces_earlier_tags_and_leaves_the_original_task_unchanged
     assert tagged.using(tags=[]).tags == ()
     assert send_receipt.tags == ()
     assert pickle.loads(pickle.dumps(tagged)).tags == ("vip",)  # noqa: S301
-    assert stored(send_receipt.enqueue(7)) == []
+    assert stored_tags(send_receipt.enqueue(7)) == []
 
 
 @pytest.mark.parametrize(

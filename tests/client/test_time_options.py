@@ -21,7 +21,7 @@ AT = datetime(2030, 1, 1, 12, tzinfo=UTC)
 ECHO = "tests.api.handlers.echo"
 
 
-def only_row():
+def get_only_job():
     [row] = Job.objects.all()
     return row
 
@@ -55,15 +55,15 @@ def test_invalid_timeout_and_expires_values_are_refused(option, value):
 def test_a_time_out_is_stored_with_the_job():
     handlers.echo.using(timeout=timedelta(seconds=90)).enqueue()
 
-    assert only_row().timeout_seconds == 90.0
-    assert handlers.echo.get_result(str(only_row().pk)).task.timeout == 90.0
+    assert get_only_job().timeout_seconds == 90.0
+    assert handlers.echo.get_result(str(get_only_job().pk)).task.timeout == 90.0
 
 
 @pytest.mark.django_db
 def test_timeout_and_expiry_are_null_by_default():
     handlers.echo.enqueue()
 
-    assert (only_row().timeout_seconds, only_row().expires_at) == (None, None)
+    assert (get_only_job().timeout_seconds, get_only_job().expires_at) == (None, None)
 
 
 # expires=
@@ -78,7 +78,7 @@ def test_job_decorator_refuses_the_expires_option():
 def test_expires_datetime_is_stored_with_the_job():
     result = handlers.echo.using(expires=AT).enqueue()
 
-    assert only_row().expires_at == AT
+    assert get_only_job().expires_at == AT
     assert handlers.echo.get_result(result.id).task.expires == AT
 
 
@@ -117,7 +117,7 @@ def test_relative_expires_that_ends_before_run_after_is_refused():
             "got 600 seconds. Give a datetime that is later than run_after."
         )
     handlers.echo.using(run_after=tomorrow, expires=timedelta(days=2)).enqueue()
-    assert only_row().expires_at > only_row().due_at
+    assert get_only_job().expires_at > get_only_job().due_at
 
 
 @pytest.mark.django_db
@@ -125,7 +125,7 @@ def test_expires_in_the_past_is_accepted():
     """The clocks of the machines may differ; the job never runs."""
     handlers.echo.using(expires=timezone.now() - timedelta(days=1)).enqueue()
 
-    assert only_row().expires_at < only_row().enqueued_at
+    assert get_only_job().expires_at < get_only_job().enqueued_at
 
 
 def test_naive_expires_is_refused_when_use_tz_is_on():
@@ -169,7 +169,7 @@ def test_a_job_that_would_expire_before_it_is_due_is_refused(expires):
     ):
         task.enqueue()
     handlers.echo.using(run_after=AT, expires=AT + timedelta(seconds=1)).enqueue()
-    assert only_row().due_at == AT
+    assert get_only_job().due_at == AT
 
 
 def test_task_with_timeout_and_expires_can_be_pickled():

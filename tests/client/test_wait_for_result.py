@@ -42,7 +42,7 @@ from tests.support.processes import WAIT_TIMEOUT
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
 
-class World:
+class FakeWaitEnvironment:
     """The waiting process's own clock, and what happens in the database while it sleeps."""
 
     def __init__(self) -> None:
@@ -68,11 +68,11 @@ class World:
 
 
 #: Both ways to wait; `wait(handle, timeout, world)` does either.
-def in_a_thread(handle: JobHandle, timeout: Any, world: World) -> Any:
+def in_a_thread(handle: JobHandle, timeout: Any, world: FakeWaitEnvironment) -> Any:
     return waiting.wait(handle, timeout, shell=world.shell)
 
 
-def in_a_coroutine(handle: JobHandle, timeout: Any, world: World) -> Any:
+def in_a_coroutine(handle: JobHandle, timeout: Any, world: FakeWaitEnvironment) -> Any:
     return async_to_sync(waiting.await_)(handle, timeout, shell=world.shell)
 
 
@@ -92,26 +92,26 @@ def run_next_attempt(outcome=None, *, later: float = 0.0, queue: str = "mail"):
 
 class TestWaitOutcomes:
     def test_wait_returns_the_output_when_the_job_succeeds(self, wait):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         world.at(3, lambda: run_next_attempt(Succeeded('{"sent":7}')))
         assert wait(job.handle, 60, world) == {"sent": 7}
         assert 3 <= world.now - 1000 <= 4
 
     def test_wait_returns_without_sleeping_if_the_job_already_succeeded(self, wait):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         run_next_attempt(Succeeded("null"))
         assert wait(job.handle, 0, world) is None
         assert world.slept == []
 
     def test_wait_continues_through_a_retried_failure(self, wait):
-        world, job = World(), handlers.send_receipt.using(max_attempts=3).enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.using(max_attempts=3).enqueue(7)
         world.at(1, lambda: run_next_attempt(FAILED))
         world.at(5, lambda: run_next_attempt(Succeeded("42"), later=1000))
         assert wait(job.handle, 60, world) == 42
         assert world.now - 1000 >= 5
 
     def test_wait_continues_through_an_expired_lease(self, wait):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         world.at(1, run_next_attempt)
         world.at(
             2, lambda: expire(jitter=lambda: 0.0, using="default", now=add_seconds(read("default"), 1000))
@@ -120,7 +120,7 @@ class TestWaitOutcomes:
         assert wait(job.handle, 60, world) == 42
 
     def test_wait_raises_job_failed_when_the_job_is_dead_lettered(self, wait):
-        world, job = World(), handlers.send_receipt.using(max_attempts=1).enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.using(max_attempts=1).enqueue(7)
         world.at(1, lambda: run_next_attempt(FAILED))
         with pytest.raises(JobFailed, match="is dead-lettered: ValueError: no stock") as caught:
             wait(job.handle, 60, world)
@@ -130,7 +130,7 @@ class TestWaitOutcomes:
         assert caught.value.handle == job.handle
 
     def test_wait_raises_job_failed_when_the_job_is_quarantined(self, wait):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         world.at(1, lambda: run_next_attempt(Unroutable("who is that?")))
         world.at(2, lambda: run_next_attempt(Unroutable("who is that?"), later=10_000))
         with pytest.raises(JobFailed, match=r"is quarantined: .*who is that") as caught:
@@ -138,14 +138,14 @@ class TestWaitOutcomes:
         assert caught.value.result.state is JobState.QUARANTINED
 
     def test_wait_raises_job_cancelled_when_the_job_is_cancelled(self, wait):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         world.at(1, job.cancel)
         with pytest.raises(JobCancelled, match="is cancelled: ") as caught:
             wait(job.handle, 60, world)
         assert caught.value.result.state is JobState.CANCELLED
 
     def test_wait_raises_job_pruned_when_a_job_without_a_key_is_deleted(self, wait):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         world.at(1, Job.objects.all().delete)
         with pytest.raises(JobPruned, match="was pruned, or its enqueue was rolled back") as caught:
             wait(job.handle, 60, world)
@@ -157,11 +157,11 @@ class TestWaitOutcomes:
         Job.objects.all().delete()
         monkeypatch.setattr(awaited, "read_state", lambda *_, **__: JobState.SUCCEEDED)
         with pytest.raises(JobPruned):
-            wait(job.handle, 60, World())
+            wait(job.handle, 60, FakeWaitEnvironment())
 
     def test_wait_continues_if_the_job_is_requeued_between_two_reads(self, wait, monkeypatch):
         """A requeue came in between: the wait goes on."""
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         seen = iter([JobState.CANCELLED])
         real = awaited.read_state
         monkeypatch.setattr(awaited, "read_state", lambda *a, **k: next(seen, None) or real(*a, **k))
@@ -170,10 +170,10 @@ class TestWaitOutcomes:
 
     def test_wait_raises_job_pruned_for_an_unknown_id(self, wait):
         with pytest.raises(JobPruned):
-            wait(JobHandle(id=str(new_id()), queue="mail", name="shop.send"), 60, World())
+            wait(JobHandle(id=str(new_id()), queue="mail", name="shop.send"), 60, FakeWaitEnvironment())
 
     def test_wait_raises_wait_timeout_and_leaves_the_job_running(self, wait):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         world.at(1, run_next_attempt)
         with pytest.raises(WaitTimeout, match=r"not ended within 2\.5 seconds: it was running") as caught:
             wait(job.handle, timedelta(seconds=2.5), world)
@@ -183,7 +183,7 @@ class TestWaitOutcomes:
         assert Job.objects.get().job_state is JobState.RUNNING
 
     def test_wait_returns_the_output_of_a_job_that_ends_exactly_at_the_timeout(self, wait):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         world.at(2.0, lambda: run_next_attempt(Succeeded("42")))
         assert wait(job.handle, 2.0, world) == 42
 
@@ -202,35 +202,35 @@ class TestGenerations:
 
     def test_each_handle_has_its_own_output(self, wait):
         first, second = self.two()
-        assert wait(first, 60, World()) == "the first"
-        assert wait(second, 60, World()) == "the second"
+        assert wait(first, 60, FakeWaitEnvironment()) == "the first"
+        assert wait(second, 60, FakeWaitEnvironment()) == "the second"
 
     def test_wait_for_an_unfinished_generation_ignores_a_finished_newer_one(self, wait):
         """Sent back by hand, generation 1 is unfinished again; what 2 returned is not its output."""
         first, _ = self.two()
         Job.objects.filter(generation=1).update(state=JobState.READY.value, finished_at=None)
         with pytest.raises(WaitTimeout, match="generation 1 has not ended"):
-            wait(first, 5, World())
+            wait(first, 5, FakeWaitEnvironment())
 
     def test_job_pruned_has_a_handle_to_the_latest_generation(self, wait):
         first, second = self.two()
         Job.objects.filter(generation=1).delete()
         with pytest.raises(JobPruned, match=f"latest generation of its key is 2: job {second.id}") as caught:
-            wait(first, 60, World())
+            wait(first, 60, FakeWaitEnvironment())
         latest = caught.value.latest
         assert latest == second
         assert (latest.generation, latest.key, latest.queue) == (2, "receipt:7", "mail")
         assert caught.value.settled_as is None
-        assert wait(latest, 60, World()) == "the second"
+        assert wait(latest, 60, FakeWaitEnvironment()) == "the second"
 
     def test_job_pruned_has_settled_as_only_for_the_latest_generation(self, wait):
         first, second = self.two()
         prune(keep_done=1.0, keep_dead=1.0, using="default", now=add_seconds(read("default"), 100))
         with pytest.raises(JobPruned) as caught:
-            wait(second, 60, World())
+            wait(second, 60, FakeWaitEnvironment())
         assert (caught.value.latest, caught.value.settled_as) == (second, JobState.SUCCEEDED)
         with pytest.raises(JobPruned) as caught:
-            wait(first, 60, World())
+            wait(first, 60, FakeWaitEnvironment())
         assert (caught.value.latest, caught.value.settled_as) == (second, None)
 
     def test_job_pruned_has_no_latest_handle_once_the_key_is_deleted(self, wait):
@@ -238,7 +238,7 @@ class TestGenerations:
         Job.objects.all().delete()
         Key.objects.all().delete()
         with pytest.raises(JobPruned) as caught:
-            wait(first, 60, World())
+            wait(first, 60, FakeWaitEnvironment())
         assert caught.value.latest is None
 
     def test_wait_raises_job_pruned_for_a_rolled_back_enqueue(self, wait):
@@ -248,19 +248,19 @@ class TestGenerations:
             third = self.TASK.enqueue(7)
             transaction.set_rollback(True)
         with pytest.raises(JobPruned, match="its enqueue was rolled back") as caught:
-            wait(third.handle, 60, World())
+            wait(third.handle, 60, FakeWaitEnvironment())
         assert caught.value.latest.generation == 2
 
     def test_wait_raises_schema_mismatch_for_another_schema(self, wait):
         first, _ = self.two()
         Job.objects.filter(generation=1).update(schema="receipt/2")
         with pytest.raises(SchemaMismatch):
-            wait(first, 60, World())
+            wait(first, 60, FakeWaitEnvironment())
 
 
 class TestPace:
     def test_poll_interval_doubles_up_to_one_second(self, wait):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         with pytest.raises(WaitTimeout):
             wait(job.handle, 5, world)
         assert world.slept[:3] == [0.005, 0.01, 0.02]
@@ -268,7 +268,7 @@ class TestPace:
         assert len(world.slept) < 15
 
     def test_each_poll_runs_one_query(self, django_assert_max_num_queries):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
         with django_assert_max_num_queries(15) as queries, pytest.raises(WaitTimeout):
             waiting.wait(job.handle, 5, shell=world.shell)
         assert len(queries) == len(world.slept) + 1
@@ -276,7 +276,7 @@ class TestPace:
     @pytest.mark.parametrize("timeout", [-1, True, "5", float("nan"), float("inf"), timedelta(-1), [1]])
     def test_invalid_timeout_raises_value_error(self, timeout, wait):
         with pytest.raises(ValueError, match="timeout must be seconds from 0"):
-            wait(handlers.send_receipt.enqueue(7).handle, timeout, World())
+            wait(handlers.send_receipt.enqueue(7).handle, timeout, FakeWaitEnvironment())
 
 
 class TestRefused:
@@ -284,7 +284,7 @@ class TestRefused:
         with transaction.atomic():
             job = handlers.send_receipt.enqueue(7)
             with pytest.raises(CannotWait, match="cannot start before it commits") as caught:
-                wait(job.handle, 5, World())
+                wait(job.handle, 5, FakeWaitEnvironment())
         assert not isinstance(caught.value, WaitError)
 
     def test_wait_in_a_transaction_raises_cannot_wait_even_for_a_finished_job(self, wait):
@@ -292,20 +292,20 @@ class TestRefused:
         job = handlers.send_receipt.enqueue(7)
         run_next_attempt(Succeeded("null"))
         with transaction.atomic(), pytest.raises(CannotWait, match="ATOMIC_REQUESTS"):
-            wait(job.handle, 5, World())
+            wait(job.handle, 5, FakeWaitEnvironment())
 
     @pytest.mark.django_db(databases=["default", "other"])
     def test_wait_is_allowed_in_a_transaction_on_another_database(self, wait):
         job = handlers.send_receipt.enqueue(7)
         run_next_attempt(Succeeded("42"))
         with transaction.atomic(using="other"):
-            assert wait(job.handle, 5, World()) == 42
+            assert wait(job.handle, 5, FakeWaitEnvironment()) == 42
 
     def test_wait_without_a_timeout_in_a_test_transaction_raises_cannot_wait(self, wait):
         """In a TestCase no worker sees the job."""
         job = handlers.send_receipt.enqueue(7)
         with pytest.raises(CannotWait, match=r"ready inside of a test's transaction.* Call run_jobs"):
-            wait(job.handle, None, World())
+            wait(job.handle, None, FakeWaitEnvironment())
 
     @pytest.mark.django_db(transaction=True)
     def test_wait_with_autocommit_off_raises_cannot_wait(self):
@@ -378,7 +378,7 @@ class TestALostConnection:
         return left
 
     def test_wait_continues_after_one_lost_connection(self, broken):
-        world, job = World(), handlers.send_receipt.enqueue(7)
+        world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
 
         def lose():
             broken[0] = 1
@@ -392,14 +392,14 @@ class TestALostConnection:
         job = handlers.send_receipt.enqueue(7)
         broken[0] = 2
         with pytest.raises(OperationalError):
-            waiting.wait(job.handle, 60, shell=World().shell)
+            waiting.wait(job.handle, 60, shell=FakeWaitEnvironment().shell)
 
     def test_wait_raises_a_database_error_if_the_connection_is_still_usable(self, broken, monkeypatch):
         monkeypatch.setattr(type(connections["default"]), "is_usable", lambda _: True)
         job = handlers.send_receipt.enqueue(7)
         broken[0] = 1
         with pytest.raises(OperationalError):
-            waiting.wait(job.handle, 60, shell=World().shell)
+            waiting.wait(job.handle, 60, shell=FakeWaitEnvironment().shell)
 
 
 @pytest.mark.django_db(transaction=True)
@@ -435,7 +435,7 @@ def test_asyncio_timeout_is_not_converted_to_wait_timeout():
 @pytest.mark.django_db(transaction=True)
 def test_a_wait_sees_what_another_connection_commits():
     """Under REPEATABLE READ too, for each look is a transaction of its own."""
-    world, job = World(), handlers.send_receipt.enqueue(7)
+    world, job = FakeWaitEnvironment(), handlers.send_receipt.enqueue(7)
 
     def elsewhere() -> None:
         with second_connection() as alias:

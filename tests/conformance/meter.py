@@ -14,11 +14,11 @@ def measure_database_work(call: Callable[[], Any]) -> int:
     """Return how much a call had the database look at. Numbers of one database can be compared."""
     require_fresh_database()
     if connection.vendor == "sqlite":
-        return _steps(call)
+        return _count_sqlite_vm_steps(call)
     with transaction.atomic():
-        before = _rows()
+        before = _count_rows_read()
         call()
-        return _rows() - before
+        return _count_rows_read() - before
 
 
 def gather_statistics() -> None:
@@ -31,7 +31,7 @@ def gather_statistics() -> None:
             cursor.execute("ANALYZE django_backwave_job, django_backwave_attempt")
 
 
-def _rows() -> int:
+def _count_rows_read() -> int:
     with connection.cursor() as cursor:
         if connection.vendor == "mysql":
             cursor.execute("SHOW SESSION STATUS LIKE 'Handler_read%'")
@@ -43,7 +43,7 @@ def _rows() -> int:
         return int(cursor.fetchone()[0] or 0)
 
 
-def _steps(call: Callable[[], Any]) -> int:
+def _count_sqlite_vm_steps(call: Callable[[], Any]) -> int:
     count = 0
 
     def step() -> int:

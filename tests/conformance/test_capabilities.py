@@ -40,7 +40,7 @@ def has_server_clock() -> bool:
         clock._host_now = kept
 
 
-def has_one_statement() -> bool:
+def supports_single_statement_claim() -> bool:
     ready_job()
     sql = """
         WITH pick AS (SELECT id FROM django_backwave_job LIMIT 1 FOR UPDATE SKIP LOCKED)
@@ -56,7 +56,7 @@ def has_one_statement() -> bool:
 PROBES = {
     "row_locks": has_row_locks,
     "server_clock": has_server_clock,
-    "one_statement": has_one_statement,
+    "one_statement": supports_single_statement_claim,
 }
 
 

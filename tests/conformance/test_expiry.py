@@ -28,14 +28,14 @@ from tests.worker.support import enqueue, reload_job, run_worker
 pytestmark = [pytest.mark.guarantee("expiry"), pytest.mark.django_db(transaction=True)]
 
 
-def claim(now):
+def claim_jobs(now):
     return factories.claim("default", 9, worker=WORKER, lease=LEASE, using="default", now=now)
 
 
 def test_claim_cancels_expired_jobs_and_takes_the_others():
     late, other = ready_job(expires=10.0), ready_job()
 
-    [taken] = claim(now_plus(10))
+    [taken] = claim_jobs(now_plus(10))
 
     assert taken.job_id == other.pk
     assert (job_row(late).state, job_row(late).cause, job_row(late).finished_at) == (
@@ -49,7 +49,7 @@ def test_claim_cancels_expired_jobs_and_takes_the_others():
 def test_job_claimed_just_before_expiry_may_finish_after_it():
     job = ready_job(expires=10.0)
 
-    [taken] = claim(now_plus(9.999))
+    [taken] = claim_jobs(now_plus(9.999))
     assert expire_waiting(using="default", now=now_plus(20)) == []
     settle_reports(make_report(taken), now=now_plus(20))
 
@@ -79,16 +79,16 @@ def test_job_released_after_its_expiry_is_cancelled():
     job = claimed_job(queue="default", expires=10.0)
     settle_reports(make_report(job, Released()), now=now_plus(11))
 
-    assert claim(now_plus(11)) == []
+    assert claim_jobs(now_plus(11)) == []
     assert job_row(job).state == JobState.CANCELLED
 
 
 def test_requeued_expired_job_can_be_claimed():
     job = ready_job(expires=10.0)
-    claim(now_plus(10))
+    claim_jobs(now_plus(10))
     requeue([job.pk], using="default", now=now_plus(20))
 
-    assert [each.job_id for each in claim(now_plus(20))] == [job.pk]
+    assert [each.job_id for each in claim_jobs(now_plus(20))] == [job.pk]
 
 
 @pytest.mark.process

@@ -45,14 +45,14 @@ from tests.worker.support import (
 pytestmark = [pytest.mark.guarantee("G2"), pytest.mark.django_db(transaction=True)]
 
 
-def sweep(now=NOW):
+def sweep_expired_leases(now=NOW):
     return expire(jitter=lambda: 0.0, using="default", now=now)
 
 
 def test_the_job_of_a_worker_that_is_gone_comes_back_when_its_lease_is_over():
     job = job_with_expired_lease()
 
-    [swept] = sweep()
+    [swept] = sweep_expired_leases()
 
     assert (swept.key, swept.state) == (job.key, JobState.READY)
     again = claim_again(job, worker="host:3:c")
@@ -63,7 +63,7 @@ def test_the_job_of_a_worker_that_is_gone_comes_back_when_its_lease_is_over():
 def test_sweep_ignores_an_unexpired_lease():
     job = claimed_job()
 
-    assert sweep(now_plus(LEASE - 0.001)) == []
+    assert sweep_expired_leases(now_plus(LEASE - 0.001)) == []
     assert job_row(job).state == JobState.RUNNING
 
 
@@ -71,7 +71,7 @@ def test_a_sweep_needs_no_handler_and_no_queue():
     """The row says it all, so that any worker sweeps the jobs of all."""
     job_with_expired_lease(name="a.module.that.is.gone", queue="served by nobody")
 
-    assert len(sweep()) == 1
+    assert len(sweep_expired_leases()) == 1
 
 
 def test_rolled_back_claim_leaves_the_job_ready():
@@ -106,14 +106,14 @@ def test_every_job_reaches_a_terminal_state_despite_random_worker_deaths(seed):
     now = NOW
     for step in range(60):
         now = later(now, chance.choice((1, 70)))
-        sweep(now)
+        sweep_expired_leases(now)
         for job in claim("default", 4, worker=f"host:{step}:x", lease=LEASE, using="default", now=now):
             fate = chance.choice(("dies", "dies", FAILED, Released(), Snoozed(1)))
             if fate != "dies" and job.attempt < 40:
                 settle_reports(make_report(job, fate), worker=f"host:{step}:x", now=now)
     for _ in range(20):
         now = later(now, 200)
-        sweep(now)
+        sweep_expired_leases(now)
         for job in claim("default", 20, worker=WORKER, lease=LEASE, using="default", now=now):
             settle_reports(make_report(job, SUCCEEDED), now=now)
         if not Job.objects.exclude(state__in=TERMINAL).exists():

@@ -42,7 +42,7 @@ class Crash(Exception):
 
 
 @pytest.fixture
-def crash_at():
+def crash_at_failpoints():
     """Let whoever passes one of these points fail there."""
 
     def raise_it():
@@ -91,11 +91,11 @@ def test_conflicting_attempt_row_refuses_only_its_own_report_in_a_batch(outcome)
 
 
 @pytest.mark.parametrize("point", ["settle: rows written", "settle: history written", "settle: tags written"])
-def test_a_settle_that_fails_between_two_writes_wrote_nothing(crash_at, point):
+def test_a_settle_that_fails_between_two_writes_wrote_nothing(crash_at_failpoints, point):
     """Where it is one statement, there is no "between", and it is simply done."""
     job = claimed_job()
     before = snapshot_database()
-    crash_at(point)
+    crash_at_failpoints(point)
     try:
         settle_reports(make_report(job, tags=(("shop", "north"),)))
     except Crash:
@@ -109,10 +109,10 @@ def test_a_settle_that_fails_between_two_writes_wrote_nothing(crash_at, point):
 
 
 @pytest.mark.parametrize("point", ["expire: rows written", "expire: history written"])
-def test_a_sweep_that_fails_between_two_writes_wrote_nothing(crash_at, point):
+def test_a_sweep_that_fails_between_two_writes_wrote_nothing(crash_at_failpoints, point):
     job = job_with_expired_lease()
     before = snapshot_database()
-    crash_at(point)
+    crash_at_failpoints(point)
 
     with pytest.raises(Crash):
         expire(jitter=lambda: 0.0, using="default", now=NOW)

@@ -53,7 +53,7 @@ def cancel_job(job, now=NOW):
     return result
 
 
-def claimable(now=NOW):
+def claim_due_jobs(now=NOW):
     return claim("default", 99, worker=WORKER, lease=LEASE, using="default", now=now)
 
 
@@ -67,7 +67,7 @@ def test_a_job_that_nobody_has_claimed_is_cancelled_at_once(state):
         NOW,
         "cancel requested",
     )
-    assert claimable() == []
+    assert claim_due_jobs() == []
 
 
 def test_cancel_flags_a_running_job_and_the_next_heartbeat_reports_it():
@@ -101,7 +101,7 @@ def test_after_a_cancel_request_every_outcome_but_success_cancels_the_job(outcom
     assert settle_reports(make_report(job, outcome)) == [SettleVerdict.CANCELLED]
     assert (job_row(job).state, job_row(job).cause) == (JobState.CANCELLED, "cancel requested")
     assert attempt_outcomes(job) == [(1, "cancelled")]
-    assert claimable(now_plus(10**6)) == [], "it never runs again by itself"
+    assert claim_due_jobs(now_plus(10**6)) == [], "it never runs again by itself"
 
 
 def test_success_after_a_cancel_request_is_recorded_as_succeeded():
@@ -151,7 +151,7 @@ def test_cancel_racing_a_claim_either_cancels_or_flags_the_job():
     """One statement decides for each row, so that a job which moves from READY to RUNNING is not missed."""
     for _ in range(10):
         job = ready_job()
-        _, result = run_concurrently(claimable, lambda job=job: cancel_job(job))
+        _, result = run_concurrently(claim_due_jobs, lambda job=job: cancel_job(job))
         now = job_row(job)
 
         if result is CancelResult.CANCELLED:
@@ -174,7 +174,7 @@ def test_requeue_clears_cause_output_failures_and_timestamps(state):
     assert (again.state, again.due_at, again.cause, again.output) == (JobState.READY, now_plus(9), "", None)
     assert [getattr(again, column) for column in told] == [None] * 5
     assert (again.attempt, again.failures) == (3, 0)
-    assert [taken.attempt for taken in claimable(now_plus(9))] == [4]
+    assert [taken.attempt for taken in claim_due_jobs(now_plus(9))] == [4]
 
 
 def test_a_cancel_belongs_to_the_callers_transaction():

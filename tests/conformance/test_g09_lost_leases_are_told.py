@@ -25,11 +25,11 @@ from tests.worker.support import (
 pytestmark = [pytest.mark.guarantee("G9"), pytest.mark.django_db(transaction=True)]
 
 
-def beat(job, now=NOW):
+def renew_lease(job, now=NOW):
     return renew({job.key: None}, worker=WORKER, lease=LEASE, using="default", now=now)
 
 
-def take_away(job):
+def reassign_to_other_worker(job):
     """Give a running job to a stranger, as after a sweep and a claim."""
     end = datetime.now(UTC) + timedelta(hours=1)
     Job.objects.filter(pk=job.pk).update(worker=OTHER_WORKER, attempt=2, lease_expires_at=end)
@@ -38,10 +38,10 @@ def take_away(job):
 def test_heartbeat_for_a_swept_lease_returns_lost():
     job = claimed_job()
     expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
-    assert beat(job, now_plus(LEASE)) == {job.key: Renewal.LOST}
+    assert renew_lease(job, now_plus(LEASE)) == {job.key: Renewal.LOST}
 
     claim_again(job, now=now_plus(LEASE))
-    assert beat(job, now_plus(LEASE)) == {job.key: Renewal.LOST}, (
+    assert renew_lease(job, now_plus(LEASE)) == {job.key: Renewal.LOST}, (
         "another attempt of the same worker is another's"
     )
 
@@ -58,7 +58,7 @@ def test_one_lost_lease_does_not_affect_other_renewals():
 def test_handler_sees_its_lost_lease_and_its_result_is_not_recorded(tmp_path):
     with worker("--poll", "0.1") as process:
         held = start_blocking_job(tmp_path / "job", "watch_lease")
-        take_away(held.job)
+        reassign_to_other_worker(held.job)
         held.wait_for("ended 1")
         held.go()
         process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale", "refused=")
@@ -72,7 +72,7 @@ def test_raise_if_stopped_stops_a_handler_that_lost_its_lease(tmp_path):
     """`raise_if_stopped()` raises, so that it ends although nobody says `go`."""
     with worker("--poll", "0.1") as process:
         held = start_blocking_job(tmp_path / "job", "hold_obediently")
-        take_away(held.job)
+        reassign_to_other_worker(held.job)
         process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale")
 
     assert held.journal == ["started 1"]
@@ -81,15 +81,15 @@ def test_raise_if_stopped_stops_a_handler_that_lost_its_lease(tmp_path):
 @pytest.mark.process
 def test_async_handler_is_cancelled_when_its_lease_is_lost(tmp_path):
     with support.worker("--poll", "0.1", BACKWAVE_TEST_MODULES="tests.worker.async_handlers"):
-        held = HeldCoroutine(tmp_path / "job")
+        held = BlockingAsyncJob(tmp_path / "job")
         held.wait_for("started 1")
-        take_away(held.job)
+        reassign_to_other_worker(held.job)
         held.wait_for("cancelled")
 
     assert reload_job(held.job).output is None
 
 
-class HeldCoroutine(BlockingJob):
+class BlockingAsyncJob(BlockingJob):
     """An async job that waits for its file `go`."""
 
     def __init__(self, folder):

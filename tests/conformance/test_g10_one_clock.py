@@ -37,13 +37,13 @@ HOUR = timedelta(hours=1)
 
 
 @pytest.fixture(params=[-5, 5], ids=["slow", "fast"])
-def wrong_clock(request, monkeypatch):
+def skewed_host_clock(request, monkeypatch):
     """Let this host's clock be hours away from the truth."""
     real = clock._host_now
     monkeypatch.setattr(clock, "_host_now", lambda: real() + request.param * HOUR)
 
 
-def take():
+def claim_jobs():
     return claim("default", 9, worker=WORKER, lease=LEASE, using="default")
 
 
@@ -57,26 +57,26 @@ def job_due_in(by):
 def test_only_due_jobs_are_claimed():
     past, _future = job_due_in(-HOUR), job_due_in(HOUR)
 
-    assert [job.job_id for job in take()] == [past.pk]
+    assert [job.job_id for job in claim_jobs()] == [past.pk]
     assert 3500 < scan(None, using="default").due["default"] <= 3600
 
 
 def test_a_job_is_due_at_the_instant_of_its_enqueue():
     ready_job(now=None)
 
-    assert len(take()) == 1
+    assert len(claim_jobs()) == 1
 
 
 @pytest.mark.needs("server_clock")
-@pytest.mark.usefixtures("wrong_clock")
+@pytest.mark.usefixtures("skewed_host_clock")
 def test_claim_ignores_host_clock_skew():
     past, _future = job_due_in(-HOUR), job_due_in(HOUR)
 
-    assert [job.job_id for job in take()] == [past.pk]
+    assert [job.job_id for job in claim_jobs()] == [past.pk]
 
 
 @pytest.mark.needs("server_clock")
-@pytest.mark.usefixtures("wrong_clock")
+@pytest.mark.usefixtures("skewed_host_clock")
 def test_lease_sweep_ignores_host_clock_skew():
     live, over = claimed_job(now=None), claimed_job(now=None)
     Job.objects.filter(pk=over.job_id).update(lease_expires_at=clock.read("default") - HOUR)
@@ -86,7 +86,7 @@ def test_lease_sweep_ignores_host_clock_skew():
 
 
 @pytest.mark.needs("server_clock")
-@pytest.mark.usefixtures("wrong_clock")
+@pytest.mark.usefixtures("skewed_host_clock")
 def test_lease_renewal_ignores_host_clock_skew():
     job = claimed_job(now=None)
 
@@ -96,7 +96,7 @@ def test_lease_renewal_ignores_host_clock_skew():
 
 
 @pytest.mark.needs("server_clock")
-@pytest.mark.usefixtures("wrong_clock")
+@pytest.mark.usefixtures("skewed_host_clock")
 def test_settle_ignores_host_clock_skew():
     live, over = claimed_job(now=None), claimed_job(now=None)
     Job.objects.filter(pk=over.job_id).update(lease_expires_at=clock.read("default"))
@@ -112,7 +112,7 @@ def test_fence_uses_the_statement_time_not_the_transaction_start():
     job = claimed_job(now=None, lease=0.3)
     with transaction.atomic():
         clock.read("default")
-        _wait_for(job_row(job).lease_expires_at)
+        _wait_for_database_time(job_row(job).lease_expires_at)
         assert settle_reports(make_report(job), now=None) == [SettleVerdict.STALE]
 
 
@@ -126,12 +126,12 @@ def test_the_projects_decimal_context_does_not_round_the_time(rounding):
     assert before <= read <= clock.read("default")
 
 
-def _wait_for(instant):
+def _wait_for_database_time(instant):
     wait_until(lambda: clock.read("default") >= instant)
 
 
 @contextmanager
-def out_of_reach(job):
+def block_lease_renewal(job):
     """Keep a worker from renewing a lease: lock the row, or all of a database that has one lock."""
     if connection.vendor != "sqlite":
         with rows_locked(job):
@@ -146,11 +146,11 @@ def test_unrenewable_lease_stops_the_handler_and_its_late_report_is_stale(tmp_pa
     """Its handler is stopped by the monotonic clock; only the fence refuses."""
     with worker(*SHORT_LEASE) as process:
         held = start_blocking_job(tmp_path / "job", "watch_lease")
-        with out_of_reach(held.job):
+        with block_lease_renewal(held.job):
             held.wait_for("ended 1")
             assert job_row(held.job).attempt == 1
             # By the database's clock it lasts a little longer, and could be renewed yet.
-            _wait_for(job_row(held.job).lease_expires_at + timedelta(seconds=0.1))
+            _wait_for_database_time(job_row(held.job).lease_expires_at + timedelta(seconds=0.1))
         held.go()
         wait_for_state(held.job, JobState.SUCCEEDED)
         process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale", "refused=")
@@ -162,7 +162,7 @@ def test_unrenewable_lease_stops_the_handler_and_its_late_report_is_stale(tmp_pa
 def test_heartbeats_let_a_job_run_much_longer_than_its_lease(tmp_path):
     with worker(*SHORT_LEASE) as process:
         held = start_blocking_job(tmp_path / "job")
-        _wait_for(datetime.now(UTC) + timedelta(seconds=12))
+        _wait_for_database_time(datetime.now(UTC) + timedelta(seconds=12))
         held.go()
         wait_for_state(held.job, JobState.SUCCEEDED)
         process.wait_for(f"job={held.job.pk}", "outcome=succeeded")

@@ -51,7 +51,7 @@ def insert_copies(row, column, values):
             )
 
 
-def crowd():
+def insert_finished_jobs():
     """Fill the table with jobs that have ended, one attempt each."""
     like = new_job()
     job = Job.objects.create(
@@ -129,7 +129,7 @@ def test_query_cost_does_not_grow_with_finished_jobs(call):
     alone = measure_database_work(call)
     for _ in range(2):
         ready_job()
-    crowd()
+    insert_finished_jobs()
 
     assert measure_database_work(call) <= 2 * alone + 100
 
@@ -139,6 +139,6 @@ def test_settle_cost_does_not_grow_with_finished_jobs():
     first, second = claimed_job(), claimed_job()
     gather_statistics()
     alone = measure_database_work(lambda: settle_reports(make_report(first)))
-    crowd()
+    insert_finished_jobs()
 
     assert measure_database_work(lambda: settle_reports(make_report(second))) <= 2 * alone + 100

@@ -27,7 +27,7 @@ from tests.support.factories import second_connection
 pytestmark = [pytest.mark.guarantee("G13"), pytest.mark.django_db(transaction=True)]
 
 
-def frozen_before_its_write(meanwhile):
+def scheduler_paused_before_write(meanwhile):
     """Return a worker that has read and decided when `meanwhile` happens."""
     pending = []
 
@@ -59,7 +59,7 @@ def test_racing_workers_make_one_job_for_each_occurrence(clock):
 
 def test_frozen_worker_does_not_enqueue_an_occurrence_twice(clock):
     declare_schedule()
-    slow = frozen_before_its_write(start_scheduler)
+    slow = scheduler_paused_before_write(start_scheduler)
 
     run_schedulers_for(clock, 2 * HOUR, slow)
 
@@ -68,7 +68,7 @@ def test_frozen_worker_does_not_enqueue_an_occurrence_twice(clock):
 
 def test_pause_wins_over_a_slow_worker_and_resume_does_not_catch_up(clock):
     declare_schedule(catch_up=9)
-    slow = frozen_before_its_write(lambda: schedules.pause("tick"))
+    slow = scheduler_paused_before_write(lambda: schedules.pause("tick"))
     clock.advance(HOUR)
     poll_schedules(slow)
     clock.advance(2.5 * HOUR)

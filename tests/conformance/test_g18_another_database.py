@@ -15,14 +15,14 @@ pytestmark = [pytest.mark.guarantee("G18"), pytest.mark.django_db(transaction=Tr
 
 
 @pytest.fixture(params=[("default", "other"), ("other", "default")], ids=" to ".join)
-def aliases(request, settings):
+def outbox_and_job_aliases(request, settings):
     """The outbox, and the jobs' database."""
     settings.BACKWAVE = {"DATABASE": request.param[1], "OTHER_DATABASES": [request.param[0]]}
     return request.param
 
 
-def test_a_job_commits_with_the_callers_transaction(aliases):
-    outbox, home = aliases
+def test_a_job_commits_with_the_callers_transaction(outbox_and_job_aliases):
+    outbox, home = outbox_and_job_aliases
     with suppress(Crash), transaction.atomic(using=outbox):
         echo.using(outbox=outbox).enqueue("rolled back")
         raise Crash
@@ -35,8 +35,8 @@ def test_a_job_commits_with_the_callers_transaction(aliases):
     assert [(run.result.id, run.result.output) for run in run_jobs()] == [(result.id, "committed")]
 
 
-def test_a_repeated_delivery_makes_no_second_job(aliases):
-    outbox, _ = aliases
+def test_a_repeated_delivery_makes_no_second_job(outbox_and_job_aliases):
+    outbox, _ = outbox_and_job_aliases
     echo.using(outbox=outbox).enqueue(1)
     with crashing_at("deliver: enqueued"), pytest.raises(Crash):
         run_jobs(database=outbox)
@@ -48,8 +48,8 @@ def test_a_repeated_delivery_makes_no_second_job(aliases):
 
 
 @pytest.mark.parametrize(("days", "jobs"), [(6.9, 1), (7.1, 0)])
-def test_outbox_job_older_than_seven_days_is_dead_lettered_undelivered(aliases, days, jobs):
-    outbox, home = aliases
+def test_outbox_job_older_than_seven_days_is_dead_lettered_undelivered(outbox_and_job_aliases, days, jobs):
+    outbox, home = outbox_and_job_aliases
     echo.using(outbox=outbox).enqueue(1)
     with virtual_clock() as clock:
         clock.advance(timedelta(days=days))

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.guarantee("G20"), pytest.mark.django_db(transaction=Tr
 
 
 @pytest.fixture
-def in_thread():
+def run_in_thread():
     """Run a function on another connection."""
     with ThreadPoolExecutor(1) as pool:
         yield pool.submit
@@ -137,7 +137,7 @@ def test_other_jobs_never_touch_the_tables_of_sequences():
 
 @pytest.mark.needs("row_locks")
 @pytest.mark.parametrize("commits", [True, False])
-def test_enqueue_waits_for_an_uncommitted_enqueue_in_the_same_sequence(in_thread, commits):
+def test_enqueue_waits_for_an_uncommitted_enqueue_in_the_same_sequence(run_in_thread, commits):
     has_begun = threading.Event()
 
     def enqueue(seconds):
@@ -148,10 +148,10 @@ def test_enqueue_waits_for_an_uncommitted_enqueue_in_the_same_sequence(in_thread
     plain.enqueue("a").cancel()  # the sequence's row exists, so no insert of it is waited for
     with transaction.atomic():
         first = plain.enqueue("a")
-        assert job_states(in_thread(plain.enqueue, "b").result(90)) == ["ready"]
-        assert "lock" in str(in_thread(enqueue, 0.1).exception(90)).lower()
+        assert job_states(run_in_thread(plain.enqueue, "b").result(90)) == ["ready"]
+        assert "lock" in str(run_in_thread(enqueue, 0.1).exception(90)).lower()
         has_begun.clear()
-        second = in_thread(enqueue, 90)
+        second = run_in_thread(enqueue, 90)
         has_begun.wait(90)
         transaction.set_rollback(not commits)
 
@@ -160,11 +160,11 @@ def test_enqueue_waits_for_an_uncommitted_enqueue_in_the_same_sequence(in_thread
 
 
 @pytest.mark.needs("row_locks")
-def test_uncommitted_enqueue_blocks_no_earlier_job_and_runs_after_commit(in_thread):
+def test_uncommitted_enqueue_blocks_no_earlier_job_and_runs_after_commit(run_in_thread):
     enqueue_many(plain, [(("a",), {})] * 3)
     with transaction.atomic():
         last = plain.enqueue("a")
-        assert len(in_thread(run_jobs).result(90)) == 3
-        in_thread(sweep).result(90)
+        assert len(run_in_thread(run_jobs).result(90)) == 3
+        run_in_thread(sweep).result(90)
 
     assert run_and_get_ids() == [last.id]

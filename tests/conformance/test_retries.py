@@ -31,7 +31,7 @@ from tests.worker.support import attempt_history, enqueue, reload_job, run_worke
 pytestmark = [pytest.mark.guarantee("retries"), pytest.mark.django_db(transaction=True)]
 
 
-def delays(job, *, times, jitter=0.0):
+def collect_retry_delays(job, *, times, jitter=0.0):
     """Let a job fail again and again, and return after how many seconds it was due each time."""
     found, now = [], NOW
     for _ in range(times):
@@ -45,13 +45,13 @@ def delays(job, *, times, jitter=0.0):
 def test_the_delay_doubles_up_to_its_cap():
     job = claimed_job(max_attempts=9, backoff=Backoff(base=8, cap=50, jitter=0))
 
-    assert delays(job, times=5) == [8, 16, 32, 50, 50]
+    assert collect_retry_delays(job, times=5) == [8, 16, 32, 50, 50]
 
 
 def test_jitter_varies_the_delay_within_bounds():
     backoff = Backoff(base=8, cap=50, jitter=0.5)
-    low = delays(claimed_job(max_attempts=9, backoff=backoff), times=3, jitter=0.0)
-    high = delays(claimed_job(max_attempts=9, backoff=backoff), times=3, jitter=0.999)
+    low = collect_retry_delays(claimed_job(max_attempts=9, backoff=backoff), times=3, jitter=0.0)
+    high = collect_retry_delays(claimed_job(max_attempts=9, backoff=backoff), times=3, jitter=0.999)
 
     assert low != high
     assert all(4 <= delay <= 50 for delay in low + high)

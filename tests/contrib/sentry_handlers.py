@@ -11,13 +11,13 @@ import sentry_sdk
 from django_backwave import GiveUp, job
 
 
-def _begin():
+def _set_trace_id_tag():
     sentry_sdk.set_tag("own", sentry_sdk.get_traceparent()[:32])
 
 
 @job(name="sync", takes_context=True, give_up_on=(LookupError,))
 def sync(context, how, secret):
-    _begin()
+    _set_trace_id_tag()
     while how == "obeys":
         context.raise_if_stopped()
         time.sleep(0.02)
@@ -32,7 +32,7 @@ def sync(context, how, secret):
 
 @job(name="apart", process=True)
 def apart(how, secret):
-    _begin()
+    _set_trace_id_tag()
     if how == "dies":
         os._exit(3)
     raise ValueError
@@ -40,19 +40,19 @@ def apart(how, secret):
 
 @job(name="backoff", backoff=lambda error, result: None)
 def backoff(how, secret):
-    _begin()
+    _set_trace_id_tag()
     raise ValueError
 
 
 @job(name="atomic", atomic=True)
 def atomic(how, secret):
-    _begin()
+    _set_trace_id_tag()
     raise ValueError
 
 
 @job(name="async")
 async def coroutine(how, secret):
-    _begin()
+    _set_trace_id_tag()
     if how == "obeys":
         await asyncio.Event().wait()
     raise ValueError

@@ -24,40 +24,40 @@ WITHOUT_HOOK = {
 WITH_HOOK = WITHOUT_HOOK | {"BACKWAVE_TEST_AROUND": "django_backwave.contrib.sentry.around"}
 
 
-def enqueue(name, how, max_attempts=1, **options):
+def enqueue_job(name, how, max_attempts=1, **options):
     payload = json.dumps({"args": [how], "kwargs": {"secret": SECRET}})
     hour = Backoff(base=3600, cap=3600, jitter=0)
     return ready_job(now=None, name=name, payload=payload, max_attempts=max_attempts, backoff=hour, **options)
 
 
-def work(environment):
+def run_jobs_and_collect_events(environment):
     """Return the exception of each job that was given up, and the worker's events."""
     given_up = {
-        enqueue("sync", "raises"): "ValueError",
-        enqueue("sync", "gives up", 5): "GiveUp",
-        enqueue("sync", "is final", 5): "KeyError",
-        enqueue("backoff", "raises", 5): "ValueError",
-        enqueue("atomic", "raises"): "ValueError",
-        enqueue("async", "raises"): "ValueError",
-        enqueue("sync", "returns", 5): "InvalidOutput",
-        enqueue("sync", "obeys", timeout_seconds=0.1): "Stopped",
-        enqueue("async", "obeys", timeout_seconds=0.1): "CancelledError",
-        enqueue("sync", "hangs", timeout_seconds=0.1): None,
+        enqueue_job("sync", "raises"): "ValueError",
+        enqueue_job("sync", "gives up", 5): "GiveUp",
+        enqueue_job("sync", "is final", 5): "KeyError",
+        enqueue_job("backoff", "raises", 5): "ValueError",
+        enqueue_job("atomic", "raises"): "ValueError",
+        enqueue_job("async", "raises"): "ValueError",
+        enqueue_job("sync", "returns", 5): "InvalidOutput",
+        enqueue_job("sync", "obeys", timeout_seconds=0.1): "Stopped",
+        enqueue_job("async", "obeys", timeout_seconds=0.1): "CancelledError",
+        enqueue_job("sync", "hangs", timeout_seconds=0.1): None,
     }
-    retried = [enqueue("sync", "raises", 2), enqueue("sync", "hangs", 2, timeout_seconds=0.1)]
-    unknown = enqueue("unknown", "")
+    retried = [enqueue_job("sync", "raises", 2), enqueue_job("sync", "hangs", 2, timeout_seconds=0.1)]
+    unknown = enqueue_job("unknown", "")
     with processes.worker("--poll", "0.1", "--shutdown-timeout", "0.1", **environment) as process:
         for row in (*given_up, *retried):
             process.wait_for("action=attempt_ended", str(row.pk))
         process.wait_for("next=quarantined")
-        last = enqueue("sync", "gives up")  # what is told before its line is complete
+        last = enqueue_job("sync", "gives up")  # what is told before its line is complete
         process.wait_for("action=attempt_ended", str(last.pk))
         found = sentry_events(process)
     return {str(row.pk): kind for row, kind in (given_up | {unknown: None, last: "GiveUp"}).items()}, found
 
 
 def test_each_kind_of_final_failure_creates_one_sentry_event():
-    expected, found = work(WITH_HOOK)
+    expected, found = run_jobs_and_collect_events(WITH_HOOK)
     got = Counter((event.get("tags", {}).get("backwave.job.id"), exception_type(event)) for event in found)
 
     # A busy machine may keep a handler from obeying in time, and then there is no exception.
@@ -72,8 +72,8 @@ def test_each_kind_of_final_failure_creates_one_sentry_event():
 
 @pytest.mark.slow
 def test_a_runner_reports_the_real_exception_and_its_worker_a_crash():
-    enqueue("apart", "raises", 2)
-    raised, died = enqueue("apart", "raises"), enqueue("apart", "dies")
+    enqueue_job("apart", "raises", 2)
+    raised, died = enqueue_job("apart", "raises"), enqueue_job("apart", "dies")
 
     # Not with --drain: a worker that stops waits only a few seconds for what it has yet to report.
     with processes.worker("--concurrency", "1", **WITH_HOOK) as process:
@@ -88,14 +88,14 @@ def test_a_runner_reports_the_real_exception_and_its_worker_a_crash():
 
 
 def test_without_the_hook_only_sentry_2_creates_events_and_none_leaks_arguments():
-    expected, found = work(WITHOUT_HOOK)
+    expected, found = run_jobs_and_collect_events(WITHOUT_HOOK)
 
     assert len(found) > len(expected) if sentry_sdk.VERSION.startswith("2.") else not found
     assert not frames_with_secret(found)
 
 
 def test_the_worker_that_sweeps_reports_a_crash_on_the_last_try():
-    last = enqueue("sync", "dies")
+    last = enqueue_job("sync", "dies")
     processes.run_command("backwave_worker", **WITH_HOOK)
     end_lease(last)
     with processes.worker(**WITH_HOOK) as process:
@@ -105,7 +105,7 @@ def test_the_worker_that_sweeps_reports_a_crash_on_the_last_try():
 
 
 def test_the_supervisor_reports_a_crash_on_the_last_try():
-    last = enqueue("sync", "dies")
+    last = enqueue_job("sync", "dies")
     with processes.running_command("backwave_worker", "--processes", "2", **WITH_HOOK) as process:
         wait_for_state(last, JobState.DEAD_LETTERED)
         process.wait_for("action=lease_expired")

@@ -79,7 +79,7 @@ def compensates(context, meant=False, secret=None):
     context.sleep("pause", 5)
 
 
-class Run(NamedTuple):
+class TracedRun(NamedTuple):
     joined: bool = True
     linked: bool = True
     error: str | None = None
@@ -96,7 +96,7 @@ class OpenTelemetry:
 
     def runs(self):
         return [
-            Run(
+            TracedRun(
                 f"{span.context.trace_id:x}" == TRACE,
                 bool(span.links),
                 None if span.status.is_ok else span.attributes["error.type"],
@@ -155,7 +155,7 @@ class Sentry(sentry_sdk.Transport):
     def runs(self):
         sentry_sdk.get_client().close()
         return [
-            Run(
+            TracedRun(
                 span["trace_id"] == TRACE,
                 bool(span.get("links") or span["data"].get("backwave.enqueue.trace_id")),
                 None if span["status"] == "ok" else span["data"]["error.type"],
@@ -184,44 +184,44 @@ KINDS = [
 
 
 @pytest.fixture(autouse=True)
-def closed_client(monkeypatch):
+def close_sentry_client(monkeypatch):
     """An open client's threads go on drawing random numbers, and Hypothesis fails later tests for that."""
     yield
     sentry_sdk.get_client().close()
 
 
 @pytest.fixture
-def start(monkeypatch, settings):
+def start_tracing(monkeypatch, settings):
     def start(kind):
-        settings.BACKWAVE = hooks("opentelemetry" if kind is OpenTelemetry else "sentry")
+        settings.BACKWAVE = tracing_hook_settings("opentelemetry" if kind is OpenTelemetry else "sentry")
         return kind(monkeypatch)
 
     return start
 
 
-def hooks(library):
+def tracing_hook_settings(library):
     module = f"django_backwave.contrib.{library}"
     return {"ON_ENQUEUE": [f"{module}.on_enqueue"], "AROUND": [f"{module}.around"]}
 
 
 CASES = {
-    "plain": (plain.enqueue, 0, [Run()]),
-    "coroutine": (coroutine.enqueue, 0, [Run()]),
-    "retry": (lambda: plain.enqueue("fail"), 0, [Run(error="KeyError"), Run(joined=False)]),
-    "snooze": (lambda: plain.enqueue("snooze"), 0, [Run(), Run()]),
-    "caught step": (compensates.enqueue, 0, [Run(error="KeyError"), Run()]),
-    "step gives up": (lambda: compensates.enqueue(meant=True), 0, [Run(), Run()]),
-    "much later": (plain.enqueue, 600, [Run(joined=False)]),
-    "many": (lambda: enqueue_many(plain, [((), {})] * 2), 0, [Run(joined=False)] * 2),
-    "no headers": (lambda: (plain.enqueue(), Job.objects.update(headers=None)), 0, [Run(False, False)]),
+    "plain": (plain.enqueue, 0, [TracedRun()]),
+    "coroutine": (coroutine.enqueue, 0, [TracedRun()]),
+    "retry": (lambda: plain.enqueue("fail"), 0, [TracedRun(error="KeyError"), TracedRun(joined=False)]),
+    "snooze": (lambda: plain.enqueue("snooze"), 0, [TracedRun(), TracedRun()]),
+    "caught step": (compensates.enqueue, 0, [TracedRun(error="KeyError"), TracedRun()]),
+    "step gives up": (lambda: compensates.enqueue(meant=True), 0, [TracedRun(), TracedRun()]),
+    "much later": (plain.enqueue, 600, [TracedRun(joined=False)]),
+    "many": (lambda: enqueue_many(plain, [((), {})] * 2), 0, [TracedRun(joined=False)] * 2),
+    "no headers": (lambda: (plain.enqueue(), Job.objects.update(headers=None)), 0, [TracedRun(False, False)]),
 }
 
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.sample
-def test_job_span_continues_or_links_to_the_request_trace(kind, case, start, clock):
-    library, (make, wait, expected) = start(kind), CASES[case]
+def test_job_span_continues_or_links_to_the_request_trace(kind, case, start_tracing, clock):
+    library, (make, wait, expected) = start_tracing(kind), CASES[case]
     with library.request():
         make()
     for seconds in (wait or 1, 60):
@@ -232,8 +232,8 @@ def test_job_span_continues_or_links_to_the_request_trace(kind, case, start, clo
     assert "xxx" not in str(Job.objects.first().headers)
 
 
-def test_a_step_whose_failure_is_caught_makes_one_event(start, clock):
-    sentry = start(Sentry)
+def test_a_step_whose_failure_is_caught_makes_one_event(start_tracing, clock):
+    sentry = start_tracing(Sentry)
     failed = compensates.enqueue(secret=SECRET)
     compensates.enqueue(meant=True)
     run_jobs(until=timedelta(hours=1), raise_errors=False)
@@ -251,8 +251,8 @@ def test_a_step_whose_failure_is_caught_makes_one_event(start, clock):
         (Sentry, "sentry_sdk.get_traceparent"),
     ],
 )
-def test_tracing_error_does_not_fail_the_enqueue(kind, broken, start, monkeypatch, caplog):
-    start(kind)
+def test_tracing_error_does_not_fail_the_enqueue(kind, broken, start_tracing, monkeypatch, caplog):
+    start_tracing(kind)
     monkeypatch.setattr(broken, Mock(side_effect=RuntimeError))
     plain.enqueue()
     assert not Job.objects.get().headers
@@ -274,9 +274,9 @@ SPAN = "sentry_sdk.tracing.Transaction" if IS_2 else "sentry_sdk.traces.Span"
         (Sentry, "sentry_sdk.capture_exception"),
     ],
 )
-def test_an_error_of_tracing_changes_no_outcome(kind, broken, start, monkeypatch, caplog):
+def test_an_error_of_tracing_changes_no_outcome(kind, broken, start_tracing, monkeypatch, caplog):
     rows = plain.enqueue(), coroutine.enqueue(), last_try.enqueue(SECRET)
-    start(kind)
+    start_tracing(kind)
     monkeypatch.setattr(broken, Mock(side_effect=RuntimeError))
     run_jobs(raise_errors=False)
 
@@ -297,16 +297,16 @@ def overtaken(context, how):
 
 
 @pytest.mark.parametrize("how", ["cancel", "stale", "snooze", "fail"])
-def test_a_job_that_is_not_given_up_makes_no_event(how, start):
-    library = start(Sentry)
+def test_a_job_that_is_not_given_up_makes_no_event(how, start_tracing):
+    library = start_tracing(Sentry)
     (overtaken if how in ("cancel", "stale") else plain).enqueue(how)
     assert len(run_jobs(raise_errors=False)) == 1
     assert library.events == []
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
-def test_the_event_is_in_the_trace_of_the_request(kind, start):
-    library = start(kind)
+def test_the_event_is_in_the_trace_of_the_request(kind, start_tracing):
+    library = start_tracing(kind)
     with library.request():
         last_try.enqueue(SECRET)
     run_jobs(raise_errors=False)
@@ -328,9 +328,9 @@ def shares_its_error(captures):
 
 
 @pytest.mark.parametrize("captures", [False, True])
-def test_jobs_that_raise_one_and_the_same_exception_make_an_event_each(start, captures):
+def test_jobs_that_raise_one_and_the_same_exception_make_an_event_each(start_tracing, captures):
     global loading
-    library, loading = start(Sentry), Future()
+    library, loading = start_tracing(Sentry), Future()
     loading.set_exception(OSError("no model"))
     ids = [shares_its_error.enqueue(captures).id for _ in range(3)]
     run_jobs(raise_errors=False)
@@ -339,8 +339,8 @@ def test_jobs_that_raise_one_and_the_same_exception_make_an_event_each(start, ca
 
 
 @pytest.mark.only_on("sqlite")
-def test_a_row_that_cannot_be_read_makes_one_event(start):
-    library = start(Sentry)
+def test_a_row_that_cannot_be_read_makes_one_event(start_tracing):
+    library = start_tracing(Sentry)
     plain.enqueue()
     with connection.cursor() as cursor:
         cursor.execute(f"UPDATE {Job._meta.db_table} SET due_at = 'never'")  # noqa: S608
@@ -354,7 +354,7 @@ def reports(secret):
     return [secret, object()]
 
 
-@pytest.mark.parametrize("around", [[], hooks("opentelemetry")["AROUND"]])
+@pytest.mark.parametrize("around", [[], tracing_hook_settings("opentelemetry")["AROUND"]])
 @commits
 def test_sentry_events_leak_no_job_arguments_without_the_sentry_hook(
     around,
@@ -390,8 +390,8 @@ def enqueues_badly(secret):
         sentry_sdk.capture_exception()
 
 
-def test_project_captured_event_leaks_no_job_arguments_with_the_sentry_hook(start):
-    library = start(Sentry)
+def test_project_captured_event_leaks_no_job_arguments_with_the_sentry_hook(start_tracing):
+    library = start_tracing(Sentry)
     enqueues_badly.enqueue(SECRET), run_jobs()
     assert len(library.events) == 1
     assert not frames_with_secret(library.events)
@@ -405,33 +405,33 @@ def test_internal_records_omit_arguments_from_repr_and_sentry_serialization():
 # Messages.
 
 
-def message(organisation=1):
+def make_traced_delivery(organisation=1):
     baggage = f"sentry-org_id={organisation},b=xxx" if organisation else "b=xxx"
     return Delivery(Message(id="a", raw=b'{"number": 1}', headers=VISITOR | {"baggage": baggage}))
 
 
 @pytest.mark.parametrize("sequence", [None, "one"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_trace_propagates_through_published_and_received_messages(kind, sequence, start, payments):  # noqa: F811
-    library = start(kind)
+def test_trace_propagates_through_published_and_received_messages(kind, sequence, start_tracing, payments):  # noqa: F811
+    library = start_tracing(kind)
     with library.request():
         publish("", "payments", {"number": 1}, sequence=sequence)
     [out] = send_pending_messages()
     receive("payments", out.body, headers=out.headers)
 
-    assert library.runs() == [Run(), Run()]
+    assert library.runs() == [TracedRun(), TracedRun()]
     assert "xxx" not in str(out.headers)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @commits
-def test_a_senders_baggage_stays_out_of_what_its_handler_enqueues(kind, start, payments):  # noqa: F811
-    library = start(kind)
+def test_a_senders_baggage_stays_out_of_what_its_handler_enqueues(kind, start_tracing, payments):  # noqa: F811
+    library = start_tracing(kind)
     payments.then[1] = lambda: (plain.enqueue(), publish("", "on", {}))
-    payments.apply(message())
+    payments.apply(make_traced_delivery())
     assert "xxx" not in str(list(Job.objects.values("headers")))
     run_jobs()
-    assert library.runs() == [Run()] * 3
+    assert library.runs() == [TracedRun()] * 3
 
 
 @pytest.mark.parametrize("organisation", [1, 2, None])
@@ -440,24 +440,24 @@ def test_a_senders_baggage_stays_out_of_what_its_handler_enqueues(kind, start, p
 def test_strict_trace_continuation_accepts_only_messages_of_our_organisation(
     kind,
     organisation,
-    start,
+    start_tracing,
     payments,  # noqa: F811
 ):
-    library = start(kind)
-    payments.fail(1), payments.apply(message(organisation)), payments.then.clear(), run_jobs()
+    library = start_tracing(kind)
+    payments.fail(1), payments.apply(make_traced_delivery(organisation)), payments.then.clear(), run_jobs()
     assert [run.joined for run in library.runs()] == [organisation == 1 or not STRICT] * 2
 
 
 @pytest.mark.parametrize("error", [KeyError, partial(GiveUp, "no")])
 @commits
-def test_a_message_that_is_given_up_makes_one_event_in_all(error, start, payments):  # noqa: F811
+def test_a_message_that_is_given_up_makes_one_event_in_all(error, start_tracing, payments):  # noqa: F811
     def fail():
         raise error()
 
-    library = start(Sentry)
+    library = start_tracing(Sentry)
     payments.declare(max_attempts=1)
     payments.then[1] = fail
-    payments.apply(message())
+    payments.apply(make_traced_delivery())
     assert library.events == []
     run_jobs(raise_errors=False)
     assert [event["contexts"]["trace"]["trace_id"] for event in library.events] == [TRACE]
@@ -467,7 +467,9 @@ def test_a_message_that_is_given_up_makes_one_event_in_all(error, start, payment
 @pytest.mark.only_on("sqlite")
 @pytest.mark.django_db(transaction=True)
 def test_handlers_make_spans_and_the_worker_itself_makes_none():
-    around = " ".join(hooks("opentelemetry")["AROUND"] + hooks("sentry")["AROUND"])
+    around = " ".join(
+        tracing_hook_settings("opentelemetry")["AROUND"] + tracing_hook_settings("sentry")["AROUND"]
+    )
     enqueue("look_up", "key"), enqueue("fail", "no", max_attempts=1)
     with worker(
         BACKWAVE_TEST_MODULES="tests.monitoring.statement_tracing",

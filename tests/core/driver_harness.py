@@ -164,7 +164,7 @@ class DriverHarness:
             rounds += 1
             assert rounds < 1000, "the driver asks for ticks that change nothing"
             for command in self.tick():
-                if _is(command, kind):
+                if _is_command_of_kind(command, kind):
                     return command
         raise AssertionError(f"no {kind} within {within} seconds")
 
@@ -173,7 +173,7 @@ class DriverHarness:
         return {type(command) for command in self.open}
 
     def _close(self, kind: type) -> Any:
-        command = next(command for command in self.open if _is(command, kind))
+        command = next(command for command in self.open if _is_command_of_kind(command, kind))
         self.open.remove(command)
         return command
 
@@ -186,9 +186,9 @@ def only_command(commands: Sequence[Command], kind: type) -> Any:
 
 def commands_of_kind(commands: Sequence[Command], kind: type) -> list[Any]:
     """Return the commands of a kind."""
-    return [command for command in commands if _is(command, kind)]
+    return [command for command in commands if _is_command_of_kind(command, kind)]
 
 
-def _is(command: Command, kind: Any) -> bool:
+def _is_command_of_kind(command: Command, kind: Any) -> bool:
     """Whether a command is of a class, or is this chore."""
     return command == kind if isinstance(kind, MaintenanceTask) else isinstance(command, kind)

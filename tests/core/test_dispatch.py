@@ -11,7 +11,7 @@ from django_backwave.core.driver.dispatch import QueueRotation
 pytestmark = pytest.mark.rest
 
 
-def rotation(*names):
+def make_queue_rotation(*names):
     turns = QueueRotation()
     turns.add(names)
     return turns
@@ -29,13 +29,13 @@ def test_rotation_is_falsy_when_empty():
 
 
 def test_queues_take_turns():
-    turns = rotation("mail", "reports", "thumbnails")
+    turns = make_queue_rotation("mail", "reports", "thumbnails")
 
     assert [turns.next_queue() for _ in range(4)] == ["mail", "reports", "thumbnails", "mail"]
 
 
 def test_adding_a_queue_again_keeps_its_position():
-    turns = rotation("mail", "reports")
+    turns = make_queue_rotation("mail", "reports")
     turns.next_queue()
     turns.add(["mail", "reports", "mail"])
 
@@ -43,7 +43,7 @@ def test_adding_a_queue_again_keeps_its_position():
 
 
 def test_a_new_queue_comes_after_those_that_wait_already():
-    turns = rotation("mail", "reports")
+    turns = make_queue_rotation("mail", "reports")
     turns.next_queue()
     turns.add(["thumbnails"])
 
@@ -51,7 +51,7 @@ def test_a_new_queue_comes_after_those_that_wait_already():
 
 
 def test_dropping_an_unknown_queue_changes_nothing():
-    turns = rotation("mail")
+    turns = make_queue_rotation("mail")
     turns.drop("reports")
 
     assert turns.next_queue() == "mail"
@@ -61,7 +61,7 @@ def test_dropping_an_unknown_queue_changes_nothing():
 @given(st.sets(st.text(max_size=3), min_size=1, max_size=8), st.integers(1, 5), st.data())
 def test_every_queue_gets_as_many_turns_as_any_other(names, rounds, data):
     """However often busy queues are named again between the turns."""
-    turns = rotation(*sorted(names))
+    turns = make_queue_rotation(*sorted(names))
     served = Counter()
     for _ in range(rounds * len(names)):
         served[turns.next_queue()] += 1
@@ -72,7 +72,7 @@ def test_every_queue_gets_as_many_turns_as_any_other(names, rounds, data):
 
 
 def test_move_to_front_makes_a_queue_next():
-    turns = rotation("mail", "reports", "thumbnails")
+    turns = make_queue_rotation("mail", "reports", "thumbnails")
     turns.next_queue()
 
     turns.move_to_front("mail")
@@ -82,7 +82,7 @@ def test_move_to_front_makes_a_queue_next():
 
 
 def test_mark_served_moves_queues_to_the_end_of_the_rotation():
-    turns = rotation("mail", "reports", "thumbnails", "backups")
+    turns = make_queue_rotation("mail", "reports", "thumbnails", "backups")
     turns.next_queue()
 
     turns.mark_served(["reports", "thumbnails", "gone"])

@@ -810,7 +810,7 @@ def test_driver_issues_no_commands_after_exit():
 # Rest.
 
 
-def spins(bench):
+def is_busy_looping(bench):
     """Say whether a Tick at the time that the driver asks for changes nothing."""
     wake = max(bench.now, bench.driver.next_wake_time(bench.now))
     bench.now = wake
@@ -827,7 +827,7 @@ def test_worker_does_not_busy_loop_while_commands_are_in_flight():
     bench.renewed({job: Renewal.RENEWED})  # asks for another release while one is under way
     bench.finished(job)
     for _ in range(50):
-        assert not spins(bench)
+        assert not is_busy_looping(bench)
 
     assert bench.now > START + 60
     assert other.key in bench.driver.attempts_to_renew()
@@ -888,7 +888,7 @@ def test_pause_does_not_affect_running_jobs():
     assert [report.job for report in only_command(bench.finished(job), Settle).reports] == [job]
 
 
-def idle(bench):
+def idle_until_polling_slows(bench):
     """Let the worker find nothing to do for so long that it looks rarely; its next look is far."""
     for _ in range(14):
         bench.scanned(mail=0)
@@ -899,7 +899,7 @@ def idle(bench):
 def test_resume_triggers_a_prompt_scan():
     bench = DriverHarness(poll=60.0)
     bench.paused("mail")
-    idle(bench)
+    idle_until_polling_slows(bench)
     bench.paused()
 
     bench.until(Scan, within=0.05)
@@ -909,7 +909,7 @@ def test_resume_triggers_a_prompt_scan():
 def test_unchanged_pauses_trigger_no_scan():
     bench = DriverHarness(poll=60.0)
     bench.paused("mail")
-    idle(bench)
+    idle_until_polling_slows(bench)
     bench.paused("mail")
 
     bench.tick(5)
@@ -1089,7 +1089,7 @@ def test_failing_settle_halves_its_batch_and_tries_every_report(monkeypatch):
     assert len({number for numbers in tried[1:] for number in numbers}) == 8, "each of them in turn"
 
 
-def fail_for(bench, seconds):
+def fail_settles_for(bench, seconds):
     """Let each settle fail for so long."""
     end = bench.now + seconds
     while bench.now < end:
@@ -1103,7 +1103,7 @@ def test_leases_are_still_renewed_while_every_settle_fails():
     jobs = bench.running(2)
     bench.finished(*jobs)
 
-    fail_for(bench, 100.0)
+    fail_settles_for(bench, 100.0)
 
     assert set(bench.driver.attempts_to_renew()) == {job.key for job in jobs}
 
@@ -1112,7 +1112,7 @@ def test_unwritable_report_is_dropped_once_other_reports_can_be_written():
     bench = DriverHarness(concurrency=2, lease=10.0)
     [bad] = bench.running(1)
     bench.finished(bad)
-    fail_for(bench, 16.0)
+    fail_settles_for(bench, 16.0)
     assert bench.driver.attempts_to_renew() == [bad.key]
 
     probe = only_command(bench.scanned(mail=0, reports=0), Claim)
@@ -1124,7 +1124,7 @@ def test_unwritable_report_is_dropped_once_other_reports_can_be_written():
     assert [each.job for each in bench.until(Settle, within=10).reports] == [good]
     bench.settled()
 
-    fail_for(bench, 16.0)
+    fail_settles_for(bench, 16.0)
     assert bench.driver.attempts_to_renew() == []
 
 
@@ -1133,7 +1133,7 @@ def test_lone_unwritable_report_is_dropped_after_max_unwritable_seconds():
     [bad] = bench.running(1)
     bench.finished(bad)
 
-    fail_for(bench, module.MAX_UNWRITABLE_SECONDS + 10.0)
+    fail_settles_for(bench, module.MAX_UNWRITABLE_SECONDS + 10.0)
 
     assert bench.driver.attempts_to_renew() == []
 

@@ -53,7 +53,7 @@ QUICK, SLOW = 0.001, 5.0
 # The room.
 
 
-def ahead(concurrency, *seconds):
+def make_prefetch_estimator(concurrency, *seconds):
     ahead = PrefetchEstimator(concurrency)
     for each in seconds:
         ahead.record_run_time(each)
@@ -61,7 +61,7 @@ def ahead(concurrency, *seconds):
 
 
 def test_prefetch_limit_is_zero_before_any_job_has_run():
-    assert ahead(10).prefetch_limit == 0
+    assert make_prefetch_estimator(10).prefetch_limit == 0
 
 
 @pytest.mark.parametrize(
@@ -69,18 +69,18 @@ def test_prefetch_limit_is_zero_before_any_job_has_run():
     [(1, 0.001, 100), (4, 0.01, 40), (10, 0.01, 100), (10, 0.3, 3), (10, 1.0, 1), (10, 1.01, 0), (1, 60, 0)],
 )
 def test_prefetch_limit_follows_concurrency_and_run_time(concurrency, seconds, room):
-    assert ahead(concurrency, seconds).prefetch_limit == room
+    assert make_prefetch_estimator(concurrency, seconds).prefetch_limit == room
     assert room * seconds <= concurrency * START_WITHIN_SECONDS + 1e-9
 
 
 @pytest.mark.parametrize("seconds", [1e-5, 0.0])
 def test_prefetch_limit_is_capped_at_max_prefetched(seconds):
-    assert ahead(1000, seconds).prefetch_limit == MAX_PREFETCHED
+    assert make_prefetch_estimator(1000, seconds).prefetch_limit == MAX_PREFETCHED
 
 
 def test_one_slow_job_drops_the_prefetch_limit_to_zero():
     """A single one that takes seconds is enough, whatever went before."""
-    quick = ahead(10, *[QUICK] * 10_000)
+    quick = make_prefetch_estimator(10, *[QUICK] * 10_000)
     assert quick.prefetch_limit == MAX_PREFETCHED
 
     quick.record_run_time(SLOW)
@@ -90,7 +90,7 @@ def test_one_slow_job_drops_the_prefetch_limit_to_zero():
 
 def test_slow_warm_up_runs_are_forgotten_after_one_fast_job():
     """It pays for imports and connections, and would keep a worker from its speed for a while."""
-    starting = ahead(10, *[SLOW] * 10)
+    starting = make_prefetch_estimator(10, *[SLOW] * 10)
     assert starting.prefetch_limit == 0
 
     starting.record_run_time(QUICK)
@@ -99,7 +99,7 @@ def test_slow_warm_up_runs_are_forgotten_after_one_fast_job():
 
 
 def test_fast_jobs_restore_the_prefetch_limit_gradually():
-    slow = ahead(10, *[SLOW] * 11)
+    slow = make_prefetch_estimator(10, *[SLOW] * 11)
     rooms = []
     for _ in range(200):
         slow.record_run_time(QUICK)
@@ -111,7 +111,7 @@ def test_fast_jobs_restore_the_prefetch_limit_gradually():
 
 
 def test_overestimate_disables_prefetch_until_another_job_has_run():
-    wrong = ahead(10, QUICK)
+    wrong = make_prefetch_estimator(10, QUICK)
     wrong.record_overestimate()
     assert wrong.prefetch_limit == 0
 
@@ -121,7 +121,7 @@ def test_overestimate_disables_prefetch_until_another_job_has_run():
 
 def test_repeated_overestimates_shrink_the_prefetch_limit_temporarily():
     """Long jobs hold the others: run times say nothing of that, and wrong guesses do."""
-    rare = ahead(10, *[0.005] * 9)
+    rare = make_prefetch_estimator(10, *[0.005] * 9)
     before = rare.prefetch_limit
     for _ in range(9):
         rare.record_overestimate()
@@ -137,7 +137,7 @@ def test_repeated_overestimates_shrink_the_prefetch_limit_temporarily():
 # The watermarks.
 
 
-class Claims:
+class ClaimSequence:
     """Claims of queues, answered one after the other."""
 
     def __init__(self):
@@ -163,7 +163,7 @@ def queue_position(job):
 
 
 def test_full_claim_sets_a_watermark_per_priority():
-    claims = Claims()
+    claims = ClaimSequence()
     assert claims.start_after() == ()
 
     jobs = claims.bring(9, 9, 0, 0, 0)
@@ -172,7 +172,7 @@ def test_full_claim_sets_a_watermark_per_priority():
 
 
 def test_claim_keeps_the_watermarks_of_priorities_it_did_not_reach():
-    claims = Claims()
+    claims = ClaimSequence()
     first = claims.bring(9, 0)
     second = claims.bring(9, 9)
 
@@ -180,7 +180,7 @@ def test_claim_keeps_the_watermarks_of_priorities_it_did_not_reach():
 
 
 def test_partial_claim_resets_the_watermarks():
-    claims = Claims()
+    claims = ClaimSequence()
     claims.bring(0, 0)
     claims.bring(0, limit=2)
 
@@ -188,7 +188,7 @@ def test_partial_claim_resets_the_watermarks():
 
 
 def test_watermarks_are_kept_per_queue():
-    claims = Claims()
+    claims = ClaimSequence()
     [mail] = claims.bring(0)
     [report] = claims.bring(0, queue="reports")
     claims.bring(limit=1, queue="thumbnails")
@@ -203,7 +203,7 @@ def test_watermarks_are_kept_per_queue():
 
 def test_claim_spanning_several_queues_resets_the_watermarks():
     """Its first queue had no more."""
-    claims = Claims()
+    claims = ClaimSequence()
     claims.bring(0)
     jobs = [make_claimed(101), make_claimed(102, queue="reports")]
     command = Claim("mail", 2, 0, more_queues=("reports",))
@@ -213,7 +213,7 @@ def test_claim_spanning_several_queues_resets_the_watermarks():
 
 
 def test_watermarks_can_be_dropped_for_one_queue_or_all():
-    claims = Claims()
+    claims = ClaimSequence()
     for queue in ("mail", "reports", "thumbnails"):
         claims.bring(0, queue=queue)
 
@@ -230,7 +230,7 @@ def test_watermarks_can_be_dropped_for_one_queue_or_all():
 )
 def test_watermark_lifetime_depends_on_the_first_claims_duration(took, seconds):
     """Counted from the first claim behind its head; how dear that was decides, and no later one."""
-    claims = Claims()
+    claims = ClaimSequence()
     claims.bring(0, took=took)
     for tenth in range(1, 10):
         claims.now = START + seconds * tenth / 10
@@ -247,7 +247,7 @@ def test_watermark_lifetime_depends_on_the_first_claims_duration(took, seconds):
 # The driver's use of it.
 
 
-def quick_worker(concurrency=2, room=8, **options):
+def worker_with_prefetch_capacity(concurrency=2, room=8, **options):
     """Return a worker whose jobs have been so quick that it has this room ahead; nothing is held."""
     bench = DriverHarness(concurrency=concurrency, **options)
     bench.swept(SWEEP)
@@ -261,9 +261,9 @@ def quick_worker(concurrency=2, room=8, **options):
     return bench
 
 
-def ahead_of_the_slots(count=10, concurrency=2, room=8, jobs=None, **options):
+def worker_with_prefetched_jobs(count=10, concurrency=2, room=8, jobs=None, **options):
     """Return such a worker with all its room taken, and what it holds."""
-    bench = quick_worker(concurrency, room, **options)
+    bench = worker_with_prefetch_capacity(concurrency, room, **options)
     bench.until(Scan, within=1.0)
     command = only_command(bench.scanned(mail=0), Claim)
     assert (command.limit, command.slots) == (concurrency + room, concurrency)
@@ -273,14 +273,14 @@ def ahead_of_the_slots(count=10, concurrency=2, room=8, jobs=None, **options):
     return bench, jobs
 
 
-def answer_withdraw(bench, *jobs):
+def complete_withdraw_command(bench, *jobs):
     """Answer a Withdraw: these had not begun."""
     reports = [make_report(job, Released())._replace(started_after=None) for job in jobs]
     return bench.feed(Withdrawn(bench.now, reports))
 
 
 def test_fast_jobs_are_prefetched_and_their_leases_renewed():
-    bench, jobs = ahead_of_the_slots()
+    bench, jobs = worker_with_prefetched_jobs()
 
     assert bench.driver.attempts_to_renew() == [job.key for job in jobs], (
         "the heartbeat covers what waits as well"
@@ -288,14 +288,14 @@ def test_fast_jobs_are_prefetched_and_their_leases_renewed():
 
 
 def test_event_batching_delay_grows_with_the_number_of_prefetched_jobs():
-    rests = [ahead_of_the_slots(count)[0].driver.event_batching_seconds() for count in (2, 3, 10)]
+    rests = [worker_with_prefetched_jobs(count)[0].driver.event_batching_seconds() for count in (2, 3, 10)]
 
     assert rests == [0, pytest.approx(START_WITHIN_SECONDS / 8 / 4, rel=0.01), LINGER_SECONDS / 2]
 
 
 def test_driver_handles_more_unreported_atomic_commits_than_slots():
     """Those ahead begin as handlers end, while the poller waits for the database and hears of no end."""
-    bench, [*completed, last] = ahead_of_the_slots()
+    bench, [*completed, last] = worker_with_prefetched_jobs()
 
     for job in completed:
         bench.feed(AtomicCommitted(bench.now, job.key))
@@ -309,7 +309,7 @@ def test_driver_handles_more_unreported_atomic_commits_than_slots():
 def test_one_batch_is_fetched_while_another_runs(monkeypatch):
     """Handlers that wait for nothing end a batch in a moment, and shall not stand idle until the next one."""
     monkeypatch.setattr(module, "BATCH_SIZE", 5)
-    bench = quick_worker(concurrency=2, room=8)
+    bench = worker_with_prefetch_capacity(concurrency=2, room=8)
     bench.until(Scan, within=1.0)
     assert only_command(bench.scanned(mail=0), Claim).limit == 5
 
@@ -322,7 +322,7 @@ def test_one_batch_is_fetched_while_another_runs(monkeypatch):
 
 def test_next_claim_starts_with_the_queues_the_last_one_did_not_reach():
     """Else it would walk through those that gave all that they had; the index still has what they gave."""
-    bench = quick_worker(concurrency=2, room=8)
+    bench = worker_with_prefetch_capacity(concurrency=2, room=8)
     bench.until(Scan, within=1.0)
     command = only_command(bench.scanned(a=0, b=0, c=0, d=0), Claim)
     assert (command.queue, command.more_queues) == ("a", ("b", "c", "d"))
@@ -351,7 +351,7 @@ def test_non_prefetchable_jobs_start_first():
         hasty = [job._replace(may_prefetch=False) for job in bench.new_jobs(2)]
         return [*patient[:4], hasty[0], *patient[4:], hasty[1]]
 
-    bench, jobs = ahead_of_the_slots(jobs=jobs)
+    bench, jobs = worker_with_prefetched_jobs(jobs=jobs)
 
     assert [job.may_prefetch for job in jobs].index(False) == 4
     starts = [held.job for held in bench.driver._attempts]
@@ -360,7 +360,7 @@ def test_non_prefetchable_jobs_start_first():
 
 
 def test_only_prefetchable_jobs_are_claimed_while_all_slots_are_busy():
-    bench, jobs = ahead_of_the_slots()
+    bench, jobs = worker_with_prefetched_jobs()
     bench.feed(Finished(bench.now, [make_report(job)._replace(took=QUICK) for job in jobs[:6]]))
 
     [claim] = [command for command in bench.open if isinstance(command, Claim)]
@@ -370,7 +370,7 @@ def test_only_prefetchable_jobs_are_claimed_while_all_slots_are_busy():
 
 
 def test_claim_after_skipping_non_prefetchable_jobs_waits_for_free_slots():
-    bench = quick_worker()
+    bench = worker_with_prefetch_capacity()
     bench.until(Scan, within=1.0)
     command = only_command(bench.scanned(mail=0), Claim)
     hasty = [job._replace(may_prefetch=False) for job in bench.new_jobs(2)]
@@ -386,7 +386,7 @@ def test_claim_after_skipping_non_prefetchable_jobs_waits_for_free_slots():
 
 def test_claim_that_skipped_all_jobs_is_repeated_for_the_free_slots():
     """They are due, and there: a claim that left them alone has not come back short."""
-    bench = quick_worker()
+    bench = worker_with_prefetch_capacity()
     bench.until(Scan, within=1.0)
     command = only_command(bench.scanned(mail=0), Claim)
     bench._close(Claim)
@@ -399,7 +399,7 @@ def test_claim_that_skipped_all_jobs_is_repeated_for_the_free_slots():
 @pytest.mark.parametrize("queues", ["ab", "abc", "abcd"])
 def test_busy_queues_do_not_starve_non_prefetchable_jobs(queues):
     """The claim after one that passed over them is for free slots, and must come to their queue."""
-    bench = quick_worker(concurrency=2, room=8)
+    bench = worker_with_prefetch_capacity(concurrency=2, room=8)
     took = 2 * START_WITHIN_SECONDS / 8 * 0.999
     bench.until(Scan, within=1.0)
     bench.scanned(**dict.fromkeys(queues, 0))
@@ -425,21 +425,21 @@ def test_busy_queues_do_not_starve_non_prefetchable_jobs(queues):
 
 
 def test_prefetched_jobs_waiting_too_long_are_released_and_prefetch_stops():
-    bench, jobs = ahead_of_the_slots()
+    bench, jobs = worker_with_prefetched_jobs()
     began = bench.now
 
     command = bench.until(Withdraw, within=MAX_PREFETCH_WAIT_SECONDS + 1e-6)
 
     assert bench.now == pytest.approx(began + MAX_PREFETCH_WAIT_SECONDS)
     assert command.keys == {job.key for job in jobs}
-    settle = only_command(answer_withdraw(bench, *jobs[2:]), Settle)
+    settle = only_command(complete_withdraw_command(bench, *jobs[2:]), Settle)
     assert [each.job for each in settle.reports] == jobs[2:]
     assert bench.driver._prefetch.prefetch_limit == 0
 
 
 def test_newly_claimed_jobs_do_not_extend_the_prefetch_deadline():
     """Each claim that brings a job is no reason to let the others wait longer."""
-    bench, jobs = ahead_of_the_slots(count=4)
+    bench, jobs = worker_with_prefetched_jobs(count=4)
     began, came = bench.now, 0
     commands = []
     while not commands_of_kind(commands, Withdraw):
@@ -456,7 +456,7 @@ def test_newly_claimed_jobs_do_not_extend_the_prefetch_deadline():
 
 
 def test_empty_claim_does_not_extend_the_prefetch_deadline():
-    bench, _ = ahead_of_the_slots(count=4)
+    bench, _ = worker_with_prefetched_jobs(count=4)
     began = bench.now
     bench.until(Scan, within=MAX_PREFETCH_WAIT_SECONDS / 2)
     bench.scanned(mail=0)
@@ -470,11 +470,11 @@ def test_empty_claim_does_not_extend_the_prefetch_deadline():
 
 def test_stop_releases_prefetched_jobs_immediately():
     """G11."""
-    bench, jobs = ahead_of_the_slots()
+    bench, jobs = worker_with_prefetched_jobs()
 
     assert only_command(bench.stop(), Withdraw).keys == {job.key for job in jobs}
 
-    settle = only_command(answer_withdraw(bench, *jobs[2:]), Settle)
+    settle = only_command(complete_withdraw_command(bench, *jobs[2:]), Settle)
     assert {each.outcome for each in settle.reports} == {Released()}
     bench.settled()
     bench.finished(*jobs[:2])
@@ -482,9 +482,9 @@ def test_stop_releases_prefetched_jobs_immediately():
 
 
 def test_stop_exits_cleanly_if_all_prefetched_jobs_have_already_started():
-    bench, jobs = ahead_of_the_slots(count=3)
+    bench, jobs = worker_with_prefetched_jobs(count=3)
     bench.stop()
-    answer_withdraw(bench)
+    complete_withdraw_command(bench)
     bench.finished(*jobs)
 
     assert commands_of_kind(bench.settled(), Exit) == [Exit(())]
@@ -495,12 +495,12 @@ def test_pausing_a_queue_withdraws_its_prefetched_jobs():
         mail, other = bench.new_jobs(5), bench.new_jobs(5)
         return [*mail, *(job._replace(queue="reports") for job in other)]
 
-    bench, jobs = ahead_of_the_slots(jobs=jobs)
+    bench, jobs = worker_with_prefetched_jobs(jobs=jobs)
 
     command = only_command(bench.paused("reports"), Withdraw)
 
     assert command.keys == {job.key for job in jobs[5:]}
-    assert commands_of_kind(answer_withdraw(bench, *jobs[5:]), Withdraw) == []
+    assert commands_of_kind(complete_withdraw_command(bench, *jobs[5:]), Withdraw) == []
     assert bench.driver._prefetch.prefetch_limit == 8, "nothing was wrong about the guess"
 
 
@@ -508,7 +508,7 @@ def test_pausing_a_job_name_withdraws_its_prefetched_jobs():
     def jobs(bench):
         return [job._replace(name="ab"[n % 2]) for n, job in enumerate(bench.new_jobs(10))]
 
-    bench, jobs = ahead_of_the_slots(jobs=jobs)
+    bench, jobs = worker_with_prefetched_jobs(jobs=jobs)
 
     command = only_command(bench.paused(names=["b"]), Withdraw)
 
@@ -517,7 +517,7 @@ def test_pausing_a_job_name_withdraws_its_prefetched_jobs():
 
 def test_jobs_of_a_queue_paused_during_the_claim_are_withdrawn():
     """But for what has a slot: that runs, as all does that has begun before a pause is known."""
-    bench = quick_worker()
+    bench = worker_with_prefetch_capacity()
     bench.until(Scan, within=1.0)
     assert only_command(bench.scanned(mail=0), Claim).limit == 10
     assert commands_of_kind(bench.paused("mail"), Withdraw) == []
@@ -531,13 +531,13 @@ def test_jobs_of_a_queue_paused_during_the_claim_are_withdrawn():
 
 
 def test_unrelated_pause_withdraws_no_jobs():
-    bench, _ = ahead_of_the_slots()
+    bench, _ = worker_with_prefetched_jobs()
 
     assert commands_of_kind(bench.paused("reports", names=["x"]), Withdraw) == []
 
 
 def test_nothing_is_withdrawn_when_every_job_has_a_slot():
-    bench, jobs = ahead_of_the_slots(count=2)
+    bench, jobs = worker_with_prefetched_jobs(count=2)
 
     assert commands_of_kind(bench.paused("mail"), Withdraw) == []
     assert commands_of_kind(bench.tick(MAX_PREFETCH_WAIT_SECONDS * 2), Withdraw) == []
@@ -552,7 +552,7 @@ def test_nothing_is_claimed_during_a_withdrawal():
         mail, other = bench.new_jobs(5), bench.new_jobs(5)
         return [*mail, *(job._replace(queue="reports") for job in other)]
 
-    bench, jobs = ahead_of_the_slots(jobs=jobs)
+    bench, jobs = worker_with_prefetched_jobs(jobs=jobs)
     commands = bench.paused("reports")
     assert len(commands_of_kind(commands, Withdraw)) == 1
 
@@ -560,11 +560,11 @@ def test_nothing_is_claimed_during_a_withdrawal():
     commands += bench.woken("mail") + bench.tick(LINGER_SECONDS)
     assert commands_of_kind(commands, Claim) + commands_of_kind(commands, Scan) == []
 
-    assert {Claim, Scan} & {type(command) for command in answer_withdraw(bench, *jobs[5:])}
+    assert {Claim, Scan} & {type(command) for command in complete_withdraw_command(bench, *jobs[5:])}
 
 
 def test_there_is_one_withdrawal_at_a_time():
-    bench, jobs = ahead_of_the_slots()
+    bench, jobs = worker_with_prefetched_jobs()
     assert bench.until(Withdraw, within=1.0).keys == {job.key for job in jobs}
 
     assert (
@@ -576,11 +576,11 @@ def test_there_is_one_withdrawal_at_a_time():
 
 
 def test_withdrawal_resets_the_watermarks():
-    bench, jobs = ahead_of_the_slots()
+    bench, jobs = worker_with_prefetched_jobs()
     assert bench.driver._watermarks.start_after("mail", bench.now) != ()
     bench.until(Withdraw, within=1.0)
 
-    answer_withdraw(bench, *jobs[2:])
+    complete_withdraw_command(bench, *jobs[2:])
 
     assert bench.driver._watermarks.start_after("mail", bench.now) == ()
 
@@ -612,11 +612,11 @@ def test_job_released_unstarted_by_its_slot_does_not_count_for_max_jobs():
 
 
 def test_withdrawn_jobs_do_not_count_for_max_jobs():
-    bench, jobs = ahead_of_the_slots(max_jobs=11)
+    bench, jobs = worker_with_prefetched_jobs(max_jobs=11)
     assert bench.driver.has_reached_max_jobs(), "ten here, and one before"
     bench.until(Withdraw, within=1.0)
 
-    answer_withdraw(bench, *jobs[2:])
+    complete_withdraw_command(bench, *jobs[2:])
     assert not bench.driver.has_reached_max_jobs()
     bench.settled()
     commands = bench.finished(*jobs[:2])
@@ -626,7 +626,7 @@ def test_withdrawn_jobs_do_not_count_for_max_jobs():
 
 
 def test_cancel_and_lost_lease_stop_prefetched_jobs():
-    bench, jobs = ahead_of_the_slots()
+    bench, jobs = worker_with_prefetched_jobs()
 
     commands = bench.renewed({jobs[8]: Renewal.CANCEL_REQUESTED, jobs[9]: Renewal.LOST})
 
@@ -637,7 +637,7 @@ def test_cancel_and_lost_lease_stop_prefetched_jobs():
 
 def test_release_of_unknown_leases_excludes_prefetched_jobs():
     """Or else a claim whose reply was lost would take the waiting ones along."""
-    bench, jobs = ahead_of_the_slots(count=4)
+    bench, jobs = worker_with_prefetched_jobs(count=4)
     bench.woken("mail")
     bench.failed(Claim)
 
@@ -647,7 +647,7 @@ def test_release_of_unknown_leases_excludes_prefetched_jobs():
 # What is held.
 
 
-def held(holding, number=1, **changes):
+def add_held_attempt(holding, number=1, **changes):
     job = make_claimed(number, **changes)
     one = HeldAttempt(job.key, job, START + 60, START)
     holding.add(one)
@@ -656,7 +656,7 @@ def held(holding, number=1, **changes):
 
 def test_held_attempt_moves_between_running_buffered_and_settling():
     holding = HeldAttempts()
-    one = held(holding)
+    one = add_held_attempt(holding)
     key, told = one.job.key, make_report(one.job, Succeeded("1"))
     assert (holding.busy_count, holding.is_idle, key in holding, holding.keys()) == (1, False, True, [key])
 
@@ -681,7 +681,7 @@ def test_held_attempt_moves_between_running_buffered_and_settling():
 
 def test_committed_attempt_keeps_its_slot_but_is_no_longer_held():
     holding = HeldAttempts()
-    one = held(holding)
+    one = add_held_attempt(holding)
     key = one.job.key
 
     holding.mark_committed(key)
@@ -694,7 +694,7 @@ def test_committed_attempt_keeps_its_slot_but_is_no_longer_held():
 def test_worker_with_only_a_settled_overdue_handler_is_idle():
     holding = HeldAttempts()
     assert holding.is_idle
-    one = held(holding)
+    one = add_held_attempt(holding)
     holding.start_timeout(one.job.key, 5.0, START)
 
     [told] = holding.enforce_timeouts(START + 5, stopping=False, random=float)
@@ -713,7 +713,7 @@ def test_worker_with_only_a_settled_overdue_handler_is_idle():
 
 def test_expired_lease_stops_its_handler_once_unless_already_lost():
     holding = HeldAttempts()
-    first, second = held(holding, 1), held(holding, 2)
+    first, second = add_held_attempt(holding, 1), add_held_attempt(holding, 2)
     holding.extend_lease(first, START + 1)
     assert holding.next_lease_expiry() == START + 1
     assert holding.stop_lapsed_handlers(START) == []
@@ -728,7 +728,7 @@ def test_expired_lease_stops_its_handler_once_unless_already_lost():
 
 def test_next_lease_expiry_is_recomputed_when_the_old_expiry_is_reached():
     holding = HeldAttempts()
-    one = held(holding)
+    one = add_held_attempt(holding)
     holding.extend_lease(one, START + 80)
     assert holding.next_lease_expiry() == START + 60  # nobody has looked since
 
@@ -739,7 +739,7 @@ def test_next_lease_expiry_is_recomputed_when_the_old_expiry_is_reached():
 
 def test_removing_an_attempt_clears_its_timeout():
     holding = HeldAttempts()
-    one = held(holding)
+    one = add_held_attempt(holding)
     holding.start_timeout(one.job.key, 5.0, START)
     assert holding.next_timeout_at(stopping=False) == START + 5
 

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.rest
 MOVED = "positional arguments would go to another parameter"
 
 
-def fits(made: Signature, number: int, names: set[str]) -> bool:
+def signature_accepts(made: Signature, number: int, names: set[str]) -> bool:
     try:
         made.bind(*range(number), **dict.fromkeys(names))
     except TypeError:
@@ -29,7 +29,7 @@ KINDS = st.sampled_from(list(Parameter.POSITIONAL_ONLY.__class__))
 
 
 @st.composite
-def signatures(draw: st.DrawFn) -> Signature:
+def signature_strategy(draw: st.DrawFn) -> Signature:
     """Return any signature over a few names."""
     names = draw(st.permutations(["a", "b", "c", "d"]))[: draw(st.integers(0, 4))]
     kinds = sorted(draw(st.lists(KINDS, min_size=len(names), max_size=len(names))))
@@ -45,7 +45,7 @@ def signatures(draw: st.DrawFn) -> Signature:
     return Signature(parameters)
 
 
-@given(signatures())
+@given(signature_strategy())
 def test_text_reads_back_as_the_same_signature(made: Signature) -> None:
     text = signature_to_text(made)
 
@@ -56,15 +56,15 @@ def test_text_reads_back_as_the_same_signature(made: Signature) -> None:
     assert find_incompatibility(made, signature_from_text(text)) is None
 
 
-@given(signatures(), signatures(), st.integers(0, 6), st.sets(st.sampled_from("abcdef")))
+@given(signature_strategy(), signature_strategy(), st.integers(0, 6), st.sets(st.sampled_from("abcdef")))
 def test_compatible_signature_accepts_every_previously_valid_call(
     before: Signature, after: Signature, number: int, names: set[str]
 ) -> None:
-    if find_incompatibility(before, after) is None and fits(before, number, names):
-        assert fits(after, number, names)
+    if find_incompatibility(before, after) is None and signature_accepts(before, number, names):
+        assert signature_accepts(after, number, names)
 
 
-@given(signatures(), signatures())
+@given(signature_strategy(), signature_strategy())
 def test_reported_binding_incompatibility_breaks_a_previously_valid_call(
     before: Signature, after: Signature
 ) -> None:
@@ -76,7 +76,7 @@ def test_reported_binding_incompatibility_breaks_a_previously_valid_call(
     names = [set(chosen) for chosen in _subsets("abcdx")]
 
     assert any(
-        fits(before, number, chosen) and not fits(after, number, chosen)
+        signature_accepts(before, number, chosen) and not signature_accepts(after, number, chosen)
         for number in range(7)
         for chosen in names
     )

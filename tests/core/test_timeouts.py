@@ -208,7 +208,7 @@ def test_atomic_commit_cancels_the_timeout():
     assert commands_of_kind(bench.tick(TIMEOUT_GRACE), StopHandler | ReportOverdue) == []
 
 
-def late_success(bench, job):
+def late_success_events(bench, job):
     """An atomic block commits after all: its handler goes on, or has ended with it."""
     yield lambda: bench.feed(AtomicCommitted(bench.now, job.key))
     settled = make_report(job).__class__(
@@ -224,7 +224,7 @@ def test_committed_success_discards_an_unwritten_timeout_report(kind):
     [job] = run_until_overdue(bench)
     bench.failed(Settle)
 
-    list(late_success(bench, job))[kind]()
+    list(late_success_events(bench, job))[kind]()
 
     assert job.key not in bench.driver.attempts_to_renew()
     bench.tick(10)
@@ -236,7 +236,7 @@ def test_stale_timeout_report_after_a_committed_success_is_not_retried(kind):
     bench = DriverHarness()
     [job] = run_until_overdue(bench)
 
-    list(late_success(bench, job))[kind]()
+    list(late_success_events(bench, job))[kind]()
     bench.settled(job_1=SettleVerdict.STALE)
 
     assert bench.driver.attempts_to_renew() == []

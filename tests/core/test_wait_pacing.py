@@ -15,7 +15,7 @@ from django_backwave.core.wait_polling import (
 )
 
 
-def pauses(
+def next_pause_durations(
     patience: PollSchedule, count: int, *, listening: bool = False, chance: float = 0.0
 ) -> list[float]:
     return [patience.next_pause_seconds(0.0, listening=listening, chance=chance) for _ in range(count)]
@@ -24,7 +24,7 @@ def pauses(
 def test_poll_interval_doubles_up_to_the_maximum() -> None:
     patience = PollSchedule(0.0, None, may_listen=False)
 
-    assert pauses(patience, 10) == [
+    assert next_pause_durations(patience, 10) == [
         FIRST_POLL_SECONDS,
         *(FIRST_POLL_SECONDS * 2**n for n in range(1, 8)),
         MAX_POLL_SECONDS,
@@ -35,16 +35,22 @@ def test_poll_interval_doubles_up_to_the_maximum() -> None:
 def test_jitter_shortens_the_poll_interval_by_up_to_half() -> None:
     patience = PollSchedule(0.0, None, may_listen=False)
 
-    assert pauses(patience, 2, chance=0.5) == [FIRST_POLL_SECONDS * 0.75, FIRST_POLL_SECONDS * 1.5]
+    assert next_pause_durations(patience, 2, chance=0.5) == [
+        FIRST_POLL_SECONDS * 0.75,
+        FIRST_POLL_SECONDS * 1.5,
+    ]
 
 
 def test_listening_slows_polling_and_backoff_resumes_afterwards() -> None:
     """A connection that is lost brings back the polls, as they were."""
     patience = PollSchedule(0.0, None, may_listen=True)
-    pauses(patience, 3)
+    next_pause_durations(patience, 3)
 
-    assert pauses(patience, 2, listening=True) == [LISTENING_POLL_SECONDS, LISTENING_POLL_SECONDS]
-    assert pauses(patience, 1) == [FIRST_POLL_SECONDS * 8]
+    assert next_pause_durations(patience, 2, listening=True) == [
+        LISTENING_POLL_SECONDS,
+        LISTENING_POLL_SECONDS,
+    ]
+    assert next_pause_durations(patience, 1) == [FIRST_POLL_SECONDS * 8]
 
 
 @pytest.mark.parametrize("listening", [False, True])
@@ -73,7 +79,7 @@ def test_listening_starts_after_a_delay_and_retries_with_backoff() -> None:
     for _ in range(7):
         assert patience.should_try_listening(now)
         assert not patience.should_try_listening(now)
-        wait = next(n for n in range(1, 100) if patience_would_try(patience, now + n))
+        wait = next(n for n in range(1, 100) if is_listen_retry_due(patience, now + n))
         waited.append(wait)
         now += wait
 
@@ -81,7 +87,7 @@ def test_listening_starts_after_a_delay_and_retries_with_backoff() -> None:
     assert waited == [1, 2, 4, 8, 16, 30, MAX_RETRY_SECONDS]
 
 
-def patience_would_try(patience: PollSchedule, now: float) -> bool:
+def is_listen_retry_due(patience: PollSchedule, now: float) -> bool:
     """Ask without it counting as a try."""
     return now >= patience._listen_at
 

@@ -13,20 +13,20 @@ from django.test import Client
 from django.utils.html import strip_tags
 
 
-def text(markup: str) -> str:
+def visible_text(markup: str) -> str:
     return " ".join(html.unescape(strip_tags(markup.replace("<", " <"))).split())
 
 
-def click(client: Client, page: str, label: str) -> str:
+def click_by_label(client: Client, page: str, label: str) -> str:
     """Return the page behind the first form, link or row of a list that has this label."""
     for action, form in re.findall(r'<form method="post" action="([^"]+)">(.*?)</form>', page, re.DOTALL):
-        if any(text(each).startswith(label) for each in re.findall(r"<button.*?</button>", form)):
+        if any(visible_text(each).startswith(label) for each in re.findall(r"<button.*?</button>", form)):
             hidden = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form))
             return client.post(html.unescape(action), hidden, follow=True).content.decode()
-    links = [each for each in re.findall(r"<a .*?</a>", page, re.DOTALL) if text(each) == label]
-    rows = [each for each in re.findall(r"<tr.*?</tr>", page, re.DOTALL) if label in text(each)]
+    links = [each for each in re.findall(r"<a .*?</a>", page, re.DOTALL) if visible_text(each) == label]
+    rows = [each for each in re.findall(r"<tr.*?</tr>", page, re.DOTALL) if label in visible_text(each)]
     found = re.search(r'href="(/[^"]+)"', "".join(links + rows))
-    assert found, f"Nothing is called {label!r}: {text(page)}"
+    assert found, f"Nothing is called {label!r}: {visible_text(page)}"
     return client.get(html.unescape(found[1]), follow=True).content.decode()
 
 
@@ -36,8 +36,8 @@ def main() -> None:
     client.force_login(get_user_model().objects.get())
     page = client.get("/admin/").content.decode()
     for label in sys.argv[1:]:
-        page = click(client, page, label)
-    sys.stdout.write(text(page))
+        page = click_by_label(client, page, label)
+    sys.stdout.write(visible_text(page))
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ PAGE = DOCS / "admin.md"
 
 
 @pytest.fixture
-def site(settings):
+def documented_admin_site(settings):
     [example] = [block.code for block in code_blocks(PAGE) if "AdminSite(" in block.code]
     urls = ModuleType("urls")
     exec(example, vars(urls))  # noqa: S102
@@ -26,7 +26,7 @@ def site(settings):
     all_sites.discard(urls.site)
 
 
-def test_a_superuser_gets_the_overview_and_can_follow_its_links(site):
+def test_a_superuser_gets_the_overview_and_can_follow_its_links(documented_admin_site):
     job, client = job_with_secrets("dead"), staff_client("root", superuser=True)
 
     overview = client.get("/ops/django_backwave/overview/", follow=True)

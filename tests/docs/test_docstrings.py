@@ -45,7 +45,7 @@ def nightly_report(): ...
 """
 
 
-def typed_task():
+def load_type_checking_task_class():
     """Return the class that editors see for a job. The package defines it for type checkers only."""
     source = inspect.getsource(jobs)
     [node] = [each for each in ast.walk(ast.parse(source)) if getattr(each, "name", "") == "TypedTask"]
@@ -54,30 +54,30 @@ def typed_task():
     return names["TypedTask"]
 
 
-def public():
+def collect_public_api():
     """Return what must have an example, and the async twins, by names such as "amqp.publish"."""
     found = {"django_backwave.Backoff": Backoff, "django_backwave.Limit": Limit}
     for module in (django_backwave, amqp, operations, schedules, testing):
         owner = module.__name__.rpartition(".")[2]
         members = {f"{owner}.{name}": getattr(module, name) for name in module.__all__}
         found |= {name: each for name, each in members.items() if inspect.isfunction(each)}
-    for kind in (jobs.BackWaveTask, typed_task(), JobContext):
+    for kind in (jobs.BackWaveTask, load_type_checking_task_class(), JobContext):
         for name, each in vars(kind).items():
             if inspect.isfunction(each) and not name.startswith("_") and name not in INTERNAL:
                 found[f"{kind.__name__}.{name}"] = each
     return found
 
 
-PUBLIC = public()
+PUBLIC = collect_public_api()
 ASYNC = [name for name, each in PUBLIC.items() if inspect.iscoroutinefunction(each)]
 SYNC = [name for name in PUBLIC if name not in ASYNC]
 
 
-def docstring(name):
+def get_docstring(name):
     return inspect.cleandoc(PUBLIC[name].__doc__ or "")
 
 
-def parameters(name):
+def parameter_names(name):
     """Return the names that a docstring must describe, spelt as in `*args` and `**kwargs`."""
     names = []
     for each in registry.signature_of(PUBLIC[name]).parameters.values():
@@ -104,7 +104,7 @@ def shop(example):
     return names
 
 
-def exec_module(example):
+def run_doctest(example):
     """Run an example, and return doctest's report of its failures.
 
     `schedule()` refuses calls outside an import, which it recognises by a caller with this function's name.
@@ -117,10 +117,10 @@ def exec_module(example):
 
 @pytest.mark.parametrize("name", SYNC)
 def test_a_docstring_describes_exactly_the_arguments(name):
-    section = docstring(name).partition("\nArgs:\n")[2].partition("\n\n")[0]
+    section = get_docstring(name).partition("\nArgs:\n")[2].partition("\n\n")[0]
     described = re.findall(r"^    ([*\w]+): \S", section, re.MULTILINE)
 
-    assert sorted(described) == sorted(parameters(name))
+    assert sorted(described) == sorted(parameter_names(name))
 
 
 @pytest.mark.parametrize("name", SYNC)
@@ -129,12 +129,12 @@ def test_an_example_gives_the_results_that_it_shows(name, empty_registries):
     owner, _, function = name.partition(".")
     modules = {"operations": operations, "schedules": schedules}
     own = {owner: modules[owner]} if owner in modules else {function: PUBLIC[name]}
-    text = docstring(name).partition("\nExample:\n")[2]
+    text = get_docstring(name).partition("\nExample:\n")[2]
     example = doctest.DocTestParser().get_doctest(text, shop(text) | own, name, None, None)
 
     assert any(f"{function}(" in step.source for step in example.examples), "no example calls it"
     assert any(step.want for step in example.examples), "the example shows no result"
-    if report := exec_module(example):
+    if report := run_doctest(example):
         pytest.fail(report, pytrace=False)
 
 
@@ -142,12 +142,12 @@ def test_an_example_gives_the_results_that_it_shows(name, empty_registries):
 def test_async_variants_docstring_refers_to_its_sync_function(name):
     owner, _, function = name.partition(".")
 
-    assert docstring(name).startswith(f"The async version of ``{function[1:]}``")
+    assert get_docstring(name).startswith(f"The async version of ``{function[1:]}``")
     assert f"{owner}.{function[1:]}" in SYNC
 
 
 def test_typed_task_and_backwave_task_have_the_same_prepare_docstring():
-    assert docstring("TypedTask.prepare") == docstring("BackWaveTask.prepare")
+    assert get_docstring("TypedTask.prepare") == get_docstring("BackWaveTask.prepare")
 
 
 @pytest.mark.parametrize("module", [django_backwave, testing], ids=lambda module: module.__name__)

@@ -15,12 +15,12 @@ from tests.docs.code_blocks import DOCS, code_blocks
 PICTURES = sorted((DOCS / "pictures").glob("*.svg"))
 
 
-def diagram_of(page: str) -> str:
+def read_mermaid_diagram(page: str) -> str:
     [diagram] = (block.code for block in code_blocks(DOCS / f"{page}.md") if block.language == "mermaid")
     return diagram
 
 
-def moves_in(diagram: str) -> set[tuple[str, str]]:
+def parse_state_transitions(diagram: str) -> set[tuple[str, str]]:
     """Return the moves of a state diagram, in which an arrow at a group stands for one at each member."""
     groups = {
         name: set(re.findall(r"\w+", body)) & set(JobState.__members__)
@@ -36,11 +36,11 @@ def moves_in(diagram: str) -> set[tuple[str, str]]:
 def test_the_diagram_of_states_has_exactly_the_legal_moves() -> None:
     legal = {(one.name, other.name) for one, others in TRANSITIONS.items() for other in others}
 
-    assert moves_in(diagram_of("guarantees")) == legal
+    assert parse_state_transitions(read_mermaid_diagram("guarantees")) == legal
 
 
 def test_the_diagram_has_a_title_and_a_description() -> None:
-    diagram = diagram_of("guarantees")
+    diagram = read_mermaid_diagram("guarantees")
 
     assert re.findall(r"^ *(accTitle|accDescr): \S", diagram, re.MULTILINE) == ["accTitle", "accDescr"]
 

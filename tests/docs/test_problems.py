@@ -20,23 +20,33 @@ def find_in_source(pattern: str, files: str = "**/*.py") -> set[str]:
     return {found for source in sources for found in re.findall(pattern, source.read_text())}
 
 
-def section(heading: str) -> str:
+def page_section(heading: str) -> str:
     return PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
 
 
-def ids(text: str) -> list[str]:
+def backticked_names(text: str) -> list[str]:
     return re.findall(r"`([^`]+)`", text)
 
 
 def documented_ids(heading: str) -> list[str]:
     """Return the ids with which the items of a section's lists begin, sorted, and with any repeats."""
-    return sorted(ids(" ".join(re.findall(r"^- ((?:`[^`]+`(?:, )?)+):", section(heading), re.MULTILINE))))
+    return sorted(
+        backticked_names(
+            " ".join(re.findall(r"^- ((?:`[^`]+`(?:, )?)+):", page_section(heading), re.MULTILINE))
+        )
+    )
 
 
-def rules() -> dict[str, tuple[list[str], list[str]]]:
+def documented_alert_rules() -> dict[str, tuple[list[str], list[str]]]:
     """Return the doctor's names and the thresholds that the table gives for each rule."""
-    rows = [line.split("|") for line in section("What needs attention").splitlines() if line[:3] == "| `"]
-    return {name: (ids(check), ids(last)) for _, names, check, _, last, _ in rows for name in ids(names)}
+    rows = [
+        line.split("|") for line in page_section("What needs attention").splitlines() if line[:3] == "| `"
+    ]
+    return {
+        name: (backticked_names(check), backticked_names(last))
+        for _, names, check, _, last, _ in rows
+        for name in backticked_names(names)
+    }
 
 
 def test_every_rule_has_its_row_with_the_doctors_name_and_its_threshold() -> None:
@@ -47,7 +57,7 @@ def test_every_rule_has_its_row_with_the_doctors_name_and_its_threshold() -> Non
     }
     [away] = find_in_source(r'rule or "([a-z-]+)"', "alerts/*.py")
 
-    assert rules() == expected | {away: (["other-databases"], [])}
+    assert documented_alert_rules() == expected | {away: (["other-databases"], [])}
 
 
 def test_every_code_of_why_has_its_entry() -> None:
@@ -66,7 +76,7 @@ def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
     }
     checks |= find_in_source(r'Group\(\("([a-z-]+)",\)', "monitoring/doctor.py")
     checks |= find_in_source(r'_result\("([a-z-]+)"', "monitoring/bridge_checks.py")
-    of_rules = {check for names, _ in rules().values() for check in names}
+    of_rules = {check for names, _ in documented_alert_rules().values() for check in names}
 
     assert documented_ids("The doctor") == sorted(checks - of_rules)
 

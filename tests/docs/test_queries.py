@@ -22,7 +22,7 @@ def store_job(**columns):
     Job.objects.filter(pk=anything.enqueue().id).update(**columns)
 
 
-def answer(word):
+def run_documented_query(word):
     """Run the query of deploying.md that has this word, and return the value of its last line."""
     queries = [block.code for block in code_blocks(DOCS / "deploying.md") if ".exists()" in block.code]
     [code] = [code for code in queries if word in code]
@@ -37,14 +37,14 @@ def test_documented_handler_query_is_true_only_for_unfinished_jobs(state):
     store_job(name="shop.jobs.another")
     store_job(name=NAME, state=state.value)
 
-    assert answer("state__in") == (not state.is_terminal)
+    assert run_documented_query("state__in") == (not state.is_terminal)
 
 
 @pytest.mark.parametrize("state", JobState, ids=lambda state: state.label)
 def test_documented_schema_query_finds_jobs_in_any_state(state):
     store_job(name="shop.jobs.another", schema="receipt/1")
     store_job(name=NAME, schema="receipt/2")
-    assert answer("schema=") is False
+    assert run_documented_query("schema=") is False
 
     store_job(name=NAME, schema="receipt/1", state=state.value)
-    assert answer("schema=") is True
+    assert run_documented_query("schema=") is True

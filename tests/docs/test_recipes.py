@@ -29,7 +29,7 @@ IMPORTS, *CODE = (block.code for block in code_blocks(PAGE) if block.language ==
 RECIPES = dict(zip(re.findall(r"^## (.*)", PAGE.read_text(), re.MULTILINE), CODE, strict=True))
 
 
-def example(page, text):
+def find_code_block(page, text):
     """Return the one block of a guide that has this text."""
     [code] = (block.code for block in code_blocks(DOCS / page) if text in block.code)
     return code
@@ -37,14 +37,15 @@ def example(page, text):
 
 #: The recipes for which the page links to an example in a guide.
 LINKED = {
-    "Write to the database exactly once": example("failures.md", "def take_from_stock"),
-    "A nightly report": example("schedules.md", "def build_report"),
-    "An API with a rate limit": example("limits.md", "crm = ") + example("limits.md", "def pull_contact"),
-    "A batch with a callback": example("workflows.md", "def count_book"),
-    "Debounce": example("unique.md", "def reindex"),
-    "A progress bar": example("progress.md", "def pack_parcel"),
-    "Webhooks in order": example("sequences.md", "def deliver_webhook"),
-    "Fair turns for tenants": example("limits.md", "def sync_contact"),
+    "Write to the database exactly once": find_code_block("failures.md", "def take_from_stock"),
+    "A nightly report": find_code_block("schedules.md", "def build_report"),
+    "An API with a rate limit": find_code_block("limits.md", "crm = ")
+    + find_code_block("limits.md", "def pull_contact"),
+    "A batch with a callback": find_code_block("workflows.md", "def count_book"),
+    "Debounce": find_code_block("unique.md", "def reindex"),
+    "A progress bar": find_code_block("progress.md", "def pack_parcel"),
+    "Webhooks in order": find_code_block("sequences.md", "def deliver_webhook"),
+    "Fair turns for tenants": find_code_block("limits.md", "def sync_contact"),
 }
 
 
@@ -226,7 +227,7 @@ def progress_recipe(load_recipe, monkeypatch):
 
 
 def test_a_progress_bar(progress_recipe):
-    template = Template(example("progress.md", "{% backwave_progress"))
+    template = Template(find_code_block("progress.md", "{% backwave_progress"))
     result = progress_recipe.pack_parcel.enqueue(7)
 
     def shown():
@@ -241,7 +242,7 @@ def test_a_progress_bar(progress_recipe):
 
 
 @pytest.fixture
-def after_third_row():
+def third_row_saved_hook():
     """Return a mock that is called once, when the third row has been saved."""
     then, saved = Mock(), count(1)
 
@@ -286,22 +287,28 @@ def import_recipe(load_recipe):
     return shop
 
 
-def imported():
+def imported_amounts():
     return sorted(Account.objects.values_list("cents", flat=True))
 
 
-def test_a_long_import(import_recipe, after_third_row):
+def test_a_long_import(import_recipe, third_row_saved_hook):
     result = import_recipe.import_file.enqueue(7, chunk_size=2)
 
-    assert (run_with_a_failure(after_third_row), imported()) == (["failed", "succeeded"], [1, 2, 3, 4, 5])
+    assert (run_with_a_failure(third_row_saved_hook), imported_amounts()) == (
+        ["failed", "succeeded"],
+        [1, 2, 3, 4, 5],
+    )
     result.refresh()
     assert (result.progress.done, result.progress.total) == (5, 5)
 
 
-def test_a_cancelled_import_keeps_its_finished_chunks(import_recipe, after_third_row):
+def test_a_cancelled_import_keeps_its_finished_chunks(import_recipe, third_row_saved_hook):
     result = import_recipe.import_file.enqueue(7, chunk_size=2)
 
-    assert (run_with_a_cancel(result, after_third_row), imported()) == (["cancelled"], [1, 2, 3, 4])
+    assert (run_with_a_cancel(result, third_row_saved_hook), imported_amounts()) == (
+        ["cancelled"],
+        [1, 2, 3, 4],
+    )
 
 
 @pytest.mark.parametrize("read", [UnicodeError, csv.Error, [1] * 2001], ids=["encoding", "syntax", "size"])
@@ -311,7 +318,7 @@ def test_a_bad_file_is_neither_imported_nor_retried(import_recipe, read):
 
     [only] = run_jobs(until=timedelta(hours=1))
 
-    assert (only.result.state, imported()) == (JobState.DEAD_LETTERED, [])
+    assert (only.result.state, imported_amounts()) == (JobState.DEAD_LETTERED, [])
 
 
 @pytest.fixture

@@ -44,11 +44,11 @@ def shop(empty_registries, clock, rf):
     )
 
 
-def end(until=WEEK):
+def run_and_get_final_output(until=WEEK):
     return run_jobs(until=until, replay=True, raise_errors=False)[-1].result.output
 
 
-def counts(shop):
+def service_call_counts(shop):
     return [each.call_count for each in (shop.carrier.ship, shop.book, shop.gateway.refund)]
 
 
@@ -59,7 +59,7 @@ def test_an_approved_order_is_shipped_and_a_double_click_is_refused(shop, early)
         run_jobs(replay=True)
 
     assert [shop.click(), shop.click()] == [202, 409]
-    assert (end(), counts(shop)) == ("shipped", [1, 1, 0])
+    assert (run_and_get_final_output(), service_call_counts(shop)) == ("shipped", [1, 1, 0])
 
 
 def test_a_withdrawn_order_is_refunded(shop, capsys):
@@ -69,14 +69,22 @@ def test_a_withdrawn_order_is_refunded(shop, capsys):
     send_event(result, "withdrawn")
 
     assert capsys.readouterr().out == "charge done\napproved waiting\n"
-    assert (shop.click(), end(), counts(shop)) == (409, "refunded", [0, 0, 1])
+    assert (shop.click(), run_and_get_final_output(), service_call_counts(shop)) == (
+        409,
+        "refunded",
+        [0, 0, 1],
+    )
 
 
 def test_a_declined_card_ends_the_order(shop):
     shop.gateway.charge.side_effect = CardDeclined
     shop.fulfil.enqueue(shop.order)
 
-    assert (end(), shop.gateway.charge.call_count, counts(shop)) == ("declined", 1, [0, 0, 0])
+    assert (run_and_get_final_output(), shop.gateway.charge.call_count, service_call_counts(shop)) == (
+        "declined",
+        1,
+        [0, 0, 0],
+    )
 
 
 def test_a_carrier_that_hangs_leads_to_the_refund(shop, clock):
@@ -84,16 +92,20 @@ def test_a_carrier_that_hangs_leads_to_the_refund(shop, clock):
     shop.fulfil.enqueue(shop.order)
     shop.click()
 
-    assert (end(), counts(shop)) == ("refunded", [3, 0, 1])
+    assert (run_and_get_final_output(), service_call_counts(shop)) == ("refunded", [3, 0, 1])
     shop.carrier.recall.assert_called_once_with(shop.order)
 
 
 def test_an_approval_while_the_refund_waits_for_its_retry_is_refused(shop):
     shop.gateway.refund.side_effect = [OSError, "re_1"]
     shop.fulfil.enqueue(shop.order)
-    end(timedelta(days=7))
+    run_and_get_final_output(timedelta(days=7))
 
-    assert (shop.click(), end(), counts(shop)) == (409, "refunded", [0, 0, 2])
+    assert (shop.click(), run_and_get_final_output(), service_call_counts(shop)) == (
+        409,
+        "refunded",
+        [0, 0, 2],
+    )
     assert len({each.kwargs["key"] for each in shop.gateway.refund.call_args_list}) == 1
 
 
@@ -115,7 +127,7 @@ def test_the_newsletter_reaches_each_member_once_although_a_mail_fails(shop):
     shop.names.update(mail=mail, Member=Mock(objects=unmailed))
     shop.send_newsletter.enqueue()
 
-    end()
+    run_and_get_final_output()
 
     assert sent == list("abcdef")
 
@@ -126,7 +138,7 @@ def test_the_first_example_sends_each_mail_once_and_three_days_apart(shop, monke
     exec(example("def onboard"), shop.names)  # noqa: S102
     shop.names["onboard"].enqueue(User.objects.create(username="bo", email="bo@example.com"))
 
-    end(timedelta(days=2))
+    run_and_get_final_output(timedelta(days=2))
     assert sent == ["Welcome"]
-    end(timedelta(days=2))
+    run_and_get_final_output(timedelta(days=2))
     assert sent == ["Welcome", "Three tips"]

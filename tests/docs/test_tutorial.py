@@ -24,7 +24,7 @@ TEXT = PAGE.read_text()
 BLOCKS = list(code_blocks(PAGE))
 
 
-class Reader:
+class TutorialRunner:
     """Does what the page says, and knows how far it has come."""
 
     def __init__(self, folder: Path) -> None:
@@ -91,8 +91,8 @@ class Reader:
 
 
 @pytest.fixture
-def reader(tmp_path: Path) -> Iterator[Reader]:
-    reader = Reader(tmp_path)
+def tutorial_runner(tmp_path: Path) -> Iterator[TutorialRunner]:
+    reader = TutorialRunner(tmp_path)
     yield reader
     if reader.worker:
         reader.worker.press_ctrl_c()
@@ -100,22 +100,24 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 @pytest.mark.process
 @pytest.mark.only_on("sqlite")
-def test_every_step_does_what_the_page_says(reader: Reader) -> None:
-    reader.do_the_quickstart()
+def test_every_step_does_what_the_page_says(tutorial_runner: TutorialRunner) -> None:
+    tutorial_runner.do_the_quickstart()
 
-    reader.read_up_to("choose *Schedules*, and press *Run now*")
-    reader.visit("Schedules", "Run now")
-    reader.read_up_to("Choose *Overview*")
-    reader.visit("Overview")
-    reader.read_up_to("Choose *Jobs*, and open the dead-lettered job")
-    reader.visit("Jobs", "dead-lettered")
-    reader.read_up_to("press *Requeue job*")
-    reader.visit("Jobs", "dead-lettered", "Requeue job")
+    tutorial_runner.read_up_to("choose *Schedules*, and press *Run now*")
+    tutorial_runner.visit("Schedules", "Run now")
+    tutorial_runner.read_up_to("Choose *Overview*")
+    tutorial_runner.visit("Overview")
+    tutorial_runner.read_up_to("Choose *Jobs*, and open the dead-lettered job")
+    tutorial_runner.visit("Jobs", "dead-lettered")
+    tutorial_runner.read_up_to("press *Requeue job*")
+    tutorial_runner.visit("Jobs", "dead-lettered", "Requeue job")
     for _ in range(2):
-        reader.read_up_to("Press Ctrl-C")
-        reader.press_ctrl_c()
-    reader.read_up_to("## Where to go next")
-    walkthrough.run_shell_line(walkthrough.CHECK_COMMAND, "no issues", reader.folder, reader.user)
+        tutorial_runner.read_up_to("Press Ctrl-C")
+        tutorial_runner.press_ctrl_c()
+    tutorial_runner.read_up_to("## Where to go next")
+    walkthrough.run_shell_line(
+        walkthrough.CHECK_COMMAND, "no issues", tutorial_runner.folder, tutorial_runner.user
+    )
 
 
 @pytest.mark.rest

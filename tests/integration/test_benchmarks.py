@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     from tests.support.postgres_server import PostgresServer
 
 
-def drained(contestant: str, processes: int, rate: float) -> dict[str, object]:
+def make_drain_result(contestant: str, processes: int, rate: float) -> dict[str, object]:
     return {"contestant": contestant, "processes": processes, "rate": rate, "memory": [50.0], "jobs": 2000}
 
 
@@ -110,7 +110,7 @@ def test_drain_reports_the_per_round_ratio_to_pgqueuer_with_its_spread(
         turn = order.count((who.name, processes))
         order.append((who.name, processes))
         share = processes + turn / 10 if who is contestants.BACKWAVE else 1
-        return drained(who.name, processes, share * (100, 900, 300)[turn % 3])
+        return make_drain_result(who.name, processes, share * (100, 900, 300)[turn % 3])
 
     monkeypatch.setattr(drain, "try_run", attempt)
     chosen = contestants.select_contestants(["django_backwave", "oban", "pgqueuer"])
@@ -151,7 +151,7 @@ def test_a_table_aligns_all_but_the_first_column() -> None:
 
 
 def test_a_drain_counts_the_median_of_its_rounds() -> None:
-    results = [drained("pgqueuer", 2, rate) for rate in (10.0, 30.0, 20.0)]
+    results = [make_drain_result("pgqueuer", 2, rate) for rate in (10.0, 30.0, 20.0)]
 
     assert drain.medians([*results, {"contestant": "pgqueuer", "processes": 2, "error": "failed"}]) == {
         ("pgqueuer", 2): 20.0
@@ -188,7 +188,7 @@ def test_the_gate_waits_for_as_many_processes_as_a_contestant_forks(
 
 
 def test_drain_celery_and_mariadb_measures_have_no_targets() -> None:
-    results = [drained("django_backwave", 2, 1000.0), drained("pgqueuer", 2, 2000.0)]
+    results = [make_drain_result("django_backwave", 2, 1000.0), make_drain_result("pgqueuer", 2, 2000.0)]
 
     assert targets.check_targets({"drain": results, "celery": [], "mariadb": []}) == []
 
@@ -495,7 +495,7 @@ def test_what_is_installed_comes_from_the_ordinary_index_and_only_django_absurd_
     assert [line.partition("==")[0] for line in lines if "==" in line] == [steps.RIVAL.name]
 
 
-def imported_by(path: Path) -> set[str]:
+def packages_imported_by(path: Path) -> set[str]:
     return {
         name.partition(".")[0]
         for node in ast.walk(ast.parse(path.read_text()))
@@ -519,14 +519,14 @@ HARNESS = [
 def test_harness_imports_none_of_the_benchmarked_libraries() -> None:
     foreign = {"asyncpg", "celery", "chancy", "django", "dramatiq", "oban", "pgqueuer", "procrastinate"}
     for path in HARNESS:
-        assert imported_by(path) & foreign == set(), path.name
+        assert packages_imported_by(path) & foreign == set(), path.name
 
 
 def test_the_environment_that_draws_the_charts_can_import_the_harness() -> None:
     listed = re.findall(r"^[\w-]+", REQUIREMENTS.read_text().lower(), re.MULTILINE)
     known = {*listed, *sys.stdlib_module_names, "benchmarks", "tests"}
     for path in HARNESS:
-        assert imported_by(path) - known == set(), path.name
+        assert packages_imported_by(path) - known == set(), path.name
 
 
 def test_stamps_reads_the_timestamps_that_recorder_writes(tmp_path: Path) -> None:
@@ -561,7 +561,7 @@ def test_report_includes_date_versions_sizes_and_notes() -> None:
             "drain": {
                 "date": "2026-11-30",
                 "sizes": {"jobs": 10_000},
-                "results": [drained("pgqueuer", 2, 5.0)],
+                "results": [make_drain_result("pgqueuer", 2, 5.0)],
                 "notes": ["a  word"],
             }
         },
@@ -629,7 +629,7 @@ def test_published_page_has_one_pair_of_report_markers(page: Path) -> None:
     assert text.count(report.BEGIN_MARKER) == text.count(report.END_MARKER) == 1
 
 
-def timed(
+def make_timing_result(
     case: str, turn: int, client: float, server: float | None, floor: str | None = None
 ) -> dict[str, object]:
     return {
@@ -645,8 +645,14 @@ def timed(
 def test_cpu_ratio_is_the_median_of_per_round_client_plus_server_ratios() -> None:
     bare, job = job_overhead.BARE_ATOMIC_LOOP, job_overhead.ATOMIC
     results = [
-        *(timed(bare, turn, client, 10.0) for turn, client in enumerate((10.0, 30.0, 80.0, 1.0))),
-        *(timed(job, turn, client, 20.0, bare) for turn, client in enumerate((20.0, 380.0, 130.0))),
+        *(
+            make_timing_result(bare, turn, client, 10.0)
+            for turn, client in enumerate((10.0, 30.0, 80.0, 1.0))
+        ),
+        *(
+            make_timing_result(job, turn, client, 20.0, bare)
+            for turn, client in enumerate((20.0, 380.0, 130.0))
+        ),
         {"case": job, "floor": bare, "round": 3, "error": "failed"},
         {"case": job, "floor": bare, "statements": 6.2},
     ]
@@ -662,14 +668,17 @@ def test_cpu_ratio_is_the_median_of_per_round_client_plus_server_ratios() -> Non
 
 
 def test_enqueue_cost_is_relative_to_an_orm_insert_and_needs_server_cpu_time() -> None:
-    results = [timed(enqueue_cases.ORM_INSERT, 0, 60.0, 40.0), timed(enqueue_cases.NEW_KEY, 0, 200.0, 30.0)]
+    results = [
+        make_timing_result(enqueue_cases.ORM_INSERT, 0, 60.0, 40.0),
+        make_timing_result(enqueue_cases.NEW_KEY, 0, 200.0, 30.0),
+    ]
     first, *others = targets.check_request(results)
 
     assert (first.measured, first.reached) == ("2.30 ×", False)
     assert {each.reached for each in others} == {None}
     assert (
         costs.median_ratio(
-            [results[0], timed(enqueue_cases.PLAIN, 0, 100.0, None)],
+            [results[0], make_timing_result(enqueue_cases.PLAIN, 0, 100.0, None)],
             enqueue_cases.PLAIN,
             enqueue_cases.ORM_INSERT,
         )
@@ -679,8 +688,8 @@ def test_enqueue_cost_is_relative_to_an_orm_insert_and_needs_server_cpu_time() -
 
 def test_steps_report_shows_cost_per_step_and_separate_wake_and_sleep_figures() -> None:
     jobs = [
-        timed(steps.PLAIN, 0, 20_000.0, 10_000.0),
-        timed(steps.ABSURD, 0, 40_000.0, 20_000.0),
+        make_timing_result(steps.PLAIN, 0, 20_000.0, 10_000.0),
+        make_timing_result(steps.ABSURD, 0, 40_000.0, 20_000.0),
         {"case": steps.PLAIN, "statements": 104.0},
         {"case": steps.ONCE, "round": 0, "error": "failed"},
     ]
@@ -701,7 +710,7 @@ def test_steps_report_shows_cost_per_step_and_separate_wake_and_sleep_figures() 
     assert {each.reached for each in targets.check_steps([{"case": "9 sleepers", "sleepers": 9}])} == {None}
 
 
-def lived(case: str, turn: int = 0, **changes: float | None) -> dict[str, object]:
+def make_job_cost_result(case: str, turn: int = 0, **changes: float | None) -> dict[str, object]:
     job = {"client": 500.0, "workers": 100.0, "server": 400.0, "wal": 2500.0, "rows": 6.0}
     return {"case": case, "round": turn, **job, "connections": 3.0, "memory": 50.0, "idle": 1.0, **changes}
 
@@ -718,15 +727,15 @@ def lived(case: str, turn: int = 0, **changes: float | None) -> dict[str, object
 def test_shard_estimate_uses_the_tighter_of_the_cpu_and_wal_limits(
     changes: dict[str, float], count: int, connections: int
 ) -> None:
-    needed = shards.estimate_resources(100_000, lived(shards.ONE_SHARD) | changes)
+    needed = shards.estimate_resources(100_000, make_job_cost_result(shards.ONE_SHARD) | changes)
 
     assert (needed["shards"], needed["workers' connections"]) == (count, connections)
 
 
 def test_shards_report_compares_with_and_extrapolates_from_one_shard() -> None:
     results = [
-        lived(shards.ONE_SHARD),
-        lived("16 shards", client=700.0, wal=5000.0),
+        make_job_cost_result(shards.ONE_SHARD),
+        make_job_cost_result("16 shards", client=700.0, wal=5000.0),
         {"case": "4 shards", "round": 0},  # it failed
     ]
 
@@ -745,14 +754,14 @@ def test_shards_report_compares_with_and_extrapolates_from_one_shard() -> None:
 
 
 def test_shards_report_omits_the_extrapolation_without_server_cpu_time() -> None:
-    section = shards.render_section([lived(shards.ONE_SHARD, server=None)])
+    section = shards.render_section([make_job_cost_result(shards.ONE_SHARD, server=None)])
 
     assert "| all CPU time, of one shard's | – | – | – | – |" in section
     assert "Arithmetic" not in section
 
 
 def test_publishing_the_shards_keeps_every_other_section() -> None:
-    new = reported("2", shards=[lived(shards.ONE_SHARD)])
+    new = make_benchmark_report("2", shards=[make_job_cost_result(shards.ONE_SHARD)])
     changed = {}
 
     for page, titles in report.TITLES_BY_PAGE.items():
@@ -835,8 +844,11 @@ def test_a_poll_between_enqueue_and_start_is_not_among_the_round_trips() -> None
 def test_arrivals_report_aggregates_all_rounds_and_compares_with_pgqueuer() -> None:
     ours, theirs = (low_rate_cost.case_name(name, 1, 1) for name in ("django_backwave", "pgqueuer"))
     results = [
-        *(timed(ours, turn, 60.0, 20.0) | {"statements": count} for turn, count in enumerate((4, 4, 10))),
-        *(timed(theirs, turn, 50.0, 50.0) | {"statements": 10} for turn in range(3)),
+        *(
+            make_timing_result(ours, turn, 60.0, 20.0) | {"statements": count}
+            for turn, count in enumerate((4, 4, 10))
+        ),
+        *(make_timing_result(theirs, turn, 50.0, 50.0) | {"statements": 10} for turn in range(3)),
         {"case": f"django_backwave, {low_rate_cost.IDLE}", "statements": 74.3},
         {"case": low_rate_cost.LIMITED, "trips": 2, "p50": 4.0},
         {"case": low_rate_cost.NOT_PRUNING, "waits": [4.0] * 100, "pruned": 0.0},
@@ -934,30 +946,39 @@ def test_cpu_seconds_counts_ended_threads_and_all_child_processes_once() -> None
         assert told > 0.12
 
 
-def postgres(letter: bytes, body: bytes = b"") -> bytes:
+def make_postgres_message(letter: bytes, body: bytes = b"") -> bytes:
     return letter + (4 + len(body)).to_bytes(4) + body
 
 
-def mysql(sequence: int, body: bytes) -> bytes:
+def make_mysql_packet(sequence: int, body: bytes) -> bytes:
     return len(body).to_bytes(3, "little") + bytes([sequence]) + body
 
 
-SSL_REQUEST = postgres(b"", (80877103).to_bytes(4))
+SSL_REQUEST = make_postgres_message(b"", (80877103).to_bytes(4))
 SAID = {
     PostgresStatementCounter: [
-        *(SSL_REQUEST, postgres(b"", b"\0\3\0\0user\0Q\0\0"), postgres(b"p", b"QE")),
-        *(postgres(b"Q", b"BEGIN\0"), postgres(b"Q", b"SET a = 1; SET b = 2\0")),
-        *(postgres(letter, b"Q" * 300) for letter in (b"P", b"B", b"D", b"E")),
-        *(postgres(b"S"), postgres(b"X")),
+        *(
+            SSL_REQUEST,
+            make_postgres_message(b"", b"\0\3\0\0user\0Q\0\0"),
+            make_postgres_message(b"p", b"QE"),
+        ),
+        *(make_postgres_message(b"Q", b"BEGIN\0"), make_postgres_message(b"Q", b"SET a = 1; SET b = 2\0")),
+        *(make_postgres_message(letter, b"Q" * 300) for letter in (b"P", b"B", b"D", b"E")),
+        *(make_postgres_message(b"S"), make_postgres_message(b"X")),
     ],
     MysqlStatementCounter: [
         *(
-            mysql(1, b"\x03\x02\0\0root"),
-            mysql(3, b"\x03 a password"),
-            mysql(0, b"\x03BEGIN"),
-            mysql(0, b"\x0e"),
+            make_mysql_packet(1, b"\x03\x02\0\0root"),
+            make_mysql_packet(3, b"\x03 a password"),
+            make_mysql_packet(0, b"\x03BEGIN"),
+            make_mysql_packet(0, b"\x0e"),
         ),
-        *(mysql(0, b"\x03" * 300), mysql(0, b"\x16SELECT ?"), mysql(0, b"\x17\1"), mysql(0, b"\x01")),
+        *(
+            make_mysql_packet(0, b"\x03" * 300),
+            make_mysql_packet(0, b"\x16SELECT ?"),
+            make_mysql_packet(0, b"\x17\1"),
+            make_mysql_packet(0, b"\x01"),
+        ),
     ],
 }
 
@@ -975,7 +996,9 @@ def test_statement_count_does_not_depend_on_packet_boundaries(
 
 
 @contextmanager
-def through_proxy(scheme: str, delay: float = 0.0) -> Iterator[tuple[socket.socket, Proxy, socket.socket]]:
+def proxied_socket_pair(
+    scheme: str, delay: float = 0.0
+) -> Iterator[tuple[socket.socket, Proxy, socket.socket]]:
     with (
         socket.create_server((HOST, 0)) as listener,
         Proxy(f"{scheme}://me:word@{HOST}:{listener.getsockname()[1]}/shop", delay=delay) as proxy,
@@ -986,8 +1009,8 @@ def through_proxy(scheme: str, delay: float = 0.0) -> Iterator[tuple[socket.sock
 
 
 def test_proxy_adds_half_its_delay_each_way_and_counts_only_client_statements() -> None:
-    query = postgres(b"Q", b"SELECT 1\0")
-    with through_proxy("postgres", delay=0.04) as (client, proxy, server):
+    query = make_postgres_message(b"Q", b"SELECT 1\0")
+    with proxied_socket_pair("postgres", delay=0.04) as (client, proxy, server):
         for source, sink in ((client, server), (server, client)):
             began = time.monotonic()
             source.sendall(query)
@@ -1001,8 +1024,8 @@ def test_proxy_adds_half_its_delay_each_way_and_counts_only_client_statements() 
 
 
 def test_proxy_calls_before_goodbye_before_forwarding_the_terminate_message() -> None:
-    query, goodbye, heard = postgres(b"Q", b"SELECT 1\0"), postgres(b"X", b""), []
-    with through_proxy("postgres") as (client, proxy, server):
+    query, goodbye, heard = make_postgres_message(b"Q", b"SELECT 1\0"), make_postgres_message(b"X", b""), []
+    with proxied_socket_pair("postgres") as (client, proxy, server):
         proxy.before_disconnect = lambda: heard.append(select.select([server], [], [], 0)[0])
         for message in (query, goodbye):
             client.sendall(message)
@@ -1012,10 +1035,11 @@ def test_proxy_calls_before_goodbye_before_forwarding_the_terminate_message() ->
 
 
 @pytest.mark.parametrize(
-    ("scheme", "said"), [("postgres", SSL_REQUEST + b"\x16\3\1\0\1x"), ("mysql", mysql(1, b"\0\x08\0\0"))]
+    ("scheme", "said"),
+    [("postgres", SSL_REQUEST + b"\x16\3\1\0\1x"), ("mysql", make_mysql_packet(1, b"\0\x08\0\0"))],
 )
 def test_an_encrypted_connection_gives_no_count(scheme: str, said: bytes) -> None:
-    with through_proxy(scheme) as (client, proxy, server):
+    with proxied_socket_pair(scheme) as (client, proxy, server):
         client.sendall(said)
         server.recv(len(said), socket.MSG_WAITALL)
 
@@ -1032,7 +1056,7 @@ def test_mariadb_without_a_server_is_left_out_with_a_note(tmp_path: Path) -> Non
     assert results == []
 
 
-def reported(version: str, **results: list[dict[str, object]]) -> str:
+def make_benchmark_report(version: str, **results: list[dict[str, object]]) -> str:
     measures = {
         name: {"date": "today", "sizes": {}, "results": each, "notes": []} for name, each in results.items()
     }
@@ -1042,10 +1066,10 @@ def reported(version: str, **results: list[dict[str, object]]) -> str:
 
 
 def test_publishing_keeps_the_other_measures_with_their_facts_and_leaves_our_targets_out() -> None:
-    ours = drained("django_backwave", 2, 9.0)
+    ours = make_drain_result("django_backwave", 2, 9.0)
     peak = [memory.summarize_samples([(5000, 60.0, 60.0)]) | {"jobs": 5000}]
-    first = reported("1", drain=[ours, drained("oban", 2, 1.0)], memory=peak)
-    second = reported("2", drain=[ours, drained("pgqueuer", 2, 1.0)], work=[])
+    first = make_benchmark_report("1", drain=[ours, make_drain_result("oban", 2, 1.0)], memory=peak)
+    second = make_benchmark_report("2", drain=[ours, make_drain_result("pgqueuer", 2, 1.0)], work=[])
 
     both = merge_report(merge_report("", first, report.TITLES), second, report.TITLES)
 
@@ -1062,4 +1086,4 @@ def test_publishing_keeps_the_other_measures_with_their_facts_and_leaves_our_tar
         *("| sections | Memory |", "| versions | ours 1 |"),
     ]
     assert merge_report(both, second, report.TITLES) == both
-    assert "ours 1" not in merge_report(both, reported("3", memory=peak), report.TITLES)
+    assert "ours 1" not in merge_report(both, make_benchmark_report("3", memory=peak), report.TITLES)

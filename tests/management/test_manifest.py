@@ -34,7 +34,7 @@ def key_of(month: str) -> str:
 
 
 @pytest.fixture(autouse=True)
-def code(monkeypatch):
+def register_sample_jobs(monkeypatch):
     """Register two jobs in the place of those that the tests' other modules define."""
     monkeypatch.setattr(registry._registry, "_tasks", {})
     monkeypatch.setattr("django_backwave.management.commands.backwave_manifest.discover", list)
@@ -50,13 +50,13 @@ def code(monkeypatch):
     job(key=key_of, name="report")(report)
 
 
-def command(*arguments: str) -> str:
+def run_manifest_command(*arguments: str) -> str:
     out = StringIO()
     call_command("backwave_manifest", *arguments, stdout=out, stderr=out)
     return out.getvalue()
 
 
-def refusal_output(*arguments: str) -> tuple[list[str], str]:
+def failed_command_output(*arguments: str) -> tuple[list[str], str]:
     """Return the lines that a refusal prints, and its last word."""
     lines = StringIO()
     with pytest.raises(CommandError) as caught:
@@ -79,7 +79,7 @@ def manifest_entry(**changes) -> ManifestEntry:
 
 class TestWithoutOptions:
     def test_manifest_is_printed_as_sorted_indented_json(self):
-        assert command() == (
+        assert run_manifest_command() == (
             "{\n"
             '  "jobs": {\n'
             '    "receipt": {\n'
@@ -112,7 +112,7 @@ class TestWithoutOptions:
         )
 
     def test_printed_manifest_round_trips_through_loads(self):
-        assert manifest.loads(command()) == manifest.build_manifest()
+        assert manifest.loads(run_manifest_command()) == manifest.build_manifest()
 
     def test_import_error_during_discovery_fails_the_command(self, monkeypatch):
         def discover():
@@ -120,33 +120,33 @@ class TestWithoutOptions:
 
         monkeypatch.setattr("django_backwave.management.commands.backwave_manifest.discover", discover)
 
-        assert refusal_output() == ([], "The module 'shop.jobs' failed")
+        assert failed_command_output() == ([], "The module 'shop.jobs' failed")
 
     def test_write_and_check_are_mutually_exclusive(self, tmp_path):
         with pytest.raises(CommandError, match="not allowed with argument"):
-            command("--write", str(tmp_path / FILE), "--check", str(tmp_path / FILE))
+            run_manifest_command("--write", str(tmp_path / FILE), "--check", str(tmp_path / FILE))
 
 
 class TestFiles:
     def test_check_passes_right_after_write(self, tmp_path):
         file = tmp_path / FILE
 
-        assert command("--write", str(file)) == f"Wrote {file}: 2 jobs.\n"
-        assert file.read_text() == command()
-        assert command("--check", str(file)) == f"{file} is up to date: 2 jobs.\n"
+        assert run_manifest_command("--write", str(file)) == f"Wrote {file}: 2 jobs.\n"
+        assert file.read_text() == run_manifest_command()
+        assert run_manifest_command("--check", str(file)) == f"{file} is up to date: 2 jobs.\n"
 
     def test_check_ignores_json_formatting(self, tmp_path):
         file = tmp_path / FILE
-        file.write_text(json.dumps(json.loads(command()), sort_keys=False))
+        file.write_text(json.dumps(json.loads(run_manifest_command()), sort_keys=False))
 
-        assert "is up to date" in command("--check", str(file))
+        assert "is up to date" in run_manifest_command("--check", str(file))
 
     def test_check_reports_a_compatible_change_as_out_of_date(self, tmp_path):
         file = tmp_path / FILE
-        command("--write", str(file))
+        run_manifest_command("--write", str(file))
         job(name="further")(key_of)
 
-        assert refusal_output("--check", str(file)) == (
+        assert failed_command_output("--check", str(file)) == (
             [],
             f"{file} is out of date, but shows no harm to stored jobs. "
             f"Run: manage.py backwave_manifest --write {file}",
@@ -154,11 +154,11 @@ class TestFiles:
 
     def test_check_prints_one_line_per_breaking_change(self, tmp_path, monkeypatch):
         file = tmp_path / FILE
-        command("--write", str(file))
+        run_manifest_command("--write", str(file))
         monkeypatch.setattr(registry._registry, "_tasks", {})
         job(name="receipt", aliases=["shop.receipt"], queue_name="mail", schema="receipt/3")(receipt)
 
-        lines, last = refusal_output("--check", str(file))
+        lines, last = failed_command_output("--check", str(file))
 
         assert [line.partition(".")[0] for line in lines] == [
             "receipt: jobs stored with schema 'receipt/2' are no longer accepted, and would be quarantined",
@@ -176,7 +176,7 @@ class TestFiles:
     def test_check_of_a_missing_file_suggests_write(self, tmp_path):
         file = tmp_path / FILE
 
-        assert refusal_output("--check", str(file)) == (
+        assert failed_command_output("--check", str(file)) == (
             [],
             f"{file} cannot be read: No such file or directory. To create it, run: manage.py "
             f"backwave_manifest --write {file}",
@@ -185,7 +185,7 @@ class TestFiles:
     def test_write_to_a_missing_directory_fails_with_a_message(self, tmp_path):
         file = tmp_path / "nowhere" / FILE
 
-        assert refusal_output("--write", str(file)) == (
+        assert failed_command_output("--write", str(file)) == (
             [],
             f"{file} cannot be written: No such file or directory.",
         )
@@ -220,7 +220,7 @@ class TestFiles:
             content = json.dumps(whole | {"jobs": {name: values}})
         file.write_bytes(content.encode(errors="surrogateescape"))
 
-        lines, last = refusal_output("--check", str(file))
+        lines, last = failed_command_output("--check", str(file))
 
         assert lines == []
         assert last.startswith(f"{file} is not a manifest: ")

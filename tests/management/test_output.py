@@ -21,7 +21,7 @@ OURS = sorted(name for name, app in get_commands().items() if app == "django_bac
 def handler(): ...
 
 
-class Saying(EscapingCommand):
+class PrintNameCommand(EscapingCommand):
     help = NAME
     requires_system_checks = ()
 
@@ -30,13 +30,13 @@ class Saying(EscapingCommand):
 
 
 @pytest.fixture(params=["cp1252", "cp437", "ascii"])
-def pipe(request):
+def encoded_stream(request):
     with io.TextIOWrapper(io.BytesIO(), encoding=request.param, write_through=True) as stream:
         yield stream
 
 
 @pytest.fixture
-def named(monkeypatch):
+def job_with_non_ascii_name(monkeypatch):
     monkeypatch.setattr(registry._registry, "_tasks", {})
     monkeypatch.setattr("django_backwave.management.commands.backwave_manifest.discover", list)
     return job(name=NAME)(handler)
@@ -50,38 +50,38 @@ def test_every_command_subclasses_escaping_command(name):
 @pytest.mark.parametrize(
     "run",
     [
-        lambda: Saying().run_from_argv(["manage.py", "say"]),
-        lambda: Saying().run_from_argv(["manage.py", "say", "--help"]),
-        lambda: Saying().print_help("manage.py", "say"),
-        lambda: call_command(Saying()),
+        lambda: PrintNameCommand().run_from_argv(["manage.py", "say"]),
+        lambda: PrintNameCommand().run_from_argv(["manage.py", "say", "--help"]),
+        lambda: PrintNameCommand().print_help("manage.py", "say"),
+        lambda: call_command(PrintNameCommand()),
     ],
     ids=["command line", "--help", "help", "call_command"],
 )
-def test_characters_that_stdout_cannot_encode_are_escaped(run, pipe, monkeypatch):
-    monkeypatch.setattr(sys, "stdout", pipe)
+def test_characters_that_stdout_cannot_encode_are_escaped(run, encoded_stream, monkeypatch):
+    monkeypatch.setattr(sys, "stdout", encoded_stream)
     monkeypatch.setattr("django.db.connections.close_all", list)
 
     with suppress(SystemExit):
         run()
 
-    assert rb"\u6771\u4eac" in pipe.buffer.getvalue()
+    assert rb"\u6771\u4eac" in encoded_stream.buffer.getvalue()
 
 
 @pytest.mark.django_db
-def test_a_job_name_is_escaped_and_the_callers_file_stays_strict(named, pipe):
-    named.enqueue()
+def test_a_job_name_is_escaped_and_the_callers_file_stays_strict(job_with_non_ascii_name, encoded_stream):
+    job_with_non_ascii_name.enqueue()
 
     with suppress(SystemExit):
-        call_command("backwave_status", stdout=pipe)
+        call_command("backwave_status", stdout=encoded_stream)
 
-    assert rb"\u6771\u4eac" in pipe.buffer.getvalue()
-    assert pipe.errors == "strict"
+    assert rb"\u6771\u4eac" in encoded_stream.buffer.getvalue()
+    assert encoded_stream.errors == "strict"
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("command", ["backwave_manifest", "backwave_status --json", "backwave_why --json {}"])
-def test_json_stays_valid(command, named, pipe):
+def test_json_stays_valid(command, job_with_non_ascii_name, encoded_stream):
     with suppress(SystemExit):
-        call_command(*command.format(named.enqueue().id).split(), stdout=pipe)
+        call_command(*command.format(job_with_non_ascii_name.enqueue().id).split(), stdout=encoded_stream)
 
-    assert NAME in json.dumps(json.loads(pipe.buffer.getvalue()), ensure_ascii=False)
+    assert NAME in json.dumps(json.loads(encoded_stream.buffer.getvalue()), ensure_ascii=False)

@@ -27,7 +27,7 @@ def finished_job(state: JobState, days: float) -> Job:
     return job
 
 
-def prune(*arguments: str) -> str:
+def run_prune_command(*arguments: str) -> str:
     out = StringIO()
     call_command("backwave_prune", *arguments, stdout=out)
     return out.getvalue().strip()
@@ -42,7 +42,7 @@ def test_prune_defaults_to_keep_done_and_keep_dead(settings):
         ready_job(now=None),
     ]
 
-    assert prune() == "Deleted 1 job."
+    assert run_prune_command() == "Deleted 1 job."
 
     assert set(Job.objects.values_list("pk", flat=True)) == {job.pk for job in kept}
     assert not Attempt.objects.filter(job_id=old.pk).exists()
@@ -52,13 +52,13 @@ def test_done_days_and_dead_days_override_the_settings():
     finished_job(JobState.SUCCEEDED, days=2)
     finished_job(JobState.QUARANTINED, days=2)
 
-    assert prune("--done-days", "1.125", "--dead-days", "1.5") == "Deleted 2 jobs."
+    assert run_prune_command("--done-days", "1.125", "--dead-days", "1.5") == "Deleted 2 jobs."
 
 
 def test_a_dry_run_deletes_nothing():
     finished_job(JobState.SUCCEEDED, days=8)
 
-    assert prune("--dry-run") == "Would delete 1 job."
+    assert run_prune_command("--dry-run") == "Would delete 1 job."
     assert Job.objects.count() == 1
 
 
@@ -67,7 +67,7 @@ def test_prune_continues_after_a_partial_batch(monkeypatch):
     prunes = iter([499, 500, 0])
     monkeypatch.setattr(retention, "prune", lambda **_: next(prunes))
 
-    assert prune() == "Deleted 999 jobs."
+    assert run_prune_command() == "Deleted 999 jobs."
 
 
 def test_prune_deletes_all_old_jobs_in_batches(monkeypatch):
@@ -75,17 +75,17 @@ def test_prune_deletes_all_old_jobs_in_batches(monkeypatch):
     for _ in range(5):
         finished_job(JobState.SUCCEEDED, days=8)
 
-    assert prune() == "Deleted 5 jobs."
+    assert run_prune_command() == "Deleted 5 jobs."
 
 
 def test_a_wrong_age_is_refused():
     with pytest.raises(CommandError, match="must be a number of days between 0 and 100,000, got '-1'"):
-        prune("--done-days=-1")
+        run_prune_command("--done-days=-1")
 
 
 @pytest.mark.parametrize("option", ["--done-days", "--dead-days", "--keys-idle-for"])
 def test_ambiguous_thousands_separator_is_read_as_a_decimal_with_a_warning(option, capsys):
-    prune(option, "1.125")
+    run_prune_command(option, "1.125")
 
     assert capsys.readouterr().err == (
         "Warning: '1.125' is read with a decimal point, as 1.125 days. "

@@ -10,22 +10,22 @@ from django_backwave.management.with_option import parse_with_option
 
 
 @pytest.fixture(autouse=True)
-def command_line(monkeypatch):
+def patch_argv(monkeypatch):
     monkeypatch.setattr(sys, "argv", [__file__, "backwave_worker", "--with", "runserver"])
     monkeypatch.setattr(sys, "orig_argv", ["python", "-Wd", *sys.argv])
 
 
-def command(text, pythonpath=None):
+def parse_command(text, pythonpath=None):
     return parse_with_option(text, pythonpath=pythonpath, reloads=True).command
 
 
 @pytest.mark.parametrize("text", ["runserver 8001", "backwave_worker --queue reports"])
 def test_a_management_command_goes_through_our_own_manage_py(text):
-    assert command(text) == [sys.executable, "-Wd", __file__, *text.split()]
+    assert parse_command(text) == [sys.executable, "-Wd", __file__, *text.split()]
 
 
 def test_pythonpath_is_passed_to_the_management_command():
-    assert command("runserver", pythonpath="src")[-2:] == ["runserver", "--pythonpath=src"]
+    assert parse_command("runserver", pythonpath="src")[-2:] == ["runserver", "--pythonpath=src"]
 
 
 def test_the_virtual_environment_comes_before_the_path(monkeypatch, tmp_path):
@@ -33,22 +33,26 @@ def test_the_virtual_environment_comes_before_the_path(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "base_prefix", "another")
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    assert command("python manage.py runserver") == [f"{sys.prefix}/bin/python", "manage.py", "runserver"]
+    assert parse_command("python manage.py runserver") == [
+        f"{sys.prefix}/bin/python",
+        "manage.py",
+        "runserver",
+    ]
 
 
 def test_a_path_with_spaces_needs_quotes(tmp_path):
     (script := tmp_path / "my start.sh").touch(mode=0o755)
 
-    assert command(shlex.quote(str(script))) == [str(script)]
+    assert parse_command(shlex.quote(str(script))) == [str(script)]
     with pytest.raises(CommandError, match="in quotes of its own if it has spaces"):
-        command(str(script))
+        parse_command(str(script))
 
 
 @pytest.mark.parametrize(
     "text", ["sh -c 'a && b | c'", 'sh -c "a --bind :$PORT \\"&\\""', r"sh a\;b", "sh a:b()"]
 )
 def test_quoted_shell_syntax_is_passed_through(text):
-    assert command(text)[1:] == shlex.split(text)[1:]
+    assert parse_command(text)[1:] == shlex.split(text)[1:]
 
 
 @pytest.mark.parametrize(
@@ -69,7 +73,7 @@ def test_quoted_shell_syntax_is_passed_through(text):
 )
 def test_invalid_with_value_raises_command_error_with_the_reason(text, why):
     with pytest.raises(CommandError) as refusal:
-        command(text)
+        parse_command(text)
 
     assert str(refusal.value).startswith(f"--with {text!r}: ")
     assert why in str(refusal.value)
@@ -79,7 +83,7 @@ def test_management_command_is_rejected_if_started_from_a_custom_script(monkeypa
     monkeypatch.setattr(sys, "argv", ["work.py"])
 
     with pytest.raises(CommandError, match=r"Write: python manage\.py runserver"):
-        command("runserver")
+        parse_command("runserver")
 
 
 def test_with_option_is_rejected_in_call_command():

@@ -9,10 +9,10 @@ MINUTE = int(time.time() // 3600 * 60) - 1
 KINDS = [TallyKey(MINUTE, f"job{n % 15}", f"tenant{n // 15}", "succeeded", "", 3) for n in range(3000)]
 
 
-def full_round(self, usual=TallyWriter._write_if_needed):
+def write_tally_with_all_kinds(self, usual=TallyWriter._write_if_needed):
     if len(self._sums) < len(KINDS):
         self.add_counts((kind, (1, 0.005, 0.0)) for kind in KINDS)
     return usual(self)
 
 
-TallyWriter._write_if_needed = full_round
+TallyWriter._write_if_needed = write_tally_with_all_kinds

@@ -12,21 +12,21 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from sentry_sdk.integrations.django import DjangoIntegration
 
 
-def say(library, name):
+def print_span(library, name):
     sys.stderr.write(f"span {library} thread={threading.current_thread().name} {name!r}\n")
 
 
-class Processor(SpanProcessor):
+class PrintingSpanProcessor(SpanProcessor):
     def on_end(self, span):
-        say("otel", span.name)
+        print_span("otel", span.name)
 
 
-class Nowhere(sentry_sdk.Transport):
+class StderrTransport(sentry_sdk.Transport):
     def capture_envelope(self, envelope):
         for item in envelope.items:
             if item.type == "transaction":  # of 2.x, which sends it in the thread that ends it
                 for span in item.payload.json["spans"]:
-                    say("sentry", span["description"])
+                    print_span("sentry", span["description"])
             elif item.type == "event":
                 sys.stderr.write(f"event {item.payload.json.get('transaction')}\n")
 
@@ -37,14 +37,14 @@ def instrument(connection, **_):
 
 
 trace.set_tracer_provider(TracerProvider())
-trace.get_tracer_provider().add_span_processor(Processor())
+trace.get_tracer_provider().add_span_processor(PrintingSpanProcessor())
 of_3 = {
-    "before_send_span": lambda span, _: say("sentry", span["name"]) or span,
+    "before_send_span": lambda span, _: print_span("sentry", span["name"]) or span,
     "strict_trace_continuation": True,
 }
 sentry_sdk.init(
     dsn="https://key@o1.ingest.sentry.invalid/1",
-    transport=Nowhere,
+    transport=StderrTransport,
     traces_sample_rate=1.0,
     **({} if sentry_sdk.VERSION.startswith("2.") else of_3),
     integrations=[DjangoIntegration()],

@@ -19,7 +19,7 @@ def nothing():
     pass
 
 
-def timed(method):
+def record_cpu_time(method):
     def call(*args, **options):
         start = time.thread_time()
         result = method(*args, **options)
@@ -36,6 +36,6 @@ def tell():
 
 
 TallyWriter.count_settled, TallyWriter._write_if_needed = (
-    timed(TallyWriter.count_settled),
-    timed(TallyWriter._write_if_needed),
+    record_cpu_time(TallyWriter.count_settled),
+    record_cpu_time(TallyWriter._write_if_needed),
 )

@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("pos
 
 
 @pytest.fixture(autouse=True)
-def served(db, clock):
+def live_worker(db, clock):
     register_live_worker()
 
 
@@ -46,7 +46,7 @@ def section_text(client, name, query=""):
     )
 
 
-def pause(seconds, **what):
+def create_backdated_pause(seconds, **what):
     operations.pause(**what)
     Pause.objects.update(at=now_plus(-seconds))
 
@@ -56,7 +56,7 @@ def tally_failures(earlier, lately, done=0, ago=59):
     add_to_tally(earlier, "ValueError", ago=ago), add_to_tally(lately, "ValueError"), add_to_tally(done)
 
 
-def busy_beside_handed_back(cause):
+def create_released_job_in_busy_queue(cause):
     (
         ready_job(now=now_plus(-600)),
         add_to_tally(1),
@@ -75,7 +75,7 @@ def waiting_and_running_jobs(seconds, *, progress=None, usual=None):
     ready_job(now=now_plus(-600))
 
 
-def silent(seconds):
+def create_unresponsive_worker(seconds):
     register_live_worker("gone", now=now_plus(-seconds))
     claimed_job(worker="gone")
 
@@ -97,8 +97,11 @@ CASES = {
     "late": (lambda: (ready_job(now=now_plus(-121)), ready_job(priority=5)), ["late behind"]),
     "due for two minutes": (lambda: ready_job(now=now_plus(-120)), []),
     "busy": (lambda: (ready_job(now=now_plus(-3 * 3600)), add_to_tally(1, ago=2)), []),
-    "busy, with a job that was claimed ahead": (lambda: busy_beside_handed_back(""), []),
-    "busy, with a job that can't start": (lambda: busy_beside_handed_back("no runner"), ["late not-known"]),
+    "busy, with a job that was claimed ahead": (lambda: create_released_job_in_busy_queue(""), []),
+    "busy, with a job that can't start": (
+        lambda: create_released_job_in_busy_queue("no runner"),
+        ["late not-known"],
+    ),
     "busy for too long": (
         lambda: (ready_job(now=now_plus(-3 * 3600 - 1)), add_to_tally(1)),
         ["late not-known"],
@@ -117,14 +120,30 @@ CASES = {
     "a job reported progress": (lambda: waiting_and_running_jobs(9999, progress=121), ["late not-known"]),
     "a job takes its usual time": (lambda: waiting_and_running_jobs(720, usual=300), []),
     "a job takes unusually long": (lambda: waiting_and_running_jobs(721, usual=300), ["late not-known"]),
-    "late in a paused queue": (lambda: (ready_job(now=now_plus(-999)), pause(3600, queue="default")), []),
-    "late with a paused name": (lambda: (ready_job(now=now_plus(-999)), pause(1, name=JOB_NAME)), []),
+    "late in a paused queue": (
+        lambda: (ready_job(now=now_plus(-999)), create_backdated_pause(3600, queue="default")),
+        [],
+    ),
+    "late with a paused name": (
+        lambda: (ready_job(now=now_plus(-999)), create_backdated_pause(1, name=JOB_NAME)),
+        [],
+    ),
     "late behind a paused name": (
-        lambda: (ready_job(name="x", now=now_plus(-999)), ready_job(now=now_plus(-700)), pause(1, name="x")),
+        lambda: (
+            ready_job(name="x", now=now_plus(-999)),
+            ready_job(now=now_plus(-700)),
+            create_backdated_pause(1, name="x"),
+        ),
         ["late not-known"],
     ),
-    "long pause": (lambda: (ready_job(), pause(3601, queue="default")), ["paused queue-paused"]),
-    "long pause of a name": (lambda: (ready_job(), pause(3601, name=JOB_NAME)), ["paused name-paused"]),
+    "long pause": (
+        lambda: (ready_job(), create_backdated_pause(3601, queue="default")),
+        ["paused queue-paused"],
+    ),
+    "long pause of a name": (
+        lambda: (ready_job(), create_backdated_pause(3601, name=JOB_NAME)),
+        ["paused name-paused"],
+    ),
     "unserved": (
         lambda: (register_live_worker(queues=["x"]), ready_job(now=now_plus(-121))),
         ["unserved queue-unserved"],
@@ -143,8 +162,8 @@ CASES = {
         ["unserved queue-unserved"],
     ),
     "unknown name": (lambda: ready_job(name="x"), ["unserved name-unknown"]),
-    "silent": (lambda: silent(30), ["silent worker-silent"]),
-    "not yet silent": (lambda: silent(29), []),
+    "silent": (lambda: create_unresponsive_worker(30), ["silent worker-silent"]),
+    "not yet silent": (lambda: create_unresponsive_worker(29), []),
     "gone without leases": (lambda: register_live_worker("gone", now=now_plus(-99)), []),
 }
 
@@ -234,7 +253,7 @@ def test_capped_counts_are_shown_with_a_plus_sign(superuser, monkeypatch):
     for _ in range(3):
         dead_letter_id(queue="dead"), ready_job(now=now_plus(-99))
     ready_job(queue="later", name="x")
-    pause(1, name=JOB_NAME)
+    create_backdated_pause(1, name=JOB_NAME)
 
     assert overview_lines(superuser) == ["given-up given-up", "unserved name-unknown", "paused name-paused"]
     assert "default 2+" in section_text(superuser, "queues")

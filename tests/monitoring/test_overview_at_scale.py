@@ -41,7 +41,7 @@ DIALECTS = {
 }
 
 
-def fill(rows):
+def fill_jobs_and_tally(rows):
     """A fifth of the jobs is due, in five queues, and 1 % is dead. The tally has 30 days of 160 kinds."""
     numbers, job_id, at = DIALECTS[connection.vendor]
     queue = " ".join(f"WHEN {number} THEN 'queue{number}'" for number in range(5))
@@ -72,7 +72,7 @@ def fill(rows):
 
 def test_overview_of_many_jobs_is_complete_within_its_query_budget(superuser, django_assert_max_num_queries):
     rows, limit = (2_500_000, 0.3) if connection.vendor == "postgresql" else (100_000, 1.0)
-    fill(rows if FULL_SIZE else 10_000)
+    fill_jobs_and_tally(rows if FULL_SIZE else 10_000)
     register_live_worker(now=None)
     with django_assert_max_num_queries(110):
         assert "data-cut" not in superuser.get(OVERVIEW_URL).text

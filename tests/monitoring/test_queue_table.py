@@ -26,23 +26,25 @@ QUEUES = admin_url("pause", "changelist")
 
 
 @pytest.fixture(autouse=True)
-def served(db, clock):
+def live_worker(db, clock):
     register_live_worker()
 
 
-def table(client, page):
+def queue_table_html(client, page):
     return re.search('id="bw-queues">(.*?)</section>', client.get(page).text, re.S)[1]
 
 
-def row(client, page, queue):
+def queue_row_cells(client, page, queue):
     """Return the cells of a queue by their headings."""
     [found] = (
-        each for each in table(client, page).split("<tr>") if visible_text(each).startswith(f"{queue} ")
+        each
+        for each in queue_table_html(client, page).split("<tr>")
+        if visible_text(each).startswith(f"{queue} ")
     )
     return dict(re.findall('data-label="(.+?)">(.*?)</td>', found.replace('data-label=""', "")))
 
 
-def in_every_state(queue):
+def create_jobs_in_every_state(queue):
     """Make another number of jobs for each column."""
     failed, parent = dead_letter_id(queue="parents"), ready_job(queue="parents")
     child = handlers.atomic.using(queue_name=queue)
@@ -73,11 +75,11 @@ def in_every_state(queue):
 def test_each_count_links_to_a_list_with_that_many_jobs(superuser, settings, page, use_tz):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Kolkata"
     ready_job(queue="a&b=c", state=JobState.SUCCEEDED, finished_at=now_plus(-7200))
-    expected = in_every_state("a&b=c")
+    expected = create_jobs_in_every_state("a&b=c")
 
     links = {
         label: re.search('<a href="(.*?)">(.*?)</a>', cell).groups()
-        for label, cell in row(superuser, page, "a&b=c").items()
+        for label, cell in queue_row_cells(superuser, page, "a&b=c").items()
     }
 
     assert {label: int(number) for label, (_, number) in links.items()} == expected
@@ -90,16 +92,16 @@ def test_a_queue_has_all_its_badges(superuser, page):
     dead_letter_id(queue="mail")
     operations.pause(queue="mail")
 
-    assert "mail dead letters paused 0" in visible_text(table(superuser, page))
+    assert "mail dead letters paused 0" in visible_text(queue_table_html(superuser, page))
 
 
 def test_counts_are_not_links_without_view_job():
     ready_job(queue="mail")
 
-    assert visible_text(row(client := staff_client("ada", "view_pause"), QUEUES, "mail")["Due"]).startswith(
-        "1 "
-    )
-    assert not re.search("<a |<form", table(client, QUEUES))
+    assert visible_text(
+        queue_row_cells(client := staff_client("ada", "view_pause"), QUEUES, "mail")["Due"]
+    ).startswith("1 ")
+    assert not re.search("<a |<form", queue_table_html(client, QUEUES))
 
 
 def test_truncated_table_still_shows_a_paused_queues_resume_button(superuser, monkeypatch):
@@ -108,7 +110,7 @@ def test_truncated_table_still_shows_a_paused_queues_resume_button(superuser, mo
         dead_letter_id(queue=queue)
     operations.pause(queue="z")
 
-    assert re.search("Resume z .* and 2 more$", visible_text(table(superuser, QUEUES)))
+    assert re.search("Resume z .* and 2 more$", visible_text(queue_table_html(superuser, QUEUES)))
 
 
 def test_a_project_may_give_the_page_another_title(rf, admin_user):
@@ -140,10 +142,10 @@ def test_queues_can_be_paused_when_counts_are_unavailable(superuser, monkeypatch
     dead_letter_id(queue="mail"), ready_job(queue="mail")
     cause(monkeypatch)
 
-    assert "mail Pause mail" in visible_text(table(superuser, QUEUES))
-    assert not re.search(r"\d", visible_text(table(superuser, QUEUES)))
+    assert "mail Pause mail" in visible_text(queue_table_html(superuser, QUEUES))
+    assert not re.search(r"\d", visible_text(queue_table_html(superuser, QUEUES)))
     assert ("backwave_doctor" in superuser.get(QUEUES).text) == (cause is break_the_count)
 
     superuser.post(admin_url("pause", "pause"), {"kind": "queue", "target": "mail"})
     assert Pause.objects.get().target == "mail"
-    assert "mail paused Resume mail" in visible_text(table(superuser, QUEUES))
+    assert "mail paused Resume mail" in visible_text(queue_table_html(superuser, QUEUES))

@@ -74,14 +74,14 @@ def administrator(request):
 
 
 @pytest.fixture
-def result(administrator):
+def waiting_job(administrator):
     """A job that waits in a healthy installation."""
     register_live_worker()
     return add.enqueue(1)
 
 
 @contextmanager
-def locked(administrator):
+def lock_all_jobs(administrator):
     """Let the other user lock all jobs."""
     with administrator.cursor() as cursor:
         cursor.execute("BEGIN")
@@ -92,7 +92,7 @@ def locked(administrator):
             cursor.execute("ROLLBACK")
 
 
-def test_doctor_marks_a_check_unavailable_and_names_the_missing_privilege(result):
+def test_doctor_marks_a_check_unavailable_and_names_the_missing_privilege(waiting_job):
     out, code = run_doctor("--timeout=60")
 
     assert code == 0, out
@@ -101,14 +101,14 @@ def test_doctor_marks_a_check_unavailable_and_names_the_missing_privilege(result
     assert "--timeout" not in out
 
 
-def test_only_server_level_doctor_checks_need_extra_privileges(result):
+def test_only_server_level_doctor_checks_need_extra_privileges(waiting_job):
     checks = json.loads(run_doctor("--json", "--timeout=60")[0])["checks"]
 
     others = {each["check"] for each in checks if each["severity"] != Severity.OK}
     assert others <= {"open-transactions", "dead-rows", "standbys"}
 
 
-def test_open_transactions_check_that_times_out_is_still_a_warning(result, monkeypatch):
+def test_open_transactions_check_that_times_out_is_still_a_warning(waiting_job, monkeypatch):
     monkeypatch.setattr(server, "_POSTGRES_TRANSACTIONS_SQL", "SELECT pg_sleep(600)")
     monkeypatch.setattr(server, "_INNODB_TRANSACTIONS_SQL", "SELECT 1 FROM (SELECT 1) one WHERE SLEEP(600)")
 
@@ -119,7 +119,7 @@ def test_open_transactions_check_that_times_out_is_still_a_warning(result, monke
     assert "a longer --timeout" in warning
 
 
-def test_commands_and_checks_work_with_limited_privileges(result):
+def test_commands_and_checks_work_with_limited_privileges(waiting_job):
     def printed(*arguments):
         out = StringIO()
         call_command(*arguments, stdout=out)
@@ -128,26 +128,26 @@ def test_commands_and_checks_work_with_limited_privileges(result):
     assert "default" in printed("backwave_status", "--require-served", "--max-due-age=3600")
     assert "no issues" in printed("check", "--database=default", "--tag=database")
     assert "No migrations to apply" in printed("migrate", "django_backwave")
-    assert "not-known" not in printed("backwave_why", result.id, "--json")
+    assert "not-known" not in printed("backwave_why", waiting_job.id, "--json")
     schedules.put("nightly", add, "0 3 * * *", args=[1])
     assert "not-known" not in [each.code for each in schedules.why("nightly").reasons]
 
 
-def test_why_finds_another_user_s_lock(result, administrator):
-    with locked(administrator):
-        reasons = django_backwave.why(result.id).reasons
+def test_why_finds_another_user_s_lock(waiting_job, administrator):
+    with lock_all_jobs(administrator):
+        reasons = django_backwave.why(waiting_job.id).reasons
 
     assert "locked" in [each.code for each in reasons]
 
 
-def test_admin_health_and_metrics_pages_work_with_limited_privileges(result, caplog):
+def test_admin_health_and_metrics_pages_work_with_limited_privileges(waiting_job, caplog):
     client = staff_client("root", superuser=True)
     ours = [
         model._meta.model_name for model in admin.site._registry if model._meta.app_label == "django_backwave"
     ]
     pages = [
         *(admin_url(model, "changelist") for model in ours),
-        admin_url("job", "change", result.id),
+        admin_url("job", "change", waiting_job.id),
         reverse("admin:app_list", args=["django_backwave"]),
         reverse("backwave:health"),
         reverse("backwave:metrics"),
@@ -197,8 +197,8 @@ def test_the_test_helpers_need_no_rights_on_the_tables_of_sequences():
     assert add.get_result(child.id).state.label == "succeeded"
 
 
-def test_a_migration_says_which_privilege_would_describe_its_blocker(result, administrator):
-    with locked(administrator):
+def test_a_migration_says_which_privilege_would_describe_its_blocker(waiting_job, administrator):
+    with lock_all_jobs(administrator):
         session = blockers.find_blocker(Job._meta.db_table, index=False, using="default")
 
     assert PRIVILEGE[connection.vendor] in blockers.describe_remedy(session, "default")

@@ -34,41 +34,43 @@ NAMES = ["step", "single", "push"]
 REPLACING = {"queue_name": "mail", "key": "s3cret", "on_conflict": "replace", "unique_for": "pending"}
 
 
-def now():
+def database_now():
     return database_clock.read("default")
 
 
 def start_job(queue, worker=WORKER, **options):
     """Enqueue a job and start it. Return its claim."""
     enqueue_job(**{"queue_name": queue} | options)
-    [job] = claim(queue, 1, worker=worker, lease=10**6, using="default", now=now())
-    Job.objects.filter(pk=job.job_id).update(started_at=now())
+    [job] = claim(queue, 1, worker=worker, lease=10**6, using="default", now=database_now())
+    Job.objects.filter(pk=job.job_id).update(started_at=database_now())
     return job
 
 
 def report_progress(jobs):
-    progress = {"done": 1, "total": None, "message": "", "at": now().isoformat()}
+    progress = {"done": 1, "total": None, "message": "", "at": database_now().isoformat()}
     Job.objects.filter(pk__in=[job.job_id for job in jobs]).update(progress=progress)
 
 
-def put_step(job_id, name, *, done):
+def record_step(job_id, name, *, done):
     worker = Job.objects.get(pk=job_id).worker
-    step = StepRecord(name, "step", now(), done=done)
-    assert marks.write_step_mark(step, AttemptKey(job_id, 1), worker=worker, using="default", now=now())
+    step = StepRecord(name, "step", database_now(), done=done)
+    assert marks.write_step_mark(
+        step, AttemptKey(job_id, 1), worker=worker, using="default", now=database_now()
+    )
 
 
 def announce_worker(worker=WORKER, **options):
-    register_live_worker(worker, names=NAMES, now=now(), **options)
+    register_live_worker(worker, names=NAMES, now=database_now(), **options)
 
 
-def concerns():
+def read_overview_concerns():
     figures = Metrics("default")
     return figures.read(lambda: list(needs_attention.overview_concerns(figures)))
 
 
-def alarms(waiting):
+def triggered_alert_rules(waiting):
     """Return the rules that need attention, once `why()` has agreed about a waiting job."""
-    found = concerns()
+    found = read_overview_concerns()
     about_it = [each for each in found if each.queue == waiting.task.queue_name]
     assert why(waiting).act == bool(about_it)
     return [each.rule for each in found]
@@ -85,7 +87,7 @@ def test_queue_is_late_if_most_running_jobs_make_no_progress(clock, lively, hung
     waiting = enqueue_job(queue_name="mail")
     clock.advance(minutes=10), report_progress(imports), announce_worker(concurrency=lively + hung)
 
-    assert alarms(waiting) == expected
+    assert triggered_alert_rules(waiting) == expected
 
 
 @pytest.mark.parametrize(("lively", "expected"), [(1, []), (0, ["late"])])
@@ -95,7 +97,7 @@ def test_jobs_within_their_timeout_raise_no_alarm_if_another_reports_progress(cl
     waiting = enqueue_job(queue_name="mail")
     clock.advance(minutes=10), report_progress(imports), announce_worker(concurrency=lively + 2)
 
-    assert alarms(waiting) == expected
+    assert triggered_alert_rules(waiting) == expected
 
 
 @pytest.mark.parametrize(("timeout", "expected"), [(3600, []), (None, ["behind-key"])])
@@ -104,7 +106,7 @@ def test_replacement_behind_a_job_within_its_timeout_raises_no_alarm(clock, time
     waiting = enqueue_job(**REPLACING)
     clock.advance(minutes=10), announce_worker()
 
-    assert alarms(waiting) == expected
+    assert triggered_alert_rules(waiting) == expected
 
 
 def test_jobs_that_hang_on_a_worker_of_other_queues_do_not_count(clock):
@@ -114,7 +116,7 @@ def test_jobs_that_hang_on_a_worker_of_other_queues_do_not_count(clock):
     clock.advance(minutes=10), report_progress([lively])
     announce_worker(concurrency=1), announce_worker("second", queues=["other"])
 
-    assert alarms(waiting) == []
+    assert triggered_alert_rules(waiting) == []
 
 
 def test_alarm_names_the_hung_job_and_not_an_older_progressing_one(clock):
@@ -126,7 +128,7 @@ def test_alarm_names_the_hung_job_and_not_an_older_progressing_one(clock):
     waiting = enqueue_job(queue_name="mail")
     clock.advance(minutes=10), report_progress([lively]), announce_worker(concurrency=3)
 
-    [concern] = concerns()
+    [concern] = read_overview_concerns()
     assert f"no progress, the job {hung.job_id} (step) has run longest, for 11 min." in concern.text
     assert why(waiting).reasons[0].values["job"] == str(hung.job_id)
 
@@ -136,57 +138,61 @@ def test_behind_limit_alarm_fires_if_most_holders_make_no_progress(clock, lively
     *_, waiting = lanes.enqueue_for_tenants(limited.single, "aaaa")
     operations.set_limit("single", at_once=3)
     holders = lanes.start_jobs()
-    Job.objects.exclude(lease_expires_at=None).update(started_at=now(), lease_expires_at=now() + timedelta(1))
+    Job.objects.exclude(lease_expires_at=None).update(
+        started_at=database_now(), lease_expires_at=database_now() + timedelta(1)
+    )
     clock.advance(minutes=10), report_progress(holders[:lively]), announce_worker(concurrency=10)
 
-    assert (len(holders), alarms(waiting)) == (3, expected)
+    assert (len(holders), triggered_alert_rules(waiting)) == (3, expected)
 
 
 @pytest.fixture
-def behind_limit():
+def running_and_limited_jobs():
     """Return the id of a job that runs under `at_once=1`, and a job that waits for it."""
     running, waiting = lanes.enqueue_for_tenants(limited.single, "aa")
     lanes.start_jobs()
-    Job.objects.filter(pk=running.id).update(started_at=now(), lease_expires_at=now() + timedelta(1))
+    Job.objects.filter(pk=running.id).update(
+        started_at=database_now(), lease_expires_at=database_now() + timedelta(1)
+    )
     return UUID(running.id), waiting
 
 
-def test_a_finished_step_is_progress_and_a_begun_one_is_not(clock, behind_limit):
-    running, waiting = behind_limit
-    put_step(running, "first", done=True)
-    clock.advance(minutes=10), put_step(running, "second", done=False), announce_worker()
-    assert alarms(waiting) == ["behind-limit"]
+def test_a_finished_step_is_progress_and_a_begun_one_is_not(clock, running_and_limited_jobs):
+    running, waiting = running_and_limited_jobs
+    record_step(running, "first", done=True)
+    clock.advance(minutes=10), record_step(running, "second", done=False), announce_worker()
+    assert triggered_alert_rules(waiting) == ["behind-limit"]
 
-    put_step(running, "second", done=True)
-    assert alarms(waiting) == []
+    record_step(running, "second", done=True)
+    assert triggered_alert_rules(waiting) == []
 
 
 @pytest.mark.only_on("sqlite")
-def test_corrupt_step_row_does_not_hide_the_progress_of_other_steps(clock, behind_limit):
-    running, waiting = behind_limit
-    put_step(running, "first", done=True)
+def test_corrupt_step_row_does_not_hide_the_progress_of_other_steps(clock, running_and_limited_jobs):
+    running, waiting = running_and_limited_jobs
+    record_step(running, "first", done=True)
     with connection.cursor() as cursor:
         cursor.execute(f"UPDATE {Mark._meta.db_table} SET done_at = 'soon'")  # noqa: S608
-    clock.advance(minutes=10), put_step(running, "second", done=True), announce_worker()
+    clock.advance(minutes=10), record_step(running, "second", done=True), announce_worker()
 
-    assert alarms(waiting) == []
+    assert triggered_alert_rules(waiting) == []
 
 
 # Replacements.
 
 
-def key_waits():
+def key_wait_durations():
     return [each.value for each in rules.find_concerns(Metrics("default"), ["behind-key"])]
 
 
 def test_replacement_behind_a_progressing_job_alarms_only_after_max_due_age(clock):
     older, waiting = start_job("mail", **REPLACING), enqueue_job(**REPLACING)
     clock.advance(minutes=10), report_progress([older]), announce_worker()
-    assert (alarms(waiting), key_waits()) == ([], [600])
+    assert (triggered_alert_rules(waiting), key_wait_durations()) == ([], [600])
 
     clock.advance(hours=3), report_progress([older]), announce_worker()
-    assert alarms(waiting) == ["behind-key"]
-    assert "s3cret" not in concerns()[0].text
+    assert triggered_alert_rules(waiting) == ["behind-key"]
+    assert "s3cret" not in read_overview_concerns()[0].text
 
 
 def test_progressing_job_does_not_hide_a_hung_job_of_another_key(clock):
@@ -196,7 +202,7 @@ def test_progressing_job_does_not_hide_a_hung_job_of_another_key(clock):
     hung, _ = start_job("mail", **REPLACING), enqueue_job(**REPLACING)
     clock.advance(minutes=10), report_progress([lively]), announce_worker()
 
-    [concern] = concerns()
+    [concern] = read_overview_concerns()
     assert f"has waited for 10 min for the job {hung.job_id}" in concern.text
 
 
@@ -207,7 +213,7 @@ def test_behind_key_alarm_suppresses_no_progress_only_for_the_blocking_job(clock
     Job.objects.update(timeout_seconds=None)
     clock.advance(hours=4), announce_worker(concurrency=10)
 
-    assert [(each.rule, each.subject) for each in concerns()] == [
+    assert [(each.rule, each.subject) for each in read_overview_concerns()] == [
         ("behind-key", "step"),
         ("no-progress", "push"),
     ]
@@ -219,10 +225,10 @@ def test_a_wait_behind_a_key_does_not_hide_a_blocked_schedule_of_its_queue(clock
     declare_schedule(overlap=False)
     timetable = start_scheduler()
     clock.advance(HOUR), poll_schedules(timetable)
-    claim("default", 1, worker=WORKER, lease=10**6, using="default", now=now())
+    claim("default", 1, worker=WORKER, lease=10**6, using="default", now=database_now())
     clock.advance(2 * HOUR), poll_schedules(timetable), announce_worker(concurrency=10)
 
-    assert {"behind-key", "schedule-blocked"} <= {each.rule for each in concerns()}
+    assert {"behind-key", "schedule-blocked"} <= {each.rule for each in read_overview_concerns()}
 
 
 def test_repeated_replacement_does_not_reset_the_wait_time(clock):
@@ -232,22 +238,22 @@ def test_repeated_replacement_does_not_reset_the_wait_time(clock):
         clock.advance(minutes=1)
     announce_worker()
 
-    assert (alarms(waiting), key_waits()) == (["behind-key"], [600])
+    assert (triggered_alert_rules(waiting), key_wait_durations()) == (["behind-key"], [600])
 
 
 def test_a_delayed_replacement_waits_only_from_its_due_time(clock):
     start_job("mail", **REPLACING)
-    waiting = enqueue_job(**REPLACING, run_after=now() + timedelta(minutes=9))
+    waiting = enqueue_job(**REPLACING, run_after=database_now() + timedelta(minutes=9))
     clock.advance(minutes=10), announce_worker()
 
-    assert (alarms(waiting), key_waits()) == ([], [60])
+    assert (triggered_alert_rules(waiting), key_wait_durations()) == ([], [60])
 
 
 def test_an_expired_replacement_does_not_wait(clock):
     start_job("mail", **REPLACING), enqueue_job(**REPLACING, expires=60)
     clock.advance(minutes=10)
 
-    assert key_waits() == []
+    assert key_wait_durations() == []
 
 
 def test_a_replacement_also_waits_between_the_attempts_of_a_job_with_children(clock):
@@ -255,7 +261,7 @@ def test_a_replacement_also_waits_between_the_attempts_of_a_job_with_children(cl
     enqueue_job(older.job_id), enqueue_job(**REPLACING), settle_job(older, FAILED), sweep()
     clock.advance(minutes=10)
 
-    assert key_waits() == [600]
+    assert key_wait_durations() == [600]
 
 
 # Workers with --strict.
@@ -271,14 +277,14 @@ def job_in_low_queue(clock):
     return waiting
 
 
-def high_moves():
-    add_to_tally(1, queue="high", now=now())
+def record_success_in_high_queue():
+    add_to_tally(1, queue="high", now=database_now())
 
 
 def test_low_queue_is_not_late_while_a_strict_worker_drains_the_high_queue(job_in_low_queue):
-    enqueue_job(queue_name="high"), high_moves(), announce_worker(**STRICT)
+    enqueue_job(queue_name="high"), record_success_in_high_queue(), announce_worker(**STRICT)
 
-    assert alarms(job_in_low_queue) == []
+    assert triggered_alert_rules(job_in_low_queue) == []
     assert [(each.code, each.values) for each in why(job_in_low_queue).reasons] == [
         ("strict-order", {"queue": "high"})
     ]
@@ -286,9 +292,9 @@ def test_low_queue_is_not_late_while_a_strict_worker_drains_the_high_queue(job_i
 
 def test_low_queue_of_a_strict_worker_is_late_after_its_max_due_age(job_in_low_queue, settings):
     settings.BACKWAVE = settings.BACKWAVE | {"THRESHOLDS": {"queues": {"low": {"max_due_age": 300}}}}
-    enqueue_job(queue_name="high"), high_moves(), announce_worker(**STRICT)
+    enqueue_job(queue_name="high"), record_success_in_high_queue(), announce_worker(**STRICT)
 
-    assert alarms(job_in_low_queue) == ["late"]
+    assert triggered_alert_rules(job_in_low_queue) == ["late"]
 
 
 @pytest.mark.parametrize(
@@ -301,32 +307,32 @@ def test_low_queue_of_a_strict_worker_is_late_after_its_max_due_age(job_in_low_q
     ids=["not strict", "low comes first", "its slot is kept"],
 )
 def test_low_queue_is_late_if_strict_order_does_not_explain_the_wait(job_in_low_queue, worker):
-    enqueue_job(queue_name="high"), high_moves(), announce_worker(**worker)
+    enqueue_job(queue_name="high"), record_success_in_high_queue(), announce_worker(**worker)
 
-    assert alarms(job_in_low_queue) == ["late"]
+    assert triggered_alert_rules(job_in_low_queue) == ["late"]
 
 
 def test_low_queue_is_late_if_the_high_queue_has_no_backlog(job_in_low_queue):
-    high_moves(), announce_worker(**STRICT)
+    record_success_in_high_queue(), announce_worker(**STRICT)
 
-    assert alarms(job_in_low_queue) == ["late"]
+    assert triggered_alert_rules(job_in_low_queue) == ["late"]
 
 
 def test_low_queue_is_late_if_the_high_queue_makes_no_progress(job_in_low_queue):
     enqueue_job(queue_name="high"), announce_worker(**STRICT)
 
-    assert alarms(job_in_low_queue) == ["late"]
+    assert triggered_alert_rules(job_in_low_queue) == ["late"]
 
 
 def test_low_queue_is_late_if_a_non_strict_worker_also_serves_it(job_in_low_queue):
     (
         enqueue_job(queue_name="high"),
-        high_moves(),
+        record_success_in_high_queue(),
         announce_worker(**STRICT),
         announce_worker("second", queues=["low"]),
     )
 
-    assert alarms(job_in_low_queue) == ["late"]
+    assert triggered_alert_rules(job_in_low_queue) == ["late"]
 
 
 @pytest.mark.parametrize(
@@ -338,9 +344,9 @@ def test_low_queue_is_late_if_too_many_slots_of_the_strict_worker_hang(clock, qu
         start_job(queue)
     waiting = enqueue_job(queue_name="low")
     clock.advance(minutes=10)
-    enqueue_job(queue_name="high"), high_moves(), announce_worker(**STRICT, concurrency=3)
+    enqueue_job(queue_name="high"), record_success_in_high_queue(), announce_worker(**STRICT, concurrency=3)
 
-    assert alarms(waiting) == expected
+    assert triggered_alert_rules(waiting) == expected
 
 
 def test_strict_worker_row_stores_both_schedule_rules_and_queue_order():

@@ -42,7 +42,7 @@ pytestmark = [
 MODULES = {"BACKWAVE_TEST_MODULES": "tests.monitoring.handlers"}
 
 
-def history():
+def attempt_outcome_counts():
     ends = Attempt.objects.values_list("outcome", error_class_expression())
     return Counter((outcome, short_class_name(path)) for outcome, path in ends)
 
@@ -54,7 +54,7 @@ def test_tally_matches_the_attempt_history_after_a_drain(tmp_path):
 
     run_worker("--drain", overrides=FREQUENT_TALLY_WRITES, **MODULES)
 
-    assert tally_totals() == history()
+    assert tally_totals() == attempt_outcome_counts()
     assert {outcome for outcome, _ in tally_totals()} >= {
         "succeeded",
         "failed",
@@ -93,7 +93,7 @@ def test_leases_are_renewed_while_a_tally_row_is_locked(tmp_path):
         with second_connection() as other, transaction.atomic(using=other):
             Tally.objects.using(other).select_for_update().get(pk=total.pk)
             wait_until(lambda: any(process.lines_with("action=tally_failed") for process in fleet))
-            longest = longest_without_renewal(seconds)
+            longest = longest_lease_renewal_gap(seconds)
             wait_for_renewal(held[0].job)
         for each in held:
             each.go()
@@ -104,7 +104,7 @@ def test_leases_are_renewed_while_a_tally_row_is_locked(tmp_path):
     print(f"\n{workers} workers that beat each second: at most {longest:.1f} s between two renewals")
 
 
-def longest_without_renewal(seconds):
+def longest_lease_renewal_gap(seconds):
     ages, end = [], time.monotonic() + seconds
 
     def look():

@@ -17,7 +17,7 @@ either_name = pytest.mark.parametrize("name", [NEW, OLD])
 
 
 @pytest.fixture
-def jobs():
+def jobs_under_each_alias():
     """A job under each of the names, and behind them one of another job."""
     made = invoice.enqueue(), invoice.enqueue(), add.enqueue(1, 2)
     Job.objects.filter(pk=made[0].id).update(name=OLD)
@@ -25,17 +25,17 @@ def jobs():
 
 
 @either_name
-def test_pause_covers_name_and_alias_and_shows_in_why_and_metrics(jobs, name):
+def test_pause_covers_name_and_alias_and_shows_in_why_and_metrics(jobs_under_each_alias, name):
     operations.pause(name=name)
 
-    assert [why(each).reasons[0].code for each in jobs[:2]] == ["name-paused"] * 2
+    assert [why(each).reasons[0].code for each in jobs_under_each_alias[:2]] == ["name-paused"] * 2
     assert Metrics("default").paused.names == {NEW, OLD}
     assert len(run_jobs()) == 1
     assert operations.resume(name=({NEW, OLD} - {name}).pop()).name == "RESUMED"
     assert len(run_jobs()) == 2
 
 
-def test_pause_created_before_a_rename_applies_to_the_new_name(jobs, monkeypatch):
+def test_pause_created_before_a_rename_applies_to_the_new_name(jobs_under_each_alias, monkeypatch):
     with monkeypatch.context() as before:
         before.setattr(registry._registry, "_tasks", {OLD: add})
         operations.pause(name=OLD)
@@ -52,7 +52,7 @@ def test_admin_resume_removes_the_pauses_of_name_and_alias():
 
 
 @either_name
-def test_bulk_operation_filters_match_name_and_alias(jobs, name):
+def test_bulk_operation_filters_match_name_and_alias(jobs_under_each_alias, name):
     assert sum(operations.cancel_matching(name=name).counts.values()) == 2
     assert sum(operations.requeue_matching(name=name, state=JobState.CANCELLED).counts.values()) == 2
     Job.objects.update(state=JobState.DEAD_LETTERED)
@@ -60,7 +60,7 @@ def test_bulk_operation_filters_match_name_and_alias(jobs, name):
 
 
 @pytest.mark.parametrize("query", [{"job": NEW}, {"name": "billing."}, {"name": "shop.bi"}])
-def test_admin_filters_match_name_and_alias(jobs, query):
+def test_admin_filters_match_name_and_alias(jobs_under_each_alias, query):
     root = staff_client("root", superuser=True)
 
     assert len(root.get(admin_url("job", "changelist"), query).context["cl"].result_list) == 2

@@ -28,7 +28,7 @@ def _dead_letters(caplog):
     Job.objects.update(lane="payments/shop:17")
 
 
-def warnings(caplog):
+def logged_name_warnings(caplog):
     return [each.getMessage() for each in caplog.records if each.name == "django_backwave.names"]
 
 
@@ -38,7 +38,7 @@ def warnings(caplog):
 def test_an_unknown_queue_and_job_name_get_a_warning_each(caplog, operation):
     assert not operation(queue="defualt", name="rebill").counts
 
-    assert warnings(caplog) == [
+    assert logged_name_warnings(caplog) == [
         "action=unknown_name kind=queue value=defualt: did you mean 'default'?",
         f"action=unknown_name kind=name value=rebill: did you mean {rebill.job_name!r}?",
     ]
@@ -48,7 +48,7 @@ def test_an_unknown_queue_and_job_name_get_a_warning_each(caplog, operation):
 def test_unmatched_error_tag_or_lane_filter_logs_no_warning(caplog, absent):
     assert not operations.requeue_matching(**absent).counts
 
-    assert warnings(caplog) == []
+    assert logged_name_warnings(caplog) == []
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_unmatched_error_tag_or_lane_filter_logs_no_warning(caplog, absent):
 def test_a_state_that_can_never_match_gets_a_warning(caplog, operation, state, advice):
     assert not operation(state=state).counts
 
-    [line] = warnings(caplog)
+    [line] = logged_name_warnings(caplog)
     assert line.startswith(f"action=unknown_name kind=state value={state.name}: ")
     assert advice in line
 
@@ -89,4 +89,4 @@ def test_valid_filter_logs_no_warning_once_all_its_jobs_are_requeued(caplog, rig
     assert operations.requeue_matching(**right).counts
     assert not operations.requeue_matching(**right).counts
 
-    assert warnings(caplog) == []
+    assert logged_name_warnings(caplog) == []

@@ -15,19 +15,19 @@ def publish(price):
     prices.append(price)
 
 
-class Down(list):
+class ListThatFailsOnAppend(list):
     def append(self, price):
         raise ConnectionError
 
 
 @pytest.fixture
-def fail(monkeypatch):
+def create_failed_job(monkeypatch):
     prices.clear()
 
     def fail(price):
         result = publish.enqueue(price)
         with monkeypatch.context() as patch:
-            patch.setitem(globals(), "prices", Down())
+            patch.setitem(globals(), "prices", ListThatFailsOnAppend())
             run_jobs(raise_errors=False)
         return result
 
@@ -35,8 +35,8 @@ def fail(monkeypatch):
 
 
 @pytest.mark.parametrize("by_id", [True, False])
-def test_an_old_generation_runs_after_a_newer_one_with_a_warning(fail, caplog, by_id):
-    old = fail(10)
+def test_an_old_generation_runs_after_a_newer_one_with_a_warning(create_failed_job, caplog, by_id):
+    old = create_failed_job(10)
     new = publish.enqueue(20)
     run_jobs()
 
@@ -50,8 +50,8 @@ def test_an_old_generation_runs_after_a_newer_one_with_a_warning(fail, caplog, b
     assert f"action=old_generation job={old.id} newest={new.id}:" in caplog.text
 
 
-def test_of_generations_that_are_requeued_together_only_the_newest_runs(fail, caplog):
-    fail(10), fail(20)
+def test_of_generations_that_are_requeued_together_only_the_newest_runs(create_failed_job, caplog):
+    create_failed_job(10), create_failed_job(20)
 
     operations.requeue_matching(error="ConnectionError")
     run_jobs()

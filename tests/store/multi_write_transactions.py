@@ -71,43 +71,43 @@ from tests.support.factories import (
 
 
 @dataclass(frozen=True)
-class Transaction:
+class TransactionScenario:
     """`prepare` gives what `run` is told; both happen at `NOW`."""
 
     prepare: Callable[[], Any]
     run: Callable[[Any], Any]
 
 
-def one_occurrence():
+def prepare_schedule_update():
     row = ScheduleRow.new("code:sync", parse_rule("@hourly"), NOW)
     schedules.insert([row], using="default")
     return schedules.ScheduleUpdate(row, row._replace(done_until=row.next_at), {row.next_at: new_job()})
 
 
-def child_of(job_id):
+def insert_child_job(job_id):
     insert_child_jobs([new_job(after=(Parent(job_id),))], using="default", now=NOW)
 
 
-def a_running_parent():
+def prepare_running_parent():
     parent = claimed_job()
-    child_of(parent.job_id)
+    insert_child_job(parent.job_id)
     LatchSweeper().sweep(using="default", now=NOW)
     return make_report(parent)
 
 
-def in_a_lane() -> None:
+def prepare_limited_job() -> None:
     """Leave a limited job whose limit and places have their rows."""
     push.enqueue()
     start_jobs()
     push.enqueue()
 
 
-def receive(id) -> None:
+def receive_message(id) -> None:
     with inbox.receiving_transaction({id: 0}, using="default"):
         Entry.objects.create(key=id.hex, value="")
 
 
-def transactions_by_failpoint() -> dict[str, Transaction]:
+def transactions_by_failpoint() -> dict[str, TransactionScenario]:
     """Return the transaction that passes each failpoint."""
 
     def complete(job):
@@ -146,22 +146,24 @@ def transactions_by_failpoint() -> dict[str, Transaction]:
         ready_job(queue="both", lease_seconds=5.0)
         return "both"
 
-    again = Transaction(prepare_second_generation, lambda job: keys.enqueue([job], using="default", now=NOW))
-    take = Transaction(
+    again = TransactionScenario(
+        prepare_second_generation, lambda job: keys.enqueue([job], using="default", now=NOW)
+    )
+    take = TransactionScenario(
         two_alike, lambda queue: claim(queue, 9, worker=WORKER, lease=LEASE, using="default", now=NOW)
     )
-    settle = Transaction(
+    settle = TransactionScenario(
         lambda: [many_attempts(), claimed_job()],
         lambda jobs: settle_reports(
             make_report(jobs[0], FAILED, tags=(("shop", "north"),)), make_report(jobs[1], SUCCEEDED)
         ),
     )
-    completion = Transaction(many_attempts, complete)
-    sweep = Transaction(
+    completion = TransactionScenario(many_attempts, complete)
+    sweep = TransactionScenario(
         lambda: [job_with_expired_lease(max_attempts=1), job_with_expired_lease()],
         lambda _: expire(jitter=lambda: 0.0, using="default", now=NOW),
     )
-    release = Transaction(
+    release = TransactionScenario(
         lambda: [claimed_job(), claimed_job()],
         lambda _: release_unknown_leases([], worker=WORKER, using="default", now=NOW),
     )
@@ -174,7 +176,7 @@ def transactions_by_failpoint() -> dict[str, Transaction]:
         "complete: row written": completion,
         "complete: history written": completion,
         "complete: tags written": completion,
-        "enqueue: row written": Transaction(
+        "enqueue: row written": TransactionScenario(
             lambda: new_job(tags=(("shop", "north"), ("", "urgent"))),
             # On PostgreSQL one job and its tags are one statement, with nothing between.
             lambda job: (
@@ -185,73 +187,78 @@ def transactions_by_failpoint() -> dict[str, Transaction]:
         ),
         "key: row locked": again,
         "key: generation noted": again,
-        "replace: row written": Transaction(
+        "replace: row written": TransactionScenario(
             prepare_replacement, lambda job: keys.enqueue([job], using="default", now=NOW)
         ),
-        "forget: keys deleted": Transaction(
+        "forget: keys deleted": TransactionScenario(
             prepare_expired_key, lambda _: retention.prune_keys(using="default", now=NOW)
         ),
         "expire: rows written": sweep,
         "expire: history written": sweep,
         "release: row written": release,
-        "cancel: rows written": Transaction(
+        "cancel: rows written": TransactionScenario(
             lambda: [ready_job().pk, claimed_job().job_id], lambda ids: cancel(ids, **by_operator)
         ),
-        "requeue: rows written": Transaction(
+        "requeue: rows written": TransactionScenario(
             lambda: list(cancel([ready_job().pk, ready_job().pk], using="default", now=NOW)),
             lambda ids: requeue(ids, **by_operator),
         ),
-        "discard: rows written": Transaction(
+        "discard: rows written": TransactionScenario(
             lambda: [ready_job(state=JobState.QUARANTINED, finished_at=NOW).pk],
             lambda ids: discard(ids, **by_operator),
         ),
-        "run again: jobs written": Transaction(prepare_requeue, lambda ids: run_again(ids, **by_operator)),
-        "adjust: rows written": Transaction(
+        "run again: jobs written": TransactionScenario(
+            prepare_requeue, lambda ids: run_again(ids, **by_operator)
+        ),
+        "adjust: rows written": TransactionScenario(
             lambda: [ready_job(run_after=now_plus(99)).pk, ready_job(run_after=now_plus(99)).pk],
             lambda ids: run_now(ids, **by_operator),
         ),
-        "pause: row written": Transaction(
+        "pause: row written": TransactionScenario(
             lambda: None, lambda _: pause.pause(Pause.Kind.QUEUE, "mail", **by_operator)
         ),
-        "resume: row deleted": Transaction(
+        "resume: row deleted": TransactionScenario(
             lambda: bool(pause.pause(Pause.Kind.QUEUE, "mail", using="default", now=NOW)),
             lambda _: pause.resume(Pause.Kind.QUEUE, "mail", **by_operator),
         ),
-        "prune: jobs deleted": Transaction(
+        "prune: jobs deleted": TransactionScenario(
             ended, lambda _: prune(keep_done=1.0, keep_dead=1.0, using="default", now=NOW)
         ),
-        "operation: recorded": Transaction(
+        "operation: recorded": TransactionScenario(
             command, lambda given: prepared_enqueues.execute_prepared_enqueue(given, using="default", now=NOW)
         ),
-        "resolve: tombstone written": Transaction(
+        "resolve: tombstone written": TransactionScenario(
             command, lambda given: prepared_enqueues.resolve(given, timeout=9.0, using="default", now=NOW)
         ),
-        "prune: operations deleted": Transaction(
+        "prune: operations deleted": TransactionScenario(
             lambda: prepared_enqueues.execute_prepared_enqueue(command(), using="default", now=NOW) and None,
             lambda _: retention.prune_operations(using="default", now=now_plus(99_999)),
         ),
-        "enqueue: latches written": Transaction(lambda: ready_job().pk, child_of),
-        "unblock: latches opened": Transaction(a_running_parent, settle_reports),
-        "unblock: children freed": Transaction(a_running_parent, settle_reports),
-        "announce: latches written": Transaction(
-            lambda: child_of(claimed_job().job_id), lambda _: LatchSweeper().sweep(using="default", now=NOW)
+        "enqueue: latches written": TransactionScenario(lambda: ready_job().pk, insert_child_job),
+        "unblock: latches opened": TransactionScenario(prepare_running_parent, settle_reports),
+        "unblock: children freed": TransactionScenario(prepare_running_parent, settle_reports),
+        "announce: latches written": TransactionScenario(
+            lambda: insert_child_job(claimed_job().job_id),
+            lambda _: LatchSweeper().sweep(using="default", now=NOW),
         ),
-        "react: jobs written": Transaction(
+        "react: jobs written": TransactionScenario(
             lambda: make_report(
                 claimed_job(max_attempts=1, reaction=encode_json(to_json(new_job()))), FAILED
             ),
             settle_reports,
         ),
-        "lane: jobs taken": Transaction(in_a_lane, lambda _: start_jobs()),
-        "outgoing: row written": Transaction(
+        "lane: jobs taken": TransactionScenario(prepare_limited_job, lambda _: start_jobs()),
+        "outgoing: row written": TransactionScenario(
             lambda: None, lambda _: publish("orders", "paid", 1, sequence="a")
         ),
-        "receive: row written": Transaction(lambda: received_message_id("payments", "m1"), receive),
-        "schedule: jobs written": Transaction(
-            one_occurrence, lambda move: schedules.apply_updates([move], using="default")
+        "receive: row written": TransactionScenario(
+            lambda: received_message_id("payments", "m1"), receive_message
         ),
-        "schedule: row changed": Transaction(
-            one_occurrence, lambda move: set_paused(move.before, True, actor="ana", using="default")
+        "schedule: jobs written": TransactionScenario(
+            prepare_schedule_update, lambda move: schedules.apply_updates([move], using="default")
+        ),
+        "schedule: row changed": TransactionScenario(
+            prepare_schedule_update, lambda move: set_paused(move.before, True, actor="ana", using="default")
         ),
     }
 

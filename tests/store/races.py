@@ -102,12 +102,12 @@ def has_lock_waiters(at_least: int = 1) -> bool:
         case "sqlite":
             return True  # It cannot be seen there; but nobody can write before the transaction ends.
         case "postgresql":
-            _ask("SELECT pg_stat_clear_snapshot()")  # or a transaction would keep its first answer
+            _query_scalar("SELECT pg_stat_clear_snapshot()")  # or a transaction would keep its first answer
             look = (
                 "SELECT count(*) FROM pg_stat_activity, (SELECT pg_sleep(0.02)) AS pause"
                 " WHERE datname = current_database() AND wait_event_type = 'Lock'"
             )
-            return _ask(look) >= at_least
+            return _query_scalar(look) >= at_least
         case _:
             look = (
                 "SELECT count(*) FROM information_schema.innodb_trx"
@@ -115,7 +115,7 @@ def has_lock_waiters(at_least: int = 1) -> bool:
                 " WHERE trx_state = 'LOCK WAIT' AND db = database()"
             )
             with fresh_transactions():
-                return _ask(look) >= at_least
+                return _query_scalar(look) >= at_least
 
 
 @contextmanager
@@ -128,15 +128,15 @@ def fresh_transactions() -> Iterator[None]:
     if connection.vendor != "mysql":
         yield
         return
-    assert _ask("SELECT get_lock('backwave: who waits', 60)") == 1
+    assert _query_scalar("SELECT get_lock('backwave: who waits', 60)") == 1
     try:
-        _ask("SELECT sleep(0.12)")
+        _query_scalar("SELECT sleep(0.12)")
         yield
     finally:
-        _ask("SELECT release_lock('backwave: who waits')")
+        _query_scalar("SELECT release_lock('backwave: who waits')")
 
 
-def _ask(sql: str) -> Any:
+def _query_scalar(sql: str) -> Any:
     with connection.cursor() as cursor:
         cursor.execute(sql)
         return cursor.fetchone()[0]

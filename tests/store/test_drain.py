@@ -27,7 +27,7 @@ def job_left_behind(serves=bool, **changes):
     return find_job_left_by_worker_fault(serves, **values, using="default")
 
 
-def ended(outcome):
+def claim_and_settle(outcome):
     settle_reports(
         make_report(job := claimed_job(now=None, queue="mail"), outcome, started_after=None), now=None
     )
@@ -44,7 +44,7 @@ def ended(outcome):
     ],
 )
 def test_unstartable_job_fails_only_a_drain_that_serves_it(outcome):
-    job = ended(outcome)
+    job = claim_and_settle(outcome)
 
     assert job_left_behind() == (job.job_id, NAME)
     assert job_left_behind(serves=lambda queue: queue != "mail") is None
@@ -53,14 +53,14 @@ def test_unstartable_job_fails_only_a_drain_that_serves_it(outcome):
 
 @pytest.mark.parametrize("outcome", [FAILED, Snoozed(1.0), Unroutable("its arguments do not fit")])
 def test_failure_snooze_or_bad_arguments_do_not_fail_the_drain(outcome):
-    ended(outcome)
+    claim_and_settle(outcome)
 
     assert job_left_behind() is None
 
 
 @pytest.mark.parametrize("pause", [{"queue": "mail"}, {"name": NAME}])
 def test_paused_job_does_not_fail_the_drain(pause):
-    ended(Released(1.0, NO_CONNECTION_CAUSE))
+    claim_and_settle(Released(1.0, NO_CONNECTION_CAUSE))
     operations.pause(**pause)
 
     assert job_left_behind() is None

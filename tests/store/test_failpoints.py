@@ -37,7 +37,7 @@ def snapshot_database():
     return {model.__name__: list(model._base_manager.order_by("pk").values()) for model in models}
 
 
-def prepared(point):
+def prepare_transaction(point):
     if connection.vendor == "postgresql" and point.startswith(PORTABLE):
         pytest.skip(only_on_reason(("sqlite", "mysql")))
     transaction = transactions_by_failpoint()[point]
@@ -56,7 +56,7 @@ def test_a_point_that_does_not_exist_cannot_be_armed():
 @pytest.mark.parametrize("point", failpoint.IN_TRANSACTION_POINTS)
 def test_exception_between_two_writes_rolls_back_both(point):
     """G5."""
-    transaction, given = prepared(point)
+    transaction, given = prepare_transaction(point)
     before = snapshot_database()
 
     def crash():
@@ -86,7 +86,7 @@ def test_exception_between_two_writes_rolls_back_both(point):
 )
 def test_sigkill_between_two_writes_rolls_back_both(point):
     """G2, G5: as the kernel's memory killer brings it; the database is left to clean up by itself."""
-    transaction, given = prepared(point)
+    transaction, given = prepare_transaction(point)
     before = snapshot_database()
 
     encoded = encode_for_command_line(given)

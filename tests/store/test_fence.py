@@ -45,7 +45,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures(
 committing = pytest.mark.django_db(transaction=True)
 
 
-def settle_write(outcome):
+def make_settle_function(outcome):
     """Return a write that reports an outcome, and says whether it was refused."""
 
     def write(job, worker, now):
@@ -60,18 +60,18 @@ def heartbeat(job, worker, now):
 
 
 WRITES = {
-    "success": settle_write(SUCCEEDED),
-    "failure": settle_write(FAILED),
-    "cancelled": settle_write(Cancelled()),
-    "release": settle_write(Released()),
-    "snooze": settle_write(Snoozed(5)),
-    "unroutable": settle_write(Unroutable("unknown name")),
+    "success": make_settle_function(SUCCEEDED),
+    "failure": make_settle_function(FAILED),
+    "cancelled": make_settle_function(Cancelled()),
+    "release": make_settle_function(Released()),
+    "snooze": make_settle_function(Snoozed(5)),
+    "unroutable": make_settle_function(Unroutable("unknown name")),
     "heartbeat": heartbeat,
 }
 every_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 
 
-def assert_refused(write, job, *, worker=WORKER, now=NOW):
+def assert_write_rejected(write, job, *, worker=WORKER, now=NOW):
     before = snapshot_tables()
     assert write(job, worker, now)
     assert snapshot_tables() == before
@@ -87,7 +87,7 @@ def test_lease_holder_may_write_until_the_lease_expires(write):
 @every_write
 def test_another_worker_is_refused(write):
     """G4: nobody but the worker that holds the lease writes."""
-    assert_refused(write, claimed_job(), worker=OTHER_WORKER)
+    assert_write_rejected(write, claimed_job(), worker=OTHER_WORKER)
 
 
 @every_write
@@ -96,7 +96,7 @@ def test_another_attempt_is_refused(write, number):
     """G4: only the attempt that holds the lease writes, no earlier and no later number."""
     job = claimed_job(attempt=1)
 
-    assert_refused(write, job._replace(attempt=number))
+    assert_write_rejected(write, job._replace(attempt=number))
 
 
 @every_write
@@ -107,14 +107,14 @@ def test_an_old_attempt_is_refused_after_a_reclaim(write, worker):
     expire(jitter=float, using="default", now=NOW)
     claim_again(old, worker=worker)
 
-    assert_refused(write, old)
+    assert_write_rejected(write, old)
 
 
 @every_write
 @pytest.mark.parametrize("late", [0, 0.000001, 1000])
 def test_an_expired_lease_is_refused_though_unswept(write, late):
     """G4: a lease is dead at its expiry instant, whether or not anyone swept it."""
-    assert_refused(write, job_with_expired_lease(), now=now_plus(late))
+    assert_write_rejected(write, job_with_expired_lease(), now=now_plus(late))
 
 
 @every_write
@@ -124,7 +124,7 @@ def test_a_job_that_does_not_run_is_refused(write, state):
     job = claimed_job()
     Job.objects.update(state=state, lease_expires_at=None)
 
-    assert_refused(write, job)
+    assert_write_rejected(write, job)
 
 
 @every_write
@@ -133,7 +133,7 @@ def test_a_job_that_is_gone_is_refused(write):
     job = claimed_job()
     Job.objects.all().delete()
 
-    assert_refused(write, job)
+    assert_write_rejected(write, job)
 
 
 @every_write
@@ -142,7 +142,7 @@ def test_a_second_outcome_is_refused(write):
     job = claimed_job()
     settle_reports(make_report(job))
 
-    assert_refused(write, job)
+    assert_write_rejected(write, job)
 
 
 def test_release_unknown_leases_ignores_expired_and_other_workers_leases():
@@ -179,7 +179,7 @@ def test_old_attempt_is_still_refused_after_a_requeue():
 
     assert new.attempt == old.attempt + 1
     for write in WRITES.values():
-        assert_refused(write, old)
+        assert_write_rejected(write, old)
     assert settle_reports(make_report(new)) == [SettleVerdict.APPLIED]
     assert attempt_outcomes(old) == [(1, "failed"), (2, "succeeded")]
 

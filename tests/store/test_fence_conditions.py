@@ -52,38 +52,38 @@ def may_write(job: Claimed, worker: str) -> bool:
     return fence.held_leases([job.job_id], job.attempt, worker, using="default", now=NOW).exists()
 
 
-def seems_held(job: Claimed, worker: str) -> bool:
+def attempt_has_lease(job: Claimed, worker: str) -> bool:
     return job.key in fence.find_attempts_with_lease([job.key], worker, using="default", now=NOW)
 
 
 Write = Callable[[Claimed, str], bool]
 
 
-def check_worker(write: Write) -> None:
+def assert_other_worker_rejected(write: Write) -> None:
     """Nobody but the worker that holds the lease."""
     assert not write(claimed_job(), OTHER_WORKER)
 
 
-def check_attempt(write: Write) -> None:
+def assert_other_attempt_rejected(write: Write) -> None:
     """No attempt but the one that holds the lease."""
     assert not write(claimed_job(attempt=5)._replace(attempt=5), WORKER)
 
 
-def check_expiry(write: Write) -> None:
+def assert_expired_lease_rejected(write: Write) -> None:
     """Not from the very instant at which the lease is over."""
     assert not write(job_with_expired_lease(), WORKER)
 
 
-def check_state(write: Write) -> None:
+def assert_non_running_job_rejected(write: Write) -> None:
     """Not when the job does not run, even if a lease were left standing on its row."""
-    with unchecked_rows():
+    with disable_check_constraints():
         job = claimed_job()
         Job.objects.filter(pk=job.job_id).update(state=JobState.DEAD_LETTERED)
         assert not write(job, WORKER)
 
 
 @contextmanager
-def unchecked_rows() -> Iterator[None]:
+def disable_check_constraints() -> Iterator[None]:
     """Let rows be written that the table's own check forbids, until the test is rolled back."""
     if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
         pytest.skip("MySQL has no switch that turns the check off")
@@ -102,10 +102,10 @@ def unchecked_rows() -> Iterator[None]:
 
 
 CHECKS = {
-    "worker": check_worker,
-    "attempt": check_attempt,
-    "state": check_state,
-    "expiry": check_expiry,
+    "worker": assert_other_worker_rejected,
+    "attempt": assert_other_attempt_rejected,
+    "state": assert_non_running_job_rejected,
+    "expiry": assert_expired_lease_rejected,
 }
 LINES = {  # of the guard in SQL: what each condition reads there
     "worker": "AND j.worker = %(worker)s",
@@ -123,7 +123,7 @@ def condition_removed(request) -> bool:
     return request.param == "broken"
 
 
-def expect(*, failure: bool):
+def expect_check_outcome(*, failure: bool):
     return pytest.raises(AssertionError) if failure else pytest.raises(Passed)
 
 
@@ -131,13 +131,13 @@ class Passed(Exception):
     """A check came to its end."""
 
 
-def run(check: Callable[[Write], None], write: Write) -> None:
+def run_fence_check(check: Callable[[Write], None], write: Write) -> None:
     check(write)
     raise Passed
 
 
 @pytest.fixture
-def portable(monkeypatch):
+def use_portable_engine(monkeypatch):
     """Write batches row by row through the ORM, as on databases without statements of their own."""
     monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
@@ -152,12 +152,12 @@ def test_removing_any_batch_guard_condition_lets_a_stale_write_through(
     if condition_removed:
         assert fence.GUARD.count(LINES[condition]) == 1
         monkeypatch.setattr(fence, "GUARD", fence.GUARD.replace(LINES[condition], ""))
-    with fresh_sql(), expect(failure=condition_removed):
-        run(CHECKS[condition], write)
+    with cleared_sql_caches(), expect_check_outcome(failure=condition_removed):
+        run_fence_check(CHECKS[condition], write)
 
 
 @contextmanager
-def fresh_sql() -> Iterator[None]:
+def cleared_sql_caches() -> Iterator[None]:
     """Build the batches' statements anew, and again afterwards."""
     caches = (_atomic_success_sql, _settle_sql, _renew_sql)
     for cached in caches:
@@ -173,7 +173,7 @@ def remove_condition(condition, monkeypatch):
     """Take one condition from the predicates that the ORM's guard is made of."""
     held_by, any_state = LeaseQuerySet.held_by, super(LeaseManager, Lease.objects).get_queryset
     target, name, replacement = {
-        "worker": (LeaseQuerySet, "held_by", held_by_attempt),
+        "worker": (LeaseQuerySet, "held_by", filter_leases_by_attempt_only),
         "attempt": (LeaseQuerySet, "held_by", lambda self, worker, _=None: held_by(self, worker)),
         "state": (LeaseManager, "get_queryset", lambda self: any_state()),
         "expiry": (LeaseQuerySet, "live", lambda self, now: self),
@@ -181,7 +181,7 @@ def remove_condition(condition, monkeypatch):
     monkeypatch.setattr(target, name, replacement)
 
 
-def held_by_attempt(leases, worker, attempt=None):
+def filter_leases_by_attempt_only(leases, worker, attempt=None):
     return leases if attempt is None else leases.filter(attempt=attempt)
 
 
@@ -195,15 +195,15 @@ ROW_WRITES = [
 
 
 @pytest.mark.parametrize(("condition", "write"), ROW_WRITES)
-@pytest.mark.usefixtures("portable")
+@pytest.mark.usefixtures("use_portable_engine")
 def test_removing_any_row_guard_condition_lets_a_stale_write_through(
     monkeypatch, condition, write, condition_removed
 ):
     """G4: a row's guard that lacks a condition lets through what that condition is there for."""
     if condition_removed:
         remove_condition(condition, monkeypatch)
-    with expect(failure=condition_removed):
-        run(CHECKS[condition], write)
+    with expect_check_outcome(failure=condition_removed):
+        run_fence_check(CHECKS[condition], write)
 
 
 @every_condition
@@ -211,8 +211,8 @@ def test_removing_a_guard_condition_makes_a_stale_row_look_locked(monkeypatch, c
     """G4: what is stale would be taken for locked, and tried for ever, without each condition."""
     if condition_removed and condition != "attempt":  # the attempt is compared outside of the query there
         remove_condition(condition, monkeypatch)
-    with expect(failure=condition_removed and condition != "attempt"):
-        run(CHECKS[condition], seems_held)
+    with expect_check_outcome(failure=condition_removed and condition != "attempt"):
+        run_fence_check(CHECKS[condition], attempt_has_lease)
 
 
 @pytest.mark.parametrize("condition", ["worker", "expiry"])
@@ -226,8 +226,8 @@ def test_removing_a_guard_condition_lets_a_stale_release_through(monkeypatch, co
         release_unknown_leases([], worker=worker, using="default", now=NOW)
         return snapshot_tables() != before
 
-    with expect(failure=condition_removed):
-        run(CHECKS[condition], hands_back)
+    with expect_check_outcome(failure=condition_removed):
+        run_fence_check(CHECKS[condition], hands_back)
 
 
 @pytest.mark.parametrize("condition", ["worker", "attempt", "state"])
@@ -238,5 +238,5 @@ def test_removing_a_guard_condition_lets_a_stale_atomic_completion_through(
     """G4: on SQLite the lease's end is asked about when the transaction begins."""
     if condition_removed:
         remove_condition(condition, monkeypatch)
-    with expect(failure=condition_removed):
-        run(CHECKS[condition], completes)
+    with expect_check_outcome(failure=condition_removed):
+        run_fence_check(CHECKS[condition], completes)

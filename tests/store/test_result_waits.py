@@ -49,7 +49,7 @@ END = "the end of what this test says"
 on_postgres = pytest.mark.only_on("postgres")
 
 
-class Listening:
+class JobEndSubscriber:
     """Hears of the ends that are told while a test runs."""
 
     def __init__(self, alias):
@@ -65,9 +65,9 @@ class Listening:
 
 
 @pytest.fixture
-def listening():
+def job_end_subscriber():
     with second_connection() as alias:
-        yield Listening(alias)
+        yield JobEndSubscriber(alias)
 
 
 def awaited_job(job):
@@ -76,7 +76,7 @@ def awaited_job(job):
     return job
 
 
-def ident(job):
+def job_id_text(job):
     return str(getattr(job, "job_id", None) or job.pk)
 
 
@@ -86,11 +86,11 @@ def cancelled_while_running(**changes):
     return awaited_job(job)
 
 
-def succeeded(job):
+def settle_as_succeeded(job):
     return settle_reports(make_report(job, Succeeded("1")))
 
 
-def completed(job):
+def complete_atomically(job):
     final = make_report(job, Succeeded("1"))
     with atomic_job_transaction(
         CompletionState(), job, worker=WORKER, report=lambda: final, using="default", now=NOW
@@ -98,22 +98,22 @@ def completed(job):
         pass
 
 
-def settled_while_claiming(job):
+def settle_during_claim(job):
     order = ClaimRequest("nowhere", 1, 1, LEASE)
     settle_and_claim(
         [make_report(job)], order, worker=WORKER, unroutable_grace=UNROUTABLE_GRACE, using="default", now=NOW
     )
 
 
-def swept(_):
+def sweep_expired_leases(_):
     expire(jitter=float, using="default", now=NOW)
 
 
 #: Ways to end, each with the job and what ends it.
 ENDS = {
-    "success": (claimed_job, succeeded),
-    "success of an atomic job": (claimed_job, completed),
-    "success with a claim": (claimed_job, settled_while_claiming),
+    "success": (claimed_job, settle_as_succeeded),
+    "success of an atomic job": (claimed_job, complete_atomically),
+    "success with a claim": (claimed_job, settle_during_claim),
     "dead letter": (
         lambda: claimed_job(max_attempts=1),
         lambda job: settle_reports(make_report(job, FAILED)),
@@ -135,7 +135,7 @@ ENDS = {
         lambda: ready_job(expires=1.0),
         lambda _: expire_waiting(using="default", now=now_plus(2)),
     ),
-    "lost lease of the last try": (lambda: job_with_expired_lease(max_attempts=1), swept),
+    "lost lease of the last try": (lambda: job_with_expired_lease(max_attempts=1), sweep_expired_leases),
     "dead worker of the last try": (
         lambda: claimed_job(max_attempts=1),
         lambda _: expire_dead_worker(WORKER, ordered=False, jitter=float, using="default", now=NOW),
@@ -158,46 +158,46 @@ GOES_ON = {
         lambda: ready_job(queue="due"),
         lambda _: claim(ClaimRequest("due", 1, 1, LEASE), worker=WORKER, using="default", now=NOW),
     ),
-    "lost lease": (job_with_expired_lease, swept),
+    "lost lease": (job_with_expired_lease, sweep_expired_leases),
     "request to cancel": (claimed_job, lambda job: actions.cancel([job.job_id], using="default", now=NOW)),
     "hand-back": (claimed_job, lambda _: release_unknown_leases([], worker=WORKER, using="default", now=NOW)),
-    "stale success": (job_with_expired_lease, succeeded),
+    "stale success": (job_with_expired_lease, settle_as_succeeded),
 }
 
 
 @on_postgres
 class TestEndNotifications:
     @pytest.mark.parametrize("way", ENDS)
-    def test_finishing_an_awaited_job_notifies_and_clears_the_flag(self, listening, way):
+    def test_finishing_an_awaited_job_notifies_and_clears_the_flag(self, job_end_subscriber, way):
         """Nobody waits any more then, until somebody says so again."""
         make, end = ENDS[way]
         job = awaited_job(make())
         end(job)
         assert Job.objects.get().job_state.is_terminal
-        assert listening.read_payloads() == {ident(job)}
+        assert job_end_subscriber.read_payloads() == {job_id_text(job)}
         assert Job.objects.get().awaited is False
 
     @pytest.mark.parametrize("way", ENDS)
-    def test_finishing_a_job_that_is_not_awaited_sends_no_notification(self, listening, way):
+    def test_finishing_a_job_that_is_not_awaited_sends_no_notification(self, job_end_subscriber, way):
         make, end = ENDS[way]
         job = make()
         Job.objects.update(awaited=None)
         end(job)
         assert Job.objects.get().job_state.is_terminal
-        assert listening.read_payloads() == set()
+        assert job_end_subscriber.read_payloads() == set()
         assert Job.objects.get().awaited is None
 
     @pytest.mark.parametrize("way", GOES_ON)
-    def test_non_terminal_transition_sends_no_notification(self, listening, way):
+    def test_non_terminal_transition_sends_no_notification(self, job_end_subscriber, way):
         """And the mark stays."""
         make, event = GOES_ON[way]
         job = awaited_job(make())
         event(job)
         assert not Job.objects.get().job_state.is_terminal
-        assert listening.read_payloads() == set()
+        assert job_end_subscriber.read_payloads() == set()
         assert Job.objects.get().awaited is True
 
-    def test_batch_settle_notifies_only_for_finished_awaited_jobs(self, listening):
+    def test_batch_settle_notifies_only_for_finished_awaited_jobs(self, job_end_subscriber):
         jobs = [claimed_job() for _ in range(4)]
         awaited_job(jobs[1])
         awaited_job(jobs[3])
@@ -207,14 +207,14 @@ class TestEndNotifications:
             make_report(jobs[2], FAILED),
             make_report(jobs[3], FAILED),
         )
-        assert listening.read_payloads() == {ident(jobs[1])}
+        assert job_end_subscriber.read_payloads() == {job_id_text(jobs[1])}
 
-    def test_rolled_back_cancel_sends_no_notification(self, listening):
+    def test_rolled_back_cancel_sends_no_notification(self, job_end_subscriber):
         job = awaited_job(ready_job())
         with transaction.atomic():
             actions.cancel([job.pk], using="default", now=NOW)
             transaction.set_rollback(True)
-        assert listening.read_payloads() == set()
+        assert job_end_subscriber.read_payloads() == set()
         assert job_row(job).awaited is True
 
 
@@ -283,7 +283,7 @@ def closing_listeners():
             listener.close()
 
 
-def connections_that_listen():
+def count_listening_connections():
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND query LIKE %s",
@@ -325,7 +325,7 @@ class TestJobEndListener:
             held.append(JobEndListener.try_open("default"))
             assert held[-1] is not None
             assert JobEndListener.try_open("default") is None
-        wait_until(lambda: connections_that_listen() == 0)
+        wait_until(lambda: count_listening_connections() == 0)
 
     def test_failed_connection_does_not_count_towards_max_listeners(self, monkeypatch):
         def refuse(*_, **__):

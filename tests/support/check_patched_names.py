@@ -32,35 +32,35 @@ ON_PURPOSE = "# no such name"
 PATCHES = {"patch", "object", "setattr", "delattr"}
 
 
-def names(tree: ast.Module) -> Iterator[tuple[int, str]]:
+def find_package_paths(tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Yield each path into the package with its line. One that is put together ends with a brace."""
-    pairs = set(imports(tree))
+    pairs = set(find_package_imports(tree))
     meanings = Counter(name for name, _ in pairs)
     imported = {name: path for name, path in pairs if meanings[name] == 1}  # a function may import another
     for node in ast.walk(tree):
         match node:
             case ast.Constant(str(text)) if PATH.fullmatch(text):
                 yield node.lineno, text
-            case ast.Attribute(ctx=ast.Store()) if path := path_of(node, imported):
+            case ast.Attribute(ctx=ast.Store()) if path := resolve_dotted_path(node, imported):
                 yield node.lineno, path
             case ast.Call(ast.Name(called) | ast.Attribute(attr=called), arguments, keywords):
                 may_be_new = any(each.arg in ("create", "raising") for each in keywords)
-                if called in PATCHES and not may_be_new and (path := patched(arguments, imported)):
+                if called in PATCHES and not may_be_new and (path := patch_target_path(arguments, imported)):
                     yield node.lineno, path
 
 
-def patched(arguments: list[ast.expr], imported: dict[str, str]) -> str | None:
+def patch_target_path(arguments: list[ast.expr], imported: dict[str, str]) -> str | None:
     match arguments:
         case [ast.Constant(str(path)), *_] if path.startswith(f"{PACKAGE}."):
             return path
         case [ast.JoinedStr([ast.Constant(str(start)), *_]), *_] if start.startswith(f"{PACKAGE}."):
             return start + "{"
-        case [target, ast.Constant(str(name)), *_] if path := path_of(target, imported):
+        case [target, ast.Constant(str(name)), *_] if path := resolve_dotted_path(target, imported):
             return f"{path}.{name}"
     return None
 
 
-def imports(tree: ast.Module) -> Iterator[tuple[str, str]]:
+def find_package_imports(tree: ast.Module) -> Iterator[tuple[str, str]]:
     """Yield each name that a file imports from the package, with its path."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import | ast.ImportFrom):
@@ -70,11 +70,11 @@ def imports(tree: ast.Module) -> Iterator[tuple[str, str]]:
                     yield each.asname or each.name, path
 
 
-def path_of(node: ast.expr, imported: dict[str, str]) -> str | None:
+def resolve_dotted_path(node: ast.expr, imported: dict[str, str]) -> str | None:
     match node:
         case ast.Name(name):
             return imported.get(name)
-        case ast.Attribute(value, name) if path := path_of(value, imported):
+        case ast.Attribute(value, name) if path := resolve_dotted_path(value, imported):
             return f"{path}.{name}"
     return None
 
@@ -82,7 +82,7 @@ def path_of(node: ast.expr, imported: dict[str, str]) -> str | None:
 def problems(source: str) -> list[tuple[int, str]]:
     """Return what is wrong in a file's text, by line."""
     found, lines = set(), source.splitlines()
-    for line, path in names(ast.parse(source)):
+    for line, path in find_package_paths(ast.parse(source)):
         if path.endswith("{"):
             found.add((line, f"{path}…}} can't be checked. Write each path whole."))
         elif ON_PURPOSE not in lines[line - 1]:

@@ -60,7 +60,7 @@ def default_database() -> dict[str, Any]:
     """Return DATABASES["default"] for this process."""
     name = os.environ.get("BACKWAVE_TEST_DATABASE_NAME")
     if chosen_database() == "sqlite":
-        return _sqlite("default", name)
+        return _sqlite_settings("default", name)
     server = SERVER_URLS[chosen_database()]
     url = os.environ.get("BACKWAVE_TEST_DATABASE_URL") or os.environ.get(server)
     if not url:
@@ -75,7 +75,7 @@ def default_database() -> dict[str, Any]:
 
 def other_database() -> dict[str, Any]:
     """Return DATABASES["other"]: a second database, beside the one of the jobs."""
-    return _sqlite("other", os.environ.get("BACKWAVE_TEST_OTHER_NAME"))
+    return _sqlite_settings("other", os.environ.get("BACKWAVE_TEST_OTHER_NAME"))
 
 
 def child_environment(**changes: str) -> dict[str, str]:
@@ -123,7 +123,7 @@ def _set_up_mysql(database: dict[str, Any]) -> None:
     database["TEST"] = {"CHARSET": "utf8mb4"}
 
 
-def _sqlite(alias: str, name: str | None) -> dict[str, Any]:
+def _sqlite_settings(alias: str, name: str | None) -> dict[str, Any]:
     """Return a SQLite database, set up as we tell our users to set it up, but that nothing is synced.
 
     Tests kill processes, and no machine.

@@ -144,12 +144,12 @@ def settle_reports(
 
 def job_row(job: Job | Claimed | NewJob, using: str = "default") -> Job:
     """Return a job's row as it stands now."""
-    return Job.objects.using(using).get(pk=_id(job))
+    return Job.objects.using(using).get(pk=_get_job_id(job))
 
 
 def attempts_of(job: Job | Claimed | NewJob) -> list[Attempt]:
     """Return a job's history, oldest first."""
-    return list(Attempt.objects.filter(job_id=_id(job)).order_by("number"))
+    return list(Attempt.objects.filter(job_id=_get_job_id(job)).order_by("number"))
 
 
 def attempt_outcomes(job: Job | Claimed | NewJob) -> list[tuple[int, str]]:
@@ -178,5 +178,5 @@ def second_connection(alias: str = SECOND_ALIAS) -> Iterator[str]:
         del connections[alias]
 
 
-def _id(job: Job | Claimed | NewJob) -> UUID:
+def _get_job_id(job: Job | Claimed | NewJob) -> UUID:
     return job.job_id if isinstance(job, Claimed) else job.id

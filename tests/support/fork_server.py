@@ -94,10 +94,10 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
 
-class Template:
+class ForkServerClient:
     """The tests' side of a process that waits to be forked."""
 
-    def __init__(self, environment: dict[str, str], base: Template | None) -> None:
+    def __init__(self, environment: dict[str, str], base: ForkServerClient | None) -> None:
         """Without a `base`, be one. The process gets its end of the line as its standard error."""
         self._line, theirs = socket.socketpair()
         with theirs:
@@ -132,8 +132,8 @@ class Template:
         self._process.wait(60)
 
 
-_templates: OrderedDict[tuple[tuple[str, str], ...], Template] = OrderedDict()
-_bases: dict[tuple[tuple[str, str], ...], Template] = {}
+_templates: OrderedDict[tuple[tuple[str, str], ...], ForkServerClient] = OrderedDict()
+_bases: dict[tuple[tuple[str, str], ...], ForkServerClient] = {}
 
 
 def start(arguments: list[str], environment: dict[str, str], stderr: int) -> ForkedProcess | None:
@@ -147,8 +147,8 @@ def start(arguments: list[str], environment: dict[str, str], stderr: int) -> For
         # What the interpreter and the dynamic linker read only at their start.
         early = tuple(each for each in key if each[0].startswith(("PYTHON", "LD_", "LC_", "LANG", "TZ")))
         if early not in _bases:
-            _bases[early] = Template(environment, None)
-        _templates[key] = Template(environment, _bases[early])
+            _bases[early] = ForkServerClient(environment, None)
+        _templates[key] = ForkServerClient(environment, _bases[early])
     _templates.move_to_end(key)
     return _templates[key].fork(arguments, stderr)
 

@@ -35,12 +35,12 @@ def use_fresh_database() -> Iterator[None]:
     previous, template = connection.settings_dict["NAME"], _database_names[-1]
     name = f"{template}_{len(_database_names)}"
     with _temporary_copy(template, name):
-        _switch_to(name)
+        _switch_to_database(name)
         try:
             _disable_autovacuum()
             yield
         finally:
-            _switch_to(previous)
+            _switch_to_database(previous)
 
 
 def require_fresh_database() -> None:
@@ -48,7 +48,7 @@ def require_fresh_database() -> None:
     assert len(_database_names) > 1, "A test that reads plans or statistics needs the marker fresh_database."
 
 
-def _switch_to(name: str) -> None:
+def _switch_to_database(name: str) -> None:
     connection.close()
     connection.settings_dict["NAME"] = name
 
@@ -65,13 +65,13 @@ def _disable_autovacuum() -> None:
 @contextmanager
 def _temporary_copy(source: str, target: str) -> Iterator[None]:
     connection.close()  # PostgreSQL copies no database that has a session
-    _drop(target)  # a run that was killed may have left it
+    _drop_database(target)  # a run that was killed may have left it
     _COPY_BY_VENDOR[connection.vendor](source, target)
     _database_names.append(target)
     try:
         yield
     finally:
-        _drop(_database_names.pop())
+        _drop_database(_database_names.pop())
 
 
 def _copy_sqlite(source: str, target: str) -> None:
@@ -100,7 +100,7 @@ def _copy_mysql(source: str, target: str) -> None:
 _COPY_BY_VENDOR = {"sqlite": _copy_sqlite, "postgresql": _copy_postgres, "mysql": _copy_mysql}
 
 
-def _drop(name: str) -> None:
+def _drop_database(name: str) -> None:
     if connection.vendor == "sqlite":
         for suffix in ("", "-wal", "-shm"):
             Path(name + suffix).unlink(missing_ok=True)

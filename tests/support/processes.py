@@ -63,7 +63,7 @@ def is_alive(pid: int) -> bool:
         return not Path("/proc/self").exists()
 
 
-def _start(
+def _start_process(
     command: list[str], environment: dict[str, str], stderr: int
 ) -> subprocess.Popen[bytes] | fork_server.ForkedProcess:
     """Start a command; one of the test project's own is forked, if that can be."""
@@ -83,7 +83,7 @@ class Process:
         self.lines: list[str] = []
         ours, theirs = os.pipe()
         try:
-            self._process = _start(command, {**environment, "PYTHONUNBUFFERED": "1"}, theirs)
+            self._process = _start_process(command, {**environment, "PYTHONUNBUFFERED": "1"}, theirs)
         except BaseException:
             os.close(ours)
             raise

@@ -76,7 +76,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Make a folder for SQLite's files and, for a run on PostgreSQL, a server if none is given."""
-    _start_cheaply(early_config)
+    _reduce_startup_cost(early_config)
     # Each process that a test starts would compile Django and the package anew.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     if "BACKWAVE_TEST_FOLDER" not in os.environ:
@@ -89,7 +89,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
         os.environ["BACKWAVE_TEST_POSTGRES_URL"] = server.url("backwave")
 
 
-def _start_cheaply(config: pytest.Config) -> None:
+def _reduce_startup_cost(config: pytest.Config) -> None:
     """Leave out what no test needs. It adds up, because each mutant has a pytest of its own."""
     gc.set_threshold(100_000)  # imports and collection make many objects, and little garbage
     os.environ["HYPOTHESIS_NO_PLUGINS"] = "1"  # it would import all of trio, which comes with Selenium

@@ -139,7 +139,9 @@ class Report:
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         """Write the file, and fail a run that skipped what it should have run: nobody reads a green one."""
         counts, skipped = self._counts + self._collected.counts, self._skipped + self._collected.skipped
-        if session.exitstatus == pytest.ExitCode.OK and any(refused(skipped, self._database)):
+        if session.exitstatus == pytest.ExitCode.OK and any(
+            describe_disallowed_skips(skipped, self._database)
+        ):
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
         content = {
             "exit_status": int(session.exitstatus),
@@ -169,7 +171,7 @@ class Report:
         skipped = self._skipped + self._collected.skipped
         for line in missing_programs(skipped):
             terminalreporter.write_line(line, yellow=True)
-        for problem in refused(skipped, self._database):
+        for problem in describe_disallowed_skips(skipped, self._database):
             terminalreporter.write_line(problem, red=True)
 
 
@@ -205,7 +207,7 @@ def is_allowed_skip(reason: str, database: str) -> bool:
     return reason == NEEDS_LINUX and sys.platform != "linux"
 
 
-def refused(skipped: Mapping[str, int], database: str) -> Iterator[str]:
+def describe_disallowed_skips(skipped: Mapping[str, int], database: str) -> Iterator[str]:
     """Yield a line for each reason that is not accepted."""
     for reason, count in skipped.items():
         if not is_allowed_skip(reason, database):
@@ -215,7 +217,7 @@ def refused(skipped: Mapping[str, int], database: str) -> Iterator[str]:
 def problems(database: str, parts: Mapping[str, dict[str, Any]], *, full: bool) -> Iterator[str]:
     """Yield what keeps the reports from proving that `database` was tested; if `full`, with every test."""
     for part in PARTS if full else (FIRST, REST):
-        yield from (f"{part} part: {problem}" for problem in _problems(database, parts.get(part)))
+        yield from (f"{part} part: {problem}" for problem in _find_report_problems(database, parts.get(part)))
     if rest := parts.get(REST):  # the first part doesn't collect all tests
         there = rest["chosen"] + rest["left_out"]
         chosen = sum(content["chosen"] for content in parts.values())
@@ -225,7 +227,7 @@ def problems(database: str, parts: Mapping[str, dict[str, Any]], *, full: bool) 
         yield from guarantee_counts.problems([content["conformance"] for content in parts.values()], database)
 
 
-def _problems(database: str, content: dict[str, Any] | None) -> Iterator[str]:
+def _find_report_problems(database: str, content: dict[str, Any] | None) -> Iterator[str]:
     if content is None:
         yield "there is no report: it was not run"
         return
@@ -235,7 +237,7 @@ def _problems(database: str, content: dict[str, Any] | None) -> Iterator[str]:
         yield "no test was run"
     if content["deselected"]:
         yield f"{content['deselected']} tests were left out on the command line"
-    yield from refused(content["skipped"], database)
+    yield from describe_disallowed_skips(content["skipped"], database)
     yield from missing_programs(content["skipped"])
 
 

@@ -32,11 +32,11 @@ MOST_PROCESSES = 8
 type Report = dict[str, Any]
 
 
-def run(part: str, database: str, file: Path, arguments: Sequence[str]) -> Report | None:
+def run_suite_part(part: str, database: str, file: Path, arguments: Sequence[str]) -> Report | None:
     """Run a part. Return the report in `file`; None if pytest wrote none."""
-    processes = min(MOST_PROCESSES, math.ceil(PER_CORE[part] * _cores()))
+    processes = min(MOST_PROCESSES, math.ceil(PER_CORE[part] * _count_cpu_cores()))
     sharing = (f"--numprocesses={processes}", "--dist=loadgroup", "--no-loadscope-reorder")
-    return _pytest(f"{part}:{database}", database, file, f"--part={part}", *sharing, *arguments)
+    return _run_pytest(f"{part}:{database}", database, file, f"--part={part}", *sharing, *arguments)
 
 
 def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iterator[str]:
@@ -60,7 +60,7 @@ def compile_tests() -> None:
     """Collect the first part once, a share on each core, so that the compiled modules are cached."""
     print("Compiling the tests. This happens once.", flush=True)
     folders = sorted(file.parent for file in TESTS.glob("*/__init__.py"))
-    count = min(MOST_PROCESSES, _cores())
+    count = min(MOST_PROCESSES, _count_cpu_cores())
     collect = [sys.executable, "-m", "pytest", "--collect-only", f"--part={FIRST}"]
     processes = [
         subprocess.Popen([*collect, *folders[start::count]], cwd=TESTS.parent, stdout=subprocess.DEVNULL)
@@ -70,11 +70,11 @@ def compile_tests() -> None:
         process.wait()
 
 
-def _cores() -> int:
+def _count_cpu_cores() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def _pytest(label: str, database: str, file: Path, *arguments: str) -> Report | None:
+def _run_pytest(label: str, database: str, file: Path, *arguments: str) -> Report | None:
     """Run pytest, and print each of its lines behind the label."""
     print(
         f"{label:15} pytest {' '.join(arguments)}\n", end="", flush=True
@@ -90,7 +90,7 @@ def _pytest(label: str, database: str, file: Path, *arguments: str) -> Report | 
     return report and report | {"exit_status": process.returncode}  # it may have failed after it wrote that
 
 
-def _part_on_database(text: str) -> tuple[str, str]:
+def _parse_part_and_database(text: str) -> tuple[str, str]:
     part, _, database = text.partition(":")
     if part not in PARTS or database not in DATABASES:
         raise argparse.ArgumentTypeError(
@@ -102,7 +102,7 @@ def _part_on_database(text: str) -> tuple[str, str]:
 def main() -> int:
     """Make all runs, also after a failure; return 1 if one of them failed."""
     parser = argparse.ArgumentParser(prog="python -m tests.support.run_suite", allow_abbrev=False)
-    parser.add_argument("runs", nargs="+", type=_part_on_database, metavar="PART:DATABASE")
+    parser.add_argument("runs", nargs="+", type=_parse_part_and_database, metavar="PART:DATABASE")
     ours, theirs = parser.parse_known_args()
     if not (TESTS / "core" / "__pycache__").exists():  # or each process would compile everything for itself
         compile_tests()
@@ -110,7 +110,9 @@ def main() -> int:
     pools = {database: ThreadPoolExecutor(1) for database in DATABASES}
     try:
         futures = {
-            (part, database): pools[database].submit(run, part, database, report_path(database, part), theirs)
+            (part, database): pools[database].submit(
+                run_suite_part, part, database, report_path(database, part), theirs
+            )
             for part, database in ours.runs
         }
         reports = {which: future.result() for which, future in futures.items()}

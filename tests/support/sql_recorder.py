@@ -13,7 +13,7 @@ from django.db.backends.utils import CursorWrapper
 from tests.support.databases import chosen_database
 
 
-def normalised(sql):
+def normalise_sql(sql):
     sql = re.sub(r"LIMIT \d+", "LIMIT n", " ".join(str(sql).split()))
     for repeated in (r"(%s)(?:, %s)+", r"(\([^()]*\))(?:, \1)+", r"(WHEN %s THEN %s )\1+"):
         sql = re.sub(repeated, r"\1", sql)
@@ -26,7 +26,7 @@ def _statements(django_db_setup):
 
     def recording(cursor, sql, *rest):
         if "django_backwave" in str(sql) and not str(sql).startswith("TRUNCATE"):
-            seen.add(normalised(sql))
+            seen.add(normalise_sql(sql))
         return execute(cursor, sql, *rest)
 
     with pytest.MonkeyPatch.context() as patch:

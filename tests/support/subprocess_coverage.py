@@ -31,10 +31,10 @@ def save() -> None:
 def save_when_asked() -> None:
     """Let this process and its forks answer `SAVE_AND_DIE`."""
     if ACTIVE:
-        signal.signal(SAVE_AND_DIE, _save_and_die)
+        signal.signal(SAVE_AND_DIE, _save_coverage_and_kill_self)
 
 
-def _save_and_die(*_: object) -> None:
+def _save_coverage_and_kill_self(*_: object) -> None:
     try:
         save()
     finally:

@@ -57,7 +57,7 @@ class Proxy:
             self._refusing = True
             sockets, self._sockets = self._sockets, set()
         for each in sockets:
-            _close(each)
+            _close_socket(each)
 
     def hold(self) -> None:
         """Let nothing pass from now on; the connections stay open and say nothing."""
@@ -110,12 +110,12 @@ class Proxy:
             except OSError:
                 return
             if self._refusing:
-                _close(client)
+                _close_socket(client)
                 continue
             try:
                 server = socket.create_connection(("127.0.0.1", self.target))
             except OSError:  # it is down
-                _close(client)
+                _close_socket(client)
                 continue
             with self._lock:
                 self._sockets |= {client, server}
@@ -146,7 +146,7 @@ class Proxy:
                 sink.sendall(data)
         way.wait()
         if source not in self._frozen:  # a hang-up doesn't pass either
-            _close(sink)
+            _close_socket(sink)
 
     def _swallow(self, data: bytes, sink: socket.socket) -> None:
         self.hold()
@@ -161,7 +161,7 @@ class Proxy:
         thread.start()
 
 
-def _close(each: socket.socket) -> None:
+def _close_socket(each: socket.socket) -> None:
     with contextlib.suppress(OSError):
         each.shutdown(socket.SHUT_RDWR)
     each.close()

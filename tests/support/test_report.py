@@ -48,7 +48,9 @@ def test_a_missing_program_skips_its_test_and_fails_only_the_whole_verification(
     line = "1 skipped: needs no-such-program: install the Debian package tools"
 
     assert finish_run(monkeypatch, tmp_path, skip=f"Skipped: {reason}") == (0, 0, [line])
-    assert f"rest part: {line}" in problems((FIRST, REST), full=False, left_out=4, skipped={reason: 1})
+    assert f"rest part: {line}" in find_report_problems(
+        (FIRST, REST), full=False, left_out=4, skipped={reason: 1}
+    )
 
 
 @pytest.mark.parametrize(("platform", "status"), [("linux", 1), ("darwin", 0)])
@@ -58,7 +60,7 @@ def test_needs_linux_skip_is_allowed_only_on_other_platforms(monkeypatch, tmp_pa
     assert finish_run(monkeypatch, tmp_path, skip=f"Skipped: {NEEDS_LINUX}")[0] == status
 
 
-def problems(parts, *, full, **counts):
+def find_report_problems(parts, *, full, **counts):
     run = {
         "exit_status": 0,
         "failed": 0,
@@ -74,13 +76,17 @@ def problems(parts, *, full, **counts):
 
 @pytest.mark.parametrize(("parts", "full"), [(PARTS, True), ((FIRST, REST), False)])
 def test_a_test_that_is_in_no_part_is_a_problem(parts, full):
-    more = problems(parts, full=full, left_out=5) ^ problems(parts, full=full, left_out=4)
+    more = find_report_problems(parts, full=full, left_out=5) ^ find_report_problems(
+        parts, full=full, left_out=4
+    )
 
     assert more == {"the parts have 6 tests, and there are 7"}
 
 
 def test_only_a_full_run_needs_the_extra_part():
-    more = problems((FIRST, REST), full=True, left_out=4) ^ problems((FIRST, REST), full=False, left_out=4)
+    more = find_report_problems((FIRST, REST), full=True, left_out=4) ^ find_report_problems(
+        (FIRST, REST), full=False, left_out=4
+    )
 
     assert more == {"extra part: there is no report: it was not run"}
 

@@ -27,7 +27,7 @@ START = datetime(2031, 5, 1, 12, 0, tzinfo=UTC)
 
 
 @pytest.fixture(autouse=True)
-def _nothing_seen() -> None:
+def _clear_recorded_calls() -> None:
     seen.clear()
 
 

@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture(autouse=True)
-def _nothing_seen() -> Iterator[None]:
+def _clear_recorded_calls() -> Iterator[None]:
     seen.clear()
     return
 
@@ -41,7 +41,7 @@ def run_only_job(**options: Any) -> Any:
     return run
 
 
-def lasting(before: set[threading.Thread]) -> set[threading.Thread]:
+def leaked_threads(before: set[threading.Thread]) -> set[threading.Thread]:
     """Return the threads that are there to stay; that of an event loop ends soon after its last coroutine."""
     new = set(threading.enumerate()) - before
     for thread in new:
@@ -367,7 +367,7 @@ def deleting() -> None:
     Job.objects.all().delete()
 
 
-class _Transactions:
+class _TransactionTestsMixin:
     """A handler meets connections as in production: in no transaction."""
 
     def test_handler_runs_in_autocommit_mode(self) -> None:
@@ -527,7 +527,7 @@ class _Transactions:
         runs = run_jobs(raise_errors=False)
 
         assert runs[-1].result.output == threading.current_thread().name
-        assert lasting(threads) == set()
+        assert leaked_threads(threads) == set()
         assert [each.alias for each in connections.all(initialized_only=True)] == aliases
         assert connection.connection is raw
         assert {name: getattr(connection, name) for name in before} == before
@@ -538,7 +538,7 @@ class _Transactions:
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-class TestInATransaction(_Transactions):
+class TestInATransaction(_TransactionTestsMixin):
     def test_the_tests_own_callbacks_do_not_run(self) -> None:
         transaction.on_commit(lambda: seen.append("the test's"))
         note.enqueue(1)
@@ -635,7 +635,7 @@ def orphan() -> None:
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-class TestInNoTransaction(_Transactions):
+class TestInNoTransaction(_TransactionTestsMixin):
     pass
 
 

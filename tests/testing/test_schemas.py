@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("pos
 
 
 @pytest.fixture(autouse=True)
-def _nothing_seen() -> Iterator[None]:
+def _clear_recorded_calls() -> Iterator[None]:
     seen.clear()
     return
 

@@ -21,7 +21,7 @@ pytestmark = [
 
 
 @pytest.fixture(autouse=True)
-def _nothing_seen() -> None:
+def _clear_recorded_calls() -> None:
     seen.clear()
 
 

@@ -62,13 +62,13 @@ async def leave_children(folder: str) -> None:
     append_line(f"{folder}/journal", f"child left {not left.done()}")
 
 
-class Client:
+class SharedAsyncClient:
     """Answers in a task of its own, as clients of brokers do, and is shared by all handlers."""
 
-    shared: Client | None = None
+    shared: SharedAsyncClient | None = None
 
     @classmethod
-    async def connect(cls) -> Client:
+    async def connect(cls) -> SharedAsyncClient:
         client = cls()
         client._questions = asyncio.Queue()
         client._task = asyncio.create_task(client._serve())
@@ -87,10 +87,10 @@ class Client:
 @job
 async def ask_shared_client() -> str:
     """Connect a client for this handler and those to come, and ask it."""
-    if Client.shared is None:
-        connecting = asyncio.create_task(Client.connect(), context=contextvars.Context())
-        Client.shared = await connecting
-    return await Client.shared.ask()
+    if SharedAsyncClient.shared is None:
+        connecting = asyncio.create_task(SharedAsyncClient.connect(), context=contextvars.Context())
+        SharedAsyncClient.shared = await connecting
+    return await SharedAsyncClient.shared.ask()
 
 
 @job

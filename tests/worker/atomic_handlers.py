@@ -16,28 +16,28 @@ from tests.app.models import Entry
 from tests.support.processes import append_line
 
 
-def _write(context, folder: str) -> None:
+def _write_attempt_entry(context, folder: str) -> None:
     """Write a row that the attempt's number tells apart, and tell it in the journal."""
     Entry.objects.create(key=f"{context.job_id} {context.attempt}", value="written")
     append_line(Path(folder) / "journal", f"started {context.attempt}")
 
 
-def _until(path: Path) -> None:
+def _wait_for_file(path: Path) -> None:
     while not path.exists():
         threading.Event().wait(0.01)
 
 
-def _wait(context, folder: str) -> None:
+def _block_first_attempt(context, folder: str) -> None:
     """Wait for the file `go`; only the first attempt does."""
     if context.attempt == 1:
-        _until(Path(folder) / "go")
+        _wait_for_file(Path(folder) / "go")
 
 
 @job(name="atomic.hold", atomic=True, takes_context=True)
 def hold(context, folder: str) -> str:
     """Write, and wait within the transaction."""
-    _write(context, folder)
-    _wait(context, folder)
+    _write_attempt_entry(context, folder)
+    _block_first_attempt(context, folder)
     append_line(Path(folder) / "journal", f"ended {context.attempt}")
     return f"attempt {context.attempt}"
 
@@ -46,8 +46,8 @@ def hold(context, folder: str) -> str:
 def block(context, folder: str, then: str = "") -> str:
     """Write in a block, and do something after it."""
     with context.atomic() as done:
-        _write(context, folder)
-        _wait(context, folder)
+        _write_attempt_entry(context, folder)
+        _block_first_attempt(context, folder)
         done.output = f"attempt {context.attempt}"
     append_line(Path(folder) / "journal", f"after the block {context.attempt}")
     if then == "again":
@@ -56,7 +56,7 @@ def block(context, folder: str, then: str = "") -> str:
     if then == "raise":
         raise RuntimeError("after the block")
     if then == "hold":
-        _until(Path(folder) / "end")
+        _wait_for_file(Path(folder) / "end")
         append_line(Path(folder) / "journal", f"lost {context.lease_lost}")
     return "a value that nobody keeps"
 
@@ -66,7 +66,7 @@ def forgive(context) -> str:
     """Go on after a block whose last checks have refused it."""
     with suppress(IntegrityError), context.atomic() as done:
         done.output = "of the block"
-        _refer_to_nothing()
+        _violate_foreign_key()
     return "of the handler"
 
 
@@ -77,23 +77,23 @@ def _later() -> None:
 @job(name="atomic.end", atomic=True, takes_context=True, max_attempts=1)
 def end(context, folder: str, how: str) -> object:
     """Write, and end in one of many ways."""
-    _write(context, folder)
+    _write_attempt_entry(context, folder)
     if how in ENDS:
         return ENDS[how](context)
     raise RAISED[how]
 
 
-def _durable() -> None:
+def _enter_durable_block() -> None:
     with transaction.atomic(durable=True):
         pass
 
 
-def _in(block) -> None:
+def _enter_and_exit(block) -> None:
     with block:
         pass
 
 
-def _refer_to_nothing() -> None:
+def _violate_foreign_key() -> None:
     Permission.objects.create(codename="x", name="x", content_type_id=987_654)
 
 
@@ -109,11 +109,11 @@ ENDS = {
     "too large": lambda _: "x" * 70_000,
     "rollback": lambda _: transaction.set_rollback(True),
     "close": lambda _: connection.close(),
-    "durable": lambda _: _durable(),
-    "deferred": lambda _: _refer_to_nothing(),
+    "durable": lambda _: _enter_durable_block(),
+    "deferred": lambda _: _violate_foreign_key(),
     "callback": lambda _: transaction.on_commit(_later),
-    "once": lambda context: _in(context.once("charge")),
-    "nested": lambda context: _in(context.atomic()),
+    "once": lambda context: _enter_and_exit(context.once("charge")),
+    "nested": lambda context: _enter_and_exit(context.atomic()),
 }
 
 
@@ -132,7 +132,7 @@ def charge(context, folder: str, dies: str = "") -> object:
             raise OSError("no answer")
         if dies == "hold" and context.attempt == 1:
             append_line(journal, "started 1")
-            _until(Path(folder) / "go")
+            _wait_for_file(Path(folder) / "go")
     if dies == "after" and context.attempt == 1:
         os.kill(os.getpid(), 9)
     return once.result

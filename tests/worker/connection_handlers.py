@@ -14,7 +14,7 @@ from tests.support.processes import append_line
 from tests.worker.database_servers import query_column
 
 
-def _work(journal, key):
+def _write_entry_and_sleep(journal, key):
     append_line(journal, key)  # before the first query, so that a second start would show
     Entry.objects.create(key=key)
     time.sleep(0.05)
@@ -22,22 +22,22 @@ def _work(journal, key):
 
 @job(name="in_thread", max_attempts=1)
 def in_thread(journal, key):
-    _work(journal, key)
+    _write_entry_and_sleep(journal, key)
 
 
 @job(name="atomically", atomic=True, max_attempts=1)
 def atomically(journal, key):
-    _work(journal, key)
+    _write_entry_and_sleep(journal, key)
 
 
 @job(name="on_loop", max_attempts=1)
 async def on_loop(journal, key):
-    await sync_to_async(_work)(journal, key)
+    await sync_to_async(_write_entry_and_sleep)(journal, key)
 
 
 @job(name="in_runner", process=True, max_attempts=1)
 def in_runner(journal, key):
-    _work(journal, key)
+    _write_entry_and_sleep(journal, key)
 
 
 @job(name="counts", max_attempts=1)
@@ -56,13 +56,13 @@ def asks_legacy():
         return "refused"
 
 
-async def _count():
+async def _count_entries():
     return await Entry.objects.acount()
 
 
 @job(name="in_own_loop", max_attempts=1)
 def in_own_loop():
-    return asyncio.run(_count())
+    return asyncio.run(_count_entries())
 
 
 @job(name="marked", takes_context=True, max_attempts=1)

@@ -21,7 +21,7 @@ if os.environ.get("BACKWAVE_TEST_LINGERS") == "thread":
     threading.Thread(target=threading.Event().wait).start()
 
 
-class Stubborn:
+class HangsOnDeletion:
     """Hangs when it is freed."""
 
     def __del__(self, sleep=time.sleep) -> None:
@@ -30,7 +30,7 @@ class Stubborn:
 
 if os.environ.get("BACKWAVE_TEST_LINGERS") == "object":
     termination.EXIT_GRACE_SECONDS = 1.0
-    threading.stubborn = Stubborn()
+    threading.stubborn = HangsOnDeletion()
 
 
 @atexit.register

@@ -42,21 +42,21 @@ def write_slowly(journal: str, line: str) -> str:
 @job(takes_context=True)
 def hold(context, folder: str) -> int:
     """Go on once the file `go` exists, whatever anybody says; return the attempt's number."""
-    _wait(context, folder, obedient=False)
+    _block_until_go_file(context, folder, obedient=False)
     return context.attempt
 
 
 @job(takes_context=True)
 def hold_obediently(context, folder: str) -> int:
     """Go on once the file `go` exists, or stop when told to."""
-    _wait(context, folder, obedient=True)
+    _block_until_go_file(context, folder, obedient=True)
     return context.attempt
 
 
 @job(takes_context=True)
 def hold_then_fail(context, folder: str) -> None:
     """Go on once the file `go` exists, whatever anybody says, and fail."""
-    _wait(context, folder, obedient=False)
+    _block_until_go_file(context, folder, obedient=False)
     raise RuntimeError("it went wrong after all")
 
 
@@ -65,7 +65,7 @@ def hold_the_first(context, folder: str) -> str:
     """Wait for the file `go` in the first attempt only."""
     append_line(Path(folder) / "journal", f"started {context.attempt} in {os.getpid()}")
     if context.attempt == 1:
-        _until(Path(folder) / "go")
+        _wait_for_file(Path(folder) / "go")
     append_line(Path(folder) / "journal", f"ended {context.attempt}")
     return f"attempt {context.attempt}"
 
@@ -78,7 +78,7 @@ def watch_lease(context, folder: str) -> None:
         threading.Event().wait(0.01)
     append_line(Path(folder) / "journal", f"ended {context.attempt}")
     if context.attempt == 1:
-        _until(Path(folder) / "go")
+        _wait_for_file(Path(folder) / "go")
 
 
 @job
@@ -146,7 +146,7 @@ def configure_logging() -> None:
 def configure_logging_and_hold(context, folder: str) -> None:
     """Do so, and go on once the file `go` exists."""
     configure_logging.func()
-    _wait(context, folder, obedient=False)
+    _block_until_go_file(context, folder, obedient=False)
 
 
 @job
@@ -177,7 +177,7 @@ def look_up(key: str) -> bool:
 def hold_a_connection(context, folder: str) -> None:
     """Use the database, and go on once the file `go` exists."""
     Entry.objects.count()
-    _wait(context, folder, obedient=False)
+    _block_until_go_file(context, folder, obedient=False)
 
 
 @job
@@ -211,7 +211,7 @@ def read_in_forks() -> list[bool]:
         return pool.map_async(_read, range(3)).get(timeout=20)
 
 
-class _Polite:
+class _ConnectionClosedOnDeletion:
     """A driver's connection that takes leave of the server when it is freed, as mysqlclient's does."""
 
     def __init__(self, raw: Any, journal: str) -> None:
@@ -231,7 +231,7 @@ def fork_beside_a_connection(journal: str) -> list[str]:
 
     def connect() -> None:
         connection.ensure_connection()
-        connection.connection = _Polite(connection.connection, journal)
+        connection.connection = _ConnectionClosedOnDeletion(connection.connection, journal)
         opened.set()
         forked.wait()
 
@@ -263,7 +263,7 @@ def kill_idle_threads() -> None:
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, ctypes.py_object(SystemExit))
 
 
-def _wait(context, folder: str, *, obedient: bool) -> None:
+def _block_until_go_file(context, folder: str, *, obedient: bool) -> None:
     """Note the start and, once, that somebody asks to stop; return when the file `go` is there."""
     journal = Path(folder) / "journal"
     append_line(journal, f"started {context.attempt}")
@@ -277,7 +277,7 @@ def _wait(context, folder: str, *, obedient: bool) -> None:
         threading.Event().wait(0.01)
 
 
-def _until(path: Path) -> None:
+def _wait_for_file(path: Path) -> None:
     while not path.exists():
         threading.Event().wait(0.01)
 

@@ -15,7 +15,7 @@ from tests.app.models import Account
 from tests.support.processes import append_line
 
 
-def _freeze(folder):
+def _freeze_own_process(folder):
     append_line(Path(folder) / "journal", f"frozen {os.getpid()}")
     signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
 
@@ -23,7 +23,7 @@ def _freeze(folder):
 def _sell(context, folder):
     Account.objects.update(cents=F("cents") + 1)
     if context.attempt == 1:
-        _freeze(folder)
+        _freeze_own_process(folder)
 
 
 _sell_in_own_transaction = transaction.atomic(_sell)
@@ -60,7 +60,7 @@ def step(context, folder):
 def before_commit(context, folder):
     Account.objects.update(cents=F("cents") + 1)
     if context.attempt == 1:
-        failpoint.arm("complete: row written", lambda: _freeze(folder))
+        failpoint.arm("complete: row written", lambda: _freeze_own_process(folder))
 
 
 @job(name="sell.strictly")

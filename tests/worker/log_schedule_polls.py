@@ -5,10 +5,10 @@ from django_backwave.features.schedules.scheduler import Scheduler, logger
 _round = Scheduler._poll_once
 
 
-def _round_and_say_so(scheduler, timetable):
+def _poll_and_log(scheduler, timetable):
     rest = _round(scheduler, timetable)
     logger.warning("the scheduler has looked")
     return rest
 
 
-Scheduler._poll_once = _round_and_say_so
+Scheduler._poll_once = _poll_and_log

@@ -75,7 +75,7 @@ def reporter():
 
 
 @pytest.fixture
-def run(monkeypatch, reporter):
+def run_and_settle(monkeypatch, reporter):
     """Return a function that runs a handler, settles it with a verdict, and waits for the reporter."""
 
     def run(handler, verdict=SettleVerdict.APPLIED, **changes):
@@ -99,7 +99,7 @@ def run(monkeypatch, reporter):
     return run
 
 
-def names(received_signals):
+def signal_names(received_signals):
     return [name for name, _, _ in received_signals]
 
 
@@ -113,8 +113,8 @@ def failing():
     raise ValueError("no stock")
 
 
-def test_success_sends_task_started_and_task_finished(run, received_signals):
-    run(fine)
+def test_success_sends_task_started_and_task_finished(run_and_settle, received_signals):
+    run_and_settle(fine)
 
     (started, sender, before), (finished, _, after_) = received_signals
     assert (started, finished, sender) == ("started", "finished", BackWaveBackend)
@@ -129,8 +129,8 @@ def test_success_sends_task_started_and_task_finished(run, received_signals):
     assert (before["exc"], after_["exc"]) == (None, None)
 
 
-def test_final_failure_sends_task_finished_with_exc_info_set(run, received_signals):
-    run(failing, max_attempts=1)
+def test_final_failure_sends_task_finished_with_exc_info_set(run_and_settle, received_signals):
+    run_and_settle(failing, max_attempts=1)
 
     name, sender, given = received_signals[-1]
     result = given["task_result"]
@@ -144,9 +144,9 @@ def test_final_failure_sends_task_finished_with_exc_info_set(run, received_signa
     assert given["exc"].__traceback__.tb_frame.f_code is failing.__code__
 
 
-def test_djangos_own_log_line_has_the_traceback(run, caplog):
+def test_djangos_own_log_line_has_the_traceback(run_and_settle, caplog):
     with caplog.at_level(logging.ERROR, tasks_logger.name):
-        run(failing, max_attempts=1)
+        run_and_settle(failing, max_attempts=1)
 
     [record] = [record for record in caplog.records if record.name == tasks_logger.name]
     assert record.levelno == logging.ERROR
@@ -155,10 +155,10 @@ def test_djangos_own_log_line_has_the_traceback(run, caplog):
     assert "in failing" in record.exc_text
 
 
-def test_retried_failure_sends_job_retrying(run, received_signals):
-    execution = run(failing, failures=1, max_attempts=5)
+def test_retried_failure_sends_job_retrying(run_and_settle, received_signals):
+    execution = run_and_settle(failing, failures=1, max_attempts=5)
 
-    assert names(received_signals) == ["started", "retrying"]
+    assert signal_names(received_signals) == ["started", "retrying"]
     _, sender, given = received_signals[-1]
     assert sender is BackWaveBackend
     assert repr(given["error"]) == "ValueError('no stock')"
@@ -169,19 +169,23 @@ def test_retried_failure_sends_job_retrying(run, received_signals):
 
 
 @pytest.mark.parametrize(("handler", "word"), [(fine, "succeeded"), (failing, "failed")])
-def test_stale_outcome_sends_job_stale_instead_of_task_finished(run, received_signals, handler, word):
+def test_stale_outcome_sends_job_stale_instead_of_task_finished(
+    run_and_settle, received_signals, handler, word
+):
     """G4: no "finished", whatever the handler made of it."""
-    run(handler, SettleVerdict.STALE, max_attempts=1)
+    run_and_settle(handler, SettleVerdict.STALE, max_attempts=1)
 
-    assert names(received_signals) == ["started", "stale"]
+    assert signal_names(received_signals) == ["started", "stale"]
     assert received_signals[-1][2]["outcome"] == word
 
 
-def test_failure_of_a_job_cancelled_meanwhile_sends_task_finished_as_cancelled(run, received_signals):
+def test_failure_of_a_job_cancelled_meanwhile_sends_task_finished_as_cancelled(
+    run_and_settle, received_signals
+):
     """G8: the row says CANCELLED, so that is what is told, and no retry."""
-    run(failing, SettleVerdict.CANCELLED, max_attempts=5)
+    run_and_settle(failing, SettleVerdict.CANCELLED, max_attempts=5)
 
-    assert names(received_signals) == ["started", "finished"]
+    assert signal_names(received_signals) == ["started", "finished"]
     result = received_signals[-1][2]["task_result"]
     assert (result.state, result.status) == (JobState.CANCELLED, TaskResultStatus.FAILED)
     assert (result.errors, result.cause) == ([], "cancel requested")
@@ -192,16 +196,16 @@ def snoozing():
     raise Snooze(60)
 
 
-def test_snooze_sends_only_task_started(run, received_signals):
-    run(snoozing)
-    assert names(received_signals) == ["started"]
+def test_snooze_sends_only_task_started(run_and_settle, received_signals):
+    run_and_settle(snoozing)
+    assert signal_names(received_signals) == ["started"]
 
 
-def test_quarantined_job_sends_only_task_finished(run, received_signals):
+def test_quarantined_job_sends_only_task_finished(run_and_settle, received_signals):
     """It never started, and its payload may be anything."""
-    run(fine, payload='["?"]', unroutable_for=9.0)
+    run_and_settle(fine, payload='["?"]', unroutable_for=9.0)
 
-    assert names(received_signals) == ["finished"]
+    assert signal_names(received_signals) == ["finished"]
     result = received_signals[0][2]["task_result"]
     assert (result.state, result.args, result.started_at) == (JobState.QUARANTINED, [], None)
 
@@ -230,11 +234,11 @@ def test_task_finished_of_an_overdue_handler_includes_its_elapsed_time(reporter,
 
 @pytest.mark.parametrize(("most", "signals"), [(3, ["started", "retrying"]), (1, ["started", "finished"])])
 def test_outcome_refused_by_the_database_is_signalled_as_a_failure(
-    run, received_signals, caplog, most, signals
+    run_and_settle, received_signals, caplog, most, signals
 ):
-    run(fine, verdict=SettleVerdict.REFUSED, max_attempts=most)
+    run_and_settle(fine, verdict=SettleVerdict.REFUSED, max_attempts=most)
 
-    assert names(received_signals) == signals
+    assert signal_names(received_signals) == signals
     if most == 1:
         result = received_signals[1][2]["task_result"]
         assert (result.state, result.output) == (JobState.DEAD_LETTERED, None)
@@ -253,7 +257,7 @@ def test_expired_lease_sends_job_abandoned_and_task_finished_on_the_last_attempt
     reporter.report_expired_leases(expire(jitter=lambda: 0.0, using="default", now=NOW))
 
     assert reporter.said()
-    assert names(received_signals) == signals
+    assert signal_names(received_signals) == signals
     given = received_signals[0][2]
     assert (given["job_id"], given["attempt"], given["worker"]) == (job.job_id, 1, WORKER)
     assert (given["name"], given["queue"]) == (job.name, job.queue)
@@ -274,7 +278,7 @@ def test_a_lease_that_ran_out_after_a_shutdown_is_signalled_although_no_failure_
     reporter.report_expired_leases(expire(jitter=float, using="default", now=NOW))
 
     assert reporter.said()
-    assert (names(received_signals), job_row(job).failures) == (["abandoned"], 0)
+    assert (signal_names(received_signals), job_row(job).failures) == (["abandoned"], 0)
 
 
 @pytest.mark.django_db(transaction=True)
@@ -293,23 +297,23 @@ def test_job_released_by_the_supervisor_sends_no_signal(reporter, received_signa
 
 
 @pytest.mark.parametrize("error", [ValueError("broken"), SystemExit(3), KeyboardInterrupt()], ids=repr)
-def test_raising_receiver_does_not_block_later_signals(run, received_signals, reporter, error):
+def test_raising_receiver_does_not_block_later_signals(run_and_settle, received_signals, reporter, error):
     def break_(**_):
         raise error
 
     job_retrying.connect(break_)
     task_started.connect(break_)
     try:
-        run(failing)
+        run_and_settle(failing)
         assert reporter.thread.is_alive() is False  # it has ended in order, when it was told to
     finally:
         job_retrying.disconnect(break_)
         task_started.disconnect(break_)
-    assert "retrying" in names(received_signals)
+    assert "retrying" in signal_names(received_signals)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_receivers_use_the_database_and_leave_nothing_open(run, received_signals, reporter):
+def test_receivers_use_the_database_and_leave_nothing_open(run_and_settle, received_signals, reporter):
     ends = queue.SimpleQueue()
 
     def write(**_):
@@ -320,14 +324,14 @@ def test_receivers_use_the_database_and_leave_nothing_open(run, received_signals
 
     task_started.connect(write)
     try:
-        run(fine)
+        run_and_settle(fine)
     finally:
         task_started.disconnect(write)
     assert ends.get(timeout=WAIT_TIMEOUT) == "backwave-reporter"
     assert list(Entry.objects.values_list("key", flat=True)) == ["told"]
 
 
-def test_receivers_have_cache_clients_of_their_own(run, received_signals):
+def test_receivers_have_cache_clients_of_their_own(run_and_settle, received_signals):
     """The handler's thread uses its own for the next job already."""
     seen = {}
 
@@ -340,7 +344,7 @@ def test_receivers_have_cache_clients_of_their_own(run, received_signals):
     task_started.connect(look)
     task_finished.connect(look)
     try:
-        run(handler)
+        run_and_settle(handler)
     finally:
         task_started.disconnect(look)
         task_finished.disconnect(look)
@@ -366,7 +370,7 @@ def built_results(monkeypatch):
 
 
 @pytest.fixture
-def only_handler(monkeypatch):
+def use_single_log_handler(monkeypatch):
     """Return a function that lets Django's own log lines go to one handler, and not to pytest's."""
 
     def use(level=logging.NOTSET, *filters):
@@ -381,54 +385,58 @@ def only_handler(monkeypatch):
     return use
 
 
-def test_no_result_is_built_while_nobody_listens(run, built_results, caplog):
+def test_no_result_is_built_while_nobody_listens(run_and_settle, built_results, caplog):
     with caplog.at_level(logging.WARNING, tasks_logger.name):
-        run(fine)
+        run_and_settle(fine)
     assert built_results == []
 
 
 @pytest.mark.parametrize("debug", [True, False])
 def test_result_is_built_only_if_require_debug_true_lets_the_log_line_through(
-    run, built_results, only_handler, settings, debug
+    run_and_settle, built_results, use_single_log_handler, settings, debug
 ):
     """As with Django's own LOGGING in production."""
     settings.DEBUG = debug
-    only_handler(logging.INFO, RequireDebugTrue())
+    use_single_log_handler(logging.INFO, RequireDebugTrue())
 
-    run(fine)
+    run_and_settle(fine)
     assert built_results == (["from_claim", "from_ended_attempt"] if debug else [])
 
 
-def test_no_result_is_built_for_a_success_if_only_errors_are_logged(run, built_results, only_handler):
-    only_handler(logging.ERROR)
-    run(fine)
+def test_no_result_is_built_for_a_success_if_only_errors_are_logged(
+    run_and_settle, built_results, use_single_log_handler
+):
+    use_single_log_handler(logging.ERROR)
+    run_and_settle(fine)
     assert built_results == []
 
 
-def test_a_result_is_built_for_djangos_log_lines_if_their_level_is_on(run, built_results, caplog):
+def test_a_result_is_built_for_djangos_log_lines_if_their_level_is_on(run_and_settle, built_results, caplog):
     with caplog.at_level(logging.INFO, tasks_logger.name):
-        run(fine)
+        run_and_settle(fine)
     assert built_results == ["from_claim", "from_ended_attempt"]
     assert len([record for record in caplog.records if record.name == tasks_logger.name]) == 2
 
 
-def test_a_result_is_built_when_somebody_listens(run, built_results, received_signals):
-    run(fine)
+def test_a_result_is_built_when_somebody_listens(run_and_settle, built_results, received_signals):
+    run_and_settle(fine)
     assert built_results == ["from_claim", "from_ended_attempt"]
 
 
-def test_task_started_receiver_check_is_cached_until_refreshed(run, reporter, only_handler, request):
+def test_task_started_receiver_check_is_cached_until_refreshed(
+    run_and_settle, reporter, use_single_log_handler, request
+):
     """And at each start where nothing is claimed, as above."""
     starts = []
 
     def receive(**given):
         starts.append(given)
 
-    only_handler(logging.ERROR)
+    use_single_log_handler(logging.ERROR)
     reporter.refresh_start_receivers_flag()
     task_started.connect(receive)
     request.addfinalizer(lambda: task_started.disconnect(receive))
-    execution = run(fine)
+    execution = run_and_settle(fine)
     assert not starts
 
     second = Reporter()
@@ -440,15 +448,17 @@ def test_task_started_receiver_check_is_cached_until_refreshed(run, reporter, on
     assert len(starts) == 1
 
 
-def test_no_result_is_built_for_a_retry(run, built_results, only_handler):
-    only_handler(logging.ERROR)
-    run(failing)
+def test_no_result_is_built_for_a_retry(run_and_settle, built_results, use_single_log_handler):
+    use_single_log_handler(logging.ERROR)
+    run_and_settle(failing)
     assert built_results == []
 
 
-def test_result_is_built_for_a_final_failure_if_errors_are_logged(run, built_results, only_handler):
-    only_handler(logging.ERROR)
-    run(failing, max_attempts=1)
+def test_result_is_built_for_a_final_failure_if_errors_are_logged(
+    run_and_settle, built_results, use_single_log_handler
+):
+    use_single_log_handler(logging.ERROR)
+    run_and_settle(failing, max_attempts=1)
     assert built_results == ["from_ended_attempt"]
 
 
@@ -467,15 +477,15 @@ def test_result_is_built_for_a_final_failure_if_errors_are_logged(run, built_res
     ],
     ids=["success", "snooze", "retried", "last failure", "unroutable", "quarantined"],
 )
-def test_attempt_ended_log_level_depends_on_the_outcome(run, caplog, handler, changes, level):
+def test_attempt_ended_log_level_depends_on_the_outcome(run_and_settle, caplog, handler, changes, level):
     with caplog.at_level(logging.INFO, "django_backwave.worker"):
-        run(handler, **changes)
+        run_and_settle(handler, **changes)
 
     [record] = [r for r in caplog.records if r.getMessage().startswith("action=attempt_ended")]
     assert record.levelno == level
 
 
-def test_log_lines_are_written_in_the_handlers_context(run):
+def test_log_lines_are_written_in_the_handlers_context(run_and_settle):
     seen = []
 
     class Look(logging.Handler):
@@ -487,7 +497,7 @@ def test_log_lines_are_written_in_the_handlers_context(run):
     logger.addHandler(look)
     logger.setLevel(logging.INFO)
     try:
-        run(fine)
+        run_and_settle(fine)
     finally:
         logger.removeHandler(look)
         logger.setLevel(logging.NOTSET)
@@ -495,10 +505,12 @@ def test_log_lines_are_written_in_the_handlers_context(run):
 
 
 @pytest.mark.parametrize("is_heard", [False, True])
-def test_a_success_has_the_same_line_whether_or_not_it_has_a_signal(run, caplog, monkeypatch, is_heard):
+def test_a_success_has_the_same_line_whether_or_not_it_has_a_signal(
+    run_and_settle, caplog, monkeypatch, is_heard
+):
     monkeypatch.setattr(reporter_module, "has_success_receivers", lambda: is_heard)
     with caplog.at_level(logging.INFO, "django_backwave.worker"):
-        execution = run(fine, queue="my mail")
+        execution = run_and_settle(fine, queue="my mail")
 
     [record] = [r for r in caplog.records if r.getMessage().startswith("action=attempt_ended")]
     assert record.args == (execution.job.job_id, NAME, '"my mail"', 1, "succeeded", execution.seconds, "")
@@ -549,7 +561,7 @@ def test_signal_queue_behind_a_slow_receiver_is_bounded_and_drops_successes_firs
     assert "action=notify_behind untold=32: log lines and signals were dropped" in caplog.text
 
 
-def test_failed_handlers_locals_are_freed_after_reporting(run, monkeypatch):
+def test_failed_handlers_locals_are_freed_after_reporting(run_and_settle, monkeypatch):
     """Its exception's traceback has the handler's frame, and that everything in it."""
     held = []
     monkeypatch.setattr(logging.getLogger("django_backwave"), "disabled", True)
@@ -565,7 +577,7 @@ def test_failed_handlers_locals_are_freed_after_reporting(run, monkeypatch):
 
     gc.disable()
     try:
-        run(handler)
+        run_and_settle(handler)
         assert held[0]() is None
     finally:
         gc.enable()
@@ -598,11 +610,13 @@ def test_hanging_receiver_is_logged_once(reporter, caplog, monkeypatch):
     )
 
 
-def test_exceptions_are_dropped_from_reports_beyond_max_queued_exceptions(run, caplog, monkeypatch):
+def test_exceptions_are_dropped_from_reports_beyond_max_queued_exceptions(
+    run_and_settle, caplog, monkeypatch
+):
     """Each holds all that its handler had loaded."""
     monkeypatch.setattr(reporter_module, "MAX_QUEUED_EXCEPTIONS", -1)
     with caplog.at_level(logging.WARNING, "django_backwave.worker"):
-        run(failing)
+        run_and_settle(failing)
 
     [record] = [each for each in caplog.records if "outcome=failed" in each.getMessage()]
     assert not record.exc_info or record.exc_info[1] is None

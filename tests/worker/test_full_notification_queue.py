@@ -25,7 +25,7 @@ def server():
 
 
 @pytest.fixture
-def deaf(server):
+def stalled_listener(server):
     """Give a session that listens, and reads nothing because its transaction is open."""
     session = psycopg.connect(server.url("postgres"), autocommit=True)
     session.execute("LISTEN noise")
@@ -34,37 +34,37 @@ def deaf(server):
     session.close()
 
 
-def send(pages):
+def send_large_notifications(pages):
     for _ in range(pages):
         query_column("own", "SELECT pg_notify('noise', repeat('x', 7900))")
 
 
-def fill():
+def fill_notification_queue():
     with pytest.raises(OperationalError, match="too many notifications"):
-        send(100)
+        send_large_notifications(100)
 
 
-def doctor():
+def run_notify_queue_check():
     return next(result for result in run_all_checks(known=[], using="own") if result.check == "notify-queue")
 
 
-def test_doctor_warns_at_25_percent_notify_queue_usage_and_recovers(deaf):
-    send(12)
-    assert doctor().severity is Severity.OK
-    send(5)
-    assert doctor().text.startswith("The server's NOTIFY queue is 25% full.")
-    fill()
-    deaf.close()
+def test_doctor_warns_at_25_percent_notify_queue_usage_and_recovers(stalled_listener):
+    send_large_notifications(12)
+    assert run_notify_queue_check().severity is Severity.OK
+    send_large_notifications(5)
+    assert run_notify_queue_check().text.startswith("The server's NOTIFY queue is 25% full.")
+    fill_notification_queue()
+    stalled_listener.close()
 
-    wait_until(lambda: doctor().severity is Severity.OK)
+    wait_until(lambda: run_notify_queue_check().severity is Severity.OK)
     assert enqueue("look_up", "x", using="own").job_state is JobState.READY
 
 
 @pytest.mark.parametrize("handler", ["look_up", "write_and_enqueue"])
-def test_awaited_job_succeeds_when_the_notify_queue_is_full(server, deaf, handler):
+def test_awaited_job_succeeds_when_the_notify_queue_is_full(server, stalled_listener, handler):
     job = enqueue(handler, "x", using="own", max_attempts=1)
     Job.objects.using("own").update(awaited=True)
-    fill()
+    fill_notification_queue()
 
     with worker("--poll", "0.1", **server_environment(server)) as process:
         assert wait_for_state(job, JobState.SUCCEEDED).failures == 0

@@ -36,7 +36,7 @@ def json_project(tmp_path, more_settings=""):
     return project
 
 
-def drain(project):
+def run_worker_and_parse_logs(project):
     with project.manage("backwave_worker", "--drain") as worker:
         worker.wait_for("action=worker_stopped")
         return [json.loads(line) for line in worker.lines_with("action=")]
@@ -51,7 +51,7 @@ def test_json_records_have_action_and_attempt_fields(tmp_path):
         for call in ({"args": [True], "kwargs": {}}, {"args": [False], "kwargs": {}})
     )
 
-    records = drain(project)
+    records = run_worker_and_parse_logs(project)
 
     assert all(each["message"].startswith(f"action={each['action']} ") for each in records)
     ends = {each["job_id"]: each for each in records if each["action"] == "attempt_ended"}
@@ -81,7 +81,7 @@ def test_attribute_set_by_a_log_record_factory_is_not_overwritten(tmp_path):
     project = json_project(tmp_path, RECORD_FACTORY)
     ready_job(now=None, name="shop.jobs.pay", payload=json.dumps({"args": [True], "kwargs": {}}))
 
-    records = drain(project)
+    records = run_worker_and_parse_logs(project)
 
     ends = [each for each in records if each["action"] == "attempt_ended"]
     assert [each["error_class"] for each in ends] == ["the project's own"]

@@ -41,7 +41,7 @@ def prefetching_worker(*arguments, hand_back_after=300.0, **environment):
     return worker(*arguments, overrides=overrides, **environment)
 
 
-class Crowd:
+class PrefetchWorkload:
     """Quick jobs, by which a worker learns that it may claim ahead; and behind them some that hold on."""
 
     def __init__(self, folder, count=10):
@@ -84,7 +84,7 @@ def worker_with_prefetched_jobs(crowd, arguments=FEW, run=prefetching_worker):
         yield process
 
 
-def assert_unharmed(rows):
+def assert_jobs_ready_again(rows):
     """Assert that jobs are READY as if nobody had ever claimed them, but for the attempts' numbers."""
     assert {row.job_state for row in rows} == {JobState.READY}
     assert {(row.failures, row.worker, row.lease_expires_at, row.started_at) for row in rows} == {
@@ -94,7 +94,7 @@ def assert_unharmed(rows):
 
 
 def test_quick_jobs_are_claimed_ahead_and_all_of_them_run_once(tmp_path):
-    crowd = Crowd(tmp_path / "jobs")
+    crowd = PrefetchWorkload(tmp_path / "jobs")
     with worker_with_prefetched_jobs(crowd) as process:
         crowd.go()
         wait_until(lambda: set(crowd.states()) == {JobState.SUCCEEDED}, what=crowd.states)
@@ -108,21 +108,23 @@ def test_quick_jobs_are_claimed_ahead_and_all_of_them_run_once(tmp_path):
 
 def test_kill_adds_one_failure_to_prefetched_jobs_and_last_attempts_are_not_prefetched(tmp_path):
     """G6: who has only one try is not claimed before there is a slot for it."""
-    crowd = Crowd(tmp_path / "jobs", count=0)
+    crowd = PrefetchWorkload(tmp_path / "jobs", count=0)
     file = crowd.folder / "last"
     last, crowd.holding = [], []
     for number in range(10):  # one after the other in the queue
         crowd.holding += enqueue_many("hold", [(crowd.folder,)])
-        last.append(_with_one_try(file, str(number)))
+        last.append(_enqueue_single_attempt_job(file, str(number)))
     with worker_with_prefetched_jobs(crowd) as killed:
-        wait_until(lambda: _succeeded(last) == len(read_journal(file)))  # what has ended is written
+        wait_until(lambda: _count_succeeded(last) == len(read_journal(file)))  # what has ended is written
         killed.send(signal.SIGKILL)
         assert killed.wait() == -signal.SIGKILL
     ahead = crowd.running()
     begun = set(read_journal(file))
     unbegun = [job for number, job in enumerate(last) if str(number) not in begun]
     assert unbegun, "the slots were full before"
-    assert [(row.job_state, row.attempt) for row in _read(unbegun)] == [(JobState.READY, 0)] * len(unbegun)
+    assert [(row.job_state, row.attempt) for row in _fetch_jobs(unbegun)] == [(JobState.READY, 0)] * len(
+        unbegun
+    )
 
     for row in ahead:
         end_lease(row)
@@ -133,45 +135,45 @@ def test_kill_adds_one_failure_to_prefetched_jobs_and_last_attempts_are_not_pref
     assert {row.job_state for row in rows.values()} == {JobState.SUCCEEDED}
     assert {rows[row.pk].failures for row in ahead} == {1}
     assert {row.failures for row in rows.values() if row.pk not in {one.pk for one in ahead}} <= {0}
-    assert {(row.job_state, row.attempt) for row in _read(last)} == {(JobState.SUCCEEDED, 1)}
+    assert {(row.job_state, row.attempt) for row in _fetch_jobs(last)} == {(JobState.SUCCEEDED, 1)}
     assert sorted(read_journal(file), key=int) == [str(number) for number in range(10)]
 
 
-def _with_one_try(file, line):
+def _enqueue_single_attempt_job(file, line):
     payload = f'{{"args":["{file}","{line}"],"kwargs":{{}}}}'
     return ready_job(now=None, name=f"{HANDLERS}.write", payload=payload, max_attempts=1).pk
 
 
-def _succeeded(ids):
-    return sum(row.job_state is JobState.SUCCEEDED for row in _read(ids))
+def _count_succeeded(ids):
+    return sum(row.job_state is JobState.SUCCEEDED for row in _fetch_jobs(ids))
 
 
-def _read(ids):
+def _fetch_jobs(ids):
     return list(Job.objects.filter(pk__in=ids).order_by("pk"))
 
 
 def test_prefetched_jobs_behind_a_slow_handler_are_released_to_another_worker(tmp_path):
     """And it costs nobody a failure. The slow worker does not take it a second time."""
-    crowd = Crowd(tmp_path / "jobs", count=SLOTS)
+    crowd = PrefetchWorkload(tmp_path / "jobs", count=SLOTS)
     behind = enqueue_many("write", [(crowd.folder / "behind", str(number)) for number in range(20)])
     with prefetching_worker(*FEW, hand_back_after=0.25) as slow:
         wait_until(lambda: len(crowd.started) == SLOTS)
-        wait_until(lambda: any(row.attempt for row in _read(behind)), what="a claim ahead")
-        wait_until(lambda: {row.job_state for row in _read(behind)} == {JobState.READY})
-        assert_unharmed(_read(behind))
-        attempts = {row.pk: row.attempt for row in _read(behind)}
+        wait_until(lambda: any(row.attempt for row in _fetch_jobs(behind)), what="a claim ahead")
+        wait_until(lambda: {row.job_state for row in _fetch_jobs(behind)} == {JobState.READY})
+        assert_jobs_ready_again(_fetch_jobs(behind))
+        attempts = {row.pk: row.attempt for row in _fetch_jobs(behind)}
 
         with worker(*FEW):
-            wait_until(lambda: {row.job_state for row in _read(behind)} == {JobState.SUCCEEDED})
+            wait_until(lambda: {row.job_state for row in _fetch_jobs(behind)} == {JobState.SUCCEEDED})
 
         assert set(crowd.states()) == {JobState.RUNNING}
         assert not slow.lines_with("outcome=stale")
         crowd.go()
         wait_until(lambda: set(crowd.states()) == {JobState.SUCCEEDED})
 
-    assert {row.failures for row in _read(behind)} == {0}
+    assert {row.failures for row in _fetch_jobs(behind)} == {0}
     # The other may have handed some back, too, where the machine was slow; the slow one ran none of them.
-    assert all(row.attempt > attempts[row.pk] for row in _read(behind))
+    assert all(row.attempt > attempts[row.pk] for row in _fetch_jobs(behind))
     [other] = set(Attempt.objects.filter(job__in=behind).values_list("worker", flat=True))
     [mine] = set(Attempt.objects.filter(job__in=crowd.holding).values_list("worker", flat=True))
     assert other != mine
@@ -180,7 +182,7 @@ def test_prefetched_jobs_behind_a_slow_handler_are_released_to_another_worker(tm
 
 def test_shutdown_releases_prefetched_jobs_and_lets_running_ones_finish(tmp_path):
     """G11."""
-    crowd = Crowd(tmp_path / "jobs")
+    crowd = PrefetchWorkload(tmp_path / "jobs")
     with worker_with_prefetched_jobs(crowd) as process:
         process.send(signal.SIGTERM)
         crowd.wait_until_handed_back()
@@ -188,7 +190,7 @@ def test_shutdown_releases_prefetched_jobs_and_lets_running_ones_finish(tmp_path
         assert process.running
         running = {row.pk for row in crowd.running()}
         waiting = [row for row in crowd.rows() if row.pk not in running]
-        assert_unharmed(waiting)
+        assert_jobs_ready_again(waiting)
         assert any(row.attempt for row in waiting)
         crowd.go()
         assert process.wait() == 0
@@ -200,7 +202,7 @@ def test_shutdown_releases_prefetched_jobs_and_lets_running_ones_finish(tmp_path
 
 @pytest.mark.parametrize("what", [{"queue": "default"}, {"name": f"{HANDLERS}.hold"}], ids=["queue", "name"])
 def test_pause_releases_prefetched_jobs_and_lets_running_ones_finish(tmp_path, what):
-    crowd = Crowd(tmp_path / "jobs")
+    crowd = PrefetchWorkload(tmp_path / "jobs")
     with worker_with_prefetched_jobs(crowd) as process:
         operations.pause(**what, actor="7 anna")
         process.wait_for("action=pauses_changed")
@@ -208,11 +210,11 @@ def test_pause_releases_prefetched_jobs_and_lets_running_ones_finish(tmp_path, w
 
         running = {row.pk for row in crowd.running()}
         waiting = [row for row in crowd.rows() if row.pk not in running]
-        assert_unharmed(waiting)
+        assert_jobs_ready_again(waiting)
         crowd.go()
         wait_until(lambda: not crowd.running())
         assert {row.job_state for row in crowd.rows() if row.pk in running} == {JobState.SUCCEEDED}
-        assert_unharmed([row for row in crowd.rows() if row.pk not in running])
+        assert_jobs_ready_again([row for row in crowd.rows() if row.pk not in running])
 
         operations.resume(**what)
         wait_until(lambda: set(crowd.states()) == {JobState.SUCCEEDED}, what=crowd.states)

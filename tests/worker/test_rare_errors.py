@@ -35,7 +35,7 @@ OUTAGE = OperationalError("the server has gone away")
 
 
 @pytest.fixture
-def execution_of(monkeypatch):
+def make_execution(monkeypatch):
     """Return a function that claims a job for a handler, and returns its attempt, not yet started."""
 
     def make(handler):
@@ -51,7 +51,7 @@ def execution_of(monkeypatch):
 
 
 class TestAtomicBlock:
-    def test_lost_lease_rolls_back_context_atomic_and_stops_the_handler(self, execution_of):
+    def test_lost_lease_rolls_back_context_atomic_and_stops_the_handler(self, make_execution):
         reached = []
 
         def handler(context):
@@ -59,7 +59,7 @@ class TestAtomicBlock:
                 Entry.objects.create(key="charged")
             reached.append("after the block")
 
-        execution = execution_of(handler)
+        execution = make_execution(handler)
         Job.objects.update(worker=OTHER_WORKER)
 
         report = execution.run()
@@ -68,7 +68,7 @@ class TestAtomicBlock:
         assert execution.switch.reason is StopReason.LEASE_LOST
         assert settle_reports(report, now=None) == [SettleVerdict.STALE]
 
-    def test_a_handler_that_swallows_a_failed_commit_has_not_succeeded(self, execution_of, monkeypatch):
+    def test_a_handler_that_swallows_a_failed_commit_has_not_succeeded(self, make_execution, monkeypatch):
         def handler(context):
             with monkeypatch.context() as patch, suppress(OperationalError):
                 patch.setattr(connection, "commit", Mock(side_effect=OperationalError("the reply is lost")))
@@ -76,7 +76,7 @@ class TestAtomicBlock:
                     Entry.objects.create(key="charged")
             return "all is well"
 
-        execution = execution_of(handler)
+        execution = make_execution(handler)
 
         report = execution.run()
 
@@ -84,7 +84,7 @@ class TestAtomicBlock:
         settle_reports(report, now=None)
         assert (job_row(execution.job).job_state, Entry.objects.count()) == (JobState.READY, 0)
 
-    def test_context_once_after_context_atomic_raises_not_once(self, execution_of):
+    def test_context_once_after_context_atomic_raises_not_once(self, make_execution):
         refusals = []
 
         def handler(context):
@@ -96,22 +96,22 @@ class TestAtomicBlock:
             except NotOnce as error:
                 refusals.append(str(error))
 
-        execution_of(handler).run()
+        make_execution(handler).run()
 
         [refusal] = refusals
         assert "the job is completed already" in refusal
 
-    def test_context_atomic_is_refused_in_an_async_handler(self, execution_of):
+    def test_context_atomic_is_refused_in_an_async_handler(self, make_execution):
         async def handler(context):
             with context.atomic():
                 pass
 
-        outcome = asyncio.run(execution_of(handler).arun()).outcome
+        outcome = asyncio.run(make_execution(handler).arun()).outcome
 
         assert "is a coroutine function, which no transaction can span" in outcome.error.message
 
 
-def test_an_exception_whose_attributes_raise_is_a_failure_and_ends_no_thread(execution_of):
+def test_an_exception_whose_attributes_raise_is_a_failure_and_ends_no_thread(make_execution):
     class Opaque(Exception):
         @property
         def __cause__(self):
@@ -122,7 +122,7 @@ def test_an_exception_whose_attributes_raise_is_a_failure_and_ends_no_thread(exe
 
     outcome = None
     with suppress(RuntimeError):  # pytest itself could not report an exception that is chained to it
-        outcome = execution_of(handler).run().outcome
+        outcome = make_execution(handler).run().outcome
 
     assert isinstance(outcome, Failed)
     assert outcome.error.traceback == "<formatting the traceback raised RuntimeError>"
@@ -141,11 +141,11 @@ class TestReporter:
         assert following.called
         assert "action=notify_failed" in caplog.text
 
-    def test_database_error_in_a_receiver_is_logged_as_a_lost_signal(self, execution_of, caplog):
+    def test_database_error_in_a_receiver_is_logged_as_a_lost_signal(self, make_execution, caplog):
         def receiver(**_):
             raise OUTAGE
 
-        reporter, execution = Reporter(), execution_of(lambda context: None)
+        reporter, execution = Reporter(), make_execution(lambda context: None)
         execution.run()
         reporter.start()
         task_started.connect(receiver)

@@ -124,7 +124,7 @@ def version_environment(schema, *accepts, **environment):
     }
 
 
-def stored(schema, file):
+def create_job_with_schema(schema, file):
     """Return a job as the code with this schema has enqueued it."""
     return ready_job(
         now=None, name="receipt", payload=json.dumps({"args": [str(file)], "kwargs": {}}), schema=schema
@@ -140,7 +140,7 @@ def test_rolling_deploy_runs_each_job_on_a_worker_that_accepts_its_schema(tmp_pa
     """
     file = tmp_path / "journal"
     with support.worker("--poll", "0.1", **version_environment("receipt/1")) as old:
-        new_job = stored("receipt/2", file)
+        new_job = create_job_with_schema("receipt/2", file)
         old.wait_for(f"job={new_job.pk}", "outcome=unroutable", "next=released")
         old.send(signal.SIGSTOP)
         try:
@@ -148,7 +148,7 @@ def test_rolling_deploy_runs_each_job_on_a_worker_that_accepts_its_schema(tmp_pa
                 row = wait_for_state(new_job, JobState.SUCCEEDED)
         finally:
             old.send(signal.SIGCONT)
-        old_job = stored("receipt/1", file)
+        old_job = create_job_with_schema("receipt/1", file)
         wait_for_state(old_job, JobState.SUCCEEDED)
 
     assert (row.output, row.failures) == ("read as receipt/2", 0)
@@ -160,7 +160,7 @@ def test_rolling_deploy_runs_each_job_on_a_worker_that_accepts_its_schema(tmp_pa
 @pytest.mark.django_db(transaction=True)
 def test_job_with_an_unaccepted_schema_is_quarantined_and_runs_after_a_fix(tmp_path):
     file = tmp_path / "journal"
-    job = stored("receipt/1", file)
+    job = create_job_with_schema("receipt/1", file)
     with support.worker("--poll", "0.1", **version_environment("receipt/2", BACKWAVE_TEST_GRACE="0.5")):
         row = wait_for_state(job, JobState.QUARANTINED)
 

@@ -56,14 +56,14 @@ def test_changed_decimal_default_context_applies_to_handlers(monkeypatch, precis
     [("acme", True), ((1, frozenset({2.0})), True), ((1, []), False), ({}, False), (object(), False)],
 )
 def test_only_immutable_context_variables_are_passed_to_jobs(value, is_passed_on):
-    assert (seen_by_a_job(value) is value) is is_passed_on
+    assert (context_value_in_job(value) is value) is is_passed_on
 
 
 def test_a_lazy_value_is_not_evaluated():
-    assert seen_by_a_job(SimpleLazyObject(pytest.fail)) is None
+    assert context_value_in_job(SimpleLazyObject(pytest.fail)) is None
 
 
-def seen_by_a_job(value):
+def context_value_in_job(value):
     at_startup = Context()
     at_startup.run(tenant.set, value)
     return at_startup.run(StartupContext.capture, owns_process=True).copy_for_job(Context()).get(tenant)

@@ -29,11 +29,11 @@ on_postgres = pytest.mark.only_on("postgres")
 EARS = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND query LIKE %s"
 
 
-def handle_of(job: Job) -> JobHandle:
+def make_job_handle(job: Job) -> JobHandle:
     return JobHandle(id=str(job.pk), queue=job.queue, name=job.name)
 
 
-def ear_pids() -> set[int]:
+def listener_backend_pids() -> set[int]:
     """Return the server's processes that serve somebody who listens for ends."""
     with connection.cursor() as cursor:
         cursor.execute(EARS, [f"LISTEN {JOB_ENDED_CHANNEL}%"])
@@ -42,12 +42,12 @@ def ear_pids() -> set[int]:
 
 def count_listeners() -> int:
     """Return how many connections listen for ends."""
-    return len(ear_pids())
+    return len(listener_backend_pids())
 
 
-def cut_ears() -> set[int]:
+def terminate_listener_connections() -> set[int]:
     """Break the connections that listen for ends, and return the server's processes that served them."""
-    pids = ear_pids()
+    pids = listener_backend_pids()
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_terminate_backend(pid) FROM unnest(%s::int[]) AS pid", [list(pids)])
     return pids
@@ -64,7 +64,7 @@ def waiting_threads(job: Job, count: int = 1):
 
     def wait():
         try:
-            return handle_of(job).wait(WAIT_TIMEOUT * 2)
+            return make_job_handle(job).wait(WAIT_TIMEOUT * 2)
         finally:
             connections.close_all()
 
@@ -73,7 +73,7 @@ def waiting_threads(job: Job, count: int = 1):
 
 
 @pytest.fixture(autouse=True)
-def _nobody_is_left():
+def _assert_no_leaked_listeners_or_threads():
     """Whatever happened, no connection and no thread stays behind."""
     before = set(threading.enumerate())
     yield
@@ -93,15 +93,17 @@ class TestOnEveryDatabase:
     @pytest.mark.sample
     def test_wait_reports_success_failure_and_timeout_with_a_real_worker(self, tmp_path):
         with worker():
-            assert handle_of(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
+            assert (
+                make_job_handle(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
+            )
 
             with pytest.raises(JobFailed, match="ValueError: no stock") as caught:
-                handle_of(enqueue("fail", "no stock", max_attempts=1)).wait(WAIT_TIMEOUT)
+                make_job_handle(enqueue("fail", "no stock", max_attempts=1)).wait(WAIT_TIMEOUT)
             assert caught.value.result.state is JobState.DEAD_LETTERED
 
             held = start_blocking_job(tmp_path / "held")
             with pytest.raises(WaitTimeout):
-                handle_of(held.job).wait(0.2)
+                make_job_handle(held.job).wait(0.2)
             with waiting_threads(held.job, 2) as answers:
                 held.go()
                 assert [answer.result(WAIT_TIMEOUT) for answer in answers] == [1, 1]
@@ -112,14 +114,14 @@ class TestOnEveryDatabase:
             job = enqueue("hold_then_fail", tmp_path, max_attempts=1)
             (tmp_path / "go").touch()
             with pytest.raises(JobFailed):
-                handle_of(job).wait(WAIT_TIMEOUT)
+                make_job_handle(job).wait(WAIT_TIMEOUT)
             Job.objects.filter(pk=job.pk).update(name=job.name.replace("hold_then_fail", "hold"))
             requeue([job.pk], using="default")
-            assert handle_of(job).wait(WAIT_TIMEOUT) == 2
+            assert make_job_handle(job).wait(WAIT_TIMEOUT) == 2
 
     def test_concurrent_async_waits_return_each_jobs_output(self, tmp_path):
         async def both(*jobs: Job) -> list[object]:
-            return await asyncio.gather(*(handle_of(job).await_(WAIT_TIMEOUT) for job in jobs))
+            return await asyncio.gather(*(make_job_handle(job).await_(WAIT_TIMEOUT) for job in jobs))
 
         with worker():
             jobs = [enqueue("write", tmp_path / "journal", word) for word in ("one", "two")]
@@ -162,7 +164,9 @@ class TestNotification:
 
     def test_async_waits_are_woken_by_notify(self, tmp_path):
         async def wait(held: BlockingJob) -> object:
-            tasks = [asyncio.create_task(handle_of(held.job).await_(WAIT_TIMEOUT * 2)) for _ in range(3)]
+            tasks = [
+                asyncio.create_task(make_job_handle(held.job).await_(WAIT_TIMEOUT * 2)) for _ in range(3)
+            ]
             while await sync_to_async(lambda: count_listeners() < 3 or not has_listening_waiter(held.job))():
                 await asyncio.sleep(0.01)
             held.go()
@@ -176,7 +180,7 @@ class TestNotification:
         """Neither a connection nor a reader in the loop, at whatever point it is cancelled."""
 
         async def cancel_after(job: Job, seconds: float) -> None:
-            task = asyncio.create_task(handle_of(job).await_())
+            task = asyncio.create_task(make_job_handle(job).await_())
             await asyncio.sleep(seconds)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -195,7 +199,7 @@ class TestNotification:
 
     def test_async_wait_cancelled_while_listening_leaks_no_connection(self, tmp_path):
         async def cancel_it(job: Job) -> None:
-            task = asyncio.create_task(handle_of(job).await_())
+            task = asyncio.create_task(make_job_handle(job).await_())
             while await sync_to_async(lambda: not has_listening_waiter(job))():
                 await asyncio.sleep(0.01)
             await asyncio.sleep(0.01)
@@ -226,8 +230,8 @@ class TestWithoutNotification:
 
         def lose_and_go(held: BlockingJob) -> None:
             wait_until(lambda: has_listening_waiter(held.job))
-            cut = cut_ears()
-            wait_until(lambda: not cut & ear_pids())
+            cut = terminate_listener_connections()
+            wait_until(lambda: not cut & listener_backend_pids())
             wait_until(lambda: has_listening_waiter(held.job))
             held.go()
 
@@ -235,7 +239,7 @@ class TestWithoutNotification:
             held = start_blocking_job(tmp_path / "held")
             with (
                 second_connection() as alias,
-                waiting_threads(held.job) if way == "thread" else waiting(held.job) as [answer],
+                waiting_threads(held.job) if way == "thread" else waiting_coroutine(held.job) as [answer],
             ):
                 assert alias
                 lose_and_go(held)
@@ -270,21 +274,23 @@ class TestWithoutNotification:
             settings.BACKWAVE = {"NOTIFY": "direct"}
             job = enqueue("write", tmp_path / "journal", "done", due_in=0.5)
             with worker():
-                assert handle_of(job).wait(WAIT_TIMEOUT) == "done"
+                assert make_job_handle(job).wait(WAIT_TIMEOUT) == "done"
 
     def test_wait_works_when_notify_names_another_alias(self, tmp_path, settings):
         with second_connection("direct"), worker():
             settings.BACKWAVE = {"NOTIFY": "direct"}
-            assert handle_of(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
+            assert (
+                make_job_handle(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
+            )
 
 
 @contextmanager
-def waiting(job: Job):
+def waiting_coroutine(job: Job):
     """Wait for a job in a coroutine, in an event loop of another thread."""
 
     def wait():
         try:
-            return async_to_sync(handle_of(job).await_)(WAIT_TIMEOUT * 2)
+            return async_to_sync(make_job_handle(job).await_)(WAIT_TIMEOUT * 2)
         finally:
             connections.close_all()
 

@@ -60,16 +60,16 @@ TYPED = st.one_of(
 )
 
 
-def nesting(inner):
+def container_strategy(inner):
     return st.lists(inner, max_size=3) | st.dictionaries(TEXT, inner, max_size=3)
 
 
 INSIDE = st.recursive(
     SIMPLE | TYPED | st.binary(max_size=3) | st.sampled_from([Status.OPEN, Point(1), {DAY}]),
-    lambda inner: nesting(inner) | st.tuples(inner, inner) | st.builds(Box, inner),
+    lambda inner: container_strategy(inner) | st.tuples(inner, inner) | st.builds(Box, inner),
     max_leaves=5,
 )
-VALUES = st.recursive(SIMPLE | TYPED | st.builds(Box, INSIDE), nesting, max_leaves=5)
+VALUES = st.recursive(SIMPLE | TYPED | st.builds(Box, INSIDE), container_strategy, max_leaves=5)
 
 #: What release 0.2.0 took beside JSON's own types, with the text that it stored.
 RELEASED = [
@@ -89,7 +89,7 @@ RELEASED = [
 ]
 AS_BEFORE = st.recursive(
     SIMPLE | st.integers(0, len(RELEASED) - 1).map(lambda at: RELEASED[at][0]),
-    lambda inner: nesting(inner) | st.tuples(inner),
+    lambda inner: container_strategy(inner) | st.tuples(inner),
     max_leaves=6,
 )
 
@@ -169,13 +169,13 @@ class Flat(Address):
     pass
 
 
-def cycle():
+def self_referencing_box():
     box = Box(None)
     box.content = [box]
     return box
 
 
-def with_attribute():
+def box_with_extra_attribute():
     box = Box(1)
     box.other = 2
     return box
@@ -197,8 +197,8 @@ REFUSED = [
     (Box(pydantic.SecretStr("x")), "Unsupported type SecretStr"),
     (b"\xff", r"not UTF-8 .*types=\[bytes\]"),
     (gettext_lazy("Name"), r"pass str\(\) of it"),
-    (with_attribute(), r"attributes that are no fields \(other"),
-    (cycle(), "nested deeper than 100 levels"),
+    (box_with_extra_attribute(), r"attributes that are no fields \(other"),
+    (self_referencing_box(), "nested deeper than 100 levels"),
     (Entry(pk=1), "app.Entry that is not saved"),
     (SimpleLazyObject(AnonymousUser), "anonymous user has no row"),
     (Entry.objects.all(), r"pass list\(\) of its rows"),

@@ -33,7 +33,7 @@ class Cents:
         vars(price)["cents"] = euros * 100
 
 
-def price_with(**namespace):
+def make_price_class(**namespace):
     """Return a dataclass with the field `cents`, whose subclass adds attributes."""
     return type("Price", (make_dataclass("Price", ["cents"], eq=False),), namespace)
 
@@ -42,7 +42,7 @@ def set_cents(price, euros):
     vars(price)["cents"] = euros * 100
 
 
-def doubled(price, name):
+def getattribute_doubling_cents(price, name):
     value = object.__getattribute__(price, name)
     return value * 2 if name == "cents" else value
 
@@ -51,8 +51,8 @@ def doubled(price, name):
     "kind",
     [
         make_dataclass("Price", [("cents", int, Cents())]),
-        price_with(cents=property(lambda price: vars(price)["cents"], set_cents)),
-        price_with(__setattr__=lambda price, _, euros: set_cents(price, euros)),
+        make_price_class(cents=property(lambda price: vars(price)["cents"], set_cents)),
+        make_price_class(__setattr__=lambda price, _, euros: set_cents(price, euros)),
     ],
     ids=["descriptor", "property", "setattr"],
 )
@@ -73,10 +73,13 @@ class Secretive:
 @pytest.mark.parametrize(
     ("kind", "told"),
     [
-        (price_with(cents=property(lambda price: vars(price)["cents"] // 100, set_cents)), "converted"),
-        (price_with(cents=property(ELSEWHERE.get, ELSEWHERE.__setitem__)), "kept elsewhere"),
-        (price_with(__getattribute__=doubled), "converted"),
-        (type("Price", (namedtuple("Price", "cents"),), {"__getattribute__": doubled}), "converted"),
+        (make_price_class(cents=property(lambda price: vars(price)["cents"] // 100, set_cents)), "converted"),
+        (make_price_class(cents=property(ELSEWHERE.get, ELSEWHERE.__setitem__)), "kept elsewhere"),
+        (make_price_class(__getattribute__=getattribute_doubling_cents), "converted"),
+        (
+            type("Price", (namedtuple("Price", "cents"),), {"__getattribute__": getattribute_doubling_cents}),
+            "converted",
+        ),
         (make_dataclass("Price", ["cents"], bases=(Secretive,)), "attributes that are no fields"),
     ],
     ids=["getter", "elsewhere", "getattribute", "named tuple", "private slot"],
@@ -91,7 +94,9 @@ def test_descriptor_added_after_enqueue_gives_its_default_but_converting_getter_
     assert decode_as_changed_class(make_dataclass("Price", [])(), grown).cents == grown().cents == 100
 
     with pytest.raises(InvalidArguments, match="converted"):
-        decode_as_changed_class(price_with()(2), price_with(__getattribute__=doubled))
+        decode_as_changed_class(
+            make_price_class()(2), make_price_class(__getattribute__=getattribute_doubling_cents)
+        )
 
 
 @dataclass
@@ -159,7 +164,7 @@ def test_decoding_fails_if_pydantic_fields_and_extras_no_longer_match(after, tol
         decode_as_changed_class(pydantic_model(total=int)(total=5, note="x"), after)
 
 
-def checked(fields, **config):
+def make_pydantic_dataclass(fields, **config):
     return pydantic.dataclasses.dataclass(make_dataclass("Bill", fields), config=config)
 
 
@@ -169,7 +174,7 @@ def checked(fields, **config):
         (pydantic_model(), pydantic_model(tax=(int, Field("7", validate_default=True)))),
         (pydantic_model(), pydantic_model({"validate_default": True}, tax=(int, "7"))),
         (pydantic_model(), pydantic_model(tax=(int, Field(default_factory=lambda data: len(data))))),
-        (checked([]), checked([("tax", int, "7")], validate_default=True)),
+        (make_pydantic_dataclass([]), make_pydantic_dataclass([("tax", int, "7")], validate_default=True)),
     ],
     ids=["field", "model", "factory", "dataclass"],
 )

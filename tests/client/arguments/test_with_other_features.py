@@ -50,7 +50,7 @@ def run_and_get_outputs():
     return [run.result.output for run in run_jobs()]
 
 
-def reads_of(table, queries):
+def queries_on_table(table, queries):
     return [query for query in queries if table in query["sql"]]
 
 
@@ -62,7 +62,7 @@ def test_rows_are_read_anew_with_one_query_for_each_model():
     with CaptureQueriesContext(connection) as queries:
         assert run_and_get_outputs() == ["[<Entry: new>, <Entry: b>, <Entry: c>, Box(content=<Entry: new>)]"]
 
-    assert len(reads_of("app_entry", queries)) == 1
+    assert len(queries_on_table("app_entry", queries)) == 1
 
 
 def test_lazy_request_user_is_accepted_as_a_model_instance():
@@ -121,7 +121,7 @@ def test_primary_key_lookup_follows_the_database_collation():
 
 
 @pytest.fixture
-def key_field(monkeypatch):
+def patch_primary_key_field(monkeypatch):
     """Return a function that makes the primary key of Entry convert its values as a custom field does."""
 
     def convert(**methods):
@@ -131,16 +131,16 @@ def key_field(monkeypatch):
     return convert
 
 
-def test_a_row_is_found_although_its_key_comes_back_in_another_form(entry, key_field):
-    key_field(to_python=lambda value: value)
+def test_a_row_is_found_although_its_key_comes_back_in_another_form(entry, patch_primary_key_field):
+    patch_primary_key_field(to_python=lambda value: value)
     entry.pk = str(entry.pk)
     show.enqueue(entry)
 
     assert run_and_get_outputs() == ["<Entry: first>"]
 
 
-def test_datetime_primary_keys_that_differ_only_in_fold_are_distinct(entry, key_field):
-    key_field(to_python=lambda value: value)
+def test_datetime_primary_keys_that_differ_only_in_fold_are_distinct(entry, patch_primary_key_field):
+    patch_primary_key_field(to_python=lambda value: value)
     references = set()
     for fold in (0, 1):
         entry.pk = datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN, fold=fold)
@@ -157,8 +157,8 @@ class Hashid:
         return f"h{self.number}"
 
 
-def test_custom_primary_key_uses_its_str_in_job_keys_and_lanes(entry, key_field):
-    key_field(
+def test_custom_primary_key_uses_its_str_in_job_keys_and_lanes(entry, patch_primary_key_field):
+    patch_primary_key_field(
         to_python=lambda value: value if isinstance(value, Hashid) else Hashid(value),
         get_prep_value=lambda value: value.number,
     )
@@ -383,7 +383,7 @@ def test_admin_displays_typed_arguments_without_fetching_model_instances(entry):
             page = client.get(url).text
         assert f"app.Entry(pk={entry.pk})" in page
         assert escape('to=Address(street="<b>", floor=0)') in page
-        assert not reads_of("app_entry", queries)
+        assert not queries_on_table("app_entry", queries)
 
 
 @pytest.mark.slow

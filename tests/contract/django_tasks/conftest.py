@@ -110,7 +110,7 @@ def run_due_jobs(*queues: str) -> None:
                     at,
                     on_started=reporter.report_started,
                 )
-                _run(execution)
+                _run_execution(execution)
                 verdicts = settle([execution.report], worker=WORKER, unroutable_grace=60, using="default")
                 reporter.report_settled([(execution, verdicts[job.key])], grace=60)
     finally:
@@ -118,6 +118,6 @@ def run_due_jobs(*queues: str) -> None:
     assert not reporter.thread.is_alive()
 
 
-def _run(execution: Execution) -> None:
+def _run_execution(execution: Execution) -> None:
     run = async_to_sync(execution.arun) if execution.handler.is_async else execution.run
     contextvars.copy_context().run(run)

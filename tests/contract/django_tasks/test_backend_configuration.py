@@ -48,7 +48,7 @@ def test_backend_can_be_created_before_the_apps_are_ready():
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def said_without_the_backport(start):
+def stderr_without_backport(start):
     code = f"""if True:
         import sys
         import django
@@ -64,10 +64,10 @@ def said_without_the_backport(start):
 
 
 def test_missing_backport_prints_one_line_in_commands_and_raises_in_setup():
-    [said] = said_without_the_backport("execute_from_command_line(['manage.py', 'migrate'])")
+    [said] = stderr_without_backport("execute_from_command_line(['manage.py', 'migrate'])")
     assert said.startswith("On Django 5.2, install django-backwave with its extra [django52]")
 
-    assert said_without_the_backport("django.setup()")[-1].endswith(f".ImproperlyConfigured: {said}")
+    assert stderr_without_backport("django.setup()")[-1].endswith(f".ImproperlyConfigured: {said}")
 
 
 def test_backend_check_runs_without_django_tasks_in_installed_apps(settings, monkeypatch):
@@ -132,7 +132,7 @@ def test_worker_signals_report_the_backend_alias_that_has_the_queue(
     assert told == [("mail", "mail")] * 3
 
 
-class ReadsElsewhere:
+class ReplicaRouter:
     """A router with a replica: it may be behind, and the test may not even connect to it."""
 
     def db_for_read(self, model, **hints):
@@ -143,7 +143,7 @@ class ReadsElsewhere:
 
 
 def test_results_are_read_from_the_write_database(backwave_backend, define_task, settings):
-    settings.DATABASE_ROUTERS = [ReadsElsewhere()]
+    settings.DATABASE_ROUTERS = [ReplicaRouter()]
     add = define_task("add")
 
     result = add.enqueue(1)
@@ -169,14 +169,14 @@ def test_enqueue_and_get_result_use_a_dedicated_jobs_database(settings, define_t
     assert add.get_result(result.id).id == result.id
 
 
-def enqueue_and(request, what):
+def enqueueing_view(request, what):
     handlers.add.enqueue(1)
     if what == "fail":
         raise ZeroDivisionError
     return HttpResponse(what)
 
 
-urlpatterns = [path("<str:what>/", enqueue_and)]
+urlpatterns = [path("<str:what>/", enqueueing_view)]
 
 
 @pytest.mark.django_db(transaction=True)

@@ -40,7 +40,7 @@ READY, RUNNING = TaskResultStatus.READY, TaskResultStatus.RUNNING
 SUCCESSFUL, FAILED = TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED
 
 
-class Life:
+class JobLifecycle:
     """One job and what happens to it, on a clock that moves by 1000 seconds a step."""
 
     def __init__(self, task, **options):
@@ -66,7 +66,7 @@ class Life:
 def enqueue_job(backwave_backend, define_task):
     """Return a function that enqueues a job with these options."""
     task = define_task("add")
-    return lambda **options: Life(task, **options)
+    return lambda **options: JobLifecycle(task, **options)
 
 
 @keeps

@@ -34,7 +34,7 @@ def backend_settings(**options):
 
 
 @pytest.fixture(params=DECORATORS, ids=lambda decorator: decorator.__name__)
-def decorate(request):
+def decorate_handler(request):
     """Return one decorator after the other, applied to a handler with options."""
 
     def decorate(handler="add", **options):
@@ -43,8 +43,8 @@ def decorate(request):
     return decorate
 
 
-def test_both_decorators_take_our_options(backwave_backend, decorate):
-    decorate(**GIVEN).enqueue(1)
+def test_both_decorators_take_our_options(backwave_backend, decorate_handler):
+    decorate_handler(**GIVEN).enqueue(1)
 
     row = Job.objects.get()
     assert (row.name, row.max_attempts, row.backoff_base) == ("add-up", 3, 5.0)
@@ -52,25 +52,25 @@ def test_both_decorators_take_our_options(backwave_backend, decorate):
 
 
 @pytest.mark.parametrize("option", ["max_atempts", "retries", "keys"])
-def test_unknown_decorator_option_raises_type_error(backwave_backend, decorate, option):
+def test_unknown_decorator_option_raises_type_error(backwave_backend, decorate_handler, option):
     with pytest.raises(TypeError, match=option):
-        decorate(**{option: 3})
+        decorate_handler(**{option: 3})
 
 
 @pytest.mark.parametrize(
     ("option", "value"),
     [("max_attempts", 0), ("backoff", 2), ("timeout", "1m"), ("lease", 0), ("atomic", 1), ("name", "")],
 )
-def test_invalid_option_value_raises_invalid_job(backwave_backend, decorate, option, value):
+def test_invalid_option_value_raises_invalid_job(backwave_backend, decorate_handler, option, value):
     with pytest.raises(InvalidJob, match="name" if option == "name" else f"^{option} of tests"):
-        decorate(**{option: value})
+        decorate_handler(**{option: value})
 
 
-def test_an_alias_has_defaults_for_its_jobs(settings, db, decorate):
+def test_an_alias_has_defaults_for_its_jobs(settings, db, decorate_handler):
     settings.TASKS = {"default": backend_settings(**DEFAULTS)}
 
-    decorate().enqueue(1)
-    decorate("give", max_attempts=1, timeout=None).enqueue()
+    decorate_handler().enqueue(1)
+    decorate_handler("give", max_attempts=1, timeout=None).enqueue()
 
     one, other = Job.objects.order_by("pk")
     assert (one.max_attempts, one.backoff_cap, one.lease_seconds, one.timeout_seconds) == (4, 60, 300, 90)
@@ -123,8 +123,8 @@ def test_options_of_another_backend_are_ignored(settings, db):
         ({"backoff": {"base": 2}}, "must be a Backoff, got {'base': 2}. For example: Backoff"),
     ],
 )
-def test_wrong_options_of_an_alias_stop_the_import_of_its_jobs(settings, db, decorate, options, told):
+def test_wrong_options_of_an_alias_stop_the_import_of_its_jobs(settings, db, decorate_handler, options, told):
     settings.TASKS = {"default": backend_settings(**options)}
 
     with pytest.raises(InvalidTaskBackend, match=told):
-        decorate()
+        decorate_handler()

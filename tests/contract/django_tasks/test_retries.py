@@ -28,7 +28,7 @@ def signalled_results():
 
 
 @pytest.fixture
-def run_again(transactional_db):
+def run_due_retries(transactional_db):
     """Return a function that runs what is due after the waits of all retries."""
 
     def run_again():
@@ -38,12 +38,12 @@ def run_again(transactional_db):
     return run_again
 
 
-def test_signals_count_the_attempts(run_again, backwave_backend, define_task, signalled_results):
+def test_signals_count_the_attempts(run_due_retries, backwave_backend, define_task, signalled_results):
     """Monitors read attempts, workers and errors there, and they read no row."""
     result = define_task("fail").using(max_attempts=2).enqueue()
 
-    run_again()
-    run_again()
+    run_due_retries()
+    run_due_retries()
 
     assert [(name, one.attempts, len(one.errors)) for name, one in signalled_results] == [
         ("started", 1, 0),
@@ -60,22 +60,22 @@ def test_signals_count_the_attempts(run_again, backwave_backend, define_task, si
 
 @pytest.mark.parametrize("name", ["try_again", "try_again_later"])
 def test_retried_handler_sees_earlier_attempts_and_errors_in_its_result(
-    run_again, backwave_backend, define_task, name
+    run_due_retries, backwave_backend, define_task, name
 ):
     """It may look there whether it has to find out first what an earlier attempt has done."""
     result = define_task(name, takes_context=True).enqueue()
 
-    run_again()
-    run_again()
+    run_due_retries()
+    run_due_retries()
 
     result.refresh()
     assert result.return_value == [2, ["builtins.ValueError"]]
 
 
-def test_a_job_between_two_attempts_is_ready_with_an_error(run_again, backwave_backend, define_task):
+def test_a_job_between_two_attempts_is_ready_with_an_error(run_due_retries, backwave_backend, define_task):
     result = define_task("fail").enqueue()
 
-    run_again()
+    run_due_retries()
     result.refresh()
 
     assert (result.status, result.attempts, len(result.errors)) == (TaskResultStatus.READY, 1, 1)

@@ -17,7 +17,7 @@ pytestmark = [
 
 
 @pytest.fixture
-def run(backend):
+def enqueue_and_run(backend):
     """Return a function that enqueues a task, lets it run, and returns its result as it is then."""
 
     def run(task, *args, **kwargs):
@@ -30,8 +30,8 @@ def run(backend):
     return run
 
 
-def test_successful_run_sets_status_return_value_and_timestamps(run, define_task):
-    result = run(define_task("add"), 1, b=2)
+def test_successful_run_sets_status_return_value_and_timestamps(enqueue_and_run, define_task):
+    result = enqueue_and_run(define_task("add"), 1, b=2)
 
     assert (result.status, result.is_finished) == (TaskResultStatus.SUCCESSFUL, True)
     assert (result.return_value, result.errors) == (3, [])
@@ -40,28 +40,28 @@ def test_successful_run_sets_status_return_value_and_timestamps(run, define_task
     assert result.started_at == result.last_attempted_at
 
 
-def test_a_return_value_is_json(run, define_task):
-    assert run(define_task("give"), (1,), a=b"b").return_value == [[[1]], {"a": "b"}]
+def test_a_return_value_is_json(enqueue_and_run, define_task):
+    assert enqueue_and_run(define_task("give"), (1,), a=b"b").return_value == [[[1]], {"a": "b"}]
 
 
-def test_a_return_value_that_is_not_json_is_a_failure(run, define_task):
-    [error] = run(define_task("unserialisable")).errors
+def test_a_return_value_that_is_not_json_is_a_failure(enqueue_and_run, define_task):
+    [error] = enqueue_and_run(define_task("unserialisable")).errors
 
     assert issubclass(error.exception_class, TypeError)
 
 
-def test_a_coroutine_runs(run, define_task):
-    assert run(define_task("later"), 1).return_value == 2
+def test_a_coroutine_runs(enqueue_and_run, define_task):
+    assert enqueue_and_run(define_task("later"), 1).return_value == 2
 
 
-def test_the_context_has_the_attempt_and_the_result(run, define_task):
-    result = run(define_task("attempt", takes_context=True), double=True)
+def test_the_context_has_the_attempt_and_the_result(enqueue_and_run, define_task):
+    result = enqueue_and_run(define_task("attempt", takes_context=True), double=True)
 
     assert result.return_value == [1, result.id, True]
 
 
-def test_an_error_has_its_class_and_its_traceback(run, define_task):
-    result = run(define_task("fail"))
+def test_an_error_has_its_class_and_its_traceback(enqueue_and_run, define_task):
+    result = enqueue_and_run(define_task("fail"))
 
     [error] = result.errors
     assert error.exception_class_path == "builtins.ValueError"
@@ -74,9 +74,9 @@ def test_an_error_has_its_class_and_its_traceback(run, define_task):
 
 
 def test_successful_run_sends_enqueued_started_and_finished_signals(
-    run, define_task, received_signals, backend
+    enqueue_and_run, define_task, received_signals, backend
 ):
-    run(define_task("add"), 1)
+    enqueue_and_run(define_task("add"), 1)
 
     (_, _, enqueued, nobody), (_, sender, running, workers), (_, sender_too, finished, workers_too) = (
         received_signals
@@ -89,7 +89,7 @@ def test_successful_run_sends_enqueued_started_and_finished_signals(
 
 
 def test_task_finished_of_a_failure_is_sent_with_exc_info_set(
-    run, define_task, received_signals, backend, caplog, monkeypatch
+    enqueue_and_run, define_task, received_signals, backend, caplog, monkeypatch
 ):
     """So that Django's own log line, and an error tracker, find the traceback."""
     if backend.supports_get_result:
@@ -102,7 +102,7 @@ def test_task_finished_of_a_failure_is_sent_with_exc_info_set(
     task_finished.connect(receive)
     try:
         with caplog.at_level(logging.ERROR, tasks_logger.name):
-            run(define_task("fail"))
+            enqueue_and_run(define_task("fail"))
     finally:
         task_finished.disconnect(receive)
 

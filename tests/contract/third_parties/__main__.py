@@ -21,18 +21,18 @@ def main() -> None:
         django.setup()
         call_command("migrate", verbosity=0)
         call_command("check", fail_level="WARNING")
-        results = [*schedulers(), *by_hand()]
-        toolbar()
-        fill = maintenance()
+        results = [*run_schedulers(), *enqueue_tasks_directly()]
+        check_debug_toolbar()
+        fill = start_maintenance_task()
         work(until=lambda: all(done(result) for result in results))
-        monitors(results)
+        check_task_monitors(results)
         fill.refresh_from_db()
         assert (fill.status, fill.tick_count) == ("succeeded", 7), fill.status
-        pages()
+        check_monitor_pages()
         print("All of them work with BackWaveBackend.")
 
 
-def by_hand():
+def enqueue_tasks_directly():
     from tests.contract.third_parties import tasks
 
     yield tasks.add.using(backend="mail", queue_name="mail").enqueue(1, 2)
@@ -41,7 +41,7 @@ def by_hand():
     yield tasks.fail.enqueue()
 
 
-def schedulers():
+def run_schedulers():
     """Let both schedulers enqueue what is due, as their commands do."""
     from crontask import scheduler as crontask
     from django.tasks import task_backends
@@ -65,7 +65,7 @@ def schedulers():
         yield task_backends["default"].get_result(result_id)
 
 
-def toolbar():
+def check_debug_toolbar():
     from debug_toolbar.store import get_store
     from django.test import Client
 
@@ -78,13 +78,13 @@ def toolbar():
     assert page.json()["content"].count("third_parties.tasks.add") == 2
 
 
-def maintenance():
+def start_maintenance_task():
     from maintenance_tasks.runner import start
 
     return start("tests.contract.third_parties.maintenance_tasks.Fill")
 
 
-def monitors(results):
+def check_task_monitors(results):
     """Both monitors know every task that has ended, how, and after how many attempts."""
     from django_taskly.models import TaskSnapshot
     from tasks_monitor.models import TaskRecord
@@ -101,7 +101,7 @@ def monitors(results):
     assert retry(failed).status == "READY"
 
 
-def pages():
+def check_monitor_pages():
     from django.contrib.auth.models import User
     from django.test import Client
 

@@ -367,26 +367,26 @@ def alarmed():
     return [os.getpid(), *found]
 
 
-def _tell(signal, sender, **details):
+def _print_signal(signal, sender, **details):
     # Celery's Django fixup would connect to task_prerun, to close the connections.
     words = signal.name, os.getpid(), sender, details.get("sig", ""), len(signals.task_prerun.receivers)
     os.write(2, f"signal {' '.join(map(str, words))}.\n".encode())
 
 
-def _after_setup(instance, **_):
+def _on_worker_setup(instance, **_):
     instance.app.amqp.queues.select_add("direct")
     logging.getLogger("celery.redirected").addHandler(logging.FileHandler(FOLDER / "printed"))
 
 
-def _ready(sender, **_):
+def _on_worker_ready(sender, **_):
     note("ready", sender.concurrency, *(each.name for each in sender.task_consumer.queues))
 
 
 if "BACKWAVE_TEST_SIGNALS" in os.environ:
     for _name in os.environ["BACKWAVE_TEST_SIGNALS"].split():
-        getattr(signals, _name).connect(_tell)
-    signals.celeryd_after_setup.connect(_after_setup)
-    signals.worker_ready.connect(_ready)
+        getattr(signals, _name).connect(_print_signal)
+    signals.celeryd_after_setup.connect(_on_worker_setup)
+    signals.worker_ready.connect(_on_worker_ready)
 
 
 @signals.worker_process_init.connect

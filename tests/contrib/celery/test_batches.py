@@ -39,7 +39,7 @@ def worker_with_batch(tasks, folder, *signatures, **environment):
         yield process, sent
 
 
-def job_of(sent):
+def job_for_celery_result(sent):
     return Job.objects.get(tags__value=sent.id)
 
 
@@ -77,7 +77,9 @@ def test_a_killed_worker_loses_one_task_of_a_slot_and_starts_none_twice(tasks, t
         wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
 
     by_name = dict(zip("abcdef", sent, strict=True))
-    assert [name for name, each in by_name.items() if job_of(each).state != JobState.SUCCEEDED] == ["c"]
+    assert [
+        name for name, each in by_name.items() if job_for_celery_result(each).state != JobState.SUCCEEDED
+    ] == ["c"]
     assert isinstance(by_name["c"].result, WorkerLostError)
     assert start_counts(tasks) == {f"task {name}": 1 for name in "abcdef"}
 
@@ -102,11 +104,13 @@ def test_the_task_behind_a_slow_one_is_handed_back_as_not_started(tasks, tmp_pat
         if is_revoked:
             second.revoke()
         process.send(signal.SIGTERM)
-        wait_until(lambda: job_of(second).state == JobState.READY or second.ready())
+        wait_until(lambda: job_for_celery_result(second).state == JobState.READY or second.ready())
         process.send(signal.SIGKILL)
 
     with worker("-c", "1"):
-        wait_for_state(job_of(second), JobState.CANCELLED if is_revoked else JobState.SUCCEEDED)
+        wait_for_state(
+            job_for_celery_result(second), JobState.CANCELLED if is_revoked else JobState.SUCCEEDED
+        )
         assert (
             isinstance(wait_for_result(second), TaskRevokedError)
             if is_revoked
@@ -120,7 +124,7 @@ def test_a_revoke_stops_the_task_that_is_next_in_a_batch(tasks, tmp_path):
         wait_until(lambda: read_journal(tasks.JOURNAL).count("gated") == 2)
         second.revoke()
         (tasks.FOLDER / first.id).touch()
-        wait_for_state(job_of(second), JobState.CANCELLED)
+        wait_for_state(job_for_celery_result(second), JobState.CANCELLED)
 
     assert start_counts(tasks) == {}
 
@@ -139,4 +143,4 @@ def test_a_task_that_a_hook_keeps_from_starting_is_tried_again(tasks, tmp_path):
         [_, second],
     ):
         assert wait_for_result(second) == 3
-    assert job_of(second).failures == 1
+    assert job_for_celery_result(second).failures == 1

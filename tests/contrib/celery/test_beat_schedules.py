@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mys
 
 
 @pytest.fixture
-def run_entry(tasks, settings, monkeypatch, clock):
+def run_beat_entry(tasks, settings, monkeypatch, clock):
     """Return a function that runs one occurrence of an entry of ``beat_schedule``."""
     settings.BACKWAVE |= {"CELERY_BEAT": True}
     beat = import_module("django_backwave.contrib.celery.beat")
@@ -40,11 +40,11 @@ def run_entry(tasks, settings, monkeypatch, clock):
 
 
 @pytest.fixture
-def operator():
+def operator_client():
     return staff_client("root", superuser=True)
 
 
-def badges(client, page="changelist", *args):
+def badge_labels(client, page="changelist", *args):
     return re.findall('"bw-badge.*?>(.*?)<', client.get(admin_url("schedule", page, *args)).text)
 
 
@@ -56,42 +56,42 @@ def badges(client, page="changelist", *args):
         (("unreachable", True), ["last job is retrying", "retrying"]),
     ],
 )
-def test_the_schedule_shows_the_state_of_its_task(run_entry, operator, call, expected):
-    run_entry(*call)
+def test_the_schedule_shows_the_state_of_its_task(run_beat_entry, operator_client, call, expected):
+    run_beat_entry(*call)
 
-    assert badges(operator) == expected
+    assert badge_labels(operator_client) == expected
     assert (
         admin_url("job", "change", Job.objects.get(name=call[0]).pk)
-        in operator.get(admin_url("schedule", "changelist")).text
+        in operator_client.get(admin_url("schedule", "changelist")).text
     )
-    assert badges(operator, "change", "code:report") == [*expected, expected[1]]
+    assert badge_labels(operator_client, "change", "code:report") == [*expected, expected[1]]
 
 
-def test_schedule_reports_a_dead_lettered_task_after_its_beat_job_is_pruned(run_entry, operator):
-    run_entry("fail")
+def test_schedule_reports_a_dead_lettered_task_after_its_beat_job_is_pruned(run_beat_entry, operator_client):
+    run_beat_entry("fail")
     Job.objects.filter(name=BEAT_JOB).delete()
 
-    assert badges(operator) == ["last job is a dead letter", "dead-lettered"]
+    assert badge_labels(operator_client) == ["last job is a dead letter", "dead-lettered"]
     assert "schedule-given-up" in [each.code for each in schedules.why("report").reasons]
 
 
-def test_schedule_shows_the_state_of_a_retry_that_became_a_new_job(run_entry, operator):
-    run_entry("moves", {"queue": "mail", "countdown": 600})
+def test_schedule_shows_the_state_of_a_retry_that_became_a_new_job(run_beat_entry, operator_client):
+    run_beat_entry("moves", {"queue": "mail", "countdown": 600})
 
     assert Job.objects.filter(name="moves").count() == 2
-    assert badges(operator)[1] == "scheduled"
+    assert badge_labels(operator_client)[1] == "scheduled"
 
 
-def test_schedule_shows_task_sent_if_the_tasks_job_is_gone(run_entry, operator):
-    run_entry("fail")
+def test_schedule_shows_task_sent_if_the_tasks_job_is_gone(run_beat_entry, operator_client):
+    run_beat_entry("fail")
     Job.objects.filter(name="fail").delete()
 
-    assert badges(operator) == ["on time", "task sent"]
+    assert badge_labels(operator_client) == ["on time", "task sent"]
 
 
-def test_entry_headers_are_sent_and_is_same_work_as_ignores_the_sender_header(run_entry):
+def test_entry_headers_are_sent_and_is_same_work_as_ignores_the_sender_header(run_beat_entry):
     headers = {"colour": "red"}
-    run_entry("add", 1, 2, headers=headers)
+    run_beat_entry("add", 1, 2, headers=headers)
 
     message = Message.from_job(Job.objects.get(name="add"))
     assert message.headers["colour"] == "red"
@@ -101,7 +101,7 @@ def test_entry_headers_are_sent_and_is_same_work_as_ignores_the_sender_header(ru
 
 
 @pytest.fixture
-def older_beat(monkeypatch):
+def emulate_celery_5_5_beat(monkeypatch):
     """Send entries as Celery 5.5 does, which passes no headers of its own."""
 
     def apply_async(self, entry, advance):
@@ -110,34 +110,36 @@ def older_beat(monkeypatch):
     monkeypatch.setattr(Scheduler, "apply_async", apply_async)
 
 
-@pytest.mark.usefixtures("older_beat")
-def test_the_headers_of_a_route_are_sent(run_entry, tasks, monkeypatch):
+@pytest.mark.usefixtures("emulate_celery_5_5_beat")
+def test_the_headers_of_a_route_are_sent(run_beat_entry, tasks, monkeypatch):
     router = tasks.app.amqp.router
     monkeypatch.setattr(router, "routes", [lambda *args, **kwargs: {"headers": {"tenant": "acme"}}])
 
-    run_entry("add", 1, 2)
+    run_beat_entry("add", 1, 2)
 
     assert Message.from_job(Job.objects.get(name="add")).headers["tenant"] == "acme"
 
 
-@pytest.mark.usefixtures("older_beat")
-def test_a_task_class_can_pass_headers_of_its_own(run_entry, tasks, monkeypatch, operator):
+@pytest.mark.usefixtures("emulate_celery_5_5_beat")
+def test_a_task_class_can_pass_headers_of_its_own(run_beat_entry, tasks, monkeypatch, operator_client):
     def apply_async(self, *args, **options):
         return Task.apply_async(self, *args, headers={"tenant": "acme"}, **options)
 
     monkeypatch.setattr(type(tasks.app.tasks["add"]), "apply_async", apply_async)
 
-    run_entry("add", 1, 2)
+    run_beat_entry("add", 1, 2)
 
-    assert badges(operator) == ["on time", "succeeded"]
+    assert badge_labels(operator_client) == ["on time", "succeeded"]
 
 
-def test_a_child_with_the_headers_of_the_task_does_not_hide_its_failure(run_entry, tasks, operator):
-    run_entry("fail")
+def test_a_child_with_the_headers_of_the_task_does_not_hide_its_failure(
+    run_beat_entry, tasks, operator_client
+):
+    run_beat_entry("fail")
     request = Message.from_job(Job.objects.get(name="fail")).request()
 
     tasks.add.apply_async((1, 2), headers=Context(request.request_dict).headers)
     run_jobs()
 
     assert SENDER_HEADER in Message.from_job(Job.objects.get(name="add")).headers
-    assert badges(operator) == ["last job is a dead letter", "dead-lettered"]
+    assert badge_labels(operator_client) == ["last job is a dead letter", "dead-lettered"]

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.django_db(tran
 
 
 @contextmanager
-def started(*command, **changes):
+def running_process(*command, **changes):
     process = Process(list(command), child_environment(**SETTINGS, **changes))
     try:
         yield process
@@ -32,7 +32,7 @@ def started(*command, **changes):
 
 
 def celery(*arguments, **changes):
-    return started(
+    return running_process(
         sys.executable, "-m", "celery", "-A", "tests.contrib.celery.project", *arguments, **changes
     )
 
@@ -112,7 +112,10 @@ def test_draining_the_old_redis_broker_completes_all_its_tasks(tasks, tmp_path):
     url = f"redis://127.0.0.1:{port}"
     # Redis logs to its standard output, unless it is told otherwise.
     options = f"--bind 127.0.0.1 --port {port} --logfile /dev/stderr --save".split()
-    with started("redis-server", *options, "", "--dir", str(tmp_path)) as server, Redis.from_url(url) as old:
+    with (
+        running_process("redis-server", *options, "", "--dir", str(tmp_path)) as server,
+        Redis.from_url(url) as old,
+    ):
         server.wait_for("Ready to accept connections")
         subprocess.run(
             [sys.executable, "-c", SENDS], env=child_environment(CELERY_BROKER_URL=url), check=True

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
 OLD_BROKER, OLD_BACKEND = "amqp://rabbit", "rpc://"
 
 
-class Project:
+class CeleryProjectConfig:
     """The places where a project can configure its app."""
 
     def __init__(self, source=None, namespace=None, *, values=(), arguments=(), in_code=(), environment=()):
@@ -77,24 +77,24 @@ VARIABLES = {
 }
 
 
-def prefixed(namespace):
+def namespaced_settings(namespace):
     return {f"{namespace}_{name}".upper(): value for name, value in NEW_NAMES.items()}
 
 
 WAYS = {
-    "namespace": Project(DJANGO, "CELERY", values=prefixed("CELERY")),
-    "another namespace": Project(DJANGO, "TASKS", values=prefixed("TASKS")),
-    "no namespace": Project(DJANGO, values=OLD_NAMES),
-    "no namespace, no settings": Project(DJANGO),
-    "settings and arguments": Project(DJANGO, "CELERY", arguments=ARGUMENTS),
-    "settings and code": Project(DJANGO, "CELERY", in_code=NEW_NAMES),
-    "settings and environment": Project(DJANGO, "CELERY", environment=VARIABLES),
-    "module": Project(MODULE, values=NEW_NAMES),
-    "module with old names": Project(MODULE, values=OLD_NAMES),
-    "arguments": Project(arguments=ARGUMENTS),
-    "code": Project(in_code=NEW_NAMES),
-    "environment": Project(environment=VARIABLES),
-    "nothing": Project(),
+    "namespace": CeleryProjectConfig(DJANGO, "CELERY", values=namespaced_settings("CELERY")),
+    "another namespace": CeleryProjectConfig(DJANGO, "TASKS", values=namespaced_settings("TASKS")),
+    "no namespace": CeleryProjectConfig(DJANGO, values=OLD_NAMES),
+    "no namespace, no settings": CeleryProjectConfig(DJANGO),
+    "settings and arguments": CeleryProjectConfig(DJANGO, "CELERY", arguments=ARGUMENTS),
+    "settings and code": CeleryProjectConfig(DJANGO, "CELERY", in_code=NEW_NAMES),
+    "settings and environment": CeleryProjectConfig(DJANGO, "CELERY", environment=VARIABLES),
+    "module": CeleryProjectConfig(MODULE, values=NEW_NAMES),
+    "module with old names": CeleryProjectConfig(MODULE, values=OLD_NAMES),
+    "arguments": CeleryProjectConfig(arguments=ARGUMENTS),
+    "code": CeleryProjectConfig(in_code=NEW_NAMES),
+    "environment": CeleryProjectConfig(environment=VARIABLES),
+    "nothing": CeleryProjectConfig(),
 }
 
 
@@ -111,7 +111,7 @@ def test_following_the_hints_ends_the_errors(monkeypatch, way):
 
 
 def test_the_hint_for_a_missing_django_db_says_how_to_install_it(monkeypatch):
-    project = Project(arguments={"broker": "backwave://", "backend": "django-db"})
+    project = CeleryProjectConfig(arguments={"broker": "backwave://", "backend": "django-db"})
 
     [hint] = project.hints(monkeypatch)
 
@@ -121,6 +121,6 @@ def test_the_hint_for_a_missing_django_db_says_how_to_install_it(monkeypatch):
 def test_the_hint_for_a_broadcast_queue_names_its_setting(monkeypatch):
     values = {"BROKER_URL": "backwave://", "CELERY_QUEUES": [Broadcast("all")]}
 
-    [hint] = Project(DJANGO, values=values).hints(monkeypatch)
+    [hint] = CeleryProjectConfig(DJANGO, values=values).hints(monkeypatch)
 
     assert "Remove it from the setting CELERY_QUEUES" in hint

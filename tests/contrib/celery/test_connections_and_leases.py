@@ -18,7 +18,7 @@ from tests.worker.database_servers import query_column
 pytestmark = [pytest.mark.process, pytest.mark.rest, pytest.mark.django_db(transaction=True)]
 
 
-def has_lingered(tasks, *sent, seconds):
+def wait_past_task_start(tasks, *sent, seconds):
     wait_until(lambda: {each.id for each in sent} <= set(read_journal(tasks.JOURNAL)))
     end = time.monotonic() + seconds
     wait_until(lambda: time.monotonic() > end)
@@ -41,7 +41,7 @@ def test_late_first_query_reconnects_if_the_server_closed_the_connection(tasks):
     sent = tasks.lingers.delay(sends=True, then="SELECT 7")
 
     with worker("-c", "1"):
-        has_lingered(tasks, sent, seconds=session_changes.LATE_FIRST_USE_SECONDS)
+        wait_past_task_start(tasks, sent, seconds=session_changes.LATE_FIRST_USE_SECONDS)
         query_column(
             "default",
             "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE state = 'idle' "
@@ -56,8 +56,8 @@ def test_late_first_query_reconnects_if_the_server_closed_the_connection(tasks):
 @pytest.mark.only_on("sqlite")
 def test_a_transaction_may_outlast_the_worker_s_lease_on_sqlite(tasks):
     with worker("-c", "2", "--lease", "2"):
-        has_lingered(tasks, innocent := tasks.lingers.delay(), seconds=0)
-        has_lingered(tasks, locking := tasks.lingers.delay(locks=True), seconds=5)
+        wait_past_task_start(tasks, innocent := tasks.lingers.delay(), seconds=0)
+        wait_past_task_start(tasks, locking := tasks.lingers.delay(locks=True), seconds=5)
         for each in (innocent, locking):
             (tasks.FOLDER / each.id).touch()
         wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
@@ -71,7 +71,7 @@ def test_a_pool_of_threads_has_no_time_limits(tasks):
     sent = [tasks.lingers.apply_async(time_limit=0.1), tasks.lingers.delay()]
 
     with worker("-c", "2", "-P", "threads", "--time-limit", "0.1"):
-        has_lingered(tasks, *sent, seconds=1.5)
+        wait_past_task_start(tasks, *sent, seconds=1.5)
         for each in sent:
             (tasks.FOLDER / each.id).touch()
         wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())

@@ -20,12 +20,12 @@ pytestmark = pytest.mark.rest  # without a database, so that any query fails
 
 
 @pytest.fixture(autouse=True)
-def not_yet_run(monkeypatch):
+def reset_self_test_cache(monkeypatch):
     monkeypatch.setattr(project, "flags", {})
     self_test._run_self_test_once.cache_clear()
 
 
-def reshaped(change):
+def patch_tracer_result(change):
     """Patch the tracer to return another tuple."""
     build = trace.build_tracer
 
@@ -37,7 +37,7 @@ def reshaped(change):
 
 
 def test_a_fifth_value_in_the_tracer_s_tuple_stops_the_worker_before_it_takes_a_job(tasks):
-    with reshaped(lambda *four: (*four, None)), pytest.raises(CommandError) as refused:
+    with patch_tracer_result(lambda *four: (*four, None)), pytest.raises(CommandError) as refused:
         call_command("backwave_worker", "--drain")
 
     said = str(refused.value)
@@ -53,8 +53,14 @@ def patch_celery(owner, name, new=lambda *_, **__: None):
 @pytest.mark.parametrize(
     ("change", "part"),
     [
-        (reshaped(lambda result, info, seconds, text: (result, info, text, seconds)), "task that succeeds"),
-        (reshaped(lambda result, info, seconds, text: (result, None, seconds, text)), "task that fails"),
+        (
+            patch_tracer_result(lambda result, info, seconds, text: (result, info, text, seconds)),
+            "task that succeeds",
+        ),
+        (
+            patch_tracer_result(lambda result, info, seconds, text: (result, None, seconds, text)),
+            "task that fails",
+        ),
         (
             patch_celery(Request, "on_success", lambda self, failed, result, seconds: None),
             "task that succeeds",

@@ -29,22 +29,22 @@ from tests.support.report import NEEDS_NEW_CELERY
 pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def run(**span):
+def run_and_get_outcomes(**span):
     return [each.outcome for each in run_jobs(until=timedelta(**span or {"minutes": 5}), raise_errors=False)]
 
 
-def ids(name):
+def job_ids_named(name):
     return list(Job.objects.filter(name=name).values_list("pk", flat=True))
 
 
 def test_a_requeued_member_is_not_counted_again(tasks, chord_member_states):
     chord([tasks.fail.si(), tasks.note.si("late").set(countdown=3600)])(tasks.total.s())
-    run()
+    run_and_get_outcomes()
     for _ in range(2):
-        operations.cancel(ids("note"))
-        operations.requeue(ids("note") + ids("fail"))
+        operations.cancel(job_ids_named("note"))
+        operations.requeue(job_ids_named("note") + job_ids_named("fail"))
 
-    assert sorted(run(hours=2)) == ["failed", "succeeded"]
+    assert sorted(run_and_get_outcomes(hours=2)) == ["failed", "succeeded"]
     assert chord_member_states == ["FAILURE", "REVOKED"]
 
 
@@ -54,11 +54,11 @@ def test_a_chain_in_a_chord_is_counted_once_after_a_requeue(tasks, chord_member_
         tasks.total.s()
     )
     if is_cancelled:
-        operations.cancel(ids("books"))
+        operations.cancel(job_ids_named("books"))
     with mock.patch.object(tasks.apps, "get_model", side_effect=OSError):
-        run()
-    operations.requeue(ids("books"))
-    run()
+        run_and_get_outcomes()
+    operations.requeue(job_ids_named("books"))
+    run_and_get_outcomes()
 
     assert (read_journal(tasks.JOURNAL), sorted(chord_member_states)) == (["last"], [count, "SUCCESS"])
 
@@ -68,10 +68,10 @@ def test_a_member_that_ends_in_a_chord_of_its_own_is_counted_once_after_a_requeu
     inner = tasks.books.si("shop") | group(tasks.add.si(1, 1), tasks.add.si(2, 2)) | tasks.total.s()
     chord([inner, tasks.spell.si(1)])(tasks.note.s())
     with mock.patch.object(tasks.apps, "get_model", side_effect=OSError):
-        run()
+        run_and_get_outcomes()
     assert sorted(chord_member_states) == ["FAILURE", "SUCCESS"]
-    operations.requeue(ids("books"))
-    run()
+    operations.requeue(job_ids_named("books"))
+    run_and_get_outcomes()
 
     bodies = [Message.from_job(job).request().chord for job in Job.objects.filter(name="add")]
     assert [(each["task"], each["options"].get("chord")) for each in bodies] == [("total", None)] * 2
@@ -80,8 +80,8 @@ def test_a_member_that_ends_in_a_chord_of_its_own_is_counted_once_after_a_requeu
 @pytest.mark.parametrize("spelled", [str, lambda id: id.hex.upper()])
 def test_a_revoke_by_an_earlier_job_s_id_reaches_the_retry(tasks, spelled):
     sent = tasks.flaky.delay(1, queue="mail", countdown=3600)
-    [first] = ids("flaky")
-    run()
+    [first] = job_ids_named("flaky")
+    run_and_get_outcomes()
 
     tasks.app.control.revoke(spelled(first))
 
@@ -98,7 +98,7 @@ STOPS = {
 
 
 @contextmanager
-def stopped_in_run(number, sent, stop):
+def stop_task_during_run(number, sent, stop):
     """Stop a task once this run of it has started."""
     runs = count(1)
 
@@ -127,20 +127,20 @@ def stopped_in_run(number, sent, stop):
 def test_cancelled_or_revoked_task_enqueues_no_follow_up_job(tasks, stop, name, args, kwargs, number, result):
     sent = tasks.app.tasks[name].delay(*args, **kwargs)
 
-    with stopped_in_run(number, sent, stop):
-        run()
+    with stop_task_during_run(number, sent, stop):
+        run_and_get_outcomes()
 
     assert (Job.objects.count(), sent.state) == (1, result)
 
 
 def test_cancelled_task_can_retry_as_a_new_job_after_a_requeue(tasks):
     sent = tasks.flaky.delay(1, queue="mail")
-    with stopped_in_run(1, sent, "cancel"):
-        assert run() == ["cancelled"]
+    with stop_task_during_run(1, sent, "cancel"):
+        assert run_and_get_outcomes() == ["cancelled"]
 
-    operations.requeue(ids("flaky"))
+    operations.requeue(job_ids_named("flaky"))
 
-    assert run() == ["succeeded"] * 2
+    assert run_and_get_outcomes() == ["succeeded"] * 2
 
 
 @pytest.mark.django_db(transaction=True)
@@ -180,24 +180,24 @@ def test_a_revoke_keeps_the_state_of_a_task_that_runs_elsewhere(tasks):
 def test_a_revoke_reaches_the_end_of_the_chain_that_has_replaced_a_task(tasks, state):
     sent = tasks.replaced.delay()
     sent.backend.store_result(sent.id, None, state)
-    with stopped_in_run(2, sent, "revoke"):
-        run()
+    with stop_task_during_run(2, sent, "revoke"):
+        run_and_get_outcomes()
 
-    assert (sent.state, len(ids("add"))) == ("REVOKED", 1)
+    assert (sent.state, len(job_ids_named("add"))) == ("REVOKED", 1)
 
 
 def test_a_requeued_task_that_replaces_itself_with_a_chain_runs_all_of_it(tasks):
     sent = (tasks.replaced.s() | tasks.note.s()).delay()
-    with stopped_in_run(1, sent.parent, "revoke"):
-        assert run() == ["cancelled"]
+    with stop_task_during_run(1, sent.parent, "revoke"):
+        assert run_and_get_outcomes() == ["cancelled"]
 
-    operations.requeue(ids("replaced"))
-    run()
+    operations.requeue(job_ids_named("replaced"))
+    run_and_get_outcomes()
 
     assert read_journal(tasks.JOURNAL) == ["7"]
 
 
-def cut_off(outcome):
+def interrupt_first_attempt(outcome):
     """End the first attempt of the only task, which has started."""
     [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
     store.mark_started(job.key, worker="w", using="default")
@@ -207,9 +207,9 @@ def cut_off(outcome):
 @pytest.mark.parametrize("outcome", [timeout_outcome(5), DATA_REFUSED], ids=["timed out", "lost"])
 def test_an_errback_that_raises_does_not_repeat_the_others(tasks, caplog, outcome):
     sent = tasks.add.apply_async([1, 2], time_limit=5, link_error=[tasks.errback.s(), tasks.raises_back.s()])
-    cut_off(outcome)
+    interrupt_first_attempt(outcome)
 
-    assert run() == ["failed"]
+    assert run_and_get_outcomes() == ["failed"]
     assert read_journal(tasks.JOURNAL) == [f"errback {type(sent.result).__name__}"]
     assert type(sent.result).__name__ in Job.objects.get().cause
     assert "no such channel" in caplog.text
@@ -217,13 +217,13 @@ def test_an_errback_that_raises_does_not_repeat_the_others(tasks, caplog, outcom
 
 def test_task_failure_is_sent_once_if_on_failure_raises_after_a_timeout(tasks):
     tasks.add.apply_async([1, 2], time_limit=5)
-    cut_off(timeout_outcome(5))
+    interrupt_first_attempt(timeout_outcome(5))
 
     with (
         mock.patch.object(tasks.add, "on_failure", side_effect=LookupError),
         mock.patch.object(signals.task_failure, "send") as send,
     ):
-        assert run() == ["failed"]
+        assert run_and_get_outcomes() == ["failed"]
 
     assert [type(each.kwargs["exception"]) for each in send.call_args_list] == [TimeLimitExceeded]
 
@@ -231,10 +231,10 @@ def test_task_failure_is_sent_once_if_on_failure_raises_after_a_timeout(tasks):
 @pytest.mark.parametrize("effect", [None, LookupError])
 def test_an_on_timeout_that_stores_nothing_leaves_no_result_pending(tasks, effect):
     sent = tasks.heard.apply_async([0], time_limit=5, link_error=tasks.errback.s())
-    cut_off(timeout_outcome(5))
+    interrupt_first_attempt(timeout_outcome(5))
 
     with mock.patch.object(tasks.Heard, "on_timeout", side_effect=effect, create=True):
-        assert run() == ["failed"]
+        assert run_and_get_outcomes() == ["failed"]
 
     assert isinstance(sent.result, TimeLimitExceeded)
     assert read_journal(tasks.JOURNAL) == ["on_failure TimeLimitExceeded", "errback TimeLimitExceeded"]
@@ -242,17 +242,17 @@ def test_an_on_timeout_that_stores_nothing_leaves_no_result_pending(tasks, effec
 
 def test_custom_request_class_gets_on_failure_for_timeouts_and_errors(tasks):
     sent = tasks.heard.apply_async([0], time_limit=5, link_error=tasks.errback.s())
-    cut_off(timeout_outcome(5))
+    interrupt_first_attempt(timeout_outcome(5))
 
     def failed(exception, **_):
         tasks.note("task_failure", type(exception).__name__)
 
     signals.task_failure.connect(failed)
-    run()
+    run_and_get_outcomes()
     signals.task_failure.disconnect(failed)
     for divisor in (0, 1):
         tasks.heard.delay(divisor)
-        run()
+        run_and_get_outcomes()
 
     assert isinstance(sent.result, TimeLimitExceeded)
     assert sorted(read_journal(tasks.JOURNAL)) == [
@@ -268,7 +268,7 @@ def test_an_unknown_task_ends_its_chain_its_errbacks_and_its_chord(tasks, chord_
     last = (unknown.clone().on_error(tasks.errback.s()) | tasks.note.s()).delay()
     chord([unknown.clone(), tasks.add.si(1, 2)])(tasks.total.s())
 
-    run(days=1)
+    run_and_get_outcomes(days=1)
     assert isinstance(last.result, NotRegistered)
     assert (read_journal(tasks.JOURNAL), chord_member_states) == (
         ["errback NotRegistered"],
@@ -279,10 +279,10 @@ def test_an_unknown_task_ends_its_chain_its_errbacks_and_its_chord(tasks, chord_
 def test_a_task_that_is_due_after_its_expiry_never_runs(tasks):
     sent = tasks.note.apply_async(["ran"], countdown=200, expires=100)
 
-    assert (run(), sent.state) == (["cancelled"], "REVOKED")
+    assert (run_and_get_outcomes(), sent.state) == (["cancelled"], "REVOKED")
 
 
-def failing_store(tasks, fails):
+def failing_result_backend(tasks, fails):
     """Make the backend raise for the states for which `fails` is true."""
     store = tasks.app.backend._store_result
 
@@ -298,8 +298,8 @@ def failing_store(tasks, fails):
 def test_storing_a_failure_is_retried_after_a_result_backend_error(tasks):
     sent, answers = tasks.fail.apply_async(link_error=tasks.errback.s()), iter([True] * 2)
 
-    with failing_store(tasks, lambda _: next(answers, False)):
-        assert run() == ["failed"]
+    with failing_result_backend(tasks, lambda _: next(answers, False)):
+        assert run_and_get_outcomes() == ["failed"]
     assert (sent.state, len(read_journal(tasks.JOURNAL))) == ("FAILURE", 1)
 
 
@@ -307,8 +307,8 @@ def test_storing_a_failure_is_retried_after_a_result_backend_error(tasks):
 def test_result_backend_outage_does_not_run_the_task_again(tasks, caplog):
     tasks.raises_late.delay(None)
 
-    with failing_store(tasks, lambda _: True):
-        assert (run(), read_journal(tasks.JOURNAL)) == (["failed"], ["start"])
+    with failing_result_backend(tasks, lambda _: True):
+        assert (run_and_get_outcomes(), read_journal(tasks.JOURNAL)) == (["failed"], ["start"])
     job = Job.objects.get()
     assert (job.state, job.cause) == (JobState.DEAD_LETTERED, "OSError: the backend is away")
     assert f"action=result_not_stored job={job.pk}" in caplog.text
@@ -318,8 +318,8 @@ def test_result_backend_outage_does_not_run_the_task_again(tasks, caplog):
 def test_a_retry_is_kept_when_the_tracer_cannot_store_it(tasks):
     sent = tasks.flaky.delay(1)
 
-    with failing_store(tasks, lambda state: state != "SUCCESS"):
-        run()
+    with failing_result_backend(tasks, lambda state: state != "SUCCESS"):
+        run_and_get_outcomes()
     assert sent.result == [1, None]
 
 
@@ -332,8 +332,8 @@ def test_a_retry_is_kept_when_the_tracer_cannot_store_it(tasks):
 def test_results_in_the_database_are_stored_after_a_task_has_broken_its_connection(tasks, sql, error):
     sent = tasks.asks.apply_async([sql], soft_time_limit=1)
 
-    with failing_store(tasks, lambda _: not Job.objects.exists()):  # a query, as django-db makes one
-        assert run() == ["failed"]
+    with failing_result_backend(tasks, lambda _: not Job.objects.exists()):  # a query, as django-db makes one
+        assert run_and_get_outcomes() == ["failed"]
     assert isinstance(sent.result, error)
     assert Job.objects.get().cause.startswith(error.__name__)
     with connection.cursor() as cursor:  # the server doesn't notice that the client is gone

@@ -39,7 +39,7 @@ def define_task(tasks):
     tasks.app.tasks.pop("extra", None)
 
 
-def retrying(define_task, unique_for, meanwhile=lambda: None, **options):
+def define_retrying_task(define_task, unique_for, meanwhile=lambda: None, **options):
     """Define a task with a key, whose retry goes on as a new job and fails."""
 
     def sync(self, page=1):
@@ -54,7 +54,7 @@ def retrying(define_task, unique_for, meanwhile=lambda: None, **options):
 @pytest.mark.parametrize("throw", [True, False])
 @pytest.mark.parametrize("unique_for", ["unfinished", "unless_failed"])
 def test_a_retry_that_goes_on_as_a_new_job_keeps_the_key(define_task, unique_for, throw):
-    sync = retrying(define_task, unique_for, throw=throw)
+    sync = define_retrying_task(define_task, unique_for, throw=throw)
     sync.delay()
     run_jobs()
 
@@ -66,7 +66,7 @@ def test_a_retry_that_goes_on_as_a_new_job_keeps_the_key(define_task, unique_for
 
 @pytest.mark.parametrize("unique_for", ["unfinished", "forever", 60])
 def test_a_retry_in_another_queue_has_no_key(define_task, unique_for):
-    retrying(define_task, unique_for, queue="mail").delay()
+    define_retrying_task(define_task, unique_for, queue="mail").delay()
     run_jobs()
 
     assert Job.objects.get(queue="mail").key is None
@@ -98,7 +98,7 @@ def test_a_retry_does_not_wait_for_a_key_that_a_duplicate_holds(define_task):
         pool.submit(duplicate)
         assert sent.wait(90)
 
-    sync = retrying(define_task, "unfinished", meanwhile)
+    sync = define_retrying_task(define_task, "unfinished", meanwhile)
     sync.delay()
     with ThreadPoolExecutor(1) as pool:
         run_jobs()
@@ -112,7 +112,7 @@ def manifest():
     return json.loads(out.getvalue())
 
 
-def breaches(before, tmp_path):
+def manifest_check_output(before, tmp_path):
     (file := tmp_path / "manifest.json").write_text(json.dumps(before))
     with pytest.raises(CommandError, match="lists jobs that this code breaks"):
         call_command("backwave_manifest", check=file, stderr=(out := StringIO()))
@@ -160,7 +160,7 @@ def test_manifest_advice_for_a_renamed_task_omits_job_only_options(tasks, tmp_pa
     job = next(name for name, entry in jobs.items() if name not in tasks.app.tasks)
     jobs["renamed"] = jobs[job] = jobs["add"]
 
-    said = breaches(before, tmp_path)
+    said = manifest_check_output(before, tmp_path)
 
     assert "Keep a task with name='renamed' until none waits." in said
     assert f"Keep a task with name={job!r} until none waits." in said
@@ -172,7 +172,7 @@ def test_the_manifest_reports_a_job_whose_name_a_task_has_taken(tasks, tmp_path)
     before = manifest()
     before["jobs"]["add"]["schema"] = None
 
-    assert breaches(before, tmp_path).startswith("add: no job has this name or alias any more")
+    assert manifest_check_output(before, tmp_path).startswith("add: no job has this name or alias any more")
 
 
 @pytest.mark.parametrize("by_name", [False, True])

@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 library = logging.getLogger("some_library")
 
 
-def _wait_for(file):
+def _wait_for_file(file):
     while not Path(file).exists():
         time.sleep(0.02)
 
@@ -72,7 +72,7 @@ def with_steps(context):
 @job
 def waits(file):
     logger.info("before the wait")
-    _wait_for(file)
+    _wait_for_file(file)
     logger.info("after the wait")
 
 

@@ -21,15 +21,15 @@ once = pytest.mark.only_on("sqlite")
 
 
 @pytest.fixture(autouse=True)
-def _logs_are_on(settings):
+def _enable_job_logs(settings):
     settings.BACKWAVE = {**getattr(settings, "BACKWAVE", {}), "LOGS": "all"}
 
 
-def worker(logs="all", *, arguments=(), **environment):
+def worker_with_job_logs(logs="all", *, arguments=(), **environment):
     return processes.worker("--poll", "0.05", *arguments, BACKWAVE_TEST_LOGS=logs, **SETTINGS, **environment)
 
 
-def drain(**environment):
+def run_draining_worker(**environment):
     process = processes.run_command("backwave_worker", "--drain", **SETTINGS, **environment)
     assert process.code == 0, process
     return process
@@ -39,7 +39,7 @@ def log_messages(result, attempt=None):
     return [line.partition(": ")[2] for line in result.log(attempt).splitlines()]
 
 
-def row(result):
+def get_job_row(result):
     return Job.objects.get(pk=result.id)
 
 
@@ -51,7 +51,7 @@ def test_each_kind_of_handler_gets_its_own_lines_and_no_others():
     apart = {text: handlers.says_apart.enqueue(text) for text in "efghij"}
     atomic = handlers.rolls_back.using(max_attempts=1).enqueue()
     handlers.silent.enqueue()
-    drain(BACKWAVE_TEST_LOGS="all")
+    run_draining_worker(BACKWAVE_TEST_LOGS="all")
     for text, result in threads.items():
         assert log_messages(result) == [f"{each} {text}" for each in ("info", "library")]
     for text, result in loops.items():
@@ -66,7 +66,7 @@ def test_each_kind_of_handler_gets_its_own_lines_and_no_others():
 def test_without_any_set_up_each_line_names_its_job_and_nothing_is_stored():
     jobs = [handlers.says.enqueue("a"), handlers.says_apart.enqueue("b")]
     jobs += [handlers.uses_the_root_logger.enqueue("c"), handlers.uses_the_root_logger.enqueue("d")]
-    process = drain()
+    process = run_draining_worker()
     lines = {
         "info a": jobs[0],
         "library a": jobs[0],
@@ -99,7 +99,7 @@ def test_the_projects_own_format_and_levels_stay():
         "handlers": {"own": {"class": "logging.StreamHandler", "formatter": "own"}},
         "root": {"handlers": ["own"]},
     }
-    process = drain(BACKWAVE_TEST_LOGS="all", BACKWAVE_TEST_LOGGING=json.dumps(logging))
+    process = run_draining_worker(BACKWAVE_TEST_LOGS="all", BACKWAVE_TEST_LOGGING=json.dumps(logging))
     assert process.lines_with(" a\n") == [f"own {result.id} library a\n"]
     assert process.lines_with("own - action=worker_started")
     assert log_messages(result) == ["library a"]
@@ -107,7 +107,7 @@ def test_the_projects_own_format_and_levels_stay():
 
 @pytest.mark.extra_on("postgres", "mysql")
 def test_logs_failed_setting_shows_running_attempts_and_keeps_only_failed_ones(tmp_path):
-    with worker("failed"):
+    with worker_with_job_logs("failed"):
         waiting, quick = handlers.waits.enqueue(str(tmp_path / "go")), handlers.says.enqueue("a")
         steps = handlers.with_steps.using(backoff=Backoff(base=0.01)).enqueue()
         steps.wait(processes.WAIT_TIMEOUT)
@@ -115,7 +115,7 @@ def test_logs_failed_setting_shows_running_attempts_and_keeps_only_failed_ones(t
         assert (log_messages(steps, 1), log_messages(steps, 2), log_messages(quick)) == (["step one"], [], [])
         wait_until(lambda: log_messages(waiting) == ["before the wait"])
         (tmp_path / "go").touch()
-        wait_for_state(row(waiting), JobState.SUCCEEDED)
+        wait_for_state(get_job_row(waiting), JobState.SUCCEEDED)
         wait_until(lambda: log_messages(waiting) == [])
 
 
@@ -124,7 +124,7 @@ def test_a_runner_that_is_killed_loses_no_line():
     dead = handlers.dies_apart.using(max_attempts=1).enqueue()
     hung = handlers.hangs_apart.using(max_attempts=1, timeout=1).enqueue()
     flood = handlers.floods_apart.enqueue(20_000)
-    drain(BACKWAVE_TEST_LOGS="all")
+    run_draining_worker(BACKWAVE_TEST_LOGS="all")
     assert log_messages(dead) == ["ä" * 3_000 + " last words"]
     assert log_messages(hung) == ["before the hang"]
     lines = flood.log().splitlines()
@@ -136,13 +136,13 @@ def test_a_runner_that_is_killed_loses_no_line():
 @once
 def test_the_lines_of_a_killed_worker_stay_beside_those_of_the_next_attempt(tmp_path):
     result = handlers.waits.enqueue(str(tmp_path / "go"))
-    with worker() as process:
+    with worker_with_job_logs() as process:
         wait_until(result.log)
         process.send(signal.SIGKILL)
         process.wait()
-    end_lease(row(result))
+    end_lease(get_job_row(result))
     (tmp_path / "go").touch()
-    with worker():
+    with worker_with_job_logs():
         result.wait(processes.WAIT_TIMEOUT)
         wait_until(lambda: log_messages(result, 2) == ["before the wait", "after the wait"])
     assert log_messages(result, 1) == ["before the wait"]
@@ -155,11 +155,13 @@ def test_a_locked_table_of_logs_delays_no_heartbeat_and_no_outcome_and_loses_not
     try:
         other.set_autocommit(False)
         other.cursor().execute(f"LOCK TABLE {Log._meta.db_table} IN EXCLUSIVE MODE")
-        with worker(arguments=("--lease", "20")) as process:  # a statement gives up after half a lease
+        with worker_with_job_logs(
+            arguments=("--lease", "20")
+        ) as process:  # a statement gives up after half a lease
             process.wait_for("action=logs_failed lost=0")
-            wait_for_renewal(row(result))
+            wait_for_renewal(get_job_row(result))
             (tmp_path / "go").touch()
-            assert wait_for_state(row(result), JobState.SUCCEEDED).attempt == 1
+            assert wait_for_state(get_job_row(result), JobState.SUCCEEDED).attempt == 1
             other.rollback()
             wait_until(lambda: log_messages(result) == ["before the wait", "after the wait"])
     finally:
@@ -171,7 +173,7 @@ def test_a_locked_table_of_logs_delays_no_heartbeat_and_no_outcome_and_loses_not
 def test_sentry_and_opentelemetry_get_the_record_too(order, tmp_path):
     file = str(tmp_path / "journal")
     result = handlers.tracked.enqueue(file)
-    drain(BACKWAVE_TEST_LOGS="all", BACKWAVE_TEST_TRACKERS=order, BACKWAVE_TEST_JOURNAL=file)
+    run_draining_worker(BACKWAVE_TEST_LOGS="all", BACKWAVE_TEST_TRACKERS=order, BACKWAVE_TEST_JOURNAL=file)
     got = [line for line in read_journal(file) if "for all three" in line]
     assert sorted(got) == [f"{who} for all three {result.id}" for who in ("otel", "sentry")]
     assert log_messages(result) == ["for all three"]
@@ -193,7 +195,7 @@ def test_in_development_a_job_is_one_readable_line():
 @once
 def test_log_lines_use_key_value_format_when_piped_or_debug_is_off():
     handlers.silent.enqueue()
-    process = drain(BACKWAVE_TEST_DEBUG="yes")
+    process = run_draining_worker(BACKWAVE_TEST_DEBUG="yes")
     assert process.lines_with("action=attempt_ended")
     assert not process.lines_with("Task id=")
     handlers.silent.enqueue()

@@ -28,29 +28,29 @@ _send, _take, _submit = ParentExecution.send, batch_permits.take_start_permit, s
 _may_follow = batches._can_join_batch
 
 
-def _noted_send(self, runner, followers):
+def _send_and_record_batch_size(self, runner, followers):
     append_line(FOLDER / "batches", str(1 + len(followers)))
     return _send(self, runner, followers)
 
 
-def _noted_submit(self, *executions):
+def _submit_and_record_job_ids(self, *executions):
     _submit(self, *executions)
     for each in executions:
         append_line(FOLDER / "submitted", str(each.job.job_id))
 
 
-def _take_and_die(descriptor):
+def _take_permit_and_exit(descriptor):
     _take(descriptor)
     os._exit(4)
 
 
-def _may_follow_whatever_its_lease(first, runner, other):
+def _can_join_batch_ignoring_lease(first, runner, other):
     """A heartbeat during a claim leaves the newer jobs with the earlier lease end, which splits a batch."""
     return _may_follow(SimpleNamespace(switch=SimpleNamespace(lease_ends=0.0)), runner, other)
 
 
-ParentExecution.send, slots.Slots.submit = _noted_send, _noted_submit
-batches._can_join_batch = _may_follow_whatever_its_lease
+ParentExecution.send, slots.Slots.submit = _send_and_record_batch_size, _submit_and_record_job_ids
+batches._can_join_batch = _can_join_batch_ignoring_lease
 
 
 @job(process=True, takes_context=True)
@@ -76,7 +76,7 @@ def does(context, name, what=""):  # noqa: C901 - a flat table
         case "die":
             os._exit(3)
         case "die with the next permit":
-            batch_permits.take_start_permit = _take_and_die
+            batch_permits.take_start_permit = _take_permit_and_exit
         case "nothing":
             return None
     return name

@@ -136,26 +136,26 @@ def sleep_in_the_database():
         cursor.execute("SELECT pg_sleep(600)" if connection.vendor == "postgresql" else "SELECT sleep(600)")
 
 
-def _start_programs(name, *, own_group=False):
+def _start_subprocesses(name, *, own_group=False):
     groups = [None, 0] if own_group and sys.platform == "linux" else [None]
     programs = [subprocess.Popen(["sleep", "600"], process_group=group).pid for group in groups]
     append_line(FOLDER / name, " ".join(map(str, [os.getpid(), *programs])))
 
 
-def _misbehave(name, how):
-    _start_programs(name)
+def _trigger_named_fault(name, how):
+    _start_subprocesses(name)
     globals()[how]()
 
 
 @job(process=True, takes_context=True, retry_on=(KeyError,))
 def stuck(context, name, how):
     context.progress(1, 2, how)
-    _misbehave(name, how)
+    _trigger_named_fault(name, how)
 
 
 @job(process=True, max_memory=200)
 def greedy(name):
-    _misbehave(name, "eat")
+    _trigger_named_fault(name, "eat")
 
 
 @job(process=True, takes_context=True, steps=["convert"])
@@ -166,7 +166,7 @@ def converts(context, how):
             suppress(*[BaseException] * (how == "catches")),
         ):
             Entry.objects.create(key=how)
-            _start_programs(how)
+            _start_subprocesses(how)
             subprocess.run(["sleep", "600"], check=False) if how == "program" else wait_in_recv()
 
     context.step("convert", convert, atomic=how == "atomic")
@@ -174,27 +174,27 @@ def converts(context, how):
 
 @job(process=True)
 def gives_up_on_a_wrapper():
-    _start_programs("left", own_group=True)
+    _start_subprocesses("left", own_group=True)
     raise subprocess.TimeoutExpired("wrapper", 1)
 
 
-def _start_greedy_program():
+def _start_memory_hog():
     code = "import sys; held = b'x' * 300 * 2**20; sys.stdin.read()"
     program = subprocess.Popen(
         [sys.executable, "-IS", "-c", code], stdin=subprocess.PIPE, start_new_session=True
     )
-    _until_go()
+    _wait_for_go_file()
     program.communicate()
 
 
 @job(process=True, max_memory=200, count_programs=True)
 def browses_counted():
-    _start_greedy_program()
+    _start_memory_hog()
 
 
 @job(process=True, max_memory=200)
 def browses():
-    _start_greedy_program()
+    _start_memory_hog()
 
 
 @job(process=True, max_memory=5)
@@ -205,7 +205,7 @@ def cramped():
 @job(process=True, atomic=True)
 def stuck_atomically(name, how):
     Entry.objects.create(key=name)
-    _misbehave(name, how)
+    _trigger_named_fault(name, how)
 
 
 @job(process=True, atomic=True)
@@ -236,25 +236,25 @@ def slow_after_commit(seconds):
     transaction.on_commit(lambda: (time.sleep(seconds), append_line(FOLDER / "after", "done")))
 
 
-def _until_go():
+def _wait_for_go_file():
     wait_until((FOLDER / "go").exists)
 
 
 @job(process=True, atomic=True)
 def waits_after_commit():
-    transaction.on_commit(_until_go)
+    transaction.on_commit(_wait_for_go_file)
 
 
 @job(atomic=True)
 def waits_after_commit_in_thread():
-    transaction.on_commit(_until_go)
+    transaction.on_commit(_wait_for_go_file)
 
 
 @job(takes_context=True)
 def waits_after_its_block_in_thread(context):
     with context.atomic():
         pass
-    _until_go()
+    _wait_for_go_file()
 
 
 @job(process=True, takes_context=True)
@@ -267,19 +267,19 @@ def holds_the_lock_for(context, seconds):
 def hangs_after_its_success(context, name):
     with context.atomic():
         Entry.objects.create(key=name)
-    _start_programs(name, own_group=True)
+    _start_subprocesses(name, own_group=True)
     wait_in_recv()
 
 
 @job(process=True, takes_context=True)
 def obedient(context, name):
-    _start_programs(name, own_group=True)
+    _start_subprocesses(name, own_group=True)
     while True:
         context.raise_if_stopped()
         time.sleep(0.01)
 
 
-def _tick(name):
+def _measure_longest_pause(name):
     """Go on until the file `go` exists, and return the longest pause."""
     append_line(FOLDER / name, str(os.getpid()))
     longest, last = 0.0, time.monotonic()
@@ -291,12 +291,12 @@ def _tick(name):
 
 @job(process=True)
 def neighbour(name):
-    return _tick(name)
+    return _measure_longest_pause(name)
 
 
 @job
 def neighbour_in_thread(name):
-    return _tick(name)
+    return _measure_longest_pause(name)
 
 
 @job(process=True)
@@ -338,7 +338,7 @@ def forks():
     return sizes
 
 
-def _codes_of_forks():
+def _collect_fork_exit_codes():
     codes = []
     for error in (ValueError("in the fork"), SystemExit(3), SystemExit("the fork's words"), SystemExit()):
         if (child := os.fork()) == 0:
@@ -349,25 +349,25 @@ def _codes_of_forks():
 
 @job(process=True)
 def failing_forks():
-    return _codes_of_forks()
+    return _collect_fork_exit_codes()
 
 
 @job
 def failing_forks_in_thread():
-    return _codes_of_forks()
+    return _collect_fork_exit_codes()
 
 
 class SoftLimit(Exception):
     """What a timer raises."""
 
 
-def _soft_limit(*_):
+def _raise_soft_limit(*_):
     raise SoftLimit
 
 
 @job(process=True)
 def softly_limited():
-    signal.signal(signal.SIGALRM, _soft_limit)
+    signal.signal(signal.SIGALRM, _raise_soft_limit)
     interrupted = []
     for name, wait in (("sleep", lambda: time.sleep(600)), ("recv", wait_in_recv)):
         try:
@@ -381,7 +381,7 @@ def softly_limited():
 @job(process=True)
 def litters():
     for number in (signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM):
-        signal.signal(number, _soft_limit)
+        signal.signal(number, _raise_soft_limit)
     signal.setitimer(signal.ITIMER_REAL, 600)
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGUSR2])
     signal.raise_signal(signal.SIGUSR1)
@@ -395,7 +395,7 @@ def finds():
     os.kill(os.getpid(), signal.SIGUSR1)
     defaults = [
         signal.getsignal(signal.SIGALRM) is signal.SIG_DFL,
-        signal.getsignal(signal.SIGUSR1) is not _soft_limit,
+        signal.getsignal(signal.SIGUSR1) is not _raise_soft_limit,
     ]
     return [defaults, signal.getitimer(signal.ITIMER_REAL)[0], list(signal.pthread_sigmask(0, []))]
 

@@ -28,7 +28,7 @@ def apart():
     pass
 
 
-class Machine:
+class FakeHost:
     """Has the time, and decides what becomes of the runners that are started."""
 
     def __init__(self):
@@ -40,7 +40,7 @@ class Machine:
         self.during_start = lambda: None
 
 
-class StandIn:
+class FakeRunner:
     """A runner without a process. Its handlers succeed at once."""
 
     pid, size, initial_size, jobs, holds_write_lock, started_at = 1, 100, 0, 0, False, 0.0
@@ -89,15 +89,15 @@ class StandIn:
 
 
 @pytest.fixture
-def machine(monkeypatch):
-    machine = Machine()
+def fake_host(monkeypatch):
+    machine = FakeHost()
     monkeypatch.setattr(clock, "monotonic", lambda: machine.now)
-    monkeypatch.setattr(pool, "Runner", lambda _launch: StandIn(machine))
+    monkeypatch.setattr(pool, "Runner", lambda _launch: FakeRunner(machine))
     monkeypatch.setattr(sessions, "get_pooler_info", lambda _using: None)  # it would ask PostgreSQL
     return machine
 
 
-def new_pool(**lifetime):
+def make_runner_pool(**lifetime):
     return RunnerPool(LaunchConfig([], {}, None), RunnerRecycleLimits(**lifetime))
 
 
@@ -115,15 +115,15 @@ def new_execution(runners, *, paused=False, **changes):
     return ParentExecution(runners, alone, lambda _: paused, *arguments)
 
 
-def run(runners, **changes):
+def run_attempt(runners, **changes):
     """Run an attempt that has just been claimed, and return its report."""
     return new_execution(runners, **changes).run()
 
 
-def test_runner_death_before_the_handler_starts_makes_the_attempt_unroutable(machine):
-    machine.kills_at_job = True
+def test_runner_death_before_the_handler_starts_makes_the_attempt_unroutable(fake_host):
+    fake_host.kills_at_job = True
 
-    assert run(new_pool()).outcome == Unroutable(
+    assert run_attempt(make_runner_pool()).outcome == Unroutable(
         "the handler had not begun when its runner died of signal SIGKILL, perhaps because the system ran "
         "out of memory"
     )
@@ -132,20 +132,20 @@ def test_runner_death_before_the_handler_starts_makes_the_attempt_unroutable(mac
 @pytest.mark.parametrize("why", [{"expires_in": 1.9}, {"spacing": 19.0}, {"paused": True}], ids=str)
 @pytest.mark.parametrize("lifetime", [{}, {"jobs": 1}, {"size": 1}], ids=str)
 def test_job_expired_paused_or_late_after_runner_startup_is_released_and_runner_reused(
-    machine, why, lifetime
+    fake_host, why, lifetime
 ):
-    runners = new_pool(**lifetime)
+    runners = make_runner_pool(**lifetime)
 
-    assert run(runners, **why).withdrawn
-    assert run(runners, expires_in=0.001, spacing=0.001).outcome == RETURNED_NONE
-    assert len(machine.started) == 1
+    assert run_attempt(runners, **why).withdrawn
+    assert run_attempt(runners, expires_in=0.001, spacing=0.001).outcome == RETURNED_NONE
+    assert len(fake_host.started) == 1
 
 
-@pytest.mark.usefixtures("machine")
+@pytest.mark.usefixtures("fake_host")
 def test_rate_limited_job_runs_anyway_after_five_releases_for_slow_runner_startup(caplog):
-    runners, went_back = new_pool(), []
+    runners, went_back = make_runner_pool(), []
     for attempt in range(10, 17):  # it has been snoozed before
-        went_back.append(run(runners, spacing=1.0, attempt=attempt).withdrawn)
+        went_back.append(run_attempt(runners, spacing=1.0, attempt=attempt).withdrawn)
         runners.maintain(all_idle=True)
 
     assert went_back == [True, True, True, True, True, False, True]
@@ -153,9 +153,9 @@ def test_rate_limited_job_runs_anyway_after_five_releases_for_slow_runner_startu
 
 
 @pytest.mark.parametrize("changes", [{}, {"expires_in": 2.1}, {"spacing": 21.0}], ids=str)
-@pytest.mark.usefixtures("machine")
+@pytest.mark.usefixtures("fake_host")
 def test_job_still_on_time_after_runner_startup_runs(changes):
-    assert run(new_pool(), **changes).outcome == RETURNED_NONE
+    assert run_attempt(make_runner_pool(), **changes).outcome == RETURNED_NONE
 
 
 @pytest.mark.parametrize(
@@ -163,91 +163,95 @@ def test_job_still_on_time_after_runner_startup_runs(changes):
     [(2.0, None, [None, None]), (2.0, 9.0, [None, ""]), (3.0, None, [SLOW_RUNNER_CAUSE, ""])],
 )
 def test_slow_runner_startup_sets_the_jobs_cause_and_clears_it_afterwards(
-    machine, start_takes, unroutable_for, causes
+    fake_host, start_takes, unroutable_for, causes
 ):
-    execution, seen = new_execution(new_pool(), unroutable_for=unroutable_for), []
-    machine.start_takes, machine.during_start = start_takes, lambda: seen.append(execution.cause_to_write)
+    execution, seen = new_execution(make_runner_pool(), unroutable_for=unroutable_for), []
+    fake_host.start_takes, fake_host.during_start = start_takes, lambda: seen.append(execution.cause_to_write)
 
     execution.run()
 
     assert [*seen, execution.cause_to_write] == causes
 
 
-def test_reused_runner_that_hangs_before_the_handler_is_reported_and_killed(machine):
-    runners, seen = new_pool(), []
-    run(runners)
-    [runner], execution, began = machine.started, new_execution(runners), machine.now
+def test_reused_runner_that_hangs_before_the_handler_is_reported_and_killed(fake_host):
+    runners, seen = make_runner_pool(), []
+    run_attempt(runners)
+    [runner], execution, began = fake_host.started, new_execution(runners), fake_host.now
     runner._hangs, runner.send, runner.request_stack_dump = True, print, lambda: None
 
     def a_second_passes():
         seen.append(execution.cause_to_write)
-        machine.now += 1
+        fake_host.now += 1
 
-    machine.during_start = a_second_passes
+    fake_host.during_start = a_second_passes
 
     report = execution.run()
 
     assert seen[:4] == [None, None, None, SLOW_RUNNER_CAUSE]
     assert report.outcome == Unroutable("the handler had not begun when its runner hung, and was killed")
-    assert (runner.has_ended, machine.now - began) == (True, 31)  # one more look after the kill
+    assert (runner.has_ended, fake_host.now - began) == (True, 31)  # one more look after the kill
 
 
-def test_shutdown_releases_a_job_waiting_for_runner_startup(machine):
-    execution = new_execution(new_pool())
-    machine.start, machine.during_start = "hangs", execution.notify_shutdown
+def test_shutdown_releases_a_job_waiting_for_runner_startup(fake_host):
+    execution = new_execution(make_runner_pool())
+    fake_host.start, fake_host.during_start = "hangs", execution.notify_shutdown
 
     report = execution.run()
 
     assert (report.outcome, report.started_after) == (Released(), None)
-    assert machine.started[0].has_ended
+    assert fake_host.started[0].has_ended
 
 
-def test_failed_runner_startup_does_not_quarantine_the_job(machine):
-    machine.start = "fails"
+def test_failed_runner_startup_does_not_quarantine_the_job(fake_host):
+    fake_host.start = "fails"
 
-    report = run(new_pool(), unroutable_for=7200.0)
+    report = run_attempt(make_runner_pool(), unroutable_for=7200.0)
 
     decision = decide(report.outcome, report.job, jitter=0.0, unroutable_grace=3600.0)
     assert (decision.state, decision.unroutable) == (JobState.READY, True)
 
 
-def test_failed_runner_startup_is_retried_one_at_a_time_in_the_background(machine):
-    runners, machine.start = new_pool(), "fails"
-    run(runners)
+def test_failed_runner_startup_is_retried_one_at_a_time_in_the_background(fake_host):
+    runners, fake_host.start = make_runner_pool(), "fails"
+    run_attempt(runners)
     runners.maintain()
-    assert (runners.is_unavailable, len(machine.started)) == (True, 1)
+    assert (runners.is_unavailable, len(fake_host.started)) == (True, 1)
 
-    machine.start = "hangs"
-    machine.now += 1.0
+    fake_host.start = "hangs"
+    fake_host.now += 1.0
     try:
         runners.maintain()
-        wait_until(lambda: len(machine.started) == 2)
+        wait_until(lambda: len(fake_host.started) == 2)
         runners.maintain()
-        assert run(runners).withdrawn
+        assert run_attempt(runners).withdrawn
     finally:
         runners.close()
 
-    assert [each.has_ended for each in machine.started] == [True, True]
+    assert [each.has_ended for each in fake_host.started] == [True, True]
 
 
-def test_runner_from_a_successful_startup_retry_gets_the_next_job(machine):
-    runners, machine.start = new_pool(), "fails"
-    run(runners)
+def test_runner_from_a_successful_startup_retry_gets_the_next_job(fake_host):
+    runners, fake_host.start = make_runner_pool(), "fails"
+    run_attempt(runners)
 
-    machine.start = "works"
-    machine.now += 1.0
+    fake_host.start = "works"
+    fake_host.now += 1.0
     runners.maintain()
     wait_until(lambda: runners._idle)
 
-    assert (runners.is_unavailable, run(runners).outcome, len(machine.started)) == (False, RETURNED_NONE, 2)
+    assert (runners.is_unavailable, run_attempt(runners).outcome, len(fake_host.started)) == (
+        False,
+        RETURNED_NONE,
+        2,
+    )
 
 
-def test_existing_runner_keeps_taking_jobs_while_new_ones_fail_to_start(machine):
-    runners = new_pool()
+def test_existing_runner_keeps_taking_jobs_while_new_ones_fail_to_start(fake_host):
+    runners = make_runner_pool()
     busy = runners.take(limit=None, wanted=lambda: True)
-    machine.start = "fails"
-    run(runners)
+    fake_host.start = "fails"
+    run_attempt(runners)
 
     runners.give_back(busy)
 
-    assert (runners.is_unavailable, run(runners).outcome) == (False, RETURNED_NONE)
+    assert (runners.is_unavailable, run_attempt(runners).outcome) == (False, RETURNED_NONE)

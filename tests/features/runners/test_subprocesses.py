@@ -16,7 +16,7 @@ from tests.support.processes import wait_until
 pytestmark = [pytest.mark.rest, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has it")]
 
 
-def pause() -> None:
+def wait_for_kernel_ticks() -> None:
     """Let several of the kernel's ticks go by."""
     end = clock.monotonic() + 0.1
     wait_until(lambda: clock.monotonic() > end)
@@ -24,7 +24,7 @@ def pause() -> None:
 
 def test_any_started_after_finds_only_newer_subprocesses_even_if_the_scan_is_slow(monkeypatch):
     session = programs._session_pids
-    monkeypatch.setattr(programs, "_session_pids", lambda leader: pause() or session(leader))
+    monkeypatch.setattr(programs, "_session_pids", lambda leader: wait_for_kernel_ticks() or session(leader))
     sent_at = clock.monotonic()
     command = ["sh", "-c", "sleep 600 & wait"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as runner:
@@ -33,7 +33,7 @@ def test_any_started_after_finds_only_newer_subprocesses_even_if_the_scan_is_slo
             its_programs = programs.RunnerSubprocesses(runner.pid, tether=runner.stdin.fileno())
             assert its_programs.any_started_after(since=sent_at)
 
-            pause()
+            wait_for_kernel_ticks()
             assert not its_programs.any_started_after(since=clock.monotonic())
         finally:
             os.killpg(runner.pid, signal.SIGKILL)

@@ -47,7 +47,7 @@ def minute_of_day(clock):
     return int(clock[:2]) * 60 + int(clock[3:])
 
 
-def claimed_minutes(text):
+def minutes_in_description(text):
     if every := re.fullmatch(r"Every (?:minute|(\d+) minutes)(?: from (.+))?", text):
         spans = (span.split(" to ") for span in (every[2] or "00:00 to 23:59").split(" and from "))
         step = int(every[1] or 1)
@@ -63,11 +63,11 @@ def claimed_minutes(text):
     return parse_number_list(text.removeprefix("At "), minute_of_day)
 
 
-def claims_day(text, day):
+def description_includes_day(text, day):
     if ", but only on " in text:
-        return all(claims_day(part, day) for part in text.split(", but only on "))
+        return all(description_includes_day(part, day) for part in text.split(", but only on "))
     if ", and also on " in text:
-        return any(claims_day(part, day) for part in text.split(", and also on "))
+        return any(description_includes_day(part, day) for part in text.split(", and also on "))
     month = [day.replace(day=n + 1) for n in range(calendar.monthrange(day.year, day.month)[1])]
     alike = [each for each in month if each.weekday() == day.weekday()]
     named = {"the last day": month[-1], "the last weekday": max(each for each in month if each.weekday() < 5)}
@@ -87,7 +87,7 @@ def claims_day(text, day):
     return False
 
 
-def drawn_field(draw, low, high, *special):
+def random_cron_field(draw, low, high, *special):
     def term():
         first, last, step = (
             draw.randint(low, high),
@@ -112,7 +112,9 @@ def test_explain_matches_the_actual_occurrences_of_random_rules(seed):
     ]
     while read < 60:
         try:
-            rule = parse_rule(" ".join(drawn_field(draw, *field) for field in fields), "UTC", name="report")
+            rule = parse_rule(
+                " ".join(random_cron_field(draw, *field) for field in fields), "UTC", name="report"
+            )
         except InvalidSchedule:
             continue
         read, said = read + 1, rule.explain()
@@ -127,8 +129,8 @@ def test_explain_matches_the_actual_occurrences_of_random_rules(seed):
         while at.date() == coming.date():
             minutes.add(at.hour * 60 + at.minute)
             at = rule.after(at)
-        assert claimed_minutes(times) == minutes, (rule.when, said)
+        assert minutes_in_description(times) == minutes, (rule.when, said)
         for day in (date(2028, 1, 1) + timedelta(n) for n in range(366)):
             coming = first_on(day) if coming.date() < day else coming
-            claimed = day.month in months and (days is None or claims_day(days, day))
+            claimed = day.month in months and (days is None or description_includes_day(days, day))
             assert claimed == (coming.date() == day), (rule.when, said, day)

@@ -27,7 +27,7 @@ pytestmark = [
 MINUTE = timedelta(minutes=1)
 
 
-class Host:
+class SchedulerHost:
     """A worker that announces itself, with the schedules that are declared now."""
 
     def __init__(self, name, *, tells=True):
@@ -53,7 +53,7 @@ def start_host(name, when, **options):
     declarations._declared.clear()
     if when:
         declare_schedule(when, **options)
-    return Host(name)
+    return SchedulerHost(name)
 
 
 def run_hosts_for(clock, span, *hosts, step=20 * MINUTE):
@@ -65,12 +65,12 @@ def run_hosts_for(clock, span, *hosts, step=20 * MINUTE):
             each.look()
 
 
-def three_that_disagree():
+def start_hosts_with_conflicting_schedules():
     return [start_host(f"w{minute}", f"{minute} 3 * * *") for minute in (0, 40, 20)]
 
 
 def test_one_rule_wins_when_workers_declare_conflicting_rules(clock):
-    hosts = three_that_disagree()
+    hosts = start_hosts_with_conflicting_schedules()
     run_hosts_for(clock, 2 * DAY, *hosts, step=HOUR)
 
     assert enqueued_occurrences() == ["02 03:20", "03 03:20"]
@@ -78,7 +78,7 @@ def test_one_rule_wins_when_workers_declare_conflicting_rules(clock):
 
 
 def test_status_doctor_and_why_report_conflicting_rules_after_15_minutes(clock):
-    hosts = three_that_disagree()
+    hosts = start_hosts_with_conflicting_schedules()
     run_hosts_for(clock, 14 * MINUTE, *hosts, step=7 * MINUTE)
     assert "disagree" not in call_backwave_command("status")[1]
     run_hosts_for(clock, MINUTE, *hosts, step=MINUTE)
@@ -97,7 +97,7 @@ def test_status_doctor_and_why_report_conflicting_rules_after_15_minutes(clock):
 
 
 def test_worker_restarting_with_another_rule_does_not_change_the_winning_rule(clock):
-    hosts = three_that_disagree()
+    hosts = start_hosts_with_conflicting_schedules()
     run_hosts_for(clock, 15 * HOUR - 20 * MINUTE, *hosts)
     hosts[0].stop()
     hosts[0] = start_host("again", "50 2 * * *")
@@ -129,7 +129,7 @@ def test_disputed_since_starts_anew_with_each_deploy(clock):
 def test_rule_of_a_previous_release_worker_can_win_a_conflict(clock):
     new = start_host("new", "0 3 * * *")
     declare_schedule("20 3 * * *")
-    old = Host("old", tells=False)
+    old = SchedulerHost("old", tells=False)
     run_hosts_for(clock, DAY, new, old, step=HOUR)
 
     assert enqueued_occurrences() == ["02 03:20"]
@@ -145,7 +145,7 @@ def test_occurrence_is_formatted_in_the_time_zone_of_the_winning_rule(clock):
 # Taken out, and put back.
 
 
-def taken_out(clock):
+def deploy_without_schedule(clock):
     start_host("first", "@hourly", catch_up=9).stop()
     without = start_host("without", None)
     clock.advance(2 * HOUR)
@@ -155,7 +155,7 @@ def taken_out(clock):
 
 
 def test_retired_schedule_declared_again_does_not_catch_up(clock):
-    without = taken_out(clock)
+    without = deploy_without_schedule(clock)
     assert [without.timetable.retire() for _ in range(2)] == [["code:tick"], []]
     without.stop()
     clock.advance(100 * DAY)
@@ -176,7 +176,7 @@ def test_new_worker_retires_schedules_only_if_other_workers_were_already_running
 
 
 def test_restored_schedule_catches_up_after_a_later_outage(clock):
-    taken_out(clock).timetable.retire()
+    deploy_without_schedule(clock).timetable.retire()
     start_host("back", "@hourly", catch_up=9).stop()
     clock.advance(2 * HOUR)
     start_host("after the outage", "@hourly", catch_up=9)
@@ -193,7 +193,7 @@ def test_a_schedule_that_another_live_worker_declares_is_not_retired(clock):
 
 
 def test_status_shows_a_retired_schedule_as_late_if_the_code_declares_it(clock):
-    taken_out(clock).timetable.retire()
+    deploy_without_schedule(clock).timetable.retire()
     declare_schedule()
 
     assert json.loads(call_backwave_command("status", "--json")[1])["schedules"][0]["condition"] == "late"
@@ -204,14 +204,14 @@ def test_status_shows_a_retired_schedule_as_late_if_the_code_declares_it(clock):
 moved = tick.with_checked(job_name="moved", aliases=("tick",))
 
 
-def after_the_move(name="new", **options):
+def start_host_with_renamed_schedule(name="new", **options):
     declarations._declared.clear()
     declare_schedule(task=moved, name="moved", kwargs={"who": "tick"}, **options)
-    return Host(name)
+    return SchedulerHost(name)
 
 
 @pytest.fixture(autouse=True)
-def _registered(monkeypatch):
+def _disable_task_registration(monkeypatch):
     monkeypatch.setattr(declarations.registry, "register", lambda task: None)
 
 
@@ -219,18 +219,18 @@ def test_pause_and_override_are_copied_once_to_a_renamed_jobs_schedule(clock):
     start_host("old", "@hourly").stop()
     schedules.override("tick", "20 * * * *")
     schedules.pause("tick", actor="ana")
-    new = after_the_move()
+    new = start_host_with_renamed_schedule()
     run_hosts_for(clock, HOUR, new)
     assert (enqueued_occurrences(), Schedule.objects.get(pk="code:moved").paused_by) == ([], "ana")
     schedules.resume("moved")
-    run_hosts_for(clock, HOUR, after_the_move("restarted"))
+    run_hosts_for(clock, HOUR, start_host_with_renamed_schedule("restarted"))
 
     assert enqueued_occurrences() == ["01 13:20"]
 
 
 def test_old_and_new_workers_make_one_job_for_each_occurrence(clock):
     old = start_host("old", "@hourly")
-    new = after_the_move()
+    new = start_host_with_renamed_schedule()
     run_hosts_for(clock, HOUR, new, old)
     old.stop()
     run_hosts_for(clock, 2 * HOUR, new, step=HOUR)
@@ -241,7 +241,7 @@ def test_old_and_new_workers_make_one_job_for_each_occurrence(clock):
 
 def test_a_pause_during_the_deploy_stops_old_and_new_workers(clock):
     old = start_host("old", "@hourly")
-    new = after_the_move()
+    new = start_host_with_renamed_schedule()
     assert schedules.pause("moved")
     run_hosts_for(clock, HOUR, new, old)
     old.stop()
@@ -256,7 +256,7 @@ def test_renamed_schedule_does_not_overlap_a_job_of_its_former_name(clock, queue
     old = start_host("old", "@hourly", overlap=False, task=tick.using(queue_name=queue))
     run_hosts_for(clock, HOUR, old)
     old.stop()
-    new = after_the_move(overlap=False)
+    new = start_host_with_renamed_schedule(overlap=False)
     run_hosts_for(clock, HOUR, new)
     assert not schedules.run_now("moved").created
     assert len(run_jobs()) == 1
@@ -268,7 +268,10 @@ def test_renamed_schedule_does_not_overlap_a_job_of_its_former_name(clock, queue
 
 def test_a_roll_back_and_a_second_deploy_repeat_nothing(clock):
     options = {"when": "@hourly", "catch_up": 9}
-    for start in [lambda: start_host("old", **options), lambda: after_the_move(**options)] * 2:
+    for start in [
+        lambda: start_host("old", **options),
+        lambda: start_host_with_renamed_schedule(**options),
+    ] * 2:
         worker = start()
         run_hosts_for(clock, HOUR, worker)
         worker.stop()
@@ -278,7 +281,7 @@ def test_a_roll_back_and_a_second_deploy_repeat_nothing(clock):
 
 def test_a_roll_back_beside_new_workers_makes_one_job_for_each_occurrence(clock):
     start_host("old", "@hourly").stop()
-    new = after_the_move()
+    new = start_host_with_renamed_schedule()
     run_hosts_for(clock, HOUR, new)
     old = start_host("rolled back", "@hourly")
     run_hosts_for(clock, HOUR, old, new)
@@ -290,20 +293,20 @@ def test_a_roll_back_beside_new_workers_makes_one_job_for_each_occurrence(clock)
 
 def test_pauses_and_resumes_follow_a_roll_back_and_a_second_deploy(clock):
     start_host("old", "@hourly").stop()
-    after_the_move().stop()
+    start_host_with_renamed_schedule().stop()
     schedules.pause("moved")
     old = start_host("rolled back", "@hourly")
     run_hosts_for(clock, HOUR, old)
     schedules.resume("tick")
     old.stop()
-    run_hosts_for(clock, HOUR, after_the_move())
+    run_hosts_for(clock, HOUR, start_host_with_renamed_schedule())
 
     assert enqueued_occurrences() == ["01 14:00"]
 
 
 def test_renamed_schedule_skips_an_occurrence_that_a_0_2_0_worker_enqueued(clock):
     start_host("old", "@hourly").stop()
-    new = after_the_move()
+    new = start_host_with_renamed_schedule()
     clock.advance(HOUR)
     Schedule.objects.filter(pk="code:tick").update(done_until=clock.now)  # it has enqueued for 13:00
     register_live_worker("0.2.0", schedules=["code:tick"], now=None)
@@ -319,6 +322,6 @@ def test_old_pause_is_not_copied_to_a_schedule_renamed_under_the_previous_releas
     Schedule.objects.create(
         id="code:moved", rule="0 * * * * UTC", since=clock.now, done_until=clock.now, next_at=clock.now + HOUR
     )
-    run_hosts_for(clock, HOUR, after_the_move())
+    run_hosts_for(clock, HOUR, start_host_with_renamed_schedule())
 
     assert enqueued_occurrences() == ["01 14:00"]

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture(autouse=True)
-def _forget_schedules(monkeypatch):
+def _clear_declared_schedules(monkeypatch):
     monkeypatch.setattr("django_backwave.features.schedules.declared._declared", {})
 
 

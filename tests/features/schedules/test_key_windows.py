@@ -34,7 +34,7 @@ sync = tick.using(key="sync", unique_for=3600)
 def hourly_sync(): ...
 
 
-def come_late(clock, timetable, hours):
+def poll_hourly_with_jitter(clock, timetable, hours):
     """Look once in each of the next hours, up to two seconds after it has begun."""
     start, chance = clock.utc_now("default"), random.Random(34)
     for hour in range(1, hours + 1):
@@ -47,7 +47,7 @@ def come_late(clock, timetable, hours):
 def test_unique_for_is_measured_between_occurrences_despite_late_polls(clock, periods, on_conflict):
     declare_schedule(task=sync.using(unique_for=periods * 3600, on_conflict=on_conflict))
 
-    come_late(clock, start_scheduler(), 11)
+    poll_hourly_with_jitter(clock, start_scheduler(), 11)
 
     assert enqueued_occurrences() == [f"01 {hour}:00" for hour in range(13, 24, periods)]
 
@@ -55,7 +55,7 @@ def test_unique_for_is_measured_between_occurrences_despite_late_polls(clock, pe
 def test_stored_schedule_with_unique_for_skips_no_occurrence_despite_late_polls(clock):
     schedules.put("sync", hourly_sync, "@hourly")
 
-    come_late(clock, start_scheduler(), 11)
+    poll_hourly_with_jitter(clock, start_scheduler(), 11)
 
     assert Job.objects.count() == 11
 

@@ -192,7 +192,7 @@ async def awaits_long(context, folder):
     await context.astep("long", long)
 
 
-def _cut_connection():
+def _kill_own_database_session():
     own = "SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT connection_id()"
     end = "SELECT pg_terminate_backend(%s, 60000)" if connection.vendor == "postgresql" else "KILL %s"
     other = connection.copy("killer")
@@ -206,7 +206,7 @@ def _cut_connection():
 def outlives_its_connection(context, folder, seconds):
     def cut():
         append_line(Path(folder) / "journal", "cut")
-        _cut_connection()
+        _kill_own_database_session()
         time.sleep(seconds)
 
     context.step("cut", cut)
@@ -229,7 +229,7 @@ def marks_once(context):
     before = sorted(set(aliases))
     with context.once("slow") as once:
         firsts.append(once.first)
-        _cut_connection()
+        _kill_own_database_session()
     return {"opened": [before, sorted(set(aliases))], "first": firsts}
 
 

@@ -32,7 +32,7 @@ def bill(context, payer, note, kind="bill"):
     return [str(payer), context.receive("approved", timeout=DAY)]
 
 
-def ship_or_refund(workflow, ship, *causes):
+def make_ship_or_refund_handler(workflow, ship, *causes):
     def code(context):
         context.step("charge", workflow.does("charge"))
         try:
@@ -55,7 +55,7 @@ class TestOptions:
     def test_step_max_attempts_overrides_the_jobs(self, workflow, own, jobs):
         declare_ship_step(workflow, max_attempts=own)
 
-        code = ship_or_refund(workflow, lambda _: workflow.does("ship", OSError()), OSError)
+        code = make_ship_or_refund_handler(workflow, lambda _: workflow.does("ship", OSError()), OSError)
         workflow.start(code, until=DAY, max_attempts=jobs)
 
         assert (workflow.end, workflow.calls) == (
@@ -67,7 +67,9 @@ class TestOptions:
     def test_step_max_attempts_does_not_apply_to_the_next_step(self, workflow):
         declare_ship_step(workflow, max_attempts=7)
 
-        workflow.start(ship_or_refund(workflow, lambda _: workflow.does("ship")), until=DAY, max_attempts=2)
+        workflow.start(
+            make_ship_or_refund_handler(workflow, lambda _: workflow.does("ship")), until=DAY, max_attempts=2
+        )
 
         assert (workflow.end[0], workflow.calls["mail"]) == ("dead-lettered", 2)
 
@@ -83,14 +85,14 @@ class TestOptions:
                 context.raise_if_stopped()
 
         declare_ship_step(workflow, **options)
-        code = ship_or_refund(workflow, lambda context: lambda: hang(context), TimedOut, OSError)
+        code = make_ship_or_refund_handler(workflow, lambda context: lambda: hang(context), TimedOut, OSError)
         runs = workflow.start(code, until=DAY, timeout=100)
 
         assert (workflow.end, workflow.calls["ship"]) == (("succeeded", [True, False]), tries)
         assert f"time-out of {options.get('timeout', 100)} s" in runs[-1].result.steps()[1].error
 
     def test_timeouts_of_a_step_without_options_dead_letter_the_job(self, plain_workflow, clock):
-        code = ship_or_refund(plain_workflow, lambda _: lambda: clock.advance(seconds=200))
+        code = make_ship_or_refund_handler(plain_workflow, lambda _: lambda: clock.advance(seconds=200))
         plain_workflow.start(code, until=DAY, timeout=100)
 
         assert (plain_workflow.end[0], plain_workflow.calls["refund"]) == ("dead-lettered", 0)
@@ -150,7 +152,8 @@ class TestCausedBy:
             raise GiveUp from Declined()
 
         workflow.start(
-            ship_or_refund(workflow, lambda _: decline, Declined, ValueError, GiveUp, OSError), until=DAY
+            make_ship_or_refund_handler(workflow, lambda _: decline, Declined, ValueError, GiveUp, OSError),
+            until=DAY,
         )
 
         assert workflow.end == ("succeeded", [True, True, True, False])
@@ -291,7 +294,9 @@ class TestSending:
 
     def test_an_event_is_late_once_a_step_before_its_wait_has_failed(self, plain_workflow):
         plain_workflow.start(
-            ship_or_refund(plain_workflow, lambda _: plain_workflow.does("ship", GiveUp()), OSError)
+            make_ship_or_refund_handler(
+                plain_workflow, lambda _: plain_workflow.does("ship", GiveUp()), OSError
+            )
         )
 
         assert not send_event(plain_workflow.result, "approved", unless_late=True)
@@ -370,7 +375,9 @@ class TestSending:
 
 def test_a_result_lists_its_steps(plain_workflow):
     plain_workflow.start(
-        ship_or_refund(plain_workflow, lambda _: plain_workflow.does("ship", GiveUp("no van")), OSError)
+        make_ship_or_refund_handler(
+            plain_workflow, lambda _: plain_workflow.does("ship", GiveUp("no van")), OSError
+        )
     )
 
     steps = async_to_sync(plain_workflow.result.asteps)()
@@ -449,7 +456,7 @@ class TestBranches:
             context.step("mail", workflow.does("mail"))
             return old(context)
 
-        old = ship_or_refund(workflow, lambda _: workflow.does("ship", GiveUp()), GiveUp)
+        old = make_ship_or_refund_handler(workflow, lambda _: workflow.does("ship", GiveUp()), GiveUp)
         workflow.start(old)
         if not detail:
             Mark.objects.update(detail=None)
@@ -469,7 +476,9 @@ class TestBranches:
             context.step("mail", plain_workflow.does("mail"))
 
         plain_workflow.start(
-            ship_or_refund(plain_workflow, lambda _: plain_workflow.does("ship", GiveUp()), GiveUp)
+            make_ship_or_refund_handler(
+                plain_workflow, lambda _: plain_workflow.does("ship", GiveUp()), GiveUp
+            )
         )
         plain_workflow.deploy(later, steps=(*STEP_NAMES, "audit"))
         plain_workflow.run(DAY)

@@ -19,11 +19,11 @@ MINUTE = timedelta(minutes=1)
 
 
 @pytest.fixture(autouse=True)
-def _short_grace(settings):
+def _short_unroutable_grace(settings):
     settings.BACKWAVE = {"UNROUTABLE_GRACE": 180}
 
 
-def sequence(workflow, *names):
+def make_handler_with_steps(workflow, *names):
     def code(context):
         workflow.calls["starts"] += 1
         for name in names:
@@ -32,11 +32,11 @@ def sequence(workflow, *names):
     return code
 
 
-def calls(workflow):
+def step_call_counts(workflow):
     return {name: count for name, count in workflow.calls.items() if name != "starts"}
 
 
-def without(word):
+def step_names_without(word):
     return tuple(each for each in STEP_NAMES if each != word)
 
 
@@ -50,12 +50,15 @@ def without(word):
     ids=["reordered", "removed", "added"],
 )
 def test_reordering_removing_or_adding_steps_repeats_no_finished_step(workflow, names, added):
-    workflow.start(sequence(workflow, "charge", "book", "pause", "ship"))
+    workflow.start(make_handler_with_steps(workflow, "charge", "book", "pause", "ship"))
 
-    workflow.deploy(sequence(workflow, *names))
+    workflow.deploy(make_handler_with_steps(workflow, *names))
     workflow.run(DAY)
 
-    assert (workflow.end[0], calls(workflow)) == ("succeeded", {"charge": 1, "book": 1, "ship": 1} | added)
+    assert (workflow.end[0], step_call_counts(workflow)) == (
+        "succeeded",
+        {"charge": 1, "book": 1, "ship": 1} | added,
+    )
 
 
 def test_step_loop_over_a_shrinking_list_processes_every_item(workflow):
@@ -82,9 +85,11 @@ def test_a_changed_length_does_not_move_a_sleep_that_has_begun(workflow):
 
 
 def test_renamed_step_makes_the_job_unroutable_until_its_name_is_restored(workflow):
-    workflow.start(sequence(workflow, "charge", "pause"))
+    workflow.start(make_handler_with_steps(workflow, "charge", "pause"))
     starts = workflow.calls["starts"]
-    workflow.deploy(sequence(workflow, "pay", "pause"), steps=(*without("charge"), "pay"))
+    workflow.deploy(
+        make_handler_with_steps(workflow, "pay", "pause"), steps=(*step_names_without("charge"), "pay")
+    )
     named = f"'charge' of {flow.job_name} (1 job, such as {workflow.result.id})"
     assert named in call_backwave_command("doctor")[1], "the doctor tells at the deploy"
 
@@ -97,22 +102,22 @@ def test_renamed_step_makes_the_job_unroutable_until_its_name_is_restored(workfl
     workflow.run(10 * MINUTE)
     assert "recorded a step that the workers' code lacks" in why(workflow.result).reasons[0].text
 
-    workflow.deploy(sequence(workflow, "charge", "pause"), steps=STEP_NAMES)
+    workflow.deploy(make_handler_with_steps(workflow, "charge", "pause"), steps=STEP_NAMES)
     workflow.result.requeue()
     workflow.run()
-    assert (workflow.end[0], calls(workflow)) == ("succeeded", {"charge": 1})
+    assert (workflow.end[0], step_call_counts(workflow)) == ("succeeded", {"charge": 1})
 
 
 def test_renaming_a_step_that_awaits_a_retry_makes_the_job_unroutable(workflow):
     workflow.start(lambda context: context.step("charge", workflow.does("charge", TimeoutError())))
 
-    workflow.deploy(sequence(workflow, "pay"), steps=("pay",))
+    workflow.deploy(make_handler_with_steps(workflow, "pay"), steps=("pay",))
 
     assert {each.outcome for each in workflow.run(MINUTE)} == {"unroutable"}
 
 
 def test_changing_a_recorded_step_to_a_receive_quarantines_the_job(workflow):
-    workflow.start(sequence(workflow, "approved", "pause"))
+    workflow.start(make_handler_with_steps(workflow, "approved", "pause"))
     workflow.deploy(lambda context: context.receive("approved", timeout=DAY))
 
     workflow.run(DAY + 10 * MINUTE)
@@ -122,7 +127,7 @@ def test_changing_a_recorded_step_to_a_receive_quarantines_the_job(workflow):
 
 
 def test_doctor_reports_undeclared_steps_only_for_unfinished_jobs(plain_workflow):
-    plain_workflow.start(sequence(plain_workflow, "charge", "pause"))
+    plain_workflow.start(make_handler_with_steps(plain_workflow, "charge", "pause"))
     assert "undeclared-steps" not in call_backwave_command("doctor")[1]
     plain_workflow.deploy(steps=())
     assert "warning: undeclared-steps" in call_backwave_command("doctor")[1]
@@ -133,7 +138,7 @@ def test_doctor_reports_undeclared_steps_only_for_unfinished_jobs(plain_workflow
 
 
 def test_an_expiry_from_before_the_steps_does_not_cancel_a_job_in_its_wait(workflow):
-    workflow.deploy(sequence(workflow, "charge", "pause", "ship"), steps=())
+    workflow.deploy(make_handler_with_steps(workflow, "charge", "pause", "ship"), steps=())
     workflow.result = flow.using(expires=60).enqueue()
     workflow.deploy(steps=STEP_NAMES)
 

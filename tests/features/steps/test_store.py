@@ -29,7 +29,7 @@ DONE = StepRecord("charge", "step", NOW, done=True, result="1")
 HOLDER = {"worker": WORKER, "using": "default", "now": NOW}
 
 
-def stale(job):
+def stale_lease_cases(job):
     """Return the ways to be without a job's live lease, each as an attempt's key and the other arguments."""
     return [
         (job.key, HOLDER | {"worker": OTHER_WORKER}),
@@ -38,15 +38,15 @@ def stale(job):
     ]
 
 
-def marks(job):
+def load_step_marks(job):
     return steps.load(job.key, using="default")
 
 
 def test_write_step_mark_requires_a_valid_lease():
     job = claimed_job()
 
-    assert [steps.write_step_mark(DONE, key, **given) for key, given in stale(job)] == [False] * 3
-    assert marks(job) == []
+    assert [steps.write_step_mark(DONE, key, **given) for key, given in stale_lease_cases(job)] == [False] * 3
+    assert load_step_marks(job) == []
     assert steps.write_step_mark(DONE, job.key, **HOLDER)
 
 
@@ -56,7 +56,7 @@ def test_a_done_mark_is_not_overwritten():
 
     for other in (DONE._replace(result="2"), DONE._replace(error="no"), DONE._replace(done=False)):
         steps.write_step_mark(other, job.key, **HOLDER)
-        assert marks(job) == [DONE]
+        assert load_step_marks(job) == [DONE]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -72,14 +72,14 @@ def test_an_atomic_step_whose_mark_is_refused_commits_nothing(clock):
     ):
         ran.append(create_entry())
 
-    assert (ran, entry_keys(), marks(job)) == (["booked"], [], [])
+    assert (ran, entry_keys(), load_step_marks(job)) == (["booked"], [], [])
 
 
 def test_reset_attempts_requires_a_valid_lease():
     job = claimed_job()
     Job.objects.update(failures=2)
 
-    for key, given in stale(job):
+    for key, given in stale_lease_cases(job):
         steps.reset_attempts(key, 10, **given)
     assert job_row(job).failures == 2
 
@@ -128,7 +128,7 @@ def test_event_is_kept_if_recording_its_receive_is_refused(plain_workflow, monke
     assert (refused, Event.objects.count()) == (['"ana"'], 1)
 
 
-def overtaken():
+def job_that_just_missed_event():
     """Return a running job whose event has come just after it looked for one."""
     job = claimed_job()
     steps.write_step_mark(StepRecord("approved", "receive", NOW, until=now_plus(999)), job.key, **HOLDER)
@@ -137,7 +137,7 @@ def overtaken():
 
 
 def test_wake_waiting_jobs_leaves_the_event_of_a_running_job_pending():
-    job = overtaken()
+    job = job_that_just_missed_event()
 
     assert not events.wake_waiting_jobs([job.job_id], using="default", now=NOW)
 
@@ -145,7 +145,7 @@ def test_wake_waiting_jobs_leaves_the_event_of_a_running_job_pending():
 
 
 def test_job_that_starts_waiting_is_due_at_once_if_its_event_already_arrived():
-    job = overtaken()
+    job = job_that_just_missed_event()
 
     settle_reports(make_report(job, Snoozed(999, receives=True)))
 

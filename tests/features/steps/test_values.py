@@ -49,7 +49,7 @@ def close(context, account: Account, error=None):
         return [account.pk, failure.caused_by(RowGone)]
 
 
-def seen_in_each_attempt(workflow, function, **options):
+def step_result_per_attempt(workflow, function, **options):
     seen = []
 
     def code(context):
@@ -78,7 +78,7 @@ def seen_in_each_attempt(workflow, function, **options):
 def test_a_result_keeps_its_type(plain_workflow, value, types):
     plain_workflow.deploy(types=tuple(types))
 
-    assert {repr(each) for each in seen_in_each_attempt(plain_workflow, lambda: value)} == {repr(value)}
+    assert {repr(each) for each in step_result_per_attempt(plain_workflow, lambda: value)} == {repr(value)}
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_a_result_keeps_its_type(plain_workflow, value, types):
     [([Decimal("9.90"), AT.date()], ["9.90", "2026-01-02"]), ({7: 3}, {"7": 3})],
 )
 def test_step_result_of_undeclared_types_is_stored_as_plain_json(plain_workflow, value, text):
-    assert seen_in_each_attempt(plain_workflow, lambda: value) == [text, text]
+    assert step_result_per_attempt(plain_workflow, lambda: value) == [text, text]
 
     assert Mark.objects.get(name="/charge").kind == "step", "workers of the release before can read it"
 
@@ -130,7 +130,7 @@ def test_event_value_keeps_its_type(plain_workflow):
 
 @pytest.mark.parametrize("atomic", [False, True])
 def test_model_instance_from_a_step_is_created_once_and_returned_on_replay(workflow, atomic):
-    seen = seen_in_each_attempt(workflow, partial(Entry.objects.create, key="invoice"), atomic=atomic)
+    seen = step_result_per_attempt(workflow, partial(Entry.objects.create, key="invoice"), atomic=atomic)
 
     assert set(seen) == {Entry.objects.get()}
     assert Mark.objects.get(name="/charge").kind == "step+", (
@@ -141,7 +141,7 @@ def test_model_instance_from_a_step_is_created_once_and_returned_on_replay(workf
 def test_a_query_set_comes_back_as_a_list(plain_workflow):
     rows = [Entry.objects.create(key=key) for key in "ab"]
 
-    assert seen_in_each_attempt(plain_workflow, Entry.objects.order_by("key").all) == [rows, rows]
+    assert step_result_per_attempt(plain_workflow, Entry.objects.order_by("key").all) == [rows, rows]
 
 
 def test_job_result_returned_by_a_step_replays_after_that_job_is_deleted(plain_workflow):
@@ -169,7 +169,7 @@ def test_job_result_returned_by_a_step_replays_after_that_job_is_deleted(plain_w
 def test_step_can_return_a_list_of_50000_ids(plain_workflow):
     ids = list(range(10**6, 10**6 + 50_000))
 
-    assert seen_in_each_attempt(plain_workflow, lambda: ids) == [ids, ids]
+    assert step_result_per_attempt(plain_workflow, lambda: ids) == [ids, ids]
 
 
 @pytest.mark.parametrize(

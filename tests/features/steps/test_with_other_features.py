@@ -223,7 +223,7 @@ def job_admin_url(view, workflow):
     return reverse(f"admin:django_backwave_job_{view}", args=[workflow.result.id])
 
 
-def story(workflow):
+def run_sample_workflow(workflow):
     def code(context):
         context.step("charge:<b>", workflow.does("charge", "<i>secret</i>"))
         try:
@@ -237,7 +237,7 @@ def story(workflow):
 
 @pytest.mark.extra_on("postgres", "mysql")
 def test_admin_shows_the_step_timeline_and_hides_results_without_permission(plain_workflow, superuser):
-    story(plain_workflow)
+    run_sample_workflow(plain_workflow)
 
     page = superuser.get(job_admin_url("change", plain_workflow)).text
     table = page.partition('id="bw-steps"')[2].partition("</section>")[0]
@@ -265,21 +265,25 @@ def test_the_suffix_of_a_wait_is_shown_only_to_who_may_see_payloads(plain_workfl
     assert all("pause:…" in (text := viewer.get(page).text) and "ana@" not in text for page in pages)
 
 
-def send(browser, workflow, **form):
+def send_event_from_admin(browser, workflow, **form):
     response = browser.post(job_admin_url("send_event", workflow), {"name": "approved"} | form)
     return [str(each) for each in get_messages(response.wsgi_request)][-1]
 
 
 @pytest.mark.extra_on("mysql")
 def test_admin_send_event_validates_input_and_ignores_a_double_submit(plain_workflow, superuser):
-    story(plain_workflow)
+    run_sample_workflow(plain_workflow)
     assert "Send event" in superuser.get(job_admin_url("change", plain_workflow)).text
 
-    assert "put a string in straight double quotes" in send(superuser, plain_workflow, value="ana")
-    assert "not valid JSON" in send(superuser, plain_workflow, value="NaN")
-    assert send(superuser, plain_workflow, name="ship").startswith("Nothing was sent")
-    assert send(superuser, plain_workflow, value=' "ana" ') == "The event was sent."
-    assert send(superuser, plain_workflow, value='"ana"').startswith("Nothing was sent"), "a double click"
+    assert "put a string in straight double quotes" in send_event_from_admin(
+        superuser, plain_workflow, value="ana"
+    )
+    assert "not valid JSON" in send_event_from_admin(superuser, plain_workflow, value="NaN")
+    assert send_event_from_admin(superuser, plain_workflow, name="ship").startswith("Nothing was sent")
+    assert send_event_from_admin(superuser, plain_workflow, value=' "ana" ') == "The event was sent."
+    assert send_event_from_admin(superuser, plain_workflow, value='"ana"').startswith("Nothing was sent"), (
+        "a double click"
+    )
     plain_workflow.run()
 
     assert (plain_workflow.end, Event.objects.filter(name="approved").count()) == (("succeeded", "ana"), 0)

@@ -185,14 +185,14 @@ def test_events_racing_the_start_or_timeout_of_a_receive_are_not_lost(count):
     )
 
 
-def with_failures(job):
+def set_two_failures(job):
     Job.objects.filter(pk=job.pk).update(failures=2)
     return job
 
 
 def test_timeout_and_runner_crash_count_failures_from_the_last_completed_step(tmp_path):
-    hangs = with_failures(enqueue("advances_and_hangs", tmp_path, max_attempts=3, timeout_seconds=3))
-    dies = with_failures(enqueue("advances_and_dies", max_attempts=3))
+    hangs = set_two_failures(enqueue("advances_and_hangs", tmp_path, max_attempts=3, timeout_seconds=3))
+    dies = set_two_failures(enqueue("advances_and_dies", max_attempts=3))
     with worker() as process:
         process.wait_for(str(hangs.pk), "outcome=timed_out", "step=hang failures=1/3")
         process.wait_for(str(dies.pk), "outcome=failed", "failures=1/3")

@@ -28,7 +28,7 @@ def run_again(browser: Browser) -> None:
             browser.click(button)
 
 
-def finished_with_key(browser: Browser, shop: RunningShop, key: str) -> str:
+def finished_keyed_job_url(browser: Browser, shop: RunningShop, key: str) -> str:
     """Place an order, give the job of its receipt a key, and return the address of that job's page."""
     order = place_order(browser, shop)
     wait_for_state(browser, receipt_selector(order), "succeeded")
@@ -45,7 +45,7 @@ def finished_with_key(browser: Browser, shop: RunningShop, key: str) -> str:
 def test_run_again_button_runs_a_second_generation_of_a_finished_job(
     browser: Browser, shop: RunningShop
 ) -> None:
-    address = finished_with_key(browser, shop, "receipt:7")
+    address = finished_keyed_job_url(browser, shop, "receipt:7")
     browser.open(address)
     log_in(browser, shop)
     assert "receipt:7" in browser.text("[aria-labelledby=bw-key]")
@@ -70,7 +70,7 @@ def test_run_again_button_runs_a_second_generation_of_a_finished_job(
 
 
 def test_generations_are_found_by_their_key(browser: Browser, shop: RunningShop) -> None:
-    browser.open(finished_with_key(browser, shop, "receipt:<8> & Co"))
+    browser.open(finished_keyed_job_url(browser, shop, "receipt:<8> & Co"))
     log_in(browser, shop)
     run_again(browser)
 
@@ -89,7 +89,7 @@ def test_generations_are_found_by_their_key(browser: Browser, shop: RunningShop)
 def test_longest_key_fits_the_job_page_and_key_list_in_a_narrow_window(
     browser: Browser, shop: RunningShop
 ) -> None:
-    address = finished_with_key(browser, shop, "k" * 255)
+    address = finished_keyed_job_url(browser, shop, "k" * 255)
     browser.open(address)
     log_in(browser, shop)
     run_again(browser)

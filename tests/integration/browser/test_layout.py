@@ -16,11 +16,11 @@ from tests.support.processes import wait_until
 pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
-def style(browser, css, name):
+def get_css_property(browser, css, name):
     return browser.one(css).value_of_css_property(name)
 
 
-def finish(browser, shop, job):
+def wait_for_job_to_finish(browser, shop, job):
     """Wait for a job, so that the next test doesn't see it end."""
     browser.open(shop.url)
     wait_for_state(browser, job, "succeeded")
@@ -51,7 +51,7 @@ def test_the_lists_fit_beside_their_filters(browser, shop):
             with browser.at_width(1300):
                 table = browser.one(".results")
                 assert table.get_property("scrollWidth") <= table.get_property("clientWidth"), page
-    finish(browser, shop, job)
+    wait_for_job_to_finish(browser, shop, job)
 
 
 def test_custom_pages_use_the_admins_breadcrumb_and_table_styles(browser, shop):
@@ -59,11 +59,14 @@ def test_custom_pages_use_the_admins_breadcrumb_and_table_styles(browser, shop):
     for page in ("job/", "job/matching/cancel/", "pause/"):
         open_in_admin(browser, shop, f"django_backwave/{page}")
         looks.add(
-            (style(browser, ".breadcrumbs", "background-color"), style(browser, ".breadcrumbs a", "color"))
+            (
+                get_css_property(browser, ".breadcrumbs", "background-color"),
+                get_css_property(browser, ".breadcrumbs a", "color"),
+            )
         )
 
     assert len(looks) == 1
-    assert style(browser, ".bw-scroll td:last-child", "display") == "table-cell"
+    assert get_css_property(browser, ".bw-scroll td:last-child", "display") == "table-cell"
     browser.screenshot("41-admin-queues")
 
 
@@ -76,7 +79,7 @@ def test_json_and_dates_stay_left_to_right_on_rtl_pages(browser, shop):
 
     browser.script("document.dir = 'rtl'")
 
-    assert [style(browser, css, "direction") for css in (".bw-next", ".bw-pre", "time")] == [
+    assert [get_css_property(browser, css, "direction") for css in (".bw-next", ".bw-pre", "time")] == [
         "rtl",
         "ltr",
         "ltr",
@@ -98,4 +101,4 @@ def test_a_paused_job_says_so_and_is_resumed_from_its_page(browser, shop):
 
     assert browser.driver.current_url == page
     assert not browser.all('[data-code="queue-paused"]')
-    finish(browser, shop, job)
+    wait_for_job_to_finish(browser, shop, job)

@@ -17,21 +17,21 @@ pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
 @pytest.fixture
-def overview(browser, shop):
+def overview_page(browser, shop):
     with browser.holding_refreshes():
         open_in_admin(browser, shop, "")
         browser.click(".app-django_backwave a.section")
         yield browser
 
 
-def refreshes(browser):
+def does_overview_refresh(browser):
     return browser.script("""
         const old = document.getElementById("bw-overview");
         return window.tick.call().then(() => !old.isConnected)""")
 
 
-def test_failures_appear_without_a_reload_and_one_group_can_be_requeued(overview, shop):
-    assert "shop.charge" not in overview.text("#bw-overview")
+def test_failures_appear_without_a_reload_and_one_group_can_be_requeued(overview_page, shop):
+    assert "shop.charge" not in overview_page.text("#bw-overview")
     shop.run("""
 from django_backwave import operations
 from tests.integration.browser.sample_incidents import give_up
@@ -40,19 +40,21 @@ give_up("shop.charge", "Order.DoesNotExist", 5)
 give_up("shop.charge", "Customer.DoesNotExist", 4)
 give_up("shop.charge_again", "Order.DoesNotExist", 3)
 """)
-    assert refreshes(overview)
-    assert "5 jobs of shop.charge were dead-lettered" in overview.text(".bw-verdict")
-    screenshot_and_check_width(overview, "70-overview")
-    with overview.dark():
-        screenshot_and_check_width(overview, "71-overview-dark")
-    overview.click(".bw-verdict li a")
-    assert overview.all("[data-code=given-up]")
-    overview.driver.back()
+    assert does_overview_refresh(overview_page)
+    assert "5 jobs of shop.charge were dead-lettered" in overview_page.text(".bw-verdict")
+    screenshot_and_check_width(overview_page, "70-overview")
+    with overview_page.dark():
+        screenshot_and_check_width(overview_page, "71-overview-dark")
+    overview_page.click(".bw-verdict li a")
+    assert overview_page.all("[data-code=given-up]")
+    overview_page.driver.back()
 
-    overview.click('#bw-failures [href*="/requeue/"][href$="job=shop.charge&error=Order.DoesNotExist"]')
-    assert "5 jobs" in overview.text("#content")
-    overview.wait(lambda: "action=pauses_changed queues=retired" in shop.said, "the worker knows the pause")
-    overview.click("#content form [type=submit]")
+    overview_page.click('#bw-failures [href*="/requeue/"][href$="job=shop.charge&error=Order.DoesNotExist"]')
+    assert "5 jobs" in overview_page.text("#content")
+    overview_page.wait(
+        lambda: "action=pauses_changed queues=retired" in shop.said, "the worker knows the pause"
+    )
+    overview_page.click("#content form [type=submit]")
 
     shop.run("""
 from django_backwave import operations
@@ -68,16 +70,16 @@ def state(browser):
     return browser.one("#bw-refresh-note").get_attribute("data-state")
 
 
-def test_it_refreshes_after_a_middle_click_and_keeps_what_is_open_and_focused(overview):
-    overview.one(".bw-numbers summary").click()
-    overview.script("addEventListener('auxclick', (event) => event.preventDefault())")  # opens no tab
-    actions = ActionBuilder(overview.driver)
-    actions.pointer_action.click(overview.one('[href="?span=day"]'), button=MouseButton.MIDDLE)
+def test_it_refreshes_after_a_middle_click_and_keeps_what_is_open_and_focused(overview_page):
+    overview_page.one(".bw-numbers summary").click()
+    overview_page.script("addEventListener('auxclick', (event) => event.preventDefault())")  # opens no tab
+    actions = ActionBuilder(overview_page.driver)
+    actions.pointer_action.click(overview_page.one('[href="?span=day"]'), button=MouseButton.MIDDLE)
     actions.perform()
 
-    assert refreshes(overview)
-    assert overview.all(".bw-numbers[open]")
-    assert overview.driver.switch_to.active_element.text == "Last 24 hours"
+    assert does_overview_refresh(overview_page)
+    assert overview_page.all(".bw-numbers[open]")
+    assert overview_page.driver.switch_to.active_element.text == "Last 24 hours"
 
 
 AWAY = "const now = Date.now(); Date.now = () => now + 1e6;"
@@ -85,7 +87,7 @@ HIDDEN = "Object.defineProperty(document, 'hidden', { value: true, configurable:
 PRESS = "document.getElementById('bw-refresh').click()"
 
 
-def test_auto_refresh_says_why_it_is_paused_and_then_resumes(overview):
+def test_auto_refresh_says_why_it_is_paused_and_then_resumes(overview_page):
     for why, begin, end in (
         (
             "selected",
@@ -96,20 +98,20 @@ def test_auto_refresh_says_why_it_is_paused_and_then_resumes(overview):
         ("hidden", HIDDEN, "delete document.hidden; document.dispatchEvent(new Event('visibilitychange'))"),
         ("idle", AWAY, "dispatchEvent(new Event('keydown'))"),
     ):
-        overview.script(begin)
-        assert (refreshes(overview), state(overview)) == (False, why)
-        assert "Refreshing" in overview.text("#bw-refresh-note")
-        overview.script(end)
-        assert why != "selected" or refreshes(overview)  # the others end at once
-        overview.wait(lambda: state(overview) == "running", f"the end of {why}")
+        overview_page.script(begin)
+        assert (does_overview_refresh(overview_page), state(overview_page)) == (False, why)
+        assert "Refreshing" in overview_page.text("#bw-refresh-note")
+        overview_page.script(end)
+        assert why != "selected" or does_overview_refresh(overview_page)  # the others end at once
+        overview_page.wait(lambda: state(overview_page) == "running", f"the end of {why}")
 
-    overview.click("#bw-unattended")
-    overview.script(AWAY)
-    assert refreshes(overview)
+    overview_page.click("#bw-unattended")
+    overview_page.script(AWAY)
+    assert does_overview_refresh(overview_page)
 
 
-def test_auto_refresh_reports_failed_requests_and_backs_off(overview):
-    overview.script("window.realFetch = fetch")
+def test_auto_refresh_reports_failed_requests_and_backs_off(overview_page):
+    overview_page.script("window.realFetch = fetch")
     for answer, expected, wait in (
         ("Promise.reject()", "failed", 20),
         ("new Response('', { status: 500 })", "failed", 40),
@@ -119,39 +121,42 @@ def test_auto_refresh_reports_failed_requests_and_backs_off(overview):
         ("new Response('<div id=bw-overview data-cut><p id=bw-verdict>')", "slow", 300),
         ("realFetch(...request)", "running", 10),
     ):
-        overview.script(f"window.fetch = async (...request) => {answer}")
-        assert refreshes(overview) == (expected in ("slow", "running"))
-        assert (state(overview), overview.script("return window.tick.wait / 1000")) == (expected, wait)
+        overview_page.script(f"window.fetch = async (...request) => {answer}")
+        assert does_overview_refresh(overview_page) == (expected in ("slow", "running"))
+        assert (state(overview_page), overview_page.script("return window.tick.wait / 1000")) == (
+            expected,
+            wait,
+        )
 
-    overview.driver.delete_cookie("sessionid")
-    assert not refreshes(overview)
-    assert "Log in again" in overview.text("#bw-refresh-note")
-    overview.script(f"window.fetch = () => new Promise(() => {{}}); {PRESS}; {PRESS}")
-    assert state(overview) != "running"
+    overview_page.driver.delete_cookie("sessionid")
+    assert not does_overview_refresh(overview_page)
+    assert "Log in again" in overview_page.text("#bw-refresh-note")
+    overview_page.script(f"window.fetch = () => new Promise(() => {{}}); {PRESS}; {PRESS}")
+    assert state(overview_page) != "running"
 
 
-def test_hanging_refresh_request_is_reported_and_aborted(overview):
-    overview.script("""
+def test_hanging_refresh_request_is_reported_and_aborted(overview_page):
+    overview_page.script("""
         AbortSignal.timeout = () => (window.limit = new AbortController()).signal;
         window.realFetch = fetch;
         window.fetch = (url, { signal }) => new Promise((_, reject) => signal.onabort = reject);
         window.asked = window.tick.call();
         window.overdue.call()""")
-    assert "does not answer" in overview.text("#bw-refresh-note")
+    assert "does not answer" in overview_page.text("#bw-refresh-note")
 
-    overview.script("window.fetch = realFetch; window.limit.abort(); return window.asked")
-    assert refreshes(overview)
-    assert state(overview) == "running"
+    overview_page.script("window.fetch = realFetch; window.limit.abort(); return window.asked")
+    assert does_overview_refresh(overview_page)
+    assert state(overview_page) == "running"
 
 
-def test_overview_works_without_javascript(overview):
-    overview.command("Emulation.setScriptExecutionDisabled", value=True)
+def test_overview_works_without_javascript(overview_page):
+    overview_page.command("Emulation.setScriptExecutionDisabled", value=True)
     try:
-        overview.open(overview.one('[href="?span=day"]').get_attribute("href"))
-        assert "Jobs per hour" in overview.text("#bw-work")
-        assert not overview.one("#bw-refresh").is_displayed()
+        overview_page.open(overview_page.one('[href="?span=day"]').get_attribute("href"))
+        assert "Jobs per hour" in overview_page.text("#bw-work")
+        assert not overview_page.one("#bw-refresh").is_displayed()
     finally:
-        overview.command("Emulation.setScriptExecutionDisabled", value=False)
+        overview_page.command("Emulation.setScriptExecutionDisabled", value=False)
 
 
 def test_discarding_a_dead_letter_cancels_its_child_and_clears_the_overview(browser, shop):

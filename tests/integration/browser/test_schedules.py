@@ -8,7 +8,7 @@ from tests.integration.browser.support import open_in_admin, screenshot_and_chec
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
-def enter(browser, **fields):
+def fill_and_submit_form(browser, **fields):
     for name, text in fields.items():
         browser.one(f"#id_{name}").clear()
         browser.one(f"#id_{name}").send_keys(text)
@@ -19,9 +19,9 @@ def enter(browser, **fields):
 def test_operator_can_add_override_and_pause_schedules(browser, shop):
     open_in_admin(browser, shop, "django_backwave/schedule/add/")
     browser.one('option[value="shop.jobs.add_up_sales"]').click()
-    enter(browser, name="leap-day", when="7:00", occurrence="day:%Y-%m-%d")
+    fill_and_submit_form(browser, name="leap-day", when="7:00", occurrence="day:%Y-%m-%d")
     assert "0 7 * * *" in browser.text(".errorlist")
-    enter(browser, when="H 22-6 */90 * *", tz="EST")
+    fill_and_submit_form(browser, when="H 22-6 */90 * *", tz="EST")
     assert "every 90 days" in browser.text(".module .warning")
     screenshot_and_check_width(browser, "50-schedule-warnings")
     browser.one("#id_when").clear()
@@ -29,14 +29,14 @@ def test_operator_can_add_override_and_pause_schedules(browser, shop):
     browser.click("[name=_save]")
     assert "Not saved yet" in browser.text(".messagelist")
     screenshot_and_check_width(browser, "50-schedule-edited")
-    enter(browser, when="0 7 29 feb *", tz="Europe/Berlin")
+    fill_and_submit_form(browser, when="0 7 29 feb *", tz="Europe/Berlin")
     screenshot_and_check_width(browser, "50-schedule-form")
     browser.click("[name=_save]")
 
     open_in_admin(browser, shop, "django_backwave/schedule/")
     browser.click(".bw-schedules tbody th a")
     browser.click('a[href$="/time/"]')
-    enter(browser, when="30 4 * * mon-fri")
+    fill_and_submit_form(browser, when="30 4 * * mon-fri")
     browser.click("[name=_save]")
     screenshot_and_check_width(browser, "51-schedule")
 

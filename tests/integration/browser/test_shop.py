@@ -25,12 +25,12 @@ from tests.integration.example.shop_process import RunningShop
 pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
-def mark(browser: Browser) -> None:
+def set_reload_marker(browser: Browser) -> None:
     """Leave a mark in the document, which is gone if it is loaded again."""
     browser.script("window.marked = true")
 
 
-def is_marked(browser: Browser) -> bool:
+def has_reload_marker(browser: Browser) -> bool:
     """Say whether it is the same document."""
     return bool(browser.script("return window.marked === true"))
 
@@ -42,13 +42,13 @@ def test_an_order_is_followed_until_its_job_has_succeeded(browser: Browser, shop
     with shop.slow_gateway():
         browser.click(ORDER)
         order = newest_order(browser)
-        mark(browser)
+        set_reload_marker(browser)
         wait_for_state(browser, receipt_selector(order), "running")
         assert "the list follows them" in browser.text("#pace")
         browser.screenshot("02-receipt-running")
     wait_for_state(browser, receipt_selector(order), "succeeded")
 
-    assert is_marked(browser), "nobody has loaded the page again"
+    assert has_reload_marker(browser), "nobody has loaded the page again"
     assert "attempt 1" in browser.text(f"{receipt_selector(order)} .facts")
     assert '{"receipt": "R-' in browser.text(f"{receipt_selector(order)} .detail")
     browser.wait_for_text("#pace", "All jobs have finished.")
@@ -109,7 +109,7 @@ def test_validation_error_is_linked_to_its_field_with_aria_attributes(
 def test_a_running_job_is_cancelled_from_the_admin(browser: Browser, shop: RunningShop) -> None:
     order = place_order(browser, shop, PACK)
     wait_for_state(browser, parcel_selector(order), "running")
-    mark(browser)
+    set_reload_marker(browser)
     browser.screenshot("06-parcel-running")
     details = browser.one(f"{parcel_selector(order)} .more a").get_attribute("href")
     job = str(details).rstrip("/").split("/")[-2]
@@ -129,7 +129,7 @@ def test_a_running_job_is_cancelled_from_the_admin(browser: Browser, shop: Runni
         browser.screenshot("10-admin-job-asked-to-stop")
     wait_for_state(browser, parcel_selector(order), "cancelled")
 
-    assert is_marked(browser), "nobody has loaded the page again"
+    assert has_reload_marker(browser), "nobody has loaded the page again"
     assert "cancel" in browser.text(f"{parcel_selector(order)} .detail")
     assert browser.text(f"{parcel_selector(order)} button") == "Pack again"
     browser.screenshot("11-parcel-cancelled")
@@ -201,14 +201,14 @@ def test_job_page_updates_its_log_and_final_state_live(browser: Browser, shop: R
     wait_for_state(browser, parcel_selector(order), "running")
     browser.open(details)
     log_in(browser, shop)
-    mark(browser)
+    set_reload_marker(browser)
 
     def lines() -> int:
         return int(browser.script("return document.querySelectorAll('.bw-log time').length"))
 
     at_first = lines()
     browser.wait(lambda: lines() > at_first + 2, "more lines")
-    assert is_marked(browser)
+    assert has_reload_marker(browser)
     browser.screenshot("18-admin-job-log")
     with browser.another_tab():
         browser.open(details)

@@ -19,7 +19,7 @@ in_themes = pytest.mark.parametrize("theme", THEMES, indirect=True)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def trouble(shop):
+def create_sample_incidents(shop):
     shop.run(
         "from tests.integration.browser.sample_incidents import something_on_each_page; "
         "something_on_each_page()"
@@ -36,7 +36,7 @@ def theme(request):
 
 
 @pytest.fixture(scope="module")
-def site(theme, shop):
+def themed_admin_url(theme, shop):
     themed = shop.second_server(
         DJANGO_SETTINGS_MODULE="tests.integration.browser.themed_settings", SHOP_THEME=theme
     )
@@ -45,13 +45,13 @@ def site(theme, shop):
 
 
 @pytest.fixture
-def visit(browser, shop, site):
+def open_admin_page(browser, shop, themed_admin_url):
     open_in_admin(browser, shop, "")  # the login holds for every port
-    yield lambda page: browser.open(site + page)
+    yield lambda page: browser.open(themed_admin_url + page)
     browser.open("about:blank")  # or the overview would ask a server that has ended
 
 
-def tick_and_run(browser, action):
+def select_rows_and_run_action(browser, action):
     # Jazzmin scrolls smoothly, so the driver would click before the row is in the window.
     browser.script("document.documentElement.style.scrollBehavior = 'auto'")
     browser.one("input.action-select").click()
@@ -64,9 +64,9 @@ def tick_and_run(browser, action):
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-def test_the_overview_has_enough_contrast(browser, visit, dark):
+def test_the_overview_has_enough_contrast(browser, open_admin_page, dark):
     with browser.dark() if dark else nullcontext():
-        visit("")
+        open_admin_page("")
         browser.one("body").send_keys(Keys.TAB)
 
         assert browser.all(".bw-verdict.bw-bad a")
@@ -77,20 +77,20 @@ def test_the_overview_has_enough_contrast(browser, visit, dark):
 
 
 @in_themes
-def test_ticked_jobs_can_be_changed_even_on_a_phone(browser, visit):
-    visit(JOBS)
+def test_ticked_jobs_can_be_changed_even_on_a_phone(browser, open_admin_page):
+    open_admin_page(JOBS)
     before = len(browser.all("input.action-select"))
 
     with browser.at_width(390):
-        tick_and_run(browser, "requeue_selected")
+        select_rows_and_run_action(browser, "requeue_selected")
 
     browser.wait_for_text("body", "1 requeued")
     assert len(browser.all("input.action-select")) == before - 1
 
 
 @in_themes
-def test_delete_confirmation_names_the_schedule(browser, visit):
-    visit("schedule/?q=themed")
+def test_delete_confirmation_names_the_schedule(browser, open_admin_page):
+    open_admin_page("schedule/?q=themed")
     browser.click(".bw-schedules tbody th a")
     browser.click("a.bw-danger")
 
@@ -98,11 +98,11 @@ def test_delete_confirmation_names_the_schedule(browser, visit):
 
 
 @in_themes
-def test_fields_can_be_seen_and_filters_used(browser, visit, theme):
-    visit("schedule/add/")
+def test_fields_can_be_seen_and_filters_used(browser, open_admin_page, theme):
+    open_admin_page("schedule/add/")
     assert contrast.low_contrast_borders(browser, FIELDS) == []
 
-    visit(JOBS)
+    open_admin_page(JOBS)
     assert "Search jobs" in browser.text(".bw-search-label")
     if theme == "unfold":
         browser.one(".filter-open-button").click()
@@ -143,9 +143,9 @@ def assert_readable(browser, theme):
 
 @pytest.mark.extra
 @pytest.mark.parametrize("page", PAGES)
-def test_each_page_can_be_read_in_the_dark_and_on_a_phone(browser, visit, theme, page):
+def test_each_page_can_be_read_in_the_dark_and_on_a_phone(browser, open_admin_page, theme, page):
     address, *links = PAGES[page]
-    visit(address)
+    open_admin_page(address)
     for link in links:
         browser.click(link)
     browser.script("document.querySelector('.bw-operate')?.setAttribute('open', '')")

@@ -10,7 +10,7 @@ from tests.integration.example.shop_process import ROOT, SHOP
 from tests.support.databases import SERVER_URLS, chosen_database
 
 
-def environment() -> dict[str, str]:
+def shop_environment() -> dict[str, str]:
     """Return what a process of the shop needs to work on the database of this run."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith("BACKWAVE_TEST")}
     kept |= {"PYTHONPATH": f"{ROOT}:{SHOP}", "DJANGO_SETTINGS_MODULE": "config.settings"}
@@ -26,7 +26,7 @@ def run_python(*command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, *command],
         cwd=ROOT,
-        env=environment(),
+        env=shop_environment(),
         capture_output=True,
         text=True,
         timeout=240,

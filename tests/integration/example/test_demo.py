@@ -17,7 +17,7 @@ pytestmark = [
 ]
 
 
-def row(output: str, start: str) -> str:
+def find_table_row(output: str, start: str) -> str:
     """Return the line of the table that starts so, without the spaces between its columns."""
     [found] = re.findall(rf"^{start}.*", output, re.MULTILINE)
     return " ".join(str(found).split())
@@ -34,14 +34,14 @@ def test_demo_reports_no_lost_jobs_and_no_double_charges() -> None:
     assert re.search(r"19 orders charged, by \d+ calls of which \d+ were repeats", done.stdout)
     assert "outcome=stale" in done.stdout
     assert "refused=succeeded" in done.stdout
-    assert "2 calls, 1 key A was killed" in row(done.stdout, r"7 +send_receipt +succeeded")
-    assert "2 calls, 1 key B was frozen" in row(done.stdout, r"12 +send_receipt +succeeded")
-    assert "rolled back" in row(done.stdout, r"13 +- ")
-    assert "cancelled" in row(done.stdout, r"3 +pack_parcel")
-    assert "dead-lettered 1 abandoned D1" in row(done.stdout, r"5 +print_label")
+    assert "2 calls, 1 key A was killed" in find_table_row(done.stdout, r"7 +send_receipt +succeeded")
+    assert "2 calls, 1 key B was frozen" in find_table_row(done.stdout, r"12 +send_receipt +succeeded")
+    assert "rolled back" in find_table_row(done.stdout, r"13 +- ")
+    assert "cancelled" in find_table_row(done.stdout, r"3 +pack_parcel")
+    assert "dead-lettered 1 abandoned D1" in find_table_row(done.stdout, r"5 +print_label")
     assert "3 abandoned D3" in done.stdout
-    assert "1 abandoned E - not atomic: twice in the ledger" in row(done.stdout, r"9 +take_twice")
-    assert "1 abandoned F - atomic: once in the ledger" in row(done.stdout, r"10 +take_once")
+    assert "1 abandoned E - not atomic: twice in the ledger" in find_table_row(done.stdout, r"9 +take_twice")
+    assert "1 abandoned F - atomic: once in the ledger" in find_table_row(done.stdout, r"10 +take_once")
     assert [line for line in done.stdout.splitlines() if len(line) > 100] == []
 
 

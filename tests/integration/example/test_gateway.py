@@ -25,14 +25,14 @@ def gateway(tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> I
     return import_module("shop.gateway")
 
 
-def charge(gateway: Any, key: str = "k", **changes: Any) -> str:
+def charge_gateway(gateway: Any, key: str = "k", **changes: Any) -> str:
     values = {"order": 1, "amount": 500, "attempt": 1}
     receipt: str = gateway.charge(key=key, **values | changes)
     return receipt
 
 
 def test_charge_is_recorded_as_one_json_line(gateway: Any, settings: Any) -> None:
-    receipt = charge(gateway, "k", order=7, amount=500, attempt=3)
+    receipt = charge_gateway(gateway, "k", order=7, amount=500, attempt=3)
 
     [line] = settings.GATEWAY_FILE.read_text().splitlines()
     assert json.loads(line) == {
@@ -47,10 +47,10 @@ def test_charge_is_recorded_as_one_json_line(gateway: Any, settings: Any) -> Non
 
 
 def test_a_repeated_key_gets_the_first_answer_and_charges_nothing(gateway: Any) -> None:
-    first = charge(gateway, attempt=1)
-    other = charge(gateway, "another key")
+    first = charge_gateway(gateway, attempt=1)
+    other = charge_gateway(gateway, "another key")
 
-    again = charge(gateway, attempt=2)
+    again = charge_gateway(gateway, attempt=2)
 
     assert again == first != other
     assert [call["charged"] for call in gateway.calls()] == [True, True, False]
@@ -62,7 +62,7 @@ def test_callers_at_the_same_time_are_charged_once(gateway: Any) -> None:
 
     def call(number: int) -> str:
         barrier.wait()
-        return charge(gateway, attempt=number)
+        return charge_gateway(gateway, attempt=number)
 
     with ThreadPoolExecutor(count) as threads:
         receipts = set(threads.map(call, range(count)))
@@ -88,11 +88,11 @@ def test_a_held_order_is_charged_at_once_and_answered_late(gateway: Any) -> None
     gateway._wait_while_held = wait
     try:
         with ThreadPoolExecutor(1) as thread:
-            answer = thread.submit(charge, gateway)
+            answer = thread.submit(charge_gateway, gateway)
             assert charged.wait(WAIT_TIMEOUT)
             assert [call["charged"] for call in gateway.calls()] == [True]
             assert not answer.done()
-            assert charge(gateway, attempt=2), "a repeat is answered at once"
+            assert charge_gateway(gateway, attempt=2), "a repeat is answered at once"
             gateway.hold_responses()
             assert answer.result(WAIT_TIMEOUT)
     finally:

@@ -29,7 +29,9 @@ def test_view_tests_pass_under_the_shops_own_settings(tmp_path: Path) -> None:
     )
     # Our own conftest.py and its plugin set up the databases of the test project, which is another one.
     options = ("-c", str(settings), "--confcutdir", str(tmp_path), "--noconftest", "-p", "no:cacheprovider")
-    changes = {"DATABASE_URL": _with_database(chosen_database())} if chosen_database() != "sqlite" else {}
+    changes = (
+        {"DATABASE_URL": _server_url_for_database(chosen_database())} if chosen_database() != "sqlite" else {}
+    )
 
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "--color=no", *options, str(checks)],
@@ -45,6 +47,6 @@ def test_view_tests_pass_under_the_shops_own_settings(tmp_path: Path) -> None:
     assert "passed" in done.stdout
 
 
-def _with_database(name: str) -> str:
+def _server_url_for_database(name: str) -> str:
     """Return a server's URL with a name of ours; pytest-django makes "test_" and this name."""
     return urlsplit(os.environ[SERVER_URLS[name]])._replace(path="/backwave_views").geturl()

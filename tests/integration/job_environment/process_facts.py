@@ -45,20 +45,20 @@ def collect():
     return {f"{part.__name__}.{name}": str(value) for part in parts for name, value in part()}
 
 
-def shell(line):
+def run_shell_command(line):
     return subprocess.check_output(line, shell=True, text=True, close_fds=False).strip("\n\0")  # noqa: S602
 
 
 def child():
     for name, line in SHELL_COMMANDS.items():
-        yield name, " ".join(shell(line).split())
+        yield name, " ".join(run_shell_command(line).split())
     if connection.vendor != "mysql":  # mysqlclient leaves its sockets to subprocesses, in a command too
-        yield "descriptors", " ".join(shell("ls /proc/self/fd").split())
+        yield "descriptors", " ".join(run_shell_command("ls /proc/self/fd").split())
     # Not through a shell, which may reset the mask.
     for line in subprocess.check_output(["grep", "^Sig[IB]", "/proc/self/status"], text=True).splitlines():
         name, mask = line.split(":")
         yield name, " ".join(each.name for each in signal.Signals if int(mask, 16) >> each - 1 & 1)
-    for entry in shell("env -0").split("\0"):
+    for entry in run_shell_command("env -0").split("\0"):
         yield f"environment.{entry.partition('=')[0]}", zlib.crc32(entry.encode())  # it may be a secret
     process = multiprocessing.get_context("fork").Process(target=os.getpid)
     process.start()
@@ -116,7 +116,7 @@ def logs():
     yield "call_handlers", logging.Logger.callHandlers.__module__
 
 
-def variables(where):
+def database_variables(where):
     sql = {"postgresql": "SHOW ALL", "mysql": "SHOW VARIABLES"}.get(
         connection.vendor,
         "SELECT 'timeout', * FROM pragma_busy_timeout UNION SELECT 'keys', * FROM pragma_foreign_keys",
@@ -128,10 +128,10 @@ def variables(where):
 
 def database():
     with CaptureQueriesContext(connection) as queries:
-        yield from variables("outside")
+        yield from database_variables("outside")
         with transaction.atomic():
-            yield from variables("inside")
-        yield from variables("afterwards")
+            yield from database_variables("inside")
+        yield from database_variables("afterwards")
     yield "queries", [each["sql"].split()[0] for each in queries]
     yield "settings", connection.settings_dict | {"PASSWORD": ""}
     for wrapper in connection.execute_wrappers:
@@ -154,13 +154,13 @@ def socket_options(driver):
 
 def isolation():
     if connection.vendor == "postgresql" and not connection.in_atomic_block:
-        yield "by_statement", level_after("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        yield "by_statement", isolation_level_after("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
         connection.connection.isolation_level = 3  # as OPTIONS["isolation_level"] does
-        yield "by_driver", level_after("SELECT 1")
+        yield "by_driver", isolation_level_after("SELECT 1")
         connection.close()
 
 
-def level_after(statement):
+def isolation_level_after(statement):
     try:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute(statement)

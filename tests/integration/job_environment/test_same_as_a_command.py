@@ -120,7 +120,7 @@ def run(project, *arguments):
         assert wait_for_exit_code(process) == 0
 
 
-def drain(project, kinds, *options):
+def run_jobs_in_worker(project, kinds, *options):
     ready_job(now=None, name="shop.jobs.litter", priority=1)
     for kind in kinds:
         payload = json.dumps({"args": [kind], "kwargs": {}})
@@ -128,7 +128,7 @@ def drain(project, kinds, *options):
     run(project, "backwave_worker", "--drain", "--concurrency", "1", *options)
 
 
-def new_differences(project, kind):
+def unexpected_environment_differences(project, kind):
     command, job = (
         json.loads((project.folder / f"{name}.json").read_text())
         for name in (f"{kind} command" if kind in ("atomic", "async") else "command", kind)
@@ -144,11 +144,11 @@ def new_differences(project, kind):
 
 def test_a_job_differs_from_a_command_only_in_known_ways(project):
     run(project, "observe")
-    drain(project, ["thread", "async", "atomic", "process"])
-    drain(project, ["supervised"], "--processes", "1")
+    run_jobs_in_worker(project, ["thread", "async", "atomic", "process"])
+    run_jobs_in_worker(project, ["supervised"], "--processes", "1")
     project.write(
         "config/settings.py", FILES["config/settings.py"] + SETTINGS + 'BACKWAVE["RUNNER_START"] = "fork"'
     )
-    drain(project, ["fork"])
+    run_jobs_in_worker(project, ["fork"])
 
-    assert [line for kind in HANDLERS for line in new_differences(project, kind)] == []
+    assert [line for kind in HANDLERS for line in unexpected_environment_differences(project, kind)] == []

@@ -13,7 +13,7 @@ from django_backwave.testing import run_jobs, virtual_clock
 from tests.integration.no_false_warnings import jobs
 
 
-def copy_to(alias):
+def copy_database_to(alias):
     connections.close_all()
     shutil.copy(settings.FOLDER / "default", settings.FOLDER / alias)
 
@@ -22,14 +22,14 @@ def run():
     with connections["legacy"].cursor() as cursor:
         cursor.execute("CREATE TABLE customers AS SELECT 1 AS id, 'cleo' AS name")
     ana, ben = User.objects.create(username="ana", is_staff=True), User.objects.create(username="ben")
-    copy_to("replica")
+    copy_database_to("replica")
     replicated = User.objects.using("replica").get(pk=ana.pk)
 
     with virtual_clock(timezone.now() - timedelta(days=4)):
         billed, reminded = jobs.bill.enqueue(ana), jobs.remind.enqueue()
         audited, imported = jobs.audit.enqueue(ana), jobs.import_customers.enqueue()
         jobs.charge.enqueue(7)
-        copy_to("reports")  # with unfinished jobs
+        copy_database_to("reports")  # with unfinished jobs
         run_jobs()
 
         assert jobs.bill.enqueue(replicated).id == billed.id

@@ -6,7 +6,7 @@ from pathlib import Path
 FOLDER = Path(os.environ["RIGHT_FOLDER"])
 
 
-def _file(name, **more):
+def _sqlite_settings(name, **more):
     options = {"transaction_mode": "IMMEDIATE", "timeout": 20}
     return {"ENGINE": "django.db.backends.sqlite3", "NAME": FOLDER / name, "OPTIONS": options, **more}
 
@@ -14,10 +14,10 @@ def _file(name, **more):
 SECRET_KEY = "only for tests"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django_backwave"]
 DATABASES = {
-    "default": _file("default"),
-    "replica": _file("replica", TEST={"MIRROR": "default"}),
-    "reports": _file("reports"),
-    "legacy": _file("legacy"),
+    "default": _sqlite_settings("default"),
+    "replica": _sqlite_settings("replica", TEST={"MIRROR": "default"}),
+    "reports": _sqlite_settings("reports"),
+    "legacy": _sqlite_settings("legacy"),
 }
 BACKWAVE = {"MODULES": ["tests.integration.no_false_warnings.jobs", "tests.kept.handlers"]}
 

@@ -10,7 +10,7 @@ EVENTS = {"Ctrl-C": 0, "Ctrl-Break": 1}
 ALL_ACCESS = 0x1FFFFF
 
 
-def press(pid: int, event: int) -> None:
+def send_console_event(pid: int, event: int) -> None:
     kernel = ctypes.windll.kernel32
     kernel.FreeConsole()
     assert kernel.AttachConsole(pid), ctypes.WinError()
@@ -29,5 +29,5 @@ def press(pid: int, event: int) -> None:
 
 
 if __name__ == "__main__":
-    press(int(sys.argv[1]), EVENTS[sys.argv[2]])
+    send_console_event(int(sys.argv[1]), EVENTS[sys.argv[2]])
     os._exit(0)  # Python's own end would give up the handlers, and the key may still be on its way

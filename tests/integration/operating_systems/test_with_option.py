@@ -16,7 +16,7 @@ from tests.support.processes import WAIT_TIMEOUT, wait_until
 either_way = pytest.mark.parametrize("options", [[], ["--reload"]], ids=["plain", "reload"])
 
 
-def order(port):
+def request_order_page(port):
     """Ask for the page, and return the server's process; None if it doesn't listen."""
     with closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT)) as browser:
         try:
@@ -26,20 +26,20 @@ def order(port):
         return Process(json.load(browser.getresponse())["pid"])
 
 
-def serving(project, options):
+def running_server_and_worker(project, options):
     """Start the site, see the job of a page done, and return the command, the server and the worker."""
     port = free_port()
     project.release("thread")
     jobs.wait.enqueue("thread")
     command = project.worker(*options, "--with", f"runserver 127.0.0.1:{port}")
-    server = wait_until(lambda: order(port), what="the page")
+    server = wait_until(lambda: request_order_page(port), what="the page")
     wait_until(Entry.objects.filter(what="order").exists)
     return command, server, project.process("thread")
 
 
 @either_way
 def test_ctrl_c_ends_the_server_and_the_worker(project, options):
-    command, server, worker = serving(project, options)
+    command, server, worker = running_server_and_worker(project, options)
 
     command.stop()
 
@@ -53,7 +53,7 @@ def test_ctrl_c_ends_the_server_and_the_worker(project, options):
 @not_on_macos
 @either_way
 def test_a_hard_kill_leaves_no_server_and_no_worker(project, options):
-    command, server, worker = serving(project, options)
+    command, server, worker = running_server_and_worker(project, options)
 
     command.process().kill()
 

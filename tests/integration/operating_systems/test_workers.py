@@ -153,7 +153,7 @@ def test_the_socket_of_a_connection_is_found(db):
 
 
 @pytest.fixture
-def channel():
+def rabbitmq_channel():
     """A channel to the RabbitMQ at 127.0.0.1 whose port the environment names."""
     if not RABBITMQ_PORT:
         pytest.skip("needs the port of a RabbitMQ at 127.0.0.1 in BACKWAVE_TEST_RABBITMQ_PORT")
@@ -164,14 +164,14 @@ def channel():
     link._connection.ioloop.close()  # pika leaves its sockets open
 
 
-def test_the_consumer_takes_each_message_once(channel, project):
+def test_the_consumer_takes_each_message_once(rabbitmq_channel, project):
     broker = {"HOST": "127.0.0.1", "PORT": RABBITMQ_PORT}
     consumer = project.start("backwave_consume", "--declare", RABBITMQ=broker)
     consumer.wait_for("action=consuming")
 
     for what in "aab":
         properties = pika.BasicProperties(message_id=what, content_type="application/json")
-        channel.basic_publish("", jobs.QUEUE, json.dumps({"what": what}), properties)
+        rabbitmq_channel.basic_publish("", jobs.QUEUE, json.dumps({"what": what}), properties)
     wait_until(lambda: {*written_entries()} == {"a", "b"})
 
     consumer.stop()

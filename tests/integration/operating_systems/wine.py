@@ -122,7 +122,7 @@ class Wine:
 
 
 @contextmanager
-def broker() -> Iterator[dict[str, str]]:
+def running_rabbitmq() -> Iterator[dict[str, str]]:
     """Start RabbitMQ if it is installed, and give the variable that names it."""
     settings.configure(INSTALLED_APPS=["django_backwave"])
     django.setup()
@@ -147,7 +147,7 @@ def main(folder: str, *options: str) -> int:
     wine = Wine(Path(folder).resolve())
     wine.install()
     with wine.running():
-        with broker() as variables:
+        with running_rabbitmq() as variables:
             codes = {wine.pytest(*options, BACKWAVE_TEST_DATABASE="sqlite", **variables)}
         with PostgresServer() as server:
             variables = {"BACKWAVE_TEST_POSTGRES_URL": server.url("backwave")}

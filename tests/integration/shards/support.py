@@ -75,21 +75,23 @@ def _copy_database(alias, folder, stack):
         return name
     name = f"{source}_{alias}"
     drop = f"DROP DATABASE IF EXISTS {name}" + " WITH (FORCE)" * (connection.vendor == "postgresql")
-    _execute(drop)
-    stack.callback(_execute, drop)
+    _execute_sql(drop)
+    stack.callback(_execute_sql, drop)
     if connection.vendor == "postgresql":
-        _execute(
+        _execute_sql(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
             "WHERE datname = current_database() AND pid <> pg_backend_pid()",
             f"CREATE DATABASE {name} TEMPLATE {source}",
         )
     else:
         tables = connection.introspection.table_names()
-        _execute(f"CREATE DATABASE {name}", *(f"CREATE TABLE {name}.{each} LIKE {each}" for each in tables))
+        _execute_sql(
+            f"CREATE DATABASE {name}", *(f"CREATE TABLE {name}.{each} LIKE {each}" for each in tables)
+        )
     return name
 
 
-def _execute(*statements):
+def _execute_sql(*statements):
     with connection.cursor() as cursor:
         for sql in statements:
             cursor.execute(sql)

@@ -26,7 +26,7 @@ pytestmark = [*SHARDED, pytest.mark.only_on("postgres", "mysql"), pytest.mark.ex
 LAST = ALIASES[-1]
 
 
-def quarantine(alias, now):
+def create_quarantined_job(alias, now):
     job = ready_job(using=alias, now=now, queue="default")
     Job.objects.using(alias).filter(pk=job.pk).update(state=JobState.QUARANTINED, finished_at=job.due_at)
 
@@ -45,7 +45,7 @@ def test_unreachable_shard_is_reported_once_and_its_problems_stay_open(shards, i
                 sent += inbox.minutes(is_served=False)
         return sent
 
-    quarantine(LAST, clock.now)
+    create_quarantined_job(LAST, clock.now)
     [first] = looks(1, ["default", *ALIASES])
     with shards.last_away():
         [away] = looks(3, ["default", *ALIASES[:-1]])
@@ -60,7 +60,7 @@ def test_unreachable_shard_is_reported_once_and_its_problems_stay_open(shards, i
 def test_a_link_leads_to_the_shards_site(shards, inbox, clock, settings):  # noqa: F811
     before, settings.ROOT_URLCONF = set(all_sites), ModuleType("urls")
     settings.ROOT_URLCONF.urlpatterns = [path("jobs/", include(urls())), path("admin/", admin.site.urls)]
-    quarantine("us", clock.now)
+    create_quarantined_job("us", clock.now)
     try:
         [digest] = inbox.minutes()
     finally:
@@ -72,7 +72,7 @@ def test_a_link_leads_to_the_shards_site(shards, inbox, clock, settings):  # noq
 @pytest.mark.not_on("mysql")
 @pytest.mark.process
 def test_workers_of_two_shards_send_one_mail_about_a_third(shards, mail_file):  # noqa: F811
-    quarantine("asia", None)
+    create_quarantined_job("asia", None)
     environment = shards.environment | alert_environment(mail_file, base="tests.integration.shards.settings")
     with ExitStack() as stack:
         for alias in ("eu", "us"):

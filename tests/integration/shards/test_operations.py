@@ -13,12 +13,12 @@ from tests.integration.shards.support import ALIASES, SHARDED, declare_schedule
 pytestmark = [*SHARDED, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def ids_in(*aliases):
+def enqueue_on_shards(*aliases):
     return [where.using(database=alias).enqueue().id for alias in aliases]
 
 
 def test_no_shard_is_changed_if_one_is_outside_the_transaction():
-    ids = ids_in("eu", "us", "asia")
+    ids = enqueue_on_shards("eu", "us", "asia")
 
     with transaction.atomic(using="eu"), pytest.raises(ForeignTransaction, match="than 'us'"):
         operations.cancel(ids)
@@ -27,7 +27,7 @@ def test_no_shard_is_changed_if_one_is_outside_the_transaction():
 
 
 def test_rollback_on_all_shards_undoes_a_multi_shard_cancel():
-    ids = ids_in("eu", "us")
+    ids = enqueue_on_shards("eu", "us")
 
     with transaction.atomic(using="eu"), transaction.atomic(using="us"):
         assert len(operations.cancel(ids)) == 2
@@ -51,7 +51,7 @@ def test_operation_inside_another_shards_transaction_raises_foreign_transaction(
 
 
 def test_a_callback_may_operate_on_other_shards():
-    ids = ids_in("eu", "us")
+    ids = enqueue_on_shards("eu", "us")
 
     with transaction.atomic(using="eu"):
         transaction.on_commit(lambda: operations.cancel(ids), using="eu")
@@ -68,7 +68,7 @@ def test_a_callback_may_operate_on_other_shards():
     ],
 )
 def test_cancel_commits_separately_with_an_explicit_database_or_if_allowed(settings, options, using):
-    ids = ids_in("us")
+    ids = enqueue_on_shards("us")
     settings.BACKWAVE = options
 
     with transaction.atomic(using="eu"):

@@ -66,7 +66,7 @@ pytestmark = [
 ]
 
 
-def task_on(alias):
+def task_for_database(alias):
     return where.using(database=alias)
 
 
@@ -114,7 +114,7 @@ def test_a_job_that_could_commit_without_its_transaction_is_refused(settings):
     with pytest.raises(ForeignTransaction, match="shards 'eu' and 'us'"):
         enqueue_in_transactions("eu", "us")
     with pytest.raises(ForeignTransaction, match="outbox='eu'"), transaction.atomic(using="eu"):
-        task_on("us").enqueue()
+        task_for_database("us").enqueue()
     with pytest.raises(ForeignTransaction):
         enqueue_in_transactions(on_shard("us"), "eu")
     settings.BACKWAVE = {"SHARDS": ALIASES, "DATABASE": "eu"}
@@ -132,13 +132,13 @@ def test_a_job_that_could_commit_without_its_transaction_is_refused(settings):
 
 
 def test_unknown_shard_alias_and_cross_shard_parent_are_rejected():
-    for call in (lambda: on_shard("EU"), lambda: on_shard(None), task_on("other").enqueue):
+    for call in (lambda: on_shard("EU"), lambda: on_shard(None), task_for_database("other").enqueue):
         with pytest.raises(InvalidShard, match="one of 'default', 'eu', 'us'"):
             call()
     with pytest.raises(InvalidJob, match="alias of DATABASES, got 'mars'"):
-        task_on("mars")
+        task_for_database("mars")
     with pytest.raises(InvalidJob, match="in another shard"):
-        task_on("us").using(after=task_on("eu").enqueue()).enqueue()
+        task_for_database("us").using(after=task_for_database("eu").enqueue()).enqueue()
 
 
 def test_each_way_to_enqueue_keeps_its_shard():
@@ -146,16 +146,19 @@ def test_each_way_to_enqueue_keeps_its_shard():
         with on_shard("asia"):
             return await where.aenqueue()
 
-    text = task_on("us").prepare().dumps()
+    text = task_for_database("us").prepare().dumps()
     with on_shard("eu"):
         repeated = PreparedEnqueue.loads(text).enqueue()
-    [one_of_many], keyed = enqueue_many(task_on("eu"), [((), {})]), task_on("us").using(key="k").enqueue()
+    [one_of_many], keyed = (
+        enqueue_many(task_for_database("eu"), [((), {})]),
+        task_for_database("us").using(key="k").enqueue(),
+    )
     found = [
         asyncio.run(from_a_coroutine()),
         repeated,
         one_of_many,
         keyed,
-        task_on("us").using(key="k").enqueue(),
+        task_for_database("us").using(key="k").enqueue(),
     ]
 
     assert [(*databases_with_job(each), each.database) for each in found] == [
@@ -164,8 +167,8 @@ def test_each_way_to_enqueue_keeps_its_shard():
 
 
 def test_result_its_pickle_and_its_handle_query_only_their_shard():
-    parent = task_on("asia").enqueue()
-    child = task_on("asia").using(after=parent).enqueue()
+    parent = task_for_database("asia").enqueue()
+    child = task_for_database("asia").using(after=parent).enqueue()
     with ExitStack() as stack:
         others = [stack.enter_context(CaptureQueriesContext(connections[each])) for each in ("default", "eu")]
         copy = pickle.loads(pickle.dumps(child))  # noqa: S301
@@ -181,7 +184,11 @@ def test_result_its_pickle_and_its_handle_query_only_their_shard():
 
 
 def test_a_bare_id_is_found_in_any_shard():
-    first, second, missing = task_on("us").enqueue(), task_on("africa").enqueue(), str(new_id())
+    first, second, missing = (
+        task_for_database("us").enqueue(),
+        task_for_database("africa").enqueue(),
+        str(new_id()),
+    )
 
     assert (where.get_result(second.id).database, why(second.id).database) == ("africa", "africa")
     assert len(operations.cancel([first.id, second.id, missing])) == 2
@@ -191,7 +198,10 @@ def test_a_bare_id_is_found_in_any_shard():
 
 
 def test_the_progress_of_a_job_is_read_in_its_shard():
-    result, template = task_on("us").enqueue(), Template("{% load backwave %}{% backwave_progress job %}")
+    result, template = (
+        task_for_database("us").enqueue(),
+        Template("{% load backwave %}{% backwave_progress job %}"),
+    )
     pages = [template.render(Context({"job": each})) for each in (result, result.id)]
     run_jobs()
 
@@ -202,7 +212,7 @@ def test_the_progress_of_a_job_is_read_in_its_shard():
 @pytest.mark.only_on("postgres", "mysql")
 def test_unknown_id_raises_operational_error_while_a_shard_is_unreachable(shards, settings):
     settings.BACKWAVE = {"SHARDS": ALIASES[::-1]}
-    result = task_on("eu").enqueue()
+    result = task_for_database("eu").enqueue()
     with shards.last_away():
         assert where.get_result(result.id).database == "eu"
         with pytest.raises(OperationalError):
@@ -234,7 +244,7 @@ def test_a_router_names_the_shard_of_a_request(settings, usual):
         "us",
         "asia",
     ]
-    assert task_on(usual or "default").enqueue().database == (usual or "default")
+    assert task_for_database(usual or "default").enqueue().database == (usual or "default")
     if usual is None:
         ByRequest.shard = "other"
         with pytest.raises(InvalidShard, match="got 'other'"):
@@ -376,7 +386,7 @@ def test_outbox_delivers_jobs_between_shards():
 
 
 def test_nothing_is_written_to_a_shard_that_was_removed(settings, clock):
-    prepared, result = task_on("us").prepare(), task_on("us").using(outbox="eu").enqueue()
+    prepared, result = task_for_database("us").prepare(), task_for_database("us").using(outbox="eu").enqueue()
     settings.BACKWAVE = {"SHARDS": ["eu"]}
 
     with pytest.raises(InvalidShard, match="got 'us'"):
@@ -491,24 +501,24 @@ def test_atomic_requests_on_a_shard_gives_w035(settings, monkeypatch, listed, wa
     assert [text.split("'")[1] for text in told] == warned
 
 
-class OnlyJobs:
+class JobsOnlyRouter:
     def db_for_write(self, model, **hints):
         return current_shard() if model._meta.app_label == "django_backwave" else None
 
     db_for_read = db_for_write
 
 
-class OnlyWrites:
+class WritesOnlyRouter:
     def db_for_write(self, model, **hints):
         return current_shard()
 
 
-class NeedsRequest:
+class RequestDependentRouter:
     def db_for_write(self, model, **hints):
         raise LookupError("no request")
 
 
-class ReadsFromReplica(OnlyWrites):
+class ReplicaRouter(WritesOnlyRouter):
     def db_for_read(self, model, **hints):
         return "other"
 
@@ -517,12 +527,12 @@ class ReadsFromReplica(OnlyWrites):
     ("routers", "warned"),
     [
         ([], ["W036"]),
-        ([OnlyJobs()], ["W036"]),
-        ([OnlyWrites()], ["W036"]),
-        ([NeedsRequest()], ["W036"]),
+        ([JobsOnlyRouter()], ["W036"]),
+        ([WritesOnlyRouter()], ["W036"]),
+        ([RequestDependentRouter()], ["W036"]),
         (["tests.integration.shards.jobs.Router"], []),
-        (["tests.integration.shards.jobs.Router", OnlyJobs()], []),
-        ([ReadsFromReplica()], []),
+        (["tests.integration.shards.jobs.Router", JobsOnlyRouter()], []),
+        ([ReplicaRouter()], []),
     ],
 )
 def test_routers_that_ignore_current_shard_give_w036(settings, routers, warned):

@@ -50,21 +50,21 @@ def approve(context):
     return context.receive("approved", timeout=3600)
 
 
-def order_in(alias, pk=1):
+def create_order_in(alias, pk=1):
     return Entry.objects.using(alias).create(pk=pk, key=f"open:{pk}")
 
 
 def test_job_runs_in_the_shard_of_its_model_instance_argument():
-    order_in("default")
+    create_order_in("default")
 
-    settle.enqueue(order_in("eu"))
+    settle.enqueue(create_order_in("eu"))
     run_jobs()
 
     assert (entry_keys("default"), entry_keys("eu")) == (["open:1"], ["paid"])
 
 
 def test_instance_argument_selects_the_shard_for_every_enqueue_method():
-    order, user = order_in("eu"), User.objects.create(username="ada")
+    order, user = create_order_in("eu"), User.objects.create(username="ada")
     found = [
         look.enqueue(user, {"nested": [order]}),
         look.enqueue(Basket([order])),
@@ -93,7 +93,7 @@ def test_instance_shard_overrides_the_router_unless_its_model_is_shared(settings
         def db_for_write(self, model, **hints):
             return "default" if model is User else current_shard() or "us"
 
-    order, user = order_in("eu"), User.objects.create(username="ada")
+    order, user = create_order_in("eu"), User.objects.create(username="ada")
     settings.DATABASE_ROUTERS = [ByRequest()]
 
     assert [look.enqueue(each).database for each in (order, user)] == ["eu", "us"]
@@ -105,7 +105,7 @@ def test_an_instance_from_a_replica_chooses_its_primary(declared, settings, monk
         def db_for_read(self, model, **hints):
             return "other" if current_shard() == "eu" and not declared else current_shard()
 
-    order = order_in("eu")
+    order = create_order_in("eu")
     order._state.db, settings.DATABASE_ROUTERS = "other", [Replicated()]
     monkeypatch.setitem(connections["other"].settings_dict["TEST"], "MIRROR", "eu" if declared else None)
 
@@ -113,11 +113,11 @@ def test_an_instance_from_a_replica_chooses_its_primary(declared, settings, monk
 
 
 def test_enqueue_many_routes_each_call_to_its_shard_and_writes_all_or_none():
-    orders = [order_in("us", 1), order_in("eu", 2), order_in("us", 3)]
+    orders = [create_order_in("us", 1), create_order_in("eu", 2), create_order_in("us", 3)]
 
     results = enqueue_many(once, [((each,), {}) for each in orders])
     with pytest.raises(DuplicateKey):
-        enqueue_many(once, [((order_in("eu", 4),), {}), ((orders[0],), {})])
+        enqueue_many(once, [((create_order_in("eu", 4),), {}), ((orders[0],), {})])
 
     assert [(databases_with_job(each), each.key) for each in results] == [
         (["us"], "order:1"),
@@ -131,7 +131,7 @@ def test_partial_commit_across_shards_raises_outcome_unknown_and_can_be_retried(
     def fail():
         raise OperationalError("lost")
 
-    calls = [((order_in(alias),), {}) for alias in ("eu", "us")]
+    calls = [((create_order_in(alias),), {}) for alias in ("eu", "us")]
     with monkeypatch.context() as patch, pytest.raises(EnqueueOutcomeUnknown) as caught:
         patch.setattr(connections["eu"], "commit", fail)
         enqueue_many(look, calls)
@@ -143,7 +143,7 @@ def test_partial_commit_across_shards_raises_outcome_unknown_and_can_be_retried(
 
 
 def test_a_job_that_cannot_go_to_its_instances_shard_is_warned_of_or_refused(settings):
-    order, other = order_in("eu"), order_in("us")
+    order, other = create_order_in("eu"), create_order_in("us")
     parent = where.using(database="default").enqueue()
 
     def in_a_transaction():
@@ -173,7 +173,7 @@ def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(se
     for block in (on_shard("default"), serving_shard("default")):
         with block:
             tick.enqueue(7)
-    look.enqueue(order_in("default"))
+    look.enqueue(create_order_in("default"))
     with pytest.warns(LikelyMistake, match="Nothing has chosen"), transaction.atomic():
         tick.enqueue(7)
 
@@ -205,7 +205,7 @@ def test_a_parent_in_another_shard_is_refused_at_the_enqueue(outbox):
 @pytest.mark.parametrize("given", ["result", "handle", "id"])
 def test_job_without_a_shard_goes_to_its_parents_shard_with_a_warning(settings, given):
     """0.3 took these enqueues, and ran all of the jobs in the usual database."""
-    parent = look.enqueue(order_in("eu"))
+    parent = look.enqueue(create_order_in("eu"))
     child = where.using(after=getattr(parent, given, parent))
 
     def in_a_handler():
@@ -230,7 +230,7 @@ def test_job_without_a_shard_goes_to_its_parents_shard_with_a_warning(settings, 
 
 
 def test_shard_of_a_parent_id_overrides_the_instance_shard_with_a_warning(django_assert_max_num_queries):
-    order, child = order_in("eu"), look.using(after=look.using(database="default").enqueue().id)
+    order, child = create_order_in("eu"), look.using(after=look.using(database="default").enqueue().id)
 
     with pytest.warns(LikelyMistake, match="from the shard 'eu'"), django_assert_max_num_queries(20):
         found = enqueue_many(child, [((order,), {})] * 40)
@@ -239,13 +239,13 @@ def test_shard_of_a_parent_id_overrides_the_instance_shard_with_a_warning(django
 
 
 def test_job_with_a_chosen_shard_rejects_a_parent_in_another_shard(settings):
-    parent, other = look.enqueue(order_in("eu")), look.enqueue(order_in("us"))
+    parent, other = look.enqueue(create_order_in("eu")), look.enqueue(create_order_in("us"))
     child = look.using(after=parent)
 
     for block in (on_shard("default"), transaction.atomic(), serving_shard("us")):
         with block, pytest.raises(InvalidJob, match="another shard, 'eu'"):
             child.enqueue()
-    for call in (lambda: child.enqueue(order_in("default")), child.using(database="default").enqueue):
+    for call in (lambda: child.enqueue(create_order_in("default")), child.using(database="default").enqueue):
         with pytest.raises(InvalidJob, match="another shard, 'eu'"):
             call()
     with pytest.raises(InvalidJob, match="several shards, here 'eu' and 'us'"):
@@ -269,7 +269,7 @@ def test_outbox_delivery_job_is_not_mistaken_for_the_parent_with_the_same_id(del
 
 
 def test_a_job_follows_the_id_of_a_parent_that_is_still_in_the_outbox():
-    order = order_in("eu")
+    order = create_order_in("eu")
     with transaction.atomic():
         parent = look.using(outbox="default").enqueue(order)
         with pytest.warns(LikelyMistake, match="follows its after= to 'eu'"):

@@ -30,13 +30,13 @@ on_a_server = pytest.mark.only_on("postgres", "mysql")
 *OTHERS, LAST = ALIASES
 
 
-def serving(shards, *arguments, **environment):
+def running_shard_workers(shards, *arguments, **environment):
     return processes.running_command(
         "backwave_worker", "--shard", "all", *arguments, **shards.environment | environment
     )
 
 
-def run(shards, *arguments, **environment):
+def run_command_on_shards(shards, *arguments, **environment):
     # A drain of all shards starts a process for each of them, and again in each round.
     deadline = len(ALIASES) * processes.WAIT_TIMEOUT
     return processes.run_command(*arguments, deadline=deadline, **shards.environment | environment)
@@ -57,7 +57,7 @@ def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
         where_apart.using(database="eu").enqueue(),
     ]
 
-    drain = run(shards, "backwave_worker", "--shard", "all", "--drain")
+    drain = run_command_on_shards(shards, "backwave_worker", "--shard", "all", "--drain")
 
     assert drain.code == 0, drain
     assert [each.wait(0) for each in results] == [None, "us", "eu"]
@@ -71,21 +71,24 @@ def test_a_drain_fails_if_one_shard_has_a_job_that_got_no_runner(shards):
     soon = timezone.now() + timedelta(seconds=50)  # as a hand-back leaves it
     Job.objects.using("eu").update(first_due_at=timezone.now(), due_at=soon, cause=NO_RUNNER_CAUSE)
 
-    drain = run(shards, "backwave_worker", "--shard", "all", "--drain")
+    drain = run_command_on_shards(shards, "backwave_worker", "--shard", "all", "--drain")
 
     assert drain.code == 1, drain
     assert drain.lines_with("action=drain_incomplete", result.id)
 
 
 def test_worker_without_shard_option_warns_that_it_serves_only_one_shard(shards):
-    plain, told = (run(shards, "backwave_worker", "--drain", *more) for more in ((), ("--shard", "default")))
+    plain, told = (
+        run_command_on_shards(shards, "backwave_worker", "--drain", *more)
+        for more in ((), ("--shard", "default"))
+    )
 
     assert plain.lines_with("WARNING", "action=one_shard", "database=default", "--shard all")
     assert (told.code, told.lines_with("action=one_shard")) == (0, [])
 
 
 @contextmanager
-def killing(process):
+def kill_workers_periodically(process):
     """Kill a child every two seconds, each shard's in turn."""
     over = threading.Event()
 
@@ -105,33 +108,33 @@ def killing(process):
         killer.join()
 
 
-def order(aliases, number):
+def place_orders(aliases, number):
     for alias in aliases:
         with transaction.atomic(using=alias):
             Entry.objects.using(alias).create(key=f"order:{alias}{number}")
             pay.enqueue(f"{alias}{number}")
 
 
-def are_done(aliases):
+def all_jobs_finished(aliases):
     return not any(Job.objects.using(alias).filter(state__in=UNFINISHED).exists() for alias in aliases)
 
 
-def ledger(shards, *, each, away_for, children):
+def pay_orders_under_faults(shards, *, each, away_for, children):
     """Pay orders while children are killed and the last shard is away for a time."""
-    with serving(shards, "--processes", str(children), "--poll", "0.2") as process:
+    with running_shard_workers(shards, "--processes", str(children), "--poll", "0.2") as process:
         wait_until(
             lambda: all(len(worker_pids(process, alias)) >= children for alias in ALIASES), what=process
         )
         with ExitStack() as away:
-            with killing(process):
+            with kill_workers_periodically(process):
                 for number in range(each):
-                    order([LAST], number)
+                    place_orders([LAST], number)
                 away.enter_context(shards.last_away())
                 for number in range(each):
-                    order(OTHERS, number)
+                    place_orders(OTHERS, number)
                     time.sleep(away_for / each)
-            wait_until(lambda: are_done(OTHERS), what=process)
-        wait_until(lambda: are_done([LAST]), what=process)
+            wait_until(lambda: all_jobs_finished(OTHERS), what=process)
+        wait_until(lambda: all_jobs_finished([LAST]), what=process)
         process.wait_for("action=child_died")
         process.send(signal.SIGTERM)
         process.wait()
@@ -139,20 +142,20 @@ def ledger(shards, *, each, away_for, children):
         assert entry_keys(alias, "paid") == sorted(f"paid:{alias}{number}" for number in range(each))
 
 
-def longest_pause(alias):
+def longest_gap_between_jobs(alias):
     ends = sorted(Job.objects.using(alias).values_list("finished_at", flat=True))
     return max(later - earlier for earlier, later in pairwise(ends)).total_seconds()
 
 
 def test_each_order_is_paid_once_in_its_shard(shards):
-    ledger(shards, each=30, away_for=4, children=1)
+    pay_orders_under_faults(shards, each=30, away_for=4, children=1)
 
 
 @pytest.mark.extra
 def test_2000_orders_are_each_paid_once_despite_a_shard_outage(shards):
-    ledger(shards, each=500, away_for=20, children=2)
+    pay_orders_under_faults(shards, each=500, away_for=20, children=2)
 
-    pauses = {alias: longest_pause(alias) for alias in OTHERS}
+    pauses = {alias: longest_gap_between_jobs(alias) for alias in OTHERS}
     print(f"The longest pauses: {pauses}")
 
 
@@ -161,7 +164,7 @@ def test_each_occurrence_makes_one_job(shards, occurrences):
     def ticks(alias):
         return [row.payload["kwargs"]["at"] for row in Job.objects.using(alias).filter(name=tick.job_name)]
 
-    with serving(shards, BACKWAVE_TEST_TICKS="1") as process:
+    with running_shard_workers(shards, BACKWAVE_TEST_TICKS="1") as process:
         for alias in ALIASES:
             process.wait_for("action=worker_started", f"database={alias} ")
         before = len(ticks("default"))
@@ -185,7 +188,7 @@ def test_supervisor_runs_without_an_unreachable_shard_and_serves_it_on_recovery(
         process.wait_for("action=child_not_started", f"shard={LAST}")
         for handler in (where, where_apart):
             assert handler.using(database="eu").enqueue().wait(processes.WAIT_TIMEOUT) == "eu"
-        assert run(shards, "backwave_prune", "--shard", "eu").code == 0
+        assert run_command_on_shards(shards, "backwave_prune", "--shard", "eu").code == 0
         os.kill(worker_pids(process, "eu")[0], signal.SIGKILL)
         alive.unlink(missing_ok=True)
         wait_until(lambda: len(worker_pids(process, "eu")) == 2 and alive.exists(), what=process)
@@ -230,7 +233,7 @@ def test_get_result_health_and_status_time_out_on_an_unresponsive_shard(shards, 
         with pytest.raises(OperationalError, match=f"'{LAST}' has not answered"):
             where.get_result(str(new_id()))
         told = health.find_problems({})
-        status = run(shards, "backwave_status", "--shard", "all")
+        status = run_command_on_shards(shards, "backwave_status", "--shard", "all")
     health.concern_cache.found.clear()
 
     assert [each for each in told if "does not answer" in each] == [f"{LAST}: The database does not answer."]
@@ -238,7 +241,7 @@ def test_get_result_health_and_status_time_out_on_an_unresponsive_shard(shards, 
 
 
 def test_supervisor_exits_if_a_job_module_cannot_be_imported(shards):
-    with serving(shards, BACKWAVE_TEST_MODULES="tests.no_such_module") as process:
+    with running_shard_workers(shards, BACKWAVE_TEST_MODULES="tests.no_such_module") as process:
         assert process.wait() == 1
 
     assert len(process.lines_with("action=child_not_started")) == 1

@@ -65,7 +65,7 @@ TABLE = Job._meta.db_table
 
 
 @pytest.fixture(autouse=True)
-def _no_schedules(monkeypatch):
+def _clear_declared_schedules(monkeypatch):
     monkeypatch.setattr("django_backwave.features.schedules.declared._declared", {})
 
 
@@ -81,11 +81,11 @@ def data_findings(*, now=NOW, known=(NAME,), **limits):
 
 def corrupt_job(job, **columns):
     """Write columns of a job's row by hand, past the constraint of the database if need be."""
-    with unconstrained():
+    with disable_check_constraints():
         Job.objects.filter(pk=job.job_id if hasattr(job, "job_id") else job.pk).update(**columns)
 
 
-class unconstrained:  # noqa: N801 - it reads as what it says
+class disable_check_constraints:  # noqa: N801 - it reads as what it says
     """A database that takes a RUNNING row without a lease; on PostgreSQL until the test's rollback."""
 
     SWITCH = {
@@ -183,7 +183,7 @@ def test_every_check_answers_in_a_fixed_order():
 def test_random_valid_store_operations_cause_no_false_findings(seed):
     """It never cries wolf: failures kept and reset, hand-backs, cancels of what fails, long histories."""
     chance = random.Random(seed)
-    day, seen = _Day(chance), set()
+    day, seen = _RandomWorkload(chance), set()
     for step in range(300):
         day.step()
         if step % 30 == 29:
@@ -195,7 +195,7 @@ def test_random_valid_store_operations_cause_no_false_findings(seed):
     assert seen == {*JobState} - {JobState.WAITING, JobState.QUARANTINED}
 
 
-class _Day:
+class _RandomWorkload:
     """Random operations through the store's doors, on a virtual clock."""
 
     QUEUES = ("mail", "reports")

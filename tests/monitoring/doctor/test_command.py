@@ -33,14 +33,14 @@ pytestmark = [
 ]
 
 
-def broken() -> Job:
+def create_corrupt_job() -> Job:
     """Return a job whose row no door of the store has left like this."""
     job = ready_job(now=None, name=JOB_NAME)
     Job.objects.filter(pk=job.pk).update(failures=1)
     return job
 
 
-def late() -> Job:
+def create_overdue_job() -> Job:
     """Return a job that has been due for two hours."""
     return ready_job(name=JOB_NAME, now=datetime.now(UTC) - timedelta(hours=2))
 
@@ -57,7 +57,7 @@ def test_healthy_database_prints_one_line_and_exits_with_code_0():
 
 
 def test_warning_exits_with_code_1():
-    late()
+    create_overdue_job()
     register_live_worker()
 
     out, code = run_doctor("--verbosity", "0")
@@ -69,8 +69,8 @@ def test_warning_exits_with_code_1():
 
 
 def test_error_exits_with_code_2_even_with_warnings():
-    job = broken()
-    late()
+    job = create_corrupt_job()
+    create_overdue_job()
 
     out, code = run_doctor("--verbosity", "0")
 
@@ -84,7 +84,7 @@ def test_error_exits_with_code_2_even_with_warnings():
 
 
 def test_json_has_every_check():
-    broken()
+    create_corrupt_job()
 
     out, code = run_doctor("--json")
     told = json.loads(out)
@@ -104,7 +104,7 @@ def test_verbosity_two_shows_what_was_fine_and_what_is_not_available():
 
 
 def test_thresholds_can_be_given():
-    late()
+    create_overdue_job()
     register_live_worker()
 
     assert run_doctor("--max-due-age", "86400")[1] == 0

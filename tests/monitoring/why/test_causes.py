@@ -63,7 +63,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
 
 @pytest.fixture(autouse=True)
-def _at_now():
+def _freeze_clock():
     with clock.use_virtual_clock(lambda _: NOW):
         yield
 
@@ -93,13 +93,13 @@ def quarantined():
     return job_row(job)
 
 
-def paused(**target):
+def create_paused_job(**target):
     job = ready_job()
     operations.pause(**target)
     return job
 
 
-def cancelled_by_its_parent():
+def job_cancelled_by_parent():
     parent = ready_job(queue="first")
     [child], _ = insert_child_jobs([new_job(after=(Parent(parent.pk),))], using="default")
     operations.cancel([parent.pk])
@@ -114,7 +114,7 @@ def discarded():
     return job
 
 
-def asleep():
+def create_sleeping_job():
     job = claimed_job()
     steps.write_step_mark(
         StepRecord("pause", "sleep", NOW, until=now_plus(600)), job.key, worker=WORKER, using="default"
@@ -124,7 +124,7 @@ def asleep():
 
 
 OPERABLE = {
-    "after-cancelled": cancelled_by_its_parent,
+    "after-cancelled": job_cancelled_by_parent,
     "cancelled": cancelled,
     "expired": expired,
     "given-up": lambda: job_after_attempt(FAILED, max_attempts=1),
@@ -134,9 +134,9 @@ OPERABLE = {
     "later": lambda: ready_job(run_after=now_plus(600)),
     "retry": lambda: job_after_attempt(FAILED),
     "snoozed": lambda: job_after_attempt(Snoozed(600)),
-    "sleeping": asleep,
-    "queue-paused": lambda: paused(queue="default"),
-    "name-paused": lambda: paused(name=JOB_NAME),
+    "sleeping": create_sleeping_job,
+    "queue-paused": lambda: create_paused_job(queue="default"),
+    "name-paused": lambda: create_paused_job(name=JOB_NAME),
 }
 
 

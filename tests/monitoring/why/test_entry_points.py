@@ -24,7 +24,7 @@ from tests.support.factories import (
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def command(*args):
+def run_why_command(*args):
     out = StringIO()
     try:
         call_command("backwave_why", *map(str, args), stdout=out)
@@ -55,9 +55,9 @@ def test_the_command_prints_reasons_and_remedies():
     job = ready_job(run_after=now_plus(60), queue="a\x1b[2J")
     with clock.use_virtual_clock(lambda _: NOW):
         register_live_worker(queues=["other"])
-        code, out = command(job.pk)
+        code, out = run_why_command(job.pk)
         register_live_worker()
-        calm, as_json = command(job.pk, "--json")
+        calm, as_json = run_why_command(job.pk, "--json")
 
     assert (code, calm) == (1, 0)
     assert out.splitlines()[:4] == [
@@ -93,7 +93,7 @@ def test_the_command_prints_reasons_and_remedies():
 )
 def test_the_command_names_bad_input(args, said):
     with pytest.raises(CommandError, match=said):
-        command(*args)
+        run_why_command(*args)
 
 
 def test_reason_buttons_need_permission_and_queue_names_are_escaped():

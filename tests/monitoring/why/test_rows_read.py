@@ -31,7 +31,7 @@ FILL = f"""
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _crowd(django_db_setup, django_db_blocker):
+def _large_job_table(django_db_setup, django_db_blocker):
     with django_db_blocker.unblock(), filled_job_table({"postgresql": FILL}):
         yield
 

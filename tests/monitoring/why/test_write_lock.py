@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
+def short_lock_timeouts(monkeypatch):
     monkeypatch.setattr(why, "STATEMENT_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 0.05)
 

@@ -74,17 +74,17 @@ def large_job_table(django_db_setup, django_db_blocker):
         yield
 
 
-def statements(call):
+def capture_job_statements(call):
     """Return what a call sends to our tables, and undo what it did."""
     return [
         (sql, params) for sql, params in capture_statements(call) if any(table in sql for table in TABLES)
     ]
 
 
-def assert_quick(call, *indexes, most=60):
+def assert_uses_indexes(call, *indexes, most=60):
     """Assert that no statement of a call reads a whole table, that these indexes serve, and few pages."""
     used = set()
-    for sql, params in statements(call):
+    for sql, params in capture_job_statements(call):
         root = explain_analyze(sql, params)
         scans = [node for node in plan_nodes(root) if node["Node Type"] == "Seq Scan"]
         assert not [node for node in scans if node["Relation Name"] in TABLES], sql
@@ -108,14 +108,14 @@ class TestPostgres:
 
     def test_keyed_enqueue_uses_indexes(self):
         enqueue()
-        assert_quick(enqueue, KEY, "backwave_unfinished_key", JOB)
-        assert_quick(lambda: enqueue(on_conflict="replace"), KEY, "backwave_unfinished_key", JOB)
-        assert_quick(lambda: enqueue(key="another"), KEY)
+        assert_uses_indexes(enqueue, KEY, "backwave_unfinished_key", JOB)
+        assert_uses_indexes(lambda: enqueue(on_conflict="replace"), KEY, "backwave_unfinished_key", JOB)
+        assert_uses_indexes(lambda: enqueue(key="another"), KEY)
 
     def test_repeated_prepared_enqueue_uses_the_key_index(self):
         command = EnqueueCommand(keyed_job("prepared"), "the work", now_plus(300), now_plus(600))
         execute_prepared_enqueue(command, using="default", now=NOW)
-        assert_quick(lambda: execute_prepared_enqueue(command, using="default", now=NOW), KEY)
+        assert_uses_indexes(lambda: execute_prepared_enqueue(command, using="default", now=NOW), KEY)
 
     def test_an_enqueue_reads_none_of_the_generations_that_have_ended(self):
         """One per minute, kept for a week."""
@@ -127,16 +127,18 @@ class TestPostgres:
             ended.pk, ended.generation = new_id(), number
             copies.append(copy(ended))
         Job.objects.bulk_create(copies)
-        assert_quick(lambda: enqueue(window="unfinished"), KEY, "backwave_unfinished_key", JOB)
+        assert_uses_indexes(lambda: enqueue(window="unfinished"), KEY, "backwave_unfinished_key", JOB)
         cancel([enqueue_one(window="unfinished").job_id], using="default", now=NOW)
         last = Job.objects.filter(key="k").latest("generation")
-        assert_quick(lambda: requeue([last.pk], using="default", now=NOW), "backwave_unfinished_key", JOB)
+        assert_uses_indexes(
+            lambda: requeue([last.pk], using="default", now=NOW), "backwave_unfinished_key", JOB
+        )
 
     def test_keyed_batch_uses_the_unfinished_key_index(self):
         batch = [keyed_job(f"n{number}") for number in range(50)]
         enqueue(*batch)
         again = [keyed_job(f"n{number}") for number in range(50)]
-        assert_quick(lambda: enqueue(*again), "backwave_unfinished_key", most=1500)
+        assert_uses_indexes(lambda: enqueue(*again), "backwave_unfinished_key", most=1500)
 
     def test_prune_keys_uses_the_key_forget_index(self):
         """Past nothing that is kept."""
@@ -148,17 +150,19 @@ class TestPostgres:
             lambda: retention.prune_keys(using="default", now=now_plus(9), limit=10),
         ]
         for call in calls:
-            assert_quick(call, "backwave_key_forget")
+            assert_uses_indexes(call, "backwave_key_forget")
 
     def test_requeue_uses_the_unfinished_key_index(self):
         job_id = enqueue_one().job_id
         cancel([job_id], using="default", now=NOW)
-        assert_quick(lambda: requeue([job_id], using="default", now=NOW), "backwave_unfinished_key", JOB)
+        assert_uses_indexes(
+            lambda: requeue([job_id], using="default", now=NOW), "backwave_unfinished_key", JOB
+        )
 
     def test_record_final_states_uses_indexes(self):
         job_id = enqueue_one().job_id
         cancel([job_id], using="default", now=NOW)
-        assert_quick(lambda: existing_jobs.record_final_states([job_id], using="default"), KEY, JOB)
+        assert_uses_indexes(lambda: existing_jobs.record_final_states([job_id], using="default"), KEY, JOB)
 
     @pytest.mark.extra
     def test_enqueue_uses_the_index_even_when_many_rows_share_its_key(self):
@@ -172,7 +176,7 @@ class TestPostgres:
             cursor.execute(f"UPDATE {TABLES[0]} SET queue = 'default'")  # noqa: S608
             cursor.execute(f"ANALYZE {TABLES[0]}")
 
-        assert_quick(enqueue, "backwave_unfinished_key", JOB)
+        assert_uses_indexes(enqueue, "backwave_unfinished_key", JOB)
 
 
 @on_sqlite
@@ -180,9 +184,9 @@ def test_sqlite_key_queries_do_no_table_scan():
     """There, too, each statement searches by an index."""
     job_id = enqueue_one().job_id
     for sql, params in [
-        *statements(enqueue),
-        *statements(lambda: retention.prune_keys(using="default", now=NOW)),
-        *statements(lambda: existing_jobs.record_final_states([job_id], using="default")),
+        *capture_job_statements(enqueue),
+        *capture_job_statements(lambda: retention.prune_keys(using="default", now=NOW)),
+        *capture_job_statements(lambda: existing_jobs.record_final_states([job_id], using="default")),
     ]:
         if sql.startswith("INSERT"):
             continue

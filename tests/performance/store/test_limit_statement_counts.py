@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.ma
 paced = redefined_task(export, limit=Limit("export", starts=1, per=3600, each="tenant:{tenant}"))
 
 
-def out_of_starts(names):
+def exhaust_rate_limits(names):
     enqueue_for_tenants(paced, names)
     rows = (models.Limit(f"export/tenant:{name}", spent=1, spent_at=NOW) for name in names)
     models.Limit.objects.bulk_create(rows)
@@ -31,7 +31,7 @@ def out_of_starts(names):
 def test_ten_times_more_rate_limited_tenants_less_than_double_the_queries(few):
     hand, costs = non_draining_worker([paced]), []
     for names in (range(few), range(few, 10 * few)):
-        out_of_starts(names)
+        exhaust_rate_limits(names)
         hand.start()
         enqueue_for_tenants(paced, [f"new{len(names)}"])
         jobs = []
@@ -42,7 +42,7 @@ def test_ten_times_more_rate_limited_tenants_less_than_double_the_queries(few):
 
 
 def test_rate_limited_tenant_is_rechecked_and_sees_a_raised_limit(clock):
-    out_of_starts(range(150))
+    exhaust_rate_limits(range(150))
     hand = non_draining_worker([paced])
     assert (hand.start(), hand.again_in) == ([], pytest.approx(1.5))
     operations.set_limit("export", each="tenant:7", starts=10**6, per=1)

@@ -42,7 +42,7 @@ def large_job_table(django_db_setup, django_db_blocker):
         yield
 
 
-def request(start_after=()):
+def make_claim_request(start_after=()):
     """Return the order that leaves the paused name alone."""
     return ClaimRequest("paused", 10, 10, 60, ("paused",), start_after)
 
@@ -50,7 +50,7 @@ def request(start_after=()):
 @pytest.mark.usefixtures("large_job_table", "planner_settings")
 def test_claim_behind_100000_paused_jobs_reads_one_window_per_call():
     """100,000 paused jobs stand first: each claim reads one window of them, and goes on behind it."""
-    calls = job_table_statements(claim, request(), worker=WORKER)
+    calls = job_table_statements(claim, make_claim_request(), worker=WORKER)
 
     for statement in calls:
         root = explain_analyze(*statement)
@@ -65,12 +65,12 @@ def test_claim_behind_100000_paused_jobs_reads_one_window_per_call():
     start_after, looks, taken = (), 0, []
     while not taken:
         before = start_after
-        found = claim(request(start_after), worker=WORKER, using="default")
+        found = claim(make_claim_request(start_after), worker=WORKER, using="default")
         looks, taken, start_after = looks + 1, found.jobs, found.start_after
         assert taken or start_after != before
     assert [job.name for job in taken] == ["other"]
     assert looks == 100_000 // paused_names.WINDOW_SIZE + 1
-    deep = job_table_statements(claim, request(start_after), worker=WORKER)
+    deep = job_table_statements(claim, make_claim_request(start_after), worker=WORKER)
     assert sum(buffers_read(explain_analyze(*statement)) for statement in deep) < 100, (
         "the next look is cheap"
     )

@@ -56,7 +56,7 @@ def large_job_table(django_db_setup, django_db_blocker):
         yield
 
 
-def plans(call):
+def capture_query_plans(call):
     """Return the plan of each statement on jobs."""
     answers = []
     sent = capture_statements(lambda: answers.append(call()))
@@ -72,7 +72,7 @@ def plans(call):
 @pytest.mark.usefixtures("large_job_table")
 @pytest.mark.parametrize("question", QUESTIONS.values(), ids=QUESTIONS)
 def test_key_lookups_use_an_index(question):
-    told = list(plans(question))
+    told = list(capture_query_plans(question))
 
     assert told
     for plan in told:
@@ -86,7 +86,7 @@ def test_key_lookups_use_an_index(question):
 def test_run_again_does_no_full_table_scan():
     job = Job.objects.get(key="own:4")
 
-    told = list(plans(lambda: run_again.run_again([job.pk], using="default")))
+    told = list(capture_query_plans(lambda: run_again.run_again([job.pk], using="default")))
 
     assert told
     for plan in told:

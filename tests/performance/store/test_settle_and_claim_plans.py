@@ -54,12 +54,12 @@ def unstarted_jobs(django_db_setup, django_db_blocker):
 
 
 @pytest.fixture
-def jobs(unstarted_jobs):
+def claimed_jobs(unstarted_jobs):
     """Claim fifty jobs."""
     return claim("fresh", 50, worker=WORKER, lease=60, using="default")
 
 
-def assert_reads_no_more_than_it_must(root, *, bound):
+def assert_plan_reads_are_bounded(root, *, bound):
     assert_indexed(root)
     assert {node.get("Index Name") for node in plan_nodes(root)} <= {None, *INDEXES}
     assert buffers_read(root) < bound
@@ -67,14 +67,14 @@ def assert_reads_no_more_than_it_must(root, *, bound):
 
 @pytest.mark.parametrize("slots", [50, 10], ids=["for slots", "ahead"])
 @pytest.mark.parametrize("behind", [False, True], ids=["from the head", "behind a place"])
-def test_settle_and_claim_reads_are_bounded_with_stale_statistics(jobs, slots, behind):
-    last = jobs[-1]
+def test_settle_and_claim_reads_are_bounded_with_stale_statistics(claimed_jobs, slots, behind):
+    last = claimed_jobs[-1]
     past = (QueuePosition(last.priority, last.due_at, last.job_id),) if behind else ()
     request = ClaimRequest("fresh", 50, slots, 60, start_after=past)
 
     def turn(using):
         verdicts, taken = settle_and_claim(
-            [make_report(job) for job in jobs],
+            [make_report(job) for job in claimed_jobs],
             request,
             worker=WORKER,
             unroutable_grace=UNROUTABLE_GRACE,
@@ -85,36 +85,36 @@ def test_settle_and_claim_reads_are_bounded_with_stale_statistics(jobs, slots, b
     [statement] = job_table_statements(turn)
     root = explain_analyze(*statement)
 
-    assert_reads_no_more_than_it_must(root, bound=50 * 100)
+    assert_plan_reads_are_bounded(root, bound=50 * 100)
     assert_indexed(root, *INDEXES)
 
 
-def test_settle_reads_are_bounded_with_stale_statistics(jobs):
+def test_settle_reads_are_bounded_with_stale_statistics(claimed_jobs):
     [statement] = job_table_statements(
-        lambda using: settle_reports(*map(make_report, jobs), using=using, now=None)
+        lambda using: settle_reports(*map(make_report, claimed_jobs), using=using, now=None)
     )
 
-    assert_reads_no_more_than_it_must(explain_analyze(*statement), bound=50 * 60)
+    assert_plan_reads_are_bounded(explain_analyze(*statement), bound=50 * 60)
 
 
-@pytest.mark.usefixtures("jobs")
+@pytest.mark.usefixtures("claimed_jobs")
 def test_claim_reads_are_bounded_with_stale_statistics():
     [statement] = job_table_statements(store_claim, ClaimRequest("fresh", 50, 10, 60), worker=WORKER)
 
-    assert_reads_no_more_than_it_must(explain_analyze(*statement), bound=50 * 60)
+    assert_plan_reads_are_bounded(explain_analyze(*statement), bound=50 * 60)
 
 
-@pytest.mark.usefixtures("jobs")
+@pytest.mark.usefixtures("claimed_jobs")
 def test_multi_queue_claim_reads_are_bounded_with_stale_statistics():
     request = ClaimRequest(
         "nothing", 50, 10, 60, more_queues=("fresh", *(f"queue-{number}" for number in range(48)))
     )
     [statement] = job_table_statements(store_claim, request, worker=WORKER)
 
-    assert_reads_no_more_than_it_must(explain_analyze(*statement), bound=50 * 60)
+    assert_plan_reads_are_bounded(explain_analyze(*statement), bound=50 * 60)
 
 
-@pytest.mark.usefixtures("jobs")
+@pytest.mark.usefixtures("claimed_jobs")
 def test_fixture_statistics_show_no_running_jobs():
     """Or else the tests above test nothing."""
     with connection.cursor() as cursor:
@@ -137,6 +137,6 @@ def test_claim_with_start_after_does_not_read_earlier_rows():
 
     root = explain_analyze(*statement)
 
-    assert_reads_no_more_than_it_must(root, bound=50 * 60)
+    assert_plan_reads_are_bounded(root, bound=50 * 60)
     assert max(node.get("Rows Removed by Filter", 0) for node in plan_nodes(root)) < 50
     assert max(node.get("Rows Removed by Index Recheck", 0) for node in plan_nodes(root)) < 50

@@ -43,17 +43,17 @@ def assert_statement_count(*, postgres, mysql, sqlite, using="default"):
 
 
 @pytest.fixture
-def in_request():
+def request_transaction():
     with transaction.atomic():
         yield
 
 
 @pytest.fixture(params=[True, False], ids=["USE_TZ", "local time"])
-def either_time(request, settings):
+def with_and_without_use_tz(request, settings):
     settings.USE_TZ, settings.TIME_ZONE = request.param, "America/New_York"
 
 
-@pytest.mark.usefixtures("either_time", "in_request")
+@pytest.mark.usefixtures("with_and_without_use_tz", "request_transaction")
 class TestEnqueue:
     def test_plain_enqueue_takes_one_statement(self):
         with assert_statement_count(postgres=1, mysql=1, sqlite=1):
@@ -122,7 +122,7 @@ class TestEnqueue:
         assert [each.id for each in child.parents(as_given=True)] == [each.id for each in after]
 
 
-def run_atomic(claimed):
+def run_atomic_job(claimed):
     with atomic_job_transaction(
         CompletionState(), claimed, worker=WORKER, report=lambda: make_report(claimed), using="default"
     ):
@@ -133,11 +133,11 @@ def run_atomic(claimed):
 
 def test_statement_count_of_an_atomic_job_with_one_read_and_one_write():
     Entry.objects.create(key="balance")
-    run_atomic(start_job(enqueue_job()))  # which prepares the statement
+    run_atomic_job(start_job(enqueue_job()))  # which prepares the statement
     claimed = start_job(result := enqueue_job())
 
     with assert_statement_count(postgres=5, mysql=9, sqlite=7):
-        run_atomic(claimed)
+        run_atomic_job(claimed)
 
     assert job_states(result) == "succeeded"
 
@@ -171,12 +171,12 @@ def test_common_operations_work_with_server_side_binding(how):
     with mock.patch.dict(connection.settings_dict["OPTIONS"], options):
         connection.close()
         try:
-            everyday_work()
+            run_compiled_statements()
         finally:
             connection.close()
 
 
-def everyday_work():
+def run_compiled_statements():
     """Send each statement that is compiled for an enqueue, an atomic job or a chain."""
     Entry.objects.create(key="balance")
     with transaction.atomic():
@@ -184,7 +184,7 @@ def everyday_work():
         second = step.using(after=[first], expires=600, tags=[("a", "b")]).enqueue()
         third = step.using(after=[second], if_failed="cancel").enqueue()
         assert hourly.enqueue(1).id == first.id
-    run_atomic(*claim("default"))
+    run_atomic_job(*claim("default"))
     settle_job(*claim("default"), FATAL)
 
     assert job_states(first, second, third) == "succeeded dead-lettered cancelled"

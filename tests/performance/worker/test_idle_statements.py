@@ -50,7 +50,7 @@ START_UP, MINUTES = 2, 5
 CARRIERS = ("store.database.", "store.postgres.plan_cache", "models.")
 
 
-class Idling:
+class IdleWorkerHarness:
     """Runs a worker's heartbeat and poller in one thread. Where they would wait, it moves the clock."""
 
     def __init__(self):
@@ -85,7 +85,7 @@ class Idling:
     def clear(self): ...
 
 
-def sender():
+def innermost_package_function():
     """Return the innermost of our functions that is being called."""
     frame = inspect.currentframe()
     while frame := frame.f_back:
@@ -97,15 +97,15 @@ def sender():
 
 @pytest.mark.parametrize("tasks", [[], [single]], ids=["plain", "with a limit"])
 def test_an_idle_minute_takes_no_more_statements_than_it_did(monkeypatch, tasks):
-    idling, sent, texts, commit = Idling(), Counter(), {}, connection.commit
+    idling, sent, texts, commit = IdleWorkerHarness(), Counter(), {}, connection.commit
 
     def counting(execute, sql, *rest):
-        sent[sender()] += 1
-        texts.setdefault(sender(), set()).add(" ".join(sql.split())[:200])
+        sent[innermost_package_function()] += 1
+        texts.setdefault(innermost_package_function(), set()).add(" ".join(sql.split())[:200])
         return execute(sql, *rest)
 
     def counting_commit():
-        sent[sender()] += 2  # with its BEGIN
+        sent[innermost_package_function()] += 2  # with its BEGIN
         commit()
 
     monkeypatch.setattr(clock, "monotonic", lambda: idling.now)

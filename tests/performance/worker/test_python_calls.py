@@ -36,7 +36,7 @@ KINDS = {
 }
 
 
-def count(kind, folder):
+def count_calls_per_job(kind, folder):
     """Return all calls for a job, and by function those beyond the job's own work."""
     handler, verbosity = KINDS[kind]
     payloads = (json.dumps({"args": [number], "kwargs": {}}) for number in range(JOBS))
@@ -61,7 +61,7 @@ def count(kind, folder):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_calls_for_each_job_have_not_grown(kind, tmp_path):
-    in_all, today = count(kind, tmp_path)
+    in_all, today = count_calls_per_job(kind, tmp_path)
     accepted = json.loads(ACCEPTED.read_text())
     if os.environ.get("BACKWAVE_TEST_RECORD"):
         accepted[kind] = today

@@ -40,11 +40,11 @@ pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)
 
 
-def claim(queue="default", limit=100, *, worker=WORKER, lease=60, using="default", now=NOW):
+def claim_jobs(queue="default", limit=100, *, worker=WORKER, lease=60, using="default", now=NOW):
     return factories.claim(queue, limit, worker=worker, lease=lease, using=using, now=now)
 
 
-def ids(jobs):
+def job_ids(jobs):
     return [job.job_id for job in jobs]
 
 
@@ -55,9 +55,9 @@ def test_order_is_priority_then_due_time_then_id():
     early, early_too = ready_job(run_after=now_plus(-2)), ready_job(run_after=now_plus(-2))
     first = ready_job(priority=100)
 
-    taken = claim()
+    taken = claim_jobs()
 
-    assert ids(taken) == [first.pk, early.pk, early_too.pk, late.pk, last.pk]
+    assert job_ids(taken) == [first.pk, early.pk, early_too.pk, late.pk, last.pk]
 
 
 @pytest.mark.parametrize("limit", [0, 1, 2, 3, 4, 7, 8])
@@ -66,9 +66,9 @@ def test_claim_limit_takes_the_first_jobs_across_priorities(limit):
     places = [(9, -3), (9, -2), (9, -1), (5, -2), (5, -1), (0, -9), (0, 0)]
     jobs = [ready_job(priority=priority, run_after=now_plus(due)) for priority, due in reversed(places)]
 
-    taken = claim(limit=limit)
+    taken = claim_jobs(limit=limit)
 
-    assert ids(taken) == [job.pk for job in reversed(jobs)][:limit]
+    assert job_ids(taken) == [job.pk for job in reversed(jobs)][:limit]
     assert Job.objects.filter(state=JobState.READY).count() == max(0, 7 - limit)
 
 
@@ -77,7 +77,7 @@ def test_claim_takes_only_due_jobs():
     due = ready_job(run_after=NOW)
     ready_job(run_after=now_plus(0.000001), priority=100)
 
-    assert ids(claim()) == [due.pk]
+    assert job_ids(claim_jobs()) == [due.pk]
 
 
 @pytest.mark.parametrize("state", sorted(set(JobState) - {JobState.READY, JobState.RUNNING}))
@@ -85,7 +85,7 @@ def test_claim_takes_only_ready_jobs(state):
     """Jobs that wait for others or have ended are never claimed."""
     ready_job(state=state)
 
-    assert claim() == []
+    assert claim_jobs() == []
     assert scan(None, using="default", now=NOW).due == {}
 
 
@@ -93,14 +93,14 @@ def test_running_job_is_not_claimed_even_after_its_lease_expires():
     """G3: a running job is nobody else's, not even when its lease is over, until it is swept."""
     job = claimed_job()
 
-    assert claim(job.queue, worker="host:2:b", now=now_plus(999)) == []
+    assert claim_jobs(job.queue, worker="host:2:b", now=now_plus(999)) == []
 
 
 def test_claim_takes_only_from_the_requested_queue():
     """A claim takes from one queue; others keep their jobs."""
     mail, _ = ready_job(queue="mail"), ready_job(queue="video")
 
-    assert ids(claim("mail")) == [mail.pk]
+    assert job_ids(claim_jobs("mail")) == [mail.pk]
     assert list(scan(None, using="default", now=NOW).due) == ["video"]
 
 
@@ -151,7 +151,7 @@ def test_claimed_job_has_the_values_of_its_row():
     payload = '{"args":[1e22,"€"],"kwargs":{"b":1,"a":2}}'
     job = ready_job(payload=payload, priority=3, lease_seconds=5, failures=1, unroutable_since=now_plus(-9))
 
-    [taken] = claim()
+    [taken] = claim_jobs()
 
     assert (taken.job_id, taken.name, taken.queue, taken.priority) == (job.pk, job.name, "default", 3)
     assert taken.payload == payload
@@ -167,7 +167,7 @@ def test_a_claim_begins_lease_and_attempt(own, ends):
     """G3, G6: the claim itself writes who holds the job, until when, and the next attempt's number."""
     job = ready_job(lease_seconds=own, attempt=4, started_at=now_plus(-99))
 
-    [taken] = claim(lease=60)
+    [taken] = claim_jobs(lease=60)
 
     held = job_row(job)
     assert (held.state, held.worker, held.attempt) == (JobState.RUNNING, WORKER, 5)
@@ -181,7 +181,7 @@ def test_jobs_claimed_together_keep_their_own_attempt_and_lease_length():
     numbers = [(0, None), (3, None), (0, 5.0), (3, 5.0), (0, None)]
     jobs = [ready_job(attempt=attempt, lease_seconds=own) for attempt, own in numbers]
 
-    taken = claim()
+    taken = claim_jobs()
 
     assert [job.attempt for job in taken] == [attempt + 1 for attempt, _ in numbers]
     assert [job_row(job).attempt for job in jobs] == [attempt + 1 for attempt, _ in numbers]
@@ -193,7 +193,7 @@ def test_the_portable_claim_reads_its_jobs_once_and_writes_them_once(monkeypatch
     insert_many([new_job() for _ in range(30)], using="default", now=NOW)
 
     with CaptureQueriesContext(connection) as sent:
-        assert len(claim(limit=30)) == 30
+        assert len(claim_jobs(limit=30)) == 30
 
     verbs = [each["sql"].split()[0] for each in sent if Job._meta.db_table in each["sql"]]
     assert verbs == ["SELECT", "SELECT", "UPDATE"]  # the first finds the highest priority
@@ -213,9 +213,9 @@ def test_portable_claim_skips_a_job_claimed_concurrently(monkeypatch):
     monkeypatch.setattr(portable.Candidate, "from_row", slow_read)
     monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
-    taken = claim()
+    taken = claim_jobs()
 
-    assert ids(taken) == [jobs[0].pk, jobs[2].pk]
+    assert job_ids(taken) == [jobs[0].pk, jobs[2].pk]
     assert [job_row(job).worker for job in jobs] == [WORKER, rival, WORKER]
 
 
@@ -231,7 +231,7 @@ def test_portable_claim_skips_a_job_claimed_and_released_concurrently(monkeypatc
     monkeypatch.setattr(portable.Candidate, "from_row", slow_read)
     monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
-    assert claim() == []
+    assert claim_jobs() == []
 
     assert (job_row(job).job_state, job_row(job).attempt) == (JobState.READY, 1)
 
@@ -252,12 +252,12 @@ def test_uncommitted_claim_does_not_block_another_claim():
     needs_row_locks()
     jobs = [ready_job(priority=priority) for priority in (5, 5, 5, 5, 1, 1)]
     with second_connection() as other, transaction.atomic(using=other):
-        first = claim(limit=3, using=other, worker="host:2:b")
+        first = claim_jobs(limit=3, using=other, worker="host:2:b")
 
-        second = claim(limit=2)
+        second = claim_jobs(limit=2)
 
-    assert ids(first) == [job.pk for job in jobs[:3]]
-    assert ids(second) == [jobs[3].pk, jobs[4].pk]
+    assert job_ids(first) == [job.pk for job in jobs[:3]]
+    assert job_ids(second) == [jobs[3].pk, jobs[4].pk]
 
 
 @committing
@@ -267,10 +267,10 @@ def test_claim_skips_locked_rows():
 
     # A claim that waits for the lock fails, and does not hang.
     with rows_locked(stuck), transaction.atomic(), limit_lock_wait(1, "default"):
-        taken = claim()
+        taken = claim_jobs()
 
-    assert ids(taken) == [free.pk]
-    assert ids(claim()) == [stuck.pk]
+    assert job_ids(taken) == [free.pk]
+    assert job_ids(claim_jobs()) == [stuck.pk]
 
 
 @committing
@@ -279,9 +279,9 @@ def test_a_claim_locks_no_more_than_it_takes():
     needs_row_locks()
     jobs = [ready_job(priority=priority) for priority in (3, 3, 2, 2, 1, 1)]
     with second_connection() as other, transaction.atomic(using=other):
-        claim(limit=1, using=other)
+        claim_jobs(limit=1, using=other)
 
-        assert ids(claim(limit=9)) == [job.pk for job in jobs[1:]]
+        assert job_ids(claim_jobs(limit=9)) == [job.pk for job in jobs[1:]]
 
 
 @committing
@@ -290,7 +290,7 @@ def test_a_claim_that_rolls_back_took_nothing():
     job = ready_job()
 
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        claim()
+        claim_jobs()
         raise ZeroDivisionError
 
     assert (job_row(job).state, job_row(job).attempt) == (JobState.READY, 0)
@@ -304,32 +304,32 @@ def test_two_workers_never_get_one_job():
     insert_many([new_job(priority=number % 3) for number in range(count)], using="default", now=NOW)
 
     for number in range(1, rounds + 1):
-        taken = drain(workers)
+        taken = claim_all_concurrently(workers)
 
         assert len(taken) == count
         assert set(Counter(job.job_id for job in taken).values()) == {1}
         assert {job.attempt for job in taken} == {number}
         assert Job.objects.filter(state=JobState.RUNNING).count() == count
-        give_back(workers)
+        reset_running_jobs(workers)
 
 
-def drain(workers):
+def claim_all_concurrently(workers):
     """Let workers claim at the same time until nothing is left; return all they got."""
 
     def work(name):
         taken = []
-        while got := claim(limit=7, worker=name):
+        while got := claim_jobs(limit=7, worker=name):
             taken += got
         return taken
 
     names = [f"worker-{number}" for number in range(workers)]
     shares = race_in_rounds(1, *(lambda _, name=name: work(name) for name in names))
     for name, [share] in zip(names, shares, strict=True):
-        assert {job.worker for job in Job.objects.filter(pk__in=ids(share))} <= {name}
+        assert {job.worker for job in Job.objects.filter(pk__in=job_ids(share))} <= {name}
     return [job for [share] in shares for job in share]
 
 
-def give_back(workers):
+def reset_running_jobs(workers):
     Job.objects.filter(state=JobState.RUNNING).update(state=JobState.READY, worker="", lease_expires_at=None)
 
 
@@ -340,7 +340,7 @@ def test_exactly_one_of_two_racing_workers_claims_a_job():
     jobs = [ready_job(queue=f"queue-{number}") for number in range(100)]
 
     def ask(worker):
-        return lambda number: claim(jobs[number].queue, 1, worker=worker)
+        return lambda number: claim_jobs(jobs[number].queue, 1, worker=worker)
 
     first, second = race_in_rounds(len(jobs), ask("a"), ask("b"))
 
@@ -360,17 +360,19 @@ def test_uncommitted_claim_on_a_large_table_does_not_block_another_claim():
     )
     insert_many([new_job() for _ in range(1000)], using="default", now=NOW)
     with second_connection() as other, transaction.atomic(using=other):
-        first = claim(limit=10, worker="host:1:a", using=other)
+        first = claim_jobs(limit=10, worker="host:1:a", using=other)
 
-        with bounded_waits():
-            second = claim(limit=10, worker="host:2:b")
+        with short_lock_timeout():
+            second = claim_jobs(limit=10, worker="host:2:b")
 
     assert (len(first), len(second)) == (10, 10)
-    assert ids(first) + ids(second) == sorted(ids(first) + ids(second)), "the next ten, in order"
+    assert job_ids(first) + job_ids(second) == sorted(job_ids(first) + job_ids(second)), (
+        "the next ten, in order"
+    )
 
 
 @contextmanager
-def bounded_waits() -> Iterator[None]:
+def short_lock_timeout() -> Iterator[None]:
     """Let a wait for a lock fail after a second."""
     begin, end = {
         "postgresql": ("SET lock_timeout = 1000", "SET lock_timeout = DEFAULT"),

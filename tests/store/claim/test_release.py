@@ -25,7 +25,7 @@ from tests.support.factories import (
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("each_engine")]
 
 
-def release(*known, worker=WORKER, now=NOW):
+def release_leases_except(*known, worker=WORKER, now=NOW):
     return release_unknown_leases([job.key for job in known], worker=worker, using="default", now=now)
 
 
@@ -33,7 +33,7 @@ def test_unknown_lease_is_released_without_a_failure():
     """G11: a job of a lost claim is READY again, due as before, without a failure or an attempt."""
     job = claimed_job(now=now_plus(-9), failures=1)
 
-    assert release() == [job.key]
+    assert release_leases_except() == [job.key]
 
     back = job_row(job)
     assert (back.state, back.failures, back.attempt) == (JobState.READY, 1, 1)
@@ -48,7 +48,7 @@ def test_known_lease_is_not_released():
     known, unknown = claimed_job(), claimed_job()
     before = job_row(known)
 
-    assert release(known) == [unknown.key]
+    assert release_leases_except(known) == [unknown.key]
     assert vars(job_row(known)) | {"_state": 0} == vars(before) | {"_state": 0}
     assert job_row(known).state == JobState.RUNNING
 
@@ -60,7 +60,7 @@ def test_lease_is_released_if_only_an_earlier_attempt_is_known():
     job_row(old).delete()
     claimed_job(id=old.job_id, attempt=1)
 
-    assert release(old) == [new]
+    assert release_leases_except(old) == [new]
 
 
 @pytest.mark.parametrize("failures", [0, 2])
@@ -68,7 +68,7 @@ def test_released_job_with_a_cancel_request_is_cancelled(failures):
     """G8: an unknown job whose cancel was requested is CANCELLED."""
     job = claimed_job(cancel_requested_at=NOW, failures=failures)
 
-    assert release(now=now_plus(1)) == [job.key]
+    assert release_leases_except(now=now_plus(1)) == [job.key]
 
     ended = job_row(job)
     assert (ended.state, ended.cause) == (JobState.CANCELLED, "cancel requested")
@@ -81,7 +81,7 @@ def test_other_workers_leases_are_not_released():
     claimed_job(worker=OTHER_WORKER), claimed_job(worker=WORKER.upper()), ready_job()
     before = snapshot_tables()
 
-    assert release() == []
+    assert release_leases_except() == []
     assert snapshot_tables() == before
 
 
@@ -90,7 +90,7 @@ def test_lapsed_leases_stay_for_the_sweep():
     claimed_job(now=now_plus(-LEASE))
     before = snapshot_tables()
 
-    assert release() == []
+    assert release_leases_except() == []
     assert snapshot_tables() == before
 
 
@@ -98,15 +98,15 @@ def test_release_uses_the_database_clock_by_default():
     """G10: without a virtual clock the database's tells which leases are live."""
     live, _dead = claimed_job(now=None, cancel_requested_at=NOW), claimed_job(now=None, lease=0)
 
-    assert release(now=None) == [live.key]
+    assert release_leases_except(now=None) == [live.key]
     assert job_row(live).finished_at > job_row(live).enqueued_at
 
 
 def test_repeated_release_finds_nothing():
     """G2: a release whose reply was lost is simply repeated."""
     claimed_job()
-    release()
+    release_leases_except()
     before = snapshot_tables()
 
-    assert release() == []
+    assert release_leases_except() == []
     assert snapshot_tables() == before

@@ -54,12 +54,12 @@ HASTY = {
 each_kind = pytest.mark.parametrize("columns", HASTY.values(), ids=HASTY)
 
 
-def request(limit=9, slots=None, *, queue="default", **options):
+def make_claim_request(limit=9, slots=None, *, queue="default", **options):
     return ClaimRequest(queue, limit, limit if slots is None else slots, LEASE, **options)
 
 
-def claim(limit=9, slots=None, *, worker=WORKER, using="default", now=NOW, **options):
-    return store_claim(request(limit, slots, **options), worker=worker, using=using, now=now)
+def claim_jobs(limit=9, slots=None, *, worker=WORKER, using="default", now=NOW, **options):
+    return store_claim(make_claim_request(limit, slots, **options), worker=worker, using=using, now=now)
 
 
 def settle_then_claim(reports, request, *, worker=WORKER, using="default", now=NOW):
@@ -70,7 +70,7 @@ def settle_then_claim(reports, request, *, worker=WORKER, using="default", now=N
     return [verdicts[each.job.key] for each in reports], taken
 
 
-def ids(jobs):
+def job_ids(jobs):
     return [job.job_id for job in jobs]
 
 
@@ -82,9 +82,9 @@ def test_non_prefetchable_jobs_are_claimed_only_for_free_slots(columns):
     """A crash costs what was claimed a failure, begun or not: nobody's last one, and none of a poison job."""
     hasty, patient = [ready_job(**columns) for _ in range(3)], [ready_job() for _ in range(3)]
 
-    taken = claim(limit=6, slots=2)
+    taken = claim_jobs(limit=6, slots=2)
 
-    assert ids(taken.jobs) == [job.pk for job in (*hasty[:2], *patient)]
+    assert job_ids(taken.jobs) == [job.pk for job in (*hasty[:2], *patient)]
     assert [job.may_prefetch for job in taken.jobs] == [False] * 2 + [True] * 3
     assert taken.skipped == 1
     left = job_row(hasty[2])
@@ -96,18 +96,18 @@ def test_non_prefetchable_jobs_are_untouched_without_a_free_slot(columns):
     jobs = [ready_job(**columns) for _ in range(3)]
     before = snapshot_tables()
 
-    taken = claim(limit=2, slots=0)
+    taken = claim_jobs(limit=2, slots=0)
 
     assert taken == ClaimResult([], [], skipped=2)
     assert snapshot_tables() == before, "and nothing of them is written"
-    assert ids(claim(limit=3).jobs) == [job.pk for job in jobs]
+    assert job_ids(claim_jobs(limit=3).jobs) == [job.pk for job in jobs]
 
 
 @each_kind
 def test_no_job_is_skipped_when_there_are_enough_slots(columns):
     ready_job(**columns), ready_job(), ready_job(**columns)
 
-    taken = claim(limit=3)
+    taken = claim_jobs(limit=3)
 
     assert (len(taken.jobs), taken.skipped) == (3, 0)
 
@@ -120,9 +120,9 @@ def test_free_slots_go_to_non_prefetchable_jobs_in_queue_order():
     first = ready_job(failures=1, priority=5)
     beyond = ready_job(priority=-1)
 
-    taken = claim(limit=4, slots=2)
+    taken = claim_jobs(limit=4, slots=2)
 
-    assert ids(taken.jobs) == [first.pk, patient.pk, second.pk]
+    assert job_ids(taken.jobs) == [first.pk, patient.pk, second.pk]
     assert taken.skipped == 1
     assert {job_row(job).job_state for job in (last, beyond)} == {JobState.READY}
 
@@ -131,9 +131,9 @@ def test_expired_job_does_not_use_up_a_slot():
     late = ready_job(expires_at=now_plus(-1))
     job = ready_job(failures=1)
 
-    taken = claim(limit=5, slots=1)
+    taken = claim_jobs(limit=5, slots=1)
 
-    assert (ids(taken.jobs), ids(taken.expired), taken.skipped) == ([job.pk], [late.pk], 0)
+    assert (job_ids(taken.jobs), job_ids(taken.expired), taken.skipped) == ([job.pk], [late.pk], 0)
     assert job_row(late).job_state is JobState.CANCELLED
 
 
@@ -142,9 +142,9 @@ def test_released_job_is_prefetchable_but_a_failed_job_is_not():
     handed_back, failed = claimed_job(queue="default"), claimed_job(queue="default")
     settle_reports(make_report(handed_back, Released()), make_report(failed, FAILED))
 
-    taken = claim(limit=9, slots=0, now=now_plus(60))
+    taken = claim_jobs(limit=9, slots=0, now=now_plus(60))
 
-    assert ids(taken.jobs) == [handed_back.job_id]
+    assert job_ids(taken.jobs) == [handed_back.job_id]
     assert taken.skipped == 1
 
 
@@ -152,9 +152,9 @@ def test_slot_limit_applies_together_with_skip_names():
     ready_job(name="a"), ready_job(name="a", failures=1)
     patient, hasty = ready_job(name="b"), [ready_job(name="b", failures=1) for _ in range(2)]
 
-    taken = claim(limit=9, slots=1, skip_names=("a",))
+    taken = claim_jobs(limit=9, slots=1, skip_names=("a",))
 
-    assert ids(taken.jobs) == [patient.pk, hasty[0].pk]
+    assert job_ids(taken.jobs) == [patient.pk, hasty[0].pk]
     assert taken.skipped == 1
 
 
@@ -163,13 +163,13 @@ def test_skipped_jobs_can_be_claimed_by_another_worker():
     """Neither locked nor changed, once the claim has answered; and nobody gets what the first has taken."""
     needs_row_locks()
     hasty, patient = [ready_job(failures=1) for _ in range(2)], [ready_job() for _ in range(2)]
-    first = claim(limit=9, slots=0)
-    assert (ids(first.jobs), first.skipped) == ([job.pk for job in patient], 2)
+    first = claim_jobs(limit=9, slots=0)
+    assert (job_ids(first.jobs), first.skipped) == ([job.pk for job in patient], 2)
 
     with second_connection() as other:
-        second = claim(limit=9, worker=OTHER_WORKER, using=other)
+        second = claim_jobs(limit=9, worker=OTHER_WORKER, using=other)
 
-    assert ids(second.jobs) == [job.pk for job in hasty]
+    assert job_ids(second.jobs) == [job.pk for job in hasty]
 
 
 @committing
@@ -178,12 +178,12 @@ def test_concurrent_claims_take_different_jobs_without_blocking():
     needs_row_locks()
     jobs = [ready_job(failures=number % 2) for number in range(8)]
     with second_connection() as other, transaction.atomic(using=other):
-        first = claim(limit=4, slots=1, worker=OTHER_WORKER, using=other)
-        assert (ids(first.jobs), first.skipped) == ([jobs[0].pk, jobs[1].pk, jobs[2].pk], 1)
+        first = claim_jobs(limit=4, slots=1, worker=OTHER_WORKER, using=other)
+        assert (job_ids(first.jobs), first.skipped) == ([jobs[0].pk, jobs[1].pk, jobs[2].pk], 1)
 
-        second = claim(limit=4, slots=4)
+        second = claim_jobs(limit=4, slots=4)
 
-    assert set(ids(second.jobs)) <= {job.pk for job in jobs[3:]}
+    assert set(job_ids(second.jobs)) <= {job.pk for job in jobs[3:]}
     assert len(second.jobs) == 4
 
 
@@ -194,12 +194,12 @@ def test_racing_workers_with_few_slots_never_get_the_same_job():
     jobs = [ready_job(failures=number % 3 % 2) for number in range(120)]
 
     def work(worker):
-        return lambda number: claim(limit=5, slots=number % 3, worker=worker)
+        return lambda number: claim_jobs(limit=5, slots=number % 3, worker=worker)
 
     shares = race_in_rounds(20, work(WORKER), work(OTHER_WORKER))
 
     got = [job.job_id for share in shares for taken in share for job in taken.jobs]
-    got += ids(claim(limit=200).jobs)
+    got += job_ids(claim_jobs(limit=200).jobs)
     assert sorted(got) == sorted(job.pk for job in jobs)
 
 
@@ -216,15 +216,15 @@ def queue_position(job):
 def test_claim_takes_only_jobs_after_the_start_after_position():
     before, at, behind = (ready_job(due_at=now_plus(due)) for due in (-3, -2, -1))
 
-    assert ids(claim(start_after=(queue_position(at),)).jobs) == [behind.pk]
-    assert ids(claim().jobs) == [before.pk, at.pk]
+    assert job_ids(claim_jobs(start_after=(queue_position(at),)).jobs) == [behind.pk]
+    assert job_ids(claim_jobs().jobs) == [before.pk, at.pk]
 
 
 @on_postgres
 def test_start_after_breaks_due_time_ties_by_id():
     first, second, third = (ready_job(due_at=now_plus(-1)) for _ in range(3))
 
-    assert ids(claim(start_after=(queue_position(second),)).jobs) == [third.pk]
+    assert job_ids(claim_jobs(start_after=(queue_position(second),)).jobs) == [third.pk]
     assert {job_row(job).job_state for job in (first, second)} == {JobState.READY}
 
 
@@ -235,9 +235,9 @@ def test_claim_fills_up_from_more_queues():
     ready_job(queue="others", priority=9)
     ready_job(queue="mail", due_at=now_plus(60), priority=9)
 
-    taken = claim(9, more_queues=("mail", "reports", "nobody"))
+    taken = claim_jobs(9, more_queues=("mail", "reports", "nobody"))
 
-    assert ids(taken.jobs) == [one.pk, *(job.pk for job in mail), report.pk]
+    assert job_ids(taken.jobs) == [one.pk, *(job.pk for job in mail), report.pk]
     assert {job.queue for job in taken.jobs} == {"default", "mail", "reports"}
 
 
@@ -245,8 +245,8 @@ def test_the_limit_holds_for_all_queues_together():
     first = [ready_job(queue="default") for _ in range(2)]
     other = [ready_job(queue="mail", priority=9) for _ in range(3)]
 
-    assert ids(claim(4, more_queues=("mail",)).jobs) == [job.pk for job in [*first, *other[:2]]]
-    assert ids(claim(4, more_queues=("mail",)).jobs) == [other[2].pk]
+    assert job_ids(claim_jobs(4, more_queues=("mail",)).jobs) == [job.pk for job in [*first, *other[:2]]]
+    assert job_ids(claim_jobs(4, more_queues=("mail",)).jobs) == [other[2].pk]
 
 
 def test_a_queue_is_emptied_before_the_next():
@@ -256,29 +256,29 @@ def test_a_queue_is_emptied_before_the_next():
     for _ in range(3):
         ready_job(queue="mail")
 
-    assert ids(claim(1, more_queues=("mail",)).jobs) == [low.pk]
+    assert job_ids(claim_jobs(1, more_queues=("mail",)).jobs) == [low.pk]
 
 
 def test_slot_limit_is_shared_by_all_queues_of_a_claim():
     first, second = ready_job(queue="default", max_attempts=1), ready_job(queue="mail", max_attempts=1)
     ahead = ready_job(queue="mail")
 
-    taken = claim(9, 1, more_queues=("mail",))
+    taken = claim_jobs(9, 1, more_queues=("mail",))
 
-    assert (ids(taken.jobs), taken.skipped) == ([first.pk, ahead.pk], 1)
+    assert (job_ids(taken.jobs), taken.skipped) == ([first.pk, ahead.pk], 1)
     assert job_row(second).state == JobState.READY
 
 
 def test_start_after_applies_only_to_the_first_queue():
     jobs = [ready_job(queue="default") for _ in range(2)]
     other = ready_job(queue="mail")
-    [seen] = claim(1).jobs
+    [seen] = claim_jobs(1).jobs
 
-    taken = claim(9, start_after=(queue_position(jobs[1]),), more_queues=("mail",))
+    taken = claim_jobs(9, start_after=(queue_position(jobs[1]),), more_queues=("mail",))
 
     hidden = [] if connection.vendor == "postgresql" else [jobs[1].pk]  # elsewhere a place is no hint
     assert seen.job_id == jobs[0].pk
-    assert ids(taken.jobs) == [*hidden, other.pk]
+    assert job_ids(taken.jobs) == [*hidden, other.pk]
 
 
 @on_postgres
@@ -287,9 +287,9 @@ def test_start_after_applies_only_to_its_own_priority():
     high, low = ready_job(priority=5, due_at=now_plus(-9)), ready_job(priority=-5, due_at=now_plus(-9))
     hidden, last = ready_job(due_at=now_plus(-9)), ready_job(due_at=now_plus(-1))
 
-    taken = claim(start_after=(queue_position(hidden),))
+    taken = claim_jobs(start_after=(queue_position(hidden),))
 
-    assert ids(taken.jobs) == [high.pk, last.pk, low.pk]
+    assert job_ids(taken.jobs) == [high.pk, last.pk, low.pk]
     assert job_row(hidden).job_state is JobState.READY
 
 
@@ -297,9 +297,9 @@ def test_start_after_applies_only_to_its_own_priority():
 def test_start_after_for_a_priority_without_jobs_is_ignored():
     job = ready_job()
 
-    assert ids(claim(start_after=(QueuePosition(7, NOW, job.pk), QueuePosition(-7, NOW, job.pk))).jobs) == [
-        job.pk
-    ]
+    assert job_ids(
+        claim_jobs(start_after=(QueuePosition(7, NOW, job.pk), QueuePosition(-7, NOW, job.pk))).jobs
+    ) == [job.pk]
 
 
 @on_postgres
@@ -307,9 +307,9 @@ def test_slot_limit_applies_together_with_start_after():
     hidden = ready_job(failures=1)
     hasty, patient = [ready_job(failures=1) for _ in range(2)], ready_job()
 
-    taken = claim(limit=9, slots=1, start_after=(queue_position(hidden),))
+    taken = claim_jobs(limit=9, slots=1, start_after=(queue_position(hidden),))
 
-    assert (ids(taken.jobs), taken.skipped) == ([hasty[0].pk, patient.pk], 1)
+    assert (job_ids(taken.jobs), taken.skipped) == ([hasty[0].pk, patient.pk], 1)
 
 
 def test_start_after_applies_together_with_skip_names():
@@ -317,16 +317,16 @@ def test_start_after_applies_together_with_skip_names():
     ready_job(name="a", due_at=now_plus(-3)), ready_job(name="a", due_at=now_plus(-2))
     first, second = ready_job(name="b", due_at=now_plus(-2)), ready_job(name="b", due_at=now_plus(-1))
 
-    taken = claim(start_after=(queue_position(first),), skip_names=("a",))
+    taken = claim_jobs(start_after=(queue_position(first),), skip_names=("a",))
 
-    assert ids(taken.jobs) == [second.pk]
-    assert ids(claim(skip_names=("a",)).jobs) == [first.pk]
+    assert job_ids(taken.jobs) == [second.pk]
+    assert job_ids(claim_jobs(skip_names=("a",)).jobs) == [first.pk]
 
 
 # Both in one.
 
 
-def mixed(worker=WORKER):
+def mixed_reports_and_verdicts(worker=WORKER):
     """Return reports of every kind, and the verdicts that they should get."""
     good, old, other, bare = claimed_job(), claimed_job(), claimed_job(), claimed_job()
     cancelled, won, snoozed = claimed_job(), claimed_job(), claimed_job()
@@ -344,7 +344,7 @@ def mixed(worker=WORKER):
     }
 
 
-def written(jobs):
+def snapshot_jobs_and_attempts(jobs):
     """Return what jobs' rows and histories say, without what differs from one run to the next."""
     rows = [
         {
@@ -361,11 +361,11 @@ def test_settle_and_claim_matches_a_separate_settle_and_claim():
     """G5, G8: the same verdicts, rows and history; and the same jobs, in the same order."""
     parts = []
     for queue in ("one", "two"):
-        reports = mixed()
+        reports = mixed_reports_and_verdicts()
         for number in range(4):
             ready_job(queue=queue, failures=number % 2, priority=number)
         ready_job(queue=queue, expires_at=now_plus(-1), priority=9)
-        parts.append((reports, request(4, 1, queue=queue)))
+        parts.append((reports, make_claim_request(4, 1, queue=queue)))
 
     (reports, wanted), (others, same) = parts
     verdicts, taken = settle_then_claim(list(reports), wanted)
@@ -379,7 +379,7 @@ def test_settle_and_claim_matches_a_separate_settle_and_claim():
         [(job.priority, job.failures, job.may_prefetch, job.attempt) for job in r[1].jobs] for r in results
     ]
     assert shape[0] == shape[1] == [(3, 1, False, 1), (2, 0, True, 1)]
-    one, two = (written([each.job for each in some]) for _, _, some in results)
+    one, two = (snapshot_jobs_and_attempts([each.job for each in some]) for _, _, some in results)
     assert one == two
 
 
@@ -389,7 +389,7 @@ def test_settle_and_claim_returns_stale_for_a_settled_attempt():
     settle_reports(stale)
     before = snapshot_tables()
 
-    assert settle_then_claim([stale], request())[0] == [STALE]
+    assert settle_then_claim([stale], make_claim_request())[0] == [STALE]
     assert snapshot_tables() == before
 
 
@@ -397,11 +397,11 @@ def test_job_released_by_settle_and_claim_is_reclaimed_exactly_once():
     """Where both are one statement. Elsewhere it may be; in either case it is one worker's, or READY."""
     job = claimed_job(queue="default", now=now_plus(-1))
 
-    verdicts, taken = settle_then_claim([make_report(job, Released())], request())
+    verdicts, taken = settle_then_claim([make_report(job, Released())], make_claim_request())
 
     assert verdicts == [APPLIED]
     assert job_row(job).job_state is (JobState.RUNNING if taken.jobs else JobState.READY)
-    assert ids(taken.jobs + claim().jobs) == [job.job_id]
+    assert job_ids(taken.jobs + claim_jobs().jobs) == [job.job_id]
 
 
 @on_postgres
@@ -414,7 +414,7 @@ def test_settle_and_claim_is_one_statement():
     with CaptureQueriesContext(connection) as queries:
         verdicts, taken = settle_then_claim(
             [make_report(job) for job in jobs],
-            request(4, 1, start_after=(QueuePosition(0, now_plus(-9), jobs[0].job_id),)),
+            make_claim_request(4, 1, start_after=(QueuePosition(0, now_plus(-9), jobs[0].job_id),)),
         )
 
     assert (verdicts, len(taken.jobs), taken.skipped) == ([APPLIED] * 5, 3, 1)
@@ -428,7 +428,7 @@ def test_settle_and_claim_in_autocommit_is_one_query():
     job, _ = claimed_job(), ready_job()
 
     with CaptureQueriesContext(connection) as queries:
-        settle_then_claim([make_report(job)], request())
+        settle_then_claim([make_report(job)], make_claim_request())
 
     assert len(queries) == 1, [query["sql"] for query in queries]
 
@@ -441,11 +441,11 @@ def test_outcome_refused_by_the_database_does_not_prevent_the_claim(position):
     given[position] = Succeeded(LONE)
     due = [ready_job() for _ in range(2)]
 
-    verdicts, taken = settle_then_claim([*map(make_report, jobs, given)], request())
+    verdicts, taken = settle_then_claim([*map(make_report, jobs, given)], make_claim_request())
 
     assert verdicts.pop(position) is SettleVerdict.REFUSED
     assert verdicts == [APPLIED] * 2
-    assert ids(taken.jobs) == [job.pk for job in due]
+    assert job_ids(taken.jobs) == [job.pk for job in due]
     assert {job_row(job).attempt for job in due} == {1}
     refused = jobs.pop(position)
     assert [job_row(job).output for job in jobs] == [1, 1]
@@ -461,11 +461,11 @@ def test_a_commit_in_doubt_is_looked_up_before_the_claim(landed):
         settle_reports(make_report(job))
     doubtful = make_report(job, InDoubt(FAILED.error))
 
-    verdicts, taken = settle_then_claim([doubtful], request())
+    verdicts, taken = settle_then_claim([doubtful], make_claim_request())
 
     assert verdicts == [SettleVerdict.LANDED if landed else APPLIED]
     assert attempt_outcomes(job) == [(1, "succeeded" if landed else "failed")]
-    assert ids(taken.jobs) == [due.pk]
+    assert job_ids(taken.jobs) == [due.pk]
 
 
 @committing
@@ -476,10 +476,10 @@ def test_failed_settle_and_claim_changes_nothing():
     before = snapshot_tables()
 
     with history_table_missing(), pytest.raises(DatabaseError):
-        settle_then_claim([make_report(job)], request())
+        settle_then_claim([make_report(job)], make_claim_request())
 
     assert snapshot_tables() == before
-    assert settle_then_claim([make_report(job)], request())[0] == [APPLIED]
+    assert settle_then_claim([make_report(job)], make_claim_request())[0] == [APPLIED]
 
 
 NO_CLAIMS = f"""
@@ -500,7 +500,7 @@ def test_failed_claim_rolls_back_the_settle():
         cursor.execute(NO_CLAIMS)
 
     with pytest.raises(DatabaseError, match="no claims today"):
-        settle_then_claim([make_report(job)], request())
+        settle_then_claim([make_report(job)], make_claim_request())
 
     assert snapshot_tables() == before
 
@@ -512,22 +512,22 @@ def test_a_locked_row_delays_neither_the_others_nor_the_claim():
     held, due = ready_job(), ready_job()
 
     with rows_locked(stuck, held):
-        verdicts, taken = settle_then_claim([make_report(good), make_report(stuck)], request())
+        verdicts, taken = settle_then_claim([make_report(good), make_report(stuck)], make_claim_request())
 
     assert verdicts == [APPLIED, LOCKED]
-    assert ids(taken.jobs) == [due.pk]
-    assert settle_then_claim([make_report(stuck)], request())[0] == [APPLIED]
+    assert job_ids(taken.jobs) == [due.pk]
+    assert settle_then_claim([make_report(stuck)], make_claim_request())[0] == [APPLIED]
 
 
 def test_settle_and_claim_refuses_another_workers_report_but_still_claims():
     """G4: the fence stands in a turn as well; but what is due is for everybody."""
     job, due = claimed_job(), ready_job()
 
-    verdicts, taken = settle_then_claim([make_report(job)], request(), worker=OTHER_WORKER)
+    verdicts, taken = settle_then_claim([make_report(job)], make_claim_request(), worker=OTHER_WORKER)
 
     assert verdicts == [STALE]
     assert (job_row(job).job_state, job_row(job).worker) == (JobState.RUNNING, WORKER)
-    assert (ids(taken.jobs), job_row(due).worker) == ([due.pk], OTHER_WORKER)
+    assert (job_ids(taken.jobs), job_row(due).worker) == ([due.pk], OTHER_WORKER)
     assert not Attempt.objects.exists()
 
 
@@ -535,7 +535,7 @@ def test_settle_and_claim_returns_stale_at_lease_expiry():
     """G4: from the very instant."""
     job = claimed_job()
 
-    assert settle_then_claim([make_report(job)], request(), now=now_plus(LEASE))[0] == [STALE]
+    assert settle_then_claim([make_report(job)], make_claim_request(), now=now_plus(LEASE))[0] == [STALE]
 
 
 @committing
@@ -549,7 +549,7 @@ def test_concurrent_settle_and_claim_calls_finish_each_job_once():
         reports = []
 
         def one(_):
-            verdicts, taken = settle_then_claim(reports, request(4, 2), worker=worker)
+            verdicts, taken = settle_then_claim(reports, make_claim_request(4, 2), worker=worker)
             assert set(verdicts) <= {APPLIED}
             reports[:] = [make_report(job) for job in taken.jobs]
             return len(verdicts)

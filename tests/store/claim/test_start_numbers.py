@@ -36,30 +36,30 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 HERE = {"using": "default", "now": NOW}
 
 
-def hand_back(job, outcome=None):
+def release_unstarted_job(job, outcome=None):
     settle_reports(make_report(job, outcome or Released(), started_after=None))
 
 
-def next_attempt(job):
+def claim_next_attempt(job):
     Job.objects.update(state=1, due_at=NOW, lane=None, finished_at=None)
     return claim_again(job)
 
 
-def claimed_twice():
-    hand_back(job := claimed_job(max_attempts=9))
-    return next_attempt(job)
+def job_claimed_twice():
+    release_unstarted_job(job := claimed_job(max_attempts=9))
+    return claim_next_attempt(job)
 
 
 UNSTARTED = {
-    "released": hand_back,
-    "unroutable": lambda job: hand_back(job, Unroutable("unknown")),
-    "cancelled": lambda job: hand_back(job, Cancelled()),
+    "released": release_unstarted_job,
+    "unroutable": lambda job: release_unstarted_job(job, Unroutable("unknown")),
+    "cancelled": lambda job: release_unstarted_job(job, Cancelled()),
     "unknown claim": lambda job: release_unknown_leases([], worker=WORKER, **HERE),
     "moved to a lane": lambda job: move_to_lanes([(job, "crm")], worker=WORKER, **HERE),
 }
 PERHAPS_STARTED = {
     "stopped": lambda job: settle_reports(make_report(job, Released())),
-    "failed before its start": lambda job: hand_back(job, FAILED),
+    "failed before its start": lambda job: release_unstarted_job(job, FAILED),
     "lapsed": lambda job: expire(jitter=float, using="default", now=now_plus(3600)),
     "left by a process": lambda job: expire_dead_worker(WORKER, ordered=True, jitter=float, **HERE),
     "outcome lost": lambda job: (Job.objects.update(started_at=NOW), UNSTARTED["unknown claim"](job)),
@@ -68,13 +68,13 @@ PERHAPS_STARTED = {
 
 @pytest.mark.parametrize("way", UNSTARTED | PERHAPS_STARTED)
 def test_start_number_counts_a_claim_unless_it_is_known_to_be_unstarted(way):
-    job = claimed_twice()
+    job = job_claimed_twice()
     (UNSTARTED | PERHAPS_STARTED)[way](job)
     starts = int(way in PERHAPS_STARTED)
 
     assert job_row(job).start_number == starts
     assert {each.start_number for each in attempts_of(job)} <= {starts}
-    job = next_attempt(job)
+    job = claim_next_attempt(job)
     assert (job.attempt, job.start_number) == (3, starts + 1)
 
 
@@ -86,7 +86,7 @@ def test_batch_settle_sets_the_start_number_per_job():
 
 
 def test_atomic_success_records_its_start_number():
-    job = claimed_twice()
+    job = job_claimed_twice()
     with transaction.atomic():
         assert complete_atomic_job(make_report(job), worker=WORKER, **HERE)
 
@@ -94,10 +94,10 @@ def test_atomic_success_records_its_start_number():
 
 
 def test_start_number_used_by_an_older_release_is_not_reused():
-    hand_back(job := claimed_job())
+    release_unstarted_job(job := claimed_job())
     Job.objects.update(attempt=F("attempt") + 1)  # its handler has seen 2
 
-    assert next_attempt(job).start_number == 3
+    assert claim_next_attempt(job).start_number == 3
 
 
 @pytest.mark.parametrize(("older_claims", "number"), [(0, 1), (1, 3)])
@@ -111,11 +111,11 @@ def test_lane_claim_sets_the_start_number(older_claims, number):
 
 
 def test_result_and_admin_number_attempts_by_starts_not_claims(admin_client):
-    hand_back(job := claimed_twice(), Unroutable("unknown"))
-    job = next_attempt(job)
+    release_unstarted_job(job := job_claimed_twice(), Unroutable("unknown"))
+    job = claim_next_attempt(job)
     marks.write_step_mark(StepRecord("pause", "sleep", NOW, until=NOW), job.key, worker=WORKER, **HERE)
     settle_reports(make_report(job, FAILED))
-    settle_reports(make_report(next_attempt(job)))
+    settle_reports(make_report(claim_next_attempt(job)))
 
     page = admin_client.get(reverse("admin:django_backwave_job_change", args=[job.job_id])).text
 

@@ -43,11 +43,11 @@ def claim_ids(limit=10, now=NOW):
     return [job.job_id for job in claim("default", limit, worker=WORKER, lease=60, using="default", now=now)]
 
 
-def sweep(now):
+def sweep_expired_leases(now):
     return [each.key.job_id for each in expire(jitter=lambda: 0.5, using="default", now=now)]
 
 
-def put_aside(now=NOW, **options):
+def quarantine_jobs(now=NOW, **options):
     return quarantine_unreadable_jobs(using="default", now=now, **options)
 
 
@@ -87,7 +87,7 @@ def test_long_unreadable_value_is_truncated_in_the_cause():
     bad = ready_job()
     write_literal(Job, bad.pk, "name", f"CAST('{'x' * 1000}' AS BLOB)")
 
-    put_aside()
+    quarantine_jobs()
 
     assert len(job_row(bad).cause) < 300
     assert job_row(bad).name == "x" * 1000
@@ -98,7 +98,7 @@ def test_sweep_quarantines_an_unreadable_job_and_continues(column):
     bad, good = claimed_job(), claimed_job()
     write_literal(Job, bad.job_id, column, "x'ff'")
 
-    assert sweep(now=now_plus(100)) == [good.job_id]
+    assert sweep_expired_leases(now=now_plus(100)) == [good.job_id]
 
     assert job_row(bad).job_state is JobState.QUARANTINED
     assert (job_row(bad).worker, job_row(bad).lease_expires_at) == ("", None)
@@ -110,7 +110,7 @@ def test_unreadable_attempt_number_is_restored_from_the_history():
     assert Attempt.objects.get().number == 1
     write_literal(Job, job.job_id, "attempt", "'first'")
 
-    put_aside()
+    quarantine_jobs()
 
     assert job_row(job).attempt == 1
 
@@ -120,7 +120,7 @@ def test_unreadable_job_with_a_live_lease_is_not_quarantined():
     job = claimed_job()
     write_literal(Job, job.job_id, "backoff_base", "'long'")
 
-    assert put_aside(now=now_plus(59)) == 0
+    assert quarantine_jobs(now=now_plus(59)) == 0
     settle_reports(make_report(job))
 
     assert job_row(job).job_state is JobState.SUCCEEDED
@@ -141,7 +141,7 @@ def test_unreadable_finished_job_is_not_quarantined(state):
     job = ready_job(state=state, finished_at=NOW)
     write_literal(Job, job.pk, "max_attempts", "'many'")
 
-    assert put_aside() == 0
+    assert quarantine_jobs() == 0
 
 
 def test_unrelated_claim_error_propagates_and_quarantines_nothing(monkeypatch):

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 GROUP = {"group_replication_group_name": "a", "group_replication_single_primary_mode": "OFF"}
 
 
-class Node(dict):
+class FakeClusterNode(dict):
     """A server's variables and counters. ``meanwhile`` is what happens while the doctor waits."""
 
     meanwhile = dict
@@ -39,15 +39,15 @@ class Node(dict):
 
 
 @pytest.fixture
-def node(monkeypatch):
-    node = Node()
+def cluster_node(monkeypatch):
+    node = FakeClusterNode()
     monkeypatch.setattr(cluster, "connections", {"default": Mock(vendor="mysql")})
     monkeypatch.setattr(cluster, "_run_show", node.show)
     monkeypatch.setattr(doctor, "time", Mock(sleep=lambda _: node.meanwhile()))
     return node
 
 
-def severity():
+def writers_check_severity():
     [result] = run_check_group(
         CheckGroup(("writers",), lambda: doctor.check_cluster_writers(using="default")),
         CheckLimits(),
@@ -94,10 +94,10 @@ def test_duplicate_enqueue_on_a_cluster_writes_the_job_row_without_changing_it(m
         ({"error": OperationalError(1142, "denied")}, Severity.UNAVAILABLE),
     ],
 )
-def test_doctor_severity_follows_the_cluster_variables(node, variables, expected):
-    node.update(variables)
+def test_doctor_severity_follows_the_cluster_variables(cluster_node, variables, expected):
+    cluster_node.update(variables)
 
-    assert severity() is expected
+    assert writers_check_severity() is expected
 
 
 @pytest.mark.parametrize(
@@ -113,12 +113,12 @@ def test_doctor_severity_follows_the_cluster_variables(node, variables, expected
     ],
     ids=["others", "both", "own", "own under way", "a node joins", "failover", "flush"],
 )
-def test_on_galera_only_the_commits_of_other_nodes_count(node, before, after, expected):
-    node.galera()
-    node.update(before)
-    node.meanwhile = lambda: node.update(after)
+def test_on_galera_only_the_commits_of_other_nodes_count(cluster_node, before, after, expected):
+    cluster_node.galera()
+    cluster_node.update(before)
+    cluster_node.meanwhile = lambda: cluster_node.update(after)
 
-    assert severity() is expected
+    assert writers_check_severity() is expected
 
 
 @pytest.fixture
@@ -137,25 +137,25 @@ def sweep_at(monkeypatch):
     return sweep_at
 
 
-def test_a_worker_logs_a_multi_primary_group_at_its_start_and_every_few_minutes(node, sweep_at):
-    node.update(GROUP)
+def test_a_worker_logs_a_multi_primary_group_at_its_start_and_every_few_minutes(cluster_node, sweep_at):
+    cluster_node.update(GROUP)
 
     assert [sweep_at(each) for each in (0, 4, 176, 180)] == [[logging.ERROR], [], [], [logging.ERROR]]
 
 
-def test_galera_worker_warns_of_other_nodes_commits_since_its_last_check(node, sweep_at):
-    node.galera()
+def test_galera_worker_warns_of_other_nodes_commits_since_its_last_check(cluster_node, sweep_at):
+    cluster_node.galera()
     assert sweep_at(0) == []
-    node["wsrep_last_committed"] += 10
+    cluster_node["wsrep_last_committed"] += 10
     assert [sweep_at(4), sweep_at(184)] == [[logging.WARNING], []]
-    node["wsrep_last_committed"] += 10
+    cluster_node["wsrep_last_committed"] += 10
     assert [sweep_at(188), sweep_at(364)] == [[], [logging.WARNING]]
 
 
-def test_cluster_check_ignores_permission_errors_but_raises_on_a_lost_connection(node, sweep_at):
-    node["error"] = OperationalError(1142, "denied")
+def test_cluster_check_ignores_permission_errors_but_raises_on_a_lost_connection(cluster_node, sweep_at):
+    cluster_node["error"] = OperationalError(1142, "denied")
     assert sweep_at(0) == []
 
-    node["error"] = OperationalError(2013, "lost")
+    cluster_node["error"] = OperationalError(2013, "lost")
     with pytest.raises(OperationalError):
         sweep_at(180)

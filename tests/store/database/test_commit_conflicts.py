@@ -31,11 +31,11 @@ pytestmark = pytest.mark.django_db(transaction=True)
     ],
     ids=lambda each: str(each[0]),
 )
-def conflict(request):
+def conflict_error(request):
     return OperationalError(*request.param)
 
 
-def refusing_one_commit(error):
+def fail_next_commit(error):
     errors, commit = [error], connection._commit
 
     def refuse():
@@ -46,20 +46,20 @@ def refusing_one_commit(error):
     return mock.patch.object(connection, "_commit", refuse)
 
 
-def test_commit_conflict_is_classified_as_a_deadlock_and_not_applied(conflict):
-    assert (is_deadlock(conflict), may_have_been_applied(conflict)) == (True, False)
+def test_commit_conflict_is_classified_as_a_deadlock_and_not_applied(conflict_error):
+    assert (is_deadlock(conflict_error), may_have_been_applied(conflict_error)) == (True, False)
 
 
 def test_another_error_during_commit_is_no_deadlock():
     assert not is_deadlock(OperationalError(1180, "Got error 28 - 'No space left on device' during COMMIT"))
 
 
-def test_schedule_is_retried_after_a_commit_conflict_without_a_failure(conflict, clock):
+def test_schedule_is_retried_after_a_commit_conflict_without_a_failure(conflict_error, clock):
     declare_schedule("@hourly")
     worker = start_scheduler()
     clock.advance(HOUR)
 
-    with refusing_one_commit(conflict):
+    with fail_next_commit(conflict_error):
         assert not worker.poll().failures
     assert enqueued_occurrences() == []
 
@@ -68,11 +68,11 @@ def test_schedule_is_retried_after_a_commit_conflict_without_a_failure(conflict,
     assert enqueued_occurrences() == ["01 13:00"]
 
 
-def test_commit_conflict_in_an_atomic_job_raises_database_busy(conflict):
+def test_commit_conflict_in_an_atomic_job_raises_database_busy(conflict_error):
     job, completion = claimed_job(), atomic.CompletionState()
 
     with (
-        refusing_one_commit(conflict),
+        fail_next_commit(conflict_error),
         pytest.raises(atomic.DatabaseBusy, match="the commit was refused"),
         atomic.atomic_job_transaction(
             completion, job, worker=WORKER, report=lambda: make_report(job), using="default", now=NOW
@@ -83,8 +83,8 @@ def test_commit_conflict_in_an_atomic_job_raises_database_busy(conflict):
     assert (completion.written, job_row(job).state) == (False, RUNNING)
 
 
-def test_pause_is_retried_after_a_commit_conflict(conflict):
-    with refusing_one_commit(conflict):
+def test_pause_is_retried_after_a_commit_conflict(conflict_error):
+    with fail_next_commit(conflict_error):
         pause(Pause.Kind.QUEUE, "mail", using="default")
 
     assert Pause.objects.count() == 1

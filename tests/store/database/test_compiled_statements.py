@@ -22,23 +22,23 @@ pytestmark = pytest.mark.django_db
 HOSTILE = ["%s", "%(a)s", "100%", "'; --", "\\", "é😀"]
 
 
-def _found(ids, others, due, *, using):
+def _due_jobs_queryset(ids, others, due, *, using):
     jobs = Job.objects.using(using).filter(pk__in=ids, due_at__lte=due).exclude(name__in=others)
     return jobs.order_by("pk").values_list("pk", "name", "due_at", "payload")
 
 
 @compiled.cached_statement
-def found(ids, others, due, *, using):
-    return compile_select(_found(ids, others, due, using=using))
+def compile_job_select(ids, others, due, *, using):
+    return compile_select(_due_jobs_queryset(ids, others, due, using=using))
 
 
 @compiled.cached_statement
-def change(ids, values, *, using):
+def compile_job_update(ids, values, *, using):
     return compile_update(Job.objects.using(using).filter(pk__in=ids), **values)
 
 
 @compiled.cached_statement
-def add_tags(rows, *, using):
+def compile_tag_insert(rows, *, using):
     return compile_insert([Tag(**each) for each in rows], using=using)
 
 
@@ -56,11 +56,12 @@ def test_each_call_returns_what_the_orm_returns(settings, use_tz):
         ([], HOSTILE, now_plus(99)),
     ]
 
-    answers = [found(*call, using="default") for call in calls]
+    answers = [compile_job_select(*call, using="default") for call in calls]
 
     assert [len(each) for each in answers] == [6, 2, 2, 1, 3, 4, 0]
     assert answers == [
-        list(_found(*call[:2], getattr(call[2], "value", call[2]), using="default")) for call in calls
+        list(_due_jobs_queryset(*call[:2], getattr(call[2], "value", call[2]), using="default"))
+        for call in calls
     ]
 
 
@@ -91,7 +92,7 @@ def test_an_update_writes_each_calls_values_and_counts_its_rows():
         (second, "b", JobState.CANCELLED, None),
     ):
         values = {"cause": text, "state": state, "finished_at": at}
-        assert change([job.pk, uuid4()], values, using="default") == 1
+        assert compile_job_update([job.pk, uuid4()], values, using="default") == 1
 
     assert [(each.cause, each.state, each.finished_at) for each in map(job_row, (first, second))] == [
         ("%s", JobState.WAITING, NOW),
@@ -101,9 +102,9 @@ def test_an_update_writes_each_calls_values_and_counts_its_rows():
 
 def test_empty_input_runs_no_query():
     with CaptureQueriesContext(connection) as sent:
-        assert found([], [], NOW, using="default") == []
-        assert change(set(), {"cause": "x"}, using="default") == 0
-        assert add_tags((), using="default") == 0
+        assert compile_job_select([], [], NOW, using="default") == []
+        assert compile_job_update(set(), {"cause": "x"}, using="default") == 0
+        assert compile_tag_insert((), using="default") == 0
 
     assert not sent.captured_queries
 
@@ -111,9 +112,9 @@ def test_empty_input_runs_no_query():
 def test_a_failed_write_marks_the_transaction_as_the_orm_does():
     tag = {"job_id": ready_job().pk, "key": "k", "value": "v"}
     with transaction.atomic():
-        assert add_tags((tag, tag | {"value": "w"}), using="default") == 2
+        assert compile_tag_insert((tag, tag | {"value": "w"}), using="default") == 2
         with pytest.raises(IntegrityError):
-            add_tags((tag,), using="default")
+            compile_tag_insert((tag,), using="default")
 
         assert transaction.get_rollback()
 
@@ -131,7 +132,7 @@ def test_cached_statement_that_captures_the_current_time_fails_in_tests():
 
 def test_a_value_of_an_unknown_type_is_refused():
     with pytest.raises(TypeError, match="Decimal"):
-        change([uuid4()], {"cause": Decimal(1)}, using="default")
+        compile_job_update([uuid4()], {"cause": Decimal(1)}, using="default")
 
 
 @pytest.mark.django_db(transaction=True)

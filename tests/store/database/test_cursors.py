@@ -30,13 +30,13 @@ def mailing(context):
 def booking(): ...
 
 
-class Binding(psycopg.Cursor):
+class ServerBindingCursor(psycopg.Cursor):
     def mogrify(self, sql, params=None):
         """Projects add this for code that was written for psycopg2."""
         return psycopg.ClientCursor(self.connection).mogrify(sql, params)
 
 
-class Filling(psycopg.ClientCursor):
+class ClientBindingCursor(psycopg.ClientCursor):
     pass
 
 
@@ -56,9 +56,9 @@ def test_cursor_tracing_sees_every_mark_query():
     [
         ({"server_side_binding": True}, False),
         ({"cursor_factory": psycopg.Cursor}, False),
-        ({"cursor_factory": Binding}, False),
-        ({"cursor_factory": Filling}, True),
-        ({"cursor_factory": Filling, "server_side_binding": True}, True),
+        ({"cursor_factory": ServerBindingCursor}, False),
+        ({"cursor_factory": ClientBindingCursor}, True),
+        ({"cursor_factory": ClientBindingCursor, "server_side_binding": True}, True),
     ],
 )
 def test_marks_and_atomic_jobs_work_with_each_class_of_cursor(options, keeps_plans):

@@ -58,7 +58,7 @@ class TestReceivedNotifications:
             receive = subscription._drain
 
             def read():
-                send_bare("end")
+                notify_with_queue_name_only("end")
                 wait_until(lambda: received.update(receive()) or any(each[2] == "end" for each in received))
                 subscription._drain = lambda: received
                 return [each for each in subscription.read_notices() if each.queue != "end"]
@@ -89,11 +89,11 @@ class TestReceivedNotifications:
     def test_old_and_new_payload_formats_are_both_received(self, heard):
         with second_connection("third") as third:
             insert_one(new_job(queue="mail"), using=third)
-        send_bare("mail")
+        notify_with_queue_name_only("mail")
 
         assert heard() == [DueJobNotice("mail", "", False), DueJobNotice("mail", "", True)]
 
 
-def send_bare(queue):
+def notify_with_queue_name_only(queue):
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_notify(%s, %s)", [CHANNEL, queue])

@@ -51,12 +51,12 @@ END = "the end of what this test says"
 
 
 @pytest.fixture(autouse=True)
-def _unthrottled(monkeypatch):
+def _reset_notify_throttle(monkeypatch):
     """Let no test suffer from what the one before has sent."""
     monkeypatch.setattr(notify, "_throttle", Throttle(lambda: 0.0))
 
 
-class EndListener:
+class NotificationListener:
     """Hears what is committed while a test runs."""
 
     def __init__(self, alias):
@@ -72,10 +72,10 @@ class EndListener:
 
 
 @contextmanager
-def listening():
+def listen_on_second_connection():
     """Listen on a connection of its own."""
     with second_connection() as alias:
-        yield EndListener(alias)
+        yield NotificationListener(alias)
 
 
 @pytest.mark.only_on("postgres")
@@ -86,7 +86,7 @@ class TestWhatIsSent:
     @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
     def test_enqueue_notifies_with_its_queue_name(self, many):
         """A committed enqueue is heard of, with its queue, once."""
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             if many:
                 insert_many(
                     [new_job(queue="mail"), new_job(queue="mail"), new_job(queue="b")], using="default"
@@ -101,7 +101,7 @@ class TestWhatIsSent:
     )
     def test_long_or_unusual_queue_name_is_notified_unchanged(self, queue):
         """The longest name of the widest characters fits, and nothing needs quoting."""
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             insert_one(new_job(queue=queue), using="default")
 
             assert ear.read_payloads() == {queue}
@@ -110,7 +110,7 @@ class TestWhatIsSent:
     def test_no_notification_is_sent_before_commit(self, many):
         """G1: as long as the job does not exist for others, they hear nothing of it."""
         insert = insert_many if many else lambda jobs, using: insert_one(jobs[0], using=using)
-        with listening() as ear, second_connection("third") as third:
+        with listen_on_second_connection() as ear, second_connection("third") as third:
             with transaction.atomic(using=third):
                 insert([new_job(queue="mail")], using=third)
                 before = ear.read_payloads()
@@ -120,7 +120,7 @@ class TestWhatIsSent:
 
     def test_rolled_back_enqueue_sends_no_notification(self):
         """G1: what rolls back wakes nobody, and the next enqueue wakes all the same."""
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             with pytest.raises(ZeroDivisionError), transaction.atomic():
                 insert_one(new_job(queue="mail"), using="default")
                 raise ZeroDivisionError
@@ -132,7 +132,7 @@ class TestWhatIsSent:
 
     def test_enqueue_after_a_savepoint_rollback_still_notifies(self):
         """G1: the next enqueue in the same transaction is heard of."""
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             with transaction.atomic():
                 with pytest.raises(ZeroDivisionError), transaction.atomic():
                     insert_one(new_job(queue="mail"), using="default")
@@ -144,7 +144,7 @@ class TestWhatIsSent:
     def test_future_job_sends_no_notification(self):
         """A worker learns of it from its next look, and would find nothing now."""
         later = datetime.now(UTC) + timedelta(hours=1)
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             insert_one(new_job(run_after=later), using="default")
             insert_many([new_job(run_after=later)], using="default")
 
@@ -153,7 +153,7 @@ class TestWhatIsSent:
     def test_notify_false_disables_notifications(self, settings):
         """NOTIFY False: nothing is sent."""
         settings.BACKWAVE = {"NOTIFY": False}
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             insert_one(new_job(), using="default")
             insert_many([new_job()], using="default")
 
@@ -161,7 +161,7 @@ class TestWhatIsSent:
 
     def test_notification_is_part_of_the_insert_statement(self, django_assert_num_queries):
         """G12: the notification rides in the INSERT."""
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             with django_assert_num_queries(1) as queries:
                 insert_one(new_job(queue="mail"), using="default")
 
@@ -181,7 +181,7 @@ class TestWhatIsSent:
 
     def test_notifications_are_throttled_after_a_burst(self):
         """G12: ten go through, for the clock of this test stands still."""
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             for _ in range(BURST_SIZE):
                 insert_one(new_job(queue="mail"), using="default")
             first = ear.read_payloads()
@@ -206,7 +206,7 @@ class TestWhatIsSent:
         act_on = {"state": JobState.DEAD_LETTERED.value} if "requeue" in act.__code__.co_names else {}
         job = ready_job(**act_on)
         done = ready_job(state=JobState.SUCCEEDED.value)
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             act(done)
             nothing = ear.read_payloads()
             act(job)
@@ -232,7 +232,7 @@ class TestWhatIsSent:
     def test_releasing_a_job_notifies_its_queue(self, hand_back):
         """G11: whoever hands a job back is full or ends, and the next look may be far off."""
         job = claimed_job(now=None, queue="mail")
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             hand_back(job)
 
             assert job_row(job).state == JobState.READY
@@ -241,7 +241,7 @@ class TestWhatIsSent:
     def test_release_unknown_leases_notifies_any_queue(self):
         """G11: its queue is not read."""
         claimed_job(now=None)
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             release_unknown_leases([], worker=WORKER, using="default")
 
             assert ear.read_payloads() == {notify.ANY_QUEUE}
@@ -249,7 +249,7 @@ class TestWhatIsSent:
     def test_success_failure_and_snooze_send_no_notification(self):
         """A retry is due after its backoff."""
         jobs = [claimed_job(now=None) for _ in range(3)]
-        with listening() as ear:
+        with listen_on_second_connection() as ear:
             for job, outcome in zip(jobs, (SUCCEEDED, FAILED, Snoozed(5.0)), strict=True):
                 assert settle_reports(make_report(job, outcome), now=None) == [SettleVerdict.APPLIED]
 
@@ -268,7 +268,7 @@ def test_databases_other_than_postgres_send_no_notification(django_assert_num_qu
     assert "notify" not in str(queries.captured_queries).lower()
 
 
-class Time:
+class FakeClock:
     """A clock for the throttle."""
 
     now = 100.0
@@ -279,7 +279,7 @@ class Time:
 
 def test_throttle_permits_a_burst_and_then_one_per_interval():
     """NOTIFY makes commits take turns, so it is rationed. A burst passes: some of it may roll back."""
-    time = Time()
+    time = FakeClock()
     throttle = Throttle(time)
 
     at_once = [throttle.permits("default", "mail") for _ in range(BURST_SIZE + 5)]
@@ -295,7 +295,7 @@ def test_throttle_permits_a_burst_and_then_one_per_interval():
 
 def test_throttle_is_per_queue_and_database():
     """A busy queue delays no other."""
-    throttle = Throttle(Time())
+    throttle = Throttle(FakeClock())
     for _ in range(BURST_SIZE + 1):
         throttle.permits("default", "mail")
 
@@ -306,7 +306,7 @@ def test_throttle_is_per_queue_and_database():
 
 def test_the_throttle_sends_no_more_than_its_rate():
     """Ten seconds with an enqueue every millisecond send one notification every 25 ms."""
-    time = Time()
+    time = FakeClock()
     throttle = Throttle(time)
 
     sent = 0
@@ -319,7 +319,7 @@ def test_the_throttle_sends_no_more_than_its_rate():
 
 def test_the_throttle_does_not_grow_for_ever():
     """Names of queues may be made of customers' numbers."""
-    throttle = Throttle(Time())
+    throttle = Throttle(FakeClock())
 
     for number in range(3 * MAX_TRACKED_QUEUES):
         assert throttle.permits("default", f"customer-{number}")

@@ -62,7 +62,7 @@ def default_sqlite_file(tmp_path):
 
 
 @contextmanager
-def another_writer(default_sqlite_file):
+def hold_write_lock(default_sqlite_file):
     """Hold the write lock until a statement has waited for it, and give the statements that did.
 
     A slow machine can make a statement seem to have waited, but never the reverse.
@@ -145,7 +145,7 @@ WRITES = {
 @pytest.mark.parametrize("around", [nullcontext, transaction.atomic], ids=["alone", "first in a transaction"])
 @pytest.mark.parametrize("name", WRITES)
 def test_a_write_waits_for_another_writer(default_sqlite_file, existing_rows, name, around):
-    with another_writer(default_sqlite_file) as waited, around():
+    with hold_write_lock(default_sqlite_file) as waited, around():
         WRITES[name](existing_rows)
 
     assert waited
@@ -154,7 +154,7 @@ def test_a_write_waits_for_another_writer(default_sqlite_file, existing_rows, na
 def test_prune_command_waits_for_another_writer(default_sqlite_file):
     settle_reports(make_report(claimed_job()))
 
-    with another_writer(default_sqlite_file) as waited:
+    with hold_write_lock(default_sqlite_file) as waited:
         call_command("backwave_prune", stdout=StringIO())
 
     assert waited
@@ -182,7 +182,7 @@ def test_admin_post_waits_for_another_writer(
         "schedule": (admin_url("schedule", "pause", quote("stored:nightly")), {}),
     }[page]
 
-    with another_writer(default_sqlite_file) as waited:
+    with hold_write_lock(default_sqlite_file) as waited:
         assert client.post(address, form).status_code == 302
 
     assert waited
@@ -192,7 +192,7 @@ def test_reads_take_no_write_lock(default_sqlite_file, existing_rows, monkeypatc
     client = staff_client("root", superuser=True)
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
 
-    with another_writer(default_sqlite_file) as waited, django_backwave.atomic():
+    with hold_write_lock(default_sqlite_file) as waited, django_backwave.atomic():
         existing_rows.waiting.refresh()
         django_backwave.why(existing_rows.dead)
         schedules.why("nightly")

@@ -311,7 +311,7 @@ class TestZoneFiveHoursAway:
         run_after = datetime(2026, 3, 1, 17, 0, tzinfo=ZoneInfo(KARACHI))
         insert_one(job := new_job(run_after=run_after), using="default", now=NOW)
 
-        early = claim("default", 1, worker=WORKER, lease=60, using="default", now=before(NOW))
+        early = claim("default", 1, worker=WORKER, lease=60, using="default", now=microsecond_before(NOW))
         [taken] = claim("default", 1, worker=WORKER, lease=60, using="default", now=NOW)
 
         assert early == []
@@ -338,7 +338,7 @@ class TestZoneFiveHoursAway:
         assert (attempt.started_at, attempt.finished_at) == (local, local)
 
 
-def before(instant):
+def microsecond_before(instant):
     return instant - timedelta(microseconds=1)
 
 

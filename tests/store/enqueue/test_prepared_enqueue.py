@@ -72,7 +72,7 @@ def resolve_prepared(given, *, timeout=WAIT_TIMEOUT, using="default", now=NOW):
     return resolve(given, timeout=timeout, using=using, now=now)
 
 
-def open_insert(given, *, rolled_back=False):
+def uncommitted_insert(given, *, rolled_back=False):
     """Return what a stranger does in a transaction that is still open, and how it ends."""
 
     def insert(using):
@@ -111,14 +111,16 @@ def test_concurrent_prepared_enqueues_create_one_job(job):
 
 def test_prepared_enqueue_waits_for_an_uncommitted_duplicate():
     given = command()
-    assert run_behind_transaction(open_insert(given), lambda: execute_prepared(given)).now is False
+    assert run_behind_transaction(uncommitted_insert(given), lambda: execute_prepared(given)).now is False
     assert Job.objects.count() == 1
 
 
 def test_prepared_enqueue_creates_the_job_if_a_concurrent_one_rolls_back():
     given = command()
     assert (
-        run_behind_transaction(open_insert(given, rolled_back=True), lambda: execute_prepared(given)).now
+        run_behind_transaction(
+            uncommitted_insert(given, rolled_back=True), lambda: execute_prepared(given)
+        ).now
         is True
     )
     assert Job.objects.count() == 1
@@ -208,7 +210,7 @@ def test_plain_enqueue_finishing_during_its_repeat_starts_no_new_generation(monk
 def test_repeat_of_an_uncommitted_plain_enqueue_returns_its_job():
     given = command(plain=True)
     assert (
-        run_behind_transaction(open_insert(given), lambda: execute_prepared(given)).result.job_id
+        run_behind_transaction(uncommitted_insert(given), lambda: execute_prepared(given)).result.job_id
         == given.job.id
     )
     assert Job.objects.count() == 1
@@ -272,7 +274,10 @@ def test_enqueue_resolved_as_not_applied_raises_operation_expired():
 @pytest.mark.parametrize("plain", [False, True])
 def test_resolve_waits_for_an_uncommitted_insert_and_returns_applied(plain):
     given = command(plain=plain)
-    assert run_behind_transaction(open_insert(given), lambda: resolve_prepared(given)) is Resolution.APPLIED
+    assert (
+        run_behind_transaction(uncommitted_insert(given), lambda: resolve_prepared(given))
+        is Resolution.APPLIED
+    )
     assert resolve_prepared(given) is Resolution.APPLIED
     assert job_row(given.job).job_state is JobState.READY
 
@@ -280,7 +285,7 @@ def test_resolve_waits_for_an_uncommitted_insert_and_returns_applied(plain):
 @pytest.mark.parametrize("plain", [False, True])
 def test_resolve_returns_not_applied_if_the_concurrent_insert_rolls_back(plain):
     given = command(plain=plain)
-    insert = open_insert(given, rolled_back=True)
+    insert = uncommitted_insert(given, rolled_back=True)
     assert run_behind_transaction(insert, lambda: resolve_prepared(given)) is Resolution.NOT_APPLIED
 
 
@@ -288,7 +293,7 @@ def test_resolve_returns_not_applied_if_the_concurrent_insert_rolls_back(plain):
 def test_resolve_returns_unknown_on_timeout(plain):
     given = command(plain=plain)
     with second_connection() as other, transaction.atomic(using=other):
-        open_insert(given)(other)
+        uncommitted_insert(given)(other)
         assert resolve_prepared(given, timeout=0.05) is Resolution.UNKNOWN
     assert resolve_prepared(given) is Resolution.APPLIED
 
@@ -304,7 +309,7 @@ def test_resolve_returns_unknown_on_the_projects_statement_timeout():
     if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
         bound = "SET max_execution_time = {:.0f}"  # only for reads: resolve() ends by its own timeout
     with second_connection() as other, transaction.atomic(using=other), connection.cursor() as cursor:
-        open_insert(given)(other)
+        uncommitted_insert(given)(other)
         cursor.execute(bound.format(200))
         try:
             assert resolve_prepared(given) is Resolution.UNKNOWN
@@ -329,7 +334,7 @@ def test_resolve_restores_the_connections_lock_timeout():
     before = session_lock_timeout()
     resolve_prepared(given, timeout=3.0)
     with second_connection() as other, transaction.atomic(using=other):
-        open_insert(blocked)(other)
+        uncommitted_insert(blocked)(other)
         resolve_prepared(blocked, timeout=0.05)
     assert session_lock_timeout() == before
 

@@ -30,18 +30,18 @@ CASES = {
 }
 
 
-def next_id(cursor):
+def next_transaction_id(cursor):
     cursor.execute("SELECT txid_current()")
     return cursor.fetchone()[0]
 
 
-def one_round(case, parent, other):
+def measure_subtransactions(case, parent, other):
     """Return the subtransactions of a case, and the seconds in which another session counts new rows."""
     other.execute("TRUNCATE counted")
     with transaction.atomic(), connection.cursor() as own:
-        first = next_id(own)
+        first = next_transaction_id(own)
         CASES[case](parent)
-        used = next_id(other) - first - 1
+        used = next_transaction_id(other) - first - 1
         other.execute(
             f"DO $$ BEGIN FOR n IN 1..{ROWS} LOOP INSERT INTO counted VALUES (n); COMMIT; END LOOP; END $$"  # noqa: S608
         )
@@ -58,7 +58,9 @@ def test_only_single_enqueues_with_a_key_or_a_parent_use_a_subtransaction_each(c
 
     with closing(connection.copy()) as session, session.cursor() as other:
         other.execute("CREATE TEMPORARY TABLE counted (n int)")
-        used, seconds = zip(*(one_round(case, parent, other) for _ in range(ROUNDS)), strict=True)
+        used, seconds = zip(
+            *(measure_subtransactions(case, parent, other) for _ in range(ROUNDS)), strict=True
+        )
 
     print(f"\n{case}: {min(used)} subtransactions, {median(seconds) * 1000:.1f} ms")  # noqa: T201
     assert min(used) == int(case.split()[0]) if " enqueues with " in case else min(used) <= 2

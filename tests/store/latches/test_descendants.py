@@ -37,7 +37,7 @@ def fail_and_sweep(*jobs):
     sweep()
 
 
-def answers(done, *jobs):
+def format_operation_results(done, *jobs):
     return " ".join(done[UUID(job.id)].value if UUID(job.id) in done else "-" for job in jobs)
 
 
@@ -52,7 +52,7 @@ def test_requeue_restores_descendants_cancelled_by_the_failure():
 
     done = operations.requeue([parent.id], actor="ana")
 
-    assert answers(done, parent, child, grandchild, both, clean_up) == "requeued " * 4 + "-"
+    assert format_operation_results(done, parent, child, grandchild, both, clean_up) == "requeued " * 4 + "-"
     assert Action.objects.filter(actor="ana", verb="requeue").count() == 4
     fail_and_sweep(parent)
     assert job_states(child, grandchild, both) == "cancelled cancelled cancelled", "if_failed still counts"
@@ -77,7 +77,7 @@ def test_requeue_skips_manually_cancelled_expired_and_superseded_descendants(clo
 
     done = operations.requeue([parent.id])
 
-    assert answers(done, by_operator, expired, busy, redone) == "- - key busy outdated"
+    assert format_operation_results(done, by_operator, expired, busy, redone) == "- - key busy outdated"
     assert set(job_states(by_operator, expired, busy, redone, *behind).split()) == {"cancelled"}
 
 

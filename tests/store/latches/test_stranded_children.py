@@ -23,36 +23,36 @@ from tests.worker import support
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def strand(*children, ended_as=JobState.SUCCEEDED):
+def make_children_stranded(*children, ended_as=JobState.SUCCEEDED):
     Latch.objects.filter(child_id__in=[each.id for each in children]).update(ended_as=ended_as, fresh=None)
 
 
-def scan_once():
+def scan_for_stranded_children():
     return [str(pk) for pk in stranded_children.StrandedChildScan().step(using="default")]
 
 
 def test_only_a_child_whose_latches_are_all_open_is_freed():
     parents = enqueue_job(), enqueue_job()
     child, by_hand, half, unlatched, in_lane = (enqueue_job(parents) for _ in range(5))
-    strand(child, in_lane)
-    strand(by_hand, ended_as=BY_HAND)
+    make_children_stranded(child, in_lane)
+    make_children_stranded(by_hand, ended_as=BY_HAND)
     Latch.objects.filter(child_id=half.id, parent_id=parents[0].id).update(ended_as=JobState.SUCCEEDED)
     Latch.objects.filter(child_id=unlatched.id).delete()
     Job.objects.filter(pk=in_lane.id).update(lane="limit")
 
-    assert sorted(scan_once()) == [child.id, by_hand.id]
+    assert sorted(scan_for_stranded_children()) == [child.id, by_hand.id]
 
     assert job_states(child, by_hand, half, unlatched, in_lane) == "ready ready waiting waiting waiting"
-    assert scan_once() == []
+    assert scan_for_stranded_children() == []
 
 
 def test_freed_child_is_due_now_or_at_its_run_after():
     later = timezone.now() + timedelta(hours=1)
     child, delayed = enqueue_job(enqueue_job()), enqueue_job(enqueue_job(), run_after=later)
     Job.objects.filter(pk=child.id).update(due_at=later - timedelta(days=1))
-    strand(child, delayed)
+    make_children_stranded(child, delayed)
 
-    scan_once()
+    scan_for_stranded_children()
 
     assert job_states(child, delayed) == "ready ready"
     assert abs(Job.objects.get(pk=child.id).due_at - timezone.now()) < timedelta(minutes=10)
@@ -66,10 +66,10 @@ def test_stranded_child_of_a_failed_parent_follows_if_failed(if_failed, expected
     parent = enqueue_job()
     child, sibling = enqueue_job(parent, if_failed=if_failed), enqueue_job(parent, if_failed=if_failed)
     grandchild = enqueue_job(child)
-    strand(child, ended_as=JobState.DEAD_LETTERED)
+    make_children_stranded(child, ended_as=JobState.DEAD_LETTERED)
     finish_job(parent, FATAL)
 
-    assert scan_once() == [child.id]
+    assert scan_for_stranded_children() == [child.id]
     sweep()
 
     assert job_states(child, grandchild) == expected
@@ -81,34 +81,36 @@ def test_stranded_child_of_a_failed_parent_follows_if_failed(if_failed, expected
 def test_recovered_child_row_matches_a_normally_handled_sibling(task, outcome):
     parent = enqueue_job()
     child, sibling = (task.using(after=parent, if_failed="cancel").enqueue(each) for each in "ab")
-    strand(child, ended_as=JobState.DEAD_LETTERED if outcome is FATAL else JobState.SUCCEEDED)
+    make_children_stranded(child, ended_as=JobState.DEAD_LETTERED if outcome is FATAL else JobState.SUCCEEDED)
     finish_job(parent, outcome)
 
-    assert scan_once() == [child.id]
+    assert scan_for_stranded_children() == [child.id]
 
     columns = Job.objects.values_list("state", "lane", "cause", "latching", "generation")
     assert columns.get(pk=child.id) == columns.get(pk=sibling.id)
 
 
 def test_child_keeps_waiting_if_its_latch_closes_during_the_scan(monkeypatch):
-    strand(child := enqueue_job(enqueue_job()))
+    make_children_stranded(child := enqueue_job(enqueue_job()))
     release = stranded_children._free_or_cancel
     monkeypatch.setattr(
-        stranded_children, "_free_or_cancel", lambda *args: strand(child, ended_as=None) or release(*args)
+        stranded_children,
+        "_free_or_cancel",
+        lambda *args: make_children_stranded(child, ended_as=None) or release(*args),
     )
 
-    assert (scan_once(), job_states(child)) == ([], "waiting")
+    assert (scan_for_stranded_children(), job_states(child)) == ([], "waiting")
 
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_locked_child_is_left_for_the_next_scan():
-    strand(child := enqueue_job(enqueue_job()))
+    make_children_stranded(child := enqueue_job(enqueue_job()))
 
     with second_connection() as other, transaction.atomic(using=other):
         Job.objects.using(other).select_for_update().get(pk=child.id)
-        assert scan_once() == []
+        assert scan_for_stranded_children() == []
 
-    assert scan_once() == [child.id]
+    assert scan_for_stranded_children() == [child.id]
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 7])
@@ -120,7 +122,7 @@ def test_batched_scan_finds_every_stranded_child_among_waiting_jobs(monkeypatch,
         in_lane, _, child, _ = enqueue_jobs(4, parent, queue_name=queue, priority=priority, run_after=later)
         Job.objects.filter(pk=in_lane.id).update(lane=f"limit/{hours}")
         lost.append(child)
-    strand(*lost)
+    make_children_stranded(*lost)
 
     walk, freed, steps = stranded_children.StrandedChildScan(), [], 0
     while not steps or walk.is_under_way:
@@ -137,14 +139,14 @@ def test_worker_scans_for_stranded_children_periodically_and_logs_them(monkeypat
     at = 0
     monkeypatch.setattr(clock, "monotonic", lambda: at)
     first, _, last = enqueue_jobs(3, enqueue_job())
-    strand(last)
+    make_children_stranded(last)
     worker, seen = support.make_maintenance(), []
 
     for at in (0, 4, 8, 12, 68):
         worker.run_batch(maintenance.SWEEP)
         seen.append(job_states(first, last))
         if at == 8:
-            strand(first)
+            make_children_stranded(first)
 
     assert seen == ["waiting waiting"] * 2 + ["waiting ready"] * 2 + ["ready ready"]
     level, line, *values = worker._runtime.reporter.log.call_args.args
@@ -155,7 +157,7 @@ def test_worker_scans_for_stranded_children_periodically_and_logs_them(monkeypat
 
 def test_scan_without_waiting_jobs_takes_two_queries():
     with CaptureQueriesContext(connection) as sent:
-        scan_once()
+        scan_for_stranded_children()
 
     assert len(sent) == 2
 
@@ -164,7 +166,7 @@ def test_scan_without_waiting_jobs_takes_two_queries():
 def test_drain_runs_a_stranded_child_beyond_the_first_batch():
     parent = enqueue_job(run_after=timezone.now() + timedelta(days=1))
     enqueue_jobs(stranded_children.BATCH_SIZE, parent, queue_name="a")
-    strand(child := enqueue_job(parent))
+    make_children_stranded(child := enqueue_job(parent))
 
     drain = support.run_worker("--drain", BACKWAVE_TEST_MODULES="tests.store.latches.handlers")
 

@@ -42,17 +42,17 @@ def enqueue_keyed_job():
     return enqueue_job(key="k", queue_name="pay")
 
 
-def child_of(parent, using, if_failed=IfFailed.WAIT):
+def insert_child_job(parent, using, if_failed=IfFailed.WAIT):
     child = new_job(after=(Parent(Job.objects.get(pk=parent.id).pk),), if_failed=if_failed)
     insert_child_jobs([child], using=using)
     return child
 
 
-def state(job):
+def job_state_label(job):
     return Job.objects.get(pk=job.id).job_state.label
 
 
-def elsewhere(call):
+def call_and_close_connections(call):
     try:
         return call()
     finally:
@@ -72,8 +72,8 @@ def test_enqueueing_a_child_of_a_keyed_parent_does_not_deadlock(later):
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
         child = enqueue_job(parent)
-        other = pool.submit(elsewhere, enqueue_keyed_job)
-        wait_until(lambda: somebody_else_waits() or other.done())
+        other = pool.submit(call_and_close_connections, enqueue_keyed_job)
+        wait_until(lambda: other_session_waits_for_lock() or other.done())
         LATER[later](parent)
     other.result(WAIT_TIMEOUT)
 
@@ -116,8 +116,8 @@ def test_an_operation_on_several_jobs_deadlocks_no_enqueues(operation, keys):
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
         enqueue_job(key=keys[0], queue_name="pay")
-        other = pool.submit(elsewhere, lambda: SEVERAL[operation](ids))
-        wait_until(somebody_else_waits)
+        other = pool.submit(call_and_close_connections, lambda: SEVERAL[operation](ids))
+        wait_until(other_session_waits_for_lock)
         enqueue_job(key=keys[1], queue_name="pay")
 
     assert other.result(WAIT_TIMEOUT)
@@ -128,14 +128,14 @@ def test_multi_job_cancel_does_not_deadlock_with_a_child_enqueue():
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
         enqueue_job(ids[1])
-        other = pool.submit(elsewhere, lambda: operations.cancel(ids))
-        wait_until(somebody_else_waits)
+        other = pool.submit(call_and_close_connections, lambda: operations.cancel(ids))
+        wait_until(other_session_waits_for_lock)
         enqueue_keyed_job()
 
     assert [result.value for result in other.result(WAIT_TIMEOUT).values()] == ["cancelled"] * 2
 
 
-def somebody_else_waits():
+def other_session_waits_for_lock():
     """Look from another connection, because PostgreSQL shows a transaction the same activity throughout."""
     return run_concurrently(has_lock_waiters)[0]
 
@@ -163,13 +163,13 @@ def test_parent_is_not_pruned_during_an_uncommitted_child_enqueue(clock, has_end
         settle_job(job)
 
     with second_connection() as view, transaction.atomic(using=view):
-        child = child_of(parent, view)
+        child = insert_child_job(parent, view)
         settle_job(job)
         clock.advance(hours=1)
         assert prune() == len(others)
     prune(), sweep()
 
-    assert (state(parent), state(child)) == ("succeeded", "ready")
+    assert (job_state_label(parent), job_state_label(child)) == ("succeeded", "ready")
 
 
 def test_prune_racing_a_child_enqueues_commit_keeps_the_parent(clock, monkeypatch):
@@ -179,12 +179,12 @@ def test_prune_racing_a_child_enqueues_commit_keeps_the_parent(clock, monkeypatc
 
     with ThreadPoolExecutor(1) as thread, second_connection() as view:
         with transaction.atomic(using=view):
-            child = child_of(parent, view)
+            child = insert_child_job(parent, view)
             pruned = thread.submit(run_concurrently, prune)
             wait_until(lambda: pruned.done() or has_lock_waiters())
         pruned.result()
 
-    assert (state(parent), state(child)) == ("succeeded", "ready")
+    assert (job_state_label(parent), job_state_label(child)) == ("succeeded", "ready")
 
 
 @pytest.mark.parametrize("if_failed", ["wait", "run_anyway"])
@@ -196,8 +196,10 @@ def test_child_enqueue_raises_invalid_job_if_the_parent_is_pruned_concurrently(
     clock.advance(days=31)
 
     def enqueue():
-        enqueued.append(thread.submit(elsewhere, lambda: enqueue_job(parent, if_failed=if_failed)))
-        wait_until(lambda: enqueued[0].done() or somebody_else_waits())
+        enqueued.append(
+            thread.submit(call_and_close_connections, lambda: enqueue_job(parent, if_failed=if_failed))
+        )
+        wait_until(lambda: enqueued[0].done() or other_session_waits_for_lock())
 
     enqueued = []
     monkeypatch.setitem(failpoint._armed, "prune: jobs deleted", enqueue)
@@ -260,7 +262,7 @@ def test_a_child_that_comes_during_its_parents_requeue_waits(how, first):
 
     def add_child(using):
         if how == "enqueued":
-            child_of(parent, using, IfFailed.RUN_ANYWAY)
+            insert_child_job(parent, using, IfFailed.RUN_ANYWAY)
         else:
             operations.requeue([old.id], using=using)
 

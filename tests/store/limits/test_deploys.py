@@ -36,7 +36,7 @@ def renamed_task(task, name="moved"):
     return redefined_task(task, job_name=name, aliases=(task.job_name, *task.aliases), limit=limit)
 
 
-def one_by_one(hand, count):
+def assert_jobs_run_serially(hand, count):
     """Run so many jobs, and check that no other starts beside one."""
     jobs = []
     for _ in range(count):
@@ -47,7 +47,7 @@ def one_by_one(hand, count):
     return jobs
 
 
-def untouched():
+def waiting_jobs_have_no_attempts():
     return set(Job.objects.filter(state=JobState.WAITING).values_list("attempt", flat=True)) == {0}
 
 
@@ -55,7 +55,7 @@ def test_newly_added_limit_applies_to_jobs_enqueued_with_turns_only():
     enqueue_for_tenants(resize, "aabbcc")
     new = redefined_task(resize, limit=Limit("crm", at_once=1))
     enqueue_for_tenants(new, "ad")
-    jobs = one_by_one(ManualWorker([new]), 8)
+    jobs = assert_jobs_run_serially(ManualWorker([new]), 8)
 
     assert [job.fencing_number for job in jobs] == sorted({job.fencing_number for job in jobs})
     assert {job.attempt for job in jobs} == {1}
@@ -65,7 +65,9 @@ def test_newly_added_limit_applies_to_jobs_enqueued_with_turns_only():
 def test_newly_added_second_limit_applies_to_enqueued_jobs():
     enqueue_for_tenants(push, "abcd")
 
-    one_by_one(ManualWorker([redefined_task(push, limit=(push.limit, Limit("second", at_once=1)))]), 4)
+    assert_jobs_run_serially(
+        ManualWorker([redefined_task(push, limit=(push.limit, Limit("second", at_once=1)))]), 4
+    )
 
 
 @pytest.mark.parametrize(
@@ -83,7 +85,7 @@ def test_limit_named_by_an_enum_member_uses_its_value(options: dict[str, object]
     assert "Size" not in Job.objects.get(pk=former.id).lane
     Job.objects.filter(pk=former.id).update(lane=f"{Size.LARGE}/a")  # as 0.2.0 stores it
 
-    one_by_one(ManualWorker([task]), 2)
+    assert_jobs_run_serially(ManualWorker([task]), 2)
 
 
 def test_job_moved_off_a_stopped_limit_starts_and_logs_left_limit(caplog):
@@ -121,7 +123,9 @@ def test_renamed_job_shares_one_limit_across_old_and_new_lanes():
     enqueue_for_tenants(single, "aaa")
     enqueue_for_tenants(renamed_task(single), "bbb")
 
-    assert sorted(tenants_of(one_by_one(ManualWorker([renamed_task(single)]), 6))) == list("aaabbb")
+    assert sorted(tenants_of(assert_jobs_run_serially(ManualWorker([renamed_task(single)]), 6))) == list(
+        "aaabbb"
+    )
 
 
 @pytest.mark.parametrize("jobs", [["single"], None], ids=["this release", "0.2.0"])
@@ -187,7 +191,7 @@ def test_adding_each_splits_the_backlog_by_tenant_without_extra_attempts():
     enqueue_for_tenants(redefined_task(export, limit=Limit("export", at_once=9)), "a" * 700 + "bcd")
 
     assert sorted(tenants_of(start_jobs())) == list("abcd")
-    assert untouched()
+    assert waiting_jobs_have_no_attempts()
 
 
 def test_a_backlog_is_divided_when_each_names_another_argument():

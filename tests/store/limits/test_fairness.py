@@ -166,7 +166,7 @@ def test_lane_claim_skips_locked_jobs_and_keeps_their_order():
         assert sorted(str(job.job_id) for job in ManualWorker().start(4)) == [a[1], a[3], b[0], b[2]]
 
 
-class Contest:
+class CompetingWorkers:
     """Workers for one queue each, which share one place. The holder's refills it at once."""
 
     def __init__(self, clock, queues="ab", **options):
@@ -199,27 +199,27 @@ class Contest:
 
 @pytest.mark.parametrize("job_takes", [0.05, 1.7])
 def test_queues_with_separate_workers_share_a_concurrency_limit_fairly(clock, job_takes):
-    contest = Contest(clock).run(max(2, 8 * job_takes), job_takes=job_takes)
+    contest = CompetingWorkers(clock).run(max(2, 8 * job_takes), job_takes=job_takes)
 
     assert min(contest.count[queue] for queue in "ab") >= contest.count.total() / 3
     assert contest.idle < contest.at / 6
 
 
 def test_none_of_three_queues_sharing_a_limit_starves(clock):
-    contest = Contest(clock, "abc").run(6, job_takes=0.1)
+    contest = CompetingWorkers(clock, "abc").run(6, job_takes=0.1)
 
     assert min(contest.count[queue] for queue in "abc") >= contest.count.total() / 6
 
 
 def test_busy_worker_gets_a_share_of_a_limit_with_little_idle_time(clock):
-    contest = Contest(clock).run(25, job_takes=0.3, late={"b": 1.0})
+    contest = CompetingWorkers(clock).run(25, job_takes=0.3, late={"b": 1.0})
 
     assert contest.count["b"] >= 2
     assert contest.idle < contest.at / 6
 
 
 def test_limit_reservation_of_a_dead_worker_expires(clock):
-    contest = Contest(clock).run(3, job_takes=5)
+    contest = CompetingWorkers(clock).run(3, job_takes=5)
     assert models.Limit.objects.get(pk="single").turn == "single/b"
     del contest.looks_at["b"]
 
@@ -278,11 +278,11 @@ def test_a_hung_holder_of_one_limit_does_not_keep_the_other_idle_for_ever(clock,
 
 
 def test_strict_worker_does_not_reserve_a_shared_limit(clock):
-    assert Contest(clock, strict=True).run(2, job_takes=0.2).count["b"] == 0
+    assert CompetingWorkers(clock, strict=True).run(2, job_takes=0.2).count["b"] == 0
 
 
 def test_sole_queue_writes_the_limits_turn_columns_once(clock):
-    Contest(clock, "a").run(1, job_takes=0.2)
+    CompetingWorkers(clock, "a").run(1, job_takes=0.2)
 
     assert models.Limit.objects.values_list("turn", "turn_since", "turn_until").get(pk="single") == (
         "single/a",

@@ -32,7 +32,7 @@ def succeeded_jobs():
     return Job.objects.filter(state=JobState.SUCCEEDED)
 
 
-def most_at_once(jobs):
+def peak_concurrency(jobs):
     steps = sorted(step for job in jobs for step in zip(job.output, (1, -1), strict=True))
     return max(accumulate(change for _, change in steps))
 
@@ -49,11 +49,11 @@ def test_backlog_obeys_a_new_limit_and_an_override_survives_a_rename():
     enqueue_sleeping_jobs(renamed, "abc")
     operations.set_limit("former", at_once=0)
     assert drain().code == 0
-    assert (succeeded_jobs().count(), most_at_once(succeeded_jobs())) == (6, 1)
+    assert (succeeded_jobs().count(), peak_concurrency(succeeded_jobs())) == (6, 1)
     operations.reset_limit("renamed")
     drain()
 
-    assert (succeeded_jobs().count(), most_at_once(succeeded_jobs().exclude(name="single"))) == (12, 1)
+    assert (succeeded_jobs().count(), peak_concurrency(succeeded_jobs().exclude(name="single"))) == (12, 1)
 
 
 @pytest.mark.only_on("postgres", "mysql")
@@ -63,8 +63,8 @@ def test_three_workers_obey_both_limits_of_a_job():
         enqueue_sleeping_jobs(both, "a" * 30 + "bcd" * 15, 0.1)
         wait_until(lambda: succeeded_jobs().count() == 75)
 
-    assert most_at_once(succeeded_jobs()) <= 5
-    assert most_at_once(succeeded_jobs().filter(lane="per tenant/tenant:a")) == 2
+    assert peak_concurrency(succeeded_jobs()) <= 5
+    assert peak_concurrency(succeeded_jobs().filter(lane="per tenant/tenant:a")) == 2
 
 
 def test_backlog_of_delayed_jobs_does_not_starve_another_tenant():
@@ -77,7 +77,7 @@ def test_backlog_of_delayed_jobs_does_not_starve_another_tenant():
     )
 
 
-def first_queues(count):
+def count_first_jobs_by_queue(count):
     wait_until(lambda: succeeded_jobs().count() >= count)
     return Counter(succeeded_jobs().order_by("started_at").values_list("queue", flat=True)[:count])
 
@@ -86,13 +86,13 @@ def test_two_queues_of_one_worker_share_a_rate_limit_fairly():
     for queue in ("one", "two"):
         enqueue_many(text.using(queue_name=queue), [((), {})] * 60)
     with worker():
-        shares = first_queues(40)
+        shares = count_first_jobs_by_queue(40)
 
     print(f"one pace, one worker: {dict(shares)}")
     assert min(shares["one"], shares["two"]) >= 10
 
 
-def workers_for(stack, queues):
+def start_workers_for_queues(stack, queues):
     for queue in queues:
         stack.enter_context(worker("--queue", queue))
     wait_until(lambda: Worker.objects.count() == len(queues))
@@ -100,27 +100,27 @@ def workers_for(stack, queues):
 
 def test_busy_queue_does_not_starve_another_workers_queue_under_one_limit():
     with ExitStack() as stack:
-        workers_for(stack, ["one", "two"])
+        start_workers_for_queues(stack, ["one", "two"])
         enqueue_sleeping_jobs(single.using(queue_name="one"), "a" * 2000)
         wait_until(succeeded_jobs().exists)
         enqueue_sleeping_jobs(single.using(queue_name="two"), "b" * 10)
         wait_until(lambda: succeeded_jobs().filter(queue="two").count() == 10)
 
     assert succeeded_jobs().count() < 1000
-    assert most_at_once(succeeded_jobs()) == 1
+    assert peak_concurrency(succeeded_jobs()) == 1
 
 
 @pytest.mark.extra
 def test_workers_on_two_queues_both_get_a_share_of_one_limit():
     rates, shares, count = {"one": [], "one two": []}, [], 100
     with ExitStack() as stack:
-        workers_for(stack, ["one", "two"])
+        start_workers_for_queues(stack, ["one", "two"])
         for queues in [*rates] * max(1, SECONDS // 12):
             operations.set_limit("single", at_once=0)
             for queue in queues.split():
                 enqueue_sleeping_jobs(single.using(queue_name=queue), "a" * 2 * count, 0.02)
             operations.reset_limit("single")
-            shares.append(min(first_queues(count).values()))
+            shares.append(min(count_first_jobs_by_queue(count).values()))
             starts = sorted(job.output[0] for job in succeeded_jobs())[:count]
             rates[queues].append((count - 1) / (starts[-1] - starts[0]))
             operations.cancel_matching(name="single")

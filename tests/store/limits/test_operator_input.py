@@ -41,7 +41,7 @@ def test_stopping_a_limit_also_stops_a_tenant_with_an_override(caplog):
     assert "action=stopped_limit limit=export/tenant:b" in caplog.text
 
 
-def closed_tenants():
+def close_tenant_limits():
     enqueue_for_tenants(export, "aabb")
     for job in start_jobs():
         settle_job(job, Snoozed(30, closes=True))
@@ -49,7 +49,7 @@ def closed_tenants():
 
 
 def test_opening_a_limit_opens_its_tenants():
-    closed_tenants()
+    close_tenant_limits()
 
     assert (operations.open_limit("export"), operations.open_limit("export")) == (True, False)
     assert sorted(tenants_of(start_jobs())) == list("ab")
@@ -59,7 +59,7 @@ def test_opening_a_limit_opens_its_tenants():
 def test_admin_open_now_reopens_all_tenants_of_a_limit(operator_client):
     address = admin_url("limit", "change", "export")
     assert "Open now" not in operator_client.get(address).text
-    closed_tenants()
+    close_tenant_limits()
     assert "Open now" in operator_client.get(address).text
     operator_client.post(address, {"_open": ""})
 

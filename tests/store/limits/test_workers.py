@@ -203,27 +203,27 @@ def test_unlimited_jobs_are_claimed_past_a_backlog_of_blocked_jobs():
         return median(ratios)
 
     with transaction.atomic():
-        plan_as_a_worker()
+        apply_worker_planner_settings()
         before = cost()
     for _ in range(ROWS // 1000):
         enqueue_for_tenants(export, "a" * 1000)
     with transaction.atomic():
-        plan_as_a_worker()
+        apply_worker_planner_settings()
         print(f"behind {ROWS} blocked jobs a claim costs {cost() / before:.2f} times as much")
 
 
-def plan_as_a_worker():
+def apply_worker_planner_settings():
     with connection.cursor() as cursor:
         for setting in PLANNER_SETTINGS.items() if connection.vendor == "postgresql" else ():
             cursor.execute("SELECT set_config(%s, %s, true)", setting)
 
 
-def entries_read(act):
+def count_tuples_read(act):
     """Return how many entries of the jobs' table and indexes PostgreSQL reads for something."""
     sql = """SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
               WHERE relname LIKE 'django_backwave_job%' OR relname LIKE 'backwave_%'"""
     with transaction.atomic(), connection.cursor() as cursor:
-        plan_as_a_worker()
+        apply_worker_planner_settings()
         before = cursor.execute(sql).fetchone()[0]
         assert act()
         return cursor.execute(sql).fetchone()[0] - before
@@ -238,8 +238,8 @@ def test_claims_do_not_scan_the_backlog_of_a_blocked_lane():
     export.enqueue("b")
     free.enqueue()
 
-    assert 0 < entries_read(hand.start) < 50
-    assert 0 < entries_read(lambda: claim("default")) < 20
+    assert 0 < count_tuples_read(hand.start) < 50
+    assert 0 < count_tuples_read(lambda: claim("default")) < 20
 
 
 @pytest.mark.only_on("postgres")
@@ -254,4 +254,4 @@ def test_an_old_snapshot_does_not_make_each_start_slower(monkeypatch, slow, grow
         for job in hand.start(200):
             settle_job(job)
 
-        assert (entries_read(lambda: hand.start(1)) > 100) is grows
+        assert (count_tuples_read(lambda: hand.start(1)) > 100) is grows

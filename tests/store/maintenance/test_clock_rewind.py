@@ -59,7 +59,7 @@ def correct_timestamps(now=NOW):
     return count
 
 
-def at(instant):
+def freeze_clock_at(instant):
     return clock.use_virtual_clock(lambda _: instant)
 
 
@@ -140,7 +140,7 @@ def test_correction_reaches_every_job_in_batches(monkeypatch):
 def test_future_leases_of_a_dead_worker_are_reset_to_one_lease_duration():
     usual, own = claimed_job(now=AHEAD), claimed_job(now=AHEAD, worker=OTHER_WORKER, lease_seconds=7.0)
     announce_worker(WORKER, AHEAD)
-    with at(AHEAD):
+    with freeze_clock_at(AHEAD):
         heartbeat.register_consumer("c", queues=[], busy_for=None, unacked=0, using="default")
 
     assert [correct_timestamps(), correct_timestamps()] == [4, 0]
@@ -183,13 +183,13 @@ def paced(): ...
 
 
 def count_starts_at(hand, instant):
-    with at(instant):
+    with freeze_clock_at(instant):
         return len(hand.start())
 
 
 @pytest.mark.parametrize("step", [60, 2 * DAY])
 def test_rate_limit_resumes_without_a_burst_after_a_clock_rewind(step):
-    with at(NOW):
+    with freeze_clock_at(NOW):
         paced.enqueue(), paced.enqueue()
         hand = ManualWorker([paced])
         hand.claim()
@@ -215,17 +215,17 @@ def test_slow_down_keeps_its_duration_after_a_clock_rewind(spent, spent_at, clos
 # Keys.
 
 
-def admitted(*seconds, window):
+def enqueue_outcomes_at(*seconds, window):
     return [enqueue(window=window, now=now_plus(each))[0][0] for each in seconds]
 
 
 def test_short_unique_window_ends_after_a_large_clock_rewind():
-    assert admitted(2 * DAY, 0, 1, 2, window=2.0) == [NEW, NEW, RETURN, NEW]
+    assert enqueue_outcomes_at(2 * DAY, 0, 1, 2, window=2.0) == [NEW, NEW, RETURN, NEW]
 
 
 @pytest.mark.parametrize(("step", "window"), [(60, 2.0), (3600, 2.0), (2 * DAY, 7 * DAY)])
 def test_unique_window_restarts_if_it_is_long_or_the_rewind_is_small(step, window):
-    assert admitted(step, 0, window - 0.1, window, window=window) == [NEW, RETURN, RETURN, NEW]
+    assert enqueue_outcomes_at(step, 0, window - 0.1, window, window=window) == [NEW, RETURN, RETURN, NEW]
 
 
 def test_key_lock_wait_is_not_mistaken_for_a_clock_rewind():
@@ -237,19 +237,19 @@ def test_key_lock_wait_is_not_mistaken_for_a_clock_rewind():
     assert enqueue(window=2.0, now=AHEAD) == [(RETURN, 1)]
 
 
-def with_intent(new, **changes):
+def replace_key_intent(new, **changes):
     return new._replace(intent=new.intent._replace(**changes))
 
 
 def test_a_schedules_window_does_not_count_from_a_future_occurrence():
     for now in (AHEAD, NOW):
-        assert enqueue(with_intent(keyed_job(window=60.0), occurrence=now), now=now)[0][0] is NEW
+        assert enqueue(replace_key_intent(keyed_job(window=60.0), occurrence=now), now=now)[0][0] is NEW
 
 
 @pytest.mark.parametrize("through_outbox", [False, True])
 def test_future_dated_enqueue_does_not_supersede_a_later_outbox_enqueue(through_outbox):
     def called(now):
-        return with_intent(
+        return replace_key_intent(
             keyed_job(on_conflict="replace"), call=OutboxCall(now, new_id(), now, now + timedelta(days=1))
         )
 

@@ -50,7 +50,7 @@ def sweep(limit=100, *, using="default", now=NOW):
     return expire_waiting(limit=limit, using=using, now=now)
 
 
-def ids(rows):
+def job_id_set(rows):
     return {each.job_id for each in rows}
 
 
@@ -95,7 +95,7 @@ def test_job_without_expires_never_expires():
 
     assert job_row(job).expires_at is None
     assert sweep(now=now_plus(10**8)) == []
-    assert ids(claim(now=now_plus(10**8)).jobs) == {job.pk}
+    assert job_id_set(claim(now=now_plus(10**8)).jobs) == {job.pk}
 
 
 # Claims.
@@ -116,7 +116,7 @@ def test_claim_cancels_an_expired_job_without_an_attempt():
 def test_job_is_claimable_a_microsecond_before_its_expiry():
     job = ready_job(expires_at=now_plus(0.000001))
 
-    assert ids(claim().jobs) == {job.pk}
+    assert job_id_set(claim().jobs) == {job.pk}
     assert job_row(job).expires_at == now_plus(0.000001)
 
 
@@ -127,7 +127,7 @@ def test_expiry_uses_the_database_clock_by_default():
 
     taken = claim(now=None)
 
-    assert (ids(taken.jobs), ids(taken.expired)) == ({early.id}, {late.id})
+    assert (job_id_set(taken.jobs), job_id_set(taken.expired)) == ({early.id}, {late.id})
     assert_expired(late)
     assert job_row(late).finished_at >= job_row(late).expires_at
 
@@ -141,7 +141,7 @@ def test_expired_jobs_count_towards_the_claim_limit():
     taken = claim(limit=4)
 
     assert [job.job_id for job in taken.jobs] == [jobs[0].pk, jobs[2].pk]
-    assert ids(taken.expired) == {jobs[1].pk, jobs[3].pk}
+    assert job_id_set(taken.expired) == {jobs[1].pk, jobs[3].pk}
     assert [job_row(job).job_state for job in jobs[4:]] == [JobState.READY] * 2
 
 
@@ -149,7 +149,7 @@ def test_a_job_that_is_not_due_yet_is_left_to_the_sweep():
     job = ready_job(run_after=now_plus(60), expires_at=now_plus(-1))
 
     assert claim() == ClaimResult([], [])
-    assert ids(sweep()) == {job.pk}
+    assert job_id_set(sweep()) == {job.pk}
 
 
 def test_running_job_does_not_expire():
@@ -194,7 +194,7 @@ def test_portable_claim_skips_an_expired_job_cancelled_concurrently(monkeypatch)
     monkeypatch.setattr(portable, "cancel_expired", slow_look)
     monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
-    assert ids(claim().expired) == {jobs[0].pk, jobs[2].pk}
+    assert job_id_set(claim().expired) == {jobs[0].pk, jobs[2].pk}
     assert job_row(jobs[1]).cause == "x"
 
 
@@ -205,7 +205,7 @@ def test_portable_claim_skips_an_expired_job_cancelled_concurrently(monkeypatch)
 def test_sweep_cancels_expired_ready_and_waiting_jobs(state):
     job, early = ready_job(state=state, expires_at=NOW), ready_job(state=state, expires_at=now_plus(1))
 
-    assert ids(sweep()) == {job.pk}
+    assert job_id_set(sweep()) == {job.pk}
 
     assert_expired(job, attempt=0, finished_at=NOW)
     assert job_row(early).job_state is state
@@ -228,8 +228,8 @@ def test_the_sweep_is_bounded():
     jobs = [ready_job(expires_at=now_plus(-number)) for number in range(3)]
     waiting = ready_job(state=JobState.WAITING, expires_at=now_plus(-0.5))
 
-    assert ids(sweep(limit=2)) == {jobs[1].pk, jobs[2].pk}
-    assert ids(sweep(limit=2)) == {jobs[0].pk, waiting.pk}
+    assert job_id_set(sweep(limit=2)) == {jobs[1].pk, jobs[2].pk}
+    assert job_id_set(sweep(limit=2)) == {jobs[0].pk, waiting.pk}
     assert sweep(limit=2) == []
 
 
@@ -268,7 +268,7 @@ def test_requeue_clears_the_expiry():
 
     assert requeue([job.pk], using="default", now=now_plus(9))[job.pk] is RequeueResult.REQUEUED
     assert (job_row(job).expires_at, job_row(job).cause, job_row(job).finished_at) == (None, "", None)
-    assert ids(claim(now=now_plus(9)).jobs) == {job.pk}
+    assert job_id_set(claim(now=now_plus(9)).jobs) == {job.pk}
 
 
 # Races.
@@ -282,7 +282,7 @@ def test_locked_expired_job_is_skipped_until_it_is_unlocked():
         assert claim() == ClaimResult([], [])
         assert sweep() == []
 
-    assert ids(claim().expired) == {job.pk}
+    assert job_id_set(claim().expired) == {job.pk}
 
 
 @committing
@@ -292,9 +292,9 @@ def test_concurrent_transactions_cancel_different_expired_jobs(first):
     jobs = [ready_job(expires_at=now_plus(-1)) for _ in range(4)]
     with second_connection() as other, transaction.atomic(using=other):
         taken = first(limit=2, using=other)
-        one = ids(taken.expired if first is claim else taken)
+        one = job_id_set(taken.expired if first is claim else taken)
 
-        two = ids(sweep()) | ids(claim().expired)
+        two = job_id_set(sweep()) | job_id_set(claim().expired)
 
     assert len(one) == len(two) == 2
     assert one | two == {job.pk for job in jobs}

@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)
 
 
-def expire(*, jitter=float, limit=100, using="default", now=NOW):
+def expire_leases(*, jitter=float, limit=100, using="default", now=NOW):
     return expiring.expire(jitter=jitter, limit=limit, using=using, now=now)
 
 
@@ -45,7 +45,7 @@ def test_expired_lease_makes_the_job_ready_with_one_failure():
     """G2, G6: the job of a worker that fell silent is READY again at once, with one failure."""
     job = job_with_expired_lease()
 
-    [swept] = expire()
+    [swept] = expire_leases()
 
     assert (swept.key, swept.name, swept.worker) == (job.key, job.name, WORKER)
     assert swept.state is JobState.READY
@@ -60,7 +60,7 @@ def test_abandoned_attempt_records_its_worker_and_times():
     job = job_with_expired_lease(worker=OTHER_WORKER)
     Job.objects.update(started_at=now_plus(-9))
 
-    expire()
+    expire_leases()
 
     [attempt] = attempts_of(job)
     assert (attempt.number, attempt.outcome, attempt.worker) == (1, "abandoned", OTHER_WORKER)
@@ -71,15 +71,15 @@ def test_live_leases_are_left_alone():
     """G3: a lease lapses at its very end and not before; what does not run has none."""
     claimed_job(), ready_job(), ready_job(state=JobState.SUCCEEDED)
 
-    assert expire(now=now_plus(LEASE - 0.000001)) == []
-    assert len(expire(now=now_plus(LEASE))) == 1
+    assert expire_leases(now=now_plus(LEASE - 0.000001)) == []
+    assert len(expire_leases(now=now_plus(LEASE))) == 1
 
 
 def test_sweep_uses_the_database_clock_by_default():
     """G10: without a virtual clock the database's tells which leases are over."""
     dead, _live = claimed_job(now=None, lease=0), claimed_job(now=None, lease=60)
 
-    assert [lease.key for lease in expire(now=None)] == [dead.key]
+    assert [lease.key for lease in expire_leases(now=None)] == [dead.key]
 
 
 def test_first_abandonment_is_due_at_once_and_later_ones_back_off():
@@ -88,7 +88,7 @@ def test_first_abandonment_is_due_at_once_and_later_ones_back_off():
     waits = []
 
     for _ in range(4):
-        [_swept] = expire(jitter=lambda: 0.5, now=now_plus(0))
+        [_swept] = expire_leases(jitter=lambda: 0.5, now=now_plus(0))
         waits.append((job_row(job).due_at - NOW).total_seconds())
         Job.objects.update(due_at=now_plus(-LEASE))
         job = claim_again(job, now=now_plus(-LEASE))
@@ -110,7 +110,7 @@ def test_attempt_cut_off_by_shutdown_records_the_cut_off_message(
     job = job_with_expired_lease(max_attempts=max_attempts)
     Job.objects.update(cause=cause)
 
-    expire()
+    expire_leases()
 
     assert (job_row(job).state, job_row(job).failures, job_row(job).cause) == (
         state,
@@ -124,7 +124,7 @@ def test_a_shutdown_does_not_undo_a_cancel():
     job = job_with_expired_lease()
     Job.objects.update(cause=SHUTDOWN_CAUSE, cancel_requested_at=NOW)
 
-    expire()
+    expire_leases()
 
     assert (job_row(job).state, attempt_outcomes(job)) == (JobState.CANCELLED, [(1, "abandoned")])
 
@@ -132,10 +132,10 @@ def test_a_shutdown_does_not_undo_a_cancel():
 def test_crash_after_an_earlier_shutdown_is_recorded_as_abandoned():
     job = job_with_expired_lease()
     Job.objects.update(cause=SHUTDOWN_CAUSE)
-    expire()
+    expire_leases()
     claim_again(job)
 
-    expire(now=now_plus(LEASE))
+    expire_leases(now=now_plus(LEASE))
 
     assert (attempt_outcomes(job), job_row(job).cause) == (
         [(1, "released"), (2, "abandoned")],
@@ -149,7 +149,7 @@ def test_first_abandonment_after_an_ordinary_failure_is_due_immediately():
     settle_reports(make_report(job, FAILED), now=now_plus(-998))
     claim_again(job, now=now_plus(-LEASE))
 
-    expire()
+    expire_leases()
 
     assert (job_row(job).due_at, job_row(job).failures) == (NOW, 2)
 
@@ -158,7 +158,7 @@ def test_expired_lease_on_the_last_attempt_dead_letters_the_job():
     """G6: a job that kills its worker is dead-lettered after max_attempts and does not loop."""
     job = job_with_expired_lease(failures=2, max_attempts=3)
 
-    [swept] = expire()
+    [swept] = expire_leases()
 
     dead = job_row(job)
     assert swept.state is JobState.DEAD_LETTERED
@@ -171,7 +171,7 @@ def test_expired_lease_with_a_cancel_request_cancels_the_job(failures):
     """G8: a lapsed job whose cancel was requested is CANCELLED and never runs again."""
     job = job_with_expired_lease(failures=failures, max_attempts=3, cancel_requested_at=now_plus(-1))
 
-    [swept] = expire()
+    [swept] = expire_leases()
 
     ended = job_row(job)
     assert swept.state is JobState.CANCELLED
@@ -185,7 +185,7 @@ def test_expired_lease_clears_unroutable_since():
     """A job that some worker could route starts a new series when it is unroutable again."""
     job = job_with_expired_lease(unroutable_since=now_plus(-99))
 
-    expire()
+    expire_leases()
 
     assert job_row(job).unroutable_since is None
 
@@ -194,7 +194,7 @@ def test_sweep_handles_a_job_with_an_unknown_handler():
     """G2: the row says it all, so that a worker sweeps jobs that its code does not know."""
     job = job_with_expired_lease(name="gone.module.task", payload='{"args":[1],"kwargs":{"new":2}}')
 
-    assert [lease.name for lease in expire()] == ["gone.module.task"]
+    assert [lease.name for lease in expire_leases()] == ["gone.module.task"]
     assert job_row(job).payload == {"args": [1], "kwargs": {"new": 2}}
 
 
@@ -202,7 +202,7 @@ def test_sweep_takes_the_oldest_leases_up_to_its_limit():
     """A sweep disposes of so many leases at most, those that lapsed first before the others."""
     jobs = [claimed_job(now=now_plus(-LEASE - seconds)) for seconds in (1, 3, 2, 0)]
 
-    slices = [[lease.key for lease in expire(limit=limit)] for limit in (2, 1, 9, 9)]
+    slices = [[lease.key for lease in expire_leases(limit=limit)] for limit in (2, 1, 9, 9)]
 
     oldest_first = [jobs[number].key for number in (1, 2, 0, 3)]
     assert [set(keys) for keys in slices] == [
@@ -221,7 +221,7 @@ def test_a_lease_renewed_in_between_is_left_alone():
         Job.objects.filter(pk=jobs[1].job_id).update(lease_expires_at=now_plus(LEASE))
         return 0.0
 
-    assert [lease.key for lease in expire(jitter=slow_jitter)] == [jobs[0].key]
+    assert [lease.key for lease in expire_leases(jitter=slow_jitter)] == [jobs[0].key]
     assert (job_row(jobs[1]).state, job_row(jobs[1]).failures) == (JobState.RUNNING, 0)
     assert attempt_outcomes(jobs[1]) == []
 
@@ -233,7 +233,7 @@ def test_jitter_is_drawn_for_each_job():
         Attempt.objects.create(job_id=job.job_id, number=0, worker="x", finished_at=NOW, outcome="abandoned")
     draws = iter([0.0, 1.0])
 
-    expire(jitter=lambda: next(draws))
+    expire_leases(jitter=lambda: next(draws))
 
     assert {job_row(job).due_at for job in jobs} == {now_plus(8), now_plus(4)}
 
@@ -245,7 +245,7 @@ def test_conflicting_attempt_row_does_not_stop_the_sweep():
         job_id=jobs[0].job_id, number=1, worker="by hand", finished_at=NOW, outcome="failed"
     )
 
-    assert len(expire()) == 2
+    assert len(expire_leases()) == 2
     assert [job_row(job).state for job in jobs] == [JobState.READY] * 2
     assert [attempt_outcomes(job) for job in jobs] == [[(1, "failed")], [(1, "abandoned")]]
 
@@ -258,7 +258,7 @@ def test_the_newest_attempts_are_kept():
         for n in range(1, KEPT_ATTEMPTS + 1)
     )
 
-    expire()
+    expire_leases()
 
     assert [each.number for each in attempts_of(job)] == list(range(2, KEPT_ATTEMPTS + 2))
 
@@ -267,7 +267,7 @@ def test_the_newest_attempts_are_kept():
 def test_a_late_resend_after_the_sweep_is_stale(reclaim):
     """G4: an `abandoned` row under a worker's name never tells it that its report was applied."""
     job = job_with_expired_lease()
-    expire()
+    expire_leases()
     if reclaim:
         claim_again(job, worker=OTHER_WORKER)
 
@@ -279,7 +279,7 @@ def test_a_late_resend_after_the_sweep_is_stale(reclaim):
 def test_a_late_resend_after_a_cancelling_sweep_is_stale():
     """G4, G8: nor does it when the sweep cancelled the job."""
     job = job_with_expired_lease(cancel_requested_at=NOW)
-    expire()
+    expire_leases()
 
     assert settle_reports(make_report(job, sent_before=True)) == [SettleVerdict.STALE]
 
@@ -290,7 +290,7 @@ def test_sweep_takes_at_most_one_query_per_lease_plus_a_constant(django_assert_m
         job_with_expired_lease()
 
     with django_assert_max_num_queries(20 + 6):
-        assert len(expire()) == 20
+        assert len(expire_leases()) == 20
 
 
 @committing
@@ -299,9 +299,9 @@ def test_a_locked_row_delays_no_sweep():
     free, stuck = job_with_expired_lease(), job_with_expired_lease()
 
     with rows_locked(stuck):
-        assert [lease.key for lease in expire()] == [free.key]
+        assert [lease.key for lease in expire_leases()] == [free.key]
 
-    assert [lease.key for lease in expire()] == [stuck.key]
+    assert [lease.key for lease in expire_leases()] == [stuck.key]
 
 
 @committing
@@ -311,9 +311,9 @@ def test_concurrent_sweeps_take_different_leases_without_blocking():
     for _ in range(5):
         job_with_expired_lease()
     with second_connection() as other, transaction.atomic(using=other):
-        first = expire(limit=3, using=other)
+        first = expire_leases(limit=3, using=other)
 
-        second = expire()
+        second = expire_leases()
 
     keys = Counter(lease.key for lease in first + second)
     assert sorted(keys.values()) == [1] * 5
@@ -326,7 +326,7 @@ def test_racing_sweeps_take_each_lease_once():
     jobs = [job_with_expired_lease(max_attempts=99) for _ in range(60)]
 
     def sweep(_):
-        return [lease.key for lease in expire(limit=5)]
+        return [lease.key for lease in expire_leases(limit=5)]
 
     shares = race_in_rounds(12, sweep, sweep, sweep)
 
@@ -352,7 +352,7 @@ def test_sweep_skips_a_lease_reclaimed_or_renewed_concurrently(monkeypatch, chan
 
     monkeypatch.setattr(expiring, "_abandoned_before", slow_look)
 
-    assert expire() == []
+    assert expire_leases() == []
 
     assert job_row(job).job_state is JobState.RUNNING
     assert attempts_of(job) == []

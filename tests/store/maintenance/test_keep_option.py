@@ -59,7 +59,7 @@ def task_without_keep():
     return job(takes_context=True)(usual)
 
 
-def pruner(using="default"):
+def make_pruner(using="default"):
     shared = make_runtime()
     shared.using = using
     made = Pruner(shared, Watched("poller"))
@@ -67,9 +67,9 @@ def pruner(using="default"):
     return made
 
 
-def prune(clock, made=None, **later):
+def advance_clock_and_prune(clock, made=None, **later):
     clock.advance(**later or {"minutes": 5})
-    made = made or pruner()
+    made = made or make_pruner()
     while made.prune():
         made._has_failed = True
 
@@ -78,7 +78,7 @@ def remaining_ids(using="default"):
     return set(map(str, Job.objects.using(using).values_list("pk", flat=True)))
 
 
-def tables_with(text, using="default"):
+def tables_containing(text, using="default"):
     models = [each for each in apps.get_app_config("django_backwave").get_models() if each._meta.managed]
     rows = {
         each.__name__: list(each._base_manager.using(using).values())
@@ -93,15 +93,15 @@ def test_keep_prunes_a_succeeded_job_with_its_logs_and_tags(clock):
     run_jobs()
     Log.objects.create(id=ids.new_id(), job_id=sent.id, attempt=1, start_number=1, text=SECRET)
 
-    prune(clock, seconds=59)
-    assert (sent.wait(0), tables_with(SECRET)) == (SECRET, {"Job", "Log", "Tag"})
+    advance_clock_and_prune(clock, seconds=59)
+    assert (sent.wait(0), tables_containing(SECRET)) == (SECRET, {"Job", "Log", "Tag"})
 
-    prune(clock, seconds=2)
-    assert (remaining_ids(), tables_with(SECRET)) == ({stays.id}, set())
+    advance_clock_and_prune(clock, seconds=2)
+    assert (remaining_ids(), tables_containing(SECRET)) == ({stays.id}, set())
     with pytest.raises(JobPruned, match="it ended succeeded, and was pruned"):
         sent.wait(0)
 
-    prune(clock, days=1, minutes=6)
+    advance_clock_and_prune(clock, days=1, minutes=6)
     assert not Operation.objects.exists()
 
 
@@ -110,11 +110,11 @@ def test_keep_does_not_apply_to_dead_lettered_or_cancelled_jobs(clock):
     operations.cancel([cancelled.id])
     run_jobs(raise_errors=False)
 
-    prune(clock, days=6)
+    advance_clock_and_prune(clock, days=6)
     assert remaining_ids() == {dead.id, cancelled.id}
-    prune(clock, days=2)
+    advance_clock_and_prune(clock, days=2)
     assert remaining_ids() == {dead.id}
-    prune(clock, days=23)
+    advance_clock_and_prune(clock, days=23)
     assert not remaining_ids()
 
 
@@ -124,9 +124,9 @@ def test_keep_overrides_the_keep_done_setting(clock, settings, days, keep_done):
     sent = mail_task(keep=timedelta(days=days)).enqueue(SECRET)
     run_jobs()
 
-    prune(clock, days=days, seconds=-1)
+    advance_clock_and_prune(clock, days=days, seconds=-1)
     assert remaining_ids() == {sent.id}
-    prune(clock)
+    advance_clock_and_prune(clock)
     assert not remaining_ids()
 
 
@@ -143,28 +143,28 @@ def test_keep_applies_to_jobs_stored_under_an_alias(clock):
     run_jobs()
     Job.objects.filter(pk=sent.id).update(name="kept_under_its_former_name")
 
-    prune(clock)
+    advance_clock_and_prune(clock)
 
     assert not remaining_ids()
 
 
 def test_parent_is_not_pruned_until_its_child_has_run(clock):
-    made, parent = pruner(), mail_task().enqueue(SECRET)
+    made, parent = make_pruner(), mail_task().enqueue(SECRET)
     child = task_without_keep().using(after=parent, run_after=clock.now + timedelta(hours=1)).enqueue()
     run_jobs()
 
-    prune(clock, made, hours=2)
+    advance_clock_and_prune(clock, made, hours=2)
     run_jobs()
     assert child.wait(0) == [SECRET]
 
-    prune(clock, made)
+    advance_clock_and_prune(clock, made)
     assert remaining_ids() == {child.id}
 
 
 def test_job_pruned_by_keep_can_still_be_a_parent(clock):
     parent = mail_task().enqueue(SECRET)
     run_jobs()
-    prune(clock)
+    advance_clock_and_prune(clock)
 
     child = mail_task().using(after=parent.id).enqueue("next")
     run_jobs()
@@ -175,7 +175,7 @@ def test_job_pruned_by_keep_can_still_be_a_parent(clock):
 def test_key_of_a_job_pruned_by_keep_still_prevents_a_duplicate(clock):
     first = mail_task().using(key="k").enqueue(SECRET)
     run_jobs()
-    prune(clock)
+    advance_clock_and_prune(clock)
 
     again = mail_task().using(key="k").enqueue("other")
 
@@ -186,8 +186,8 @@ def test_prepared_enqueue_does_not_recreate_a_job_pruned_by_keep(clock):
     prepared = mail_task().using(deadline=3600).prepare(SECRET)
     prepared.enqueue()
     run_jobs()
-    prune(clock)
-    assert tables_with(SECRET) == tables_with(prepared.digest) == set()
+    advance_clock_and_prune(clock)
+    assert tables_containing(SECRET) == tables_containing(prepared.digest) == set()
 
     again = prepared.enqueue()
 
@@ -205,7 +205,7 @@ def test_enqueue_of_a_job_pruned_by_keep_resolves_as_applied(clock):
     insert_one(new.job, using="default")
     lost = to_prepared_enqueue(new.job, new.backend)
     run_jobs()
-    prune(clock, minutes=2)
+    advance_clock_and_prune(clock, minutes=2)
 
     assert (lost.resolve(), lost.enqueue().state, remaining_ids()) == (
         Resolution.APPLIED,
@@ -217,7 +217,7 @@ def test_enqueue_of_a_job_pruned_by_keep_resolves_as_applied(clock):
 def test_job_pruned_by_keep_is_not_reported_as_a_lost_commit(clock):
     sent, log = mail_task().enqueue(SECRET), mock.Mock()
     run_jobs()
-    prune(clock)
+    advance_clock_and_prune(clock)
     failover = FailoverDetector(worker="w", using="default", keep_done=None, keep_dead=None, log=log)
 
     for job_id, lines in ((UUID(sent.id), 0), (ids.new_id(), 1)):
@@ -234,16 +234,16 @@ def test_keep_also_prunes_the_outbox_delivery_job(clock, settings):
     stays = task_without_keep().using(outbox="default").enqueue({"name": task.job_name})
     run_jobs(database="default")
 
-    prune(clock)
-    assert (remaining_ids(), tables_with(SECRET)) == ({stays.id}, set())
+    advance_clock_and_prune(clock)
+    assert (remaining_ids(), tables_containing(SECRET)) == ({stays.id}, set())
     settings.BACKWAVE = {"DATABASE": "default"}
     with pytest.raises(InvalidJob, match="can't come after"):  # the job itself has not run yet
         task_without_keep().using(after=sent.id).enqueue()
 
     settings.BACKWAVE = {"DATABASE": "other"}
     run_jobs()
-    prune(clock, pruner("other"))
-    assert (remaining_ids("other"), tables_with(SECRET, "other")) == ({stays.id}, set())
+    advance_clock_and_prune(clock, make_pruner("other"))
+    assert (remaining_ids("other"), tables_containing(SECRET, "other")) == ({stays.id}, set())
 
 
 @pytest.mark.extra_on("mysql")
@@ -254,19 +254,19 @@ def test_superseded_outbox_enqueue_creates_no_job_after_the_newer_is_pruned(cloc
     clock.advance(seconds=10)
     price.enqueue("new")
     run_jobs()
-    prune(clock, pruner("other"), days=1)
+    advance_clock_and_prune(clock, make_pruner("other"), days=1)
 
     run_jobs(database="default")
 
     assert not remaining_ids("other")
-    prune(clock, pruner("other"), days=8)
+    advance_clock_and_prune(clock, make_pruner("other"), days=8)
     assert not Key.objects.using("other").exists()
 
 
 def test_keep_prunes_recent_jobs_first_and_older_history_incrementally(clock, monkeypatch):
     monkeypatch.setattr(retention, "PAGE_SIZE", 2)
     monkeypatch.setattr(retention, "MAX_PAGES", 1)
-    made, history = pruner(), []
+    made, history = make_pruner(), []
     for task, minutes in (
         [(task_without_keep(), 1)] * 4
         + [(mail_task(), 60)]
@@ -277,11 +277,11 @@ def test_keep_prunes_recent_jobs_first_and_older_history_incrementally(clock, mo
         run_jobs()
         clock.advance(minutes=minutes)
 
-    prune(clock, made)
+    advance_clock_and_prune(clock, made)
     assert remaining_ids() == set(history[:-1])
 
-    prune(clock, made)
-    prune(clock, made)
+    advance_clock_and_prune(clock, made)
+    advance_clock_and_prune(clock, made)
     assert remaining_ids() == set(history[:-1]) - {history[4]}
 
 
@@ -294,7 +294,7 @@ def test_keep_prunes_a_backlog_larger_than_one_batch(clock, monkeypatch):
         run_jobs()
         clock.advance(minutes=later)
 
-    prune(clock)
+    advance_clock_and_prune(clock)
 
     assert not remaining_ids()
 

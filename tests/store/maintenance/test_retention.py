@@ -38,7 +38,7 @@ committing = pytest.mark.django_db(transaction=True)
 DONE, DEAD = 100.0, 1000.0  # seconds that jobs of the two classes are kept
 
 
-def prune(*, keep_done=DONE, keep_dead=DEAD, limit=100, now=NOW):
+def prune_jobs(*, keep_done=DONE, keep_dead=DEAD, limit=100, now=NOW):
     return retention.prune(keep_done=keep_done, keep_dead=keep_dead, limit=limit, using="default", now=now)
 
 
@@ -56,7 +56,7 @@ def remaining_ids():
 
 
 @contextmanager
-def removed_app(*jobs):
+def unknown_referencing_table(*jobs):
     """Have a table with a foreign key to these jobs of which Django knows nothing."""
     key, told = Job._meta.pk, "" if connection.vendor == "mysql" else "DEFERRABLE INITIALLY DEFERRED"
     column = (
@@ -91,20 +91,20 @@ def test_job_is_pruned_once_older_than_the_retention_for_its_state(state):
     finished_job(state, keep + 0.000001)
     young = finished_job(state, keep)
 
-    assert prune() == 1
+    assert prune_jobs() == 1
     assert remaining_ids() == {young.pk}
-    assert prune(now=now_plus(0.000001)) == 1
+    assert prune_jobs(now=now_plus(0.000001)) == 1
 
 
 def test_retention_of_none_keeps_those_jobs_forever():
     """None keeps a class of jobs for ever, and only that one."""
     done, dead = finished_job(JobState.SUCCEEDED, 10**6), finished_job(JobState.DEAD_LETTERED, 10**6)
 
-    assert prune(keep_done=None, keep_dead=None) == 0
-    assert prune(keep_dead=None) == 1
+    assert prune_jobs(keep_done=None, keep_dead=None) == 0
+    assert prune_jobs(keep_dead=None) == 1
     assert remaining_ids() == {dead.pk}
     finished_job(JobState.CANCELLED, 10**6)
-    assert prune(keep_done=None) == 1
+    assert prune_jobs(keep_done=None) == 1
     assert done.pk not in remaining_ids()
 
 
@@ -113,7 +113,7 @@ def test_unfinished_jobs_are_never_pruned():
     waiting, due = ready_job(state=JobState.WAITING), ready_job()
     running = claimed_job()
 
-    assert prune(now=now_plus(10**8)) == 0
+    assert prune_jobs(now=now_plus(10**8)) == 0
     assert remaining_ids() == {waiting.pk, due.pk, running.job_id}
 
 
@@ -122,17 +122,17 @@ def test_prune_deletes_the_oldest_jobs_up_to_its_limit():
     jobs = [finished_job(JobState.SUCCEEDED, 200 + seconds) for seconds in (5, 9, 1, 7)]
     dead = finished_job(JobState.QUARANTINED, 5000)
 
-    assert prune(limit=3) == 3
+    assert prune_jobs(limit=3) == 3
     assert remaining_ids() == {jobs[2].pk, dead.pk}
-    assert prune(limit=2) == 2
-    assert prune(limit=2) == 0
+    assert prune_jobs(limit=2) == 2
+    assert prune_jobs(limit=2) == 0
 
 
 def test_prune_deletes_only_the_attempts_of_pruned_jobs():
     """A job's history goes with it, and nobody else's."""
     old, young = finished_job(JobState.SUCCEEDED, 101), finished_job(JobState.SUCCEEDED, 99)
 
-    prune()
+    prune_jobs()
 
     assert (attempt_outcomes(old), attempt_outcomes(young)) == ([], [(1, "succeeded")])
 
@@ -142,7 +142,7 @@ def test_prune_honours_on_delete_set_null_of_related_models():
     old, young = finished_job(JobState.SUCCEEDED, 101), finished_job(JobState.SUCCEEDED, 99)
     of_old, of_young = Export.objects.create(job=old), Export.objects.create(job=young)
 
-    assert prune() == 1
+    assert prune_jobs() == 1
 
     of_old.refresh_from_db()
     of_young.refresh_from_db()
@@ -159,7 +159,7 @@ def test_prune_sends_post_delete():
 
     post_delete.connect(listen, sender=Job)
     try:
-        prune()
+        prune_jobs()
     finally:
         post_delete.disconnect(listen, sender=Job)
 
@@ -172,7 +172,7 @@ def test_prune_uses_the_database_clock_by_default():
     young = ready_job(state=JobState.SUCCEEDED, now=None)
     Job.objects.filter(pk=young.pk).update(finished_at=young.enqueued_at)
 
-    assert prune(now=None) == 1
+    assert prune_jobs(now=None) == 1
     assert remaining_ids() == {young.pk}
 
 
@@ -182,7 +182,7 @@ def test_prune_batch_takes_a_bounded_number_of_queries(django_assert_max_num_que
         finished_job(JobState.SUCCEEDED, 101)
 
     with django_assert_max_num_queries(34):
-        assert prune() == 30
+        assert prune_jobs() == 30
 
 
 @committing
@@ -191,10 +191,10 @@ def test_a_locked_job_delays_no_prune():
     stuck, free = finished_job(JobState.SUCCEEDED, 102), finished_job(JobState.SUCCEEDED, 101)
 
     with rows_locked(stuck):
-        assert prune() == 1
+        assert prune_jobs() == 1
 
     assert free.pk not in remaining_ids()
-    assert prune() == 1
+    assert prune_jobs() == 1
     assert Attempt.objects.count() == 0
 
 
@@ -215,7 +215,7 @@ def test_prune_workers_deletes_stale_worker_rows_but_not_their_jobs():
 def test_ids_are_never_used_again():
     """A pruned job's id belongs to no later job."""
     job = finished_job(JobState.SUCCEEDED, 101)
-    prune()
+    prune_jobs()
 
     assert new_job().id > job.pk
 
@@ -225,7 +225,7 @@ def test_prune_skips_a_protected_job_and_deletes_the_others():
     kept, gone = finished_job(JobState.SUCCEEDED, 102), finished_job(JobState.SUCCEEDED, 101)
     Invoice.objects.create(job_id=kept.pk)
 
-    assert prune() == 1
+    assert prune_jobs() == 1
 
     assert kept.pk in remaining_ids()
     assert gone.pk not in remaining_ids()
@@ -239,7 +239,7 @@ def test_protected_jobs_are_excluded_by_the_prune_query(django_assert_max_num_qu
 
     assert count_prunable(keep_done=100.0, keep_dead=None, using="default", now=NOW) == 1
     with django_assert_max_num_queries(34):
-        assert prune(limit=2) == 1
+        assert prune_jobs(limit=2) == 1
     assert gone.pk not in remaining_ids()
 
 
@@ -272,11 +272,11 @@ def test_a_prune_does_not_wait_for_rows_of_other_apps():
     with second_connection() as other, transaction.atomic(using=other):
         Export.objects.using(other).select_for_update().get()
         with transaction.atomic(), limit_lock_wait(5, using="default"):  # or it might wait for ever
-            assert prune() == 1
+            assert prune_jobs() == 1
 
     assert remaining_ids() == {stuck.pk}
     assert free.pk not in remaining_ids()
-    assert prune() == 1
+    assert prune_jobs() == 1
 
 
 @committing
@@ -293,13 +293,13 @@ def test_prune_stops_after_max_lock_timeouts(monkeypatch):
 
     with second_connection() as other, transaction.atomic(using=other):
         list(Export.objects.using(other).select_for_update())
-        assert prune() == 0
+        assert prune_jobs() == 0
 
     assert len(tries) == 2
-    assert prune() == 5
+    assert prune_jobs() == 5
 
 
-def lose_deadlocks(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
+def inject_deadlock_errors(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
     """Let so many deletes end as InnoDB ends the loser of a deadlock."""
     errors = [OperationalError(1213, "Deadlock found when trying to get lock") for _ in range(times)]
 
@@ -315,19 +315,19 @@ def lose_deadlocks(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
 def test_a_lost_deadlock_counts_as_a_lock_time_out(monkeypatch, times, deleted):
     for _ in range(8):
         finished_job(JobState.SUCCEEDED, 101)
-    lose_deadlocks(monkeypatch, times)
+    inject_deadlock_errors(monkeypatch, times)
 
-    assert prune() == deleted
+    assert prune_jobs() == deleted
     assert len(remaining_ids()) == Attempt.objects.count() == 8 - deleted
 
 
 @committing
 def test_deadlock_inside_the_callers_transaction_is_raised(monkeypatch):
     finished_job(JobState.SUCCEEDED, 101)
-    lose_deadlocks(monkeypatch, 1)
+    inject_deadlock_errors(monkeypatch, 1)
 
     with pytest.raises(OperationalError, match="Deadlock"), transaction.atomic():
-        prune()
+        prune_jobs()
 
 
 @committing
@@ -335,8 +335,8 @@ def test_foreign_key_unknown_to_django_keeps_only_its_own_job(monkeypatch):
     """The table of an app that was removed, or that is not installed where the worker runs."""
     monkeypatch.setattr(retention, "RETRY_BATCH_SIZE", 3)
     jobs = [finished_job(JobState.SUCCEEDED, 110 - number) for number in range(8)]
-    with removed_app(jobs[4]):
-        assert prune() == 7
+    with unknown_referencing_table(jobs[4]):
+        assert prune_jobs() == 7
     assert remaining_ids() == {jobs[4].pk}
     assert Attempt.objects.get().job_id == jobs[4].pk
 
@@ -357,7 +357,7 @@ def test_prune_resumes_across_calls_past_jobs_kept_by_unknown_foreign_keys(monke
         count = retention.prune(keep_done=DONE, keep_dead=None, past=past, looks=9, using="default", now=NOW)
         return count, len(tries)
 
-    with removed_app(*jobs[:4]):
+    with unknown_referencing_table(*jobs[:4]):
         assert go_on() == (0, 3), "all, the first, the second"
         assert go_on() == (0, 3), "the rest, the third, the fourth"
         assert go_on() == (1, 1)
@@ -376,7 +376,7 @@ def test_restricted_job_does_not_stop_the_rest_of_its_batch(monkeypatch, connect
 
     connect_receiver(pre_delete, refuse)
 
-    assert prune(limit=4) == 4
+    assert prune_jobs(limit=4) == 4
     assert remaining_ids() == {kept.pk, *(job.pk for job in jobs[5:])}
 
 

@@ -56,14 +56,14 @@ def database_at(migration):
 def migrate(*target, using=OLD_ALIAS, **options):
     """Run `migrate` for this app, and return what it printed."""
     if django.VERSION < (6, 0) and target and target[0] != "zero":
-        _begin_one_by_one(using)
+        _apply_first_unsquashed_migration(using)
     printed = io.StringIO()
     options = {"stdout": printed, "skip_checks": True, **options}
     call_command("migrate", "django_backwave", *target, database=using, **options)
     return printed.getvalue()
 
 
-def _begin_one_by_one(using):
+def _apply_first_unsquashed_migration(using):
     """Apply the first migration: Django 5.2 can't take an empty database into the middle of a squash."""
     executor = MigrationExecutor(connections[using])
     first = ("django_backwave", MIGRATION_NAMES[0])

@@ -55,12 +55,12 @@ TIMEOUTS = {
 }
 
 
-def timeouts(using):
+def session_timeouts(using):
     question = "SHOW {}" if connection.vendor == "postgresql" else "SELECT @@SESSION.{}"
     return [query_value(using, question.format(name)) for name in TIMEOUTS[connection.vendor]]
 
 
-def assert_complete(using=OLD_ALIAS):
+def assert_fully_migrated(using=OLD_ALIAS):
     assert [*check_migrations(using=using), *check_schema(using=using)] == []
     assert describe_tables(using) == describe_tables("default")
 
@@ -101,7 +101,7 @@ def test_blocked_migrate_times_out_naming_the_blocking_session_and_can_resume(se
     settings.BACKWAVE = {"MIGRATE_TIMEOUT": 2}
     printed = io.StringIO()
     with database_at("0009"):
-        before = timeouts(OLD_ALIAS)
+        before = session_timeouts(OLD_ALIAS)
         with open_reader() as session, pytest.raises(CommandError) as raised:
             migrate(stdout=printed)
         said = str(raised.value)
@@ -112,11 +112,11 @@ def test_blocked_migrate_times_out_naming_the_blocking_session_and_can_resume(se
         exact = connection.vendor == "postgresql" or query_value(OLD_ALIAS, "SELECT @@performance_schema")
         assert ("probably" not in said) == bool(exact)
         assert printed.getvalue().count("Table django_backwave_job is in use by ") == 1
-        assert timeouts(OLD_ALIAS) == before
+        assert session_timeouts(OLD_ALIAS) == before
 
         assert "Done by an earlier run: CREATE TABLE" in migrate()
-        assert_complete()
-        assert timeouts(OLD_ALIAS) == before
+        assert_fully_migrated()
+        assert session_timeouts(OLD_ALIAS) == before
 
 
 @pytest.mark.parametrize("every", [7, pytest.param(1, marks=pytest.mark.extra)])
@@ -140,7 +140,7 @@ def test_migrate_resumes_after_an_interruption_at_any_statement(every):
             assert len(sent) < 200
 
         assert len(sent) > 20
-        assert_complete()
+        assert_fully_migrated()
 
 
 @pytest.mark.only_on("postgres")
@@ -160,7 +160,7 @@ class TestAnIndex:
                 == "backwave_latching"
             )
             migrate()
-            assert_complete()
+            assert_fully_migrated()
 
     def test_index_build_timeout_names_the_session_with_an_old_snapshot(self, settings):
         settings.BACKWAVE = {"MIGRATE_TIMEOUT": 1.1}
@@ -201,14 +201,14 @@ class TestAnIndex:
                 wait_until(lambda: waiting("DROP"))
             first.result(), second.result()
 
-            assert_complete()
+            assert_fully_migrated()
 
     def test_index_on_a_new_table_does_not_wait_for_old_snapshots(self, settings):
         settings.BACKWAVE = {"MIGRATE_TIMEOUT": 1}
         with database_at("0013"), open_reader("django_migrations"):
             migrate()
 
-            assert_complete()
+            assert_fully_migrated()
 
     def test_index_build_disables_and_restores_statement_timeout(self):
         with database_at("0012"):
@@ -233,7 +233,7 @@ class TestAnIndex:
 
         def look(execute, sql, *others):
             if not connections["pooled"].in_atomic_block:
-                seen.update(timeouts("stranger"))
+                seen.update(session_timeouts("stranger"))
             return execute(sql, *others)
 
         with PostgresServer() as server, alias_on(server, "direct"):
@@ -262,4 +262,4 @@ class TestAnIndex:
             with transaction.atomic(using=OLD_ALIAS):
                 migrate()
 
-            assert_complete()
+            assert_fully_migrated()

@@ -37,7 +37,7 @@ def test_each_migration_depends_on_the_numbered_one_before_it():
         assert dependencies == [("django_backwave", before)]
 
 
-def is_harmless(operation, new_models):
+def is_safe_during_deploy(operation, new_models):
     """Say whether old workers can ignore an operation, and it needs no lock while it reads a table."""
     if isinstance(operation, migrations.CreateModel | migrations.AlterModelOptions | migrations.AddIndex):
         return True
@@ -55,7 +55,7 @@ def test_a_migration_adds_only_tables_indexes_and_plain_nullable_columns(name):
     operations = import_module(f"django_backwave.migrations.{name}").Migration.operations
     new_models = {one.name_lower for one in operations if isinstance(one, migrations.CreateModel)}
 
-    assert [one.describe() for one in operations if not is_harmless(one, new_models)] == []
+    assert [one.describe() for one in operations if not is_safe_during_deploy(one, new_models)] == []
 
 
 @pytest.mark.parametrize(
@@ -70,4 +70,4 @@ def test_a_migration_adds_only_tables_indexes_and_plain_nullable_columns(name):
     ],
 )
 def test_is_harmless_rejects_unsafe_migration_operations(operation):
-    assert not is_harmless(operation, {"latch"})
+    assert not is_safe_during_deploy(operation, {"latch"})

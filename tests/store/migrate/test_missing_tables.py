@@ -52,7 +52,7 @@ class Migration(migrations.Migration):
 
 
 @pytest.fixture
-def migrate_with(tmp_path, monkeypatch, settings):
+def run_data_migration(tmp_path, monkeypatch, settings):
     """Migrate the tests' app with one data migration in place of its own."""
 
     def migrate(statement, dependencies=(), *, earlier=None, **options):
@@ -72,20 +72,20 @@ def migrate_with(tmp_path, monkeypatch, settings):
     missing_tables.stop_explaining_errors(migrated="default")
 
 
-def printed(raised):
+def format_exception_text(raised):
     """Return the last lines of the traceback, where people look."""
     return "".join(traceback.format_exception_only(raised.value))
 
 
 @pytest.mark.parametrize("start", ["zero", MIGRATION_NAMES[0]], ids=["no table", "no column"])
-def test_missing_table_error_names_the_migration_dependency_to_add(migrate_with, start):
+def test_missing_table_error_names_the_migration_dependency_to_add(run_data_migration, start):
     dependency = ("django_backwave", MIGRATION_NAMES[-1])
     with database_at(start), pytest.raises(DatabaseError) as raised:
-        migrate_with(ENQUEUE)
-    assert 'add ("{}", "{}") to its dependencies'.format(*dependency) in printed(raised)
+        run_data_migration(ENQUEUE)
+    assert 'add ("{}", "{}") to its dependencies'.format(*dependency) in format_exception_text(raised)
 
     with database_at(start):
-        migrate_with(ENQUEUE, [dependency])
+        run_data_migration(ENQUEUE, [dependency])
 
         assert Job.objects.using(OLD_ALIAS).count() == 1
         assert missing_tables._MissingTableExplainer not in map(type, connections[OLD_ALIAS].execute_wrappers)
@@ -99,62 +99,62 @@ def test_a_migration_of_another_database_is_told_to_migrate_the_jobs_database_fi
     finally:
         missing_tables.stop_explaining_errors(migrated="other")
 
-    assert "manage.py migrate django_backwave --database default" in printed(raised)
+    assert "manage.py migrate django_backwave --database default" in format_exception_text(raised)
 
 
-def recorded():
+def recorded_migrations():
     ours = MigrationRecorder(connections[OLD_ALIAS]).migration_qs.filter(app="django_backwave")
     return sorted(ours.values_list("name", flat=True))
 
 
 @pytest.mark.extra_on("postgres", "mysql")
 @pytest.mark.parametrize("start", ["zero", "0024", "0031_enqueue_permission"])
-def test_data_migration_depending_on_an_older_release_can_enqueue(migrate_with, start):
+def test_data_migration_depending_on_an_older_release_can_enqueue(run_data_migration, start):
     with database_at(start):
-        migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5])
+        run_data_migration(ENQUEUE_AND_READ, [LAST_OF_0_5])
 
         assert Job.objects.using(OLD_ALIAS).count() == 1
-        assert recorded() == [*MIGRATION_NAMES, SQUASHED]
+        assert recorded_migrations() == [*MIGRATION_NAMES, SQUASHED]
 
 
-def test_data_migration_can_enqueue_under_fake_initial(migrate_with, monkeypatch):
+def test_data_migration_can_enqueue_under_fake_initial(run_data_migration, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["manage.py", "migrate", "--fake-initial"])
     with database_at(LAST_OF_0_5[1]):
-        migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5], fake_initial=True)
+        run_data_migration(ENQUEUE_AND_READ, [LAST_OF_0_5], fake_initial=True)
 
         assert Job.objects.using(OLD_ALIAS).count() == 1
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_data_migration_can_enqueue_after_an_interrupted_upgrade(migrate_with):
+def test_data_migration_can_enqueue_after_an_interrupted_upgrade(run_data_migration):
     with database_at(LAST_OF_0_5[1]):
         with connections[OLD_ALIAS].schema_editor() as editor:
             editor.create_model(JobSequence)
 
-        migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5])
+        run_data_migration(ENQUEUE_AND_READ, [LAST_OF_0_5])
 
         assert Job.objects.using(OLD_ALIAS).count() == 1
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_a_migration_that_must_run_before_ours_still_does(migrate_with):
+def test_a_migration_that_must_run_before_ours_still_does(run_data_migration):
     with database_at("zero"):
-        migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5], earlier=BEFORE_OURS)
+        run_data_migration(ENQUEUE_AND_READ, [LAST_OF_0_5], earlier=BEFORE_OURS)
 
         assert Job.objects.using(OLD_ALIAS).count() == 1
 
 
 @pytest.mark.extra_on("postgres", "mysql")
-def test_faking_a_data_migration_neither_applies_nor_fakes_a_later_one_of_ours(migrate_with):
+def test_faking_a_data_migration_neither_applies_nor_fakes_a_later_one_of_ours(run_data_migration):
     with database_at("zero"):
-        migrate_with(ENQUEUE, [LAST_OF_0_5], fake=True)
+        run_data_migration(ENQUEUE, [LAST_OF_0_5], fake=True)
 
         assert connections[OLD_ALIAS].introspection.table_names() == ["django_migrations"]
-        assert recorded() == [*MIGRATION_NAMES[:31], SQUASHED]
+        assert recorded_migrations() == [*MIGRATION_NAMES[:31], SQUASHED]
 
 
-def test_error_about_another_apps_table_gets_no_dependency_hint(migrate_with):
+def test_error_about_another_apps_table_gets_no_dependency_hint(run_data_migration):
     with database_at("zero"), pytest.raises(DatabaseError) as raised:
-        migrate_with('editor.execute("DELETE FROM shop_order")')
+        run_data_migration('editor.execute("DELETE FROM shop_order")')
 
-    assert "to its dependencies" not in printed(raised)
+    assert "to its dependencies" not in format_exception_text(raised)

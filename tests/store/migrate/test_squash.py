@@ -44,7 +44,7 @@ QUESTIONS = {
 }
 
 
-def schema():
+def describe_schema():
     found = {}
     with connections[OLD_ALIAS].cursor() as cursor:
         for table in connections[OLD_ALIAS].introspection.table_names(cursor):
@@ -87,13 +87,13 @@ def project(settings, tmp_path, monkeypatch):
 def test_squashed_and_individual_migrations_create_the_same_schema():
     with database_at("0001"):
         assert applied_migrations(migrate()) == MIGRATION_NAMES[1:]
-        one_by_one = schema()
+        one_by_one = describe_schema()
         # An earlier release knows only the old names, and wants each of them.
         assert recorded_migrations() == [*MIGRATION_NAMES, SQUASHED]
     with database_at("zero"):
         assert applied_migrations(migrate()) == [SQUASHED, *MIGRATION_NAMES[30:]]
 
-        assert schema() == one_by_one
+        assert describe_schema() == one_by_one
         assert recorded_migrations() == [*MIGRATION_NAMES, SQUASHED]
 
     jobs = " ".join(one_by_one["django_backwave_job"])
@@ -116,21 +116,21 @@ def test_new_database_migrates_back_to_each_release_and_forward_again():
     with database_at("zero"):
         for target in ("0009", "0016", "0024"):
             migrate(target)
-            schemas[target] = schema()
+            schemas[target] = describe_schema()
     with database_at(MIGRATION_NAMES[-1]):
-        newest = schema()
+        newest = describe_schema()
         for target in reversed(schemas):
             migrate(target)
-            assert schema() == schemas[target]
+            assert describe_schema() == schemas[target]
         # Django has left the record of the squashed migration, which must mislead neither way.
         migrate("0009")
-        assert schema() == schemas["0009"]
+        assert describe_schema() == schemas["0009"]
         migrate("zero")
         migrate()
-        assert schema() == newest
+        assert describe_schema() == newest
 
         assert f"Unapplying {APP}.{SQUASHED}" in migrate("zero")
-        assert (schema(), recorded_migrations()) == ({}, [])
+        assert (describe_schema(), recorded_migrations()) == ({}, [])
 
 
 @pytest.mark.only_on("sqlite")
@@ -169,13 +169,13 @@ def test_project_migration_may_depend_on_a_replaced_migration(project, dependenc
 @pytest.mark.only_on("sqlite")
 def test_a_projects_migration_may_run_between_two_replaced_ones(project):
     with database_at(MIGRATION_NAMES[-1]):
-        whole = schema()
+        whole = describe_schema()
     project("0009_unfinished_key_index", run_before=["0010_excluded_queues"])
     with database_at("zero"):
         output = migrate()
 
         assert re.search(r"0009_\w+\.\.\. OK\s+Applying app.0001_initial... OK\s+Applying \S+0010_", output)
-        assert schema() == whole
+        assert describe_schema() == whole
         assert recorded_migrations() == [*MIGRATION_NAMES, SQUASHED]
         assert applied_migrations(migrate()) == []
 
@@ -190,7 +190,7 @@ def test_migrating_backwards_unapplies_a_dependent_project_migration(project):
         assert applied_migrations(migrate()) == MIGRATION_NAMES[24:]
 
 
-def interrupted(after):
+def migrate_with_interrupt(after):
     """Migrate, with Ctrl-C after the first statement for which `after` is true. Say whether there was one."""
 
     def interrupt(execute, sql, params, *others):
@@ -216,24 +216,24 @@ def interrupted(after):
 )
 def test_interrupted_initial_migration_can_be_resumed(statement):
     with database_at(MIGRATION_NAMES[-1]):
-        whole = schema()
+        whole = describe_schema()
     with database_at("zero"):
-        assert interrupted(re.compile(statement).search)
+        assert migrate_with_interrupt(re.compile(statement).search)
         migrate()
 
-        assert schema() == whole
+        assert describe_schema() == whole
         assert recorded_migrations() == [*MIGRATION_NAMES, SQUASHED]
 
 
 @pytest.mark.only_on("mysql")
 def test_fake_initial_completes_an_interrupted_initial_migration():
     with database_at(MIGRATION_NAMES[-1]):
-        whole = schema()
+        whole = describe_schema()
     with database_at("zero"):
-        assert interrupted(re.compile("INDEX .backwave_key. ").search)
+        assert migrate_with_interrupt(re.compile("INDEX .backwave_key. ").search)
         call_command("migrate", APP, database=OLD_ALIAS, fake_initial=True, verbosity=0, skip_checks=True)
 
-        assert schema() == whole
+        assert describe_schema() == whole
 
 
 @pytest.mark.extra
@@ -245,13 +245,13 @@ def test_an_installation_can_be_interrupted_after_any_statement():
         return sql.startswith(("CREATE", "ALTER")) and sql not in sent and not sent.append(sql)
 
     with database_at(MIGRATION_NAMES[-1]):
-        whole = schema()
+        whole = describe_schema()
     with database_at("zero"):
-        while interrupted(is_new):
+        while migrate_with_interrupt(is_new):
             assert len(sent) < 200
 
         assert len(sent) > 40
-        assert schema() == whole
+        assert describe_schema() == whole
 
 
 @pytest.mark.only_on("mysql")

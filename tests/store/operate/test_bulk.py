@@ -21,7 +21,7 @@ CANCELLED, ASKED, _ = CancelResult
 
 
 @pytest.fixture
-def small(monkeypatch):
+def small_bulk_batches(monkeypatch):
     """Let a step change two jobs at most, and look at five."""
     monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
     monkeypatch.setattr(bulk, "PAGE_SIZE", 5)
@@ -45,7 +45,7 @@ def insert_jobs(count, **options):
     return [job.id for job in jobs]
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_bulk_batches")
 def test_bulk_cancel_cancels_only_matching_jobs_newest_first():
     pending = insert_jobs(4, queue="mail")
     others = insert_jobs(9, queue="other")
@@ -66,7 +66,7 @@ def test_bulk_cancel_cancels_only_matching_jobs_newest_first():
     assert Action.objects.filter(actor="7 anna", verb="cancel").count() == 5
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_bulk_batches")
 def test_bulk_requeue_requeues_each_eligible_job_once():
     dead = [ready_job(queue="mail", state=JobState.DEAD_LETTERED, failures=3).pk for _ in range(5)]
     ready_job(queue="mail", state=JobState.SUCCEEDED)
@@ -90,7 +90,7 @@ def test_cancel_batch_handles_1000_jobs_at_a_time():
     assert not Job.objects.filter(state=JobState.READY).exists()
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_bulk_batches")
 def test_bulk_cancel_ignores_jobs_enqueued_after_it_started():
     insert_jobs(3, queue="mail")
     first = bulk.cancel_batch(MAIL, using="default")
@@ -102,7 +102,7 @@ def test_bulk_cancel_ignores_jobs_enqueued_after_it_started():
     assert Job.objects.filter(pk__in=late, state=JobState.READY).count() == 3
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_bulk_batches")
 def test_interrupted_bulk_cancel_can_be_restarted():
     insert_jobs(7, queue="mail")
     bulk.cancel_batch(MAIL, using="default")
@@ -186,7 +186,7 @@ def test_count_is_inexact_beyond_max_counted_or_max_pages(monkeypatch):
     assert count(MAIL) == (7, False)
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_bulk_batches")
 def test_filter_without_matches_gives_empty_batches():
     assert run_all_slices(bulk.cancel_batch, MAIL) == [{}]
     insert_jobs(12, queue="other")
@@ -204,7 +204,7 @@ def test_cancel_batch_rolls_back_with_the_callers_transaction():
     assert not connection.in_atomic_block
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_bulk_batches")
 def test_bulk_requeue_does_not_revisit_jobs_that_fail_again():
     states = [JobState.DEAD_LETTERED, JobState.CANCELLED, JobState.DEAD_LETTERED]
     jobs = [

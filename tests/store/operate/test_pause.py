@@ -32,7 +32,7 @@ RESUMED, NOT_PAUSED = ResumeResult
 QUEUE, NAME = Pause.Kind.QUEUE, Pause.Kind.NAME
 
 
-def claim(names, limit=9, start_after=(), queue="default", now=NOW):
+def claim_excluding_names(names, limit=9, start_after=(), queue="default", now=NOW):
     """Claim without these names; return the ids taken and how far that has looked."""
     order = ClaimRequest(queue, limit, limit, 9.0, tuple(names), tuple(start_after))
     taken = store_claim(order, worker=WORKER, using="default", now=now)
@@ -40,7 +40,7 @@ def claim(names, limit=9, start_after=(), queue="default", now=NOW):
 
 
 @pytest.fixture
-def small(monkeypatch):
+def small_claim_scan_limit(monkeypatch):
     """Let a claim look at three jobs of each priority."""
     monkeypatch.setattr(paused_names, "WINDOW_SIZE", 3)
 
@@ -123,12 +123,12 @@ def test_a_pause_is_undone_with_its_transaction():
 def test_a_claim_leaves_paused_names_alone():
     stays, goes, other = ready_job(name="a"), ready_job(name="b"), ready_job(name="c", priority=9)
 
-    taken, start_after = claim(["a"])
+    taken, start_after = claim_excluding_names(["a"])
 
     assert taken == [other.pk, goes.pk]
     assert start_after == ()
     assert job_row(stays).state == JobState.READY
-    assert claim(["A"])[0] == [stays.pk], "names compare byte for byte"
+    assert claim_excluding_names(["A"])[0] == [stays.pk], "names compare byte for byte"
 
 
 def test_claim_with_paused_names_respects_order_limit_and_due_time():
@@ -137,71 +137,71 @@ def test_claim_with_paused_names_respects_order_limit_and_due_time():
     ready_job(due_at=now_plus(1))
     third = ready_job(priority=-5, due_at=now_plus(-60))
 
-    assert claim(["a"], 2) == ([first.pk, second.pk], ())
-    assert claim(["a"], 2) == ([third.pk], ())
+    assert claim_excluding_names(["a"], 2) == ([first.pk, second.pk], ())
+    assert claim_excluding_names(["a"], 2) == ([third.pk], ())
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_claim_scan_limit")
 def test_claim_scans_one_window_per_priority_and_returns_a_cursor():
     for priority in (0, 5):
         for number in range(7):
             ready_job(name="a", priority=priority, due_at=now_plus(-10 + number))
     low, high = ready_job(name="b", due_at=now_plus(-1)), ready_job(name="b", priority=5, due_at=now_plus(-1))
 
-    taken, first = claim(["a"])
+    taken, first = claim_excluding_names(["a"])
     assert (taken, [(place.priority, place.due_at) for place in first]) == (
         [],
         [(5, now_plus(-8)), (0, now_plus(-8))],
     )
-    taken, second = claim(["a"], start_after=first)
+    taken, second = claim_excluding_names(["a"], start_after=first)
     assert (taken, [(place.priority, place.due_at) for place in second]) == (
         [],
         [(5, now_plus(-5)), (0, now_plus(-5))],
     )
-    taken, third = claim(["a"], start_after=second)
+    taken, third = claim_excluding_names(["a"], start_after=second)
     assert (taken, third) == ([high.pk, low.pk], second)
-    assert claim(["a"], start_after=third) == ([], third)
+    assert claim_excluding_names(["a"], start_after=third) == ([], third)
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_claim_scan_limit")
 def test_full_claim_does_not_move_the_cursor_past_unclaimed_jobs():
     jobs = [ready_job(name="ab"[number % 2], due_at=now_plus(-20 + number)) for number in range(10)]
     wanted = [job.pk for job in jobs if job.name == "b"]
     taken, start_after = [], ()
     for _ in range(12):
-        ids, start_after = claim(["a"], 1, start_after=start_after)
+        ids, start_after = claim_excluding_names(["a"], 1, start_after=start_after)
         taken += ids
 
     assert taken == wanted
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_claim_scan_limit")
 def test_cursor_breaks_due_time_ties_by_id():
     jobs = [ready_job(name="a" if number < 7 else "b", due_at=NOW) for number in range(9)]
     taken, start_after = [], ()
     for _ in range(4):
-        ids, start_after = claim(["a"], start_after=start_after)
+        ids, start_after = claim_excluding_names(["a"], start_after=start_after)
         taken += ids
 
     assert taken == [job.pk for job in jobs[7:]]
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_claim_scan_limit")
 def test_cursor_does_not_move_past_jobs_that_are_not_yet_due():
     """Else a job would be stepped over before it comes due."""
     ready_job(name="a"), ready_job(name="a")
     later = [ready_job(name="b", due_at=now_plus(5)) for _ in range(3)]
 
-    taken, start_after = claim(["a"])
+    taken, start_after = claim_excluding_names(["a"])
     assert (taken, start_after) == ([], ())
-    assert claim(["a"], start_after=start_after, now=now_plus(6))[0] == [later[0].pk]
-    _, start_after = claim(["a"], start_after=start_after, now=now_plus(6))
-    assert len(claim(["a"], start_after=start_after, now=now_plus(6))[0]) <= 2
+    assert claim_excluding_names(["a"], start_after=start_after, now=now_plus(6))[0] == [later[0].pk]
+    _, start_after = claim_excluding_names(["a"], start_after=start_after, now=now_plus(6))
+    assert len(claim_excluding_names(["a"], start_after=start_after, now=now_plus(6))[0]) <= 2
     assert not Job.objects.filter(name="b", state=JobState.READY).exists()
 
 
 @committing
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_claim_scan_limit")
 def test_a_row_that_is_locked_does_not_hold_up_those_behind_it():
     needs_row_locks()
     locked = ready_job(name="b", due_at=now_plus(-60))
@@ -210,11 +210,11 @@ def test_a_row_that_is_locked_does_not_hold_up_those_behind_it():
     behind = ready_job(name="b")
     with second_connection() as other, transaction.atomic(using=other):
         assert Job.objects.using(other).select_for_update().get(pk=locked.pk)
-        taken, start_after = claim(["a"])
-        taken += claim(["a"], start_after=start_after)[0]
+        taken, start_after = claim_excluding_names(["a"])
+        taken += claim_excluding_names(["a"], start_after=start_after)[0]
 
     assert taken == [behind.pk]
-    assert claim(["a"])[0] == [locked.pk], "a look from the head finds it"
+    assert claim_excluding_names(["a"])[0] == [locked.pk], "a look from the head finds it"
 
 
 @committing
@@ -225,7 +225,7 @@ def test_racing_claims_with_paused_names_never_take_the_same_job():
         ready_job(name="ab"[number % 2])
 
     def ask(_):
-        return claim(["a"], 2)[0]
+        return claim_excluding_names(["a"], 2)[0]
 
     first, second = race_in_rounds(20, ask, ask)
 
@@ -245,7 +245,7 @@ def test_claims_with_and_without_paused_names_never_take_the_same_job():
         taken = store_claim(ClaimRequest("default", 2, 2, 9.0), worker="w:2", using="default", now=NOW)
         return [job.job_id for job in taken.jobs]
 
-    first, second = race_in_rounds(12, lambda _: claim(["a"], 2)[0], innocent)
+    first, second = race_in_rounds(12, lambda _: claim_excluding_names(["a"], 2)[0], innocent)
 
     taken = [job_id for each in (*first, *second) for job_id in each]
     assert len(taken) == len(set(taken))

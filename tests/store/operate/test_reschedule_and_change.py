@@ -44,12 +44,12 @@ WRITTEN = {
 every_call = pytest.mark.parametrize("verb", CALLS)
 
 
-def run(verb, *job_ids, using="default", now=NOW, actor=""):
+def run_operation(verb, *job_ids, using="default", now=NOW, actor=""):
     results = CALLS[verb](job_ids, using=using, now=now, actor=actor)
     return [results.get(job_id) and results[job_id].value for job_id in job_ids]
 
 
-def done(verb):
+def past_tense(verb):
     return "changed" if verb == "change" else "rescheduled"
 
 
@@ -59,7 +59,7 @@ def test_operation_changes_only_its_own_columns_of_a_pending_job(verb, state):
     job, bystander = ready_job(state=state, due_at=now_plus(60)), ready_job()
     before = Job.objects.values().get(pk=job.pk)
 
-    assert run(verb, job.pk, new_id(), now=now_plus(9)) == [done(verb), None]
+    assert run_operation(verb, job.pk, new_id(), now=now_plus(9)) == [past_tense(verb), None]
 
     freed = {"state": JobState.READY} if verb == "run_now" else {}
     assert Job.objects.values().get(pk=job.pk) == before | WRITTEN[verb] | freed
@@ -73,7 +73,7 @@ def test_a_running_job_is_left_alone(verb):
     job = claimed_job()
     before = snapshot_tables()
 
-    assert run(verb, job.job_id, actor="7 anna") == ["running"]
+    assert run_operation(verb, job.job_id, actor="7 anna") == ["running"]
     assert snapshot_tables() == before
     assert not Action.objects.exists()
 
@@ -85,7 +85,7 @@ def test_a_finished_job_is_left_alone(verb, state):
     job = ready_job(state=state)
     before = snapshot_tables()
 
-    assert run(verb, job.pk, actor="7 anna") == ["already finished"]
+    assert run_operation(verb, job.pk, actor="7 anna") == ["already finished"]
     assert snapshot_tables() == before
     assert not Action.objects.exists()
 
@@ -104,8 +104,8 @@ def test_priority_and_queue_can_be_changed_independently():
 def test_reschedule_run_now_and_change_record_actions_with_the_actor():
     job, other = ready_job(), claimed_job()
     for verb in CALLS:
-        run(verb, job.pk, other.job_id, actor="7 anna", now=now_plus(1))
-        run(verb, job.pk)  # by nobody in particular
+        run_operation(verb, job.pk, other.job_id, actor="7 anna", now=now_plus(1))
+        run_operation(verb, job.pk)  # by nobody in particular
 
     assert list(
         Action.objects.order_by("pk").values_list("actor", "verb", "job_id", "queue", "result", "at")
@@ -119,10 +119,10 @@ def test_reschedule_run_now_and_change_record_actions_with_the_actor():
 
 def test_a_rescheduled_job_is_claimed_at_its_new_time():
     job = ready_job()
-    run("reschedule", job.pk)
+    run_operation("reschedule", job.pk)
 
     assert claim("default", 1, worker=WORKER, lease=9, using="default", now=now_plus(3599)) == []
-    run("run_now", job.pk, now=now_plus(10))
+    run_operation("run_now", job.pk, now=now_plus(10))
     assert [
         each.job_id for each in claim("default", 1, worker=WORKER, lease=9, using="default", now=now_plus(10))
     ] == [job.pk]
@@ -132,7 +132,7 @@ def test_run_now_uses_the_database_clock_by_default():
     """G10: without a virtual clock the database's is written."""
     job = ready_job(now=None, due_at=now_plus(-99))
 
-    run("run_now", job.pk, now=None)
+    run_operation("run_now", job.pk, now=None)
 
     assert job_row(job).due_at >= job_row(job).enqueued_at
 
@@ -147,7 +147,7 @@ def test_operation_racing_a_claim_never_changes_a_running_job(verb):
     def ask(number):
         return claim(f"queue-{number}", 1, worker=WORKER, lease=9, using="default", now=NOW)
 
-    told, claims = race_in_rounds(ROUNDS, lambda number: run(verb, jobs[number].pk)[0], ask)
+    told, claims = race_in_rounds(ROUNDS, lambda number: run_operation(verb, jobs[number].pk)[0], ask)
 
     for number, (job, answer, taken) in enumerate(zip(jobs, told, claims, strict=True)):
         now = job_row(job)
@@ -155,7 +155,7 @@ def test_operation_racing_a_claim_never_changes_a_running_job(verb):
             assert [each.job_id for each in taken] == [job.pk]
             assert (now.due_at, now.queue, now.priority) == (NOW, f"queue-{number}", 0)
         else:
-            assert answer == done(verb)
+            assert answer == past_tense(verb)
             # A claim that came after it met the changed row; one that met the lock passed over it.
             assert not taken or verb == "run_now"
             if verb != "run_now":
@@ -169,7 +169,7 @@ def test_operation_waits_for_an_uncommitted_claim_and_returns_running(verb):
 
     told = run_behind_transaction(
         lambda other: claim("default", 1, worker=WORKER, lease=9, using=other, now=NOW),
-        lambda: run(verb, job.pk),
+        lambda: run_operation(verb, job.pk),
     )
 
     assert told == ["running"]
@@ -181,7 +181,7 @@ def test_claim_skips_an_uncommitted_change_and_then_sees_the_new_queue():
     needs_row_locks()
     job = ready_job()
     with second_connection() as other, transaction.atomic(using=other):
-        run("change", job.pk, using=other)
+        run_operation("change", job.pk, using=other)
         assert claim("default", 1, worker=WORKER, lease=9, using="default", now=NOW) == []
 
     assert claim("default", 1, worker=WORKER, lease=9, using="default", now=NOW) == []
@@ -195,7 +195,7 @@ def test_operations_roll_back_with_the_callers_transaction():
 
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         for verb in CALLS:
-            run(verb, job.pk, actor="7 anna")
+            run_operation(verb, job.pk, actor="7 anna")
         raise ZeroDivisionError
 
     assert snapshot_tables() == before

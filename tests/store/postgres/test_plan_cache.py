@@ -236,13 +236,13 @@ def test_plan_prepared_on_an_empty_table_uses_indexes_on_a_full_one(poller_alias
         cursor.execute(INSERT_MANY_JOBS)
     jobs = claim("default", 10, worker=WORKER, lease=60.0, using=poller_alias)
 
-    root = explained(poller_alias, lambda: again(*jobs))
+    root = capture_query_plan(poller_alias, lambda: again(*jobs))
 
     assert_indexed(root, "django_backwave_job_pkey", "backwave_claim")
     assert buffers_read(root) < 10 * 150
 
 
-def explained(poller_alias, call):
+def capture_query_plan(poller_alias, call):
     """Return the plan of the statement that a call sends, once it has sent it."""
     sent = []
 

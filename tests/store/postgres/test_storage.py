@@ -15,7 +15,7 @@ pytestmark = pytest.mark.django_db
 migration = import_module("django_backwave.migrations.0008_primary_key_room")
 
 
-def options():
+def primary_key_storage_options():
     """Return the storage options of the primary key."""
     with connection.cursor() as cursor:
         index = f"{Job._meta.db_table}_pkey"
@@ -25,16 +25,16 @@ def options():
 
 @pytest.mark.only_on("postgres")
 def test_primary_key_index_has_fillfactor_70():
-    assert options() == ["fillfactor=70"]
+    assert primary_key_storage_options() == ["fillfactor=70"]
 
 
 @pytest.mark.only_on("postgres")
 def test_fillfactor_migration_is_reversible():
     with connection.schema_editor() as editor:
         migration.leave_none(apps, editor)
-        assert options() is None
+        assert primary_key_storage_options() is None
         migration.leave_room(apps, editor)
-        assert options() == ["fillfactor=70"]
+        assert primary_key_storage_options() == ["fillfactor=70"]
 
 
 @pytest.mark.only_on("sqlite", "mysql")

@@ -33,14 +33,14 @@ from tests.support.factories import (
 pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures("each_engine")]
 
 
-def renew(*jobs, started_at=None, worker=WORKER, lease=LEASE, now=NOW):
+def renew_leases(*jobs, started_at=None, worker=WORKER, lease=LEASE, now=NOW):
     held = {job.key: started_at for job in jobs}
     renewals = heartbeat.renew(held, worker=worker, lease=lease, using="default", now=now)
     assert renewals.keys() == held.keys()
     return [renewals[job.key] for job in jobs]
 
 
-def swept(job):
+def sweep_expired_lease(job):
     expire(jitter=float, using="default", now=NOW)
     return job
 
@@ -49,7 +49,7 @@ def test_renewal_extends_from_now():
     """G3: a renewed lease runs its full length again, from the instant of the renewal."""
     jobs = [claimed_job(), claimed_job()]
 
-    assert renew(*jobs, now=now_plus(20)) == [Renewal.RENEWED] * 2
+    assert renew_leases(*jobs, now=now_plus(20)) == [Renewal.RENEWED] * 2
     assert [job_row(job).lease_expires_at for job in jobs] == [now_plus(20 + LEASE)] * 2
 
 
@@ -58,7 +58,7 @@ def test_renewal_writes_nothing_but_the_lease():
     job = claimed_job()
     before = vars(job_row(job))
 
-    renew(job, started_at=now_plus(1), now=now_plus(20))
+    renew_leases(job, started_at=now_plus(1), now=now_plus(20))
 
     after_it = vars(job_row(job))
     changed = {name for name in before if before[name] != after_it[name]}
@@ -81,7 +81,7 @@ def test_each_job_keeps_its_own_lease_length(own, ends):
     """A job with a lease of its own is renewed by that; the others by the worker's."""
     job, other = claimed_job(lease_seconds=own), claimed_job()
 
-    renew(job, other, lease=30)
+    renew_leases(job, other, lease=30)
 
     assert job_row(job).lease_expires_at == now_plus(ends)
     assert job_row(other).lease_expires_at == now_plus(30)
@@ -92,7 +92,7 @@ def test_renewal_uses_the_database_clock_by_default():
     job, long = claimed_job(now=None), claimed_job(now=None, lease_seconds=1000)
     ends = job_row(job).lease_expires_at
 
-    assert renew(job, long, lease=120, now=None) == [Renewal.RENEWED] * 2
+    assert renew_leases(job, long, lease=120, now=None) == [Renewal.RENEWED] * 2
     assert 59 < (job_row(job).lease_expires_at - ends).total_seconds() < 119
     assert 800 < (job_row(long).lease_expires_at - job_row(job).lease_expires_at).total_seconds() < 890
 
@@ -103,7 +103,7 @@ def test_renewal_writes_started_at_only_once():
 
     starts = []
     for started_at in (None, now_plus(2), now_plus(9), None):
-        renew(job, started_at=started_at, now=now_plus(10))
+        renew_leases(job, started_at=started_at, now=now_plus(10))
         starts.append(job_row(job).started_at)
 
     assert starts == [None, now_plus(2), now_plus(2), now_plus(2)]
@@ -115,7 +115,7 @@ def test_renewal_reports_a_cancel_request_and_still_extends_the_lease():
     assert cancel([job.job_id], using="default", now=NOW) == {job.job_id: CancelResult.ASKED_TO_STOP}
 
     for seconds in (5, 10):
-        told = renew(job, other, now=now_plus(seconds))
+        told = renew_leases(job, other, now=now_plus(seconds))
         assert told == [Renewal.CANCEL_REQUESTED, Renewal.RENEWED]
     assert job_row(job).lease_expires_at == now_plus(10 + LEASE)
 
@@ -131,7 +131,7 @@ def test_renewal_returns_lost_for_every_lease_no_longer_held():
     settle_reports(make_report(settled))
     job_row(gone).delete()
 
-    told = renew(live, expired, settled, gone, taken_back, again, foreign)
+    told = renew_leases(live, expired, settled, gone, taken_back, again, foreign)
 
     assert told == [Renewal.RENEWED] + [Renewal.LOST] * 6
     assert job_row(taken_back).state == JobState.READY
@@ -142,22 +142,22 @@ def test_renewal_of_a_lost_lease_changes_nothing():
     jobs = [job_with_expired_lease(), claimed_job(worker=OTHER_WORKER), claimed_job()._replace(attempt=2)]
     before = snapshot_tables()
 
-    assert renew(*jobs, started_at=NOW) == [Renewal.LOST] * 3
+    assert renew_leases(*jobs, started_at=NOW) == [Renewal.LOST] * 3
     assert snapshot_tables() == before
 
 
 def test_heartbeat_with_two_attempts_of_a_job_renews_only_the_newer():
     """G9: a worker that holds a job anew while its old thread still runs hears of both."""
     old = job_with_expired_lease()
-    new = claim_again(swept(old))
+    new = claim_again(sweep_expired_lease(old))
 
-    assert renew(old, new, now=now_plus(1)) == [Renewal.LOST, Renewal.RENEWED]
+    assert renew_leases(old, new, now=now_plus(1)) == [Renewal.LOST, Renewal.RENEWED]
 
 
 def test_renewal_without_leases_runs_no_query(django_assert_num_queries):
     """G12: an idle worker's heartbeat of no leases asks the database nothing."""
     with django_assert_num_queries(0):
-        assert renew() == []
+        assert renew_leases() == []
 
 
 def test_many_leases_cost_as_much_as_one(django_assert_max_num_queries):
@@ -175,7 +175,7 @@ def test_many_leases_cost_as_much_as_one(django_assert_max_num_queries):
 
 def test_batch_renewal_writes_each_jobs_own_lease_start_and_progress():
     """Numbers, leases and progress that differ within one heartbeat stay apart."""
-    again = claim_again(swept(job_with_expired_lease()))
+    again = claim_again(sweep_expired_lease(job_with_expired_lease()))
     jobs = [claimed_job(), claimed_job(lease_seconds=300), claimed_job(), again]
     held = {job.key: now_plus(at) for at, job in enumerate(jobs)}
     told = {jobs[2].key: "[1, 2]", again.key: "[2, 2]"}
@@ -201,7 +201,7 @@ def test_renewal_of_an_unknown_job_returns_lost():
     assert renewals == {key: Renewal.LOST}
 
 
-def say_hello(*, name=WORKER, now=NOW, **changes):
+def register_test_worker(*, name=WORKER, now=NOW, **changes):
     values = {
         "host": "höst",
         "pid": 7,
@@ -216,8 +216,8 @@ def say_hello(*, name=WORKER, now=NOW, **changes):
 
 def test_registering_a_worker_again_updates_its_row():
     """A worker's row is written by its first heartbeat and says from then on when it was last seen."""
-    say_hello()
-    say_hello(now=now_plus(10), queues=None, names=["c"], concurrency=8)
+    register_test_worker()
+    register_test_worker(now=now_plus(10), queues=None, names=["c"], concurrency=8)
 
     [worker] = Worker.objects.all()
     assert (worker.name, worker.host, worker.pid) == (WORKER, "höst", 7)
@@ -227,14 +227,14 @@ def test_registering_a_worker_again_updates_its_row():
 
 def test_worker_names_are_case_sensitive():
     """Each worker has its own row; names that differ only in case are two workers."""
-    say_hello(name="host:1:a"), say_hello(name="host:1:A")
+    register_test_worker(name="host:1:a"), register_test_worker(name="host:1:A")
 
     assert set(Worker.objects.values_list("name", flat=True)) == {"host:1:a", "host:1:A"}
 
 
 def test_unregister_worker_deletes_only_its_own_row():
     """A worker that ends in order takes its row with it."""
-    say_hello(), say_hello(name=OTHER_WORKER)
+    register_test_worker(), register_test_worker(name=OTHER_WORKER)
 
     unregister_worker(WORKER, using="default")
     unregister_worker(WORKER, using="default")

@@ -42,7 +42,7 @@ def stored_marks():
     return [(each.name, each.attempt, each.begun_at, each.done_at, each.result) for each in rows]
 
 
-def lose(job):
+def expire_lease_and_reclaim(job):
     """Let the lease lapse, and return the next attempt."""
     expire(jitter=lambda: 0.0, using="default", now=now_plus(LEASE))
     return claim_again(job, worker=OTHER_WORKER, now=now_plus(LEASE))
@@ -61,7 +61,7 @@ def test_next_attempt_gets_the_result_of_a_finished_mark():
     job = claimed_job()
     mark_begun(job)
     mark_done(job, result='{"receipt":"R-1"}')
-    newer = lose(job)
+    newer = expire_lease_and_reclaim(job)
 
     marked = mark_begun(newer, worker=OTHER_WORKER, now=now_plus(LEASE))
 
@@ -71,7 +71,7 @@ def test_next_attempt_gets_the_result_of_a_finished_mark():
 def test_next_attempt_sees_an_unfinished_mark_and_can_finish_it():
     job = claimed_job()
     mark_begun(job)
-    newer = lose(job)
+    newer = expire_lease_and_reclaim(job)
 
     assert mark_begun(newer, worker=OTHER_WORKER, now=now_plus(LEASE)) == PriorMarkState(first=False)
     assert mark_done(newer, worker=OTHER_WORKER, now=now_plus(LEASE))
@@ -114,7 +114,7 @@ def test_mark_is_refused_for_another_worker_or_an_expired_lease(changes):
 def test_a_stale_attempt_writes_nothing():
     job = claimed_job()
     mark_begun(job)
-    lose(job)
+    expire_lease_and_reclaim(job)
     before = stored_marks()
 
     assert mark_begun(job, "mail", now=now_plus(LEASE)) is None

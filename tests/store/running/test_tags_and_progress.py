@@ -220,7 +220,7 @@ def test_a_job_and_its_tags_are_rolled_back_together():
     assert not Tag.objects.exists()
 
 
-def complete(job, worker=WORKER, now=NOW):
+def complete_job_atomically(job, worker=WORKER, now=NOW):
     with atomic_job_transaction(
         CompletionState(),
         job,
@@ -236,7 +236,7 @@ def complete(job, worker=WORKER, now=NOW):
 def test_an_atomic_job_tags_in_its_own_transaction():
     """G7."""
     job = claimed_job()
-    complete(job)
+    complete_job_atomically(job)
     assert (stored_tags(job), stored_progress(job).done) == ([VIP, CUSTOMER], 10)
 
 
@@ -248,7 +248,7 @@ def test_an_atomic_job_that_is_stale_tags_nothing(late):
     """G7."""
     job = claimed_job()
     with pytest.raises(LeaseGone):
-        complete(job, **late)
+        complete_job_atomically(job, **late)
     assert (stored_tags(job), stored_progress(job), Entry.objects.count()) == ([], None, 0)
 
 
@@ -269,7 +269,7 @@ def test_racing_settles_write_only_the_winners_tags():
 # Progress.
 
 
-def renew(*jobs, worker=WORKER, now=NOW, **told):
+def renew_leases_with_progress(*jobs, worker=WORKER, now=NOW, **told):
     held = {job.key: None for job in jobs}
     given = {
         job.key: encoded_progress(told.get(f"job_{n}", 1)) for n, job in enumerate(jobs) if f"job_{n}" in told
@@ -281,13 +281,13 @@ def renew(*jobs, worker=WORKER, now=NOW, **told):
 def test_renewal_writes_progress_only_for_jobs_that_reported_it():
     one, two, three = claimed_job(), claimed_job(), claimed_job()
 
-    assert renew(one, two, three, job_0=3, job_2=5) == [Renewal.RENEWED] * 3
+    assert renew_leases_with_progress(one, two, three, job_0=3, job_2=5) == [Renewal.RENEWED] * 3
     assert [stored_progress(one), stored_progress(two), stored_progress(three)] == [
         Progress(3, 10, "", AT),
         None,
         Progress(5, 10, "", AT),
     ]
-    renew(one, two, three, job_1=1)
+    renew_leases_with_progress(one, two, three, job_1=1)
     assert [stored_progress(job).done for job in (one, two, three)] == [3, 1, 5]
 
 
@@ -299,7 +299,7 @@ def test_progress_of_a_stale_attempt_changes_nothing(late):
     job = claimed_job()
     before = snapshot_tables()
 
-    assert renew(job, job_0=3, **late) == [Renewal.LOST]
+    assert renew_leases_with_progress(job, job_0=3, **late) == [Renewal.LOST]
     assert snapshot_tables() == before
 
 
@@ -308,9 +308,9 @@ def test_progress_of_an_attempt_that_was_taken_over_changes_nothing():
     job = claimed_job()
     settle_reports(make_report(job, Snoozed(1)))
     again = claim_again(job, now=now_plus(1))
-    renew(again, now=now_plus(1), job_0=7)
+    renew_leases_with_progress(again, now=now_plus(1), job_0=7)
 
-    assert renew(job, now=now_plus(2), job_0=3) == [Renewal.LOST]
+    assert renew_leases_with_progress(job, now=now_plus(2), job_0=3) == [Renewal.LOST]
     assert stored_progress(job).done == 7
 
 
@@ -318,14 +318,17 @@ def test_progress_of_an_attempt_that_was_taken_over_changes_nothing():
 def test_renewal_skips_the_progress_of_a_locked_row():
     job, free = claimed_job(now=None), claimed_job(now=None)
     with rows_locked(job):
-        assert renew(job, free, now=None, job_0=3, job_1=4) == [Renewal.UNKNOWN, Renewal.RENEWED]
+        assert renew_leases_with_progress(job, free, now=None, job_0=3, job_1=4) == [
+            Renewal.UNKNOWN,
+            Renewal.RENEWED,
+        ]
     assert (stored_progress(job), stored_progress(free).done) == (None, 4)
 
 
 @pytest.mark.parametrize("outcome", [SUCCEEDED, FAILED], ids=["ok", "failed"])
 def test_settle_writes_the_final_progress(outcome):
     one, two, silent = claimed_job(), claimed_job(), claimed_job()
-    renew(one, two, silent, job_0=1, job_1=1, job_2=1)
+    renew_leases_with_progress(one, two, silent, job_0=1, job_1=1, job_2=1)
 
     settle_reports(
         make_report(one, outcome, progress=encoded_progress(9)),

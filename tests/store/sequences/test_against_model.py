@@ -22,7 +22,7 @@ WEIGHTS = {"enqueue": 4, "rollback": 1, "run": 7, "cancel": 2, "discard": 1, "re
 WEIGHTS |= {"expire": 1, "prune": 0.5, "run_now": 2, "sweep": 1}
 
 
-class Model:
+class SequenceReferenceModel:
     def __init__(self, seed):
         self.random = Random(seed)
         self.lines = {customer: [] for customer in "abc"}
@@ -100,19 +100,19 @@ class Model:
 
     def sweep(self):
         sweep()
-        assert free() == self.heads("due", "later")
+        assert unblocked_job_ids() == self.heads("due", "later")
 
 
-def free():
+def unblocked_job_ids():
     return {str(job.pk) for job in Job.objects.filter(state__in=PENDING).exclude(WAITS_FOR_OTHER_JOBS)}
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "1"))))
 def test_random_operations_unblock_only_first_jobs_and_all_sequences_drain(seed):
-    model = Model(seed)
+    model = SequenceReferenceModel(seed)
     for step in model.random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=200):
         getattr(model, step)()
-        assert free() <= model.heads("due", "later"), step
+        assert unblocked_job_ids() <= model.heads("due", "later"), step
     while any(model.lines.values()):
         for step in (model.discard, model.run_now, model.run):
             step()

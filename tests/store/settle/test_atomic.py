@@ -113,7 +113,7 @@ def test_handler_writes_and_success_commit_together():
     assert (attempt.number, attempt.outcome, attempt.worker) == (1, "succeeded", WORKER)
 
 
-def sql(text):
+def execute_sql(text):
     with connection.cursor() as cursor:
         cursor.execute(text)
         return cursor.fetchall() if cursor.description else None
@@ -130,11 +130,11 @@ class TestOnPostgres:
 
     def test_atomic_job_uses_read_committed_and_a_prepared_completion(self, django_assert_num_queries):
         run_atomic_job(claimed_job())
-        sql("SET default_transaction_isolation = 'serializable'")
+        execute_sql("SET default_transaction_isolation = 'serializable'")
         job, levels = claimed_job(), []
 
         with django_assert_num_queries(5) as sent:  # with BEGIN, COMMIT and the handler's two
-            run_atomic_job(job, lambda: levels.extend(sql("SHOW transaction_isolation")))
+            run_atomic_job(job, lambda: levels.extend(execute_sql("SHOW transaction_isolation")))
 
         assert levels == [("read committed",)]
         assert "EXECUTE backwave_complete" in sent.captured_queries[3]["sql"]
@@ -143,7 +143,7 @@ class TestOnPostgres:
         run_atomic_job(claimed_job())
 
         for job in (claimed_job(), claimed_job()):
-            run_atomic_job(job, lambda: sql("DEALLOCATE ALL"))
+            run_atomic_job(job, lambda: execute_sql("DEALLOCATE ALL"))
             assert attempt_outcomes(job) == [(1, "succeeded")]
         assert Entry.objects.count() == 3
 
@@ -157,7 +157,7 @@ class TestOnPostgres:
         assert (attempt_outcomes(job), Entry.objects.count()) == ([(1, "succeeded")], 2)
 
     def test_a_dead_connection_is_found_before_the_handler_runs(self):
-        job, [(pid,)], ran = claimed_job(), sql("SELECT pg_backend_pid()"), []
+        job, [(pid,)], ran = claimed_job(), execute_sql("SELECT pg_backend_pid()"), []
         with second_connection() as alias, connections[alias].cursor() as cursor:
             cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
 
@@ -221,33 +221,33 @@ def test_an_older_attempt_writes_nothing():
 # What others do between the begin and the completion. SQLite lets nobody.
 
 
-def _swept(job, other):
+def _expire_lease(job, other):
     assert expire(jitter=lambda: 0.0, using=other, now=now_plus(LEASE))
 
 
-def _swept_and_claimed(job, other):
-    _swept(job, other)
+def _reclaim_by_other_worker(job, other):
+    _expire_lease(job, other)
     assert claim(job.queue, 1, worker=OTHER_WORKER, lease=LEASE, using=other, now=now_plus(LEASE))
 
 
-def _claimed_by_the_same_worker(job, other):
-    _swept(job, other)
+def _reclaim_by_same_worker(job, other):
+    _expire_lease(job, other)
     [newer] = claim(job.queue, 1, worker=WORKER, lease=LEASE, using=other, now=now_plus(LEASE))
     assert newer.attempt == job.attempt + 1
 
 
-def _requeued(job, other):
-    _swept(job, other)
+def _expire_and_requeue(job, other):
+    _expire_lease(job, other)
     requeue([job.job_id], using=other, now=now_plus(LEASE))
     assert job_row(job, other).job_state is JobState.READY
 
 
 RACES = {
-    "swept": (_swept, {}),
-    "swept and claimed by another": (_swept_and_claimed, {}),
-    "swept and claimed by the same worker": (_claimed_by_the_same_worker, {}),
-    "dead-lettered": (_swept, {"max_attempts": 1}),
-    "dead-lettered and requeued": (_requeued, {"max_attempts": 1}),
+    "swept": (_expire_lease, {}),
+    "swept and claimed by another": (_reclaim_by_other_worker, {}),
+    "swept and claimed by the same worker": (_reclaim_by_same_worker, {}),
+    "dead-lettered": (_expire_lease, {"max_attempts": 1}),
+    "dead-lettered and requeued": (_expire_and_requeue, {"max_attempts": 1}),
 }
 
 
@@ -302,7 +302,7 @@ def test_the_completion_waits_for_the_sweep_and_is_refused():
     job = claimed_job()
 
     def sweep(other):
-        _swept(job, other)
+        _expire_lease(job, other)
 
     def finish():
         with pytest.raises(LeaseGone):
@@ -520,18 +520,18 @@ def test_atomic_job_inside_another_transaction_raises():
 # What a handler may do to its transaction.
 
 
-def _caught_without_a_block():
+def _catch_error_without_savepoint():
     with suppress(IntegrityError):
         Entry.objects.create(key="twice", value="")
         Entry.objects.create(key="twice", value="")
 
 
-def _durable():
+def _enter_durable_block():
     with transaction.atomic(durable=True):
         pass
 
 
-def _commit():
+def _commit_transaction():
     transaction.commit()
 
 
@@ -542,12 +542,12 @@ def _query_after_closing():
 
 MISUSES = {
     "set_rollback": (lambda: transaction.set_rollback(True), NotAtomic, "marked to be rolled back"),
-    "an error caught within": (_caught_without_a_block, NotAtomic, "marked to be rolled back"),
+    "an error caught within": (_catch_error_without_savepoint, NotAtomic, "marked to be rolled back"),
     "a closed connection": (lambda: connection.close(), NotAtomic, "closed the connection"),
     "a query after a close": (_query_after_closing, NotAtomic, "closed the connection"),
     "a block left open": (lambda: transaction.atomic().__enter__(), NotAtomic, "atomic() block open"),
-    "a durable block": (_durable, RuntimeError, "durable"),
-    "a commit": (_commit, transaction.TransactionManagementError, "forbidden"),
+    "a durable block": (_enter_durable_block, RuntimeError, "durable"),
+    "a commit": (_commit_transaction, transaction.TransactionManagementError, "forbidden"),
     "SQL that is wrong": (lambda: connection.cursor().execute("SELEC"), DatabaseError, ""),
 }
 

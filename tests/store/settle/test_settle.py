@@ -58,7 +58,7 @@ CANCELLED = SettleVerdict.CANCELLED
 
 
 @dataclass(frozen=True, kw_only=True)
-class Case:
+class SettleCase:
     """An outcome, reported at NOW for a job with one failure of three, and what it writes."""
 
     outcome: Outcome
@@ -81,13 +81,13 @@ class Case:
 S, A = JobState, AttemptOutcome
 NO_ROUTE = Unroutable("no handler")
 CASES = {
-    "succeeded": Case(
+    "succeeded": SettleCase(
         outcome=Succeeded('{"b":1,"a":[1e22]}'),
         state=S.SUCCEEDED,
         attempt=A.SUCCEEDED,
         output={"b": 1, "a": [1e22]},
     ),
-    "failed": Case(
+    "failed": SettleCase(
         outcome=FAILED,
         state=S.READY,
         attempt=A.FAILED,
@@ -95,7 +95,7 @@ CASES = {
         due_in=16,
         cause="ValueError: no stock",
     ),
-    "failed for the last time": Case(
+    "failed for the last time": SettleCase(
         outcome=FAILED,
         row={"failures": 2},
         state=S.DEAD_LETTERED,
@@ -103,25 +103,29 @@ CASES = {
         failures=3,
         cause="ValueError: no stock",
     ),
-    "gave up": Case(
+    "gave up": SettleCase(
         outcome=Failed(ERROR, final=True),
         state=S.DEAD_LETTERED,
         attempt=A.FAILED,
         failures=2,
         cause="ValueError: no stock",
     ),
-    "snoozed": Case(outcome=Snoozed(90), state=S.READY, attempt=A.SNOOZED, due_in=90),
-    "released": Case(outcome=Released(), state=S.READY, attempt=A.RELEASED),
-    "released before the start": Case(outcome=Released(), started_after=None, state=S.READY, attempt=None),
-    "cancelled": Case(outcome=Cancelled(), state=S.CANCELLED, attempt=A.CANCELLED, cause="cancel requested"),
-    "cancelled before the start": Case(
+    "snoozed": SettleCase(outcome=Snoozed(90), state=S.READY, attempt=A.SNOOZED, due_in=90),
+    "released": SettleCase(outcome=Released(), state=S.READY, attempt=A.RELEASED),
+    "released before the start": SettleCase(
+        outcome=Released(), started_after=None, state=S.READY, attempt=None
+    ),
+    "cancelled": SettleCase(
+        outcome=Cancelled(), state=S.CANCELLED, attempt=A.CANCELLED, cause="cancel requested"
+    ),
+    "cancelled before the start": SettleCase(
         outcome=Cancelled(),
         started_after=None,
         state=S.CANCELLED,
         attempt=None,
         cause="cancel requested",
     ),
-    "unroutable": Case(
+    "unroutable": SettleCase(
         outcome=NO_ROUTE,
         started_after=None,
         state=S.READY,
@@ -130,7 +134,7 @@ CASES = {
         cause="no handler",
         unroutable_for=0,
     ),
-    "unroutable again": Case(
+    "unroutable again": SettleCase(
         outcome=NO_ROUTE,
         started_after=None,
         row={"failures": 1, "unroutable_since": now_plus(-30)},
@@ -140,7 +144,7 @@ CASES = {
         cause="no handler",
         unroutable_for=30,
     ),
-    "unroutable beyond the grace": Case(
+    "unroutable beyond the grace": SettleCase(
         outcome=NO_ROUTE,
         started_after=None,
         row={"failures": 1, "unroutable_since": now_plus(-UNROUTABLE_GRACE)},
@@ -149,7 +153,7 @@ CASES = {
         cause="no handler",
         unroutable_for=UNROUTABLE_GRACE,
     ),
-    "handed back unbegun after it was unroutable": Case(
+    "handed back unbegun after it was unroutable": SettleCase(
         outcome=Released(),
         started_after=None,
         row={"failures": 1, "unroutable_since": now_plus(-30), "cause": "no handler"},
@@ -159,14 +163,14 @@ CASES = {
         cause="no handler",
         unroutable_for=30,
     ),
-    "snoozed after it was unroutable": Case(
+    "snoozed after it was unroutable": SettleCase(
         outcome=Snoozed(9),
         row={"failures": 1, "unroutable_since": now_plus(-30)},
         state=S.READY,
         attempt=A.SNOOZED,
         due_in=9,
     ),
-    "succeeded after it was unroutable": Case(
+    "succeeded after it was unroutable": SettleCase(
         outcome=SUCCEEDED,
         row={"failures": 1, "unroutable_since": now_plus(-30)},
         state=S.SUCCEEDED,
@@ -176,7 +180,7 @@ CASES = {
 every_case = pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 
 
-def settled(case, **columns):
+def claim_and_settle(case, **columns):
     """Claim a job one second ago, report the case's outcome now, and return its row."""
     job = claimed_job(now=now_plus(-1), **case.job | columns)
     job = job._replace(unroutable_for=None if job.unroutable_for is None else job.unroutable_for + 1)
@@ -188,7 +192,7 @@ def settled(case, **columns):
 @every_case
 def test_each_outcome_writes_the_expected_job_columns(case):
     """G5, G6: an outcome writes the job's state, failures, due time, cause and output."""
-    job = settled(case)
+    job = claim_and_settle(case)
 
     due = now_plus(-1) if case.due_in is KEPT else now_plus(case.due_in)
     assert (job.state, job.failures, job.due_at) == (case.state, case.failures, due)
@@ -206,7 +210,7 @@ def test_after_a_cancel_request_every_outcome_but_success_cancels_the_job(case):
 
     What its history calls cancelled is no failure.
     """
-    job = settled(case, cancel_requested_at=now_plus(-9))
+    job = claim_and_settle(case, cancel_requested_at=now_plus(-9))
 
     succeeded = case.state is S.SUCCEEDED
     assert job.state == (S.SUCCEEDED if succeeded else S.CANCELLED)
@@ -223,7 +227,7 @@ def test_after_a_cancel_request_every_outcome_but_success_cancels_the_job(case):
 @every_case
 def test_each_outcome_writes_the_expected_attempt_row(case):
     """G5: the attempt's row says who tried, from when to when, and how it ended."""
-    job = settled(case)
+    job = claim_and_settle(case)
 
     if case.attempt is None:
         assert attempts_of(job) == []
@@ -299,7 +303,7 @@ def test_huge_snooze_is_capped_at_max_seconds():
     assert job_row(job).due_at == now_plus(MAX_SECONDS)
 
 
-def fails(message):
+def failed_outcome(message):
     return Failed(ErrorInfo(class_path="shop.Error", message=message, traceback=message))
 
 
@@ -336,7 +340,9 @@ def test_error_text_keeps_emoji_and_nul_is_stored_or_reported_as_refused():
     """An exception's text is stored as it is or, where the database refuses it, said to be refused."""
     jobs = [claimed_job() for _ in range(3)]
 
-    verdicts = settle_reports(*map(make_report, jobs, (fails("naïve 🎉"), fails(NUL), fails("fine"))))
+    verdicts = settle_reports(
+        *map(make_report, jobs, (failed_outcome("naïve 🎉"), failed_outcome(NUL), failed_outcome("fine")))
+    )
 
     emoji, nul, fine = (attempts_of(job)[0].message for job in jobs)
     assert (emoji, fine) == ("naïve 🎉", "fine")

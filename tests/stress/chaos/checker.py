@@ -37,19 +37,19 @@ MAX_MEMORY_MB = 250
 def find_violations(evidence: Evidence) -> list[str]:
     """Return a sentence for each thing that must not be; none is what everybody hopes for."""
     return [
-        *enqueues(evidence),
-        *histories(evidence),
-        *effects(evidence),
-        *ledger(evidence),
-        *steps(evidence),
-        *step_functions(evidence),
-        *events(evidence),
-        *cancels(evidence),
-        *workers(evidence),
+        *check_enqueues(evidence),
+        *check_histories(evidence),
+        *check_effects(evidence),
+        *check_ledger(evidence),
+        *check_steps(evidence),
+        *check_step_functions(evidence),
+        *check_events(evidence),
+        *check_cancellations(evidence),
+        *check_workers(evidence),
     ]
 
 
-def enqueues(evidence: Evidence) -> Iterator[str]:
+def check_enqueues(evidence: Evidence) -> Iterator[str]:
     """G1: a job exists if and only if the transaction of its enqueue has committed."""
     rows = Counter(job.id for job in evidence.jobs)
     told: set[UUID] = set()
@@ -70,20 +70,20 @@ def enqueues(evidence: Evidence) -> Iterator[str]:
             yield f"job {job_id} exists, and no client tells of it"
 
 
-def histories(evidence: Evidence) -> Iterator[str]:
+def check_histories(evidence: Evidence) -> Iterator[str]:
     """G2, G5, G6: every job has ended, and its history explains how."""
     attempts, actions = by_job(evidence.attempts), by_job(evidence.actions)
     known = {job.id for job in evidence.jobs}
     for job in evidence.jobs:
         requeued = any(action.verb == "requeue" for action in actions.get(job.id, ()))
-        yield from _ended(job)
-        yield from _history(job, attempts.get(job.id, []), requeued=requeued)
+        yield from _check_job_finished(job)
+        yield from _check_attempt_history(job, attempts.get(job.id, []), requeued=requeued)
     for job_id in attempts:
         if job_id not in known:
             yield f"job {job_id} does not exist, and has attempts"
 
 
-def _ended(job: JobRow) -> Iterator[str]:
+def _check_job_finished(job: JobRow) -> Iterator[str]:
     if job.state not in TERMINAL:
         yield f"job {job.id} ({job.kind}) is {job.state}: it has not ended"
     if job.leased or job.worker:
@@ -92,7 +92,7 @@ def _ended(job: JobRow) -> Iterator[str]:
         yield f"job {job.id} ({job.kind}) is quarantined, and every worker knows its name: {job.cause}"
 
 
-def _history(job: JobRow, attempts: list[AttemptRow], *, requeued: bool) -> Iterator[str]:
+def _check_attempt_history(job: JobRow, attempts: list[AttemptRow], *, requeued: bool) -> Iterator[str]:
     what = f"job {job.id} ({job.kind})"
     numbers = Counter(attempt.number for attempt in attempts)
     for number, count in numbers.items():
@@ -109,21 +109,21 @@ def _history(job: JobRow, attempts: list[AttemptRow], *, requeued: bool) -> Iter
     was_reset = job.kind == FLOW and job.failures < failures  # a new step gives it all its tries again
     if not requeued and not was_reset and failures != job.failures:
         yield f"{what} counts {job.failures} failures, and the history has {failures}"
-    if job.state == "dead-lettered" and not _may_be_dead(job, attempts):
+    if job.state == "dead-lettered" and not _is_dead_letter_justified(job, attempts):
         yield f"{what} is dead-lettered after {job.failures} of {job.max_attempts} failures: {job.cause}"
 
 
-def _may_be_dead(job: JobRow, attempts: list[AttemptRow]) -> bool:
+def _is_dead_letter_justified(job: JobRow, attempts: list[AttemptRow]) -> bool:
     gave_up = job.kind in HOPELESS and any(attempt.outcome == "failed" for attempt in attempts)
     return gave_up or job.failures >= job.max_attempts
 
 
-def effects(evidence: Evidence) -> Iterator[str]:
+def check_effects(evidence: Evidence) -> Iterator[str]:
     """At least once: what has succeeded has begun, in that attempt and by that worker."""
     begun: defaultdict[tuple[UUID, int], list[HandlerStart]] = defaultdict(list)
     for effect in evidence.effects:
         begun[effect.job, effect.attempt].append(effect)
-    yield from _begun(evidence, begun)
+    yield from _check_started_attempts(evidence, begun)
     for attempt in evidence.attempts:
         lines = begun.get((attempt.job, attempt.number), [])
         what = f"attempt {attempt.number} of job {attempt.job}"
@@ -134,7 +134,9 @@ def effects(evidence: Evidence) -> Iterator[str]:
                 yield f"{what} is {attempt.worker}'s, and ran in process {line.pid}"
 
 
-def _begun(evidence: Evidence, begun: dict[tuple[UUID, int], list[HandlerStart]]) -> Iterator[str]:
+def _check_started_attempts(
+    evidence: Evidence, begun: dict[tuple[UUID, int], list[HandlerStart]]
+) -> Iterator[str]:
     jobs = {job.id: job for job in evidence.jobs}
     for (job_id, attempt), lines in begun.items():
         if len(lines) > 1:
@@ -145,10 +147,10 @@ def _begun(evidence: Evidence, begun: dict[tuple[UUID, int], list[HandlerStart]]
             yield f"job {job_id} has had {jobs[job_id].attempt} attempts, and attempt {attempt} has run"
 
 
-def ledger(evidence: Evidence) -> Iterator[str]:
+def check_ledger(evidence: Evidence) -> Iterator[str]:
     """G7: the lines in the ledger are the successes of atomic jobs and steps (G19), each once."""
     lines = Counter(evidence.ledger)
-    expected = {(job.id, job.attempt) for job in evidence.jobs if _wrote(job)}
+    expected = {(job.id, job.attempt) for job in evidence.jobs if _is_committed_atomic_job(job)}
     booked = {(mark.job, mark.attempt) for mark in evidence.marks if mark.step == "book"}
     for (job_id, attempt), count in lines.items():
         if count > 1:
@@ -161,11 +163,11 @@ def ledger(evidence: Evidence) -> Iterator[str]:
         yield f"attempt {attempt} of job {job_id} has done its atomic step, and the ledger has no line of it"
 
 
-def _wrote(job: JobRow) -> bool:
+def _is_committed_atomic_job(job: JobRow) -> bool:
     return job.kind in ATOMIC and job.state == "succeeded"
 
 
-def steps(evidence: Evidence) -> Iterator[str]:
+def check_steps(evidence: Evidence) -> Iterator[str]:
     """G19: no step is left out, none is recorded after its job was taken over, and no sleep ends early."""
     marks, begun = {(mark.job, mark.step): mark for mark in evidence.marks}, by_job(evidence.effects)
     for job in evidence.jobs:
@@ -182,7 +184,7 @@ def steps(evidence: Evidence) -> Iterator[str]:
             yield f"{what} has ended after {mark.at - before.at:.3f} of {PAUSE:g} seconds"
 
 
-def step_functions(evidence: Evidence) -> Iterator[str]:
+def check_step_functions(evidence: Evidence) -> Iterator[str]:
     """G19: a finished step has run, never runs again, and gives each attempt the same result."""
     marks = {(mark.job, mark.step): mark for mark in evidence.marks}
     ran = {(note.job, note.step, note.attempt) for note in evidence.notes if note.verb == "ran"}
@@ -197,7 +199,7 @@ def step_functions(evidence: Evidence) -> Iterator[str]:
             yield f"step {mark.step} of job {mark.job} is done, and has not run in attempt {mark.attempt}"
 
 
-def events(evidence: Evidence) -> Iterator[str]:
+def check_events(evidence: Evidence) -> Iterator[str]:
     """G19: an event exists if and only if its sender has committed, and is received once, oldest first."""
     received = [
         SentEvent(job=mark.job, value=str(mark.result)) for mark in evidence.marks if mark.step == "go"
@@ -217,12 +219,12 @@ def events(evidence: Evidence) -> Iterator[str]:
         yield f"event {event.value} for job {event.job} is received or kept, and no client tells of it"
 
 
-def cancels(evidence: Evidence) -> Iterator[str]:
+def check_cancellations(evidence: Evidence) -> Iterator[str]:
     """G8: what is cancelled was asked to be, or late; and what was asked to be has at most succeeded."""
     actions, attempts = by_job(evidence.actions), by_job(evidence.attempts)
     may_expire = {job.id for each in evidence.transactions for job in each.jobs if job.expires}
     for job in evidence.jobs:
-        last = _last_word(actions.get(job.id, []))
+        last = _last_effective_action(actions.get(job.id, []))
         asked = last is not None and last.verb == "cancel"
         what = f"job {job.id} ({job.kind})"
         late = job.cause == EXPIRED_CAUSE and job.id in may_expire
@@ -233,10 +235,10 @@ def cancels(evidence: Evidence) -> Iterator[str]:
         if job.state not in {"cancelled", "succeeded"}:
             yield f"{what} is {job.state}, after a cancel ({last.result})"
         if last.result == CancelResult.CANCELLED.value:
-            yield from _stayed_cancelled(job, last, attempts.get(job.id, []))
+            yield from _check_stayed_cancelled(job, last, attempts.get(job.id, []))
 
 
-def _last_word(actions: list[ActionRow]) -> ActionRow | None:
+def _last_effective_action(actions: list[ActionRow]) -> ActionRow | None:
     effective = {
         CancelResult.CANCELLED.value,
         CancelResult.ASKED_TO_STOP.value,
@@ -245,7 +247,7 @@ def _last_word(actions: list[ActionRow]) -> ActionRow | None:
     return next((action for action in reversed(actions) if action.result in effective), None)
 
 
-def _stayed_cancelled(job: JobRow, cancel: ActionRow, attempts: list[AttemptRow]) -> Iterator[str]:
+def _check_stayed_cancelled(job: JobRow, cancel: ActionRow, attempts: list[AttemptRow]) -> Iterator[str]:
     if job.state != "cancelled":
         yield f"job {job.id} ({job.kind}) was cancelled at once, and is {job.state}"
     for attempt in attempts:
@@ -253,7 +255,7 @@ def _stayed_cancelled(job: JobRow, cancel: ActionRow, attempts: list[AttemptRow]
             yield f"job {job.id} ({job.kind}) was cancelled, and attempt {attempt.number} began later"
 
 
-def workers(evidence: Evidence) -> Iterator[str]:
+def check_workers(evidence: Evidence) -> Iterator[str]:
     """No worker is stuck at the end, and none has grown."""
     yield from evidence.ends
     for pid, megabytes in evidence.peaks.items():

@@ -135,15 +135,15 @@ def collect_evidence(folder: Path) -> Evidence:
     return Evidence(
         transactions=[each for path in sorted(folder.glob("client-*.jsonl")) for each in transactions(path)],
         effects=effects(folder / journals.EFFECTS),
-        jobs=_jobs(),
-        attempts=_attempts(),
-        actions=_actions(),
-        ledger=_ledger(),
+        jobs=_read_jobs(),
+        attempts=_read_attempts(),
+        actions=_read_actions(),
+        ledger=_read_ledger(),
         notes=[
             StepNote(job=UUID(each.pop("job")), **each) for each in journals.read(folder / journals.STEPS)
         ],
-        marks=_marks(),
-        events=_events(),
+        marks=_read_marks(),
+        events=_read_events(),
     )
 
 
@@ -187,7 +187,7 @@ def by_job[T: (HandlerStart, AttemptRow, ActionRow)](rows: Iterable[T]) -> dict[
     return found
 
 
-def _jobs() -> list[JobRow]:
+def _read_jobs() -> list[JobRow]:
     from django_backwave.models import Job
 
     return [
@@ -207,7 +207,7 @@ def _jobs() -> list[JobRow]:
     ]
 
 
-def _attempts() -> list[AttemptRow]:
+def _read_attempts() -> list[AttemptRow]:
     from django_backwave.models import Attempt
 
     columns = ("job_id", "number", "worker", "outcome", "started_at")
@@ -218,14 +218,14 @@ def _attempts() -> list[AttemptRow]:
     ]
 
 
-def _actions() -> list[ActionRow]:
+def _read_actions() -> list[ActionRow]:
     from django_backwave.models import Action
 
     rows = Action.objects.order_by("at", "pk").values_list("job_id", "verb", "result", "at")
     return [ActionRow(job=job, verb=verb, result=result, at=at) for job, verb, result, at in rows]
 
 
-def _marks() -> list[MarkRow]:
+def _read_marks() -> list[MarkRow]:
     from django_backwave.models import Mark
 
     return [
@@ -240,13 +240,13 @@ def _marks() -> list[MarkRow]:
     ]
 
 
-def _events() -> list[SentEvent]:
+def _read_events() -> list[SentEvent]:
     from django_backwave.models import Event
 
     return [SentEvent(job=event.job_id, value=event.value) for event in Event.objects.all()]
 
 
-def _ledger() -> list[tuple[UUID, int]]:
+def _read_ledger() -> list[tuple[UUID, int]]:
     from tests.stress.chaos.models import Line
 
     return list(Line.objects.values_list("job_id", "attempt"))

@@ -29,13 +29,13 @@ BRITTLE = {"max_attempts": 3, "backoff": Backoff(base=1, cap=2, jitter=0.5)}
 @job(name="quick", takes_context=True, queue_name="quick", **PATIENT)
 def quick(context) -> int:
     """Take no time: many of these are claimed ahead, and settled together."""
-    return _begin(context)
+    return _record_attempt_start(context)
 
 
 @job(name="slow", takes_context=True, **PATIENT)
 def slow(context, seconds: float) -> int:
     """Take some time, and stop when told to."""
-    attempt = _begin(context)
+    attempt = _record_attempt_start(context)
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         context.raise_if_stopped()
@@ -46,7 +46,7 @@ def slow(context, seconds: float) -> int:
 @job(name="deaf", takes_context=True, **PATIENT)
 def deaf(context, seconds: float) -> int:
     """Take some time, whatever anybody says: what it reports then may be stale."""
-    attempt = _begin(context)
+    attempt = _record_attempt_start(context)
     time.sleep(seconds)
     return attempt
 
@@ -54,7 +54,7 @@ def deaf(context, seconds: float) -> int:
 @job(name="quiet", takes_context=True, **PATIENT)
 async def quiet(context, seconds: float) -> int:
     """Be a coroutine."""
-    attempt = _begin(context)
+    attempt = _record_attempt_start(context)
     await asyncio.sleep(seconds)
     return attempt
 
@@ -62,7 +62,7 @@ async def quiet(context, seconds: float) -> int:
 @job(name="flaky", takes_context=True, **BRITTLE)
 def flaky(context, seed: int) -> int:
     """Fail in about half of the attempts, always in the same ones."""
-    attempt = _begin(context)
+    attempt = _record_attempt_start(context)
     if random.Random(f"{seed}-{attempt}").random() < 0.5:
         raise ValueError("bad luck")
     return attempt
@@ -71,14 +71,14 @@ def flaky(context, seed: int) -> int:
 @job(name="hopeless", takes_context=True, **PATIENT)
 def hopeless(context) -> None:
     """Give up."""
-    _begin(context)
+    _record_attempt_start(context)
     raise GiveUp("there is no hope")
 
 
 @job(name="tired", takes_context=True, **PATIENT)
 def tired(context) -> int:
     """Snooze at the first two attempts."""
-    attempt = _begin(context)
+    attempt = _record_attempt_start(context)
     if attempt <= 2:
         raise Snooze(1)
     return attempt
@@ -87,25 +87,25 @@ def tired(context) -> int:
 @job(name="poison", takes_context=True, **BRITTLE)
 def poison(context) -> None:
     """Take the whole process along, each time."""
-    _begin(context)
+    _record_attempt_start(context)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 @job(name="ledger", takes_context=True, atomic=True, **PATIENT)
 def ledger(context) -> int:
     """Write a line in the transaction that also completes the job (G7)."""
-    attempt = _begin(context)
-    _write_line(context)
+    attempt = _record_attempt_start(context)
+    _write_ledger_line(context)
     return attempt
 
 
 @job(name="ledger-block", takes_context=True, **PATIENT)
 def ledger_block(context, seconds: float) -> None:
     """Do the same for a part of the handler only."""
-    attempt = _begin(context)
+    attempt = _record_attempt_start(context)
     time.sleep(seconds)
     with context.atomic() as done:
-        _write_line(context)
+        _write_ledger_line(context)
         done.output = attempt
 
 
@@ -114,9 +114,9 @@ def sale(context) -> int:
     """Hold the row that every other sale needs, until the job's success is committed."""
     from tests.stress.chaos.models import Stock
 
-    attempt = _begin(context)
+    attempt = _record_attempt_start(context)
     Stock.objects.update(sold=F("sold") + 1)
-    _write_line(context)
+    _write_ledger_line(context)
     return attempt
 
 
@@ -125,17 +125,17 @@ def flow(context, seconds: float) -> None:
     """Have a step of each kind (G19). Its wait outlasts the run, so only an event lets it end."""
 
     def work(step: str, effect) -> int:
-        _note(context, step, "ran")
+        _record_step_event(context, step, "ran")
         effect()
         return context._claimed.attempt
 
-    _begin(context)
+    _record_attempt_start(context)
     worked = context.step("work", work, "work", lambda: time.sleep(seconds))
-    _note(context, "work", "got", worked)
-    booked = context.step("book", work, "book", lambda: _write_line(context), atomic=True)
-    _note(context, "book", "got", booked)
+    _record_step_event(context, "work", "got", worked)
+    booked = context.step("book", work, "book", lambda: _write_ledger_line(context), atomic=True)
+    _record_step_event(context, "book", "got", booked)
     context.sleep("pause", PAUSE)
-    _note(context, "go", "got", context.receive("go", timeout=7 * 86_400))
+    _record_step_event(context, "go", "got", context.receive("go", timeout=7 * 86_400))
 
 
 @job(name="nothing", queue_name="soak")
@@ -181,7 +181,7 @@ TASKS = {
 }
 
 
-def _begin(context) -> int:
+def _record_attempt_start(context) -> int:
     """Tell the journal, and return the attempt's number."""
     journals.append(
         Path(os.environ["BACKWAVE_CHAOS_FOLDER"]) / journals.EFFECTS,
@@ -193,7 +193,7 @@ def _begin(context) -> int:
     return context._claimed.attempt
 
 
-def _note(context, step: str, verb: str, value: object = None) -> None:
+def _record_step_event(context, step: str, verb: str, value: object = None) -> None:
     journals.append(
         Path(os.environ["BACKWAVE_CHAOS_FOLDER"]) / journals.STEPS,
         job=str(context.job_id),
@@ -204,7 +204,7 @@ def _note(context, step: str, verb: str, value: object = None) -> None:
     )
 
 
-def _write_line(context) -> None:
+def _write_ledger_line(context) -> None:
     from tests.stress.chaos.models import Line  # this module is imported by processes without the ledger, too
 
     Line.objects.create(job_id=context.job_id, attempt=context._claimed.attempt)

@@ -22,7 +22,7 @@ from tests.support.processes import WAIT_TIMEOUT
 SOON = 20.0
 
 
-def bound() -> float:
+def recovery_timeout() -> float:
     """Return the seconds in which work must go on: the more, the more processes wait for a core."""
     return min(WAIT_TIMEOUT, SOON * max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)))
 
@@ -47,7 +47,9 @@ class RecoveryMonitor:
         """Wait until each of these workers has done so many jobs, and somebody has sold."""
         began = time.monotonic()
         for worker, goal in [(worker, worker.successes() + jobs) for worker in workers]:
-            if not self._until(occasion, began, partial(_has_done, worker, goal), f"{worker} is starved"):
+            if not self._until(
+                occasion, began, partial(_has_completed_jobs, worker, goal), f"{worker} is starved"
+            ):
                 return
         self._a_sale(occasion, began)
 
@@ -55,9 +57,9 @@ class RecoveryMonitor:
         """Wait for a condition, and say whether it came in time."""
         while True:
             seconds = time.monotonic() - began  # before the look, which may be slow itself
-            if _holds(condition):
+            if _evaluate_condition(condition):
                 return True
-            if seconds > bound():
+            if seconds > recovery_timeout():
                 self.complaints.append(f"{occasion}: after {seconds:.0f} seconds, {otherwise}")
                 return False
             self._wait(0.1)
@@ -75,11 +77,11 @@ class RecoveryMonitor:
             self.delays[occasion] = max(time.monotonic() - began, self.delays.get(occasion, 0.0))
 
 
-def _has_done(worker: Worker, jobs: int) -> bool:
+def _has_completed_jobs(worker: Worker, jobs: int) -> bool:
     return worker.successes() >= jobs
 
 
-def _holds(condition: Callable[[], object]) -> bool:
+def _evaluate_condition(condition: Callable[[], object]) -> bool:
     try:
         return bool(condition())
     except Error:  # an earlier fault has ended our connection

@@ -60,7 +60,7 @@ def _run(plan: Plan, made: RunDatabase) -> Outcome:
         try:
             monkey.run(plan.seconds)
             fleet.stop_clients()
-            drained = _drain(fleet, made.folder)
+            drained = _wait_for_all_jobs(fleet, made.folder)
             fleet.stop_workers()
         finally:
             fleet.write_logs(made.folder)
@@ -73,15 +73,19 @@ def _run(plan: Plan, made: RunDatabase) -> Outcome:
     went_on = "".join(f"\nwork went on within        {seconds:.1f} s {when}" for when, seconds in delays)
     return Outcome(
         figures=f"{told}{went_on}\ndrained after the faults   {drained:.1f} s",
-        complaints=[*monkey.watch.complaints, *find_violations(evidence), *_empty(evidence.jobs)],
+        complaints=[
+            *monkey.watch.complaints,
+            *find_violations(evidence),
+            *_check_jobs_were_enqueued(evidence.jobs),
+        ],
     )
 
 
-def _empty(jobs: list) -> list[str]:
+def _check_jobs_were_enqueued(jobs: list) -> list[str]:
     return [] if jobs else ["not one job was enqueued"]
 
 
-def _drain(fleet, folder: Path) -> float:
+def _wait_for_all_jobs(fleet, folder: Path) -> float:
     """Wait until every job has ended, or for as long as that may take; return the seconds.
 
     A job whose client has gone gets its event here. One that has an event gets none: that would wake it.

@@ -90,7 +90,7 @@ def provide_database(
         else:
             os.environ["BACKWAVE_TEST_DATABASE_NAME"] = str(made.file)
         _make_tables()
-        stack.callback(_disconnect)
+        stack.callback(_close_connections)
         yield made
 
 
@@ -102,7 +102,7 @@ def _make_tables() -> None:
     call_command("migrate", run_syncdb=True, verbosity=0)
 
 
-def _disconnect() -> None:
+def _close_connections() -> None:
     from django.db import connections
 
     connections.close_all()

@@ -12,7 +12,7 @@ from tests.stress.chaos.evidence import Evidence, HandlerStart, by_job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Figures:
+class RunStatistics:
     """The figures of a run. ``recovery`` is in seconds, None if no killed attempt had to be repeated."""
 
     transactions: Mapping[str, int]
@@ -30,14 +30,14 @@ class Figures:
         recovery = "none was needed" if self.recovery is None else f"{self.recovery:.1f} s"
         return "\n".join(
             (
-                f"transactions               {_listed(self.transactions)}",
-                f"jobs                       {_listed(self.states)}",
-                f"faults                     {_listed(self.faults)}",
+                f"transactions               {_format_counts(self.transactions)}",
+                f"jobs                       {_format_counts(self.states)}",
+                f"faults                     {_format_counts(self.faults)}",
                 f"handlers begun             {self.executions:,}",
                 f"  whose attempt was lost   {self.duplicates:,}",
                 f"stale reports refused      {self.stale:,}",
                 f"lines in the ledger        {self.ledger:,}",
-                f"steps done                 {_listed(self.steps)}",
+                f"steps done                 {_format_counts(self.steps)}",
                 f"longest recovery           {recovery}",
                 f"largest worker process     {self.memory:.0f} MB",
             )
@@ -46,14 +46,14 @@ class Figures:
 
 def format_statistics(
     evidence: Evidence, *, faults: Iterable[str], kills: Mapping[int, float], stale: int
-) -> Figures:
+) -> RunStatistics:
     """Return the figures. ``kills``: process → when it was killed, by the machine's clock."""
-    return Figures(
+    return RunStatistics(
         transactions=Counter(each.outcome for each in evidence.transactions),
         states=Counter(job.state for job in evidence.jobs),
         faults=Counter(faults),
         executions=len(evidence.effects),
-        duplicates=_duplicates(evidence),
+        duplicates=_count_repeated_attempts(evidence),
         stale=stale,
         recovery=max(recovery_times(evidence, kills).values(), default=None),
         ledger=len(evidence.ledger),
@@ -62,7 +62,7 @@ def format_statistics(
     )
 
 
-def _duplicates(evidence: Evidence) -> int:
+def _count_repeated_attempts(evidence: Evidence) -> int:
     """Return how many handlers began in an attempt that had to be repeated through no fault of theirs."""
     lost = {(each.job, each.number) for each in evidence.attempts if each.outcome == "abandoned"}
     return sum((effect.job, effect.attempt) in lost for effect in evidence.effects)
@@ -76,13 +76,15 @@ def recovery_times(evidence: Evidence, kills: Mapping[int, float]) -> dict[UUID,
         effects.sort(key=lambda effect: effect.attempt)
         for effect, again in pairwise(effects):
             if (job_id, effect.attempt) in lost and effect.at < kills.get(effect.pid, 0.0):
-                found[job_id] = max(found.get(job_id, 0.0), _between(effect, again, kills))
+                found[job_id] = max(found.get(job_id, 0.0), _seconds_from_kill_to_retry(effect, again, kills))
     return found
 
 
-def _between(effect: HandlerStart, again: HandlerStart, kills: Mapping[int, float]) -> float:
+def _seconds_from_kill_to_retry(
+    effect: HandlerStart, again: HandlerStart, kills: Mapping[int, float]
+) -> float:
     return again.at - kills[effect.pid]
 
 
-def _listed(counts: Mapping[str, int]) -> str:
+def _format_counts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{name} {number:,}" for name, number in sorted(counts.items())) or "none"

@@ -29,7 +29,7 @@ FEWEST = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class ResourceSample:
     """What was seen at one time."""
 
     seconds: float
@@ -57,27 +57,27 @@ def main() -> int:
         provide_database(options.database, Path(folder), seats=0) as made,
     ):
         samples = soak(made, options.jobs, options.every)
-    return verdict(samples)
+    return report_resource_growth(samples)
 
 
-def soak(made: RunDatabase, jobs: int, every: float) -> list[Sample]:
+def soak(made: RunDatabase, jobs: int, every: float) -> list[ResourceSample]:
     """Enqueue so many jobs while a worker with two processes runs them; return what was seen."""
     from tests.stress.chaos.process_fleet import Fleet
 
     fleet = Fleet(made, workers=1, processes=2, clients=0, seed=0, quiet=True)
-    samples: list[Sample] = []
+    samples: list[ResourceSample] = []
     begin, enqueued, due = time.monotonic(), 0, 0.0
     with fleet:
         while not samples or samples[-1].done < jobs:
-            waiting = _waiting()
+            waiting = _count_unfinished_jobs()
             if enqueued < jobs and waiting < BACKLOG:
-                enqueued += _enqueue(min(BATCH, jobs - enqueued))
+                enqueued += _enqueue_noop_jobs(min(BATCH, jobs - enqueued))
             else:
                 threading.Event().wait(0.05)
             fleet.tend()
             if (now := time.monotonic() - begin) >= due or (enqueued == jobs and waiting == 0):
                 due = now + every
-                samples.append(_sample(now, enqueued, waiting))
+                samples.append(_take_sample(now, enqueued, waiting))
                 print(samples[-1], flush=True)
         fleet.stop_workers()
         for complaint in fleet.complaints():
@@ -85,7 +85,7 @@ def soak(made: RunDatabase, jobs: int, every: float) -> list[Sample]:
     return samples
 
 
-def verdict(samples: list[Sample]) -> int:
+def report_resource_growth(samples: list[ResourceSample]) -> int:
     """Say whether it is flat; 1 if it is not."""
     if len(samples) < FEWEST:
         print("That was too short to say anything: give it more --jobs.")
@@ -101,14 +101,14 @@ def verdict(samples: list[Sample]) -> int:
     return int(grown)
 
 
-def _enqueue(count: int) -> int:
+def _enqueue_noop_jobs(count: int) -> int:
     from django_backwave import enqueue_many
     from tests.stress.chaos.handlers import nothing
 
     return len(enqueue_many(nothing, [((), {})] * count))
 
 
-def _waiting() -> int:
+def _count_unfinished_jobs() -> int:
     from django_backwave.core.states import JobState
     from django_backwave.models import Job
 
@@ -116,7 +116,7 @@ def _waiting() -> int:
     return sum(Job.objects.filter(state=state.value).count() for state in (JobState.READY, JobState.RUNNING))
 
 
-def _sample(seconds: float, enqueued: int, waiting: int) -> Sample:
+def _take_sample(seconds: float, enqueued: int, waiting: int) -> ResourceSample:
     from django_backwave.models import Worker
     from tests.stress.chaos.process_fleet import memory_megabytes
 
@@ -124,10 +124,10 @@ def _sample(seconds: float, enqueued: int, waiting: int) -> Sample:
     largest = max(
         (memory_megabytes(pid) for pid in Worker.objects.values_list("pid", flat=True)), default=0.0
     )
-    return Sample(seconds, enqueued - waiting, waiting, largest, _connections())
+    return ResourceSample(seconds, enqueued - waiting, waiting, largest, _count_connections())
 
 
-def _connections() -> int:
+def _count_connections() -> int:
     from django.db import connection
 
     if connection.vendor != "postgresql":

@@ -66,11 +66,11 @@ def clean_evidence() -> Evidence:
             HandlerStart(job=DEAD, attempt=1, pid=20, at=104.0),
         ],
         jobs=[
-            job(QUICK, "quick", "succeeded", attempt=2, failures=1),
-            job(LEDGER, "ledger", "succeeded"),
-            job(DEAD, "hopeless", "dead-lettered", failures=1, cause="there is no hope"),
-            job(LATE, "quick", "cancelled", attempt=0, cause=EXPIRED_CAUSE),
-            job(CALLED_OFF, "slow", "cancelled", attempt=0, cause=CANCEL_CAUSE),
+            make_job_row(QUICK, "quick", "succeeded", attempt=2, failures=1),
+            make_job_row(LEDGER, "ledger", "succeeded"),
+            make_job_row(DEAD, "hopeless", "dead-lettered", failures=1, cause="there is no hope"),
+            make_job_row(LATE, "quick", "cancelled", attempt=0, cause=EXPIRED_CAUSE),
+            make_job_row(CALLED_OFF, "slow", "cancelled", attempt=0, cause=CANCEL_CAUSE),
         ],
         attempts=[
             AttemptRow(job=QUICK, number=1, worker=ANN, outcome="abandoned"),
@@ -84,7 +84,7 @@ def clean_evidence() -> Evidence:
     )
 
 
-def job(job_id: UUID, kind: str, state: str, **columns) -> JobRow:
+def make_job_row(job_id: UUID, kind: str, state: str, **columns) -> JobRow:
     values = {"attempt": 1, "failures": 0, "max_attempts": 25}
     return JobRow(id=job_id, kind=kind, state=state, **values | columns)
 
@@ -96,14 +96,14 @@ def change_last_row(rows: list, key: UUID, **columns) -> None:
     rows[place] = replace(rows[place], **columns)
 
 
-def removed(rows: list, key: UUID) -> None:
+def remove_job_rows(rows: list, key: UUID) -> None:
     rows[:] = [row for row in rows if key not in (getattr(row, "id", None), getattr(row, "job", None))]
 
 
-def dropped(evidence: Evidence, key: UUID) -> None:
+def remove_job_from_evidence(evidence: Evidence, key: UUID) -> None:
     """Take a job out of all tables, as if it had never been."""
     for rows in (evidence.jobs, evidence.attempts, evidence.effects, evidence.actions):
-        removed(rows, key)
+        remove_job_rows(rows, key)
     evidence.ledger[:] = [line for line in evidence.ledger if line[0] != key]
 
 
@@ -113,16 +113,19 @@ def test_checker_accepts_a_valid_run() -> None:
 
 VIOLATIONS = {
     "accepted, and missing": (
-        lambda e: dropped(e, QUICK),
+        lambda e: remove_job_from_evidence(e, QUICK),
         f"transaction 1 was committed, and its job {QUICK} is missing (1 of 3)",
     ),
     "rolled back, and there": (
-        lambda e: e.jobs.append(job(GONE, "quick", "cancelled", attempt=0, cause=EXPIRED_CAUSE)),
+        lambda e: e.jobs.append(make_job_row(GONE, "quick", "cancelled", attempt=0, cause=EXPIRED_CAUSE)),
         f"transaction 2 was rolled back, and its job {GONE} exists",
     ),
-    "half a transaction": (lambda e: dropped(e, LATE), "transaction 3 is half there: 1 of 2 jobs exist"),
+    "half a transaction": (
+        lambda e: remove_job_from_evidence(e, LATE),
+        "transaction 3 is half there: 1 of 2 jobs exist",
+    ),
     "nobody's job": (
-        lambda e: e.jobs.append(job(STRANGER, "quick", "cancelled", attempt=0)),
+        lambda e: e.jobs.append(make_job_row(STRANGER, "quick", "cancelled", attempt=0)),
         f"job {STRANGER} exists, and no client tells of it",
     ),
     "never ended": (
@@ -174,7 +177,7 @@ VIOLATIONS = {
         f"job {STRANGER} does not exist, and has attempts",
     ),
     "a success that never began": (
-        lambda e: removed(e.effects, LEDGER),
+        lambda e: remove_job_rows(e.effects, LEDGER),
         f"attempt 1 of job {LEDGER} has succeeded, and its handler has never begun",
     ),
     "an attempt that ran twice": (
@@ -254,7 +257,7 @@ FLOW = UUID(int=7)
 OLDER, NEWER, REGRETTED, DOUBTED = (SentEvent(job=FLOW, value=value) for value in "abcd")
 
 
-def with_steps() -> Evidence:
+def evidence_with_steps() -> Evidence:
     """Return the evidence of a job with steps whose first worker was killed in the plain step."""
     outcomes = {OLDER: "committed", NEWER: "committed", REGRETTED: "rolled back", DOUBTED: "unknown"}
     return Evidence(
@@ -266,7 +269,7 @@ def with_steps() -> Evidence:
             ),
         ],
         effects=[HandlerStart(job=FLOW, attempt=number, pid=10, at=10.0 * number) for number in (1, 2, 3)],
-        jobs=[job(FLOW, "flow", "succeeded", attempt=3)],
+        jobs=[make_job_row(FLOW, "flow", "succeeded", attempt=3)],
         attempts=[
             AttemptRow(job=FLOW, number=number, worker=ANN, outcome=outcome)
             for number, outcome in enumerate(("abandoned", "snoozed", "succeeded"), 1)
@@ -293,7 +296,7 @@ def change_mark(evidence: Evidence, step: str, **columns) -> None:
 
 
 def test_checker_accepts_a_valid_job_with_steps() -> None:
-    evidence = with_steps()
+    evidence = evidence_with_steps()
     assert find_violations(evidence) == []
 
     evidence.events.append(DOUBTED)
@@ -347,7 +350,7 @@ STEP_VIOLATIONS = {
 
 @pytest.mark.parametrize(("violate", "complaint"), STEP_VIOLATIONS.values(), ids=STEP_VIOLATIONS)
 def test_each_violation_of_steps_is_found(violate, complaint) -> None:
-    evidence = with_steps()
+    evidence = evidence_with_steps()
     violate(evidence)
     assert [each for each in find_violations(evidence) if complaint in each], find_violations(evidence)
 

@@ -5,7 +5,7 @@ import pytest
 from tests.stress.clusters.verdict import find_faults, longest_pause
 
 
-def good():
+def valid_notes_and_rows():
     notes = [
         {"what": "ordered"},
         *({"what": "part", "number": number, "attempt": 1} for number in range(3)),
@@ -49,7 +49,7 @@ FAULTS = {
 
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_fault_is_noticed(name):
-    notes, rows = good()
+    notes, rows = valid_notes_and_rows()
     assert find_faults(notes, rows) == {}
 
     FAULTS[name](notes, rows)
@@ -58,6 +58,6 @@ def test_a_fault_is_noticed(name):
 
 
 def test_longest_pause_counts_only_the_given_event_kinds():
-    notes, _ = good()
+    notes, _ = valid_notes_and_rows()
 
     assert longest_pause(notes, "ordered", "total", "label") == 4

@@ -19,14 +19,14 @@ def find_faults(notes: list[Note], rows: dict[str, list[Any]]) -> dict[str, list
     entries = Counter(map(tuple, rows["entries"]))
     expected = Counter((ref, kind) for ref in orders for kind in ("paid", "booked"))
     parts, seen = defaultdict(dict), defaultdict(int)
-    for note in _of(notes, "part"):
+    for note in _notes_of_kinds(notes, "part"):
         parts[note["ref"]].setdefault(note["number"], note["at"])
-    for note in _of(notes, "index"):
+    for note in _notes_of_kinds(notes, "index"):
         seen[note["ref"]] = max(seen[note["ref"]], note["version"])
-    totals = _of(notes, "total")
-    running = accumulate(1 if note["what"] == "in" else -1 for note in _of(notes, "in", "out"))
+    totals = _notes_of_kinds(notes, "total")
+    running = accumulate(1 if note["what"] == "in" else -1 for note in _notes_of_kinds(notes, "in", "out"))
     found = {
-        "lost orders": {note["ref"] for note in _of(notes, "ordered")} - orders,
+        "lost orders": {note["ref"] for note in _notes_of_kinds(notes, "ordered")} - orders,
         "entries too many": entries - expected,
         "entries missing": expected - entries,
         "not succeeded": rows["not succeeded"],
@@ -36,13 +36,13 @@ def find_faults(notes: list[Note], rows: dict[str, list[Any]]) -> dict[str, list
             for note in totals
             if sum(at < note["at"] for at in parts[note["ref"]].values()) < PARTS
         ],
-        "attempts run twice": _twice(
-            (note["ref"], note["number"], note["attempt"]) for note in _of(notes, "part")
+        "attempts run twice": _find_duplicates(
+            (note["ref"], note["number"], note["attempt"]) for note in _notes_of_kinds(notes, "part")
         ),
-        "marked blocks run twice": _twice(note["ref"] for note in _of(notes, "label")),
+        "marked blocks run twice": _find_duplicates(note["ref"] for note in _notes_of_kinds(notes, "label")),
         "over the limit": [count for count in running if count > AT_ONCE],
-        "keys with two jobs": _twice(rows["keys"]),
-        "occurrences with two jobs": _twice(rows["occurrences"]),
+        "keys with two jobs": _find_duplicates(rows["keys"]),
+        "occurrences with two jobs": _find_duplicates(rows["occurrences"]),
         "edits that no job saw": [ref for ref, version in rows["versions"] if seen[ref] < version],
     }
     return {name: sorted(cases) for name, cases in found.items() if cases}
@@ -50,12 +50,12 @@ def find_faults(notes: list[Note], rows: dict[str, list[Any]]) -> dict[str, list
 
 def longest_pause(notes: list[Note], *kinds: str) -> float:
     """Return the most seconds between two notes of these kinds."""
-    return max(second["at"] - first["at"] for first, second in pairwise(_of(notes, *kinds)))
+    return max(second["at"] - first["at"] for first, second in pairwise(_notes_of_kinds(notes, *kinds)))
 
 
-def _of(notes: list[Note], *kinds: str) -> list[Note]:
+def _notes_of_kinds(notes: list[Note], *kinds: str) -> list[Note]:
     return sorted((note for note in notes if note["what"] in kinds), key=lambda note: note["at"])
 
 
-def _twice(values: Iterable[Any]) -> list[Any]:
+def _find_duplicates(values: Iterable[Any]) -> list[Any]:
     return [value for value, count in Counter(values).items() if count > 1]

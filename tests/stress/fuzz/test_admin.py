@@ -142,7 +142,7 @@ fields = st.dictionaries(
 )
 
 
-def operator_addresses() -> list[str]:
+def operator_view_names() -> list[str]:
     """Return the names of our own views that take a POST."""
     from django.contrib import admin
 
@@ -159,7 +159,7 @@ def operator_addresses() -> list[str]:
 def _operator(client, data):
     if data is None:
         return
-    name = data.draw(st.sampled_from(operator_addresses()))
+    name = data.draw(st.sampled_from(operator_view_names()))
     key = data.draw(
         st.sampled_from([str(job) for job in Job.objects.values_list("pk", flat=True)]) | sendable
     )

@@ -39,7 +39,7 @@ numbers = st.integers().map(str) | st.floats().map(str) | st.integers(0, 400).ma
 values = st.sampled_from(ODD_STRINGS) | texts | numbers
 
 
-def run(*arguments: str) -> None:
+def run_management_command(*arguments: str) -> None:
     """Run a command; CommandError and an exit code are its ways to say no."""
     said, code = "something", 0
     try:
@@ -60,7 +60,7 @@ def _hostile(data):
     for option in data.draw(st.lists(st.sampled_from(OPTIONS[command]), max_size=3)):
         arguments.append(f"{option}={data.draw(values)}")
     arguments += data.draw(st.lists(st.sampled_from(FLAGS) | values, max_size=2))
-    run(*arguments)
+    run_management_command(*arguments)
 
 
 def test_fuzzed_command_options_succeed_or_raise_command_error():
@@ -73,13 +73,13 @@ def test_fuzzed_command_options_succeed_or_raise_command_error():
 @given(options=st.lists(st.tuples(st.sampled_from(WORKER), values), max_size=3))
 def test_fuzzed_worker_options_cause_no_traceback(options):
     arguments = [f"{option}={value}" for option, value in options]
-    run("backwave_worker", *arguments, "--database=nowhere")
+    run_management_command("backwave_worker", *arguments, "--database=nowhere")
 
 
 @pytest.mark.parametrize("value", ODD_STRINGS, ids=range(len(ODD_STRINGS)))
 def test_edge_case_strings_in_each_option_cause_no_traceback(value):
     for command, options in OPTIONS.items():
         for option in options:
-            run(command, f"{option}={value}")
+            run_management_command(command, f"{option}={value}")
     for option in WORKER:
-        run("backwave_worker", f"{option}={value}", "--database=nowhere")
+        run_management_command("backwave_worker", f"{option}={value}", "--database=nowhere")

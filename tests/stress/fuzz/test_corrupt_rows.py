@@ -94,37 +94,37 @@ KINDS = {
 JOB_FIELDS = [field for field in Job._meta.concrete_fields if not field.primary_key]
 
 
-def garbage(field):
+def corrupt_literals_for(field):
     """Return literals for a column of the database of this run."""
     target = getattr(field, "target_field", field)
     values, own = next(each for kind, each in KINDS.items() if isinstance(target, kind))
     return [*values, *VENDOR_LITERALS[connection.vendor].get(own, ()), *["NULL"] * field.null]
 
 
-def key(job):
+def get_job_id(job):
     return job.pk if isinstance(job, Job) else job.job_id
 
 
-def waiting():
+def create_overdue_job():
     """Return a job that has been due for long."""
     return ready_job(now=None, queue=QUEUE, due_at=EARLIER)
 
 
-def swept():
+def create_job_with_expired_lease():
     """Return a job whose lease has lapsed long ago."""
     return claimed_job(worker=OTHER_WORKER, now=EARLIER)
 
 
-def ended():
+def create_finished_job():
     """Return a job that has ended long ago."""
     return ready_job(state=JobState.SUCCEEDED.value, finished_at=EARLIER)
 
 
-def page(model, view, *args):
+def admin_page_url(model, view, *args):
     return reverse(f"admin:django_backwave_{model._meta.model_name}_{view}", args=map(quote, args))
 
 
-def assert_shown(pages):
+def assert_pages_load(pages):
     client = staff_client("root", superuser=True)
     assert {each: code for each in pages if (code := client.get(each).status_code) not in (200, 302)} == {}
 
@@ -136,16 +136,23 @@ def assert_shown(pages):
 @pytest.mark.parametrize("field", JOB_FIELDS, ids=lambda field: field.column)
 def test_corrupt_job_column_does_not_break_claims_sweeps_or_pages(field):
     """Claims find the good job behind, and sweeps, reads and pages do not fail of garbage."""
-    rows = [(key(make()), value) for value in garbage(field) for make in (waiting, swept, ended)]
+    rows = [
+        (get_job_id(make()), value)
+        for value in corrupt_literals_for(field)
+        for make in (create_overdue_job, create_job_with_expired_lease, create_finished_job)
+    ]
     bad = [job_id for job_id, value in rows if write_literal(Job, job_id, field.column, value)]
     good = ready_job(now=None, queue=QUEUE)
     assert bad, "the database keeps all of these out: think of others"
 
-    pages = [page(Job, "changelist")]
+    pages = [admin_page_url(Job, "changelist")]
     if EXHAUSTIVE:
-        pages += [page(Lease, "changelist"), *(f"{pages[0]}?state={state.label}" for state in JobState)]
+        pages += [
+            admin_page_url(Lease, "changelist"),
+            *(f"{pages[0]}?state={state.label}" for state in JobState),
+        ]
     shown = bad if EXHAUSTIVE else Random(f"{SEED} {field.column}").sample(bad, 1)
-    assert_shown(pages + [page(Job, "change", job_id) for job_id in shown])
+    assert_pages_load(pages + [admin_page_url(Job, "change", job_id) for job_id in shown])
 
     assert QUEUE in scan(None, using="default").due
     ran = []
@@ -172,7 +179,7 @@ def limited():
     pass
 
 
-def spoil(number):
+def corrupt_random_rows(number):
     """Write a round's garbage into each table, and return the rows that it went to."""
     random, spoilt = Random(f"{SEED} {number}"), []
     for model in MODELS:
@@ -185,7 +192,7 @@ def spoil(number):
         for turn in range(number * count, (number + 1) * count):
             lap, column = divmod(turn, len(fields))
             field, pk = fields[column], random.choice(pks)
-            values = garbage(field)
+            values = corrupt_literals_for(field)
             value = values[(lap + Random(f"{SEED} {field}").randrange(1000)) % len(values)]
             if write_literal(model, pk, field.column, value):
                 print(f"{field} of {pk} = {value[:50]}")  # noqa: T201 - pytest shows it with a failure
@@ -193,7 +200,7 @@ def spoil(number):
     return spoilt
 
 
-def fill(clock):
+def fill_tables(clock):
     story.write_rows(clock)
     LimitRow.objects.exclude(pk__startswith="kept-").delete()  # those of other tests' handlers
 
@@ -222,7 +229,7 @@ WORST = [
 ]
 
 
-def spoil_with_the_worst():
+def write_worst_case_values():
     return [
         (model, pk)
         for model, where, column, value in WORST
@@ -237,10 +244,10 @@ def spoil_with_the_worst():
 )
 def test_jobs_and_monitoring_work_with_corrupt_rows_in_every_table(number, clock, monkeypatch, settings):
     settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
-    fill(clock)
-    spoilt = spoil_with_the_worst() if number == "worst" else spoil(number)
+    fill_tables(clock)
+    spoilt = write_worst_case_values() if number == "worst" else corrupt_random_rows(number)
 
-    read_as_people_do(spoilt)
+    exercise_admin_and_commands(spoilt)
 
     # Unlike a worker, run_jobs() reads each job again for its caller.
     monkeypatch.setattr(inline_worker, "_load_job_result", Mock(return_value=Mock(task=step)))
@@ -249,7 +256,7 @@ def test_jobs_and_monitoring_work_with_corrupt_rows_in_every_table(number, clock
     publish("shop", "good", {}, sequence="good")
     schedules.put("good", step, story.HOUR, args=["good schedule"])
     clock.advance(hours=1)
-    work_as_a_worker_does()
+    exercise_worker_operations()
 
     last.refresh()
     assert last.state is JobState.SUCCEEDED
@@ -260,14 +267,20 @@ def test_jobs_and_monitoring_work_with_corrupt_rows_in_every_table(number, clock
     assert "The database does not answer." not in monitoring.find_problems(THRESHOLDS)
     assert scrape_metrics()["up default"] == 1
     clock.advance(days=400)
-    do_chores()
+    run_maintenance_tasks()
 
 
-def read_as_people_do(spoilt):
+def exercise_admin_and_commands(spoilt):
     clear_caches()
     listed = [model for model in (*MODELS, Lease) if admin.site.is_registered(model)]
-    pages = ["/admin/django_backwave/", "/backwave/metrics", *(page(model, "changelist") for model in listed)]
-    assert_shown(pages + [page(model, "change", pk) for model, pk in spoilt if model in listed])
+    pages = [
+        "/admin/django_backwave/",
+        "/backwave/metrics",
+        *(admin_page_url(model, "changelist") for model in listed),
+    ]
+    assert_pages_load(
+        pages + [admin_page_url(model, "change", pk) for model, pk in spoilt if model in listed]
+    )
     monitoring.find_problems(THRESHOLDS)  # until a worker has met an unreadable job, it may say "no answer"
 
     asked = [["backwave_why", str(pk)] for model, pk in spoilt if model is Job][:3]
@@ -276,16 +289,16 @@ def read_as_people_do(spoilt):
             call_command(*command, stdout=StringIO(), stderr=StringIO())
 
 
-def work_as_a_worker_does():
+def exercise_worker_operations():
     timetable = SchedulePoller(declared_schedules(), using="default")
     assert any(timetable.poll().next_due_in != 0 for _ in range(20)), "the schedules never come to rest"
     assert len(run_jobs(limit=100, raise_errors=False)) < 100
     add_to_tally(1, "OSError", name=step.job_name)
     tally.roll_up(using="default")
-    do_chores()
+    run_maintenance_tasks()
 
 
-def do_chores():
+def run_maintenance_tasks():
     worker = make_maintenance(keep_done=86_400.0, keep_dead=86_400.0, keep_received=86_400.0)
     for chore in MAINTENANCE_TASKS:
         worker.run_batch(chore)
@@ -297,11 +310,11 @@ def do_chores():
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_worker_survives_corrupt_rows_and_runs_the_valid_jobs(tmp_path, clock):
-    fill(clock)
-    spoil(0)
+    fill_tables(clock)
+    corrupt_random_rows(0)
     file = tmp_path / "journal"
     for field in JOB_FIELDS:
-        values = garbage(field)
+        values = corrupt_literals_for(field)
         for value in values if EXHAUSTIVE else Random(f"{SEED} {field.column}").sample(values, 2):
             job = support.enqueue("write", file, f"{field.column} {value[:20]}", due_at=EARLIER)
             write_literal(Job, job.pk, field.column, value)

@@ -49,12 +49,12 @@ KINDS = {
 }
 
 
-def garbage(field):
+def corrupt_literals_for(field):
     values, own = next(each for kind, each in KINDS.items() if isinstance(field, kind))
     return [*values, *VENDOR_LITERALS[connection.vendor].get(own, ())]
 
 
-def rows(job):
+def make_row_factories(job):
     """Return what makes one row of each table; each call makes another."""
     numbers = iter(range(1, 10_000))
     at = EARLIER.isoformat()
@@ -101,13 +101,13 @@ CASES = [
 @pytest.mark.parametrize(("model", "column"), CASES, ids=lambda each: getattr(each, "__name__", each))
 def test_corrupt_rows_in_other_tables_do_not_break_reads_claims_or_pruning(model, column):
     job = ready_job(now=None, queue=QUEUE)
-    make = rows(job)[model]
+    make = make_row_factories(job)[model]
     [field] = [field for field in model._meta.concrete_fields if field.column == column]
-    written = [write_literal(model, make().pk, column, literal) for literal in garbage(field)]
+    written = [write_literal(model, make().pk, column, literal) for literal in corrupt_literals_for(field)]
     assert any(written), "the database keeps all of these out: think of others"
 
     Job.objects.update(attempt=1)
-    _look(job)
+    _exercise_read_paths(job)
     events.EventSweeper().sweep(using="default")
     claimed_job(worker=OTHER_WORKER, now=EARLIER)
     assert QUEUE in scan(None, using="default").due
@@ -119,12 +119,12 @@ def test_corrupt_rows_in_other_tables_do_not_break_reads_claims_or_pruning(model
         assert marks.mark_effect_begun(taken.key, f"mail {number}", worker=WORKER, using="default")
     settle_reports(make_report(taken), now=None)
     assert Job.objects.get(pk=job.pk).job_state is JobState.SUCCEEDED
-    _look(job)
+    _exercise_read_paths(job)
     assert prune(keep_done=0.0, keep_dead=0.0, using="default") == 1
     assert key.job_id != job.pk
 
 
-def _look(job):
+def _exercise_read_paths(job):
     """Let everybody read who reads for people."""
     for command, *options in (["backwave_status"], ["backwave_doctor"], ["backwave_prune", "--dry-run"]):
         with suppress(SystemExit):
@@ -160,7 +160,7 @@ def test_job_with_a_corrupt_id_gets_a_new_id_and_is_quarantined(literal, make):
     bad = make(now=now, queue=QUEUE, due_at=EARLIER) if make is ready_job else make(now=now)
     assert write_literal(Job, bad.pk if make is ready_job else bad.job_id, "id", literal)
     good = ready_job(now=None, queue=QUEUE)
-    _look(good)
+    _exercise_read_paths(good)
 
     expire(jitter=lambda: 0.5, using="default")
     jobs = claim(ClaimRequest(QUEUE, 10, 10, 60.0), worker=WORKER, using="default").jobs

@@ -38,27 +38,27 @@ options = st.fixed_dictionaries(
 )
 
 
-def backoff(draw: Any) -> Backoff | None:
+def make_backoff_or_none(draw: Any) -> Backoff | None:
     try:
         return Backoff(base=draw, cap=draw, jitter=draw)
     except (TypeError, ValueError):
         return None
 
 
-def usable() -> None:
+def assert_transaction_usable() -> None:
     """The caller's transaction is alive: whatever was refused was refused before any SQL."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1")
         assert cursor.fetchone() == (1,)
 
 
-def result_or_refusal(call: Callable[[], Any]) -> tuple[Any, Exception | None]:
+def result_or_validation_error(call: Callable[[], Any]) -> tuple[Any, Exception | None]:
     """Return what a call gives, or its refusal, which is none of a database's; nothing else may happen."""
     try:
         return call(), None
     except REFUSALS as error:
         refusal = error
-    usable()
+    assert_transaction_usable()
     assert not isinstance(refusal, Error)
     assert not isinstance(refusal.__cause__, Error)
     return None, refusal
@@ -67,8 +67,10 @@ def result_or_refusal(call: Callable[[], Any]) -> tuple[Any, Exception | None]:
 @fuzz(0.4)
 @given(options=options, number=numbers, args=st.lists(json_values | anything, max_size=3))
 def test_enqueue_refuses_or_writes_what_was_asked(options, number, args):
-    task, refusal = result_or_refusal(lambda: echo.using(**options, backoff=backoff(number)))
-    result, refusal = (None, refusal) if refusal else result_or_refusal(lambda: task.enqueue(*args))
+    task, refusal = result_or_validation_error(
+        lambda: echo.using(**options, backoff=make_backoff_or_none(number))
+    )
+    result, refusal = (None, refusal) if refusal else result_or_validation_error(lambda: task.enqueue(*args))
     assert Job.objects.count() == (0 if refusal else 1)
     if refusal:
         return
@@ -93,7 +95,7 @@ calls = st.lists(
 @fuzz(0.1)
 @given(calls=calls | anything)
 def test_enqueue_many_writes_all_or_none(calls):
-    results, refusal = result_or_refusal(lambda: enqueue_many(echo, calls))
+    results, refusal = result_or_validation_error(lambda: enqueue_many(echo, calls))
     assert Job.objects.count() == (0 if refusal else len(results))
     Job.objects.all().delete()
 
@@ -102,7 +104,7 @@ def test_enqueue_many_writes_all_or_none(calls):
 @given(queue=words, tags=st.lists(words.map(str.strip).filter(bool), max_size=3))
 def test_queue_names_and_tags_are_stored_byte_for_byte(queue, tags):
     """Emoji, trailing spaces, upper and lower case, on every database."""
-    result, refusal = result_or_refusal(lambda: echo.using(queue_name=queue, tags=tags).enqueue())
+    result, refusal = result_or_validation_error(lambda: echo.using(queue_name=queue, tags=tags).enqueue())
     if refusal:
         return
     assert list(Job.objects.filter(queue=queue).values_list("pk", "queue")) == [(UUID(result.id), queue)]
@@ -123,4 +125,4 @@ def test_operations_raise_no_unexpected_error_on_fuzzed_arguments(value, other):
         lambda: operations.resume(name=value),
         lambda: operations.cancel_matching(queue=value, name=other),
     ):
-        result_or_refusal(call)
+        result_or_validation_error(call)

@@ -59,7 +59,7 @@ outcomes = st.sampled_from(
 workers = st.sampled_from([WORKER, OTHER_WORKER])
 
 
-class Life(RuleBasedStateMachine):
+class JobLifecycleStateMachine(RuleBasedStateMachine):
     """Moves one job, and a clock; remembers every attempt that was ever handed out."""
 
     @initialize(tries=st.integers(1, 4), expires=st.none() | st.floats(1, 300))
@@ -171,4 +171,6 @@ class Life(RuleBasedStateMachine):
 
 @pytest.mark.django_db
 def test_random_operation_sequences_make_only_legal_state_transitions():
-    run_state_machine_as_test(Life, settings=hypothesis_settings(0.03, stateful_step_count=30))
+    run_state_machine_as_test(
+        JobLifecycleStateMachine, settings=hypothesis_settings(0.03, stateful_step_count=30)
+    )

@@ -22,8 +22,8 @@ RULE = "table ip faults {{ chain lost {{ type filter hook input priority 0; {mat
 
 
 @contextmanager
-def _coming_back() -> Iterator[None]:
-    home = _here()
+def _restore_network_namespace() -> Iterator[None]:
+    home = _open_current_network_namespace()
     try:
         yield
     finally:
@@ -31,7 +31,7 @@ def _coming_back() -> Iterator[None]:
         os.close(home)
 
 
-def _here() -> int:
+def _open_current_network_namespace() -> int:
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY)
 
 
@@ -40,9 +40,9 @@ class Host:
 
     def __init__(self, address: str = SERVER) -> None:
         self.address = address
-        with _coming_back():
+        with _restore_network_namespace():
             os.unshare(os.CLONE_NEWNET)
-            self._namespace = _here()
+            self._namespace = _open_current_network_namespace()
         self._ip("link set lo up")
 
     def __enter__(self) -> Self:
@@ -54,7 +54,7 @@ class Host:
     @contextmanager
     def inside(self) -> Iterator[None]:
         """The processes and sockets that this thread makes meanwhile belong to this host for good."""
-        with _coming_back():
+        with _restore_network_namespace():
             os.setns(self._namespace, os.CLONE_NEWNET)
             yield
 

@@ -31,14 +31,14 @@ def send_mail():
 
 @job(backoff=QUICK)
 def empty_stock(gate):
-    _wait_at(gate)
+    _print_port_and_wait_for_file(gate)
     Stock.objects.update(pieces=0)
 
 
 @job(atomic=True, backoff=QUICK)
 def take_slowly(gate):
     Stock.objects.update(pieces=F("pieces") - 1)
-    _wait_at(gate)
+    _print_port_and_wait_for_file(gate)
 
 
 @job(max_attempts=1)
@@ -50,7 +50,7 @@ def import_stock():
             copy.write_row((f"item {number}", 1))
 
 
-def _wait_at(gate):
+def _print_port_and_wait_for_file(gate):
     with connection.cursor() as cursor:
         cursor.execute(PORT[connection.vendor])
         sys.stderr.write(f"at the gate with port {cursor.fetchone()[0]}\n")

@@ -18,7 +18,7 @@ from tests.support.postgres_server import CONFIGURATION, PostgresServer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Server:
+class DatabaseServer:
     """``settings`` is for DATABASES, ``connect`` gives a superuser's connection with autocommit."""
 
     host: Host
@@ -42,7 +42,7 @@ class Server:
 
 
 @contextmanager
-def postgres(host: Host, folder: Path) -> Iterator[Server]:
+def postgres(host: Host, folder: Path) -> Iterator[DatabaseServer]:
     """Run PostgreSQL. The project has the options that docs/deploying.md advises."""
     access = folder / "pg_hba.conf"
     access.write_text("host all all all trust\n")
@@ -54,9 +54,9 @@ def postgres(host: Host, folder: Path) -> Iterator[Server]:
             with psycopg.connect(server.url("postgres"), autocommit=True) as connection:
                 connection.execute("CREATE USER shop")
                 connection.execute("CREATE DATABASE shop OWNER shop")
-        yield Server(
+        yield DatabaseServer(
             host=host,
-            settings=_settings("postgresql", server.port, connect_timeout=5),
+            settings=_database_settings("postgresql", server.port, connect_timeout=5),
             connect=lambda: psycopg.connect(server.url("shop"), autocommit=True),
             statements="SELECT query FROM pg_stat_activity WHERE state = 'active'",
         )
@@ -65,7 +65,7 @@ def postgres(host: Host, folder: Path) -> Iterator[Server]:
 
 
 @contextmanager
-def mariadb(host: Host, folder: Path) -> Iterator[Server]:
+def mariadb(host: Host, folder: Path) -> Iterator[DatabaseServer]:
     """Run MariaDB."""
     machine, port = Machine(folder / "mariadb", unprivileged=True), 3306
     # A server that starts deletes the temporary tables that it finds, whosever they are.
@@ -83,9 +83,9 @@ def mariadb(host: Host, folder: Path) -> Iterator[Server]:
                 cursor.execute("CREATE DATABASE shop CHARACTER SET utf8mb4")
                 cursor.execute("CREATE USER shop")
                 cursor.execute("GRANT ALL ON shop.* TO shop")
-        yield Server(
+        yield DatabaseServer(
             host=host,
-            settings=_settings("mysql", port, charset="utf8mb4"),
+            settings=_database_settings("mysql", port, charset="utf8mb4"),
             connect=lambda: pymysql.connect(**root, database="shop"),
             statements="SELECT info FROM information_schema.processlist WHERE info IS NOT NULL",
         )
@@ -93,6 +93,6 @@ def mariadb(host: Host, folder: Path) -> Iterator[Server]:
         machine.end()
 
 
-def _settings(engine: str, port: int, **options: object) -> dict[str, Any]:
+def _database_settings(engine: str, port: int, **options: object) -> dict[str, Any]:
     where = {"NAME": "shop", "USER": "shop", "HOST": SERVER, "PORT": port}
     return {"ENGINE": f"django.db.backends.{engine}", **where, "OPTIONS": options}

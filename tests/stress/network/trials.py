@@ -22,7 +22,7 @@ DJANGO = [sys.executable, "-m", "django"]
 PIECES, SLOTS = 100, 3
 
 
-class Shop:
+class MultiHostProject:
     """The project on a server, with a host for each worker."""
 
     def __init__(self, server, stack):
@@ -87,7 +87,7 @@ def shop(request):
         request.param(host, folder) as server,
         ExitStack() as stack,
     ):
-        yield Shop(server, stack)
+        yield MultiHostProject(server, stack)
 
 
 def wait_for_successes(worker, count):
@@ -96,11 +96,11 @@ def wait_for_successes(worker, count):
     print(f"work went on within {time.monotonic() - began:.0f} s ", end="")
 
 
-def port_at_the_gate(worker):
+def wait_for_blocked_handler_port(worker):
     return int(worker.wait_for("at the gate").split()[-1])
 
 
-def outcomes(worker):
+def logged_outcomes(worker):
     """A handler's error must end its attempt. A lapsed lease would leave it waiting, and its slot taken."""
     return [line.partition("outcome=")[2].split()[0] for line in worker.lines_with("action=attempt_ended")]
 
@@ -124,12 +124,12 @@ def test_other_worker_finishes_all_jobs_after_a_host_vanishes_holding_a_lock(sho
 def test_job_is_retried_if_its_connection_dies_before_a_query(shop, tmp_path):
     host, worker = shop.worker()
     shop.run(f"empty_stock.enqueue('{tmp_path}/gate')")
-    host.lose_connection(shop.server.host, port_at_the_gate(worker))
+    host.lose_connection(shop.server.host, wait_for_blocked_handler_port(worker))
     (tmp_path / "gate").touch()
 
     wait_for_successes(worker, 1)
 
-    assert (outcomes(worker), shop.pieces()) == (["failed", "succeeded"], 0)
+    assert (logged_outcomes(worker), shop.pieces()) == (["failed", "succeeded"], 0)
 
 
 def test_job_is_retried_if_its_connection_dies_after_the_query_was_acknowledged(shop, tmp_path):
@@ -137,21 +137,21 @@ def test_job_is_retried_if_its_connection_dies_after_the_query_was_acknowledged(
     host, worker = shop.worker()
     with shop.stock_locked():
         shop.run(f"empty_stock.enqueue('{tmp_path}')")
-        port = port_at_the_gate(worker)
+        port = wait_for_blocked_handler_port(worker)
         shop.wait_for_an_update()
         wait_until(lambda: host.is_acknowledged(port))
         host.lose_connection(shop.server.host, port)
 
     wait_for_successes(worker, 1)
 
-    assert (outcomes(worker), shop.pieces()) == (["failed", "succeeded"], 0)
+    assert (logged_outcomes(worker), shop.pieces()) == (["failed", "succeeded"], 0)
 
 
 def test_atomic_job_is_applied_once_if_its_connection_dies_mid_transaction(shop, tmp_path):
     """No lease lapses, and the server never learns of it. Yet the next attempt needs the same row."""
     host, worker = shop.worker()
     shop.run(f"take_slowly.enqueue('{tmp_path}/gate')")
-    host.lose_connection(shop.server.host, port_at_the_gate(worker))
+    host.lose_connection(shop.server.host, wait_for_blocked_handler_port(worker))
     (tmp_path / "gate").touch()
 
     wait_for_successes(worker, 1)
@@ -172,6 +172,6 @@ def test_bulk_write_survives_a_lock_wait_longer_than_the_dead_peer_timeout(shop)
         time.sleep(2 * DEAD_PEER_SECONDS)
         cursor.execute("ROLLBACK")
 
-    wait_until(lambda: outcomes(worker), what=worker)
+    wait_until(lambda: logged_outcomes(worker), what=worker)
 
-    assert outcomes(worker) == ["succeeded"]
+    assert logged_outcomes(worker) == ["succeeded"]

@@ -71,7 +71,7 @@ class Actor:
                 self._world.at(draw.between(0.0, 0.5), partial(host.wake, queue, lane, more=more))
 
 
-class Client(Actor):
+class EnqueueingClient(Actor):
     """Who enqueues one job."""
 
     def enqueue(self, spec: JobSpec) -> None:
@@ -156,7 +156,7 @@ class Operator(Actor):
         self.call("resume", work, lambda _: None)
 
 
-class Stranger(Actor):
+class RowLockHolder(Actor):
     """Who holds the lock of a job's row for a while, and writes nothing."""
 
     def hold(self, draw: Stream) -> None:
@@ -183,13 +183,15 @@ VERBS = (
 )
 
 
-def _collide(world: World, hosts: list[Host], spec: JobSpec, seconds: float, draw: Stream) -> None:
+def _schedule_concurrent_action(
+    world: World, hosts: list[Host], spec: JobSpec, seconds: float, draw: Stream
+) -> None:
     """Let somebody come to a job while its handler runs for so many seconds, or when it ends."""
     number = world.situations.get("somebody came to a running job", 0)
     world.saw("somebody came to a running job")
     after = max(0.0, seconds + draw.between(-0.1, 0.05)) if draw.chance(0.6) else draw.between(0.0, seconds)
     if world.database.name == "postgres" and draw.chance(0.4):
-        stranger = Stranger(world, f"passer-by{number}", hosts)
+        stranger = RowLockHolder(world, f"passer-by{number}", hosts)
         world.at(after, partial(stranger.hold_job, spec, draw.between(0.05, 2.0)))
         return
     operator = Operator(world, f"passer-by{number}", hosts)
@@ -200,7 +202,7 @@ def _collide(world: World, hosts: list[Host], spec: JobSpec, seconds: float, dra
 def schedule_actors(world: World, hosts: list[Host]) -> None:  # noqa: C901 - one loop for each kind of people
     """Put everybody into the calendar."""
     for spec in world.specs:
-        client = Client(world, f"client{spec.number}", hosts)
+        client = EnqueueingClient(world, f"client{spec.number}", hosts)
         world.at(spec.at, partial(client.enqueue, spec))
     schedule_senders(world, lambda name: Actor(world, name, hosts))
     for number in range(OPERATORS):
@@ -209,20 +211,20 @@ def schedule_actors(world: World, hosts: list[Host]) -> None:  # noqa: C901 - on
             world.at(draw.between(0.0, HORIZON), partial(operator.act, draw))
     for number in range(STRANGERS if world.database.name == "postgres" else 0):
         if (draw := world.faults.happens("stranger", number)) is not None:
-            stranger = Stranger(world, f"stranger{number}", hosts)
+            stranger = RowLockHolder(world, f"stranger{number}", hosts)
             world.at(draw.between(0.0, HORIZON - 6.0), partial(stranger.hold, draw))
     for number in range(OUTAGES):
         if (draw := world.faults.happens("outage", number)) is not None:
             start = draw.between(0.0, HORIZON - 6.0)
             end = min(HORIZON, start + draw.between(0.2, 8.0))
             world.outages.append((round(start * SECOND), round(end * SECOND)))
-    world.collide = partial(_collide, world, hosts)
+    world.collide = partial(_schedule_concurrent_action, world, hosts)
     for host in hosts:
         for number in range(BLOWS):
-            _strike(world, host, number)
+            _schedule_host_faults(world, host, number)
 
 
-def _strike(world: World, host: Host, number: int) -> None:  # noqa: C901 - one function a blow
+def _schedule_host_faults(world: World, host: Host, number: int) -> None:  # noqa: C901 - one function a blow
     """Let fate strike a host."""
 
     def blow(kind: str, act: Callable[[Stream], None]) -> None:

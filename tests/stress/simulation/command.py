@@ -41,16 +41,16 @@ _opened: dict[str, Any] = {}
 
 def main(arguments: Sequence[str]) -> int:
     """Run what was asked for; return 1 if an oracle has found something."""
-    options = _options(arguments)
+    options = _parse_options(arguments)
     with ExitStack() as stack:
-        _provide(options, stack)
-        _set_up()
+        _start_postgres_if_needed(options, stack)
+        _set_up_django()
         if options.seed is not None or options.plan is not None:
-            return _one(options)
-        return _many(options)
+            return _run_one_seed(options)
+        return _run_many_seeds(options)
 
 
-def _options(arguments: Sequence[str]) -> argparse.Namespace:
+def _parse_options(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m tests.stress.simulation", description="Simulate whole systems."
     )
@@ -75,12 +75,12 @@ def _seed(text: str) -> int:
     return seed
 
 
-def database_of(seed: int) -> str:
+def database_for_seed(seed: int) -> str:
     """Return the database of a seed, where none is asked for."""
     return "postgres" if seed % 2 else "sqlite"
 
 
-def _provide(options: argparse.Namespace, stack: ExitStack) -> None:
+def _start_postgres_if_needed(options: argparse.Namespace, stack: ExitStack) -> None:
     """Start a PostgreSQL server, if one is needed and none is given."""
     name = "BACKWAVE_TEST_POSTGRES_URL"
     needed = options.database != "sqlite" or options.plan is not None
@@ -90,7 +90,7 @@ def _provide(options: argparse.Namespace, stack: ExitStack) -> None:
         os.environ[name] = stack.enter_context(PostgresServer()).url("postgres")
 
 
-def _set_up() -> None:
+def _set_up_django() -> None:
     import django
 
     os.environ["BACKWAVE_TEST_DATABASE"] = "sqlite"  # what `default` is does not matter: nobody uses it
@@ -98,7 +98,7 @@ def _set_up() -> None:
     django.setup()
 
 
-def opened(name: str) -> Any:
+def get_or_open_database(name: str) -> Any:
     """Return a database of this process; it is made at the first use."""
     from tests.stress.simulation.database import InMemorySQLite, Postgres
 
@@ -111,14 +111,14 @@ def opened(name: str) -> Any:
     return _opened[name]
 
 
-def _run(plan: Any) -> Any:
+def _run_plan(plan: Any) -> Any:
     from tests.stress.simulation.runs import run
 
-    result = run(plan, opened(plan.database))
+    result = run(plan, get_or_open_database(plan.database))
     return result if result.violation else replace(result, trace=[])
 
 
-def _one(options: argparse.Namespace) -> int:
+def _run_one_seed(options: argparse.Namespace) -> int:
     from tests.stress.simulation.faults import Plan
     from tests.stress.simulation.report import describe_failure
     from tests.stress.simulation.runs import run
@@ -126,16 +126,18 @@ def _one(options: argparse.Namespace) -> int:
     if options.plan is not None:
         plan = Plan.of_file(options.plan)
     else:
-        plan = Plan(options.seed, options.database or database_of(options.seed))
-    result = run(plan, opened(plan.database))
+        plan = Plan(options.seed, options.database or database_for_seed(options.seed))
+    result = run(plan, get_or_open_database(plan.database))
     if options.verbose:
-        _say(result.trace)
-    _say([f"{plan.database} seed {plan.seed}: {len(result.faults)} faults, trace {result.digest}"])
+        _print_lines(result.trace)
+    _print_lines([f"{plan.database} seed {plan.seed}: {len(result.faults)} faults, trace {result.digest}"])
     if result.violation is None:
         return 0
     if not options.verbose:
-        _say(result.trace[-30:])
-    _say(describe_failure(result, faults=minimise_faults(result, opened(plan.database))))
+        _print_lines(result.trace[-30:])
+    _print_lines(
+        describe_failure(result, faults=minimise_faults(result, get_or_open_database(plan.database)))
+    )
     return 1
 
 
@@ -151,7 +153,7 @@ def minimise_faults(result: Any, database: Any) -> list[str]:
     return shrink(result.faults, fails) if fails(result.faults) else result.faults
 
 
-def _plans(options: argparse.Namespace) -> Iterator[Any]:
+def _generate_plans(options: argparse.Namespace) -> Iterator[Any]:
     from tests.stress.simulation.faults import Plan
 
     if options.minutes is None:
@@ -161,70 +163,76 @@ def _plans(options: argparse.Namespace) -> Iterator[Any]:
         until = time.monotonic() + 60 * options.minutes if options.minutes else float("inf")
         seeds = iter(lambda: secrets.randbits(64) if time.monotonic() < until else -1, -1)
     for seed in seeds:
-        yield Plan(seed, options.database or database_of(seed))
+        yield Plan(seed, options.database or database_for_seed(seed))
 
 
-def _many(options: argparse.Namespace) -> int:
+def _run_many_seeds(options: argparse.Namespace) -> int:
     from tests.stress.simulation.report import Coverage
 
     began, coverage = time.monotonic(), Coverage()
     told: set[str] = set()  # by which oracles: of each, the first failure is minimised
-    with suppress(KeyboardInterrupt), closing(_results(options)) as results:
+    with suppress(KeyboardInterrupt), closing(_run_plans_in_parallel(options)) as results:
         for result in results:
             missing = coverage.missing()
             coverage.add(result)
             if options.coverage and coverage.runs > options.seeds and coverage.missing() != missing:
-                _say([f"Seed {result.plan.seed} met what the first {options.seeds} did not: add it to RARE."])
+                _print_lines(
+                    [f"Seed {result.plan.seed} met what the first {options.seeds} did not: add it to RARE."]
+                )
             if result.violation is not None:
                 new = result.violation.oracle not in told
                 told.add(result.violation.oracle)
-                _tell(result, keep=options.keep, minimise=new)
+                _report_failure(result, keep=options.keep, minimise=new)
             if coverage.runs % 500 == 0:
-                _say([f"{coverage.runs} runs, {len(coverage.failures)} failed"])
+                _print_lines([f"{coverage.runs} runs, {len(coverage.failures)} failed"])
             if options.minutes is None and coverage.runs >= options.seeds and not coverage.missing():
                 break
-    _say(coverage.lines())
-    _say([f"{coverage.runs / (time.monotonic() - began):.2f} runs/s, {len(coverage.failures)} failed"])
+    _print_lines(coverage.lines())
+    _print_lines(
+        [f"{coverage.runs / (time.monotonic() - began):.2f} runs/s, {len(coverage.failures)} failed"]
+    )
     missing = coverage.missing()
-    _say(f"never met: {each}" for each in missing)
+    _print_lines(f"never met: {each}" for each in missing)
     return int(bool(coverage.failures) or (options.coverage and bool(missing)))
 
 
-def _results(options: argparse.Namespace) -> Iterator[Any]:
+def _run_plans_in_parallel(options: argparse.Namespace) -> Iterator[Any]:
     """Yield results as they come, from as many processes as there may be, each on one database."""
     names = [options.database] if options.database else ["sqlite", "postgres"]
     size = max(1, options.processes // len(names))
-    plans = _plans(options)
+    plans = _generate_plans(options)
     with ExitStack() as stack:
-        pools = {name: ProcessPoolExecutor(size, get_context("spawn"), _be_a_child) for name in names}
+        pools = {
+            name: ProcessPoolExecutor(size, get_context("spawn"), _initialize_child_process) for name in names
+        }
         for pool in pools.values():
             stack.callback(pool.shutdown, cancel_futures=True)
         waiting: deque[Any] = deque()
         for plan in plans:
-            waiting.append(pools[plan.database].submit(_run, plan))
+            waiting.append(pools[plan.database].submit(_run_plan, plan))
             while len(waiting) > 8 * len(names) * size:
                 yield waiting.popleft().result()
         while waiting:
             yield waiting.popleft().result()
 
 
-def _be_a_child() -> None:
+def _initialize_child_process() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent
-    _set_up()
+    _set_up_django()
 
 
-def _tell(result: Any, *, keep: bool, minimise: bool) -> None:
+def _report_failure(result: Any, *, keep: bool, minimise: bool) -> None:
     from tests.stress.simulation.report import describe_failure
 
-    faults = minimise_faults(result, opened(result.plan.database)) if minimise else None
-    _say(result.trace[-12:])
-    _say(describe_failure(result, faults=faults))
+    faults = minimise_faults(result, get_or_open_database(result.plan.database)) if minimise else None
+    _print_lines(result.trace[-12:])
+    _print_lines(describe_failure(result, faults=faults))
     if keep:
         plan = replace(result.plan.with_only(faults or result.faults), name=result.violation.text)
         (PLANS / f"{plan.database}-{plan.seed}.json").write_text(plan.to_json())
 
 
-def _say(lines: Any) -> None:
+def _print_lines(lines: Any) -> None:
     for line in lines:
         sys.stdout.write(f"{line}\n")
     sys.stdout.flush()

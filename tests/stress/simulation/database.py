@@ -63,7 +63,7 @@ class Row(NamedTuple):
         return dict(zip(_COLUMNS, self.whole, strict=True))
 
 
-class History(NamedTuple):
+class AttemptRow(NamedTuple):
     """A row of the history."""
 
     worker: str
@@ -75,7 +75,7 @@ class Dump(NamedTuple):
     """All that is committed: jobs, attempts, tags, and the ledger of what atomic jobs wrote."""
 
     jobs: dict[str, Row]
-    attempts: dict[tuple[str, int], History]
+    attempts: dict[tuple[str, int], AttemptRow]
     tags: frozenset[tuple[str, str, str]]
     ledger: frozenset[tuple[str, int]]
 
@@ -158,7 +158,7 @@ class Database(ABC):
         """Take back what a call used that is over."""
 
 
-def _writes(sql: str) -> bool:
+def _is_write_statement(sql: str) -> bool:
     return any(word in sql for word in ("UPDATE ", "INSERT ", "DELETE "))
 
 
@@ -166,13 +166,13 @@ def _writes(sql: str) -> bool:
 _JOBS_WRITE = f'UPDATE "{Job._meta.db_table}"'
 
 
-def _hook(connection: Any, pause: Callable[[str], None]) -> None:
+def _install_pause_hooks(connection: Any, pause: Callable[[str], None]) -> None:
     """Call ``pause`` before each statement and COMMIT, and after what has committed."""
 
     def execute(run: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
         pause("write" if _JOBS_WRITE in sql else "statement")
         result = run(sql, params, many, context)
-        if not connection.in_atomic_block and _writes(sql):
+        if not connection.in_atomic_block and _is_write_statement(sql):
             pause("committed")
         return result
 
@@ -200,14 +200,14 @@ def _make_tables() -> None:
             editor.create_model(model)
 
 
-def _tables() -> list[str]:
+def _table_names() -> list[str]:
     return [table for table in connections[ALIAS].introspection.table_names() if table != "django_migrations"]
 
 
 # SQLite.
 
 
-class _Inline(RunningCall):
+class _InlineSqliteCall(RunningCall):
     """A call on SQLite: it is over as soon as it has begun."""
 
     def resume(self, error: BaseException | None) -> Answer:
@@ -232,11 +232,11 @@ class InMemorySQLite(Database):
         }
         self.clock = Clock()
         _make_tables()
-        self._names = _tables()
+        self._names = _table_names()
         self._passing: Passing = lambda _: None
         self._raw = connections[ALIAS].connection
         self._seen: dict[str, tuple[Any, Row]] = {}
-        _hook(connections[ALIAS], self._pause)
+        _install_pause_hooks(connections[ALIAS], self._pause)
 
     def reset(self, clock: Clock) -> None:
         self.clock = clock
@@ -247,7 +247,7 @@ class InMemorySQLite(Database):
 
     def start(self, work: Callable[[RunningCall], Any], passing: Passing) -> tuple[RunningCall, Answer]:
         self._passing = passing
-        running = _Inline()
+        running = _InlineSqliteCall()
         try:
             return running, EndedCall(work(running), None)
         except BaseException as error:
@@ -262,11 +262,11 @@ class InMemorySQLite(Database):
                 seen = self._seen[key] = (whole, _sqlite_row(whole))
             jobs[key] = seen[1]
         attempts = {
-            (job, number): History(worker, outcome, tuple(rest))
+            (job, number): AttemptRow(worker, outcome, tuple(rest))
             for job, number, worker, outcome, *rest in self._raw.execute(_SQLITE_ATTEMPTS).fetchall()
         }
         tags = frozenset(self._raw.execute(_TAGS).fetchall())
-        return Dump(jobs, attempts, tags, _ledger(self._raw.execute(_LEDGER).fetchall()))
+        return Dump(jobs, attempts, tags, _parse_ledger_rows(self._raw.execute(_LEDGER).fetchall()))
 
     def close(self) -> None:
         connection = connections[ALIAS]
@@ -306,19 +306,19 @@ _LEDGER = f'SELECT "key" FROM "{Entry._meta.db_table}"'  # noqa: S608
 
 def _sqlite_row(whole: tuple[Any, ...]) -> Row:
     values = [whole[place] for place in _PLACES]
-    values[5] = _micros(values[5])
+    values[5] = _parse_microseconds(values[5])
     values[6] = values[6] is not None
-    values[7] = _micros(values[7])
+    values[7] = _parse_microseconds(values[7])
     return Row._make((*values, whole))
 
 
-def _micros(text: str | None) -> int | None:
+def _parse_microseconds(text: str | None) -> int | None:
     if text is None:
         return None
     return micros_of(datetime.fromisoformat(text).replace(tzinfo=UTC))
 
 
-def _ledger(rows: list[tuple[str]]) -> frozenset[tuple[str, int]]:
+def _parse_ledger_rows(rows: list[tuple[str]]) -> frozenset[tuple[str, int]]:
     pairs = (key.split(":") for (key,) in rows if not key.startswith(STEP_LINE))
     return frozenset((job, int(attempt)) for job, attempt in pairs)
 
@@ -330,7 +330,7 @@ class _Stop(Exception):
     """The thread of a session shall end."""
 
 
-class _Session(RunningCall):
+class _PostgresSessionThread(RunningCall):
     """A thread with a connection of its own, which runs one call after the other, step by step."""
 
     def __init__(self, database: Postgres) -> None:
@@ -385,7 +385,7 @@ class _Session(RunningCall):
         connection: Any = connections[ALIAS]
         connection.ensure_connection()
         self.pid = connection.connection.info.backend_pid
-        _hook(connection, self._pause)
+        _install_pause_hooks(connection, self._pause)
         self._answers.put(EndedCall(None, None))
         while not isinstance(work := self._orders.get(), _Stop):
             try:
@@ -409,12 +409,12 @@ class Postgres(Database):
         connections.settings[ALIAS] = self._settings(self._made, {"options": _OPTIONS})
         self.clock = Clock()
         self._shown = -1
-        self._idle: list[_Session] = []
-        self._all: list[_Session] = []
+        self._idle: list[_PostgresSessionThread] = []
+        self._all: list[_PostgresSessionThread] = []
         self._execute(_CLOCK.format(epoch=BEGINNING.isoformat()))
         _make_tables()
-        self._names = ", ".join(f'"{table}"' for table in _tables())
-        for table in _tables():
+        self._names = ", ".join(f'"{table}"' for table in _table_names())
+        for table in _table_names():
             # Layout and so the order of rows that are equal must not depend on when somebody cleans up.
             self._execute(f'ALTER TABLE "{table}" SET (autovacuum_enabled = off)')
         self._raw = connections[ALIAS].connection
@@ -435,7 +435,7 @@ class Postgres(Database):
         return session, session.begin(work)
 
     def free(self, session: RunningCall) -> None:
-        if isinstance(session, _Session):
+        if isinstance(session, _PostgresSessionThread):
             self._idle.append(session)
 
     def tell_time(self) -> None:
@@ -460,11 +460,11 @@ class Postgres(Database):
                 seen = self._seen[key] = (whole, Row._make((*rest, whole)))
             jobs[key] = seen[1]
         attempts = {
-            (job, number): History(worker, outcome, whole)
+            (job, number): AttemptRow(worker, outcome, whole)
             for job, number, worker, outcome, whole in self._raw.execute(_POSTGRES_ATTEMPTS)
         }
         tags = frozenset(self._raw.execute(_POSTGRES_TAGS).fetchall())
-        return Dump(jobs, attempts, tags, _ledger(self._raw.execute(_LEDGER).fetchall()))
+        return Dump(jobs, attempts, tags, _parse_ledger_rows(self._raw.execute(_LEDGER).fetchall()))
 
     def close(self) -> None:
         for session in self._idle:
@@ -474,8 +474,8 @@ class Postgres(Database):
         del connections.settings[ALIAS]
         self._on_server(f"DROP DATABASE IF EXISTS {self._made} WITH (FORCE)")
 
-    def _new(self) -> _Session:
-        session = _Session(self)
+    def _new(self) -> _PostgresSessionThread:
+        session = _PostgresSessionThread(self)
         self._all.append(session)
         return session
 
@@ -517,14 +517,14 @@ _CLOCK = """
 _EPOCH = f"'{BEGINNING.isoformat()}'::timestamptz"
 
 
-def _since(column: str) -> str:
+def _micros_sql(column: str) -> str:
     return f"(extract(epoch FROM {column} - {_EPOCH}) * {SECOND})::bigint"
 
 
 _POSTGRES_JOBS = f"""
     SELECT replace(id::text, '-', ''), (to_jsonb(j) - 'latching')::text,
            state, attempt, failures, max_attempts, worker,
-           {_since("lease_expires_at")}, cancel_requested_at IS NOT NULL, {_since("expires_at")},
+           {_micros_sql("lease_expires_at")}, cancel_requested_at IS NOT NULL, {_micros_sql("expires_at")},
            queue, name, cause, output, lane FROM "{Job._meta.db_table}" j"""  # noqa: S608
 _POSTGRES_ATTEMPTS = f"""
     SELECT replace(job_id::text, '-', ''), number, worker, outcome, a::text

@@ -91,7 +91,7 @@ class Faults:
         self._only = None if plan.only is None else frozenset(plan.only)
         self._streams = streams
         self._open = open_
-        self._rates = _rates(streams.of("swarm"))
+        self._rates = _choose_fault_rates(streams.of("swarm"))
         self.fired: dict[str, None] = {}
 
     def happens(self, kind: str, *target: object) -> Stream | None:
@@ -107,7 +107,7 @@ class Faults:
         return stream
 
 
-def _rates(swarm: Stream) -> dict[str, float]:
+def _choose_fault_rates(swarm: Stream) -> dict[str, float]:
     """Let each seed have some kinds and not others, from none at all to all of them at their worst."""
     weather = swarm.unit()
     share = 0.0 if weather < 0.04 else 1.0 if weather > 0.9 else 0.45

@@ -123,12 +123,12 @@ class Oracles:
                 verdict in (SettleVerdict.APPLIED, SettleVerdict.CANCELLED, SettleVerdict.LANDED)
                 and not by_me
             ):
-                self.says("verdict", f"{_name(key)} is {verdict.value}, but was ended by {end}")
+                self.says("verdict", f"{_format_attempt_key(key)} is {verdict.value}, but was ended by {end}")
             settled = by_me and end is not None and end[0] in SETTLES  # a timeout may lose to its own success
             if verdict is SettleVerdict.STALE and settled and report.started_after is not None:
-                self.says("verdict", f"{_name(key)} is stale, but its report was applied")
+                self.says("verdict", f"{_format_attempt_key(key)} is stale, but its report was applied")
             if verdict is SettleVerdict.STALE and job in call.ended and key.job_id not in written:
-                self.says("stale", f"{_name(key)} is stale, but its report has changed the row")
+                self.says("stale", f"{_format_attempt_key(key)} is stale, but its report has changed the row")
 
     # After each commit.
 
@@ -160,7 +160,7 @@ class Oracles:
         if old.state in ENDS:
             discarded = call.kind == "discard" and old.state != CANCELLED and new.state == CANCELLED
             requeued = call.kind == "requeue" and new.state in PENDING
-            if call.kind == "cancel" and _is_kept_from_returning(old, new):
+            if call.kind == "cancel" and _became_explicitly_cancelled(old, new):
                 self.world.saw("cancelled by a parent, and then by an operator")
             elif not (discarded or requeued):
                 self.says("terminal", f"{call.kind} has changed {self._told(job, old)}")
@@ -222,7 +222,7 @@ class Oracles:
         """Look at a job that runs on: its holder may renew a live lease, an operator may ask for a stop."""
         if new.lease != old.lease:
             mine = call.kind == "renew" and call.owner.name == old.worker
-            if not mine or (old.lease or 0) <= _evaluated(call, self.world.clock.micros):
+            if not mine or (old.lease or 0) <= _guard_evaluation_time(call, self.world.clock.micros):
                 self.says("one-live-lease", f"{call.owner.name} has renewed {self._told(job, old)}")
         if new.failures != old.failures and not self.world.step_oracles.may_reset(call, new):
             self.says("failures", f"{call.kind} has changed the failures of {self._told(job, old)}")
@@ -233,7 +233,9 @@ class Oracles:
         if (job, old.attempt) in self.ends:
             self.says("one-outcome", f"{self._told(job, old)} was ended before")
         self.ends[job, old.attempt] = (call.kind, call.owner.name)
-        live = (old.lease or 0) > _evaluated(call, self.world.clock.micros, last=call.kind == "sweep")
+        live = (old.lease or 0) > _guard_evaluation_time(
+            call, self.world.clock.micros, last=call.kind == "sweep"
+        )
         if call.kind in REPORTS | {"release"} or (call.kind in CLAIMS and new.state == JobState.WAITING):
             self._ended_by_holder(call, job, old, new, live=live)
         elif call.kind == "sweep":
@@ -410,7 +412,7 @@ class Oracles:
         )
 
 
-def _is_kept_from_returning(old: Row, new: Row) -> bool:
+def _became_explicitly_cancelled(old: Row, new: Row) -> bool:
     """Whether a job that a parent's end had cancelled now counts as cancelled on request, and that is all."""
     before, after = old.columns(), new.columns()
     changed = {column for column in before if before[column] != after[column]}
@@ -419,11 +421,11 @@ def _is_kept_from_returning(old: Row, new: Row) -> bool:
     return by_parent and on_request and changed <= {"cause", "cancel_requested_at"}
 
 
-def _name(key: AttemptKey) -> str:
+def _format_attempt_key(key: AttemptKey) -> str:
     return f"{key.job_id.hex[:8]} #{key.attempt}"
 
 
-def _evaluated(call: Call, now: int, *, last: bool = False) -> int:
+def _guard_evaluation_time(call: Call, now: int, *, last: bool = False) -> int:
     """Return when a call's guard was evaluated, as far as is sure: its row stays locked until the commit."""
     at = call.wrote_last if last else call.wrote_first
     return now if at is None else at

@@ -121,13 +121,15 @@ class Coverage:
             for name in databases
             for situation in sorted(SITUATIONS_OF[name] - self.situations[name].keys())
         ]
-        return gaps + [f"move: {_move(edge)}" for edge in sorted(STATE_TRANSITIONS - self.edges.keys())]
+        return gaps + [
+            f"move: {_format_transition(edge)}" for edge in sorted(STATE_TRANSITIONS - self.edges.keys())
+        ]
 
     def lines(self) -> Iterable[str]:
         """Yield a table of what was met."""
         yield f"{self.runs} runs, {self.faults} faults, {self.seconds / 3600:.1f} virtual hours"
         for edge in sorted(STATE_TRANSITIONS):
-            yield f"{self.edges[edge]:9} {_move(edge)}"
+            yield f"{self.edges[edge]:9} {_format_transition(edge)}"
         yield f"{'sqlite':>9} {'postgres':>9}"
         for situation in sorted(SITUATIONS_OF["postgres"]):
             counts = (f"{seen[situation]:9}" for seen in self.situations.values())
@@ -145,5 +147,5 @@ def describe_failure(result: Result, *, faults: list[str] | None = None) -> Iter
         yield from (f"  {fault}" for fault in faults)
 
 
-def _move(edge: tuple[int, int]) -> str:
+def _format_transition(edge: tuple[int, int]) -> str:
     return f"{JobState(edge[0]).label} → {JobState(edge[1]).label}"

@@ -39,7 +39,7 @@ def run(plan: Plan, database: Database) -> Result:
     world = World(plan, database)
     database.reset(world.clock)
     with database.patched(), world.limits.lingering(), in_virtual_time():
-        _Course(world).begin()
+        _RunPhases(world).begin()
         world.run()
     return Result(
         plan=plan,
@@ -54,7 +54,7 @@ def run(plan: Plan, database: Database) -> Result:
     )
 
 
-class _Course:
+class _RunPhases:
     """The course of a run: trouble up to the horizon, then calm until all is done, then the end."""
 
     def __init__(self, world: World) -> None:

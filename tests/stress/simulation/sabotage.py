@@ -47,12 +47,12 @@ class Sabotage:
     first: tuple[int, int] = (0, 0)
 
 
-def _replaced(target: Any, name: str, new: Any) -> Broken:
+def _make_patcher(target: Any, name: str, new: Any) -> Broken:
     return lambda: mock.patch.object(target, name, new)
 
 
 @contextmanager
-def _guard_without(*conditions: str) -> Iterator[None]:
+def _remove_guard_conditions(*conditions: str) -> Iterator[None]:
     """Break the guard of PostgreSQL's own statements."""
     caches, guard = (_atomic_success_sql, _settle_sql, _renew_sql), fence.GUARD
     for condition in conditions:
@@ -67,7 +67,7 @@ def _guard_without(*conditions: str) -> Iterator[None]:
 
 
 @contextmanager
-def _settle_after_the_end() -> Iterator[None]:
+def _allow_settle_after_lease_expiry() -> Iterator[None]:
     """Let PostgreSQL's settle write for leases that are over, and nothing else."""
     guard = fence.GUARD.replace("AND j.lease_expires_at > {instant}", "")
     _settle_sql.cache_clear()
@@ -76,17 +76,17 @@ def _settle_after_the_end() -> Iterator[None]:
     _settle_sql.cache_clear()
 
 
-def _updates(change: Callable[[dict[str, Any]], dict[str, Any]]) -> Broken:
+def _patch_job_updates(change: Callable[[dict[str, Any]], dict[str, Any]]) -> Broken:
     """Let every UPDATE of jobs through the ORM write something else."""
     real = QuerySet.update
 
     def update(self: QuerySet[Any], **values: Any) -> int:
         return real(self, **(change(values) if issubclass(self.model, Job) else values))
 
-    return _replaced(QuerySet, "update", update)
+    return _make_patcher(QuerySet, "update", update)
 
 
-def _without(*names: str, when: str) -> Callable[[dict[str, Any]], dict[str, Any]]:
+def _omit_updated_columns(*names: str, when: str) -> Callable[[dict[str, Any]], dict[str, Any]]:
     def change(values: dict[str, Any]) -> dict[str, Any]:
         if when not in values:
             return values
@@ -95,15 +95,15 @@ def _without(*names: str, when: str) -> Callable[[dict[str, Any]], dict[str, Any
     return change
 
 
-def _held_by_anybody(job_ids: Any, attempt: int, worker: str, *, using: str, now: Any = None) -> Any:
+def _leases_ignoring_owner(job_ids: Any, attempt: int, worker: str, *, using: str, now: Any = None) -> Any:
     return Lease.objects.using(using).of(job_ids)
 
 
-def _decides_free_of_charge(what: Any, numbers: Any, **given: Any) -> Any:
+def _decide_without_counting_failure(what: Any, numbers: Any, **given: Any) -> Any:
     return outcome.decide(what, numbers, **given)._replace(failures=numbers.failures)
 
 
-def _forgets(real: Any) -> Any:
+def _make_insert_drop_jobs(real: Any) -> Any:
     """An enqueue that says it has inserted."""
 
     def insert(job: Any, **given: Any) -> Any:
@@ -112,7 +112,7 @@ def _forgets(real: Any) -> Any:
     return insert
 
 
-def _notes_what_is_stale(real: Any) -> Any:
+def _record_stale_reports(real: Any) -> Any:
     """Write the history of reports that the fence has refused."""
 
     def unmatched(settlements: Any, *, worker: str, using: str, now: Any) -> Any:
@@ -128,7 +128,7 @@ def _notes_what_is_stale(real: Any) -> Any:
     return unmatched
 
 
-def _completes_anyway(real: Any) -> Any:
+def _force_completion_success(real: Any) -> Any:
     def complete(*given: Any, **named: Any) -> bool:
         real(*given, **named)
         return True
@@ -136,7 +136,7 @@ def _completes_anyway(real: Any) -> Any:
     return complete
 
 
-def _rewrites(real: Any) -> Any:
+def _make_sweep_rewrite_history(real: Any) -> Any:
     """A sweep that tidies up the history."""
 
     def expired(**given: Any) -> Any:
@@ -149,15 +149,15 @@ def _rewrites(real: Any) -> Any:
     return expired
 
 
-def _prunes_everything(*, using: str, **_: Any) -> int:
+def _delete_all_jobs(*, using: str, **_: Any) -> int:
     return Job.objects.using(using).all().delete()[0]
 
 
 @contextmanager
-def _commits_anyway() -> Iterator[None]:
+def _allow_commit_without_lease() -> Iterator[None]:
     with (
         mock.patch.object(
-            atomic, "_complete_or_raise_busy", _completes_anyway(atomic._complete_or_raise_busy)
+            atomic, "_complete_or_raise_busy", _force_completion_success(atomic._complete_or_raise_busy)
         ),
         mock.patch.object(atomic, "_holds_lease_if_sqlite", return_value=True),
     ):
@@ -165,16 +165,16 @@ def _commits_anyway() -> Iterator[None]:
 
 
 @contextmanager
-def _failures_are_free() -> Iterator[None]:
+def _disable_failure_counting() -> Iterator[None]:
     with (
-        mock.patch.object(settlements, "decide", _decides_free_of_charge),
-        mock.patch.object(expire, "decide", _decides_free_of_charge),
+        mock.patch.object(settlements, "decide", _decide_without_counting_failure),
+        mock.patch.object(expire, "decide", _decide_without_counting_failure),
     ):
         yield
 
 
 @contextmanager
-def _nobody_sweeps() -> Iterator[None]:
+def _disable_lease_expiry() -> Iterator[None]:
     with (
         mock.patch.object(expire, "expire", return_value=[]),
         mock.patch.object(expire, "expire_dead_worker", return_value=[]),
@@ -182,7 +182,7 @@ def _nobody_sweeps() -> Iterator[None]:
         yield
 
 
-def _forgets_cancels(real: Any) -> Any:
+def _ignore_cancel_requests(real: Any) -> Any:
     def decide(lease: Any, what: Any, **given: Any) -> Any:
         lease.cancelled = False
         return real(lease, what, **given)
@@ -190,16 +190,16 @@ def _forgets_cancels(real: Any) -> Any:
     return decide
 
 
-def _hears_nothing(self: Any, event: Any) -> list[Any]:
+def _ignore_pauses(self: Any, event: Any) -> list[Any]:
     self._pauses.known = True
     return []
 
 
-def _raises(*_: Any, **__: Any) -> Any:
+def _raise_value_error(*_: Any, **__: Any) -> Any:
     raise ValueError("no such thing")
 
 
-def _says_applied(unmatched: Any, **_: Any) -> Any:
+def _report_unwritten_as_applied(unmatched: Any, **_: Any) -> Any:
     return {settlement.key: SettleVerdict.APPLIED for settlement in unmatched}
 
 
@@ -207,30 +207,30 @@ SABOTAGES = [
     Sabotage(
         "the sweep takes leases that are live",
         ("one-live-lease",),
-        _replaced(LeaseQuerySet, "expired", lambda self, _now: self.all()),
+        _make_patcher(LeaseQuerySet, "expired", lambda self, _now: self.all()),
     ),
     Sabotage(
         "the guard does not ask whether the lease is live",
         ("one-live-lease", "provenance"),
-        lambda: _guard_without("AND j.lease_expires_at > {instant}"),
+        lambda: _remove_guard_conditions("AND j.lease_expires_at > {instant}"),
         ("postgres",),
         first=(0, 10),
     ),
     Sabotage(
         "the guard asks neither for the worker nor for the attempt",
         ("one-live-lease", "provenance", "stale", "verdict"),
-        lambda: _guard_without("AND j.worker = %(worker)s", "AND j.attempt = v.attempt"),
+        lambda: _remove_guard_conditions("AND j.worker = %(worker)s", "AND j.attempt = v.attempt"),
         ("postgres",),
         first=(0, 61),
     ),
     Sabotage(
         "settle does without the fence",
         ("provenance",),
-        _replaced(
+        _make_patcher(
             portable,
             "fence",
             SimpleNamespace(
-                held_leases=_held_by_anybody, find_attempts_with_lease=fence.find_attempts_with_lease
+                held_leases=_leases_ignoring_owner, find_attempts_with_lease=fence.find_attempts_with_lease
             ),
         ),
         ("sqlite",),
@@ -239,100 +239,110 @@ SABOTAGES = [
     Sabotage(
         "settle does not ask whether the lease is live",
         ("provenance",),
-        _settle_after_the_end,
+        _allow_settle_after_lease_expiry,
         ("postgres",),
         first=(0, 20),
     ),
     Sabotage(
         "the fence does not ask whether the lease is live",
         ("one-live-lease", "provenance"),
-        _replaced(LeaseQuerySet, "live", lambda self, _now: self.all()),
+        _make_patcher(LeaseQuerySet, "live", lambda self, _now: self.all()),
         ("sqlite",),
         first=(5, 0),
     ),
     Sabotage(
         "a stale report leaves a trace",
         ("stale",),
-        _replaced(settle, "_verdicts_for_unwritten", _notes_what_is_stale(settle._verdicts_for_unwritten)),
+        _make_patcher(
+            settle, "_verdicts_for_unwritten", _record_stale_reports(settle._verdicts_for_unwritten)
+        ),
         first=(14, 15),
     ),
     Sabotage(
         "every report is said to be applied",
         ("verdict",),
-        _replaced(settle, "_verdicts_for_unwritten", _says_applied),
+        _make_patcher(settle, "_verdicts_for_unwritten", _report_unwritten_as_applied),
         first=(7, 10),
     ),
     Sabotage(
-        "a claim does not count", ("attempts",), _updates(_without("attempt", when="attempt")), ("sqlite",)
+        "a claim does not count",
+        ("attempts",),
+        _patch_job_updates(_omit_updated_columns("attempt", when="attempt")),
+        ("sqlite",),
     ),
     Sabotage(
         "a requeue begins to count anew",
         ("attempts",),
-        _updates(lambda values: {**values, "attempt": 0} if "expires_at" in values else values),
+        _patch_job_updates(lambda values: {**values, "attempt": 0} if "expires_at" in values else values),
         first=(11, 8),
     ),
     Sabotage(
         "a success can be sent back",
         ("legal-moves",),
-        _replaced(actions, "_REQUEUEABLE", (*actions._REQUEUEABLE, JobState.SUCCEEDED.value)),
+        _make_patcher(actions, "_REQUEUEABLE", (*actions._REQUEUEABLE, JobState.SUCCEEDED.value)),
         first=(1, 6),
     ),
     Sabotage(
         "a cancel changes what has ended",
         ("terminal",),
-        _replaced(actions, "UNFINISHED", frozenset(JobState)),
+        _make_patcher(actions, "UNFINISHED", frozenset(JobState)),
         first=(0, 11),
     ),
-    Sabotage("failures are free", ("failures",), _failures_are_free, first=(1, 6)),
+    Sabotage("failures are free", ("failures",), _disable_failure_counting, first=(1, 6)),
     Sabotage(
         "the sweep forgets that a cancel was requested",
         ("cancel",),
-        _replaced(expire, "_decide_for_lease", _forgets_cancels(expire._decide_for_lease)),
+        _make_patcher(expire, "_decide_for_lease", _ignore_cancel_requests(expire._decide_for_lease)),
         first=(7, 6),
     ),
-    Sabotage("an atomic job commits in spite of the fence", ("ledger",), _commits_anyway, first=(61, 10)),
-    Sabotage("the pruning takes everything", ("lost",), _replaced(retention, "prune", _prunes_everything)),
+    Sabotage(
+        "an atomic job commits in spite of the fence",
+        ("ledger",),
+        _allow_commit_without_lease,
+        first=(61, 10),
+    ),
+    Sabotage("the pruning takes everything", ("lost",), _make_patcher(retention, "prune", _delete_all_jobs)),
     Sabotage(
         "an enqueue is forgotten",
         ("lost",),
-        _replaced(enqueue, "insert_one", _forgets(enqueue.insert_one)),
+        _make_patcher(enqueue, "insert_one", _make_insert_drop_jobs(enqueue.insert_one)),
         first=(9, 6),
     ),
     Sabotage(
         "the sweep tidies up the history",
         ("one-outcome",),
-        _replaced(expire, "expire", _rewrites(expire.expire)),
+        _make_patcher(expire, "expire", _make_sweep_rewrite_history(expire.expire)),
         first=(7, 10),
     ),
     Sabotage(
         "the sweep takes every crash for a shutdown",
         ("shutdown",),
-        _replaced(expire, "_unreported_outcome", lambda *_, **__: outcome.Released()),
+        _make_patcher(expire, "_unreported_outcome", lambda *_, **__: outcome.Released()),
     ),
-    Sabotage("nobody sweeps", ("liveness",), _nobody_sweeps, first=(1, 3)),
+    Sabotage("nobody sweeps", ("liveness",), _disable_lease_expiry, first=(1, 3)),
     Sabotage(
         "a worker believes in longer leases",
         ("belief",),
-        _replaced(driver.Driver, "_lease_seconds", lambda *_: 100.0),
+        _make_patcher(driver.Driver, "_lease_seconds", lambda *_: 100.0),
         first=(30, 64),
     ),
     Sabotage(
         "a worker hears of no pause",
         ("pause",),
-        _replaced(driver.Driver, "_on_pauses_read", _hears_nothing),
+        _make_patcher(driver.Driver, "_on_pauses_read", _ignore_pauses),
         first=(3, 3),
     ),
     Sabotage(
         "a worker never ends",
         ("exit",),
-        _replaced(driver.Driver, "_may_exit", lambda *_, **__: False),
+        _make_patcher(driver.Driver, "_may_exit", lambda *_, **__: False),
         first=(2, 2),
     ),
     Sabotage(
         "a worker never rests",
         ("runaway",),
-        _replaced(driver.Driver, "next_wake_time", lambda _, now: now),
+        _make_patcher(driver.Driver, "next_wake_time", lambda _, now: now),
         first=(7, 7),
     ),
-    Sabotage("a scan fails", ("error",), _replaced(claim, "scan", _raises)),
+    Sabotage("a scan fails", ("error",), _make_patcher(claim, "scan", _raise_value_error)),
 ]

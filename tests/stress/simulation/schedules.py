@@ -32,7 +32,7 @@ def key(at, who):
     return f"{who}:{at}"
 
 
-def code(*, old):
+def schedules_declared_in_code(*, old):
     return {
         f"code:{name}": Schedule(
             id=f"code:{name}",
@@ -48,7 +48,7 @@ def code(*, old):
     }
 
 
-class Keeper:
+class SimulatedScheduler:
     """A worker that only looks. Another one takes its place when it dies."""
 
     def __init__(self, world, host, number):
@@ -57,7 +57,9 @@ class Keeper:
         self.draw = world.streams.of("keeper", *self.place)
         old = world.faults.happens("old-code", *self.place) is not None
         world.oracles.known.setdefault(OLD if old else EVERY["moved"], world.clock.seconds)
-        self.timetable = SchedulePoller(code(old=old), using=ALIAS, random=self.draw.unit)
+        self.timetable = SchedulePoller(
+            schedules_declared_in_code(old=old), using=ALIAS, random=self.draw.unit
+        )
         if old or world.faults.happens("kill", *self.place):
             world.at(self.draw.between(0, HORIZON - world.clock.seconds), partial(self.die, "killed"))
         if world.faults.happens("freeze", *self.place):
@@ -82,11 +84,12 @@ class Keeper:
             self.alive = False
             self.world.drop_calls(self)
             self.world.at(
-                self.draw.between(0.1, 5), partial(Keeper, self.world, self.place[0], self.place[1] + 1)
+                self.draw.between(0.1, 5),
+                partial(SimulatedScheduler, self.world, self.place[0], self.place[1] + 1),
             )
 
 
-class Oracles:
+class ScheduleOracles:
     """Compares the jobs after each commit with what the rules and the operators allow."""
 
     def __init__(self, world):
@@ -140,7 +143,7 @@ class Oracles:
                         self.world.violates("punctual", f"{name} has no job for second {second}")
 
 
-def _operate(world, number, draw):
+def _run_random_operator_action(world, number, draw):
     operator, kind = Actor(world, f"operator{number}", []), draw.pick(("paused", "override"))
     operator.value, operator.began = draw.chance(0.5), world.clock.seconds
 
@@ -158,13 +161,13 @@ def _operate(world, number, draw):
 def run(plan, database):
     """Carry out a plan, and return the world."""
     world = World(plan, database)
-    world.oracles = Oracles(world)
+    world.oracles = ScheduleOracles(world)
     database.reset(world.clock)
     draw = world.streams.of("schedules")
     for host in range(draw.among(1, 3)):
-        world.at(draw.between(0, 6), partial(Keeper, world, host, 0))
+        world.at(draw.between(0, 6), partial(SimulatedScheduler, world, host, 0))
     for number in range(6):
-        world.at(draw.between(0, HORIZON), partial(_operate, world, number, draw))
+        world.at(draw.between(0, HORIZON), partial(_run_random_operator_action, world, number, draw))
     if world.faults.happens("outage", 0):
         start = draw.among(0, 24) * SECOND
         world.outages.append((start, start + 8 * SECOND))

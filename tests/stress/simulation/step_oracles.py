@@ -43,15 +43,15 @@ class EventRow(NamedTuple):
     word: str
 
 
-def _hex(job_id):
+def _job_id_hex(job_id):
     return str(job_id).replace("-", "")
 
 
-def _micros(instant):
+def _to_microseconds(instant):
     return instant and micros_of(instant if instant.tzinfo else instant.replace(tzinfo=UTC))
 
 
-def _word(name):
+def _step_name_prefix(name):
     return name.split(":")[0]
 
 
@@ -96,12 +96,19 @@ class StepOracles:
             return
         read = self.world.database.rows
         marks = {
-            (_hex(job), name[1:]): MarkRow(
-                kind, attempt, _micros(done_at), json.loads(result or "null"), error, _micros(until)
+            (_job_id_hex(job), name[1:]): MarkRow(
+                kind,
+                attempt,
+                _to_microseconds(done_at),
+                json.loads(result or "null"),
+                error,
+                _to_microseconds(until),
             )
             for job, name, kind, attempt, done_at, result, error, until in read(_MARKS)
         }
-        events = {json.loads(value): EventRow(pk, _hex(job), word) for value, pk, job, word in read(_EVENTS)}
+        events = {
+            json.loads(value): EventRow(pk, _job_id_hex(job), word) for value, pk, job, word in read(_EVENTS)
+        }
         lines = {tuple(key.removeprefix(STEP_LINE).split("/")) for (key,) in read(_LINES)}
         self._sent(events)
         written = {}
@@ -147,7 +154,7 @@ class StepOracles:
     def _timed(self, handler, place, mark, events):
         (job, name), before = place, self.marks.get(place)
         if mark.done_at is not None:
-            self.world.saw(f"step {'failed' if mark.error else 'done'}: {_word(name)}")
+            self.world.saw(f"step {'failed' if mark.error else 'done'}: {_step_name_prefix(name)}")
         if handler is None or mark.kind == "step":
             return
         if before is None or before.until is None:
@@ -157,12 +164,14 @@ class StepOracles:
         if self.world.clock.micros < self._ends[place]:
             self._says("early", job, f"{name} has ended before {self._ends[place] / SECOND}")
         for value, event in events.items():
-            if event[1:] == (job, _word(name)) and self.committed[value] < self._ends[place]:
+            if event[1:] == (job, _step_name_prefix(name)) and self.committed[value] < self._ends[place]:
                 self._says("event", job, f"{name} has timed out, and the event of {value} came in time")
 
     def _ledger(self, done, lines):
         due = {
-            (job, name, str(mark.attempt)) for (job, name), mark in done.items() if _word(name) == "atomic"
+            (job, name, str(mark.attempt))
+            for (job, name), mark in done.items()
+            if _step_name_prefix(name) == "atomic"
         }
         for job, name, attempt in sorted(due ^ lines ^ self.lines):
             self._says("step-write", job, f"of {name} #{attempt}, only the write or the mark has committed")
@@ -179,7 +188,7 @@ class StepOracles:
             if mark.kind != "receive":
                 continue
             event = gone.pop(mark.result, None)
-            if event is None or event[1:] != (job, _word(name)):
+            if event is None or event[1:] != (job, _step_name_prefix(name)):
                 self._says("event", job, f"{name} has received {mark.result}, and not taken it as its own")
                 continue
             # An older one that has committed since the handler looked can't count.
@@ -226,10 +235,14 @@ class StepOracles:
         if not self.world.plan.steps:
             return {}
         jobs, far = self.world.oracles.dump.jobs, FOR_EVER * SECOND / 2
-        late = {_hex(job) for job, due_at in self.world.database.rows(_DUE) if (_micros(due_at) or 0) > far}
+        late = {
+            _job_id_hex(job)
+            for job, due_at in self.world.database.rows(_DUE)
+            if (_to_microseconds(due_at) or 0) > far
+        }
         there = {event[1:] for event in self.events.values()}
         return {
-            job: (job, _word(name)) in there
+            job: (job, _step_name_prefix(name)) in there
             for (job, name), mark in self.marks.items()
             if job in late and jobs[job].state == READY and mark.kind == "receive" and mark.done_at is None
         }

@@ -47,7 +47,7 @@ TASK = SimpleNamespace(
 )
 
 
-class Line(NamedTuple):
+class HandlerInstruction(NamedTuple):
     """A line of a handler. ``word`` says what it does; ``seconds``: how long it works, or waits at most."""
 
     word: str
@@ -63,7 +63,7 @@ def with_steps(specs, streams):
     ]
 
 
-def script(spec, streams):
+def generate_handler_script(spec, streams):
     """Return the lines of a job's handler."""
     draw, lines = streams.of("script", spec.number), []
     for number in range(draw.among(2, 5)):
@@ -72,7 +72,7 @@ def script(spec, streams):
             seconds = FOR_EVER if draw.chance(0.5) else draw.between(0.5, 6.0)
         else:
             seconds = draw.between(0.5, 4.0) if word == "sleep" else draw.pick((0.01, 0.01, 0.3, 1.5))
-        lines.append(Line(word, f"{word}:{number}", seconds))
+        lines.append(HandlerInstruction(word, f"{word}:{number}", seconds))
     return lines
 
 
@@ -89,7 +89,7 @@ def in_virtual_time():
 
 
 @contextmanager
-def _own_callbacks():
+def _isolate_on_commit_callbacks():
     """Calls share connections, and the callbacks of one that has died must not run in the next."""
     try:
         yield
@@ -116,9 +116,9 @@ class Handler:
         )
         self._call, self._end, self._stopped = call, end, stopped
         self._oracles = self.world.step_oracles
-        self._lines = script(execution.spec, self.world.streams)
+        self._lines = generate_handler_script(execution.spec, self.world.streams)
         self._steps = StepRunner(self, TASK)
-        self._steps._functions._outcome_of_error = _failed
+        self._steps._functions._outcome_of_error = _failed_outcome
         self._reason, self._advanced = None, False
         self.line = None
         self.began, self.saw = 0, {}  # when its latest call began, and the events of that moment
@@ -183,7 +183,7 @@ class Handler:
         self._oracles.handlers[call] = self
         self.began, self.saw, self._advanced = self.world.clock.micros, self._oracles.events, False
         in_turn = connections[ALIAS].execute_wrapper(partial(self._in_turn, call))
-        with _own_callbacks(), in_turn, suppress(Suspended):
+        with _isolate_on_commit_callbacks(), in_turn, suppress(Suspended):
             while self._lines and not self._advanced:
                 self.line = self._lines.pop(0)
                 try:
@@ -237,7 +237,7 @@ class Handler:
         if isinstance(ended.error, atomic.DatabaseBusy):
             self._end(Released(1.0, BUSY_CAUSE))
         elif ended.error is not None:
-            self._end(_failed(ended.error))
+            self._end(_failed_outcome(ended.error))
         elif ending is None:
             self._next()
         elif ending.outcome is not None:
@@ -248,7 +248,7 @@ class Handler:
             self._end(self._stopped())
 
 
-def _failed(error):
+def _failed_outcome(error):
     info = ErrorInfo(class_path="builtins.RuntimeError", message=str(error), traceback="")
     return Failed(info, final=str(error) == "give-up")
 
@@ -256,20 +256,20 @@ def _failed(error):
 def schedule_senders(world, person):
     """Put senders into the calendar: none for some waits, and two for others. ``person`` makes one."""
     for spec in world.specs:
-        for line in script(spec, world.streams) if spec.kind == "steps" else ():
+        for line in generate_handler_script(spec, world.streams) if spec.kind == "steps" else ():
             draw = world.streams.of("senders", spec.number, line.name)
             for number in range(draw.pick((0, 1, 1, 2, 2)) if line.word in WORDS else 0):
                 sender = person(f"sender{spec.number}-{line.name}-{number}")
                 when = min(HORIZON, spec.at + draw.between(0.0, draw.pick((1.0, 5.0, 15.0))))
-                world.at(when, partial(_send, world, sender, spec, line.word, dies=draw.chance(0.4)))
+                world.at(when, partial(_send_event, world, sender, spec, line.word, dies=draw.chance(0.4)))
 
 
-def _send(world, sender, spec, word, *, dies):
+def _send_event(world, sender, spec, word, *, dies):
     """Send an event whose value is its sender's name."""
     regret = world.faults.happens("rollback", sender.name)
 
     def work(call):
-        with _own_callbacks(), transaction.atomic(using=ALIAS):
+        with _isolate_on_commit_callbacks(), transaction.atomic(using=ALIAS):
             if not Job.objects.using(ALIAS).filter(pk=spec.job.id).exists():
                 return False
             events.send(spec.job.id, word, f'"{sender.name}"', using=ALIAS)

@@ -152,11 +152,11 @@ def test_coverage_lists_unreached_situations_and_transitions() -> None:
     coverage = Coverage()
     seen = dict.fromkeys(SITUATIONS_OF["sqlite"] - {"lease swept"}, 1)
     edges = dict.fromkeys(STATE_TRANSITIONS - {(1, 2)}, 1)
-    coverage.add(_result(seen, edges))
+    coverage.add(_make_result(seen, edges))
 
     assert coverage.missing() == ["sqlite: lease swept", "move: ready → running"]
 
 
-def _result(situations: dict[str, int], edges: dict[tuple[int, int], int]) -> Result:
+def _make_result(situations: dict[str, int], edges: dict[tuple[int, int], int]) -> Result:
     plan = Plan(1, "sqlite")
     return Result(plan, None, "", 1.0, 1, [], situations, edges, [])

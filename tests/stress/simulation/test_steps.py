@@ -27,7 +27,7 @@ SITUATIONS = {
 }
 
 
-def situations(database, seeds):
+def collect_covered_situations(database, seeds):
     seen = set()
     for seed in seeds:
         result = run(Plan(seed, database.name, steps=True), database)
@@ -38,12 +38,12 @@ def situations(database, seeds):
 
 def test_no_step_is_repeated_and_no_event_lost(database):
     """Two seeds that meet much. If a change makes them miss something, choose others."""
-    assert SITUATIONS - situations(database, (4, 7)) == set()
+    assert SITUATIONS - collect_covered_situations(database, (4, 7)) == set()
 
 
 @pytest.mark.extra
 def test_no_step_is_repeated_and_no_event_lost_with_more_seeds(database):
-    situations(database, range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "12"))))
+    collect_covered_situations(database, range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "12"))))
 
 
 @pytest.mark.extra
@@ -53,7 +53,7 @@ def test_a_seed_replays(database):
     assert first.trace == again.trace
 
 
-def without_expiry(instant):
+def guard_sql_without_expiry(instant):
     return fence.single_job_guard_sql(instant).replace(f"AND j.lease_expires_at > {instant}", "")
 
 
@@ -90,7 +90,7 @@ SABOTAGES = {
     "a mark after the lease": (
         "mark",
         "django_backwave.store.running.marks.fence",
-        SimpleNamespace(single_job_guard_sql=without_expiry),
+        SimpleNamespace(single_job_guard_sql=guard_sql_without_expiry),
         9,
     ),
     "marks are not read": ("done", "django_backwave.features.steps.store.marks.load", lambda *_, **__: [], 0),

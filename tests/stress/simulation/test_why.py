@@ -24,7 +24,7 @@ SEEDS, EVERY = 5, 50
 FREE = {"any-moment", "behind", "slots-busy", "not-known"}
 
 
-def cross_check(now):
+def compare_reasons_with_claims(now):
     """Ask about every job, let a worker that serves everything take what it can, and return the codes."""
     here = {"using": ALIAS, "now": now}
     register_live_worker("witness", names=NAMES, **here)
@@ -51,7 +51,7 @@ def cross_check(now):
     return {reason.code for reason in said.values()}
 
 
-def codes_met(database, monkeypatch):
+def collect_reason_codes(database, monkeypatch):
     met, tick = set(), World._tick
 
     def checking(world, when):
@@ -59,7 +59,7 @@ def codes_met(database, monkeypatch):
         if world.events % EVERY == 0 and not world.calls:
             database._passing = lambda _: None  # faults are for the simulated calls only
             with transaction.atomic(using=ALIAS):
-                met.update(cross_check(world.clock.instant))
+                met.update(compare_reasons_with_claims(world.clock.instant))
                 transaction.set_rollback(True, using=ALIAS)
 
     monkeypatch.setattr(World, "_tick", checking)
@@ -70,7 +70,13 @@ def codes_met(database, monkeypatch):
 
 @pytest.mark.extra
 def test_why_agrees_with_real_sweeps_and_claims(database, monkeypatch):
-    assert codes_met(database, monkeypatch) >= {"any-moment", "behind", "later", "retry", "lease-lapsed"}
+    assert collect_reason_codes(database, monkeypatch) >= {
+        "any-moment",
+        "behind",
+        "later",
+        "retry",
+        "lease-lapsed",
+    }
 
 
 @pytest.mark.extra
@@ -78,4 +84,4 @@ def test_simulation_detects_a_why_that_ignores_pauses(database, monkeypatch):
     monkeypatch.setattr(lookups, "pauses_of", lambda *_, **__: [])
 
     with pytest.raises(AssertionError, match="claims disagree"):
-        codes_met(database, monkeypatch)
+        collect_reason_codes(database, monkeypatch)

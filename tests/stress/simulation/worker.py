@@ -387,7 +387,7 @@ class Process:
             self._end(execution, Released())
         elif execution.gate is not None and execution.gate.written:
             self.world.saw("commit in doubt")
-            self._end(execution, InDoubt(_info("the reply to COMMIT was lost")))
+            self._end(execution, InDoubt(_make_error_info("the reply to COMMIT was lost")))
         elif isinstance(error, atomic.DatabaseBusy | Refused):
             self._end(execution, Released(BUSY_DELAY, BUSY_CAUSE))
         else:
@@ -398,7 +398,7 @@ class Process:
             return self._stopped(execution)
         if isinstance(error, _Snooze):
             return Snoozed(error.seconds)
-        return Failed(_info(str(error)), final=str(error) == "final")
+        return Failed(_make_error_info(str(error)), final=str(error) == "final")
 
     def _stopped(self, execution: Execution) -> Outcome:
         match execution.switch.reason:
@@ -787,5 +787,5 @@ class Supervisor:
         """Stay: a supervisor's own death is another test's."""
 
 
-def _info(message: str) -> ErrorInfo:
+def _make_error_info(message: str) -> ErrorInfo:
     return ErrorInfo(class_path="builtins.RuntimeError", message=message, traceback="")

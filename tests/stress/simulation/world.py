@@ -52,7 +52,7 @@ class Expected(Exception):
     """Whatever a virtual handler or client raises."""
 
 
-class Owner(Protocol):
+class CallOwner(Protocol):
     """Who makes calls. ``frozen_until``: the instant at which it goes on, in microseconds."""
 
     name: str
@@ -73,7 +73,7 @@ class Call:
     has begun and ended attempts.
     """
 
-    owner: Owner
+    owner: CallOwner
     kind: str
     work: Callable[[Call], Any]
     done: Callable[[EndedCall], None]
@@ -139,7 +139,7 @@ class World:
         self.situations: dict[str, int] = {}
         self.edges: dict[tuple[int, int], int] = {}
         self._digest = sha256()
-        self._calendar: list[tuple[int, int, int, Callable[[], None], Owner | None]] = []
+        self._calendar: list[tuple[int, int, int, Callable[[], None], CallOwner | None]] = []
         self._numbers = count()
         self._order = self.streams.of("order")
         self._at_once = 0
@@ -147,7 +147,7 @@ class World:
 
     # The calendar.
 
-    def at(self, seconds: float, act: Callable[[], None], owner: Owner | None = None) -> None:
+    def at(self, seconds: float, act: Callable[[], None], owner: CallOwner | None = None) -> None:
         """Let something happen so many seconds from now, unless its owner is dead by then.
 
         What an owner would do while it is frozen happens when it goes on. Things of one instant happen in
@@ -237,7 +237,7 @@ class World:
         call.dies_after = False
         self.at(late.between(0.1, 7.0), lambda: self._begin(call))
 
-    def _out_of_reach(self, owner: Owner) -> bool:
+    def _out_of_reach(self, owner: CallOwner) -> bool:
         now = self.clock.micros
         cut = getattr(owner, "cut_until", 0)
         return now < cut or any(start <= now < end for start, end in self.outages)
@@ -378,7 +378,7 @@ class World:
         error = ended.error
         # If the connection breaks while Django rolls back to a savepoint, the next statement tells of it.
         is_broken = call.over and isinstance(error, TransactionManagementError)
-        if error is not None and not (_is_ours(error) or is_broken):
+        if error is not None and not (_is_injected_or_expected_error(error) or is_broken):
             self.violates("error", f"{call.kind} of {call.owner.name} raised {type(error).__name__}: {error}")
         self.oracles.ended(call, ended)
         if not isinstance(error, Died) and not call.given_up:
@@ -389,14 +389,14 @@ class World:
         delay = after + call.pace.between(0.0001, 0.003)
         self.at(delay, lambda: call.done(ended), call.owner)
 
-    def drop_calls(self, owner: Owner) -> None:
+    def drop_calls(self, owner: CallOwner) -> None:
         """Let the server find out at once that a process is gone."""
         for call in self.calls:
             if call.owner is owner and call not in self._blocked:
                 self._wait(call, 0.001)
 
 
-def _is_ours(error: BaseException) -> bool:
+def _is_injected_or_expected_error(error: BaseException) -> bool:
     """Whether a call has failed for a fault of ours, or as it should."""
     injected = (Died, Unreachable)
     expected = (Expected, LeaseGone, DatabaseBusy)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 DIRECT = {"BACKWAVE_TEST_DIRECT": "yes", "BACKWAVE_TEST_MODULES": "tests.worker.alias_handlers"}
 
 
-def drain():
+def run_draining_worker():
     process = run_worker("--drain", "--database", "direct", **DIRECT)
     assert process.code == 0, str(process)
     assert process.lines_with("action=worker_started", "database=direct")
@@ -35,11 +35,11 @@ def drain():
 def test_atomic_job_stays_atomic_when_the_worker_uses_another_alias(handler):
     """G7: the first attempt's writes, and what it has enqueued, are rolled back with it."""
     job = ready_job(now=None, name=f"aliases.{handler}", backoff_base=1.0, backoff_cap=1.0, max_attempts=2)
-    drain()
+    run_draining_worker()
     assert (attempt_history(job), Entry.objects.count(), Job.objects.count()) == ([(1, "failed")], 0, 1)
 
     Job.objects.filter(pk=job.pk).update(due_at=job.enqueued_at)
-    drain()
+    run_draining_worker()
 
     assert attempt_history(job) == [(1, "failed"), (2, "succeeded")]
     assert [entry.key for entry in Entry.objects.all()] == ["attempt 2"]
@@ -51,7 +51,7 @@ def test_atomic_job_stays_atomic_when_the_worker_uses_another_alias(handler):
 @pytest.mark.django_db(transaction=True)
 def test_context_once_is_refused_in_a_transaction_on_the_handlers_alias():
     job = ready_job(now=None, name="aliases.once")
-    drain()
+    run_draining_worker()
 
     assert reload_job(job).output == "refused"
     assert [(mark.name, mark.result) for mark in Mark.objects.all()] == [("charge", "charged")]

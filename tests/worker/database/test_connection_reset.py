@@ -365,7 +365,7 @@ def test_connection_opened_without_connection_created_is_still_rolled_back(handl
     assert LEFT_OPEN in caplog.text
 
 
-class Mute:
+class AlwaysRaisingConnection:
     """A driver's connection that raises whatever it is asked, as some do when the server has gone."""
 
     def __getattr__(self, name):
@@ -379,7 +379,7 @@ def test_driver_error_during_connection_cleanup_does_not_lose_the_outcome(handle
     def lose():
         connection.ensure_connection()
         kept.append(connection.connection)
-        connection.connection = Mute()
+        connection.connection = AlwaysRaisingConnection()
 
     handler_thread.run(lose)
     handler_thread.run(recording_handler(seen, raw_connection))
@@ -388,7 +388,7 @@ def test_driver_error_during_connection_cleanup_does_not_lose_the_outcome(handle
     assert seen[0] is not kept[0]
 
 
-class Silent:
+class ConnectionWithoutTransactionStatus:
     """A driver's connection that does not know whether a transaction is open: mysqlclient's."""
 
     def __init__(self, raw):
@@ -401,10 +401,13 @@ class Silent:
 
 
 @pytest.fixture
-def silent():
+def hide_transaction_status():
     """Take the driver's knowledge of transactions away from this thread's connection."""
     connection.ensure_connection()
-    raw, connection.connection = connection.connection, Silent(connection.connection)
+    raw, connection.connection = (
+        connection.connection,
+        ConnectionWithoutTransactionStatus(connection.connection),
+    )
     yield
     connection.connection = raw
     connection.close()
@@ -416,7 +419,7 @@ def begin_and_write():
     Entry.objects.create(key="half", value="done")
 
 
-def assert_a_transaction_is_noticed_and_goes_on():
+def assert_transaction_detected_and_kept_open():
     assert not open_transactions.handler_has_transaction("default")
     begin_and_write()
     assert open_transactions.handler_has_transaction("default")
@@ -439,13 +442,13 @@ def test_configure_worker_connection_is_idempotent():
 
 
 @pytest.mark.only_on("mysql")
-@pytest.mark.usefixtures("silent")
+@pytest.mark.usefixtures("hide_transaction_status")
 def test_open_transaction_is_detected_without_the_drivers_server_status():
-    assert_a_transaction_is_noticed_and_goes_on()
+    assert_transaction_detected_and_kept_open()
 
 
 @pytest.mark.only_on("mysql")
-@pytest.mark.usefixtures("silent")
+@pytest.mark.usefixtures("hide_transaction_status")
 def test_open_transaction_is_detected_on_mysql_without_mariadbs_variable(monkeypatch):
     """MySQL has no variable that says so. MariaDB has one, and refuses the same in the same words."""
     monkeypatch.setattr(type(connections["default"]), "mysql_is_mariadb", False)
@@ -456,7 +459,7 @@ def test_open_transaction_is_detected_on_mysql_without_mariadbs_variable(monkeyp
             variable = "tx_isolation"  # older MariaDB
     monkeypatch.setattr(open_transactions, "MYSQL_ISOLATION", variable)
 
-    assert_a_transaction_is_noticed_and_goes_on()
+    assert_transaction_detected_and_kept_open()
 
 
 @pytest.mark.only_on("mysql")
@@ -467,7 +470,7 @@ def test_killed_connection_without_server_status_does_not_lose_the_outcome(handl
     def lose():
         connection.ensure_connection()
         number = connection.connection.thread_id()
-        connection.connection = Silent(connection.connection)
+        connection.connection = ConnectionWithoutTransactionStatus(connection.connection)
         other = connection.copy()
         with other.cursor() as cursor:
             cursor.execute("KILL CONNECTION %s", [number])

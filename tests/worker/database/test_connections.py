@@ -173,7 +173,7 @@ def server():
         yield server
 
 
-def refusal(words):
+def postgres_error_packet(words):
     fields = f"SFATAL\0VFATAL\0CXX000\0M{words}\0\0".encode()
     return b"E" + struct.pack("!I", len(fields) + 4) + fields
 
@@ -237,7 +237,7 @@ class TestBehindAPooler:
             worker(**server_environment(server, proxy.port)) as process,
         ):
             wait_for_renewal(start_blocking_job(tmp_path / "long", using="direct").job)
-            proxy.refuse(b"\0user\0", answer=refusal("Alle Plätze sind belegt"))
+            proxy.refuse(b"\0user\0", answer=postgres_error_packet("Alle Plätze sind belegt"))
             job = enqueue("look_up", "x", max_attempts=1, using="direct")
             process.wait_for(SHORT, "Alle Pl")
             proxy.refuse(b"\0nobody\0", answer=b"")

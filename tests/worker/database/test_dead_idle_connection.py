@@ -31,20 +31,20 @@ SQL = {
 }
 
 
-def ask(database, sql, *params):
+def fetch_one_row(database, sql, *params):
     with database.cursor() as cursor:
         cursor.execute(sql, params)
         return cursor.fetchone()
 
 
-def session_of(database):
-    return ask(database, SQL[database.vendor][0])[0]
+def get_session_id(database):
+    return fetch_one_row(database, SQL[database.vendor][0])[0]
 
 
 def end_session(session):
     _, end, exists = SQL[connection.vendor]
-    ask(connection, end, session)
-    wait_until(lambda: not ask(connection, exists, session))
+    fetch_one_row(connection, end, session)
+    wait_until(lambda: not fetch_one_row(connection, exists, session))
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def idle_connection(monkeypatch):
     monkeypatch.setattr(backend, "get_new_connection", connect)
     monkeypatch.setattr(slot_connections, "_state", slot_connections._IdleConnectionsState())
     with closing(connection.copy()) as lender, monkeypatch.context() as patch:
-        session, raw = session_of(lender), lender.connection
+        session, raw = get_session_id(lender), lender.connection
         patch.setattr(connection_shortage, "was_refused_recently", lambda: True)
         slot_connections.give_up_during_shortage(lender)
     yield raw, session
@@ -68,7 +68,7 @@ def test_live_spare_connection_is_reused_by_another_slot(idle_connection):
     _, session = idle_connection
 
     with closing(connection.copy()) as taker:
-        assert session_of(taker) == session
+        assert get_session_id(taker) == session
 
 
 @pytest.mark.parametrize("during_the_wait", [False, True], ids=["idle", "lent during the wait"])
@@ -84,6 +84,6 @@ def test_a_dead_connection_is_closed_and_a_new_one_is_opened(idle_connection, mo
         monkeypatch.setattr(connect_retry, "_may_try_connect", Mock(side_effect=[False, True]))
 
     with closing(connection.copy()) as taker:
-        assert session_of(taker) != session
+        assert get_session_id(taker) != session
         assert taker.connection is not raw
         assert raw.close.called

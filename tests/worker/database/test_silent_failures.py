@@ -34,11 +34,11 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("post
 SELLING = {"BACKWAVE_TEST_MODULES": "tests.worker.locking_handlers"}
 
 
-def sale(name, *args):
+def enqueue_sale_job(name, *args):
     return ready_job(now=None, name=f"sell.{name}", payload=json.dumps({"args": args, "kwargs": {}}))
 
 
-def frozen(folder):
+def wait_for_frozen_pid(folder):
     [line] = wait_until(lambda: read_journal(folder / "journal"))
     return int(line.split()[1])
 
@@ -57,10 +57,10 @@ def frozen(folder):
 )
 def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
     Account.objects.create(cents=0)
-    job = sale(kind, str(tmp_path))
+    job = enqueue_sale_job(kind, str(tmp_path))
     # That lease must run out by the clock, because the frozen transaction has locked its row.
     with worker(*(SHORT_LEASE if kind == "before_commit" else ()), **SELLING) as first:
-        pid = frozen(tmp_path)
+        pid = wait_for_frozen_pid(tmp_path)
         with worker(**SELLING) as second:
             if kind != "before_commit":
                 first.send(signal.SIGSTOP)
@@ -71,7 +71,7 @@ def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
         os.kill(pid, signal.SIGCONT)
         first.send(signal.SIGCONT)
         first.wait_for(f"job={job.pk}", "outcome=stale")
-        wait_for_state(sale("strictly"), JobState.SUCCEEDED)
+        wait_for_state(enqueue_sale_job("strictly"), JobState.SUCCEEDED)
 
     assert attempt_history(job) == [(1, "abandoned"), (2, "succeeded")]
     assert Account.objects.get().cents == 1
@@ -81,9 +81,9 @@ def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
 @pytest.mark.process
 def test_sweep_continues_without_permission_to_terminate_a_session(tmp_path):
     Account.objects.create(cents=0)
-    job = sale("atomic", str(tmp_path))
+    job = enqueue_sale_job("atomic", str(tmp_path))
     with worker(**SELLING) as first, connection_limited_user(9) as user:
-        frozen(tmp_path)
+        wait_for_frozen_pid(tmp_path)
         end_lease(job)
         with worker("--queue", "other", **user.environment) as second:
             second.wait_for("WARNING", "action=sessions_not_ended")
@@ -92,7 +92,7 @@ def test_sweep_continues_without_permission_to_terminate_a_session(tmp_path):
 
 
 @contextmanager
-def session(of="default", *, own=None, **options):
+def open_worker_connection(of="default", *, own=None, **options):
     """Give a connection as a worker has it. ``own``: the route, for one of the worker's own."""
     with closing(connections[of].copy()) as made:
         made.settings_dict["OPTIONS"] |= options
@@ -103,7 +103,7 @@ def session(of="default", *, own=None, **options):
         yield made
 
 
-def query(made, job=None, sql="SELECT 1"):
+def query_as_job(made, job=None, sql="SELECT 1"):
     token = safeguards.current_attempt.set((made.alias, job))
     try:
         with made.cursor() as cursor:
@@ -115,15 +115,20 @@ def query(made, job=None, sql="SELECT 1"):
 
 def test_terminate_sessions_ends_only_the_given_attempts_session():
     lapsed, other = claimed_job(), claimed_job()
-    with session() as its, session() as next_attempt, session() as another, session() as used_again:
+    with (
+        open_worker_connection() as its,
+        open_worker_connection() as next_attempt,
+        open_worker_connection() as another,
+        open_worker_connection() as used_again,
+    ):
         used_again.set_autocommit(False)
-        query(used_again, lapsed)
+        query_as_job(used_again, lapsed)
         used_again.commit()
         used_again.set_autocommit(True)
-        query(used_again, other)
+        query_as_job(used_again, other)
         for made, job in ((its, lapsed), (next_attempt, lapsed._replace(attempt=2)), (another, other)):
             made.set_autocommit(False)
-            query(made, job)
+            query_as_job(made, job)
 
         assert wait_until(lambda: attempt_sessions.terminate_sessions([lapsed.key], using="default")) == 1
 
@@ -139,7 +144,7 @@ def test_a_new_connection_ends_the_transaction_that_a_lost_one_has_left_on_the_s
         its.ensure_connection()
         safeguards._safeguard_connection(its)
         its.set_autocommit(False)
-        query(its, job, f"SELECT cents FROM {Account._meta.db_table} FOR UPDATE")  # noqa: S608
+        query_as_job(its, job, f"SELECT cents FROM {Account._meta.db_table} FOR UPDATE")  # noqa: S608
         time.sleep(0.6)
         proxy.freeze()  # so the server doesn't hear of the end
         if shutdown_socket(its.connection):
@@ -160,14 +165,14 @@ def reconnect(made):
     safeguards._safeguard_connection(made)
 
 
-def lose(made):
+def break_connection(made):
     """Make the driver find a connection broken, as far as it can tell that from closed."""
     if shutdown_socket(made.connection):
         assert not made.is_usable()
     made.close()
 
 
-class OraclesConnection:
+class FakeMySQLConnectorConnection:
     """A driver's connection with the attributes of MySQL Connector/Python's."""
 
     def __init__(self, raw):
@@ -185,29 +190,29 @@ def test_handler_can_connect_and_reconnect_with_mysql_connector_python():
     with closing(connection.copy()) as its:
         for _ in range(2):
             its.ensure_connection()
-            its.connection = OraclesConnection(its.connection)
+            its.connection = FakeMySQLConnectorConnection(its.connection)
             safeguards._safeguard_connection(its)
             its.set_autocommit(False)
 
-            assert query(its, job, "SELECT CONNECTION_ID()") == attempt_sessions.session_id(its)
+            assert query_as_job(its, job, "SELECT CONNECTION_ID()") == attempt_sessions.session_id(its)
             its.close()
 
 
 def test_a_thread_that_reconnects_spares_the_transaction_of_its_sibling():
     job = claimed_job()
-    with session() as sibling, session() as its:
+    with open_worker_connection() as sibling, open_worker_connection() as its:
         its.alias = "its"
         connections["its"] = its
         for made in (sibling, its):
             made.set_autocommit(False)
-            query(made, job)
+            query_as_job(made, job)
         time.sleep(0.6)  # a younger transaction is left alone anyway
-        lose(its)
+        break_connection(its)
         wait_until(lambda: len(attempt_sessions.find_sessions([job.key], using="default")) == 1)
 
         reconnect(its)
 
-        assert query(sibling, job) == 1
+        assert query_as_job(sibling, job) == 1
     del connections["its"]
 
 
@@ -219,17 +224,21 @@ def test_lost_session_behind_a_pooler_is_terminated_only_if_its_name_is_unshared
     job = claimed_job()
     monkeypatch.setattr(attempt_sessions, "session_id", lambda _: -1)
     monkeypatch.setattr(lost_sessions, "_handler_has_forked", other_user == "fork")
-    with closing(connection.copy()) as left_over, session() as thread, session() as its:
+    with (
+        closing(connection.copy()) as left_over,
+        open_worker_connection() as thread,
+        open_worker_connection() as its,
+    ):
         left_over.set_autocommit(False)
-        query(left_over, sql=f"SELECT set_config('application_name', 'backwave {job.job_id} 1', true)")
+        query_as_job(left_over, sql=f"SELECT set_config('application_name', 'backwave {job.job_id} 1', true)")
         its.alias = "its"
         connections["its"] = its
         for made in (its, thread) if other_user == "thread" else (its,):
             made.set_autocommit(False)
-            query(made, job)
+            query_as_job(made, job)
             made.commit()
         time.sleep(0.6)
-        lose(its)
+        break_connection(its)
 
         reconnect(its)
 
@@ -241,9 +250,9 @@ def test_lost_session_behind_a_pooler_is_terminated_only_if_its_name_is_unshared
 @pytest.mark.only_on("mysql")
 def test_nothing_is_killed_through_a_proxy_with_session_ids_of_its_own(monkeypatch):
     job = claimed_job()
-    with session() as its:
+    with open_worker_connection() as its:
         its.set_autocommit(False)
-        query(its, job)
+        query_as_job(its, job)
         monkeypatch.setattr(attempt_sessions, "session_id", lambda _: 0)
 
         with pytest.raises(NotSupportedError, match="proxy"):
@@ -256,7 +265,7 @@ def test_nothing_is_killed_through_a_proxy_with_session_ids_of_its_own(monkeypat
 @pytest.mark.parametrize("first", ["copy", "callproc", "raw"])
 def test_transaction_begun_outside_execute_gets_application_name_on_the_next_query(first):
     job = claimed_job()
-    with session(application_name="shop") as made:
+    with open_worker_connection(application_name="shop") as made:
         made.set_autocommit(False)
         with made.cursor() as cursor:
             if first == "copy":
@@ -267,26 +276,26 @@ def test_transaction_begun_outside_execute_gets_application_name_on_the_next_que
             else:  # as django-tenants does
                 made.connection.execute("SET search_path = public")
 
-        assert query(made, job, "SHOW application_name") == f"backwave {job.job_id} 1"
+        assert query_as_job(made, job, "SHOW application_name") == f"backwave {job.job_id} 1"
 
 
 @pytest.mark.only_on("postgres")
 def test_application_name_set_by_the_handler_is_kept():
     job = claimed_job()
-    with session() as made:
+    with open_worker_connection() as made:
         made.set_autocommit(False)
-        query(made, job, "SELECT set_config('application_name', 'billing', true)")
+        query_as_job(made, job, "SELECT set_config('application_name', 'billing', true)")
 
-        assert query(made, job, "SHOW application_name") == "billing"
+        assert query_as_job(made, job, "SHOW application_name") == "billing"
 
 
 def test_terminate_sessions_ignores_other_databases_on_the_same_server():
     job, copy = claimed_job(), connection.copy("copy")
     copy.settings_dict["NAME"] = "postgres" if connection.vendor == "postgresql" else "information_schema"
     connections["copy"] = copy
-    with closing(copy), session() as its:
+    with closing(copy), open_worker_connection() as its:
         its.set_autocommit(False)
-        query(its, job)
+        query_as_job(its, job)
         time.sleep(0.6)
 
         assert attempt_sessions.terminate_sessions([job.key], using="copy") == 0
@@ -300,14 +309,14 @@ def test_terminate_sessions_ignores_other_databases_on_the_same_server():
 )
 def test_application_name_is_set_per_transaction_and_keeps_the_isolation_level(given, level):
     job = claimed_job()
-    with session(application_name="shop", **given) as made:
+    with open_worker_connection(application_name="shop", **given) as made:
         made.set_autocommit(False)
 
-        assert query(made, job, "SHOW application_name") == f"backwave {job.job_id} 1"
-        assert query(made, job, "SHOW transaction_isolation") == level
+        assert query_as_job(made, job, "SHOW application_name") == f"backwave {job.job_id} 1"
+        assert query_as_job(made, job, "SHOW transaction_isolation") == level
         made.commit()
         made.set_autocommit(True)
-        assert query(made, job, "SHOW application_name") == "shop"
+        assert query_as_job(made, job, "SHOW application_name") == "shop"
 
 
 @pytest.mark.process
@@ -318,41 +327,41 @@ def test_terminate_sessions_spares_the_next_client_of_a_pooled_session(tmp_path)
         PostgresServer() as server,
         alias_on(server, "direct"),
         pgbouncer(server, tmp_path, ignored="") as port,
-        session("direct") as its,
-        session("direct") as next_client,
+        open_worker_connection("direct") as its,
+        open_worker_connection("direct") as next_client,
     ):
         for made in (its, next_client):
             made.close()
             made.settings_dict["PORT"] = port
             made.set_autocommit(False)
-        pid = query(its, job, "SELECT pg_backend_pid()")
+        pid = query_as_job(its, job, "SELECT pg_backend_pid()")
         its.commit()
-        assert query(next_client, None, "SELECT pg_backend_pid()") == pid
+        assert query_as_job(next_client, None, "SELECT pg_backend_pid()") == pid
         time.sleep(0.6)
         assert attempt_sessions.terminate_sessions([job.key], using="direct") == 0
         next_client.commit()
 
-        query(its, job)
+        query_as_job(its, job)
         wait_until(lambda: attempt_sessions.terminate_sessions([job.key], using="direct"))
-        assert query(next_client, None, "SELECT pg_backend_pid()") != pid
+        assert query_as_job(next_client, None, "SELECT pg_backend_pid()") != pid
 
 
 def test_workers_idle_transaction_times_out_without_startup_options():
     if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
         sql, expected = "SELECT @@wait_timeout", sessions.MAX_STATEMENT_SECONDS
-        with session(own=sessions.PoolerInfo()) as own:
-            assert query(own, sql=sql) == expected
+        with open_worker_connection(own=sessions.PoolerInfo()) as own:
+            assert query_as_job(own, sql=sql) == expected
         return
     job = ready_job()
-    with session(own=sessions.PoolerInfo(pooled=True)) as own:
+    with open_worker_connection(own=sessions.PoolerInfo(pooled=True)) as own:
         own.set_autocommit(False)
-        query(own, sql=f"SELECT state FROM {Job._meta.db_table} FOR UPDATE")  # noqa: S608
+        query_as_job(own, sql=f"SELECT state FROM {Job._meta.db_table} FOR UPDATE")  # noqa: S608
 
         assert Job.objects.filter(pk=job.pk).update(priority=1) == 1  # it waits for the lock
         assert not own.is_usable()
 
 
-def keepalives(made):
+def tcp_keepalive_options(made):
     names = ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
     with duplicate_socket(made.connection) as twin:
         return [twin.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) for name in names]
@@ -363,25 +372,25 @@ class TestKeepalives:
     def test_handler_connection_gets_tcp_keepalives(self):
         socket.setdefaulttimeout(5)  # as some projects do; the driver's socket must stay as it is
         try:
-            with session() as made:
+            with open_worker_connection() as made:
                 if not hasattr(made.connection, "fileno"):
                     assert duplicate_socket(made.connection) is None  # PyMySQL
                     return
-                assert keepalives(made) == [5, 5, 5, 0]
-                assert query(made) == 1
+                assert tcp_keepalive_options(made) == [5, 5, 5, 0]
+                assert query_as_job(made) == 1
         finally:
             socket.setdefaulttimeout(None)
 
     @pytest.mark.only_on("postgres")
     def test_projects_own_keepalive_options_are_kept(self):
         with socket.socket() as fresh:
-            idle, interval, count, _ = keepalives(SimpleNamespace(connection=fresh))
-        with session(keepalives_idle=77) as own, session(keepalives=0) as off:
-            assert keepalives(own) == [77, interval, count, 0]
-            assert keepalives(off) == [idle, interval, count, 0]
-        with session(tcp_user_timeout=9000) as impatient:
-            assert keepalives(impatient) == [5, 5, 5, 9000]
-            assert query(impatient, sql="SHOW tcp_keepalives_idle") == "5"
+            idle, interval, count, _ = tcp_keepalive_options(SimpleNamespace(connection=fresh))
+        with open_worker_connection(keepalives_idle=77) as own, open_worker_connection(keepalives=0) as off:
+            assert tcp_keepalive_options(own) == [77, interval, count, 0]
+            assert tcp_keepalive_options(off) == [idle, interval, count, 0]
+        with open_worker_connection(tcp_user_timeout=9000) as impatient:
+            assert tcp_keepalive_options(impatient) == [5, 5, 5, 9000]
+            assert query_as_job(impatient, sql="SHOW tcp_keepalives_idle") == "5"
 
     def test_a_peer_that_only_stops_reading_does_not_count_as_gone(self):
         """That is what PostgreSQL does while a COPY waits for a lock."""

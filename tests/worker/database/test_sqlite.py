@@ -32,7 +32,7 @@ def write_lock(monkeypatch):
     return WriteLock("default")
 
 
-def in_thread(act):
+def start_thread(act):
     thread = threading.Thread(target=act, daemon=True)
     thread.start()
     return thread
@@ -47,7 +47,7 @@ def test_write_lock_serializes_threads(write_lock, monkeypatch):
             order.append("second")
 
     with write_lock.hold():
-        thread = in_thread(second)
+        thread = start_thread(second)
         thread.join(0.05)
         order.append("first")
     thread.join(DEADLINE)
@@ -65,7 +65,7 @@ def test_thread_proceeds_without_the_write_lock_after_the_timeout(write_lock, mo
             went_on.set()
 
     with write_lock.hold():
-        thread = in_thread(second)
+        thread = start_thread(second)
         assert went_on.wait(DEADLINE)
         thread.join(DEADLINE)
     monkeypatch.setattr(sqlite, "LOCK_TIMEOUT_SECONDS", DEADLINE)
@@ -90,11 +90,11 @@ def test_write_lock_blocks_only_on_databases_without_row_locks():
             inside.set()
 
     with write_lock.hold():
-        in_thread(second)
+        start_thread(second)
         assert inside.wait(DEADLINE if has_row_locks("default") else 0.05) is has_row_locks("default")
 
 
-class Spy:
+class WriteLockSpy:
     """A write lock that knows whether somebody has it."""
 
     def __init__(self):
@@ -115,7 +115,7 @@ def worker():
 
 @pytest.mark.django_db
 def test_heartbeat_and_poller_hold_the_write_lock_while_writing(worker, monkeypatch):
-    worker._runtime.write_lock = Spy()
+    worker._runtime.write_lock = WriteLockSpy()
     held = []
     monkeypatch.setattr(
         heartbeat,

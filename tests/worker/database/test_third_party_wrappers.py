@@ -43,7 +43,7 @@ CACHALOT = 'INSTALLED_APPS += ["cachalot"]\n'
 CACHEOPS = 'INSTALLED_APPS += ["cacheops"]\nCACHEOPS = {"*.*": {"ops": "all", "timeout": 60}}\n'
 
 
-def project_with(folder, package, settings):
+def make_project_with_package(folder, package, settings):
     require_module(package)
     project = Project(folder)
     project.write("config/settings.py", FILES["config/settings.py"] + settings)
@@ -70,7 +70,7 @@ def wait_for_the_schedule(worker):
     ids=["cachalot", "other apps", "another database", "cacheops", "excluded", "only on request"],
 )
 def test_check_names_the_setting_that_keeps_our_queries_out_of_a_cache(tmp_path, package, settings, hint):
-    with project_with(tmp_path, package, settings).manage("check") as process:
+    with make_project_with_package(tmp_path, package, settings).manage("check") as process:
         process.wait_for("System check identified")
 
         assert bool(process.lines_with("django_backwave.W043")) is (hint is not None)
@@ -80,7 +80,7 @@ def test_check_names_the_setting_that_keeps_our_queries_out_of_a_cache(tmp_path,
 @pytest.mark.only_on("postgres")
 def test_schedules_run_with_cachalot_when_the_app_is_uncachable(tmp_path):
     settings = CACHALOT + 'CACHALOT_UNCACHABLE_APPS = ["django_backwave"]'
-    with project_with(tmp_path, "cachalot", settings).manage("backwave_worker") as worker:
+    with make_project_with_package(tmp_path, "cachalot", settings).manage("backwave_worker") as worker:
         wait_for_the_schedule(worker)
 
         assert not worker.lines_with("W043")
@@ -89,7 +89,7 @@ def test_schedules_run_with_cachalot_when_the_app_is_uncachable(tmp_path):
 @pytest.mark.only_on("postgres", "mysql")
 def test_dj_db_conn_pool_leaks_no_session_state_between_jobs(tmp_path):
     settings = f'DATABASES["default"]["ENGINE"] = "dj_db_conn_pool.backends.{connection.vendor}"'
-    project = project_with(tmp_path, "dj_db_conn_pool", settings)
+    project = make_project_with_package(tmp_path, "dj_db_conn_pool", settings)
     with connection.cursor() as cursor:
         cursor.execute("SELECT @@wait_timeout" if connection.vendor == "mysql" else "SHOW statement_timeout")
         [timeout] = cursor.fetchone()

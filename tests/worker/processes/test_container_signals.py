@@ -12,14 +12,14 @@ from django_backwave.worker.processes import signals
 
 
 @pytest.fixture
-def default():
+def default_sigterm_handler():
     """Have Python's own way with SIGTERM, and restore what there was."""
     before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
     yield
     signal.signal(signal.SIGTERM, before)
 
 
-@pytest.mark.usefixtures("default")
+@pytest.mark.usefixtures("default_sigterm_handler")
 @pytest.mark.parametrize(("pid", "catches"), [(1, True), (7, False)])
 def test_early_sigterm_handler_is_installed_only_as_pid_1(monkeypatch, pid, catches):
     """The kernel sends it no signal for which it has none, and a stop during the start would be lost."""
@@ -30,7 +30,7 @@ def test_early_sigterm_handler_is_installed_only_as_pid_1(monkeypatch, pid, catc
     assert (signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL) is catches
 
 
-@pytest.mark.usefixtures("default")
+@pytest.mark.usefixtures("default_sigterm_handler")
 def test_pid_1_installs_its_sigterm_handler_before_the_system_checks(monkeypatch):
     """They import all of the project. A worker that missed the stop would take on jobs until it is killed."""
     monkeypatch.setattr(os, "getpid", lambda: 1)
@@ -42,7 +42,7 @@ def test_pid_1_installs_its_sigterm_handler_before_the_system_checks(monkeypatch
     assert heard != [signal.SIG_DFL]
 
 
-@pytest.mark.usefixtures("default")
+@pytest.mark.usefixtures("default_sigterm_handler")
 def test_nested_handling_stop_signals_restores_the_previous_handler():
     heard = []
     with signals.handling_stop_signals(lambda *_: heard.append("outer")):

@@ -41,7 +41,7 @@ def test_code_change_restarts_the_worker_and_releases_running_jobs(tmp_path):
         held.wait_for("started 2")
         held.go()
         row = wait_for_state(held.job, JobState.SUCCEEDED)
-        [first, *_, second] = [pid_of(line) for line in process.lines_with("action=worker_started")]
+        [first, *_, second] = [parse_worker_pid(line) for line in process.lines_with("action=worker_started")]
         assert first != second
     assert (row.failures, attempt_history(held.job)) == (0, [(1, "released"), (2, "succeeded")])
     wait_until(lambda: not is_alive(second), what=f"the end of process {second}")
@@ -78,7 +78,7 @@ def test_reloader_waits_for_broken_settings_to_be_fixed(tmp_path, mend):
 def test_reloader_starts_the_worker_once_a_missing_module_is_created(tmp_path, missing):
     name = missing.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
     (module := tmp_path / "edited.py").write_text(f"import {name}\n")
-    with processes.running_command("backwave_worker", "--reload", **environment(module)) as process:
+    with processes.running_command("backwave_worker", "--reload", **reload_environment(module)) as process:
         process.wait_for("Waiting for the code to change")
 
         (tmp_path / missing).parent.mkdir(parents=True, exist_ok=True)
@@ -213,10 +213,10 @@ def test_runserver_restarts_when_a_broken_jobs_module_is_fixed(tmp_path):
 
 
 def reloading_worker(module: Path, **options: str):
-    return processes.worker("--reload", **environment(module, **options))
+    return processes.worker("--reload", **reload_environment(module, **options))
 
 
-def environment(module: Path, settings: str = "tests.worker.settings"):
+def reload_environment(module: Path, settings: str = "tests.worker.settings"):
     return {
         "DJANGO_SETTINGS_MODULE": settings,
         "BACKWAVE_TEST_DEBUG": "yes",
@@ -225,7 +225,7 @@ def environment(module: Path, settings: str = "tests.worker.settings"):
     }
 
 
-def pid_of(line: str) -> int:
+def parse_worker_pid(line: str) -> int:
     found = re.search(r"worker=[^:]+:(\d+):", line)
     assert found, line
     return int(found[1])

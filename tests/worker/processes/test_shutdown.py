@@ -49,7 +49,7 @@ SERVER = """sh -c 'trap "" USR1 USR2; echo serving; exec sleep 600'"""
 alone_or_supervised = pytest.mark.parametrize("form", [[], ["--processes", "1"]], ids=["alone", "supervised"])
 
 
-def program_in(folder):
+def wait_for_subprocess_pid(folder):
     return int(wait_until(lambda: read_journal(folder / "program"))[0])
 
 
@@ -71,7 +71,7 @@ def test_signals_to_the_process_group_cause_no_job_failures(tmp_path, form, stop
         for number in (signal.SIGUSR1, signal.SIGUSR2):
             os.killpg(process.pid, number)
         job = enqueue("run_program", tmp_path)
-        assert processes.is_alive(program_in(tmp_path))
+        assert processes.is_alive(wait_for_subprocess_pid(tmp_path))
 
         os.killpg(process.pid, stop)
         process.wait_for("action=worker_stopping")
@@ -131,12 +131,12 @@ def test_second_sigint_exits_even_during_a_last_attempt(tmp_path):
 def test_subprocess_killed_by_sigterm_fails_its_job_except_during_shutdown(tmp_path, handler):
     with worker("--poll", "0.1") as process:
         failed = enqueue(handler, tmp_path, max_attempts=1)
-        os.kill(program_in(tmp_path), signal.SIGTERM)
+        os.kill(wait_for_subprocess_pid(tmp_path), signal.SIGTERM)
         wait_for_state(failed, JobState.DEAD_LETTERED)
         (tmp_path / "program").unlink()
 
         job = enqueue(handler, tmp_path, max_attempts=1)
-        for pid in (program_in(tmp_path), process.pid):  # a host may signal the program first
+        for pid in (wait_for_subprocess_pid(tmp_path), process.pid):  # a host may signal the program first
             os.kill(pid, signal.SIGTERM)
         assert process.wait() == 0
 
@@ -146,7 +146,7 @@ def test_subprocess_killed_by_sigterm_fails_its_job_except_during_shutdown(tmp_p
 def test_subprocess_killed_by_sigkill_during_shutdown_fails_its_job(tmp_path):
     with worker("--poll", "0.1") as process:
         job = enqueue("run_program", tmp_path)
-        program = program_in(tmp_path)
+        program = wait_for_subprocess_pid(tmp_path)
         process.send(signal.SIGTERM)
         process.wait_for("action=worker_stopping")
         os.kill(program, signal.SIGKILL)

@@ -77,13 +77,13 @@ def enqueue_faulty_job(handler, *args, **options):
     return ready_job(now=None, name=f"tests.worker.supervisor_handlers.{handler}", payload=payload, **options)
 
 
-def waiting_for_the_lock(cursor):
+def count_lock_waiters(cursor):
     table = Job._meta.db_table
     cursor.execute("SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = %s::regclass", [table])
     return cursor.fetchone()[0]
 
 
-def started_in(held):
+def wait_for_first_attempt_pid(held):
     """Return the process in which the first attempt of a `hold_the_first` has started."""
     wait_until(lambda: held.journal, what=held.folder)
     return int(held.journal[0].removeprefix("started 1 in "))
@@ -269,7 +269,7 @@ def test_a_killed_childs_job_runs_again_long_before_its_lease_ends(tmp_path):
     """G2, G6: its death proves that its code has stopped."""
     with supervised_workers() as process:
         held = BlockingJob(tmp_path / "job", "hold_the_first")
-        killed = started_in(held)
+        killed = wait_for_first_attempt_pid(held)
         end = reload_job(held.job).lease_expires_at
         os.kill(killed, signal.SIGKILL)
 
@@ -305,11 +305,11 @@ def test_drain_continues_after_a_child_dies(tmp_path):
 
 
 @contextmanager
-def both_held_up(process):
+def block_both_workers_on_lock(process):
     """Hold a lock for which both children have come to wait: others may read the jobs, and not write."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute(f"LOCK TABLE {Job._meta.db_table} IN SHARE MODE")
-        wait_until(lambda: waiting_for_the_lock(cursor) == 2, what=process)
+        wait_until(lambda: count_lock_waiters(cursor) == 2, what=process)
         yield
 
 
@@ -322,11 +322,11 @@ def test_a_claim_that_commits_after_its_childs_death_is_found(tmp_path):
         wait_until(lambda: announced.count() == 2)
         # Who has not prepared its claim waits for the lock with that, and then with nothing that commits.
         first = enqueue("write", tmp_path / "first", "done", due_in=1.0)
-        with both_held_up(process):
+        with block_both_workers_on_lock(process):
             pass
         wait_for_state(first, JobState.SUCCEEDED)
         job = enqueue("write", tmp_path / "journal", "done", due_in=1.0)
-        with both_held_up(process):
+        with block_both_workers_on_lock(process):
             for pid in children:
                 os.kill(pid, signal.SIGKILL)
             # Withdrawn after the first look at what they left, which has found nothing.

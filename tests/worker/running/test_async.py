@@ -41,11 +41,11 @@ def worker(*arguments: str) -> Any:
     return processes.worker(*arguments, **ENVIRONMENT)
 
 
-def drain() -> processes.Process:
+def run_draining_worker() -> processes.Process:
     return processes.run_command("backwave_worker", "--drain", **ENVIRONMENT)
 
 
-def enqueue(handler: str, *args: Any, **options: Any) -> Job:
+def enqueue_job(handler: str, *args: Any, **options: Any) -> Job:
     return ready_job(now=None, name=f"{MODULE}.{handler}", payload=_payload(args), **options)
 
 
@@ -54,7 +54,7 @@ def start_blocking_coroutine(folder: Path, handler: str = "hold", *args: str) ->
     held = BlockingJob.__new__(BlockingJob)
     folder.mkdir()
     held.folder = folder
-    held.job = enqueue(handler, folder, *args)
+    held.job = enqueue_job(handler, folder, *args)
     held.wait_for("started 1")
     return held
 
@@ -62,10 +62,10 @@ def start_blocking_coroutine(folder: Path, handler: str = "hold", *args: str) ->
 @pytest.mark.sample
 def test_async_and_sync_handlers_run_in_one_worker(tmp_path):
     """G2."""
-    jobs = [enqueue("add", n, 1) for n in range(30)]
+    jobs = [enqueue_job("add", n, 1) for n in range(30)]
     plain = [enqueue_sync("write", tmp_path / "journal", f"{n}") for n in range(10)]
 
-    assert drain().code == 0
+    assert run_draining_worker().code == 0
 
     assert [reload_job(job).output for job in jobs] == [n + 1 for n in range(30)]
     assert {reload_job(job).job_state for job in plain} == {JobState.SUCCEEDED}
@@ -73,9 +73,9 @@ def test_async_and_sync_handlers_run_in_one_worker(tmp_path):
 
 def test_a_failing_coroutine_is_a_failed_attempt():
     """G6."""
-    job = enqueue("fail", max_attempts=1)
+    job = enqueue_job("fail", max_attempts=1)
 
-    process = drain()
+    process = run_draining_worker()
 
     assert (reload_job(job).job_state, attempt_history(job)) == (JobState.DEAD_LETTERED, [(1, "failed")])
     assert process.lines_with("ValueError: it cannot be done")
@@ -83,9 +83,9 @@ def test_a_failing_coroutine_is_a_failed_attempt():
 
 def test_a_group_of_tasks_that_fails_when_it_is_cancelled_is_a_failed_attempt():
     """It cancels the handler's own task once more, which says nothing of how the attempt has ended."""
-    job = enqueue("fail_in_the_clean_up", timeout_seconds=0.3, max_attempts=1)
+    job = enqueue_job("fail_in_the_clean_up", timeout_seconds=0.3, max_attempts=1)
 
-    assert drain().code == 0
+    assert run_draining_worker().code == 0
 
     assert attempt_history(job) == [(1, "failed")]
     assert reload_job(job).job_state is JobState.DEAD_LETTERED
@@ -148,9 +148,9 @@ def test_shutdown_does_not_release_an_async_job_whose_thread_still_runs(tmp_path
 
 def test_tasks_left_behind_are_cancelled_before_the_job_ends(tmp_path):
     """Nothing of a handler runs on after its outcome was reported."""
-    job = enqueue("leave_children", tmp_path)
+    job = enqueue_job("leave_children", tmp_path)
 
-    process = drain()
+    process = run_draining_worker()
 
     assert process.code == 0
     assert process.lines_with("kind=unfinished_tasks", "leave_children.<locals>.child")
@@ -160,7 +160,7 @@ def test_tasks_left_behind_are_cancelled_before_the_job_ends(tmp_path):
 
 def test_a_client_that_was_opened_in_a_context_of_its_own_outlives_the_handler():
     """As the docs tell it: its tasks are nobody's."""
-    jobs = [enqueue("ask_shared_client") for _ in range(3)]
+    jobs = [enqueue_job("ask_shared_client") for _ in range(3)]
 
     process = processes.run_command("backwave_worker", "--drain", "--concurrency", "1", **ENVIRONMENT)
 
@@ -171,9 +171,9 @@ def test_a_client_that_was_opened_in_a_context_of_its_own_outlives_the_handler()
 
 def test_system_exit_in_a_child_task_does_not_stop_the_event_loop():
     """The loop goes on, and so does every other handler."""
-    first, second = enqueue("end_in_a_child"), enqueue("add", 1, 2)
+    first, second = enqueue_job("end_in_a_child"), enqueue_job("add", 1, 2)
 
-    assert drain().code == 0
+    assert run_draining_worker().code == 0
 
     assert (reload_job(first).output, reload_job(second).output) == ("alive", 3)
 
@@ -183,7 +183,7 @@ def test_async_handlers_rollback_does_not_undo_another_handlers_writes(tmp_path)
     """Each slot has a connection of its own: what another handler writes stands, whatever is rolled back."""
     with worker():
         held = start_blocking_coroutine(tmp_path / "a", "write_in_transaction", "rolled back")
-        other = enqueue("write", tmp_path, "kept")
+        other = enqueue_job("write", tmp_path, "kept")
         wait_for_state(other, JobState.SUCCEEDED)
         held.go()
         wait_for_state(held.job, JobState.SUCCEEDED)
@@ -192,9 +192,9 @@ def test_async_handlers_rollback_does_not_undo_another_handlers_writes(tmp_path)
 
 def test_a_transaction_left_open_is_rolled_back(tmp_path):
     """The next handler in that slot begins clean."""
-    enqueue("leave_transaction_open", "lost")
+    enqueue_job("leave_transaction_open", "lost")
 
-    process = drain()
+    process = run_draining_worker()
 
     assert process.lines_with("action=transaction_left_open")
     assert not Entry.objects.exists()
@@ -202,7 +202,7 @@ def test_a_transaction_left_open_is_rolled_back(tmp_path):
 
 def test_async_slots_are_reused_when_jobs_outnumber_them(tmp_path):
     """The database connections of a worker are bounded by its concurrency."""
-    jobs = [enqueue("write", tmp_path, f"{n}") for n in range(40)]
+    jobs = [enqueue_job("write", tmp_path, f"{n}") for n in range(40)]
 
     process = processes.run_command("backwave_worker", "--drain", "--concurrency", "4", **ENVIRONMENT)
 
@@ -268,10 +268,10 @@ def test_handler_cancelling_all_asyncio_tasks_does_not_break_the_worker(tmp_path
             held = start_blocking_coroutine(tmp_path / f"{number}")
             held.go()
             wait_for_state(held.job, JobState.SUCCEEDED)
-        wild = enqueue("cancel_everybody")
+        wild = enqueue_job("cancel_everybody")
         wait_for_state(wild, JobState.SUCCEEDED)
 
-        later = [enqueue("add", number, 1) for number in range(5)]
+        later = [enqueue_job("add", number, 1) for number in range(5)]
 
         for job in later:
             wait_for_state(job, JobState.SUCCEEDED)
@@ -280,9 +280,9 @@ def test_handler_cancelling_all_asyncio_tasks_does_not_break_the_worker(tmp_path
 
 def test_immutable_exception_fails_its_job_without_crashing_the_worker():
     """G2: whatever a handler raises is a failure, and ends no thread."""
-    job, other = enqueue("refuse_the_card", max_attempts=1), enqueue("add", 1, 2)
+    job, other = enqueue_job("refuse_the_card", max_attempts=1), enqueue_job("add", 1, 2)
 
-    process = drain()
+    process = run_draining_worker()
 
     assert process.code == 0
     assert reload_job(job).cause == "CardRefusedError: no money"

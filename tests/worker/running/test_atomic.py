@@ -57,7 +57,7 @@ from tests.worker.support import (
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
 
 
-def status(job):
+def job_state_and_attempts(job):
     return reload_job(job).job_state, attempt_history(job), committed_attempts()
 
 
@@ -70,7 +70,11 @@ def test_worker_frozen_in_context_atomic_past_its_lease_causes_no_duplicate_writ
     with worker_frozen_in_transaction(tmp_path / "job", "atomic.block") as (frozen, held):
         if connection.vendor != "sqlite":
             assert run_worker("--drain").code == 0
-            assert status(held.job) == (JobState.SUCCEEDED, [(1, "abandoned"), (2, "succeeded")], [2])
+            assert job_state_and_attempts(held.job) == (
+                JobState.SUCCEEDED,
+                [(1, "abandoned"), (2, "succeeded")],
+                [2],
+            )
         held.go()
         frozen.send(signal.SIGCONT)
         if connection.vendor == "sqlite":
@@ -79,9 +83,13 @@ def test_worker_frozen_in_context_atomic_past_its_lease_causes_no_duplicate_writ
             frozen.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale")
 
     if connection.vendor == "sqlite":
-        assert status(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
+        assert job_state_and_attempts(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
     else:
-        assert status(held.job) == (JobState.SUCCEEDED, [(1, "abandoned"), (2, "succeeded")], [2])
+        assert job_state_and_attempts(held.job) == (
+            JobState.SUCCEEDED,
+            [(1, "abandoned"), (2, "succeeded")],
+            [2],
+        )
         assert reload_job(held.job).output == "attempt 2"
 
 
@@ -95,7 +103,7 @@ def test_a_cancel_that_the_handler_has_not_noticed_does_not_stop_its_success(tmp
         held.go()
         process.wait_for(f"job={held.job.pk}", "outcome=succeeded")
 
-    assert status(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
+    assert job_state_and_attempts(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
 
 
 @pytest.mark.extra_on("sqlite", "mysql")
@@ -109,7 +117,7 @@ def test_graceful_shutdown_lets_an_atomic_job_commit(tmp_path):
         held.go()
         assert process.wait() == 0
 
-    assert status(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
+    assert job_state_and_attempts(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
 
 
 # A COMMIT whose reply is lost.
@@ -139,10 +147,14 @@ def test_a_commit_whose_reply_is_lost_is_resolved_by_the_history(tmp_path, lande
                 wait_until(lambda: reload_job(held.job).job_state is JobState.SUCCEEDED)
 
     if landed:
-        assert status(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
+        assert job_state_and_attempts(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
         assert reload_job(held.job).output == "attempt 1"
     else:
-        assert status(held.job) == (JobState.SUCCEEDED, [(1, "failed"), (2, "succeeded")], [2])
+        assert job_state_and_attempts(held.job) == (
+            JobState.SUCCEEDED,
+            [(1, "failed"), (2, "succeeded")],
+            [2],
+        )
 
 
 # How a handler may end.
@@ -204,7 +216,7 @@ def test_return_value_or_error_after_context_atomic_is_only_logged(tmp_path, the
 
     process = run_worker("--drain")
 
-    assert status(job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
+    assert job_state_and_attempts(job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
     assert reload_job(job).output == "attempt 1"
     assert process.lines_with("WARNING", "action=after_completion", f"job={job.pk}")
     assert process.lines_with(words)
@@ -294,7 +306,7 @@ def test_atomic_job_is_released_without_a_failure_if_sqlite_is_locked_at_begin(t
 
 
 @pytest.fixture
-def waiting_for_its_turn(tmp_path, monkeypatch):
+def atomic_job_waiting_for_lock(tmp_path, monkeypatch):
     """An atomic job while another one of this process has the database to itself, and its switch."""
     monkeypatch.setattr(atomic, "WAIT_CALLBACK_SECONDS", 0.01)
     job = claimed_job(name="atomic.end", payload=support._payload([tmp_path, "callback"]), now=None)
@@ -307,20 +319,22 @@ def waiting_for_its_turn(tmp_path, monkeypatch):
 
 
 @pytest.mark.only_on("sqlite")
-def test_atomic_job_waiting_too_long_for_the_writer_lock_is_released(waiting_for_its_turn, monkeypatch):
+def test_atomic_job_waiting_too_long_for_the_writer_lock_is_released(
+    atomic_job_waiting_for_lock, monkeypatch
+):
     """It keeps its place in the queue, and a crash or a stop cannot cost it a failure."""
     monkeypatch.setattr(execution, "HAND_BACK_AFTER_SECONDS", 0.05)
 
-    report = waiting_for_its_turn.run()
+    report = atomic_job_waiting_for_lock.run()
 
     assert (report.outcome, report.started_after) == (Released(), None)
 
 
 @pytest.mark.only_on("sqlite")
-def test_atomic_job_waiting_for_the_writer_lock_can_be_cancelled(waiting_for_its_turn):
-    waiting_for_its_turn.request_stop(StopReason.CANCEL)
+def test_atomic_job_waiting_for_the_writer_lock_can_be_cancelled(atomic_job_waiting_for_lock):
+    atomic_job_waiting_for_lock.request_stop(StopReason.CANCEL)
 
-    report = waiting_for_its_turn.run()
+    report = atomic_job_waiting_for_lock.run()
 
     assert (report.outcome, report.started_after) == (Cancelled(), None)
 

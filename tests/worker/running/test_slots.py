@@ -18,7 +18,7 @@ from tests.core.driver_harness import make_claimed, make_report
 from tests.support.processes import WAIT_TIMEOUT, wait_until
 
 
-class Attempt:
+class FakeExecution:
     """What the slots need of an execution. It runs until it is let go."""
 
     interrupt = None
@@ -48,7 +48,7 @@ class Attempt:
         return make_report(self.job, Released())
 
 
-class Stage:
+class SlotsHarness:
     """Slots, and what has happened in them."""
 
     def __init__(self, count):
@@ -75,7 +75,8 @@ class Stage:
         """Submit an attempt for each letter: a(sync) or s(ync)."""
         first = len(self.begun) + 1000
         attempts = [
-            Attempt(self, number, is_async=kind == "a") for number, kind in enumerate("".join(kinds), first)
+            FakeExecution(self, number, is_async=kind == "a")
+            for number, kind in enumerate("".join(kinds), first)
         ]
         self.slots.submit(*attempts)
         return attempts
@@ -88,14 +89,14 @@ class Stage:
         wait_until(lambda: len(self.ended) == count, what=lambda: self.ended)
 
 
-def keys(attempts):
+def attempt_keys(attempts):
     return {attempt.job.key for attempt in attempts}
 
 
 @pytest.mark.parametrize("kinds", ["sssss", "aaaaa", "sasas", "asasa"])
 def test_attempts_beyond_the_concurrency_start_in_fifo_order(kinds):
     """Whatever they are, threads and loop share the one bound."""
-    stage = Stage(2)
+    stage = SlotsHarness(2)
     first, second, third, fourth, fifth = stage.submit(kinds)
     wait_until(lambda: len(stage.begun) == 2)
     assert set(stage.begun) == {first, second}
@@ -117,7 +118,7 @@ def test_attempts_beyond_the_concurrency_start_in_fifo_order(kinds):
 
 def test_finishing_thread_runs_the_next_queued_attempt():
     """Nobody has to be woken for it."""
-    stage = Stage(1)
+    stage = SlotsHarness(1)
     attempts = stage.submit("ssss")
     for attempt in attempts:
         attempt.go.set()
@@ -129,7 +130,7 @@ def test_finishing_thread_runs_the_next_queued_attempt():
 
 
 def test_sync_and_async_attempts_alternate_in_one_slot_on_the_right_threads():
-    stage = Stage(1)
+    stage = SlotsHarness(1)
     attempts = stage.submit("sasa")
     for attempt in attempts:
         attempt.go.set()
@@ -143,7 +144,7 @@ def test_sync_and_async_attempts_alternate_in_one_slot_on_the_right_threads():
 
 def test_finished_callback_runs_before_the_next_attempt_starts():
     """Else the driver would take a slot for free that is not."""
-    stage = Stage(1)
+    stage = SlotsHarness(1)
     told_when = []
     first, second = stage.submit("ss")
     enter = stage.enter
@@ -157,14 +158,14 @@ def test_finished_callback_runs_before_the_next_attempt_starts():
 
 
 def test_withdraw_removes_queued_attempts_but_not_running_ones():
-    stage = Stage(1)
+    stage = SlotsHarness(1)
     first, second, third, fourth = stage.submit("sass")
     stage.wait_for(first)
 
-    back = stage.slots.withdraw(keys([first, second, fourth]))
+    back = stage.slots.withdraw(attempt_keys([first, second, fourth]))
 
     assert back == [second, fourth], "in their order, and not what runs"
-    assert stage.slots.withdraw(keys([first, second, fourth])) == []
+    assert stage.slots.withdraw(attempt_keys([first, second, fourth])) == []
     for attempt in (first, third):
         attempt.go.set()
     stage.wait_for_ends(2)
@@ -172,10 +173,10 @@ def test_withdraw_removes_queued_attempts_but_not_running_ones():
 
 
 def test_a_free_slot_is_used_again_after_a_withdrawal():
-    stage = Stage(1)
+    stage = SlotsHarness(1)
     first, second = stage.submit("ss")
     stage.wait_for(first)
-    stage.slots.withdraw(keys([second]))
+    stage.slots.withdraw(attempt_keys([second]))
     first.go.set()
     stage.wait_for_ends(1)
 
@@ -189,9 +190,9 @@ def test_a_free_slot_is_used_again_after_a_withdrawal():
 @pytest.mark.parametrize("kinds", ["s", "a", "sa"])
 def test_under_races_each_attempt_either_runs_once_or_is_taken_back(kinds):
     """Ends, submissions and withdrawals at the same instants: none is lost, none is in both."""
-    stage = Stage(3)
+    stage = SlotsHarness(3)
     attempts = [
-        Attempt(stage, number, is_async=kinds[number % len(kinds)] == "a") for number in range(1, 301)
+        FakeExecution(stage, number, is_async=kinds[number % len(kinds)] == "a") for number in range(1, 301)
     ]
     for attempt in attempts:
         attempt.go.set()
@@ -207,7 +208,7 @@ def test_under_races_each_attempt_either_runs_once_or_is_taken_back(kinds):
         barrier.wait(WAIT_TIMEOUT)
         for number in range(60):
             some = attempts[number::7]
-            back.extend(stage.slots.withdraw(keys(some)))
+            back.extend(stage.slots.withdraw(attempt_keys(some)))
 
     with ThreadPoolExecutor(3) as pool:
         calls = [pool.submit(submit, attempts[::2]), pool.submit(submit, attempts[1::2])]
@@ -218,15 +219,15 @@ def test_under_races_each_attempt_either_runs_once_or_is_taken_back(kinds):
 
     ran = [attempt.job.key for attempt in stage.begun]
     assert len(set(ran)) == len(ran)
-    assert keys(back).isdisjoint(ran)
-    assert keys(back) | set(ran) == keys(attempts)
+    assert attempt_keys(back).isdisjoint(ran)
+    assert attempt_keys(back) | set(ran) == attempt_keys(attempts)
     assert stage.most <= 3
 
 
 def test_handlers_that_wait_for_each_other_all_begin():
     """Only one thread is woken at a time, and each of them wakes the next."""
     together = threading.Barrier(20)
-    stage = Stage(20)
+    stage = SlotsHarness(20)
     stage.enter = lambda attempt: together.wait(WAIT_TIMEOUT)
     stage.leave = lambda attempt: None
     for _ in range(50):

@@ -51,11 +51,11 @@ def worker_with_long_timeouts(*arguments: str) -> Any:
     return processes.worker(*arguments, overrides=LONG_TIMEOUTS, **ENVIRONMENT)
 
 
-def drain() -> processes.Process:
+def run_draining_worker() -> processes.Process:
     return processes.run_command("backwave_worker", "--drain", **ENVIRONMENT)
 
 
-def enqueue(handler: str, *args: Any, module: str = "timeout_handlers", **options: Any) -> Job:
+def enqueue_job(handler: str, *args: Any, module: str = "timeout_handlers", **options: Any) -> Job:
     name = f"tests.worker.{module}.{handler}"
     return ready_job(now=None, name=name, payload=_payload(args), backoff=SOON, **options)
 
@@ -65,7 +65,7 @@ def start_job_in_folder(folder: Path, handler: str, **options: Any) -> BlockingJ
     held = BlockingJob.__new__(BlockingJob)
     folder.mkdir()
     held.folder = folder
-    held.job = enqueue(handler, folder, **options)
+    held.job = enqueue_job(handler, folder, **options)
     held.wait_for("started 1")
     return held
 
@@ -93,7 +93,7 @@ def test_a_handler_that_stops_at_its_time_out_has_failed(tmp_path):
 def test_handler_finishing_before_its_timeout_succeeds(tmp_path):
     job = enqueue_plain("write", tmp_path / "journal", "in time", timeout_seconds=30.0)
 
-    assert drain().code == 0
+    assert run_draining_worker().code == 0
     assert attempt_history(job) == [(1, "succeeded")]
 
 
@@ -201,9 +201,9 @@ def test_a_drain_does_not_wait_for_an_overdue_handler(tmp_path):
     held = BlockingJob.__new__(BlockingJob)
     held.folder = tmp_path / "job"
     held.folder.mkdir()
-    held.job = enqueue("ignore_the_first", held.folder, timeout_seconds=0.3, max_attempts=1)
+    held.job = enqueue_job("ignore_the_first", held.folder, timeout_seconds=0.3, max_attempts=1)
 
-    process = drain()
+    process = run_draining_worker()
 
     assert process.code == 0
     assert process.lines_with("action=handler_stuck")
@@ -309,7 +309,7 @@ def test_expired_jobs_never_run_and_hold_up_no_other(tmp_path):
     late = [enqueue_plain("write", file, "late", expires=-1.0, priority=5) for _ in range(25)]
     early = enqueue_plain("write", file, "in time", expires=60.0)
 
-    process = drain()
+    process = run_draining_worker()
 
     assert process.code == 0
     assert read_journal(file) == ["in time"]
@@ -322,7 +322,7 @@ def test_expired_jobs_never_run_and_hold_up_no_other(tmp_path):
 
 def test_a_job_that_waits_for_its_retry_expires(tmp_path):
     with worker("--poll", "0.1"):
-        job = enqueue("retry", 3600, expires=600)
+        job = enqueue_job("retry", 3600, expires=600)
         wait_until(lambda: reload_job(job).failures == 1, what="the first failure")
         Job.objects.filter(pk=job.pk).update(expires_at=timezone.now())
         row = wait_for_state(job, JobState.CANCELLED)
@@ -335,9 +335,9 @@ def test_a_job_that_waits_for_its_retry_expires(tmp_path):
 
 
 def test_retry_exception_sets_the_next_due_time_and_counts_as_a_failure():
-    job = enqueue("retry", 600, "the gateway asks for patience")
+    job = enqueue_job("retry", 600, "the gateway asks for patience")
 
-    process = drain()
+    process = run_draining_worker()
 
     row = reload_job(job)
     assert (row.job_state, row.failures) == (JobState.READY, 1)
@@ -347,9 +347,9 @@ def test_retry_exception_sets_the_next_due_time_and_counts_as_a_failure():
 
 
 def test_retry_exception_on_the_last_attempt_dead_letters_the_job():
-    job = enqueue("retry", 600, max_attempts=1)
+    job = enqueue_job("retry", 600, max_attempts=1)
 
-    drain()
+    run_draining_worker()
 
     assert (reload_job(job).job_state, reload_job(job).cause) == (
         JobState.DEAD_LETTERED,

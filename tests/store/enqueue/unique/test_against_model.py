@@ -43,7 +43,7 @@ CALLS = st.tuples(KEYS, CONFLICTS, WINDOWS)
 
 
 @dataclass
-class Generation:
+class ExpectedGeneration:
     """A run. ``begun``: whether an attempt of it may have started; ``ended``: when it did, None before."""
 
     number: int
@@ -54,7 +54,7 @@ class Generation:
     ended: datetime | None = None
     pruned: bool = False
     superseded: bool = False
-    after: list[Generation] = field(default_factory=list)  # what a replacement waits for
+    after: list[ExpectedGeneration] = field(default_factory=list)  # what a replacement waits for
 
     @property
     def is_open(self) -> bool:
@@ -66,24 +66,24 @@ class Generation:
 
 
 @dataclass
-class Work:
+class ExpectedKeyState:
     """What a key names. ``until``: the ends of the windows of those who asked; None among them: never."""
 
     used: datetime
     enqueued: datetime
-    runs: list[Generation] = field(default_factory=list)
+    runs: list[ExpectedGeneration] = field(default_factory=list)
     until: list[datetime | None] = field(default_factory=list)
 
     @property
-    def open(self) -> list[Generation]:
+    def open(self) -> list[ExpectedGeneration]:
         return [run for run in self.runs if run.is_open]
 
     @property
-    def last(self) -> Generation:
+    def last(self) -> ExpectedGeneration:
         return self.runs[-1]
 
     @property
-    def target(self) -> Generation:
+    def target(self) -> ExpectedGeneration:
         return self.open[-1] if self.open else self.last
 
     @property
@@ -94,7 +94,7 @@ class Work:
         return None not in self.until and max(each for each in self.until if each) <= now
 
 
-class Keys(RuleBasedStateMachine):
+class KeyStateMachine(RuleBasedStateMachine):
     """Asks the store and the model the same, and compares the answers and all of the rows."""
 
     @initialize()
@@ -102,8 +102,8 @@ class Keys(RuleBasedStateMachine):
         for model in (Attempt, Job, Key):
             model.objects.all().delete()
         self.now = NOW
-        self.known: dict[str, Work] = {}
-        self.running: dict[UUID, tuple[Generation, Any]] = {}
+        self.known: dict[str, ExpectedKeyState] = {}
+        self.running: dict[UUID, tuple[ExpectedGeneration, Any]] = {}
         self.payloads = 0
 
     # What is asked.
@@ -167,12 +167,12 @@ class Keys(RuleBasedStateMachine):
     def write(self, key, window, told, job, stored):
         verdict, number = told
         if verdict == "new":
-            work = self.known.setdefault(key, Work(self.now, self.now))
+            work = self.known.setdefault(key, ExpectedKeyState(self.now, self.now))
             work.enqueued = self.now
             older = [run for run in stored if run.is_open and job.intent.on_conflict is OnConflict.REPLACE]
             after = [run for run in older if run is older[-1] or not run.is_pending]
             state = JobState.WAITING if after else JobState.READY
-            work.runs.append(Generation(number, job.id, int(job.payload), state, after=after))
+            work.runs.append(ExpectedGeneration(number, job.id, int(job.payload), state, after=after))
         work = self.known[key]
         ends = {"forever": None, "unfinished": work.enqueued, "pending": work.enqueued}
         work.until.append(ends[window] if window in ends else work.enqueued + timedelta(seconds=window))
@@ -312,13 +312,13 @@ class Keys(RuleBasedStateMachine):
             assert row.forget_at == (None if None in work.until else max(each for each in work.until if each))
             assert row.settled_as == (last.state if last.pruned else None)
 
-    def runs(self, key: str) -> list[Generation]:
+    def runs(self, key: str) -> list[ExpectedGeneration]:
         return self.known[key].runs if key in self.known else []
 
-    def generation(self, job_id: UUID) -> Generation:
+    def generation(self, job_id: UUID) -> ExpectedGeneration:
         return next(run for key in self.known for run in self.runs(key) if run.job_id == job_id)
 
-    def follow(self, run: Generation) -> None:
+    def follow(self, run: ExpectedGeneration) -> None:
         """Take over how an attempt's end left the job: that is another model's business."""
         row = Job.objects.get(pk=run.job_id)
         run.state, run.ended = row.job_state, row.finished_at
@@ -333,4 +333,4 @@ def test_random_key_operations_match_the_reference_model():
         deadline=None,
         suppress_health_check=[HealthCheck.differing_executors, HealthCheck.too_slow],
     )
-    run_state_machine_as_test(Keys, settings=bounds)
+    run_state_machine_as_test(KeyStateMachine, settings=bounds)

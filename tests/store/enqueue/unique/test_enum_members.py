@@ -26,7 +26,7 @@ ID = Key.id_of("large", "large")
 FORMER_ID = UUID(bytes=blake2b(b"Size.LARGE\0Size.LARGE", digest_size=16).digest(), version=5)
 
 
-def land_as_before(**options):
+def enqueue_as_version_0_2(**options):
     """Begin a generation as 0.2 does with the member: it reads and writes only the row with the former id."""
     others = list(Key.objects.filter(pk=ID))
     Key.objects.filter(pk=ID).delete()
@@ -37,12 +37,12 @@ def land_as_before(**options):
     return landed
 
 
-def enqueue_and_finish(landed):
+def cancel_enqueued_job(landed):
     cancel([landed.job_id], using="default", now=NOW)
     return landed
 
 
-def prune(now):
+def prune_jobs_and_keys(now):
     retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=now)
     retention.prune_keys(using="default", now=now)
 
@@ -77,7 +77,7 @@ def test_pruned_job_with_an_enum_key_can_be_a_parent():
     task = keyless.using(queue_name=Size.LARGE, key=Size.LARGE)
     parent = task.enqueue(7)
     Job.objects.update(state=JobState.SUCCEEDED, finished_at=NOW)
-    prune(now_plus(9))
+    prune_jobs_and_keys(now_plus(9))
 
     assert keyless.using(after=parent).enqueue(8).state is JobState.READY
     assert task.enqueue(7).state is JobState.SUCCEEDED
@@ -93,11 +93,11 @@ def test_batch_mixing_enum_and_string_keys_creates_one_job():
 
 
 def test_current_and_legacy_key_rows_are_pruned_after_the_window():
-    enqueue_and_finish(enqueue_one(**MEMBER, window=60.0))
+    cancel_enqueued_job(enqueue_one(**MEMBER, window=60.0))
 
-    prune(now_plus(59))
+    prune_jobs_and_keys(now_plus(59))
     assert Key.objects.count() == 2
-    prune(now_plus(60))
+    prune_jobs_and_keys(now_plus(60))
     assert Key.objects.count() == 0
 
 
@@ -111,9 +111,9 @@ def test_string_key_needs_no_query_for_a_legacy_row():
 
 @pytest.mark.parametrize("is_pruned", [False, True])
 def test_legacy_key_is_found_by_enum_member_and_then_by_string(is_pruned):
-    old = enqueue_and_finish(land_as_before())
+    old = cancel_enqueued_job(enqueue_as_version_0_2())
     if is_pruned:
-        prune(now_plus(9))
+        prune_jobs_and_keys(now_plus(9))
 
     assert [enqueue_one(**each, now=now_plus(10)).job_id for each in (MEMBER, TEXT, MEMBER)] == [
         old.job_id
@@ -124,16 +124,21 @@ def test_legacy_key_is_found_by_enum_member_and_then_by_string(is_pruned):
 def test_old_and_new_releases_share_one_generation_counter():
     options = {"on_conflict": "new_generation"}
     for number in (1, 3):
-        assert enqueue_and_finish(enqueue_one(**MEMBER, **options, now=now_plus(number))).generation == number
         assert (
-            enqueue_and_finish(land_as_before(**options, now=now_plus(number + 1))).generation == number + 1
+            cancel_enqueued_job(enqueue_one(**MEMBER, **options, now=now_plus(number))).generation == number
+        )
+        assert (
+            cancel_enqueued_job(enqueue_as_version_0_2(**options, now=now_plus(number + 1))).generation
+            == number + 1
         )
 
 
 @pytest.mark.parametrize("later", ["member", "text"])
 def test_merging_key_rows_keeps_the_later_generation_and_the_longer_window(later):
     ids = {
-        "member": enqueue_and_finish(land_as_before(window=60.0, now=now_plus(later == "member"))).job_id,
+        "member": cancel_enqueued_job(
+            enqueue_as_version_0_2(window=60.0, now=now_plus(later == "member"))
+        ).job_id,
         "text": enqueue_one(**TEXT, window=600.0, now=now_plus(0.5)).job_id,
     }
     cancel([ids["text"]], using="default", now=NOW)
@@ -144,15 +149,15 @@ def test_merging_key_rows_keeps_the_later_generation_and_the_longer_window(later
 
 def test_legacy_key_returns_the_new_job_after_run_again():
     [again] = run_again(
-        [enqueue_and_finish(land_as_before()).job_id], using="default", now=now_plus(1)
+        [cancel_enqueued_job(enqueue_as_version_0_2()).job_id], using="default", now=now_plus(1)
     ).values()
 
     assert enqueue_one(**MEMBER, now=now_plus(2)).job_id == again.job_id
 
 
 def test_legacy_row_does_not_override_a_newer_generation_with_an_earlier_time():
-    enqueue_and_finish(enqueue_one(**MEMBER, now=now_plus(2)))
-    second = enqueue_and_finish(enqueue_one(**TEXT, on_conflict="new_generation", now=now_plus(1)))
+    cancel_enqueued_job(enqueue_one(**MEMBER, now=now_plus(2)))
+    second = cancel_enqueued_job(enqueue_one(**TEXT, on_conflict="new_generation", now=now_plus(1)))
 
     assert enqueue_one(**MEMBER, now=now_plus(3)).job_id == second.job_id
 
@@ -167,7 +172,7 @@ def test_string_key_equal_to_a_members_name_is_a_different_key():
 @pytest.mark.django_db(transaction=True)
 def test_enum_key_waits_for_an_older_releases_uncommitted_enqueue():
     needs_row_locks()
-    old = land_as_before()
+    old = enqueue_as_version_0_2()
     row = Key.objects.get()
     Key.objects.all().delete()
 
@@ -198,6 +203,6 @@ def test_key_row_is_locked_before_its_legacy_row():
 
 
 def test_task_enqueue_with_enum_members_finds_the_legacy_key():
-    old = land_as_before(names=(keyless.job_name,))
+    old = enqueue_as_version_0_2(names=(keyless.job_name,))
 
     assert keyless.using(queue_name=Size.LARGE, key=large).enqueue(7).id == str(old.job_id)

@@ -68,13 +68,13 @@ class RolledBack(Exception):
     pass
 
 
-def delete_old(*, using="default"):
+def prune_old_jobs(*, using="default"):
     return prune(keep_done=1.0, keep_dead=1.0, using=using, now=now_plus(9))
 
 
-def sweep_away(*, using="default"):
+def prune_jobs_and_keys(*, using="default"):
     """Prune, then forget, as a worker does."""
-    delete_old(using=using)
+    prune_old_jobs(using=using)
     retention.prune_keys(using=using, now=now_plus(9))
 
 
@@ -275,7 +275,7 @@ def test_rolled_back_replace_leaves_the_original_job_claimable():
     assert "[2]" not in claim_next().payload
 
 
-def _behind_asking(first, then, monkeypatch):
+def _run_while_job_is_locked(first, then, monkeypatch):
     """Return what `then` gives if it has asked for a job's lock while the transaction of `first` is open."""
     asked, answered = Event(), Event()
 
@@ -322,7 +322,7 @@ def test_enqueue_racing_a_claim_sees_a_started_job_and_does_not_block_renewal(on
         taken.append(claim_next())
         told = ask()
     elif connection.vendor == "mysql":  # it waits there without a lock, which it could not give back
-        told = _behind_asking(lambda other: taken.append(claim_next(using=other)), ask, monkeypatch)
+        told = _run_while_job_is_locked(lambda other: taken.append(claim_next(using=other)), ask, monkeypatch)
     else:
         told = run_behind_transaction(lambda other: taken.append(claim_next(using=other)), ask)
 
@@ -363,10 +363,10 @@ def test_prune_skips_a_job_whose_key_is_locked():
     with transaction.atomic():
         assert enqueue(key="b") == [(RETURN, 1)]
         with second_connection() as other:
-            assert delete_old(using=other) == 2
+            assert prune_old_jobs(using=other) == 2
 
     assert generations("b") == [(1, JobState.SUCCEEDED)]
-    assert delete_old() == 1
+    assert prune_old_jobs() == 1
     assert key_row("b").settled_as == JobState.SUCCEEDED
 
 
@@ -375,7 +375,7 @@ def test_prune_keys_skips_a_locked_key():
     enqueue(*(keyed_job(key, window="unfinished") for key in "abcde"))
     for _ in "abcde":
         claim_and_settle()
-    assert delete_old() == 5
+    assert prune_old_jobs() == 5
     with transaction.atomic():
         assert enqueue(key="c", window="unfinished") == [(NEW, 2)]
         with second_connection() as other:
@@ -390,7 +390,7 @@ def test_enqueue_during_a_job_prune_returns_the_final_state():
     enqueue()
     claim_and_settle()
 
-    landed = run_behind_transaction(lambda other: delete_old(using=other), enqueue_one)
+    landed = run_behind_transaction(lambda other: prune_old_jobs(using=other), enqueue_one)
 
     assert (landed.admission, landed.settled_as) == (RETURN, JobState.SUCCEEDED)
 
@@ -398,7 +398,7 @@ def test_enqueue_during_a_job_prune_returns_the_final_state():
 def test_enqueue_during_a_key_prune_restarts_at_generation_one():
     enqueue(window="unfinished")
     claim_and_settle()
-    delete_old()
+    prune_old_jobs()
 
     told = run_behind_transaction(lambda other: retention.prune_keys(using=other, now=NOW), enqueue)
 
@@ -414,7 +414,7 @@ def test_forever_key_returns_its_job_while_racing_the_pruner():
         claim_and_settle()
 
     found, again, *_ = race_in_rounds(
-        ROUNDS, *[lambda number: enqueue_one(key=f"k{number}")] * 2, *[lambda _: sweep_away()] * 2
+        ROUNDS, *[lambda number: enqueue_one(key=f"k{number}")] * 2, *[lambda _: prune_jobs_and_keys()] * 2
     )
 
     for landed in (*found, *again):
@@ -432,7 +432,7 @@ def test_enqueues_racing_a_key_prune_create_exactly_one_job():
     told = race_in_rounds(
         ROUNDS,
         *[lambda number: enqueue(key=f"k{number}", window="unfinished")[0]] * 3,
-        *[lambda _: sweep_away()] * 2,
+        *[lambda _: prune_jobs_and_keys()] * 2,
     )
 
     for number, answers in enumerate(zip(*told[:3], strict=True)):

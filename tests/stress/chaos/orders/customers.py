@@ -52,15 +52,18 @@ class Customers:
         draw = random.Random(f"customer-{self._seed}-{number}")
         if self._over.wait(draw.random()):
             return
-        with _connected():
+        with _suppress_database_errors():
             process = draw.choice(list(PROCESSES))
-            order, result = _place(process, draw)
+            order, result = _place_order(process, draw)
             when = draw.choices(["early", "in time", "at the end", "never"], weights=[2, 2, 5, 1])[0]
             events = draw.choices(["approved", "withdrawn"], weights=[3, 1], k=draw.randint(1, 2))
             if when == "never" or (when != "early" and not self._wait(result, when, draw)):
                 return
             with ThreadPoolExecutor() as both:
-                sent = [both.submit(_answer, process, order, result, e, draw.random()) for e in events]
+                sent = [
+                    both.submit(_send_and_record_answer, process, order, result, e, draw.random())
+                    for e in events
+                ]
             self.answers[order.pk] = [each.result() for each in sent]
 
     def _wait(self, result: Any, when: str, draw: random.Random) -> bool:
@@ -75,7 +78,7 @@ class Customers:
 
 
 @contextmanager
-def _connected() -> Iterator[None]:
+def _suppress_database_errors() -> Iterator[None]:
     """Give up at a fault of the database, as a request does."""
     try:
         yield
@@ -85,7 +88,7 @@ def _connected() -> Iterator[None]:
         connection.close()
 
 
-def _place(process: str, draw: random.Random) -> tuple[Order, Any]:
+def _place_order(process: str, draw: random.Random) -> tuple[Order, Any]:
     item = draw.choices(["lamp", *FAULTY_ITEMS], weights=[16, 1, 2])[0]
     amount = gateway.CARD_LIMIT + 1 if draw.random() < 0.05 else 3900
     with transaction.atomic():
@@ -95,21 +98,21 @@ def _place(process: str, draw: random.Random) -> tuple[Order, Any]:
     return order, result
 
 
-def _answer(process: str, order: Order, result: Any, event: str, chance: float) -> Answer:
+def _send_and_record_answer(process: str, order: Order, result: Any, event: str, chance: float) -> Answer:
     """Send an answer. Some senders commit a while later, maybe after the deadline, and some roll back."""
-    with _connected():
+    with _suppress_database_errors():
         is_open = any(step.state == "waiting" for step in result.steps())
         if chance < 0.5:
-            return Answer(event, told=_send(process, order, event), wait_was_open=is_open)
+            return Answer(event, told=_send_order_event(process, order, event), wait_was_open=is_open)
         with transaction.atomic():
-            told = _send(process, order, event)
+            told = _send_order_event(process, order, event)
             threading.Event().wait(chance - 0.5)
             transaction.set_rollback(chance > 0.95)
         return Answer(event, told=told and chance <= 0.95, wait_was_open=is_open)
     return Answer(event, told=None, wait_was_open=False)
 
 
-def _send(process: str, order: Order, event: str) -> bool:
+def _send_order_event(process: str, order: Order, event: str) -> bool:
     request = RequestFactory().post("/")
     request.user, request._messages = "ana", Mock()
     if process == "shop":

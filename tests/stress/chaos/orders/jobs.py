@@ -41,7 +41,7 @@ def troubled(call: Callable[..., Any], *args: Any, **values: Any) -> Any:
     what, order = call.__name__, values.get("order") or args[0]
     if settings.SABOTAGE and "key" in values:
         values["key"] = str(uuid4())
-    trouble = _trouble(what, order)
+    trouble = _choose_fault(what, order)
     trouble = FAULTY_ITEMS.get(values.get("item", ""), trouble)
     if trouble != "none":
         journals.append(settings.TROUBLES_FILE, what=what, order=order, trouble=trouble)
@@ -55,7 +55,7 @@ def troubled(call: Callable[..., Any], *args: Any, **values: Any) -> Any:
     return answer
 
 
-def _trouble(what: str, order: int) -> str:
+def _choose_fault(what: str, order: int) -> str:
     if settings.PEACE_FILE.exists():
         return "none"
     earlier = sum(

@@ -41,11 +41,11 @@ def run(stage: RunDatabase, *, orders: int, seed: int, database_faults: bool) ->
                 monkey.run_until(all_have_come, attempts=6)
             settings.PEACE_FILE.touch()
             connection.close()
-            requeued = _drain(fleet)
+            requeued = _wait_for_all_jobs(fleet)
             fleet.stop_workers()
         finally:
             fleet.write_logs(stage.folder)
-        stories = list(_stories(customers))
+        stories = list(_collect_order_histories(customers))
         wrong = [f"{text}: {story}" for story in stories for text in oracles.broken_rules(story)]
         wrong += fleet.complaints()
         wrong += fleet.lines_with("action=step_failure_skipped")
@@ -57,16 +57,18 @@ def run(stage: RunDatabase, *, orders: int, seed: int, database_faults: bool) ->
     answers = [answer for story in stories for answer in story.answers]
     figures = {
         **{
-            name: _counted(oracles.order_outcome(each) for each in stories if each.process == name)
+            name: _format_counts(oracles.order_outcome(each) for each in stories if each.process == name)
             for name in PROCESSES
         },
-        "waits": _counted(story.taken or "timed out" for story in stories if not story.is_declined),
-        "told in an open wait": _counted(each.told for each in answers if each.wait_was_open),
-        "told at other times": _counted(each.told for each in answers if not each.wait_was_open),
-        "faults": _counted(monkey.done),
-        "troubles": _counted(each["trouble"] for each in journals.read(settings.TROUBLES_FILE)),
-        "attempts": _counted(attempts),
-        "repeated keys": sum(each.get("charged", each.get("shipped")) is False for each in _calls()),
+        "waits": _format_counts(story.taken or "timed out" for story in stories if not story.is_declined),
+        "told in an open wait": _format_counts(each.told for each in answers if each.wait_was_open),
+        "told at other times": _format_counts(each.told for each in answers if not each.wait_was_open),
+        "faults": _format_counts(monkey.done),
+        "troubles": _format_counts(each["trouble"] for each in journals.read(settings.TROUBLES_FILE)),
+        "attempts": _format_counts(attempts),
+        "repeated keys": sum(
+            each.get("charged", each.get("shipped")) is False for each in _external_service_calls()
+        ),
         "requeued": requeued,
     }
     if not any(oracles.order_outcome(story) == "refunded" for story in stories):
@@ -74,16 +76,16 @@ def run(stage: RunDatabase, *, orders: int, seed: int, database_faults: bool) ->
     return Outcome(figures="\n".join(f"{name:22}{text}" for name, text in figures.items()), complaints=wrong)
 
 
-def _counted(things: Iterable[object]) -> str:
+def _format_counts(things: Iterable[object]) -> str:
     counts = Counter(things)
     return f"{counts.total()}: " + "; ".join(f"{count} {thing}" for thing, count in counts.most_common())
 
 
-def _calls() -> list[dict]:
+def _external_service_calls() -> list[dict]:
     return gateway.calls() + carrier.calls()
 
 
-def _drain(fleet: Fleet) -> int:
+def _wait_for_all_jobs(fleet: Fleet) -> int:
     """Wait until every job has ended. Requeue dead letters once, as an operator would, and count them."""
     requeued, end = set(), time.monotonic() + DRAIN_SECONDS
     while time.monotonic() < end:
@@ -99,8 +101,8 @@ def _drain(fleet: Fleet) -> int:
     return len(requeued)
 
 
-def _stories(customers: Customers) -> Iterator[oracles.OrderHistory]:
-    calls = _calls()
+def _collect_order_histories(customers: Customers) -> Iterator[oracles.OrderHistory]:
+    calls = _external_service_calls()
     for order in Order.objects.prefetch_related("entries"):
         process = order.email.partition("@")[0]
         steps = {step.name: step for step in PROCESSES[process].get_result(str(order.process_job)).steps()}

@@ -23,10 +23,10 @@ def place(name: str, count: int, gate: str) -> None:
             wait_until(Path(gate).exists, deadline=600)
         tries += 1
         ref = f"{name}-{tries}"
-        if _request(partial(_order, ref, placed)):
+        if _simulate_request(partial(_place_order, ref, placed)):
             jobs.note("ordered", ref=ref)
             placed += 1
-            _request(partial(edit, ref))
+            _simulate_request(partial(edit, ref))
 
 
 def edit(ref: str, queue: str = "default") -> None:
@@ -51,7 +51,7 @@ def rows() -> dict[str, list]:
     }
 
 
-def _order(ref: str, number: int) -> None:
+def _place_order(ref: str, number: int) -> None:
     Order.objects.create(ref=ref)
     for job in (jobs.pay, jobs.book, jobs.label, jobs.index):
         job.enqueue(ref)
@@ -60,7 +60,7 @@ def _order(ref: str, number: int) -> None:
     jobs.keyed.enqueue(number)  # every customer asks for the same keys
 
 
-def _request(view) -> bool:
+def _simulate_request(view) -> bool:
     """Do what a request does, on a new connection, and say whether its commit was acknowledged."""
     try:
         with transaction.atomic():

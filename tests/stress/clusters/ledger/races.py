@@ -24,16 +24,16 @@ FIRST, SECOND = "default", "second"
 def run() -> dict[str, Counter[str]]:
     """Return for each race how often it ended in which way."""
     races = (two_last_parents, child_while_its_parent_ends, key_returns_a_job_that_starts)
-    return {race.__name__: Counter(_force(race) for _ in range(10)) for race in races}
+    return {race.__name__: Counter(_run_race(race) for _ in range(10)) for race in races}
 
 
 def two_last_parents(ref):
     parents = [jobs.part.using(queue_name=side + ref).enqueue(ref, 0) for side in "ab"]
     child = jobs.total.using(after=parents).enqueue(ref)
     yield
-    [first], [second] = _claim("a" + ref, FIRST), _claim("b" + ref, SECOND)
-    failpoint.arm("unblock: children freed", lambda: (failpoint.disarm(), _end(second, SECOND)))
-    _end(first, FIRST)
+    [first], [second] = _claim_job("a" + ref, FIRST), _claim_job("b" + ref, SECOND)
+    failpoint.arm("unblock: children freed", lambda: (failpoint.disarm(), _complete_job(second, SECOND)))
+    _complete_job(first, FIRST)
     yield lambda: _is_ready(child)
 
 
@@ -43,15 +43,15 @@ def child_while_its_parent_ends(ref):
     yield
     with transaction.atomic():
         child = jobs.total.using(after=parent).enqueue(ref)
-        taken = _claim(ref, SECOND)
-    [job] = taken or _claim(ref, SECOND)
-    _end(job, SECOND)
+        taken = _claim_job(ref, SECOND)
+    [job] = taken or _claim_job(ref, SECOND)
+    _complete_job(job, SECOND)
     yield lambda: _is_ready(child)
 
 
 def key_returns_a_job_that_starts(ref):
     def work():
-        return [Order.objects.using(SECOND).get(pk=ref).version for _ in _claim(ref, SECOND)]
+        return [Order.objects.using(SECOND).get(pk=ref).version for _ in _claim_job(ref, SECOND)]
 
     Order.objects.create(ref=ref)
     jobs.index.using(queue_name=ref).enqueue(ref)
@@ -62,37 +62,37 @@ def key_returns_a_job_that_starts(ref):
     yield lambda: 1 in seen + work()
 
 
-def _force(race) -> str:
+def _run_race(race) -> str:
     steps = race(uuid4().hex[:12])
     next(steps)
-    _spread()
+    _wait_for_replication()
     try:
         question = next(steps)
     except DatabaseError:
         failpoint.disarm()
         connections.close_all()
         return "refused"
-    _spread()
+    _wait_for_replication()
     LatchSweeper().sweep(using=FIRST)
     stranded = StrandedChildScan().step(using=FIRST)
-    _spread()
+    _wait_for_replication()
     if not question():
         return "silently wrong"
     return "freed by the sweep" if stranded else "right"
 
 
-def _spread() -> None:
+def _wait_for_replication() -> None:
     """Wait until each node has applied what the other has committed."""
     for source, target in ((FIRST, SECOND), (SECOND, FIRST)):
         entry = Entry.objects.using(source).create(ref=uuid4().hex)
         wait_until(Entry.objects.using(target).filter(ref=entry.ref).exists)
 
 
-def _claim(queue, using):
+def _claim_job(queue, using):
     return factories.claim(queue, 1, worker=using, lease=600.0, using=using)
 
 
-def _end(job, using) -> None:
+def _complete_job(job, using) -> None:
     factories.settle_reports(factories.make_report(job), worker=using, now=None, using=using)
 
 
