@@ -407,7 +407,7 @@ def behind_many_paused(scene):
 
 def unsent(sequence=None, **worker):
     def make(scene):
-        scene.fixture("answers")["paid"] = BrokerUnavailable("it is away")
+        scene.fixture("broker_errors")["paid"] = BrokerUnavailable("it is away")
         publish("orders", "paid", 1, sequence=sequence)
         scene.wait(**worker), run_jobs()
         return Job.objects.latest("pk")
