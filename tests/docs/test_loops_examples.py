@@ -43,6 +43,7 @@ def shop(empty_registries, clock, monkeypatch, tmp_path):
     return module
 
 
+@pytest.mark.sample
 def test_the_nightly_run_bills_each_active_customer_once_a_day(shop):
     results = run_schedules("shop.jobs.bill", until=timedelta(days=3), run=True)
 
