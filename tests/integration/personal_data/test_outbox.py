@@ -60,3 +60,18 @@ def test_secret_is_encrypted_in_both_databases(jobs):
 
     assert jobs.seen == [MARKER]
     assert columns_with_marker() == columns_with_marker("other") == set()
+
+
+def test_parent_that_a_key_has_merged_stays_for_a_child_in_the_outbox(jobs):
+    existing = jobs.note.using(key="k").enqueue("parent")
+    merged = jobs.note.using(key="k", outbox="other").enqueue("parent")
+    run_jobs(database="other")
+    run_jobs()
+    jobs.note.using(outbox="other", after=merged).enqueue("child")
+
+    results = operations.delete([existing.id])
+    run_jobs(database="other")
+    run_jobs()
+
+    assert results[existing.id] is DeleteResult.NEEDED
+    assert jobs.seen == [("parent",), ("child",)]
