@@ -130,3 +130,10 @@ def leak_in_step(context, token: Secret):
     with suppress(StepFailed):
         context.step("spill", spill, login.password)
     spill(login.password)
+
+
+@job(takes_context=True, steps=["make", "pause"])
+def keep_secret_across_sleep(context):
+    token = context.step("make", lambda: Secret(MARKER))
+    context.sleep("pause", 60)
+    seen.append(token.reveal())

@@ -282,3 +282,18 @@ def test_admin_encrypts_a_string_typed_into_an_objects_field(jobs, admin_client)
 
     assert jobs.seen == [MARKER]
     assert columns_with_marker() == set()
+
+
+def test_why_names_the_missing_key_of_a_steps_result(jobs, settings, clock):
+    result = jobs.keep_secret_across_sleep.enqueue()
+    run_jobs()
+    use_keys(settings, NEW_KEY)
+    clock.advance(timedelta(minutes=2))
+
+    run_jobs(raise_errors=False)
+    assert "lack the encryption key" in str(why(result))
+
+    use_keys(settings, NEW_KEY, OLD_KEY)
+    operations.run_now([result.id])
+    run_jobs()
+    assert jobs.seen == [MARKER]
