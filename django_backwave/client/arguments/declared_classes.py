@@ -7,7 +7,6 @@ an import.
 from __future__ import annotations
 
 import inspect
-import re
 import sys
 import typing
 from collections.abc import Iterable
@@ -17,14 +16,9 @@ from typing import TYPE_CHECKING, Any
 from django_backwave import conf
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
+from django_backwave.client.arguments.module_sources import may_import_secret_for_type_checkers
 from django_backwave.client.arguments.scalars import codec_for_class
-from django_backwave.client.arguments.type_hints import (
-    Hint,
-    UnresolvedName,
-    module_source,
-    split_hint,
-    type_hints_of,
-)
+from django_backwave.client.arguments.type_hints import Hint, UnresolvedName, split_hint, type_hints_of
 from django_backwave.client.payload import short_repr
 from django_backwave.exceptions import InvalidJob
 
@@ -52,13 +46,16 @@ class DeclaredClasses:
 
         Classes that can be stored as plain JSON, such as ``TextChoices``, are collected only with ``exact``.
         """
-        for hint in hints:
+        # Don't recurse: the classes of a generated API client can refer to each other in long chains.
+        pending = [(hint, exact) for hint in hints][::-1]
+        while pending:
+            hint, is_exact = pending.pop()
             if isinstance(hint, UnresolvedName):
                 self.unresolved.add(hint)
-            elif (key := (_deduplication_key(hint), exact)) not in self._seen:
+            elif (key := (_deduplication_key(hint), is_exact)) not in self._seen:
                 self._seen[key] = hint
-                self.add(split_hint(hint), exact=exact)
-                self._add_class(hint.value, exact=exact)
+                parts = [(each, is_exact) for each in split_hint(hint)]
+                pending += reversed([*parts, *self._add_class(hint.value, exact=is_exact)])
 
     def modules(self) -> set[str]:
         """Return the names of the modules in which the visited annotations and aliases are written."""
@@ -66,13 +63,13 @@ class DeclaredClasses:
         aliases = (hint.value for hint in hints if isinstance(hint.value, typing.TypeAliasType))
         return {hint.module for hint in hints} | {alias.__module__ or "" for alias in aliases}
 
-    def _add_class(self, cls: Any, *, exact: bool) -> None:
+    def _add_class(self, cls: Any, *, exact: bool) -> list[tuple[Hint, bool]]:
+        """Collect a class, and return the hints of its fields, each with its value for ``exact``."""
         if objects.is_enum_or_data_class(cls):
             if exact := exact or not objects.is_json_compatible_class(cls):
                 self.classes.setdefault(cls.__qualname__, set()).add(cls)
-            self.add(_field_hints(cls), exact=exact)
-        elif typing.is_typeddict(cls):
-            self.add(type_hints_of(cls).values(), exact=exact)
+            return [(hint, exact) for hint in _field_hints(cls)]
+        return [(hint, exact) for hint in type_hints_of(cls).values()] if typing.is_typeddict(cls) else []
 
 
 def _deduplication_key(hint: Hint) -> Any:
@@ -150,10 +147,7 @@ def _may_import_secret(hints: list[Hint]) -> bool:
     """Whether the project has imported ``Secret``, or these annotations' modules may, for type checkers."""
     visited = DeclaredClasses()
     visited.add(hints, exact=False)  # evaluating "django_backwave.Secret" imports it
-    sources = (module_source(name) for name in visited.modules() if not name.startswith("django_backwave."))
-    return SECRET_MODULE in sys.modules or any(
-        "TYPE_CHECKING" in source and re.search(r"\bSecret\b", source) for source in sources
-    )
+    return SECRET_MODULE in sys.modules or any(map(may_import_secret_for_type_checkers, visited.modules()))
 
 
 def declared_argument_types(task: BackWaveTask) -> tuple[type, ...]:

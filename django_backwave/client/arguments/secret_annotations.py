@@ -15,11 +15,13 @@ from typing import Any
 
 from django_backwave.base.secret import Secret
 from django_backwave.client.arguments import objects
-from django_backwave.client.arguments.type_checking_names import NameResolver, UnknownType
+from django_backwave.client.arguments.type_checking_names import (
+    TYPING_MODULES,
+    NameResolver,
+    PossibleSecret,
+    UnknownType,
+)
 from django_backwave.client.arguments.type_hints import Hint, type_hints_of
-
-#: The modules of special forms that only qualify their argument, such as ``Final`` and ``NotRequired``.
-_TYPING_MODULES = ("typing", "typing_extensions")
 
 #: Bounds an alias that contains itself outside any container, as in ``type A = A | int``.
 _MAX_ALIAS_DEPTH = 16
@@ -96,7 +98,7 @@ class Annotation:
         pending, seen = [self], dict[object, Annotation]()
         while pending:
             each = pending.pop()
-            if each.value is Secret:
+            if each.value is Secret or each.origin is PossibleSecret:
                 return True
             place = each._text, id(each._owner), id(each._variables)
             if each._text and seen.setdefault(place, each) is not each:
@@ -124,7 +126,7 @@ class Annotation:
             return [self._variables[origin]] if origin in self._variables else self._bounds()
         if isinstance(origin, typing.NewType):
             return [self._in_definition(Hint(origin.__supertype__, origin))]
-        is_special = type(origin).__module__ in _TYPING_MODULES and not isinstance(origin, type)
+        is_special = type(origin).__module__ in TYPING_MODULES and not isinstance(origin, type)
         if is_special and type(origin).__name__ == "TypeAliasType":
             return [self._in_definition(Hint(self._resolver.evaluate_alias(origin), origin))]
         return self.arguments if is_special or origin is UnionType or origin is typing.Annotated else []

@@ -23,6 +23,7 @@ from django_backwave.client import payload, registry
 from django_backwave.client.arguments import objects
 from django_backwave.client.arguments.declared_classes import declared_classes_named
 from django_backwave.client.arguments.secret_annotations import Annotation, annotations_of
+from django_backwave.client.arguments.type_checking_names import PossibleSecret
 from django_backwave.client.arguments.type_tags import COLLECTIONS, OBJECT, Tagged
 from django_backwave.core.jsontext import SECRET_TAG
 from django_backwave.exceptions import InvalidArguments
@@ -139,6 +140,11 @@ class _SecretWrapper:
             return Secret(value)
         if kind is Tagged:
             return self._wrap_tag(value, allowed, depth)
+        if not self._is_stored and any(each.origin is PossibleSecret for each in allowed):
+            raise TypeError(
+                "Value whose annotation may mean Secret, but can't be evaluated (import its names in the "
+                "handler's module, outside TYPE_CHECKING)"
+            )
         if objects.is_enum_or_data_class(kind) and not issubclass(kind, Enum):
             return self._wrap_object(value, allowed, depth)
         return self._wrap_plain_value(value, allowed, depth)

@@ -8,21 +8,25 @@ import __future__
 import ast
 import builtins
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
-from functools import lru_cache
+from copy import deepcopy
 from importlib import import_module
 from importlib.util import resolve_name
 from types import GenericAlias, ModuleType
-from typing import Any, TypeAliasType
+from typing import Any, TypeAliasType, get_origin
 
 from django_backwave import conf
-from django_backwave.client.arguments.type_hints import (
-    Hint,
-    eval_namespace,
+from django_backwave.client.arguments.module_sources import (
+    may_export_secret,
     module_source,
-    type_subexpressions,
+    parse_source,
+    type_checking_statements,
 )
+from django_backwave.client.arguments.type_hints import Hint, eval_namespace, type_subexpressions
+
+#: The modules whose functions and classes only describe types, so that using them has no side effect.
+TYPING_MODULES = ("typing", "typing_extensions")
+_CONTAINER_MODULES = ("builtins", "collections", "collections.abc")
 
 
 class UnknownType:
@@ -32,12 +36,21 @@ class UnknownType:
         return GenericAlias(cls, arguments)
 
 
+class PossibleSecret(UnknownType):
+    """Stands for a name that can't be evaluated, and that may mean ``Secret``. It takes only a ``Secret``."""
+
+
+class _SecretImportError(ImportError):
+    """A module that imports ``Secret`` can't be imported."""
+
+
 class NameResolver:
     """Evaluates annotations. ``is_final`` turns false if a module that is being imported lacked a name."""
 
     def __init__(self) -> None:
         self.is_final = True
         self._values: dict[tuple[str, str], Any] = {}
+        self._failed: set[tuple[str, str]] = set()  # the names whose statement has raised
 
     def evaluate(self, text: str, hint: Hint) -> Any:
         """Return the value of a string annotation. Never raises."""
@@ -50,17 +63,22 @@ class NameResolver:
 
     def evaluate_alias(self, alias: TypeAliasType) -> Any:
         """Return the value of a ``type`` statement, or else its source as a string annotation."""
-        with suppress(Exception):
+        try:
             return alias.__value__
-        for node in ast.walk(_parse_source(module_source(alias.__module__ or ""))):
+        except Exception as error:
+            missing_name = error.name if isinstance(error, NameError) else None
+        for node in ast.walk(parse_source(module_source(alias.__module__ or ""))):
             if isinstance(node, ast.TypeAlias) and node.name.id == alias.__name__:
                 return ast.unparse(node.value)
-        return UnknownType
+        return missing_name or UnknownType
 
     def _evaluate_node(self, node: ast.expr, module: str, namespace: dict[str, Any]) -> Any:
         self._add_missing_names(node, module, namespace)
         with suppress(Exception):
             return eval(ast.unparse(node), namespace)  # noqa: S307 - source code, never stored data
+        match node:
+            case ast.Attribute(value=ast.Name(id=name), attr="Secret") if self._is_undefined(module, name):
+                return _undefined_secret()
         parts = [self._evaluate_node(each, module, namespace) for each in type_subexpressions(node)]
         return GenericAlias(UnknownType, tuple(parts))
 
@@ -68,18 +86,29 @@ class NameResolver:
         for each in ast.walk(node):
             if isinstance(each, ast.Name) and each.id not in namespace and not hasattr(builtins, each.id):
                 namespace[each.id] = self._resolve_name(module, each.id)
+                if each.id == "Secret" and self._is_undefined(module, each.id):
+                    namespace[each.id] = _undefined_secret()
+
+    def _is_undefined(self, module: str, name: str) -> bool:
+        """Whether nothing defines a name that was looked up, as when its import or its source is missing."""
+        is_unknown = self._values.get((module, name)) is UnknownType
+        return is_unknown and (module, name) not in self._failed and not _is_being_imported(module)
 
     def _resolve_name(self, module_name: str, name: str) -> Any:
         key = module_name, name
         if key not in self._values:
             self._values[key] = UnknownType  # ends a cycle of definitions
-            for statement in _type_checking_statements(module_source(module_name)):
-                with suppress(Exception):  # it may import a package that only type checkers have
+            for statement in type_checking_statements(module_source(module_name)):
+                try:
                     value = self._bound_value(statement, sys.modules[module_name], name)
+                except _SecretImportError:  # a circular import succeeds later
+                    self._values[key], self.is_final = PossibleSecret, False
+                except Exception:  # it may import a package that only type checkers have
+                    self._failed.add(key)
+                else:
                     if value is not UnknownType:
                         self._values[key] = value
-            spec = getattr(sys.modules.get(module_name), "__spec__", None)
-            if getattr(spec, "_initializing", False):
+            if _is_being_imported(module_name):
                 self.is_final = False
         return self._values[key]
 
@@ -104,45 +133,68 @@ class NameResolver:
             ) if target == name:
                 namespace = {**vars(module), "__annotations__": {}}
                 self._add_missing_names(statement, module.__name__, namespace)
+                harmless = _SideEffectRemover(namespace).visit(deepcopy(statement))
                 flags = __future__.annotations.compiler_flag
-                code = compile(ast.Module([statement], []), module.__name__, "exec", flags)
+                code = compile(ast.unparse(harmless), module.__name__, "exec", flags)
                 exec(code, namespace)  # noqa: S102 - source code, never stored data
                 return namespace[name]
         return UnknownType
 
     def _import_name(self, module_name: str, name: str) -> Any:
         with suppress(AttributeError):
-            return getattr(_import_if_allowed(module_name), name)
+            return getattr(_import_if_allowed(module_name, name), name)
         value = self._resolve_name(module_name, name)
         return _import_if_allowed(f"{module_name}.{name}") if value is UnknownType else value
 
 
-def _import_if_allowed(name: str) -> ModuleType:
-    """Return a module, or raise. Imports have side effects, so only a project with keys gets new ones."""
-    is_harmless = name.partition(".")[0] in ("django_backwave", *sys.stdlib_module_names)
-    return import_module(name) if is_harmless or conf.value("ENCRYPTION_KEYS") else sys.modules[name]
+class _SideEffectRemover(ast.NodeTransformer):
+    """Reduces a statement to what describes a type. Its author never meant it to run.
+
+    A subclass of a model, for example, would be registered with Django, although it has no table.
+    """
+
+    def __init__(self, namespace: dict[str, Any]) -> None:
+        self._namespace = namespace
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        self.generic_visit(node)
+        is_harmless = getattr(self._evaluate(node.func), "__module__", "") in TYPING_MODULES
+        return node if is_harmless else ast.Name("object", ast.Load())
+
+    def visit_ClassDef(self, node: ast.ClassDef) -> ast.AST:
+        fields = [each for each in node.body if isinstance(each, ast.AnnAssign) and each.value is None]
+        node.body, node.decorator_list, node.keywords = [*fields, ast.Pass()], [], []
+        self.generic_visit(node)
+        node.bases = [each for each in node.bases if self._is_harmless_base(each)]
+        return node
+
+    def _is_harmless_base(self, node: ast.expr) -> bool:
+        value = self._evaluate(node.value if isinstance(node, ast.Subscript) else node)
+        base = get_origin(value) or value
+        is_typed_dict = hasattr(base, "__total__")
+        return is_typed_dict or getattr(base, "__module__", "") in (*TYPING_MODULES, *_CONTAINER_MODULES)
+
+    def _evaluate(self, node: ast.expr) -> Any:
+        with suppress(Exception):
+            return eval(ast.unparse(node), self._namespace)  # noqa: S307 - source code, never stored data
+        return UnknownType
 
 
-def _parse_source(source: str) -> ast.Module:
+def _undefined_secret() -> type[UnknownType]:
+    # Without keys, this may be a project that has never used this package's class, and must keep working.
+    return PossibleSecret if conf.value("ENCRYPTION_KEYS") else UnknownType
+
+
+def _is_being_imported(module: str) -> bool:
+    return getattr(getattr(sys.modules.get(module), "__spec__", None), "_initializing", False)
+
+
+def _import_if_allowed(module: str, name: str = "") -> ModuleType:
+    """Return a module, or raise. Imports have side effects, so only a project with secrets gets new ones."""
+    if module in sys.modules or not may_export_secret(module, name):
+        is_harmless = module.partition(".")[0] in ("django_backwave", *sys.stdlib_module_names)
+        return import_module(module) if is_harmless or conf.value("ENCRYPTION_KEYS") else sys.modules[module]
     try:
-        return ast.parse(source)
-    except (SyntaxError, ValueError):  # the file has been edited since its import
-        return ast.Module([], [])
-
-
-@lru_cache(maxsize=64)
-def _type_checking_statements(source: str) -> list[ast.stmt]:
-    return [
-        statement
-        for node in _module_level_statements(_parse_source(source))
-        if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test)
-        for statement in _module_level_statements(node)
-    ]
-
-
-def _module_level_statements(node: ast.AST) -> Iterator[ast.stmt]:
-    for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.stmt):
-            yield child
-        if isinstance(child, ast.If | ast.Try | ast.ExceptHandler):
-            yield from _module_level_statements(child)
+        return import_module(module)
+    except Exception as error:
+        raise _SecretImportError(module) from error

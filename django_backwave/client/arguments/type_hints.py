@@ -114,11 +114,3 @@ def eval_namespace(hint: Hint) -> dict[str, Any]:
     parameters = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
     # Module names override the class body, so that the field ``date: date = None`` doesn't hide its type.
     return {**body, **module, **parameters}
-
-
-def module_source(name: str) -> str:
-    """Return the source code of an imported module, or "" if there is none."""
-    try:
-        return inspect.getsource(sys.modules[name])
-    except (KeyError, OSError, TypeError):
-        return ""

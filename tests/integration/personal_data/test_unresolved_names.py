@@ -1,0 +1,197 @@
+"""Looking for `Secret` runs none of a project's code, and a name that may be `Secret` is never ignored."""
+
+import compileall
+import sys
+from importlib import import_module, invalidate_caches
+from textwrap import dedent, indent
+from uuid import uuid4
+
+import pytest
+from django.apps import apps
+
+from django_backwave import Secret
+from django_backwave.client.arguments.declared_classes import SECRET_MODULE
+from django_backwave.exceptions import InvalidArguments, MissingEncryptionKey
+from tests.integration.personal_data.support import MARKER, columns_with_marker, use_keys
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+
+
+def handler_source(annotation, *, for_type_checkers="pass", header=""):
+    return (
+        "from __future__ import annotations\nfrom typing import *\nfrom django_backwave import job\n"
+        f"{dedent(header)}\nif TYPE_CHECKING:\n{indent(dedent(for_type_checkers), '    ')}\n"
+        f"@job\ndef handler(value: {annotation}): ...\n"
+    )
+
+
+@pytest.fixture
+def define(write_module):
+    return lambda *args, **kwargs: import_module(write_module(handler_source(*args, **kwargs)))
+
+
+def test_model_defined_for_type_checkers_is_not_registered(define, settings):
+    use_keys(settings)
+    statements = """
+        from django.contrib.auth.models import Group
+        class GroupWithTotal(Group):
+            total: int
+            class Meta:
+                app_label = "auth"
+    """
+
+    define("GroupWithTotal | None", for_type_checkers=statements).handler.enqueue(None)
+
+    assert apps.all_models["auth"].pop("groupwithtotal", None) is None
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "Row = calls.append(1)",
+        "Row = NewType('Row', calls.append(1))",
+        "@calls.append\nclass Row(TypedDict): ...",
+        "class Row:\n    calls.append(1)",
+    ],
+)
+def test_call_written_for_type_checkers_is_not_made(define, settings, statement):
+    use_keys(settings)
+    module = define("Row", for_type_checkers=statement, header="calls = []")
+
+    module.handler.enqueue(1)
+
+    assert module.calls == []
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "class Row(TypedDict, total=False):\n    token: Secret",
+        "class Base[T](TypedDict):\n    token: T\nclass Row(Base[Secret]): ...",
+        "Row = TypedDict('Row', {'token': Secret})",
+        "Row: TypeAlias = dict[str, NewType('Token', Secret)]",
+        "type Row = dict[str, Annotated[Secret, range(3)]]",
+        "class Row(dict[str, Secret]): ...",
+    ],
+)
+def test_secret_in_a_type_defined_for_type_checkers_is_encrypted(define, statement):
+    module = define("Row", for_type_checkers=f"from django_backwave import Secret\n{statement}")
+
+    module.handler.enqueue({"token": MARKER})
+
+    assert columns_with_marker() == set()
+
+
+def test_annotation_with_a_long_chain_of_classes_can_be_enqueued(define, settings):
+    use_keys(settings)
+    classes = "".join(f"class Node{at}(TypedDict):\n    next: Node{at + 1} | None\n" for at in range(400))
+
+    assert define("Node0", header=classes).handler.enqueue({"next": None}).args == [{"next": None}]
+
+
+@pytest.mark.parametrize(
+    ("statement", "annotation"),
+    [
+        ("from {}.aliases import Token", "Token"),
+        ("from {} import Token", "Token"),
+        ("from {} import aliases", "aliases.Token"),
+        ("import {}.aliases as names", "names.Token"),
+    ],
+)
+def test_alias_in_an_unimported_module_is_refused_without_keys(
+    define, settings, tmp_path, monkeypatch, statement, annotation
+):
+    use_keys(settings)
+    package = tmp_path / f"package_{uuid4().hex}"
+    package.mkdir()
+    (package / "__init__.py").write_text("from .aliases import Token")
+    (package / "aliases.py").write_text("from django_backwave import Secret\nToken = Secret | None")
+    module = define(annotation, for_type_checkers=statement.format(package.name))
+    # As in a process in which nothing has imported the class.
+    monkeypatch.setattr(
+        "django_backwave.client.arguments.declared_classes.SECRET_MODULE", f"{SECRET_MODULE}_not_imported"
+    )
+
+    with pytest.raises(MissingEncryptionKey):
+        module.handler.enqueue(MARKER)
+
+
+def test_module_with_a_secret_class_of_its_own_is_not_imported_without_keys(define, write_module, settings):
+    use_keys(settings)
+    types = write_module("from django_backwave import job\nclass Secret(str): ...")
+
+    result = define("Secret", for_type_checkers=f"from {types} import Secret").handler.enqueue("text")
+
+    assert result.args == ["text"]
+    assert types not in sys.modules
+
+
+def assert_needs_wrapped_secret(handler):
+    with pytest.raises(InvalidArguments, match="outside TYPE_CHECKING"):
+        handler.enqueue(MARKER)
+    handler.enqueue(Secret(MARKER))
+    assert columns_with_marker() == set()
+
+
+@pytest.mark.parametrize("annotation", ["Secret", "Secret | str", "django_backwave.Secret"])
+def test_string_is_refused_if_the_import_of_secret_was_forgotten(define, annotation):
+    assert_needs_wrapped_secret(define(annotation).handler)
+
+
+def test_string_is_refused_if_an_imported_alias_quotes_secret(define, write_module):
+    types = write_module("import typing\nfrom django_backwave import Secret\nPin = typing.Optional['Secret']")
+
+    assert_needs_wrapped_secret(define("Pin", header=f"from {types} import Pin").handler)
+
+
+def test_string_is_refused_if_the_module_with_the_alias_cannot_be_imported(define, write_module):
+    types = write_module("import _typeshed\nfrom django_backwave import Secret as Token")
+
+    assert_needs_wrapped_secret(define("Token", for_type_checkers=f"from {types} import Token").handler)
+
+
+@pytest.mark.parametrize("annotation", ["Secret", "Token"])
+def test_string_is_refused_if_the_source_file_is_missing(write_module, tmp_path, annotation):
+    statement = "from django_backwave import Secret"
+    name = write_module(handler_source(annotation, for_type_checkers=statement, header="type Token = Secret"))
+    compileall.compile_file(tmp_path / f"{name}.py", legacy=True, quiet=1)
+    (tmp_path / f"{name}.py").unlink()
+    invalidate_caches()
+
+    assert_needs_wrapped_secret(import_module(name).handler)
+
+
+def test_undefined_name_secret_means_nothing_without_keys(define, settings):
+    use_keys(settings)
+
+    assert define("Secret").handler.enqueue("text").args == ["text"]
+
+
+def test_secret_class_of_a_package_that_is_not_installed_is_left_alone(define):
+    module = define("Secret", for_type_checkers="from not_installed import Secret")
+
+    assert module.handler.enqueue("text").args == ["text"]
+
+
+@pytest.mark.parametrize("annotation", ["Secret | None", "Login", "Options", "Pair"])
+def test_lazy_annotation_with_secret_for_type_checkers_is_encrypted(write_module, annotation):
+    classes = """
+        from dataclasses import dataclass
+        @dataclass
+        class Login:
+            token: Secret
+        class Options(TypedDict):
+            token: NotRequired[Secret | None]
+        class Pair(NamedTuple):
+            token: Secret
+    """
+    statement = "from django_backwave import Secret"
+    source = handler_source(annotation, for_type_checkers=statement, header=classes)
+    if sys.version_info >= (3, 14):  # annotations are lazy without this import
+        source = source.removeprefix("from __future__ import annotations")
+    module = import_module(write_module(source))
+    cls = getattr(module, annotation, None)
+
+    module.handler.enqueue(cls(token=MARKER) if cls else MARKER)
+
+    assert columns_with_marker() == set()
