@@ -146,6 +146,19 @@ def test_lost_commit_reply_does_not_count_twice(writer, monkeypatch):
     assert tally_totals() == {DONE: 2}
 
 
+@pytest.mark.parametrize("outcome", [SUCCEEDED, FAILED], ids=["succeeded", "failed"])
+def test_an_enqueue_time_from_a_wrong_clock_adds_no_negative_wait(writer, outcome):
+    job = claimed_job(due_at=now_plus(-3), enqueued_at=now_plus(10**6))
+    report = make_report(job, outcome)
+    times = {"started_at": 0, "ended_at": 1, "seconds": 1, "claimed_at": worker_clock.monotonic()}
+    execution = Mock(job=job, report=report, overdue=None, notes=AttemptAnnotations(), **times)
+
+    writer.count_settled([(execution, *settle_reports(report))], grace=UNROUTABLE_GRACE)
+    writer.write()
+
+    assert Tally.objects.get(span=Span.FRESH).waited == 3
+
+
 def test_batch_is_tallied_separately_by_name_and_queue(writer):
     ends = []
     for name, queue, wait in ("aq1", "aq2", "bq4", "ar8"):
