@@ -55,6 +55,28 @@ def test_backdated_jobs_at_the_front_hide_no_real_wait(place, count, with_pause)
     assert read(late_jobs) == [(7200, late.pk)]
 
 
+@pytest.mark.parametrize("place", PLACES)
+def test_many_backdated_jobs_hide_no_long_backlog(place):
+    for minutes in range(1, 41):
+        ready_job(now=now_plus(-60 * minutes), **place)
+    for _ in range(4):
+        ready_job(now=now_plus(-30), run_after=YESTERDAY, **place)
+
+    [(seconds, _)] = read(late_jobs)
+
+    assert 20 * 60 <= seconds <= 40 * 60
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_wait_behind_backdated_jobs_is_found_without_time_zone_support(place, settings):
+    settings.USE_TZ, settings.TIME_ZONE = False, "Asia/Tokyo"
+    late = ready_job(now=now_plus(-7200), **place)
+    for _ in range(4):
+        ready_job(now=now_plus(-30), run_after=YESTERDAY, **place)
+
+    assert read(late_jobs) == [(7200, late.pk)]
+
+
 def test_an_enqueue_time_from_a_wrong_clock_hides_no_wait():
     job = ready_job(now=now_plus(10**6), run_after=now_plus(-7200))
 

@@ -4,10 +4,10 @@ Such a job has waited only since its enqueue. But the indexes are sorted by due 
 jobs that have waited longer. Those are searched for only if the first job is backdated.
 """
 
-from collections.abc import Collection, Iterable
-from datetime import datetime
+from collections.abc import Collection, Iterable, Iterator
+from datetime import datetime, timedelta
 from itertools import batched, chain
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
@@ -23,6 +23,10 @@ from django_backwave.store.database.locking import force_index
 #: How many jobs are read from each end of the searched index ranges together, and at least of each range.
 MAX_ROWS = 5_000
 MIN_ROWS_PER_RANGE = 100
+
+#: Between those ends, this many jobs are read at each of several ages, of which this is the lowest.
+PROBE_SIZE = 20
+MIN_PROBE_AGE = timedelta(minutes=1)
 
 #: SQLite allows 500 SELECTs in a UNION.
 MAX_RANGES_PER_STATEMENT = 200
@@ -75,19 +79,35 @@ def find_longest_wait(
 ) -> Wait | None:
     """Return the longest wait among the due ``jobs``, which must be one index range sorted by due time.
 
-    This reads the first ``most`` jobs. A job that has waited longer than all of these came due before their
-    waits began, so it also reads ``most`` jobs backwards from that time.
+    The result is exact for up to ``most`` jobs, and otherwise a lower bound.
     """
-    waits: list[Wait] = []
-    for descending in (False, True):
-        due = jobs.filter(due_at__lt=min(waits).since) if waits else jobs.filter(due_at__lte=at)
-        due = due.order_by(timestamp_order("due_at", descending=descending))
-        rows = due.values_list("pk", "name", "due_at", "enqueued_at")[:most]
-        waits += (
-            Wait(waiting_since(due_at, enqueued_at, at), job_id, name)
-            for job_id, name, due_at, enqueued_at in rows
-            if name not in skip_names
-        )
-        if len(rows) < most:
-            break
+    waits = (
+        Wait(waiting_since(job.due_at, job.enqueued_at, at), job.id, job.name)
+        for job in _sample_due_jobs(jobs, to_utc(at), most, skip_names)
+        if job.name not in skip_names
+    )
     return min(waits, default=None)
+
+
+def _sample_due_jobs(
+    jobs: QuerySet[Job], at: datetime, most: int, skip_names: Collection[str]
+) -> Iterator[Any]:
+    """Yield the first ``most`` due jobs, and some of the later ones that may have waited longer.
+
+    Those came due before the first jobs' waits began, so ``most`` more are read backwards from that time.
+    A backlog may reach back further, so a few jobs are then read at twice the age, and so on.
+    """
+    rows = jobs.values_list("id", "name", "due_at", "enqueued_at", named=True)
+    first = list(rows.filter(due_at__lte=at).order_by(timestamp_order("due_at"))[:most])
+    yield from first
+    if len(first) < most:
+        return
+    starts = (waiting_since(job.due_at, job.enqueued_at, at) for job in first if job.name not in skip_names)
+    before, size = min(starts, default=at), most
+    backwards = rows.order_by(timestamp_order("due_at", descending=True))
+    while page := list(backwards.filter(due_at__lt=before)[:size]):
+        yield from page
+        next_age = max(2 * (at - to_utc(page[-1].due_at)), MIN_PROBE_AGE)
+        if next_age >= at - to_utc(first[-1].due_at):
+            return
+        before, size = at - next_age, min(most, PROBE_SIZE)
