@@ -1,6 +1,7 @@
 """``keep``: a succeeded job goes by its own time, and nobody takes it for one that never was."""
 
 import json
+import random
 from datetime import timedelta
 from io import StringIO
 from unittest import mock
@@ -266,6 +267,7 @@ def test_superseded_outbox_enqueue_creates_no_job_after_the_newer_is_pruned(cloc
 def test_keep_prunes_recent_jobs_first_and_older_history_incrementally(clock, monkeypatch):
     monkeypatch.setattr(retention, "PAGE_SIZE", 2)
     monkeypatch.setattr(retention, "MAX_PAGES", 1)
+    monkeypatch.setattr(random, "randrange", lambda end: 0)
     made, history = make_pruner(), []
     for task, minutes in (
         [(task_without_keep(), 1)] * 4
@@ -283,6 +285,28 @@ def test_keep_prunes_recent_jobs_first_and_older_history_incrementally(clock, mo
     advance_clock_and_prune(clock, made)
     advance_clock_and_prune(clock, made)
     assert remaining_ids() == set(history[:-1]) - {history[4]}
+
+
+@pytest.mark.parametrize("rule", ["keep", "KEEP_DONE"])
+def test_short_lived_workers_prune_a_backlog_behind_jobs_that_stay(rule, clock, monkeypatch):
+    monkeypatch.setattr(retention, "PAGE_SIZE", 3)
+    monkeypatch.setattr(retention, "MAX_PAGES", 1)
+    monkeypatch.setattr(retention, "BATCH_SIZE", 1)
+    if rule == "keep":
+        kept, prunable = task_without_keep(), mail_task()
+    else:
+        kept, prunable = mail_task(keep=365 * 86400), task_without_keep()
+    history = []
+    for task, hours in [(kept, 1)] * 6 + [(kept, 100)] + [(prunable, 1)] * 3:
+        history.append(task.enqueue(SECRET).id)
+        run_jobs()
+        clock.advance(hours=hours)
+    clock.advance(seconds=1 if rule == "keep" else make_runtime().keep_done)
+    monkeypatch.setattr(random, "randrange", lambda end: end // 2)
+
+    prune(clock)
+
+    assert remaining_ids() == set(history[:7])
 
 
 @pytest.mark.extra_on("mysql")
