@@ -304,7 +304,7 @@ def test_short_lived_workers_prune_a_backlog_behind_jobs_that_stay(rule, clock, 
     clock.advance(seconds=1 if rule == "keep" else make_runtime().keep_done)
     monkeypatch.setattr(random, "randrange", lambda end: end // 2)
 
-    prune(clock)
+    advance_clock_and_prune(clock)
 
     assert remaining_ids() == set(history[:7])
 
