@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from inspect import Parameter
 from typing import TYPE_CHECKING, Any
 
 from django.db import connection
 
 from django_backwave import mistakes
+from django_backwave.client.arguments.encode import encode_call
+from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.jobs import as_backwave_task
 from django_backwave.client.registry import signature_of
+from django_backwave.core import celery
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission, Window
 from django_backwave.core.states import GIVEN_UP
+from django_backwave.exceptions import InvalidArguments, InvalidJob
 from django_backwave.models import Job
 
 if TYPE_CHECKING:
@@ -48,21 +53,32 @@ def warn(task: AnyTask, job: NewJob, outcome: EnqueueResult, existing_job: JobRe
 
 
 def _is_caller_with_other_arguments(task: AnyTask, job: NewJob, outcome: EnqueueResult) -> bool:
+    if job.schema == celery.SCHEMA:  # no two messages are equal, and a task can't use a loop
+        return False
     caller = mistakes.calling_job.get()
     if caller is None or caller.job_id != outcome.job_id:
         return False
-    return bool(_arguments_by_name(task, caller.payload) != _arguments_by_name(task, job.payload))
-
-
-def _arguments_by_name(task: AnyTask, payload: str) -> Any:
-    """Return stored arguments in a form that doesn't depend on how the call was spelt."""
-    call, context = decode_json(payload), [None] if task.takes_context else []
     try:
-        bound = signature_of(task.func).bind_partial(*context, *call["args"], **call["kwargs"])
+        old, new = _arguments_by_name(task, caller.payload), _arguments_by_name(task, job.payload)
     except TypeError:  # a decorator takes other arguments than the function that it wraps
-        return call
-    bound.apply_defaults()
-    return bound.arguments
+        return parse_payload(caller.payload) != parse_payload(job.payload)
+    defaults = {name: _encoded_default(task, name) for name in old.keys() ^ new.keys()}
+    return defaults | old != defaults | new
+
+
+def _arguments_by_name(task: AnyTask, payload: str) -> dict[str, Any]:
+    """Return stored arguments by their parameters' names, whether they were passed by name or position."""
+    call, context = parse_payload(payload), [None] if task.takes_context else []
+    return signature_of(task.func).bind_partial(*context, *call.args, **call.kwargs).arguments
+
+
+def _encoded_default(task: AnyTask, name: str) -> Any:
+    """Return a parameter's default as an enqueue would store it, or ``Parameter.empty`` if it couldn't."""
+    default = signature_of(task.func).parameters[name].default
+    try:
+        return encode_call(as_backwave_task(task), [default], {}).call.args[0]
+    except (InvalidArguments, InvalidJob):
+        return Parameter.empty
 
 
 def _remedy_text(task: AnyTask, unique_for: Window | float, existing_job: JobResult) -> str:

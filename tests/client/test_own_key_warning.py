@@ -1,5 +1,8 @@
 """A handler whose enqueue only returns its own job is told so in the log."""
 
+from datetime import date
+from decimal import Decimal
+
 import pytest
 
 from django_backwave import job
@@ -42,3 +45,27 @@ def test_an_enqueue_after_the_handler_has_ended_is_not_logged(caplog):
     bill.enqueue("monday", after=500)
 
     assert "kind=own_key" not in caplog.text
+
+
+@job(key="report:{day}")
+def report(day, formats=("pdf",), fee=Decimal(1), render=print, **extra):
+    report.enqueue(day=day, **next_calls.pop())
+
+
+@pytest.mark.parametrize(
+    ("call", "is_logged"),
+    [
+        ({}, False),
+        ({"formats": ("pdf",), "fee": Decimal(1)}, False),
+        ({"fee": Decimal(2)}, True),
+        ({"render": None}, True),
+        ({"page": 2}, True),
+    ],
+)
+def test_typed_arguments_and_defaults_are_compared_by_value(caplog, call, is_logged):
+    next_calls[:] = [call]
+    report.enqueue(date(2027, 1, 1))
+
+    run_jobs()
+
+    assert ("kind=own_key" in caplog.text) == is_logged

@@ -282,3 +282,14 @@ def test_the_admin_finds_a_task_by_an_argument_and_says_how_to_send_it(tasks):
     for text in ("4711", "müller"):
         assert set(root.get(admin_url("job", "changelist"), {"q": text}).context["cl"].result_list) == wanted
     assert "celery call spell" in root.get(admin_url("job", "enqueue", wanted.pop().pk)).text
+
+
+def test_a_task_that_sends_its_own_duplicate_is_not_logged_as_a_mistake(define_task, caplog):
+    def sync(self):
+        return self.delay().state
+
+    sent = define_task(sync, bind=True, backwave={"key": "sync"}).delay()
+    run_jobs()
+
+    assert sent.result == "REVOKED"
+    assert "kind=own_key" not in caplog.text
