@@ -1,5 +1,6 @@
 """Runs the ``on_commit`` callbacks of an atomic loop's batch as if each row had committed by itself."""
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -9,6 +10,9 @@ from django.db import connections
 from django_backwave.features.steps.attempt_state import SharedStepState
 from django_backwave.features.steps.loop_position import LoopRows
 from django_backwave.store.database.transactions import catch_on_commit_errors
+
+#: The mean duration of callbacks follows about this many of the latest, as a server may slow down.
+RECENT_CALLBACKS = 20
 
 
 class _RowCallback(partial[None]):
@@ -21,6 +25,23 @@ class RowCallbacks:
     def __init__(self, state: SharedStepState) -> None:
         self._state = state
         self._connection: Any = connections[state.attempt.using]
+        self._own_count = 0  # the callbacks that came with the batch's transaction
+        self._pending_count = 0  # in the open batch
+        self._finished_count = 0  # in this attempt
+        self._mean_seconds = 0.0
+
+    def begin_batch(self) -> None:
+        """Note which callbacks the transaction has already, because they belong to no row."""
+        self._own_count = len(self._connection.run_on_commit)
+
+    def expected_seconds(self) -> float:
+        """Estimate how long the open batch's callbacks will take. Infinite until as many have been timed.
+
+        A batch must leave time for them, because those that a timeout or a deploy cuts off never run.
+        """
+        if self._pending_count > self._finished_count:
+            return math.inf
+        return self._pending_count * self._mean_seconds
 
     def bind_new_callbacks(self, rows: LoopRows) -> None:
         """Bind the callbacks of the latest call to its rows, so that they get those rows' idempotency keys.
@@ -28,11 +49,12 @@ class RowCallbacks:
         They run after the whole batch, and would otherwise all get the same key.
         """
         entries = self._connection.run_on_commit
-        for index in reversed(range(len(entries))):
+        for index in reversed(range(self._own_count, len(entries))):
             savepoints, callback, robust = entries[index]
             if isinstance(callback, _RowCallback):
                 break
             entries[index] = savepoints, _RowCallback(self._run_for_rows, rows, callback), robust
+            self._pending_count += 1
 
     def isolate_errors(self, step_name: str) -> None:
         """Log a failing callback, instead of letting it drop the callbacks of the other rows."""
@@ -41,8 +63,16 @@ class RowCallbacks:
 
     def _run_for_rows(self, rows: LoopRows, callback: Callable[[], object]) -> None:
         self._state.current_rows = rows
+        started_at = self._state.attempt.monotonic()
         try:
             callback()
         except BaseException as error:
             self._state.note_step_in_error(error)
             raise
+        finally:
+            self._note_finished(self._state.attempt.monotonic() - started_at)
+
+    def _note_finished(self, seconds: float) -> None:
+        self._pending_count -= 1
+        self._finished_count += 1
+        self._mean_seconds += (seconds - self._mean_seconds) / min(self._finished_count, RECENT_CALLBACKS)

@@ -209,3 +209,29 @@ def test_code_that_does_not_fit_the_position_holds_the_job_back(plain_workflow, 
     plain_workflow.run(DAY)
 
     assert (plain_workflow.end, balances()) == (("succeeded", 3), [1, 1, 1])
+
+
+def test_slow_commit_callbacks_shorten_the_batches_instead_of_timing_out(plain_workflow, clock):
+    def send_mail_after_commit(account):
+        transaction.on_commit(lambda: clock.advance(seconds=20))
+
+    runs = plain_workflow.start(
+        loop_over(create_accounts(6), send_mail_after_commit, atomic=True), timeout=60
+    )
+
+    assert [run.outcome for run in runs] == ["released", "released", "succeeded"]
+
+
+def test_batches_with_quick_commit_callbacks_grow_to_their_full_size(plain_workflow):
+    positions = set()
+
+    def note_position():
+        positions.add(plain_workflow.result.steps()[0].result)
+
+    plain_workflow.start(
+        loop_over(
+            create_accounts(15), lambda _: transaction.on_commit(note_position), batch_size=4, atomic=True
+        )
+    )
+
+    assert positions == {1, 3, 7, 11, 15}
