@@ -9,6 +9,7 @@ from django.db.models.query import ModelIterable
 from django_backwave.client.payload import short_repr
 from django_backwave.compat import Task
 from django_backwave.features.steps.keyset import database_to_read
+from django_backwave.features.steps.loop_filters import is_filtered_by_own_slice
 from django_backwave.store.database.aliases import is_alias_or_replica_of
 
 MAX_BATCH_SIZE = 100_000
@@ -42,6 +43,8 @@ def _describe_unpageable_query(rows: QuerySet[Any]) -> str | None:
         return "it needs model instances, which values() and values_list() don't return. Use only()."
     if query.is_sliced:
         return f"a sliced queryset can't be read in batches. {_RECORD_KEYS_FIRST}"
+    if is_filtered_by_own_slice(rows):
+        return f"a sliced subquery could choose other rows in each batch. {_RECORD_KEYS_FIRST}"
     if query.combinator:
         return f"{query.combinator}() can't be read in batches. Combine the conditions with Q objects."
     if query.distinct_fields:

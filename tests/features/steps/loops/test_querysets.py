@@ -6,14 +6,14 @@ from random import Random
 import pytest
 from django.contrib.auth.models import Group, User
 from django.db import connection
-from django.db.models import Count, Window
+from django.db.models import Count, OuterRef, Subquery, Window
 from django.db.models.functions import RowNumber
 from django.test.utils import CaptureQueriesContext
 
-from django_backwave import operations
+from django_backwave import Snooze, operations
 from tests.app.models import Account, GiftVoucher, Seat, Voucher
 from tests.features.steps.loops.support import balances, create_accounts, credit, loop_over
-from tests.features.steps.support import flow
+from tests.features.steps.support import DAY, flow
 
 pytestmark = pytest.mark.rest
 
@@ -193,3 +193,48 @@ def test_a_model_that_is_routed_only_for_reads_is_refused(plain_workflow, settin
     [run] = plain_workflow.start(loop_over(ACCOUNTS))
 
     assert "name the primary database with using()" in str(run.error)
+
+
+@pytest.mark.parametrize("wrap", [lambda keys: keys, Subquery], ids=["queryset", "Subquery"])
+def test_a_slice_that_was_moved_into_a_subquery_is_refused_too(plain_workflow, wrap):
+    create_accounts(4).filter(pk__in=[1, 4]).update(cents=-1)
+    two_poorest = ACCOUNTS.filter(pk__in=wrap(ACCOUNTS.order_by("cents", "-pk").values("pk")[:2]))
+
+    [run] = plain_workflow.start(loop_over(two_poorest, batch_size=1))
+
+    assert balances() == [-1, 0, 0, -1]
+    assert "a sliced subquery" in str(run.error)
+
+
+@pytest.mark.skipif(connection.vendor == "mysql", reason="MySQL has no LIMIT in a subquery of IN")
+def test_a_sliced_subquery_for_each_row_is_accepted(plain_workflow):
+    first_with_same_balance = ACCOUNTS.filter(cents=OuterRef("cents")).order_by("pk").values("pk")[:1]
+
+    plain_workflow.start(loop_over(create_accounts(3).filter(pk__in=first_with_same_balance), str))
+
+    assert plain_workflow.end == ("succeeded", 1)
+
+
+@pytest.mark.parametrize(
+    ("outer_rows", "state", "expected_balances"),
+    [(ACCOUNTS, "succeeded", [1, 1, 1]), (ACCOUNTS.filter(cents=0), "dead-lettered", [1, 0, 0])],
+    ids=["same list", "shrinking list"],
+)
+def test_numbered_loops_fail_if_their_querysets_have_moved(
+    plain_workflow, outer_rows, state, expected_balances
+):
+    snoozes = [Snooze(1)]
+
+    def credit_or_snooze(account):
+        if account.pk == 2 and snoozes:
+            raise snoozes.pop()
+        credit(account)
+
+    def handler(context):
+        for number, account in enumerate(outer_rows.order_by("pk")):
+            context.each(f"book:{number}", ACCOUNTS.filter(pk=account.pk), credit_or_snooze)
+
+    create_accounts(3)
+    plain_workflow.start(handler, until=DAY)
+
+    assert (plain_workflow.end[0], balances()) == (state, expected_balances)
