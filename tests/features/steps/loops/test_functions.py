@@ -235,3 +235,12 @@ def test_batches_with_quick_commit_callbacks_grow_to_their_full_size(plain_workf
     )
 
     assert positions == {1, 3, 7, 11, 15}
+
+
+def test_a_loop_that_has_paused_keeps_its_place_and_does_not_count_as_handed_back(plain_workflow, clock):
+    plain_workflow.start(
+        loop_over(create_accounts(2), lambda _: clock.advance(seconds=40)), timeout=60, limit=1
+    )
+
+    row = plain_workflow.row
+    assert (row.job_state.label, row.due_at, row.first_due_at) == ("ready", row.enqueued_at, None)
