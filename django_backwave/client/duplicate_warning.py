@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any
 
 from django.db import connection
 
-from django_backwave import mistakes
+from django_backwave import conf, mistakes
 from django_backwave.client.arguments.encode import encode_call
 from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.jobs import as_backwave_task
@@ -61,9 +62,20 @@ def _is_caller_with_other_arguments(task: AnyTask, job: NewJob, outcome: Enqueue
     try:
         old, new = _arguments_by_name(task, caller.payload), _arguments_by_name(task, job.payload)
     except TypeError:  # a decorator takes other arguments than the function that it wraps
-        return parse_payload(caller.payload) != parse_payload(job.payload)
+        return _differ(parse_payload(caller.payload), parse_payload(job.payload))
     defaults = {name: _encoded_default(task, name) for name in old.keys() ^ new.keys()}
-    return defaults | old != defaults | new
+    return Parameter.empty in defaults.values() or _differ(defaults | old, defaults | new)
+
+
+def _differ(old: Any, new: Any) -> bool:
+    """Compare stored values, in which two equal secrets have different ciphertexts."""
+    if old == new:
+        return False
+    if not conf.value("ENCRYPTION_KEYS"):
+        return True
+    from django_backwave.base import encryption
+
+    return not encryption.are_equal_calls(json.dumps(old, sort_keys=True), json.dumps(new, sort_keys=True))
 
 
 def _arguments_by_name(task: AnyTask, payload: str) -> dict[str, Any]:

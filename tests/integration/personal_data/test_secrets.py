@@ -297,3 +297,21 @@ def test_why_names_the_missing_key_of_a_steps_result(jobs, settings, clock):
     operations.run_now([result.id])
     run_jobs()
     assert jobs.seen == [MARKER]
+
+
+@pytest.mark.parametrize(("next_token", "is_logged"), [("first token", False), ("second token", True)])
+def test_enqueueing_the_own_key_is_logged_only_with_another_secret(
+    write_module, caplog, next_token, is_logged
+):
+    source = f"""
+        from django_backwave import Secret, job
+
+        @job(key="refresh")
+        def refresh(token: Secret):
+            refresh.enqueue(token={next_token!r})
+    """
+    import_module(write_module(source)).refresh.enqueue("first token")
+
+    run_jobs()
+
+    assert ("kind=own_key" in caplog.text) == is_logged
