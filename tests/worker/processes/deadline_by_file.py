@@ -4,6 +4,7 @@ A real deadline that is short enough to wait for might pass before a busy machin
 """
 
 import os
+import time
 from pathlib import Path
 
 import django
@@ -12,7 +13,11 @@ from django.core.management import execute_from_command_line
 
 class FileDeadline(float):
     def __le__(self, now):
+        time.sleep(float(os.environ.get("BACKWAVE_TEST_DEADLINE_CHECK_SECONDS", "0")))
         return Path(os.environ["BACKWAVE_TEST_DEADLINE_FILE"]).exists()
+
+    def __gt__(self, now):
+        return not self <= now
 
 
 if __name__ == "__main__":

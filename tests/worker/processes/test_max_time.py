@@ -17,15 +17,34 @@ pytestmark = [
 ]
 
 
+def start_worker_with_deadline_file(path, *arguments, **environment):
+    command = [sys.executable, "-m", "tests.worker.processes.deadline_by_file", "backwave_worker"]
+    environment |= {"DJANGO_SETTINGS_MODULE": SETTINGS, "BACKWAVE_TEST_DEADLINE_FILE": str(path)}
+    return Process(
+        [*command, "--max-time", "3600", "--shutdown-timeout", "0", "--poll", "0.05", *arguments],
+        child_environment() | environment,
+    )
+
+
+def test_a_worker_that_is_ready_only_after_the_deadline_starts_no_job(tmp_path):
+    due = enqueue("write", tmp_path / "journal", "too late")
+    (tmp_path / "deadline").touch()
+
+    # The slow check gives a poller that is already running the time to claim.
+    process = start_worker_with_deadline_file(tmp_path / "deadline", BACKWAVE_TEST_DEADLINE_CHECK_SECONDS="1")
+    try:
+        assert process.wait() == 0
+    finally:
+        process.end()
+
+    assert reload_job(due).attempt == 0
+    assert process.lines_with("action=time_reached")
+
+
 @pytest.mark.parametrize("arguments", [(), ("--drain",), ("--with", "sleep 600")], ids=str)
 def test_the_running_job_finishes_and_no_other_starts(tmp_path, arguments):
     running = BlockingJob(tmp_path / "job", "hold_obediently")
-    command = [sys.executable, "-m", "tests.worker.processes.deadline_by_file", "backwave_worker"]
-    process = Process(
-        [*command, "--max-time", "3600", "--shutdown-timeout", "0", "--poll", "0.05", *arguments],
-        child_environment()
-        | {"DJANGO_SETTINGS_MODULE": SETTINGS, "BACKWAVE_TEST_DEADLINE_FILE": str(tmp_path / "deadline")},
-    )
+    process = start_worker_with_deadline_file(tmp_path / "deadline", *arguments)
     try:
         running.wait_for("started 1")
         (tmp_path / "deadline").touch()
