@@ -25,17 +25,26 @@ from django_backwave.worker.database.sql_text import render_sql, split_statement
 #: If an attempt's first query comes later than this, the server may have closed the idle connection.
 LATE_FIRST_USE_SECONDS = 1.0
 
-#: Matches a statement whose effect outlasts its transaction, even after simple comments. This package's own
-#: ``PREPARE backwave_...`` and ``SET innodb_lock_wait...`` don't match. The group ``mysql`` has statements
-#: whose effect ends with the transaction on PostgreSQL, but not on MariaDB and MySQL.
-_SESSION_CHANGING_STATEMENT = re.compile(
-    r"""(?:^|;) (?: \s | --[^\n]* | /\*.{0,2000}?\*/ )*+
-        (?: SET\b\s*+(?!LOCAL\s|TRANSACTION\b|CONSTRAINTS\b|innodb_lock_wait)(?P<path>search_path)?
+#: Matches the start of every statement, with its simple comments, so that no comment is scanned twice.
+#: The group ``words`` is set if the statement's effect may outlast its transaction, except for this package's
+#: own ``PREPARE backwave_...`` and ``SET innodb_lock_wait...``. The group ``mysql`` has statements whose
+#: effect ends with the transaction on PostgreSQL, but not on MariaDB and MySQL.
+_STATEMENT_START = re.compile(
+    r"""; (?: \s | --[^\n]* | /\*.{0,2000}?\*/ )*+
+        (?P<words> SET\b\s*+(?!LOCAL\s|TRANSACTION\b|CONSTRAINTS\b|innodb_lock_wait)(?P<path>search_path)?
           | CREATE\s+(?:OR\s+REPLACE\s+)?(?:(?:LOCAL|GLOBAL)\s+)?TEMP
           | PREPARE\s+(?!\s|backwave_) | DECLARE\b | RESET\b | DISCARD\b
           | LISTEN\b | LOCK\s+TABLES\b | USE\b | ATTACH\b
-          | (?P<mysql> SET\s+LOCAL\b | LOCK\s+TABLE\b ) )""",
+          | (?P<mysql> SET\s+LOCAL\b | LOCK\s+TABLE\b ) | (?P<block> DO\b ) )?""",
     re.IGNORECASE | re.VERBOSE | re.DOTALL,
+)
+
+#: Only such a comment can hide what a statement is. Removing comments from a bulk insert would be slow.
+_COMMENT_AMONG_FIRST_WORDS = re.compile(r";[\w\s]*+(?:/\*|\*/|--|#)")
+
+#: Matches what may come before a statement in the body of DO, besides a semicolon.
+_BEFORE_STATEMENT_IN_BLOCK = re.compile(
+    r"\b(?:(?:BEGIN|THEN|ELSE|LOOP)\b|EXECUTE\s++(?:format\s*+\(\s*+)?(?:'|\$\w*+\$))", re.IGNORECASE
 )
 
 #: Matches the use of a temporary table or an assignment to a MySQL variable, anywhere in lowercased SQL.
@@ -180,13 +189,17 @@ def _changes_session(sql: str, params: Any, connection: Any) -> bool:
     has_temp = text.count("temp") > text.count("attempt")  # most of the store's statements say "attempt"
     if (has_temp or "@" in text) and _SESSION_CHANGING_CLAUSE.search(text):
         return True
-    if "/*" in sql or "--" in sql or "#" in sql:
+    if _COMMENT_AMONG_FIRST_WORDS.search(f";{sql}"):
         # Keep the original text too, because a quoted body, as that of DO, may hold statements.
         sql = ";".join([*split_statements(sql, connection.vendor), sql])
-    if ";" in sql:
-        return any(_outlasts_job(each, connection) for each in _SESSION_CHANGING_STATEMENT.finditer(sql))
-    found = _SESSION_CHANGING_STATEMENT.match(sql)
-    return found is not None and _outlasts_job(found, connection)
+    found = _find_session_statements(sql)
+    if any(each["block"] for each in found):
+        found += _find_session_statements(_BEFORE_STATEMENT_IN_BLOCK.sub(";", sql))
+    return any(_outlasts_job(each, connection) for each in found if not each["block"])
+
+
+def _find_session_statements(sql: str) -> list[re.Match[str]]:
+    return [each for each in _STATEMENT_START.finditer(f";{sql}") if each["words"]]
 
 
 def _outlasts_job(statement: re.Match[str], connection: Any) -> bool:

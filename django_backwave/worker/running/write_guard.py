@@ -87,9 +87,11 @@ class _GuardedTransaction:
         raise self.refused[-1]
 
     def warn_if_sql_ends_transaction(self, sql: Any, context: dict[str, Any]) -> None:
-        is_plain = isinstance(sql, str) and sql.lstrip()[:1].isalpha()
-        # Take only the first statement, because a later END may belong to the body of a trigger.
-        statement = sql if is_plain else _parse_statements(sql, context)[0]
+        statement = render_sql(sql, context) or ""
+        starts_with_word = statement.lstrip()[:1].isalpha()
+        if not starts_with_word:
+            # Take only the first statement, because a later END may belong to the body of a trigger.
+            statement = _parse_statements(statement, context)[0]
         if _ENDS_TRANSACTION.match(statement) or (
             self.connection.vendor == "mysql" and _ENDS_TRANSACTION_ON_MYSQL.match(statement)
         ):
@@ -97,7 +99,7 @@ class _GuardedTransaction:
                 f"{self.name} ends its atomic transaction with {statement.split()[0].upper()}, so its writes "
                 "can be repeated or lost. Leave that statement out, or move it to a job that isn't atomic."
             )
-            if is_plain:
+            if starts_with_word and isinstance(sql, str):
                 mistakes.warn("ended_transaction", self.name, text)
             else:
                 mistakes.log("ended_transaction", self.name, text)

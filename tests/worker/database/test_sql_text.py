@@ -4,12 +4,14 @@ import json
 import random
 from contextlib import closing
 from functools import partial
+from unittest import mock
 
 import pytest
 from django.db import connection, connections
 from psycopg.sql import SQL, Identifier
 
 from django_backwave import JobState, mistakes
+from django_backwave.worker.database import session_changes, sql_text
 from django_backwave.worker.database.sql_text import split_statements
 from django_backwave.worker.running.write_guard import writing_only_to
 from tests.app.models import Entry
@@ -47,6 +49,32 @@ def test_splitting_random_sql_removes_exactly_the_comments_and_quotes(vendor):
 
         assert len(statements) == chosen.count(";") + 1
         assert ";".join(statements).split() == [word for each in chosen for word in pieces[each]]
+
+
+@pytest.mark.parametrize("vendor", VENDOR_PIECES)
+def test_a_session_change_is_found_among_random_comments_and_quotes(vendor):
+    pieces, generator = PIECES | VENDOR_PIECES[vendor], random.Random(2)
+    blanks = [" ", *(each for each, words in pieces.items() if not words)]
+    database = mock.Mock(vendor=vendor)
+    for _ in range(500):
+        earlier = " ".join(generator.choices(list(pieces), k=3))
+        sql = "SELECT {} ;{}CREATE{}TEMPORARY TABLE t".format(earlier, *generator.choices(blanks, k=2))
+
+        assert session_changes._changes_session(sql, None, database), sql
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.only_on("postgres", "mysql")
+def test_the_values_of_a_bulk_statement_are_not_parsed():
+    sql = "SELECT 1 IN (1, 2), 'order #7; paid' /* app='shop' */"
+
+    with (
+        mock.patch.dict(sql_text._TOKENS, clear=True),  # makes any parsing raise
+        writing_only_to("default", "shop.job"),
+        connection.cursor() as cursor,
+    ):
+        cursor.execute(sql.encode())
+        assert not session_changes._changes_session(sql, None, connection)
 
 
 @pytest.mark.parametrize("opening", ["'", '"', "/*", "$a$", "--"])
