@@ -23,7 +23,8 @@ class SchedulesAddOn(AddOn):
         self._catch_up: DrainCatchUp | None = None
         is_wanted = runtime.given.get("schedules", not runtime.options.drain)
         if is_wanted and conf.jobs_database() in (runtime.using, runtime.handlers_using):
-            self._catch_up = DrainCatchUp(runtime.reporter) if runtime.options.drain else None
+            if runtime.options.drain:
+                self._catch_up = DrainCatchUp(runtime.reporter, runtime.given.get("supervisor"))
             scheduler = Scheduler(runtime, self._catch_up)
             self.threads, self._rules = [scheduler], scheduler.rules
 

@@ -9,6 +9,7 @@ import math
 
 from django_backwave.features.schedules.builds_in_progress import BUILD_TIMEOUT_SECONDS
 from django_backwave.worker import clock
+from django_backwave.worker.processes.child import SupervisorChannel
 from django_backwave.worker.reporter import Reporter
 
 #: How long a drain retries after a lock or an error. By then a hook that hangs has been reported as such.
@@ -18,14 +19,17 @@ MAX_RETRY_SECONDS = BUILD_TIMEOUT_SECONDS + 5.0
 class DrainCatchUp:
     """The scheduler's progress in a drain. The scheduler's thread writes it, and other threads read it."""
 
-    def __init__(self, reporter: Reporter) -> None:
+    def __init__(self, reporter: Reporter, supervisor: SupervisorChannel | None) -> None:
         self._reporter = reporter
+        self._supervisor = supervisor
         self._give_up_at = math.inf
         self.has_ended = self.has_given_up = False
 
     def record_poll(self, *, has_caught_up: bool, must_wait: bool) -> None:
         """Record a poll's result. ``must_wait`` says that the scheduler can do nothing more right now."""
         if has_caught_up:
+            if self._supervisor is not None:
+                self._supervisor.send_schedules_done()
             self.has_ended = True
         elif clock.monotonic() >= self._give_up_at:
             self._reporter.log(

@@ -78,6 +78,7 @@ class _ChildRestartState:
     start_at: float = 0.0
     closed: bool = False  # the child is not restarted after its exit
     drained: bool = False  # the last child has finished its ``--drain``
+    are_schedules_done: bool = False  # a child's ``--drain`` has enqueued all due schedules
 
     @property
     def label(self) -> str:
@@ -258,7 +259,7 @@ class Supervisor:
 
     def _child_variables(self, seat: _ChildRestartState) -> dict[str, str]:
         variables = {}
-        if seat.drained:
+        if seat.drained or seat.are_schedules_done:
             variables[REPEATED_DRAIN_VARIABLE] = "1"
         if self._deadline < math.inf:
             variables[DEADLINE_VARIABLE] = str(self._deadline)
@@ -274,6 +275,7 @@ class Supervisor:
             return
         child.close()
         seat.child = None
+        seat.are_schedules_done |= child.are_schedules_done
         # An exit is clean if the child has said so in its last message. The exit code is ignored, because a
         # failure after that message, as in an ``atexit`` function, affects no job.
         is_clean = child.end is not None

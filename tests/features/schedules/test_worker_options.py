@@ -44,10 +44,11 @@ def test_a_drain_runs_missed_occurrences_once(schedule, jobs):
         assert job_states() == [JobState.SUCCEEDED] * jobs
 
 
-def test_a_drain_ends_although_a_job_outlasts_its_schedules_interval():
+@pytest.mark.parametrize("arguments", [(), ("--processes", "1", "--max-jobs", "1")], ids=str)
+def test_a_drain_ends_although_a_job_outlasts_its_schedules_interval(arguments):
     drain_years_ago("frequent")
 
-    assert drain("frequent").code == 0
+    assert drain("frequent", *arguments).code == 0
     assert set(job_states()) == {JobState.SUCCEEDED}
 
 
