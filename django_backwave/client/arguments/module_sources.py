@@ -4,6 +4,7 @@ import ast
 import inspect
 import sys
 import tokenize
+import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache, lru_cache
@@ -15,6 +16,9 @@ _SKIPPED_PACKAGES = frozenset({"django", "django_backwave", *sys.stdlib_module_n
 
 #: How many packages may pass a name on. This also ends a cycle of imports.
 _MAX_REEXPORTS = 4
+
+#: The file name under which source is parsed, so that a filter can match its warnings and no others.
+_PARSED_FILE_NAME = "<source read by django_backwave>"
 
 
 def module_source(name: str) -> str:
@@ -30,8 +34,10 @@ def module_source(name: str) -> str:
 
 def parse_source(source: str) -> ast.Module:
     """Return a module's syntax tree, which is empty if the source is invalid."""
+    # Don't repeat the compiler's warnings, or fail under ``-W error``. catch_warnings() isn't thread-safe.
+    warnings.filterwarnings("ignore", module=_PARSED_FILE_NAME)
     try:
-        return ast.parse(source)
+        return ast.parse(source, _PARSED_FILE_NAME)
     except (SyntaxError, ValueError, RecursionError):  # the file may have been edited since its import
         return ast.Module([], [])
 

@@ -2,6 +2,7 @@
 
 import compileall
 import sys
+import warnings
 from importlib import import_module, invalidate_caches
 from textwrap import dedent, indent
 from uuid import uuid4
@@ -159,6 +160,19 @@ def test_string_is_refused_if_the_source_file_is_missing(write_module, tmp_path,
     invalidate_caches()
 
     assert_needs_wrapped_secret(import_module(name).handler)
+
+
+@pytest.mark.parametrize("action", ["always", "error"])
+def test_source_with_an_invalid_escape_is_read_without_a_warning(define, action):
+    statement = "from django_backwave import Secret as Token"
+    with warnings.catch_warnings(action="ignore"):  # as silent as an import of compiled code
+        module = define("Token", for_type_checkers=statement, header=rf"PATTERN = '\d {action}'")
+
+    with warnings.catch_warnings(record=True, action=action, category=SyntaxWarning) as caught:
+        module.handler.enqueue(MARKER)
+
+    assert caught == []
+    assert columns_with_marker() == set()
 
 
 def test_undefined_name_secret_means_nothing_without_keys(define, settings):
