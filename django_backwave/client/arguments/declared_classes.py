@@ -10,6 +10,7 @@ import inspect
 import sys
 import typing
 from collections.abc import Iterable
+from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
@@ -146,7 +147,9 @@ def _find_secret(hints: list[Hint]) -> tuple[bool, bool]:
 def _may_import_secret(hints: list[Hint]) -> bool:
     """Whether the project has imported ``Secret``, or these annotations' modules may, for type checkers."""
     visited = DeclaredClasses()
-    visited.add(hints, exact=False)  # evaluating "django_backwave.Secret" imports it
+    for hint in hints:
+        with suppress(Exception):  # an annotation may be any object, such as a lazy one that can't load
+            visited.add([hint], exact=False)  # evaluating "django_backwave.Secret" imports it
     return SECRET_MODULE in sys.modules or any(map(may_import_secret_for_type_checkers, visited.modules()))
 
 

@@ -175,6 +175,14 @@ def test_source_with_an_invalid_escape_is_read_without_a_warning(define, action)
     assert columns_with_marker() == set()
 
 
+def test_annotation_that_raises_when_inspected_is_ignored_without_secrets(define, settings, monkeypatch):
+    use_keys(settings)
+    monkeypatch.delitem(sys.modules, SECRET_MODULE)
+    header = "from django.utils.functional import SimpleLazyObject\nLazy = SimpleLazyObject(lambda: 1 / 0)"
+
+    assert define("Lazy", header=header).handler.enqueue(1).args == [1]
+
+
 def test_undefined_name_secret_means_nothing_without_keys(define, settings):
     use_keys(settings)
 
