@@ -218,6 +218,7 @@ def test_failed_log_write_buffers_the_newest_logs_and_reports_dropped_ones(db, m
 
 def test_prune_deletes_logs_with_their_jobs_and_orphaned_logs(configure_logs, monkeypatch):
     monkeypatch.setattr(store, "PRUNE_BATCH_SIZE", 1)
+    monkeypatch.setattr(store, "pick_random_prune_start", None)
     results = [handlers.says.enqueue(each) for each in "abcd"]
     run_jobs()
 
