@@ -52,9 +52,8 @@ resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 @receiver(runner_started)
 def _started(**_):
     append_line(FOLDER / "runners", f"started {os.getpid()}")
-    atexit.register(
-        append_line, FOLDER / "atexit", str(os.getpid())
-    )  # where libraries send their last traces
+    # Libraries send their last traces at the exit.
+    atexit.register(append_line, FOLDER / "atexit", str(os.getpid()))
     if (FOLDER / "refuse").exists():
         raise RuntimeError("no licence")
     if (FOLDER / "hang").exists():
