@@ -23,7 +23,8 @@ ROWS = int(os.environ.get("BACKWAVE_TEST_ROWS", 200_000))
 FILL = f"""
     INSERT INTO {JOB_TABLE} (id, name, queue, payload, enqueued_at, max_attempts, backoff_base, backoff_cap,
         backoff_jitter, attempt, failures, cause, worker, priority, due_at, state)
-    SELECT lpad(to_hex(n), 32, '0')::uuid, '{JOB_NAME}', 'mail', '[]', now(), 3, 2, 300, 0, 0, 0, '', '',
+    SELECT lpad(to_hex(n), 32, '0')::uuid, '{JOB_NAME}', 'mail', '[]', now() - interval '1 hour',
+           3, 2, 300, 0, 0, 0, '', '',
            (tenth = 8)::int, now() + (tenth = 8)::int * interval '1 day' - interval '1 hour',
            CASE WHEN tenth < 8 THEN {JobState.SUCCEEDED} ELSE {JobState.READY} END
       FROM (SELECT n, n / {ROWS // 10} AS tenth FROM generate_series(0, {ROWS - 1}) n) numbers

@@ -136,6 +136,7 @@ def test_batched_scan_finds_every_stranded_child_among_waiting_jobs(monkeypatch,
 
 def test_worker_scans_for_stranded_children_periodically_and_logs_them(monkeypatch):
     monkeypatch.setattr(stranded_children, "BATCH_SIZE", 2)
+    monkeypatch.setattr(stranded_children, "rows_from_random_id", lambda rows: rows.filter(pk=0))
     at = 0
     monkeypatch.setattr(clock, "monotonic", lambda: at)
     first, _, last = enqueue_jobs(3, enqueue_job())
