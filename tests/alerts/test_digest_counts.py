@@ -135,6 +135,7 @@ def test_too_many_held_jobs_give_a_lower_bound(inbox, monkeypatch):
 @pytest.mark.parametrize(("checked", "beginning"), [(3, "3 jobs wait"), (2, "At least 2 jobs wait")])
 def test_stranded_job_count_is_a_lower_bound_above_the_read_limit(inbox, monkeypatch, checked, beginning):
     set_read_bounds(monkeypatch, children=checked)
+    monkeypatch.setattr("django_backwave.monitoring.reads.waiting_sample.MIN_PAGE_SIZE", checked)
     enqueue_jobs(3, parent := enqueue_job())
     Job.objects.filter(pk=parent.id).delete()
 

@@ -104,7 +104,7 @@ def shop(example):
     return names
 
 
-def run_doctest(example):
+def exec_module(example):
     """Run an example, and return doctest's report of its failures.
 
     `schedule()` refuses calls outside an import, which it recognises by a caller with this function's name.
@@ -134,7 +134,7 @@ def test_an_example_gives_the_results_that_it_shows(name, empty_registries):
 
     assert any(f"{function}(" in step.source for step in example.examples), "no example calls it"
     assert any(step.want for step in example.examples), "the example shows no result"
-    if report := run_doctest(example):
+    if report := exec_module(example):
         pytest.fail(report, pytrace=False)
 
 

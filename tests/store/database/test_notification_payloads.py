@@ -55,12 +55,12 @@ class TestReceivedNotifications:
         monkeypatch.setattr(notify, "_throttle", Throttle(lambda: 0.0))
         with second_connection() as alias:
             subscription, received = Subscription(alias), set()
-            receive = subscription._drain
+            receive = subscription._reader.read
 
             def read():
                 notify_with_queue_name_only("end")
                 wait_until(lambda: received.update(receive()) or any(each[2] == "end" for each in received))
-                subscription._drain = lambda: received
+                subscription._reader.read = lambda: received
                 return [each for each in subscription.read_notices() if each.queue != "end"]
 
             yield read
