@@ -206,7 +206,7 @@ def test_a_slice_that_was_moved_into_a_subquery_is_refused_too(plain_workflow, w
     assert "a sliced subquery" in str(run.error)
 
 
-@pytest.mark.skipif(connection.vendor == "mysql", reason="MySQL has no LIMIT in a subquery of IN")
+@pytest.mark.only_on("sqlite", "postgres")  # MySQL has no LIMIT in a subquery of IN
 def test_a_sliced_subquery_for_each_row_is_accepted(plain_workflow):
     first_with_same_balance = ACCOUNTS.filter(cents=OuterRef("cents")).order_by("pk").values("pk")[:1]
 
