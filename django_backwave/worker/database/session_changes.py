@@ -192,14 +192,13 @@ def _changes_session(sql: str, params: Any, connection: Any) -> bool:
     if _COMMENT_AMONG_FIRST_WORDS.search(f";{sql}"):
         # Keep the original text too, because a quoted body, as that of DO, may hold statements.
         sql = ";".join([*split_statements(sql, connection.vendor), sql])
-    found = _find_session_statements(sql)
+    # This runs for each query, so an ordinary one must cost no further Python call.
+    found = [each for each in _STATEMENT_START.finditer(f";{sql}") if each["words"]]
+    if not found:
+        return False
     if any(each["block"] for each in found):
-        found += _find_session_statements(_BEFORE_STATEMENT_IN_BLOCK.sub(";", sql))
-    return any(_outlasts_job(each, connection) for each in found if not each["block"])
-
-
-def _find_session_statements(sql: str) -> list[re.Match[str]]:
-    return [each for each in _STATEMENT_START.finditer(f";{sql}") if each["words"]]
+        found += _STATEMENT_START.finditer(_BEFORE_STATEMENT_IN_BLOCK.sub(";", f";{sql}"))
+    return any(_outlasts_job(each, connection) for each in found if each["words"] and not each["block"])
 
 
 def _outlasts_job(statement: re.Match[str], connection: Any) -> bool:
