@@ -23,7 +23,7 @@ from django_backwave.store.postgres import engine as postgres
 
 
 class SettleAndClaim(Protocol):
-    """Does what ``Engine.settle`` and then ``Engine.claim`` do, in one statement."""
+    """Does what ``Engine.settle`` and then ``Engine.claim`` do, in one round trip."""
 
     def __call__(
         self,
@@ -83,12 +83,16 @@ class Engine(Protocol):
 
     @property
     def settle_and_claim(self) -> SettleAndClaim | None:
-        """The function that settles and claims in one statement, or None if the database can't do that."""
+        """The function that settles and claims in one round trip, or None if the database can't do that."""
 
     def write_atomic_success(
         self, settlement: Settlement, *, worker: str, using: str, now: datetime | None
     ) -> CompletionResult:
         """Write an atomic job's success through the fence, in the handler's transaction."""
+
+    @property
+    def advances_sequences(self) -> bool:
+        """Whether writing an outcome also frees the next job of its sequence. Otherwise the caller must."""
 
     def list_lanes(self, queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
         """Return a page of a queue's lane names in descending order, and whether there may be more."""

@@ -16,6 +16,7 @@ from django.db.models import QuerySet
 from django_backwave.core.states import PENDING
 from django_backwave.models import Job, JobSequence, Key
 from django_backwave.store import sequences
+from django_backwave.store.common.sequence_rows import row_id_for
 from django_backwave.store.database.locking import is_postgres, lock_rows, skip_locked, write_transaction
 from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.enqueue.unique import existing_jobs, key_rows
@@ -67,7 +68,7 @@ def _lock_until_blocked(
     sequence_names: Collection[str], key_ids: Collection[UUID], job_ids: Collection[UUID], using: str
 ) -> QuerySet[Any] | None:
     """Lock rows until one is held by another transaction; return a query for that row, or None."""
-    sequence_ids = {sequences.row_id_for(name) for name in sequence_names}
+    sequence_ids = {row_id_for(name) for name in sequence_names}
     if (held := _lock_ids_until_blocked(JobSequence.objects.using(using), sequence_ids)) is not None:
         return held
     # Also lock the sequences that had no row to lock above, because all their jobs have ended.

@@ -9,6 +9,7 @@ from django_backwave.store.portable.scan import scan
 from django_backwave.store.portable.settle import settle
 
 __all__ = [
+    "advances_sequences",
     "claim",
     "insert",
     "insert_latches",
@@ -23,4 +24,5 @@ __all__ = [
     "write_atomic_success",
 ]
 
+advances_sequences = False
 settle_and_claim: None = None

@@ -13,7 +13,7 @@ from django_backwave.store.common.settlements import CompletionResult, Settlemen
 from django_backwave.store.common.tags import insert_tags
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.postgres import plan_cache
+from django_backwave.store.postgres import plan_cache, sequences
 
 #: How long the fenced UPDATE waits if the job's row is locked.
 LOCK_WAIT_MILLISECONDS = 10_000
@@ -52,6 +52,8 @@ def write_atomic_success(
     insert_tags({settlement.job_id: settlement.tags}, using=using)
     failpoint("complete: tags written")
     trim_history([settlement], [settlement.key], using=using)
+    if sequence := settlement.report.job.sequence:
+        sequences.advance_after_atomic_success(sequence, using=using, now=now)
     return CompletionResult.HAS_CHILDREN if row[0] else CompletionResult.DONE
 
 

@@ -8,6 +8,7 @@ from django_backwave.store.postgres.renew import renew
 from django_backwave.store.postgres.scan import scan
 
 __all__ = [
+    "advances_sequences",
     "claim",
     "insert",
     "insert_latches",
@@ -21,3 +22,5 @@ __all__ = [
     "settle_and_claim",
     "write_atomic_success",
 ]
+
+advances_sequences = True

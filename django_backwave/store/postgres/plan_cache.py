@@ -10,10 +10,11 @@ is not derived from psycopg's ``ClientCursor`` has the same effect.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import starmap
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -21,6 +22,7 @@ from django.db import DatabaseError, connections, transaction
 
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import sqlstate
+from django_backwave.store.database.notify import uses_psycopg3
 from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.database.transactions import is_behind_pooler
 
@@ -56,9 +58,10 @@ _prepared_names: WeakKeyDictionary[Any, set[str] | None] = WeakKeyDictionary()
 
 
 class _PreparedStatement(NamedTuple):
-    """A statement's name, its PREPARE and EXECUTE commands, and its parameter names in order."""
+    """A statement's name and SQL, its PREPARE and EXECUTE commands, and its parameter names in order."""
 
     name: str
+    sql: str
     prepare: str
     execute: str
     parameters: tuple[str, ...]
@@ -82,8 +85,41 @@ def fetch(label: str, sql: str, values: Mapping[str, Any], *, using: str) -> lis
         if names is None or not binds_client_side(cursor):
             cursor.execute(sql, values)
         else:
-            _execute_prepared(cursor, _build_prepared_statement(label, sql), sql, values, names)
+            _execute_prepared(cursor, [_build_prepared_statement(label, sql)], values, names)
         rows: list[tuple[Any, ...]] = cursor.fetchall()
+        return rows
+
+
+def can_fetch_together(using: str) -> bool:
+    """Whether ``fetch_together`` works on this connection. psycopg2 would return only the last result."""
+    connection = connections[using]
+    is_own = connection.settings_dict.get(KEEPS_PLANS_SETTING) and not connection.in_atomic_block
+    if (
+        not (is_own and uses_psycopg3(using))
+        or _get_prepared_names(connection, _has_planner_settings) is None
+    ):
+        return False
+    with connection.cursor() as cursor:
+        return binds_client_side(cursor)
+
+
+def fetch_together(
+    labelled: Sequence[tuple[str, str]], values: Mapping[str, Any], *, using: str
+) -> list[tuple[Any, ...]]:
+    """Run (label, SQL) pairs in one round trip and one transaction, and return the rows of all of them.
+
+    Each statement sees the writes of those before it, and all have the same ``statement_timestamp()``.
+    """
+    connection = connections[using]
+    names = _get_prepared_names(connection, _has_planner_settings)
+    with connection.cursor() as cursor:
+        if names is None:
+            cursor.execute("; ".join(sql for _, sql in labelled), values)
+        else:
+            _execute_prepared(cursor, list(starmap(_build_prepared_statement, labelled)), values, names)
+        rows: list[tuple[Any, ...]] = cursor.fetchall()
+        while cursor.nextset():
+            rows += cursor.fetchall()
         return rows
 
 
@@ -98,7 +134,7 @@ def execute_write(label: str, sql: str, values: Mapping[str, Any], *, using: str
         if names is None or not binds_client_side(cursor):
             cursor.execute(sql, values)
         else:
-            _execute_prepared(cursor, statement, sql, values, names)
+            _execute_prepared(cursor, [statement], values, names)
             if cursor.statusmessage == "SET":  # psycopg 3 shows the first result, psycopg2 the last
                 cursor.nextset()
         return int(cursor.rowcount)
@@ -191,22 +227,24 @@ def _has_planner_settings(connection: Any) -> bool:
 
 
 def _execute_prepared(
-    cursor: Any, statement: _PreparedStatement, sql: str, values: Mapping[str, Any], names: set[str]
+    cursor: Any, statements: Sequence[_PreparedStatement], values: Mapping[str, Any], names: set[str]
 ) -> None:
     try:
-        if statement.name not in names:
-            cursor.execute(statement.prepare)
-            names.add(statement.name)
-        cursor.execute(statement.execute, [values[parameter] for parameter in statement.parameters])
+        for statement in statements:
+            if statement.name not in names:
+                cursor.execute(statement.prepare)
+                names.add(statement.name)
+        given = [values[parameter] for each in statements for parameter in each.parameters]
+        cursor.execute("; ".join([each.execute for each in statements]), given)
     except DatabaseError as error:
         if sqlstate(error) not in _PLAN_ERRORS:
             raise
-        # The statement failed before it had any effect, so it is safe to resend it unprepared.
+        # The error has undone all of the statements, so it is safe to resend them unprepared.
         _prepared_names[cursor.db.connection] = None
         if cursor.db.in_atomic_block:
             with cursor.db.wrap_database_errors:
                 cursor.db.connection.rollback()  # the next statement begins the transaction again
-        cursor.execute(sql, values)
+        cursor.execute("; ".join(each.sql for each in statements), values)
 
 
 @lru_cache(maxsize=64)
@@ -220,5 +258,5 @@ def _build_prepared_statement(label: str, sql: str, before: str = "") -> _Prepar
     name = f"backwave_{label}_{blake2b(text.encode(), digest_size=8).hexdigest()}"
     given = f"({', '.join(['%s'] * len(numbers))})" if numbers else ""
     return _PreparedStatement(
-        name, f"PREPARE {name} AS {text}", f"{before}EXECUTE {name}{given}", tuple(numbers)
+        name, sql, f"PREPARE {name} AS {text}", f"{before}EXECUTE {name}{given}", tuple(numbers)
     )

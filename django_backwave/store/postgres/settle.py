@@ -9,7 +9,7 @@ from django.db import connections
 from django_backwave.core.bounds import MAX_SECONDS
 from django_backwave.core.outcome import CANCEL_CAUSE, Decision, ErrorInfo
 from django_backwave.core.states import CANCELLED, SUCCEEDED, AttemptOutcome
-from django_backwave.models import Attempt, Job, Tag
+from django_backwave.models import Attempt, Job, Latch, Tag
 from django_backwave.store import fence
 from django_backwave.store.common import end_columns
 from django_backwave.store.common.settlements import Settlement
@@ -17,13 +17,20 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.postgres import arrays
 from django_backwave.store.postgres.statement_parts import SQLFragment, summary_row_sql
 
+#: Conditions for the jobs that a settle writes. An enqueue can't flag a parent that is running, so the first
+#: condition misses such children, and leaves them to the sweep. The second costs an index lookup per job.
+NOT_FLAGGED_AS_PARENT = "j.latching IS NULL"
+HAS_NO_CHILDREN = f"""{NOT_FLAGGED_AS_PARENT} AND (
+    SELECT l.id FROM "{Latch._meta.db_table}" l WHERE l.parent_id = j.id AND l.ended_as IS NULL LIMIT 1
+) IS NULL"""
+
 
 def build_settle_fragment(
-    settlements: Sequence[Settlement], using: str, now: datetime | None, *, with_parents: bool
+    settlements: Sequence[Settlement], using: str, now: datetime | None, *, only_if: str
 ) -> SQLFragment:
     """Return the SQL and the parameters that write these outcomes, ready to be combined with a claim.
 
-    The SQL skips jobs that have children, unless ``with_parents`` is set.
+    The SQL skips the jobs that fail the condition ``only_if``.
     """
     quote = connections[using].ops.quote_name
     tagged = [settlement for settlement in settlements if settlement.tags]
@@ -34,7 +41,7 @@ def build_settle_fragment(
         clock.current_time_sql(now),
         clock.time_evaluated_once_sql(now),
         notifies=notify.is_enabled(),
-        with_parents=with_parents,
+        only_if=only_if,
     )
     values = {
         **_settlement_arrays(settlements),
@@ -69,7 +76,7 @@ def _settle_sql(
     shared_now_sql: str,
     *,
     notifies: bool,
-    with_parents: bool,
+    only_if: str,
 ) -> str:
     # ``mine`` locks the rows that pass the fence. In it, ``place`` is a settlement's position in the batch,
     # and ``asked`` says that the job's cancel was requested.
@@ -99,7 +106,7 @@ def _settle_sql(
                 SELECT j.cancel_requested_at IS NOT NULL AS asked, COALESCE(j.unstarted, 0) AS unstarted
                   FROM {jobs} j
                  WHERE {fence.GUARD.format(instant=now_sql)}
-                   {"" if with_parents else "AND j.latching IS NULL"}
+                   AND {only_if}
                    FOR NO KEY UPDATE OF j SKIP LOCKED) held
         ), settled AS (
             UPDATE {jobs} j

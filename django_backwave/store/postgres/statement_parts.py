@@ -13,7 +13,7 @@ from django_backwave.store.postgres import arrays
 
 @dataclass(frozen=True, slots=True)
 class SQLFragment:
-    """The SQL of a claim or of a settle, in pieces from which one statement for both can be assembled.
+    """The SQL of a claim, a settle or a sequence's advance, in pieces that can share one statement.
 
     ``tables`` holds the common table expressions, ``select`` the final SELECT, and ``values`` the parameters.
     """
@@ -24,19 +24,22 @@ class SQLFragment:
     values: dict[str, Any]
 
 
-#: The positions of the string and of the number in a row from ``summary_row_sql()``.
+#: The positions of the string, the number and the queue in a row from ``summary_row_sql()``.
 SUMMARY_TEXT_INDEX = 1 + CLAIMED_COLUMNS.index("payload")
 SUMMARY_NUMBER_INDEX = 1 + CLAIMED_COLUMNS.index("attempt")
+SUMMARY_QUEUE_INDEX = 1 + CLAIMED_COLUMNS.index("queue")
 
 
 @cache
-def summary_row_sql(using: str, *, text: str = "NULL::text", number: str = "NULL::int") -> str:
-    """Return a SELECT for one row that carries a string or a number, and is otherwise NULL.
+def summary_row_sql(
+    using: str, *, text: str = "NULL::text", number: str = "NULL::int", queue: str = "NULL::varchar"
+) -> str:
+    """Return a SELECT for one row that carries a string, a number or a queue's name, and is otherwise NULL.
 
     The row has the column types of a claimed job, so that it can share a UNION with the claimed jobs. One
     such row reports a whole settle, because one row per job would be most of a busy worker's traffic.
     """
     kinds = (arrays.column_type(Job._meta.get_field(name), using) for name in CLAIMED_COLUMNS)
     row = [f"NULL::{kind}" for kind in ("bool", *kinds, *["timestamp"] * 3, "float8", "float8", "bool")]
-    row[SUMMARY_TEXT_INDEX], row[SUMMARY_NUMBER_INDEX] = text, number
+    row[SUMMARY_TEXT_INDEX], row[SUMMARY_NUMBER_INDEX], row[SUMMARY_QUEUE_INDEX] = text, number, queue
     return f" SELECT {', '.join(row)}"

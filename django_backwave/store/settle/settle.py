@@ -37,6 +37,7 @@ from django_backwave.store.database.locking import force_primary_key, skip_locke
 from django_backwave.store.engines import get_engine
 from django_backwave.store.latches.unblock import unblock_children
 from django_backwave.store.limits import gates
+from django_backwave.store.postgres.plan_cache import can_fetch_together
 
 
 def settle(
@@ -71,17 +72,9 @@ def settle(
     verdicts |= _write_batch_or_one_by_one(settlements, worker=worker, using=using, now=now)
     _notify_released_jobs(settlements, verdicts, using=using)
     verdicts = _add_unwritten_verdicts(verdicts, settlements, worker=worker, using=using, now=now)
-    # The engine's fast path skips jobs that have children. A job that gained its first child after the claim
-    # is therefore skipped, and gets the verdict LOCKED. So retry the LOCKED reports once: ``passed_over``
-    # selects the slower path, which handles children, and also ends this recursion.
-    to_retry = [
-        each.report._replace(passed_over=True)
-        for each in settlements
-        if verdicts[each.key] is SettleVerdict.LOCKED
-    ]
-    if to_retry and not _may_affect_other_jobs(settlements):
-        verdicts |= settle(to_retry, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
-    return verdicts
+    return verdicts | _retry_skipped_parents(
+        settlements, verdicts, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now
+    )
 
 
 def settle_and_claim(
@@ -93,24 +86,29 @@ def settle_and_claim(
     using: str,
     now: datetime | None = None,
 ) -> tuple[dict[AttemptKey, SettleVerdict], ClaimResult]:
-    """Do what ``settle`` and then ``claim`` do, in one statement where that is possible.
+    """Do what ``settle`` and then ``claim`` do, in one round trip where that is possible.
 
-    Only PostgreSQL has that statement. The statement can't resolve an uncertain commit, unblock children or
-    enqueue reactions, so a batch that may need any of that takes two calls. A job that gained its first child
-    after the claim gets the verdict LOCKED here, and is written when the driver resends its report.
+    Only PostgreSQL can do that. Its SQL can't resolve an uncertain commit, unblock children or enqueue
+    reactions, so a batch that may need any of that takes two calls. Outside a sequence, a job that gained its
+    first child after the claim gets the verdict LOCKED, and is written when the driver resends its report.
 
     If this raises, the database may have applied both parts, neither, or only the settle.
     """
-    in_one_statement = get_engine(using).settle_and_claim
-    in_doubt = any(isinstance(report.outcome, InDoubt) for report in reports)
+    in_one_round_trip = get_engine(using).settle_and_claim
     settlements = [
         build_settlement(report, unroutable_grace=unroutable_grace) for report in _sort_in_lock_order(reports)
     ]
-    if in_one_statement is not None and not in_doubt and not _may_affect_other_jobs(settlements):
+    has_sequences = any(report.job.sequence for report in reports)
+    if (
+        in_one_round_trip is not None
+        and not any(isinstance(report.outcome, InDoubt) for report in reports)
+        and not _may_affect_other_jobs(settlements, using)
+        and (not has_sequences or _can_claim_freed_jobs(request, using))
+    ):
         _apply_slowdowns_and_refunds(reports, using, now)
         windowed = add_search_windows(request, using=using, now=now)
         try:
-            verdicts, result = in_one_statement(settlements, windowed, worker=worker, using=using, now=now)
+            verdicts, result = in_one_round_trip(settlements, windowed, worker=worker, using=using, now=now)
         except Exception as error:
             if not is_data_rejected(error):
                 raise
@@ -118,6 +116,15 @@ def settle_and_claim(
         else:
             _notify_released_jobs(settlements, verdicts, using=using)
             verdicts = _add_unwritten_verdicts(verdicts, settlements, worker=worker, using=using, now=now)
+            if has_sequences:  # a whole sequence would wait for the driver to resend the report
+                verdicts |= _retry_skipped_parents(
+                    settlements,
+                    verdicts,
+                    worker=worker,
+                    unroutable_grace=unroutable_grace,
+                    using=using,
+                    now=now,
+                )
             return verdicts, sort_claim_result(windowed, result)
     verdicts = settle(reports, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts, claim(request, worker=worker, using=using, now=now)
@@ -131,14 +138,47 @@ def complete_atomic_job(report: Report, *, worker: str, using: str, now: datetim
     the transaction, because the lease's expiry is not checked here.
     """
     settlement = build_settlement(report, unroutable_grace=0.0)
-    completion = get_engine(using).write_atomic_success(settlement, worker=worker, using=using, now=now)
+    engine = get_engine(using)
+    completion = engine.write_atomic_success(settlement, worker=worker, using=using, now=now)
     if completion is CompletionResult.HAS_CHILDREN:
         with force_primary_key(using):  # otherwise MySQL may choose an index that locks other jobs
             unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
-    if report.job.sequence and completion is not CompletionResult.STALE:
+    if report.job.sequence and not engine.advances_sequences and completion is not CompletionResult.STALE:
         with force_primary_key(using):
             sequences.advance_sequences([report.job.sequence], using=using, now=now)
     return completion is not CompletionResult.STALE
+
+
+def _can_claim_freed_jobs(request: ClaimRequest, using: str) -> bool:
+    """Whether a claim in the settle's round trip would find the jobs that the settle frees.
+
+    While job names are paused, the range to search is read beforehand, and so would not include those jobs.
+    """
+    return not request.skip_names and can_fetch_together(using)
+
+
+def _retry_skipped_parents(
+    settlements: Sequence[Settlement],
+    verdicts: Mapping[AttemptKey, SettleVerdict],
+    *,
+    worker: str,
+    unroutable_grace: float,
+    using: str,
+    now: datetime | None,
+) -> dict[AttemptKey, SettleVerdict]:
+    """Settle the reports with the verdict LOCKED once more, and return their new verdicts.
+
+    The engine's fast path skips a job that gained its first child after the claim. ``passed_over`` selects
+    the slower path, which handles children, and also ends the recursion.
+    """
+    to_retry = [
+        each.report._replace(passed_over=True)
+        for each in settlements
+        if verdicts[each.key] is SettleVerdict.LOCKED
+    ]
+    if not to_retry or _may_affect_other_jobs(settlements, using):
+        return {}
+    return settle(to_retry, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
 
 
 def _apply_slowdowns_and_refunds(reports: Sequence[Report], using: str, now: datetime | None) -> None:
@@ -168,7 +208,7 @@ def _never_reached_handler(report: Report) -> bool:
     return isinstance(outcome, Unroutable) or (report.started_after is None and isinstance(outcome, Released))
 
 
-def _may_affect_other_jobs(settlements: Sequence[Settlement]) -> bool:
+def _may_affect_other_jobs(settlements: Sequence[Settlement], using: str) -> bool:
     """Whether more than the outcomes may have to be written in the same transaction.
 
     That is the case if any of the jobs:
@@ -177,14 +217,15 @@ def _may_affect_other_jobs(settlements: Sequence[Settlement]) -> bool:
     - was ``passed_over`` by an earlier write, perhaps because it has gained a child since the claim
     - is dead-lettered or quarantined, and so may have a reaction to enqueue
     - begins to wait for an event, which may already have arrived
-    - is in a sequence, whose next job must be freed
+    - is in a sequence, whose next job the engine doesn't free
     """
+    advances_sequences = get_engine(using).advances_sequences
     return any(
         each.report.job.latching
         or each.report.passed_over
         or each.decision.state in GIVEN_UP
         or each.receives
-        or each.report.job.sequence
+        or (each.report.job.sequence and not advances_sequences)
         for each in settlements
     )
 
@@ -198,12 +239,11 @@ def _write_outcomes_and_effects(
     trigger nothing, and need no outer transaction. The engine then skips jobs with children, because the
     children would stay blocked. ``with_parents`` makes the engine write those jobs too.
     """
-    if not _may_affect_other_jobs(settlements):
-        return get_engine(using).settle(settlements, worker=worker, using=using, now=now)
+    engine = get_engine(using)
+    if not _may_affect_other_jobs(settlements, using):
+        return engine.settle(settlements, worker=worker, using=using, now=now)
     with write_transaction(using):
-        verdicts = get_engine(using).settle(
-            settlements, with_parents=True, worker=worker, using=using, now=now
-        )
+        verdicts = engine.settle(settlements, with_parents=True, worker=worker, using=using, now=now)
         written = [each for each in settlements if each.key in verdicts]
         # Pass all written jobs: ``unblock_children`` ignores those without children, and those to be retried.
         unblock_children(
@@ -212,7 +252,8 @@ def _write_outcomes_and_effects(
             using=using,
             now=now,
         )
-        if names := [each.report.job.sequence for each in written if each.report.job.sequence]:
+        names = [each.report.job.sequence for each in written if each.report.job.sequence]
+        if names and not engine.advances_sequences:
             sequences.advance_sequences(names, using=using, now=now)
         applied = [each for each in settlements if verdicts.get(each.key) is SettleVerdict.APPLIED]
         if receiving := [each.job_id for each in applied if each.receives]:

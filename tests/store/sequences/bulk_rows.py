@@ -7,7 +7,7 @@ from django.db import connection
 from django_backwave.base.ids import new_ids
 from django_backwave.core.states import READY
 from django_backwave.models import Job, JobSequence, SequenceEntry
-from django_backwave.store.sequences import row_id_for
+from django_backwave.store.common.sequence_rows import row_id_for
 from tests.store.sequences.support import plain
 
 

@@ -8,6 +8,7 @@ from django_backwave import operations
 from django_backwave.core.states import CANCELLED, SUCCEEDED
 from django_backwave.models import Job, SequenceEntry
 from django_backwave.store import sequences
+from django_backwave.store.common.sequence_rows import row_id_for
 from django_backwave.store.maintenance.expire import expire_waiting
 from django_backwave.testing import run_jobs
 from tests.app.jobs import add
@@ -20,7 +21,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 OTHERS = [f"c:{number}" for number in range(40)]
 
 #: The customer whose sequence is on the last page.
-LAST = max(range(100, 1000), key=lambda number: sequences.row_id_for(f"c:{number}"))
+LAST = max(range(100, 1000), key=lambda number: row_id_for(f"c:{number}"))
 
 
 @pytest.fixture(autouse=True)

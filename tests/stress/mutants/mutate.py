@@ -442,8 +442,8 @@ AHEAD = [
     Mutant(
         "turn that settles nothing",
         "store/settle/settle.py",
-        "result = in_one_statement(settlements, windowed,",
-        "result = in_one_statement([], windowed,",
+        "result = in_one_round_trip(settlements, windowed,",
+        "result = in_one_round_trip([], windowed,",
         POSTGRES,
         _TURN,
     ),
@@ -585,7 +585,7 @@ SCHEDULES = [
 LATCHES = [
     Mutant(name, f"store/{file}.py", old, new, POSTGRES, ("../conformance/test_g14_after",))
     for name, file, old, new in [
-        ("the busy statement ends parents", "postgres/settle", "AND j.latching IS NULL", ""),
+        ("the busy statement ends parents", "postgres/settle", "AND {only_if}", ""),
         (
             "a parent with blocked children loses its flag",
             "latches/unblock",
@@ -756,6 +756,28 @@ SEQUENCES = [
     )
 ]
 
+SEQUENCE_STATEMENT = [
+    Mutant(
+        f"sequence's statement {name}",
+        f"store/postgres/{file}.py",
+        old,
+        new,
+        POSTGRES,
+        ("sequences/test_settle",),
+    )
+    for name, file, old, new in (
+        ("frees a head that has gone to the end", "sequences", "OF j, e SKIP", "OF j SKIP"),
+        (
+            "passes a job that will be retried",
+            "sequences",
+            " WHERE cancelled OR state IN ({_LEFT_STATES})",
+            "",
+        ),
+        ("lets the next job overtake", "sequences", "GREATEST(j.due_at, {now_sql})", "j.due_at"),
+        ("leaves a new child to the sweep", "batch", "HAS_NO_CHILDREN if sequences else ", ""),
+    )
+]
+
 MUTANTS = [
     *FENCE,
     *SWEEP,
@@ -774,6 +796,7 @@ MUTANTS = [
     *STEPS,
     *LOOPS,
     *SEQUENCES,
+    *SEQUENCE_STATEMENT,
 ]
 
 

@@ -18,7 +18,7 @@ from tests.support.postgres_server import PostgresServer
 from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker.database_servers import alias_on, pgbouncer, query_column, server_environment
-from tests.worker.handlers import write_and_enqueue
+from tests.worker.handlers import write, write_and_enqueue
 from tests.worker.support import enqueue, reload_job, run_worker, wait_for_state, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
@@ -107,6 +107,28 @@ def test_a_chain_of_atomic_jobs_with_keys_runs_through_pgbouncer(server, tmp_pat
         assert {job.job_state for job in Job.objects.using("pooled")} == {JobState.SUCCEEDED}
         written = Entry.objects.using("pooled").filter(key__in=names).order_by("pk")
         assert [entry.key for entry in written] == names
+
+
+@pytest.mark.parametrize("ignored", ["", "options"], ids=["refuses", "ignores"])
+def test_a_sequence_of_plain_and_atomic_jobs_runs_in_order_through_pgbouncer(
+    server, tmp_path, settings, ignored
+):
+    settings.BACKWAVE = {"DATABASE": "pooled"}
+    with alias_on(server, "pooled"), pgbouncer(server, tmp_path, ignored=ignored, size=3) as port:
+        connections["pooled"].close()
+        connections["pooled"].settings_dict["PORT"] = port
+        ids = []
+        for number in range(10):
+            ids.append(write.using(sequence="both").enqueue("/dev/null", "plain").id)
+            ids.append(write_and_enqueue.using(sequence="both").enqueue(f"ordered:{ignored}{number}").id)
+
+        process = run_worker("--drain", **server_environment(server, port))
+
+        assert process.code == 0
+        assert not process.lines_with("action=database_trouble")
+        jobs = Job.objects.using("pooled").filter(pk__in=ids, state=JobState.SUCCEEDED, attempt=1)
+        assert [str(job.pk) for job in jobs.order_by("finished_at")] == ids
+        assert query_column("pooled", "SELECT name FROM pg_prepared_statements") == []
 
 
 @pytest.mark.extra
