@@ -144,19 +144,14 @@ def _encoded_output(settlement: Settlement) -> EncodedJSON | None:
     return None if settlement.decision.output is None else EncodedJSON(settlement.decision.output)
 
 
-def write_history(
-    matched: Sequence[Settlement], worker: str, at: datetime, *, stage: str, using: str
-) -> None:
-    """Insert the attempt rows and the tags of the settlements whose job rows were updated.
-
-    ``stage`` is the prefix of the failpoints at which tests can inject a crash: "settle" or "complete".
-    """
+def write_history(matched: Sequence[Settlement], worker: str, at: datetime, *, using: str) -> None:
+    """Insert the attempt rows and the tags of the settlements whose job rows were updated."""
     rows = [_AttemptRow.from_settlement(each, worker, at) for each in matched if each.recorded]
     if rows:
         insert_columns(Attempt, dict(zip(_AttemptRow._fields, zip(*rows, strict=True), strict=True)), using)
-    failpoint(f"{stage}: history written")
+    failpoint("settle: history written")
     insert_tags({each.job_id: each.tags for each in matched if each.tags}, using=using)
-    failpoint(f"{stage}: tags written")
+    failpoint("settle: tags written")
     trim_history(matched, {settlement.key for settlement in matched}, using=using)
 
 

@@ -1,21 +1,22 @@
 """Writes an atomic job's success: first the fenced UPDATE, then the history."""
 
 from datetime import datetime
+from typing import Any
 from uuid import UUID
 
 from django.db import connections
+from django.db.models import Subquery
 
-from django_backwave.models import Job, Lease
+from django_backwave.core.states import AttemptOutcome
+from django_backwave.models import Attempt, Job, Lease
+from django_backwave.models.fields import EncodedJSON
 from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
-from django_backwave.store.common.settlements import (
-    CompletionResult,
-    Settlement,
-    job_update_values,
-    write_history,
-)
+from django_backwave.store.common.end_columns import columns_for_end
+from django_backwave.store.common.settlements import CompletionResult, Settlement, trim_history
+from django_backwave.store.common.tags import insert_tags
 from django_backwave.store.database import clock, compiled
-from django_backwave.store.database.compiled import Statement, compile_select
+from django_backwave.store.database.compiled import Statement, compile_insert, compile_select
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import force_primary_key, lock_rows
 
@@ -24,16 +25,40 @@ def write_atomic_success(
     settlement: Settlement, *, worker: str, using: str, now: datetime | None
 ) -> CompletionResult:
     """Wait for the job's row, and write a success if the fence lets it through."""
-    leases, at = _lock_held_lease(settlement, worker, using, now), clock.read(using, now)
-    values, completion = job_update_values([settlement], at, using), CompletionResult.DONE
+    leases = _lock_held_lease(settlement, worker, using, now)
+    values, completion = _success_columns(settlement, using, now), CompletionResult.DONE
     with force_primary_key(using):
         if not leases.filter(latching=None).update(**values):  # a job without children needs only this UPDATE
             if not leases.update(**values):
                 return CompletionResult.STALE
             completion = CompletionResult.HAS_CHILDREN
     failpoint("complete: row written")
-    write_history([settlement], worker, at, stage="complete", using=using)
+    job = settlement.report.job
+    _insert_attempt(job.job_id, job.attempt, job.start_number, worker, settlement.started_at, using=using)
+    failpoint("complete: history written")
+    insert_tags({job.job_id: settlement.tags}, using=using)
+    failpoint("complete: tags written")
+    trim_history([settlement], [settlement.key], using=using)
     return completion
+
+
+def _success_columns(settlement: Settlement, using: str, now: datetime | None) -> dict[str, Any]:
+    """Return the UPDATE's values. The UPDATE reads the database's clock itself, which saves a statement."""
+    decision = settlement.decision
+    values = {
+        **columns_for_end(decision.state, decision.cause, clock.current_time(using, now), using),
+        "failures": decision.failures,
+        "output": None if decision.output is None else EncodedJSON(decision.output),
+        "worker": "",
+        "lease_expires_at": None,
+        "first_due_at": None,
+        "unroutable_since": None,
+    }
+    if settlement.started_at is not None:
+        values["started_at"] = settlement.started_at
+    if settlement.progress is not None:
+        values["progress"] = EncodedJSON(settlement.progress)
+    return values
 
 
 def _lock_held_lease(settlement: Settlement, worker: str, using: str, now: datetime | None) -> LeaseQuerySet:
@@ -52,3 +77,19 @@ def _lock_held_lease(settlement: Settlement, worker: str, using: str, now: datet
 def _lock_job(job_id: UUID, *, using: str) -> Statement:
     job = Job.objects.using(using).filter(pk=job_id)
     return compile_select(lock_rows(job, using=using).values_list("pk"))
+
+
+@compiled.cached_statement
+def _insert_attempt(
+    job_id: UUID, number: int, start_number: int, worker: str, started_at: datetime | None, *, using: str
+) -> Statement:
+    attempt = Attempt(
+        job_id=job_id,
+        number=number,
+        start_number=start_number,
+        worker=worker,
+        started_at=started_at,
+        finished_at=Subquery(Job.objects.filter(pk=job_id).values("finished_at")),
+        outcome=AttemptOutcome.SUCCEEDED.value,
+    )
+    return compile_insert([attempt], using=using)

@@ -75,7 +75,7 @@ def _write_grouped_updates(
                 raise _PartialUpdateError
             matched += group if count else []
         failpoint("settle: rows written")
-        write_history(matched, worker, at, stage="settle", using=using)
+        write_history(matched, worker, at, using=using)
     return matched
 
 
