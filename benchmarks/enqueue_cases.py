@@ -9,4 +9,5 @@ ORM_INSERT, PLAIN, WITH_TAG, WITH_EXPIRES = (
     "with expires in seconds",
 )
 NEW_KEY, EXISTING_KEY, WITH_PARENT = "with a new key", "with a key that exists", "with after"
+MODEL_KEY, IN_SEQUENCE = "with a new key made from a model instance", "into a sequence"
 DELAY_ON_REDIS, DELAY_ON_BACKWAVE = "Celery's delay() on Redis", "Celery's delay() on backwave://"

@@ -52,6 +52,8 @@ MAX_POLLED_PICKUP_MS = pickup.POLL_SECONDS * 1000 / 2
 #: An enqueue in a request: its CPU time in ORM inserts, and its statements.
 MAX_REQUEST_CPU_RATIOS = {
     enqueue_cases.NEW_KEY: 2.0,
+    enqueue_cases.MODEL_KEY: 2.4,
+    enqueue_cases.IN_SEQUENCE: 2.9,
     enqueue_cases.EXISTING_KEY: 4.0,
     enqueue_cases.WITH_PARENT: 3.0,
 }

@@ -19,6 +19,8 @@ from benchmarks.enqueue_cases import (
     DELAY_ON_BACKWAVE,
     DELAY_ON_REDIS,
     EXISTING_KEY,
+    IN_SEQUENCE,
+    MODEL_KEY,
     NEW_KEY,
     ORM_INSERT,
     PLAIN,
@@ -26,7 +28,8 @@ from benchmarks.enqueue_cases import (
     WITH_PARENT,
     WITH_TAG,
 )
-from benchmarks.project.workloads import empty, keyed
+from benchmarks.project.models import ACCOUNT_COUNT, Account
+from benchmarks.project.workloads import empty, keyed, keyed_by_account, ordered
 from benchmarks.proxy import HOST, Proxy
 
 type Call = Callable[[], object]
@@ -34,7 +37,15 @@ type Call = Callable[[], object]
 #: Calls in one transaction.
 CALLS_PER_REQUEST = 50
 
+#: Jobs that are enqueued into the same sequence.
+SEQUENCE_LENGTH = 10
+
 job_numbers = itertools.count()
+
+
+def prepare_model_key_enqueue(number: int) -> Call:
+    """Save an account, and return the call that enqueues a job with that account in its key."""
+    return partial(keyed_by_account.enqueue, Account.objects.create(pk=ACCOUNT_COUNT + 1 + number))
 
 
 def prepare_duplicate_enqueue(number: int) -> Call:
@@ -56,8 +67,10 @@ CASES: dict[str, Callable[[int], Call]] = {
     WITH_TAG: lambda number: lambda: empty.using(tags=[("customer", str(number))]).enqueue(number),
     WITH_EXPIRES: lambda number: lambda: empty.using(expires=3600).enqueue(number),
     NEW_KEY: lambda number: partial(keyed.enqueue, number),
+    MODEL_KEY: prepare_model_key_enqueue,
     EXISTING_KEY: prepare_duplicate_enqueue,
     WITH_PARENT: prepare_child_enqueue,
+    IN_SEQUENCE: lambda number: partial(ordered.enqueue, number, number // SEQUENCE_LENGTH),
     DELAY_ON_BACKWAVE: lambda number: partial(celery_on_backwave.enqueue, number),
 }
 

@@ -7,7 +7,7 @@ import time
 from datetime import timedelta
 
 from benchmarks import low_rate_load
-from benchmarks.project.models import increment_balance
+from benchmarks.project.models import Account, increment_balance
 from benchmarks.timestamps import record_run
 from django_backwave import JobContext, Limit, job
 
@@ -52,6 +52,11 @@ def atomic(number: int) -> None:
 def keyed(number: int) -> None:
     """Do nothing, once for each number."""
     record_run(number)
+
+
+@job(key="account:{account}")
+def keyed_by_account(account: Account) -> None:
+    """Do nothing, once for each account."""
 
 
 @job(sequence="sequence:{sequence}")

@@ -1,6 +1,6 @@
 """The SQL that frees the next job of a sequence, as part of a settle or after an atomic job's success.
 
-It does in one statement what ``store/sequences.py: advance_sequences()`` does in seven. That module has the
+It does in one statement what ``store/sequences.py: advance_sequences()`` does in eight. That module has the
 rules, and its sweep catches up on whatever is skipped here because it is locked.
 """
 

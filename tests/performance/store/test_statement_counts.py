@@ -11,18 +11,21 @@ from unittest import mock
 
 import pytest
 from django.db import connection, connections, transaction
+from django.db.models.sql import Query
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import JobState, job
 from django_backwave.core.outcome import Succeeded
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock
+from django_backwave.store.enqueue.unique.plan import EnqueuePlan
 from django_backwave.store.settle.atomic import CompletionState, atomic_job_transaction
 from django_backwave.store.settle.settle import settle
 from django_backwave.worker.database.sessions import configure_worker_connection
 from tests.app.models import Entry
 from tests.store.latches.handlers import render, step
 from tests.store.latches.support import FATAL, claim, enqueue_job, job_states, settle_job, start_job
+from tests.store.sequences.support import plain as in_sequence
 from tests.support.factories import UNROUTABLE_GRACE, WORKER, make_report, second_connection
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
@@ -30,6 +33,10 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
 @job(name="hourly", key="hourly:{number}", unique_for=3600.000001)
 def hourly(number): ...
+
+
+@job(name="per_entry", key="entry:{entry}")
+def per_entry(entry: Entry): ...
 
 
 @contextmanager
@@ -121,6 +128,33 @@ class TestEnqueue:
         assert child.state is JobState.WAITING
         assert [each.id for each in child.parents(as_given=True)] == [each.id for each in after]
 
+    def test_statement_count_of_an_enqueue_into_a_sequence(self):
+        in_sequence.enqueue("a")
+
+        with assert_statement_count(postgres=6, mysql=6, sqlite=6):
+            assert in_sequence.enqueue("a").state is JobState.WAITING
+
+
+def count_instances(cls):
+    return mock.patch.object(cls, "__init__", autospec=True, side_effect=cls.__init__)
+
+
+@pytest.mark.usefixtures("request_transaction")
+@pytest.mark.parametrize(
+    "enqueue", [per_entry.enqueue, lambda _: in_sequence.enqueue("a")], ids=["new key", "sequence"]
+)
+def test_a_repeated_enqueue_builds_no_orm_query_and_no_plan(enqueue, settings):
+    """Building a query takes longer than running it."""
+    settings.BACKWAVE = {"NOTIFY": False}  # a throttled notification needs other SQL than one that is sent
+    *warmups, last = (Entry.objects.create(key=str(number)) for number in range(3))
+    for entry in warmups:
+        enqueue(entry)
+
+    with count_instances(Query) as queries, count_instances(EnqueuePlan) as plans:
+        assert enqueue(last).created
+
+    assert (queries.call_count, plans.call_count) == (0, 0)
+
 
 def run_atomic_job(claimed):
     with atomic_job_transaction(
@@ -136,10 +170,23 @@ def test_statement_count_of_an_atomic_job_with_one_read_and_one_write():
     run_atomic_job(start_job(enqueue_job()))  # which prepares the statement
     claimed = start_job(result := enqueue_job())
 
-    with assert_statement_count(postgres=5, mysql=9, sqlite=7):
+    with assert_statement_count(postgres=5, mysql=8, sqlite=7):
         run_atomic_job(claimed)
 
     assert job_states(result) == "succeeded"
+
+
+def test_statement_count_of_an_atomic_job_in_a_sequence(settings):
+    settings.BACKWAVE = {"NOTIFY": False}  # whether a notification is throttled depends on the time
+    Entry.objects.create(key="balance")
+    first, second, third = (in_sequence.enqueue("a") for _ in range(3))
+    run_atomic_job(start_job(first))  # which prepares the statements
+    claimed = start_job(second)
+
+    with assert_statement_count(postgres=6, mysql=16, sqlite=15):
+        run_atomic_job(claimed)
+
+    assert job_states(second, third) == "succeeded ready"
 
 
 def test_statement_count_of_settling_a_job_in_a_chain():

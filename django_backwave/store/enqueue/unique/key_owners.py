@@ -86,9 +86,11 @@ def resolve_keys(requests: Sequence[KeyRequest], at: datetime, using: str) -> li
         for queue, key, own, stored in requests
     ]
     pairs = list(zip(former, usual, strict=True))
+    asked = {id for keys, key in pairs if {*keys.values()} - {key} for id in keys}
+    if not asked:
+        return usual
     unfinished = Job.objects.filter(queue=OuterRef("queue"), key=OuterRef("key"), state__in=UNFINISHED)
     in_force = Key.objects.using(using).filter(Q(forget_at=None) | Q(forget_at__gt=at) | Exists(unfinished))
-    asked = {id for keys, key in pairs if {*keys.values()} - {key} for id in keys}
     found = {
         id
         for ids in batched(asked, BATCH_SIZE)

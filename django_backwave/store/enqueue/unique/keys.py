@@ -29,12 +29,14 @@ from django_backwave.store.database.locking import Moved, write_transaction
 from django_backwave.store.enqueue.enqueue import (
     refuse_expiry_before_due,
     refuse_foreign_transaction,
+    write_jobs,
 )
 from django_backwave.store.enqueue.unique import generations, key_owners
 from django_backwave.store.enqueue.unique.key_locks import (
     lock_final_keys,
 )
 from django_backwave.store.enqueue.unique.key_rows import (
+    is_just_inserted,
     require_intent,
     update_key,
 )
@@ -70,6 +72,8 @@ def enqueue(
             refuse_expiry_before_due(jobs, at)
             twins = lock_legacy_rows(jobs, rows, at, using)
             failpoint("key: row locked")
+            if len(jobs) == 1 and jobs is asked and not twins and _is_first_use(jobs[0], rows[0], at):
+                return [_write_first_generation(jobs[0], at, wakes=now is None, using=using)]
             _rewind_future_windows(jobs, rows, at, using, now)
             while True:
                 plan = EnqueuePlan(
@@ -93,6 +97,18 @@ def enqueue(
                 result if job is original else result._replace(key=job.key)
                 for result, job, original in zip(results, jobs, asked, strict=True)
             ]
+
+
+def _is_first_use(job: NewJob, row: Key, at: datetime) -> bool:
+    """Whether the key's row was just inserted with its final values. An outbox's call has more to record."""
+    return is_just_inserted(row, [job.id], at) and require_intent(job).call is None
+
+
+def _write_first_generation(job: NewJob, at: datetime, *, wakes: bool, using: str) -> EnqueueResult:
+    """Insert a new key's job. Nothing can conflict with it, so it needs no ``EnqueuePlan``."""
+    failpoint("key: generation noted")
+    write_jobs([job._replace(generation=1)], at, wakes=wakes, using=using)
+    return EnqueueResult(Admission.NEW, job.id, 1, job.name, at)
 
 
 def _refuse_missing_parents(jobs: Sequence[NewJob], results: Sequence[EnqueueResult], using: str) -> None:
