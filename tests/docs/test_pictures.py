@@ -39,8 +39,9 @@ def test_the_diagram_of_states_has_exactly_the_legal_moves() -> None:
     assert parse_state_transitions(read_mermaid_diagram("guarantees")) == legal
 
 
-def test_the_diagram_has_a_title_and_a_description() -> None:
-    diagram = read_mermaid_diagram("guarantees")
+@pytest.mark.parametrize("page", ["guarantees", "steps", "workflows"])
+def test_the_diagram_has_a_title_and_a_description(page: str) -> None:
+    diagram = read_mermaid_diagram(page)
 
     assert re.findall(r"^ *(accTitle|accDescr): \S", diagram, re.MULTILINE) == ["accTitle", "accDescr"]
 

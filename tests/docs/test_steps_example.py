@@ -16,7 +16,7 @@ from tests.docs.code_blocks import DOCS, code_blocks
 
 
 def example(text):
-    [code] = (block.code for block in code_blocks(DOCS / "workflows.md") if text in block.code)
+    [code] = (block.code for block in code_blocks(DOCS / "steps.md") if text in block.code)
     return code
 
 
