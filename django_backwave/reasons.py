@@ -15,8 +15,15 @@ from django_backwave.core.states import JobState
 class Reason:
     """One reason why a job doesn't run. ``code`` and ``values`` are stable; ``text`` and ``remedy`` aren't.
 
-    ``values["seconds"]`` is the time since the situation began, or the time left until the job is due.
-    Unknown values are None. ``until`` is in UTC.
+    Attributes:
+        code: The reason's identifier, for scripts.
+        text: A sentence that explains the reason.
+        remedy: A sentence that says what to do.
+        act: Whether a person has to do something.
+        operation: The remedy's name, which is "requeue", "run_now", "resume", "requeue_parent" or None.
+        until: The time that the reason names, such as the end of a lease, in UTC. It may be None.
+        values: A dict of details, in which unknown values are None. ``values["seconds"]`` is the time since
+            the situation began, or the time left until the job is due.
     """
 
     code: str
@@ -30,7 +37,16 @@ class Reason:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """Why a job does not run. ``name`` and ``state`` are None if its row was not found or not read."""
+    """Why a job does not run. ``name`` and ``state`` are None if its row was not found or not read.
+
+    Attributes:
+        id: The job's UUID.
+        database: The alias of its database.
+        name: The job name.
+        state: Its JobState.
+        at: The time of the answer.
+        reasons: A tuple of ``Reason``, with the main one first.
+    """
 
     id: UUID
     database: str
@@ -47,7 +63,14 @@ class Answer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleAnswer:
-    """Why a schedule is not enqueueing a job now."""
+    """Why a schedule is not enqueueing a job now.
+
+    Attributes:
+        name: The schedule's name.
+        database: The alias of its database.
+        at: The time of the answer.
+        reasons: A tuple of ``Reason``.
+    """
 
     name: str
     database: str

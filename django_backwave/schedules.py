@@ -75,7 +75,7 @@ def put(
     Args:
         name: The schedule's name.
         task: The job, or its job name. It keeps the options of its ``@job``; ``using()`` is refused.
-        when: Five crontab fields, such as "0 3 * * *", or a timedelta of at least 1 second.
+        when: Five crontab fields, such as ``"0 3 * * *"``, or a timedelta of at least 1 second.
         tz: The time zone of the crontab fields. Default: TIME_ZONE.
         args: The job's positional arguments.
         kwargs: The job's keyword arguments.
@@ -148,7 +148,7 @@ def upcoming(
     """Return the next occurrences of ``when``. Raises InvalidSchedule, with a message suitable for forms.
 
     Args:
-        when: Five crontab fields, such as "0 3 * * *", or a timedelta of at least 1 second.
+        when: Five crontab fields, such as ``"0 3 * * *"``, or a timedelta of at least 1 second.
         tz: The time zone of the crontab fields. Default: TIME_ZONE.
         count: How many occurrences to return.
         name: The schedule's name. Only a time with ``H`` needs it.
@@ -167,7 +167,7 @@ def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None
 
     Args:
         name: The schedule's name.
-        when: Five crontab fields, such as "0 3 * * *", or a timedelta of at least 1 second.
+        when: Five crontab fields, such as ``"0 3 * * *"``, or a timedelta of at least 1 second.
         tz: The time zone of the crontab fields. Default: the schedule's own, or else TIME_ZONE.
         actor: Who asks, for the Action that records the change.
 

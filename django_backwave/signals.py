@@ -7,14 +7,14 @@ listed below. If one of their receivers raises, the error is logged and has no o
 
 from django.dispatch import Signal
 
-#: An attempt failed, and the job will be retried. Extra arguments: ``error`` (the exception, or None),
+#: An attempt failed, and the job will be retried. It also carries ``error`` (the exception, or None),
 #: ``failures``, ``max_attempts`` and ``due_in`` (seconds).
 job_retrying = Signal()
 
-#: A sweep ended an attempt whose lease had expired. Extra argument: ``state``, the job's new JobState.
+#: A sweep ended an attempt whose lease had expired. It also carries ``state``, the job's new JobState.
 job_abandoned = Signal()
 
-#: The fence refused an attempt's outcome, so nothing was written. Extra argument: the refused ``outcome``.
+#: The fence refused an attempt's outcome, so nothing was written. It also carries the refused ``outcome``.
 job_stale = Signal()
 
 #: Sent in a runner, the process for ``@job(process=True)``, before its first job. If a receiver raises, the

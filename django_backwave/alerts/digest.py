@@ -29,11 +29,19 @@ _RULES_WITH_JOB_NAME = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
-    """One line of a digest. ``key`` stays the same until it is resolved.
+    """One line of a digest.
 
-    A problem is "new" again if it has more dead letters. ``rule`` is a rule of ``monitoring/rules.py``, or
-    "database-away" or "rule-failed". ``count``: the jobs of "given-up" and "held", or the attempts of
-    "failing". ``at_least``: counting has stopped at a bound, so there may be more.
+    Attributes:
+        key: An identifier that stays the same until the problem is resolved.
+        state: "new", "open" or "resolved". A problem is "new" again if it has more dead letters.
+        rule: The name of the rule that found it, or "database-away" or "rule-failed".
+        database: The alias of its database.
+        queue: The affected queue, or None.
+        job_name: The affected job name, or None.
+        count: The number of jobs for "given-up" and "held", or of attempts for "failing".
+        at_least: Whether counting has stopped at a bound, so that there may be more.
+        text: The problem's description.
+        link: The address of its page in the admin, if there is one.
     """
 
     key: str
@@ -55,7 +63,14 @@ class Problem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Digest:
-    """The report that ``BACKWAVE["ALERT"]`` gets. It has no job arguments, outputs or error messages."""
+    """The report that ``BACKWAVE["ALERT"]`` gets. It has no job arguments, outputs or error messages.
+
+    Attributes:
+        subject: A summary in one line.
+        text: The whole report, as plain text.
+        is_all_clear: Whether it reports that all problems are resolved.
+        problems: A tuple with one ``Problem`` for each line.
+    """
 
     subject: str
     text: str

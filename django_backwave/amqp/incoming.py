@@ -24,7 +24,22 @@ _HEADER_FIELDS = ("content_encoding", "reply_to", "app_id", "timestamp")
 
 @dataclass(frozen=True, kw_only=True)
 class Message:
-    """The message that an ``@on_message`` handler gets. Properties that the sender has not set are empty."""
+    """The message that an ``@on_message`` handler gets. Properties that the sender has not set are empty.
+
+    Attributes:
+        id: The message's id.
+        raw: The body's bytes, as they arrived.
+        exchange: The exchange to which it was published.
+        routing_key: The routing key with which it was published.
+        type: The sender's name for this kind of message.
+        content_type: The body's MIME type.
+        content_encoding: The body's compression or charset.
+        correlation_id: The id that connects a reply with its request.
+        reply_to: Where the sender expects a reply.
+        app_id: The name of the sending application.
+        timestamp: The datetime that the sender has set, or None.
+        headers: The message's headers, as a dict.
+    """
 
     id: str = ""
     raw: bytes = field(default=b"", repr=False)

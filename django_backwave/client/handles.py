@@ -49,9 +49,17 @@ class JobHandle:
 
     It refers to the job by id, so a later job with the same unique key has a different handle.
 
-    ``key``, ``generation`` and ``schema`` are None if the job has none. ``queue`` and ``name`` are the values
-    at the time of the enqueue. Two handles of the same job are equal. Get a handle from ``result.handle``.
-    ``database`` is the job's shard, and None in a project without shards.
+    Get a handle from ``result.handle``. Two handles of the same job are equal.
+
+    Attributes:
+        id: The job's id, as a string.
+        name: The job name at the time of the enqueue.
+        queue: The queue at the time of the enqueue.
+        key: The job's unique key, or None.
+        generation: Its number among the jobs with that key, or None.
+        schema: The version of its arguments, or None.
+        database: The job's shard, and None in a project without shards.
+        version: The number of the handle's format.
     """
 
     id: str
@@ -138,9 +146,18 @@ class JobHandle:
     def wait(self, timeout: float | timedelta | None = None) -> Any:
         """Wait until this job has succeeded, and return its output. Later jobs with its key are ignored.
 
-        ``timeout``: seconds or a timedelta; None waits forever. The wait continues across retries.
-        Raises CannotWait while a transaction is open, JobFailed, JobCancelled, JobPruned, SchemaMismatch, and
-        WaitTimeout if the job is still unfinished after ``timeout``.
+        The wait continues across retries.
+
+        Args:
+            timeout: Seconds or a timedelta. None waits forever.
+
+        Raises:
+            CannotWait: A transaction is open.
+            JobFailed: The job is dead-lettered or quarantined.
+            JobCancelled: The job was cancelled, or has expired.
+            JobPruned: The job was deleted or rolled back.
+            SchemaMismatch: The job's schema is not accepted, as in ``get_result``.
+            WaitTimeout: The job is still unfinished after ``timeout``.
         """
         from django_backwave.client import waits
 

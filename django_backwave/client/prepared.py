@@ -43,19 +43,17 @@ class PreparedEnqueue:
 
     It can be pickled, or serialised with ``dumps()``. That string is not signed, so store it where only your
     own code can write.
-
-    Attributes:
-        until: The deadline, in UTC.
-        plain: Whether this represents an ordinary, unprepared enqueue whose outcome is unknown.
-        database: The database that the enqueue writes to, if it is not the usual jobs' database.
-        of_block: Whether the connection was lost during the COMMIT of the enclosing ``atomic()`` block.
     """
 
     job: NewJob
     backend: str
+    #: The deadline, in UTC.
     until: datetime
+    #: Whether this represents an ordinary, unprepared enqueue whose outcome is unknown.
     plain: bool = False
+    #: The database that the enqueue writes to, if it is not the usual jobs' database.
     database: str | None = None
+    #: Whether the connection was lost during the COMMIT of the enclosing ``atomic()`` block.
     of_block: bool = field(default=False, compare=False)
 
     def __repr__(self) -> str:
@@ -96,9 +94,14 @@ class PreparedEnqueue:
     def resolve(self, *, timeout: float | timedelta = RESOLVE_TIMEOUT) -> Resolution:
         """Return whether the enqueue was applied. If it was not, this call ensures that it never will be.
 
-        ``timeout``: how long to wait, as seconds or a timedelta, if another transaction has inserted the job
-        but not yet committed. After that the answer is "unknown". Raises CannotResolve inside a transaction.
         After a database error, the outcome is still unknown.
+
+        Args:
+            timeout: How long to wait, as seconds or a timedelta, if another transaction has inserted the job
+                but not yet committed. After that the answer is "unknown".
+
+        Raises:
+            CannotResolve: A transaction is open.
         """
         return backend_by_alias(self.backend).resolve(self, _timeout_seconds(timeout))
 

@@ -6,13 +6,20 @@ from enum import IntEnum, StrEnum
 class JobState(IntEnum):
     """The state of a job. The numbers are stored in rows, and never change."""
 
-    WAITING = 0  # waits for other jobs to finish, or in the lane of a limit
-    READY = 1  # can be claimed as soon as it is due
-    RUNNING = 2  # claimed: a worker holds its lease
+    #: Waits for other jobs to finish, or in the lane of a limit.
+    WAITING = 0
+    #: Can be claimed as soon as it is due.
+    READY = 1
+    #: A worker has claimed it, and holds its lease.
+    RUNNING = 2
+    #: The handler has returned.
     SUCCEEDED = 3
+    #: Was cancelled or discarded, or has expired.
     CANCELLED = 4
-    DEAD_LETTERED = 5  # has failed, and will not be retried
-    QUARANTINED = 6  # was unroutable for longer than the grace period
+    #: Has failed, and will not be retried.
+    DEAD_LETTERED = 5
+    #: Was unroutable for longer than the grace period.
+    QUARANTINED = 6
 
     @property
     def label(self) -> str:

@@ -9,10 +9,10 @@ from django_backwave.models.readable import Readable
 
 
 class Tally(models.Model):
-    """The count, run time and waiting time of similar attempts in one period; see ``core/tally.py``.
+    """The count, run time and waiting time of similar attempts in one period.
 
     Attempts are grouped by job name, queue, outcome, error class and range of run time (``bucket``). The id
-    is a hash of those fields and the period.
+    is a hash of those fields and the period; see ``core/tally.py``.
     """
 
     id = models.UUIDField(_("id"), primary_key=True)

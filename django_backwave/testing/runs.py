@@ -22,10 +22,14 @@ class RunError(AssertionError):
 class Run:
     """One attempt that ``run_jobs`` has made.
 
-    ``result`` is the job's result after the attempt. ``outcome`` is the recorded outcome: "succeeded",
-    "failed", "snoozed", "cancelled", "released", "timed_out" or "unroutable", or "stale" if the fence refused
-    the write. ``attempt`` is the attempt's number, and ``error`` is what the handler raised. ``messages`` are
-    the messages that the handler sent, and ``log`` is what it logged, regardless of ``BACKWAVE["LOGS"]``.
+    Attributes:
+        result: The JobResult after the attempt.
+        outcome: The recorded outcome, which is "succeeded", "failed", "snoozed", "cancelled", "released",
+            "timed_out" or "unroutable". It is "stale" if the fence refused the write.
+        attempt: The attempt's number.
+        error: What the handler raised, or None.
+        messages: The messages that the handler sent.
+        log: What the handler logged, regardless of ``BACKWAVE["LOGS"]``.
     """
 
     result: JobResult

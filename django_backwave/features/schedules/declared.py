@@ -66,7 +66,7 @@ def schedule(
 
     Args:
         task: The job, also with options: ``sync_stock.using(priority=10)``.
-        when: Five crontab fields, such as "0 3 * * *", or a timedelta of at least 1 second.
+        when: Five crontab fields, such as ``"0 3 * * *"``, or a timedelta of at least 1 second.
         tz: The time zone of the crontab fields. Default: TIME_ZONE.
         args: The job's positional arguments.
         kwargs: The job's keyword arguments.
