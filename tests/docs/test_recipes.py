@@ -1,6 +1,7 @@
 """Each recipe is run as the page shows it, and does what its text says."""
 
 import csv
+import logging
 import re
 import subprocess
 import sys
@@ -19,9 +20,11 @@ from django.utils import timezone
 from django.views.decorators.csrf import csrf_exempt
 
 from django_backwave import Backoff, JobState, SlowDown, operations, schedule, schedules
+from django_backwave.models import Job
 from django_backwave.testing import enqueued_jobs, run_jobs, run_schedules, virtual_clock
 from tests.app.models import Account
 from tests.docs.code_blocks import DOCS, ROOT, code_blocks
+from tests.docs.support import failing_once, run_with_retries
 from tests.docs.walkthrough import run_shell_line, user_environment
 
 PAGE = DOCS / "recipes.md"
@@ -54,15 +57,11 @@ class CardDeclined(Exception):
 
 
 #: The names that the examples don't import.
-GIVEN = (CardDeclined, F, HttpResponse, SlowDown, csrf_exempt, csv, date, schedule, timedelta)
+GIVEN = (CardDeclined, F, HttpResponse, SlowDown, csrf_exempt, csv, date, logging, schedule, timedelta)
 CLIENTS = ("gateway", "payments", "reports", "requests", "search", "verified_event")
-HELPERS = ("read_rows", "save_rows", "send_reminder")
+HELPERS = ("post_event", "read_rows", "save_rows", "send_reminder")
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.not_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture
@@ -364,13 +363,40 @@ def test_a_dropped_reminder_is_not_sent(meeting_recipe):
     meeting_recipe.send_reminder.assert_not_called()
 
 
-def test_a_retry_does_not_repeat_a_reminder(meeting_recipe):
-    meeting_recipe.send_reminder.side_effect = TimeoutError
+def test_a_refused_reminder_is_retried(meeting_recipe):
+    meeting_recipe.send_reminder.side_effect = [OSError("429 Too Many Requests"), None]
+    meeting_recipe.set_reminder(7, meeting_recipe.day(0.5))
+
+    assert run_with_retries() == ["failed", "succeeded"]
+    assert meeting_recipe.send_reminder.call_args_list == [call(7), call(7)]
+    assert meeting_recipe.Meeting.objects.get().remind_at is None
+
+
+def test_a_reminder_that_is_always_refused_is_dead_lettered(meeting_recipe):
+    meeting_recipe.send_reminder.side_effect = OSError("429 Too Many Requests")
     meeting_recipe.set_reminder(7, meeting_recipe.day(5))
 
-    run_jobs(until=meeting_recipe.day(20), raise_errors=False)
+    runs = run_jobs(until=meeting_recipe.day(5) + timedelta(minutes=15), raise_errors=False)
 
-    meeting_recipe.send_reminder.assert_called_once()
+    assert runs[-1].result.state is JobState.DEAD_LETTERED
+
+
+def test_saving_the_same_reminder_twice_makes_one_job(meeting_recipe):
+    for _ in range(2):
+        meeting_recipe.set_reminder(7, meeting_recipe.day(5))
+
+    assert len(enqueued_jobs()) == 1
+
+
+def test_a_reminder_that_is_moved_during_sending_keeps_its_new_time(meeting_recipe):
+    meeting_recipe.send_reminder.side_effect = lambda pk: meeting_recipe.set_reminder(
+        pk, meeting_recipe.day(8)
+    )
+    meeting_recipe.set_reminder(7, meeting_recipe.day(5))
+
+    run_jobs(until=meeting_recipe.day(6))
+
+    assert meeting_recipe.Meeting.objects.get().remind_at == meeting_recipe.day(8)
 
 
 def test_a_reminder_is_not_sent_after_the_meeting_has_begun(meeting_recipe):
@@ -382,6 +408,57 @@ def test_a_reminder_is_not_sent_after_the_meeting_has_begun(meeting_recipe):
 
     assert [each.outcome for each in run_jobs()] == ["succeeded"]
     meeting_recipe.send_reminder.assert_not_called()
+
+
+@pytest.fixture
+def sequence_recipe(load_recipe, clock):
+    """Return the recipe with three events enqueued. The second, whose job is ``bad``, always fails."""
+
+    def post_event(customer_id, event):
+        if event == "bad":
+            raise ConnectionError
+
+    shop = load_recipe("Skip a failed job in a sequence")
+    shop.post_event.side_effect = post_event
+    _, shop.bad, _ = (shop.deliver_event.enqueue(7, event) for event in ("paid", "bad", "shipped"))
+    return shop
+
+
+def posted_events(shop):
+    return [each.args[1] for each in shop.post_event.call_args_list]
+
+
+def test_skip_a_failed_job_in_a_sequence(sequence_recipe, caplog):
+    run_jobs(until=timedelta(seconds=40), raise_errors=False)
+
+    sequence_recipe.bad.refresh()
+    assert posted_events(sequence_recipe) == ["paid", *["bad"] * 5, "shipped"]
+    assert sequence_recipe.bad.state is JobState.CANCELLED
+    assert f"Skipping the failed job {sequence_recipe.bad.id}" in caplog.messages
+
+
+def test_a_requeued_event_runs_last_even_if_its_skip_is_repeated(sequence_recipe):
+    run_with_retries()
+    sequence_recipe.post_event.reset_mock(side_effect=True)
+    sequence_recipe.deliver_event.enqueue(7, "delivered")
+
+    operations.requeue([sequence_recipe.bad.id])
+    sequence_recipe.skip_failed.func(sequence_recipe.bad.id)
+    run_jobs()
+
+    assert posted_events(sequence_recipe) == ["delivered", "bad"]
+
+
+def test_a_webhook_whose_enqueue_fails_is_accepted_the_next_time(load_recipe, rf):
+    shop = load_recipe("A webhook that comes twice")
+    shop.verified_event.return_value = {"id": "evt_1"}
+    with failing_once("INSERT", Job), pytest.raises(OperationalError):
+        shop.webhook(rf.post("/"))
+
+    shop.webhook(rf.post("/"))
+    run_jobs()
+
+    shop.payments.apply.assert_called_once()
 
 
 def test_a_webhook_that_comes_twice(load_recipe, rf):
@@ -415,6 +492,7 @@ def test_fair_turns_for_tenants(load_recipe):
     assert "b" in [each.result.args[0] for each in runs[:2]]
 
 
+@pytest.mark.not_on("postgres", "mysql")
 @pytest.mark.extra
 @pytest.mark.process
 def test_wagtail(tmp_path):
