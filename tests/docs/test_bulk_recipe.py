@@ -74,12 +74,12 @@ def flush(shop):
     shop.jobs.flush_items.func()
 
 
-def flush_on_another_connection(shop):
+def call_on_another_connection(function, *args):
     thread = ThreadPoolExecutor(1)
-    flushed = thread.submit(flush, shop)
+    called = thread.submit(function, *args)
     closed = thread.submit(connections.close_all)
-    thread.shutdown(wait=False)  # a flush that waits for the caller's locks must fail the test
-    flushed.result(timeout=90)
+    thread.shutdown(wait=False)  # a call that waits for the caller's locks must fail the test
+    called.result(timeout=90)
     closed.result()
 
 
@@ -160,26 +160,25 @@ def test_an_item_that_arrives_during_a_call_is_kept(shop, endpoint):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_an_item_that_commits_after_a_higher_id_is_sent(shop, endpoint):
+def test_an_item_that_commits_late_is_sent_and_delays_no_others(shop, endpoint):
     with transaction.atomic():
         save_items(shop, ["late"])
-        with ThreadPoolExecutor(1) as thread:
-            thread.submit(save_items, shop, ["early"])
-            thread.submit(connections.close_all)
-        flush_on_another_connection(shop)
-    run_jobs()
+        call_on_another_connection(save_items, shop, range(50))
+        call_on_another_connection(flush, shop)
+        call_on_another_connection(run_jobs)
+        assert endpoint.accepted == list(range(50))
 
     flush(shop)
     run_jobs()
 
-    assert endpoint.calls == [["early"], ["late"]]
+    assert endpoint.calls == [list(range(50)), ["late"]]
 
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_overlapping_flushes_take_different_items(shop, endpoint):
     save_items(shop, range(150))
 
-    with after_statement("SELECT", shop.models.PendingItem, lambda: flush_on_another_connection(shop)):
+    with after_statement("SELECT", shop.models.PendingItem, lambda: call_on_another_connection(flush, shop)):
         flush(shop)
 
     assert sorted(len(each.args[0]) for each in enqueued_jobs()) == [50, 100]
