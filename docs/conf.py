@@ -29,7 +29,7 @@ extensions = [
     "api_links",
 ]
 source_suffix = {".md": "markdown"}
-myst_enable_extensions = ["attrs_block", "colon_fence", "deflist"]
+myst_enable_extensions = ["alert", "attrs_block", "colon_fence", "deflist"]
 myst_fence_as_directive = ["mermaid"]  # GitHub draws such a fence too
 myst_heading_anchors = 3  # links to headings are those of GitHub, so that pages read well there, too
 exclude_patterns: list[str] = []

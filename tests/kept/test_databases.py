@@ -202,7 +202,7 @@ def test_the_sql_for_a_roll_back_makes_waiting_jobs_ready(clock):
         return changed.keys()
 
     in_lanes, children = (
-        block.code for block in code_blocks(DOCS / "upgrading.md") if block.language == "sql"
+        block.code for block in code_blocks(DOCS / "upgrading-older.md") if block.language == "sql"
     )
     assert made_ready_by(in_lanes) == {"second of 1", "second of 2"}
     assert made_ready_by(children) == {"held child", "child", "clean-up", "doomed child", "newest"}

@@ -1,4 +1,4 @@
-"""Steps let a handler resume where it stopped, sleep, and wait for events (G19). See docs/workflows.md.
+"""Steps let a handler resume where it stopped, sleep, and wait for events (G19). See docs/steps.md.
 
 - ``step_runner.py`` implements ``context.step()``, ``sleep()`` and ``receive()`` for one attempt. It replays
   finished steps, and passes new ones to ``function_runner.py`` and ``waits.py``. ``attempt_state.py`` has the

@@ -1,4 +1,4 @@
-"""The order of `docs/workflows.md` and the shop's large order, under the monkey's faults.
+"""The order of `docs/steps.md` and the shop's large order, under the monkey's faults.
 
     python -m tests.stress.chaos.orders --orders 300 --seed 7
 

@@ -90,7 +90,7 @@ manual: dict[str, Any] = {
         recall=lambda order: troubled(carrier.recall, order.pk),
     ),
 }
-[order_example] = (block.code for block in code_blocks(DOCS / "workflows.md") if "def fulfil" in block.code)
+[order_example] = (block.code for block in code_blocks(DOCS / "steps.md") if "def fulfil" in block.code)
 exec(order_example, manual)  # noqa: S102
 fulfil = manual["fulfil"]
 
