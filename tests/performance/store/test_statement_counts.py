@@ -43,7 +43,7 @@ def per_entry(entry: Entry): ...
 def assert_statement_count(*, postgres, mysql, sqlite, using="default"):
     """Hold the number of a block's statements."""
     with CaptureQueriesContext(connections[using]) as sent:
-        yield
+        yield sent
     if getattr(connection, "mysql_is_mariadb", True):  # MySQL returns nothing of an INSERT, and needs more
         expected = {"postgresql": postgres, "mysql": mysql, "sqlite": sqlite}[connection.vendor]
         assert len(sent) == expected, "\n".join(each["sql"][:150] for each in sent)
@@ -131,8 +131,11 @@ class TestEnqueue:
     def test_statement_count_of_an_enqueue_into_a_sequence(self):
         in_sequence.enqueue("a")
 
-        with assert_statement_count(postgres=6, mysql=6, sqlite=6):
+        with assert_statement_count(postgres=6, mysql=6, sqlite=6) as sent:
             assert in_sequence.enqueue("a").state is JobState.WAITING
+
+        # The database plans each subquery anew for each enqueue.
+        assert max(each["sql"].count("SELECT") for each in sent) == 2
 
 
 def count_instances(cls):
