@@ -9,13 +9,13 @@ from datetime import datetime
 from functools import cache
 
 from django_backwave.core.states import CANCELLED, READY, WAITING
-from django_backwave.models import Job, Latch, SequenceEntry
+from django_backwave.models import Job, SequenceEntry
 from django_backwave.store.common.sequence_rows import DEEP_SEARCH_SIZE, LEFT_STATES, row_id_for
 from django_backwave.store.database import clock, notify
 from django_backwave.store.postgres import arrays, plan_cache
-from django_backwave.store.postgres.statement_parts import SQLFragment, summary_row_sql
+from django_backwave.store.postgres.statement_parts import SQLFragment, no_shut_latch_sql, summary_row_sql
 
-_JOBS, _LATCHES, _ENTRIES = (f'"{model._meta.db_table}"' for model in (Job, Latch, SequenceEntry))
+_JOBS, _ENTRIES = (f'"{model._meta.db_table}"' for model in (Job, SequenceEntry))
 _LEFT_STATES = ", ".join(map(str, LEFT_STATES))
 
 #: A statement doesn't see its own writes, so the jobs that it ends come from the settle's table ``mine``.
@@ -74,8 +74,7 @@ def _advance_sql(now_sql: str, *, has_just_left: str) -> str:
                 SELECT j.id FROM {_JOBS} j, {_ENTRIES} e
                  WHERE j.id = walk.job_id AND e.id = walk.entry_id
                    AND j.state + 0 = {WAITING} AND j.lane IS NULL
-                   AND (SELECT l.id FROM {_LATCHES} l
-                         WHERE l.child_id = j.id AND l.ended_as IS NULL LIMIT 1) IS NULL
+                   AND {no_shut_latch_sql("child_id")}
                    FOR NO KEY UPDATE OF j, e SKIP LOCKED) locked
              WHERE NOT walk.has_left
         ), freed AS (

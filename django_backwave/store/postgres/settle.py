@@ -9,20 +9,18 @@ from django.db import connections
 from django_backwave.core.bounds import MAX_SECONDS
 from django_backwave.core.outcome import CANCEL_CAUSE, Decision, ErrorInfo
 from django_backwave.core.states import CANCELLED, SUCCEEDED, AttemptOutcome
-from django_backwave.models import Attempt, Job, Latch, Tag
+from django_backwave.models import Attempt, Job, Tag
 from django_backwave.store import fence
 from django_backwave.store.common import end_columns
 from django_backwave.store.common.settlements import Settlement
 from django_backwave.store.database import clock, notify
 from django_backwave.store.postgres import arrays
-from django_backwave.store.postgres.statement_parts import SQLFragment, summary_row_sql
+from django_backwave.store.postgres.statement_parts import SQLFragment, no_shut_latch_sql, summary_row_sql
 
 #: Conditions for the jobs that a settle writes. An enqueue can't flag a parent that is running, so the first
 #: condition misses such children, and leaves them to the sweep. The second costs an index lookup per job.
 NOT_FLAGGED_AS_PARENT = "j.latching IS NULL"
-HAS_NO_CHILDREN = f"""{NOT_FLAGGED_AS_PARENT} AND (
-    SELECT l.id FROM "{Latch._meta.db_table}" l WHERE l.parent_id = j.id AND l.ended_as IS NULL LIMIT 1
-) IS NULL"""
+HAS_NO_CHILDREN = f"{NOT_FLAGGED_AS_PARENT} AND {no_shut_latch_sql('parent_id')}"
 
 
 def build_settle_fragment(

@@ -7,7 +7,7 @@ from functools import cache
 from typing import Any
 
 from django_backwave.core.work import CLAIMED_COLUMNS
-from django_backwave.models import Job
+from django_backwave.models import Job, Latch
 from django_backwave.store.postgres import arrays
 
 
@@ -43,3 +43,12 @@ def summary_row_sql(
     row = [f"NULL::{kind}" for kind in ("bool", *kinds, *["timestamp"] * 3, "float8", "float8", "bool")]
     row[SUMMARY_TEXT_INDEX], row[SUMMARY_NUMBER_INDEX], row[SUMMARY_QUEUE_INDEX] = text, number, queue
     return f" SELECT {', '.join(row)}"
+
+
+def no_shut_latch_sql(id_column: str) -> str:
+    """Return the condition that no shut latch has the job ``j`` as its "parent_id" or "child_id"."""
+    # ORDER BY makes PostgreSQL use the index, also behind a pooler. If most latches belong to one job, it
+    # would otherwise expect a match in the table's first rows, and scan the whole table for every other job.
+    return f"""(
+        SELECT l.id FROM "{Latch._meta.db_table}" l WHERE l.{id_column} = j.id AND l.ended_as IS NULL
+         ORDER BY l.ended_as LIMIT 1) IS NULL"""

@@ -4,7 +4,7 @@ import pytest
 from django.db import connection
 
 from django_backwave.core.states import READY, WAITING
-from django_backwave.models import Job, SequenceEntry
+from django_backwave.models import Job, Latch, SequenceEntry
 from django_backwave.store.settle.settle import complete_atomic_job
 from tests.store.latches.support import claim, settle_job, start_job
 from tests.store.postgres.support import prepared_statements
@@ -33,7 +33,9 @@ def start_head_of_backlog(backlog):
 
 def analyze_tables():
     with connection.cursor() as cursor:
-        cursor.execute(f"ANALYZE {Job._meta.db_table}, {SequenceEntry._meta.db_table}")
+        cursor.execute(
+            f"ANALYZE {Job._meta.db_table}, {SequenceEntry._meta.db_table}, {Latch._meta.db_table}"
+        )
 
 
 @pytest.mark.usefixtures("planner_settings")
@@ -49,6 +51,21 @@ def test_a_settle_in_a_sequence_reads_few_pages(backlog, analyzed):
 
     assert buffers_read(plan) < 100
     assert plan["Total Cost"] < JIT_ABOVE_COST
+
+
+@pytest.mark.parametrize("shape", ["one parent", "one child"])
+def test_a_settle_without_planner_settings_does_not_scan_the_latches_of_a_large_workflow(shape):
+    """A pooler drops the settings that forbid table scans."""
+    job = start_head_of_backlog("long sequences")
+    hub, *others = Job.objects.filter(sequence="c:b").values_list("pk", flat=True)
+    pairs = [(hub, other) if shape == "one parent" else (other, hub) for other in others]
+    Latch.objects.bulk_create(Latch(parent_id=parent, child_id=child) for parent, child in pairs)
+    analyze_tables()
+    before = count_rows_read()
+
+    settle_job(job)
+
+    assert count_rows_read() - before < 100
 
 
 def count_rows_read():
