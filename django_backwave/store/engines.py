@@ -3,7 +3,7 @@
 Each engine has its own folder, and the two folders use the same file names. Read ``store/portable/`` first,
 because it uses the ORM. ``store/postgres/`` does the same work with one SQL statement per batch. On
 PostgreSQL, ``store/settle/settle.py: settle_and_claim()`` even settles one batch and claims the next batch in
-a single statement. ``store/database/compiled.py`` builds the SQL of frequent ORM queries only once.
+one round trip. ``store/database/compiled.py`` builds the SQL of frequent ORM queries only once.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -92,7 +92,11 @@ class Engine(Protocol):
 
     @property
     def advances_sequences(self) -> bool:
-        """Whether writing an outcome also frees the next job of its sequence. Otherwise the caller must."""
+        """Whether writing an outcome also frees the next job of its sequence. Otherwise the caller must.
+
+        No engine does so with ``with_parents``, or for an atomic job that has children, because a job's
+        children become due before the next job of its sequence.
+        """
 
     def list_lanes(self, queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
         """Return a page of a queue's lane names in descending order, and whether there may be more."""

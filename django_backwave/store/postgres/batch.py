@@ -71,10 +71,12 @@ def _build_settle_parts(
     """Return the fragments that write the outcomes and advance their jobs' sequences."""
     if not settlements:
         return []
+    if with_parents:  # the caller advances the sequences, after it has freed the children
+        return [build_settle_fragment(settlements, using, now, only_if="true")]
     sequences = {name for each in settlements if (name := each.report.job.sequence)}
     # The children of a job in a sequence never wait for the sweep, even if they were enqueued while it ran.
     is_no_parent = HAS_NO_CHILDREN if sequences else NOT_FLAGGED_AS_PARENT
-    parts = [build_settle_fragment(settlements, using, now, only_if="true" if with_parents else is_no_parent)]
+    parts = [build_settle_fragment(settlements, using, now, only_if=is_no_parent)]
     if sequences:
         parts.append(build_advance_fragment(sequences, using, now))
     return parts

@@ -52,9 +52,11 @@ def write_atomic_success(
     insert_tags({settlement.job_id: settlement.tags}, using=using)
     failpoint("complete: tags written")
     trim_history([settlement], [settlement.key], using=using)
+    if row[0]:
+        return CompletionResult.HAS_CHILDREN
     if sequence := settlement.report.job.sequence:
         sequences.advance_after_atomic_success(sequence, using=using, now=now)
-    return CompletionResult.HAS_CHILDREN if row[0] else CompletionResult.DONE
+    return CompletionResult.DONE
 
 
 @cache

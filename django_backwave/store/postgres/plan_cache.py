@@ -56,6 +56,9 @@ _PARAMETER = re.compile(r"%\((\w+)\)s")
 #: The statement names that each connection has prepared, or None if preparing is off for the connection.
 _prepared_names: WeakKeyDictionary[Any, set[str] | None] = WeakKeyDictionary()
 
+#: Whether each connection returns the results of all statements that are sent together.
+_returns_all_results: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+
 
 class _PreparedStatement(NamedTuple):
     """A statement's name and SQL, its PREPARE and EXECUTE commands, and its parameter names in order."""
@@ -99,8 +102,22 @@ def can_fetch_together(using: str) -> bool:
         or _get_prepared_names(connection, _has_planner_settings) is None
     ):
         return False
+    raw = connection.connection
+    if raw not in _returns_all_results:
+        _returns_all_results[raw] = _probe_multiple_results(connection)
+    return _returns_all_results[raw]
+
+
+def _probe_multiple_results(connection: Any) -> bool:
+    """Whether both results of two statements arrive.
+
+    A project's execute wrapper or engine may send its own statement first, and then skip to the last result.
+    """
     with connection.cursor() as cursor:
-        return binds_client_side(cursor)
+        if not binds_client_side(cursor):
+            return False
+        cursor.execute("SELECT 1; SELECT 2")
+        return _fetch_all_results(cursor) == [(1,), (2,)]
 
 
 def fetch_together(
@@ -117,10 +134,14 @@ def fetch_together(
             cursor.execute("; ".join(sql for _, sql in labelled), values)
         else:
             _execute_prepared(cursor, list(starmap(_build_prepared_statement, labelled)), values, names)
-        rows: list[tuple[Any, ...]] = cursor.fetchall()
-        while cursor.nextset():
-            rows += cursor.fetchall()
-        return rows
+        return _fetch_all_results(cursor)
+
+
+def _fetch_all_results(cursor: Any) -> list[tuple[Any, ...]]:
+    rows: list[tuple[Any, ...]] = cursor.fetchall()
+    while cursor.nextset():
+        rows += cursor.fetchall()
+    return rows
 
 
 def execute_write(label: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:

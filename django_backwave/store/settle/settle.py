@@ -143,7 +143,8 @@ def complete_atomic_job(report: Report, *, worker: str, using: str, now: datetim
     if completion is CompletionResult.HAS_CHILDREN:
         with force_primary_key(using):  # otherwise MySQL may choose an index that locks other jobs
             unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
-    if report.job.sequence and not engine.advances_sequences and completion is not CompletionResult.STALE:
+    has_advanced = engine.advances_sequences and completion is CompletionResult.DONE
+    if report.job.sequence and not has_advanced and completion is not CompletionResult.STALE:
         with force_primary_key(using):
             sequences.advance_sequences([report.job.sequence], using=using, now=now)
     return completion is not CompletionResult.STALE
@@ -252,8 +253,7 @@ def _write_outcomes_and_effects(
             using=using,
             now=now,
         )
-        names = [each.report.job.sequence for each in written if each.report.job.sequence]
-        if names and not engine.advances_sequences:
+        if names := [each.report.job.sequence for each in written if each.report.job.sequence]:
             sequences.advance_sequences(names, using=using, now=now)
         applied = [each for each in settlements if verdicts.get(each.key) is SettleVerdict.APPLIED]
         if receiving := [each.job_id for each in applied if each.receives]:

@@ -19,7 +19,7 @@ from django_backwave.store.settle.settle import complete_atomic_job, settle_and_
 from django_backwave.worker.database.sessions import configure_worker_connection
 from tests.app.models import Entry
 from tests.store.latches.handlers import step
-from tests.store.latches.support import FATAL, start_job
+from tests.store.latches.support import FATAL, settle_job, start_job
 from tests.store.postgres.support import prepared_statements
 from tests.store.sequences.bulk_rows import fill_sequences
 from tests.store.sequences.support import job_states, plain, sweep
@@ -145,6 +145,39 @@ def test_a_child_that_was_enqueued_during_the_run_is_freed_without_a_sweep(polle
     settle_and_claim_next(job, poller)
 
     assert job_states(first, second, child) == ["succeeded", "ready", "ready"]
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_a_jobs_child_is_due_before_the_next_job_of_its_sequence(is_atomic):
+    first, second = enqueue_sequence(2)
+    child = step.using(after=first).enqueue()
+    job = start_job(first)
+
+    if is_atomic:
+        with transaction.atomic():
+            complete_atomic_job(make_report(job), worker=WORKER, using="default")
+    else:
+        settle_job(job)
+
+    assert [str(each.pk) for each in Job.objects.filter(state=READY).order_by("due_at", "pk")] == [
+        child.id,
+        second.id,
+    ]
+
+
+def test_a_wrapper_that_skips_to_the_last_result_loses_no_verdict(poller):
+    first, second = enqueue_sequence(2)
+
+    def set_audit_variable(execute, sql, params, many, context):
+        result = execute(f"SELECT set_config('audit.actor', 'worker', true); {sql}", params, many, context)
+        while context["cursor"].nextset():
+            pass
+        return result
+
+    with connections[poller].execute_wrapper(set_audit_variable):
+        settle_and_claim_next(start_job(first), poller)
+
+    assert job_states(first, second) == ["succeeded", "running"]
 
 
 def test_a_locked_next_job_is_left_to_the_sweep_and_not_overtaken(poller):
