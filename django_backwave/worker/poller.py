@@ -189,7 +189,7 @@ class Poller(Watched):
         return events
 
     def _pop_claim_to_send_with_settle(self) -> Claim | None:
-        """Remove and return the next command, if it is a claim that can share a statement with a settle."""
+        """Remove and return the next command, if it is a claim that can share a round trip with a settle."""
         commands = self._poller_queue.commands
         following = commands[0] if self._can_combine and commands else None
         if not isinstance(following, Claim) or has_lanes_prefix(following.queue):

@@ -5,7 +5,8 @@ and writes the jobs, their history and their tags. One statement is one transact
 worker settles one batch and claims the next batch in the same statement.
 
 A settle also frees the next job of each sequence. A statement can't see its own writes, so the claim then
-follows as a second statement. It takes the freed jobs in their queue's order, like any other due job.
+follows as a second statement. It takes the freed jobs in their queue's order, like any other due job. If
+the settle has skipped a job, that claim takes nothing, because that job's successor may have to run first.
 """
 
 from collections.abc import Sequence
@@ -24,6 +25,7 @@ from django_backwave.store.postgres import plan_cache
 from django_backwave.store.postgres.claim import AwareDatetimeCache, build_claim_fragment, parse_claimed_row
 from django_backwave.store.postgres.sequences import build_advance_fragment
 from django_backwave.store.postgres.settle import (
+    ALL_SETTLED,
     HAS_NO_CHILDREN,
     NOT_FLAGGED_AS_PARENT,
     build_settle_fragment,
@@ -41,9 +43,11 @@ def settle_and_claim(
 ) -> tuple[dict[AttemptKey, SettleVerdict], ClaimResult]:
     """Write the settlements that pass the fence, and claim the requested jobs, in one round trip."""
     settling = _build_settle_parts(settlements, using, now, with_parents=False)
-    claiming = [build_claim_fragment(request, using, now)]
     advances_sequences = len(settling) > 1
-    statements = [settling, claiming] if advances_sequences else [settling + claiming]
+    if advances_sequences:
+        statements = [settling, [build_claim_fragment(request, using, now, only_if=ALL_SETTLED)]]
+    else:
+        statements = [[*settling, build_claim_fragment(request, using, now)]]
     return _run_statements(statements, settlements, worker, using, now)
 
 

@@ -19,8 +19,13 @@ from django_backwave.store.postgres import arrays
 from django_backwave.store.postgres.statement_parts import SQLFragment, summary_row_sql
 
 
-def build_claim_fragment(request: ClaimRequest, using: str, now: datetime | None) -> SQLFragment:
-    """Return the SQL and the parameters that claim the requested jobs, ready to be combined with a settle."""
+def build_claim_fragment(
+    request: ClaimRequest, using: str, now: datetime | None, *, only_if: str = "true"
+) -> SQLFragment:
+    """Return the SQL and the parameters that claim the requested jobs, ready to be combined with a settle.
+
+    The SQL claims nothing if the condition ``only_if`` is false.
+    """
     values: dict[str, Any] = {
         "queue": request.queue,
         # Send the limit as a parameter. It varies, and the driver would cache a SQL string for each value.
@@ -50,6 +55,7 @@ def build_claim_fragment(request: ClaimRequest, using: str, now: datetime | None
         many=bool(request.more_queues),
         prefetches=prefetches,
         notifies=notify.is_enabled(),
+        only_if=only_if,
     )
     select = " SELECT * FROM claimed"
     if prefetches:
@@ -117,6 +123,7 @@ def _claim_sql(
     many: bool,
     prefetches: bool,
     notifies: bool,
+    only_if: str,
 ) -> str:
     # ``level`` has the priorities to search, ``pick`` locks the first due jobs, and ``claimed`` updates them.
     # The SQL's flags of a job:
@@ -148,6 +155,7 @@ def _claim_sql(
                    AND j.due_at <= {statement} AND j.attempt < {LAST_ATTEMPT}{condition}
                  ORDER BY j.due_at, j.id LIMIT %(limit)s
                    FOR NO KEY UPDATE OF j SKIP LOCKED) due
+             WHERE {only_if}
              LIMIT %(limit)s
         ){_LIMIT_TO_FREE_SLOTS if prefetches else ""}, claimed AS (
         UPDATE {table} j

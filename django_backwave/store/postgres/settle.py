@@ -8,7 +8,7 @@ from django.db import connections
 
 from django_backwave.core.bounds import MAX_SECONDS
 from django_backwave.core.outcome import CANCEL_CAUSE, Decision, ErrorInfo
-from django_backwave.core.states import CANCELLED, SUCCEEDED, AttemptOutcome
+from django_backwave.core.states import CANCELLED, RUNNING, SUCCEEDED, AttemptOutcome
 from django_backwave.models import Attempt, Job, Tag
 from django_backwave.store import fence
 from django_backwave.store.common import end_columns
@@ -21,6 +21,11 @@ from django_backwave.store.postgres.statement_parts import SQLFragment, no_shut_
 #: condition misses such children, and leaves them to the sweep. The second costs an index lookup per job.
 NOT_FLAGGED_AS_PARENT = "j.latching IS NULL"
 HAS_NO_CHILDREN = f"{NOT_FLAGGED_AS_PARENT} AND {no_shut_latch_sql('parent_id')}"
+
+#: For a statement that follows a settle and shares its parameters: the settle has left no job running.
+ALL_SETTLED = f"""{RUNNING} <> ALL(ARRAY(
+    SELECT (SELECT j.state FROM "{Job._meta.db_table}" j WHERE j.id = v.id)
+      FROM unnest(%(ids)s::uuid[]) AS v(id)))"""
 
 
 def build_settle_fragment(

@@ -114,9 +114,11 @@ def settle_and_claim(
                 raise
             # Nothing was written. Fall back to two calls, in which ``settle`` isolates the rejected outcome.
         else:
+            has_skipped_jobs = len(verdicts) < len(settlements)
             _notify_released_jobs(settlements, verdicts, using=using)
             verdicts = _add_unwritten_verdicts(verdicts, settlements, worker=worker, using=using, now=now)
-            if has_sequences:  # a whole sequence would wait for the driver to resend the report
+            if has_sequences and has_skipped_jobs:
+                # Retry now, or a whole sequence would wait for the driver to resend the report.
                 verdicts |= _retry_skipped_parents(
                     settlements,
                     verdicts,
@@ -125,6 +127,8 @@ def settle_and_claim(
                     using=using,
                     now=now,
                 )
+                if not result.jobs and not result.unleased_count:  # the engine has held the claim back
+                    return verdicts, claim(request, worker=worker, using=using, now=now)
             return verdicts, sort_claim_result(windowed, result)
     verdicts = settle(reports, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts, claim(request, worker=worker, using=using, now=now)

@@ -144,7 +144,18 @@ def test_a_child_that_was_enqueued_during_the_run_is_freed_without_a_sweep(polle
 
     settle_and_claim_next(job, poller)
 
-    assert job_states(first, second, child) == ["succeeded", "ready", "ready"]
+    assert job_states(first, second, child) == ["succeeded", "ready", "running"]
+
+
+def test_a_new_child_does_not_let_a_lower_priority_overtake_the_next_job(poller):
+    first, second = (plain.using(priority=5).enqueue("a") for _ in range(2))
+    lower = step.enqueue()
+    job = start_job(first)
+    step.using(after=first).enqueue()
+
+    settle_and_claim_next(job, poller)
+
+    assert job_states(second, lower) == ["running", "ready"]
 
 
 @pytest.mark.parametrize("is_atomic", [False, True])

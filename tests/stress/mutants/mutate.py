@@ -774,6 +774,7 @@ SEQUENCE_STATEMENT = [
             "",
         ),
         ("lets the next job overtake", "sequences", "GREATEST(j.due_at, {now_sql})", "j.due_at"),
+        ("claims past a skipped job", "batch", ", only_if=ALL_SETTLED", ""),
         ("leaves a new child to the sweep", "batch", "HAS_NO_CHILDREN if sequences else ", ""),
     )
 ]
