@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 from django.db import connections, transaction
+from django.test import override_settings
 
 from django_backwave import JobState, operations
 from django_backwave.models import Job
@@ -29,12 +30,14 @@ class Endpoint:
         self.before_answer = Mock()
         self.bodies_by_key = {}
 
-    def post(self, url, *, json, headers, timeout):
+    def post(self, url, *, json, headers, timeout, allow_redirects=True):
         items = [each["data"] for each in json]
         self.calls.append(items)
         status = self.process(headers["Idempotency-Key"], items)
         self.before_answer()
-        return Mock(status_code=status, raise_for_status=Mock(side_effect=OSError if status >= 400 else None))
+        if status == 302 and allow_redirects:
+            status = 200  # `requests` follows it with a GET, which has no items
+        return Mock(status_code=status)
 
     def process(self, key, items):
         if self.error_statuses:
@@ -122,6 +125,29 @@ def test_an_outage_is_retried_without_a_split(shop, endpoint):
 
     assert run_with_retries() == ["failed", "failed", "succeeded"]
     assert endpoint.accepted == ["a", "b"]
+
+
+def test_a_redirect_does_not_count_as_a_delivery(shop, endpoint):
+    endpoint.error_statuses = [302]
+    save_items(shop, "ab")
+    flush(shop)
+
+    assert run_with_retries() == ["failed", "succeeded"]
+    assert endpoint.accepted == ["a", "b"]
+
+
+def test_items_are_not_read_from_a_replica(shop, endpoint):
+    class ReplicaRouter:
+        def db_for_read(self, model, **hints):
+            return "missing_replica" if model is shop.models.PendingItem else None
+
+    save_items(shop, "ab")
+
+    with override_settings(DATABASE_ROUTERS=[ReplicaRouter()]):
+        flush(shop)
+        run_jobs()
+
+    assert (endpoint.accepted, pending_items(shop)) == (["a", "b"], [])
 
 
 def test_a_retry_after_a_lost_answer_leaves_out_newer_items(shop, endpoint):
