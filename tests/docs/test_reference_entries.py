@@ -155,6 +155,14 @@ def test_no_entry_is_under_a_private_path(entries):
     assert [path for path in importable if not {path, path.rpartition(".")[0]} & public.keys()] == []
 
 
+def test_the_internal_models_are_listed_without_their_docstrings(site):
+    page = (site / "reference" / "models.html").read_text(encoding="utf-8")
+    section = page.partition('<section id="other-models">')[2].partition("</section>")[0]
+
+    assert "Latch" in section
+    assert section.count("<dd>") == 1
+
+
 def test_signatures_show_no_reprs_or_private_names(entries):
     unreadable = re.compile(r"<|~|\b_[A-Za-z]|returned\.|\(.*django_backwave\.", re.DOTALL)
 
