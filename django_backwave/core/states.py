@@ -6,7 +6,7 @@ from enum import IntEnum, StrEnum
 class JobState(IntEnum):
     """The state of a job. The numbers are stored in rows, and never change."""
 
-    #: Waits for other jobs to finish, or in the lane of a limit.
+    #: Waits for other jobs to finish, for its turn in a sequence, or in the lane of a limit.
     WAITING = 0
     #: Can be claimed as soon as it is due.
     READY = 1

@@ -100,8 +100,9 @@ def _jobs_transaction_if_needed(request: HttpRequest) -> AbstractContextManager[
 
 @admin.register(Schedule)
 class ScheduleAdmin(ReadOnlyAdmin):
-    """Shows schedules with custom views, because a schedule declared in code may have no row yet."""
+    """The admin's pages for schedules."""
 
+    # The views are our own, because a schedule that is declared in code may have no row yet.
     def get_urls(self) -> list[Any]:
         """Return the URL patterns. Every view needs ``view_schedule``, plus the permissions listed here."""
         pages: dict[str, tuple[Callable[..., HttpResponse], list[str]]] = {

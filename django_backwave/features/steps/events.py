@@ -53,7 +53,8 @@ def send_event(
         key: The job's key, such as ``"order:7"``.
         for_call: In place of ``key``, the arguments that the key is made of, by name.
         unless_late: Send nothing, and return False, if the job has ended, is past its wait for this event,
-            has an answer already, or has had a step fail and doesn't wait for it.
+            has an answer already, or has had a step fail and doesn't wait for it. Before the job reaches
+            a ``receive_any()``, this reads the handler's source to learn which events answer that wait.
         using: The database alias. Default: the job's shard, or where an enqueue would go.
 
     Example:
