@@ -16,6 +16,7 @@ from django_backwave.client.options import PER_ENQUEUE_OPTIONS, JobOptions
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Action, Attempt, Job, Mark, Worker
 from tests.docs.code_blocks import DOCS, ROOT
+from tests.support.public_names import public_names
 
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_backwave")
 
@@ -57,7 +58,7 @@ def public(kind: type) -> set[str]:
 def test_every_public_name_has_a_heading() -> None:
     headings = re.findall(r"^## (.*)$", page("api"), re.MULTILINE)
 
-    assert [name for name in django_backwave.__all__ if name not in headings] == []
+    assert [name for name in public_names(django_backwave) if name not in headings] == []
 
 
 def test_every_option_of_a_job_is_described() -> None:

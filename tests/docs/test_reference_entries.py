@@ -16,6 +16,7 @@ from django.db.models import Model
 from django.dispatch import Signal
 
 from tests.docs.code_blocks import DOCS, ROOT
+from tests.support.public_names import public_names
 
 pytestmark = [pytest.mark.process, pytest.mark.not_on("postgres", "mysql")]
 
@@ -69,7 +70,7 @@ def entries(reference):
 
 def exported_names(module):
     if hasattr(module, "__all__"):
-        return module.__all__
+        return public_names(module)
     return [
         name
         for name, value in vars(module).items()

@@ -19,6 +19,7 @@ import pytest
 import django_backwave
 from tests.api.handlers import echo
 from tests.kept.values import VALUES, as_json_value, names_in_pickle, serialized_texts
+from tests.support.public_names import public_names
 
 HERE = Path(__file__).parent
 KNOWN = json.loads((HERE / "kept.json").read_text())
@@ -35,7 +36,7 @@ IMPORT = re.compile(r"^ *from (django_backwave[\w.]*) import (\([^)]*\)|.*)", re
 
 
 def test_package_all_matches_the_recorded_public_names() -> None:
-    assert sorted(django_backwave.__all__) == KNOWN["paths"]["django_backwave"]
+    assert public_names(django_backwave) == KNOWN["paths"]["django_backwave"]
 
 
 @pytest.mark.parametrize("module", KNOWN["paths"])

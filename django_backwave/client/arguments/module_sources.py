@@ -87,7 +87,7 @@ def may_export_secret(module: str, name: str = "", depth: int = 0) -> bool:
 def _imports_secret(tree: ast.Module, module: str) -> bool:
     for source, name, bound in _imports(ast.walk(tree), module):
         if source.partition(".")[0] == "django_backwave" and (
-            name in ("Secret", "*") or f"{bound}.Secret" in ast.unparse(tree)
+            name == "Secret" or f"{bound}.Secret" in ast.unparse(tree)
         ):
             return True
     return False
