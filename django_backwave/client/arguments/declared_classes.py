@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import sys
 import typing
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any
@@ -19,7 +19,13 @@ from django_backwave.client import registry
 from django_backwave.client.arguments import objects
 from django_backwave.client.arguments.module_sources import may_import_secret_for_type_checkers
 from django_backwave.client.arguments.scalars import codec_for_class
-from django_backwave.client.arguments.type_hints import Hint, UnresolvedName, split_hint, type_hints_of
+from django_backwave.client.arguments.type_hints import (
+    Hint,
+    UnresolvedName,
+    look_up_names,
+    split_hint,
+    type_hints_of,
+)
 from django_backwave.client.payload import short_repr
 from django_backwave.exceptions import InvalidJob
 
@@ -31,6 +37,9 @@ SECRET_MODULE = "django_backwave.base.secret"  # noqa: S105
 
 #: Bounds ``declares_secret``, because an error tracker may wrap a handler anew for each enqueue.
 _MAX_DECISIONS = 10_000
+
+#: The modules with the classes of unions, aliases, forward references and the like.
+_TYPE_FORM_MODULES = ("annotationlib", "collections.abc", "types", "typing", "typing_extensions")
 
 
 class DeclaredClasses:
@@ -57,12 +66,6 @@ class DeclaredClasses:
                 self._seen[key] = hint
                 parts = [(each, is_exact) for each in split_hint(hint)]
                 pending += reversed([*parts, *self._add_class(hint.value, exact=is_exact)])
-
-    def modules(self) -> set[str]:
-        """Return the names of the modules in which the visited annotations and aliases are written."""
-        hints = self._seen.values()
-        aliases = (hint.value for hint in hints if isinstance(hint.value, typing.TypeAliasType))
-        return {hint.module for hint in hints} | {alias.__module__ or "" for alias in aliases}
 
     def _add_class(self, cls: Any, *, exact: bool) -> list[tuple[Hint, bool]]:
         """Collect a class, and return the hints of its fields, each with its value for ``exact``."""
@@ -146,11 +149,38 @@ def _find_secret(hints: list[Hint]) -> tuple[bool, bool]:
 
 def _may_import_secret(hints: list[Hint]) -> bool:
     """Whether the project has imported ``Secret``, or these annotations' modules may, for type checkers."""
-    visited = DeclaredClasses()
-    for hint in hints:
-        with suppress(Exception):  # an annotation may be any object, such as a lazy one that can't load
-            visited.add([hint], exact=False)  # evaluating "django_backwave.Secret" imports it
-    return SECRET_MODULE in sys.modules or any(map(may_import_secret_for_type_checkers, visited.modules()))
+    modules = set(_modules_of_annotations(hints))  # looking up "django_backwave.Secret" imports it
+    return SECRET_MODULE in sys.modules or any(map(may_import_secret_for_type_checkers, modules))
+
+
+def _modules_of_annotations(hints: list[Hint]) -> Iterator[str]:
+    """Yield the modules in which annotations, their aliases and their classes' fields are written.
+
+    This runs in projects without secrets too. It evaluates no string and touches no lazy object, because that
+    could import a heavy library into a web process, or issue a warning.
+    """
+    pending, seen = list(hints), dict[Any, Hint]()
+    while pending:
+        hint = pending.pop()
+        kind = type(hint.value)  # isinstance() would load a lazy object
+        if not (kind is str or issubclass(kind, type) or kind.__module__ in _TYPE_FORM_MODULES):
+            continue
+        with suppress(Exception):  # a class or an alias may raise anything when it is inspected
+            if (key := _deduplication_key(hint)) not in seen:
+                seen[key] = hint
+                yield str(hint.value.__module__) if kind is typing.TypeAliasType else hint.module
+                pending += _unevaluated_parts(hint)
+
+
+def _unevaluated_parts(hint: Hint) -> Iterable[Hint]:
+    value = hint.value.__forward_arg__ if isinstance(hint.value, typing.ForwardRef) else hint.value
+    if isinstance(value, str):
+        return look_up_names(value, hint)
+    if objects.is_enum_or_data_class(value):
+        return _field_hints(value)
+    if typing.is_typeddict(value):
+        return type_hints_of(value).values()
+    return (each for each in split_hint(hint) if isinstance(each, Hint))
 
 
 def declared_argument_types(task: BackWaveTask) -> tuple[type, ...]:

@@ -93,6 +93,34 @@ def _evaluate_node(node: ast.expr, hint: Hint) -> Iterator[Hint | UnresolvedName
         yield Hint(value, hint.owner)
 
 
+def look_up_names(text: str, hint: Hint) -> Iterator[Hint]:
+    """Yield what the names in a string annotation stand for, without running any code of the project."""
+    pending: list[ast.expr] = []
+    with suppress(SyntaxError, ValueError):  # a string annotation need not be valid Python
+        pending.append(ast.parse(text.strip().removeprefix("*"), mode="eval").body)
+    namespace = eval_namespace(hint)
+    while pending:
+        node = pending.pop()
+        if isinstance(node, ast.Name | ast.Attribute | ast.Constant):
+            yield Hint(_look_up_node(node, namespace), hint.owner)
+        else:
+            pending += type_subexpressions(node)
+
+
+def _look_up_node(node: ast.expr, namespace: dict[str, Any]) -> Any:
+    match node:
+        case ast.Constant(value=value):
+            return value
+        case ast.Name(id=name):
+            return namespace.get(name)
+        case ast.Attribute(value=parent, attr=name):
+            owner = _look_up_node(parent, namespace)
+            if owner is sys.modules["django_backwave"]:  # it loads its names at their first use
+                return getattr(owner, name, None)
+            return inspect.getattr_static(owner, name, None)
+    return None
+
+
 def type_subexpressions(node: ast.expr) -> list[ast.expr]:
     """Return the parts of an expression that may be types."""
     parts = [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]

@@ -11,7 +11,7 @@ import pytest
 from django.apps import apps
 
 from django_backwave import Secret
-from django_backwave.client.arguments.declared_classes import SECRET_MODULE
+from django_backwave.client.arguments.declared_classes import SECRET_MODULE, declares_secret
 from django_backwave.exceptions import InvalidArguments, MissingEncryptionKey
 from tests.integration.personal_data.support import MARKER, columns_with_marker, use_keys
 
@@ -181,6 +181,45 @@ def test_annotation_that_raises_when_inspected_is_ignored_without_secrets(define
     header = "from django.utils.functional import SimpleLazyObject\nLazy = SimpleLazyObject(lambda: 1 / 0)"
 
     assert define("Lazy", header=header).handler.enqueue(1).args == [1]
+
+
+@pytest.mark.parametrize(
+    "annotation", ["lazy", "list[lazy.Frame]", "library.Deprecated", "Annotated[int, calls.append(1)]", "Row"]
+)
+def test_annotation_is_not_evaluated_without_secrets(define, settings, monkeypatch, annotation):
+    use_keys(settings)
+    monkeypatch.delitem(sys.modules, SECRET_MODULE)
+    header = """
+        from types import ModuleType
+        from django.utils.functional import SimpleLazyObject
+        calls = []
+        lazy = SimpleLazyObject(lambda: calls.append(1))
+        library = ModuleType("library")
+        library.__getattr__ = calls.append
+        class Row(TypedDict):
+            frame: lazy.Frame
+    """
+    module = define(annotation, header=header)
+
+    module.handler.enqueue(1)
+
+    assert module.calls == []
+
+
+@pytest.mark.parametrize("annotation", ["types.Row", "list['types.Row'] | None", "types.Rows", "types.Alias"])
+def test_secret_for_type_checkers_in_another_module_is_found_without_keys(
+    define, write_module, settings, monkeypatch, annotation
+):
+    use_keys(settings)
+    header = "class Row(TypedDict):\n    token: Secret\nRows = Optional[list[Row]]\ntype Alias = Secret"
+    statement = "from django_backwave import Secret"
+    types = write_module(handler_source("int", for_type_checkers=statement, header=header))
+    handler = define(annotation, header=f"import {types} as types").handler
+    monkeypatch.setattr(
+        "django_backwave.client.arguments.declared_classes.SECRET_MODULE", f"{SECRET_MODULE}_not_imported"
+    )
+
+    assert declares_secret[handler.func, handler.types]
 
 
 def test_undefined_name_secret_means_nothing_without_keys(define, settings):
