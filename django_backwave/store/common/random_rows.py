@@ -1,6 +1,6 @@
 """Picks a random place in a table, so that short-lived workers don't all search only its beginning."""
 
-import random
+import secrets
 from typing import Any
 
 from django.db.models import QuerySet
@@ -8,7 +8,7 @@ from django.db.models import QuerySet
 
 def random_below(end: int) -> int:
     """Return a number from 0 to ``end - 1``. It only spreads the work, and no result depends on it."""
-    return random.randrange(end)  # noqa: S311
+    return secrets.randbelow(end)  # not ``random``, which a running handler may have seeded
 
 
 def rows_from_random_id(rows: QuerySet[Any]) -> QuerySet[Any]:

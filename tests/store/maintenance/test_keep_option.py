@@ -1,7 +1,7 @@
 """``keep``: a succeeded job goes by its own time, and nobody takes it for one that never was."""
 
 import json
-import random
+import secrets
 from datetime import timedelta
 from io import StringIO
 from unittest import mock
@@ -267,7 +267,7 @@ def test_superseded_outbox_enqueue_creates_no_job_after_the_newer_is_pruned(cloc
 def test_keep_prunes_recent_jobs_first_and_older_history_incrementally(clock, monkeypatch):
     monkeypatch.setattr(retention, "PAGE_SIZE", 2)
     monkeypatch.setattr(retention, "MAX_PAGES", 1)
-    monkeypatch.setattr(random, "randrange", lambda end: 0)
+    monkeypatch.setattr(secrets, "randbelow", lambda end: 0)
     made, history = make_pruner(), []
     for task, minutes in (
         [(task_without_keep(), 1)] * 4
@@ -302,7 +302,7 @@ def test_short_lived_workers_prune_a_backlog_behind_jobs_that_stay(rule, clock, 
         run_jobs()
         clock.advance(hours=hours)
     clock.advance(seconds=1 if rule == "keep" else make_runtime().keep_done)
-    monkeypatch.setattr(random, "randrange", lambda end: end // 2)
+    monkeypatch.setattr(secrets, "randbelow", lambda end: end // 2)
 
     advance_clock_and_prune(clock)
 
