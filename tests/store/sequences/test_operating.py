@@ -106,6 +106,23 @@ def test_the_manifest_reports_a_renamed_or_removed_sequence(sequence):
 def test_a_manifest_that_recorded_no_sequences_stays_up_to_date():
     code = {"job": manifest._build_entry(plain)}
     content = json.loads(manifest.dumps(code))
-    del content["jobs"]["job"]["sequence"]
+    del content["sequences"]
 
     assert manifest.is_up_to_date(manifest.loads(json.dumps(content)), code)
+
+
+def test_a_sequence_adds_no_field_to_a_job_which_the_previous_release_would_refuse():
+    entry = manifest._build_entry(plain)
+    text = manifest.dumps({"with": entry, "without": replace(entry, sequence=None)})
+
+    jobs = json.loads(text)["jobs"]
+
+    assert jobs["with"] == jobs["without"]
+
+
+@pytest.mark.parametrize("sequences", [[], {"job": 7}])
+def test_a_manifest_with_malformed_sequences_is_refused(sequences):
+    content = json.loads(manifest.dumps({"job": manifest._build_entry(plain)}))
+
+    with pytest.raises(ValueError, match="must be"):
+        manifest.loads(json.dumps(content | {"sequences": sequences}))
