@@ -1,4 +1,4 @@
-"""With psycopg2, workers listen for notifications, and `wait()` doesn't."""
+"""With psycopg2, workers listen for notifications, but nothing opens a connection just for that."""
 
 from functools import partial
 
@@ -9,7 +9,6 @@ from django.db.backends.postgresql import psycopg_any
 from django_backwave import JobState
 from django_backwave.client import waits
 from tests.support.psycopg2_worker import psycopg2_worker
-from tests.support.tcp_proxy import Proxy
 from tests.worker.support import enqueue, wait_for_state
 
 pytestmark = [
@@ -40,12 +39,14 @@ def test_enqueues_wake_the_worker_before_and_after_a_lost_connection():
         run_jobs_one_by_one()
 
 
-def test_the_worker_polls_if_it_gets_no_connection_to_listen_on():
-    with Proxy(int(connection.settings_dict["PORT"])) as proxy:
-        proxy.cut()
-        with notified_worker("--poll", "0.1", BACKWAVE_TEST_PORT=str(proxy.port)) as process:
-            process.wait_for("action=notify_unavailable", "database=listening")
-            run_jobs_one_by_one()
+def test_the_worker_opens_no_further_connection_to_listen_on():
+    port = str(connection.settings_dict["PORT"])
+    with notified_worker("--poll", "0.1", BACKWAVE_TEST_PORT=port) as process, connection.cursor() as cursor:
+        run_jobs_one_by_one()
+        cursor.execute("SELECT application_name FROM pg_stat_activity WHERE datname = current_database()")
+
+        assert ("backwave listener",) not in cursor.fetchall()
+        process.wait_for("action=notify_unavailable", "database=listening", "psycopg 3")
 
 
 def test_wait_opens_no_connection_to_listen_on(monkeypatch):
