@@ -25,21 +25,25 @@ def install_filters() -> None:
 
 
 def _suppress_job_error_mail(record: logging.LogRecord) -> bool:
-    """Mark a record about a job's end, and make every ``AdminEmailHandler`` skip marked records.
+    if record.levelno >= logging.WARNING and conf.value("ALERT") and _is_about_job_end(record):
+        suppress_mail(record)
+    return True
+
+
+def suppress_mail(record: logging.LogRecord) -> None:
+    """Mark a record, and make every ``AdminEmailHandler`` skip marked records.
 
     The handlers are looked up on each call, because a project may add one after startup, as Celery apps do.
     """
-    if record.levelno >= logging.WARNING and conf.value("ALERT") and _is_about_job_end(record):
-        vars(record)["_backwave_unmailed"] = True  # mark the record, as a handler may run in another thread
-        logger: logging.Logger | None = logging.getLogger(record.name)
-        while logger is not None:
-            for handler in logger.handlers:
-                behind_queue = getattr(getattr(handler, "listener", None), "handlers", ())
-                for each in (handler, *behind_queue):
-                    if isinstance(each, AdminEmailHandler):
-                        each.addFilter(_should_mail)
-            logger = logger.parent
-    return True
+    vars(record)["_backwave_unmailed"] = True  # mark the record, as a handler may run in another thread
+    logger: logging.Logger | None = logging.getLogger(record.name)
+    while logger is not None:
+        for handler in logger.handlers:
+            behind_queue = getattr(getattr(handler, "listener", None), "handlers", ())
+            for each in (handler, *behind_queue):
+                if isinstance(each, AdminEmailHandler):
+                    each.addFilter(_should_mail)
+        logger = logger.parent
 
 
 def _is_about_job_end(record: logging.LogRecord) -> bool:

@@ -92,9 +92,8 @@ def health(request: HttpRequest) -> HttpResponse:
     # Each set of thresholds is a separate check, or one monitor's success would count as another's recovery.
     check = tuple(form.cleaned_data.items())
     if found := find_problems(thresholds_from_options(form.cleaned_data)):
-        response = _text_response(503, "trouble", *(found if trusted else ()))
-        error_reports.record_failure(check, request, response)
-        return response
+        error_reports.record_failure(check, request)
+        return _text_response(503, "trouble", *(found if trusted else ()))
     error_reports.record_success(check)
     return _text_response(200, "ok")
 

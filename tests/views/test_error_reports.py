@@ -25,9 +25,9 @@ def poll(client, settings, monkeypatch, mailoutbox):
     return poll
 
 
-def test_repeated_failures_are_logged_as_warnings_without_mails(poll, caplog):
+def test_repeated_failures_are_logged_as_errors_without_mails(poll, caplog):
     assert [poll(), poll(), poll("_=123")] == [1, 1, 1]
-    assert [each.levelname for each in caplog.records] == ["ERROR", "WARNING", "WARNING"]
+    assert [each.levelname for each in caplog.records] == ["ERROR", "ERROR", "ERROR"]
 
 
 def test_a_failure_after_a_recovery_is_mailed(poll):
