@@ -9,14 +9,14 @@ from django_backwave.logs import get_logger
 logger = get_logger("worker")
 
 #: This package's loggers, and the loggers with which Django reports failed jobs and broken receivers.
-_GUARDED_PREFIXES = ("django_backwave", "django.tasks", "django_tasks", "django.dispatch")
+GUARDED_PREFIXES = ("django_backwave", "django.tasks", "django_tasks", "django.dispatch")
 
 
 class LoggerGuard:
     """Remembers which loggers are enabled at creation. Loggers that the settings disable stay disabled."""
 
     def __init__(self) -> None:
-        names = [name for name in list(logging.root.manager.loggerDict) if name.startswith(_GUARDED_PREFIXES)]
+        names = [name for name in list(logging.root.manager.loggerDict) if name.startswith(GUARDED_PREFIXES)]
         self._enabled = [each for each in map(logging.getLogger, names) if not each.disabled]
         self._warn_once = threading.Lock()
 

@@ -16,6 +16,7 @@ from django.utils.log import AdminEmailHandler
 from django_backwave.base.internal_signals import reporting_attempt
 from django_backwave.client import registry
 from django_backwave.features.logs import text
+from django_backwave.worker.logger_guard import GUARDED_PREFIXES
 from django_backwave.worker.running.state import running_job
 
 #: Records of these loggers are not stored: they only report an attempt's start and end, which the job's page
@@ -41,7 +42,7 @@ def start_capturing() -> None:
 
     Call this after Celery's logging setup. Otherwise the levels set here would override ``--loglevel``.
     """
-    _patch_call_handlers()
+    patch_call_handlers()
     for logger in [] if logging.root.handlers else _unconfigured_job_loggers():
         logger.setLevel(logging.INFO)
 
@@ -49,7 +50,7 @@ def start_capturing() -> None:
 @contextmanager
 def capture_in_test() -> Iterator[None]:
     """Capture jobs' logs during a test as a worker would, without sending more to the test's log handlers."""
-    _patch_call_handlers()
+    patch_call_handlers()
     loggers = _unconfigured_job_loggers()
     for logger in loggers:
         logger.setLevel(_CAPTURE_ONLY_LEVEL)
@@ -73,7 +74,8 @@ def _unconfigured_job_loggers() -> list[logging.Logger]:
 
 
 @cache
-def _patch_call_handlers() -> None:
+def patch_call_handlers() -> None:
+    """Capture jobs' records, and keep an outage of a log handler's server from interrupting the worker."""
     original = logging.Logger.callHandlers
 
     def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
@@ -91,11 +93,25 @@ def _patch_call_handlers() -> None:
                 function()
         if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _CAPTURE_ONLY_LEVEL:
             # Call the project's handlers before storing the record, because their filters may remove secrets.
-            original(self, record)
+            try:
+                original(self, record)
+            except OSError as error:
+                _print_or_raise_outage(record, error)
         if log is not None and record.levelno >= logging.INFO and not _is_attempt_lifecycle_record(record):
             log.add(text.format_record(_apply_handler_filters(self, record), job.payload if job else ""))
 
     logging.Logger.callHandlers = call_handlers  # type: ignore[method-assign]
+
+
+def _print_or_raise_outage(record: logging.LogRecord, error: OSError) -> None:
+    """Print the error of a log handler to standard error, unless the project has made the log call.
+
+    With ``MAILERS``, Django's mail handler raises while the mail server is down. Errors other than OSError
+    don't come here: one may be meant to fail a test, or may have broken the job's transaction.
+    """
+    if not record.name.startswith(GUARDED_PREFIXES):
+        raise error
+    logging.Handler().handleError(record)
 
 
 def _apply_handler_filters(logger: logging.Logger, record: logging.LogRecord) -> logging.LogRecord:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from asgiref.sync import sync_to_async
 
-from django_backwave import job
+from django_backwave import StepFailed, job
 from tests.app.models import Entry
 from tests.support.processes import append_line
 
@@ -67,6 +67,14 @@ def with_steps(context):
     if context.attempt == 1:
         raise ValueError("failed on purpose")
     context.step("second", logger.info, "step two")
+
+
+@job(takes_context=True, max_attempts=1, steps=["ship", "refund"])
+def refunds_after_failed_step(context):
+    try:
+        return context.step("ship", says.func, "shipping", fails=True)
+    except StepFailed:
+        return context.step("refund", lambda: "refunded")
 
 
 @job

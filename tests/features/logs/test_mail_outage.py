@@ -1,0 +1,110 @@
+"""A log handler that can't reach its server changes no outcome, loses no signal and stops no worker."""
+
+import logging
+import os
+import signal
+from unittest.mock import Mock
+
+import pytest
+
+from django_backwave import JobState
+from django_backwave.compat import task_finished
+from django_backwave.models import Job
+from django_backwave.testing import run_jobs
+from tests.features.logs import handlers
+from tests.support import processes
+from tests.worker.support import wait_for_state
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture
+def mail_handler():
+    handler = logging.Handler(logging.ERROR)
+    handler.emit = Mock(side_effect=ConnectionRefusedError("the mail server is down"))
+    logging.root.addHandler(handler)
+    yield handler
+    logging.root.removeHandler(handler)
+
+
+def worker_without_mail(*arguments, error="ConnectionRefusedError"):
+    return processes.worker(
+        *arguments,
+        DJANGO_SETTINGS_MODULE="tests.features.logs.mail_outage_settings",
+        BACKWAVE_TEST_LOGS="all",
+        BACKWAVE_TEST_ERROR=error,
+    )
+
+
+def enqueue_failing_job():
+    return handlers.says.using(max_attempts=1).enqueue("text", fails=True)
+
+
+def assert_runs_another_job_and_stops_cleanly(process):
+    wait_for_state(Job.objects.get(pk=handlers.silent.enqueue().id), JobState.SUCCEEDED)
+    process.send(signal.SIGTERM)
+    assert process.wait() == 0, process
+
+
+def test_task_finished_of_a_dead_letter_reaches_the_project(mail_handler, capsys):
+    finished = []
+
+    def receiver(task_result, **_):
+        finished.append(task_result.id)
+
+    result = enqueue_failing_job()
+    task_finished.connect(receiver)
+    try:
+        run_jobs(raise_errors=False)
+    finally:
+        task_finished.disconnect(receiver)
+
+    assert finished == [result.id]
+    assert "the mail server is down" in capsys.readouterr().err
+
+
+def test_a_job_that_catches_a_failed_step_still_compensates(mail_handler):
+    result = handlers.refunds_after_failed_step.enqueue()
+
+    run_jobs(raise_errors=False)
+
+    result.refresh()
+    assert result.return_value == "refunded"
+    assert mail_handler.emit.called
+
+
+def test_a_log_call_of_the_project_still_raises(mail_handler):
+    handlers.silent.enqueue()
+    run_jobs()
+
+    with pytest.raises(ConnectionRefusedError):
+        handlers.logger.error("text")
+
+
+def test_a_log_handler_can_still_fail_a_test(mail_handler):
+    mail_handler.emit.side_effect = AssertionError("no error may be logged")
+    enqueue_failing_job()
+
+    with pytest.raises(AssertionError, match="no error may be logged"):
+        run_jobs(raise_errors=False)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("error", ["ConnectionRefusedError", "RuntimeError"])
+def test_a_worker_keeps_running_after_a_dead_letter(error):
+    with worker_without_mail(error=error) as process:
+        enqueue_failing_job()
+        process.wait_for("the mail server is down")
+
+        assert_runs_another_job_and_stops_cleanly(process)
+        assert process.lines_with("outcome=succeeded")
+
+
+@pytest.mark.process
+def test_a_supervisor_replaces_a_dead_worker():
+    with worker_without_mail("--processes", "1") as process:
+        worker_name = process.wait_for("action=worker_started").partition("worker=")[2]
+        os.kill(int(worker_name.split(":")[1]), signal.SIGKILL)
+        process.wait_for("the mail server is down")
+
+        assert_runs_another_job_and_stops_cleanly(process)
