@@ -17,7 +17,10 @@ from typing import TYPE_CHECKING, Any
 from django_backwave import conf
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
-from django_backwave.client.arguments.module_sources import may_import_secret_for_type_checkers
+from django_backwave.client.arguments.module_sources import (
+    may_export_secret,
+    may_import_secret_for_type_checkers,
+)
 from django_backwave.client.arguments.scalars import codec_for_class
 from django_backwave.client.arguments.type_hints import (
     Hint,
@@ -149,12 +152,17 @@ def _find_secret(hints: list[Hint]) -> tuple[bool, bool]:
 
 def _may_import_secret(hints: list[Hint]) -> bool:
     """Whether the project has imported ``Secret``, or these annotations' modules may, for type checkers."""
-    modules = set(_modules_of_annotations(hints))  # looking up "django_backwave.Secret" imports it
-    return SECRET_MODULE in sys.modules or any(map(may_import_secret_for_type_checkers, modules))
+    sources = set(_sources_of_annotations(hints))  # looking up "django_backwave.Secret" imports it
+    return SECRET_MODULE in sys.modules or any(
+        may_import_secret_for_type_checkers(each) if isinstance(each, str) else may_export_secret(*each)
+        for each in sources
+    )
 
 
-def _modules_of_annotations(hints: list[Hint]) -> Iterator[str]:
+def _sources_of_annotations(hints: list[Hint]) -> Iterator[str | UnresolvedName]:
     """Yield the modules in which annotations, their aliases and their classes' fields are written.
+
+    Also yield the names that a module lacks, because its ``__getattr__()`` may provide them.
 
     This runs in projects without secrets too. It evaluates no string and touches no lazy object, because that
     could import a heavy library into a web process, or issue a warning.
@@ -163,6 +171,8 @@ def _modules_of_annotations(hints: list[Hint]) -> Iterator[str]:
     while pending:
         hint = pending.pop()
         kind = type(hint.value)  # isinstance() would load a lazy object
+        if kind is UnresolvedName:
+            yield hint.value
         if not (kind is str or issubclass(kind, type) or kind.__module__ in _TYPE_FORM_MODULES):
             continue
         with suppress(Exception):  # a class or an alias may raise anything when it is inspected

@@ -57,11 +57,14 @@ def type_checking_statements(source: str) -> list[ast.stmt]:
 
 @cache
 def may_import_secret_for_type_checkers(module: str) -> bool:
-    """Whether a module may get this package's ``Secret``, or an alias of it, under ``if TYPE_CHECKING``."""
+    """Whether a module may get this package's ``Secret``, or an alias of it, under ``if TYPE_CHECKING``.
+
+    A module that expects the name from a star import counts too, because it also lacks it at run time.
+    """
     if module.partition(".")[0] in _SKIPPED_PACKAGES:
         return False
     if not (statements := type_checking_statements(module_source(module))):
-        return False
+        return _expects_secret_from_star_import(module)
     imports = _imports(statements, module)
     return may_export_secret(module) or any(may_export_secret(source, name) for source, name, _ in imports)
 
@@ -74,14 +77,47 @@ def may_export_secret(module: str, name: str = "", depth: int = 0) -> bool:
     source = module_source(module)
     if "django_backwave" in source and "Secret" in source and _imports_secret(parse_source(source), module):
         return True
+    if _expects_secret_from_star_import(module) or (name == "Secret" and star_import_omits_secret(module)):
+        return True
     if not (name and _search_path(module)):
         return False
-    imports = _imports(_module_level_statements(parse_source(source)), module)
+    imports = _imports(ast.walk(parse_source(source)), module)  # also those in a ``__getattr__()``
     return may_export_secret(f"{module}.{name}") or any(
         may_export_secret(origin, name if bound == "*" else imported, depth + 1)
         for origin, imported, bound in imports
         if bound in (name, "*")
     )
+
+
+@cache
+def star_import_omits_secret(module: str) -> bool:
+    """Whether a module star-imports this package, maybe through others, and has no ``Secret`` of its own."""
+    pending, seen = [module], set[str]()
+    while pending:
+        current = pending.pop()
+        if current not in seen and current.partition(".")[0] not in _SKIPPED_PACKAGES:
+            source = module_source(current)
+            nodes = list(ast.walk(parse_source(source)))
+            if not source or any(map(_binds_secret, nodes)):
+                return False
+            pending += (origin for origin, name, _ in _imports(nodes, current) if name == "*")
+        seen.add(current)
+    return "django_backwave" in seen
+
+
+def _binds_secret(node: ast.AST) -> bool:
+    if isinstance(node, ast.Name):
+        return node.id == "Secret" and isinstance(node.ctx, ast.Store)
+    # An import, a class, a function or a type parameter.
+    return (getattr(node, "asname", None) or getattr(node, "name", None)) == "Secret"
+
+
+def _expects_secret_from_star_import(module: str) -> bool:
+    source = module_source(module)
+    if "Secret" not in source or "import *" not in source:
+        return False
+    names = (node.id for node in ast.walk(parse_source(source)) if isinstance(node, ast.Name))
+    return "Secret" in names and star_import_omits_secret(module)
 
 
 def _imports_secret(tree: ast.Module, module: str) -> bool:

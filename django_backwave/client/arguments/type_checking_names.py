@@ -20,6 +20,7 @@ from django_backwave.client.arguments.module_sources import (
     may_export_secret,
     module_source,
     parse_source,
+    star_import_omits_secret,
     type_checking_statements,
 )
 from django_backwave.client.arguments.type_hints import Hint, eval_namespace, type_subexpressions
@@ -79,6 +80,10 @@ class NameResolver:
         match node:
             case ast.Attribute(value=ast.Name(id=name), attr="Secret") if self._is_undefined(module, name):
                 return _undefined_secret()
+            case ast.Attribute(value=parent, attr="Secret"):
+                owner = self._evaluate_node(parent, module, namespace)
+                if type(owner) is ModuleType and star_import_omits_secret(owner.__name__):
+                    return PossibleSecret
         parts = [self._evaluate_node(each, module, namespace) for each in type_subexpressions(node)]
         return GenericAlias(UnknownType, tuple(parts))
 
@@ -97,7 +102,8 @@ class NameResolver:
     def _resolve_name(self, module_name: str, name: str) -> Any:
         key = module_name, name
         if key not in self._values:
-            self._values[key] = UnknownType  # ends a cycle of definitions
+            is_omitted = name == "Secret" and star_import_omits_secret(module_name)
+            self._values[key] = PossibleSecret if is_omitted else UnknownType  # ends a cycle of definitions
             for statement in type_checking_statements(module_source(module_name)):
                 try:
                     value = self._bound_value(statement, sys.modules[module_name], name)

@@ -7,6 +7,7 @@ import typing
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum
+from types import ModuleType
 from typing import Any, NamedTuple
 
 
@@ -94,7 +95,10 @@ def _evaluate_node(node: ast.expr, hint: Hint) -> Iterator[Hint | UnresolvedName
 
 
 def look_up_names(text: str, hint: Hint) -> Iterator[Hint]:
-    """Yield what the names in a string annotation stand for, without running any code of the project."""
+    """Yield what the names in a string annotation stand for, without running any code of the project.
+
+    The value is an ``UnresolvedName`` for an undefined ``Secret``, or a name that an imported module lacks.
+    """
     pending: list[ast.expr] = []
     with suppress(SyntaxError, ValueError):  # a string annotation need not be valid Python
         pending.append(ast.parse(text.strip().removeprefix("*"), mode="eval").body)
@@ -102,21 +106,25 @@ def look_up_names(text: str, hint: Hint) -> Iterator[Hint]:
     while pending:
         node = pending.pop()
         if isinstance(node, ast.Name | ast.Attribute | ast.Constant):
-            yield Hint(_look_up_node(node, namespace), hint.owner)
+            yield Hint(_look_up_node(node, hint.module, namespace), hint.owner)
         else:
             pending += type_subexpressions(node)
 
 
-def _look_up_node(node: ast.expr, namespace: dict[str, Any]) -> Any:
+def _look_up_node(node: ast.expr, module: str, namespace: dict[str, Any]) -> Any:
     match node:
         case ast.Constant(value=value):
             return value
         case ast.Name(id=name):
-            return namespace.get(name)
+            return namespace.get(name, UnresolvedName(module, name) if name == "Secret" else None)
         case ast.Attribute(value=parent, attr=name):
-            owner = _look_up_node(parent, namespace)
+            owner = _look_up_node(parent, module, namespace)
             if owner is sys.modules["django_backwave"]:  # it loads its names at their first use
                 return getattr(owner, name, None)
+            if type(owner) is UnresolvedName:
+                return owner
+            if type(owner) is ModuleType:  # reading from a subclass, such as LazyLoader's, may load it
+                return vars(owner).get(name, UnresolvedName(owner.__name__, name))
             return inspect.getattr_static(owner, name, None)
     return None
 

@@ -256,3 +256,66 @@ def test_lazy_annotation_with_secret_for_type_checkers_is_encrypted(write_module
     module.handler.enqueue(cls(token=MARKER) if cls else MARKER)
 
     assert columns_with_marker() == set()
+
+
+@pytest.fixture
+def without_keys_or_secret(own_registry, settings, monkeypatch):  # after `own_registry`, which sets keys
+    """Act as a process that has no keys, and in which nothing has imported the class."""
+    use_keys(settings)
+    monkeypatch.setattr(
+        "django_backwave.client.arguments.declared_classes.SECRET_MODULE", f"{SECRET_MODULE}_not_imported"
+    )
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+@pytest.mark.parametrize(
+    ("header", "statement", "annotation"),
+    [
+        ("from django_backwave import *", "pass", "'Secret | None'"),
+        ("from django_backwave import *", "from os import *", "Secret"),
+        ("from {} import *", "pass", "Secret"),
+        ("from {} import Token", "pass", "Token"),
+        ("import {} as names", "pass", "names.Secret"),
+        ("", "from {} import Secret", "Secret"),
+    ],
+)
+def test_string_is_refused_if_secret_is_expected_from_a_star_import(
+    define, write_module, request, has_keys, header, statement, annotation
+):
+    if not has_keys:
+        request.getfixturevalue("without_keys_or_secret")
+    names = write_module("from django_backwave import *\ntype Token = Secret")
+    module = define(annotation, header=header.format(names), for_type_checkers=statement.format(names))
+
+    with pytest.raises(InvalidArguments, match="may mean Secret"):
+        module.handler.enqueue(MARKER)
+
+
+@pytest.mark.usefixtures("without_keys_or_secret")
+@pytest.mark.parametrize("statement", ["from {} import Secret", "from {} import *", "from missing import *"])
+def test_own_secret_class_beside_a_star_import_is_left_alone(define, write_module, statement):
+    types = write_module("from django_backwave import *\nclass Secret(str): ...")
+    header = "from django_backwave import *"
+    module = define("Secret", header=header, for_type_checkers=statement.format(types))
+
+    assert module.handler.enqueue("text").args == ["text"]
+    assert types not in sys.modules
+
+
+@pytest.mark.usefixtures("without_keys_or_secret")
+@pytest.mark.parametrize("statement", ["from django_backwave import Secret as Token", "from {} import Token"])
+def test_lazily_exported_alias_is_refused_without_keys(define, write_module, tmp_path, statement):
+    aliases = write_module("from django_backwave import Secret as Token")
+    package = tmp_path / f"package_{uuid4().hex}"
+    package.mkdir()
+    source = f"""
+        def __getattr__(name):
+            if name != "Token":
+                raise AttributeError(name)
+            {statement.format(aliases)}
+            return Token
+    """
+    (package / "__init__.py").write_text(dedent(source))
+
+    with pytest.raises(MissingEncryptionKey):
+        define("names.Token", header=f"import {package.name} as names").handler.enqueue(MARKER)
