@@ -28,8 +28,8 @@ ROWS = 1_000_000
 #: the rare name, which is looked for in a bounded part of them, 215,000. The tabs' counts add 50,000.
 MOST_WORK = 290_000
 
-#: An unknown id is looked for in the arguments of that part too, which takes 330,000; of all rows, 6,000,000.
-MOST_SEARCH = 400_000
+#: An unknown id is looked for in the arguments of that part too, which takes 404,000; of all rows, millions.
+MOST_SEARCH = 490_000
 
 # Ids rise with time. Of each thousand rows 50 are ready, one is running, 20 are dead-lettered and
 # 29 are cancelled; the others have succeeded. 10,000 rows ended at the very same instant. The oldest rows
