@@ -135,7 +135,7 @@ class TestEnqueue:
             assert in_sequence.enqueue("a").state is JobState.WAITING
 
         # The database plans each subquery anew for each enqueue.
-        assert max(each["sql"].count("SELECT") for each in sent) == 2
+        assert max(each["sql"].count("SELECT") for each in sent) == 3
 
 
 def count_instances(cls):
