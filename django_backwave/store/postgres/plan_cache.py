@@ -97,10 +97,9 @@ def can_fetch_together(using: str) -> bool:
     """Whether ``fetch_together`` works on this connection. psycopg2 would return only the last result."""
     connection = connections[using]
     is_own = connection.settings_dict.get(KEEPS_PLANS_SETTING) and not connection.in_atomic_block
-    if (
-        not (is_own and uses_psycopg3(using))
-        or _get_prepared_names(connection, _has_planner_settings) is None
-    ):
+    if not is_own or not uses_psycopg3(using):
+        return False
+    if _get_prepared_names(connection, _has_planner_settings) is None:  # preparing is off
         return False
     raw = connection.connection
     if raw not in _returns_all_results:
