@@ -2,6 +2,8 @@
 
 from decimal import Decimal
 
+from django.contrib.auth.models import Group
+
 import django_backwave
 from django_backwave import GiveUp, job
 
@@ -79,3 +81,20 @@ def index(label, product, *, works=True):
     if not works:
         raise OSError("no answer")
     return label
+
+
+@job(queue_name="loops", takes_context=True, steps=["greet"])
+def greet_teams(context, label):
+    def greet(team):
+        if team.name == "team without an address":
+            raise GiveUp("no use")
+        step.using(queue_name="loops").enqueue(f"greeting for {team.name}")
+
+    teams = Group.objects.filter(name__startswith="team ")
+    return context.each("greet", teams, greet, atomic=True, batch_size=2)
+
+
+# The token has no annotation, because all other tests would then need an encryption key.
+@job(queue_name="accounts")
+def log_in(label, token):
+    return token.reveal()

@@ -4,12 +4,15 @@ Released code runs this to write a kept database, and today's code runs it for t
 first argument is a label, by which tests find it.
 """
 
+from base64 import urlsafe_b64encode
 from contextlib import suppress
 from datetime import timedelta
 from unittest import mock
 
+from django.conf import settings
 from django.contrib.auth.models import Group, User
 from django.db import transaction
+from django.test import override_settings
 
 import django_backwave
 from django_backwave import operations, testing
@@ -20,6 +23,9 @@ from tests.kept.handlers import refuse, step
 
 WORKER = "shop-1:7:a"
 HOUR = timedelta(hours=1)
+
+#: The kept secrets are encrypted with this key, so it must never change.
+ENCRYPTION_KEY = urlsafe_b64encode(b"k" * 32).decode()
 
 
 def write_rows(clock):
@@ -38,6 +44,9 @@ def write_rows(clock):
         _newer_keys()
         _newer_steps()
         _sequences(clock)
+        _fail_in_the_middle_of_a_loop()
+        _enqueue_a_secret(clock)
+        _delete_a_job_with_a_key()
         _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]})
         _a_deletion_and_a_replacement()
 
@@ -54,6 +63,18 @@ def declare_schedule():
 def make_payers():
     """Make rows of two models with one primary key. A kept database lacks their tables."""
     return User.objects.create(pk=7007, username="payer"), Group.objects.create(pk=7007, name="payers")
+
+
+def make_teams(count):
+    """Make the rows that the story's loop visits."""
+    for number in range(1, count + 1):
+        Group.objects.create(pk=8000 + number, name=f"team {number}")
+
+
+def use_encryption_key():
+    """Return a context manager in which the story's secret can be encrypted and decrypted."""
+    others = getattr(settings, "BACKWAVE", {})
+    return override_settings(BACKWAVE={**others, "ENCRYPTION_KEYS": [ENCRYPTION_KEY]})
 
 
 def _jobs(clock):
@@ -122,6 +143,25 @@ def _sequences(clock):
     operations.cancel([step.using(**blocked).enqueue("left its sequence").id])
     step.using(**blocked).enqueue("behind a dead head")
     run_jobs(queue="webhooks", raise_errors=False)
+
+
+def _fail_in_the_middle_of_a_loop():
+    make_teams(4)
+    Group.objects.filter(name="team 3").update(name="team without an address")
+    handlers.greet_teams.enqueue("failed loop")
+    run_jobs(queue="loops", raise_errors=False)
+
+
+def _enqueue_a_secret(clock):
+    with use_encryption_key():
+        later = handlers.log_in.using(run_after=clock.now + HOUR / 2)
+        later.enqueue("encrypted", django_backwave.Secret("tok_7"))
+
+
+def _delete_a_job_with_a_key():
+    welcome = step.using(queue_name="accounts", key="welcome:anna").enqueue("deleted")
+    run_jobs(queue="accounts")
+    operations.delete([welcome.id], actor="7 anna")
 
 
 def _schedules(clock):

@@ -15,7 +15,7 @@ from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.docs.code_blocks import DOCS, code_blocks
 from tests.kept import rows, story
-from tests.kept.handlers import bill, invoice, process, quote, reset, step
+from tests.kept.handlers import bill, invoice, log_in, process, quote, reset, step
 from tests.kept.upgrades import DUMP_TIMES, load_and_migrate, stored_rows
 from tests.store.migrate.releases import RELEASES
 
@@ -42,6 +42,7 @@ OTHER_ENDS = {
     "dead head": JobState.DEAD_LETTERED,
     "left its sequence": JobState.CANCELLED,
     "behind a dead head": JobState.WAITING,
+    "failed loop": JobState.DEAD_LETTERED,
 }
 
 
@@ -59,14 +60,11 @@ def jobs_by_label():
 def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release):
     load_and_migrate(release)
 
-    with virtual_clock(DUMP_TIMES[release]) as clock:
+    with virtual_clock(DUMP_TIMES[release]) as clock, story.use_encryption_key():
         read_whole(release)
         # The keys are remembered.
         again = step.using(key="receipt:7").enqueue("twice")
         assert (again.created, again.output, again.tags) == (False, "done", ("vip", ("customer", "7")))
-        if release != "0.1.0":
-            with transaction.atomic():
-                assert not first_time("bank", "payment-7")
         if has_steps := release not in ("0.1.0", "0.2.0"):
             send_event(jobs_by_label()["waits"].pk, "approved", {"by": "ben"})
         if release not in ("0.1.0", "0.2.0", "0.3.0"):
@@ -97,10 +95,17 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
             assert Mark.objects.get(job=jobs["waits"], name="/charge").attempt == 1
         if release != "0.1.0":
             newer_work_went_on(runs, clock)
+            with transaction.atomic():
+                assert not first_time("bank", "payment-7")
         if release not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"):
             sequences_keep_their_order(runs)
             [daily] = run_schedules("kept-daily", until=story.HOUR * 24, run=True)
             assert (daily.key, daily.output) == ("report:2026-03-02", "datetime.date(2026, 3, 2)")
+        if release not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"):
+            assert_loop_continues_at_its_failed_row()
+            assert log_in.get_result(str(jobs["encrypted"].pk)).output == "tok_7"
+            assert "deleted" not in jobs
+            assert not step.using(queue_name="accounts", key="welcome:anna").enqueue("twice").created
 
 
 def read_whole(release):
@@ -184,6 +189,15 @@ def sequences_keep_their_order(runs):
         "left its sequence",
         "new in its sequence",
     ]
+
+
+def assert_loop_continues_at_its_failed_row():
+    story.make_teams(5)  # the fifth is past the last key, which the loop has stored
+    operations.requeue([jobs_by_label()["failed loop"].pk])
+
+    outputs = [run.result.output for run in run_jobs(queue="loops")]
+
+    assert outputs == [4, "greeting for team 3", "greeting for team 4"]
 
 
 @pytest.mark.django_db

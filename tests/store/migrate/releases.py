@@ -10,4 +10,5 @@ RELEASES = {
     "0.4.0": "0031_enqueue_permission",
     "0.5.0": "0031_enqueue_permission",
     "0.6.0": "0032_sequences",
+    "0.7.0": "0032_sequences",
 }
