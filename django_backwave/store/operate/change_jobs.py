@@ -49,28 +49,29 @@ def run_now(
     """Make jobs due now, without waiting for their parents. A job still waits for its turn in a sequence."""
     ids = list(job_ids)
     with locks.lock_jobs(ids, using=using):
-        behind = _behind_in_sequence(ids, using, now)
+        waiting_in_sequence = _lock_and_find_waiting_in_sequence(ids, using, now)
+        # A sequence's first job may still wait for the sweep. It becomes due, but only the sweep can free it.
+        heads = sequences.find_waiting_heads(waiting_in_sequence.values(), using=using)
+        behind = waiting_in_sequence.keys() - heads
         ids = [job_id for job_id in ids if job_id not in behind]
         values = {"due_at": clock.current_time(using, now), "first_due_at": None}
         states = _update_pending_jobs("run_now", ids, values, "due now", actor=actor, using=using, now=now)
-        add.stop_waiting_for_parents(
-            [job_id for job_id, state in states.items() if state == WAITING], using=using
-        )
+        waiting = {job_id for job_id, state in states.items() if state == WAITING}
+        add.stop_waiting_for_parents(waiting.difference(waiting_in_sequence), using=using)
     results = {
         job_id: _result_for_state(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()
     }
     return results | dict.fromkeys(behind, RescheduleResult.IN_SEQUENCE)
 
 
-def _behind_in_sequence(job_ids: list[UUID], using: str, now: datetime | None) -> set[UUID]:
-    """Lock jobs, and return those that wait for an earlier job of their sequence."""
+def _lock_and_find_waiting_in_sequence(
+    job_ids: list[UUID], using: str, now: datetime | None
+) -> dict[UUID, str]:
+    """Lock jobs, and return the sequence name for each job that its sequence has not freed yet."""
     _, names = lock_states_and_sequences(job_ids, using)
     sequences.advance_if_read_committed(names.values(), using=using, now=now)
-    return set(
-        queries.jobs_by_id(list(names), using)
-        .filter(queries.WAITS_FOR_OTHER_JOBS)
-        .values_list("pk", flat=True)
-    )
+    waiting = queries.jobs_by_id(list(names), using).filter(queries.WAITS_FOR_OTHER_JOBS)
+    return {job_id: names[job_id] for job_id in waiting.values_list("pk", flat=True)}
 
 
 def change(
