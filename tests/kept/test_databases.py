@@ -1,6 +1,7 @@
 """A release's database is migrated and its work goes on; and a roll-back works as the docs say."""
 
 from collections import Counter
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
@@ -59,8 +60,11 @@ def jobs_by_label():
 )
 def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release):
     load_and_migrate(release)
+    has_loops_and_secrets = release not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
+    # Projects that upgrade from an older release have no key, and must not need one.
+    encryption_settings = story.use_encryption_key() if has_loops_and_secrets else nullcontext()
 
-    with virtual_clock(DUMP_TIMES[release]) as clock, story.use_encryption_key():
+    with virtual_clock(DUMP_TIMES[release]) as clock, encryption_settings:
         read_whole(release)
         # The keys are remembered.
         again = step.using(key="receipt:7").enqueue("twice")
@@ -101,7 +105,7 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
             sequences_keep_their_order(runs)
             [daily] = run_schedules("kept-daily", until=story.HOUR * 24, run=True)
             assert (daily.key, daily.output) == ("report:2026-03-02", "datetime.date(2026, 3, 2)")
-        if release not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"):
+        if has_loops_and_secrets:
             assert_loop_continues_at_its_failed_row()
             assert log_in.get_result(str(jobs["encrypted"].pk)).output == "tok_7"
             assert "deleted" not in jobs
