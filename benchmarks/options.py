@@ -133,7 +133,7 @@ def build_parser() -> argparse.ArgumentParser:
         " The report and the raw results go to build/bench. See benchmarks/README.md.",
     )
     measures = parser.add_argument_group("measures")
-    measures.add_argument("--all", action="store_true", help="all of these; allow two hours")
+    measures.add_argument("--all", action="store_true", help="all of these; allow three hours")
     for name, text in MEASURES.items():
         measures.add_argument(f"--{name}", action="store_true", help=text)
     selection = parser.add_argument_group("what, and where")

@@ -40,7 +40,7 @@ TAKEAWAYS = {
     "jobs per second.",
     "shards": "A job costs only somewhat more with many shards than with one, so each further database "
     "server adds most of its capacity.",
-    "flat": "Millions of finished or future jobs don't slow the workers, but a transaction that stays open "
+    "flat": "Millions of finished or future jobs hardly slow the workers, but a transaction that stays open "
     "for a long time can slow them.",
     "sqlite": "With the quickstart's options, several workers and web processes can share one SQLite file "
     "without lock errors.",
