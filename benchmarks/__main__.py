@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 import signal
 import sys
 import tempfile
@@ -39,7 +38,7 @@ from benchmarks.measures import (
     steps,
 )
 from benchmarks.paths import ROOT
-from benchmarks.processes import SOURCE_ENV
+from benchmarks.processes import use_package_from
 
 type Measure = Callable[[Harness, Sequence[Contestant], argparse.Namespace], list[dict[str, Any]]]
 
@@ -282,13 +281,13 @@ def publish_or_measure(args: argparse.Namespace) -> int:
         return 0
     # Clean up after SIGTERM as after Ctrl-C: stop the processes and drop the databases.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    if args.source:
-        os.environ[SOURCE_ENV] = str(Path(args.source).resolve())
     environment.ensure_virtualenv()
     with (
         server.postgres_databases(args.postgres_url) as databases,
         tempfile.TemporaryDirectory(prefix="backwave-bench-") as folder,
     ):
+        if args.source:
+            use_package_from(Path(args.source).resolve(), Path(folder))
         harness = Harness(
             databases=databases,
             brokers=reachable_brokers(args),
@@ -311,7 +310,9 @@ def run_measures(harness: Harness, args: argparse.Namespace) -> None:
     report.merge_metadata(
         data,
         collect_run_metadata(
-            harness, [one for one in ALL_CONTESTANTS if any(one in chosen for chosen in served.values())]
+            harness,
+            [one for one in ALL_CONTESTANTS if any(one in chosen for chosen in served.values())],
+            Path(args.source or ROOT).resolve(),
         ),
     )
     for name in args.measures:
@@ -339,13 +340,13 @@ def reachable_brokers(args: argparse.Namespace) -> dict[str, str]:
     return {name: url for name, url in brokers.items() if name in needed and server.is_reachable(url)}
 
 
-def collect_run_metadata(harness: Harness, chosen: Sequence[Contestant]) -> dict[str, Any]:
+def collect_run_metadata(harness: Harness, chosen: Sequence[Contestant], checkout: Path) -> dict[str, Any]:
     """Describe the machine, the database server and the contestants for the report."""
     packages = [package for contestant in chosen for package in contestant.packages]
     return {
         "machine": environment.describe_machine(),
         "postgres": harness.databases.settings(),
-        "versions": {"django_backwave": environment.describe_revision(Path(os.environ.get(SOURCE_ENV, ROOT)))}
+        "versions": {"django_backwave": environment.describe_revision(checkout)}
         | environment.package_versions(["Django", "psycopg", *packages]),
         "contestants": [contestant.name for contestant in chosen],
     }

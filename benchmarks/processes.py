@@ -18,7 +18,7 @@ from benchmarks.paths import ROOT
 #: Seconds that a worker gets for a graceful shutdown.
 SHUTDOWN_TIMEOUT = 10.0
 
-#: The environment variable that names another checkout to take django_backwave from.
+#: The environment variable that names another folder to take django_backwave from.
 SOURCE_ENV = "BENCH_SOURCE"
 
 # Each input line lists the current process groups. When the harness exits, the last list is killed.
@@ -143,6 +143,17 @@ def run_python(arguments: Sequence[str], environment: Mapping[str, str], *, time
     if done.returncode:
         raise RuntimeError(f"{' '.join(arguments)} failed:\n{done.stderr[-3000:]}")
     return done.stdout
+
+
+def use_package_from(checkout: Path, temporary_folder: Path) -> None:
+    """Make subprocesses import django_backwave from another checkout.
+
+    Only a link to the package goes on their path, because that checkout's `benchmarks` would hide ours.
+    """
+    link = temporary_folder / "source" / "django_backwave"
+    link.parent.mkdir()
+    link.symlink_to(checkout / "django_backwave")
+    os.environ[SOURCE_ENV] = str(link.parent)
 
 
 def child_environment(environment: Mapping[str, str]) -> dict[str, str]:

@@ -907,6 +907,24 @@ def test_start_up_takes_the_app_from_the_source_and_keeps_its_pyc_files(
     assert len(list((tmp_path / "pyc").rglob("django_backwave.*.pyc"))) == 1
 
 
+def test_another_checkout_supplies_the_package_but_not_the_benchmarks(tmp_path, monkeypatch):
+    checkout = tmp_path / "checkout"
+    for package in ("django_backwave", "benchmarks"):
+        (checkout / package).mkdir(parents=True)
+        (checkout / package / "__init__.py").touch()
+    monkeypatch.setattr(processes, "PYTHON", sys.executable)
+    monkeypatch.setenv(processes.SOURCE_ENV, "")  # so that the variable is restored afterwards
+
+    def imported_from(package):
+        code = f"import {package}; print({package}.__file__, end='')"
+        return Path(processes.run_python(["-c", code], {}, timeout=60)).resolve().parents[1]
+
+    processes.use_package_from(checkout, tmp_path)
+
+    assert imported_from("django_backwave") == checkout
+    assert imported_from("benchmarks") == processes.ROOT
+
+
 def test_each_published_section_ends_with_its_interpretation() -> None:
     assert {
         name: split_sections(page.read_text())[1][title].split("\n\n")[-1]
