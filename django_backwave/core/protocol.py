@@ -10,7 +10,7 @@ from enum import Enum
 from typing import NamedTuple
 from uuid import UUID
 
-from django_backwave.core.outcome import DATA_REFUSED, Cancelled, Failed, Outcome, Released
+from django_backwave.core.outcome import Cancelled, Failed, Outcome, Released, failure_for_refused
 from django_backwave.core.work import AttemptKey, Claimed
 
 
@@ -46,7 +46,9 @@ class Report(NamedTuple):
 
     def as_written(self, verdict: SettleVerdict) -> Report:
         """Return the report as the store wrote it: a failure, if the database refused the outcome."""
-        return self._replace(outcome=DATA_REFUSED) if verdict is SettleVerdict.REFUSED else self
+        if verdict is SettleVerdict.REFUSED:
+            return self._replace(outcome=failure_for_refused(self.outcome))
+        return self
 
 
 class SettleVerdict(Enum):
@@ -58,7 +60,7 @@ class SettleVerdict(Enum):
     CANCELLED = "cancelled"
     #: The atomic job's own commit had already recorded the success, although its reply was lost.
     LANDED = "landed"
-    #: The database rejected the outcome's data, so a failed attempt is written instead.
+    #: The database rejected the outcome in every form, so a failed attempt is written instead.
     REFUSED = "refused"
     #: Nothing is written, and nothing ever will be: the attempt no longer holds the lease.
     STALE = "stale"
@@ -314,7 +316,7 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class Settle:
-    """Write these reports in one transaction."""
+    """Write these reports, in one transaction unless they have much text."""
 
     reports: tuple[Report, ...]
 

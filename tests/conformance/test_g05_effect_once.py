@@ -76,18 +76,19 @@ def test_settle_writes_state_output_progress_attempt_and_tags():
 
 
 @pytest.mark.parametrize("outcome", [Succeeded("1"), FAILED], ids=["success", "failure"])
-def test_conflicting_attempt_row_refuses_only_its_own_report_in_a_batch(outcome):
-    """Its batch is written one by one, and what is refused for good ends without a second history."""
+def test_conflicting_attempt_row_changes_no_outcome_in_a_batch(outcome):
+    """The limit of G5: the outcome stands, without a second row in the history."""
     first, second = claimed_job(), claimed_job()
     Attempt.objects.create(job_id=first.job_id, number=1, worker="by hand", finished_at=NOW, outcome="failed")
 
     assert settle_reports(make_report(first, outcome), make_report(second, outcome)) == [
-        SettleVerdict.REFUSED,
+        SettleVerdict.APPLIED,
         SettleVerdict.APPLIED,
     ]
     assert [attempt.worker for attempt in attempts_of(first)] == ["by hand"]
     assert [attempt.worker for attempt in attempts_of(second)] == [WORKER]
     assert job_row(first).lease_expires_at is None
+    assert job_row(first).state == job_row(second).state
 
 
 @pytest.mark.parametrize("point", ["settle: rows written", "settle: history written", "settle: tags written"])

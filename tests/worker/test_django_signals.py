@@ -232,16 +232,14 @@ def test_task_finished_of_an_overdue_handler_includes_its_elapsed_time(reporter,
     assert result.finished_at - result.started_at >= timedelta(seconds=10)
 
 
-@pytest.mark.parametrize(("most", "signals"), [(3, ["started", "retrying"]), (1, ["started", "finished"])])
-def test_outcome_refused_by_the_database_is_signalled_as_a_failure(
-    run_and_settle, received_signals, caplog, most, signals
+def test_success_refused_by_the_database_is_signalled_as_a_dead_letter(
+    run_and_settle, received_signals, caplog
 ):
-    run_and_settle(fine, verdict=SettleVerdict.REFUSED, max_attempts=most)
+    run_and_settle(fine, verdict=SettleVerdict.REFUSED, max_attempts=3)
 
-    assert signal_names(received_signals) == signals
-    if most == 1:
-        result = received_signals[1][2]["task_result"]
-        assert (result.state, result.output) == (JobState.DEAD_LETTERED, None)
+    assert signal_names(received_signals) == ["started", "finished"]
+    result = received_signals[1][2]["task_result"]
+    assert (result.state, result.output) == (JobState.DEAD_LETTERED, None)
     assert "outcome=failed" in caplog.text
     assert "note=refused_by_the_database" in caplog.text
 

@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from datetime import datetime
 from enum import Enum, auto
+from itertools import chain
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db.models import Case, Value, When
 from django.db.models.functions import Coalesce
 
-from django_backwave.core.bounds import KEPT_ATTEMPTS
-from django_backwave.core.outcome import Cancelled, Decision, Released, Snoozed, Unroutable, decide
+from django_backwave.core.bounds import KEPT_ATTEMPTS, TAG_KEY_LENGTH, TAG_VALUE_LENGTH
+from django_backwave.core.outcome import Cancelled, Decision, ErrorInfo, Released, Snoozed, Unroutable, decide
 from django_backwave.core.protocol import Report
+from django_backwave.core.storable_text import escape_json, escape_text
 from django_backwave.core.work import AttemptKey
+from django_backwave.logs import get_logger
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import EncodedJSON, InstantField
 from django_backwave.store.common import end_columns
 from django_backwave.store.common.tags import insert_tags, trim_tags
 from django_backwave.store.database import clock
 from django_backwave.store.database.bulk_insert import insert_columns
+from django_backwave.store.database.errors import one_line_message
 from django_backwave.store.database.expressions import ValueByJobId
 from django_backwave.store.database.failpoint import failpoint
+
+logger = get_logger("store")
 
 
 class Settlement(NamedTuple):
@@ -53,9 +61,49 @@ class Settlement(NamedTuple):
         after = self.report.started_after
         return None if after is None else clock.add_seconds(self.report.job.claimed_at, after)
 
-    def without_history_and_progress(self) -> Settlement:
-        """Return a copy without the attempt row, tags and progress, for when the database rejects them."""
-        return self._replace(recorded=False, tags=(), progress=None)
+    def joined_text(self) -> str:
+        """Return all text that the settlement writes, to measure it or to check its characters."""
+        decision, error = self.decision, self.decision.error
+        texts = [decision.output or "", decision.cause, self.progress or "", *chain.from_iterable(self.tags)]
+        if error is not None:
+            texts += [error.class_path, error.message, error.traceback]
+        return "".join(texts)
+
+    def escaped(self, characters: re.Pattern[str]) -> Settlement:
+        """Return a copy with these characters escaped. The output and the progress keep their values."""
+        decision, error = self.decision, self.decision.error
+        if error is not None:
+            error = ErrorInfo(
+                class_path=escape_text(error.class_path, characters),
+                message=escape_text(error.message, characters),
+                traceback=escape_text(error.traceback, characters),
+            )
+        decision = decision._replace(
+            output=decision.output and escape_json(decision.output, characters),
+            cause=escape_text(decision.cause, characters),
+            error=error,
+        )
+        tags = tuple(
+            (escape_text(key, characters)[:TAG_KEY_LENGTH], escape_text(value, characters)[:TAG_VALUE_LENGTH])
+            for key, value in self.tags
+        )
+        progress = self.progress and escape_json(self.progress, characters)
+        return self._replace(decision=decision, tags=tags, progress=progress)
+
+
+def log_refused_record(settlement: Settlement, left_out: str, error: Exception) -> None:
+    """Log that an outcome was written without a part that the database has refused. Never raises."""
+    job = settlement.report.job
+    with suppress(Exception):
+        logger.error(
+            "action=record_refused job=%s name=%s attempt=%s left_out=%s error=%s: the outcome stands. %s",
+            job.job_id,
+            job.name,
+            job.start_number,
+            left_out,
+            type(error).__name__,
+            one_line_message(error)[:1000],
+        )
 
 
 def build_settlement(report: Report, *, unroutable_grace: float) -> Settlement:

@@ -5,18 +5,17 @@ from typing import Any
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Subquery
 
-from django_backwave.core.states import AttemptOutcome
-from django_backwave.models import Attempt, Job, Lease
+from django_backwave.models import Job, Lease
 from django_backwave.models.fields import EncodedJSON
 from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
 from django_backwave.store.common.end_columns import columns_for_end
 from django_backwave.store.common.settlements import CompletionResult, Settlement, trim_history
+from django_backwave.store.common.success_row import insert_success_row
 from django_backwave.store.common.tags import insert_tags
 from django_backwave.store.database import clock, compiled
-from django_backwave.store.database.compiled import Statement, compile_insert, compile_select
+from django_backwave.store.database.compiled import Statement, compile_select
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import force_primary_key, lock_rows
 
@@ -33,10 +32,9 @@ def write_atomic_success(
                 return CompletionResult.STALE
             completion = CompletionResult.HAS_CHILDREN
     failpoint("complete: row written")
-    job = settlement.report.job
-    _insert_attempt(job.job_id, job.attempt, job.start_number, worker, settlement.started_at, using=using)
+    insert_success_row(settlement, worker=worker, using=using)
     failpoint("complete: history written")
-    insert_tags({job.job_id: settlement.tags}, using=using)
+    insert_tags({settlement.job_id: settlement.tags}, using=using)
     failpoint("complete: tags written")
     trim_history([settlement], [settlement.key], using=using)
     return completion
@@ -77,19 +75,3 @@ def _lock_held_lease(settlement: Settlement, worker: str, using: str, now: datet
 def _lock_job(job_id: UUID, *, using: str) -> Statement:
     job = Job.objects.using(using).filter(pk=job_id)
     return compile_select(lock_rows(job, using=using).values_list("pk"))
-
-
-@compiled.cached_statement
-def _insert_attempt(
-    job_id: UUID, number: int, start_number: int, worker: str, started_at: datetime | None, *, using: str
-) -> Statement:
-    attempt = Attempt(
-        job_id=job_id,
-        number=number,
-        start_number=start_number,
-        worker=worker,
-        started_at=started_at,
-        finished_at=Subquery(Job.objects.filter(pk=job_id).values("finished_at")),
-        outcome=AttemptOutcome.SUCCEEDED.value,
-    )
-    return compile_insert([attempt], using=using)

@@ -16,10 +16,6 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import skip_locked, write_transaction
 
-#: Jobs whose outputs have at most this many characters can share one UPDATE. An UPDATE with many longer
-#: outputs could exceed MySQL's ``max_allowed_packet``.
-MAX_GROUPED_OUTPUT_CHARS = 4000
-
 
 def settle(
     settlements: Sequence[Settlement],
@@ -98,12 +94,7 @@ def _lock_skipping_locked(
 
 def _update_group_key(settlement: Settlement) -> Hashable:
     """Return a key that is equal for settlements that can share one UPDATE of the jobs' rows."""
-    output = (
-        settlement.decision.output
-        if len(settlement.decision.output or "") > MAX_GROUPED_OUTPUT_CHARS
-        else None
-    )
-    decision = settlement.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None, output=output)
+    decision = settlement.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None, output=None)
     return (settlement.key.attempt, settlement.unstarted, settlement.progress, decision)
 
 

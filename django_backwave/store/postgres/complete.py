@@ -10,6 +10,7 @@ from django_backwave.models import Attempt, Job
 from django_backwave.store import fence
 from django_backwave.store.common import end_columns
 from django_backwave.store.common.settlements import CompletionResult, Settlement, trim_history
+from django_backwave.store.common.success_row import insert_success_row
 from django_backwave.store.common.tags import insert_tags
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
@@ -47,12 +48,16 @@ def write_atomic_success(
     row = plan_cache.fetch_row_after_commands("complete", checks, sql, values, using=using)
     if row is None:
         return CompletionResult.STALE
+    has_children, has_history = row
     failpoint("complete: row written")
+    if not has_history:
+        # The row's id is taken. This either gets a free one, or logs the database's error.
+        insert_success_row(settlement, worker=worker, using=using)
     failpoint("complete: history written")
     insert_tags({settlement.job_id: settlement.tags}, using=using)
     failpoint("complete: tags written")
     trim_history([settlement], [settlement.key], using=using)
-    if row[0]:
+    if has_children:
         return CompletionResult.HAS_CHILDREN
     if sequence := settlement.report.job.sequence:
         sequences.advance_after_atomic_success(sequence, using=using, now=now)
@@ -65,7 +70,8 @@ def _atomic_success_sql(jobs: str, attempts: str, instant: str, *, notifies: boo
         WITH done AS (
             UPDATE {jobs} j
                SET state = {SUCCEEDED}, failures = %(failures)s, cause = %(cause)s, output = %(output)s,
-                   worker = '', lease_expires_at = NULL, unroutable_since = NULL, finished_at = {instant},
+                   worker = '', lease_expires_at = NULL, first_due_at = NULL, unroutable_since = NULL,
+                   finished_at = {instant},
                    started_at = COALESCE(%(started_at)s, j.started_at),
                    progress = COALESCE(%(progress)s, j.progress),
                    {end_columns.end_signal_columns_sql("true", notifies=notifies)}
@@ -78,4 +84,5 @@ def _atomic_success_sql(jobs: str, attempts: str, instant: str, *, notifies: boo
             SELECT id, attempt, attempt - COALESCE(unstarted, 0), %(worker)s, %(started_at)s::timestamptz,
                    finished_at, %(outcome)s, '', '', ''
               FROM done
-        ) SELECT latching IS NOT NULL FROM done"""
+            ON CONFLICT DO NOTHING RETURNING job_id
+        ) SELECT latching IS NOT NULL, EXISTS (SELECT FROM history) FROM done"""

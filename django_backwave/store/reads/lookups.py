@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Q
+from django.db.models import Exists, OuterRef, Q
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import JobState
@@ -97,10 +97,36 @@ def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:
     return list(attempts.order_by("number").readable())
 
 
+class JobEnding(NamedTuple):
+    """The columns of a job that show how its latest attempt has ended."""
+
+    state: int
+    failures: int
+    cause: str
+
+
+def find_endings_without_history(keys: Collection[AttemptKey], *, using: str) -> dict[AttemptKey, JobEnding]:
+    """Return the endings of those attempts that are their job's latest, have ended, and have no row.
+
+    A settle leaves such an attempt behind if the database refuses its row.
+    """
+    if not keys:
+        return {}
+    has_row = Exists(Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt")))
+    jobs = Job.objects.using(using).filter(pk__in=[key.job_id for key in keys]).annotate(has_row=has_row)
+    rows = jobs.values_list("pk", "attempt", "has_row", "state", "failures", "cause")
+    return {
+        key: JobEnding(state, failures, cause)
+        for pk, attempt, is_recorded, state, failures, cause in rows
+        if (key := AttemptKey(pk, attempt)) in keys and not is_recorded and state != JobState.RUNNING
+    }
+
+
 def is_attempt_recorded(key: AttemptKey, *, worker: str, using: str) -> bool:
-    """Whether a worker's attempt has a row, or may have had one that was trimmed for newer attempts."""
+    """Whether a worker's attempt has a row, or has ended without one, or its row may have been trimmed."""
     there = Q(number=key.attempt, worker=worker) | Q(number__gte=key.attempt + KEPT_ATTEMPTS)
-    return Attempt.objects.using(using).filter(there, job_id=key.job_id).exists()
+    has_row = Attempt.objects.using(using).filter(there, job_id=key.job_id).exists()
+    return has_row or bool(find_endings_without_history([key], using=using))
 
 
 def tags_of(job_id: UUID, *, using: str) -> list[Tag]:

@@ -4,21 +4,28 @@ A mark is written by a single statement, which locks the job's row and checks th
 transaction, in which a frozen worker would keep the row locked.
 """
 
+import re
 from dataclasses import dataclass
 from datetime import datetime
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from django.db import connections
 
+from django_backwave.core.storable_text import escape_json, escape_text
 from django_backwave.core.work import AttemptKey
+from django_backwave.exceptions import InvalidOutput
 from django_backwave.models import Job, Mark
 from django_backwave.models.fields import InstantField
 from django_backwave.store import fence
-from django_backwave.store.database import clock
+from django_backwave.store.database import clock, refused_text
+from django_backwave.store.database.errors import one_line_message
 from django_backwave.store.postgres import plan_cache
 
 _TIMESTAMP_FIELD = InstantField()
+
+#: The columns with text from a handler, and how to escape each. A mark's name must be stored as it is.
+_ESCAPE_BY_COLUMN = {"result": escape_json, "detail": escape_json, "error": escape_text}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +69,9 @@ def write_mark(
     ``given`` may contain ``done`` and any of the mark's columns, with ``result`` as a JSON string. Other
     columns keep their values. A mark that is done is never changed. Without ``overwrite``, no existing mark
     is changed, and the function returns False if the mark exists.
+
+    Raises InvalidOutput if the database takes the mark's text in no form, because a retry would only repeat
+    the work that the mark records.
     """
     connection = connections[using]
     if clock.is_virtual() or connection.vendor == "sqlite":
@@ -71,6 +81,35 @@ def write_mark(
         if values.get(column):
             values[column] = _TIMESTAMP_FIELD.get_db_prep_value(values[column], connection)
     sql = _write_mark_sql(connection.vendor, now is None, overwrite, unless_cancelled, tuple(given))
+    text = "".join([values.get(column) or "" for column in _ESCAPE_BY_COLUMN])
+    write = partial(_execute_mark_sql, sql, using=using)
+    try:
+        if text.isascii() or not refused_text.may_lack_characters(using):
+            return write(values)  # saves the savepoint that a refusal would need
+        return refused_text.write_escaping_refused_text(write, values, escape=_escape_columns, using=using)
+    except Exception as error:
+        if not given.get("done") or not refused_text.is_text_refused(error):
+            raise
+        raise InvalidOutput(
+            f"The database refused to record {name!r}: {one_line_message(error)[:1000]}. The job is not "
+            "retried, because that would repeat its work."
+        ) from error
+
+
+def _escape_columns(values: dict[str, Any], characters: re.Pattern[str]) -> dict[str, Any]:
+    return values | {
+        column: escape(values[column], characters)
+        for column, escape in _ESCAPE_BY_COLUMN.items()
+        if values.get(column)
+    }
+
+
+def _execute_mark_sql(sql: str, values: dict[str, Any], *, using: str) -> bool:
+    connection = connections[using]
+    if connection.vendor == "mysql":
+        # The statement has each value twice, for the insert and for the update.
+        size = 2 * sum(refused_text.size_in_statement(values.get(each) or "") for each in _ESCAPE_BY_COLUMN)
+        refused_text.require_packet_size(size, using=using)
     if connection.vendor == "postgresql":
         return bool(plan_cache.execute_write("mark", sql, values, using=using))
     with connection.cursor() as cursor:

@@ -8,24 +8,15 @@ the values to write. The worker gets back a ``SettleVerdict``, which says whethe
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from operator import attrgetter
 
 from django_backwave import add_ons
-from django_backwave.core.outcome import (
-    CUT_OFF_MESSAGE,
-    DATA_REFUSED,
-    InDoubt,
-    Released,
-    Snoozed,
-    Unroutable,
-    dotted_class_path,
-)
+from django_backwave.core.outcome import InDoubt, Released, Snoozed, Unroutable
 from django_backwave.core.protocol import Report, SettleVerdict
-from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
+from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.core.work import AttemptKey
-from django_backwave.models import Attempt, Job
 from django_backwave.store import fence, sequences
 from django_backwave.store.claim.claim import add_search_windows, claim, sort_claim_result
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
@@ -33,11 +24,20 @@ from django_backwave.store.common.reactions import enqueue_reactions
 from django_backwave.store.common.settlements import CompletionResult, Settlement, build_settlement
 from django_backwave.store.database import notify
 from django_backwave.store.database.errors import is_data_rejected
-from django_backwave.store.database.locking import force_primary_key, skip_locked, write_transaction
+from django_backwave.store.database.locking import force_primary_key, write_transaction
+from django_backwave.store.database.refused_text import (
+    SAFE_STATEMENT_BYTES,
+    may_lack_characters,
+    require_packet_size,
+    write_escaping_refused_text,
+)
 from django_backwave.store.engines import get_engine
 from django_backwave.store.latches.unblock import unblock_children
 from django_backwave.store.limits import gates
 from django_backwave.store.postgres.plan_cache import can_fetch_together
+from django_backwave.store.settle.batches import size_of, split_by_size
+from django_backwave.store.settle.lost_replies import find_earlier_verdicts
+from django_backwave.store.settle.refusals import write_refused_settlement
 
 
 def settle(
@@ -51,8 +51,8 @@ def settle(
     """Write the outcomes that the fence lets through, and return a verdict for each report.
 
     A job whose cancel was requested becomes CANCELLED, unless it succeeded (G8). An attempt's tags, and the
-    progress that no heartbeat has written, are written with its outcome. If the database refuses the data of
-    one outcome, that attempt is recorded as failed with that cause, and the others are still written.
+    progress that no heartbeat has written, are written with its outcome. Reports with much text take several
+    transactions. An outcome that the database refuses is written alone, as ``refusals.py`` describes.
 
     Two verdicts leave the job unchanged. LOCKED: another transaction has locked the row, so the driver sends
     the report again, with ``passed_over``. STALE: the attempt has lost its lease, so the report is dropped.
@@ -60,16 +60,15 @@ def settle(
     ``unroutable_grace``: the seconds after which a job that no worker has a handler for is QUARANTINED.
     """
     _apply_slowdowns_and_refunds(reports, using, now)
-    ordered = _sort_in_lock_order(reports)
-    verdicts = _resolve_uncertain_commits(ordered, worker=worker, using=using)
     settlements = [
-        build_settlement(report, unroutable_grace=unroutable_grace)
-        for report in ordered
-        if report.job.key not in verdicts
+        build_settlement(report, unroutable_grace=unroutable_grace) for report in _sort_in_lock_order(reports)
     ]
+    verdicts = _resolve_uncertain_commits(settlements, worker=worker, using=using)
+    settlements = [each for each in settlements if each.key not in verdicts]
     if not settlements:
         return verdicts
-    verdicts |= _write_batch_or_one_by_one(settlements, worker=worker, using=using, now=now)
+    for batch in split_by_size(settlements):
+        verdicts |= _write_batch_or_one_by_one(batch, worker=worker, using=using, now=now)
     _notify_released_jobs(settlements, verdicts, using=using)
     verdicts = _add_unwritten_verdicts(verdicts, settlements, worker=worker, using=using, now=now)
     return verdicts | _retry_skipped_parents(
@@ -89,8 +88,9 @@ def settle_and_claim(
     """Do what ``settle`` and then ``claim`` do, in one round trip where that is possible.
 
     Only PostgreSQL can do that. Its SQL can't resolve an uncertain commit, unblock children or enqueue
-    reactions, so a batch that may need any of that takes two calls. Outside a sequence, a job that gained its
-    first child after the claim gets the verdict LOCKED, and is written when the driver resends its report.
+    reactions, so a batch that may need any of that takes two calls, as does one with much text. Outside a
+    sequence, a job that gained its first child after the claim gets the verdict LOCKED, and is written when
+    the driver resends its report.
 
     If this raises, the database may have applied both parts, neither, or only the settle.
     """
@@ -104,6 +104,7 @@ def settle_and_claim(
         and not any(isinstance(report.outcome, InDoubt) for report in reports)
         and not _may_affect_other_jobs(settlements, using)
         and (not has_sequences or _can_claim_freed_jobs(request, using))
+        and size_of(settlements) <= SAFE_STATEMENT_BYTES
     ):
         _apply_slowdowns_and_refunds(reports, using, now)
         windowed = add_search_windows(request, using=using, now=now)
@@ -143,7 +144,11 @@ def complete_atomic_job(report: Report, *, worker: str, using: str, now: datetim
     """
     settlement = build_settlement(report, unroutable_grace=0.0)
     engine = get_engine(using)
-    completion = engine.write_atomic_success(settlement, worker=worker, using=using, now=now)
+    write = partial(engine.write_atomic_success, worker=worker, using=using, now=now)
+    if settlement.joined_text().isascii() or not may_lack_characters(using):
+        completion = write(settlement)  # saves the savepoint that a refusal would need
+    else:
+        completion = write_escaping_refused_text(write, settlement, escape=Settlement.escaped, using=using)
     if completion is CompletionResult.HAS_CHILDREN:
         with force_primary_key(using):  # otherwise MySQL may choose an index that locks other jobs
             unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
@@ -236,7 +241,7 @@ def _may_affect_other_jobs(settlements: Sequence[Settlement], using: str) -> boo
 
 
 def _write_outcomes_and_effects(
-    settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
+    settlements: Sequence[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, SettleVerdict]:
     """Write the outcomes with what they trigger, and return verdicts for the written ones only.
 
@@ -284,74 +289,39 @@ def _sort_in_lock_order(reports: Sequence[Report]) -> list[Report]:
 
 
 def _resolve_uncertain_commits(
-    reports: Sequence[Report], *, worker: str, using: str
+    settlements: Sequence[Settlement], *, worker: str, using: str
 ) -> dict[AttemptKey, SettleVerdict]:
     """Return verdicts for atomic jobs whose COMMIT raised an error, and so may or may not have succeeded.
 
-    The verdict is LANDED if the job's history has the success, and LOCKED if the transaction may still be
-    open. An attempt that was rolled back gets no verdict here, so the caller writes it as a failure.
+    The verdict is LANDED if the job has the success, and LOCKED if the transaction may still be open.
+    An attempt that was rolled back gets no verdict here, so the caller writes it as a failure.
     """
-    in_doubt = [report.job.key for report in reports if isinstance(report.outcome, InDoubt)]
+    in_doubt = [each for each in settlements if isinstance(each.report.outcome, InDoubt)]
     if not in_doubt:
         return {}
     # If the history has a failure, the verdict is APPLIED: an earlier settle wrote it, but lost its reply.
-    verdicts = _verdicts_from_history(in_doubt, if_succeeded=SettleVerdict.LANDED, worker=worker, using=using)
+    verdicts = find_earlier_verdicts(in_doubt, worker=worker, using=using)
     return {key: verdict for key, verdict in verdicts.items() if verdict is not SettleVerdict.STALE}
 
 
 def _write_batch_or_one_by_one(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, SettleVerdict]:
-    """Write a batch. If its data is rejected, write one by one, and record rejected outcomes as failures."""
+    """Write a batch. If its data is rejected, write one by one, so that the others keep their detail."""
+
+    def write(*batch: Settlement) -> dict[AttemptKey, SettleVerdict]:
+        require_packet_size(size_of(batch), using=using)
+        return _write_outcomes_and_effects(batch, worker=worker, using=using, now=now)
+
     try:
-        return _write_outcomes_and_effects(settlements, worker=worker, using=using, now=now)
+        return write(*settlements)
     except Exception as error:
         if not is_data_rejected(error):
             raise
-        if len(settlements) > 1:
-            one_by_one = [
-                _write_batch_or_one_by_one([s], worker=worker, using=using, now=now) for s in settlements
-            ]
-            return {key: verdict for each in one_by_one for key, verdict in each.items()}
-        written = _write_replacement_failure(
-            _settlement_for_rejected_data(settlements[0], error), worker=worker, using=using, now=now
-        )
-        return {
-            key: SettleVerdict.REFUSED if verdict is SettleVerdict.APPLIED else verdict
-            for key, verdict in written.items()
-        }
-
-
-def _write_replacement_failure(
-    settlement: Settlement, *, worker: str, using: str, now: datetime | None
-) -> dict[AttemptKey, SettleVerdict]:
-    """Write the failure that replaces a rejected outcome. If that is rejected too, write only the job's row.
-
-    That happens if someone has manually inserted an attempt row with the same number. Such a row must not
-    keep the job RUNNING forever.
-    """
-    try:
-        return _write_outcomes_and_effects([settlement], worker=worker, using=using, now=now)
-    except Exception as error:
-        if not is_data_rejected(error):
-            raise
-        return _write_outcomes_and_effects(
-            [settlement.without_history_and_progress()], worker=worker, using=using, now=now
-        )
-
-
-def _settlement_for_rejected_data(settlement: Settlement, error: Exception) -> Settlement:
-    """Turn an outcome that the database refuses into a failure that it can store."""
-    kind = type(error)
-    text = ascii(str(error))[1:-1][:1000]  # escaped, because the message may quote the refused data
-    info = replace(
-        DATA_REFUSED.error,
-        class_path=dotted_class_path(kind),
-        message=f"{DATA_REFUSED.error.message}: {text}",
-    )
-    return build_settlement(
-        settlement.report._replace(outcome=replace(DATA_REFUSED, error=info)), unroutable_grace=0.0
-    )
+    verdicts: dict[AttemptKey, SettleVerdict] = {}
+    for settlement in settlements:
+        verdicts |= write_refused_settlement(settlement, write, using=using)
+    return verdicts
 
 
 def _add_unwritten_verdicts(
@@ -379,44 +349,7 @@ def _verdicts_for_unwritten(
     """
     held = fence.find_attempts_with_lease([s.key for s in settlements], worker, using=using, now=now)
     verdicts = {s.key: SettleVerdict.LOCKED if s.key in held else SettleVerdict.STALE for s in settlements}
-    resent = [s.key for s in settlements if s.report.sent_before and verdicts[s.key] is SettleVerdict.STALE]
+    resent = [s for s in settlements if s.report.sent_before and verdicts[s.key] is SettleVerdict.STALE]
     if resent:
-        verdicts |= _verdicts_from_history(
-            resent, if_succeeded=SettleVerdict.APPLIED, worker=worker, using=using
-        )
+        verdicts |= find_earlier_verdicts(resent, worker=worker, using=using)
     return verdicts
-
-
-def _verdicts_from_history(
-    keys: list[AttemptKey], *, if_succeeded: SettleVerdict, worker: str, using: str
-) -> dict[AttemptKey, SettleVerdict]:
-    """Derive verdicts from the attempt rows that earlier writes have left in the history.
-
-    An attempt without a row is STALE. It is LOCKED if another transaction has locked its job, because that
-    may be the earlier write, still committing. So the jobs are locked before the attempt rows are read.
-    """
-    verdict_of = {
-        AttemptOutcome.SUCCEEDED.value: if_succeeded,
-        AttemptOutcome.CANCELLED.value: SettleVerdict.CANCELLED,
-    }
-    job_ids = [key.job_id for key in keys]
-    with write_transaction(using):
-        jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
-        locked_here = set(skip_locked(jobs, using=using).values_list("pk", flat=True))
-        locked_by_others = set(jobs.values_list("pk", flat=True)) - locked_here
-        rows = (
-            Attempt.objects.using(using)
-            .filter(job_id__in=job_ids, worker=worker)
-            .exclude(outcome=AttemptOutcome.ABANDONED.value)  # a sweep wrote that row, not this worker
-            # A sweep also writes the releases that have this message.
-            .exclude(outcome=AttemptOutcome.RELEASED.value, message=CUT_OFF_MESSAGE)
-            .values_list("job_id", "number", "outcome")
-        )
-        recorded = {
-            AttemptKey(job_id, n): verdict_of.get(outcome, SettleVerdict.APPLIED)
-            for job_id, n, outcome in rows
-        }
-    unrecorded = {
-        key: SettleVerdict.LOCKED if key.job_id in locked_by_others else SettleVerdict.STALE for key in keys
-    }
-    return {key: recorded.get(key, verdict) for key, verdict in unrecorded.items()}

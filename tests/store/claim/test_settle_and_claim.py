@@ -14,7 +14,7 @@ from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.settle.settle import settle_and_claim
 from tests.store.races import needs_row_locks, race_in_rounds, rows_locked
-from tests.store.settle.support import history_table_missing
+from tests.store.settle.support import UNSTORABLE_SUCCESS, history_table_missing, refusing_unstorable_text
 from tests.support.factories import (
     FAILED,
     LEASE,
@@ -43,7 +43,7 @@ APPLIED, CANCELLED, LOCKED, STALE = (
     SettleVerdict.LOCKED,
     SettleVerdict.STALE,
 )
-LONE = '"\ud800"'  # half of a character, which no database takes
+
 
 #: What a job may have that keeps it from waiting for a slot.
 HASTY = {
@@ -438,10 +438,11 @@ def test_outcome_refused_by_the_database_does_not_prevent_the_claim(position):
     """The others are written, the refused one is a failure, and the jobs are claimed once."""
     jobs = [claimed_job() for _ in range(3)]
     given = [Succeeded("1")] * 3
-    given[position] = Succeeded(LONE)
+    given[position] = UNSTORABLE_SUCCESS
     due = [ready_job() for _ in range(2)]
 
-    verdicts, taken = settle_then_claim([*map(make_report, jobs, given)], make_claim_request())
+    with refusing_unstorable_text():
+        verdicts, taken = settle_then_claim([*map(make_report, jobs, given)], make_claim_request())
 
     assert verdicts.pop(position) is SettleVerdict.REFUSED
     assert verdicts == [APPLIED] * 2

@@ -10,7 +10,7 @@ from django.db import transaction
 
 from django_backwave.client.notes import Progress
 from django_backwave.core.bounds import KEPT_TAGS
-from django_backwave.core.outcome import Cancelled, Released, Snoozed, Succeeded
+from django_backwave.core.outcome import Cancelled, Released, Snoozed
 from django_backwave.core.protocol import Renewal, SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Tag
@@ -22,6 +22,7 @@ from django_backwave.store.running import heartbeat
 from django_backwave.store.settle.atomic import CompletionState, LeaseGone, atomic_job_transaction
 from tests.app.models import Entry
 from tests.store.races import race_in_rounds, rows_locked, settle_with_retries
+from tests.store.settle.support import UNSTORABLE_SUCCESS, refusing_unstorable_text
 from tests.support.factories import (
     FAILED,
     LEASE,
@@ -152,20 +153,21 @@ def test_tags_compare_byte_for_byte():
 def test_an_outcome_that_the_database_refuses_keeps_its_tags():
     job = claimed_job()
 
-    settle_reports(make_report(job, Succeeded('"\ud800"'), tags=BOTH))
+    with refusing_unstorable_text():
+        settle_reports(make_report(job, UNSTORABLE_SUCCESS, tags=BOTH))
     assert stored_tags(job) == [VIP, CUSTOMER]
     assert attempts_of(job)[0].outcome == "failed"
 
 
-def test_conflicting_attempt_row_drops_the_reports_tags_and_progress():
-    """The way out when nothing else is taken: the state alone."""
+def test_conflicting_attempt_row_keeps_the_reports_tags_and_progress():
     job = claimed_job()
     Attempt.objects.create(job_id=job.job_id, number=1, worker="hand", finished_at=NOW, outcome="failed")
 
     assert settle_reports(make_report(job, tags=BOTH, progress=encoded_progress(1))) == [
-        SettleVerdict.REFUSED
+        SettleVerdict.APPLIED
     ]
-    assert (stored_tags(job), stored_progress(job)) == ([], None)
+    assert stored_tags(job) == [VIP, CUSTOMER]
+    assert stored_progress(job) is not None
 
 
 def test_a_report_sent_again_tags_nothing_twice():

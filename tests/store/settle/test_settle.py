@@ -27,7 +27,7 @@ from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
 from tests.store.races import needs_row_locks
-from tests.store.settle.support import history_table_missing
+from tests.store.settle.support import UNSTORABLE_SUCCESS, history_table_missing, refusing_unstorable_text
 from tests.support.factories import (
     ERROR,
     FAILED,
@@ -292,7 +292,6 @@ def test_a_settle_that_rolls_back_wrote_nothing():
 
 
 NUL = "row 7: \0 in the text"
-LONE = '"\ud800"'  # half of a character, which no database takes
 
 
 def test_huge_snooze_is_capped_at_max_seconds():
@@ -308,13 +307,14 @@ def failed_outcome(message):
 
 
 @pytest.mark.parametrize("position", [0, 1, 2])
-def test_outcome_refused_by_the_database_fails_only_its_own_job(position):
-    """A row that the database refuses is a failed attempt with that cause; the others go through."""
+def test_success_refused_in_every_form_dead_letters_only_its_own_job(position):
+    """The work is done, so a retry would repeat it."""
     jobs = [claimed_job() for _ in range(3)]
     given = [Succeeded('"🎉"')] * 3
-    given[position] = Succeeded(LONE)
+    given[position] = UNSTORABLE_SUCCESS
 
-    verdicts = settle_reports(*map(make_report, jobs, given))
+    with refusing_unstorable_text():
+        verdicts = settle_reports(*map(make_report, jobs, given))
 
     assert verdicts.pop(position) is REFUSED
     assert verdicts == [APPLIED] * 2
@@ -324,20 +324,12 @@ def test_outcome_refused_by_the_database_fails_only_its_own_job(position):
     assert attempt.outcome == "failed"
     assert attempt.message.startswith("The database refused to store this attempt's outcome: ")
     job = job_row(refused)
-    assert (job.state, job.failures, job.output, job.due_at) == (S.READY, 1, None, now_plus(8))
+    assert (job.state, job.failures, job.output) == (S.DEAD_LETTERED, 1, None)
     assert "The database refused" in job.cause
 
 
-def test_refused_outcome_counts_towards_max_attempts():
-    """G6: an outcome that is refused each time ends among the dead letters, not in a loop."""
-    job = claimed_job(max_attempts=1)
-
-    settle_reports(make_report(job, Succeeded(LONE)))
-    assert job_row(job).state == S.DEAD_LETTERED
-
-
-def test_error_text_keeps_emoji_and_nul_is_stored_or_reported_as_refused():
-    """An exception's text is stored as it is or, where the database refuses it, said to be refused."""
+def test_error_text_keeps_emoji_and_nul_is_stored_or_escaped():
+    """An exception's text is stored as it is or, where the database refuses it, with escapes."""
     jobs = [claimed_job() for _ in range(3)]
 
     verdicts = settle_reports(
@@ -346,8 +338,8 @@ def test_error_text_keeps_emoji_and_nul_is_stored_or_reported_as_refused():
 
     emoji, nul, fine = (attempts_of(job)[0].message for job in jobs)
     assert (emoji, fine) == ("naïve 🎉", "fine")
-    assert nul == NUL or nul.startswith("The database refused")
-    assert verdicts == [APPLIED, APPLIED if nul == NUL else REFUSED, APPLIED]
+    assert nul in (NUL, NUL.replace("\0", r"\x00"))
+    assert verdicts == [APPLIED] * 3
     assert [job_row(job).failures for job in jobs] == [1, 1, 1]
 
 
@@ -355,9 +347,10 @@ def test_stale_report_is_still_stale_in_a_batch_with_a_refused_outcome():
     """G4: a batch that is settled one by one passes the same fence."""
     good, old, bad = claimed_job(), claimed_job(), claimed_job()
 
-    verdicts = settle_reports(
-        make_report(good), make_report(old._replace(attempt=9)), make_report(bad, Succeeded(LONE))
-    )
+    with refusing_unstorable_text():
+        verdicts = settle_reports(
+            make_report(good), make_report(old._replace(attempt=9)), make_report(bad, UNSTORABLE_SUCCESS)
+        )
 
     assert verdicts == [APPLIED, STALE, REFUSED]
     assert attempts_of(old) == []
@@ -444,14 +437,14 @@ def test_the_newest_attempts_are_kept():
     assert [each.number for each in attempts_of(job)] == [*range(2, KEPT_ATTEMPTS + 2)]
 
 
-def test_conflicting_attempt_row_fails_only_its_own_job():
-    """G2: a history row made by hand costs its job a failure, not its neighbours their outcomes."""
+def test_conflicting_attempt_row_changes_no_outcome():
+    """G2: a history row made by hand only keeps the attempt out of the history."""
     first, second = claimed_job(), claimed_job()
     Attempt.objects.create(
         job_id=first.job_id, number=first.attempt, worker="by hand", finished_at=NOW, outcome="failed"
     )
 
-    assert settle_reports(make_report(first), make_report(second)) == [REFUSED, APPLIED]
-    assert (job_row(first).failures, job_row(first).job_state) == (1, JobState.READY)
+    assert settle_reports(make_report(first), make_report(second)) == [APPLIED, APPLIED]
+    assert (job_row(first).failures, job_row(first).job_state) == (0, JobState.SUCCEEDED)
     assert job_row(second).job_state is JobState.SUCCEEDED
     assert [attempt.worker for attempt in attempts_of(first)] == ["by hand"]

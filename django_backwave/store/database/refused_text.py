@@ -1,0 +1,78 @@
+"""Writes text that a database may refuse, for its characters or for its size."""
+
+import re
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any
+
+from django.db import DataError, IntegrityError, connections
+
+from django_backwave.core.storable_text import FOUR_BYTE_CHARACTERS, NON_ASCII_CHARACTERS
+from django_backwave.store.database.errors import is_data_rejected
+from django_backwave.store.database.transactions import atomic_write
+
+#: This much text fits into one statement, even if MySQL's ``max_allowed_packet`` is only 1 MiB.
+SAFE_STATEMENT_BYTES = 512 * 1024
+
+#: Room in a packet for the SQL around the text of one row.
+_SQL_BYTES = 4096
+
+#: The characters in front of which a driver puts a backslash or a second quote.
+_QUOTED_CHARACTERS = "\\\"'\n\r\x1a"
+
+
+def size_in_statement(text: str) -> int:
+    """Return how many bytes a text takes in an SQL statement."""
+    size = len(text) if text.isascii() else len(text.encode(errors="surrogatepass"))
+    return size + sum(map(text.count, _QUOTED_CHARACTERS))
+
+
+def require_packet_size(size: int, *, using: str) -> None:
+    """Raise DataError if MySQL would refuse a statement with this many bytes of text.
+
+    The server answers such a statement by closing the connection, which looks like an outage.
+    """
+    if size <= SAFE_STATEMENT_BYTES or connections[using].vendor != "mysql":
+        return
+    with connections[using].cursor() as cursor:
+        cursor.execute("SELECT @@max_allowed_packet")
+        [max_bytes] = cursor.fetchone()
+    if size + _SQL_BYTES > max_bytes:
+        raise DataError(f"{size:,} bytes of text don't fit the server's max_allowed_packet of {max_bytes:,}")
+
+
+def may_lack_characters(using: str) -> bool:
+    """Whether the database or its open connection may be unable to take some Unicode character."""
+    connection: Any = connections[using]
+    if connection.vendor == "postgresql" and connection.connection is not None:
+        status = connection.connection.info.parameter_status
+        return bool(status("server_encoding") != "UTF8" or status("client_encoding") != "UTF8")
+    return bool(connection.vendor != "sqlite")
+
+
+def is_text_refused(error: BaseException) -> bool:
+    """Whether the database refused a value, and not a row that breaks a constraint."""
+    return is_data_rejected(error) and not isinstance(error, IntegrityError)
+
+
+def write_escaping_refused_text[Record, Result](
+    write: Callable[[Record], Result],
+    record: Record,
+    *,
+    escape: Callable[[Record, re.Pattern[str]], Record],
+    using: str,
+) -> Result:
+    """Call ``write(record)``. While the database refuses its text, escape more characters and call it again.
+
+    Emoji are escaped first, so that text in other scripts stays readable where only those are refused.
+    An open transaction survives each refusal but the last.
+    """
+    for characters in (FOUR_BYTE_CHARACTERS, NON_ASCII_CHARACTERS):
+        try:
+            with atomic_write(using) if connections[using].in_atomic_block else nullcontext():
+                return write(record)
+        except Exception as error:
+            if not is_text_refused(error):
+                raise
+        record = escape(record, characters)
+    return write(record)
