@@ -4,15 +4,16 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from django.core.management.base import CommandError
-from django.db import DatabaseError, connections
+from django.db import DatabaseError, Error, connections
 
 from django_backwave.base.why_messages import join_first_names
 from django_backwave.conf import jobs_database
 from django_backwave.logs import get_logger
 from django_backwave.monitoring.doctor_checks.schema import find_missing_schema, remedy_for_missing_schema
+from django_backwave.monitoring.doctor_checks.server import check_id_counters
 from django_backwave.store.database import sqlite_memory
 from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.database.errors import is_lock_timeout, is_server_full, one_line_message
@@ -87,7 +88,10 @@ def retry_while_server_full[T](step: Callable[[], T], *, within: float) -> T:
 
 
 def require_worker_database(alias: str | None) -> str:
-    """Like ``require_usable_database``, but also check the tables on a connection like the worker's own."""
+    """Like ``require_usable_database``, but also check the tables on a connection like the worker's own.
+
+    Logs an error if a table's id counter is behind its rows.
+    """
     using = require_usable_database(alias)
     sqlite_memory.enable_table_lock_waits()
     if not connections[using].in_atomic_block:
@@ -109,9 +113,17 @@ def _find_missing_schema_as_worker(using: str) -> list[str]:
     detect_pooler_info(using)
     configure_worker_connection(using, lease=2 * MAX_STATEMENT_SECONDS)
     try:
-        return find_missing_schema(using=using)
+        if not (lacking := find_missing_schema(using=using)):
+            _log_lagging_id_counters(using)
+        return lacking
     finally:
         drop_connection(using)
+
+
+def _log_lagging_id_counters(using: str) -> None:
+    with suppress(Error):  # the worker can run without this answer
+        for result in check_id_counters(using=using):
+            logger.error("action=id_counters_behind database=%s: %s %s", using, result.text, result.remedy)
 
 
 @contextmanager

@@ -183,7 +183,8 @@ _HISTORY_RULES: tuple[tuple[str, str, str, Callable[[JobRow, AttemptSummary], bo
     (
         "outcomes",
         "whose state and recorded outcome contradict each other",
-        "State and outcome commit together. Find out what else writes these tables.",
+        "State and outcome commit together, unless a worker has logged record_refused. Otherwise find out "
+        "what else writes these tables.",
         lambda row, history: _state_contradicts_history(JobState(row.state), history),
     ),
 )

@@ -67,6 +67,7 @@ def all_check_groups(
     )
     yield CheckGroup(("migrations",), partial(schema.check_migrations, using=using))
     yield CheckGroup(("schema",), partial(schema.check_schema, using=using))
+    yield CheckGroup(("id-counters",), partial(server.check_id_counters, using=using))
     yield CheckGroup(("unreadable-rows",), partial(rows.check_readable, limits, using=using))
     yield CheckGroup(rows.ROW_CHECKS, lambda: rows.check_rows(sample()))
     yield CheckGroup(rows.HISTORY_CHECKS, lambda: rows.check_attempt_history(sample(), using=using))

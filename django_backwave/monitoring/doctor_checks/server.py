@@ -1,4 +1,4 @@
-"""Checks of the server: dead rows, old transactions, its clock, notifications and standbys."""
+"""Checks of the server: dead rows, old transactions, id counters, its clock, notifications and standbys."""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -17,7 +17,7 @@ from django_backwave.monitoring.doctor_checks.results import (
 )
 from django_backwave.monitoring.reads import why
 from django_backwave.monitoring.reads.locks import is_write_lock_held_for
-from django_backwave.store.database import clock, notify
+from django_backwave.store.database import clock, id_counters, notify
 from django_backwave.store.database.open_transactions import needs_commit
 
 _STATS_ROLE_REMEDY = "The check needs the role pg_read_all_stats."
@@ -145,6 +145,18 @@ def _check_write_lock(seconds: float, using: str, now: datetime | None) -> Itera
         lock = why.write_lock_reason(seconds, now, using=using)
         severity = Severity.WARNING if lock.act else Severity.NOTE
         yield CheckResult(check="open-transactions", severity=severity, text=lock.text, remedy=lock.remedy)
+
+
+def check_id_counters(*, using: str) -> Iterator[CheckResult]:
+    """Report tables whose new rows would get ids that are taken, or below those of older rows."""
+    if tables := id_counters.find_lagging_counters(using=using):
+        yield CheckResult(
+            check="id-counters",
+            severity=Severity.ERROR,
+            text=f"The id counter is behind the rows of {', '.join(tables)}, so steps may run again, "
+            "sequences may lose their order, and attempts may be missing from the history.",
+            remedy=id_counters.describe_remedy(using),
+        )
 
 
 def check_clock(limits: CheckLimits, *, using: str) -> Iterator[CheckResult]:

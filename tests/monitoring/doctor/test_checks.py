@@ -135,6 +135,7 @@ def test_every_check_answers_in_a_fixed_order():
         "open-transactions",
         "migrations",
         "schema",
+        "id-counters",
         "unreadable-rows",
         "running-without-lease",
         "lease-without-running",

@@ -51,7 +51,7 @@ def test_healthy_database_prints_one_line_and_exits_with_code_0():
     out, code = run_doctor()
 
     assert code == 0, out
-    assert out.startswith("43 checks: 0 errors, 0 warnings")
+    assert out.startswith("44 checks: 0 errors, 0 warnings")
     assert out.count("\n") == 1
     assert run_doctor("--verbosity", "0") == ("", 0)
 
