@@ -7,6 +7,7 @@ from inspect import Parameter
 from typing import TYPE_CHECKING, Any
 
 from django.db import connection
+from django.utils.functional import LazyObject, Promise
 
 from django_backwave import conf, mistakes
 from django_backwave.client.arguments.encode import encode_call
@@ -17,7 +18,6 @@ from django_backwave.core import celery
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission, Window
 from django_backwave.core.states import GIVEN_UP
-from django_backwave.exceptions import InvalidArguments, InvalidJob
 from django_backwave.models import Job
 
 if TYPE_CHECKING:
@@ -87,9 +87,12 @@ def _arguments_by_name(task: AnyTask, payload: str) -> dict[str, Any]:
 def _encoded_default(task: AnyTask, name: str) -> Any:
     """Return a parameter's default as an enqueue would store it, or ``Parameter.empty`` if it couldn't."""
     default = signature_of(task.func).parameters[name].default
+    # Only the handler may evaluate a lazy default. ``isinstance()`` would do that too.
+    if issubclass(type(default), LazyObject | Promise):
+        return Parameter.empty
     try:
         return encode_call(as_backwave_task(task), [default], {}).call.args[0]
-    except (InvalidArguments, InvalidJob):
+    except Exception:  # encoding may run project code, and a diagnostic must not fail the enqueue
         return Parameter.empty
 
 

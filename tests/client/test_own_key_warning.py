@@ -2,8 +2,10 @@
 
 from datetime import date
 from decimal import Decimal
+from unittest.mock import Mock
 
 import pytest
+from django.utils.functional import SimpleLazyObject
 
 from django_backwave import job
 from django_backwave.testing import run_jobs
@@ -69,3 +71,18 @@ def test_typed_arguments_and_defaults_are_compared_by_value(caplog, call, is_log
     run_jobs()
 
     assert ("kind=own_key" in caplog.text) == is_logged
+
+
+load_default_shop = Mock(side_effect=LookupError("no shop is configured"))
+
+
+@job(key="sync")
+def sync_shop(shop=SimpleLazyObject(load_default_shop)):  # noqa: B008 - lazy, so it runs nothing yet
+    sync_shop.enqueue(shop=7)
+
+
+def test_a_lazy_default_is_not_evaluated():
+    sync_shop.enqueue()
+
+    assert [each.outcome for each in run_jobs()] == ["succeeded"]
+    load_default_shop.assert_not_called()

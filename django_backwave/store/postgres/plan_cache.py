@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 from django.db import DatabaseError, connections, transaction
 
 from django_backwave.store.database import clock
-from django_backwave.store.database.errors import sqlstate
+from django_backwave.store.database.errors import is_connection_error, sqlstate
 from django_backwave.store.database.notify import uses_psycopg3
 from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.database.transactions import is_behind_pooler
@@ -111,12 +111,18 @@ def _probe_multiple_results(connection: Any) -> bool:
     """Whether both results of two statements arrive.
 
     A project's execute wrapper or engine may send its own statement first, and then skip to the last result.
+    It may also append a statement that returns no rows.
     """
     with connection.cursor() as cursor:
         if not binds_client_side(cursor):
             return False
-        cursor.execute("SELECT 1; SELECT 2")
-        return _fetch_all_results(cursor) == [(1,), (2,)]
+        try:
+            cursor.execute("SELECT 1; SELECT 2")
+            return _fetch_all_results(cursor) == [(1,), (2,)]
+        except Exception as error:
+            if is_connection_error(error):  # that says nothing about the connection's abilities
+                raise
+            return False
 
 
 def fetch_together(

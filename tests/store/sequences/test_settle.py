@@ -15,6 +15,7 @@ from django_backwave.models import Attempt, Job, SequenceEntry
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.common.sequence_rows import DEEP_SEARCH_SIZE
 from django_backwave.store.database import notify
+from django_backwave.store.postgres import plan_cache
 from django_backwave.store.settle.settle import complete_atomic_job, settle_and_claim
 from django_backwave.worker.database.sessions import configure_worker_connection
 from tests.app.models import Entry
@@ -189,6 +190,21 @@ def test_a_wrapper_that_skips_to_the_last_result_loses_no_verdict(poller):
         settle_and_claim_next(start_job(first), poller)
 
     assert job_states(first, second) == ["succeeded", "running"]
+
+
+def test_a_wrapper_that_appends_a_statement_is_probed_once_and_loses_no_verdict(poller):
+    jobs, probes = enqueue_sequence(3), []
+
+    def reset_audit_variable(execute, sql, params, many, context):
+        probes.extend([sql] if sql.startswith("SELECT 1; ") else [])
+        return execute(f"{sql}; RESET application_name", params, many, context)
+
+    with connections[poller].execute_wrapper(reset_audit_variable):
+        settle_and_claim_next(start_job(jobs[0]), poller)
+        assert not plan_cache.can_fetch_together(poller)
+
+    assert job_states(*jobs) == ["succeeded", "running", "waiting"]
+    assert len(probes) <= 1
 
 
 def test_a_locked_next_job_is_left_to_the_sweep_and_not_overtaken(poller):
