@@ -4,14 +4,12 @@ The tracer is Celery's function that calls a task, stores its result and sends i
 
 A failure that Celery has stored and logged dead-letters the job immediately. Any other failure leads to
 another attempt, which sees that the task has already started and tells Celery that the task was lost.
-So if an ``AROUND`` hook raises after a task has returned, the task runs again only with ``acks_late``.
-An atomic task doesn't run again, because its success has been committed by then.
 """
 
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial, wraps
@@ -47,6 +45,7 @@ from django_backwave.core.storable_text import to_storable_text
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_database_error, may_have_been_applied, one_line_message
+from django_backwave.store.database.transactions import on_commit_first
 from django_backwave.store.running import celery_marks as store
 from django_backwave.store.settle.atomic import DatabaseBusy, handler_transaction, unwrap_busy_error
 from django_backwave.worker import clock
@@ -153,6 +152,7 @@ class _TaskAttempt:
         self._definition = definitions.definition_of_task(self._task)
         self._transaction_stack = ExitStack()
         self._completion: Completion | None = None  # set while an atomic task's transaction is open
+        self._is_committed = False
         self.body_started = False
 
     def run(self) -> str | None:
@@ -180,7 +180,9 @@ class _TaskAttempt:
                     else self._run_through_tracer()
                 )
         except Exception as error:
-            if self._completion is None or isinstance(error, DatabaseBusy) or _may_have_committed(error):
+            # After the commit, the error is that of an ``on_commit`` function, and the worker only logs it.
+            is_success_possible = self._is_committed or _may_have_committed(error)
+            if self._completion is None or isinstance(error, DatabaseBusy) or is_success_possible:
                 raise
             self._fail_task_and_job(error)  # an atomic task's commit was refused
         finally:
@@ -341,7 +343,11 @@ class _TaskAttempt:
 
     def _keep_transaction_open(self, block: ExitStack, completion: Completion) -> None:
         self._transaction_stack.push(block.pop_all())
+        on_commit_first(connections[self._context.database], self._note_commit)
         self._completion = completion
+
+    def _note_commit(self) -> None:
+        self._is_committed = True
 
     def _roll_back(self, error: BaseException) -> None:
         if self._completion is not None:
@@ -356,7 +362,7 @@ class _TaskAttempt:
             raise TaskRejected(1, reason=f"rejected: {one_line_message(error)}")
         if state in (states.FAILURE, states.REJECTED):
             notes = self._context._notes
-            notes.expected = isinstance(error, tuple(self._task.throws))
+            notes.expected = _is_listed_in_throws(error, self._task.throws)
             if notes.expected and state == states.FAILURE:
                 notes.discards = bool(conf.value("CELERY_DISCARD_THROWS"))
             self._dead_letter_job(error)
@@ -403,6 +409,7 @@ class _TaskAttempt:
         while self._completion is None:
             try:
                 self._completion = self._transaction_stack.enter_context(self._context.atomic())
+                on_commit_first(connections[self._context.database], self._note_commit)
             except DatabaseBusy as error:  # the task can't run again, so wait for as long as the lease lasts
                 self._context.raise_if_stopped()
                 drop_if_unusable_after(unwrap_busy_error(error), self._context.database)
@@ -440,6 +447,14 @@ def _tracer_arguments(request: Any) -> tuple[Any, ...]:
     if given.get("chain"):
         given = given | {"chain": list(given["chain"])}
     return request.id, request.args, request.kwargs, given
+
+
+def _is_listed_in_throws(error: BaseException, throws: Any) -> bool:
+    """Whether a task expects an error. Celery takes a class, a tuple or None, and never validates them."""
+    try:
+        return isinstance(error, tuple(throws) if isinstance(throws, Iterable) else throws)
+    except TypeError:
+        return False
 
 
 def _may_have_committed(error: BaseException) -> bool:
