@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from django_backwave.client.payload import check_storable_string, logger, short_repr
+from django_backwave.client.payload import UnstorableText, check_storable_string, logger, short_repr
 from django_backwave.core.bounds import (
     KEY_LENGTH,
     MARK_LENGTH,
@@ -109,5 +109,5 @@ def check_short_string(value: Any, what: str, longest: int, remedy: str) -> str:
         )
     try:
         return check_storable_string(as_plain_string(value))
-    except ValueError as error:
-        raise InvalidJob(f"{what} must be plain text, got: {error}. {remedy}") from None
+    except UnstorableText as error:
+        raise InvalidJob(f"{what} must be plain text, got: {error}. {error.remedy}") from None

@@ -3,6 +3,8 @@
 import json
 from typing import Any
 
+from django_backwave.core.storable_text import NUL_AND_SURROGATES, escape_json
+
 #: The key under which stored JSON has an encrypted ``Secret``, and the text that is shown in its place.
 SECRET_TAG = "$secret"  # noqa: S105
 SECRET_PLACEHOLDER = "Secret(…)"  # noqa: S105
@@ -14,6 +16,16 @@ _encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(","
 def encode_json(value: Any) -> str:
     """Encode compactly; NaN and infinities raise ValueError."""
     return _encoder.encode(value)
+
+
+def escape_surrogates(text: str) -> str:
+    """Make JSON text storable. The encoder escapes NUL by itself, but not a lone surrogate."""
+    if not text.isascii():
+        try:
+            text.encode()  # several times faster than a search
+        except UnicodeEncodeError:
+            return escape_json(text, NUL_AND_SURROGATES)
+    return text
 
 
 def decode_json(text: str) -> Any:

@@ -15,7 +15,7 @@ from django.db.models import ExpressionWrapper, F, OrderBy
 from django.db.models.expressions import Combinable
 
 from django_backwave.base.timestamps import to_project_datetime, to_utc
-from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.jsontext import decode_json, encode_json, escape_surrogates
 
 # Fields are generic for type checkers, but can't be subscripted at run time.
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class JSONTextField(_ExactCollationMixin, _AnyTextField):
         """Encode a value as JSON. An ``EncodedJSON`` string is already encoded, and is stored unchanged."""
         if value is None or isinstance(value, EncodedJSON):
             return value
-        return encode_json(value)
+        return escape_surrogates(encode_json(value))
 
     def to_python(self, value: Any) -> Any:
         """Decode a value from a ``dumpdata`` file. Older dumps hold plain values, which are kept."""
@@ -114,7 +114,7 @@ class JSONTextField(_ExactCollationMixin, _AnyTextField):
 
     def value_to_string(self, obj: models.Model) -> Any:
         """Give ``dumpdata`` a string, because its XML format accepts only strings."""
-        return _DUMP_PREFIX + encode_json(self.value_from_object(obj))
+        return _DUMP_PREFIX + escape_surrogates(encode_json(self.value_from_object(obj)))
 
 
 class EncodedJSON(str):

@@ -204,6 +204,18 @@ def test_superuser_sees_payload_output_and_error_details(superuser):
     assert SECRETS["output"] in page
 
 
+@pytest.mark.parametrize(("length", "is_shortened"), [(65_000, False), (1_000_000, True)])
+def test_job_page_shows_any_text_and_shortens_a_long_output(superuser, length, is_shortened):
+    job = job_with_secrets("succeeded")
+    Job.objects.filter(pk=job.pk).update(output=["<b>\0\udcff", "x" * length, "the end"])
+
+    page = superuser.get(admin_url("job", "change", job.pk)).content.decode()
+
+    assert r"&lt;b&gt;\u0000\udcff" in page
+    assert ("characters are shown" in page, "the end" in page) == (is_shortened, not is_shortened)
+    assert len(page) < 200_000
+
+
 def test_payload_columns_are_not_queried_without_view_payload(viewer, django_assert_max_num_queries):
     job = job_with_secrets("dead")
 

@@ -91,17 +91,13 @@ def test_tuples_bytes_mappings_and_ranges_are_normalized_to_json(given_, comes_b
         ({1, 2}, "Unsupported type set ({1, 2})"),
         (float("nan"), "Number that is not valid JSON (nan)"),
         (float("-inf"), "Number that is not valid JSON (-inf)"),
-        ("a\0b", "NUL character ('a\\x00b')"),
-        ("a\ud800", "Lone surrogate ('a\\ud800')"),
         (b"\xff", "Bytes that are not UTF-8 (b'\\xff')"),
         ({1: 2}, "Dict key that is not a string (1)"),
         ({None: 2}, "Dict key that is not a string (None)"),
-        ({"a\0": 2}, "NUL character ('a\\x00')"),
         ([{"a": [float("inf")]}], "Number that is not valid JSON (inf)"),
         (nested(101), "Lists or dicts nested deeper than 100 levels"),
         (HUGE, "Integer of 16,610 bits (at most 14,284)"),
         (-HUGE, "Integer of 16,610 bits (at most 14,284)"),
-        ("x" * 200 + "\0", f"NUL character ('{'x' * 76}...)"),
     ],
     ids=count(),
 )
@@ -119,6 +115,27 @@ def test_what_is_not_json_is_refused(value, told):
         )
         assert isinstance(caught.value, TypeError)
         assert isinstance(caught.value, ValueError)
+
+
+@pytest.mark.parametrize(
+    ("value", "problem"),
+    [
+        ("a\0b", "NUL character ('a\\x00b')"),
+        ("a\ud800", "Lone surrogate ('a\\ud800')"),
+        ({"a\0": 2}, "NUL character ('a\\x00')"),
+        ("x" * 200 + "\0", f"NUL character ('{'x' * 76}...)"),
+    ],
+    ids=count(),
+)
+def test_argument_with_an_unstorable_character_is_refused_with_advice_about_text(value, problem):
+    for args, kwargs, place in (([0, value], {}, "args[1]"), ([], {"a": value}, "kwargs['a']")):
+        with pytest.raises(InvalidArguments) as caught:
+            encode_arguments(WHERE, args, kwargs)
+
+        assert str(caught.value) == (
+            f"{problem} in {place} of {WHERE}. Remove that character, or encode the text first, for example "
+            "with base64."
+        )
 
 
 def test_a_value_that_contains_itself_is_refused():

@@ -88,7 +88,11 @@ def test_rows_survive_dump_and_load(settings, use_tz, kind):
     """`dumpdata` and `loaddata` give back the very row, whatever USE_TZ says."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Karachi"
     job = ready_job(
-        output={"a": [1e22]}, finished_at=NOW, cause="bad \x1b[0m", key="a\x01", schema='$json:"a"'
+        output={"a": [1e22, "\0\udcff"]},
+        finished_at=NOW,
+        cause="bad \x1b[0m",
+        key="a\x01",
+        schema='$json:"a"',
     )
     before = Job.objects.values().get()
     assert before["schema"] == '$json:"a"'

@@ -4,6 +4,7 @@ BACKWAVE_TEST_MODULES   further modules with handlers
 BACKWAVE_TEST_OVERRIDES   what a test has passed as `worker(overrides=...)`, as JSON
 BACKWAVE_TEST_GRACE     seconds until what cannot be routed is quarantined
 BACKWAVE_TEST_AROUND    what surrounds each handler, as dotted paths
+BACKWAVE_TEST_MAX_OUTPUT   the setting MAX_OUTPUT
 BACKWAVE_TEST_RUNNER_START   `fork` or `fresh`
 BACKWAVE_TEST_DEBUG     `yes` for a project in development
 BACKWAVE_TEST_USE_TZ    `no` for a project without time zones, five hours from UTC
@@ -29,6 +30,9 @@ BACKWAVE = {
     "RUNNER_START": os.environ.get("BACKWAVE_TEST_RUNNER_START"),
     "UNROUTABLE_GRACE": float(os.environ.get("BACKWAVE_TEST_GRACE", "3600")),
 }
+
+if "BACKWAVE_TEST_MAX_OUTPUT" in os.environ:
+    BACKWAVE["MAX_OUTPUT"] = int(os.environ["BACKWAVE_TEST_MAX_OUTPUT"])
 
 if "BACKWAVE_TEST_OVERRIDES" in os.environ:
     BACKWAVE["MODULES"].append("tests.worker.apply_overrides")

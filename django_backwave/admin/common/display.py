@@ -25,6 +25,9 @@ from django_backwave.models import Job
 from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
 from django_backwave.monitoring.reads.metrics import STATEMENT_TIMEOUT_SECONDS, Metrics
 
+#: The most characters of an output that a job's page shows.
+MAX_SHOWN_CHARACTERS = 100_000
+
 # The colour of each state's badge, as the suffix of a CSS class. Badges also show the state's name, so that
 # users don't have to tell the colours apart.
 _STATE_COLOURS = {
@@ -236,6 +239,18 @@ def describe_backoff(job: Job) -> str:
 def json_block(value: Any) -> SafeString:
     """Render a value as indented JSON."""
     return _utf8_safe_text_block(json.dumps(value, indent=2, ensure_ascii=False))
+
+
+def shortened_json_block(value: Any) -> SafeString:
+    """Render the first ``MAX_SHOWN_CHARACTERS`` of a value as indented JSON, and say if there is more."""
+    text = ""
+    # Encode piece by piece, because indentation can make a deeply nested value a hundred times as long.
+    for piece in json.JSONEncoder(indent=2, ensure_ascii=False).iterencode(value):
+        text += piece
+        if len(text) > MAX_SHOWN_CHARACTERS:
+            note = _("Only the first %(count)d characters are shown.") % {"count": MAX_SHOWN_CHARACTERS}
+            return format_html("{}<p>{}</p>", _utf8_safe_text_block(text[:MAX_SHOWN_CHARACTERS]), note)
+    return _utf8_safe_text_block(text)
 
 
 def render_call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:

@@ -16,7 +16,7 @@ from django_backwave.client import discovery, placement, registry, shard_choice
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.name_checks import check_declared_step_name, check_key
 from django_backwave.client.options import AnyJob, check_database_alias
-from django_backwave.client.payload import encode_event, short_repr
+from django_backwave.client.payload import encode_event, remedy_for, short_repr
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import MAX_PENDING_EVENTS
 from django_backwave.exceptions import ForeignTransaction, InvalidEvent, InvalidJob
@@ -168,7 +168,7 @@ def _encode_event_value(task: BackWaveTask | None, name: str, value: Any) -> str
     try:
         return values.encode(task, value, conf.size_in_bytes("MAX_OUTPUT"))
     except Exception as error:  # a lazy value runs code that may raise anything
-        remedy = "Send what a job takes as an argument, within BACKWAVE['MAX_OUTPUT']."
+        remedy = remedy_for(error, "Send what a job takes as an argument, within BACKWAVE['MAX_OUTPUT'].")
         raise InvalidEvent(f"{error} in the event's value. {remedy}") from error
 
 

@@ -22,7 +22,7 @@ from django_backwave.client.arguments.decode import TagDecoder
 from django_backwave.client.arguments.encode import TagEncoder, TooLarge
 from django_backwave.client.arguments.scalars import codec_for_class
 from django_backwave.client.arguments.type_tags import TYPED, Tagged, escape_tags, unescape_tags
-from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.jsontext import decode_json, encode_json, escape_surrogates
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
@@ -39,14 +39,19 @@ _STRING_ENCODED_TYPES = (date, time, timedelta, Decimal, UUID, bytes)
 _TYPED_PREFIX = encode_json([TYPED]).removesuffix("]")
 
 
-def encode(task: BackWaveTask, value: Any, max_bytes: int) -> str:
-    """Encode a value for storage, in at most ``max_bytes``. Raises TypeError or ValueError."""
+def encode(task: BackWaveTask, value: Any, max_bytes: int, *, any_text: bool = False) -> str:
+    """Encode a value for storage, in at most ``max_bytes``. Raises TypeError or ValueError.
+
+    ``any_text``: accept NUL and lone surrogates, as a step's result must, because its work is already done.
+    """
     writer, text = _StepValueEncoder(task, max_bytes), None
+    writer.takes_any_text = any_text
     with suppress(TooLarge, OverflowError):
         plain = writer.value(value)
         text = encode_json(plain)
         if writer.typed or has_type_tags(text):
             text = encode_json([TYPED, escape_tags(plain)])
+        text = escape_surrogates(text)
     if text is None or len(text.encode()) > max_bytes:
         raise ValueError(
             f"More than {max_bytes:,} bytes of JSON (store the data elsewhere, and hand over its key)"
@@ -96,7 +101,7 @@ class _StepValueEncoder(TagEncoder):
                 dict(value) if kind is Tagged else list(value), depth, self._encode_preferring_json
             )
         if isinstance(value, (*_STRING_ENCODED_TYPES, Promise)):
-            return self._encode_scalar(payload.to_plain_json(value, convert=True))
+            return self._encode_scalar(payload.to_plain_json(value, convert=True, any_text=True))
         return super()._encode_non_json(value, depth)
 
     def _is_declared_type(self, kind: type) -> bool:
@@ -129,7 +134,7 @@ class _StepValueEncoder(TagEncoder):
         )
         if not as_text or dict in self._task.types or all(map(self._is_declared_type, special_key_types)):
             return self._write_as_pairs(value, depth, write)
-        plain = {payload.stringify_key(key): each for key, each in value.items()}
+        plain = {payload.stringify_key(key, any_text=True): each for key, each in value.items()}
         payload.check_no_key_collision(plain, value)
         return super()._encode_container(plain, depth, write)
 

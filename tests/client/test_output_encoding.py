@@ -1,0 +1,80 @@
+"""The quick encoder for usual outputs gives the same text as the general one, or leaves the value to it."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from django_backwave.client import payload
+from django_backwave.core.jsontext import decode_json, encode_json, escape_surrogates
+from django_backwave.exceptions import InvalidOutput
+
+pytestmark = pytest.mark.rest
+
+ANY_TEXT = st.text(st.characters() | st.sampled_from("\0\udcff\\"))
+SCALARS = st.one_of(
+    st.none(),
+    st.booleans(),
+    st.integers(),
+    st.floats(),
+    ANY_TEXT,
+    st.binary(max_size=3),
+    st.dates(),
+    st.datetimes(),
+    st.times(timezones=st.none() | st.timezones()),
+    st.timedeltas(),
+    st.decimals(),
+    st.uuids(),
+)
+VALUES = st.recursive(
+    SCALARS,
+    lambda inner: st.one_of(
+        st.lists(inner, max_size=3),
+        st.tuples(inner, inner),
+        st.dictionaries(ANY_TEXT | st.sampled_from([1, "1", None]), inner, max_size=3),
+    ),
+    max_leaves=8,
+)
+
+
+@given(VALUES)
+def test_any_output_is_encoded_or_refused_as_by_the_general_conversion(value):
+    try:
+        expected = escape_surrogates(encode_json(payload.to_plain_json(value, convert=True, any_text=True)))
+    except (TypeError, ValueError):
+        with pytest.raises(InvalidOutput):
+            payload.encode_output("shop.send", value)
+    else:
+        assert payload.encode_output("shop.send", value) == expected
+        assert b"\0" not in expected.encode()
+
+
+@pytest.mark.parametrize("wrap", [dict, lambda items: {**dict(items), 7: b"general encoder"}])
+def test_nul_and_lone_surrogates_round_trip_in_values_and_keys(wrap):
+    text = "a\0b\udcff\\é"
+
+    assert decode_json(payload.encode_output("shop.send", wrap([(text, [text])])))[text] == [text]
+
+
+def test_usual_output_is_not_visited_value_by_value(monkeypatch):
+    monkeypatch.delattr(payload, "to_plain_json")
+    rows = [{"id": number, "tags": ["a", None], "price": 1.5} for number in range(20_000)]
+
+    assert decode_json(payload.encode_output("shop.send", rows)) == rows
+
+
+def test_depth_limit_is_the_same_for_usual_outputs():
+    value = [1]
+    for _ in range(payload.MAX_DEPTH - 1):
+        value = [value]
+
+    assert payload.encode_output("shop.send", value)
+    with pytest.raises(InvalidOutput, match="nested deeper"):
+        payload.encode_output("shop.send", [value])
+
+
+def test_list_that_contains_itself_many_times_is_refused():
+    value = []
+    value += [value] * 1000
+
+    with pytest.raises(InvalidOutput, match="nested deeper"):
+        payload.encode_output("shop.send", value)
