@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NoReturn
 
 from django_backwave import conf
+from django_backwave.core.frozen_errors import frozen_safe_contextmanager
 from django_backwave.exceptions import InvalidShard
 
 
@@ -69,7 +70,7 @@ def check_alias(alias: object, what: str) -> str:
     )
 
 
-@contextmanager
+@frozen_safe_contextmanager
 def in_database(alias: str | None) -> Iterator[None]:
     """Use an alias as the jobs' database within a block, without validating it. None changes nothing."""
     token = conf.block_database.set(alias or conf.block_database.get())

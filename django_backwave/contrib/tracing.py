@@ -7,6 +7,7 @@ from typing import Any
 
 from django_backwave.client.context import JobContext
 from django_backwave.client.hooks import batch_size
+from django_backwave.core.frozen_errors import real_error
 from django_backwave.core.protocol import StopReason
 from django_backwave.exceptions import Snooze, Stopped
 from django_backwave.logs import get_logger
@@ -46,7 +47,7 @@ def trace_attempt(
             mark_failed = start_span(context, stack)
         yield
     except BaseException as error:
-        failure = error if is_failure(error, context) else None
+        failure = real_error(error) if is_failure(real_error(error), context) else None
         raise
     finally:
         failure = context._notes.caught if failure is None else failure

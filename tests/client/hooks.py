@@ -107,6 +107,17 @@ def fails_to_leave(context):
     raise LookupError("no tenant any more")
 
 
+EXIT_ERROR = LookupError("set by a test")
+
+
+@contextmanager
+def always_raises_at_exit(context):
+    try:
+        yield
+    finally:
+        raise EXIT_ERROR
+
+
 @contextmanager
 def swallows(context):
     try:

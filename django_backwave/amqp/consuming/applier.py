@@ -20,6 +20,7 @@ from django_backwave.amqp.receivers import Receiver
 from django_backwave.amqp.store import inbox
 from django_backwave.client import hooks
 from django_backwave.core import retry_after
+from django_backwave.core.frozen_errors import real_error
 from django_backwave.exceptions import GiveUp, Retry, SlowDown, Snooze, TimedOut
 from django_backwave.store.database.errors import (
     is_lock_timeout,
@@ -280,7 +281,7 @@ class MessageApplier[Delivery: Delivered]:
             context = startup_context.current.copy_for_job(self._context)
             context.run(call_handler, self._receiver, delivery.message, delivery.id, self._around)
         except BaseException as error:
-            if isinstance(unwrap_group(error), Snooze | Retry | GiveUp):
+            if isinstance(unwrap_group(real_error(error)), Snooze | Retry | GiveUp):
                 self._deliberate_errors[delivery.row] = error
             raise
         finally:
@@ -348,7 +349,7 @@ class MessageApplier[Delivery: Delivered]:
         cause: BaseException | str,
         run: Callable[[Callable[[], bool]], bool],
     ) -> bool:
-        reason = cause if isinstance(cause, str) else unwrap_group(cause)
+        reason = cause if isinstance(cause, str) else unwrap_group(real_error(cause))
         gave_up = describe_error(reason) if id is not None and isinstance(reason, GiveUp) else None
         job = self._receiver.build_job(message, id, gave_up)
         is_new = run(

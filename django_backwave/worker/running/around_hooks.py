@@ -1,4 +1,8 @@
-"""Runs a handler inside the project's ``AROUND`` hooks. The first hook is the outermost."""
+"""Runs a handler inside the project's ``AROUND`` hooks. The first hook is the outermost.
+
+A hook can't suppress the handler's exception. An error at a hook's exit replaces the handler's ending, except
+where that would repeat work that must not be repeated.
+"""
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
@@ -9,51 +13,104 @@ from django.db import connections
 
 from django_backwave.client import hooks
 from django_backwave.client.context import JobContext
+from django_backwave.core.frozen_errors import real_error
+from django_backwave.exceptions import GiveUp, Retry, Snooze
+from django_backwave.logs import get_logger
+from django_backwave.worker.running.errors import unwrap_group
+
+logger = get_logger("worker")
 
 
 def call_with_hooks[T](around: Sequence[hooks.Hook], context: JobContext, function: Callable[[], T]) -> T:
-    """Call a function inside the hooks, and return its result. A hook can't suppress its exception."""
+    """Call a function inside the hooks, and return its result."""
+    returned: list[T] = []
     raised: BaseException | None = None
-    with ExitStack() as stack:
-        try:
-            for hook in around:
-                manager = hooks.call_around_hook(hook, context)
-                hooks.require_sync_manager(manager, hook)
-                with hooks.annotate_hook_errors(hook):
-                    stack.enter_context(manager)
-            return function()
-        except BaseException as error:
-            raised = error
+    try:
+        with ExitStack() as stack:
+            try:
+                for hook in around:
+                    manager = hooks.call_around_hook(hook, context)
+                    hooks.require_sync_manager(manager, hook)
+                    with hooks.annotate_hook_errors(hook):
+                        stack.enter_context(manager)
+                returned.append(function())
+            except BaseException as error:
+                raised = error
+                raise
+    except BaseException as error:
+        if error is raised or not _dismiss_hook_error(error, raised, context):
             raise
-    # This is reached only if a hook has swallowed the exception.
-    raise raised or AssertionError("nothing was raised, and nothing returned")
+    if raised is not None:
+        raise raised
+    return returned[0]
 
 
 async def acall_with_hooks[T](
     around: Sequence[hooks.Hook], context: JobContext, function: Callable[[], Awaitable[T]]
 ) -> T:
     """The async version of ``call_with_hooks``."""
+    returned: list[T] = []
     raised: BaseException | None = None
-    async with AsyncExitStack() as stack:
-        try:
-            for hook in around:
-                manager = hooks.call_around_hook(hook, context)
-                with hooks.annotate_hook_errors(hook):
-                    if hasattr(manager, "__aenter__"):
-                        await stack.enter_async_context(manager)
-                    else:
-                        stack.enter_context(manager)
-            # django-tenants stores the schema on the connection. Queries run on the connection of the slot's
-            # thread, so copy the tenant there.
-            for connection in connections.all(initialized_only=True):
-                if hasattr(connection, "set_tenant") and hasattr(connection, "tenant"):
-                    former = await _swap_tenant(connection.alias, connection.tenant)
-                    stack.push_async_callback(_swap_tenant, connection.alias, former)
-            return await function()
-        except BaseException as error:
-            raised = error
+    try:
+        async with AsyncExitStack() as stack:
+            try:
+                await _enter_hooks(stack, around, context)
+                returned.append(await function())
+            except BaseException as error:
+                raised = error
+                raise
+    except BaseException as error:
+        if error is raised or not _dismiss_hook_error(error, raised, context):
             raise
-    raise raised or AssertionError("nothing was raised, and nothing returned")
+    if raised is not None:
+        raise raised
+    return returned[0]
+
+
+def _dismiss_hook_error(error: BaseException, raised: BaseException | None, context: JobContext) -> bool:
+    """Return whether the handler's ending stands although a hook's exit has raised, and if so log that.
+
+    ``raised`` is the handler's exception, or None if it has returned.
+    """
+    if real_error(error) is raised:
+        return True  # the hook has only tried to pass a frozen exception on
+    if not _handler_ending_stands(error, raised, context):
+        return False
+    logger.error(
+        "action=hook_failed job=%s name=%s: an AROUND hook raised at its exit; the handler's outcome stands",
+        context.job_id,
+        context._claimed.name,
+        exc_info=error,
+    )
+    return True
+
+
+def _handler_ending_stands(error: BaseException, raised: BaseException | None, context: JobContext) -> bool:
+    task = context._task
+    if isinstance(error, Exception) and task.is_final(error):
+        return False  # the hook ends the job, which repeats nothing
+    if raised is None:
+        # The hook may have undone a job's work. But Celery has already announced its task's success.
+        return task.is_celery
+    # After any other error, the next attempt would report a Celery task as lost, although it asked to retry.
+    lasting = GiveUp | Retry | Snooze if task.is_celery else GiveUp
+    return isinstance(unwrap_group(raised), lasting) and not isinstance(unwrap_group(error), Retry | Snooze)
+
+
+async def _enter_hooks(stack: AsyncExitStack, around: Sequence[hooks.Hook], context: JobContext) -> None:
+    for hook in around:
+        manager = hooks.call_around_hook(hook, context)
+        with hooks.annotate_hook_errors(hook):
+            if hasattr(manager, "__aenter__"):
+                await stack.enter_async_context(manager)
+            else:
+                stack.enter_context(manager)
+    # django-tenants stores the schema on the connection. Queries run on the connection of the slot's thread,
+    # so copy the tenant there.
+    for connection in connections.all(initialized_only=True):
+        if hasattr(connection, "set_tenant") and hasattr(connection, "tenant"):
+            former = await _swap_tenant(connection.alias, connection.tenant)
+            stack.push_async_callback(_swap_tenant, connection.alias, former)
 
 
 @sync_to_async

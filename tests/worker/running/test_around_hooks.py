@@ -8,12 +8,12 @@ import threading
 
 import pytest
 
-from django_backwave import Stopped
+from django_backwave import GiveUp, Retry, Snooze, Stopped
 from django_backwave.client import registry
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.hooks import around_hooks
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.core.outcome import Cancelled, Failed, Succeeded
+from django_backwave.core.outcome import Cancelled, Failed, Snoozed, Succeeded
 from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
@@ -167,3 +167,47 @@ def test_hook_cannot_suppress_a_cancellation(run_attempt):
 
 def test_hooks_are_skipped_for_an_attempt_cancelled_before_it_starts(run_attempt):
     assert run_attempt(note_tenant, "outer", told=StopReason.CANCEL) == (Cancelled(), [])
+
+
+def give_up():
+    raise GiveUp("the card is stolen")
+
+
+async def give_up_async():
+    give_up()
+
+
+@pytest.mark.parametrize("handler", [give_up, give_up_async])
+def test_give_up_stays_final_if_a_hook_fails_at_its_exit(run_attempt, monkeypatch, caplog, handler):
+    monkeypatch.setattr(hooks, "EXIT_ERROR", LookupError("no tenant any more"))
+
+    outcome, _ = run_attempt(handler, "outer", "always_raises_at_exit")
+
+    assert (outcome.final, outcome.error.message) == (True, "the card is stolen")
+    assert "action=hook_failed" in caplog.text
+    assert "no tenant any more" in caplog.text
+
+
+@pytest.mark.parametrize("handler", [give_up, give_up_async])
+def test_hook_may_turn_give_up_into_a_retry_a_snooze_or_its_own_final_error(
+    run_attempt, monkeypatch, handler
+):
+    outcomes = []
+    for error in (Retry(30), Snooze(30), GiveUp("translated")):
+        monkeypatch.setattr(hooks, "EXIT_ERROR", error)
+        outcomes.append(run_attempt(handler, "always_raises_at_exit")[0])
+
+    retried, snoozed, final = outcomes
+    assert (retried.final, retried.delay, snoozed) == (False, 30, Snoozed(30))
+    assert (final.final, final.error.message) == (True, "translated")
+
+
+@pytest.mark.parametrize("handler", [failing, failing_async])
+def test_hook_may_translate_an_error_of_give_up_on_into_one_that_is_retried(
+    run_attempt, monkeypatch, handler
+):
+    monkeypatch.setattr(hooks, "EXIT_ERROR", OSError("try again"))
+
+    outcome, _ = run_attempt(handler, "always_raises_at_exit", give_up_on=(ValueError,))
+
+    assert (outcome.final, outcome.error.message) == (False, "try again")

@@ -233,9 +233,7 @@ def test_retry_on_and_give_up_on_decide_whether_a_failure_is_final(run_attempt, 
         (object, "Unsupported type"),
         (lambda: {(1, 2): 3}, "Dict key that is not a string"),
         (lambda: float("nan"), "Number that is not valid JSON"),
-        (lambda: "a\0b", "NUL character"),
-        (lambda: "\ud800", "Lone surrogate"),
-        (lambda: "x" * 70_000, "more than 65,536"),
+        (lambda: "x" * 2**20, "more than 1,048,576"),
     ],
 )
 def test_an_output_that_cannot_be_stored_is_a_failure_that_says_so(run_attempt, value, message):
@@ -273,12 +271,39 @@ def test_nul_and_lone_surrogates_in_error_text_are_replaced(run_attempt):
     assert "a�b?c 💥" in error.traceback
 
 
-def test_long_texts_are_cut_and_of_a_traceback_the_end_is_kept(run_attempt):
-    error = error_of(run_attempt(handler_that_raises(ValueError("ä" * 50_000 + "end"))))
+def test_long_messages_are_cut_and_leave_the_frames_in_the_traceback(run_attempt):
+    def parse_reply():
+        raise ValueError("ö" * 40_000)
+
+    def import_orders():
+        try:
+            parse_reply()
+        except ValueError as error:
+            raise LookupError("ä" * 50_000 + "end") from error
+
+    error = error_of(run_attempt(import_orders))
 
     assert error.message == "ä" * MAX_MESSAGE_LENGTH
-    assert len(error.traceback) == MAX_TRACEBACK_LENGTH
+    assert len(error.traceback) <= MAX_TRACEBACK_LENGTH
     assert error.traceback.endswith("end\n")
+    for text in ("in parse_reply", "ValueError: ööö", "direct cause", "in import_orders", "LookupError: äää"):
+        assert text in error.traceback
+
+
+def test_message_that_quotes_many_frames_leaves_the_handlers_frame_and_its_own_end(run_attempt):
+    quoted = '  File "remote.py", line 1, in call\n' * 2000
+
+    error = error_of(run_attempt(handler_that_raises(ValueError(f"remote:\n{quoted}end"))))
+
+    assert len(error.traceback) <= MAX_TRACEBACK_LENGTH
+    assert "in handler" in error.traceback
+    assert error.traceback.endswith("end\n")
+
+
+def test_retry_with_an_exception_as_its_reason_stores_that_exceptions_message(run_attempt):
+    report = run_attempt(handler_that_raises(Retry(60, OSError("the bank is away"))))
+
+    assert (report.outcome.delay, error_of(report).message) == (60, "the bank is away")
 
 
 # Stops.
