@@ -19,26 +19,29 @@ _PLAIN_TYPES |= {date, datetime, time, timedelta, Decimal, UUID}
 MAX_ITEMS = 2_000_000
 
 
-def encode_if_plain(value: Any, *, max_depth: int, stringify: Callable[[Any], str]) -> str | None:
-    """Return a value as compact JSON if it has only built-in types and string keys, and otherwise None.
+class PlainJSONEncoder(json.JSONEncoder):
+    """Encodes as compactly as ``encode_json``. ``stringify`` converts dates, Decimals and the like."""
 
-    ``stringify`` converts dates, times, durations, Decimals and UUIDs.
-    """
-    # With its default limit on digits, Python itself refuses the integers that a reader couldn't decode.
-    limits_digits = 0 < sys.get_int_max_str_digits() <= sys.int_info.default_max_str_digits
-    if not (limits_digits and _has_only_plain_types(value, max_depth)):
-        return None
-    try:
-        return json.dumps(
-            value,
+    def __init__(self, *, max_depth: int, stringify: Callable[[Any], str]) -> None:
+        super().__init__(
             ensure_ascii=False,
             check_circular=False,
             allow_nan=False,
             separators=(",", ":"),
             default=stringify,
         )
-    except ValueError:  # the caller's own conversion names the value
-        return None
+        self._max_depth = max_depth
+
+    def encode_if_plain(self, value: Any) -> str | None:
+        """Return a value as JSON if it has only built-in types and string keys, and otherwise None."""
+        # With its default limit on digits, Python itself refuses the integers that a reader couldn't decode.
+        limits_digits = 0 < sys.get_int_max_str_digits() <= sys.int_info.default_max_str_digits
+        if not (limits_digits and _has_only_plain_types(value, self._max_depth)):
+            return None
+        try:
+            return self.encode(value)
+        except ValueError:  # the caller's own conversion names the value
+            return None
 
 
 def _has_only_plain_types(value: Any, max_depth: int) -> bool:
@@ -51,12 +54,16 @@ def _has_only_plain_types(value: Any, max_depth: int) -> bool:
             return False
         if found.isdisjoint(_CONTAINER_TYPES):
             return True
-        dicts, lists, tuples = (
-            list(compress(level, map(is_, types, repeat(kind)))) if kind in found else []
-            for kind in (dict, list, tuple)
-        )
-        items += sum(map(len, chain(dicts, lists, tuples)))
-        if items > MAX_ITEMS or not set(map(type, chain.from_iterable(dicts))) <= {str}:
-            return False
-        level = list(chain.from_iterable(chain(map(dict.values, dicts), lists, tuples)))
+        children: list[Any] = []
+        for kind in found & _CONTAINER_TYPES:
+            containers = list(compress(level, map(is_, types, repeat(kind))))
+            items += sum(map(len, containers))
+            if items > MAX_ITEMS or (kind is dict and not _has_only_string_keys(containers)):
+                return False
+            children += chain.from_iterable(map(dict.values, containers) if kind is dict else containers)
+        level = children
     return False
+
+
+def _has_only_string_keys(dicts: list[dict[Any, Any]]) -> bool:
+    return set(map(type, chain.from_iterable(dicts))) <= {str}
