@@ -40,7 +40,7 @@ UNSTORABLE = {
     "Unsupported type set ({1})": {1},
     "Time of day with a time zone": time(1, tzinfo=UTC),
     "Dict keys that become the same string": {1: "a", "1": "b"},
-    "more than 65,536": "x" * 70_000,
+    "more than 1,048,576": "x" * 2**20,
     "division by zero": SimpleLazyObject(lambda: 1 / 0),
 }
 

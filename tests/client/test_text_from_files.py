@@ -76,9 +76,9 @@ def test_an_errors_text_does_not_change_its_outcome(kind, error, state):
 
 
 @pytest.mark.parametrize("kind", ["latin-1 name", "padded"])
-def test_an_unstorable_output_is_refused_without_repeating_the_work(kind):
+def test_an_output_with_a_surrogate_or_nul_is_stored_unchanged(kind):
     return_text.enqueue(kind)
 
     run_jobs(raise_errors=False)
 
-    assert Job.objects.values_list("state", "attempt").get() == (JobState.DEAD_LETTERED, 1)
+    assert Job.objects.values_list("state", "output").get() == (JobState.SUCCEEDED, TEXTS[kind])

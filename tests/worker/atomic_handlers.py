@@ -106,7 +106,7 @@ RAISED = {
 ENDS = {
     "stop": lambda context: context.raise_if_stopped(),
     "not json": lambda _: object(),
-    "too large": lambda _: "x" * 70_000,
+    "too large": lambda _: "x" * 2**20,
     "rollback": lambda _: transaction.set_rollback(True),
     "close": lambda _: connection.close(),
     "durable": lambda _: _enter_durable_block(),
@@ -160,7 +160,7 @@ def refused(context, how: str) -> None:
         with context.atomic(), context.once("charge"):
             pass
     names = {"no name": "", "long name": "x" * 101}
-    results = {"result": object(), "large result": "x" * 70_000}
+    results = {"result": object(), "large result": "x" * 2**20}
     with context.once(names.get(how, "charge")) as once:
         once.result = results.get(how)
         if how == "late transaction":

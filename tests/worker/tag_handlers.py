@@ -30,7 +30,7 @@ def tell_progress(context, folder: str, total: int) -> int:
 @job
 def return_too_much() -> str:
     """Return more than an output may have."""
-    return "x" * 70_000
+    return "x" * 2**20
 
 
 @job(takes_context=True)
