@@ -33,6 +33,7 @@ from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.outcome import ErrorInfo, short_class_name
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import AttemptOutcome
+from django_backwave.core.storable_text import NON_ASCII_CHARACTERS, escape_json
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import DuplicateJobName, GiveUp, InvalidJob, MissingMessageId
 
@@ -96,7 +97,8 @@ class Receiver:
             kind = short_class_name(gave_up.class_path)
             reason = gave_up.message if kind == GiveUp.__name__ else f"{kind}: {gave_up.message}"
             headers[_GAVE_UP_HEADER] = [str(job_id), reason, gave_up.traceback]
-        text = encode_json(headers) if headers else None
+        # Escape the error's text, or a database with a smaller charset would refuse the whole job.
+        text = escape_json(encode_json(headers), NON_ASCII_CHARACTERS) if headers else None
         return new_job(self.task, message.stored(), id=job_id, intent=intent, headers=text)
 
 

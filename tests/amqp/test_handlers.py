@@ -270,6 +270,15 @@ def test_giving_up_makes_one_call_and_a_dead_letter_that_can_be_requeued(payment
     assert recorded_payments() == [1, 2]
 
 
+def test_reason_for_giving_up_is_stored_in_a_form_that_fits_any_charset(payments):
+    payments.then[1] = mock.Mock(side_effect=GiveUp("bad 🎉"))
+    payments.apply(make_delivery(1))
+
+    assert Job.objects.values_list(Job.as_stored("headers"), flat=True).get().isascii()
+    [run] = run_jobs(raise_errors=False)
+    assert run.result.cause == "GiveUp: bad 🎉"
+
+
 def test_running_a_dead_letter_again_calls_the_handler(payments):
     payments.then[1] = mock.Mock(side_effect=[GiveUp(), None])
     payments.apply(make_delivery(1)), run_jobs(raise_errors=False)
