@@ -9,12 +9,21 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import FrozenInstanceError, is_dataclass
 from functools import partial, wraps
+from operator import is_
 from types import TracebackType
 from typing import Any, cast
 
 
 def real_error[E: BaseException](error: E) -> E:
-    """Return the frozen exception that an error has replaced, or else the error itself."""
+    """Return the frozen exception that an error has replaced, or else the error itself.
+
+    For an exception group with such a member, return a copy that has the frozen exception instead.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        members = [real_error(each) for each in error.exceptions]
+        if all(map(is_, members, error.exceptions)):
+            return error
+        return cast(E, error.derive(members).with_traceback(error.__traceback__))
     # With ``slots=True``, the assignment fails in the dataclass's call of ``super()``.
     refusals = {FrozenInstanceError: "cannot assign to field '__", TypeError: "super(type, obj)"}
     start = refusals.get(type(error))

@@ -6,6 +6,7 @@ where that would repeat work that must not be repeated.
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
+from functools import partial
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -16,6 +17,8 @@ from django_backwave.client.context import JobContext
 from django_backwave.core.frozen_errors import real_error
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
+from django_backwave.store.database.open_transactions import is_testcase_block
+from django_backwave.store.database.transactions import on_commit_first
 from django_backwave.worker.running.errors import unwrap_group
 
 logger = get_logger("worker")
@@ -25,6 +28,7 @@ def call_with_hooks[T](around: Sequence[hooks.Hook], context: JobContext, functi
     """Call a function inside the hooks, and return its result."""
     returned: list[T] = []
     raised: BaseException | None = None
+    uncommitted: set[str] = set()
     try:
         with ExitStack() as stack:
             try:
@@ -34,11 +38,14 @@ def call_with_hooks[T](around: Sequence[hooks.Hook], context: JobContext, functi
                     with hooks.annotate_hook_errors(hook):
                         stack.enter_context(manager)
                 returned.append(function())
+                if context._task.is_celery:
+                    uncommitted = _watch_open_transactions()
             except BaseException as error:
                 raised = error
                 raise
     except BaseException as error:
-        if error is raised or not _dismiss_hook_error(error, raised, context):
+        # If a hook's transaction has taken the task's writes with it, there is no success to keep.
+        if error is raised or uncommitted or not _dismiss_hook_error(error, raised, context):
             raise
     if raised is not None:
         raise raised
@@ -86,15 +93,25 @@ def _dismiss_hook_error(error: BaseException, raised: BaseException | None, cont
 
 
 def _handler_ending_stands(error: BaseException, raised: BaseException | None, context: JobContext) -> bool:
-    task = context._task
-    if isinstance(error, Exception) and task.is_final(error):
-        return False  # the hook ends the job, which repeats nothing
+    task, hook_error = context._task, unwrap_group(error)
+    if isinstance(hook_error, (GiveUp, *task.give_up_on, *task.discard_on)):
+        return False  # the hook ends the job on purpose, which repeats nothing
     if raised is None:
         # The hook may have undone a job's work. But Celery has already announced its task's success.
         return task.is_celery
     # After any other error, the next attempt would report a Celery task as lost, although it asked to retry.
     lasting = GiveUp | Retry | Snooze if task.is_celery else GiveUp
-    return isinstance(unwrap_group(raised), lasting) and not isinstance(unwrap_group(error), Retry | Snooze)
+    return isinstance(unwrap_group(raised), lasting) and not isinstance(hook_error, Retry | Snooze)
+
+
+def _watch_open_transactions() -> set[str]:
+    """Return the aliases that have a transaction open. Each leaves the set when its transaction commits."""
+    aliases: set[str] = set()
+    for connection in connections.all(initialized_only=True):
+        if connection.atomic_blocks and not is_testcase_block(connection.atomic_blocks[-1]):
+            aliases.add(connection.alias)
+            on_commit_first(connection, partial(aliases.discard, connection.alias))
+    return aliases
 
 
 async def _enter_hooks(stack: AsyncExitStack, around: Sequence[hooks.Hook], context: JobContext) -> None:

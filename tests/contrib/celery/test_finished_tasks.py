@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 from django.contrib.auth.models import Group
-from django.db import IntegrityError, transaction
+from django.db import DataError, IntegrityError, connection, transaction
 from django.db.models.signals import post_save
 
 from django_backwave import JobState
@@ -81,3 +81,59 @@ def test_task_that_retries_is_not_lost_because_a_hook_fails_at_its_exit(tasks, s
 
     assert run_and_get_outcomes() == ["failed", "failed", "succeeded"]
     assert sent.result[0] == 2
+
+
+@contextmanager
+def hook_that_fails_in_the_first_attempt(context):
+    yield
+    if context.attempt == 1:
+        raise OSError("the trace was not sent")
+
+
+def hook_with_a_transaction(context):
+    return transaction.atomic()
+
+
+@pytest.mark.only_on("sqlite")  # elsewhere the start mark needs a second connection, which sees no TestCase
+@pytest.mark.parametrize(
+    ("hooks", "outcomes"),
+    [
+        (["hook_with_a_transaction", "hook_that_fails_in_the_first_attempt"], ["failed", "succeeded"]),
+        (["hook_that_fails_in_the_first_attempt", "hook_with_a_transaction"], ["succeeded"]),
+    ],
+    ids=["rolled back", "committed"],
+)
+def test_task_in_a_hooks_transaction_runs_again_only_if_that_was_rolled_back(
+    tasks, settings, hooks, outcomes
+):
+    settings.BACKWAVE = settings.BACKWAVE | {"AROUND": [f"{__name__}.{name}" for name in hooks]}
+
+    def create_group(*_):
+        Group.objects.create(name=str(Group.objects.count()))
+
+    with (
+        mock.patch.multiple(tasks.app.tasks["note"], acks_late=True),
+        mock.patch.object(tasks, "append_line", create_group),
+    ):
+        tasks.note.delay("ran")
+        assert run_and_get_outcomes() == outcomes
+
+    assert Group.objects.count() == 1
+
+
+def test_result_that_the_charset_lacks_reaches_the_link(tasks):
+    def refuse_emoji(execute, sql, params, many, context):
+        if "🎉" in repr(params):
+            raise DataError("character has no equivalent in encoding LATIN1")
+        return execute(sql, params, many, context)
+
+    tasks.add.apply_async(["a", "🎉"], link=tasks.note.s(), link_error=tasks.errback.s())
+
+    with (
+        mock.patch("django_backwave.contrib.celery.sending.may_lack_characters"),
+        mock.patch("django_backwave.store.settle.settle.may_lack_characters"),
+        connection.execute_wrapper(refuse_emoji),
+    ):
+        assert run_and_get_outcomes() == ["succeeded", "succeeded"]
+
+    assert read_journal(tasks.JOURNAL) == ["a🎉"]

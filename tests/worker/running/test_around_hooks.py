@@ -178,10 +178,11 @@ async def give_up_async():
 
 
 @pytest.mark.parametrize("handler", [give_up, give_up_async])
-def test_give_up_stays_final_if_a_hook_fails_at_its_exit(run_attempt, monkeypatch, caplog, handler):
+@pytest.mark.parametrize("retry_on", [(Exception,), (ConnectionError,)])
+def test_give_up_stays_final_if_a_hook_fails_at_its_exit(run_attempt, monkeypatch, caplog, handler, retry_on):
     monkeypatch.setattr(hooks, "EXIT_ERROR", LookupError("no tenant any more"))
 
-    outcome, _ = run_attempt(handler, "outer", "always_raises_at_exit")
+    outcome, _ = run_attempt(handler, "outer", "always_raises_at_exit", retry_on=retry_on)
 
     assert (outcome.final, outcome.error.message) == (True, "the card is stolen")
     assert "action=hook_failed" in caplog.text

@@ -1,5 +1,6 @@
 """An exception that is a frozen dataclass ends a job as any other does."""
 
+import asyncio
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import FrozenInstanceError, dataclass
 
@@ -122,6 +123,25 @@ def test_frozen_exception_passes_an_async_hook(settings):
     run_jobs(raise_errors=False)
 
     assert_dead_lettered_for(result, "CardDeclined")
+
+
+@job(**FINAL)
+async def raise_in_task_group(context, name):
+    async def charge():
+        with passive_hook(context):
+            raise_error(name)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(charge())
+
+
+def test_give_up_on_matches_a_frozen_exception_in_a_group():
+    result = raise_in_task_group.enqueue("CardDeclined")
+
+    run_jobs(raise_errors=False)
+
+    result.refresh()
+    assert result.state is JobState.DEAD_LETTERED
 
 
 @pytest.mark.parametrize("name", ERRORS)
