@@ -77,7 +77,7 @@ _CELERY_MODULES = (
     "contrib.celery.transport",
 )
 
-_ENCRYPTION_MODULES = ("base.encryption", "client.arguments.secret_wrapping")
+_ENCRYPTION_MODULES = ("base.encryption", "client.arguments.plain_text", "client.arguments.secret_wrapping")
 
 _RABBITMQ_MODULES = ("amqp.rabbit.link", "amqp.rabbit.queue_inspection")
 

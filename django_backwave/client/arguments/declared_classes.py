@@ -24,6 +24,7 @@ from django_backwave.client.arguments.module_sources import (
 from django_backwave.client.arguments.scalars import codec_for_class
 from django_backwave.client.arguments.type_hints import (
     Hint,
+    SecretSearch,
     UnresolvedName,
     look_up_names,
     split_hint,
@@ -105,35 +106,46 @@ def find_declared_classes(task: BackWaveTask) -> DeclaredClasses:
     return found
 
 
-_declared_cache: dict[tuple[Any, ...], DeclaredClasses] = {}
+#: The keys contain a handler's id(). Storing the handler keeps it alive, so that no id is reused.
+_declared_cache: dict[tuple[int, tuple[type, ...]], tuple[DeclaredClasses, Any]] = {}
 
 
 def declared_classes_named(task: BackWaveTask, name: str) -> set[type]:
     """Return the classes of this name that a job declares."""
     # Key by the unwrapped handler, because an error tracker may wrap it anew for each enqueue.
-    key = (inspect.unwrap(task.func), task.types)
-    found = _declared_cache.get(key)
+    handler = inspect.unwrap(task.func)
+    key = (id(handler), task.types)  # a decorator's instance may be unhashable
+    found, _ = _declared_cache.get(key, (None, None))
     # Retry unresolved names: their module may have been only partly imported at the last lookup.
     if found is None or (found.unresolved and name not in found.classes):
-        found = _declared_cache[key] = find_declared_classes(task)
+        found = find_declared_classes(task)
+        _declared_cache[key] = found, handler
     return found.classes.get(name, set())
 
 
-class _SecretDecisions(dict[tuple[Any, tuple[type, ...]], bool]):
-    def __missing__(self, key: tuple[Any, tuple[type, ...]]) -> bool:
-        owner, types = key
-        if hasattr(owner, "__wrapped__"):
-            inner = inspect.unwrap(owner), types
-            found, is_final = self[inner], inner in self
-        else:
-            annotations = type_hints_of(owner) if inspect.isroutine(owner) else {}
-            hints = [hint for name, hint in annotations.items() if name != "return"]
-            found, is_final = _find_secret([*hints, *map(Hint, types)])
+class _SecretDecisions(dict[tuple[Any, tuple[type, ...]], SecretSearch]):
+    def __missing__(self, key: tuple[Any, tuple[type, ...]]) -> SecretSearch:
+        found, is_final = self.search(*key)
         if len(self) >= _MAX_DECISIONS:
             self.clear()
         if is_final:
             self[key] = found
         return found
+
+    def search(self, handler: Any, types: tuple[type, ...]) -> tuple[SecretSearch, bool]:
+        """Return the result for any callable, even an unhashable one, and whether it is final."""
+        try:
+            inner = inspect.unwrap(handler), types
+            # The lookup raises for an unhashable object, which may hide a function that takes a secret.
+            if inner in self or inner[0] is not handler:
+                return self[inner], inner in self
+            annotations = type_hints_of(handler) if inspect.isroutine(handler) else {}
+            hints = [hint for name, hint in annotations.items() if name != "return"]
+            return _find_secret([*hints, *map(Hint, types)])
+        except Exception:  # decorators, classes and aliases may raise anything when they are inspected
+            if conf.value("ENCRYPTION_KEYS"):
+                return SecretSearch.FAILED, False
+            return SecretSearch.NOT_FOUND, True
 
 
 #: ``declares_secret[handler, classes]`` says whether ``Secret`` is in a handler's annotations or in the
@@ -141,10 +153,18 @@ class _SecretDecisions(dict[tuple[Any, tuple[type, ...]], bool]):
 declares_secret = _SecretDecisions()
 
 
-def _find_secret(hints: list[Hint]) -> tuple[bool, bool]:
+def search_any_callable(handler: Any) -> SecretSearch:
+    """Return ``declares_secret[handler, ()]`` for a handler that may be an unhashable object."""
+    try:
+        return declares_secret[handler, ()]
+    except TypeError:
+        return declares_secret.search(handler, ())[0]
+
+
+def _find_secret(hints: list[Hint]) -> tuple[SecretSearch, bool]:
     """Return whether the annotations have ``Secret`` in them, and whether that answer is final."""
     if not hints or not (conf.value("ENCRYPTION_KEYS") or _may_import_secret(hints)):
-        return False, True
+        return SecretSearch.NOT_FOUND, True
     from django_backwave.client.arguments.secret_annotations import find_secret
 
     return find_secret(hints)

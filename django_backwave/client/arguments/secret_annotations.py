@@ -13,6 +13,7 @@ from functools import cached_property
 from types import UnionType
 from typing import Any
 
+from django_backwave import conf
 from django_backwave.base.secret import Secret
 from django_backwave.client.arguments import objects
 from django_backwave.client.arguments.type_checking_names import (
@@ -21,7 +22,7 @@ from django_backwave.client.arguments.type_checking_names import (
     PossibleSecret,
     UnknownType,
 )
-from django_backwave.client.arguments.type_hints import Hint, type_hints_of
+from django_backwave.client.arguments.type_hints import Hint, SecretSearch, type_hints_of
 
 #: Bounds an alias that contains itself outside any container, as in ``type A = A | int``.
 _MAX_ALIAS_DEPTH = 16
@@ -165,17 +166,37 @@ class Annotation:
         return Annotation(hint, self._resolver, dict(zip(parameters, self.arguments, strict=False)))
 
 
-def find_secret(hints: Iterable[Hint]) -> tuple[bool, bool]:
+#: Stands for an annotation that has raised during the search. Its value must not have any text in it.
+UNSEARCHABLE = Annotation(Hint(PossibleSecret), NameResolver())
+
+
+def _search_hint(hint: Hint, resolver: NameResolver) -> Annotation | None:
+    """Return a hint's annotation if it may have a secret. A failure hides no other parameter's secret."""
+    try:
+        annotation = Annotation(hint, resolver)
+        return annotation if annotation.has_secret else None
+    except Exception:  # a class or an alias may raise anything when it is inspected
+        if not conf.value("ENCRYPTION_KEYS"):
+            return None
+        resolver.is_final = False  # the cause may pass, as a circular import does
+        return UNSEARCHABLE
+
+
+def find_secret(hints: Iterable[Hint]) -> tuple[SecretSearch, bool]:
     """Return whether ``Secret`` is in any of these annotations, and whether that answer is final."""
-    resolver = NameResolver()
-    found = any(Annotation(hint, resolver).has_secret for hint in hints)
-    return found, found or resolver.is_final
+    resolver, result = NameResolver(), SecretSearch.NOT_FOUND
+    for hint in hints:
+        if (annotation := _search_hint(hint, resolver)) is UNSEARCHABLE:
+            result = SecretSearch.FAILED
+        elif annotation is not None:
+            return SecretSearch.FOUND, True
+    return result, resolver.is_final
 
 
 def evaluate_if_secret(hint: Hint) -> Hint:
     """Return a hint with its names evaluated if it has ``Secret`` in it, and otherwise unchanged."""
-    annotation = Annotation(hint, NameResolver())
-    return hint._replace(value=annotation.value) if annotation.has_secret else hint
+    annotation = _search_hint(hint, NameResolver())
+    return hint if annotation is None or annotation is UNSEARCHABLE else hint._replace(value=annotation.value)
 
 
 _annotations_by_owner: dict[Any, dict[str, Annotation]] = {}
@@ -186,8 +207,8 @@ def annotations_of(owner: Any) -> dict[str, Annotation]:
     if (found := _annotations_by_owner.get(owner)) is None:
         resolver = NameResolver()
         hints = {"self": Hint(owner, owner)} if isinstance(owner, type) else type_hints_of(owner)
-        parsed = {name: Annotation(hint, resolver) for name, hint in hints.items() if name != "return"}
-        found = {name: each for name, each in parsed.items() if each.has_secret}
+        parsed = {name: _search_hint(hint, resolver) for name, hint in hints.items() if name != "return"}
+        found = {name: each for name, each in parsed.items() if each is not None}
         if resolver.is_final:
             _annotations_by_owner[owner] = found
     return found

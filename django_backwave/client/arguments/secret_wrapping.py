@@ -22,7 +22,8 @@ from django_backwave.base.secret import Secret
 from django_backwave.client import payload, registry
 from django_backwave.client.arguments import objects
 from django_backwave.client.arguments.declared_classes import declared_classes_named
-from django_backwave.client.arguments.secret_annotations import Annotation, annotations_of
+from django_backwave.client.arguments.plain_text import FAILED_SEARCH_REMEDY, has_plain_text
+from django_backwave.client.arguments.secret_annotations import UNSEARCHABLE, Annotation, annotations_of
 from django_backwave.client.arguments.type_checking_names import PossibleSecret
 from django_backwave.client.arguments.type_tags import COLLECTIONS, OBJECT, Tagged
 from django_backwave.core.jsontext import SECRET_TAG
@@ -43,8 +44,9 @@ def wrap_call(
     Raises InvalidArguments for a value that would be stored as plain text, unless it ``is_stored`` already.
     """
     wrapper = _SecretWrapper(task, is_stored=is_stored)
-    by_position, by_name = _match_annotations(task, len(args), kwargs)
-    positions_are_unknown = _may_decorator_move_secret(task, args, kwargs)
+    annotations = _parameter_annotations(task)
+    by_position, by_name = _match_annotations(task, annotations, len(args), kwargs)
+    positions_are_unknown = _may_decorator_move_secret(task, annotations.keys() - kwargs.keys(), args, kwargs)
     wrapped_args = [
         wrapper.wrap_argument(f"args[{index}]", value, [] if positions_are_unknown else by_position[index])
         for index, value in enumerate(args)
@@ -65,11 +67,18 @@ def wrap_fields(task: BackWaveTask, value: Any) -> Any:
     return _SecretWrapper(task, is_stored=False).wrap(value, _class_annotations(type(value)), 0)
 
 
+def _parameter_annotations(task: BackWaveTask) -> dict[str, Annotation]:
+    """Return the annotations of those parameters of a handler that may have a secret."""
+    try:
+        return annotations_of(inspect.unwrap(task.func))
+    except Exception:  # for example, a decorator's unhashable instance hides the function
+        return dict.fromkeys(registry.signature(task).parameters, UNSEARCHABLE)
+
+
 def _match_annotations(
-    task: BackWaveTask, count: int, names: Iterable[str]
+    task: BackWaveTask, annotations: Mapping[str, Annotation], count: int, names: Iterable[str]
 ) -> tuple[list[list[Annotation]], dict[str, list[Annotation]]]:
     """Return the annotations for each of ``count`` positional arguments, and for each keyword argument."""
-    annotations = annotations_of(inspect.unwrap(task.func))
     by_position, by_name = list[list[Annotation]](), dict[str, list[Annotation]]()
     for name, parameter in registry.signature(task).parameters.items():
         own = [annotations[name]] if name in annotations else []
@@ -88,8 +97,13 @@ def _match_annotations(
     return by_position, {name: by_name.get(name, []) for name in names}
 
 
-def _may_decorator_move_secret(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    """Whether a positional argument may reach a secret parameter at another position than its own."""
+def _may_decorator_move_secret(
+    task: BackWaveTask, open_secrets: set[str], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> bool:
+    """Whether a positional argument may reach a secret parameter at another position than its own.
+
+    ``open_secrets`` are the secret parameters that the call doesn't name.
+    """
     function: Any = task.func
     decorators = []
     while hasattr(function, "__wrapped__"):
@@ -97,7 +111,7 @@ def _may_decorator_move_secret(task: BackWaveTask, args: Sequence[Any], kwargs: 
         if package not in _FORWARDING_PACKAGES:
             decorators.append(function)
         function = function.__wrapped__
-    if not decorators or not (open_secrets := annotations_of(function).keys() - kwargs.keys()):
+    if not decorators or not open_secrets:
         return False
     names = _positional_names(function)
     if any(own != names[: len(own)] for own in map(_positional_names, decorators)):
@@ -138,6 +152,13 @@ class _SecretWrapper:
         allowed = [each for annotation in annotations for each in annotation.alternatives]
         if issubclass(kind, str) and any(each.value is Secret for each in allowed):
             return Secret(value)
+        if UNSEARCHABLE in allowed:
+            if not self._is_stored and has_plain_text(value):
+                raise TypeError(
+                    "Text that may be a secret, because the search for Secret in the annotations has failed "
+                    f"({FAILED_SEARCH_REMEDY})"
+                )
+            return value
         if kind is Tagged:
             return self._wrap_tag(value, allowed, depth)
         if not self._is_stored and any(each.origin is PossibleSecret for each in allowed):

@@ -6,7 +6,7 @@ import sys
 import typing
 from collections.abc import Iterator
 from contextlib import suppress
-from enum import Enum
+from enum import Enum, IntEnum
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -28,6 +28,15 @@ class UnresolvedName(NamedTuple):
 
     module: str
     name: str
+
+
+class SecretSearch(IntEnum):
+    """The result of a search for ``Secret`` in annotations. It is true if an argument may be a secret."""
+
+    NOT_FOUND = 0
+    FOUND = 1
+    #: The search has raised, and keys are set. Without keys, such a search counts as NOT_FOUND.
+    FAILED = 2
 
 
 def type_hints_of(owner: Any) -> dict[str, Hint]:

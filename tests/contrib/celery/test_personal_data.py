@@ -1,11 +1,14 @@
 """Finding and deleting Celery's tasks, which can't take secrets."""
 
+from dataclasses import dataclass
+from functools import update_wrapper
+
 import pytest
 
 from django_backwave import Secret, operations
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
-from tests.integration.personal_data.support import MARKER, columns_with_marker
+from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker, use_keys
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
@@ -41,3 +44,55 @@ def test_task_annotated_with_secret_is_refused(tasks):
             connect.delay(MARKER)
     finally:
         tasks.app.tasks.unregister("connect")
+
+
+@dataclass
+class UnhashableDecorator:
+    function: object
+    keeps_function: bool
+
+    def __post_init__(self):
+        update_wrapper(self, self.function)
+        if not self.keeps_function:
+            del self.__wrapped__
+
+    def __call__(self, *args):
+        return self.function(*args)
+
+
+@pytest.fixture
+def decorated_task(tasks):
+    def define(function, *, keeps_function):
+        decorated = UnhashableDecorator(function, keeps_function)
+        return tasks.app.task(name="decorated", shared=False, typing=False)(decorated)
+
+    yield define
+    tasks.app.tasks.unregister("decorated")
+
+
+def greet(name: str): ...
+
+
+def log_in(token: Secret): ...
+
+
+@pytest.mark.parametrize("keeps_function", [True, False])
+def test_task_with_an_unhashable_decorator_is_sent(decorated_task, keeps_function):
+    decorated_task(greet, keeps_function=keeps_function).delay("ana")
+
+    assert len(operations.find("ana")) == 1
+
+
+def test_secret_behind_an_unhashable_decorator_is_refused(decorated_task):
+    with pytest.raises(InvalidJob, match="takes a Secret"):
+        decorated_task(log_in, keeps_function=True).delay(MARKER)
+
+
+def test_failed_search_with_keys_refuses_only_text(decorated_task, settings):
+    use_keys(settings, OLD_KEY)
+    task = decorated_task(log_in, keeps_function=False)
+
+    with pytest.raises(InvalidJob, match="update_wrapper"):
+        task.delay(MARKER)
+    task.delay(7)
+    assert Job.objects.count() == 1
