@@ -5,14 +5,12 @@ Import this module only where a secret is at hand, so that other projects never 
 
 import json
 import re
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
-from urllib.parse import quote, quote_plus
 
 from django_backwave import conf
 from django_backwave.base.secret import Secret
-from django_backwave.core.jsontext import SECRET_PLACEHOLDER, SECRET_TAG
+from django_backwave.core.jsontext import SECRET_TAG
 from django_backwave.exceptions import MissingEncryptionKey
 
 try:
@@ -27,9 +25,6 @@ HOW_TO_MAKE_KEY = (
     'Make a key with: python -c "from cryptography.fernet import Fernet; '
     'print(Fernet.generate_key().decode())"'
 )
-
-#: Shorter secrets are not masked, because the gaps in a traceback would show what they are.
-MIN_MASKED_LENGTH = 4
 
 #: Matches the ciphertext in a secret's type tag, but not in a user's dict that only looks like such a tag.
 _CIPHERTEXT = re.compile(r'(?<=\{"\$secret":")(?<!"\$dict":\{"\$secret":")[\w=-]+(?="\})', re.ASCII)
@@ -109,25 +104,18 @@ def _comparable_tag(stored: dict[str, Any]) -> dict[str, Any]:
     return stored
 
 
-def mask_secrets(text: str, payload: str) -> str:
-    """Replace a payload's secrets in a text by a placeholder."""
-    spellings = set[str]()
-    for ciphertext in _CIPHERTEXT.findall(payload):
-        with suppress(ValueError):  # without the key, the handler has not seen this secret either
-            spellings |= {each for each in _spellings(decrypt(ciphertext).reveal()) if each in text}
-    if not spellings:
-        return text
-    longest_first = sorted(spellings, key=len, reverse=True)
-    return re.sub("|".join(map(re.escape, longest_first)), SECRET_PLACEHOLDER, text)
+def find_needed_keys(stored: str) -> set[int | None]:
+    """Return the indexes of the keys that open the secrets in stored JSON, and None if no key opens one."""
+    indexes = range(len(conf.value("ENCRYPTION_KEYS")))
+    return {
+        next((index for index in indexes if _is_signed_with(index, ciphertext)), None)
+        for ciphertext in _CIPHERTEXT.findall(stored)
+    }
 
 
-def _spellings(plain: str) -> Iterator[str]:
-    """Yield a secret as it is, and as it is quoted by repr(), for JSON and for a URL."""
-    if len(plain) < MIN_MASKED_LENGTH:
-        return
-    data = plain.encode(errors="surrogatepass")
-    yield from (plain, repr(plain)[1:-1], repr(data)[2:-1])
-    yield from (json.dumps(plain)[1:-1], json.dumps(plain, ensure_ascii=False)[1:-1])
-    yield from (quote(data), quote(data, safe=""), quote_plus(data))
-    # The traceback of an exception group indents each line of a message.
-    yield from (line for line in map(str.strip, plain.splitlines()) if len(line) >= MIN_MASKED_LENGTH)
+def _is_signed_with(key_index: int, ciphertext: str) -> bool:
+    try:
+        Fernet(conf.value("ENCRYPTION_KEYS")[key_index]).extract_timestamp(ciphertext)
+    except InvalidToken:
+        return False
+    return True

@@ -3,6 +3,7 @@
 from hmac import compare_digest
 from typing import Any, NoReturn, Self, final
 
+from django_backwave.base.masking import remember_secret
 from django_backwave.core.jsontext import SECRET_PLACEHOLDER
 
 
@@ -24,6 +25,7 @@ class Secret:
         if not isinstance(text, str):
             raise TypeError(f"A Secret holds a string, got {type(text).__name__}. Convert the value first.")
         self._data = text.encode(errors="surrogatepass")
+        remember_secret(self._text())
 
     def __init_subclass__(cls) -> None:
         raise TypeError("Secret can't be subclassed, because a handler gets a plain Secret. Use NewType.")
@@ -35,6 +37,10 @@ class Secret:
             >>> Secret("hunter2").reveal()
             'hunter2'
         """
+        remember_secret(text := self._text())  # this object may be older than the running attempt
+        return text
+
+    def _text(self) -> str:
         return self._data.decode(errors="surrogatepass")
 
     def __repr__(self) -> str:
@@ -45,11 +51,12 @@ class Secret:
         raise TypeError("A Secret is not a string. Use its reveal(), or repr() for a placeholder.")
 
     def __eq__(self, other: object) -> bool:
-        other = Secret(other) if isinstance(other, str) else other
+        if isinstance(other, str):
+            return compare_digest(self._data, other.encode(errors="surrogatepass"))
         return compare_digest(self._data, other._data) if isinstance(other, Secret) else NotImplemented
 
     def __hash__(self) -> int:
-        return hash(self.reveal())
+        return hash(self._text())
 
     def __bool__(self) -> bool:
         return bool(self._data)

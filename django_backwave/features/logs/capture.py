@@ -14,6 +14,7 @@ from django.conf import settings
 from django.utils.log import AdminEmailHandler
 
 from django_backwave.base.internal_signals import reporting_attempt
+from django_backwave.base.masking import mask_traceback
 from django_backwave.client import registry
 from django_backwave.features.logs import text
 from django_backwave.worker.logger_guard import GUARDED_PREFIXES
@@ -74,8 +75,11 @@ def _unconfigured_job_loggers() -> list[logging.Logger]:
 
 
 @cache
-def patch_call_handlers() -> None:
-    """Capture jobs' records, and keep an outage of a log handler's server from interrupting the worker."""
+def patch_call_handlers() -> None:  # noqa: C901 - helpers would cost each log line another call
+    """Capture jobs' records, and mask the secrets in their tracebacks.
+
+    This also keeps an outage of a log handler's server from interrupting the worker.
+    """
     original = logging.Logger.callHandlers
 
     def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
@@ -91,6 +95,8 @@ def patch_call_handlers() -> None:
                 }
             for function in before_handlers:
                 function()
+        if record.exc_info:
+            mask_traceback(record)
         if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _CAPTURE_ONLY_LEVEL:
             # Call the project's handlers before storing the record, because their filters may remove secrets.
             try:
@@ -98,7 +104,7 @@ def patch_call_handlers() -> None:
             except OSError as error:
                 _print_or_raise_outage(record, error)
         if log is not None and record.levelno >= logging.INFO and not _is_attempt_lifecycle_record(record):
-            log.add(text.format_record(_apply_handler_filters(self, record), job.payload if job else ""))
+            log.add(text.format_record(_apply_handler_filters(self, record)))
 
     logging.Logger.callHandlers = call_handlers  # type: ignore[method-assign]
 
@@ -131,6 +137,7 @@ def _apply_handler_filters(logger: logging.Logger, record: logging.LogRecord) ->
                     record = changed
             except Exception:  # the failed filter may have left a secret in the record, so blank its text
                 record.msg, record.args, record.exc_info = "[a filter has failed]", None, None
+                record.exc_text = None
     return record
 
 

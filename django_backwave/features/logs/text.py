@@ -8,8 +8,7 @@ import re
 from datetime import UTC, datetime
 from typing import Any
 
-from django_backwave.core.jsontext import SECRET_TAG
-from django_backwave.worker.running.errors import mask_secrets
+from django_backwave.base.masking import mask_secrets
 
 #: The most characters that are stored of one log record.
 MAX_RECORD_LENGTH = 4_000
@@ -30,17 +29,15 @@ _REDUNDANT_EVENT_KEYS = {"event", "level", "logger", "timestamp", "exc_info", "e
 _FORMATTER = logging.Formatter()
 
 
-def format_record(record: logging.LogRecord, payload: str = "") -> str:
-    """Return a record's text and a line break, without the payload's secrets. The record is not modified."""
+def format_record(record: logging.LogRecord) -> str:
+    """Return a record's text and a line break, without the attempt's secrets. The record is not modified."""
     try:
         parts = [_format_message(record), record.exc_text, record.stack_info]
         if record.exc_info and not record.exc_text:
             parts[1] = _FORMATTER.formatException(record.exc_info)
     except Exception as error:  # as with logging's own handlers, wrong arguments must not fail the job
         parts = [f"[the record of {record.filename}:{record.lineno} raised {type(error).__name__}]"]
-    text = f"{record.levelname} {record.name}: " + "\n".join(filter(None, parts))
-    if SECRET_TAG in payload:
-        text = mask_secrets(text, payload)
+    text = f"{record.levelname} {record.name}: " + mask_secrets("\n".join(filter(None, parts)))
     text = "\n    ".join(_truncate_middle(text).splitlines())
     at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
     return f"{at.removesuffix('+00:00')}Z {_truncate_middle(text)}\n"

@@ -137,3 +137,31 @@ def keep_secret_across_sleep(context):
     token = context.step("make", lambda: Secret(MARKER))
     context.sleep("pause", 60)
     seen.append(token.reveal())
+
+
+@job(takes_context=True, steps=["make", Step("spill", max_attempts=1)])
+def leak_result_of_step(context):
+    token = context.step("make", lambda: Secret(MARKER))
+    with suppress(StepFailed):
+        context.step("spill", spill, token)
+    spill(token)
+
+
+@job(takes_context=True, steps=["token"])
+async def leak_value_of_event(context):
+    spill(await context.areceive("token", timeout=600))
+
+
+@job
+def refuse(token: Secret):
+    raise GiveUp(f"refused {token.reveal()}")
+
+
+@job
+async def refuse_async(token: Secret):
+    raise GiveUp(f"refused {token.reveal()}")
+
+
+@job(process=True)
+def refuse_in_process(token: Secret):
+    raise GiveUp(f"refused {token.reveal()}")

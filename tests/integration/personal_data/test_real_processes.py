@@ -11,7 +11,7 @@ import django_backwave
 from django_backwave import JobState, operations, why
 from django_backwave.models import Job, Log
 from tests.integration.personal_data.support import MARKER, NEW_KEY, OLD_KEY, columns_with_marker
-from tests.support.processes import wait_until, worker
+from tests.support.processes import run_command, wait_until, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -76,6 +76,21 @@ def test_worker_without_the_key_hands_jobs_back_and_one_with_it_masks_them(jobs)
         wait_until(lambda: Job.objects.filter(cause__contains="token=Secret(").count() == len(ids))
         wait_until(lambda: Log.objects.filter(text__contains="sending Secret(").count() >= len(ids))
     assert columns_with_marker() == set()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_worker_prints_masked_tracebacks(jobs):
+    ids = [task.enqueue(MARKER).id for task in (jobs.refuse, jobs.refuse_async, jobs.refuse_in_process)]
+
+    process = run_command(
+        "backwave_worker",
+        "--drain",
+        DJANGO_SETTINGS_MODULE="tests.integration.personal_data.settings",
+        BACKWAVE_TEST_KEYS=OLD_KEY,
+    )
+
+    assert len(process.lines_with("GiveUp: refused Secret(")) >= len(ids)
+    assert process.lines_with(MARKER) == []
 
 
 def test_project_without_secrets_imports_nothing_for_them(tmp_path):
