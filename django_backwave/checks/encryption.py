@@ -1,11 +1,20 @@
 """Checks that ``Secret`` arguments can be encrypted. No message shows a key."""
 
-from collections.abc import Iterator
+import inspect
+import typing
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 
-from django.core.checks import CheckMessage, Error
+from django.core.checks import CheckMessage, Error, Info, Warning
 
 from django_backwave import conf
 from django_backwave.base import encryption
+from django_backwave.base.secret import Secret
+from django_backwave.client import registry
+from django_backwave.client.arguments import objects
+from django_backwave.client.arguments.secret_annotations import Annotation
+from django_backwave.client.arguments.type_checking_names import NameResolver
+from django_backwave.client.arguments.type_hints import Hint, type_hints_of
 from django_backwave.client.jobs import BackWaveTask
 
 
@@ -29,3 +38,49 @@ def check_secret_handler(task: BackWaveTask) -> Iterator[CheckMessage]:
     yield Error(
         f"The job {task.job_name!r} takes a Secret, but {problem}.", hint=remedy, id="django_backwave.E017"
     )
+
+
+def check_unencrypted_parameters(task: BackWaveTask) -> list[CheckMessage]:
+    """Report the parameters that mention ``Secret``, but whose strings are not encrypted (W045, I002)."""
+    messages: list[CheckMessage] = []
+    with suppress(Exception):  # a decorator may raise anything when it is inspected
+        hints = type_hints_of(inspect.unwrap(task.func))
+        for name, parameter in registry.signature(task).parameters.items():
+            with suppress(Exception):  # and so may an annotation
+                annotation = Annotation(hints.get(name, Hint(None)), NameResolver())
+                messages += _check_parameter(task, parameter, annotation)
+    return messages
+
+
+def _check_parameter(
+    task: BackWaveTask, parameter: inspect.Parameter, annotation: Annotation
+) -> Iterator[CheckMessage]:
+    what = f"The parameter {parameter.name!r} of the job {task.job_name!r}"
+    if any(map(_has_secret_only_as_metadata, annotation.walk())):
+        yield Warning(
+            f"{what} has Secret only as metadata, as in Annotated[str, Secret], so its string is stored as "
+            "plain text.",
+            hint="Make Secret the type, and call its reveal() in the handler.",
+            id="django_backwave.W045",
+        )
+    elif type(parameter.default) is Secret and not annotation.has_secret:
+        yield Info(
+            f"{what} has a Secret as its default, but a string for it is stored as plain text.",
+            hint=f"Annotate it as {parameter.name}: Secret, or always pass a Secret.",
+            id="django_backwave.I002",
+        )
+
+
+def _has_secret_only_as_metadata(annotation: Annotation) -> bool:
+    if annotation.origin is typing.Annotated:
+        return _names_secret(annotation.value.__metadata__) and not annotation.has_secret
+    if annotation.fields and objects.is_pydantic(annotation.origin):  # pydantic takes ``Annotated`` apart
+        return any(
+            _names_secret(field.metadata) and not annotation.fields[name].has_secret
+            for name, field in annotation.origin.model_fields.items()
+        )
+    return False
+
+
+def _names_secret(metadata: Iterable[object]) -> bool:
+    return any(each is Secret or type(each) is Secret for each in metadata)

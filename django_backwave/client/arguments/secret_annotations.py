@@ -69,7 +69,26 @@ class Annotation:
         """The types in the annotation's brackets."""
         given = () if self.origin is typing.Literal else typing.get_args(self.value)
         types = given[:1] if self.origin is typing.Annotated else given
-        return [self._nested(each) for each in types]
+        return [part for each in types for part in self._nested(each)._spliced()]
+
+    def _spliced(self) -> list[Annotation]:
+        """Return the types that ``*Ts`` stands for, or else this annotation."""
+        variable = next(iter(typing.get_args(self.value)), None) if self.is_unpacked else None
+        if isinstance(variable, typing.TypeVarTuple) and variable in self._variables:
+            return self._variables[variable].arguments
+        return [self]
+
+    @cached_property
+    def mapping_keys(self) -> list[Annotation]:
+        """The annotation of a mapping's keys, if any. A subclass leaves that to its generic base."""
+        is_subclass = any(each.is_subclass_of(Mapping) for each in self._generic_bases)
+        return [] if self.is_typed_dict or is_subclass else self.arguments[:1]
+
+    @cached_property
+    def extra_items(self) -> list[Annotation]:
+        """The annotation of the values under a TypedDict's undeclared keys, if it has one."""
+        given = getattr(self.origin, "__extra_items__", None) if self.is_typed_dict else None
+        return [] if given is None else [self._in_definition(Hint(given, self.origin))]
 
     @cached_property
     def fields(self) -> dict[str, Annotation]:
@@ -96,11 +115,14 @@ class Annotation:
     @cached_property
     def has_secret(self) -> bool:
         """Whether ``Secret`` is anywhere in the annotation, or in the fields of a class that it names."""
+        return any(each.value is Secret or each.origin is PossibleSecret for each in self.walk())
+
+    def walk(self) -> Iterator[Annotation]:
+        """Yield the annotation, its parts, and those of the aliases and classes that it names."""
         pending, seen = [self], dict[object, Annotation]()
         while pending:
             each = pending.pop()
-            if each.value is Secret or each.origin is PossibleSecret:
-                return True
+            yield each
             place = each._text, id(each._owner), id(each._variables)
             if each._text and seen.setdefault(place, each) is not each:
                 continue  # a recursive alias such as ``Json = list["Json"]``
@@ -109,8 +131,7 @@ class Annotation:
                 pending += each._meanings
             elif id(each.origin) not in seen:  # a definition may be recursive, so read it once
                 seen[id(each.origin)] = each
-                pending += (*each._meanings, *each._generic_bases, *each.fields.values())
-        return False
+                pending += (*each._meanings, *each._generic_bases, *each.fields.values(), *each.extra_items)
 
     def _flatten(self, depth: int) -> Iterator[Annotation]:
         if not self._meanings:
@@ -125,6 +146,8 @@ class Annotation:
         origin = self.origin
         if isinstance(origin, typing.TypeVar):
             return [self._variables[origin]] if origin in self._variables else self._bounds()
+        if origin is typing.Self and origin in self._variables:
+            return [self._variables[origin]]
         if isinstance(origin, typing.NewType):
             return [self._in_definition(Hint(origin.__supertype__, origin))]
         is_special = type(origin).__module__ in TYPING_MODULES and not isinstance(origin, type)
@@ -162,8 +185,21 @@ class Annotation:
 
     def _in_definition(self, hint: Hint) -> Annotation:
         """Evaluate a hint in the definition of the class or alias, with this annotation's arguments."""
-        parameters = getattr(self.origin, "__parameters__", ())
-        return Annotation(hint, self._resolver, dict(zip(parameters, self.arguments, strict=False)))
+        return Annotation(hint, self._resolver, self._variables_of_definition)
+
+    @cached_property
+    def _variables_of_definition(self) -> dict[Any, Annotation]:
+        # An alias lists its ``*Ts`` as ``Unpack[Ts]``.
+        listed = getattr(self.origin, "__parameters__", ())
+        parameters = [next(iter(typing.get_args(each)), each) for each in listed]
+        values = list(self.arguments)
+        for start, parameter in enumerate(parameters):
+            if isinstance(parameter, typing.TypeVarTuple) and values:
+                end = max(start, len(values) - len(parameters[start + 1 :]))
+                group = self._nested(tuple)
+                group.arguments, values[start:end] = values[start:end], [group]
+        own = {typing.Self: self} if isinstance(self.origin, type) else {}
+        return own | dict(zip(parameters, values, strict=False))
 
 
 #: Stands for an annotation that has raised during the search. Its value must not have any text in it.

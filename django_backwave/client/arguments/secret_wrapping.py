@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import inspect
 import typing
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from django.utils.datastructures import MultiValueDict
@@ -28,9 +29,12 @@ from django_backwave.client.arguments.type_checking_names import PossibleSecret
 from django_backwave.client.arguments.type_tags import COLLECTIONS, OBJECT, Tagged
 from django_backwave.core.jsontext import SECRET_TAG
 from django_backwave.exceptions import InvalidArguments
+from django_backwave.logs import get_logger
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
+
+logger = get_logger("worker")
 
 #: The packages whose decorators are known to forward a call's arguments unchanged.
 _FORWARDING_PACKAGES = ("contextlib", "sentry_sdk")
@@ -56,10 +60,22 @@ def wrap_call(
             f"The decorator of {task.module_path} may add or remove arguments, so it is unclear which of "
             "them is the Secret. Pass the arguments by name."
         )
-    return wrapped_args, {
+    wrapped_kwargs = {
         name: wrapper.wrap_argument(f"kwargs[{payload.short_repr(name)}]", value, by_name[name])
         for name, value in kwargs.items()
     }
+    if is_stored and wrapper.has_wrapped_text:
+        _log_unencrypted_secret(task.job_name)
+    return wrapped_args, wrapped_kwargs
+
+
+@cache  # once for each handler and process
+def _log_unencrypted_secret(job_name: str) -> None:
+    logger.info(
+        "action=unencrypted_secret name=%s: a job has stored plain text for a Secret parameter. It is older "
+        "than the annotation, or the process that enqueued it has not recognized Secret there",
+        job_name,
+    )
 
 
 def wrap_fields(task: BackWaveTask, value: Any) -> Any:
@@ -135,7 +151,7 @@ class _SecretWrapper:
     def __init__(self, task: BackWaveTask, *, is_stored: bool) -> None:
         self._task, self._is_stored = task, is_stored
         self._values_left = conf.size_in_bytes("MAX_PAYLOAD")  # each value takes at least one byte
-        self.has_left_text = False
+        self.has_left_text = self.has_wrapped_text = False
 
     def wrap_argument(self, label: str, value: Any, annotations: list[Annotation]) -> Any:
         """Wrap the secrets in one argument. Raises InvalidArguments."""
@@ -151,6 +167,7 @@ class _SecretWrapper:
             return value
         allowed = [each for annotation in annotations for each in annotation.alternatives]
         if issubclass(kind, str) and any(each.value is Secret for each in allowed):
+            self.has_wrapped_text = True
             return Secret(value)
         if UNSEARCHABLE in allowed:
             if not self._is_stored and has_plain_text(value):
@@ -198,7 +215,7 @@ class _SecretWrapper:
     def _wrap_mapping(self, value: Mapping[Any, Any], allowed: list[Annotation], depth: int) -> Any:
         matching = [each for each in allowed if each.is_subclass_of(Mapping)]
         self._require_match(type(value), matching, allowed)
-        keys = [each.arguments[0] for each in matching if each.arguments and not each.is_typed_dict]
+        keys = [key for each in matching for key in each.mapping_keys]
         if value and not self._is_stored and any(each.has_secret for each in keys):
             raise TypeError("Secret as a dict's key (only values can be encrypted; use a list of pairs)")
         if isinstance(value, MultiValueDict) and any(each.has_secret for each in matching):
@@ -289,7 +306,9 @@ def _allows_scalar(annotation: Annotation, value: Any) -> bool:
 def _describes_items(annotation: Annotation) -> bool:
     if annotation.fields:
         return annotation.is_subclass_of(tuple)
-    return annotation.is_subclass_of(Iterable) and not annotation.is_subclass_of(str | bytes | Mapping)
+    return annotation.is_subclass_of(Iterable | Container) and not annotation.is_subclass_of(
+        str | bytes | Mapping
+    )
 
 
 def _item_annotations(containers: list[Annotation], index: int, length: int) -> list[Annotation]:
@@ -310,8 +329,10 @@ def _value_annotations(containers: list[Annotation], key: Any) -> list[Annotatio
     """Return the annotations of the value under a dict's key, or of an object's field."""
     found = []
     for container in containers:
-        if not container.fields:
-            found += container.arguments[-1:] if container.is_subclass_of(Mapping) else []
-        elif key in container.fields:
+        if key in container.fields:
             found.append(container.fields[key])
+        elif container.is_typed_dict:
+            found += container.extra_items
+        elif not container.fields and container.is_subclass_of(Mapping):
+            found += container.arguments[-1:]
     return found

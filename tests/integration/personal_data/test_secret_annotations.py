@@ -28,6 +28,7 @@ from dataclasses import dataclass
 from datetime import date
 from typing import *
 from uuid import uuid4
+import typing_extensions
 from django.utils.translation import gettext_lazy
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +56,24 @@ class Options(TypedDict):
 
 class MoreOptions(Options): ...
 
+@dataclass
+class Chain[T]:
+    content: T
+    next: Self | None = None
+
+@dataclass
+class Row[*Ts, T]:
+    cells: tuple[*Ts]
+    last: T
+
+class ByName[V](dict[str, V]): ...
+
+class Headers(typing_extensions.TypedDict, extra_items="Secret"):
+    user: str
+
+class MoreHeaders(Headers): ...
+
+type Cells[*Ts] = tuple[int, *Ts]
 Json = Union[str, list["Json"], Dict[str, "Json"]]
 type Token = Secret
 type Tree = Secret | list[Tree]
@@ -97,6 +116,14 @@ ENCRYPTED = [
     ("a: Many[Secret], b: Many[str]", "[S], ['open']"),
     ("a: Json, b: Secret", "['open'], S"),
     ("a: tuple[str, *tuple[Secret, ...]]", "('ana', S, S)"),
+    ("a: Container[Secret]", "[S]"),
+    ("a: Chain[Secret]", "Chain(S, Chain(S))"),
+    ("a: Row[str, Secret, str]", "Row(('open', S), 'open')"),
+    ("a: Row[str, str, Secret]", "Row(('open', 'open'), S)"),
+    ("a: Cells[str, Secret]", "(1, 'open', S)"),
+    ("a: ByName[Secret]", "ByName(key=S)"),
+    ("a: Headers", "{'user': 'open', 'token': S}"),
+    ("**a: Unpack[MoreHeaders]", "user='open', token=S"),
     ("a: Tree", "[" * 30 + "S" + "]" * 30),
 ]
 
@@ -111,6 +138,7 @@ REFUSED = [
     ("a: Iterable[Secret]", "{S: 1}"),
     ("a: Iterable[Secret]", "{1: S}.values()"),
     ("a: dict[Secret, int]", "{S: 1}"),
+    ("a: ByName[Secret]", "ByName(key=S.encode())"),
     ("a: Login", "{'user': 'ana', 'password': S}"),
     ("a: Login", "Login('ana', S.encode())"),
     ("a: 'Missing[Secret]'", "[S]"),
