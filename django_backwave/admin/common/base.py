@@ -18,6 +18,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern
 from django.utils.translation import gettext as _
+from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 
 from django_backwave.admin.common import unavailable
 from django_backwave.admin.common.paging import FirstPagePaginator, PaginationPlan
@@ -53,6 +54,13 @@ VIEW_PAYLOAD = "django_backwave.view_payload"
 #: The permission for operations that have no dedicated permission, such as rescheduling a job or pausing.
 OPERATE_PERMISSION = "django_backwave.operate_job"
 
+#: The pages on which an operator types a job's arguments, and so perhaps a secret.
+_URL_NAMES_OF_ARGUMENT_FORMS = (
+    "django_backwave_job_enqueue",
+    "django_backwave_schedule_add",
+    "django_backwave_schedule_edit",
+)
+
 
 class ThemedActionForm(ActionForm):
     """The form that chooses an action for the selected rows, with support for django-unfold."""
@@ -75,6 +83,21 @@ def _skip_unreadable_rows(view: Callable[..., Any]) -> Callable[..., Any]:
             response = view(request, *args, **options)
         if isinstance(response, TemplateResponse):  # the template runs its queries after the view returns
             response.render = skipping_unreadable()(response.render)  # type: ignore[method-assign]
+        return response
+
+    return wrapper
+
+
+def _hide_input_from_error_reports(view: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a view so that Django's error mails show neither its POST data nor its variables."""
+
+    @sensitive_variables()
+    @sensitive_post_parameters()
+    @wraps(view)
+    def wrapper(request: HttpRequest, *args: Any, **options: Any) -> Any:
+        response = view(request, *args, **options)
+        if isinstance(response, TemplateResponse):  # the form is rendered after the view returns
+            response.render = sensitive_variables()(response.render)  # type: ignore[method-assign]
         return response
 
     return wrapper
@@ -109,6 +132,9 @@ class ReadOnlyAdmin(ModelAdmin):
                 each.callback = unavailable.handle_lock_timeout(
                     _skip_unreadable_rows(each.callback), self.admin_site
                 )
+                # Wrap it last, because even the query for the user's session may fail.
+                if each.name in _URL_NAMES_OF_ARGUMENT_FORMS:
+                    each.callback = _hide_input_from_error_reports(each.callback)
         return patterns
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:

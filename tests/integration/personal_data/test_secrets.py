@@ -260,7 +260,7 @@ def test_check_reports_secret_handlers_only_without_keys(jobs, settings):
 
 def test_admin_enqueues_and_copies_a_secret_without_showing_it(jobs, admin_client):
     url = f"{reverse('admin:django_backwave_job_enqueue')}?job={jobs.connect.job_name}"
-    assert 'type="password"' in admin_client.get(url).text
+    assert 'class="bw-secret"' in admin_client.get(url).text
     form = {"token": uuid4(), "arg_account": "7", "arg_token": f" {MARKER}"}
     admin_client.post(url, form)
     page = admin_client.post(url, form, follow=True).text
