@@ -48,6 +48,9 @@ def run_all_checks(
         for check in RULE_CHECKS
     ]
     rule_groups.append(CheckGroup(("undeclared-steps",), partial(_check_steps, known, limits, using)))
+    if conf.value("ENCRYPTION_KEYS"):
+        check_keys = partial(_check_encryption_keys, other_metrics, limits, using)
+        rule_groups.append(CheckGroup(("missing-keys", "older-keys"), check_keys))
     all_groups = list(all_check_groups(known, rule_groups, limits, using, now))
     # Run this check last: it reports the other databases on which the earlier checks' queries have failed.
     if other_metrics:
@@ -88,6 +91,23 @@ def _check_steps(
         raise Unavailable("the modules that define handlers cannot be imported; run manage.py check")
     declared = {name: task.steps for name in known_names if (task := registry.resolve(name)) is not None}
     return steps.check_undeclared_steps(declared, limits, using=using)
+
+
+def _check_encryption_keys(
+    other_metrics: Sequence[Metrics], limits: CheckLimits, using: str
+) -> Iterator[CheckResult]:
+    # Import only now, so that projects without keys never load the cryptography.
+    from django_backwave.base import encryption
+    from django_backwave.monitoring.doctor_checks.encryption_keys import KeyUsage, report_key_usage
+
+    if problem := encryption.find_configuration_problem():
+        raise Unavailable(*problem)
+    usage = KeyUsage()
+    usage.read_database(limits, using)
+    for other in other_metrics:
+        if not other.failed:
+            other.read(partial(usage.read_database, limits, other.using))
+    return report_key_usage(usage, limits, unread=[each.using for each in other_metrics if each.failed])
 
 
 def _thresholds_from_options(limits: CheckLimits) -> rules.Thresholds:
