@@ -45,6 +45,7 @@ _MODULES = (
     "monitoring.reads.why",
     "operations.argument_matching",
     "operations.limit_names",
+    "operations.message_bodies",
     "operations.payload_scan",
     "store.enqueue.prepared_enqueues",
     "store.maintenance.delete",

@@ -1,5 +1,6 @@
 """Decides whether a stored call has one of some strings or model instances among its arguments."""
 
+import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
@@ -53,6 +54,11 @@ class ArgumentMatcher:
                 self._strings.add(check_storable_string(value))
         self._stored_forms = {*self._row_tags, *map(encode_json, self._strings)}
 
+    @property
+    def has_strings(self) -> bool:
+        """Whether it looks for any string, and not only for model instances."""
+        return bool(self._strings)
+
     def candidate_condition(self) -> Q:
         """Return a condition that every matching job meets, so that few others have to be fetched."""
         if len(self._stored_forms) > MAX_PATTERNS:
@@ -75,6 +81,15 @@ class ArgumentMatcher:
             return self._contains([*args, *task_kwargs.values(), *(later_tasks or {}).values()])
         reprs = f"{kwargs.get('args')} {kwargs.get('kwargs')}"
         return any(repr(text) in reprs for text in self._strings)
+
+    def matches_message(self, body: str) -> bool:
+        """Whether the body of a RabbitMQ message is one of the strings, or is JSON that has one."""
+        if body in self._strings:
+            return True
+        try:
+            return self._contains([json.loads(body, strict=False)])
+        except (ValueError, RecursionError):  # invalid JSON is a common reason why a message became a job
+            return any(encode_json(text) in body or json.dumps(text) in body for text in self._strings)
 
     def _contains(self, pending: list[Any]) -> bool:
         seen = {}  # unpickled values may be circular

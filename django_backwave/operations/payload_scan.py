@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from itertools import batched
+from typing import Any
 from uuid import UUID
 
 from django.db.models import Q, QuerySet
@@ -24,9 +25,14 @@ FETCH_SIZE = 100
 
 def scan_payloads(condition: Q, *, using: str) -> Iterator[tuple[UUID, str | None, str]]:
     """Yield the id, schema and stored payload of each matching job."""
+    return scan_columns(condition, "schema", "payload", using=using)
+
+
+def scan_columns(condition: Q, *columns: str, using: str) -> Iterator[Any]:
+    """Yield a tuple for each matching job, with its id and these columns as they are stored."""
     # ``iterator()`` would not do: MySQL's drivers fetch all rows, and a pooler may have no cursors.
     jobs = Job.objects.using(using)
-    rows = jobs.only("schema", "payload").readable().values_list("pk", "schema", Job.as_stored("payload"))
+    rows = jobs.only(*columns).readable().values_list("pk", *map(Job.as_stored, columns))
     for page in _pages_by_id(jobs):
         for ids in batched(page.filter(condition).values_list("pk", flat=True), FETCH_SIZE):
             yield from rows.filter(pk__in=ids)

@@ -4,7 +4,7 @@ from uuid import UUID
 
 from django.db.models import Model, Q
 
-from django_backwave import conf
+from django_backwave import conf, shards
 from django_backwave.client import placement
 from django_backwave.client.notes import Tag, parse_tags
 from django_backwave.core.bridge import DELIVER
@@ -16,7 +16,8 @@ from django_backwave.store.database.aliases import aliases_with_jobs, is_alias_o
 def find(*values: Model | str, tag: Tag | None = None, using: str | None = None) -> list[UUID]:
     """Return the ids of the jobs that have any of these values in their arguments, or have this tag.
 
-    The reactions to those jobs, and jobs that are still in an outbox, are included. This reads all jobs.
+    Strings are also found in the JSON bodies of RabbitMQ messages. The reactions to those jobs, and jobs that
+    are still in an outbox, are included. This reads all jobs.
 
     Args:
         *values: Model instances, or whole strings. They are also found inside lists, dicts and objects.
@@ -30,6 +31,7 @@ def find(*values: Model | str, tag: Tag | None = None, using: str | None = None)
     """
     from django_backwave.models import Job
     from django_backwave.operations.argument_matching import ArgumentMatcher
+    from django_backwave.operations.message_bodies import find_message_jobs
     from django_backwave.operations.payload_scan import scan_deliveries, scan_payloads
 
     if not values and tag is None:
@@ -45,6 +47,9 @@ def find(*values: Model | str, tag: Tag | None = None, using: str | None = None)
         candidates = scan_payloads(matcher.candidate_condition() & ~Q(name=DELIVER), using=using)
         found |= {pk for pk, schema, payload in candidates if matcher.matches(payload, schema)}
     outboxes = [alias for alias in aliases_with_jobs() if not is_alias_or_replica_of(using, alias)]
+    # A message's job stays in the database of its transaction, even if that is an outbox.
+    with_messages = (using, *(each for each in outboxes if not shards.alias_if_sharded(each)))
+    found |= {pk for alias in with_messages for pk in find_message_jobs(matcher, using=alias)}
     for alias in outboxes:
         for job, target in scan_deliveries(Q(), using=alias):
             is_for_here = is_alias_or_replica_of(using, target or conf.usual_database())

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from datetime import timedelta
 from enum import Enum
+from importlib import import_module
 from uuid import UUID, uuid4
 
 import pytest
@@ -18,6 +19,7 @@ from django_backwave.features.logs.attempt_log import AttemptLog
 from django_backwave.features.steps.store import operate
 from django_backwave.models import Action, Job, Key, Log, Operation
 from django_backwave.operations import DeleteResult
+from django_backwave.signals import job_retrying
 from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
 from tests.app.models import Export, Invoice
@@ -341,3 +343,37 @@ def test_admin_shows_a_deletion_but_offers_none(jobs, admin_client):
 def test_cancel_that_is_no_boolean_is_refused():
     with pytest.raises(TypeError, match="True or False"):
         operations.delete([], cancel="no")
+
+
+def test_job_that_deletes_itself_is_not_cancelled(jobs, write_module):
+    source = """
+        from django_backwave import job, operations
+        @job
+        def erase(text):
+            results = operations.delete(operations.find(text), cancel=True)
+            return {str(pk): result.name for pk, result in results.items()}
+    """
+    waiting = jobs.note.using(run_after=timedelta(hours=1)).enqueue("ana")
+    caller = import_module(write_module(source)).erase.enqueue("ana")
+
+    run_jobs()
+
+    row = Job.objects.get()
+    assert (row.state, row.cancel_requested_at) == (JobState.SUCCEEDED, None)
+    assert row.output == {caller.id: "UNFINISHED", waiting.id: "DELETED"}
+
+
+def test_receiver_may_delete_the_job_whose_attempt_has_ended(write_module):
+    source = "from django_backwave import job\n@job\ndef divide(): return 1 / 0"
+    import_module(write_module(source)).divide.enqueue()
+
+    def delete_job(job_id, **_):
+        operations.delete([job_id], cancel=True)
+
+    job_retrying.connect(delete_job)
+    try:
+        run_jobs(raise_errors=False)
+    finally:
+        job_retrying.disconnect(delete_job)
+
+    assert not Job.objects.exists()

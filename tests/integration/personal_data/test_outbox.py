@@ -4,10 +4,12 @@ import pytest
 from django.db import transaction
 
 from django_backwave import operations
+from django_backwave.amqp import publish
 from django_backwave.exceptions import ForeignTransaction
+from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.operations import DeleteResult
 from django_backwave.testing import run_jobs
-from tests.integration.personal_data.support import MARKER, columns_with_marker
+from tests.integration.personal_data.support import MARKER, NEW_KEY, columns_with_marker, use_keys
 
 pytestmark = [pytest.mark.django_db(transaction=True, databases=["default", "other"]), pytest.mark.rest]
 
@@ -75,3 +77,19 @@ def test_parent_that_a_key_has_merged_stays_for_a_child_in_the_outbox(jobs):
 
     assert results[existing.id] is DeleteResult.NEEDED
     assert jobs.seen == [("parent",), ("child",)]
+
+
+def test_message_that_was_published_in_the_other_database_is_found():
+    publish("users", "changed", {"email": MARKER}, using="other")
+
+    assert list(operations.delete(operations.find(MARKER), cancel=True).values()) == [DeleteResult.DELETED]
+    assert columns_with_marker("other") == set()
+
+
+def test_doctor_counts_the_secrets_that_wait_in_the_outbox(jobs, settings):
+    jobs.connect.using(outbox="other").enqueue(7, MARKER)
+    use_keys(settings, NEW_KEY)
+
+    results = {each.check: each for each in run_all_checks(known=[], using="default", others=["other"])}
+
+    assert "a secret of 1 unfinished job" in results["missing-keys"].text
