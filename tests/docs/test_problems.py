@@ -65,7 +65,7 @@ def test_every_code_of_why_has_its_entry() -> None:
 
 
 def test_every_system_check_has_its_entry() -> None:
-    assert documented_ids("System checks") == sorted(find_in_source(r'"(django_backwave\.[EW]\d+)"'))
+    assert documented_ids("System checks") == sorted(find_in_source(r'"(django_backwave\.[EWI]\d+)"'))
 
 
 def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
@@ -75,6 +75,7 @@ def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
         for check in group.checks
     }
     checks |= find_in_source(r'Group\(\("([a-z-]+)",\)', "monitoring/doctor.py")
+    checks |= find_in_source(r'check="([a-z-]+)"', "monitoring/doctor_checks/encryption_keys.py")
     checks |= find_in_source(r'_result\("([a-z-]+)"', "monitoring/bridge_checks.py")
     of_rules = {check for names, _ in documented_alert_rules().values() for check in names}
 

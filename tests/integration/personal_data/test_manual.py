@@ -3,17 +3,24 @@
 import shlex
 import subprocess
 import sys
+from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from unittest.mock import Mock
 
 import pytest
 from django.contrib.auth.tokens import default_token_generator
 
-from django_backwave.models import Job
+from django_backwave import JobState, operations
+from django_backwave.amqp import publish
+from django_backwave.models import Job, Key
+from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
 from tests.docs.code_blocks import DOCS, code_blocks
+from tests.integration.personal_data.support import MARKER, columns_with_marker
 
 pytestmark = pytest.mark.django_db
+
+FAR_FUTURE = datetime(2100, 1, 1, tzinfo=UTC)
 
 
 def example_with(text):
@@ -29,6 +36,77 @@ def test_forget_deletes_only_that_users_jobs(jobs, write_module, admin_user):
 
     assert import_module(write_module(example_with("def forget"))).forget(admin_user, actor="ana") == {}
     assert str(Job.objects.get().pk) == other.id
+
+
+@pytest.fixture
+def erasure(jobs, write_module):
+    """A module with the page's examples for an erasure."""
+    names = ("def forget", "def erase", "def children_at_risk")
+    return import_module(write_module("\n".join(map(example_with, names))))
+
+
+@pytest.fixture
+def ana(django_user_model):
+    return django_user_model.objects.create(username="ana", email=f"{MARKER}@example.com")
+
+
+def test_forget_clears_keys_and_notes_after_the_prune(jobs, erasure, ana, clock):
+    jobs.note.using(key=f"welcome:{ana.email}").enqueue()
+    jobs.note.using(key=f"welcome:jo{ana.email}").enqueue()
+    jobs.note.using(key=f"welcome:{ana.email}.au").enqueue()
+    dead = jobs.fail.enqueue("x")
+    run_jobs()
+    operations.discard([dead.id], note=f"Phoned {ana.email}.", actor="ben")
+    clock.advance(timedelta(days=3))
+    retention.prune(keep_done=1, keep_dead=1, using="default")
+    assert not Job.objects.exists()
+    jobs.note.using(key=f"reminder:{ana.email}").enqueue()
+
+    assert erasure.forget(ana, actor="ben") == {}
+
+    assert columns_with_marker() == {"auth_user.email", "key.key"}
+    kept = {f"welcome:jo{ana.email}", f"welcome:{ana.email}.au"}
+    assert set(Key.objects.exclude(key="").values_list("key", flat=True)) == kept
+
+
+def test_erasure_job_waits_for_a_running_job_and_leaves_nothing(jobs, erasure, ana, clock):
+    running = jobs.note.enqueue(ana.email)
+    Job.objects.update(state=JobState.RUNNING, worker="w", attempt=1, lease_expires_at=FAR_FUTURE)
+    publish("users", "user.changed", {"email": ana.email})
+    Job.objects.filter(queue="messages").update(due_at=FAR_FUTURE)
+    result = erasure.erase.enqueue(ana)
+    assert erasure.erase.enqueue(ana).id == result.id
+
+    run_jobs()
+    assert Job.objects.get(pk=running.id).cancel_requested_at is not None
+    assert Job.objects.values_list("state", "cancel_requested_at").get(pk=result.id) == (JobState.READY, None)
+    assert "auth_user.email" in columns_with_marker()
+
+    stopped = {"state": JobState.CANCELLED, "worker": "", "lease_expires_at": None, "finished_at": FAR_FUTURE}
+    Job.objects.filter(pk=running.id).update(**stopped)
+    clock.advance(timedelta(seconds=31))
+    runs = run_jobs()
+
+    assert runs[0].result.state is JobState.SUCCEEDED
+    assert [message.body for run in runs for message in run.messages] == [{"user": ana.pk}]
+    assert columns_with_marker() == set()
+
+
+def test_child_about_everybody_is_listed_first_and_stops_the_erasure_job(jobs, erasure, ana):
+    later = jobs.note.using(run_after=timedelta(hours=1))
+    parents = [later.enqueue(ana.email), later.enqueue("ben@example.com")]
+    jobs.note.using(after=parents[0]).enqueue(ana)
+    report = jobs.note.using(after=parents).enqueue("all patients")
+
+    assert [each.id for each in erasure.children_at_risk(ana)] == [report.id]
+
+    result = erasure.erase.enqueue(ana)
+    run_jobs()
+    row = Job.objects.get(pk=result.id)
+    assert row.state == JobState.DEAD_LETTERED
+    assert parents[0].id in row.cause
+    assert Job.objects.get(pk=report.id).state == JobState.CANCELLED
+    assert "auth_user.email" in columns_with_marker()
 
 
 def test_reset_link_made_in_the_handler_is_valid(write_module, admin_user, monkeypatch):
