@@ -29,6 +29,9 @@ HOW_TO_MAKE_KEY = (
 #: Matches the ciphertext in a secret's type tag, but not in a user's dict that only looks like such a tag.
 _CIPHERTEXT = re.compile(r'(?<=\{"\$secret":")(?<!"\$dict":\{"\$secret":")[\w=-]+(?="\})', re.ASCII)
 
+#: Each Fernet token starts with its version, and the leading zeros of its timestamp.
+_TOKEN_PREFIX = "gAAAAA"  # noqa: S105 - not a password
+
 
 def find_configuration_problem() -> tuple[str, str] | None:
     """Return why nothing can be encrypted and the remedy, or None. Neither contains a key."""
@@ -110,6 +113,7 @@ def find_needed_keys(stored: str) -> set[int | None]:
     return {
         next((index for index in indexes if _is_signed_with(index, ciphertext)), None)
         for ciphertext in _CIPHERTEXT.findall(stored)
+        if ciphertext.startswith(_TOKEN_PREFIX)  # a call without type tags stores a user's dict unescaped
     }
 
 

@@ -77,6 +77,12 @@ def test_reads_that_stop_early_are_noted(jobs, settings, monkeypatch, count, is_
     assert results["missing-keys"].severity is (Severity.NOTE if is_partial else Severity.OK)
 
 
+def test_dict_that_only_looks_like_a_secret_needs_no_key(jobs):
+    jobs.note.enqueue({"$secret": "name-in-the-vault"})
+
+    assert key_results()["missing-keys"].severity is Severity.OK
+
+
 def test_malformed_key_makes_the_checks_unavailable(jobs, settings):
     jobs.connect.enqueue(7, MARKER)
     use_keys(settings, "malformed")
