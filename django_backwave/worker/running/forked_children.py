@@ -3,6 +3,8 @@
 import os
 import traceback
 
+from django_backwave.base.masking import mask_secrets
+
 
 def exit_if_forked(pid: int, error: BaseException | None = None) -> None:
     """If this process is a fork of ``pid``, exit with the code and message that Python would give.
@@ -27,4 +29,4 @@ def exit_if_forked(pid: int, error: BaseException | None = None) -> None:
 
 def _write_stderr(text: str) -> None:
     # Avoid sys.stderr, whose lock another thread may have held at the fork.
-    os.write(2, text.encode(errors="backslashreplace"))
+    os.write(2, mask_secrets(text).encode(errors="backslashreplace"))

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import os
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import wraps
@@ -160,6 +161,13 @@ def refuse(token: Secret):
 @job
 async def refuse_async(token: Secret):
     raise GiveUp(f"refused {token.reveal()}")
+
+
+@job(process=True)
+def refuse_in_fork(token: Secret):
+    if (pid := os.fork()) == 0:
+        raise GiveUp(f"refused {token.reveal()}")
+    os.waitpid(pid, 0)
 
 
 @job(process=True)

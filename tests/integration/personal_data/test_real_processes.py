@@ -80,7 +80,8 @@ def test_worker_without_the_key_hands_jobs_back_and_one_with_it_masks_them(jobs)
 
 @pytest.mark.django_db(transaction=True)
 def test_worker_prints_masked_tracebacks(jobs):
-    ids = [task.enqueue(MARKER).id for task in (jobs.refuse, jobs.refuse_async, jobs.refuse_in_process)]
+    tasks = (jobs.refuse, jobs.refuse_async, jobs.refuse_in_process, jobs.refuse_in_fork)
+    ids = [task.enqueue(MARKER).id for task in tasks]
 
     process = run_command(
         "backwave_worker",
