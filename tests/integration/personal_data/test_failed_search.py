@@ -117,3 +117,27 @@ def test_failure_does_not_hide_the_secret_of_another_parameter(handlers, write_m
         with pytest.raises(MissingEncryptionKey):
             handler.enqueue(7, MARKER)
     assert columns_with_marker() == set()
+
+
+@pytest.mark.parametrize("is_hashable", [True, False])
+def test_decorator_that_calls_update_wrapper_shows_the_secret(handlers, write_module, is_hashable):
+    source = f"""
+        from dataclasses import dataclass
+        from functools import update_wrapper
+        from django_backwave import Secret, job
+        from {MODULE} import Counted, forwarding
+        @dataclass(eq={not is_hashable})
+        class Decorator:
+            function: object
+            __call__ = Counted.__call__
+            calls = 0
+            def __post_init__(self): update_wrapper(self, self.function)
+        @job
+        @forwarding
+        @Decorator
+        def handler(token: Secret): return len(token.reveal())
+    """
+    import_module(write_module(source)).handler.enqueue(MARKER)
+
+    assert [run.result.output for run in run_jobs()] == [len(MARKER)]
+    assert columns_with_marker() == set()
