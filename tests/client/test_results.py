@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.utils import timezone
 
 from django_backwave import JobState
 from django_backwave.client import registry
@@ -79,6 +80,35 @@ def test_a_success_has_its_output_and_times():
     assert result.started_at == result.last_attempted_at == story.began + timedelta(seconds=1000.5)
     assert result.finished_at == story.now
     assert result.cause == ""
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_running_job_has_an_estimated_start_before_its_first_heartbeat(settings, use_tz):
+    settings.USE_TZ = use_tz
+    long_ago = timezone.now() - timedelta(days=1)
+
+    result = JobLifecycle(run_after=long_ago).claim("a").read()
+
+    assert long_ago + timedelta(hours=1) < result.started_at == result.last_attempted_at <= timezone.now()
+    assert Job.objects.get().started_at is None
+
+
+def test_estimated_start_of_a_retry_follows_the_earlier_attempt():
+    story = JobLifecycle()
+    story.now = story.began = story.now - timedelta(days=1)
+    Job.objects.update(enqueued_at=story.began, due_at=story.began)
+    failed_at = story.claim("a").ends(BOOM).now
+
+    result = story.claim("b").read()
+
+    assert result.started_at == story.began + timedelta(seconds=1000.5)
+    assert failed_at <= result.last_attempted_at <= story.now
+
+
+def test_estimated_start_is_not_in_the_future_if_the_databases_clock_is_ahead():
+    story = JobLifecycle(run_after=timezone.now() + timedelta(seconds=900))
+
+    assert story.claim("a").read().started_at <= timezone.now()
 
 
 def test_a_running_job_names_its_worker():

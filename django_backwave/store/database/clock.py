@@ -131,6 +131,11 @@ def read(using: str, now: datetime | None = None) -> datetime:
         return parse_selected_now(cursor.fetchone()[0])
 
 
+def read_host_clock(using: str) -> datetime:
+    """Return this host's time without a query, or the database's virtual time. It is aware and in UTC."""
+    return _host_now() if _virtual_now is None else _virtual_now(using)
+
+
 def select_now_sql(using: str) -> str | None:
     """Return SQL that selects the database's current time, or None for SQLite and for a virtual clock."""
     vendor = connections[using].vendor
