@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
@@ -43,6 +44,7 @@ __all__ = [
     "block_signals",
     "can_fork",
     "children_of",
+    "cpu_seconds_of_thread",
     "describe_exit",
     "descriptor_from_handle",
     "duplicate_socket",
@@ -396,7 +398,15 @@ def interrupt_after(interrupt: Callable[..., None], *, after: float) -> Iterator
             signal.signal(number, handler)
 
 
-# Memory.
+# CPU time and memory.
+
+
+def cpu_seconds_of_thread(thread: int) -> float:
+    """Return the CPU time that a running thread of this process has used. Return 0 outside Linux."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            return time.clock_gettime(time.pthread_getcpuclockid(thread))
+    return 0.0
 
 
 def resident_bytes() -> int:

@@ -45,6 +45,7 @@ __all__ = [
     "block_signals",
     "can_fork",
     "children_of",
+    "cpu_seconds_of_thread",
     "describe_exit",
     "descriptor_from_handle",
     "duplicate_socket",
@@ -428,7 +429,12 @@ def interrupt_after(interrupt: Callable[..., None], *, after: float) -> Iterator
         signal.signal(signal.SIGINT, before)
 
 
-# Memory.
+# CPU time and memory.
+
+
+def cpu_seconds_of_thread(thread: int) -> float:
+    """Return 0, because Python has no clock for another thread here."""
+    return 0.0
 
 
 def resident_bytes() -> int:

@@ -212,3 +212,9 @@ async def fail_in_the_clean_up() -> None:
 
     async with asyncio.TaskGroup() as group:
         group.create_task(child())
+
+
+@job
+async def read_file_on_the_loop(path: str) -> str:
+    """Block the event loop, for as long as nobody writes to this named pipe."""
+    return Path(path).read_text()

@@ -26,4 +26,4 @@ def as_log_suffix(stack: str) -> str:
 
 def _is_worker_frame(frame: FrameType) -> bool:
     module = str(frame.f_globals.get("__name__"))
-    return module == "threading" or module.startswith("django_backwave.")
+    return module == "threading" or module.startswith(("django_backwave.", "asyncio."))
