@@ -23,7 +23,7 @@ if TYPE_CHECKING or django.VERSION >= (6, 0):
     )
     from django.tasks.backends.base import BaseTaskBackend
     from django.tasks.backends.immediate import ImmediateBackend
-    from django.tasks.base import DEFAULT_TASK_PRIORITY, TaskError
+    from django.tasks.base import DEFAULT_TASK_PRIORITY, TASK_MAX_PRIORITY, TASK_MIN_PRIORITY, TaskError
     from django.tasks.exceptions import (
         InvalidTask,
         InvalidTaskBackend,
@@ -70,7 +70,7 @@ else:
     import django_tasks.checks  # noqa: F401 - registers its checks, so INSTALLED_APPS needn't list it
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.backends.immediate import ImmediateBackend
-    from django_tasks.base import DEFAULT_TASK_PRIORITY, Task, TaskError
+    from django_tasks.base import DEFAULT_TASK_PRIORITY, TASK_MAX_PRIORITY, TASK_MIN_PRIORITY, Task, TaskError
     from django_tasks.exceptions import InvalidTaskBackendError as InvalidTaskBackend
     from django_tasks.exceptions import InvalidTaskError as InvalidTask
     from django_tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
@@ -103,6 +103,8 @@ __all__ = [
     "DEFAULT_TASK_QUEUE_NAME",
     "LOG_RECEIVERS",
     "TASKS_PACKAGE",
+    "TASK_MAX_PRIORITY",
+    "TASK_MIN_PRIORITY",
     "AnyContext",
     "AnyResult",
     "AnyTask",

@@ -1,11 +1,14 @@
 """Reads the project's own source files, to find jobs in modules that were never imported."""
 
 import re
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 
 from django.apps import apps
+from django.conf import settings
 
 _BACKWAVE_ROOT = Path(__file__).parents[1]
 _TEST_MODULE_PATTERN = re.compile(r"(^|\.)(tests?|testing|conftest|tests?_\w+|\w+_tests?)(\.|$)")
@@ -21,22 +24,48 @@ def is_project_path(path: Path) -> bool:
     return not ({"site-packages", "dist-packages"} & set(path.parts) or path.is_relative_to(_BACKWAVE_ROOT))
 
 
-def app_sources() -> Iterator[tuple[str, str]]:
-    """Yield the name and the source of each module in the project's own apps, except for tests."""
-    roots = {Path(config.path): config.name for config in apps.get_app_configs()}
-    for root in filter(is_project_path, roots):
-        for folder, inner, files in root.walk():
-            inner[:] = [
-                each
-                for each in inner
-                if each in ("jobs", "tasks") or (folder / each / "__init__.py").exists()
-                if each != "migrations" and not is_test_module(each) and folder / each not in roots
-            ]
-            for path in (folder / each for each in files if each.endswith(".py")):
-                parts = path.relative_to(root).with_suffix("").parts
-                if not is_test_module(module := ".".join([roots[root], *parts]).removesuffix(".__init__")):
-                    with suppress(OSError):
-                        yield module, path.read_text(encoding="utf-8", errors="replace")
+def read_modules() -> Iterator[tuple[str, str]]:
+    """Yield the name and the source of each module in the project's own apps and its settings' package."""
+    app_names = {Path(config.path): config.name for config in apps.get_app_configs()}
+    for root in filter(is_project_path, app_names):
+        yield from _read_package(app_names[root], root, skips=app_names.__contains__)
+    for name, root in _settings_package():
+        if is_project_path(root) and not any(root.is_relative_to(app) for app in app_names):
+            # An app that is not installed may be meant for another environment, so its jobs are not missed.
+            yield from _read_package(name, root, skips=lambda folder: folder in app_names or _is_app(folder))
+
+
+def _settings_package() -> Iterator[tuple[str, Path]]:
+    """Yield the name and folder of ``mysite``, if the settings are ``mysite.settings`` or a module in it.
+
+    Never yield the project's root, which may hold anything, such as scripts and other services.
+    """
+    parents = (getattr(settings, "SETTINGS_MODULE", None) or "").split(".")[:-1]
+    name = ".".join(takewhile(lambda part: part != "settings", parents))
+    for folder in map(Path, getattr(sys.modules.get(name), "__path__", ())):
+        is_on_import_path = any(folder.resolve() == Path(entry).resolve() for entry in sys.path)
+        if not (is_on_import_path or (folder / "manage.py").exists()):
+            yield name, folder
+
+
+def _is_app(folder: Path) -> bool:
+    return any((folder / each).exists() for each in ("apps.py", "models.py", "models", "migrations"))
+
+
+def _read_package(name: str, root: Path, *, skips: Callable[[Path], bool]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the source of a package's modules, except for tests and the folders to skip."""
+    for folder, inner, files in root.walk():
+        inner[:] = [
+            each
+            for each in inner
+            if each in ("jobs", "tasks") or (folder / each / "__init__.py").exists()
+            if each != "migrations" and not is_test_module(each) and not skips(folder / each)
+        ]
+        for path in (folder / each for each in files if each.endswith(".py")):
+            parts = path.relative_to(root).with_suffix("").parts
+            if not is_test_module(module := ".".join([name, *parts]).removesuffix(".__init__")):
+                with suppress(OSError):
+                    yield module, path.read_text(encoding="utf-8", errors="replace")
 
 
 def find_modules_using_decorator(sources: Mapping[str, str], package: str, decorator: str) -> list[str]:

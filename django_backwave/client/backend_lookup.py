@@ -29,7 +29,7 @@ def is_backwave_backend(backend: object) -> TypeGuard[BackWaveBackend]:
 
 def default_backend() -> BackWaveBackend:
     """Return the first BackWave backend in TASKS, or else a fallback backend that allows every queue."""
-    return next(_backwave_backends(), None) or _fallback_backend()
+    return next(backwave_backends(), None) or _fallback_backend()
 
 
 def backend_for(task: AnyTask, queue: str | None = None) -> BackWaveBackend:
@@ -42,7 +42,7 @@ def backend_for(task: AnyTask, queue: str | None = None) -> BackWaveBackend:
     own = backend if is_backwave_backend(backend) else default_backend()
     if queue is None or not own.queues or queue in own.queues:
         return own
-    return next((one for one in _backwave_backends() if queue in one.queues), own)
+    return next((one for one in backwave_backends() if queue in one.queues), own)
 
 
 def backend_by_alias(alias: str) -> BackWaveBackend:
@@ -54,7 +54,8 @@ def backend_by_alias(alias: str) -> BackWaveBackend:
     return default_backend()
 
 
-def _backwave_backends() -> Iterator[BackWaveBackend]:
+def backwave_backends() -> Iterator[BackWaveBackend]:
+    """Yield the BackWave backends in TASKS, in their order."""
     for alias in task_backends:
         if _is_backwave_backend_path(task_backends.settings[alias].get("BACKEND", "")):
             yield cast("BackWaveBackend", task_backends[alias])

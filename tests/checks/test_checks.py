@@ -177,7 +177,7 @@ def test_a_function_that_discovery_does_not_reach_is_reported(settings, make_mod
     assert warning.msg == (
         "No worker finds the job 'views_x': discovery does not import the module 'views_x'."
     )
-    assert warning.hint == ("Move it to a jobs module, or set BACKWAVE = {\"MODULES\": ['views_x']}.")
+    assert warning.hint == ("Move it to an app's jobs module, or set BACKWAVE = {\"MODULES\": ['views_x']}.")
     settings.BACKWAVE = {"MODULES": ["views_x"]}
     assert check_handlers() == []
 

@@ -120,7 +120,7 @@ def test_wrong_options_of_our_backend_are_errors(settings):
     assert check_ids([unknown, wrong]) == ["E005", "E005"]
     assert unknown.msg == (
         "TASKS['default']['OPTIONS'] has the unknown option 'retries'. The options are: max_attempts, "
-        "backoff, lease, timeout."
+        "backoff, lease, timeout, tasks, inline_signals."
     )
     assert wrong.msg == (
         "max_attempts of TASKS['default']['OPTIONS'] must be a whole number from 1 to 2,147,483,647, got 0."

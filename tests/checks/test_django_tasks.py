@@ -1,0 +1,133 @@
+"""The checks of tasks in the settings' package (W001), and of the backport's receivers (I001)."""
+
+import sys
+from importlib import import_module
+from types import ModuleType
+
+import pytest
+from django.core.checks import INFO
+from django.dispatch import Signal
+
+from django_backwave.checks import check_handlers
+from django_backwave.client import registry
+from django_backwave.compat import TASKS_PACKAGE, task_finished, task_started
+
+pytestmark = pytest.mark.rest
+
+TASK_SOURCE = f"from {TASKS_PACKAGE} import task\n\n@task\ndef pay(): ...\n"
+
+
+@pytest.fixture
+def make_project(settings, monkeypatch, tmp_path):
+    """Return a function that writes a project with these settings, and a task in each of the other files."""
+    settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
+    monkeypatch.setattr(registry._registry, "_tasks", {})
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def write(name, source):
+        path = tmp_path / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        for folder in path.relative_to(tmp_path).parents[:-1]:
+            (tmp_path / folder / "__init__.py").touch()
+        path.write_text(source)
+
+    def make(settings_module, *task_files, empty_files=()):
+        for name in (f"{settings_module.replace('.', '/')}.py", *empty_files):
+            write(name, "")
+        for name in task_files:
+            write(name, TASK_SOURCE)
+        settings.SETTINGS_MODULE = import_module(settings_module).__name__
+
+    yield make
+    for name in [name for name in sys.modules if name.startswith("mysite_x")]:
+        del sys.modules[name]
+
+
+def modules_in_w001():
+    return [each.msg.split("'")[1] for each in check_handlers() if each.id == "django_backwave.W001"]
+
+
+@pytest.mark.parametrize("settings_module", ["mysite_x.settings", "mysite_x.settings.live", "mysite_x.live"])
+def test_task_in_the_settings_package_gives_w001_until_modules_lists_it(
+    settings, make_project, settings_module
+):
+    make_project(settings_module, "mysite_x/tasks.py", "mysite_x/tests.py", "beside_x.py")
+
+    assert modules_in_w001() == ["mysite_x.tasks"]
+    settings.BACKWAVE = {"MODULES": ["mysite_x.tasks"]}
+    assert modules_in_w001() == []
+
+
+def test_root_is_not_searched_if_the_settings_are_in_it(make_project):
+    make_project("mysite_x_settings", "tasks.py", "scripts_x/tasks.py")
+
+    assert modules_in_w001() == []
+
+
+def test_root_is_not_searched_if_it_is_a_package(make_project):
+    make_project("mysite_x.settings", "mysite_x/tasks.py", empty_files=["mysite_x/manage.py"])
+
+    assert modules_in_w001() == []
+
+
+def test_other_service_under_the_same_top_level_package_is_not_searched(make_project):
+    make_project("mysite_x.web.settings", "mysite_x/web/tasks.py", "mysite_x/billing/tasks.py")
+
+    assert modules_in_w001() == ["mysite_x.web.tasks"]
+
+
+def test_app_in_the_settings_package_is_searched_once_and_only_if_it_is_installed(settings, make_project):
+    make_project("mysite_x.settings", "mysite_x/shop/mail.py", empty_files=["mysite_x/shop/apps.py"])
+
+    assert modules_in_w001() == []
+    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "mysite_x.shop"]
+    assert modules_in_w001() == ["mysite_x.shop.mail"]
+
+
+@pytest.fixture
+def backport(monkeypatch):
+    """Stand in for the backport's module of signals, with its own logging receiver."""
+    module = ModuleType("django_tasks.signals")
+    module.task_enqueued, module.task_started, module.task_finished = Signal(), Signal(), Signal()
+
+    def log_task_started(**_): ...
+
+    log_task_started.__module__ = module.__name__
+    module.task_started.connect(log_task_started, weak=False)
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    return module
+
+
+class Monitor:
+    def record(self, **_): ...
+
+
+def i001_messages():
+    return [each for each in check_handlers() if each.id == "django_backwave.I001"]
+
+
+def test_receiver_of_the_backport_gives_i001_until_it_is_connected_to_django_too(backport):
+    assert i001_messages() == []
+    monitor = Monitor()
+    backport.task_finished.connect(monitor.record)
+
+    [message] = i001_messages()
+
+    assert message.level == INFO
+    assert message.msg.endswith(f"are not called for them: {__name__}.Monitor.record.")
+    assert message.hint == "Import task_finished from django.tasks.signals."
+    task_finished.connect(monitor.record, dispatch_uid="monitor")
+    try:
+        assert i001_messages() == []
+    finally:
+        task_finished.disconnect(dispatch_uid="monitor")
+
+
+def test_backport_whose_signals_are_the_ones_that_jobs_send_gives_no_i001(backport):
+    monitor = Monitor()
+    backport.task_started = task_started
+    task_started.connect(monitor.record)
+    try:
+        assert i001_messages() == []
+    finally:
+        task_started.disconnect(monitor.record)

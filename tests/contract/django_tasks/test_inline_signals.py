@@ -1,0 +1,131 @@
+"""With `inline_signals`, `run_jobs()` orders a task and its receivers as Django's own backend does."""
+
+import contextvars
+import logging
+from functools import partial
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.utils import translation
+
+from django_backwave import job
+from django_backwave.client import outbox
+from django_backwave.compat import TASKS_PACKAGE, task, task_finished, task_started
+from django_backwave.testing import run_jobs
+from django_backwave.worker.running import inline_signals
+
+OURS = "django_backwave.BackWaveBackend"
+IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
+tenant = contextvars.ContextVar("tenant", default="nobody")
+
+
+def read_tenant():
+    return tenant.get()
+
+
+async def read_tenant_async():
+    return tenant.get()
+
+
+@pytest.fixture
+def tenants_after_reset(db):
+    """Connect a pair of receivers, and give the tenant after each reset of its token."""
+    tokens, found = [], []
+
+    def activate(**_):
+        tokens.append(tenant.set("acme"))
+
+    def deactivate(**_):
+        tenant.reset(tokens.pop())
+        found.append(tenant.get())
+
+    task_started.connect(activate)
+    task_finished.connect(deactivate)
+    yield found
+    task_started.disconnect(activate)
+    task_finished.disconnect(deactivate)
+
+
+@pytest.mark.parametrize("function", [read_tenant, read_tenant_async])
+@pytest.mark.parametrize("backend_path", [IMMEDIATE, OURS])
+def test_task_sees_what_a_receiver_has_set(settings, tenants_after_reset, backend_path, function):
+    settings.TASKS = {"default": {"BACKEND": backend_path, "OPTIONS": {"inline_signals": True}}}
+
+    result = task(function).enqueue()
+    if backend_path == OURS:
+        result = run_jobs()[0].result
+
+    assert (result.return_value, tenants_after_reset) == ("acme", ["nobody"])
+
+
+def switch_language():
+    translation.activate("fr")
+
+
+async def switch_language_async():
+    translation.activate("fr")
+
+
+@pytest.mark.parametrize("function", [switch_language, switch_language_async])
+@pytest.mark.parametrize("is_async_receiver", [False, True])
+def test_receiver_of_task_finished_sees_the_tasks_language(settings, db, function, is_async_receiver):
+    settings.TASKS = {"default": {"BACKEND": OURS, "OPTIONS": {"inline_signals": True}}}
+    languages = []
+
+    def note_language(**_):
+        languages.append(translation.get_language())
+
+    async def note_language_async(**_):
+        await sync_to_async(note_language)()
+
+    task(function).enqueue()
+    task_finished.connect(receiver := note_language_async if is_async_receiver else note_language)
+    try:
+        run_jobs()
+    finally:
+        task_finished.disconnect(receiver)
+
+    assert languages == ["fr"]
+
+
+@pytest.mark.parametrize(("decorator", "options"), [(task, {}), (job, {"inline_signals": True})])
+def test_job_and_task_without_the_option_see_nothing(settings, tenants_after_reset, decorator, options):
+    settings.TASKS = {"default": {"BACKEND": OURS, "OPTIONS": options}}
+    decorator(read_tenant).enqueue()
+
+    assert run_jobs()[0].result.return_value == "nobody"
+
+
+def test_option_applies_only_to_its_own_backend_and_to_no_builtin_job(settings, tenants_after_reset):
+    inline = {"BACKEND": OURS, "OPTIONS": {"inline_signals": True}}
+    settings.TASKS = {"default": inline, "other": {"BACKEND": OURS}}
+
+    tasks = [task(read_tenant), task(backend="other")(read_tenant_async), outbox.deliver]
+
+    assert [inline_signals.applies_to(each) for each in tasks] == [True, False, False]
+
+
+class Monitor:
+    def __call__(self, **_): ...
+
+    def record(self, **_): ...
+
+
+def test_start_line_names_each_kind_of_receiver_but_only_if_there_is_a_task(backwave_backend, caplog):
+    caplog.set_level(logging.INFO, "django_backwave")
+    monitor = Monitor()
+    receivers = [monitor, monitor.record, partial(Monitor.record, monitor)]
+    inline_signals.log_receivers_if_unset([task(read_tenant)])
+    for each in receivers:
+        task_started.connect(each)
+    try:
+        inline_signals.log_receivers_if_unset([job(read_tenant_async)])
+        assert caplog.messages == []
+        inline_signals.log_receivers_if_unset([task(read_tenant)])
+    finally:
+        for each in receivers:
+            task_started.disconnect(each)
+
+    [line] = caplog.messages
+    name = f"{__name__}.Monitor"
+    assert f"receivers={name},{name}.record,{name}.record: " in line

@@ -1,0 +1,243 @@
+"""With `inline_signals`, a real worker sends a `@task`'s signals in that task's thread."""
+
+import json
+import signal
+
+import pytest
+
+from django_backwave import JobState
+from django_backwave.core.policy import Backoff
+from django_backwave.models import Job
+from tests.app.models import Entry
+from tests.store.races import rows_locked
+from tests.support import processes
+from tests.support.factories import ready_job
+from tests.support.processes import read_journal, wait_until
+from tests.worker.support import reload_job, wait_for_state
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
+
+MODULE = "tests.worker.tenant_tasks"
+NO_TENANT = [None, None, None]
+REPORTING_TASKS = ["report_tenants", "report_tenants_async"]
+
+
+def environment_with(options):
+    return {
+        "DJANGO_SETTINGS_MODULE": "tests.worker.inline_signals_settings",
+        "BACKWAVE_TEST_TASK_OPTIONS": json.dumps(options),
+    }
+
+
+def drain(options=None, concurrency=1):
+    environment = environment_with({"inline_signals": True} if options is None else options)
+    process = processes.run_command(
+        "backwave_worker", "--drain", f"--concurrency={concurrency}", **environment
+    )
+    assert process.code == 0, process
+    return process
+
+
+def running_worker(concurrency=1, **more):
+    return processes.worker(
+        f"--concurrency={concurrency}", **environment_with({"inline_signals": True}), **more
+    )
+
+
+@pytest.fixture
+def enqueue(tmp_path):
+    def enqueue(name, tenant, **options):
+        payload = json.dumps({"args": [str(tmp_path), tenant], "kwargs": {}})
+        return ready_job(now=None, name=f"{MODULE}.{name}", payload=payload, **options)
+
+    return enqueue
+
+
+@pytest.fixture
+def journal(tmp_path):
+    return lambda: read_journal(tmp_path / "journal")
+
+
+@pytest.mark.sample
+@pytest.mark.parametrize("name", REPORTING_TASKS)
+def test_task_runs_between_its_receivers_and_sees_their_tenant(enqueue, journal, name):
+    first, second, without = (enqueue(name, tenant) for tenant in ("acme", "beta", None))
+
+    process = drain()
+
+    assert [reload_job(each).output for each in (first, second, without)] == [
+        ["acme"] * 3,
+        ["beta"] * 3,
+        NO_TENANT,
+    ]
+    assert journal() == [
+        "activated acme",
+        "ran acme",
+        "deactivated acme: SUCCESSFUL, stored as SUCCESSFUL",
+        "activated beta",
+        "ran beta",
+        "deactivated beta: SUCCESSFUL, stored as SUCCESSFUL",
+        "ran None",
+    ]
+    assert len(process.lines_with("action=attempt_ended", "outcome=succeeded")) == 3
+    assert not process.lines_with("action=receivers_not_inline")
+
+
+def test_concurrent_tasks_each_keep_their_own_tenant(enqueue, journal):
+    for number in range(60):
+        enqueue(REPORTING_TASKS[number % 2], f"tenant {number}")
+
+    drain(concurrency=5)
+
+    assert all(job.output == job.payload["args"][1:] * 3 for job in Job.objects.all())
+    assert sum(line.startswith("deactivated") for line in journal()) == 60
+
+
+@pytest.mark.parametrize(("options", "lines"), [({}, 1), ({"inline_signals": False}, 0)])
+def test_option_is_off_by_default_and_the_start_names_the_receivers_until_it_is_set(enqueue, options, lines):
+    job = enqueue("report_tenants", "acme")
+
+    process = drain(options)
+
+    assert reload_job(job).output == NO_TENANT
+    expected = ("INFO", f"action=receivers_not_inline receivers={MODULE}.activate_tenant:", "inline_signals")
+    assert len(process.lines_with(*expected)) == lines
+
+
+def test_job_and_task_in_a_process_keep_the_signals_of_the_reporter(enqueue, journal):
+    jobs = [enqueue("report_tenants_as_job", "acme"), enqueue("report_tenants", "beta")]
+
+    drain({"inline_signals": True, "tasks": {f"{MODULE}.report_tenants": {"process": True}}})
+
+    assert [reload_job(job).output for job in jobs] == [NO_TENANT, NO_TENANT]
+    assert {"activated acme", "activated beta"} <= set(journal())
+
+
+@pytest.mark.parametrize(
+    ("name", "tenant", "following"),
+    [
+        ("fail", "acme", "report_tenants"),
+        ("snooze", "acme", "report_tenants"),
+        ("fail_async", "acme", "report_tenants_async"),
+        ("report_tenants", "finish raises", "report_tenants"),
+    ],
+)
+def test_next_task_inherits_no_tenant_that_was_never_deactivated(enqueue, journal, name, tenant, following):
+    enqueue(name, tenant, backoff=Backoff(base=3600, cap=3600, jitter=0))
+    job = enqueue(following, None)
+
+    drain()
+
+    assert journal()[0] == f"activated {tenant}"
+    assert not any(line.startswith("deactivated") for line in journal())
+    assert reload_job(job).output == NO_TENANT
+
+
+@pytest.mark.parametrize("name", ["fail", "fail_async"])
+def test_last_failure_deactivates_the_tenant(enqueue, journal, name):
+    enqueue(name, "acme", max_attempts=1)
+
+    drain()
+
+    assert journal() == ["activated acme", "deactivated acme: FAILED, stored as FAILED"]
+
+
+@pytest.mark.parametrize("tenant", ["start raises", "start exits"])
+def test_task_runs_although_a_receiver_of_task_started_raises(enqueue, tenant):
+    jobs = [enqueue(name, tenant) for name in REPORTING_TASKS]
+
+    process = drain()
+
+    for job in jobs:
+        assert reload_job(job).output == [tenant] * 3
+        assert process.lines_with("action=notify_failed", f"job={job.pk}")
+
+
+def test_atomic_task_sees_its_tenant_and_a_rollback_keeps_the_receivers_write(enqueue, journal):
+    enqueue("write_and_fail", "start writes", max_attempts=1)
+    job = enqueue("write_atomically", "acme")
+
+    drain()
+
+    assert [entry.key for entry in Entry.objects.all()] == ["by the receiver"]
+    assert reload_job(job).output == ["acme", "acme", "acme", True]
+    assert journal()[-1] == "deactivated acme: SUCCESSFUL, stored as SUCCESSFUL"
+
+
+def test_task_does_not_start_if_a_receiver_has_used_up_its_timeout(enqueue, journal, tmp_path):
+    late = enqueue("report_tenants", "start hangs", timeout_seconds=1, max_attempts=1)
+
+    with running_worker(concurrency=2):
+        wait_for_state(late, JobState.DEAD_LETTERED)
+        (tmp_path / "go").touch()
+        wait_for_state(enqueue("report_tenants", None), JobState.SUCCEEDED)
+
+    assert "ran start hangs" not in journal()
+
+
+def test_slot_is_used_again_without_the_tenant_after_an_ignored_timeout(enqueue, tmp_path):
+    late = enqueue("wait_for_go_file", "acme", timeout_seconds=1, max_attempts=1)
+
+    with running_worker(concurrency=3) as process:
+        wait_for_state(late, JobState.DEAD_LETTERED)
+        (tmp_path / "go").touch()
+        process.wait_for("action=late_result_refused")
+        (tmp_path / "go").unlink()
+        jobs = [enqueue("wait_for_go_file", None) for _ in range(3)]
+        wait_until(lambda: read_journal(tmp_path / "waiting").count("None") == 3)  # one in each slot
+        (tmp_path / "go").touch()
+        outputs = [wait_for_state(job, JobState.SUCCEEDED).output for job in jobs]
+
+    assert outputs == [NO_TENANT] * 3
+
+
+def test_hanging_receiver_of_task_finished_is_logged_and_holds_only_its_slot(enqueue, journal, tmp_path):
+    overrides = {"django_backwave.worker.reporter.HUNG_AFTER_SECONDS": 0.5}
+    job = enqueue("report_tenants_async", "finish hangs")
+
+    with running_worker(concurrency=2, overrides=overrides) as process:
+        wait_until(lambda: "finish hangs" in journal())
+        assert reload_job(job).job_state is JobState.SUCCEEDED
+        wait_for_state(enqueue("report_tenants_async", "acme"), JobState.SUCCEEDED)
+        process.wait_for("action=notify_stuck")
+        (tmp_path / "go").touch()
+        wait_until(lambda: "deactivated finish hangs: SUCCESSFUL, stored as SUCCESSFUL" in journal())
+
+
+def test_async_slot_survives_a_cancel_while_it_sends_task_finished(enqueue, journal, tmp_path):
+    enqueue("report_tenants_async", "finish hangs")
+
+    with running_worker(concurrency=2):
+        wait_until(lambda: "finish hangs" in journal())
+        wait_for_state(enqueue("cancel_all_asyncio_tasks", None), JobState.SUCCEEDED)
+        (tmp_path / "go").touch()
+        jobs = [enqueue("report_tenants_async", f"tenant {number}") for number in range(6)]
+        outputs = [wait_for_state(job, JobState.SUCCEEDED).output for job in jobs]
+
+    assert outputs == [[f"tenant {number}"] * 3 for number in range(6)]
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_task_finished_waits_until_the_outcome_can_be_written(enqueue, journal, tmp_path):
+    job = enqueue("wait_for_go_file", "acme")
+
+    with running_worker(concurrency=2):
+        wait_until(journal)
+        with rows_locked(job):
+            (tmp_path / "go").touch()
+            wait_for_state(enqueue("report_tenants", None), JobState.SUCCEEDED)
+            assert journal() == ["activated acme", "ran None"]
+        wait_until(lambda: "deactivated acme: SUCCESSFUL, stored as SUCCESSFUL" in journal())
+
+
+def test_task_that_ends_during_a_shutdown_still_sends_task_finished(enqueue, journal, tmp_path):
+    enqueue("wait_for_go_file", "acme")
+
+    with running_worker() as process:
+        wait_until((tmp_path / "waiting").exists)
+        process.send(signal.SIGTERM)
+        process.wait_for("action=worker_stopping")
+        (tmp_path / "go").touch()
+        assert process.wait() == 0
+
+    assert journal()[-1] == "deactivated acme: SUCCESSFUL, stored as SUCCESSFUL"
