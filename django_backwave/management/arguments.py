@@ -17,7 +17,7 @@ from django_backwave.core.user_input import (
     split_queues,
 )
 from django_backwave.logs import get_logger
-from django_backwave.operations.names import known_queues, warn_if_unknown
+from django_backwave.operations.names import known_queues, queues_in_use, warn_if_unknown
 
 logger = get_logger("names")
 
@@ -78,7 +78,7 @@ def validate_queue_option(given: Iterable[str] | None, option: str) -> list[str]
     return texts
 
 
-def resolve_queue_names(values: Sequence[str], using: str) -> tuple[str, ...]:
+def resolve_queue_names(values: Sequence[str], using: str, *, is_exclusion: bool = False) -> tuple[str, ...]:
     """Return the queue names in these option values without duplicates, and warn about suspicious ones.
 
     Each value is split at commas into queue names. A queue's name may itself contain commas or spaces, so
@@ -93,7 +93,8 @@ def resolve_queue_names(values: Sequence[str], using: str) -> tuple[str, ...]:
             check_queue_and_warn(text, "the command")
         else:
             for part in parts:
-                warn_if_unknown(part, "queue")
+                if part.text != "*":
+                    warn_if_unknown(part, "queue")
             if len(parts) <= text.count(","):
                 logger.warning(
                     "action=unusable_queue value=%s: it has a name that is empty or longer than %s "
@@ -104,4 +105,10 @@ def resolve_queue_names(values: Sequence[str], using: str) -> tuple[str, ...]:
         found += [part.text for part in parts]
         if is_valid_queue_name(text):
             found.append(text)
+    # Don't rely on ``known`` here, which has the name as soon as another worker was started with it.
+    if "*" in found and "*" not in queues_in_use(using):
+        advice = "Name each queue" if is_exclusion else "For all queues, leave out --queue"
+        logger.warning(
+            "action=unknown_name kind=queue value=*: it is read as a name, not a pattern. %s", advice
+        )
     return tuple(dict.fromkeys(found))

@@ -17,11 +17,14 @@ MAX_QUEUE_PRIORITY_PAIRS = 900
 def known_queues(using: str) -> set[str]:
     """Return the queues that have ready jobs, and those that workers, code or settings name."""
     workers = lookups.live_workers(using=using)
-    return {
-        *(queue for queue, _ in lookups.ready_queue_priorities(limit=MAX_QUEUE_PRIORITY_PAIRS, using=using)),
-        *(queue for worker in workers for queue in without_comma_lists(worker.queues or ())),
-        *declared_queues(),
-    }
+    served = (queue for worker in workers for queue in without_comma_lists(worker.queues or ()))
+    return {*queues_in_use(using), *served}
+
+
+def queues_in_use(using: str) -> set[str]:
+    """Return the queues that have ready jobs, and those that code or settings name."""
+    pairs = lookups.ready_queue_priorities(limit=MAX_QUEUE_PRIORITY_PAIRS, using=using)
+    return {*(queue for queue, _ in pairs), *declared_queues()}
 
 
 def declared_queues() -> set[str]:
