@@ -14,6 +14,7 @@ from django_backwave.models import Job
 from django_backwave.store import sequences
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.database.locking import lock_rows
 from django_backwave.store.latches import add, queries
 from django_backwave.store.operate import locks
 from django_backwave.store.operate.actions import (
@@ -69,9 +70,11 @@ def _lock_and_find_waiting_in_sequence(
 ) -> dict[UUID, str]:
     """Lock jobs, and return the sequence name for each job that its sequence has not freed yet."""
     _, names = lock_states_and_sequences(job_ids, using)
-    sequences.advance_if_read_committed(names.values(), using=using, now=now)
-    waiting = queries.jobs_by_id(list(names), using).filter(queries.WAITS_FOR_OTHER_JOBS)
-    return {job_id: names[job_id] for job_id in waiting.values_list("pk", flat=True)}
+    sequences.advance_in_any_transaction(names.values(), using=using, now=now)
+    # Use a locking read, because the caller's snapshot may be older than a job's place in its sequence.
+    # Filter in Python, or MySQL might choose another index than the primary key, and lock other jobs.
+    rows = lock_rows(queries.jobs_by_id(list(names), using), using=using).values_list("pk", "state", "lane")
+    return {job_id: names[job_id] for job_id, state, lane in rows if state == WAITING and lane is None}
 
 
 def change(

@@ -59,7 +59,7 @@ def discard(
             requeue_descendants(to_discard, actor=actor, using=using, now=now)
         else:
             add.make_children_cancellable(to_discard, using=using)
-        sequences.advance_if_read_committed(sequence_names.values(), using=using, now=now)
+        sequences.advance_in_any_transaction(sequence_names.values(), using=using, now=now)
         failpoint("discard: rows written")
         result = "done by hand" if done else DiscardResult.DISCARDED.value
         values = {"at": at, "actor": actor[:ACTOR_LENGTH], "result": result, "detail": note or None}
