@@ -26,7 +26,10 @@ class KeysetPager:
         self.model: str = meta.label
         self.columns: list[str] = [field.attname for field in meta.pk_fields]
         self._fields = meta.pk_fields
-        self._rows = rows.using(database_to_read(rows)).order_by(*self.columns)
+        self.model_class: type[Model] = rows.model
+        self.using = database_to_read(rows)
+        self.locks_rows = bool(rows.query.select_for_update)
+        self._rows = rows.using(self.using).order_by(*self.columns)
 
     def read_count_and_last_key(self) -> tuple[int, RowKey]:
         """Return the number of rows, and the last key, which is empty if there are no rows."""

@@ -80,6 +80,18 @@ def read_steps_and_events(job_id: UUID, *, secrets: bool, using: str) -> tuple[l
     )
 
 
+def has_loop_advanced_since(job_ids: Collection[UUID], timestamp: float, *, using: str) -> bool:
+    """Whether a loop of one of these jobs has finished a row since a time, in seconds since the epoch."""
+    loops = steps.step_marks(job_ids, using).filter(kind=StepKind.EACH).defer("result").readable()
+    times = (steps.to_step_record(mark).detail.get("advanced_at") for mark in loops[:MAX_STEPS])
+    return any(isinstance(at, int) and at >= timestamp for at in times)
+
+
+def has_loop(job_id: UUID, *, using: str) -> bool:
+    """Whether a job has begun a loop."""
+    return steps.step_marks([job_id], using).filter(kind=StepKind.EACH).exists()
+
+
 def summarize_loop(mark: Any) -> LoopSummary | None:
     """Summarize a mark from ``read_steps_and_events``. Return None if it is no loop, or can't be read."""
     if mark.kind != StepKind.EACH:

@@ -216,6 +216,15 @@ def _check_statement_in_atomic_job(
     return run(sql, params, many, context)
 
 
+def log_write_outside_transaction(
+    run: Execute, sql: Any, params: Any, many: bool, context: dict[str, Any]
+) -> Any:
+    """An execute wrapper for a database that the guard lets an atomic handler write to in silence."""
+    if (transaction := _current.get()) is not None and not _is_celery_result_query(sql):
+        transaction.log_if_write(sql, context)
+    return run(sql, params, many, context)
+
+
 def _second_connection_advice() -> str:
     if asyncio._get_running_loop() is not None:
         return (

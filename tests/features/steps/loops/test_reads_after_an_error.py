@@ -1,0 +1,67 @@
+"""After an interruption, a loop records its rows one by one, but reads them in pages."""
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from tests.app.models import Account
+from tests.features.steps.loops.support import balances, create_accounts, credit, credit_then_raise, loop_over
+from tests.features.steps.support import DAY
+
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
+
+def count_reads_of_retry(workflow, rows, function):
+    workflow.start(loop_over(rows, function, atomic=True), limit=1)
+    with CaptureQueriesContext(connection) as queries:
+        workflow.run(DAY)
+    return sum(each["sql"].startswith("SELECT") and "app_account" in each["sql"] for each in queries)
+
+
+@pytest.mark.parametrize(("locks", "reads"), [(False, 1), (True, 30)])
+def test_a_retry_reads_one_page_unless_the_queryset_locks_its_rows(plain_workflow, locks, reads):
+    accounts, recorded, fail_once = create_accounts(30), [], credit_then_raise({1: [OSError()]})
+
+    def function(account):
+        recorded.append(plain_workflow.result.steps()[0].result)
+        fail_once(account)
+
+    assert (
+        count_reads_of_retry(plain_workflow, accounts.select_for_update() if locks else accounts, function)
+        == reads
+    )
+    assert (recorded[1:], balances()) == (list(range(30)), [1] * 30)
+
+
+def test_a_page_is_used_no_longer_than_a_batch_would_last(plain_workflow, clock):
+    errors, seen = [OSError()], []
+
+    def work_slowly(account):
+        if errors:
+            raise errors.pop()
+        seen.append(account.cents)
+        Account.objects.update(cents=account.pk)
+        clock.advance(seconds=0.6)
+
+    plain_workflow.start(loop_over(create_accounts(5), work_slowly), until=DAY)
+
+    assert seen == [0, 0, 2, 2, 4]
+
+
+def test_whole_batches_follow_the_single_rows_without_a_gap_or_a_repeat(plain_workflow):
+    function = credit_then_raise({6: [OSError()]})
+
+    plain_workflow.start(loop_over(create_accounts(17), function, batch_size=4, atomic=True), until=DAY)
+
+    assert (plain_workflow.end, balances()) == (("succeeded", 17), [1] * 17)
+
+
+def test_a_replay_visits_the_rows_that_matched_when_their_batch_was_read(workflow):
+    def send_letter(account):
+        credit(account)
+        if account.pk == 2:
+            Account.objects.filter(pk__gt=2).update(cents=1)
+
+    workflow.start(loop_over(create_accounts(12).filter(cents=0), send_letter))
+
+    assert workflow.end == ("succeeded", 12)
