@@ -33,6 +33,7 @@ from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import OPTIONS
 from django_backwave.exceptions import InvalidJob, KeyConflict
 from django_backwave.features.schedules.schedule import find_schedulable_task, schedulable_job_names
+from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand
@@ -125,6 +126,11 @@ def _enqueue_warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
         yield text % {"key": source.key}
     if source.state in UNFINISHED:
         yield _("That job has not ended, so the work may be done twice.")
+    if steps.has_loop(source.pk, using=jobs_database()):
+        yield _(
+            "That job has a loop, and the copy starts from its first row: a customer who was charged is "
+            "charged once more. To continue a loop that has failed or was cancelled, requeue its job."
+        )
     if inherited_values.copy_would_skip_parent([source.pk], using=jobs_database()):
         yield _("A job that it came after has not succeeded. The copy runs without that job's work.")
 

@@ -60,3 +60,15 @@ def test_an_unreadable_position_does_not_break_the_page(plain_workflow, superuse
     Mark.objects.update(**damage)
 
     assert "of 2 rows" not in job_page(superuser, plain_workflow.result)
+
+
+@pytest.mark.parametrize("has_loop", [True, False])
+def test_the_form_for_a_copy_warns_that_a_loop_starts_again(plain_workflow, superuser, has_loop):
+    plain_workflow.start(
+        loop_over(create_accounts(2)) if has_loop else lambda context: context.step("book", int)
+    )
+
+    page = superuser.get(admin_url("job", "enqueue", plain_workflow.result.id)).text
+
+    assert 'class="button default">Enqueue' in page
+    assert ("the copy starts from its first row" in page) is has_loop
