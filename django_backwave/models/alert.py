@@ -5,9 +5,12 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.models.fields import ExactTextField, InstantField
 
+#: The id of the row whose ``looked_at`` says when a worker last exited. See ``store/running/last_worker.py``.
+LAST_WORKER_EXIT_ID = 2
+
 
 class Alert(models.Model):
-    """The alerting state, in a table with one row.
+    """The alerting state, in the row with the id 1.
 
     Each database has a copy of the row. The copy with the highest ``version`` is the current one.
     """

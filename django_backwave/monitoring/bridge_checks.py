@@ -65,7 +65,8 @@ def _check_message_queues_served(limits: CheckLimits, *, has_broker: bool) -> Ch
     for using, queues in needed.items():
         with suppress(DatabaseError), time_limit(limits.timeout, using):  # the tables may be missing there
             queues |= {queue for queue in QUEUES if ready_jobs(using).filter(queue=queue).exists()}
-            if unserved := Metrics(using).queues_without_workers(queues):
+            metrics = Metrics(using)
+            if (unserved := metrics.queues_without_workers(queues)) and not metrics.is_between_workers:
                 option = "--shard" if using in conf.shards() else "--database"
                 commands.append(f"{option} {using} --queue {','.join(unserved)}")
     if not commands:

@@ -117,7 +117,7 @@ def _thresholds_from_options(limits: CheckLimits) -> rules.Thresholds:
     # ``--max-due-age`` is meant for backlogs, and may be large. The rules below find stuck work, so for them
     # the threshold is at most the setting's ``max_standstill``.
     if limits.due_age is not None:
-        capped = min(conf.threshold("max_standstill", None), limits.due_age)
+        capped = min(conf.threshold("max_standstill", None) + conf.allowed_worker_gap(), limits.due_age)
         given |= dict.fromkeys(("lapsed", "untold", "unroutable", "schedule-late"), capped)
         given["schedule-failing"] = rules.ALWAYS_EXCEEDED
     return given

@@ -21,7 +21,7 @@ from django_backwave.core.tally import Span
 from django_backwave.features.schedules.declared import declared_rules
 from django_backwave.features.schedules.reads import Condition, Status
 from django_backwave.models import Job
-from django_backwave.monitoring.reads import limits, locks, stuck_children, wait_verdicts
+from django_backwave.monitoring.reads import advancing_loops, limits, locks, stuck_children, wait_verdicts
 from django_backwave.monitoring.reads.key_waits import KeyWait
 from django_backwave.monitoring.reads.lane_waits import LaneWait, WaitCause
 from django_backwave.monitoring.reads.metrics import MAX_ROWS_READ, Metrics
@@ -39,7 +39,8 @@ MAX_DESCENDANT_QUERIES = 10
 #: A job name is reported as failing only after this many errors of the same class within an hour.
 FAILING_MIN_ERRORS = 10
 
-#: A job name is not reported as failing if one of its jobs has succeeded within this many minutes.
+#: A job name is not reported as failing if one of its jobs has succeeded, or has advanced in a loop, within
+#: this many minutes.
 FAILING_WINDOW_MINUTES = 30
 
 
@@ -242,7 +243,8 @@ def find_failing_jobs(metrics: Metrics) -> Iterator[Concern]:
         else {}
     )
     for (name, error), (count, tries) in sorted(many, key=lambda item: -item[1][0]):
-        if not recent[name].work.done and 0 < recent[name].errors[error] < count:
+        has_lasted = not recent[name].work.done and 0 < recent[name].errors[error] < count
+        if has_lasted and not _has_loop_advanced(metrics, name, error):
             text = _("%(count)s of %(tries)s attempts of %(name)s failed in the last hour: %(error)s.")
             text %= {
                 "count": f"{count:,}",
@@ -253,6 +255,15 @@ def find_failing_jobs(metrics: Metrics) -> Iterator[Concern]:
             example = partial(_example_failed_job, metrics, name, error)
             found = Concern(text, "", count, "job", {"job": name}, example, subject=(name, error))
             yield found._replace(number=BoundedCount(value=count))
+
+
+def _has_loop_advanced(metrics: Metrics, name: str, error: str) -> bool:
+    queues = tally.queues_with_failures(
+        (name, error), metrics.recent_range(60, Span.MINUTE), using=metrics.using
+    )
+    return advancing_loops.has_loop_advanced(
+        metrics, name, queues, within_seconds=60 * FAILING_WINDOW_MINUTES
+    )
 
 
 def _example_failed_job(metrics: Metrics, name: str, error: str) -> UUID | None:
@@ -354,7 +365,7 @@ def find_sqlite_write_lock(metrics: Metrics) -> Iterator[Concern]:
 def find_missing_worker(metrics: Metrics) -> Iterator[Concern]:
     """Report that the jobs' database has no live worker."""
     if metrics.is_main and not metrics.workers:
-        yield _concern_from_reason(build_reason("no-worker"), math.inf, "worker")
+        yield _concern_from_reason(build_reason("no-worker"), metrics.seconds_without_worker, "worker")
 
 
 def find_unserved_queues(metrics: Metrics) -> Iterator[Concern]:
@@ -384,9 +395,13 @@ def _unserved_queue_concern(metrics: Metrics, queue: str, age: float | None) -> 
     # Only paused jobs were read, so an unpaused job of any age may be behind them. Assume the worst.
     if queue in metrics.queues_full_of_paused_jobs:
         age = math.inf
-    return _concern_from_reason(
+    found = _concern_from_reason(
         reason, age or 0.0, "worker", example=example, queue=queue, excused=age is None
     )
+    # Between two runs, a queue that the last run has worked on is only busy, as under a rate limit.
+    if conf.allowed_worker_gap() and metrics.is_between_workers:
+        return found._replace(is_progressing=metrics.stall_detector.is_queue_progressing(queue, found.value))
+    return found
 
 
 def find_unserved_names(metrics: Metrics) -> Iterator[Concern]:
@@ -658,7 +673,8 @@ def find_unserved_schedules(metrics: Metrics) -> Iterator[Concern]:
     """
     for each in monitored_schedules(metrics):
         if each.is_active and not each.served:
-            is_certain = each.condition in (Condition.UNSEEN, Condition.UNKNOWN_JOB)
+            is_unknown = each.condition in (Condition.UNSEEN, Condition.UNKNOWN_JOB)
+            is_certain = is_unknown and not metrics.is_between_workers  # the next run may be its first
             yield _schedule_concern(each, each.unserved_reason(), math.inf if is_certain else each.late_by)
 
 

@@ -150,10 +150,12 @@ def _match_keys_as_root_cause(concern: Concern) -> Iterable[object]:
 def queue_badges(metrics: Metrics) -> dict[str, list[str]]:
     """Return each queue's badges, the most severe first.
 
-    The badges for a pause and for a missing worker appear immediately, without waiting for a threshold.
+    The badges for a pause and for a missing worker appear immediately, unless ``max_without_worker`` expects
+    that no worker is alive.
     """
     words = defaultdict[str, set[str]](set, {queue: {"paused"} for queue in metrics.paused.queues})
-    unserved = (each for each in rules.find_concerns(metrics, _UNSERVED_RULES) if not each.excused)
+    immediate_rules = () if metrics.is_between_workers else _UNSERVED_RULES
+    unserved = (each for each in rules.find_concerns(metrics, immediate_rules) if not each.excused)
     for each in root_causes_only(
         each for each in (*unserved, *concerns_except_dead_letters(metrics)) if each.queue is not None
     ):

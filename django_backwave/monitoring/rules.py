@@ -115,9 +115,14 @@ def needs_attention(concern: Concern, given: Thresholds | None = None) -> bool:
         return False
     if given and (concern.rule in given or name in given):
         return value > threshold_of(concern.rule, given)
+    if concern.rule == "no-worker":
+        return value > conf.threshold("max_without_worker", None)
     if name in ("max_due_age", "require_served") and concern.rule != "schedule-failing":
         return value == math.inf or wait_verdicts.is_wait_too_long(
-            concern.queue, value, is_progressing=concern.is_progressing
+            concern.queue,
+            value,
+            is_progressing=concern.is_progressing,
+            needs_worker=concern.rule != "consumer-stuck",
         )
     return name not in ("max_paused", "max_running") or value > conf.threshold(name, concern.queue)
 

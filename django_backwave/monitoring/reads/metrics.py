@@ -3,6 +3,7 @@
 Every query is bounded, and ``Metrics.read`` gives each a timeout.
 """
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime
@@ -60,6 +61,7 @@ from django_backwave.store.operate.pause import Pauses, read_pauses
 from django_backwave.store.reads import lookups, tally
 from django_backwave.store.reads.failures import last_error_class_subquery
 from django_backwave.store.reads.queues import MAX_COUNT, BoundedCount, count_up_to
+from django_backwave.store.running.last_worker import read_last_signs_of_life
 
 logger = get_logger("monitoring")
 
@@ -146,6 +148,20 @@ class Metrics:
     def workers(self) -> list[Worker]:
         """The live workers."""
         return lookups.live_workers(using=self.using, now=self.at)
+
+    @cached_property
+    def seconds_without_worker(self) -> float:
+        """The time since a worker was alive. Infinite if unknown, as it is without ``max_without_worker``."""
+        if self.workers:
+            return 0.0
+        times = read_last_signs_of_life(using=self.using) if conf.allowed_worker_gap() else []
+        # Take the absolute value, so that a timestamp from a clock that was ahead can't silence alerts.
+        return min((abs(seconds_between(at, self.at)) for at in times), default=math.inf)
+
+    @property
+    def is_between_workers(self) -> bool:
+        """Whether no worker is alive, but for no longer than ``max_without_worker`` allows."""
+        return not self.workers and self.seconds_without_worker <= conf.threshold("max_without_worker", None)
 
     @cached_property
     def is_locked(self) -> bool:

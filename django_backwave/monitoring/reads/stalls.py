@@ -93,7 +93,8 @@ class StallDetector:
 
     def _recent_attempt_stats(self, queue: str) -> tally.RunStats | None:
         """Return statistics of the queue's attempts that ended within its ``max_standstill``, or None."""
-        if (most := conf.threshold("max_standstill", queue)) not in self._work_by_threshold:
+        most = conf.threshold("max_standstill", queue) + conf.allowed_worker_gap()
+        if most not in self._work_by_threshold:
             first_minute = int(max(0.0, self._at.timestamp() - most) // 60)
             self._work_by_threshold[most] = tally.stats_by_queue(
                 range(first_minute, minute_of(self._at) + 1), using=self._using

@@ -34,8 +34,12 @@ MAX_RUNNING_JOBS = 1_000
 POSTPONED_JOB_CODES = {DELIVER: "undelivered", PUBLISH: "unsent"}
 
 
-def is_wait_too_long(queue: str | None, waited: float, *, is_progressing: bool) -> bool:
+def is_wait_too_long(
+    queue: str | None, waited: float, *, is_progressing: bool, needs_worker: bool = True
+) -> bool:
     """Whether a wait needs attention. ``is_progressing`` refers to the work that causes the wait."""
+    if needs_worker:
+        waited -= conf.allowed_worker_gap()
     is_stuck = not is_progressing and waited > conf.threshold("max_standstill", queue)
     return is_stuck or waited > conf.threshold("max_due_age", queue)
 
