@@ -45,7 +45,10 @@ class ModelReference(NamedTuple):
         try:
             model = apps.get_model(label)
         except (LookupError, ValueError):
-            raise LookupError(f"no installed model is named {short_repr(label)}") from None
+            raise LookupError(
+                f"no installed model is named {short_repr(label)} (if it was renamed, add a proxy model with "
+                "the old name)"
+            ) from None
         if alias not in connections.settings:
             raise LookupError(f"DATABASES has no alias {short_repr(alias)}")
         # Compare strictly, because the ORM would accept True, 1.5 and "1" for the key 1.

@@ -9,11 +9,16 @@ from collections import OrderedDict, UserDict, deque
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
+from io import BytesIO
+from pathlib import Path
 from uuid import UUID
 
 import pydantic
 import pytest
 from django.contrib.auth.models import AnonymousUser
+from django.core.files.uploadedfile import SimpleUploadedFile
+from django.db.models import FileField
+from django.db.models.fields.files import FieldFile
 from django.utils.functional import SimpleLazyObject
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy
@@ -42,7 +47,7 @@ from tests.client.arguments.classes import (
     Status,
 )
 from tests.client.arguments.handlers import show, show_named
-from tests.client.arguments.support import round_trip, task_with_types
+from tests.client.arguments.support import round_trip, task_with_path, task_with_types
 
 quick = settings(max_examples=60, deadline=None, derandomize=True, database=None)
 
@@ -189,7 +194,7 @@ REFUSED = [
     (datetime(2026, 3, 1, tzinfo=Summer()), r"time zone .* astimezone\(ZoneInfo"),
     ({DAY: 1}, "Dict key that is not a string"),
     (Box({Status.OPEN: 1}), "Dict key that is not a plain string"),
-    ({DAY}, "Pass a set as a list"),
+    ({DAY}, "pass a set as a list"),
     (Box(float("nan")), "not valid JSON"),
     (Box("\0"), "NUL character"),
     (Box(OrderedDict()), "use a plain str, number, list or dict"),
@@ -265,3 +270,23 @@ def test_decoding_tolerates_a_moved_class_a_new_default_field_and_a_new_enum_mem
 def test_decoding_fails_after_a_field_is_removed_or_a_required_field_is_added(fields, told):
     with pytest.raises(InvalidArguments, match=told):
         round_trip(Address("Elm"), reader=task_with_types(make_dataclass("Address", fields)))
+
+
+@pytest.mark.parametrize("json_only", [False, True], ids=["job", "task"])
+@pytest.mark.parametrize(
+    ("value", "advice"),
+    [
+        (SimpleUploadedFile("a.pdf", b"%PDF"), "save it to a storage, and pass its name"),
+        (BytesIO(), "save it to a storage, and pass its name"),
+        (FieldFile(None, FileField(), "a.pdf"), "read the field in the handler"),
+        (Path("a.pdf"), r"pass str\(\) of it"),
+        (frozenset({1}), "pass a set as a list"),
+        (object(), "Unsupported type object"),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_files_paths_and_sets_each_get_their_own_advice(value, advice, json_only):
+    with pytest.raises(InvalidArguments, match=advice) as caught:
+        round_trip([value], task_with_path("shop.send", json_only=json_only))
+
+    assert ("a set" in str(caught.value)) is isinstance(value, frozenset)
