@@ -25,13 +25,14 @@ MAX_SECONDS = 10**7
 MAX_DAYS = 100_000
 
 
-def int_parser(minimum: int, maximum: int) -> Callable[[str], int]:
-    """Return a parser of whole numbers between two bounds."""
+def int_parser(minimum: int, maximum: int, unit: str = "") -> Callable[[str], int]:
+    """Return a parser of whole numbers between two bounds. ``unit`` appears in its messages."""
+    kind = f"a whole number of {unit}" if unit else "a whole number"
 
     def parse(text: str) -> int:
         if not (text.isascii() and text.isdecimal() and minimum <= int(text) <= maximum):
             raise argparse.ArgumentTypeError(
-                f"must be a whole number between {minimum:,} and {maximum:,}, got {text!r}."
+                f"must be {kind} between {minimum:,} and {maximum:,}, got {text!r}."
             )
         return int(text)
 

@@ -86,7 +86,7 @@ class Command(ShardOutageTolerantCommand):
         )
         add(
             "--max-memory",
-            type=int_parser(1, MAX_MEGABYTES),
+            type=int_parser(1, MAX_MEGABYTES, "megabytes"),
             metavar="MB",
             help="Apply the messages that have arrived and exit with 0 above this many megabytes of memory.",
         )

@@ -407,8 +407,9 @@ def test_multiple_processes_are_refused_under_call_command():
     [
         ("--processes", "0", "must be a whole number between 1 and 256, got '0'"),
         ("--processes", "many", "must be a whole number between 1 and 256, got 'many'"),
-        ("--max-memory", "0", "must be a whole number between 1 and 1,048,576, got '0'"),
-        ("--max-memory", "1.5", "must be a whole number between 1 and 1,048,576, got '1.5'"),
+        ("--max-memory", "0", "must be a whole number of megabytes between 1 and 1,048,576, got '0'"),
+        ("--max-memory", "1.5", "must be a whole number of megabytes between 1 and 1,048,576, got '1.5'"),
+        ("--max-memory", "512M", "must be a whole number of megabytes between 1 and 1,048,576, got '512M'"),
     ],
 )
 def test_invalid_processes_and_max_memory_values_are_refused(option, value, rule):
