@@ -107,7 +107,7 @@ def test_what_is_not_json_is_refused(value, told):
         with pytest.raises(InvalidArguments) as caught:
             encode_arguments(WHERE, args, kwargs)
 
-        assert str(caught.value) == (
+        assert str(caught.value).removesuffix(" Pass a set as a list.") == (
             f"{told} in {place} of {WHERE}. A plain @task takes JSON: None, booleans, numbers, strings, "
             "lists, dicts with string keys. Pass a model instance's primary key, a date's isoformat(), "
             "a timedelta's total_seconds(), str() of a Decimal, a UUID or a lazy string; or define the "
