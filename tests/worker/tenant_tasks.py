@@ -55,6 +55,8 @@ def deactivate_tenant(task_result, **_):
     if tenant == "finish hangs":
         append_line(f"{folder}/journal", "finish hangs")
         wait_until(Path(folder, "go").exists)
+    if tenant == "start writes":
+        Entry.objects.get(key="by the receiver")
     if tenant is not None:
         in_context.reset(tokens.pop(task_result.id))
         del in_thread.tenant, in_asgiref.tenant
@@ -99,6 +101,11 @@ def wait_for_go_file(folder, tenant):
     append_line(f"{folder}/waiting", str(tenant))
     wait_until(Path(folder, "go").exists)
     return active_tenants()
+
+
+@task
+async def wait_for_go_file_async(folder, tenant):
+    await asyncio.to_thread(wait_for_go_file.func, folder, tenant)
 
 
 @task

@@ -4,6 +4,7 @@ import json
 import signal
 
 import pytest
+from django.db import connections
 
 from django_backwave import JobState
 from django_backwave.core.policy import Backoff
@@ -13,6 +14,7 @@ from tests.store.races import rows_locked
 from tests.support import processes
 from tests.support.factories import ready_job
 from tests.support.processes import read_journal, wait_until
+from tests.worker.database_servers import query_column, server_environment
 from tests.worker.support import reload_job, wait_for_state
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
@@ -20,6 +22,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
 MODULE = "tests.worker.tenant_tasks"
 NO_TENANT = [None, None, None]
 REPORTING_TASKS = ["report_tenants", "report_tenants_async"]
+WAITING_TASKS = ["wait_for_go_file", "wait_for_go_file_async"]
 
 
 def environment_with(options):
@@ -38,9 +41,9 @@ def drain(options=None, concurrency=1):
     return process
 
 
-def running_worker(concurrency=1, **more):
+def running_worker(*arguments, concurrency=1, **more):
     return processes.worker(
-        f"--concurrency={concurrency}", **environment_with({"inline_signals": True}), **more
+        f"--concurrency={concurrency}", *arguments, **environment_with({"inline_signals": True}), **more
     )
 
 
@@ -241,3 +244,50 @@ def test_task_that_ends_during_a_shutdown_still_sends_task_finished(enqueue, jou
         assert process.wait() == 0
 
     assert journal()[-1] == "deactivated acme: SUCCESSFUL, stored as SUCCESSFUL"
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("name", WAITING_TASKS)
+def test_receiver_of_task_finished_can_query_if_the_database_restarts_before_the_settle(
+    server, server_alias, enqueue, journal, tmp_path, name
+):
+    Entry.objects.using(server_alias).all().delete()
+    job = enqueue(name, "start writes", using=server_alias)
+    # Otherwise a slow restart would hide the dead connection, which is closed once it counts as idle.
+    overrides = {"django_backwave.worker.database.slot_connections.IDLE_TIMEOUT_SECONDS": 3600}
+
+    with running_worker(overrides=overrides, **server_environment(server)) as process:
+        wait_until((tmp_path / "waiting").exists)
+        query_column(server_alias, "BEGIN")
+        query_column(server_alias, f"LOCK TABLE {Job._meta.db_table}")
+        (tmp_path / "go").touch()
+        wait_until(lambda: query_column(server_alias, "SELECT 1 FROM pg_locks WHERE NOT granted"))
+        server.restart("immediate")
+        connections[server_alias].close()
+        process.wait_for("action=attempt_ended", f"job={job.pk}")
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+
+    assert journal()[1:] == ["deactivated start writes: SUCCESSFUL, stored as SUCCESSFUL"]
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("name", WAITING_TASKS)
+def test_shutdown_ends_although_a_slot_waits_for_a_database_that_is_down(
+    server, server_alias, enqueue, journal, tmp_path, name
+):
+    enqueue(name, "acme", using=server_alias)
+
+    with running_worker("--shutdown-timeout=1", **server_environment(server)) as process:
+        wait_until((tmp_path / "waiting").exists)
+        server.stop()
+        try:
+            (tmp_path / "go").touch()
+            process.wait_for("action=database_trouble")
+            process.send(signal.SIGTERM)
+            process.wait()
+        finally:
+            server.start()
+
+    assert process.lines_with("action=worker_stopped")
+    assert journal() == ["activated acme"]

@@ -123,6 +123,12 @@ def close_all() -> None:
     connections.close_all()
 
 
+def drop_dead_connections() -> None:
+    """Reclaim this thread's connections, and drop those that don't work or predate an outage."""
+    slot_connections.reclaim_lent_connections()
+    _drop_connections_unless(lambda each: not known.needs_replacement(each) and known.is_usable(each))
+
+
 def _drop_connections_unless(check: Callable[[Any], bool]) -> None:
     for connection in known.open_in_this_thread():
         if not _passes_check(check, connection):
