@@ -291,3 +291,17 @@ def test_shutdown_ends_although_a_slot_waits_for_a_database_that_is_down(
 
     assert process.lines_with("action=worker_stopped")
     assert journal() == ["activated acme"]
+
+
+def test_async_task_that_is_cancelled_during_its_receivers_deactivates_its_tenant(enqueue, journal, tmp_path):
+    enqueue("report_tenants_async", "start hangs", max_attempts=1)
+
+    with running_worker(concurrency=2) as process:
+        wait_until(journal)
+        wait_for_state(enqueue("cancel_all_asyncio_tasks", None), JobState.SUCCEEDED)
+        (tmp_path / "go").touch()
+        process.wait_for("action=attempt_ended", "report_tenants_async")
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+
+    assert journal() == ["activated start hangs", "deactivated start hangs: FAILED, stored as FAILED"]

@@ -6,6 +6,7 @@ must come in the same thread and ``Context``, or the slot's next job would inher
 
 import threading
 from collections.abc import Callable
+from contextvars import Context
 
 from django_backwave.worker.running import stray_loops
 
@@ -16,7 +17,8 @@ RECHECK_SECONDS = 0.5
 class EndInSlot:
     """The handover between the thread that settles an attempt, and the slot that waits for that settle."""
 
-    def __init__(self) -> None:
+    def __init__(self, context: Context) -> None:
+        self.context = context  # the one in which the receivers of ``task_started`` have run
         self._report_end: Callable[[], bool] | None = None
         self._settled = threading.Event()
         self._reported = threading.Event()
