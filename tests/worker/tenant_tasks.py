@@ -17,6 +17,7 @@ from django.dispatch import receiver
 from django_backwave import Snooze, job
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.compat import task, task_finished, task_started
+from django_backwave.store.settle.atomic import sqlite_writer_lock
 from tests.app.models import Entry
 from tests.support.processes import append_line, wait_until
 
@@ -106,6 +107,12 @@ def wait_for_go_file(folder, tenant):
 @task
 async def wait_for_go_file_async(folder, tenant):
     await asyncio.to_thread(wait_for_go_file.func, folder, tenant)
+
+
+@task
+def keep_atomic_jobs_waiting(folder, tenant):
+    with sqlite_writer_lock("default", waits=lambda: None):
+        wait_for_go_file.func(folder, tenant)
 
 
 @task

@@ -305,3 +305,23 @@ def test_async_task_that_is_cancelled_during_its_receivers_deactivates_its_tenan
         assert process.wait() == 0
 
     assert journal() == ["activated start hangs", "deactivated start hangs: FAILED, stored as FAILED"]
+
+
+@pytest.mark.only_on("sqlite")
+def test_atomic_task_that_is_handed_back_finishes_once_and_leaves_no_tenant(enqueue, journal, tmp_path):
+    overrides = {"django_backwave.worker.running.execution.HAND_BACK_AFTER_SECONDS": 0}
+    enqueue("keep_atomic_jobs_waiting", None)
+
+    with running_worker(concurrency=2, overrides=overrides) as process:
+        wait_until((tmp_path / "waiting").exists)
+        job = enqueue("write_atomically", "acme")
+        process.wait_for(f"job={job.pk}", "outcome=released")
+        in_same_slot = wait_for_state(enqueue("report_tenants", None, priority=1), JobState.SUCCEEDED)
+        (tmp_path / "go").touch()
+        assert wait_for_state(job, JobState.SUCCEEDED).output == ["acme", "acme", "acme", True]
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+
+    assert in_same_slot.output == NO_TENANT
+    assert journal().count("activated acme") > 1
+    assert sum(line.startswith("deactivated") for line in journal()) == 1
