@@ -1,5 +1,6 @@
 """Reads the project's own source files, to find jobs in modules that were never imported."""
 
+import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -31,8 +32,7 @@ def read_modules() -> Iterator[tuple[str, str]]:
         yield from _read_package(app_names[root], root, skips=app_names.__contains__)
     for name, root in _settings_package():
         if is_project_path(root) and not any(root.is_relative_to(app) for app in app_names):
-            # An app that is not installed may be meant for another environment, so its jobs are not missed.
-            yield from _read_package(name, root, skips=lambda folder: folder in app_names or _is_app(folder))
+            yield from _read_package(name, root, skips=lambda each: each in app_names or _stands_alone(each))
 
 
 def _settings_package() -> Iterator[tuple[str, Path]]:
@@ -43,13 +43,22 @@ def _settings_package() -> Iterator[tuple[str, Path]]:
     parents = (getattr(settings, "SETTINGS_MODULE", None) or "").split(".")[:-1]
     name = ".".join(takewhile(lambda part: part != "settings", parents))
     for folder in map(Path, getattr(sys.modules.get(name), "__path__", ())):
-        is_on_import_path = any(folder.resolve() == Path(entry).resolve() for entry in sys.path)
-        if not (is_on_import_path or (folder / "manage.py").exists()):
+        if not (_is_on_import_path(folder) or (folder / "manage.py").exists()):
             yield name, folder
 
 
-def _is_app(folder: Path) -> bool:
-    return any((folder / each).exists() for each in ("apps.py", "models.py", "models", "migrations"))
+def _stands_alone(folder: Path) -> bool:
+    """Whether a folder in the settings' package must not be searched as a part of that package.
+
+    An app that is not installed may be meant for another environment. The modules in a folder on the import
+    path are imported under other names.
+    """
+    is_app = any((folder / each).exists() for each in ("apps.py", "models.py", "models", "migrations"))
+    return is_app or _is_on_import_path(folder)
+
+
+def _is_on_import_path(folder: Path) -> bool:
+    return os.path.realpath(folder) in map(os.path.realpath, sys.path)
 
 
 def _read_package(name: str, root: Path, *, skips: Callable[[Path], bool]) -> Iterator[tuple[str, str]]:

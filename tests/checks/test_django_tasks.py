@@ -5,6 +5,7 @@ from importlib import import_module
 from types import ModuleType
 
 import pytest
+from django.conf import UserSettingsHolder
 from django.core.checks import INFO
 from django.dispatch import Signal
 
@@ -36,7 +37,8 @@ def make_project(settings, monkeypatch, tmp_path):
             write(name, "")
         for name in task_files:
             write(name, TASK_SOURCE)
-        settings.SETTINGS_MODULE = import_module(settings_module).__name__
+        # Each later override of a setting would hide a value that was set in the usual way.
+        monkeypatch.setattr(UserSettingsHolder, "SETTINGS_MODULE", import_module(settings_module).__name__)
 
     yield make
     for name in [name for name in sys.modules if name.startswith("mysite_x")]:
@@ -74,6 +76,16 @@ def test_other_service_under_the_same_top_level_package_is_not_searched(make_pro
     make_project("mysite_x.web.settings", "mysite_x/web/tasks.py", "mysite_x/billing/tasks.py")
 
     assert modules_in_w001() == ["mysite_x.web.tasks"]
+
+
+def test_folder_on_the_import_path_is_not_searched_under_the_settings_package(
+    settings, make_project, monkeypatch, tmp_path
+):
+    make_project("mysite_x.settings", "mysite_x/lib/mysite_x_mail.py")
+    monkeypatch.syspath_prepend(tmp_path / "mysite_x" / "lib")
+    settings.BACKWAVE = {"MODULES": ["mysite_x_mail"]}
+
+    assert modules_in_w001() == []
 
 
 def test_app_in_the_settings_package_is_searched_once_and_only_if_it_is_installed(settings, make_project):
