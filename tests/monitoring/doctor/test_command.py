@@ -90,7 +90,7 @@ def test_json_has_every_check():
     told = json.loads(out)
 
     assert told["exit_code"] == code == 2
-    assert len(told["checks"]) == 43
+    assert len(told["checks"]) == 44
     [failures] = [check for check in told["checks"] if check["severity"] == "error"]
     assert failures["check"] == "failures"
     assert {*failures} == {"check", "severity", "text", "remedy"}
@@ -100,7 +100,7 @@ def test_verbosity_two_shows_what_was_fine_and_what_is_not_available():
     out, _ = run_doctor("--verbosity", "2")
 
     assert "ok: outcomes: nothing found\n" in out
-    assert len(out.splitlines()) == 43
+    assert len(out.splitlines()) == 44
 
 
 def test_thresholds_can_be_given():
