@@ -18,6 +18,18 @@ def database_to_read(rows: Any) -> str:
     return str(rows._db or router.db_for_write(rows.model, **rows._hints))
 
 
+def _locks_rows(rows: Any) -> bool:
+    """Whether a queryset, or that of one of its prefetches, has ``select_for_update()``."""
+    prefetched = (
+        queryset
+        for lookup in rows._prefetch_related_lookups
+        # A GenericPrefetch has several querysets, and a plain name has none.
+        for queryset in getattr(lookup, "querysets", None) or [getattr(lookup, "queryset", None)]
+        if isinstance(queryset, QuerySet)
+    )
+    return bool(rows.query.select_for_update) or any(map(_locks_rows, prefetched))
+
+
 class KeysetPager:
     """Pages through a queryset. Only the database orders keys, so any collation works."""
 
@@ -28,7 +40,7 @@ class KeysetPager:
         self._fields = meta.pk_fields
         self.model_class: type[Model] = rows.model
         self.using = database_to_read(rows)
-        self.locks_rows = bool(rows.query.select_for_update)
+        self.locks_rows = _locks_rows(rows)
         self._rows = rows.using(self.using).order_by(*self.columns)
 
     def read_count_and_last_key(self) -> tuple[int, RowKey]:

@@ -1,7 +1,9 @@
 """After an interruption, a loop records its rows one by one, but reads them in pages."""
 
 import pytest
+from django.contrib.auth.models import Group, User
 from django.db import connection
+from django.db.models import Prefetch
 from django.test.utils import CaptureQueriesContext
 
 from tests.app.models import Account
@@ -65,3 +67,24 @@ def test_a_replay_visits_the_rows_that_matched_when_their_batch_was_read(workflo
     workflow.start(loop_over(create_accounts(12).filter(cents=0), send_letter))
 
     assert workflow.end == ("succeeded", 12)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_retry_reads_row_by_row_if_a_prefetch_locks_its_rows(plain_workflow, is_nested):
+    group, errors, seen = Group.objects.create(name="0"), [OSError()], []
+    group.user_set.set([User.objects.create(username=name) for name in "abc"])
+    lookup = Prefetch("groups", Group.objects.select_for_update())
+    if is_nested:
+        members = Prefetch("user_set", User.objects.select_for_update())
+        lookup = Prefetch("groups", Group.objects.prefetch_related(members))
+
+    def count_up(user):
+        if errors:
+            raise errors.pop()
+        [own_group] = user.groups.all()
+        seen.append(own_group.name)
+        Group.objects.update(name=str(len(seen)))
+
+    plain_workflow.start(loop_over(User.objects.prefetch_related(lookup), count_up, atomic=True), until=DAY)
+
+    assert seen == ["0", "1", "2"]
