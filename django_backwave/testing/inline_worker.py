@@ -27,6 +27,7 @@ from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.work import Claimed
 from django_backwave.features.logs import store as logs
 from django_backwave.features.logs.attempt_log import AttemptLog
+from django_backwave.features.steps.loop_replay import InterruptedPages
 from django_backwave.features.steps.store import events
 from django_backwave.models import JobSequence
 from django_backwave.store import sequences
@@ -177,6 +178,7 @@ class _InlineWorker:
         self._limit = limit
         self._runs = runs
         self._replay = replay
+        self._interrupted_pages: InterruptedPages = {}
         self._name = new_name()
         self.using = using
         self._link = MessageRecorder()
@@ -308,7 +310,12 @@ class _InlineWorker:
         Return the Run, the outcome that the attempt reported, and the step errors that the handler caught.
         """
         attempt = InlineAttempt(
-            job, self._name, using=self.using, began=self._reporter.report_started, replays=self._replay
+            job,
+            self._name,
+            using=self.using,
+            began=self._reporter.report_started,
+            replays=self._replay,
+            interrupted_pages=self._interrupted_pages,
         )
         log = attempt.log = AttemptLog(job, lambda *_: None, keeps_all=conf.log_storage_mode() == "all")
         context = self._startup.copy_for_job(self._base)

@@ -6,7 +6,8 @@
 - ``loops.py`` runs ``context.each()``, over the pages that ``keyset.py`` reads. ``loop_validation.py``
   checks its arguments, ``loop_position.py`` defines what its mark stores, and ``loop_callbacks.py`` adapts
   its ``on_commit`` callbacks. ``loop_filters.py`` inspects its queryset's filters. ``loop_warnings.py``
-  logs its function's likely mistakes, helped by ``loop_created_rows.py``.
+  logs its function's likely mistakes, helped by ``loop_created_rows.py``. ``loop_replay.py`` serves
+  ``run_jobs(replay=True)``.
 - ``marks.py`` reads and writes the attempt's marks, and ``values.py`` encodes the results.
   ``caught_errors.py`` reports a step's failure that the handler has caught.
 - Three modules keep a replay safe: ``call_fingerprints.py`` compares the arguments of steps in loops,

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from django.core.exceptions import ValidationError
+from django.core.exceptions import EmptyResultSet, ValidationError
 from django.db import connections, router
 from django.db.models import Model, Q, QuerySet
 
@@ -58,6 +58,13 @@ class KeysetPager:
         """Return the next rows by their keys. A row that a join repeats is returned once."""
         rows = self._rows.filter(self._compare("lte", last), self._compare("gt", after) if after else Q())
         return {self._key_of(row): row for row in rows[:size]}
+
+    def describe_query(self) -> str:
+        """Return a text that differs between querysets whose SQL or parameters differ."""
+        try:
+            return repr(self._rows.all().query.get_compiler(self.using).as_sql())
+        except EmptyResultSet:
+            return ""
 
     def _key_of(self, row: Model) -> RowKey:
         return tuple([str(field.value_to_string(row)) for field in self._fields])

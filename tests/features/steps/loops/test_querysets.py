@@ -103,10 +103,9 @@ def test_a_loop_that_feeds_itself_fails_and_a_requeue_continues(plain_workflow):
         if account.pk == 1:
             Account.objects.filter(pk__gt=1).update(cents=1)
 
-    create_accounts(2000).filter(pk__in=[1, 2000]).update(cents=1)
-    plain_workflow.replay = True
+    create_accounts(2000).filter(pk__in=[*range(1, 51), 2000]).update(cents=1)
     plain_workflow.start(loop_over(ACCOUNTS.filter(cents=1), add_accounts, batch_size=50))
-    assert "The loop began with 2 rows and has met 1,0" in plain_workflow.end[1]
+    assert "The loop began with 51 rows and has met 1,5" in plain_workflow.end[1]
 
     operations.requeue([plain_workflow.result.id])
     plain_workflow.run()

@@ -7,7 +7,7 @@ from django.db.models import Prefetch
 from django.test.utils import CaptureQueriesContext
 
 from tests.app.models import Account
-from tests.features.steps.loops.support import balances, create_accounts, credit, credit_then_raise, loop_over
+from tests.features.steps.loops.support import balances, create_accounts, credit_then_raise, loop_over
 from tests.features.steps.support import DAY
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
@@ -58,15 +58,30 @@ def test_whole_batches_follow_the_single_rows_without_a_gap_or_a_repeat(plain_wo
     assert (plain_workflow.end, balances()) == (("succeeded", 17), [1] * 17)
 
 
-def test_a_replay_visits_the_rows_that_matched_when_their_batch_was_read(workflow):
-    def send_letter(account):
-        credit(account)
-        if account.pk == 2:
-            Account.objects.filter(pk__gt=2).update(cents=1)
+@pytest.mark.parametrize(("batch_size", "letters"), [(500, 12), (3, 9)])
+def test_a_replay_visits_the_same_rows_as_a_worker(workflow, batch_size, letters):
+    def send_letter_to_household(account):
+        first = account.pk - (account.pk - 1) % 4
+        Account.objects.filter(pk__range=(first, first + 3)).update(cents=1)
 
-    workflow.start(loop_over(create_accounts(12).filter(cents=0), send_letter))
+    unsent = create_accounts(12).filter(cents=0)
+    workflow.start(loop_over(unsent, send_letter_to_household, batch_size=batch_size))
 
-    assert workflow.end == ("succeeded", 12)
+    assert workflow.end == ("succeeded", letters)
+
+
+@pytest.mark.parametrize(("later_keys", "visited"), [([1, 3], [1, 3]), ([], [1])])
+def test_a_replay_shows_that_the_handler_builds_another_query(plain_workflow, later_keys, visited):
+    accounts, keys, seen = create_accounts(3), [[1, 2, 3]], []
+    plain_workflow.replay = True
+
+    def handler(context):
+        rows = accounts.filter(pk__in=keys.pop() if keys else later_keys)
+        return context.each("book", rows, lambda account: seen.append(account.pk))
+
+    plain_workflow.start(handler)
+
+    assert seen == visited
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
