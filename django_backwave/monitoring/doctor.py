@@ -46,6 +46,8 @@ def run_all_checks(
     rule_groups = [
         CheckGroup((check,), partial(_check_rules, check, metrics, other_metrics, limits))
         for check in RULE_CHECKS
+        # The doctor also runs where no worker is expected, as before a deploy, so this check is opt-in.
+        if check != "no-worker" or conf.allowed_worker_gap()
     ]
     rule_groups.append(CheckGroup(("undeclared-steps",), partial(_check_steps, known, limits, using)))
     if conf.value("ENCRYPTION_KEYS"):

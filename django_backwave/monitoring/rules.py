@@ -47,7 +47,7 @@ RULES = {
     "lapsed": Rule("late", "max_due_age", "lapsed-leases", findings.find_expired_leases),
     "stranded": Rule("held", "max_due_age", "stranded-children", findings.find_stranded_children),
     "untold": Rule("late", "max_due_age", "untold-children", findings.find_children_of_ended_parents),
-    "no-worker": Rule("unserved", "no_worker", None, findings.find_missing_worker),
+    "no-worker": Rule("unserved", "no_worker", "no-worker", findings.find_missing_worker),
     "unserved": Rule("unserved", "require_served", "unserved-queues", findings.find_unserved_queues),
     "unserved-lane": Rule("unserved", "require_served", "unserved-lanes", findings.find_unserved_lanes),
     "unserved-name": Rule("unserved", "require_served", "unserved-names", findings.find_unserved_names),

@@ -9,6 +9,8 @@ from django_backwave.alerts.poll import poll_alerts
 from django_backwave.checks import check_settings
 from django_backwave.features.schedules.declared import declared_rules
 from django_backwave.monitoring import health, needs_attention
+from django_backwave.monitoring.doctor import RULE_CHECKS, run_all_checks
+from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store.running.heartbeat import unregister_worker
 from django_backwave.store.running.last_worker import record_worker_exit
@@ -32,6 +34,11 @@ def allow_fifteen_minutes(inbox, settings):
 
 def overview_rules():
     return [each.rule for each in needs_attention.overview_concerns(Metrics("default"))]
+
+
+def doctor_warnings():
+    results = run_all_checks(known=[send_receipt.job_name], using="default")
+    return [each.check for each in results if each.check in RULE_CHECKS and each.severity is not Severity.OK]
 
 
 def run_worker_from_cron(inbox, clock, scheduler=None, queues=None):
@@ -72,6 +79,24 @@ def test_the_alert_is_resolved_when_cron_runs_again(inbox, clock):
     clock.advance(seconds=300)
 
     assert [each.is_all_clear for each in run_worker_from_cron(inbox, clock)] == [True]
+
+
+def test_the_doctor_is_silent_between_runs_and_reports_a_stopped_cron(inbox, clock):
+    run_worker_from_cron(inbox, clock)
+    waiting = send_receipt.enqueue()
+    clock.advance(seconds=890)
+    assert doctor_warnings() == []
+
+    waiting.cancel()
+    clock.advance(seconds=20)
+    assert doctor_warnings() == ["no-worker"]
+
+
+@pytest.mark.parametrize("thresholds", [{}, {"max_without_worker": None}])
+def test_the_doctor_expects_no_worker_without_the_threshold(settings, thresholds):
+    settings.BACKWAVE |= {"THRESHOLDS": thresholds}
+
+    assert doctor_warnings() == []
 
 
 def test_a_queue_that_no_run_serves_is_reported_once(inbox, clock):
