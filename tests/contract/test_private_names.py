@@ -80,6 +80,7 @@ OF_INSTANCES = [
     (ThreadPoolExecutor, "_max_workers _threads", "closing the connections of an executor's threads"),
     (transaction.atomic, "_from_testcase", "telling a test's transaction from the application's"),
     (Job.objects.all, "_db _hints _iterable_class", "a loop's database, and the type of its rows"),
+    (Job.objects.all, "_prefetch_related_lookups", "whether a loop's prefetches lock rows"),
     (
         lambda: Job.objects.all().query,
         "alias_map annotations combinator distinct_fields extra_order_by order_by select_for_update "
