@@ -5,8 +5,9 @@ import logging
 import re
 from collections import OrderedDict
 from collections.abc import Iterator
-from contextlib import suppress
 from contextvars import ContextVar
+from functools import wraps
+from typing import Any
 from urllib.parse import quote, quote_plus
 
 from django_backwave.core.jsontext import SECRET_PLACEHOLDER
@@ -23,8 +24,6 @@ type SpellingsByText = OrderedDict[str, frozenset[str]]
 #: What the attempt in this context has seen: first the secrets of its job's arguments, steps and events, and
 #: then the others that it has used last. Copies of the context share both. A plain tuple costs a job no call.
 seen_secrets = ContextVar[tuple[SpellingsByText, SpellingsByText] | None]("backwave_masked", default=None)
-
-_FORMATTER = logging.Formatter()
 
 
 def remember_secret(text: str, *, is_jobs_own: bool = False) -> None:
@@ -54,17 +53,19 @@ def mask_secrets(text: str) -> str:
     return re.sub("|".join(map(re.escape, longest_first)), SECRET_PLACEHOLDER, text)
 
 
-def mask_traceback(record: logging.LogRecord) -> None:
-    """If a record's traceback has a secret, put a masked copy into ``exc_text``, which formatters print.
+def mask_formatted_tracebacks() -> None:
+    """Make log formatters mask the tracebacks that they put into a record's ``exc_text``. Call this once.
 
-    Error trackers need the real exception, so ``exc_info`` stays.
+    Setting ``exc_text`` in advance would bypass a project's filter that drops ``exc_info``, and its formatter
+    that redacts other data. ``exc_info`` stays, because error trackers need the real exception.
     """
-    if not (record.exc_info and any(seen_secrets.get() or ())):
-        return
-    with suppress(Exception):  # the log handler reports an exception that can't be formatted
-        text = record.exc_text or _FORMATTER.formatException(record.exc_info)
-        if (masked := mask_secrets(text)) != text:
-            record.exc_text = masked
+    original = logging.Formatter.formatException
+
+    @wraps(original)
+    def format_exception(self: logging.Formatter, *args: Any, **kwargs: Any) -> str:
+        return mask_secrets(original(self, *args, **kwargs))
+
+    logging.Formatter.formatException = format_exception  # type: ignore[method-assign]
 
 
 def _spellings(plain: str) -> Iterator[str]:

@@ -14,7 +14,7 @@ from django.conf import settings
 from django.utils.log import AdminEmailHandler
 
 from django_backwave.base.internal_signals import reporting_attempt
-from django_backwave.base.masking import mask_traceback
+from django_backwave.base.masking import mask_formatted_tracebacks
 from django_backwave.client import registry
 from django_backwave.features.logs import text
 from django_backwave.worker.logger_guard import GUARDED_PREFIXES
@@ -75,11 +75,12 @@ def _unconfigured_job_loggers() -> list[logging.Logger]:
 
 
 @cache
-def patch_call_handlers() -> None:  # noqa: C901 - helpers would cost each log line another call
+def patch_call_handlers() -> None:
     """Capture jobs' records, and mask the secrets in their tracebacks.
 
     This also keeps an outage of a log handler's server from interrupting the worker.
     """
+    mask_formatted_tracebacks()
     original = logging.Logger.callHandlers
 
     def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
@@ -95,8 +96,6 @@ def patch_call_handlers() -> None:  # noqa: C901 - helpers would cost each log l
                 }
             for function in before_handlers:
                 function()
-        if record.exc_info:
-            mask_traceback(record)
         if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _CAPTURE_ONLY_LEVEL:
             # Call the project's handlers before storing the record, because their filters may remove secrets.
             try:

@@ -115,3 +115,30 @@ def test_traceback_without_a_secret_is_left_to_the_projects_formatter(define, ca
     run_jobs()
 
     assert "our own format" in caplog.text
+
+
+def test_filter_that_drops_the_exception_still_hides_a_traceback_with_a_secret(define, caplog, monkeypatch):
+    def drop_exception(record):
+        record.exc_info = None
+        return True
+
+    monkeypatch.setattr(caplog.handler, "filters", [drop_exception])
+    monkeypatch.setattr(logging.root, "handlers", [caplog.handler])
+    define("raise GiveUp('ana@example.com ' + value.reveal())").enqueue(Secret(MARKER))
+    run_jobs()
+
+    assert "action=attempt_ended" in caplog.text
+    assert "ana@example.com" not in caplog.text
+
+
+def test_formatter_that_redacts_other_data_gets_the_masked_traceback(define, caplog, monkeypatch):
+    class RedactingFormatter(logging.Formatter):
+        def formatException(self, ei):  # noqa: N802 - the name is that of the logging module
+            return super().formatException(ei).replace("ana@example.com", "[address]")
+
+    monkeypatch.setattr(caplog.handler, "formatter", RedactingFormatter())
+    monkeypatch.setattr(logging.root, "handlers", [caplog.handler])
+    define("raise GiveUp('ana@example.com ' + value.reveal())").enqueue(Secret(MARKER))
+    run_jobs()
+
+    assert "GiveUp: [address] Secret(…)" in caplog.text
