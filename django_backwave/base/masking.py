@@ -59,12 +59,21 @@ def mask_formatted_tracebacks() -> None:
     Setting ``exc_text`` in advance would bypass a project's filter that drops ``exc_info``, and its formatter
     that redacts other data. ``exc_info`` stays, because error trackers need the real exception.
     """
-    original = logging.Formatter.formatException
+    original_format, original_format_exception = logging.Formatter.format, logging.Formatter.formatException
 
-    @wraps(original)
+    @wraps(original_format)
+    def format_record(self: logging.Formatter, record: logging.LogRecord) -> str:
+        # This covers a subclass with a ``formatException()`` of its own, such as colorlog's.
+        if record.exc_info and any(seen_secrets.get() or ()):
+            record.exc_text = mask_secrets(record.exc_text or self.formatException(record.exc_info) or "")
+        return original_format(self, record)
+
+    @wraps(original_format_exception)
     def format_exception(self: logging.Formatter, *args: Any, **kwargs: Any) -> str:
-        return mask_secrets(original(self, *args, **kwargs))
+        # This covers a subclass with a ``format()`` of its own, such as python-json-logger's.
+        return mask_secrets(original_format_exception(self, *args, **kwargs))
 
+    logging.Formatter.format = format_record  # type: ignore[method-assign]
     logging.Formatter.formatException = format_exception  # type: ignore[method-assign]
 
 

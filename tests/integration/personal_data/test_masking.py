@@ -142,3 +142,13 @@ def test_formatter_that_redacts_other_data_gets_the_masked_traceback(define, cap
     run_jobs()
 
     assert "GiveUp: [address] Secret(…)" in caplog.text
+
+
+def test_formatter_that_renders_the_traceback_itself_prints_no_secret(define, caplog, monkeypatch):
+    monkeypatch.setattr(caplog.handler.formatter, "formatException", lambda info: f"in colour: {info[1]}")
+    monkeypatch.setattr(logging.root, "handlers", [caplog.handler])
+    define("raise GiveUp(value.reveal())").enqueue(Secret(MARKER))
+    run_jobs()
+
+    assert "in colour: Secret(…)" in caplog.text
+    assert MARKER not in caplog.text
