@@ -33,10 +33,12 @@ class CeleryProjectConfig:
             if self.source:
                 app.config_from_object(SimpleNamespace(**self.places[self.source]), namespace=self.namespace)
             app.conf.update(self.in_code)
-            return [
-                each.hint
-                for each in (*celery_app._check_broker(app), *celery_app._check_unsupported_features(app))
-            ]
+            checks = (
+                celery_app._check_broker,
+                celery_app._check_result_backend,
+                celery_app._check_unsupported_features,
+            )
+            return [each.hint for check in checks for each in check(app)]
 
     def follow(self, hint):
         value = "backwave://" if '"backwave://"' in hint else "cache+memory://"
