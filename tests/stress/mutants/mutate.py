@@ -726,7 +726,12 @@ LOOPS = [
         ("position past unfinished rows", "loops", "len(keys), keys[-1])", "len(keys), list(page)[-1])"),
         ("commits half of a row", "loops", "if self._atomic or not finished", "if not finished"),
         ("repeats the rows before an error", "loops", "if self._atomic or not finished", "if True"),
-        ("resumed with a whole batch", "loops", "if was_interrupted else 0", "if False else 0"),
+        (
+            "resumed with a whole batch",
+            "loops",
+            "(was_interrupted or interrupts_for_test)",
+            "interrupts_for_test",
+        ),
         ("ignores a stop within a batch", "loops", "until or self._is_asked_to_stop()", "until"),
         ("without its last row", "keyset", '"lte", last', '"lt", last'),
     )
