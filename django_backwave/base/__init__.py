@@ -5,4 +5,5 @@
 - ``internal_signals.py`` has the private signals for ``contrib``.
 - ``task_receivers.py`` checks whether Django's task signals have receivers.
 - ``admin_emails.py`` reads the ``ADMINS`` setting for alerts and their system check.
+- ``views.py`` keeps ``ATOMIC_REQUESTS`` away from a view.
 """

@@ -40,7 +40,8 @@ from django_backwave.logs import get_logger
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import is_outage, one_line_message
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.transactions import closing_lost_connection, take_sqlite_write_lock
+from django_backwave.store.database.sqlite_write_lock import take_sqlite_write_lock
+from django_backwave.store.database.transactions import closing_lost_connection
 from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.store.enqueue import outbox as store
 from django_backwave.store.enqueue.enqueue import refuse_expiry_before_due

@@ -12,8 +12,9 @@ from django.db.models import Model
 from django_backwave import conf, shards
 from django_backwave.core.bridge import DELIVER
 from django_backwave.exceptions import ForeignTransaction, InvalidShard
+from django_backwave.store.database.on_commit import aliases_running_callbacks
 from django_backwave.store.database.open_transactions import caller_has_transaction
-from django_backwave.store.database.transactions import aliases_running_callbacks, take_sqlite_write_lock
+from django_backwave.store.database.sqlite_write_lock import take_sqlite_write_lock
 from django_backwave.store.database.unresponsive import fail_if_unresponsive
 
 #: The maximum number of job ids in one lookup query.

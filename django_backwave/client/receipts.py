@@ -18,10 +18,10 @@ from django_backwave.conf import jobs_database
 from django_backwave.core.operation import Confirmed, Disposition
 from django_backwave.store.database.errors import is_database_error, may_have_been_applied
 from django_backwave.store.database.open_transactions import caller_has_transaction, needs_commit
+from django_backwave.store.database.server import are_commits_durable
 from django_backwave.store.database.transactions import (
     PreparedFactory,
     TrackedEnqueue,
-    are_commits_durable,
     atomic_tracking_enqueues,
     close_if_lost,
     outcome_unknown_error,

@@ -22,7 +22,7 @@ from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidShard
 from django_backwave.store.database.aliases import is_alias_or_replica_of
 from django_backwave.store.database.open_transactions import caller_has_transaction
-from django_backwave.store.database.transactions import take_sqlite_write_lock
+from django_backwave.store.database.sqlite_write_lock import take_sqlite_write_lock
 
 
 def choose_database(task: AnyTask, job: NewJob, parents_shard: str | None = None) -> str:

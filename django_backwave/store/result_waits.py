@@ -15,7 +15,7 @@ from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import skip_locked, write_transaction
-from django_backwave.store.database.transactions import is_behind_pooler
+from django_backwave.store.database.server import is_behind_pooler
 
 #: The maximum number of listening connections per process. Further ``wait()`` calls poll instead.
 MAX_LISTENERS = 8

@@ -6,7 +6,7 @@ from django.http import HttpResponse
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
-from django_backwave.store.database.transactions import non_atomic_view
+from django_backwave.base.views import non_atomic_view
 
 
 def read_only_endpoint(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:

@@ -36,7 +36,7 @@ from django_backwave.exceptions import (
 )
 from django_backwave.models import Job
 from django_backwave.store.database.errors import may_have_been_applied
-from django_backwave.store.database.transactions import are_commits_durable
+from django_backwave.store.database.server import are_commits_durable
 from django_backwave.store.enqueue import enqueue as door
 from django_backwave.testing import run_jobs
 from tests.api import handlers

@@ -14,7 +14,7 @@ from django_backwave import system
 from django_backwave.conf import jobs_database
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_lock_timeout, one_line_message
-from django_backwave.store.database.transactions import take_sqlite_write_lock
+from django_backwave.store.database.sqlite_write_lock import take_sqlite_write_lock
 
 logger = get_logger("monitoring")
 

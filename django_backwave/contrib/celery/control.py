@@ -32,7 +32,7 @@ from django_backwave.core.user_input import SHORT_ID_LENGTH
 from django_backwave.logs import get_logger
 from django_backwave.models import Job, Worker
 from django_backwave.store.database import clock
-from django_backwave.store.database.transactions import take_sqlite_write_lock
+from django_backwave.store.database.sqlite_write_lock import take_sqlite_write_lock
 from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.store.operate import actions
 from django_backwave.store.reads.lookups import live_workers

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from traceback import walk_stack
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -20,11 +19,12 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_backwave.core.operation import Disposition
 from django_backwave.exceptions import EnqueueOutcomeUnknown
 from django_backwave.store.database.errors import is_database_error, may_have_been_applied
+from django_backwave.store.database.on_commit import on_commit_first
 from django_backwave.store.database.open_transactions import (
     caller_has_transaction,
-    is_testcase_block,
     needs_commit,
 )
+from django_backwave.store.database.sqlite_write_lock import take_sqlite_write_lock
 
 if TYPE_CHECKING:
     from django_backwave.client.prepared import PreparedEnqueue
@@ -32,43 +32,6 @@ if TYPE_CHECKING:
 #: A function that builds the ``PreparedEnqueue`` objects of an enqueue. They are built lazily, because only
 #: an ``EnqueueOutcomeUnknown`` error needs them.
 type PreparedFactory = Callable[[], list[PreparedEnqueue]]
-
-
-def aliases_running_callbacks(*, only_after_commit: bool = False) -> Iterator[str]:
-    """Yield the aliases whose ``on_commit`` callbacks are running, the innermost first.
-
-    ``only_after_commit`` leaves out callbacks that run without a preceding COMMIT: Django calls a callback
-    immediately if there is no transaction, and a test may capture callbacks and call them.
-
-    This inspects the call stack, because the connection's own flag stays set after a callback has failed.
-    """
-    for frame, _ in walk_stack(None):
-        match frame.f_code.co_qualname:
-            case "BaseDatabaseWrapper.run_and_clear_commit_hooks":
-                yield frame.f_locals["self"].alias
-            case "BaseDatabaseWrapper.on_commit" if not only_after_commit:
-                yield frame.f_locals["self"].alias
-            case "TestCase.captureOnCommitCallbacks" if not only_after_commit:
-                yield frame.f_locals["using"]
-
-
-def is_behind_pooler(connection: BaseDatabaseWrapper) -> bool:
-    """Whether PostgreSQL is behind a pooler, which may give each transaction another session."""
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT pg_backend_pid()")
-        # A pooler reports a made-up process id to the driver, so the two ids differ.
-        return bool(cursor.fetchone()[0] != connection.connection.info.backend_pid)
-
-
-def read_session_pid_and_age(raw: Any) -> tuple[int, float]:
-    """Return the process id and the age in seconds of the session that PostgreSQL's driver talks to."""
-    with raw.cursor() as cursor:
-        cursor.execute(
-            "SELECT pid, extract(epoch FROM clock_timestamp() - backend_start)::float8 "
-            "FROM pg_stat_activity WHERE pid = pg_backend_pid()"
-        )
-        pid, age = cursor.fetchone()
-    return pid, age
 
 
 def set_disposition(error: BaseException, disposition: Disposition) -> None:
@@ -105,37 +68,6 @@ def closing_lost_connection(using: str) -> Iterator[None]:
     except Exception as error:
         close_if_lost(error, connections[using])
         raise
-
-
-#: A no-op UPDATE, which makes SQLite take the write lock.
-_TAKE_WRITE_LOCK = 'UPDATE "django_backwave_job" SET "state" = "state" WHERE 0'
-
-
-def take_sqlite_write_lock(using: str) -> None:
-    """On SQLite, take the write lock for the open transaction, if there is one. Call it before any read.
-
-    SQLite waits for that lock only if the transaction has read nothing yet. Otherwise it fails immediately.
-    """
-    connection = connections[using]
-    if (
-        connection.vendor == "sqlite"
-        and needs_commit(connection)
-        and not _can_skip_sqlite_write_lock(connection)
-    ):
-        with connection.cursor() as cursor:
-            cursor.execute(_TAKE_WRITE_LOCK)
-
-
-def _can_skip_sqlite_write_lock(connection: BaseDatabaseWrapper) -> bool:
-    """Whether taking SQLite's write lock can be skipped.
-
-    It can if BEGIN has already taken the lock, or inside a TestCase, where an extra query would upset
-    ``assertNumQueries``.
-    """
-    if not connection.in_atomic_block or not connection.commit_on_exit:  # Django has sent no BEGIN
-        return False
-    mode = str(connection.settings_dict["OPTIONS"].get("transaction_mode")).upper()
-    return mode in ("IMMEDIATE", "EXCLUSIVE") or any(map(is_testcase_block, connection.atomic_blocks))
 
 
 class atomic_write(transaction.Atomic):  # noqa: N801 - lower case, because it is used like Django's atomic()
@@ -195,30 +127,9 @@ def _track_commit(
         raise
 
 
-def on_commit_first(connection: BaseDatabaseWrapper, callback: Callable[[], None]) -> None:
-    """Call ``callback`` as soon as the open transaction's COMMIT has succeeded. It must write nothing.
-
-    It runs before the application's callbacks, because any of them may fail, hang or open a transaction.
-    """
-    connection.run_on_commit.insert(0, (set(), callback, False))
-
-
 def _can_commit(connection: BaseDatabaseWrapper) -> bool:
     """Whether leaving the current block would keep its writes, instead of rolling them back."""
     return connection.in_atomic_block and not (connection.needs_rollback or connection.closed_in_transaction)
-
-
-def catch_on_commit_errors(using: str, failed: Callable[[BaseException], None]) -> None:
-    """Let each ``on_commit`` callback run even if an earlier one raises. Errors are passed to ``failed``."""
-
-    def run(callback: Callable[[], object]) -> None:
-        try:
-            callback()
-        except BaseException as error:
-            failed(error)
-
-    connection: Any = connections[using]
-    connection.run_on_commit = [(ids, partial(run, each), False) for ids, each, _ in connection.run_on_commit]
 
 
 class TrackedEnqueue:
@@ -328,37 +239,3 @@ def outcome_unknown_error(prepared: list[PreparedEnqueue], using: str) -> Enqueu
         f"find out{more}",
         prepared,
     )
-
-
-def are_commits_durable(using: str) -> bool:
-    """Whether a commit on this connection is on disk when it returns, by the database's settings.
-
-    Disks, replicas and file systems are not checked.
-    """
-    connection = connections[using]
-    with connection.cursor() as cursor:
-
-        def ask(sql: str) -> Any:
-            cursor.execute(sql)
-            return cursor.fetchone()[0]
-
-        match connection.vendor:
-            case "postgresql":
-                return bool(ask("SHOW fsync") == "on" and ask("SHOW synchronous_commit") != "off")
-            case "sqlite":
-                journal = ask("PRAGMA journal_mode")
-                return (
-                    journal not in ("memory", "off")
-                    and int(ask("PRAGMA synchronous")) >= _SQLITE_SYNCHRONOUS_FULL
-                )
-        return int(ask("SELECT @@innodb_flush_log_at_trx_commit")) == 1
-
-
-_SQLITE_SYNCHRONOUS_FULL = 2
-
-
-def non_atomic_view[View: Callable[..., Any]](view: View) -> View:
-    """Keep ATOMIC_REQUESTS from opening a transaction around a view, on every database."""
-    for alias in connections:
-        view = transaction.non_atomic_requests(using=alias)(view)
-    return view

@@ -25,7 +25,7 @@ from django_backwave.store.database.errors import (
 )
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.database.open_transactions import needs_commit
-from django_backwave.store.database.transactions import is_behind_pooler
+from django_backwave.store.database.server import is_behind_pooler
 from django_backwave.store.migrate.blockers import describe_remedy, describe_session, find_blocker
 
 #: How long a statement waits for its lock. On PostgreSQL this exceeds the one second after which the server

@@ -17,8 +17,8 @@ from django_backwave.client.context import JobContext
 from django_backwave.core.frozen_errors import real_error
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
+from django_backwave.store.database.on_commit import on_commit_first
 from django_backwave.store.database.open_transactions import is_testcase_block
-from django_backwave.store.database.transactions import on_commit_first
 from django_backwave.worker.running.errors import unwrap_group
 
 logger = get_logger("worker")
