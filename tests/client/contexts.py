@@ -6,8 +6,9 @@ from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
-from django_backwave.client.context import JobContext, StopSwitch
+from django_backwave.client.context import JobContext
 from django_backwave.client.notes import AttemptAnnotations
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.core.work import Claimed
 from tests.api import handlers
 from tests.support.factories import build_claimed

@@ -7,7 +7,7 @@ from unittest import mock
 
 from django.db.backends.utils import CursorWrapper
 
-from django_backwave.client.context import StopSwitch
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.core.outcome import Succeeded
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings

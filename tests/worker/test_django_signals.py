@@ -18,8 +18,8 @@ from django.utils.log import RequireDebugTrue
 
 from django_backwave import BackWaveBackend, JobState, Snooze
 from django_backwave.client import registry
-from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.compat import TaskResultStatus, task_finished, task_started, tasks_logger
 from django_backwave.core.outcome import SHUTDOWN_CAUSE, timeout_outcome
 from django_backwave.core.protocol import Report, SettleVerdict

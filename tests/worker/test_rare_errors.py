@@ -10,8 +10,8 @@ import pytest
 from django.db import OperationalError, connection
 
 from django_backwave.client import registry
-from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.compat import task_started
 from django_backwave.core.outcome import Failed, InDoubt
 from django_backwave.core.protocol import SettleVerdict, StopReason

@@ -6,7 +6,7 @@ import threading
 import time
 
 from django_backwave import system
-from django_backwave.client.context import StopSwitch
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.features.runners.runner import KILL_AFTER_SECONDS, InheritedResources
 from django_backwave.features.runners.shared_memory import SharedPage
 from django_backwave.system.linux import ProcessWatch

@@ -13,8 +13,8 @@ import zlib
 from itertools import compress
 
 from django_backwave import system
-from django_backwave.client.context import StopSwitch
 from django_backwave.client.notes import Progress
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.worker import clock

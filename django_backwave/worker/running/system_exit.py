@@ -6,8 +6,8 @@ from traceback import walk_tb
 from types import FrameType
 
 from django_backwave import mistakes
-from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.stop_switch import StopSwitch
 
 
 def is_successful_exit(error: BaseException, task: BackWaveTask, switch: StopSwitch) -> bool:

@@ -11,7 +11,7 @@ import pytest
 from asgiref.sync import async_to_sync
 
 from django_backwave.client import registry
-from django_backwave.client.context import StopSwitch
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.compat import (
     TASKS_PACKAGE,
     BaseTaskBackend,

@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import pytest
 
 from django_backwave import job
-from django_backwave.client.context import StopSwitch
 from django_backwave.client.notes import Progress
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.protocol import StopReason
 from django_backwave.features.runners import batches, messages, runner, shared_memory

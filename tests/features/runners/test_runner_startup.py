@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from django_backwave import job
-from django_backwave.client.context import StopSwitch
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.core.outcome import RETURNED_NONE, SLOW_RUNNER_CAUSE, Released, Unroutable, decide
 from django_backwave.core.states import JobState
 from django_backwave.features.runners import batches, messages, pool

@@ -8,8 +8,8 @@ import pytest
 from django.db import connections
 
 from django_backwave.client import registry
-from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.core.outcome import Succeeded
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings

@@ -10,9 +10,9 @@ import pytest
 
 from django_backwave import GiveUp, Retry, Snooze, Stopped
 from django_backwave.client import registry
-from django_backwave.client.context import StopSwitch
 from django_backwave.client.hooks import around_hooks
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.core.outcome import Cancelled, Failed, Snoozed, Succeeded
 from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.execution import Execution

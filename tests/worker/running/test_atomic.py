@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import pytest
 from django.db import connection, connections, transaction
 
-from django_backwave.client.context import StopSwitch
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.compat import task_finished
 from django_backwave.core.outcome import BUSY_CAUSE, Cancelled, Released
 from django_backwave.core.protocol import SettleVerdict, StopReason

@@ -10,8 +10,9 @@ import pytest
 
 from django_backwave import GiveUp, Retry, Snooze, Stopped
 from django_backwave.client import registry
-from django_backwave.client.context import JobContext, StopSwitch
+from django_backwave.client.context import JobContext
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.core.outcome import (
     TIMED_OUT_CLASS,
     Cancelled,
