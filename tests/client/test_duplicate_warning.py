@@ -15,7 +15,7 @@ from django_backwave.core.states import JobState
 from django_backwave.exceptions import InvalidJob, LikelyMistake
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock
-from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance import key_retention, retention
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry, GiftVoucher, Voucher
 
@@ -56,7 +56,7 @@ again = sync.using(unique_for="unless_failed")
 def prune_all_jobs():
     later = clock.read("default") + timedelta(days=40)
     retention.prune(keep_done=1, keep_dead=1, using="default", now=later)
-    retention.prune_keys(using="default", now=later)
+    key_retention.prune_keys(using="default", now=later)
     assert not Job.objects.exists()
 
 
@@ -199,7 +199,7 @@ class TestEqualPrimaryKeys:
         person.cancel()
         later = clock.read("default") + timedelta(days=40)
         retention.prune(keep_done=1, keep_dead=1, using="default", now=later)
-        retention.prune_keys(using="default", now=later)
+        key_retention.prune_keys(using="default", now=later)
 
         assert one_at_a_time.enqueue(rows_with_same_pk[1]).id == company.id
 

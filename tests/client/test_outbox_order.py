@@ -20,7 +20,7 @@ from django_backwave.core.states import JobState
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Attempt, Job, Latch
 from django_backwave.store.database import clock as store_clock
-from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance import key_retention, retention
 from django_backwave.testing import run_jobs
 from tests.amqp.support import echo, run_command, wait_until_done, worker
 from tests.support.factories import NOW
@@ -122,11 +122,11 @@ def test_the_key_is_remembered_while_an_earlier_enqueue_can_arrive(clock):
     assert run_and_get_outputs() == [2]
     clock.advance(days=6)
     assert retention.prune(keep_done=1, keep_dead=1, using="other") == 1
-    retention.prune_keys(using="other")
+    key_retention.prune_keys(using="other")
 
     assert (deliver_outbox(), run_and_get_outputs()) == (["succeeded"], [])
     clock.advance(days=2)
-    assert (retention.prune_keys(using="other"), retention.prune_keys(using="default")) == (1, 1)
+    assert (key_retention.prune_keys(using="other"), key_retention.prune_keys(using="default")) == (1, 1)
 
 
 def test_in_one_batch_the_last_call_wins():

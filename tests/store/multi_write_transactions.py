@@ -34,7 +34,7 @@ from django_backwave.store.enqueue import prepared_enqueues
 from django_backwave.store.enqueue.enqueue import insert_child_jobs, insert_many, insert_one
 from django_backwave.store.enqueue.unique import keys
 from django_backwave.store.latches.sweep import LatchSweeper
-from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance import key_retention, retention
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate import pause
@@ -191,7 +191,7 @@ def transactions_by_failpoint() -> dict[str, TransactionScenario]:
             prepare_replacement, lambda job: keys.enqueue([job], using="default", now=NOW)
         ),
         "forget: keys deleted": TransactionScenario(
-            prepare_expired_key, lambda _: retention.prune_keys(using="default", now=NOW)
+            prepare_expired_key, lambda _: key_retention.prune_keys(using="default", now=NOW)
         ),
         "expire: rows written": sweep,
         "expire: history written": sweep,

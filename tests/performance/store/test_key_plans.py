@@ -12,7 +12,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand, execute_prepared_enqueue
 from django_backwave.store.enqueue.unique import existing_jobs
-from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance import key_retention
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
 from tests.store.keyed_jobs import enqueue, enqueue_one, keyed_job
@@ -146,8 +146,8 @@ class TestPostgres:
         cancel([job_id], using="default", now=NOW)
         prune(keep_done=1.0, keep_dead=1.0, using="default", now=now_plus(9))
         calls = [
-            lambda: retention.prune_keys(using="default", now=now_plus(9)),
-            lambda: retention.prune_keys(using="default", now=now_plus(9), limit=10),
+            lambda: key_retention.prune_keys(using="default", now=now_plus(9)),
+            lambda: key_retention.prune_keys(using="default", now=now_plus(9), limit=10),
         ]
         for call in calls:
             assert_uses_indexes(call, "backwave_key_forget")
@@ -185,7 +185,7 @@ def test_sqlite_key_queries_do_no_table_scan():
     job_id = enqueue_one().job_id
     for sql, params in [
         *capture_job_statements(enqueue),
-        *capture_job_statements(lambda: retention.prune_keys(using="default", now=NOW)),
+        *capture_job_statements(lambda: key_retention.prune_keys(using="default", now=NOW)),
         *capture_job_statements(lambda: existing_jobs.record_final_states([job_id], using="default")),
     ]:
         if sql.startswith("INSERT"):

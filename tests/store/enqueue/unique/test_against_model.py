@@ -22,12 +22,8 @@ from django_backwave.store.enqueue.unique import keys as store
 from django_backwave.store.enqueue.unique import result
 from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.maintenance.expire import expire
-from django_backwave.store.maintenance.retention import (
-    count_prunable_keys,
-    prune,
-    prune_idle_keys,
-    prune_keys,
-)
+from django_backwave.store.maintenance.key_retention import count_prunable_keys, prune_idle_keys, prune_keys
+from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
 from tests.store.keyed_jobs import claim_next, keyed_job
 from tests.support.factories import ERROR, LEASE, NOW, make_report, settle_reports

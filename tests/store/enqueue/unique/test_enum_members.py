@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave import JobState, operations
 from django_backwave.core.keys import Admission
 from django_backwave.models import Job, Key
-from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance import key_retention, retention
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.operate.run_again import run_again
 from tests.client.keyed_handlers import Size, keyless
@@ -44,7 +44,7 @@ def cancel_enqueued_job(landed):
 
 def prune_jobs_and_keys(now):
     retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=now)
-    retention.prune_keys(using="default", now=now)
+    key_retention.prune_keys(using="default", now=now)
 
 
 def large(order_id):

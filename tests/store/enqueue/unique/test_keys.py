@@ -19,7 +19,7 @@ from django_backwave.exceptions import ForeignTransaction
 from django_backwave.models import Job, Key, Tag
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue.unique import key_locks, key_rows, keys, result
-from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance import key_retention, retention
 from django_backwave.store.maintenance.expire import expire, expire_dead_worker
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
@@ -526,7 +526,7 @@ def test_job_protected_by_a_foreign_key_keeps_its_key_through_a_prune():
     cancel([job_id], using="default", now=NOW)
     Invoice.objects.create(job_id=job_id)
     assert prune_at(9) == 0
-    assert retention.prune_keys(using="default", now=now_plus(9)) == 0
+    assert key_retention.prune_keys(using="default", now=now_plus(9)) == 0
 
     assert requeue([job_id], using="default", now=now_plus(10)) == {job_id: RequeueResult.REQUEUED}
     assert enqueue(window="unfinished") == [(RETURN, 1)]
@@ -567,8 +567,8 @@ def test_key_is_pruned_according_to_its_window(window, at, forgotten):
     claim_and_settle()
     prune_at(9)
 
-    assert retention.count_prunable_keys(using="default", now=now_plus(at)) == forgotten
-    assert retention.prune_keys(using="default", now=now_plus(at)) == forgotten
+    assert key_retention.count_prunable_keys(using="default", now=now_plus(at)) == forgotten
+    assert key_retention.prune_keys(using="default", now=now_plus(at)) == forgotten
     assert Key.objects.count() == 1 - forgotten
     if forgotten:
         assert enqueue(window=window, now=now_plus(at)) == [(NEW, 1)]
@@ -584,10 +584,10 @@ def test_key_is_not_pruned_while_any_of_its_jobs_exists():
     assert prune_at(9, keep_dead=None) == 1
     assert key_row().settled_as == JobState.SUCCEEDED
 
-    assert retention.prune_keys(using="default", now=now_plus(99)) == 0
-    assert retention.prune_idle_keys(1.0, using="default", now=now_plus(99)) == 0
+    assert key_retention.prune_keys(using="default", now=now_plus(99)) == 0
+    assert key_retention.prune_idle_keys(1.0, using="default", now=now_plus(99)) == 0
     assert prune_at(99) == 1
-    assert retention.prune_keys(using="default", now=now_plus(99)) == 1
+    assert key_retention.prune_keys(using="default", now=now_plus(99)) == 1
 
 
 def test_key_keeps_the_longest_window_it_was_used_with():
@@ -610,12 +610,12 @@ def test_prune_idle_keys_spares_recently_used_keys_and_open_time_windows():
     enqueue(key="b", now=now_plus(DAY))
 
     idle = {"idle_for": DAY, "using": "default"}
-    assert retention.prune_idle_keys(**idle, now=now_plus(DAY - 1)) == 0
-    assert retention.count_prunable_keys(**idle, now=now_plus(DAY)) == 1
-    assert retention.prune_idle_keys(**idle, now=now_plus(DAY)) == 1
+    assert key_retention.prune_idle_keys(**idle, now=now_plus(DAY - 1)) == 0
+    assert key_retention.count_prunable_keys(**idle, now=now_plus(DAY)) == 1
+    assert key_retention.prune_idle_keys(**idle, now=now_plus(DAY)) == 1
     assert sorted(Key.objects.values_list("key", flat=True)) == ["b", "c"]
     # A window of its own is kept, and ends like any other.
-    assert retention.prune_idle_keys(**idle, now=now_plus(DAY * 30)) == 2
+    assert key_retention.prune_idle_keys(**idle, now=now_plus(DAY * 30)) == 2
 
 
 def test_key_pruning_respects_its_limit(monkeypatch):
@@ -625,13 +625,13 @@ def test_key_pruning_respects_its_limit(monkeypatch):
         claim_and_settle()
     prune_at(9)
 
-    assert retention.prune_keys(limit=3, using="default", now=now_plus(9)) == 3
-    assert retention.prune_idle_keys(1.0, using="default", now=now_plus(9)) == 2
+    assert key_retention.prune_keys(limit=3, using="default", now=now_plus(9)) == 3
+    assert key_retention.prune_idle_keys(1.0, using="default", now=now_plus(9)) == 2
 
 
 def test_worker_prunes_keys_in_batches(monkeypatch):
     """With the jobs, slice by slice; a full slice is followed by the next at once."""
-    monkeypatch.setattr(retention, "prune_keys", partial(retention.prune_keys, limit=2))
+    monkeypatch.setattr(key_retention, "prune_keys", partial(key_retention.prune_keys, limit=2))
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     enqueue(*(keyed_job(f"k{number}", window="unfinished") for number in range(3)))
     for _ in range(3):

@@ -15,7 +15,7 @@ from django_backwave.core.protocol import Renewal
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.enqueue.unique import result
-from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance import key_retention
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.change_jobs import run_now
@@ -75,7 +75,7 @@ def prune_old_jobs(*, using="default"):
 def prune_jobs_and_keys(*, using="default"):
     """Prune, then forget, as a worker does."""
     prune_old_jobs(using=using)
-    retention.prune_keys(using=using, now=now_plus(9))
+    key_retention.prune_keys(using=using, now=now_plus(9))
 
 
 # Enqueue against enqueue.
@@ -379,11 +379,11 @@ def test_prune_keys_skips_a_locked_key():
     with transaction.atomic():
         assert enqueue(key="c", window="unfinished") == [(NEW, 2)]
         with second_connection() as other:
-            assert retention.prune_keys(using=other, now=now_plus(9)) == 4
-            assert retention.prune_idle_keys(0.0, using=other, now=now_plus(9)) == 0
+            assert key_retention.prune_keys(using=other, now=now_plus(9)) == 4
+            assert key_retention.prune_idle_keys(0.0, using=other, now=now_plus(9)) == 0
 
     assert key_row("c").generation == 2
-    assert retention.prune_keys(using="default", now=now_plus(9)) == 0
+    assert key_retention.prune_keys(using="default", now=now_plus(9)) == 0
 
 
 def test_enqueue_during_a_job_prune_returns_the_final_state():
@@ -400,7 +400,7 @@ def test_enqueue_during_a_key_prune_restarts_at_generation_one():
     claim_and_settle()
     prune_old_jobs()
 
-    told = run_behind_transaction(lambda other: retention.prune_keys(using=other, now=NOW), enqueue)
+    told = run_behind_transaction(lambda other: key_retention.prune_keys(using=other, now=NOW), enqueue)
 
     assert told == [(NEW, 1)]
     assert generations() == [(1, JobState.READY)]
