@@ -9,7 +9,7 @@
   ``soft_limit.py`` enforces the soft time limit, and ``stdout_redirect.py`` copies prints to ``--logfile``.
 - Results: ``untraced_outcomes.py`` stores outcomes that the tracer didn't see, and ``silent_workers.py``
   reports a dead worker's revoked tasks.
-- Remote control: ``control.py`` and ``revoke.py`` implement ``app.control``.
+- Remote control: ``control.py``, ``revoke.py`` and ``inspect_replies.py`` implement ``app.control``.
 - ``private_api.py`` has all use of Celery's internals, and ``self_test.py`` tests them when a worker starts.
 - ``argument_reprs.py`` tells the admin which arguments to hide.
 

@@ -2,18 +2,16 @@
 
 import re
 from base64 import b64encode
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import batched
 from operator import attrgetter
-from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any
 from uuid import UUID
 
 from celery import states
 from celery.utils.functional import maybe_list
-from celery.worker.control import registered
 from django.db import DatabaseError, InterfaceError, connections
 from django.db.models import Q, QuerySet
 from kombu.utils import json
@@ -25,28 +23,22 @@ from django_backwave.client import discovery, placement
 from django_backwave.conf import jobs_database
 from django_backwave.contrib.celery import project, silent_workers
 from django_backwave.contrib.celery import revoke as revoking
+from django_backwave.contrib.celery.inspect_replies import REPLY_BUILDERS, collect_worker_replies
 from django_backwave.contrib.celery.messages import Message, task_id_tag
 from django_backwave.core import celery
-from django_backwave.core.states import PENDING, UNFINISHED, JobState
+from django_backwave.core.states import PENDING, UNFINISHED
 from django_backwave.core.user_input import SHORT_ID_LENGTH
 from django_backwave.logs import get_logger
-from django_backwave.models import Job, Worker
+from django_backwave.models import Job
 from django_backwave.store.database import clock
 from django_backwave.store.database.sqlite_write_lock import take_sqlite_write_lock
 from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.store.operate import actions
-from django_backwave.store.reads.lookups import live_workers
-from django_backwave.store.running import celery_marks as store
 
 logger = get_logger("celery")
 
 #: The number of jobs per transaction in a purge, and of tasks per batch in a revoke.
 BATCH_SIZE = 500
-
-_RUSAGE_KEYS = (
-    *("utime", "stime", "maxrss", "ixrss", "idrss", "isrss", "minflt", "majflt", "nswap", "inblock"),
-    *("oublock", "msgsnd", "msgrcv", "nsignals", "nvcsw", "nivcsw"),
-)
 
 
 class NotSupported(Exception):
@@ -222,136 +214,16 @@ def _revoke_in_result_backend(task_id: str, *, was_replaced: bool = False) -> No
         backend.mark_as_revoked(task_id, "revoked")
 
 
-class _WorkerReplyContext(NamedTuple):
-    """The context for one live worker's reply to a remote command."""
-
-    worker: Worker
-    workers: list[Worker]
-    jobs: QuerySet[Job]
-    arguments: dict[str, Any]
-
-
-def _jobs_with_request_info(
-    jobs: QuerySet[Job], context: _WorkerReplyContext
-) -> Iterator[tuple[Job, dict[str, Any]]]:
-    safe = bool(context.arguments.get("safe"))
-    for job in jobs.filter(name__in=list(project.app().tasks)).iterator():
-        yield job, Message.from_job(job).request().info(safe=safe) | {"hostname": context.worker.name}
-
-
-def _claimed_tasks(context: _WorkerReplyContext) -> list[tuple[str, dict[str, Any]]]:
-    """Return the tasks that a worker holds, each with Celery's state: "active" or "reserved"."""
-    jobs = context.jobs.filter(state=JobState.RUNNING.value, worker=context.worker.name)
-    ids = list(jobs.values_list("pk", flat=True))
-    started, first_at = (
-        store.last_started_attempts(ids, using=jobs.db),
-        store.first_started_at(ids, using=jobs.db),
-    )
-
-    def active_task_info(job: Job) -> dict[str, Any]:
-        # ``started_at`` stays empty until the worker's next heartbeat, so estimate the start until then.
-        since = job.started_at or max(filter(None, (first_at[job.pk], job.due_at)))
-        acks_late = project.app().tasks[job.name].acks_late
-        return {
-            "time_start": since.timestamp(),
-            "acknowledged": not acks_late,
-            "worker_pid": context.worker.pid,
-        }
-
-    return [
-        ("active", info | active_task_info(job)) if started.get(job.pk) == job.attempt else ("reserved", info)
-        for job, info in _jobs_with_request_info(jobs, context)
-    ]
-
-
-def _build_scheduled_reply(context: _WorkerReplyContext) -> list[dict[str, Any]]:
-    """Return the reply to ``inspect scheduled``: the tasks that are due later.
-
-    No worker has claimed such tasks. To list each task once, only the first worker of its queue reports it.
-    """
-    worker, workers, jobs, *_ = context
-    jobs = jobs.filter(state=JobState.READY.value, due_at__gt=clock.statement_time(jobs.db))
-    queues = jobs.order_by().values_list("queue", flat=True).distinct()
-    own_queues = [
-        queue for queue in queues if next((each for each in workers if each.serves(queue)), None) is worker
-    ]
-    return [
-        {"eta": job.due_at.isoformat(), "priority": job.priority, "request": info}
-        for job, info in _jobs_with_request_info(jobs.filter(queue__in=own_queues), context)
-    ]
-
-
-def _build_query_task_reply(context: _WorkerReplyContext) -> dict[str, Any]:
-    found = [
-        *_claimed_tasks(context),
-        *(("scheduled", each["request"]) for each in _build_scheduled_reply(context)),
-    ]
-    return {info["id"]: [state, info] for state, info in found}
-
-
-def _build_active_queues_reply(context: _WorkerReplyContext) -> list[dict[str, Any]]:
-    worker, known = context.worker, project.app().amqp.queues
-    names = filter(worker.serves, worker.queues or known)
-    return [(known.get(name) or known.new_missing(name)).as_dict(recurse=True) for name in names]
-
-
-def _build_registered_reply(context: _WorkerReplyContext) -> list[str]:
-    """Return a worker's task names, with options such as ``[rate_limit=1/m]`` for tasks in this process."""
-    lines = registered(SimpleNamespace(app=project.app()), **context.arguments)
-    known = {line.partition(" [")[0]: line for line in lines}
-    names = {name for name in context.worker.names if not name.startswith("celery.")}
-    return [known.get(name, name) for name in sorted(names | {n for n in known if n.startswith("celery.")})]
-
-
-def _build_stats_reply(context: _WorkerReplyContext) -> dict[str, Any]:
-    """Return the reply to ``inspect stats``.
-
-    Values that are unknown here get empty placeholders, because dashboards expect all of Celery's keys.
-    """
-    worker = context.worker
-    writes = {"total": 0, "inqueues": {"total": 0, "active": 0}}
-    unknown = {
-        **dict.fromkeys(("implementation", "max-tasks-per-child"), "N/A"),
-        "put-guarded-by-semaphore": False,
-        "writes": writes | dict.fromkeys(("avg", "all", "raw", "strategy"), ""),
-    }
-    broker = project.app().connection_for_read("backwave://").info()
-    del broker["password"]
-    return {
-        "pid": worker.pid,
-        "uptime": round((worker.seen_at - worker.started_at).total_seconds()),
-        "pool": {"max-concurrency": worker.concurrency, "processes": [], "timeouts": [0, 0], **unknown},
-        "broker": broker | {"hostname": "", "userid": "", "virtual_host": ""},
-        "prefetch_count": 0,
-        "clock": "0",
-        "total": {},
-        "rusage": dict.fromkeys(_RUSAGE_KEYS, 0),
-    }
-
-
-_REPLY_BUILDERS: dict[str, Callable[[_WorkerReplyContext], Any]] = {
-    "active": lambda context: [info for state, info in _claimed_tasks(context) if state == "active"],
-    "active_queues": _build_active_queues_reply,
-    "ping": lambda _: {"ok": "pong"},
-    "query_task": _build_query_task_reply,
-    "registered": _build_registered_reply,
-    "reserved": lambda context: [info for state, info in _claimed_tasks(context) if state == "reserved"],
-    "revoke": lambda _: {"ok": "revoked"},
-    "scheduled": _build_scheduled_reply,
-    "stats": _build_stats_reply,
-}
-
-
 def execute_remote_command(command: dict[str, Any]) -> list[dict[str, Any]]:
     """Execute a remote command, and return the workers' replies if the command asks for any."""
     method, arguments = command["method"], command["arguments"]
     if method == "hello":  # a "celery worker" on the old broker sends this at startup to find other workers
         return []
-    if method not in _REPLY_BUILDERS or command.get("pattern"):
+    if method not in REPLY_BUILDERS or command.get("pattern"):
         raise NotSupported(
             "backwave:// has no remote command "
-            f"{method!r}{' with a pattern' if method in _REPLY_BUILDERS else ''}. It has: "
-            f"{', '.join(_REPLY_BUILDERS)}. Use the admin, or django_backwave.operations."
+            f"{method!r}{' with a pattern' if method in REPLY_BUILDERS else ''}. It has: "
+            f"{', '.join(REPLY_BUILDERS)}. Use the admin, or django_backwave.operations."
         )
     if method == "revoke":
         revoke(**arguments)
@@ -361,22 +233,12 @@ def execute_remote_command(command: dict[str, Any]) -> list[dict[str, Any]]:
         discovery.discover_ignoring_errors()
     return [
         reply
-        for replies in _call_on_each_shard(partial(_collect_worker_replies, command))
+        for replies in _call_on_each_shard(partial(_collect_replies_in_shard, command))
         for reply in replies
     ]
 
 
-def _collect_worker_replies(command: dict[str, Any]) -> list[dict[str, Any]]:
-    method, arguments = command["method"], command["arguments"]
-    workers = live_workers(using=jobs_database())
-    named = {each.name: each for each in workers}
-    if destination := command.get("destination"):
-        # Health checks address a worker as celery@$HOSTNAME, so also match workers by the host part.
-        hosts = {each.host: each for each in workers}
-        found = {name: named.get(name) or hosts.get(name.rpartition("@")[2]) for name in destination}
-        named = {name: worker for name, worker in found.items() if worker is not None}
-    jobs = _jobs_of_tasks(maybe_list(arguments["ids"])) if method == "query_task" else _celery_jobs()
-    return [
-        {name: _REPLY_BUILDERS[method](_WorkerReplyContext(each, workers, jobs, arguments))}
-        for name, each in named.items()
-    ]
+def _collect_replies_in_shard(command: dict[str, Any]) -> list[dict[str, Any]]:
+    is_query = command["method"] == "query_task"
+    jobs = _jobs_of_tasks(maybe_list(command["arguments"]["ids"])) if is_query else _celery_jobs()
+    return collect_worker_replies(command, jobs)

@@ -385,7 +385,9 @@ def test_a_claimed_task_is_reserved_until_it_starts(tasks):
     claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default")
     inspect = tasks.app.control.inspect(limit=1)
 
-    with mock.patch("django_backwave.contrib.celery.control.live_workers", return_value=[Worker(name="w")]):
+    with mock.patch(
+        "django_backwave.contrib.celery.inspect_replies.live_workers", return_value=[Worker(name="w")]
+    ):
         [info] = inspect.reserved()["w"]
         assert inspect.query_task(sent.id, waiting.id) == {"w": {sent.id: ["reserved", info]}}
         assert inspect.active() == {"w": []}
@@ -400,7 +402,7 @@ def test_inspect_answers_with_celery_s_fields(tasks):
     worker.seen_at = worker.started_at = before
     inspect = tasks.app.control.inspect(limit=1)
 
-    with mock.patch("django_backwave.contrib.celery.control.live_workers", return_value=[worker]):
+    with mock.patch("django_backwave.contrib.celery.inspect_replies.live_workers", return_value=[worker]):
         [info], names, queues, stats = (
             getattr(inspect, each)()["w"] for each in ("active", "registered", "active_queues", "stats")
         )
