@@ -6,7 +6,7 @@ database's own clock (G10), or a virtual time for tests.
 
 - Enqueue: ``store/enqueue/`` inserts jobs in the caller's transaction, and ``store/enqueue/unique/`` handles
   keys.
-- Wait: ``store/latches/``, ``store/sequences.py`` and ``store/limits/`` hold jobs back for their parents,
+- Wait: ``store/latches/``, ``store/sequences/`` and ``store/limits/`` hold jobs back for their parents,
   their sequence or a limit.
 - Claim: ``store/claim/`` leases due jobs to a worker.
 - Run: ``store/running/`` renews leases, and records steps and ``once()`` blocks.

@@ -11,6 +11,7 @@ from django_backwave.core.states import CANCELLED, SUCCEEDED, WAITING
 from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store import sequences
+from django_backwave.store.sequences.sweep import SequenceSweeper
 from tests.store.sequences.bulk_rows import fill_sequences
 from tests.store.sequences.support import job_states, plain
 
@@ -67,7 +68,7 @@ def test_one_bounded_sweep_frees_the_newest_job_among_many_sequences(size, recor
     analyze_tables()
     head, second = plain.enqueue("a"), plain.enqueue("a")
     Job.objects.filter(pk=head.id).update(state=SUCCEEDED)
-    sweeper = sequences.SequenceSweeper(thorough=False)
+    sweeper = SequenceSweeper(thorough=False)
 
     with counting() as first_sweep:
         sweeper.sweep(using="default")
@@ -88,7 +89,7 @@ def test_entries_of_many_cancelled_jobs_are_read_in_bounded_batches(record_prope
     with counting() as enqueue:
         plain.enqueue("a")
     with counting() as cleanup:
-        sequences.SequenceSweeper(thorough=False).sweep(using="default")
+        SequenceSweeper(thorough=False).sweep(using="default")
 
     record_property("rows", (sum(enqueue), sum(cleanup)))
     assert sum(enqueue) < 10_000

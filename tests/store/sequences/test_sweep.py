@@ -7,9 +7,9 @@ import pytest
 from django_backwave import operations
 from django_backwave.core.states import CANCELLED, SUCCEEDED
 from django_backwave.models import Job, SequenceEntry
-from django_backwave.store import sequences
 from django_backwave.store.common.sequence_rows import row_id_for
 from django_backwave.store.maintenance.expire import expire_waiting
+from django_backwave.store.sequences.sweep import SequenceSweeper
 from django_backwave.testing import run_jobs
 from tests.app.jobs import add
 from tests.store.sequences.bulk_rows import fill_sequences
@@ -26,16 +26,16 @@ LAST = max(range(100, 1000), key=lambda number: row_id_for(f"c:{number}"))
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
-    monkeypatch.setattr(sequences, "SWEEP_SIZE", 5)
-    monkeypatch.setattr(sequences, "CATCH_UP_SIZE", 30)
-    monkeypatch.setattr(sequences, "DEEP_SEARCH_SIZE", 10)
+    monkeypatch.setattr("django_backwave.store.sequences.sweep.SWEEP_SIZE", 5)
+    monkeypatch.setattr("django_backwave.store.sequences.sweep.CATCH_UP_SIZE", 30)
+    monkeypatch.setattr("django_backwave.store.sequences.heads.DEEP_SEARCH_SIZE", 10)
 
 
 @pytest.fixture
 def sweeper(monkeypatch):
     """A sweeper that reads the pages from the first one on."""
-    monkeypatch.setattr(sequences, "_pick_random_sequence_id", lambda ids: None)
-    return sequences.SequenceSweeper(thorough=False)
+    monkeypatch.setattr("django_backwave.store.sequences.sweep._pick_random_sequence_id", lambda ids: None)
+    return SequenceSweeper(thorough=False)
 
 
 def job_left_waiting():
@@ -68,9 +68,7 @@ def test_workers_that_sweep_only_once_reach_the_last_page():
     job = job_left_waiting()
     fill_sequences(OTHERS)
 
-    assert any(
-        sequences.SequenceSweeper(thorough=False).sweep(using="default").unblocked for _ in range(2000)
-    )
+    assert any(SequenceSweeper(thorough=False).sweep(using="default").unblocked for _ in range(2000))
     assert job_states(job) == ["ready"]
 
 
@@ -139,7 +137,7 @@ def test_a_real_drain_runs_a_job_that_was_left_waiting_on_the_last_page():
     Job.objects.filter(pk=head.id).update(state=SUCCEEDED)
     fill_sequences(OTHERS)
 
-    small_pages = {"django_backwave.store.sequences.SWEEP_SIZE": 1}
+    small_pages = {"django_backwave.store.sequences.sweep.SWEEP_SIZE": 1}
     with worker("--drain", "--queue", add.queue_name, overrides=small_pages) as process:
         assert process.wait() == 0
 

@@ -738,22 +738,25 @@ LOOPS = [
 ]
 
 SEQUENCES = [
-    Mutant(f"sequence {name}", "store/sequences.py", old, new, POSTGRES, (tests,))
-    for name, old, new, tests in (
+    Mutant(f"sequence {name}", f"store/sequences/{file}.py", old, new, POSTGRES, (tests,))
+    for name, file, old, new, tests in (
         (
             "joined without its lock",
+            "append",
             "    lock_sequences((job.sequence for job in jobs), using=using)\n",
             "",
             "../conformance/test_g20_sequences",
         ),
         (
             "with two heads in one batch",
+            "append",
             "        without_head.discard(sequence_ids.get(job.id))\n",
             "",
             "../conformance/test_g20_sequences",
         ),
         (
             "head freed after it has gone to the end",
+            "advance",
             "    unblock.free_children(heads, ",
             "    unblock.free_children(list(locked), ",
             "sequences/test_races",

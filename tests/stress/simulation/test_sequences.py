@@ -5,7 +5,6 @@ from collections import Counter
 
 import pytest
 
-from django_backwave.store import sequences
 from tests.stress.simulation.faults import Plan
 from tests.stress.simulation.graph import CANCELLED, READY, WAITING
 from tests.stress.simulation.runs import run
@@ -28,11 +27,14 @@ def test_sequences_keep_their_order_and_never_stall_under_faults(database):
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
     ("function", "oracle"),
-    [("rejoin_after_requeue", "sequence"), ("_unblock_first_jobs", "liveness")],
+    [
+        ("django_backwave.store.sequences.rejoin_after_requeue", "sequence"),
+        ("django_backwave.store.sequences.advance._unblock_first_jobs", "liveness"),
+    ],
     ids=["overtaking", "stall"],
 )
 def test_simulation_detects_an_injected_sequence_bug(database, monkeypatch, function, oracle):
-    monkeypatch.setattr(sequences, function, lambda *_, **__: 0)
+    monkeypatch.setattr(function, lambda *_, **__: 0)
 
     violations = (run(Plan(seed, database.name, sequences=True), database).violation for seed in range(40))
 
