@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 
 from django.db import connections
 
+from django_backwave.store.database.on_commit import transaction_token
 from django_backwave.store.database.open_transactions import is_testcase_block
 from django_backwave.store.database.transactions import atomic_write
 
@@ -18,8 +19,8 @@ from django_backwave.store.database.transactions import atomic_write
 #: at worst, a child of a job with a forgotten key is freed a little later, by a sweep.
 MAX_TRACKED_KEYS = 100_000
 
-#: For each connection: its ``run_on_commit`` list, and the keys that its transaction has locked. Django
-#: replaces that list at every commit or rollback, so a different list shows that the locks are gone.
+#: For each connection: its transaction's token, and the keys that this transaction has locked. A different
+#: token shows that the locks are gone.
 _keys_by_connection: WeakKeyDictionary[Any, tuple[object, set[UUID]]] = WeakKeyDictionary()
 
 
@@ -47,9 +48,11 @@ def keys_safe_to_lock(key_ids: Collection[UUID], *, using: str) -> Collection[UU
 
 
 def _keys_held_by(connection: Any) -> set[UUID]:
-    hooks, held = _keys_by_connection.get(connection, (None, set()))
-    if hooks is not connection.run_on_commit:
-        hooks, held = _keys_by_connection[connection] = connection.run_on_commit, set()
+    token = transaction_token(connection)
+    recorded_token, held = _keys_by_connection.get(connection, (None, set()))
+    if recorded_token is not token:
+        held = set()
+        _keys_by_connection[connection] = token, held
     return held
 
 
