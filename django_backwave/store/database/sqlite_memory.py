@@ -13,6 +13,7 @@ from django.db import OperationalError, transaction
 from django.db.backends.signals import connection_created
 
 from django_backwave.store.database.errors import is_table_locked
+from django_backwave.store.database.execute_wrappers import install_execute_wrapper
 
 RETRY_MILLISECONDS = 2
 
@@ -23,10 +24,8 @@ def enable_table_lock_waits() -> None:
 
 
 def _install_retry_wrapper(connection: Any, **_: Any) -> None:
-    in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
-    if in_memory and _retry_while_locked not in connection.execute_wrappers:
-        # Insert at the front, because ``execute_wrapper()`` pops the last wrapper when it exits.
-        connection.execute_wrappers.insert(0, _retry_while_locked)
+    if connection.vendor == "sqlite" and connection.is_in_memory_db():
+        install_execute_wrapper(connection, _retry_while_locked)
 
 
 def _retry_while_locked(

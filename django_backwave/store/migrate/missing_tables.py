@@ -8,16 +8,14 @@ from django.db import DatabaseError, connections
 
 from django_backwave import migrations
 from django_backwave.store.database.errors import is_missing_from_schema
+from django_backwave.store.database.execute_wrappers import install_execute_wrapper
 
 
 def start_explaining_errors(*, migrated: str) -> None:
     """Add a note on how to fix it to each error about a missing BackWave table or column, from now on."""
     stop_explaining_errors(migrated=migrated)  # an earlier run that failed has left its wrappers in place
     for connection in _connections_to_wrap(migrated):
-        # Insert at the front, because Django removes the last wrapper when an ``execute_wrapper()`` ends.
-        connection.execute_wrappers.insert(
-            0, _MissingTableExplainer(is_migrated=connection.alias == migrated)
-        )
+        install_execute_wrapper(connection, _MissingTableExplainer(is_migrated=connection.alias == migrated))
 
 
 def stop_explaining_errors(*, migrated: str) -> None:

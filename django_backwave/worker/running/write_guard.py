@@ -20,6 +20,7 @@ from django.db.backends.signals import connection_created
 from django_backwave import conf, mistakes, shards
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import NotAtomic
+from django_backwave.store.database.execute_wrappers import install_execute_wrapper
 from django_backwave.worker.database.connections import connections_of_all_threads
 from django_backwave.worker.database.sql_text import render_sql, split_statements
 
@@ -188,9 +189,7 @@ def _guard_all_connections() -> None:
 
 
 def _install_guard(connection: Any, **_: Any) -> None:
-    if _check_statement_in_atomic_job not in connection.execute_wrappers:
-        # Insert at the front, because ``execute_wrapper()`` removes the last item when its block ends.
-        connection.execute_wrappers.insert(0, _check_statement_in_atomic_job)
+    install_execute_wrapper(connection, _check_statement_in_atomic_job)
 
 
 def _check_statement_in_atomic_job(
