@@ -179,8 +179,8 @@ def to_prepared_enqueue(job: NewJob, backend: str, database: str | None = None) 
 def _key_options_outside_digest(intent: Intent) -> dict[str, Any]:
     """Return the unique key's options that ``dumps`` stores beside the job, and not inside it.
 
-    Older releases don't know these options. Inside the job, they would change its digest, and those releases
-    would then refuse to load the string.
+    Inside the job, they would change its digest. The strings that applications have stored would then no
+    longer load, and older releases, which don't know these options, would refuse the new strings.
     """
     extras = {
         "owner": intent.owner,

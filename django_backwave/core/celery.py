@@ -16,7 +16,8 @@ SENDER_OPTION, SENDER_TAG = "backwave_sender", "celery-beat"
 SENDER_HEADER = "backwave_sent_by"
 
 #: The error class stored for an attempt that ended with Celery's ``retry()``. It can't change, because
-#: workers of 0.3.0 count retries by it. The real exception's class goes into the message: "[path] text".
+#: a task's retries are counted from the stored attempts that have this class. The real exception's class goes
+#: into the message: "[path] text".
 RETRY = "django_backwave.contrib.celery.history.TaskRetry"
 
 

@@ -1,4 +1,4 @@
-"""Checks for events and logs whose job is gone. Older releases prune jobs without deleting those rows."""
+"""Checks for events and logs whose job is gone. Such rows are left from the prunes of older releases."""
 
 from collections.abc import Iterator
 

@@ -23,6 +23,9 @@ from django_backwave.store.enqueue.unique.plan import EnqueuePlan
 # If a queue or key is a ``(str, Enum)`` member, version 0.2 stores the key's row under ``Key.former_id_of``.
 # This module calls that legacy row the *twin* of the current row. An enqueue with such a member merges what
 # 0.2 has written into the current row, and copies the result back to the twin for 0.2 to find.
+#
+# Twins stay in a database after its last process of 0.2 has gone, so those stored rows need this module. They
+# need its writes too, because a twin that is not kept up to date would override a newer generation.
 
 #: The ``settled_as`` value that marks a twin as a mere copy. Version 0.2 clears it with each new generation.
 #: The value lets a prune delete the twin. It is harmless, because 0.2 reports a pruned job as cancelled
@@ -75,7 +78,7 @@ def _merge_legacy_row(twin: Key, row: Key, *, is_fresh: bool) -> Key:
 
 
 def write_legacy_rows(twins: Sequence[Key], plan: EnqueuePlan, using: str) -> None:
-    """Copy the planned state of each key to its twin, so that version 0.2 finds it."""
+    """Copy the planned state of each key to its twin, so that no later enqueue merges a stale twin."""
     for twin in twins:
         _copy(plan.row(twin.queue, twin.key), twin, settled_as=_COPY_MARKER)
     upsert(Key, twins, MUTABLE_COLUMNS, using=using)
