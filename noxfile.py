@@ -22,7 +22,7 @@ DJANGOS = ["5.2", "6.0", "6.1"]
 CELERIES = ["5.3.6", "5.4.0", "5.5.3", "5.6.3"]
 
 #: What a version of Django or Python could break: whatever touches their interfaces. Not among it are the
-#: slow tests, and those of docs and tools, which `.ci/run` runs.
+#: tests of docs and tools, which `.ci/run` runs. Of the slow tests, only those in `MIGRATE` run.
 PARTS = [
     "admin",
     "amqp",
@@ -65,6 +65,9 @@ ON_POSTGRES = [
 
 QUICK = ["-n", "auto", "--dist", "loadfile", "-m", "not slow"]
 
+#: The slow tests of `migrate`, because the package reads that command's variables and patches its migrations.
+MIGRATE = ["-n", "auto", "--dist", "loadfile", "-m", "slow and not extra", "tests/store/migrate"]
+
 #: What `tests/contract/django_tasks/test_third_parties.py` imitates.
 THIRD_PARTIES = [
     "django-crontask",
@@ -79,12 +82,14 @@ THIRD_PARTIES = [
 @nox.session(python=PYTHONS)
 @nox.parametrize("django", DJANGOS)
 def tests(session: nox.Session, django: str) -> None:
-    """Run what is quick on SQLite and PostgreSQL, on one Django. The oldest comes with the oldest Celery."""
+    """Run what is quick, and `migrate`, on SQLite and PostgreSQL. The oldest Django has the oldest Celery."""
     wanted = [".[test,django52]", f"celery=={CELERIES[0]}"] if django == "5.2" else [".[test]"]
     session.install(*wanted, f"Django~={django}.0")
     for database, parts in (("sqlite", PARTS), ("postgres", ON_POSTGRES)):
         chosen = session.posargs or [*QUICK, *(f"tests/{part}" for part in parts)]
         session.run("pytest", "-q", *chosen, env={"BACKWAVE_TEST_DATABASE": database})
+        if not session.posargs:
+            session.run("pytest", "-q", *MIGRATE, env={"BACKWAVE_TEST_DATABASE": database})
 
 
 @nox.session
@@ -106,7 +111,7 @@ def celery(session: nox.Session, version: str) -> None:
 
 @nox.session
 def prerelease(session: nox.Session) -> None:
-    """Run the contract, API and Celery tests on the newest pre-releases, or on DJANGO and CELERY for pip."""
+    """Test the contract, API, `migrate` and Celery on the newest pre-releases, or on DJANGO and CELERY."""
     session.install(".[test]")
     wanted = os.environ.get("DJANGO", "Django"), os.environ.get("CELERY", "celery")
     session.install("--pre", "--upgrade", *wanted, "kombu", "billiard")
@@ -123,10 +128,13 @@ def prerelease(session: nox.Session) -> None:
         "tests/client",
         "tests/contrib/celery",
         "tests/operations",
+        "tests/store/migrate",
         "tests/testing",
     ]
     for database in ("sqlite", "postgres"):
         session.run("pytest", "-q", *chosen, env={"BACKWAVE_TEST_DATABASE": database})
+        if not session.posargs:
+            session.run("pytest", "-q", *MIGRATE, env={"BACKWAVE_TEST_DATABASE": database})
 
 
 @nox.session(python="3.13")
