@@ -156,8 +156,9 @@ def _error_cells(
     dead = BoundedCount(
         value=len(metrics.dead_by_error.get((name, error), ())), more=metrics.has_more_dead_letters
     )
+    error_name = display.wrappable_name(error_label(error))
     return [
-        format_html('{}<span class="bw-below bw-error">{}</span>', title, error_label(error)),
+        format_html('{}<span class="bw-below bw-error">{}</span>', title, error_name),
         f"{count:,}",
         charts.sparkline(hours, aria_label=_("%(count)s in total") % {"count": f"{sum(hours):,}"})
         if any(hours)

@@ -66,6 +66,38 @@ assert back == [("shop.charge", "shop.Order.DoesNotExist")] * 5, back
 """)
 
 
+#: Returns the words in the first column of the table of errors that don't fit on one line.
+FIND_BROKEN_WORDS = """
+    const broken = [];
+    for (const cell of document.querySelectorAll('#bw-failures th[scope="row"]')) {
+        const texts = document.createTreeWalker(cell, NodeFilter.SHOW_TEXT);
+        while (texts.nextNode()) {
+            for (const word of texts.currentNode.data.matchAll(/[a-z]+/gi)) {
+                const range = new Range();
+                range.setStart(texts.currentNode, word.index);
+                range.setEnd(texts.currentNode, word.index + word[0].length);
+                if (range.getClientRects().length > 1) broken.push(word[0]);
+            }
+        }
+    }
+    return broken"""
+
+
+def test_job_and_error_names_wrap_only_between_their_words(overview_page, shop):
+    shop.run("""
+from tests.integration.browser.sample_incidents import give_up
+give_up("shop.charge", "SubscriptionPlan.DoesNotExist", 1)
+give_up("shop.charge", "ConnectionRefusedError", 1)
+""")
+    try:
+        assert does_overview_refresh(overview_page)
+        assert "SubscriptionPlan.DoesNotExist" in overview_page.text("#bw-failures")
+        with overview_page.at_width(1024):
+            assert overview_page.script(FIND_BROKEN_WORDS) == []
+    finally:
+        shop.run('Job.objects.filter(queue="retired").delete()')
+
+
 def state(browser):
     return browser.one("#bw-refresh-note").get_attribute("data-state")
 
