@@ -1,29 +1,35 @@
-"""Merge a new report into a published one, keeping the measures that the new report lacks.
+"""Merge new sections into the published ones, keeping those that were not measured again.
 
-Only the Markdown of a published report is kept, so that is what is merged. It has the measures, and then a
-table of facts for each run, whose row "sections" names that run's measures. Our own targets and the
-contestants' tuning are not published: they are in the report, and in the README beside this file.
+Only the Markdown of a published run is kept, so that is what is merged. The section "Setup" has the date,
+machine and versions that most sections share, and any other section says what was different in its run.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-RUNS_TITLE = "Runs"
-SECTIONS_ROW_PREFIX = "| sections | "
-#: Lines of a table before its rows.
-HEADER_LINES = 2
+from benchmarks import run_facts
+
+SETUP_TITLE = "Setup"
 
 
-def merge_report(published: str, report: str, titles: Mapping[str, str]) -> str:
-    """Return the merged Markdown. `titles` lists the page's measures in order."""
-    before, (facts, after) = split_sections(published)[1], split_sections(report)
-    kept = [title for title in titles.values() if title in before and title not in after]
-    earlier = [keep_sections(each, kept) for each in before.get(RUNS_TITLE, "").split("\n\n") if each]
-    newest = keep_sections(facts, list(titles.values()))
-    sections = before | after | {RUNS_TITLE: "\n\n".join(filter(None, [newest, *earlier]))}
-    order = (*titles.values(), RUNS_TITLE)
-    return "\n".join(f"## {title}\n\n{sections[title]}\n" for title in order if title in sections)
+def merge_sections(
+    published: Mapping[str, str], measured: Mapping[str, tuple[str, run_facts.Facts]]
+) -> dict[str, str]:
+    """Return the text of each section by its title. `measured` has each new section's text and facts."""
+    old_setup = run_facts.parse_table(published.get(SETUP_TITLE, ""))
+    sections = {
+        title: run_facts.extract_differences(text, old_setup)
+        for title, text in published.items()
+        if title != SETUP_TITLE
+    }
+    # A run names only its own contestants, and the setup must keep the versions of the others.
+    sections |= {title: (text, old_setup | facts) for title, (text, facts) in measured.items()}
+    setup = run_facts.most_common_facts(facts for _, facts in sections.values())
+    merged = {
+        title: run_facts.insert_differences(text, facts, setup) for title, (text, facts) in sections.items()
+    }
+    return merged | {SETUP_TITLE: run_facts.render_table(setup)}
 
 
 def split_sections(report: str) -> tuple[str, dict[str, str]]:
@@ -32,19 +38,3 @@ def split_sections(report: str) -> tuple[str, dict[str, str]]:
     return facts.strip(), {
         title: text.strip() for title, _, text in (each.partition("\n") for each in sections)
     }
-
-
-def keep_sections(facts: str, kept: list[str]) -> str:
-    """Limit a run's metadata table to the `kept` sections. Return "" if it names none of them."""
-    lines = facts.splitlines()
-    named, *others = lines[HEADER_LINES:]
-    left = [
-        title
-        for title in named.removeprefix(SECTIONS_ROW_PREFIX).removesuffix(" |").split(", ")
-        if title in kept
-    ]
-    return (
-        "\n".join([*lines[:HEADER_LINES], f"{SECTIONS_ROW_PREFIX}{', '.join(left)} |", *others])
-        if left
-        else ""
-    )

@@ -37,9 +37,10 @@ from benchmarks.measures import (
     steady_latency,
     steps,
 )
-from benchmarks.merge_reports import merge_report
+from benchmarks.merge_reports import SETUP_TITLE, merge_sections, split_sections
 from benchmarks.options import MEASURES
 from benchmarks.paths import BUILD_DIR, RESULTS_DIR, ROOT
+from benchmarks.run_facts import collect_facts
 from benchmarks.takeaways import TAKEAWAYS
 
 MODULES: dict[str, ModuleType] = {
@@ -75,6 +76,7 @@ BEGIN_MARKER, END_MARKER = (
     "<!-- begin of what `make bench` measured -->",
     "<!-- end of what `make bench` measured -->",
 )
+SINGLE_ROUND_NOTE = "A single round can't tell a small difference from chance."
 
 TITLES = {name: name.capitalize() for name in MEASURES} | {
     "arrivals": "Jobs one by one",
@@ -99,9 +101,12 @@ MEASURES_IN_DOCS = {
     "connections",
 }
 
+#: The page that states the machine and the versions for both.
+SETUP_PAGE = ROOT / "docs" / "benchmarks.md"
+
 #: The titles of the measures that each page has.
 TITLES_BY_PAGE = {
-    ROOT / "docs" / "benchmarks.md": {name: TITLES[name] for name in TITLES if name in MEASURES_IN_DOCS},
+    SETUP_PAGE: {name: TITLES[name] for name in TITLES if name in MEASURES_IN_DOCS},
     ROOT / "benchmarks" / "RESULTS.md": {
         name: TITLES[name] for name in TITLES if name not in MEASURES_IN_DOCS
     },
@@ -184,7 +189,7 @@ def render_report(data: Mapping[str, Any]) -> str:
     if found:
         parts.append(f"## Reach\n\n{targets.render_section(found)}")
     for name, measure in measures.items():
-        parts.append(f"## {TITLES[name]}\n\n{as_sentence(MEASURES[name])}\n\n{render_measure(name, measure)}")
+        parts.append(f"## {TITLES[name]}\n\n{render_measure(name, measure)}")
     parts.append(f"## Contestants\n\n{render_tuning(data['facts'].get('contestants', []))}")
     return "\n\n".join(parts) + "\n"
 
@@ -200,9 +205,12 @@ def render_metadata(known: Mapping[str, Any], measures: Mapping[str, Any]) -> st
 
 
 def render_measure(name: str, measure: Mapping[str, Any]) -> str:
-    """Render a measure's sizes, table, charts, notes and takeaway."""
+    """Render a measure's description, sizes, table, charts, notes and takeaway."""
     sizes = " ".join(f"--{size} {value}" for size, value in measure["sizes"].items())
-    parts = [f"Measured with `{sizes}`.", MODULES[name].render_section(measure["results"])]
+    method = f"Measured with `{sizes}`."
+    if measure["sizes"].get("rounds") == 1:
+        method += f"\n{SINGLE_ROUND_NOTE}"
+    parts = [as_sentence(MEASURES[name]), method, MODULES[name].render_section(measure["results"])]
     if name == "flat":
         shown = [(file, text) for file, text in ALT_TEXTS.items() if (CHARTS_DIR / file).exists()]
         parts += [f"![{text}](pictures/{file})" for file, text in shown]
@@ -227,15 +235,38 @@ def draw_charts() -> None:
     processes.run_python(["-m", "benchmarks.chart", str(RESULTS_FILE), str(CHARTS_DIR)], {}, timeout=120)
 
 
-def publish() -> None:
-    """Put the last report and its charts into the documentation; the measures that it lacks stay there."""
-    if not REPORT_FILE.exists():
-        raise SystemExit(f"There is no {REPORT_FILE.relative_to(ROOT)} yet: measure first.")
+def read_published_sections() -> dict[str, str]:
+    """Return the generated sections of both pages by their titles."""
+    sections: dict[str, str] = {}
+    for page in TITLES_BY_PAGE:
+        generated = page.read_text().partition(BEGIN_MARKER)[2].partition(END_MARKER)[0]
+        sections |= split_sections(generated)[1]
+    return sections
+
+
+def write_published_sections(sections: Mapping[str, str]) -> None:
+    """Replace the generated part of both pages."""
     for page, titles in TITLES_BY_PAGE.items():
+        order = [*titles.values(), SETUP_TITLE] if page == SETUP_PAGE else titles.values()
+        generated = "\n".join(f"## {title}\n\n{sections[title]}\n" for title in order if title in sections)
         head, _, rest = page.read_text().partition(BEGIN_MARKER)
-        published, _, tail = rest.partition(END_MARKER)
-        merged = merge_report(published, REPORT_FILE.read_text(), titles)
-        page.write_text(f"{head}{BEGIN_MARKER}\n\n{merged}\n{END_MARKER}{tail}")
-    if "flat" in load_results()["measures"]:  # otherwise the charts are left over from an older run
+        tail = rest.partition(END_MARKER)[2]
+        page.write_text(f"{head}{BEGIN_MARKER}\n\n{generated}\n{END_MARKER}{tail}")
+
+
+def publish() -> None:
+    """Put the last results and their charts into the documentation; the measures that they lack stay there.
+
+    Our own targets and the contestants' tuning are not published: they are in the report.
+    """
+    data = load_results()
+    if not data["measures"]:
+        raise SystemExit(f"There is no {RESULTS_FILE.relative_to(ROOT)} yet: measure first.")
+    measured = {
+        TITLES[name]: (render_measure(name, measure), collect_facts(data["facts"], measure["date"]))
+        for name, measure in data["measures"].items()
+    }
+    write_published_sections(merge_sections(read_published_sections(), measured))
+    if "flat" in data["measures"]:  # otherwise the charts are left over from an older run
         for chart in CHARTS_DIR.glob("*.svg"):
             shutil.copy(chart, DOCS_PICTURES_DIR / chart.name)

@@ -20,8 +20,8 @@ TAKEAWAYS = {
     "pickup": "With PostgreSQL's notifications a job starts within milliseconds, and without them it waits "
     "for the worker's next poll.",
     "request": "An enqueue with a key or `after=` slows your view about as much as saving a few rows.",
-    "work": "The queue adds less than a millisecond of CPU time to a handler's queries, and an atomic "
-    "job costs more because it needs a commit of its own.",
+    "work": "The queue adds less than a millisecond of CPU time to a plain job, and several times as much to "
+    "an atomic job, which needs a commit of its own.",
     "features": "Workers can't take the jobs of a limit or a chain in large batches, but you notice the "
     "extra cost only if the jobs are very short.",
     "runners": "`process=True` adds well under a millisecond to a job, and each runner needs the memory and "

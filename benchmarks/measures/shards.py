@@ -42,7 +42,8 @@ CASES = {"no SHARDS": 0, ONE_SHARD: 1, "4 shards": 4, "16 shards": 16}
 #: How long idle workers are sampled, and how long the server needs to update its statistics.
 IDLE_SECONDS, STATS_DELAY = 2.0, 0.5
 #: Inputs of the estimates: jobs per second, one server's capacity, and the target load of a core.
-RATES, SERVER_CORES, WAL_MB_PER_SECOND, CORE_LOAD = (10_000, 100_000, 1_000_000), 8, 100, 0.5
+#: The rates need about as many shards as are measured, because the design doesn't suit hundreds.
+RATES, SERVER_CORES, WAL_MB_PER_SECOND, CORE_LOAD = (10_000, 100_000), 8, 100, 0.5
 
 LOCK_BACKLOG_SQL = (
     f"BEGIN; SELECT FROM {JOB_TABLE} WHERE id > (SELECT id FROM {JOB_TABLE} ORDER BY id LIMIT 1) FOR UPDATE"

@@ -52,7 +52,7 @@ from benchmarks.measures import (
     steady_latency,
     steps,
 )
-from benchmarks.merge_reports import merge_report, split_sections
+from benchmarks.merge_reports import split_sections
 from benchmarks.paths import BENCHMARKS_DIR, REQUIREMENTS
 from benchmarks.proxy import HOST, MysqlStatementCounter, PostgresStatementCounter, Proxy, StatementCounter
 from benchmarks.timestamps import TimestampFile, TimestampRecorder
@@ -749,7 +749,6 @@ def test_shards_report_compares_with_and_extrapolates_from_one_shard() -> None:
     assert computed.splitlines()[2:] == [
         "| 10,000 | 25 | 60,000 | 4.0 | 1.0 | 1 | 6 |",
         "| 100,000 | 250 | 600,000 | 40.0 | 10.0 | 10 | 60 |",
-        "| 1,000,000 | 2,500 | 6,000,000 | 400.0 | 100.0 | 100 | 600 |",
     ]
 
 
@@ -758,21 +757,6 @@ def test_shards_report_omits_the_extrapolation_without_server_cpu_time() -> None
 
     assert "| all CPU time, of one shard's | – | – | – | – |" in section
     assert "Arithmetic" not in section
-
-
-def test_publishing_the_shards_keeps_every_other_section() -> None:
-    new = make_benchmark_report("2", shards=[make_job_cost_result(shards.ONE_SHARD)])
-    changed = {}
-
-    for page, titles in report.TITLES_BY_PAGE.items():
-        published = page.read_text().partition(report.BEGIN_MARKER)[2].partition(report.END_MARKER)[0]
-        before, after = split_sections(published)[1], split_sections(merge_report(published, new, titles))[1]
-        assert list(after) == list(before)
-        changed[page.name] = {title: text for title, text in after.items() if text != before[title]}
-
-    assert changed["benchmarks.md"] == {}
-    assert changed["RESULTS.md"].keys() == {"Shards", "Runs"}
-    assert changed["RESULTS.md"]["Shards"] == split_sections(new)[1]["Shards"]
 
 
 def test_arrival_latencies_are_in_milliseconds_and_never_negative() -> None:
@@ -1072,36 +1056,3 @@ def test_mariadb_without_a_server_is_left_out_with_a_note(tmp_path: Path) -> Non
 
     assert harness.notes == ["left out, for no server was given with `--mysql-url`"]
     assert results == []
-
-
-def make_benchmark_report(version: str, **results: list[dict[str, object]]) -> str:
-    measures = {
-        name: {"date": "today", "sizes": {}, "results": each, "notes": []} for name, each in results.items()
-    }
-    return report.render_report(
-        {"facts": {"versions": {"ours": version}, "contestants": ["oban"]}, "measures": measures}
-    )
-
-
-def test_publishing_keeps_the_other_measures_with_their_facts_and_leaves_our_targets_out() -> None:
-    ours = make_drain_result("django_backwave", 2, 9.0)
-    peak = [memory.summarize_samples([(5000, 60.0, 60.0)]) | {"jobs": 5000}]
-    first = make_benchmark_report("1", drain=[ours, make_drain_result("oban", 2, 1.0)], memory=peak)
-    second = make_benchmark_report("2", drain=[ours, make_drain_result("pgqueuer", 2, 1.0)], work=[])
-
-    both = merge_report(merge_report("", first, report.TITLES), second, report.TITLES)
-
-    sections = split_sections(both)[1]
-    assert "Reach" in split_sections(second)[1]
-    assert list(sections) == ["Drain", "Work", "Memory", "Runs"]
-    assert (sections["Drain"], sections["Memory"]) == (
-        split_sections(second)[1]["Drain"],
-        split_sections(first)[1]["Memory"],
-    )
-    facts = sections["Runs"].splitlines()
-    assert [line for line in facts if line.startswith(("| sections", "| versions"))] == [
-        *("| sections | Drain, Work |", "| versions | ours 2 |"),
-        *("| sections | Memory |", "| versions | ours 1 |"),
-    ]
-    assert merge_report(both, second, report.TITLES) == both
-    assert "ours 1" not in merge_report(both, make_benchmark_report("3", memory=peak), report.TITLES)

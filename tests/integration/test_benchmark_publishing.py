@@ -1,0 +1,101 @@
+"""`--publish` replaces the measured sections, and each section stays true to its own run."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from benchmarks import report
+from benchmarks.merge_reports import SETUP_TITLE, merge_sections
+from benchmarks.run_facts import DIFFERENCES_PREFIX, Facts, collect_facts, extract_differences, parse_table
+
+pytestmark = pytest.mark.rest
+
+SECTION = "What it is.\n\nMeasured with `--rounds 3`.\n\nWhat it means."
+
+
+@pytest.fixture
+def copied_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+    """Let `publish()` write to copies of the real pages."""
+    copies = {Path(shutil.copy(page, tmp_path)): titles for page, titles in report.TITLES_BY_PAGE.items()}
+    monkeypatch.setattr(report, "TITLES_BY_PAGE", copies)
+    monkeypatch.setattr(report, "SETUP_PAGE", tmp_path / report.SETUP_PAGE.name)
+    monkeypatch.setattr(report, "RESULTS_FILE", tmp_path / "results.json")
+    return list(copies)
+
+
+def published_texts_and_facts() -> dict[str, tuple[str, Facts]]:
+    sections = report.read_published_sections()
+    setup = parse_table(sections.pop(SETUP_TITLE))
+    return {title: extract_differences(text, setup) for title, text in sections.items()}
+
+
+def measured_with(*titles: str, load: str = "0.1", **versions: str) -> dict[str, tuple[str, Facts]]:
+    metadata = {"machine": {"processor": "Fast, 2 GHz", "load before": load}, "versions": versions}
+    return dict.fromkeys(titles, (SECTION, collect_facts(metadata, "2026-11-30")))
+
+
+def differences_by_title(sections: dict[str, str]) -> dict[str, str]:
+    return {
+        title: line.removeprefix(DIFFERENCES_PREFIX)
+        for title, text in sections.items()
+        for line in text.splitlines()
+        if line.startswith(DIFFERENCES_PREFIX)
+    }
+
+
+def test_publishing_some_sections_keeps_the_text_and_facts_of_all_others(copied_pages: list[Path]) -> None:
+    measure = {"date": "2099-01-01", "sizes": {"rounds": 3}, "results": [], "notes": []}
+    facts = {"versions": {"django_backwave": "99.0 (abc)"}}
+    report.RESULTS_FILE.write_text(
+        json.dumps({"facts": facts, "measures": {"drain": measure, "work": measure}})
+    )
+    before = published_texts_and_facts()
+
+    report.publish()
+
+    after = published_texts_and_facts()
+    assert list(after) == list(before)
+    assert {title for title in after if after[title] != before[title]} == {"Drain", "Work"}
+    line = f"`--rounds 3`.\n{DIFFERENCES_PREFIX}date 2099-01-01; django_backwave 99.0 (abc).\n"
+    assert [page.read_text().count(line) for page in copied_pages] == [1, 1]
+    assert [page.read_text().count(f"## {SETUP_TITLE}\n") for page in copied_pages] == [1, 0]
+
+
+def test_the_published_pages_are_as_the_generator_writes_them(copied_pages: list[Path]) -> None:
+    before = [page.read_text() for page in copied_pages]
+
+    report.write_published_sections(merge_sections(report.read_published_sections(), {}))
+
+    assert [page.read_text() for page in copied_pages] == before
+
+
+def test_a_section_names_only_the_facts_that_differ_from_the_setup() -> None:
+    first = merge_sections({}, measured_with("Drain", "Work", "Memory", ours="1", oban="7", celery="5"))
+
+    second = merge_sections(first, measured_with("Drain", load="0.9", ours="2", oban="7"))
+
+    assert differences_by_title(first) == {}
+    assert differences_by_title(second) == {"Drain": "ours 2."}
+    assert second[SETUP_TITLE] == first[SETUP_TITLE]
+
+
+def test_the_setup_changes_once_most_sections_are_measured_again() -> None:
+    sections = merge_sections({}, measured_with("Drain", "Work", "Memory", ours="1", oban="7"))
+
+    for title in ("Drain", "Work"):
+        sections = merge_sections(sections, measured_with(title, ours="2"))
+
+    assert "| versions | ours 2; oban 7 |" in sections[SETUP_TITLE]
+    assert differences_by_title(sections) == {"Memory": "ours 1."}
+    assert differences_by_title(merge_sections(sections, measured_with("Memory", ours="2"))) == {}
+
+
+@pytest.mark.parametrize(("rounds", "has_note"), [(1, True), (3, False)])
+def test_a_section_says_if_it_has_only_one_round(rounds: int, has_note: bool) -> None:
+    section = report.render_measure("work", {"sizes": {"rounds": rounds}, "results": [], "notes": []})
+
+    assert (report.SINGLE_ROUND_NOTE in section) == has_note
