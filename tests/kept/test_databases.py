@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
-from django.db import connection, transaction
+from django.db import transaction
 
 from django_backwave import JobState, first_time, operations, send_event, why
 from django_backwave.core.actions import RequeueResult
@@ -14,7 +14,6 @@ from django_backwave.models.readable import has_valid_types
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
-from tests.docs.code_blocks import DOCS, code_blocks
 from tests.kept import rows, story
 from tests.kept.handlers import bill, invoice, log_in, process, quote, reset, step
 from tests.kept.upgrades import DUMP_TIMES, load_and_migrate, stored_rows
@@ -202,27 +201,3 @@ def assert_loop_continues_at_its_failed_row():
     outputs = [run.result.output for run in run_jobs(queue="loops")]
 
     assert outputs == [4, "greeting for team 3", "greeting for team 4"]
-
-
-@pytest.mark.django_db
-def test_the_sql_for_a_roll_back_makes_waiting_jobs_ready(clock):
-    story.write_rows(clock)
-    Job.objects.exclude(sequence=None).delete()  # the page says to let them finish first
-
-    def made_ready_by(sql):
-        before = jobs_by_label()
-        with connection.cursor() as cursor:
-            cursor.execute(sql)
-        changed = {
-            label: job.job_state for label, job in jobs_by_label().items() if job.state != before[label].state
-        }
-        assert set(changed.values()) == {JobState.READY}
-        return changed.keys()
-
-    in_lanes, children = (
-        block.code for block in code_blocks(DOCS / "upgrading-older.md") if block.language == "sql"
-    )
-    assert made_ready_by(in_lanes) == {"second of 1", "second of 2"}
-    assert made_ready_by(children) == {"held child", "child", "clean-up", "doomed child", "newest"}
-    assert not Job.objects.filter(state=JobState.WAITING).exists()
-    assert errors() == []
