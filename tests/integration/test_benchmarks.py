@@ -910,10 +910,10 @@ def test_another_checkout_supplies_the_package_but_not_the_benchmarks(tmp_path, 
 
 
 def test_each_published_section_ends_with_its_interpretation() -> None:
+    sections = report.read_published_sections()
+
     assert {
-        name: split_sections(page.read_text())[1][title].split("\n\n")[-1]
-        for page, titles in report.TITLES_BY_PAGE.items()
-        for name, title in titles.items()
+        name: sections[title].split("\n\n")[-1] for name, title in report.TITLES.items()
     } == report.TAKEAWAYS
 
 
