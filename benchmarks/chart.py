@@ -16,6 +16,7 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import FuncFormatter, NullFormatter
 
 from benchmarks.chart_files import ALT_TEXTS, SIZE_CHART, SNAPSHOT_CHART
+from benchmarks.figures import format_rate
 from benchmarks.measures import large_tables
 
 type Results = Sequence[Mapping[str, Any]]
@@ -84,7 +85,8 @@ def plot_rate_over_time(axes: Axes, results: Results) -> str:
         axes.plot(instants, rates, color=colour, label=result["case"])
     axes.set_xlabel("seconds of load")
     return "; ".join(
-        f"{result['case']}: {result['rate']:,.0f} jobs/s, at the end {result['rate_at_end']:,.0f}"
+        f"{result['case']}: {format_rate(result['rate'])} jobs/s, "
+        f"at the end {format_rate(result['rate_at_end'])}"
         for result in results
     )
 

@@ -121,21 +121,28 @@ def measure_over_time(harness: Harness, sizes: Sizes, case: str, base: float) ->
                 time.sleep(SAMPLE_SECONDS)
                 points.append(((time.monotonic_ns() - begin) / 1e9, timestamps.run_count()))
                 running.raise_if_dead()
+    result = summarize_samples(case, points)
+    overall = format_rate(result["rate"])
+    print_progress(f"  {case}: {overall} jobs/s, {format_rate(result['rate_at_end'])} in the last sixth")
+    return result
+
+
+def summarize_samples(case: str, points: Sequence[tuple[float, int]]) -> dict[str, Any]:
+    """Return the result of a sustained load, from its samples of (seconds, jobs run so far)."""
     rates = [
         ((later[0] + earlier[0]) / 2, (later[1] - earlier[1]) / (later[0] - earlier[0]))
         for earlier, later in pairwise(points)
     ]
-    last = [value for instant, value in rates if instant > points[-1][0] * 5 / 6]
-    result = {
+    seconds, jobs = points[-1]
+    last_sixth = [value for instant, value in rates if instant > seconds * 5 / 6]
+    return {
         "case": case,
-        "rate": points[-1][1] / points[-1][0],
-        "rate_at_end": median(last),
-        "seconds": points[-1][0],
+        "rate": jobs / seconds,
+        # In a short run, the last sample is longer than the last sixth, and its middle lies before it.
+        "rate_at_end": median(last_sixth) if last_sixth else rates[-1][1],
+        "seconds": seconds,
         "over_time": rates,
     }
-    overall = format_rate(result["rate"])
-    print_progress(f"  {case}: {overall} jobs/s, {format_rate(result['rate_at_end'])} in the last sixth")
-    return result
 
 
 def measure_drain(harness: Harness, seeder: JobSeeder, case: str, jobs: int) -> dict[str, Any]:

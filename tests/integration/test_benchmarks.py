@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import accumulate
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, cast
@@ -422,6 +423,18 @@ def test_backlog_target_uses_the_largest_backlog() -> None:
 
     assert [target.measured for target in targets.check_targets({"flat": results})] == ["0.70 ×"]
     assert large_tables.rates_by_table_size(results) == [(5, 0, 100.0), (5, 10, 95.0), (50, 100, 70.0)]
+
+
+@pytest.mark.parametrize(
+    ("jobs_per_sample", "rate_at_end"),
+    [([50], 100.0), ([50, 40], 80.0), ([50, 40, 30], 60.0), ([50] * 10 + [30, 10], 40.0)],
+)
+def test_a_sustained_load_of_any_length_has_a_final_rate_for_the_chart(
+    jobs_per_sample: list[int], rate_at_end: float
+) -> None:
+    points = [(number / 2, jobs) for number, jobs in enumerate(accumulate(jobs_per_sample, initial=0))]
+
+    assert large_tables.summarize_samples(large_tables.NO_SNAPSHOT, points)["rate_at_end"] == rate_at_end
 
 
 def test_growth_is_measured_after_the_warm_up() -> None:
