@@ -20,6 +20,7 @@ from django_backwave.store.database.notify import JOB_ENDED_CHANNEL
 from django_backwave.store.operate.actions import cancel, requeue
 from tests.support.factories import second_connection
 from tests.support.processes import WAIT_TIMEOUT, wait_until
+from tests.support.tcp_proxy import Proxy
 from tests.worker.support import BlockingJob, enqueue, start_blocking_job, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
@@ -38,6 +39,14 @@ def listener_backend_pids() -> set[int]:
     with connection.cursor() as cursor:
         cursor.execute(EARS, [f"LISTEN {JOB_ENDED_CHANNEL}%"])
         return {pid for (pid,) in cursor.fetchall()}
+
+
+def listener_application_names() -> list[str]:
+    """Return the `application_name` of each connection that listens for ends."""
+    with connection.cursor() as cursor:
+        query = "SELECT application_name FROM pg_stat_activity WHERE pid = ANY(%s)"
+        cursor.execute(query, [list(listener_backend_pids())])
+        return [name for (name,) in cursor.fetchall()]
 
 
 def count_listeners() -> int:
@@ -70,6 +79,23 @@ def waiting_threads(job: Job, count: int = 1):
 
     with ThreadPoolExecutor(count) as pool:
         yield [pool.submit(wait) for _ in range(count)]
+
+
+@contextmanager
+def waiting_thread_with_direct_alias(job: Job, **alias_settings):
+    """Wait for a job in a thread that has an alias "direct", which is also its `application_name`."""
+
+    def wait():
+        try:
+            with second_connection("direct") as alias:
+                connections[alias].settings_dict |= alias_settings
+                connections[alias].settings_dict["OPTIONS"]["application_name"] = alias
+                return make_job_handle(job).wait(WAIT_TIMEOUT * 2)
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1) as pool:
+        yield pool.submit(wait)
 
 
 @pytest.fixture(autouse=True)
@@ -161,6 +187,18 @@ class TestNotification:
             cancel([job.pk], using="default")
             with pytest.raises(JobCancelled):
                 answer.result(WAIT_TIMEOUT)
+
+    def test_wait_listens_on_the_alias_that_notify_names(self, tmp_path, settings):
+        settings.BACKWAVE = {"NOTIFY": "direct"}
+        with worker():
+            held = start_blocking_job(tmp_path / "held")
+            with waiting_thread_with_direct_alias(held.job) as answer:
+                wait_until(lambda: has_listening_waiter(held.job))
+                names = listener_application_names()
+                held.go()
+                assert answer.result(WAIT_TIMEOUT) == 1
+
+        assert names == ["direct"]
 
     def test_async_waits_are_woken_by_notify(self, tmp_path):
         async def wait(held: BlockingJob) -> object:
@@ -267,21 +305,21 @@ class TestWithoutNotification:
                 held.go()
                 assert answer.result(WAIT_TIMEOUT) == 1
 
-    def test_wait_polls_when_the_notify_alias_is_unreachable(self, tmp_path, settings):
-        """NOTIFY names an alias that leads nowhere."""
-        with second_connection("direct") as alias:
-            connections[alias].settings_dict["PORT"] = "1"
-            settings.BACKWAVE = {"NOTIFY": "direct"}
-            job = enqueue("write", tmp_path / "journal", "done", due_in=0.5)
-            with worker():
-                assert make_job_handle(job).wait(WAIT_TIMEOUT) == "done"
+    def test_wait_polls_when_the_notify_alias_is_unreachable(self, tmp_path, settings, caplog):
+        """The job is cancelled only after the wait has failed to listen."""
+        caplog.set_level("DEBUG", "django_backwave")
+        settings.BACKWAVE = {"NOTIFY": "direct"}
+        job = enqueue("write", tmp_path / "journal", "never")
+        with Proxy(int(connection.settings_dict["PORT"])) as proxy:
+            proxy.cut()
+            with waiting_thread_with_direct_alias(job, PORT=proxy.port) as answer:
+                wait_until(lambda: "action=notify_failed" in caplog.text or count_listeners())
+                listeners = count_listeners()
+                cancel([job.pk], using="default")
+                with pytest.raises(JobCancelled):
+                    answer.result(WAIT_TIMEOUT)
 
-    def test_wait_works_when_notify_names_another_alias(self, tmp_path, settings):
-        with second_connection("direct"), worker():
-            settings.BACKWAVE = {"NOTIFY": "direct"}
-            assert (
-                make_job_handle(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
-            )
+        assert listeners == 0
 
 
 @contextmanager
