@@ -239,24 +239,74 @@ def test_a_form_takes_an_interval_in_both_ways_that_it_is_shown(seconds):
         assert parse_form_rule(shown, "Asia/Tokyo", name="report").text == rule.text
 
 
-FIELD = st.sampled_from(["*", "*/7", "1-5", "2", "3,6", "5-2", "6-1/2", "H", "H/3", "H(5-2)"]) | st.lists(
+def valid_fields(lowest, highest, *special_terms):
+    """Return a strategy for a valid crontab field. Its ranges may wrap around."""
+    value = st.integers(lowest, highest)
+    step = st.integers(1, highest - lowest)
+    term = st.one_of(
+        st.sampled_from(["*", "H", *special_terms]),
+        value.map(str),
+        st.builds("{}/{}".format, st.sampled_from("*H"), step),
+        st.builds("{}-{}".format, value, value),
+        st.builds("{}-{}/{}".format, value, value, step),
+        st.builds("H({}-{})".format, value, st.just(highest)),
+    )
+    return st.lists(term, min_size=1, max_size=2).map(",".join)
+
+
+#: Every month has the days up to 28, so no line names a date that doesn't exist.
+VALID_CRONTABS = st.tuples(
+    valid_fields(0, 59),
+    valid_fields(0, 23),
+    valid_fields(1, 28, "L", "LW"),
+    valid_fields(1, 12, "feb", "November-February"),
+    valid_fields(0, 6, "7", "sat-sun", "Friday-mon", "5L", "1#2"),
+).map(" ".join)
+ZONES = st.sampled_from(["UTC", "Europe/Berlin", "America/Nuuk", "Australia/Lord_Howe"])
+INSTANTS = st.datetimes(datetime(2020, 1, 1), datetime(2090, 1, 1), timezones=st.just(UTC))
+GARBLED_FIELDS = st.lists(
     st.sampled_from([*"*,-/#0125LH()", "lw", "31", "sun", "feb", "²"]), min_size=1, max_size=4
 ).map("".join)
 
 
-@settings(max_examples=300, derandomize=True)
-@given(
-    st.lists(FIELD, min_size=5, max_size=5).map(" ".join)
-    | st.text()
-    | st.timedeltas(timedelta(0), timedelta(999)),
-    st.datetimes(datetime(2020, 1, 1), datetime(2090, 1, 1), timezones=st.just(UTC)),
-)
-def test_any_rule_is_either_refused_or_round_trips_through_storage(when, at):
+def assert_round_trips_through_storage(rule, at):
+    stored = parse_stored_rule(rule.text)
+    first = stored.after(at)
+
+    assert (stored.text, stored.zone) == (rule.text, rule.zone)
+    assert rule.before(first) <= at < first == rule.after(at) == rule.before(rule.after(first))
+    assert stored.explain() == rule.explain() != ""
+
+
+@settings(max_examples=60, derandomize=True)
+@given(VALID_CRONTABS, ZONES, INSTANTS)
+def test_any_valid_crontab_is_accepted_and_round_trips_through_storage(when, tz, at):
+    assert_round_trips_through_storage(parse_rule(when, tz, name="report"), at)
+
+
+@settings(max_examples=40, derandomize=True)
+@given(st.timedeltas(timedelta(seconds=1), timedelta(days=999)), INSTANTS)
+def test_any_valid_interval_is_accepted_and_round_trips_through_storage(interval, at):
+    rule = parse_rule(interval)
+
+    assert rule.after(rule.after(at)) - rule.after(at) == interval
+    assert_round_trips_through_storage(rule, at)
+
+
+@st.composite
+def crontabs_with_a_garbled_field(draw):
+    """The other fields are `*`, because the parser stops at the first invalid field."""
+    fields = ["*"] * 5
+    fields[draw(st.integers(0, 4))] = draw(GARBLED_FIELDS)
+    return " ".join(fields)
+
+
+@settings(max_examples=150, derandomize=True)
+@given(crontabs_with_a_garbled_field() | st.text() | st.timedeltas())
+def test_any_rule_is_either_refused_or_round_trips_through_storage(when):
     try:
         rule = parse_rule(when, name="report")
     except InvalidSchedule:
         return
-    first = parse_stored_rule(rule.text).after(at)
 
-    assert rule.before(first) <= at < first == rule.after(at) == rule.before(rule.after(first))
-    assert rule.explain()
+    assert_round_trips_through_storage(rule, NOW)
