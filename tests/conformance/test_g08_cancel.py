@@ -204,7 +204,7 @@ def test_cancel_stops_a_running_handler_and_a_queued_job_never_starts(tmp_path):
 @pytest.mark.process
 def test_cancel_kills_the_runner_of_an_unresponsive_handler(tmp_path):
     with runners.worker(tmp_path, BACKWAVE_TEST_BEAT_EVERY="0.1"):
-        job = runners.enqueue("stuck", "stuck", "keep_the_lock", max_attempts=3)
+        job = runners.enqueue("trigger_fault", "stuck", "hold_the_gil", max_attempts=3)
         runner, child = runners.wait_for_pids(tmp_path / "stuck")
         wait_until(lambda: reload_job(job).progress)
 

@@ -54,7 +54,7 @@ batches._can_join_batch = _can_join_batch_ignoring_lease
 
 
 @job(process=True, takes_context=True)
-def does(context, name, what=""):  # noqa: C901 - a flat table
+def perform_action(context, name, what=""):  # noqa: C901 - a flat table
     append_line(FOLDER / "starts", name)
     match what:
         case "wait":
@@ -83,5 +83,5 @@ def does(context, name, what=""):  # noqa: C901 - a flat table
 
 
 @job(takes_context=True)
-def in_thread(context, name, what=""):
-    return does.func(context, name, what)
+def perform_action_in_thread(context, name, what=""):
+    return perform_action.func(context, name, what)

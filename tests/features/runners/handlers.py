@@ -50,7 +50,7 @@ resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
 @receiver(runner_started)
-def _started(**_):
+def _on_runner_started(**_):
     append_line(FOLDER / "runners", f"started {os.getpid()}")
     # Libraries send their last traces at the exit.
     atexit.register(append_line, FOLDER / "atexit", str(os.getpid()))
@@ -61,23 +61,23 @@ def _started(**_):
 
 
 @receiver(runner_stopping)
-def _stopping(**_):
+def _on_runner_stopping(**_):
     append_line(FOLDER / "runners", f"stopping {os.getpid()}")
     raise RuntimeError("this harms nothing")
 
 
 @receiver(task_finished)
-def _finished(task_result, **_):
+def _on_task_finished(task_result, **_):
     append_line(FOLDER / "signals", f"finished {task_result.id} {task_result.status}")
 
 
 @receiver(job_retrying)
-def _retrying(job_id, error, **_):
+def _on_job_retrying(job_id, error, **_):
     append_line(FOLDER / "signals", f"retrying {job_id} {type(error).__name__}")
 
 
 @receiver(job_stale)
-def _stale(job_id, **_):
+def _on_job_stale(job_id, **_):
     append_line(FOLDER / "signals", f"stale {job_id}")
 
 
@@ -91,13 +91,13 @@ def sleep_in_c():
     ctypes.CDLL(None).sleep(600)  # returns at any signal that has a handler
 
 
-def sleep_deaf_in_c():
+def sleep_in_c_ignoring_signals():
     for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
         signal.signal(number, lambda *_: None)
     ctypes.CDLL(None).sleep(600)
 
 
-def feed_programs():
+def start_programs_that_commit_at_eof():
     """Each leaves a file when its input ends, as a loader would commit. They ignore SIGHUP, as with nohup."""
     loader = ["sh", "-c", f"trap '' HUP; read line; : > '{FOLDER}/loaded'"]
     code = "import subprocess as s, sys; s.Popen(sys.argv[1:], stdin=s.PIPE, process_group=0).wait()"
@@ -110,7 +110,7 @@ def feed_programs():
     (FOLDER / "loaded").touch()
 
 
-def keep_the_lock():
+def hold_the_gil():
     return sum(range(10**13))
 
 
@@ -118,7 +118,7 @@ def crash():
     ctypes.string_at(0)
 
 
-def eat():
+def allocate_memory():
     held = [b"x" * 2**24 for _ in range(12)]
     while len(held) < 96:
         held.append(b"x" * 2**24)
@@ -126,7 +126,7 @@ def eat():
     wait_in_recv()
 
 
-def leave():
+def exit_process():
     os._exit(3)
 
 
@@ -147,18 +147,18 @@ def _trigger_named_fault(name, how):
 
 
 @job(process=True, takes_context=True, retry_on=(KeyError,))
-def stuck(context, name, how):
+def trigger_fault(context, name, how):
     context.progress(1, 2, how)
     _trigger_named_fault(name, how)
 
 
 @job(process=True, max_memory=200)
-def greedy(name):
-    _trigger_named_fault(name, "eat")
+def exceed_max_memory(name):
+    _trigger_named_fault(name, "allocate_memory")
 
 
 @job(process=True, takes_context=True, steps=["convert"])
-def converts(context, how):
+def hang_in_step_with_temp_folder(context, how):
     def convert():
         with (
             tempfile.TemporaryDirectory(dir=FOLDER, prefix="document"),
@@ -172,7 +172,7 @@ def converts(context, how):
 
 
 @job(process=True)
-def gives_up_on_a_wrapper():
+def start_subprocesses_and_fail():
     _start_subprocesses("left", own_group=True)
     raise subprocess.TimeoutExpired("wrapper", 1)
 
@@ -187,28 +187,28 @@ def _start_memory_hog():
 
 
 @job(process=True, max_memory=200, count_programs=True)
-def browses_counted():
+def run_counted_large_subprocess():
     _start_memory_hog()
 
 
 @job(process=True, max_memory=200)
-def browses():
+def run_uncounted_large_subprocess():
     _start_memory_hog()
 
 
 @job(process=True, max_memory=5)
-def cramped():
+def do_nothing_with_tiny_max_memory():
     pass
 
 
 @job(process=True, atomic=True)
-def stuck_atomically(name, how):
+def write_and_trigger_fault_atomically(name, how):
     Entry.objects.create(key=name)
     _trigger_named_fault(name, how)
 
 
 @job(process=True, atomic=True)
-def ends_after(name, seconds):
+def write_and_sleep_atomically(name, seconds):
     Entry.objects.create(key=name)
     time.sleep(seconds)
 
@@ -222,16 +222,16 @@ def dies_at_commit(name, when):
     def dying():
         if when == "after":
             commit()
-        leave()
+        exit_process()
 
     if when == "later":
-        transaction.on_commit(leave)
+        transaction.on_commit(exit_process)
     else:
         connection._commit = dying
 
 
 @job(process=True, atomic=True)
-def slow_after_commit(seconds):
+def sleep_after_commit(seconds):
     transaction.on_commit(lambda: (time.sleep(seconds), append_line(FOLDER / "after", "done")))
 
 
@@ -257,7 +257,7 @@ def waits_after_its_block_in_thread(context):
 
 
 @job(process=True, takes_context=True)
-def holds_the_lock_for(context, seconds):
+def hold_the_gil_for(context, seconds):
     ctypes.PyDLL(None).sleep(seconds)
     context.raise_if_stopped()
 
@@ -271,14 +271,14 @@ def hangs_after_its_success(context, name):
 
 
 @job(process=True, takes_context=True)
-def obedient(context, name):
+def run_until_stopped(context, name):
     _start_subprocesses(name, own_group=True)
     while True:
         context.raise_if_stopped()
         time.sleep(0.01)
 
 
-def _measure_longest_pause(name):
+def _wait_for_go_file_and_measure_pauses(name):
     """Go on until the file `go` exists, and return the longest pause."""
     append_line(FOLDER / name, str(os.getpid()))
     longest, last = 0.0, time.monotonic()
@@ -289,17 +289,17 @@ def _measure_longest_pause(name):
 
 
 @job(process=True)
-def neighbour(name):
-    return _measure_longest_pause(name)
+def measure_longest_pause(name):
+    return _wait_for_go_file_and_measure_pauses(name)
 
 
 @job
-def neighbour_in_thread(name):
-    return _measure_longest_pause(name)
+def measure_longest_pause_in_thread(name):
+    return _wait_for_go_file_and_measure_pauses(name)
 
 
 @job(process=True)
-def where():
+def report_process_and_thread():
     return {"pid": os.getpid(), "main": threading.current_thread() is threading.main_thread()}
 
 
@@ -310,7 +310,7 @@ def echo(text):
 
 
 @job(process=True, takes_context=True, limit=Limit("apart", at_once=1))
-def everything(context, text, entry: Entry):
+def use_each_context_feature(context, text, entry: Entry):
     context.tag("seen", "yes")
     context.progress(3, 3, "\N{GRINNING FACE}" * 200)
     with context.once("effect") as once:
@@ -322,13 +322,13 @@ def everything(context, text, entry: Entry):
 
 
 @job(process=True, backoff=lambda error, _: error.args[0])
-def raises(what):
+def raise_named_error(what):
     kinds = {"snooze": Snooze, "slow": SlowDown, "retry": Retry, "exit": SystemExit, "own": ValueError}
     raise GiveUp("no use") if what == "give up" else kinds[what](5000)
 
 
 @job(process=True)
-def forks():
+def use_forked_children():
     with multiprocessing.get_context("fork").Pool(2) as workers:
         sizes = workers.map(len, ["a", "bc"])
     if (child := os.fork()) == 0:
@@ -347,12 +347,12 @@ def _collect_fork_exit_codes():
 
 
 @job(process=True)
-def failing_forks():
+def report_exit_codes_of_forks():
     return _collect_fork_exit_codes()
 
 
 @job
-def failing_forks_in_thread():
+def report_exit_codes_of_forks_in_thread():
     return _collect_fork_exit_codes()
 
 
@@ -365,7 +365,7 @@ def _raise_soft_limit(*_):
 
 
 @job(process=True)
-def softly_limited():
+def interrupt_waits_with_sigalrm():
     signal.signal(signal.SIGALRM, _raise_soft_limit)
     interrupted = []
     for name, wait in (("sleep", lambda: time.sleep(600)), ("recv", wait_in_recv)):
@@ -378,7 +378,7 @@ def softly_limited():
 
 
 @job(process=True)
-def litters():
+def change_signals_and_directory():
     for number in (signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM):
         signal.signal(number, _raise_soft_limit)
     signal.setitimer(signal.ITIMER_REAL, 600)
@@ -388,7 +388,7 @@ def litters():
 
 
 @job(process=True)
-def finds():
+def report_signal_state():
     assert not FOLDER.samefile(Path.cwd())
     os.kill(os.getpid(), signal.SIGTERM)
     os.kill(os.getpid(), signal.SIGUSR1)
@@ -400,7 +400,7 @@ def finds():
 
 
 @job(process=True)
-def setting(name):
+def report_database_setting(name):
     with connection.cursor() as cursor:
         cursor.execute("SELECT current_setting(%s)", [name])
         return [cursor.fetchone()[0], bool(connection.pool)]
@@ -410,13 +410,13 @@ _kept = []
 
 
 @job(process=True)
-def grows(megabytes):
+def allocate_and_keep_memory(megabytes):
     _kept.append(b"x" * megabytes * 2**20)
     return os.getpid()
 
 
 @job(process=True, max_memory=200)
-def modest():
+def report_pid_with_max_memory():
     return os.getpid()
 
 
@@ -425,9 +425,9 @@ if (FOLDER / "deploy").exists():
 else:
 
     @job(process=True)
-    def changing():
+    def changed_by_deploy():
         return "old"
 
     @job(process=True)
-    def vanishing():
+    def removed_by_deploy():
         pass

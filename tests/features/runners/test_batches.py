@@ -48,7 +48,7 @@ class BatchHarness:
         self.folder, self.process = folder, process
         self._due = datetime.now(UTC) - timedelta(hours=1)
 
-    def enqueue(self, name, what="", *, handler="does", **options):
+    def enqueue(self, name, what="", *, handler="perform_action", **options):
         self._due += timedelta(seconds=1)
         payload = json.dumps({"args": [name, what], "kwargs": {}})
         return ready_job(
@@ -125,7 +125,9 @@ def test_each_job_of_a_batch_has_its_own_outcome(tmp_path):
 @main_start_method("fork")
 def test_batch_is_split_at_a_threaded_job_or_a_large_payload(tmp_path):
     with batching_worker(tmp_path) as given:
-        jobs = given.batch(a="", b="", c={"handler": "in_thread"}, d="", e="x" * 20_000, f="", g="")
+        jobs = given.batch(
+            a="", b="", c={"handler": "perform_action_in_thread"}, d="", e="x" * 20_000, f="", g=""
+        )
         assert [wait_for_output(each) for each in jobs] == list("abcdefg")
 
     assert (given.starts, given.sizes) == ("abcdefg", [2, 3])

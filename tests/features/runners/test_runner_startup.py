@@ -24,7 +24,7 @@ from tests.support.processes import wait_until
 
 
 @job(process=True)
-def apart():
+def do_nothing_in_runner():
     pass
 
 
@@ -103,10 +103,10 @@ def make_runner_pool(**lifetime):
 
 def new_execution(runners, *, paused=False, **changes):
     switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
-    job = make_claimed(name=apart.job_name, **changes)
+    job = make_claimed(name=do_nothing_in_runner.job_name, **changes)
     arguments = (
         job,
-        ResolvedHandler(apart),
+        ResolvedHandler(do_nothing_in_runner),
         SharedAttemptSettings("worker", "default"),
         switch,
         clock.monotonic(),

@@ -18,7 +18,7 @@ from tests.support.postgres_server import PostgresServer
 from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker.database_servers import alias_on, pgbouncer, query_column, server_environment
-from tests.worker.handlers import write, write_and_enqueue
+from tests.worker.handlers import write_and_enqueue, write_to_journal
 from tests.worker.support import enqueue, reload_job, run_worker, wait_for_state, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
@@ -119,7 +119,7 @@ def test_a_sequence_of_plain_and_atomic_jobs_runs_in_order_through_pgbouncer(
         connections["pooled"].settings_dict["PORT"] = port
         ids = []
         for number in range(10):
-            ids.append(write.using(sequence="both").enqueue("/dev/null", "plain").id)
+            ids.append(write_to_journal.using(sequence="both").enqueue("/dev/null", "plain").id)
             ids.append(write_and_enqueue.using(sequence="both").enqueue(f"ordered:{ignored}{number}").id)
 
         process = run_worker("--drain", **server_environment(server, port))
@@ -135,7 +135,7 @@ def test_a_sequence_of_plain_and_atomic_jobs_runs_in_order_through_pgbouncer(
 def test_a_runner_sets_nothing_in_a_session_of_pgbouncer(server, tmp_path):
     name = "client_connection_check_interval"
     with alias_on(server, "direct"), pgbouncer(server, tmp_path, ignored="") as port:
-        job = runners.enqueue("setting", name, using="direct")
+        job = runners.enqueue("report_database_setting", name, using="direct")
         with runners.worker(tmp_path, **server_environment(server, port)):
             assert runners.wait_for_output(job) == ["0", False]
 
