@@ -102,4 +102,4 @@ def test_hanging_alert_function_does_not_block_jobs(mail_file):
         "--poll", "0.05", **alert_environment(mail_file, alert="tests.alerts.support.hang_forever")
     ):
         wait_until(lambda: read_journal(mail_file))
-        handlers.look_up.enqueue("a").wait(processes.WAIT_TIMEOUT)
+        handlers.entry_exists.enqueue("a").wait(processes.WAIT_TIMEOUT)

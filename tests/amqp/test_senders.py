@@ -122,7 +122,7 @@ def test_broker_outage_blocks_neither_publish_nor_other_jobs(rabbit, tmp_path):
                 began = time.monotonic()
                 ids.append(publish("", "orders", len(ids)))
                 requests.append(time.monotonic() - began)
-            other = wait_for_state(enqueue("write", tmp_path / "journal", "x"), JobState.SUCCEEDED)
+            other = wait_for_state(enqueue("write_to_journal", tmp_path / "journal", "x"), JobState.SUCCEEDED)
             jobs.append((other.finished_at - other.enqueued_at).total_seconds())
         return "publish {:.1f} ms, job {:.1f} ms".format(
             *(statistics.median(each) * 1000 for each in (requests, jobs))
@@ -161,7 +161,9 @@ def test_forked_process_does_not_inherit_the_broker_link(rabbit):
 def test_a_worker_without_the_setting_lets_messages_wait(tmp_path):
     """Until a message comes, a project's own queue "messages" is served as ever."""
     with worker() as process:
-        wait_for_state(enqueue("write", tmp_path / "journal", "x", queue="messages"), JobState.SUCCEEDED)
+        wait_for_state(
+            enqueue("write_to_journal", tmp_path / "journal", "x", queue="messages"), JobState.SUCCEEDED
+        )
         id = publish("", "orders", 1)
         process.wait_for("action=link_away", "is not set")
         wait_until(lambda: "link-away" in [each.code for each in why(id).reasons])

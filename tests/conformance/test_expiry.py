@@ -93,7 +93,7 @@ def test_requeued_expired_job_can_be_claimed():
 
 @pytest.mark.process
 def test_worker_cancels_an_expired_job_without_calling_its_handler(tmp_path):
-    late = enqueue("write", tmp_path / "journal", "late", expires=NOW)
+    late = enqueue("write_to_journal", tmp_path / "journal", "late", expires=NOW)
 
     process = run_worker("--drain")
 

@@ -126,7 +126,7 @@ def test_every_job_reaches_a_terminal_state_despite_random_worker_deaths(seed):
 @pytest.mark.process
 def test_a_killed_workers_job_is_done_by_another(tmp_path):
     with worker(*SHORT_LEASE) as killed:
-        held = BlockingJob(tmp_path / "job", "hold_the_first")
+        held = BlockingJob(tmp_path / "job", "wait_in_first_attempt")
         held.wait_for(f"started 1 in {killed.pid}")
         killed.send(signal.SIGKILL)
         killed.wait()

@@ -106,7 +106,7 @@ def test_claim_skips_a_locked_job_and_takes_the_next():
 def test_two_workers_run_every_job_once(tmp_path):
     file = tmp_path / "journal"
     with worker("--poll", "0.05") as one, worker("--poll", "0.05") as two:
-        enqueue_many("write", [(file, str(number)) for number in range(200)])
+        enqueue_many("write_to_journal", [(file, str(number)) for number in range(200)])
         wait_until(lambda: Job.objects.filter(state=JobState.SUCCEEDED).count() == 200)
         for process in (one, two):
             process.send(signal.SIGTERM)

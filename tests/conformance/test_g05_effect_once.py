@@ -147,7 +147,7 @@ def test_each_attempt_number_has_at_most_one_row():
 
 @pytest.mark.process
 def test_worker_killed_in_its_handler_records_no_outcome(tmp_path):
-    job = enqueue("kill_yourself", tmp_path / "journal", max_attempts=1)
+    job = enqueue("kill_own_process", tmp_path / "journal", max_attempts=1)
     assert run_worker().code == -signal.SIGKILL
     assert os.path.exists(tmp_path / "journal")
 

@@ -128,7 +128,7 @@ def test_abandoned_attempt_after_a_cancel_is_recorded_and_cancels_the_job():
 def test_a_job_that_kills_its_workers_ends_among_the_dead_letters(tmp_path):
     """Any worker sweeps any job, whatever queue it serves itself."""
     file = tmp_path / "journal"
-    poison = enqueue("kill_yourself", file, max_attempts=2)
+    poison = enqueue("kill_own_process", file, max_attempts=2)
     with worker("--queue", "elsewhere"):
         for _ in range(2):
             with worker("--poll", "0.1", "--queue", "default") as victim:

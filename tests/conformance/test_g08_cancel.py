@@ -190,8 +190,8 @@ def test_a_cancel_belongs_to_the_callers_transaction():
 def test_cancel_stops_a_running_handler_and_a_queued_job_never_starts(tmp_path):
     """The second one may be claimed already, ahead of the one slot: then it is cancelled without running."""
     with worker("--poll", "0.1", "--concurrency", "1"):
-        held = start_blocking_job(tmp_path / "job", "hold_obediently")
-        behind = enqueue("write", tmp_path / "journal", "it ran")
+        held = start_blocking_job(tmp_path / "job", "wait_for_go_file_or_stop")
+        behind = enqueue("write_to_journal", tmp_path / "journal", "it ran")
         cancel([behind.pk, held.job.pk], using="default")
         wait_for_state(held.job, JobState.CANCELLED)
         wait_for_state(behind, JobState.CANCELLED)

@@ -57,7 +57,7 @@ def test_one_lost_lease_does_not_affect_other_renewals():
 @pytest.mark.process
 def test_handler_sees_its_lost_lease_and_its_result_is_not_recorded(tmp_path):
     with worker("--poll", "0.1") as process:
-        held = start_blocking_job(tmp_path / "job", "watch_lease")
+        held = start_blocking_job(tmp_path / "job", "wait_for_lost_lease")
         reassign_to_other_worker(held.job)
         held.wait_for("ended 1")
         held.go()
@@ -71,7 +71,7 @@ def test_handler_sees_its_lost_lease_and_its_result_is_not_recorded(tmp_path):
 def test_raise_if_stopped_stops_a_handler_that_lost_its_lease(tmp_path):
     """`raise_if_stopped()` raises, so that it ends although nobody says `go`."""
     with worker("--poll", "0.1") as process:
-        held = start_blocking_job(tmp_path / "job", "hold_obediently")
+        held = start_blocking_job(tmp_path / "job", "wait_for_go_file_or_stop")
         reassign_to_other_worker(held.job)
         process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale")
 
@@ -102,7 +102,7 @@ class BlockingAsyncJob(BlockingJob):
 @pytest.mark.process
 def test_next_attempt_succeeds_after_a_lost_lease(tmp_path):
     with worker("--poll", "0.1"):
-        held = start_blocking_job(tmp_path / "job", "watch_lease")
+        held = start_blocking_job(tmp_path / "job", "wait_for_lost_lease")
         Job.objects.filter(pk=held.job.pk).update(lease_expires_at=datetime.now(UTC) - timedelta(seconds=1))
         wait_for_state(held.job, JobState.SUCCEEDED)
         held.go()

@@ -145,7 +145,7 @@ def block_lease_renewal(job):
 def test_unrenewable_lease_stops_the_handler_and_its_late_report_is_stale(tmp_path):
     """Its handler is stopped by the monotonic clock; only the fence refuses."""
     with worker(*SHORT_LEASE) as process:
-        held = start_blocking_job(tmp_path / "job", "watch_lease")
+        held = start_blocking_job(tmp_path / "job", "wait_for_lost_lease")
         with block_lease_renewal(held.job):
             held.wait_for("ended 1")
             assert job_row(held.job).attempt == 1

@@ -470,7 +470,7 @@ def test_handlers_make_spans_and_the_worker_itself_makes_none():
     around = " ".join(
         tracing_hook_settings("opentelemetry")["AROUND"] + tracing_hook_settings("sentry")["AROUND"]
     )
-    enqueue("look_up", "key"), enqueue("fail", "no", max_attempts=1)
+    enqueue("entry_exists", "key"), enqueue("fail", "no", max_attempts=1)
     with worker(
         BACKWAVE_TEST_MODULES="tests.monitoring.statement_tracing",
         overrides=FREQUENT_TALLY_WRITES,

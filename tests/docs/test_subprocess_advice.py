@@ -43,7 +43,7 @@ def test_a_worker_in_a_subprocess_runs_the_jobs_of_the_test_database(tmp_path, m
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)
-    job = enqueue("write", tmp_path / "journal", "written")
+    job = enqueue("write_to_journal", tmp_path / "journal", "written")
 
     names = {"os": os, "subprocess": subprocess, "sys": sys, "connection": connection}
     exec(in_test, names)  # noqa: S102

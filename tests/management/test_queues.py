@@ -67,7 +67,8 @@ def test_comma_separated_queue_option_also_selects_the_literal_name(typed, meant
 @pytest.mark.django_db(transaction=True)
 def test_worker_normalizes_queue_options_and_warns_about_misspellings():
     jobs = [
-        enqueue("write", os.devnull, "", queue=queue) for queue in ("mail", "default", "eu,us", "parcels")
+        enqueue("write_to_journal", os.devnull, "", queue=queue)
+        for queue in ("mail", "default", "eu,us", "parcels")
     ]
 
     process = run_worker("--drain", "--queue", "“mail”, default", "--queue", "eu,us", "--queue", "Parcels")
@@ -81,13 +82,13 @@ def test_worker_normalizes_queue_options_and_warns_about_misspellings():
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_an_excluded_queue_is_left_alone_and_counts_as_unserved():
-    before = enqueue("write", os.devnull, "", queue="reports")
+    before = enqueue("write_to_journal", os.devnull, "", queue="reports")
     assert run_worker("--drain", "--exclude-queue", "reports").code == 0
 
     with worker("--exclude-queue", "reports"):
         wait_until(Worker.objects.exists)
-        notified = enqueue("write", os.devnull, "", queue="reports")
-        wait_for_state(enqueue("write", os.devnull, "", queue="brand-new"), JobState.SUCCEEDED)
+        notified = enqueue("write_to_journal", os.devnull, "", queue="reports")
+        wait_for_state(enqueue("write_to_journal", os.devnull, "", queue="brand-new"), JobState.SUCCEEDED)
         status = command_output("backwave_status")
 
     assert (reload_job(before).attempt, reload_job(notified).attempt) == (0, 0)

@@ -48,7 +48,7 @@ def attempt_outcome_counts():
 
 
 def test_tally_matches_the_attempt_history_after_a_drain(tmp_path):
-    enqueue_many("write", [[tmp_path / "journal", "x"]] * 200)
+    enqueue_many("write_to_journal", [[tmp_path / "journal", "x"]] * 200)
     enqueue("fail", "no", max_attempts=1), enqueue("snooze", tmp_path / "journal"), enqueue("unknown")
     handlers.atomic.enqueue(), handlers.slow.enqueue(), job_with_expired_lease(max_attempts=1)
 
@@ -66,7 +66,7 @@ def test_tally_matches_the_attempt_history_after_a_drain(tmp_path):
 
 
 def test_the_supervisor_counts_a_job_that_kills_its_process(tmp_path):
-    enqueue("kill_yourself", tmp_path / "journal", max_attempts=1, lease_seconds=600)
+    enqueue("kill_own_process", tmp_path / "journal", max_attempts=1, lease_seconds=600)
     with worker("--processes", "2") as process:
         wait_until(lambda: tally_totals() == {("abandoned", "AttemptAbandoned"): 1}, what=tally_totals)
         process.send(signal.SIGTERM)

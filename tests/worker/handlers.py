@@ -25,14 +25,14 @@ from tests.support.processes import WAITING_SHELL_SCRIPT, append_line, read_jour
 
 
 @job
-def write(journal: str, line: str) -> str:
+def write_to_journal(journal: str, line: str) -> str:
     """Do one small thing."""
     append_line(journal, line)
     return line
 
 
 @job
-def write_slowly(journal: str, line: str) -> str:
+def write_to_journal_slowly(journal: str, line: str) -> str:
     """Take twenty milliseconds for it."""
     threading.Event().wait(0.02)
     append_line(journal, line)
@@ -40,28 +40,28 @@ def write_slowly(journal: str, line: str) -> str:
 
 
 @job(takes_context=True)
-def hold(context, folder: str) -> int:
+def wait_for_go_file(context, folder: str) -> int:
     """Go on once the file `go` exists, whatever anybody says; return the attempt's number."""
     _block_until_go_file(context, folder, obedient=False)
     return context.attempt
 
 
 @job(takes_context=True)
-def hold_obediently(context, folder: str) -> int:
+def wait_for_go_file_or_stop(context, folder: str) -> int:
     """Go on once the file `go` exists, or stop when told to."""
     _block_until_go_file(context, folder, obedient=True)
     return context.attempt
 
 
 @job(takes_context=True)
-def hold_then_fail(context, folder: str) -> None:
+def wait_for_go_file_then_fail(context, folder: str) -> None:
     """Go on once the file `go` exists, whatever anybody says, and fail."""
     _block_until_go_file(context, folder, obedient=False)
     raise RuntimeError("it went wrong after all")
 
 
 @job(takes_context=True)
-def hold_the_first(context, folder: str) -> str:
+def wait_in_first_attempt(context, folder: str) -> str:
     """Wait for the file `go` in the first attempt only."""
     append_line(Path(folder) / "journal", f"started {context.attempt} in {os.getpid()}")
     if context.attempt == 1:
@@ -71,7 +71,7 @@ def hold_the_first(context, folder: str) -> str:
 
 
 @job(takes_context=True)
-def watch_lease(context, folder: str) -> None:
+def wait_for_lost_lease(context, folder: str) -> None:
     """Wait for the loss of the lease, note it, and then for the file `go`."""
     append_line(Path(folder) / "journal", f"started {context.attempt}")
     while context.attempt == 1 and not context.lease_lost:
@@ -110,14 +110,14 @@ def hang_in_a_runner() -> None:
 
 
 @job
-def say_and_sleep() -> None:
+def print_and_sleep() -> None:
     """Print a line, and never end."""
     print("said by the handler")  # noqa: T201
     time.sleep(3600)
 
 
 @job(takes_context=True)
-def kill_yourself(context, journal: str) -> None:
+def kill_own_process(context, journal: str) -> None:
     """Take the whole process along."""
     append_line(journal, f"started {context.attempt}")
     os.kill(os.getpid(), signal.SIGKILL)
@@ -168,7 +168,7 @@ def terminate_a_child() -> int | None:
 
 
 @job
-def look_up(key: str) -> bool:
+def entry_exists(key: str) -> bool:
     """Return whether this handler sees a row."""
     return Entry.objects.filter(key=key).exists()
 
@@ -181,17 +181,17 @@ def hold_a_connection(context, folder: str) -> None:
 
 
 @job
-def write_elsewhere_then_look_up() -> bool:
+def write_to_other_database_then_read() -> bool:
     """Send a first query to the other database."""
     Entry.objects.using("other").create(key="first")
-    return look_up.func("first")
+    return entry_exists.func("first")
 
 
 @job(atomic=True)
 def write_and_enqueue(key: str) -> None:
     """Write a row, and leave a job that looks for it."""
     Entry.objects.create(key=key)
-    look_up.enqueue(key)
+    entry_exists.enqueue(key)
 
 
 def _read(number: int) -> bool:
@@ -283,7 +283,7 @@ def _wait_for_file(path: Path) -> None:
 
 
 @job(takes_context=True)
-def number_of_attempt(context, seconds: float) -> list[int]:
+def report_attempt_number(context, seconds: float) -> list[int]:
     """Take so long, and return the attempt's number as the context and the result have it."""
     threading.Event().wait(seconds)
     return [context.attempt, context.task_result.attempts]

@@ -3,7 +3,7 @@
 from django_backwave import job
 
 
-@job(name="tests.worker.handlers.not_yet")
-def not_yet() -> str:
+@job(name="tests.worker.handlers.added_in_next_release")
+def added_in_next_release() -> str:
     """Run at last."""
     return "routed"

@@ -34,7 +34,7 @@ def no_regular_prune(monkeypatch, caplog):
 
 
 def create_old_jobs(count):
-    enqueue_many("write", [[]] * count)
+    enqueue_many("write_to_journal", [[]] * count)
     Job.objects.update(state=SUCCEEDED, finished_at=timezone.now() - timedelta(days=8))
 
 

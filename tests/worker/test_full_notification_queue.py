@@ -57,10 +57,10 @@ def test_doctor_warns_at_25_percent_notify_queue_usage_and_recovers(stalled_list
     stalled_listener.close()
 
     wait_until(lambda: run_notify_queue_check().severity is Severity.OK)
-    assert enqueue("look_up", "x", using="own").job_state is JobState.READY
+    assert enqueue("entry_exists", "x", using="own").job_state is JobState.READY
 
 
-@pytest.mark.parametrize("handler", ["look_up", "write_and_enqueue"])
+@pytest.mark.parametrize("handler", ["entry_exists", "write_and_enqueue"])
 def test_awaited_job_succeeds_when_the_notify_queue_is_full(server, stalled_listener, handler):
     job = enqueue(handler, "x", using="own", max_attempts=1)
     Job.objects.using("own").update(awaited=True)

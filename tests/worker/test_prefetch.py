@@ -47,8 +47,10 @@ class PrefetchWorkload:
     def __init__(self, folder, count=10):
         self.folder = folder
         self.folder.mkdir()
-        self.quick = enqueue_many("write", [(folder / "quick", str(number)) for number in range(300)])
-        self.holding = enqueue_many("hold", [(folder,)] * count)
+        self.quick = enqueue_many(
+            "write_to_journal", [(folder / "quick", str(number)) for number in range(300)]
+        )
+        self.holding = enqueue_many("wait_for_go_file", [(folder,)] * count)
 
     def rows(self):
         return list(Job.objects.filter(pk__in=self.holding).order_by("pk"))
@@ -112,7 +114,7 @@ def test_kill_adds_one_failure_to_prefetched_jobs_and_last_attempts_are_not_pref
     file = crowd.folder / "last"
     last, crowd.holding = [], []
     for number in range(10):  # one after the other in the queue
-        crowd.holding += enqueue_many("hold", [(crowd.folder,)])
+        crowd.holding += enqueue_many("wait_for_go_file", [(crowd.folder,)])
         last.append(_enqueue_single_attempt_job(file, str(number)))
     with worker_with_prefetched_jobs(crowd) as killed:
         wait_until(lambda: _count_succeeded(last) == len(read_journal(file)))  # what has ended is written
@@ -141,7 +143,7 @@ def test_kill_adds_one_failure_to_prefetched_jobs_and_last_attempts_are_not_pref
 
 def _enqueue_single_attempt_job(file, line):
     payload = f'{{"args":["{file}","{line}"],"kwargs":{{}}}}'
-    return ready_job(now=None, name=f"{HANDLERS}.write", payload=payload, max_attempts=1).pk
+    return ready_job(now=None, name=f"{HANDLERS}.write_to_journal", payload=payload, max_attempts=1).pk
 
 
 def _count_succeeded(ids):
@@ -155,7 +157,9 @@ def _fetch_jobs(ids):
 def test_prefetched_jobs_behind_a_slow_handler_are_released_to_another_worker(tmp_path):
     """And it costs nobody a failure. The slow worker does not take it a second time."""
     crowd = PrefetchWorkload(tmp_path / "jobs", count=SLOTS)
-    behind = enqueue_many("write", [(crowd.folder / "behind", str(number)) for number in range(20)])
+    behind = enqueue_many(
+        "write_to_journal", [(crowd.folder / "behind", str(number)) for number in range(20)]
+    )
     with prefetching_worker(*FEW, hand_back_after=0.25) as slow:
         wait_until(lambda: len(crowd.started) == SLOTS)
         wait_until(lambda: any(row.attempt for row in _fetch_jobs(behind)), what="a claim ahead")
@@ -200,7 +204,9 @@ def test_shutdown_releases_prefetched_jobs_and_lets_running_ones_finish(tmp_path
     assert process.lines_with("action=worker_stopped", "stuck=0")
 
 
-@pytest.mark.parametrize("what", [{"queue": "default"}, {"name": f"{HANDLERS}.hold"}], ids=["queue", "name"])
+@pytest.mark.parametrize(
+    "what", [{"queue": "default"}, {"name": f"{HANDLERS}.wait_for_go_file"}], ids=["queue", "name"]
+)
 def test_pause_releases_prefetched_jobs_and_lets_running_ones_finish(tmp_path, what):
     crowd = PrefetchWorkload(tmp_path / "jobs")
     with worker_with_prefetched_jobs(crowd) as process:
@@ -223,7 +229,7 @@ def test_pause_releases_prefetched_jobs_and_lets_running_ones_finish(tmp_path, w
 
 
 def test_released_prefetched_job_still_starts_as_attempt_1():
-    enqueue_many("number_of_attempt", [(1.0 if number in (300, 301) else 0,) for number in range(600)])
+    enqueue_many("report_attempt_number", [(1.0 if number in (300, 301) else 0,) for number in range(600)])
 
     process = run_worker("--drain", *FEW)
 

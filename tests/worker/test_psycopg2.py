@@ -23,7 +23,9 @@ notified_worker = partial(psycopg2_worker, DJANGO_SETTINGS_MODULE="tests.worker.
 
 def run_jobs_one_by_one():
     for number in range(3):
-        wait_for_state(enqueue("write", "/dev/null", "woken", queue=f"new{number}"), JobState.SUCCEEDED)
+        wait_for_state(
+            enqueue("write_to_journal", "/dev/null", "woken", queue=f"new{number}"), JobState.SUCCEEDED
+        )
 
 
 def test_enqueues_wake_the_worker_before_and_after_a_lost_connection():

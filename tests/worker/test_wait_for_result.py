@@ -120,7 +120,8 @@ class TestOnEveryDatabase:
     def test_wait_reports_success_failure_and_timeout_with_a_real_worker(self, tmp_path):
         with worker():
             assert (
-                make_job_handle(enqueue("write", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT) == "done"
+                make_job_handle(enqueue("write_to_journal", tmp_path / "journal", "done")).wait(WAIT_TIMEOUT)
+                == "done"
             )
 
             with pytest.raises(JobFailed, match="ValueError: no stock") as caught:
@@ -137,11 +138,13 @@ class TestOnEveryDatabase:
     def test_wait_returns_the_output_of_a_requeued_job(self, tmp_path):
         """Its id is the same, and so the handle answers with what it returns in the end."""
         with worker():
-            job = enqueue("hold_then_fail", tmp_path, max_attempts=1)
+            job = enqueue("wait_for_go_file_then_fail", tmp_path, max_attempts=1)
             (tmp_path / "go").touch()
             with pytest.raises(JobFailed):
                 make_job_handle(job).wait(WAIT_TIMEOUT)
-            Job.objects.filter(pk=job.pk).update(name=job.name.replace("hold_then_fail", "hold"))
+            Job.objects.filter(pk=job.pk).update(
+                name=job.name.replace("wait_for_go_file_then_fail", "wait_for_go_file")
+            )
             requeue([job.pk], using="default")
             assert make_job_handle(job).wait(WAIT_TIMEOUT) == 2
 
@@ -150,7 +153,7 @@ class TestOnEveryDatabase:
             return await asyncio.gather(*(make_job_handle(job).await_(WAIT_TIMEOUT) for job in jobs))
 
         with worker():
-            jobs = [enqueue("write", tmp_path / "journal", word) for word in ("one", "two")]
+            jobs = [enqueue("write_to_journal", tmp_path / "journal", word) for word in ("one", "two")]
             assert async_to_sync(both)(*jobs) == ["one", "two"]
 
 
@@ -181,7 +184,7 @@ class TestNotification:
                 assert [answer.result(WAIT_TIMEOUT) for answer in answers] == [1, 1]
 
     def test_wait_is_woken_by_notify_when_the_job_is_cancelled(self, tmp_path):
-        job = enqueue("write", tmp_path / "journal", "never")
+        job = enqueue("write_to_journal", tmp_path / "journal", "never")
         with waiting_threads(job) as [answer]:
             wait_until(lambda: has_listening_waiter(job))
             cancel([job.pk], using="default")
@@ -231,7 +234,7 @@ class TestNotification:
             for hundredths in range(0, 30, 2):
                 await cancel_after(job, hundredths / 100)
 
-        job = enqueue("write", tmp_path / "journal", "never")
+        job = enqueue("write_to_journal", tmp_path / "journal", "never")
         async_to_sync(cancel_in_turn)(job)
         assert Job.objects.get().job_state is JobState.READY
 
@@ -245,7 +248,7 @@ class TestNotification:
             with pytest.raises(asyncio.CancelledError):
                 await task
 
-        async_to_sync(cancel_it)(enqueue("write", tmp_path / "journal", "never"))
+        async_to_sync(cancel_it)(enqueue("write_to_journal", tmp_path / "journal", "never"))
 
 
 @on_postgres
@@ -309,7 +312,7 @@ class TestWithoutNotification:
         """The job is cancelled only after the wait has failed to listen."""
         caplog.set_level("DEBUG", "django_backwave")
         settings.BACKWAVE = {"NOTIFY": "direct"}
-        job = enqueue("write", tmp_path / "journal", "never")
+        job = enqueue("write_to_journal", tmp_path / "journal", "never")
         with Proxy(int(connection.settings_dict["PORT"])) as proxy:
             proxy.cut()
             with waiting_thread_with_direct_alias(job, PORT=proxy.port) as answer:

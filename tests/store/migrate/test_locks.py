@@ -71,7 +71,7 @@ def test_no_heartbeat_or_enqueue_waits_long_behind_a_migration(tmp_path):
         """Enqueue as soon as a statement waits for its lock, and return how long that took."""
         wait_until(lambda: query_value("default", ALTERING[connection.vendor].format(name)), what=migration)
         began = time.monotonic()
-        enqueue("hold", tmp_path, due_in=3600, using=OLD_ALIAS)
+        enqueue("wait_for_go_file", tmp_path, due_in=3600, using=OLD_ALIAS)
         return time.monotonic() - began
 
     with database_at(MIGRATION_NAMES[-1]) as name, worker(BACKWAVE_TEST_DATABASE_NAME=name):

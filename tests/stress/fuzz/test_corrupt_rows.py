@@ -316,11 +316,13 @@ def test_worker_survives_corrupt_rows_and_runs_the_valid_jobs(tmp_path, clock):
     for field in JOB_FIELDS:
         values = corrupt_literals_for(field)
         for value in values if EXHAUSTIVE else Random(f"{SEED} {field.column}").sample(values, 2):
-            job = support.enqueue("write", file, f"{field.column} {value[:20]}", due_at=EARLIER)
+            job = support.enqueue("write_to_journal", file, f"{field.column} {value[:20]}", due_at=EARLIER)
             write_literal(Job, job.pk, field.column, value)
-            held = claimed_job(worker=OTHER_WORKER, now=EARLIER, name="tests.worker.handlers.write")
+            held = claimed_job(
+                worker=OTHER_WORKER, now=EARLIER, name="tests.worker.handlers.write_to_journal"
+            )
             write_literal(Job, held.job_id, field.column, value)
-    good = support.enqueue_many("write", [(file, f"good {number}") for number in range(20)])
+    good = support.enqueue_many("write_to_journal", [(file, f"good {number}") for number in range(20)])
 
     options = ("--poll", "0.1", "--shutdown-timeout", "1", "--exclude-queue", "messages")
     with support.worker(*options, BACKWAVE_TEST_MODULES="tests.kept.handlers") as process:

@@ -129,7 +129,7 @@ def test_shard_aware_router_keeps_writes_and_enqueues_on_the_shard():
     process = run_worker("--drain", DJANGO_SETTINGS_MODULE="tests.worker.sharded_settings", SHARD="other")
 
     assert not process.lines_with("action=other_database")
-    assert Job.objects.using("other").get(name__endswith="look_up").output is True
+    assert Job.objects.using("other").get(name__endswith="entry_exists").output is True
     assert (Entry.objects.count(), Job.objects.count()) == (0, 0)
 
 

@@ -82,7 +82,7 @@ def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, overrides
     ):
         long = start_blocking_job(tmp_path / "long")
         user.allow(1)
-        other = enqueue("look_up", "x", max_attempts=1)
+        other = enqueue("entry_exists", "x", max_attempts=1)
         process.wait_for("WARNING", SHORT)
         for _ in range(3):
             wait_for_renewal(long.job)
@@ -102,7 +102,7 @@ def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_pa
     ):
         first = start_blocking_job(tmp_path / "first", "hold_a_connection")
         user.allow(1)
-        jobs = [enqueue("look_up", "x", max_attempts=1) for _ in range(30)]
+        jobs = [enqueue("entry_exists", "x", max_attempts=1) for _ in range(30)]
         process.wait_for(SHORT)
         first.go()
 
@@ -114,7 +114,7 @@ def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path
         connection_limited_user(50) as user,
         worker_after_first_poll("--poll", "0.1", "--shutdown-timeout", "0", **user.environment) as process,
     ):
-        wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
+        wait_for_state(enqueue("write_to_journal", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
         held = BlockingJob(tmp_path / "job", "hold_a_connection", max_attempts=1)
         wait_until(lambda: reload_job(held.job).started_at)
@@ -126,7 +126,7 @@ def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path
 
 def test_status_counts_a_job_released_for_lack_of_connections_as_overdue(tmp_path):
     with connection_limited_user(50) as user, worker_after_first_poll("--poll", "0.1", **user.environment):
-        wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
+        wait_for_state(enqueue("write_to_journal", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
         job = enqueue(
             "write_and_enqueue", "x", due_in=-3600, enqueued_at=datetime.now(UTC) - timedelta(hours=1)
@@ -227,7 +227,7 @@ def test_receivers_and_a_first_atomic_job_use_the_spare_connection(tmp_path):
         # Before a thread's first INSERT on MySQL, Django opens and closes a connection, which would be lost.
         wait_until(Entry.objects.exists)
         user.allow(1)
-        jobs = [enqueue("look_up", "x", max_attempts=1) for _ in range(20)]
+        jobs = [enqueue("entry_exists", "x", max_attempts=1) for _ in range(20)]
         process.wait_for(SHORT)
         first.go()
         for job in jobs:

@@ -59,7 +59,7 @@ def test_detect_pooler_info_raises_if_the_server_is_unreachable():
 
 
 def test_worker_runs_behind_a_pooler_that_rejects_startup_options(server, pooler):
-    job = enqueue("write", "/dev/null", "once", using="direct")
+    job = enqueue("write_to_journal", "/dev/null", "once", using="direct")
 
     process = run_worker("--drain", **server_environment(server, pooler.port))
 
@@ -77,7 +77,9 @@ def test_listen_is_not_used_through_pgbouncer(server, tmp_path, ignored):
         connections["pooled"].settings_dict["PORT"] = port
         with worker("--poll", "0.1", **server_environment(server, port)) as process:
             process.wait_for("action=notify_unavailable", "error=pooler", 'BACKWAVE["NOTIFY"]')
-            wait_for_state(enqueue("write", "/dev/null", "polled", using="pooled"), JobState.SUCCEEDED)
+            wait_for_state(
+                enqueue("write_to_journal", "/dev/null", "polled", using="pooled"), JobState.SUCCEEDED
+            )
             with pytest.raises(OperationalError, match="behind a pooler"):
                 JobEndListener.try_open("pooled")
 

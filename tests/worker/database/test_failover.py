@@ -39,7 +39,7 @@ def commit_order_and_wait(key, using):
     """Commit a row with a job that looks for it, and return the job once it has succeeded."""
     with transaction.atomic(using=using):
         Entry.objects.using(using).create(key=key)
-        job = enqueue("look_up", key, using=using)
+        job = enqueue("entry_exists", key, using=using)
     return wait_for_state(job, JobState.SUCCEEDED)
 
 

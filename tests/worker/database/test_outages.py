@@ -94,7 +94,7 @@ def test_shutdown_stops_handlers_while_the_job_table_is_locked(tmp_path):
     """G11: the poller waits for an answer, longer than the test would, and the time to stop in is running."""
     arguments = ("--poll", "0.1", "--shutdown-timeout", "1", "--lease", "1200")
     with worker(*arguments, overrides=LONG_TIMEOUTS) as process:
-        held = start_blocking_job(tmp_path / "job", "hold_obediently")
+        held = start_blocking_job(tmp_path / "job", "wait_for_go_file_or_stop")
         with second_connection() as other, transaction.atomic(using=other):
             with connections[other].cursor() as cursor:
                 cursor.execute(f"LOCK TABLE {Job._meta.db_table}")
@@ -124,7 +124,7 @@ def test_a_server_that_restarts_under_a_worker_loses_nothing(tmp_path, server, s
 
         row = wait_for_state(held.job, JobState.SUCCEEDED)
         assert (row.attempt, attempt_history(row)) == (1, [(1, "succeeded")])
-        after = enqueue("write", file, "after", using=server_alias)
+        after = enqueue("write_to_journal", file, "after", using=server_alias)
         wait_for_state(after, JobState.SUCCEEDED)
         process.wait_for("action=database_back")
         process.send(signal.SIGTERM)
@@ -144,9 +144,9 @@ def test_a_worker_that_is_cut_off_for_longer_than_its_lease_goes_on_afterwards(
         Proxy(server.port) as proxy,
         worker(*SHORT_LEASE, **server_environment(server, proxy.port)) as process,
     ):
-        held = start_blocking_job(tmp_path / "job", "watch_lease", using=server_alias)
+        held = start_blocking_job(tmp_path / "job", "wait_for_lost_lease", using=server_alias)
         proxy.cut()
-        enqueue_many("write", [(file, str(number)) for number in range(20)], using=server_alias)
+        enqueue_many("write_to_journal", [(file, str(number)) for number in range(20)], using=server_alias)
         held.wait_for("ended 1")
         process.wait_for("action=database_trouble")
         process.wait_for("action=heartbeat_failed")
@@ -171,7 +171,7 @@ def test_a_worker_whose_connections_fall_silent_stops_its_handlers_by_its_own_cl
         Proxy(server.port) as proxy,
         worker(*SHORT_LEASE, **server_environment(server, proxy.port)) as process,
     ):
-        held = start_blocking_job(tmp_path / "job", "watch_lease", using=server_alias)
+        held = start_blocking_job(tmp_path / "job", "wait_for_lost_lease", using=server_alias)
         proxy.hold()
         held.wait_for("ended 1")
         wait_for_lease_expiry(held.job)
@@ -196,10 +196,14 @@ def test_worker_replaces_unresponsive_connections(server, server_alias):
         ) as process,
     ):
         process.wait_for("action=worker_started")
-        wait_for_state(enqueue("write", "/dev/null", "before", using=server_alias), JobState.SUCCEEDED)
+        wait_for_state(
+            enqueue("write_to_journal", "/dev/null", "before", using=server_alias), JobState.SUCCEEDED
+        )
         proxy.freeze()
 
-        wait_for_state(enqueue("write", "/dev/null", "after", using=server_alias), JobState.SUCCEEDED)
+        wait_for_state(
+            enqueue("write_to_journal", "/dev/null", "after", using=server_alias), JobState.SUCCEEDED
+        )
         process.wait_for("action=connection_silent", "thread=poller")
 
 

@@ -33,9 +33,9 @@ def tenant(monkeypatch):
 @pytest.mark.sample
 @pytest.mark.only_on("postgres")
 def test_a_worker_runs_the_jobs_of_the_schema_in_pgoptions(tenant):
-    public = enqueue("write", "/dev/null", "public")
+    public = enqueue("write_to_journal", "/dev/null", "public")
     query_column("default", "SET search_path = tenant")
-    enqueue("write", "/dev/null", "tenant")
+    enqueue("write_to_journal", "/dev/null", "tenant")
 
     assert run_worker("--drain", PGOPTIONS=TENANT).code == 0
 

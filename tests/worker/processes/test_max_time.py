@@ -27,7 +27,7 @@ def start_worker_with_deadline_file(path, *arguments, **environment):
 
 
 def test_a_worker_that_is_ready_only_after_the_deadline_starts_no_job(tmp_path):
-    due = enqueue("write", tmp_path / "journal", "too late")
+    due = enqueue("write_to_journal", tmp_path / "journal", "too late")
     (tmp_path / "deadline").touch()
 
     # The slow check gives a poller that is already running the time to claim.
@@ -43,13 +43,13 @@ def test_a_worker_that_is_ready_only_after_the_deadline_starts_no_job(tmp_path):
 
 @pytest.mark.parametrize("arguments", [(), ("--drain",), ("--with", "sleep 600")], ids=str)
 def test_the_running_job_finishes_and_no_other_starts(tmp_path, arguments):
-    running = BlockingJob(tmp_path / "job", "hold_obediently")
+    running = BlockingJob(tmp_path / "job", "wait_for_go_file_or_stop")
     process = start_worker_with_deadline_file(tmp_path / "deadline", *arguments)
     try:
         running.wait_for("started 1")
         (tmp_path / "deadline").touch()
         process.wait_for("action=time_reached", "running=1")
-        later = enqueue("write", tmp_path / "journal", "too late")
+        later = enqueue("write_to_journal", tmp_path / "journal", "too late")
         running.go()
 
         assert process.wait() == 0

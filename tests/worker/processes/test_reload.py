@@ -32,7 +32,7 @@ def test_code_change_restarts_the_worker_and_releases_running_jobs(tmp_path):
     # The reloader itself is killed at the end: the worker below it must notice.
     with reloading_worker(module) as process:
         assert process.wait_for("action=worker_started", "edited.first")
-        held = start_blocking_job(tmp_path / "held", "hold_obediently")
+        held = start_blocking_job(tmp_path / "held", "wait_for_go_file_or_stop")
 
         module.write_text(module.read_text() + "\n\n@job\ndef second(): ...\n")
 
@@ -189,7 +189,7 @@ def test_reloader_waits_for_the_database_and_its_migrations(tmp_path):
 
 def test_ctrl_c_returns_when_the_worker_has_stopped(tmp_path):
     with Project(tmp_path).manage("backwave_worker", "--reload", "--poll", "0.1") as process:
-        held = start_blocking_job(tmp_path / "held", "hold_obediently")
+        held = start_blocking_job(tmp_path / "held", "wait_for_go_file_or_stop")
 
         os.killpg(process.pid, signal.SIGINT)
 

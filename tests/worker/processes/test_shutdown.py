@@ -65,7 +65,7 @@ def wait_for_subprocess_pid(folder):
 @pytest.mark.parametrize("stop", [signal.SIGHUP, pytest.param(signal.SIGQUIT, marks=EXTRA)])
 def test_signals_to_the_process_group_cause_no_job_failures(tmp_path, form, stop):
     with Project(tmp_path).manage("backwave_worker", "--poll", "0.1", *form) as process:
-        held = start_blocking_job(tmp_path / "held", "hold_obediently")
+        held = start_blocking_job(tmp_path / "held", "wait_for_go_file_or_stop")
         wait_until(lambda: "--with" not in form or process.lines_with("serving"))
         wait_until(lambda: "--processes" not in form or len(process.lines_with("action=worker_started")) == 2)
         for number in (signal.SIGUSR1, signal.SIGUSR2):
@@ -156,7 +156,7 @@ def test_subprocess_killed_by_sigkill_during_shutdown_fails_its_job(tmp_path):
 
 
 def test_what_a_handler_prints_reaches_a_pipe_at_once():
-    enqueue("say_and_sleep")
+    enqueue("print_and_sleep")
     variables = child_environment(DJANGO_SETTINGS_MODULE=SETTINGS) | {"PYTHONUNBUFFERED": ""}
     command = [sys.executable, str(processes.MANAGE_PY), "backwave_worker"]
     with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE) as process:
@@ -185,7 +185,7 @@ def test_shutdown_releases_stopped_jobs_and_logs_the_stacks_of_stuck_handlers(tm
     }
     arguments = ("--poll", "0.1", "--shutdown-timeout", "0", *form)
     with worker(*arguments, **LONG_GRACE, **lingers if form else {}) as process:
-        obedient = BlockingJob(tmp_path / "job", "hold_obediently").job
+        obedient = BlockingJob(tmp_path / "job", "wait_for_go_file_or_stop").job
         jobs = [obedient, enqueue("hang_in_a_runner"), deaf := enqueue("sleep_for_ever")]
         wait_until(lambda: all(reload_job(job).started_at for job in jobs))
         stop_cleanly(process)
@@ -266,7 +266,7 @@ supervisor.MAX_JOB_RELEASE_SECONDS = dead_workers.UNRESPONSIVE_SECONDS = 600
         Proxy(server.port) as proxy,
         project.manage(*arguments, **REAL, **options, **server_environment(server, proxy.port)) as process,
     ):
-        start_blocking_job(tmp_path / "obedient", "hold_obediently", using=server_alias)
+        start_blocking_job(tmp_path / "obedient", "wait_for_go_file_or_stop", using=server_alias)
         start_blocking_job(tmp_path / "deaf", using=server_alias)
         getattr(proxy, fault)()
         stop_cleanly(process)

@@ -84,7 +84,7 @@ def count_lock_waiters(cursor):
 
 
 def wait_for_first_attempt_pid(held):
-    """Return the process in which the first attempt of a `hold_the_first` has started."""
+    """Return the process in which the first attempt of a `wait_in_first_attempt` has started."""
     wait_until(lambda: held.journal, what=held.folder)
     return int(held.journal[0].removeprefix("started 1 in "))
 
@@ -96,7 +96,7 @@ def wait_for_first_attempt_pid(held):
 def test_sigterm_stops_all_children_gracefully_and_releases_their_jobs(tmp_path):
     """G11: what they hold goes back at the price of no failure."""
     with supervised_workers(*TWO, "--shutdown-timeout", "0.2") as process:
-        held = [BlockingJob(tmp_path / str(n), "hold_obediently") for n in range(2)]
+        held = [BlockingJob(tmp_path / str(n), "wait_for_go_file_or_stop") for n in range(2)]
         for each in held:
             each.wait_for("started 1")
         children = started_worker_pids(process)
@@ -118,7 +118,7 @@ def test_sigterm_stops_all_children_gracefully_and_releases_their_jobs(tmp_path)
 def test_signalling_supervisor_and_children_together_is_one_graceful_shutdown(tmp_path):
     """As Ctrl-C sends it, and systemd by default: no child takes it for the second one."""
     with supervised_workers(*TWO, "--shutdown-timeout", "0.2") as process:
-        held = BlockingJob(tmp_path / "job", "hold_obediently")
+        held = BlockingJob(tmp_path / "job", "wait_for_go_file_or_stop")
         held.wait_for("started 1")
 
         for pid in (process.pid, *started_worker_pids(process)):
@@ -173,7 +173,7 @@ def test_attempt_interrupted_before_its_first_heartbeat_is_recorded_as_released(
 
 
 def test_max_jobs_recycles_children_without_losing_jobs(tmp_path):
-    enqueue_many("write", [(tmp_path / "journal", str(n)) for n in range(20)])
+    enqueue_many("write_to_journal", [(tmp_path / "journal", str(n)) for n in range(20)])
 
     process = run_worker(*TWO, "--drain", "--concurrency", "2", "--max-jobs", "6")
 
@@ -208,7 +208,7 @@ def test_why_names_the_job_that_keeps_a_worker_from_being_recycled(tmp_path):
         enqueue_faulty_job("hoard", 200)
         process.wait_for("action=memory_reached")
         wait_until(lambda: Worker.objects.get().concurrency == 1)
-        waiting = enqueue("write", tmp_path / "journal", "mail")
+        waiting = enqueue("write_to_journal", tmp_path / "journal", "mail")
         wait_until(lambda: reload_job(long.job).started_at)
 
         [said] = why(waiting.pk).reasons
@@ -220,7 +220,7 @@ def test_why_names_the_job_that_keeps_a_worker_from_being_recycled(tmp_path):
 
 def test_children_repeat_the_supervisors_command_line(tmp_path):
     """Not only `manage.py`: what the interpreter and Django were told holds for them, too."""
-    enqueue("write", tmp_path / "journal", "done")
+    enqueue("write_to_journal", tmp_path / "journal", "done")
     told = ["-X", "importtime", "-m", "django", "backwave_worker", *TWO, "--drain", "--settings", SETTINGS]
     environment = child_environment()
     del environment["DJANGO_SETTINGS_MODULE"]
@@ -248,7 +248,7 @@ def test_reload_restarts_all_children_after_a_code_change(tmp_path):
     }
     with supervised_workers(*TWO, "--reload", **environment) as process:
         before = started_worker_pids(process)
-        held = BlockingJob(tmp_path / "held", "hold_obediently")
+        held = BlockingJob(tmp_path / "held", "wait_for_go_file_or_stop")
         held.wait_for("started 1")
         module.write_text(module.read_text() + "\n\n@job\ndef second(): ...\n")
 
@@ -268,7 +268,7 @@ def test_reload_restarts_all_children_after_a_code_change(tmp_path):
 def test_a_killed_childs_job_runs_again_long_before_its_lease_ends(tmp_path):
     """G2, G6: its death proves that its code has stopped."""
     with supervised_workers() as process:
-        held = BlockingJob(tmp_path / "job", "hold_the_first")
+        held = BlockingJob(tmp_path / "job", "wait_in_first_attempt")
         killed = wait_for_first_attempt_pid(held)
         end = reload_job(held.job).lease_expires_at
         os.kill(killed, signal.SIGKILL)
@@ -295,7 +295,7 @@ def test_job_that_exits_its_worker_with_code_0_is_abandoned():
 
 
 def test_drain_continues_after_a_child_dies(tmp_path):
-    poison = enqueue("kill_yourself", tmp_path / "journal", max_attempts=2)
+    poison = enqueue("kill_own_process", tmp_path / "journal", max_attempts=2)
 
     process = run_worker(*TWO, "--drain")
 
@@ -321,11 +321,11 @@ def test_a_claim_that_commits_after_its_childs_death_is_found(tmp_path):
         announced = Worker.objects.filter(pid__in=children)
         wait_until(lambda: announced.count() == 2)
         # Who has not prepared its claim waits for the lock with that, and then with nothing that commits.
-        first = enqueue("write", tmp_path / "first", "done", due_in=1.0)
+        first = enqueue("write_to_journal", tmp_path / "first", "done", due_in=1.0)
         with block_both_workers_on_lock(process):
             pass
         wait_for_state(first, JobState.SUCCEEDED)
-        job = enqueue("write", tmp_path / "journal", "done", due_in=1.0)
+        job = enqueue("write_to_journal", tmp_path / "journal", "done", due_in=1.0)
         with block_both_workers_on_lock(process):
             for pid in children:
                 os.kill(pid, signal.SIGKILL)
@@ -347,7 +347,7 @@ def test_a_child_that_is_killed_within_its_claim_has_taken_nothing(tmp_path):
         "BACKWAVE_TEST_KILLED": str(tmp_path / "killed"),
     }
     with supervised_workers(*ONE, children=1, **environment) as process:
-        job = enqueue("write", tmp_path / "journal", "done")
+        job = enqueue("write_to_journal", tmp_path / "journal", "done")
         row = wait_for_state(job, JobState.SUCCEEDED)
         process.wait_for("action=child_died", "signal=SIGKILL")
 
@@ -384,7 +384,7 @@ def test_child_that_fails_to_restart_is_retried_with_backoff(tmp_path):
 
         wait_until(lambda: len(started_worker_pids(process)) == 3, what=process)
         assert is_alive(second)
-        done = enqueue("write", tmp_path / "journal", "done")
+        done = enqueue("write_to_journal", tmp_path / "journal", "done")
         wait_for_state(done, JobState.SUCCEEDED)
 
 
@@ -433,14 +433,14 @@ def test_unsupervised_worker_exits_with_0_at_max_memory():
 def test_no_child_outlives_a_killed_supervisor(tmp_path):
     """None goes on claiming, and what they held goes back."""
     with supervised_workers(*TWO, "--shutdown-timeout", "0.2") as process:
-        held = BlockingJob(tmp_path / "job", "hold_obediently")
+        held = BlockingJob(tmp_path / "job", "wait_for_go_file_or_stop")
         held.wait_for("started 1")
         children = started_worker_pids(process)
 
         process.send(signal.SIGKILL)
         assert process.wait() == -signal.SIGKILL
         wait_until(lambda: not [pid for pid in children if is_alive(pid)])
-        late = enqueue("write", tmp_path / "journal", "late")
+        late = enqueue("write_to_journal", tmp_path / "journal", "late")
 
     assert len(process.lines_with("action=worker_stopped")) == 2
     assert attempt_history(held.job) == [(1, "released")]

@@ -90,7 +90,7 @@ def test_when_a_program_ends_the_workers_and_the_other_programs_stop_cleanly(pro
     ending = "sh -c 'until test -e end; do sleep 0.1; done; exit 7'"
     arguments = ["--with", SLEEPER, "--with", ending, "--shutdown-timeout", "0", *way]
     with project.manage("backwave_worker", *arguments) as process:
-        held = start_blocking_job(tmp_path / "held", "hold_obediently")
+        held = start_blocking_job(tmp_path / "held", "wait_for_go_file_or_stop")
 
         project.write("end", "")
 

@@ -63,7 +63,7 @@ def start_blocking_coroutine(folder: Path, handler: str = "hold", *args: str) ->
 def test_async_and_sync_handlers_run_in_one_worker(tmp_path):
     """G2."""
     jobs = [enqueue_job("add", n, 1) for n in range(30)]
-    plain = [enqueue_sync("write", tmp_path / "journal", f"{n}") for n in range(10)]
+    plain = [enqueue_sync("write_to_journal", tmp_path / "journal", f"{n}") for n in range(10)]
 
     assert run_draining_worker().code == 0
 

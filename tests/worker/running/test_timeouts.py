@@ -77,7 +77,9 @@ def only_attempt(job: Job) -> Attempt:
 @pytest.mark.sample
 def test_a_handler_that_stops_at_its_time_out_has_failed(tmp_path):
     with worker_with_long_timeouts() as process:
-        held = start_blocking_job(tmp_path / "job", "hold_obediently", timeout_seconds=0.3, max_attempts=1)
+        held = start_blocking_job(
+            tmp_path / "job", "wait_for_go_file_or_stop", timeout_seconds=0.3, max_attempts=1
+        )
         row = wait_for_state(held.job, JobState.DEAD_LETTERED)
         process.wait_for("ERROR", "outcome=timed_out", "failures=1/1", "next=dead-lettered")
 
@@ -91,7 +93,7 @@ def test_a_handler_that_stops_at_its_time_out_has_failed(tmp_path):
 
 
 def test_handler_finishing_before_its_timeout_succeeds(tmp_path):
-    job = enqueue_plain("write", tmp_path / "journal", "in time", timeout_seconds=30.0)
+    job = enqueue_plain("write_to_journal", tmp_path / "journal", "in time", timeout_seconds=30.0)
 
     assert run_draining_worker().code == 0
     assert attempt_history(job) == [(1, "succeeded")]
@@ -172,7 +174,7 @@ def test_an_async_handler_whose_thread_goes_on_is_overdue(tmp_path):
 
 def test_worker_with_too_many_stuck_slots_releases_other_jobs_and_exits_with_1(tmp_path):
     with worker("--concurrency", "3", "--shutdown-timeout", "0.2") as process:
-        well = start_blocking_job(tmp_path / "well", "hold_obediently")
+        well = start_blocking_job(tmp_path / "well", "wait_for_go_file_or_stop")
         stuck = [
             start_job_in_folder(
                 tmp_path / f"{number}", "ignore_the_first", timeout_seconds=0.5, max_attempts=1
@@ -191,7 +193,7 @@ def test_worker_with_too_many_stuck_slots_releases_other_jobs_and_exits_with_1(t
 def test_a_stuck_worker_takes_nothing_more(tmp_path):
     with worker("--concurrency", "1") as process:
         start_job_in_folder(tmp_path / "stuck", "ignore_the_first", timeout_seconds=0.3, max_attempts=1)
-        waiting = enqueue_plain("write", tmp_path / "journal", "x")
+        waiting = enqueue_plain("write_to_journal", tmp_path / "journal", "x")
         assert process.wait() == 1
 
     assert (reload_job(waiting).job_state, reload_job(waiting).attempt) == (JobState.READY, 0)
@@ -246,7 +248,7 @@ def test_atomic_job_on_sqlite_can_still_commit_after_its_timeout(tmp_path):
         held.go()
         process.wait_for("action=attempt_ended", "outcome=succeeded")
         wait_for_state(held.job, JobState.SUCCEEDED)
-        other = enqueue_plain("write", tmp_path / "journal", "x")
+        other = enqueue_plain("write_to_journal", tmp_path / "journal", "x")
         wait_for_state(other, JobState.SUCCEEDED)
         process.send(signal.SIGTERM)
         assert process.wait() == 0
@@ -265,7 +267,7 @@ def test_worker_exits_if_a_hung_atomic_job_holds_the_sqlite_write_lock(tmp_path)
 
     assert process.lines_with("CRITICAL", "action=database_held", f"job={held.job.pk}")
     assert not Entry.objects.exists()
-    enqueue_plain("write", tmp_path / "journal", "free")
+    enqueue_plain("write_to_journal", tmp_path / "journal", "free")
 
 
 @pytest.mark.only_on("sqlite")
@@ -306,8 +308,8 @@ def test_timeout_no_longer_applies_after_context_atomic_commits(tmp_path):
 
 def test_expired_jobs_never_run_and_hold_up_no_other(tmp_path):
     file = tmp_path / "journal"
-    late = [enqueue_plain("write", file, "late", expires=-1.0, priority=5) for _ in range(25)]
-    early = enqueue_plain("write", file, "in time", expires=60.0)
+    late = [enqueue_plain("write_to_journal", file, "late", expires=-1.0, priority=5) for _ in range(25)]
+    early = enqueue_plain("write_to_journal", file, "in time", expires=60.0)
 
     process = run_draining_worker()
 
