@@ -115,7 +115,7 @@ def test_lease_taken_over_during_the_row_lock_wait_raises_lease_gone():
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("name", ["atomic.hold", "atomic.block"])
+@pytest.mark.parametrize("name", ["atomic.write_and_wait", "atomic.write_in_block"])
 def test_writes_of_a_worker_killed_in_an_atomic_job_are_rolled_back(tmp_path, name):
     """With `@job(atomic=True)`, and with `context.atomic()` inside a handler."""
     with worker("--poll", "0.1") as killed:
@@ -153,7 +153,7 @@ def test_ten_atomic_jobs_write_exactly_ten_times(tmp_path):
     for folder in folders:
         folder.mkdir()
         (folder / "go").touch()
-    jobs = [enqueue("atomic.hold", folder) for folder in folders]
+    jobs = [enqueue("atomic.write_and_wait", folder) for folder in folders]
 
     assert run_worker("--drain").code == 0
 

@@ -95,7 +95,7 @@ class BlockingAsyncJob(BlockingJob):
     def __init__(self, folder):
         folder.mkdir()
         self.folder = folder
-        name = "tests.worker.async_handlers.hold"
+        name = "tests.worker.async_handlers.wait_for_go_file"
         self.job = support.ready_job(now=None, name=name, payload=support._payload([folder]))
 
 

@@ -14,29 +14,29 @@ from django_backwave.exceptions import NotOnce
 from tests.app.models import Entry
 
 
-@job(name="aliases.later")
-def later() -> None:
+@job(name="aliases.do_nothing")
+def do_nothing() -> None:
     """Be enqueued by others."""
 
 
-@job(name="aliases.write", atomic=True, takes_context=True)
-def write(context) -> None:
+@job(name="aliases.write_and_fail_once", atomic=True, takes_context=True)
+def write_and_fail_once(context) -> None:
     """Write and enqueue; only the second attempt succeeds."""
     Entry.objects.create(key=f"attempt {context.attempt}", value="written")
-    later.enqueue()
+    do_nothing.enqueue()
     if context.attempt == 1:
         raise RuntimeError("after the write")
 
 
-@job(name="aliases.block", takes_context=True)
-def block(context) -> None:
+@job(name="aliases.write_and_fail_once_in_block", takes_context=True)
+def write_and_fail_once_in_block(context) -> None:
     """Do the same in a block."""
     with context.atomic():
-        write.func(context)
+        write_and_fail_once.func(context)
 
 
-@job(name="aliases.once", takes_context=True)
-def once(context) -> str:
+@job(name="aliases.use_once_in_transaction", takes_context=True)
+def use_once_in_transaction(context) -> str:
     """Ask for a mark within a transaction, which must be refused, and without one."""
     with context.once("charge") as effect:
         effect.result = "charged"
@@ -48,20 +48,20 @@ def once(context) -> str:
             return "refused"
 
 
-@job(name="aliases.careless", atomic=True)
-def careless() -> None:
+@job(name="aliases.ignore_failed_write", atomic=True)
+def ignore_failed_write() -> None:
     """Take no notice of a write that fails."""
     with suppress(Exception):
         Entry.objects.create(key="careless")
 
 
-@job(name="aliases.child", atomic=True)
-def child() -> None:
+@job(name="aliases.enqueue_child", atomic=True)
+def enqueue_child() -> None:
     """Only enqueue."""
-    later.enqueue()
+    do_nothing.enqueue()
 
 
-@job(name="aliases.explicit", atomic=True)
-def explicit() -> None:
+@job(name="aliases.write_to_other_database", atomic=True)
+def write_to_other_database() -> None:
     """Read one database, and name the other for the write."""
     Entry.objects.using("other").create(key=f"beside {Entry.objects.count()}")

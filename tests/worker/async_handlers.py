@@ -22,7 +22,7 @@ async def add(a: int, b: int) -> int:
 
 
 @job(takes_context=True)
-async def hold(context: JobContext, folder: str) -> str:
+async def wait_for_go_file(context: JobContext, folder: str) -> str:
     """Wait for the file `go`; say in the journal if the wait is cancelled."""
     append_line(f"{folder}/journal", f"started {context.attempt}")
     try:
@@ -35,7 +35,7 @@ async def hold(context: JobContext, folder: str) -> str:
 
 
 @job(takes_context=True)
-async def hold_in_thread(context: JobContext, folder: str) -> None:
+async def wait_for_go_file_in_thread(context: JobContext, folder: str) -> None:
     """Wait for the file `go` in the slot's own thread, which no cancellation reaches."""
     append_line(f"{folder}/journal", f"started {context.attempt}")
     try:
@@ -46,7 +46,7 @@ async def hold_in_thread(context: JobContext, folder: str) -> None:
 
 
 @job
-async def leave_children(folder: str) -> None:
+async def leave_task_running(folder: str) -> None:
     """Leave a task behind that ends only when it is cancelled."""
     began = asyncio.Event()
 
@@ -94,7 +94,7 @@ async def ask_shared_client() -> str:
 
 
 @job
-async def end_in_a_child() -> str:
+async def raise_system_exit_in_task() -> str:
     """Let a task of one's own raise SystemExit."""
 
     async def child() -> None:
@@ -122,7 +122,7 @@ async def write_in_transaction(folder: str, key: str) -> None:
 
 
 @job
-async def write(folder: str, key: str) -> None:
+async def write_entry(folder: str, key: str) -> None:
     """Write an entry by itself."""
     await Entry.objects.acreate(key=key, value="")
     append_line(f"{folder}/journal", f"wrote {key}")
@@ -179,7 +179,7 @@ async def clean_up_slowly(folder: str) -> None:
 
 
 @job(max_attempts=1)
-async def cancel_everybody() -> str:
+async def cancel_all_other_tasks() -> str:
     """Cancel every other task of the loop."""
     for task in asyncio.all_tasks():
         if task is not asyncio.current_task():
@@ -196,7 +196,7 @@ class CardRefusedError(Exception):
 
 
 @job(max_attempts=1)
-async def refuse_the_card() -> None:
+async def raise_frozen_error() -> None:
     raise CardRefusedError("no money")
 
 

@@ -33,8 +33,8 @@ def _block_first_attempt(context, folder: str) -> None:
         _wait_for_file(Path(folder) / "go")
 
 
-@job(name="atomic.hold", atomic=True, takes_context=True)
-def hold(context, folder: str) -> str:
+@job(name="atomic.write_and_wait", atomic=True, takes_context=True)
+def write_and_wait(context, folder: str) -> str:
     """Write, and wait within the transaction."""
     _write_attempt_entry(context, folder)
     _block_first_attempt(context, folder)
@@ -42,8 +42,8 @@ def hold(context, folder: str) -> str:
     return f"attempt {context.attempt}"
 
 
-@job(name="atomic.block", takes_context=True)
-def block(context, folder: str, then: str = "") -> str:
+@job(name="atomic.write_in_block", takes_context=True)
+def write_in_block(context, folder: str, then: str = "") -> str:
     """Write in a block, and do something after it."""
     with context.atomic() as done:
         _write_attempt_entry(context, folder)
@@ -61,8 +61,8 @@ def block(context, folder: str, then: str = "") -> str:
     return "a value that nobody keeps"
 
 
-@job(name="atomic.forgive", takes_context=True)
-def forgive(context) -> str:
+@job(name="atomic.catch_failed_commit", takes_context=True)
+def catch_failed_commit(context) -> str:
     """Go on after a block whose last checks have refused it."""
     with suppress(IntegrityError), context.atomic() as done:
         done.output = "of the block"
@@ -70,12 +70,12 @@ def forgive(context) -> str:
     return "of the handler"
 
 
-def _later() -> None:
+def _fail_after_commit() -> None:
     raise RuntimeError("in a callback after the commit")
 
 
-@job(name="atomic.end", atomic=True, takes_context=True, max_attempts=1)
-def end(context, folder: str, how: str) -> object:
+@job(name="atomic.write_and_end_with", atomic=True, takes_context=True, max_attempts=1)
+def write_and_end_with(context, folder: str, how: str) -> object:
     """Write, and end in one of many ways."""
     _write_attempt_entry(context, folder)
     if how in ENDS:
@@ -111,7 +111,7 @@ ENDS = {
     "close": lambda _: connection.close(),
     "durable": lambda _: _enter_durable_block(),
     "deferred": lambda _: _violate_foreign_key(),
-    "callback": lambda _: transaction.on_commit(_later),
+    "callback": lambda _: transaction.on_commit(_fail_after_commit),
     "once": lambda context: _enter_and_exit(context.once("charge")),
     "nested": lambda context: _enter_and_exit(context.atomic()),
 }
@@ -150,8 +150,8 @@ async def charge_async(context, folder: str) -> object:
     return once.result
 
 
-@job(name="once.refused", takes_context=True, max_attempts=1)
-def refused(context, how: str) -> None:
+@job(name="once.misuse", takes_context=True, max_attempts=1)
+def misuse_once(context, how: str) -> None:
     """Use a mark where it cannot be kept."""
     if how == "transaction":
         with transaction.atomic(), context.once("charge"):
@@ -167,8 +167,8 @@ def refused(context, how: str) -> None:
             transaction.set_autocommit(False)
 
 
-@job(name="atomic.outlast", takes_context=True, max_attempts=1)
-def outlast(context, seconds: float) -> None:
+@job(name="atomic.write_and_sleep_in_block", takes_context=True, max_attempts=1)
+def write_and_sleep_in_block(context, seconds: float) -> None:
     """Write for longer than the lease, and ask again and again whether to stop."""
     with context.atomic():
         Entry.objects.create(key=str(context.job_id), value="written")

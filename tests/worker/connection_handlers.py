@@ -20,59 +20,59 @@ def _write_entry_and_sleep(journal, key):
     time.sleep(0.05)
 
 
-@job(name="in_thread", max_attempts=1)
-def in_thread(journal, key):
+@job(name="write_in_thread", max_attempts=1)
+def write_in_thread(journal, key):
     _write_entry_and_sleep(journal, key)
 
 
-@job(name="atomically", atomic=True, max_attempts=1)
-def atomically(journal, key):
+@job(name="write_atomically", atomic=True, max_attempts=1)
+def write_atomically(journal, key):
     _write_entry_and_sleep(journal, key)
 
 
-@job(name="on_loop", max_attempts=1)
-async def on_loop(journal, key):
+@job(name="write_async", max_attempts=1)
+async def write_async(journal, key):
     await sync_to_async(_write_entry_and_sleep)(journal, key)
 
 
-@job(name="in_runner", process=True, max_attempts=1)
-def in_runner(journal, key):
+@job(name="write_in_runner", process=True, max_attempts=1)
+def write_in_runner(journal, key):
     _write_entry_and_sleep(journal, key)
 
 
-@job(name="counts", max_attempts=1)
-def counts():
+@job(name="count_entries", max_attempts=1)
+def count_entries():
     return Entry.objects.count()
 
 
-schedule(counts, timedelta(seconds=1))
+schedule(count_entries, timedelta(seconds=1))
 
 
-@job(name="asks_legacy", max_attempts=1)
-def asks_legacy():
+@job(name="query_legacy_database", max_attempts=1)
+def query_legacy_database():
     try:
         return query_column("legacy", "SELECT 1")
     except OperationalError:
         return "refused"
 
 
-async def _count_entries():
+async def _count_entries_async():
     return await Entry.objects.acount()
 
 
-@job(name="in_own_loop", max_attempts=1)
-def in_own_loop():
-    return asyncio.run(_count_entries())
+@job(name="count_in_own_event_loop", max_attempts=1)
+def count_in_own_event_loop():
+    return asyncio.run(_count_entries_async())
 
 
-@job(name="marked", takes_context=True, max_attempts=1)
-async def marked(context):
+@job(name="count_in_once_block", takes_context=True, max_attempts=1)
+async def count_in_once_block(context):
     async with context.once("count"):
         return await asyncio.to_thread(Entry.objects.count)
 
 
-@job(name="keeps_session", max_attempts=1)
-def keeps_session(folder):
+@job(name="report_session_ids", max_attempts=1)
+def report_session_ids(folder):
     """Return the session's id before and after a wait under asyncio.run()."""
     who = "SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT CONNECTION_ID()"
 

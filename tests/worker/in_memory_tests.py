@@ -12,13 +12,13 @@ from tests.app.models import Account, Entry
 
 
 @job
-def writes(number):
+def write_entry(number):
     Entry.objects.create(key=f"plain {number}")
     assert Entry.objects.filter(key=f"plain {number}").exists()
 
 
 @job
-def reads_first(number):
+def read_then_write(number):
     with transaction.atomic():
         account = Account.objects.get()
         account.cents += 1
@@ -26,18 +26,18 @@ def reads_first(number):
 
 
 @job(atomic=True)
-def atomic(number):
+def write_and_enqueue_atomically(number):
     Entry.objects.create(key=f"atomic {number}")
-    writes.enqueue(-1 - number)
+    write_entry.enqueue(-1 - number)
 
 
 @job
-async def coroutine(number):
+async def write_entry_async(number):
     await Entry.objects.acreate(key=f"async {number}")
 
 
 @job
-def many(number):
+def write_with_executemany(number):
     with connection.cursor() as cursor:
         rows = ((f"many {number} {each}",) for each in range(5))
         cursor.executemany("INSERT INTO app_entry (key, value) VALUES (%s, '')", rows)
@@ -48,7 +48,13 @@ class Drain(TransactionTestCase):
         assert connection.is_in_memory_db()
         Account.objects.create(cents=0)
         for number in range(20):
-            for task in (writes, reads_first, atomic, coroutine, many):
+            for task in (
+                write_entry,
+                read_then_write,
+                write_and_enqueue_atomically,
+                write_entry_async,
+                write_with_executemany,
+            ):
                 task.enqueue(number)
 
         with self.assertNoLogs("django_backwave", "WARNING"):

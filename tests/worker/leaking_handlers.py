@@ -29,29 +29,29 @@ def query():
     return [Entry.objects.filter(key="none").count(), hasattr(local, "loop")]
 
 
-@job(name="leaving.plain", max_attempts=1)
-def plain(leaves):
+@job(name="leaving.leak_in_thread", max_attempts=1)
+def leak_in_thread(leaves):
     return fail_in_a_loop() if leaves else query()
 
 
-@job(name="leaving.atomic", max_attempts=1, atomic=True)
-def atomic(leaves):
+@job(name="leaving.leak_in_atomic_job", max_attempts=1, atomic=True)
+def leak_in_atomic_job(leaves):
     return fail_in_a_loop() if leaves else query()
 
 
-@job(name="leaving.block", max_attempts=1, takes_context=True)
-def block(context, leaves):
+@job(name="leaving.leak_in_atomic_block", max_attempts=1, takes_context=True)
+def leak_in_atomic_block(context, leaves):
     with context.atomic() as done:
         done.output = fail_in_a_loop() if leaves else query()
 
 
-@job(name="leaving.coroutine", max_attempts=1)
-async def coroutine(leaves):
+@job(name="leaving.leak_in_sync_to_async", max_attempts=1)
+async def leak_in_sync_to_async(leaves):
     return await sync_to_async(fail_in_a_loop if leaves else query)()
 
 
-@job(name="leaving.to_thread", max_attempts=1)
-async def to_thread(leaves):
+@job(name="leaving.leak_in_to_thread", max_attempts=1)
+async def leak_in_to_thread(leaves):
     return [
         (await asyncio.to_thread(fail_in_a_loop if leaves else query))[0],
         False,

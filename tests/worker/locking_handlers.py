@@ -29,42 +29,42 @@ def _sell(context, folder):
 _sell_in_own_transaction = transaction.atomic(_sell)
 
 
-@job(name="sell.atomic", atomic=True, takes_context=True)
-def atomic(context, folder):
+@job(name="sell.freeze_in_atomic_job", atomic=True, takes_context=True)
+def freeze_in_atomic_job(context, folder):
     _sell(context, folder)
 
 
-@job(name="sell.plain", takes_context=True)
-def plain(context, folder):
+@job(name="sell.freeze_in_own_transaction", takes_context=True)
+def freeze_in_own_transaction(context, folder):
     with transaction.atomic():
         Account.objects.count()
     _sell_in_own_transaction(context, folder)
 
 
-@job(name="sell.async", takes_context=True)
-async def coroutine(context, folder):
+@job(name="sell.freeze_in_async_job", takes_context=True)
+async def freeze_in_async_job(context, folder):
     await sync_to_async(_sell_in_own_transaction)(context, folder)
 
 
-@job(name="sell.process", process=True, takes_context=True)
-def in_process(context, folder):
+@job(name="sell.freeze_in_runner", process=True, takes_context=True)
+def freeze_in_runner(context, folder):
     _sell_in_own_transaction(context, folder)
 
 
-@job(name="sell.step", steps=["sell"], takes_context=True)
-def step(context, folder):
+@job(name="sell.freeze_in_step", steps=["sell"], takes_context=True)
+def freeze_in_step(context, folder):
     context.step("sell", lambda: _sell(context, folder), atomic=True)
 
 
-@job(name="sell.before_commit", atomic=True, takes_context=True)
-def before_commit(context, folder):
+@job(name="sell.freeze_before_commit", atomic=True, takes_context=True)
+def freeze_before_commit(context, folder):
     Account.objects.update(cents=F("cents") + 1)
     if context.attempt == 1:
         failpoint.arm("complete: row written", lambda: _freeze_own_process(folder))
 
 
-@job(name="sell.strictly")
-def strictly():
+@job(name="sell.count_in_serializable_transaction")
+def count_in_serializable_transaction():
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
         return Account.objects.count()

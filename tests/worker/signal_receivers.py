@@ -7,5 +7,5 @@ from tests.app.models import Entry
 
 
 @receiver([task_started, task_finished])
-def note(task_result, **_):
+def record_signal_as_entry(task_result, **_):
     Entry.objects.create(key=f"{task_result.id} {task_result.status}")

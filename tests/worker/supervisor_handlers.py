@@ -21,14 +21,14 @@ hoarded: list[bytearray] = []
 
 
 @job
-def hoard(megabytes: int) -> int:
+def allocate_and_keep_memory(megabytes: int) -> int:
     """Take memory and keep it; return the process."""
     hoarded.append(bytearray(os.urandom(1) * (megabytes * 2**20)))
     return os.getpid()
 
 
 @job
-def leave() -> None:
+def exit_process() -> None:
     """End the process as if all were well, which no worker has decided."""
     os._exit(0)
 

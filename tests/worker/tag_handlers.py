@@ -14,7 +14,7 @@ from tests.support.processes import append_line
 
 
 @job(takes_context=True)
-def tell_progress(context, folder: str, total: int) -> int:
+def report_progress(context, folder: str, total: int) -> int:
     """Tell each step's progress in a tight loop, tag the job, and go on once the file `go` exists."""
     append_line(Path(folder) / "journal", f"started {context.attempt}")
     for step in range(total + 1):
@@ -40,7 +40,7 @@ def return_headers(context) -> dict:
 
 
 @contextmanager
-def noting(context):
+def record_around_hook(context):
     """Stand around each handler, and note it, if the test wants that."""
     append_line(
         os.environ["BACKWAVE_TEST_NOTES"], f"around {context.job_id} in {threading.current_thread().name}"
@@ -48,7 +48,7 @@ def noting(context):
     yield
 
 
-def note_signal(sender, signal, **given):
+def record_signal(sender, signal, **given):
     """Note each signal, if the test wants that."""
     notes = os.environ.get("BACKWAVE_TEST_NOTES")
     if notes:
@@ -67,7 +67,7 @@ for _name, _signal in (
     ("stale", job_stale),
 ):
     _SIGNALS[id(_signal)] = _name
-    _signal.connect(note_signal)
+    _signal.connect(record_signal)
 
 
 @job
@@ -77,7 +77,7 @@ def fail(message: str) -> None:
 
 
 @job(takes_context=True)
-def hold(context, folder: str) -> int:
+def wait_for_go_file(context, folder: str) -> int:
     """Go on once the file `go` exists, whatever anybody says."""
     append_line(Path(folder) / "journal", f"started {context.attempt}")
     while not (Path(folder) / "go").exists():

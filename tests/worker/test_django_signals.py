@@ -103,18 +103,18 @@ def signal_names(received_signals):
     return [name for name, _, _ in received_signals]
 
 
-def fine():
+def succeeding_handler():
     SETTING.set("the handler's")
     return {"receipt": "R-1"}
 
 
-def failing():
+def failing_handler():
     SETTING.set("the handler's")
     raise ValueError("no stock")
 
 
 def test_success_sends_task_started_and_task_finished(run_and_settle, received_signals):
-    run_and_settle(fine)
+    run_and_settle(succeeding_handler)
 
     (started, sender, before), (finished, _, after_) = received_signals
     assert (started, finished, sender) == ("started", "finished", BackWaveBackend)
@@ -130,7 +130,7 @@ def test_success_sends_task_started_and_task_finished(run_and_settle, received_s
 
 
 def test_final_failure_sends_task_finished_with_exc_info_set(run_and_settle, received_signals):
-    run_and_settle(failing, max_attempts=1)
+    run_and_settle(failing_handler, max_attempts=1)
 
     name, sender, given = received_signals[-1]
     result = given["task_result"]
@@ -141,22 +141,22 @@ def test_final_failure_sends_task_finished_with_exc_info_set(run_and_settle, rec
     assert result.errors[0].exception_class is ValueError
     assert "no stock" in result.errors[0].traceback
     assert result.cause == "ValueError: no stock"
-    assert given["exc"].__traceback__.tb_frame.f_code is failing.__code__
+    assert given["exc"].__traceback__.tb_frame.f_code is failing_handler.__code__
 
 
 def test_djangos_own_log_line_has_the_traceback(run_and_settle, caplog):
     with caplog.at_level(logging.ERROR, tasks_logger.name):
-        run_and_settle(failing, max_attempts=1)
+        run_and_settle(failing_handler, max_attempts=1)
 
     [record] = [record for record in caplog.records if record.name == tasks_logger.name]
     assert record.levelno == logging.ERROR
     assert record.getMessage().endswith("state=FAILED")
     assert record.exc_info[0] is ValueError
-    assert "in failing" in record.exc_text
+    assert "in failing_handler" in record.exc_text
 
 
 def test_retried_failure_sends_job_retrying(run_and_settle, received_signals):
-    execution = run_and_settle(failing, failures=1, max_attempts=5)
+    execution = run_and_settle(failing_handler, failures=1, max_attempts=5)
 
     assert signal_names(received_signals) == ["started", "retrying"]
     _, sender, given = received_signals[-1]
@@ -168,7 +168,9 @@ def test_retried_failure_sends_job_retrying(run_and_settle, received_signals):
     assert 1 <= given["due_in"] <= 4
 
 
-@pytest.mark.parametrize(("handler", "word"), [(fine, "succeeded"), (failing, "failed")])
+@pytest.mark.parametrize(
+    ("handler", "word"), [(succeeding_handler, "succeeded"), (failing_handler, "failed")]
+)
 def test_stale_outcome_sends_job_stale_instead_of_task_finished(
     run_and_settle, received_signals, handler, word
 ):
@@ -183,7 +185,7 @@ def test_failure_of_a_job_cancelled_meanwhile_sends_task_finished_as_cancelled(
     run_and_settle, received_signals
 ):
     """G8: the row says CANCELLED, so that is what is told, and no retry."""
-    run_and_settle(failing, SettleVerdict.CANCELLED, max_attempts=5)
+    run_and_settle(failing_handler, SettleVerdict.CANCELLED, max_attempts=5)
 
     assert signal_names(received_signals) == ["started", "finished"]
     result = received_signals[-1][2]["task_result"]
@@ -192,18 +194,18 @@ def test_failure_of_a_job_cancelled_meanwhile_sends_task_finished_as_cancelled(
     assert received_signals[-1][2]["exc"] is None
 
 
-def snoozing():
+def snoozing_handler():
     raise Snooze(60)
 
 
 def test_snooze_sends_only_task_started(run_and_settle, received_signals):
-    run_and_settle(snoozing)
+    run_and_settle(snoozing_handler)
     assert signal_names(received_signals) == ["started"]
 
 
 def test_quarantined_job_sends_only_task_finished(run_and_settle, received_signals):
     """It never started, and its payload may be anything."""
-    run_and_settle(fine, payload='["?"]', unroutable_for=9.0)
+    run_and_settle(succeeding_handler, payload='["?"]', unroutable_for=9.0)
 
     assert signal_names(received_signals) == ["finished"]
     result = received_signals[0][2]["task_result"]
@@ -235,7 +237,7 @@ def test_task_finished_of_an_overdue_handler_includes_its_elapsed_time(reporter,
 def test_success_refused_by_the_database_is_signalled_as_a_dead_letter(
     run_and_settle, received_signals, caplog
 ):
-    run_and_settle(fine, verdict=SettleVerdict.REFUSED, max_attempts=3)
+    run_and_settle(succeeding_handler, verdict=SettleVerdict.REFUSED, max_attempts=3)
 
     assert signal_names(received_signals) == ["started", "finished"]
     result = received_signals[1][2]["task_result"]
@@ -302,7 +304,7 @@ def test_raising_receiver_does_not_block_later_signals(run_and_settle, received_
     job_retrying.connect(break_)
     task_started.connect(break_)
     try:
-        run_and_settle(failing)
+        run_and_settle(failing_handler)
         assert reporter.thread.is_alive() is False  # it has ended in order, when it was told to
     finally:
         job_retrying.disconnect(break_)
@@ -322,7 +324,7 @@ def test_receivers_use_the_database_and_leave_nothing_open(run_and_settle, recei
 
     task_started.connect(write)
     try:
-        run_and_settle(fine)
+        run_and_settle(succeeding_handler)
     finally:
         task_started.disconnect(write)
     assert ends.get(timeout=WAIT_TIMEOUT) == "backwave-reporter"
@@ -385,7 +387,7 @@ def use_single_log_handler(monkeypatch):
 
 def test_no_result_is_built_while_nobody_listens(run_and_settle, built_results, caplog):
     with caplog.at_level(logging.WARNING, tasks_logger.name):
-        run_and_settle(fine)
+        run_and_settle(succeeding_handler)
     assert built_results == []
 
 
@@ -397,7 +399,7 @@ def test_result_is_built_only_if_require_debug_true_lets_the_log_line_through(
     settings.DEBUG = debug
     use_single_log_handler(logging.INFO, RequireDebugTrue())
 
-    run_and_settle(fine)
+    run_and_settle(succeeding_handler)
     assert built_results == (["from_claim", "from_ended_attempt"] if debug else [])
 
 
@@ -405,19 +407,19 @@ def test_no_result_is_built_for_a_success_if_only_errors_are_logged(
     run_and_settle, built_results, use_single_log_handler
 ):
     use_single_log_handler(logging.ERROR)
-    run_and_settle(fine)
+    run_and_settle(succeeding_handler)
     assert built_results == []
 
 
 def test_a_result_is_built_for_djangos_log_lines_if_their_level_is_on(run_and_settle, built_results, caplog):
     with caplog.at_level(logging.INFO, tasks_logger.name):
-        run_and_settle(fine)
+        run_and_settle(succeeding_handler)
     assert built_results == ["from_claim", "from_ended_attempt"]
     assert len([record for record in caplog.records if record.name == tasks_logger.name]) == 2
 
 
 def test_a_result_is_built_when_somebody_listens(run_and_settle, built_results, received_signals):
-    run_and_settle(fine)
+    run_and_settle(succeeding_handler)
     assert built_results == ["from_claim", "from_ended_attempt"]
 
 
@@ -434,7 +436,7 @@ def test_task_started_receiver_check_is_cached_until_refreshed(
     reporter.refresh_start_receivers_flag()
     task_started.connect(receive)
     request.addfinalizer(lambda: task_started.disconnect(receive))
-    execution = run_and_settle(fine)
+    execution = run_and_settle(succeeding_handler)
     assert not starts
 
     second = Reporter()
@@ -448,7 +450,7 @@ def test_task_started_receiver_check_is_cached_until_refreshed(
 
 def test_no_result_is_built_for_a_retry(run_and_settle, built_results, use_single_log_handler):
     use_single_log_handler(logging.ERROR)
-    run_and_settle(failing)
+    run_and_settle(failing_handler)
     assert built_results == []
 
 
@@ -456,7 +458,7 @@ def test_result_is_built_for_a_final_failure_if_errors_are_logged(
     run_and_settle, built_results, use_single_log_handler
 ):
     use_single_log_handler(logging.ERROR)
-    run_and_settle(failing, max_attempts=1)
+    run_and_settle(failing_handler, max_attempts=1)
     assert built_results == ["from_ended_attempt"]
 
 
@@ -466,12 +468,12 @@ def test_result_is_built_for_a_final_failure_if_errors_are_logged(
 @pytest.mark.parametrize(
     ("handler", "changes", "level"),
     [
-        (fine, {}, logging.INFO),
-        (snoozing, {}, logging.INFO),
-        (failing, {"max_attempts": 2}, logging.WARNING),
-        (failing, {"max_attempts": 1}, logging.ERROR),
-        (fine, {"payload": "[]"}, logging.WARNING),
-        (fine, {"payload": "[]", "unroutable_for": 9.0}, logging.ERROR),
+        (succeeding_handler, {}, logging.INFO),
+        (snoozing_handler, {}, logging.INFO),
+        (failing_handler, {"max_attempts": 2}, logging.WARNING),
+        (failing_handler, {"max_attempts": 1}, logging.ERROR),
+        (succeeding_handler, {"payload": "[]"}, logging.WARNING),
+        (succeeding_handler, {"payload": "[]", "unroutable_for": 9.0}, logging.ERROR),
     ],
     ids=["success", "snooze", "retried", "last failure", "unroutable", "quarantined"],
 )
@@ -495,7 +497,7 @@ def test_log_lines_are_written_in_the_handlers_context(run_and_settle):
     logger.addHandler(look)
     logger.setLevel(logging.INFO)
     try:
-        run_and_settle(fine)
+        run_and_settle(succeeding_handler)
     finally:
         logger.removeHandler(look)
         logger.setLevel(logging.NOTSET)
@@ -508,7 +510,7 @@ def test_a_success_has_the_same_line_whether_or_not_it_has_a_signal(
 ):
     monkeypatch.setattr(reporter_module, "has_success_receivers", lambda: is_heard)
     with caplog.at_level(logging.INFO, "django_backwave.worker"):
-        execution = run_and_settle(fine, queue="my mail")
+        execution = run_and_settle(succeeding_handler, queue="my mail")
 
     [record] = [r for r in caplog.records if r.getMessage().startswith("action=attempt_ended")]
     assert record.args == (execution.job.job_id, NAME, '"my mail"', 1, "succeeded", execution.seconds, "")
@@ -544,12 +546,12 @@ def test_signal_queue_behind_a_slow_receiver_is_bounded_and_drops_successes_firs
 
     task_finished.connect(receive)
     try:
-        end(fine)
+        end(succeeding_handler)
         assert busy.wait(WAIT_TIMEOUT)
         for _ in range(20):
-            end(fine)
+            end(succeeding_handler)
         for _ in range(20):
-            end(failing)
+            end(failing_handler)
         go.set()
         assert reporter.said()
     finally:
@@ -614,7 +616,7 @@ def test_exceptions_are_dropped_from_reports_beyond_max_queued_exceptions(
     """Each holds all that its handler had loaded."""
     monkeypatch.setattr(reporter_module, "MAX_QUEUED_EXCEPTIONS", -1)
     with caplog.at_level(logging.WARNING, "django_backwave.worker"):
-        run_and_settle(failing)
+        run_and_settle(failing_handler)
 
     [record] = [each for each in caplog.records if "outcome=failed" in each.getMessage()]
     assert not record.exc_info or record.exc_info[1] is None

@@ -19,7 +19,7 @@ tenant = ContextVar("tenant", default=None)
 
 
 @job
-def invoice():
+def report_and_change_context():
     amount = decimal.Decimal("2.665").quantize(decimal.Decimal("0.01"))
     decimal.getcontext().rounding = decimal.ROUND_DOWN
     return [amount, get_script_prefix(), tenant.get(), translation.get_language()]
@@ -28,7 +28,7 @@ def invoice():
 @pytest.mark.django_db
 def test_handlers_get_decimal_context_and_script_prefix_but_no_request_state(settings):
     settings.FORCE_SCRIPT_NAME = "/shop"
-    results = [invoice.enqueue() for _ in range(2)]
+    results = [report_and_change_context.enqueue() for _ in range(2)]
     token = tenant.set("acme")
     with decimal.localcontext(rounding=decimal.ROUND_HALF_UP), translation.override("de"):
         run_jobs()
@@ -42,7 +42,7 @@ def test_handlers_get_decimal_context_and_script_prefix_but_no_request_state(set
 @pytest.mark.django_db
 @pytest.mark.parametrize("precision", [28, 12], ids=["untouched", "with another option"])
 def test_changed_decimal_default_context_applies_to_handlers(monkeypatch, precision):
-    result = invoice.enqueue()
+    result = report_and_change_context.enqueue()
     with decimal.localcontext(prec=precision):
         monkeypatch.setattr(decimal.DefaultContext, "rounding", decimal.ROUND_HALF_UP)
         run_jobs()

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pyte
 
 on_postgres = pytest.mark.only_on("postgres")
 
-EARS = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND query LIKE %s"
+LISTENER_PIDS_SQL = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND query LIKE %s"
 
 
 def make_job_handle(job: Job) -> JobHandle:
@@ -37,7 +37,7 @@ def make_job_handle(job: Job) -> JobHandle:
 def listener_backend_pids() -> set[int]:
     """Return the server's processes that serve somebody who listens for ends."""
     with connection.cursor() as cursor:
-        cursor.execute(EARS, [f"LISTEN {JOB_ENDED_CHANNEL}%"])
+        cursor.execute(LISTENER_PIDS_SQL, [f"LISTEN {JOB_ENDED_CHANNEL}%"])
         return {pid for (pid,) in cursor.fetchall()}
 
 
@@ -106,12 +106,12 @@ def _assert_no_leaked_listeners_or_threads():
     if connection.vendor == "postgresql":
         wait_until(lambda: count_listeners() == 0, what="connections that listen are left")
 
-    def left():
+    def leftover_threads():
         """A thread ends a moment after its connection."""
         names = {thread.name for thread in set(threading.enumerate()) - before if thread.is_alive()}
         return {name for name in names if not name.startswith("asyncio")}
 
-    wait_until(lambda: not left(), what=left)
+    wait_until(lambda: not leftover_threads(), what=leftover_threads)
     assert awaited._listener_semaphore._value == awaited.MAX_LISTENERS
 
 
@@ -160,7 +160,7 @@ class TestOnEveryDatabase:
 @on_postgres
 class TestNotification:
     @pytest.fixture(autouse=True)
-    def _seldom(self, monkeypatch):
+    def _poll_rarely_while_listening(self, monkeypatch):
         """Whoever listens looks so seldom that what comes within a test's patience was told."""
         monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * WAIT_TIMEOUT)
 

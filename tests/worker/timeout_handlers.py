@@ -11,7 +11,7 @@ from tests.support.processes import append_line
 
 
 @job(takes_context=True)
-def ignore_the_first(context: JobContext, folder: str) -> str:
+def ignore_stop_in_first_attempt(context: JobContext, folder: str) -> str:
     """Hear nobody in the first attempt until the file `go` is there; then say what became of the lease."""
     append_line(f"{folder}/journal", f"started {context.attempt}")
     while context.attempt == 1 and not Path(f"{folder}/go").exists():
@@ -31,7 +31,7 @@ def write_and_wait(context: JobContext, folder: str) -> None:
 
 
 @job(takes_context=True, atomic=True)
-def write_and_ignore(context: JobContext, folder: str) -> str:
+def write_and_ignore_stop(context: JobContext, folder: str) -> str:
     """Write an entry, and hear nobody in the first attempt until the file `go` is there."""
     append_line(f"{folder}/journal", f"started {context.attempt}")
     Entry.objects.create(key=f"{folder} {context.attempt}", value="")

@@ -31,7 +31,7 @@ def run_draining_worker():
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("handler", ["write", "block"])
+@pytest.mark.parametrize("handler", ["write_and_fail_once", "write_and_fail_once_in_block"])
 def test_atomic_job_stays_atomic_when_the_worker_uses_another_alias(handler):
     """G7: the first attempt's writes, and what it has enqueued, are rolled back with it."""
     job = ready_job(now=None, name=f"aliases.{handler}", backoff_base=1.0, backoff_cap=1.0, max_attempts=2)
@@ -43,14 +43,14 @@ def test_atomic_job_stays_atomic_when_the_worker_uses_another_alias(handler):
 
     assert attempt_history(job) == [(1, "failed"), (2, "succeeded")]
     assert [entry.key for entry in Entry.objects.all()] == ["attempt 2"]
-    later = Job.objects.get(name="aliases.later")
+    later = Job.objects.get(name="aliases.do_nothing")
     assert later.job_state is JobState.SUCCEEDED
 
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_context_once_is_refused_in_a_transaction_on_the_handlers_alias():
-    job = ready_job(now=None, name="aliases.once")
+    job = ready_job(now=None, name="aliases.use_once_in_transaction")
     run_draining_worker()
 
     assert reload_job(job).output == "refused"
@@ -108,7 +108,13 @@ def test_worker_warns_if_jobs_are_enqueued_to_another_database():
 def test_atomic_job_on_a_shard_fails_if_it_writes_to_another_database():
     *astray, child, explicit = (
         ready_job(now=None, name=f"aliases.{handler}", using="other", max_attempts=1)
-        for handler in ("write", "block", "careless", "child", "explicit")
+        for handler in (
+            "write_and_fail_once",
+            "write_and_fail_once_in_block",
+            "ignore_failed_write",
+            "enqueue_child",
+            "write_to_other_database",
+        )
     )
 
     run_worker("--drain", "--database", "other", "--concurrency", "1", **DIRECT)

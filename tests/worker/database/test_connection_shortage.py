@@ -51,7 +51,10 @@ def worker_after_first_poll(*arguments, **environment):
 
 
 def test_mixed_work_is_drained_with_five_connections(tmp_path):
-    kinds, file = ("in_thread", "atomically", "on_loop", "in_runner"), tmp_path / "journal"
+    kinds, file = (
+        ("write_in_thread", "write_atomically", "write_async", "write_in_runner"),
+        tmp_path / "journal",
+    )
     keys = [f"{kind} {number}" for number in range(12) for kind in kinds]
     for key in keys:
         ready_job(now=None, name=key.split()[0], payload=json.dumps({"args": [str(file), key], "kwargs": {}}))
@@ -61,8 +64,8 @@ def test_mixed_work_is_drained_with_five_connections(tmp_path):
         worker(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment) as process,
     ):
         done = Job.objects.filter(state=JobState.SUCCEEDED)
-        wait_until(lambda: done.exclude(name="counts").count() == len(keys), what=process.lines_with)
-        wait_until(done.filter(name="counts").exists)
+        wait_until(lambda: done.exclude(name="count_entries").count() == len(keys), what=process.lines_with)
+        wait_until(done.filter(name="count_entries").exists)
 
     assert sorted(read_journal(file)) == sorted(Entry.objects.values_list("key", flat=True)) == sorted(keys)
     assert not Job.objects.filter(failures__gt=0).exists()
@@ -151,14 +154,14 @@ def test_threads_that_back_off_go_on_when_the_database_is_back():
             **user.environment,
         ) as process,
     ):
-        wait_until(Job.objects.filter(name="counts", state=JobState.SUCCEEDED).exists)
+        wait_until(Job.objects.filter(name="count_entries", state=JobState.SUCCEEDED).exists)
         with user.locked_out():
             process.wait_for("action=schedules_unavailable")
             process.wait_for("action=database_trouble")
             process.wait_for("action=heartbeat_failed")
             Job.objects.all().delete()
 
-        wait_until(Job.objects.filter(name="counts", state=JobState.SUCCEEDED).exists, what=process)
+        wait_until(Job.objects.filter(name="count_entries", state=JobState.SUCCEEDED).exists, what=process)
 
 
 def test_worker_threads_reconnect_ahead_of_handlers_waiting_for_a_connection(tmp_path):
@@ -181,17 +184,17 @@ def test_worker_threads_reconnect_ahead_of_handlers_waiting_for_a_connection(tmp
         assert wait_for_state(long.job, JobState.SUCCEEDED).attempt == 1
 
 
-@pytest.mark.parametrize("name", ["in_own_loop", "marked"])
+@pytest.mark.parametrize("name", ["count_in_own_event_loop", "count_in_once_block"])
 def test_handlers_using_their_own_event_loop_or_once_share_one_free_connection(tmp_path, name):
     own = 3  # with the one that the scheduler keeps open
     with (
         connection_limited_user(own + 1) as user,
         worker(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment) as process,
     ):
-        wait_until(Job.objects.filter(name="counts").exists)
+        wait_until(Job.objects.filter(name="count_entries").exists)
         held = start_blocking_job(tmp_path / "held", "hold_a_connection")
         process.wait_for(SHORT)
-        jobs = [ready_job(now=None, name=each, max_attempts=1) for each in (name, "counts") * 4]
+        jobs = [ready_job(now=None, name=each, max_attempts=1) for each in (name, "count_entries") * 4]
         held.go()
 
         assert {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
@@ -203,7 +206,7 @@ def test_a_running_handler_keeps_its_session_in_asgirefs_thread(tmp_path):
         worker_after_first_poll(BACKWAVE_TEST_MODULES="tests.worker.connection_handlers", **user.environment),
     ):
         payload = json.dumps({"args": [str(tmp_path)], "kwargs": {}})
-        job = ready_job(now=None, name="keeps_session", payload=payload)
+        job = ready_job(now=None, name="report_session_ids", payload=payload)
         wait_until(lambda: read_journal(tmp_path / "journal"))
         user.allow(1)
         waiting = [BlockingJob(tmp_path / str(number), "hold_a_connection") for number in range(3)]

@@ -21,7 +21,9 @@ def test_worker_with_djangos_pool_configured_runs_within_four_connections(tmp_pa
         connection_limited_user(4) as user,
         worker(BACKWAVE_TEST_OPTIONS=options, **CONNECTION_HANDLERS, **user.environment) as process,
     ):
-        assert all_succeed(enqueue_competing_jobs(tmp_path, ("in_thread", "atomically", "on_loop"), 5))
+        assert all_succeed(
+            enqueue_competing_jobs(tmp_path, ("write_in_thread", "write_atomically", "write_async"), 5)
+        )
         assert not process.lines_with("action=heartbeat_failed") + process.lines_with(
             "action=database_trouble"
         )

@@ -47,22 +47,22 @@ def wait_for_frozen_pid(folder):
 @pytest.mark.parametrize(
     "kind",
     [
-        "atomic",
-        "plain",
-        pytest.param("async", marks=pytest.mark.extra),
-        "process",
-        pytest.param("step", marks=pytest.mark.extra),
-        "before_commit",
+        "freeze_in_atomic_job",
+        "freeze_in_own_transaction",
+        pytest.param("freeze_in_async_job", marks=pytest.mark.extra),
+        "freeze_in_runner",
+        pytest.param("freeze_in_step", marks=pytest.mark.extra),
+        "freeze_before_commit",
     ],
 )
 def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
     Account.objects.create(cents=0)
     job = enqueue_sale_job(kind, str(tmp_path))
     # That lease must run out by the clock, because the frozen transaction has locked its row.
-    with worker(*(SHORT_LEASE if kind == "before_commit" else ()), **SELLING) as first:
+    with worker(*(SHORT_LEASE if kind == "freeze_before_commit" else ()), **SELLING) as first:
         pid = wait_for_frozen_pid(tmp_path)
         with worker(**SELLING) as second:
-            if kind != "before_commit":
+            if kind != "freeze_before_commit":
                 first.send(signal.SIGSTOP)
                 time.sleep(0.5)  # a younger transaction is left alone
                 end_lease(job)
@@ -71,7 +71,7 @@ def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
         os.kill(pid, signal.SIGCONT)
         first.send(signal.SIGCONT)
         first.wait_for(f"job={job.pk}", "outcome=stale")
-        wait_for_state(enqueue_sale_job("strictly"), JobState.SUCCEEDED)
+        wait_for_state(enqueue_sale_job("count_in_serializable_transaction"), JobState.SUCCEEDED)
 
     assert attempt_history(job) == [(1, "abandoned"), (2, "succeeded")]
     assert Account.objects.get().cents == 1
@@ -81,7 +81,7 @@ def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
 @pytest.mark.process
 def test_sweep_continues_without_permission_to_terminate_a_session(tmp_path):
     Account.objects.create(cents=0)
-    job = enqueue_sale_job("atomic", str(tmp_path))
+    job = enqueue_sale_job("freeze_in_atomic_job", str(tmp_path))
     with worker(**SELLING) as first, connection_limited_user(9) as user:
         wait_for_frozen_pid(tmp_path)
         end_lease(job)

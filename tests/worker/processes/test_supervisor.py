@@ -188,7 +188,7 @@ def test_child_over_max_memory_is_recycled_after_its_job_finishes(tmp_path):
     """Its own jobs are waited for, and others go on in a fresh process."""
     arguments = ("--processes", "1", "--max-memory", "150", "--poll", "0.1")
     with supervised_workers(*arguments, children=1, **UNRULY) as process:
-        big = enqueue_faulty_job("hoard", 200)
+        big = enqueue_faulty_job("allocate_and_keep_memory", 200)
         large = wait_for_state(big, JobState.SUCCEEDED).output
         process.wait_for("action=memory_reached", f":{large}:", "limit=150")
         process.wait_for("action=child_ended", f":{large}:", "recycled=True")
@@ -205,7 +205,7 @@ def test_why_names_the_job_that_keeps_a_worker_from_being_recycled(tmp_path):
     with supervised_workers(*arguments, children=1, **UNRULY) as process:
         long = BlockingJob(tmp_path / "long")
         long.wait_for("started 1")
-        enqueue_faulty_job("hoard", 200)
+        enqueue_faulty_job("allocate_and_keep_memory", 200)
         process.wait_for("action=memory_reached")
         wait_until(lambda: Worker.objects.get().concurrency == 1)
         waiting = enqueue("write_to_journal", tmp_path / "journal", "mail")
@@ -287,7 +287,7 @@ def test_a_killed_childs_job_runs_again_long_before_its_lease_ends(tmp_path):
 def test_job_that_exits_its_worker_with_code_0_is_abandoned():
     """G6: the exit code 0 is no report of an ordered stop, or such a job would loop for ever."""
     with supervised_workers(*ONE, children=1, **UNRULY) as process:
-        poison = enqueue_faulty_job("leave", max_attempts=1)
+        poison = enqueue_faulty_job("exit_process", max_attempts=1)
         wait_for_state(poison, JobState.DEAD_LETTERED)
         process.wait_for("action=child_died", "code=0")
 
@@ -419,7 +419,7 @@ def test_invalid_processes_and_max_memory_values_are_refused(option, value, rule
 
 def test_unsupervised_worker_exits_with_0_at_max_memory():
     """With 0, so that a service manager starts a fresh one."""
-    big = enqueue_faulty_job("hoard", 200)
+    big = enqueue_faulty_job("allocate_and_keep_memory", 200)
     process = run_worker("--max-memory", "150", "--poll", "0.1", **UNRULY)
 
     assert process.code == 0

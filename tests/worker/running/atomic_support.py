@@ -35,14 +35,14 @@ def enqueue(name, *args, **options):
 class BlockingAtomicJob(support.BlockingJob):
     """A job that waits within its transaction for its file `go`."""
 
-    def __init__(self, folder, name="atomic.hold", *args, **options):
+    def __init__(self, folder, name="atomic.write_and_wait", *args, **options):
         folder.mkdir()
         self.folder = folder
         self.job = enqueue(name, folder, *args, **options)
 
 
 @contextmanager
-def worker_frozen_in_transaction(folder, name="atomic.hold"):
+def worker_frozen_in_transaction(folder, name="atomic.write_and_wait"):
     """Give a worker that is stopped inside a job's transaction, and that job, whose lease is over."""
     one_lock = connection.vendor == "sqlite"  # the handler holds it, so the test cannot end the lease
     with worker(*SHORT_LEASE if one_lock else ("--poll", "0.1")) as frozen:

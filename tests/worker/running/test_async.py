@@ -49,7 +49,7 @@ def enqueue_job(handler: str, *args: Any, **options: Any) -> Job:
     return ready_job(now=None, name=f"{MODULE}.{handler}", payload=_payload(args), **options)
 
 
-def start_blocking_coroutine(folder: Path, handler: str = "hold", *args: str) -> BlockingJob:
+def start_blocking_coroutine(folder: Path, handler: str = "wait_for_go_file", *args: str) -> BlockingJob:
     """Return a held async job whose handler runs, in the worker that runs already."""
     held = BlockingJob.__new__(BlockingJob)
     folder.mkdir()
@@ -135,7 +135,7 @@ def test_shutdown_cancels_the_coroutine_and_releases_its_job(tmp_path):
 def test_shutdown_does_not_release_an_async_job_whose_thread_still_runs(tmp_path):
     """G11: cancelled, but its thread still runs: never handed back, the lease lapses."""
     with worker("--shutdown-timeout", "0.2") as process:
-        held = start_blocking_coroutine(tmp_path / "a", "hold_in_thread")
+        held = start_blocking_coroutine(tmp_path / "a", "wait_for_go_file_in_thread")
 
         process.send(signal.SIGTERM)
 
@@ -148,12 +148,12 @@ def test_shutdown_does_not_release_an_async_job_whose_thread_still_runs(tmp_path
 
 def test_tasks_left_behind_are_cancelled_before_the_job_ends(tmp_path):
     """Nothing of a handler runs on after its outcome was reported."""
-    job = enqueue_job("leave_children", tmp_path)
+    job = enqueue_job("leave_task_running", tmp_path)
 
     process = run_draining_worker()
 
     assert process.code == 0
-    assert process.lines_with("kind=unfinished_tasks", "leave_children.<locals>.child")
+    assert process.lines_with("kind=unfinished_tasks", "leave_task_running.<locals>.child")
     assert read_journal(tmp_path / "journal") == ["child left True", "child ended"]
     assert reload_job(job).job_state is JobState.SUCCEEDED
 
@@ -171,7 +171,7 @@ def test_a_client_that_was_opened_in_a_context_of_its_own_outlives_the_handler()
 
 def test_system_exit_in_a_child_task_does_not_stop_the_event_loop():
     """The loop goes on, and so does every other handler."""
-    first, second = enqueue_job("end_in_a_child"), enqueue_job("add", 1, 2)
+    first, second = enqueue_job("raise_system_exit_in_task"), enqueue_job("add", 1, 2)
 
     assert run_draining_worker().code == 0
 
@@ -183,7 +183,7 @@ def test_async_handlers_rollback_does_not_undo_another_handlers_writes(tmp_path)
     """Each slot has a connection of its own: what another handler writes stands, whatever is rolled back."""
     with worker():
         held = start_blocking_coroutine(tmp_path / "a", "write_in_transaction", "rolled back")
-        other = enqueue_job("write", tmp_path, "kept")
+        other = enqueue_job("write_entry", tmp_path, "kept")
         wait_for_state(other, JobState.SUCCEEDED)
         held.go()
         wait_for_state(held.job, JobState.SUCCEEDED)
@@ -202,7 +202,7 @@ def test_a_transaction_left_open_is_rolled_back(tmp_path):
 
 def test_async_slots_are_reused_when_jobs_outnumber_them(tmp_path):
     """The database connections of a worker are bounded by its concurrency."""
-    jobs = [enqueue_job("write", tmp_path, f"{n}") for n in range(40)]
+    jobs = [enqueue_job("write_entry", tmp_path, f"{n}") for n in range(40)]
 
     process = processes.run_command("backwave_worker", "--drain", "--concurrency", "4", **ENVIRONMENT)
 
@@ -268,7 +268,7 @@ def test_handler_cancelling_all_asyncio_tasks_does_not_break_the_worker(tmp_path
             held = start_blocking_coroutine(tmp_path / f"{number}")
             held.go()
             wait_for_state(held.job, JobState.SUCCEEDED)
-        wild = enqueue_job("cancel_everybody")
+        wild = enqueue_job("cancel_all_other_tasks")
         wait_for_state(wild, JobState.SUCCEEDED)
 
         later = [enqueue_job("add", number, 1) for number in range(5)]
@@ -280,7 +280,7 @@ def test_handler_cancelling_all_asyncio_tasks_does_not_break_the_worker(tmp_path
 
 def test_immutable_exception_fails_its_job_without_crashing_the_worker():
     """G2: whatever a handler raises is a failure, and ends no thread."""
-    job, other = enqueue_job("refuse_the_card", max_attempts=1), enqueue_job("add", 1, 2)
+    job, other = enqueue_job("raise_frozen_error", max_attempts=1), enqueue_job("add", 1, 2)
 
     process = run_draining_worker()
 

@@ -67,7 +67,7 @@ def job_state_and_attempts(job):
 @pytest.mark.extra_on("sqlite", "mysql")
 def test_worker_frozen_in_context_atomic_past_its_lease_causes_no_duplicate_writes(tmp_path):
     """SQLite has one lock for all, so that there nobody takes over until it wakes up."""
-    with worker_frozen_in_transaction(tmp_path / "job", "atomic.block") as (frozen, held):
+    with worker_frozen_in_transaction(tmp_path / "job", "atomic.write_in_block") as (frozen, held):
         if connection.vendor != "sqlite":
             assert run_worker("--drain").code == 0
             assert job_state_and_attempts(held.job) == (
@@ -171,14 +171,17 @@ ENDS = {
     "deferred": (JobState.DEAD_LETTERED, "IntegrityError: "),
     "exit": (JobState.DEAD_LETTERED, "SystemExit: 3"),
     "once": (JobState.DEAD_LETTERED, "NotOnce: context.once('charge') in"),
-    "nested": (JobState.DEAD_LETTERED, "NotAtomic: tests.worker.atomic_handlers.end is atomic as a whole"),
+    "nested": (
+        JobState.DEAD_LETTERED,
+        "NotAtomic: tests.worker.atomic_handlers.write_and_end_with is atomic as a whole",
+    ),
     "stop": (JobState.SUCCEEDED, ""),  # nobody has told it to
     "callback": (JobState.SUCCEEDED, ""),
 }
 
 
 def test_atomic_job_commits_its_writes_only_if_it_succeeds(tmp_path):
-    jobs = {how: enqueue("atomic.end", tmp_path, how, max_attempts=1) for how in ENDS}
+    jobs = {how: enqueue("atomic.write_and_end_with", tmp_path, how, max_attempts=1) for how in ENDS}
 
     process = run_worker("--drain")
 
@@ -212,7 +215,7 @@ def test_atomic_job_commits_its_writes_only_if_it_succeeds(tmp_path):
 )
 def test_return_value_or_error_after_context_atomic_is_only_logged(tmp_path, then, words):
     (tmp_path / "go").touch()
-    job = enqueue("atomic.block", tmp_path, then)
+    job = enqueue("atomic.write_in_block", tmp_path, then)
 
     process = run_worker("--drain")
 
@@ -225,7 +228,7 @@ def test_return_value_or_error_after_context_atomic_is_only_logged(tmp_path, the
 @pytest.mark.only_on("postgres")
 def test_output_of_a_rolled_back_context_atomic_is_neither_stored_nor_signalled():
     """A foreign key is checked at the end of the block, when its output has been taken."""
-    job = claimed_job(name="atomic.forgive", now=None)
+    job = claimed_job(name="atomic.catch_failed_commit", now=None)
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     execution = Execution(
         job, ResolvedHandler.for_name(job.name), SharedAttemptSettings(WORKER, "default"), switch, 0.0
@@ -252,10 +255,10 @@ def test_context_atomic_ends_the_lease_but_keeps_the_slot_until_the_handler_retu
     with worker(*SHORT_LEASE, "--concurrency", "1") as process:
         (tmp_path / "job").mkdir()
         (tmp_path / "job" / "go").touch()
-        job = enqueue("atomic.block", tmp_path / "job", "hold")
+        job = enqueue("atomic.write_in_block", tmp_path / "job", "hold")
         row = wait_for_state(job, JobState.SUCCEEDED)
         assert row.lease_expires_at is None
-        next_one = enqueue("atomic.end", tmp_path, "callback")
+        next_one = enqueue("atomic.write_and_end_with", tmp_path, "callback")
         time.sleep(5.2)  # the lease would be over by now
         assert not process.lines_with("action=lease_expired")
         assert reload_job(next_one).job_state is JobState.READY, "its slot is still taken"
@@ -272,7 +275,7 @@ def test_context_atomic_ends_the_lease_but_keeps_the_slot_until_the_handler_retu
 @pytest.mark.only_on("sqlite")
 def test_concurrent_atomic_jobs_on_sqlite_cause_no_lock_errors(tmp_path):
     (tmp_path / "go").touch()
-    jobs = [enqueue("atomic.hold", tmp_path) for _ in range(8)]
+    jobs = [enqueue("atomic.write_and_wait", tmp_path) for _ in range(8)]
 
     process = run_worker("--drain", "--concurrency", "4")
 
@@ -283,7 +286,9 @@ def test_concurrent_atomic_jobs_on_sqlite_cause_no_lock_errors(tmp_path):
 
 @pytest.mark.only_on("sqlite")
 def test_atomic_job_is_released_without_a_failure_if_sqlite_is_locked_at_begin(tmp_path, monkeypatch, caplog):
-    job = claimed_job(name="atomic.end", payload=support._payload([tmp_path, "callback"]), now=None)
+    job = claimed_job(
+        name="atomic.write_and_end_with", payload=support._payload([tmp_path, "callback"]), now=None
+    )
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     execution = Execution(
         job, ResolvedHandler.for_name(job.name), SharedAttemptSettings(WORKER, "default"), switch, 0.0
@@ -309,7 +314,9 @@ def test_atomic_job_is_released_without_a_failure_if_sqlite_is_locked_at_begin(t
 def atomic_job_waiting_for_lock(tmp_path, monkeypatch):
     """An atomic job while another one of this process has the database to itself, and its switch."""
     monkeypatch.setattr(atomic, "WAIT_CALLBACK_SECONDS", 0.01)
-    job = claimed_job(name="atomic.end", payload=support._payload([tmp_path, "callback"]), now=None)
+    job = claimed_job(
+        name="atomic.write_and_end_with", payload=support._payload([tmp_path, "callback"]), now=None
+    )
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     with atomic._get_writer_lock("default").hold(bool):
         yield Execution(
@@ -421,13 +428,13 @@ def test_async_handler_can_record_a_once_result(tmp_path):
 
 REFUSALS = {
     "transaction": (
-        "NotOnce: context.once('charge') in tests.worker.atomic_handlers.refused: a transaction is open"
+        "NotOnce: context.once('charge') in tests.worker.atomic_handlers.misuse_once: a transaction is open"
     ),
     "block": (
-        "NotOnce: context.once('charge') in tests.worker.atomic_handlers.refused: a transaction is open"
+        "NotOnce: context.once('charge') in tests.worker.atomic_handlers.misuse_once: a transaction is open"
     ),
     "late transaction": (
-        "NotOnce: context.once('charge') in tests.worker.atomic_handlers.refused: a transaction"
+        "NotOnce: context.once('charge') in tests.worker.atomic_handlers.misuse_once: a transaction"
     ),
     "no name": "InvalidJob: The name in context.once(name) must have 1 to 100 characters",
     "long name": "InvalidJob: The name in context.once(name) must have 1 to 100 characters",
@@ -438,7 +445,7 @@ REFUSALS = {
 
 @pytest.mark.extra_on("sqlite", "mysql")
 def test_context_once_misuse_fails_the_job_with_the_reason(tmp_path):
-    jobs = {how: enqueue("once.refused", how, max_attempts=1) for how in REFUSALS}
+    jobs = {how: enqueue("once.misuse", how, max_attempts=1) for how in REFUSALS}
 
     run_worker("--drain")
 
@@ -452,7 +459,7 @@ def test_context_once_misuse_fails_the_job_with_the_reason(tmp_path):
 @pytest.mark.only_on("sqlite")
 def test_context_atomic_on_sqlite_succeeds_even_after_outlasting_its_lease():
     """Nobody else can write meanwhile, so nobody can take the job."""
-    job = enqueue("atomic.outlast", 6.0)
+    job = enqueue("atomic.write_and_sleep_in_block", 6.0)
 
     assert run_worker("--drain", *SHORT_LEASE).code == 0
 

@@ -17,7 +17,16 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("kind", ["plain", "atomic", "block", "coroutine", "to_thread"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "leak_in_thread",
+        "leak_in_atomic_job",
+        "leak_in_atomic_block",
+        "leak_in_sync_to_async",
+        "leak_in_to_thread",
+    ],
+)
 def test_a_loop_that_is_left_running_fails_no_other_job(kind):
     for number in range(23):
         getattr(leaking_handlers, kind).enqueue(number % 8 == 1)
@@ -34,7 +43,7 @@ def test_a_loop_that_is_left_running_fails_no_other_job(kind):
         0,
         3,
     )
-    assert Entry.objects.exists() is (kind not in ("atomic", "block"))
+    assert Entry.objects.exists() is (kind not in ("leak_in_atomic_job", "leak_in_atomic_block"))
 
 
 def test_running_event_loop_is_kept_with_django_allow_async_unsafe(monkeypatch):

@@ -101,7 +101,7 @@ def test_handler_finishing_before_its_timeout_succeeds(tmp_path):
 
 def test_handler_ignoring_its_timeout_is_retried_and_its_late_result_refused(tmp_path):
     with worker("--concurrency", "4") as process:
-        held = start_job_in_folder(tmp_path / "job", "ignore_the_first", timeout_seconds=0.3)
+        held = start_job_in_folder(tmp_path / "job", "ignore_stop_in_first_attempt", timeout_seconds=0.3)
         process.wait_for("ERROR", "action=handler_overdue", f"job={held.job.pk}", "attempt=1", "timeout=0.3")
         process.wait_for("WARNING", "outcome=timed_out", "attempt=1", 'next="in ')
         row = wait_for_state(held.job, JobState.SUCCEEDED)
@@ -120,23 +120,25 @@ def test_handler_ignoring_its_timeout_is_retried_and_its_late_result_refused(tmp
 def test_the_log_and_the_history_show_where_an_overdue_handler_is_stuck(tmp_path):
     with worker("--concurrency", "4") as process:
         held = start_job_in_folder(
-            tmp_path / "secret", "ignore_the_first", timeout_seconds=0.3, max_attempts=1
+            tmp_path / "secret", "ignore_stop_in_first_attempt", timeout_seconds=0.3, max_attempts=1
         )
         wait_for_state(held.job, JobState.DEAD_LETTERED)
         process.wait_for("action=handler_overdue", "Its stack")
-        process.wait_for("File ", "in ignore_the_first")
+        process.wait_for("File ", "in ignore_stop_in_first_attempt")
 
     traceback = Attempt.objects.get(job_id=held.job.pk).traceback
     heading, first_frame, *_, error = traceback.splitlines()
     assert heading == "Traceback (most recent call last):"
-    assert first_frame.endswith("in ignore_the_first")
+    assert first_frame.endswith("in ignore_stop_in_first_attempt")
     assert error.startswith("django_backwave.exceptions.TimedOut: it ran for longer")
     assert str(held.folder) not in traceback
 
 
 def test_a_slot_is_free_again_when_its_handler_has_ended(tmp_path):
     with worker("--concurrency", "2") as process:
-        held = start_job_in_folder(tmp_path / "job", "ignore_the_first", timeout_seconds=0.3, max_attempts=1)
+        held = start_job_in_folder(
+            tmp_path / "job", "ignore_stop_in_first_attempt", timeout_seconds=0.3, max_attempts=1
+        )
         process.wait_for("action=handler_overdue")
         wait_for_state(held.job, JobState.DEAD_LETTERED)
         held.go()
@@ -150,7 +152,7 @@ def test_a_slot_is_free_again_when_its_handler_has_ended(tmp_path):
 def test_an_async_handler_is_cancelled(tmp_path):
     with worker_with_long_timeouts():
         held = start_job_in_folder(
-            tmp_path / "job", "hold", module="async_handlers", timeout_seconds=0.3, max_attempts=1
+            tmp_path / "job", "wait_for_go_file", module="async_handlers", timeout_seconds=0.3, max_attempts=1
         )
         wait_for_state(held.job, JobState.DEAD_LETTERED)
 
@@ -162,7 +164,11 @@ def test_an_async_handler_is_cancelled(tmp_path):
 def test_an_async_handler_whose_thread_goes_on_is_overdue(tmp_path):
     with worker() as process:
         held = start_job_in_folder(
-            tmp_path / "job", "hold_in_thread", module="async_handlers", timeout_seconds=0.3, max_attempts=1
+            tmp_path / "job",
+            "wait_for_go_file_in_thread",
+            module="async_handlers",
+            timeout_seconds=0.3,
+            max_attempts=1,
         )
         process.wait_for("action=handler_overdue")
         wait_for_state(held.job, JobState.DEAD_LETTERED)
@@ -177,7 +183,7 @@ def test_worker_with_too_many_stuck_slots_releases_other_jobs_and_exits_with_1(t
         well = start_blocking_job(tmp_path / "well", "wait_for_go_file_or_stop")
         stuck = [
             start_job_in_folder(
-                tmp_path / f"{number}", "ignore_the_first", timeout_seconds=0.5, max_attempts=1
+                tmp_path / f"{number}", "ignore_stop_in_first_attempt", timeout_seconds=0.5, max_attempts=1
             )
             for number in range(2)
         ]
@@ -192,7 +198,9 @@ def test_worker_with_too_many_stuck_slots_releases_other_jobs_and_exits_with_1(t
 
 def test_a_stuck_worker_takes_nothing_more(tmp_path):
     with worker("--concurrency", "1") as process:
-        start_job_in_folder(tmp_path / "stuck", "ignore_the_first", timeout_seconds=0.3, max_attempts=1)
+        start_job_in_folder(
+            tmp_path / "stuck", "ignore_stop_in_first_attempt", timeout_seconds=0.3, max_attempts=1
+        )
         waiting = enqueue_plain("write_to_journal", tmp_path / "journal", "x")
         assert process.wait() == 1
 
@@ -203,7 +211,7 @@ def test_a_drain_does_not_wait_for_an_overdue_handler(tmp_path):
     held = BlockingJob.__new__(BlockingJob)
     held.folder = tmp_path / "job"
     held.folder.mkdir()
-    held.job = enqueue_job("ignore_the_first", held.folder, timeout_seconds=0.3, max_attempts=1)
+    held.job = enqueue_job("ignore_stop_in_first_attempt", held.folder, timeout_seconds=0.3, max_attempts=1)
 
     process = run_draining_worker()
 
@@ -229,7 +237,7 @@ def test_a_time_out_in_an_atomic_job_rolls_back(tmp_path):
 def test_an_atomic_job_that_does_not_stop_commits_nothing(tmp_path):
     """G7: the retry's writes are there once, and those of the first attempt are not."""
     with worker() as process:
-        held = start_job_in_folder(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
+        held = start_job_in_folder(tmp_path / "job", "write_and_ignore_stop", timeout_seconds=0.3)
         process.wait_for("action=handler_overdue")
         wait_for_state(held.job, JobState.SUCCEEDED)
         held.go()
@@ -243,7 +251,7 @@ def test_an_atomic_job_that_does_not_stop_commits_nothing(tmp_path):
 def test_atomic_job_on_sqlite_can_still_commit_after_its_timeout(tmp_path):
     """G7: nobody can write its timeout meanwhile, so what it commits stands."""
     with worker("--concurrency", "4") as process:
-        held = start_job_in_folder(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
+        held = start_job_in_folder(tmp_path / "job", "write_and_ignore_stop", timeout_seconds=0.3)
         process.wait_for("action=handler_overdue")
         held.go()
         process.wait_for("action=attempt_ended", "outcome=succeeded")
@@ -262,7 +270,7 @@ def test_atomic_job_on_sqlite_can_still_commit_after_its_timeout(tmp_path):
 def test_worker_exits_if_a_hung_atomic_job_holds_the_sqlite_write_lock(tmp_path):
     """Nobody else can write, web requests neither, and only the end of its process helps."""
     with processes.worker("--concurrency", "4", overrides=QUICK_WATCHDOG, **ENVIRONMENT) as process:
-        held = start_job_in_folder(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
+        held = start_job_in_folder(tmp_path / "job", "write_and_ignore_stop", timeout_seconds=0.3)
         assert process.wait() == 1
 
     assert process.lines_with("CRITICAL", "action=database_held", f"job={held.job.pk}")
