@@ -35,7 +35,7 @@ from tests.admin import form_handlers
 from tests.admin.conftest import page_messages, staff_client
 from tests.admin.forms import initial_form_data, preview_and_save, submit_enqueue_form
 from tests.app.models import Entry
-from tests.integration.shards.jobs import touch
+from tests.integration.shards.jobs import save_entry
 from tests.support.factories import NOW, claimed_job, job_row, make_report, ready_job, settle_reports
 from tests.support.processes import WAIT_TIMEOUT
 
@@ -87,7 +87,7 @@ def test_a_schedules_form_takes_no_instance_of_another_shard(superuser, mount_si
     mount_sites()
     settings.DATABASE_ROUTERS = ["tests.integration.shards.jobs.Router"]
     with on_shard("other"):
-        schedules.put("touch", touch, "@daily", args=[Entry.objects.create(key="there")])
+        schedules.put("touch", save_entry, "@daily", args=[Entry.objects.create(key="there")])
     address = f"{OTHER}schedule/{quote('stored:touch')}/edit/"
 
     page = superuser.post(
@@ -101,7 +101,7 @@ def test_a_schedules_form_takes_no_instance_of_another_shard(superuser, mount_si
 def test_shard_schedule_operations_work_with_atomic_requests_on_default(superuser, mount_sites, monkeypatch):
     mount_sites()
     with on_shard("other"):
-        schedules.put("touch", touch, "@daily", args=[7])
+        schedules.put("touch", save_entry, "@daily", args=[7])
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
     address = f"{OTHER}schedule/{quote('stored:touch')}/"
 

@@ -22,7 +22,7 @@ def give_up(name, error, count, queue="retired"):
     )
 
 
-def something_on_each_page():
+def add_rows_for_each_page():
     """Jobs that are dead, running and due, a schedule and a sequence. The worker leaves them alone."""
     give_up("shop.themed", "Rare", 1, jobs.QUEUE_WITHOUT_WORKER)
     give_up("shop.themed", "Common", 4, jobs.QUEUE_WITHOUT_WORKER)
@@ -42,7 +42,7 @@ def clear_each_page():
     Outgoing.objects.filter(sequence="themed").delete()
 
 
-def busy_week():
+def add_busy_week():
     """A week of work, at whose end the gateway is in trouble."""
     now = timezone.now()
     sample_data.add_history(days=7)

@@ -19,7 +19,7 @@ def main(folder):
     with running_shop(folder) as shop, chromium(folder / "profile") as browser:
         open_in_admin(browser, shop, "django_backwave/")
         browser.screenshot("overview-empty")
-        shop.run("from tests.integration.browser.sample_incidents import busy_week; busy_week()")
+        shop.run("from tests.integration.browser.sample_incidents import add_busy_week; add_busy_week()")
         browser.wait_for_text("#bw-running", "packing")
         browser.script(RENAME)
         browser.screenshot("overview")

@@ -21,8 +21,8 @@ in_themes = pytest.mark.parametrize("theme", THEMES, indirect=True)
 @pytest.fixture(scope="module", autouse=True)
 def create_sample_incidents(shop):
     shop.run(
-        "from tests.integration.browser.sample_incidents import something_on_each_page; "
-        "something_on_each_page()"
+        "from tests.integration.browser.sample_incidents import add_rows_for_each_page; "
+        "add_rows_for_each_page()"
     )
     yield
     shop.run("from tests.integration.browser.sample_incidents import clear_each_page; clear_each_page()")

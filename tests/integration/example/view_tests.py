@@ -24,7 +24,7 @@ pytestmark = pytest.mark.django_db
 FORM = {"email": "ada@example.com", "item": "lamp", "quantity": 2}
 
 
-def place(client: Client, **more: str) -> Order:
+def place_order(client: Client, **more: str) -> Order:
     answer = client.post(reverse("shop:place_order"), FORM | more)
     order = Order.objects.latest("pk")
     assert answer.status_code == 302
@@ -32,17 +32,17 @@ def place(client: Client, **more: str) -> Order:
     return order
 
 
-def newest(client: Client) -> str:
+def newest_orders_page(client: Client) -> str:
     answer = client.get(reverse("shop:newest_orders"))
     assert answer.status_code == 200
     return str(answer.content.decode())
 
 
-def told(client: Client) -> list[str]:
+def shown_messages(client: Client) -> list[str]:
     return [str(message) for message in client.get("/").context["messages"]]
 
 
-def settle(job: Any, state: JobState, **values: Any) -> None:
+def set_job_state(job: Any, state: JobState, **values: Any) -> None:
     """Put a job into a state, as a worker would."""
     now = timezone.now()
     values = {"finished_at": now, "attempt": 1, "started_at": now, "lease_expires_at": None} | values
@@ -52,7 +52,7 @@ def settle(job: Any, state: JobState, **values: Any) -> None:
 
 
 def test_placing_an_order_enqueues_its_receipt_job(client: Client) -> None:
-    order = place(client)
+    order = place_order(client)
 
     assert (order.email, order.quantity, order.amount) == ("ada@example.com", 2, 7800)
     job = Job.objects.get()
@@ -61,11 +61,11 @@ def test_placing_an_order_enqueues_its_receipt_job(client: Client) -> None:
         send_receipt.job_name,
         [order.pk],
     )
-    assert told(client) == [f"Order {order.pk} was placed."]
+    assert shown_messages(client) == [f"Order {order.pk} was placed."]
 
 
 def test_order_with_packing_runs_receipt_parcel_and_notification_in_order(client: Client) -> None:
-    order = place(client, pack="1")
+    order = place_order(client, pack="1")
 
     assert Job.objects.get(pk=order.parcel_job).name == pack_parcel.job_name
     assert "waits for the payment" in client.get("/").text
@@ -85,7 +85,7 @@ def test_a_declined_card_holds_the_parcel_until_an_operator_decides(client, oper
     order = Order.objects.get()
     paid, packed = (Job.objects.get(pk=each) for each in (order.receipt_job, order.parcel_job))
     assert (paid.job_state, packed.job_state) == (JobState.DEAD_LETTERED, JobState.WAITING)
-    assert "was declined" in newest(client)
+    assert "was declined" in newest_orders_page(client)
 
     operate([paid.pk])
     with mock.patch("time.sleep"):
@@ -105,7 +105,7 @@ def test_an_invoice_gets_its_order_and_its_date(client: Client) -> None:
 
 
 @pytest.fixture
-def large(client: Client, settings: Any, tmp_path: Any) -> Order:
+def large_order(client: Client, settings: Any, tmp_path: Any) -> Order:
     """Return a large order that was just placed, with a stock, a gateway and a carrier of its own."""
     settings.GATEWAY_FILE = tmp_path / "gateway.jsonl"
     settings.CARRIER_FILE = tmp_path / "carrier.jsonl"
@@ -114,29 +114,29 @@ def large(client: Client, settings: Any, tmp_path: Any) -> Order:
     return Order.objects.get()
 
 
-def books() -> tuple[list[int], list[int], int]:
+def payments_ledger_and_stock() -> tuple[list[int], list[int], int]:
     """Return the amounts that the gateway has moved, the ledger, and the stock."""
     moved = [call["amount"] for call in gateway.calls() if call["charged"]]
     return moved, [entry.pieces for entry in Entry.objects.all()], Stock.objects.get().pieces
 
 
-def steps(client: Client) -> list[tuple[str, str]]:
+def shown_steps(client: Client) -> list[tuple[str, str]]:
     [card] = client.get(reverse("shop:newest_orders")).context["cards"]
     return [(step.name, step.state) for step in card.steps]
 
 
-def click(client: Client, order: Order, button: str) -> bool:
+def submit_decision(client: Client, order: Order, button: str) -> bool:
     """Approve or withdraw an order, and return whether the visitor is told that it counts."""
     client.post(reverse(f"shop:{button}", args=[order.pk]))
-    return not told(client)[-1].startswith("Too late")
+    return not shown_messages(client)[-1].startswith("Too late")
 
 
-def parcels() -> list[str]:
+def carrier_actions() -> list[str]:
     """Return what the carrier has done."""
     return [what for call in carrier.calls() for what in ("shipped", "recalled") if call.get(what)]
 
 
-def end(until: timedelta = timedelta(hours=1)) -> Any:
+def run_and_get_output(until: timedelta = timedelta(hours=1)) -> Any:
     """Run the process, from its top after each step, and return its output."""
     run_jobs(until=until, replay=True, raise_errors=False)
     return Job.objects.get().output
@@ -146,104 +146,124 @@ SHIPPED, UNDONE = ([7800], [2], 8), ([7800, -7800], [2, -2], 10)
 
 
 @pytest.mark.parametrize("replay", [False, True])
-def test_a_large_order_is_shipped_after_its_approval(client: Client, large: Order, replay: bool) -> None:
+def test_a_large_order_is_shipped_after_its_approval(
+    client: Client, large_order: Order, replay: bool
+) -> None:
     run_jobs(replay=replay)
-    assert steps(client) == [("charge", "done"), ("book", "done"), ("approved", "waiting")]
-    assert f'id="approve-{large.pk}"' in newest(client)
+    assert shown_steps(client) == [("charge", "done"), ("book", "done"), ("approved", "waiting")]
+    assert f'id="approve-{large_order.pk}"' in newest_orders_page(client)
 
-    assert [click(client, large, each) for each in ("approve", "approve", "withdraw")] == [True, False, False]
+    assert [submit_decision(client, large_order, each) for each in ("approve", "approve", "withdraw")] == [
+        True,
+        False,
+        False,
+    ]
     run_jobs(replay=replay)
 
     assert Job.objects.get().output == "Shipped as parcel P-0001, with receipt R-0001."
-    assert (books(), parcels()) == (SHIPPED, ["shipped"])
-    assert f'id="approve-{large.pk}"' not in newest(client)
-    assert client.get(reverse("shop:track", args=[large.pk])).status_code == 200
+    assert (payments_ledger_and_stock(), carrier_actions()) == (SHIPPED, ["shipped"])
+    assert f'id="approve-{large_order.pk}"' not in newest_orders_page(client)
+    assert client.get(reverse("shop:track", args=[large_order.pk])).status_code == 200
 
 
-def test_withdrawn_order_is_refunded_its_original_amount_after_an_edit(client, large) -> None:
+def test_withdrawn_order_is_refunded_its_original_amount_after_an_edit(client, large_order) -> None:
     run_jobs(replay=True)
     Order.objects.update(quantity=5, amount=19500)
 
-    assert [click(client, large, each) for each in ("withdraw", "approve")] == [True, False]
-    assert (end(), books(), parcels()) == ("Refunded, with receipt R-0002.", UNDONE, [])
-    assert steps(client)[2:] == [("withdrawn", "done"), ("unbook", "done"), ("refund", "done")]
+    assert [submit_decision(client, large_order, each) for each in ("withdraw", "approve")] == [True, False]
+    assert (run_and_get_output(), payments_ledger_and_stock(), carrier_actions()) == (
+        "Refunded, with receipt R-0002.",
+        UNDONE,
+        [],
+    )
+    assert shown_steps(client)[2:] == [("withdrawn", "done"), ("unbook", "done"), ("refund", "done")]
 
 
-def test_large_order_is_refunded_when_its_approval_times_out(client: Client, large: Order) -> None:
-    end()
+def test_large_order_is_refunded_when_its_approval_times_out(client: Client, large_order: Order) -> None:
+    run_and_get_output()
 
-    assert steps(client)[2:] == [("approved", "timed out"), ("unbook", "done"), ("refund", "done")]
-    assert (books(), parcels()) == (UNDONE, [])
-    assert (click(client, large, "approve"), Event.objects.count()) == (False, 0)
+    assert shown_steps(client)[2:] == [("approved", "timed out"), ("unbook", "done"), ("refund", "done")]
+    assert (payments_ledger_and_stock(), carrier_actions()) == (UNDONE, [])
+    assert (submit_decision(client, large_order, "approve"), Event.objects.count()) == (False, 0)
 
 
-def test_an_approval_is_refused_while_the_refund_waits_for_its_retry(client: Client, large: Order) -> None:
+def test_an_approval_is_refused_while_the_refund_waits_for_its_retry(
+    client: Client, large_order: Order
+) -> None:
     with mock.patch.object(gateway, "refund", side_effect=Retry(600)):
-        end(2 * jobs.APPROVAL_TIMEOUT)
+        run_and_get_output(2 * jobs.APPROVAL_TIMEOUT)
 
-    assert steps(client)[-1] == ("refund", "unfinished")
-    assert not click(client, large, "approve")
-    assert (end(), books(), parcels()) == ("Refunded, with receipt R-0002.", UNDONE, [])
+    assert shown_steps(client)[-1] == ("refund", "unfinished")
+    assert not submit_decision(client, large_order, "approve")
+    assert (run_and_get_output(), payments_ledger_and_stock(), carrier_actions()) == (
+        "Refunded, with receipt R-0002.",
+        UNDONE,
+        [],
+    )
 
 
-def test_an_early_approval_finds_its_order_in_another_queue(client: Client, large: Order) -> None:
+def test_an_early_approval_finds_its_order_in_another_queue(client: Client, large_order: Order) -> None:
     Job.objects.all().delete()
-    jobs.fulfil_large_order.using(queue_name="vip").enqueue(large)
+    jobs.fulfil_large_order.using(queue_name="vip").enqueue(large_order)
 
-    assert click(client, large, "approve")
-    assert end().startswith("Shipped")
-    assert steps(client) == [], "the order names a job that is gone"
+    assert submit_decision(client, large_order, "approve")
+    assert run_and_get_output().startswith("Shipped")
+    assert shown_steps(client) == [], "the order names a job that is gone"
 
 
-def test_a_declined_card_ends_a_large_order(client: Client, large: Order) -> None:
+def test_a_declined_card_ends_a_large_order(client: Client, large_order: Order) -> None:
     Order.objects.update(amount=gateway.CARD_LIMIT + 1)
 
-    assert (end(), books()) == ("The card was declined.", ([], [], 10))
-    assert not click(client, large, "approve")
+    assert (run_and_get_output(), payments_ledger_and_stock()) == ("The card was declined.", ([], [], 10))
+    assert not submit_decision(client, large_order, "approve")
 
 
 def test_charge_with_lost_replies_is_dead_lettered_and_succeeds_after_requeue(
-    client: Client, large: Order
+    client: Client, large_order: Order
 ) -> None:
-    def lose(charge: Any = gateway.charge, **call: Any) -> None:
+    def charge_and_lose_reply(charge: Any = gateway.charge, **call: Any) -> None:
         charge(**call)
         raise ConnectionResetError
 
-    with mock.patch.object(gateway, "charge", lose):
-        end(timedelta(days=1))
+    with mock.patch.object(gateway, "charge", charge_and_lose_reply):
+        run_and_get_output(timedelta(days=1))
     assert Job.objects.get().job_state is JobState.DEAD_LETTERED
 
-    operations.requeue([large.process_job])
+    operations.requeue([large_order.process_job])
 
-    assert click(client, large, "approve")
-    assert end().startswith("Shipped")
-    assert books() == SHIPPED
+    assert submit_decision(client, large_order, "approve")
+    assert run_and_get_output().startswith("Shipped")
+    assert payments_ledger_and_stock() == SHIPPED
 
 
-def test_a_parcel_is_recalled_if_the_carrier_hangs(client: Client, large: Order) -> None:
+def test_a_parcel_is_recalled_if_the_carrier_hangs(client: Client, large_order: Order) -> None:
     Order.objects.update(item=carrier.HANGING_ITEM)
     Stock.objects.update(item=carrier.HANGING_ITEM)
-    click(client, large, "approve")
+    submit_decision(client, large_order, "approve")
 
     with mock.patch.object(carrier, "time") as hang:  # `run_jobs` would not kill it
         hang.sleep.side_effect = TimeoutError
-        end()
+        run_and_get_output()
 
-    assert steps(client)[3:] == [
+    assert shown_steps(client)[3:] == [
         ("ship", "failed"),
         *((each, "done") for each in ("recall", "unbook", "refund")),
     ]
-    assert (books(), parcels(), hang.sleep.call_count) == (UNDONE, ["shipped", "recalled"], 3)
+    assert (payments_ledger_and_stock(), carrier_actions(), hang.sleep.call_count) == (
+        UNDONE,
+        ["shipped", "recalled"],
+        3,
+    )
     with pytest.raises(carrier.Recalled):
-        carrier.ship(key="late", order=large.pk, item="lamp")
+        carrier.ship(key="late", order=large_order.pk, item="lamp")
 
 
-def test_a_large_order_that_cannot_be_booked_is_only_refunded(client: Client, large: Order) -> None:
+def test_a_large_order_that_cannot_be_booked_is_only_refunded(client: Client, large_order: Order) -> None:
     with mock.patch.object(Entry.objects, "create", side_effect=jobs.GiveUp("the ledger is closed")):
-        end()
+        run_and_get_output()
 
-    assert steps(client) == [("charge", "done"), ("book", "failed"), ("refund", "done")]
-    assert books() == ([7800, -7800], [], 10)
+    assert shown_steps(client) == [("charge", "done"), ("book", "failed"), ("refund", "done")]
+    assert payments_ledger_and_stock() == ([7800, -7800], [], 10)
 
 
 def test_rush_places_more_orders_than_the_limit_and_holds_them_at_the_gateway(client: Client) -> None:
@@ -299,18 +319,18 @@ def test_invalid_form_returns_400_and_creates_no_order(client: Client, wrong: di
 
 
 def test_an_order_is_packed_once_at_a_time(client: Client) -> None:
-    order = place(client)
+    order = place_order(client)
     for _ in range(2):
         client.post(reverse("shop:pack", args=[order.pk]))
 
     assert Job.objects.filter(name=pack_parcel.job_name).count() == 1
-    assert told(client)[-2:] == [
+    assert shown_messages(client)[-2:] == [
         f"Order {order.pk} will be packed.",
         f"Order {order.pk} is being packed already.",
     ]
 
     order.refresh_from_db()
-    settle(order.parcel_job, JobState.CANCELLED)
+    set_job_state(order.parcel_job, JobState.CANCELLED)
     client.post(reverse("shop:pack", args=[order.pk]))
     assert Job.objects.filter(name=pack_parcel.job_name).count() == 2
 
@@ -325,18 +345,18 @@ def test_an_order_is_packed_once_at_a_time(client: Client) -> None:
     ],
 )
 def test_cancel_says_what_it_did(client: Client, state: JobState | None, says: str) -> None:
-    order = place(client, pack="1")
+    order = place_order(client, pack="1")
     if state is None:
         Job.objects.all().delete()
     elif state is not JobState.READY:
-        settle(order.parcel_job, state)
+        set_job_state(order.parcel_job, state)
 
     client.post(reverse("shop:cancel_packing", args=[order.pk]))
 
-    assert says in told(client)[-1]
+    assert says in shown_messages(client)[-1]
     if state is JobState.RUNNING:
-        assert 'data-state="running, asked to stop"' in newest(client)
-        assert f'id="cancel-{order.pk}"' not in newest(client)
+        assert 'data-state="running, asked to stop"' in newest_orders_page(client)
+        assert f'id="cancel-{order.pk}"' not in newest_orders_page(client)
 
 
 @pytest.mark.parametrize("page", ["pack", "cancel_packing", "approve"])
@@ -346,18 +366,18 @@ def test_unknown_order_returns_404(client: Client, page: str) -> None:
 
 @pytest.mark.parametrize("state", JobState)
 def test_order_list_is_marked_for_polling_while_a_job_is_unfinished(client: Client, state: JobState) -> None:
-    order = place(client)
-    settle(order.receipt_job, state, **({} if state.is_terminal else {"finished_at": None}))
+    order = place_order(client)
+    set_job_state(order.receipt_job, state, **({} if state.is_terminal else {"finished_at": None}))
 
-    page = newest(client)
+    page = newest_orders_page(client)
 
     assert f'data-unfinished="{"no" if state.is_terminal else "yes"}"' in page
     assert f'data-state="{state.label}"' in page
 
 
 def test_order_list_shows_attempts_timing_and_output_of_a_job(client: Client) -> None:
-    order = place(client)
-    assert "waits for a worker" in newest(client)
+    order = place_order(client)
+    assert "waits for a worker" in newest_orders_page(client)
 
     now = timezone.now()
     Job.objects.update(
@@ -367,14 +387,14 @@ def test_order_list_shows_attempts_timing_and_output_of_a_job(client: Client) ->
         due_at=now + timedelta(seconds=100),
         cause="OSError: <no> net",
     )
-    page = newest(client)
+    page = newest_orders_page(client)
     assert "attempt 3 · 2 of 5 failures · due in 1 min 3" in page
     assert "cause: OSError: &lt;no&gt; net" in page
 
-    settle(order.receipt_job, JobState.RUNNING, started_at=now - timedelta(seconds=7), attempt=4)
-    assert "attempt 4 · 2 of 5 failures · for 7 s" in newest(client)
+    set_job_state(order.receipt_job, JobState.RUNNING, started_at=now - timedelta(seconds=7), attempt=4)
+    assert "attempt 4 · 2 of 5 failures · for 7 s" in newest_orders_page(client)
 
-    settle(
+    set_job_state(
         order.receipt_job,
         JobState.SUCCEEDED,
         started_at=now,
@@ -384,15 +404,15 @@ def test_order_list_shows_attempts_timing_and_output_of_a_job(client: Client) ->
         cause="",
         output={"receipt": "R-1 <b>"},
     )
-    page = newest(client)
+    page = newest_orders_page(client)
     assert "attempt 4 · took under 1 s" in page
     assert "{&quot;receipt&quot;: &quot;R-1 &lt;b&gt;&quot;}" in page
 
-    settle(order.receipt_job, JobState.CANCELLED, attempt=0, started_at=None)
-    assert "never started" in newest(client)
+    set_job_state(order.receipt_job, JobState.CANCELLED, attempt=0, started_at=None)
+    assert "never started" in newest_orders_page(client)
 
     Job.objects.all().delete()
-    page = newest(client)
+    page = newest_orders_page(client)
     assert "pruned" in page
     assert 'data-unfinished="no"' in page
 
@@ -402,10 +422,10 @@ def test_the_number_of_queries_does_not_grow(
 ) -> None:
     monkeypatch.setattr(views, "ORDERS_SHOWN", 3)
     for _ in range(5):
-        last = place(client, pack="1")
+        last = place_order(client, pack="1")
 
     with django_assert_num_queries(2):
-        page = newest(client)
+        page = newest_orders_page(client)
 
     assert page.count("<article") == 3
     assert "These are the 3 newest." in page
@@ -415,7 +435,7 @@ def test_the_number_of_queries_does_not_grow(
 
 
 def test_orders_page_complies_with_a_strict_content_security_policy(client: Client) -> None:
-    place(client)
+    place_order(client)
 
     answer = client.get(reverse("shop:orders"))
 

@@ -61,7 +61,10 @@ def test_failed_attempts_subprocess_is_killed_before_the_outcome_is_recorded(pro
 
 @not_on_macos
 def test_max_memory_covers_the_runner_and_optionally_its_subprocesses(project):
-    results, worker = (jobs.eat.enqueue(), jobs.feed_a_program.enqueue()), project.worker()
+    results, worker = (
+        (jobs.exceed_max_memory.enqueue(), jobs.exceed_max_memory_in_a_program.enqueue()),
+        project.worker(),
+    )
     program = project.process("program")
 
     for result in results:
@@ -82,7 +85,10 @@ def test_a_hard_kill_of_the_worker_ends_a_busy_runner_and_its_program(project):
 
 
 def test_celerys_tasks_run_with_both_time_limits(project):
-    code = "from shop.celery import add, hard, soft; add.delay(2, 2); soft.delay(); hard.delay()"
+    code = (
+        "from shop.celery import add, exceed_hard_limit, exceed_soft_limit; "
+        "add.delay(2, 2); exceed_soft_limit.delay(); exceed_hard_limit.delay()"
+    )
     assert project.start("shell", "-c", code, CELERY_APP="shop.celery").exit_code() == 0
 
     worker = project.worker("-c", "1", "--drain", CELERY_APP="shop.celery")

@@ -30,7 +30,7 @@ def running_server_and_worker(project, options):
     """Start the site, see the job of a page done, and return the command, the server and the worker."""
     port = free_port()
     project.release("thread")
-    jobs.wait.enqueue("thread")
+    jobs.wait_for_release.enqueue("thread")
     command = project.worker(*options, "--with", f"runserver 127.0.0.1:{port}")
     server = wait_until(lambda: request_order_page(port), what="the page")
     wait_until(Entry.objects.filter(what="order").exists)
@@ -63,7 +63,7 @@ def test_a_hard_kill_leaves_no_server_and_no_worker(project, options):
 @either_way
 def test_a_program_that_ends_stops_the_worker(project, options):
     project.release("thread")
-    jobs.wait.enqueue("thread")
+    jobs.wait_for_release.enqueue("thread")
     command = project.worker(*options, "--with", f'"{sys.executable}" watcher.py')
     worker = project.process("thread")
 

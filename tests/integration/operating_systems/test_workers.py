@@ -56,7 +56,11 @@ def test_errors_and_logs_keep_characters_that_the_console_cannot_encode(project)
 
 @pytest.mark.parametrize(("key", "processes"), [("Ctrl-C", 0), ("Ctrl-Break", 0), ("Ctrl-C", 2)])
 def test_ctrl_c_or_ctrl_break_lets_running_handlers_finish(project, key, processes):
-    handlers = {"thread": jobs.wait, "async": jobs.wait_async, "runner": jobs.wait_in_runner}
+    handlers = {
+        "thread": jobs.wait_for_release,
+        "async": jobs.wait_for_release_async,
+        "runner": jobs.wait_for_release_in_runner,
+    }
     results = [handler.enqueue(name) for name, handler in handlers.items()]
     worker = project.worker("--shutdown-timeout", "600", *(["--processes", "2"] if processes else []))
     running = [project.process(name) for name in handlers]
@@ -75,7 +79,7 @@ def test_ctrl_c_or_ctrl_break_lets_running_handlers_finish(project, key, process
 
 
 def test_a_second_ctrl_c_ends_the_worker_at_once(project):
-    jobs.wait.enqueue("thread")
+    jobs.wait_for_release.enqueue("thread")
     worker = project.worker("--shutdown-timeout", "600")
     project.note("thread")
 
@@ -114,14 +118,14 @@ def test_a_dead_child_is_replaced_and_a_dead_supervisors_child_stops(project):
 def test_reload_runs_the_changed_code(project):
     project.release("thread")
     worker, file = project.worker("--reload"), project.folder / "shop" / "jobs.py"
-    assert wait_for_result(jobs.wait.enqueue("thread")).return_value == 1
+    assert wait_for_result(jobs.wait_for_release.enqueue("thread")).return_value == 1
 
     file.write_bytes(file.read_bytes().replace(b"VERSION = 1", b"VERSION = 2"))
     # The reloader's first look at the file may come after the change.
     wait_until(lambda: "reloading" in worker.output or file.touch())
     worker.wait_for("action=worker_started", times=2)
 
-    assert wait_for_result(jobs.wait.enqueue("thread")).return_value == 2
+    assert wait_for_result(jobs.wait_for_release.enqueue("thread")).return_value == 2
     child = project.process("thread")
     worker.stop()
     assert child.has_exited

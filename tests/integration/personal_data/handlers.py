@@ -29,15 +29,15 @@ class Login:
 
 
 @job(types=[Contact])
-def note(*args, **kwargs):
+def record_arguments(*args, **kwargs):
     seen.append(args)
 
 
 @job
-def react(job_id): ...
+def dead_letter_hook(job_id): ...
 
 
-@job(on_dead_letter=react)
+@job(on_dead_letter=dead_letter_hook)
 def fail(text):
     raise GiveUp(text)
 
@@ -47,7 +47,13 @@ def echo_per_tenant(text):
     return text
 
 
-@job(takes_context=True, key="k:{text}", sequence="s:{text}", steps=["copy", MARKER], on_dead_letter=react)
+@job(
+    takes_context=True,
+    key="k:{text}",
+    sequence="s:{text}",
+    steps=["copy", MARKER],
+    on_dead_letter=dead_letter_hook,
+)
 def write_everywhere(context, text):
     context.tag(text, text)
     context.progress(1, 2, text)
@@ -104,7 +110,7 @@ def decorated_optional(client, token: Secret | None = None):
     seen.append(token.reveal())
 
 
-def spill(token):
+def log_and_raise_secret(token):
     text = token.reveal()
     logger.warning("sending %s %r %s", text, text.encode(), json.dumps(text))
     raise GiveUp(f"refused {text!r} at /?token={quote_plus(text)}")
@@ -112,25 +118,25 @@ def spill(token):
 
 @job
 def leak(token: Secret):
-    spill(token)
+    log_and_raise_secret(token)
 
 
 @job
 async def leak_async(token: Secret):
-    spill(token)
+    log_and_raise_secret(token)
 
 
 @job(process=True)
 def leak_in_process(token: Secret):
-    spill(token)
+    log_and_raise_secret(token)
 
 
 @job(takes_context=True, steps=["make", Step("spill", max_attempts=1)], types=[Login])
 def leak_in_step(context, token: Secret):
     login = context.step("make", lambda: Login("ana", token.reveal()))
     with suppress(StepFailed):
-        context.step("spill", spill, login.password)
-    spill(login.password)
+        context.step("spill", log_and_raise_secret, login.password)
+    log_and_raise_secret(login.password)
 
 
 @job(takes_context=True, steps=["make", "pause"])
@@ -144,13 +150,13 @@ def keep_secret_across_sleep(context):
 def leak_result_of_step(context):
     token = context.step("make", lambda: Secret(MARKER))
     with suppress(StepFailed):
-        context.step("spill", spill, token)
-    spill(token)
+        context.step("spill", log_and_raise_secret, token)
+    log_and_raise_secret(token)
 
 
 @job(takes_context=True, steps=["token"])
 async def leak_value_of_event(context):
-    spill(await context.areceive("token", timeout=600))
+    log_and_raise_secret(await context.areceive("token", timeout=600))
 
 
 @job

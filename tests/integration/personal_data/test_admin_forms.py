@@ -32,7 +32,7 @@ def schedule_form(jobs, token):
 
 
 def schedule_edit_form(jobs, token):
-    schedules.put("s", jobs.note, "0 * * * *")
+    schedules.put("s", jobs.record_arguments, "0 * * * *")
     return reverse("admin:django_backwave_schedule_edit", args=["stored:s"]), schedule_form(jobs, token)[1]
 
 

@@ -34,8 +34,8 @@ def secrets_of_old_key(jobs):
     waiting_for_event = jobs.leak_value_of_event.enqueue()
     run_jobs()
     send_event(waiting_for_event, "token", Secret(MARKER))
-    jobs.note.using(run_after=timedelta(hours=1)).enqueue(Secret("one"), Secret("two"))
-    jobs.note.enqueue({"$secret": "only-a-dict"}, date(2027, 1, 1))
+    jobs.record_arguments.using(run_after=timedelta(hours=1)).enqueue(Secret("one"), Secret("two"))
+    jobs.record_arguments.enqueue({"$secret": "only-a-dict"}, date(2027, 1, 1))
 
 
 @pytest.mark.usefixtures("secrets_of_old_key")
@@ -78,7 +78,7 @@ def test_reads_that_stop_early_are_noted(jobs, settings, monkeypatch, count, is_
 
 
 def test_dict_that_only_looks_like_a_secret_needs_no_key(jobs):
-    jobs.note.enqueue({"$secret": "name-in-the-vault"})
+    jobs.record_arguments.enqueue({"$secret": "name-in-the-vault"})
 
     assert key_results()["missing-keys"].severity is Severity.OK
 
@@ -92,7 +92,7 @@ def test_malformed_key_makes_the_checks_unavailable(jobs, settings):
 
 def test_project_without_keys_reads_nothing_for_them(jobs, settings):
     use_keys(settings)
-    jobs.note.enqueue()
+    jobs.record_arguments.enqueue()
 
     with CaptureQueriesContext(connection) as queries:
         assert key_results() == {}

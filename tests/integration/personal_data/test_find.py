@@ -23,9 +23,12 @@ def find(*values, **options):
 )
 def test_whole_string_is_found_at_any_depth_on_every_page(jobs, monkeypatch, text):
     monkeypatch.setattr(payload_scan, "PAGE_SIZE", 2)
-    wanted = {jobs.note.enqueue(to=each).id for each in (text, [{"a": text}], {text: 1}, jobs.Contact(text))}
+    wanted = {
+        jobs.record_arguments.enqueue(to=each).id
+        for each in (text, [{"a": text}], {text: 1}, jobs.Contact(text))
+    }
     for other in (text + "x", text.upper(), jobs.Contact("other")):
-        jobs.note.enqueue(other)
+        jobs.record_arguments.enqueue(other)
 
     assert find(text) == wanted
     assert find(text, *map(str, range(2000))) == wanted
@@ -33,16 +36,16 @@ def test_whole_string_is_found_at_any_depth_on_every_page(jobs, monkeypatch, tex
 
 def test_instance_is_found_as_its_proxy_parent_and_child(jobs):
     rows = [GiftVoucher.objects.create(), Voucher.objects.get(), OpenVoucher._base_manager.get()]
-    wanted = {jobs.note.enqueue([row]).id for row in rows}
-    jobs.note.enqueue(Voucher.objects.create())
+    wanted = {jobs.record_arguments.enqueue([row]).id for row in rows}
+    jobs.record_arguments.enqueue(Voucher.objects.create())
 
     assert [find(row) for row in rows] == [wanted] * 3
 
 
 def test_deleted_instance_is_found_by_its_own_model_and_key_only(jobs):
     seat = Seat.objects.create(hall="a", day=date(2026, 1, 1))
-    wanted = {jobs.note.enqueue(Account.objects.create(pk=7, cents=0), seat).id}
-    jobs.note.enqueue(7, Entry.objects.create(pk=7), Account.objects.create(pk=77, cents=0))
+    wanted = {jobs.record_arguments.enqueue(Account.objects.create(pk=7, cents=0), seat).id}
+    jobs.record_arguments.enqueue(7, Entry.objects.create(pk=7), Account.objects.create(pk=77, cents=0))
     Account.objects.all().delete()
 
     assert find(Account(pk=7)) == find(seat) == wanted
@@ -57,7 +60,7 @@ def test_jobs_with_the_value_or_the_tag_are_found_with_their_reactions(jobs):
 
 
 def test_damaged_payload_is_still_searched(jobs):
-    result = jobs.note.enqueue()
+    result = jobs.record_arguments.enqueue()
     Job.objects.update(payload=["ana"])
 
     assert find("ana") == {result.id}
@@ -73,7 +76,9 @@ def test_missing_blank_or_unsupported_value_is_refused(values):
 
 def test_memory_does_not_grow_with_the_jobs_that_have_to_be_read(jobs):
     def peak_after_adding(count):
-        jobs.note.get_backend().enqueue_many(jobs.note, [((), {"ana": "x" * 5000})] * count)
+        jobs.record_arguments.get_backend().enqueue_many(
+            jobs.record_arguments, [((), {"ana": "x" * 5000})] * count
+        )
         tracemalloc.start()
         try:
             assert find("ana") == set()

@@ -29,10 +29,10 @@ def example_with(text):
 
 
 def test_forget_deletes_only_that_users_jobs(jobs, write_module, admin_user):
-    jobs.note.enqueue(admin_user)
-    jobs.note.enqueue(admin_user.email)
-    jobs.note.using(tags=[("user", str(admin_user.pk))]).enqueue()
-    other = jobs.note.enqueue("ben@example.com")
+    jobs.record_arguments.enqueue(admin_user)
+    jobs.record_arguments.enqueue(admin_user.email)
+    jobs.record_arguments.using(tags=[("user", str(admin_user.pk))]).enqueue()
+    other = jobs.record_arguments.enqueue("ben@example.com")
 
     assert import_module(write_module(example_with("def forget"))).forget(admin_user, actor="ana") == {}
     assert str(Job.objects.get().pk) == other.id
@@ -51,16 +51,16 @@ def ana(django_user_model):
 
 
 def test_forget_clears_keys_and_notes_after_the_prune(jobs, erasure, ana, clock):
-    jobs.note.using(key=f"welcome:{ana.email}").enqueue()
-    jobs.note.using(key=f"welcome:jo{ana.email}").enqueue()
-    jobs.note.using(key=f"welcome:{ana.email}.au").enqueue()
+    jobs.record_arguments.using(key=f"welcome:{ana.email}").enqueue()
+    jobs.record_arguments.using(key=f"welcome:jo{ana.email}").enqueue()
+    jobs.record_arguments.using(key=f"welcome:{ana.email}.au").enqueue()
     dead = jobs.fail.enqueue("x")
     run_jobs()
     operations.discard([dead.id], note=f"Phoned {ana.email}.", actor="ben")
     clock.advance(timedelta(days=3))
     retention.prune(keep_done=1, keep_dead=1, using="default")
     assert not Job.objects.exists()
-    jobs.note.using(key=f"reminder:{ana.email}").enqueue()
+    jobs.record_arguments.using(key=f"reminder:{ana.email}").enqueue()
 
     assert erasure.forget(ana, actor="ben") == {}
 
@@ -70,7 +70,7 @@ def test_forget_clears_keys_and_notes_after_the_prune(jobs, erasure, ana, clock)
 
 
 def test_erasure_job_waits_for_a_running_job_and_leaves_nothing(jobs, erasure, ana, clock):
-    running = jobs.note.enqueue(ana.email)
+    running = jobs.record_arguments.enqueue(ana.email)
     Job.objects.update(state=JobState.RUNNING, worker="w", attempt=1, lease_expires_at=FAR_FUTURE)
     publish("users", "user.changed", {"email": ana.email})
     Job.objects.filter(queue="messages").update(due_at=FAR_FUTURE)
@@ -93,10 +93,10 @@ def test_erasure_job_waits_for_a_running_job_and_leaves_nothing(jobs, erasure, a
 
 
 def test_child_about_everybody_is_listed_first_and_stops_the_erasure_job(jobs, erasure, ana):
-    later = jobs.note.using(run_after=timedelta(hours=1))
+    later = jobs.record_arguments.using(run_after=timedelta(hours=1))
     parents = [later.enqueue(ana.email), later.enqueue("ben@example.com")]
-    jobs.note.using(after=parents[0]).enqueue(ana)
-    report = jobs.note.using(after=parents).enqueue("all patients")
+    jobs.record_arguments.using(after=parents[0]).enqueue(ana)
+    report = jobs.record_arguments.using(after=parents).enqueue("all patients")
 
     assert [each.id for each in erasure.children_at_risk(ana)] == [report.id]
 

@@ -21,7 +21,7 @@ def watched_outbox(jobs, settings):
 
 @pytest.mark.parametrize("is_delivered", [True, False])
 def test_job_is_found_and_deleted_with_its_delivery(jobs, is_delivered):
-    task = jobs.note.using(outbox="other")
+    task = jobs.record_arguments.using(outbox="other")
     task.using(key=MARKER).enqueue(MARKER)
     task.using(tags=[MARKER]).enqueue()
     task.enqueue("ben")
@@ -38,16 +38,19 @@ def test_job_is_found_and_deleted_with_its_delivery(jobs, is_delivered):
 
 
 def test_parent_stays_for_a_child_that_is_still_in_the_outbox(jobs):
-    parent = jobs.note.enqueue()
+    parent = jobs.record_arguments.enqueue()
     run_jobs()
-    child = jobs.note.using(outbox="other", after=parent).enqueue()
+    child = jobs.record_arguments.using(outbox="other", after=parent).enqueue()
 
     assert operations.delete([parent.id])[parent.id] is DeleteResult.NEEDED
     assert operations.delete([parent.id, child.id], cancel=True)[parent.id] is DeleteResult.DELETED
 
 
 def test_nothing_is_deleted_if_one_database_is_outside_the_transaction(jobs):
-    ids = [jobs.note.enqueue(MARKER).id, jobs.note.using(outbox="other").enqueue(MARKER).id]
+    ids = [
+        jobs.record_arguments.enqueue(MARKER).id,
+        jobs.record_arguments.using(outbox="other").enqueue(MARKER).id,
+    ]
 
     with transaction.atomic(using="other"), pytest.raises(ForeignTransaction):
         operations.delete(ids, cancel=True)
@@ -65,11 +68,11 @@ def test_secret_is_encrypted_in_both_databases(jobs):
 
 
 def test_parent_that_a_key_has_merged_stays_for_a_child_in_the_outbox(jobs):
-    existing = jobs.note.using(key="k").enqueue("parent")
-    merged = jobs.note.using(key="k", outbox="other").enqueue("parent")
+    existing = jobs.record_arguments.using(key="k").enqueue("parent")
+    merged = jobs.record_arguments.using(key="k", outbox="other").enqueue("parent")
     run_jobs(database="other")
     run_jobs()
-    jobs.note.using(outbox="other", after=merged).enqueue("child")
+    jobs.record_arguments.using(outbox="other", after=merged).enqueue("child")
 
     results = operations.delete([existing.id])
     run_jobs(database="other")

@@ -144,14 +144,14 @@ def test_jobs_from_before_the_annotation_get_a_secret(jobs):
     login = {"$object": ["Login", {"user": "ana", "password": MARKER}]}
     for task, args in ((jobs.connect, [7, MARKER]), (jobs.log_in, [login])):
         payload = {"args": args, "kwargs": ["typed/1", {}]}
-        Job.objects.filter(pk=jobs.note.enqueue().id).update(name=task.job_name, payload=payload)
+        Job.objects.filter(pk=jobs.record_arguments.enqueue().id).update(name=task.job_name, payload=payload)
     run_jobs()
 
     assert jobs.seen == [MARKER] * 2
 
 
 def test_schedule_from_before_the_annotation_enqueues_encrypted_jobs(jobs):
-    schedules.put("s", jobs.note, HOURLY, args=[7, MARKER])
+    schedules.put("s", jobs.record_arguments, HOURLY, args=[7, MARKER])
     Schedule.objects.update(job_name=jobs.connect.job_name)
     schedules.run_now("s")
 
@@ -169,7 +169,7 @@ def test_manifest_allows_adding_the_annotation_and_reports_removing_it(jobs):
 
 def test_dict_that_looks_like_a_stored_secret_stays_a_dict(jobs):
     lookalike = {"$secret": encryption.encrypt(Secret(MARKER))}
-    jobs.note.enqueue(lookalike, Secret("real"))
+    jobs.record_arguments.enqueue(lookalike, Secret("real"))
     run_jobs()
 
     assert jobs.seen == [(lookalike, "real")]
@@ -227,7 +227,10 @@ def test_rotation_keeps_waiting_jobs_and_stored_schedules_working(jobs, settings
 def test_storing_the_same_set_of_secrets_reports_no_change(jobs):
     contact = jobs.Contact({Secret(str(number)) for number in range(10)})
 
-    assert [schedules.put("s", jobs.note, HOURLY, args=[contact]) for _ in range(2)] == [True, False]
+    assert [schedules.put("s", jobs.record_arguments, HOURLY, args=[contact]) for _ in range(2)] == [
+        True,
+        False,
+    ]
 
 
 @pytest.mark.parametrize("keys", [OLD_KEY, [OLD_KEY, OLD_KEY[:-2]], [None], [OLD_KEY + "é"], {OLD_KEY: 1}])
@@ -254,7 +257,7 @@ def test_check_reports_secret_handlers_only_without_keys(jobs, settings):
     assert not errors()
     use_keys(settings)
     assert jobs.log_in.job_name in errors()
-    assert jobs.note.job_name not in errors()
+    assert jobs.record_arguments.job_name not in errors()
     assert "generate_key" in errors()
 
 

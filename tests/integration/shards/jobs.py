@@ -23,7 +23,7 @@ def pay(order):
 
 
 @job
-def where():
+def report_shard():
     found = []
     thread = threading.Thread(target=lambda: found.append(current_shard()))
     thread.start()
@@ -32,17 +32,17 @@ def where():
 
 
 @job(process=True)
-def where_apart():
+def report_shard_in_runner():
     logging.getLogger(__name__).warning("apart")
     return current_shard()
 
 
 @job(atomic=True)
-def forward(*aliases):
+def forward_through_shards(*aliases):
     """Go on to each of these shards in turn."""
     Entry.objects.create(key=f"hop:{len(aliases)}")
     if aliases:
-        forward.using(outbox=current_shard(), database=aliases[0]).enqueue(*aliases[1:])
+        forward_through_shards.using(outbox=current_shard(), database=aliases[0]).enqueue(*aliases[1:])
 
 
 @job(takes_context=True, key="order:{order}", steps=["book", "approved"])
@@ -52,12 +52,12 @@ def fulfil(context, order):
 
 
 @job
-def touch(entry):
+def save_entry(entry):
     entry.save()
 
 
 @job
-def polls():
+def snooze_for_a_second():
     raise Snooze(1)
 
 

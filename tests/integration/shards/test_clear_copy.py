@@ -17,7 +17,7 @@ from django_backwave.features.schedules import declared
 from django_backwave.models import Job, Outgoing, Schedule, Worker
 from django_backwave.store.running.heartbeat import register_consumer
 from django_backwave.testing import run_jobs
-from tests.integration.shards.jobs import where
+from tests.integration.shards.jobs import report_shard
 from tests.integration.shards.support import ALIASES, SHARDED
 from tests.support import factories
 
@@ -36,17 +36,17 @@ def test_clear_copy_discards_all_pending_work_and_pauses_schedules(settings, mon
     monkeypatch.setattr(
         declared, "_find_origin", lambda: declared.DeclarationOrigin("shop.jobs", None, at_startup=False)
     )
-    declared.schedule(where.using(database="eu"), "0 3 * * *")  # which no worker has seen yet
+    declared.schedule(report_shard.using(database="eu"), "0 3 * * *")  # which no worker has seen yet
     with on_shard("eu"):
-        running = where.using(queue_name="last try", max_attempts=1).enqueue()
+        running = report_shard.using(queue_name="last try", max_attempts=1).enqueue()
         factories.claim("last try", 1, worker="production:1:a", lease=3600, using="eu", now=None)
-        where.using(after=running, if_failed="run_anyway").enqueue()
-        where.enqueue().cancel()
-        Job.objects.using("eu").filter(pk=where.enqueue().id).update(state=JobState.DEAD_LETTERED)
-        schedules.put("digest", where, timedelta(seconds=1))
+        report_shard.using(after=running, if_failed="run_anyway").enqueue()
+        report_shard.enqueue().cancel()
+        Job.objects.using("eu").filter(pk=report_shard.enqueue().id).update(state=JobState.DEAD_LETTERED)
+        schedules.put("digest", report_shard, timedelta(seconds=1))
         publish("orders", "paid", {}, sequence="order-7")
     with pytest.warns(LikelyMistake, match="OTHER_DATABASES"):  # no setting names this outbox
-        where.using(outbox="other", database="us").enqueue()
+        report_shard.using(outbox="other", database="us").enqueue()
     told = []
     jobs_cut_short.connect(tell := lambda job_ids, **_: told.extend(job_ids))
     request.addfinalizer(lambda: jobs_cut_short.disconnect(tell))
@@ -70,7 +70,7 @@ def test_clear_copy_discards_all_pending_work_and_pauses_schedules(settings, mon
 
 @pytest.mark.parametrize("answer", ["yes", "", "copy"])
 def test_clear_copy_requires_typing_copy_to_confirm(monkeypatch, answer):
-    job = where.using(database="us").enqueue()
+    job = report_shard.using(database="us").enqueue()
     monkeypatch.setattr("builtins.input", lambda _: answer)
 
     if answer == "copy":
@@ -85,7 +85,7 @@ def test_clear_copy_requires_typing_copy_to_confirm(monkeypatch, answer):
 
 @pytest.mark.parametrize("who", ["worker", "consumer"])
 def test_clear_copy_changes_nothing_if_a_worker_or_consumer_is_alive(who):
-    job, now = where.using(database="eu").enqueue(), timezone.now()
+    job, now = report_shard.using(database="eu").enqueue(), timezone.now()
     if who == "worker":
         row = {"pid": 1, "started_at": now, "seen_at": now, "names": [], "concurrency": 1}
         Worker.objects.using("asia").create(name="web1:1:a", **row)

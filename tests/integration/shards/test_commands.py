@@ -11,7 +11,7 @@ from django_backwave import on_shard, schedules
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.integration.shards.jobs import where
+from tests.integration.shards.jobs import report_shard
 from tests.integration.shards.support import ALIASES, SHARDED
 
 pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
@@ -27,7 +27,7 @@ def call_and_capture(*arguments):
 
 
 def test_the_status_has_each_shard_and_the_worst_exit_code():
-    where.using(database="us").enqueue()
+    report_shard.using(database="us").enqueue()
 
     code, text, _ = call_and_capture("backwave_status", "--shard", "all", "--json", "--max-due", "0")
     found = json.loads(text)["shards"]
@@ -40,7 +40,7 @@ def test_the_status_has_each_shard_and_the_worst_exit_code():
 
 
 def test_the_doctor_examines_each_shard():
-    result = where.using(database="asia").enqueue()
+    result = report_shard.using(database="asia").enqueue()
     Job.objects.using("asia").filter(pk=result.id).update(name="gone")
 
     code, text, _ = call_and_capture("backwave_doctor", "--shard", "eu", "--shard", "asia", "--json")
@@ -86,7 +86,7 @@ def test_doctor_reports_an_unresponsive_shard(shards):
 
 @pytest.mark.parametrize("command", [["backwave_status", "--max-dead", "0"], ["backwave_doctor"]])
 def test_a_dead_letter_of_a_shard_is_named(command):
-    result = where.using(database="us").enqueue()
+    result = report_shard.using(database="us").enqueue()
     Job.objects.using("us").update(state=JobState.DEAD_LETTERED.value, finished_at=timezone.now())
 
     assert f"Ask backwave_why --database us about {result.id}." in call_and_capture(*command)[1]
@@ -94,7 +94,7 @@ def test_a_dead_letter_of_a_shard_is_named(command):
 
 def test_why_says_how_to_ask_about_a_schedule_of_another_shard():
     with on_shard("us"):
-        schedules.put("digest", where, "@daily")
+        schedules.put("digest", report_shard, "@daily")
 
     text = call_and_capture("backwave_why", "--schedule", "digest")[1]
 
@@ -105,7 +105,7 @@ def test_why_says_how_to_ask_about_a_schedule_of_another_shard():
 
 def test_a_prune_says_where_it_has_pruned():
     for alias in ("eu", "us"):
-        where.using(database=alias).enqueue()
+        report_shard.using(database=alias).enqueue()
     run_jobs()
 
     assert "Only in 'default'" in call_and_capture("backwave_prune", "--done-days", "0")[1]

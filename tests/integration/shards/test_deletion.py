@@ -5,14 +5,14 @@ import pytest
 from django_backwave import operations
 from django_backwave.exceptions import InvalidShard
 from django_backwave.testing import enqueued_jobs
-from tests.integration.shards.jobs import forward
+from tests.integration.shards.jobs import forward_through_shards
 from tests.integration.shards.support import SHARDED
 
 pytestmark = [*SHARDED, pytest.mark.rest]
 
 
 def test_find_reads_one_shard_and_delete_covers_all():
-    in_eu, in_us = (forward.using(database=alias).enqueue("ana").id for alias in ("eu", "us"))
+    in_eu, in_us = (forward_through_shards.using(database=alias).enqueue("ana").id for alias in ("eu", "us"))
     with pytest.raises(InvalidShard):
         operations.find("ana")
 

@@ -7,14 +7,14 @@ from django_backwave import JobState, on_shard, operations, schedules
 from django_backwave.exceptions import ForeignTransaction
 from django_backwave.models import Job
 from django_backwave.testing import enqueued_jobs
-from tests.integration.shards.jobs import tick, where
+from tests.integration.shards.jobs import report_shard, tick
 from tests.integration.shards.support import ALIASES, SHARDED, declare_schedule
 
 pytestmark = [*SHARDED, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def enqueue_on_shards(*aliases):
-    return [where.using(database=alias).enqueue().id for alias in aliases]
+    return [report_shard.using(database=alias).enqueue().id for alias in aliases]
 
 
 def test_no_shard_is_changed_if_one_is_outside_the_transaction():
@@ -38,7 +38,7 @@ def test_rollback_on_all_shards_undoes_a_multi_shard_cancel():
 
 
 def test_operation_inside_another_shards_transaction_raises_foreign_transaction(clock):
-    result = where.using(database="us").enqueue()
+    result = report_shard.using(database="us").enqueue()
     declare_schedule(tick.using(database="us"), "hourly")
 
     for call in (result.cancel, result.requeue, result.discard, lambda: schedules.pause("hourly")):

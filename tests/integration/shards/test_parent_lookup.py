@@ -7,7 +7,7 @@ from django.db import InterfaceError, OperationalError, transaction
 
 from django_backwave.exceptions import InvalidJob
 from django_backwave.store.latches.find_shard import locate_jobs
-from tests.integration.shards.jobs import where
+from tests.integration.shards.jobs import report_shard
 from tests.integration.shards.support import ALIASES, SHARDED
 
 # A locked SQLite file can still be read.
@@ -17,21 +17,21 @@ LAST = ALIASES[-1]
 
 
 def test_locate_jobs_skips_an_unreachable_shard(shards):
-    parent = UUID(where.using(database="us").enqueue().id)
+    parent = UUID(report_shard.using(database="us").enqueue().id)
 
     with shards.last_away():
         assert list(locate_jobs([parent], [LAST, "us"])) == [(parent, "us")]
 
 
 def test_missing_parent_error_mentions_the_unreachable_shard(shards):
-    parent = where.using(database=LAST).enqueue()
+    parent = report_shard.using(database=LAST).enqueue()
 
     with shards.last_away(), pytest.raises(InvalidJob, match="is in an unreachable shard"):
-        where.using(database="eu", after=parent.id).enqueue()
+        report_shard.using(database="eu", after=parent.id).enqueue()
 
 
 def test_locate_jobs_raises_a_connection_error_inside_the_callers_transaction(shards):
-    parent = UUID(where.using(database="us").enqueue().id)
+    parent = UUID(report_shard.using(database="us").enqueue().id)
 
     with transaction.atomic(using=LAST):
         shards.proxy.cut()

@@ -50,7 +50,7 @@ from django_backwave.testing import (
 )
 from tests.amqp.support import payments  # noqa: F401
 from tests.app.models import Entry
-from tests.integration.shards.jobs import forward, fulfil, pay, tick, touch, where
+from tests.integration.shards.jobs import forward_through_shards, fulfil, pay, report_shard, save_entry, tick
 from tests.integration.shards.support import (
     ALIASES,
     SHARDED,
@@ -67,7 +67,7 @@ pytestmark = [
 
 
 def task_for_database(alias):
-    return where.using(database=alias)
+    return report_shard.using(database=alias)
 
 
 def enqueue_in_transactions(*blocks):
@@ -75,7 +75,7 @@ def enqueue_in_transactions(*blocks):
     with ExitStack() as stack:
         for each in blocks:
             stack.enter_context(transaction.atomic(using=each) if isinstance(each, str) else each)
-        return where.enqueue()
+        return report_shard.enqueue()
 
 
 @pytest.mark.parametrize(
@@ -91,12 +91,12 @@ def test_enqueue_uses_the_shard_of_the_open_transaction(open_on, home):
 def test_rollback_removes_the_job_and_on_commit_enqueues_in_its_own_shard():
     made = []
     with transaction.atomic(using="us"):
-        gone = where.enqueue()
+        gone = report_shard.enqueue()
         transaction.set_rollback(True, using="us")
     with transaction.atomic(using="us"):
-        transaction.on_commit(lambda: made.append(where.enqueue()), using="us")
+        transaction.on_commit(lambda: made.append(report_shard.enqueue()), using="us")
     with transaction.atomic(using="eu"):
-        transaction.on_commit(lambda: made.append(where.enqueue()), using="eu")
+        transaction.on_commit(lambda: made.append(report_shard.enqueue()), using="eu")
 
     assert [databases_with_job(each) for each in (gone, *made)] == [[], ["us"], ["eu"]]
 
@@ -105,7 +105,7 @@ def test_a_callback_that_a_test_captures_enqueues_in_its_shard():
     made, block = [], transaction.atomic(using="us")
     block._from_testcase = True
     with block, TestCase.captureOnCommitCallbacks(using="us", execute=True):
-        transaction.on_commit(lambda: made.append(where.enqueue()), using="us")
+        transaction.on_commit(lambda: made.append(report_shard.enqueue()), using="us")
 
     assert databases_with_job(made[0]) == ["us"]
 
@@ -144,7 +144,7 @@ def test_unknown_shard_alias_and_cross_shard_parent_are_rejected():
 def test_each_way_to_enqueue_keeps_its_shard():
     async def from_a_coroutine():
         with on_shard("asia"):
-            return await where.aenqueue()
+            return await report_shard.aenqueue()
 
     text = task_for_database("us").prepare().dumps()
     with on_shard("eu"):
@@ -190,11 +190,11 @@ def test_a_bare_id_is_found_in_any_shard():
         str(new_id()),
     )
 
-    assert (where.get_result(second.id).database, why(second.id).database) == ("africa", "africa")
+    assert (report_shard.get_result(second.id).database, why(second.id).database) == ("africa", "africa")
     assert len(operations.cancel([first.id, second.id, missing])) == 2
     assert enqueued_jobs() == []
     with pytest.raises(TaskResultDoesNotExist):
-        where.get_result(missing)
+        report_shard.get_result(missing)
 
 
 def test_the_progress_of_a_job_is_read_in_its_shard():
@@ -214,16 +214,16 @@ def test_unknown_id_raises_operational_error_while_a_shard_is_unreachable(shards
     settings.BACKWAVE = {"SHARDS": ALIASES[::-1]}
     result = task_for_database("eu").enqueue()
     with shards.last_away():
-        assert where.get_result(result.id).database == "eu"
+        assert report_shard.get_result(result.id).database == "eu"
         with pytest.raises(OperationalError):
-            where.get_result(str(new_id()))
+            report_shard.get_result(str(new_id()))
 
 
 def test_on_commit_enqueue_inside_another_shards_transaction_is_refused():
     made = []
-    transaction.on_commit(lambda: made.append(where.enqueue()), using="us")
+    transaction.on_commit(lambda: made.append(report_shard.enqueue()), using="us")
     with transaction.atomic(using="eu"), pytest.raises(ForeignTransaction), transaction.atomic(using="us"):
-        transaction.on_commit(where.enqueue, using="us")
+        transaction.on_commit(report_shard.enqueue, using="us")
 
     assert [each.id for each in enqueued_jobs()] == [made[0].id]
     assert made[0].database == "us"
@@ -248,18 +248,18 @@ def test_a_router_names_the_shard_of_a_request(settings, usual):
     if usual is None:
         ByRequest.shard = "other"
         with pytest.raises(InvalidShard, match="got 'other'"):
-            where.enqueue()
+            report_shard.enqueue()
 
 
 def test_an_instance_is_not_saved_over_another_shards_row():
     entry = Entry.objects.using("eu").create(key="of eu")
 
     with pytest.raises(InvalidShard, match="would write it to 'us'"):
-        touch.using(outbox="eu", database="us").enqueue(entry)
+        save_entry.using(outbox="eu", database="us").enqueue(entry)
     with pytest.raises(InvalidShard, match="add database="):
         tick.using(outbox="eu").enqueue(entry.pk)
-    touch.using(database="eu").enqueue(entry)
-    touch.using(database="default").enqueue(entry)  # there the router leaves it where it is
+    save_entry.using(database="eu").enqueue(entry)
+    save_entry.using(database="default").enqueue(entry)  # there the router leaves it where it is
     run_jobs()
 
     assert [entry_keys(alias) for alias in ("default", "eu", "us")] == [[], ["of eu"], []]
@@ -271,40 +271,41 @@ def test_an_instance_of_the_usual_database_is_not_saved_over_a_shards_row():
 
     with transaction.atomic(using="eu"):
         with pytest.raises(InvalidShard, match=r"from the database 'default'.* would write it to 'eu'"):
-            touch.enqueue(entry)
-        shared = touch.enqueue(user)  # the router leaves users where they are
+            save_entry.enqueue(entry)
+        shared = save_entry.enqueue(user)  # the router leaves users where they are
     run_jobs()
 
     assert (shared.wait(0), entry_keys("eu"), User.objects.using("eu").count()) == (None, ["of eu"], 0)
 
 
 def test_stored_arguments_are_not_saved_over_another_shards_row():
-    result = touch.using(database="eu").enqueue(Entry.objects.using("eu").create(key="of eu"))
+    result = save_entry.using(database="eu").enqueue(Entry.objects.using("eu").create(key="of eu"))
     result.refresh()
 
     for call in (
-        lambda: touch.using(database="us").enqueue(*result.args),
-        lambda: touch.using(database="us").prepare(entry={"nested": result.args}),
-        lambda: enqueue_many(touch.using(database="us"), [(result.args, {})]),
+        lambda: save_entry.using(database="us").enqueue(*result.args),
+        lambda: save_entry.using(database="us").prepare(entry={"nested": result.args}),
+        lambda: enqueue_many(save_entry.using(database="us"), [(result.args, {})]),
     ):
         with pytest.raises(InvalidShard, match="would write it to 'us'"):
             call()
-    assert touch.using(database="eu").enqueue(*result.args).database == "eu"
+    assert save_entry.using(database="eu").enqueue(*result.args).database == "eu"
 
 
 def test_a_schedules_instance_is_not_saved_over_another_shards_row(clock):
     entry = Entry.objects.using("eu").create(key="of eu")
 
     with on_shard("us"), pytest.raises(InvalidSchedule, match="would write it to 'us'"):
-        schedules.put("stored", touch, "@daily", args=[entry])
+        schedules.put("stored", save_entry, "@daily", args=[entry])
     with pytest.raises(InvalidSchedule, match="would write it to 'us'"):
-        declare_schedule(touch.using(database="us"), "declared", args=[entry], occurrence=None)
+        declare_schedule(save_entry.using(database="us"), "declared", args=[entry], occurrence=None)
     with on_shard("eu"):
         with pytest.raises(InvalidSchedule, match="Name its shard with on_shard"):
-            schedules.put("stored", touch.using(database="eu"), "@daily", args=[entry])
-        assert schedules.put("stored", touch, "@daily", args=[entry])
+            schedules.put("stored", save_entry.using(database="eu"), "@daily", args=[entry])
+        assert schedules.put("stored", save_entry, "@daily", args=[entry])
     assert (
-        declare_schedule(touch.using(database="eu"), "declared", args=[entry], occurrence=None).shard == "eu"
+        declare_schedule(save_entry.using(database="eu"), "declared", args=[entry], occurrence=None).shard
+        == "eu"
     )
 
 
@@ -316,7 +317,7 @@ def test_on_shard_as_a_decorator_raises_type_error():
 def test_an_operation_without_ids_needs_a_shard():
     for call in (
         lambda: operations.pause(queue="default"),
-        lambda: schedules.put("digest", where, "@daily"),
+        lambda: schedules.put("digest", report_shard, "@daily"),
         lambda: schedules.remove("digest"),
         lambda: send_event(fulfil, "approved", key="order:7"),
     ):
@@ -333,8 +334,8 @@ def test_handlers_find_their_rows_and_their_threads_know_the_shard():
         with transaction.atomic(using=alias):
             Entry.objects.using(alias).create(key="order:7")
             pay.enqueue(7)
-            where.enqueue()
-    where.enqueue()
+            report_shard.enqueue()
+    report_shard.enqueue()
     assert_enqueued(pay.using(database="us"), 7)
     assert_not_enqueued(pay.using(database="asia"))
     with on_shard("eu"):
@@ -348,13 +349,13 @@ def test_handlers_find_their_rows_and_their_threads_know_the_shard():
 
 
 @job(atomic=True)
-def stray(alias):
+def write_to_alias(alias):
     Entry.objects.using(alias).create(key="stray")
 
 
 @pytest.mark.parametrize(("home", "alias"), [("eu", "default"), ("eu", "us"), ("default", "us")])
 def test_an_atomic_job_may_not_write_to_another_shard(home, alias):
-    stray.using(database=home).enqueue(alias)
+    write_to_alias.using(database=home).enqueue(alias)
 
     with pytest.raises(NotAtomic, match="current_shard"):
         run_jobs()
@@ -365,7 +366,7 @@ def test_a_messages_handler_has_the_shard_of_its_inbox(payments):  # noqa: F811
     @on_message("shards", using="us")
     def on_order(message):
         Entry.objects.create(key="received")
-        where.enqueue()
+        report_shard.enqueue()
 
     receive(on_order, {})
 
@@ -374,15 +375,15 @@ def test_a_messages_handler_has_the_shard_of_its_inbox(payments):  # noqa: F811
 
 def test_outbox_delivers_jobs_between_shards():
     with transaction.atomic(using="eu"):
-        result = forward.using(outbox="eu", database="us").enqueue("eu", "asia")
+        result = forward_through_shards.using(outbox="eu", database="us").enqueue("eu", "asia")
     assert (databases_with_job(result), why(result).reasons[0].code) == (["eu"], "on-its-way")
     with pytest.raises(TaskResultDoesNotExist):
-        forward.get_result(result.id)  # its delivery has the same id
+        forward_through_shards.get_result(result.id)  # its delivery has the same id
 
     run_jobs()
 
     assert [entry_keys(each) for each in ALIASES] == [["hop:1"], ["hop:2"], ["hop:0"], []]
-    assert forward.get_result(result.id).database == "us"
+    assert forward_through_shards.get_result(result.id).database == "us"
 
 
 def test_nothing_is_written_to_a_shard_that_was_removed(settings, clock):
@@ -443,7 +444,7 @@ def test_the_assertions_see_a_job_in_a_shards_outbox():
             assert_not_enqueued(tick)
         assert_not_enqueued(tick, "dusk")
         assert [(each.args, each.database) for each in enqueued_jobs()] == [(["noon"], "us")]
-        assert (enqueued_jobs(where), enqueued_jobs(queue="messages")) == ([], [])
+        assert (enqueued_jobs(report_shard), enqueued_jobs(queue="messages")) == ([], [])
         run_jobs(queue="outbox")
 
 

@@ -21,7 +21,7 @@ from django_backwave.models import Schedule
 from django_backwave.shards import serving_shard
 from django_backwave.testing import enqueued_jobs, run_jobs
 from tests.app.models import Entry
-from tests.integration.shards.jobs import Router, tick, where
+from tests.integration.shards.jobs import Router, report_shard, tick
 from tests.integration.shards.support import ALIASES, SHARDED, databases_with_job, entry_keys
 
 pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
@@ -33,20 +33,20 @@ class Basket:
 
 
 @job
-def settle(order):
+def mark_as_paid(order):
     Entry.objects.filter(pk=order.pk).update(key="paid")
 
 
 @job(types=[Basket])
-def look(*things): ...
+def accept_arguments(*things): ...
 
 
 @job(key="order:{order.pk}", on_conflict="reject")
-def once(order): ...
+def keyed_by_order(order): ...
 
 
 @job(takes_context=True, steps=["approved"])
-def approve(context):
+def wait_for_approval(context):
     return context.receive("approved", timeout=3600)
 
 
@@ -57,7 +57,7 @@ def create_order_in(alias, pk=1):
 def test_job_runs_in_the_shard_of_its_model_instance_argument():
     create_order_in("default")
 
-    settle.enqueue(create_order_in("eu"))
+    mark_as_paid.enqueue(create_order_in("eu"))
     run_jobs()
 
     assert (entry_keys("default"), entry_keys("eu")) == (["open:1"], ["paid"])
@@ -66,21 +66,21 @@ def test_job_runs_in_the_shard_of_its_model_instance_argument():
 def test_instance_argument_selects_the_shard_for_every_enqueue_method():
     order, user = create_order_in("eu"), User.objects.create(username="ada")
     found = [
-        look.enqueue(user, {"nested": [order]}),
-        look.enqueue(Basket([order])),
-        look.prepare(order).enqueue(),
-        asyncio.run(look.aenqueue(order)),
-        *enqueue_many(look, [((order,), {})]),
+        accept_arguments.enqueue(user, {"nested": [order]}),
+        accept_arguments.enqueue(Basket([order])),
+        accept_arguments.prepare(order).enqueue(),
+        asyncio.run(accept_arguments.aenqueue(order)),
+        *enqueue_many(accept_arguments, [((order,), {})]),
     ]
     with serving_shard("us"):
-        found.append(look.enqueue(order))
+        found.append(accept_arguments.enqueue(order))
     with transaction.atomic(using="us"):
-        transaction.on_commit(lambda: found.append(look.enqueue(order)), using="us")
+        transaction.on_commit(lambda: found.append(accept_arguments.enqueue(order)), using="us")
     with transaction.atomic(using="us"), transaction.atomic(using="eu"):
-        found.append(look.enqueue(order))
+        found.append(accept_arguments.enqueue(order))
     with transaction.atomic():
-        found.append(look.using(outbox="default").enqueue(order))
-    schedules.put("stored", look, "@daily", args=[order])
+        found.append(accept_arguments.using(outbox="default").enqueue(order))
+    schedules.put("stored", accept_arguments, "@daily", args=[order])
     run_jobs()
 
     assert [each.database for each in found] == ["eu"] * 9
@@ -96,7 +96,7 @@ def test_instance_shard_overrides_the_router_unless_its_model_is_shared(settings
     order, user = create_order_in("eu"), User.objects.create(username="ada")
     settings.DATABASE_ROUTERS = [ByRequest()]
 
-    assert [look.enqueue(each).database for each in (order, user)] == ["eu", "us"]
+    assert [accept_arguments.enqueue(each).database for each in (order, user)] == ["eu", "us"]
 
 
 @pytest.mark.parametrize("declared", [True, False])
@@ -109,15 +109,15 @@ def test_an_instance_from_a_replica_chooses_its_primary(declared, settings, monk
     order._state.db, settings.DATABASE_ROUTERS = "other", [Replicated()]
     monkeypatch.setitem(connections["other"].settings_dict["TEST"], "MIRROR", "eu" if declared else None)
 
-    assert look.enqueue(order).database == "eu"
+    assert accept_arguments.enqueue(order).database == "eu"
 
 
 def test_enqueue_many_routes_each_call_to_its_shard_and_writes_all_or_none():
     orders = [create_order_in("us", 1), create_order_in("eu", 2), create_order_in("us", 3)]
 
-    results = enqueue_many(once, [((each,), {}) for each in orders])
+    results = enqueue_many(keyed_by_order, [((each,), {}) for each in orders])
     with pytest.raises(DuplicateKey):
-        enqueue_many(once, [((create_order_in("eu", 4),), {}), ((orders[0],), {})])
+        enqueue_many(keyed_by_order, [((create_order_in("eu", 4),), {}), ((orders[0],), {})])
 
     assert [(databases_with_job(each), each.key) for each in results] == [
         (["us"], "order:1"),
@@ -134,7 +134,7 @@ def test_partial_commit_across_shards_raises_outcome_unknown_and_can_be_retried(
     calls = [((create_order_in(alias),), {}) for alias in ("eu", "us")]
     with monkeypatch.context() as patch, pytest.raises(EnqueueOutcomeUnknown) as caught:
         patch.setattr(connections["eu"], "commit", fail)
-        enqueue_many(look, calls)
+        enqueue_many(accept_arguments, calls)
     assert [each.database for each in enqueued_jobs()] == ["us"]
 
     for each in caught.value.prepared:
@@ -144,13 +144,17 @@ def test_partial_commit_across_shards_raises_outcome_unknown_and_can_be_retried(
 
 def test_a_job_that_cannot_go_to_its_instances_shard_is_warned_of_or_refused(settings):
     order, other = create_order_in("eu"), create_order_in("us")
-    parent = where.using(database="default").enqueue()
+    parent = report_shard.using(database="default").enqueue()
 
     def in_a_transaction():
         with transaction.atomic():
-            return look.enqueue(order)
+            return accept_arguments.enqueue(order)
 
-    calls = (in_a_transaction, lambda: look.enqueue(order, other), look.using(after=parent).enqueue)
+    calls = (
+        in_a_transaction,
+        lambda: accept_arguments.enqueue(order, other),
+        accept_arguments.using(after=parent).enqueue,
+    )
     for call in (*calls[:2], lambda: calls[2](order)):
         settings.BACKWAVE = {"SHARDS": ALIASES}
         with pytest.warns(LikelyMistake, match="from the shard 'eu', but goes to 'default'"):
@@ -158,7 +162,7 @@ def test_a_job_that_cannot_go_to_its_instances_shard_is_warned_of_or_refused(set
         settings.BACKWAVE = {"SHARDS": ALIASES, "REQUIRE_SHARD": True}
         with pytest.raises(InvalidShard, match="from the shard 'eu'"):
             call()
-    assert look.using(database="default").enqueue(order, other).database == "default"
+    assert accept_arguments.using(database="default").enqueue(order, other).database == "default"
 
 
 def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(settings):
@@ -173,7 +177,7 @@ def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(se
     for block in (on_shard("default"), serving_shard("default")):
         with block:
             tick.enqueue(7)
-    look.enqueue(create_order_in("default"))
+    accept_arguments.enqueue(create_order_in("default"))
     with pytest.warns(LikelyMistake, match="Nothing has chosen"), transaction.atomic():
         tick.enqueue(7)
 
@@ -188,25 +192,31 @@ def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(se
 
 @pytest.mark.parametrize("outbox", [None, "eu", "asia"])
 def test_a_parent_in_another_shard_is_refused_at_the_enqueue(outbox):
-    parent, many = where.using(database="eu").enqueue(), enqueue_many(where.using(database="eu"), [((), {})])
-    coming = where.using(outbox="asia", database="eu").enqueue()
-    child = where.using(outbox=outbox, database="us")
+    parent, many = (
+        report_shard.using(database="eu").enqueue(),
+        enqueue_many(report_shard.using(database="eu"), [((), {})]),
+    )
+    coming = report_shard.using(outbox="asia", database="eu").enqueue()
+    child = report_shard.using(outbox=outbox, database="us")
 
     for after in (parent, parent.handle, parent.id, many, coming, coming.id):
         with pytest.raises(InvalidJob, match=r"goes to 'us'.* another shard, 'eu'.*database='eu'"):
             child.using(after=after).enqueue()
     with pytest.raises(InvalidJob, match="another shard, 'eu'"):
-        where.using(database="us", after=parent).prepare()
+        report_shard.using(database="us", after=parent).prepare()
 
     assert len(enqueued_jobs()) == 3
-    assert where.using(outbox="asia", database="eu", after=[parent.id, coming.id]).enqueue().database == "eu"
+    assert (
+        report_shard.using(outbox="asia", database="eu", after=[parent.id, coming.id]).enqueue().database
+        == "eu"
+    )
 
 
 @pytest.mark.parametrize("given", ["result", "handle", "id"])
 def test_job_without_a_shard_goes_to_its_parents_shard_with_a_warning(settings, given):
     """0.3 took these enqueues, and ran all of the jobs in the usual database."""
-    parent = look.enqueue(create_order_in("eu"))
-    child = where.using(after=getattr(parent, given, parent))
+    parent = accept_arguments.enqueue(create_order_in("eu"))
+    child = report_shard.using(after=getattr(parent, given, parent))
 
     def in_a_handler():
         with serving_shard("default"):
@@ -230,7 +240,10 @@ def test_job_without_a_shard_goes_to_its_parents_shard_with_a_warning(settings, 
 
 
 def test_shard_of_a_parent_id_overrides_the_instance_shard_with_a_warning(django_assert_max_num_queries):
-    order, child = create_order_in("eu"), look.using(after=look.using(database="default").enqueue().id)
+    order, child = (
+        create_order_in("eu"),
+        accept_arguments.using(after=accept_arguments.using(database="default").enqueue().id),
+    )
 
     with pytest.warns(LikelyMistake, match="from the shard 'eu'"), django_assert_max_num_queries(20):
         found = enqueue_many(child, [((order,), {})] * 40)
@@ -239,8 +252,11 @@ def test_shard_of_a_parent_id_overrides_the_instance_shard_with_a_warning(django
 
 
 def test_job_with_a_chosen_shard_rejects_a_parent_in_another_shard(settings):
-    parent, other = look.enqueue(create_order_in("eu")), look.enqueue(create_order_in("us"))
-    child = look.using(after=parent)
+    parent, other = (
+        accept_arguments.enqueue(create_order_in("eu")),
+        accept_arguments.enqueue(create_order_in("us")),
+    )
+    child = accept_arguments.using(after=parent)
 
     for block in (on_shard("default"), transaction.atomic(), serving_shard("us")):
         with block, pytest.raises(InvalidJob, match="another shard, 'eu'"):
@@ -249,7 +265,7 @@ def test_job_with_a_chosen_shard_rejects_a_parent_in_another_shard(settings):
         with pytest.raises(InvalidJob, match="another shard, 'eu'"):
             call()
     with pytest.raises(InvalidJob, match="several shards, here 'eu' and 'us'"):
-        look.using(after=[parent, other]).enqueue()
+        accept_arguments.using(after=[parent, other]).enqueue()
     settings.BACKWAVE = {"SHARDS": ALIASES, "DATABASE": "us"}
     with serving_shard("us"), pytest.raises(InvalidJob, match="another shard, 'eu'"):
         child.enqueue()
@@ -260,20 +276,20 @@ def test_job_with_a_chosen_shard_rejects_a_parent_in_another_shard(settings):
 @pytest.mark.parametrize("delivered", [False, True])
 def test_outbox_delivery_job_is_not_mistaken_for_the_parent_with_the_same_id(delivered):
     """Both have one id. The child would run as soon as its parent was delivered, whatever became of that."""
-    parent = where.using(outbox="default", database="eu").enqueue()
+    parent = report_shard.using(outbox="default", database="eu").enqueue()
     if delivered:
         run_jobs()
 
     with pytest.raises(InvalidJob, match="another shard, 'eu'" if delivered else "still in an outbox"):
-        where.using(database="default", after=parent.id).enqueue()
+        report_shard.using(database="default", after=parent.id).enqueue()
 
 
 def test_a_job_follows_the_id_of_a_parent_that_is_still_in_the_outbox():
     order = create_order_in("eu")
     with transaction.atomic():
-        parent = look.using(outbox="default").enqueue(order)
+        parent = accept_arguments.using(outbox="default").enqueue(order)
         with pytest.warns(LikelyMistake, match="follows its after= to 'eu'"):
-            child = where.using(outbox="default", after=parent.id).enqueue()
+            child = report_shard.using(outbox="default", after=parent.id).enqueue()
 
     ran = [run.result.id for run in run_jobs() if run.result.database == "eu"]
 
@@ -282,8 +298,8 @@ def test_a_job_follows_the_id_of_a_parent_that_is_still_in_the_outbox():
 
 @pytest.mark.parametrize("outbox", ["default", "us"])
 def test_why_and_send_event_resolve_an_id_to_the_job_not_its_outbox_delivery(outbox):
-    holder = approve.using(database="eu", key="k").enqueue()
-    id = approve.using(outbox=outbox, database="eu", key="k").enqueue().id
+    holder = wait_for_approval.using(database="eu", key="k").enqueue()
+    id = wait_for_approval.using(outbox=outbox, database="eu", key="k").enqueue().id
 
     assert (why(id).database, why(id).reasons[0].code) == ("eu", "on-its-way")
     assert send_event(id, "approved", "too early") is False
@@ -297,6 +313,6 @@ def test_why_and_send_event_resolve_an_id_to_the_job_not_its_outbox_delivery(out
 
 
 def test_pickled_task_stores_its_parents_as_plain_parent_objects():
-    child = where.using(after=where.using(database="eu").enqueue())
+    child = report_shard.using(after=report_shard.using(database="eu").enqueue())
 
     assert list(map(type, pickle.loads(pickle.dumps(child)).after)) == [Parent]  # noqa: S301

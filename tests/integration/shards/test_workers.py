@@ -19,7 +19,14 @@ from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
 from django_backwave.monitoring import health
 from tests.app.models import Entry
-from tests.integration.shards.jobs import forward, pay, polls, tick, where, where_apart
+from tests.integration.shards.jobs import (
+    forward_through_shards,
+    pay,
+    report_shard,
+    report_shard_in_runner,
+    snooze_for_a_second,
+    tick,
+)
 from tests.integration.shards.support import ALIASES, SHARDED, entry_keys
 from tests.support import processes
 from tests.support.processes import wait_until
@@ -49,12 +56,12 @@ def worker_pids(process, alias):
 
 
 def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
-    forward.using(database="asia").enqueue("us", "eu")
-    polls.using(database="africa").enqueue()  # it is due again in each round
+    forward_through_shards.using(database="asia").enqueue("us", "eu")
+    snooze_for_a_second.using(database="africa").enqueue()  # it is due again in each round
     results = [
-        where.using(database="default").enqueue(),
-        where.using(database="us").enqueue(),
-        where_apart.using(database="eu").enqueue(),
+        report_shard.using(database="default").enqueue(),
+        report_shard.using(database="us").enqueue(),
+        report_shard_in_runner.using(database="eu").enqueue(),
     ]
 
     drain = run_command_on_shards(shards, "backwave_worker", "--shard", "all", "--drain")
@@ -67,7 +74,7 @@ def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
 
 @pytest.mark.extra
 def test_a_drain_fails_if_one_shard_has_a_job_that_got_no_runner(shards):
-    result = where_apart.using(database="eu").enqueue()
+    result = report_shard_in_runner.using(database="eu").enqueue()
     soon = timezone.now() + timedelta(seconds=50)  # as a hand-back leaves it
     Job.objects.using("eu").update(first_due_at=timezone.now(), due_at=soon, cause=NO_RUNNER_CAUSE)
 
@@ -179,14 +186,14 @@ def test_each_occurrence_makes_one_job(shards, occurrences):
 @on_a_server
 @pytest.mark.parametrize("how", [pytest.param("last_away", marks=pytest.mark.extra), "last_silent"])
 def test_supervisor_runs_without_an_unreachable_shard_and_serves_it_on_recovery(shards, how, tmp_path):
-    late, alive = where.using(database=LAST).enqueue(), tmp_path / "alive"
+    late, alive = report_shard.using(database=LAST).enqueue(), tmp_path / "alive"
     arguments = ("--shard", f"{LAST},eu", "--heartbeat-file", str(alive))
     with (
         getattr(shards, how)(),
         processes.running_command("backwave_worker", *arguments, **shards.environment) as process,
     ):
         process.wait_for("action=child_not_started", f"shard={LAST}")
-        for handler in (where, where_apart):
+        for handler in (report_shard, report_shard_in_runner):
             assert handler.using(database="eu").enqueue().wait(processes.WAIT_TIMEOUT) == "eu"
         assert run_command_on_shards(shards, "backwave_prune", "--shard", "eu").code == 0
         os.kill(worker_pids(process, "eu")[0], signal.SIGKILL)
@@ -207,12 +214,12 @@ def test_unresponsive_shard_blocks_no_slots_or_restarts_of_other_shards(shards):
         for alias in ("eu", LAST):
             process.wait_for("action=worker_started", f"database={alias} ")
         with shards.last_silent():
-            sent = [where.using(outbox="eu", database=LAST).enqueue() for _ in range(4)]
+            sent = [report_shard.using(outbox="eu", database=LAST).enqueue() for _ in range(4)]
             process.wait_for("action=delivery_put_off")
             os.kill(worker_pids(process, LAST)[0], signal.SIGKILL)
             process.wait_for("action=child_died", f"shard={LAST}")
             os.kill(worker_pids(process, "eu")[0], signal.SIGKILL)
-            assert where.using(database="eu").enqueue().wait(processes.WAIT_TIMEOUT) == "eu"
+            assert report_shard.using(database="eu").enqueue().wait(processes.WAIT_TIMEOUT) == "eu"
 
         assert [each.wait(processes.WAIT_TIMEOUT) for each in sent] == [LAST] * 4
         process.send(signal.SIGTERM)
@@ -222,16 +229,16 @@ def test_unresponsive_shard_blocks_no_slots_or_restarts_of_other_shards(shards):
 @on_a_server
 def test_get_result_health_and_status_time_out_on_an_unresponsive_shard(shards, settings):
     settings.BACKWAVE = {"SHARDS": ALIASES[::-1]}
-    result = where.using(database="eu").enqueue()
+    result = report_shard.using(database="eu").enqueue()
     if connections[LAST].vendor == "postgresql":  # there even a query that is under way is cut off
-        where.get_result(result.id)
+        report_shard.get_result(result.id)
     else:
         time.sleep(2.5)  # until the last answer no longer counts
     health.concern_cache.found.clear()
     with shards.last_silent():
-        assert where.get_result(result.id).database == "eu"
+        assert report_shard.get_result(result.id).database == "eu"
         with pytest.raises(OperationalError, match=f"'{LAST}' has not answered"):
-            where.get_result(str(new_id()))
+            report_shard.get_result(str(new_id()))
         told = health.find_problems({})
         status = run_command_on_shards(shards, "backwave_status", "--shard", "all")
     health.concern_cache.found.clear()

@@ -2,8 +2,8 @@
 
 import sys
 
-from shop.notes import hold
+from shop.notes import block_until_released
 
 if __name__ == "__main__":
-    hold("watcher")
+    block_until_released("watcher")
     sys.exit(7)

@@ -6,7 +6,7 @@ import time
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
-from shop.notes import note
+from shop.notes import write_note
 
 app = Celery("shop")
 app.config_from_object("django.conf:settings", namespace="CELERY")
@@ -14,18 +14,18 @@ app.config_from_object("django.conf:settings", namespace="CELERY")
 
 @app.task
 def add(a, b):
-    note("sum", a + b)
+    write_note("sum", a + b)
 
 
 @app.task(soft_time_limit=2)
-def soft():
+def exceed_soft_limit():
     try:
         time.sleep(600)
     except SoftTimeLimitExceeded:
-        note("soft", "interrupted")
+        write_note("soft", "interrupted")
 
 
 @app.task(time_limit=3)
-def hard():
-    note("hard", os.getpid())
+def exceed_hard_limit():
+    write_note("hard", os.getpid())
     time.sleep(600)

@@ -14,7 +14,7 @@ from django.conf import settings
 from django_backwave import Backoff, job
 from django_backwave.amqp import on_message
 from shop.models import Entry
-from shop.notes import hold, note
+from shop.notes import block_until_released, write_note
 
 logger = logging.getLogger(__name__)
 
@@ -43,28 +43,28 @@ def book_in_runner(what):
 
 
 @job
-def wait(name):
-    hold(name)
+def wait_for_release(name):
+    block_until_released(name)
     return VERSION
 
 
 @job
-async def wait_async(name):
-    await asyncio.to_thread(hold, name)
+async def wait_for_release_async(name):
+    await asyncio.to_thread(block_until_released, name)
     return VERSION
 
 
 @job(process=True)
-def wait_in_runner(name):
-    hold(name)
+def wait_for_release_in_runner(name):
+    block_until_released(name)
     return VERSION
 
 
 @job(takes_context=True, backoff=Backoff(base=1, cap=1))
 def book_at_second_attempt(context):
     if context.attempt == 1:
-        hold("first")
-    note("second", os.getpid())
+        block_until_released("first")
+    write_note("second", os.getpid())
     with context.atomic():
         Entry.objects.create(what="second")
 
@@ -83,7 +83,7 @@ def fail_in_runner():
 
 def start_program(megabytes=0):
     code = f"import time; held = b'x' * {megabytes} * 2**20; time.sleep(600)"
-    note("program", subprocess.Popen([sys.executable, "-IS", "-c", code]).pid)
+    write_note("program", subprocess.Popen([sys.executable, "-IS", "-c", code]).pid)
 
 
 def keep_the_interpreter_lock():
@@ -104,7 +104,7 @@ def spin():
 @job(process=True, max_attempts=1)
 def spin_beside_a_program():
     start_program()
-    note("runner", os.getpid())
+    write_note("runner", os.getpid())
     keep_the_interpreter_lock()
 
 
@@ -117,19 +117,19 @@ def crash():
 @job(process=True, max_attempts=1)
 def fail_beside_a_program():
     start_program()
-    hold("runner")
+    block_until_released("runner")
     raise ValueError
 
 
 @job(process=True, max_memory=300, max_attempts=1)
-def eat():
+def exceed_max_memory():
     held = b"x" * 350 * 2**20
     time.sleep(600)
     return len(held)
 
 
 @job(process=True, max_memory=300, count_programs=True, max_attempts=1)
-def feed_a_program():
+def exceed_max_memory_in_a_program():
     start_program(megabytes=350)
     time.sleep(600)
 
@@ -137,5 +137,5 @@ def feed_a_program():
 if "RABBITMQ" in getattr(settings, "BACKWAVE", {}):
 
     @on_message(QUEUE)
-    def hear(message):
+    def book_message(message):
         Entry.objects.create(what=message.body["what"])
