@@ -17,7 +17,7 @@ def plain(*args):
 
 
 @job
-async def coroutine():
+async def async_handler():
     return work()
 
 

@@ -31,14 +31,14 @@ def atomic(word):
 
 
 @job(backoff=linear, max_attempts=3)
-async def coroutine(word):
+async def async_handler(word):
     plain.func(word)
 
 
 DELAYS = {"seconds": [30, 60], "delta": [300, 300], "zero": [1, 1], "none": [], "retry": [7, 7]}
 
 
-@pytest.mark.parametrize("task", [plain, atomic, coroutine], ids=lambda task: task.name)
+@pytest.mark.parametrize("task", [plain, atomic, async_handler], ids=lambda task: task.name)
 @pytest.mark.parametrize("word", [*DELAYS, "word", "raises"])
 def test_backoff_function_sets_the_retry_delay_and_falls_back_to_default_if_broken(task, word, caplog):
     task.enqueue(word)

@@ -62,7 +62,7 @@ def test_dates_decimals_uuids_and_lazy_values_in_an_output_are_converted_to_json
     assert (run.result.state, run.result.output) == (JobState.SUCCEEDED, {"in": [stored]})
 
 
-@pytest.mark.parametrize("handler", ["plain", "coroutine", "atomic", "block", "marked"])
+@pytest.mark.parametrize("handler", ["plain", "async_handler", "atomic", "block", "marked"])
 @pytest.mark.parametrize("told", UNSTORABLE)
 def test_unstorable_output_dead_letters_the_job_without_a_retry(work, handler, told):
     work.return_value = [UNSTORABLE[told]]
@@ -86,7 +86,7 @@ def in_german(context):
     return translation.override("de")
 
 
-@pytest.mark.parametrize("handler", ["plain", "coroutine", "atomic", "block"])
+@pytest.mark.parametrize("handler", ["plain", "async_handler", "atomic", "block"])
 def test_a_lazy_string_is_in_the_language_that_a_hook_has_set(work, settings, handler):
     settings.BACKWAVE = {"AROUND": [f"{__name__}.in_german"]}
     work.return_value = [gettext_lazy("Yes")]

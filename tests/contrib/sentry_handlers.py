@@ -51,7 +51,7 @@ def atomic(how, secret):
 
 
 @job(name="async")
-async def coroutine(how, secret):
+async def async_handler(how, secret):
     _set_trace_id_tag()
     if how == "obeys":
         await asyncio.Event().wait()

@@ -65,7 +65,7 @@ def last_try(secret):
 
 
 @job
-async def coroutine():
+async def async_handler():
     pass
 
 
@@ -206,7 +206,7 @@ def tracing_hook_settings(library):
 
 CASES = {
     "plain": (plain.enqueue, 0, [TracedRun()]),
-    "coroutine": (coroutine.enqueue, 0, [TracedRun()]),
+    "coroutine": (async_handler.enqueue, 0, [TracedRun()]),
     "retry": (lambda: plain.enqueue("fail"), 0, [TracedRun(error="KeyError"), TracedRun(joined=False)]),
     "snooze": (lambda: plain.enqueue("snooze"), 0, [TracedRun(), TracedRun()]),
     "caught step": (compensates.enqueue, 0, [TracedRun(error="KeyError"), TracedRun()]),
@@ -275,7 +275,7 @@ SPAN = "sentry_sdk.tracing.Transaction" if IS_2 else "sentry_sdk.traces.Span"
     ],
 )
 def test_an_error_of_tracing_changes_no_outcome(kind, broken, start_tracing, monkeypatch, caplog):
-    rows = plain.enqueue(), coroutine.enqueue(), last_try.enqueue(SECRET)
+    rows = plain.enqueue(), async_handler.enqueue(), last_try.enqueue(SECRET)
     start_tracing(kind)
     monkeypatch.setattr(broken, Mock(side_effect=RuntimeError))
     run_jobs(raise_errors=False)

@@ -262,7 +262,7 @@ def test_future_dated_enqueue_does_not_supersede_a_later_outbox_enqueue(through_
 
 
 def test_the_doctor_notes_rows_from_the_future():
-    def told(now):
+    def future_rows_result(now):
         return next(
             each for each in run_all_checks(known=[], using="default", now=now) if each.check == "future-rows"
         )
@@ -273,9 +273,9 @@ def test_the_doctor_notes_rows_from_the_future():
     announce_worker(WORKER, AHEAD)
     models.Limit.objects.create(key="crm", spent_at=AHEAD)
 
-    assert told(NOW).severity is Severity.NOTE
-    assert told(NOW).text.endswith("2 jobs, 1 limit, 1 worker.")
-    assert told(AHEAD).severity is Severity.OK
+    assert future_rows_result(NOW).severity is Severity.NOTE
+    assert future_rows_result(NOW).text.endswith("2 jobs, 1 limit, 1 worker.")
+    assert future_rows_result(AHEAD).severity is Severity.OK
 
 
 @pytest.mark.parametrize(

@@ -110,7 +110,7 @@ class KeyStateMachine(RuleBasedStateMachine):
         before = {key: (list(work.runs), list(work.until)) for key, work in self.known.items()}
         told = []
         for (key, on_conflict, window), job in zip(calls, jobs, strict=True):
-            told.append(self.told(key, on_conflict, window))
+            told.append(self.expected_admission(key, on_conflict, window))
             if told[-1][0] not in ("new", "return", "replace"):
                 break
             self.write(key, window, told[-1], job, stored=before.get(key, [[]])[0])
@@ -136,7 +136,7 @@ class KeyStateMachine(RuleBasedStateMachine):
         self.payloads += 1
         return keyed_job(key, on_conflict, window, payload=str(self.payloads))
 
-    def told(self, key, on_conflict, window):
+    def expected_admission(self, key, on_conflict, window):
         """Say what an enqueue comes to."""
         work = self.known.get(key)
         if work is None:

@@ -242,11 +242,11 @@ def _failed(taken):
     settle_reports(make_report(taken, FAILED))
 
 
-def _lapsed(_):
+def _lease_expired(_):
     expire(jitter=float, using="default", now=now_plus(LEASE))
 
 
-def _cut_off(_):
+def _worker_died(_):
     expire_dead_worker(WORKER, ordered=True, jitter=float, using="default", now=now_plus(1))
 
 
@@ -258,8 +258,8 @@ def _cut_off(_):
         (_released_started, True),
         (_snoozed, True),
         (_failed, True),
-        (_lapsed, True),
-        (_cut_off, True),
+        (_lease_expired, True),
+        (_worker_died, True),
     ],
 )
 def test_replace_and_pending_window_apply_only_if_the_job_never_started(happens, started):
