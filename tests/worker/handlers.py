@@ -180,13 +180,6 @@ def hold_a_connection(context, folder: str) -> None:
     _block_until_go_file(context, folder, obedient=False)
 
 
-@job
-def write_to_other_database_then_read() -> bool:
-    """Send a first query to the other database."""
-    Entry.objects.using("other").create(key="first")
-    return entry_exists.func("first")
-
-
 @job(atomic=True)
 def write_and_enqueue(key: str) -> None:
     """Write a row, and leave a job that looks for it."""
