@@ -17,7 +17,7 @@ class LeaseQuerySet(Readable["Lease"]):
     """Filters for leases. ``now`` may be a datetime or an SQL expression."""
 
     def held_by(self, worker: str, attempt: int | None = None) -> LeaseQuerySet:
-        """Filter to the leases that a worker holds, optionally for one attempt number, as the fence needs."""
+        """Filter to the leases that a worker holds, optionally for one attempt number."""
         if attempt is None:
             return self.filter(worker=worker)
         return self.filter(worker=worker, attempt=attempt)

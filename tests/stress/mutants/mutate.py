@@ -54,9 +54,17 @@ def _guard(condition: str, line: str, database: str = POSTGRES) -> Mutant:
 
 FENCE = [
     _guard("worker", "    AND j.worker = %(worker)s\n"),
-    _guard("attempt", "    AND j.attempt = v.attempt\n"),
-    _guard("expiry", "    AND j.lease_expires_at > {{instant}}\n"),
+    _guard("attempt", "    AND j.attempt = {{attempt}}\n"),
+    _guard("expiry", "    AND j.lease_expires_at > {{now}}\n"),
     _guard("state", "    AND j.state + 0 = {JobState.RUNNING.value}\n"),
+    *(
+        Mutant(f"row guard without {condition}", "store/fence.py", old, new, SQLITE)
+        for condition, old, new in (
+            ("worker", ".filter(worker=worker, attempt=attempt)", ".filter(attempt=attempt)"),
+            ("attempt", ".filter(worker=worker, attempt=attempt)", ".filter(worker=worker)"),
+            ("expiry", ".filter(lease_expires_at__gt=clock.current_time(using, now))", ""),
+        )
+    ),
     Mutant(
         "queryset without worker",
         "models/lease.py",
@@ -88,22 +96,22 @@ FENCE = [
     Mutant(
         "settle past the fence",
         "store/portable/settle.py",
-        "leases = fence.held_leases([each.job_id for each in group], attempt, worker, using=using, now=now)",
-        "leases = fence.Lease.objects.using(using).of([each.job_id for each in group])",
+        "fence.write(job_ids, group[0].key.attempt, worker, values, using=using, now=now)",
+        "fence.Lease.objects.using(using).of(job_ids).update(**values)",
         SQLITE,
     ),
     Mutant(
         "heartbeat past the fence",
         "store/portable/renew.py",
-        "fence.held_leases(job_ids, keys[0].attempt, worker, using=using, now=now)",
-        "fence.Lease.objects.using(using).of(job_ids)",
+        "fence.write(job_ids, keys[0].attempt, worker, values, using=using, now=now)",
+        "fence.Lease.objects.using(using).of(job_ids).update(**values)",
         SQLITE,
         ("test_fence", "running/test_heartbeat", "test_fence_conditions"),
     ),
     Mutant(
         "completion past the fence",
         "store/postgres/complete.py",
-        "WHERE {fence.GUARD.format(instant=instant)}",
+        "WHERE {fence.batch_guard_sql(instant)}",
         "WHERE j.id = v.id",
         POSTGRES,
         ("test_fence_conditions",),
@@ -111,8 +119,8 @@ FENCE = [
     Mutant(
         "completion by the time of its BEGIN",
         "store/postgres/complete.py",
-        "fence.GUARD.format(instant=instant)",
-        "fence.GUARD.format(instant=instant.replace('clock_timestamp', 'now'))",
+        "fence.batch_guard_sql(instant)",
+        "fence.batch_guard_sql(instant.replace('clock_timestamp', 'now'))",
         POSTGRES,
         ("settle/test_atomic",),
     ),
@@ -135,8 +143,8 @@ FENCE = [
     Mutant(
         "release past the fence",
         "store/claim/release.py",
-        "fence.held_leases([key.job_id], key.attempt, worker, using=using, now=now)",
-        "fence.Lease.objects.using(using).of([key.job_id])",
+        "fence.write([key.job_id], key.attempt, worker, values, using=using, now=now)",
+        "fence.Lease.objects.using(using).of([key.job_id]).update(**values)",
         SQLITE,
         ("test_fence", "claim/test_release", "test_fence_conditions"),
     ),
@@ -682,8 +690,8 @@ STEPS = [
         (
             "step's reset of the failures past the fence",
             "features/steps/store/marks.py",
-            "fence.held_leases([key.job_id], key.attempt, worker, using=using, now=now)",
-            "fence.Lease.objects.using(using).of([key.job_id])",
+            "fence.write([key.job_id], key.attempt, worker, values, using=using, now=now)",
+            "fence.Lease.objects.using(using).of([key.job_id]).update(**values)",
         ),
         (
             "step's event deleted outside the mark's transaction",

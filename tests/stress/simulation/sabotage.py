@@ -31,6 +31,7 @@ from django_backwave.store.postgres.complete import _atomic_success_sql
 from django_backwave.store.postgres.renew import _renew_sql
 from django_backwave.store.postgres.settle import _settle_sql
 from django_backwave.store.settle import atomic, settle
+from tests.support.broken_fence import lease_filter_ignoring
 
 type Broken = Callable[[], AbstractContextManager[Any]]
 
@@ -66,12 +67,16 @@ def _remove_guard_conditions(*conditions: str) -> Iterator[None]:
         cached.cache_clear()
 
 
+def _batch_guard_sql_without_expiry(now_sql: str) -> str:
+    return fence.batch_guard_sql(now_sql).replace(f"AND j.lease_expires_at > {now_sql}", "")
+
+
 @contextmanager
 def _allow_settle_after_lease_expiry() -> Iterator[None]:
     """Let PostgreSQL's settle write for leases that are over, and nothing else."""
-    guard = fence.GUARD.replace("AND j.lease_expires_at > {instant}", "")
+    broken_fence = SimpleNamespace(batch_guard_sql=_batch_guard_sql_without_expiry)
     _settle_sql.cache_clear()
-    with mock.patch("django_backwave.store.postgres.settle.fence", SimpleNamespace(GUARD=guard)):
+    with mock.patch("django_backwave.store.postgres.settle.fence", broken_fence):
         yield
     _settle_sql.cache_clear()
 
@@ -95,8 +100,10 @@ def _omit_updated_columns(*names: str, when: str) -> Callable[[dict[str, Any]], 
     return change
 
 
-def _leases_ignoring_owner(job_ids: Any, attempt: int, worker: str, *, using: str, now: Any = None) -> Any:
-    return Lease.objects.using(using).of(job_ids)
+def _write_without_fence(
+    job_ids: Any, attempt: int, worker: str, values: Any, *, using: str, now: Any = None
+) -> Any:
+    return Lease.objects.using(using).of(job_ids).update(**values)
 
 
 def _decide_without_counting_failure(what: Any, numbers: Any, **given: Any) -> Any:
@@ -212,14 +219,14 @@ SABOTAGES = [
     Sabotage(
         "the guard does not ask whether the lease is live",
         ("one-live-lease", "provenance"),
-        lambda: _remove_guard_conditions("AND j.lease_expires_at > {instant}"),
+        lambda: _remove_guard_conditions("AND j.lease_expires_at > {now}"),
         ("postgres",),
         first=(0, 10),
     ),
     Sabotage(
         "the guard asks neither for the worker nor for the attempt",
         ("one-live-lease", "provenance", "stale", "verdict"),
-        lambda: _remove_guard_conditions("AND j.worker = %(worker)s", "AND j.attempt = v.attempt"),
+        lambda: _remove_guard_conditions("AND j.worker = %(worker)s", "AND j.attempt = {attempt}"),
         ("postgres",),
         first=(0, 61),
     ),
@@ -230,7 +237,7 @@ SABOTAGES = [
             portable,
             "fence",
             SimpleNamespace(
-                held_leases=_leases_ignoring_owner, find_attempts_with_lease=fence.find_attempts_with_lease
+                write=_write_without_fence, find_attempts_with_lease=fence.find_attempts_with_lease
             ),
         ),
         ("sqlite",),
@@ -246,7 +253,7 @@ SABOTAGES = [
     Sabotage(
         "the fence does not ask whether the lease is live",
         ("one-live-lease", "provenance"),
-        _make_patcher(LeaseQuerySet, "live", lambda self, _now: self.all()),
+        _make_patcher(LeaseQuerySet, "filter", lease_filter_ignoring("lease_expires_at__gt")),
         ("sqlite",),
         first=(5, 0),
     ),

@@ -53,8 +53,8 @@ def test_a_seed_replays(database):
     assert first.trace == again.trace
 
 
-def guard_sql_without_expiry(instant):
-    return fence.single_job_guard_sql(instant).replace(f"AND j.lease_expires_at > {instant}", "")
+def guard_sql_without_expiry(now_sql):
+    return fence.single_job_guard_sql(now_sql).replace(f"AND j.lease_expires_at > {now_sql}", "")
 
 
 def reopen_all(job_ids, *, using):
