@@ -55,6 +55,23 @@ def is_text_refused(error: BaseException) -> bool:
     return is_data_rejected(error) and not isinstance(error, IntegrityError)
 
 
+def write_directly_or_escaping[Record, Result](
+    write: Callable[[Record], Result],
+    record: Record,
+    *,
+    text: str,
+    escape: Callable[[Record, re.Pattern[str]], Record],
+    using: str,
+) -> Result:
+    """Call ``write(record)``, and escape characters after a refusal. ``text`` is all text of the record.
+
+    If the database can't lack any of these characters, this saves the savepoint that a refusal would need.
+    """
+    if text.isascii() or not may_lack_characters(using):
+        return write(record)
+    return write_escaping_refused_text(write, record, escape=escape, using=using)
+
+
 def write_escaping_refused_text[Record, Result](
     write: Callable[[Record], Result],
     record: Record,

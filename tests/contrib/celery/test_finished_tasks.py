@@ -130,8 +130,7 @@ def test_result_that_the_charset_lacks_reaches_the_link(tasks):
     tasks.add.apply_async(["a", "🎉"], link=tasks.note.s(), link_error=tasks.errback.s())
 
     with (
-        mock.patch("django_backwave.contrib.celery.sending.may_lack_characters"),
-        mock.patch("django_backwave.store.settle.settle.may_lack_characters"),
+        mock.patch("django_backwave.store.database.refused_text.may_lack_characters"),
         connection.execute_wrapper(refuse_emoji),
     ):
         assert run_and_get_outcomes() == ["succeeded", "succeeded"]
