@@ -4,10 +4,19 @@ MySQL refuses a statement above its packet size, and every driver holds several 
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from django_backwave.core.outcome import RETURNED_NONE
 from django_backwave.store.common.settlements import Settlement
 from django_backwave.store.database.refused_text import SAFE_STATEMENT_BYTES, size_in_statement
+
+
+@dataclass(slots=True)
+class Batch:
+    """Settlements that are written together, and how many bytes their texts take."""
+
+    settlements: list[Settlement]
+    size: int
 
 
 def size_of(settlements: Sequence[Settlement]) -> int:
@@ -20,17 +29,16 @@ def size_of(settlements: Sequence[Settlement]) -> int:
     )
 
 
-def split_by_size(settlements: list[Settlement]) -> list[list[Settlement]]:
+def split_by_size(settlements: list[Settlement]) -> list[Batch]:
     """Split settlements into batches that each fit one statement. A larger one gets a batch of its own."""
-    if size_of(settlements) <= SAFE_STATEMENT_BYTES:
-        return [settlements]
-    batches: list[list[Settlement]] = []
-    room = 0
+    total_size = size_of(settlements)
+    if total_size <= SAFE_STATEMENT_BYTES:
+        return [Batch(settlements, total_size)]
+    batches: list[Batch] = []
     for settlement in settlements:
         size = size_of([settlement])
-        if size > room or not batches:
-            batches.append([])
-            room = SAFE_STATEMENT_BYTES
-        batches[-1].append(settlement)
-        room -= size
+        if not batches or batches[-1].size + size > SAFE_STATEMENT_BYTES:
+            batches.append(Batch([], 0))
+        batches[-1].settlements.append(settlement)
+        batches[-1].size += size
     return batches
