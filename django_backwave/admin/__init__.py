@@ -1,9 +1,10 @@
 """The Django admin pages. Importing this package registers their ModelAdmins.
 
 A page of several files has a folder, and ``common/`` has what several pages use.
+The admin actions for jobs, such as cancel and requeue, are in ``jobs/views.py``.
 """
 
-from django_backwave.admin.actions import ActionAdmin
+from django_backwave.admin.audit_log import ActionAdmin
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.admin.keys import KeyAdmin
 from django_backwave.admin.leases import LeaseAdmin
