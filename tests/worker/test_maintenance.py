@@ -5,13 +5,15 @@ from functools import partial
 
 import pytest
 from django.db import OperationalError, connection
+from django.test.utils import CaptureQueriesContext
 
+from django_backwave import enqueue_many, job
 from django_backwave.core.driver.maintenance_timer import SWEEP
 from django_backwave.core.latches import BLOCKING, MUST_UNBLOCK
 from django_backwave.core.states import JobState
 from django_backwave.features.steps.store import events
-from django_backwave.models import Event, Job, Latch
-from django_backwave.store.latches import sweep
+from django_backwave.models import Event, Job, Latch, SequenceEntry
+from django_backwave.store.latches import sweep, unblock
 from django_backwave.store.maintenance import expire, retention, sweep_precheck
 from django_backwave.worker import pruner
 from django_backwave.worker.database.shared_connection import SharedConnection
@@ -43,6 +45,10 @@ WORK = {
 }
 
 
+@job
+def do_nothing() -> None: ...
+
+
 @pytest.mark.django_db
 class TestSweep:
     @pytest.mark.parametrize(("finder", "make"), WORK.values(), ids=WORK)
@@ -61,6 +67,22 @@ class TestSweep:
 
         with django_assert_num_queries(1):
             assert not worker.run_batch(SWEEP)
+
+    @pytest.mark.parametrize("has_sequence", [False, True])
+    def test_sweep_of_a_backlog_of_parents_reads_entries_only_if_a_sequence_exists(self, has_sequence):
+        """Such a sweep runs once for each batch of parents, without a pause."""
+        enqueue_many(do_nothing, [((), {})] * (unblock.BATCH_SIZE + 1))
+        Job.objects.update(state=JobState.SUCCEEDED, latching=MUST_UNBLOCK)
+        if has_sequence:
+            do_nothing.using(sequence="invoices").enqueue()
+        worker = make_maintenance()
+        assert worker.run_batch(SWEEP)
+
+        with CaptureQueriesContext(connection) as statements:
+            worker.run_batch(SWEEP)
+
+        assert any(SequenceEntry._meta.db_table in each["sql"] for each in statements) is has_sequence
+        assert not Job.objects.filter(latching=MUST_UNBLOCK).exists()
 
     def test_sweep_retries_abandoned_jobs_and_cancels_expired_ones(self):
         abandoned, late = job_with_expired_lease(), ready_job(expires_at=NOW)
