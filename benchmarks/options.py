@@ -81,7 +81,7 @@ SIZES = {
         "jobs of the short sequence, for --sequences; the other cases have ten times more",
     ),
     "idle-seconds": (15, 2, "seconds for which the idle worker is watched"),
-    "arrival-rate": (1_000, 200, "jobs that come in a second, for --arrival"),
+    "arrival-rate": (1_000, 200, "jobs that arrive per second, for --arrival"),
     "arrival-seconds": (6, 2, "seconds for which they come"),
     "mariadb-jobs": (800, 100, "limited and atomic jobs, for --mariadb"),
     "shard-jobs": (2_000, 200, "jobs in each shard, for --shards"),

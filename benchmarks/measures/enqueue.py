@@ -1,4 +1,4 @@
-"""`--enqueue`: how many jobs a client enqueues in a second, one by one and in bulk.
+"""`--enqueue`: how many jobs a client enqueues per second, one by one and in bulk.
 
 Each figure is of one client process and one connection, on an empty table. The clock starts after 50 jobs
 that are not counted, for the one by one; the bulk is the first call of its process, as it would be in a

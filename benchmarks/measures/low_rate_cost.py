@@ -10,9 +10,9 @@ enqueues directly, at random instants; a handler sleeps for 5 to 50 ms. See `ben
 - Idle: one more worker of each contestant gets no job during all of that.
 - Starts: jobs come about a second apart. The round trips are the statements that the worker sends between the
   call of the enqueue and the handler's first line; the median leaves out a poll that falls in between.
-- Prune: one worker gets ten jobs a second beside many finished jobs, which in turn are too young to prune and
-  old enough. The wait is as in `--pickup`, and the percentiles are over the jobs of all rounds. The worker
-  prunes at its own pace, so a run sees only the beginning of a large prune.
+- Prune: one worker gets ten jobs per second beside many finished jobs, which in turn are too young to prune
+  and old enough. The wait is as in `--pickup`, and the percentiles are over the jobs of all rounds. The
+  worker prunes at its own pace, so a run sees only the beginning of a large prune.
 """
 
 from __future__ import annotations

@@ -209,10 +209,10 @@ def render_estimates(results: Sequence[costs.Result]) -> str:
     return (
         "**Arithmetic, not measured:** the figures of one shard, multiplied.\n"
         f"It assumes that a shard's server takes {SERVER_CORES} cores at {CORE_LOAD:.0%} load or "
-        f"{WAL_MB_PER_SECOND} MB of WAL a second, whichever comes first, "
+        f"{WAL_MB_PER_SECOND} MB of WAL per second, whichever comes first, "
         f"and that a worker process has one core at {CORE_LOAD:.0%} load.\n"
         "Your handlers' work and connections, the enqueuing clients, vacuum and checkpoints come on top.\n\n"
-        + markdown_table(("jobs a second", *found[RATES[0]]), rows)
+        + markdown_table(("jobs/s", *found[RATES[0]]), rows)
     )
 
 

@@ -196,9 +196,9 @@ def render_section(results: Sequence[costs.Result]) -> str:
     return "\n\n".join(
         [
             markdown_table(
-                ("one handler", "in a second", *costs.COST_HEADERS, "of django-absurd's CPU time"), steps
+                ("one handler", "per second", *costs.COST_HEADERS, "of django-absurd's CPU time"), steps
             ),
-            markdown_table(("waking", "in a second", *costs.COST_HEADERS, "reads of its steps"), wakings),
+            markdown_table(("waking", "per second", *costs.COST_HEADERS, "reads of its steps"), wakings),
             markdown_table(("idle worker", "client, of a core", "server, of a core", "leases"), idling),
         ]
     )
