@@ -98,3 +98,8 @@ def greet_teams(context, label):
 @job(queue_name="accounts")
 def log_in(label, token):
     return token.reveal()
+
+
+@job(queue_name="pages")
+def scrape(label):
+    return "NUL \0 and half an emoji \ud83c"

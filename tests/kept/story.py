@@ -47,6 +47,7 @@ def write_rows(clock):
         _fail_in_the_middle_of_a_loop()
         _enqueue_a_secret(clock)
         _delete_a_job_with_a_key()
+        _store_an_escaped_output()
         _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]})
         _a_deletion_and_a_replacement()
 
@@ -162,6 +163,11 @@ def _delete_a_job_with_a_key():
     welcome = step.using(queue_name="accounts", key="welcome:anna").enqueue("deleted")
     run_jobs(queue="accounts")
     operations.delete([welcome.id], actor="7 anna")
+
+
+def _store_an_escaped_output():
+    handlers.scrape.enqueue("escaped output")
+    run_jobs(queue="pages")
 
 
 def _schedules(clock):

@@ -15,7 +15,7 @@ from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.kept import rows, story
-from tests.kept.handlers import bill, invoice, log_in, process, quote, reset, step
+from tests.kept.handlers import bill, invoice, log_in, process, quote, reset, scrape, step
 from tests.kept.upgrades import DUMP_TIMES, load_and_migrate, stored_rows
 from tests.store.migrate.releases import RELEASES
 
@@ -25,6 +25,7 @@ EXTRA_ON = {
     "0.4.0": ("postgres", "mysql"),
     "0.5.0": ("mysql",),
     "0.6.0": ("mysql",),
+    "0.7.0": ("mysql",),
 }
 
 #: The jobs that do not succeed in the end, by label.
@@ -109,6 +110,9 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
             assert log_in.get_result(str(jobs["encrypted"].pk)).output == "tok_7"
             assert "deleted" not in jobs
             assert not step.using(queue_name="accounts", key="welcome:anna").enqueue("twice").created
+        if not release.startswith("0."):
+            scraped = scrape.get_result(str(jobs["escaped output"].pk))
+            assert scraped.output == "NUL \0 and half an emoji \ud83c"
 
 
 def read_whole(release):

@@ -11,4 +11,5 @@ RELEASES = {
     "0.5.0": "0031_enqueue_permission",
     "0.6.0": "0032_sequences",
     "0.7.0": "0032_sequences",
+    "1.0.0": "0032_sequences",
 }
