@@ -1,5 +1,7 @@
 """The checks of tasks in the settings' package (W001), and of the backport's receivers (I001)."""
 
+import errno
+import os
 import sys
 from importlib import import_module
 from types import ModuleType
@@ -94,6 +96,23 @@ def test_app_in_the_settings_package_is_searched_once_and_only_if_it_is_installe
     assert modules_in_w001() == []
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "mysite_x.shop"]
     assert modules_in_w001() == ["mysite_x.shop.mail"]
+
+
+@pytest.mark.parametrize("name", ["certificates", "tasks"])
+def test_folder_that_the_user_may_not_enter_is_skipped(make_project, monkeypatch, tmp_path, name):
+    make_project("mysite_x.settings", "mysite_x/mail.py")
+    private = tmp_path / "mysite_x" / name
+    private.mkdir()
+    stat = os.stat
+
+    def refuse(path, **options):  # a folder's mode wouldn't stop root, who runs the tests in containers
+        if str(path).startswith(f"{private}{os.sep}"):
+            raise PermissionError(errno.EACCES, "Permission denied", str(path))
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", refuse)
+
+    assert modules_in_w001() == ["mysite_x.mail"]
 
 
 @pytest.fixture
