@@ -2,8 +2,8 @@
 
 import pytest
 from django.contrib.auth.models import Group, User
-from django.db import connection
-from django.db.models import Prefetch
+from django.db import connection, transaction
+from django.db.models import F, Prefetch
 from django.test.utils import CaptureQueriesContext
 
 from tests.app.models import Account
@@ -20,8 +20,9 @@ def count_reads_of_retry(workflow, rows, function):
     return sum(each["sql"].startswith("SELECT") and "app_account" in each["sql"] for each in queries)
 
 
-@pytest.mark.parametrize(("locks", "reads"), [(False, 1), (True, 30)])
-def test_a_retry_reads_one_page_unless_the_queryset_locks_its_rows(plain_workflow, locks, reads):
+@pytest.mark.parametrize("locks", [False, True])
+def test_a_retry_reads_one_page_unless_its_rows_are_locked(plain_workflow, locks):
+    reads = 30 if locks or connection.vendor == "sqlite" else 1
     accounts, recorded, fail_once = create_accounts(30), [], credit_then_raise({1: [OSError()]})
 
     def function(account):
@@ -33,6 +34,25 @@ def test_a_retry_reads_one_page_unless_the_queryset_locks_its_rows(plain_workflo
         == reads
     )
     assert (recorded[1:], balances()) == (list(range(30)), [1] * 30)
+
+
+@pytest.mark.only_on("sqlite")
+def test_an_atomic_retry_on_sqlite_loses_no_write_from_between_its_commits(workflow):
+    errors = [OSError()]
+
+    def deposit():
+        Account.objects.update(cents=F("cents") + 100)
+
+    def charge(account):
+        if errors:
+            raise errors.pop()
+        account.cents -= 1
+        account.save()
+        transaction.on_commit(deposit)  # writes at the moment when another process could
+
+    workflow.start(loop_over(create_accounts(3), charge, atomic=True), until=DAY)
+
+    assert balances() == [299] * 3
 
 
 def test_a_page_is_used_no_longer_than_a_batch_would_last(plain_workflow, clock):
@@ -58,14 +78,15 @@ def test_whole_batches_follow_the_single_rows_without_a_gap_or_a_repeat(plain_wo
     assert (plain_workflow.end, balances()) == (("succeeded", 17), [1] * 17)
 
 
+@pytest.mark.parametrize("atomic", [False, True])
 @pytest.mark.parametrize(("batch_size", "letters"), [(500, 12), (3, 9)])
-def test_a_replay_visits_the_same_rows_as_a_worker(workflow, batch_size, letters):
+def test_a_replay_visits_the_same_rows_as_a_worker(workflow, batch_size, letters, atomic):
     def send_letter_to_household(account):
         first = account.pk - (account.pk - 1) % 4
         Account.objects.filter(pk__range=(first, first + 3)).update(cents=1)
 
     unsent = create_accounts(12).filter(cents=0)
-    workflow.start(loop_over(unsent, send_letter_to_household, batch_size=batch_size))
+    workflow.start(loop_over(unsent, send_letter_to_household, batch_size=batch_size, atomic=atomic))
 
     assert workflow.end == ("succeeded", letters)
 
