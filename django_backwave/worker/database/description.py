@@ -1,6 +1,5 @@
 """Says in a log line which database an alias stands for."""
 
-import json
 import re
 
 from django.db import connections
@@ -20,5 +19,4 @@ def describe_database(using: str) -> tuple[str, str]:
 def _as_log_value(setting: object) -> str:
     """Return a setting without the parts in which a URL or a connection string could have a password."""
     text = re.sub(r".*:.*@", "", str(setting or ""), flags=re.DOTALL)
-    text = re.split(r"\?|\s*\bpassword\s*=", text, flags=re.IGNORECASE)[0]
-    return json.dumps(text, ensure_ascii=False) if re.search(r'[\s"]', text) else text or "-"
+    return re.split(r"\?|\s*\bpassword\s*=", text, flags=re.IGNORECASE)[0] or "-"
