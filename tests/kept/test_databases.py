@@ -110,9 +110,7 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
             assert log_in.get_result(str(jobs["encrypted"].pk)).output == "tok_7"
             assert "deleted" not in jobs
             assert not step.using(queue_name="accounts", key="welcome:anna").enqueue("twice").created
-        if not release.startswith("0."):
-            scraped = scrape.get_result(str(jobs["escaped output"].pk))
-            assert scraped.output == "NUL \0 and half an emoji \ud83c"
+        assert_escaped_output_is_decoded(release)
 
 
 def read_whole(release):
@@ -196,6 +194,12 @@ def sequences_keep_their_order(runs):
         "left its sequence",
         "new in its sequence",
     ]
+
+
+def assert_escaped_output_is_decoded(release):
+    if not release.startswith("0."):
+        scraped = scrape.get_result(str(jobs_by_label()["escaped output"].pk))
+        assert scraped.output == "NUL \0 and half an emoji \ud83c"
 
 
 def assert_loop_continues_at_its_failed_row():
