@@ -105,7 +105,15 @@ class Annotation:
                 hints |= {name: Hint(field.annotation, cls) for name, field in cls.model_fields.items()}
                 names += ["__pydantic_extra__"] if cls.model_config.get("extra") == "allow" else []
             hints = {name: hints[name] for name in names if name in hints}
-        return {name: self._in_definition(hint) for name, hint in hints.items()}
+        return {name: self._field(hint) for name, hint in hints.items()}
+
+    def _field(self, hint: Hint) -> Annotation:
+        if self.arguments or hint.owner is self.origin:
+            return self._in_definition(hint)
+        # Programs put any instance of the base class into an inherited ``Self`` field. That hides no secret:
+        # without type arguments, each object's own class says where its secrets are.
+        variables = self._variables_of_definition | {typing.Self: self._nested(hint.owner)}
+        return Annotation(hint, self._resolver, variables)
 
     @cached_property
     def alternatives(self) -> list[Annotation]:

@@ -62,6 +62,25 @@ class Chain[T]:
     next: Self | None = None
 
 @dataclass
+class Node:
+    parent: Self | None = None
+
+@dataclass
+class Folder(Node):
+    name: str = ""
+
+@dataclass
+class Vault(Node):
+    password: Secret | None = None
+
+@dataclass
+class Drawer[T](Node):
+    content: T | None = None
+
+@dataclass
+class SecretChain(Chain["Secret"]): ...
+
+@dataclass
 class Row[*Ts, T]:
     cells: tuple[*Ts]
     last: T
@@ -118,6 +137,11 @@ ENCRYPTED = [
     ("a: tuple[str, *tuple[Secret, ...]]", "('ana', S, S)"),
     ("a: Container[Secret]", "[S]"),
     ("a: Chain[Secret]", "Chain(S, Chain(S))"),
+    ("a: SecretChain", "SecretChain(S, SecretChain(S))"),
+    ("a: Vault", "Vault(Vault(None, S), S)"),
+    ("a: Vault, b: Node", "Vault(Node(), S), Node()"),
+    ("a: Vault, b: Folder", "Vault(Folder(Vault(None, S), 'open'), S), Folder()"),
+    ("a: Drawer[Secret]", "Drawer(Drawer(None, S), S)"),
     ("a: Row[str, Secret, str]", "Row(('open', S), 'open')"),
     ("a: Row[str, str, Secret]", "Row(('open', 'open'), S)"),
     ("a: Cells[str, Secret]", "(1, 'open', S)"),
