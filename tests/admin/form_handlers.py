@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
@@ -60,6 +61,10 @@ def spread(first: int | None, second: int = 2, /, *rest, named: str = "", **more
 
 @job
 def narrow(ids: list[int], side: Literal["a", "b"] = "a", limit: int | None = 100): ...
+
+
+@job
+def wide(region: Literal["all"] | str, counts: OrderedDict[str, int]): ...
 
 
 @job

@@ -288,6 +288,12 @@ def test_list_and_literal_parameters_reject_values_that_do_not_match(superuser):
     assert Job.objects.get().payload["kwargs"] == {"ids": [1], "side": "b"}
 
 
+def test_a_literal_beside_its_own_class_does_not_limit_the_values(superuser):
+    submit_enqueue_form(superuser, enqueue_form_url("wide"), region="mars", counts='{"a": 1}')
+
+    assert Job.objects.get().payload["kwargs"] == {"region": "mars", "counts": {"a": 1}}
+
+
 def test_copy_form_lets_the_user_fix_arguments_after_a_signature_change(superuser):
     old = ready_job(name="tests.admin.form_handlers.keyed", payload='{"args":[],"kwargs":{"order":7}}')
     address = admin_url("job", "enqueue", old.pk)

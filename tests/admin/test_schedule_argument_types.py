@@ -1,14 +1,19 @@
 """The schedule form warns about each value that doesn't fit its parameter's annotation, and stores it."""
 
 import json
+from collections import OrderedDict, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import date
-from typing import Any, Literal, NamedTuple, TypedDict
+from typing import Any, List, Literal, NamedTuple, TypedDict  # noqa: UP035 - projects still write List
 
+import pydantic
 import pytest
 
 from django_backwave import job
+from django_backwave.admin.common.arguments import matches_annotation
 from django_backwave.admin.schedules.argument_types import find_mistyped_parameters
+from django_backwave.client.arguments.coercion import AnnotationShape
+from django_backwave.client.arguments.type_hints import Hint
 from django_backwave.models import Schedule
 from tests.admin.conftest import admin_url, page_messages
 from tests.admin.form_handlers import Format, Size
@@ -25,6 +30,10 @@ class Page(NamedTuple):
 
 class Options(TypedDict):
     dry: bool
+
+
+class Setting[T](TypedDict):
+    value: T
 
 
 @job(name="purge_accounts")
@@ -64,6 +73,8 @@ def test_the_form_names_each_mistyped_parameter_and_stores_the_arguments_as_type
         (Page, [1], 1),
         (Options, {"dry": True}, {"dry": "no"}),
         (Literal["a", "b"], "a", "c"),
+        (Literal["a"] | str, "b", 1),
+        (pydantic.EmailStr, "ana@example.com", None),
         (Format, "pdf", "PDF"),
         (Size | None, None, 1),
         (Entry, 7, "seven"),
@@ -71,11 +82,27 @@ def test_the_form_names_each_mistyped_parameter_and_stores_the_arguments_as_type
     ids=str,
 )
 def test_values_are_compared_with_what_the_handler_would_get(annotation, fitting, mistyped):
+    assert (is_reported(fitting, annotation), is_reported(mistyped, annotation)) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Setting[int], {"value": 1}),
+        (OrderedDict[str, int], {"a": 1}),
+        (list[defaultdict[str, int]], [{"a": 1}]),
+        (List | str, [1]),  # noqa: UP006
+    ],
+    ids=str,
+)
+def test_a_value_for_a_generic_class_that_is_not_parsed_is_not_reported(annotation, value):
+    assert not is_reported(value, annotation)
+    assert matches_annotation(value, AnnotationShape().add(Hint(annotation)))
+
+
+def is_reported(value, annotation):
     def handler(value): ...
 
     handler.__annotations__ = {"value": annotation}
     task = task_with_path("shop.send", json_only=False).with_checked(func=handler)
-
-    found = [list(find_mistyped_parameters(task, [], {"value": each})) for each in (fitting, mistyped)]
-
-    assert found == [[], ["value"]]
+    return list(find_mistyped_parameters(task, [], {"value": value})) == ["value"]

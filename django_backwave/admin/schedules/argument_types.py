@@ -39,11 +39,10 @@ def _fits(value: Any, shape: AnnotationShape) -> bool:
     kind = type(value)
     if value is None:
         return matches_annotation(value, shape)
-    is_open = not (shape.classes or shape.nested) or bool(shape.classes & {object, Any})
-    if is_open or kind not in (str, int, float, bool, list, dict):
+    if shape.is_open or kind not in (str, int, float, bool, list, dict):
         return True
-    if shape.literals and shape.classes == set(map(type, shape.literals)) and kind in shape.classes:
-        return value in shape.literals
+    if shape.choices and kind in shape.classes:
+        return value in shape.choices
     if any(_may_stand_for(value, each) for each in shape.classes):
         return True
     if kind is dict and shape.is_dict:
@@ -58,6 +57,8 @@ def _may_stand_for(value: Any, annotated: type) -> bool:
     kind = type(value)
     if issubclass(annotated, Enum):
         return issubclass(annotated, kind) and any(value == each.value for each in annotated)
+    if annotated.__module__.startswith("pydantic."):
+        return True  # a class such as EmailStr is only a marker, which type checkers read as ``str``
     if annotated in (bool, int, float):
         return kind is annotated or (kind, annotated) == (int, float)
     if kind is list and issubclass(annotated, tuple):
