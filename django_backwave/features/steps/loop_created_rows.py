@@ -10,6 +10,7 @@ from django.db import connections
 from django.db.models import AutoField, Model
 from django.db.models.signals import post_save
 
+from django_backwave.store.database.execute_wrappers import temporary_execute_wrapper
 from django_backwave.worker.running.write_guard import Execute
 
 #: How many new rows one attempt remembers. A loop that feeds itself meets one of its first ones soon enough.
@@ -47,7 +48,7 @@ class CreatedRows:
             return
         token = _watching.set(self)
         try:
-            with connections[self._using].execute_wrapper(self._note_bulk_insert):
+            with temporary_execute_wrapper(connections[self._using], self._note_bulk_insert):
                 yield
         finally:
             _watching.reset(token)

@@ -12,6 +12,7 @@ from django_backwave.features.steps.attempt_state import SharedStepState
 from django_backwave.features.steps.keyset import KeysetPager
 from django_backwave.features.steps.loop_created_rows import CreatedRows
 from django_backwave.store.database.aliases import is_alias_or_replica_of
+from django_backwave.store.database.execute_wrappers import temporary_execute_wrapper
 from django_backwave.worker.running.write_guard import log_write_outside_transaction
 
 
@@ -40,7 +41,9 @@ class LoopWarnings:
             self._log_own_row()
         with self._created_rows.watching(), ExitStack() as stack:
             for alias in self._aliases_outside_transaction:
-                stack.enter_context(connections[alias].execute_wrapper(log_write_outside_transaction))
+                stack.enter_context(
+                    temporary_execute_wrapper(connections[alias], log_write_outside_transaction)
+                )
             yield
 
     def _log_own_row(self) -> None:

@@ -1,6 +1,7 @@
-"""Installs execute wrappers that outlast a block. ``docs/compatibility.md`` lists them for users."""
+"""Installs execute wrappers beside the application's. ``docs/compatibility.md`` lists them for users."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -16,3 +17,17 @@ def install_execute_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable[.
         return False
     connection.execute_wrappers.insert(0, wrapper)
     return True
+
+
+@contextmanager
+def temporary_execute_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Wrap the statements of a block that runs the application's code.
+
+    If that code appends a wrapper of its own, Django's ``execute_wrapper()`` would remove it and leave ours.
+    """
+    connection.execute_wrappers.append(wrapper)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the application has removed it
+            connection.execute_wrappers.remove(wrapper)

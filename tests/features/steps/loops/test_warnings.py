@@ -53,6 +53,28 @@ def test_a_loop_that_meets_its_own_rows_visits_them_and_logs_once(plain_workflow
     assert str(key(25)) not in caplog.text
 
 
+def test_an_execute_wrapper_that_the_function_installs_stays(plain_workflow):
+    wrappers, added = connections["default"].execute_wrappers, []
+
+    def trace(run, *statement):
+        return run(*statement)
+
+    def install_once(voucher):
+        if trace not in wrappers:
+            wrappers.append(trace)
+
+    def handler(context):
+        before = list(wrappers)
+        context.each("book", Voucher.objects.all(), install_once)
+        added.extend(each for each in wrappers if each not in before)
+        wrappers[:] = before
+
+    create_vouchers()
+    plain_workflow.start(handler)
+
+    assert added == [trace]
+
+
 def test_each_batch_notices_its_own_rows_with_composite_keys(plain_workflow, caplog):
     Seat.objects.bulk_create(Seat(hall="a", day=date(2027, 1, day)) for day in (1, 9))
 
