@@ -55,6 +55,22 @@ def test_an_atomic_retry_on_sqlite_loses_no_write_from_between_its_commits(workf
     assert balances() == [299] * 3
 
 
+@pytest.mark.parametrize("failures", [0, 1])
+def test_an_atomic_loop_does_not_overwrite_what_its_callbacks_have_written(workflow, failures):
+    errors = [OSError()] * failures
+
+    def charge(account):
+        if errors:
+            raise errors.pop()
+        account.cents -= 1
+        account.save()
+        transaction.on_commit(lambda: Account.objects.update(cents=F("cents") + 100))
+
+    workflow.start(loop_over(create_accounts(3), charge, atomic=True), until=DAY)
+
+    assert balances() == [299] * 3
+
+
 def test_a_page_is_used_no_longer_than_a_batch_would_last(plain_workflow, clock):
     errors, seen = [OSError()], []
 
