@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import Expression, Q
+from django.db.models import BooleanField, Expression, ExpressionWrapper, Q, Value
 from django.db.models.functions import Greatest
 
 from django_backwave.core.latches import (
@@ -21,12 +21,13 @@ from django_backwave.core.latches import (
     if_failed_values_affected_by,
     opens_latch,
 )
-from django_backwave.core.states import READY, SUCCEEDED, WAITING, JobState
+from django_backwave.core.states import READY, SUCCEEDED, JobState
 from django_backwave.models import Latch
 from django_backwave.store.common import end_columns
 from django_backwave.store.database import clock, compiled, notify
 from django_backwave.store.database.compiled import Statement, compile_select, compile_update
 from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.latches import queries
 
 #: About this many latches are opened in one transaction.
@@ -204,9 +205,7 @@ def cancel_children(
 def free_children(child_ids: Collection[UUID], at: Expression, using: str) -> None:
     """Make these locked children READY if they are waiting and have no shut latch."""
     found = _select_children(child_ids, using=using)
-    ready = {
-        pk: queue for pk, queue, state, lane, latch in found if (state, lane, latch) == (WAITING, None, None)
-    }
+    ready = {pk: queue for pk, queue, is_waiting, latch in found if is_waiting and latch is None}
     if ready:
         queues = set(ready.values())
         queue = queues.pop() if len(queues) == 1 else notify.ANY_QUEUE
@@ -217,9 +216,10 @@ def free_children(child_ids: Collection[UUID], at: Expression, using: str) -> No
 def _select_children(ids: Collection[UUID], *, using: str) -> Statement:
     # Don't filter by state: with outdated statistics, PostgreSQL would scan the index of all waiting jobs.
     has_shut = queries.any_latch_id(queries.shut_latches(using), "child_id")
-    return compile_select(
-        queries.jobs_by_id(ids, using).values_list("pk", "queue", "state", "lane", has_shut)
-    )
+    is_waiting = ExpressionWrapper(queries.WAITS_FOR_OTHER_JOBS, output_field=BooleanField())
+    # Only notifications need the queue. On SQLite, one child's damaged text would fail the whole statement.
+    queue = "queue" if is_postgres(using) else Value(notify.ANY_QUEUE)
+    return compile_select(queries.jobs_by_id(ids, using).values_list("pk", queue, is_waiting, has_shut))
 
 
 @compiled.cached_statement

@@ -14,6 +14,7 @@ from datetime import timedelta
 from io import StringIO
 from random import Random
 from unittest.mock import Mock
+from uuid import UUID
 
 import pytest
 from django.contrib import admin
@@ -169,6 +170,17 @@ def test_corrupt_job_column_does_not_break_claims_sweeps_or_pages(field):
     count_prunable(keep_done=1.0, keep_dead=1.0, using="default")
     if EXHAUSTIVE:
         run_all_checks(known=[], limits=CheckLimits(), using="default")
+
+
+@pytest.mark.django_db
+@pytest.mark.only_on("sqlite")
+@pytest.mark.parametrize("column", ["queue", "lane"])
+def test_a_child_with_unreadable_text_does_not_block_its_parents_outcome(column):
+    parent = step.enqueue("parent")
+    damaged, sibling = (step.using(after=parent).enqueue(label) for label in ("damaged", "sibling"))
+    assert write_literal(Job, UUID(damaged.id), column, NO_TEXT)
+
+    assert [run.result.id for run in run_jobs()] == [parent.id, sibling.id]
 
 
 # All tables at once, in rows that are in use.
