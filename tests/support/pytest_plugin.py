@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import os
 import shutil
+import signal
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
@@ -77,6 +78,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Make a folder for SQLite's files and, for a run on PostgreSQL, a server if none is given."""
     _reduce_startup_cost(early_config)
+    _stop_passing_on_ignored_signals()
     # Each process that a test starts would compile Django and the package anew.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     if "BACKWAVE_TEST_FOLDER" not in os.environ:
@@ -87,6 +89,14 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
         early_config.add_cleanup(server.remove)
         server.start()
         os.environ["BACKWAVE_TEST_POSTGRES_URL"] = server.url("backwave")
+
+
+def _stop_passing_on_ignored_signals() -> None:
+    """Let workers get the signals that `nohup` or a shell's `&` has told this process to ignore."""
+    for name in ("SIGHUP", "SIGQUIT"):
+        number = getattr(signal, name, None)  # Windows has neither
+        if number is not None and signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)  # unlike SIG_IGN, a handler is not inherited
 
 
 def _reduce_startup_cost(config: pytest.Config) -> None:
