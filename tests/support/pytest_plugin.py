@@ -93,8 +93,8 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
 
 def _stop_passing_on_ignored_signals() -> None:
     """Let workers get the signals that `nohup` or a shell's `&` has told this process to ignore."""
-    for name in ("SIGHUP", "SIGQUIT"):
-        number = getattr(signal, name, None)  # Windows has neither
+    for name in ("SIGHUP", "SIGINT", "SIGQUIT"):
+        number = getattr(signal, name, None)  # Windows has only SIGINT
         if number is not None and signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, lambda *_: None)  # unlike SIG_IGN, a handler is not inherited
 
