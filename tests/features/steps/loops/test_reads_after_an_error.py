@@ -6,6 +6,7 @@ from django.db import connection, transaction
 from django.db.models import F, Prefetch
 from django.test.utils import CaptureQueriesContext
 
+from django_backwave.features.steps import loops
 from tests.app.models import Account
 from tests.features.steps.loops.support import balances, create_accounts, credit_then_raise, loop_over
 from tests.features.steps.support import DAY
@@ -37,19 +38,23 @@ def test_a_retry_reads_one_page_unless_its_rows_are_locked(plain_workflow, locks
 
 
 @pytest.mark.only_on("sqlite")
-def test_an_atomic_retry_on_sqlite_loses_no_write_from_between_its_commits(workflow):
-    errors = [OSError()]
+def test_an_atomic_retry_on_sqlite_loses_no_write_from_between_its_commits(workflow, monkeypatch):
+    errors, charged = [OSError()], []
 
-    def deposit():
-        Account.objects.update(cents=F("cents") + 100)
+    def deposit_after_each_charge(*_):
+        while charged:
+            charged.pop()
+            Account.objects.update(cents=F("cents") + 100)
 
     def charge(account):
         if errors:
             raise errors.pop()
         account.cents -= 1
         account.save()
-        transaction.on_commit(deposit)  # writes at the moment when another process could
+        charged.append(account)
 
+    # The loop reports its progress between two commits, which is when another process could write.
+    monkeypatch.setattr(loops, "report_progress", deposit_after_each_charge)
     workflow.start(loop_over(create_accounts(3), charge, atomic=True), until=DAY)
 
     assert balances() == [299] * 3
