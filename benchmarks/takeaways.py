@@ -20,14 +20,14 @@ TAKEAWAYS = {
     "pickup": "With PostgreSQL's notifications a job starts within milliseconds, and without them it waits "
     "for the worker's next poll.",
     "request": "An enqueue with a key or `after=` slows your view about as much as saving a few rows.",
-    "work": "The queue adds less than a millisecond of CPU time to a plain job, and several times as much to "
+    "work": "The queue adds about a millisecond of CPU time to a plain job, and several times as much to "
     "an atomic job, which needs a commit of its own.",
     "features": "Workers can't take the jobs of a limit or a chain in large batches, but you notice the "
     "extra cost only if the jobs are very short.",
     "runners": "`process=True` adds well under a millisecond to a job, and each runner needs the memory and "
     "startup time of a Django process.",
-    "celery": "Each task's start is committed to the database, but the three workers differ by less than a "
-    "millisecond per task, so you notice it only with very short tasks.",
+    "celery": "Each task's start is committed to the database, but the three workers differ by only about "
+    "a millisecond per task, so you notice it only with very short tasks.",
     "forks": "A new process for each task costs less time than under Celery, and a worker needs somewhat "
     "more memory with one slot, but much less with four.",
     "steps": "A step costs about as much as a query, a job with many steps takes longer to wake, and "
