@@ -1,8 +1,10 @@
 """What each measure means for a user. These sentences have no figures, so they hold after any run."""
 
 TAKEAWAYS = {
-    "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do.\n"
-    "With a connection pool, it doubled no row in the outages, but failed one job.\n"
+    "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do, and procrastinate's "
+    "reliable setup sometimes does.\n"
+    "In a separate, earlier trial, pgqueuer with a connection pool doubled no row in the outages, but failed "
+    "one job.\n"
     "In their reliable setups, Celery and procrastinate resume sooner after a deploy, and Celery, whose "
     "Redis stays up, writes once in both outages.\n"
     "With our defaults, an outage that outlasts `LEASE` repeats every running job, while a longer lease "
@@ -30,8 +32,8 @@ TAKEAWAYS = {
     "a millisecond per task, so you notice it only with very short tasks.",
     "forks": "A new process for each task costs less time than under Celery, and a worker needs somewhat "
     "more memory with one slot, but much less with four.",
-    "steps": "A step costs about as much as a query, a job with many steps takes longer to wake, and "
-    "sleeping jobs cost almost nothing.",
+    "steps": "A plain step costs about as much as a query, and an atomic step several times as much.\n"
+    "A job with many steps takes longer to wake, and sleeping jobs cost almost nothing.",
     "loops": "A loop's cost per row is small beside one query, and its memory doesn't grow with the table.",
     "sequences": "One sequence runs one job at a time, so its rate is low however many workers you have, and "
     "many sequences run side by side.",
