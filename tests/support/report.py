@@ -250,12 +250,21 @@ def missing_programs(skipped: Mapping[str, int]) -> Iterator[str]:
 
 def slowest_modules(reports: Mapping[str, Mapping[str, Mapping[str, Any]]]) -> Iterator[str]:
     """Yield the modules whose tests took most CPU time; `reports` are by database and part."""
-    seconds: Counter[str] = Counter()
-    for parts in reports.values():
+    by_database: dict[str, Counter[str]] = {database: Counter() for database in reports}
+    for database, parts in reports.items():
         for content in parts.values():
-            seconds.update(content["seconds"])
-    yield f"The {SLOWEST} modules that took most CPU time, all databases together:"
-    yield from (f"{took:6.0f} s  {module}" for module, took in seconds.most_common(SLOWEST))
+            by_database[database].update(content["seconds"])
+    totals = sum(by_database.values(), Counter())
+
+    yield f"The {SLOWEST} modules that took most CPU time, in seconds:"
+    yield "".join(f"{heading:>9}" for heading in ("total", *by_database))
+    for module, total in totals.most_common(SLOWEST):
+        yield _format_row([total, *(seconds[module] for seconds in by_database.values())], module)
+    yield _format_row([totals.total(), *(seconds.total() for seconds in by_database.values())], "all modules")
+
+
+def _format_row(seconds: Sequence[float], label: str) -> str:
+    return "".join(f"{each:9.0f}" for each in seconds) + f"  {label}"
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -99,11 +99,13 @@ def test_a_result_has_the_processor_time_of_forked_processes(monkeypatch):
     assert [round(stopwatch._lap(), -3) for _ in range(2)] == [1000, 0]
 
 
-def test_the_slowest_modules_are_summed_over_the_databases():
+def test_the_slowest_modules_are_shown_in_total_and_by_database():
     many = {f"test_{number}.py": number for number in range(30)}
     reports = {"sqlite": {"first": {"seconds": many}}, "mysql": {"first": {"seconds": {"test_1.py": 40}}}}
 
-    _, *lines = report.slowest_modules(reports)
+    _, headings, *modules, total = (line.split() for line in report.slowest_modules(reports))
 
-    assert lines[:2] == ["    41 s  test_1.py", "    29 s  test_29.py"]
-    assert len(lines) == 20
+    assert headings == ["total", "sqlite", "mysql"]
+    assert modules[:2] == [["41", "1", "40", "test_1.py"], ["29", "29", "0", "test_29.py"]]
+    assert len(modules) == 20
+    assert total == ["475", "435", "40", "all", "modules"]
