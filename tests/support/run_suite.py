@@ -17,9 +17,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from tests.support.first_part import TESTS
+from tests.support.first_part import TESTS, is_listed_for_first_part
 from tests.support.report import missing_programs, read_report, report_path
-from tests.support.suite_parts import FIRST, PARTS
+from tests.support.suite_parts import FIRST, PARTS, REST
 
 DATABASES = ("sqlite", "postgres", "mysql")
 
@@ -56,12 +56,23 @@ def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iter
         yield "  `.ci/run` also checks style, types and docs, and runs the simulator."
 
 
-def compile_tests() -> None:
-    """Collect the first part once, a share on each core, so that the compiled modules are cached."""
+def needs_compiling(modules: Sequence[Path]) -> bool:
+    """Say whether pytest has yet to compile most of these test modules, as in a new checkout."""
+    compiled = sum(any(module.parent.glob(f"__pycache__/{module.stem}.*-pytest-*.pyc")) for module in modules)
+    return compiled < len(modules) / 2
+
+
+def compile_tests(part: str) -> None:
+    """Collect a part once, a share on each core, or each process of the run would compile all its modules."""
+    modules = list(TESTS.rglob("test_*.py"))
+    if part == FIRST:
+        modules = [module for module in modules if is_listed_for_first_part(module, "sqlite")]
+    if not needs_compiling(modules):
+        return
     print("Compiling the tests. This happens once.", flush=True)
     folders = sorted(file.parent for file in TESTS.glob("*/__init__.py"))
     count = min(MOST_PROCESSES, _count_cpu_cores())
-    collect = [sys.executable, "-m", "pytest", "--collect-only", f"--part={FIRST}"]
+    collect = [sys.executable, "-m", "pytest", "--collect-only", f"--part={part}"]
     processes = [
         subprocess.Popen([*collect, *folders[start::count]], cwd=TESTS.parent, stdout=subprocess.DEVNULL)
         for start in range(count)
@@ -104,8 +115,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.run_suite", allow_abbrev=False)
     parser.add_argument("runs", nargs="+", type=_parse_part_and_database, metavar="PART:DATABASE")
     ours, theirs = parser.parse_known_args()
-    if not (TESTS / "core" / "__pycache__").exists():  # or each process would compile everything for itself
-        compile_tests()
+    compile_tests(FIRST if {part for part, _ in ours.runs} == {FIRST} else REST)
     # The parts of one database take turns: on a server that was given, their databases have the same names.
     pools = {database: ThreadPoolExecutor(1) for database in DATABASES}
     try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.run_suite import summary
+from tests.support.run_suite import needs_compiling, summary
 from tests.support.suite_parts import FIRST, REST
 
 pytestmark = pytest.mark.not_on("postgres", "mysql")
@@ -36,3 +36,13 @@ def test_summary_lists_failures_and_missing_reports():
         "  failed: a: assert 1 == 2",
         "rest on mysql: FAILED, pytest ended without a report",
     ]
+
+
+@pytest.mark.parametrize(("compiled", "expected"), [(0, True), (1, True), (3, False)])
+def test_tests_are_compiled_ahead_only_if_most_have_no_cached_bytecode(tmp_path, compiled, expected):
+    modules = [tmp_path / f"test_{number}.py" for number in range(4)]
+    (tmp_path / "__pycache__").mkdir()
+    for module in modules[:compiled]:
+        (tmp_path / "__pycache__" / f"{module.stem}.cpython-313-pytest-9.2.0.pyc").touch()
+
+    assert needs_compiling(modules) == expected
