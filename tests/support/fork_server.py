@@ -43,9 +43,10 @@ LIBRARIES = (
     "django.contrib.admin.views.main",
     "django.contrib.auth.checks",
     "django.core.management.base",
-    "django.db.migrations",
+    "django.db.migrations.executor",
     "django.db.backends.sqlite3.base",
     "django.db.models",
+    "django.db.models.sql.compiler",
     "django_backwave.core.driver.driver",
     "django_backwave.exceptions",
 )
@@ -178,6 +179,9 @@ def serve_forks() -> None:
         modules = (settings.ROOT_URLCONF, "django_backwave.management.commands.backwave_worker")
     for module in modules:
         import_module(module)
+    # An override must be applied before other modules import its constant by name.
+    if sys.argv[1] == TEMPLATE and "BACKWAVE_TEST_OVERRIDES" not in os.environ:
+        _import_what_a_worker_loads_at_its_start()
     subprocess_coverage.save()
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks how a keeper ended
@@ -192,6 +196,15 @@ def serve_forks() -> None:
             return
         os.close(stderr)
         os.close(end)
+
+
+def _import_what_a_worker_loads_at_its_start() -> None:
+    """Spare each fork a hundred imports. The tests of the preloading itself start from nothing."""
+    from django_backwave import add_ons
+    from django_backwave.management import preload
+
+    preload._import_modules(preload._MODULES)
+    add_ons.load_hook("worker")
 
 
 def _fork_and_report_exit(line: socket.socket, stderr: int, end: int) -> None:
