@@ -5,8 +5,10 @@ import inspect
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from importlib import import_module
 from pkgutil import resolve_name
 
@@ -49,7 +51,10 @@ def site(tmp_path_factory):
     pytest.importorskip("sphinx", reason="Install the extra `docs`.")
     folder = tmp_path_factory.mktemp("site")
     env = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
-    command = [sys.executable, "-m", "sphinx", "-q", DOCS, folder]
+    doctrees = folder / ".doctrees"
+    with suppress(FileNotFoundError):  # after `make docs`, Sphinx parses only the pages that have changed
+        shutil.copytree(ROOT / "build" / "doctrees", doctrees)
+    command = [sys.executable, "-m", "sphinx", "-q", "-d", doctrees, DOCS, folder]
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return folder
