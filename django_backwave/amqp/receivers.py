@@ -36,6 +36,7 @@ from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.storable_text import NON_ASCII_CHARACTERS, escape_json
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import DuplicateJobName, GiveUp, InvalidJob, MissingMessageId
+from django_backwave.store.database import isolation
 
 #: If a handler raises GiveUp in the consumer, the message's job gets this header, so that a worker
 #: dead-letters the job. It holds the job's id, the reason and the traceback.
@@ -76,6 +77,7 @@ class Receiver:
 
     def handle(self, message: Message, id: str) -> None:
         """Call the handler. Raises InvalidOutput if it returns a coroutine or a generator."""
+        isolation.log_if_level_is_lowered(self.task.job_name, using=self.database)
         handler_validation.reject_coroutine_or_generator(
             self.handler(replace(_copy_message(message), id=id)), self.handler
         )

@@ -17,7 +17,7 @@ from tests.docs.code_blocks import code_blocks
 
 @contextmanager
 def installed_shop(page, folder):
-    """Write the page's blocks that begin with ``# shop/…`` to files, and yield that app with its table."""
+    """Write the page's blocks that begin with ``# shop/…`` to files, and yield that app with its tables."""
     (folder / "shop").mkdir()
     (folder / "shop" / "__init__.py").touch()
     for block in code_blocks(page):
@@ -32,12 +32,14 @@ def installed_shop(page, folder):
             modify_settings(INSTALLED_APPS={"append": "shop"}),
         ):
             import_module("shop.jobs")
-            [model] = apps.get_app_config("shop").get_models()
+            models = list(apps.get_app_config("shop").get_models())
             with connection.schema_editor() as editor:
-                editor.create_model(model)
+                for model in models:
+                    editor.create_model(model)
             yield import_module("shop")
             with connection.schema_editor() as editor:
-                editor.delete_model(model)
+                for model in models:
+                    editor.delete_model(model)
     finally:
         pop_shop_modules()
         sys.modules.update(earlier_modules)

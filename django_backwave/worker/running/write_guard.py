@@ -20,6 +20,7 @@ from django.db.backends.signals import connection_created
 from django_backwave import conf, mistakes, shards
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import NotAtomic
+from django_backwave.store.database import isolation
 from django_backwave.store.database.execute_wrappers import install_execute_wrapper
 from django_backwave.worker.database.connections import connections_of_all_threads
 from django_backwave.worker.database.sql_text import render_sql, split_statements
@@ -104,6 +105,11 @@ class _GuardedTransaction:
                 mistakes.warn("ended_transaction", self.name, text)
             else:
                 mistakes.log("ended_transaction", self.name, text)
+
+    def log_if_sql_raises_isolation(self, sql: Any, context: dict[str, Any]) -> None:
+        if "isolation" in (render_sql(sql, context) or "").lower():  # saves parsing ordinary statements
+            for statement in _parse_statements(sql, context):
+                isolation.log_if_level_is_raised(statement, self.name)
 
     def log_if_write(self, sql: Any, context: dict[str, Any]) -> None:
         """Log a write on another connection than the transaction's, in a form that ``is_write`` misses."""
@@ -200,6 +206,7 @@ def _check_statement_in_atomic_job(
         return run(sql, params, many, context)
     if connection is transaction.connection:
         transaction.warn_if_sql_ends_transaction(sql, context)
+        transaction.log_if_sql_raises_isolation(sql, context)
     elif connection.alias == transaction.using and (is_write(sql) or sql in _SQLITE_LOCK_STATEMENTS):
         transaction.refuse(
             f"This handler writes to {transaction.using!r} by a second connection, which would commit "
