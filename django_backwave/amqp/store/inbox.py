@@ -78,10 +78,16 @@ def apply_in_savepoint(
     except BaseException as error:
         if connection.needs_rollback or connection.closed_in_transaction:  # the whole transaction is lost
             raise
-        new.discard(id)
-        Received.objects.using(using).filter(pk=id).delete()
+        forget_received([id], new, using=using)
         return error
     return None
+
+
+def forget_received(ids: Collection[UUID], new: set[UUID], *, using: str) -> None:
+    """Delete the records of messages that this transaction doesn't apply after all, also from ``new``."""
+    if ids:
+        new.difference_update(ids)
+        Received.objects.using(using).filter(pk__in=ids).delete()
 
 
 def already_received(ids: Collection[UUID], *, using: str) -> set[UUID]:

@@ -1,0 +1,423 @@
+"""In a batch on PostgreSQL, no message gets another's local settings or deferred triggers."""
+
+# ruff: noqa: S608 - the SQL is built from constants
+
+import sys
+from contextlib import contextmanager
+from functools import partial
+from unittest import mock
+
+import pytest
+from django.db import connection, connections
+from psycopg import sql as composed
+
+from django_backwave.amqp.consuming import separation
+from django_backwave.amqp.store import batch_state
+from django_backwave.models import Job, Received
+from django_backwave.store.database import failpoint
+from tests.amqp.support import echo, make_delivery, recorded_payments
+from tests.support.databases import child_environment
+from tests.support.optional_programs import require_module
+from tests.support.processes import Process
+
+pytestmark = [pytest.mark.rest, pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]
+
+#: A role that every server has, and that may not change our tables.
+TENANT_ROLE = "pg_monitor"
+
+LEDGER = f"""
+    CREATE TABLE ledger.booking (tenant text DEFAULT current_setting('app.tenant', true), cents int);
+    ALTER TABLE ledger.booking ENABLE ROW LEVEL SECURITY;
+    CREATE POLICY own_rows ON ledger.booking USING (tenant = current_setting('app.tenant', true));
+    GRANT USAGE ON SCHEMA ledger TO {TENANT_ROLE};
+    GRANT ALL ON ledger.booking TO {TENANT_ROLE};
+    CREATE FUNCTION ledger.check_balance() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        IF (SELECT sum(cents) FROM ledger.booking) <> 0 THEN RAISE 'unbalanced'; END IF;
+        RETURN NULL;
+    END $$;
+    CREATE CONSTRAINT TRIGGER balanced AFTER INSERT OR UPDATE OR DELETE ON ledger.booking
+        INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION ledger.check_balance();
+"""
+
+
+def execute(sql, params=None):
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params)
+        return cursor.fetchall() if cursor.description else None
+
+
+def current_setting(name):
+    return execute("SELECT current_setting(%s, true)", [name])[0][0] or ""
+
+
+@pytest.fixture(autouse=True)
+def _ledger_schema(transactional_db):
+    execute(f"CREATE SCHEMA ledger; GRANT SELECT ON {Received._meta.db_table} TO {TENANT_ROLE}")
+    yield
+    connection.close()
+    execute(f"DROP SCHEMA ledger CASCADE; REVOKE ALL ON {Received._meta.db_table} FROM {TENANT_ROLE}")
+
+
+def apply_batch(payments, *actions):
+    """Apply a message for each action. Return the messages' numbers, with one list for each transaction."""
+    transactions = {}
+
+    def run(number, action):
+        transactions.setdefault(execute("SELECT txid_current()")[0], []).append(number)
+        action()
+
+    payments.then = {number: partial(run, number, action) for number, action in enumerate(actions)}
+    payments.apply(*map(make_delivery, range(len(actions))))
+    return list(transactions.values())
+
+
+def do_nothing():
+    pass
+
+
+def book(tenant, *amounts):
+    execute(f"SET LOCAL ROLE {TENANT_ROLE}")
+    execute("SELECT set_config('app.tenant', %s, true)", [tenant])
+    for cents in amounts:
+        execute("INSERT INTO ledger.booking (cents) VALUES (%s)", [cents])
+
+
+def book_balanced():
+    book("ada", 5, -5)
+
+
+class TestDeferredTriggers:
+    def test_a_trigger_checks_each_booking_as_its_own_tenant(self, payments):
+        execute(LEDGER)
+
+        apply_batch(payments, partial(book, "ada", 5), partial(book, "bob", 5, -5), partial(book, "eve", 0))
+
+        assert execute("SELECT DISTINCT tenant FROM ledger.booking ORDER BY 1") == [("bob",), ("eve",)]
+        assert [job.payload["args"][0]["id"] for job in Job.objects.all()] == ["m0"]
+        assert (recorded_payments(), len(payments.acked)) == ([1, 2], 3)
+
+    def test_a_later_message_cannot_balance_an_earlier_one(self, payments):
+        execute(LEDGER)
+
+        apply_batch(payments, partial(book, "ada", 5), partial(book, "ada", -5))
+
+        assert (execute("SELECT * FROM ledger.booking"), Job.objects.count()) == ([], 2)
+
+    def test_the_batch_ends_after_the_write_and_the_rest_is_applied_once_in_order(self, payments):
+        execute(LEDGER)
+
+        transactions = apply_batch(payments, do_nothing, book_balanced, do_nothing, do_nothing)
+
+        assert transactions == [[0, 1], [2, 3]]
+        assert (recorded_payments(), len(payments.acked), Received.objects.count()) == ([0, 1, 2, 3], 4, 4)
+
+    def test_a_crash_after_an_early_end_leaves_the_rest_unrecorded_and_unacked(self, payments):
+        execute(LEDGER)
+        payments.then[0] = book_balanced
+        failpoint.arm("receive: committed", mock.Mock(side_effect=[None, SystemExit]))
+        try:
+            with pytest.raises(SystemExit):
+                payments.apply(*map(make_delivery, [0, 1, 2, 2]))
+        finally:
+            failpoint.disarm()
+        assert [each.message.id for each in payments.acked] == ["m0"]
+
+        payments.apply(*(make_delivery(number, redelivered=True) for number in [1, 2, 2]))
+
+        assert recorded_payments() == [0, 1, 2]
+
+    def test_duplicates_and_failures_around_an_early_end_are_each_acked_once(self, payments):
+        execute(LEDGER)
+        payments.fail(0)
+        payments.then[1] = book_balanced
+        deliveries = [make_delivery(number) for number in [0, 1, 2, 1, 2, 0, 3]]
+
+        payments.apply(*deliveries)
+
+        assert sorted(map(id, payments.acked)) == sorted(map(id, deliveries))
+        assert (recorded_payments(), Job.objects.count()) == ([1, 2, 3], 1)
+
+    def test_few_records_are_written_in_vain_if_every_message_ends_its_batch(self, payments):
+        execute(LEDGER)
+        with mock.patch.object(Received, "__init__", autospec=True, side_effect=Received.__init__) as made:
+            apply_batch(payments, *[book_balanced] * 20)
+
+        assert recorded_payments() == list(range(20))
+        assert made.call_count < 3 * 20
+
+    @pytest.mark.parametrize(
+        ("setup", "statement"),
+        [
+            ("", "UPDATE ledger.booking SET cents = 0"),
+            ("", "DELETE FROM ledger.booking"),
+            ("SET track_counts = off", "DELETE FROM ledger.booking"),
+            (
+                "CREATE FUNCTION ledger.clear() RETURNS void LANGUAGE sql AS 'DELETE FROM ledger.booking'",
+                "SELECT ledger.clear()",
+            ),
+            (
+                """CREATE TABLE ledger.split (n int) PARTITION BY LIST (n);
+                CREATE CONSTRAINT TRIGGER later AFTER INSERT ON ledger.split DEFERRABLE
+                    FOR EACH ROW EXECUTE FUNCTION ledger.check_balance();
+                CREATE TABLE ledger.part PARTITION OF ledger.split DEFAULT""",
+                "SET CONSTRAINTS ledger.later DEFERRED; INSERT INTO ledger.split VALUES (1)",
+            ),
+        ],
+        ids=["update", "delete", "without statistics", "in a function", "in a partition"],
+    )
+    def test_each_kind_of_write_ends_the_batch(self, payments, setup, statement):
+        execute(f"{LEDGER} INSERT INTO ledger.booking VALUES ('ada', 0); {setup}")
+
+        assert apply_batch(payments, partial(execute, statement), do_nothing) == [[0], [1]]
+
+    def test_reads_foreign_keys_unique_constraints_and_immediate_triggers_keep_the_batch(self, payments):
+        execute(f"""{LEDGER}
+            INSERT INTO ledger.booking VALUES ('ada', 0);
+            CREATE TABLE ledger.node (
+                id serial PRIMARY KEY, parent int REFERENCES ledger.node INITIALLY DEFERRED,
+                rank serial UNIQUE INITIALLY DEFERRED);
+            CREATE TRIGGER plain AFTER INSERT ON ledger.node EXECUTE FUNCTION ledger.check_balance();
+            CREATE CONSTRAINT TRIGGER at_once AFTER INSERT ON ledger.node
+                FOR EACH ROW EXECUTE FUNCTION ledger.check_balance()""")
+        write = partial(execute, "SELECT * FROM ledger.booking; INSERT INTO ledger.node (parent) VALUES (1)")
+
+        assert apply_batch(payments, write, write, write) == [[0, 1, 2]]
+
+    def test_a_trigger_that_is_created_while_the_consumer_runs_is_found(self, payments, monkeypatch):
+        monkeypatch.setattr(separation, "MAX_SCHEMA_REUSE_SECONDS", 0)
+        applier = payments.applier()
+        monkeypatch.setattr(payments, "applier", lambda: applier)
+        payments.apply(make_delivery(8), make_delivery(9))
+        execute(LEDGER)
+
+        assert apply_batch(payments, book_balanced, do_nothing) == [[0], [1]]
+
+
+def call_set_config():
+    with connection.cursor() as cursor:
+        cursor.callproc("set_config", ["app.tenant", "ada", True])
+
+
+def set_through_a_wrapper():
+    def prefix(run, sql, *arguments):
+        return run(f"SELECT set_config('app.tenant', 'ada', true); {sql}", *arguments)
+
+    with connection.execute_wrapper(prefix):
+        execute("SELECT 1")
+
+
+def set_in_a_pipeline():
+    with connection.connection.pipeline():
+        execute_on_driver("SET LOCAL app.tenant = 'ada'")
+
+
+def execute_on_driver(sql):
+    connection.connection.execute(sql)
+
+
+WAYS_TO_SET_THE_TENANT = {
+    "SET LOCAL": partial(execute, "SET LOCAL app.tenant = 'ada'"),
+    "a second statement": partial(execute, "SELECT 1; set local \"app.tenant\" TO 'ada'"),
+    "composed SQL": partial(execute, composed.SQL("SET LOCAL app.tenant = {}").format("ada")),
+    "parameters": partial(execute, "SELECT set_config(%s, %s, %s)", ["app.tenant", "ada", True]),
+    "DO": partial(execute, "DO $$ BEGIN PERFORM set_config('app.tenant', 'ada', true); END $$"),
+    "callproc": call_set_config,
+    "an execute wrapper": set_through_a_wrapper,
+    "the driver's cursor": partial(execute_on_driver, "SET LOCAL app.tenant = 'ada'"),
+    "a pipeline": set_in_a_pipeline,
+}
+
+
+@contextmanager
+def hook_that_sets_the_first_tenant(context):
+    if not recorded_payments():
+        execute("SET LOCAL app.tenant = 'ada'")
+    yield
+
+
+class TestLocalSettings:
+    @pytest.fixture
+    def seen(self):
+        return []
+
+    @pytest.fixture
+    def read_tenant(self, seen):
+        return lambda: seen.append(current_setting("app.tenant"))
+
+    @pytest.mark.parametrize("way", WAYS_TO_SET_THE_TENANT)
+    def test_a_tenant_ends_with_its_message_and_the_batch_is_kept(self, payments, seen, read_tenant, way):
+        def set_and_read():
+            WAYS_TO_SET_THE_TENANT[way]()
+            read_tenant()
+
+        assert apply_batch(payments, set_and_read, read_tenant, set_and_read, read_tenant) == [[0, 1, 2, 3]]
+        assert seen == ["ada", "", "ada", ""]
+
+    @pytest.mark.parametrize(
+        ("statement", "name"),
+        [
+            (f"SET LOCAL ROLE {TENANT_ROLE}; SET LOCAL work_mem = '77MB'", "role"),
+            (f"SET LOCAL log_statement = 'ddl'; SET LOCAL ROLE {TENANT_ROLE}", "log_statement"),
+            (f"SET LOCAL SESSION AUTHORIZATION {TENANT_ROLE}", "session_authorization"),
+            ("SET LOCAL TIME ZONE 'Asia/Tokyo'", "timezone"),
+            ("SET LOCAL SCHEMA 'ledger'", "search_path"),
+            ("SET LOCAL synchronous_commit = off", "synchronous_commit"),
+            ("SET LOCAL lock_timeout TO DEFAULT", "lock_timeout"),
+        ],
+    )
+    def test_a_built_in_setting_gets_the_sessions_value_again(self, payments, seen, statement, name):
+        execute("SET lock_timeout = '77s'")
+        before, change = current_setting(name), partial(execute, statement)
+
+        transactions = apply_batch(payments, change, lambda: seen.append(current_setting(name)), change)
+
+        assert (transactions, seen) == ([[0, 1, 2]], [before])
+
+    def test_a_hooks_setting_ends_with_its_message(self, payments, seen, read_tenant, settings):
+        settings.BACKWAVE = {"AROUND": [f"{__name__}.hook_that_sets_the_first_tenant"]}
+
+        apply_batch(payments, read_tenant, read_tenant)
+
+        assert seen == ["ada", ""]
+
+    def test_settings_are_also_restored_when_the_batch_is_retried(self, payments, seen, read_tenant):
+        apply_batch(payments, lambda: 1 / 0, WAYS_TO_SET_THE_TENANT["SET LOCAL"], read_tenant)
+
+        assert (seen, recorded_payments()) == ([""], [1, 2])
+
+    @pytest.mark.parametrize(
+        "body",
+        [
+            "LANGUAGE plpgsql AS $$ BEGIN EXECUTE format('SET LOCAL app.tenant = %L', $1); RETURN 1; END $$",
+            "RETURN length(set_config('app.tenant', $1, true))",
+        ],
+        ids=["PL/pgSQL", "standard SQL"],
+    )
+    def test_a_setting_of_a_database_function_ends_with_its_message(self, payments, seen, read_tenant, body):
+        execute(f"CREATE FUNCTION ledger.enter(text) RETURNS int {body}")
+        enter = partial(execute, "SELECT ledger.enter('ada')")
+
+        assert apply_batch(payments, enter, read_tenant, enter, read_tenant) == [[0, 1, 2, 3]]
+        assert seen == ["", ""]
+
+    @pytest.mark.parametrize(
+        "statement", ["SELECT set_config('app.' || 'tenant', 'ada', true)", "SELECT ledger.put('tenant')"]
+    )
+    def test_a_computed_name_ends_the_batch(self, payments, seen, read_tenant, statement):
+        execute("CREATE FUNCTION ledger.put(text) RETURNS text RETURN set_config('app.' || $1, 'ada', true)")
+
+        unrelated = partial(execute, "SELECT 1 AS output")
+
+        assert apply_batch(payments, unrelated, partial(execute, statement), read_tenant) == [[0, 1], [2]]
+        assert seen == [""]
+
+    def test_the_search_path_of_django_tenants_is_left_alone(self, payments, seen, monkeypatch):
+        """That engine may remember that it has set the path, and then doesn't set it for the next message."""
+        monkeypatch.setattr(connections["default"], "set_schema", mock.Mock(), raising=False)
+        execute("CREATE FUNCTION ledger.unused() RETURNS text RETURN set_config('search_path', '', true)")
+        enter = partial(execute, "SET search_path = ledger, public")
+
+        apply_batch(payments, enter, lambda: seen.append(current_setting("search_path")))
+
+        assert seen == ["ledger, public"]
+
+    def test_a_session_setting_is_left_alone(self, payments, seen, read_tenant):
+        apply_batch(payments, partial(execute, "SELECT set_config('app.tenant', 'ada', false)"), read_tenant)
+
+        assert seen == ["ada"]
+
+    @pytest.mark.parametrize(
+        ("levels", "expected"),
+        [
+            ([None, "off"], "on"),
+            (["off", None], "on"),
+            (["off", "off"], "off"),
+            (["remote_apply", None, "off"], "remote_apply"),
+        ],
+    )
+    def test_the_commit_is_as_durable_as_any_message_asks(self, payments, seen, levels, expected):
+        execute("SET synchronous_commit = on")
+        actions = [
+            partial(execute, f"SET LOCAL synchronous_commit = {each}") if each else do_nothing
+            for each in levels
+        ]
+
+        def commit(commit=connection.commit):
+            seen.append(current_setting("synchronous_commit"))
+            commit()
+
+        with mock.patch.object(connection, "commit", commit):
+            apply_batch(payments, *actions)
+
+        assert seen == [expected]
+
+    def test_a_cursor_factory_that_cannot_be_watched_gets_one_transaction_per_message(self, payments):
+        connection.connection.cursor_factory = partial(connection.connection.cursor_factory)
+
+        assert apply_batch(payments, do_nothing, do_nothing) == [[0], [1]]
+
+
+def test_ordinary_messages_and_their_enqueues_cost_only_the_read_of_the_schema(payments):
+    factory = connection.connection.cursor_factory
+    actions = [echo.using(key=f"key-{n}", sequence="one").enqueue for n in range(5)]
+
+    with mock.patch.object(batch_state, "_fetch", wraps=batch_state._fetch) as fetch:
+        transactions = apply_batch(payments, *(partial(each, "SET LOCAL app.x = 1") for each in actions))
+
+    assert (transactions, fetch.call_count) == ([[0, 1, 2, 3, 4]], 2)
+    assert connection.connection.cursor_factory is factory
+
+
+#: Applies a batch in which every second message sets a tenant, and prints what the others find.
+BATCH_SCRIPT = """
+import sys
+from django.conf import settings
+database = settings.DATABASES["default"]
+{setup}
+import django
+django.setup()
+from django.db import connection
+from tests.amqp.support import PaymentsHandler, make_delivery
+
+payments, seen = PaymentsHandler(), []
+
+def handle(message):
+    with connection.cursor() as cursor:
+        if message.body["number"] == 0:
+            cursor.execute("SELECT set_config(%s, %s, true)", ["app.tenant", "ada"])
+        elif message.body["number"] == 2:
+            cursor.callproc("set_config", ["app.other", "bob", True])
+        elif message.body["number"] == 4:
+            cursor.execute("INSERT INTO ledger.booking (cents) VALUES (0)")
+        else:
+            cursor.execute(
+                "SELECT concat(current_setting('app.tenant', true), current_setting('app.other', true)), "
+                "txid_current()"
+            )
+            seen.append(cursor.fetchone())
+
+payments.handle(handle)
+payments.apply(*map(make_delivery, range(6)))
+tenants, transactions = zip(*seen)
+print("tenants", list(tenants), "transactions", len(set(transactions)), file=sys.stderr)
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("module", "setup"),
+    [
+        ("psycopg2", 'sys.modules["psycopg"] = None'),
+        ("psycopg", 'database["OPTIONS"]["server_side_binding"] = True'),
+        ("dj_db_conn_pool", 'database["ENGINE"] = "dj_db_conn_pool.backends.postgresql"'),
+    ],
+    ids=["psycopg2", "server-side binding", "a wrapped engine"],
+)
+def test_messages_are_separated_with_other_drivers_and_engines(module, setup):
+    require_module(module)
+    execute(LEDGER)
+    process = Process([sys.executable, "-c", BATCH_SCRIPT.format(setup=setup)], child_environment())
+    try:
+        assert process.wait_for("tenants").strip() == "tenants ['', '', ''] transactions 2"
+    finally:
+        process.end()
