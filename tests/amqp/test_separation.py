@@ -16,13 +16,14 @@ from django_backwave.amqp.store import batch_state
 from django_backwave.models import Job, Received
 from django_backwave.store.database import failpoint
 from tests.amqp.support import echo, make_delivery, recorded_payments
+from tests.app.models import Entry
 from tests.support.databases import child_environment
 from tests.support.optional_programs import require_module
 from tests.support.processes import Process
 
 pytestmark = [pytest.mark.rest, pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]
 
-#: A role that every server has, and that may not change our tables.
+#: A role that every server has, and that may not delete the records of messages.
 TENANT_ROLE = "pg_monitor"
 
 LEDGER = f"""
@@ -52,10 +53,13 @@ def current_setting(name):
 
 @pytest.fixture(autouse=True)
 def _ledger_schema(transactional_db):
-    execute(f"CREATE SCHEMA ledger; GRANT SELECT ON {Received._meta.db_table} TO {TENANT_ROLE}")
+    records, entries = Received._meta.db_table, Entry._meta.db_table
+    execute("CREATE SCHEMA ledger")
+    # Without these rights, a leaked role would fail the batch, and its retry would separate the messages.
+    execute(f"GRANT SELECT ON {records} TO {TENANT_ROLE}; GRANT ALL ON {entries} TO {TENANT_ROLE}")
     yield
     connection.close()
-    execute(f"DROP SCHEMA ledger CASCADE; REVOKE ALL ON {Received._meta.db_table} FROM {TENANT_ROLE}")
+    execute(f"DROP SCHEMA ledger CASCADE; REVOKE ALL ON {records}, {entries} FROM {TENANT_ROLE}")
 
 
 def apply_batch(payments, *actions):
