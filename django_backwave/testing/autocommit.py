@@ -18,6 +18,7 @@ from typing import Any
 from django.db import connections
 
 from django_backwave.logs import get_logger
+from django_backwave.store.database.execute_wrappers import temporary_execute_wrapper
 from django_backwave.store.database.open_transactions import IN_TEST_ATTRIBUTE
 from django_backwave.store.postgres.plan_cache import DISABLE_SEQSCAN_SQL
 from django_backwave.store.settle.atomic import SET_TIMEOUTS_SQL
@@ -113,7 +114,7 @@ class _AutocommitEmulator:
             methods["_start_transaction_under_autocommit"] = self._begin
         _set_attributes(connection, {name: make() for name, make in _AUTOCOMMIT_ATTRIBUTES.items()} | methods)
         try:
-            with connection.execute_wrapper(self._execute):
+            with temporary_execute_wrapper(connection, self._execute):
                 yield
         finally:
             try:

@@ -21,9 +21,10 @@ def install_execute_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable[.
 
 @contextmanager
 def temporary_execute_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> Iterator[None]:
-    """Wrap the statements of a block that runs the application's code.
+    """Wrap the statements of a block. The package uses this in place of Django's ``execute_wrapper()``.
 
-    If that code appends a wrapper of its own, Django's ``execute_wrapper()`` would remove it and leave ours.
+    If the application appends a wrapper of its own within the block, Django would remove that one and leave
+    ours. Any block can meet this, because its first query may run the receivers of ``connection_created``.
     """
     connection.execute_wrappers.append(wrapper)
     try:

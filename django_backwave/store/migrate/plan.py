@@ -12,6 +12,7 @@ from django.db.migrations import CreateModel, Migration
 from django.db.migrations.state import ProjectState
 
 from django_backwave import conf
+from django_backwave.store.database.execute_wrappers import temporary_execute_wrapper
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.migrate.statements import StatementSender
@@ -68,7 +69,7 @@ def _was_partly_applied(first: Migration, using: str) -> bool:
 def _apply_with_sender(
     migration: Migration, sender: StatementSender, state: ProjectState, editor: BaseDatabaseSchemaEditor
 ) -> ProjectState:
-    with editor.connection.execute_wrapper(sender):
+    with temporary_execute_wrapper(editor.connection, sender):
         state = type(migration).apply(migration, state, editor)
         # The editor would send its deferred statements later, when the wrapper is no longer installed.
         while editor.deferred_sql:

@@ -12,6 +12,7 @@ from typing import Any
 
 from django.db import connections
 
+from django_backwave.store.database.execute_wrappers import temporary_execute_wrapper
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import clock
 
@@ -68,7 +69,7 @@ class WriteThrottle:
             return
         self._locked_at, self._waited = None, 0.0
         try:
-            with connections[self._using].execute_wrapper(self._time_statement):
+            with temporary_execute_wrapper(connections[self._using], self._time_statement):
                 yield
         finally:
             self._pause_seconds = 0.0

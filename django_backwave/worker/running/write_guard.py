@@ -21,7 +21,7 @@ from django_backwave import conf, mistakes, shards
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import NotAtomic
 from django_backwave.store.database import isolation
-from django_backwave.store.database.execute_wrappers import install_execute_wrapper
+from django_backwave.store.database.execute_wrappers import install_execute_wrapper, temporary_execute_wrapper
 from django_backwave.worker.database.connections import connections_of_all_threads
 from django_backwave.worker.database.sql_text import render_sql, split_statements
 
@@ -172,7 +172,7 @@ def writing_only_to(using: str, name: str) -> Iterator[None]:
         with ExitStack() as stack:
             for alias in () if home == using else {home, DEFAULT_DB_ALIAS} - {using}:
                 stack.enter_context(
-                    connections[alias].execute_wrapper(transaction.refuse_write_to_other_database)
+                    temporary_execute_wrapper(connections[alias], transaction.refuse_write_to_other_database)
                 )
             yield
     finally:
