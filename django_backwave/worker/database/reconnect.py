@@ -56,6 +56,29 @@ def replace_connection(using: str) -> None:
         _close_quietly(old)
 
 
+def end_session(using: str) -> None:
+    """Make sure that this thread's next query gets a new session. An in-memory database keeps its content."""
+    connection: Any = connections[using]
+    if connection.vendor == "sqlite" and connection.is_in_memory_db():
+        _reconnect_in_memory_database(connection)
+    else:
+        drop_connection(using)
+
+
+def _reconnect_in_memory_database(connection: Any) -> None:
+    """Open the new connection first, because an in-memory database ends with its last connection."""
+    old = _detach_raw_connection(connection)
+    try:
+        connection.connect()
+        if "cache=shared" not in str(connection.settings_dict["NAME"]):
+            old.backup(connection.connection)  # each connection has a database of its own
+    except Exception:  # a receiver of ``connection_created`` may raise anything
+        _close_quietly(_detach_raw_connection(connection))
+        connection.connection = old
+    else:
+        _close_quietly(old)
+
+
 def _detach_raw_connection(connection: Any) -> Any:
     """Remove the raw connection from Django's wrapper, and return it."""
     raw, connection.connection = connection.connection, None

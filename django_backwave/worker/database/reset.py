@@ -22,7 +22,7 @@ from django_backwave.worker.database import (
     slot_connections,
 )
 from django_backwave.worker.database import connections as known
-from django_backwave.worker.database.reconnect import replace_connection
+from django_backwave.worker.database.reconnect import end_session, replace_connection
 
 logger = get_logger("worker")
 
@@ -90,8 +90,10 @@ class ConnectionReset:
         # After a failure with a database error, replace the connection even if it still responds. It may lead
         # to a demoted, read-only primary, on which every later job would fail too.
         is_suspect = failed and connection.errors_occurred
-        if not _passes_check(_is_ready_for_next_job, connection) or is_unreusable:
+        if not _passes_check(_is_ready_for_next_job, connection):
             known.drop_connection(connection.alias)
+        elif is_unreusable:
+            end_session(connection.alias)
         elif not is_suspect and self._should_close(connection):
             connection.close()
         elif is_suspect or known.needs_replacement(connection) or _has_reached_max_age(connection):

@@ -11,7 +11,8 @@ from django.db import connection, connections
 from psycopg.sql import SQL, Identifier
 
 from django_backwave import JobState, mistakes
-from django_backwave.worker.database import session_changes, sql_text
+from django_backwave.worker.database import sql_text
+from django_backwave.worker.database.session_sql import changes_session
 from django_backwave.worker.database.sql_text import split_statements
 from django_backwave.worker.running.write_guard import writing_only_to
 from tests.app.models import Entry
@@ -60,7 +61,7 @@ def test_a_session_change_is_found_among_random_comments_and_quotes(vendor):
         earlier = " ".join(generator.choices(list(pieces), k=3))
         sql = "SELECT {} ;{}CREATE{}TEMPORARY TABLE t".format(earlier, *generator.choices(blanks, k=2))
 
-        assert session_changes._changes_session(sql, None, database), sql
+        assert changes_session(sql, None, database), sql
 
 
 @pytest.mark.django_db(transaction=True)
@@ -74,7 +75,7 @@ def test_the_values_of_a_bulk_statement_are_not_parsed():
         connection.cursor() as cursor,
     ):
         cursor.execute(sql.encode())
-        assert not session_changes._changes_session(sql, None, connection)
+        assert not changes_session(sql, None, connection)
 
 
 @pytest.mark.parametrize("opening", ["'", '"', "/*", "$a$", "--"])
