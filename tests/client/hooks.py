@@ -7,6 +7,8 @@ from contextvars import ContextVar
 
 from django.utils import translation
 
+from tests.app.models import Entry
+
 LOG = []
 TENANT = ContextVar("TENANT", default="nobody")
 NOT_CALLABLE = 7
@@ -128,3 +130,19 @@ def swallows(context):
 
 def no_manager(context):
     return 7
+
+
+def queries_when_called(context):
+    Entry.objects.exists()
+
+
+@contextmanager
+def queries_at_entry(context):
+    Entry.objects.exists()
+    yield
+
+
+@contextmanager
+def queries_at_exit(context):
+    yield
+    Entry.objects.exists()

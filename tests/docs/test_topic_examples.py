@@ -1,6 +1,7 @@
 """The short examples of the topic pages are run as they stand there, and do what their pages say."""
 
 import sys
+from contextvars import ContextVar
 from datetime import timedelta
 from importlib.util import module_from_spec, spec_from_file_location
 from unittest.mock import Mock, patch
@@ -10,7 +11,7 @@ import pytest
 from django.contrib.auth.models import User
 from django.core.mail import send_mail
 from django.db import transaction
-from django.utils import timezone
+from django.utils import timezone, translation
 
 from django_backwave import JobState, conf, job, schedule, send_event
 from django_backwave.checks import check_settings
@@ -286,3 +287,50 @@ def test_the_documented_tests_of_an_enqueue_and_an_outage_pass(import_code, mail
 
     shop.test_only_a_receipt_is_enqueued(db)
     shop.test_a_long_outage_makes_a_dead_letter(run_jobs)
+
+
+HANDLERS_OF_A_TENANT = """
+def headers(task):
+    return {"tenant": Tenant.objects.get().pk}
+
+@job
+def plain():
+    return current_tenant.get().cents
+
+@job
+async def asynchronous():
+    return current_tenant.get().cents
+"""
+
+
+@pytest.mark.parametrize("handler", ["plain", "asynchronous"])
+def test_the_hook_that_queries_serves_both_kinds_of_handler(import_code, settings, order, handler):
+    hook = example("handlers", "class InTenant")
+    shop = import_code(hook, HANDLERS_OF_A_TENANT, Tenant=Account, current_tenant=ContextVar("tenant"))
+    settings.BACKWAVE = {"ON_ENQUEUE": [f"{shop.__name__}.headers"], "AROUND": [f"{shop.__name__}.InTenant"]}
+    result = getattr(shop, handler).enqueue()
+
+    run_jobs()
+
+    result.refresh()
+    assert result.return_value == order.cents
+
+
+ATOMIC_HANDLER_WITH_CALLBACK = """
+@job(atomic=True)
+def book():
+    languages.append(translation.get_language())
+    transaction.on_commit(lambda: languages.append(translation.get_language()))
+"""
+
+
+def test_the_callback_of_an_atomic_job_runs_without_the_hooks_language(import_code, settings):
+    shop = import_code(example("handlers", "def in_language"), ATOMIC_HANDLER_WITH_CALLBACK, languages=[])
+    hooks = {"ON_ENQUEUE": "headers", "AROUND": "in_language"}
+    settings.BACKWAVE = {key: [f"{shop.__name__}.{name}"] for key, name in hooks.items()}
+    with translation.override("de"):
+        shop.book.enqueue()
+
+    run_jobs()
+
+    assert shop.languages == ["de", settings.LANGUAGE_CODE]

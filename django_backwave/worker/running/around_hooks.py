@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections
 
 from django_backwave.client import hooks
@@ -22,6 +23,12 @@ from django_backwave.store.database.open_transactions import is_testcase_block
 from django_backwave.worker.running.errors import unwrap_group
 
 logger = get_logger("worker")
+
+_HOOK_ON_LOOP_NOTE = (
+    "Around an async handler, a hook in BACKWAVE['AROUND'] runs on the event loop, where it can't query. "
+    "Let the hook return a context manager that is both sync and async, and query in its __aenter__() and "
+    '__aexit__() with await. See "A hook that queries" in docs/handlers.md.'
+)
 
 
 def call_with_hooks[T](around: Sequence[hooks.Hook], context: JobContext, function: Callable[[], T]) -> T:
@@ -58,15 +65,19 @@ async def acall_with_hooks[T](
     """The async version of ``call_with_hooks``."""
     returned: list[T] = []
     raised: BaseException | None = None
+    has_called_handler = False
     try:
         async with AsyncExitStack() as stack:
             try:
                 await _enter_hooks(stack, around, context)
+                has_called_handler = True
                 returned.append(await function())
             except BaseException as error:
                 raised = error
                 raise
     except BaseException as error:
+        if isinstance(error, SynchronousOnlyOperation) and not (has_called_handler and error is raised):
+            error.add_note(_HOOK_ON_LOOP_NOTE)
         if error is raised or not _dismiss_hook_error(error, raised, context):
             raise
     if raised is not None:

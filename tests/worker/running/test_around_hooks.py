@@ -17,6 +17,7 @@ from django_backwave.core.outcome import Cancelled, Failed, Snoozed, Succeeded
 from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
+from tests.app.models import Entry
 from tests.client import hooks
 from tests.core.driver_harness import make_claimed
 
@@ -106,6 +107,24 @@ def test_async_hook_around_a_sync_handler_fails_the_attempt(run_attempt):
     assert "'tests.client.hooks.asynchronous'" in outcome.error.message
     assert "cannot surround a plain function" in outcome.error.message
     assert log == []
+
+
+@pytest.mark.parametrize("name", ["queries_when_called", "queries_at_entry", "queries_at_exit"])
+def test_error_of_a_hook_that_queries_on_the_event_loop_names_the_remedy(run_attempt, name):
+    outcome, _ = run_attempt(note_tenant_async, name)
+
+    assert outcome.error.class_path.endswith("SynchronousOnlyOperation")
+    assert "a context manager that is both sync and async" in outcome.error.traceback
+
+
+def test_hooks_are_not_blamed_for_a_query_of_the_async_handler(run_attempt):
+    async def handler():
+        Entry.objects.exists()
+
+    outcome, _ = run_attempt(handler, "outer")
+
+    assert outcome.error.class_path.endswith("SynchronousOnlyOperation")
+    assert "AROUND" not in outcome.error.traceback
 
 
 def failing():
