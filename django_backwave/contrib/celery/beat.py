@@ -18,9 +18,26 @@ from django_backwave.features.schedules.declared import schedule
 refused: dict[str, str] = {}
 
 
+class _SendFailed(BaseException):
+    """Carries an error past ``apply_entry()``, which would only log an ``Exception``."""
+
+    def __init__(self, error: Exception) -> None:
+        self.error = error
+
+
+class _RaisingScheduler(Scheduler):  # type: ignore[misc]
+    """A scheduler whose ``apply_entry()`` raises ``_SendFailed`` if the task can't be sent."""
+
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return super().apply_async(*args, **kwargs)
+        except Exception as error:
+            raise _SendFailed(error) from error
+
+
 def _make_scheduler() -> Any:
     """Return a scheduler with the app's entries, and with Celery's default entry for expired results."""
-    scheduler = Scheduler(project.app(), schedule={})
+    scheduler = _RaisingScheduler(project.app(), schedule={})
     scheduler.install_default_entries(scheduler.schedule)
     return scheduler
 
@@ -34,7 +51,15 @@ def send(context: JobContext, name: str) -> None:
     # Use a custom option, because the option "headers" would collide with the headers that the task's
     # route or class sets.
     entry.options = {**entry.options, SENDER_OPTION: str(context.job_id)}
-    scheduler.apply_async(entry, advance=False)
+    if isinstance(headers := entry.options.get("headers"), dict):
+        entry.options["headers"] = headers.copy()  # or Sentry would write its check-in into the settings
+    try:
+        scheduler.apply_entry(entry)  # Sentry's cron monitors wrap this method
+    except _SendFailed as failure:
+        error = failure.error
+    else:
+        return
+    raise error  # outside the ``except``, so that the error keeps its own context
 
 
 def _to_cron_or_interval(beat_schedule: Any) -> str | timedelta:

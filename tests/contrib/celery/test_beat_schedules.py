@@ -13,7 +13,7 @@ from django_backwave.client import registry
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.core.celery import BEAT_JOB, SENDER_HEADER
 from django_backwave.features.schedules import declared as declarations
-from django_backwave.models import Job
+from django_backwave.models import Attempt, Job
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import admin_url, staff_client
 from tests.features.schedules.support import HOUR, declare_task_schedule, run_schedulers_for, start_scheduler
@@ -100,11 +100,20 @@ def test_entry_headers_are_sent_and_is_same_work_as_ignores_the_sender_header(ru
     assert message.is_same_work_as(message._replace(headers=message.headers | {SENDER_HEADER: "another"}))
 
 
+def test_a_failed_send_fails_the_schedules_job_with_its_own_error(run_beat_entry, caplog):
+    run_beat_entry("add", "too few arguments")
+
+    [attempt] = Attempt.objects.all()
+    assert (attempt.outcome, attempt.error_class) == ("failed", "celery.beat.SchedulingError")
+    assert "_SendFailed" not in attempt.traceback
+    assert "Message Error" not in caplog.text
+
+
 @pytest.fixture
 def emulate_celery_5_5_beat(monkeypatch):
     """Send entries as Celery 5.5 does, which passes no headers of its own."""
 
-    def apply_async(self, entry, advance):
+    def apply_async(self, entry, producer, advance):
         self.app.tasks[entry.task].apply_async(entry.args, entry.kwargs, **entry.options)
 
     monkeypatch.setattr(Scheduler, "apply_async", apply_async)

@@ -1,6 +1,7 @@
 """Tasks under the Celery integrations of Sentry and OpenTelemetry."""
 
-from collections import Counter
+import json
+from collections import Counter, defaultdict
 from datetime import timedelta
 
 import pytest
@@ -9,11 +10,14 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+from django_backwave.core.celery import BEAT_JOB
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.contrib.support import sentry_events
 from tests.monitoring.support import exception_type
 from tests.support import processes
+from tests.support.factories import ready_job
+from tests.worker.support import reload_job
 
 pytestmark = [pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
 
@@ -51,6 +55,31 @@ def test_sentry_has_one_event_for_each_task_that_fails_unexpectedly(tasks, pool)
     got = Counter((each.get("tags", {}).get("backwave.job.id"), exception_type(each)) for each in found)
     assert got == Counter((jobs[sent.id], kind) for sent, kind in failing.items())
     assert Job.objects.count() == len(jobs)  # Sentry's headers don't make a retry another job
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("celery_folder")
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_beat_entries_check_in_with_sentry_and_leave_nothing_to_the_next_job(pool):
+    for entry in ("report", "broken"):
+        ready_job(now=None, name=BEAT_JOB, payload=json.dumps({"args": [entry], "kwargs": {}}))
+    next_job = ready_job(now=None, name="describe_leftovers")
+
+    settings = {"DJANGO_SETTINGS_MODULE": "tests.contrib.celery.sentry_cron_settings"}
+    process = processes.run_command("backwave_worker", "--drain", "-c", "1", "-P", pool, **settings)
+
+    check_ins = defaultdict(list)
+    for each in sentry_events(process):
+        check_ins[each["monitor_slug"], each["check_in_id"]].append(each["status"])
+    assert sorted((slug, statuses) for (slug, _), statuses in check_ins.items()) == [
+        ("broken", ["in_progress", "error"]),
+        ("report", ["in_progress", "ok"]),
+    ], process
+    leftovers = reload_job(next_job).output
+    beat_traces = {each["contexts"]["trace"]["trace_id"] for each in sentry_events(process)}
+    assert leftovers["trace"].partition("-")[0] not in beat_traces
+    assert leftovers["headers"] == {"colour": "red"}
 
 
 @pytest.mark.django_db
