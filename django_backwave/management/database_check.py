@@ -27,6 +27,7 @@ from django_backwave.worker.database.sessions import (
     configure_worker_connection,
     detect_pooler_info,
 )
+from django_backwave.worker.gevent_errors import gevent_advice
 
 logger = get_logger("worker")
 
@@ -133,6 +134,8 @@ def _unreachable_as_command_error(using: str) -> Iterator[None]:
             yield
     except DatabaseError as error:
         remedy = ". End the process or the transaction that holds the lock." if is_lock_timeout(error) else ""
+        if advice := gevent_advice(error):
+            remedy = f"\n{advice}"
         raise CommandError(
             f"Database {using!r} cannot be reached: {one_line_message(error)}{remedy}"
         ) from error

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
 from django_backwave.worker import startup_context
+from django_backwave.worker.gevent_errors import annotate_gevent_errors
 
 #: The Sentry trace that the worker's own threads continue. It is marked as not sampled.
 UNSAMPLED_TRACE_ID = "bac" * 10 + "00"
@@ -18,7 +19,7 @@ def untraced_thread(name: str, body: Callable[[], None]) -> threading.Thread:
         # Apply the project's context variables, because some of these threads call the project's code, for
         # example to build a schedule's arguments.
         startup_context.current.apply()
-        with ExitStack() as stack:
+        with annotate_gevent_errors(), ExitStack() as stack:
             with suppress(Exception):  # an incompatible tracing library must not stop a worker
                 _suppress_tracing(stack)
             body()
