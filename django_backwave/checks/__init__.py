@@ -24,6 +24,7 @@ def _register_lazy_check(
 
 check_alerts = _register_lazy_check("check_alerts", "alerts")
 check_celery = _register_lazy_check("check_celery", "celery")
+check_charsets = _register_lazy_check("check_charsets", "databases", Tags.database)
 check_databases = _register_lazy_check("check_databases", "databases")
 check_deployment = _register_lazy_check("check_deployment", "deployment", deploy=True)
 check_handlers = _register_lazy_check("check_handlers", "handlers")

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
 from django.core.checks import run_checks
-from django.db import connections
+from django.db import DatabaseError, connections
 
 from django_backwave.checks import (
+    check_charsets,
     check_databases,
     check_deployment,
     check_options,
     check_row_locks,
 )
 from django_backwave.compat import TASKS_PACKAGE
+from django_backwave.models import Job
+from tests.support.factories import ready_job
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
@@ -105,6 +109,33 @@ def test_a_server_without_skip_locked_is_an_error(monkeypatch):
 @pytest.mark.django_db
 def test_row_lock_check_passes_on_the_test_database():
     assert check_row_locks(databases=["default"]) == []
+
+
+@pytest.mark.only_on("mysql")
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    ("charset", "sql_mode", "expected"),
+    [
+        ("utf8", "NO_ENGINE_SUBSTITUTION", ["W048"]),
+        ("utf8", "TRADITIONAL", []),
+        ("utf8mb4", "NO_ENGINE_SUBSTITUTION", []),
+    ],
+)
+def test_the_charset_is_reported_only_if_emoji_are_lost_silently(charset, sql_mode, expected):
+    original = connections["default"]
+    changed = connections["default"] = original.copy()
+    changed.settings_dict["OPTIONS"] |= {"charset": charset, "sql_mode": sql_mode}
+    try:
+        messages = run_checks(tags=["database"], databases=["default"])
+        assert check_charsets(databases=None) == []
+        with suppress(DatabaseError):
+            ready_job(payload='{"args": ["🎉"], "kwargs": {}}')
+    finally:
+        changed.close()
+        connections["default"] = original
+
+    assert [each for each in check_ids(messages) if not each.startswith("mysql.")] == expected
+    assert (["????"] in [each.payload["args"] for each in Job.objects.all()]) is bool(expected)
 
 
 def test_wrong_options_of_our_backend_are_errors(settings):

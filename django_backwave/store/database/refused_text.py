@@ -50,6 +50,16 @@ def may_lack_characters(using: str) -> bool:
     return bool(connection.vendor != "sqlite")
 
 
+def replaces_emoji_silently(using: str) -> bool:
+    """Whether MySQL stores question marks for characters of four bytes. In strict mode it refuses them."""
+    connection: Any = connections[using]
+    if connection.vendor != "mysql" or connection.sql_mode & {"STRICT_TRANS_TABLES", "STRICT_ALL_TABLES"}:
+        return False
+    with connection.temporary_connection() as cursor:
+        cursor.execute("SELECT @@character_set_client, @@character_set_connection")
+        return not {"utf8", "utf8mb3"}.isdisjoint(cursor.fetchone())
+
+
 def is_text_refused(error: BaseException) -> bool:
     """Whether the database refused a value, and not a row that breaks a constraint."""
     return is_data_rejected(error) and not isinstance(error, IntegrityError)
