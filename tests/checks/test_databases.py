@@ -116,7 +116,7 @@ def test_row_lock_check_passes_on_the_test_database():
 @pytest.mark.parametrize(
     ("charset", "sql_mode", "expected"),
     [
-        ("utf8", "NO_ENGINE_SUBSTITUTION", ["W048"]),
+        ("utf8", "NO_ENGINE_SUBSTITUTION", ["W047"]),
         ("utf8", "TRADITIONAL", []),
         ("utf8mb4", "NO_ENGINE_SUBSTITUTION", []),
     ],
