@@ -15,6 +15,7 @@ from django_backwave import conf
 from django_backwave.client.payload import short_repr, to_plain_json
 from django_backwave.compat import AnyTask, Task
 from django_backwave.core.bounds import HEADERS_SIZE
+from django_backwave.core.error_chains import add_error_note
 from django_backwave.core.jsontext import encode_json
 from django_backwave.exceptions import InvalidJob
 
@@ -162,5 +163,7 @@ def annotate_hook_errors(hook: Hook) -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        error.add_note(f"It was raised by the hook {hook.path!r} in BACKWAVE['AROUND'], before the handler.")
+        add_error_note(
+            error, f"It was raised by the hook {hook.path!r} in BACKWAVE['AROUND'], before the handler."
+        )
         raise

@@ -7,6 +7,8 @@ from functools import partial
 from traceback import walk_tb
 from typing import Any
 
+from django_backwave.core.error_chains import walk_error_chain
+
 #: Frames with these flags are not cleared on Python 3.12, where that would close a suspended generator or
 #: coroutine. Later versions raise an error instead.
 _SKIPPED_CODE_FLAGS = (
@@ -27,14 +29,7 @@ class BoundHandler(partial[Any]):
 
 def clear_package_frames(error: BaseException) -> None:
     """Clear this package's frames in an exception, its causes and its group members. Keep all others."""
-    seen: set[int] = set()
-    left: list[BaseException | None] = [error]
-    while left:
-        if (each := left.pop()) is None or id(each) in seen:
-            continue
-        seen.add(id(each))
-        left += [each.__cause__, each.__context__]
-        left += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+    for each in walk_error_chain(error):
         for frame, _ in walk_tb(each.__traceback__):
             is_in_package = str(frame.f_globals.get("__name__")).startswith("django_backwave.")
             if is_in_package and not frame.f_code.co_flags & _SKIPPED_CODE_FLAGS:
