@@ -1,13 +1,16 @@
 """A keyword that a decorator takes for itself is accepted, and any other unknown keyword is not."""
 
+import inspect
+from datetime import timedelta
 from functools import wraps
 
 import pytest
 from django.db import transaction
 
-from django_backwave import job
+from django_backwave import JobState, Retry, job
 from django_backwave.client import registry
 from django_backwave.exceptions import InvalidArguments
+from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs
 
 pytestmark = pytest.mark.django_db
@@ -95,3 +98,131 @@ def test_assert_enqueued_compares_the_decorators_keyword():
     assert_enqueued(task, order_id=7, tenant="acme")
     assert_not_enqueued(task, 7, tenant="beta")
     assert_not_enqueued(task, 8)
+
+
+def reading(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        kwargs.get("tenant")
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def reading_in_a_coroutine(function):
+    @wraps(function)
+    async def wrapper(*args, **kwargs):
+        kwargs.get("tenant")
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def reading_bound_arguments(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        inspect.signature(function).bind(*args, **kwargs).arguments.get("tenant")
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def retrying_every_error(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        try:
+            return function(*args, **kwargs)
+        except Exception as error:
+            raise Retry(1) from error
+
+    return wrapper
+
+
+def ship_in_a_step(context, order_id):
+    return context.step("ship", ship, order_id)
+
+
+@pytest.mark.parametrize(
+    ("function", "options"),
+    [
+        (reading(ship), {}),
+        (reading(ship), {"atomic": True}),
+        (reading(ship_in_a_step), {"takes_context": True, "steps": ["ship"]}),
+        (reading_in_a_coroutine(ship), {}),
+        (reading_bound_arguments(ship), {}),
+        (retrying_every_error(reading(ship)), {}),
+    ],
+)
+def test_keyword_that_a_decorator_only_reads_puts_the_job_back(function, options):
+    job(function, max_attempts=1, **options).enqueue(7, tenant="acme")
+
+    assert [run.outcome for run in run_jobs(raise_errors=False)] == ["unroutable"]
+    row = Job.objects.get()
+    assert (row.state, row.failures) == (JobState.READY, 0)
+    assert row.cause.endswith("got an unexpected keyword argument 'tenant'")
+
+
+def ship_for_tenant(order_id, tenant):
+    return tenant
+
+
+def test_job_with_a_rejected_keyword_runs_once_the_handler_has_it(monkeypatch):
+    result = job(reading(ship), name="ship", max_attempts=1).enqueue(7, tenant="acme")
+    run_jobs(raise_errors=False)
+    monkeypatch.setattr(registry._registry, "_tasks", {})
+    job(reading(ship_for_tenant), name="ship")
+
+    run_jobs(until=timedelta(minutes=5))
+
+    assert Job.objects.get(pk=result.id).output == "acme"
+
+
+def test_job_with_a_rejected_keyword_is_quarantined_after_the_grace(settings):
+    settings.BACKWAVE = {"UNROUTABLE_GRACE": 10}
+    job(reading(ship)).enqueue(7, tenant="acme")
+
+    run_jobs(until=timedelta(minutes=5), raise_errors=False)
+
+    assert Job.objects.get().state == JobState.QUARANTINED
+
+
+def call_itself_with_tenant(order_id):
+    call_itself_with_tenant(order_id, tenant="acme")
+
+
+def auditing_with_a_wrong_keyword(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        tenant = kwargs.pop("tenant")
+        function(*args, **kwargs)
+        reading(function, tenant=tenant)
+
+    return wrapper
+
+
+def adding_a_wrong_keyword(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        kwargs["customer"] = kwargs.pop("tenant")
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        popping_a_literal(call_itself_with_tenant),
+        auditing_with_a_wrong_keyword(ship),
+        adding_a_wrong_keyword(ship),
+    ],
+    ids=["in the body", "after the body", "from the decorator"],
+)
+def test_wrong_keyword_in_the_projects_own_call_is_a_failure(function):
+    job(function, max_attempts=1).enqueue(7, tenant="acme")
+
+    run_jobs(raise_errors=False)
+
+    row = Job.objects.get()
+    assert row.state == JobState.DEAD_LETTERED
+    assert "unexpected keyword argument" in row.cause

@@ -1,0 +1,43 @@
+"""Recognizes a call that failed because a decorator passed on a keyword which the handler lacks.
+
+A keyword that a decorator names is accepted before the call, because the decorator may take it for itself.
+Only the call shows whether the decorator merely reads it, and so whether the job needs a newer handler.
+"""
+
+import inspect
+import re
+from traceback import walk_tb
+
+from django_backwave.client import registry
+from django_backwave.client.arguments.type_tags import parse_payload
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.core.error_chains import walk_error_chain
+from django_backwave.store.database.errors import safe_message
+
+#: Python's message begins with the function's name. That of ``Signature.bind()`` has no name.
+_REJECTION = re.compile(r"(?:(?P<function>\S+)\(\) )?got an unexpected keyword argument '(?P<keyword>\w+)'")
+
+
+class KeywordRejected(Exception):
+    """The handler has not begun, because it lacks one of the job's keywords. The job is unroutable."""
+
+
+def raise_if_keyword_rejected(error: BaseException, task: BackWaveTask, payload: str) -> None:
+    """Raise KeywordRejected if the error of a decorated handler means that the job doesn't fit it."""
+    handler = inspect.unwrap(task.func)
+    if not (isinstance(error, Exception) and handler is not task.func and inspect.isfunction(handler)):
+        return
+    errors = list(walk_error_chain(error))  # a decorator may have raised its own error for the TypeError
+    if any(frame.f_code is handler.__code__ for each in errors for frame, _ in walk_tb(each.__traceback__)):
+        return  # the handler's body has begun
+    for each in errors:
+        found = _REJECTION.match(safe_message(each)) if type(each) is TypeError else None
+        if (
+            found is not None
+            and found["function"] in (None, handler.__qualname__)
+            and found["keyword"] in registry.decorator_keywords(task.func, parse_payload(payload).kwargs)
+        ):
+            raise KeywordRejected(
+                f"the arguments do not fit {task.module_path}: "
+                f"got an unexpected keyword argument {found['keyword']!r}"
+            ) from error
