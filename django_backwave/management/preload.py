@@ -34,6 +34,7 @@ _MODULES = (
     # Modules that functions and the hooks of add_ons.py import when they are called.
     "client.duplicate_warning",
     "client.key_results",
+    "client.start_estimate",
     "client.waits",
     "features.logs.reads",
     "features.schedules.store.operate",

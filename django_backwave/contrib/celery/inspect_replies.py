@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from celery.worker.control import registered
 from django.db.models import QuerySet
 
+from django_backwave.client.start_estimate import estimate_start
 from django_backwave.conf import jobs_database
 from django_backwave.contrib.celery import project
 from django_backwave.contrib.celery.messages import Message
@@ -50,7 +51,10 @@ def _claimed_tasks(context: _WorkerReplyContext) -> list[tuple[str, dict[str, An
 
     def active_task_info(job: Job) -> dict[str, Any]:
         # ``started_at`` stays empty until the worker's next heartbeat, so estimate the start until then.
-        since = job.started_at or max(filter(None, (first_at[job.pk], job.due_at)))
+        earliest = max(filter(None, (first_at[job.pk], job.due_at)))
+        since = job.started_at or estimate_start(
+            job, earliest=earliest, worker_seen_at=context.worker.seen_at
+        )
         acks_late = project.app().tasks[job.name].acks_late
         return {
             "time_start": since.timestamp(),

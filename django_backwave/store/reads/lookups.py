@@ -11,6 +11,7 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import Exists, OuterRef, Q
 
+from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
@@ -26,13 +27,20 @@ MAX_WORKERS = 5_000
 #: A worker counts as dead if it has not updated its row for this long, which is three update intervals.
 MAX_SILENCE_SECONDS = 30.0
 
+#: A handler may begin while a heartbeat is under way, and so up to this long before the times that it writes.
+HEARTBEAT_MARGIN_SECONDS = 10.0
+
 
 class JobRecord(NamedTuple):
-    """A job with its attempts, oldest first, and its tags."""
+    """A job with its attempts, oldest first, and its tags.
+
+    ``worker_seen_at`` is only read for a running job whose start has to be estimated.
+    """
 
     job: Job
     attempts: list[Attempt]
     tags: list[Tag]
+    worker_seen_at: datetime | None = None
 
 
 def find_record(job_id: UUID, *, using: str) -> JobRecord | None:
@@ -58,7 +66,24 @@ def build_records(jobs: Sequence[Job], *, using: str) -> dict[UUID, JobRecord]:
         found[attempt.job_id].attempts.append(attempt)
     for tag in _select_tags([job.pk for job in jobs if vars(job)["a_tag"] is not None], using=using):
         found[tag.job_id].tags.append(tag)
+    if without_start := [job for job in jobs if job.state == JobState.RUNNING and job.started_at is None]:
+        for pk, seen_at in _read_workers_seen_at(without_start, using=using).items():
+            found[pk] = found[pk]._replace(worker_seen_at=seen_at)
     return found
+
+
+def _read_workers_seen_at(jobs: Sequence[Job], *, using: str) -> dict[UUID, datetime]:
+    """Return when each running job's worker last wrote its row. Makes no query for jobs that were just due.
+
+    Their due time is as good an estimate of the start as the worker's row would give.
+    """
+    recently = clock.add_seconds(clock.read_host_clock(using), -HEARTBEAT_MARGIN_SECONDS)
+    delayed = [job for job in jobs if to_utc(job.due_at) < recently]
+    if not delayed:
+        return {}
+    workers = Worker.objects.using(using).filter(pk__in={job.worker for job in delayed})
+    seen_at = {worker.name: worker.seen_at for worker in workers.only("seen_at").readable()}
+    return {job.pk: seen_at[job.worker] for job in delayed if job.worker in seen_at}
 
 
 @compiled.cached_statement
