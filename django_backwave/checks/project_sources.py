@@ -85,7 +85,9 @@ def _read_package(name: str, root: Path, *, skips: Callable[[Path], bool]) -> It
 def find_modules_using_decorator(sources: Mapping[str, str], package: str, decorator: str) -> list[str]:
     """Return the modules whose source uses a package's decorator without a ``backend=`` argument."""
     imports = re.compile(rf"^from {package}[\w.]* import (\([^)]*|.*)\b{decorator}\b(?! as)", re.MULTILINE)
-    uses = re.compile(rf"^@{decorator}\b(?!.*backend=)", re.MULTILINE)
+    # The arguments may span several lines, up to the next decorator or the function.
+    arguments = r"(?:(?!^(?:@|def |async def )).)*?"
+    uses = re.compile(rf"^@{decorator}\b(?!{arguments}backend\s*=)", re.MULTILINE | re.DOTALL)
     return [
         module
         for module, text in sources.items()

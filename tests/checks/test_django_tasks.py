@@ -62,6 +62,25 @@ def test_task_in_the_settings_package_gives_w001_until_modules_lists_it(
     assert modules_in_w001() == []
 
 
+@pytest.mark.parametrize(
+    ("definitions", "is_reported"),
+    [
+        ('@task(\n    backend="inline",\n)\ndef pay(): ...', False),
+        ('@task(\n    priority=int("1"),\n\n    backend = "inline",\n)\nasync def pay(): ...', False),
+        ('@task(\n    priority=1,\n)\ndef pay():\n    send(backend="smtp")', True),
+        ('@task\n@cached(backend="redis")\ndef pay(): ...', True),
+        ('@task\nasync def pay(): ...\n@task(backend="inline")\ndef ship(): ...', True),
+    ],
+)
+def test_task_that_names_its_backend_on_any_line_gives_no_w001(
+    make_project, tmp_path, definitions, is_reported
+):
+    make_project("mysite_x.settings")
+    (tmp_path / "mysite_x" / "tasks.py").write_text(f"from {TASKS_PACKAGE} import task\n\n{definitions}\n")
+
+    assert modules_in_w001() == (["mysite_x.tasks"] if is_reported else [])
+
+
 def test_root_is_not_searched_if_the_settings_are_in_it(make_project):
     make_project("mysite_x_settings", "tasks.py", "scripts_x/tasks.py")
 
