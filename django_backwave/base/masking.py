@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any
+from typing import Any, cast
 from urllib.parse import quote, quote_plus
 
 from django_backwave.core.jsontext import SECRET_PLACEHOLDER
@@ -64,9 +64,15 @@ def mask_formatted_tracebacks() -> None:
     @wraps(original_format)
     def format_record(self: logging.Formatter, record: logging.LogRecord) -> str:
         # This covers a subclass with a ``formatException()`` of its own, such as colorlog's.
-        if record.exc_info and any(seen_secrets.get() or ()):
-            record.exc_text = mask_secrets(record.exc_text or self.formatException(record.exc_info) or "")
-        return original_format(self, record)
+        if not (record.exc_info and any(seen_secrets.get() or ())):
+            return original_format(self, record)
+        if record.exc_text:
+            record.exc_text = mask_secrets(record.exc_text)
+            return original_format(self, record)
+        text = self.formatException(record.exc_info)
+        if isinstance(text, str):  # a JSON formatter may return a list, which it never appends to its line
+            record.exc_text = mask_secrets(text)
+        return original_format(cast(logging.Formatter, _FormatterWithEarlyTraceback(self)), record)
 
     @wraps(original_format_exception)
     def format_exception(self: logging.Formatter, *args: Any, **kwargs: Any) -> str:
@@ -75,6 +81,28 @@ def mask_formatted_tracebacks() -> None:
 
     logging.Formatter.format = format_record  # type: ignore[method-assign]
     logging.Formatter.formatException = format_exception  # type: ignore[method-assign]
+
+
+class _FormatterWithEarlyTraceback:
+    """Stands in for a formatter while its record has an ``exc_text`` that was set early, to mask it.
+
+    ``Formatter.format()`` sets ``exc_text`` only after ``formatMessage()``, which may clear ``exc_info`` so
+    that no traceback is appended to its line. Masking afterwards instead would miss a traceback that
+    ``formatMessage()`` puts into the line itself, and renders anew if ``exc_text`` is empty.
+    """
+
+    def __init__(self, formatter: logging.Formatter) -> None:
+        self._formatter = formatter
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._formatter, name)
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - the logging module's name
+        early_text = record.exc_text
+        line = self._formatter.formatMessage(record)
+        if not record.exc_info and record.exc_text is early_text:
+            record.exc_text = None
+        return line
 
 
 def _spellings(plain: str) -> Iterator[str]:

@@ -1,7 +1,10 @@
 """Each secret that an attempt has seen is masked in what is stored, and in the tracebacks that are logged."""
 
+import json
 import logging
+import traceback
 from importlib import import_module
+from io import StringIO
 
 import pytest
 
@@ -152,3 +155,75 @@ def test_formatter_that_renders_the_traceback_itself_prints_no_secret(define, ca
 
     assert "in colour: Secret(…)" in caplog.text
     assert MARKER not in caplog.text
+
+
+class JSONFormatter(logging.Formatter):
+    """Puts the traceback into its line, and clears `exc_info` so that it isn't appended too."""
+
+    def __init__(self, render_traceback):
+        super().__init__()
+        self.render_traceback = render_traceback
+
+    def formatMessage(self, record):  # noqa: N802 - the name is that of the logging module
+        error = record.exc_info and self.render_traceback(self, record)
+        record.exc_info = None
+        return json.dumps({"message": record.message, "error": error}, ensure_ascii=False)
+
+
+def log_secret_with(formatters, define, monkeypatch):
+    """Run a job that logs an error with a secret, and return what each formatter has written."""
+    handlers = [logging.StreamHandler(StringIO()) for _ in formatters]
+    for handler, formatter in zip(handlers, formatters, strict=True):
+        handler.setFormatter(formatter)
+    monkeypatch.setattr(logging.getLogger("shop"), "handlers", handlers)
+    define(
+        "import logging",
+        "try: raise ValueError(value.reveal())",
+        "except ValueError: logging.getLogger('shop').exception('no luck')",
+    ).enqueue(Secret(MARKER))
+    run_jobs()
+    return [handler.stream.getvalue() for handler in handlers]
+
+
+@pytest.mark.parametrize(
+    "render_traceback",
+    [
+        lambda formatter, record: formatter.formatException(record.exc_info),
+        lambda _, record: record.exc_text or "".join(traceback.format_exception(*record.exc_info)),
+    ],
+    ids=["formatException", "exc_text or its own text"],
+)
+def test_formatter_that_clears_the_exception_gets_nothing_appended(define, monkeypatch, render_traceback):
+    first, second = log_secret_with([JSONFormatter(render_traceback)] * 2, define, monkeypatch)
+
+    assert json.loads(first)["error"].endswith("ValueError: Secret(…)")
+    assert json.loads(second) == {"message": "no luck", "error": None}
+
+
+def test_formatter_may_render_a_traceback_as_a_list(define, monkeypatch):
+    formatter = JSONFormatter(lambda formatter, record: formatter.formatException(record.exc_info))
+    formatter.formatException = lambda info: [info[0].__name__]
+
+    [line] = log_secret_with([formatter], define, monkeypatch)
+
+    assert json.loads(line)["error"] == ["ValueError"]
+
+
+def test_later_handler_gets_the_masked_traceback_of_an_earlier_one(define, monkeypatch):
+    earlier, later = logging.Formatter(), logging.Formatter()
+    earlier.formatException = lambda info: f"in colour: {info[1]}"
+    later.format = lambda record: record.exc_text
+
+    assert log_secret_with([earlier, later], define, monkeypatch)[1] == "in colour: Secret(…)\n"
+
+
+@pytest.mark.parametrize("use", ["return {text}", "handler.enqueue({'a': 1, 2: text}.items())"])
+def test_value_in_our_error_is_masked_before_it_is_cut(define, use):
+    token = "tok_4eC39HqLyjWDarjtT1zdp7dcAbCdEfGh"
+    handler = define("text = 'x' * 40 + value.reveal() + 'y' * 40", use)
+    result = handler.using(max_attempts=1).enqueue(Secret(token))
+    run_jobs(raise_errors=False)
+
+    result.refresh()
+    assert "xSecret(…)y" in result.errors[0].traceback
+    assert token[:8] not in result.errors[0].traceback + result.cause
