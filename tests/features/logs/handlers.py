@@ -11,7 +11,7 @@ from pathlib import Path
 
 from asgiref.sync import sync_to_async
 
-from django_backwave import StepFailed, job
+from django_backwave import GiveUp, StepFailed, job
 from tests.app.models import Entry
 from tests.support.processes import append_line
 
@@ -75,6 +75,20 @@ def refunds_after_failed_step(context):
         return context.step("ship", says.func, "shipping", fails=True)
     except StepFailed:
         return context.step("refund", lambda: "refunded")
+
+
+def _refund_and_give_up(context):
+    raise GiveUp(refunds_after_failed_step.func(context))
+
+
+@job(takes_context=True, max_attempts=1, steps=["ship", "refund"])
+def gives_up_after_failed_step(context):
+    _refund_and_give_up(context)
+
+
+@job(takes_context=True, max_attempts=1, steps=["ship", "refund"], process=True)
+def gives_up_after_failed_step_in_a_runner(context):
+    _refund_and_give_up(context)
 
 
 @job

@@ -1,14 +1,18 @@
-"""A log handler that can't reach its server changes no outcome, loses no signal and stops no worker."""
+"""A log handler that raises changes no outcome, loses no signal and stops no worker."""
 
 import logging
 import os
 import signal
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
+from django.db import DatabaseError, connection, transaction
 
 from django_backwave import JobState
 from django_backwave.compat import task_finished
+from django_backwave.features.logs import capture
+from django_backwave.logs import get_logger
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.features.logs import handlers
@@ -101,8 +105,62 @@ def test_a_worker_keeps_running_after_a_dead_letter(error):
 
 
 @pytest.mark.process
-def test_a_supervisor_replaces_a_dead_worker():
-    with worker_without_mail("--processes", "1") as process:
+def test_any_error_of_a_log_handler_leaves_a_workers_outcomes_alone():
+    tasks = (handlers.gives_up_after_failed_step, handlers.gives_up_after_failed_step_in_a_runner)
+    results = [task.enqueue() for task in tasks]
+
+    with worker_without_mail("--drain", error="RuntimeError") as process:
+        assert process.wait() == 0, process
+
+    for result in results:
+        result.refresh()
+        assert (result.state, result.cause) == (JobState.DEAD_LETTERED, "GiveUp: refunded")
+    assert process.lines_with("Message: action=step_failed")
+
+
+def run_failing_query(_):
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT * FROM missing_log_table")
+
+
+def wrap_failing_query(record):
+    try:
+        run_failing_query(record)
+    except DatabaseError:
+        raise RuntimeError("the log can't be stored") from None
+
+
+@pytest.mark.parametrize("emit", [run_failing_query, wrap_failing_query])
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_database_error_of_a_log_handler_is_raised_only_in_a_transaction(mail_handler, emit, in_transaction):
+    mail_handler.emit.side_effect = emit
+
+    with (
+        capture.surviving_log_handler_errors(),
+        pytest.raises((DatabaseError, RuntimeError)) if in_transaction else nullcontext(),
+        transaction.atomic() if in_transaction else nullcontext(),
+    ):
+        get_logger("worker").error("action=anything")
+
+    assert mail_handler.emit.called
+
+
+def test_database_error_that_is_being_logged_is_not_taken_for_the_log_handlers(mail_handler, capsys):
+    mail_handler.emit.side_effect = RuntimeError("the chat is down")
+
+    with capture.surviving_log_handler_errors(), transaction.atomic():
+        try:
+            raise DatabaseError("the job's own error")
+        except DatabaseError:
+            get_logger("worker").error("action=anything")
+
+    assert "the chat is down" in capsys.readouterr().err
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("error", ["ConnectionRefusedError", "RuntimeError"])
+def test_a_supervisor_replaces_a_dead_worker(error):
+    with worker_without_mail("--processes", "1", error=error) as process:
         worker_name = process.wait_for("action=worker_started").partition("worker=")[2]
         os.kill(int(worker_name.split(":")[1]), signal.SIGKILL)
         process.wait_for("the mail server is down")

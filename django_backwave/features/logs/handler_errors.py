@@ -1,0 +1,58 @@
+"""Keeps the error of a log handler from interrupting the worker, or from changing a job's outcome."""
+
+import logging
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from django.db import Error, connections
+
+from django_backwave.base.masking import mask_secrets
+from django_backwave.core.error_chains import walk_error_chain
+from django_backwave.store.database.open_transactions import handler_has_transaction
+from django_backwave.worker.logger_guard import GUARDED_PREFIXES
+
+#: The errors that are only printed. Outside a worker, any other error may be meant to fail a test. OSError
+#: is an outage: with ``MAILERS``, Django's mail handler raises it while the mail server is down.
+_tolerated: type[Exception] = OSError
+
+
+@contextmanager
+def tolerating_all() -> Iterator[None]:
+    """Tolerate any ``Exception`` of a log handler, in all threads."""
+    global _tolerated
+    before, _tolerated = _tolerated, Exception
+    try:
+        yield
+    finally:
+        _tolerated = before
+
+
+def is_tolerated(error: Exception, record: logging.LogRecord, being_handled: BaseException | None) -> bool:
+    """Whether a log handler's error is only printed. That never applies to the project's own log calls.
+
+    ``being_handled`` is the exception in whose ``except`` block the record was logged, if any.
+    """
+    if not (isinstance(error, _tolerated) and record.name.startswith(GUARDED_PREFIXES)):
+        return False
+    # A failed query may have broken an open transaction, whose writes would then be lost in silence.
+    has_query_failed = any(isinstance(each, Error) for each in walk_error_chain(error, until=being_handled))
+    return not (has_query_failed and _has_open_transaction())
+
+
+def print_error(error: Exception, record: logging.LogRecord) -> None:
+    """Print a log handler's error and the record's message to standard error. Never raises."""
+    if logging.raiseExceptions:
+        # Standard error may be closed, or Celery may have redirected it to the same log handler.
+        with suppress(Exception):
+            # Unlike ``Handler.handleError()``, mask the text: the chain may include the job's own error.
+            report = "".join(traceback.format_exception(error))
+            sys.stderr.write(mask_secrets(f"--- Logging error ---\n{report}Message: {record.getMessage()}\n"))
+
+
+def _has_open_transaction() -> bool:
+    return any(
+        handler_has_transaction(connection.alias, ask_server=False)
+        for connection in connections.all(initialized_only=True)
+    )
