@@ -34,7 +34,9 @@ def test_forget_deletes_only_that_users_jobs(jobs, write_module, admin_user):
     jobs.record_arguments.using(tags=[("user", str(admin_user.pk))]).enqueue()
     other = jobs.record_arguments.enqueue("ben@example.com")
 
-    assert import_module(write_module(example_with("def forget"))).forget(admin_user, actor="ana") == {}
+    forget = import_module(write_module(example_with("def forget"))).forget
+
+    assert forget(admin_user, actor="ana") == ({}, set())
     assert str(Job.objects.get().pk) == other.id
 
 
@@ -62,11 +64,57 @@ def test_forget_clears_keys_and_notes_after_the_prune(jobs, erasure, ana, clock)
     assert not Job.objects.exists()
     jobs.record_arguments.using(key=f"reminder:{ana.email}").enqueue()
 
-    assert erasure.forget(ana, actor="ben") == {}
+    left, to_review = erasure.forget(ana, actor="ben")
 
     assert columns_with_marker() == {"auth_user.email", "key.key"}
     kept = {f"welcome:jo{ana.email}", f"welcome:{ana.email}.au"}
     assert set(Key.objects.exclude(key="").values_list("key", flat=True)) == kept
+    assert left == {}
+    assert to_review == set(Key.objects.filter(key__in=kept).values_list("job_id", flat=True))
+
+
+def enqueue_before_deletions(monkeypatch, enqueue, times):
+    """Enqueue a follow-up between `find()` and each of the next calls of `delete()`."""
+    delete, pending = operations.delete, [enqueue] * times
+
+    def enqueue_and_delete(*args, **kwargs):
+        if pending:
+            pending.pop()()
+        return delete(*args, **kwargs)
+
+    monkeypatch.setattr(operations, "delete", enqueue_and_delete)
+
+
+def test_erasure_job_deletes_follow_ups_that_appear_meanwhile(jobs, erasure, ana, monkeypatch):
+    later = jobs.record_arguments.using(run_after=timedelta(hours=1))
+    later.enqueue(ana.email)
+    enqueue_before_deletions(monkeypatch, lambda: later.enqueue(ana.email), times=2)
+    erasure.erase.enqueue(ana)
+
+    assert run_jobs()[0].outcome == "succeeded"
+    assert columns_with_marker() == set()
+
+
+def test_erasure_job_snoozes_while_follow_ups_keep_appearing(jobs, erasure, ana, monkeypatch):
+    later = jobs.record_arguments.using(run_after=timedelta(hours=1))
+    enqueue_before_deletions(monkeypatch, lambda: later.enqueue(ana.email), times=100)
+    erasure.erase.enqueue(ana)
+
+    assert [run.outcome for run in run_jobs()] == ["snoozed"]
+    assert "auth_user.email" in columns_with_marker()
+
+
+def test_erasure_job_logs_a_job_whose_key_may_be_another_persons(jobs, erasure, ana, caplog):
+    doubtful = jobs.record_arguments.using(key=f"welcome-{ana.email}").enqueue()
+    run_jobs()
+    erasure.erase.enqueue(ana)
+
+    assert run_jobs()[0].outcome == "succeeded"
+    assert f"Review these jobs for user {ana.pk}: {doubtful.id}" in caplog.messages
+    assert columns_with_marker() == {"job.key", "key.key"}
+
+    operations.delete([doubtful.id])
+    assert columns_with_marker() == set()
 
 
 def test_erasure_job_waits_for_a_running_job_and_leaves_nothing(jobs, erasure, ana, clock):
