@@ -12,6 +12,7 @@ from django.db import DatabaseError, Error, connections
 from django_backwave.base.why_messages import join_first_names
 from django_backwave.conf import jobs_database
 from django_backwave.logs import get_logger
+from django_backwave.monitoring.doctor_checks.results import Unavailable
 from django_backwave.monitoring.doctor_checks.schema import find_missing_schema, remedy_for_missing_schema
 from django_backwave.monitoring.doctor_checks.server import check_id_counters
 from django_backwave.store.database import sqlite_memory
@@ -122,7 +123,7 @@ def _find_missing_schema_as_worker(using: str) -> list[str]:
 
 
 def _log_lagging_id_counters(using: str) -> None:
-    with suppress(Error):  # the worker can run without this answer
+    with suppress(Error, Unavailable):  # the worker can run without this answer
         for result in check_id_counters(using=using):
             logger.error("action=id_counters_behind database=%s: %s %s", using, result.text, result.remedy)
 

@@ -1,6 +1,7 @@
 """Real workers repeat no finished work because the database refuses their record of it."""
 
 import json
+from functools import partial
 from io import StringIO
 
 import pytest
@@ -8,7 +9,10 @@ from django.core.management import call_command
 from django.db import connection, connections
 
 from django_backwave.core.states import JobState
+from django_backwave.management import database_check
 from django_backwave.models import Attempt, Job, Mark
+from django_backwave.monitoring.doctor_checks.results import CheckLimits, Severity
+from django_backwave.monitoring.doctor_checks.run_checks import CheckGroup, run_check_group
 from django_backwave.monitoring.doctor_checks.server import check_id_counters
 from tests.support.factories import ready_job
 from tests.support.processes import read_journal
@@ -147,13 +151,37 @@ def test_the_advised_command_repairs_the_counters():
     assert not drain().lines_with("action=id_counters_behind")
 
 
-@pytest.mark.only_on("postgres")
-@pytest.mark.usefixtures("lagging_attempt_counter")
-def test_a_user_who_may_not_read_counters_gets_no_finding():
+@pytest.fixture
+def reader():
+    """The name of a role that may read the tables, but not their counters."""
     role = f"{connection.settings_dict['NAME']}_reader"
     query_column("default", f"CREATE ROLE {role}; GRANT SELECT ON ALL TABLES IN SCHEMA public TO {role}")
-    try:
-        query_column("default", f"SET ROLE {role}")
-        assert list(check_id_counters(using="default")) == []
-    finally:
-        query_column("default", f"RESET ROLE; DROP OWNED BY {role}; DROP ROLE {role}")
+    yield role
+    query_column("default", f"RESET ROLE; DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+def run_counter_check_as(role):
+    query_column("default", f"SET ROLE {role}")
+    group = CheckGroup(("id-counters",), partial(check_id_counters, using="default"))
+    [result] = run_check_group(group, CheckLimits(), "default")
+    return result
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.usefixtures("lagging_attempt_counter")
+def test_unreadable_counters_make_the_check_unavailable_and_keep_a_workers_start_silent(reader, caplog):
+    result = run_counter_check_as(reader)
+    database_check._log_lagging_id_counters("default")
+
+    assert result.severity is Severity.UNAVAILABLE
+    assert "SELECT" in result.remedy
+    assert caplog.messages == []
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.usefixtures("lagging_attempt_counter")
+def test_readable_counter_that_is_behind_is_an_error_beside_unreadable_ones(reader):
+    [counter] = query_column("default", f"SELECT pg_get_serial_sequence('{Attempt._meta.db_table}', 'id')")
+    query_column("default", f"GRANT SELECT ON SEQUENCE {counter} TO {reader}")
+
+    assert run_counter_check_as(reader).severity is Severity.ERROR

@@ -149,13 +149,20 @@ def _check_write_lock(seconds: float, using: str, now: datetime | None) -> Itera
 
 def check_id_counters(*, using: str) -> Iterator[CheckResult]:
     """Report tables whose new rows would get ids that are taken, or below those of older rows."""
-    if tables := id_counters.find_lagging_counters(using=using):
+    lagging, unreadable = id_counters.inspect_counters(using=using)
+    if lagging:
         yield CheckResult(
             check="id-counters",
             severity=Severity.ERROR,
-            text=f"The id counter is behind the rows of {', '.join(tables)}, so steps may run again, "
+            text=f"The id counter is behind the rows of {', '.join(lagging)}, so steps may run again, "
             "sequences may lose their order, and attempts may be missing from the history.",
             remedy=id_counters.describe_remedy(using),
+        )
+    elif unreadable:
+        tables = format_count(len(unreadable), "table")
+        raise Unavailable(
+            f"this user may not read the rows or the id counters of {tables}, such as {unreadable[0]}",
+            "The check needs the privilege SELECT on this app's tables and their sequences.",
         )
 
 
