@@ -17,4 +17,10 @@ def clean_and_check_name(
     from django_backwave.operations import names
 
     known = names.known_queues(using) if kind == "queue" else names.known_names(using)
-    return names.warn_if_unknown(read(as_plain_string(typed), known), kind)
+    name = read(as_plain_string(typed), known)
+    if name.text != "*":
+        return names.warn_if_unknown(name, kind)
+    # A queue is also known if a worker was started with its name, which for "*" is the same mistake.
+    is_in_use = "*" in (names.queues_in_use(using) if kind == "queue" else known)
+    advice = f"it is read as a name, not a pattern. Make one call for each {kind}"
+    return names.warn_if_unknown(TypedName("*", is_in_use), kind, advice)
