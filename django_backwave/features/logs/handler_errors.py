@@ -13,20 +13,18 @@ from django_backwave.core.error_chains import walk_error_chain
 from django_backwave.store.database.open_transactions import handler_has_transaction
 from django_backwave.worker.logger_guard import GUARDED_PREFIXES
 
-#: The errors that are only printed. Outside a worker, any other error may be meant to fail a test. OSError
-#: is an outage: with ``MAILERS``, Django's mail handler raises it while the mail server is down.
-_tolerated: type[Exception] = OSError
+#: Has an item for each worker's command that runs in this process. Tests may run several in threads.
+_running_workers: list[None] = []
 
 
 @contextmanager
 def tolerating_all() -> Iterator[None]:
     """Tolerate any ``Exception`` of a log handler, in all threads."""
-    global _tolerated
-    before, _tolerated = _tolerated, Exception
+    _running_workers.append(None)
     try:
         yield
     finally:
-        _tolerated = before
+        _running_workers.pop()
 
 
 def is_tolerated(error: Exception, record: logging.LogRecord, being_handled: BaseException | None) -> bool:
@@ -34,7 +32,10 @@ def is_tolerated(error: Exception, record: logging.LogRecord, being_handled: Bas
 
     ``being_handled`` is the exception in whose ``except`` block the record was logged, if any.
     """
-    if not (isinstance(error, _tolerated) and record.name.startswith(GUARDED_PREFIXES)):
+    # Outside a worker, an error may be meant to fail a test, unless it is an outage. With ``MAILERS``,
+    # Django's mail handler raises OSError while the mail server is down.
+    tolerated = Exception if _running_workers else OSError
+    if not (isinstance(error, tolerated) and record.name.startswith(GUARDED_PREFIXES)):
         return False
     # A failed query may have broken an open transaction, whose writes would then be lost in silence.
     has_query_failed = any(isinstance(each, Error) for each in walk_error_chain(error, until=being_handled))
