@@ -13,7 +13,7 @@ from asgiref.sync import sync_to_async
 
 from django_backwave import GiveUp, StepFailed, job
 from tests.app.models import Entry
-from tests.support.processes import append_line
+from tests.features.logs.trackers import start_trackers
 
 logger = logging.getLogger(__name__)
 library = logging.getLogger("some_library")
@@ -121,42 +121,8 @@ def floods_apart(lines):
         logger.info("line %s", number)
 
 
-def start_trackers(file):
-    """Let Sentry and OpenTelemetry write what they get into a journal."""
-    import sentry_sdk
-    from opentelemetry import _logs
-    from opentelemetry.instrumentation.logging import LoggingInstrumentor
-    from opentelemetry.sdk._logs import LoggerProvider
-    from opentelemetry.sdk._logs.export import ConsoleLogRecordExporter, SimpleLogRecordProcessor
-    from sentry_sdk.integrations.logging import LoggingIntegration
-
-    def to_sentry(event, _):
-        append_line(file, f"sentry {event['logentry']['formatted']} {event['extra'].get('job_id')}")
-
-    def to_otel(data):
-        append_line(file, f"otel {data.log_record.body} {data.log_record.attributes.get('job_id')}")
-        return ""
-
-    class Nowhere(sentry_sdk.Transport):
-        def capture_envelope(self, envelope):
-            pass
-
-    integrations = [LoggingIntegration(event_level=logging.ERROR)]
-    sentry_sdk.init(
-        "http://key@localhost/1", transport=Nowhere, before_send=to_sentry, integrations=integrations
-    )
-    provider = LoggerProvider()
-    provider.add_log_record_processor(SimpleLogRecordProcessor(ConsoleLogRecordExporter(formatter=to_otel)))
-    _logs.set_logger_provider(provider)
-    LoggingInstrumentor().instrument()
-
-
 @job
 def tracked(file):
     if os.environ["BACKWAVE_TEST_TRACKERS"] == "last":
         start_trackers(file)
     logger.error("for all three")
-
-
-if os.environ.get("BACKWAVE_TEST_TRACKERS") == "first":
-    start_trackers(os.environ["BACKWAVE_TEST_JOURNAL"])

@@ -12,3 +12,8 @@ from tests.worker.settings import *  # noqa: F403
 
 BACKWAVE |= {"MODULES": ["tests.features.logs.handlers"], "LOGS": os.environ.get("BACKWAVE_TEST_LOGS")}  # noqa: F405
 LOGGING = json.loads(os.environ.get("BACKWAVE_TEST_LOGGING", "{}"))
+
+if os.environ.get("BACKWAVE_TEST_TRACKERS") == "first":
+    from tests.features.logs.trackers import start_trackers
+
+    start_trackers(os.environ["BACKWAVE_TEST_JOURNAL"])
