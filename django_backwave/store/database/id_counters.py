@@ -6,7 +6,9 @@ from django.apps import apps
 from django.db import connections
 from django.db.models import AutoField
 
+from django_backwave.models import JobSequence, SequenceEntry
 from django_backwave.store.database.locking import is_postgres
+from django_backwave.store.database.privileges import is_read_denied
 
 #: Returns each table with its counter's name, and whether this user may read both. It asks the catalog,
 #: because a refused statement would end the transaction, and be logged.
@@ -30,7 +32,9 @@ def inspect_counters(*, using: str) -> CounterReport:
     if not is_postgres(using):
         # The other databases raise a counter whenever a row arrives with a higher id.
         return CounterReport([], [])
-    models = apps.get_app_config("django_backwave").get_models()
+    models = set(apps.get_app_config("django_backwave").get_models())
+    # A project without sequences needs no privileges on their tables.
+    models -= {each for each in (JobSequence, SequenceEntry) if is_read_denied(each, using=using)}
     tables = {each._meta.db_table for each in models if isinstance(each._meta.pk, AutoField)}
     with connections[using].cursor() as cursor:
         cursor.execute(_COUNTERS_SQL, [sorted(tables)])
