@@ -17,7 +17,7 @@ from django.utils import timezone
 
 import django_backwave
 from django_backwave import operations, schedules
-from django_backwave.models import Job, JobSequence, SequenceEntry
+from django_backwave.models import Job, JobSequence, SequenceEntry, Worker
 from django_backwave.monitoring.doctor_checks import Severity, server
 from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.migrate import blockers
@@ -25,6 +25,7 @@ from django_backwave.testing import run_jobs
 from tests.admin.conftest import admin_url, staff_client
 from tests.app.jobs import add
 from tests.monitoring.doctor.support import register_live_worker, run_doctor
+from tests.support.factories import claim
 
 pytestmark = [
     pytest.mark.only_on("postgres", "mysql"),
@@ -195,6 +196,17 @@ def test_the_test_helpers_need_no_rights_on_the_tables_of_sequences():
     run_jobs()
 
     assert add.get_result(child.id).state.label == "succeeded"
+
+
+@pytest.mark.parametrize("administrator", [(Worker,)], indirect=True)
+def test_result_of_a_running_job_needs_no_rights_on_the_table_of_workers():
+    result = add.enqueue(1)
+    Job.objects.update(due_at=timezone.now() - timedelta(hours=2))
+    claim("default", 1, worker="a", lease=60, using="default")
+
+    result.refresh()
+
+    assert result.started_at is not None
 
 
 def test_a_migration_says_which_privilege_would_describe_its_blocker(waiting_job, administrator):

@@ -19,6 +19,7 @@ from django_backwave.models import Action, Attempt, Consumer, Job, Pause, Tag, W
 from django_backwave.store.common.tags import any_tag_subquery
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, compile_instance_select
+from django_backwave.store.database.privileges import is_read_denied
 from django_backwave.store.reads.failures import error_class_expression
 
 #: The most live workers that are read. Queues that only further workers serve count as unserved.
@@ -79,7 +80,7 @@ def _read_workers_seen_at(jobs: Sequence[Job], *, using: str) -> dict[UUID, date
     """
     recently = clock.add_seconds(clock.read_host_clock(using), -HEARTBEAT_MARGIN_SECONDS)
     delayed = [job for job in jobs if to_utc(job.due_at) < recently]
-    if not delayed:
+    if not delayed or is_read_denied(Worker, using=using):  # a web process may have fewer privileges
         return {}
     workers = Worker.objects.using(using).filter(pk__in={job.worker for job in delayed})
     seen_at = {worker.name: worker.seen_at for worker in workers.only("seen_at").readable()}
