@@ -34,8 +34,8 @@ def is_tolerated(error: Exception, record: logging.LogRecord, being_handled: Bas
     """
     # Outside a worker, an error may be meant to fail a test, unless it is an outage. With ``MAILERS``,
     # Django's mail handler raises OSError while the mail server is down.
-    tolerated = Exception if _running_workers else OSError
-    if not (isinstance(error, tolerated) and record.name.startswith(GUARDED_PREFIXES)):
+    is_survivable = bool(_running_workers) or isinstance(error, OSError)
+    if not (is_survivable and record.name.startswith(GUARDED_PREFIXES)):
         return False
     # A failed query may have broken an open transaction, whose writes would then be lost in silence.
     has_query_failed = any(isinstance(each, Error) for each in walk_error_chain(error, until=being_handled))
