@@ -1,5 +1,7 @@
 """Room for the jobs that examples define."""
 
+from unittest import mock
+
 import pytest
 
 from django_backwave.amqp import receivers
@@ -20,5 +22,7 @@ def empty_registries(monkeypatch):
     monkeypatch.setattr(declarations, "_declared", {})
     monkeypatch.setattr(receivers, "_receivers", {})
     yield
-    # An example is in no module that a worker could import, and our settings have no TASKS.
-    assert [each for each in check_handlers() if each.id[-4:] not in ("W001", "W005", "W009")] == []
+    # An example is in no module that a worker could import, and our settings have no TASKS. The search for
+    # its module would only confirm that, by parsing the test project again after each test.
+    with mock.patch("django_backwave.checks.handlers._find_unreachable_modules", return_value=set()):
+        assert [each for each in check_handlers() if each.id[-4:] not in ("W001", "W005")] == []

@@ -4,6 +4,7 @@ import ast
 import json
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -53,13 +54,16 @@ def own_modules(names):
     return {name.partition(".")[2] for name in names if name.startswith("django_backwave.")}
 
 
+@cache
 def imports_in_functions(module):
+    names = set()
     for function in ast.walk(ast.parse(FILE_BY_MODULE[module].read_text())):
         if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
             for node in ast.walk(function):
                 if isinstance(node, ast.ImportFrom):
-                    yield node.module
-                    yield from (f"{node.module}.{alias.name}" for alias in node.names)
+                    names.add(node.module)
+                    names.update(f"{node.module}.{alias.name}" for alias in node.names)
+    return names
 
 
 def modules_imported_later(loaded):
