@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.django_db,
     pytest.mark.usefixtures("clock"),
     pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
+    pytest.mark.extra_on("postgres", "mysql"),
 ]
 
 

@@ -16,7 +16,11 @@ from tests.monitoring.why.support import register_live_worker
 from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, sweep
 from tests.support.factories import claimed_job
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
+pytestmark = [
+    pytest.mark.rest,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 def chain(parent, length):

@@ -32,7 +32,7 @@ from tests.support.factories import second_connection
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases="__all__"),
     pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
+    pytest.mark.extra_on("postgres", "mysql"),
 ]
 
 via = echo.using(outbox="default")

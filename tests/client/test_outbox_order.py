@@ -28,7 +28,7 @@ from tests.support.factories import NOW
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases="__all__"),
     pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
+    pytest.mark.extra_on("postgres", "mysql"),
 ]
 
 via = echo.using(outbox="default")
@@ -71,15 +71,7 @@ def run_and_get_outputs(**options):
 # Keys.
 
 
-@pytest.mark.parametrize(
-    "window",
-    [
-        "pending",
-        pytest.param("unfinished", marks=pytest.mark.extra_on("postgres", "mysql")),
-        pytest.param("forever", marks=pytest.mark.extra_on("postgres", "mysql")),
-        pytest.param(3600, marks=pytest.mark.extra_on("postgres", "mysql")),
-    ],
-)
+@pytest.mark.parametrize("window", ["pending", "unfinished", "forever", 3600])
 def test_the_last_replacement_wins_in_any_order_of_arrival(window):
     for order in permutations(range(3)):
         results = [price.using(key=str(order), unique_for=window).enqueue(value) for value in range(3)]
@@ -91,15 +83,7 @@ def test_the_last_replacement_wins_in_any_order_of_arrival(window):
 
 
 @pytest.mark.parametrize("on_conflict", ["replace", "return"])
-@pytest.mark.parametrize(
-    "window",
-    [
-        pytest.param("pending", marks=pytest.mark.extra_on("postgres", "mysql")),
-        "unfinished",
-        pytest.param("forever", marks=pytest.mark.extra_on("postgres", "mysql")),
-        60,
-    ],
-)
+@pytest.mark.parametrize("window", ["pending", "unfinished", "forever", 60])
 def test_a_dead_delivery_that_is_requeued_does_not_run_after_a_later_one(clock, window, on_conflict):
     task = price.using(unique_for=window, on_conflict=on_conflict)
     first, _ = task.enqueue(1), task.enqueue(2)
@@ -244,6 +228,7 @@ def test_serialized_intent_omits_ordering_fields_for_older_workers():
 
 
 @pytest.mark.process
+@pytest.mark.extra_on("mysql")  # SQLite has only one writer at a time
 def test_concurrent_workers_deliver_the_last_replacement_of_each_key():
     with worker(*WORKER, **JOBS), worker(*WORKER, **JOBS):
         operations.pause(queue="outbox", using="default")

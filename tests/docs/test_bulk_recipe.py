@@ -17,7 +17,11 @@ from tests.docs.support import after_statement, failing_once, installed_shop, ru
 
 PAGE = DOCS / "bulk-calls.md"
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.rest,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 class Endpoint:

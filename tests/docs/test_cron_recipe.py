@@ -26,6 +26,7 @@ pytestmark = [
     pytest.mark.process,
     pytest.mark.slow,
     pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
 ]
 
 SETTINGS = """

@@ -15,7 +15,7 @@ from django_backwave.testing import run_jobs, run_schedules
 from tests.app.models import Entry
 from tests.docs.code_blocks import DOCS, code_blocks
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def create_invoice(customer, day, cents):

@@ -25,7 +25,11 @@ from tests.docs.support import failing_once, installed_shop, run_with_retries
 
 PAGE = DOCS / "mail.md"
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.rest,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 @pytest.fixture(autouse=True)

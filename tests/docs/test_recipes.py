@@ -61,7 +61,11 @@ GIVEN = (CardDeclined, F, HttpResponse, SlowDown, csrf_exempt, csv, date, loggin
 CLIENTS = ("gateway", "payments", "reports", "requests", "search", "verified_event")
 HELPERS = ("post_event", "read_rows", "save_rows", "send_reminder")
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.rest,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ pytestmark = [
     pytest.mark.process,
     pytest.mark.slow,
     pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
 ]
 
 PROJECT_SETTINGS = """

@@ -12,7 +12,7 @@ from tests.docs.code_blocks import DOCS
 from tests.support.factories import ready_job
 from tests.worker.support import run_worker
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def parse(line):

@@ -10,7 +10,7 @@ from django_backwave.testing import run_jobs
 from tests.api.handlers import echo
 from tests.docs.code_blocks import DOCS, code_blocks
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.mark.parametrize("workers_queues", [None, ["*"]])

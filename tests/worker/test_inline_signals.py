@@ -17,7 +17,11 @@ from tests.support.processes import read_journal, wait_until
 from tests.worker.database_servers import query_column, server_environment
 from tests.worker.support import reload_job, wait_for_state
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.process,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 MODULE = "tests.worker.tenant_tasks"
 NO_TENANT = [None, None, None]

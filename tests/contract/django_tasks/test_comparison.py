@@ -20,6 +20,8 @@ from django_backwave.compat import TASKS_PACKAGE, InvalidTask, task, task_backen
 from django_backwave.testing import run_jobs, virtual_clock
 from tests.docs.code_blocks import DOCS
 
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
 OURS = "django_backwave.BackWaveBackend"
 IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
 LISTED_DIFFERENCES = (DOCS / "django-tasks.md").read_text().partition("### What else differs")[2]

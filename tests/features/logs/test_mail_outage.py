@@ -19,7 +19,7 @@ from tests.features.logs import handlers
 from tests.support import processes
 from tests.worker.support import wait_for_state
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture

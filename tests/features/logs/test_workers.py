@@ -44,7 +44,7 @@ def get_job_row(result):
 
 
 @pytest.mark.sample
-@pytest.mark.extra_on("mysql")
+@pytest.mark.extra_on("postgres", "mysql")
 def test_each_kind_of_handler_gets_its_own_lines_and_no_others():
     threads = {text: handlers.says.enqueue(text) for text in ("a", "b", "😀 <b>")}
     loops = {text: handlers.says_on_the_loop.enqueue(text) for text in "cd"}

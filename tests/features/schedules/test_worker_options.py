@@ -15,6 +15,7 @@ pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     pytest.mark.process,
     pytest.mark.slow,
+    pytest.mark.extra_on("postgres", "mysql"),
 ]
 
 MODULES = {"BACKWAVE_TEST_MODULES": "tests.features.schedules.drain_schedules"}

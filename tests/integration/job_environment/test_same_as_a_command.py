@@ -15,6 +15,7 @@ pytestmark = [
     pytest.mark.process,
     pytest.mark.django_db(transaction=True),
     pytest.mark.skipif(sys.platform != "linux", reason=NEEDS_LINUX),
+    pytest.mark.extra_on("sqlite", "mysql"),
 ]
 
 SETTINGS = """

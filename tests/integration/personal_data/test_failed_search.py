@@ -14,7 +14,7 @@ from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker, use_keys
 from tests.support.processes import run_command
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 MODULE = "tests.integration.personal_data.unsearchable_handlers"
 

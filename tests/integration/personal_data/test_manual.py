@@ -18,7 +18,7 @@ from django_backwave.testing import run_jobs
 from tests.docs.code_blocks import DOCS, code_blocks
 from tests.integration.personal_data.support import MARKER, columns_with_marker
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 FAR_FUTURE = datetime(2100, 1, 1, tzinfo=UTC)
 

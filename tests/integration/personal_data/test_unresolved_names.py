@@ -15,7 +15,7 @@ from django_backwave.client.arguments.declared_classes import SECRET_MODULE, dec
 from django_backwave.exceptions import InvalidArguments, MissingEncryptionKey
 from tests.integration.personal_data.support import MARKER, columns_with_marker, use_keys
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def handler_source(annotation, *, for_type_checkers="pass", header=""):

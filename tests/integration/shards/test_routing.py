@@ -61,8 +61,8 @@ from tests.integration.shards.support import (
 
 pytestmark = [
     *SHARDED,
-    pytest.mark.extra_on("mysql"),
     pytest.mark.filterwarnings("ignore:Nothing has chosen a shard"),  # test_shard_choice.py has that
+    pytest.mark.extra_on("postgres", "mysql"),
 ]
 
 

@@ -21,8 +21,8 @@ pytestmark = [
     pytest.mark.django_db,
     pytest.mark.usefixtures("clock"),
     pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
     pytest.mark.fresh_database("postgres"),
+    pytest.mark.extra_on("postgres", "mysql"),
 ]
 
 NAMES = ["push", "export", "text"]

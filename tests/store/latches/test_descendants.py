@@ -24,7 +24,12 @@ from tests.store.latches.support import (
 )
 from tests.store.races import race_in_rounds
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 
 def child_cancelled_on_failure(after, **options):
@@ -105,7 +110,6 @@ def test_child_of_two_failed_parents_is_restored_once_both_are_requeued():
     assert job_states(child) == "ready"
 
 
-@pytest.mark.extra_on("mysql")
 def test_requeue_matching_restores_a_wide_and_deep_workflow():
     last = enqueue_job(enqueue_jobs(1500, parent := enqueue_job(), if_failed="cancel"))
     for _ in range(30):

@@ -17,7 +17,12 @@ from tests.store.latches.support import (
     sweep,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 TAG = ("book", "7")
 

@@ -28,7 +28,11 @@ from django_backwave.worker.pruner import Pruner
 from django_backwave.worker.watched import Watched
 from tests.worker.support import make_runtime
 
-pytestmark = [pytest.mark.django_db(databases=["default", "other"]), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db(databases=["default", "other"]),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 SECRET = "reset/4711"
 
@@ -138,7 +142,6 @@ def test_invalid_keep_raises_invalid_job(value):
         mail_task(keep=value)
 
 
-@pytest.mark.extra_on("mysql")
 def test_keep_applies_to_jobs_stored_under_an_alias(clock):
     sent = mail_task(aliases=["kept_under_its_former_name"]).enqueue(SECRET)
     run_jobs()
@@ -227,7 +230,6 @@ def test_job_pruned_by_keep_is_not_reported_as_a_lost_commit(clock):
         assert log.call_count == lines
 
 
-@pytest.mark.extra_on("mysql")
 def test_keep_also_prunes_the_outbox_delivery_job(clock, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
     task = mail_task()
@@ -247,7 +249,6 @@ def test_keep_also_prunes_the_outbox_delivery_job(clock, settings):
     assert (remaining_ids("other"), tables_containing(SECRET, "other")) == ({stays.id}, set())
 
 
-@pytest.mark.extra_on("mysql")
 def test_superseded_outbox_enqueue_creates_no_job_after_the_newer_is_pruned(clock, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
     price = mail_task().using(key="price", on_conflict="replace", unique_for="pending")
@@ -309,7 +310,6 @@ def test_short_lived_workers_prune_a_backlog_behind_jobs_that_stay(rule, clock, 
     assert remaining_ids() == set(history[:7])
 
 
-@pytest.mark.extra_on("mysql")
 def test_keep_prunes_a_backlog_larger_than_one_batch(clock, monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     for later in (60, 1):
@@ -332,7 +332,6 @@ def test_keep_pruner_runs_no_query_if_no_job_uses_keep(django_assert_num_queries
         )
 
 
-@pytest.mark.extra_on("mysql")
 def test_immediately_repeated_keep_prune_does_not_query_jobs(clock):
     search, keeps = keep_option.KeepOptionPruner(), {"mail": 0.0}
     search.prune_next_batch(keeps, keep_done=None, using="default")
@@ -344,7 +343,6 @@ def test_immediately_repeated_keep_prune_does_not_query_jobs(clock):
     assert not [each for each in queries if Job._meta.db_table in each["sql"]]
 
 
-@pytest.mark.extra_on("mysql")
 def test_prune_command_counts_and_deletes_jobs_past_their_keep(clock):
     def said(*arguments):
         call_command("backwave_prune", *arguments, stdout=(out := StringIO()))

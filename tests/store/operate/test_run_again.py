@@ -32,7 +32,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 committing = pytest.mark.django_db(transaction=True)
 
 ENQUEUED, NO_KEY, BUSY, TAKEN, _ = RunAgainResult

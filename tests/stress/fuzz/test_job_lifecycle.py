@@ -39,7 +39,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extra_on("mysql")]
 
 outcomes = st.sampled_from(
     [

@@ -16,6 +16,8 @@ from tests.support.factories import build_claimed, ready_job
 from tests.support.processes import WAIT_TIMEOUT, wait_until
 from tests.worker.support import wait_for_state, worker
 
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
 #: How many checks in a row find a blocked loop, where each counts in full.
 CHECKS_TO_REPORT = round(blocked_loop.BLOCKED_SECONDS / blocked_loop.MAX_SECONDS_PER_CHECK) + 2
 

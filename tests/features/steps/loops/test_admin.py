@@ -11,7 +11,7 @@ from tests.app.models import Seat
 from tests.features.steps.loops.support import create_accounts, loop_over
 from tests.features.steps.support import DAY
 
-pytestmark = pytest.mark.rest
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def job_page(client, result):

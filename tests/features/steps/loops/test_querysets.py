@@ -15,7 +15,7 @@ from tests.app.models import Account, GiftVoucher, Seat, Voucher
 from tests.features.steps.loops.support import balances, create_accounts, credit, loop_over
 from tests.features.steps.support import DAY, flow
 
-pytestmark = pytest.mark.rest
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 ACCOUNTS = Account.objects.all()
 RANK = Window(RowNumber(), order_by="cents")
@@ -32,6 +32,7 @@ def test_each_batch_passes_full_lists_and_never_an_empty_one(workflow, count):
 
 
 @pytest.mark.parametrize("model", [Voucher, GiftVoucher])
+@pytest.mark.extra_on  # on no database, because each has its own order
 def test_uuid_keys_are_visited_in_the_order_of_the_database(workflow, model):
     visited = []
     for _ in range(9):
@@ -43,6 +44,7 @@ def test_uuid_keys_are_visited_in_the_order_of_the_database(workflow, model):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.extra_on  # on no database, because MySQL has its own comparison of composite keys
 def test_composite_keys_with_unusual_text_are_each_visited_once(workflow, seed):
     random, visited = Random(seed), []
     halls = ["", "a", "A", "ä", "a b", "B", "10", "9", "%", "'", '"', "\\", "$row", "日本", "🎭"]
