@@ -331,6 +331,27 @@ class TestLocalSettings:
         assert seen == ["ada"]
 
     @pytest.mark.parametrize(
+        ("statement", "params"),
+        [("SET app.tenant = 'ada'", None), ("SELECT set_config(%s, %s, %s)", ["app.tenant", "ada", False])],
+    )
+    def test_a_session_setting_is_not_hidden_because_other_code_sets_it_locally(
+        self, payments, seen, read_tenant, statement, params
+    ):
+        """A project may remember the session's tenant, and set it only when it changes."""
+        execute("CREATE FUNCTION ledger.unused() RETURNS text RETURN set_config('app.tenant', '', true)")
+        sessions_with_tenant = []
+
+        def enter_and_read():
+            if connection.connection not in sessions_with_tenant:
+                sessions_with_tenant.append(connection.connection)
+                execute(statement, params)
+            read_tenant()
+
+        apply_batch(payments, enter_and_read, enter_and_read)
+
+        assert seen == ["ada", "ada"]
+
+    @pytest.mark.parametrize(
         ("levels", "expected"),
         [
             ([None, "off"], "on"),

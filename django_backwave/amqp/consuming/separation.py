@@ -19,6 +19,7 @@ from django_backwave.amqp.consuming.local_settings import MAY_SET_LOCALLY, find_
 from django_backwave.amqp.consuming.statement_watcher import StatementWatcher, can_watch
 from django_backwave.amqp.store import batch_state
 from django_backwave.worker import clock
+from django_backwave.worker.database.session_sql import changes_session
 
 #: A schema with thousands of tenants is slow to read. So what was read is reused for this many times as long
 #: as the read took, up to the maximum.
@@ -95,7 +96,7 @@ class _SharedTransaction:
         self._original: dict[str, str | None] = {}  # each setting's value before any message has changed it
         self._changed: set[str] = set()  # the settings that the current message may have changed
         self._commit_levels: set[str | None] = set()  # one for each message; None if it has chosen none
-        self._has_unknown_setting = False
+        self._can_restore = True
         self._is_own_statement = False
         tables = schema.tables_with_deferred_triggers
         self._written_rows = batch_state.count_written_rows(connection, tables) if tables else None
@@ -107,19 +108,24 @@ class _SharedTransaction:
             return
         text, call = sql.lower(), self._schema.computed_name_call
         is_unknown = bool(call and call.search(text))
+        other_names = set(self._original)  # the tracked settings that this statement doesn't set locally
         # The ORM's statements can be very long, so cheap substring tests come first.
         if ("local" in text or "set_config" in text) and _MAY_SET_LOCALLY.search(text):
-            found = find_local_settings(with_values())
+            text = with_values().lower()
+            found = find_local_settings(text)
+            other_names -= found.names
             self._track_settings(found.names)
             is_unknown |= found.has_computed_name
+        if any(name in text for name in other_names) and changes_session(text, None, self._connection):
+            self._can_restore = False  # the old value would hide the session's new one from later messages
         if is_unknown:
-            self._has_unknown_setting = True
+            self._can_restore = False
             # These may be among the unknown settings, and they matter for the rest of this transaction.
             self._track_settings({"role", _COMMIT_SETTING})
 
     def prepare_next_message(self) -> bool:
         """Restore the last message's local settings. Return False instead if no message may follow it."""
-        if self._has_unknown_setting or self._has_deferred_triggers_to_run():
+        if not self._can_restore or self._has_deferred_triggers_to_run():
             return False
         self._restore_settings()
         self._track_settings(self._schema.settings_of_functions)
