@@ -2,7 +2,9 @@
 
 # ruff: noqa: S608 - the SQL is built from constants
 
+import gc
 import sys
+import weakref
 from contextlib import contextmanager
 from functools import partial
 from unittest import mock
@@ -12,6 +14,7 @@ from django.db import connection, connections
 from psycopg import sql as composed
 
 from django_backwave.amqp.consuming import separation
+from django_backwave.amqp.consuming.statement_watcher import StatementWatcher
 from django_backwave.amqp.store import batch_state
 from django_backwave.models import Job, Received
 from django_backwave.store.database import failpoint
@@ -380,6 +383,23 @@ class TestLocalSettings:
         connection.connection.cursor_factory = partial(connection.connection.cursor_factory)
 
         assert apply_batch(payments, do_nothing, do_nothing) == [[0], [1]]
+
+
+def test_the_cursor_classes_of_closed_connections_are_not_kept():
+    """OpenTelemetry and django-prometheus make a new cursor class for each connection."""
+    watcher, factories = StatementWatcher(), weakref.WeakSet()
+    for _ in range(3):
+        connection.close()
+        connection.ensure_connection()
+        session = connection.connection
+        session.cursor_factory = type("TracedCursor", (session.cursor_factory,), {})
+        factories.add(session.cursor_factory)
+        with watcher.watching(connection, mock.Mock()):
+            pass
+
+    gc.collect()
+
+    assert len(factories) == 1
 
 
 def test_ordinary_messages_and_their_enqueues_cost_only_the_read_of_the_schema(payments):

@@ -20,16 +20,17 @@ class StatementWatcher:
 
     def __init__(self) -> None:
         self._callback: StatementCallback | None = None
-        self._watching_classes: dict[type, type] = {}
+        # Only the last class is kept, because tracers make a new base class for each connection.
+        self._watching_class: type | None = None
 
     @contextmanager
     def watching(self, connection: Any, callback: StatementCallback) -> Iterator[None]:
         """Report the statements of the cursors that the block opens. See ``can_watch``."""
         session = unwrap_connection(connection.connection)
         original, base = session.cursor_factory, _cursor_class(connection)
-        if base not in self._watching_classes:
-            self._watching_classes[base] = self._extend(base, connection.Database)
-        session.cursor_factory, self._callback = self._watching_classes[base], callback
+        if self._watching_class is None or self._watching_class.__base__ is not base:
+            self._watching_class = self._extend(base, connection.Database)
+        session.cursor_factory, self._callback = self._watching_class, callback
         try:
             yield
         finally:
