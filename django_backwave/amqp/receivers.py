@@ -77,7 +77,6 @@ class Receiver:
 
     def handle(self, message: Message, id: str) -> None:
         """Call the handler. Raises InvalidOutput if it returns a coroutine or a generator."""
-        isolation.log_if_level_is_lowered(self.task.job_name, using=self.database)
         handler_validation.reject_coroutine_or_generator(
             self.handler(replace(_copy_message(message), id=id)), self.handler
         )
@@ -207,6 +206,7 @@ def _make_receive_job(queue: str) -> Callable[[JobContext, dict[str, Any]], str]
                 queue, [duplicates.Duplicate(id, row, digest)], using=context.database
             )
             return "a copy"
+        isolation.log_if_level_is_lowered(receiver.task.job_name, using=context.database)
         receiver.handle(message, id)
         return "applied"
 

@@ -4,9 +4,10 @@ from functools import partial
 from unittest import mock
 
 import pytest
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 
 from django_backwave import job
+from django_backwave.amqp import on_message, receivers
 from django_backwave.checks import check_handlers
 from django_backwave.client import builtin_jobs
 from django_backwave.store.database import isolation
@@ -92,6 +93,10 @@ def expect_to_see_a_later_commit():
 def run_job(function, *args, **options):
     job(name="shop.book", **options)(function).enqueue(*args)
     assert [each.outcome for each in run_jobs()] == ["succeeded"]
+
+
+def ignore_message(message):
+    pass
 
 
 def consume_message():
@@ -191,6 +196,14 @@ class TestLoweredLevel:
 
         assert read.call_count == 1
 
+    def test_the_job_of_a_message_runs_after_its_handler_has_moved_to_another_database(self):
+        on_message("refunds")(ignore_message)
+        insert_one(receivers.declared()["refunds"].build_job(make_delivery(1).message, None), using="default")
+        with second_connection() as other, mock.patch.dict(connections.settings, {other: {}}):
+            on_message("refunds", using=other)(ignore_message)
+
+            assert [each.outcome for each in run_jobs()] == ["succeeded"]
+
     @pytest.mark.only_on("mysql")
     def test_reading_the_level_does_not_undo_read_committed(self):
         set_session_level("REPEATABLE READ")
@@ -202,7 +215,9 @@ class TestRaisedLevel:
     @pytest.mark.parametrize(
         "statement",
         [
-            "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
+            pytest.param(
+                "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", marks=pytest.mark.only_on("postgres")
+            ),
             "/* why */ set transaction read write, isolation level repeatable read",
         ],
     )
