@@ -38,6 +38,8 @@ _RAISES_LEVEL = re.compile(
     re.IGNORECASE | re.VERBOSE | re.DOTALL,
 )
 
+_SNAPSHOT_ISOLATION_SQL = "SELECT @@innodb_snapshot_isolation"
+
 #: The driver's connections whose level has been read.
 _checked_sessions: WeakSet[Any] = WeakSet()
 
@@ -78,9 +80,9 @@ def log_if_level_is_lowered(name: str, *, using: str) -> None:
         )
 
 
-def log_if_level_is_raised(statement: str, name: str) -> None:
+def log_if_level_is_raised(statement: str, name: str, connection: Any) -> None:
     """Log once if this statement of the atomic handler ``name`` raises its transaction's level."""
-    if found := _RAISES_LEVEL.match(statement):
+    if (found := _RAISES_LEVEL.match(statement)) and _reads_from_snapshot(connection, found[1].upper()):
         mistakes.log(
             "raised_isolation",
             name,
@@ -88,6 +90,14 @@ def log_if_level_is_raised(statement: str, name: str) -> None:
             "need READ COMMITTED. So the job can fail if it outlasts a heartbeat, and a job that waits for "
             f"it can start a minute late. {ADVICE}",
         )
+
+
+def _reads_from_snapshot(connection: Any, level: str) -> bool:
+    """Whether a transaction at this raised level has a snapshot, which is what harms the worker's writes."""
+    if connection.vendor == "mysql" and level == "SERIALIZABLE":
+        # InnoDB then locks the latest version of each row that it reads, except with this option of MariaDB.
+        return bool(connection.mysql_is_mariadb and _read_value(connection, _SNAPSHOT_ISOLATION_SQL))
+    return True
 
 
 def _read_session_level(connection: Any, session: Any) -> str | None:
@@ -99,11 +109,17 @@ def _read_session_level(connection: Any, session: Any) -> str | None:
     else:
         # A SELECT would take the transaction's snapshot, after which the handler's SET TRANSACTION fails.
         sql = "SHOW default_transaction_isolation"
+    level = _read_value(connection, sql)
+    return None if level is None else str(level).upper().replace("-", " ")
+
+
+def _read_value(connection: Any, sql: str) -> Any:
+    """Return the single value that a statement reads, or None if it fails."""
     # Use the driver's cursor, so that assertNumQueries and execute wrappers don't see the statement. Ignore
     # errors, which must not fail the job. If the connection is broken, the handler's own query will raise.
     with suppress(connection.Database.Error), connection.connection.cursor() as cursor:
         cursor.execute(sql)
-        return str(cursor.fetchone()[0]).upper().replace("-", " ")
+        return cursor.fetchone()[0]
     return None
 
 

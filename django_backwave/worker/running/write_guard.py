@@ -109,7 +109,7 @@ class _GuardedTransaction:
     def log_if_sql_raises_isolation(self, sql: Any, context: dict[str, Any]) -> None:
         if "isolation" in (render_sql(sql, context) or "").lower():  # saves parsing ordinary statements
             for statement in _parse_statements(sql, context):
-                isolation.log_if_level_is_raised(statement, self.name)
+                isolation.log_if_level_is_raised(statement, self.name, self.connection)
 
     def log_if_write(self, sql: Any, context: dict[str, Any]) -> None:
         """Log a write on another connection than the transaction's, in a form that ``is_write`` misses."""

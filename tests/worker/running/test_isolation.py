@@ -17,6 +17,7 @@ from tests.amqp.support import PaymentsHandler, make_delivery
 from tests.app.models import Entry
 from tests.contrib.celery.conftest import celery_folder, tasks  # noqa: F401
 from tests.docs.conftest import empty_registries  # noqa: F401
+from tests.store.snapshots import use_repeatable_read
 from tests.support.factories import second_connection
 
 pytestmark = [
@@ -242,6 +243,16 @@ class TestRaisedLevel:
         ATOMIC_WORK["job"](statement)
 
         assert logged(caplog, "raised_isolation") == []
+
+    @pytest.mark.only_on("mysql")
+    @pytest.mark.parametrize("has_snapshots", [False, True])
+    def test_serializable_is_logged_on_mariadb_only_with_snapshot_isolation(self, caplog, has_snapshots):
+        with connection.cursor() as cursor:
+            use_repeatable_read(cursor, snapshot_isolation=has_snapshots)
+
+        ATOMIC_WORK["job"]("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+
+        assert len(logged(caplog, "raised_isolation")) == has_snapshots
 
     def test_a_plain_handler_logs_nothing(self, caplog):
         run_job(call_in_own_transaction, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
