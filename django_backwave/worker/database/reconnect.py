@@ -59,10 +59,15 @@ def replace_connection(using: str) -> None:
 def end_session(using: str) -> None:
     """Make sure that this thread's next query gets a new session. An in-memory database keeps its content."""
     connection: Any = connections[using]
-    if connection.vendor == "sqlite" and connection.is_in_memory_db():
+    if connection.vendor == "sqlite" and _is_in_memory(connection):
         _reconnect_in_memory_database(connection)
     else:
         drop_connection(using)
+
+
+def _is_in_memory(connection: Any) -> bool:
+    """Django's own test misses the URI ``file::memory:``."""
+    return connection.is_in_memory_db() or str(connection.settings_dict["NAME"]).startswith("file::memory:")
 
 
 def _reconnect_in_memory_database(connection: Any) -> None:
