@@ -40,10 +40,9 @@ _BEFORE_STATEMENT_IN_BLOCK = re.compile(r"\b(?:BEGIN|THEN|ELSE|LOOP)\b", re.IGNO
 #: In the body of DO, this runs a statement that may be built at run time.
 _DYNAMIC_STATEMENT = re.compile(r"\bEXECUTE\b", re.IGNORECASE)
 
-#: Functions that change the session.
+#: Functions that change the session, besides those that ``changes_session`` looks for itself.
 _FUNCTIONS = (
-    *("pg_advisory_lock", "pg_try_advisory_lock", "pg_replication_origin_session_setup"),
-    *("setseed", "set_limit", "dblink_connect"),
+    *("pg_replication_origin_session_setup", "setseed", "set_limit", "dblink_connect", "dblink_connect_u"),
     *("get_lock", "service_get_read_locks", "service_get_write_locks"),
     "load_extension",
 )
@@ -51,7 +50,7 @@ _FUNCTIONS = (
 #: Matches, anywhere in lowercased SQL, one of those functions, an update of PostgreSQL's settings, a
 #: temporary object, or an assignment to a MySQL variable.
 _SESSION_CHANGING_CLAUSE = re.compile(
-    rf"""\b(?:{"|".join(_FUNCTIONS)})(?:_shared|_u)?\b
+    rf"""\b(?:{"|".join(_FUNCTIONS)})\b
       | \bupdate\s+(?:only\s+)?(?:"?pg_catalog"?\.)?"?pg_settings\b
       | \b(?:into|create)\s+(?:local\s+|global\s+)?temp(?:orary)?[\s"] | \bpg_temp(?:_\d+)?\b
       | \b(?:table|view|trigger|exists)\s+["'`\[]?temp["'`\]]?\s*\.
@@ -80,6 +79,9 @@ def changes_session(sql: str, params: Any, connection: Any) -> bool:
     The ORM's statements can be very long, so cheap substring tests come before the regular expressions.
     """
     text = sql.lower()
+    # Match the lock functions' names anywhere, because a project's stored function may be named after one.
+    if "pg_advisory_lock" in text or "pg_try_advisory_lock" in text or "get_lock(" in text:
+        return True
     if "set_config" in text and not _is_set_config_local(sql, params):
         return True
     has_temp = text.count("temp") > text.count("attempt")  # most of the store's statements say "attempt"
