@@ -12,12 +12,14 @@ from django.db import connections
 CONFIGURED_LOGIN_KEY = "BACKWAVE_CONFIGURED_LOGIN"
 
 _LOGIN_KEYS = ("USER", "PASSWORD")
+_ADDRESS_KEYS = ("HOST", "PORT", "NAME")
 
 
 def read_from_settings(alias: str) -> dict[str, Any]:
-    """Return the login that the project's settings have for an alias now, together with that alias."""
+    """Return the login that the project's settings have for an alias now, with the alias and its address."""
     settings = connections.settings.get(alias, {})
-    return {"alias": alias} | {key: settings[key] for key in _LOGIN_KEYS if key in settings}
+    login = {key: settings[key] for key in _LOGIN_KEYS if key in settings}
+    return login | {"alias": alias, "address": [settings.get(key) for key in _ADDRESS_KEYS]}
 
 
 def refresh_at_each_connect(connection: Any) -> None:
@@ -34,7 +36,10 @@ def _connect_with_current_login(connection: Any) -> None:
 
 def _copy_changed_login(own: dict[str, Any]) -> None:
     before = own[CONFIGURED_LOGIN_KEY]
-    now = own[CONFIGURED_LOGIN_KEY] = read_from_settings(before["alias"])
+    now = read_from_settings(before["alias"])
+    if now["address"] != before["address"]:
+        return  # the login is for another database, to which this connection doesn't follow
+    own[CONFIGURED_LOGIN_KEY] = now
     for key in _LOGIN_KEYS:
         # Test the identity first, so that a lazy value isn't evaluated. If the connection's value is not the
         # one from the settings, the engine has supplied it, for example as a token.

@@ -1,6 +1,7 @@
 """The worker's own connections follow a login that is rotated in the settings."""
 
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 from django.db import connections
@@ -106,6 +107,19 @@ def test_a_token_that_the_engine_has_stored_is_kept(logins, rotate):
     in_worker_thread(connect_with_token)
 
     assert logins == [("blue", "token"), ("green", "token")]
+
+
+@in_process
+def test_the_login_for_another_server_is_not_used(logins, rotate, settings):
+    def connect_during_and_after_a_switch():
+        with mock.patch.dict(settings.DATABASES["default"], HOST="archive", USER="reader", PASSWORD="theirs"):
+            connect_once()
+        rotate("blue", "second")
+        connect_once()
+
+    in_worker_thread(connect_during_and_after_a_switch)
+
+    assert logins == [("blue", "first"), ("blue", "second")]
 
 
 JOBS = """
