@@ -200,6 +200,16 @@ def auditing_with_a_wrong_keyword(function):
     return wrapper
 
 
+def binding_for_another_function(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        tenant = kwargs.pop("tenant")
+        function(*args, **kwargs)
+        inspect.signature(reading).bind(function, tenant=tenant)
+
+    return wrapper
+
+
 def adding_a_wrong_keyword(function):
     @wraps(function)
     def wrapper(*args, **kwargs):
@@ -214,9 +224,10 @@ def adding_a_wrong_keyword(function):
     [
         popping_a_literal(call_itself_with_tenant),
         auditing_with_a_wrong_keyword(ship),
+        binding_for_another_function(ship),
         adding_a_wrong_keyword(ship),
     ],
-    ids=["in the body", "after the body", "from the decorator"],
+    ids=["in the body", "after the body", "in a bind after the body", "from the decorator"],
 )
 def test_wrong_keyword_in_the_projects_own_call_is_a_failure(function):
     job(function, max_attempts=1).enqueue(7, tenant="acme")

@@ -7,6 +7,7 @@ Only the call shows whether the decorator merely reads it, and so whether the jo
 import inspect
 import re
 from traceback import walk_tb
+from types import FunctionType
 
 from django_backwave.client import registry
 from django_backwave.client.arguments.type_tags import parse_payload
@@ -34,10 +35,21 @@ def raise_if_keyword_rejected(error: BaseException, task: BackWaveTask, payload:
         found = _REJECTION.match(safe_message(each)) if type(each) is TypeError else None
         if (
             found is not None
-            and found["function"] in (None, handler.__qualname__)
+            and (found["function"] == handler.__qualname__ or _is_from_binding_to(handler, each))
             and found["keyword"] in registry.decorator_keywords(task.func, parse_payload(payload).kwargs)
         ):
             raise KeywordRejected(
                 f"the arguments do not fit {task.module_path}: "
                 f"got an unexpected keyword argument {found['keyword']!r}"
             ) from error
+
+
+def _is_from_binding_to(handler: FunctionType, error: BaseException) -> bool:
+    """Whether ``Signature.bind()`` has raised the error for the handler's parameters.
+
+    A decorator may also bind another function's, after the handler has done its work.
+    """
+    frames = (frame for frame, _ in walk_tb(error.__traceback__))
+    signatures = (each.f_locals.get("self") for each in frames if each.f_globals is vars(inspect))
+    names = list(registry.signature_of(handler).parameters)
+    return any(isinstance(each, inspect.Signature) and list(each.parameters) == names for each in signatures)
