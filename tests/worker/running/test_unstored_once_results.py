@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_backwave import GiveUp, JobState, Retry, job
+from django_backwave import GiveUp, JobState, Retry, Snooze, job
 from django_backwave.client import registry
 from django_backwave.exceptions import InvalidOutput
 from django_backwave.models import Mark
@@ -134,3 +134,13 @@ def fail_in_next_step(context):
 def test_job_is_retried_if_the_blocks_step_is_recorded():
     assert run_to_the_end(fail_in_next_step, steps=["send", "book"]).state is JobState.SUCCEEDED
     assert sent == [1]
+
+
+def snooze_at_first_attempt(context):
+    send_ignoring_the_error(context)
+    if context.attempt == 1:
+        raise Snooze(1)
+
+
+def test_handler_may_snooze_after_the_error():
+    assert run_to_the_end(snooze_at_first_attempt).state is JobState.SUCCEEDED
