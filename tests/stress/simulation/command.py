@@ -33,8 +33,8 @@ PLANS = Path(__file__).parent / "plans"
 #: so a fixed number of them would miss a rare situation now and then.
 FURTHER = 5
 
-#: Seeds that meet the rarest situations. `--coverage` tries them first, which saves it 150 others.
-RARE = (238, 243, 261, 345)
+#: Seeds that meet the rarest situations. `--coverage` tries them first, which saves it 300 others.
+RARE = (238, 243, 261, 345, 391)
 
 _opened: dict[str, Any] = {}
 
