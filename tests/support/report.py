@@ -29,6 +29,9 @@ FOLDER = Path(__file__).resolve().parents[2] / "build"
 #: How many of the slowest modules are shown.
 SLOWEST = 20
 
+#: Stands in for a module. A process's CPU time is known only at its end, which for these is the run's end.
+SHARED_PROCESSES = "(browsers and servers that several modules share)"
+
 # The reason of a test about the kernel, accepted wherever another one runs.
 NEEDS_LINUX = "needs Linux"
 
@@ -87,16 +90,23 @@ class CpuTimer:
 
     def __init__(self) -> None:
         self._last = 0.0
+        self._is_last_teardown = False
 
     def pytest_collection_finish(self) -> None:
         """Start at the first test."""
         self._lap()
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_teardown(self, nextitem: pytest.Item | None) -> None:
+        """Notice the teardown that also ends the session's fixtures."""
+        self._is_last_teardown = nextitem is None
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         """Add the seconds since the last result."""
         report = yield
         report.processor_seconds = self._lap()
+        report.ends_session = self._is_last_teardown
         return report
 
     def _lap(self) -> float:
@@ -119,7 +129,8 @@ class Report:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Count one test, whose setup and tear-down matter only if they fail or skip."""
-        self._seconds[report.fspath] += getattr(report, "processor_seconds", 0)
+        module = SHARED_PROCESSES if getattr(report, "ends_session", False) else report.fspath
+        self._seconds[module] += getattr(report, "processor_seconds", 0)
         self._evidence.add(report, skip_reason(report) if report.skipped else None)
         if report.skipped:
             if hasattr(report, "wasxfail"):

@@ -109,3 +109,14 @@ def test_the_slowest_modules_are_shown_in_total_and_by_database():
     assert modules[:2] == [["41", "1", "40", "test_1.py"], ["29", "29", "0", "test_29.py"]]
     assert len(modules) == 20
     assert total == ["475", "435", "40", "all", "modules"]
+
+
+def test_the_sessions_last_teardown_is_not_charged_to_a_module(tmp_path):
+    run = report.Report("sqlite", report.CollectionCounts(), tmp_path / "report.json")
+
+    for seconds, ends_session in ((1, False), (100, True)):
+        timing = {"processor_seconds": seconds, "ends_session": ends_session}
+        result = pytest.TestReport("test_a.py::test", ("", 0, ""), {}, "passed", None, "teardown", **timing)
+        run.pytest_runtest_logreport(result)
+
+    assert run._seconds == {"test_a.py": 1, report.SHARED_PROCESSES: 100}
