@@ -355,6 +355,33 @@ class TestLocalSettings:
         assert seen == ["ada", "ada"]
 
     @pytest.mark.parametrize(
+        ("name", "statement", "expected"),
+        [
+            ("TimeZone", "SET TIME ZONE 'Asia/Tokyo'", "Asia/Tokyo"),
+            ("client_encoding", "SET NAMES 'LATIN1'", "LATIN1"),
+            ("app.tenant", "RESET ALL", ""),
+            ("app.tenant", "SELECT ledger.enter('ada')", "ada"),
+        ],
+    )
+    def test_a_session_setting_is_not_hidden_if_its_statement_lacks_the_name(
+        self, payments, seen, name, statement, expected
+    ):
+        execute(f"CREATE FUNCTION ledger.unused() RETURNS text RETURN set_config('{name}', '', true)")
+        execute("CREATE FUNCTION ledger.enter(text) RETURNS text RETURN set_config('app.tenant', $1, false)")
+        execute("SET app.tenant = 'bob'")
+        prepared_sessions = []
+
+        def prepare_and_read():
+            if connection.connection not in prepared_sessions:
+                prepared_sessions.append(connection.connection)
+                execute(statement)
+            seen.append(current_setting(name))
+
+        apply_batch(payments, prepare_and_read, prepare_and_read)
+
+        assert seen == [expected, expected]
+
+    @pytest.mark.parametrize(
         ("levels", "expected"),
         [
             ([None, "off"], "on"),

@@ -15,7 +15,11 @@ from typing import Any, NamedTuple
 
 from django.db import connections
 
-from django_backwave.amqp.consuming.local_settings import MAY_SET_LOCALLY, find_local_settings
+from django_backwave.amqp.consuming.local_settings import (
+    MAY_SET_LOCALLY,
+    find_local_settings,
+    find_mentioned_settings,
+)
 from django_backwave.amqp.consuming.statement_watcher import StatementWatcher, can_watch
 from django_backwave.amqp.store import batch_state
 from django_backwave.worker import clock
@@ -40,6 +44,7 @@ class _Schema(NamedTuple):
     tables_with_deferred_triggers: list[int]
     settings_of_functions: frozenset[str]  # any statement may call these functions, as through a trigger
     computed_name_call: re.Pattern[str] | None  # matches a call of a function that computes a setting's name
+    session_changing_functions: list[tuple[re.Pattern[str], str]]  # a pattern for the call, and the source
 
 
 class MessageSeparator:
@@ -47,7 +52,7 @@ class MessageSeparator:
 
     def __init__(self, using: str) -> None:
         self._using, self._watcher = using, StatementWatcher()
-        self._schema, self._schema_expires_at = _Schema([], frozenset(), None), -math.inf
+        self._schema, self._schema_expires_at = _Schema([], frozenset(), None, []), -math.inf
 
     @contextmanager
     def separating(self, messages: int) -> Iterator[Callable[[], bool]]:
@@ -76,16 +81,23 @@ class MessageSeparator:
 
 
 def _read_schema(connection: Any) -> _Schema:
-    functions = [
-        (name, find_local_settings(source))
-        for name, source in batch_state.read_functions(connection, matching=MAY_SET_LOCALLY)
-    ]
+    sources = batch_state.read_functions(connection, matching=MAY_SET_LOCALLY)
+    functions = [(name, find_local_settings(source)) for name, source in sources]
     computing = "|".join(re.escape(name) for name, found in functions if found.has_computed_name)
     return _Schema(
         batch_state.read_tables_with_deferred_triggers(connection),
         frozenset(setting for _, found in functions for setting in found.names),
-        re.compile(rf'\b(?:{computing})"?\s*\(') if computing else None,
+        _compile_call(computing) if computing else None,
+        [
+            (_compile_call(re.escape(name)), source.lower())
+            for name, source in sources
+            if changes_session(source, None, connection)
+        ],
     )
+
+
+def _compile_call(name_pattern: str) -> re.Pattern[str]:
+    return re.compile(rf'\b(?:{name_pattern})"?\s*\(')
 
 
 class _SharedTransaction:
@@ -108,15 +120,14 @@ class _SharedTransaction:
             return
         text, call = sql.lower(), self._schema.computed_name_call
         is_unknown = bool(call and call.search(text))
-        other_names = set(self._original)  # the tracked settings that this statement doesn't set locally
         # The ORM's statements can be very long, so cheap substring tests come first.
         if ("local" in text or "set_config" in text) and _MAY_SET_LOCALLY.search(text):
             text = with_values().lower()
             found = find_local_settings(text)
-            other_names -= found.names
             self._track_settings(found.names)
             is_unknown |= found.has_computed_name
-        if any(name in text for name in other_names) and changes_session(text, None, self._connection):
+        called = [source for each, source in self._schema.session_changing_functions if each.search(text)]
+        if self._original and any(map(self._sets_tracked_name_for_session, [text, *called])):
             self._can_restore = False  # the old value would hide the session's new one from later messages
         if is_unknown:
             self._can_restore = False
@@ -140,6 +151,12 @@ class _SharedTransaction:
         if usual := self._original.get(_COMMIT_SETTING):
             strongest = max((each or usual for each in self._commit_levels), key=_COMMIT_LEVELS.index)
             batch_state.set_locally(self._connection, {_COMMIT_SETTING: strongest})
+
+    def _sets_tracked_name_for_session(self, text: str) -> bool:
+        names = find_mentioned_settings(text, self._original)
+        if not (names and changes_session(text, None, self._connection)):
+            return False
+        return not names <= find_local_settings(text).names
 
     def _has_deferred_triggers_to_run(self) -> bool:
         if not (tables := self._schema.tables_with_deferred_triggers):
