@@ -8,7 +8,6 @@ import re
 import shutil
 import subprocess
 import sys
-from contextlib import suppress
 from importlib import import_module
 from pkgutil import resolve_name
 
@@ -22,6 +21,7 @@ from tests.support.public_names import public_names
 
 pytestmark = [pytest.mark.process, pytest.mark.not_on("postgres", "mysql")]
 
+BUILT_DOCTREES = ROOT / "build" / "doctrees"
 KEPT = json.loads((ROOT / "tests" / "kept" / "kept.json").read_text())
 
 #: Names in public modules without `__all__` that only the package uses.
@@ -45,6 +45,12 @@ def without_tags(markup):
     return html.unescape(re.sub(r"<[^>]+>", "", markup))
 
 
+def are_doctrees_reusable():
+    """Say whether `make docs` has parsed the pages with today's extensions. Sphinx doesn't check that."""
+    parsed_at = min((file.stat().st_mtime for file in BUILT_DOCTREES.rglob("*.doctree")), default=0)
+    return all(file.stat().st_mtime < parsed_at for file in DOCS.rglob("*.py"))
+
+
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     """Build the site, and return its folder."""
@@ -52,8 +58,8 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("site")
     env = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
     doctrees = folder / ".doctrees"
-    with suppress(FileNotFoundError):  # after `make docs`, Sphinx parses only the pages that have changed
-        shutil.copytree(ROOT / "build" / "doctrees", doctrees)
+    if are_doctrees_reusable():  # then Sphinx parses only the pages that have changed
+        shutil.copytree(BUILT_DOCTREES, doctrees)
     command = [sys.executable, "-m", "sphinx", "-q", "-d", doctrees, DOCS, folder]
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
