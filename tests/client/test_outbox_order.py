@@ -197,6 +197,7 @@ def test_replacing_a_started_job_dead_letters_the_delivery_unless_unique_for_pen
     assert outbox_rows(later).get().job_state is state
 
 
+@pytest.mark.extra_on("mysql")  # SQLite has only one writer at a time
 def test_of_overlapping_transactions_the_last_to_commit_wins():
     commits, done = [], threading.Event()
 

@@ -13,7 +13,7 @@ from tests.store.multi_write_transactions import encode_for_command_line, transa
 from tests.support.processes import run_command, wait_until
 from tests.support.report import only_on_reason
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
 #: On PostgreSQL these are one statement each.
 PORTABLE = ("claim:", "settle:", "lane:")
