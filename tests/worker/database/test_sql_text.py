@@ -68,6 +68,7 @@ def test_a_session_change_is_found_among_random_comments_and_quotes(vendor):
 @pytest.mark.only_on("postgres", "mysql")
 def test_the_values_of_a_bulk_statement_are_not_parsed():
     sql = "SELECT 1 IN (1, 2), 'order #7; paid' /* app='shop' */"
+    connection.ensure_connection()  # on MySQL, connecting sets the isolation level, which the guard parses
 
     with (
         mock.patch.dict(sql_text._TOKENS, clear=True),  # makes any parsing raise
