@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError
 
+from django_backwave.core.error_chains import add_error_note
+
 _ADVICE = (
     "gevent has monkey-patched threading in this process, but a worker needs real threads. "
     "Call gevent's patch_all() only in your web server, and not in manage.py, the settings or an app."
@@ -31,5 +33,5 @@ def annotate_gevent_errors() -> Iterator[None]:
         yield
     except Exception as error:
         if advice := gevent_advice(error):
-            error.add_note(advice)
+            add_error_note(error, advice)
         raise

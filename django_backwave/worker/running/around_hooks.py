@@ -15,6 +15,7 @@ from django.db import connections
 
 from django_backwave.client import hooks
 from django_backwave.client.context import JobContext
+from django_backwave.core.error_chains import add_error_note
 from django_backwave.core.frozen_errors import real_error
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
@@ -77,7 +78,7 @@ async def acall_with_hooks[T](
                 raise
     except BaseException as error:
         if isinstance(error, SynchronousOnlyOperation) and not (has_called_handler and error is raised):
-            error.add_note(_HOOK_ON_LOOP_NOTE)
+            add_error_note(error, _HOOK_ON_LOOP_NOTE)
         if error is raised or not _dismiss_hook_error(error, raised, context):
             raise
     if raised is not None:
