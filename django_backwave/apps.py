@@ -1,9 +1,11 @@
 """The app's entry in INSTALLED_APPS."""
 
+from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
 from django.apps import AppConfig
+from django.core.exceptions import ImproperlyConfigured
 from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.translation import gettext_lazy as _
 
@@ -30,6 +32,10 @@ class BackWaveConfig(AppConfig):
             internal_signals.jobs_cut_short.connect(_end_celery_results)
         if conf.is_set("ALERT"):
             import_module("django_backwave.alerts.suppress_error_mails").install_filters()
+        if conf.is_set("TENANTS"):
+            # The class may watch model instances, so it must exist before the first is loaded.
+            with suppress(ImproperlyConfigured):  # the system checks and the first enqueue report this
+                import_module("django_backwave.base.tenants").configured()
 
 
 def _end_celery_results(*, job_ids: Any, using: str, killed: bool, **_: Any) -> None:

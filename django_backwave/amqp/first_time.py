@@ -4,6 +4,7 @@ from uuid import UUID
 
 from django.db import connections
 
+from django_backwave.base import tenants
 from django_backwave.client import placement
 from django_backwave.client.name_checks import check_short_string
 from django_backwave.client.options import check_database_alias
@@ -39,7 +40,9 @@ def first_time(source: str, message_id: str | int | UUID, *, using: str | None =
     from django_backwave.amqp.store import inbox  # this module may load before the models
 
     check_short_string(source, "The source in first_time()", NAME_LENGTH, 'For example: "stripe".')
-    id = received_message_id(source, id_as_text(message_id, "The message id in first_time()"))
+    id = received_message_id(
+        tenants.prefixed(source), id_as_text(message_id, "The message id in first_time()")
+    )
     using = check_database_alias(using, "using of first_time()") or placement.database_for_write()
     if not caller_has_transaction(connections[using]):
         raise NotAtomic(

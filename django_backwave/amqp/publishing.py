@@ -9,6 +9,7 @@ from django_backwave.amqp import outgoing_validation, sequences
 from django_backwave.amqp.outgoing_validation import Properties
 from django_backwave.amqp.sending import send, with_trace_headers
 from django_backwave.amqp.store import message_sequences as outgoing
+from django_backwave.base import tenants
 from django_backwave.base.ids import new_id
 from django_backwave.client import builtin_jobs, hooks, placement
 from django_backwave.client.name_checks import check_short_string
@@ -81,12 +82,13 @@ def publish(
             check_short_string(sequence, "A message's sequence", SEQUENCE_LENGTH, 'For example: "order-17".')
         message = outgoing_validation.validate_message(str(id), exchange, routing_key, body, shared)
         _checked_message_size(message, conf.size_in_bytes("MAX_PAYLOAD"))
-        job_headers = hooks.headers_for(send if sequence is None else sequences.flush)
         if sequence is None:
-            job = builtin_jobs.new_job(send, [message.stored()], id=id, headers=job_headers)
+            job = builtin_jobs.new_job(send, [message.stored()], id=id)
             builtin_jobs.insert([job], enqueuing, using=using)
             enqueuing.record_write(id)
         else:
+            with tenants.assumed(None):  # tenants share a sequence of messages, and so the job that sends it
+                job_headers = hooks.headers_for(sequences.flush)
             # One job sends a sequence's messages from many requests, so store the trace headers per message.
             stored = with_trace_headers(message, decode_json(job_headers or "{}")).stored()
             outgoing.append(

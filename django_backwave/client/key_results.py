@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from django_backwave.base import tenants
 from django_backwave.client import placement, results
 from django_backwave.client.payload import short_repr
 from django_backwave.compat import AnyTask
@@ -12,7 +13,7 @@ from django_backwave.core.keys import Admission
 from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import DuplicateKey, KeyBusy, KeyConflict
-from django_backwave.store.common import pruned_outcomes
+from django_backwave.store.common import job_tenants, pruned_outcomes
 from django_backwave.store.reads import generations, lookups
 
 if TYPE_CHECKING:
@@ -91,6 +92,8 @@ def conflict_error(
             f"is also used by call {refused.earlier}, and on_conflict={asked!r} allows only one of them."
         )
         return kind(f"{where} {message} Nothing was enqueued.", None)
+    if error := other_tenant_error(job, outcome, using=using):
+        return error
     [result] = build_results(backend, task, [job], [outcome], using=using)
     if outcome.admission is Admission.TAKEN:
         return DuplicateKey(
@@ -114,6 +117,20 @@ def conflict_error(
         f"{there}. on_conflict={asked!r} allows no second one. error.result is that job. To run the work "
         "again, use on_conflict='new_generation'.",
         result,
+    )
+
+
+def other_tenant_error(job: NewJob, outcome: EnqueueResult, *, using: str) -> DuplicateKey | None:
+    """Build the exception for a key that another tenant has taken. It doesn't reveal that tenant's job."""
+    if outcome.admission is not Admission.TAKEN:
+        return None
+    owner = job_tenants.read_tenants([outcome.job_id], using=using).get(outcome.job_id)
+    if not tenants.are_different(owner, tenants.of_stored_headers(job.headers)):
+        return None
+    return DuplicateKey(
+        f"Key {short_repr(job.key)} of queue {job.queue!r} belongs to another tenant. With prefix_names = "
+        "False, put the tenant into each key, or enqueue shared work while no tenant is current.",
+        None,
     )
 
 

@@ -114,7 +114,7 @@ class Admission(Enum):
     REPLACE = "replace"
     DUPLICATE = "duplicate"  # refused: the key already has a job
     BUSY = "busy"  # refused: the key has an unfinished job
-    TAKEN = "taken"  # refused: the key belongs to another job name
+    TAKEN = "taken"  # refused: the key belongs to another job name, or to another tenant
     UNLATCHED = "unlatched"  # refused: the key's existing job does not wait for the parents in ``after``
 
 

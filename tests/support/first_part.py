@@ -73,6 +73,7 @@ _ON_SQLITE = (
     "integration/example/test_gateway.py",
     "integration/personal_data/test_manual.py",
     "integration/shards/test_operations.py",
+    "integration/tenants/test_names.py",
     "kept",
     "management/test_manifest.py",
     "management/test_output.py",

@@ -23,7 +23,7 @@ from django_backwave.base.durations import NO_VALUE
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.user_input import clean_input
-from django_backwave.exceptions import InvalidJob, ScheduleNotFound
+from django_backwave.exceptions import DuplicateKey, InvalidJob, ScheduleNotFound
 from django_backwave.models import Schedule
 from django_backwave.store.database.transactions import atomic_write
 
@@ -142,7 +142,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
                     if object_id
                     else view(request)
                 )
-        except (InvalidJob, ScheduleNotFound) as error:
+        except (DuplicateKey, InvalidJob, ScheduleNotFound) as error:
             # An InvalidJob message may quote the job's arguments, for example if its key function failed.
             # So users without view_payload see only the error's class.
             secret = isinstance(error, InvalidJob) and not request.user.has_perm(VIEW_PAYLOAD)

@@ -18,6 +18,7 @@ from typing import Any
 from django.db import Error, connections
 from kombu.exceptions import OperationalError
 
+from django_backwave.base import tenants
 from django_backwave.client import receipts
 from django_backwave.client.results import JobResult
 from django_backwave.exceptions import EnqueueOutcomeUnknown, ForeignTransaction
@@ -83,7 +84,9 @@ def call_in_sender_thread[Result](function: Callable[[], Result]) -> Result:
 
 def call_outside_event_loop[Result](function: Callable[[], Result]) -> Result:
     """Call a function that queries the database, in the sender thread if an event loop is running here."""
-    return function() if asyncio._get_running_loop() is None else call_in_sender_thread(function)
+    if asyncio._get_running_loop() is None:
+        return function()
+    return call_in_sender_thread(partial(tenants.call_for_tenant, tenants.current(), function))
 
 
 def write_job(insert: InsertFunction, *, using: str, detached: bool = False) -> JobResult | None:

@@ -30,6 +30,7 @@ from django_backwave.core.states import PENDING, UNFINISHED
 from django_backwave.core.user_input import SHORT_ID_LENGTH
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
+from django_backwave.store.common import job_tenants
 from django_backwave.store.database import clock
 from django_backwave.store.database.sqlite_write_lock import take_sqlite_write_lock
 from django_backwave.store.database.unresponsive import fail_if_unresponsive
@@ -46,7 +47,7 @@ class NotSupported(Exception):
 
 
 def _celery_jobs() -> QuerySet[Job]:
-    return Job.objects.using(jobs_database()).filter(schema=celery.SCHEMA)
+    return Job.objects.using(jobs_database()).filter(job_tenants.belongs_to_current(), schema=celery.SCHEMA)
 
 
 def _due_jobs(queue: str) -> QuerySet[Job]:
@@ -181,8 +182,12 @@ def _revoke_in_shard(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
 
 
 def _jobs_of_tasks(task_ids: Any) -> QuerySet[Job]:
-    return _celery_jobs().filter(
-        tags__key=celery.TAG, tags__value__in=[task_id_tag(each) for each in task_ids]
+    # A tenant must still be able to revoke a task that it sent before the project had ``TENANTS``.
+    return Job.objects.using(jobs_database()).filter(
+        job_tenants.belongs_to_current_or_none(),
+        schema=celery.SCHEMA,
+        tags__key=celery.TAG,
+        tags__value__in=[task_id_tag(each) for each in task_ids],
     )
 
 

@@ -15,6 +15,7 @@ from celery.exceptions import TaskRevokedError
 from django.db.models import Expression, QuerySet
 
 from django_backwave import shards
+from django_backwave.base import tenants
 from django_backwave.client import discovery
 from django_backwave.contrib.celery import private_api, project, untraced_outcomes
 from django_backwave.contrib.celery.messages import Message
@@ -37,7 +38,7 @@ def store_revoked_results(job_ids: Collection[UUID], *, using: str) -> None:
         discovery.discover_ignoring_errors()  # a task may have a result backend of its own
     for job in jobs:
         try:
-            with shards.in_database(shards.alias_if_sharded(using)):
+            with shards.in_database(shards.alias_if_sharded(using)), tenants.activated(tenants.of_job(job)):
                 _store_revoked_result(Message.from_job(job).request())
         except Exception:  # the result is stored again when the job's lease expires
             logger.exception(untraced_outcomes.RESULT_NOT_STORED_LOG, job.pk)

@@ -15,6 +15,7 @@ from celery.worker.request import Request
 from kombu.exceptions import ContentDisallowed, DecodeError
 
 from django_backwave import shards
+from django_backwave.base import tenants
 from django_backwave.client import discovery
 from django_backwave.contrib.celery import private_api, project
 from django_backwave.contrib.celery.messages import Message
@@ -122,7 +123,7 @@ def store_final_results(job_ids: Sequence[UUID], *, using: str, killed: bool) ->
     for job in found:
         try:
             # Select the job's shard, so that errbacks and chord callbacks are enqueued on the same shard.
-            with shards.in_database(shards.alias_if_sharded(using)):
+            with shards.in_database(shards.alias_if_sharded(using)), tenants.activated(tenants.of_job(job)):
                 _store_final_result(job, killed=killed, requeued=job.pk in requeued)
         except Exception:  # an unreachable result backend must not keep an operator from cancelling
             logger.exception(RESULT_NOT_STORED_LOG, job.pk)

@@ -1,0 +1,48 @@
+"""Reads and sets the schemas that django-tenants keeps on Django's connection objects.
+
+Each thread and each event loop has its own such objects, and a new one is in the public schema. So the
+schemas must be carried along wherever a job's code changes its thread. Nothing here makes a query.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from django.db import connections
+
+from django_backwave.core.frozen_errors import frozen_safe_contextmanager
+
+#: The value of ``connection.tenant`` by alias. An alias that is left out is in the public schema.
+type Schemas = dict[str, Any]
+
+
+def read() -> Schemas:
+    """Return the schemas of this thread's connections. The dict is empty without django-tenants."""
+    known: Any = connections.all(initialized_only=True)
+    return {each.alias: each.tenant for each in known if hasattr(each, "set_schema_to_public")}
+
+
+def switch_to(schemas: Schemas) -> None:
+    """Give this thread's connections these schemas."""
+    for alias in read() | schemas:
+        connection: Any = connections[alias]
+        if alias in schemas:
+            connection.set_tenant(schemas[alias])
+        else:
+            connection.set_schema_to_public()
+
+
+@frozen_safe_contextmanager
+def switched_to(schemas: Schemas) -> Iterator[None]:
+    """Run a block in these schemas. Afterwards, also undo any ``set_tenant()`` that it has called."""
+    former = read()
+    switch_to(schemas)
+    try:
+        yield
+    finally:
+        switch_to(former)
+
+
+def call_in_schemas[Result](schemas: Schemas, function: Callable[[], Result]) -> Result:
+    """Call a function in the schemas that another thread has read."""
+    with switched_to(schemas):
+        return function()

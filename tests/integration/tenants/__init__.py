@@ -1,0 +1,1 @@
+"""Two tenants with equal ids, keys and names, in a shared schema and under django-tenants."""
