@@ -25,7 +25,7 @@ from django_backwave.exceptions import InvalidJob
 
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
-    from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand
+    from django_backwave.store.enqueue.records import EnqueueCommand
 
 #: The format version of the JSON that ``dumps`` writes.
 VERSION = 1
@@ -153,7 +153,7 @@ class PreparedEnqueue:
 
     def command(self) -> EnqueueCommand:
         """Convert the prepared enqueue to the ``EnqueueCommand`` that the store executes."""
-        from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand
+        from django_backwave.store.enqueue.records import EnqueueCommand
 
         known_until = self.until + timedelta(seconds=REMEMBER_SECONDS)
         if self.plain and (kept := _min_retention_seconds()) is not None:

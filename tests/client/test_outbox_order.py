@@ -123,7 +123,7 @@ def test_in_one_batch_the_last_call_wins():
 
 def test_last_replacement_wins_despite_clock_skew_between_callers():
     ahead = ids.new_id().int + (60_000 << 80)
-    with mock.patch("django_backwave.client.backend.new_id", return_value=UUID(int=ahead)):
+    with mock.patch("django_backwave.client.enqueue.new_jobs.new_id", return_value=UUID(int=ahead)):
         first = price.enqueue(1)
     deliver_one_outbox_row(price.enqueue(2))
     deliver_one_outbox_row(first)

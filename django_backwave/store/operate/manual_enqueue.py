@@ -4,11 +4,8 @@ from django_backwave.core.keys import OnConflict
 from django_backwave.core.work import NewJob
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import write_transaction
-from django_backwave.store.enqueue.prepared_enqueues import (
-    EnqueueCommand,
-    PreparedEnqueueResult,
-    execute_prepared_enqueue,
-)
+from django_backwave.store.enqueue.prepared_enqueues import PreparedEnqueueResult, execute_prepared_enqueue
+from django_backwave.store.enqueue.records import EnqueueCommand
 from django_backwave.store.enqueue.unique.result import EnqueueResult
 from django_backwave.store.operate.actions import record_actions
 

@@ -10,7 +10,8 @@ from django.db import connection
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Key
-from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand, execute_prepared_enqueue
+from django_backwave.store.enqueue.prepared_enqueues import execute_prepared_enqueue
+from django_backwave.store.enqueue.records import EnqueueCommand
 from django_backwave.store.enqueue.unique import existing_jobs
 from django_backwave.store.maintenance import key_retention
 from django_backwave.store.maintenance.retention import prune

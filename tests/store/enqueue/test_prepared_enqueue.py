@@ -23,7 +23,9 @@ from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.store.enqueue import prepared_enqueues
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
-from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand, execute_prepared_enqueue, resolve
+from django_backwave.store.enqueue.keyed import enqueue_by_key
+from django_backwave.store.enqueue.prepared_enqueues import execute_prepared_enqueue, resolve
+from django_backwave.store.enqueue.records import EnqueueCommand
 from django_backwave.store.enqueue.unique import keys, result
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune_operations
@@ -374,7 +376,7 @@ def test_replace_after_resolving_as_not_applied_raises_integrity_error():
     given = keyed_command(OnConflict.REPLACE, plain=True, priority=9)
     assert resolve_prepared(given) is Resolution.NOT_APPLIED
     with pytest.raises(IntegrityError):
-        prepared_enqueues.enqueue_by_key([given.job], lambda _: given, using="default", now=now_plus(1))
+        enqueue_by_key([given.job], lambda _: given, using="default", now=now_plus(1))
     assert not Job.objects.filter(priority=9, state=JobState.READY).exists()
 
 
