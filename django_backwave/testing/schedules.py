@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from datetime import datetime, timedelta
 
 from django_backwave import shards
+from django_backwave.base import tenants
 from django_backwave.client.backend_lookup import backend_for
 from django_backwave.client.discovery import discover_once, task_for_name
 from django_backwave.client.results import JobResult
@@ -82,5 +83,6 @@ def _load_new_jobs_and_send_signals(poll_result: PollResult) -> Iterator[JobResu
         if enqueued.admission is Admission.NEW:
             backend = backend_for(task_for_name(job.name), job.queue)
             result = backend.get_result(str(job.id))
-            backend.signal_enqueued([result])
+            with tenants.activated(tenants.of_stored_headers(job.headers)):
+                backend.signal_enqueued([result])
             yield result
