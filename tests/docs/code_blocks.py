@@ -28,3 +28,16 @@ def code_blocks(page: Path) -> Iterator[CodeBlock]:
         if caption:
             code = code[caption.end() :]
         yield CodeBlock(info.removeprefix("{code-block}").strip(), caption[1] if caption else "", code)
+
+
+def find_code_block(page: str, text: str) -> str:
+    """Return the one block of a guide that has this text."""
+    [code] = (block.code for block in code_blocks(DOCS / page) if text in block.code)
+    return code
+
+
+def code_in_last_column(page: str, heading: str) -> dict[str, list[str]]:
+    """Return the inline code in the last cell of each table row below a heading, by the row's first cell."""
+    section = (DOCS / page).read_text().split(f"# {heading}\n")[1].partition("\n#")[0]
+    _header, *rows = (line.split("|")[1:-1] for line in section.splitlines() if line.startswith("| "))
+    return {cells[0].strip(): re.findall(r"`([^`]+)`", cells[-1]) for cells in rows}
