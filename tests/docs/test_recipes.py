@@ -3,6 +3,7 @@
 import csv
 import logging
 import re
+import shlex
 import subprocess
 import sys
 from datetime import UTC, date, datetime, timedelta
@@ -11,6 +12,9 @@ from types import SimpleNamespace
 from unittest.mock import Mock, call
 
 import pytest
+import sentry_sdk
+from django.contrib.sessions.models import Session
+from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, models, transaction
 from django.db.models import F
 from django.http import HttpResponse
@@ -19,24 +23,18 @@ from django.test.utils import isolate_apps
 from django.utils import timezone
 from django.views.decorators.csrf import csrf_exempt
 
-from django_backwave import Backoff, JobState, SlowDown, operations, schedule, schedules
+from django_backwave import Backoff, JobState, SlowDown, Snooze, operations, schedules
 from django_backwave.models import Job
 from django_backwave.testing import enqueued_jobs, run_jobs, run_schedules, virtual_clock
 from tests.app.models import Account
-from tests.docs.code_blocks import DOCS, ROOT, code_blocks
+from tests.docs.code_blocks import DOCS, ROOT, code_blocks, find_code_block
+from tests.docs.project import Project
 from tests.docs.support import failing_once, run_with_retries
 from tests.docs.walkthrough import run_shell_line, user_environment
 
 PAGE = DOCS / "recipes.md"
-IMPORTS, *CODE = (block.code for block in code_blocks(PAGE) if block.language == "python")
+IMPORTS, *CODE = (block.code for block in code_blocks(PAGE))
 RECIPES = dict(zip(re.findall(r"^## (.*)", PAGE.read_text(), re.MULTILINE), CODE, strict=True))
-
-
-def find_code_block(page, text):
-    """Return the one block of a guide that has this text."""
-    [code] = (block.code for block in code_blocks(DOCS / page) if text in block.code)
-    return code
-
 
 #: The recipes for which the page links to an example in a guide.
 LINKED = {
@@ -57,7 +55,7 @@ class CardDeclined(Exception):
 
 
 #: The names that the examples don't import.
-GIVEN = (CardDeclined, F, HttpResponse, SlowDown, csrf_exempt, csv, date, logging, schedule, timedelta)
+GIVEN = (CardDeclined, F, HttpResponse, SlowDown, csrf_exempt, csv, date, logging, timedelta)
 CLIENTS = ("gateway", "payments", "reports", "requests", "search", "verified_event")
 HELPERS = ("post_event", "read_rows", "save_rows", "send_reminder")
 
@@ -494,6 +492,84 @@ def test_fair_turns_for_tenants(load_recipe):
     runs = run_jobs()
 
     assert "b" in [each.result.args[0] for each in runs[:2]]
+
+
+RECEIPT_JOB = """
+@job
+def send_receipt(order_id):
+    if order_id != 7:
+        raise GiveUp("no such order")
+    return "sent"
+"""
+
+
+@pytest.mark.process
+def test_enqueue_from_the_command_line(tmp_path):
+    project = Project(tmp_path, jobs=IMPORTS + RECEIPT_JOB)
+    *command, code = shlex.split(RECIPES["Enqueue from the command line"].removeprefix("$ python manage.py"))
+    waiting_code = code.replace(".id", ".wait(timeout=600)")
+
+    assert project.manage(*command, code) == f"{Job.objects.get().pk}\n"
+    assert "order_id" in project.manage(*command, code.replace("7", ""), status=1)
+    with project.worker():
+        assert project.manage(*command, waiting_code) == "sent\n"
+        assert "JobFailed" in project.manage(*command, waiting_code.replace("7", "8"), status=1)
+
+
+def test_a_management_command_on_a_schedule(load_recipe):
+    load_recipe("A management command on a schedule", call_command=call_command)
+    Session.objects.create(pk="expired", expire_date=timezone.now() - timedelta(days=1))
+    valid = Session.objects.create(pk="valid", expire_date=timezone.now() + timedelta(days=1))
+
+    with virtual_clock(datetime(2027, 6, 1, tzinfo=UTC)):
+        run_schedules("shop.jobs.clear_sessions", until=timedelta(days=1), run=True)
+
+    assert list(Session.objects.all()) == [valid]
+    assert timezone.localtime(Job.objects.get().due_at).hour == 3
+
+
+@pytest.mark.parametrize(
+    ("ending", "outcome"),
+    [(CommandError(), "failed"), (SystemExit(1), "failed"), (SystemExit(0), "succeeded")],
+)
+def test_a_scheduled_command_runs_once_and_its_ending_is_the_outcome(load_recipe, ending, outcome):
+    shop = load_recipe("A management command on a schedule", call_command=Mock(side_effect=ending))
+    shop.clear_sessions.enqueue()
+
+    assert run_with_retries() == [outcome]
+
+
+@pytest.fixture
+def check_ins():
+    """Yield the list of the check-ins that Sentry's SDK would send."""
+    sent = []
+
+    class RecordingTransport(sentry_sdk.Transport):
+        def capture_envelope(self, envelope):
+            sent.extend(item.payload.json for item in envelope.items if item.type == "check_in")
+
+    # Integrations would patch Django for all later tests.
+    client = sentry_sdk.Client(transport=RecordingTransport(), default_integrations=False)
+    sentry_sdk.get_global_scope().set_client(client)
+    yield sent
+    sentry_sdk.get_global_scope().set_client(None)
+    client.close()
+
+
+@pytest.mark.parametrize("interruption", [ConnectionError(), Snooze(60)])
+def test_a_cron_monitor_in_sentry(load_recipe, check_ins, interruption):
+    shop = load_recipe("A cron monitor in Sentry", sentry_sdk=sentry_sdk)
+    shop.reports.send_digests.side_effect = [interruption, None]
+
+    with virtual_clock(datetime(2027, 6, 1, tzinfo=UTC)):
+        run_schedules("shop.jobs.send_digests", until=timedelta(hours=2))
+        assert Job.objects.get().due_at == datetime(2027, 6, 1, 1, tzinfo=UTC)
+        run_with_retries()
+
+    assert [each["status"] for each in check_ins] == ["in_progress", "error", "in_progress", "ok"]
+    assert {each["monitor_slug"] for each in check_ins} == {"send-digests"}
+    assert check_ins[0]["monitor_config"]["schedule"] == {"type": "crontab", "value": "0 3 * * *"}
+    assert check_ins[0]["monitor_config"]["timezone"] == "Europe/Berlin"
 
 
 @pytest.mark.not_on("postgres", "mysql")
