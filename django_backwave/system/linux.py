@@ -4,6 +4,7 @@ import os
 import socket
 import struct
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -60,6 +61,15 @@ class ProcessWatch:
         if self._stat is not None:
             os.close(self._stat)
             self._stat = None
+
+
+def process_age_seconds(pid: int) -> float | None:
+    """Return how long ago the process or thread with this id has started, or None if that is unknown."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            started = ProcessStat.read(pid).started / os.sysconf("SC_CLK_TCK")
+            return time.clock_gettime(time.CLOCK_BOOTTIME) - started
+    return None
 
 
 def has_signal_handler(number: int) -> bool:

@@ -24,6 +24,7 @@ from django_backwave.system.linux import (
     ProcessStat,
     has_signal_handler,
     has_unacknowledged_data,
+    process_age_seconds,
     set_tcp_keepalives,
     signal_on_pipe_close,
 )
@@ -56,6 +57,7 @@ __all__ = [
     "install_noop_signal_handler",
     "interrupt_after",
     "is_orphan",
+    "is_process_gone",
     "is_running",
     "kill",
     "kill_self_and_subprocesses",
@@ -65,6 +67,7 @@ __all__ = [
     "pending_signals",
     "prepare_runner_process",
     "private_bytes_of",
+    "process_age_seconds",
     "read_at",
     "read_socket",
     "register_stack_dump_signal",
@@ -194,6 +197,20 @@ def is_running(pid: int) -> bool:
     """Whether a process that ``children_of`` has returned is still running."""
     with suppress(OSError):
         return not ProcessStat.read(pid).is_dead
+    return False
+
+
+def is_process_gone(pid: int) -> bool:
+    """Whether it is certain that no process of any user runs with this id."""
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return True
+    except OSError:  # the process belongs to another user
+        pass
+    with suppress(OSError):  # a zombie keeps its id until its parent has waited for it
+        stat = ProcessStat.read(pid)
+        return stat.is_dead and stat.threads <= 1
     return False
 
 

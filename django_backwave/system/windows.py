@@ -27,6 +27,7 @@ from django_backwave.system.windows_subprocesses import (
     ProcessWatch,
     RunnerSubprocesses,
     StopEvent,
+    is_process_gone,
     kill,
 )
 
@@ -57,6 +58,7 @@ __all__ = [
     "install_noop_signal_handler",
     "interrupt_after",
     "is_orphan",
+    "is_process_gone",
     "is_running",
     "kill",
     "kill_self_and_subprocesses",
@@ -66,6 +68,7 @@ __all__ = [
     "pending_signals",
     "prepare_runner_process",
     "private_bytes_of",
+    "process_age_seconds",
     "read_at",
     "read_socket",
     "register_stack_dump_signal",
@@ -221,6 +224,11 @@ def is_running(pid: int) -> bool:
         return False
     with closing(ProcessWatch(pid)) as watch:
         return not watch.has_exited
+
+
+def process_age_seconds(pid: int) -> float | None:
+    """Return None, because a process's age is only read on Linux."""
+    return None
 
 
 def children_of(pid: int) -> set[int]:

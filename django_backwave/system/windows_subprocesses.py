@@ -25,6 +25,9 @@ _SET_QUOTA = 0x100
 _QUERY = 0x1000
 _SYNCHRONIZE = 0x100000
 
+#: The error of ``OpenProcess`` if no process has the id.
+_ERROR_INVALID_PARAMETER = 87
+
 # Information classes of a job object.
 _PROCESS_IDS = 3
 _EXTENDED_LIMITS = 9
@@ -198,6 +201,15 @@ class StopEvent:
         _kernel.SetEvent(event)
         _kernel.CloseHandle(event)
         return True
+
+
+def is_process_gone(pid: int) -> bool:
+    """Whether it is certain that no process runs with this id. One that can't be opened may be running."""
+    try:
+        with _process_handle(pid, _SYNCHRONIZE) as process:
+            return bool(_kernel.WaitForSingleObject(process, 0) == 0)
+    except OSError as error:
+        return error.winerror == _ERROR_INVALID_PARAMETER
 
 
 def kill(pid: int) -> None:

@@ -32,6 +32,7 @@ from tests.support.factories import (
     ready_job,
     settle_reports,
 )
+from tests.worker.overrides import QUICK_TAKEOVER
 from tests.worker.support import (
     SHORT_LEASE,
     BlockingJob,
@@ -135,3 +136,17 @@ def test_a_killed_workers_job_is_done_by_another(tmp_path):
     assert run_worker("--drain").code == 0
     assert reload_job(held.job).job_state is JobState.SUCCEEDED
     assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
+
+
+@pytest.mark.process
+def test_take_over_runs_a_killed_workers_job_without_waiting_for_its_lease(tmp_path):
+    running = BlockingJob(tmp_path / "job")
+    with worker("--lease", "3600") as killed:
+        running.wait_for("started 1")
+        killed.send(signal.SIGKILL)
+    running.go()
+
+    drain = run_worker("--take-over", "--drain", overrides=QUICK_TAKEOVER)
+
+    assert drain.code == 0
+    assert attempt_history(running.job) == [(1, "abandoned"), (2, "succeeded")]

@@ -124,6 +124,7 @@ _ON_SQLITE = (
     "worker/test_inline_signals.py",
     "worker/test_jobs.py",
     "worker/test_loggers.py",
+    "worker/test_takeover.py",
     "worker/test_maintenance.py",
     "worker/test_schemas.py",
     "worker/test_tags.py",

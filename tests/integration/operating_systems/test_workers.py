@@ -102,6 +102,19 @@ def test_a_job_comes_back_after_a_hard_kill(project):
     second.stop()
 
 
+def test_take_over_notices_that_a_running_neighbour_was_killed(project):
+    result = jobs.book_at_second_attempt.enqueue()
+    project.worker("--lease", "3600")
+    first = project.process("first")
+    second = project.worker("--take-over")
+    second.wait_for("action=worker_started")
+
+    first.kill()
+
+    assert wait_for_result(result).attempts == 2
+    second.stop()
+
+
 def test_a_dead_child_is_replaced_and_a_dead_supervisors_child_stops(project):
     result = jobs.book_at_second_attempt.enqueue()
     supervisor = project.worker("--processes", "1", "--lease", "600")

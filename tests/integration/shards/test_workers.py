@@ -29,7 +29,9 @@ from tests.integration.shards.jobs import (
 )
 from tests.integration.shards.support import ALIASES, SHARDED, entry_keys
 from tests.support import processes
+from tests.support.factories import claim
 from tests.support.processes import wait_until
+from tests.worker.support import UNUSED_PID, local_worker_name
 
 pytestmark = [*SHARDED, pytest.mark.process, pytest.mark.extra_on("sqlite", "mysql")]
 
@@ -53,6 +55,17 @@ def worker_pids(process, alias):
     """Return the process ids of a shard's workers, the newest last."""
     lines = process.lines_with("action=worker_started", f"database={alias} ")
     return [int(re.search(r"worker=\S+?:(\d+)", line)[1]) for line in lines]
+
+
+def test_take_over_frees_a_dead_workers_jobs_on_each_shard(shards):
+    results = {alias: report_shard.using(database=alias).enqueue() for alias in ("eu", "us")}
+    for alias in results:
+        assert claim("default", 1, worker=local_worker_name(UNUSED_PID), lease=3600, using=alias, now=None)
+
+    drain = run_command_on_shards(shards, "backwave_worker", "--shard", "eu,us", "--drain", "--take-over")
+
+    assert drain.code == 0, drain
+    assert [each.wait(0) for each in results.values()] == ["eu", "us"]
 
 
 def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):

@@ -331,6 +331,7 @@ def test_a_job_whose_worker_has_exited_waits_for_the_end_of_its_lease(columns):
     assert (said.code, said.until, said.act) == ("worker-silent", now_plus(60), False)
     assert said.values == {"worker": WORKER, "seconds": None}
     assert said.text.startswith("Its worker host:1:a has exited or never reported. Its lease lasts until ")
+    assert "--take-over" in said.remedy
 
 
 @pytest.mark.parametrize(

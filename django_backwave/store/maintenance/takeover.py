@@ -1,0 +1,61 @@
+"""The queries of ``--take-over``: reads the workers of one host, and shortens the leases of a dead one."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from itertools import batched
+from uuid import UUID
+
+from django_backwave.base.timestamps import to_utc
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Lease, Worker
+from django_backwave.store.database import clock
+from django_backwave.store.database.locking import UNUSED_ID, skip_locked, write_transaction
+
+#: The most leases that one transaction shortens.
+BATCH_SIZE = 250
+
+
+@dataclass(slots=True)
+class WorkerActivity:
+    """What the database shows of a worker: when it was last known to be alive, and its unexpired leases."""
+
+    alive_at: datetime | None = None
+    lease_ends: dict[AttemptKey, datetime] = field(default_factory=dict)
+
+
+def read_worker_activity(name_prefix: str, *, at: datetime, using: str) -> dict[str, WorkerActivity]:
+    """Return the activity of the workers whose names have this prefix, by name. All times are in UTC."""
+    found = defaultdict[str, WorkerActivity](WorkerActivity)
+    for worker in Worker.objects.using(using).filter(name__startswith=name_prefix).only("seen_at").readable():
+        found[worker.name].alive_at = to_utc(worker.seen_at)
+    # A worker that has exited with stuck handlers has deleted its row, but still holds their leases.
+    leases = Lease.objects.using(using).live(at).filter(worker__startswith=name_prefix)
+    leases = leases.only("worker", "attempt", "started_at", "lease_expires_at").readable()
+    for lease in leases.order_by("lease_expires_at"):  # ORDER BY forces the index
+        activity = found[lease.worker]
+        activity.lease_ends[AttemptKey(lease.pk, lease.attempt)] = to_utc(lease.lease_expires_at)
+        if lease.started_at is not None:
+            started_at = to_utc(lease.started_at)
+            activity.alive_at = max(activity.alive_at or started_at, started_at)
+    return dict(found)
+
+
+def shorten_leases(
+    job_ids: Sequence[UUID], *, worker: str, seconds: float, using: str
+) -> dict[AttemptKey, datetime]:
+    """Make a worker's leases on these jobs run out in ``seconds``, and return their new ends.
+
+    Leases that end sooner anyway are skipped, and so are locked rows.
+    """
+    shortened: dict[AttemptKey, datetime] = {}
+    for batch in batched(job_ids, BATCH_SIZE):
+        with write_transaction(using):
+            end = clock.add_seconds(clock.read(using), seconds)
+            longer = Lease.objects.using(using).held_by(worker).live(end)
+            unlocked = skip_locked(longer.of([*batch, UNUSED_ID]).order_by("pk"), using=using)
+            keys = [AttemptKey(*row) for row in unlocked.values_list("pk", "attempt")]
+            longer.of([key.job_id for key in keys]).update(lease_expires_at=end)
+        shortened |= dict.fromkeys(keys, end)
+    return shortened
