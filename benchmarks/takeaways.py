@@ -1,14 +1,15 @@
 """What each measure means for a user. These sentences have no figures, so they hold after any run."""
 
 TAKEAWAYS = {
-    "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do, and procrastinate's "
-    "reliable setup sometimes does.\n"
+    "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do by default, and "
+    "procrastinate's reliable setup sometimes does.\n"
     "In a separate, earlier trial, pgqueuer with a connection pool doubled no row in the outages, but failed "
     "one job.\n"
     "In their reliable setups, Celery and procrastinate resume sooner after a deploy, and Celery, whose "
     "Redis stays up, writes once in both outages.\n"
     "With our defaults, an outage that outlasts `LEASE` repeats every running job, while a longer lease "
     "delays recovery from a crash.\n"
+    "`--take-over` avoids that delay after a crash, but not after a freeze.\n"
     "[Atomic jobs](failures.md#atomic-jobs) write once, but a database restart repeats the running ones, "
     "and only their database writes are protected.\n"
     "A plain transaction should protect any queue's writes at `kill -9`, but not at a freeze.",

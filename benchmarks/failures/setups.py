@@ -110,6 +110,12 @@ SETUPS = (
     ),
     replace(
         BACKWAVE,
+        name=f"django_backwave, `LEASE` {LONG_LEASE}, `--take-over`",
+        worker=(*BACKWAVE.worker, "--lease", str(LONG_LEASE), "--take-over"),
+        timer=LONG_LEASE,
+    ),
+    replace(
+        BACKWAVE,
         name="django_backwave, atomic",
         worker=(*BACKWAVE.worker, "--processes", "1"),
         reliable=True,

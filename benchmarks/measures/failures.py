@@ -21,6 +21,7 @@ from typing import Any
 from benchmarks import cpu
 from benchmarks.contestants import BY_NAME, Contestant
 from benchmarks.environment import print_progress, summarize_error
+from benchmarks.failures.process_manager import RESTART_SECONDS
 from benchmarks.failures.scenarios import FREEZE, MIN_WATCH_SECONDS, ROLLBACK, SCENARIOS, Scenario
 from benchmarks.failures.setups import CONCURRENCY, LONG_LEASE, SETUPS, VISIBILITY_TIMEOUT, Setup
 from benchmarks.failures.trial import open_trial
@@ -164,6 +165,8 @@ def render_section(results: Sequence[Result]) -> str:
     legend = (
         "Each cell is one trial, in which each job adds one database row.\n"
         f"A freeze lasts {watch} s, and *stuck* and *lost* jobs were watched for as long.\n"
+        f"A worker that exits is restarted {RESTART_SECONDS} s later on the same host, "
+        "which `--take-over` relies on.\n"
         "Times run from the start of the failure to that of the last repeat."
     )
     timers = (
