@@ -16,12 +16,12 @@ class RunnersAddOn(AddOn):
     """Owns the worker's pool of runners.
 
     Runners are started with the worker's command line, so the management command creates the pool and passes
-    it to the worker as ``runners``.
+    it to the worker in ``add_on_inputs``.
     """
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
-        self._pool: RunnerPool = runtime.given.get("runners") or RunnerPool(None, RunnerRecycleLimits())
+        self._pool = runtime.add_on_input(RunnerPool) or RunnerPool(None, RunnerRecycleLimits())
         self._pool.slots = runtime.options.concurrency
         self._run_batch = partial(batches.run_batch, attempts.slots)
         self._is_paused = attempts.is_paused
