@@ -171,6 +171,18 @@ def test_the_steps_keep_links_and_results_and_move_the_waiting_tasks(tmp_path, r
     assert project.manage("backwave_worker", "--drain", *ONE_BY_ONE).split() == ["first", "second"]
 
 
+@pytest.mark.skipif(not find_spec("django_tasks_db"), reason="install the extra [dev]")
+@same_on_all_databases
+@pytest.mark.process
+def test_the_script_stops_while_a_model_links_to_the_old_table(tmp_path):
+    field = 'results = models.ManyToManyField("django_tasks_database.DBTaskResult", related_name="+")'
+    project = Project(tmp_path, OLD_SETTINGS, models=MODELS.format(field=field))
+
+    error = project.manage("shell", "-c", find_code_block(PAGE, "row.delete()"), status=1)
+
+    assert "First replace the link from shop.Run" in error
+
+
 @same_on_all_databases
 @pytest.mark.process
 @pytest.mark.parametrize("is_in_time", [True, False])
