@@ -256,6 +256,8 @@ def test_results_are_read_as_the_table_says(build_report):
         read(return_value, failed.id)
     with pytest.raises(TaskResultDoesNotExist):
         read(return_value, UUID(int=7).hex)
+    with pytest.raises(TaskResultDoesNotExist):
+        read(return_value, None)
 
 
 @same_on_all_databases
