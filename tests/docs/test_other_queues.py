@@ -133,6 +133,13 @@ def test_how_to_enqueue_many(evaluate, cell):
     assert run_for_outputs() == [14, 16]
 
 
+def test_how_to_choose_a_queue(shop, cell):
+    shop.define(*cell)
+    shop.f.enqueue(7)
+
+    assert Job.objects.get().queue == "high"
+
+
 def test_how_to_group_jobs(evaluate, cell):
     result = evaluate(*cell).enqueue(7)
 
