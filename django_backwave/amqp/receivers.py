@@ -13,6 +13,7 @@ from django_backwave.amqp.first_time import id_as_text
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.outgoing_validation import MAX_SHORT_STRING_BYTES
 from django_backwave.amqp.store import inbox
+from django_backwave.base import tenants
 from django_backwave.base.ids import new_id
 from django_backwave.client import hooks, options
 from django_backwave.client.builtin_jobs import builtin_job, new_job
@@ -90,10 +91,9 @@ class Receiver:
         window = conf.seconds_or_none("KEEP_RECEIVED") or Window.FOREVER
         names = frozenset([self.task.job_name])
         intent = Intent(self.received_id(id).hex, OnConflict.NEW_GENERATION, window, names) if id else None
-        job_id, headers = (
-            new_id(),
-            decode_json(hooks.headers_for(self.task) or "{}") | job_headers_for(message),
-        )
+        job_id = new_id()
+        with tenants.enqueuing_for(None):  # another message's callback may have left its tenant active
+            headers = decode_json(hooks.headers_for(self.task) or "{}") | job_headers_for(message)
         if gave_up is not None:
             kind = short_class_name(gave_up.class_path)
             reason = gave_up.message if kind == GiveUp.__name__ else f"{kind}: {gave_up.message}"

@@ -18,6 +18,7 @@ from kombu.utils import json
 from kombu.utils.encoding import ensure_bytes
 
 from django_backwave import shards
+from django_backwave.base import tenants
 from django_backwave.base.timestamps import to_utc
 from django_backwave.client import discovery, placement
 from django_backwave.conf import jobs_database
@@ -81,7 +82,8 @@ def _count_due_in_shard(queue: str) -> int:
 
 def _has_job_table() -> bool:
     """Whether the table exists. A project's own system check may ask before the first migrate."""
-    return Job._meta.db_table in connections[jobs_database()].introspection.table_names()
+    with tenants.activated(None):  # django-tenants lists only the current schema's tables
+        return Job._meta.db_table in connections[jobs_database()].introspection.table_names()
 
 
 def list_due_messages(queue: str) -> list[bytes]:

@@ -8,6 +8,7 @@ from django.db import connections
 from django_backwave import JobState, job, operations
 from django_backwave.base import tenants
 from django_backwave.contrib.celery.connection import call_in_sender_thread
+from django_backwave.contrib.celery.control import count_due_tasks
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.contrib.celery.conftest import celery_folder, tasks  # noqa: F401
@@ -50,6 +51,12 @@ def test_operators_cancel_calls_celerys_receivers_for_the_tasks_tenant(project):
     operations.cancel_matching(queue="celery")
 
     assert sorted(jobs.seen, key=EVERYONE.index) == EVERYONE
+
+
+def test_queue_length_counts_only_the_tenants_tasks(project):
+    call_as_everyone(project.add.delay, 1, 2)
+
+    assert call_as_everyone(count_due_tasks, "celery") == [1, 1, 3]
 
 
 def test_purge_spares_other_tenants(project):

@@ -19,6 +19,12 @@ def list_entries():
     return [each.key for each in Entry.objects.all()]
 
 
+@job
+def list_entries_after_reconnect():
+    connection.close()
+    return list_entries.call()
+
+
 @job(atomic=True)
 def list_entries_atomically():
     return list_entries.call()
@@ -51,7 +57,13 @@ def test_each_job_sees_only_its_tenants_rows(role_under_policy, tmp_path):
     [code] = [each.code for each in code_blocks(DOCS / "tenants.md") if "set_config" in each.code]
     (tmp_path / "shop_tenants.py").write_text(code)
     Entry.objects.bulk_create([Entry(key="acme"), Entry(key="globex")])
-    tasks = [list_entries, list_entries_atomically, list_entries_in_step, list_entries_from_coroutine]
+    tasks = [
+        list_entries,
+        list_entries_after_reconnect,
+        list_entries_atomically,
+        list_entries_in_step,
+        list_entries_from_coroutine,
+    ]
     groups = [call_as_everyone(task.enqueue) for task in tasks * 2]
 
     process = run_command(

@@ -7,10 +7,11 @@ from django.core import checks
 from django.db import connection
 from django_tenants.utils import schema_context
 
-from django_backwave import JobState, job
-from django_backwave.amqp import on_message, receivers
+from django_backwave import JobState, job, operations
+from django_backwave.amqp import Message, on_message, receivers
 from django_backwave.checks import check_tenants
 from django_backwave.exceptions import InvalidArguments
+from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.testing import receive, run_jobs
 from tests.app.models import Account
 from tests.integration.personal_data.conftest import own_registry  # noqa: F401
@@ -39,6 +40,20 @@ def test_instance_of_another_schema_is_refused(origin, caller):
             pytest.raises(InvalidArguments, match=f"from the schema '{origin or 'public'}'"),
         ):
             jobs.read_balance.enqueue(instance)
+
+
+def test_find_refuses_another_tenants_instance():
+    with as_tenant("acme"):
+        account = Account.objects.create(cents=10)
+
+    with as_tenant("globex"), pytest.raises(ValueError, match="from the schema 'acme'"):
+        operations.find(account)
+
+
+def test_outbox_in_the_tenants_database_is_searched_from_every_schema(settings):
+    settings.BACKWAVE = settings.BACKWAVE | {"DATABASE": "other", "OTHER_DATABASES": ["default"]}
+
+    assert call_as_everyone(aliases_with_jobs) == [["other", "default"]] * 3
 
 
 def test_shared_instance_and_one_that_was_copied_into_the_schema_are_accepted():
@@ -85,8 +100,11 @@ def test_message_does_not_inherit_the_schema_of_an_earlier_one():
         on_message("payments")(note_tenant_and_switch)
         receive("payments", {})
         receive("payments", {})
+        with as_tenant("acme"):
+            retry = receivers.declared()["payments"].build_job(Message(raw=b"1"), "1")
 
     assert jobs.seen == [None, None]
+    assert retry.headers is None
 
 
 def test_admin_is_closed_on_a_tenants_domain(settings, admin_client):
