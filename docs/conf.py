@@ -44,7 +44,7 @@ smartquotes_action = "De"  # no curly quotes: in docstrings, quotes mark strings
 # Other projects' types get no link, because their inventories would have to be downloaded. Any other type
 # without an entry fails the build: give it one, or add it to PUBLIC_SPELLINGS in extensions/api_entries.py.
 EXTERNAL_TYPES = [
-    *("AbstractContextManager", "Collection", "Counter", "UUID", "datetime", "timedelta", "tzinfo"),
+    *("AbstractContextManager", "Collection", "Counter", "UUID", "date", "datetime", "timedelta", "tzinfo"),
     *("AdminSite", "HttpRequest", "Manager", "Model", "QuerySet", "Task", "URLResolver"),
     *("celery.Task", "Metric"),
     "Row",  # a type variable

@@ -8,6 +8,7 @@ from django_backwave.base.durations import seconds_between
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core import bridge
 from django_backwave.core.states import GIVEN_UP
+from django_backwave.features.schedules.crontab import readable_rule
 from django_backwave.features.schedules.reads import Status
 from django_backwave.models import Worker
 from django_backwave.monitoring import rules
@@ -87,11 +88,13 @@ def _seconds_ago(timestamp: Any, metrics: Metrics) -> float:
 
 
 def _schedule_status(status: Status) -> dict[str, Any]:
-    row = status.row
+    row, rule = status.row, status.rule
     return {
         "name": row.name,
         "source": "stored" if row.is_stored else "code",
-        "rule": row.effective_rule,
+        "rule": readable_rule(row.effective_rule),
+        "start": rule and rule.start,
+        "end": rule and rule.end,
         "overridden": row.override is not None,
         "last_at": status.last_at,
         "next_at": next(map(to_utc, status.upcoming(1)), None),

@@ -17,12 +17,13 @@ class Schedule(models.Model):
     id = ExactCharField(_("id"), max_length=SCHEDULE_ID_LENGTH, primary_key=True)
     # ``rule`` is the crontab or interval, as stored or as last declared by a worker. It applies from the time
     # ``since``. ``override`` is a crontab or interval that an operator has set in its place.
+    # A start and an end are part of the text of ``rule``, and also apply to the override.
     rule = ExactTextField(_("rule"))
     since = InstantField(_("since"))
     override = ExactTextField(_("override"), null=True)
 
     # Occurrences up to ``done_until`` have been processed. Workers check the row again at ``next_at``, which
-    # is in the year 9999 while the schedule is paused.
+    # is in the year 9999 while the schedule is paused, and after its last occurrence.
     done_until = InstantField(_("done until"))
     next_at = InstantField(_("next at"), db_index=True)
     # The last scheduled time, and the job that was enqueued for it, or the existing job that prevented that.

@@ -65,6 +65,7 @@ _ON_SQLITE = (
     "docs/test_reference.py",
     "features/logs/test_workers.py",
     "features/runners/test_runner_startup.py",
+    "features/schedules/test_bounds.py",
     "features/schedules/test_rules.py",
     "features/schedules/test_stored_schedules.py",
     "features/schedules/test_workers.py",

@@ -215,12 +215,13 @@ class ScheduleAdmin(ReadOnlyAdmin):
         The Save button submits the rule that was previewed. If the user has edited the rule since then, it
         is previewed again instead of being saved.
         """
+        has_preview = form.is_valid()
         times = (
             list(map(schedule_display.occurrence_cells, scheduling.next_occurrences(form.rule, 5)))
-            if form.is_valid()
+            if has_preview
             else []
         )
-        saving = times and "_save" in request.POST
+        saving = has_preview and "_save" in request.POST
         if saving and request.POST["_save"] != form.rule.text:
             messages.warning(
                 request, _("Not saved yet: the time was edited. Check its next times, then save.")
@@ -242,6 +243,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             title,
             form=form,
             times=times,
+            has_preview=has_preview,
             doubts=crontab.rule_warnings(form.rule) if times else [],
             schedule=shown,
             zones=crontab.zone_names(),
@@ -268,7 +270,10 @@ class ScheduleAdmin(ReadOnlyAdmin):
             # With shards, select this page's database explicitly, so that the change is made in that shard.
             with shards.in_database(shards.alias_if_sharded(jobs_database())):
                 has_changed = act(status.row.id, actor=operations.actor_of(request))
-            if has_changed:
+            if has_changed and verb == "resume" and status.has_ended:
+                text = _("The schedule %(name)s is no longer paused, but it has ended.")
+                messages.warning(request, text % {"name": status.row.name})
+            elif has_changed:
                 messages.success(request, changed % {"name": status.row.name})
             else:
                 messages.warning(request, unchanged % {"name": status.row.name})

@@ -15,6 +15,7 @@ from django_backwave.monitoring.doctor_checks import (
     future_timestamps,
     orphans,
     rows,
+    schedule_bounds,
     schema,
     server,
     workers,
@@ -81,6 +82,9 @@ def all_check_groups(
         lambda: workers.check_unknown_names(running() + ready(), known_names, using=using, now=now),
     )
     yield CheckGroup(("silent-workers",), partial(workers.check_silent_workers, limits, using=using, now=now))
+    yield CheckGroup(
+        ("schedule-bounds",), partial(schedule_bounds.check_schedule_bounds, using=using, now=now)
+    )
     yield CheckGroup(("dead-rows",), partial(server.check_dead_rows, limits, using=using))
     yield CheckGroup(("clock",), partial(server.check_clock, limits, using=using))
     yield CheckGroup(

@@ -29,7 +29,10 @@ def test_operator_can_add_override_and_pause_schedules(browser, shop):
     browser.click("[name=_save]")
     assert "Not saved yet" in browser.text(".messagelist")
     screenshot_and_check_width(browser, "50-schedule-edited")
-    fill_and_submit_form(browser, when="0 7 29 feb *", tz="Europe/Berlin")
+    fill_and_submit_form(browser, start="2020-01-06 09:00", end="2020-12-31")
+    assert "No time is left" in browser.text(".module .warning")
+    screenshot_and_check_width(browser, "50-schedule-ended")
+    fill_and_submit_form(browser, when="0 7 29 feb *", tz="Europe/Berlin", end="2099-12-31")
     screenshot_and_check_width(browser, "50-schedule-form")
     browser.click("[name=_save]")
 
