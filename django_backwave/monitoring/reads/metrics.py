@@ -17,6 +17,7 @@ from django.db.models import QuerySet
 
 from django_backwave import conf, shards
 from django_backwave.amqp import reads as messages
+from django_backwave.base import tenants
 from django_backwave.base.durations import seconds_between
 from django_backwave.client import discovery
 from django_backwave.core.bridge import DELIVER, MESSAGES, OUTBOX
@@ -113,7 +114,8 @@ class Metrics:
         try:
             with time_limit(STATEMENT_TIMEOUT_SECONDS, self.using), skipping_unreadable():
                 tables = connections[self.using].introspection.table_names
-                self.lacks_tables = not self.is_main and Tally._meta.db_table not in tables()
+                with tenants.activated(None):  # django-tenants lists only the current schema's tables
+                    self.lacks_tables = not self.is_main and Tally._meta.db_table not in tables()
                 return None if self.lacks_tables else function()
         except Exception as error:
             if not (is_database_error(error) or is_unreadable_error(error)):
