@@ -216,6 +216,16 @@ def test_claim_that_commits_after_its_workers_death_is_shortened(takeover):
     assert takeover.is_lease_ending_soon
 
 
+@pytest.mark.parametrize(("started_if_idle", "extra_scans"), [(0, 1), (None, 0)], ids=["idle", "busy"])
+def test_only_an_idle_drain_scans_again_for_a_shortened_lease(runtime, started_if_idle, extra_scans):
+    job, feed = job_of(DEAD), Mock()
+
+    Maintenance(runtime, [], feed=feed, poller=Watched("poller")).sweep_before_drain_scan(started_if_idle)
+
+    assert is_shortened(job)
+    assert feed.call_count == extra_scans
+
+
 def test_renewal_makes_every_watching_worker_withdraw(runtime):
     job, siblings = job_of(DEAD), [Takeover(runtime), Takeover(runtime)]
     for each in siblings:
