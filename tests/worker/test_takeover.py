@@ -146,12 +146,20 @@ def test_process_id_is_found_in_a_workers_name_on_any_host(monkeypatch):
 
 def test_predecessor_with_this_workers_process_id_is_dead(takeover, runtime):
     runtime.name = new_name()
-    own_job, predecessors_job = job_of(runtime.name), job_of(new_name())
+    own_job, predecessors_job = job_of(runtime.name), job_of(local_worker_name(os.getpid()))
 
     takeover.shorten_dead_workers_leases()
 
     assert is_shortened(predecessors_job)
     assert not is_shortened(own_job)
+
+
+def test_worker_in_another_thread_of_this_process_is_alive(takeover):
+    job = job_of(new_name())
+
+    takeover.shorten_dead_workers_leases()
+
+    assert not is_shortened(job)
 
 
 @only_on_linux
