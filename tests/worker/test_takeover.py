@@ -178,6 +178,19 @@ def test_worker_is_dead_if_its_id_belongs_to_something_that_started_later(takeov
     assert is_shortened(job)
 
 
+@pytest.mark.parametrize("skew", [-86400, 86400])
+def test_living_worker_keeps_its_lease_if_the_databases_clock_differs_from_the_hosts(takeover, skew):
+    now = seconds_from_now(skew)
+    with new_process_id() as pid, database_clock.use_virtual_clock(lambda using: now):
+        register_live_worker(local_worker_name(pid), now=now)
+        living, dead = (claimed_job(worker=w, lease=LEASE, now=now) for w in (local_worker_name(pid), DEAD))
+
+        takeover.shorten_dead_workers_leases()
+
+        assert not is_shortened(living)
+        assert is_shortened(dead)
+
+
 @only_on_linux
 def test_zombie_process_is_gone():
     with new_process_id() as pid:
