@@ -14,7 +14,7 @@ from django_backwave.base.timestamps import to_utc
 from django_backwave.core.keys import Admission
 from django_backwave.core.states import UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.work import NewJob
-from django_backwave.features.schedules.decide import MAX_CLOCK_JUMP, ScheduleRow, overlap_key
+from django_backwave.features.schedules.decide import MAX_CLOCK_JUMP, NEVER, ScheduleRow, overlap_key
 from django_backwave.models import Attempt, Job, Schedule
 from django_backwave.models.fields import timestamp_order
 from django_backwave.store import sequences
@@ -68,8 +68,15 @@ def by_ids(ids: Iterable[str], *, using: str) -> QuerySet[Schedule]:
 def served_schedules(
     ids: Collection[str], job_names: Collection[str], *, without: Collection[str], using: str
 ) -> QuerySet[Schedule]:
-    """Return the schedules matching ``ids`` or ``job_names``, except ``without``, the earliest due first."""
-    rows = Schedule.objects.using(using).readable().filter(Q(pk__in=ids) | Q(job_name__in=job_names))
+    """Return the schedules matching ``ids`` or ``job_names``, except ``without``, the earliest due first.
+
+    Ended schedules match too, whatever their job. They are never due, and a search for the first match would
+    otherwise read all those whose job has left the code.
+    """
+    served = Q(pk__in=ids) | Q(job_name__in=job_names)
+    if job_names:  # ids alone are looked up by the primary key
+        served |= Q(next_at__gte=NEVER, paused_at=None)
+    rows = Schedule.objects.using(using).readable().filter(served)
     return rows.exclude(pk__in=without).order_by(timestamp_order("next_at"))
 
 
