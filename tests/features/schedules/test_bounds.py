@@ -19,9 +19,11 @@ from tests.features.schedules.support import (
     declare_schedule,
     declare_task_schedule,
     enqueued_occurrences,
+    poll_schedules,
     run_schedulers_for,
     start_scheduler,
 )
+from tests.monitoring.why.support import register_live_worker
 
 pytestmark = [
     pytest.mark.django_db,
@@ -149,6 +151,33 @@ def test_override_keeps_the_zone_and_obeys_later_bounds(define, override, expect
 
     assert enqueued_occurrences() == expected
     assert Schedule.objects.get().override in ("0 10 * * * America/Los_Angeles", "every 108000 s")
+
+
+@pytest.mark.parametrize(
+    ("own_end", "other_end", "other_is_live", "expected"),
+    [
+        (march(1), None, False, []),
+        (None, march(1), False, ["02 08:00", "03 08:00"]),
+        (None, march(1), True, []),
+    ],
+)
+def test_override_obeys_another_workers_bounds_only_while_that_worker_is_live(
+    own_end, other_end, other_is_live, expected, clock
+):
+    declare_schedule(AT_NINE, end=own_end)
+    poller = start_scheduler()
+    schedules.override("tick", "0 8 * * *")
+    other = declare_schedule(AT_NINE, end=other_end)
+    start_scheduler()
+
+    for day in range(2):
+        clock.advance(DAY)
+        if other_is_live:
+            rules = {other.id: other.rule.text}
+            register_live_worker(f"other-{day}", schedules=[other.id], rules=rules, now=None)
+        poll_schedules(poller)
+
+    assert enqueued_occurrences() == expected
 
 
 @declared_and_stored
