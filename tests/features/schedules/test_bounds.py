@@ -127,14 +127,16 @@ def test_renewal_makes_no_jobs_for_the_gap(define, hour, clock):
     assert enqueued_occurrences() == [f"02 {hour}:00", f"06 {hour}:00"]
 
 
-def test_renewal_during_an_outage_makes_no_jobs_for_the_gap(clock):
-    store_schedule(AT_NINE, end=march(2), catch_up=9)
+@pytest.mark.parametrize(("define", "caught_up"), [(declare_schedule, ["02 09:00"]), (store_schedule, [])])
+def test_renewal_during_an_outage_makes_no_jobs_for_the_gap(define, caught_up, clock):
+    define(AT_NINE, end=march(2), catch_up=9)
+    start_scheduler()
     clock.advance(4 * DAY)
 
-    store_schedule(AT_NINE, end=march(6), catch_up=9)
+    define(AT_NINE, end=march(6), catch_up=9)
     run_schedules("tick", until=4 * DAY)
 
-    assert enqueued_occurrences() == ["06 09:00"]
+    assert enqueued_occurrences() == [*caught_up, "06 09:00"]
 
 
 @declared_and_stored
