@@ -65,8 +65,16 @@ def log_attempt_outcome(
         level = logging.ERROR if quarantined else logging.WARNING
         note = f" next={'quarantined' if quarantined else 'released'} cause={quote_if_needed(outcome.reason)}"
     elif isinstance(outcome, Snoozed):
-        note = f" next={_format_next_attempt(decision.due_in, dead=False)}"
+        outcome_name, note = _describe_snooze(outcome, decision)
     write_attempt_log_line(execution, level, outcome_name, note, error, _error_class(outcome))
+
+
+def _describe_snooze(outcome: Snoozed, decision: Decision) -> tuple[str, str]:
+    """Return the outcome's name for the log line, and the line's further fields."""
+    if not outcome.parts:
+        return decision.outcome.value, f" next={_format_next_attempt(decision.due_in, dead=False)}"
+    failed = f" failed_part={outcome.failed_part}" if outcome.failed_part else ""
+    return "waiting", f" parts={outcome.parts} parts_ended={outcome.parts_ended}{failed}"
 
 
 def _error_class(outcome: Outcome) -> str | None:

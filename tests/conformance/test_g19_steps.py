@@ -1,21 +1,33 @@
-"""G19: a finished step never runs again, an atomic one commits with its mark, and no event is lost."""
+"""G19: a finished step never runs again, an atomic one commits with its mark, and no wake-up is lost."""
 
 from contextlib import suppress
 from datetime import timedelta
+from uuid import UUID
 
 import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_backwave import send_event
+from django_backwave import operations, send_event
+from django_backwave.core.latches import IfFailed, Parent
 from django_backwave.core.outcome import Snoozed
 from django_backwave.core.steps import StepRecord
+from django_backwave.exceptions import InvalidJob
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
-from django_backwave.models import Event, Job, Mark
+from django_backwave.features.steps.store.parts import latch_to_parts
+from django_backwave.models import Event, Job, Latch, Mark
+from django_backwave.store.database.locking import write_transaction
 from django_backwave.store.running.heartbeat import renew
 from tests.features.steps import worker_support
+from tests.features.steps.parts.support import (
+    GIVES_UP,
+    square,
+    start_waiting,
+)
 from tests.features.steps.support import DAY, create_entry, entry_keys, plain_workflow  # noqa: F401
+from tests.store.latches.support import enqueue_job, finish_job, sweep
+from tests.store.races import run_behind_transaction
 from tests.support.factories import (
     LEASE,
     NOW,
@@ -26,6 +38,7 @@ from tests.support.factories import (
     job_row,
     make_report,
     now_plus,
+    ready_job,
     second_connection,
     settle_reports,
 )
@@ -179,3 +192,150 @@ def test_recording_a_step_and_loading_steps_on_resume_take_one_query_each(plain_
 
     assert (plain_workflow.end[0], counts) == ("succeeded", [20, 0])
     assert sum(each["sql"].startswith("SELECT") and "backwave_mark" in each["sql"] for each in sent) == 1
+
+
+def test_a_job_continues_only_when_its_last_part_has_succeeded(plain_workflow):  # noqa: F811
+    first, second = start_waiting(plain_workflow)
+    finish_job(first)
+    assert plain_workflow.end[0] == "waiting"
+
+    finish_job(second)
+
+    assert plain_workflow.end[0] == "ready"
+    plain_workflow.run(limit=1)
+    assert (plain_workflow.end, Job.objects.count()) == (("succeeded", ["succeeded"] * 2), 3)
+
+
+@pytest.mark.process
+def test_three_crashes_enqueue_the_parts_once(tmp_path):
+    stops = ["in-atomic", "after-commit", "between"]
+
+    job = worker_support.run_with_crashes(tmp_path, "sum_cubes_in_thread", stops)
+
+    assert (job_row(job).output, Job.objects.count()) == (35, 3)
+
+
+def test_an_attempt_whose_lease_is_lost_enqueues_no_parts(plain_workflow):  # noqa: F811
+    def lose_lease_and_enqueue():
+        Job.objects.update(worker=OTHER_WORKER)
+        return square.enqueue(2)
+
+    plain_workflow.start(lambda context: context.wait_for("ship", lose_lease_and_enqueue), limit=1)
+
+    assert (Job.objects.count(), Latch.objects.count(), plain_workflow.marks()) == (1, 0, [])
+
+
+def test_a_part_that_succeeds_before_the_job_has_parked_frees_it(plain_workflow):  # noqa: F811
+    start_waiting(plain_workflow, 1, before_parking=finish_job)
+
+    assert plain_workflow.end[0] == "ready"
+
+
+@pytest.mark.parametrize("is_parked", [False, True])
+@pytest.mark.parametrize(
+    ("if_failed", "state"), [("wait", "waiting"), ("cancel", "cancelled"), ("run_anyway", "ready")]
+)
+def test_a_dead_part_has_the_effect_that_if_failed_names(plain_workflow, if_failed, state, is_parked):  # noqa: F811
+    def fail(part):
+        finish_job(part, GIVES_UP)
+
+    [part] = start_waiting(plain_workflow, 1, if_failed=if_failed, before_parking=None if is_parked else fail)
+    if is_parked:
+        fail(part)
+    sweep()
+
+    assert plain_workflow.end[0] == state
+
+
+def cancel_and_sweep(part):
+    operations.cancel([part.id])
+    sweep()
+
+
+def cancel_and_requeue(part):
+    cancel_and_sweep(part)
+    operations.requeue([part.id])
+
+
+@pytest.mark.parametrize("if_failed", list(IfFailed))
+def test_a_job_waits_for_a_part_that_was_cancelled_and_requeued_before_it_parked(plain_workflow, if_failed):  # noqa: F811
+    start_waiting(plain_workflow, 1, if_failed=if_failed, before_parking=cancel_and_requeue)
+    sweep()
+    assert plain_workflow.end[0] == "waiting"
+
+    plain_workflow.run()
+
+    assert plain_workflow.end == ("succeeded", ["succeeded"])
+
+
+@pytest.mark.parametrize(
+    ("if_failed", "operate", "state"),
+    [("wait", cancel_and_sweep, "cancelled"), ("run_anyway", cancel_and_requeue, "waiting")],
+)
+def test_a_job_does_not_pass_a_part_that_is_cancelled_just_after_its_commit(
+    plain_workflow,  # noqa: F811
+    if_failed,
+    operate,
+    state,
+):
+    def enqueue_part():
+        part = enqueue_job()
+        transaction.on_commit(lambda: operate(part))
+        return part
+
+    plain_workflow.start(
+        lambda context: len(context.wait_for("ship", enqueue_part, if_failed=if_failed)), limit=1
+    )
+    sweep()
+
+    assert plain_workflow.end[0] == state
+
+
+def test_a_replay_still_sees_the_failure_of_a_part_that_was_requeued(plain_workflow):  # noqa: F811
+    [part] = start_waiting(
+        plain_workflow, 1, if_failed="run_anyway", then=lambda context: context.sleep("pause", DAY)
+    )
+    finish_job(part, GIVES_UP)
+    plain_workflow.run()
+
+    operations.requeue([part.id])
+
+    assert plain_workflow.end[0] == "ready"
+    plain_workflow.run(DAY)
+    assert plain_workflow.end == ("succeeded", ["dead-lettered"])
+
+
+def begin_wait(job, part_id, using="default"):
+    with write_transaction(using):
+        latch_to_parts(job, (Parent(part_id),), IfFailed.WAIT, using=using)
+
+
+def test_a_job_cannot_wait_for_its_own_child():
+    job = claimed_job()
+    child = enqueue_job(after=job.job_id)
+
+    with pytest.raises(InvalidJob, match=f"{child.id} waits for this job"):
+        begin_wait(job, UUID(child.id))
+
+
+@pytest.mark.needs("row_locks")
+def test_of_two_jobs_that_begin_to_wait_for_each_other_the_second_is_refused():
+    first, second = claimed_job(), claimed_job()
+
+    with pytest.raises(InvalidJob, match="waits for this job"):
+        run_behind_transaction(
+            lambda using: begin_wait(first, second.job_id, using), lambda: begin_wait(second, first.job_id)
+        )
+
+    assert Latch.objects.get().child_id == first.job_id
+
+
+@pytest.mark.needs("row_locks")
+def test_a_wait_for_plain_parts_is_not_delayed_by_another_jobs_open_step():
+    first, second = claimed_job(), claimed_job()
+    with second_connection() as other, transaction.atomic(using=other):
+        begin_wait(first, second.job_id, other)
+
+        begin_wait(second, ready_job().pk)
+
+        assert Latch.objects.get().child_id == second.job_id

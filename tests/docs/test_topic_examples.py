@@ -134,6 +134,13 @@ def test_the_documented_test_of_a_workflow_passes(import_code):
     shop.test_the_words_of_all_pages_are_counted(run_jobs)
 
 
+def test_the_job_that_waits_for_its_pages_returns_their_sum(import_code, run_jobs):
+    shop = import_code(example("workflows", "def count_book"), example("workflows", "def count_text"))
+    shop.count_text.enqueue("one two\fthree")
+
+    assert run_jobs()[-1].result.output == 3
+
+
 def test_a_payment_keeps_its_key_and_is_not_charged_again_if_booking_fails(import_code, order):
     gateway = Mock(charge=Mock(side_effect=[OSError, "ch_1"]))
     book = Mock(side_effect=[OSError, None])

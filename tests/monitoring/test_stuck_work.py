@@ -9,10 +9,11 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import NamedTuple
 from unittest import mock
+from uuid import UUID
 
 import pytest
 from django.conf import settings
-from django.db import OperationalError, connections
+from django.db import OperationalError, connections, transaction
 from django.test import Client
 
 from django_backwave import enqueue_many, operations, schedules, send_event, why
@@ -21,6 +22,7 @@ from django_backwave.base.why_messages import REASON_TEMPLATES
 from django_backwave.client import registry
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import DELIVER
+from django_backwave.core.latches import IfFailed, Parent
 from django_backwave.core.outcome import (
     HELD_BACK_CAUSE,
     NO_CONNECTION_CAUSE,
@@ -36,6 +38,7 @@ from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.features.schedules import declared as declarations
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
+from django_backwave.features.steps.store.parts import latch_to_parts
 from django_backwave.models import Job, Latch, Schedule
 from django_backwave.models.worker import HandlerWithoutLease
 from django_backwave.monitoring.rules import RULES
@@ -359,6 +362,20 @@ def child_scenario(what):
     return make
 
 
+def parts_scenario(what):
+    def make(scene):
+        running, part = scene.running(job := waiter.enqueue()), enqueue_job()
+        with transaction.atomic():
+            latches = latch_to_parts(running, (Parent(UUID(part.id)),), IfFailed.WAIT, using="default")
+        step = StepRecord("pause", "wait_for", time.read("default"), detail={"latches": latches})
+        steps.write_step_mark(step, running.key, worker=WORKER, using="default")
+        settle_job(running, Snoozed(0, parts=1))
+        what(scene, part)
+        return scene.wait(job)
+
+    return make
+
+
 def discard_all(_):
     assert operations.discard_matching(name="step", done=False)
     sweep()
@@ -585,6 +602,13 @@ WAYS = {
         child_scenario(lambda _, job: finish_job(job, FATAL)),
         "given-up held",
         "after-dead",
+        clear=discard_all,
+    ),
+    "with a running part": Way(parts_scenario(Scene.running), "", "parts after", QUIET),
+    "with a dead part": Way(
+        parts_scenario(lambda _, job: finish_job(job, FATAL)),
+        "given-up held",
+        "after-dead parts",
         clear=discard_all,
     ),
     "after a deleted job": Way(

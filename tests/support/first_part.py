@@ -69,6 +69,7 @@ _ON_SQLITE = (
     "features/schedules/test_rules.py",
     "features/schedules/test_stored_schedules.py",
     "features/schedules/test_workers.py",
+    "features/steps/parts/test_wait_for.py",
     "features/steps/test_steps.py",
     "features/steps/test_store.py",
     "integration/example/test_gateway.py",

@@ -19,6 +19,7 @@ from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, R
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MAX_PARENTS, NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
+from django_backwave.features.steps.store.parts import first_part_latch_ids
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import latches
 from django_backwave.store.latches import add
@@ -76,6 +77,9 @@ def confirmation_page(
     elif operation is RUN_NOW:
         title = _("Run this job without its parents?")
         effect = _("The job becomes due now, and no longer waits for the jobs before it.")
+        if first_part_latch_ids(job_ids, using=jobs_database()):
+            title = _("Run this job without its parts?")
+            effect = _("The job continues now. Its parts are not cancelled.")
         warning = _("Their work may not be done, and its handler gets None in place of their outputs.")
         button = _("Run now")
     else:

@@ -9,10 +9,13 @@ from django.db.models import Case, Q, TextField, Value, When
 from django.db.models.functions import Coalesce, Left
 
 from django_backwave.core.jsontext import decode_json
-from django_backwave.core.steps import MAX_PENDING_EVENTS, MAX_STEPS, StepKind
+from django_backwave.core.states import TERMINAL
+from django_backwave.core.steps import MAX_PENDING_EVENTS, MAX_STEPS, StepKind, StepRecord
 from django_backwave.features.steps.loop_position import LoopPosition, LoopRows
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
+from django_backwave.features.steps.store.parts import read_parts
+from django_backwave.models import Job, Mark
 from django_backwave.models.fields import select_raw_text
 
 #: The characters that are shown of a result, an error or an event's value.
@@ -35,6 +38,32 @@ class LoopSummary(NamedTuple):
     total: int
     last_finished: str
     failed_at: str
+
+
+class PartsSummary(NamedTuple):
+    """How far the parts of a ``wait_for()`` step have come."""
+
+    step: StepRecord
+    ended: int
+    total: int
+
+
+def summarize_parts(mark: Mark, *, using: str) -> PartsSummary | None:
+    """Summarize an unfinished ``wait_for()`` step that has parts. Return None for any other mark."""
+    if mark.kind != StepKind.WAIT_FOR or mark.done_at is not None:
+        return None
+    step = steps.to_step_record(mark)
+    parts = read_parts(mark.job_id, step, using=using)
+    return PartsSummary(step, sum(each.state in TERMINAL for each in parts), len(parts)) if parts else None
+
+
+def awaited_parts(job: Job, *, using: str) -> PartsSummary | None:
+    """Summarize the ``wait_for()`` step in which a job has stopped, if there is one."""
+    if not job.attempt:
+        return None
+    unfinished = steps.step_marks([job.pk], using).filter(kind=StepKind.WAIT_FOR, done_at=None).readable()
+    mark = steps.order_by_last_write(unfinished).last()
+    return None if mark is None else summarize_parts(mark, using=using)
 
 
 def current_waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:

@@ -49,6 +49,7 @@ class Settlement(NamedTuple):
     progress: str | None
     unstarted: bool = False
     receives: bool = False  # the job begins to wait for an event
+    parks: bool = False  # the job begins to wait for its parts
 
     @property
     def job_id(self) -> UUID:
@@ -115,8 +116,12 @@ def build_settlement(report: Report, *, unroutable_grace: float) -> Settlement:
         decision = decision._replace(unroutable=True)
     recorded = decision.recorded or report.started_after is not None
     unstarted = report.started_after is None and isinstance(outcome, Released | Unroutable | Cancelled)
-    receives = isinstance(outcome, Snoozed) and outcome.receives
-    return Settlement(job.key, report, decision, recorded, report.tags, report.progress, unstarted, receives)
+    receives = parks = False
+    if isinstance(outcome, Snoozed):
+        receives, parks = outcome.receives, outcome.parts > 0
+    return Settlement(
+        job.key, report, decision, recorded, report.tags, report.progress, unstarted, receives, parks
+    )
 
 
 class CompletionResult(Enum):

@@ -63,6 +63,43 @@ async def ledger_in_coroutine(context, folder, stops):
     await context.astep("ship:2", _at, folder, "second-ship", stops)
 
 
+@job
+def cube(number):
+    return number**3
+
+
+def _sum_cubes(context, folder, stops):
+    def enqueue_cubes():
+        parts = [cube.enqueue(number) for number in (2, 3)]
+        _at(folder, "in-atomic", stops)
+        transaction.on_commit(lambda: _at(folder, "after-commit", stops))
+        return parts
+
+    parts = context.wait_for("cubes", enqueue_cubes)
+    _at(folder, "between", stops)
+    return sum(part.output for part in parts)
+
+
+@job(takes_context=True, steps=["cubes"])
+def sum_cubes_in_thread(context, folder, stops):
+    return _sum_cubes(context, folder, stops)
+
+
+@job(takes_context=True, steps=["cubes"], process=True)
+def sum_cubes_in_process(context, folder, stops):
+    return _sum_cubes(context, folder, stops)
+
+
+@job(takes_context=True, steps=["next"])
+def wait_in_a_ring(context, folder, next_id, ring_size):
+    def return_together():
+        _at(folder, "in-atomic", [])
+        wait_until(lambda: len(read_journal(Path(folder) / "journal")) >= ring_size)
+        return next_id
+
+    context.wait_for("next", return_together, if_failed="run_anyway")
+
+
 def _close(context, account, folder, obedient):
     def delete():
         Account.objects.filter(pk=account.pk).delete()

@@ -10,6 +10,7 @@ import pytest
 from django.db import transaction
 
 from django_backwave import operations, send_event
+from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Event, Job, Lease, Mark, Tally
 from tests.app.models import Account, Entry
@@ -346,3 +347,24 @@ def test_monitoring_counts_a_failure_that_the_handler_has_caught():
     assert reload_job(job).output == "refunded"
     counted = Tally.objects.filter(name=job.name).values_list("outcome", "error")
     assert set(counted) == {("failed", "ValueError"), ("succeeded", "")}
+
+
+def test_a_job_in_a_runner_gives_the_only_slot_to_its_parts(tmp_path):
+    job = enqueue("sum_cubes_in_process", tmp_path, [])
+
+    with worker("--concurrency", "1", "--drain") as process:
+        assert process.wait() == 0
+
+    assert reload_job(job).output == 35
+    assert process.lines_with("outcome=waiting", "step=cubes parts=2 parts_ended=0")
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_one_job_is_refused_if_four_become_each_others_parts_at_once(tmp_path):
+    ids = [new_id() for _ in range(4)]
+    jobs = [enqueue("wait_in_a_ring", tmp_path, ids[n - 1], len(ids), id=pk) for n, pk in enumerate(ids)]
+
+    with worker("--concurrency", "4", "--drain") as process:
+        process.wait()
+
+    assert sorted(reload_job(job).job_state.label for job in jobs) == ["dead-lettered", *["succeeded"] * 3]

@@ -49,9 +49,8 @@ def ledger_entries():
     return sorted(key.split()[0] for key in Entry.objects.values_list("key", flat=True))
 
 
-def crash_at_each_checkpoint(folder, handler):
-    """Kill a worker in a plain step, in an atomic one, after the commit of another, and between two."""
-    stops = ["charge", "in-atomic", "after-commit", "between"]
+def run_with_crashes(folder, handler, stops):
+    """Enqueue a job, kill its worker at each of these places, and return the job when it has ended."""
     job = enqueue(handler, folder, stops, max_attempts=3)
     for place in stops:
         with worker("--concurrency", "1") as process:
@@ -62,6 +61,12 @@ def crash_at_each_checkpoint(folder, handler):
         support.end_lease(job)
     with worker():
         wait_until(lambda: skip_backoff(job) and support.reload_job(job).job_state.is_terminal)
+    return job
+
+
+def crash_at_each_checkpoint(folder, handler):
+    """Kill a worker in a plain step, in an atomic one, after the commit of another, and between two."""
+    job = run_with_crashes(folder, handler, ["charge", "in-atomic", "after-commit", "between"])
 
     assert support.reload_job(job).job_state is JobState.SUCCEEDED
     assert [outcome for _, outcome in support.attempt_history(job)] == ["abandoned"] * 4 + ["succeeded"]

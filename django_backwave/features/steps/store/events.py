@@ -61,7 +61,7 @@ def is_event_too_late(
     This locks the job's current wait, so that it can't time out before the caller's transaction ends.
     ``competing`` filters a set of event names down to those that may end the same wait.
     """
-    steps.take_event_sender_lock(job_id, using=using)
+    steps.take_named_lock(str(job_id), using=using)
     steps.lock_open_receives(job_id, using=using)
     # Read the pending events before the steps. If the job receives an event between the two reads, that event
     # then appears in the steps, and is not missed.

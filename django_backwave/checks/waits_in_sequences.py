@@ -1,0 +1,38 @@
+"""Warns of a job that has a sequence and waits for parts, which would dead-letter it (W050)."""
+
+import dis
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import pairwise
+from typing import Any
+
+from django.core.checks import CheckMessage, Warning
+
+from django_backwave.client import registry
+
+
+def check_waits_in_sequences() -> Iterator[CheckMessage]:
+    """Report the handlers that call ``context.wait_for()`` themselves. Other calls fail when they run."""
+    for task in registry.tasks():
+        if task.steps and task.sequence and _context_attributes(task.func) & {"wait_for", "await_for"}:
+            yield Warning(
+                f"The job {task.job_name!r} calls context.wait_for(), which a job in a sequence can't do.",
+                hint="Remove sequence= from this job. Its parts may have one.",
+                id="django_backwave.W050",
+            )
+
+
+def _context_attributes(handler: Callable[..., Any]) -> set[str]:
+    """Return the attributes that a handler reads from ``context``, and not from ``asyncio``, for example."""
+    with suppress(Exception):  # a decorator may return any object
+        pairs = pairwise(dis.get_instructions(inspect.unwrap(handler).__code__))
+        return {then.argval for first, then in pairs if then.opname == "LOAD_ATTR" and _loads_context(first)}
+    return set()
+
+
+def _loads_context(instruction: dis.Instruction) -> bool:
+    # Since Python 3.13, one instruction may name two variables.
+    names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+    is_variable = "LOAD_FAST" in instruction.opname or instruction.opname == "LOAD_DEREF"
+    return is_variable and names[-1] == "context"
