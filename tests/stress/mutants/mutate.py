@@ -714,6 +714,55 @@ STEPS = [
     )
 ]
 
+PARTS = [
+    *(
+        Mutant(
+            f"wait_for {name}",
+            f"features/steps/{file}.py",
+            old,
+            new,
+            SQLITE,
+            ("../conformance/test_g19_steps",),
+        )
+        for name, file, old, new in (
+            ("outside its mark's transaction", "parts", "enqueue_parts, True", "enqueue_parts, False"),
+            ("enqueues in each attempt", "parts", 'if "latches" not in step.detail', "if True"),
+            ("forgets a part's failure", "parts", "with_detail(states=states)", "with_detail(states={})"),
+            (
+                "waits again after its end",
+                "store/parts",
+                "add.set_ended_as(opened_by_failure, using, ended_as=BY_HAND)",
+                "pass",
+            ),
+            ("passes an unfinished part", "store/parts", "return False", "return True"),
+            ("passes a cancelled part", "store/parts", "opens_latch(self.if_failed, self.ended_as) and ", ""),
+            ("passes a requeued part", "store/parts", " and self.state in TERMINAL", ""),
+            ("misses an early success", "store/parts", "unblock.free_children(job_ids, at, using)", "pass"),
+            (
+                "misses an early failure",
+                "store/parts",
+                "_shut_latches_of_failed_parts(job_ids, using)",
+                "pass",
+            ),
+            ("hides an early failure from the sweep", "store/parts", ", fresh=True", ""),
+            (
+                "accepts the job's child",
+                "store/circular_waits",
+                " and not any(_children_and_parents(is_fresh, using))",
+                "",
+            ),
+        )
+    ),
+    Mutant(
+        "wait_for looks for a cycle without the lock",
+        "features/steps/store/circular_waits.py",
+        "take_named_lock(_LOCK_NAME, using=using)",
+        "pass",
+        POSTGRES,
+        ("../conformance/test_g19_steps",),
+    ),
+]
+
 LOOPS = [
     Mutant(f"loop {name}", f"features/steps/{file}.py", old, new, SQLITE, ("../conformance/test_g21_loops",))
     for name, file, old, new in (
@@ -811,6 +860,7 @@ MUTANTS = [
     *RUNNERS,
     *CELERY,
     *STEPS,
+    *PARTS,
     *LOOPS,
     *SEQUENCES,
     *SEQUENCE_STATEMENT,

@@ -25,6 +25,7 @@ that list in `plans/`, where the tests replay it.
     people      clients, operators, strangers and supervisors
     oracles     what must hold after each commit, and at the end
     steps       jobs with steps, and the senders of their events; step_oracles watches them
+    parts       the jobs for which steps wait, and their oracle
     sequences   jobs that must run in order, and their oracle
     runs        a run from plan to result
     shrink      the smallest list of faults that still fails

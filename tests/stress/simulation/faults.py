@@ -67,6 +67,7 @@ class Plan:
     limits: bool = False
     steps: bool = False  # not with graphs: a child would wait with a parent whose event never comes
     sequences: bool = False  # not with graphs, limits or steps
+    parts: bool = False  # only with steps, which then wait for parts instead of events
 
     def to_json(self) -> str:
         """Return the plan as text."""

@@ -140,6 +140,7 @@ class Oracles:
         self.world.limits.look(new)
         self.world.sequences.look(new)
         self.world.step_oracles.look(call, old, new)
+        self.world.parts.look(call, old, new)
         old = self.world.step_oracles.as_reported(call, old, new)
         for job in sorted({*old.jobs, *new.jobs}):
             before, after = old.jobs.get(job), new.jobs.get(job)
@@ -181,7 +182,7 @@ class Oracles:
             self.pruned.add(job)
             if call.kind != "prune" or (old is not None and old.state not in ENDS):
                 self.says("lost", f"{call.kind} has deleted {job[:8]}")
-        elif call.kind != "enqueue" or new.state not in PENDING or new.attempt or new.failures:
+        elif call.kind not in ("enqueue", "step") or new.state not in PENDING or new.attempt or new.failures:
             self.says("legal-moves", f"{call.kind} has made {self._told(job, new)}")
 
     def _edge(self, call: Call, job: str, old: Row, new: Row) -> None:
@@ -215,7 +216,7 @@ class Oracles:
             self.world.saw(f"too late to start: found by a {'sweep' if call.kind == 'sweep' else 'claim'}")
         elif call.kind == "cancel" and new.cancel:
             self.world.saw("cancelled before it ran")
-        elif not self.world.graph.may_cancel(job):
+        elif not (self.world.graph.may_cancel(job) or self.world.parts.may_cancel(job)):
             self.says("cancel", f"{call.kind} has cancelled {self._told(job, old)}: nobody had asked")
 
     def _kept(self, call: Call, job: str, old: Row, new: Row) -> None:
@@ -400,7 +401,9 @@ class Oracles:
     def _unfinished(self) -> list[str]:
         jobs = {job for job, row in self.dump.jobs.items() if row.state not in ENDS}
         jobs -= self.world.step_oracles.waiting()
-        jobs = {job for job in jobs if not self.world.sequences.is_held(job)}
+        jobs = {
+            job for job in jobs if not (self.world.sequences.is_held(job) or self.world.parts.is_held(job))
+        }
         return sorted(job for job in jobs if not self.world.graph.is_held(job))
 
     def _told(self, job: str, row: Row) -> str:

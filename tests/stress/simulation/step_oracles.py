@@ -155,7 +155,7 @@ class StepOracles:
         (job, name), before = place, self.marks.get(place)
         if mark.done_at is not None:
             self.world.saw(f"step {'failed' if mark.error else 'done'}: {_step_name_prefix(name)}")
-        if handler is None or mark.kind == "step":
+        if handler is None or mark.kind in ("step", "wait_for"):
             return
         if before is None or before.until is None:
             self._ends[place] = handler.began + int(handler.line.seconds * SECOND)

@@ -23,7 +23,7 @@ from django_backwave.core.outcome import (
     Succeeded,
 )
 from django_backwave.core.protocol import FailuresRecounted
-from django_backwave.exceptions import StepFailed, Stopped, Suspended
+from django_backwave.exceptions import InvalidStep, StepFailed, Stopped, Suspended
 from django_backwave.features.steps import marks as step_marks
 from django_backwave.features.steps.step_runner import StepRunner
 from django_backwave.features.steps.store import events
@@ -42,8 +42,15 @@ WORDS = ("paid", "approved")
 #: Seconds of a wait that outlasts the run, so that only an event ends it.
 FOR_EVER = 100_000.0
 
+#: What the lines of handlers do, and how often, in runs without and with parts.
+LINES_WITH_EVENTS = ("plain", "atomic", "sleep", *WORDS, "atomic", WORDS[0])
+LINES_WITH_PARTS = ("atomic", "sleep", "parts", "parts")
+
 TASK = SimpleNamespace(
-    module_path="simulated", job_name="simulated", types=(), steps=("plain", "atomic", "sleep", *WORDS)
+    module_path="simulated",
+    job_name="simulated",
+    types=(),
+    steps=("plain", "atomic", "sleep", "parts", *WORDS),
 )
 
 
@@ -63,11 +70,11 @@ def with_steps(specs, streams):
     ]
 
 
-def generate_handler_script(spec, streams):
+def generate_handler_script(spec, world):
     """Return the lines of a job's handler."""
-    draw, lines = streams.of("script", spec.number), []
+    draw, lines = world.streams.of("script", spec.number), []
     for number in range(draw.among(2, 5)):
-        word = draw.pick((*TASK.steps, "atomic", WORDS[0]))
+        word = draw.pick(LINES_WITH_PARTS if world.plan.parts else LINES_WITH_EVENTS)
         if word in WORDS:
             seconds = FOR_EVER if draw.chance(0.5) else draw.between(0.5, 6.0)
         else:
@@ -116,7 +123,7 @@ class Handler:
         )
         self._call, self._end, self._stopped = call, end, stopped
         self._oracles = self.world.step_oracles
-        self._lines = generate_handler_script(execution.spec, self.world.streams)
+        self._lines = generate_handler_script(execution.spec, self.world)
         self._steps = StepRunner(self, TASK)
         self._steps._functions._outcome_of_error = _failed_outcome
         self._reason, self._advanced = None, False
@@ -191,7 +198,14 @@ class Handler:
                 except StepFailed:
                     self._oracles.returned(self, StepFailed)
         ending = self._steps.ending
-        if ending is not None and ending.outcome is None and not isinstance(ending.error, Stopped):
+        if (
+            ending is not None
+            and isinstance(ending.error, InvalidStep)
+            and "waits for this job" in str(ending.error)
+        ):
+            self.world.saw("circular wait refused")
+            self._steps.ending = ending._replace(outcome=_failed_outcome(StepError("give-up")))
+        elif ending is not None and ending.outcome is None and not isinstance(ending.error, Stopped):
             raise ending.error  # the oracle `error` asks whether a fault of ours has caused it
 
     def _reach(self, line, call):
@@ -199,10 +213,23 @@ class Handler:
             return self._steps.sleep(line.name, line.seconds)
         if line.word in WORDS:
             return self._steps.receive([line.name], line.seconds)[1]
+        if line.word == "parts":
+            return self._wait_for_parts(line, call)
         # The store call is another in each attempt, and the arguments of a step must stay the same.
         return self._steps.step(
             line.name, lambda: self._function(line, call), (), {}, atomic=line.word == "atomic"
         )
+
+    def _wait_for_parts(self, line, call):
+        job, parts = self.job.job_id.hex, self.world.parts
+
+        def enqueue_parts():
+            ids = parts.enqueue(call, job, line.name)
+            self._function(line, call)
+            return ids
+
+        results = self._steps.wait_for(line.name, enqueue_parts, (), {}, parts.policy(job, line.name))
+        parts.returned(job, line.name, results._states)
 
     def _function(self, line, call):
         self._oracles.runs(self)
@@ -256,7 +283,7 @@ def _failed_outcome(error):
 def schedule_senders(world, person):
     """Put senders into the calendar: none for some waits, and two for others. ``person`` makes one."""
     for spec in world.specs:
-        for line in generate_handler_script(spec, world.streams) if spec.kind == "steps" else ():
+        for line in generate_handler_script(spec, world) if spec.kind == "steps" else ():
             draw = world.streams.of("senders", spec.number, line.name)
             for number in range(draw.pick((0, 1, 1, 2, 2)) if line.word in WORDS else 0):
                 sender = person(f"sender{spec.number}-{line.name}-{number}")

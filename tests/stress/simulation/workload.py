@@ -42,10 +42,11 @@ def workload(streams: Streams) -> list[JobSpec]:
     """Return the jobs of a run."""
     size = streams.of("workload")
     bursts = [size.between(0.0, HORIZON * 0.7) for _ in range(size.among(1, 4))]
-    return [_random_job_spec(number, bursts, streams) for number in range(size.among(6, 26))]
+    return [random_job_spec(number, bursts, streams) for number in range(size.among(6, 26))]
 
 
-def _random_job_spec(number: int, bursts: list[float], streams: Streams) -> JobSpec:
+def random_job_spec(number: int, bursts: list[float], streams: Streams) -> JobSpec:
+    """Return a job, which is most likely enqueued at one of the times in ``bursts``."""
     draw = streams.of("job", number)
     when = draw.pick(bursts) if draw.chance(0.7) else draw.between(0.0, HORIZON * 0.8)
     later = draw.between(0.0, 12.0) if draw.chance(0.2) else None

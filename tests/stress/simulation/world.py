@@ -19,6 +19,7 @@ from tests.stress.simulation.faults import Faults, Plan
 from tests.stress.simulation.graph import Graph
 from tests.stress.simulation.limits import Limits
 from tests.stress.simulation.oracles import Oracles, Violation
+from tests.stress.simulation.parts import Parts
 from tests.stress.simulation.random_streams import Stream, Streams
 from tests.stress.simulation.sequences import Sequences
 from tests.stress.simulation.step_oracles import StepOracles
@@ -122,9 +123,10 @@ class World:
         self.faults = Faults(plan, self.streams, open_=lambda: self.clock.seconds < HORIZON)
         self.specs = workload(self.streams)
         if plan.steps:
-            self.specs = with_steps(self.specs, self.streams)
+            self.specs = with_steps(self.specs[:6] if plan.parts else self.specs, self.streams)
         self.step_oracles = StepOracles(self)
         self.graph = Graph(self)
+        self.parts = Parts(self)
         self.limits = Limits(self)
         self.sequences = Sequences(self)
         self.by_id: dict[str, JobSpec] = {spec.job.id.hex: spec for spec in self.specs}
