@@ -12,7 +12,18 @@ from typing import Any
 from django.db import transaction
 from django.db.models import Count, F, Sum
 
-from django_backwave import Backoff, GiveUp, JobContext, Limit, Snooze, Step, StepFailed, job, schedule
+from django_backwave import (
+    Backoff,
+    GiveUp,
+    JobContext,
+    JobResult,
+    Limit,
+    Snooze,
+    Step,
+    StepFailed,
+    job,
+    schedule,
+)
 from shop import carrier, crash_point, gateway, os_compat
 from shop.models import Entry, Order, Stock
 
@@ -65,6 +76,23 @@ def add_up_sales(day: str) -> dict[str, int]:
 
 # One report for each day, even after a week without workers (G13).
 nightly = schedule(add_up_sales, "0 3 * * *", occurrence="day:%Y-%m-%d", catch_up=7)
+
+
+@job(queue_name="reports", takes_context=True, steps=["items"])
+def find_bestseller(context: JobContext) -> str | None:
+    """Count each item's sales in a job of its own, and wait for those jobs without holding a slot (G19)."""
+
+    def enqueue_counts() -> list[JobResult]:
+        return [count_pieces_sold.enqueue(stock.item) for stock in Stock.objects.order_by("item")]
+
+    sold = {part.args[0]: part.output for part in context.wait_for("items", enqueue_counts)}
+    return max(sold, key=lambda item: sold[item], default=None)
+
+
+@job(queue_name="reports")
+def count_pieces_sold(item: str) -> int:
+    """Return how many pieces of an item have been ordered."""
+    return int(Order.objects.filter(item=item).aggregate(pieces=Sum("quantity", default=0))["pieces"])
 
 
 @job(queue_name="stock", key="restock:{day}", takes_context=True, steps=["restock"])

@@ -24,7 +24,7 @@ from shop.views import PRICES
 
 @transaction.atomic
 def create_sample_data() -> None:
-    """Enqueue orders, a declined card, a workflow that gets stuck, a loop, and a report."""
+    """Enqueue orders, a declined card, a workflow that gets stuck, a loop, and two reports."""
     today = timezone.localdate()
     for number, name in enumerate(("ana", "ben", "chen", "dara", "eli"), start=1):
         order = Order.objects.create(email=f"{name}@example.com", item="book", amount=1250)
@@ -35,6 +35,7 @@ def create_sample_data() -> None:
     for item in PRICES:
         Stock.objects.get_or_create(item=item, defaults={"pieces": 0})
     jobs.restock.enqueue(today)
+    jobs.find_bestseller.enqueue()
     jobs.import_prices.enqueue(today)
     jobs.tell_buyers.using(
         queue_name=jobs.QUEUE_WITHOUT_WORKER, run_after=timezone.now() + timedelta(days=30)

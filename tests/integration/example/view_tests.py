@@ -466,3 +466,12 @@ def test_a_delivery_is_added_once_to_each_item() -> None:
         run_jobs(replay=True)
 
     assert [stock.pieces for stock in Stock.objects.all()] == [101, 101, 101]
+
+
+def test_the_bestseller_is_found_when_each_item_is_counted() -> None:
+    for item, quantity in zip(views.PRICES, (2, 5, 3), strict=True):
+        Stock.objects.create(item=item, pieces=0)
+        Order.objects.create(email="ana@example.com", item=item, quantity=quantity, amount=100)
+    jobs.find_bestseller.enqueue()
+
+    assert run_jobs(replay=True)[-1].result.output == list(views.PRICES)[1]
