@@ -1,8 +1,10 @@
 """The admin list of workers, including silent ones, which have stopped sending heartbeats."""
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
+from django.db.models import Count
 from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -14,22 +16,25 @@ from django_backwave.admin.common.links import admin_url, link_or_text
 from django_backwave.admin.common.paging import PaginationPlan
 from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.base.durations import seconds_between
+from django_backwave.conf import jobs_database
 from django_backwave.core.user_input import without_comma_lists
-from django_backwave.models import Worker
+from django_backwave.models import Lease, Worker
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import display
+    from django_backwave.client import notes
     from django_backwave.store.reads import lookups
 else:
     display = lazy_module("admin.common.display")
     lookups = lazy_module("store.reads.lookups")
+    notes = lazy_module("client.notes")
 
 
 @admin.register(Worker)
 class WorkerAdmin(ReadOnlyAdmin):
     """Lists workers, the most recently seen first."""
 
-    list_display = ("name_column", "life", "serves", "names_count", "concurrency_column", "started")
+    list_display = ("name_column", "life", "slots_in_use", "serves", "names_count", "started")
     list_display_links = ("name_column",)
     ordering = ("-seen_at", "-pk")
     fields = (
@@ -40,6 +45,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         "version",
         "started",
         "concurrency",
+        "slots_in_use",
         "queues_list",
         "names_list",
         "leases_link",
@@ -63,6 +69,14 @@ class WorkerAdmin(ReadOnlyAdmin):
         if worker is not None:
             self.annotate_rows(request, [worker])
         return worker
+
+    def annotate_rows(self, request: HttpRequest, rows: Sequence[Any]) -> None:
+        """Also set ``lease_count`` on each worker, with one query for the whole page."""
+        super().annotate_rows(request, rows)
+        leases = Lease.objects.using(jobs_database()).filter(worker__in=[worker.name for worker in rows])
+        counts = dict(leases.order_by().values_list("worker").annotate(count=Count("*")))
+        for worker in rows:
+            worker.lease_count = counts.get(worker.name, 0)
 
     @admin.display(description=gettext_lazy("name"))
     def name_column(self, worker: Worker) -> SafeString:
@@ -99,8 +113,14 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("concurrency"))
     def concurrency_column(self, worker: Worker) -> int:
-        """How many jobs the worker can run concurrently."""
+        """How many jobs the worker can run concurrently, for subclasses that list this column."""
         return worker.concurrency
+
+    @admin.display(description=gettext_lazy("Slots in use"))
+    def slots_in_use(self, worker: Any) -> SafeString:
+        """How many of the worker's slots are busy, as on the overview."""
+        busy = worker.concurrency - worker.free_slots(worker.lease_count)
+        return display.progress_bar(notes.Progress(busy, worker.concurrency, ""))
 
     @admin.display(description=gettext_lazy("started"))
     def started(self, worker: Any) -> SafeString:

@@ -118,7 +118,7 @@ def test_jobs_behind_a_hung_limit_holder_do_not_raise_the_scaling_metric(admin_c
 
     assert tool_reports(admin_client) == expected_when_behind(gate)
     assert "behind its limit" in call_backwave_command("status")[1]
-    assert re.search("default behind 0", visible_text(admin_client.get(OVERVIEW_URL).text))
+    assert re.search("default Charts behind 0", visible_text(admin_client.get(OVERVIEW_URL).text))
 
 
 def test_gap_between_two_limit_holders_does_not_raise_the_scaling_metric(admin_client):

@@ -212,7 +212,9 @@ def test_neither_many_queues_nor_dead_letters_hide_a_stuck_queue(superuser):
     ready_job(queue="zz", now=now_plus(-2 * 86400))
 
     assert overview_lines(superuser) == ["given-up given-up"] * 4 + ["late not-known"]
-    assert re.search("last hour zz late 1 oldest 2 d .* and 351 more$", section_text(superuser, "queues"))
+    assert re.search(
+        "last hour zz Charts late 1 oldest 2 d .* and 351 more$", section_text(superuser, "queues")
+    )
 
 
 def test_and_more_link_expands_its_section_and_keeps_other_options(superuser, monkeypatch):
@@ -220,7 +222,7 @@ def test_and_more_link_expands_its_section_and_keeps_other_options(superuser, mo
         return superuser.get(OVERVIEW_URL + unescape(re.search(f'href="([^"]*)">{text}<', html)[1])).text
 
     def shown(html):
-        return html.count("<li data-word"), html.count("bw-below bw-error")
+        return html.count("<li data-word"), html.count("bw-detail")
 
     for number in range(12):
         dead_letter_id(f"Error{number}")
@@ -242,7 +244,7 @@ def test_failures_are_grouped_by_job_name_and_error_across_queues(superuser):
     add_to_tally(20, "Timeout"), add_to_tally(20, "Timeout", queue="other", ago=90)
 
     html = superuser.get(OVERVIEW_URL).text
-    assert (html.count("bw-below bw-error"), html.count("<li data-word")) == (1, 1)
+    assert (html.count("bw-detail"), html.count("<li data-word")) == (1, 1)
     assert "were dead-lettered: Timeout." in html
 
 
@@ -256,7 +258,7 @@ def test_capped_counts_are_shown_with_a_plus_sign(superuser, monkeypatch):
     create_backdated_pause(1, name=JOB_NAME)
 
     assert overview_lines(superuser) == ["given-up given-up", "unserved name-unknown", "paused name-paused"]
-    assert "default 2+" in section_text(superuser, "queues")
+    assert "default Charts 2+" in section_text(superuser, "queues")
     assert "2+ Requeue" in section_text(superuser, "failures")
 
 
@@ -278,11 +280,11 @@ def test_overview_shows_correct_throughput_queue_and_failure_figures(superuser, 
         ]
     assert "17:29: 80" in section_text(superuser, "work")
     assert section_text(superuser, "queues").endswith(
-        "default 2 oldest 20 s 3 0 0 0 1 0 0 80 20 ms on average 95 % under 512 ms"
+        "default Charts 2 oldest 20 s 3 0 0 0 1 0 0 80 20 ms on average 95 % under 512 ms"
     )
     assert section_text(superuser, "failures").endswith(
-        "Timeout 100 20 % failed before: 0 % 20 ms before: 20 ms 95 % under 32 ms "
-        "20 20 30 min 2026-03-01 17:00:00 0"
+        "Charts 100 20 % failed before: 0 % 20 ms before: 20 ms 95 % under 32 ms "
+        "Timeout 20 20 30 min 2026-03-01 17:00:00 0"
     )
     assert "Slots in use 1 of 2 1 live worker Due in the next hour 2 due now: 2" in visible_text(
         superuser.get(OVERVIEW_URL).text
@@ -306,9 +308,9 @@ def test_span_start_shows_failures_and_slowdowns_since_the_newest_worker_start(s
     text = section_text(superuser, "failures", "?span=start")
 
     assert 'href="?span=start"' in superuser.get(OVERVIEW_URL).text
-    assert f"{since} Job and error" in text
+    assert f"{since} Run time is" in text
     assert re.search(
-        "slow 6 slower 3.* s before: 20 ms.* broken Timeout 8 25 % failed.* steady 6 30 ms", text
+        "slow Charts 6 slower 3.* s before: 20 ms.* broken Charts 8 25 % failed.* steady Charts 6 30 ms", text
     )
     assert ("95 % under" in text) == (minutes < 180)
 
@@ -423,3 +425,14 @@ def test_queues_behind_the_same_slots_are_one_line_unless_one_has_thresholds_of_
     settings.BACKWAVE = {"THRESHOLDS": {"queues": {"c": {"max_standstill": "30"}}}}
     assert [each.queue for each in root_causes_only(late)] == ["a", "c"]
     assert conf.threshold("max_standstill", "c") == 30
+
+
+@pytest.mark.parametrize(("leases", "slots"), [(0, "0 of 3"), (2, "2 of 3"), (4, "3 of 3")])
+def test_worker_pages_show_the_same_busy_slots_as_the_overview(superuser, leases, slots):
+    register_live_worker("busy", concurrency=3)
+    claimed_job()
+    for _ in range(leases):
+        claimed_job(worker="busy")
+
+    for page in (OVERVIEW_URL, admin_url("worker", "changelist"), admin_url("worker", "change", "busy")):
+        assert slots in superuser.get(page).text

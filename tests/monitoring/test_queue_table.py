@@ -92,7 +92,25 @@ def test_a_queue_has_all_its_badges(superuser, page):
     dead_letter_id(queue="mail")
     operations.pause(queue="mail")
 
-    assert "mail dead letters paused 0" in visible_text(queue_table_html(superuser, page))
+    assert re.search("mail (Charts )?dead letters paused 0", visible_text(queue_table_html(superuser, page)))
+
+
+@pytest.mark.parametrize("page", [OVERVIEW_URL, QUEUES])
+def test_columns_stand_under_the_state_of_their_jobs(superuser, page):
+    ready_job()
+
+    states, columns, *_ = queue_table_html(superuser, page).split("</tr>")
+
+    spans = re.findall(r'colspan="(\d)">(?:<span>)?(\w*)', states)
+    above = [state for width, state in spans for _ in range(int(width))]
+    headings = zip(re.findall("<th .*?>(.*?)</th>", columns), above, strict=True)
+    assert {column: state for column, state in headings if state} == {
+        "Due": "Ready",
+        "Due later": "Ready",
+        "Under limits": "Waiting",
+        "After others": "Waiting",
+        "Held": "Waiting",
+    }
 
 
 def test_counts_are_not_links_without_view_job():

@@ -85,6 +85,7 @@ _ON_SQLITE = (
     "management/test_status.py",
     "management/test_with_option.py",
     "monitoring/doctor/test_command.py",
+    "monitoring/test_overview_charts.py",
     "monitoring/test_tally.py",
     "monitoring/why/test_causes.py",
     "monitoring/why/test_entry_points.py",

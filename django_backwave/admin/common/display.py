@@ -105,6 +105,13 @@ def format_number(value: float) -> str:
     return f"{value:,.16g}"
 
 
+def format_average(seconds: float | None) -> str:
+    """Format an average duration. A few seconds get a decimal, because "1 s" could hide a doubling."""
+    if seconds is not None and 1 <= seconds < 10:
+        return _("%(seconds)s s") % {"seconds": f"{seconds:.2g}"}
+    return format_duration(seconds)
+
+
 def tag_badges(tags: Iterable[Word]) -> SafeString:
     """Render a job's tags as badges."""
     return format_html_join(" ", "{}", ((badge(tag, "quiet"),) for tag in tags))

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from django.utils.html import format_html, format_html_join
+from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import display
@@ -16,6 +17,7 @@ from django_backwave.admin.common.table import COUNT_COLUMN, TEXT_COLUMN, Table
 from django_backwave.base.durations import format_duration
 from django_backwave.core.states import JobState
 from django_backwave.core.tally import OTHER, Span, percentile, start_of_minute
+from django_backwave.models.job import STATE_LABELS
 from django_backwave.monitoring.needs_attention import BADGE_LABELS, badge_colour, queue_badges
 from django_backwave.monitoring.reads.backlog import Backlog
 from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
@@ -27,10 +29,18 @@ class QueueTableBuilder:
     """Builds the table of queues with their job counts.
 
     ``jobs_url`` returns the URL of a filtered job list, or "" if the user may not view jobs.
+    ``charts_link`` renders a link to a queue's charts.
     """
 
-    def __init__(self, metrics: Metrics, jobs_url: Callable[[Mapping[str, str]], str]) -> None:
+    def __init__(
+        self,
+        metrics: Metrics,
+        jobs_url: Callable[[Mapping[str, str]], str],
+        *,
+        charts_link: Callable[[str], str] | None = None,
+    ) -> None:
         self._metrics, self._jobs_url = metrics, jobs_url
+        self._charts_link = charts_link
         self._last_hour = metrics.recent_range(60, Span.MINUTE)
         self._run_stats_by_queue = tally.stats_by_queue(self._last_hour, using=metrics.using)
         self._badges_by_queue = queue_badges(metrics)
@@ -45,22 +55,22 @@ class QueueTableBuilder:
 
     def build(self, backlogs: Mapping[str, Backlog]) -> Table:
         """Return the table with a row for each of these queues."""
-        numbers = (
-            _("Due"),
-            _("Due later"),
-            _("Under limits"),
-            _("After others"),
-            _("Held"),
-            _("Running"),
-            _("Dead-lettered"),
-            _("Quarantined"),
-            _("Done, last hour"),
+        ready = dict.fromkeys((_("Due"), _("Due later")), capfirst(str(STATE_LABELS[JobState.READY])))
+        waiting = dict.fromkeys(
+            (_("Under limits"), _("After others"), _("Held")), capfirst(str(STATE_LABELS[JobState.WAITING]))
         )
+        numbers = (*ready, *waiting, _("Running"), _("Dead-lettered"), _("Quarantined"), _("Done, last hour"))
         return Table(
             _("Queues"),
             {_("Queue"): TEXT_COLUMN} | dict.fromkeys(numbers, COUNT_COLUMN),
             [self._queue_row(queue, backlog) for queue, backlog in backlogs.items()],
             _("No job waits, and none ran in the last hour."),
+            note=_(
+                "“Due later” are the scheduled and retrying jobs. "
+                "“Held” is the part of “After others” that waits for a failed job. "
+                "Run times cover all attempts that ran, including failed ones."
+            ),
+            groups=ready | waiting,
         )
 
     def _queue_row(self, queue: str, backlog: Backlog) -> list[Any]:
@@ -73,10 +83,11 @@ class QueueTableBuilder:
         limited_for = [each.age for each in metrics.lane_waits if each.queue == queue]
         more_running = metrics.running.total() >= ReadBounds().waiting
         since = start_of_minute(self._last_hour.start).isoformat(timespec="minutes")
+        title = link_or_text(self._jobs_url({"queue": queue}), queue)
+        if self._charts_link:
+            title = format_html("{} {}", title, self._charts_link(queue))
         return [
-            name_with_badges(
-                link_or_text(self._jobs_url({"queue": queue}), queue), self._badges_by_queue.get(queue, ())
-            ),
+            name_with_badges(title, self._badges_by_queue.get(queue, ())),
             _add_captions_below(link(backlog.due, waits="due"), _oldest_age_captions(due_for)),
             link(backlog.later, waits="later"),
             _add_captions_below(link(backlog.limited, waits="limited"), _oldest_age_captions(limited_for)),
@@ -120,6 +131,7 @@ def _run_time_captions(run_stats: tally.RunStats) -> list[str]:
     if not run_stats.buckets.total():
         return []
     return [
-        _("%(time)s on average") % {"time": format_duration(run_stats.seconds / run_stats.buckets.total())},
+        _("%(time)s on average")
+        % {"time": display.format_average(run_stats.seconds / run_stats.buckets.total())},
         _("95 %% under %(time)s") % {"time": format_duration(percentile(run_stats.buckets, 0.95))},
     ]

@@ -18,9 +18,10 @@ from django_backwave import conf, system
 from django_backwave.admin.common import databases, display
 from django_backwave.admin.common.queue_table import QueueTableBuilder
 from django_backwave.admin.common.routing import original_routing
-from django_backwave.admin.overview import error_table, tables, throughput
+from django_backwave.admin.overview import error_table, history, tables, tiles
 from django_backwave.admin.overview.permissions import OverviewViewer
-from django_backwave.admin.overview.query_options import ExpandableSection, url_with_parameter
+from django_backwave.admin.overview.query_options import ExpandableSection, charts_link, url_with_parameter
+from django_backwave.admin.overview.selection import read_selection
 from django_backwave.core.tally import Span
 from django_backwave.monitoring.findings import Concern
 from django_backwave.monitoring.needs_attention import BADGE_LABELS, badge_colour, overview_concerns
@@ -147,11 +148,16 @@ def _add_metrics_context(context: dict[str, Any], metrics: Metrics, viewer: Over
     context["at"] = display.timestamp(metrics.at)
     context["running"] = tables.longest_running_table(metrics, viewer)
     context["workers"] = viewer.may_view("worker") and tables.workers_table(metrics, viewer)
-    table = QueueTableBuilder(metrics, lambda query: viewer.url("job", "changelist", query=query))
+    table = QueueTableBuilder(
+        metrics,
+        lambda query: viewer.url("job", "changelist", query=query),
+        charts_link=partial(charts_link, viewer.request, "queue"),
+    )
     queues, section = table.queues(), ExpandableSection(viewer.request, "queues", tables.COLLAPSED_ROWS)
     backlogs = metrics.backlogs(queues[: section.row_limit])
     context["queues"] = table.build(backlogs)._replace(more=section.render_footer(len(queues)))
-    context["failures"] = error_table.build_error_table(metrics, viewer)
-    last_hour = tally.counts_over_time(metrics.recent_range(60, Span.MINUTE), using=metrics.using)
-    context["tiles"] = throughput.summary_tiles(metrics, last_hour, backlogs, context["rules"])
-    context["work"] = throughput.charts_context(metrics, last_hour, viewer.request)
+    selection = read_selection(viewer.request, metrics)
+    context["failures"] = error_table.build_error_table(metrics, viewer, selection)
+    last_hour = tally.totals_over_time(metrics.recent_range(60, Span.MINUTE), using=metrics.using)
+    context["tiles"] = tiles.summary_tiles(metrics, last_hour, backlogs, context["rules"])
+    context["work"] = history.charts_context(viewer.request, selection, last_hour, using=metrics.using)

@@ -1,6 +1,6 @@
 """The user's display options on the overview. They are kept in the query string, so a refresh keeps them."""
 
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from django.http import HttpRequest
 from django.utils.html import format_html
@@ -18,6 +18,24 @@ def url_with_parameter(request: HttpRequest, name: str, *values: str) -> str:
     query = request.GET.copy()
     query.setlist(name, list(values))
     return f"?{query.urlencode()}"
+
+
+def charts_url(request: HttpRequest, **selected: str) -> str:
+    """Return the URL of the charts for a ``job`` or ``queue``, or without either for all jobs."""
+    query = request.GET.copy()
+    for name in ("job", "queue"):
+        query.setlist(name, [selected[name]] if name in selected else [])
+    return f"?{query.urlencode()}#bw-work"
+
+
+def charts_link(request: HttpRequest, kind: Literal["job", "queue"], name: str) -> str:
+    """Render a link to the charts of one job name or queue."""
+    return format_html(
+        '<a class="bw-charts-link" href="{}" aria-label="{}">{}</a>',
+        charts_url(request, **{kind: name}),
+        _("Charts of %(name)s") % {"name": name},
+        _("Charts"),
+    )
 
 
 class ExpandableSection(NamedTuple):

@@ -37,9 +37,14 @@ class OverviewAdmin(ReadOnlyAdmin):
         return permissions.OverviewViewer.for_request(request, site_name=self.admin_site.name) is not None
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
-        """Redirect to the overview."""
+        """Redirect to the overview, with the same query string."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         return HttpResponseRedirect(
-            reverse("admin:app_list", args=[self.opts.app_label], current_app=self.admin_site.name)
+            reverse(
+                "admin:app_list",
+                args=[self.opts.app_label],
+                current_app=self.admin_site.name,
+                query=request.GET,
+            )
         )

@@ -9,7 +9,7 @@ from django_backwave.admin.common import display
 from django_backwave.admin.common.links import link_or_text
 from django_backwave.admin.common.table import COUNT_COLUMN, TEXT_COLUMN, Table
 from django_backwave.admin.overview.permissions import OverviewViewer
-from django_backwave.admin.overview.query_options import ExpandableSection
+from django_backwave.admin.overview.query_options import ExpandableSection, charts_link
 from django_backwave.base.durations import NO_VALUE, format_duration, seconds_between
 from django_backwave.base.why_messages import build_reason
 from django_backwave.client.notes import Progress
@@ -32,6 +32,7 @@ def longest_running_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
         progress = Progress.read(job.progress)
         message = progress.message if progress and viewer.may_view("payload") else ""
         name = link_or_text(viewer.url("job", "change", job.pk), display.wrappable_name(job.name))
+        name = format_html("{} {}", name, charts_link(viewer.request, "job", job.name))
         rows.append(
             [
                 display.render_two_lines(name, _("attempt %(number)s") % {"number": job.start_number}),

@@ -6,9 +6,10 @@ Each sum reads new and rolled-up rows in one statement, so a concurrent roll-up 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
-from django.db.models import Q, QuerySet, Sum
+from django.db.models import F, Q, QuerySet, Sum
+from django.db.models.lookups import In
 
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.tally import DIFFERENT, RETENTION_MINUTES, SAME, UNTIMED, Span, hour_of
@@ -16,6 +17,9 @@ from django_backwave.models import Tally
 
 #: Groups failures by the job's name and the short name of the error's class.
 type FailureGroup = tuple[str, str]
+
+#: The most minutes that one statement of ``totals_over_time()`` covers, so that it ends within its timeout.
+MINUTES_PER_STATEMENT = 7 * 24 * 60
 
 _DONE, _FAILED = Q(outcome=AttemptOutcome.SUCCEEDED.value), ~Q(error="")
 
@@ -25,20 +29,86 @@ def recent_period(span: Span, count: int, minute: int) -> range:
     return range(minute - minute % span - (count - 1) * span, minute + 1, span)
 
 
-def _rows_in_period(period: range, using: str) -> QuerySet[Tally]:
-    rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, period.step))
-    return rows.filter(minute__gte=period.start, minute__lt=period.stop)
+class Scope(NamedTuple):
+    """Limits a read to some job names, or to a queue. Only periods of minutes can be limited to a queue."""
+
+    names: frozenset[str] | None = None
+    queue: str | None = None
 
 
-def counts_over_time(period: range, *, using: str) -> tuple[list[int], list[int]]:
-    """Return the successes and the failures in each minute or hour of the period."""
-    sums = {"done": Sum("count", filter=_DONE, default=0), "failed": Sum("count", filter=_FAILED, default=0)}
-    done, failed = [0] * len(period), [0] * len(period)
-    for minute, successes, failures in _rows_in_period(period, using).values_list("minute").annotate(**sums):
-        step = (minute - period.start) // period.step
-        done[step] += successes
-        failed[step] += failures
-    return done, failed
+ALL_ATTEMPTS = Scope()
+
+
+def _all_time_rows(using: str) -> QuerySet[Tally]:
+    return Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER))
+
+
+def _rows_in_period(period: range, using: str, scope: Scope = ALL_ATTEMPTS) -> QuerySet[Tally]:
+    rows = Tally.objects.using(using).filter(minute__gte=period.start, minute__lt=period.stop)
+    spans = (Span.FRESH, period.step)
+    if scope.queue is not None:
+        rows = rows.filter(queue=scope.queue)
+    if scope.names is None:
+        return rows.filter(span__in=spans)
+    # The only index with the name begins with the error, so list the errors. Adding 0 to the span keeps the
+    # database from using the other index, with which it would read the rows of all jobs.
+    errors = _all_time_rows(using).filter(name__in=scope.names).values_list("error", flat=True).distinct()
+    rows = rows.filter(name__in=scope.names, error__in=list(errors))
+    return rows.filter(In(F("span") + 0, spans))
+
+
+def has_more_rows_than(most: int, period: range, *, using: str) -> bool:
+    """Whether the period has more than ``most`` rows."""
+    return _rows_in_period(period, using)[most:].exists()
+
+
+def counted_values(column: Literal["name", "queue"], *, using: str) -> set[str]:
+    """Return the job names or the queues that have ever had an attempt."""
+    return set(_all_time_rows(using).values_list(column, flat=True).distinct())
+
+
+class Totals(NamedTuple):
+    """The numbers of successes and failures, and the seconds that the successes ran and waited.
+
+    The times leave out failures, because hourly rows mix them with failed steps, which have no times.
+    """
+
+    done: int = 0
+    failed: int = 0
+    run_seconds: float = 0.0
+    wait_seconds: float = 0.0
+
+    @classmethod
+    def sum(cls, parts: Iterable[Iterable[Any]]) -> "Totals":
+        """Add up the totals of several periods."""
+        return cls(*map(sum, zip(*parts, strict=True)))
+
+    @property
+    def mean_run_time(self) -> float | None:
+        """The seconds that a success ran on average, or None without successes."""
+        return self.run_seconds / self.done if self.done else None
+
+    @property
+    def mean_wait(self) -> float | None:
+        """The seconds from due to claimed that a success waited on average, or None without successes."""
+        return self.wait_seconds / self.done if self.done else None
+
+
+def totals_over_time(period: range, scope: Scope = ALL_ATTEMPTS, *, using: str) -> list[Totals]:
+    """Return the totals of each minute or hour of the period."""
+    sums = {
+        "done": Sum("count", filter=_DONE, default=0),
+        "failed": Sum("count", filter=_FAILED, default=0),
+        "run_seconds": Sum("seconds", filter=_DONE, default=0),
+        "wait_seconds": Sum("waited", filter=_DONE, default=0),
+    }
+    totals = [Totals()] * len(period)
+    for start in range(period.start, period.stop, MINUTES_PER_STATEMENT):
+        part = range(start, min(start + MINUTES_PER_STATEMENT, period.stop), period.step)
+        for minute, *numbers in _rows_in_period(part, using, scope).values_list("minute").annotate(**sums):
+            step = (minute - period.start) // period.step
+            totals[step] = Totals.sum([totals[step], numbers])
+    return totals
 
 
 @dataclass(slots=True)
@@ -75,10 +145,12 @@ class AttemptStats:
     work: RunStats = field(default_factory=RunStats)
 
 
-def stats_by_name(period: range, *, using: str) -> defaultdict[str, AttemptStats]:
+def stats_by_name(
+    period: range, scope: Scope = ALL_ATTEMPTS, *, using: str
+) -> defaultdict[str, AttemptStats]:
     """Return the attempts of each job name."""
     found: defaultdict[str, AttemptStats] = defaultdict(AttemptStats)
-    rows = _rows_in_period(period, using).exclude(outcome=AttemptOutcome.SNOOZED.value)
+    rows = _rows_in_period(period, using, scope).exclude(outcome=AttemptOutcome.SNOOZED.value)
     groups = rows.values_list("name", "outcome", "error", "bucket")
     for name, outcome, error, bucket, count, seconds in groups.annotate(Sum("count"), Sum("seconds")):
         name_stats = found[name]
@@ -94,7 +166,7 @@ def stats_by_name(period: range, *, using: str) -> defaultdict[str, AttemptStats
 
 def mean_run_times(names: Collection[str], *, using: str) -> dict[str, float]:
     """Return the seconds that a success of each of these job names has taken on average."""
-    rows = Tally.objects.using(using).filter(_DONE, span__in=(Span.FRESH, Span.EVER), name__in=names)
+    rows = _all_time_rows(using).filter(_DONE, name__in=names)
     sums = rows.values_list("name").annotate(Sum("seconds"), Sum("count"))
     return {name: seconds / float(count) for name, seconds, count in sums if count}
 
@@ -152,8 +224,7 @@ def _start_of_latest_failures(intervals: Iterable[tuple[int, int]]) -> int | Non
 
 def all_time_totals(*, using: str) -> list[Any]:
     """Return the all-time count, run time and wait for each queue, name, outcome and bucket."""
-    rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER))
-    groups = rows.values_list("queue", "name", "outcome", "bucket")
+    groups = _all_time_rows(using).values_list("queue", "name", "outcome", "bucket")
     return list(groups.annotate(Sum("count"), Sum("seconds"), Sum("waited")))
 
 

@@ -1,0 +1,79 @@
+"""The overview's five summary tiles."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_backwave.base.durations import NO_VALUE, format_duration
+from django_backwave.monitoring.reads.backlog import Backlog
+from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.store.reads import tally
+from django_backwave.store.reads.queues import BoundedCount
+
+
+class SummaryTile(NamedTuple):
+    """A summary tile: one large number, with a title and a caption."""
+
+    name: str
+    value: str
+    below: str
+    bad: bool = False
+
+
+def summary_tiles(
+    metrics: Metrics,
+    last_hour: list[tally.Totals],
+    backlogs: Mapping[str, Backlog],
+    violated_rules: set[str],
+) -> list[SummaryTile]:
+    """Return the five large numbers at the top of the overview.
+
+    ``violated_rules`` has the ids of violated monitoring rules. Each turns the related tile red.
+    """
+    done, failed, *_times = tally.Totals.sum(last_hour)
+    share = failed / max(1, done + failed)
+    age, queue = max(((age, queue) for queue, age in metrics.due_ages.items()), default=(0.0, ""))
+    (busy, slots), workers = metrics.slots, len(metrics.workers)
+    rest = BoundedCount(more=not metrics.ready_queues.keys() <= backlogs.keys())
+    return [
+        SummaryTile(
+            _("Jobs per minute"),
+            format_rate(sum(minute.done for minute in last_hour[-5:]) / (4 + metrics.at.second / 60)),
+            _("over the last 5 minutes"),
+        ),
+        SummaryTile(
+            _("Failed attempts, last hour"),
+            f"{failed:,}",
+            _("%(share)s of all attempts") % {"share": format_percent(share)},
+            "failing" in violated_rules,
+        ),
+        SummaryTile(
+            _("Oldest due job"),
+            format_duration(age) if queue else NO_VALUE,
+            queue,
+            bool(queue and violated_rules & {"late", "no-worker", "unserved", "unserved-lane"}),
+        ),
+        SummaryTile(
+            _("Slots in use"),
+            _("%(busy)d of %(slots)d") % {"busy": busy, "slots": slots},
+            ngettext("%(count)d live worker", "%(count)d live workers", workers) % {"count": workers},
+            not workers,
+        ),
+        SummaryTile(
+            _("Due in the next hour"),
+            str(sum((each.soon for each in backlogs.values()), rest)),
+            _("due now: %(count)s") % {"count": sum((each.due for each in backlogs.values()), rest)},
+        ),
+    ]
+
+
+def format_rate(value: float) -> str:
+    """Format a number, with decimals only if it is below 10."""
+    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
+
+
+def format_percent(share: float) -> str:
+    """Format a fraction as a percentage. A value above zero is never shown as 0 %."""
+    return "< 0.1 %" if 0 < share < 0.001 else f"{format_rate(round(share * 100, 1))} %"
