@@ -10,7 +10,12 @@ from tests.integration.browser.chromium import Browser, chromium
 from tests.integration.example.shop_process import RunningShop, running_shop
 
 # What a test does on purpose, and the console tells as if it were a fault.
-EXPECTED_CONSOLE_ERRORS = ("409 (Conflict)", "400 (Bad Request)", "ERR_INTERNET_DISCONNECTED")
+EXPECTED_CONSOLE_ERRORS = (
+    "409 (Conflict)",
+    "400 (Bad Request)",
+    "ERR_INTERNET_DISCONNECTED",
+    "JQMIGRATE: Migrate is installed",  # Grappelli logs this on every page
+)
 
 
 @pytest.fixture(scope="session")

@@ -1,8 +1,9 @@
-"""Our pages in Django's own admin, under django-unfold and under Jazzmin."""
+"""Our pages in Django's own admin, and under django-unfold, Jazzmin and Grappelli."""
 
 from contextlib import nullcontext
 
 import pytest
+from selenium.webdriver import ActionChains
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.select import Select
 
@@ -11,7 +12,8 @@ from tests.integration.browser.support import open_in_admin
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
-FIELDS = ":is(.bw-job, .bw-typed) :is(input:not([type=checkbox]), select, textarea)"
+#: WCAG asks no contrast of disabled fields, which Grappelli makes pale.
+FIELDS = ":is(.bw-job, .bw-typed) :is(input:not([type=checkbox], :disabled), select, textarea)"
 JOBS = "job/?state=dead-lettered&job=shop.themed"
 THEMES = ["unfold", "jazzmin"]
 
@@ -29,7 +31,8 @@ def create_sample_incidents(shop):
 
 
 @pytest.fixture(
-    scope="module", params=["django", *(pytest.param(each, marks=pytest.mark.extra) for each in THEMES)]
+    scope="module",
+    params=["django", *(pytest.param(each, marks=pytest.mark.extra) for each in [*THEMES, "grappelli"])],
 )
 def theme(request):
     return request.param
@@ -76,6 +79,30 @@ def test_the_overview_has_enough_contrast(browser, open_admin_page, dark):
         assert contrast.low_contrast_focus_rings(browser, "#bw-overview a, #bw-refresh") == []
 
 
+@pytest.mark.parametrize("theme", ["django", "grappelli"], indirect=True)
+def test_buttons_keep_their_size_and_contrast_also_under_the_pointer(browser, open_admin_page):
+    open_admin_page(JOBS)
+    browser.click("#result_list tbody th a")
+    buttons = [each for each in browser.all(".bw-job .button") if each.is_displayed()]
+
+    assert "Requeue job" in [each.text for each in buttons]
+    for button in buttons:
+        ActionChains(browser.driver, duration=0).move_to_element(button).perform()
+        assert button.get_property("scrollWidth") <= button.get_property("clientWidth")
+        assert (
+            contrast.low_contrast_elements(browser, ".bw-job .button", "contrast(style.color, each)", 4.5)
+            == []
+        )
+
+
+def test_a_schedules_times_and_buttons_are_on_a_phones_screen(browser, open_admin_page):
+    with browser.at_width(390):
+        open_admin_page("schedule/")
+        for part in ("time", ".button"):
+            boxes = [each.rect for each in browser.all(f".bw-schedules {part}")]
+            assert 0 < max(box["x"] + box["width"] for box in boxes) <= 390
+
+
 @in_themes
 def test_ticked_jobs_can_be_changed_even_on_a_phone(browser, open_admin_page):
     open_admin_page(JOBS)
@@ -117,6 +144,8 @@ def test_fields_can_be_seen_and_filters_used(browser, open_admin_page, theme):
 #: Each page: its address, and what is clicked from there.
 PAGES = {
     "overview": [""],
+    "job-charts": ["?span=month&job=shop.themed"],
+    "workers": ["worker/"],
     "jobs": [JOBS],
     "dead-job": [JOBS, "#result_list tbody th a"],
     "ready-job": ["job/?state=ready&job=shop.themed", "#result_list tbody th a"],

@@ -7,6 +7,9 @@ from config.settings import INSTALLED_APPS
 
 INSTALLED_APPS = [os.environ["SHOP_THEME"], *INSTALLED_APPS]
 
+if os.environ["SHOP_THEME"] == "grappelli":
+    ROOT_URLCONF = "tests.integration.browser.grappelli_urls"
+
 # The themes need scripts and styles within their pages, but nothing from elsewhere.
 SECURE_CSP = {"default-src": ["'self'", "'unsafe-inline'", "'unsafe-eval'", "data:"]}
 
