@@ -47,7 +47,12 @@ def create_sample_data() -> None:
 def add_history(*, days: int) -> None:
     """Generate attempt statistics for the past days, ending in a burst of gateway timeouts."""
     counts = _generate_attempt_counts(minute_of(timezone.now()), days)
-    sums = {kind: [count, count * 2**kind.bucket * 0.0007, count * 0.01] for kind, count in counts if count}
+    rng = random.Random(2)
+    sums = {
+        kind: [count, count * 2**kind.bucket * rng.uniform(0.0006, 0.0009), count * rng.uniform(0.01, 0.04)]
+        for kind, count in counts
+        if count
+    }
     tally.add_counts(sums, using="default")
     for _ in range(len(sums) // tally.ROLL_UP_BATCH_SIZE + 1):
         tally.roll_up(using="default")
@@ -58,7 +63,7 @@ def _generate_attempt_counts(now: int, days: int) -> Iterator[tuple[TallyKey, in
     for ago in [*range(180), *range(180, days * 1440, 10)]:
         load = (1 if ago < 180 else 10) * (1.2 + math.cos(ago / 1440 * math.tau)) * rng.uniform(0.85, 1.15)
         for task, rate, bucket, error in (
-            (jobs.send_receipt, 40 if ago < 24 else 90, 9, ""),
+            (jobs.send_receipt, 40 if ago < 24 else 90, 11 if ago < 24 else 9, ""),
             (jobs.send_receipt, rng.randint(22, 38) * (ago < 24), 12, "GatewayTimeout"),
             (jobs.take_once, 90, 4, ""),
             (jobs.take_once, rng.random() < 0.2, 3, "Order.DoesNotExist"),
