@@ -1,6 +1,6 @@
 """The result types of ``why()``, which explains why a job or schedule doesn't run.
 
-The classes must stay in this module, because pickles name it. The texts are in base/why_messages.py.
+The classes must stay in this module, because pickles name it. The texts are in why_messages.py.
 """
 
 from dataclasses import dataclass

@@ -10,7 +10,6 @@ from django.utils.translation import gettext as _
 from django_backwave.alerts import decide
 from django_backwave.alerts.decide import Finding, UnreadSources
 from django_backwave.alerts.links import admin_url
-from django_backwave.base.why_messages import quote_if_unprintable
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
 from django_backwave.models.readable import is_unreadable_error
@@ -20,6 +19,7 @@ from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.database.errors import is_database_error
 from django_backwave.store.database.locking import has_row_locks
+from django_backwave.why_messages import quote_if_unprintable
 
 logger = get_logger("monitoring")
 

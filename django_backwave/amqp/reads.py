@@ -8,7 +8,6 @@ from uuid import UUID
 
 from django_backwave.amqp.store import message_sequences as outgoing
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.why_messages import build_reason
 from django_backwave.core.bridge import DELIVER, FLUSH, MESSAGES, PUBLISH, RECEIVE, SEQUENCE
 from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import UNFINISHED, JobState
@@ -21,6 +20,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.reads import generations, tally
 from django_backwave.store.reads.failures import last_error_class_subquery
 from django_backwave.store.reads.queues import MAX_COUNT, count_up_to
+from django_backwave.why_messages import build_reason
 
 MAX_ROWS_PER_READ = 1_000
 

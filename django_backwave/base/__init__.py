@@ -1,7 +1,7 @@
 """Small modules that the models and every layer above them may use.
 
 - ``ids.py`` generates job ids, ``timestamps.py`` converts datetimes, and ``durations.py`` formats durations.
-- ``why_messages.py`` has the sentences of ``why()``.
+- ``secret.py`` has ``Secret``, ``encryption.py`` encrypts it, and ``masking.py`` hides it in errors and logs.
 - ``internal_signals.py`` has the private signals for ``contrib``.
 - ``task_receivers.py`` checks whether Django's task signals have receivers.
 - ``admin_emails.py`` reads the ``ADMINS`` setting for alerts and their system check.

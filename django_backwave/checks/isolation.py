@@ -7,13 +7,13 @@ from importlib import import_module
 from django.core.checks import CheckMessage, Warning
 from django.db import connections
 
-from django_backwave.base.why_messages import join_first_names
 from django_backwave.checks import add_on_declarations
 from django_backwave.checks.databases import job_databases
 from django_backwave.client import registry
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.exceptions import InvalidJob
 from django_backwave.store.database import isolation
+from django_backwave.why_messages import join_first_names
 
 
 def check_isolation_levels() -> Iterator[CheckMessage]:

@@ -84,7 +84,7 @@ def _start_attempt_trace(context: JobContext, stack: ExitStack) -> tracing.MarkS
     def save_scopes() -> None:
         # Save the scopes for a later dead letter's event. Copy the current scope, since the original loses
         # its span when the span ends.
-        context._notes.scopes = scope, _sdk.Scope.get_current_scope().fork()
+        context._annotations.scopes = scope, _sdk.Scope.get_current_scope().fork()
 
     save_scopes()  # save them now as well as at the end, because a hung handler never reaches the end
     stack.callback(save_scopes)

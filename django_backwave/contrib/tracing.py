@@ -50,7 +50,7 @@ def trace_attempt(
         failure = real_error(error) if is_failure(real_error(error), context) else None
         raise
     finally:
-        failure = context._notes.caught if failure is None else failure
+        failure = context._annotations.caught if failure is None else failure
         if mark_failed is not None and failure is not None:
             with suppress_and_log("the span does not show the failure"):
                 mark_failed(failure)

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from itertools import islice
 
-from django_backwave.core.driver.watermarks import HINT_LIFETIME_FACTOR, MAX_HINT_SECONDS
+from django_backwave.core.driver.watermarks import MAX_WATERMARK_SECONDS, WATERMARK_LIFETIME_FACTOR
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.work import Claimed
 
@@ -104,29 +104,29 @@ class LaneRotation:
         del self._active[lane]
 
 
-class LanePositions:
+class LaneWatermarks:
     """Remembers where to continue reading in slow lanes. ``core/driver/watermarks.py`` explains the need."""
 
     def __init__(self) -> None:
-        self._hints = dict[str, tuple[QueuePosition, float]]()  # lane -> (position, time when it expires)
+        self._watermarks = dict[str, tuple[QueuePosition, float]]()  # lane -> (position, expiry)
 
     def expire(self, now: float) -> None:
-        """Forget expired positions, so that jobs that have since appeared before a position are found."""
-        self._hints = {lane: hint for lane, hint in self._hints.items() if now < hint[1]}
+        """Forget expired watermarks, so that jobs that have since appeared before one are found."""
+        self._watermarks = {lane: each for lane, each in self._watermarks.items() if now < each[1]}
 
     def positions_for(self, lanes: Iterable[str]) -> dict[str, QueuePosition]:
-        """Return the remembered position of each of these lanes that has one."""
-        return {lane: self._hints[lane][0] for lane in lanes if lane in self._hints}
+        """Return the watermark of each of these lanes that has one."""
+        return {lane: self._watermarks[lane][0] for lane in lanes if lane in self._watermarks}
 
     def record_start(self, lane: str, job: Claimed, *, began: float, took: float) -> None:
-        """Remember a started job's position, if the start was slow or the lane already has a position."""
-        if lane in self._hints or took >= SLOW_START_SECONDS:
-            if lane in self._hints:
-                end = self._hints[lane][1]
+        """Remember a started job's position, if the start was slow or the lane already has a watermark."""
+        if lane in self._watermarks or took >= SLOW_START_SECONDS:
+            if lane in self._watermarks:
+                end = self._watermarks[lane][1]
             else:
-                end = began + min(HINT_LIFETIME_FACTOR * took, MAX_HINT_SECONDS)
-            self._hints[lane] = QueuePosition(job.priority, job.due_at, job.job_id), end
+                end = began + min(WATERMARK_LIFETIME_FACTOR * took, MAX_WATERMARK_SECONDS)
+            self._watermarks[lane] = QueuePosition(job.priority, job.due_at, job.job_id), end
 
     def drop(self, lane: str) -> bool:
-        """Forget a lane's remembered position, and return whether there was one."""
-        return self._hints.pop(lane, None) is not None
+        """Forget a lane's watermark, and return whether there was one."""
+        return self._watermarks.pop(lane, None) is not None

@@ -9,7 +9,6 @@ from contextlib import contextmanager, suppress
 from django.core.management.base import CommandError
 from django.db import DatabaseError, Error, connections
 
-from django_backwave.base.why_messages import join_first_names
 from django_backwave.conf import jobs_database
 from django_backwave.logs import get_logger
 from django_backwave.monitoring.doctor_checks.results import Unavailable
@@ -20,6 +19,7 @@ from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.database.errors import is_lock_timeout, is_server_full, one_line_message
 from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.store.running.heartbeat import is_same_database
+from django_backwave.why_messages import join_first_names
 from django_backwave.worker import clock
 from django_backwave.worker.database import connect_retry, connect_timeout
 from django_backwave.worker.database.connections import drop_connection

@@ -43,7 +43,7 @@ _MODULES = (
     "features.steps.competing_events",
     "features.steps.event_targets",
     "features.steps.states",
-    "features.steps.step_runner",
+    "features.steps.step_dispatcher",
     "monitoring.reads.job_list",
     "monitoring.reads.why",
     "operations.argument_matching",

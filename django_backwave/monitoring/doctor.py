@@ -6,7 +6,6 @@ from datetime import datetime
 from functools import partial
 
 from django_backwave import conf
-from django_backwave.base.why_messages import build_reason
 from django_backwave.client import registry
 from django_backwave.models.readable import skipping_unreadable
 from django_backwave.monitoring import rules
@@ -17,6 +16,7 @@ from django_backwave.monitoring.findings import Concern, why_command_hint
 from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
 from django_backwave.store.reads.pauses import MAX_ITEMS_LISTED
 from django_backwave.store.reads.queues import MAX_COUNT
+from django_backwave.why_messages import build_reason
 
 #: The checks whose findings are errors instead of warnings, because this package never writes such rows.
 ERROR_SEVERITY_CHECKS = {"stranded-children"}

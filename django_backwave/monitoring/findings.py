@@ -13,7 +13,6 @@ from django.utils.translation import ngettext
 from django_backwave import conf
 from django_backwave.amqp import receivers
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.why_messages import build_reason, quote_if_unprintable, with_sqlite_caveat
 from django_backwave.client import discovery
 from django_backwave.core.bridge import MESSAGES, OUTBOX
 from django_backwave.core.states import CANCELLED, GIVEN_UP, RUNNING
@@ -32,6 +31,7 @@ from django_backwave.store.reads import tally
 from django_backwave.store.reads.failures import failed_with, is_class_name
 from django_backwave.store.reads.pauses import MAX_ITEMS_LISTED, all_pause_reasons
 from django_backwave.store.reads.queues import MAX_COUNT, BoundedCount
+from django_backwave.why_messages import build_reason, quote_if_unprintable, with_sqlite_caveat
 
 #: Counting the jobs that wait behind a failed job is costly, so it is done for at most this many concerns.
 MAX_DESCENDANT_QUERIES = 10

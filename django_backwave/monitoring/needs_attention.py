@@ -9,7 +9,6 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave import conf
-from django_backwave.base.why_messages import quote_if_unprintable
 from django_backwave.core.states import JobState
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import MAX_DESCENDANT_QUERIES, Concern
@@ -17,6 +16,7 @@ from django_backwave.monitoring.reads import stuck_children
 from django_backwave.monitoring.reads.metrics import MAX_ROWS_READ, Metrics
 from django_backwave.store.reads.failures import is_class_name
 from django_backwave.store.reads.queues import BoundedCount
+from django_backwave.why_messages import quote_if_unprintable
 
 #: The label of each badge, the most severe first.
 BADGE_LABELS = {

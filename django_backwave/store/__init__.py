@@ -1,4 +1,6 @@
-"""The only layer that writes rows, opens transactions or takes locks, arranged by a job's lifecycle.
+"""The kernel's writes, transactions and locks, arranged by a job's lifecycle.
+
+No other layer of the kernel writes rows. An add-on that writes has a folder named "store" of its own.
 
 Each state transition has one function, which workers, the admin, commands and tests all call. Every function
 takes ``using``, a database alias. A function that depends on the time also takes ``now``: None for the

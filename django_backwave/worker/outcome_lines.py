@@ -93,8 +93,8 @@ def write_attempt_log_line(
 ) -> None:
     """Write the line ``action=attempt_ended``. ``note`` has further fields, each after a space."""
     job = execution.job
-    if execution.notes.step is not None:
-        note = f" step={quote_if_needed(execution.notes.step)}{note}"
+    if execution.annotations.step is not None:
+        note = f" step={quote_if_needed(execution.annotations.step)}{note}"
     logger.log(
         level,
         "action=attempt_ended job=%s name=%s queue=%s attempt=%s outcome=%s seconds=%.3f%s",

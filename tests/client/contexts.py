@@ -50,7 +50,7 @@ def make_claimed_job(**changes) -> Claimed:
 
 
 def make_context(
-    clock: ManualClock | None = None, notes: AttemptAnnotations | None = None, **changes
+    clock: ManualClock | None = None, annotations: AttemptAnnotations | None = None, **changes
 ) -> JobContext:
     return JobContext(
         claimed=make_claimed_job(**changes),
@@ -59,5 +59,5 @@ def make_context(
         switch=make_stop_switch(clock or ManualClock()),
         atomic=nullcontext,
         once=nullcontext,
-        notes=notes,
+        annotations=annotations,
     )

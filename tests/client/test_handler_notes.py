@@ -15,14 +15,14 @@ NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
 def test_labels_and_tags_are_kept_once_and_in_order():
-    notes = AttemptAnnotations()
-    told = make_context(notes=notes)
+    annotations = AttemptAnnotations()
+    told = make_context(annotations=annotations)
 
     for given in (("vip",), ("customer", "7"), ("vip",), ("customer", "8"), ("customer", "7")):
         told.tag(*given)
 
-    assert notes.tags == (Word("", "vip"), Word("customer", "7"), Word("customer", "8"))
-    assert [word.tag for word in notes.tags] == ["vip", ("customer", "7"), ("customer", "8")]
+    assert annotations.tags == (Word("", "vip"), Word("customer", "7"), Word("customer", "8"))
+    assert [word.tag for word in annotations.tags] == ["vip", ("customer", "7"), ("customer", "8")]
 
 
 @pytest.mark.parametrize(
@@ -46,29 +46,29 @@ def test_labels_and_tags_are_kept_once_and_in_order():
     ],
 )
 def test_context_tag_refuses_invalid_tags(given, error, message):
-    notes = AttemptAnnotations()
+    annotations = AttemptAnnotations()
 
     with pytest.raises(error, match="^" + message):
-        make_context(notes=notes).tag(*given)
-    assert notes.tags == ()
+        make_context(annotations=annotations).tag(*given)
+    assert annotations.tags == ()
 
 
 def test_tag_of_maximum_length_is_accepted():
-    notes = AttemptAnnotations()
-    make_context(notes=notes).tag("ä" * 50, "=" + "💥" * 99)
-    assert notes.tags == (Word("ä" * 50, "=" + "💥" * 99),)
+    annotations = AttemptAnnotations()
+    make_context(annotations=annotations).tag("ä" * 50, "=" + "💥" * 99)
+    assert annotations.tags == (Word("ä" * 50, "=" + "💥" * 99),)
 
 
 def test_attempt_can_add_at_most_50_distinct_tags():
-    notes = AttemptAnnotations()
-    told = make_context(notes=notes)
+    annotations = AttemptAnnotations()
+    told = make_context(annotations=annotations)
     for number in range(MAX_TAGS):
         told.tag("n", str(number))
 
     told.tag("n", "0")
     with pytest.raises(ValueError, match=r"at most 50 tags, and \('n', '50'\) is one more"):
         told.tag("n", "50")
-    assert len(notes.tags) == MAX_TAGS
+    assert len(annotations.tags) == MAX_TAGS
 
 
 @pytest.mark.parametrize("word", [Word("", "vip"), Word("customer", "7"), Word("equation", "a=b")])
@@ -78,19 +78,19 @@ def test_tag_round_trips_through_str_and_parse(word):
 
 def test_latest_progress_stays_pending_until_marked_written():
     hints = []
-    notes = AttemptAnnotations(on_progress=lambda: hints.append(notes.unwritten_progress.done))
-    told = make_context(notes=notes)
+    annotations = AttemptAnnotations(on_progress=lambda: hints.append(annotations.unwritten_progress.done))
+    told = make_context(annotations=annotations)
 
     told.progress(1, 10)
     told.progress(2, 10, "packing")
 
-    assert notes.unwritten_progress == Progress(2, 10, "packing")
-    first = notes.unwritten_progress
+    assert annotations.unwritten_progress == Progress(2, 10, "packing")
+    first = annotations.unwritten_progress
     told.progress(3)
-    notes.mark_written(first)
-    assert notes.unwritten_progress == Progress(3, None, "")
-    notes.mark_written(notes.unwritten_progress)
-    assert notes.unwritten_progress is None
+    annotations.mark_written(first)
+    assert annotations.unwritten_progress == Progress(3, None, "")
+    annotations.mark_written(annotations.unwritten_progress)
+    assert annotations.unwritten_progress is None
     assert hints == [1, 2, 3]
 
 
@@ -110,11 +110,11 @@ def test_latest_progress_stays_pending_until_marked_written():
     ],
 )
 def test_context_progress_refuses_invalid_values(given, error, message):
-    notes = AttemptAnnotations()
+    annotations = AttemptAnnotations()
 
     with pytest.raises(error, match=message):
-        make_context(notes=notes).progress(*given)
-    assert notes.unwritten_progress is None
+        make_context(annotations=annotations).progress(*given)
+    assert annotations.unwritten_progress is None
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 
-from django_backwave.base.why_messages import REASON_TEMPLATES
 from django_backwave.monitoring.doctor_checks import CheckLimits
 from django_backwave.monitoring.doctor_checks.run_checks import all_check_groups
 from django_backwave.monitoring.rules import RULES
 from django_backwave.operations.limit_names import IMPOSSIBLE_TENANT
+from django_backwave.why_messages import REASON_TEMPLATES
 from tests.docs.code_blocks import DOCS, ROOT
 
 PAGE = (DOCS / "problems.md").read_text()

@@ -18,7 +18,6 @@ from django.test import Client
 
 from django_backwave import enqueue_many, operations, schedules, send_event, why
 from django_backwave.amqp import publish, receivers
-from django_backwave.base.why_messages import REASON_TEMPLATES
 from django_backwave.client import registry
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import DELIVER
@@ -46,6 +45,7 @@ from django_backwave.store import tally
 from django_backwave.store.database import clock as time
 from django_backwave.store.running import heartbeat
 from django_backwave.testing import run_jobs
+from django_backwave.why_messages import REASON_TEMPLATES
 from tests.amqp.support import broker_errors, echo  # noqa: F401
 from tests.features.schedules.handlers import tick, unkeyable
 from tests.features.schedules.support import (

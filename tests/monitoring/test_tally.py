@@ -105,7 +105,7 @@ def test_tally_counts_only_outcomes_that_are_recorded_or_end_a_job(writer, outco
         job=job,
         report=ended,
         overdue=None,
-        notes=AttemptAnnotations(),
+        annotations=AttemptAnnotations(),
         seconds=0.1,
         started_at=1,
         ended_at=1.1,
@@ -151,7 +151,7 @@ def test_an_enqueue_time_from_a_wrong_clock_adds_no_negative_wait(writer, outcom
     job = claimed_job(due_at=now_plus(-3), enqueued_at=now_plus(10**6))
     report = make_report(job, outcome)
     times = {"started_at": 0, "ended_at": 1, "seconds": 1, "claimed_at": worker_clock.monotonic()}
-    execution = Mock(job=job, report=report, overdue=None, notes=AttemptAnnotations(), **times)
+    execution = Mock(job=job, report=report, overdue=None, annotations=AttemptAnnotations(), **times)
 
     writer.count_settled([(execution, *settle_reports(report))], grace=UNROUTABLE_GRACE)
     writer.write()
@@ -171,7 +171,9 @@ def test_batch_is_tallied_separately_by_name_and_queue(writer):
         }
         ends.append(
             (
-                Mock(job=job, report=make_report(job), overdue=None, notes=AttemptAnnotations(), **times),
+                Mock(
+                    job=job, report=make_report(job), overdue=None, annotations=AttemptAnnotations(), **times
+                ),
                 *settle_reports(make_report(job)),
             )
         )

@@ -232,7 +232,7 @@ def transactions_by_failpoint() -> dict[str, TransactionScenario]:
         ),
         "prune: operations deleted": TransactionScenario(
             lambda: prepared_enqueues.execute_prepared_enqueue(command(), using="default", now=NOW) and None,
-            lambda _: retention.prune_operations(using="default", now=now_plus(99_999)),
+            lambda _: retention.prune_enqueue_records(using="default", now=now_plus(99_999)),
         ),
         "enqueue: latches written": TransactionScenario(lambda: ready_job().pk, insert_child_job),
         "unblock: latches opened": TransactionScenario(prepare_running_parent, settle_reports),

@@ -5,7 +5,7 @@
 - The detail page: ``detail_page.py``, with its sections in ``attempts.py``, ``tracebacks.py``,
   ``key_panel.py``, ``workflow_diagram.py`` and ``step_timeline.py``.
 - Operations: ``operations.py`` defines them, ``operation_forms.py`` parses their options,
-  ``operation_runner.py`` runs them, and ``operation_messages.py`` shows their results. Their confirmation
+  ``logged_operation.py`` runs them, and ``operation_messages.py`` shows their results. Their confirmation
   page is in ``confirm.py`` and ``outdated_generations.py``.
 - Operations with a page of their own: ``bulk_operations.py`` (for all jobs that match the filters) and
   ``enqueue.py``.

@@ -37,9 +37,9 @@ from django_backwave.admin.common.links import admin_url
 from django_backwave.admin.jobs import confirm, outdated_generations
 from django_backwave.admin.jobs.access import BaseJobAdmin
 from django_backwave.admin.jobs.continuing_sequences import find_continuing_sequences
+from django_backwave.admin.jobs.logged_operation import write_admin_log
 from django_backwave.admin.jobs.operation_forms import parse_discard_form, parse_requeue_form
 from django_backwave.admin.jobs.operation_messages import describe_result_counts, show_counts_message
-from django_backwave.admin.jobs.operation_runner import write_admin_log
 from django_backwave.admin.jobs.operations import CANCEL, DISCARD, REQUEUE, Operation, actor_of
 from django_backwave.admin.jobs.time_filters import SinceFilter, UntilFilter, parse_timestamp
 from django_backwave.admin.jobs.wait_filters import WAIT_LABELS, LaneFilter, SequenceFilter, WaitsFilter

@@ -11,12 +11,12 @@ from django_backwave.admin.common.table import COUNT_COLUMN, TEXT_COLUMN, Table
 from django_backwave.admin.overview.permissions import OverviewViewer
 from django_backwave.admin.overview.query_options import ExpandableSection, charts_link
 from django_backwave.base.durations import NO_VALUE, format_duration, seconds_between
-from django_backwave.base.why_messages import build_reason
 from django_backwave.client.notes import Progress
 from django_backwave.core.user_input import without_comma_lists
 from django_backwave.models import Worker
 from django_backwave.monitoring.needs_attention import BADGE_LABELS, badge_colour
 from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.why_messages import build_reason
 
 #: The number of queues, and of workers, shown until the user expands the table.
 COLLAPSED_ROWS = 50

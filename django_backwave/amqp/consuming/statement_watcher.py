@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from django_backwave.store.database.drivers import unwrap_connection
+from django_backwave.store.database.raw_connections import unwrap_connection
 from django_backwave.worker.database.sql_text import render_sql
 
 #: Gets a statement's text, and a function that returns that text with the values of its parameters.

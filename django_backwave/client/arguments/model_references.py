@@ -40,7 +40,7 @@ class ModelReference(NamedTuple):
         return cls(model, _normalized_pk_of_instance(row), database_to_fetch_from(row))
 
     @classmethod
-    def from_tag(cls, label: str, pk: Any, alias: str = DEFAULT_DB_ALIAS) -> ModelReference:
+    def from_type_tag(cls, label: str, pk: Any, alias: str = DEFAULT_DB_ALIAS) -> ModelReference:
         """Build a reference from the content of a ``$row`` tag. Raises LookupError or ValueError."""
         try:
             model = apps.get_model(label)
@@ -63,7 +63,7 @@ class ModelReference(NamedTuple):
             raise ValueError(pk)
         return cls(model, _normalize_pk(model, pk), "")
 
-    def tag_content(self) -> list[Any]:
+    def type_tag_content(self) -> list[Any]:
         """Return the content of the reference's ``$row`` tag."""
         alias = [] if self.alias == DEFAULT_DB_ALIAS else [self.alias]
         return [self.model._meta.label, self.pk, *alias]

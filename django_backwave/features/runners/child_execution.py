@@ -23,7 +23,7 @@ from django_backwave.worker.reporter import build_given_up_job
 from django_backwave.worker.running import forked_children
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.frame_locals import clear_package_frames
-from django_backwave.worker.running.state import EMPTY_NOTES, ResolvedHandler, SharedAttemptSettings
+from django_backwave.worker.running.state import NO_ANNOTATIONS, ResolvedHandler, SharedAttemptSettings
 
 
 class LogForwarder:
@@ -100,7 +100,7 @@ class ChildExecution(Execution):
         kill the subprocesses of a handler that was stopped or has failed.
         """
         return (
-            self.notes.unwritten_progress is not None
+            self.annotations.unwritten_progress is not None
             or self.switch.reason is not None
             or self.error is not None
         )
@@ -118,7 +118,7 @@ class ChildExecution(Execution):
         self.switch.detach()
         self.end_log(SettleVerdict.APPLIED)
         self.on_started = self.error = None
-        self.notes = EMPTY_NOTES
+        self.annotations = NO_ANNOTATIONS
 
     def set_failure_counts(self, failures: int, max_attempts: int) -> None:
         """Update the job's failure count, here and in the worker."""
@@ -138,7 +138,7 @@ class ChildExecution(Execution):
     def _notify_committed(self) -> None:
         self._send(messages.Completed())
 
-    def _new_notes(self) -> AttemptAnnotations:
+    def _new_annotations(self) -> AttemptAnnotations:
         return AttemptAnnotations(on_progress=self._send_progress_to_worker)
 
     def _prepare_call(self, task: BackWaveTask, *, on_loop: bool) -> Callable[[], Any] | Outcome:
@@ -187,7 +187,7 @@ class ChildExecution(Execution):
         self._page.started_at = self.started_at or 0.0
 
     def _send_progress_to_worker(self) -> None:
-        if (progress := self.notes.unwritten_progress) is not None and self.ended_at is None:
+        if (progress := self.annotations.unwritten_progress) is not None and self.ended_at is None:
             self._page.write_progress(self.job, progress)
 
     def _send(self, message: messages.Message) -> None:

@@ -79,7 +79,7 @@ class ParentExecution(Execution):
         super().__init__(*args)
         task = self.handler.task
         assert task is not None  # noqa: S101 - the add-on only accepts attempts with a task
-        self.notes = self._new_notes()
+        self.annotations = self._new_annotations()
         self._task = task
         self._pool = pool
         self._run_batch = run_batch
@@ -358,7 +358,7 @@ class ParentExecution(Execution):
         progress = runner.page.read_progress(self.job)
         if progress is not None and progress != self._progress:
             self._progress = progress
-            self.notes.set_progress(progress)
+            self.annotations.set_progress(progress)
 
     def _sync_stop_switch(self, runner: Runner) -> StopReason | None:
         """Copy the lease and any stop request to the runner, and return the reason to stop, if any."""
@@ -445,8 +445,12 @@ class ParentExecution(Execution):
         end = self._ended_message
         assert end is not None and self.slot_taken_at is not None  # noqa: S101, PT018 - it has run
         self.ended_at = end.ended_at
-        notes = self.notes
-        notes.error_tracked, notes.step, notes.step_errors = end.error_tracked, end.step, end.step_errors
+        annotations = self.annotations
+        annotations.error_tracked, annotations.step, annotations.step_errors = (
+            end.error_tracked,
+            end.step,
+            end.step_errors,
+        )
         if isinstance(end.outcome, Failed | TimedOut | InDoubt):
             error = end.outcome.error
             self.error = _with_note(FailedInProcess(f"{error.class_path}: {error.message}"), error.traceback)

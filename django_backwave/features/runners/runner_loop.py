@@ -235,6 +235,6 @@ class _RunnerLoop:
             tags=report.tags,
             error_tracked=error_tracked,
             must_replace_runner=stray_loops.thread_needs_replacing(),
-            step=execution.notes.step,
-            step_errors=execution.notes.step_errors,
+            step=execution.annotations.step,
+            step_errors=execution.annotations.step_errors,
         )

@@ -30,7 +30,7 @@ def rebuild_last_error(attempt: AttemptState) -> Exception:
 
 
 def report_caught_step_failure(
-    job: Claimed, notes: AttemptAnnotations, step: str, error: BaseException
+    job: Claimed, annotations: AttemptAnnotations, step: str, error: BaseException
 ) -> None:
     """Log a step's failure that the handler has caught, and send it to error trackers.
 
@@ -40,11 +40,16 @@ def report_caught_step_failure(
     if isinstance(error, GiveUp):
         logger.warning(_LOG_FORMAT, job.job_id, job.name, step, exc_info=error)
         return
-    notes.caught = error
+    annotations.caught = error
     reporting_attempt.set(True)
     clear_package_frames(error)
     failed = GivenUpJob(
-        id=str(job.job_id), name=job.name, outcome="step_failed", cause=step, error=error, scopes=notes.scopes
+        id=str(job.job_id),
+        name=job.name,
+        outcome="step_failed",
+        cause=step,
+        error=error,
+        scopes=annotations.scopes,
     )
     # Send the signal before logging: Sentry reports an exception only once, and only the signal has the job's
     # details.

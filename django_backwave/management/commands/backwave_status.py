@@ -11,7 +11,6 @@ from django_backwave import conf
 from django_backwave.alerts.poll import poll_alerts
 from django_backwave.amqp.reads import StuckSequence, stuck_sequence_reason
 from django_backwave.base.durations import format_duration
-from django_backwave.base.why_messages import build_reason, quote_if_unprintable
 from django_backwave.core.tally import DIFFERENT
 from django_backwave.core.user_input import without_comma_lists
 from django_backwave.features.schedules.reads import MAX_LISTED_SCHEDULES
@@ -26,6 +25,7 @@ from django_backwave.monitoring.findings import Concern, why_command_hint
 from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
 from django_backwave.store.reads.pauses import MAX_ITEMS_LISTED
 from django_backwave.store.reads.queues import MAX_COUNT
+from django_backwave.why_messages import build_reason, quote_if_unprintable
 
 #: A row limit so high that counting never stops early.
 UNBOUNDED = 10**15

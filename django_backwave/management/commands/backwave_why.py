@@ -10,11 +10,11 @@ from django.db import DatabaseError
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_backwave import schedules
-from django_backwave.base.why_messages import quote_if_unprintable
 from django_backwave.management.database_check import require_usable_database
 from django_backwave.management.exit_codes import ExitCodeCommand
 from django_backwave.monitoring.why import why
 from django_backwave.reasons import Answer, ScheduleAnswer
+from django_backwave.why_messages import quote_if_unprintable
 
 
 class Command(ExitCodeCommand):

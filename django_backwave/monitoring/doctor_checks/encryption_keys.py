@@ -13,7 +13,6 @@ from django.db.models.lookups import Contains
 
 from django_backwave import conf
 from django_backwave.base import encryption
-from django_backwave.base.why_messages import join_first_names
 from django_backwave.client.prepared import PreparedEnqueue
 from django_backwave.core.bridge import DELIVER
 from django_backwave.core.jsontext import SECRET_TAG, decode_json
@@ -21,6 +20,7 @@ from django_backwave.core.states import GIVEN_UP, UNFINISHED
 from django_backwave.models import Event, Job, Mark, Schedule
 from django_backwave.models.fields import select_raw_text
 from django_backwave.monitoring.doctor_checks.results import CheckLimits, CheckResult, Severity, format_count
+from django_backwave.why_messages import join_first_names
 
 #: The checks read this many times ``CheckLimits.rows``, because perhaps only a few jobs have secrets.
 ROWS_MULTIPLIER = 100

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from datetime import datetime
 
-from django_backwave.base.why_messages import join_first_names
 from django_backwave.monitoring.doctor_checks.results import CheckLimits, CheckResult, Severity, format_count
 from django_backwave.monitoring.reads import limits as reads
 from django_backwave.store.database import clock
+from django_backwave.why_messages import join_first_names
 
 
 def check_exceeded_limits(limits: CheckLimits, *, using: str, now: datetime | None) -> Iterator[CheckResult]:

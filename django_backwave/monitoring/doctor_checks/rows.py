@@ -17,7 +17,6 @@ from uuid import UUID
 
 from django.db.models import Count, F, Max, Min, Q, QuerySet
 
-from django_backwave.base.why_messages import join_first_names
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import FAILURES, PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Lease
@@ -25,6 +24,7 @@ from django_backwave.models.fields import timestamp_order
 from django_backwave.monitoring.doctor_checks.results import CheckLimits, CheckResult, Severity, format_count
 from django_backwave.store.common import quarantine
 from django_backwave.store.reads import lookups
+from django_backwave.why_messages import join_first_names
 
 #: The number of jobs whose history is read per statement.
 BATCH_SIZE = 500

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from datetime import datetime
 
-from django_backwave.base.why_messages import join_first_names
 from django_backwave.features.schedules.decide import BOUNDS_SEPARATOR
 from django_backwave.models import Schedule, Worker
 from django_backwave.monitoring.doctor_checks.results import CheckResult, Severity, format_count
 from django_backwave.store.reads import lookups
+from django_backwave.why_messages import join_first_names
 
 _VERSIONS_WITHOUT_BOUNDS = ("0.", "1.0.")
 

@@ -5,12 +5,12 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import batched
 from uuid import UUID
 
-from django_backwave.base.why_messages import join_first_names
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import PREFIX, base_name_of
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor_checks.results import CheckLimits, CheckResult, Severity, format_count
+from django_backwave.why_messages import join_first_names
 
 #: The check reads this many times ``CheckLimits.rows``, because perhaps only a few of the started jobs
 #: have steps.

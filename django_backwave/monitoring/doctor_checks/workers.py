@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from datetime import datetime
 
-from django_backwave.base.why_messages import REASON_TEMPLATES, join_first_names
 from django_backwave.models import Worker
 from django_backwave.monitoring.doctor_checks.results import (
     CheckLimits,
@@ -17,6 +16,7 @@ from django_backwave.monitoring.doctor_checks.rows import JobRow
 from django_backwave.store.database import clock
 from django_backwave.store.reads import lookups
 from django_backwave.store.reads.lookups import MAX_SILENCE_SECONDS
+from django_backwave.why_messages import REASON_TEMPLATES, join_first_names
 
 #: The maximum number of silent workers that are counted.
 MAX_SILENT_WORKERS = 100

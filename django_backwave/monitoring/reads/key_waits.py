@@ -13,13 +13,13 @@ from django.db.models import OuterRef, QuerySet, Subquery
 
 from django_backwave.base.durations import seconds_between
 from django_backwave.base.timestamps import to_utc
-from django_backwave.base.why_messages import build_reason
 from django_backwave.core.latches import BLOCKING, BY_HAND, ORDER
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job, Key, Latch
 from django_backwave.monitoring.reads import backdated
 from django_backwave.reasons import Reason
 from django_backwave.store.latches import queries
+from django_backwave.why_messages import build_reason
 
 
 class KeyWait(NamedTuple):

@@ -14,7 +14,6 @@ from django.db.models import Count, F, OuterRef, Subquery
 
 from django_backwave.base.durations import seconds_between
 from django_backwave.base.timestamps import to_utc
-from django_backwave.base.why_messages import build_reason
 from django_backwave.core.limits import Gate, LaneHead, lane_of, limit_of
 from django_backwave.models import Lease, Limit
 from django_backwave.monitoring.reads import backdated, limits
@@ -27,6 +26,7 @@ from django_backwave.store.latches import queries
 from django_backwave.store.limits.lanes import PAGE_SIZE, queues_with_waiting_jobs
 from django_backwave.store.operate.pause import Pauses
 from django_backwave.store.reads import lookups
+from django_backwave.why_messages import build_reason
 
 #: The maximum number of statements that list the lanes of one limit, and of one queue.
 MAX_PAGES_PER_LIMIT = 10

@@ -9,7 +9,6 @@ from typing import Any
 
 from django.db.models import Count, QuerySet
 
-from django_backwave.base.why_messages import build_reason
 from django_backwave.core.limits import Gate, LaneHead, lane_of, limit_of, tenant_of
 from django_backwave.core.states import RUNNING
 from django_backwave.models import Job, Limit, Place
@@ -19,6 +18,7 @@ from django_backwave.store.common.pending_jobs import jobs_in_lane, waiting_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.engines import get_engine
 from django_backwave.store.portable.lanes import read_gates
+from django_backwave.why_messages import build_reason
 
 #: The maximum number of jobs that are counted ahead of a job in its lane.
 MAX_COUNTED_AHEAD = 1000

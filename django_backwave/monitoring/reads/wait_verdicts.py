@@ -11,7 +11,6 @@ from uuid import UUID
 from django.db.models import QuerySet
 
 from django_backwave import conf
-from django_backwave.base.why_messages import build_reason
 from django_backwave.client import discovery
 from django_backwave.core import celery
 from django_backwave.core.bounds import LATE_HANDLER_SECONDS
@@ -21,6 +20,7 @@ from django_backwave.models.fields import timestamp_order
 from django_backwave.monitoring.reads import progress
 from django_backwave.reasons import Reason
 from django_backwave.store.reads.pauses import seconds_since
+from django_backwave.why_messages import build_reason
 
 #: An unroutable job under a limit stops counting as unroutable once it has been due for this many seconds.
 #: By then it is waiting for its limit, and only its next start will show whether a worker can run it.

@@ -19,13 +19,6 @@ from django_backwave.amqp import reads as messages
 from django_backwave.base.durations import seconds_between
 from django_backwave.base.ids import timestamp_of_id
 from django_backwave.base.timestamps import to_utc
-from django_backwave.base.why_messages import (
-    build_reason,
-    with_celery_remedy,
-    with_pending_cancel,
-    with_sqlite_caveat,
-    without_worker_advice,
-)
 from django_backwave.client import discovery
 from django_backwave.core import celery
 from django_backwave.core.bounds import HEAD_RECHECK_SECONDS, LAST_ATTEMPT
@@ -74,6 +67,13 @@ from django_backwave.store.operate.pause import read_pauses
 from django_backwave.store.reads import generations, lookups, outbox, queues, relatives
 from django_backwave.store.reads.failures import last_errors
 from django_backwave.store.reads.pauses import MAX_ITEMS_LISTED, pause_reason, seconds_since
+from django_backwave.why_messages import (
+    build_reason,
+    with_celery_remedy,
+    with_pending_cancel,
+    with_sqlite_caveat,
+    without_worker_advice,
+)
 
 #: Seconds that one statement may take.
 STATEMENT_TIMEOUT_SECONDS = 2.0

@@ -12,8 +12,8 @@ from django.conf import settings
 from django.db import connections
 
 from django_backwave import mistakes
-from django_backwave.store.database.drivers import unwrap_connection
 from django_backwave.store.database.open_transactions import mysql_isolation_variable
+from django_backwave.store.database.raw_connections import unwrap_connection
 
 #: The system check that reports a stricter level in ``OPTIONS``. Silencing it also silences the log line.
 CHECK_ID = "django_backwave.W046"

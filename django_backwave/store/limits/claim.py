@@ -15,7 +15,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from django_backwave.core.gate_rotation import SharedLimitTurns
-from django_backwave.core.lane_rotation import LanePositions, LaneRotation
+from django_backwave.core.lane_rotation import LaneRotation, LaneWatermarks
 from django_backwave.core.limit_routes import LimitRoutes, Route
 from django_backwave.core.limits import Gate, PlaceRow, StartPermit, allot_slots, limit_of, tenant_of
 from django_backwave.core.work import Claimed
@@ -63,7 +63,7 @@ class LimitClaimer:
     def __init__(self, queue: str, limit: str, setup: ClaimerSetup) -> None:
         self._setup = setup
         self.rotation = LaneRotation(setup.random, setup.monotonic, long_rests=setup.long_rests)
-        self._hints = LanePositions()
+        self._watermarks = LaneWatermarks()
         self._turns = SharedLimitTurns(f"{limit}/{queue}", asks_for_turns=setup.asks_for_turns)
         # True if the last claim started jobs, met no full limit, and every job had its lane's usual limits.
         self._expect_usual = True
@@ -74,7 +74,7 @@ class LimitClaimer:
     def claim(self, request: ClaimRequest, *, using: str, now: datetime | None = None) -> ClaimResult:
         """Start up to ``request.limit`` jobs."""
         context = _ClaimContext(request, using, now, [])
-        self._hints.expire(self._setup.monotonic())
+        self._watermarks.expire(self._setup.monotonic())
         usual_routes = {
             lane: self._setup.routes.usual_route(lane) for lane in self.rotation.next_lanes(request.limit)
         }
@@ -135,7 +135,7 @@ class LimitClaimer:
         heads = get_engine(context.using).read_lane_heads(
             context.request.queue,
             lane_names,
-            self._hints.positions_for(lane_names),
+            self._watermarks.positions_for(lane_names),
             using=context.using,
             now=context.now,
         )
@@ -226,7 +226,10 @@ class LimitClaimer:
     def _start_jobs(self, permits: list[StartPermit], context: _ClaimContext) -> GrantsWithJobs:
         if not permits:
             return []
-        start_after, began = self._hints.positions_for(each.lane for each in permits), self._setup.monotonic()
+        start_after, began = (
+            self._watermarks.positions_for(each.lane for each in permits),
+            self._setup.monotonic(),
+        )
         started = get_engine(context.using).lease_from_lanes(
             context.request,
             permits,
@@ -238,7 +241,7 @@ class LimitClaimer:
         took = self._setup.monotonic() - began
         for permit, job in started:
             if job:
-                self._hints.record_start(permit.lane, job, began=began, took=took)
+                self._watermarks.record_start(permit.lane, job, began=began, took=took)
                 for gate in permit.gates:
                     gate.count_start()
         return started
@@ -309,7 +312,7 @@ class LimitClaimer:
 
     def _handle_empty_lane(self, lane: str) -> None:
         # A lane read from a remembered position may have jobs before it, so then forget only the position.
-        if not self._hints.drop(lane):
+        if not self._watermarks.drop(lane):
             self.rotation.forget(lane)
 
     def _skip_blocked_lanes(self, gates_by_lane: GatesByLane) -> None:

@@ -3,10 +3,10 @@
 from datetime import datetime
 
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.why_messages import build_reason
 from django_backwave.models import Pause
 from django_backwave.reasons import Reason
 from django_backwave.store.database import clock
+from django_backwave.why_messages import build_reason
 
 #: The most pauses, workers or actions that one message lists.
 MAX_ITEMS_LISTED = 5

@@ -55,9 +55,9 @@ def _forms_by_detail(settlement: Settlement) -> dict[str, Settlement]:
     """Return the forms in which to try a settlement, by the name of what each leaves out."""
     forms = {"": settlement, "history": settlement._replace(recorded=False)}
     if settlement.tags or settlement.progress is not None:
-        without_notes = settlement._replace(tags=(), progress=None)
-        forms["tags,progress"] = without_notes
-        forms["history,tags,progress"] = without_notes._replace(recorded=False)
+        without_annotations = settlement._replace(tags=(), progress=None)
+        forms["tags,progress"] = without_annotations
+        forms["history,tags,progress"] = without_annotations._replace(recorded=False)
     return forms
 
 

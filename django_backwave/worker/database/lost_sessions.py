@@ -14,7 +14,7 @@ from django.db import DatabaseError
 from django_backwave.core.work import AttemptKey
 from django_backwave.logs import get_logger
 from django_backwave.store.database import attempt_sessions
-from django_backwave.store.database.drivers import unwrap_connection
+from django_backwave.store.database.raw_connections import unwrap_connection
 
 logger = get_logger("worker")
 

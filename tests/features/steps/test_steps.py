@@ -620,8 +620,8 @@ def test_error_on_begin_of_an_atomic_step_is_not_recorded_as_a_step_failure(
 @pytest.mark.parametrize(
     ("bound", "value", "done"),
     [
-        ("django_backwave.features.steps.step_runner.MAX_STEPS", 5, 5),
-        ("django_backwave.features.steps.step_runner.MAX_RESULT_BYTES", 25, 3),
+        ("django_backwave.features.steps.step_dispatcher.MAX_STEPS", 5, 5),
+        ("django_backwave.features.steps.step_dispatcher.MAX_RESULT_BYTES", 25, 3),
     ],
 )
 def test_exceeding_max_steps_or_max_result_bytes_dead_letters_the_job(

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from django_backwave import operations, why
 from django_backwave.base.ids import timestamp_of_id
-from django_backwave.base.why_messages import REASON_TEMPLATES
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import (
@@ -31,6 +30,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.enqueue.enqueue import insert_child_jobs
 from django_backwave.store.maintenance import expire
 from django_backwave.store.running.heartbeat import unregister_worker
+from django_backwave.why_messages import REASON_TEMPLATES
 from tests.admin.conftest import without_retry_error_query
 from tests.api import handlers
 from tests.monitoring.why.support import (

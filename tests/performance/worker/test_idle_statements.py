@@ -31,7 +31,7 @@ USUAL = {
     "amqp.reads.find_sequences_without_job": 1,
     # The prune.
     "store.maintenance.retention.prune": 1,
-    "store.maintenance.retention.prune_operations": 0.8,
+    "store.maintenance.retention.prune_enqueue_records": 0.8,
     "store.maintenance.retention.prune_workers": 1.4,
     "store.maintenance.key_retention.prune_keys": 0.2,
     "store.maintenance.key_retention._prune_key_batch": 0.8,

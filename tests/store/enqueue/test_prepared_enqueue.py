@@ -28,7 +28,7 @@ from django_backwave.store.enqueue.prepared_enqueues import execute_prepared_enq
 from django_backwave.store.enqueue.records import EnqueueCommand
 from django_backwave.store.enqueue.unique import keys, result
 from django_backwave.store.maintenance import retention
-from django_backwave.store.maintenance.retention import prune_operations
+from django_backwave.store.maintenance.retention import prune_enqueue_records
 from django_backwave.store.operate.actions import requeue
 from tests.store.races import (
     WAIT_TIMEOUT,
@@ -390,7 +390,7 @@ def test_tombstone_job_cannot_be_claimed_or_requeued_and_is_pruned():
     }
     assert job_row(given.job).job_state is JobState.CANCELLED
     assert claim("mail", 9, worker=WORKER, lease=LEASE, using="default", now=now_plus(1)) == []
-    prune_operations(using="default", now=now_plus(301 + DAY))
+    prune_enqueue_records(using="default", now=now_plus(301 + DAY))
     assert retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=now_plus(301 + DAY)) == 1
 
 
@@ -428,7 +428,7 @@ def test_resolve_after_the_retention_period_is_unknown_unless_the_job_exists():
 def test_tombstone_does_not_count_as_applied_after_its_operation_is_pruned():
     given = command(plain=True)
     resolve_prepared(given)
-    prune_operations(using="default", now=now_plus(301 + DAY))
+    prune_enqueue_records(using="default", now=now_plus(301 + DAY))
     assert resolve_prepared(given, now=now_plus(302 + DAY)) is Resolution.UNKNOWN
     with pytest.raises(OperationExpired):
         execute_prepared(given, now=now_plus(302 + DAY))
@@ -469,33 +469,33 @@ def test_a_job_is_kept_as_long_as_its_enqueue_can_be_repeated():
     old = {"keep_done": 1.0, "keep_dead": 1.0, "using": "default"}
 
     assert retention.prune(**old, now=now_plus(DAY)) == 0
-    prune_operations(using="default", now=now_plus(301 + DAY))
+    prune_enqueue_records(using="default", now=now_plus(301 + DAY))
     assert retention.prune(**old, now=now_plus(301 + DAY)) == 1
 
 
 def test_operations_are_pruned_a_day_after_their_deadline():
     execute_prepared(command())
     resolve_prepared(command())
-    assert prune_operations(using="default", now=now_plus(299 + DAY)) == 0
-    assert prune_operations(using="default", now=now_plus(300 + DAY)) == 2
+    assert prune_enqueue_records(using="default", now=now_plus(299 + DAY)) == 0
+    assert prune_enqueue_records(using="default", now=now_plus(300 + DAY)) == 2
     assert Operation.objects.count() == 0
 
 
-def test_prune_operations_deletes_the_oldest_up_to_its_limit():
+def test_prune_enqueue_records_deletes_the_oldest_up_to_its_limit():
     for seconds in (3, 1, 2):
         execute_prepared(command()._replace(deadline=NOW + timedelta(seconds=seconds)))
-    assert prune_operations(limit=2, using="default", now=now_plus(9 + DAY)) == 2
+    assert prune_enqueue_records(limit=2, using="default", now=now_plus(9 + DAY)) == 2
     assert Operation.objects.get().deadline == now_plus(3)
 
 
-def test_prune_operations_skips_a_locked_row():
+def test_prune_enqueue_records_skips_a_locked_row():
     given = command()
     execute_prepared(given)
     execute_prepared(command())
     needs_row_locks()
     with second_connection() as other, transaction.atomic(using=other):
         list(Operation.objects.using(other).filter(pk=given.job.id).select_for_update())
-        assert prune_operations(using="default", now=now_plus(999 + DAY)) == 1
+        assert prune_enqueue_records(using="default", now=now_plus(999 + DAY)) == 1
 
 
 def test_prepared_enqueue_takes_four_queries():
@@ -507,7 +507,7 @@ def test_prepared_enqueue_takes_four_queries():
 
 def test_prune_command_deletes_all_old_operations(monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 1)
-    monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=1))
+    monkeypatch.setattr(retention, "prune_enqueue_records", partial(prune_enqueue_records, limit=1))
     for _ in range(3):
         execute_prepared(command())
     call_command("backwave_prune", stdout=StringIO())
@@ -516,7 +516,7 @@ def test_prune_command_deletes_all_old_operations(monkeypatch):
 
 def test_worker_prunes_one_batch_of_operations_and_reports_if_more_remain(monkeypatch):
     monkeypatch.setattr(retention, "BATCH_SIZE", 2)
-    monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=2))
+    monkeypatch.setattr(retention, "prune_enqueue_records", partial(prune_enqueue_records, limit=2))
     worker = make_maintenance(keep_done=None, keep_dead=None, keep_received=None)
     for _ in range(3):
         execute_prepared(command())

@@ -1,6 +1,6 @@
 """Jobs with steps for a run, and the senders of their events. `step_oracles.py` watches them.
 
-An attempt goes through the real `StepRunner`, and each step that is not replayed is one store call.
+An attempt goes through the real `StepDispatcher`, and each step that is not replayed is one store call.
 Its handler catches every StepFailed, and goes on.
 """
 
@@ -25,7 +25,7 @@ from django_backwave.core.outcome import (
 from django_backwave.core.protocol import FailuresRecounted
 from django_backwave.exceptions import InvalidStep, StepFailed, Stopped, Suspended
 from django_backwave.features.steps import marks as step_marks
-from django_backwave.features.steps.step_runner import StepRunner
+from django_backwave.features.steps.step_dispatcher import StepDispatcher
 from django_backwave.features.steps.store import events
 from django_backwave.models import Job, Mark
 from django_backwave.store.postgres import plan_cache
@@ -109,14 +109,14 @@ class StepError(Exception):
 
 
 class Handler:
-    """One attempt of a job with steps, and what `StepRunner` needs of an `Execution`."""
+    """One attempt of a job with steps, and what `StepDispatcher` needs of an `Execution`."""
 
     using, is_committed = ALIAS, False
 
     def __init__(self, process, execution, *, call, end, stopped):
         """``call`` makes a store call, ``end`` takes the outcome, ``stopped`` returns that of a stop."""
         self.process, self.execution, self.world = process, execution, process.world
-        self.host, self.switch, self.notes = (
+        self.host, self.switch, self.annotations = (
             SharedAttemptSettings(process.name, ALIAS),
             execution.switch,
             AttemptAnnotations(),
@@ -124,7 +124,7 @@ class Handler:
         self._call, self._end, self._stopped = call, end, stopped
         self._oracles = self.world.step_oracles
         self._lines = generate_handler_script(execution.spec, self.world)
-        self._steps = StepRunner(self, TASK)
+        self._steps = StepDispatcher(self, TASK)
         self._steps._functions._outcome_of_error = _failed_outcome
         self._reason, self._advanced = None, False
         self.line = None

@@ -64,7 +64,7 @@ class FinalStepFailure(NamedTuple):
     failures: int
 
 
-class StepFunctionRunner:
+class StepFunctionCaller:
     """Runs the functions that a handler passes to ``context.step()``, and records their results or errors."""
 
     def __init__(self, state: SharedStepState) -> None:
@@ -344,12 +344,12 @@ class StepFunctionRunner:
         while self._unreported:
             name, error = self._unreported.popitem()
             copy_context().run(
-                report_caught_step_failure, self._attempt.job, self._attempt.notes, name, error
+                report_caught_step_failure, self._attempt.job, self._attempt.annotations, name, error
             )
 
     def handle_uncaught_failure(self, error: StepFailed) -> None:
         """End the attempt with the step's original exception, so that filters and alerts can find it."""
-        self._attempt.notes.step, self._state.ending = error.step, AttemptEnding(error)
+        self._attempt.annotations.step, self._state.ending = error.step, AttemptEnding(error)
         self._unreported.pop(error.step, None)
         if (failure := self.failures.pop(error.step, None)) is not None:
             self._state.ending = AttemptEnding(failure.error, replace(failure.outcome, final=True))

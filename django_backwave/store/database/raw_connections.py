@@ -1,10 +1,10 @@
-"""Finds the driver's connection behind the wrapper that a third-party database engine puts around it."""
+"""Finds the DB-API connection behind the wrapper that a third-party database engine puts around it."""
 
 from typing import Any
 
 
 def unwrap_connection(raw: Any) -> Any:
-    """Return the driver's own object for ``connection.connection``.
+    """Return the database library's own object for ``connection.connection``.
 
     An engine that pools with SQLAlchemy, such as django-db-connection-pool, makes a new wrapper at each
     checkout. The wrapper doesn't forward attribute assignments, and its ``close()`` leaves the session open.

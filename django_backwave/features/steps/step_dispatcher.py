@@ -45,12 +45,12 @@ from django_backwave.exceptions import (
 )
 from django_backwave.features.steps import call_fingerprints, compensation, parts, values, waits
 from django_backwave.features.steps.attempt_state import SharedStepState
-from django_backwave.features.steps.function_runner import StepFunctionRunner
+from django_backwave.features.steps.function_caller import StepFunctionCaller
 from django_backwave.features.steps.keyset import KeysetPager
 from django_backwave.features.steps.loop_filters import filter_values
 from django_backwave.features.steps.loop_position import LoopPosition
 from django_backwave.features.steps.loop_validation import describe_invalid_loop
-from django_backwave.features.steps.loops import LoopRunner, report_progress
+from django_backwave.features.steps.loops import RowLoop, report_progress
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_outage
 from django_backwave.worker.database import outages
@@ -60,13 +60,13 @@ from django_backwave.worker.running.state import AttemptState
 logger = get_logger("worker")
 
 
-class StepRunner(SharedStepState):
+class StepDispatcher(SharedStepState):
     """Implements the context's ``step``, ``each``, ``sleep``, ``receive`` and ``wait_for``."""
 
     def __init__(self, attempt: AttemptState, task: BackWaveTask) -> None:
         super().__init__(attempt, task)
         self.is_loaded = attempt.job.attempt == 1
-        self._functions = StepFunctionRunner(self)
+        self._functions = StepFunctionCaller(self)
         self._moved_items = call_fingerprints.LoopReorderDetector(self.marks.known)
         self._outer_exception = sys.exception()  # a test may run jobs in an ``except`` block
         self._reached: set[str] = set()
@@ -155,7 +155,7 @@ class StepRunner(SharedStepState):
             classes = (
                 short_class_name(each.outcome.error.class_path) for each in self._functions.failures.values()
             )
-            self.attempt.notes.step_errors = tuple(each[:NAME_LENGTH] for each in classes)
+            self.attempt.annotations.step_errors = tuple(each[:NAME_LENGTH] for each in classes)
             self._functions.report_caught_failures()
 
     def _check_handler_return(self) -> None:
@@ -276,7 +276,7 @@ class StepRunner(SharedStepState):
         atomic_on = self.attempt.using if atomic else None
         if problem := describe_invalid_loop(rows, function, batch_size, atomic_on=atomic_on):
             self.reject_misuse(f"{self._describe_call(method, name)}: {problem}")
-        loop = LoopRunner(
+        loop = RowLoop(
             self,
             self._functions,
             KeysetPager(rows),
@@ -412,7 +412,7 @@ class StepRunner(SharedStepState):
         self, step: StepRecord, advance: Callable[[StepRecord], StepRecord], handled: BaseException | None
     ) -> StepRecord:
         attempt = self.attempt
-        attempt.notes.step = step.name
+        attempt.annotations.step = step.name
         attempt.stop_if_requested()
         if handled is not None and handled is not self._outer_exception and _may_be_transient(handled):
             step = self._allow_step_during_error(step, handled)
@@ -433,7 +433,7 @@ class StepRunner(SharedStepState):
         is_awaited = not (self._abandoned or (self.handler_task and self.handler_task.cancelling()))
         if self.ends_after_each_step and step.error is None and is_awaited:
             self.end_attempt(Snooze(1), Released())
-        attempt.notes.step, self._functions.follows_failure = None, False
+        attempt.annotations.step, self._functions.follows_failure = None, False
         return step
 
     def _allow_step_during_error(self, step: StepRecord, error: BaseException) -> StepRecord:
