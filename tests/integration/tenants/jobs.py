@@ -70,6 +70,12 @@ def report_tenant_once_file_exists(path):
     return active_tenant()
 
 
+@job(takes_context=True, steps=["part"])
+def report_tenants_of_job_and_part(context, path):
+    [part] = context.wait_for("part", report_tenant_once_file_exists.using(key="part").enqueue, path)
+    return [active_tenant(), part.output]
+
+
 @job(atomic=True)
 def enqueue_after_commit():
     transaction.on_commit(lambda: report_tenant.enqueue(active_tenant()))

@@ -8,6 +8,7 @@ from django.utils import timezone
 
 from django_backwave import JobState, schedules
 from django_backwave.models import Job
+from django_backwave.testing import virtual_clock
 from tests.integration.tenants import classes, jobs
 from tests.integration.tenants.support import (
     EVERYONE,
@@ -108,3 +109,26 @@ def test_job_of_a_killed_worker_is_reported_and_repeated_for_its_tenant(tmp_path
     with worker(**WITH_RECEIVERS) as process:
         process.wait_for(f"signal abandoned of {result.id} for acme")
         assert result.wait(WAIT_TIMEOUT) == "acme"
+
+
+@pytest.mark.extra_on("postgres", "mysql")
+def test_bounded_schedules_job_gets_its_tenants_part_after_a_kill_and_a_takeover(tmp_path):
+    task, path = jobs.report_tenants_of_job_and_part, tmp_path / "go"
+    only_time = timezone.now() - timedelta(seconds=5)
+    with virtual_clock(only_time - timedelta(hours=1)):
+        call_as_everyone(
+            schedules.put, "once", task, timedelta(days=1), start=only_time, end=only_time, args=[str(path)]
+        )
+    running_parts = Job.objects.filter(key__endswith="part", state=JobState.RUNNING)
+    with worker("--lease=600", **WITH_RECEIVERS) as process:
+        wait_until(lambda: running_parts.count() == 3, what=process)
+        process.send(signal.SIGKILL)
+        process.wait()
+    path.touch()
+
+    done = Job.objects.filter(name=task.job_name, state=JobState.SUCCEEDED).order_by("key")
+    with worker("--lease=600", "--take-over", **WITH_RECEIVERS) as process:
+        wait_until(lambda: done.count() == 3, what=process)
+
+    assert [each.output for each in done] == [[name, name] for name in EVERYONE]
+    assert Job.objects.count() == 6
