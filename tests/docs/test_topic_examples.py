@@ -235,7 +235,7 @@ def test_the_thumbnail_of_a_deleted_photo_is_cancelled(import_code):
 
 def test_a_failed_offer_is_not_sent_again_and_its_retry_is_counted(import_code, mailer, request):
     shop = import_code(
-        example("failures", "def send_offer"), example("handlers", "def count_retry"), metrics=Mock()
+        example("failures", "def send_offer"), example("hooks", "def count_retry"), metrics=Mock()
     )
     request.addfinalizer(lambda: job_retrying.disconnect(shop.count_retry))
     shop.send_offer.enqueue("ana@example.com")
@@ -312,7 +312,7 @@ async def asynchronous():
 
 @pytest.mark.parametrize("handler", ["plain", "asynchronous"])
 def test_the_hook_that_queries_serves_both_kinds_of_handler(import_code, settings, order, handler):
-    hook = example("handlers", "class InTenant")
+    hook = example("hooks", "class InTenant")
     shop = import_code(hook, HANDLERS_OF_A_TENANT, Tenant=Account, current_tenant=ContextVar("tenant"))
     settings.BACKWAVE = {"ON_ENQUEUE": [f"{shop.__name__}.headers"], "AROUND": [f"{shop.__name__}.InTenant"]}
     result = getattr(shop, handler).enqueue()
@@ -332,7 +332,7 @@ def book():
 
 
 def test_the_callback_of_an_atomic_job_runs_without_the_hooks_language(import_code, settings):
-    shop = import_code(example("handlers", "def in_language"), ATOMIC_HANDLER_WITH_CALLBACK, languages=[])
+    shop = import_code(example("hooks", "def in_language"), ATOMIC_HANDLER_WITH_CALLBACK, languages=[])
     hooks = {"ON_ENQUEUE": "headers", "AROUND": "in_language"}
     settings.BACKWAVE = {key: [f"{shop.__name__}.{name}"] for key, name in hooks.items()}
     with translation.override("de"):

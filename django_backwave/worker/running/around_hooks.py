@@ -28,7 +28,7 @@ logger = get_logger("worker")
 _HOOK_ON_LOOP_NOTE = (
     "Around an async handler, a hook in BACKWAVE['AROUND'] runs on the event loop, where it can't query. "
     "Let the hook return a context manager that is both sync and async, and query in its __aenter__() and "
-    '__aexit__() with await. See "A hook that queries" in docs/handlers.md.'
+    '__aexit__() with await. See "A hook that queries" in docs/hooks.md.'
 )
 
 

@@ -1,7 +1,7 @@
 """The differences between a job and a management command that are justified.
 
 Before you add one, look for a correct program that it breaks, and try to do without it. If a handler's author
-could notice it, add it to "Differences from a management command" in docs/handlers.md.
+could notice it, add it to "Differences from a management command" in docs/special-cases.md.
 """
 
 from fnmatch import fnmatchcase
