@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from types import ModuleType
 from typing import Any
 
-from benchmarks import processes, targets
+from benchmarks import processes
 from benchmarks.chart_files import ALT_TEXTS
 from benchmarks.contestants import BY_NAME
 from benchmarks.figures import markdown_table
@@ -184,10 +184,7 @@ def save_measure(
 def render_report(data: Mapping[str, Any]) -> str:
     """Return the report as Markdown."""
     measures = {name: data["measures"][name] for name in MEASURES if name in data["measures"]}
-    found = targets.check_targets({name: measure["results"] for name, measure in measures.items()})
     parts = [render_metadata(data["facts"], measures)]
-    if found:
-        parts.append(f"## Reach\n\n{targets.render_section(found)}")
     for name, measure in measures.items():
         parts.append(f"## {TITLES[name]}\n\n{render_measure(name, measure)}")
     parts.append(f"## Contestants\n\n{render_tuning(data['facts'].get('contestants', []))}")
@@ -257,7 +254,7 @@ def write_published_sections(sections: Mapping[str, str]) -> None:
 def publish() -> None:
     """Put the last results and their charts into the documentation; the measures that they lack stay there.
 
-    Our own targets and the contestants' tuning are not published: they are in the report.
+    The contestants' tuning is not published: it is in the report.
     """
     data = load_results()
     if not data["measures"]:

@@ -113,12 +113,6 @@ def try_run(harness: Harness, case: Case, *, counted: bool) -> dict[str, Any]:
         return {"error": f"failed: {type(error).__name__}"}
 
 
-def speed_ratio_to_baseline(results: Sequence[costs.Result], case: str) -> float | None:
-    """Return the baseline's CPU time divided by the case's."""
-    floor = next((result["floor"] for result in results if result["case"] == case), None)
-    return costs.median_ratio(results, floor, case) if floor else None
-
-
 def render_section(results: Sequence[costs.Result]) -> str:
     """Return the table; nothing if the measure was left out."""
     rows = [

@@ -54,12 +54,6 @@ def measure_startup(harness: Harness) -> dict[str, Any]:
     return {"case": STARTUP_CASE, "seconds": float(found[1]), "megabytes": int(found[2])}
 
 
-def extra_cpu_ms(results: Sequence[costs.Result]) -> float | None:
-    """Return the milliseconds of CPU time that a job takes more in a runner than in a thread."""
-    runner, thread = (costs.case_median(results, case, "client") for case in (RUNNER_CASE, THREAD_CASE))
-    return None if runner is None or thread is None else (runner - thread) / 1000
-
-
 def render_section(results: Sequence[costs.Result]) -> str:
     """Return the tables of the jobs and of the start."""
     seconds, megabytes = (costs.case_median(results, STARTUP_CASE, key) for key in ("seconds", "megabytes"))

@@ -165,11 +165,6 @@ def measure_idle_worker(harness: Harness, sleepers: int, seconds: int) -> dict[s
             }
 
 
-def result_with_sleeping_jobs(results: Sequence[costs.Result]) -> costs.Result:
-    """Return the result of the idle worker with sleeping jobs, or {} if there is none."""
-    return next((result for result in results if result.get("sleepers")), {})
-
-
 def render_section(results: Sequence[costs.Result]) -> str:
     """Return the tables of the steps, the wakings and the idle worker."""
 

@@ -1,4 +1,4 @@
-"""The benchmarks' own arithmetic and instruments: figures, targets, options, report, clocks and counts."""
+"""The benchmarks' own arithmetic and instruments: figures, options, report, clocks and counts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,6 @@ from benchmarks import (
     options,
     processes,
     report,
-    targets,
 )
 from benchmarks.__main__ import MEASURES
 from benchmarks.client import Client, run_coroutine
@@ -48,6 +47,7 @@ from benchmarks.measures import (
     low_rate_cost,
     memory,
     pickup,
+    request,
     shards,
     startup,
     steady_latency,
@@ -186,26 +186,6 @@ def test_the_gate_waits_for_as_many_processes_as_a_contestant_forks(
         drain.open_gate(cast("Harness", harness), sandbox, timestamps, cast("Workers", None), 2)
 
     assert awaited == [2 * 3, 2]
-
-
-def test_drain_celery_and_mariadb_measures_have_no_targets() -> None:
-    results = [make_drain_result("django_backwave", 2, 1000.0), make_drain_result("pgqueuer", 2, 2000.0)]
-
-    assert targets.check_targets({"drain": results, "celery": [], "mariadb": []}) == []
-
-
-def test_pickup_target_is_derived_from_the_fastest_other_database_queue() -> None:
-    waits = {"case": pickup.EMPTY, "p99": 5.0}
-    results = [
-        {"contestant": "django_backwave", "p50": 3.5, **waits},
-        {"contestant": "oban", "p50": 3.0, **waits},
-        {"contestant": "raw-psycopg", "p50": 1.0, **waits},
-        {"contestant": "dramatiq-redis", "p50": 0.5, **waits},
-    ]
-
-    p50 = targets.check_targets({"pickup": results})[0]
-
-    assert (p50.wanted, p50.measured, p50.reached) == ("≤ 3.6 ms", "3.5 ms", True)
 
 
 class FakeSandbox:
@@ -394,34 +374,13 @@ def test_full_plan_has_all_pairs_and_quick_plan_covers_each_setup_and_scenario()
     } == {"pgqueuer"}
 
 
-def test_target_of_a_failed_measurement_is_shown_as_not_measured() -> None:
-    results = [{"contestant": "django_backwave", "case": pickup.POLLED, "error": "failed"}]
-
-    found = targets.check_targets({"pickup": results})
-
-    assert [target.reached for target in found] == [None]
-    assert "not measured" in targets.render_section(found)
-
-
-def test_of_the_enqueues_only_the_bulk_has_a_target() -> None:
-    results = [
-        {"contestant": "django_backwave", "way": enqueue.ONE_BY_ONE, "rate": 90.0},
-        {"contestant": "django_backwave", "way": enqueue.BULK, "rate": 70.0},
-        {"contestant": "django-orm", "way": enqueue.ONE_BY_ONE, "rate": 100.0},
-        {"contestant": "pgqueuer", "way": enqueue.BULK, "rate": 100.0},
-    ]
-
-    assert [target.reached for target in targets.check_targets({"enqueue": results})] == [False]
-
-
-def test_backlog_target_uses_the_largest_backlog() -> None:
+def test_rates_are_listed_by_table_size() -> None:
     results = [
         {"case": large_tables.EMPTY, "rate": 100.0, "ready": 5, "finished": 0},
         {"case": large_tables.BACKLOG, "rate": 95.0, "ready": 5, "finished": 10},
         {"case": large_tables.BACKLOG, "rate": 70.0, "ready": 50, "finished": 100},
     ]
 
-    assert [target.measured for target in targets.check_targets({"flat": results})] == ["0.70 ×"]
     assert large_tables.rates_by_table_size(results) == [(5, 0, 100.0), (5, 10, 95.0), (50, 100, 70.0)]
 
 
@@ -447,7 +406,6 @@ def test_growth_is_measured_after_the_warm_up() -> None:
 def test_memory_growth_is_omitted_for_a_run_that_is_too_short() -> None:
     result = memory.summarize_samples([(5000, 60.0, 60.0)]) | {"jobs": 5000}
 
-    assert [target.reached for target in targets.check_targets({"memory": [result]})] == [True, None]
     assert "| 5,000 | 60.0 | – |" in memory.render_section([result])
 
 
@@ -496,9 +454,8 @@ def test_other_queues_use_the_same_batch_size_as_backwave() -> None:
     assert apps.BATCH_SIZE == driver.BATCH_SIZE
 
 
-def test_targets_name_only_contestants_and_measures_that_exist() -> None:
-    assert {*targets.BACKWAVE_NAMES, drain.BASELINE_NAME} <= set(contestants.BY_NAME)
-    assert set(targets.CHECKS_BY_MEASURE) <= set(options.MEASURES)
+def test_the_baseline_of_the_drain_is_a_contestant() -> None:
+    assert drain.BASELINE_NAME in contestants.BY_NAME
 
 
 def test_what_is_installed_comes_from_the_ordinary_index_and_only_django_absurd_is_pinned() -> None:
@@ -670,14 +627,10 @@ def test_cpu_ratio_is_the_median_of_per_round_client_plus_server_ratios() -> Non
         {"case": job, "floor": bare, "statements": 6.2},
     ]
 
-    assert job_overhead.speed_ratio_to_baseline(results, job) == 0.5  # of 0.5, 0.1 and 0.6
+    assert costs.median_ratio(results, bare, job) == 0.5  # of 0.5, 0.1 and 0.6
     assert f"| {job} | 7,692 | 130 | 20 | 6.20 | {bare} | 0.50 × | 0.50 × |" in job_overhead.render_section(
         results
     )
-    assert [(each.measured, each.reached) for each in targets.check_work(results)] == [
-        ("0.50 ×", True),
-        ("6", True),
-    ]
 
 
 def test_enqueue_cost_is_relative_to_an_orm_insert_and_needs_server_cpu_time() -> None:
@@ -685,10 +638,8 @@ def test_enqueue_cost_is_relative_to_an_orm_insert_and_needs_server_cpu_time() -
         make_timing_result(enqueue_cases.ORM_INSERT, 0, 60.0, 40.0),
         make_timing_result(enqueue_cases.NEW_KEY, 0, 200.0, 30.0),
     ]
-    first, *others = targets.check_request(results)
 
-    assert (first.measured, first.reached) == ("2.30 ×", False)
-    assert {each.reached for each in others} == {None}
+    assert request.render_section(results).endswith("| 2.30 × |")
     assert (
         costs.median_ratio(
             [results[0], make_timing_result(enqueue_cases.PLAIN, 0, 100.0, None)],
@@ -714,13 +665,8 @@ def test_steps_report_shows_cost_per_step_and_separate_wake_and_sleep_figures() 
         {"case": "9 sleepers", "sleepers": 9, "client": 0.02, "server": 0.003, "leases": 0},
     ]
 
-    assert [(each.measured, each.reached) for each in targets.check_steps(results)] == [
-        *(("1", True), ("0.50 ×", True), ("2", False)),
-        *(("0", True), ("2.0%", False)),
-    ]
     assert "| plain step | 5,000 | 200 | 100 | 1.04 | 0.50 × |" in steps.render_section(results)
     assert "| 0 sleepers | 0.10% | – | 0 |" in steps.render_section(results)
-    assert {each.reached for each in targets.check_steps([{"case": "9 sleepers", "sleepers": 9}])} == {None}
 
 
 def make_job_cost_result(case: str, turn: int = 0, **changes: float | None) -> dict[str, object]:
@@ -857,11 +803,8 @@ def test_arrivals_report_aggregates_all_rounds_and_compares_with_pgqueuer() -> N
 
     assert "| jobs | django_backwave | pgqueuer |" in section
     assert "| 1 per second, one worker: statements per job | 6.0 | 10.0 |" in section
+    assert "| … CPU time, of pgqueuer's | 0.80 × | 1.00 × |" in section
     assert "| … of the usual p99 | 3.00 × |\n" in section
-    assert [(each.measured, each.reached) for each in targets.check_low_rate_cost(results)] == [
-        *(("6", False), ("–", None), ("0.80 ×", True)),
-        *(("74", True), ("2", True), ("3.00 ×", False)),
-    ]
 
 
 def test_a_part_of_arrivals_that_fails_is_noted_and_stops_no_other(tmp_path: Path) -> None:
@@ -873,7 +816,6 @@ def test_a_part_of_arrivals_that_fails_is_noted_and_stops_no_other(tmp_path: Pat
 
     assert [note.split(", ")[1] for note in harness.notes] == ["costs", "starts", "prune"]
     assert low_rate_cost.render_section(results) == ""
-    assert {each.reached for each in targets.check_low_rate_cost(results)} == {None}
 
 
 def test_startup_report_compares_with_a_project_without_the_app() -> None:
@@ -884,7 +826,6 @@ def test_startup_report_compares_with_a_project_without_the_app() -> None:
 
     assert "| `django.setup()`, ms | 200 | 240 | 1.20 × |" in startup.render_section(results)
     assert "| … modules loaded | 500 | 550 | 1.10 × |" in startup.render_section(results)
-    assert [each.reached for each in targets.check_startup(results)] == [True, None, None, None]
 
 
 def test_start_up_takes_the_app_from_the_source_and_keeps_its_pyc_files(
