@@ -174,20 +174,22 @@ def measure_mariadb(
 ) -> list[dict[str, Any]]:
     """Measure django_backwave, if there is a server and a driver."""
     if harness.mariadb is None:
-        harness.add_note("left out, for no server was given with `--mysql-url`")
+        harness.add_note("This was left out, because no server was given with `--mysql-url`")
         return []
     try:
         known = harness.mariadb.settings()
     except pymysql.Error as error:
-        harness.add_note(f"left out, for the server did not answer: {error}")
+        harness.add_note(f"This was left out, because the server did not answer: {error}")
         return []
     if not environment.install_mysqlclient():
         harness.add_note(
-            "left out, for mysqlclient could not be built: it needs gcc, pkg-config and libmariadb-dev"
+            "This was left out, because mysqlclient could not be built: "
+            "it needs gcc, pkg-config and libmariadb-dev"
         )
         return []
     known |= environment.package_versions(["mysqlclient"])
-    harness.add_note(", ".join(f"{name} {value}" for name, value in known.items()))
+    setup = ", ".join(f"{name} {value}" for name, value in known.items())
+    harness.add_note(f"This run used MariaDB {setup}")
     cases = job_overhead.mariadb_cases(empty=args.empty_jobs, jobs=args.mariadb_jobs)
     return job_overhead.measure(harness, cases, rounds=args.rounds)
 
@@ -319,7 +321,7 @@ def run_measures(harness: Harness, args: argparse.Namespace) -> None:
         environment.print_progress(f"{name}: {options.MEASURES[name]}")
         harness.notes.clear()
         if absent := [one.name for one in contestants_for(name, args) if not harness.has_service_for(one)]:
-            harness.add_note(f"left out, for no broker answered: {', '.join(absent)}")
+            harness.add_note(f"These queues were left out, because no broker answered: {', '.join(absent)}")
         results = MEASURES[name](harness, served[name], args)
         report.save_measure(data, name, results, sizes=args.sizes[name], notes=harness.notes)
 

@@ -205,8 +205,14 @@ ALL_CONTESTANTS = (
 )
 BY_NAME: dict[str, Contestant] = {contestant.name: contestant for contestant in ALL_CONTESTANTS}
 BACKWAVE = BY_NAME["django_backwave"]
+PUBLISHED_NAME = "django-backwave"
 #: django_backwave with an application table and the jobs of `project.workloads`.
 BACKWAVE_WORKLOADS = replace(BACKWAVE, app="workloads")
+
+
+def with_published_name(text: str) -> str:
+    """Spell our contestant as pip does, like the other queues. Raw results have its import name."""
+    return text.replace(BACKWAVE.name, PUBLISHED_NAME)
 
 
 def select_contestants(names: Iterable[str] | None) -> list[Contestant]:
@@ -214,7 +220,9 @@ def select_contestants(names: Iterable[str] | None) -> list[Contestant]:
 
     Raises ValueError for a name that is not known.
     """
-    wanted = list(BY_NAME) if names is None else list(dict.fromkeys(names))
+    if names is None:
+        return list(ALL_CONTESTANTS)
+    wanted = dict.fromkeys(name.replace(PUBLISHED_NAME, BACKWAVE.name) for name in names)
     unknown = [name for name in wanted if name not in BY_NAME]
     if unknown:
         raise ValueError(f"Unknown contestant {unknown[0]!r}. Known are {', '.join(BY_NAME)}.")

@@ -125,7 +125,7 @@ class Harness:
     notes: list[str] = field(default_factory=list)
 
     def add_note(self, text: str) -> None:
-        """Add a note to the report, unless it is a duplicate."""
+        """Add a sentence to the report, unless it is a duplicate."""
         text = text.replace(f"{ROOT}/", "")
         if text not in self.notes:
             self.notes.append(text)

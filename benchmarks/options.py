@@ -39,10 +39,10 @@ MEASURES = {
     "shards": "what a job costs from its enqueue until it is pruned, without shards and with 1, 4 and 16 "
     "shards",
     "flat": "whether workers keep their speed with millions of rows, with 500 queues, or while an old "
-    "transaction holds a snapshot (django_backwave alone)",
-    "sqlite": "how fast a backlog is finished on SQLite, and whether lock errors occur (django_backwave "
+    "transaction holds a snapshot (django-backwave alone)",
+    "sqlite": "how fast a backlog is finished on SQLite, and whether lock errors occur (django-backwave "
     "alone)",
-    "memory": "how much memory a worker needs at most, and whether that amount grows (django_backwave alone)",
+    "memory": "how much memory a worker needs at most, and whether that amount grows (django-backwave alone)",
     "connections": "how many connections to PostgreSQL a worker holds during a burst of jobs, and after it",
 }
 #: Each size option's default, its value with --quick, and its help text.

@@ -13,7 +13,7 @@ from typing import Any
 
 from benchmarks import processes
 from benchmarks.chart_files import ALT_TEXTS
-from benchmarks.contestants import BY_NAME
+from benchmarks.contestants import BY_NAME, with_published_name
 from benchmarks.figures import markdown_table
 from benchmarks.measures import (
     celery,
@@ -40,6 +40,7 @@ from benchmarks.measures import (
 from benchmarks.merge_reports import SETUP_TITLE, merge_sections, split_sections
 from benchmarks.options import MEASURES
 from benchmarks.paths import BUILD_DIR, RESULTS_DIR, ROOT
+from benchmarks.ratio_notes import RATIO_NOTES
 from benchmarks.run_facts import collect_facts
 from benchmarks.takeaways import TAKEAWAYS
 
@@ -83,6 +84,7 @@ TITLES = {name: name.capitalize() for name in MEASURES} | {
     "startup": "Startup",
     "pickup": "Pick-up",
     "celery": "Celery tasks",
+    "flat": "Large tables",
     "sqlite": "SQLite",
     "mariadb": "MariaDB",
 }
@@ -207,18 +209,21 @@ def render_measure(name: str, measure: Mapping[str, Any]) -> str:
     method = f"Measured with `{sizes}`."
     if measure["sizes"].get("rounds") == 1:
         method += f"\n{SINGLE_ROUND_NOTE}"
-    parts = [as_sentence(MEASURES[name]), method, MODULES[name].render_section(measure["results"])]
+    tables = with_published_name(MODULES[name].render_section(measure["results"]))
+    parts = [as_sentence(MEASURES[name]), method, tables]
+    if "×" in tables:
+        parts.append(RATIO_NOTES.get(name, ""))
     if name == "flat":
         shown = [(file, text) for file, text in ALT_TEXTS.items() if (CHARTS_DIR / file).exists()]
         parts += [f"![{text}](pictures/{file})" for file, text in shown]
-    parts += [f"Noted: {' '.join(note.split())}" for note in measure["notes"]]
+    parts += [" ".join(note.split()).removesuffix(".") + "." for note in measure["notes"]]
     return "\n\n".join(filter(None, [*parts, TAKEAWAYS[name]]))
 
 
 def render_tuning(names: Sequence[str]) -> str:
     """Return what each contestant was tuned to."""
     return markdown_table(
-        ("contestant", "tuned to"), [(name, BY_NAME[name].tuning) for name in names]
+        ("contestant", "tuned to"), [(with_published_name(name), BY_NAME[name].tuning) for name in names]
     ).replace("---:", "---")
 
 

@@ -3,8 +3,8 @@
 TAKEAWAYS = {
     "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do by default, and "
     "procrastinate's reliable setup sometimes does.\n"
-    "In a separate, earlier trial, pgqueuer with a connection pool doubled no row in the outages, but failed "
-    "one job.\n"
+    "The table leaves out pgqueuer with a connection pool, which we tried once: in the outages it wrote "
+    "no row twice, but failed one job.\n"
     "In their reliable setups, Celery and procrastinate resume sooner after a deploy, and Celery, whose "
     "Redis stays up, writes once in both outages.\n"
     "With our defaults, an outage that outlasts `LEASE` repeats every running job, while a longer lease "

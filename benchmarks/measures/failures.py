@@ -67,8 +67,9 @@ def measure(
     results = [future.result() for future in futures]
     slowest_start = max(result.get("startup", 0) for result in results)
     harness.add_note(
-        f"the CPUs were {sum(samples) / len(samples):.0%} busy, and {max(samples):.0%} in the busiest "
-        f"{SAMPLE_SECONDS} s; workers started within {slowest_start:.0f} s"
+        f"During the trials, the CPUs were {sum(samples) / len(samples):.0%} busy on average, and "
+        f"{max(samples):.0%} in the busiest {SAMPLE_SECONDS} s. "
+        f"Workers took up to {slowest_start:.0f} s to start."
     )
     return results
 

@@ -60,13 +60,13 @@ def measure(harness: Harness, sizes: Sizes, *, rounds: int) -> list[dict[str, An
             for result in measure_case(harness, sizes, rounds):
                 results += [result, measure_empty_table(harness, sizes)]
         except Exception as error:
-            harness.add_note(f"flat, {case}, failed: {summarize_error(error)}")
+            harness.add_note(f"The case {case!r} failed: {summarize_error(error)}")
     base = median(result["rate"] for result in results if result["case"] == EMPTY)
     for case in (NO_SNAPSHOT, SNAPSHOT_HELD):
         try:
             results.append(measure_over_time(harness, sizes, case, base or 0))
         except Exception as error:
-            harness.add_note(f"flat, {case}, failed: {summarize_error(error)}")
+            harness.add_note(f"The case {case!r} failed: {summarize_error(error)}")
     return results
 
 

@@ -42,7 +42,7 @@ def measure(harness: Harness, *, jobs: int) -> list[dict[str, Any]]:
                 samples.append((timestamps.run_count(), *running.memory_usage(timestamps.path)[0]))
     done = min(samples[-1][0], jobs)
     if done < jobs:
-        harness.add_note(f"memory: only {done:,} of {jobs:,} jobs ran in {RUN_TIMEOUT:.0f} s")
+        harness.add_note(f"Only {done:,} of {jobs:,} jobs ran in {RUN_TIMEOUT:.0f} s")
     result = summarize_samples(samples) | {"jobs": done}
     print_progress(
         f"  peak {result['peak']:.1f} MB, growth {format_growth(result['growth'])} over {done:,} jobs"

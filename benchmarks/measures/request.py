@@ -40,7 +40,7 @@ def measure(harness: Harness, contestants: Sequence[Contestant], *, rounds: int)
             line = ["-m", "benchmarks.apps.request_client", str(rounds)]
             return json.loads(processes.run_python(line, environment, timeout=ENQUEUE_TIMEOUT))
     except Exception as error:
-        harness.add_note(f"the client failed: {summarize_error(error)}")
+        harness.add_note(f"The client failed: {summarize_error(error)}")
         return []
 
 

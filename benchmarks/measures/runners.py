@@ -49,7 +49,7 @@ def measure_startup(harness: Harness) -> dict[str, Any]:
             running.wait(START_TIMEOUT)
         found = _RUNNER_STARTED_PATTERN.search(sandbox.read_log())
     if found is None:
-        harness.add_note("the worker logged no start of a runner")
+        harness.add_note("The worker logged no start of a runner")
         return {"case": STARTUP_CASE}
     return {"case": STARTUP_CASE, "seconds": float(found[1]), "megabytes": int(found[2])}
 

@@ -72,7 +72,7 @@ def measure(harness: Harness, *, rounds: int) -> list[dict[str, Any]]:
                     ratio = overhead_ratio(results[-len(found) :], SETUP)
                     print_progress(f"  round {turn + 1}: {SETUP}: {format_ratio(ratio)}")
         except Exception as error:
-            harness.add_note(f"startup failed: {summarize_error(error)}")
+            harness.add_note(f"The measurement failed: {summarize_error(error)}")
     return results
 
 

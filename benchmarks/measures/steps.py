@@ -52,9 +52,8 @@ def measure(
     harness: Harness, *, jobs: int, wakings: int, sleepers: int, seconds: int, rounds: int
 ) -> list[dict[str, Any]]:
     """In each round, drain `jobs` jobs with steps and wake `wakings` jobs. Then sample an idle worker."""
-    harness.add_note(
-        ", ".join(f"{name} {value}" for name, value in environment.package_versions(RIVAL.packages).items())
-    )
+    versions = environment.package_versions(RIVAL.packages)
+    harness.add_note("This run used " + " and ".join(f"{name} {value}" for name, value in versions.items()))
     kinds = {PLAIN: "steps", ATOMIC: "atomic_steps", ONCE: "once_blocks"}
     cases = [job_overhead.Case(ABSURD, RIVAL, jobs)]
     cases += [

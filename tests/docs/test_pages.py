@@ -71,7 +71,7 @@ def test_docs_pages_referenced_from_other_files_exist() -> None:
 def test_the_readme_rounds_the_published_rate() -> None:
     [rounded] = re.findall(r"about ([\d,]+) empty jobs per second", (ROOT / "README.md").read_text())
     published = (DOCS / "benchmarks.md").read_text()
-    [rate] = re.findall(r"^\| django_backwave \| [\d,]+ \| ([\d,]+) \| \d", published, re.MULTILINE)
+    [rate] = re.findall(r"^\| django-backwave \| [\d,]+ \| ([\d,]+) \| \d", published, re.MULTILINE)
 
     assert int(rounded.replace(",", "")) == round(int(rate.replace(",", "")), -3)
 

@@ -10,7 +10,17 @@ import pytest
 
 from benchmarks import report
 from benchmarks.merge_reports import SETUP_TITLE, merge_sections
-from benchmarks.run_facts import DIFFERENCES_PREFIX, Facts, collect_facts, extract_differences, parse_table
+from benchmarks.ratio_notes import RATIO_NOTES
+from benchmarks.run_facts import (
+    DATE,
+    DIFFERENCES_PREFIX,
+    Facts,
+    collect_facts,
+    extract_differences,
+    insert_differences,
+    parse_table,
+)
+from benchmarks.takeaways import TAKEAWAYS
 
 pytestmark = pytest.mark.rest
 
@@ -40,7 +50,7 @@ def measured_with(*titles: str, load: str = "0.1", **versions: str) -> dict[str,
 
 def differences_by_title(sections: dict[str, str]) -> dict[str, str]:
     return {
-        title: line.removeprefix(DIFFERENCES_PREFIX)
+        title: line.removeprefix(f"{DIFFERENCES_PREFIX} ")
         for title, text in sections.items()
         for line in text.splitlines()
         if line.startswith(DIFFERENCES_PREFIX)
@@ -60,7 +70,7 @@ def test_publishing_some_sections_keeps_the_text_and_facts_of_all_others(copied_
     after = published_texts_and_facts()
     assert list(after) == list(before)
     assert {title for title in after if after[title] != before[title]} == {"Drain", "Work"}
-    line = f"`--rounds 3`.\n{DIFFERENCES_PREFIX}date 2099-01-01; django_backwave 99.0 (abc).\n"
+    line = f"`--rounds 3`.\n{DIFFERENCES_PREFIX} on 2099-01-01 with django-backwave 99.0 (abc).\n"
     assert [page.read_text().count(line) for page in copied_pages] == [1, 1]
     assert [page.read_text().count(f"## {SETUP_TITLE}\n") for page in copied_pages] == [1, 0]
 
@@ -79,7 +89,7 @@ def test_a_section_names_only_the_facts_that_differ_from_the_setup() -> None:
     second = merge_sections(first, measured_with("Drain", load="0.9", ours="2", oban="7"))
 
     assert differences_by_title(first) == {}
-    assert differences_by_title(second) == {"Drain": "ours 2."}
+    assert differences_by_title(second) == {"Drain": "with ours 2."}
     assert second[SETUP_TITLE] == first[SETUP_TITLE]
 
 
@@ -89,8 +99,8 @@ def test_the_setup_changes_once_most_sections_are_measured_again() -> None:
     for title in ("Drain", "Work"):
         sections = merge_sections(sections, measured_with(title, ours="2"))
 
-    assert "| versions | ours 2; oban 7 |" in sections[SETUP_TITLE]
-    assert differences_by_title(sections) == {"Memory": "ours 1."}
+    assert "| Packages | ours 2; oban 7 |" in sections[SETUP_TITLE]
+    assert differences_by_title(sections) == {"Memory": "with ours 1."}
     assert differences_by_title(merge_sections(sections, measured_with("Memory", ours="2"))) == {}
 
 
@@ -99,3 +109,30 @@ def test_a_section_says_if_it_has_only_one_round(rounds: int, has_note: bool) ->
     section = report.render_measure("work", {"sizes": {"rounds": rounds}, "results": [], "notes": []})
 
     assert (report.SINGLE_ROUND_NOTE in section) == has_note
+
+
+@pytest.mark.parametrize("date", ["2026-11-30", "2026-12-01"])
+@pytest.mark.parametrize("version", ["1", "2 (abc, with edits and more)"])
+def test_the_sentence_about_a_different_run_is_read_back(date: str, version: str) -> None:
+    setup = {DATE: "2026-11-30", ("versions", "ours"): "1", ("versions", "oban"): "1"}
+    facts = dict.fromkeys(setup, version) | {DATE: date}
+
+    assert extract_differences(insert_differences(SECTION, facts, setup), setup) == (SECTION, facts)
+
+
+@pytest.mark.parametrize("name", report.TITLES)
+def test_a_published_section_has_the_generators_explanations(name: str) -> None:
+    section = report.read_published_sections()[report.TITLES[name]]
+
+    assert section.endswith(TAKEAWAYS[name])
+    if "\N{MULTIPLICATION SIGN}" in section:
+        assert f"|\n\n{RATIO_NOTES[name]}\n" in section
+
+
+def test_a_new_section_has_our_published_name_and_explains_its_ratios() -> None:
+    results = [{"case": name, "round": 0, "p50": 5.0} for name in ("django_backwave", "pgqueuer")]
+
+    section = report.render_measure("arrival", {"sizes": {}, "results": results, "notes": []})
+
+    assert "| django-backwave | 5.0 |" in section
+    assert f"|\n\n{RATIO_NOTES['arrival']}\n" in section

@@ -416,6 +416,10 @@ def test_without_a_flag_everything_is_measured() -> None:
     assert (given.jobs, given.flat_jobs) == (10_000, 20_000)
 
 
+def test_our_contestant_can_be_chosen_by_either_spelling() -> None:
+    assert contestants.select_contestants(["django-backwave", "django_backwave"]) == [contestants.BACKWAVE]
+
+
 def test_options_parse_measures_sizes_and_contestants() -> None:
     given = options.parse(["--drain", "--quick", "--rounds", "5", "--only", "oban,raw-psycopg"])
 
@@ -532,7 +536,7 @@ def test_report_includes_date_versions_sizes_and_notes() -> None:
                 "date": "2026-11-30",
                 "sizes": {"jobs": 10_000},
                 "results": [make_drain_result("pgqueuer", 2, 5.0)],
-                "notes": ["a  word"],
+                "notes": ["A  word"],
             }
         },
     }
@@ -542,7 +546,7 @@ def test_report_includes_date_versions_sizes_and_notes() -> None:
     assert "| measured on | 2026-11-30 |" in text
     assert "| versions | pgqueuer 1.6.0 |" in text
     assert "Measured with `--jobs 10000`." in text
-    assert "Noted: a word" in text
+    assert "\nA word.\n" in text
     assert "## Drain" in text
 
 
@@ -562,7 +566,7 @@ def test_skipped_contestant_note_survives_adding_another_measure(
 
     text = report.REPORT_FILE.read_text()
     assert "## Failures" in text
-    assert text.count("Noted: left out, for no broker answered: celery-redis") == 1
+    assert text.count("These queues were left out, because no broker answered: celery-redis") == 1
 
 
 def test_a_measure_is_added_only_to_those_of_the_same_machine_server_and_version() -> None:
@@ -1008,5 +1012,5 @@ def test_mariadb_without_a_server_is_left_out_with_a_note(tmp_path: Path) -> Non
 
     results = MEASURES["mariadb"](harness, [], options.parse([]))
 
-    assert harness.notes == ["left out, for no server was given with `--mysql-url`"]
+    assert harness.notes == ["This was left out, because no server was given with `--mysql-url`"]
     assert results == []
