@@ -145,6 +145,24 @@ def test_a_job_can_wait_for_its_own_replacement(db):
     assert run_jobs()[-1].result.output == 2
 
 
+@job(takes_context=True, steps=["pause", "older"], key="only", unique_for="pending")
+def wait_for_replaced_job(context, older_id):
+    if older_id:
+        return context.wait_for("older", lambda: older_id)[0].output, len(context.parents())
+    if context.attempt == 1:
+        wait_for_replaced_job.using(on_conflict="replace").enqueue(str(context.job_id))
+    context.sleep("pause", DAY)
+    return "slept"
+
+
+def test_a_replacement_can_wait_for_the_job_that_it_replaces(db, clock):
+    older = wait_for_replaced_job.enqueue(None)
+
+    run_jobs(until=2 * DAY)
+
+    assert Job.objects.exclude(pk=older.id).get().output == ["slept", 0]
+
+
 @job(takes_context=True, steps=["inner"], limit=Limit("nested-waits", at_once=1))
 def nest_under_a_limit(context, depth):
     inner = context.wait_for("inner", lambda: nest_under_a_limit.enqueue(depth - 1) if depth else [])
