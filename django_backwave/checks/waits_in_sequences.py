@@ -1,7 +1,7 @@
 """Warns of a job that has a sequence and waits for parts, which would dead-letter it (W050)."""
 
 import dis
-import inspect
+import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import pairwise
@@ -24,15 +24,28 @@ def check_waits_in_sequences() -> Iterator[CheckMessage]:
 
 
 def _context_attributes(handler: Callable[..., Any]) -> set[str]:
-    """Return the attributes that a handler reads from ``context``, and not from ``asyncio``, for example."""
+    """Return the attributes that a handler reads from ``context``, if that is certain to be the job's.
+
+    A decorated handler is not unwrapped, because the decorator may pass it another object.
+    """
     with suppress(Exception):  # a decorator may return any object
-        pairs = pairwise(dis.get_instructions(inspect.unwrap(handler).__code__))
+        instructions = list(dis.get_instructions(handler.__code__))
+        if handler.__code__.co_varnames[0] != "context" or any(map(_assigns_context, instructions)):
+            return set()
+        pairs = pairwise(instructions)
         return {then.argval for first, then in pairs if then.opname == "LOAD_ATTR" and _loads_context(first)}
     return set()
 
 
 def _loads_context(instruction: dis.Instruction) -> bool:
-    # Since Python 3.13, one instruction may name two variables.
+    return _variable_accesses(instruction)[-1:] == [("LOAD", "context")]
+
+
+def _assigns_context(instruction: dis.Instruction) -> bool:
+    return ("STORE", "context") in _variable_accesses(instruction)
+
+
+def _variable_accesses(instruction: dis.Instruction) -> list[tuple[str, str]]:
+    # Since Python 3.13, one instruction may name two variables, as STORE_FAST_LOAD_FAST does.
     names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-    is_variable = "LOAD_FAST" in instruction.opname or instruction.opname == "LOAD_DEREF"
-    return is_variable and names[-1] == "context"
+    return list(zip(re.findall("(LOAD|STORE)_(?:FAST|DEREF)", instruction.opname), names, strict=False))

@@ -1,7 +1,8 @@
 """What a handler gets from `wait_for()`, and which uses are refused."""
 
 import asyncio
-from functools import wraps
+from functools import partial, wraps
+from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
@@ -184,15 +185,29 @@ async def uses_asyncio(context):
 
 
 @wraps(forgets_await)
-async def decorated(*args):
-    await forgets_await(*args)
+async def passes_another_context(context):
+    await forgets_await(Mock())
+
+
+async def reassigns_context(context):
+    context = asyncio.Condition()
+    async with context:
+        await context.wait_for(lambda: True)
+
+
+def shadows_context(context, locators):
+    return [context.wait_for() for context in locators]
 
 
 @pytest.mark.parametrize(
     ("handler", "sequence", "warns"),
     [
         (waits_for_its_grandchild, "a", True),
-        (decorated, "a", True),
+        (forgets_await, "a", True),
+        (passes_another_context, "a", False),
+        (reassigns_context, "a", False),
+        (shadows_context, "a", False),
+        (partial(uses_asyncio), "a", False),
         (waits_for_its_grandchild, None, False),
         (uses_asyncio, "a", False),
     ],
