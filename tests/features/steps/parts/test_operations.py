@@ -1,12 +1,16 @@
 """A job that waits for its parts, under operations, keys and limits, and as operators see it."""
 
 import logging
+from uuid import UUID
 
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from django_backwave import Limit, job, operations, why
 from django_backwave.models import Job, Latch
+from django_backwave.store.operate.inherited_values import copy_would_skip_parent
 from django_backwave.testing import run_jobs
 from tests.features.steps.parts.support import GIVES_UP, run_only_the_workflow, square, start_waiting
 from tests.features.steps.support import DAY, flow
@@ -95,6 +99,18 @@ def test_a_copy_inherits_the_parents_and_enqueues_its_own_parts(plain_workflow):
     latches = Latch.objects.exclude(child_id=plain_workflow.result.id)
     assert [str(each.parent_id) for each in latches] == [parent.id]
     assert run_jobs()[-1].result.output not in (None, plain_workflow.end[1])
+
+
+def test_a_copy_of_a_job_without_parts_sends_no_statement_to_look_for_them(db):
+    parent = square.using(key="parent").enqueue(2)
+    child = square.using(key="child", after=parent).enqueue(3)
+
+    with CaptureQueriesContext(connection) as for_parent:
+        copy_would_skip_parent([UUID(parent.id)], using="default")
+    with CaptureQueriesContext(connection) as for_child:
+        copy_would_skip_parent([UUID(child.id)], using="default")
+
+    assert len(for_child) == len(for_parent)
 
 
 def test_a_part_is_pruned_only_after_its_job_has_succeeded(plain_workflow, clock):
