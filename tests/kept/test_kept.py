@@ -51,12 +51,21 @@ def test_import_paths_named_in_guides_still_exist() -> None:
         assert resolve_name(path)
 
 
+def test_import_paths_for_django_tenants_still_exist() -> None:
+    """The extra `test` lacks that package, whose upper bound on Django would hold the matrix back."""
+    pytest.importorskip("django_tenants", reason="Install the extra `dev`.")
+
+    for path in KNOWN["paths_that_need_django_tenants"]:
+        assert resolve_name(path)
+
+
 def test_docs_import_only_from_stable_modules() -> None:
     """The pages in docs/contributing are for those who change the package, and promise no path."""
     pages = {ROOT / "README.md", *(ROOT / "docs").glob("*.md")}
     shown = {module for page in pages for module, _ in IMPORT.findall(page.read_text())}
+    optional = {path.partition(":")[0] for path in KNOWN["paths_that_need_django_tenants"]}
 
-    assert shown <= KNOWN["paths"].keys()
+    assert shown <= KNOWN["paths"].keys() | optional
 
 
 def test_the_source_of_each_public_class_is_found() -> None:
