@@ -6,6 +6,8 @@ from datetime import UTC, datetime
 from html import unescape
 
 import pytest
+from django.template import RequestContext, Template
+from django.urls import resolve, reverse
 
 from django_backwave import job
 from django_backwave.admin.overview import charts, error_table
@@ -218,3 +220,19 @@ def test_a_duration_axis_has_round_labels(seconds, labels):
 @pytest.mark.parametrize("seconds", [math.inf, math.nan])
 def test_a_corrupt_duration_is_still_drawn(seconds):
     assert "<rect" in charts.duration_chart([seconds], charts.TimeAxis(["a"], {}), aria_label="")
+
+
+def test_the_tag_leaves_job_and_queue_parameters_to_a_projects_own_page(rf, admin_user):
+    def render_dashboard(query):
+        request = rf.get(reverse("admin:index") + query)
+        request.user, request.resolver_match = admin_user, resolve(request.path)
+        return Template("{% load backwave %}{% backwave_overview %}").render(RequestContext(request))
+
+    add_to_tally(1, name="pay"), add_to_tally(2, name="other")
+
+    html = render_dashboard("?job=42&queue=support")
+
+    assert bar_tooltips(html, "Jobs per minute") == ["12:00: 3"]
+    link = unescape(re.search('href="([^"]*)" aria-label="Charts of pay', html)[1])
+    assert link == "?job=42&queue=support&backwave_job=pay#bw-work"
+    assert bar_tooltips(render_dashboard(link), "Jobs per minute") == ["12:00: 1"]

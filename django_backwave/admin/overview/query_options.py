@@ -20,11 +20,22 @@ def url_with_parameter(request: HttpRequest, name: str, *values: str) -> str:
     return f"?{query.urlencode()}"
 
 
+def selection_parameter(request: HttpRequest, kind: str) -> str:
+    """Return the name of the query parameter that selects a "job" or a "queue".
+
+    It has a prefix on a project's own page, where ``?job=`` and ``?queue=`` may mean something else.
+    """
+    match = request.resolver_match
+    if match and match.url_name == "app_list" and match.kwargs.get("app_label") == "django_backwave":
+        return kind
+    return f"backwave_{kind}"
+
+
 def charts_url(request: HttpRequest, **selected: str) -> str:
     """Return the URL of the charts for a ``job`` or ``queue``, or without either for all jobs."""
     query = request.GET.copy()
     for name in ("job", "queue"):
-        query.setlist(name, [selected[name]] if name in selected else [])
+        query.setlist(selection_parameter(request, name), [selected[name]] if name in selected else [])
     return f"?{query.urlencode()}#bw-work"
 
 

@@ -9,6 +9,7 @@ from django.utils.timezone import localdate
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.common import display
+from django_backwave.admin.overview.query_options import selection_parameter
 from django_backwave.client import discovery
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.tally import OTHER, RETENTION_MINUTES, Span, minute_of, start_of_minute
@@ -66,11 +67,11 @@ class Selection(NamedTuple):
 def read_selection(request: HttpRequest, metrics: Metrics) -> Selection:
     """Return what the request's query string selects."""
     using, job, queue, job_warning, queue_warning = metrics.using, None, None, "", ""
-    if (typed := request.GET.get("job", "")).strip():
+    if (typed := request.GET.get(selection_parameter(request, "job"), "")).strip():
         listed = {name for name, _error in metrics.dead_by_error} | {row.name for row in metrics.lease_rows}
         counted = tally.counted_values("name", using=using)
         job, job_warning = _look_up_name(typed, counted, known_names(using) | listed)
-    if (typed := request.GET.get("queue", "")).strip():
+    if (typed := request.GET.get(selection_parameter(request, "queue"), "")).strip():
         counted = tally.counted_values("queue", using=using)
         queue, queue_warning = _look_up_name(typed, counted, metrics.queues(known_queues(using)))
     scope = tally.Scope(discovery.name_and_aliases(job) if job else None, queue)
