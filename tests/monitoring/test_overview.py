@@ -7,9 +7,10 @@ from html import unescape
 import pytest
 from django.contrib import admin
 from django.db import connection
+from django.db.models import Value
 
 from django_backwave import conf, operations
-from django_backwave.admin import JobAdmin
+from django_backwave.admin import JobAdmin, WorkerAdmin
 from django_backwave.admin.overview import query_options
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause, Tally, Worker
@@ -436,3 +437,13 @@ def test_worker_pages_show_the_same_busy_slots_as_the_overview(superuser, leases
 
     for page in (OVERVIEW_URL, admin_url("worker", "changelist"), admin_url("worker", "change", "busy")):
         assert slots in superuser.get(page).text
+
+
+def test_a_worker_admin_subclass_keeps_its_own_lease_count(rf):
+    class AnnotatingAdmin(WorkerAdmin):
+        def get_queryset(self, request):
+            return super().get_queryset(request).annotate(lease_count=Value(77))
+
+    register_live_worker("idle")
+
+    assert AnnotatingAdmin(Worker, admin.site).get_object(rf.get("/"), "idle").lease_count == 77
