@@ -34,7 +34,15 @@ else:
 class WorkerAdmin(ReadOnlyAdmin):
     """Lists workers, the most recently seen first."""
 
-    list_display = ("name_column", "life", "slots_in_use", "serves", "names_count", "started")
+    list_display = (
+        "name_column",
+        "life",
+        "slots_in_use",
+        "serves",
+        "names_count",
+        "concurrency_column",
+        "started",
+    )
     list_display_links = ("name_column",)
     ordering = ("-seen_at", "-pk")
     fields = (
@@ -114,7 +122,7 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("concurrency"))
     def concurrency_column(self, worker: Worker) -> int:
-        """How many jobs the worker can run concurrently, for subclasses that list this column."""
+        """How many jobs the worker can run concurrently."""
         return worker.concurrency
 
     @admin.display(description=gettext_lazy("Slots in use"))

@@ -447,3 +447,17 @@ def test_a_worker_admin_subclass_keeps_its_own_lease_count(rf):
     register_live_worker("idle")
 
     assert AnnotatingAdmin(Worker, admin.site).get_object(rf.get("/"), "idle").lease_count == 77
+
+
+def test_a_worker_admin_subclass_can_replace_the_concurrency_column(rf, admin_user):
+    class HostAdmin(WorkerAdmin):
+        def get_list_display(self, request):
+            columns = list(super().get_list_display(request))
+            columns[columns.index("concurrency_column")] = "host"
+            return columns
+
+    register_live_worker("idle")
+    request = rf.get("/")
+    request.user = admin_user
+
+    assert "field-host" in HostAdmin(Worker, admin.site).changelist_view(request).render().text
