@@ -236,3 +236,18 @@ def test_the_tag_leaves_job_and_queue_parameters_to_a_projects_own_page(rf, admi
     link = unescape(re.search('href="([^"]*)" aria-label="Charts of pay', html)[1])
     assert link == "?job=42&queue=support&backwave_job=pay#bw-work"
     assert bar_tooltips(render_dashboard(link), "Jobs per minute") == ["12:00: 1"]
+
+
+def test_a_jobs_name_leads_to_its_dead_letters_if_it_has_any(superuser):
+    add_to_tally(1, name="healthy"), add_to_tally(1, "Timeout", name="pay")
+    dead_letter_id("GiveUp", name="pay")
+
+    table = section(superuser.get(OVERVIEW_URL).text, "failures")
+
+    links = re.findall(r'<th scope="row"><a href="[^?]*([^"]*)">(.*?)</a>', table)
+    assert {visible_text(text): unescape(query) for query, text in links} == {
+        "pay": "?state=dead-lettered&job=pay&error=GiveUp",
+        "GiveUp": "?state=dead-lettered&job=pay&error=GiveUp",
+        "Timeout": "?job=pay",
+        "healthy": "?job=healthy",
+    }

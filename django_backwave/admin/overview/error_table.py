@@ -76,7 +76,12 @@ def build_error_table(metrics: Metrics, viewer: OverviewViewer, selection: Selec
         errors.setdefault(name, []).append(error)
     rows = []
     for name, job_errors in errors.items():
-        cells = [_job_title(name, viewer), *_attempts_and_run_time_cells(current[name], previous[name])]
+        # The name leads to the jobs of its most urgent error.
+        query = _job_list_filters(name, job_errors[0], metrics) if all_queues else {"job": name}
+        cells = [
+            _job_title(name, query, viewer),
+            *_attempts_and_run_time_cells(current[name], previous[name]),
+        ]
         rows.append(cells + [""] * (len(columns) - len(cells)))
         for error in job_errors:
             count = current[name].errors[error or ""]
@@ -144,8 +149,13 @@ def _groups_by_urgency(
     return sorted(groups, key=urgency, reverse=True)
 
 
-def _job_title(name: str, viewer: OverviewViewer) -> str:
-    url = "" if name == OTHER else viewer.url("job", "changelist", query={"job": name})
+def _job_list_filters(name: str, error: str | None, metrics: Metrics) -> Mapping[str, str]:
+    """Return the filters for an error's dead letters, or if it has none for all jobs with this name."""
+    return dead_letter_filters(name, error) if (name, error) in metrics.dead_by_error else {"job": name}
+
+
+def _job_title(name: str, query: Mapping[str, str], viewer: OverviewViewer) -> str:
+    url = "" if name == OTHER else viewer.url("job", "changelist", query=query)
     title = link_or_text(url, display.wrappable_name(name))
     return format_html("{} {}", title, charts_link(viewer.request, "job", name))
 
@@ -191,7 +201,7 @@ def _error_cells(
     name: str, error: str | None, count: int, metrics: Metrics, viewer: OverviewViewer
 ) -> list[Any]:
     is_dead = (name, error) in metrics.dead_by_error
-    url = viewer.url("job", "changelist", query=dead_letter_filters(name, error)) if is_dead else ""
+    url = viewer.url("job", "changelist", query=_job_list_filters(name, error, metrics))
     minute = minute_of(metrics.at)
     hours, first_failure_minute = (
         tally.failure_history((name, error), minute, using=metrics.using) if error else ([], None)
@@ -200,14 +210,14 @@ def _error_cells(
         value=len(metrics.dead_by_error.get((name, error), ())), more=metrics.has_more_dead_letters
     )
     return [
-        link_or_text(url, _error_title(error)),
+        link_or_text("" if name == OTHER else url, _error_title(error)),
         f"{count:,}",
         "",
         charts.sparkline(hours, aria_label=_("%(count)s in total") % {"count": f"{sum(hours):,}"})
         if any(hours)
         else NO_VALUE,
         _failing_since_cell(first_failure_minute, minute),
-        link_or_text(url, dead),
+        link_or_text(url if is_dead else "", dead),
         _requeue_and_discard_buttons(name, error, viewer) if is_dead or dead.more else "",
     ]
 
