@@ -251,3 +251,11 @@ def test_a_jobs_name_leads_to_its_dead_letters_if_it_has_any(superuser):
         "Timeout": "?job=pay",
         "healthy": "?job=healthy",
     }
+
+
+def test_an_empty_table_does_not_call_a_queue_of_snoozing_jobs_idle(superuser):
+    tally.add_counts({TallyKey(minute_of(NOW), "poll", "mail", "snoozed"): [5, 1, 1]}, using="default")
+
+    table = section(superuser.get(OVERVIEW_URL, {"queue": "mail"}).text, "failures")
+
+    assert "No matching attempt succeeded or failed" in table

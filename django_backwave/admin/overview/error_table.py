@@ -89,7 +89,11 @@ def build_error_table(metrics: Metrics, viewer: OverviewViewer, selection: Selec
                 rows.append(DetailRow(_error_cells(name, error, count, metrics, viewer)))
             elif error:
                 rows.append(DetailRow([_error_title(error), f"{count:,}", ""]))
-    empty = _("Nothing has failed in the last 24 hours.") if all_queues else _("No job ran in the last hour.")
+    empty = (
+        _("Nothing has failed in the last 24 hours.")
+        if all_queues
+        else _("No matching attempt succeeded or failed in the last hour.")
+    )
     title = _table_title(selection, time_range)
     return Table(title, columns, rows, empty, section.render_footer(len(groups)), note=note)
 
