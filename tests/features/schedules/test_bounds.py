@@ -182,6 +182,22 @@ def test_override_obeys_another_workers_bounds_only_while_that_worker_is_live(
     assert enqueued_occurrences() == expected
 
 
+def test_override_that_is_more_frequent_than_the_code_outlives_a_departed_workers_end(clock):
+    declare_schedule("0 9 * * fri")
+    poller = start_scheduler()
+    schedules.override("tick", "0 8 * * *")
+    clock.advance(DAY)
+    poll_schedules(poller)
+    declare_schedule("0 9 * * fri", end=march(1))
+    start_scheduler()
+
+    for _ in range(2):
+        clock.advance(DAY)
+        poll_schedules(poller)
+
+    assert enqueued_occurrences() == ["02 08:00", "03 08:00", "04 08:00"]
+
+
 @declared_and_stored
 def test_pause_does_not_move_the_end_and_run_now_ignores_it(define, clock):
     define(DAY, start=march(2), end=march(4), catch_up=9)
