@@ -19,6 +19,7 @@ import pytest
 import django_backwave
 from tests.api.handlers import echo
 from tests.kept.values import VALUES, as_json_value, names_in_pickle, serialized_texts
+from tests.support.optional_programs import require_module
 from tests.support.public_names import public_names
 
 HERE = Path(__file__).parent
@@ -51,9 +52,10 @@ def test_import_paths_named_in_guides_still_exist() -> None:
         assert resolve_name(path)
 
 
+@pytest.mark.rest
 def test_import_paths_for_django_tenants_still_exist() -> None:
     """The extra `test` lacks that package, whose upper bound on Django would hold the matrix back."""
-    pytest.importorskip("django_tenants", reason="Install the extra `dev`.")
+    require_module("django_tenants")
 
     for path in KNOWN["paths_that_need_django_tenants"]:
         assert resolve_name(path)

@@ -9,6 +9,7 @@ import pytest
 
 from django_backwave.checks import check_tenants
 from tests.docs.code_blocks import ROOT
+from tests.support.optional_programs import require_module
 
 MODULES = [
     "test_admin.py",
@@ -25,7 +26,7 @@ MODULES = [
 @pytest.mark.process
 @pytest.mark.only_on("postgres")
 def test_tenants_with_their_own_schemas_are_kept_apart():
-    pytest.importorskip("django_tenants", reason="Install the extra `dev`.")
+    require_module("django_tenants")
     paths = [Path(__file__).parent / name for name in MODULES]
     command = [
         sys.executable,

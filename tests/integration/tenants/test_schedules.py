@@ -6,13 +6,21 @@ from datetime import timedelta
 import pytest
 
 from django_backwave import schedules
+from django_backwave.compat import task_enqueued
 from django_backwave.exceptions import DuplicateKey, InvalidSchedule, ScheduleNotFound
 from django_backwave.features.schedules.declared import find_declared_schedule
 from django_backwave.models import Schedule
 from django_backwave.testing import run_jobs, run_schedules
 from tests.integration.personal_data.conftest import own_registry, write_module  # noqa: F401
 from tests.integration.tenants import jobs
-from tests.integration.tenants.support import EVERYONE, as_tenant, call_as_everyone, delete_tenant, refreshed
+from tests.integration.tenants.support import (
+    EVERYONE,
+    active_tenant,
+    as_tenant,
+    call_as_everyone,
+    delete_tenant,
+    refreshed,
+)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
@@ -34,6 +42,21 @@ def test_equal_schedules_run_for_their_tenants(clock):
         "globex": "schedule:stored:globex/report",
         None: "schedule:stored:report",
     }
+
+
+def test_run_schedules_calls_receivers_for_the_schedules_tenant(clock):
+    def note_tenant(**_):
+        jobs.seen.append(active_tenant())
+
+    call_as_everyone(store_report)
+
+    task_enqueued.connect(note_tenant)
+    try:
+        run_schedules("acme/report", until=clock.now + timedelta(days=1))
+    finally:
+        task_enqueued.disconnect(note_tenant)
+
+    assert jobs.seen == ["acme"]
 
 
 def test_changes_by_name_reach_only_the_tenants_schedule():
