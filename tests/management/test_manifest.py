@@ -363,4 +363,4 @@ def test_the_example_has_a_manifest_that_is_up_to_date():
     )
 
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout == f"{FILE} is up to date: 14 jobs.\n"
+    assert done.stdout == f"{FILE} is up to date: 16 jobs.\n"
