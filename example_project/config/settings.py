@@ -23,6 +23,7 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "django.contrib.staticfiles",
     "django_backwave",
+    "harness",  # makes trouble for the shop, and comes first because it extends the shop's templates
     "shop",
 ]
 MIDDLEWARE = [

@@ -1,4 +1,4 @@
-"""The URLs of the project: the shop, the admin, and progress, metrics and health."""
+"""The URLs of the project: the shop, its fault harness, the admin, and progress, metrics and health."""
 
 from django.contrib import admin
 from django.urls import include, path
@@ -7,4 +7,5 @@ urlpatterns = [
     path("admin/", admin.site.urls),
     path("backwave/", include("django_backwave.urls")),
     path("", include("shop.urls")),
+    path("", include("harness.urls")),
 ]

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from shop.os_compat import open_locked
+from shop.file_lock import open_locked
 
 
 def read(file: int) -> list[dict[str, Any]]:

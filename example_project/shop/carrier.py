@@ -7,7 +7,7 @@ from typing import Any
 
 from django.conf import settings
 
-from shop import call_log, os_compat
+from shop import call_log, file_lock
 
 #: The carrier accepts an order for this item, and then hangs before it responds.
 HANGING_ITEM, HANG_SECONDS = "chair", 60.0
@@ -19,7 +19,7 @@ class Recalled(Exception):
 
 def ship(*, key: str, order: int, item: str) -> str:
     """Ship an order, once for each key, and return the number of the parcel."""
-    with os_compat.open_locked(settings.CARRIER_FILE) as file:
+    with file_lock.open_locked(settings.CARRIER_FILE) as file:
         before = call_log.read(file)
         if {"order": order, "recalled": True} in before:
             raise Recalled(f"order {order} has been recalled")
@@ -33,7 +33,7 @@ def ship(*, key: str, order: int, item: str) -> str:
 
 def recall(order: int) -> None:
     """Recall an order's parcel, if any, and reject later calls to ship it."""
-    with os_compat.open_locked(settings.CARRIER_FILE) as file:
+    with file_lock.open_locked(settings.CARRIER_FILE) as file:
         call_log.append(file, {"order": order, "recalled": True})
 
 

@@ -24,13 +24,10 @@ from django_backwave import (
     job,
     schedule,
 )
-from shop import carrier, crash_point, gateway, os_compat
+from shop import carrier, gateway
 from shop.models import Entry, Order, Stock
 
 logger = logging.getLogger(__name__)
-
-#: The worker of `manage.py shop` excludes this queue, to demonstrate a job that never starts.
-QUEUE_WITHOUT_WORKER = "abroad"
 
 
 @job(
@@ -222,33 +219,8 @@ def take_once(order_id: int) -> None:
     Both writes commit in one transaction with the job's success. A failed attempt leaves nothing behind, even
     if the worker crashes, so the handler doesn't have to be idempotent.
     """
-    _take_from_stock(order_id)
-
-
-@job(queue_name="stock", max_attempts=100, backoff=Backoff(base=1, cap=1))
-def take_twice(order_id: int) -> None:
-    """Do the same without ``atomic``, to show what at-least-once allows.
-
-    A worker that dies after the writes and before the record of its success leaves them there, and
-    the next attempt writes them again.
-    """
-    _take_from_stock(order_id)
-
-
-def _take_from_stock(order_id: int) -> None:
     order = Order.objects.get(pk=order_id)
     _book_stock(order, order.quantity)
-    crash_point.pause()
-
-
-@job(queue_name="labels", max_attempts=3, backoff=Backoff(base=1, jitter=0), lease=1)
-def print_label(order_id: int) -> None:
-    """Kill the process that runs it, as a bug in a driver written in C would.
-
-    No handler can report that. The lease lapses, which counts as a failure; after ``max_attempts``
-    of them the job is dead-lettered and kills no more workers.
-    """
-    os.kill(os.getpid(), os_compat.KILL_SIGNAL)
 
 
 @job(queue_name="prices")

@@ -13,13 +13,8 @@ urlpatterns = [
     path("", views.order_list, name="orders"),
     path("orders/", views.place_order, name="place_order"),
     path("orders/large/", views.place_large_order, name="place_large_order"),
-    path("trouble/decline/", views.simulate_declined_card, name="decline"),
-    path("trouble/misroute/", views.simulate_unserved_queue, name="misroute"),
-    path("trouble/rush/", views.simulate_hanging_gateway, name="rush"),
-    path("trouble/jam/", views.simulate_hanging_invoice, name="jam"),
     path("orders/newest/", views.newest_orders, name="newest_orders"),
     path("orders/<int:order_id>/", views.track_order, name="track"),
-    path("orders/<int:order_id>/transfer/", views.simulate_duplicate_transfer, name="transfer"),
     path("orders/<int:order_id>/approve/", views.approve_or_withdraw, {"event": "approved"}, name="approve"),
     path(
         "orders/<int:order_id>/withdraw/", views.approve_or_withdraw, {"event": "withdrawn"}, name="withdraw"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 from django import forms
@@ -20,15 +20,7 @@ from django.views.decorators.http import require_POST, require_safe
 from django_backwave import send_event
 from django_backwave.amqp import publish
 from django_backwave.models import Job
-from shop import gateway
-from shop.jobs import (
-    QUEUE_WITHOUT_WORKER,
-    fulfil_large_order,
-    pack_parcel,
-    send_receipt,
-    tell_customer,
-    write_invoice,
-)
+from shop.jobs import fulfil_large_order, pack_parcel, send_receipt, tell_customer
 from shop.models import Order
 from shop.order_display import JobDisplay, OrderCard, StepDisplay
 
@@ -36,9 +28,6 @@ PRICES = {"book": 1250, "lamp": 3900, "chair": 8900}  # in cents
 
 #: How many orders the page lists.
 ORDERS_SHOWN = 20
-
-#: More orders than the gateway's concurrency limit allows at once.
-RUSH_ORDER_COUNT = 8
 
 
 class OutOfStock(Exception):
@@ -110,7 +99,7 @@ def place_order(request: HttpRequest) -> HttpResponse:
     except OutOfStock as error:
         return _render_orders_page(request, form, failure=_rollback_context(order, error), status=409)
     messages.success(request, f"Order {order.pk} was placed.")
-    return _redirect_to_order(order)
+    return redirect_to_order(order)
 
 
 @require_POST
@@ -126,7 +115,7 @@ def place_large_order(request: HttpRequest) -> HttpResponse:
         order.process_job = fulfil_large_order.enqueue(order).id
         order.save(update_fields=["process_job"])
     messages.success(request, f"Order {order.pk} was placed. Approve or withdraw it within a minute.")
-    return _redirect_to_order(order)
+    return redirect_to_order(order)
 
 
 @require_POST
@@ -137,63 +126,7 @@ def approve_or_withdraw(request: HttpRequest, order_id: int, event: str) -> Http
         messages.success(request, f"Order {order.pk} is {event}.")
     else:
         messages.warning(request, f"Too late: order {order.pk} is not waiting for an answer.")
-    return _redirect_to_order(order)
-
-
-@require_POST
-def simulate_declined_card(request: HttpRequest) -> HttpResponse:
-    """Place an order whose payment is given up, so that its parcel is held until an operator decides."""
-    with transaction.atomic():
-        order = _create_sample_order()
-        paid = send_receipt.enqueue(order.pk, declined=True)
-        order.receipt_job, order.parcel_job = paid.id, pack_parcel.using(after=paid).enqueue(order.pk).id
-        order.save()
-    messages.warning(request, f"The card for order {order.pk} will be declined. See the admin's overview.")
-    return _redirect_to_order(order)
-
-
-@require_POST
-def simulate_unserved_queue(request: HttpRequest) -> HttpResponse:
-    """Place an order whose payment goes to a queue that no worker serves."""
-    with transaction.atomic():
-        order = _create_sample_order()
-        order.receipt_job = send_receipt.using(queue_name=QUEUE_WITHOUT_WORKER).enqueue(order.pk).id
-        order.save()
-    messages.warning(
-        request, f"No worker will take the payment of order {order.pk}. See the admin's overview."
-    )
-    return _redirect_to_order(order)
-
-
-@require_POST
-def simulate_hanging_gateway(request: HttpRequest) -> HttpResponse:
-    """Place many orders while the gateway hangs, so that some wait behind its limit."""
-    with transaction.atomic():
-        placed = [_create_sample_order() for _ in range(RUSH_ORDER_COUNT)]
-        gateway.hold_responses(*(order.pk for order in placed))
-        for order in placed:
-            order.receipt_job = send_receipt.enqueue(order.pk).id
-            order.save()
-    messages.warning(
-        request, f"The gateway hangs for {RUSH_ORDER_COUNT} orders. See the admin's overview in a minute."
-    )
-    return _redirect_to_order(placed[-1])
-
-
-@require_POST
-def simulate_hanging_invoice(request: HttpRequest) -> HttpResponse:
-    """Place an order whose invoice hangs, so that the worker has to kill the process that writes it."""
-    with transaction.atomic():
-        order = _create_sample_order()
-        order.receipt_job = send_receipt.enqueue(order.pk).id
-        order.save()
-        write_invoice.enqueue(order, timezone.localdate() + timedelta(days=14), hangs=True)
-    messages.warning(request, f"The invoice for order {order.pk} will hang once. See the admin's jobs.")
-    return _redirect_to_order(order)
-
-
-def _create_sample_order() -> Order:
-    return Order.objects.create(email="ada@example.com", item="book", amount=PRICES["book"])
+    return redirect_to_order(order)
 
 
 @require_POST
@@ -204,12 +137,12 @@ def start_packing(request: HttpRequest, order_id: int) -> HttpResponse:
         earlier = Job.objects.filter(pk=order.parcel_job).first()
         if earlier is not None and not earlier.job_state.is_terminal:
             messages.warning(request, f"Order {order.pk} is being packed already.")
-            return _redirect_to_order(order)
+            return redirect_to_order(order)
         payment = Job.objects.filter(pk=order.receipt_job).values_list("pk", flat=True)  # unless pruned
         order.parcel_job = pack_parcel.using(after=payment).enqueue(order.pk).id
         order.save(update_fields=["parcel_job"])
     messages.success(request, f"Order {order.pk} will be packed.")
-    return _redirect_to_order(order)
+    return redirect_to_order(order)
 
 
 @require_POST
@@ -222,24 +155,15 @@ def cancel_packing(request: HttpRequest, order_id: int) -> HttpResponse:
         done = "finished so long ago that its job has been pruned"
     hint = " The handler hears of it at its worker's next heartbeat." if done == "asked to stop" else ""
     messages.info(request, f"Packing order {order.pk}: {done}.{hint}")
-    return _redirect_to_order(order)
-
-
-@require_POST
-def simulate_duplicate_transfer(request: HttpRequest, order_id: int) -> HttpResponse:
-    """Simulate a bank that reports the same transfer twice."""
-    order = get_object_or_404(Order, pk=order_id)
-    for _ in range(2):
-        publish("", "shop.payments", {"transfer": f"T-{order.pk}", "order": order.pk, "cents": order.amount})
-    messages.success(request, f"The bank has reported the transfer for order {order.pk} twice.")
-    return _redirect_to_order(order)
+    return redirect_to_order(order)
 
 
 def _has_broker() -> bool:
     return "RABBITMQ" in settings.BACKWAVE
 
 
-def _redirect_to_order(order: Order) -> HttpResponse:
+def redirect_to_order(order: Order) -> HttpResponse:
+    """Redirect to an order's card in the list."""
     return redirect(f"{reverse('shop:orders')}#order-{order.pk}")
 
 

@@ -4,7 +4,9 @@ from datetime import timedelta
 
 from django.db import transaction
 from django.utils import timezone
-from shop import jobs, sample_data
+from harness import sample_data
+from harness.jobs import QUEUE_WITHOUT_WORKER, print_label
+from shop import jobs
 
 from django_backwave import operations, schedules
 from django_backwave.core.outcome import ErrorInfo, Failed
@@ -24,13 +26,13 @@ def give_up(name, error, count, queue="retired"):
 
 def add_rows_for_each_page():
     """Jobs that are dead, running and due, a schedule and a sequence. The worker leaves them alone."""
-    give_up("shop.themed", "Rare", 1, jobs.QUEUE_WITHOUT_WORKER)
-    give_up("shop.themed", "Common", 4, jobs.QUEUE_WITHOUT_WORKER)
-    running = claimed_job(name="shop.themed", queue=jobs.QUEUE_WITHOUT_WORKER, lease=3600, now=None)
+    give_up("shop.themed", "Rare", 1, QUEUE_WITHOUT_WORKER)
+    give_up("shop.themed", "Common", 4, QUEUE_WITHOUT_WORKER)
+    running = claimed_job(name="shop.themed", queue=QUEUE_WITHOUT_WORKER, lease=3600, now=None)
     progress = {"done": 1, "total": 100, "message": "", "at": timezone.now().isoformat()}
     Job.objects.filter(pk=running.job_id).update(started_at=timezone.now(), progress=progress)
-    ready_job(name="shop.themed", queue=jobs.QUEUE_WITHOUT_WORKER, now=timezone.now())
-    held = jobs.take_once.using(queue_name=jobs.QUEUE_WITHOUT_WORKER, after=running.job_id).enqueue(1)
+    ready_job(name="shop.themed", queue=QUEUE_WITHOUT_WORKER, now=timezone.now())
+    held = jobs.take_once.using(queue_name=QUEUE_WITHOUT_WORKER, after=running.job_id).enqueue(1)
     Job.objects.filter(pk=held.id).update(name="shop.themed")
     schedules.put("themed-report", jobs.take_once, "0 7 29 feb *", args=[1])
     Outgoing.objects.create(sequence="themed", message={}, created_at=timezone.now())
@@ -58,6 +60,6 @@ def add_busy_week():
             "web2:977:5e1f03aa", queues=["labels"], concurrency=4, now=now - timedelta(seconds=40)
         )
         claimed_job(
-            name=jobs.print_label.job_name, queue="labels", worker="web2:977:5e1f03aa", lease=600, now=None
+            name=print_label.job_name, queue="labels", worker="web2:977:5e1f03aa", lease=600, now=None
         )
     operations.pause(queue="reports")

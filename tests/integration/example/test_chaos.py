@@ -40,8 +40,8 @@ def test_ledger_is_exact_with_atomic_jobs_and_has_duplicates_without() -> None:
 
 CHECK = """
 import django; django.setup()
-from shop.chaos import ChaosResult
-from shop.demo.console import DemoFailed
+from harness.chaos import ChaosResult
+from harness.console import DemoFailed
 
 good = dict(orders=9, kills=5, hits=5, entries=9)
 for atomic, changes in (

@@ -63,9 +63,9 @@ from django_backwave import JobState
 from django_backwave.base.ids import new_id
 from django_backwave.models import Attempt, Job
 from shop import gateway
-from shop.demo.processes import isolated_environment
-from shop.demo.report import print_and_check_totals
-from shop.demo.console import DemoFailed
+from harness.processes import isolated_environment
+from harness.report import print_and_check_totals
+from harness.console import DemoFailed
 from shop.jobs import send_receipt
 from shop.models import Order
 

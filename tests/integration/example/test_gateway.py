@@ -77,15 +77,15 @@ def test_calls_is_empty_before_the_first_charge(gateway: Any) -> None:
 
 
 def test_a_held_order_is_charged_at_once_and_answered_late(gateway: Any) -> None:
-    gateway.hold_responses(1)
+    hanging_gateway = import_module("harness.hanging_gateway")
+    hanging_gateway.hold_responses(1)
     charged = threading.Event()
-    original = gateway._wait_while_held
 
-    def wait(order: int) -> None:
+    def wait(order: int, **_: object) -> None:
         charged.set()
-        original(order)
+        hanging_gateway.wait_while_held(order)
 
-    gateway._wait_while_held = wait
+    gateway.charged.connect(wait)
     try:
         with ThreadPoolExecutor(1) as thread:
             answer = thread.submit(charge_gateway, gateway)
@@ -93,7 +93,7 @@ def test_a_held_order_is_charged_at_once_and_answered_late(gateway: Any) -> None
             assert [call["charged"] for call in gateway.calls()] == [True]
             assert not answer.done()
             assert charge_gateway(gateway, attempt=2), "a repeat is answered at once"
-            gateway.hold_responses()
+            hanging_gateway.hold_responses()
             assert answer.result(WAIT_TIMEOUT)
     finally:
-        gateway._wait_while_held = original
+        gateway.charged.disconnect(wait)

@@ -80,7 +80,7 @@ def test_order_with_packing_runs_receipt_parcel_and_notification_in_order(client
     [(operations.requeue, JobState.SUCCEEDED), (partial(operations.discard, done=False), JobState.CANCELLED)],
 )
 def test_a_declined_card_holds_the_parcel_until_an_operator_decides(client, operate, end) -> None:
-    client.post(reverse("shop:decline"))
+    client.post(reverse("harness:decline"))
     run_jobs(raise_errors=False)
     order = Order.objects.get()
     paid, packed = (Job.objects.get(pk=each) for each in (order.receipt_job, order.parcel_job))
@@ -95,7 +95,7 @@ def test_a_declined_card_holds_the_parcel_until_an_operator_decides(client, oper
 
 
 def test_an_invoice_gets_its_order_and_its_date(client: Client) -> None:
-    client.post(reverse("shop:jam"))
+    client.post(reverse("harness:jam"))
     with mock.patch("shop.jobs.re") as hang:  # `run_jobs` would not kill it
         [run] = run_jobs(queue="reports")
 
@@ -267,8 +267,8 @@ def test_a_large_order_that_cannot_be_booked_is_only_refunded(client: Client, la
 
 
 def test_rush_places_more_orders_than_the_limit_and_holds_them_at_the_gateway(client: Client) -> None:
-    with mock.patch.object(views.gateway, "hold_responses") as hold:
-        client.post(reverse("shop:rush"))
+    with mock.patch("harness.hanging_gateway.hold_responses") as hold:
+        client.post(reverse("harness:rush"))
 
     hold.assert_called_once_with(*(job.payload["args"][0] for job in Job.objects.order_by("pk")))
     assert Job.objects.count() > 5

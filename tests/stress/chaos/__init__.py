@@ -3,7 +3,7 @@
     python -m tests.stress.chaos --database postgres --seconds 60 --seed 7
 
 This is the test: every kind of fault against all guarantees, by way of the package's internals.
-`example_project/shop/chaos.py` is a demonstration of atomic jobs alone. New faults and checks belong here.
+`example_project/harness/chaos.py` is a demonstration of atomic jobs alone. New faults and checks belong here.
 
 Six worker processes run jobs under two-second leases, while clients enqueue and roll back. A fault happens
 about once per second: a process is killed or frozen, an operator changes a job, PostgreSQL crashes or runs

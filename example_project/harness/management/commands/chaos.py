@@ -6,12 +6,13 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connection
+from shop.jobs import take_once
 
-from shop.chaos import REQUIRED_HITS, WORKER_COUNT, ChaosResult, ChaosRun
-from shop.demo.console import DemoFailed
-from shop.demo.processes import isolated_environment
-from shop.jobs import take_once, take_twice
-from shop.os_compat import HAS_SIGNALS
+from harness.chaos import REQUIRED_HITS, WORKER_COUNT, ChaosResult, ChaosRun
+from harness.console import DemoFailed
+from harness.jobs import take_twice
+from harness.os_compat import HAS_SIGNALS
+from harness.processes import isolated_environment
 
 COLUMNS = {
     "atomic": 8,

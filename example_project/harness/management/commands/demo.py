@@ -20,17 +20,19 @@ from django.db import connection
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
+from shop import gateway
+from shop.jobs import take_once
+from shop.models import Order, Stock
 
 from django_backwave import JobState
 from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.models import Job, Lease
 from django_backwave.models import Worker as WorkerRow
-from shop import crash_point, gateway, os_compat
-from shop.demo.console import DemoFailed, print_paragraph, print_scene_title
-from shop.demo.processes import WorkerProcess, Workers, isolated_environment
-from shop.demo.report import customer_email, print_and_check_totals, print_table
-from shop.jobs import print_label, take_once, take_twice
-from shop.models import Order, Stock
+from harness import crash_point, hanging_gateway, os_compat
+from harness.console import DemoFailed, print_paragraph, print_scene_title
+from harness.jobs import print_label, take_twice
+from harness.processes import WorkerProcess, Workers, isolated_environment
+from harness.report import customer_email, print_and_check_totals, print_table
 
 ORDER_COUNT = 20
 ITEMS = ("book", "lamp", "chair")
@@ -128,7 +130,7 @@ class Demo:
             f"order {ROLLED_BACK_ORDER} was rolled back, and its job with it."
         )
         # The gateway charges these orders immediately, but delays its response.
-        gateway.hold_responses(*(get_order(n).pk for n in INTERRUPTED_ORDERS))
+        hanging_gateway.hold_responses(*(get_order(n).pk for n in INTERRUPTED_ORDERS))
 
     def kill_worker(self) -> None:
         print_scene_title(2, "A worker is killed in the middle of a job (G2, G6)")
@@ -172,7 +174,7 @@ class Demo:
         print_scene_title(5, "The frozen worker wakes up and reports its success: too late (G4, G9)")
         job = receipt_job_id(FROZEN_ORDER)
         before = snapshot_job(job)
-        gateway.hold_responses()
+        hanging_gateway.hold_responses()
         frozen.thaw()
         print_paragraph(
             "SIGCONT. B gets the gateway's answer at last and reports `succeeded` for its attempt."

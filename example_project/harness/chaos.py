@@ -21,14 +21,14 @@ from pathlib import Path
 
 from django.db import OperationalError, connection, transaction
 from django.db.models import Sum
+from shop.models import Entry, Order, Stock
 
 from django_backwave import JobState, enqueue_many
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.models import Attempt, Job
-from shop import crash_point
-from shop.demo.console import DemoFailed
-from shop.demo.processes import WorkerProcess
-from shop.models import Entry, Order, Stock
+from harness import crash_point
+from harness.console import DemoFailed
+from harness.processes import WorkerProcess
 
 ITEMS = tuple(f"item {n}" for n in range(12))
 INITIAL_STOCK = 1_000_000

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 
-def pause() -> None:
+def pause(**_: object) -> None:
     """Create a marker file, pause, and remove the marker."""
     folder = os.environ.get("SHOP_MIDDLE")
     if not folder:

@@ -13,13 +13,14 @@ from datetime import timedelta
 
 from django.db import transaction
 from django.utils import timezone
+from shop import jobs
+from shop.models import Order, Stock
+from shop.views import PRICES
 
 from django_backwave import schedules
 from django_backwave.core.tally import TallyKey, minute_of
 from django_backwave.store import tally
-from shop import jobs
-from shop.models import Order, Stock
-from shop.views import PRICES
+from harness.jobs import QUEUE_WITHOUT_WORKER
 
 
 @transaction.atomic
@@ -38,7 +39,7 @@ def create_sample_data() -> None:
     jobs.find_bestseller.enqueue()
     jobs.import_prices.enqueue(today)
     jobs.tell_buyers.using(
-        queue_name=jobs.QUEUE_WITHOUT_WORKER, run_after=timezone.now() + timedelta(days=30)
+        queue_name=QUEUE_WITHOUT_WORKER, run_after=timezone.now() + timedelta(days=30)
     ).enqueue("islands")
     schedules.run_now(jobs.nightly.name)
     add_history(days=1)

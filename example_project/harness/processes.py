@@ -1,4 +1,4 @@
-"""The demo's worker processes, and its temporary database and folder."""
+"""The worker processes of the demo and the chaos run, and their temporary database and folder."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from urllib.parse import quote, urlsplit
 from django.conf import settings
 from django.db import DatabaseError, connection
 from django.test.utils import setup_test_environment, teardown_test_environment
+from shop.jobs import nightly
 
 from django_backwave import schedules
 from django_backwave.system import start_process, unsupported_python_reason
-from shop.demo.console import DemoFailed, wait_until
-from shop.jobs import nightly
-from shop.os_compat import HAS_SIGNALS
+from harness.console import DemoFailed, wait_until
+from harness.os_compat import HAS_SIGNALS
 
-MANAGE_PY = Path(__file__).resolve().parents[2] / "manage.py"
+MANAGE_PY = Path(__file__).resolve().parents[1] / "manage.py"
 
 #: The worker names itself host:pid:random.
 WORKER_NAME_PATTERN = re.compile(r"action=worker_started worker=(\S+)")

@@ -10,12 +10,13 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from uuid import UUID
 
+from shop import gateway
+from shop.models import Order
+
 from django_backwave import JobState
 from django_backwave.models import Attempt, Job
-from shop import gateway
-from shop.demo.console import DemoFailed
-from shop.demo.processes import Workers
-from shop.models import Order
+from harness.console import DemoFailed
+from harness.processes import Workers
 
 COLUMNS = (("order", 5), ("job", 12), ("state", 13), ("attempts", 14), ("gateway", 14), ("why", 31))
 

@@ -18,8 +18,8 @@ from django.db import connection
 from django_backwave.management.arguments import int_parser
 from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.system import unsupported_python_reason
-from shop import os_compat, sample_data
-from shop.jobs import QUEUE_WITHOUT_WORKER
+from harness import os_compat, sample_data
+from harness.jobs import QUEUE_WITHOUT_WORKER
 
 HOST = "127.0.0.1"
 

@@ -1,1 +1,0 @@
-"""Helpers for `manage.py demo`: worker processes, console output and the final report."""
