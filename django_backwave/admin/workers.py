@@ -79,13 +79,13 @@ class WorkerAdmin(ReadOnlyAdmin):
         return worker
 
     def annotate_rows(self, request: HttpRequest, rows: Sequence[Any]) -> None:
-        """Also set ``_backwave_lease_count`` on each worker, with one query for the whole page."""
+        """Also set ``backwave_lease_count`` on each worker, with one query for the whole page."""
         super().annotate_rows(request, rows)
         leases = Lease.objects.using(jobs_database()).filter(worker__in=[worker.name for worker in rows])
         counts = dict(leases.order_by().values_list("worker").annotate(count=Count("*")))
         for worker in rows:
             # The prefix keeps this from replacing a subclass's annotation.
-            worker._backwave_lease_count = counts.get(worker.name, 0)
+            worker.backwave_lease_count = counts.get(worker.name, 0)
 
     @admin.display(description=gettext_lazy("name"))
     def name_column(self, worker: Worker) -> SafeString:
@@ -128,7 +128,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("Slots in use"))
     def slots_in_use(self, worker: Any) -> SafeString:
         """How many of the worker's slots are busy, as on the overview."""
-        busy = worker.concurrency - worker.free_slots(worker._backwave_lease_count)
+        busy = worker.concurrency - worker.free_slots(worker.backwave_lease_count)
         return display.progress_bar(notes.Progress(busy, worker.concurrency, ""))
 
     @admin.display(description=gettext_lazy("started"))

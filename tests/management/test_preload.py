@@ -33,9 +33,9 @@ settings.configure(
     BACKWAVE=json.loads(sys.argv[2]),
 )
 django.setup()
-command = importlib.import_module(f"django_backwave.management.commands.{sys.argv[1]}")
-command.discover()
-command.preload_package()
+importlib.import_module(f"django_backwave.management.commands.{sys.argv[1]}")
+sys.modules["django_backwave.client.discovery"].discover()
+sys.modules["django_backwave.management.preload"].preload_package()
 print(*sys.modules)
 """
 

@@ -8,7 +8,7 @@ from django_backwave import schedules
 from django_backwave.models import Schedule
 from tests.features.schedules.handlers import tick
 from tests.features.schedules.support import DAY, start_scheduler
-from tests.performance.store.test_sequence_rows_read import counting
+from tests.performance.store.support import counting_rows_read
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.only_on("sqlite")]
 
@@ -24,7 +24,7 @@ def test_poll_does_not_scan_ended_schedules_whose_job_is_gone():
     )
     poller = start_scheduler()
 
-    with counting() as counts:
+    with counting_rows_read() as counts:
         poller.poll()
 
     assert sum(counts) < ENDED_SCHEDULES

@@ -1,7 +1,5 @@
 """The rows that a job's way through its sequence reads don't grow with the backlog."""
 
-from contextlib import contextmanager
-
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
@@ -12,32 +10,11 @@ from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store import sequences
 from django_backwave.store.sequences.sweep import SequenceSweeper
+from tests.performance.store.support import counting_rows_read
 from tests.store.sequences.bulk_rows import fill_sequences
 from tests.store.sequences.support import job_states, plain
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.extra, pytest.mark.fresh_database]
-
-READ = {
-    "postgresql": "SELECT relname, seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables",
-    "mysql": "SHOW SESSION STATUS LIKE 'Handler_read%'",
-}
-
-
-@contextmanager
-def counting():
-    """Count the rows that are read, and on SQLite tens of instructions."""
-    counts = []
-    if connection.vendor == "sqlite":
-        connection.connection.set_progress_handler(lambda: counts.append(1), 10)
-        yield counts
-        connection.connection.set_progress_handler(None, 0)
-        return
-    with connection.cursor() as cursor:
-        cursor.execute(READ[connection.vendor])
-        counts += (-int(row[1] or 0) for row in cursor.fetchall())
-        yield counts
-        cursor.execute(READ[connection.vendor])
-        counts += (int(row[1] or 0) for row in cursor.fetchall())
 
 
 @pytest.mark.parametrize("analyzed", [False, pytest.param(True, marks=pytest.mark.only_on("postgres"))])
@@ -50,7 +27,7 @@ def test_enqueue_and_advance_read_few_rows_despite_a_large_backlog(backlog, anal
     Job.objects.filter(pk=head.id).update(state=SUCCEEDED)
     for model in (Job, JobSequence, SequenceEntry) if analyzed else ():
         connection.cursor().execute(f"ANALYZE {model._meta.db_table}")
-    with counting() as counts:
+    with counting_rows_read() as counts:
         plain.enqueue("a")
         sequences.advance_sequences(["c:a"], using="default")
     assert job_states(second) == ["ready"]
@@ -70,7 +47,7 @@ def test_one_bounded_sweep_frees_the_newest_job_among_many_sequences(size, recor
     Job.objects.filter(pk=head.id).update(state=SUCCEEDED)
     sweeper = SequenceSweeper(thorough=False)
 
-    with counting() as first_sweep:
+    with counting_rows_read() as first_sweep:
         sweeper.sweep(using="default")
     assert job_states(second) == ["ready"]
     sweeper.sweep(using="default")
@@ -86,9 +63,9 @@ def test_entries_of_many_cancelled_jobs_are_read_in_bounded_batches(record_prope
     fill_sequences(["c:a"] * 100_000, state=CANCELLED)
     analyze_tables()
 
-    with counting() as enqueue:
+    with counting_rows_read() as enqueue:
         plain.enqueue("a")
-    with counting() as cleanup:
+    with counting_rows_read() as cleanup:
         SequenceSweeper(thorough=False).sweep(using="default")
 
     record_property("rows", (sum(enqueue), sum(cleanup)))
@@ -101,7 +78,7 @@ def test_monitoring_reads_a_bounded_sample_of_a_long_sequence(record_property):
     fill_sequences(["c:a"] * 50_000, state=WAITING)
     analyze_tables()
 
-    with counting() as counts:
+    with counting_rows_read() as counts:
         assert Metrics("default").sequence_waits
 
     record_property("rows", sum(counts))
