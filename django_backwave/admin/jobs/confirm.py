@@ -37,6 +37,11 @@ def needs_confirmation(operation: Operation, job: Job) -> bool:
     return operation is RUN_AGAIN and job.key is not None and job.state in TERMINAL
 
 
+def would_skip_parts(job: Job) -> bool:
+    """Whether "Run now" would end this job's wait for its parts."""
+    return needs_confirmation(RUN_NOW, job) and bool(first_part_latch_ids([job.pk], using=jobs_database()))
+
+
 def confirmation_page(
     request: HttpRequest,
     model_admin: BaseJobAdmin,

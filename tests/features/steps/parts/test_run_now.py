@@ -44,3 +44,11 @@ def test_button_from_before_the_wait_asks_for_confirmation(admin_client):
 
     assert "Run this job without its parts?" in response.text
     assert Job.objects.get(pk=result.id).state == JobState.WAITING
+
+
+def test_outdated_button_still_frees_a_child_without_parts(admin_client):
+    child = square.using(after=square.enqueue(1)).enqueue(2)
+
+    admin_client.post(reverse("admin:django_backwave_job_run_now", args=[child.id]), {"unconfirmed": "1"})
+
+    assert Job.objects.get(pk=child.id).state == JobState.READY
