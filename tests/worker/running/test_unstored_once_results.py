@@ -87,6 +87,34 @@ def test_attempt_that_would_be_retried_is_dead_lettered(handler, options):
     assert not Mark.objects.filter(done_at__isnull=False).exists()
 
 
+def send_at_most_once(context):
+    try:
+        with context.once("send") as once:
+            if once.first:
+                sent.append(context.attempt)
+                once.result = NAN
+    except Exception as error:
+        raise Retry(1) from error
+
+
+def look_up_a_begun_effect(context):
+    try:
+        with context.once("send") as once:
+            if once.first:
+                sent.append(context.attempt)
+                once.result = NAN
+            elif not once.done:
+                once.result = "a receipt"
+    except Exception as error:
+        raise Retry(1) from error
+
+
+@pytest.mark.parametrize("handler", [send_at_most_once, look_up_a_begun_effect])
+def test_job_is_retried_if_its_block_tells_a_begun_effect_from_a_new_one(handler):
+    assert run_to_the_end(handler).state is JobState.SUCCEEDED
+    assert sent == [1]
+
+
 def time_out(context):
     send_ignoring_the_error(context)
     current_virtual_clock().advance(timedelta(seconds=11))
