@@ -6,6 +6,7 @@ from django.contrib.auth.models import Group
 
 import django_backwave
 from django_backwave import GiveUp, job
+from django_backwave.base import tenants
 
 
 @job(takes_context=True)
@@ -103,3 +104,19 @@ def log_in(label, token):
 @job(queue_name="pages")
 def scrape(label):
     return "NUL \0 and half an emoji \ud83c"
+
+
+@job(queue_name="pages", takes_context=True, steps=["parts"])
+def gather(context, label):
+    def enqueue_parts():
+        return [
+            step.using(queue_name="held").enqueue("unfinished part"),
+            step.using(queue_name="pages").enqueue("finished part"),
+        ]
+
+    return [part.output for part in context.wait_for("parts", enqueue_parts)]
+
+
+@job(queue_name="tenants")
+def report_tenant(label):
+    return tenants.current()

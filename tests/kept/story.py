@@ -6,7 +6,7 @@ first argument is a label, by which tests find it.
 
 from base64 import urlsafe_b64encode
 from contextlib import suppress
-from datetime import timedelta
+from datetime import date, datetime, timedelta
 from unittest import mock
 
 from django.conf import settings
@@ -16,6 +16,7 @@ from django.test import override_settings
 
 import django_backwave
 from django_backwave import operations, testing
+from django_backwave.base import tenants
 from django_backwave.store.running import heartbeat
 from django_backwave.testing import inline_worker, run_jobs
 from tests.kept import handlers
@@ -48,6 +49,8 @@ def write_rows(clock):
         _enqueue_a_secret(clock)
         _delete_a_job_with_a_key()
         _store_an_escaped_output()
+        _wait_for_parts()
+        _store_a_tenants_job_and_schedule(clock)
         _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]})
         _a_deletion_and_a_replacement()
 
@@ -76,6 +79,13 @@ def use_encryption_key():
     """Return a context manager in which the story's secret can be encrypted and decrypted."""
     others = getattr(settings, "BACKWAVE", {})
     return override_settings(BACKWAVE={**others, "ENCRYPTION_KEYS": [ENCRYPTION_KEY]})
+
+
+def use_tenants():
+    """Return a context manager in which the story's tenant can be activated."""
+    others = getattr(settings, "BACKWAVE", {})
+    path = "tests.integration.tenants.classes.InContextVariable"
+    return override_settings(BACKWAVE={**others, "TENANTS": path})
 
 
 def _jobs(clock):
@@ -168,6 +178,28 @@ def _delete_a_job_with_a_key():
 def _store_an_escaped_output():
     handlers.scrape.enqueue("escaped output")
     run_jobs(queue="pages")
+
+
+def _wait_for_parts():
+    handlers.gather.enqueue("waits for parts")
+    run_jobs(queue="pages")
+
+
+def _store_a_tenants_job_and_schedule(clock):
+    from django_backwave import schedules
+
+    with use_tenants(), tenants.activated("acme"):
+        later = handlers.report_tenant.using(run_after=clock.now + HOUR / 2, key="receipt:7")
+        later.enqueue("tenant's job")
+        schedules.put(
+            "kept-delivery",
+            handlers.report_tenant,
+            timedelta(weeks=2),
+            tz="Europe/Berlin",
+            start=datetime.fromisoformat("2026-03-16 09:00"),
+            end=date(2026, 3, 30),
+            args=["delivery"],
+        )
 
 
 def _schedules(clock):

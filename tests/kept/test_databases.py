@@ -2,12 +2,13 @@
 
 from collections import Counter
 from contextlib import nullcontext
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from django.db import transaction
 
 from django_backwave import JobState, first_time, operations, send_event, why
+from django_backwave.base import tenants
 from django_backwave.core.actions import RequeueResult
 from django_backwave.models import Job, Mark, Outgoing
 from django_backwave.models.readable import has_valid_types
@@ -15,7 +16,18 @@ from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.kept import rows, story
-from tests.kept.handlers import bill, invoice, log_in, process, quote, reset, scrape, step
+from tests.kept.handlers import (
+    bill,
+    gather,
+    invoice,
+    log_in,
+    process,
+    quote,
+    report_tenant,
+    reset,
+    scrape,
+    step,
+)
 from tests.kept.upgrades import DUMP_TIMES, load_and_migrate, stored_rows
 from tests.store.migrate.releases import RELEASES
 
@@ -26,7 +38,11 @@ EXTRA_ON = {
     "0.5.0": ("mysql",),
     "0.6.0": ("mysql",),
     "0.7.0": ("mysql",),
+    "1.0.0": ("mysql",),
 }
+
+#: These have no tenants, parts or bounded schedules.
+RELEASES_BEFORE_1_1 = [release for release in RELEASES if release.startswith(("0.", "1.0."))]
 
 #: The jobs that do not succeed in the end, by label.
 OTHER_ENDS = {
@@ -63,8 +79,9 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
     has_loops_and_secrets = release not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
     # Projects that upgrade from an older release have no key, and must not need one.
     encryption_settings = story.use_encryption_key() if has_loops_and_secrets else nullcontext()
+    use_tenants = nullcontext if release in RELEASES_BEFORE_1_1 else story.use_tenants
 
-    with virtual_clock(DUMP_TIMES[release]) as clock, encryption_settings:
+    with virtual_clock(DUMP_TIMES[release]) as clock, encryption_settings, use_tenants():
         read_whole(release)
         # The keys are remembered.
         again = step.using(key="receipt:7").enqueue("twice")
@@ -111,6 +128,8 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
             assert "deleted" not in jobs
             assert not step.using(queue_name="accounts", key="welcome:anna").enqueue("twice").created
         assert_escaped_output_is_decoded(release)
+        assert_job_gets_its_parts_in_order(release)
+        assert_tenant_keeps_its_key_and_bounded_schedule(release)
 
 
 def read_whole(release):
@@ -209,3 +228,25 @@ def assert_loop_continues_at_its_failed_row():
     outputs = [run.result.output for run in run_jobs(queue="loops")]
 
     assert outputs == [4, "greeting for team 3", "greeting for team 4"]
+
+
+def assert_job_gets_its_parts_in_order(release):
+    if release in RELEASES_BEFORE_1_1:
+        return
+    gathered = gather.get_result(str(jobs_by_label()["waits for parts"].pk))
+
+    assert gathered.output == ["unfinished part", "finished part"]
+
+
+def assert_tenant_keeps_its_key_and_bounded_schedule(release):
+    if release in RELEASES_BEFORE_1_1:
+        return
+    with tenants.activated("acme"):
+        again = report_tenant.using(key="receipt:7").enqueue("twice")
+        deliveries = run_schedules("kept-delivery", until=timedelta(weeks=10), run=True)
+
+    assert (again.created, again.key, again.output) == (False, "acme/receipt:7", "acme")
+    assert [(delivery.enqueued_at, delivery.output) for delivery in deliveries] == [
+        (datetime(2026, 3, 16, 8, tzinfo=UTC), "acme"),
+        (datetime(2026, 3, 30, 7, tzinfo=UTC), "acme"),  # summer time has begun
+    ]

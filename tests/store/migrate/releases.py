@@ -12,4 +12,5 @@ RELEASES = {
     "0.6.0": "0032_sequences",
     "0.7.0": "0032_sequences",
     "1.0.0": "0032_sequences",
+    "1.1.0": "0032_sequences",
 }
