@@ -14,7 +14,8 @@ RATIO_NOTES = {
     "celery": f"The last column compares our rate with that of the row.\n{PER_ROUND}",
     "flat": "The last column divides each rate by that of the first row.",
     "forks": f"*Of its time* compares CPU time.\n{PER_ROUND}",
+    "shards": "The first table's ratios are medians of the rounds' ratios, and not quotients of its values.",
 } | dict.fromkeys(
-    ("enqueue", "work", "features", "runners", "steps", "loops", "sequences", "arrival", "mariadb", "shards"),
+    ("enqueue", "work", "features", "runners", "steps", "loops", "sequences", "arrival", "mariadb"),
     PER_ROUND,
 )
