@@ -243,7 +243,8 @@ class StepDispatcher(SharedStepState):
 
     def parent_latches(self) -> Q:
         """Return the condition that a latch leads to a parent from ``after``, and not to a part."""
-        first_ids = [ids[0] for step in self.marks.known.values() if (ids := step.latch_ids)]
+        steps = list(self.marks.known.values())  # another thread may record a step meanwhile
+        first_ids = [ids[0] for step in steps if (ids := step.latch_ids)]
         return Q(pk__lt=min(first_ids)) if first_ids else Q()
 
     def _reject_function(self, method: str, name: Any, function: Any, *, example: str) -> NoReturn:

@@ -1,6 +1,7 @@
 """What a handler gets from `wait_for()`, and which uses are refused."""
 
 import asyncio
+from copy import deepcopy
 from functools import partial, wraps
 from unittest.mock import Mock
 from uuid import UUID
@@ -12,6 +13,7 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave import GiveUp, JobState, StepFailed, enqueue_many, job
 from django_backwave.checks.waits_in_sequences import check_waits_in_sequences
 from django_backwave.client import registry
+from django_backwave.core.steps import StepRecord
 from django_backwave.models import Job, Latch
 from django_backwave.testing import run_jobs
 from tests.features.steps.parts.support import square, start_waiting
@@ -90,6 +92,33 @@ def test_parents_and_the_parts_of_each_step_stay_apart(workflow):
     assert not any(isinstance(run.error, AssertionError) for run in runs)
     assert workflow.end == ("succeeded", [[4], [9, 4], [16]])
     assert {each.output for each in workflow.result.parents()} == {4, 9, 16}
+
+
+def test_parents_and_parts_can_be_deep_copied(plain_workflow):
+    def code(context):
+        groups = deepcopy([context.parents(), context.wait_for("ship", square.enqueue, 3)])
+        return [[each.output for each in group] for group in groups]
+
+    plain_workflow.start(code, after=square.enqueue(2))
+
+    assert plain_workflow.end == ("succeeded", [[4], [9]])
+
+
+def test_parents_can_be_read_while_another_thread_records_a_step(plain_workflow, monkeypatch):
+    def code(context):
+        def record_a_step_meanwhile(step):
+            patch.undo()
+            context.step("mail", int)
+            return step.latch_ids
+
+        context.step("ship", int)
+        with monkeypatch.context() as patch:
+            patch.setattr(StepRecord, "latch_ids", property(record_a_step_meanwhile))
+            return len(context.parents())
+
+    plain_workflow.start(code, after=square.enqueue(2))
+
+    assert plain_workflow.end == ("succeeded", 1)
 
 
 @job(takes_context=True, steps=["halves"])
