@@ -16,10 +16,14 @@ _ADDRESS_KEYS = ("HOST", "PORT", "NAME")
 
 
 def read_from_settings(alias: str) -> dict[str, Any]:
-    """Return the login that the project's settings have for an alias now, with the alias and its address."""
+    """Return the login that the project's settings have for an alias now, with the alias and its address.
+
+    A connection keeps the ``first_user`` of its first reading.
+    """
     settings = connections.settings.get(alias, {})
     login = {key: settings[key] for key in _LOGIN_KEYS if key in settings}
-    return login | {"alias": alias, "address": [settings.get(key) for key in _ADDRESS_KEYS]}
+    address = [settings.get(key) for key in _ADDRESS_KEYS]
+    return login | {"alias": alias, "address": address, "first_user": login.get("USER")}
 
 
 def refresh_at_each_connect(connection: Any) -> None:
@@ -29,19 +33,48 @@ def refresh_at_each_connect(connection: Any) -> None:
 
 
 def _connect_with_current_login(connection: Any) -> None:
-    if CONFIGURED_LOGIN_KEY in connection.settings_dict:
-        _copy_changed_login(connection.settings_dict)
-    type(connection).connect(connection)
-
-
-def _copy_changed_login(own: dict[str, Any]) -> None:
+    own = connection.settings_dict
+    connect = partial(type(connection).connect, connection)
+    if CONFIGURED_LOGIN_KEY not in own:
+        connect()
+        return
     before = own[CONFIGURED_LOGIN_KEY]
-    now = read_from_settings(before["alias"])
+    now = read_from_settings(before["alias"]) | {"first_user": before["first_user"]}
     if now["address"] != before["address"]:
-        return  # the login is for another database, to which this connection doesn't follow
-    own[CONFIGURED_LOGIN_KEY] = now
-    for key in _LOGIN_KEYS:
-        # Test the identity first, so that a lazy value isn't evaluated. If the connection's value is not the
-        # one from the settings, the engine has supplied it, for example as a token.
-        if key in now and now[key] is not before.get(key) and own.get(key) == before.get(key):
-            own[key] = now[key]
+        connect()  # the login is for another database, to which this connection doesn't follow
+    elif now.get("USER") in (before.get("USER"), before["first_user"]):
+        own.update(_changes_for_login(own, now))
+        connect()
+    else:
+        _connect_as_either_user(connection, _changes_for_login(own, now))
+
+
+def _connect_as_either_user(connection: Any, changes: dict[str, Any]) -> None:
+    """Switch to another user only if the present one can't log in, and the other one can.
+
+    A handler may have put a user with fewer privileges into the shared settings for a while.
+    """
+    try:
+        type(connection).connect(connection)
+    except connection.Database.Error:
+        if connection.connection is not None:
+            raise  # the login has worked
+        former = {key: connection.settings_dict.get(key) for key in changes}
+        connection.settings_dict.update(changes)
+        try:
+            type(connection).connect(connection)
+        except BaseException:
+            connection.settings_dict.update(former)
+            raise
+
+
+def _changes_for_login(own: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
+    """Return what must change in a worker connection's settings so that it has the login ``now``."""
+    before = own[CONFIGURED_LOGIN_KEY]
+    # Test the identity first, so that a lazy value isn't evaluated. If the connection's value is not the
+    # one from the settings, the engine has supplied it, for example as a token.
+    return {CONFIGURED_LOGIN_KEY: now} | {
+        key: now[key]
+        for key in _LOGIN_KEYS
+        if key in now and now[key] is not before.get(key) and own.get(key) == before.get(key)
+    }

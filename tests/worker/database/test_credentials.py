@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
-from django.db import connections
+from django.db import OperationalError, connections
 
 from django_backwave.core.states import JobState
 from django_backwave.worker.database.connections import drop_connection
@@ -21,12 +21,19 @@ in_process = pytest.mark.only_on("sqlite")
 
 
 @pytest.fixture
-def logins(monkeypatch):
+def refused_users():
+    return set()
+
+
+@pytest.fixture
+def logins(monkeypatch, refused_users):
     """The user and the password with which each connection is opened."""
     engine, used = type(connections["default"]), []
     get_connection_params = engine.get_connection_params
 
     def record_login(connection):
+        if connection.settings_dict["USER"] in refused_users:
+            raise connection.Database.OperationalError("the login is refused")
         used.append((connection.settings_dict["USER"], connection.settings_dict["PASSWORD"]))
         return get_connection_params(connection)
 
@@ -59,12 +66,13 @@ def connect_once(alias="default"):
 
 
 @in_process
-def test_each_connect_uses_the_current_login(logins, rotate):
+def test_each_connect_uses_the_current_login(logins, rotate, refused_users):
     def connect_after_each_rotation():
         connect_once()
         rotate("blue", "second")
         connect_once()
         rotate("green", "third")
+        refused_users.add("blue")
         connect_once()
 
     in_worker_thread(connect_after_each_rotation)
@@ -97,11 +105,12 @@ def test_a_connection_that_replaces_an_unclosable_one_follows_the_settings(login
 
 
 @in_process
-def test_a_token_that_the_engine_has_stored_is_kept(logins, rotate):
+def test_a_token_that_the_engine_has_stored_is_kept(logins, rotate, refused_users):
     def connect_with_token():
         connections["default"].settings_dict["PASSWORD"] = "token"
         connect_once()
         rotate("green", "the older token of another thread")
+        refused_users.add("blue")
         connect_once()
 
     in_worker_thread(connect_with_token)
@@ -120,6 +129,37 @@ def test_the_login_for_another_server_is_not_used(logins, rotate, settings):
     in_worker_thread(connect_during_and_after_a_switch)
 
     assert logins == [("blue", "first"), ("blue", "second")]
+
+
+@in_process
+def test_a_handlers_temporary_user_is_not_used_even_after_an_outage(logins, rotate, refused_users):
+    def connect_while_a_handler_is_the_reader():
+        rotate("reader", "theirs")
+        connect_once()
+        refused_users.update(["blue", "reader"])
+        with pytest.raises(OperationalError):
+            connect_once()
+        refused_users.clear()
+        connect_once()
+
+    in_worker_thread(connect_while_a_handler_is_the_reader)
+
+    assert logins == [("blue", "first"), ("blue", "first")]
+
+
+@in_process
+def test_the_first_user_is_used_again_once_the_settings_have_it(logins, rotate, refused_users):
+    def connect_during_and_after_a_refusal():
+        rotate("reader", "theirs")
+        refused_users.add("blue")
+        connect_once()
+        refused_users.clear()
+        rotate("blue", "first")
+        connect_once()
+
+    in_worker_thread(connect_during_and_after_a_refusal)
+
+    assert logins == [("reader", "theirs"), ("blue", "first")]
 
 
 JOBS = """
