@@ -4,7 +4,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 
-def walk_error_chain(error: BaseException, *, until: BaseException | None = None) -> Iterator[BaseException]:
+def walk_error_chain(
+    error: BaseException, *, until: BaseException | None = None, with_contexts: bool = True
+) -> Iterator[BaseException]:
     """Yield an exception, its causes, its contexts and its group members, each once.
 
     ``until`` is left out, and so are the exceptions that are only reached through it.
@@ -15,7 +17,7 @@ def walk_error_chain(error: BaseException, *, until: BaseException | None = None
         if (each := left.pop()) is None or id(each) in seen:
             continue
         seen.add(id(each))
-        left += [each.__cause__, each.__context__]
+        left += [each.__cause__, each.__context__ if with_contexts else None]
         left += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         yield each
 

@@ -7,7 +7,7 @@ from functools import wraps
 import pytest
 from django.db import transaction
 
-from django_backwave import JobState, Retry, job
+from django_backwave import GiveUp, JobState, Retry, Snooze, job
 from django_backwave.client import registry
 from django_backwave.exceptions import InvalidArguments
 from django_backwave.models import Job
@@ -237,3 +237,36 @@ def test_wrong_keyword_in_the_projects_own_call_is_a_failure(function):
     row = Job.objects.get()
     assert row.state == JobState.DEAD_LETTERED
     assert "unexpected keyword argument" in row.cause
+
+
+def giving_up_after_a_call_without_the_keyword(function):
+    @wraps(function)
+    def wrapper(*args, tenant=None, **kwargs):
+        try:
+            return function(*args, tenant=tenant, **kwargs)
+        except TypeError:
+            function(*args, **kwargs)
+            raise GiveUp("nothing was shipped") from None
+
+    return wrapper
+
+
+def snoozing_at_a_type_error(function):
+    @wraps(function)
+    def wrapper(*args, tenant=None, **kwargs):
+        try:
+            return function(*args, tenant=tenant, **kwargs)
+        except TypeError as error:
+            raise Snooze(3600) from error
+
+    return wrapper
+
+
+@pytest.mark.parametrize(
+    ("decorator", "outcome"),
+    [(giving_up_after_a_call_without_the_keyword, "failed"), (snoozing_at_a_type_error, "snoozed")],
+)
+def test_decorator_that_handles_the_rejection_keeps_its_outcome(decorator, outcome):
+    job(decorator(ship)).enqueue(7, tenant="acme")
+
+    assert [run.outcome for run in run_jobs(raise_errors=False)] == [outcome]

@@ -13,6 +13,7 @@ from django_backwave.client import registry
 from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.error_chains import walk_error_chain
+from django_backwave.exceptions import Snooze
 from django_backwave.store.database.errors import safe_message
 
 #: Python's message begins with the function's name. That of ``Signature.bind()`` has no name.
@@ -28,10 +29,14 @@ def raise_if_keyword_rejected(error: BaseException, task: BackWaveTask, payload:
     handler = inspect.unwrap(task.func)
     if not (isinstance(error, Exception) and handler is not task.func and inspect.isfunction(handler)):
         return
-    errors = list(walk_error_chain(error))  # a decorator may have raised its own error for the TypeError
-    if any(frame.f_code is handler.__code__ for each in errors for frame, _ in walk_tb(each.__traceback__)):
+    if isinstance(error, Snooze):
+        return  # the decorator has already put the job back, for as long as it wants
+    frames = (frame for each in walk_error_chain(error) for frame, _ in walk_tb(each.__traceback__))
+    if any(frame.f_code is handler.__code__ for frame in frames):
         return  # the handler's body has begun
-    for each in errors:
+    # A decorator may raise its own error from the TypeError. If that is only the error's context, the
+    # decorator may have called the handler again without the keyword, and failed for another reason.
+    for each in walk_error_chain(error, with_contexts=False):
         found = _REJECTION.match(safe_message(each)) if type(each) is TypeError else None
         if (
             found is not None
