@@ -3,8 +3,9 @@
 import logging
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 
 from django.db import Error, connections
 
@@ -13,13 +14,16 @@ from django_backwave.core.error_chains import walk_error_chain
 from django_backwave.store.database.open_transactions import handler_has_transaction
 from django_backwave.worker.logger_guard import GUARDED_PREFIXES
 
+type CallHandlers = Callable[[logging.Logger, logging.LogRecord], None]
+
 #: Has an item for each worker's command that runs in this process. Tests may run several in threads.
 _running_workers: list[None] = []
 
 
 @contextmanager
-def tolerating_all() -> Iterator[None]:
-    """Tolerate any ``Exception`` of a log handler, in all threads."""
+def surviving_log_handler_errors() -> Iterator[None]:
+    """Only print the errors that log handlers raise at the worker's own lines. For the worker's command."""
+    _patch_for_startup()
     _running_workers.append(None)
     try:
         yield
@@ -27,7 +31,31 @@ def tolerating_all() -> Iterator[None]:
         _running_workers.pop()
 
 
-def is_tolerated(error: Exception, record: logging.LogRecord, being_handled: BaseException | None) -> bool:
+@cache
+def _patch_for_startup() -> None:
+    """Cover the time until ``capture.py`` adds its wrapper.
+
+    That one comes after the project's imports, so that the project's own wrappers see each record's job.
+    """
+    logging.Logger.callHandlers = with_tolerance(logging.Logger.callHandlers)  # type: ignore[assignment,method-assign]
+
+
+def with_tolerance(original: CallHandlers) -> CallHandlers:
+    """Wrap ``Logger.callHandlers``, so that it prints the errors that are tolerated and raises the others."""
+
+    def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
+        being_handled = sys.exception()
+        try:
+            original(self, record)
+        except Exception as error:
+            if not _is_tolerated(error, record, being_handled):
+                raise
+            _print_error(error, record)
+
+    return call_handlers
+
+
+def _is_tolerated(error: Exception, record: logging.LogRecord, being_handled: BaseException | None) -> bool:
     """Whether a log handler's error is only printed. That never applies to the project's own log calls.
 
     ``being_handled`` is the exception in whose ``except`` block the record was logged, if any.
@@ -42,7 +70,7 @@ def is_tolerated(error: Exception, record: logging.LogRecord, being_handled: Bas
     return not (has_query_failed and _has_open_transaction())
 
 
-def print_error(error: Exception, record: logging.LogRecord) -> None:
+def _print_error(error: Exception, record: logging.LogRecord) -> None:
     """Print a log handler's error and the record's message to standard error. Never raises."""
     if logging.raiseExceptions:
         # Standard error may be closed, or Celery may have redirected it to the same log handler.

@@ -11,12 +11,14 @@ from django.db import DatabaseError, connection, transaction
 
 from django_backwave import JobState
 from django_backwave.compat import task_finished
-from django_backwave.features.logs import capture
+from django_backwave.features.logs.handler_errors import surviving_log_handler_errors
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.features.logs import handlers
 from tests.support import processes
+from tests.support.factories import ready_job
+from tests.worker.project import Project
 from tests.worker.support import wait_for_state
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("postgres", "mysql")]
@@ -136,7 +138,7 @@ def test_database_error_of_a_log_handler_is_raised_only_in_a_transaction(mail_ha
     mail_handler.emit.side_effect = emit
 
     with (
-        capture.surviving_log_handler_errors(),
+        surviving_log_handler_errors(),
         pytest.raises((DatabaseError, RuntimeError)) if in_transaction else nullcontext(),
         transaction.atomic() if in_transaction else nullcontext(),
     ):
@@ -148,7 +150,7 @@ def test_database_error_of_a_log_handler_is_raised_only_in_a_transaction(mail_ha
 def test_database_error_that_is_being_logged_is_not_taken_for_the_log_handlers(mail_handler, capsys):
     mail_handler.emit.side_effect = RuntimeError("the chat is down")
 
-    with capture.surviving_log_handler_errors(), transaction.atomic():
+    with surviving_log_handler_errors(), transaction.atomic():
         try:
             raise DatabaseError("the job's own error")
         except DatabaseError:
@@ -166,3 +168,42 @@ def test_a_supervisor_replaces_a_dead_worker(error):
         process.wait_for("the mail server is down")
 
         assert_runs_another_job_and_stops_cleanly(process)
+
+
+JOBS_THAT_FORWARD_LOGS = """
+import logging
+
+from django_backwave import job
+
+call_handlers = logging.Logger.callHandlers
+
+
+def forward(logger, record):
+    if record.name == __name__:
+        print("forwarded for", vars(record).get("job_name"), flush=True)
+    call_handlers(logger, record)
+    if "action=attempt_ended" in record.getMessage():
+        raise ConnectionRefusedError("the log server is down")
+
+
+logging.Logger.callHandlers = forward
+
+
+@job
+def greet():
+    logging.getLogger(__name__).warning("hello")
+"""
+
+
+@pytest.mark.process
+def test_a_wrapper_that_is_imported_with_the_jobs_sees_the_job_and_may_raise(tmp_path):
+    project = Project(tmp_path)
+    project.write("shop/jobs.py", JOBS_THAT_FORWARD_LOGS)
+    ready_job(now=None, name="shop.jobs.greet", payload='{"args": [], "kwargs": {}}')
+
+    with project.manage("backwave_worker", "--drain") as process:
+        assert process.wait() == 0, process
+
+    assert process.lines_with("forwarded for shop.jobs.greet")
+    assert process.lines_with("--- Logging error ---")
+    assert not process.lines_with("action=notify_failed")
