@@ -8,6 +8,8 @@ from typing import Any
 
 from django.db import connections
 
+from django_backwave.store.database.errors import is_server_full
+
 #: The key in a worker connection's ``settings_dict`` for the result of ``read_from_settings``.
 CONFIGURED_LOGIN_KEY = "BACKWAVE_CONFIGURED_LOGIN"
 
@@ -18,12 +20,12 @@ _ADDRESS_KEYS = ("HOST", "PORT", "NAME")
 def read_from_settings(alias: str) -> dict[str, Any]:
     """Return the login that the project's settings have for an alias now, with the alias and its address.
 
-    A connection keeps the ``first_user`` of its first reading.
+    A connection adds to ``users`` each further user that it logs in as.
     """
     settings = connections.settings.get(alias, {})
     login = {key: settings[key] for key in _LOGIN_KEYS if key in settings}
     address = [settings.get(key) for key in _ADDRESS_KEYS]
-    return login | {"alias": alias, "address": address, "first_user": login.get("USER")}
+    return login | {"alias": alias, "address": address, "users": [login.get("USER")]}
 
 
 def refresh_at_each_connect(connection: Any) -> None:
@@ -39,14 +41,15 @@ def _connect_with_current_login(connection: Any) -> None:
         connect()
         return
     before = own[CONFIGURED_LOGIN_KEY]
-    now = read_from_settings(before["alias"]) | {"first_user": before["first_user"]}
+    now = read_from_settings(before["alias"])
     if now["address"] != before["address"]:
         connect()  # the login is for another database, to which this connection doesn't follow
-    elif now.get("USER") in (before.get("USER"), before["first_user"]):
-        own.update(_changes_for_login(own, now))
+    elif now.get("USER") in before["users"]:
+        own.update(_changes_for_login(own, now | {"users": before["users"]}))
         connect()
     else:
-        _connect_as_either_user(connection, _changes_for_login(own, now))
+        users = before["users"] + now["users"]
+        _connect_as_either_user(connection, _changes_for_login(own, now | {"users": users}))
 
 
 def _connect_as_either_user(connection: Any, changes: dict[str, Any]) -> None:
@@ -56,9 +59,9 @@ def _connect_as_either_user(connection: Any, changes: dict[str, Any]) -> None:
     """
     try:
         type(connection).connect(connection)
-    except connection.Database.Error:
-        if connection.connection is not None:
-            raise  # the login has worked
+    except connection.Database.Error as error:
+        if connection.connection is not None or is_server_full(error):
+            raise  # the login is still valid
         former = {key: connection.settings_dict.get(key) for key in changes}
         connection.settings_dict.update(changes)
         try:

@@ -148,18 +148,36 @@ def test_a_handlers_temporary_user_is_not_used_even_after_an_outage(logins, rota
 
 
 @in_process
-def test_the_first_user_is_used_again_once_the_settings_have_it(logins, rotate, refused_users):
+def test_an_earlier_user_is_used_again_once_the_settings_have_it(logins, rotate, refused_users):
     def connect_during_and_after_a_refusal():
-        rotate("reader", "theirs")
+        rotate("green", "second")
         refused_users.add("blue")
         connect_once()
-        refused_users.clear()
-        rotate("blue", "first")
+        rotate("reader", "theirs")
+        refused_users.add("green")
+        connect_once()
+        refused_users.remove("green")
+        rotate("green", "second")
         connect_once()
 
     in_worker_thread(connect_during_and_after_a_refusal)
 
-    assert logins == [("reader", "theirs"), ("blue", "first")]
+    assert logins == [("green", "second"), ("reader", "theirs"), ("green", "second")]
+
+
+@in_process
+def test_a_user_at_its_connection_limit_is_not_replaced(rotate):
+    engine = type(connections["default"])
+    connect = mock.Mock(side_effect=engine.Database.OperationalError('too many connections for role "blue"'))
+
+    def connect_while_a_handler_is_the_reader():
+        rotate("reader", "theirs")
+        with mock.patch.object(engine, "get_new_connection", connect), pytest.raises(OperationalError):
+            connect_once()
+
+    in_worker_thread(connect_while_a_handler_is_the_reader)
+
+    assert connect.call_count == 1
 
 
 JOBS = """
