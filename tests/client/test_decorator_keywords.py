@@ -239,34 +239,28 @@ def test_wrong_keyword_in_the_projects_own_call_is_a_failure(function):
     assert "unexpected keyword argument" in row.cause
 
 
-def giving_up_after_a_call_without_the_keyword(function):
+def raising_after_a_call_without_the_keyword(function, error, *, is_chained):
     @wraps(function)
     def wrapper(*args, tenant=None, **kwargs):
         try:
             return function(*args, tenant=tenant, **kwargs)
-        except TypeError:
+        except TypeError as rejection:
             function(*args, **kwargs)
-            raise GiveUp("nothing was shipped") from None
-
-    return wrapper
-
-
-def snoozing_at_a_type_error(function):
-    @wraps(function)
-    def wrapper(*args, tenant=None, **kwargs):
-        try:
-            return function(*args, tenant=tenant, **kwargs)
-        except TypeError as error:
-            raise Snooze(3600) from error
+            raise error from (rejection if is_chained else None)
 
     return wrapper
 
 
 @pytest.mark.parametrize(
-    ("decorator", "outcome"),
-    [(giving_up_after_a_call_without_the_keyword, "failed"), (snoozing_at_a_type_error, "snoozed")],
+    ("error", "is_chained", "outcome"),
+    [
+        (OSError("no answer"), False, "failed"),
+        (GiveUp("no use"), True, "failed"),
+        (Snooze(60), True, "snoozed"),
+    ],
 )
-def test_decorator_that_handles_the_rejection_keeps_its_outcome(decorator, outcome):
-    job(decorator(ship)).enqueue(7, tenant="acme")
+def test_decorator_that_handles_the_rejection_keeps_its_outcome(error, is_chained, outcome):
+    handler = raising_after_a_call_without_the_keyword(ship, error, is_chained=is_chained)
+    job(handler, max_attempts=1).enqueue(7, tenant="acme")
 
     assert [run.outcome for run in run_jobs(raise_errors=False)] == [outcome]

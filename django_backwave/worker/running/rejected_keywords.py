@@ -13,7 +13,7 @@ from django_backwave.client import registry
 from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.error_chains import walk_error_chain
-from django_backwave.exceptions import Snooze
+from django_backwave.exceptions import GiveUp, Snooze
 from django_backwave.store.database.errors import safe_message
 
 #: Python's message begins with the function's name. That of ``Signature.bind()`` has no name.
@@ -29,8 +29,8 @@ def raise_if_keyword_rejected(error: BaseException, task: BackWaveTask, payload:
     handler = inspect.unwrap(task.func)
     if not (isinstance(error, Exception) and handler is not task.func and inspect.isfunction(handler)):
         return
-    if isinstance(error, Snooze):
-        return  # the decorator has already put the job back, for as long as it wants
+    if isinstance(error, GiveUp | Snooze):
+        return  # the decorator has chosen the outcome
     frames = (frame for each in walk_error_chain(error) for frame, _ in walk_tb(each.__traceback__))
     if any(frame.f_code is handler.__code__ for frame in frames):
         return  # the handler's body has begun
