@@ -45,7 +45,7 @@ def _connect_with_current_login(connection: Any) -> None:
     if now["address"] != before["address"]:
         connect()  # the login is for another database, to which this connection doesn't follow
     elif now.get("USER") in before["users"]:
-        own.update(_changes_for_login(own, now | {"users": before["users"]}))
+        own |= _changes_for_login(own, now | {"users": before["users"]})
         connect()
     else:
         users = before["users"] + now["users"]
@@ -63,11 +63,11 @@ def _connect_as_either_user(connection: Any, changes: dict[str, Any]) -> None:
         if connection.connection is not None or is_server_full(error):
             raise  # the login is still valid
         former = {key: connection.settings_dict.get(key) for key in changes}
-        connection.settings_dict.update(changes)
+        connection.settings_dict |= changes
         try:
             type(connection).connect(connection)
         except BaseException:
-            connection.settings_dict.update(former)
+            connection.settings_dict |= former
             raise
 
 
