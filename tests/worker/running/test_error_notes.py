@@ -1,5 +1,6 @@
 """An exception that refuses our note in its traceback stays the job's error."""
 
+import logging
 from contextlib import contextmanager
 
 import pytest
@@ -22,6 +23,14 @@ class ApiError(Exception):
 @pytest.fixture(autouse=True)
 def _own_registry(monkeypatch):
     monkeypatch.setattr(registry._registry, "_tasks", {})
+
+
+@pytest.fixture(autouse=True)
+def _without_logging():
+    """Python 3.12.1 can't format an `ApiError`, and pytest's log handler fails the test for that."""
+    logging.disable()
+    yield
+    logging.disable(logging.NOTSET)
 
 
 def charge():
