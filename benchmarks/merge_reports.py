@@ -1,7 +1,7 @@
 """Merge new sections into the published ones, keeping those that were not measured again.
 
-Only the Markdown of a published run is kept, so that is what is merged. The section "Setup" has the date,
-machine and versions that most sections share, and any other section says what was different in its run.
+Only the Markdown of a published run is kept, so that is what is merged. The section "Setup" has the most
+common date, machine and versions, and any other section says what was different in its run.
 """
 
 from __future__ import annotations

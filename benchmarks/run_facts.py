@@ -41,7 +41,7 @@ def collect_facts(metadata: Mapping[str, Any], date: str) -> Facts:
 
 
 def most_common_facts(sections: Iterable[Facts]) -> Facts:
-    """Return each fact with the value that most sections have."""
+    """Return each fact with its most common value among the sections."""
     counts: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
     for facts in sections:
         for key, value in facts.items():
@@ -58,7 +58,7 @@ def render_table(setup: Facts) -> str:
         else:
             rows[ROW_LABELS[row]].append(f"{name} {value}")
     cells = [(row, SEPARATOR.join(entries)) for row, entries in rows.items()]
-    return markdown_table(("", "Setup of most sections"), cells).replace("---:", "---")
+    return markdown_table(("", "Setup, unless a section says otherwise"), cells).replace("---:", "---")
 
 
 def parse_table(table: str) -> Facts:
