@@ -23,7 +23,7 @@ TAKEAWAYS = {
     "pickup": "With PostgreSQL's notifications a job starts within milliseconds, and without them it waits "
     "for the worker's next poll.",
     "request": "An enqueue with a key or `after=` slows your view about as much as saving a few rows.",
-    "work": "The queue adds about a millisecond of CPU time to a plain job, and several times as much to "
+    "work": "The queue adds up to a millisecond of CPU time to a plain job, and several times as much to "
     "an atomic job, which needs a commit of its own.",
     "features": "Workers can't take the jobs of a limit or a chain in large batches, but you notice the "
     "extra cost only if the jobs are very short.",
