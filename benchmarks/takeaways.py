@@ -29,11 +29,11 @@ TAKEAWAYS = {
     "extra cost only if the jobs are very short.",
     "runners": "`process=True` adds well under a millisecond to a job, and each runner needs the memory and "
     "startup time of a Django process.",
-    "celery": "Each task's start is committed to the database, but the three workers differ by only about "
-    "a millisecond per task, so you notice it only with very short tasks.",
+    "celery": "Each task's start is committed to the database, but the three workers differ by at most "
+    "about a millisecond per task, so you notice it only with very short tasks.",
     "forks": "A new process for each task costs less time than under Celery, and a worker needs somewhat "
     "more memory with one slot, but much less with four.",
-    "steps": "A plain step costs about as much as a query, and an atomic step several times as much.\n"
+    "steps": "A plain step costs about as much as a query, and an atomic step over twice as much.\n"
     "A job with many steps takes longer to wake, and sleeping jobs cost almost nothing.",
     "loops": "A loop's cost per row is small beside one query, and its memory doesn't grow with the table.",
     "sequences": "One sequence runs one job at a time, so its rate is low however many workers you have, and "
@@ -44,7 +44,8 @@ TAKEAWAYS = {
     "shards": "A job costs only somewhat more with many shards than with one, so each further database "
     "server adds most of its capacity.",
     "flat": "Millions of finished or future jobs hardly slow the workers, but a transaction that stays open "
-    "for a long time can slow them.",
+    "for a long time can slow them.\n"
+    "Some trials of one minute show such a slowdown, and others none.",
     "sqlite": "With the quickstart's options, several workers and web processes can share one SQLite file "
     "without lock errors.",
     "memory": "The worker's own memory doesn't grow with the number of jobs that it has run.",
