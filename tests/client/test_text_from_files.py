@@ -1,14 +1,17 @@
 """Text from real files never fails a job as a caption, and is never changed as a result."""
 
-import logging
-
 import pytest
 
 from django_backwave import GiveUp, JobState, Retry, job
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.rest,
+    # Keep the errors' lone surrogates out of the log that pytest captures and reports.
+    pytest.mark.usefixtures("without_logging"),
+]
 
 TEXTS = {
     "long": "💥" * 50_000,
@@ -33,14 +36,6 @@ def raise_text(kind, error):
 @job
 def return_text(kind):
     return TEXTS[kind]
-
-
-@pytest.fixture(autouse=True)
-def keep_surrogates_out_of_reports():
-    """Keep the errors' lone surrogates out of the log that pytest captures and reports."""
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 @pytest.mark.parametrize(

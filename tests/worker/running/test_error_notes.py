@@ -1,6 +1,5 @@
 """An exception that refuses our note in its traceback stays the job's error."""
 
-import logging
 from contextlib import contextmanager
 
 import pytest
@@ -10,7 +9,12 @@ from django_backwave.client import registry
 from django_backwave.models import Attempt, Job
 from django_backwave.testing import run_jobs
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.extra_on("postgres", "mysql"),
+    # Python 3.12.1 can't format an `ApiError`, and pytest's log handler fails the test for that.
+    pytest.mark.usefixtures("without_logging"),
+]
 
 
 class ApiError(Exception):
@@ -23,14 +27,6 @@ class ApiError(Exception):
 @pytest.fixture(autouse=True)
 def _own_registry(monkeypatch):
     monkeypatch.setattr(registry._registry, "_tasks", {})
-
-
-@pytest.fixture(autouse=True)
-def _without_logging():
-    """Python 3.12.1 can't format an `ApiError`, and pytest's log handler fails the test for that."""
-    logging.disable()
-    yield
-    logging.disable(logging.NOTSET)
 
 
 def charge():
