@@ -29,8 +29,8 @@ TAKEAWAYS = {
     "extra cost only if the jobs are very short.",
     "runners": "`process=True` adds well under a millisecond to a job, and each runner needs the memory and "
     "startup time of a Django process.",
-    "celery": "Each task's start is committed to the database, but the three workers differ by at most "
-    "about a millisecond per task, so you notice it only with very short tasks.",
+    "celery": "Each task's start is committed to the database, but the three workers differ by a "
+    "millisecond or less per task, so you notice it only with very short tasks.",
     "forks": "A new process for each task costs less time than under Celery, and a worker needs somewhat "
     "more memory with one slot, but much less with four.",
     "steps": "A plain step costs about as much as a query, and an atomic step over twice as much.\n"
