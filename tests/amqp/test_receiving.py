@@ -2,8 +2,10 @@
 
 import sys
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from unittest import mock
 from uuid import UUID
 
@@ -122,6 +124,23 @@ def test_failing_on_commit_callback_does_not_affect_other_messages(payments, cap
 
     assert (recorded_payments(), called, len(payments.acked), message_ids_in_jobs()) == ([1, 2], [2], 2, [])
     assert "action=after_commit_failed" in caplog.text
+
+
+@committing
+@pytest.mark.parametrize("languages", [["de"], ["de", None, "fr"]], ids=["alone", "in a batch"])
+def test_on_commit_callbacks_keep_their_messages_language_and_context_variables(payments, languages):
+    customer, mails = ContextVar("customer", default=None), []
+
+    def send_mail_after_commit(language):
+        if language:
+            translation.activate(language)
+            customer.set(f"customer in {language}")
+        transaction.on_commit(lambda: mails.append((translation.get_language(), customer.get())))
+
+    payments.then = {number: partial(send_mail_after_commit, each) for number, each in enumerate(languages)}
+    payments.apply(*map(make_delivery, payments.then))
+
+    assert mails == [(each, f"customer in {each}") if each else ("en-us", None) for each in languages]
 
 
 @committing

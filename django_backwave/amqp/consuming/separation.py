@@ -1,185 +1,139 @@
-"""Keeps apart the messages that share a PostgreSQL transaction, as if each had its own.
+"""Decides which messages may share a transaction, so that each gives the result that it would give alone.
 
-- A message's local settings, such as a tenant for row-level security, are restored before the next message.
-- A deferred trigger must see the settings and the rows as its own message has left them. So a message that
-  writes to a table with such a trigger is the last of its transaction.
+On PostgreSQL, two kinds of message are the last of their transaction:
 
-The other databases have neither local settings nor deferred triggers.
+- One that leaves a local setting changed, such as a tenant for row-level security. The setting is not
+  restored for a next message, because the project's code may remember having set it in this transaction.
+- One that writes to a table with a deferred trigger, which must see only that message's rows and settings.
 """
 
-import math
-import re
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.db import connections
 
-from django_backwave.amqp.consuming.local_settings import (
-    MAY_SET_LOCALLY,
-    find_local_settings,
-    find_mentioned_settings,
+from django_backwave.amqp.current_link import logger
+from django_backwave.store.database import batch_state
+from django_backwave.worker.database.shared_transaction import (
+    COMMIT_SETTING,
+    CachedSchemaRead,
+    SharedTransaction,
+    read_schema,
 )
-from django_backwave.amqp.consuming.statement_watcher import StatementWatcher, can_watch
-from django_backwave.amqp.store import batch_state
-from django_backwave.worker import clock
-from django_backwave.worker.database.session_sql import changes_session
+from django_backwave.worker.database.statement_watcher import StatementWatcher, can_watch
 
-#: A schema with thousands of tenants is slow to read. So what was read is reused for this many times as long
-#: as the read took, up to the maximum.
-SCHEMA_REUSE_FACTOR = 50
-MAX_SCHEMA_REUSE_SECONDS = 10.0
+#: If not even two messages could share a transaction, this many get their own before the next try.
+LONE_MESSAGES = 20
 
-_COMMIT_SETTING = "synchronous_commit"
-
-#: The values of that setting, from the least durable to the most.
+#: The values of ``synchronous_commit``, from the least durable to the most.
 _COMMIT_LEVELS = ("off", "local", "remote_write", "on", "remote_apply")
 
-_MAY_SET_LOCALLY = re.compile(MAY_SET_LOCALLY)
+#: Gets the error of the last handler, if any, and returns whether another message may follow it.
+type RoomCheck = Callable[[BaseException | None], bool]
 
 
-class _Schema(NamedTuple):
-    """The parts of the project's schema through which one message can affect another."""
+class TransactionSize:
+    """How many messages the next transaction takes.
 
-    tables_with_deferred_triggers: list[int]
-    settings_of_functions: frozenset[str]  # any statement may call these functions, as through a trigger
-    computed_name_call: re.Pattern[str] | None  # matches a call of a function that computes a setting's name
-    session_changing_functions: list[tuple[re.Pattern[str], str]]  # a pattern for the call, and the source
+    It takes fewer after an early end, because each postponed message costs a write and a delete.
+    """
+
+    def __init__(self, messages: int) -> None:
+        self.messages, self._lone_messages_left = messages, 0
+
+    def adapt(self, *, taken: int, postponed: int) -> None:
+        """Learn from a transaction that has taken some messages, and may have postponed a part of them."""
+        if postponed:
+            self._lone_messages_left = LONE_MESSAGES if self.messages == 2 else 0
+            self.messages = taken - postponed
+        elif self._lone_messages_left:
+            self._lone_messages_left -= 1
+        else:
+            self.messages = max(self.messages, 2 * taken)
 
 
 class MessageSeparator:
     """Separates the messages in each transaction of one broker queue."""
 
-    def __init__(self, using: str) -> None:
-        self._using, self._watcher = using, StatementWatcher()
-        self._schema, self._schema_expires_at = _Schema([], frozenset(), None, []), -math.inf
+    def __init__(self, queue: str, *, using: str) -> None:
+        self._queue, self._using = queue, using
+        self._watcher, self._schema = StatementWatcher(), CachedSchemaRead(read_schema)
+        self._has_logged_settings = False
 
     @contextmanager
-    def separating(self, messages: int) -> Iterator[Callable[[], bool]]:
+    def separating(self, messages: int) -> Iterator[RoomCheck]:
         """Wrap the handlers of up to ``messages`` messages, inside their transaction.
 
         Call the yielded function between two handlers. If it returns False, leave the block and commit.
         """
         connection = connections[self._using]
         if messages < 2 or connection.vendor != "postgresql":
-            yield lambda: True
+            yield lambda _: True
         elif not can_watch(connection):
-            yield lambda: False
+            yield lambda _: False
         else:
-            transaction = _SharedTransaction(connection, self._current_schema(connection))
+            transaction = SharedTransaction(connection, self._schema.get(connection))
+            batch = _Batch(connection, transaction, self._log_settings_once)
             with self._watcher.watching(connection, transaction.notice_statement):
-                yield transaction.prepare_next_message
-            transaction.prepare_commit()
+                yield batch.has_room_for_message
+            batch.prepare_commit()
 
-    def _current_schema(self, connection: Any) -> _Schema:
-        if (began := clock.monotonic()) >= self._schema_expires_at:
-            self._schema = _read_schema(connection)
-            ended = clock.monotonic()
-            reuse_seconds = min(SCHEMA_REUSE_FACTOR * (ended - began), MAX_SCHEMA_REUSE_SECONDS)
-            self._schema_expires_at = ended + reuse_seconds
-        return self._schema
-
-
-def _read_schema(connection: Any) -> _Schema:
-    sources = batch_state.read_functions(connection, matching=MAY_SET_LOCALLY)
-    functions = [(name, find_local_settings(source)) for name, source in sources]
-    computing = "|".join(re.escape(name) for name, found in functions if found.has_computed_name)
-    return _Schema(
-        batch_state.read_tables_with_deferred_triggers(connection),
-        frozenset(setting for _, found in functions for setting in found.names),
-        _compile_call(computing) if computing else None,
-        [
-            (_compile_call(re.escape(name)), source.lower())
-            for name, source in sources
-            if changes_session(source, None, connection)
-        ],
-    )
+    def _log_settings_once(self, names: Collection[str]) -> None:
+        if not self._has_logged_settings:
+            self._has_logged_settings = True
+            logger.info(
+                "action=batch_ended queue=%s settings=%s: a message that leaves a local setting changed is "
+                "the last of its batch",
+                self._queue,
+                ",".join(sorted(names)),
+            )
 
 
-def _compile_call(name_pattern: str) -> re.Pattern[str]:
-    return re.compile(rf'\b(?:{name_pattern})"?\s*\(')
+class _Batch:
+    """The messages of one PostgreSQL transaction."""
 
+    def __init__(
+        self, connection: Any, transaction: SharedTransaction, log_settings: Callable[[Collection[str]], None]
+    ) -> None:
+        self._connection, self._transaction, self._log_settings = connection, transaction, log_settings
+        self._has_several_messages = self._has_ended_early = False
 
-class _SharedTransaction:
-    """Tracks what the messages of one transaction change."""
-
-    def __init__(self, connection: Any, schema: _Schema) -> None:
-        self._connection, self._schema = connection, schema
-        self._original: dict[str, str | None] = {}  # each setting's value before any message has changed it
-        self._changed: set[str] = set()  # the settings that the current message may have changed
-        self._commit_levels: set[str | None] = set()  # one for each message; None if it has chosen none
-        self._can_restore = True
-        self._is_own_statement = False
-        tables = schema.tables_with_deferred_triggers
-        self._written_rows = batch_state.count_written_rows(connection, tables) if tables else None
-        self._track_settings(schema.settings_of_functions)
-
-    def notice_statement(self, sql: str, with_values: Callable[[], str]) -> None:
-        """Remember the local settings that a handler's statement is about to change."""
-        if self._is_own_statement:
-            return
-        text, call = sql.lower(), self._schema.computed_name_call
-        is_unknown = bool(call and call.search(text))
-        # The ORM's statements can be very long, so cheap substring tests come first.
-        if ("local" in text or "set_config" in text) and _MAY_SET_LOCALLY.search(text):
-            text = with_values().lower()
-            found = find_local_settings(text)
-            self._track_settings(found.names)
-            is_unknown |= found.has_computed_name
-        called = [source for each, source in self._schema.session_changing_functions if each.search(text)]
-        if self._original and any(map(self._sets_tracked_name_for_session, [text, *called])):
-            self._can_restore = False  # the old value would hide the session's new one from later messages
-        if is_unknown:
-            self._can_restore = False
-            # These may be among the unknown settings, and they matter for the rest of this transaction.
-            self._track_settings({"role", _COMMIT_SETTING})
-
-    def prepare_next_message(self) -> bool:
-        """Restore the last message's local settings. Return False instead if no message may follow it."""
-        if not self._can_restore or self._has_deferred_triggers_to_run():
+    def has_room_for_message(self, last_error: BaseException | None) -> bool:
+        """Whether a next message would find the transaction as if it were the first."""
+        # A failed message's savepoint has undone its settings, but its code may remember having set them.
+        may_have_lost_settings = last_error is not None and bool(self._transaction.original_settings)
+        if (
+            may_have_lost_settings
+            or self._has_changed_settings()
+            or self._transaction.has_deferred_triggers_to_run() is not False
+        ):
+            self._has_ended_early = True
             return False
-        self._restore_settings()
-        self._track_settings(self._schema.settings_of_functions)
+        self._has_several_messages = True
         return True
 
     def prepare_commit(self) -> None:
-        """End the last message, and make the commit as durable as any of the messages has asked for."""
-        if self._changed:
-            # Its triggers need its settings, but the consumer's own statements may fail under its role.
-            batch_state.run_deferred_triggers(self._connection)
-        self._restore_settings()
-        if usual := self._original.get(_COMMIT_SETTING):
-            strongest = max((each or usual for each in self._commit_levels), key=_COMMIT_LEVELS.index)
-            batch_state.set_locally(self._connection, {_COMMIT_SETTING: strongest})
+        """Keep the last message's settings from harming the earlier messages, or the postponed ones."""
+        settings = dict(self._transaction.original_settings)
+        usual_level = settings.pop(COMMIT_SETTING, None)
+        # The consumer is about to delete the postponed messages' records, which another role may not do.
+        wanted = settings if self._has_ended_early else {}
+        shared_level = usual_level if self._has_several_messages else None
+        if not (wanted or shared_level):
+            return
+        # Under the consumer's own role, the message's triggers could bypass row-level security.
+        batch_state.run_deferred_triggers(self._connection)
+        if shared_level:
+            # The earlier messages share this COMMIT, so the last one must not make it less durable.
+            chosen_level = batch_state.read_settings(self._connection, [COMMIT_SETTING])[COMMIT_SETTING]
+            wanted[COMMIT_SETTING] = max(shared_level, chosen_level or shared_level, key=_COMMIT_LEVELS.index)
+        batch_state.set_locally(self._connection, wanted)
 
-    def _sets_tracked_name_for_session(self, text: str) -> bool:
-        names = find_mentioned_settings(text, self._original)
-        if not (names and changes_session(text, None, self._connection)):
-            return False
-        return not names <= find_local_settings(text).names
-
-    def _has_deferred_triggers_to_run(self) -> bool:
-        if not (tables := self._schema.tables_with_deferred_triggers):
-            return False
-        count = batch_state.count_written_rows(self._connection, tables)
-        return count is None or count != self._written_rows
-
-    def _track_settings(self, names: Collection[str]) -> None:
-        tracked = set(names)
-        if "session_authorization" in tracked:  # setting it resets the role
-            tracked.add("role")
-        if hasattr(self._connection, "set_schema"):  # django-tenants sets the path itself, and may cache it
-            tracked.discard("search_path")
-        if unread := sorted(tracked - self._original.keys()):
-            self._original |= batch_state.read_settings(self._connection, unread)
-        self._changed |= tracked
-
-    def _restore_settings(self) -> None:
-        changed, self._changed = self._changed, set()
-        chosen = batch_state.read_settings(self._connection, changed & {_COMMIT_SETTING})
-        self._commit_levels.add(chosen.get(_COMMIT_SETTING))
-        self._is_own_statement = True
-        try:
-            batch_state.set_locally(self._connection, {name: self._original[name] for name in changed})
-        finally:
-            self._is_own_statement = False
+    def _has_changed_settings(self) -> bool:
+        if self._transaction.has_unknown_setting:
+            self._log_settings(["unknown"])
+            return True
+        if changed := self._transaction.read_changed_settings():
+            self._log_settings(changed)
+        return bool(changed)

@@ -1,0 +1,117 @@
+"""An atomic loop's `on_commit` callbacks get their own row's context, and can still collect work."""
+
+from contextvars import ContextVar
+from functools import partial
+
+import pytest
+from django.db import transaction
+from django.utils import timezone, translation
+
+from tests.features.steps.loops.support import create_accounts, loop_over
+
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
+ROWS = range(1, 31)
+
+tenant = ContextVar("tenant", default=None)
+collected = ContextVar("collected", default=())
+
+
+def run_loop(workflow, function):
+    """Run an atomic loop, and return the tenant that its handler has afterwards."""
+
+    def handler(context):
+        loop_over(create_accounts(len(ROWS)), lambda account: function(account.pk), atomic=True)(context)
+        return tenant.get()
+
+    workflow.start(handler)
+    state, last_tenant = workflow.end
+    assert state == "succeeded"
+    return last_tenant
+
+
+def test_each_callback_gets_its_rows_variable_and_the_handler_keeps_the_last(plain_workflow):
+    mails = []
+
+    def send_mail_after_commit(row):
+        tenant.set(f"tenant {row}")
+        transaction.on_commit(lambda: mails.append(tenant.get()))
+
+    assert run_loop(plain_workflow, send_mail_after_commit) == "tenant 30"
+    assert mails == [f"tenant {row}" for row in ROWS]
+
+
+def test_a_callback_does_not_get_a_variable_that_only_a_later_row_sets(plain_workflow):
+    mails = []
+
+    def send_mail_after_commit(row):
+        if row == 12:
+            tenant.set("ada")
+        transaction.on_commit(lambda: mails.append(tenant.get()))
+
+    run_loop(plain_workflow, send_mail_after_commit)
+
+    assert mails == [None] * 11 + ["ada"] * 19
+
+
+def test_each_callback_gets_its_rows_language_and_time_zone(plain_workflow, settings):
+    mails = []
+
+    def send_mail():
+        with translation.override("fr"):  # as a template's {% language %} does
+            pass
+        mails.append((translation.get_language(), timezone.get_current_timezone_name()))
+
+    def send_mail_after_commit(row):
+        if row % 6:
+            translation.deactivate()
+            timezone.deactivate()
+        else:
+            translation.activate("de")
+            timezone.activate("Europe/Berlin")
+        transaction.on_commit(send_mail)
+
+    run_loop(plain_workflow, send_mail_after_commit)
+
+    usual = (settings.LANGUAGE_CODE, settings.TIME_ZONE)
+    assert mails == [usual if row % 6 else ("de", "Europe/Berlin") for row in ROWS]
+
+
+@pytest.mark.parametrize("first_collected_row", [1, 10])
+def test_work_that_rows_collect_for_a_callback_is_done_once(plain_workflow, first_collected_row):
+    indexed = []
+
+    def index_collected_rows():
+        indexed.extend(collected.get())
+        collected.set(())
+
+    def collect(row):
+        if row < first_collected_row:
+            transaction.on_commit(bool)
+        else:
+            collected.set((*collected.get(), row))
+            transaction.on_commit(index_collected_rows)
+
+    run_loop(plain_workflow, collect)
+
+    assert indexed == list(ROWS[first_collected_row - 1 :])
+
+
+def test_work_that_callbacks_collect_reaches_a_later_callback(plain_workflow):
+    indexed = []
+
+    def collect_after_commit(row):
+        tenant.set(row)
+        transaction.on_commit(lambda: collected.set((*collected.get(), tenant.get())))
+        if row == ROWS[-1]:
+            transaction.on_commit(lambda: indexed.extend(collected.get()))
+
+    run_loop(plain_workflow, collect_after_commit)
+
+    assert indexed == list(ROWS)
+
+
+def test_a_callback_can_use_its_rows_token(plain_workflow, caplog):
+    run_loop(plain_workflow, lambda row: transaction.on_commit(partial(tenant.reset, tenant.set(row))))
+
+    assert "error_after_commit" not in caplog.text
