@@ -59,6 +59,16 @@ def values():
     return json.dumps({"pickles": pickles, "texts": serialized_texts()}, indent=1) + "\n"
 
 
+def live_objects():
+    from tests.kept.live_objects import make_live_objects
+
+    call_command("migrate", verbosity=0)
+    call_command("flush", interactive=False)
+    objects = make_live_objects()
+    pickles = {name: base64.b64encode(pickle.dumps(each)).decode() for name, each in objects.items()}
+    return json.dumps({"django": django.VERSION[:2], "pickles": pickles}, indent=1) + "\n"
+
+
 with TemporaryDirectory() as scratch:
     os.environ.update(
         DJANGO_SETTINGS_MODULE="tests.settings",
@@ -69,7 +79,12 @@ with TemporaryDirectory() as scratch:
     django.setup()
     folder = Path(__file__).with_name(sys.argv[1])
     folder.mkdir(exist_ok=True)
-    makers = {"database.jsonl": database, "values.json": values, "celery.jsonl": chain}
+    makers = {
+        "database.jsonl": database,
+        "values.json": values,
+        "live_objects.json": live_objects,
+        "celery.jsonl": chain,
+    }
     for name, make in makers.items():
         if not (file := folder / name).exists():
             file.write_text(make())
