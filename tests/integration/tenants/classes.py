@@ -1,7 +1,8 @@
 """Classes for `TENANTS`, with each place in which projects keep their current tenant."""
 
+import asyncio
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
 from asgiref.local import Local
@@ -45,6 +46,16 @@ class InThreadLocal:
             yield
         finally:
             self.state.tenant = former
+
+
+class FailingInCoroutines(InThreadLocal):
+    """Its `current()` raises in a thread that runs an event loop."""
+
+    def current(self):
+        with suppress(RuntimeError):
+            asyncio.get_running_loop()
+            raise LookupError("no tenant here")
+        return super().current()
 
 
 class InAsgirefLocal(InThreadLocal):

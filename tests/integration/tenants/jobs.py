@@ -41,6 +41,11 @@ async def report_tenant_from_coroutine():
     return on_loop
 
 
+@job
+async def report_tenant_from_sync_to_async():
+    return await sync_to_async(active_tenant)()
+
+
 def _active_tenant_on_new_connection():
     try:
         return active_tenant()

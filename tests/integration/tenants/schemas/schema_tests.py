@@ -1,16 +1,19 @@
 """The tests that make sense only under django-tenants."""
 
 from unittest import mock
+from uuid import UUID
 
 import pytest
 from django.core import checks
-from django.db import connection
+from django.db import IntegrityError, connection, transaction
+from django.db.models.signals import post_save
 from django_tenants.utils import schema_context
 
 from django_backwave import JobState, job, operations
 from django_backwave.amqp import Message, on_message, receivers
+from django_backwave.base import tenants
 from django_backwave.checks import check_tenants
-from django_backwave.exceptions import InvalidArguments
+from django_backwave.exceptions import InvalidArguments, LikelyMistake
 from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.testing import receive, run_jobs
 from tests.app.models import Account
@@ -144,3 +147,74 @@ def test_former_hooks_keep_earlier_jobs_in_their_schemas_beside_the_setting(sett
         task.enqueue()
 
     assert [run.result.output for run in run_jobs()] == ["acme", "globex"]
+
+
+@pytest.fixture
+def enqueue_saved_accounts(settings):
+    """Connect a receiver before the class does, as a project's `models.py` would."""
+
+    def enqueue(instance, **_):
+        if connection.schema_name != "public":
+            jobs.read_balance.enqueue(instance)
+
+    post_save.connect(enqueue, sender=Account)
+    post_save.receivers.insert(0, post_save.receivers.pop())
+    settings.BACKWAVE = dict(settings.BACKWAVE)  # this makes a new instance of the class
+    tenants.configured()
+    yield
+    post_save.disconnect(enqueue, sender=Account)
+
+
+@pytest.mark.parametrize("keeps_primary_key", [False, True])
+@pytest.mark.usefixtures("enqueue_saved_accounts")
+def test_post_save_receiver_enqueues_a_row_that_is_copied_into_a_tenant(keeps_primary_key):
+    account = Account.objects.create(cents=10)
+
+    with as_tenant("acme"):
+        account.pk, account.cents = account.pk if keeps_primary_key else None, 20
+        account.save()
+
+    assert [run.result.output for run in run_jobs()] == [20]
+
+
+def test_instance_whose_copy_has_failed_is_still_refused():
+    account = Account.objects.create(cents=10)
+
+    with as_tenant("acme"):
+        Account.objects.create(pk=account.pk, cents=20)
+        with pytest.raises(IntegrityError), transaction.atomic():
+            account.save(force_insert=True)
+        with pytest.raises(InvalidArguments, match="from the schema 'public'"):
+            jobs.read_balance.enqueue(account)
+
+
+class TestFindForARowOfThePublicSchema:
+    """Any warning that a test doesn't expect fails it."""
+
+    @pytest.fixture
+    def account(self):
+        return Account.objects.create(pk=1, cents=10)
+
+    @pytest.fixture
+    def job_of_acme(self):
+        with as_tenant("acme"):
+            return UUID(jobs.read_balance.enqueue(Account.objects.create(pk=1, cents=20)).id)
+
+    def test_tenants_job_is_returned_with_a_warning(self, account, job_of_acme, caplog):
+        with pytest.warns(LikelyMistake, match=r"app\.Account from the public schema"):
+            assert operations.find(account) == [job_of_acme]
+
+        assert "kind=other_tenants_jobs" in caplog.text
+
+    def test_instance_that_was_not_loaded_gives_no_warning(self, job_of_acme):
+        assert operations.find(Account(pk=1)) == [job_of_acme]
+
+    def test_tenants_jobs_that_match_by_a_string_a_tag_or_a_shared_row_give_no_warning(self, account):
+        customer = Customer.objects.get(schema_name="acme")
+        jobs.read_balance.enqueue(account)
+        with as_tenant("acme"):
+            jobs.report_tenant.enqueue("ana")
+            jobs.report_tenant.using(tags=["vip"]).enqueue()
+            jobs.report_tenant.enqueue(customer)
+
+        assert len(operations.find(account, "ana", customer, tag="vip")) == 4

@@ -6,7 +6,7 @@ from tests.integration.tenants.settings import *  # noqa: F403
 from tests.integration.tenants.settings import BACKWAVE, DATABASES, INSTALLED_APPS
 
 INSTALLED_APPS = SHARED_APPS = ["django_tenants", "tests.integration.tenants.schemas", *INSTALLED_APPS]
-TENANT_APPS = ["tests.app"]
+TENANT_APPS = ["django.contrib.contenttypes", "tests.app"]
 TENANT_MODEL = "schemas.Customer"
 TENANT_DOMAIN_MODEL = "schemas.Domain"
 TENANT_LIMIT_SET_CALLS = True  # then a connection that forgets its search path is noticed
