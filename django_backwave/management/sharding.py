@@ -10,7 +10,9 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import DatabaseError, InterfaceError
 
 from django_backwave import conf, shards
+from django_backwave.base import tenant_apps
 from django_backwave.core.user_input import clean_input
+from django_backwave.management.public_schema import in_schema_of_jobs
 from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.store.database.errors import one_line_message
 
@@ -84,6 +86,16 @@ class ShardedCommand(ShardOutageTolerantCommand):
 
     def handle(self, **options: Any) -> None:
         """Run on each database, print the JSON if requested, and exit with the highest code."""
+        # django-tenants' database may have an outbox, even if the jobs are in another one.
+        used = [options["database"]] if options["database"] else [None, tenant_apps.database_alias()]
+        with in_schema_of_jobs(used, notify=self.stderr, returncode=self.database_error_exit_code):
+            code, content = self._run_on_each_database(options)
+        if options.get("json"):
+            self.stdout.write(json.dumps(content, default=str, indent=2))
+        if code:
+            raise SystemExit(code)
+
+    def _run_on_each_database(self, options: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         if aliases := resolve_shard_aliases(options["shards"], returncode=self.database_error_exit_code):
             if options["database"]:
                 raise CommandError(
@@ -91,13 +103,8 @@ class ShardedCommand(ShardOutageTolerantCommand):
                 )
             results = {alias: self._run_on_shard(alias, options) for alias in aliases}
             code = max(code for code, _ in results.values())
-            content = {"exit_code": code, "shards": {alias: data for alias, (_, data) in results.items()}}
-        else:
-            code, content = self.run(**options)
-        if options.get("json"):
-            self.stdout.write(json.dumps(content, default=str, indent=2))
-        if code:
-            raise SystemExit(code)
+            return code, {"exit_code": code, "shards": {alias: data for alias, (_, data) in results.items()}}
+        return self.run(**options)
 
     def _run_on_shard(self, alias: str, options: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         if not options.get("json"):

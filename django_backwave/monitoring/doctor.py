@@ -6,12 +6,14 @@ from datetime import datetime
 from functools import partial
 
 from django_backwave import conf
+from django_backwave.base import tenant_apps
 from django_backwave.client import registry
 from django_backwave.models.readable import skipping_unreadable
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.doctor_checks import CheckLimits, CheckResult, Severity, steps
 from django_backwave.monitoring.doctor_checks.results import Unavailable
 from django_backwave.monitoring.doctor_checks.run_checks import CheckGroup, all_check_groups, run_check_group
+from django_backwave.monitoring.doctor_checks.tenant_tables import check_tenant_tables
 from django_backwave.monitoring.findings import Concern, why_command_hint
 from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
 from django_backwave.store.reads.pauses import MAX_ITEMS_LISTED
@@ -53,6 +55,8 @@ def run_all_checks(
     if conf.value("ENCRYPTION_KEYS"):
         check_keys = partial(_check_encryption_keys, other_metrics, limits, using)
         rule_groups.append(CheckGroup(("missing-keys", "older-keys"), check_keys))
+    if tenant_apps.has_tenant_schemas(using):
+        rule_groups.append(CheckGroup(("tenant-tables",), partial(check_tenant_tables, using=using)))
     all_groups = list(all_check_groups(known, rule_groups, limits, using, now))
     # Run this check last: it reports the other databases on which the earlier checks' queries have failed.
     if other_metrics:

@@ -12,6 +12,7 @@ from django.utils.connection import ConnectionDoesNotExist
 from django_backwave import schedules
 from django_backwave.management.database_check import require_usable_database
 from django_backwave.management.exit_codes import ExitCodeCommand
+from django_backwave.management.public_schema import in_schema_of_jobs
 from django_backwave.monitoring.why import why
 from django_backwave.reasons import Answer, ScheduleAnswer
 from django_backwave.why_messages import quote_if_unprintable
@@ -42,7 +43,8 @@ class Command(ExitCodeCommand):
         except (DatabaseError, ConnectionDoesNotExist):
             # Raise a clearer error if the database is unusable. This check runs only after a failure,
             # because it would block on a locked table.
-            require_usable_database(using)
+            with in_schema_of_jobs([using], notify=None):
+                require_usable_database(using)
             raise
         self.stdout.write(_format_as_json(answer) if options["json"] else _format_as_text(answer))
         if answer.act:

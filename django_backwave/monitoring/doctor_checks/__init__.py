@@ -2,7 +2,7 @@
 
 ``run_checks.py`` orders the checks and runs them under a timeout, and ``results.py`` defines their result.
 The checks are in ``rows`` (single jobs and their history), ``limits``, ``steps``, ``orphans``, ``workers``,
-``encryption_keys``, ``future_timestamps``, ``server``, ``cluster_writers`` and ``schema``.
+``encryption_keys``, ``future_timestamps``, ``server``, ``cluster_writers``, ``schema`` and ``tenant_tables``.
 ``monitoring/doctor.py`` adds the checks for stuck work.
 """
 
