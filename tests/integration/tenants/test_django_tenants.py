@@ -13,13 +13,17 @@ from tests.support.optional_programs import require_module
 
 MODULES = [
     "test_admin.py",
+    "test_assertions.py",
     "test_celery.py",
     "test_names.py",
     "test_operations.py",
     "test_running.py",
     "test_schedules.py",
     "test_workers.py",
+    "schemas/command_tests.py",
+    "schemas/content_type_tests.py",
     "schemas/schema_tests.py",
+    "../../docs/test_clear_tenant_recipe.py",
 ]
 
 
