@@ -19,9 +19,13 @@ IDS = {"acme": 1001, "globex": 1002}
 
 
 @pytest.fixture(autouse=True)
-def different_ids(two_tenants, monkeypatch):
-    monkeypatch.setattr(ContentTypeManager, "_cache", None, raising=False)
-    del ContentTypeManager._cache  # so each test begins like a process that has run no job
+def as_if_no_job_had_run():
+    if "_cache" in vars(ContentTypeManager):
+        del ContentTypeManager._cache
+
+
+@pytest.fixture(autouse=True)
+def different_ids(two_tenants):
     with connection.cursor() as cursor:
         for name, pk in IDS.items():
             cursor.execute(f"CREATE TABLE {name}.django_content_type (LIKE public.django_content_type)")
