@@ -144,6 +144,41 @@ def test_on_commit_callbacks_keep_their_messages_language_and_context_variables(
 
 
 @committing
+def test_a_message_finds_the_callback_that_an_earlier_message_has_registered(payments):
+    collected, flushed = [], []
+
+    def flush():
+        flushed.append(collected.copy())
+
+    def collect(number):
+        if not any(callback is flush for _, callback, _ in connection.run_on_commit):
+            collected.clear()
+            transaction.on_commit(flush)
+        collected.append(number)
+
+    payments.then = {number: partial(collect, number) for number in range(3)}
+    payments.apply(*map(make_delivery, range(3)))
+
+    assert flushed == [[0, 1, 2]]
+
+
+@committing
+def test_callbacks_keep_their_language_beside_a_message_that_fails(payments):
+    languages = []
+
+    def send_mail_after_commit(language):
+        translation.activate(language)
+        transaction.on_commit(lambda: languages.append(translation.get_language()))
+        if language == "fr":
+            raise ValueError("no such account")
+
+    payments.then = {n: partial(send_mail_after_commit, each) for n, each in enumerate(["de", "fr", "es"])}
+    payments.apply(*map(make_delivery, range(3)))
+
+    assert languages == ["de", "es"]
+
+
+@committing
 def test_message_and_language_changes_do_not_leak_between_handler_calls(payments):
     seen = []
 

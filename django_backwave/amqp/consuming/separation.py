@@ -15,6 +15,7 @@ from django.db import connections
 
 from django_backwave.amqp.current_link import logger
 from django_backwave.store.database import batch_state
+from django_backwave.store.database.on_commit import transaction_token
 from django_backwave.worker.database.shared_transaction import (
     COMMIT_SETTING,
     CachedSchemaRead,
@@ -98,19 +99,19 @@ class _Batch:
     ) -> None:
         self._connection, self._transaction, self._log_settings = connection, transaction, log_settings
         self._has_several_messages = self._has_ended_early = False
+        self._note_start_of_message()
 
     def has_room_for_message(self, last_error: BaseException | None) -> bool:
         """Whether a next message would find the transaction as if it were the first."""
-        # A failed message's savepoint has undone its settings, but its code may remember having set them.
-        may_have_lost_settings = last_error is not None and bool(self._transaction.original_settings)
         if (
-            may_have_lost_settings
+            self._may_have_rolled_back_settings(last_error)
             or self._has_changed_settings()
             or self._transaction.has_deferred_triggers_to_run() is not False
         ):
             self._has_ended_early = True
             return False
         self._has_several_messages = True
+        self._note_start_of_message()
         return True
 
     def prepare_commit(self) -> None:
@@ -129,6 +130,17 @@ class _Batch:
             chosen_level = batch_state.read_settings(self._connection, [COMMIT_SETTING])[COMMIT_SETTING]
             wanted[COMMIT_SETTING] = max(shared_level, chosen_level or shared_level, key=_COMMIT_LEVELS.index)
         batch_state.set_locally(self._connection, wanted)
+
+    def _note_start_of_message(self) -> None:
+        self._token_at_start = transaction_token(self._connection)
+        self._setting_statements_at_start = self._transaction.setting_statement_count
+
+    def _may_have_rolled_back_settings(self, last_error: BaseException | None) -> bool:
+        """Whether a savepoint may have undone a setting that the project's code remembers having set."""
+        if last_error is not None:
+            return bool(self._transaction.original_settings)
+        has_named_setting = self._transaction.setting_statement_count > self._setting_statements_at_start
+        return has_named_setting and transaction_token(self._connection) is not self._token_at_start
 
     def _has_changed_settings(self) -> bool:
         if self._transaction.has_unknown_setting:

@@ -12,8 +12,6 @@ from typing import Any, NamedTuple
 
 from django.utils import timezone, translation
 
-type _Variables = set[ContextVar[Any]]
-
 
 class RowContext(NamedTuple):
     """What a row has left. Django's language and time zone are apart, because a row can unset them."""
@@ -23,36 +21,27 @@ class RowContext(NamedTuple):
     time_zone: tzinfo
 
 
+def capture_row_context() -> RowContext:
+    """Return the context of the row that has just ended."""
+    return RowContext(copy_context(), translation.get_language(), timezone.get_current_timezone())
+
+
 class RowContexts:
-    """Captures the context after rows, and puts it in force again for their callbacks."""
+    """Puts each row's context in force again for its callbacks."""
 
     def __init__(self) -> None:
-        self._latest = copy_context()  # as the batch's latest row has left it
-        self._set_by_rows: _Variables = set()
-        # These are never swapped, because they may collect the work of a whole batch for one callback.
-        self._set_by_callbacks: _Variables = set()
-        #: Whether a row has set a variable for the first time, and no callback has run since.
-        self.has_new_variable = False
+        self._after_last_row = Context()
+        # These may collect the work of a whole batch for one callback, so they are never swapped: the
+        # variables that a callback has changed, and those to which later rows have added items.
+        self._collecting: set[ContextVar[Any]] = set()
 
-    def begin_batch(self) -> None:
-        """Note the values from before the batch's first row."""
-        self._latest = copy_context()
-
-    def note_row(self, *, are_callbacks_pending: bool) -> None:
-        """Note which variables the latest row has changed. That matters only once a callback waits."""
-        before, self._latest = self._latest, copy_context()
-        if are_callbacks_pending and (new := _changed_variables(before, self._latest) - self._set_by_rows):
-            self._set_by_rows |= new
-            self.has_new_variable = True
-
-    def capture(self) -> RowContext:
-        """Return the context of the row that has just ended."""
-        return RowContext(copy_context(), translation.get_language(), timezone.get_current_timezone())
+    def end_batch(self) -> None:
+        """Note what the batch's last row has left."""
+        self._after_last_row = copy_context()
 
     @contextmanager
     def restored(self, row: RowContext) -> Iterator[None]:
         """Run one callback with its row's values."""
-        self.has_new_variable = False
         with ExitStack() as stack:
             for token in self._swap_in(row.variables):
                 stack.callback(token.var.reset, token)
@@ -64,18 +53,48 @@ class RowContexts:
             try:
                 yield
             finally:
-                self._set_by_callbacks |= _changed_variables(before, copy_context())
+                self._collecting |= _changed_variables(before, copy_context())
 
     def _swap_in(self, row_values: Context) -> list[Token[Any]]:
-        differing = _changed_variables(row_values, copy_context())
         tokens = []
-        for variable in (differing & self._set_by_rows) - self._set_by_callbacks:
+        for variable in _changed_variables(row_values, self._after_last_row) - self._collecting:
             with suppress(LookupError):  # the row hasn't set it, and it has no default
-                tokens.append(variable.set(row_values.run(variable.get)))
+                value = row_values.run(variable.get)
+                if _has_gained_items(variable, value, self._after_last_row.get(variable)):
+                    self._collecting.add(variable)
+                else:
+                    tokens.append(variable.set(value))
         return tokens
 
 
-def _changed_variables(before: Context, after: Context) -> _Variables:
+def _changed_variables(before: Context, after: Context) -> set[ContextVar[Any]]:
     """Compare by identity, because the ``==`` of a project's value may be slow, or raise."""
     unset = object()
     return {each for each in (*before, *after) if before.get(each, unset) is not after.get(each, unset)}
+
+
+def _has_gained_items(variable: ContextVar[Any], earlier: Any, later: Any) -> bool:
+    if variable.name != "asgiref.local":
+        return _has_grown(earlier, later)
+    # A ``Local`` keeps all its attributes in one dict, which newer versions of asgiref wrap in an object.
+    earlier, later = getattr(earlier, "data", earlier), getattr(later, "data", later)
+    if not (isinstance(earlier, dict) and isinstance(later, dict)):
+        return False
+    return any(_has_grown(value, later.get(name)) for name, value in earlier.items())
+
+
+def _has_grown(earlier: Any, later: Any) -> bool:
+    """Whether a built-in collection has kept its items, and has gained more."""
+    kind = type(earlier)
+    if (
+        kind is not type(later)
+        or kind not in (tuple, list, set, frozenset, dict)
+        or len(earlier) >= len(later)
+    ):
+        return False
+    if kind is dict:
+        # An empty dict is more likely to mean "no tenant" than "nothing collected yet".
+        return bool(earlier) and all(later.get(key) is value for key, value in earlier.items())
+    if kind in (set, frozenset):
+        return bool(earlier < later)
+    return all(old is new for old, new in zip(earlier, later, strict=False))

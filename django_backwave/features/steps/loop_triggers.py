@@ -42,7 +42,7 @@ class DeferredTriggerWatch:
         self._watcher = StatementWatcher()
         self._has_warned = False
         self._transaction: SharedTransaction | None = None  # of the batch that is being watched
-        self._finished_rows = 0
+        self._finished_rows = self._compared_statements = 0
         self._seen_settings: list[dict[str, str]] = []  # up to two different ones
 
     @cached_property
@@ -58,7 +58,7 @@ class DeferredTriggerWatch:
             yield
             return
         transaction = self._transaction = SharedTransaction(self._connection, self._schema)
-        self._finished_rows, self._seen_settings = 0, []
+        self._finished_rows, self._compared_statements, self._seen_settings = 0, 0, []
         try:
             with self._watcher.watching(self._connection, transaction.notice_statement):
                 yield
@@ -71,11 +71,17 @@ class DeferredTriggerWatch:
                 self._warn()
 
     def note_row(self) -> None:
-        """Compare the settings after the rows 1, 2, 4, 8 and so on, because each time costs a statement."""
-        if self._transaction is not None:
-            self._finished_rows += 1
-            if self._finished_rows.bit_count() == 1:
-                self._compare_settings(self._transaction)
+        """Compare the settings after a row that has named one, and after the rows 1, 2, 4, 8 and so on.
+
+        A database function may change a setting in any row, but each comparison costs a statement.
+        """
+        if (transaction := self._transaction) is None:
+            return
+        self._finished_rows += 1
+        has_named_setting = transaction.setting_statement_count > self._compared_statements
+        if has_named_setting or self._finished_rows.bit_count() == 1:
+            self._compared_statements = transaction.setting_statement_count
+            self._compare_settings(transaction)
 
     def _compare_settings(self, transaction: SharedTransaction) -> None:
         if len(self._seen_settings) > 1:

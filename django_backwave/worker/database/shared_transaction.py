@@ -69,6 +69,8 @@ class SharedTransaction:
         self.original_settings: dict[str, str | None] = {}
         #: Whether a statement has computed the name of a setting, whose change therefore can't be seen.
         self.has_unknown_setting = False
+        #: How many statements have named a local setting.
+        self.setting_statement_count = 0
         tables = schema.tables_with_deferred_triggers
         self._written_rows = batch_state.count_written_rows(connection, tables) if tables else None
         self._track_settings(schema.settings_of_functions)
@@ -81,6 +83,7 @@ class SharedTransaction:
         if ("local" in text or "set_config" in text) and _MAY_SET_LOCALLY.search(text):
             found = find_local_settings(with_values())
             self._track_settings(found.names)
+            self.setting_statement_count += bool(found.names)
             is_unknown |= found.has_computed_name
         if is_unknown:
             self.has_unknown_setting = True

@@ -4,6 +4,7 @@ from contextvars import ContextVar
 from functools import partial
 
 import pytest
+from asgiref.local import Local
 from django.db import transaction
 from django.utils import timezone, translation
 
@@ -95,6 +96,58 @@ def test_work_that_rows_collect_for_a_callback_is_done_once(plain_workflow, firs
     run_loop(plain_workflow, collect)
 
     assert indexed == list(ROWS[first_collected_row - 1 :])
+
+
+@pytest.mark.parametrize(
+    ("empty", "add"),
+    [
+        ((), lambda rows, row: (*rows, row)),
+        (frozenset(), lambda rows, row: rows | {row}),
+        ({}, lambda rows, row: {**rows, row: "changed"}),
+    ],
+    ids=["tuple", "frozenset", "dict"],
+)
+@pytest.mark.parametrize("uses_asgiref", [False, True], ids=["ContextVar", "Local"])
+def test_one_callback_per_transaction_reads_what_all_rows_have_added(
+    plain_workflow, empty, add, uses_asgiref
+):
+    local, indexed, is_registered = Local(), [], False
+    read = partial(getattr, local, "rows") if uses_asgiref else collected.get
+    write = partial(setattr, local, "rows") if uses_asgiref else collected.set
+
+    def index_collected_rows():
+        nonlocal is_registered
+        is_registered = False
+        indexed.extend(read())
+
+    def collect(row):
+        nonlocal is_registered
+        if not is_registered:
+            is_registered = True
+            write(empty)
+            transaction.on_commit(index_collected_rows)
+        write(add(read(), row))
+
+    run_loop(plain_workflow, collect)
+
+    assert sorted(indexed) == list(ROWS)
+
+
+def test_a_row_that_sets_a_variable_does_not_end_its_batch(plain_workflow, monkeypatch):
+    """Odd rows stand for a debit, which must commit together with the next row's credit."""
+    monkeypatch.setattr("django_backwave.features.steps.loops.BATCH_SECONDS", 3600)
+    booked, booked_at_commits = [], set()
+
+    def book(row):
+        booked.append(row)
+        if row == 9:
+            tenant.set("ada")
+        if row % 2 == 0:
+            transaction.on_commit(lambda: booked_at_commits.add(len(booked)))
+
+    run_loop(plain_workflow, book)
+
+    assert [count for count in booked_at_commits if count % 2] == []
 
 
 def test_work_that_callbacks_collect_reaches_a_later_callback(plain_workflow):

@@ -109,8 +109,8 @@ def test_a_debit_and_its_credit_share_a_transaction_despite_their_settings(plain
     assert list(accounts_by_transaction.values()) == [[1, 2], [3, 4]]
 
 
-def credit_and_change_tenant_at_the_last_row(account):
-    set_tenant("bob" if account.pk % 7 == 0 else "ada")
+def credit_with_another_tenant_for_one_row(account):
+    set_tenant("bob" if account.pk == 5 else "ada")
     credit(account)
 
 
@@ -124,7 +124,7 @@ def credit_and_empty_the_tenant(account):
     ("function", "options", "warnings"),
     [
         (credit_as_own_tenant, {}, 1),
-        (credit_and_change_tenant_at_the_last_row, {}, 1),
+        (credit_with_another_tenant_for_one_row, {}, 1),
         (credit_as_own_tenant, {"batch_size": 1}, 0),
         (credit_as_own_tenant, {"atomic": False}, 0),
         (credit_and_empty_the_tenant, {}, 0),
@@ -133,7 +133,7 @@ def credit_and_empty_the_tenant(account):
     ],
     ids=[
         "own tenants",
-        "the last row differs",
+        "one row differs",
         "batch_size=1",
         "not atomic",
         "emptied",
