@@ -2,6 +2,10 @@
 
 The callbacks stay in the handler's context, and the row's values are swapped into it. In a copy, tokens would
 be invalid, and a callback's changes would be lost.
+
+A variable may instead collect the work of a whole batch for one callback, and a swap would lose that work. So
+a variable is left alone if a callback changes it, or if later rows add items to it. All are left alone while
+only each batch's first row has callbacks, because those may be registered once per transaction.
 """
 
 from collections.abc import Iterator
@@ -31,13 +35,27 @@ class RowContexts:
 
     def __init__(self) -> None:
         self._after_last_row = Context()
-        # These may collect the work of a whole batch for one callback, so they are never swapped: the
-        # variables that a callback has changed, and those to which later rows have added items.
+        self._is_first_row = True
+        self._only_first_rows_have_callbacks = True
+        self._set_by_rows_with_callbacks: set[ContextVar[Any]] = set()
         self._collecting: set[ContextVar[Any]] = set()
+        #: Whether the last row has callbacks, and has set a variable that no such row had set before.
+        self.has_new_variable = False
 
-    def end_batch(self) -> None:
-        """Note what the batch's last row has left."""
-        self._after_last_row = copy_context()
+    def begin_batch(self) -> None:
+        """Note the values from before the batch's first row."""
+        self._after_last_row, self._is_first_row = copy_context(), True
+
+    def note_row(self, *, has_callbacks: bool) -> None:
+        """Note what the row that has just ended has left."""
+        before, self._after_last_row = self._after_last_row, copy_context()
+        self.has_new_variable = False
+        if has_callbacks:
+            changed = _changed_variables(before, self._after_last_row)
+            self.has_new_variable = not changed <= self._set_by_rows_with_callbacks
+            self._set_by_rows_with_callbacks |= changed
+            self._only_first_rows_have_callbacks &= self._is_first_row
+        self._is_first_row = False
 
     @contextmanager
     def restored(self, row: RowContext) -> Iterator[None]:
@@ -56,6 +74,8 @@ class RowContexts:
                 self._collecting |= _changed_variables(before, copy_context())
 
     def _swap_in(self, row_values: Context) -> list[Token[Any]]:
+        if self._only_first_rows_have_callbacks:
+            return []
         tokens = []
         for variable in _changed_variables(row_values, self._after_last_row) - self._collecting:
             with suppress(LookupError):  # the row hasn't set it, and it has no default

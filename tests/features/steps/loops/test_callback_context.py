@@ -16,6 +16,7 @@ ROWS = range(1, 31)
 
 tenant = ContextVar("tenant", default=None)
 collected = ContextVar("collected", default=())
+total = ContextVar("total", default=0)
 
 
 def run_loop(workflow, function):
@@ -131,6 +132,59 @@ def test_one_callback_per_transaction_reads_what_all_rows_have_added(
     run_loop(plain_workflow, collect)
 
     assert sorted(indexed) == list(ROWS)
+
+
+def test_one_callback_per_transaction_reads_the_total_of_all_rows(plain_workflow):
+    totals, is_registered = [], False
+
+    def report_total():
+        nonlocal is_registered
+        is_registered = False
+        totals.append(total.get())
+
+    def count(_row):
+        nonlocal is_registered
+        if not is_registered:
+            is_registered = True
+            total.set(0)
+            transaction.on_commit(report_total)
+        total.set(total.get() + 1)
+
+    run_loop(plain_workflow, count)
+
+    assert sum(totals) == len(ROWS)
+
+
+def test_a_total_that_a_callback_resets_is_complete_beside_other_callbacks(plain_workflow):
+    totals = []
+
+    def report_total():
+        totals.append(total.get())
+        total.set(0)
+
+    def count_from_the_fifth_row(row):
+        transaction.on_commit(bool)
+        if row >= 5:
+            if not total.get():
+                transaction.on_commit(report_total)
+            total.set(total.get() + 1)
+
+    run_loop(plain_workflow, count_from_the_fifth_row)
+
+    assert sum(totals) == len(ROWS) - 4
+
+
+def test_callbacks_of_only_some_rows_get_their_own_rows_variable(plain_workflow):
+    mails = []
+
+    def send_some_mails_after_commit(row):
+        tenant.set(row)
+        if row % 4 == 1:
+            transaction.on_commit(lambda: mails.append(tenant.get()))
+
+    run_loop(plain_workflow, send_some_mails_after_commit)
+
+    assert mails == list(ROWS[::4])
 
 
 def test_a_row_that_sets_a_variable_does_not_end_its_batch(plain_workflow, monkeypatch):
