@@ -177,6 +177,23 @@ def test_post_save_receiver_enqueues_a_row_that_is_copied_into_a_tenant(keeps_pr
     assert [run.result.output for run in run_jobs()] == [20]
 
 
+def test_instance_that_a_receiver_also_saves_elsewhere_stays_the_callers(settings):
+    def mirror_to_public(instance, **_):
+        if connection.schema_name != "public":
+            with schema_context("public"):
+                instance.save()
+
+    with mock.patch.object(post_save, "receivers", []):  # a project's `models.py` connects first
+        post_save.connect(mirror_to_public, sender=Account)
+        settings.BACKWAVE = dict(settings.BACKWAVE)  # this makes a new instance of the class
+        tenants.configured()
+        with as_tenant("acme"):
+            jobs.read_balance.enqueue(Account.objects.create(cents=10))
+    post_save.sender_receivers_cache.clear()
+
+    assert [run.result.output for run in run_jobs()] == [10]
+
+
 def test_instance_whose_copy_has_failed_is_still_refused():
     account = Account.objects.create(cents=10)
 
