@@ -37,7 +37,11 @@ def in_schema_of_jobs(
     has_own_tables = any(_has_job_table(alias, returncode) for alias in in_tenant_schema)
     if notify is not None and not has_own_tables:
         tenant = next(iter(active.values()))
-        notify.write(f"This command acts for all tenants, and not only for {tenant!r}.", style_func=str)
+        notify.write(
+            f"This command is not limited to {tenant!r}. "
+            "It acts for all tenants in each database that it uses.",
+            style_func=str,
+        )
     with ExitStack() as stack:
         if in_tenant_schema and not has_own_tables:
             stack.enter_context(tenant_schemas.switched_to({}))

@@ -29,7 +29,7 @@ from tests.support.processes import run_command
 
 pytestmark = pytest.mark.django_db
 
-NOTICE = "This command acts for all tenants, and not only for 'acme'.\n"
+NOTICE = "This command is not limited to 'acme'. It acts for all tenants in each database that it uses.\n"
 
 
 def call_under_acme(*arguments, **options):
@@ -106,6 +106,22 @@ def test_worker_serves_all_tenants_and_says_so_once(processes):
 
     assert refreshed(results, "return_value") == EVERYONE, str(process)
     assert len(process.lines_with(NOTICE.strip())) == 1
+
+
+class PublicJobsElsewhere:
+    def db_for_write(self, model, **hints):
+        return "other" if model is Job and connection.schema_name == "public" else None
+
+
+def test_command_keeps_the_database_that_a_router_chose_for_the_tenant(settings):
+    with as_tenant("acme"):
+        jobs.report_tenant.enqueue()
+    settings.DATABASE_ROUTERS = [PublicJobsElsewhere(), *settings.DATABASE_ROUTERS]
+
+    stdout, stderr = call_under_acme("backwave_status", "--json")
+
+    assert [queue["ready"] for queue in json.loads(stdout)["queues"]] == [1]
+    assert stderr == NOTICE
 
 
 def test_command_in_the_public_schema_has_no_notice(capsys):
