@@ -38,7 +38,10 @@ class DrainPrune:
     def run(self, *, is_stop_requested: Callable[[], bool], report_liveness: Callable[[], None]) -> None:
         """Prune until nothing is left, the time is over, or the worker is asked to stop."""
         thread = untraced_thread("pruner", self._prune)
-        thread.start()
+        try:
+            thread.start()
+        except RuntimeError as error:  # jobs have used up the threads that the system allows
+            self._log_failure(error)
         while thread.is_alive() and not is_stop_requested():
             if clock.monotonic() - self._batch_started_at > BATCH_TIMEOUT_SECONDS:
                 self._log_failure(TimeoutError(f"a batch has taken over {BATCH_TIMEOUT_SECONDS:g} seconds"))
