@@ -1,0 +1,101 @@
+"""What one message's handler leaves in a consumer doesn't fail later messages."""
+
+import json
+import os
+import signal
+from contextlib import contextmanager
+from uuid import uuid4
+
+import pytest
+
+from django_backwave.models import Job
+from tests.amqp.support import WITH_BROKER, consumer
+from tests.support.processes import is_alive, read_journal, wait_until
+from tests.worker.leftovers.support import killing_afterwards, wait_for_touches
+
+pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
+
+QUEUE = "leftovers"
+
+
+class Sender:
+    """Sends messages that perform the functions of `tests/worker/leftovers/actions.py`."""
+
+    def __init__(self, rabbit, journal):
+        self._rabbit, self._journal = rabbit, journal
+
+    def send(self, *calls):
+        bodies = [json.dumps({"journal": str(self._journal), "call": call}) for call in calls]
+        self._rabbit.put(QUEUE, [(body, {"message_id": uuid4().hex}) for body in bodies])
+
+    def perform(self, *calls):
+        """Send messages, and return their handlers' results."""
+        self._journal.unlink(missing_ok=True)
+        self.send(*calls)
+        wait_until(lambda: len(read_journal(self._journal)) >= len(calls))
+        return [json.loads(line) for line in read_journal(self._journal)]
+
+
+@pytest.fixture
+def sender(rabbit, tmp_path):
+    yield Sender(rabbit, tmp_path / "journal")
+    rabbit.clear(QUEUE)
+
+
+@contextmanager
+def leftovers_consumer(*arguments, **environment):
+    handlers = {"BACKWAVE_TEST_MODULES": "tests.worker.leftovers.message_handlers"}
+    with consumer("--queue", QUEUE, "--declare", *arguments, **handlers, **environment) as process:
+        yield process
+
+
+def test_streams_and_directory_are_repaired_between_the_messages_of_a_batch(sender):
+    calls = [
+        ["leave_stream_closed", "stdout"],
+        ["print_line", "stdout"],
+        ["enter_and_delete_directory"],
+        ["report_directory"],
+    ]
+    with leftovers_consumer() as process:
+        results = sender.perform(*calls * 20)
+
+    assert results == [None, process.pid, None, os.getcwd()] * 20
+    assert not Job.objects.exists()
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_connections_of_ended_threads_do_not_pile_up(sender):
+    with leftovers_consumer():
+        sessions = sender.perform(*[["query_in_thread_pool"]] * 12)
+
+    assert max(sessions) - sessions[0] <= 28
+
+
+def test_leak_of_descriptors_fails_the_probe_only_after_a_failure_and_until_it_ends(sender, tmp_path):
+    alive = tmp_path / "alive"
+    with leftovers_consumer("--heartbeat-file", str(alive)) as process:
+        sender.perform(["leak_descriptors"])
+        wait_for_touches(alive, 3)
+        assert not process.lines_with("action=descriptors_leaked")
+
+        sender.send(["open_many_files"])
+        process.wait_for("action=descriptors_leaked", "process=consumer")
+        alive.unlink()
+        sender.perform(["pause", 1.1])
+        sender.perform(["report_process_id"])
+        assert not alive.exists()
+
+        sender.perform(["close_leaked_descriptors"])
+        wait_until(alive.exists)
+
+
+def test_kept_process_pool_ends_with_the_consumer(sender):
+    overrides = {"django_backwave.worker.processes.termination.POOL_GRACE_SECONDS": 600.0}
+    with (
+        leftovers_consumer(overrides=overrides) as process,
+        killing_afterwards(*sender.perform(["keep_process_pool"])) as pool_process,
+    ):
+        process.send(signal.SIGTERM)
+        wait_until(lambda: not process.running)
+
+        wait_until(lambda: not is_alive(pool_process))
