@@ -11,6 +11,7 @@ from django_backwave.client.options import check_database_alias
 from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.bridge import received_message_id
+from django_backwave.core.real_numbers import to_plain_number
 from django_backwave.exceptions import InvalidMessage, NotAtomic
 from django_backwave.store.database.open_transactions import caller_has_transaction
 
@@ -54,6 +55,7 @@ def first_time(source: str, message_id: str | int | UUID, *, using: str | None =
 
 def id_as_text(value: object, what: str) -> str:
     """Return a message's id as a string. An empty id is refused: it would make all messages duplicates."""
+    value = to_plain_number(value)
     if isinstance(value, str | int | UUID) and not isinstance(value, bool) and str(value).strip():
         return str(value)
     raise InvalidMessage(f"{what} must be a string, a whole number or a UUID, got {short_repr(value)}.")

@@ -13,6 +13,7 @@ from django_backwave.client.payload import short_repr, to_plain_json
 from django_backwave.core.bridge import JSON, Outbound, is_json
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.policy import seconds_in_range
+from django_backwave.core.real_numbers import to_plain_number
 from django_backwave.exceptions import InvalidMessage
 from django_backwave.logs import get_logger
 
@@ -167,6 +168,7 @@ def _check_short_string(value: Any, what: str) -> str:
 
 
 def _check_correlation_id(value: Any, what: str) -> str:
+    value = to_plain_number(value)
     is_id = isinstance(value, int | UUID) and not isinstance(value, bool)
     return "" if value is None else _check_short_string(str(value) if is_id else value, what)
 
@@ -181,6 +183,7 @@ def _check_reply_to(value: Any, what: str) -> str:
 
 
 def _check_priority(value: Any, what: str) -> int | None:
+    value = to_plain_number(value)
     if value is not None and (isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= 255):
         raise InvalidMessage(
             f"A message's {what} must be a whole number from 0 to 255, got {short_repr(value)}."

@@ -89,7 +89,7 @@ def _check_task_entries(entries: Any, where: str) -> None:
 
 def _check_task_entry(options: Any, where: str) -> None:
     _check_option_names(options, PER_TASK_OPTIONS, where)
-    check_options(options, where)
+    options = check_options(options, where)
     # The backend checks these two for each task as well, but its message would not lead to the settings.
     name_checks.check_queue(options.get("queue_name", DEFAULT_TASK_QUEUE_NAME), where)
     priority = options.get("priority", DEFAULT_TASK_PRIORITY)

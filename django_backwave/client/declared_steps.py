@@ -7,6 +7,7 @@ from django_backwave.client.name_checks import check_declared_step_name
 from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import MAX_FAILURES, MAX_SECONDS, MIN_SECONDS
 from django_backwave.core.policy import seconds_in_range
+from django_backwave.core.real_numbers import to_plain_number
 from django_backwave.exceptions import InvalidJob
 
 
@@ -44,6 +45,7 @@ class Step(str):
                 f"timeout of the step {word!r} must be from {MIN_SECONDS} to {MAX_SECONDS:,} seconds or a "
                 f"timedelta, got {short_repr(timeout)}."
             )
+        max_attempts = to_plain_number(max_attempts)
         if max_attempts is not None and not (type(max_attempts) is int and 1 <= max_attempts < MAX_FAILURES):
             raise InvalidJob(
                 f"max_attempts of the step {word!r} must be a whole number from 1 to {MAX_FAILURES - 1:,}, "

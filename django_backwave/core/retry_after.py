@@ -8,6 +8,7 @@ from email.utils import parsedate_to_datetime
 from typing import NamedTuple
 
 from django_backwave.core.policy import SHORTEST_DELAY, delay_seconds
+from django_backwave.core.real_numbers import to_plain_number
 
 #: The wait if a header is missing or can't be parsed.
 DEFAULT_WAIT_SECONDS = 60.0
@@ -51,6 +52,7 @@ def read_retry_after(given: RetryAfter) -> Wait:
         return Wait(until=given)
     if isinstance(given, str | bytes):
         return _parse_header((given.decode("latin-1") if isinstance(given, bytes) else given).strip()[:100])
+    given = to_plain_number(given)
     if isinstance(given, int | float) and (until := _as_unix_time(given)):
         return Wait(until=until)
     seconds = given.total_seconds() if isinstance(given, timedelta) else given
