@@ -112,3 +112,9 @@ def test_job_is_not_treated_as_a_callable_by_templates_options_steps_or_hooks(se
     assert [each.id for each in check_settings()] == ["django_backwave.E002"]
     with pytest.raises(ImproperlyConfigured, match="cannot be called"):
         send_receipt.enqueue(7)
+
+
+@pytest.mark.parametrize("options", [{}, {"timeout": 60}])
+def test_a_queue_as_the_decorators_first_argument_hints_at_queue_name(options):
+    with pytest.raises(TypeError, match=r"write @job\(queue_name='high'\)"):
+        job("high", **options)
