@@ -27,14 +27,15 @@ def check_declared_start(name: str, start: date | None, rule: ScheduleRule) -> N
 
 
 def check_stored_start(schedule_id: str, rule: ScheduleRule, at: datetime, *, using: str) -> None:
-    """Warn if ``put()`` is about to move a start along with the clock."""
+    """Warn if ``put()`` is about to move a start along with the date."""
     from django_backwave.features.schedules.store import enqueue as store  # needs the models
 
-    if not (_starts_about(rule, at) or _starts_on_day_of(rule, at)):
+    # A start of now may restart the interval on purpose, as when a customer changes their plan.
+    if _starts_about(rule, at) or not _starts_on_day_of(rule, at):
         return
     for row in store.read_rows(store.by_ids([schedule_id], using=using)):
         old = _rule_with_other_start(row, rule, at)
-        if old and (_starts_about(rule, at) or _follows_the_date(old, row.since, rule, at)):
+        if old and _follows_the_date(old, row.since, rule, at):
             mistakes.warn("moving_start", row.name, _warning_text(row.name))
 
 

@@ -243,14 +243,21 @@ def test_declared_start_of_now_warns_but_a_typed_time_that_has_just_come_does_no
         declare_schedule(DAY, start=clock.utc_now("default"))
 
 
-@pytest.mark.parametrize("to_start", [lambda now: now, datetime.date], ids=["now", "today"])
-def test_put_warns_when_it_moves_the_start_with_the_clock(to_start, clock):
+def test_put_warns_when_it_moves_the_start_with_the_date(clock):
     for _ in range(2):
-        store_schedule(7 * DAY, start=to_start(clock.utc_now("default")))
+        store_schedule(7 * DAY, start=clock.utc_now("default").date())
     clock.advance(DAY)
 
     with pytest.warns(LikelyMistake, match="may never come"):
-        store_schedule(7 * DAY, start=to_start(clock.utc_now("default")))
+        store_schedule(7 * DAY, start=clock.utc_now("default").date())
+
+
+@pytest.mark.parametrize("later", [HOUR, DAY, 3 * DAY])
+def test_put_may_reset_the_start_to_now_without_a_warning(later, clock):
+    store_schedule(7 * DAY, start=clock.utc_now("default"))
+    clock.advance(later)
+
+    assert store_schedule(7 * DAY, start=clock.utc_now("default"))
 
 
 def test_renewal_or_another_interval_may_start_now_without_a_warning(clock):
