@@ -45,6 +45,12 @@ def set_session_level(level):
     execute(f"SET {scope} TRANSACTION ISOLATION LEVEL {level}")
 
 
+def has_snapshot_isolation():
+    with connection.cursor() as cursor:
+        cursor.execute("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'")
+        return any(value == "ON" for _, value in cursor.fetchall())
+
+
 def level_option(level):
     if connection.vendor == "mysql":
         return {"isolation_level": level}
@@ -156,10 +162,32 @@ class TestLoweredLevel:
         with changed_options(level_option(level) if where == "OPTIONS" else {}):
             if where == "session":
                 set_session_level(level)
+            has_snapshots = connection.vendor == "postgresql" or has_snapshot_isolation()
             ATOMIC_WORK["job"]()
 
-        protects = level == "SERIALIZABLE" or (level, connection.vendor) == ("REPEATABLE READ", "postgresql")
+        protects = level == "SERIALIZABLE" or (level == "REPEATABLE READ" and has_snapshots)
         assert len(logged(caplog, "lowered_isolation")) == protects
+
+    @pytest.mark.only_on("mysql")
+    @pytest.mark.parametrize("work", ["job", "message"])
+    @pytest.mark.parametrize("has_snapshots", [False, True])
+    def test_repeatable_read_is_logged_only_with_snapshot_isolation(self, caplog, has_snapshots, work):
+        with connection.cursor() as cursor:
+            use_repeatable_read(cursor, snapshot_isolation=has_snapshots)
+
+        ATOMIC_WORK[work]()
+
+        assert len(logged(caplog, "lowered_isolation")) == has_snapshots
+
+    @pytest.mark.only_on("mysql")
+    def test_snapshot_isolation_at_read_committed_logs_nothing(self, caplog):
+        with connection.cursor() as cursor:
+            use_repeatable_read(cursor, snapshot_isolation=True)
+        set_session_level("READ COMMITTED")
+
+        ATOMIC_WORK["job"]()
+
+        assert logged(caplog, "lowered_isolation") == []
 
     @pytest.mark.only_on("postgres")
     def test_read_committed_in_the_options_overrides_the_sessions_default(self, caplog):
