@@ -141,6 +141,20 @@ def test_the_job_that_waits_for_its_pages_returns_their_sum(import_code, run_job
     assert run_jobs()[-1].result.output == 3
 
 
+def test_the_job_that_survives_a_failed_part_refunds_only_that_parcel(import_code):
+    shop = import_code(
+        "from django_backwave import job\n@job(max_attempts=1)\ndef ship_parcel(pk): assert pk != 8",
+        example("workflows", "def fulfil"),
+        charge_for=stand_in(),
+        refund_for=stand_in(),
+    )
+    shop.fulfil.enqueue([7, 8, 9])
+
+    assert run_jobs(raise_errors=False)[-1].result.state is JobState.SUCCEEDED
+    shop.charge_for.assert_called_once_with([7, 8, 9])
+    shop.refund_for.assert_called_once_with([8])
+
+
 def test_a_payment_keeps_its_key_and_is_not_charged_again_if_booking_fails(import_code, order):
     gateway = Mock(charge=Mock(side_effect=[OSError, "ch_1"]))
     book = Mock(side_effect=[OSError, None])
