@@ -42,6 +42,15 @@ def test_the_error_of_the_import_is_shown(
     assert 'shell -c "import shop_hooks"' in message.hint
 
 
+def test_each_misspelt_path_of_a_list_is_named(settings):
+    settings.BACKWAVE = {"AROUND": ["nowhere.at.all", "json.gone"]}
+
+    first, second = check_settings()
+
+    assert "'nowhere.at.all', which can't be imported: ModuleNotFoundError" in first.msg
+    assert "'json.gone', which can't be imported: ImportError" in second.msg
+
+
 def test_a_name_without_a_module_gets_the_rule(settings):
     settings.BACKWAVE = {"ALERT": "notify"}
 

@@ -98,8 +98,6 @@ def test_failing_hook_aborts_the_enqueue_and_is_named_in_the_error(set_enqueue_h
     "value",
     [
         f"{HOOKS}.tenant",
-        [f"{HOOKS}.gone"],
-        ["nowhere.at.all"],
         [f"{HOOKS}.NOT_CALLABLE"],
         [ours.tenant],
         {},
