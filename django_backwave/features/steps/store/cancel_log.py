@@ -12,7 +12,7 @@ from django_backwave.core.states import JobState
 from django_backwave.core.steps import StepKind
 from django_backwave.features.steps.store import marks
 from django_backwave.logs import get_logger
-from django_backwave.models import Latch
+from django_backwave.models import Job, Latch
 from django_backwave.store.latches import queries
 
 logger = get_logger("worker")
@@ -52,7 +52,7 @@ def log_jobs_cancelled_by_part(
 
 
 def _jobs_waiting_for_part(job_ids: Collection[UUID], part_id: UUID, using: str) -> list[_CancelledJob]:
-    waiting = queries.jobs_by_id(job_ids, using).filter(queries.WAITS_FOR_OTHER_JOBS)
+    waiting = Job.objects.using(using).filter(queries.WAITS_FOR_OTHER_JOBS, pk__in=job_ids)
     names = dict(waiting.only("name").readable().values_list("pk", "name"))
     unfinished = marks.step_marks(names, using).filter(kind=StepKind.WAIT_FOR, done_at=None).readable()
     latches = Latch.objects.using(using).filter(parent_id=part_id, child_id__in=names)
