@@ -9,6 +9,7 @@ from datetime import date, datetime, timedelta
 from django.apps import apps
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
+from django.utils import timezone
 
 from django_backwave import mistakes
 from django_backwave.features.schedules.crontab import parse_rule
@@ -45,9 +46,10 @@ def _chosen_zone_name(start: datetime) -> str | None:
     if zone is None or zone.utcoffset(None) is not None:  # only UTC and fixed offsets need no date
         return None
     name: str | None = getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo, or pytz
-    # A model's field is read in the zone of its database.
+    # A model's field is in the zone of its database, or in the active zone if a form has just filled it.
     database_zones = (each.get("TIME_ZONE") for each in connections.settings.values())
-    return None if name in (settings.TIME_ZONE, *database_zones) else name
+    field_zones = (timezone.get_current_timezone_name(), *database_zones)
+    return None if name in (settings.TIME_ZONE, *field_zones) else name
 
 
 def _occurrences_of_next_year(rule: ScheduleRule, start: datetime) -> Iterator[datetime]:

@@ -5,7 +5,9 @@ from unittest import mock
 from zoneinfo import ZoneInfo
 
 import pytest
+from django import forms
 from django.db import connections
+from django.utils.timezone import override
 
 from django_backwave import schedules
 from django_backwave.exceptions import LikelyMistake
@@ -71,3 +73,13 @@ def test_the_zone_in_which_a_database_returns_fields_does_not_warn(settings):
 
     with mock.patch.dict(connections.settings, legacy={"TIME_ZONE": "Europe/Berlin"}):
         assert declare_schedule(DAY, start=NINE_IN_BERLIN)
+
+
+def test_a_value_fresh_from_a_form_does_not_warn(settings):
+    settings.TIME_ZONE = "UTC"
+
+    with override("Europe/Berlin"):
+        start = forms.DateTimeField().clean("2026-03-16 09:00")
+
+        assert start.tzinfo == NINE_IN_BERLIN.tzinfo
+        assert put_schedule(DAY, start=start)
