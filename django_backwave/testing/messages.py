@@ -88,7 +88,11 @@ def receive(
         sent = Outbound(*where, b64encode(body).decode(), base64=True, **shared)
     else:
         sent = outgoing_validation.validate_message(*where, body, shared)
-    message = replace(_to_received_message(sent), app_id=app_id, timestamp=timestamp)
+    return deliver(receiver, replace(_to_received_message(sent), app_id=app_id, timestamp=timestamp))
+
+
+def deliver(receiver: Receiver, message: Message) -> bool:
+    """Call a message's handler in a transaction of its own, or return False for a duplicate."""
     id, using, digest = receiver.id_of(message), receiver.database, message.digest()
     row = receiver.received_id(id)
     with emulate_autocommit(), inbox.receiving_transaction({row: digest}, using=using) as new:

@@ -6,6 +6,7 @@ from types import ModuleType
 NOT_IN_ALL = {
     "django_backwave": ["Secret"],
     "django_backwave.operations": ["DeleteResult", "delete", "find"],
+    "django_backwave.testing": ["ImmediateJobsRunner", "run_jobs_immediately"],
 }
 
 

@@ -1,0 +1,179 @@
+"""Decides when the immediate mode runs jobs, and runs them with the loop of ``run_jobs()``.
+
+A *change* is a call that may make a job due, such as an enqueue or a requeue. Each thread collects its
+changes, and runs the due jobs once it has left all wrapped calls and has no transaction open.
+"""
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import wraps
+from typing import Any
+
+from django.db import connections
+from django.test.testcases import DatabaseOperationForbidden
+
+from django_backwave import mistakes
+from django_backwave.client import placement
+from django_backwave.client.results import JobResult
+from django_backwave.compat import TaskResultDoesNotExist
+from django_backwave.exceptions import SchemaMismatch
+from django_backwave.operations import Matched
+from django_backwave.store.database.aliases import aliases_with_jobs
+from django_backwave.store.database.open_transactions import caller_has_transaction
+from django_backwave.testing import running
+from django_backwave.testing.inline_worker import RunJobsLoop
+from django_backwave.testing.runs import Run
+
+
+@dataclass(frozen=True, eq=False)
+class Mode:
+    """One active use of the immediate mode. Its attempts are added to ``runs``, unless that is None."""
+
+    enabled: bool
+    raise_errors: bool
+    runs: list[Run] | None
+
+
+#: The modes that have begun and not ended. The last one decides.
+active_modes: list[Mode] = []
+
+
+@dataclass
+class _Changes:
+    """The changes for which no jobs have run yet."""
+
+    job_count: int = 0
+    results: list[JobResult] = field(default_factory=list)
+
+    def add(self, returned: object) -> None:
+        """Add a change, given what its function has returned."""
+        items = returned if isinstance(returned, Sequence | Mapping) else [returned]
+        self.job_count += sum(returned.counts.values()) if isinstance(returned, Matched) else len(items)
+        self.results += (each for each in items if isinstance(each, JobResult))
+
+
+class _ThreadState(threading.local):
+    open_calls = 0
+    changes: _Changes | None = None
+
+
+_state = _ThreadState()
+_run_lock = threading.Lock()
+_run_requested = threading.Event()
+
+
+def wrap(function: Callable[..., Any], *, is_change: bool) -> Callable[..., Any]:
+    """Wrap a function, so that jobs run after it and never inside it, where it could catch their errors."""
+
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not _can_run_jobs_here():
+            return function(*args, **kwargs)
+        _state.open_calls += 1
+        try:
+            returned = function(*args, **kwargs)
+            if is_change:
+                _state.changes = _state.changes or _Changes()
+                _state.changes.add(returned)
+            return returned
+        finally:  # also after an error: an on_commit callback may raise one after the commit
+            _state.open_calls -= 1
+            if _state.changes is not None and not _state.open_calls:
+                _run_if_committed(_state.changes)
+
+    return wrapper
+
+
+def forget_pending_changes() -> None:
+    """Forget this thread's changes whose transaction is still open. Their jobs wait for ``run_jobs()``."""
+    _state.changes = None
+
+
+def _deciding_mode() -> Mode | None:
+    return next((mode for mode in active_modes[-1:] if mode.enabled), None)
+
+
+def _can_run_jobs_here() -> bool:
+    # What a handler enqueues is left to the loop or the worker that runs the handler.
+    is_in_job = running.running_thread is threading.current_thread() or mistakes.calling_job.get()
+    return _deciding_mode() is not None and not is_in_job and asyncio._get_running_loop() is None
+
+
+def _run_if_committed(changes: _Changes) -> None:
+    opened = connections.all(initialized_only=True)
+    if any(map(caller_has_transaction, opened)):
+        return
+    _state.changes = None
+    if (mode := _deciding_mode()) is None or any(each.needs_rollback for each in opened):
+        return
+    with _hidden_from_query_counts():
+        try:
+            _run_unless_another_thread_does(mode, changes.job_count)
+        finally:
+            for result in changes.results:
+                # The job may have been rolled back, or belong to a key's earlier enqueue with another schema.
+                with suppress(TaskResultDoesNotExist, SchemaMismatch):
+                    result.refresh()
+
+
+def _run_unless_another_thread_does(mode: Mode, job_count: int) -> None:
+    # Don't wait for the other thread, because its handler may be waiting for this one.
+    _run_requested.set()
+    while _run_requested.is_set() and running.running_thread is None and _run_lock.acquire(blocking=False):
+        try:
+            _run_requested.clear()
+            aliases = _usable_databases()
+            _run_due_jobs(mode, aliases, job_count)
+            if _usable_databases() != aliases:  # a handler has connected to a database with an outbox
+                _run_requested.set()
+        finally:
+            _run_lock.release()
+
+
+def _run_due_jobs(mode: Mode, aliases: list[str], job_count: int) -> None:
+    if not aliases:
+        return
+    with running.job_environment(None, aliases[0]):
+        # The limit of attempts is meant for jobs that enqueue each other forever, and not for a large batch.
+        loop = RunJobsLoop(
+            None,
+            None,
+            None,
+            raise_errors=mode.raise_errors,
+            replay=False,
+            aliases=aliases,
+            extra_attempts=job_count,
+        )
+        try:
+            loop.run()
+        finally:
+            if mode.runs is not None:
+                mode.runs.extend(loop.runs)
+
+
+def _usable_databases() -> list[str]:
+    """Return the jobs' database, the shards and the outboxes, as far as the test may use them."""
+    # An alias that no test uses still names the development database, so never connect just to find outboxes.
+    outboxes = [alias for alias in aliases_with_jobs() if connections[alias].connection is not None]
+    usable = []
+    for alias in dict.fromkeys([*placement.databases_to_search(), *outboxes]):
+        with suppress(DatabaseOperationForbidden), connections[alias].cursor():
+            usable.append(alias)
+    return usable
+
+
+@contextmanager
+def _hidden_from_query_counts() -> Iterator[None]:
+    """Keep a block's statements from ``assertNumQueries``, which then counts what the caller has sent."""
+    logs = {each: each.queries_log for each in connections.all(initialized_only=True)}
+    for connection, log in logs.items():
+        connection.queries_log = deque(maxlen=log.maxlen)
+    try:
+        yield
+    finally:
+        for connection, log in logs.items():
+            connection.queries_log = log
