@@ -21,6 +21,7 @@ from django_backwave.client import placement
 from django_backwave.client.results import JobResult
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import SchemaMismatch
+from django_backwave.models import Job
 from django_backwave.operations import Matched
 from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.database.open_transactions import caller_has_transaction
@@ -126,9 +127,9 @@ def _run_unless_another_thread_does(mode: Mode, job_count: int) -> None:
     while _run_requested.is_set() and running.running_thread is None and _run_lock.acquire(blocking=False):
         try:
             _run_requested.clear()
-            aliases = _usable_databases()
-            _run_due_jobs(mode, aliases, job_count)
-            if _usable_databases() != aliases:  # a handler has connected to a database with an outbox
+            aliases = _databases_with_jobs()
+            _run_due_jobs(mode, list(filter(_test_may_use, aliases)), job_count)
+            if _databases_with_jobs() != aliases:  # a handler has connected to a database with an outbox
                 _run_requested.set()
         finally:
             _run_lock.release()
@@ -155,15 +156,19 @@ def _run_due_jobs(mode: Mode, aliases: list[str], job_count: int) -> None:
                 mode.runs.extend(loop.runs)
 
 
-def _usable_databases() -> list[str]:
-    """Return the jobs' database, the shards and the outboxes, as far as the test may use them."""
+def _databases_with_jobs() -> list[str]:
+    """Return the jobs' database, the shards, and the outboxes to which this thread is connected."""
     # An alias that no test uses still names the development database, so never connect just to find outboxes.
     outboxes = [alias for alias in aliases_with_jobs() if connections[alias].connection is not None]
-    usable = []
-    for alias in dict.fromkeys([*placement.databases_to_search(), *outboxes]):
-        with suppress(DatabaseOperationForbidden), connections[alias].cursor():
-            usable.append(alias)
-    return usable
+    return list(dict.fromkeys([*placement.databases_to_search(), *outboxes]))
+
+
+def _test_may_use(alias: str) -> bool:
+    try:
+        Job.objects.using(alias).exists()
+    except DatabaseOperationForbidden:
+        return False
+    return True
 
 
 @contextmanager

@@ -406,6 +406,23 @@ def test_a_job_in_an_outbox_is_delivered_and_run(runs, settings):
     assert result.output == 7
 
 
+@job
+def enqueue_through_the_outbox():
+    note.using(outbox="other").enqueue(7)
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_an_outbox_is_read_only_once_something_has_connected_to_it(runs, settings):
+    settings.BACKWAVE = {"OTHER_DATABASES": ["other"]}
+    connections["other"].close()
+
+    note.enqueue(1)
+    assert connections["other"].connection is None
+    enqueue_through_the_outbox.enqueue()
+
+    assert seen == [1, 7]
+
+
 def test_a_database_that_the_test_may_not_use_is_left_alone(runs, settings):
     settings.BACKWAVE = {"SHARDS": ["other"]}
 
