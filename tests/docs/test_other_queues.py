@@ -28,16 +28,17 @@ pytestmark = [
 
 PAGE = "other-queues.md"
 CELLS_BY_TEST = {
-    f"test_how_to_{purpose.replace(' ', '_')}": cell
+    f"test_how_to_{purpose.replace(' ', '_').lower()}": cell
     for purpose, cell in code_in_last_column(PAGE, "Equivalents").items()
 }
 START = datetime(2027, 6, 1, tzinfo=UTC)
 IMPORTS = """
+from datetime import timedelta
 from django.utils.module_loading import import_string
 from django_backwave import (
     Backoff, GiveUp, JobState, Limit, Retry, Snooze, enqueue_many, job, operations, schedule, schedules
 )
-from django_backwave.testing import run_jobs
+from django_backwave.testing import run_jobs, run_jobs_immediately
 """
 
 
@@ -194,11 +195,13 @@ def test_how_to_retry_twice(shop, cell):
 
 
 def test_how_to_vary_the_delay(shop, cell):
-    shop.define(*cell, body="raise OSError")
+    backoff, _cap = cell
+    shop.define(backoff, body="raise OSError")
     shop.f.enqueue(7)
 
     assert run_with_retries() == ["failed"] * 10
     assert seconds_between_attempts()[:3] == pytest.approx([10, 20, 40], rel=0.21)
+    assert seconds_between_attempts()[-1] == pytest.approx(300, rel=0.21)
 
 
 def test_how_to_run_again(shop, cell):
@@ -213,11 +216,15 @@ def test_how_to_run_again(shop, cell):
 
 
 def test_how_to_give_up(shop, cell):
-    [give_up] = cell
+    give_up, _admins, discard_on = cell
     shop.define(body=give_up)
+    shop.define(discard_on, "raise KeyError", "g()")
     shop.f.enqueue(7)
+    shop.g.enqueue()
 
-    assert run_with_retries() == ["failed"]
+    runs = run_jobs(until=timedelta(days=1), raise_errors=False)
+
+    assert [run.result.state for run in runs] == [JobState.DEAD_LETTERED, JobState.CANCELLED]
 
 
 HANGING_BODY = """try:
@@ -276,6 +283,15 @@ def test_how_to_chain(shop, evaluate, cell):
     evaluate(child, result=shop.f.enqueue(7)).enqueue()
 
     assert run_for_outputs() == [14, [14]]
+
+
+def test_how_to_wait_for_several(shop, evaluate, cell):
+    shop.define(body="return 'last'", signature="g()")
+    first, second = shop.f.enqueue(1), shop.f.using(run_after=timedelta(hours=1)).enqueue(2)
+
+    evaluate(*cell, first=first, second=second).enqueue()
+
+    assert run_for_outputs(until=timedelta(hours=2)) == [2, 4, "last"]
 
 
 def test_how_to_react_to_the_end(shop, cell):
@@ -348,9 +364,29 @@ def test_how_to_schedule(shop, cell, settings):
 
     run_schedules("shop_tasks.g", "nightly", until=timedelta(days=1))
 
+    assert [job.due_at for job in Job.objects.all()] == [START.replace(hour=1)] * 2
+
+
+def test_how_to_schedule_in_utc(shop, cell, settings):
+    settings.TIME_ZONE = "Europe/Berlin"
+    shop.define(body="pass", signature="g()")
+    shop.exec_module(*cell)
+
+    run_schedules("shop_tasks.g", until=timedelta(days=1))
+
+    assert Job.objects.get().due_at == START.replace(hour=3)
+
+
+def test_how_to_repeat_daily_or_weekly(shop, cell):
+    shop.define(body="pass", signature="g()")
+    shop.next_run = START.replace(hour=9)
+    shop.exec_module(*cell)
+
+    run_schedules("shop_tasks.g", until=timedelta(days=2), run=True)
+
     assert [job.due_at for job in Job.objects.order_by("due_at")] == [
-        START.replace(hour=1),
-        START.replace(hour=3),
+        START.replace(hour=9),
+        START.replace(day=2, hour=9),
     ]
 
 
@@ -388,11 +424,30 @@ def test_how_to_run_a_worker(tmp_path, cell):
 
 
 def test_how_to_run_jobs_in_tests(shop, evaluate, cell):
-    result = shop.f.enqueue(7)
+    immediately, on_request = cell
+    with evaluate(immediately):
+        assert shop.f.enqueue(7).output == 14
+    result = shop.f.enqueue(8)
 
-    evaluate(*cell)
+    evaluate(on_request)
 
-    assert result.wait(0) == 14
+    assert result.wait(0) == 16
+
+
+def test_a_handler_that_returns_a_model_instance_is_dead_lettered(shop):
+    shop.Job = Job
+    shop.define(body="return Job.objects.get()")
+    shop.f.enqueue(7)
+
+    assert run_with_retries() == ["failed"]
+    assert Job.objects.get().state == JobState.DEAD_LETTERED
+
+
+def test_a_leftover_option_of_django_q2_becomes_an_argument(shop):
+    shop.define(body="return kwargs", signature="f(**kwargs)")
+    shop.f.enqueue(timeout=5, group="mail", hook="shop.done")
+
+    assert run_for_outputs() == [{"timeout": 5, "group": "mail", "hook": "shop.done"}]
 
 
 @pytest.mark.parametrize("value", [HttpRequest(), Job, {7}, b"\xff", {7: 3}])
