@@ -21,7 +21,6 @@ from django_backwave.client.receipts import EnqueueTracker
 from django_backwave.features.schedules.store import operate as schedule_store
 from django_backwave.features.steps.store import events
 from django_backwave.operations import bulk, by_id
-from django_backwave.store.database.transactions import atomic_tracking_enqueues, atomic_write
 from django_backwave.store.operate import limits, pause
 from django_backwave.testing import messages
 from django_backwave.testing.immediate_runs import wrap
@@ -44,8 +43,6 @@ _CHANGES: _Functions = {
 _BOUNDARIES: _Functions = {
     transaction: ["set_autocommit"],
     transaction.Atomic: ["__exit__"],
-    atomic_tracking_enqueues: ["__exit__"],
-    atomic_write: ["__exit__"],
     messages: ["deliver"],
 }
 

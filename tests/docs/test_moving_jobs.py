@@ -63,24 +63,21 @@ def send(value, copies=1):
 @job(key="index:{value}", unique_for="unfinished")
 def index(value): ...
 """
-#: Ends the process in the middle of the second job's move, before or after its commit.
 KILLED_COMMAND = """
 import os
 from django.core.management import call_command
 from django.db import transaction
 from django_backwave.compat import task_enqueued
 
-enqueued = []
-
-def kill_at_second_job(**_):
-    enqueued.append(True)
-    if len(enqueued) == 2:
+def kill_at_second_job(task_result, **_):
+    if task_result.args == ["second"]:
         {kill}
 
 task_enqueued.connect(kill_at_second_job)
 call_command("move_old_jobs")
 os._exit(1)
 """
+#: These end the process before a job commits, and between its commit and its removal from the old queue.
 KILLS = ["os._exit(0)", "transaction.on_commit(lambda: os._exit(0))"]
 
 
@@ -103,7 +100,7 @@ def upgrade(project, module, function):
 
 def move_with_kills(project):
     """Kill the command twice, let it finish, and repeat it. Return its lines about what it left behind."""
-    for kill, jobs_afterwards in zip(KILLS, [1, 3], strict=True):
+    for kill, jobs_afterwards in zip(KILLS, [1, 2], strict=True):
         project.run_script(KILLED_COMMAND.format(kill=kill))
         assert Job.objects.count() == jobs_afterwards
     first, second = (project.manage("move_old_jobs") for _ in range(2))
