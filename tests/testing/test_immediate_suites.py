@@ -86,6 +86,23 @@ class ExemptByMixin(ExemptMixin, TestCase):
     def test_exempt(self):
         self.assertFalse(note.enqueue(1).is_finished)
 
+class ExemptByLastMixin(TestCase, ExemptMixin):
+    def test_exempt(self):
+        self.assertFalse(note.enqueue(1).is_finished)
+
+class SetUpWithoutSuper(TestCase):  # like django-tenants' TenantTestCase
+    @classmethod
+    def setUpClass(cls):
+        pass
+
+    @classmethod
+    def tearDownClass(cls):
+        pass
+
+class ExemptBySecondBase(SetUpWithoutSuper, Exempt):
+    def test_set_up(self):
+        self.assertFalse(note.enqueue(1).is_finished)
+
 class WithCommits(TransactionTestCase):
     def test_error(self):
         with self.assertRaises(ValueError):
@@ -193,7 +210,7 @@ def run_python(project, *arguments, start_method="spawn"):
 def test_the_runner_turns_it_on_for_manage_py_test(project, processes, start_method):
     output = run_python(project, "manage.py", "test", "--parallel", processes, start_method=start_method)
 
-    assert "Ran 8 tests" in output
+    assert "Ran 10 tests" in output
 
 
 @pytest.mark.parametrize("processes", ["1", "2"])
@@ -210,7 +227,7 @@ def test_the_runner_can_be_mixed_into_a_projects_own(project, processes):
 def test_the_fixture_turns_it_on_for_pytest(project):
     (project / "shop" / "test_functions.py").write_text(PYTEST_TESTS)
 
-    assert "12 passed" in run_python(project, "-m", "pytest", "-q", "-W", "error")
+    assert "14 passed" in run_python(project, "-m", "pytest", "-q", "-W", "error")
 
 
 def test_a_decorated_pytest_class_begins_after_the_migrations(project):
