@@ -157,6 +157,9 @@ send({7})
 removed()
 HUEY.enqueue(send.s("pipeline").then(send))
 HUEY.storage.enqueue(b"garbage")
+for twin in [send.s("first twin"), send.s("second twin")]:
+    twin.id = "order-7"
+    HUEY.enqueue(twin)
 """
 
 
@@ -176,6 +179,8 @@ def test_hueys_tasks_move_once_with_their_times(tmp_path, utc):
         r"shop\.tasks\.removed .*ImportError",
         r"shop\.tasks\.send .*other tasks follow it",
         "unreadable task b'garbage'",
+        "order-7.*another task has the same id",
+        "order-7.*another task has the same id",
     )
     assert moved_arguments() == [
         "delayed",
@@ -204,7 +209,7 @@ from rq import Callback, Repeat, SimpleWorker
 queue = django_rq.get_queue()
 send.delay("finished")
 SimpleWorker([queue], connection=queue.connection).work(burst=True)
-send.delay("first")
+queue.enqueue(send, "first", job_id="order-7")
 send.delay("second", copies=2)
 index.delay("keyed")
 queue.enqueue_at(LATER, send, "delayed")
@@ -218,6 +223,10 @@ queue.enqueue(Shelf().count)
 queue.enqueue(send, "child", depends_on=send.delay("parent"))
 queue.enqueue(send, "callback", on_success=Callback(done))
 queue.enqueue(send, "repeat", repeat=Repeat(times=3, interval=60))
+"""
+REUSE_RQ_ID = """
+import django_rq
+django_rq.get_queue().enqueue("shop.tasks.send", "same id", job_id="order-7")
 """
 
 
@@ -260,6 +269,10 @@ def test_rqs_jobs_move_once_with_their_times(tmp_path, redis_port):
     )
     assert moved_arguments() == ["delayed", "first", "keyed", "other queue", "second"]
     assert_common_jobs_were_moved(project)
+
+    project.run_script(REUSE_RQ_ID)
+    project.manage("move_old_jobs")
+    assert "same id" in moved_arguments()
 
 
 Q2_SETTINGS = """
@@ -335,12 +348,13 @@ add("cron", "C", cron="30 10 * * *")
 add("twin", "H")
 add("twin", "H")
 add("stopped", "H", repeats=0)
-add("declared", "H", "shop.tasks.declared")
+add("declared", "H", "shop.tasks.index", args=None)
 add("counted", "H", repeats=3)
 add("hook", "H", hook="shop.tasks.done")
 add("keywords", "H", kwargs="copies=2")
 add("yearly", "Y")
 add("removed", "H", "shop.tasks.removed")
+add("customer", "H", "shop.tasks.index")
 """
 PRINT_ACTIVE_Q2_SCHEDULES = """
 from django_q.models import Schedule
@@ -385,7 +399,7 @@ def test_django_q2s_schedules_move_once_with_their_times(q2_project):
     q2_project.run_script(SCRIPT_HEAD + FILL_Q2_SCHEDULES)
     upgrade(q2_project, "move_q2_schedules", "move_q2_schedules")
     recipe = find_code_block(PAGE, "DECLARED_IN_CODE = []")
-    q2_project.write(move_q2_schedules=recipe.replace("CODE = []", 'CODE = ["shop.tasks.declared"]'))
+    q2_project.write(move_q2_schedules=recipe.replace("CODE = []", 'CODE = ["shop.tasks.index"]'))
 
     left_behind = move_with_kills(q2_project)
 
@@ -396,9 +410,10 @@ def test_django_q2s_schedules_move_once_with_their_times(q2_project):
         "schedule 18.*aren't literals",
         "schedule 19.*its type is Yearly",
         "schedule 20.*ImportError",
+        "schedule 21.*declared in code",
     )
     still_active = q2_project.run_script(PRINT_ACTIVE_Q2_SCHEDULES).split()
-    assert still_active == ["declared", "counted", "hook", "keywords", "yearly", "removed"]
+    assert still_active == ["counted", "hook", "keywords", "yearly", "removed", "customer"]
     assert_common_jobs_were_moved(q2_project)
     assert moved_arguments() == ["delayed", "first", "keyed", "second"]
     expected = {name: [at.timestamp() for at in times] for name, times in FIRST_TWO_OCCURRENCES.items()}
