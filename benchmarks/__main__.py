@@ -18,6 +18,7 @@ from benchmarks.harness import Harness
 from benchmarks.measures import (
     celery,
     connections,
+    coroutines,
     drain,
     enqueue,
     failures,
@@ -70,7 +71,14 @@ def measure_drain(
 ) -> list[dict[str, Any]]:
     """Measure the contestants that have workers."""
     working = [one for one in chosen if one.worker]
-    return drain.measure(harness, working, jobs=args.jobs, rounds=args.rounds, paired=args.paired_rounds)
+    return drain.measure(
+        harness,
+        working,
+        jobs=args.jobs,
+        seconds=args.drain_seconds,
+        rounds=args.rounds,
+        paired=args.paired_rounds,
+    )
 
 
 def measure_enqueue(
@@ -109,6 +117,13 @@ def measure_features(
     """Measure django_backwave."""
     cases = job_overhead.feature_cases(empty=args.empty_jobs, limited=args.limited_jobs, links=args.links)
     return job_overhead.measure(harness, cases, rounds=args.rounds, paired=args.paired_rounds)
+
+
+def measure_coroutines(
+    harness: Harness, chosen: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
+    """Measure django_backwave and pgqueuer, if they were chosen."""
+    return coroutines.measure(harness, chosen, jobs=args.coroutine_jobs, rounds=args.coroutine_rounds)
 
 
 def measure_runners(
@@ -240,6 +255,7 @@ MEASURES: Mapping[str, Measure] = {
     "request": measure_request,
     "work": measure_work,
     "features": measure_features,
+    "coroutines": measure_coroutines,
     "runners": measure_runners,
     "celery": measure_celery,
     "forks": measure_forks,
@@ -263,6 +279,7 @@ CONTESTANTS_BY_MEASURE: Mapping[str, Sequence[Contestant]] = {
     "enqueue": ALL_CONTESTANTS,
     "pickup": ALL_CONTESTANTS,
     "request": (BACKWAVE, request.RIVAL),
+    "coroutines": coroutines.CONTESTANTS,
     "celery": (BACKWAVE, *celery.RIVALS),
     "forks": (BACKWAVE, *celery.RIVALS),
     "arrival": steady_latency.CONTESTANTS,

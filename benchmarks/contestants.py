@@ -17,7 +17,7 @@ class Contestant:
                     empty if the contestant only enqueues
     forks           whether each concurrent job runs in a separate process
     unfinished_sql  a query that returns true while any job is not recorded as done
-    max_jobs        a cap on the jobs of a drain, for slow contestants
+    max_jobs        a cap on the jobs of the first drain, for slow contestants
     enqueues        false if another contestant has the same enqueue code
     polls           whether it polls many times a second instead of listening for notifications
     """

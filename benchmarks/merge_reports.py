@@ -6,6 +6,7 @@ common date, machine and versions, and any other section says what was different
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 from benchmarks import run_facts
@@ -30,6 +31,15 @@ def merge_sections(
         title: run_facts.insert_differences(text, facts, setup) for title, (text, facts) in sections.items()
     }
     return merged | {SETUP_TITLE: run_facts.render_table(setup)}
+
+
+def count_measured_tables(section: str) -> int:
+    """Return how many of a section's tables have a figure. Headers and the rows' labels don't count."""
+    tables = [block.splitlines() for block in section.split("\n\n") if block.startswith("|")]
+    return sum(
+        any(re.search(r"\d", row.split("|", 2)[2]) for row in table[run_facts.HEADER_LINES :])
+        for table in tables
+    )
 
 
 def split_sections(report: str) -> tuple[str, dict[str, str]]:

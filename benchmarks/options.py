@@ -23,6 +23,8 @@ MEASURES = {
     "in a loop without a queue",
     "features": "what the default logging, a limit and a chain of jobs cost, compared with empty jobs "
     "without them",
+    "coroutines": "what async jobs cost that await 50 ms, 40 at once, if every 20th also reads a row, "
+    "compared with pgqueuer",
     "runners": "what a job costs in a child process (a runner) and in a thread, and how much startup time "
     "and memory a runner needs",
     "celery": "how fast a backlog of empty Celery tasks is finished, compared with Celery's own worker on "
@@ -47,7 +49,8 @@ MEASURES = {
 }
 #: Each size option's default, its value with --quick, and its help text.
 SIZES = {
-    "jobs": (10_000, 1_000, "jobs of a drain; the slow contestants get fewer"),
+    "jobs": (10_000, 1_000, "jobs of a contestant's first drain; the slow contestants get fewer"),
+    "drain-seconds": (3, 1, "seconds that a drain must last, or it is repeated with more jobs"),
     "rounds": (3, 1, "rounds, in turn, of which the median counts"),
     "paired-rounds": (
         21,
@@ -66,6 +69,8 @@ SIZES = {
     "empty-jobs": (20_000, 2_000, "empty jobs, for --features, --runners and --mariadb"),
     "limited-jobs": (4_000, 300, "jobs under a limit, for --features"),
     "links": (300, 30, "jobs of the chain, for --features"),
+    "coroutine-jobs": (3_000, 400, "async jobs, for --coroutines"),
+    "coroutine-rounds": (7, 1, "rounds of --coroutines"),
     "runner-jobs": (5_000, 500, "jobs in runners, for --runners"),
     "tasks": (5_000, 500, "Celery's tasks of a drain, for --celery"),
     "fork-tasks": (40, 12, "Celery's tasks that each get a new process, for --forks; at most 400"),
@@ -101,12 +106,13 @@ SIZES_BY_MEASURE = {
     "failures": ("watch", "failures-each"),
     "arrivals": ("concurrency", "round-seconds", "starts", "prunable", "rounds"),
     "startup": ("startup-rounds",),
-    "drain": ("concurrency", "jobs", "rounds", "paired-rounds"),
+    "drain": ("concurrency", "jobs", "drain-seconds", "rounds", "paired-rounds"),
     "enqueue": ("singly", "bulk", "rounds", "paired-rounds"),
     "pickup": ("concurrency", "waits"),
     "request": ("requests",),
     "work": ("concurrency", "work-jobs", "rounds", "paired-rounds"),
     "features": ("concurrency", "empty-jobs", "limited-jobs", "links", "rounds", "paired-rounds"),
+    "coroutines": ("coroutine-jobs", "coroutine-rounds"),
     "runners": ("concurrency", "empty-jobs", "runner-jobs", "rounds"),
     "celery": ("tasks", "rounds"),
     "forks": ("fork-tasks", "rounds"),

@@ -11,6 +11,9 @@ RATIO_NOTES = {
     "drain": "Rates are in jobs per second, and *of raw-psycopg* divides those of two processes.\n"
     "The ratio to pgqueuer is the median of the rounds' own ratios, with its 95% confidence interval.",
     "request": f"The last column compares the CPU time of client and server together.\n{PER_ROUND}",
+    "coroutines": "A CPU time below 1.00 × is less than pgqueuer's.\n"
+    "pgqueuer has `max_concurrent_tasks=40`, and batches of 20, which is the most that this limit allows.\n"
+    f"{PER_ROUND}",
     "celery": f"The last column compares our rate with that of the row.\n{PER_ROUND}",
     "flat": "The last column divides each rate by that of the first row.",
     "forks": f"*Of its time* compares CPU time.\n{PER_ROUND}",

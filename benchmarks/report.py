@@ -14,10 +14,12 @@ from typing import Any
 from benchmarks import processes
 from benchmarks.chart_files import ALT_TEXTS
 from benchmarks.contestants import BY_NAME, with_published_name
+from benchmarks.environment import print_progress
 from benchmarks.figures import markdown_table
 from benchmarks.measures import (
     celery,
     connections,
+    coroutines,
     drain,
     enqueue,
     failures,
@@ -37,7 +39,7 @@ from benchmarks.measures import (
     steady_latency,
     steps,
 )
-from benchmarks.merge_reports import SETUP_TITLE, merge_sections, split_sections
+from benchmarks.merge_reports import SETUP_TITLE, count_measured_tables, merge_sections, split_sections
 from benchmarks.options import MEASURES
 from benchmarks.paths import BUILD_DIR, RESULTS_DIR, ROOT
 from benchmarks.ratio_notes import RATIO_NOTES
@@ -54,6 +56,7 @@ MODULES: dict[str, ModuleType] = {
     "request": request,
     "work": job_overhead,
     "features": job_overhead,
+    "coroutines": coroutines,
     "runners": runners,
     "celery": celery,
     "forks": forks,
@@ -83,6 +86,7 @@ TITLES = {name: name.capitalize() for name in MEASURES} | {
     "arrivals": "Jobs one by one",
     "startup": "Startup",
     "pickup": "Pick-up",
+    "coroutines": "Async jobs",
     "celery": "Celery tasks",
     "flat": "Large tables",
     "sqlite": "SQLite",
@@ -259,16 +263,28 @@ def write_published_sections(sections: Mapping[str, str]) -> None:
 def publish() -> None:
     """Put the last results and their charts into the documentation; the measures that they lack stay there.
 
+    A published section also stays if the last run has no figures for one of its tables. It stays as a whole,
+    because it states one date, machine and set of options for all its tables.
+
     The contestants' tuning is not published: it is in the report.
     """
     data = load_results()
     if not data["measures"]:
         raise SystemExit(f"There is no {RESULTS_FILE.relative_to(ROOT)} yet: measure first.")
-    measured = {
-        TITLES[name]: (render_measure(name, measure), collect_facts(data["facts"], measure["date"]))
-        for name, measure in data["measures"].items()
-    }
-    write_published_sections(merge_sections(read_published_sections(), measured))
-    if "flat" in data["measures"]:  # otherwise the charts are left over from an older run
+    published, measured = read_published_sections(), {}
+    for name, measure in data["measures"].items():
+        title, text = TITLES[name], render_measure(name, measure)
+        found, wanted = count_measured_tables(text), max(1, count_measured_tables(published.get(title, "")))
+        if found >= wanted:
+            measured[title] = (text, collect_facts(data["facts"], measure["date"]))
+        else:
+            print_progress(
+                f"{title} stays as it is, because the last run has figures for {found} of its {wanted} "
+                f"table(s). Measure --{name} again, or delete a table that is obsolete from the page."
+            )
+    if not measured:
+        raise SystemExit(f"Nothing was published. {REPORT_FILE.name} says what the last run has left out.")
+    write_published_sections(merge_sections(published, measured))
+    if TITLES["flat"] in measured:  # otherwise the charts would not match the published table
         for chart in CHARTS_DIR.glob("*.svg"):
             shutil.copy(chart, DOCS_PICTURES_DIR / chart.name)

@@ -27,6 +27,8 @@ TAKEAWAYS = {
     "an atomic job, which needs a commit of its own.",
     "features": "Workers can't take the jobs of a limit or a chain in large batches, but you notice the "
     "extra cost only if the jobs are very short.",
+    "coroutines": "Django's async ORM runs each query in a thread, which costs more CPU time than asyncpg "
+    "does, but only in the jobs that query.",
     "runners": "`process=True` adds well under a millisecond to a job, and each runner needs the memory and "
     "startup time of a Django process.",
     "celery": "Each task's start is committed to the database, but the three workers differ by a "

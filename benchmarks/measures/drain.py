@@ -8,12 +8,16 @@ record of finished jobs, so their runs end at the last handler's timestamp.
 Over the same span it takes the CPU time of the workers with their children, and of all processes of
 the database server if that runs on this machine. A broker's is not taken.
 
-A run lasts about a second, and the machine's speed changes from one second to the next. So django_backwave
-and pgqueuer, which are close, run next to each other for many more rounds than the others.
+A short run would largely measure the workers' ramp-up. So a run that ends within `--drain-seconds` doesn't
+count, and is repeated with more jobs, which that contestant keeps for its later rounds.
+
+The machine's speed changes from one second to the next. So django_backwave and pgqueuer, which are close, run
+next to each other for many more rounds than the others.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -33,6 +37,8 @@ from benchmarks.timestamps import TimestampFile
 DRAIN_TIMEOUT = 300.0
 #: Seconds to wait for the last results to be recorded, after the last handler has run.
 SETTLE_TIMEOUT = 30.0
+#: A repeated run gets this many times the jobs that would just last long enough, as later runs may be faster.
+BACKLOG_MARGIN = 1.4
 BASELINE_NAME = "raw-psycopg"
 #: The environment variable that turns on the worker's default logging of each job.
 DEFAULT_LOG_ENV = "BENCH_DEFAULT_LOG"
@@ -56,14 +62,22 @@ class DrainResult:
 
 
 def measure(
-    harness: Harness, contestants: Sequence[Contestant], *, jobs: int, rounds: int, paired: int
+    harness: Harness, contestants: Sequence[Contestant], *, jobs: int, seconds: int, rounds: int, paired: int
 ) -> list[dict[str, Any]]:
-    """Drain with one and two workers. django_backwave and pgqueuer run ``paired`` rounds."""
+    """Drain with one and two workers, for at least ``seconds`` each, beginning with a backlog of ``jobs``.
+
+    django_backwave and pgqueuer run ``paired`` rounds.
+    """
     results = []
+    backlogs: dict[tuple[str, int], int] = {}
     for turn, lineup in enumerate(costs.plan_rounds(contestants, (BACKWAVE, RIVAL), rounds, paired)):
         for processes in (1, 2):
             for contestant in lineup:
-                result = try_run(harness, contestant, processes, jobs)
+                # Two workers need at least the backlog that one has needed.
+                first = backlogs.get((contestant.name, 1), min(jobs, contestant.max_jobs or jobs))
+                backlog = backlogs.get((contestant.name, processes), first)
+                result = run_long_enough(harness, contestant, processes, backlog, seconds)
+                backlogs[contestant.name, processes] = result.get("jobs", backlog)
                 results.append({**result, "round": turn})
                 description = result.get("error", f"{result.get('rate', 0):,.0f} jobs/s")
                 print_progress(
@@ -72,10 +86,22 @@ def measure(
     return results
 
 
+def run_long_enough(
+    harness: Harness, contestant: Contestant, processes: int, jobs: int, seconds: int
+) -> dict[str, Any]:
+    """Run with more and more jobs, and return the first run that has lasted ``seconds`` or has failed."""
+    while True:
+        result = try_run(harness, contestant, processes, jobs)
+        if "error" in result or result["seconds"] >= seconds:
+            return result
+        print_progress(f"  {contestant.name}: {jobs:,} jobs took only {result['seconds']:.1f} s")
+        jobs = math.ceil(result["rate"] * seconds * BACKLOG_MARGIN / 1000) * 1000
+
+
 def try_run(harness: Harness, contestant: Contestant, processes: int, jobs: int) -> dict[str, Any]:
     """Run once. On failure, return an error result so that the other runs continue."""
     try:
-        return asdict(run_once(harness, contestant, processes, min(jobs, contestant.max_jobs or jobs)))
+        return asdict(run_once(harness, contestant, processes, jobs))
     except Exception as error:
         harness.add_note(f"{contestant.name} with {processes} process(es) failed: {summarize_error(error)}")
         return {
@@ -228,7 +254,7 @@ def render_section(results: Sequence[dict[str, Any]]) -> str:
         )
     head = (
         *("contestant", "1 process", "2 processes", "lowest … highest", "of raw-psycopg", "MB per worker"),
-        "jobs",  # slow contestants get fewer jobs than --jobs
+        "jobs",  # the largest backlog
         *("worker, µs per job", "server, µs per job"),  # with one process
     )
     shares = [rate_ratios_to_rival(results, processes) for processes in (1, 2)]

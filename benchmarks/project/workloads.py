@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from datetime import timedelta
 
-from benchmarks import low_rate_load
+from benchmarks import async_load, low_rate_load
 from benchmarks.project.models import Account, increment_balance
 from benchmarks.timestamps import record_run
 from django_backwave import JobContext, Limit, job
@@ -26,6 +27,15 @@ def busy(number: int) -> None:
     """Sleep for some milliseconds, to simulate a call to another service."""
     record_run(number)
     time.sleep(low_rate_load.job_duration(number))
+
+
+@job
+async def await_and_sometimes_query(number: int) -> None:
+    """Await, as if for another service. Now and then, also read a row."""
+    await asyncio.sleep(async_load.AWAIT_SECONDS)
+    if number % async_load.QUERY_EVERY == 0:
+        await Account.objects.aget(pk=1)
+    record_run(number)
 
 
 @job(process=True)

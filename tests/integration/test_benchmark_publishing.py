@@ -57,12 +57,66 @@ def differences_by_title(sections: dict[str, str]) -> dict[str, str]:
     }
 
 
-def test_publishing_some_sections_keeps_the_text_and_facts_of_all_others(copied_pages: list[Path]) -> None:
-    measure = {"date": "2099-01-01", "sizes": {"rounds": 3}, "results": [], "notes": []}
+def save_last_run(**results: list[dict[str, object]]) -> None:
+    measures = {
+        name: {"date": "2099-01-01", "sizes": {"rounds": 3}, "results": found, "notes": []}
+        for name, found in results.items()
+    }
     facts = {"versions": {"django_backwave": "99.0 (abc)"}}
-    report.RESULTS_FILE.write_text(
-        json.dumps({"facts": facts, "measures": {"drain": measure, "work": measure}})
-    )
+    report.RESULTS_FILE.write_text(json.dumps({"facts": facts, "measures": measures}))
+
+
+def drain_results(*names: str) -> list[dict[str, object]]:
+    run = {"round": 0, "rate": 5.0, "memory": [50.0], "jobs": 20}
+    return [run | {"contestant": name, "processes": processes} for name in names for processes in (1, 2)]
+
+
+WORK_RESULTS = [{"case": "plain job", "floor": None, "round": 0, "rate": 5.0}]
+
+
+@pytest.mark.parametrize(
+    ("name", "results"),
+    [
+        ("mariadb", []),
+        ("mariadb", [{"case": "4 jobs", "floor": "bare loop", "round": 0, "error": "failed"}]),
+        ("drain", drain_results("django_backwave")),
+    ],
+    ids=["no server", "every run failed", "one of two tables is missing"],
+)
+def test_publishing_keeps_a_table_that_the_last_run_could_not_measure(copied_pages, capsys, name, results):
+    save_last_run(work=WORK_RESULTS, **{name: results})
+    before = published_texts_and_facts()
+
+    report.publish()
+
+    after = published_texts_and_facts()
+    assert {title for title in before if after[title] != before[title]} == {"Work"}
+    assert f"{report.TITLES[name]} stays as it is" in capsys.readouterr().err
+
+
+def test_publishing_fails_if_the_last_run_measured_nothing(copied_pages):
+    save_last_run(mariadb=[])
+    before = [page.read_text() for page in copied_pages]
+
+    with pytest.raises(SystemExit, match="Nothing was published"):
+        report.publish()
+
+    assert [page.read_text() for page in copied_pages] == before
+
+
+def test_publishing_adds_a_section_that_the_pages_lack(copied_pages):
+    sections = report.read_published_sections()
+    del sections["Work"]
+    report.write_published_sections(sections)
+    save_last_run(work=WORK_RESULTS)
+
+    report.publish()
+
+    assert "| plain job | 5 |" in report.read_published_sections()["Work"]
+
+
+def test_publishing_some_sections_keeps_the_text_and_facts_of_all_others(copied_pages: list[Path]) -> None:
+    save_last_run(drain=drain_results("django_backwave", "pgqueuer"), work=WORK_RESULTS)
     before = published_texts_and_facts()
 
     report.publish()
@@ -120,7 +174,9 @@ def test_the_sentence_about_a_different_run_is_read_back(date: str, version: str
     assert extract_differences(insert_differences(SECTION, facts, setup), setup) == (SECTION, facts)
 
 
-@pytest.mark.parametrize("name", report.TITLES)
+@pytest.mark.parametrize(
+    "name", [name for name, title in report.TITLES.items() if title in report.read_published_sections()]
+)
 def test_a_published_section_has_the_generators_explanations(name: str) -> None:
     section = report.read_published_sections()[report.TITLES[name]]
 

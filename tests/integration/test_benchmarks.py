@@ -39,6 +39,7 @@ from benchmarks.failures.setups import SETUPS
 from benchmarks.failures.verdict import verdict
 from benchmarks.harness import LOG_NAME, Harness, Sandbox
 from benchmarks.measures import (
+    coroutines,
     drain,
     enqueue,
     failures,
@@ -53,7 +54,7 @@ from benchmarks.measures import (
     steady_latency,
     steps,
 )
-from benchmarks.merge_reports import split_sections
+from benchmarks.merge_reports import SETUP_TITLE, split_sections
 from benchmarks.paths import BENCHMARKS_DIR, REQUIREMENTS
 from benchmarks.proxy import HOST, MysqlStatementCounter, PostgresStatementCounter, Proxy, StatementCounter
 from benchmarks.timestamps import TimestampFile, TimestampRecorder
@@ -70,7 +71,14 @@ if TYPE_CHECKING:
 
 
 def make_drain_result(contestant: str, processes: int, rate: float) -> dict[str, object]:
-    return {"contestant": contestant, "processes": processes, "rate": rate, "memory": [50.0], "jobs": 2000}
+    return {
+        "contestant": contestant,
+        "processes": processes,
+        "rate": rate,
+        "memory": [50.0],
+        "jobs": 2000,
+        "seconds": 2000 / rate,
+    }
 
 
 def test_medians_and_ratios_leave_out_what_is_missing() -> None:
@@ -115,11 +123,58 @@ def test_drain_reports_the_per_round_ratio_to_pgqueuer_with_its_spread(
 
     monkeypatch.setattr(drain, "try_run", attempt)
     chosen = contestants.select_contestants(["django_backwave", "oban", "pgqueuer"])
-    text = drain.render_section(drain.measure(cast("Harness", None), chosen, jobs=1, rounds=1, paired=7))
+    text = drain.render_section(
+        drain.measure(cast("Harness", None), chosen, jobs=1, seconds=0, rounds=1, paired=7)
+    )
 
     assert order[:4] == [("django_backwave", 1), ("pgqueuer", 1), ("oban", 1), ("django_backwave", 2)]
     assert order.count(("oban", 1)) == 1
     assert "of pgqueuer's rate | 1.30 × (1.00 … 1.60) | 2.30 × (2.00 … 2.60) |" in text
+
+
+def test_drain_repeats_a_short_run_with_more_jobs_and_keeps_that_backlog(monkeypatch):
+    rates, backlogs = {"oban": 20_000, "steady-queue": 200}, {"oban": [], "steady-queue": []}
+
+    def run(_, contestant, processes, jobs):
+        backlogs[contestant.name].append(jobs)
+        rate = rates[contestant.name] * processes
+        return make_drain_result(contestant.name, processes, rate) | {"jobs": jobs, "seconds": jobs / rate}
+
+    monkeypatch.setattr(drain, "try_run", run)
+
+    results = drain.measure(
+        None, contestants.select_contestants(rates), jobs=10_000, seconds=3, rounds=2, paired=2
+    )
+
+    assert len(results) == 8
+    assert min(result["seconds"] for result in results) >= 3
+    assert backlogs["oban"] == [10_000, 84_000, 84_000, 168_000, 84_000, 168_000]
+    assert backlogs["steady-queue"] == [2_000] * 4
+
+
+def test_drain_does_not_repeat_a_failed_run(monkeypatch):
+    monkeypatch.setattr(drain, "try_run", lambda *_: {"error": "failed"})
+
+    assert drain.run_long_enough(None, contestants.BACKWAVE, 1, 10, 3) == {"error": "failed"}
+
+
+def test_async_jobs_run_at_their_own_concurrency_and_are_compared_with_pgqueuer(tmp_path, monkeypatch):
+    concurrencies = set()
+
+    def run(harness, case, *, counted):
+        concurrencies.add(harness.concurrency)
+        return {"rate": 750, "client": 100 if case.name == "pgqueuer" else 150, "server": 100}
+
+    monkeypatch.setattr(job_overhead, "try_run", run)
+    harness = Harness(databases=None, brokers={}, folder=tmp_path, concurrency=10)
+
+    section = coroutines.render_section(coroutines.measure(harness, coroutines.CONTESTANTS, jobs=1, rounds=6))
+
+    assert concurrencies == {40}
+    assert section.splitlines()[2:] == [
+        "| django_backwave | 750 | 150 | 100 | 1.50 × (1.50 … 1.50) | 1.25 × (1.25 … 1.25) |",
+        "| pgqueuer | 750 | 100 | 100 | – | – |",
+    ]
 
 
 def test_only_single_enqueues_have_more_rounds_and_a_spread(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -869,10 +924,12 @@ def test_another_checkout_supplies_the_package_but_not_the_benchmarks(tmp_path, 
 
 def test_each_published_section_ends_with_its_interpretation() -> None:
     sections = report.read_published_sections()
+    names = {title: name for name, title in report.TITLES.items()}
+    del sections[SETUP_TITLE]
 
-    assert {
-        name: sections[title].split("\n\n")[-1] for name, title in report.TITLES.items()
-    } == report.TAKEAWAYS
+    assert {title: text.split("\n\n")[-1] for title, text in sections.items()} == {
+        title: report.TAKEAWAYS[names[title]] for title in sections
+    }
 
 
 def test_the_page_begins_with_failures_and_jobs_one_by_one() -> None:
