@@ -60,7 +60,7 @@ SIZES = {
     "round-seconds": (15, 3, "seconds for which jobs come in each round of --arrivals"),
     "starts": (11, 3, "plain and limited jobs whose start is followed, for --arrivals"),
     "prunable": (1_000_000, 50_000, "finished jobs beside which others wait, for --arrivals"),
-    "startup-rounds": (7, 1, "rounds of --startup"),
+    "startup-rounds": (31, 1, "rounds of --startup"),
     "singly": (2_000, 200, "jobs enqueued one by one"),
     "bulk": (10_000, 2_000, "jobs enqueued in bulk"),
     "waits": (800, 20, "jobs whose pick-up is timed"),

@@ -73,9 +73,9 @@ MODULES: dict[str, ModuleType] = {
 }
 LOCK_FILE = BUILD_DIR / "bench.lock"
 RESULTS_FILE, REPORT_FILE = RESULTS_DIR / "results.json", RESULTS_DIR / "report.md"
-# The same relative path as in the docs, so the image links work in both places.
+# The same relative path as in RESULTS.md, so the image links work in both places.
 CHARTS_DIR = RESULTS_DIR / "pictures"
-DOCS_PICTURES_DIR = ROOT / "docs" / "pictures"
+PUBLISHED_CHARTS_DIR = ROOT / "benchmarks" / "pictures"
 BEGIN_MARKER, END_MARKER = (
     "<!-- begin of what `make bench` measured -->",
     "<!-- end of what `make bench` measured -->",
@@ -94,18 +94,7 @@ TITLES = {name: name.capitalize() for name in MEASURES} | {
 }
 
 #: The measures that are published in docs/benchmarks.md. The others go to RESULTS.md.
-MEASURES_IN_DOCS = {
-    "failures",
-    "arrivals",
-    "startup",
-    "drain",
-    "enqueue",
-    "pickup",
-    "request",
-    "celery",
-    "flat",
-    "connections",
-}
+MEASURES_IN_DOCS = {"failures", "drain"}
 
 #: The page that states the machine and the versions for both.
 SETUP_PAGE = ROOT / "docs" / "benchmarks.md"
@@ -287,4 +276,4 @@ def publish() -> None:
     write_published_sections(merge_sections(published, measured))
     if TITLES["flat"] in measured:  # otherwise the charts would not match the published table
         for chart in CHARTS_DIR.glob("*.svg"):
-            shutil.copy(chart, DOCS_PICTURES_DIR / chart.name)
+            shutil.copy(chart, PUBLISHED_CHARTS_DIR / chart.name)

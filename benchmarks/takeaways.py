@@ -3,8 +3,8 @@
 TAKEAWAYS = {
     "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do by default, and "
     "procrastinate's reliable setup sometimes does.\n"
-    "The table leaves out pgqueuer with a connection pool, which we tried once: in the outages it wrote "
-    "no row twice, but failed one job.\n"
+    "The table leaves out pgqueuer with a connection pool, which in one trial of the outages wrote no row "
+    "twice, but failed one job.\n"
     "In their reliable setups, Celery and procrastinate resume sooner after a deploy, and Celery, whose "
     "Redis stays up, writes once in both outages.\n"
     "With our defaults, an outage that outlasts `LEASE` repeats every running job, while a longer lease "
@@ -45,9 +45,9 @@ TAKEAWAYS = {
     "jobs per second.",
     "shards": "A job costs only somewhat more with many shards than with one, so each further database "
     "server adds most of its capacity.",
-    "flat": "Millions of finished or future jobs hardly slow the workers, but a transaction that stays open "
-    "for a long time can slow them.\n"
-    "Some trials of one minute show such a slowdown, and others none.",
+    "flat": "Millions of finished or future jobs hardly slow the workers.\n"
+    "The effect of a snapshot that is held for a minute varies between trials, from none to a third of the "
+    "rate.",
     "sqlite": "With the quickstart's options, several workers and web processes can share one SQLite file "
     "without lock errors.",
     "memory": "The worker's own memory doesn't grow with the number of jobs that it has run.",

@@ -17,7 +17,7 @@ from typing import Any
 
 from benchmarks import costs, processes
 from benchmarks.environment import print_progress, summarize_error
-from benchmarks.figures import format_number, format_ratio, markdown_table
+from benchmarks.figures import format_number, format_ratio_with_interval, markdown_table
 from benchmarks.harness import PREPARE_TIMEOUT, Harness
 
 SETUP, CHECK = "`django.setup()`", "`manage.py check`"
@@ -106,9 +106,9 @@ def children_cpu_seconds() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def overhead_ratio(results: Sequence[costs.Result], command: str, key: str = "ms") -> float | None:
-    """Return a command's figure with the app, as a multiple of that without it."""
-    return costs.median_ratio(
+def overhead_ratios(results: Sequence[costs.Result], command: str, key: str) -> Sequence[float | None]:
+    """Return each round's figure of a command with the app, as a multiple of that without it."""
+    return costs.ratios_by_round(
         results, f"{command} {WITH_APP}", f"{command} {WITHOUT_APP}", lambda result: result[key]
     )
 
@@ -124,7 +124,7 @@ def render_section(results: Sequence[costs.Result]) -> str:
                 format_number(costs.case_median(results, f"{command} {side}", key), digits=0)
                 for side in SETTINGS
             ),
-            format_ratio(overhead_ratio(results, command, key)),
+            format_ratio_with_interval(overhead_ratios(results, command, key)),
         )
         for name, command, key in figures
     ]

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from django_backwave.core.states import TRANSITIONS, JobState
-from tests.docs.code_blocks import DOCS, code_blocks
+from tests.docs.code_blocks import DOCS, ROOT, code_blocks
 
-PICTURES = sorted((DOCS / "pictures").glob("*.svg"))
+PICTURES = sorted([*DOCS.glob("pictures/*.svg"), *ROOT.glob("benchmarks/pictures/*.svg")])
 
 
 def read_mermaid_diagram(page: str) -> str:
@@ -59,6 +59,6 @@ def test_a_picture_has_a_title_a_description_and_colours_for_light_and_dark(pict
 
 
 def test_every_picture_is_shown() -> None:
-    pages = "".join(page.read_text() for page in DOCS.glob("*.md"))
+    pages = "".join(page.read_text() for page in (*DOCS.glob("*.md"), ROOT / "benchmarks/RESULTS.md"))
 
     assert [picture.name for picture in PICTURES if f"(pictures/{picture.name})" not in pages] == []

@@ -181,14 +181,15 @@ def test_a_published_section_has_the_generators_explanations(name: str) -> None:
     section = report.read_published_sections()[report.TITLES[name]]
 
     assert section.endswith(TAKEAWAYS[name])
-    if "\N{MULTIPLICATION SIGN}" in section:
+    if name in RATIO_NOTES:
         assert f"|\n\n{RATIO_NOTES[name]}\n" in section
 
 
-def test_a_new_section_has_our_published_name_and_explains_its_ratios() -> None:
+def test_a_new_section_has_our_published_name_and_explains_its_ratios(monkeypatch) -> None:
+    monkeypatch.setitem(RATIO_NOTES, "arrival", "Less is better.")
     results = [{"case": name, "round": 0, "p50": 5.0} for name in ("django_backwave", "pgqueuer")]
 
     section = report.render_measure("arrival", {"sizes": {}, "results": results, "notes": []})
 
     assert "| django-backwave | 5.0 |" in section
-    assert f"|\n\n{RATIO_NOTES['arrival']}\n" in section
+    assert "|\n\nLess is better.\n" in section

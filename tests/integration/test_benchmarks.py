@@ -932,10 +932,10 @@ def test_each_published_section_ends_with_its_interpretation() -> None:
     }
 
 
-def test_the_page_begins_with_failures_and_jobs_one_by_one() -> None:
+def test_the_page_begins_with_failures_and_the_drain() -> None:
     assert list(split_sections(next(iter(report.TITLES_BY_PAGE)).read_text())[1])[:2] == [
         "Failures",
-        "Jobs one by one",
+        "Drain",
     ]
 
 
