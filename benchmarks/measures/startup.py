@@ -17,7 +17,7 @@ from typing import Any
 
 from benchmarks import costs, processes
 from benchmarks.environment import print_progress, summarize_error
-from benchmarks.figures import format_number, format_ratio_with_interval, markdown_table
+from benchmarks.figures import format_number, format_ratio, format_ratio_with_interval, markdown_table, median
 from benchmarks.harness import PREPARE_TIMEOUT, Harness
 
 SETUP, CHECK = "`django.setup()`", "`manage.py check`"
@@ -69,7 +69,7 @@ def measure(harness: Harness, *, rounds: int) -> list[dict[str, Any]]:
                 found = [time_command(folder, command, side) for command in COMMANDS for side in SETTINGS]
                 if turn >= 0:
                     results += [{**result, "round": turn} for result in found]
-                    ratio = overhead_ratio(results[-len(found) :], SETUP)
+                    ratio = median(overhead_ratios(results[-len(found) :], SETUP, "ms"))
                     print_progress(f"  round {turn + 1}: {SETUP}: {format_ratio(ratio)}")
         except Exception as error:
             harness.add_note(f"The measurement failed: {summarize_error(error)}")
