@@ -11,9 +11,9 @@ from uuid import UUID
 from django_backwave.amqp import content
 from django_backwave.client.payload import short_repr, to_plain_json
 from django_backwave.core.bridge import JSON, Outbound, is_json
-from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.policy import seconds_in_range
 from django_backwave.core.real_numbers import to_plain_number
+from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.exceptions import InvalidMessage
 from django_backwave.logs import get_logger
 

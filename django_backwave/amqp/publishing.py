@@ -17,7 +17,7 @@ from django_backwave.client.options import check_database_alias
 from django_backwave.client.payload import short_repr
 from django_backwave.client.receipts import EnqueueTracker, enqueue_in_thread
 from django_backwave.core.bridge import SEQUENCE_LENGTH, Outbound
-from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.exceptions import InvalidMessage
 
 #: The most messages that one job sends. It sends them all before it waits for RabbitMQ's confirms.

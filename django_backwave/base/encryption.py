@@ -10,7 +10,7 @@ from typing import Any
 
 from django_backwave import conf
 from django_backwave.base.secret import Secret
-from django_backwave.core.jsontext import SECRET_TAG
+from django_backwave.core.text.jsontext import SECRET_TAG
 from django_backwave.exceptions import MissingEncryptionKey
 
 try:

@@ -13,7 +13,7 @@ from django_backwave.client.backend_lookup import DEFAULT_BACKEND
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.prepared import to_prepared_enqueue
 from django_backwave.client.receipts import EnqueueTracker
-from django_backwave.core.jsontext import encode_json
+from django_backwave.core.text.jsontext import encode_json
 from django_backwave.core.work import NewJob
 from django_backwave.store.enqueue import enqueue
 

@@ -12,7 +12,7 @@ from django_backwave.core.bounds import (
     SCHEMA_LENGTH,
 )
 from django_backwave.core.steps import STEP_LENGTH
-from django_backwave.core.user_input import as_plain_string, is_simple_queue_name
+from django_backwave.core.text.user_input import as_plain_string, is_simple_queue_name
 from django_backwave.exceptions import InvalidJob, InvalidStep
 from django_backwave.logs import warn_once
 

@@ -16,10 +16,10 @@ from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.client.backend_lookup import backend_by_alias
 from django_backwave.client.payload import short_repr
 from django_backwave.client.receipts import enqueue_in_thread
-from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import Intent
 from django_backwave.core.operation import DEFAULT_DEADLINE_SECONDS, REMEMBER_SECONDS, Resolution
 from django_backwave.core.policy import seconds_in_range
+from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.core.work import NewJob, from_json, to_json
 from django_backwave.exceptions import InvalidJob
 

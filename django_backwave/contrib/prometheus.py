@@ -22,8 +22,8 @@ from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import count_consumers_by_queue
 from django_backwave.monitoring.health import metrics_with_cached_dead_counts
 from django_backwave.monitoring.needs_attention import root_causes_only
-from django_backwave.monitoring.reads.lane_waits import WaitCause
 from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.monitoring.reads.waits.lane_waits import WaitCause
 from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.reads import tally
 

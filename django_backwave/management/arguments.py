@@ -10,7 +10,7 @@ from django.core.management.base import CommandError
 from django_backwave.client.name_checks import check_queue_and_warn
 from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import QUEUE_LENGTH
-from django_backwave.core.user_input import (
+from django_backwave.core.text.user_input import (
     ambiguous_number_warning,
     is_valid_queue_name,
     look_up_typed_name,

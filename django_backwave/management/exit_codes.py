@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from django_backwave.management.safe_output import EscapingCommand
+from django_backwave.management.base import EscapingCommand
 
 
 class ExitCodeCommand(EscapingCommand):

@@ -11,9 +11,9 @@ from django.db import DatabaseError, InterfaceError
 
 from django_backwave import conf, shards
 from django_backwave.base import tenant_apps
-from django_backwave.core.user_input import clean_input
+from django_backwave.core.text.user_input import clean_input
+from django_backwave.management.base import EscapingCommand
 from django_backwave.management.public_schema import in_schema_of_jobs
-from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.store.database.errors import one_line_message
 
 

@@ -13,8 +13,8 @@ from django_backwave.features.schedules.reads import Status
 from django_backwave.models import Worker
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import monitored_schedules
-from django_backwave.monitoring.reads import limits
 from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.monitoring.reads.waits import limits
 
 #: The maximum number of lanes that the status lists. Those with the most waiting jobs come first.
 MAX_LANES = 20

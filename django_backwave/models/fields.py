@@ -15,7 +15,7 @@ from django.db.models import ExpressionWrapper, F, OrderBy
 from django.db.models.expressions import Combinable
 
 from django_backwave.base.timestamps import to_project_datetime, to_utc
-from django_backwave.core.jsontext import decode_json, encode_json, escape_surrogates
+from django_backwave.core.text.jsontext import decode_json, encode_json, escape_surrogates
 
 # Fields are generic for type checkers, but can't be subscripted at run time.
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from django_backwave import conf
 from django_backwave.core.states import JobState
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import MAX_DESCENDANT_QUERIES, Concern
-from django_backwave.monitoring.reads import stuck_children
 from django_backwave.monitoring.reads.metrics import MAX_ROWS_READ, Metrics
+from django_backwave.monitoring.reads.waits import stuck_children
 from django_backwave.store.reads.failures import is_class_name
 from django_backwave.store.reads.queues import BoundedCount
 from django_backwave.why_messages import quote_if_unprintable

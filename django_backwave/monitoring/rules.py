@@ -11,8 +11,8 @@ from typing import NamedTuple
 from django_backwave import conf
 from django_backwave.monitoring import findings
 from django_backwave.monitoring.findings import Concern
-from django_backwave.monitoring.reads import wait_verdicts
 from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.monitoring.reads.waits import wait_verdicts
 
 #: Maps the name of a threshold, or of a single rule, to the highest acceptable value. A rule that has no
 #: entry under either name reports nothing.

@@ -23,7 +23,7 @@ from django_backwave.client.arguments.model_references import (
 from django_backwave.client.arguments.type_tags import ENUM, OBJECT, ROW, Tagged, parse_payload
 from django_backwave.client.payload import check_storable_string, short_repr
 from django_backwave.core import celery
-from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.models import Job
 
 #: Bounds on the patterns with which the database preselects jobs. SQLite refuses much larger conditions.

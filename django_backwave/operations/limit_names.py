@@ -7,13 +7,13 @@ from django_backwave.client import discovery, lanes, limits, registry
 from django_backwave.client.name_checks import check_short_string
 from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import LANE_LENGTH
-from django_backwave.core.limit_routes import can_format_tenant
-from django_backwave.core.limits import LimitNumbers, LimitRule, lane_of, limit_of, tenant_of
-from django_backwave.core.user_input import as_plain_string, clean_input, look_up_typed_name
+from django_backwave.core.limiting.limit_routes import can_format_tenant
+from django_backwave.core.limiting.limits import LimitNumbers, LimitRule, lane_of, limit_of, tenant_of
+from django_backwave.core.text.user_input import as_plain_string, clean_input, look_up_typed_name
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
-from django_backwave.monitoring.reads import limits as reads
 from django_backwave.monitoring.reads import tenants
+from django_backwave.monitoring.reads.waits import limits as reads
 from django_backwave.store.database import clock
 from django_backwave.store.limits import declarations
 

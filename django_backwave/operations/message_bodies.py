@@ -10,7 +10,7 @@ from django.db.models import Q
 from django_backwave.amqp import content
 from django_backwave.amqp.incoming import Message
 from django_backwave.core.bridge import PROPERTIES, PUBLISH, RECEIVE, Outbound
-from django_backwave.core.jsontext import decode_json
+from django_backwave.core.text.jsontext import decode_json
 from django_backwave.operations.argument_matching import ArgumentMatcher
 from django_backwave.operations.payload_scan import scan_columns
 

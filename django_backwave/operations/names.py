@@ -3,7 +3,7 @@
 from django_backwave.client import discovery, registry
 from django_backwave.compat import task_backends
 from django_backwave.core import bridge
-from django_backwave.core.user_input import TypedName, without_comma_lists
+from django_backwave.core.text.user_input import TypedName, without_comma_lists
 from django_backwave.logs import get_logger
 from django_backwave.store.reads import lookups
 

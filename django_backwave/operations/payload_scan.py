@@ -9,7 +9,7 @@ from django.db.models import Q, QuerySet
 
 from django_backwave.client.prepared import PreparedEnqueue
 from django_backwave.core.bridge import DELIVER
-from django_backwave.core.jsontext import decode_json
+from django_backwave.core.text.jsontext import decode_json
 from django_backwave.core.work import NewJob
 from django_backwave.logs import get_logger
 from django_backwave.models import Job

@@ -118,7 +118,7 @@ def test_requeue_all_finds_its_jobs_below_any_number_of_newer_ones(superuser, mo
         ready_job()
     monkeypatch.setattr(bulk, "PAGE_SIZE", 3)
     monkeypatch.setattr(bulk, "MAX_PAGES", 1)
-    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_SCANS", 1)
+    monkeypatch.setattr("django_backwave.admin.jobs.actions.bulk_operations.MAX_SCANS", 1)
     address = admin_url("job", "matching_requeue") + "?state=dead_lettered&error=Timeout"
 
     asked = superuser.get(address).context

@@ -12,8 +12,8 @@ from django.utils import timezone
 from django.utils.html import strip_tags
 
 from django_backwave import JobState, operations
-from django_backwave.admin.jobs import index_choice
-from django_backwave.admin.jobs.list_cells import format_arguments
+from django_backwave.admin.jobs.changelist import index_choice
+from django_backwave.admin.jobs.changelist.list_cells import format_arguments
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.models import Action, Job
 from django_backwave.monitoring.reads import job_list as reads
@@ -313,7 +313,7 @@ def test_discard_selected_discards_dead_letters_after_confirmation(canceller):
 
 
 def test_discard_all_keeps_its_note_and_skips_jobs_newer_than_the_confirmation(superuser, monkeypatch, clock):
-    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_BATCHES", 1)
+    monkeypatch.setattr("django_backwave.admin.jobs.actions.bulk_operations.MAX_BATCHES", 1)
     monkeypatch.setattr("django_backwave.store.operate.bulk.BATCH_SIZE", 1)
     dead_letter(), clock.advance(seconds=1), dead_letter(), clock.advance(seconds=1)
     address = admin_url("job", "matching_discard") + "?state=dead-lettered&error=ValueError"

@@ -14,7 +14,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_backwave.admin import KeyAdmin
 from django_backwave.admin.common import filters
-from django_backwave.admin.jobs import key_panel
+from django_backwave.admin.jobs.detail import key_panel
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Key, Operation
 from django_backwave.store.enqueue.unique import existing_jobs
@@ -586,7 +586,7 @@ def test_stale_page_does_not_requeue_a_job_whose_key_has_a_newer_job(superuser, 
 
 
 def test_bulk_requeue_carries_spare_outdated_to_the_next_request(superuser, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_SCANS", 0)
+    monkeypatch.setattr("django_backwave.admin.jobs.actions.bulk_operations.MAX_SCANS", 0)
     newest_generation(state=JobState.DEAD_LETTERED), newest_generation()
 
     page = submit_requeue(superuser, ask_for_all(superuser))
@@ -604,7 +604,7 @@ def test_run_again_warns_of_an_old_generation_too(superuser):
 
 
 def test_the_warning_counts_all_old_generations_and_says_how_a_pruned_job_ended(superuser, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.outdated_generations.MAX_ROWS", 2)
+    monkeypatch.setattr("django_backwave.admin.jobs.actions.outdated_generations.MAX_ROWS", 2)
     for key in "abc":
         newest_generation(key, state=JobState.DEAD_LETTERED)
         Job.objects.filter(pk=newest_generation(key).pk).delete()

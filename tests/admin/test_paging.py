@@ -179,7 +179,7 @@ def test_previous_link_returns_the_same_page_after_a_new_job_arrives(superuser, 
 
 
 def test_ready_list_pages_by_id_with_too_many_queue_priority_pairs(superuser, jobs_of_each_kind, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MAX_QUEUE_PRIORITY_PAIRS", 3)
+    monkeypatch.setattr("django_backwave.admin.jobs.changelist.index_choice.MAX_QUEUE_PRIORITY_PAIRS", 3)
 
     there, _ = walk_pages(superuser, "?state=ready")
 

@@ -61,7 +61,9 @@ def listed_jobs(client, **query):
 @pytest.mark.parametrize("most_tracks", [60, 1], ids=["few queues", "many queues"])
 def test_each_phase_has_a_tab_and_a_list(viewer, jobs, monkeypatch, most_tracks):
     monkeypatch.setattr(job_list, "MAX_QUEUE_PRIORITY_PAIRS", most_tracks)
-    monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MAX_QUEUE_PRIORITY_PAIRS", most_tracks)
+    monkeypatch.setattr(
+        "django_backwave.admin.jobs.changelist.index_choice.MAX_QUEUE_PRIORITY_PAIRS", most_tracks
+    )
     claimed_job()
 
     assert tab_counts(viewer) == ["2", "3", "4"]

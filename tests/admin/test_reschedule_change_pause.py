@@ -16,7 +16,7 @@ from django.core.exceptions import PermissionDenied
 from django.db import connections
 from django.test import Client, override_settings
 
-from django_backwave.admin.jobs import bulk_operations as pages
+from django_backwave.admin.jobs.actions import bulk_operations as pages
 from django_backwave.admin.jobs.operations import CANCEL
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.base.ids import new_id
@@ -536,7 +536,7 @@ def test_cancel_all_commits_each_batch_even_with_atomic_requests(monkeypatch):
 @pytest.mark.parametrize("version", [(10, 11, 4), (10, 11, 5), (11, 0, 2), (11, 0, 3)])
 def test_cancel_all_warns_on_a_mariadb_that_shuffles_ids(superuser, monkeypatch, version):
     server = SimpleNamespace(mysql_is_mariadb=True, mysql_version=version)
-    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.connections", {"default": server})
+    monkeypatch.setattr("django_backwave.admin.jobs.actions.bulk_operations.connections", {"default": server})
 
     page = superuser.get(admin_url("job", "matching_cancel"), {"queue": "default"})
 

@@ -7,7 +7,7 @@ import pytest
 from django.contrib import admin
 
 from django_backwave.admin import JobAdmin
-from django_backwave.admin.jobs import workflow_diagram
+from django_backwave.admin.jobs.detail import workflow_diagram
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import workflow
@@ -137,7 +137,7 @@ def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
 
 @pytest.mark.parametrize("most_ids", [50, 1], ids=["by id", "by parent"])
 def test_ready_jobs_are_counted_by_phase(viewer, monkeypatch, most_ids):
-    monkeypatch.setattr("django_backwave.admin.jobs.workflow_diagram.MAX_SEARCH_IDS", most_ids)
+    monkeypatch.setattr("django_backwave.admin.jobs.detail.workflow_diagram.MAX_SEARCH_IDS", most_ids)
     [fetch] = update_jobs([enqueue_job()], name="fetch", state=JobState.SUCCEEDED)
     parts = update_jobs(enqueue_jobs(6, fetch), name="resize")
     update_jobs(parts[:2], due_at="2999-01-01 00:00Z")

@@ -9,8 +9,8 @@ from django_backwave.alerts.poll import poll_alerts
 from django_backwave.checks import check_settings
 from django_backwave.features.schedules.declared import declared_rules
 from django_backwave.monitoring import health, needs_attention
-from django_backwave.monitoring.doctor import RULE_CHECKS, run_all_checks
-from django_backwave.monitoring.doctor_checks import Severity
+from django_backwave.monitoring.doctor import Severity
+from django_backwave.monitoring.doctor.diagnosis import RULE_CHECKS, run_all_checks
 from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store.running.heartbeat import unregister_worker
 from django_backwave.store.running.last_worker import record_worker_exit

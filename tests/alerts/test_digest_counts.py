@@ -9,8 +9,9 @@ from django_backwave import JobState, operations
 from django_backwave.core.latches import BLOCKING, HOLD
 from django_backwave.models import Job, Latch
 from django_backwave.monitoring import needs_attention
-from django_backwave.monitoring.reads import metrics, stuck_children
+from django_backwave.monitoring.reads import metrics
 from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
+from django_backwave.monitoring.reads.waits import stuck_children
 from tests.monitoring.support import add_to_tally, dead_letter_id
 from tests.monitoring.why.support import register_live_worker
 from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, sweep
@@ -139,7 +140,7 @@ def test_too_many_held_jobs_give_a_lower_bound(inbox, monkeypatch):
 @pytest.mark.parametrize(("checked", "beginning"), [(3, "3 jobs wait"), (2, "At least 2 jobs wait")])
 def test_stranded_job_count_is_a_lower_bound_above_the_read_limit(inbox, monkeypatch, checked, beginning):
     set_read_bounds(monkeypatch, children=checked)
-    monkeypatch.setattr("django_backwave.monitoring.reads.waiting_sample.MIN_PAGE_SIZE", checked)
+    monkeypatch.setattr("django_backwave.monitoring.reads.waits.waiting_sample.MIN_PAGE_SIZE", checked)
     enqueue_jobs(3, parent := enqueue_job())
     Job.objects.filter(pk=parent.id).delete()
 

@@ -11,7 +11,7 @@ from django.test import override_settings
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Consumer, Job, Received
-from django_backwave.monitoring.bridge_checks import _check_broker
+from django_backwave.monitoring.doctor.bridge_checks import _check_broker
 from tests.amqp.support import (
     FULL_SIZE,
     WITH_BROKER,

@@ -23,7 +23,7 @@ from django_backwave.exceptions import InvalidJob, InvalidOutput, NotAtomic
 from django_backwave.models import Job, Received
 from django_backwave.store.reads import tally
 from django_backwave.testing import receive, run_jobs
-from django_backwave.worker.running import stray_loops
+from django_backwave.worker.running.guards import stray_loops
 from tests.amqp.support import Delivery, make_delivery, recorded_payments, send_pending_messages
 from tests.app.models import Entry
 from tests.support.factories import NOW

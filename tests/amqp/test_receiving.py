@@ -22,8 +22,8 @@ from django_backwave.amqp.incoming import parse_amqp_timestamp, to_json_value
 from django_backwave.amqp.store import inbox
 from django_backwave.client.payload import to_plain_json
 from django_backwave.core.bridge import received_message_id
-from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.states import JobState
+from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.exceptions import DuplicateJobName, InvalidJob, NotAtomic
 from django_backwave.models import Job, Received
 from django_backwave.store.maintenance import retention

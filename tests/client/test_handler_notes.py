@@ -8,7 +8,7 @@ import pytest
 
 from django_backwave.client.notes import AttemptAnnotations, Progress, Word
 from django_backwave.core.bounds import MAX_TAGS
-from django_backwave.core.jsontext import decode_json
+from django_backwave.core.text.jsontext import decode_json
 from tests.client.contexts import make_context
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_backwave.client import payload
-from django_backwave.core.jsontext import decode_json, encode_json, escape_surrogates
+from django_backwave.core.text.jsontext import decode_json, encode_json, escape_surrogates
 from django_backwave.exceptions import InvalidOutput
 
 pytestmark = pytest.mark.rest

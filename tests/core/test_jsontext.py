@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.text.jsontext import decode_json, encode_json
 
 
 @pytest.mark.parametrize("value", [None, 0, "", "é\n", [1, [2.5, None]], {"args": [], "kwargs": {"a": True}}])

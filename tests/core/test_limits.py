@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_backwave.core.driver.dispatch import add_lanes_prefix
-from django_backwave.core.limits import Gate, LimitNumbers, LimitRow
+from django_backwave.core.limiting.limits import Gate, LimitNumbers, LimitRow
 from django_backwave.core.protocol import Claim
-from django_backwave.core.retry_after import MAX_WAIT_SECONDS, read_retry_after
+from django_backwave.core.text.retry_after import MAX_WAIT_SECONDS, read_retry_after
 from tests.core.driver_harness import EPOCH, DriverHarness, commands_of_kind, make_claimed
 
 pytestmark = pytest.mark.rest

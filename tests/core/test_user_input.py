@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_backwave.core.user_input import clean_input, find_job_ids, look_up_typed_name
+from django_backwave.core.text.user_input import clean_input, find_job_ids, look_up_typed_name
 
 KNOWN = {"mail", "parcels", "shop.jobs.pack_parcel", " old "}
 seeded = settings(derandomize=True, deadline=None)

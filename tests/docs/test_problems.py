@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from django_backwave.monitoring.doctor_checks import CheckLimits
-from django_backwave.monitoring.doctor_checks.run_checks import all_check_groups
+from django_backwave.monitoring.doctor import CheckLimits
+from django_backwave.monitoring.doctor.run_checks import all_check_groups
 from django_backwave.monitoring.rules import RULES
 from django_backwave.operations.limit_names import IMPOSSIBLE_TENANT
 from django_backwave.why_messages import REASON_TEMPLATES
@@ -74,9 +74,9 @@ def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
         for group in all_check_groups(None, [], CheckLimits(), "default", None)
         for check in group.checks
     }
-    checks |= find_in_source(r'Group\(\("([a-z-]+)",\)', "monitoring/doctor.py")
-    checks |= find_in_source(r'check="([a-z-]+)"', "monitoring/doctor_checks/encryption_keys.py")
-    checks |= find_in_source(r'_result\("([a-z-]+)"', "monitoring/bridge_checks.py")
+    checks |= find_in_source(r'Group\(\("([a-z-]+)",\)', "monitoring/doctor/diagnosis.py")
+    checks |= find_in_source(r'check="([a-z-]+)"', "monitoring/doctor/encryption_keys.py")
+    checks |= find_in_source(r'_result\("([a-z-]+)"', "monitoring/doctor/bridge_checks.py")
     of_rules = {check for names, _ in documented_alert_rules().values() for check in names}
 
     assert documented_ids("The doctor") == sorted(checks - of_rules)

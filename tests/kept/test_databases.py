@@ -12,8 +12,8 @@ from django_backwave.base import tenants
 from django_backwave.core.actions import RequeueResult
 from django_backwave.models import Job, Mark, Outgoing
 from django_backwave.models.readable import has_valid_types
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
+from django_backwave.monitoring.doctor import CheckLimits, Severity
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.kept import rows, story
 from tests.kept.handlers import (

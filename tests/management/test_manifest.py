@@ -13,8 +13,8 @@ from django.core.management import CommandError, call_command
 
 from django_backwave import job
 from django_backwave.client import registry
-from django_backwave.management import manifest
-from django_backwave.management.manifest import ManifestEntry, find_breaking_changes
+from django_backwave.management.manifest import jobs
+from django_backwave.management.manifest.jobs import ManifestEntry, find_breaking_changes
 
 pytestmark = pytest.mark.not_on("postgres", "mysql")
 
@@ -112,7 +112,7 @@ class TestWithoutOptions:
         )
 
     def test_printed_manifest_round_trips_through_loads(self):
-        assert manifest.loads(run_manifest_command()) == manifest.build_manifest()
+        assert jobs.loads(run_manifest_command()) == jobs.build_manifest()
 
     def test_import_error_during_discovery_fails_the_command(self, monkeypatch):
         def discover():
@@ -214,7 +214,7 @@ class TestFiles:
         file = tmp_path / FILE
         if isinstance(content, dict):
             [(name, values)] = content.items()
-            whole = json.loads(manifest.dumps({name: manifest_entry()}))
+            whole = json.loads(jobs.dumps({name: manifest_entry()}))
             if isinstance(values, dict) and len(values) == 1 and values != {"queue": "mail"}:
                 values = whole["jobs"][name] | values
             content = json.dumps(whole | {"jobs": {name: values}})

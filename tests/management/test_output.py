@@ -10,7 +10,7 @@ from django.core.management import call_command, get_commands, load_command_clas
 
 from django_backwave import job
 from django_backwave.client import registry
-from django_backwave.management.safe_output import EscapingCommand
+from django_backwave.management.base import EscapingCommand
 
 pytestmark = pytest.mark.not_on("postgres", "mysql")
 

@@ -7,8 +7,8 @@ from django_backwave.core.latches import BLOCKING, BY_HAND, ORDER
 from django_backwave.core.states import WAITING
 from django_backwave.models import Latch
 from django_backwave.monitoring import findings
-from django_backwave.monitoring.reads import backdated, waiting_sample
 from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
+from django_backwave.monitoring.reads.waits import backdated, waiting_sample
 from tests.support.factories import NOW, now_plus, ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]

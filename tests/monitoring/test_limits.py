@@ -9,9 +9,9 @@ from django.test import Client
 from django_backwave import JobState, Limit, enqueue_many, operations
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Job
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import Severity
-from django_backwave.monitoring.reads import limits
+from django_backwave.monitoring.doctor import Severity
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
+from django_backwave.monitoring.reads.waits import limits
 from tests.monitoring.support import BEARER, OVERVIEW_URL, overview_lines, scrape_metrics, visible_text
 from tests.monitoring.why.support import register_live_worker
 from tests.store.latches.support import settle_job

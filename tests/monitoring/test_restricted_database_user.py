@@ -18,7 +18,7 @@ from django.utils import timezone
 import django_backwave
 from django_backwave import operations, schedules
 from django_backwave.models import Job, JobSequence, SequenceEntry, Worker
-from django_backwave.monitoring.doctor_checks import Severity, server
+from django_backwave.monitoring.doctor import Severity, server
 from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.migrate import blockers
 from django_backwave.testing import run_jobs

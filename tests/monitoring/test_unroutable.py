@@ -5,8 +5,8 @@ from django.test import Client
 
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job
-from django_backwave.monitoring.reads import unroutable
 from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.monitoring.reads.waits import unroutable
 from tests.monitoring.support import BEARER, OVERVIEW_URL, overview_lines, scrape_metrics
 from tests.monitoring.why.support import JOB_NAME, reason_codes, register_live_worker
 from tests.support.factories import now_plus, ready_job

@@ -18,10 +18,10 @@ from django.db import connection
 from django_backwave.amqp import publish
 from django_backwave.amqp.store import inbox
 from django_backwave.core.bridge import received_message_id
-from django_backwave.core.jsontext import encode_json
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.states import JobState
+from django_backwave.core.text.jsontext import encode_json
 from django_backwave.core.work import to_json
 from django_backwave.features.schedules.crontab import parse_rule
 from django_backwave.features.schedules.decide import ScheduleRow

@@ -20,7 +20,7 @@ from django_backwave.exceptions import ForeignTransaction, NotAtomic, NotOnce
 from django_backwave.models import Attempt, Job
 from django_backwave.signals import job_retrying
 from django_backwave.testing import Clock, RunError, arun_jobs, enqueued_jobs, run_jobs
-from django_backwave.worker.running.write_guard import _check_statement_in_atomic_job
+from django_backwave.worker.running.guards.write_guard import _check_statement_in_atomic_job
 from tests.app.jobs import add
 from tests.app.models import Entry
 from tests.testing import handlers

@@ -5,5 +5,5 @@ from unittest import mock
 from tests.worker.support import UNUSED_PID, local_worker_name
 
 mock.patch(
-    "django_backwave.management.worker_builder.new_name", return_value=local_worker_name(UNUSED_PID)
+    "django_backwave.management.worker.builder.new_name", return_value=local_worker_name(UNUSED_PID)
 ).start()

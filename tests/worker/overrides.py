@@ -22,4 +22,4 @@ FREQUENT_TALLY_WRITES = {
     "django_backwave.worker.tally_writer.SHUTDOWN_WAIT_SECONDS": 60.0,
 }
 
-QUICK_TAKEOVER = {"django_backwave.worker.takeover.SHORTENED_LEASE_SECONDS": 1.0}
+QUICK_TAKEOVER = {"django_backwave.worker.maintenance.takeover.SHORTENED_LEASE_SECONDS": 1.0}

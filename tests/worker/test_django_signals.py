@@ -26,9 +26,10 @@ from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.models import Job
 from django_backwave.signals import job_abandoned, job_retrying, job_stale
 from django_backwave.store.maintenance.expire import expire, expire_dead_worker
-from django_backwave.worker import clock, django_signals
-from django_backwave.worker import reporter as reporter_module
-from django_backwave.worker.reporter import Reporter
+from django_backwave.worker import clock
+from django_backwave.worker.reporting import django_signals
+from django_backwave.worker.reporting import reporter as reporter_module
+from django_backwave.worker.reporting.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry

@@ -13,8 +13,9 @@ from django_backwave.core.states import SUCCEEDED
 from django_backwave.management.commands.backwave_worker import Command
 from django_backwave.models import Job
 from django_backwave.store.maintenance import retention
-from django_backwave.worker import clock, drain_prune
-from django_backwave.worker.pruner import Pruner
+from django_backwave.worker import clock
+from django_backwave.worker.maintenance import drain_prune
+from django_backwave.worker.maintenance.pruner import Pruner
 from tests.worker.support import enqueue_many, run_worker
 
 pytestmark = [

@@ -8,8 +8,8 @@ from django.db import OperationalError
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import Severity
+from django_backwave.monitoring.doctor import Severity
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from tests.support.postgres_server import CONFIGURATION, PostgresServer
 from tests.support.processes import wait_until
 from tests.worker.database_servers import alias_on, query_column, server_environment

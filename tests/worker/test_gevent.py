@@ -14,9 +14,9 @@ from django.db import DatabaseError, OperationalError, connections
 
 from django_backwave.management.commands.backwave_worker import Command
 from django_backwave.management.database_check import require_usable_database
-from django_backwave.worker.gevent_errors import gevent_advice
 from django_backwave.worker.processes import signals
-from django_backwave.worker.suppress_tracing import untraced_thread
+from django_backwave.worker.project.gevent_errors import gevent_advice
+from django_backwave.worker.project.suppress_tracing import untraced_thread
 
 pytestmark = [pytest.mark.rest, pytest.mark.only_on("sqlite")]
 

@@ -199,7 +199,7 @@ def test_slot_is_used_again_without_the_tenant_after_an_ignored_timeout(enqueue,
 
 
 def test_hanging_receiver_of_task_finished_is_logged_and_holds_only_its_slot(enqueue, journal, tmp_path):
-    overrides = {"django_backwave.worker.reporter.HUNG_AFTER_SECONDS": 0.5}
+    overrides = {"django_backwave.worker.reporting.reporter.HUNG_AFTER_SECONDS": 0.5}
     job = enqueue("report_tenants_async", "finish hangs")
 
     with running_worker(concurrency=2, overrides=overrides) as process:

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from django_backwave.worker.logger_guard import LoggerGuard
+from django_backwave.worker.project.logger_guard import LoggerGuard
 from tests.worker.support import HANDLERS, enqueue, run_worker, start_blocking_job, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]

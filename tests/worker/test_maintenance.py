@@ -15,8 +15,8 @@ from django_backwave.features.steps.store import events
 from django_backwave.models import Event, Job, Latch, SequenceEntry
 from django_backwave.store.latches import sweep, unblock
 from django_backwave.store.maintenance import expire, retention, sweep_precheck
-from django_backwave.worker import pruner
 from django_backwave.worker.database.shared_connection import SharedConnection
+from django_backwave.worker.maintenance import pruner
 from django_backwave.worker.watched import Watched
 from tests.store.maintenance.support import SWEEP_QUERY_BUILDERS
 from tests.support.factories import NOW, claimed_job, job_row, job_with_expired_lease, ready_job

@@ -20,7 +20,7 @@ from django_backwave.exceptions import NotOnce
 from django_backwave.models import Job
 from django_backwave.worker import heartbeat, poller
 from django_backwave.worker.processes import dead_workers
-from django_backwave.worker.reporter import Reporter
+from django_backwave.worker.reporting.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry

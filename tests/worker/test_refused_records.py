@@ -11,9 +11,9 @@ from django.db import connection, connections
 from django_backwave.core.states import JobState
 from django_backwave.management import database_check
 from django_backwave.models import Attempt, Job, Mark
-from django_backwave.monitoring.doctor_checks.results import CheckLimits, Severity
-from django_backwave.monitoring.doctor_checks.run_checks import CheckGroup, run_check_group
-from django_backwave.monitoring.doctor_checks.server import check_id_counters
+from django_backwave.monitoring.doctor.results import CheckLimits, Severity
+from django_backwave.monitoring.doctor.run_checks import CheckGroup, run_check_group
+from django_backwave.monitoring.doctor.server import check_id_counters
 from tests.support.factories import ready_job
 from tests.support.processes import read_journal
 from tests.worker.database_servers import query_column

@@ -13,7 +13,7 @@ from django.utils.functional import SimpleLazyObject
 
 from django_backwave import job
 from django_backwave.testing import run_jobs
-from django_backwave.worker.startup_context import StartupContext
+from django_backwave.worker.project.startup_context import StartupContext
 
 tenant = ContextVar("tenant", default=None)
 

@@ -72,7 +72,7 @@ def test_frozen_neighbour_keeps_its_full_lease(tmp_path):
 
 
 def test_living_worker_in_a_container_with_the_same_host_name_loses_nothing(tmp_path):
-    time_to_renew = {"django_backwave.worker.takeover.SHORTENED_LEASE_SECONDS": 600}
+    time_to_renew = {"django_backwave.worker.maintenance.takeover.SHORTENED_LEASE_SECONDS": 600}
     with worker("--lease", "3600", BACKWAVE_TEST_MODULES="tests.worker.other_container"):
         running = start_blocking_job(tmp_path / "job")
 

@@ -16,7 +16,7 @@ from django.utils.translation import ngettext
 
 from django_backwave.admin.common.filters import PHASES, InputFilter
 from django_backwave.admin.common.paging import MAX_SCANNED_ROWS, Page, PaginationPlan, RowPosition, read_page
-from django_backwave.core.user_input import find_job_ids
+from django_backwave.core.text.user_input import find_job_ids
 from django_backwave.models.readable import has_valid_types, read_unfiltered_first, require_readable
 from django_backwave.monitoring.reads.disable_jit import without_jit
 

@@ -20,7 +20,7 @@ from django_backwave.client.arguments.type_tags import unescape_payload
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core import celery
 from django_backwave.core.states import JobState, ReadyPhase
-from django_backwave.core.user_input import SHORT_ID_LENGTH, TypedName
+from django_backwave.core.text.user_input import SHORT_ID_LENGTH, TypedName
 from django_backwave.models import Job
 from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
 from django_backwave.monitoring.reads.metrics import STATEMENT_TIMEOUT_SECONDS, Metrics

@@ -6,7 +6,7 @@ from django.utils.translation import gettext as _
 from django_backwave.admin.common import display
 from django_backwave.client.notes import Word
 from django_backwave.core.outcome import short_class_name
-from django_backwave.core.user_input import look_up_exact_name
+from django_backwave.core.text.user_input import look_up_exact_name
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import job_list
 

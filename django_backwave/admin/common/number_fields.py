@@ -5,7 +5,7 @@ from typing import Any
 from django import forms
 from django.core.exceptions import ValidationError
 
-from django_backwave.core.user_input import thousands_separator_advice
+from django_backwave.core.text.user_input import thousands_separator_advice
 
 
 class StrictIntegerField(forms.IntegerField):

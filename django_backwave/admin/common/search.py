@@ -17,8 +17,8 @@ from django.db.models.lookups import Contains, IsNull, Regex
 
 from django_backwave.client.notes import Word
 from django_backwave.core import celery
-from django_backwave.core.jsontext import encode_json
-from django_backwave.core.user_input import clean_input
+from django_backwave.core.text.jsontext import encode_json
+from django_backwave.core.text.user_input import clean_input
 from django_backwave.models import Tag
 from django_backwave.models.fields import select_raw_text
 

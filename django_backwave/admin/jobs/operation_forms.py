@@ -20,9 +20,9 @@ from django_backwave.client.name_checks import (
 from django_backwave.client.payload import encode_event, short_repr
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MAX_PRIORITY, MIN_PRIORITY, QUEUE_LENGTH
-from django_backwave.core.jsontext import decode_json
 from django_backwave.core.states import PENDING
-from django_backwave.core.user_input import clean_input
+from django_backwave.core.text.jsontext import decode_json
+from django_backwave.core.text.user_input import clean_input
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from django_backwave.store.database import clock

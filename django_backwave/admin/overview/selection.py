@@ -13,7 +13,7 @@ from django_backwave.admin.overview.query_options import selection_parameter
 from django_backwave.client import discovery
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.tally import OTHER, RETENTION_MINUTES, Span, minute_of, start_of_minute
-from django_backwave.core.user_input import look_up_typed_name
+from django_backwave.core.text.user_input import look_up_typed_name
 from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.operations.names import known_names, known_queues
 from django_backwave.store.reads import tally

@@ -12,7 +12,7 @@ from django_backwave.admin.overview.permissions import OverviewViewer
 from django_backwave.admin.overview.query_options import ExpandableSection, charts_link
 from django_backwave.base.durations import NO_VALUE, format_duration, seconds_between
 from django_backwave.client.notes import Progress
-from django_backwave.core.user_input import without_comma_lists
+from django_backwave.core.text.user_input import without_comma_lists
 from django_backwave.models import Worker
 from django_backwave.monitoring.needs_attention import BADGE_LABELS, badge_colour
 from django_backwave.monitoring.reads.metrics import Metrics

@@ -11,7 +11,7 @@ from django.utils.dateparse import parse_date, parse_datetime
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.client.payload import short_repr
-from django_backwave.core.user_input import clean_input
+from django_backwave.core.text.user_input import clean_input
 
 #: The year comes first, because other orders are ambiguous. The time needs a colon, because Python would
 #: read "14.30" as 14:00:00.30.

@@ -10,8 +10,8 @@ from django_backwave.admin.common.filters import name_equals
 from django_backwave.admin.common.links import admin_url, job_link, link_or_text
 from django_backwave.admin.common.paging import PaginationPlan, read_page
 from django_backwave.admin.common.table import TEXT_COLUMN, Table
-from django_backwave.admin.jobs import detail_page
-from django_backwave.admin.jobs.list_cells import state_cell
+from django_backwave.admin.jobs.changelist.list_cells import state_cell
+from django_backwave.admin.jobs.detail import page
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.admin.schedules.display import ScheduleDisplay, is_succeeded_beat_job, task_sent_badge
 from django_backwave.features.schedules.beat_tasks import tasks_sent_by
@@ -60,7 +60,7 @@ def last_jobs_table(request: HttpRequest, schedule: ScheduleDisplay, site: Admin
                 job_link(job.pk, schedule.site),
                 task_sent_badge() if is_succeeded_beat_job(job) else state_cell(job, details[job.pk]),
                 display.relative_time_and_timestamp(job.enqueued_at, now),
-                detail_page.describe_run_time(job, now, is_discarded=details[job.pk].is_discarded),
+                page.describe_run_time(job, now, is_discarded=details[job.pk].is_discarded),
             ]
             for job in found
         ],

@@ -7,7 +7,7 @@ never mistaken for a tag. Its workers report a job with the marker as unroutable
 
 from typing import Any, NamedTuple
 
-from django_backwave.core.jsontext import decode_json
+from django_backwave.core.text.jsontext import decode_json
 
 TYPED = "typed/1"
 

@@ -6,8 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from django_backwave import conf, shards
-from django_backwave.client import duplicate_warning, key_results, receipts, shard_choice
+from django_backwave.client import key_results, receipts
 from django_backwave.client.discovery import task_for_name
+from django_backwave.client.enqueue import duplicate_warning, shard_choice
 from django_backwave.client.enqueue.insert import outbox_alias, resolve_delay
 from django_backwave.client.enqueue.new_jobs import build_job
 from django_backwave.client.jobs import as_backwave_task

@@ -28,7 +28,7 @@ from django_backwave.contrib.celery.inspect_replies import REPLY_BUILDERS, colle
 from django_backwave.contrib.celery.messages import Message, task_id_tag
 from django_backwave.core import celery
 from django_backwave.core.states import PENDING, UNFINISHED
-from django_backwave.core.user_input import SHORT_ID_LENGTH
+from django_backwave.core.text.user_input import SHORT_ID_LENGTH
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
 from django_backwave.store.common import job_tenants

@@ -14,8 +14,8 @@ from kombu.utils import json
 from django_backwave.contrib.celery import project
 from django_backwave.core.bounds import TAG_VALUE_LENGTH
 from django_backwave.core.celery import SENDER_HEADER
-from django_backwave.core.jsontext import decode_json
-from django_backwave.core.storable_text import to_storable_text
+from django_backwave.core.text.jsontext import decode_json
+from django_backwave.core.text.storable_text import to_storable_text
 from django_backwave.models import Job
 
 #: Prefixes of the headers that differ in each retry, and don't affect the work to be done.

@@ -22,7 +22,7 @@ from kombu import serialization
 from django_backwave.contrib.celery import private_api, untraced_outcomes
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.worker import clock
-from django_backwave.worker.suppress_tracing import unsampled_trace_headers
+from django_backwave.worker.project.suppress_tracing import unsampled_trace_headers
 
 #: The Celery versions that the package is tested with, as a pip requirement.
 TESTED_VERSIONS = "celery>=5.3.6,<5.8"

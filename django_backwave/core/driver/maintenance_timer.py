@@ -18,7 +18,7 @@ class TaskTiming(NamedTuple):
 SWEEP = MaintenanceTask("Sweep")
 PRUNE = MaintenanceTask("Prune")
 
-#: Every worker runs these tasks. ``worker/maintenance.py`` implements them.
+#: Every worker runs these tasks. ``worker/maintenance/tasks.py`` implements them.
 MAINTENANCE_TASKS = {
     SWEEP: TaskTiming(every=4.0, again=0.0, first=0.0),
     PRUNE: TaskTiming(every=300.0, again=1.0, first=60.0),

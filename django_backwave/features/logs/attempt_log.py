@@ -6,7 +6,7 @@ from collections.abc import Callable
 from uuid import UUID
 
 from django_backwave.base.ids import new_id
-from django_backwave.core.storable_text import to_storable_text
+from django_backwave.core.text.storable_text import to_storable_text
 from django_backwave.core.work import Claimed
 from django_backwave.models import Log
 

@@ -12,7 +12,7 @@ from django.db import Error, connections
 from django_backwave.base.masking import mask_secrets
 from django_backwave.core.error_chains import walk_error_chain
 from django_backwave.store.database.open_transactions import handler_has_transaction
-from django_backwave.worker.logger_guard import GUARDED_PREFIXES
+from django_backwave.worker.project.logger_guard import GUARDED_PREFIXES
 
 type CallHandlers = Callable[[logging.Logger, logging.LogRecord], None]
 

@@ -10,8 +10,8 @@ from functools import partial
 from django_backwave.client.backend import BackWaveBackend
 from django_backwave.features.runners.signal_state import SignalState
 from django_backwave.signals import runner_started, runner_stopping
+from django_backwave.worker.project.suppress_tracing import untraced_thread
 from django_backwave.worker.running.slots import Slots
-from django_backwave.worker.suppress_tracing import untraced_thread
 from django_backwave.worker.worker import CLOSE_TIMEOUT_SECONDS, Worker
 
 

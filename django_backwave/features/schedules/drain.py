@@ -10,7 +10,7 @@ import math
 from django_backwave.features.schedules.builds_in_progress import BUILD_TIMEOUT_SECONDS
 from django_backwave.worker import clock
 from django_backwave.worker.processes.child import SupervisorChannel
-from django_backwave.worker.reporter import Reporter
+from django_backwave.worker.reporting.reporter import Reporter
 
 #: How long a drain retries after a lock or an error. By then a hook that hangs has been reported as such.
 MAX_RETRY_SECONDS = BUILD_TIMEOUT_SECONDS + 5.0

@@ -8,9 +8,9 @@ from uuid import UUID
 from django.db.models import Case, Q, TextField, Value, When
 from django.db.models.functions import Coalesce, Left
 
-from django_backwave.core.jsontext import decode_json
 from django_backwave.core.states import TERMINAL
 from django_backwave.core.steps import MAX_PENDING_EVENTS, MAX_STEPS, StepKind, StepRecord
+from django_backwave.core.text.jsontext import decode_json
 from django_backwave.features.steps.loop_position import LoopPosition, LoopRows
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps

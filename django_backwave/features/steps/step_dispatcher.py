@@ -23,7 +23,6 @@ from django_backwave.client.relatives import Relatives
 from django_backwave.compat import Task
 from django_backwave.core.bounds import MARK_LENGTH, NAME_LENGTH
 from django_backwave.core.error_chains import add_error_note
-from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.outcome import (
     HELD_BACK_CAUSE,
     NO_ENCRYPTION_KEY_CAUSE,
@@ -33,6 +32,7 @@ from django_backwave.core.outcome import (
     short_class_name,
 )
 from django_backwave.core.steps import MAX_RESULT_BYTES, MAX_STEPS, PREFIX, StepKind, StepRecord, base_name_of
+from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.exceptions import (
     InvalidArguments,
     InvalidJob,
@@ -46,11 +46,11 @@ from django_backwave.exceptions import (
 from django_backwave.features.steps import call_fingerprints, compensation, parts, values, waits
 from django_backwave.features.steps.attempt_state import SharedStepState
 from django_backwave.features.steps.function_caller import StepFunctionCaller
-from django_backwave.features.steps.keyset import KeysetPager
-from django_backwave.features.steps.loop_filters import filter_values
 from django_backwave.features.steps.loop_position import LoopPosition
-from django_backwave.features.steps.loop_validation import describe_invalid_loop
-from django_backwave.features.steps.loops import RowLoop, report_progress
+from django_backwave.features.steps.loops.filters import filter_values
+from django_backwave.features.steps.loops.keyset import KeysetPager
+from django_backwave.features.steps.loops.row_loop import RowLoop, report_progress
+from django_backwave.features.steps.loops.validation import describe_invalid_loop
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_outage
 from django_backwave.worker.database import outages

@@ -10,9 +10,9 @@ from django_backwave.management.arguments import float_parser, int_parser, secon
 from django_backwave.management.database_check import other_databases, require_usable_database
 from django_backwave.management.exit_codes import ExitCodeCommand
 from django_backwave.management.sharding import ShardedCommand, resolve_shard_aliases
-from django_backwave.monitoring.bridge_checks import check_rabbitmq_and_outboxes
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import CheckLimits, CheckResult, Severity
+from django_backwave.monitoring.doctor import CheckLimits, CheckResult, Severity
+from django_backwave.monitoring.doctor.bridge_checks import check_rabbitmq_and_outboxes
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 
 #: The exit codes that monitoring plugins such as Nagios's use: 1 for a warning, 2 for an error, 3 if unknown.
 EXIT_CODES = {Severity.WARNING: 1, Severity.ERROR: 2}

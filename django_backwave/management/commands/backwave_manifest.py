@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_backwave.client.discovery import discover
-from django_backwave.management import manifest
-from django_backwave.management.safe_output import EscapingCommand
+from django_backwave.management.base import EscapingCommand
+from django_backwave.management.manifest import jobs
 
 if TYPE_CHECKING:
-    from django_backwave.management.manifest import Manifest
+    from django_backwave.management.manifest.jobs import Manifest
 
 _WRITE_COMMAND = "manage.py backwave_manifest --write"
 
@@ -43,27 +43,27 @@ class Command(EscapingCommand):
             discover()
         except ImportError as error:
             raise CommandError(str(error)) from error
-        current = manifest.build_manifest()
+        current = jobs.build_manifest()
         if options["write"] is not None:
             self._write(current, options["write"])
         elif options["check"] is not None:
             self._check(current, options["check"])
         else:
-            self.stdout.write(manifest.dumps(current, only_ascii=not self.prints_utf8), ending="")
+            self.stdout.write(jobs.dumps(current, only_ascii=not self.prints_utf8), ending="")
 
     def _write(self, current: Manifest, file: Path) -> None:
         try:
-            file.write_text(manifest.dumps(current), encoding="utf-8", newline="\n")
+            file.write_text(jobs.dumps(current), encoding="utf-8", newline="\n")
         except OSError as error:
             raise CommandError(f"{file} cannot be written: {error.strerror}.") from error
         self.stdout.write(f"Wrote {file}: {_format_job_count(current)}.")
 
     def _check(self, current: Manifest, file: Path) -> None:
         committed = _read_manifest(file)
-        if manifest.is_up_to_date(committed, current):
+        if jobs.is_up_to_date(committed, current):
             self.stdout.write(f"{file} is up to date: {_format_job_count(current)}.")
             return
-        breaking_changes = manifest.find_breaking_changes(committed, current)
+        breaking_changes = jobs.find_breaking_changes(committed, current)
         for line in breaking_changes:
             self.stderr.write(line)
         if breaking_changes:
@@ -79,7 +79,7 @@ class Command(EscapingCommand):
 def _read_manifest(file: Path) -> Manifest:
     try:
         saved = file.read_bytes()  # editors add a byte order mark, and PowerShell writes UTF-16
-        return manifest.loads(saved.decode(json.detect_encoding(saved)))
+        return jobs.loads(saved.decode(json.detect_encoding(saved)))
     except OSError as error:
         raise CommandError(
             f"{file} cannot be read: {error.strerror}. To create it, run: {_WRITE_COMMAND} {file}"

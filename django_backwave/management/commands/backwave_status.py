@@ -12,7 +12,7 @@ from django_backwave.alerts.poll import poll_alerts
 from django_backwave.amqp.reads import StuckSequence, stuck_sequence_reason
 from django_backwave.base.durations import format_duration
 from django_backwave.core.tally import DIFFERENT
-from django_backwave.core.user_input import without_comma_lists
+from django_backwave.core.text.user_input import without_comma_lists
 from django_backwave.features.schedules.reads import MAX_LISTED_SCHEDULES
 from django_backwave.management.arguments import int_parser, seconds_parser
 from django_backwave.management.database_check import other_databases, require_usable_database

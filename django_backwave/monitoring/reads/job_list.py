@@ -5,7 +5,7 @@ from uuid import UUID
 
 from django.db.models import Count, F, OuterRef, Q, QuerySet, Subquery
 
-from django_backwave.core.limits import lane_of
+from django_backwave.core.limiting.limits import lane_of
 from django_backwave.core.states import PENDING, JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import timestamp_order

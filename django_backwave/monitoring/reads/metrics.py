@@ -30,9 +30,10 @@ from django_backwave.logs import get_logger
 from django_backwave.models import Consumer, Job, Lease, Tally, Worker
 from django_backwave.models.fields import timestamp_order
 from django_backwave.models.readable import Readable, is_unreadable_error, skipping_unreadable
-from django_backwave.monitoring.reads import (
+from django_backwave.monitoring.reads import backlog
+from django_backwave.monitoring.reads.backlog import Backlog, QueueCounts
+from django_backwave.monitoring.reads.waits import (
     backdated,
-    backlog,
     key_waits,
     lane_waits,
     locks,
@@ -41,10 +42,9 @@ from django_backwave.monitoring.reads import (
     unroutable,
     waiting_sample,
 )
-from django_backwave.monitoring.reads.backlog import Backlog, QueueCounts
-from django_backwave.monitoring.reads.key_waits import KeyWait
-from django_backwave.monitoring.reads.lane_waits import LaneWait
-from django_backwave.monitoring.reads.stalls import StallDetector
+from django_backwave.monitoring.reads.waits.key_waits import KeyWait
+from django_backwave.monitoring.reads.waits.lane_waits import LaneWait
+from django_backwave.monitoring.reads.waits.stalls import StallDetector
 from django_backwave.store.common.pending_jobs import ready_jobs, waiting_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.database.aliases import database_identity

@@ -2,9 +2,9 @@
 
 from django.db.models import Q
 
-from django_backwave.core.limits import lane_of
+from django_backwave.core.limiting.limits import lane_of
 from django_backwave.models import Limit, Place
-from django_backwave.monitoring.reads.limits import limit_rows
+from django_backwave.monitoring.reads.waits.limits import limit_rows
 from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.limits.lanes import queues_with_waiting_jobs
 

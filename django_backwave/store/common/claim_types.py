@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 from django_backwave.core.driver.dispatch import strip_lanes_prefix
-from django_backwave.core.limits import StartPermit
+from django_backwave.core.limiting.limits import StartPermit
 from django_backwave.core.protocol import Claim, ClaimAnswered, QueuePosition
 from django_backwave.core.work import Claimed
 from django_backwave.store.common.end_columns import ExpiredJob

@@ -10,7 +10,7 @@ from django.db.models.functions import Left
 from django.db.models.lookups import Exact
 
 from django_backwave.base import tenants
-from django_backwave.core.jsontext import encode_json
+from django_backwave.core.text.jsontext import encode_json
 from django_backwave.models import Job, Key
 
 #: Job ids per statement.

@@ -13,7 +13,7 @@ from django.utils.module_loading import import_string
 
 from django_backwave import conf
 from django_backwave.base.ids import new_id
-from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.core.work import IS_REACTION, NewJob, from_json
 from django_backwave.logs import get_logger
 from django_backwave.models import Job

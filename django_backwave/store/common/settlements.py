@@ -17,7 +17,7 @@ from django.db.models.functions import Coalesce
 from django_backwave.core.bounds import KEPT_ATTEMPTS, TAG_KEY_LENGTH, TAG_VALUE_LENGTH
 from django_backwave.core.outcome import Cancelled, Decision, ErrorInfo, Released, Snoozed, Unroutable, decide
 from django_backwave.core.protocol import Report
-from django_backwave.core.storable_text import escape_json, escape_text
+from django_backwave.core.text.storable_text import escape_json, escape_text
 from django_backwave.core.work import AttemptKey
 from django_backwave.logs import get_logger
 from django_backwave.models import Attempt, Job

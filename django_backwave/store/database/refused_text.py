@@ -7,7 +7,7 @@ from typing import Any
 
 from django.db import DataError, IntegrityError, connections
 
-from django_backwave.core.storable_text import FOUR_BYTE_CHARACTERS, NON_ASCII_CHARACTERS
+from django_backwave.core.text.storable_text import FOUR_BYTE_CHARACTERS, NON_ASCII_CHARACTERS
 from django_backwave.store.database.errors import is_data_rejected
 from django_backwave.store.database.transactions import atomic_write
 

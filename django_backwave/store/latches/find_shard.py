@@ -9,8 +9,8 @@ from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave import conf
 from django_backwave.core.bridge import DELIVER
-from django_backwave.core.jsontext import decode_json
 from django_backwave.core.latches import other_shard_message
+from django_backwave.core.text.jsontext import decode_json
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from django_backwave.store.database.open_transactions import caller_has_transaction

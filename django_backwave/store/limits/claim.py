@@ -14,10 +14,10 @@ from datetime import datetime
 from itertools import chain
 from typing import NamedTuple
 
-from django_backwave.core.gate_rotation import SharedLimitTurns
-from django_backwave.core.lane_rotation import LaneRotation, LaneWatermarks
-from django_backwave.core.limit_routes import LimitRoutes, Route
-from django_backwave.core.limits import Gate, PlaceRow, StartPermit, allot_slots, limit_of, tenant_of
+from django_backwave.core.limiting.gate_rotation import SharedLimitTurns
+from django_backwave.core.limiting.lane_rotation import LaneRotation, LaneWatermarks
+from django_backwave.core.limiting.limit_routes import LimitRoutes, Route
+from django_backwave.core.limiting.limits import Gate, PlaceRow, StartPermit, allot_slots, limit_of, tenant_of
 from django_backwave.core.work import Claimed
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, GrantsWithJobs
 from django_backwave.store.common.pending_jobs import jobs_in_lane

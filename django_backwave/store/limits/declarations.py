@@ -5,8 +5,8 @@ from datetime import datetime
 
 from django.db.models import Q
 
-from django_backwave.core.limit_routes import can_format_tenant
-from django_backwave.core.limits import LimitNumbers, LimitRule, limit_of, tenant_of
+from django_backwave.core.limiting.limit_routes import can_format_tenant
+from django_backwave.core.limiting.limits import LimitNumbers, LimitRule, limit_of, tenant_of
 from django_backwave.logs import get_logger
 from django_backwave.models import Limit
 from django_backwave.store.database import clock

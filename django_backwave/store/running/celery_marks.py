@@ -15,7 +15,7 @@ from django.db.models import TextField
 from django.db.models.functions import Cast
 
 from django_backwave.core.celery import SCHEMA
-from django_backwave.core.jsontext import encode_json
+from django_backwave.core.text.jsontext import encode_json
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Lease, Mark, Worker
 from django_backwave.models.fields import EncodedJSON

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable
 from contextvars import Context
 
-from django_backwave.worker.running import stray_loops
+from django_backwave.worker.running.guards import stray_loops
 
 #: While a slot waits for its attempt's settle, it checks this often whether that can still come.
 RECHECK_SECONDS = 0.5

@@ -5,7 +5,7 @@ import traceback
 from itertools import dropwhile
 from types import FrameType
 
-from django_backwave.core.storable_text import to_storable_text
+from django_backwave.core.text.storable_text import to_storable_text
 from django_backwave.worker.running.errors import MAX_TRACEBACK_LENGTH
 
 

@@ -5,7 +5,7 @@ from django_backwave.client.arguments.encode import encode_call
 from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.keys import parse_key
-from django_backwave.management import manifest
+from django_backwave.management.manifest import jobs
 from tests.client.arguments.handlers import show
 
 
@@ -33,8 +33,8 @@ def task_with_types(*types):
 
 
 def manifest_of(*types):
-    entry = manifest._build_entry(task_with_path("shop.send", json_only=False, types=types))
-    return manifest.loads(manifest.dumps({"send": entry}))
+    entry = jobs._build_entry(task_with_path("shop.send", json_only=False, types=types))
+    return jobs.loads(jobs.dumps({"send": entry}))
 
 
 def manifest_text(key, *, types=(), default=None, **annotations):
@@ -44,8 +44,8 @@ def manifest_text(key, *, types=(), default=None, **annotations):
     task = BackWaveTask.unchecked(
         func=send, job_name="send", json_only=False, key=parse_key(key, "key"), types=types
     )
-    return manifest.dumps({"send": manifest._build_entry(task)})
+    return jobs.dumps({"send": jobs._build_entry(task)})
 
 
 def breaking_changes(before, after):
-    return manifest.find_breaking_changes(manifest.loads(before), manifest.loads(after))
+    return jobs.find_breaking_changes(jobs.loads(before), jobs.loads(after))

@@ -30,7 +30,7 @@ from django_backwave.client.arguments.encode import encode_call
 from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import to_plain_json
-from django_backwave.core.jsontext import encode_json
+from django_backwave.core.text.jsontext import encode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 from tests.app.models import Entry
 from tests.client.arguments.classes import (

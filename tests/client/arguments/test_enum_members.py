@@ -8,7 +8,7 @@ from enum import Enum, Flag, IntEnum, StrEnum
 
 import pytest
 
-from django_backwave.management import manifest
+from django_backwave.management.manifest import jobs
 from tests.client.arguments.classes import Address
 from tests.client.arguments.support import breaking_changes, manifest_text
 
@@ -119,4 +119,4 @@ def test_manifest_with_malformed_members_raises_value_error(members):
     content["jobs"]["send"]["members"] = members
 
     with pytest.raises(ValueError, match="of the job 'send' must be"):
-        manifest.loads(json.dumps(content))
+        jobs.loads(json.dumps(content))

@@ -13,7 +13,7 @@ from pydantic import Field, create_model
 from django_backwave.client.arguments.display import format_value
 from django_backwave.client.arguments.encode import encode_call
 from django_backwave.exceptions import InvalidArguments
-from django_backwave.management import manifest
+from django_backwave.management.manifest import jobs
 from tests.client.arguments.classes import Access, Customer, Status
 from tests.client.arguments.handlers import show, show_named
 from tests.client.arguments.support import manifest_of, round_trip, task_with_types
@@ -182,7 +182,7 @@ def test_new_pydantic_field_whose_default_needs_validation_is_a_breaking_change(
     with pytest.raises(InvalidArguments, match=r"'tax' of Bill is not stored.*needs validation"):
         decode_as_changed_class(before(), after)
 
-    [line] = manifest.find_breaking_changes(manifest_of(before), manifest_of(after))
+    [line] = jobs.find_breaking_changes(manifest_of(before), manifest_of(after))
     assert "may lack Bill.tax" in line
 
 

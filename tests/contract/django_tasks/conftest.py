@@ -23,7 +23,7 @@ from django_backwave.compat import (
 )
 from django_backwave.store.settle.settle import settle
 from django_backwave.worker import clock
-from django_backwave.worker.reporter import Reporter
+from django_backwave.worker.reporting.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.contract.django_tasks import handlers

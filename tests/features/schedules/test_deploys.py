@@ -9,7 +9,7 @@ from django_backwave import JobState, schedules
 from django_backwave.features.schedules import declared as declarations
 from django_backwave.features.schedules.due_schedules import SchedulePoller
 from django_backwave.models import Job, Schedule, Worker
-from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from django_backwave.testing import run_jobs
 from tests.features.schedules.handlers import tick
 from tests.features.schedules.support import DAY, HOUR, declare_schedule, enqueued_occurrences, poll_schedules

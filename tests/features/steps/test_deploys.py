@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from django_backwave import GiveUp, StepFailed, why
-from django_backwave.management import manifest
+from django_backwave.management.manifest import jobs
 from django_backwave.models import Job
 from tests.features.steps.support import DAY, STEP_NAMES, flow
 from tests.support.commands import call_backwave_command
@@ -158,12 +158,12 @@ def test_an_expiry_from_before_the_steps_does_not_cancel_a_job_in_its_wait(workf
 )
 def test_manifest_reports_breaking_changes_to_step_names(before, after, told):
     old, new = (
-        manifest.loads(manifest.dumps({"flow": replace(manifest._build_entry(flow), steps=each)}))
+        jobs.loads(jobs.dumps({"flow": replace(jobs._build_entry(flow), steps=each)}))
         for each in (before, after)
     )
 
-    assert [told in line for line in manifest.find_breaking_changes(old, new)] == ([True] if told else [])
-    assert manifest._build_entry(flow).steps == tuple(sorted(STEP_NAMES))
+    assert [told in line for line in jobs.find_breaking_changes(old, new)] == ([True] if told else [])
+    assert jobs._build_entry(flow).steps == tuple(sorted(STEP_NAMES))
 
 
 def test_replay_that_skips_a_failed_step_logs_step_failure_skipped(plain_workflow, caplog):

@@ -7,8 +7,8 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import Secret, schedules, send_event
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import CheckLimits, Severity, encryption_keys
+from django_backwave.monitoring.doctor import CheckLimits, Severity, encryption_keys
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, NEW_KEY, OLD_KEY, use_keys
 

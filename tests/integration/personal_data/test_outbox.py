@@ -6,7 +6,7 @@ from django.db import transaction
 from django_backwave import operations
 from django_backwave.amqp import publish
 from django_backwave.exceptions import ForeignTransaction
-from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from django_backwave.operations import DeleteResult
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, NEW_KEY, columns_with_marker, use_keys

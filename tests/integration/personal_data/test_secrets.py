@@ -16,7 +16,7 @@ from django_backwave.base import encryption
 from django_backwave.checks import check_handlers, check_settings
 from django_backwave.compat import TASKS_PACKAGE
 from django_backwave.exceptions import InvalidArguments, MissingEncryptionKey
-from django_backwave.management.manifest_parameters import find_parameter_breaking_changes, parameter_types_of
+from django_backwave.management.manifest.parameters import find_parameter_breaking_changes, parameter_types_of
 from django_backwave.models import Job, Schedule
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, run_schedules
 from tests.integration.personal_data.support import MARKER, NEW_KEY, OLD_KEY, columns_with_marker, use_keys

@@ -6,8 +6,8 @@ import pytest
 from django.db import OperationalError, connection, connections
 
 from django_backwave.models import Tag
-from django_backwave.monitoring.doctor_checks import Severity
-from django_backwave.monitoring.doctor_checks.schema import check_schema
+from django_backwave.monitoring.doctor import Severity
+from django_backwave.monitoring.doctor.schema import check_schema
 from tests.support.factories import second_connection
 
 pytestmark = [pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]

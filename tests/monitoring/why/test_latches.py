@@ -7,8 +7,8 @@ import pytest
 from django_backwave import operations, why
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Latch
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import Severity
+from django_backwave.monitoring.doctor import Severity
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from tests.admin.conftest import admin_url, page_messages, staff_client
 from tests.monitoring.why.support import register_live_worker
 from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, start_job, sweep

@@ -6,7 +6,7 @@ import pytest
 from django.db import connection, connections, transaction
 
 from django_backwave.models import Job
-from django_backwave.monitoring.reads import locks
+from django_backwave.monitoring.reads.waits import locks
 from tests.admin.conftest import VIEW_PERMISSIONS, admin_url, staff_client
 from tests.monitoring.why.support import reason_codes, register_live_worker, why_reasons
 from tests.support.factories import (

@@ -12,9 +12,10 @@ from django.test import Client
 
 from django_backwave import operations, schedules
 from django_backwave import why as why_not
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import CheckLimits, server
-from django_backwave.monitoring.reads import locks, why
+from django_backwave.monitoring.doctor import CheckLimits, server
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
+from django_backwave.monitoring.reads import why
+from django_backwave.monitoring.reads.waits import locks
 from django_backwave.store.database.locking import limit_lock_wait
 from tests.admin.conftest import VIEW_PERMISSIONS, admin_url, staff_client
 from tests.api import handlers

@@ -9,8 +9,8 @@ from django.urls import reverse
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.models.readable import skipping_unreadable
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import Severity
+from django_backwave.monitoring.doctor import Severity
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from django_backwave.store.claim.claim import scan
 from django_backwave.store.common.quarantine import quarantine_unreadable_jobs
 from django_backwave.store.database import compiled

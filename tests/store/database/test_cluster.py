@@ -8,13 +8,13 @@ from django.db import OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave.models import Job
-from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
-from django_backwave.monitoring.doctor_checks import cluster_writers as doctor
-from django_backwave.monitoring.doctor_checks.run_checks import CheckGroup, run_check_group
+from django_backwave.monitoring.doctor import CheckLimits, Severity
+from django_backwave.monitoring.doctor import cluster_writers as doctor
+from django_backwave.monitoring.doctor.run_checks import CheckGroup, run_check_group
 from django_backwave.store.database import cluster
 from django_backwave.store.enqueue.unique import generations
 from django_backwave.worker import clock
-from django_backwave.worker.maintenance import SWEEP
+from django_backwave.worker.maintenance.tasks import SWEEP
 from tests.api.handlers import send_receipt
 from tests.worker import support
 

@@ -19,8 +19,8 @@ from django_backwave.core.operation import Disposition, Resolution
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import CannotResolve, OperationExpired, OperationMismatch
 from django_backwave.models import Job, Key, Operation
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
+from django_backwave.monitoring.doctor import CheckLimits, Severity
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from django_backwave.store.enqueue import prepared_enqueues
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
 from django_backwave.store.enqueue.keyed import enqueue_by_key

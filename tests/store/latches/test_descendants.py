@@ -255,7 +255,7 @@ class TestInTheAdmin:
 
     def test_admin_discard_all_keeps_the_done_flag_between_batches(self, root, monkeypatch):
         monkeypatch.setattr(bulk, "BATCH_SIZE", 1)
-        monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_BATCHES", 1)
+        monkeypatch.setattr("django_backwave.admin.jobs.actions.bulk_operations.MAX_BATCHES", 1)
         child = enqueue_job(parent := enqueue_job())
         fail_and_sweep(parent)
 

@@ -8,9 +8,9 @@ from django_backwave import JobState, operations, why
 from django_backwave.core.states import REQUEUEABLE
 from django_backwave.exceptions import InvalidJob, JobCancelled
 from django_backwave.models import Action, Attempt, Job
-from django_backwave.monitoring.doctor_checks import rows as doctor
-from django_backwave.monitoring.doctor_checks.results import CheckLimits
-from django_backwave.monitoring.reads.latches import jobs_behind_failed_parents
+from django_backwave.monitoring.doctor import rows as doctor
+from django_backwave.monitoring.doctor.results import CheckLimits
+from django_backwave.monitoring.reads.waits.latches import jobs_behind_failed_parents
 from django_backwave.operations import DiscardResult, RequeueResult
 from django_backwave.store.maintenance import retention
 from django_backwave.store.operate import bulk

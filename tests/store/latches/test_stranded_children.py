@@ -13,7 +13,8 @@ from django_backwave import JobState
 from django_backwave.core.latches import BY_HAND
 from django_backwave.models import Job, Latch
 from django_backwave.store.latches import stranded_children
-from django_backwave.worker import clock, maintenance
+from django_backwave.worker import clock
+from django_backwave.worker.maintenance import tasks
 from tests.store.latches.handlers import render
 from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, job_states, sweep
 from tests.store.limits.handlers import resize
@@ -144,7 +145,7 @@ def test_worker_scans_for_stranded_children_periodically_and_logs_them(monkeypat
     worker, seen = support.make_maintenance(), []
 
     for at in (0, 4, 8, 12, 68):
-        worker.run_batch(maintenance.SWEEP)
+        worker.run_batch(tasks.SWEEP)
         seen.append(job_states(first, last))
         if at == 8:
             make_children_stranded(first)

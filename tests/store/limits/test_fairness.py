@@ -8,7 +8,7 @@ from django.db import transaction
 
 from django_backwave import JobState, Limit, enqueue_many, models, operations
 from django_backwave.client import registry
-from django_backwave.core import gate_rotation
+from django_backwave.core.limiting import gate_rotation
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs

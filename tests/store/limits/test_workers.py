@@ -16,7 +16,7 @@ from django.db.models import Max, Min
 from django.db.models.functions import Now
 
 from django_backwave import JobState, enqueue_many, operations
-from django_backwave.core import lane_rotation
+from django_backwave.core.limiting import lane_rotation
 from django_backwave.models import Job, Lease, Limit, Worker
 from django_backwave.store.database import clock
 from django_backwave.store.postgres.plan_cache import PLANNER_SETTINGS

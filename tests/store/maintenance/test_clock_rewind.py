@@ -15,14 +15,14 @@ from django_backwave.core.keys import Admission, OutboxCall
 from django_backwave.core.outcome import Released, Snoozed, Unroutable
 from django_backwave.core.states import JobState
 from django_backwave.models import Consumer, Job, Worker
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import Severity
+from django_backwave.monitoring.doctor import Severity
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from django_backwave.store.database import clock
 from django_backwave.store.limits import gates
 from django_backwave.store.maintenance import clock_rewind
 from django_backwave.store.operate.change_jobs import reschedule
 from django_backwave.store.running import heartbeat
-from django_backwave.worker import clock_watch
+from django_backwave.worker.maintenance import clock_watch
 from tests.store.keyed_jobs import claim_next, enqueue, keyed_job
 from tests.store.limits.support import ManualWorker
 from tests.store.races import needs_row_locks

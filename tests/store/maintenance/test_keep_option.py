@@ -24,7 +24,7 @@ from django_backwave.store.enqueue.enqueue import insert_one
 from django_backwave.store.maintenance import keep_option, retention
 from django_backwave.testing import run_jobs
 from django_backwave.worker.database.outages import FailoverDetector
-from django_backwave.worker.pruner import Pruner
+from django_backwave.worker.maintenance.pruner import Pruner
 from django_backwave.worker.watched import Watched
 from tests.worker.support import make_runtime
 

@@ -13,7 +13,7 @@ from django.db import OperationalError, connection, connections, transaction
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.monitoring.doctor_checks.schema import check_migrations, check_schema
+from django_backwave.monitoring.doctor.schema import check_migrations, check_schema
 from tests.store.migrate.support import (
     MIGRATION_NAMES,
     OLD_ALIAS,

@@ -7,7 +7,7 @@ import pytest
 
 from django_backwave import operations, why
 from django_backwave.exceptions import InvalidJob
-from django_backwave.management import manifest
+from django_backwave.management.manifest import jobs as manifest
 from django_backwave.testing import assert_enqueued, run_jobs
 from tests.amqp.support import echo
 from tests.monitoring.why.support import register_live_worker

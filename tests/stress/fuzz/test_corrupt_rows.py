@@ -34,8 +34,8 @@ from django_backwave.models import Job, Key, Latch, Lease, Operation, Outgoing, 
 from django_backwave.models import Limit as LimitRow
 from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import skipping_unreadable
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import CheckLimits
+from django_backwave.monitoring.doctor import CheckLimits
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store import tally
 from django_backwave.store.claim.claim import claim, scan

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 
 from django_backwave.client.payload import encode_mark_result, encode_output
-from django_backwave.core.jsontext import decode_json
+from django_backwave.core.text.jsontext import decode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 from tests.client.arguments.support import encode_arguments
 from tests.stress.fuzz.cases import anything, fuzz, json_values, texts

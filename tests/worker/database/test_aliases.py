@@ -10,7 +10,7 @@ from django_backwave.core.states import JobState
 from django_backwave.exceptions import NotAtomic
 from django_backwave.management.database_check import find_handler_database
 from django_backwave.models import Job, Mark, Worker
-from django_backwave.worker.running.write_guard import writing_only_to
+from django_backwave.worker.running.guards.write_guard import writing_only_to
 from tests.app.models import Entry
 from tests.support.factories import ready_job
 from tests.worker.database_servers import query_column

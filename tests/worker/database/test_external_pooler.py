@@ -9,7 +9,7 @@ from django.db import OperationalError, connections, transaction
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Worker
-from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from django_backwave.store.result_waits import JobEndListener
 from django_backwave.worker.database import sessions
 from tests.app.models import Entry

@@ -9,8 +9,8 @@ import pytest
 from django.db import connections, transaction
 
 from django_backwave.core.states import JobState
-from django_backwave.monitoring.doctor_checks import Severity
-from django_backwave.monitoring.doctor_checks.server import check_standbys
+from django_backwave.monitoring.doctor import Severity
+from django_backwave.monitoring.doctor.server import check_standbys
 from tests.app.models import Entry
 from tests.support.databases import parse_url
 from tests.support.postgres_server import PostgresServer

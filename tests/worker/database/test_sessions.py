@@ -8,7 +8,7 @@ from django.db import connection
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.monitoring.doctor_checks.schema import MODELS
+from django_backwave.monitoring.doctor.schema import MODELS
 from django_backwave.worker.database import sessions
 from tests.worker.database_servers import query_column
 from tests.worker.support import enqueue, reload_job, run_worker

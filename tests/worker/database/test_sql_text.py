@@ -14,7 +14,7 @@ from django_backwave import JobState, mistakes
 from django_backwave.worker.database import sql_text
 from django_backwave.worker.database.session_sql import changes_session
 from django_backwave.worker.database.sql_text import split_statements
-from django_backwave.worker.running.write_guard import writing_only_to
+from django_backwave.worker.running.guards.write_guard import writing_only_to
 from tests.app.models import Entry
 from tests.support.factories import ready_job
 from tests.support.psycopg2_worker import psycopg2_worker

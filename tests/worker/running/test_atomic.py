@@ -17,7 +17,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job, Mark
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.settle import atomic
-from django_backwave.worker.reporter import Reporter
+from django_backwave.worker.reporting.reporter import Reporter
 from django_backwave.worker.running import execution
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.outcomes import BUSY_DELAY_SECONDS

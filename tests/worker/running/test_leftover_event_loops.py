@@ -7,7 +7,7 @@ import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.worker.running import stray_loops
+from django_backwave.worker.running.guards import stray_loops
 from tests.app.models import Entry
 from tests.worker import leaking_handlers
 from tests.worker.support import run_worker

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from cronsim import CronSim, CronSimError
 
 from django_backwave.core.bounds import RULE_LENGTH
-from django_backwave.core.user_input import clean_input
+from django_backwave.core.text.user_input import clean_input
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab.describe import MONTHS, WEEKDAYS
 from django_backwave.features.schedules.crontab.zones import zone_names

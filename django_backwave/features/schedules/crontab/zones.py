@@ -8,7 +8,7 @@ from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
 from django_backwave.core.bounds import RULE_LENGTH
-from django_backwave.core.user_input import clean_input
+from django_backwave.core.text.user_input import clean_input
 from django_backwave.exceptions import InvalidSchedule
 
 _ZONE_NAME_ADVICE = "Name a large city that has your time, in the form Region/City, such as Europe/Berlin."

@@ -25,7 +25,7 @@ from shop.jobs import take_once
 from shop.models import Order, Stock
 
 from django_backwave import JobState
-from django_backwave.management.safe_output import EscapingCommand
+from django_backwave.management.base import EscapingCommand
 from django_backwave.models import Job, Lease
 from django_backwave.models import Worker as WorkerRow
 from harness import crash_point, hanging_gateway, os_compat

@@ -16,7 +16,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import connection
 
 from django_backwave.management.arguments import int_parser
-from django_backwave.management.safe_output import EscapingCommand
+from django_backwave.management.base import EscapingCommand
 from django_backwave.system import unsupported_python_reason
 from harness import os_compat, sample_data
 from harness.jobs import QUEUE_WITHOUT_WORKER

@@ -189,7 +189,7 @@ def test_callbacks_of_only_some_rows_get_their_own_rows_variable(plain_workflow)
 
 def test_a_row_that_sets_a_variable_does_not_end_its_batch(plain_workflow, monkeypatch):
     """Odd rows stand for a debit, which must commit together with the next row's credit."""
-    monkeypatch.setattr("django_backwave.features.steps.loops.BATCH_SECONDS", 3600)
+    monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.BATCH_SECONDS", 3600)
     booked, booked_at_commits = [], set()
 
     def book(row):

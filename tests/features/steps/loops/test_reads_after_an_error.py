@@ -6,7 +6,7 @@ from django.db import connection, transaction
 from django.db.models import F, Prefetch
 from django.test.utils import CaptureQueriesContext
 
-from django_backwave.features.steps import loops
+from django_backwave.features.steps.loops import row_loop
 from tests.app.models import Account
 from tests.features.steps.loops.support import balances, create_accounts, credit_then_raise, loop_over
 from tests.features.steps.support import DAY
@@ -54,7 +54,7 @@ def test_an_atomic_retry_on_sqlite_loses_no_write_from_between_its_commits(workf
         charged.append(account)
 
     # The loop reports its progress between two commits, which is when another process could write.
-    monkeypatch.setattr(loops, "report_progress", deposit_after_each_charge)
+    monkeypatch.setattr(row_loop, "report_progress", deposit_after_each_charge)
     workflow.start(loop_over(create_accounts(3), charge, atomic=True), until=DAY)
 
     assert balances() == [299] * 3

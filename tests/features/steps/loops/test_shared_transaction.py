@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 from django.db import connection
 
-from django_backwave.features.steps import loop_triggers
+from django_backwave.features.steps.loops import deferred_triggers
 from django_backwave.store.database import batch_state
 from tests.app.models import Account
 from tests.features.steps.loops.support import balances, create_accounts, credit, loop_over
@@ -20,7 +20,7 @@ SHARED_SETTINGS = "kind=loop_shares_settings"
 
 @pytest.fixture(autouse=True)
 def _unread_schema():
-    with mock.patch.dict(loop_triggers._schema_by_alias, clear=True):
+    with mock.patch.dict(deferred_triggers._schema_by_alias, clear=True):
         yield
 
 
@@ -97,7 +97,7 @@ def test_a_setting_that_is_sent_once_per_transaction_reaches_all_rows(plain_work
 
 @pytest.mark.usefixtures("deferred_trigger")
 def test_a_debit_and_its_credit_share_a_transaction_despite_their_settings(plain_workflow, monkeypatch):
-    monkeypatch.setattr("django_backwave.features.steps.loops.BATCH_SECONDS", 3600)
+    monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.BATCH_SECONDS", 3600)
     accounts_by_transaction = defaultdict(list)
 
     def book(account):
@@ -144,7 +144,7 @@ def credit_and_empty_the_tenant(account):
 def test_a_loop_warns_once_if_triggers_get_another_rows_settings(
     plain_workflow, caplog, monkeypatch, function, options, warnings
 ):
-    monkeypatch.setattr("django_backwave.features.steps.loops.BATCH_SECONDS", 3600)
+    monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.BATCH_SECONDS", 3600)
 
     plain_workflow.start(
         loop_over(create_accounts(14), function, **{"atomic": True, "batch_size": 7, **options})

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 from django.db import connections
 
-from django_backwave.features.steps import loop_created_rows
+from django_backwave.features.steps.loops import created_rows
 from tests.app.models import Account, Entry, GiftVoucher, Seat, Voucher
 from tests.features.steps.loops.support import loop_over
 
@@ -115,8 +115,8 @@ def test_writing_a_later_row_that_exists_is_not_logged(plain_workflow, caplog, w
 
 @pytest.mark.django_db
 def test_only_a_bounded_number_of_new_rows_is_remembered(monkeypatch):
-    monkeypatch.setattr(loop_created_rows, "MAX_REMEMBERED_ROWS", 3)
-    created = loop_created_rows.CreatedRows(Voucher, "default")
+    monkeypatch.setattr(created_rows, "MAX_REMEMBERED_ROWS", 3)
+    created = created_rows.CreatedRows(Voucher, "default")
 
     with created.watching():
         vouchers = Voucher.objects.bulk_create(Voucher() for _ in range(5))

@@ -8,7 +8,7 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import GiveUp, JobState, job, operations, schedules, why
-from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.models import Job, Latch, Mark
 from django_backwave.store.latches.stranded_children import StrandedChildScan
 from django_backwave.testing import run_jobs, run_schedules

@@ -13,9 +13,9 @@ from django_tenants.utils import schema_context
 from django_backwave import JobState, operations
 from django_backwave.checks import check_databases
 from django_backwave.models import Job
-from django_backwave.monitoring.doctor import run_all_checks
-from django_backwave.monitoring.doctor_checks import Severity
-from django_backwave.monitoring.doctor_checks.schema import MODELS
+from django_backwave.monitoring.doctor import Severity
+from django_backwave.monitoring.doctor.diagnosis import run_all_checks
+from django_backwave.monitoring.doctor.schema import MODELS
 from django_backwave.testing import run_jobs
 from tests.integration.tenants import jobs
 from tests.integration.tenants.support import (

@@ -1,0 +1,1 @@
+"""Confirms and runs the operations of ``operations.py``, and shows their results."""

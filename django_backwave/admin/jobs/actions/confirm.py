@@ -1,0 +1,144 @@
+"""The page that confirms a discard, "Run again", "Run now", or the requeue of a job with a reused key."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+from uuid import UUID
+
+from django.http import HttpRequest, HttpResponse
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_backwave.admin.common.links import job_link
+from django_backwave.admin.common.table import Table
+from django_backwave.admin.jobs.access import BaseJobAdmin
+from django_backwave.admin.jobs.actions.continuing_sequences import find_continuing_sequences
+from django_backwave.admin.jobs.changelist import list_cells
+from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, RUN_NOW, Operation
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import MAX_PARENTS, NOTE_LENGTH
+from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
+from django_backwave.features.steps.store.parts import first_part_latch_ids
+from django_backwave.models import Job
+from django_backwave.monitoring.reads.waits import latches
+from django_backwave.store.latches import add
+
+#: The hidden form field that tells a list action that the user has confirmed.
+CONFIRMED_FIELD = "confirmed"
+
+
+def needs_confirmation(operation: Operation, job: Job) -> bool:
+    """Whether the operation needs confirmation and could change this job."""
+    if operation is DISCARD:
+        return job.state in GIVEN_UP
+    if operation is RUN_NOW:
+        return job.state == WAITING and job.lane is None and not job.sequence
+    return operation is RUN_AGAIN and job.key is not None and job.state in TERMINAL
+
+
+def would_skip_parts(job: Job) -> bool:
+    """Whether "Run now" would end this job's wait for its parts."""
+    return needs_confirmation(RUN_NOW, job) and bool(first_part_latch_ids([job.pk], using=jobs_database()))
+
+
+def confirmation_page(
+    request: HttpRequest,
+    model_admin: BaseJobAdmin,
+    operation: Operation,
+    job_ids: Collection[UUID],
+    *,
+    back: str,
+    hidden: Collection[tuple[str, Any]] = (),
+    old: Table | None = None,
+) -> HttpResponse:
+    """Render the page that lists the jobs, explains the operation's effect and asks for confirmation.
+
+    The form posts to the current URL, with the ``hidden`` fields. ``old`` is a table of those selected jobs
+    whose unique key has since been used by a newer job.
+    """
+    count, sequences = len(job_ids), None
+    if operation is DISCARD:
+        title = ngettext("Discard %(count)d job?", "Discard %(count)d jobs?", count)
+        effect = _(
+            "A dead-lettered or quarantined job is closed without running. It keeps its history, no longer "
+            "counts as a dead letter, and Requeue all leaves it alone."
+        )
+        warning, button = _cancelled_children_warning(job_ids), _("Discard")
+        selected = model_admin.get_queryset(request).filter(pk__in=job_ids).values_list("sequence", "state")
+        names = [name for name, state in selected if name and state in GIVEN_UP]
+        sequences = find_continuing_sequences(request, model_admin, names)
+    elif operation is REQUEUE:
+        title = ngettext("Requeue %(count)d job?", "Requeue %(count)d jobs?", count)
+        effect = _(
+            "Dead-lettered, quarantined and cancelled jobs run again, unless another job of their key is "
+            "unfinished."
+        )
+        warning, button = "", _("Requeue")
+    elif operation is RUN_NOW and not any(add.parents_of(pk, using=jobs_database()) for pk in job_ids):
+        title = _("Run this job as soon as possible?")
+        effect = _("The job becomes due now, but still waits for the older job of its key.")
+        warning, button = _("To start it sooner, cancel the older job."), _("Run now")
+    elif operation is RUN_NOW:
+        title = _("Run this job without its parents?")
+        effect = _("The job becomes due now, and no longer waits for the jobs before it.")
+        if first_part_latch_ids(job_ids, using=jobs_database()):
+            title = _("Run this job without its parts?")
+            effect = _("The job continues now. Its parts are not cancelled.")
+        warning = _("Their work may not be done, and its handler gets None in place of their outputs.")
+        button = _("Run now")
+    else:
+        title = ngettext("Run %(count)d job again?", "Run %(count)d jobs again?", count)
+        effect = _("The work of a finished job with a key is enqueued as a new generation.")
+        warning = _(
+            "Everything that it did is done again, also its finished steps: a customer who was charged is "
+            "charged once more."
+        )
+        button = _("Run again")
+    return model_admin.render(
+        request,
+        "confirm",
+        title % {"count": count},
+        effect=effect,
+        warning=warning,
+        button=button,
+        jobs=job_table_rows(request, model_admin, job_ids),
+        longest_note=NOTE_LENGTH if operation is DISCARD else None,
+        old=old,
+        sequences=sequences,
+        verb=operation.verb,
+        hidden=hidden,
+        back=back,
+    )
+
+
+def _cancelled_children_warning(job_ids: Collection[UUID]) -> str:
+    count = latches.count_children_of_dead_letters(job_ids, most=MAX_PARENTS, using=jobs_database())
+    if not count:
+        return ""
+    text = ngettext(
+        "This also cancels %(count)s job that comes next, and so on, unless you say below that the work was "
+        "done by hand.",
+        "This also cancels %(count)s jobs that come next, and so on, unless you say below that the work was "
+        "done by hand.",
+        count,
+    )
+    suffix = "+" if count == MAX_PARENTS else ""
+    return text % {"count": f"{count:,}{suffix}"}
+
+
+def job_table_rows(
+    request: HttpRequest, model_admin: BaseJobAdmin, job_ids: Collection[UUID]
+) -> list[tuple[Any, ...]]:
+    """Return the id, name and state cells of each given job that the user may see."""
+    visible: Any = model_admin.get_queryset(request)
+    jobs = list(visible.filter(pk__in=job_ids).defer(*model_admin.list_defer).order_by("-pk"))
+    details, site = model_admin.load_row_details(request, jobs), model_admin.admin_site.name
+    return [
+        (
+            job_link(job.pk, site),
+            list_cells.name_cell(job, details[job.pk]),
+            list_cells.state_cell(job, details[job.pk]),
+        )
+        for job in jobs
+    ]

@@ -1,0 +1,41 @@
+"""Runs an operation for a user of the admin, and records it in Django's admin log."""
+
+from collections.abc import Mapping, Sequence
+from enum import Enum
+from typing import Any, cast
+from uuid import UUID
+
+from django.contrib.admin.models import CHANGE, LogEntry
+from django.http import HttpRequest
+
+from django_backwave.admin.jobs.actions.operation_messages import (
+    report_requeued_descendants,
+    warn_that_children_are_cancelled,
+)
+from django_backwave.admin.jobs.operations import CANCEL, Operation, OperationResult, actor_of, result_enum_of
+from django_backwave.conf import jobs_database
+from django_backwave.models import Job
+
+
+def run_operation(
+    request: HttpRequest, operation: Operation, job_ids: Sequence[UUID], **options: Any
+) -> Mapping[UUID, OperationResult]:
+    """Run an operation on jobs, and write Django's admin log. Return the result for each existing job."""
+    if operation is CANCEL:
+        warn_that_children_are_cancelled(request, job_ids)
+    outcomes = operation.run(job_ids, actor=actor_of(request), using=jobs_database(), **options)
+    write_admin_log(
+        request, operation, {job_id: result_enum_of(outcome) for job_id, outcome in outcomes.items()}
+    )
+    report_requeued_descendants(request, [outcomes[id] for id in outcomes.keys() - set(job_ids)])
+    return {id: outcomes[id] for id in job_ids if id in outcomes}
+
+
+def write_admin_log(request: HttpRequest, operation: Operation, results: Mapping[UUID, Enum]) -> None:
+    """Write an entry to Django's admin log for each job that was changed."""
+    using = jobs_database()
+    for result, line in operation.log_messages.items():
+        changed = [job_id for job_id, job_result in results.items() if job_result is result]
+        if changed:
+            jobs = Job.objects.using(using).filter(pk__in=changed).only("pk", "name").order_by("pk")
+            LogEntry.objects.log_actions(cast("int", request.user.pk), jobs, CHANGE, str(line))

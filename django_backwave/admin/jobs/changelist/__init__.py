@@ -1,0 +1,1 @@
+"""The list of jobs: its cells, tabs, filters and choice of index."""

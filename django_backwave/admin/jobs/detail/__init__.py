@@ -1,0 +1,1 @@
+"""The page of one job. Start at ``detail_page.py``."""

@@ -1,0 +1,1 @@
+"""Decides which jobs a limit lets start, and in which order (G15)."""

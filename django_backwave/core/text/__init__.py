@@ -1,0 +1,1 @@
+"""Parses, cleans and encodes text. These modules decide nothing about jobs."""

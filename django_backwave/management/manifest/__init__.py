@@ -1,0 +1,1 @@
+"""The work of ``backwave_manifest``. Start at ``manifest.py``."""

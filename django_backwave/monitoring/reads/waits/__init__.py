@@ -1,0 +1,1 @@
+"""Reads which jobs wait, for what, and for how long."""

@@ -1,0 +1,1 @@
+"""The worker's periodic tasks, sweep and prune. Start at ``maintenance.py``."""

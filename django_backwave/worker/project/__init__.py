@@ -1,0 +1,1 @@
+"""Adapts a worker to the project's context variables, logging, tracing and gevent."""

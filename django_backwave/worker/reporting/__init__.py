@@ -1,0 +1,1 @@
+"""The log lines and Django's signals about attempts. Start at ``reporter.py``."""

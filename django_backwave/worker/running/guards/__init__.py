@@ -1,0 +1,1 @@
+"""Refuses, contains or explains what a handler does wrong."""
