@@ -1,12 +1,16 @@
 """Reads the project's own source files, to find jobs in modules that were never imported."""
 
+import ast
+import inspect
 import os
 import re
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from importlib.util import resolve_name
 from itertools import takewhile
 from pathlib import Path
+from types import ModuleType
 
 from django.apps import apps
 from django.conf import settings
@@ -93,3 +97,22 @@ def find_modules_using_decorator(sources: Mapping[str, str], package: str, decor
         for module, text in sources.items()
         if f"@{decorator}" in text and imports.search(text) and uses.search(text)
     ]
+
+
+def find_imports(module: ModuleType, statements: Callable[[ast.AST], Iterable[ast.AST]]) -> Iterator[str]:
+    """Yield the dotted path of everything that a module imports, without running those imports.
+
+    ``statements`` selects the AST nodes to examine. A module without readable source yields nothing.
+    """
+    try:
+        tree = ast.parse(inspect.getsource(module))
+    except (OSError, TypeError, SyntaxError):
+        return
+    for node in statements(tree):
+        if isinstance(node, ast.Import):
+            yield from (each.name for each in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            with suppress(ImportError):  # an invalid relative import, in a branch that never runs
+                base = resolve_name("." * node.level + (node.module or ""), module.__package__)
+                yield base
+                yield from (f"{base}.{each.name}" for each in node.names)

@@ -1,4 +1,4 @@
-"""The base class of all commands. It keeps an unencodable character in the output from failing a command.
+"""The base classes of the commands. They keep an unencodable character in the output from failing a command.
 
 Such characters occur on Windows, where a pipe or file uses a code page such as cp1252, and on other systems
 under a locale that isn't UTF-8.
@@ -57,3 +57,15 @@ def _set_encoding_errors(stream: object, errors: str | None) -> None:
     if isinstance(stream, io.TextIOWrapper) and stream.errors != errors:
         with suppress(OSError, ValueError):  # the stream is closed, or has been read from
             stream.reconfigure(errors=errors)
+
+
+class ExitCodeCommand(EscapingCommand):
+    """A command that reports its findings through its exit code.
+
+    It skips the system checks, because a failed check exits with 1, which would look like a finding.
+    """
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        """Execute the command without the system checks."""
+        options["skip_checks"] = True
+        return super().execute(*args, **options)

@@ -12,8 +12,8 @@ from django_backwave.core.limiting.limits import LimitNumbers, LimitRule, lane_o
 from django_backwave.core.text.user_input import as_plain_string, clean_input, look_up_typed_name
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
-from django_backwave.monitoring.reads import tenants
 from django_backwave.monitoring.reads.waits import limits as reads
+from django_backwave.monitoring.reads.waits import limits as tenants
 from django_backwave.store.database import clock
 from django_backwave.store.limits import declarations
 

@@ -12,7 +12,7 @@ from django.utils.html import strip_tags
 
 from django_backwave import Snooze, job
 from django_backwave.admin.common import used_features
-from django_backwave.admin.jobs.tracebacks import shorten_traceback
+from django_backwave.admin.jobs.detail.attempts import shorten_traceback
 from django_backwave.models import Job, Key
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import admin_url

@@ -8,9 +8,8 @@ import pytest
 from django.template import Context, Engine
 from django.template.loaders import cached
 
-from django_backwave.management import project_files
-from django_backwave.management.project_files import modules_in, project_folders
-from django_backwave.management.reloader import disable_template_cache
+from django_backwave.management import reloader
+from django_backwave.management.reloader import disable_template_cache, modules_in, project_folders
 
 
 def create_files(folder, *names):
@@ -43,7 +42,7 @@ def test_modules_are_found_at_any_depth_and_in_namespace_packages(tmp_path):
     ids=lambda names: names[0],
 )
 def test_other_folders_inside_an_app_are_not_searched(tmp_path, settings, monkeypatch, names):
-    monkeypatch.setattr(project_files, "MAX_FOLDER_ENTRIES", 3)
+    monkeypatch.setattr(reloader, "MAX_FOLDER_ENTRIES", 3)
     settings.MEDIA_ROOT = tmp_path / "shop" / "uploads"
     code = create_files(tmp_path / "shop", "__init__.py", "a.py", "b.py", "c.py")
     create_files(tmp_path / "shop", *names)

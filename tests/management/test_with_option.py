@@ -6,7 +6,7 @@ import sys
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_backwave.management.with_option import parse_with_option
+from django_backwave.management.worker.flags import parse_with_option
 
 
 @pytest.fixture(autouse=True)

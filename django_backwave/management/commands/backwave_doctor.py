@@ -7,8 +7,8 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_backwave.client import discovery, registry
 from django_backwave.management.arguments import float_parser, int_parser, seconds_parser
+from django_backwave.management.base import ExitCodeCommand
 from django_backwave.management.database_check import other_databases, require_usable_database
-from django_backwave.management.exit_codes import ExitCodeCommand
 from django_backwave.management.sharding import ShardedCommand, resolve_shard_aliases
 from django_backwave.monitoring.doctor import CheckLimits, CheckResult, Severity
 from django_backwave.monitoring.doctor.bridge_checks import check_rabbitmq_and_outboxes

@@ -15,8 +15,8 @@ from django_backwave.core.tally import DIFFERENT
 from django_backwave.core.text.user_input import without_comma_lists
 from django_backwave.features.schedules.reads import MAX_LISTED_SCHEDULES
 from django_backwave.management.arguments import int_parser, seconds_parser
+from django_backwave.management.base import ExitCodeCommand
 from django_backwave.management.database_check import other_databases, require_usable_database
-from django_backwave.management.exit_codes import ExitCodeCommand
 from django_backwave.management.sharding import ShardedCommand
 from django_backwave.management.status import collect_status
 from django_backwave.models.readable import skipping_unreadable

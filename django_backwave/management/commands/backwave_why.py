@@ -10,8 +10,8 @@ from django.db import DatabaseError
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_backwave import schedules
+from django_backwave.management.base import ExitCodeCommand
 from django_backwave.management.database_check import require_usable_database
-from django_backwave.management.exit_codes import ExitCodeCommand
 from django_backwave.management.public_schema import in_schema_of_jobs
 from django_backwave.monitoring.why import why
 from django_backwave.reasons import Answer, ScheduleAnswer

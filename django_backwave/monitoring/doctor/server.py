@@ -1,5 +1,6 @@
-"""Checks of the server: dead rows, old transactions, id counters, its clock, notifications and standbys."""
+"""Checks of the server: dead rows, old transactions, id counters, its clock, notifications, and its cluster."""
 
+import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
@@ -17,7 +18,13 @@ from django_backwave.monitoring.doctor.results import (
 )
 from django_backwave.monitoring.reads import why
 from django_backwave.monitoring.reads.waits.locks import is_write_lock_held_for
-from django_backwave.store.database import clock, id_counters, notify
+from django_backwave.store.database import clock, cluster, id_counters, notify
+from django_backwave.store.database.cluster import (
+    MULTI_WRITER_RISK,
+    SINGLE_NODE_ADVICE,
+    SINGLE_PRIMARY_ADVICE,
+    Cluster,
+)
 from django_backwave.store.database.open_transactions import needs_commit
 
 _STATS_ROLE_REMEDY = "The check needs the role pg_read_all_stats."
@@ -222,3 +229,30 @@ def _fetch_row(using: str, sql: str, params: Sequence[Any] = ()) -> tuple[Any, .
         cursor.execute(sql, params)
         row: tuple[Any, ...] | None = cursor.fetchone()
         return row
+
+
+def check_cluster_writers(*, using: str) -> Iterator[CheckResult]:
+    """Report a MySQL group or a Galera cluster in which other nodes take writes too."""
+    match cluster.detect_cluster(using):
+        case Cluster.MULTI_PRIMARY_GROUP:
+            text = f"The group is in multi-primary mode: {MULTI_WRITER_RISK}."
+            yield CheckResult(
+                check="writers", severity=Severity.ERROR, text=text, remedy=SINGLE_PRIMARY_ADVICE
+            )
+        case Cluster.GALERA:
+            yield _check_galera_commits(using)
+
+
+def _check_galera_commits(using: str) -> CheckResult:
+    before = cluster.read_remote_commits(using)
+    time.sleep(cluster.MIN_SAMPLE_SECONDS)
+    if count := cluster.count_remote_commits(before, cluster.read_remote_commits(using)):
+        severity = Severity.WARNING
+        text = (
+            f"Other Galera nodes made at least {format_count(count, 'commit')} in "
+            f"{cluster.MIN_SAMPLE_SECONDS:g} s. If they write to this database, {MULTI_WRITER_RISK}."
+        )
+    else:
+        severity = Severity.NOTE
+        text = f"This is a Galera node. No other was seen to commit in {cluster.MIN_SAMPLE_SECONDS:g} s."
+    return CheckResult(check="writers", severity=severity, text=text, remedy=SINGLE_NODE_ADVICE)

@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor import CheckLimits, Severity
-from django_backwave.monitoring.doctor import cluster_writers as doctor
+from django_backwave.monitoring.doctor import server as doctor
 from django_backwave.monitoring.doctor.run_checks import CheckGroup, run_check_group
 from django_backwave.store.database import cluster
 from django_backwave.store.enqueue.unique import generations

@@ -1,5 +1,6 @@
 """The section of a job's detail page that shows its attempts, each with its error and its log."""
 
+import re
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
@@ -11,7 +12,6 @@ from django.utils.translation import gettext as _
 from django_backwave import conf
 from django_backwave.admin.common import display
 from django_backwave.admin.common.base import VIEW_PAYLOAD
-from django_backwave.admin.jobs.tracebacks import shorten_traceback
 from django_backwave.base.durations import format_duration, seconds_between
 from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.core.bounds import KEPT_ATTEMPTS
@@ -169,3 +169,23 @@ def _render_error_message(attempt: Attempt, *, secrets: bool) -> Any:
     if not secrets:
         return display.hidden_placeholder(VIEW_PAYLOAD)
     return attempt.message and display.text_block(attempt.message)
+
+
+#: Matches one traceback frame in BackWave's or Celery's code, with its source lines. It allows for the "|"
+#: that starts each line in the traceback of an exception group.
+_INTERNAL_FRAME = re.compile(
+    r'^(?P<bar>(?: +\| )?)  File "[^"\n]*'
+    r"(?:django_backwave[/\\](?:worker|features|client|contrib|store|amqp|testing)|-packages[/\\]celery)"
+    r'[/\\][^"\n]*", line .*\n(?:(?P=bar)    .*\n)*',
+    re.MULTILINE,
+)
+
+
+def shorten_traceback(traceback: str, *, message: str) -> str:
+    """Remove BackWave's and Celery's frames from a traceback, and the error message from its last line.
+
+    If the traceback has no other frames, all frames are kept.
+    """
+    app_frames = _INTERNAL_FRAME.sub("", traceback)
+    text = app_frames if '  File "' in app_frames else traceback
+    return text.removesuffix(f": {message}\n") if message else text

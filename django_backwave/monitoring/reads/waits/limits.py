@@ -7,7 +7,7 @@ from datetime import datetime
 from itertools import batched
 from typing import Any
 
-from django.db.models import Count, QuerySet
+from django.db.models import Count, Q, QuerySet
 
 from django_backwave.core.limiting.limits import Gate, LaneHead, lane_of, limit_of, tenant_of
 from django_backwave.core.states import RUNNING
@@ -17,6 +17,7 @@ from django_backwave.reasons import Reason
 from django_backwave.store.common.pending_jobs import jobs_in_lane, waiting_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.engines import get_engine
+from django_backwave.store.limits.lanes import queues_with_waiting_jobs
 from django_backwave.store.portable.lanes import read_gates
 from django_backwave.why_messages import build_reason
 
@@ -190,3 +191,15 @@ def explain_wait_under_limits(job: Job, at: datetime, *, using: str) -> Iterator
     count = first.index(job.pk) if job.pk in first else len(first)
     wording = {0: "limit-turn/first", MAX_COUNTED_AHEAD: "limit-turn/many"}.get(count, "limit-turn")
     yield build_reason(wording, lane=lane.removesuffix("/"), count=count, at_least=count == MAX_COUNTED_AHEAD)
+
+
+def is_known_tenant(limit: str, tenant: str, *, using: str) -> bool:
+    """Whether a tenant has recently passed a limit, or has jobs waiting in a lane of any limit."""
+    key = lane_of(limit, tenant)
+    # Only a row that a worker has written counts: an operator may have set numbers for a misspelt tenant.
+    used = Limit.objects.using(using).filter(Q(takes__gt=0) | Q(closed_until__isnull=False), pk=key)
+    if Place.objects.using(using).filter(gate=key).exists() or used.exists():
+        return True
+    lanes = [lane_of(name, tenant) for name in limit_rows(using=using).values_list("pk", flat=True)]
+    jobs = waiting_jobs(using).filter(lane__in=lanes)
+    return any(jobs.filter(queue=queue).exists() for queue in queues_with_waiting_jobs(using))
