@@ -3,5 +3,5 @@
 - ``reads/`` queries the metrics. ``findings.py`` and ``rules.py`` define what counts as stuck.
 - ``needs_attention.py`` applies the rules for the admin's pages, and ``health.py`` for the health check.
 - ``why.py`` explains why one job doesn't run.
-- ``doctor.py`` runs ``doctor_checks/``. ``bridge_checks.py`` adds its checks of RabbitMQ and outboxes.
+- ``doctor/`` has the checks of ``backwave_doctor``.
 """

@@ -1,1 +1,1 @@
-"""The work of ``backwave_manifest``. Start at ``manifest.py``."""
+"""The work of ``backwave_manifest``: it records what stored jobs rely on. Start at ``jobs.py``."""

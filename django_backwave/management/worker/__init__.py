@@ -1,1 +1,1 @@
-"""The work of ``backwave_worker``: its flags, and building the worker from them."""
+"""The work of ``backwave_worker``: ``flags.py`` has its options, and ``builder.py`` builds the worker."""

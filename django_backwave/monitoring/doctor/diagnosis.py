@@ -1,4 +1,4 @@
-"""Runs the doctor: the checks of ``doctor_checks/``, and the monitoring rules of ``rules.py``."""
+"""Runs the doctor: the checks of this folder, and the rules of ``monitoring/rules.py``."""
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Checks of the server: dead rows, old transactions, id counters, its clock, notifications, and its cluster."""
+"""Checks of the server: dead rows, old transactions, id counters, its clock, notifications and cluster."""
 
 import time
 from collections.abc import Iterator, Sequence

@@ -1,1 +1,1 @@
-"""The worker's periodic tasks, sweep and prune. Start at ``maintenance.py``."""
+"""The worker's periodic tasks, such as the sweep and the prune. Start at ``tasks.py``."""

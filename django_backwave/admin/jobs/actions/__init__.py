@@ -1,1 +1,1 @@
-"""Confirms and runs the operations of ``operations.py``, and shows their results."""
+"""Confirms and runs the admin's operations, and shows their results. Start at ``logged_operation.py``."""

@@ -1,1 +1,1 @@
-"""The page of one job. Start at ``detail_page.py``."""
+"""The page of one job. Start at ``page.py``; each other module is one of its sections."""
