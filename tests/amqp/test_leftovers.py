@@ -63,6 +63,14 @@ def test_streams_and_directory_are_repaired_between_the_messages_of_a_batch(send
     assert not Job.objects.exists()
 
 
+def test_message_whose_handler_closes_both_streams_does_not_fail(sender):
+    with leftovers_consumer() as process:
+        sender.perform(["close_both_original_streams"], ["print_line", "stdout"])
+
+        process.wait_for("action=stream_restored", "sys.stdout")
+    assert not Job.objects.exists()
+
+
 @pytest.mark.only_on("postgres", "mysql")
 def test_connections_of_ended_threads_do_not_pile_up(sender):
     with leftovers_consumer():
@@ -90,7 +98,7 @@ def test_leak_of_descriptors_fails_the_probe_only_after_a_failure_and_until_it_e
 
 
 def test_kept_process_pool_ends_with_the_consumer(sender):
-    overrides = {"django_backwave.worker.processes.termination.POOL_GRACE_SECONDS": 600.0}
+    overrides = {"django_backwave.worker.processes.termination.EXIT_GRACE_SECONDS": 600.0}
     with (
         leftovers_consumer(overrides=overrides) as process,
         killing_afterwards(*sender.perform(["keep_process_pool"])) as pool_process,

@@ -24,8 +24,8 @@ class StandardStreams:
                 return
         except Exception:  # noqa: S110 - a handler may have put any object there, so look more carefully
             pass
+        self._stderr.restore_if_closed()  # first, because logging raises while it is closed
         self._stdout.restore_if_closed()
-        self._stderr.restore_if_closed()
 
 
 class _OriginalStream:

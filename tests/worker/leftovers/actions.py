@@ -13,6 +13,7 @@ import threading
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import redirect_stdout, suppress
+from functools import partial
 from pathlib import Path
 
 from django.db import connection
@@ -28,10 +29,8 @@ def perform(action, *args):
     return globals()[action](*args)
 
 
-def lower_descriptor_limit():
-    resource.setrlimit(
-        resource.RLIMIT_NOFILE, (DESCRIPTOR_LIMIT, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
-    )
+def lower_descriptor_limit(limit=DESCRIPTOR_LIMIT):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 
 
 def report_process_id():
@@ -69,6 +68,11 @@ def leave_stream_closed(name):
 
 def close_original_stream(name):
     getattr(sys, name).close()
+
+
+def close_both_original_streams():
+    sys.stdout.close()
+    sys.stderr.close()
 
 
 def redirect_until_go_file(folder):
@@ -147,13 +151,18 @@ def read_cursor_of_ended_thread():
 # Descriptors.
 
 
-def _open_files_until_short():
+def use_most_of_a_low_limit():
+    lower_descriptor_limit(64)
+    kept.extend(_open_files_until_short(spare=24))
+
+
+def _open_files_until_short(spare=10):
     """Leave a few descriptors, with which the process can still connect and import."""
     files = []
     with suppress(OSError):
         while True:
             files.append(open(os.devnull))  # noqa: SIM115
-    for _ in range(10):
+    for _ in range(spare):
         files.pop().close()
     return files
 
@@ -231,10 +240,19 @@ def start_detached_program():
     return kept[-1].pid
 
 
-def use_thread_pool_at_exit(journal):
+def wait_for_busy_process_pool(journal):
+    append_line(journal, " ".join(map(str, keep_busy_process_pool_and_daemon())))
+    time.sleep(600)
+
+
+def use_process_pool_at_exit(journal):
+    use_pool_at_exit(journal, partial(ProcessPoolExecutor, 1, multiprocessing.get_context("fork")))
+
+
+def use_pool_at_exit(journal, create_pool=ThreadPoolExecutor):
     @atexit.register
     def say_goodbye():
-        with ThreadPoolExecutor(1) as pool:
+        with create_pool() as pool:
             pool.submit(append_line, journal, "goodbye").result()
 
     # Make it run after multiprocessing's function, as it does if a job is the first to import that package.

@@ -12,7 +12,7 @@ from tests.worker.leftovers import actions
 actions.lower_descriptor_limit()
 
 if "BACKWAVE_TEST_FAREWELL" in os.environ:
-    actions.use_thread_pool_at_exit(os.environ["BACKWAVE_TEST_FAREWELL"])
+    actions.use_pool_at_exit(os.environ["BACKWAVE_TEST_FAREWELL"])
 
 
 @job(name="leftovers.thread")

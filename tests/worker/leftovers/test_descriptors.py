@@ -96,6 +96,15 @@ def test_worker_whose_jobs_all_succeed_is_neither_replaced_nor_unhealthy(argumen
         assert not process.lines_with(LEAKED)
 
 
+def test_worker_with_a_low_limit_is_healthy_after_a_failure_while_a_third_is_free(tmp_path):
+    with worker("--heartbeat-file", str(tmp_path / "alive")) as process:
+        perform("use_most_of_a_low_limit")
+        run_failing_job()
+        wait_for_touches(tmp_path / "alive", 4)
+
+        assert not process.lines_with(LEAKED)
+
+
 def test_shortage_that_ends_with_its_job_neither_ends_nor_holds_the_worker(tmp_path):
     with worker("--processes", "1", "--heartbeat-file", str(tmp_path / "alive")) as process:
         held = HeldJob(tmp_path / "held", "hold_descriptors_until_go_file")

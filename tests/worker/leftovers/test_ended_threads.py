@@ -51,3 +51,10 @@ def test_collections_take_at_most_a_twentieth_of_the_time(monkeypatch):
     assert not memory.collect_garbage()
     now[0] = 120.0
     assert memory.collect_garbage()
+
+
+@pytest.mark.parametrize(("name", "answer"), [("isenabled", False), ("get_threshold", (0, 10, 10))])
+def test_nothing_is_collected_if_the_project_has_disabled_the_collector(name, answer, monkeypatch):
+    monkeypatch.setattr(gc, name, lambda: answer)
+
+    assert not memory.collect_garbage(is_urgent=True)

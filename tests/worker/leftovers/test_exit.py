@@ -23,7 +23,6 @@ TERMINATION = "django_backwave.worker.processes.termination"
 #: With these, an exit that waits for its deadline takes longer than any test waits.
 ENDLESS_GRACE = {
     f"{TERMINATION}.EXIT_GRACE_SECONDS": 600.0,
-    f"{TERMINATION}.POOL_GRACE_SECONDS": 600.0,
     "django_backwave.features.runners.pool.EXIT_GRACE_SECONDS": 600.0,
 }
 
@@ -57,6 +56,14 @@ def test_atexit_function_still_uses_a_thread_pool_after_process_pools_have_stopp
     assert read_journal(farewell) == ["goodbye"]
 
 
+def test_atexit_function_still_uses_a_process_pool_if_no_job_has_kept_one(tmp_path):
+    with worker(overrides=ENDLESS_GRACE) as process:
+        perform("use_process_pool_at_exit", tmp_path / "farewell")
+        stop(process)
+
+    assert read_journal(tmp_path / "farewell") == ["goodbye"]
+
+
 @pytest.mark.parametrize("start", [["start_child_process", False], ["start_detached_program"]], ids=str)
 def test_child_that_is_meant_to_outlive_the_worker_does_so(start):
     with (
@@ -70,8 +77,21 @@ def test_child_that_is_meant_to_outlive_the_worker_does_so(start):
 
 
 def test_busy_process_pool_does_not_keep_daemon_children_from_being_ended():
-    with worker(overrides=ENDLESS_GRACE | {f"{TERMINATION}.POOL_GRACE_SECONDS": 0.1}) as process:
+    with worker(overrides=ENDLESS_GRACE | {f"{TERMINATION}.POOL_SHARE_OF_GRACE": 0.0001}) as process:
         pool_process, daemon = perform("keep_busy_process_pool_and_daemon")
+        with killing_afterwards(pool_process), killing_afterwards(daemon):
+            process.send(signal.SIGTERM)
+
+            wait_until(lambda: not is_alive(daemon))
+
+
+def test_busy_process_pool_leaves_time_to_end_daemon_children_if_a_supervisor_waits(tmp_path):
+    journal = tmp_path / "children"
+    overrides = ENDLESS_GRACE | {"django_backwave.worker.worker.END_GRACE": 4.0}
+    with worker("--processes", "1", "--shutdown-timeout", "0", overrides=overrides) as process:
+        enqueue("wait_for_busy_process_pool", journal)
+        wait_until(lambda: read_journal(journal))
+        pool_process, daemon = map(int, read_journal(journal)[0].split())
         with killing_afterwards(pool_process), killing_afterwards(daemon):
             process.send(signal.SIGTERM)
 
